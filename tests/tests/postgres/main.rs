@@ -47,6 +47,7 @@ mod service_account;
 mod session;
 mod skip_locked;
 mod skipped_inserts;
+mod stand_ins;
 mod startup;
 mod statements;
 mod tls;

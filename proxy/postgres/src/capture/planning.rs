@@ -4,21 +4,13 @@
 //! replies to that of the rewritten statement. That stays prepared, by its text without the tag.
 
 use crate::{
-    link::{Delivery, Link},
+    link::{Delivery, Link, NextExecute},
     statement::{Execution, Statement},
     transaction::Transaction,
 };
 use atone_proxy_backend::Entry;
 use atone_proxy_base::wire::postgres::Bind;
 use atone_undo_log::postgres::Class;
-
-/// The messages for the unnamed portal. The row limit of an Execute follows.
-const DESCRIBE: &[u8] = b"D\0\0\0\x06P\0";
-
-const EXECUTE: &[u8] = b"E\0\0\0\x09\0";
-
-/// A longer statement is unlikely to be repeated.
-const MAX_REUSED_LENGTH: usize = 4 << 10;
 
 /// Whether the Bind that has just arrived is withheld.
 pub fn withhold_bind(link: &Link, txn: &Transaction, statement: &Statement, bind: &Bind) -> Option<Delivery> {
@@ -27,18 +19,14 @@ pub fn withhold_bind(link: &Link, txn: &Transaction, statement: &Statement, bind
     if !is_captured || !txn.binding.is_bound() || link.block.has_failed() {
         return None;
     }
-    if !bind.portal.is_empty() || bind.results.len() > 1 || link.replay.is_pending() {
+    if !bind.portal.is_empty() || link.replay.is_pending() {
         return None;
     }
-    let next = link.client.arrived();
-    let execute = next.strip_prefix(DESCRIBE).unwrap_or(next).strip_prefix(EXECUTE)?;
-    let (limit, [after_execute, ..]) = execute.split_first_chunk::<4>()? else { return None };
+    let execute = NextExecute::at_start_of(link.client.arrived())?;
     // A read with a row limit stays open in a portal of its own.
-    let completes = is_write || *limit == [0; 4];
-    // The server's error for a wrong count names the statement.
-    let is_withheld =
-        completes && b"SBP".contains(after_execute) && statement.parameter_count() == bind.values.len();
-    is_withheld.then(|| Delivery::Withheld { described: next.starts_with(DESCRIBE) })
+    let completes = is_write || !execute.has_limit;
+    let is_withheld = completes && b"SBP".contains(&execute.followed_by) && statement.has_counts_of(bind);
+    is_withheld.then_some(Delivery::Withheld { described: execute.described })
 }
 
 /// Whether a statement on this predicted table may run as one that was prepared earlier for the same text.
@@ -48,19 +36,13 @@ pub fn withhold_bind(link: &Link, txn: &Transaction, statement: &Statement, bind
 pub fn is_reusable(execution: &Execution, table: &Entry) -> bool {
     let statement = &execution.statement;
     let parameters = execution.bind.values.len();
-    if parameters == 0 || statement.body().len() > MAX_REUSED_LENGTH {
-        return false;
-    }
     // The server reads a value in text format as any type, or rejects it. It might misread one in binary format.
     let is_readable = |at: usize| execution.declared_type(at) != 0 || execution.format(at) == 0;
     let keeps_columns = match statement.class() {
         Class::Write(write) => !write.returning || returns_only_key(statement, table),
         _ => !statement.plan.traits.reads_unlocked_tables && !statement.plan.traits.may_select_all,
     };
-    keeps_columns
-        && (0..parameters).all(is_readable)
-        && !statement.may_have_string()
-        && !statement.has_leading_hint()
+    keeps_columns && (0..parameters).all(is_readable) && statement.has_reusable_body()
 }
 
 /// Whether the client's RETURNING clause is one key column.

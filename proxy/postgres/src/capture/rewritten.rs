@@ -4,7 +4,9 @@ use super::planning::is_reusable;
 use crate::{
     catalog::{backend_of, entry_of, may_defer},
     error,
-    link::{ADDED_COLUMNS, Delivery, Link, OwnPortal, Prepared, ReplyAction, Rewind, is_own_name, own_name},
+    link::{
+        ADDED_COLUMNS, Delivery, Form, Link, OwnPortal, Prepared, ReplyAction, Rewind, is_own_name, own_name,
+    },
     planted,
     reserve::enlist_targets,
     results::{only_locks, predicted_table, queue_confirmation},
@@ -196,7 +198,7 @@ impl<'a> Rewritten<'a> {
             Lifetime::Query => return self.parse_query(link),
             Lifetime::Execution => Prepared { name: own_name().into(), is_new: true },
             Lifetime::Named => own.rewritten(&bind.statement, &self.rewrite),
-            Lifetime::Reused(version) => own.reused(statement, version),
+            Lifetime::Reused(version) => own.reused(statement, Form::Rewritten(version)),
         };
         link.close_stale_statements();
         if prepared.is_new {

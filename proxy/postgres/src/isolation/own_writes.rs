@@ -6,7 +6,7 @@ use crate::{
     statement::{Execution, Statement},
     transaction::Transaction,
 };
-use atone_proxy_backend::Entry;
+use atone_proxy_backend::{Entry, Version};
 use atone_proxy_base::config::Mode;
 use atone_proxy_txn::{ClientError, Constant, WrittenRows};
 use atone_undo_log::postgres::{Argument, Class, Counted, Hidden, may_search};
@@ -18,15 +18,15 @@ const TEXT_TYPES: [u32; 2] = [25, 1043];
 const UUID_TYPE: u32 = 2950;
 
 /// In `mode = "xa"`, makes the local transaction a branch for a write or locking read whose tables are known from its text. Returns
-/// false if the statement may have other effects, which the row counters must then show.
+/// their versions, or `None` if the statement may have other effects, which the row counters must then show.
 pub async fn note_plain_statement(
     link: &Link,
     txn: &mut Transaction,
     execution: &Execution,
-) -> Result<bool, Stop> {
+) -> Result<Option<Vec<Version>>, Stop> {
     let statement = &execution.statement;
     if link.resource.backend.mode() != Mode::Xa || !txn.binding.is_bound() || link.block.has_failed() {
-        return Ok(false);
+        return Ok(None);
     }
     let mut tables = Vec::new();
     for name in table_names(link, statement) {
@@ -40,11 +40,11 @@ pub async fn note_plain_statement(
                 && !link.resource.rules.excludes(&entry.name)
         };
         if entries.is_empty() || !entries.iter().all(is_plain) {
-            return Ok(false);
+            return Ok(None);
         }
         tables.extend(entries.iter().cloned());
     }
-    let Some(first) = tables.first() else { return Ok(false) };
+    let Some(first) = tables.first() else { return Ok(None) };
 
     let branch = txn.writes.open_branch();
     tables.iter().for_each(|entry| branch.xa.get_or_insert_default().tables.whole(entry));
@@ -55,7 +55,7 @@ pub async fn note_plain_statement(
             txn.writes.marks.note_write(write, layout.oid);
         }
     }
-    Ok(true)
+    Ok(Some(tables.iter().map(|entry| entry.confirmed.version()).collect()))
 }
 
 /// The tables that a statement writes or locks. There are none if it may reach others too.

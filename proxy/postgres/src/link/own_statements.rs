@@ -6,7 +6,7 @@ use atone_proxy_backend::Version;
 use atone_undo_log::postgres::Rewrite;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The most rewritten statements that stay prepared by their text, and the most queries.
+/// The most statements of each kind that stay prepared.
 const CAPACITY: usize = 100;
 
 /// One of the proxy's queries.
@@ -25,11 +25,32 @@ pub struct Prepared {
     pub is_new: bool,
 }
 
-/// The rewritten form of any unnamed or tagged statement with the same text and parameter types.
+/// How a client's statement is kept prepared, and for which tables.
+#[derive(PartialEq, Eq)]
+pub enum Form {
+    /// With the extra columns, for this version of its table.
+    Rewritten(Version),
+    /// As it is, for these versions of all tables that its name can mean.
+    Unchanged(Vec<Version>),
+}
+
+/// A statement whose user awaits its result at once. It is taken out for each use, and put back only after a success.
+pub struct Kept {
+    pub name: Arc<str>,
+    /// The caller must queue its Parse.
+    pub is_new: bool,
+    /// The RowDescription of the client's statement that it stands in for, if any.
+    pub description: Vec<u8>,
+    /// The body of that statement, or the text of the proxy's query.
+    text: String,
+    types: Vec<u32>,
+    version: Option<Version>,
+}
+
+/// Serves any unnamed or tagged statement with the same text and parameter types.
 struct Reused {
     name: Arc<str>,
-    /// The version of its table when it was prepared.
-    version: Version,
+    form: Form,
     /// The client's text without the comments around it.
     body: String,
     types: Vec<u32>,
@@ -42,6 +63,8 @@ pub struct OwnStatements {
     named: BTreeMap<Vec<u8>, (Arc<str>, Arc<Rewrite>)>,
     /// The oldest comes first.
     reused: Vec<Reused>,
+    /// The least recently used comes first.
+    kept: Vec<Kept>,
     /// The names of those prepared since the last reply. After an error they may not exist.
     fresh: Vec<Arc<str>>,
     /// The names of those to close.
@@ -73,11 +96,10 @@ impl OwnStatements {
         prepared
     }
 
-    /// The rewritten form of a statement that comes again with other tags, for this version of its table.
-    pub fn reused(&mut self, statement: &Statement, version: Version) -> Prepared {
+    /// This form of a statement that comes again with other tags.
+    pub fn reused(&mut self, statement: &Statement, form: Form) -> Prepared {
         let body = statement.body();
-        let is_same =
-            |one: &&Reused| one.version == version && one.body == body && one.types == statement.types;
+        let is_same = |one: &&Reused| one.form == form && one.body == body && one.types == statement.types;
         if let Some(known) = self.reused.iter().find(is_same) {
             return Prepared { name: known.name.clone(), is_new: false };
         }
@@ -86,8 +108,34 @@ impl OwnStatements {
         }
         let prepared = self.begin(own_name());
         let name = prepared.name.clone();
-        self.reused.push(Reused { name, version, body: body.to_owned(), types: statement.types.clone() });
+        self.reused.push(Reused { name, form, body: body.to_owned(), types: statement.types.clone() });
         prepared
+    }
+
+    /// Takes out the statement for this text, or names a new one. [`Self::put_back`] or [`Self::close_later`] must follow.
+    pub fn take(&mut self, text: &str, types: &[u32], version: Option<Version>) -> Kept {
+        match self
+            .kept
+            .iter()
+            .rposition(|one| one.text == text && one.types == types && one.version == version)
+        {
+            Some(at) => self.kept.remove(at),
+            None => Kept {
+                name: own_name().into(),
+                is_new: true,
+                description: Vec::new(),
+                text: text.to_owned(),
+                types: types.to_vec(),
+                version,
+            },
+        }
+    }
+
+    pub fn put_back(&mut self, statement: Kept) {
+        if self.kept.len() >= CAPACITY {
+            self.stale.push(self.kept.remove(0).name);
+        }
+        self.kept.push(Kept { is_new: false, ..statement });
     }
 
     fn begin(&mut self, name: String) -> Prepared {
@@ -115,6 +163,7 @@ impl OwnStatements {
     /// A statement that is kept by its text has turned out to be outdated.
     pub fn forget_reused(&mut self) {
         self.stale.extend(self.reused.drain(..).map(|one| one.name));
+        self.stale.extend(self.kept.drain(..).map(|one| one.name));
     }
 
     /// The server may have dropped any of them.

@@ -233,22 +233,20 @@ impl Pipeline {
     /// Queues the Parse and Bind of such a query. Returns the name of its statement and portal.
     pub fn bind_own(&mut self, sql: &str, params: &[Param]) -> String {
         let name = own_name();
-        let (formats, values) = params.iter().map(|param| (param.format, param.value.clone())).unzip();
-        let bind = Bind {
-            portal: name.clone().into(),
-            statement: name.clone().into(),
-            formats,
-            values,
-            results: Vec::new(),
-        };
         self.parse(
             &name,
             sql.as_bytes(),
             &Vec::from_iter(params.iter().map(|param| param.kind)),
             ReplyAction::Drop,
         );
-        self.bind(&bind, ReplyAction::Drop);
+        self.bind_params(&name, params);
         name
+    }
+
+    /// Binds one of the proxy's statements to a portal of the same name.
+    pub fn bind_params(&mut self, name: &str, params: &[Param]) {
+        let (formats, values) = params.iter().map(|param| (param.format, param.value.clone())).unzip();
+        self.bind_as(name, name, &Bind { formats, values, ..Bind::default() }, 0, ReplyAction::Drop);
     }
 
     /// Queues a Sync. The client's ReadyForQuery is built separately.

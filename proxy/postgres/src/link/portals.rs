@@ -25,6 +25,30 @@ pub enum Delivery {
     Answered,
 }
 
+/// An Execute of the unnamed portal that has arrived directly behind its Bind.
+pub struct NextExecute {
+    /// A Describe comes between them.
+    pub described: bool,
+    pub has_limit: bool,
+    /// The type of the message after it.
+    pub followed_by: u8,
+}
+
+impl NextExecute {
+    /// `next` are the bytes after the Bind.
+    pub fn at_start_of(next: &[u8]) -> Option<Self> {
+        const DESCRIBE: &[u8] = b"D\0\0\0\x06P\0";
+        const EXECUTE: &[u8] = b"E\0\0\0\x09\0";
+        let execute = next.strip_prefix(DESCRIBE).unwrap_or(next).strip_prefix(EXECUTE)?;
+        let (limit, rest) = execute.split_first_chunk::<4>()?;
+        Some(Self {
+            described: next.starts_with(DESCRIBE),
+            has_limit: *limit != [0; 4],
+            followed_by: *rest.first()?,
+        })
+    }
+}
+
 /// The proxy's portal for a locking read that has more rows.
 #[derive(Clone)]
 pub struct OwnPortal {

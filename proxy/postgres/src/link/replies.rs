@@ -205,7 +205,7 @@ impl<'a> Replies<'a> {
     /// CommandComplete, EmptyQueryResponse or PortalSuspended.
     fn completion(&mut self, message: &Message, action: ReplyAction) {
         let is_complete = message.tag == b'C';
-        let tag = command_tag(message.body());
+        let tag = if action.is_ours() { "" } else { command_tag(message.body()) };
         let passes = matches!(action, ReplyAction::Pass | ReplyAction::PassWithoutNotices);
         if let ReplyAction::Capture { .. } = action {
             self.start();

@@ -32,7 +32,7 @@ impl Rewind {
 
     fn queue(self, verb: &str, pipeline: &mut Pipeline) {
         if let Self::Savepoint(name) = self {
-            pipeline.command(&format!("{verb} \"{name}\""), ReplyAction::Drop);
+            pipeline.command(&[verb, " \"", name, "\""].concat(), ReplyAction::Drop);
         }
     }
 }

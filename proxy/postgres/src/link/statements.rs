@@ -194,6 +194,10 @@ impl Statements {
         if changes.may_deallocate_all {
             self.stop_sharing();
         }
+        // The server does not notice by itself when a new table hides an older one.
+        if statement.plan.definition.may_define {
+            self.own.forget_reused();
+        }
         let Prepares::Named { names, only_reads } = &changes.prepares else { return self.forget_all() };
         for name in names {
             let reads = *only_reads && self.reads_by_sql.len() < CAPACITY;

@@ -66,6 +66,10 @@ pub struct Reserved {
 }
 
 impl Reserved {
+    pub fn has_checks(&self) -> bool {
+        self.own_rows.is_some() || self.unplanned_rows.is_some()
+    }
+
     /// What must be checked once the statement has run.
     pub fn into_checks(self) -> impl Iterator<Item = MissCheck> {
         self.own_rows.into_iter().chain(self.unplanned_rows.map(|check| *check))

@@ -7,7 +7,7 @@
 use crate::{
     error,
     link::{Link, ReplyAction, Stop},
-    round_trip::{InSession, Place, send, side_query},
+    round_trip::{InSession, Place, read_settings, send},
     statement::Execution,
     transaction::Transaction,
 };
@@ -24,7 +24,7 @@ pub async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Result<bo
         return Ok(true);
     }
     let mark = link.resource.undecided.mark();
-    let Some(kept) = side_query(link, txn, place, KEPT, &[], 1).await?.pop() else {
+    let Some(kept) = read_settings(link, txn, place, KEPT).await?.pop() else {
         txn.snapshot_mark = mark;
         return Ok(true);
     };

@@ -2,7 +2,7 @@
 
 use crate::{
     link::{End, Link, Stop},
-    round_trip::{Place, side_query},
+    round_trip::{Place, read_settings},
     transaction::Transaction,
 };
 use atone_protocol::Xid;
@@ -22,7 +22,7 @@ pub async fn timeouts(
     txn: &mut Transaction,
     place: Place,
 ) -> Result<(Duration, Duration), Stop> {
-    let rows = side_query(link, txn, place, TIMEOUTS, &[], 1).await?;
+    let rows = read_settings(link, txn, place, TIMEOUTS).await?;
     let setting = |at| lock_wait::read("", text_at(rows.first()?, at)).ok().flatten();
     let timeout = |at| setting(at).filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX);
     Ok((setting(0).unwrap_or(link.resource.lock_wait).min(timeout(1)), timeout(2)))

@@ -13,4 +13,4 @@ pub use counting::{
     expects_counts, lacks_baseline, proves_read, queue_counts, rely_on_counts,
 };
 pub use sending::{abandon, exchange, query_after_queue, report, send, send_last, send_statements};
-pub use side_query::{InSession, Place, describe, side_query};
+pub use side_query::{InSession, Place, describe, read_settings, recurring_query, side_query};

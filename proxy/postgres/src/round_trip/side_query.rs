@@ -7,6 +7,7 @@ use crate::{
     statement::{Execution, Param, Statement, equated_value, matched_images, matching_query},
     transaction::Transaction,
 };
+use atone_proxy_backend::Version;
 use atone_proxy_base::wire::postgres::{
     Fault, HEADER, Rows, messages,
     result_rows::{ResultColumn, result_columns},
@@ -69,6 +70,55 @@ pub async fn side_query(
     let ran = run_aside(link, txn, place, &|pipeline| pipeline.query(sql, params, limit, ReplyAction::Keep))
         .await?;
     Ok(ran.map(|(ran, _)| ran.kept.concat()).unwrap_or_default())
+}
+
+/// Like [`side_query`], for a query that stays prepared while its table has this `version`.
+pub async fn recurring_query(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    sql: &str,
+    params: &[Param],
+    limit: usize,
+    version: Option<Version>,
+) -> Result<Rows, Stop> {
+    // The client's queued statements may deallocate it.
+    if place != Place::Idle {
+        send_statements(link, txn).await?;
+    }
+    let types = Vec::from_iter(params.iter().map(|param| param.kind));
+    let kept = link.statements.own.take(sql, &types, version);
+    let queue = |pipeline: &mut Pipeline| {
+        if kept.is_new {
+            pipeline.parse(&kept.name, sql.as_bytes(), &types, ReplyAction::Drop);
+        }
+        pipeline.bind_params(&kept.name, params);
+        pipeline.execute(&kept.name, limit, ReplyAction::Keep);
+        pipeline.close(b'P', &kept.name);
+    };
+    match run_aside(link, txn, place, &queue).await {
+        Ok(Some((ran, _))) => {
+            link.statements.own.put_back(kept);
+            Ok(ran.kept.concat())
+        }
+        failed => {
+            link.statements.own.close_later(kept.name);
+            failed?;
+            // An older statement may have failed only because of DDL.
+            if kept.is_new { Ok(Rows::new()) } else { side_query(link, txn, place, sql, params, limit).await }
+        }
+    }
+}
+
+/// The row of a query for the session's settings. It takes no lock and cannot fail, so it needs no savepoint.
+pub async fn read_settings(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    sql: &'static str,
+) -> Result<Rows, Stop> {
+    let place = if place == Place::Block { Place::Implicit } else { place };
+    Box::pin(recurring_query(link, txn, place, sql, &[], 1, None)).await
 }
 
 /// The columns of a statement's result, without running it. `None` if it has none, or cannot be prepared.

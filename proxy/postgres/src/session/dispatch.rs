@@ -5,7 +5,11 @@ use crate::{
     binding::run_control,
     capture::{Method, capture, choose_method, locks_plain_tables, resume},
     error,
-    execute::{refuse_statement, run_command, run_watched, write_with_rules},
+    execute::{
+        refuse_statement, run_command, run_watched,
+        stand_in::{self, StandIn},
+        write_with_rules,
+    },
     isolation::{CheckedRead, own_writes::note_plain_statement, pass_unenlisted},
     link::{End, Expected, MALFORMED, Stop},
     reserve::{Reserved, reserve},
@@ -83,8 +87,9 @@ impl Session {
         let reserved = reserve(link, txn, execution).await?;
         speculative::before_statement(link, txn, execution, reads.is_enabled()).await?;
         if link.resource.backend.mode() == Mode::Xa
-            && Box::pin(note_plain_statement(link, txn, execution)).await?
+            && let Some(tables) = Box::pin(note_plain_statement(link, txn, execution)).await?
         {
+            stand_in::open_write(link, execution, tables);
             return self.run_unchanged(Unchanged::BY_TEXT, execution, reserved).await;
         }
         match choose_method(link, txn, execution).await? {
@@ -107,7 +112,7 @@ impl Session {
         let reserved = reserve(link, txn, execution).await?;
         speculative::before_statement(link, txn, execution, reads.is_enabled()).await?;
         if link.resource.backend.mode() == Mode::Xa
-            && Box::pin(note_plain_statement(link, txn, execution)).await?
+            && Box::pin(note_plain_statement(link, txn, execution)).await?.is_some()
         {
             return self.run_unchanged(Unchanged::BY_TEXT, execution, reserved).await;
         }
@@ -151,9 +156,13 @@ impl Session {
             Box::pin(run_watched(link, txn, how.watch, execution)).await?;
             return Ok(read.buffered(link).map_or(Check::None, |read| Check::Reply(Box::new(read))));
         }
+        let stand_in = if reserved.has_checks() { None } else { StandIn::open(link, txn, execution) };
         link.open(execution);
         run_watched(link, txn, how.watch, execution).await?;
         missed_rows::note(link, txn, execution, reserved.selected.clone(), reserved.into_checks()).await;
+        if let Some(stand_in) = stand_in {
+            Box::pin(stand_in.run(link, txn, execution)).await?;
+        }
         Ok(Check::None)
     }
 

@@ -215,7 +215,7 @@ impl Session {
             (_, Subject::Query(query)) => self.on_query(message, about, query).await?,
             (_, Subject::Parse(parsed)) => on_parse(link, txn, message, parsed).await?,
             (b'P', _) => return Err(link.violated(MALFORMED)),
-            (b'B', _) => on_bind(link, txn, message)?,
+            (b'B', _) => on_bind(link, txn, message, self.reads.is_enabled())?,
             (b'D', _) if body == b"P\0" && link.portals.is_withheld(b"") => {}
             (b'D', _) if body.starts_with(b"S") => on_describe_statement(link, message),
             (b'D', _) => link.pipeline.pass(&message.frame, Expected::DescribePortal),

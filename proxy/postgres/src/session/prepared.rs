@@ -3,6 +3,7 @@
 use crate::{
     binding::{answer_bind, placeholder},
     capture::withhold_bind,
+    execute::stand_in::withhold_read,
     isolation::resolve_bound_side_effects,
     link::{Delivery, End, Expected, Link, MALFORMED, ReplyAction},
     round_trip::{count_planning, report},
@@ -44,7 +45,8 @@ pub async fn on_parse(
     Ok(())
 }
 
-pub fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message) -> Result<(), End> {
+/// `isolated`: the session may use `read_committed`.
+pub fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message, isolated: bool) -> Result<(), End> {
     let mut bind = Bind::read(message.body()).ok_or_else(|| link.violated(MALFORMED))?;
     let is_handle = link.statements.is_handle(&bind.statement);
     if is_handle {
@@ -52,6 +54,12 @@ pub fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message) -> Res
     }
     let statement = link.statements.get(&bind.statement);
     resolve_bound_side_effects(link, txn, &bind.statement, statement.as_deref());
+    if !isolated
+        && let Some(delivery) = statement.as_ref().and_then(|read| withhold_read(link, txn, read, &bind))
+    {
+        link.portals.bound(bind, statement, delivery, link.resource.undecided.mark());
+        return Ok(());
+    }
     let delivery = statement.as_ref().and_then(|statement| {
         count_planning(link, txn, statement);
         withhold_bind(link, txn, statement, &bind).or_else(|| answer_bind(link, txn, statement, &bind))

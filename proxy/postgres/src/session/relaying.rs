@@ -3,6 +3,7 @@
 use super::{Session, prepared::concerns_handle};
 use crate::{
     binding::{Relaying, relaying, trailing_tag, writes_unchecked},
+    execute::stand_in::begins_read_by_key,
     isolation::{Passage, Reads, may_have_side_effects, passage_of},
     link::{Block, End, IDLE, Link, Relay, Statements, invalid},
     round_trip::send,
@@ -268,6 +269,9 @@ fn admit_to_relay(
     if about.statements().iter().any(|statement| needs_interception(link, txn, statement))
         && logs_reads(link, txn)
     {
+        return false;
+    }
+    if matches!(about, Subject::Parse(parsed) if begins_read_by_key(link, parsed, rest)) {
         return false;
     }
     let passage = match link.settings.checks_writes {

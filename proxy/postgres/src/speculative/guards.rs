@@ -5,7 +5,7 @@ use super::reader::{SessionReader, logged, stop_of};
 use crate::{
     link::{Link, Stop},
     reserve::table_named,
-    round_trip::{Place, side_query},
+    round_trip::{Place, read_settings, side_query},
     statement::Execution,
     transaction::Transaction,
 };
@@ -37,7 +37,7 @@ pub async fn isolation(
     may_have_set: bool,
 ) -> Result<Isolation, Stop> {
     if may_have_set {
-        let rows = side_query(link, txn, place, ISOLATION, &[], 1).await?;
+        let rows = read_settings(link, txn, place, ISOLATION).await?;
         txn.reads
             .isolation_read(link.resource.rules.isolation, rows.first().and_then(|row| text_at(row, 0)))?;
     }

@@ -5,7 +5,7 @@ use crate::{
     catalog::entry_of,
     link::{End, Link, Stop},
     reserve::{compares_unreadable_column, renew_snapshot, timeouts},
-    round_trip::{InSession, Place, describe, side_query},
+    round_trip::{InSession, Place, describe, read_settings, side_query},
     statement::{Execution, Param, equated_value},
     transaction::{LoggedStatement, Transaction, may_be_plain},
 };
@@ -96,7 +96,7 @@ impl<'a> SessionReader<'a> {
     /// The isolation level of the open transaction, or else that of the next.
     pub async fn level(&mut self) -> Result<Option<String>, Stop> {
         self.has_queried = true;
-        let rows = Box::pin(side_query(self.link, self.txn, self.place, LEVEL, &[], 1)).await?;
+        let rows = read_settings(self.link, self.txn, self.place, LEVEL).await?;
         Ok(rows.first().and_then(|row| text_at(row, 0)).map(str::to_owned))
     }
 

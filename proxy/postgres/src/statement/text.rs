@@ -2,7 +2,10 @@
 
 use super::plan::{Plan, Plans, Strings, names_followed_setting};
 use atone_protocol::activity::truncate;
-use atone_proxy_base::wire::text::{may_carry_xid, mentions};
+use atone_proxy_base::wire::{
+    postgres::Bind,
+    text::{may_carry_xid, mentions},
+};
 use atone_undo_log::{
     carrier::{self, Carried},
     postgres::{Class, Counted, Hidden, MarkerValue, Multibyte, Values, control_with_values, stream},
@@ -154,6 +157,24 @@ impl Statement {
         body.contains('\'') || body.split('$').skip(1).any(is_dollar_quote)
     }
 
+    /// Whether a statement that was prepared earlier for the same body may mean the same, and the body is likely to come again.
+    pub fn has_reusable_body(&self) -> bool {
+        const MAX_LENGTH: usize = 4 << 10;
+        self.parameter_count() > 0
+            && self.body().len() <= MAX_LENGTH
+            && !self.may_have_string()
+            && !self.has_leading_hint()
+    }
+
+    /// Whether the client has declared a built-in type for each parameter, so that no DDL can change them.
+    pub fn has_fixed_types(&self) -> bool {
+        /// The server infers this type too.
+        const UNKNOWN: u32 = 705;
+        const BUILT_IN: std::ops::Range<u32> = 1..16_384;
+        self.types.len() == self.parameter_count()
+            && self.types.iter().all(|oid| BUILT_IN.contains(oid) && *oid != UNKNOWN)
+    }
+
     /// The xid tags and settings in its text.
     pub fn carried(&self) -> &Carried {
         &self.carried
@@ -223,6 +244,13 @@ impl Statement {
             None => self.plan.highest_parameter(),
         };
         highest.max(self.types.len())
+    }
+
+    /// Whether a Bind is known to have the right numbers of values and result formats. The server's error for a wrong number
+    /// describes the statement, so no other may take its place.
+    pub fn has_counts_of(&self, bind: &Bind) -> bool {
+        self.parameter_count() == bind.values.len()
+            && (bind.results.len() <= 1 || self.plan.listed_columns() == Some(bind.results.len()))
     }
 
     /// Whether its first word is one of these.

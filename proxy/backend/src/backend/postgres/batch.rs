@@ -18,12 +18,13 @@ pub(super) const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off";
 pub(super) struct Request<'a> {
     sql: Cow<'a, str>,
     params: Vec<Param<'a>>,
+    is_command: bool,
 }
 
 impl<'a> Request<'a> {
     /// The server infers the parameters of type `UNKNOWN`.
     pub fn new(sql: impl Into<Cow<'a, str>>, params: Vec<Param<'a>>) -> Self {
-        Self { sql: sql.into(), params }
+        Self { sql: sql.into(), is_command: params.is_empty(), params }
     }
 
     pub fn command(sql: impl Into<Cow<'a, str>>) -> Self {
@@ -42,7 +43,7 @@ impl Default for PreparedStatements {
 
 /// Preparing neither plans nor evaluates, so it runs no code.
 async fn prepare(client: &Connection, request: &Request<'_>) -> Result<Option<Statement>, Error> {
-    if request.params.is_empty() {
+    if request.is_command {
         return Ok(None);
     }
     let key = (request.sql.to_string(), request.params.iter().map(|(_, kind)| kind.oid()).collect());
@@ -80,6 +81,16 @@ async fn run(client: &Connection, requests: &[Request<'_>]) -> Result<Vec<Vec<Ro
 }
 
 impl Session {
+    /// Like [`Self::query`], for a query that stays prepared.
+    pub async fn recurring_query(
+        &mut self,
+        sql: &str,
+        params: &[Param<'_>],
+    ) -> Result<Vec<Row>, BackendError> {
+        let request = Request { sql: sql.into(), params: params.to_vec(), is_command: false };
+        Ok(self.batch(&[request]).await?.pop().unwrap_or_default())
+    }
+
     /// The rows of each request, or the first error. In a transaction, nothing runs after an error but ROLLBACK.
     pub async fn batch(&mut self, requests: &[Request<'_>]) -> Result<Vec<Vec<Row>>, BackendError> {
         let client = self.ask();

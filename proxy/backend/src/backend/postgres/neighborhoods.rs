@@ -93,6 +93,17 @@ impl Postgres {
         }
     }
 
+    /// Whether every relation of this name is a table with a unique key among `columns`, which are in lower case.
+    #[dyn_future]
+    pub async fn has_key_among(&self, name: &str, columns: &[String]) -> Result<bool, BackendError> {
+        const QUERY: &str = "SELECT FROM pg_class c WHERE c.relname = $1::name AND c.relkind NOT IN ('i', 'I', 'c') \
+            HAVING bool_and(c.relkind = 'r' AND NOT c.relhassubclass AND EXISTS ( \
+                SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indpred IS NULL \
+                AND i.indkey::int2[] <@ ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = c.oid AND lower(attname) = ANY ($2))))";
+        let (mut session, _) = self.query_connection().await?;
+        Ok(!session.query(QUERY, &[(&name, Type::TEXT), (&columns, Type::TEXT_ARRAY)]).await?.is_empty())
+    }
+
     async fn reload(self: Arc<Self>, name: String, asked: Instant, before: Option<Loaded>) {
         match self.load_neighborhood(&name, asked, before).await {
             Ok(loaded) => {
@@ -117,7 +128,7 @@ impl Postgres {
         let mut versions = Vec::new();
         {
             let (mut session, _) = self.query_connection().await?;
-            for row in session.query(RELATIONS, &[(&name, Type::TEXT)]).await? {
+            for row in session.recurring_query(RELATIONS, &[(&name, Type::TEXT)]).await? {
                 let oid = session.finish(row.try_get(0))?;
                 versions.push((oid, session.schema_version(oid).await?));
             }

@@ -75,7 +75,7 @@ impl Postgres {
     pub async fn refresh_side_effects(&self) -> Result<(), BackendError> {
         let begun = Instant::now();
         let (mut session, _) = self.query_connection().await?;
-        let rows = session.query(&format!("{CHECKED} {VERSION}"), &[]).await?;
+        let rows = session.recurring_query(&format!("{CHECKED} {VERSION}"), &[]).await?;
         let version: String = session.finish(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())?;
         if self.side_effects.read().unwrap_or_else(PoisonError::into_inner).version == version {
             self.partition_names.checked(begun);

@@ -42,7 +42,7 @@ impl Postgres {
         const WAITS: &str = "SELECT w.pid, b.pid FROM (SELECT DISTINCT pid FROM pg_locks WHERE NOT granted) w \
             CROSS JOIN LATERAL unnest(pg_blocking_pids(w.pid)) AS b(pid) WHERE w.pid IS NOT NULL AND b.pid <> 0";
         let (mut session, _) = self.query_connection().await?;
-        let rows = session.query(WAITS, &[]).await?;
+        let rows = session.recurring_query(WAITS, &[]).await?;
         let pair = |row: &Row| Ok::<_, Error>((row.try_get(0)?, row.try_get(1)?));
         let waits: Result<Vec<(i32, i32)>, _> = rows.iter().map(pair).collect();
         let number = |pid: i32| u64::try_from(pid).ok();
@@ -83,6 +83,7 @@ impl Postgres {
         for branches in branches.chunks(BRANCHES_PER_DELETE) {
             let (xids, numbers) = columns(branches);
             let params = [(&xids as _, Type::TEXT_ARRAY), (&numbers as _, Type::INT8_ARRAY)];
+            // It is planned for each batch, because the table's size changes quickly.
             session.execute(&delete, &params).await?;
         }
         Ok(primary)

@@ -13,6 +13,7 @@
 //!
 //! The parts that only some sessions need, such as the conditions for `read_committed`, are made when the first one asks.
 
+mod by_key;
 mod definition;
 mod effects;
 mod fences;
@@ -23,7 +24,7 @@ mod traits;
 
 use super::first_word::first_word;
 use atone_protocol::activity::MAX_TEXT;
-use atone_proxy_backend::Entry;
+use atone_proxy_backend::{Entry, Postgres};
 use atone_proxy_base::{
     plan_cache::{PlanCache, PlanMetrics},
     wire::text::{mentions, mentions_atone},
@@ -45,6 +46,7 @@ use atone_undo_log::{
     template::Lexed,
     token::Kind,
 };
+use by_key::EquatedColumns;
 pub use definition::Definition;
 pub use effects::Effects;
 pub use fences::Need;
@@ -129,6 +131,8 @@ struct OnDemand {
     highest_parameter: OnceLock<usize>,
     expected_rows: OnceLock<Option<ExpectedRows>>,
     conditions: OnceLock<Option<Conditions>>,
+    equated_columns: OnceLock<Option<Arc<EquatedColumns>>>,
+    listed_columns: OnceLock<Option<usize>>,
     table_names: OnceLock<Vec<String>>,
     table_uses: UsesCache<()>,
     comparisons: OnceLock<Comparisons>,
@@ -222,6 +226,17 @@ impl Plan {
     /// The conditions by which it chooses the rows of each table. `None` if they are not understood.
     pub(crate) fn conditions(&self) -> Option<&Conditions> {
         self.on_demand.conditions.get_or_init(|| conditions(&self.sql, self.standard_strings())).as_ref()
+    }
+
+    /// Whether the statement is known to name one row of its only table by a unique key.
+    pub(crate) fn is_by_key(&self, backend: &Arc<Postgres>) -> bool {
+        let columns = self.on_demand.equated_columns.get_or_init(|| EquatedColumns::of(self.conditions()?));
+        columns.as_ref().is_some_and(|columns| columns.have_key(backend))
+    }
+
+    /// The number of result columns, if the statement is a SELECT that lists them by name.
+    pub(crate) fn listed_columns(&self) -> Option<usize> {
+        *self.on_demand.listed_columns.get_or_init(|| by_key::listed_columns(self.sql.as_bytes()))
     }
 
     /// The names of the tables that it reads, updates or deletes from, in lower case and without their schemas.

@@ -1,0 +1,163 @@
+//! A tagged statement by key stays prepared. Its replies equal those of a direct connection, whatever DDL does meanwhile.
+
+use crate::case::schema;
+use atone_tests::postgres::script::play_in;
+use atone_tests::postgres::{PgFixture, PgSchema, Raw};
+use atone_tests::servers::{Kind, Proxy, atone::Section, binaries::Profile};
+use std::time::{Duration, Instant};
+
+const TABLES: &str = r#"CREATE TABLE kept_item (id int PRIMARY KEY, n int, note text, list text[], raw bytea);
+    INSERT INTO kept_item VALUES (1, 5, 'a "b", (c) \ é', '{"x y",NULL}', '\x00ff'), (2, NULL, '', '{}', ''), (3, 5, 'plain', NULL, NULL);
+    CREATE TABLE sale (id serial PRIMARY KEY)"#;
+const READ: &str = "SELECT n, i.note AS \"a, b\", list, raw FROM kept_item i WHERE id = $1";
+
+/// A session through the proxy, and a direct one.
+struct Sessions {
+    app: Raw,
+    direct: Raw,
+}
+
+impl Sessions {
+    async fn open(schema: &PgSchema<'_>) -> Self {
+        Self { app: schema.raw(true).await.unwrap().gathering(), direct: schema.raw(false).await.unwrap() }
+    }
+
+    async fn new_tag(&mut self) -> String {
+        format!("/*atone_xid='{}'*/", self.app.one("SELECT atone_create()").await.unwrap())
+    }
+
+    async fn compare(&mut self, script: &str) {
+        let expected = play_in(&mut self.direct, script).await.unwrap();
+        assert_eq!(play_in(&mut self.app, script).await.unwrap(), expected);
+    }
+
+    /// How often statements with this text have run without being planned.
+    async fn unplanned_runs(&mut self, text: &str) -> u32 {
+        let count = format!(
+            "SELECT coalesce(sum(generic_plans), 0) FROM pg_prepared_statements WHERE strpos(statement, '{text}') > 0"
+        );
+        self.app.one(&count).await.unwrap().parse().unwrap()
+    }
+
+    /// Repeats the read until the proxy has looked up its key, and the server has settled on one plan.
+    async fn repeat_until_prepared(&mut self) {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let before = self.unplanned_runs(READ).await;
+        while self.unplanned_runs(READ).await <= before {
+            assert!(Instant::now() < deadline, "the read is planned each time");
+            let tag = self.new_tag().await;
+            self.compare(&read(&tag, "1")).await;
+        }
+    }
+}
+
+fn read(tag: &str, values: &str) -> String {
+    format!("P - [23] {tag} {READ}\nB - - {values}\nD P -\nE -\nS")
+}
+
+#[tokio::test]
+async fn a_read_by_key_is_planned_once_and_replies_as_the_server_does() {
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "stand_in_replies", TABLES).await;
+        let mut sessions = Sessions::open(&schema).await;
+        sessions.repeat_until_prepared().await;
+        let before = sessions.unplanned_runs(READ).await;
+        let mut runs = 0;
+        for (begin, end) in [
+            ("", ""),
+            ("Q BEGIN", "Q COMMIT"),
+            ("Q BEGIN\nQ INSERT INTO sale DEFAULT VALUES @", "Q ROLLBACK"),
+        ] {
+            for key in ["1", "2", "3", "4", "\\N"] {
+                for formats in ["", " > 1", " > 1 0 0 1"] {
+                    let tag = sessions.new_tag().await;
+                    let read = read(&tag, &format!("{key}{formats}"));
+                    sessions.compare(&format!("{}\n{read}\n{end}", begin.replace('@', &tag))).await;
+                    runs += 1;
+                }
+            }
+        }
+        let tag = sessions.new_tag().await;
+        sessions.compare(&format!("P named [23] {READ} {tag}\nS\nB - named 1 > 0 1 1 0\nE -\nS")).await;
+        assert_eq!(sessions.unplanned_runs(READ).await, before + runs + 1, "{kind:?}");
+
+        for wrong in ["one", "1 | 2", "1 > 0 1"] {
+            let failing = read(&tag, wrong);
+            sessions.compare(&format!("{failing}\nQ BEGIN\n{failing}\n{failing}\nQ ROLLBACK")).await;
+        }
+        for _ in 0..10 {
+            sessions
+                .compare(&format!("P - [23] SELECT id FROM kept_item WHERE n = $1 {tag}\nB - - 5\nE -\nS"))
+                .await;
+        }
+        assert_eq!(sessions.unplanned_runs("WHERE n =").await, 0, "{kind:?}: it is not by key");
+    }
+}
+
+#[tokio::test]
+async fn ddl_past_the_proxy_changes_no_reply_inside_a_block() {
+    for kind in Kind::postgres_versions() {
+        for ddl in [
+            "ALTER TABLE kept_item ALTER n TYPE numeric(6, 2)",
+            "ALTER TABLE kept_item ALTER note TYPE varchar(50)",
+            "ALTER TABLE kept_item ALTER id TYPE text",
+            "ALTER TABLE kept_item DROP raw",
+            "ALTER TABLE kept_item DROP CONSTRAINT kept_item_pkey; INSERT INTO kept_item VALUES (1, 6)",
+            "REVOKE ALL ON kept_item FROM CURRENT_USER",
+            "CREATE TABLE shop_stand_in_front.kept_item (LIKE kept_item INCLUDING ALL); INSERT INTO shop_stand_in_front.kept_item VALUES (1, 7)",
+        ] {
+            schema(kind, "stand_in_front", "").await;
+            let schema = schema(kind, "stand_in_ddl", TABLES).await;
+            let mut sessions = Sessions::open(&schema).await;
+            sessions.compare("Q SET search_path = shop_stand_in_front, shop_stand_in_ddl").await;
+            sessions.repeat_until_prepared().await;
+
+            let tag = sessions.new_tag().await;
+            sessions.compare(&format!("Q BEGIN\nQ INSERT INTO sale DEFAULT VALUES {tag}")).await;
+            schema.direct().await.batch_execute(ddl).await.unwrap();
+            sessions.compare(&format!("{}\n{}\nQ ROLLBACK", read(&tag, "1 > 1"), read(&tag, "1"))).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_statements_of_an_xa_branch_stay_prepared() {
+    const STATEMENTS: [&str; 3] = [
+        "SELECT n FROM kept_item WHERE id = $1 FOR UPDATE",
+        "UPDATE kept_item SET n = n + 1 WHERE id = $1",
+        "INSERT INTO sale VALUES ($1 + 100)",
+    ];
+    for kind in Kind::postgres_versions() {
+        let mut fixture = PgFixture::private(kind);
+        let section = [Section::new(kind.resource(), &fixture.database(kind).url(), "mode = \"xa\"")];
+        fixture.proxy =
+            Proxy::launch(Profile::Debug, Some(&fixture.coordinator.grpc()), &section, "").unwrap();
+        let schema = fixture.schema(kind, "stand_in_xa", TABLES).await;
+        let mut sessions = Sessions::open(&schema).await;
+        let branch = |tag: &str, end: &str| {
+            let statements = STATEMENTS.map(|sql| format!("P - [23] {sql} {tag}\nB - - 1\nD P -\nE -\nS"));
+            format!("Q BEGIN\n{}\nQ {end}", statements.join("\n"))
+        };
+        let deadline = Instant::now() + Duration::from_secs(60);
+        for sql in STATEMENTS {
+            while sessions.unplanned_runs(sql).await == 0 {
+                assert!(Instant::now() < deadline, "{kind:?} plans this each time: {sql}");
+                let tag = sessions.new_tag().await;
+                sessions.compare(&branch(&tag, "ROLLBACK")).await;
+            }
+        }
+
+        sessions.direct.query("ALTER TABLE kept_item ALTER n TYPE numeric(6, 2)").await.unwrap();
+        let tag = sessions.new_tag().await;
+        sessions.compare(&branch(&tag, "ROLLBACK")).await;
+        for (decision, n) in [("rollback", "5.00"), ("commit", "6.00")] {
+            let xid = sessions.app.one("SELECT atone_create()").await.unwrap();
+            play_in(&mut sessions.app, &branch(&format!("/*atone_xid='{xid}'*/"), "COMMIT")).await.unwrap();
+            sessions.app.one(&format!("SELECT atone_{decision}('{xid}')")).await.unwrap();
+            assert_eq!(
+                sessions.direct.one("SELECT n FROM kept_item WHERE id = 1 FOR UPDATE").await.unwrap(),
+                n
+            );
+        }
+    }
+}
