@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-const MAX_DELAY: Duration = Duration::from_millis(10);
+/// On a network, the next awaited event of a transaction is a few round trips away. A shorter delay would often just miss it.
+const MAX_DELAY: Duration = Duration::from_millis(25);
 /// This many events and messages are worth a frame.
 const MAX_DEFERRED: usize = 256;
 
