@@ -208,6 +208,7 @@ impl Row {
     }
 
     /// The total size of its values, in bytes.
+    #[inline]
     pub fn size(&self) -> usize {
         self.0.iter().flatten().map(|value| value.len()).sum()
     }

@@ -1,7 +1,7 @@
 //! What each client session is doing, for operators: `atone sessions` and the details of branches.
 
 use atone_protocol::{
-    BranchId, Xid,
+    BranchId, WhenWoken, Xid,
     activity::{
         Details, MAX_SESSIONS, MAX_STATEMENTS, MAX_TEXT, Origin, SessionInfo, SessionRequest, TraceParent,
         truncate,
@@ -14,6 +14,7 @@ use atone_undo_log::{
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
+    pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Instant,
 };
@@ -188,8 +189,12 @@ impl Activity {
     }
 
     /// Runs the session. `None`: an operator has killed it. Like a crash of the proxy, that is safe at any point.
-    pub fn until_killed<F: Future>(&self, session: F) -> impl Future<Output = Option<F::Output>> {
-        self.killed.run_until_cancelled(session)
+    pub async fn until_killed<F: Future>(&self, session: Pin<Box<F>>) -> Option<F::Output> {
+        tokio::select! {
+            biased;
+            () = WhenWoken::new(self.killed.cancelled()) => None,
+            end = session => Some(end),
+        }
     }
 
     /// Whether it has a statement or a transaction in progress.

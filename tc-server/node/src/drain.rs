@@ -1,6 +1,7 @@
 //! The only place that spawns tasks, apart from those of one gRPC call (the log writer is a thread). Every task has a name
 //! and ends before `drain` returns.
 
+use atone_protocol::WhenWoken;
 use std::future::Future;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -68,10 +69,10 @@ impl Spawner {
     /// Completes when the drain begins.
     pub fn stopped(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut stop = self.stop.clone();
-        async move {
+        WhenWoken::new(async move {
             // An error means that the drain itself is gone: stop as well.
             let _ = stop.wait_for(|stop| *stop).await;
-        }
+        })
     }
 }
 

@@ -32,6 +32,7 @@ pub mod tls;
 pub mod undecided;
 pub mod view;
 pub mod wall_clock;
+mod when_woken;
 
 pub use atone_dyn_future::dyn_future;
 pub use client::{CallError, Client, ClientOptions, DeadlockRequests, Tasks};
@@ -43,6 +44,7 @@ pub use messages::{
     Task, TaskId, TaskKind, TaskOutcome, UndoMark,
 };
 pub use status::{Refusal, TxStatus};
+pub use when_woken::WhenWoken;
 
 /// The generated wire messages.
 #[allow(missing_docs, clippy::all)]

@@ -220,8 +220,10 @@ impl Operands {
     }
 }
 
+#[inline(always)]
 fn is_any(sql: &[u8], token: Token, words: &[&str]) -> bool {
-    words.iter().any(|word| token.is_word(sql, word))
+    let text = token.text(sql);
+    token.kind == Kind::Word && words.iter().any(|word| text.eq_ignore_ascii_case(word.as_bytes()))
 }
 
 /// Whether a string may name Atone's schema, its undo table or one of its settings. The analysis must see such a string.

@@ -249,6 +249,7 @@ impl Binding {
             }
         };
         tokio::select! {
+            biased;
             () = bound.rollback.signalled() => {}
             () = poll => {}
         }

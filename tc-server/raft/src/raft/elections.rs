@@ -5,7 +5,7 @@
 
 use super::Vote;
 use super::message::{PeerReply, VoteReply, VoteRequest};
-use super::node::{Metrics, Node, has_others};
+use super::node::{Metrics, Node, SOLE_LEADER_PAUSE, has_others};
 use atone_protocol::dyn_future;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -85,7 +85,7 @@ impl Node {
         let random = |range: RangeInclusive<u64>| range.start() + rng() % (range.end() - range.start() + 1);
         let (mut silent, mut due, mut lost, mut has_longer_log) = (0, random(ELECTION_TIMEOUT), 0, false);
         loop {
-            tokio::time::sleep(STEP).await;
+            tokio::time::sleep(if self.leads_alone() { SOLE_LEADER_PAUSE } else { STEP }).await;
             match self.observe() {
                 Observation::Stable => {
                     (silent, due, lost, has_longer_log) = (

@@ -38,6 +38,8 @@ use tokio::time::Instant;
 pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_millis(900);
 const QUORUM_GRACE: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often the only voter looks whether it has got others. Until then it can neither lose a quorum nor need an election.
+pub(super) const SOLE_LEADER_PAUSE: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// The settings of a node.
@@ -303,10 +305,18 @@ impl Node {
                 no_quorum_since = None;
             }
             // The metrics change several times with each write. Only the end of the term needs a prompt look.
-            if tokio::time::timeout(POLL_INTERVAL, leadership_lost(&self.raft, term)).await.is_ok() {
+            let pause = if self.leads_alone() { SOLE_LEADER_PAUSE } else { POLL_INTERVAL };
+            if tokio::time::timeout(pause, leadership_lost(&self.raft, term)).await.is_ok() {
                 return;
             }
         }
+    }
+
+    /// Whether this node leads as the only voter.
+    pub(super) fn leads_alone(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let now = metrics.borrow_watched();
+        now.state == ServerState::Leader && !has_others(&now)
     }
 
     /// Whether this node believes that it leads in this term.
