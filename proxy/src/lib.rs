@@ -1,7 +1,7 @@
 //! Atone's database proxy.
 //!
 //! This crate is the process: start, reload, listeners, health, `doctor` and the embedded coordinator. The sessions and all that they
-//! need are in the crates below it; see `docs/architecture.md`.
+//! need are in the crates below it; see `docs/contributing/architecture.md`.
 
 // The compiler follows nested futures to prove that they are `Send`.
 #![recursion_limit = "256"]

@@ -9,7 +9,7 @@ use atone_tests::wait;
 pub struct ClientView {
     pub xid: String,
     pub reported: Option<String>,
-    /// Whether a crash may have lost the transaction. The coordinator answers a begin before it logs it (docs/protocol.md,
+    /// Whether a crash may have lost the transaction. The coordinator answers a begin before it logs it (docs/contributing/protocol.md,
     /// "Begin"). False once the client has seen a branch commit or an outcome, because both follow the begin in the log.
     pub may_be_unlogged: bool,
 }

@@ -1,4 +1,4 @@
-//! Checks the invariants of `docs/architecture.md` by reading the sources.
+//! Checks the invariants of `docs/contributing/architecture.md` by reading the sources.
 
 mod imports;
 
@@ -294,7 +294,7 @@ fn units_and_images_start_what_is_built() {
 
 #[test]
 fn the_architecture_page_names_only_files_and_functions_that_exist() {
-    let page = fs::read_to_string(root().join("docs/architecture.md")).expect("the page");
+    let page = fs::read_to_string(root().join("docs/contributing/architecture.md")).expect("the page");
     let paths: Vec<&str> =
         page.split('`').filter(|text| text.contains('/') && text.ends_with(".rs")).collect();
     assert!(!paths.is_empty(), "the page names no files");
