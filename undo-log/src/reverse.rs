@@ -1,4 +1,9 @@
 //! Plans an undo: the dirty-write check, and the reverse statements in order.
+//!
+//! Reverse SQL writes only changed columns and timestamps. A step that a key blocks waits for the others. Before a row
+//! is deleted or moved, its cascading children are looked for under lock.
+//!
+//! A moved row is moved back by `UPDATE`, so that references by another key survive.
 
 mod merged;
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Signed undo records. Applications insert their own undo records, and the service account applies them, so it must
 //! not trust a row of the undo table by itself.
 //!
-//! Format: the version byte 4, an HMAC-SHA-256, and a record of version 1 to 3. The HMAC covers the xid, the branch id,
+//! Format: the version byte 4, an HMAC-SHA-256, and a record of another version. The HMAC covers the xid, the branch id,
 //! the resource name and that record. Its key is kept by the coordinator, with the branch.
 
 use atone_protocol::{BranchId, UndoKey, Xid};

@@ -1,4 +1,8 @@
 //! Runs the steps of an undo in an order that unique and foreign keys allow.
+//!
+//! On MySQL and MariaDB, an undo turns foreign key checks off only when no order of its steps works, as with cycles and
+//! cascaded key updates. It then checks the references itself, except those that phase one found already broken. On
+//! MariaDB it ignores `CHECK` constraints, which a stored row may violate.
 
 use super::restore::{Stop, Undo};
 use super::triggers;

@@ -1,4 +1,7 @@
 //! TLS towards databases: certificate verification for each `sslmode`.
+//!
+//! The service account's TLS on PostgreSQL does not use `tokio-postgres-rustls`. That crate has no channel binding for
+//! certificates signed with ECDSA and SHA-512.
 
 use crate::config::{ServerTls, SslMode};
 use aws_lc_rs::digest;

@@ -1,6 +1,13 @@
 //! Writes whose keys are not literals: an UPDATE of key columns, or an INSERT that computes its keys or mixes
 //! given and generated ones. The rows are read right after the statement. Any mismatch rolls the local
 //! transaction back.
+//!
+//! Computed keys are verified, not trusted. No row has them before the statement, and afterwards exactly as many as
+//! were written. This holds under any `sql_mode` or conversion.
+//!
+//! Generated keys of a mixed `INSERT` are the numbers from the first generated one that were not given explicitly. If
+//! another session's row falls among them, the statement fails. With MariaDB's `RETURNING`, `SELECT LAST_INSERT_ID()`
+//! goes in the same message.
 
 use super::{
     images,

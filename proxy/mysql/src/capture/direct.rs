@@ -1,5 +1,8 @@
 //! Captures a write to one table whose rows are known in advance: reads the before images, runs the statement, and
 //! compares the row counts.
+//!
+//! Rows are counted. Captured rows stay locked, so an equal count means an equal set. A statement that could pick other
+//! rows a second time (`LIMIT`, subqueries, variables) runs on the captured keys instead.
 
 use super::{
     by_key::{capture_by_key, capture_locked_row, captures_by_key},

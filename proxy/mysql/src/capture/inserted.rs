@@ -3,6 +3,13 @@
 //!
 //! The rows that it may overwrite are locked first. Afterwards its rows are found by their unique values or by their
 //! generated numbers. The server's count of written rows shows that there are no others.
+//!
+//! An upsert locks only the values that exist. At REPEATABLE READ, a locking read of a missing value locks a gap, and
+//! two upserts of new keys would deadlock. So the service account looks first, at READ UNCOMMITTED and without locks.
+//!
+//! A row that turns up only after the statement is new unless it is in the committed data. The session has locked it,
+//! so the committed version is its exact before image. That covers a concurrent insert of the same key, and other
+//! sessions' numbers among generated ones.
 
 use super::{
     cascades::{Written, find_moved_children, watch_with_children},

@@ -1,4 +1,6 @@
 //! Runs a local write, and reads the keys of its rows in the same round trip.
+//!
+//! A row named by integer literals is not read at all, because the literals are its lock key.
 
 use super::{
     batch::{Batch, KeyedOutcome},

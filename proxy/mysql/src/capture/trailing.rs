@@ -1,4 +1,7 @@
 //! Queries pipelined after a local write: its diagnostics, and the keys that it gave to rows.
+//!
+//! New unique and foreign-key values are read by key. Reading them by the original condition could deadlock at
+//! SERIALIZABLE.
 
 use super::{computed_keys::resolved_keys, job::Job};
 use crate::{

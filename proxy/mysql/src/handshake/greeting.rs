@@ -1,5 +1,8 @@
 //! The connection handshake. The greeting and the client's response pass through, so the database checks the
 //! credentials. The proxy negotiates only TLS and compression.
+//!
+//! A client's TLS request is read without reading ahead, because MySQL clients send the start of the handshake right
+//! behind it.
 
 use super::{
     access::tls_required,

@@ -5,6 +5,9 @@
 //!
 //! A read that names its row by key runs once, with added columns that identify the row, and its reply is held back. For any
 //! other read a key query takes the same row locks first. The rows that the read then returns are counted against it.
+//!
+//! A read that could find other rows a moment later is restricted to the keys of its key query. It uses their index, so
+//! that the server does not lock every row.
 
 use crate::{
     link::{Command, HeldReply, Link},

@@ -2,6 +2,8 @@
 //!
 //! The service account holds them while the statement runs, so the statement leaves no lock on them. A write may also scan
 //! its table before it runs its subquery, and would wait for that hold. So its text excludes the rows by key as well.
+//!
+//! The service account releases the rows when any session waits for them.
 
 use super::{
     lookups::{Lookup, Lookups},

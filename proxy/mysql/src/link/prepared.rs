@@ -2,6 +2,9 @@
 //!
 //! An execution names its statement only by an id, may omit the types that an earlier one sent, and may have had parameters
 //! sent ahead as long data. The proxy keeps all three, because it needs the values to capture a write.
+//!
+//! A prepared write is refused if the schema or `sql_mode` may have changed, because the server would run its old
+//! meaning.
 
 use super::{
     command::Command,

@@ -1,4 +1,7 @@
 //! Confirms predicted settings in the round trip of a local write, so that they cost no round trip of their own.
+//!
+//! The message starts with a query that fails on a mismatch, so the write never runs under settings that the proxy has
+//! not expected.
 
 use super::{
     command::{Command, End},

@@ -1,4 +1,6 @@
 //! Statements that the proxy prepares on the client's connection, to check a text without running it or to get binary rows.
+//!
+//! Text that the proxy cannot parse is prepared but never run, so that a syntax error is the server's own.
 
 use super::{
     command::{Command, End},

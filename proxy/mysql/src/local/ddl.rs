@@ -2,6 +2,11 @@
 //!
 //! It waits in the lock queue (`atone_proxy_txn::isolation::ddl_queue`). Unless it is additive, an undo might not find its rows after it, so
 //! it runs behind a fence.
+//!
+//! Additive DDL waits in the proxy, not in the database. There it would block the service account's reads, which open
+//! branches need to commit.
+//!
+//! `LOCK TABLES` cannot replace the fence. It would stop readers, and the undos that the DDL waits for.
 
 use super::check::check_so_far;
 use crate::{

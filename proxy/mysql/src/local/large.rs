@@ -1,4 +1,6 @@
 //! Large commands outside global transactions, which are buffered only if necessary.
+//!
+//! Large statements are buffered even with `local_writes = "pass"`, because a tag may be at the very end.
 
 use super::{
     commit::finish_relayed,

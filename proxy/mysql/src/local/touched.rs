@@ -7,6 +7,9 @@
 //!    differs between READ COMMITTED and READ UNCOMMITTED, and locked if SKIP LOCKED skips it.
 //! 2. The session tries to lock each of them with NOWAIT. That fails if the row is another transaction's.
 //! 3. The service account looks at the rest again, because the other transaction may have ended in between.
+//!
+//! Step 2 uses NOWAIT because a plain read could use an old snapshot, and the servers' own lists of locks are
+//! incomplete.
 
 use super::skipped_duplicates::is_computed_value;
 use crate::{

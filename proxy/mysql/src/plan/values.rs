@@ -2,6 +2,9 @@
 //!
 //! A value is a literal of the text, or a parameter of a prepared statement. After this module the stages cannot tell them apart,
 //! which is why both kinds of statement share one plan.
+//!
+//! Parameters become typed literals in image queries, so one path serves text and prepared statements. The client's
+//! execute is forwarded unchanged.
 
 use super::sql::Sql;
 use crate::settings::Settings;

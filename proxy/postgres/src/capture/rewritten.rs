@@ -1,4 +1,7 @@
 //! The rewritten statement, and the messages that run it in place of the client's.
+//!
+//! PostgreSQL 18 returns old values directly, unless the client has its own `RETURNING`, whose error positions would
+//! shift.
 
 use super::planning::is_reusable;
 use crate::{

@@ -2,6 +2,9 @@
 //!
 //! Where only a table is known to be written, the table is checked. If some of its rows are locked, it is searched for the rows that
 //! were really written. DDL is checked by the table locks that it holds.
+//!
+//! The tables that DDL has locked ACCESS EXCLUSIVE include those of its cascades and partitions, and the locks keep the
+//! check's answer true.
 
 use super::{
     evidence::Evidence,

@@ -4,6 +4,9 @@
 //! In a global transaction this is phase one (`branch`): complete the images, register the branch with its lock keys, then insert the
 //! undo record and commit in one round trip. Outside one it is only a check that no written row has a global lock (`local`). The
 //! session holds its row locks throughout, so no global transaction can take the rows in between.
+//!
+//! Deferred constraints fire before Register, through `SET CONSTRAINTS ALL IMMEDIATE`. Their writes are then captured,
+//! and their failure is definite.
 
 mod behind_ddl;
 mod branch;

@@ -1,6 +1,9 @@
 //! Finds the tables of the DDL in a Query or Bind, and in the routines that it calls, and takes its turn on them.
 //!
 //! The text cannot show all tables, so those that the transaction has locked are checked again at its commit.
+//!
+//! DDL in a function is predicted from its body. Running the function again after a conflict could repeat effects that
+//! a rollback leaves.
 
 use super::turns::{Kind, Turns, Wanted};
 use crate::{

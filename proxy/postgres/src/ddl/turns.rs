@@ -3,6 +3,9 @@
 //! DDL keeps its table locks until the commit, and no undo can run there meanwhile. A later statement of the same migration could
 //! therefore not wait for a global transaction that needs one of those tables. So a migration first closes the whole database: the
 //! present global transactions finish, and new ones wait briefly.
+//!
+//! A smaller closure would not do, because the migration's later statements are not known when it takes its first table
+//! lock. The closure is brief, so that a long migration does not stop unrelated tables.
 
 use crate::{catalog::backend_of, link::Link};
 use atone_protocol::{CallError, FENCE};

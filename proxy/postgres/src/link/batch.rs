@@ -4,6 +4,9 @@
 //! whether anything has run before it may send a Sync of its own, or roll a statement back by failing the transaction.
 //!
 //! A simple Query normally ends a batch too. From PostgreSQL 18 on it does not if it follows an Execute outside a block.
+//!
+//! A Sync directly after such a Query commits nothing. The proxy detects that rollback, and reports the branch as
+//! failed. Errors thus come earlier than without the proxy, never later.
 
 use super::block::Block;
 

@@ -1,6 +1,9 @@
 //! Records the keys of a local write, for the lock check at its commit.
 //!
 //! Nothing is registered, and a write that cannot be captured is not refused. Its whole table is marked instead.
+//!
+//! That is the case where RETURNING would change what the client sees: with views, rules or row security, or without
+//! the SELECT privilege.
 
 use super::returned::{Returned, folds_of, keys_of};
 use crate::{

@@ -2,6 +2,9 @@
 //!
 //! A baseline precedes the first statement that may write unseen, and the counts are read again before anything that would commit
 //! its writes or separate them from later ones. Both queries travel with the client's statements.
+//!
+//! Counters are read before the first Bind that may write, and at each savepoint. The planner runs functions too, and
+//! counters include undone work.
 
 use super::sending::{report, send, send_statements};
 use crate::{

@@ -1,4 +1,6 @@
 //! Runs the queue, and fails or rolls back the local transaction in order with it.
+//!
+//! Atone's errors abort the server's transaction too, so that client and server agree on its state.
 
 use crate::{
     link::{End, Held, Link, ReplyAction, Stop},

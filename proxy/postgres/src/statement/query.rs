@@ -1,4 +1,8 @@
 //! Splits a simple Query into statements, as the server would.
+//!
+//! A multi-statement text is split only if each part reads as it did in the whole. The server parses all of it under
+//! the initial `standard_conforming_strings` and `client_encoding`. Where a statement cares about the implicit block,
+//! the proxy adds its own `BEGIN`.
 
 use super::{
     plan::{ENCODING, Plans, STRINGS, Strings, has_inner_semicolon},

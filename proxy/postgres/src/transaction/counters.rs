@@ -6,6 +6,8 @@
 //!
 //! A global transaction reads the counts of all tables, since they prove that its capture is complete. A local write reads only
 //! those of the tables that its triggers and cascades can reach.
+//!
+//! Foreign tables have no counts, so a write to one is detected by its table lock.
 
 use crate::catalog::FIRST_USER_OID;
 use atone_proxy_base::wire::postgres::{Row, text_at};

@@ -2,6 +2,9 @@
 //!
 //! It uses KILL QUERY or a cancel request. The session and the interrupter share a gate, so that no other
 //! statement is ever hit.
+//!
+//! Interrupting a statement is confirmed first. The proxy checks that the wait still exists, and holds the session so
+//! that the `KILL QUERY` or cancel request hits nothing else. Only its own cancellations count as deadlocks.
 
 use std::{future::Future, pin::Pin};
 use tokio::sync::Mutex;

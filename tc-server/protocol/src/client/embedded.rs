@@ -6,6 +6,9 @@
 //!
 //! There is still a stream, in the sense that it starts with a hello and that reservations end with it. When it is
 //! replaced, each caller repeats its own request.
+//!
+//! A hand-over to another task would cost more than most calls. A request that waits gets a task so that a commit
+//! outlives its caller.
 
 use super::connection::Outgoing;
 use super::{Client, LogPosition};

@@ -2,6 +2,9 @@
 //!
 //! openraft's timer hears only Raft's own messages, and would replace a leader that is merely busy. This one also hears
 //! `heartbeats`. It lets a node that has applied its log stand before one that has not, because only the first can serve at once.
+//!
+//! openraft's heartbeats go out every 0.2 s, a follower's lease lasts 0.7 s, and an election starts after 0.9 to 1.25 s
+//! of silence.
 
 use super::Vote;
 use super::message::{PeerReply, VoteReply, VoteRequest};

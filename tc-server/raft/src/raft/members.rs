@@ -2,6 +2,9 @@
 //!
 //! A new node catches up as a learner before it becomes a voter, so adding a node never costs the majority.
 //! Every step is idempotent and can be repeated after a crash.
+//!
+//! A leadership transfer begins once the successor has the whole log, because openraft cannot take one back. A leader
+//! that is to be removed transfers leadership first.
 
 use super::batcher::{MAX_IN_FLIGHT, ProposeError, Proposer};
 use super::message::{Description, PeerMessage, PeerReply, PeerRequest};

@@ -1,6 +1,9 @@
 //! A running Raft node: startup, leadership checks, compaction and shutdown.
 //!
 //! `cluster` reacts to changes of leader, and `members` changes the membership.
+//!
+//! Each node takes its own snapshots, after 16 MiB of log or a quarter of the last snapshot's size, whichever is more.
+//! That bounds the replay at startup. 64 MiB of older log are kept for lagging followers.
 
 use super::batcher::{Batcher, Proposal, Proposer};
 use super::directory::{Directory, DirectoryError};

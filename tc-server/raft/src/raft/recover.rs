@@ -1,4 +1,6 @@
 //! Log recovery at startup: reads the segments, and tells a torn tail from corruption.
+//!
+//! The last frame is rewritten at startup. After a failed fsync, Linux still returns pages that never reached the disk.
 
 use super::frame::{self, Damage};
 use super::{LogEntry, LogId, Record, Vote};

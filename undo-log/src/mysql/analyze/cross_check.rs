@@ -2,6 +2,8 @@
 //!
 //! sqlparser gets normalized tokens, without comments and with simple literals, so that neither `sql_mode`
 //! nor a string's contents can mislead it. Its rendering and spans are never used.
+//!
+//! sqlparser is only a second opinion, because it mistakes modifiers for table names.
 
 use super::{
     outline::{Omission, omissions},

@@ -2,6 +2,9 @@
 //!
 //! Images are read over the text protocol, through expressions that turn each stored value into exact bytes,
 //! independent of the session's time zone, character set and float format (see [`crate::table::ColumnKind`]).
+//!
+//! The binary protocol would need a prepare, and converts TIMESTAMP to the session's time zone, which is ambiguous for
+//! an hour a year.
 
 mod column;
 mod constant;

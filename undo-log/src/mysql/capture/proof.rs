@@ -3,6 +3,17 @@
 //! [`super::probe::stored_value`] has the server evaluate a value with CAST. An INSERT converts by other rules, and often gives
 //! no warning: a short VARCHAR rounds a double, and a UUID column changes the case. The forms in this module are those for which
 //! both agree, provided that the INSERT gives no warning. The image of any other value must be read from the table.
+//!
+//! These forms are proof:
+//!
+//! | column | value |
+//! |---|---|
+//! | integer, `DECIMAL` | A number, also in a string. Not a double such as `2.5e0` halfway between two values of an integer column. |
+//! | `CHAR`, `VARCHAR`, `TEXT` | A string without trailing white space, or a number without an exponent. |
+//! | binary string | A string or a hexadecimal literal. |
+//! | date, time | A valid value in ISO form, with up to six fractional digits and no zone. |
+//! | `ENUM`, `BIT`, `UUID` | An exact label, an integer or bit literal, and a UUID in lower case with hyphens. |
+//! | any of these | `NULL`, except for a `TIMESTAMP`. A time or random value, which the proxy writes into the statement. |
 
 use super::column::is_number;
 use crate::{

@@ -1,4 +1,6 @@
 //! Builds image queries and decodes their results.
+//!
+//! Image queries have a `LIMIT`, which overrides the session's `sql_select_limit`.
 
 use super::{Literal, key, probe::stored_date};
 use crate::{

@@ -3,6 +3,9 @@
 //! DDL evicts a table's definition, and those of its parents on MySQL. The next statement on the table loads it again,
 //! so the count has changed by the time a branch holds the table's metadata lock. It also changes for other tables,
 //! which only costs a comparison of the whole definition.
+//!
+//! MySQL's version query is costly, so branches share it, and skip it while `COM_STATISTICS` shows no newly opened
+//! table.
 
 use super::{MySql, batch::batch, connect::connected};
 use crate::backend::{

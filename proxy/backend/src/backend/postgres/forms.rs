@@ -1,5 +1,9 @@
 //! Reads from the catalog how a table's column types compare. Needed only for tables with a unique index
 //! whose equality is not bytewise.
+//!
+//! Keys have a canonical form, computed the way the server compares each type. Types are recognized by their comparison
+//! function, never by name. The server folds `citext`. Keys under non-deterministic collations are refused, because
+//! their hashes can collide.
 
 use atone_undo_log::postgres::{Field, Form};
 use std::collections::BTreeMap;

@@ -1,5 +1,8 @@
 //! Computes the values of expression and partial unique indexes for complete rows. The server evaluates them
 //! from the row's values, without reading the table.
+//!
+//! If the service account cannot evaluate an index, it could not restore the row either. So such a write is refused in
+//! a global transaction.
 
 use super::{
     BackendError, Entry, Postgres,

@@ -2,6 +2,12 @@
 //!
 //! The server's row counters reveal such writes. Reading the counters of all tables costs a scan of `pg_class`, so a local write
 //! reads only those of the tables found here. No query here depends on the number of tables in the database.
+//!
+//! A write to a table without triggers, cascades, children or user functions skips the counters, which cover every
+//! table of the database.
+//!
+//! The bodies of the trigger functions name the tables. If a body builds its SQL, or calls a function that is not
+//! understood, all tables are counted.
 
 use super::{Postgres, describe::TREE};
 use crate::backend::BackendError;

@@ -1,4 +1,7 @@
 //! A transaction of the service account on PostgreSQL, and reading rows.
+//!
+//! The undo fires no triggers. It runs with `session_replication_role = replica`. That disables foreign keys, so it
+//! checks them itself, under row locks. Deferrable unique constraints depend on triggers too, so it also checks those.
 
 use super::{
     BackendError, Entry, Postgres, Server,
