@@ -33,7 +33,7 @@
 //! * **A table plan** records the catalog entries that it was built from, and is used only while the catalog returns the same
 //!   ones (`table_plans`).
 //! * **Values** are never seen while a plan is built, so it cannot depend on them. Where a value decides something, the plan
-//!   has a *guard*: a test that each run makes. For example, `WHERE id = ?` names one row only if the value is compared as the
+//!   has a *guard*, or value check: a test that each run makes. For example, `WHERE id = ?` names one row only if the value is compared as the
 //!   index compares, and an INSERT whose key is a value that the column would convert is captured by comparison.
 //!
 //! A statement without a template, such as a multi-statement or a bulk insert, takes the same steps. Its plan is built from its

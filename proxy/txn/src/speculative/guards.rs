@@ -3,6 +3,8 @@
 //! In one database both locks last until their transaction is decided. A branch releases its locks in the database at its local
 //! commit, so the next holder must wait for the decision here. That wait gives way in a cycle, and ends at the lock wait timeout.
 //! The session then goes on with a dependency.
+//!
+//! The manual calls the statements that wait here *check-then-write statements*.
 
 use crate::isolation::undecided::UndecidedRows;
 use atone_protocol::{LockKey, Xid};
