@@ -11,6 +11,8 @@
 //!   here, so the coordinator asks for all waits in the database.
 //!
 //! Sessions that wait in that queue behind a global transaction cause no query, however long they wait.
+//!
+//! The coordinator asks only once a local transaction, DDL or an undo has been in a session's way for over 100 ms.
 
 use super::cancels::Cancels;
 use super::interrupt::{InterruptGate, InterruptOutcome};
