@@ -128,6 +128,9 @@ impl Reader<'_> {
 
     fn row(&mut self, params: &mut usize) -> Result<Row, Unsupported> {
         // MySQL also writes VALUES ROW(1, 2), in an INSERT as a table value constructor.
+        if self.is("ROW") {
+            return Err(Unsupported::new("INSERT … VALUES ROW(…)"));
+        }
         if !self.take_punct(b'(') {
             return Err(Unsupported::new(format!(
                 "an INSERT whose rows are not in parentheses, at '{}'",
