@@ -3,8 +3,8 @@
 //! OK and EOF packets carry status flags, which say whether a transaction is open. The rest is inferred. An ERR packet has
 //! no flags, although the error may have ended the transaction, and no packet reports table locks.
 //!
-//! After an error, a ping tells whether the transaction is still open. Error packets carry no status, and after a
-//! deadlock the next statement would autocommit.
+//! So after an error, a ping tells whether the transaction is still open. After a deadlock, the next statement would
+//! otherwise autocommit.
 
 use super::tracking::NO_TRANSACTION;
 use atone_proxy_base::wire::{

@@ -13,8 +13,8 @@
 //! | Was prepared for an earlier run | Its own rows. If a write has none, a probe follows in a round trip of its own. |
 //! | Is parsed for this run | A *probe* in the same round trip: a small prepared query that depends on the table. |
 //!
-//! A self-contained write skips the counters. It names only built-ins and the columns of a table without triggers,
-//! cascades or user code. A locking read of such tables skips them too, as does a `SELECT` after a tag that names
+//! A write is *self-contained* if it names only built-ins and the columns of a table without triggers,
+//! cascades or user code. A locking read of such tables skips the counters too, as does a `SELECT` after a tag that names
 //! nothing known to write.
 //!
 //! The stamp is the value of `'now'`, which the server evaluates during the analysis. It needs no event trigger and no
