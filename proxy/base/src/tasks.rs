@@ -5,7 +5,7 @@
 //! the task's name. A task that must keep running is then started again.
 
 use atone_protocol::failpoint;
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use std::{
     any::Any,
     collections::BTreeMap,
@@ -53,20 +53,25 @@ pub fn panics() -> BTreeMap<&'static str, Panics> {
 
 /// Spawns a task. A panic ends only this task.
 pub fn spawn(name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    spawn_boxed(name, Box::pin(task));
+}
+
+/// It is not generic, so the runtime's code for a task is compiled once, and with this crate's optimisation.
+fn spawn_boxed(name: &'static str, task: BoxFuture<'static, ()>) {
     tracker().spawn(contain(name, task).map(move |_| tracing::trace!(name, "task ended")));
 }
 
 /// Runs a future. None if it panics.
 pub fn contain<T>(name: &'static str, task: impl Future<Output = T>) -> impl Future<Output = Option<T>> {
     // Shared state stays usable: no lock is held over an await, and poisoned locks are recovered.
-    AssertUnwindSafe(task).catch_unwind().map(move |result| {
-        let panic = result.as_ref().err().map(|panic| message(panic.as_ref()));
-        if let Some(panic) = panic {
-            record().entry(name).or_default().count += 1;
-            tracing::error!(task = name, panic, "a task panicked; this is a bug, please report it");
-        }
-        result.ok()
-    })
+    AssertUnwindSafe(task)
+        .catch_unwind()
+        .map(move |result| result.map_err(|panic| report(name, &*panic)).ok())
+}
+
+fn report(name: &'static str, panic: &(dyn Any + Send)) {
+    record().entry(name).or_default().count += 1;
+    tracing::error!(task = name, panic = message(panic), "a task panicked; this is a bug, please report it");
 }
 
 /// Runs a background task once. True, after a pause, if it panicked: the caller must then run it again.

@@ -2,6 +2,7 @@
 //! and ends before `drain` returns.
 
 use atone_protocol::WhenWoken;
+use futures_util::future::BoxFuture;
 use std::future::Future;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -32,6 +33,11 @@ pub fn drain() -> (Drain, Spawner) {
 impl Spawner {
     /// Runs a task that is dropped when the drain begins.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(name, Box::pin(task));
+    }
+
+    /// It is not generic, so the runtime's code for a task is compiled once, and with this crate's optimisation.
+    fn spawn_boxed(&self, name: &'static str, task: BoxFuture<'static, ()>) {
         let stopped = self.stopped();
         let running = self.running.clone();
         tokio::spawn(async move {
@@ -46,7 +52,7 @@ impl Spawner {
     /// Runs a task that watches [`Spawner::stopped`] itself, and gets a grace period to finish.
     pub fn spawn_finishing(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let stopped = self.stopped();
-        self.spawn_unstopped(async move {
+        self.spawn_unstopped(Box::pin(async move {
             let grace = async {
                 stopped.await;
                 tokio::time::sleep(GRACE_PERIOD).await;
@@ -55,10 +61,10 @@ impl Spawner {
                 () = task => {}
                 () = grace => tracing::debug!(name, "task did not finish by itself"),
             }
-        });
+        }));
     }
 
-    fn spawn_unstopped(&self, task: impl Future<Output = ()> + Send + 'static) {
+    fn spawn_unstopped(&self, task: BoxFuture<'static, ()>) {
         let running = self.running.clone();
         tokio::spawn(async move {
             task.await;
