@@ -17,4 +17,4 @@ mod seata_checks;
 
 pub use seata_checks::seata_wire;
 pub use undo_log_checks::{mysql_sql, postgres_sql, undo_record};
-pub use wire_checks::{mysql_wire, postgres_wire};
+pub use wire_checks::{mysql_wire, postgres_wire, result_rows};

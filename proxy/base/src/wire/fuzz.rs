@@ -97,6 +97,28 @@ pub fn postgres_wire(body: &[u8]) {
     }
 }
 
+/// The readers of result rows, in both protocols. The first byte selects the capabilities and the formats.
+pub fn result_rows(input: &[u8]) {
+    use crate::wire::{mysql::result_rows as mysql, postgres::records, postgres::result_rows as postgres};
+    let [flags, bytes @ ..] = input else { return };
+    let format = if flags & 1 == 0 { mysql::RowFormat::Text } else { mysql::RowFormat::Binary };
+    for set in mysql::result_sets(bytes, if flags & 2 == 0 { 0 } else { DEPRECATE_EOF }).into_iter().flatten()
+    {
+        for values in set.rows.iter().flatten().filter_map(|row| set.values(row, format)) {
+            assert_eq!(values.len(), set.columns.len());
+        }
+    }
+
+    let _ = (postgres::has_result(bytes), postgres::result_columns(bytes), postgres::result_sets(bytes));
+    let formats = [u16::from(flags & 1), u16::from((flags >> 1) & 1)];
+    let _ = records::describe_portal(bytes, &formats, &mut Vec::new());
+    let mut unwrapped = Vec::new();
+    if records::unwrap_row(bytes, &formats, &mut unwrapped).is_some() {
+        let columns = |body| message::row(body).map(|values| values.len());
+        assert_eq!(columns(&unwrapped[message::HEADER..]), columns(bytes));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::{collection::vec, prelude::*, sample::select};
@@ -120,6 +142,11 @@ mod tests {
         #[test]
         fn mysql_wire(input in input()) {
             super::mysql_wire(&input);
+        }
+
+        #[test]
+        fn result_rows(input in input()) {
+            super::result_rows(&input);
         }
 
         #[test]

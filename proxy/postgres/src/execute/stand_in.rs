@@ -12,7 +12,6 @@
 //! | The type of a compared column | Only statements whose parameters have declared types get a stand-in. |
 //! | A new table hides the old one | The server describes the client's statement in the same round trip. If that description has changed, the rows are dropped, and the client's statement runs. |
 
-use super::records::{describe_portal, unwrap_row, wrapping_query};
 use crate::{
     catalog::backend_of,
     link::{Delivery, Expected, Form, Held, Kept, Link, NextExecute, ReplyAction, Stop, is_own_name},
@@ -22,6 +21,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_proxy_backend::Version;
+use atone_proxy_base::wire::postgres::records::{describe_portal, unwrap_row, wrapping_query};
 use atone_proxy_base::wire::postgres::{Bind, HEADER, messages, result_rows::result_columns};
 use atone_undo_log::postgres::{Class, Verb};
 

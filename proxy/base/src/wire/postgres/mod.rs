@@ -5,6 +5,7 @@
 pub mod build;
 pub mod message;
 pub mod pending;
+pub mod records;
 pub mod result_rows;
 pub mod startup;
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Wraps each column of a query in a record of one field, and takes the values out again.
 
-use atone_proxy_base::wire::postgres::{HEADER, build, row};
+use super::{HEADER, build, row};
 use std::borrow::Cow;
 
 /// What a RowDescription has between a column's name and its format.
