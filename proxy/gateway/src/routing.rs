@@ -3,7 +3,7 @@
 use atone_proxy_base::config::Route;
 use hyper::{
     Method, Request,
-    header::{CONTENT_TYPE, UPGRADE},
+    header::{ACCEPT, CONTENT_TYPE, UPGRADE},
 };
 
 /// The headers in which a POST names the method that it stands for.
@@ -13,11 +13,23 @@ const OVERRIDING_METHODS: &[Method] = &[Method::PUT, Method::PATCH, Method::DELE
 
 /// The first of these routes that matches. Routes for the request's own method come first.
 pub fn find<'r, B>(routes: &'r [Route], request: &Request<B>) -> Option<&'r Route> {
-    // A WebSocket outlives any transaction, so only a route that names GET gives its handshake one.
-    let is_handshake = request.method() == Method::GET && request.headers().contains_key(UPGRADE);
-    let routes = routes.iter().filter(|route| !(is_handshake && route.has_any_method()));
+    // Such a request outlives any transaction, so only a route that names GET gives it one.
+    let is_endless = opens_stream(request);
+    let routes = routes.iter().filter(|route| !(is_endless && route.has_any_method()));
     let mut methods = std::iter::once(request.method()).chain(other_methods(request));
     methods.find_map(|method| routes.clone().find(|route| route.matches(method, request.uri().path())))
+}
+
+/// Whether the request opens a WebSocket or a stream of server-sent events.
+fn opens_stream<B>(request: &Request<B>) -> bool {
+    let headers = request.headers();
+    let mut accepted = headers
+        .get_all(ACCEPT)
+        .into_iter()
+        .flat_map(|value| value.as_bytes().split(|byte| b",;".contains(byte)));
+    request.method() == Method::GET
+        && (headers.contains_key(UPGRADE)
+            || accepted.any(|one| one.trim_ascii().eq_ignore_ascii_case(b"text/event-stream")))
 }
 
 /// The methods whose handlers a framework may run for this request, besides that of its own.
@@ -64,6 +76,10 @@ mod tests {
             ("HEAD /confirm", json, Some("GET /confirm")),
             ("GET /api/live", ("upgrade", "websocket"), None),
             ("POST /api/live", ("upgrade", "websocket"), Some("* /api/*")),
+            ("GET /api/live", ("accept", "text/event-stream"), None),
+            ("GET /api/live", ("accept", "application/json, Text/Event-Stream;q=0.9"), None),
+            ("GET /api/live", ("accept", "*/*"), Some("* /api/*")),
+            ("POST /api/live", ("accept", "text/event-stream"), Some("* /api/*")),
             ("GET /confirm", ("upgrade", "websocket"), Some("GET /confirm")),
         ] {
             let (method, target) = line.split_once(' ').unwrap();
