@@ -72,15 +72,55 @@ pub fn reverse<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<R
 }
 
 /// The record with each after image replaced by the current row, except for rows that are already restored.
-/// Undoing it overwrites dirty writes.
+/// Undoing it overwrites dirty writes, but only in the columns that the branch has changed.
 pub fn as_found(record: &UndoRecord, current: &[Option<Row>]) -> UndoRecord {
     let mut found = record.clone();
-    for ((row_entry, current), first) in found.rows.iter_mut().zip(current).zip(record.first_images()) {
-        if current.as_ref() != first {
+    for (at, changes) in updates_by_row(record) {
+        let (Some(after), Some(Some(row))) = (&record.rows[at].after, current.get(at)) else { continue };
+        // If the old key of a moved row is in use again, the two are restored separately.
+        let origin = record.changes[changes[0]].row as usize;
+        if origin != at && current.get(origin).is_some_and(Option::is_some) {
+            continue;
+        }
+        for (column, (left, now)) in
+            after.0.iter().zip(&row.0).enumerate().filter(|(_, (left, now))| left != now)
+        {
+            let is_unchanged = |change: &usize| {
+                record.changes[*change]
+                    .before
+                    .as_ref()
+                    .is_some_and(|before| before.0.get(column) == Some(left))
+            };
+            if changes.iter().all(is_unchanged) {
+                for change in &changes {
+                    found.changes[*change]
+                        .before
+                        .iter_mut()
+                        .for_each(|before| before.0[column].clone_from(now));
+                }
+            }
+        }
+    }
+    let is_restored = Vec::from_iter(
+        current.iter().zip(found.first_images()).map(|(current, first)| current.as_ref() == first),
+    );
+    for ((row_entry, current), is_restored) in found.rows.iter_mut().zip(current).zip(is_restored) {
+        if !is_restored {
             row_entry.after.clone_from(current);
         }
     }
     found
+}
+
+/// The indexes of each row's changes, under the key that the row has last had.
+fn updates_by_row(record: &UndoRecord) -> BTreeMap<usize, Vec<usize>> {
+    let mut by_row = BTreeMap::<usize, Vec<usize>>::new();
+    for (at, change) in record.changes.iter().enumerate() {
+        let mut changes = by_row.remove(&(change.row as usize)).unwrap_or_default();
+        changes.push(at);
+        by_row.insert(change.moved_to.unwrap_or(change.row) as usize, changes);
+    }
+    by_row
 }
 
 /// The same as [`reverse`] for a record of [`as_found`].

@@ -241,11 +241,11 @@ fn a_forced_undo_of_a_move_needs_neither_end_as_it_was_left() {
     let back = "[0, 1] UPDATE `s`.`t` SET `id` = 1 WHERE `id` IN (2)";
     let insert = "[0] INSERT INTO `s`.`t` (`id`, `v`) VALUES (1, 10)";
     let delete = "[1] DELETE FROM `s`.`t` WHERE `id` IN (2)";
-    let changed = "[0, 1] UPDATE `s`.`t` SET `id` = 1, `v` = 10 WHERE `id` IN (2)";
     let update = "[0] UPDATE `s`.`t` SET `v` = 10 WHERE `id` IN (1)";
     for (current, wanted) in [
         ([None, Some(row(2, 10))], vec![back]),
-        ([None, Some(row(2, 99))], vec![changed]),
+        // The branch has not changed `v`.
+        ([None, Some(row(2, 99))], vec![back]),
         ([None, None], vec![insert]),
         ([Some(row(1, 99)), Some(row(2, 99))], vec![delete, update]),
         ([Some(row(1, 10)), Some(row(2, 99))], vec![delete]),
