@@ -85,6 +85,7 @@ async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut reload = signal(SignalKind::hangup())?;
+    let members_file = arguments.config.as_deref().filter(|_| !config.members.is_empty());
     let running = tokio::select! {
         running = start(config) => running.map_err(|error| format!("{of}{error}"))?,
         _ = terminate.recv() => return Ok(()),
@@ -97,6 +98,7 @@ async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
         tokio::select! {
             _ = terminate.recv() => break None,
             _ = interrupt.recv() => break None,
+            never = follow_members(&running, members_file) => match never {},
             why = running.failed() => break Some(why),
             _ = reload.recv() => match reload_targets(&running, arguments.config.as_deref()) {
                 Ok(()) => tracing::info!("reloaded the targets; other keys take effect only after a restart"),
@@ -106,6 +108,27 @@ async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
     };
     running.stop().await;
     failed.map_or(Ok(()), |why| Err(format!("stopped after a fatal error: {why}").into()))
+}
+
+/// Reads the key `members` again and again. When Kubernetes adds pods, it replaces the file of the running ones, and sends no signal.
+async fn follow_members(running: &Running, file: Option<&Path>) -> std::convert::Infallible {
+    const INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
+    let Some(file) = file else { return std::future::pending().await };
+    let mut logged = None;
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let config = Config::load(file).map_err(|error| error.to_string());
+        match config.and_then(|config| config.check_members().map(|()| config.members)) {
+            // The file may be half written.
+            Ok(members) if members.is_empty() => {}
+            Ok(members) => running.set_members(members),
+            Err(why) if logged.as_ref() == Some(&why) => {}
+            Err(why) => {
+                tracing::warn!("cannot read the key members again: {why}");
+                logged = Some(why);
+            }
+        }
+    }
 }
 
 fn reload_targets(running: &Running, file: Option<&Path>) -> Result<(), String> {

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 /// How long a single node may go without applying an entry before it must be the leader.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -69,6 +70,7 @@ pub struct Running {
     pub http: SocketAddr,
     /// The address for Seata's clients, if it is on.
     pub seata: Option<SocketAddr>,
+    members: watch::Sender<Vec<String>>,
     cluster: Arc<Cluster>,
     service: Arc<Service>,
     drain: Drain,
@@ -153,7 +155,8 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
         cluster.stop().await;
         return Err(error.into());
     }
-    spawner.spawn("cluster formation", Arc::clone(&cluster).form(config.members.clone()));
+    let members = watch::Sender::new(config.members.clone());
+    spawner.spawn("cluster formation", Arc::clone(&cluster).form(members.subscribe()));
     let seata = seata_listener.map(|((listener, address), section)| {
         tracing::info!(%address, "accepting Seata clients");
         spawner.spawn("seata listener", seata::accept(seata, listener, section, spawner.clone()));
@@ -161,7 +164,7 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     });
     tracing::info!(%grpc, %http, "coordinator ready");
     let service = Arc::new(Service::new(Arc::clone(&cluster), spawner.clone()));
-    Ok(Running { grpc, http, seata, cluster, service, drain, spawner, _network: network })
+    Ok(Running { grpc, http, seata, members, cluster, service, drain, spawner, _network: network })
 }
 
 /// The addresses at which others reach these listeners.
@@ -231,6 +234,14 @@ impl Running {
         Ok(move || cluster.set_targets(targets))
     }
 
+    /// Replaces the key `members`. The leader then adds the new nodes.
+    pub(crate) fn set_members(&self, members: Vec<String>) {
+        if *self.members.borrow() != members {
+            tracing::info!(?members, "the key members has changed");
+            self.members.send_replace(members);
+        }
+    }
+
     /// Lets a proxy in this process call the coordinator directly.
     pub fn embedded(&self) -> Embedded {
         self.service.embedded()
@@ -241,7 +252,9 @@ impl Running {
     #[dyn_future]
     pub async fn stop(self) {
         if let Some(leader) = self.cluster.leader() {
-            let flush = async { tokio::join!(leader.flush_begins(), leader.retire_reporters()) };
+            let flush = async {
+                tokio::join!(leader.flush_begins(), leader.flush_progress(), leader.retire_reporters())
+            };
             let _ = tokio::time::timeout(Duration::from_secs(1), flush).await;
         }
         self.cluster.transfer_leadership().await;

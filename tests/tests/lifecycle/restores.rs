@@ -167,3 +167,17 @@ async fn a_restore_that_is_noticed_half_way_can_create_its_keys() {
     run(&mut restore, "ALTER TABLE ONLY atone.undo_log ADD PRIMARY KEY (xid, branch_id, part)").await;
     assert_eq!(shop.lost_keys(1).await, ["20"]);
 }
+
+#[tokio::test]
+async fn a_leader_that_stops_right_after_a_commit_still_notices_its_loss() {
+    let mut shop = Shop::start(Kind::Pg15).await;
+    shop.order(2).await;
+    let dump = Dump::of(&shop.database);
+    shop.order(3).await;
+    shop.proxies.iter_mut().for_each(|proxy| assert!(proxy.stop().unwrap().success()));
+    assert!(shop.coordinator.stop().unwrap().success());
+    dump.restore(&shop.database, shop.database.port()).unwrap();
+    shop.coordinator.restart().unwrap();
+    shop.proxies.iter_mut().for_each(|proxy| proxy.restart().unwrap());
+    assert_eq!(shop.lost_keys(1).await, ["3"]);
+}

@@ -9,16 +9,18 @@ use atone_protocol::dyn_future;
 use atone_tc_server_raft::raft::{ClusterId, PeerMessage, PeerReply, PeerRequest, Role};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 impl Cluster {
     /// Brings the nodes at these addresses into one cluster, and keeps doing so. It never removes a node.
     #[dyn_future]
-    pub async fn form(self: Arc<Self>, members: Vec<String>) {
-        let Some((first, others)) = members.split_first() else { return };
+    pub async fn form(self: Arc<Self>, listed: watch::Receiver<Vec<String>>) {
         let mut logged = Vec::new();
         loop {
+            let members = listed.borrow().clone();
+            let Some((first, others)) = members.split_first() else { return };
             let obstacles = match self.leader() {
                 Some(leader) => add_missing(&leader, &members).await,
                 None if self.identity().is_none() && *first == self.addresses.grpc => {

@@ -70,6 +70,27 @@ impl Leader {
         }
     }
 
+    /// Logs the progress that is not due yet. A leader that stops must leave it, or a restore right afterwards would go unnoticed.
+    pub async fn flush_progress(&self) {
+        let entries = self.with(|state, memory| {
+            let newer = memory.proxies.databases.values().filter(|database| {
+                state.format() >= RESTORES_FORMAT
+                    && database.progress.check == RestoreCheck::None
+                    && database.progress.newest() > state.progress(&(database.name.clone(), database.lineage))
+            });
+            Vec::from_iter(newer.map(|database| Entry::Progress {
+                resource: database.name.clone(),
+                lineage: database.lineage,
+                time: database.progress.newest(),
+            }))
+        });
+        if !entries.is_empty() && self.proposer.propose_all(entries).await.is_err() {
+            tracing::warn!(
+                "cannot log the databases' progress: a restore that loses only the last second will not be noticed"
+            );
+        }
+    }
+
     /// Waits while changes that came back with a failover are undone again. A write could be based on them.
     pub(super) async fn await_repairs(&self, resource: &str) -> Result<(), Answer> {
         let is_over = || (!self.node.read(|state| state.is_repairing(resource))).then_some(());
