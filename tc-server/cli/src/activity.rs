@@ -200,6 +200,9 @@ fn tree(answer: &api::Waits) -> String {
             tree.expand(&root, "");
         }
     }
+    for undo in &answer.undos {
+        tree.text += &format!("the undo of {} waits: {}\n", cell(&undo.xid), cell(&undo.reason));
+    }
     if tree.text.is_empty() { "no session waits for a lock\n".to_owned() } else { tree.text }
 }
 
@@ -220,7 +223,9 @@ fn sessions(answer: &api::Sessions) -> String {
             ("connected", |session| duration(session.connected_ms)),
             ("xid", |session| cell(&session.xid)),
             ("state", state),
-            ("statement", |session| cell(&session.origin.statements.last().cloned())),
+            ("statement", |session| {
+                cell(&session.statement.as_ref().or(session.origin.statements.last()).cloned())
+            }),
         ],
     );
     text + &missing_proxies(&answer.missing_proxies)

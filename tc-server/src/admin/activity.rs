@@ -34,7 +34,15 @@ pub(super) async fn waits(
         let summary = |xid| Some(show::summary(xid, state.transaction(xid)?, origins.of(xid), now));
         xids.into_iter().filter_map(|xid| Some((xid.to_string(), summary(xid)?))).collect()
     });
-    Ok(Json(api::Waits { waits: waits.iter().map(show::wait).collect(), transactions }))
+    let undos = leader.delayed_undos(limit).into_iter();
+    let undos = undos
+        .map(|(xid, branch, reason)| api::WaitingUndo {
+            xid: xid.to_string(),
+            branch: branch.to_string(),
+            reason,
+        })
+        .collect();
+    Ok(Json(api::Waits { waits: waits.iter().map(show::wait).collect(), transactions, undos }))
 }
 
 pub(super) const SESSIONS_QUERY: &[&str] = &["database", "account", "xid", "limit"];

@@ -378,6 +378,17 @@ pub struct Wait {
 pub struct Waits {
     pub waits: Vec<Wait>,
     pub transactions: BTreeMap<String, TransactionSummary>,
+    pub undos: Vec<WaitingUndo>,
+}
+
+/// An undo that will be tried again. Its transaction keeps its global locks meanwhile.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct WaitingUndo {
+    pub xid: String,
+    pub branch: String,
+    /// It names the connections that hold the undo's rows.
+    pub reason: String,
 }
 
 /// A client session of a proxy.

@@ -67,6 +67,18 @@ impl Leader {
         self.memory().proxies.sessions.values().map(info).collect()
     }
 
+    /// Up to `limit` undos that have been postponed: the transaction, the branch and the reason.
+    pub fn delayed_undos(&self, limit: usize) -> Vec<(Xid, BranchId, String)> {
+        use atone_protocol::TaskKind::{Restore, RollBack, RollBackXa};
+        let memory = self.memory();
+        let undos =
+            memory.jobs.table.iter().filter(|(_, job)| matches!(job.kind, RollBack | Restore | RollBackXa));
+        let reasons = undos.map(|((xid, branch), job)| {
+            (*xid, *branch, memory.proxies.unreached(&job.target).unwrap_or_else(|| job.why.clone()))
+        });
+        reasons.filter(|(.., why)| !why.is_empty()).take(limit).collect()
+    }
+
     /// Why a branch's phase two is delayed: its task was postponed, or no proxy serves its database.
     pub fn delay_reason(&self, xid: Xid, branch: BranchId) -> Option<String> {
         let memory = self.memory();
