@@ -24,6 +24,9 @@ struct Arguments {
     /// List the tables that global transactions cannot fully protect, then exit (1 if there is one). Changes nothing.
     #[arg(long, conflicts_with = "check")]
     check_tables: bool,
+    /// Make that list for this application account, with the rights that it lacks. On MySQL it may be USER@HOST.
+    #[arg(long, value_name = "NAME", requires = "check_tables", conflicts_with = "sql")]
+    account: Option<String>,
     /// Print that list as JSON.
     #[arg(long, requires = "check_tables")]
     json: bool,
@@ -93,7 +96,7 @@ async fn run() -> ExitCode {
         return ExitCode::FAILURE;
     }
     if arguments.check_tables {
-        return if crate::app::check::run(config, arguments.json).await {
+        return if crate::app::check::run(config, arguments.json, arguments.account.as_deref()).await {
             ExitCode::SUCCESS
         } else {
             ExitCode::FAILURE

@@ -1,14 +1,14 @@
 //! `atone-proxy --check-tables`: lists the writes that global transactions would refuse, table by table.
 
 use atone_proxy_backend::coverage::{
-    self, ConditionalTrigger, Coverage, InvalidCounter, Scan, SuggestedColumn, Suggestion,
+    self, AccountCoverage, ConditionalTrigger, Coverage, InvalidCounter, Scan, SuggestedColumn, Suggestion,
 };
 use atone_proxy_base::config::{Config, Database};
 use serde_json::json;
 use std::io::Write;
 
-/// Prints the report. Returns true if every table is fully protected.
-pub async fn run(config: Result<Config, String>, as_json: bool) -> bool {
+/// Prints the report. Returns true if every table is fully protected, or all that an application's `account` may write.
+pub async fn run(config: Result<Config, String>, as_json: bool, account: Option<&str>) -> bool {
     let config = match config {
         Ok(config) => config,
         Err(error) => {
@@ -25,7 +25,15 @@ pub async fn run(config: Result<Config, String>, as_json: bool) -> bool {
     };
     let mut results = Vec::new();
     for database in &databases {
-        results.push((database.name.as_str(), examine(database).await));
+        results.push((database.name.as_str(), examine(database, account).await));
+    }
+    let lacks_account =
+        |coverage: &Coverage| coverage.account.as_ref().is_some_and(|account| !account.exists);
+    if let Some(account) = account
+        && results.iter().all(|(_, result)| result.as_ref().is_ok_and(lacks_account))
+    {
+        eprintln!("atone-proxy: no database has the account {account:?}");
+        return false;
     }
     let passed = results.iter().all(|(_, result)| {
         result.as_ref().is_ok_and(|coverage| {
@@ -74,8 +82,9 @@ pub async fn print_sql(config: Result<Config, String>) -> Result<(), String> {
     std::io::stdout().write_all(&output).map_err(|error| format!("cannot print the statements: {error}"))
 }
 
-async fn examine(database: &Database) -> Result<Coverage, String> {
-    let examined = coverage::examine(&database.name, &database.account()?, &database.write_rules()).await;
+async fn examine(database: &Database, account: Option<&str>) -> Result<Coverage, String> {
+    let examined =
+        coverage::examine(&database.name, &database.account()?, &database.write_rules(), account).await;
     examined.map_err(|error| error.to_string())
 }
 
@@ -133,6 +142,24 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     for Suggestion { table, reason } in &coverage.suggested_excluded {
         lines.push(format!("note  database '{name}': add {table} to exclude_tables: {reason}"));
     }
+    if let Some(AccountCoverage { name: account, exists, writable }) = &coverage.account {
+        for (table, statements) in writable {
+            lines.push(format!("ok    database '{name}': {table}: {}", statements.join(", ")));
+        }
+        lines.push(if *exists {
+            format!(
+                "note  database '{name}': {account} can write {} of {} tables in a global transaction",
+                writable.len(),
+                coverage.tables
+            )
+        } else {
+            format!("note  database '{name}': it has no account {account}")
+        });
+        return lines;
+    }
+    lines.push(format!(
+        "note  database '{name}': to check the rights of an application's account too, add --account NAME"
+    ));
     let mut named: Vec<&String> = coverage
         .gaps
         .iter()

@@ -97,6 +97,7 @@ async fn route(listener: TcpListener, page: HttpState) {
         .route("/v1/health", get(health))
         .route("/v1/health/alive", get(async || Json(BTreeMap::from([("status", "alive")]))))
         .route("/v1/health/serving", get(serving))
+        .route("/v1/health/started", get(started))
         .route("/metrics", get(scrape))
         .layer(middleware::from_fn(contain))
         .with_state(page);
@@ -129,6 +130,17 @@ async fn serving(State(page): State<HttpState>) -> impl IntoResponse {
         (StatusCode::OK, "serving")
     };
     (code, Json(BTreeMap::from([("status", status)])))
+}
+
+/// For a rollout. A new proxy must have reached each configured database before it replaces one that works, because a wrong
+/// address looks like an outage.
+async fn started(State(page): State<HttpState>) -> Response {
+    let is_configured = |database: &Arc<WaitingDatabase>| database.config.matched_database.is_none();
+    if page.status_view.borrow().waiting.iter().any(is_configured) {
+        let status = BTreeMap::from([("status", "a database is not served yet")]);
+        return (StatusCode::SERVICE_UNAVAILABLE, Json(status)).into_response();
+    }
+    serving(State(page)).await.into_response()
 }
 
 async fn health(State(page): State<HttpState>) -> impl IntoResponse {
@@ -186,6 +198,8 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         "no coordinator"
     } else if status_view.reaches_no_database() {
         NO_DATABASE
+    } else if status_view.backends.iter().any(|(backend, _)| backend.check_login().is_err()) {
+        "a service account cannot log in"
     } else if !refused.is_empty() {
         "a database is refused"
     } else {

@@ -74,5 +74,7 @@ fn create(file: &Path, text: &str) -> io::Result<()> {
 }
 
 async fn grants(database: &Database) -> Result<Vec<String>, String> {
-    missing_grants(&database.name, &database.account()?).await.map_err(|error| error.to_string())
+    let missing =
+        missing_grants(&database.name, &database.account()?).await.map_err(|error| error.to_string())?;
+    Ok(missing.iter().map(ToString::to_string).collect())
 }

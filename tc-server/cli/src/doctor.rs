@@ -45,8 +45,15 @@ pub(super) fn run(file: &Path) -> Result<String, DoctorError> {
 }
 
 /// Runs the proxy's check of the tables.
-pub(super) fn check_tables(file: &Path, json: bool, sql: bool) -> Result<String, DoctorError> {
+pub(super) fn check_tables(
+    file: &Path,
+    json: bool,
+    sql: bool,
+    account: Option<&str>,
+) -> Result<String, DoctorError> {
     let mut flags = vec!["--check-tables"];
+    let account = account.map(|name| format!("--account={name}"));
+    flags.extend(account.as_deref());
     if json {
         flags.push("--json");
     }

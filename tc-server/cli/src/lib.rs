@@ -96,6 +96,9 @@ enum Work {
         /// In place of the list, print the statements that make refused MySQL triggers skip the undo. They are not run.
         #[arg(long)]
         sql: bool,
+        /// Say what this application account can write in a global transaction, and what to grant. On MySQL it may be USER@HOST.
+        #[arg(long, value_name = "NAME", conflicts_with = "sql")]
+        account: Option<String>,
     },
     #[command(flatten)]
     Recovery(recovery::Recovery),
@@ -380,7 +383,9 @@ pub fn run(arguments: &Arguments) -> Result<Output, CommandError> {
         Work::Certs(command) => Ok(certs::run(command)?.into()),
         Work::Token(command) => Ok(token::run(command)?.into()),
         Work::Init { databases, schemas, config } => Err(doctor::init(databases, schemas, config).into()),
-        Work::Check { config, sql } => Ok(doctor::check_tables(config, arguments.json, *sql)?.into()),
+        Work::Check { config, sql, account } => {
+            Ok(doctor::check_tables(config, arguments.json, *sql, account.as_deref())?.into())
+        }
         Work::Recovery(_) => Err(doctor::hand_over().into()),
         Work::Doctor { config } => Ok(doctor::run(config)?.into()),
         Work::Completions { shell } => {

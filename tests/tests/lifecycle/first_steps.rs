@@ -1,6 +1,6 @@
 //! The README's first rollback and then "Getting started", as they are written, on `cargo demo -- --databases`.
 
-use crate::manual;
+use crate::{managed::ADMIN_PRIVILEGES, manual};
 use atone_tests::install::{self, run};
 use atone_tests::servers::binaries::{Profile, binaries, workspace};
 use atone_tests::servers::{Kind, network, process::Process, temp_dir::TempDir};
@@ -60,6 +60,36 @@ fn follow_the_readme(terminal: &Terminal) {
     assert!(proxy.stop_by("INT").unwrap().success());
 }
 
+/// The same sale, after an administrator who is no superuser has given the accounts only what `atone init` prints.
+fn follow_the_readme_without_a_superuser(terminal: &Terminal) {
+    let [account, start, sale] = blocks("README.md", "A first rollback");
+    terminal.run(&account);
+    terminal.sql(
+        "mysql",
+        &format!(
+            "REVOKE ALL, GRANT OPTION FROM atone@'127.0.0.1'; CREATE USER master IDENTIFIED BY 'secret';
+             GRANT {ADMIN_PRIVILEGES} ON *.* TO master WITH GRANT OPTION"
+        ),
+    );
+    terminal.sql(
+        "psql -v ON_ERROR_STOP=1 -d bank",
+        "ALTER ROLE trial NOSUPERUSER; CREATE USER master PASSWORD 'secret'; CREATE ROLE teller; ALTER TABLE account OWNER TO teller;
+         ALTER DATABASE bank OWNER TO master; GRANT pg_read_all_data, pg_monitor, pg_signal_backend, teller TO master WITH ADMIN OPTION",
+    );
+    let (init, serve) = start.split_once('\n').unwrap();
+    for grant in terminal.run(init).lines().filter(|line| line.starts_with("  ")) {
+        let client = if grant.contains('`') {
+            "mysql -umaster -psecret -e"
+        } else {
+            "psql postgres://master:secret@127.0.0.1/bank -c"
+        };
+        let granted = run(terminal.command(&format!("{client} \"$GRANT\"")).env("GRANT", grant));
+        assert!(granted.is_ok() || grant.contains("-- optional"), "{grant}: {granted:?}");
+    }
+    let _proxy = terminal.start_proxy(&format!("atone doctor --config proxy.toml\n{serve}"), "first.log");
+    assert_eq!(terminal.run(&sale), "4\n55\nrolled_back\n5\n100\n");
+}
+
 fn follow_getting_started(terminal: &Terminal) {
     const PAGE: &str = "docs/getting-started.md";
     let [mysql, postgres] = blocks(PAGE, "Create the service accounts");
@@ -77,6 +107,20 @@ fn follow_getting_started(terminal: &Terminal) {
 #[tokio::test]
 #[ignore = "full tier"]
 async fn the_readme_and_getting_started_work_as_written() {
+    on_empty_databases(|terminal| {
+        follow_the_readme(terminal);
+        follow_getting_started(terminal);
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn the_first_rollback_needs_only_the_printed_grants() {
+    on_empty_databases(follow_the_readme_without_a_superuser).await;
+}
+
+async fn on_empty_databases(follow: fn(&Terminal)) {
     for kind in [Kind::Maria, Kind::Pg15] {
         install::server(kind).unwrap();
     }
@@ -97,8 +141,7 @@ async fn the_readme_and_getting_started_work_as_written() {
         let second = run(&mut databases()).unwrap_err().to_string();
         assert!(second.contains("port 3306"), "{second}");
         let terminal = Terminal { dir, export: export.unwrap() };
-        follow_the_readme(&terminal);
-        follow_getting_started(&terminal);
+        follow(&terminal);
         assert!(demo.stop_by("INT").unwrap().success());
     })
     .await;

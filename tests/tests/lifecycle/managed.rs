@@ -1,5 +1,5 @@
 //! Servers that are set up like a managed service: they require TLS, and their administrator is no superuser. The
-//! service account is created with the SQL of `docs/managed-databases.md`.
+//! service account gets the grants of `docs/security.md`.
 
 use crate::deployment::{admin, create_shop, doctor, port, run, section, start, url_as};
 use crate::everyday;
@@ -18,21 +18,23 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-const ADMIN: (&str, &str) = ("master", "secret");
+pub const ADMIN: (&str, &str) = ("master", "secret");
 
 /// What the master user of Amazon RDS has on both MySQL and MariaDB.
-const ADMIN_PRIVILEGES: &str = "SELECT, INSERT, UPDATE, DELETE, CREATE, DROP, RELOAD, PROCESS, REFERENCES, INDEX, ALTER, \
+pub const ADMIN_PRIVILEGES: &str = "SELECT, INSERT, UPDATE, DELETE, CREATE, DROP, RELOAD, PROCESS, REFERENCES, INDEX, ALTER, \
     SHOW DATABASES, CREATE TEMPORARY TABLES, LOCK TABLES, EXECUTE, REPLICATION CLIENT, CREATE VIEW, SHOW VIEW, \
     CREATE ROUTINE, ALTER ROUTINE, CREATE USER, EVENT, TRIGGER, REPLICATION SLAVE";
 
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
-/// The first SQL block under a heading of the page.
-fn documented(heading: &str) -> String {
-    let page = std::fs::read_to_string(workspace().join("docs/managed-databases.md")).unwrap();
-    let below = page.split_once(&format!("\n## {heading}\n")).unwrap().1;
-    let block = below.split_once("```sql\n").unwrap().1.split_once(";\n```").unwrap().0;
-    block.replace(";\n", "; ").replace("DATABASE ledger", &format!("DATABASE {SHOP}"))
+/// Runs the manual's block of grants that starts with these words. Only optional ones may fail.
+async fn grant_as_documented(administrator: &mut Session, start: &str) {
+    let page = std::fs::read_to_string(workspace().join("docs/security.md")).unwrap();
+    let block = page.split("```sql\n").find(|block| block.starts_with(start)).unwrap();
+    for grant in block.lines().take_while(|line| *line != "```") {
+        let granted = administrator.query(&grant.replace("ledger", SHOP)).await;
+        assert!(granted.is_ok() || grant.contains("-- optional"), "{grant}: {granted:?}");
+    }
 }
 
 /// The URL for the documented account, by the name in the server's certificate.
@@ -58,11 +60,13 @@ async fn mysql_family(release: Release, options: &[&str], restrictions: &str) {
          GRANT ALL ON shop.* TO app; {restrictions}SET GLOBAL require_secure_transport = ON"
     );
     run(&mut create_shop(&database).await, &set_up).await;
-    run(&mut mysql_session(database.port(), ADMIN).await, &documented("MySQL and MariaDB")).await;
+    let mut master = mysql_session(database.port(), ADMIN).await;
+    run(&mut master, "CREATE USER atone IDENTIFIED BY 'secret' REQUIRE SSL").await;
+    grant_as_documented(&mut master, "GRANT SELECT, INSERT").await;
 
     let section =
         section(&verified_url(&database, &certificates.fill("ssl-mode=VERIFY_IDENTITY&ssl-ca=CERTS/ca.crt")));
-    doctor(&section).passes().has("note", "lacks CONNECTION_ADMIN");
+    doctor(&section).passes().has("note", "GRANT CONNECTION");
     let proxy = start(&section).unwrap();
     let port = port(&proxy);
     assert!(sql::connect_app(port, "shop").await.is_err(), "a client without TLS is refused");
@@ -133,7 +137,8 @@ async fn postgres() {
             async |port| postgres::sql::connect(port, APP, None).await.map(drop).err().ok_or("admitted");
         wait::until("the server requires TLS", async || plaintext(database.port()).await).await;
         let mut master = postgres_session(database.port(), ADMIN, &certificates.path("ca.crt")).await;
-        run(&mut master, &documented("PostgreSQL")).await;
+        run(&mut master, "CREATE USER atone PASSWORD 'secret'").await;
+        grant_as_documented(&mut master, "GRANT pg_read_all_data").await;
 
         let section = section(&verified_url(
             &database,

@@ -113,7 +113,7 @@ async fn settings_that_break_transactions_are_named() {
     )
     .await;
     let report = doctor(&section(&url_as(&database, "weak")));
-    report.passes().has("note", "lacks CONNECTION_ADMIN").has("note", "REVOKE UPDATE ON `books`");
+    report.passes().has("note", "GRANT CONNECTION").has("note", "REVOKE UPDATE ON `books`");
 }
 
 #[tokio::test]

@@ -8,8 +8,7 @@ use atone_proxy_base::config::{Access, Account, Database, Dialect};
 const LISTED: usize = 20;
 
 const UNREADABLE_HBA: &str = "the service account cannot read pg_hba.conf, so its address rules apply to the proxy's \
-    address only, and clients on other hosts always need a password. Set allow_from, or GRANT SELECT ON \
-    pg_hba_file_rules and EXECUTE ON FUNCTION pg_hba_file_rules()";
+    address only, and clients on other hosts always need a password. Set allow_from";
 
 /// Accounts or rules, by what limits them.
 #[derive(Default)]

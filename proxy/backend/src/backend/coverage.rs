@@ -1,7 +1,9 @@
 //! Finds the tables that global transactions cannot fully protect, from the catalog alone. It changes nothing.
 
+use super::account_coverage::Writer;
 use super::catalog::counters::version_column;
 use super::catalog::triggers::{Firing, TriggerContext, UsedFunctions};
+use super::table_rights::WRITES;
 use super::{BackendError, Entry, MySql, Postgres, Reference, catalog::counters::CounterColumns};
 use atone_protocol::dyn_future;
 use atone_proxy_base::config::{Account, Counter, Dialect, VersionColumn, WriteRules};
@@ -54,6 +56,53 @@ pub struct Coverage {
     pub invalid_version_columns: Vec<InvalidCounter>,
     /// The columns that optimistic locks probably compare, and that are not declared.
     pub suggested_version_columns: Vec<SuggestedColumn>,
+    /// Set if an application's account was named. `gaps` then has only the writes that the server allows that account.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub account: Option<AccountCoverage>,
+}
+
+/// What an application's account can write in a global transaction.
+#[derive(Debug, Serialize)]
+pub struct AccountCoverage {
+    pub name: String,
+    pub exists: bool,
+    /// The protected statements, by table.
+    pub writable: BTreeMap<String, Vec<&'static str>>,
+}
+
+impl Coverage {
+    /// Reduces the gaps to this account's writes, and adds those that its rights cause. Returns what is left for it to write.
+    fn apply_rights(
+        &mut self,
+        writer: &Writer<'_>,
+        needs_capture: bool,
+    ) -> BTreeMap<String, Vec<&'static str>> {
+        self.gaps.retain_mut(|gap| {
+            gap.statements.retain(|statement| writer.may_run(statement, &gap.table));
+            !gap.statements.is_empty()
+        });
+        let mut writable = BTreeMap::<String, Vec<_>>::new();
+        for entry in writer.tables.values() {
+            for statement in WRITES.into_iter().filter(|statement| writer.may_run(statement, &entry.name)) {
+                if needs_capture {
+                    for why in writer.refusals(statement, entry) {
+                        Gap::new(&entry.name, &[statement], &why).add_to(&mut self.gaps);
+                    }
+                }
+                let has_gap = self
+                    .gaps
+                    .iter()
+                    .any(|gap| gap.table == entry.name && gap.statements.contains(&statement));
+                if !has_gap
+                    && !self.excluded.contains(&entry.name)
+                    && !self.sequence_tables.contains(&entry.name)
+                {
+                    writable.entry(entry.name.clone()).or_default().push(statement);
+                }
+            }
+        }
+        writable
+    }
 }
 
 /// The names that Hibernate, Rails, Django's packages, TypeORM and Entity Framework usually give to a version column.
@@ -120,6 +169,13 @@ impl Suggestion {
 }
 
 impl Gap {
+    fn add_to(self, gaps: &mut Vec<Self>) {
+        match gaps.iter_mut().find(|earlier| earlier.table == self.table && earlier.reason == self.reason) {
+            Some(same) => same.statements.extend(self.statements),
+            None => gaps.push(self),
+        }
+    }
+
     /// A refusal gives its way out in a second sentence, or in parentheses at the end.
     fn new(table: &str, statements: &[&'static str], refusal: &str) -> Self {
         let in_parentheses = || refusal.strip_suffix(')')?.rsplit_once(" (");
@@ -134,9 +190,14 @@ impl Gap {
     }
 }
 
-/// Examines every table that the service account can see.
+/// Examines every table that the service account can see, for the account of an `application` if one is named.
 #[dyn_future]
-pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Result<Coverage, BackendError> {
+pub async fn examine(
+    name: &str,
+    account: &Account,
+    rules: &WriteRules,
+    application: Option<&str>,
+) -> Result<Coverage, BackendError> {
     let (entries, functions) = match account.dialect {
         Dialect::MySql => Box::pin(MySql::all_tables(name, account)).await?,
         Dialect::Postgres => (Box::pin(Postgres::all_tables(name, account)).await?, UsedFunctions::new()),
@@ -154,7 +215,8 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
     let scans =
         Vec::from_iter(catalog.by_name.values().filter(needs_capture).flat_map(|entry| catalog.scans(entry)));
     let scanned = BTreeSet::from_iter(scans.iter().map(|scan| scan.written_by.clone()));
-    Ok(Coverage {
+    let mut coverage = Coverage {
+        account: None,
         tables: entries.len(),
         scanned: scanned.into_iter().collect(),
         scans,
@@ -196,7 +258,23 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
             .map(str::to_owned)
             .collect(),
         unknown_required: rules.required_tables().filter(is_unknown).map(str::to_owned).collect(),
-    })
+    };
+    let Some(application) = application else { return Ok(coverage) };
+    let rights = match account.dialect {
+        Dialect::MySql => Box::pin(MySql::rights_of(name, account, application)).await?,
+        Dialect::Postgres => Box::pin(Postgres::rights_of(name, account, application)).await?,
+    };
+    let mut writable = BTreeMap::new();
+    match &rights {
+        Some(rights) => {
+            let writer = Writer { rights, tables: &catalog.by_name, rules };
+            writable = coverage.apply_rights(&writer, !account.mode.may_prepare());
+        }
+        None => coverage.gaps.clear(),
+    }
+    coverage.account =
+        Some(AccountCoverage { name: application.to_owned(), exists: rights.is_some(), writable });
+    Ok(coverage)
 }
 
 /// The script that makes refused triggers skip the undo. It is empty if there is none that it could convert.
@@ -323,11 +401,7 @@ impl Catalog<'_> {
                 refusals.extend(self.cascade(entry, verb == Verb::Delete));
             }
             for why in refusals {
-                let gap = Gap::new(&entry.name, &[statement], &why);
-                match gaps.iter_mut().find(|earlier| earlier.reason == gap.reason) {
-                    Some(same) => same.statements.push(statement),
-                    None => gaps.push(gap),
-                }
+                Gap::new(&entry.name, &[statement], &why).add_to(&mut gaps);
             }
         }
         gaps

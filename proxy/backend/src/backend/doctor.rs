@@ -1,6 +1,6 @@
 //! Read-only checks of a database that is not served yet, for `atone doctor` and `atone init`.
 
-use super::{BackendError, Finding, MySql, Postgres};
+use super::{BackendError, Finding, Grant, MySql, Postgres};
 use atone_protocol::dyn_future;
 use atone_proxy_base::{
     config::{Account, Dialect},
@@ -9,7 +9,7 @@ use atone_proxy_base::{
 
 /// The statements that give the service account the privileges that it lacks.
 #[dyn_future]
-pub async fn missing_grants(name: &str, account: &Account) -> Result<Vec<String>, BackendError> {
+pub async fn missing_grants(name: &str, account: &Account) -> Result<Vec<Grant>, BackendError> {
     match account.dialect {
         Dialect::MySql => Box::pin(MySql::missing_grants(name, account)).await,
         Dialect::Postgres => Box::pin(Postgres::missing_grants(name, account)).await,

@@ -2,6 +2,7 @@
 
 use mysql_async::{DriverError, IoError};
 use std::{error::Error, io};
+use tokio_postgres::error::Severity;
 
 /// Too many connections, and a shutdown in progress.
 const MYSQL_UNAVAILABLE: [u16; 2] = [1040, 1053];
@@ -96,6 +97,26 @@ impl BackendError {
                 error.as_db_error().and_then(postgres_refusal)
             }
             _ => None,
+        }
+    }
+
+    /// The server has rejected the account or its password.
+    pub(crate) fn is_login_refused(&self) -> bool {
+        /// Access denied in three forms, a blocked or unknown host, an expired password, and a locked or blocked account.
+        const MYSQL: [u16; 11] = [1044, 1045, 1698, 1129, 1130, 1820, 1862, 3118, 3955, 4150, 4151];
+        match self {
+            Self::Database { source: Cause::MySql(mysql_async::Error::Server(error)), .. } => {
+                MYSQL.contains(&error.code)
+            }
+            // A fatal lack of privilege is that of CONNECT.
+            Self::Database { source: Cause::Postgres(error), .. } => {
+                error.as_db_error().is_some_and(|error| {
+                    let state = error.code().code();
+                    state.starts_with("28")
+                        || state == "42501" && error.parsed_severity() == Some(Severity::Fatal)
+                })
+            }
+            _ => false,
         }
     }
 

@@ -6,19 +6,21 @@
 //! # Floors
 //!
 //! 1. `accounts`, `coverage`, `doctor`, `hold`: reports for operators, and short-lived row locks.
-//! 2. `service`: [`Backend`], with the rules that both dialects share.
+//! 2. `service`, `account_coverage`: [`Backend`], with the rules that both dialects share; what an application's account can write.
 //! 3. `mysql`, `postgres`: each dialect's connections and SQL.
 //! 4. `catalog`, `lineage`, `primary`: what both keep of a database.
-//! 5. `pool_limits`: the sizes and timeouts of their pools.
+//! 5. `pool_limits`, `grant`, `table_rights`: the sizes and timeouts of their pools, and the rights of accounts.
 //! 6. `finding`: the result of a check.
 //! 7. `error`, `own_tables`, `reloadable`, `shared_query`: plain types.
 
+mod account_coverage;
 mod accounts;
 mod catalog;
 pub mod coverage;
 mod doctor;
 mod error;
 mod finding;
+mod grant;
 mod hold;
 mod lineage;
 mod mysql;
@@ -29,6 +31,7 @@ mod primary;
 mod reloadable;
 mod service;
 mod shared_query;
+mod table_rights;
 
 pub use accounts::examine_accounts;
 pub use catalog::counters::DeclaredCounters;
@@ -40,6 +43,7 @@ pub use catalog::triggers::{CONVERT, Firing};
 pub use doctor::{databases_of_server, examine, missing_grants};
 pub use error::{BackendError, Cause};
 pub use finding::Finding;
+pub use grant::Grant;
 pub use hold::Hold;
 pub use mysql::{Login, MySql, OWN_TIME_ZONE, Visibility};
 pub(crate) use own_tables::Writability;

@@ -90,6 +90,9 @@ pub(super) trait Server: Sync {
     /// Creates empty pools for this server.
     fn pools(&self, primary: &Arc<str>) -> Self::Pools;
 
+    /// Replaces pools that would log in with an outdated password.
+    fn follow_password(&self) {}
+
     /// Closes the pools. Connections in use are closed by their users.
     fn disconnect(pools: Self::Pools) -> impl Future<Output = ()> + Send + 'static;
 
@@ -164,8 +167,7 @@ pub(super) trait Server: Sync {
         }
     }
 
-    /// A connection to the primary, and its identity. If it reaches a different server, probes and retries
-    /// once.
+    /// A connection to the primary, and its identity. It tries once more after a change of the server or the password.
     fn connect<C: Send, F: Future<Output = Result<C, BackendError>> + Send>(
         &self,
         get: impl Fn(Self::Pools) -> F + Send + Sync,
@@ -173,11 +175,13 @@ pub(super) trait Server: Sync {
         async move {
             let (pools, primary) = self.primary().pools(self.name())?;
             match get(pools).await {
-                Err(BackendError::ServerChanged(_)) => {}
+                Err(BackendError::ServerChanged(_)) => {
+                    self.probe(|primary_info| primary_info.primary != primary).await?;
+                }
+                Err(error) if error.is_login_refused() => self.follow_password(),
                 Err(error) => return Err(error),
                 Ok(conn) => return Ok((conn, primary)),
             }
-            self.probe(|primary_info| primary_info.primary != primary).await?;
             let (pools, primary) = self.primary().pools(self.name())?;
             Ok((get(pools).await?, primary))
         }

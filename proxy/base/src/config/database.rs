@@ -261,8 +261,9 @@ pub struct Account {
     pub tls: ServerTls,
     /// User.
     pub user: String,
-    /// Password.
+    /// The password when the configuration was read. A connection takes [`Self::current_password`].
     pub password: String,
+    pub password_file: Option<PathBuf>,
     pub owners: OwnerPolicy,
     pub schemas: WritableSchemas,
     /// PostgreSQL: the schema `atone` may be created although it would be published.
@@ -279,7 +280,21 @@ pub struct Account {
     pub warning: Option<String>,
 }
 
+fn read_password(file: &std::path::Path) -> Result<String, String> {
+    let text = std::fs::read_to_string(file).map_err(|e| format!("password_file {}: {e}", file.display()))?;
+    Ok(text.trim_start_matches('\u{feff}').trim_end_matches(['\n', '\r']).to_owned())
+}
+
 impl Account {
+    /// Reads `password_file` again, so that a rotated password or a short-lived token needs no reload.
+    pub fn current_password(&self) -> String {
+        let Some(file) = &self.password_file else { return self.password.clone() };
+        read_password(file).unwrap_or_else(|why| {
+            tracing::warn!("{why}; trying the password that it had when the configuration was read");
+            self.password.clone()
+        })
+    }
+
     /// The safe settings that `atone init` writes and that this database lacks, as notes for `atone doctor`.
     pub fn weak_settings(&self) -> Vec<&'static str> {
         let mut notes = Vec::new();
@@ -438,6 +453,7 @@ impl Database {
             socket,
             user: user.to_owned(),
             password: self.password(url.get(Key::Password), environment)?,
+            password_file: self.password_file.clone(),
             owners: OwnerPolicy { trusted: self.trusted_owners.clone(), always_run_as_owner: self.always_run_as_owner },
             allow_publication: self.allow_publication,
             mode: self.mode, read_only: self.read_only,
@@ -453,11 +469,7 @@ impl Database {
     fn password(&self, in_url: Option<&str>, environment: Environment<'_>) -> Result<String, String> {
         match (in_url, &self.password_file, &self.password_env) {
             (password, None, None) => Ok(password.unwrap_or_default().to_owned()),
-            (None, Some(file), None) => {
-                let text = std::fs::read_to_string(file)
-                    .map_err(|e| format!("password_file {}: {e}", file.display()))?;
-                Ok(text.trim_start_matches('\u{feff}').trim_end_matches(['\n', '\r']).to_owned())
-            }
+            (None, Some(file), None) => read_password(file),
             // The name is not quoted, because people put the password there.
             (None, None, Some(name)) => environment(name.trim_matches(['$', '{', '}']))
                 .ok_or_else(|| "password_env: the environment variable that it names is not set".into()),

@@ -154,6 +154,7 @@ pub async fn confirm_primary(binding: &mut Binding, server: &str) -> Result<(), 
     }
     let resource = binding.resource();
     let name = binding.resource().backend.name();
+    resource.backend.check_login().map_err(|error| ClientError::backend(&error))?;
     if resource.rules.refuses_after_loss && resource.coordinator.has_lost_commits(name) {
         let why = format!(
             "database '{name}' has lost commits, and takes no global transaction before `atone lost ack`"

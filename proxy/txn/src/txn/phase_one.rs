@@ -209,6 +209,10 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             self.local.roll_back_local_transaction().await;
             return Err(CommitError::NotPrimary);
         }
+        if let Err(error) = self.backend.check_login() {
+            self.local.roll_back_local_transaction().await;
+            return Err(CommitError::Backend(error));
+        }
         branch.find_counter_rows();
         branch.exclude(|table| self.rules.excludes(table));
         if branch.xa.is_some() {

@@ -42,7 +42,7 @@ const ANY_NAME: &str = "NotValidForName";
 #[derive(Clone)]
 pub(super) struct Connector {
     name: String,
-    mode: SslMode,
+    account: Arc<Account>,
     plain: OptsBuilder,
     encrypted: OptsBuilder,
     /// The driver has no `prefer`, so the result of trying is kept here.
@@ -54,11 +54,15 @@ pub(super) struct Connector {
 impl Connector {
     pub fn new(name: &str, account: &Account) -> Self {
         let (plain, mode) = (options(account), account.tls.mode);
-        let encrypted = plain.clone().ssl_opts(ssl_options(&account.tls));
+        // A hosted server asks for an IAM token in clear text. Only one whose certificate is verified gets it.
+        let encrypted = plain
+            .clone()
+            .ssl_opts(ssl_options(&account.tls))
+            .enable_cleartext_plugin(mode == SslMode::VerifyFull);
         let uses_tls = Arc::new(AtomicBool::new(mode != SslMode::Disable));
         Self {
             name: name.to_owned(),
-            mode,
+            account: Arc::new(account.clone()),
             plain,
             encrypted,
             uses_tls,
@@ -68,24 +72,23 @@ impl Connector {
 
     /// A new connection outside any pool.
     pub async fn connect(&self) -> Result<Conn, BackendError> {
-        if self.mode != SslMode::Prefer {
+        if self.account.tls.mode != SslMode::Prefer {
             return connected(|| Conn::new(self.options()), &self.name).await;
         }
         let prefer = || async {
             // The server logs each abandoned handshake, so one without TLS is asked again only after a failure.
-            if !self.uses_tls.load(Relaxed) {
-                match Conn::new(self.plain.clone()).await {
-                    Ok(conn) => return Ok(conn),
-                    Err(_) => self.uses_tls.store(true, Relaxed),
-                }
+            if !self.uses_tls.load(Relaxed)
+                && let Ok(conn) = Conn::new(self.with_password(&self.plain)).await
+            {
+                return Ok(conn);
             }
-            match Conn::new(self.encrypted.clone()).await {
+            match Conn::new(self.with_password(&self.encrypted)).await {
                 Err(error) if is_about_tls(&error) => {
-                    let conn = Conn::new(self.plain.clone()).await?;
+                    let conn = Conn::new(self.with_password(&self.plain)).await?;
                     self.uses_tls.store(false, Relaxed);
                     Ok(conn)
                 }
-                result => result,
+                result => result.inspect(|_| self.uses_tls.store(true, Relaxed)),
             }
         };
         connected(prefer, &self.name).await
@@ -93,7 +96,15 @@ impl Connector {
 
     /// The options for a pool. They fit the server that [`Self::connect`] reached last.
     pub fn options(&self) -> OptsBuilder {
-        if self.uses_tls.load(Relaxed) { self.encrypted.clone() } else { self.plain.clone() }
+        self.with_password(if self.uses_tls.load(Relaxed) { &self.encrypted } else { &self.plain })
+    }
+
+    pub fn password(&self) -> String {
+        self.account.current_password()
+    }
+
+    fn with_password(&self, options: &OptsBuilder) -> OptsBuilder {
+        options.clone().pass(Some(self.password()))
     }
 }
 
@@ -127,7 +138,6 @@ fn options(account: &Account) -> OptsBuilder {
         .tcp_port(account.port)
         .socket(account.socket.as_ref().map(|path| path.display().to_string()))
         .user(Some(account.user.clone()))
-        .pass(Some(account.password.clone()))
         .prefer_socket(false)
         .tcp_nodelay(true)
         .tcp_keepalive(Some(DEAD_AFTER))

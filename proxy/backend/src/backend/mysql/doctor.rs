@@ -4,7 +4,7 @@ use super::{
     BackendError, Connector, MySql, PoolLimits, ServerSettings, catalog, close_quietly, privileges, schema,
     server, triggers, writers,
 };
-use crate::backend::{Entry, catalog::triggers::UsedFunctions, finding::Finding};
+use crate::backend::{Entry, Grant, catalog::triggers::UsedFunctions, finding::Finding};
 use atone_proxy_base::config::Account;
 use mysql_async::prelude::Queryable;
 
@@ -41,10 +41,9 @@ impl MySql {
     pub(in crate::backend) async fn missing_grants(
         name: &str,
         account: &Account,
-    ) -> Result<Vec<String>, BackendError> {
+    ) -> Result<Vec<Grant>, BackendError> {
         let mut conn = Connector::new(name, account).connect().await?;
-        let mariadb = ServerSettings::read(&mut conn, name).await?.is_mariadb();
-        let grants = privileges::missing_grants(&mut conn, name, mariadb, &account.schemas.0).await;
+        let grants = privileges::missing_grants(&mut conn, name, &account.schemas.0).await;
         close_quietly(conn).await;
         grants
     }
@@ -98,7 +97,7 @@ impl MySql {
         let is_synchronous =
             waits.unwrap_or_default().iter().any(|(_, value): &(String, String)| value == "ON");
         found.extend(Finding::of_standbys(name, replicas.unwrap_or_default(), is_synchronous));
-        found.extend(privileges::examine(&mut conn, name).await?);
+        found.extend(privileges::examine(&mut conn, name, &account.schemas.0).await?);
         if account.mode.may_prepare() {
             let checked = super::xa::check(&mut conn, name, settings.is_mariadb()).await;
             found.push(Finding::of(name, checked, "the service account can finish XA branches"));

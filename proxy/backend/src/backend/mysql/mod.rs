@@ -1,5 +1,6 @@
 //! The service account on MySQL and MariaDB.
 
+mod account_rights;
 mod accounts;
 mod batch;
 mod batched_undo;

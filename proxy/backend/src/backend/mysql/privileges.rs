@@ -1,7 +1,7 @@
 //! The privileges that the service account needs. If the catalog hid a trigger, routine or foreign key from
 //! it, those writes would go uncaptured, so startup fails instead.
 
-use crate::backend::{BackendError, Finding};
+use crate::backend::{BackendError, Finding, Grant};
 use atone_undo_log::mysql::sql::identifier;
 use mysql_async::{Conn, prelude::Queryable};
 
@@ -16,41 +16,19 @@ const OWN_WRITES: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "CREATE"];
 
 /// Fails if a privilege is missing. `schemas` are the only ones that global transactions write, unless it is empty.
 pub(super) async fn check(conn: &mut Conn, name: &str, schemas: &[String]) -> Result<(), BackendError> {
-    let grants = grants(conn, name).await?;
-    let missing = missing(&grants, schemas);
-    if let Some(privileges) = missing_on_schemas(&grants, schemas).first() {
-        let what = format!(
-            "the service account cannot undo every write. Ask a DBA to run: GRANT {privileges} TO <the account in url>"
-        );
-        return Err(BackendError::misconfigured(name, what));
-    }
-    if missing.is_empty() && may_grant(&grants) {
-        return Ok(());
-    }
-    if missing.is_empty() {
-        let what = "the service account lacks GRANT OPTION, so it cannot let applications insert undo records. \
-             Ask a DBA to run: GRANT ALL ON atone.* TO <the account in url> WITH GRANT OPTION";
-        return Err(BackendError::misconfigured(name, what));
-    }
-    let what = format!(
-        "the service account lacks {0} on *.*, which it needs to capture and undo every write. Ask a \
-             DBA to run: GRANT {0} ON *.* TO <the account in url>",
-        missing.join(", ")
-    );
-    Err(BackendError::misconfigured(name, what))
+    Grant::require(name, &missing_grants(conn, name, schemas).await?)
 }
 
 /// The privileges without which the proxy starts, but some of its work fails.
-pub(super) async fn examine(conn: &mut Conn, name: &str) -> Result<Vec<Finding>, BackendError> {
-    let grants = grants(conn, name).await?;
-    let mut found = vec![Finding::unless(
-        name,
-        may_kill(&grants),
-        "the service account can interrupt other sessions",
-        "the service account lacks CONNECTION_ADMIN (MariaDB: CONNECTION ADMIN), so it cannot interrupt a \
-         deadlock victim, or end the session of a proxy that hangs. Both then wait for the server's timeouts",
-    )];
-    found.extend(partial_revokes(&grants).map(|revoke| {
+pub(super) async fn examine(
+    conn: &mut Conn,
+    name: &str,
+    schemas: &[String],
+) -> Result<Vec<Finding>, BackendError> {
+    let mut found = Vec::from_iter(
+        missing_grants(conn, name, schemas).await?.iter().filter_map(|grant| grant.note(name)),
+    );
+    found.extend(partial_revokes(&grants(conn, name).await?).map(|revoke| {
         Finding::Note(format!(
             "database '{name}': the service account cannot protect the tables of one schema, because of: {revoke}"
         ))
@@ -58,32 +36,36 @@ pub(super) async fn examine(conn: &mut Conn, name: &str) -> Result<Vec<Finding>,
     Ok(found)
 }
 
-/// The statements that grant what [`check`] and [`examine`] miss.
+/// All rights that the service account lacks. No statement says ALL, which includes rights that a hosted administrator lacks.
 pub(super) async fn missing_grants(
     conn: &mut Conn,
     name: &str,
-    mariadb: bool,
     schemas: &[String],
-) -> Result<Vec<String>, BackendError> {
+) -> Result<Vec<Grant>, BackendError> {
     let grants = grants(conn, name).await?;
-    let own = conn.query_first("SELECT CURRENT_USER()").await;
-    let own: String = own.map_err(|source| BackendError::database(name, source))?.unwrap_or_default();
+    let about = conn.query_first("SELECT CURRENT_USER(), 0 /*M! + 1 */").await;
+    let (own, is_mariadb): (String, bool) =
+        about.map_err(|source| BackendError::database(name, source))?.unwrap_or_default();
     let (user, host) = own.rsplit_once('@').unwrap_or((&own, "%"));
-    let (account, mut global) =
-        (format!("{}@{}", identifier(user), identifier(host)), missing(&grants, schemas));
-    global.extend((!may_kill(&grants)).then_some(if mariadb {
-        "CONNECTION ADMIN"
-    } else {
-        "CONNECTION_ADMIN"
-    }));
-    let statements = [
-        (!global.is_empty()).then(|| format!("GRANT {} ON *.* TO {account};", global.join(", "))),
-        (!may_grant(&grants)).then(|| format!("GRANT ALL ON atone.* TO {account} WITH GRANT OPTION;")),
-    ];
-    let on_schemas = missing_on_schemas(&grants, schemas)
-        .into_iter()
-        .map(|privileges| format!("GRANT {privileges} TO {account};"));
-    Ok(statements.into_iter().flatten().chain(on_schemas).collect())
+    let account = format!("{}@{}", identifier(user), identifier(host));
+
+    let mut found = Vec::new();
+    let global = missing(&grants, schemas);
+    if !global.is_empty() {
+        found.push(Grant::required(format!("GRANT {} ON *.* TO {account}", global.join(", "))));
+    }
+    for privileges in missing_on_schemas(&grants, schemas) {
+        found.push(Grant::required(format!("GRANT {privileges} TO {account}")));
+    }
+    if !may_grant(&grants) {
+        found.push(Grant::required(format!("GRANT INSERT ON atone.* TO {account} WITH GRANT OPTION")));
+    }
+    if !may_kill(&grants) {
+        let privilege = if is_mariadb { "CONNECTION ADMIN" } else { "CONNECTION_ADMIN" };
+        let purpose = "to end deadlock victims and hung sessions before the server's timeouts";
+        found.push(Grant::optional(format!("GRANT {privilege} ON *.* TO {account}"), purpose));
+    }
+    Ok(found)
 }
 
 fn may_kill(grants: &[String]) -> bool {

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::backend::PrimaryInfo;
 use atone_protocol::Lineage;
-use mysql_async::{Conn, OptsBuilder, Pool, PoolConstraints, PoolOpts, prelude::Queryable};
+use mysql_async::{Conn, Opts, OptsBuilder, Pool, PoolConstraints, PoolOpts, prelude::Queryable};
 use std::{sync::Arc, time::Duration};
 
 /// The longest time between two looks for idle connections.
@@ -38,6 +38,8 @@ pub struct Pools {
     pub queries: Pool,
     /// For holds, so that they never make a transaction wait for a connection.
     pub holds: Pool,
+    /// The driver's pools keep the password that they were made with.
+    password: Arc<str>,
 }
 
 /// A new connection reached a different server than expected.
@@ -99,6 +101,7 @@ impl Server for MySql {
 
     async fn probe_server(&self, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
         let mut conn = self.connector.get().connect().await?;
+        self.follow_password();
         // A dead host never replies.
         let seen = tokio::time::timeout(CONNECT_TIMEOUT, self.see(&mut conn, before)).await;
         let primary_info = seen.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())));
@@ -111,6 +114,12 @@ impl Server for MySql {
             writable(&mut self.primary.connections().queries.get_conn().await.ok()?, &self.name).await.ok()
         };
         known.refused.is_none() && matches!(tokio::time::timeout(CONNECT_TIMEOUT, check).await, Ok(Some(())))
+    }
+
+    fn follow_password(&self) {
+        if *self.primary.connections().password != self.connector.get().password() {
+            self.renew_pools();
+        }
     }
 
     fn pools(&self, primary: &Arc<str>) -> Pools {
@@ -189,6 +198,7 @@ impl Pools {
             Pool::new(options.clone().pool_opts(pool_options))
         };
         Self {
+            password: Opts::from(options.clone()).pass().unwrap_or_default().into(),
             transactions: pool(limits.transactions, true),
             holds: pool(limits.holds, true),
             // A single statement leaves no state that needs a reset.

@@ -44,7 +44,7 @@ const DEAD_AFTER: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct Connector {
     name: String,
-    config: Config,
+    account: Arc<Account>,
     tls: Tls,
     /// One login at a time may read its rules on a connection outside the pools.
     pub(super) unpooled_lookups: Arc<Semaphore>,
@@ -58,7 +58,7 @@ impl Connector {
         };
         Self {
             name: name.to_owned(),
-            config: config(account),
+            account: Arc::new(account.clone()),
             tls,
             unpooled_lookups: Arc::new(Semaphore::new(1)),
         }
@@ -66,16 +66,14 @@ impl Connector {
 
     /// As in libpq, `prefer` also tries plain text if the TLS handshake fails or `pg_hba.conf` wants none.
     async fn open(&self) -> Result<(Client, Connection<Socket, Encrypted>), Error> {
-        let first = match self.config.connect(self.tls.clone()).await {
-            Err(error)
-                if self.config.get_ssl_mode() == config::SslMode::Prefer && may_be_about_tls(&error) =>
-            {
+        let mut config = config(&self.account);
+        let first = match config.connect(self.tls.clone()).await {
+            Err(error) if config.get_ssl_mode() == config::SslMode::Prefer && may_be_about_tls(&error) => {
                 error
             }
             result => return result,
         };
-        let mut plain = self.config.clone();
-        plain.ssl_mode(config::SslMode::Disable).connect(self.tls.clone()).await.map_err(|_| first)
+        config.ssl_mode(config::SslMode::Disable).connect(self.tls.clone()).await.map_err(|_| first)
     }
 
     /// A new connection, set up. Its driver is a task that ends when the client is dropped.
@@ -118,7 +116,7 @@ fn config(account: &Account) -> Config {
     };
     config
         .user(&account.user)
-        .password(&account.password)
+        .password(account.current_password())
         .dbname(&account.database)
         .application_name("atone-proxy")
         .connect_timeout(CONNECT_TIMEOUT)

@@ -3,6 +3,7 @@
 use super::{
     foreign_keys, forms, keys, owners,
     pool::{Connection, Session},
+    requirements::can_suppress_triggers,
 };
 use crate::backend::{BackendError, Entry, RowSecurity, catalog::entry::PostgresEntry};
 use atone_undo_log::postgres::TriggerBody;
@@ -166,7 +167,8 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
     let locked_as = format!("{}.{}", row.try_get::<_, String>(8)?, row.try_get::<_, String>(9)?);
     let across = foreign_keys::read(&references, &parents)?;
     let ordinary: Vec<String> = row.try_get(10)?;
-    let may_suppress_triggers: bool = row.try_get(11)?;
+    let may_suppress_triggers = row.try_get(11)?
+        || *client.can_suppress_triggers.get_or_try_init(|| can_suppress_triggers(client)).await?;
     let has_unverifiable_constraint: bool = row.try_get(18)?;
     let can_be_quiet = may_suppress_triggers && !has_unverifiable_constraint;
     let always_enabled: Vec<String> = row.try_get(7)?;

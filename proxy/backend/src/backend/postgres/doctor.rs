@@ -4,7 +4,7 @@ use super::{
     BackendError, Connector, IdentityQuery, PoolLimits, Pools, Postgres, Publications, owners, requirements,
     schema, surroundings,
 };
-use crate::backend::{Entry, finding::Finding};
+use crate::backend::{Entry, Grant, finding::Finding};
 use atone_proxy_base::config::Account;
 
 const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
@@ -17,16 +17,13 @@ const OWNER_READS: &str = "SELECT pg_has_role(datdba, current_user, 'USAGE') OR 
     FROM pg_database WHERE datname = current_database()";
 
 /// The tables of applications. Those that belong to an extension are left out.
-const TABLES: &str = "SELECT c.oid, \
+pub(super) const TABLES: &str = "SELECT c.oid, \
     coalesce((SELECT sum(pg_relation_size(relid))::int8 FROM pg_partition_tree(c.oid)), pg_relation_size(c.oid)) \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind IN ('r', 'p', 'f') AND c.relpersistence <> 't' AND NOT c.relispartition AND c.oid >= 16384 \
     AND n.nspname <> 'atone' AND NOT EXISTS (SELECT FROM pg_depend d \
         WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')";
 
-/// One table whose policies apply to the service account, or NULL.
-const HIDES_ROWS: &str =
-    "SELECT min(oid::regclass::text) FROM pg_class WHERE relrowsecurity AND row_security_active(oid)";
 /// The number of physical standbys, and whether a commit waits for one.
 const STANDBYS: &str = "SELECT count(*), current_setting('synchronous_standby_names') <> '' \
     AND current_setting('synchronous_commit') NOT IN ('off', 'local') FROM pg_stat_replication r \
@@ -71,7 +68,7 @@ impl Postgres {
     pub(in crate::backend) async fn missing_grants(
         name: &str,
         account: &Account,
-    ) -> Result<Vec<String>, BackendError> {
+    ) -> Result<Vec<Grant>, BackendError> {
         let client = Connector::new(name, account).connect().await?;
         requirements::missing_grants(&client, account)
             .await
@@ -137,18 +134,8 @@ impl Postgres {
         let allowed = requirements::connection_limit(&client).await.map_err(database)?;
         found.extend(PoolLimits::examine(name, account, allowed));
         found.extend(owners::examine(&client, name, account).await.map_err(database)?);
-        let hidden: Option<String> =
-            client.query_typed_one(HIDES_ROWS, &[]).await.and_then(|row| row.try_get(0)).map_err(database)?;
-        found.push(Finding::unless(
-            name,
-            hidden.is_none(),
-            "no policy hides rows from the service account",
-            &format!(
-                "tables with row-level security, such as {}, cannot be written in a global transaction. Run ALTER ROLE {} BYPASSRLS",
-                hidden.unwrap_or_default(),
-                atone_undo_log::postgres::quote(&account.user)
-            ),
-        ));
+        let missing = requirements::missing_grants(&client, account).await.map_err(database)?;
+        found.extend(missing.iter().filter_map(|grant| grant.note(name)));
         if account.mode.may_prepare() {
             found.extend(super::xa::examine(&client, name, &account.user).await?);
         }

@@ -1,5 +1,6 @@
 //! The service account on PostgreSQL.
 
+mod account_rights;
 mod as_owner;
 mod batch;
 mod batched_undo;

@@ -73,6 +73,7 @@ impl managed::Manager for Manager {
             statements: Default::default(),
             simple_tables: SimpleTables::default(),
             pid: OnceCell::new(),
+            can_suppress_triggers: OnceCell::new(),
         });
         Ok(Slot { connection, idle_since: Instant::now() })
     }
@@ -91,6 +92,8 @@ pub(super) struct Connection {
     pub simple_tables: SimpleTables,
     /// The server's process id.
     pub pid: OnceCell<i32>,
+    /// The result of trying it, if the catalog shows no such privilege.
+    pub can_suppress_triggers: OnceCell<bool>,
 }
 
 impl Deref for Connection {

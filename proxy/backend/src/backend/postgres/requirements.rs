@@ -2,14 +2,18 @@
 //! that is hidden from it, so startup fails instead.
 
 use super::BackendError;
+use crate::backend::Grant;
 use atone_proxy_base::config::Account;
 use atone_undo_log::postgres::quote;
-use tokio_postgres::{Client, Error, types::Type};
+use tokio_postgres::{Client, Error, SimpleQueryMessage, types::Type};
 
-/// Roles that together can see and undo every write, and terminate stale sessions.
-const NEEDED: [&str; 4] = ["pg_read_all_data", WRITER, "pg_read_all_stats", "pg_signal_backend"];
-/// Not all managed services grant it. Without it, only the tables that the account may write can be protected.
-const WRITER: &str = "pg_write_all_data";
+/// The roles with which the service account sees every row and transaction, and ends stale sessions. Each comes with the role to
+/// grant: a hosted server's administrator often has `pg_read_all_stats` only within `pg_monitor`.
+const NEEDED: [(&str, &str); 3] = [
+    ("pg_read_all_data", "pg_read_all_data"),
+    ("pg_read_all_stats", "pg_monitor"),
+    ("pg_signal_backend", "pg_signal_backend"),
+];
 /// The oldest supported version.
 const OLDEST: i32 = 150_000;
 
@@ -42,24 +46,30 @@ pub(super) async fn check(client: &Client, name: &str) -> Result<(), BackendErro
         let what = "its encoding is SQL_ASCII, in which text may not be restored exactly";
         return Err(BackendError::misconfigured(name, what));
     }
-    let missing = missing_roles(client).await.map_err(database)?;
-    if missing.iter().all(|role| role == WRITER) {
-        return Ok(());
-    }
-    let what = format!(
-        "the service account {user} is not a member of {0}, which it needs to capture and undo every \
-             write. Ask a DBA to run: GRANT {0} TO {1}",
-        missing.join(", "),
-        quote(&user)
-    );
-    Err(BackendError::misconfigured(name, what))
+    Grant::require(name, &missing_roles(client, &quote(&user)).await.map_err(database)?)
 }
 
-async fn missing_roles(client: &Client) -> Result<Vec<String>, Error> {
-    let roles = "SELECT role FROM unnest($1::text[]) WITH ORDINALITY AS needed(role, at) \
-        WHERE NOT pg_has_role(current_user, role, 'USAGE') ORDER BY at";
-    let rows = client.query_typed(roles, &[(&NEEDED.to_vec(), Type::TEXT_ARRAY)]).await?;
-    rows.iter().map(|row| row.try_get(0)).collect()
+async fn missing_roles(client: &Client, user: &str) -> Result<Vec<Grant>, Error> {
+    let query = "SELECT ARRAY(SELECT role FROM unnest($1) role WHERE NOT pg_has_role(role, 'USAGE'))";
+    let row =
+        client.query_typed_one(query, &[(&NEEDED.map(|(role, _)| role).to_vec(), Type::TEXT_ARRAY)]).await?;
+    let missing: Vec<&str> = row.try_get(0)?;
+    let missing = NEEDED.iter().filter(|(role, _)| missing.contains(role));
+    Ok(missing.map(|(_, role)| Grant::required(format!("GRANT {role} TO {user}"))).collect())
+}
+
+/// Tries to set `session_replication_role`. Hosted servers allow that in ways that `has_parameter_privilege` does not know.
+/// The block's subtransaction takes the setting back, and keeps an open transaction from failing.
+pub(super) async fn can_suppress_triggers(client: &Client) -> Result<bool, Error> {
+    const CAN_TRY: &str =
+        "SELECT FROM pg_language WHERE lanname = 'plpgsql' AND has_language_privilege(oid, 'USAGE')";
+    const TRY: &str = "DO $$ BEGIN SET LOCAL session_replication_role = replica; RAISE SQLSTATE 'AT001'; \
+        EXCEPTION WHEN SQLSTATE 'AT001' OR insufficient_privilege THEN PERFORM set_config('atone.trial', SQLSTATE, true); END $$; \
+        SELECT 1 WHERE current_setting('atone.trial') = 'AT001'";
+    if client.query_typed_opt(CAN_TRY, &[]).await?.is_none() {
+        return Ok(false);
+    }
+    Ok(client.simple_query(TRY).await?.iter().any(|message| matches!(message, SimpleQueryMessage::Row(_))))
 }
 
 /// The schemas among `$1` that have a table which the service account may not write.
@@ -72,48 +82,62 @@ const UNREACHABLE_OWNERS: &str = "SELECT DISTINCT r.rolname::text FROM pg_class 
     AND c.relpersistence = 'p' AND NOT r.rolsuper AND NOT pg_has_role(r.oid, current_user, 'MEMBER') AND NOT pg_has_role(r.oid, \
     CASE WHEN current_setting('server_version_num')::int4 < 160000 THEN 'MEMBER' ELSE 'SET' END) ORDER BY 1";
 
-/// The statements that grant what the service account lacks.
-pub(super) async fn missing_grants(client: &Client, account: &Account) -> Result<Vec<String>, Error> {
-    let about = "SELECT current_user::text, current_database()::text, \
-        to_regnamespace('atone') IS NOT NULL OR has_database_privilege(current_database(), 'CREATE'), \
-        has_parameter_privilege('session_replication_role', 'SET'), \
-        EXISTS (SELECT FROM pg_class WHERE relrowsecurity AND row_security_active(oid)), \
-        has_table_privilege('pg_hba_file_rules', 'SELECT') AND has_function_privilege('pg_hba_file_rules()', 'EXECUTE')";
-    let schemas = &account.schemas.0;
-    let mut roles = missing_roles(client).await?;
-    roles.retain(|role| role != WRITER || schemas.is_empty());
+/// All rights that the service account lacks.
+pub(super) async fn missing_grants(client: &Client, account: &Account) -> Result<Vec<Grant>, Error> {
+    let about = "SELECT current_user::text AS user, current_database()::text AS database, \
+        to_regnamespace('atone') IS NOT NULL OR has_database_privilege(current_database(), 'CREATE') AS has_schema, \
+        pg_has_role('pg_write_all_data', 'USAGE') AS writes_all, \
+        has_parameter_privilege('session_replication_role', 'SET') AS suppresses_triggers, \
+        EXISTS (SELECT FROM pg_class WHERE relrowsecurity AND row_security_active(oid)) AS is_bound_by_policies";
     let row = client.query_typed_one(about, &[]).await?;
-    let reads_host_rules: bool = row.try_get(5)?;
-    let (user, database) = (quote(row.try_get(0)?), quote(row.try_get(1)?));
-    let (has_schema, may_suppress_triggers): (bool, bool) = (row.try_get(2)?, row.try_get(3)?);
-    let is_bound_by_policies: bool = row.try_get(4)?;
-    let statements = [
-        (!roles.is_empty()).then(|| format!("GRANT {} TO {user};", roles.join(", "))),
-        (!has_schema).then(|| format!("GRANT CREATE ON DATABASE {database} TO {user};")),
-        (!may_suppress_triggers).then(|| {
-            format!(
-                "GRANT SET ON PARAMETER session_replication_role TO {user};  -- only for tables with triggers"
-            )
-        }),
-        is_bound_by_policies
-            .then(|| format!("ALTER ROLE {user} BYPASSRLS;  -- only for tables with row-level security")),
-        (!reads_host_rules).then(|| format!("GRANT SELECT ON pg_hba_file_rules TO {user};")),
-        (!reads_host_rules).then(|| format!("GRANT EXECUTE ON FUNCTION pg_hba_file_rules() TO {user};")),
-    ];
-    let mut statements = Vec::from_iter(statements.into_iter().flatten());
-    for row in client.query_typed(UNWRITABLE_SCHEMAS, &[(schemas, Type::TEXT_ARRAY)]).await? {
-        statements.push(format!(
-            "GRANT INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {} TO {user};",
-            quote(row.try_get(0)?)
+    let holds = |column: &str| row.try_get::<_, bool>(column);
+    let user = quote(row.try_get("user")?);
+    let schemas = &account.schemas.0;
+
+    let mut found = missing_roles(client, &user).await?;
+    if !holds("has_schema")? {
+        found.push(Grant::required(format!(
+            "GRANT CREATE ON DATABASE {} TO {user}",
+            quote(row.try_get("database")?)
+        )));
+    }
+
+    // Without one of the following, the proxy refuses only the tables concerned.
+    let mut optional =
+        |right: &str, purpose| found.push(Grant::optional(format!("GRANT {right} TO {user}"), purpose));
+    for owner in client.query_typed(UNREACHABLE_OWNERS, &[(schemas, Type::TEXT_ARRAY)]).await? {
+        optional(&quote(owner.try_get(0)?), "to undo writes as the owner of that role's tables");
+    }
+    let other_tables = "to undo writes to the tables of other owners";
+    if schemas.is_empty() && !holds("writes_all")? {
+        optional("pg_write_all_data", other_tables);
+    }
+    for schema in client.query_typed(UNWRITABLE_SCHEMAS, &[(schemas, Type::TEXT_ARRAY)]).await? {
+        optional(
+            &format!("INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {}", quote(schema.try_get(0)?)),
+            other_tables,
+        );
+    }
+    if !holds("suppresses_triggers")? && !can_suppress_triggers(client).await? {
+        optional("SET ON PARAMETER session_replication_role", "to undo writes to tables with triggers");
+    }
+    match client.batch_execute("SELECT FROM pg_hba_file_rules() LIMIT 1").await {
+        // `pg_read_all_data` covers the view, but not the function behind it.
+        Err(error) if error.as_db_error().is_some() => {
+            optional(
+                "EXECUTE ON FUNCTION pg_hba_file_rules()",
+                "to apply the server's address rules to clients",
+            );
+        }
+        read => read?,
+    }
+    if holds("is_bound_by_policies")? {
+        found.push(Grant::optional(
+            format!("ALTER ROLE {user} BYPASSRLS"),
+            "to undo writes to tables with row-level security",
         ));
     }
-    for row in client.query_typed(UNREACHABLE_OWNERS, &[(schemas, Type::TEXT_ARRAY)]).await? {
-        statements.push(format!(
-            "GRANT {} TO {user};  -- an undo runs as the table's owner",
-            quote(row.try_get(0)?)
-        ));
-    }
-    Ok(statements)
+    Ok(found)
 }
 
 /// The server's limit on the service account's connections, if it has one. Superusers are exempt.

@@ -188,7 +188,7 @@ async fn needs_server_startup_creates_the_schema_once_and_reports_problems() {
         panic!()
     };
     assert!(
-        what.contains("GRANT pg_write_all_data, pg_read_all_stats, pg_signal_backend TO \"atone_weak\""),
+        what.contains("run: GRANT pg_monitor TO \"atone_weak\"; GRANT pg_signal_backend TO \"atone_weak\";"),
         "{what}"
     );
 

@@ -24,10 +24,11 @@ use atone_proxy_base::{
     tasks,
     write_counts::WriteCounts,
 };
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::{
     collections::BTreeMap,
     num::NonZeroU64,
-    sync::{Arc, Mutex, PoisonError, atomic::AtomicBool},
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 use tokio::sync::Notify;
@@ -48,6 +49,8 @@ pub struct Backend {
     read_only: bool,
     /// Why the last probe failed.
     probe_failure: Mutex<Option<Arc<BackendError>>>,
+    /// The server has refused the login of a probe, and accepted none since.
+    is_locked_out: AtomicBool,
     enlisted: enlisted::Enlisted,
     progress: progress::Progress,
     /// Signals that the primary should be probed.
@@ -93,6 +96,7 @@ impl Backend {
             read_only: account.read_only,
             account: Reloadable::new(account),
             probe_failure: Mutex::default(),
+            is_locked_out: AtomicBool::new(false),
             enlisted: Default::default(),
             progress: Default::default(),
             probe_requested: Notify::new(),
@@ -182,7 +186,17 @@ impl Backend {
         self.probe_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Fails while the service account cannot log in. Its open connections may close before an undo needs them.
+    pub fn check_login(&self) -> Result<(), BackendError> {
+        if !self.is_locked_out.load(Relaxed) {
+            return Ok(());
+        }
+        let what = "the service account cannot log in, so a write could not be undone. The proxy's log has the server's reason";
+        Err(BackendError::misconfigured(&self.name, what))
+    }
+
     pub fn set_probe_failure(&self, failure: Option<BackendError>) {
+        self.is_locked_out.fetch_and(failure.is_some(), Relaxed);
         self.metrics.reached(failure.is_none());
         *self.probe_failure.lock().unwrap_or_else(PoisonError::into_inner) = failure.map(Arc::new);
     }
@@ -301,6 +315,7 @@ impl Backend {
             Side::MySql(mysql) => mysql.probe(unless).await,
             Side::Postgres(postgres) => postgres.probe(unless).await,
         };
+        self.is_locked_out.fetch_or(probed.as_ref().is_err_and(BackendError::is_login_refused), Relaxed);
         self.usage.set_stale(false);
         probed
     }
