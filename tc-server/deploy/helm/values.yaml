@@ -5,6 +5,14 @@ images:
   tag: ""
   pullSecrets: []
 
+# The Kubernetes service account of all pods, as a cloud's workload identity needs. Atone itself never calls Kubernetes.
+serviceAccount:
+  create: false
+  # The default is the release's name if it is created, and otherwise `default`.
+  name: ""
+  annotations: {}
+  automountToken: false
+
 coordinator:
   # The node certificate must name each pod. Before you lower this, run `atone cluster remove` for the last nodes.
   replicas: 3
@@ -23,18 +31,37 @@ coordinator:
   env: []
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  priorityClassName: ""
+  podAnnotations: {}
+  podLabels: {}
+  initContainers: []
+  extraContainers: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 proxy:
   replicas: 2
   # An existing secret with authority.pem, proxy.pem and proxy.key. It is mounted at /run/atone.
   secret: atone-proxy
   # Each database's URL is the key NAME-url of that secret. `config` holds further keys of its section in proxy.toml.
+  # `passwordFile` is the key of that secret with the password, or the absolute path of a file that another container writes.
+  # A changed password then needs no restart.
   #   - name: shop
   #     port: 5432
+  #     passwordFile: shop-password
   #     config: |
   #       isolation = "read_checked"
   #       always_run_as_owner = true
   databases: []
+  # `config` holds further keys of each [[gateway]] section.
+  #   - port: 8080
+  #     upstream: http://shop:3000
+  #     routes: ["POST /orders"]
+  gateways: []
+  service:
+    type: ClusterIP
+    annotations: {}
   commitBy: creator
   # How long a stopping proxy waits for its clients to leave. Keep it above the maximum lifetime of a connection in their pools.
   clientWaitSeconds: 360
@@ -45,6 +72,14 @@ proxy:
   env: []
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  priorityClassName: ""
+  podAnnotations: {}
+  podLabels: {}
+  initContainers: []
+  extraContainers: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 serviceMonitor:
   # It needs the Prometheus Operator.
@@ -57,6 +92,9 @@ networkPolicy:
   enabled: true
   # Who may reach the database ports. The default is every pod of this namespace.
   applications:
+    - podSelector: {}
+  # Who may reach the gateways. Add the namespace of your ingress controller.
+  gatewayClients:
     - podSelector: {}
   # Who may reach the HTTP ports. Add the namespace of Prometheus.
   operators:

@@ -1,6 +1,6 @@
 //! Lints and renders the Helm chart, starts its containers as processes on loopback addresses, and calls their probes.
 
-use crate::deployment::{app, create_shop, rollback_works};
+use crate::deployment::{app, create_shop, rollback_works, section, start};
 use crate::manual::{command, line, shell};
 use atone_tests::servers::{Database, Kind, binaries::workspace, ports, process::Process, temp_dir::TempDir};
 use atone_tests::{install, wait::until};
@@ -18,10 +18,15 @@ fn helm(verb: &str, values: &str) -> atone_tests::Result<String> {
     install::run(helm.args(["--set", install_line.split('\'').nth(1).unwrap(), "--set", values]))
 }
 
+/// A gateway, and values that charts usually have.
+const VALUES: &str = "enabled=true,serviceMonitor.enabled=true,serviceAccount.create=true,proxy.podAnnotations.mesh=off,\
+    proxy.gateways[0].port=18080,proxy.gateways[0].upstream=http://127.0.0.1:7092,proxy.gateways[0].routes={POST /orders},\
+    proxy.extraContainers[0].name=tokens,proxy.extraVolumes[0].name=iam,proxy.extraVolumeMounts[0].name=iam";
+
 /// Maps the cluster's names, ports and paths to this machine's.
 struct Site {
     dir: TempDir,
-    ports: [(u16, u16); 4],
+    ports: [(u16, u16); 5],
     /// The output of `helm template`.
     rendered: String,
 }
@@ -47,17 +52,19 @@ impl Site {
     }
 
     fn follow(&self, start: &str) {
-        let line = self.localize(&line(README, start));
+        let more_hosts = if start.ends_with("node") { " --host atone-tc-3.atone-tc" } else { "" };
+        let line = self.localize(&(line(README, start) + more_hosts));
         shell(&format!("cd {} && {line}", self.dir.join("").display())).unwrap();
     }
 
-    fn start(&self, name: &str, workload_kind: &str, address: String, url: &str) -> Pod {
-        let home = self.dir.join(&address);
+    /// Writes a pod's configuration, as the kubelet does at its start and after a change. Returns its container.
+    fn mount(&self, name: &str, workload_kind: &str, address: &str) -> Yaml {
+        let home = self.dir.join(address);
         std::fs::create_dir_all(home.join("etc")).unwrap();
         let text = self
             .localize(&self.rendered)
-            .replace("$(POD_NAME)", &address)
-            .replace("0.0.0.0", &address)
+            .replace("$(POD_NAME)", address)
+            .replace("0.0.0.0", address)
             .replace("/var/lib/atone", home.to_str().unwrap())
             .replace("/etc/atone", home.join("etc").to_str().unwrap());
         let objects = YamlLoader::load_from_str(&text).unwrap();
@@ -81,7 +88,24 @@ impl Site {
         for (name, content) in config["data"].as_hash().unwrap() {
             std::fs::write(home.join("etc").join(name.as_str().unwrap()), content.as_str().unwrap()).unwrap();
         }
-        let container = template["spec"]["containers"][0].clone();
+        assert_eq!(template["spec"]["serviceAccountName"].as_str(), Some("atone"));
+        if workload_kind == "Deployment" {
+            let gateway = Some(self.ports[4].1.into());
+            assert_eq!(service["spec"]["ports"][2]["port"].as_i64(), gateway);
+            assert_eq!(policy["spec"]["ingress"][1]["ports"][0]["port"].as_i64(), gateway);
+            assert_eq!(template["metadata"]["annotations"]["mesh"].as_str(), Some("off"));
+            assert_eq!(template["spec"]["containers"][1]["name"].as_str(), Some("tokens"));
+            assert_eq!(
+                template["spec"]["containers"][0]["volumeMounts"][3]["name"],
+                template["spec"]["volumes"][0]["name"]
+            );
+        }
+        template["spec"]["containers"][0].clone()
+    }
+
+    fn start(&self, name: &str, workload_kind: &str, address: String, url: &str) -> Pod {
+        let container = self.mount(name, workload_kind, &address);
+        let home = self.dir.join(&address);
         let mut program = command("env");
         program.args(container["command"].as_vec().unwrap().iter().map(|word| word.as_str().unwrap()));
         for variable in container["env"].as_vec().unwrap() {
@@ -117,10 +141,10 @@ impl Pod {
 async fn the_chart_forms_a_cluster_whose_probes_answer() {
     helm("lint --strict", "serviceMonitor.enabled=true").unwrap();
     assert!(helm("template atone", "proxy.replica=3").is_err(), "an unknown value is refused");
-    let site = Site {
+    let mut site = Site {
         dir: TempDir::new("kubernetes").unwrap(),
-        ports: [15432, 7091, 7092, 8091].map(|port| (port, ports::free())),
-        rendered: helm("template atone", "serviceMonitor.enabled=true").unwrap(),
+        ports: [15432, 7091, 7092, 8091, 18080].map(|port| (port, ports::free())),
+        rendered: helm("template atone", VALUES).unwrap(),
     };
     let database = Database::lease(Kind::Pg15).unwrap();
     create_shop(&database).await;
@@ -137,7 +161,9 @@ async fn the_chart_forms_a_cluster_whose_probes_answer() {
     // While a coordinator is missing there is no cluster, and nothing is ready.
     let start_node = |number: u8| site.start("atone-tc", "StatefulSet", format!("127.0.0.1{number}"), "");
     let mut nodes = vec![start_node(0), start_node(1)];
-    let mut proxy = site.start("atone-proxy", "Deployment", "127.0.0.1".into(), &database.url());
+    std::fs::write(site.dir.join("certs/shop-password"), "secret\n").unwrap();
+    let url = database.url().replace(":secret@", "@");
+    let mut proxy = site.start("atone-proxy", "Deployment", "127.0.0.1".into(), &url);
     for pod in nodes.iter().chain([&proxy]) {
         pod.await_probe("livenessProbe", "200").await;
         pod.await_probe("readinessProbe", "503").await;
@@ -147,6 +173,10 @@ async fn the_chart_forms_a_cluster_whose_probes_answer() {
         pod.await_probe("readinessProbe", "200").await;
         pod.await_probe("livenessProbe", "200").await;
     }
+    proxy.await_probe("startupProbe", "200").await;
+    let through_gateway =
+        shell(&format!("curl -s --noproxy '*' 127.0.0.1:{}/v1/health/alive", site.ports[4].1));
+    assert!(through_gateway.unwrap().contains("alive"));
     rollback_works(&mut app(Kind::Pg15, site.ports[0].1).await).await;
 
     // Prometheus's token opens only the metrics.
@@ -186,5 +216,25 @@ async fn the_chart_forms_a_cluster_whose_probes_answer() {
     until("its old id is removed", async || shell(&format!("{atone} remove 1"))).await;
     await_voters().await;
     nodes[0].await_probe("readinessProbe", "200").await;
+
+    // The cluster grows, although no running node restarts.
+    site.rendered = helm("template atone", &format!("{VALUES},coordinator.replicas=4")).unwrap();
+    for node in &nodes {
+        site.mount("atone-tc", "StatefulSet", &node.address);
+    }
+    let fourth = site.start("atone-tc", "StatefulSet", "127.0.0.13".into(), "");
+    fourth.await_probe("readinessProbe", "200").await;
     assert!(proxy.process.stop().unwrap().success());
+}
+
+#[tokio::test]
+async fn a_proxy_with_a_wrong_section_does_not_count_as_started() {
+    let wrong = section(&Database::url_at(Kind::Maria, ports::free())).replace("\"shop\"", "\"other\"");
+    for (more, started) in [("", 200), (&wrong, 503)] {
+        let database = Database::lease(Kind::Pg15).unwrap();
+        let proxy = start(&(section(&database.url()) + more)).unwrap();
+        let probes =
+            ["serving", "started"].map(|page| proxy.http().get(&format!("/v1/health/{page}")).unwrap().0);
+        assert_eq!(probes, [200, started]);
+    }
 }

@@ -1,7 +1,7 @@
 {{/* The templates with a dictionary take `root`, and `part`, which is "tc" or "proxy". */}}
 
 {{- define "atone.labels" -}}
-{ app.kubernetes.io/name: atone, app.kubernetes.io/instance: {{ .root.Release.Name | quote }}, app.kubernetes.io/component: {{ .part }} }
+{ app.kubernetes.io/component: {{ .part }}, app.kubernetes.io/instance: {{ .root.Release.Name | quote }}, app.kubernetes.io/name: atone }
 {{- end }}
 
 {{/* The coordinators' gRPC addresses, as a TOML array. */}}
@@ -13,9 +13,30 @@
 {{- toJson $members }}
 {{- end }}
 
+{{- define "atone.serviceAccount" -}}
+{{ .Values.serviceAccount.name | default (ternary .Release.Name "default" .Values.serviceAccount.create) }}
+{{- end }}
+
+{{/* The items of a list, to follow the chart's own. */}}
+{{- define "atone.items" -}}
+{{- range . }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* The checksum restarts the pods after a change of their `values`. More replicas need no restart. */}}
+{{- define "atone.podMetadata" -}}
+labels: {{ merge (include "atone.labels" . | fromYaml) .values.podLabels | toJson }}
+annotations: {{ merge (dict "checksum/config" (omit .values "replicas" | toJson | sha256sum)) .values.podAnnotations | toJson }}
+{{- end }}
+
 {{/* What both kinds of pod share. It also takes that kind's `values`. */}}
 {{- define "atone.pod" -}}
-automountServiceAccountToken: false
+serviceAccountName: {{ include "atone.serviceAccount" .root | quote }}
+automountServiceAccountToken: {{ .root.Values.serviceAccount.automountToken }}
+initContainers: {{ toJson .values.initContainers }}
+affinity: {{ toJson .values.affinity }}
+priorityClassName: {{ quote .values.priorityClassName }}
 enableServiceLinks: false
 imagePullSecrets: {{ toJson .root.Values.images.pullSecrets }}
 nodeSelector: {{ toJson .values.nodeSelector }}
@@ -48,6 +69,7 @@ volumeMounts:
   - { name: config, mountPath: /etc/atone, readOnly: true }
   - { name: secrets, mountPath: /run/atone, readOnly: true }
   - { name: data, mountPath: /var/lib/atone }
+  {{- include "atone.items" .values.extraVolumeMounts | indent 2 }}
 {{- end }}
 
 {{- define "atone.disruptionBudget" -}}

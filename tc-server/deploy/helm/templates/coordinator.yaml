@@ -47,8 +47,7 @@ spec:
   selector: { matchLabels: {{ include "atone.labels" $this }} }
   template:
     metadata:
-      labels: {{ include "atone.labels" $this }}
-      annotations: { checksum/config: {{ toJson $values | sha256sum | quote }} }
+      {{- include "atone.podMetadata" $this | nindent 6 }}
     spec:
       {{- include "atone.pod" $this | nindent 6 }}
       containers:
@@ -69,7 +68,9 @@ spec:
             timeoutSeconds: 5
           readinessProbe:
             httpGet: { scheme: HTTPS, port: 7091, path: /v1/health }
+        {{- include "atone.items" $values.extraContainers | indent 8 }}
       volumes:
+        {{- include "atone.items" $values.extraVolumes | indent 8 }}
         - { name: config, configMap: { name: {{ $name }} } }
         - { name: secrets, secret: { secretName: {{ $values.secret | quote }}, defaultMode: 0440 } }
   volumeClaimTemplates:

@@ -26,6 +26,10 @@ spec:
     - from: {{ toJson $.Values.networkPolicy.applications }}
       ports: [{ port: {{ .port }} }]
     {{- end }}
+    {{- range .Values.proxy.gateways }}
+    - from: {{ toJson $.Values.networkPolicy.gatewayClients }}
+      ports: [{ port: {{ .port }} }]
+    {{- end }}
     - from: {{ toJson .Values.networkPolicy.operators }}
       ports: [{ port: 7092 }]
 {{- end }}

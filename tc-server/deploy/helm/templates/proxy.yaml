@@ -1,4 +1,4 @@
-{{- if .Values.proxy.databases }}
+{{- if or .Values.proxy.databases .Values.proxy.gateways }}
 {{- $name := printf "%s-proxy" .Release.Name }}
 {{- $values := .Values.proxy }}
 {{- $this := dict "root" . "part" "proxy" "values" $values "memoryMiB" $values.memoryMiB }}
@@ -24,6 +24,17 @@ data:
     name = {{ quote .name }}
     listen = "0.0.0.0:{{ .port }}"
     url = "{{ printf "${DATABASE_URL_%d}" $number }}"
+    {{- with .passwordFile }}
+    password_file = {{ ternary . (printf "/run/atone/%s" .) (hasPrefix "/" .) | quote }}
+    {{- end }}
+    {{- .config | default "" | nindent 4 }}
+    {{- end }}
+    {{- range $values.gateways }}
+
+    [[gateway]]
+    listen = "0.0.0.0:{{ .port }}"
+    upstream = {{ quote .upstream }}
+    routes = {{ toJson .routes }}
     {{- .config | default "" | nindent 4 }}
     {{- end }}
 ---
@@ -32,12 +43,17 @@ kind: Service
 metadata:
   name: {{ $name }}
   labels: {{ include "atone.labels" $this }}
+  annotations: {{ toJson $values.service.annotations }}
 spec:
+  type: {{ $values.service.type }}
   selector: {{ include "atone.labels" $this }}
   ports:
     - { name: http, port: 7092 }
     {{- range $values.databases }}
     - { name: tcp-{{ .port }}, port: {{ .port }} }
+    {{- end }}
+    {{- range $values.gateways }}
+    - { name: http-{{ .port }}, port: {{ .port }} }
     {{- end }}
 ---
 apiVersion: apps/v1
@@ -45,12 +61,11 @@ kind: Deployment
 metadata: { name: {{ $name }} }
 spec:
   replicas: {{ $values.replicas }}
-  strategy: { rollingUpdate: { maxUnavailable: 0 } }
+  strategy: { rollingUpdate: { maxUnavailable: 0, maxSurge: 1 } }
   selector: { matchLabels: {{ include "atone.labels" $this }} }
   template:
     metadata:
-      labels: {{ include "atone.labels" $this }}
-      annotations: { checksum/config: {{ omit $values "replicas" | toJson | sha256sum | quote }} }
+      {{- include "atone.podMetadata" $this | nindent 6 }}
     spec:
       {{- include "atone.pod" $this | nindent 6 }}
       # More than shutdown_delay_s, client_wait_s and drain_timeout_s together.
@@ -69,13 +84,20 @@ spec:
             {{- end }}
           ports:
             - { name: http, containerPort: 7092 }
+          # A new pod must have reached each database once. A later outage of one leaves it ready.
+          startupProbe:
+            httpGet: { scheme: HTTP, port: 7092, path: /v1/health/started }
+            periodSeconds: 2
+            failureThreshold: 900
           livenessProbe:
             httpGet: { scheme: HTTP, port: 7092, path: /v1/health/alive }
             timeoutSeconds: 5
           readinessProbe:
             httpGet: { scheme: HTTP, port: 7092, path: /v1/health/serving }
             periodSeconds: 2
+        {{- include "atone.items" $values.extraContainers | indent 8 }}
       volumes:
+        {{- include "atone.items" $values.extraVolumes | indent 8 }}
         - { name: config, configMap: { name: {{ $name }} } }
         - { name: secrets, secret: { secretName: {{ $values.secret | quote }}, defaultMode: 0440 } }
         - { name: data, emptyDir: {} }
