@@ -225,13 +225,23 @@ fn installed_postgres() -> Option<PathBuf> {
     let on_path = || Some(find("postgres")?.canonicalize().ok()?.parent()?.to_owned());
     env::var_os("ATONE_POSTGRES_BIN")
         .map(PathBuf::from)
-        .or_else(|| postgres_below(Path::new("/usr")))
+        .or_else(|| {
+            ["/usr", "/usr/local", "/opt/homebrew"]
+                .iter()
+                .find_map(|prefix| postgres_below(Path::new(prefix)))
+        })
         .or_else(on_path)
 }
 
-/// In the places of Debian and Red Hat.
+/// In the places of Debian, Red Hat and Homebrew.
 fn postgres_below(usr: &Path) -> Option<PathBuf> {
-    let places = |major| [format!("lib/postgresql/{major}/bin"), format!("pgsql-{major}/bin")];
+    let places = |major| {
+        [
+            format!("lib/postgresql/{major}/bin"),
+            format!("pgsql-{major}/bin"),
+            format!("opt/postgresql@{major}/bin"),
+        ]
+    };
     POSTGRES_MAJORS.flat_map(places).map(|bin| usr.join(bin)).find(|bin| bin.join("postgres").is_file())
 }
 
