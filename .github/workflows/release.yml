@@ -31,22 +31,14 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - name: Build with the oldest supported Rust
-        # An empty RUSTFLAGS overrides the simulation's flag in .cargo/config.toml.
         run: |
           oldest=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
           curl --proto '=https' -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain "$oldest"
-          RUSTFLAGS='' ~/.cargo/bin/cargo build --profile dist --locked -p atone
-      - name: Pack
-        run: |
-          test "$(target/dist/atone --version)" = "atone ${GITHUB_REF_NAME#v}"
-          name="atone-$GITHUB_REF_NAME-linux-$(uname -m)"
-          mkdir "$name"
-          cp target/dist/{atone,atone-proxy,atone-tc} CHANGELOG.md LICENSE README.md "$name"
-          tar czf "$name.tar.gz" "$name"
+          PATH=~/.cargo/bin:$PATH .ci/release programs files
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}
-          path: atone-*.tar.gz
+          path: files/*
 
   clients:
     runs-on: ubuntu-24.04
@@ -54,21 +46,13 @@ jobs:
       - uses: actions/checkout@v4
       - name: Build
         run: |
-          version=${GITHUB_REF_NAME#v}
-          mkdir packages
-          mvn --batch-mode --file clients/java/pom.xml package
-          cp clients/java/*/target/atone-*-"$version".jar packages
-          for module in parent:. core:atone-core servlet-javax:atone-servlet-javax spring-boot-starter:atone-spring-boot-starter; do
-            cp "clients/java/${module#*:}/pom.xml" "packages/atone-${module%:*}-$version.pom"
-          done
-          python3 -m pip wheel --no-deps --wheel-dir packages ./clients/python
-          npm pack --pack-destination packages ./clients/node
-          git archive --prefix "atone-go-$version/" --output "packages/atone-go-$version.tar.gz" HEAD:clients/go
-          ls "packages/atone_client-$version"-*.whl "packages/atone-client-$version.tgz"
+          .ci/release versions "$GITHUB_REF_NAME"
+          .ci/release packages files
+          ATONE_REGISTRY=ghcr.io/${GITHUB_REPOSITORY_OWNER,,} .ci/release chart files
       - uses: actions/upload-artifact@v4
         with:
           name: clients
-          path: packages/*
+          path: files/*
 
   # Each architecture is built on its own runner, and `publish` joins them under the release's tag.
   images:
@@ -100,7 +84,9 @@ jobs:
       contents: read
       packages: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with:
+          name: clients
       - name: Publish the images and the chart
         env:
           TOKEN: ${{ github.token }}
@@ -112,8 +98,6 @@ jobs:
           for image in "$registry"/atone-{proxy,tc}:"$version"; do
             docker buildx imagetools create --tag "$image" "$image-x86_64" "$image-aarch64"
           done
-          sed -i "s|^  registry: .*|  registry: $registry|" tc-server/deploy/helm/values.yaml
-          helm package tc-server/deploy/helm --version "$version" --app-version "$version"
           helm push "atone-$version.tgz" "oci://$registry/charts"
 
   draft:
@@ -122,13 +106,15 @@ jobs:
     permissions:
       contents: write
     steps:
+      - uses: actions/checkout@v4
       - uses: actions/download-artifact@v4
         with:
+          path: files
           merge-multiple: true
       - name: Draft the release
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
         run: |
-          sha256sum atone* > SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." atone* SHA256SUMS
+          .ci/release checksums files
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." files/*
