@@ -1,6 +1,7 @@
 //! Running Atone: start, reload, shutdown, identity checks, tenants, metrics and logs, client drivers, and the demo.
 
 mod access_rights;
+mod account_check;
 mod applications;
 mod blog;
 mod broker_faults;
@@ -25,6 +26,7 @@ mod gateway;
 mod gateway_decisions;
 mod growth;
 mod harness;
+mod hosted;
 mod kubernetes;
 mod late_database;
 mod load_balancers;
@@ -42,6 +44,7 @@ mod panics;
 mod postgres_servers;
 mod rabbitmq;
 mod recovery;
+mod release_files;
 mod releases;
 mod restores;
 mod rolling_restart;
@@ -51,4 +54,5 @@ mod service_pools;
 mod sessions;
 mod takeover;
 mod tenants;
+mod waiting_undo;
 mod xa;
