@@ -9,6 +9,7 @@ mod links;
 mod middle;
 mod modes;
 mod options;
+mod plans;
 mod rollback;
 mod seata;
 mod setup;

@@ -24,6 +24,7 @@ options
   --modes LIST    for seata: see below; default: all but atone-xa, and with --delay also
                   xa-relay-beside, atone-beside and atone-java-beside
   --store SERVER  for the mode seata-db: the kind of server that holds Seata's tables; default: that of the first cell
+  --plans         for seata, on PostgreSQL: also count the statements and plans, which slows the servers down
   --servers LIST  for cpu, rollback, modes and backlog: mysql, mariadb, postgres, postgres15; default: mysql,postgres
   --seconds N     length of one measurement (3)
   --rounds N      interleaved rounds (3)
@@ -138,6 +139,7 @@ pub struct Options {
     pub rounds: usize,
     pub warm: f64,
     pub delay: Delay,
+    pub counts_plans: bool,
     pub tables: u32,
     pub rows: u32,
     pub profile: Profile,
@@ -155,6 +157,7 @@ impl Options {
             rounds: 3,
             warm: 1.0,
             delay: Delay::default(),
+            counts_plans: false,
             tables: 10_000,
             rows: 90_000,
             profile: Profile::OWN,
@@ -166,6 +169,7 @@ impl Options {
                 || args.next().filter(|value| *value != "--bench").or_fail(format!("{arg} needs a value"));
             match arg {
                 "--bench" => {}
+                "--plans" => options.counts_plans = true,
                 "--cells" => options.cells = list(value()?, Cell::parse)?,
                 "--modes" => options.modes = list(value()?, parse_mode)?,
                 "--store" => options.store = Some(one_of(&SERVERS, value()?)?),
@@ -198,6 +202,9 @@ impl Options {
             if !options.delay.0.is_zero() {
                 options.modes.extend(list(MODES_BESIDE, parse_mode)?);
             }
+        }
+        if options.counts_plans && !options.cells.iter().all(|cell| cell.kind.is_postgres()) {
+            return Err(Failure::new("--plans needs --cells with only PostgreSQL"));
         }
         options.check_modes()?;
         Ok(options)

@@ -3,11 +3,15 @@
 use crate::java::{Generator, Java};
 use crate::middle::Middle;
 use crate::options::{Cell, Options, Workload};
+use crate::plans;
 use crate::setup::{AtoneClient, SeataStore, Setup, System};
 use atone_tests::bench::lab::{ACCOUNTS, Server, cpu_seconds, median, number, run};
 use atone_tests::bench::tpcc::{self, Books, History};
 use atone_tests::servers::database::{APP, Durability};
-use atone_tests::servers::{Coordinator, Database, Kind, Proxy, atone::Section};
+use atone_tests::servers::{
+    Coordinator, Database, Kind, Proxy,
+    atone::{READ_CHECKED, Section},
+};
 use atone_tests::{Context, Failure, Result};
 use std::cmp::Reverse;
 
@@ -16,6 +20,7 @@ struct Mode {
     setup: Setup,
     generator: Generator,
     middle: Middle,
+    counts_plans: bool,
 }
 
 /// One measurement.
@@ -32,7 +37,7 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
     let mut servers: Vec<Server> = Vec::new();
     for cell in &options.cells {
         if !servers.iter().any(|server| server.database.kind() == cell.kind) {
-            let mut pair = [start_server(cell.kind).await?, start_server(cell.kind).await?];
+            let mut pair = [start_server(cell.kind, options).await?, start_server(cell.kind, options).await?];
             tpcc::load(&mut pair, History::WithKey).await?;
             servers.extend(pair);
         }
@@ -44,7 +49,7 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
     };
     let section = |server: &Server| {
         let url = Database::url_at(server.database.kind(), options.delay.before(server.database.port()));
-        Section::new(&server.name(), &url, keys)
+        Section::new(&server.name(), &url, &format!("{READ_CHECKED}\n{keys}"))
     };
     let mut coordinators = options.delay.coordinators(options.profile)?;
     let cluster_pids = coordinators.iter_mut().map(Coordinator::pid).collect::<Result<Vec<_>>>()?;
@@ -91,8 +96,9 @@ pub async fn measure(options: &Options, java: &Java) -> Result<()> {
     Ok(())
 }
 
-async fn start_server(kind: Kind) -> Result<Server> {
-    let mut server = Server::start(kind, Durability::Full).await?;
+async fn start_server(kind: Kind, options: &Options) -> Result<Server> {
+    let counting = if options.counts_plans { plans::SERVER_OPTIONS } else { &[] };
+    let mut server = Server::start_with(kind, Durability::Full, counting).await?;
     server.create_accounts("account", ACCOUNTS).await?;
     server.create_accounts("stock", ACCOUNTS).await?;
     let (serial, bytes, time, key) = match kind.is_postgres() {
@@ -139,7 +145,7 @@ impl Mode {
         } else {
             java.generator(&args, middle.seata_port.map(|port| options.delay.before(port)))?
         };
-        Ok(Self { setup, generator, middle })
+        Ok(Self { setup, generator, middle, counts_plans: options.counts_plans })
     }
 
     /// Where the mode keeps undo records.
@@ -176,6 +182,9 @@ impl Mode {
         let used = || pids.each_ref().map(|pids| cpu_seconds(pids));
         let books = if cell.workload == Workload::Tpcc { Some(Books::read(pair).await?) } else { None };
         let (before, cpu_before) = (totals(pair).await?, used());
+        if self.counts_plans {
+            plans::reset(pair).await?;
+        }
         let answer = self.generator.ask(&format!(
             "{} {:?} {} {ramp} {seconds}",
             cell.pools(),
@@ -194,6 +203,9 @@ impl Mode {
         let figure = |name: &str| answer[name].as_f64().unwrap_or(f64::NAN);
         let rate = figure("measured") / seconds;
         eprintln!("{cell}, {}: {rate:.0} per second; errors: {}", self.setup, answer["errors"]);
+        if self.counts_plans {
+            println!("{cell}, {}: {}", self.setup, plans::describe(pair, figure("done")).await?);
+        }
 
         let done = answer["done"].as_u64().or_fail("the number of transactions")?;
         if let Some(books) = books {

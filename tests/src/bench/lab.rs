@@ -28,13 +28,18 @@ pub struct Server {
 impl Server {
     /// Starts a new server, and creates the schema.
     pub async fn start(kind: Kind, durability: Durability) -> Result<Self> {
+        Self::start_with(kind, durability, &[]).await
+    }
+
+    /// Like [`Self::start`], with further options for the server.
+    pub async fn start_with(kind: Kind, durability: Durability, further: &[&str]) -> Result<Self> {
         // No path uses TLS. The proxy would use it towards a server that offers it.
         let (options, home, owner): (&[&str], _, _) = match kind {
             Kind::Pg15 | Kind::Pg18 => (&["max_prepared_transactions=128"], "public", "AUTHORIZATION app"),
             Kind::MySql => (&["--tls-version=", "--max-connections=1000"], "mysql", ""),
             Kind::Maria => (&["--max-connections=1000"], "mysql", ""),
         };
-        let database = Database::start_custom(kind, durability, options)?;
+        let database = Database::start_custom(kind, durability, &[options, further].concat())?;
         let mut admin = Session::open_as(SERVICE, kind, database.port(), home).await?;
         run(&mut admin, &format!("CREATE SCHEMA shop {owner}")).await?;
         let direct = Session::open(kind, database.port(), "shop").await?;
