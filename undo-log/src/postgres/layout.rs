@@ -322,9 +322,9 @@ impl Layout {
                 continue;
             };
             let ColumnKind::Postgres(name) = &table.columns[part.column].kind else { return None };
-            match integer(name, value) {
-                Some(number) if across => parts.value(&number.to_be_bytes(), name, value),
-                _ => parts.value(&compared(self.forms.get(part.column)?, value, folds)?, name, value),
+            match across.then(|| integer(name, value)).flatten() {
+                Some(number) => parts.value(&number.to_be_bytes(), name, value),
+                None => parts.value(&compared(self.forms.get(part.column)?, value, folds)?, name, value),
             }
         }
         Some(parts.canonical(&key.name))
@@ -358,6 +358,7 @@ impl Parts {
     }
 
     /// Adds a `value` of the type `kind`, which is `compared` by these bytes.
+    #[inline(always)]
     fn value(&mut self, compared: &[u8], kind: &str, value: &[u8]) {
         match integer(kind, value) {
             Some(number) => self.show(itoa::Buffer::new().format(number)),
@@ -380,6 +381,7 @@ impl Parts {
 }
 
 /// The bytes that equal values share.
+#[inline(always)]
 fn compared<'a>(form: &Form, value: &'a [u8], folds: &'a Folds) -> Option<Cow<'a, [u8]>> {
     match form {
         Form::Plain | Form::Sent => Some(Cow::Borrowed(value)),

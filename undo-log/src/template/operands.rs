@@ -159,7 +159,7 @@ impl Operands {
             && (is_any(sql, name, &SIZED_TYPES) || before.is_some_and(|before| before.is_punct(sql, b':')))
     }
 
-    #[inline]
+    #[inline(always)]
     fn literal(&self, sql: &[u8], token: Token, kind: ValueKind) -> Position {
         let [Some(previous), before] = self.previous else { return Position::Unsuitable };
         if matches!(self.verb, Verb::Unknown | Verb::Other) {

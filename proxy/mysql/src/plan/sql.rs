@@ -104,7 +104,8 @@ impl Plans {
     pub(crate) fn in_utf8(&self, sql: &Sql, settings: &Settings) -> Sql {
         let text = sql.text();
         // With conversion, literals pass through the connection's character set before the column's.
-        if std::str::from_utf8(text).is_err()
+        if !text.is_ascii()
+            && std::str::from_utf8(text).is_err()
             && !settings.converts()
             && let Some(converted) = in_utf8(text, settings.mode, &settings.charset)
         {

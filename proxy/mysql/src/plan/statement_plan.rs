@@ -70,6 +70,7 @@ pub struct Plan {
 /// Each part is explained at its method of [`Plan`].
 #[derive(Default)]
 struct LazyParts {
+    sql: OnceLock<Option<Box<str>>>,
     facts: OnceLock<Facts>,
     role: OnceLock<Role>,
     mentions: OnceLock<Option<Mentions>>,
@@ -136,7 +137,13 @@ impl Plan {
 
     /// The body, if queries can be built from it.
     pub(crate) fn sql(&self) -> Result<&str, Unsupported> {
-        std::str::from_utf8(self.body()).map_err(|_| Unsupported::new(NOT_UTF8))
+        let checked = || std::str::from_utf8(self.body()).ok();
+        let sql = match self.text {
+            PlanText::Template(_) => self.lazy.sql.get_or_init(|| checked().map(Box::from)).as_deref(),
+            // It may be too large to copy.
+            PlanText::Whole { .. } => checked(),
+        };
+        sql.ok_or_else(|| Unsupported::new(NOT_UTF8))
     }
 
     pub fn mode(&self) -> SqlMode {

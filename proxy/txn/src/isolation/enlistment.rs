@@ -106,10 +106,14 @@ impl Enlistment {
 
     /// Enlists a table before a global transaction locks rows in it. A failure is left to Register, which enlists too.
     pub async fn enlist(&self, coordinator: &Client, resource: &str, table: &str) {
+        let is_requested =
+            |name: &str| self.requested.get(name).is_some_and(|at| at.elapsed() < RETIRE_AFTER / 2);
+        // Most names are in lower case already.
+        if is_requested(&table[table.bytes().rposition(|byte| byte == b'.').map_or(0, |dot| dot + 1)..]) {
+            return;
+        }
         let name = enlisted_name(table);
-        if self.requested.get(&name).is_some_and(|at| at.elapsed() < RETIRE_AFTER / 2)
-            || !coordinator.connected()
-        {
+        if is_requested(&name) || !coordinator.connected() {
             return;
         }
         let asked = Instant::now();

@@ -41,11 +41,14 @@ pub fn image_of_constant(table: &Table, column: usize, sql: &str) -> Option<Datu
 
     // Most keys are integers, which need no lexer.
     let unquoted = sql.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')).unwrap_or(sql);
-    if *kind == ColumnKind::Number
-        && storage == Storage::Plain
-        && let Ok(number) = unquoted.parse::<i128>()
-    {
-        return Some(itoa::Buffer::new().format(number).into());
+    if *kind == ColumnKind::Number && storage == Storage::Plain {
+        if matches!(unquoted.as_bytes(), [b'1'..=b'9', rest @ ..] if rest.len() < 20 && rest.iter().all(u8::is_ascii_digit))
+        {
+            return Some(unquoted.into());
+        }
+        if let Ok(number) = unquoted.parse::<i128>() {
+            return Some(itoa::Buffer::new().format(number).into());
+        }
     }
 
     // With NO_BACKSLASH_ESCAPES a string is longer than it is read here. It then equals no value of a column of the same fixed width.

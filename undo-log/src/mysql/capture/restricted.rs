@@ -138,7 +138,8 @@ fn rewrite(
 /// Whether a query that was written anew may read the clock in its session's time zone.
 pub fn reads_local_time(query: &str) -> bool {
     const CLOCKS: [&str; 4] = ["CURDATE", "CURRENT_DATE", "CURRENT_TIMESTAMP", "NOW"];
-    query.split([' ', '(']).any(|word| CLOCKS.iter().any(|clock| word.eq_ignore_ascii_case(clock)))
+    let mut words = query.as_bytes().split(|byte| matches!(byte, b' ' | b'('));
+    words.any(|word| CLOCKS.iter().any(|clock| word.eq_ignore_ascii_case(clock.as_bytes())))
 }
 
 fn is_number(text: &str) -> bool {

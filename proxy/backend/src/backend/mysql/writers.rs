@@ -127,6 +127,9 @@ impl Writers {
 }
 
 fn view_among<'n>(views: &Views, names: &'n Names, schema: Option<&str>) -> Option<&'n str> {
+    if views.is_empty() {
+        return None;
+    }
     let reaches = |s: &String| schema == Some(s) || names.qualifiers.contains(s);
     names.all.iter().find(|n| views.iter().any(|(s, v)| v == *n && reaches(s))).map(String::as_str)
 }

@@ -344,8 +344,11 @@ impl OkPacket {
 
     /// One of the numbers in the info, whose words depend on the server's language.
     pub fn info_number(&self, at: usize) -> Option<u64> {
-        let digits =
-            self.info.split(|byte| !byte.is_ascii_digit()).filter(|digits| !digits.is_empty()).nth(at)?;
+        let first = self.info.iter().position(u8::is_ascii_digit)?;
+        let digits = self.info[first..]
+            .split(|byte| !byte.is_ascii_digit())
+            .filter(|digits| !digits.is_empty())
+            .nth(at)?;
         std::str::from_utf8(digits).ok()?.parse().ok()
     }
 }
