@@ -147,19 +147,35 @@ const CASES: [(&[&str], &[&str]); 8] = [
     ),
 ];
 
+/// For each case, the part of its dirty write that concerns only columns which the branch has not changed.
+const KEPT: [Option<&str>; 8] = [
+    Some("UPDATE t SET s = 'x' WHERE id = 1"),
+    None,
+    None,
+    None,
+    Some("UPDATE t SET v = 99 WHERE id = 1"),
+    None,
+    None,
+    Some("UPDATE t SET v = 99 WHERE id = 2"),
+];
+
 #[tokio::test]
-async fn restore_overwrites_the_current_rows() {
+async fn restore_overwrites_what_the_branch_has_changed() {
     for kind in Kind::postgres_versions() {
-        for (writes, behind) in CASES {
+        for ((writes, behind), kept) in CASES.into_iter().zip(KEPT) {
             let schema = schema(kind, "resolved_restore", TABLES).await;
-            let before = schema.dump().await;
+            if let Some(kept) = kept {
+                schema.direct().await.batch_execute(kept).await.unwrap();
+            }
+            let expected = schema.dump().await;
+            schema.prepare(TABLES).await.unwrap();
             let (xid, b) = blocked(&schema, writes, behind).await;
             let (code, out) = resolve(&schema, &xid, &b, "--restore");
             assert!(
                 code == 0 && out.contains("is done (restore)"),
                 "{kind:?}: {writes:?}, {behind:?}: {out}"
             );
-            assert_eq!(schema.dump().await, before, "{kind:?}: {writes:?}, {behind:?}");
+            assert_eq!(schema.dump().await, expected, "{kind:?}: {writes:?}, {behind:?}");
             assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");
         }
     }
