@@ -233,8 +233,13 @@ async fn a_proxy_with_a_wrong_section_does_not_count_as_started() {
     for (more, started) in [("", 200), (&wrong, 503)] {
         let database = Database::lease(Kind::Pg15).unwrap();
         let proxy = start(&(section(&database.url()) + more)).unwrap();
-        let probes =
-            ["serving", "started"].map(|page| proxy.http().get(&format!("/v1/health/{page}")).unwrap().0);
-        assert_eq!(probes, [200, started]);
+        let probe = |page: &str| proxy.http().get(&format!("/v1/health/{page}")).unwrap().0;
+        // The proxy listens before it has reached its coordinator, and serves only afterwards.
+        until("the proxy serves", async || match probe("serving") {
+            200 => Ok(()),
+            status => Err(status),
+        })
+        .await;
+        assert_eq!(probe("started"), started);
     }
 }
