@@ -39,6 +39,7 @@ impl RoundTripCounter {
             if each == expected {
                 break;
             }
+            eprintln!("expected {expected} round trips a round, but {ROUNDS:?} rounds took {few} and {many}");
         }
         each
     }
