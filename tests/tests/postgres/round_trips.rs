@@ -14,6 +14,7 @@ const TABLES: &str = "CREATE TABLE t (id int PRIMARY KEY, v int, w int); INSERT 
     CREATE TABLE s (code text PRIMARY KEY, v int, name text UNIQUE); INSERT INTO s SELECT 'k' || id, 0, 'n' || id FROM t;
     CREATE TABLE f (id int PRIMARY KEY, w int, s text REFERENCES s); INSERT INTO f VALUES (1, 1, 'k1'), (2, 1, NULL), (3, 99, 'k3');
     CREATE TABLE n (id serial PRIMARY KEY, v int);
+    CREATE TABLE counted_source (id int PRIMARY KEY, v int); INSERT INTO counted_source SELECT id, 0 FROM t;
     CREATE TABLE e (id int PRIMARY KEY, v int, w int, name text); INSERT INTO e SELECT id, 0, id, 'N' || id FROM t;
     CREATE UNIQUE INDEX ON e (lower(name)) WHERE v >= 0; CREATE UNIQUE INDEX ON e (w) WHERE name <> '';
     CREATE TABLE p (id int PRIMARY KEY); INSERT INTO p SELECT id FROM t;
@@ -47,7 +48,8 @@ const SHAPES: &[(&str, usize)] = &[
     ("Q BEGIN\nQ UPDATE e SET name = 'M#' WHERE id = #\nQ DELETE FROM e WHERE id = #\nQ COMMIT", 0),
     ("Q INSERT INTO n (v) VALUES (#)", 1),
     ("Q INSERT INTO s VALUES ('m#', 0, 'm#') ON CONFLICT (code) DO UPDATE SET v = 1", 1),
-    ("Q INSERT INTO n (v) SELECT v FROM t LIMIT 2", 1),
+    // No other test has a table of this name: see `a_source_is_looked_up_while_a_table_of_its_name_is_undecided`.
+    ("Q INSERT INTO n (v) SELECT v FROM counted_source LIMIT 2", 1),
     ("Q DELETE FROM p WHERE id = #", 1),
     ("Q UPDATE g SET v = 5 WHERE id = #", 1),
     ("Q SELECT bump(#)", 1),
@@ -151,6 +153,40 @@ async fn guarded_writes_cost_what_is_promised() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// Only the server can rule out that a name without a schema means the table in the other schema.
+#[tokio::test]
+async fn a_source_is_looked_up_while_a_table_of_its_name_is_undecided() {
+    let kind = Kind::Pg15;
+    let tables =
+        "CREATE TABLE twin_source (id int PRIMARY KEY, v int); INSERT INTO twin_source VALUES (1, 0);
+        CREATE TABLE n (id serial PRIMARY KEY, v int)";
+    let own = schema(kind, "round_trips_own", tables).await;
+    let other = schema(kind, "round_trips_other", tables).await;
+    let round_trips = RoundTripCounter::to(own.fixture.database(kind).port()).unwrap();
+    let (coordinator, databases) = (own.fixture.coordinator.grpc(), [(kind, round_trips.port())]);
+    let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator), &databases, "").unwrap();
+    let port = proxy.port(kind);
+    Session::open(kind, port, &own.name).await.unwrap().enlist(&["n"]).await.unwrap();
+    let trips = async |rounds: usize| {
+        let (connection, mut app) =
+            round_trips.open_session(async || connect(&own, port).await.unwrap()).await;
+        for _ in 0..rounds {
+            assert_eq!(
+                app.one("INSERT INTO n (v) SELECT v FROM twin_source RETURNING v").await.unwrap(),
+                "0"
+            );
+        }
+        round_trips.of_connection(connection)
+    };
+    assert_eq!(RoundTripCounter::in_a_round(2, &trips).await, 2);
+
+    let mut holder = Session::open(kind, port, &other.name).await.unwrap();
+    holder.query("SELECT atone_begin()").await.unwrap();
+    holder.query("UPDATE twin_source SET v = 1 WHERE id = 1").await.unwrap();
+    assert_eq!(RoundTripCounter::in_a_round(4, &trips).await, 4);
+    holder.query("SELECT atone_commit()").await.unwrap();
 }
 
 /// For applications that connect per request: names cached by a similar session are confirmed with the write,
