@@ -59,6 +59,14 @@ impl Client {
         self.session.query(sql).await.expect(sql)
     }
 
+    /// Removes a statement from the MySQL driver's cache. The server would run it in the schema in which it was prepared.
+    pub async fn close_statement(&mut self, text: &str) {
+        if let (Session::MySql(conn), true) = (&mut self.session, self.prepared) {
+            let cached = conn.prep(text).await.expect(text);
+            conn.close(cached).await.expect(text);
+        }
+    }
+
     pub async fn set_level(&mut self, level: &str) {
         let scope = if let Session::Postgres(_) = self.session { "CHARACTERISTICS AS" } else { "" };
         self.must(&format!("SET SESSION {scope} TRANSACTION ISOLATION LEVEL {level}")).await;

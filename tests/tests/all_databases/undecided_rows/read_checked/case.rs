@@ -114,10 +114,11 @@ impl Case {
         client.prepared = form.prepared;
         if form.switches_schema {
             // The connection has served the other schema, as one of a pool has.
-            client
-                .transaction("SELECT * FROM product WHERE id = {1} | DELETE FROM product WHERE id = {1}")
-                .await
-                .unwrap();
+            let earlier = ["SELECT * FROM product WHERE id = {1}", "DELETE FROM product WHERE id = {1}"];
+            client.transaction(&earlier.join(" | ")).await.unwrap();
+            for sql in earlier {
+                client.close_statement(&sql.replace("{1}", "?")).await;
+            }
         }
         Self { reader: Reader { client, names: names.clone(), is_in_block: false }, names, owner, writer }
     }
