@@ -43,6 +43,10 @@ async fn round_trips(counter: &RoundTripCounter, reader: &mut Client, load: &str
             for _ in 0..RUNS {
                 let before = counter.total();
                 reader.run(&script).await.unwrap();
+                if prepared {
+                    // The PostgreSQL driver closes a statement in the background. This keeps that out of the next run's count.
+                    reader.must("SELECT 1").await;
+                }
                 lowest = lowest.min(counter.total() - before);
             }
             counts.push(lowest);
