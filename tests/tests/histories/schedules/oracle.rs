@@ -183,6 +183,10 @@ async fn find_replay(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) 
                 .map(|order| replay::in_one_database(&steps(&decided, order))),
         );
     }
+    for order in replay::orders(&committed) {
+        let events = Vec::from_iter(order.into_iter().map(|at| committed[at]));
+        candidates.extend(replay::with_overlaps(trace, &events));
+    }
     let mut run = async |steps| {
         let direct = fixture.run(Route::Direct, schedule, steps).await;
         let same =

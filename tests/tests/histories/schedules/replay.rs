@@ -67,6 +67,24 @@ pub fn in_one_database(steps: &[Step]) -> Vec<Step> {
     changed
 }
 
+/// The steps of these events, once for each autocommit statement that woke together with the next step. That step then starts
+/// before the statement commits. PostgreSQL chooses its rows by their old versions, waits, and returns the new ones.
+pub fn with_overlaps(trace: &Trace, events: &[&Event]) -> Vec<Vec<Step>> {
+    let mut lists = Vec::new();
+    for (at, pair) in events.windows(2).enumerate() {
+        let woke_together = pair.iter().all(|event| event.waited() && event.end == pair[0].end);
+        if woke_together && pair[0].step.transaction.autocommit {
+            let mut steps = Vec::from_iter(events.iter().map(|event| step(trace, event)));
+            steps[at].transaction.autocommit = false;
+            let Step { id, transaction, .. } = steps[at];
+            steps.insert(at + 2, Step { id, transaction, action: Action::Commit });
+            steps.insert(at, Step { id, transaction, action: Action::Begin });
+            lists.push(steps);
+        }
+    }
+    lists
+}
+
 /// The orders in which the events may have taken effect, as lists of positions. The likeliest come first.
 pub fn orders(events: &[&Event]) -> Vec<Vec<usize>> {
     // A refused step releases its transaction's locks when it ends.
