@@ -114,6 +114,11 @@ fn options(arguments: &[String]) -> Option<Options> {
         profile: Profile::OWN,
         planted: None,
     };
+    let has = |option: &str| arguments.iter().any(|argument| argument == option);
+    assert!(
+        !(has("--upgrade-from") && has("--binaries")),
+        "--upgrade-from upgrades to the programs of this checkout, so it cannot be used with --binaries"
+    );
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
         match argument.as_str() {
