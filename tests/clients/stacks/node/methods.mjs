@@ -44,6 +44,14 @@ const borrowing = (borrow, write) => async (id) => {
   }
 };
 
+let lastCopy = Promise.resolve();
+/** Runs one COPY at a time. postgres.js refuses every query while all connections of its pool are in a COPY. */
+const oneCopyAtATime = (copy) => (id) => {
+  const result = lastCopy.then(() => copy(id));
+  lastCopy = result.catch(() => {});
+  return result;
+};
+
 export function postgresWriters(atone, pool, sql) {
   const ofPg = {
     query: (id) => pool.query(insert(id)),
@@ -82,6 +90,8 @@ export function postgresWriters(atone, pool, sql) {
     batch: leavesNothing((id) => sql.batch([returning(id)]), /not covered/),
     file: leavesNothing(() => sql.file(import.meta.filename), /not covered/),
   };
+  ofPostgres.writable = oneCopyAtATime(ofPostgres.writable);
+  ofPostgres.readable = oneCopyAtATime(ofPostgres.readable);
   assertKnown([pg.Client.prototype, pg.Pool.prototype], ofPg, PG_OTHERS);
   assertKnown([sql, sql`SELECT 1`], ofPostgres, POSTGRES_OTHERS);
   return [...Object.values(ofPg), ...Object.values(ofPostgres)];
