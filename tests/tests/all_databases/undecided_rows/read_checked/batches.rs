@@ -44,7 +44,7 @@ async fn round_trips(counter: &RoundTripCounter, reader: &mut Client, load: &str
                 let before = counter.total();
                 reader.run(&script).await.unwrap();
                 if prepared {
-                    // The PostgreSQL driver closes a statement in the background. This keeps that out of the next run's count.
+                    // The PostgreSQL driver closes a statement in the background. This query waits for that, so each run counts its own Close.
                     reader.must("SELECT 1").await;
                 }
                 lowest = lowest.min(counter.total() - before);
