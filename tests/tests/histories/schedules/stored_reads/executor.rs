@@ -12,9 +12,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
-/// How long the next turn waits for the end of a step.
-const STEP_WAIT: Duration = Duration::from_millis(40);
-/// The same for the schedules at `read_checked`, whose steps take longer because many run at once.
+/// How long the next turn waits for the end of a step at `read_checked`, whose steps take longer because many run at once.
 const BATCHED_STEP_WAIT: Duration = Duration::from_millis(300);
 /// How long a slow writer keeps others waiting. At `read_speculative`, they would commit after 3 s.
 const SLOW_WRITER_DELAY: Duration = Duration::from_millis(3500);
@@ -83,7 +81,7 @@ pub async fn run(schedule: &Schedule, connections: &mut [[Client; 2]]) -> (Vec<O
             let wait = match schedule.isolation {
                 _ if position < schedule.ordered_turns => Duration::MAX,
                 Isolation::Checked if *turns[index].taken.borrow() >= given[index] - 1 => BATCHED_STEP_WAIT,
-                Isolation::Checked | Isolation::Speculative => STEP_WAIT,
+                Isolation::Checked | Isolation::Speculative => schedule.step_wait,
             };
             // After the timeout, the step goes on beside the next ones.
             let _ = tokio::time::timeout(wait, turns[index].await_steps(given[index])).await;

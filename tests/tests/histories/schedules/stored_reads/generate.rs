@@ -4,7 +4,9 @@
 //! transactions, as bits: its own, and all from whose rows the transaction has computed that value.
 
 use rand::prelude::*;
+use std::time::Duration;
 
+const STEP_WAIT: Duration = Duration::from_millis(40);
 pub const TABLES: [&str; 2] = ["source", "target"];
 pub const MAX_TRANSACTIONS: usize = 5;
 /// Every transaction may update these rows. All are in one group.
@@ -36,6 +38,8 @@ pub struct Schedule {
     pub turns: Vec<usize>,
     /// How many of the first turns cannot wait for a lock, and so keep their order on a busy machine too.
     pub ordered_turns: usize,
+    /// How long each later turn waits for the end of the step before it.
+    pub step_wait: Duration,
 }
 
 pub struct Transaction {
@@ -207,6 +211,7 @@ impl Schedule {
             transactions,
             turns,
             ordered_turns: 0,
+            step_wait: STEP_WAIT,
         }
     }
 

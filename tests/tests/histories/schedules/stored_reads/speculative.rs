@@ -8,6 +8,7 @@ use crate::schedules::{MIN_SAMPLE, halves, seeds};
 use atone_tests::servers::Kind;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::{Result, tier};
+use std::time::Duration;
 
 /// The metric excuses a commit. So it must count few, or the oracle would check nothing.
 const MAX_COUNTED_PERCENT: u64 = 10;
@@ -36,9 +37,9 @@ fn counted_commits(fixture: &Fixture) -> u64 {
 }
 
 /// Runs and judges one schedule. The error is a report with all statements.
-async fn check(fixture: &mut Fixture, seed: u64) -> std::result::Result<Counts, String> {
+async fn check(fixture: &mut Fixture, schedule: &Schedule) -> std::result::Result<Counts, String> {
     let counted_before = counted_commits(fixture);
-    let run = fixture.lanes[0].run(&Schedule::speculative(seed)).await;
+    let run = fixture.lanes[0].run(schedule).await;
     let counted_commits = counted_commits(fixture) - counted_before;
     let report = |why: String| run.report(&why);
     oracle::check_nothing_came_back(&run.outcomes, &run.stored, counted_commits).map_err(report)?;
@@ -55,7 +56,7 @@ async fn run(kind: Kind) {
         let mut fixture = start(kind, Profile::Debug).await.expect("the servers start");
         let mut results = Vec::new();
         for seed in seeds {
-            results.push(check(&mut fixture, seed).await);
+            results.push(check(&mut fixture, &Schedule::speculative(seed)).await);
         }
         results
     });
@@ -110,12 +111,15 @@ async fn postgresql_18() {
 #[ignore = "full tier"]
 async fn planted_forget_undone_reads() {
     const ATTEMPTS: u64 = 100;
+    /// The bug shows only if a rollback ends before the reader's next step. On a busy machine, that takes longer than the usual wait.
+    const STEP_WAIT: Duration = Duration::from_secs(1);
     let profile = Profile::Planted("forget_undone_reads");
     let _programs = crate::programs(profile).await;
     'servers: for kind in [Kind::Maria, Kind::Pg15] {
         let mut fixture = start(kind, profile).await.expect("the servers start");
         for seed in 1..=ATTEMPTS {
-            if let Err(report) = check(&mut fixture, seed).await {
+            let schedule = Schedule { step_wait: STEP_WAIT, ..Schedule::speculative(seed) };
+            if let Err(report) = check(&mut fixture, &schedule).await {
                 assert!(report.contains("after reading an undone change"), "{report}");
                 continue 'servers;
             }
