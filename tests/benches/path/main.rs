@@ -21,8 +21,6 @@ use work::{Client, Work};
 const USAGE: &str = "cargo bench --bench path -- [--binaries DIR]";
 /// With a longer delay, a transaction would outlast the proxy's cached table definitions.
 const DELAY: Duration = Duration::from_millis(30);
-/// For flushes alone. On a slow machine a rollback's own work takes nearly `DELAY`, and would count as a flush.
-const FLUSH_DELAY: Duration = Duration::from_millis(100);
 /// The proxy keeps a table's definition for this long.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 const RUNS: usize = 3;
@@ -89,29 +87,28 @@ async fn warm_up(clients: &mut [Client], work: Work) -> Result<()> {
 }
 
 /// Sums the waits of a transaction's statements. `choose` picks one of the times that a statement has taken in the runs.
-fn count_waits(runs: &[Vec<Duration>], delay: Duration, choose: impl Fn(Vec<f64>) -> f64) -> Result<f64> {
+fn count_waits(runs: &[Vec<Duration>], choose: impl Fn(Vec<f64>) -> f64) -> Result<f64> {
     /// A timer may also fire a little early.
     const TOLERANCE: f64 = 0.2;
     let in_delays =
-        |statement: usize| runs.iter().map(|times| times[statement].div_duration_f64(delay)).collect();
+        |statement: usize| runs.iter().map(|times| times[statement].div_duration_f64(DELAY)).collect();
     let statements = 0..runs.first().or_fail("a run")?.len();
     Ok(statements.map(|statement| (choose(in_delays(statement)) + TOLERANCE).floor()).sum())
 }
 
 /// The waits of one client, by each statement's least time.
 async fn waits_alone(system: &System, client: &mut Client, work: Work, delayed: Delayed) -> Result<f64> {
-    let delay = if matches!(delayed, Delayed::Flushes) { FLUSH_DELAY } else { DELAY };
     let mut runs = Vec::new();
     for _ in 0..RUNS {
         // The run starts with definitions that have just been renewed.
         sleep(CACHE_LIFETIME).await;
         client.run(work).await?;
         system.settle().await?;
-        system.delay(delayed, delay)?;
+        system.delay(delayed, DELAY)?;
         runs.push(client.run(work).await?);
         system.settle().await?;
     }
-    count_waits(&runs, delay, |times| times.into_iter().fold(f64::INFINITY, f64::min))
+    count_waits(&runs, |times| times.into_iter().fold(f64::INFINITY, f64::min))
 }
 
 /// The waits of clients that queue for the log, by each statement's median time.
@@ -129,7 +126,7 @@ async fn waits_together(system: &System, clients: &mut [Client], work: Work) -> 
     };
     let runs = try_join_all((0..).zip(clients).map(run_all)).await?.concat();
     system.settle().await?;
-    count_waits(&runs, DELAY, median)
+    count_waits(&runs, median)
 }
 
 /// The frames between the leader and all proxies, without those of an idle cluster. Only one transaction runs at a time.
