@@ -120,6 +120,15 @@ impl Cluster {
         tokio::join!(work, interrupt)
     }
 
+    /// Completes once the coordinator shows no lock wait.
+    pub async fn no_wait(&self) {
+        atone_tests::wait::until("no session waits", async || {
+            let (_, body) = self.coordinator.api().get("/v1/waits").expect("the coordinator answers");
+            if body["waits"].as_array().is_some_and(Vec::is_empty) { Ok(()) } else { Err(body) }
+        })
+        .await;
+    }
+
     /// Completes once the coordinator shows a lock wait.
     pub async fn any_wait(&self) {
         self.coordinator.api().await_waiters("", 1).await;

@@ -139,6 +139,8 @@ async fn kill_query_and_a_statement_timeout_end_a_wait_without_any_effect() {
         let mut killer = cluster.client(Variant { second_proxy, ..Variant::default() }).await;
         let (written, _) = cluster.once_waiting(&holder, writer.send(WRITE), killer.must(&kill)).await;
         assert_eq!(written.unwrap_err().0, "1317", "second proxy: {second_proxy}");
+        // While the coordinator lists the cancelled wait, the next KILL QUERY would be sent before its statement.
+        cluster.no_wait().await;
     }
     writer.must("SET max_statement_time = 0.5").await;
     assert_eq!(writer.send(WRITE).await.unwrap_err().0, "1969");
