@@ -21,6 +21,8 @@ pub(super) const PARAMS_AS_OWNER: usize = 1_600;
 pub(super) const FIRST_USER_OID: u32 = 16_384;
 
 const FUNCTION: &str = "pg_temp.atone_as_owner";
+/// Ends a call, whether it has succeeded or was rolled back.
+const RELEASE: &str = "RELEASE SAVEPOINT as_owner; SELECT pg_advisory_unlock_all()";
 
 /// These types and their parts: name, base type of a domain, element type of an array, array type, whether it has code of
 /// its own, and its parts.
@@ -164,20 +166,22 @@ impl Session {
         let create = definition(owner, &types, query.columns);
         let call = format!("SELECT * FROM {FUNCTION}($1, ROW({}))", values.join(", "));
 
+        // One round trip has the call and the reset. After an error, the server refuses the rest of it.
         let client = self.ask();
-        let (before, created, rows) = tokio::join!(
+        let reset = format!("RESET ALL; {SETUP}; CLOSE ALL; UNLISTEN *; DISCARD TEMP; {RELEASE}");
+        let (before, created, rows, mut was_reset, mut after) = tokio::join!(
             client.query_typed_one(PREPARED, &[]),
             client.batch_execute(&create),
-            client.query_typed(&call, &params)
+            client.query_typed(&call, &params),
+            client.batch_execute(&reset),
+            client.query_typed_one(PREPARED, &[])
         );
         let rows = created.and(rows);
-        let reset = match rows {
-            Ok(_) => format!("RESET ALL; {SETUP}; CLOSE ALL; UNLISTEN *; DISCARD TEMP"),
-            Err(_) => "ROLLBACK TO SAVEPOINT as_owner".to_owned(),
-        };
-        let reset = format!("{reset}; RELEASE SAVEPOINT as_owner; SELECT pg_advisory_unlock_all()");
-        let (was_reset, after) =
-            tokio::join!(client.batch_execute(&reset), client.query_typed_one(PREPARED, &[]));
+        if rows.is_err() && was_reset.is_err() {
+            let roll_back = format!("ROLLBACK TO SAVEPOINT as_owner; {RELEASE}");
+            (was_reset, after) =
+                tokio::join!(client.batch_execute(&roll_back), client.query_typed_one(PREPARED, &[]));
+        }
         let counts = |row: Result<Row, Error>| {
             row.and_then(|row| Ok((row.try_get::<_, i64>(0)?, row.try_get::<_, i64>(1)?)))
         };

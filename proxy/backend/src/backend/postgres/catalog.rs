@@ -81,7 +81,7 @@ impl Catalog {
     fn renewable(&self, oid: u32) -> Option<Duration> {
         let is_plain = |entry: &Arc<Entry>| {
             entry.postgres.self_contained
-                && entry.postgres.runs_as_service
+                && (entry.postgres.runs_as_service || entry.postgres.is_simple)
                 && entry.restorable().is_ok_and(|table| table.derived.is_empty())
         };
         let ((entry, _), age) = self.tables.renewable(&oid)?;

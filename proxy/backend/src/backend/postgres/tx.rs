@@ -366,8 +366,10 @@ impl Tx {
         };
         let mut locked = 0;
         for keys in keys.chunks(keys_per_query(table, role.is_some())) {
-            let (sql, params) = (hold_rows(table, keys.len(), strength), parameters(entry, keys));
-            let query = Query { sql: &sql, params: &bound(&params), columns: &[] };
+            // A query without columns returns no rows to count if it runs as the owner.
+            let sql = format!("SELECT 1 FROM ({}) held", hold_rows(table, keys.len(), strength));
+            let params = parameters(entry, keys);
+            let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
             locked += self.query_as(role.as_deref(), query).await?.len();
         }
         Ok(locked)
