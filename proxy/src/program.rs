@@ -35,7 +35,7 @@ struct Arguments {
     sql: bool,
     /// Write a configuration file for each --database, print the grants that their accounts lack, then exit.
     #[arg(long, value_name = "FILE", requires = "database",
-        conflicts_with_all = ["check", "check_tables", "http", "coordinator_http", "data_dir"])]
+        conflicts_with_all = ["check", "check_tables", "defaults", "http", "coordinator_http", "data_dir"])]
     init: Option<PathBuf>,
     /// With --init: a schema that global transactions may write. May be repeated.
     #[arg(long = "schema", value_name = "NAME", requires = "init")]

@@ -52,7 +52,7 @@ pub fn examine(config: &Config) -> Vec<Finding> {
         found.push(listener.map(|(_, text)| text));
     }
     found.extend(config.check_members().err().map(Err));
-    found.extend(atone_tc_server_targets::Targets::new(&config.targets).err().map(Err));
+    found.extend(crate::configured_targets::open(&config.targets).err().map(Err));
     let blocked =
         http.as_ref().ok().filter(|_| in_use).and_then(|(at, _)| count_blocked(*at, config.tls.is_some()));
     found.extend(blocked.map(blocked_rollbacks));
@@ -70,7 +70,7 @@ pub fn missing_tokens(config: &Config) -> Option<String> {
 /// Tries to reach each target. One that is down is no fault of the configuration: it may start later.
 #[dyn_future]
 pub async fn probe_targets(config: &Config) -> Vec<Finding> {
-    atone_tc_server_targets::Targets::new(&config.targets).unwrap_or_default().probe().await
+    crate::configured_targets::open(&config.targets).unwrap_or_default().probe().await
 }
 
 /// The result of the check for blocked rollbacks.

@@ -4,6 +4,7 @@
 //!
 //! * The crate `atone-tc-server-raft` has the replicated [`state`], and the [`raft`] log behind it.
 //! * The crate `atone-tc-server-targets` calls the services and brokers of TCC branches, sagas and messages.
+//! * The crate `atone-tc-server-brokers` has the brokers' clients.
 //! * The crate `atone-tc-server-base` has the configuration, and the types of the HTTP API.
 //! * The crate `atone-tc-server-node` has the leader, and serves proxies and Seata's clients.
 //! * The crate `atone-tc-server-cli` is the `atone` command.
@@ -12,6 +13,7 @@
 //! The coordinator never sees row images.
 
 mod admin;
+mod configured_targets;
 pub mod doctor;
 mod program;
 mod server;

@@ -15,7 +15,6 @@ use atone_tc_server_node::network::{NetworkThreads, serve_grpc};
 use atone_tc_server_node::seata::{self, Seata};
 use atone_tc_server_node::service::{ApiHandler, PeerService, Service};
 use atone_tc_server_raft::raft::{Environment, LoadedNode, NodeError};
-use atone_tc_server_targets::Targets;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,7 +102,7 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     let security = Security::new(&config, grpc, http)?;
     let exporter = config.otlp.as_ref().map(Exporter::new).transpose();
     let exporter = exporter.map_err(|why| StartError::Traces(format!("[{}otlp] {why}", config.prefix())))?;
-    let targets = Targets::new(&config.targets).map_err(StartError::Target)?;
+    let targets = crate::configured_targets::open(&config.targets).map_err(StartError::Target)?;
     let addresses = addresses(&config, grpc, http);
     let network =
         if config.embedded { None } else { Some(NetworkThreads::start().map_err(StartError::Network)?) };
@@ -230,7 +229,8 @@ impl Running {
 
     /// Checks the targets of this configuration. The returned function makes them replace the current ones.
     pub fn prepare_targets(&self, config: &Config) -> Result<impl FnOnce() + use<>, String> {
-        let (targets, cluster) = (Targets::new(&config.targets)?, Arc::clone(&self.cluster));
+        let (targets, cluster) =
+            (crate::configured_targets::open(&config.targets)?, Arc::clone(&self.cluster));
         Ok(move || cluster.set_targets(targets))
     }
 

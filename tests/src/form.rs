@@ -1,5 +1,10 @@
 //! The two forms in which an application runs a global transaction.
 
+/// Creates a transaction that may commit after a failed write, for a test of what such a write leaves behind.
+pub const CREATE_NOT_STRICT: &str = "SELECT atone_create('', 600000, 'strict=false')";
+/// The same, and binds the session.
+pub const BEGIN_NOT_STRICT: &str = "SELECT atone_begin('', 600000, 'strict=false')";
+
 /// How statements get their xid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Form {

@@ -15,11 +15,9 @@
 //! | `load` | runs heavy tests alone |
 //! | `tier` | selects the quick or the full test tier |
 //! | `bench` | servers and tables that the benches share |
-//! | `demo` | `cargo demo` |
 
 pub mod api;
 pub mod bench;
-pub mod demo;
 pub mod failure;
 pub mod fixture;
 pub mod foreign_keys;

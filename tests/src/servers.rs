@@ -7,6 +7,7 @@ pub mod atone;
 pub mod binaries;
 pub mod certificates;
 pub mod database;
+pub mod defaults;
 pub mod forwarder;
 mod logs;
 mod mysql;

@@ -96,7 +96,8 @@ async fn serve(
     };
     let (first, mut retries) = (Instant::now(), config.retries);
     loop {
-        let xid = gateway.coordinator.new_xid(first.elapsed().min(MAX_SENIORITY), config.strict);
+        let age = first.elapsed().min(MAX_SENIORITY);
+        let xid = gateway.coordinator.new_xid(age, false).with_strict_option(Some(config.strict));
         let attempt = Attempt { xid, name, client, is_retry: retries < config.retries };
         let (outcome, response) = transact(gateway, attempt, request.request(), &rules).await;
         let may_retry = matches!(outcome, Outcome::RolledBack | Outcome::CommitRefused)

@@ -62,7 +62,8 @@ pub async fn run(config: Result<Config, String>) -> bool {
 /// A note for each safe setting that `atone init` writes and this configuration lacks.
 fn weak_settings(config: &Config) -> Vec<Finding> {
     let mut notes = Vec::from_iter(embedded::missing_tokens(config));
-    if config.commit_by != CommitBy::Creator {
+    notes.extend(config.older_defaults());
+    if config.commit_by() != CommitBy::Creator {
         notes.push(
             "any account that learns an xid can commit its transaction; set commit_by = \"creator\""
                 .to_owned(),

@@ -84,11 +84,17 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         () = signals.end() => return Ok(()),
     };
     let (embedded, addresses) = Embedded::start(&config).await?;
+    // An operator who has chosen the older defaults needs no warning.
+    if config.defaults.is_none()
+        && let Some(warning) = config.older_defaults()
+    {
+        tracing::warn!("{warning}");
+    }
     let open = BTreeMap::new();
     let mut coordinators = Coordinators {
         addresses,
         embedded: embedded.in_process(),
-        commit_by: config.commit_by,
+        commit_by: config.commit_by(),
         tls: certificate,
         rollback_signals,
         sessions: listeners.registry.clone(),

@@ -41,6 +41,9 @@ coordinator:
   extraVolumeMounts: []
 
 proxy:
+  # The key `defaults` of proxy.toml. It is empty here so that an upgrade changes no behaviour. Set it in a new installation:
+  #   defaults: "0.7"
+  defaults: ""
   replicas: 2
   # An existing secret with authority.pem, proxy.pem and proxy.key. It is mounted at /run/atone.
   secret: atone-proxy
@@ -51,8 +54,7 @@ proxy:
   #     port: 5432
   #     passwordFile: shop-password
   #     config: |
-  #       isolation = "read_checked"
-  #       always_run_as_owner = true
+  #       exclude_tables = ["sessions"]
   databases: []
   # `config` holds further keys of each [[gateway]] section.
   #   - port: 8080

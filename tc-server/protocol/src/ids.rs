@@ -7,7 +7,7 @@ use ulid::Ulid;
 /// The id of a global transaction: 48 bits of Unix milliseconds, then 80 random bits. Xids sort by begin time
 /// and cannot be guessed. The text form is a ULID: 26 characters of Crockford's base 32.
 ///
-/// In a strict transaction the first ten of those bits are set. So a proxy knows it for one without the coordinator.
+/// The first ten of those bits say whether the transaction has chosen to be strict, so a proxy knows that without the coordinator.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Xid(u128);
 
@@ -47,7 +47,11 @@ const LENGTH: usize = ulid::ULID_LEN;
 /// The length of the prefix that errors show: the time and 20 random bits.
 const PREFIX_LENGTH: usize = 14;
 /// The two characters after the time. They are part of the prefix, so the secret is no shorter.
-const STRICT: u128 = 0x3ff << 70;
+const STRICT_OPTION: u128 = 0x3ff << 70;
+/// `ZZ` there: the transaction is strict.
+const STRICT: u128 = STRICT_OPTION;
+/// `ZY` there: the transaction has opted out of strictness.
+const NOT_STRICT: u128 = 0x3fe << 70;
 
 impl Xid {
     /// Builds an xid from the begin time in Unix milliseconds and the low 80 bits of `random`.
@@ -55,18 +59,35 @@ impl Xid {
         Self(Ulid::from_parts(now_ms, random).0)
     }
 
-    /// The same xid for a transaction that is strict, or is not.
-    pub fn with_strictness(self, is_strict: bool) -> Self {
-        match (is_strict, self.is_strict()) {
-            (true, _) => Self(self.0 | STRICT),
-            (false, true) => Self(self.0 & !STRICT),
-            (false, false) => self,
+    /// The same xid for a transaction with this option `strict`. With `None`, each proxy applies its own default.
+    pub fn with_strict_option(self, strict: Option<bool>) -> Self {
+        let cleared = self.0 & !STRICT_OPTION;
+        match strict {
+            Some(true) => Self(cleared | STRICT),
+            Some(false) => Self(cleared | NOT_STRICT),
+            None if self.strict_option().is_some() => Self(cleared),
+            None => self,
         }
     }
 
-    /// Whether a [failed write](crate::failed_writes) prevents its commit.
+    /// Whether a [failed write](crate::failed_writes) prevents its commit. `None`: each proxy applies its own default.
+    pub fn strict_option(self) -> Option<bool> {
+        match self.0 & STRICT_OPTION {
+            STRICT => Some(true),
+            NOT_STRICT => Some(false),
+            _ => None,
+        }
+    }
+
+    /// The same xid for a transaction that is strict, or that leaves the choice to the proxies.
+    #[deprecated(note = "use `with_strict_option`")]
+    pub fn with_strictness(self, is_strict: bool) -> Self {
+        self.with_strict_option(is_strict.then_some(true))
+    }
+
+    /// Whether the transaction is strict on every proxy, whatever its defaults.
     pub fn is_strict(self) -> bool {
-        self.0 & STRICT == STRICT
+        self.strict_option() == Some(true)
     }
 
     /// The begin time in Unix milliseconds.

@@ -86,7 +86,7 @@ pub(super) async fn saga(
         payload: payload(value).into(),
     });
     let (new, name) = (
-        Xid::new(leader.now(), rand::random()).with_strictness(false),
+        Xid::new(leader.now(), rand::random()).with_strict_option(None),
         name.or_else(|| id.clone()).unwrap_or_default(),
     );
     let saga = Saga {

@@ -59,7 +59,7 @@ pub(super) async fn begin(
         return Err(ApiError::bad(format!("timeout_ms {timeout_ms} is not between 1 and {MAX_TIMEOUT_MS}")));
     }
     let tenant = Peer::Anonymous.effective_tenant(&tenant).map_err(ApiError::bad)?;
-    let xid = Xid::new(leader.now(), rand::random()).with_strictness(strict);
+    let xid = Xid::new(leader.now(), rand::random()).with_strict_option(strict);
     let timeout = Duration::from_millis(timeout_ms);
     let act = async {
         let request = Request::Begin { xid, name: name.clone(), timeout };

@@ -1,12 +1,9 @@
 //! The services and brokers that the coordinator may call. A client names a target and a path below it, never a URL.
 
-mod amqp;
 mod capacity;
 mod config;
 mod http;
-mod kafka;
-mod rocketmq;
-mod settings;
+pub mod settings;
 
 pub use atone_protocol::targets::Failure;
 pub use config::TargetConfig;
@@ -20,7 +17,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const MAX_PATH: usize = 1_024;
-const TOO_LARGE: &str = "the message is too large for the broker";
 
 /// One attempt to reach a target.
 #[derive(Debug, Clone, Default)]
@@ -38,17 +34,13 @@ pub struct Call {
 }
 
 impl Call {
-    /// The partition or queue of a message, out of `count`, as Kafka's Java client chooses it.
-    fn partition(&self, count: usize) -> usize {
-        let key = if self.key.is_empty() { &self.token } else { &self.key };
-        (murmur2::murmur2(key.as_bytes(), murmur2::KAFKA_SEED) & 0x7fff_ffff) as usize % count
-    }
-
-    fn body(&self) -> &[u8] {
+    /// The payload. That of a tombstone is empty.
+    pub fn body(&self) -> &[u8] {
         self.payload.as_deref().unwrap_or_default()
     }
 
-    fn content_type(&self) -> &'static str {
+    /// The media type of the payload.
+    pub fn content_type(&self) -> &'static str {
         match str::from_utf8(self.body()).map(serde_json::from_str::<serde::de::IgnoredAny>) {
             Ok(Ok(_)) => "application/json",
             Ok(Err(_)) => "text/plain; charset=utf-8",
@@ -80,6 +72,20 @@ pub trait Transport: Send + Sync {
     /// Forgets its connections after a timeout, because their host may have disappeared.
     fn reset(&self) {}
 }
+
+/// The protocol of a broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BrokerKind {
+    /// AMQP 0-9-1, as RabbitMQ speaks it.
+    Amqp,
+    /// Kafka's protocol.
+    Kafka,
+    /// RocketMQ's remoting protocol.
+    RocketMq,
+}
+
+/// Makes the client for a broker from its settings and its secret. The crate `atone-tc-server-brokers` implements it.
+pub type OpenBroker = fn(BrokerKind, &TargetConfig, Option<String>) -> Result<Box<dyn Transport>, String>;
 
 /// A configured target.
 pub struct Target {
@@ -123,12 +129,12 @@ pub struct Targets(BTreeMap<(String, String), Arc<Target>>);
 
 impl Targets {
     /// Checks the settings and reads the secrets. It does not connect.
-    pub fn new(configs: &[TargetConfig]) -> Result<Self, String> {
+    pub fn new(configs: &[TargetConfig], open_broker: OpenBroker) -> Result<Self, String> {
         let mut targets = BTreeMap::new();
         for config in configs {
             let wrong = |why| format!("[[target]] '{}': {why}", config.name);
             let key = (config.tenant.clone(), config.name.clone());
-            if targets.insert(key, Arc::new(open(config).map_err(wrong)?)).is_some() {
+            if targets.insert(key, Arc::new(open(config, open_broker).map_err(wrong)?)).is_some() {
                 return Err(wrong("another target has this name".to_owned()));
             }
         }
@@ -174,7 +180,7 @@ impl FromIterator<(String, Target)> for Targets {
     }
 }
 
-fn open(config: &TargetConfig) -> Result<Target, String> {
+fn open(config: &TargetConfig, open_broker: OpenBroker) -> Result<Target, String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if !(1..=64).contains(&config.name.len()) || !config.name.chars().all(plain) {
         return Err("name: use 1 to 64 letters, digits, '-', '_' and '.'".into());
@@ -182,9 +188,9 @@ fn open(config: &TargetConfig) -> Result<Target, String> {
     let (scheme, secret) = (settings::scheme(config)?, settings::secret(config)?);
     let transport: Box<dyn Transport> = match scheme {
         settings::Scheme::Http => Box::new(http::Http::new(config, secret)?),
-        settings::Scheme::Amqp => Box::new(amqp::Amqp::new(config, secret)?),
-        settings::Scheme::Kafka => Box::new(kafka::Kafka::new(config, secret)?),
-        settings::Scheme::RocketMq => Box::new(rocketmq::RocketMq::new(config, secret)?),
+        settings::Scheme::Amqp => open_broker(BrokerKind::Amqp, config, secret)?,
+        settings::Scheme::Kafka => open_broker(BrokerKind::Kafka, config, secret)?,
+        settings::Scheme::RocketMq => open_broker(BrokerKind::RocketMq, config, secret)?,
     };
     Ok(Target::new(settings::policy(config)?, transport, settings::headers(config)?))
 }
@@ -227,33 +233,6 @@ mod tests {
         ];
         for path in leaving {
             assert!(check_path(path).is_err(), "{path}");
-        }
-    }
-
-    #[test]
-    fn a_wrong_setting_is_named() {
-        for (settings, key) in [
-            ("url = 'ftp://127.0.0.1'", "url"),
-            ("url = 'http://127.0.0.1/?a=b'", "url"),
-            ("url = 'http://127.0.0.1'\nmax_attempts = 0", "max_attempts"),
-            ("url = 'http://127.0.0.1'\nexchange = 'x'", "exchange"),
-            ("url = 'amqp://127.0.0.1'", "exchange"),
-            ("url = 'http://127.0.0.1'\nmax_concurrency = 0", "max_concurrency"),
-            ("url = 'http://127.0.0.1'\nretry_initial_ms = 9\nretry_max_ms = 8", "retry_max_ms"),
-            ("url = 'http://127.0.0.1'\nheaders = 'sesame'", "headers"),
-            ("url = 'http://127.0.0.1'\nheaders.Host = 'sesame'", "headers"),
-            ("url = 'http://127.0.0.1'\nheaders.A.env = 'ATONE_UNSET'", "headers"),
-            ("url = 'http://127.0.0.1'\ntopic = 't'", "topic"),
-            ("url = 'kafka://127.0.0.1:1'", "topic"),
-            ("url = 'kafka://u:sesame@127.0.0.1:1/t'\ntopic = 't'", "url"),
-            ("url = 'kafka://u:sesame@127.0.0.1:1'\ntopic = 't'", "sasl"),
-            ("url = 'kafka://127.0.0.1:1'\ntopic = 't'\nca_file = 'ca'", "ca_file"),
-            ("url = 'rocketmq://key@127.0.0.1:1'\ntopic = 't'", "url"),
-        ] {
-            let config = toml::from_str(&format!("name = 'a'\n{settings}")).unwrap();
-            let error = Targets::new(&[config]).err().unwrap();
-            assert!(error.starts_with(&format!("[[target]] 'a': {key}")), "{error}");
-            assert!(!error.contains("sesame"), "{error}");
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use crate::config::TargetConfig;
 use atone_protocol::targets::{Headers, Policy};
-use percent_encoding::percent_decode_str;
 use std::time::Duration;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
@@ -52,7 +51,8 @@ pub(super) fn scheme(config: &TargetConfig) -> Result<Scheme, String> {
     Err(why.into())
 }
 
-pub(super) fn policy(config: &TargetConfig) -> Result<Policy, String> {
+/// The limits for the calls of a target.
+pub fn policy(config: &TargetConfig) -> Result<Policy, String> {
     let within = |key: &str, value: Option<u64>, most: u64| match value {
         Some(value) if !(1..=most).contains(&value) => Err(format!("{key}: must be 1 to {most}")),
         value => Ok(value),
@@ -111,11 +111,13 @@ pub(super) fn headers(config: &TargetConfig) -> Result<Headers, String> {
     headers.check().map(|()| headers)
 }
 
-pub(super) fn uses_tls(config: &TargetConfig) -> bool {
+/// Whether an HTTP or Kafka target is reached over TLS.
+pub fn uses_tls(config: &TargetConfig) -> bool {
     config.tls == Some(true) || config.url.starts_with("https://")
 }
 
-pub(super) fn tls(config: &TargetConfig) -> Result<ClientConfig, String> {
+/// The TLS settings of an HTTP or Kafka target.
+pub fn tls(config: &TargetConfig) -> Result<ClientConfig, String> {
     let mut roots = RootCertStore::empty();
     if let Some(file) = &config.ca_file {
         let certificates = CertificateDer::pem_file_iter(file)
@@ -138,44 +140,4 @@ pub(super) fn tls(config: &TargetConfig) -> Result<ClientConfig, String> {
     builder
         .with_client_auth_cert(chain, key)
         .map_err(|error| format!("certificate_file and key_file: {error}"))
-}
-
-/// Where the messages for Kafka or RocketMQ go.
-pub(super) struct Destination {
-    /// `host:port` of the servers that know the others.
-    pub servers: Vec<String>,
-    /// A user and a password.
-    pub login: Option<(String, String)>,
-    pub topic: String,
-}
-
-impl Destination {
-    pub fn new(config: &TargetConfig, secret: Option<String>) -> Result<Self, String> {
-        let (scheme, rest) = config.url.split_once("://").unwrap_or_default();
-        let (account, servers) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let servers: Vec<_> =
-            servers.trim_end_matches('/').split([',', ';']).map(|server| server.trim().to_owned()).collect();
-        let is_server = |server: &String| {
-            server.rsplit_once(':').is_some_and(|(host, port)| {
-                !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok()
-            })
-        };
-        if !servers.iter().all(is_server) {
-            return Err(format!(
-                "url: expected {scheme}://host:port, or {scheme}://user@host:port,host:port"
-            ));
-        }
-        let (user, password) = account.split_once(':').unwrap_or((account, ""));
-        let [user, password] =
-            [user, password].map(|text| percent_decode_str(text).decode_utf8_lossy().into_owned());
-        let password = secret.unwrap_or(password);
-        if user.is_empty() != password.is_empty() {
-            return Err("url: a login needs both a user in the URL, and secret_file or secret_env".into());
-        }
-        let plain = |c: char| c.is_ascii_alphanumeric() || "-_.%|".contains(c);
-        let topic =
-            config.topic.clone().filter(|topic| (1..=249).contains(&topic.len()) && topic.chars().all(plain));
-        let topic = topic.ok_or("topic: required, with 1 to 249 letters, digits, '-', '_' and '.'")?;
-        Ok(Self { servers, login: (!user.is_empty()).then_some((user, password)), topic })
-    }
 }

@@ -6,7 +6,7 @@ use atone_protocol::{BranchId, LockKey, Refusal, TxStatus, Xid};
 use atone_tc_server::state::{Command, Entry, Reply, State};
 
 fn xid() -> Xid {
-    Xid::new(T0, 1).with_strictness(true)
+    Xid::new(T0, 1).with_strict_option(Some(true))
 }
 
 fn key(row: u8) -> LockKey {

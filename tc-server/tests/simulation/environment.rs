@@ -105,7 +105,7 @@ impl Env {
 
     /// A new xid or message id.
     pub fn new_xid(&self) -> Xid {
-        Xid::new(self.time(), self.random(0..=u128::MAX)).with_strictness(false)
+        Xid::new(self.time(), self.random(0..=u128::MAX)).with_strict_option(None)
     }
 
     /// Whether this bug is planted.

@@ -291,7 +291,7 @@ impl Scenario {
 
     /// Runs one global transaction.
     async fn global_transaction(&self) {
-        let xid = self.env.new_xid().with_strictness(self.env.with_percent(30));
+        let xid = self.env.new_xid().with_strict_option(self.env.with_percent(30).then_some(true));
         let (timeout, proxy) = (self.env.ms(1_000..8_000), self.proxy());
         let beginner = Arc::clone(&proxy);
         if through(&proxy, async move { beginner.begin(xid, timeout, "").await }).await != Some(true) {

@@ -65,7 +65,7 @@ async fn measure(options: &Options, target: Target, program: &Path) -> Result<()
     let books = Books::read(&mut servers).await?;
     let callgrind = Callgrind::wrap(program)?;
     let sections = servers.each_ref().map(Server::section);
-    let mut proxy = Proxy::launch_by(callgrind.script(), &sections, "[tls]\nenabled = false\n")?;
+    let mut proxy = Proxy::launch_by(callgrind.script(), program, &sections, "[tls]\nenabled = false\n")?;
     let shop = Shop {
         orders: Pool::open(target, proxy.port_of(&servers[0].name()), options.terminals).await?,
         stock: Pool::open(target, proxy.port_of(&servers[1].name()), options.terminals).await?,

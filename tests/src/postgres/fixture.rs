@@ -126,7 +126,7 @@ impl PgSchema<'_> {
     /// Drops and creates the schema, with these tables.
     pub async fn prepare(&self, tables: &str) -> Result<()> {
         if SHARED.get().is_some_and(|shared| std::ptr::eq(shared, self.fixture)) {
-            schema_owners::claim(&self.name);
+            schema_owners::claim(&format!("{} on PostgreSQL", self.name));
         }
         let service = self.keeper().await?;
         let schema = sql::quoted(&self.name);

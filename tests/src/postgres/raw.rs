@@ -111,6 +111,14 @@ impl Raw {
         Ok(xid)
     }
 
+    /// Like [`Self::begin_global`], for a transaction that may commit after a failed write.
+    pub async fn begin_global_not_strict(&mut self) -> Result<String> {
+        self.xid = None;
+        let xid = self.value(crate::form::CREATE_NOT_STRICT).await?;
+        self.xid = Some(xid.clone());
+        Ok(xid)
+    }
+
     /// Commits the transaction of [`Self::begin_global`], and returns its status.
     pub async fn commit_global(&mut self) -> Result<String> {
         let xid = self.xid.take().or_fail("no global transaction has begun")?;

@@ -4,9 +4,9 @@ use super::binaries::{Profile, binaries};
 use super::database::{Database, Kind};
 use super::forwarder::Forwarder;
 use super::network::{Host, Inside};
-use super::ports;
 use super::process::Process;
 use super::temp_dir::TempDir;
+use super::{defaults, ports};
 use crate::api::Api;
 use crate::{Context, Result};
 use std::collections::BTreeMap;
@@ -294,8 +294,10 @@ impl Listeners {
     }
 }
 
-/// The line of a `[[database]]` section for the isolation that `atone init` chooses.
+/// The line of a `[[database]]` section for the default isolation. Earlier releases need it.
 pub const READ_CHECKED: &str = "isolation = \"read_checked\"";
+/// The line for the isolation of the older defaults.
+pub const READ_SPECULATIVE: &str = "isolation = \"read_speculative\"";
 
 /// A `[[database]]` section, without its `listen`.
 pub struct Section {
@@ -310,9 +312,9 @@ impl Section {
         Self { name: name.to_owned(), url: url.to_owned(), keys: keys.to_owned() }
     }
 
-    /// The section of this server at `read_checked`. `keys` holds further lines.
-    pub fn read_checked(database: &Database, keys: &str) -> Self {
-        Self::new(database.kind().resource(), &database.url(), &format!("{READ_CHECKED}\n{keys}"))
+    /// The section of this server. `keys` holds further lines.
+    pub fn of(database: &Database, keys: &str) -> Self {
+        Self::new(database.kind().resource(), &database.url(), keys)
     }
 }
 
@@ -320,7 +322,8 @@ impl Section {
 pub fn doctor(databases: &[Section]) -> std::result::Result<String, String> {
     let dir = TempDir::new("doctor").expect("a directory");
     let file = dir.join("config.toml");
-    std::fs::write(&file, toml(&dir, None, databases, &Listeners::new(databases))).expect("a writable file");
+    std::fs::write(&file, toml(defaults::line(), &dir, None, databases, &Listeners::new(databases)))
+        .expect("a writable file");
     let program = binaries(Profile::Debug).expect("the proxy builds").proxy;
     let output =
         Command::new(program).arg("--check").arg("--config").arg(file).output().expect("the proxy runs");
@@ -372,18 +375,21 @@ impl Proxy {
     ) -> Result<Self> {
         let listeners = Listeners::new(databases);
         let program = binaries(profile)?.proxy;
+        let is_foreign = matches!(profile, Profile::Previous(_) | Profile::Prebuilt(_));
+        let defaults = if is_foreign { defaults::line_for(&program)? } else { defaults::line() };
         let service = Service::start("atone-proxy", profile, program, &|dir| {
-            toml(dir, coordinator, databases, &listeners) + "\n" + more
+            toml(defaults, dir, coordinator, databases, &listeners) + "\n" + more
         })?;
         Ok(Self(service, listeners))
     }
 
-    /// Starts a proxy with an embedded coordinator by this program, which gets the arguments of `atone-proxy`. It may be a
-    /// script that runs the proxy under a tool.
-    pub fn launch_by(program: PathBuf, databases: &[Section], more: &str) -> Result<Self> {
+    /// Starts a proxy with an embedded coordinator by a script, which gets the arguments of `atone-proxy` and runs
+    /// `program` under a tool.
+    pub fn launch_by(script: PathBuf, program: &Path, databases: &[Section], more: &str) -> Result<Self> {
+        let defaults = defaults::line_for(program)?;
         let listeners = Listeners::new(databases);
-        let service = Service::start("atone-proxy", Profile::Release, program, &|dir| {
-            toml(dir, None, databases, &listeners) + "\n" + more
+        let service = Service::start("atone-proxy", Profile::Release, script, &|dir| {
+            toml(defaults, dir, None, databases, &listeners) + "\n" + more
         })?;
         Ok(Self(service, listeners))
     }
@@ -399,7 +405,14 @@ impl Proxy {
         self.restart()
     }
 
-    /// The same, and without reservations. Statements then meet global locks at their commit, as after a failover.
+    /// Restarts it without the key `defaults`, for a test of the behaviour of earlier releases.
+    pub fn use_older_defaults(&mut self) -> Result<()> {
+        let text = std::fs::read_to_string(self.config()).or_fail("the configuration")?;
+        std::fs::write(self.config(), text.replace(defaults::LATEST, "")).or_fail("the configuration")?;
+        self.restart()
+    }
+
+    /// Like [`Self::shorten_lock_wait`], and without reservations. Statements then meet global locks at their commit, as after a failover.
     pub fn lose_reservations(&mut self) -> Result<()> {
         self.shorten_lock_wait()?;
         self.restart_with("proxy.reserve=fail")
@@ -408,7 +421,7 @@ impl Proxy {
     /// Restarts a proxy that embeds its coordinator, with other sections for the same databases.
     pub fn reconfigure(&mut self, databases: &[Section]) -> Result<()> {
         let config = self.config();
-        let text = toml(&self.0.dir, None, databases, &self.1);
+        let text = toml(defaults::line(), &self.0.dir, None, databases, &self.1);
         std::fs::write(&config, text).or_fail(config.display())?;
         self.restart()
     }
@@ -459,8 +472,14 @@ impl Proxy {
     }
 }
 
-fn toml(dir: &TempDir, coordinator: Option<&str>, databases: &[Section], listeners: &Listeners) -> String {
-    let mut text = format!("data_dir = \"{}\"\n", dir.join("data").display());
+fn toml(
+    defaults: &str,
+    dir: &TempDir,
+    coordinator: Option<&str>,
+    databases: &[Section],
+    listeners: &Listeners,
+) -> String {
+    let mut text = format!("{defaults}data_dir = \"{}\"\n", dir.join("data").display());
     text += &format!("http = \"127.0.0.1:{}\"\n", listeners.http);
     text += &match coordinator {
         Some(addresses) => format!("coordinators = [\"{}\"]\n", addresses.replace(',', "\", \"")),

@@ -5,28 +5,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
-const PACKAGES: [&str; 13] = [
-    "atone-protocol",
-    "atone-proxy",
-    "atone-proxy-backend",
-    "atone-proxy-base",
-    "atone-proxy-gateway",
-    "atone-proxy-mysql",
-    "atone-proxy-postgres",
-    "atone-proxy-txn",
-    "atone-tc-server",
-    "atone-tc-server-node",
-    "atone-tc-server-raft",
-    "atone-tc-server-targets",
-    "atone-undo-log",
-];
+/// This file beside the programs shows that `Profile::Debug` has been built.
+const DEBUG_MARKER: &str = "built-for-tests";
 
 /// How the binaries are built.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Profile {
     /// With failpoints and assertions. The full tier optimises it, because its large runs would otherwise time out.
     Debug,
-    /// Without optimisation, for the shortest first build.
+    /// Like `Debug`, without the brokers' clients, for the shortest first build.
     Demo,
     /// As users run them, for the benches.
     Release,
@@ -41,6 +28,13 @@ pub enum Profile {
 impl Profile {
     /// The profile of the running test: `Release` under `cargo test --release`.
     pub const OWN: Self = if cfg!(debug_assertions) { Self::Debug } else { Self::Release };
+
+    /// The profile for the running demo. It takes the tests' programs if those have been built.
+    pub fn for_demo() -> Self {
+        let has_marker =
+            |demo: PathBuf| demo.ancestors().nth(2).is_some_and(|dir| dir.join(DEBUG_MARKER).exists());
+        if std::env::current_exe().is_ok_and(has_marker) { Self::Debug } else { Self::Demo }
+    }
 }
 
 /// The paths of the binaries.
@@ -69,8 +63,16 @@ pub fn binaries(profile: Profile) -> Result<Binaries> {
         return Ok(binaries.clone());
     }
     let binaries = if let Profile::Planted(_) = profile { planted()? } else { build(profile)? };
+    if profile == Profile::Debug {
+        std::fs::write(binaries.atone.with_file_name(DEBUG_MARKER), "").or_fail(DEBUG_MARKER)?;
+    }
     built.push((profile, binaries.clone()));
     Ok(binaries)
+}
+
+/// The program of `cargo demo`, which is built with the debug binaries.
+pub fn demo() -> Result<PathBuf> {
+    Ok(binaries(Profile::Debug)?.atone.with_file_name("examples/demo"))
 }
 
 /// A cargo command in the workspace.
@@ -93,11 +95,10 @@ fn build(profile: Profile) -> Result<Binaries> {
     command.arg("--message-format=json-render-diagnostics");
     match profile {
         Profile::Release => command.args(["--release", "--package=atone"]).stderr(Stdio::inherit()),
-        Profile::Demo => command.arg("--profile=demo").stderr(Stdio::inherit()),
+        Profile::Demo => command.args(["--examples", "--no-default-features"]).stderr(Stdio::inherit()),
         // `--examples` selects the dependency features of `cargo test`, so that no dependency is compiled again.
         Profile::Debug | Profile::Previous(_) | Profile::Prebuilt(_) => {
-            let optimise = |package| format!("--config=profile.dev.package.{package}.opt-level=1");
-            command.arg("--examples").args(tier::pick(&[][..], &PACKAGES).iter().map(optimise))
+            command.arg("--examples").args(tier::pick(None, Some("--profile=full-tier")))
         }
         Profile::Planted(_) => {
             command.args(["--examples", "--features=atone-proxy/planted-bugs,atone-tc-server/planted-bugs"])

@@ -45,7 +45,8 @@ async fn without_a_quorum_only_global_transactions_fail() {
     let xid = wait::until("a transaction is begun", async || sql::begin(&mut open).await).await;
     open.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
     let mut failing = accounts().await.unwrap();
-    let incomplete = sql::begin(&mut failing).await.unwrap();
+    // A strict transaction would get its error only after the outage.
+    let incomplete = sql::one(&mut failing, atone_tests::form::BEGIN_NOT_STRICT).await.unwrap().unwrap();
 
     let leads = wait::until("somebody leads", async || leader(&coordinators).ok_or("nobody")).await;
     let others: Vec<usize> = (0..3).filter(|one| *one != leads).collect();

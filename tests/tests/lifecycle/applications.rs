@@ -51,8 +51,7 @@ impl Application<'_> {
             "[[gateway]]\nlisten = {gateway}\nupstream = \"http://127.0.0.1:{server}\"\n{}",
             self.gateway
         );
-        let proxy =
-            Proxy::launch(Profile::Debug, None, &[Section::read_checked(&database, "")], &more).unwrap();
+        let proxy = Proxy::launch(Profile::Debug, None, &[Section::of(&database, "")], &more).unwrap();
         let through_atone = [proxy.port(kind), server, gateway];
         assert_eq!(self.play("commits", kind, through_atone), 0, "errors without rollbacks");
         let errors = self.play("atone", kind, through_atone);

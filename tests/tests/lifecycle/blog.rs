@@ -64,7 +64,7 @@ async fn each_post_gets_one_review_or_is_compensated() {
     let config = std::fs::read_to_string(folder(EXAMPLE).join("proxy.toml")).unwrap();
     let targets = config[config.find("[[target]]").unwrap()..].replace(":5672/", &format!(":{broker_port}/"));
     let keys = "outbox = true\nbarrier = true";
-    let sections = databases.each_ref().map(|db| Section::read_checked(db, keys));
+    let sections = databases.each_ref().map(|db| Section::of(db, keys));
     let mut proxy = Proxy::launch(Profile::Debug, None, &sections, &targets).unwrap();
     let connect = async || Connection::connect(&url, ConnectionProperties::default()).await;
     let connection = wait::until("the broker is up", connect).await;

@@ -35,7 +35,7 @@ async fn urls_on_the_command_line_are_enough() {
         &format!("mariadb://odd:{PASSWORD}@localhost:{}?charset=utf8mb4", maria.port()),
     ]);
     command.args(["--database", "ledger=${LEDGER}", "--listen", "localhost:0", "--listen", "0"]);
-    command.args(["--http", "0", "--coordinator-http", "0"]);
+    command.args(["--http", "0", "--coordinator-http", "0", "--defaults", "0.7"]);
     command.env("LEDGER", pg.url().replace(":secret", "")).env("PGPASSWORD", SERVICE.1);
     let mut process = Process::start("atone-proxy", &mut command, &dir.join("log")).unwrap();
     let ready =
@@ -49,6 +49,7 @@ async fn urls_on_the_command_line_are_enough() {
     postgres::sql::join(&postgres::sql::connect(port("ledger"), APP, None).await.unwrap(), &xid)
         .await
         .unwrap();
+    assert_eq!(&xid[10..12], "ZZ", "the transaction is strict");
     assert!(!process.log().contains(PASSWORD) && !process.log().contains(SERVICE.1));
 
     // A client can pin the generated certificate.
@@ -68,6 +69,8 @@ fn mistakes_on_the_command_line_are_named() {
     for (arguments, named) in [
         ("", "--config"),
         ("--config f --database mysql://u:hidden@localhost", "cannot be used with"),
+        ("--database mysql://u:hidden@localhost --defaults 0.9", "unknown defaults '0.9'"),
+        ("--config f --defaults 0.7", "cannot be used with"),
         ("--database u:hidden@localhost", "must be mysql://"),
         ("--database mysql://u:hidden@localhost?ssl-mod=x", "unknown parameter 'ssl-mod'"),
         ("--database mysql://u:hidden@localhost:1 --database mysql://u:hidden@localhost:2", "NAME=URL"),
@@ -152,14 +155,22 @@ async fn init_limits_the_service_account_to_the_schema_of_an_applications_url() 
             .replace(":15432", ":0");
         std::fs::write(dir.join("free.toml"), format!("http = 0\ncoordinator_http = 0\n{text}")).unwrap();
         let report = atone(&dir, &["doctor", "--config", "free.toml"]).unwrap();
-        for word in
-            ["GRANT", "pg_hba_file_rules", "commit_by", "tokens_file", "always_run_as_owner", "isolation"]
-        {
+        for word in [
+            "GRANT",
+            "pg_hba_file_rules",
+            "defaults",
+            "commit_by",
+            "tokens_file",
+            "always_run_as_owner",
+            "isolation",
+        ] {
             assert!(!report.contains(word), "{report}");
         }
         let section = &text[text.find("[[database]]").unwrap()..];
-        deployment::doctor(section).has("note", "commit_by").has("note", "coordinator_tokens_file");
-        deployment::doctor(&section.replace(READ_CHECKED, "")).has("note", READ_CHECKED);
+        let report = deployment::doctor_without_defaults(section);
+        for words in ["defaults = \"0.7\"", "commit_by", "coordinator_tokens_file", READ_CHECKED] {
+            report.has("note", words);
+        }
 
         // The account cannot write the other schema, so no global transaction may.
         let proxy = deployment::start(section).unwrap();

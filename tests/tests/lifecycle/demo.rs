@@ -1,15 +1,13 @@
 //! `cargo demo` succeeds, and `--keep` prints commands that work.
 
-use atone_tests::{Result, api::Api, install::run, servers::temp_dir::TempDir};
+use atone_tests::{Result, api::Api, install::run, servers::binaries, servers::temp_dir::TempDir};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
-
-const DEMO: &str = env!("CARGO_BIN_EXE_demo");
 
 #[test]
 #[ignore = "full tier"]
 fn the_demo_exits_with_success() {
-    let output = Command::new(DEMO).stdin(Stdio::null()).output().unwrap();
+    let output = Command::new(binaries::demo().unwrap()).stdin(Stdio::null()).output().unwrap();
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{stdout}{stderr}");
 }
@@ -27,7 +25,12 @@ impl Drop for Running {
 
 #[test]
 fn the_demo_shows_every_step_and_keep_prints_working_commands() {
-    let child = Command::new(DEMO).arg("--keep").stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    let child = Command::new(binaries::demo().unwrap())
+        .arg("--keep")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut demo = Running(child);
     let mut lines = BufReader::new(demo.0.stdout.take().unwrap()).lines().map(std::io::Result::unwrap);
     let text = lines.by_ref().take_while(|line| !line.contains("Ctrl-C")).collect::<Vec<_>>().join("\n");
@@ -64,7 +67,10 @@ fn the_demo_shows_every_step_and_keep_prints_working_commands() {
 
 #[test]
 fn an_unknown_argument_is_a_usage_error() {
-    assert_eq!(Command::new(DEMO).arg("--nonsense").output().unwrap().status.code(), Some(2));
+    assert_eq!(
+        Command::new(binaries::demo().unwrap()).arg("--nonsense").output().unwrap().status.code(),
+        Some(2)
+    );
 }
 
 /// Runs the demo as a user other than root, with an empty cache. These files and directories are hidden from it.
@@ -76,7 +82,7 @@ fn without(hidden: &[&str]) -> Result<String> {
         exec unshare --user --map-user=65534 --map-group=65534 "$0""#;
     let cache = TempDir::new("cache")?;
     let mut command = Command::new("unshare");
-    command.args(["--map-root-user", "--mount", "sh", "-ec", SCRIPT, DEMO]).args(hidden);
+    command.args(["--map-root-user", "--mount", "sh", "-ec", SCRIPT]).arg(binaries::demo()?).args(hidden);
     run(command.env("ATONE_CACHE", cache.path()).env_remove("ATONE_POSTGRES_BIN"))
 }
 

@@ -65,7 +65,7 @@ async fn check(kinds: &[Kind], headers: &[&str], services: Vec<Command>) {
          timeout_ms = 60000",
         service_ports[0]
     );
-    let sections = Vec::from_iter(databases.iter().map(|database| Section::read_checked(database, "")));
+    let sections = Vec::from_iter(databases.iter().map(|database| Section::of(database, "")));
     let proxy = Proxy::launch(Profile::Debug, None, &sections, &more).unwrap();
 
     let logs = TempDir::new("example").unwrap();

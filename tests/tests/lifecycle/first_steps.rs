@@ -15,7 +15,7 @@ fn blocks<const N: usize>(page: &str, heading: &str) -> [String; N] {
 }
 
 fn databases() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_demo"));
+    let mut command = Command::new(atone_tests::servers::binaries::demo().unwrap());
     command.arg("--databases");
     command
 }

@@ -13,6 +13,7 @@ mod console;
 mod coordinator;
 mod coordinator_identity;
 mod copies;
+mod defaults;
 mod delivery;
 mod demo;
 mod deployment;

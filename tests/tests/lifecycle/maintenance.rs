@@ -21,7 +21,10 @@ async fn an_outage_stops_only_the_writes_that_need_the_coordinator() {
     let (mut coordinator, databases) =
         (Coordinator::start(Profile::Debug).unwrap(), KINDS.map(|kind| Database::lease(kind).unwrap()));
     let mut proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &databases.each_ref()).unwrap();
-    let xid = coordinator.api().begin("order", 600_000).unwrap();
+    // A strict transaction would get its error only after the outage.
+    let body = serde_json::json!({ "timeout_ms": 600_000, "strict": false });
+    let xid =
+        coordinator.api().post("/v1/transactions", &body).unwrap().1["xid"].as_str().unwrap().to_owned();
     let tagged = format!("UPDATE t SET v = 11 /*atone_xid='{xid}'*/");
     for database in &databases {
         let mut admin = create_shop(database).await;
@@ -186,7 +189,8 @@ async fn a_replica_is_served_for_reads_under_another_name() {
             "10"
         );
         // The client packages join every local transaction, also one that only reads.
-        let xid = proxy.coordinator_api().begin("", 600_000).unwrap();
+        let xid =
+            run(&mut app(kind, proxy.port_of("shop")).await, atone_tests::form::CREATE_NOT_STRICT).await;
         run(&mut reader, "BEGIN").await;
         assert_eq!(run(&mut reader, &format!("SELECT atone_join_local('{xid}')")).await, xid);
         assert_eq!(run(&mut reader, "SELECT v FROM t").await, "10");
@@ -227,8 +231,8 @@ async fn no_undo_is_written_to_a_demoted_primary_and_health_shows_its_end() {
 async fn with_always_run_as_owner_code_that_is_added_during_an_undo_gains_no_rights() {
     let database = Database::lease(Kind::Pg15).unwrap();
     let mut admin = create_shop(&database).await;
-    doctor(&section(&database.url())).has("note", "always_run_as_owner");
-    let proxy = start(&(section(&database.url()) + "always_run_as_owner = true")).unwrap();
+    doctor(&(section(&database.url()) + "always_run_as_owner = false")).has("note", "always_run_as_owner");
+    let proxy = start(&section(&database.url())).unwrap();
     let (mut session, mut owner) =
         (app(Kind::Pg15, port(&proxy)).await, app(Kind::Pg15, database.port()).await);
     run(&mut owner, "CREATE TABLE seen (who TEXT); CREATE TABLE c (id INT PRIMARY KEY, t INT REFERENCES t ON DELETE CASCADE)").await;

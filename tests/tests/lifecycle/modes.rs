@@ -206,6 +206,7 @@ async fn an_outbox_delivers_in_order(kind: Kind) {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn one_transaction_mixes_the_kinds_on_mysql() {
     one_transaction_mixes_the_kinds(Kind::MySql).await;
 }
@@ -222,6 +223,7 @@ async fn an_outbox_delivers_in_order_on_mariadb() {
 }
 
 #[tokio::test]
+#[ignore = "extended tier"]
 async fn an_outbox_delivers_in_order_on_mysql() {
     an_outbox_delivers_in_order(Kind::MySql).await;
 }

@@ -48,10 +48,14 @@ impl Shop {
 
     /// Runs `statement` in a local transaction that stays open, and takes stock in another branch.
     async fn order(&mut self, statement: &str) -> (String, Session) {
+        self.order_begun_by("SELECT atone_create()", statement).await
+    }
+
+    async fn order_begun_by(&mut self, create: &str, statement: &str) -> (String, Session) {
         run(&mut self.direct, "UPDATE shop.t SET v = 0").await;
         let kind = self.database.kind();
         let (mut stock, mut sale) = (app(kind, port(&self.other)).await, app(kind, port(&self.writer)).await);
-        let xid = run(&mut stock, "SELECT atone_create()").await;
+        let xid = run(&mut stock, create).await;
         run(&mut sale, "BEGIN").await;
         let tagged = format!("{statement} /*atone_xid='{xid}'*/");
         match tagged.strip_prefix("prepared ") {
@@ -116,7 +120,7 @@ async fn a_commit_waits(database: Database, mode: &str) {
         shop.fails(commit, "rolled back after the commit was requested").await;
 
         // The session cannot wait for itself. Its rollback before a commit only closes the branch.
-        let (xid, mut sale) = shop.order(write).await;
+        let (xid, mut sale) = shop.order_begun_by(atone_tests::form::CREATE_NOT_STRICT, write).await;
         sale.query(&format!("SELECT atone_commit('{xid}')")).await.unwrap_err();
         run(&mut sale, "ROLLBACK").await;
         assert_eq!(shop.coordinator.api().commit(&xid).unwrap().0, 200);

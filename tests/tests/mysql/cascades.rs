@@ -1,6 +1,6 @@
 //! Foreign keys with CASCADE and SET NULL, and rows whose parent is missing.
 
-use crate::case::{check, impatient_schema, inside, retry};
+use super::case::{check, impatient_schema, inside, retry};
 use atone_tests::servers::Kind;
 use mysql_async::prelude::Queryable;
 

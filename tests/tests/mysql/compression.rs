@@ -1,6 +1,6 @@
 //! Protocol compression, which ends at the proxy, and optional result-set metadata, which is not offered.
 
-use crate::case::schema;
+use super::case::schema;
 use atone_tests::fixture::Schema;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::temp_dir::TempDir;

@@ -1,6 +1,6 @@
 //! Two global transactions that write the same row.
 
-use crate::case::{both, impatient_schema, inside};
+use super::case::{both, impatient_schema, inside};
 use atone_tests::fixture::Fixture;
 use atone_tests::servers::Kind;
 use atone_tests::{sql, wait};

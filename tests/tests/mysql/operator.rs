@@ -1,6 +1,6 @@
 //! The operator's interfaces: the HTTP API and the `atone` CLI.
 
-use crate::case::{both, schema};
+use super::case::{both, schema};
 use atone_tests::api::atone;
 use atone_tests::{sql, wait};
 use mysql_async::prelude::Queryable;

@@ -1,6 +1,6 @@
 //! Prepared statements with bound values, and Atone's own functions in them.
 
-use crate::case::{both, schema};
+use super::case::{both, schema};
 use atone_tests::servers::{Forwarder, Kind};
 use atone_tests::sql;
 use mysql_async::Value;

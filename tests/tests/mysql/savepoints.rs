@@ -1,6 +1,6 @@
 //! SAVEPOINT, ROLLBACK TO and RELEASE inside a local transaction of a global one.
 
-use crate::case::{Mode, check_modes};
+use super::case::{Mode, check_modes};
 
 const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT);
 INSERT INTO t VALUES (1, 1), (2, 2), (3, 3), (4, 4);

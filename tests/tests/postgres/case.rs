@@ -88,7 +88,11 @@ async fn check_in(schema: &PgSchema<'_>, tables: &str, statements: &[&str], mode
             );
         }
         assert_eq!(schema.dump().await, right, "{place}: phase one left something else");
-        let status = app.one(&Form::Tags.decide(end == "committed", &xid)).await.unwrap();
+        let mut status = app.one(&Form::Tags.decide(end == "committed", &xid)).await.unwrap();
+        // The call waits only for 10 s. How long the undo of a whole case takes depends on the machine.
+        if status == "rolling_back" {
+            status = schema.wait_until_idle(&xid).await;
+        }
         assert_eq!(status, end, "{place}: {:?}", schema.fixture.api().transaction(&xid));
         assert_eq!(schema.wait_until_idle(&xid).await, end, "{place}");
         let wanted = if end == "committed" { &right } else { &before };

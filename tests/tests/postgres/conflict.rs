@@ -1,6 +1,6 @@
 //! Two global transactions that write the same row.
 
-use crate::case::{TABLE, error_in, error_of, impatient_schema};
+use super::case::{TABLE, error_in, error_of, impatient_schema};
 use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::Raw;
 use atone_tests::servers::Kind;
@@ -244,7 +244,7 @@ async fn two_hundred_clients_on_one_row() {
         let clients: Vec<_> = (0..200)
             .map(|client| {
                 tokio::spawn(async move {
-                    let schema = &crate::case::existing_schema(kind, "conflict_many");
+                    let schema = &super::case::existing_schema(kind, "conflict_many");
                     let mut raw = schema.raw(true).await.unwrap();
                     let mut done = [0, 0];
                     for round in 0..3 {

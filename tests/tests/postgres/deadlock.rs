@@ -1,6 +1,6 @@
 //! Deadlocks between a wait in the database and a wait at the coordinator, and lock wait timeouts.
 
-use crate::case::{TABLE, error_in, error_of, schema};
+use super::case::{TABLE, error_in, error_of, schema};
 use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::{PgSchema, Raw};
 use atone_tests::servers::Kind;

@@ -1,7 +1,7 @@
 //! A row changed without the proxy: the rollback blocks, keeps its locks and reports the row until an
 //! operator fixes it.
 
-use crate::case::{TABLE, error_of, schema};
+use super::case::{TABLE, error_of, schema};
 use atone_tests::api::atone;
 use atone_tests::servers::Kind;
 use atone_tests::wait;

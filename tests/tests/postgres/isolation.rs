@@ -408,7 +408,7 @@ async fn a_reader_can_be_a_deadlock_victim_and_stops_waiting_on_disconnect() {
         let (mut writer, xid) = writer(&schema, &WRITES[..1]).await;
         run(&mut writer, "SET atone.lock_wait = '3s'").await;
         let mut reader = strict(&schema).await;
-        reader.one("SELECT atone_begin('reader')").await.unwrap();
+        reader.one("SELECT atone_begin('reader', 60000, 'strict=false')").await.unwrap();
         run(&mut reader, "UPDATE other SET t_id = 9 WHERE id = 4").await;
         let reading = tokio::spawn(async move {
             let reported = error_of(&mut reader, "SELECT v FROM t").await;

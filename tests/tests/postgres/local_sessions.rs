@@ -48,7 +48,9 @@ async fn no_spelling_hides_a_write() {
                 "{kind:?}: {write}"
             );
         }
-        assert_eq!(raw.one("SELECT s FROM t WHERE id = 2").await.unwrap(), "a'; ", "{kind:?}");
+        // On another connection, because a write whose rows the proxy cannot tell depends on its connection's earlier reads.
+        let mut direct = schema.raw(false).await.unwrap();
+        assert_eq!(direct.one("SELECT s FROM t WHERE id = 2").await.unwrap(), "a'; ", "{kind:?}");
         // The server reports the changed setting too late.
         let both = r"SET standard_conforming_strings = on; UPDATE t SET s = 'a\'; ' WHERE id = 1";
         assert_eq!(error_of(&mut raw, both).await.0, "0A000", "{kind:?}");
@@ -245,7 +247,10 @@ async fn unreadable_rows_wait_for_the_whole_table() {
         let insert = "INSERT INTO t VALUES (99, 1)";
         let (state, message) = error_of(&mut raw, insert).await;
         assert_eq!(state, "55P03", "{kind:?}: {message}");
+        // The undo runs as the table's owner, and needs its rights.
+        service.batch_execute(&format!("GRANT ALL ON {}.t TO app", schema.name)).await.unwrap();
         assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
+        service.batch_execute(&revoke).await.unwrap();
         assert_eq!(error_of(&mut raw, insert).await, Default::default(), "{kind:?}");
     }
 }

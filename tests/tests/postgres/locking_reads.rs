@@ -128,7 +128,8 @@ async fn for_share_takes_a_shared_lock() {
                 "10",
                 "{kind:?}: {read}"
             );
-            assert_eq!(writer.one("SELECT atone_commit()").await.unwrap(), "committed");
+            // It has not repeated its failed UPDATE.
+            assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
         }
     }
 }

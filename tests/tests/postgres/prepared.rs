@@ -16,7 +16,8 @@ async fn check(name: &str, tables: &str, script: &str) {
             let schema = schema(kind, name, tables).await;
             let before = schema.dump().await;
             assert_ne!(before, right, "{name} on {kind:?}: the case changes nothing");
-            let xid = schema.fixture.api().begin(name, 60_000).unwrap();
+            let mut creator = schema.raw(true).await.unwrap();
+            let xid = creator.one("SELECT atone_create()").await.unwrap();
             let got = play(script, async || {
                 let mut raw = schema.raw(true).await?;
                 raw.one(&format!("SELECT atone_join('{xid}')")).await?;
@@ -32,8 +33,7 @@ async fn check(name: &str, tables: &str, script: &str) {
             }
             assert_eq!(got.len(), expected.len(), "{name} on {kind:?}");
             assert_eq!(schema.dump().await, right, "{name} on {kind:?}: phase one");
-            let mut other = schema.raw(true).await.unwrap();
-            let status = other.one(&format!("SELECT atone_{end}('{xid}')")).await.unwrap();
+            let status = creator.one(&format!("SELECT atone_{end}('{xid}')")).await.unwrap();
             let wanted = if status == "committed" { &right } else { &before };
             assert_eq!(&schema.dump().await, wanted, "{name} on {kind:?}: {status}");
             assert_eq!(schema.wait_until_idle(&xid).await, status);

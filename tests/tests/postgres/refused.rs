@@ -299,7 +299,7 @@ async fn what_stands_before_prepare_transaction_is_undone_with_it() {
             "LOCK TABLE t IN SHARE MODE; UPDATE t SET v = 5; PREPARE TRANSACTION 'x'; UPDATE t SET v = 6",
         ] {
             let mut raw = schema.raw(true).await.unwrap();
-            let xid = raw.begin_global().await.unwrap();
+            let xid = raw.begin_global_not_strict().await.unwrap();
             let (state, message) = error_of(&mut raw, text).await;
             assert!(
                 state == "0A000" && message.contains("PREPARE TRANSACTION"),

@@ -1,6 +1,6 @@
 //! Savepoints in a branch: writes rolled back to a savepoint are neither recorded nor locked.
 
-use crate::case::{Mode, TABLE, check_modes, error_of, schema};
+use super::case::{Mode, TABLE, check_modes, error_of, schema};
 use atone_tests::servers::Kind;
 
 const LOCAL: [Mode; 2] = [Mode::Local, Mode::PreparedLocal];

@@ -13,8 +13,16 @@ fn proxy_unit_tests_pass_against_a_server() {
         let url = format!("postgres://{}:{}@127.0.0.1:{}/postgres", SERVICE.0, SERVICE.1, server.port());
         let mut command = cargo();
         command.env("ATONE_TEST_POSTGRES", url);
-        // All packages, for the features of `cargo test`, so that nothing is compiled again.
-        command.args(["test", "--lib", "--bins", "--", "--ignored", "needs_server_"]);
+        // All packages with tests, for the features of `cargo test`, so that nothing is compiled again.
+        command.args([
+            "test",
+            "--lib",
+            "--workspace",
+            "--exclude=atone",
+            "--exclude=atone-proxy",
+            "--exclude=atone-dyn-future",
+        ]);
+        command.args(["--", "--ignored", "needs_server_"]);
         let out = run(&mut command).unwrap_or_else(|error| panic!("on {kind:?}: {error}"));
         let passed =
             out.lines().filter(|line| line.contains("needs_server_") && line.ends_with("ok")).count();

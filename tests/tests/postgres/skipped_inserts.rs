@@ -66,7 +66,8 @@ async fn only_the_holder_of_the_conflicting_row_is_waited_for() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "skipped_inserts", TABLE).await;
         let (app, before) = (schema.app().await, schema.dump().await);
-        let (holder, other) = (hold(&app).await, create(&app).await);
+        let holder = hold(&app).await;
+        let other = sql::one(&app, atone_tests::form::CREATE_NOT_STRICT).await.unwrap().unwrap();
         app.batch_execute("SET atone.lock_wait = 0").await.unwrap();
         for tag in [String::new(), tagged("", &other)] {
             for form in BY_ROW.iter().chain(&BY_TABLE) {
@@ -139,8 +140,12 @@ async fn a_skipped_update_ends_with_its_holder() {
         schema.fixture.api().await_waiters(&holder, 1).await;
         decide(&schema, &first, "commit", &holder).await;
     };
-    let (count, ()) = tokio::join!(tokio::time::timeout(wait::TIMEOUT, second.execute(upsert, &[])), commit);
-    assert_eq!(count.expect("the upsert ends").unwrap(), 0);
+    let write = async {
+        let count = tokio::time::timeout(wait::TIMEOUT, second.execute(upsert, &[])).await;
+        assert_eq!(count.expect("the upsert ends").unwrap(), 0);
+        assert_eq!(schema.fixture.api().status(&holder).unwrap(), "committed", "the upsert has not waited");
+    };
+    tokio::join!(write, commit);
 }
 
 /// The insert skips its first row and then waits for its second, so the undo ends before the proxy's check.

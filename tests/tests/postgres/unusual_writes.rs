@@ -67,11 +67,13 @@ const CASES: &[(&str, &[&str], &[&str])] = &[
         &[
             "BEGIN; CREATE TABLE profile (id int PRIMARY KEY REFERENCES users); INSERT INTO profile SELECT id FROM users; COMMIT",
             "BEGIN; CREATE TABLE profile (id int REFERENCES users); INSERT INTO profile VALUES (9); COMMIT",
+            // It has no foreign key, but stores what it has loaded.
+            "BEGIN; CREATE TEMP TABLE copied (id int); INSERT INTO copied SELECT id FROM users; COMMIT",
             "BEGIN; ALTER TABLE t ADD u int REFERENCES users; UPDATE t SET u = 9; COMMIT",
         ],
         &[
             "BEGIN; CREATE TABLE profile (id int PRIMARY KEY REFERENCES users); COMMIT",
-            "BEGIN; CREATE TEMP TABLE mine (id int); INSERT INTO mine SELECT id FROM users; COMMIT",
+            "BEGIN; CREATE TEMP TABLE mine (id int); INSERT INTO mine VALUES (9); COMMIT",
             "DELETE FROM orders WHERE id = 1",
         ],
     ),

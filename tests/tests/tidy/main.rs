@@ -206,6 +206,7 @@ fn planted_bugs_are_in_the_named_places_only() {
         "proxy",
         "tc-server/src",
         "tc-server/base",
+        "tc-server/brokers",
         "tc-server/cli",
         "tc-server/node",
         "tc-server/raft",
@@ -221,8 +222,10 @@ fn planted_bugs_are_in_the_named_places_only() {
     none(found.collect(), "planted bugs outside the listed files");
     for package in &packages(&["proxy", "tc-server"]) {
         assert!(
-            !manifest(package).lines().any(|line| line.starts_with("default =")),
-            "{package} has default features"
+            !manifest(package)
+                .lines()
+                .any(|line| line.starts_with("default =") && line != r#"default = ["brokers"]"#),
+            "{package} has a default feature other than brokers"
         );
     }
 }

@@ -1,7 +1,7 @@
 //! A `[[database]]` section, and the server and service account that it names.
 
 use super::{
-    Counter, Networks, ServerTls, SslMode, WriteRules, address,
+    Counter, Defaults, Networks, ServerTls, SslMode, WriteRules, address,
     url::{Environment, Key, Url},
 };
 use atone_protocol::tls::{Peer, Tls as Certificate};
@@ -32,6 +32,9 @@ pub struct Database {
     /// Set in a section that such a pattern has produced. It replaces the URL's database, and the section has no port of its own.
     #[serde(skip)]
     pub matched_database: Option<String>,
+    /// The file's `defaults`.
+    #[serde(skip)]
+    pub(super) defaults: Defaults,
     /// The only schemas that global transactions may write. If it is empty, they may write all.
     #[serde(default)]
     schemas: WritableSchemas,
@@ -64,8 +67,7 @@ pub struct Database {
     /// Whether a statement fails if it may miss a prepared XA branch of its own global transaction. It does by default.
     check_own_writes: Option<bool>,
     /// The isolation of plain reads in a session that has not chosen one.
-    #[serde(default)]
-    isolation: super::Isolation,
+    isolation: Option<super::Isolation>,
     #[serde(default, rename = "counter")]
     counters: Vec<Counter>,
     #[serde(default, rename = "version_column")]
@@ -85,8 +87,7 @@ pub struct Database {
     #[serde(default)]
     pub trusted_owners: Vec<String>,
     /// PostgreSQL: statements on the tables of other owners run as those, even if the tables have no code.
-    #[serde(default)]
-    always_run_as_owner: bool,
+    always_run_as_owner: Option<bool>,
     /// PostgreSQL: create the schema `atone` although a publication FOR ALL TABLES would publish it.
     #[serde(default)]
     pub allow_publication: bool,
@@ -321,7 +322,7 @@ impl Database {
         if !self.trusted_owners.is_empty() && self.account()?.dialect != Dialect::Postgres {
             return wrong("trusted_owners applies only to PostgreSQL; remove it");
         }
-        if self.always_run_as_owner && self.account()?.dialect != Dialect::Postgres {
+        if self.always_run_as_owner == Some(true) && self.account()?.dialect != Dialect::Postgres {
             return wrong("always_run_as_owner applies only to PostgreSQL; remove it");
         }
         if self.also_serve.is_some() && self.account()?.dialect != Dialect::Postgres {
@@ -395,7 +396,8 @@ impl Database {
             // An invalid URL is reported when the configuration is checked.
             is_postgres: Url::parse(&self.url, &environment)
                 .is_ok_and(|url| url.dialect == Dialect::Postgres),
-            isolation: self.isolation,
+            isolation: self.isolation.unwrap_or(self.defaults.values().isolation),
+            is_strict_by_default: self.defaults.values().strict,
             counters: self.counters.clone(),
             version_columns: self.version_columns.clone(),
         }
@@ -443,6 +445,8 @@ impl Database {
             Dialect::MySql => "",
             Dialect::Postgres => url.get(Key::Database).ok_or("url: it names no database; add /database")?,
         };
+        let always_run_as_owner =
+            self.always_run_as_owner.unwrap_or(self.defaults.values().always_run_as_owner);
         Ok(Account {
             dialect: url.dialect,
             database: self.matched_database.as_deref().unwrap_or(database).to_owned(),
@@ -454,7 +458,7 @@ impl Database {
             user: user.to_owned(),
             password: self.password(url.get(Key::Password), environment)?,
             password_file: self.password_file.clone(),
-            owners: OwnerPolicy { trusted: self.trusted_owners.clone(), always_run_as_owner: self.always_run_as_owner },
+            owners: OwnerPolicy { trusted: self.trusted_owners.clone(), always_run_as_owner },
             allow_publication: self.allow_publication,
             mode: self.mode, read_only: self.read_only,
             max_connections: self.max_service_connections,

@@ -1,4 +1,4 @@
-//! The file that `atone init` writes. Unlike the released defaults, it has the safe choice for each setting.
+//! The file that `atone init` writes. It has the safe choice for each setting.
 
 use super::{
     Dialect, Flags,
@@ -10,6 +10,8 @@ use toml::{Table, Value};
 
 const FILE_START: &str = r#"# The configuration of atone-proxy. docs/configuration.md describes all keys.
 
+# The safe values for the keys that this file leaves out. An upgrade does not change them.
+defaults = "0.7"
 # Without coordinators, the proxy runs its own. Several proxies need a cluster of atone-tc.
 # coordinators = ["tc1:8091", "tc2:8091", "tc3:8091"]
 # The embedded coordinator's log, which records what is committed. Keep it on a lasting disk.
@@ -18,12 +20,10 @@ data_dir = "atone-data"
 # http = "127.0.0.1:7092"
 # The embedded coordinator's console and API.
 # coordinator_http = "127.0.0.1:7091"
-# Only the account that began a global transaction, or an operator, may commit it.
-commit_by = "creator"
 # The hashes of the tokens that the embedded coordinator's API and console accept.
 "#;
 
-const SECTION_KEYS: [(&str, &str); 6] = [
+const SECTION_KEYS: [(&str, &str); 5] = [
     ("name", "The first start records it in the database. It cannot change afterwards."),
     ("listen", "Applications connect here, with their own accounts. Use 0.0.0.0 to admit other machines."),
     (
@@ -35,15 +35,9 @@ const SECTION_KEYS: [(&str, &str); 6] = [
         "schemas",
         "Global transactions can write only these, so the service account needs no right to write others.",
     ),
-    (
-        "always_run_as_owner",
-        "An undo runs as the table's owner, so no code of that owner gets the service account's rights.",
-    ),
 ];
 
-const SECTION_END: &str = r#"# A transaction that has loaded a row cannot commit a write if that version of the row is rolled back.
-isolation = "read_checked"
-# "at", "xa" or "auto": see docs/choosing-a-mode.md.
+const SECTION_END: &str = r#"# "at", "xa" or "auto": see docs/choosing-a-mode.md.
 # mode = "at"
 # Tables that are never locked or undone. `atone check` suggests some.
 # exclude_tables = ["sessions"]
@@ -112,9 +106,6 @@ impl FirstFile {
         };
         if !schemas.is_empty() {
             section.insert("schemas".into(), schemas.into());
-        }
-        if parsed.dialect == Dialect::Postgres {
-            section.insert("always_run_as_owner".into(), true.into());
         }
 
         self.text.push_str("\n[[database]]\n");

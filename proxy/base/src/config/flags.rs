@@ -1,7 +1,7 @@
 //! A configuration from command-line flags, for a start without a file.
 
 use super::{
-    Config, Dialect, address,
+    Config, Defaults, Dialect, address,
     database::environment,
     url::{Key, Url},
 };
@@ -16,6 +16,9 @@ pub struct Flags {
     /// database's name. Without a password in the URL, MYSQL_PWD or PGPASSWORD is used.
     #[arg(long, value_name = "[NAME=]URL")]
     database: Vec<String>,
+    /// The set of default settings. Use 0.7, which has the safe ones [default: 0.6].
+    #[arg(long, value_name = "RELEASE", requires = "database", value_parser = Defaults::parse)]
+    defaults: Option<Defaults>,
     /// Where applications connect, once for each --database. The default is 127.0.0.1:13306 for MySQL and
     /// 127.0.0.1:15432 for PostgreSQL, and the next port for each further database.
     #[arg(long, value_name = "ADDRESS", requires = "database", value_parser = address::parse)]
@@ -87,8 +90,8 @@ impl Flags {
         if let Some(directory) = &self.data_dir {
             config.data_dir.clone_from(directory);
         }
-        config.check()?;
-        Ok(config)
+        config.defaults = self.defaults;
+        config.complete()
     }
 }
 

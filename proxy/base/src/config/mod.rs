@@ -2,6 +2,7 @@
 
 mod counter;
 mod database;
+mod defaults;
 mod first_file;
 mod flags;
 mod gateway;
@@ -18,6 +19,7 @@ use atone_protocol::address;
 pub(crate) use atone_protocol::address::Networks;
 pub use counter::{Counter, Direction};
 pub use database::{Access, Account, Database, Dialect, Mode, OwnerPolicy, WritableSchemas};
+pub use defaults::{CommitBy, Defaults};
 pub use first_file::FirstFile;
 pub use flags::Flags;
 pub use gateway::{Gateway, Route, Success};
@@ -41,6 +43,8 @@ use std::{
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
+    /// The set of values for the keys that are left out.
+    pub defaults: Option<Defaults>,
     /// The coordinators' gRPC addresses. If empty, an embedded coordinator runs.
     #[serde(default)]
     pub coordinators: Vec<String>,
@@ -83,9 +87,7 @@ pub struct Config {
     /// How long the proxy then waits for its clients to disconnect by themselves, in seconds.
     #[serde(default)]
     pub client_wait_s: u64,
-    /// Who may commit a global transaction over SQL.
-    #[serde(default)]
-    pub commit_by: CommitBy,
+    commit_by: Option<CommitBy>,
     /// The embedded coordinator's `retention_mib`.
     pub coordinator_retention_mib: Option<NonZeroU32>,
     /// The databases.
@@ -100,17 +102,6 @@ pub struct Config {
     /// The file that it was read from.
     #[serde(skip)]
     file: Option<PathBuf>,
-}
-
-/// Who may commit a global transaction over SQL. An operator always may, over the HTTP API.
-#[derive(Debug, Default, Deserialize, Clone, Copy, PartialEq, Eq)]
-#[serde(rename_all = "lowercase")]
-pub enum CommitBy {
-    /// Any account that knows the xid.
-    #[default]
-    Anyone,
-    /// Only the account that began the transaction, on the same database.
-    Creator,
 }
 
 /// The `[[target]]` sections.
@@ -197,8 +188,37 @@ impl Config {
     /// Reads and checks the text of a file.
     pub fn parse(text: &str) -> Result<Self, String> {
         let config: Self = toml::from_str(text).map_err(|error| without_values(text, &error))?;
-        config.check()?;
-        Ok(config)
+        config.complete()
+    }
+
+    /// Passes the defaults on to the sections, and checks all keys.
+    fn complete(mut self) -> Result<Self, String> {
+        for database in &mut self.databases {
+            database.defaults = self.defaults.unwrap_or_default();
+        }
+        self.check()?;
+        Ok(self)
+    }
+
+    /// Who may commit a global transaction over SQL.
+    pub fn commit_by(&self) -> CommitBy {
+        self.commit_by.unwrap_or(self.defaults.unwrap_or_default().values().commit_by)
+    }
+
+    /// What an operator should know if the defaults are not the latest.
+    pub fn older_defaults(&self) -> Option<String> {
+        if self.defaults == Some(Defaults::LATEST) {
+            return None;
+        }
+        let latest = Defaults::LATEST.name();
+        let fix = match &self.file {
+            Some(file) => format!("put defaults = \"{latest}\" at the top of {}", file.display()),
+            None => format!("pass --defaults {latest}"),
+        };
+        Some(format!(
+            "the defaults of 0.6 apply, with which a transaction can commit although one of its writes has failed; \
+             {fix} (docs/upgrading.md#defaults lists what that changes)"
+        ))
     }
 
     /// Reads its file again.
@@ -223,7 +243,7 @@ impl Config {
         let differ = |old: &dyn Debug, new: &dyn Debug| format!("{old:?}") != format!("{new:?}");
         let keys: [(&str, &dyn Debug, &dyn Debug); 18] = [
             ("client_wait_s", &self.client_wait_s, &new.client_wait_s),
-            ("commit_by", &self.commit_by, &new.commit_by),
+            ("commit_by", &self.commit_by(), &new.commit_by()),
             ("coordinator_retention_mib", &self.coordinator_retention_mib, &new.coordinator_retention_mib),
             ("coordinators", &self.coordinators, &new.coordinators),
             ("data_dir", &self.data_dir, &new.data_dir),

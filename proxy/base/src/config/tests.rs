@@ -1,6 +1,6 @@
 //! Configuration files, URLs and addresses: the accepted forms, and the errors.
 
-use super::{Account, Config, Database, Dialect, SslMode, address};
+use super::{Account, CommitBy, Config, Database, Dialect, Isolation, SslMode, address};
 
 fn check(text: &str) -> Result<(), String> {
     toml::from_str::<Config>(text).map_err(|e| e.to_string())?.check()
@@ -18,6 +18,9 @@ fn mistakes_are_named() {
         (&GOOD.replace("mysql:", "postgres:"), "names no database"),
         (&format!("{GOOD}{GOOD}"), "given twice"),
         (&format!("{GOOD}{}", GOOD.replace("'a'", "'b'")), "taken by another"),
+        (&format!("defaults='0.8'\n{GOOD}"), "unknown defaults '0.8'"),
+        (&format!("defaults=0.7\n{GOOD}"), "in quotes"),
+        (&format!("{GOOD}defaults='0.7'"), "unknown field `defaults`"),
         (&format!("listn=1\n{GOOD}"), "listn"),
         (&format!("{GOOD}local_writes='maybe'\n"), "local_writes"),
         (&format!("{GOOD}trusted_owners=['app']\n"), "only to PostgreSQL"),
@@ -177,4 +180,30 @@ fn addresses_and_networks_are_read_as_people_write_them() {
     let contains = |address: &str| allowed.contains(address.parse().unwrap());
     assert!(["10.1.9.9", "::ffff:10.1.9.9", "::1", "192.0.2.7"].into_iter().all(contains));
     assert!(!["10.2.0.1", "127.0.0.2", "192.0.2.8"].into_iter().any(contains));
+}
+
+#[test]
+fn the_defaults_apply_to_the_keys_that_are_left_out() {
+    let settings = |top: &str, keys: &str| {
+        let text = format!("{top}\n[[database]]\nname='a'\nlisten=1\nurl='postgres://u@h/d'\n{keys}");
+        let config = Config::parse(&text).unwrap();
+        let rules = config.databases[0].write_rules();
+        let owners = config.databases[0].account().unwrap().owners;
+        (config.commit_by(), rules.isolation, owners.always_run_as_owner, rules.is_strict_by_default)
+    };
+    for older in ["", "defaults='0.6'"] {
+        assert_eq!(settings(older, ""), (CommitBy::Anyone, Isolation::ReadSpeculative, false, false));
+    }
+    assert_eq!(settings("defaults='0.7'", ""), (CommitBy::Creator, Isolation::ReadChecked, true, true));
+    assert_eq!(
+        settings(
+            "defaults='0.7'\ncommit_by='anyone'",
+            "isolation='read_speculative'\nalways_run_as_owner=false"
+        ),
+        (CommitBy::Anyone, Isolation::ReadSpeculative, false, true)
+    );
+    assert_eq!(
+        settings("commit_by='creator'", "isolation='read_checked'\nalways_run_as_owner=true"),
+        (CommitBy::Creator, Isolation::ReadChecked, true, false)
+    );
 }

@@ -24,6 +24,8 @@ pub struct WriteRules {
     pub checks_own_writes: bool,
     /// The default isolation of plain reads.
     pub isolation: super::Isolation,
+    /// Whether a global transaction is strict unless it opts out.
+    pub is_strict_by_default: bool,
     pub counters: Vec<Counter>,
     pub version_columns: Vec<super::VersionColumn>,
 }

@@ -21,6 +21,8 @@ pub const NOT_OPEN: &str = "cannot join for one local transaction: none is open;
 
 /// Why a payload that is an unbound parameter is refused. It must not become a tombstone.
 pub const UNBOUND: &str = "the payload is a parameter without a value";
+const WRONG_OPTIONS: &str =
+    "the options are either 'strict' or 'strict=false', and 'owner=ID', separated by a comma";
 const NOT_UTF8: &str = "this argument must be UTF-8 text; only the payload of a message may be binary";
 
 /// Why a control operation failed.
@@ -188,13 +190,18 @@ async fn create<S: ControlSession>(
     [name, timeout, options]: [Option<&str>; 3],
 ) -> Result<Xid, ControlError<S::End>> {
     let timeout = parse_timeout(timeout)?;
-    let BeginOptions { is_strict, owner } = BeginOptions::parse(options.unwrap_or_default())?;
+    let BeginOptions { strict, owner } = BeginOptions::parse(options.unwrap_or_default())?;
     let mut creator = String::new();
     if session.binding().resource().coordinator.restricts_commits() {
         creator = Box::pin(qualified_account(session)).await?;
     }
     let binding = session.binding();
-    let xid = binding.resource().coordinator.new_xid(Duration::ZERO, is_strict);
+    // This proxy's default goes into the xid, so that it also holds on proxies with older defaults.
+    let mut xid =
+        binding.resource().coordinator.new_xid(Duration::ZERO, binding.resource().rules.is_strict_by_default);
+    if strict.is_some() {
+        xid = xid.with_strict_option(strict);
+    }
     let begun = binding
         .resource()
         .coordinator
@@ -310,7 +317,7 @@ fn parse_xid(text: Option<&str>) -> Result<Xid, ClientError> {
 /// The third argument of `atone_create` and `atone_begin`.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct BeginOptions<'a> {
-    is_strict: bool,
+    strict: Option<bool>,
     owner: Option<&'a str>,
 }
 
@@ -319,18 +326,26 @@ impl<'a> BeginOptions<'a> {
         let mut options = Self::default();
         for option in text.split(',').map(str::trim).filter(|option| !option.is_empty()) {
             match option.split_once('=') {
-                None if option.eq_ignore_ascii_case("strict") => options.is_strict = true,
+                None if option.eq_ignore_ascii_case("strict") => options.set_strict("true")?,
+                Some((name, value)) if name.trim().eq_ignore_ascii_case("strict") => {
+                    options.set_strict(value.trim())?
+                }
                 Some((name, id)) if name.trim().eq_ignore_ascii_case("owner") && options.owner.is_none() => {
                     options.owner = Some(check_id(id.trim()).map_err(ClientError::misuse)?);
                 }
-                _ => {
-                    return Err(ClientError::misuse(
-                        "the options are 'strict', 'owner=ID', or both with a comma",
-                    ));
-                }
+                _ => return Err(ClientError::misuse(WRONG_OPTIONS)),
             }
         }
         Ok(options)
+    }
+
+    fn set_strict(&mut self, value: &str) -> Result<(), ClientError> {
+        let strict = value.to_ascii_lowercase().parse().map_err(|_| ClientError::misuse(WRONG_OPTIONS))?;
+        if self.strict.is_some_and(|earlier| earlier != strict) {
+            return Err(ClientError::misuse(WRONG_OPTIONS));
+        }
+        self.strict = Some(strict);
+        Ok(())
     }
 }
 
@@ -350,9 +365,19 @@ mod tests {
         assert_eq!(BeginOptions::parse(" "), Ok(BeginOptions::default()));
         assert_eq!(
             BeginOptions::parse("Owner = 7@web:aB, STRICT"),
-            Ok(BeginOptions { is_strict: true, owner: Some("7@web:aB") })
+            Ok(BeginOptions { strict: Some(true), owner: Some("7@web:aB") })
         );
-        for text in ["fast", "owner", "owner=", "owner=gateway of x", "owner=a,owner=b", "strict=no"] {
+        assert_eq!(BeginOptions::parse("strict = False").unwrap().strict, Some(false));
+        assert_eq!(BeginOptions::parse("strict,strict=true").unwrap().strict, Some(true));
+        for text in [
+            "fast",
+            "owner",
+            "owner=",
+            "owner=gateway of x",
+            "owner=a,owner=b",
+            "strict=no",
+            "strict,strict=false",
+        ] {
             assert_eq!(BeginOptions::parse(text).unwrap_err().kind(), ErrorKind::InvalidState, "{text}");
         }
     }

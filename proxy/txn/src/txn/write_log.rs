@@ -114,6 +114,11 @@ impl WriteLog {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// A transaction that began elsewhere, such as over the HTTP API, may have left the choice to this proxy.
+    fn is_strict(&self, xid: Xid) -> bool {
+        xid.strict_option().unwrap_or(self.resource.rules.is_strict_by_default)
+    }
+
     /// A statement has arrived, with this xid in its tag or its session.
     pub fn statement_begun(&self, xid: Option<Xid>, statement: Arc<dyn HasShape>) {
         let mut state = self.state();
@@ -131,7 +136,8 @@ impl WriteLog {
     /// failure is reported anew.
     pub fn before_run<V: Hash>(&self, values: impl FnOnce() -> V) {
         let mut state = self.state();
-        let (Some(xid), Some(running)) = (state.xid.filter(|xid| xid.is_strict()), &state.running) else {
+        let (Some(xid), Some(running)) = (state.xid.filter(|xid| self.is_strict(*xid)), &state.running)
+        else {
             return;
         };
         let shape = running.shape();
@@ -237,7 +243,7 @@ impl WriteLog {
             }
         }
         let is_exempt = cause != Cause::Refused && shape.as_ref().is_some_and(|shape| shape.is_nowait);
-        let Some(xid) = state.xid.filter(|xid| xid.is_strict() && !is_exempt) else { return };
+        let Some(xid) = state.xid.filter(|xid| self.is_strict(*xid) && !is_exempt) else { return };
         let own = shape.map(|shape| FailedWrite {
             key: error.key().filter(|key| is_own_row(key, &shape)).cloned(),
             ..self.failed_write(&shape, cause)

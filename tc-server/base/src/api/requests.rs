@@ -14,9 +14,9 @@ use serde_json::value::RawValue;
 pub struct BeginBody {
     pub name: String,
     pub timeout_ms: Option<u64>,
-    /// A write that fails because of Atone prevents the commit, unless it is repeated.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub strict: bool,
+    /// A write that fails because of Atone prevents the commit, unless it is repeated. Without it, the proxies' `defaults` decide.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub strict: Option<bool>,
     pub tenant: String,
     /// The name for the audit log.
     pub by: String,

@@ -7,6 +7,9 @@ kind: ConfigMap
 metadata: { name: {{ $name }} }
 data:
   proxy.toml: |
+    {{- with $values.defaults }}
+    defaults = {{ quote . }}
+    {{- end }}
     coordinators = {{ include "atone.members" . }}
     http = "0.0.0.0:7092"
     data_dir = "/var/lib/atone/data"

@@ -101,7 +101,7 @@ impl Handler<'_> {
     async fn begin(&self, timeout_ms: i32, name: &str) -> Result<String, CallError> {
         let timeout =
             u64::try_from(timeout_ms).map_err(|_| format!("the timeout of {timeout_ms} ms is negative"))?;
-        let xid = Xid::new(self.seata.now(), rand::random()).with_strictness(false);
+        let xid = Xid::new(self.seata.now(), rand::random()).with_strict_option(None);
         self.call(SeataCall::Begin {
             xid,
             name: names::label(name),

@@ -58,6 +58,6 @@ impl Client {
     pub fn new_xid(&self, age: Duration, is_strict: bool) -> Xid {
         let wall = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
         let begun = self.cluster_time().unwrap_or_else(wall).saturating_sub(age.as_millis() as u64);
-        Xid::new(begun, rand::random()).with_strictness(is_strict)
+        Xid::new(begun, rand::random()).with_strict_option(is_strict.then_some(true))
     }
 }

@@ -32,10 +32,16 @@ pub async fn create_schema(database: &Database, definitions: &[&str]) -> Client 
 impl Cluster {
     /// Also returns a direct connection.
     pub async fn start(kind: Kind, definitions: &[&str]) -> (Self, Client) {
+        Self::start_with(kind, definitions, "").await
+    }
+
+    /// The same, with these further keys in the proxies' `[[database]]` section.
+    pub async fn start_with(kind: Kind, definitions: &[&str], keys: &str) -> (Self, Client) {
         let database = Database::lease(kind).unwrap();
         let direct = create_schema(&database, definitions).await;
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
-        let proxy = || Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+        let proxy =
+            || Proxy::start_with(Profile::Debug, Some(&coordinator.grpc()), &[&database], keys).unwrap();
         (Self { kind, proxies: [proxy(), proxy()], coordinator, database }, direct)
     }
 

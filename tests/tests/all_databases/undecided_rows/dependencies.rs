@@ -5,10 +5,7 @@ use super::client::{Client, Variant};
 use super::cluster::Cluster;
 use super::{Checked, Failures, same};
 use atone_tests::servers::Kind;
-use atone_tests::tier;
-use futures_util::future::join_all;
-use rand::prelude::*;
-use std::time::Duration;
+use atone_tests::servers::atone::READ_SPECULATIVE;
 
 const TABLES: [&str; 4] = [
     "CREATE TABLE sale (id INT PRIMARY KEY, customer INT, paid INT, note INT, code VARCHAR(9))",
@@ -21,7 +18,7 @@ const PAY: &str = "UPDATE sale SET paid = 1 WHERE id = 1";
 const READ_PAID: &str = "SELECT paid FROM sale WHERE id = {1}";
 const STORE: &str = "INSERT INTO report VALUES (1, 1)";
 /// Is part of the error of a transaction whose read was undone.
-const UNDONE: &str = "which has rolled back. The read was: SELECT";
+pub const UNDONE: &str = "which has rolled back. The read was: SELECT";
 
 /// An undecided write, and a read whose result it changes.
 const MEETING: [(&str, &str); 8] = [
@@ -72,7 +69,7 @@ fn is_undone_read<T: std::fmt::Debug>(kind: Kind, result: Checked<T>) -> Checked
 }
 
 pub async fn a_commit_follows_the_decision_of_the_rows_that_it_has_read(kind: Kind) {
-    let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
+    let (cluster, mut direct) = Cluster::start_with(kind, &TABLES, READ_SPECULATIVE).await;
     let mut failures = Failures::default();
     for (number, (write, read)) in MEETING.into_iter().enumerate() {
         for (variant, commits) in
@@ -233,7 +230,7 @@ pub async fn a_dependency_is_shown_and_outlasts_a_restart(kind: Kind) {
 }
 
 pub async fn commits_in_a_cycle_go_on_and_are_counted(kind: Kind) {
-    let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
+    let (cluster, mut direct) = Cluster::start_with(kind, &TABLES, READ_SPECULATIVE).await;
     reset(&mut direct).await;
     let mut first = cluster.holding(PAY).await;
     let mut second = cluster.holding("UPDATE sale SET paid = 1 WHERE id = 2").await;
@@ -250,50 +247,4 @@ pub async fn commits_in_a_cycle_go_on_and_are_counted(kind: Kind) {
     reader.transaction(&format!("{READ_PAID} | {STORE}")).await.unwrap();
     assert_eq!(cluster.metric("atone_dependent_commits_total{outcome=\"timeout\"}"), 1);
     slow.decide(true).await.unwrap();
-}
-
-/// Sixteen buyers each read one product and then decrement it. Returns the number of orders, and how many have failed for a read.
-async fn buy(cluster: &Cluster, direct: &mut Client, rollback_share: f64) -> (usize, usize) {
-    const BUYERS: u64 = 16;
-    const STOCK: usize = 100_000;
-    let orders_each = tier::pick(20, 100);
-    direct.run(&format!("DELETE FROM product | INSERT INTO product VALUES (1, {STOCK})")).await.unwrap();
-    let buyer = async |seed: u64| {
-        let mut rng = StdRng::seed_from_u64(seed);
-        let mut client =
-            cluster.client(Variant { second_proxy: seed.is_multiple_of(2), ..Variant::default() }).await;
-        let (mut sold, mut failed) = (0, 0);
-        for _ in 0..orders_each {
-            client.begin_global().await;
-            let keeps = !rng.random_bool(rollback_share);
-            let order = async {
-                client.must("BEGIN").await;
-                client.run("SELECT stock FROM product WHERE id = 1").await?;
-                client.run("UPDATE product SET stock = stock - 1 WHERE id = 1 | COMMIT").await?;
-                // The call to another service.
-                tokio::time::sleep(Duration::from_millis(5)).await;
-                if keeps { client.decide(true).await } else { Ok(()) }
-            };
-            match order.await {
-                Ok(()) => sold += usize::from(keeps),
-                Err(why) if why.contains(UNDONE) => failed += 1,
-                Err(why) => panic!("{why}"),
-            }
-            client.decide(false).await.unwrap();
-        }
-        (sold, failed)
-    };
-    let (sold, failed): (Vec<usize>, Vec<usize>) = join_all((0..BUYERS).map(buyer)).await.into_iter().unzip();
-    let left = STOCK - sold.iter().sum::<usize>();
-    assert_eq!(direct.must("SELECT stock FROM product").await, [[left.to_string()]]);
-    (BUYERS as usize * orders_each, failed.iter().sum())
-}
-
-pub async fn rollbacks_do_not_cascade_among_buyers(kind: Kind) {
-    const MAX_FAILED_PERCENT: usize = 15;
-    let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
-    assert_eq!(buy(&cluster, &mut direct, 0.0).await.1, 0, "orders fail without any rollback");
-    let (orders, failed) = buy(&cluster, &mut direct, 0.1).await;
-    println!("{kind:?}: {failed} of {orders} orders fail");
-    assert!(failed * 100 <= orders * MAX_FAILED_PERCENT, "{failed} of {orders} orders fail");
 }

@@ -1,12 +1,14 @@
 //! A transaction that is rolled back leaves no trace in what others write, and nobody waits for rows that it does not need.
 //! The sessions use tags and the default lock wait. A test runs all its cases, and then lists those that failed.
 
+mod buyers;
 mod cascades;
 mod client;
 mod cluster;
 mod conditions;
 mod coordinator_waits;
 mod dependencies;
+mod failures;
 mod guards;
 mod jobs;
 mod leftovers;
@@ -21,6 +23,8 @@ mod row_locks;
 mod traffic;
 mod unique_values;
 mod view;
+
+use failures::{Checked, Failures, same};
 
 /// Defines each test for one kind of server.
 macro_rules! tests {
@@ -39,7 +43,7 @@ macro_rules! tests {
             dependencies::read_uncommitted_makes_no_dependency,
             dependencies::a_dependency_is_shown_and_outlasts_a_restart,
             dependencies::commits_in_a_cycle_go_on_and_are_counted,
-            dependencies::rollbacks_do_not_cascade_among_buyers,
+            buyers::rollbacks_do_not_cascade_among_buyers,
             opaque_reads::a_save_depends_on_an_opaque_autocommit_read,
             opaque_reads::an_opaque_read_depends_on_the_writers_of_its_tables,
             manual::the_isolation_examples_work_as_written,
@@ -80,24 +84,3 @@ tests!(mariadb: Maria);
 tests!(postgresql_15: Pg15);
 tests!(#[ignore = "full tier"] mysql_9: MySql);
 tests!(#[ignore = "full tier"] postgresql_18: Pg18);
-
-/// Why a case failed.
-type Checked<T = ()> = Result<T, String>;
-
-fn same<T: PartialEq + std::fmt::Debug>(what: &str, found: T, expected: T) -> Checked {
-    if found == expected { Ok(()) } else { Err(format!("{what}: {found:?}, expected {expected:?}")) }
-}
-
-/// The cases of a test that have failed.
-#[derive(Default)]
-struct Failures(Vec<String>);
-
-impl Failures {
-    fn record(&mut self, case: impl std::fmt::Display, result: Checked) {
-        self.0.extend(result.err().map(|why| format!("{case}\n    {why}")));
-    }
-
-    fn assert_none(self) {
-        assert!(self.0.is_empty(), "{} cases failed:\n{}", self.0.len(), self.0.join("\n"));
-    }
-}

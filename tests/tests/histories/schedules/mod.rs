@@ -93,11 +93,7 @@ async fn check_seeds(
         let name = verdict.name();
         match verdict {
             Verdict::Equal | Verdict::EqualSerially | Verdict::Conflict => {}
-            Verdict::Cycle
-            | Verdict::OldSnapshot
-            | Verdict::UnreservedValue
-            | Verdict::DirectDeadlock
-            | Verdict::Raced => {
+            Verdict::Cycle | Verdict::OldSnapshot | Verdict::UnreservedValue | Verdict::Raced => {
                 println!("{kind:?}, seed {seed}: {name}");
             }
             Verdict::Refused(why) => println!("{kind:?}, seed {seed}: refused: {why}"),
@@ -208,6 +204,40 @@ async fn a_proxy_that_finds_the_new_leader_late_waits_for_its_locks() {
         assert!(trace.events.iter().any(trace::Event::waited), "this seed has no wait any more:\n{trace}");
         assert!(matches!(verdict, Verdict::Equal), "{}:\n{trace}", verdict.name());
     }
+}
+
+/// Tests the oracle. Two transactions update two rows in opposite orders. They run one after the other, and their trace is then
+/// changed to say that they took turns, so that its replay deadlocks.
+#[tokio::test]
+async fn a_deadlock_in_the_replay_excuses_no_wrong_row() {
+    const SCHEDULE: &str = "seed: 0
+table: c
+table: b
+setup: INSERT INTO c VALUES (1, 0, 0, NULL), (2, 0, 0, NULL)
+session: READ COMMITTED
+session: READ COMMITTED
+step: 0 t1 s0 Local | BEGIN
+step: 2 t1 s0 Local Locked | UPDATE c SET n = n + 1 WHERE id = 1
+step: 4 t1 s0 Local Locked | UPDATE c SET n = n + 1 WHERE id = 2
+step: 6 t1 s0 Local | COMMIT
+step: 1 t2 s1 Local | BEGIN
+step: 3 t2 s1 Local Locked | UPDATE c SET n = n + 1 WHERE id = 2
+step: 5 t2 s1 Local Locked | UPDATE c SET n = n + 1 WHERE id = 1
+step: 7 t2 s1 Local | COMMIT";
+    let _programs = crate::programs(Profile::Debug).await;
+    let mut fixture = Fixture::start(Kind::Pg15, Profile::Debug, 1).await.expect("the servers start");
+    let schedule = written::read(Kind::Pg15, SCHEDULE);
+    let (mut trace, _) = oracle::check(&mut fixture, &schedule).await;
+    trace.events.sort_by_key(|event| event.step.id);
+    for event in &mut trace.events {
+        event.start = event.step.id;
+        event.end = event.step.id;
+    }
+    assert!(matches!(oracle::judge(&mut fixture, &schedule, &trace).await, Ok(Verdict::EqualSerially)));
+
+    trace.tables.get_mut("c").expect("the table")[0][1] = "7".to_owned();
+    let judged = oracle::judge(&mut fixture, &schedule, &trace).await;
+    assert!(judged.is_err_and(|finding| finding.failure == Failure::Different));
 }
 
 /// With this bug, statements do not wait for the rows that an undecided change hides. A replay must differ.

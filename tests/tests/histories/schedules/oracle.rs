@@ -18,7 +18,7 @@ const WRITER: usize = 2;
 
 pub enum Verdict {
     Equal,
-    /// The replay could not keep the order, because it waited for locks that the proxy's run did not meet. The
+    /// The replay could not keep the order, because of locks or a deadlock that the proxy's run did not meet. The
     /// transactions give the same answers and rows one after another.
     EqualSerially,
     /// Equal but for a lock error that direct connections have too.
@@ -31,9 +31,6 @@ pub enum Verdict {
     UnreservedValue,
     /// Equal but for a transaction that failed with this error and changed nothing.
     Refused(String),
-    /// The replay ran into a deadlock that the proxy's order of locks avoided. Only the decisions and the rows' writers
-    /// were checked.
-    DirectDeadlock,
     /// Equal but for a needless lock error or wait in a run with a race, which a repetition did not have.
     Raced,
     /// With the report.
@@ -50,7 +47,6 @@ impl Verdict {
             Self::OldSnapshot => "old snapshot",
             Self::UnreservedValue => "unreserved value",
             Self::Refused(_) => "refused",
-            Self::DirectDeadlock => "deadlock only directly",
             Self::Raced => "raced",
             Self::Failed(Failure::Decision, _) => "failed decision",
             Self::Failed(Failure::Different, _) => "different",
@@ -72,8 +68,8 @@ pub enum Failure {
     Wait,
 }
 
-struct Finding {
-    failure: Failure,
+pub struct Finding {
+    pub failure: Failure,
     detail: String,
     racy: bool,
 }
@@ -96,7 +92,7 @@ pub async fn check(fixture: &mut Fixture, schedule: &Schedule) -> (Trace, Verdic
     }
 }
 
-async fn judge(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Result<Verdict, Finding> {
+pub async fn judge(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Result<Verdict, Finding> {
     check_decisions(trace).map_err(|detail| Finding { failure: Failure::Decision, detail, racy: false })?;
     let mut verdict = find_replay(fixture, schedule, trace).await?;
     let met_only_global_locks =
@@ -207,16 +203,15 @@ async fn find_replay(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) 
         committed.iter().any(|event| !event.waited() && direct.event(&event.step).is_some_and(Event::waited));
     // A claim does not wait for the replay's further locks, but skips their rows.
     let claims = committed.iter().any(|event| event.claim.is_some());
-    let out_of_order = claims || waits_only_directly;
+    // A replay with a deadlock has lost a transaction, so it says nothing about the rows. A serial one cannot deadlock.
+    let has_deadlock = direct.events.iter().any(|event| event.answer.is_deadlock());
+    let out_of_order = claims || waits_only_directly || has_deadlock;
     if out_of_order {
         for order in replay::serial_orders(&committed) {
             if run(steps(&committed, order)).await.is_ok() {
                 return Ok(Verdict::EqualSerially);
             }
         }
-    }
-    if direct.events.iter().any(|event| event.answer.is_deadlock()) {
-        return Ok(Verdict::DirectDeadlock);
     }
     Err(Finding {
         failure: Failure::Different,

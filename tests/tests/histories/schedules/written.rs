@@ -98,7 +98,7 @@ fn read_step(line: &str) -> Step {
     Step { id: number(0), transaction, action }
 }
 
-fn read(kind: Kind, file: &'static str) -> Schedule {
+pub fn read(kind: Kind, file: &'static str) -> Schedule {
     let fault = |(step, election): (&str, &str)| Fault {
         step: step.parse().expect("the id of a step"),
         election: variant(&[election], &[Election::AfterCrash, Election::ByTransfer]),
@@ -135,7 +135,6 @@ async fn outcome(fixture: &mut Fixture, schedule: &Schedule, expected: &[&str]) 
 }
 
 #[tokio::test]
-#[ignore = "full tier"]
 async fn each_has_its_documented_outcome() {
     let _programs = crate::programs(Profile::Debug).await;
     let mut wrong = Vec::new();

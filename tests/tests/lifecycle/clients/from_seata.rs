@@ -202,7 +202,9 @@ async fn two_services_move_to_atone_and_back() {
     let dir = TempDir::new("seata-server").unwrap();
     let _server = start_seata_server(seata_server, &dir);
     let coordinator = Coordinator::start_with(Profile::Debug, &format!("[seata]\nlisten = {atone}")).unwrap();
-    let stack = Stack::start_with(&[KIND], Some(&coordinator)).await;
+    let mut stack = Stack::start_with(&[KIND], Some(&coordinator)).await;
+    // Seata's client is not the creator of the transactions that the starter begins.
+    stack.proxy.use_older_defaults().unwrap();
     run(
         &mut admin(stack.database(KIND)).await,
         &format!("CREATE TABLE shop.{UNDO_LOG}; CREATE TABLE shop_tenant.{UNDO_LOG}"),

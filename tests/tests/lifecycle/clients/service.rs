@@ -171,7 +171,7 @@ impl Stack {
             run(&mut session, &script).await;
             direct.push(session);
         }
-        let sections = Vec::from_iter(databases.iter().map(|database| Section::read_checked(database, keys)));
+        let sections = Vec::from_iter(databases.iter().map(|database| Section::of(database, keys)));
         let proxy = Proxy::serving(coordinator, &sections).unwrap();
         let api = coordinator.map_or_else(|| proxy.coordinator_api(), Coordinator::api);
         Self { api, direct, proxy, databases }

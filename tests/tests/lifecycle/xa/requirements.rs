@@ -30,7 +30,7 @@ async fn postgres_prepares_only_what_the_service_account_can_finish() {
     doctor(&section).passes().has("note", grant).has("note", "max_prepared_transactions is 5");
     let proxy = start(&section).unwrap();
     let mut session = app(setup.kind, port(&proxy)).await;
-    run(&mut session, "SELECT atone_begin()").await;
+    run(&mut session, atone_tests::form::BEGIN_NOT_STRICT).await;
     fails(&mut session, "UPDATE t SET v = 0", grant).await;
     run(&mut setup.direct, grant).await;
     doctor(&section).has("ok", "can finish XA branches");

@@ -31,7 +31,7 @@ impl RemoteProxy {
         let coordinator_port = fixture.coordinator.grpc().rsplit_once(':').unwrap().1.parse().unwrap();
         let link = Forwarder::to(coordinator_port).unwrap();
         let address = format!("127.0.0.1:{}", link.port());
-        let sections = [Section::read_checked(&fixture.database, "")];
+        let sections = [Section::of(&fixture.database, "")];
         let proxy = Proxy::launch(Profile::Debug, Some(&address), &sections, "").unwrap();
         Self { kind: fixture.kind, proxy, link, coordinator_port }
     }

@@ -21,7 +21,7 @@ impl Fixture {
         let database = Database::lease(kind).unwrap();
         let direct = create_schema(&database, definitions).await;
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
-        let proxy = || Proxy::serving(Some(&coordinator), &[Section::read_checked(&database, "")]).unwrap();
+        let proxy = || Proxy::serving(Some(&coordinator), &[Section::of(&database, "")]).unwrap();
         (Self { kind, proxies: [proxy(), proxy()], coordinator, database }, direct)
     }
 

@@ -7,7 +7,7 @@ use crate::schedules::coordinators::Coordinators;
 use crate::schedules::fixture::{SCHEMA, create_schema};
 use crate::schedules::number;
 use atone_tests::Result;
-use atone_tests::servers::atone::READ_CHECKED;
+use atone_tests::servers::atone::{READ_CHECKED, READ_SPECULATIVE};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::{Database, Kind, Proxy};
 
@@ -23,7 +23,7 @@ impl Fixture {
         let database = Database::lease(kind)?;
         let coordinators = Coordinators::start(profile, nodes)?;
         let keys = match isolation {
-            Isolation::Speculative => "",
+            Isolation::Speculative => READ_SPECULATIVE,
             Isolation::Checked => READ_CHECKED,
         };
         let proxy = || Proxy::start_with(profile, Some(&coordinators.addresses()), &[&database], keys);

@@ -1,6 +1,7 @@
 //! A topic's brokers and queues, and the choice of a queue for a message.
 
-use crate::Call;
+use crate::destination::partition_of;
+use atone_tc_server_targets::Call;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -100,7 +101,7 @@ impl Route {
             let brokers = self.brokers.values().filter(|broker| is_eligible(broker));
             let mut queues =
                 brokers.flat_map(|broker| (0..broker.writable_queues).map(move |queue| (broker, queue)));
-            let index = call.partition(queues.clone().count().max(1));
+            let index = partition_of(call, queues.clone().count().max(1));
             queues.nth(index).map(|(broker, queue)| (broker.master.clone(), queue))
         };
         if !call.key.is_empty() {
@@ -114,7 +115,7 @@ impl Route {
     fn least_recently_failed(&self, call: &Call) -> Option<(String, u16)> {
         let writable = self.brokers.values().filter(|broker| broker.writable_queues > 0);
         let broker = writable.min_by_key(|broker| (!broker.is_listed, broker.failed_at))?;
-        Some((broker.master.clone(), call.partition(broker.writable_queues.into()) as u16))
+        Some((broker.master.clone(), partition_of(call, broker.writable_queues.into()) as u16))
     }
 }
 

@@ -1,8 +1,21 @@
 //! `cargo demo`: a shop whose orders change MariaDB and PostgreSQL in one global transaction.
 //!
 //! The same binary is also each of the shop's programs. It starts itself as `checkout` and as the four services.
+//! `services` holds those programs, `web` the web service, `shop` the tables, `servers` the servers, and `output` the formatting.
 
-use atone_tests::demo::{self, services};
+mod checkout;
+mod coordinator;
+mod databases;
+mod exhibits;
+mod flash_sale;
+mod kinds;
+mod output;
+mod scenes;
+mod servers;
+mod services;
+mod shop;
+mod web;
+
 use std::process::ExitCode;
 
 const USAGE: &str = "usage: cargo demo [-- --keep | --databases]
@@ -15,9 +28,9 @@ async fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     let result = match args.as_slice() {
-        [] => demo::run(false).await,
-        ["--keep"] => demo::run(true).await,
-        ["--databases"] => demo::databases::serve().await,
+        [] => scenes::run(false).await,
+        ["--keep"] => scenes::run(true).await,
+        ["--databases"] => databases::serve().await,
         ["checkout", rest @ ..] => services::checkout(rest).await,
         ["order-service", rest @ ..] => services::order_service(rest).await,
         ["payment-service", rest @ ..] => services::payment_service(rest).await,

@@ -1,11 +1,11 @@
 //! Many undecided orders decrease one counter at the same time.
 
-use super::scene::{open, run};
+use super::exhibits::{open, run};
 use super::servers::Servers;
-use super::services::tagged;
-use super::{output, shop::verify, wait_for_status};
-use crate::Result;
-use crate::servers::Kind;
+use super::services::{TIMEOUT_MS, tagged};
+use super::{coordinator::wait_for_status, output, shop::verify};
+use atone_tests::Result;
+use atone_tests::servers::Kind;
 
 pub(super) const DECLARATION: &str =
     "[[database.counter]]\ntable = \"ticket\"\ncolumn = \"n\"\nshared = \"decrease\"";
@@ -18,7 +18,7 @@ pub(super) async fn show(servers: &Servers) -> Result<()> {
     output::line(BUY);
     let (mut session, mut orders) = (open(Kind::Pg15, servers.proxy_ports()[1]).await?, Vec::new());
     for _ in 0..25 {
-        let xid = run(&mut session, "SELECT atone_create('ticket')").await?;
+        let xid = run(&mut session, &format!("SELECT atone_create('ticket', {TIMEOUT_MS})")).await?;
         if run(&mut session, &tagged(&xid, BUY)).await?.is_empty() {
             run(&mut session, &format!("SELECT atone_rollback('{xid}')")).await?;
         } else {

@@ -1,11 +1,13 @@
 //! The demo's servers: the distribution's MariaDB and PostgreSQL, a coordinator and a proxy.
 
 use super::output;
-use crate::servers::atone::Section;
-use crate::servers::binaries::{Profile, binaries};
-use crate::servers::target::Target;
-use crate::servers::{Coordinator, Database, Durability, Kind, Proxy, ports, temp_dir};
-use crate::{Context, Result, install};
+use super::services::TIMEOUT_MS;
+use atone_tests::install::Installation;
+use atone_tests::servers::atone::Section;
+use atone_tests::servers::binaries::{Profile, binaries};
+use atone_tests::servers::target::Target;
+use atone_tests::servers::{Coordinator, Database, Durability, Kind, Proxy, ports, temp_dir};
+use atone_tests::{Context, Result, install};
 use std::path::PathBuf;
 
 const KINDS: [Kind; 2] = [Kind::Maria, Kind::Pg15];
@@ -28,11 +30,8 @@ impl Servers {
     pub fn start() -> Result<Self> {
         output::section("Setup");
         temp_dir::use_disk();
-        // Before the build, so that the user learns of a missing server early.
-        let installations = [install::server(KINDS[0])?, install::server(KINDS[1])?];
-        install::step("building atone-proxy, atone-tc and atone");
-        let profile = profile();
-        let cli = binaries(profile)?.atone;
+        let profile = Profile::for_demo();
+        let (installations, cli) = install_and_build(profile)?;
         install::step("starting private servers in a temporary directory");
         let [mariadb, postgres] = Database::each(KINDS, |kind| Database::start_with(kind, Durability::Full))?;
         let target = Target::start().or_fail("starting the payment service")?;
@@ -40,13 +39,13 @@ impl Servers {
         let coordinator = Coordinator::start_with(profile, &targets)?;
         let (gateway, web) = (ports::free(), ports::free());
         let section = format!(
-            "[[gateway]]\nlisten = {gateway}\nupstream = \"http://127.0.0.1:{web}\"\nroutes = [\"POST /reviews/*\"]"
+            "[[gateway]]\nlisten = {gateway}\nupstream = \"http://127.0.0.1:{web}\"\ntimeout_ms = {TIMEOUT_MS}\nroutes = [\"POST /reviews/*\"]"
         );
         let databases = [
             (&mariadb, "mode = \"auto\""),
             (&postgres, &format!("outbox = true\n{}", super::flash_sale::DECLARATION)),
         ]
-        .map(|(database, keys)| Section::read_checked(database, keys));
+        .map(|(database, keys)| Section::of(database, keys));
         let proxy = Proxy::launch(profile, Some(&coordinator.grpc()), &databases, &section)?;
         for (installation, database) in installations.iter().zip([&mariadb, &postgres]) {
             let ports = format!("port {}, proxied on port {}", database.port(), proxy.port(database.kind()));
@@ -63,10 +62,18 @@ impl Servers {
     }
 }
 
-/// The profile that built this program, so that Atone shares its compiled dependencies: `demo` under `cargo demo`, and
-/// the debug profile under `cargo test`.
-fn profile() -> Profile {
-    let in_demo_dir =
-        std::env::current_exe().is_ok_and(|exe| exe.parent().is_some_and(|dir| dir.ends_with("demo")));
-    if in_demo_dir { Profile::Demo } else { Profile::Debug }
+/// Installs the servers while Atone is built. Returns them, and the path of `atone`.
+fn install_and_build(profile: Profile) -> Result<([Installation; 2], PathBuf)> {
+    install::step("building atone-proxy, atone-tc and atone");
+    let build = std::thread::spawn(move || binaries(profile));
+    let installations = KINDS.map(install::server);
+    // The build goes on, because the next attempt needs it too.
+    if let Some(Err(failure)) = installations.iter().find(|installation| installation.is_err())
+        && !build.is_finished()
+    {
+        eprintln!("{failure}\nYou can do that while the build finishes.");
+    }
+    let cli = build.join().ok().or_fail("the build has panicked")??.atone;
+    let [mariadb, postgres] = installations;
+    Ok(([mariadb?, postgres?], cli))
 }

@@ -3,11 +3,11 @@
 mod remoting;
 mod route;
 
-use super::settings::Destination;
-use super::{Call, Failure, Receipt, TOO_LARGE, Transport};
-use crate::config::TargetConfig;
+use super::TOO_LARGE;
+use super::destination::Destination;
 use atone_protocol::targets::FailureKind;
 use atone_protocol::wall_clock::wall_ms;
+use atone_tc_server_targets::{Call, Failure, Receipt, TargetConfig, Transport};
 use futures_util::future::{BoxFuture, select_ok};
 use remoting::{Remoting, Response};
 use route::{Route, RouteData};

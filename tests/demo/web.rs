@@ -3,8 +3,8 @@
 use super::servers::Servers;
 use super::services::tagged;
 use super::shop::SCHEMA;
-use crate::servers::database::APP;
-use crate::{Context, Result, sql};
+use atone_tests::servers::database::APP;
+use atone_tests::{Context, Result, sql};
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};

@@ -1,11 +1,13 @@
 //! One global transaction with an AT, an XA, a TCC and a message branch. It rolls back, and a second one commits.
 
-use super::scene::{open, run};
+use super::coordinator::{cli, wait_for_status};
+use super::exhibits::{open, run};
+use super::output;
 use super::servers::Servers;
+use super::services::TIMEOUT_MS;
 use super::shop::Shop;
-use super::{cli, output, wait_for_status};
-use crate::servers::Kind;
-use crate::{Failure, Result};
+use atone_tests::servers::Kind;
+use atone_tests::{Failure, Result};
 
 pub(super) async fn show(servers: &Servers, shop: &Shop) -> Result<()> {
     output::section("6. Four kinds of branch: a club membership with points, a fee and an event");
@@ -18,6 +20,7 @@ pub(super) async fn show(servers: &Servers, shop: &Shop) -> Result<()> {
     check_rows(shop, "none").await?;
 
     let xid = join_the_club(servers, "customer-1", "commit").await?;
+    wait_for_status(servers, &xid, "committed").await?;
     expect_calls(servers, "customer-1", &["/events", "/payments/confirm"]).await?;
     check_rows(shop, "customer-1").await?;
     cli(servers, &["tx", "show", &xid])
@@ -27,7 +30,7 @@ pub(super) async fn show(servers: &Servers, shop: &Shop) -> Result<()> {
 async fn join_the_club(servers: &Servers, customer: &str, decision: &str) -> Result<String> {
     let [mariadb, postgres] = servers.proxy_ports();
     let mut sessions = [open(Kind::Maria, mariadb).await?, open(Kind::Pg15, postgres).await?];
-    let xid = run(&mut sessions[0], "SELECT atone_begin('membership')").await?;
+    let xid = run(&mut sessions[0], &format!("SELECT atone_begin('membership', {TIMEOUT_MS})")).await?;
     run(&mut sessions[1], &format!("SELECT atone_join('{xid}')")).await?;
     for (kind, session, statement) in [
         ("AT in PostgreSQL", 1, format!("INSERT INTO member VALUES ('{customer}')")),

@@ -9,11 +9,11 @@ mod messages;
 mod producers;
 mod sasl;
 
-use super::settings::{self, Destination};
-use super::{Call, Failure, Receipt, TOO_LARGE, Transport};
-use crate::config::TargetConfig;
+use super::TOO_LARGE;
+use super::destination::{Destination, partition_of};
 use atone_protocol::targets::FailureKind;
 use atone_protocol::wall_clock::wall_ms;
+use atone_tc_server_targets::{Call, Failure, Receipt, TargetConfig, Transport, settings};
 use broker::Broker;
 use connection::Connector;
 use futures_util::future::BoxFuture;
@@ -177,10 +177,10 @@ fn partition(leaders: &Leaders, call: &Call) -> usize {
     if call.key.is_empty() {
         let available = Vec::from_iter((0..leaders.len()).filter(|at| leaders[*at].is_some()));
         if !available.is_empty() {
-            return available[call.partition(available.len())];
+            return available[partition_of(call, available.len())];
         }
     }
-    call.partition(leaders.len())
+    partition_of(call, leaders.len())
 }
 
 fn outcome(Produced { error, reason, .. }: Produced) -> Result<Receipt, Failure> {

@@ -1,8 +1,8 @@
 //! Publishes to a RabbitMQ exchange. A message counts as delivered once the broker has routed and confirmed it.
 
-use super::{Call, Failure, Receipt, TOO_LARGE, Transport};
-use crate::config::TargetConfig;
+use super::TOO_LARGE;
 use atone_protocol::targets::FailureKind;
+use atone_tc_server_targets::{Call, Failure, Receipt, TargetConfig, Transport};
 use futures_util::future::BoxFuture;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::{AMQPValue, FieldTable};

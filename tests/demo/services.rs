@@ -3,14 +3,17 @@
 
 use super::checkout::{BEGAN, ENDED, PAUSED};
 use super::shop::SCHEMA;
-use crate::postgres::sql as pg;
-use crate::servers::database::APP;
-use crate::{Context, Failure, Result, sql};
+use atone_tests::postgres::sql as pg;
+use atone_tests::servers::database::APP;
+use atone_tests::{Context, Failure, Result, sql};
 use mysql_async::prelude::Queryable;
 use std::process::Command;
 
 /// The shipping service cannot deliver to this customer.
 pub(super) const UNREACHABLE: &str = "customer-2";
+
+/// The longest timeout that a transaction can have. No scene waits for it.
+pub(super) const TIMEOUT_MS: u32 = 600_000;
 
 /// Puts a statement, and the local transaction that it is part of, into a global transaction.
 pub(super) fn tagged(xid: &str, statement: &str) -> String {
@@ -21,15 +24,18 @@ fn port(text: &str) -> Result<u16> {
     text.parse().or_fail(format!("'{text}' is not a port"))
 }
 
-/// `checkout MARIADB-PORT POSTGRES-PORT CUSTOMER ITEM COUNT TIMEOUT-MS`: begins the global transaction, calls the
+/// `checkout MARIADB-PORT POSTGRES-PORT CUSTOMER ITEM COUNT`: begins the global transaction, calls the
 /// services, and commits or rolls back.
 pub async fn checkout(args: &[&str]) -> Result<()> {
-    let [mariadb, postgres, customer, item, count, timeout_ms] = args else {
-        return Err(Failure::new("checkout takes six arguments"));
+    let [mariadb, postgres, customer, item, count] = args else {
+        return Err(Failure::new("checkout takes five arguments"));
     };
     let mut conn = sql::connect_app(port(mariadb)?, SCHEMA).await?;
-    let xid =
-        sql::one(&mut conn, &format!("SELECT atone_create('order of {customer}', {timeout_ms})")).await?;
+    // With an owner, the transaction is rolled back when this process dies.
+    let owner = format!("checkout-{}", std::process::id());
+    conn.query_drop(format!("SELECT atone_own('{owner}')")).await?;
+    let create = format!("SELECT atone_create('order of {customer}', {TIMEOUT_MS}, 'owner={owner}')");
+    let xid = sql::one(&mut conn, &create).await?;
     let xid = xid.or_fail("atone_create() returned NULL")?;
     println!("checkout: {BEGAN}{xid}");
     let price = format!("SELECT price * {count} FROM item WHERE name = '{item}'");

@@ -1,23 +1,12 @@
-//! `cargo demo`: a shop whose orders change MariaDB and PostgreSQL in one global transaction.
-//!
-//! `services` holds the shop's programs, `web` its web service, `shop` its tables, `servers` its servers, and `output` the formatting.
+//! The scenes of the demo, in their order. Each waits for events, so none depends on the speed of the machine.
 
-mod checkout;
-pub mod databases;
-mod flash_sale;
-mod kinds;
-mod output;
-mod scene;
-mod servers;
-pub mod services;
-mod shop;
-mod web;
-
-use crate::servers::database::APP;
-use crate::{Context, Failure, Result, api, wait};
-use checkout::{Checkout, Order};
-use servers::Servers;
-use shop::Shop;
+use super::checkout::{Checkout, Order};
+use super::coordinator::{cli, wait_for_no_locks, wait_for_status};
+use super::servers::Servers;
+use super::shop::Shop;
+use super::{exhibits, flash_sale, kinds, output, services, shop, web};
+use atone_tests::servers::database::APP;
+use atone_tests::{Context, Failure, Result, api};
 
 /// Runs the demo. With `keep`, the servers then stay up until Ctrl-C.
 pub async fn run(keep: bool) -> Result<()> {
@@ -45,7 +34,7 @@ fn step<T>(name: &str, result: Result<T>) -> Result<T> {
 async fn commit(servers: &Servers, shop: &Shop) -> Result<()> {
     output::section("1. Commit: an order changes both databases");
     shop.show("before").await?;
-    let order = Order { customer: "customer-1", item: "teapot", count: 2, timeout_ms: 60_000 };
+    let order = Order { customer: "customer-1", item: "teapot", count: 2 };
     let mut checkout = Checkout::start(servers, &order)?;
     let xid = checkout.until_paused()?;
     output::note("Each service has committed locally. Atone holds these global locks until the decision:");
@@ -59,7 +48,7 @@ async fn commit(servers: &Servers, shop: &Shop) -> Result<()> {
 async fn rollback(servers: &Servers, shop: &Shop) -> Result<()> {
     output::section("2. Rollback: the last service fails, and Atone undoes the local commits");
     let before = shop.show("before").await?;
-    let order = Order { customer: services::UNREACHABLE, item: "lamp", count: 1, timeout_ms: 60_000 };
+    let order = Order { customer: services::UNREACHABLE, item: "lamp", count: 1 };
     let mut checkout = Checkout::start(servers, &order)?;
     let xid = checkout.until_paused()?;
     expect_changed(&before, &shop.show("during").await?)?;
@@ -71,23 +60,23 @@ async fn rollback(servers: &Servers, shop: &Shop) -> Result<()> {
 }
 
 async fn client_crash(servers: &Servers, shop: &Shop) -> Result<()> {
-    output::section("3. Crash: the client is killed, and the transaction times out");
+    output::section("3. Crash: the client is killed, and Atone rolls its transaction back");
     let before = shop.show("before").await?;
-    let order = Order { customer: "customer-3", item: "teapot", count: 3, timeout_ms: 6_000 };
+    let order = Order { customer: "customer-3", item: "teapot", count: 3 };
     let mut checkout = Checkout::start(servers, &order)?;
     let xid = checkout.until_paused()?;
+    expect_changed(&before, &shop.show("during").await?)?;
     checkout.kill9();
     output::event("checkout", "killed with kill -9 before it could commit or roll back");
-    expect_changed(&before, &shop.show("during").await?)?;
-    output::note(&format!("Waiting for the transaction's timeout of {} s.", order.timeout_ms / 1000));
+    output::note("The checkout is the transaction's owner. Atone gives it 5 s to connect again.");
     wait_for_status(servers, &xid, "rolled_back").await?;
-    output::event("atone-tc", &format!("{xid} timed out and was rolled back"));
+    output::event("atone-tc", &format!("{xid} has lost its owner and was rolled back"));
     expect_restored(&before, &shop.show("after").await?)
 }
 
 async fn retry(servers: &Servers, shop: &Shop) -> Result<()> {
     output::section("4. Retry: the locks are free, so the next order commits");
-    let order = Order { customer: "customer-3", item: "lamp", count: 1, timeout_ms: 60_000 };
+    let order = Order { customer: "customer-3", item: "lamp", count: 1 };
     let mut checkout = Checkout::start(servers, &order)?;
     let xid = checkout.until_paused()?;
     checkout.resume()?;
@@ -122,6 +111,8 @@ async fn gateway(servers: &Servers, shop: &Shop) -> Result<()> {
         };
         output::event("gateway", &format!("POST {path:<22} {code}  {outcome}"));
     }
+    // On a busy machine, the gateway answers before an undo is done.
+    wait_for_no_locks(servers).await?;
     output::passed(&shop.check_customers("review", "customer-1, customer-3").await?);
     output::passed(&shop.check_customers("voucher", "customer-1, customer-3").await?);
     output::passed(&shop.check_customers("visit", "customer-1, customer-2, customer-3, customer-4").await?);
@@ -133,10 +124,7 @@ async fn check_consistency(servers: &Servers, shop: &Shop) -> Result<()> {
     for line in shop.check().await? {
         output::passed(&line);
     }
-    let locks = servers.coordinator.api().locks("")?;
-    if !locks.is_empty() {
-        return Err(Failure::new(format!("global locks are still held: {locks:?}")));
-    }
+    wait_for_no_locks(servers).await?;
     output::passed("no global lock is held");
     cli(servers, &["tx", "list", "--limit", "10"])
 }
@@ -156,31 +144,8 @@ fn expect_restored(before: &[String; 2], after: &[String; 2]) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the transaction has this status and holds no lock.
-async fn wait_for_status(servers: &Servers, xid: &str, expected: &str) -> Result<()> {
-    let (api, deadline) = (servers.coordinator.api(), wait::Deadline::new());
-    loop {
-        let status = api.status(xid)?;
-        if status == expected && api.locks(&format!("xid={xid}"))?.is_empty() {
-            return Ok(());
-        }
-        if deadline.is_over() {
-            return Err(Failure::new(format!("{xid} is {status}, expected {expected}")));
-        }
-        tokio::time::sleep(wait::POLL_INTERVAL).await;
-    }
-}
-
-/// Runs an `atone` command and shows its output.
-fn cli(servers: &Servers, args: &[&str]) -> Result<()> {
-    let (code, stdout, stderr) = api::run_cli(&servers.cli, &servers.coordinator.url(), args)?;
-    let command = format!("atone {}", args.join(" "));
-    output::command(&command, &stdout);
-    if code == 0 { Ok(()) } else { Err(Failure::new(format!("{command} failed: {stderr}"))) }
-}
-
 async fn keep_running(servers: &Servers) -> Result<()> {
-    step("preparing something to look at", scene::start(servers).await)?;
+    step("preparing something to look at", exhibits::start(servers).await)?;
     output::section("The servers stay up until you press Ctrl-C");
     output::event("console", &format!("{}/", servers.coordinator.url()));
     output::note(

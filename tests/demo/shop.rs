@@ -2,10 +2,10 @@
 
 use super::output;
 use super::servers::Servers;
-use crate::postgres::sql as pg;
-use crate::servers::database::{APP, SERVICE};
-use crate::servers::postgres::SHOP;
-use crate::{Failure, Result, sql};
+use atone_tests::postgres::sql as pg;
+use atone_tests::servers::database::{APP, SERVICE};
+use atone_tests::servers::postgres::SHOP;
+use atone_tests::{Failure, Result, sql};
 use mysql_async::prelude::Queryable;
 
 /// The database name in both servers.

@@ -1,12 +1,12 @@
 //! `cargo demo -- --databases`: empty servers on their usual ports, for a reader of the manual who has none.
 
 use super::output;
-use crate::install::{self, run};
-use crate::servers::database::{APP, SERVICE};
-use crate::servers::postgres::SHOP;
-use crate::servers::temp_dir::{self, TempDir};
-use crate::servers::{Database, Kind};
-use crate::{Context, Result};
+use atone_tests::install::{self, run};
+use atone_tests::servers::database::{APP, SERVICE};
+use atone_tests::servers::postgres::SHOP;
+use atone_tests::servers::temp_dir::{self, TempDir};
+use atone_tests::servers::{Database, Kind};
+use atone_tests::{Context, Result};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -2,7 +2,7 @@
 
 use super::output;
 use super::servers::Servers;
-use crate::{Context, Failure, Result};
+use atone_tests::{Context, Failure, Result};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
@@ -10,7 +10,6 @@ pub(super) struct Order<'a> {
     pub customer: &'a str,
     pub item: &'a str,
     pub count: u32,
-    pub timeout_ms: u32,
 }
 
 /// Precedes the xid in the checkout's output.
@@ -33,7 +32,7 @@ impl Checkout {
     pub fn start(servers: &Servers, order: &Order<'_>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe().or_fail("finding this program")?);
         command.arg("checkout").args(servers.proxy_ports().map(|port| port.to_string()));
-        command.args([order.customer, order.item, &order.count.to_string(), &order.timeout_ms.to_string()]);
+        command.args([order.customer, order.item, &order.count.to_string()]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().or_fail("starting the checkout")?;
         let stdin = child.stdin.take().or_fail("the checkout has no stdin")?;

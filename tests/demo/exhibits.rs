@@ -4,10 +4,10 @@ use super::servers::Servers;
 use super::services::tagged;
 use super::shop::SCHEMA;
 use super::web::TOO_MANY_STARS;
-use crate::api::Api;
-use crate::servers::Kind;
-use crate::session::Session;
-use crate::{Failure, Result};
+use atone_tests::api::Api;
+use atone_tests::servers::Kind;
+use atone_tests::session::Session;
+use atone_tests::{Failure, Result};
 use std::time::Duration;
 
 /// How long the stocktaking holds its lock before it starts again.
@@ -17,7 +17,7 @@ const HOLD: Duration = Duration::from_secs(300);
 pub(super) async fn start(servers: &Servers) -> Result<()> {
     let [mariadb, postgres] = servers.proxy_ports();
     let (mut shop, mut depot) = (open(Kind::Maria, mariadb).await?, open(Kind::Pg15, postgres).await?);
-    let xid = run(&mut shop, "SELECT atone_create('price change', 60000)").await?;
+    let xid = run(&mut shop, "SELECT atone_create('price change', 600000)").await?;
     run(&mut shop, &tagged(&xid, "UPDATE item SET price = 18.00 WHERE name = 'teapot'")).await?;
     run(&mut depot, &tagged(&xid, "UPDATE parcel SET packed = now() WHERE item = 'teapot'")).await?;
     // This write bypasses the proxy.

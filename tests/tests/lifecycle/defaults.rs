@@ -1,0 +1,93 @@
+//! The key `defaults`, and a configuration without it.
+
+use crate::deployment::{app, create_shop, run, write_undecided};
+use atone_tests::api::atone;
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy, defaults};
+use atone_tests::session::Session;
+
+const WARNING: &str = "the defaults of 0.6 apply";
+
+/// Two proxies of one database: one with the latest defaults, and one without the key.
+struct Site {
+    latest: Proxy,
+    older: Proxy,
+    coordinator: Coordinator,
+    database: Database,
+}
+
+impl Site {
+    async fn start(kind: Kind) -> Self {
+        assert!(!defaults::are_older(), "this test chooses the defaults itself");
+        let database = Database::lease(kind).unwrap();
+        create_shop(&database).await;
+        let coordinator = Coordinator::start(Profile::Debug).unwrap();
+        let proxy = || Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+        let mut older = proxy();
+        older.use_older_defaults().unwrap();
+        Self { latest: proxy(), older, coordinator, database }
+    }
+
+    /// A session that does not wait for global locks.
+    async fn session(&self, proxy: &Proxy) -> Session {
+        let kind = self.database.kind();
+        let mut session = app(kind, proxy.port(kind)).await;
+        let setting = if kind.is_postgres() { "atone.lock_wait" } else { "@atone_lock_wait_ms" };
+        run(&mut session, &format!("SET {setting} = 0")).await;
+        session
+    }
+
+    /// Begins a transaction by a statement on this proxy, or by the arguments of `atone`.
+    async fn begin(&self, proxy: &Proxy, how: &str) -> String {
+        if how.starts_with("SELECT") {
+            return run(&mut self.session(proxy).await, how).await;
+        }
+        let arguments = Vec::from_iter(how.split(' ').chain(["--json"]));
+        let (_, output, error) = atone(&self.coordinator.url(), &arguments).unwrap();
+        serde_json::from_str::<serde_json::Value>(&output).expect(&error)["xid"].as_str().unwrap().to_owned()
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_is_strict_however_it_begins_unless_it_opts_out() {
+    const HELD: &str = "UPDATE t SET v = v + 1 WHERE id = 1";
+    for kind in [Kind::Maria, Kind::Pg15] {
+        let site = Site::start(kind).await;
+        let Site { latest, older, .. } = &site;
+        write_undecided(&mut site.session(latest).await, HELD).await;
+        // How and where it begins, where its write fails, and whether it is strict.
+        let cases = [
+            ("SELECT atone_create()", latest, latest, true),
+            ("SELECT atone_begin(); SELECT atone_leave()", latest, latest, true),
+            ("SELECT atone_create()", latest, older, true),
+            ("SELECT atone_create()", older, latest, true),
+            ("SELECT atone_create()", older, older, false),
+            ("SELECT atone_create('', 60000, 'strict')", older, older, true),
+            ("SELECT atone_create('', 60000, 'strict=false')", latest, latest, false),
+            ("SELECT atone_create('', 60000, 'strict=false')", older, latest, false),
+            ("tx begin", latest, latest, true),
+            ("tx begin", older, older, false),
+            ("tx begin --strict", older, older, true),
+            ("tx begin --strict=false", latest, latest, false),
+        ];
+        for (number, (how, beginner, writer, is_strict)) in cases.into_iter().enumerate() {
+            let xid = site.begin(beginner, how).await;
+            let mut session = site.session(writer).await;
+            run(&mut session, &format!("INSERT INTO t VALUES (10{number}, 0) /*atone_xid='{xid}'*/")).await;
+            let (code, _) = session.query(&format!("{HELD} /*atone_xid='{xid}'*/")).await.unwrap_err();
+            assert_eq!(code, if kind.is_postgres() { "55P03" } else { "1205" });
+            let (status, page) = site.coordinator.api().commit(&xid).unwrap();
+            assert_eq!(status, if is_strict { 409 } else { 200 }, "{kind:?}, case {number}, {how}: {page}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn without_the_key_anyone_commits_and_the_proxy_warns_once() {
+    let mut site = Site::start(Kind::Pg15).await;
+    let commit = format!("SELECT atone_commit('{}')", site.begin(&site.latest, "tx begin").await);
+    assert_eq!(site.session(&site.latest).await.query(&commit).await.unwrap_err().0, "42501");
+    assert_eq!(run(&mut site.session(&site.older).await, &commit).await, "committed");
+    assert_eq!(site.latest.log().matches(WARNING).count(), 0);
+    assert_eq!(site.older.log().matches(WARNING).count(), 1);
+}
