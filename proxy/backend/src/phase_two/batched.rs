@@ -32,7 +32,7 @@ pub(super) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
     }
     let mut entries = Vec::new();
     for (at, shape) in record.tables.iter().enumerate() {
-        let entry = backend.cached_entry(&shape.schema, &shape.name).await.ok()??;
+        let entry = backend.entry_for_batched_undo(&shape.schema, &shape.name).await.ok()??;
         let table = entry.restorable().ok()?;
         if entry.postgres.has_triggers
             || table.is_keyless()

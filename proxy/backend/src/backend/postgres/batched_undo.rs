@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tokio_postgres::{Row, types::Type};
 
 impl Postgres {
-    /// The entry that this name had last, if the service account may write its table.
+    /// The entry that this name had last.
     pub async fn entry_named(&self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         let oid = match self.catalog.oid_of(schema, table) {
             // Only other proxies have written the table so far.
@@ -22,7 +22,7 @@ impl Postgres {
             known => known,
         };
         let Some(oid) = oid else { return Ok(None) };
-        Ok(self.entry(oid).await?.filter(|entry| entry.postgres.runs_as_service))
+        self.entry(oid).await
     }
 }
 

@@ -323,15 +323,17 @@ impl Backend {
         Ok(records)
     }
 
-    /// A table's entry from the cache that phase one uses.
-    pub(crate) async fn cached_entry(
+    /// A table's entry from the cache that phase one uses. `None` also if its undo must run as its owner.
+    pub(crate) async fn entry_for_batched_undo(
         &self,
         schema: &str,
         table: &str,
     ) -> Result<Option<Arc<Entry>>, BackendError> {
         match &self.side {
             Side::MySql(mysql) => Ok(mysql.cached_table(schema, table).await),
-            Side::Postgres(postgres) => postgres.entry_named(schema, table).await,
+            Side::Postgres(postgres) => {
+                Ok(postgres.entry_named(schema, table).await?.filter(|entry| entry.postgres.runs_as_service))
+            }
         }
     }
 
