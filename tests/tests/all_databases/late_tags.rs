@@ -151,7 +151,8 @@ async fn a_late_write_that_could_be_no_branch_runs_once_as_a_local_write() {
         let too_large = "UPDATE t SET v = v + 1";
         for is_simple in [true, false] {
             // The write is refused while its transaction is active, and has the reply of an untagged one afterwards.
-            let mut request = Tagged::open(&shop, true).await;
+            let mut request = Tagged::open(&shop, false).await;
+            request.xid = crate::shop::run(&mut request.session, atone_tests::form::CREATE_NOT_STRICT).await;
             let tag = trace(&request.xid);
             let untagged = send(too_large.to_owned(), is_simple).await;
             let one_row = send(format!("{BUMP} {tag}"), is_simple).await;

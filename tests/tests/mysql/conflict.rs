@@ -21,7 +21,7 @@ async fn the_second_waits_fails_and_succeeds_once_the_first_has_committed() {
         let locks = schema.fixture.api().locks(&format!("xid={holder}")).unwrap();
         assert!(locks.iter().any(|lock| lock["resource"] == kind.resource()), "{locks:?}");
         second.begin_global().await.unwrap();
-        let (code, message) = second.error_of("UPDATE t SET v = 2 WHERE id = 1").await;
+        let (code, message) = second.error_of("UPDATE t SET v = v + 2 WHERE id = 1").await;
         assert_eq!(code, 1205, "{kind:?}: {code} {message}");
         second.query_drop("UPDATE t SET v = 5 WHERE id = 2").await.unwrap();
         assert_eq!(first.commit_global().await.unwrap(), "committed");
@@ -44,6 +44,9 @@ async fn the_row_is_free_after_a_rollback_too() {
         let (code, message) = second.error_of("INSERT INTO t VALUES (1, 9)").await;
         assert_eq!(code, 1205, "{kind:?}: {code} {message}");
         assert_eq!(first.roll_back_global().await.unwrap(), "rolled_back");
+        // A strict transaction must repeat the statement that has failed, so this one starts again.
+        assert_eq!(second.roll_back_global().await.unwrap(), "rolled_back");
+        second.begin_global().await.unwrap();
         second.query_drop("UPDATE t SET v = v + 2 WHERE id = 1").await.unwrap();
         assert_eq!(second.commit_global().await.unwrap(), "committed");
         let values: Vec<i32> = schema.direct(kind).await.query("SELECT v FROM t ORDER BY id").await.unwrap();

@@ -99,7 +99,8 @@ async fn for_share_takes_a_shared_lock() {
             assert_eq!(two.roll_back_global().await.unwrap(), "rolled_back");
             let seen = writer.one("SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE").await.unwrap();
             assert_eq!(seen.as_deref(), Some("10"), "{kind:?}: {read}");
-            assert_eq!(writer.commit_global().await.unwrap(), "committed");
+            // It has not repeated its failed UPDATE.
+            assert_eq!(writer.roll_back_global().await.unwrap(), "rolled_back");
             // Statements that write nothing are only classified.
             let read_only =
                 "START TRANSACTION READ ONLY | SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE | COMMIT";

@@ -27,7 +27,7 @@ async fn a_failed_read_prevents_a_strict_commit_until_it_is_repeated() {
             (", 'strict'", 1, "SELECT v FROM t WHERE id = 2", REFUSED),
             (", 'strict'", 2, "SELECT 1", REFUSED),
             (", 'strict'", 2, HELD, "committed"),
-            ("", 1, "SELECT 1", "committed"),
+            (", 'strict=false'", 1, "SELECT 1", "committed"),
         ] {
             let mut holder = Tagged::holding(&shop, "UPDATE t SET v = 0 WHERE id = 1").await;
             let mut first = reader(&shop).await;

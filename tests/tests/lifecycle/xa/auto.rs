@@ -92,7 +92,7 @@ pub async fn check(setup: &mut Setup) {
 }
 
 async fn what_cannot_be_rolled_back_is_refused(setup: &mut Setup, session: &mut Session) {
-    let xid = run(session, "SELECT atone_begin()").await;
+    let xid = run(session, "SELECT atone_begin('', 60000, 'strict=false')").await;
     fails(session, "INSERT INTO unsafe VALUES (1)", "shop.unsafe").await;
     if setup.kind.is_postgres() {
         fails(session, "INSERT INTO special (n) VALUES (0)", "row-level security").await;

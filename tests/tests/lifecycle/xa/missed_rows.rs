@@ -64,7 +64,7 @@ pub async fn check(setup: &mut Setup, first: &mut Session, later: &mut Session) 
     for definition in definitions {
         first.query(definition).await.expect(definition);
     }
-    let xid = run(first, "SELECT atone_create()").await;
+    let xid = run(first, atone_tests::form::CREATE_NOT_STRICT).await;
     run(first, &tagged("INSERT INTO t VALUES (3, 30)", &xid)).await;
     if !postgres {
         run(first, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED").await;
@@ -125,7 +125,7 @@ async fn after_update(setup: &mut Setup, first: &mut Session, later: &mut Sessio
     const UPDATE: &str = "UPDATE t SET v = 5 WHERE id = 1";
     // The old row's xmax is a transaction, a subtransaction and a multixact.
     for before in ["", "SAVEPOINT s;", "SELECT FROM t WHERE id = 1 FOR KEY SHARE;SAVEPOINT s;"] {
-        let xid = run(first, "SELECT atone_create()").await;
+        let xid = run(first, atone_tests::form::CREATE_NOT_STRICT).await;
         run(first, &tagged(&format!("BEGIN;{before}{UPDATE};COMMIT"), &xid)).await;
         for condition in ["v = 5", "id = 1 AND v = 5", "id < 3 AND v = 5", "id = 2 OR v = 5"] {
             for verb in ["UPDATE t SET v = 0", "DELETE FROM t"] {

@@ -73,7 +73,7 @@ async fn local_transactions_become_prepared(setup: &mut Setup, session: &mut Ses
 }
 
 async fn waits_for_prepared_branches_end(setup: &mut Setup, session: &mut Session, other: &mut Session) {
-    let xid = run(session, "SELECT atone_begin()").await;
+    let xid = run(session, "SELECT atone_begin('', 60000, 'strict=false')").await;
     run(session, "UPDATE t SET v = 11 WHERE id = 1").await;
     let shown = atone(&setup.coordinator.url(), &["tx", "show", &xid]).unwrap().1;
     assert!(shown.split_whitespace().any(|word| word == "xa"), "{shown}");
@@ -83,7 +83,7 @@ async fn waits_for_prepared_branches_end(setup: &mut Setup, session: &mut Sessio
 
     let code = fails(session, "UPDATE t SET v = 12 WHERE id = 1", "an earlier local transaction").await;
     assert_eq!(code, if setup.kind.is_postgres() { "55000" } else { "1568" });
-    run(other, "SELECT atone_begin(); BEGIN").await;
+    run(other, "SELECT atone_begin('', 60000, 'strict=false'); BEGIN").await;
     let code = fails(other, "UPDATE t SET v = 13 WHERE id = 1", "locked by a prepared XA branch").await;
     assert_eq!(code, if setup.kind.is_postgres() { "55P03" } else { "1213" });
 
@@ -126,8 +126,9 @@ async fn a_late_join_keeps_what_it_can(setup: &mut Setup, session: &mut Session)
 }
 
 async fn a_deadlock_ends_the_xa_transaction(setup: &mut Setup, one: &mut Session, other: &mut Session) {
-    run(one, "SELECT atone_begin(); BEGIN; UPDATE t SET v = 1 WHERE id = 1").await;
-    run(other, "SELECT atone_begin(); BEGIN; UPDATE t SET v = 2 WHERE id = 2").await;
+    // The victim commits without repeating its failed INSERT.
+    run(one, "SELECT atone_begin('', 60000, 'strict=false'); BEGIN; UPDATE t SET v = 1 WHERE id = 1").await;
+    run(other, "SELECT atone_begin('', 60000, 'strict=false'); BEGIN; UPDATE t SET v = 2 WHERE id = 2").await;
     let (first, second) = tokio::join!(
         one.query("UPDATE t SET v = 1 WHERE id = 2"),
         other.query("UPDATE t SET v = 2 WHERE id = 1")
