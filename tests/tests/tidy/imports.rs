@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 /// The top-level modules of each crate, from the top layer down. Modules in one string share a layer and do not import each other.
 const LAYERS: [(&str, &[&str]); 8] = [
-    ("tc-server/src", &["bin", "lib", "program", "server", "doctor", "admin traces"]),
+    ("tc-server/src", &["bin", "lib", "program", "server", "doctor", "admin configured_targets traces"]),
     ("tc-server/node/src", &["network", "service", "seata", "cluster", "leader", "listener drain"]),
     ("tc-server/base/src", &["security audit", "api tokens config"]),
     ("tc-server/raft/src", &["raft", "metrics", "state clock"]),
