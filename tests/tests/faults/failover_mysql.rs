@@ -81,9 +81,9 @@ async fn add(conn: &mut Conn, id: u32) {
     conn.query_drop(format!("UPDATE item SET n = n + 1 WHERE id = {id}")).await.unwrap();
 }
 
-/// Begins, and changes row `id` in both databases.
+/// Changes row `id` in both databases. The transaction begins in the second, which can therefore commit it after a failover.
 async fn both(orders: &mut Conn, accounts: &mut Conn, id: u32) -> String {
-    let xid = sql::create(orders).await.unwrap();
+    let xid = sql::create(accounts).await.unwrap();
     for conn in [orders, accounts] {
         conn.query_drop(tagged(&format!("UPDATE item SET n = n + 1 WHERE id = {id}"), &xid)).await.unwrap();
     }
@@ -99,7 +99,7 @@ async fn works(fixture: &Fixture, now: &Database) {
     assert_eq!((numbers(now).await, numbers(&fixture.other).await), (before.clone(), before_other.clone()));
     let (mut one, mut two) = (fixture.app().await, fixture.app_other().await);
     let xid = both(&mut one, &mut two, 2).await;
-    assert_eq!(sql::commit_xid(&mut one, &xid).await.unwrap(), "committed");
+    assert_eq!(sql::commit_xid(&mut two, &xid).await.unwrap(), "committed");
     assert_eq!(numbers(now).await, [before[0], before[1] + 1]);
     assert_eq!(numbers(&fixture.other).await, [before_other[0], before_other[1] + 1]);
 }
@@ -210,8 +210,8 @@ async fn a_connection_to_the_old_primary_cannot_commit() {
         sql::begin(&mut late).await.unwrap();
         sql::rollback(&mut late).await.unwrap();
         let before = fixture.primary();
-        let xid = sql::begin(&mut app).await.unwrap();
-        sql::join(&mut other, &xid).await.unwrap();
+        let xid = sql::begin(&mut other).await.unwrap();
+        sql::join(&mut app, &xid).await.unwrap();
         add(&mut other, 1).await;
         app.query_drop("BEGIN").await.unwrap();
         add(&mut app, 1).await;

@@ -80,9 +80,9 @@ async fn numbers(database: &Database) -> Vec<i64> {
     rows.iter().map(|row| row.get(0)).collect()
 }
 
-/// Begins, and changes row `id` in both databases.
+/// Changes row `id` in both databases. The transaction begins in the second, which can therefore commit it after a failover.
 async fn both(one: &Client, two: &Client, id: i32) -> String {
-    let xid = sql::create(one).await.unwrap();
+    let xid = sql::create(two).await.unwrap();
     for client in [one, two] {
         client.execute(&tagged("UPDATE item SET n = n + 1 WHERE id = $1", &xid), &[&id]).await.unwrap();
     }
@@ -98,7 +98,7 @@ async fn works(fixture: &Fixture, now: &Database) {
     assert_eq!((numbers(now).await, numbers(&fixture.other).await), (before.clone(), before_other.clone()));
     let (one, two) = (fixture.app().await, fixture.app_other().await);
     let xid = both(&one, &two, 2).await;
-    assert_eq!(sql::commit_xid(&one, &xid).await.unwrap(), "committed");
+    assert_eq!(sql::commit_xid(&two, &xid).await.unwrap(), "committed");
     assert_eq!(numbers(now).await, [before[0], before[1] + 1]);
     assert_eq!(numbers(&fixture.other).await, [before_other[0], before_other[1] + 1]);
 }

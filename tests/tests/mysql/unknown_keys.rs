@@ -56,7 +56,7 @@ const WAITING: [&str; 19] = [
     "DELETE FROM word WHERE n = 1 LIMIT 1",
 ];
 
-const FREE: [&str; 19] = [
+const FREE: [&str; 18] = [
     "DELETE FROM p WHERE id = 2",
     "SELECT ROW_COUNT()",
     "UPDATE p JOIN c ON c.p = p.id SET c.v = 2, p.v = 2 WHERE p.name = 'c'",
@@ -66,7 +66,6 @@ const FREE: [&str; 19] = [
     "DELETE FROM tag WHERE p = 1",
     "UPDATE one SET v = 3",
     "CALL put(3, 7)",
-    "CALL peek(3)",
     "INSERT IGNORE INTO p SELECT 3, 'u', 0",
     "SHOW WARNINGS",
     "INSERT INTO p SELECT 22, 'v', 0",
@@ -117,6 +116,26 @@ async fn it_waits_only_for_the_rows_that_it_has_touched() {
             assert_eq!(run_free(&mut app, mode).await, expected, "{kind:?}, {mode:?}");
             assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}");
             assert_eq!(schema.dump(kind).await, rows, "{kind:?}, {mode:?}");
+        }
+    }
+}
+
+/// The proxy cannot tell which rows a procedure has returned, so at `read_checked` it has loaded every undecided row of its tables.
+#[tokio::test]
+async fn a_procedure_that_locks_another_row_is_stopped_only_by_the_check_of_its_read() {
+    let fixture = Fixture::without_reservations();
+    for kind in Kind::mysql_servers() {
+        let schema = fixture.schema("unknown_returned", TABLES).await;
+        let _holder = inside(&schema, kind, HELD).await;
+        let mut checked = impatient(&schema, kind).await;
+        let (code, message) = error_of(&mut checked, "BEGIN | CALL peek(3) | CALL put(3, 7) | COMMIT").await;
+        assert!(code == 1213 && message.contains("The read was: CALL peek"), "{kind:?}: {message}");
+
+        let mut unchecked = impatient(&schema, kind).await;
+        unchecked.query_drop("SET @atone_isolation = 'read_uncommitted'").await.unwrap();
+        for mode in Mode::ALL {
+            let expected = run(&mut schema.direct(kind).await, &["CALL peek(3)"], mode).await;
+            assert_eq!(run(&mut unchecked, &["CALL peek(3)"], mode).await, expected, "{kind:?}, {mode:?}");
         }
     }
 }

@@ -13,8 +13,18 @@ async fn tenants_under_row_security_pass_each_other() {
         ALTER TABLE bill ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; \
         CREATE POLICY own ON bill USING (firm = current_setting('app.firm'))";
     for kind in Kind::postgres_versions() {
-        let shop = Shop::start(kind).await;
+        let mut shop = Shop::start(kind).await;
         run(&mut shop.direct().await, TABLE).await;
+
+        // The policies would hide rows from an undo that runs as the owner, so the write is refused with its fix.
+        let refused = &mut shop.app().await;
+        run(refused, "SET app.firm = a").await;
+        run(refused, "SELECT atone_begin()").await;
+        let (code, message) = refused.query("UPDATE bill SET n = 0 WHERE id = 1").await.unwrap_err();
+        assert!(code == "0A000" && message.contains("Add app to trusted_owners"), "{code}: {message}");
+        run(refused, "SELECT atone_rollback()").await;
+        shop.restart_with("trusted_owners = [\"app\"]");
+
         let changes = "SET app.firm = a | UPDATE bill SET n = 0 WHERE id = 1 | DELETE FROM bill WHERE id = 2";
         let mut other = Tagged::holding(&shop, changes).await;
         let app = &mut shop.app().await;
