@@ -403,7 +403,13 @@ async fn a_victim_whose_lock_is_released_succeeds_or_fails_cleanly() {
             }
             reported.push(answer.is_ok());
             one.all(&["COMMIT"]).await;
-            assert_eq!(one.run("SELECT atone_commit()").await, Ok("committed".to_owned()), "{place}");
+            // The victim has not repeated its write, so its strict transaction cannot commit.
+            match one.run("SELECT atone_commit()").await {
+                Ok(status) => assert!(answer.is_ok() && status == "committed", "{place}: {status}"),
+                Err((_, message)) => {
+                    assert!(answer.is_err() && message.contains("was not repeated"), "{place}: {message}")
+                }
+            }
             let expected = if answer.is_ok() { "11,2,3,41,9" } else { "1,2,3,4,9" };
             assert_eq!(values(fixture, kinds[0]).await, expected, "{place}");
             let (ended, mut holds) = ends.await.unwrap();

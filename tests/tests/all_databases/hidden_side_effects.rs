@@ -172,7 +172,9 @@ impl Place {
             .unwrap();
         app.query("CREATE TABLE o (id INT PRIMARY KEY, v INT)").await.unwrap();
         let copies = "INSERT INTO o VALUES (1, (SELECT v FROM t WHERE id = 1 FOR UPDATE))";
-        assert!(app.query(copies).await.unwrap_err().1.contains(LOCKED));
+        let (_, message) = app.query(copies).await.unwrap_err();
+        // On MySQL and MariaDB, the check of the write's source comes before that of its locks.
+        assert!(message.contains(if postgres { LOCKED } else { "which is still undecided" }), "{message}");
         assert_unsupported(&holder.query(copies).await.unwrap_err());
         holder
             .query("UPDATE o SET v = 1 WHERE id = (SELECT id FROM (SELECT id FROM o LIMIT 1 FOR UPDATE) a)")

@@ -94,7 +94,7 @@ async fn on_mysql() {
 #[ignore = "extended tier"]
 async fn on_postgres() {
     let options = ["log_statement=all", "log_line_prefix=%u %p "];
-    let shop = Shop::on(Database::start_with_options(Kind::Pg18, &options).unwrap()).await;
+    let mut shop = Shop::on(Database::start_with_options(Kind::Pg18, &options).unwrap()).await;
     run(&mut shop.direct().await, TABLES).await;
     let (session, log) = (&mut pooled(&shop).await, shop.database().dir().join("log"));
     let logged = || {
@@ -119,6 +119,9 @@ async fn on_postgres() {
     assert_eq!((&scans[0], &scans[2]), (&scans[1], &scans[3]));
     decide(session, "rollback", &xid).await;
 
+    // Only the service account's undo is batched. `branch_costs` also counts that of an owner.
+    shop.restart_with("always_run_as_owner = false");
+    let session = &mut pooled(&shop).await;
     let branch =
         ["UPDATE t SET v = v + 1 WHERE id = 1", "INSERT INTO line VALUES (2, 2, 2, 2)"].map(str::to_owned);
     let (xid, _) = write(session, &[branch.to_vec()], None).await;

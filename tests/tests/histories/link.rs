@@ -130,6 +130,8 @@ pub struct Pair {
     timeout: u32,
     /// How many it has begun. Its connections serve both forms and local transactions in turn, as those of a pool do.
     begun: u64,
+    /// The side on which the last one began.
+    creator: usize,
 }
 
 impl Pair {
@@ -153,6 +155,7 @@ impl Pair {
             other_isolation: how.other,
             strict: how.strict,
             begun: 0,
+            creator: 0,
             timeout: if may_crash { 4_000 } else { 30_000 },
         }
     }
@@ -160,6 +163,7 @@ impl Pair {
     /// Begins a global transaction on this side, and joins it on the other.
     pub async fn begin(&mut self, side: usize) -> Result<String, Stopped> {
         self.begun += 1;
+        self.creator = side;
         let form = Form::nth(self.begun);
         let begin = form.begin("history", self.timeout);
         let rows = self.links[side].query(&begin).await?;
@@ -173,8 +177,9 @@ impl Pair {
         Ok(xid)
     }
 
-    /// Commits or rolls back from this side, and returns the status.
+    /// Commits where the transaction began, or rolls back from this side, and returns the status.
     pub async fn end(&mut self, side: usize, commits: bool) -> Result<String, Stopped> {
+        let side = if commits { self.creator } else { side };
         let (form, [tag, _]) = (Form::nth(self.begun), self.links.each_mut().map(|link| link.tag.take()));
         let call = form.decide(commits, &tag.unwrap_or_default());
         let reported = self.links[side].query(&call).await.map(|rows| rows[0][0].clone());

@@ -55,9 +55,8 @@ async fn rollback_restores_both() {
 async fn two_services_join_by_xid() {
     let schema = schema("services", TABLES).await;
     let before = schema.dump_both().await;
-    for ending in ["SELECT atone_commit('X')", "SELECT atone_rollback('X')"] {
-        // The caller holds no database connection. It begins and ends the transaction over HTTP or in any
-        // session.
+    for status in ["committed", "rolled_back"] {
+        // The caller holds no database connection. It begins and commits the transaction over HTTP. Any session may roll it back.
         let xid = schema.fixture.api().begin("order", 60_000).unwrap();
         let (mut order_service, mut account_service) = both(&schema).await;
         order_service.query_drop(format!("SET @atone_xid = '{xid}'")).await.unwrap();
@@ -65,8 +64,11 @@ async fn two_services_join_by_xid() {
         sql::join(&mut account_service, &xid).await.unwrap();
         account_service.query_drop("UPDATE item SET n = 1 WHERE id = 2").await.unwrap();
         drop((order_service, account_service));
-        let mut outsider = schema.app(Kind::Maria).await;
-        let status = sql::one(&mut outsider, &ending.replace('X', &xid)).await.unwrap().unwrap();
+        if status == "committed" {
+            schema.fixture.api().commit(&xid).unwrap();
+        } else {
+            sql::roll_back_xid(&mut schema.app(Kind::Maria).await, &xid).await.unwrap();
+        }
         assert_eq!(schema.wait_until_idle(&xid).await, status);
         if status == "rolled_back" {
             assert_eq!(numbers(&schema, Kind::MySql).await, [1, 20, 30], "the first round's values stay");

@@ -83,6 +83,11 @@ async fn span(ends_in: usize, end: &str) {
     let call = format!("SELECT atone_{end}()");
     let status = match ends_in {
         0 => sql::one(&mut mysql, &call).await.unwrap().unwrap(),
+        // Any participant may roll back, but only the creator commits.
+        at if end == "commit" => {
+            assert_eq!(error_of(&mut raws[at - 1], &call).await.0, "42501");
+            sql::one(&mut mysql, &call).await.unwrap().unwrap()
+        }
         at => raws[at - 1].one(&call).await.unwrap(),
     };
     let wanted = if end == "commit" { ("committed", &right) } else { ("rolled_back", &before) };

@@ -10,7 +10,9 @@ fn postgres_kinds() -> impl Iterator<Item = Kind> {
 }
 
 /// Two tables whose policies bind their owner too. Each row belongs to a firm, and a transaction names its own.
-async fn create_tables_with_policies(shop: &Shop) {
+async fn create_tables_with_policies(shop: &mut Shop) {
+    // Such policies would hide rows from an undo that runs as the owner.
+    shop.restart_with("trusted_owners = [\"app\"]");
     let direct = &mut shop.direct().await;
     let tables = "CREATE TABLE project (id int PRIMARY KEY, firm int, name text UNIQUE); \
         CREATE TABLE task (id int PRIMARY KEY, firm int, project int REFERENCES project ON DELETE CASCADE, done bool DEFAULT false); \
@@ -34,8 +36,8 @@ async fn a_schema_with_policies_on_every_table_runs_a_workload_with_rollbacks() 
     const ROWS: &str =
         "SELECT * FROM shop.project p FULL JOIN shop.task t ON t.project = p.id ORDER BY p.id, t.id";
     for kind in postgres_kinds() {
-        let shop = Shop::start(kind).await;
-        create_tables_with_policies(&shop).await;
+        let mut shop = Shop::start(kind).await;
+        create_tables_with_policies(&mut shop).await;
         let admin = &mut shop.admin().await;
         let committed = workload::with_rollbacks(&shop, |n| {
             let inserts = format!(
@@ -61,8 +63,8 @@ async fn a_schema_with_policies_on_every_table_runs_a_workload_with_rollbacks() 
 #[ignore = "extended tier"]
 async fn a_lock_error_does_not_show_a_row_that_a_policy_hides() {
     for kind in postgres_kinds() {
-        let shop = Shop::start(kind).await;
-        create_tables_with_policies(&shop).await;
+        let mut shop = Shop::start(kind).await;
+        create_tables_with_policies(&mut shop).await;
         undecided(&mut pooled(&shop).await, &as_firm(9, "UPDATE project SET name = 'other' WHERE id = 2"))
             .await;
         let app = &mut shop.app().await;

@@ -7,8 +7,11 @@ use serde_json::json;
 
 pub async fn check(shop: &mut Shop) {
     run(&mut shop.direct().await, "CREATE TABLE log (id INT PRIMARY KEY)").await;
-    let mut request =
-        Tagged::holding(shop, "UPDATE t SET v = 1 WHERE id = 1 | UPDATE t SET v = 2 WHERE id = 2").await;
+    // It commits although one of its writes is refused.
+    let mut session = pooled(shop).await;
+    let xid = run(&mut session, atone_tests::form::CREATE_NOT_STRICT).await;
+    let mut request = Tagged { session, xid };
+    request.run("UPDATE t SET v = 1 WHERE id = 1 | UPDATE t SET v = 2 WHERE id = 2").await.unwrap();
     request.run("TRUNCATE t").await.unwrap_err();
     request.decide("commit").await;
     let mut job = pooled(shop).await;
