@@ -107,6 +107,10 @@ impl Link {
             return Ok(());
         }
         self.client.fill_to(NAMED).await?;
+        if !super::parameter_types::separate_types(self, length).await? {
+            // The server does not know the handle, and says so.
+            return Ok(());
+        }
         let head = &self.client.arrived()[packet::HEADER..NAMED];
         let Some(Resolved { id, needs_reset }) = self.statements.resolve(head, self.mysql.is_mariadb())
         else {

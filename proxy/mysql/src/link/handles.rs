@@ -2,13 +2,16 @@
 //!
 //! A driver that caches statements by their text prepares each anew for every global transaction. The proxy answers that
 //! itself, with an id of its own, and keeps only the tag and the parameter types under it.
+//!
+//! MySQL converts a parameter to the type that it had in an earlier execution: after a number, `'02134'` becomes 2134. So the
+//! statement is prepared again when a handle brings other types than it has seen.
 
 use atone_proxy_backend::Entry;
 use atone_proxy_base::wire::mysql::params::ParamType;
 use atone_proxy_txn::tag::Comments;
 use bytes::Bytes;
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     ops::Range,
     sync::Arc,
     time::{Duration, Instant},
@@ -20,6 +23,9 @@ const IDS: Range<u32> = 0x7000_0000..0x7fff_0000;
 const COLUMN_COUNT: Range<usize> = 9..11;
 /// Further statements are prepared on the server, whose own limit is usually lower.
 const MAX_HANDLES: usize = 1 << 16;
+
+/// The type that drivers send for a NULL.
+const NULL_TYPE: u8 = 6;
 
 /// How long a reply is repeated whose columns do not all come from known tables. The catalog trusts a definition as long.
 const UNKNOWN_SOURCE_TTL: Duration = Duration::from_secs(1);
@@ -76,6 +82,8 @@ struct Shared {
     user: u32,
     /// The comments of the statement's newest handle.
     newest: Comments,
+    /// For each parameter, the types with which the server's statement has run. NULL is no type.
+    seen_types: BTreeSet<(usize, ParamType)>,
 }
 
 #[derive(Default)]
@@ -125,7 +133,10 @@ impl Handles {
         source: ColumnSource,
     ) {
         self.by_text.insert(text.clone(), statement);
-        self.shared.insert(statement, Shared { text, reply, source, handles: 0, user: 0, newest });
+        self.shared.insert(
+            statement,
+            Shared { text, reply, source, handles: 0, user: 0, newest, seen_types: BTreeSet::new() },
+        );
     }
 
     /// Adds a handle. Returns it, and the server's reply.
@@ -149,6 +160,34 @@ impl Handles {
 
     pub fn set_user(&mut self, statement: u32, handle: u32) {
         self.shared.entry(statement).and_modify(|shared| shared.user = handle);
+    }
+
+    /// The statement runs with these types.
+    pub fn note_types(&mut self, statement: u32, types: &[ParamType]) {
+        if let Some(shared) = self.shared.get_mut(&statement) {
+            shared
+                .seen_types
+                .extend(types.iter().copied().enumerate().filter(|(_, [kind, _])| *kind != NULL_TYPE));
+        }
+    }
+
+    /// Whether the statement has run with another type for one of these parameters.
+    pub fn has_seen_other_types(&self, statement: u32, types: &[ParamType]) -> bool {
+        let differs = |(at, seen): &(usize, ParamType)| {
+            types.get(*at).is_none_or(|own| own[0] != NULL_TYPE && own != seen)
+        };
+        self.shared.get(&statement).is_some_and(|shared| shared.seen_types.iter().any(differs))
+    }
+
+    /// Moves all handles of a statement to a new one with the same text.
+    pub fn replace(&mut self, old: u32, new: u32) {
+        let Some(shared) = self.shared.remove(&old) else { return };
+        let of_handles = self.handles.values_mut().map(|handle| &mut handle.statement);
+        of_handles
+            .chain(self.by_text.get_mut(&shared.text))
+            .filter(|id| **id == old)
+            .for_each(|id| *id = new);
+        self.shared.insert(new, Shared { seen_types: BTreeSet::new(), ..shared });
     }
 
     /// Removes a handle. Returns whether it was the last of its statement.

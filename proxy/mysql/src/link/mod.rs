@@ -29,6 +29,7 @@ mod interrupt;
 mod isolation_level;
 mod multi_option;
 mod opened_tables;
+mod parameter_types;
 mod prepared;
 mod relay;
 mod result_set;

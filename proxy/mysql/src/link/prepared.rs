@@ -66,6 +66,8 @@ struct Prepared {
     types: Vec<ParamType>,
     /// The server has not seen `types`, because the execution that sent them was refused.
     types_unsent: bool,
+    /// The handle that has made all its executions, if one has. That handle may change its types as it could without the proxy.
+    typed_by: Option<u32>,
     long: Vec<Option<Vec<u8>>>,
     too_long: bool,
     reading: Epochs,
@@ -96,6 +98,7 @@ impl Statements {
             carried,
             types: Vec::new(),
             types_unsent: false,
+            typed_by: None,
             long: vec![None; usize::from(params)],
             too_long: false,
             reading,
@@ -166,6 +169,49 @@ impl Statements {
         reply.get_mut(HEADER + 1..HEADER + 5)?.copy_from_slice(&handle.to_le_bytes());
         self.last = Some(handle);
         Some(reply)
+    }
+
+    /// The statement of the handle that an execution or long data names, and the types that it will run with. They are empty if
+    /// the start of the command, `head`, does not give them.
+    fn coming_types(&self, head: &[u8], attributes: bool) -> Option<(u32, Vec<ParamType>)> {
+        let handle = params::statement_id(head)?;
+        let own = self.handles.get(handle)?;
+        let prepared = self.known.get(&own.statement)?;
+        let is_user = self.handles.user(own.statement) == Some(handle);
+        let mut types = if is_user { prepared.types.clone() } else { own.types.to_vec() };
+        if head[0] != command::STMT_EXECUTE
+            || params::note_types(head, prepared.params.into(), attributes, &mut types).is_none()
+        {
+            types.clear();
+        }
+        types.truncate(prepared.params.into());
+        Some((own.statement, types))
+    }
+
+    /// The shared statement that must be prepared again before this command, because other handles have run it with other types.
+    pub(super) fn outdated_by(&self, head: &[u8], attributes: bool) -> Option<u32> {
+        let (id, types) = self.coming_types(head, attributes)?;
+        let is_inherited = self.known.get(&id)?.typed_by != params::statement_id(head);
+        (is_inherited && self.handles.has_seen_other_types(id, &types)).then_some(id)
+    }
+
+    /// Follows an execution or long data that names a handle.
+    pub(super) fn note_handle_types(&mut self, head: &[u8], attributes: bool) {
+        let Some((id, types)) = self.coming_types(head, attributes) else { return };
+        let is_fresh = !self.handles.has_seen_other_types(id, &[]);
+        self.handles.note_types(id, &types);
+        self.known.entry(id).and_modify(|prepared| {
+            prepared.typed_by =
+                params::statement_id(head).filter(|handle| is_fresh || prepared.typed_by == Some(*handle));
+        });
+    }
+
+    /// The server has prepared the text of a shared statement again.
+    pub(super) fn replace_shared(&mut self, old: u32, new: u32) {
+        if let Some(prepared) = self.known.remove(&old) {
+            self.known.insert(new, Prepared { types_unsent: true, ..prepared });
+        }
+        self.handles.replace(old, new);
     }
 
     /// Hands a shared statement to the handle that a command names. `None`: it names none.

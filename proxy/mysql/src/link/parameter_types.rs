@@ -1,0 +1,52 @@
+//! Keeps the parameter types of one handle from showing in the executions of another (`super::handles`).
+
+use super::{
+    command::{Command, End},
+    connection::Link,
+    substitute::prepare,
+};
+use atone_proxy_base::wire::mysql::{command, packet::HEADER};
+
+/// The types of 65,535 parameters end within this many bytes of an execution.
+const MAX_HEAD: usize = 256 << 10;
+
+/// Prepares a shared statement again if the arriving command, of this `length`, needs that. Returns false if that has failed.
+pub(super) async fn separate_types(link: &mut Link, length: usize) -> Result<bool, End> {
+    let code = link.client.arrived()[HEADER];
+    // MariaDB takes the types of each execution as they come.
+    if link.mysql.is_mariadb() || ![command::STMT_EXECUTE, command::STMT_SEND_LONG_DATA].contains(&code) {
+        return Ok(true);
+    }
+    let head = HEADER..HEADER + length.min(MAX_HEAD);
+    link.client.fill_to(head.end).await?;
+    let attributes = link.server.has_attributes();
+    if let Some(id) = link.statements.outdated_by(&link.client.arrived()[head.clone()], attributes)
+        && !Box::pin(prepare_again(link, id)).await?
+    {
+        return Ok(false);
+    }
+    link.statements.note_handle_types(&link.client.arrived()[head], attributes);
+    Ok(true)
+}
+
+/// Replaces a statement on the server. Returns false if the server refuses, or the text may mean something else by now.
+async fn prepare_again(link: &mut Link, old: u32) -> Result<bool, End> {
+    let close = Command::new([&[command::STMT_CLOSE], &old.to_le_bytes()[..]].concat());
+    let Some((sql, then)) = link.statements.sql(&close.payload).zip(link.statements.reading(&close.payload))
+    else {
+        return Ok(false);
+    };
+    let text = sql.text().clone();
+    link.settings.take_effect();
+    if then != link.settings.epochs() {
+        let now = link.settings().await?;
+        if !link.settings.means_the_same(&text, then, &now) {
+            return Ok(false);
+        }
+    }
+    let (_, Some(new)) = prepare(&mut link.server, &text).await? else { return Ok(false) };
+    link.close_extended(&close).await?;
+    link.server.packets.send(&close.payload, 0).await?;
+    link.statements.replace_shared(old, u32::from_le_bytes(new));
+    Ok(true)
+}
