@@ -1,7 +1,7 @@
 //! The undo record: a branch's changes, row by row, in a versioned stored format.
 //!
 //! Format: a version byte (1, 2 if keys changed, 3 if a column has labels, 5 or 6 with orphans, 7 with counters, 8 with large objects,
-//! 9 with a time zone), a flag byte (1 = LZ4), the body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and counts have 32 bits.
+//! 9 with a time zone, 10 with an environment), a flag byte (1 = LZ4), the body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and counts have 32 bits.
 //! Decoding never panics.
 
 mod adapt;
@@ -9,6 +9,7 @@ mod codec;
 mod counters;
 mod decimal;
 mod effects;
+mod environment;
 #[cfg(test)]
 mod tests;
 mod version;
@@ -16,6 +17,7 @@ mod version;
 pub use adapt::Dropped;
 pub use counters::{CounterTable, DeclaredColumns};
 pub use effects::Effect;
+pub use environment::Environment;
 
 use crate::table::{Column, Datum, Row, Table};
 use compact_str::CompactString;
@@ -85,7 +87,7 @@ pub struct Change {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// Written by a newer version of this program.
-    #[error("undo record of version {0}; this program reads versions 1 to 9 only")]
+    #[error("undo record of version {0}; this program reads versions 1 to 10 only")]
     Version(u8),
     /// Corrupted since it was written.
     #[error("undo record is damaged: {0}")]
@@ -107,11 +109,21 @@ impl Shape {
 impl UndoRecord {
     /// The stored form.
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode(self)
+        self.encode_with(&Environment::default())
+    }
+
+    /// The stored form of the record together with its environment.
+    pub fn encode_with(&self, environment: &Environment) -> Vec<u8> {
+        codec::encode(self, environment)
     }
 
     /// Reads a stored form.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        Self::decode_with_environment(bytes).map(|(record, _)| record)
+    }
+
+    /// Reads a stored form together with its environment, which an undo must apply.
+    pub fn decode_with_environment(bytes: &[u8]) -> Result<(Self, Environment), DecodeError> {
         codec::decode(bytes)
     }
 }

@@ -12,6 +12,8 @@ pub const DUPLICATE_KEY: u16 = 1062;
 pub const INTERRUPTED: u16 = 1317;
 /// The account lacks a privilege on a table, or on a column.
 pub const ACCESS_DENIED: [u16; 2] = [1142, 1143];
+/// With MariaDB's `innodb_snapshot_isolation`, a row has changed since the snapshot. The server has rolled the transaction back.
+pub const CHANGED_SINCE_SNAPSHOT: u16 = 1020;
 /// ER_PARSE_ERROR.
 pub const SYNTAX: u16 = 1064;
 /// Errors of a statement that was killed or timed out.
@@ -22,7 +24,7 @@ pub const TOO_LARGE: u16 = 1153;
 pub const LOCK_NOWAIT: u16 = 3572;
 /// Errors of a locking read that the write would hit as well: lock waits, deadlocks, kills and time limits.
 /// The last two, a row changed since the snapshot and a full lock table, roll back the whole transaction.
-pub const LOCKED: [u16; 9] = [1205, 1213, 1317, 1969, 3024, 1792, LOCK_NOWAIT, 1020, 1206];
+pub const LOCKED: [u16; 9] = [1205, 1213, 1317, 1969, 3024, 1792, LOCK_NOWAIT, CHANGED_SINCE_SNAPSHOT, 1206];
 /// Errors that roll back only the statement: a column, key or trigger rejected a value.
 pub const UNDOES_ITSELF: [u16; 18] = [
     1048, 1062, 1136, 1216, 1217, 1264, 1265, 1292, 1364, 1365, 1366, 1406, 1451, 1452, 1644, 1690, 3819,

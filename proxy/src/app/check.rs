@@ -1,7 +1,8 @@
 //! `atone-proxy --check-tables`: lists the writes that global transactions would refuse, table by table.
 
 use atone_proxy_backend::coverage::{
-    self, AccountCoverage, ConditionalTrigger, Coverage, InvalidCounter, Scan, SuggestedColumn, Suggestion,
+    self, AccountCoverage, ConditionalTable, ConditionalTrigger, Coverage, InvalidCounter, Scan,
+    SuggestedColumn, Suggestion,
 };
 use atone_proxy_base::config::{Config, Database};
 use serde_json::json;
@@ -106,6 +107,10 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     }
     for ConditionalTrigger { table, trigger, refuses } in &coverage.conditional_triggers {
         lines.push(format!("note  database '{name}': the trigger {trigger} of {table} refuses {refuses}"));
+    }
+    for ConditionalTable { table, reason, fix } in &coverage.conditional_tables {
+        lines.push(format!("note  database '{name}': {table}: {reason}"));
+        lines.push(format!("      fix: {fix}"));
     }
     for table in &coverage.sequence_tables {
         lines.push(format!(

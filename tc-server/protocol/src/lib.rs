@@ -66,7 +66,10 @@ pub const BLOCKED: &str = "atone-blocked";
 pub const CLOCK: &str = "atone-clock";
 
 /// The protocol version, which a proxy sends in its hello.
-pub const VERSION: u32 = 14;
+pub const VERSION: u32 = 15;
+
+/// The first protocol version whose proxies read undo record 10, and evaluate a table's expressions in the writer's time zone.
+pub const UNDO_ENVIRONMENT: u32 = 15;
 
 /// The first protocol version whose proxies read undo record 9, and compare the columns that triggers set after an undo.
 pub const CHECKED_UNDO: u32 = 14;

@@ -90,24 +90,33 @@ async fn a_row_changed_since_the_snapshot_ends_the_local_transaction() {
     let schema = impatient_schema("corner_snapshot", TABLES).await;
     let kind = Kind::Maria;
     let mut other = schema.direct(kind).await;
-    for (round, write) in ["UPDATE t SET v = v + 1 WHERE v = 20", "SELECT v FROM t WHERE id = 2 FOR UPDATE"]
-        .into_iter()
-        .enumerate()
+    // After an undo in any table of the same name, the error would be 1213.
+    other.query_drop("RENAME TABLE t TO snapped").await.unwrap();
+    schema
+        .app(kind)
+        .await
+        .query_drop("SELECT atone_begin(); DELETE FROM snapped WHERE FALSE; SELECT atone_commit()")
+        .await
+        .unwrap();
+    for (round, write) in
+        ["UPDATE snapped SET v = v + 1 WHERE v = 20", "SELECT v FROM snapped WHERE id = 2 FOR UPDATE"]
+            .into_iter()
+            .enumerate()
     {
         let mut writer = schema.app(kind).await;
         for statement in [
             "SET SESSION innodb_snapshot_isolation = ON",
             "BEGIN",
-            "UPDATE t SET v = 99 WHERE id = 3",
-            "SELECT v FROM t WHERE id = 2",
+            "UPDATE snapped SET v = 99 WHERE id = 3",
+            "SELECT v FROM snapped WHERE id = 2",
         ] {
             writer.query_drop(statement).await.unwrap();
         }
-        other.query_drop(format!("UPDATE t SET v = 2{round} + 1 WHERE id = 2")).await.unwrap();
+        other.query_drop(format!("UPDATE snapped SET v = 2{round} + 1 WHERE id = 2")).await.unwrap();
         assert_eq!(error_of(&mut writer, write).await.0, 1020, "{write}");
         writer.query_drop("ROLLBACK").await.unwrap();
-        assert_eq!(value(&mut other, "SELECT v FROM t WHERE id = 3").await, "30", "{write}");
-        other.query_drop("UPDATE t SET v = 20 WHERE id = 2").await.unwrap();
+        assert_eq!(value(&mut other, "SELECT v FROM snapped WHERE id = 3").await, "30", "{write}");
+        other.query_drop("UPDATE snapped SET v = 20 WHERE id = 2").await.unwrap();
     }
 }
 

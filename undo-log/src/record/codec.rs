@@ -4,7 +4,7 @@
 //! 4 for a signed record. A record is written in the lowest version that can express it, so that older proxies can
 //! read it.
 
-use super::{Change, CounterTable, DecodeError, RowEntry, Shape, UndoRecord};
+use super::{Change, CounterTable, DecodeError, Environment, RowEntry, Shape, UndoRecord};
 use crate::table::{Column, ColumnKind, Datum, Row};
 use lz4_flex::block::get_maximum_output_size;
 use std::{cell::RefCell, sync::Arc};
@@ -21,6 +21,8 @@ const COUNTERS: u8 = 7;
 const LARGE_OBJECTS: u8 = 8;
 /// Adds the writer's time zone.
 const TIME_ZONE: u8 = 9;
+/// Adds the environment. An empty time zone now stands for none.
+const ENVIRONMENT: u8 = 10;
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 const HEADER: usize = 1 + 1 + 4 + 4;
@@ -33,8 +35,8 @@ const USUAL_LIST: usize = 64;
 /// No branch is larger, so a greater length is corruption and must not be allocated.
 const BODY_LIMIT: usize = 1 << 30;
 
-pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
-    let version = version(record);
+pub(super) fn encode(record: &UndoRecord, environment: &Environment) -> Vec<u8> {
+    let version = if environment.is_empty() { version(record) } else { ENVIRONMENT };
     let moves = version >= MOVES;
     let mut body = Writer(Vec::with_capacity(USUAL_BODY));
     body.list(&record.tables, |w, shape| {
@@ -77,8 +79,18 @@ pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
     if version >= LARGE_OBJECTS {
         body.list(&record.large_objects, |w, oid| w.number(*oid));
     }
-    if let Some(zone) = &record.time_zone {
-        body.text(zone);
+    if version >= TIME_ZONE {
+        body.text(record.time_zone.as_deref().unwrap_or_default());
+    }
+    if version >= ENVIRONMENT {
+        body.list(&Vec::from_iter(&environment.settings), |w, (name, value)| {
+            w.text(name);
+            w.text(value);
+        });
+        body.list(&Vec::from_iter(&environment.computed), |w, (inputs, results)| {
+            w.0.extend(inputs.to_le_bytes());
+            w.0.extend(results.to_le_bytes());
+        });
     }
     let body = body.0;
     let stored_form = |flag: u8, stored: &[u8]| {
@@ -139,11 +151,10 @@ fn version(record: &UndoRecord) -> u8 {
     if record.changes.iter().any(|c| c.moved_to.is_some()) { MOVES } else { PLACES }
 }
 
-pub(super) fn decode(bytes: &[u8]) -> Result<UndoRecord, DecodeError> {
+pub(super) fn decode(bytes: &[u8]) -> Result<(UndoRecord, Environment), DecodeError> {
     let damaged = DecodeError::Damaged;
     let version = *bytes.first().ok_or(damaged("it is empty"))?;
-    if !matches!(version, PLACES | MOVES | LABELS | ORPHANS | ADOPTERS | COUNTERS | LARGE_OBJECTS | TIME_ZONE)
-    {
+    if !matches!(version, PLACES..=LABELS | ORPHANS..=ENVIRONMENT) {
         return Err(DecodeError::Version(version));
     }
     let header = bytes.get(..HEADER).ok_or(damaged("it is truncated"))?;
@@ -160,8 +171,8 @@ pub(super) fn decode(bytes: &[u8]) -> Result<UndoRecord, DecodeError> {
     if body.len() != length || crc32fast::hash(&body) != checksum {
         return Err(damaged("checksum mismatch"));
     }
-    let record = Reader(&body).record(version).ok_or(damaged("malformed body"))?;
-    consistent(&record).then_some(record).ok_or(damaged("inconsistent body"))
+    let (record, environment) = Reader(&body).record(version).ok_or(damaged("malformed body"))?;
+    consistent(&record).then_some((record, environment)).ok_or(damaged("inconsistent body"))
 }
 
 /// Whether every index is in range and every row has its table's columns.
@@ -229,7 +240,7 @@ impl Writer {
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    fn record(mut self, version: u8) -> Option<UndoRecord> {
+    fn record(mut self, version: u8) -> Option<(UndoRecord, Environment)> {
         let moves = version >= MOVES;
         let tables = self.list(|r| {
             Some(Arc::new(Shape {
@@ -257,15 +268,22 @@ impl<'a> Reader<'a> {
         let counters = if version >= COUNTERS { self.list(Self::counters)? } else { Vec::new() };
         let large_objects = if version >= LARGE_OBJECTS { self.list(Self::number)? } else { Vec::new() };
         let time_zone = if version >= TIME_ZONE { Some(self.text()?) } else { None };
-        self.0.is_empty().then_some(UndoRecord {
-            tables,
-            rows,
-            changes,
-            orphans,
-            counters,
-            large_objects,
-            time_zone,
-        })
+        let time_zone = time_zone.filter(|zone| version == TIME_ZONE || !zone.is_empty());
+        let environment = if version >= ENVIRONMENT { self.environment()? } else { Environment::default() };
+        let record = UndoRecord { tables, rows, changes, orphans, counters, large_objects, time_zone };
+        self.0.is_empty().then_some((record, environment))
+    }
+
+    fn environment(&mut self) -> Option<Environment> {
+        let settings = self.list(|r| Some((r.text()?, r.text()?)))?.into_iter().collect();
+        let computed = self.list(|r| Some((r.digest()?, r.digest()?)))?.into_iter().collect();
+        Some(Environment { settings, computed })
+    }
+
+    fn digest(&mut self) -> Option<u64> {
+        let (digest, rest) = self.0.split_first_chunk::<8>()?;
+        self.0 = rest;
+        Some(u64::from_le_bytes(*digest))
     }
 
     fn counters(&mut self) -> Option<CounterTable> {

@@ -234,6 +234,20 @@ fn the_golden_sample_of_version_9_is_still_read() {
     assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
 }
 
+/// Stored in databases since version 10, for records with an environment.
+const GOLDEN_V10: &str = "0a00c90000002d7fc70b010000000400000073686f70040000006974656d020000000200000069640100000000040000006e6f74650507000000757466386d623401000000000000000100000000000000010000000100000037020000006b370100000037010200000001010000003701030000006e657701000000000000000102000000010100000037000000000000000000000000000000000000010000000900000074696d655f7a6f6e650d0000004575726f70652f4265726c696e0100000007000000000000000900000000000000";
+
+#[test]
+fn the_golden_sample_of_version_10_is_still_read() {
+    let environment = super::Environment {
+        settings: [("time_zone".into(), "Europe/Berlin".into())].into(),
+        computed: [(7, 9)].into(),
+    };
+    let stored = golden().encode_with(&environment);
+    assert_eq!(const_hex::encode(&stored), GOLDEN_V10);
+    assert_eq!(UndoRecord::decode_with_environment(&stored), Ok((golden(), environment)));
+}
+
 #[test]
 fn a_move_to_nowhere_is_damage() {
     for (to, before) in [(0, true), (2, true), (1, false)] {

@@ -35,6 +35,8 @@ pub struct Coverage {
     pub gaps: Vec<Gap>,
     /// MySQL: the triggers that refuse only some rows or forms of a write.
     pub conditional_triggers: Vec<ConditionalTrigger>,
+    /// The tables whose own expressions depend on the session, and so refuse some writes.
+    pub conditional_tables: Vec<ConditionalTable>,
     /// The tables that `exclude_tables` covers.
     pub excluded: Vec<String>,
     /// Its entries that name no table.
@@ -127,6 +129,34 @@ pub struct ConditionalTrigger {
     pub trigger: String,
     /// The writes that are refused.
     pub refuses: &'static str,
+}
+
+/// A table that accepts ordinary writes, but whose generated columns, indexes, CHECKs or domains may refuse others.
+#[derive(Debug, Serialize)]
+pub struct ConditionalTable {
+    /// `schema.table`
+    pub table: String,
+    pub reason: String,
+    pub fix: &'static str,
+}
+
+impl ConditionalTable {
+    fn of(entry: &Entry) -> Self {
+        let table = entry.name.clone();
+        let names = Vec::from_iter(entry.mysql.zoned.iter().map(|expression| expression.name.as_str()));
+        if names.is_empty() {
+            let reason = "its expressions may depend on the time, on settings or on search_path. A write is refused if they reject \
+                or change its old row. A CHECK that expires between a write and its undo blocks the rollback";
+            let fix = "Use only CHECKs that stay true, write the table in one time zone, and give its functions their own search_path";
+            return Self { table, reason: reason.to_owned(), fix };
+        }
+        let reason = format!(
+            "{} may depend on the time zone. A write is refused if its old row comes from another zone, or if it has a time in the \
+             hour that occurs twice and no fixed offset fits",
+            names.join(", ")
+        );
+        Self { table, reason, fix: "Write the table in one time zone, or compute from DATETIME columns" }
+    }
 }
 
 /// A column that should be declared.
@@ -243,6 +273,12 @@ pub async fn examine(
             .values()
             .filter(needs_capture)
             .flat_map(|entry| catalog.conditional_triggers(entry))
+            .collect(),
+        conditional_tables: catalog
+            .by_name
+            .values()
+            .filter(|entry| entry.depends_on_session() && entry.table.is_ok() && !rules.excludes(&entry.name))
+            .map(|entry| ConditionalTable::of(entry))
             .collect(),
         gaps: catalog.by_name.values().filter(needs_capture).flat_map(|entry| catalog.gaps(entry)).collect(),
         excluded: names().filter(|name| is_listed(name)).map(|name| (*name).to_owned()).collect(),

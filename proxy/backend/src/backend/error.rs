@@ -9,9 +9,9 @@ const MYSQL_UNAVAILABLE: [u16; 2] = [1040, 1053];
 /// Too many connections, a shutdown, a crash, and a start in progress.
 const POSTGRES_UNAVAILABLE: [&str; 4] = ["53300", "57P01", "57P02", "57P03"];
 /// Server errors that the data causes, directly or in a trigger, so that a retry cannot help.
-const MYSQL_DATA_ERRORS: [u16; 26] = [
-    1022, 1048, 1054, 1062, 1146, 1172, 1216, 1217, 1242, 1264, 1265, 1292, 1305, 1339, 1364, 1365, 1366,
-    1406, 1451, 1452, 1526, 1643, 1644, 3643, 3819, 4025,
+const MYSQL_DATA_ERRORS: [u16; 27] = [
+    1022, 1048, 1054, 1062, 1146, 1172, 1216, 1217, 1242, 1264, 1265, 1292, 1298, 1305, 1339, 1364, 1365,
+    1366, 1406, 1451, 1452, 1526, 1643, 1644, 3643, 3819, 4025,
 ];
 /// The SQLSTATE class of a SIGNAL, which may choose any error code.
 const MYSQL_SIGNAL_CLASS: &str = "45";
@@ -169,6 +169,12 @@ impl BackendError {
             }
             _ => self,
         }
+    }
+
+    /// PostgreSQL: the CHECK of a table or domain has rejected a value.
+    pub(super) fn is_check_violation(&self) -> bool {
+        let violation = Some(&tokio_postgres::error::SqlState::CHECK_VIOLATION);
+        matches!(self, Self::Database { source: Cause::Postgres(error), .. } if error.code() == violation)
     }
 
     /// PostgreSQL: a lock wait timed out.

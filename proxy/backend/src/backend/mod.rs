@@ -34,9 +34,11 @@ mod shared_query;
 mod table_rights;
 
 pub use accounts::examine_accounts;
+pub use catalog::column_limits::ColumnLimits;
 pub use catalog::counters::DeclaredCounters;
 pub use catalog::entry::{Entry, MySqlEntry, Neighborhood, Reach, Reference, Tables};
 pub(crate) use catalog::entry::{ForeignKeys, KeyedRows, Parent, RowSecurity};
+pub use catalog::expressions::{COPIED_SETTINGS, TIME_ZONE};
 pub use catalog::schema_version::Version;
 pub(crate) use catalog::triggers::Trigger;
 pub use catalog::triggers::{CONVERT, Firing};
@@ -45,7 +47,7 @@ pub use error::{BackendError, Cause};
 pub use finding::Finding;
 pub use grant::Grant;
 pub use hold::Hold;
-pub use mysql::{Login, MySql, OWN_TIME_ZONE, Visibility};
+pub use mysql::{Login, MySql, OWN_TIME_ZONE, Visibility, WrittenTable};
 pub(crate) use own_tables::Writability;
 pub use own_tables::{Stored, UNDO_LOG};
 #[cfg(test)]

@@ -35,6 +35,7 @@ pub(super) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
         let entry = backend.entry_for_batched_undo(&shape.schema, &shape.name).await.ok()??;
         let table = entry.restorable().ok()?;
         if entry.postgres.has_triggers
+            || entry.depends_on_session()
             || table.is_keyless()
             || Shape::of(table) != **shape
             || !(entry.cascades.is_empty() || keeps_keys(record, at, table))

@@ -3,6 +3,7 @@
 
 mod batched;
 mod copies;
+mod environment;
 mod forget;
 mod guard;
 mod in_flight;

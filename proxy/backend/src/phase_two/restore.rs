@@ -12,7 +12,7 @@ use crate::backend::{Backend, BackendError, Entry, Tx};
 use atone_protocol::failpoint;
 use atone_proxy_base::boxed::boxed;
 use atone_undo_log::{
-    record::{Dropped, UndoRecord},
+    record::{Dropped, Environment, UndoRecord},
     reverse::{Verdict, as_found, force, reverse},
     table::{Row, Table},
 };
@@ -103,11 +103,20 @@ async fn attempt(
         return Ok(true);
     }
     if mode != Mode::Keep {
-        let record = signer.decode(tx.parts(xid, branch).await?).map_err(Stop::Blocked)?;
-        if may_batch && let Some(entries) = batched::entries(backend, &record).await {
+        let (record, environment) =
+            signer.decode_with_environment(tx.parts(xid, branch).await?).map_err(Stop::Blocked)?;
+        if !environment.is_empty() {
+            tx.adopt(&environment).await?;
+        } else if may_batch && let Some(entries) = batched::entries(backend, &record).await {
             return Ok(batched::undo(tx, signer, record, (&entries, backend.counters())).await?);
         }
-        Box::pin(Undo { tx, unchecked: BTreeSet::new() }.run(record, backend, mode == Mode::Forced)).await?;
+        Box::pin(Undo { tx, unchecked: BTreeSet::new() }.run(
+            record,
+            &environment,
+            backend,
+            mode == Mode::Forced,
+        ))
+        .await?;
     }
     tx.mark_undone(xid, branch).await?;
     Ok(true)
@@ -157,10 +166,19 @@ pub(super) struct Undo<'a> {
 }
 
 impl Undo<'_> {
-    async fn run(&mut self, mut record: UndoRecord, backend: &Backend, forced: bool) -> Result<(), Stop> {
+    async fn run(
+        &mut self,
+        mut record: UndoRecord,
+        environment: &Environment,
+        backend: &Backend,
+        forced: bool,
+    ) -> Result<(), Stop> {
         let dropped = if forced { Dropped::Skip } else { Dropped::Refuse };
         let entries = self.entries(&mut record, dropped).await?;
         let tables: Vec<Table> = entries.iter().filter_map(|e| e.table.as_ref().ok().cloned()).collect();
+        if environment.is_empty() {
+            self.assume_time_zone(&entries, forced).await?;
+        }
         let begun = Instant::now();
         let current = self.current(&record, &entries).await?;
         if begun.elapsed() > RECHECK_AFTER {
@@ -206,6 +224,9 @@ impl Undo<'_> {
                         "rows of {name} do not match their before images after the undo"
                     )));
                 }
+            }
+            if !forced {
+                self.check_computed_values(&record, &entries, environment).await?;
             }
             self.check_references(&record, &entries).await?;
             self.check_deferrable_keys(&record, &entries).await?;

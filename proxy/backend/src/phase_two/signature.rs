@@ -5,7 +5,7 @@
 //! the resource name and that record. Its key is kept by the coordinator, with the branch.
 
 use atone_protocol::{BranchId, UndoKey, Xid};
-use atone_undo_log::record::UndoRecord;
+use atone_undo_log::record::{Environment, UndoRecord};
 use aws_lc_rs::{constant_time, hmac};
 
 const VERSION: u8 = 4;
@@ -54,12 +54,20 @@ impl Signer<'_> {
 
     /// Joins, verifies and decodes the parts of a record, each with the expected part count, or describes the damage.
     pub fn decode(&self, parts: Vec<(u16, Vec<u8>)>) -> Result<UndoRecord, String> {
+        self.decode_with_environment(parts).map(|(record, _)| record)
+    }
+
+    /// Like [`Self::decode`], for an undo.
+    pub(super) fn decode_with_environment(
+        &self,
+        parts: Vec<(u16, Vec<u8>)>,
+    ) -> Result<(UndoRecord, Environment), String> {
         let expected = parts.first().map_or(0, |p| usize::from(p.0));
         if parts.len() != expected {
             return Err(format!("the undo record has {} of {expected} parts", parts.len()));
         }
         let bytes: Vec<u8> = Vec::from_iter(parts.into_iter().map(|(_, bytes)| bytes)).concat();
-        UndoRecord::decode(self.verify(&bytes)?).map_err(|e| e.to_string())
+        UndoRecord::decode_with_environment(self.verify(&bytes)?).map_err(|e| e.to_string())
     }
 
     fn tag(&self, key: UndoKey, record: &[u8]) -> hmac::Tag {

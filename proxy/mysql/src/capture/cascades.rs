@@ -73,15 +73,16 @@ pub async fn watch_with_children(
                 return Err(refused(&entry.name, &why));
             }
             let child = child.ok_or_else(altered)?;
-            if let Some(why) = link
-                .mysql
-                .trigger_refusal(&child, &Firing::of_cascade(passed_on.deletes), &link.resource.rules)
-                .await?
+            first_queries(link, &[&child], false, &[]).await?;
+            let rows = lock_children(&mut link.server, &child, key, &values).await?;
+            if !rows.is_empty()
+                && let Some(why) = link
+                    .mysql
+                    .trigger_refusal(&child, &Firing::of_cascade(passed_on.deletes), &link.resource.rules)
+                    .await?
             {
                 return Err(refused(&entry.name, &key.unprotected(&why)));
             }
-            first_queries(link, &[&child], false, &[]).await?;
-            let rows = lock_children(&mut link.server, &child, key, &values).await?;
             let at = watch.table(&child);
             watch.0[at].add(&rows, &passed_on, effect.columns.is_empty());
             watch.0[at].cascaded.extend(rows.iter().map(|row| row.key.bytes.clone()));

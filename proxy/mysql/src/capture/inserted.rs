@@ -52,7 +52,8 @@ pub async fn capture_inserted(
     let evaluated = evaluate(link, job, given).await?;
     let whole_rows = if given.has_whole_rows { images_of(table, &evaluated) } else { None };
     let generated = &plan.entry.mysql.generated;
-    let probes = Probes { table, generated, given, rows: given.values(plan, table, evaluated) };
+    let limits = &plan.entry.mysql.limits;
+    let probes = Probes { table, generated, limits, given, rows: given.values(plan, table, evaluated) };
     refuse_too_large(&link.resource, branch, probes.rows.len(), 0)?;
     let mut watch = Watch::default();
     let mut hits = Vec::new();

@@ -51,6 +51,9 @@ pub async fn capture_and_run(link: &mut Link, branch: &mut Branch, job: Job<'_>)
         let table = branch.table(entry);
         branch.assumed_columns.extend(job.plan.assumes_columns().then_some(table));
     }
+    if !branch.write_zones.contains(&job.settings.time_zone) {
+        branch.write_zones.push(job.settings.time_zone.clone());
+    }
     if job.plan.write.verb == Verb::Update && !link.mysql.is_mariadb() {
         link.server.found.will_be_replaced();
     }

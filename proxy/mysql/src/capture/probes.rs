@@ -5,12 +5,12 @@ use crate::{
     link::{Link, TextRow},
     plan::{GivenValues, RowLiterals},
 };
-use atone_proxy_backend::Visibility;
+use atone_proxy_backend::{ColumnLimits, Visibility};
 use atone_undo_log::{
     mysql::capture::{self, probe},
-    table::{Captured, Table},
+    table::{Captured, KeyPart, Table},
 };
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 /// The cost of a probe is quadratic in its values.
 const VALUES_PER_PROBE: usize = 100;
@@ -38,6 +38,8 @@ pub struct Probes<'a> {
     pub table: &'a Table,
     /// The generated columns of the table.
     pub generated: &'a [(String, String)],
+    /// By the column's name in lower case.
+    pub limits: &'a BTreeMap<String, ColumnLimits>,
     pub given: &'a GivenValues,
     pub rows: Vec<RowLiterals>,
 }
@@ -63,7 +65,16 @@ impl Probes<'_> {
     }
 
     fn value(&self, (key, row): UniqueValue) -> Option<Vec<String>> {
-        self.given.of_key(&self.given.keys[key], &self.rows[row])
+        let key = &self.given.keys[key];
+        // Outside strict mode, and with IGNORE, the server cuts a value before it looks for a duplicate.
+        let stored = |(literal, part): (String, &KeyPart)| match self
+            .limits
+            .get(&self.table.columns[part.column].name.to_lowercase())
+        {
+            Some(limits) => limits.cut(literal),
+            None => literal,
+        };
+        Some(self.given.of_key(key, &self.rows[row])?.into_iter().zip(&key.parts).map(stored).collect())
     }
 }
 

@@ -13,6 +13,7 @@ pub mod own_writes;
 mod phase_one;
 mod prepared_rows;
 mod read;
+mod restorable;
 mod triggers;
 mod uncaptured;
 mod write;

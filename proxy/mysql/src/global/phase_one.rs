@@ -1,6 +1,6 @@
 //! The MySQL steps of phase one: read the after images, then insert the undo record and commit or prepare.
 
-use super::triggers;
+use super::restorable::{check_restorable, may_be_refused};
 use crate::{
     capture::{read_after_images, recapture},
     link::{QueryResult, ServerConnection},
@@ -34,7 +34,7 @@ impl Local for LocalTransaction<'_> {
         branch.unread(None).next().is_none()
             && !branch.may_change_references
             // Only a branch that is not registered yet can become an XA branch after a refusal.
- && !triggers::has_row_checks(branch)
+            && !may_be_refused(branch)
             && (0..branch.tables.len())
                 .all(|t| branch.description(t).is_some_and(|t| t.has_no_other_unique()))
     }
@@ -44,9 +44,7 @@ impl Local for LocalTransaction<'_> {
             Some(after) => after,
             None => read_after_images(self.server, branch, true).await?,
         };
-        if triggers::with_triggers(branch).next().is_some() {
-            Box::pin(triggers::prepare_undo(self.server, self.mysql, branch)).await?;
-        }
+        check_restorable(self.server, self.mysql, branch, &after).await?;
         let relinked = branch.relinked_rows(&after);
         let rows: Vec<_> = relinked.iter().map(|(table, row)| (&*branch.tables[*table], &row.row)).collect();
         let orphans = self.mysql.orphans(&rows).await.map_err(CommitError::Backend)?;

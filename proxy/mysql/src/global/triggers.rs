@@ -3,7 +3,7 @@
 
 use crate::link::{QueryResult, ServerConnection};
 use atone_proxy_backend::{CONVERT, Entry, Firing, MySql, OWN_TIME_ZONE};
-use atone_proxy_txn::{Branch, Change, CommitError};
+use atone_proxy_txn::{AfterImages, Branch, Change, CommitError};
 use atone_undo_log::{
     mysql::{analyze::Verb, capture::ALL_ROWS},
     table::Row,
@@ -13,7 +13,9 @@ const VERBS: [Verb; 3] = [Verb::Insert, Verb::Update, Verb::Delete];
 
 /// Whether the branch may be refused for what a trigger would do to its rows.
 pub fn has_row_checks(branch: &Branch) -> bool {
-    with_triggers(branch).any(|(_, entry)| VERBS.iter().any(|verb| !entry.row_checks(*verb).is_empty()))
+    with_triggers(branch).any(|(_, entry)| {
+        !entry.locating_columns().is_empty() || VERBS.iter().any(|verb| !entry.row_checks(*verb).is_empty())
+    })
 }
 
 /// The branch's tables that have triggers, with their indexes.
@@ -21,12 +23,14 @@ pub fn with_triggers(branch: &Branch) -> impl Iterator<Item = (usize, &Entry)> {
     branch.tables.iter().map(|entry| &**entry).enumerate().filter(|(_, entry)| !entry.triggers.is_empty())
 }
 
-/// Runs both steps. The branch's inserted rows must have been read.
+/// Runs all of these steps. The branch's inserted rows must have been read.
 pub async fn prepare_undo(
     server: &mut ServerConnection,
     mysql: &MySql,
     branch: &mut Branch,
+    after: &AfterImages,
 ) -> Result<(), CommitError> {
+    check_locating_columns(branch, after)?;
     let undo_fires_trigger = with_triggers(branch).any(|(at, entry)| {
         let written = VERBS.into_iter().filter(|verb| !rows_written(branch, at, *verb).is_empty());
         let mut events = written.flat_map(|verb| Firing::of(verb, entry).by_undo);
@@ -41,8 +45,41 @@ pub async fn prepare_undo(
     check_rows(mysql, branch).await
 }
 
-/// Fails with `Unrestorable` if a trigger would change a before image. It sends nothing on the session's connection.
-pub async fn check_rows(mysql: &MySql, branch: &Branch) -> Result<(), CommitError> {
+/// Fails with `Unrestorable` if an UPDATE has changed a column by which a trigger finds its row of a copy or sum.
+fn check_locating_columns(branch: &Branch, after: &AfterImages) -> Result<(), CommitError> {
+    for (at, entry) in with_triggers(branch) {
+        for (trigger, name) in entry.locating_columns() {
+            let column = branch.description(at).and_then(|table| table.column(&name));
+            // Walk back through the changes. The result of an UPDATE is the next before image of its row, or its after image.
+            let mut later = std::collections::HashMap::new();
+            for change in branch.changes.iter().rev().filter(|change| change.table() == at) {
+                let Some(old) = change.before_image() else { continue };
+                let next =
+                    later.insert(&old.key.bytes, old).or_else(|| after.get(&(at, old.key.bytes.clone())));
+                let new = match change {
+                    Change::Updated(..) => next,
+                    Change::Moved(_, _, to) => Some(to),
+                    Change::Deleted(..)
+                    | Change::Resolved(..)
+                    | Change::Inserted(..)
+                    | Change::Left { .. }
+                    | Change::Locked { .. } => continue,
+                };
+                if column.zip(new).is_none_or(|(column, new)| old.row.0[column] != new.row.0[column]) {
+                    let why = format!(
+                        "its trigger {trigger} finds a row of another table by {name}, so the undo of a change of {name} would \
+                         reach another row. Let the trigger handle both OLD.{name} and NEW.{name}, or set mode = \"auto\""
+                    );
+                    return Err(CommitError::Unrestorable(entry.name.clone(), why));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fails with `Unrestorable` if a trigger would change a before image.
+async fn check_rows(mysql: &MySql, branch: &Branch) -> Result<(), CommitError> {
     for (at, entry) in with_triggers(branch) {
         let Ok(table) = &entry.table else { continue };
         for verb in VERBS {

@@ -6,13 +6,13 @@ use super::{
     commit::{check_empty, commit_branch},
     failure::{is_temporary_join, no_table, refuse_unknown, relay_temporary_write, stop_write},
     prepared_rows::refuse_indirect_reads,
-    triggers,
+    restorable::{check_restorable, may_be_refused},
     uncaptured::{run_uncaptured, runs_uncaptured},
 };
 use crate::{
     capture::{
-        Attempt, Job, Ran, WriteError, capture_and_run, save_diagnostics, send_autocommit_reply,
-        send_write_reply,
+        Attempt, Job, Ran, WriteError, capture_and_run, read_after_images, save_diagnostics,
+        send_autocommit_reply, send_write_reply,
     },
     isolation::{AfterRun, Rerun, check_duplicate, check_missed_rows, check_skipped_duplicates},
     link::{COMMIT, Check, End, Link},
@@ -101,16 +101,14 @@ pub async fn write_in_global(
         }
     }
 
-    // An autocommit write is in no XA transaction, so phase one would be too late to prepare it. Phase one repeats this check, and
-    // reports its other errors.
+    // An autocommit write is in no XA transaction, so phase one would be too late to prepare it.
     if may_repeat
-        && ran.is_ok()
         && link.resource.backend.mode().may_prepare()
-        && triggers::has_row_checks(&branch)
-        && let Err(CommitError::Unrestorable(table, why)) =
-            Box::pin(triggers::check_rows(&link.mysql, &branch)).await
+        && may_be_refused(&branch)
+        && let Ok(done) = &mut ran
+        && let Err(error) = Box::pin(check_before_phase_one(link, &mut branch, done)).await
     {
-        ran = Err(WriteError::Refused(ClientError::table(&table, &why)));
+        ran = Err(error);
     }
 
     // Reply, or run it without capture if it has turned out too large or otherwise unsuitable for that.
@@ -122,6 +120,27 @@ pub async fn write_in_global(
         return Box::pin(run_uncaptured(link, tx, statement)).await.map(|()| Attempt::Answered);
     }
     finish_write(link, tx, branch, ran, opened_before, autocommit, may_repeat.then_some(rerun)).await
+}
+
+/// Refuses an autocommit write whose undo would not be exact.
+async fn check_before_phase_one(
+    link: &mut Link,
+    branch: &mut Branch,
+    ran: &mut Ran,
+) -> Result<(), WriteError> {
+    if ran.diagnostics.is_none() {
+        ran.diagnostics = Some(save_diagnostics(&mut link.server, ran).await?);
+    }
+    let after = match branch.mysql.after.take() {
+        Some(after) => after,
+        None => read_after_images(&mut link.server, branch, true).await?,
+    };
+    let checked = check_restorable(&mut link.server, &link.mysql, branch, &after).await;
+    branch.mysql.after = Some(after);
+    if let Err(CommitError::Unrestorable(table, why)) = &checked {
+        return Err(WriteError::Refused(ClientError::table(table, why)));
+    }
+    Ok(checked?)
 }
 
 /// Enlists the tables that a global write may change. Register would have to wait for unchecked writes that wait for its rows.

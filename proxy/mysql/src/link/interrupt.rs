@@ -2,10 +2,14 @@
 //!
 //! The database cannot see a deadlock that runs through a global lock. The proxy's monitor can, and ends it with KILL QUERY.
 //! The victim's client must then get a deadlock error, and a late KILL QUERY must not hit its next statement.
+//!
+//! A statement that MariaDB fails because of another transaction's undo gets the same error, which applications retry.
 
-use crate::error::{self, INTERRUPTED};
+use crate::error::{self, CHANGED_SINCE_SNAPSHOT, INTERRUPTED};
+use atone_protocol::view::Moment;
 use atone_proxy_txn::{
-    ClientError, ServerError, WriteLog, isolation::interrupt::InterruptGate, xa::PreparedWait,
+    ClientError, ServerError, WriteLog, isolation::interrupt::InterruptGate, resource::Resource,
+    xa::PreparedWait,
 };
 use bytes::Bytes;
 use std::sync::Arc;
@@ -18,6 +22,8 @@ pub struct Interrupts {
     prepared_wait: Option<Arc<PreparedWait>>,
     /// The client's error, if the statement was interrupted as a deadlock victim.
     deadlock: Option<ClientError>,
+    /// The session's database, and a moment before the snapshot of its transaction.
+    snapshot: Option<(Arc<Resource>, Moment)>,
 }
 
 impl Interrupts {
@@ -30,8 +36,14 @@ impl Interrupts {
         (self.gate, self.prepared_wait) = (Some(gate), prepared_wait);
     }
 
-    pub(super) fn are_possible(&self) -> bool {
-        self.gate.is_some()
+    /// The snapshot of the next statement is from after this moment.
+    pub fn snapshot_follows(&mut self, resource: &Arc<Resource>, mark: Moment) {
+        self.snapshot.get_or_insert_with(|| (resource.clone(), mark)).1 = mark;
+    }
+
+    /// Whether [`Self::translate_error`] may replace an error with this number.
+    pub(super) fn may_translate(&self, code: u16) -> bool {
+        code == INTERRUPTED && self.gate.is_some() || code == CHANGED_SINCE_SNAPSHOT
     }
 
     pub fn is_victim(&self) -> bool {
@@ -53,7 +65,19 @@ impl Interrupts {
             write_log.failed(failure);
             return ServerError { code: error::code(failure), payload: error::payload(failure).into() };
         }
-        ServerError { code, payload }
+        let error = ServerError { code, payload };
+        if code == CHANGED_SINCE_SNAPSHOT
+            && let Some((resource, since)) = &self.snapshot
+            && let Some(table) = error.message().split('\'').nth(1)
+            && Box::pin(resource.undecided.may_have_undone_table(table, *since)).await
+        {
+            let failure = error::rolled_back(&format!("rows of {table} were undone after its snapshot"));
+            if let Some((_, write_log)) = &self.gate {
+                write_log.failed(&failure);
+            }
+            return ServerError { code: error::code(&failure), payload: error::payload(&failure).into() };
+        }
+        error
     }
 
     /// Ends the period. Returns whether an interrupt may have missed the statement.

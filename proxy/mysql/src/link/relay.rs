@@ -8,7 +8,7 @@ use super::{
     server::ServerConnection,
     state::outside,
 };
-use crate::error::{INTERRUPTED, malformed};
+use crate::error::malformed;
 use atone_proxy_base::{
     net::{Packet, Packets},
     wire::mysql::{
@@ -171,7 +171,7 @@ async fn reply(client: &mut Packets, server: &mut ServerConnection, expect: Expe
     loop {
         match tracker.advance(server.packets.arrived()) {
             Progress::End(count) => {
-                if tracker.outcome.error == Some(INTERRUPTED) && server.interrupts.are_possible() {
+                if tracker.outcome.error.is_some_and(|code| server.interrupts.may_translate(code)) {
                     server.packets.pass_on(tracker.last, client).await?;
                     let end = end(server, &mut tracker).await?;
                     client.send(&end.payload, end.sequence).await?;

@@ -156,6 +156,7 @@ impl Session {
             }
         }
         self.reads.note_mark(link, &mut tx.snapshot_mark).await;
+        link.server.interrupts.snapshot_follows(&link.resource, tx.snapshot_mark);
         if !self.reads.are_checked() {
             return Ok(None);
         }

@@ -25,6 +25,8 @@ pub struct Settings {
     /// The lexer mode.
     pub(crate) mode: SqlMode,
     pub(crate) sql_mode: String,
+    /// It is not part of the fingerprint, so predicted settings may have another.
+    pub(crate) time_zone: Arc<str>,
     pub(crate) no_auto_value_on_zero: bool,
     pub(crate) foreign_key_checks: bool,
     /// By `completion_type`, a plain COMMIT neither begins the next transaction nor closes the connection.
@@ -66,11 +68,11 @@ pub const SETTINGS_QUERY: &str = "SELECT CAST(@@sql_mode AS BINARY), CAST(@@char
     CAST(@@character_set_connection AS BINARY), CAST(@@auto_increment_increment AS BINARY), CAST(@@max_allowed_packet AS BINARY), \
     CAST(@@sql_select_limit AS BINARY), CAST(CURRENT_USER() AS BINARY), CAST(DATABASE() AS BINARY), \
     CAST(@atone_lock_wait_ms AS BINARY), CAST(@@character_set_results AS BINARY), CAST(@@foreign_key_checks + 0 AS BINARY), \
-    CAST(@@completion_type AS BINARY)";
+    CAST(@@completion_type AS BINARY), CAST(@@time_zone AS BINARY)";
 
 impl Settings {
     /// The number of columns of [`SETTINGS_QUERY`].
-    pub(crate) const COLUMNS: usize = 12;
+    pub(crate) const COLUMNS: usize = 13;
 
     /// All values in one string, as the server computes it for comparison.
     pub(crate) fn fingerprint(&self) -> Vec<u8> {
@@ -129,6 +131,7 @@ impl Settings {
         Ok(Self {
             lowercase_schema: schema.as_ref().map(|schema| schema.to_lowercase()),
             plan_context,
+            time_zone: text(12).unwrap_or_default().into(),
             commits_plainly: text(11).as_deref() == Some("NO_CHAIN"),
             mode: SqlMode {
                 ansi_quotes: has("ANSI_QUOTES"),

@@ -108,6 +108,9 @@ impl<'a> Rewritten<'a> {
         if !link.uses_utf8() {
             return Err(error::unprotected("a session whose client_encoding is not UTF8"));
         }
+        if reads == 0 {
+            link.settings.global_write_queued();
+        }
         enlist_targets(&link.resource, &txn.targets, statement).await;
         let predicted = predicted_table(link, txn, statement).await;
         let writes_nothing_else =
@@ -196,6 +199,7 @@ impl<'a> Rewritten<'a> {
     /// Queues its Parse, unless it is prepared already.
     fn parse(&self, link: &mut Link) -> Prepared {
         let Execution { statement, bind, .. } = self.execution;
+        link.drop_outdated_statements();
         let own = &mut link.statements.own;
         let prepared = match self.lifetime {
             Lifetime::Query => return self.parse_query(link),

@@ -3,8 +3,8 @@
 //! RETURNING has given the after images, and from PostgreSQL 18 on the before images too.
 
 use super::{
-    behind_ddl::before_images, cascades::follow_cascades, evidence::Evidence, key_changes,
-    large_objects::created_large_objects, restorable::check_restorable, search::search_tables,
+    behind_ddl::before_images, cascades::follow_cascades, environment::read_environment, evidence::Evidence,
+    key_changes, large_objects::created_large_objects, restorable::check_restorable, search::search_tables,
 };
 use crate::{catalog::backend_of, link::Link};
 use atone_proxy_backend::Postgres;
@@ -52,6 +52,7 @@ pub async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterIm
     if !branch.postgres.uncaptured.is_empty() {
         Box::pin(search_tables(link, branch, &mut after, evidence, true)).await?;
     }
+    read_environment(link, branch).await?;
     check_restorable(backend, branch, &after).await?;
     Ok(after)
 }

@@ -11,6 +11,7 @@
 mod behind_ddl;
 mod branch;
 mod cascades;
+mod environment;
 mod evidence;
 mod finish;
 mod images;
@@ -49,6 +50,7 @@ pub async fn commit_writes(
         Some(xid) => commit_branch(link, txn, xid, branch, commit).await?,
         None => commit_checked(link, txn, branch, commit).await?,
     };
+    link.settings.transaction_ended();
     txn.reservations.release();
     txn.writes.counters.forget();
     txn.writes.named = Default::default();

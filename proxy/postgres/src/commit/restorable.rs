@@ -1,6 +1,7 @@
 //! Checks before the local commit that the server will accept the before images again.
 //!
-//! An old row may violate a constraint that was added with NOT VALID, or loaded with checks off.
+//! An old row may violate a constraint that was added with NOT VALID, or loaded with checks off. A CHECK may have expired, and the
+//! table's code may need something of the writer's session that the undo does not have.
 
 use atone_proxy_backend::{BackendError, Entry, Postgres};
 use atone_proxy_txn::{AfterImages, Branch, Change, CommitError};
@@ -20,17 +21,32 @@ pub async fn check_restorable(
     for (at, entry) in branch.tables.iter().enumerate() {
         let refused = |why: String| Err(CommitError::Unrestorable(entry.name.clone(), why));
         let rows = restored(branch, after, at);
-        if rows.is_empty() {
-            continue;
-        }
-        if entry.postgres.layout.as_ref().is_some_and(|layout| layout.unvalidated) {
+        if !rows.is_empty() && entry.postgres.layout.as_ref().is_some_and(|layout| layout.unvalidated) {
             let images: Vec<_> =
                 rows.iter().map(|(before, after)| (&before.row, after.map(|row| &row.row))).collect();
-            if let Some(constraint) = backend.violated(entry, &images).await.map_err(CommitError::Backend)? {
+            if let Some(constraint) =
+                backend.violated(entry, &images, &branch.environment).await.map_err(CommitError::Backend)?
+            {
                 return refused(format!(
                     "an old row violates the NOT VALID constraint {constraint}; correct it outside a global transaction"
                 ));
             }
+        }
+        if entry.depends_on_session() {
+            // The undo passes through every version of a row, also of one that the branch has inserted.
+            let own = branch.changes.iter().filter(|change| change.table() == at);
+            let images = Vec::from_iter(own.filter_map(Change::before_image).map(|image| &image.row));
+            if !images.is_empty()
+                && let Some(why) = backend
+                    .unrestorable(entry, &images, &branch.environment)
+                    .await
+                    .map_err(CommitError::Backend)?
+            {
+                return refused(why);
+            }
+        }
+        if rows.is_empty() {
+            continue;
         }
         for (row, parent) in find_orphans(backend, branch, entry, &rows).await? {
             if entry.suppressible_foreign_keys.is_none() {

@@ -83,6 +83,7 @@ pub fn open_write(link: &mut Link, execution: &Execution, tables: Vec<Version>) 
     if !is_candidate || !is_prepared_anew(link, statement, &bind.statement) || !has_one_plan() {
         return;
     }
+    link.drop_outdated_statements();
     let prepared = link.statements.own.reused(statement, Form::Unchanged(tables));
     link.close_stale_statements();
     if prepared.is_new {
@@ -128,6 +129,7 @@ impl StandIn {
         }
         let columns = statement.plan.listed_columns()?;
 
+        link.drop_outdated_statements();
         let kept = link.statements.own.take(statement.body(), &statement.types, None);
         link.close_stale_statements();
         link.pipeline.describe_statement(&String::from_utf8_lossy(&bind.statement), ReplyAction::Withhold);

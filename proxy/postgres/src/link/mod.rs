@@ -224,7 +224,9 @@ impl Link {
         self.settings.synchronized();
         if !self.block.is_open() {
             self.portals.transaction_ended();
+            self.settings.transaction_ended();
         }
+        self.drop_outdated_statements();
         self.statements.synchronized(|name| self.portals.all().any(|(_, bind)| bind.statement == name));
     }
 
@@ -338,6 +340,13 @@ impl Link {
         self.pipeline.bind_as(PORTAL, &prepared.name, &bind, 0, ReplyAction::Drop);
         self.pipeline.execute(PORTAL, 0, action);
         self.pipeline.close(b'P', PORTAL);
+    }
+
+    /// Stops using the statements that are kept by their text, if a new table, function or type may hide one that they name. The server
+    /// does not notice that by itself.
+    pub fn drop_outdated_statements(&mut self) {
+        let backend = crate::catalog::backend_of(&self.resource);
+        self.statements.names_seen(backend.names_version().wrapping_add(self.resource.ddl.announcements()));
     }
 
     /// Queues a Close for each of the proxy's statements that is no longer used.

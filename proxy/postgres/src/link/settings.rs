@@ -1,6 +1,7 @@
 //! What the proxy knows of a session's settings. The server reports some with each ReadyForQuery; the proxy's own are queried.
 
 use crate::statement::{ENCODING, LOCK_WAIT, STRINGS, Statement, Strings, Syntax};
+use atone_proxy_backend::COPIED_SETTINGS;
 use atone_proxy_base::wire::postgres::{Rows, startup::Startup, text_at};
 use atone_proxy_txn::{ClientError, isolation::lock_wait};
 use atone_undo_log::postgres::Multibyte;
@@ -16,6 +17,9 @@ pub struct SessionSettings {
     derived: Derived,
     /// A statement may have changed the client encoding, which the server reports only at the next Sync.
     recoded: bool,
+    writes: GlobalWrites,
+    /// The values that [`COPIED_SETTINGS`] had at such a write, and have lost since.
+    replaced_after_write: Vec<(String, String)>,
     /// Whether the session may enter global transactions, or why not.
     pub fit: Result<(), String>,
     /// The session's local writes are checked for global locks.
@@ -26,6 +30,15 @@ pub struct SessionSettings {
     pub required_tables: Vec<String>,
     /// The last value seen of `atone.lock_wait`.
     pub lock_wait: Option<Duration>,
+}
+
+/// Whether the open transaction has written in a global one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum GlobalWrites {
+    None,
+    /// A change that the server reports for this batch may have come before the write.
+    InThisBatch,
+    InEarlierBatch,
 }
 
 /// The methods of [`SessionSettings`] explain these.
@@ -65,6 +78,8 @@ impl SessionSettings {
             required_tables: Vec::new(),
             lock_wait: None,
             recoded: false,
+            writes: GlobalWrites::None,
+            replaced_after_write: Vec::new(),
         }
     }
 
@@ -93,6 +108,9 @@ impl SessionSettings {
 
     /// A ParameterStatus has arrived.
     pub fn reported(&mut self, name: String, value: String) {
+        if self.writes == GlobalWrites::InEarlierBatch && COPIED_SETTINGS.contains(&&*name) {
+            self.replaced_after_write.extend(self.parameters.remove_entry(&name));
+        }
         self.parameters.insert(name, value);
         self.derived = Derived::of(&self.parameters);
     }
@@ -104,6 +122,27 @@ impl SessionSettings {
 
     pub fn synchronized(&mut self) {
         self.recoded = false;
+        if self.writes == GlobalWrites::InThisBatch {
+            self.writes = GlobalWrites::InEarlierBatch;
+        }
+    }
+
+    pub fn global_write_queued(&mut self) {
+        if self.writes == GlobalWrites::None {
+            self.writes = GlobalWrites::InThisBatch;
+        }
+    }
+
+    pub fn transaction_ended(&mut self) {
+        self.writes = GlobalWrites::None;
+        self.replaced_after_write.clear();
+    }
+
+    /// Whether a setting is known to have had another value at a write of the open transaction.
+    pub fn has_written_under_other(&self, name: &str, value: &str) -> bool {
+        self.writes == GlobalWrites::InEarlierBatch
+            && self.get(name).is_some_and(|reported| reported != value)
+            || self.replaced_after_write.iter().any(|(setting, old)| setting == name && old != value)
     }
 
     /// A query has returned `atone.lock_wait`. Fails if the value is invalid.

@@ -13,15 +13,10 @@ use atone_proxy_txn::tag::Comments;
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
-    time::{Duration, Instant},
 };
 
 /// Further statements are prepared on the server.
 const MAX_HANDLES: usize = 1 << 16;
-
-/// For this long, a statement serves new handles, which keeps its plan in use. Then the newer statement takes over all handles, in case
-/// a new table has come to hide one that the older names. The server does not notice that by itself.
-const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// Identifies a [`Shared`].
 type Id = u64;
@@ -29,7 +24,8 @@ type Id = u64;
 /// A statement on the server.
 struct Shared {
     name: Arc<str>,
-    parsed_at: Instant,
+    /// A new object may hide one that it names. The next statement with its text takes over all its handles.
+    is_outdated: bool,
     handles: usize,
     /// Set while it takes in new handles.
     identity: Option<Identity>,
@@ -81,7 +77,7 @@ impl Handles {
         self.next_id += 1;
         let name = Arc::<str>::from(own_name());
         self.statements
-            .insert(id, Shared { name: name.clone(), parsed_at: Instant::now(), handles: 1, identity: None });
+            .insert(id, Shared { name: name.clone(), is_outdated: false, handles: 1, identity: None });
         self.handles.insert(handle.into(), (id, comments));
         self.undescribed.push_back(Newcomer {
             handle: handle.into(),
@@ -140,7 +136,7 @@ impl Handles {
                 continue;
             };
 
-            let keeps_older = !newcomer.needs_own_statement && older.parsed_at.elapsed() < MAX_AGE;
+            let keeps_older = !newcomer.needs_own_statement && !older.is_outdated;
             let loser = if keeps_older { &newer.name } else { &older.name };
             if has_portal(loser.as_bytes()) {
                 self.statements.insert(newcomer.id, newer);
@@ -150,13 +146,17 @@ impl Handles {
             if !keeps_older {
                 // The old handles cannot tell: the server may analyse a prepared statement again at any time.
                 std::mem::swap(&mut older.name, &mut newer.name);
-                older.parsed_at = newer.parsed_at;
+                older.is_outdated = newer.is_outdated;
             }
             older.handles += 1;
             self.handles.entry(newcomer.handle).and_modify(|(id, _)| *id = older_id);
             closed.push(newer.name);
         }
         closed
+    }
+
+    pub fn names_changed(&mut self) {
+        self.statements.values_mut().for_each(|shared| shared.is_outdated = true);
     }
 
     /// The server may have dropped the statements, so no handle moves to one that it has now.

@@ -31,6 +31,7 @@ pub struct Statements {
     order: VecDeque<Vec<u8>>,
     /// The names that stand for a shared statement. That is in `parsed`, under the server's name for it.
     handles: Handles,
+    names_version: u64,
     /// Names prepared with SQL's PREPARE, and whether each was always a read.
     by_sql: BTreeMap<String, bool>,
     /// The PREPARE statements of those reads.
@@ -196,7 +197,7 @@ impl Statements {
         }
         // The server does not notice by itself when a new table hides an older one.
         if statement.plan.definition.may_define {
-            self.own.forget_reused();
+            self.names_changed();
         }
         let Prepares::Named { names, only_reads } = &changes.prepares else { return self.forget_all() };
         for name in names {
@@ -281,6 +282,18 @@ impl Statements {
     /// The names of the statements parsed after an Execute of this batch, the latest first.
     pub fn take_parsed_late(&mut self) -> impl Iterator<Item = String> + use<> {
         std::mem::take(&mut self.parsed_late).into_iter().rev()
+    }
+
+    /// The names in the database are at this version.
+    pub(super) fn names_seen(&mut self, version: u64) {
+        if std::mem::replace(&mut self.names_version, version) != version {
+            self.names_changed();
+        }
+    }
+
+    fn names_changed(&mut self) {
+        self.own.forget_reused();
+        self.handles.names_changed();
     }
 
     /// The batch has ended. `has_portal` says whether a portal is bound to the statement with a name.

@@ -87,6 +87,7 @@ pub async fn recurring_query(
         send_statements(link, txn).await?;
     }
     let types = Vec::from_iter(params.iter().map(|param| param.kind));
+    link.drop_outdated_statements();
     let kept = link.statements.own.take(sql, &types, version);
     let queue = |pipeline: &mut Pipeline| {
         if kept.is_new {

@@ -164,7 +164,7 @@ impl Session {
         tokio::select! {
             event = duplex(&mut self.link.client, &mut self.link.server.packets, self.relay.free()) => {
                 self.on_event(event?)?;
-                self.report_relayed_reads().await
+                self.report_before_reply().await
             }
             frame = self.link.notifications.next(), if may_notify => Ok(self.link.client.write(&frame).await?),
             () = self.txn.binding.may_close(stop), if idle => Err(End::Stopping),

@@ -161,7 +161,8 @@ impl Session {
                     txn.targets.earlier_transaction_ended();
                 }
             }
-            if txn.reads.log.has_unreported() && tag == b'Z' {
+            let ends_ddl = txn.targets.must_announce_ddl() && relay.pending.is_empty();
+            if (txn.reads.log.has_unreported() || ends_ddl) && tag == b'Z' {
                 relay.server.advance(link.server.packets.arrived().len());
                 break;
             }
@@ -172,10 +173,11 @@ impl Session {
         Ok(())
     }
 
-    /// If the server has just answered a global transaction's read of undecided rows, tells the coordinator. The client gets the rest
+    /// If the server has just answered DDL, or a global transaction's read of undecided rows, tells the coordinator. The client gets the rest
     /// of its reply only then, because it may go on with another connection.
-    pub(super) async fn report_relayed_reads(&mut self) -> Result<(), End> {
-        if !self.txn.reads.log.has_unreported() || !self.relay.pending.is_empty() {
+    pub(super) async fn report_before_reply(&mut self) -> Result<(), End> {
+        let has_news = self.txn.reads.log.has_unreported() || self.txn.targets.must_announce_ddl();
+        if !has_news || !self.relay.pending.is_empty() {
             return Ok(());
         }
         Box::pin(async {
@@ -183,7 +185,10 @@ impl Session {
             let rest = link.server.packets.take(relay.server.free());
             relay.server.forwarded(rest.len());
             link.block.relay_drained(link.batch.survives_query());
-            report_reads(link, txn).await?;
+            if txn.reads.log.has_unreported() {
+                report_reads(link, txn).await?;
+            }
+            txn.targets.announce_ddl(&link.resource, link.server.id).await;
             link.client.write(&rest).await?;
             link.flush_reply().await?;
             self.scan_server()
@@ -244,7 +249,7 @@ impl Session {
     async fn pump(&mut self) -> Result<(), End> {
         let event = duplex(&mut self.link.client, &mut self.link.server.packets, self.relay.free()).await?;
         self.on_event(event)?;
-        self.report_relayed_reads().await
+        self.report_before_reply().await
     }
 }
 
@@ -314,7 +319,7 @@ fn follow_relayed(
     if tag != b'B' {
         statements.relayed(about);
     }
-    about.new_statements().iter().for_each(|statement| txn.targets.note_ddl(statement));
+    about.statements().iter().for_each(|statement| txn.targets.note_ddl(statement));
 }
 
 /// Follows what a relayed Query or Bind does to the meaning of names.

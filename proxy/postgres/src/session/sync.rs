@@ -168,6 +168,7 @@ impl Session {
         }
         // Once the client has this reply, another connection of its pool may use what its DDL has created.
         txn.targets.refresh_catalog(&link.resource).await;
+        txn.targets.announce_ddl(&link.resource, link.server.id).await;
         build::ready(&mut link.reply.bytes, link.block.status());
         link.flush_reply().await
     }

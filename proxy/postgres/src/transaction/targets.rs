@@ -97,6 +97,8 @@ pub struct Targets {
     ddl: bool,
     /// A local transaction with DDL has ended, and the side effects have not been read from the catalog since.
     stale_catalog: bool,
+    /// Its DDL may have given a name another meaning for other sessions, and the proxies have not been told.
+    has_unannounced_ddl: bool,
 }
 
 impl Targets {
@@ -115,6 +117,7 @@ impl Targets {
             forced_lookups: 0,
             ddl: false,
             stale_catalog: false,
+            has_unannounced_ddl: false,
         }
     }
 
@@ -245,7 +248,9 @@ impl Targets {
 
     /// A statement that may be DDL has been sent.
     pub fn note_ddl(&mut self, statement: &Statement) {
-        self.ddl |= statement.plan.definition.may_define;
+        let definition = &statement.plan.definition;
+        self.ddl |= definition.may_define;
+        self.has_unannounced_ddl |= definition.may_define && definition.session_object.is_none();
     }
 
     /// Follows a statement that has been sent for execution with these parameters.
@@ -339,6 +344,19 @@ impl Targets {
         if std::mem::take(&mut self.ddl) {
             backend_of(resource).forget_tables();
             self.stale_catalog = true;
+        }
+    }
+
+    /// Whether a transaction with DDL has ended, and [`Self::announce_ddl`] must precede the client's reply.
+    pub fn must_announce_ddl(&self) -> bool {
+        self.has_unannounced_ddl && !self.ddl
+    }
+
+    /// Makes the sessions of all proxies drop the statements that they keep by their text.
+    pub async fn announce_ddl(&mut self, resource: &Resource, session: u64) {
+        if self.must_announce_ddl() {
+            self.has_unannounced_ddl = false;
+            resource.ddl.announce_names(&resource.coordinator, session).await;
         }
     }
 

@@ -3,19 +3,24 @@
 //! DDL closes its tables (`super::closure`), and waits for their present users. Unless it is additive, a fence then goes up.
 
 use super::{
-    closure::{Closure, Users},
+    closure::{Closure, OPTIONAL_WAIT, Users},
     fence::{Fence, FenceSite, Victim},
     interrupt::Interrupt,
     locks::Locks,
     reservations::Reservations,
 };
-use atone_protocol::{CallError, FENCE, LockKey, Refusal, TxStatus, Xid, client::ClosedTables, dyn_future};
+use atone_protocol::{
+    CallError, Client, FENCE, LockKey, Refusal, TxStatus, Xid, client::ClosedTables, dyn_future,
+};
 use atone_proxy_backend::{Backend, Reach};
 use atone_proxy_base::{activity::Activity, wire::text::places};
 use quick_cache::sync::Cache;
 use std::{
     collections::BTreeSet,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -26,6 +31,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// After a call whose DDL has changed no table, its routine does not queue for this long.
 const ROUTINE_QUEUE_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_QUEUED_ROUTINES: usize = 1_000;
+/// No table has this name. Its closure tells the other proxies of DDL that has closed no table, such as CREATE TABLE.
+const NAMES: &str = "atone.atone_names";
 /// A statement without one of these words does not wait for a closed database, such as a COMMIT or a control function.
 const USING_TABLES: [&str; 7] = ["FROM", "INTO", "INSERT", "UPDATE", "REPLACE", "CALL", "EXECUTE"];
 
@@ -167,6 +174,7 @@ pub struct DdlWatch {
     backend: Arc<Backend>,
     /// PostgreSQL: when each routine with DDL last queued, by OID. It is cleared when DDL changes a table.
     routines_queued_at: Cache<u32, Instant>,
+    announcements: AtomicU64,
 }
 
 /// A closed table whose name occurs in a statement.
@@ -192,7 +200,12 @@ impl Mentioned {
 
 impl DdlWatch {
     pub fn new(closed: Arc<ClosedTables>, backend: Arc<Backend>) -> Self {
-        Self { closed, backend, routines_queued_at: Cache::new(MAX_QUEUED_ROUTINES) }
+        Self {
+            closed,
+            backend,
+            routines_queued_at: Cache::new(MAX_QUEUED_ROUTINES),
+            announcements: AtomicU64::new(0),
+        }
     }
 
     /// Whether a call of this routine queues for its DDL. One that is called often and seldom runs it would stall its tables.
@@ -212,7 +225,36 @@ impl DdlWatch {
 
     /// Clears the catalog cache if DDL has ended, on any proxy.
     pub fn refresh(&self) {
-        self.closed.if_reopened(|| self.backend.forget_tables());
+        self.closed.if_reopened(|| {
+            self.backend.forget_tables();
+            self.announcements.fetch_add(1, Ordering::Relaxed);
+        });
+    }
+
+    /// A number that changes when any proxy has announced DDL.
+    pub fn announcements(&self) -> u64 {
+        self.refresh();
+        if self.closed.list().contains_key(NAMES) {
+            self.backend.forget_tables();
+            self.announcements.fetch_add(1, Ordering::Relaxed);
+        }
+        self.announcements.load(Ordering::Relaxed)
+    }
+
+    /// Has the leader tell all proxies that the DDL of this session may have given names another meaning.
+    #[dyn_future]
+    pub async fn announce_names(&self, coordinator: &Client, session: u64) {
+        self.announcements.fetch_add(1, Ordering::Relaxed);
+        if !coordinator.connected() || self.backend.is_read_only() {
+            return;
+        }
+        // The leader answers the drain after it has sent its notices.
+        let closure = Closure::new(coordinator, self.backend.name(), session, [NAMES]);
+        let drained =
+            tokio::time::timeout(OPTIONAL_WAIT, closure.drain([NAMES], Users::Open, Duration::ZERO)).await;
+        if !matches!(drained, Ok(Ok(()))) {
+            tracing::debug!("DDL was not announced; the other proxies will find it in the catalog");
+        }
     }
 
     /// Whether a statement may use a closed table that its local transaction has not entered.

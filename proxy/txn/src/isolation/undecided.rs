@@ -110,6 +110,13 @@ impl UndecidedRows {
         self.view.peek(|view| view.has_holders(table, xid)).unwrap_or(false)
     }
 
+    /// Whether rows may have been undone after a mark in a table with this name, of any schema.
+    pub async fn may_have_undone_table(&self, name: &str, since: Moment) -> bool {
+        self.catch_up().await;
+        let is_meant = |table: &str| table.strip_suffix(name).is_some_and(|schema| schema.ends_with('.'));
+        self.view.peek(|view| view.has_undone_in(since, is_meant)).unwrap_or(true)
+    }
+
     /// Like [`Self::mark`], but a proxy that has just started waits for its first leader.
     pub async fn await_mark(&self) -> Moment {
         if self.view.peek(|_| ()).is_none() && !self.backend.is_read_only() {

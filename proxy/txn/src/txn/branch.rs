@@ -46,6 +46,10 @@ pub struct Branch {
     pub assumed_columns: BTreeSet<usize>,
     /// MySQL: the time zone for the undo record. The commit fills this in.
     pub time_zone: Option<String>,
+    /// MySQL: the session's time zones at its writes.
+    pub write_zones: Vec<Arc<str>>,
+    /// What the undo needs of the session. The commit fills this in.
+    pub environment: atone_undo_log::record::Environment,
     pub mysql: MySqlBranch,
     pub postgres: PostgresBranch,
     /// The indexes of the changes that counter updates made.
@@ -146,6 +150,14 @@ pub enum Change {
 }
 
 impl Change {
+    /// The row as it was before this change, if it existed and has been read.
+    pub fn before_image(&self) -> Option<&Captured> {
+        match self {
+            Self::Updated(_, row) | Self::Deleted(_, row) | Self::Moved(_, row, _) => Some(row),
+            Self::Inserted(..) | Self::Resolved(..) | Self::Locked { .. } | Self::Left { .. } => None,
+        }
+    }
+
     /// The index of its table.
     pub fn table(&self) -> usize {
         let (Self::Updated(table, _)
@@ -172,6 +184,8 @@ impl Branch {
             written_rows: Default::default(),
             assumed_columns: BTreeSet::new(),
             time_zone: None,
+            write_zones: Vec::new(),
+            environment: Default::default(),
             mysql: MySqlBranch::default(),
             postgres: PostgresBranch::default(),
             counter_changes: BTreeSet::new(),
@@ -199,6 +213,15 @@ impl Branch {
             || !unexplained.is_empty()
             || !moved.is_empty()
             || self.tables.iter().any(|entry| entry.postgres.has_triggers)
+    }
+
+    /// A written table whose own expressions may give other results in another session.
+    pub fn session_dependent_table(&self) -> Option<&Entry> {
+        let is_written = |at| {
+            self.changes.iter().any(|change| change.table() == at && !matches!(change, Change::Locked { .. }))
+        };
+        let mut tables = self.tables.iter().enumerate();
+        tables.find(|(at, entry)| entry.depends_on_session() && is_written(*at)).map(|(_, entry)| &**entry)
     }
 
     /// Whether the branch has done more than lock rows.

@@ -18,7 +18,10 @@ use atone_proxy_backend::{
     phase_two::{Probe, Signer, SigningKey, resolve, xa},
 };
 use atone_proxy_base::{activity::Activity, config::WriteRules, metrics::database::BranchOutcome};
-use atone_undo_log::{record::UndoRecord, table::Row};
+use atone_undo_log::{
+    record::{Environment, UndoRecord},
+    table::Row,
+};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::{
@@ -226,7 +229,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             Ok(record) => {
                 let record = Arc::new(record);
                 self.undecided.remember(self.xid, id, record.clone());
-                self.commit(id, key, &record).await
+                self.commit(id, key, &record, &branch.environment).await
             }
             Err(CommitError::Call(error))
                 if self.inherited
@@ -293,7 +296,8 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         late: &mut Locks,
     ) -> Result<UndoRecord, CommitError> {
         // Find the lock keys. If only the after images give them, those are read first.
-        let early = self.local.keys_are_known(branch);
+        // So they are if a table's expressions may cause a refusal, because a registered branch can no longer become an XA branch.
+        let early = self.local.keys_are_known(branch) && branch.session_dependent_table().is_none();
         let read = if early { None } else { Some(self.local.images(branch).await?) };
         let locks = Locks::of(branch, read.as_ref());
         if self.inherited {
@@ -381,12 +385,13 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         id: BranchId,
         key: UndoKey,
         record: &UndoRecord,
+        environment: &Environment,
     ) -> Result<CommitOutcome, CommitError> {
         let largest =
             record.changes.iter().filter_map(|c| c.before.as_ref()).map(Row::size).max().unwrap_or(0);
         let signer =
             Signer { xid: self.xid, branch: id, resource: self.backend.name(), key: SigningKey::Known(key) };
-        let bytes = signer.sign(record.encode());
+        let bytes = signer.sign(record.encode_with(environment));
         let parts: Vec<&[u8]> = bytes.chunks(self.local.part_limit().clamp(1024, PART_LIMIT)).collect();
         if largest > self.local.row_limit() || parts.len() > PARTS_LIMIT {
             self.local.roll_back_local_transaction().await;

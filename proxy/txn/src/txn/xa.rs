@@ -20,7 +20,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl CommitError {
     /// Whether the writes cannot be captured, although the local transaction is still usable.
     pub(super) fn is_uncapturable(&self) -> bool {
-        matches!(self, Self::NotFound(..) | Self::TooLarge | Self::Unsearchable(..) | Self::Unrestorable(..))
+        matches!(
+            self,
+            Self::NotFound(..)
+                | Self::TooLarge
+                | Self::Unsearchable(..)
+                | Self::Unrestorable(..)
+                | Self::Backend(atone_proxy_backend::BackendError::OwnerCode(..))
+        )
     }
 }
 

@@ -9,7 +9,8 @@ use atone_protocol::messages::ToProxy;
 use atone_protocol::primaries::Verdict;
 use atone_protocol::targets::Backlog;
 use atone_protocol::{
-    BranchId, CHECKED_UNDO, Lineage, Resource, SIGNED_UNDO, TaskId, TaskKind, VERDICTS, WRITE_REPORTS, Xid,
+    BranchId, CHECKED_UNDO, Lineage, Resource, SIGNED_UNDO, TaskId, TaskKind, UNDO_ENVIRONMENT, VERDICTS,
+    WRITE_REPORTS, Xid,
 };
 use atone_tc_server_raft::state::{Branch, Topology, Transaction};
 use health::{Fitness, Health};
@@ -354,9 +355,10 @@ impl Proxies {
             .filter(|(id, session)| session.serves(target) && self.is_at_primary(**id, &target.resource));
         // During an upgrade, the older proxies cannot read every undo record.
         let reads_record = matches!(kind, TaskKind::RollBack | TaskKind::Restore | TaskKind::Inspect { .. });
-        let needs_upgraded =
-            reads_record && serving.clone().any(|(_, session)| session.version >= CHECKED_UNDO);
-        let able = serving.filter(move |(_, session)| !needs_upgraded || session.version >= CHECKED_UNDO);
+        let is_served =
+            |version: &u32| reads_record && serving.clone().any(|(_, session)| session.version >= *version);
+        let needed = [UNDO_ENVIRONMENT, CHECKED_UNDO].into_iter().find(is_served).unwrap_or(0);
+        let able = serving.filter(move |(_, session)| session.version >= needed);
         let best = able.clone().map(|(_, session)| session.health.fitness(&target.resource)).min();
         able.filter(move |(_, session)| Some(session.health.fitness(&target.resource)) == best)
     }

@@ -492,6 +492,15 @@ impl Database {
         self.undone_since(since, Some(&tables)).is_none_or(|undone| undone.iter().any(concerns))
     }
 
+    /// Whether a branch may have been undone after a moment that has written a table for which `is_meant` holds.
+    pub fn has_undone_in(&self, since: Moment, is_meant: impl Fn(&str) -> bool) -> bool {
+        !self.has_undos_of(Window::since(since), &is_meant)
+            || self
+                .undone
+                .ended_after(since)
+                .any(|branch| branch.keys.iter().any(|key| is_meant(key.table())))
+    }
+
     /// The branches that have written these tables and were undone after a moment. `None` if some may have been forgotten.
     fn undone_since(&self, since: Moment, tables: Option<&[&str]>) -> Option<Vec<&Branch>> {
         let is_meant = |table: &str| tables.is_none_or(|tables| tables.contains(&table));

@@ -8,11 +8,13 @@
 //! ```
 
 mod expression;
+mod row_changes;
 mod source;
 mod statements;
 #[cfg(test)]
 mod tests;
 
+pub use row_changes::{Action, Assigned, RowChange, RowVersion, Term};
 pub use source::{TriggerSource, UNDO_VARIABLE};
 
 use std::collections::BTreeSet;

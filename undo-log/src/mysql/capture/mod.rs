@@ -46,5 +46,5 @@ pub use query::{
     on_captured_rows,
 };
 pub use restricted::{RestrictedQuery, reads_local_time};
-pub use whole_row::Scope;
-pub(crate) use whole_row::{is_row, rows_condition};
+pub(crate) use whole_row::is_row;
+pub use whole_row::{Scope, rows_condition};

@@ -34,7 +34,7 @@ pub(crate) fn is_row(table: &Table, qualifier: &str, row: &Row) -> Option<String
 }
 
 /// The condition that a row is one of these, in a table with or without a key. None if a value is damaged.
-pub(crate) fn rows_condition<'r>(
+pub fn rows_condition<'r>(
     table: &Table,
     qualifier: &str,
     rows: impl IntoIterator<Item = &'r Row>,

@@ -1,5 +1,7 @@
 //! Catalog entries: what the proxy knows about a table.
 
+use super::column_limits::ColumnLimits;
+use super::expressions::{Dependence, ZonedExpression};
 use super::schema_version::Confirmed;
 use atone_protocol::enlistment::enlisted_name;
 use atone_undo_log::{
@@ -8,7 +10,7 @@ use atone_undo_log::{
     table::{Captured, ColumnDefault, ColumnKind, Datum, Table},
 };
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, OnceLock},
 };
 
@@ -63,6 +65,9 @@ pub struct MySqlEntry {
     /// The generated columns in their order, each with its name and its expression.
     pub generated: Vec<(String, String)>,
     pub triggers: Vec<super::triggers::Trigger>,
+    pub zoned: Vec<ZonedExpression>,
+    /// By the column's name in lower case.
+    pub limits: BTreeMap<String, ColumnLimits>,
 }
 
 /// What is known only of a PostgreSQL table.
@@ -103,6 +108,14 @@ pub struct PostgresEntry {
     pub(crate) runs_as_service: bool,
     /// It has no partitions, user types or stored expressions other than defaults.
     pub(crate) is_simple: bool,
+    pub(crate) dependence: Dependence,
+}
+
+impl PostgresEntry {
+    /// Whether the service account can read the table with its usual settings, without asking who may.
+    pub(crate) fn needs_no_runner(&self) -> bool {
+        self.trusted && self.dependence == Dependence::Row
+    }
 }
 
 /// The row-level security of a PostgreSQL table.
@@ -130,6 +143,11 @@ impl Entry {
             defaults,
             exact_indexes,
         })
+    }
+
+    /// Whether one of its own expressions may give another result in another session.
+    pub fn depends_on_session(&self) -> bool {
+        !self.mysql.zoned.is_empty() || self.postgres.dependence > Dependence::Row
     }
 
     /// MySQL: whether it is a view, which has no storage engine.

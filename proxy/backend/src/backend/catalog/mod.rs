@@ -1,7 +1,9 @@
 //! What the proxy knows of a database's tables, and the caches that keep it, for both dialects.
 
+pub mod column_limits;
 pub mod counters;
 pub mod entry;
+pub mod expressions;
 pub mod load_turns;
 pub mod schema_version;
 pub mod table_cache;

@@ -4,10 +4,12 @@
 //!
 //! * `own_row` has the rules for the columns that it sets.
 //! * `other_tables` has those for the tables that it writes, which must be in `exclude_tables`.
+//! * `copies` has those for a copy or a sum in such a table.
 //! * A trigger that *skips the undo* tests for the undo and then does nothing. Fewer rules apply to it.
 //!
 //! These rules keep rollbacks from being blocked. What keeps them exact is that the undo compares its result with the before images.
 
+mod copies;
 mod other_tables;
 mod own_row;
 
@@ -19,7 +21,7 @@ use atone_undo_log::{
     mysql::{
         analyze::{
             CodeEffects, Verb,
-            trigger::{NewAssignment, TriggerForm, TriggerSource, TriggerWrite},
+            trigger::{NewAssignment, RowChange, TriggerForm, TriggerSource, TriggerWrite},
         },
         sql::SqlMode,
     },
@@ -134,6 +136,10 @@ impl Trigger {
         self.form().map_or(&[], |form| &form.writes)
     }
 
+    fn row_changes(&self) -> &[RowChange] {
+        self.source.as_ref().map_or(&[], |source| &source.row_changes)
+    }
+
     /// The columns that it may set, in lower case.
     fn set_columns(&self) -> BTreeSet<&String> {
         match self.form() {
@@ -170,12 +176,15 @@ impl Fired<'_> {
             Some(obstacle)
         } else if self.trigger.skips_undo() && !is_local {
             self.obstacle_to_skipping()
-        } else if self.firing.by_undo.contains(&self.trigger.event) {
-            let obstacle = self.obstacle_to_undo()?;
+        } else if self.firing.by_undo.contains(&self.trigger.event)
+            && let Some(obstacle) = self.obstacle_to_undo()
+        {
             let way_out = if self.can_be_converted() { CONVERT } else { "Do its work in the application" };
             Some(format!("{obstacle}. {way_out}, or set mode = \"xa\""))
-        } else {
+        } else if is_local {
             None
+        } else {
+            copies::unrestored_copy(self)
         }
     }
 
@@ -197,7 +206,7 @@ impl Fired<'_> {
 
     /// Why the undo must not leave the trigger out.
     fn obstacle_to_skipping(&self) -> Option<String> {
-        let copy = other_tables::maintained_copy(self)?;
+        let copy = other_tables::maintained_copies(self.entry, self.table, self.trigger).next()?;
         Some(format!(
             "skips the undo, so the rows that it maintains in {copy} would keep undone values. \
              Write that table in a trigger that the undo fires, or set mode = \"xa\""
@@ -221,7 +230,9 @@ impl Fired<'_> {
                 "uses {name}, which is or calls a stored function whose effect on an undo is not known"
             ))
         } else {
-            own_row::unrestorable_column(self).or_else(|| other_tables::possible_duplicate(self))
+            own_row::unrestorable_column(self)
+                .or_else(|| other_tables::possible_duplicate(self))
+                .or_else(|| other_tables::rejected_value(self))
         }
     }
 
@@ -289,6 +300,11 @@ impl Entry {
                     trigger,
                     "a write to a row whose old values it would change. atone check --sql lifts that limit",
                 ));
+            }
+            if self.locating_columns().iter().any(|(name, _)| *name == trigger.name)
+                && !context.rules.excludes(&self.name)
+            {
+                found.push((trigger, "a change of a column by which it finds its row of another table. Let it handle both OLD and NEW"));
             }
             if self.has_key_filled_by(trigger) {
                 found.push((trigger, "an INSERT that does not give the key, an upsert and INSERT IGNORE"));

@@ -1,10 +1,15 @@
 //! Table descriptions from `information_schema`, cached for a second.
 
+use super::text_query::with_values;
 use super::triggers::Definition;
-use super::{checks, derived, footprint::Footprint, foreign_keys::of_table, version, writers::Writers};
+use super::{
+    derived, expressions::Expressions, footprint::Footprint, foreign_keys::of_table, version,
+    writers::Writers,
+};
 use crate::backend::{
     Entry, ForeignKeys, Reference,
     catalog::{
+        column_limits::ColumnLimits,
         entry::MySqlEntry,
         load_turns::LoadTurns,
         schema_version::{SharedVersion, UndoEntries, Version},
@@ -159,11 +164,11 @@ pub(super) async fn read(
 ) -> Result<Option<Entry>, mysql_async::Error> {
     let named = (schema, table);
     let found: Option<(String, String, String, Option<String>)> = conn
-        .exec_first(
+        .query_first(with_values(
             "SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE, ENGINE FROM information_schema.TABLES \
              WHERE TABLE_SCHEMA = ? AND TABLE_NAME = ?",
             named,
-        )
+        ))
         .await?;
     let Some((schema, table, kind, engine)) = found else { return Ok(None) };
     let named = (schema.as_str(), table.as_str());
@@ -173,22 +178,22 @@ pub(super) async fn read(
         Some(_) | None => String::new(),
     };
     let columns: Vec<ColumnRow> = conn
-        .exec(
+        .query(with_values(
             "SELECT COLUMN_NAME, DATA_TYPE, CHARACTER_SET_NAME, EXTRA, IS_NULLABLE, COLUMN_DEFAULT, COLUMN_TYPE, \
              GENERATION_EXPRESSION FROM information_schema.COLUMNS \
              WHERE TABLE_SCHEMA = ? AND TABLE_NAME = ? ORDER BY ORDINAL_POSITION",
             named,
-        )
+        ))
         .await?;
     let expression = if mariadb { "NULL" } else { "EXPRESSION" };
     let keys: Vec<KeyRow> = conn
-        .exec(
+        .query(with_values(
             format!(
                 "SELECT INDEX_NAME, COLUMN_NAME, SUB_PART, {expression} FROM information_schema.STATISTICS WHERE TABLE_SCHEMA = ? \
                  AND TABLE_NAME = ? AND NON_UNIQUE = 0 ORDER BY INDEX_NAME = 'PRIMARY' DESC, INDEX_NAME, SEQ_IN_INDEX"
             ),
             named,
-        )
+        ))
         .await?;
     let triggers = Definition::all_of(conn, named).await?;
     let mut analyzed_triggers = Vec::new();
@@ -217,6 +222,17 @@ pub(super) async fn read(
             table = Err(why);
         }
     }
+    let mut related_by_check = Vec::new();
+    let mut zoned = Vec::new();
+    let table = table.and_then(|table| {
+        let expressions = Expressions::read(&table, &created)?;
+        related_by_check = expressions.related_by_check();
+        zoned = expressions.zoned(mariadb);
+        Ok(table)
+    });
+    let limits = |(name, data_type, _, _, is_nullable, _, full_type, _): &ColumnRow| {
+        (name.to_lowercase(), ColumnLimits::of(data_type, full_type, is_nullable == "YES"))
+    };
     let parents = keys_across.parents.iter().map(locked_as).collect();
     // An undo can check only those foreign keys itself whose columns are in its images.
     let checkable =
@@ -224,7 +240,7 @@ pub(super) async fn read(
     Ok(Some(Entry {
         non_transactional,
         name,
-        related_by_check: table.as_ref().map(|table| checks::related(table, &created)).unwrap_or_default(),
+        related_by_check,
         table,
         triggers: triggers.iter().map(Definition::fingerprint).collect(),
         cascades,
@@ -236,6 +252,8 @@ pub(super) async fn read(
             created,
             generated: generated_columns(&columns, mariadb),
             triggers: analyzed_triggers,
+            zoned,
+            limits: columns.iter().map(limits).collect(),
         },
         postgres: Default::default(),
     }))

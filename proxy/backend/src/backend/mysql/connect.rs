@@ -26,7 +26,7 @@ const SETUP: [&str; 3] = [
     "SET NAMES utf8mb4 COLLATE utf8mb4_general_ci",
     "SET SESSION time_zone = '+00:00', sql_mode = 'NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES', \
      innodb_lock_wait_timeout = 3, foreign_key_checks = 1, unique_checks = 1, sql_safe_updates = 0, autocommit = 1, \
-     sql_select_limit = 18446744073709551615 /*M! , check_constraint_checks = 0 */ \
+     sql_quote_show_create = 1, sql_select_limit = 18446744073709551615 /*M! , check_constraint_checks = 0 */ \
      /*!80030 , show_gipk_in_create_table_and_information_schema = ON */",
     "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
 ];

@@ -1,6 +1,7 @@
 //! Reads and updates `atone.coordinators` on MySQL and MariaDB.
 
 use super::MySql;
+use super::text_query::with_values;
 use crate::backend::{
     BackendError,
     own_tables::{EXPIRY, Known, LEADERLESS_LAG_S, UNDO_LOG, expiry},
@@ -17,7 +18,7 @@ impl MySql {
         );
         let (mut conn, _) = self.query_connection().await?;
         let found: Option<(String, String, u64, bool, bool)> =
-            conn.exec_first(query, (asker,)).await.map_err(|e| self.wrap(e))?;
+            conn.query_first(with_values(query, (asker,))).await.map_err(|e| self.wrap(e))?;
         Ok(found.map(|(cluster, run, entry, alive, open)| Known { cluster, run, entry, alive, open }))
     }
 
@@ -28,7 +29,7 @@ impl MySql {
         let done = match before {
             None => {
                 let insert = "INSERT IGNORE INTO atone.coordinators (one, cluster, run, entry, seen) VALUES (1, ?, ?, ?, NOW(6))";
-                conn.exec_drop(insert, (cluster, run, entry)).await
+                conn.query_drop(with_values(insert, (cluster, run, entry))).await
             }
             Some(before) => {
                 let update = format!(
@@ -36,7 +37,7 @@ impl MySql {
                      WHERE one = 1 AND cluster = ? AND UNIX_TIMESTAMP() - UNIX_TIMESTAMP(seen) >= {}",
                     expiry(now, before).as_secs()
                 );
-                conn.exec_drop(update, (cluster, run, entry, before)).await
+                conn.query_drop(with_values(update, (cluster, run, entry, before))).await
             }
         };
         done.map_err(|e| self.wrap(e))?;
@@ -58,7 +59,9 @@ impl MySql {
             seen = {seen} WHERE one = 1 AND cluster = ?"
         );
         let (mut conn, _) = self.write_connection().await?;
-        conn.exec_drop(update, (since, run, run, entry, cluster)).await.map_err(|e| self.wrap(e))?;
+        conn.query_drop(with_values(update, (since, run, run, entry, cluster)))
+            .await
+            .map_err(|e| self.wrap(e))?;
         Ok(conn.affected_rows() > 0)
     }
 }

@@ -3,6 +3,7 @@
 //! On MySQL they come from the data dictionary's views. For the same views MariaDB opens every table of every
 //! schema, and has been seen to crash, so InnoDB's own dictionary is read there.
 
+use super::text_query::with_values;
 use crate::backend::{ForeignKeys, Parent, Reference};
 use mysql_async::{Conn, prelude::Queryable};
 use std::collections::BTreeMap;
@@ -76,7 +77,7 @@ async fn of_dictionary(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKe
     );
     let both = format!("{here} UNION {own} ORDER BY 1, 2, 10");
     type Column = (String, String, String, String, String, String, String, String, String, u32);
-    let rows: Vec<Column> = conn.exec(both, (named.0, named.1, named.0, named.1)).await?;
+    let rows: Vec<Column> = conn.query(with_values(both, (named.0, named.1, named.0, named.1))).await?;
     let writes = |rule: &str| !matches!(rule, "RESTRICT" | "NO ACTION");
     let mut found: BTreeMap<(String, String), Key> = BTreeMap::new();
     for row in rows {
@@ -112,10 +113,10 @@ async fn of_innodb(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, 
             continue;
         }
         let mut columns: Vec<(String, String)> = conn
-            .exec(
+            .query(with_values(
                 "SELECT FOR_COL_NAME, REF_COL_NAME FROM information_schema.INNODB_SYS_FOREIGN_COLS WHERE ID = ? ORDER BY POS",
                 (&id,),
-            )
+            ))
             .await?;
         if columns.len() != count {
             columns = columns_in_table(conn, &child, &id).await?;
@@ -136,7 +137,7 @@ async fn columns_in_table(
 ) -> Result<Vec<(String, String)>, mysql_async::Error> {
     let query = "SELECT CONSTRAINT_NAME, COLUMN_NAME, REFERENCED_COLUMN_NAME FROM information_schema.KEY_COLUMN_USAGE \
         WHERE TABLE_SCHEMA = ? AND TABLE_NAME = ? AND REFERENCED_COLUMN_NAME IS NOT NULL ORDER BY ORDINAL_POSITION";
-    let rows: Vec<(String, String, String)> = conn.exec(query, (schema, table)).await?;
+    let rows: Vec<(String, String, String)> = conn.query(with_values(query, (schema, table))).await?;
     // Older releases put the schema before the name.
     let unqualified = id.split_once('/').map_or(id, |(_, name)| name);
     let wanted = if rows.iter().any(|(name, ..)| name == id) { id } else { unqualified };

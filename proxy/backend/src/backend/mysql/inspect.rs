@@ -1,5 +1,6 @@
 //! Reads and formats a branch for an operator, on MySQL and MariaDB.
 
+use super::text_query::with_values;
 use super::tx::Tx;
 use crate::backend::{BackendError, Stored, own_tables::UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
@@ -20,7 +21,7 @@ impl Tx {
         let query = format!(
             "SELECT status, parts, record FROM {UNDO_LOG} WHERE xid = ? AND branch_id = ? ORDER BY part"
         );
-        let rows = self.conn.exec(query, (xid.to_string(), branch.as_u64())).await;
+        let rows = self.conn.query(with_values(query, (xid.to_string(), branch.as_u64()))).await;
         let rows: Vec<(String, u16, Vec<u8>)> = rows.map_err(|e| self.wrap(e))?;
         let status = rows.first().map(|row| row.0.clone());
         Ok(status.map(|status| (status, rows.into_iter().map(|row| (row.1, row.2)).collect())))

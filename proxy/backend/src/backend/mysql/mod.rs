@@ -5,11 +5,12 @@ mod accounts;
 mod batch;
 mod batched_undo;
 mod catalog;
-mod checks;
 mod connect;
 mod coordinators;
 mod derived;
 mod doctor;
+mod environment;
+mod expressions;
 mod footprint;
 mod foreign_keys;
 mod grants;
@@ -22,6 +23,7 @@ mod requirements;
 mod routines;
 mod schema;
 mod server;
+mod text_query;
 mod time_zone;
 mod trigger_script;
 mod triggers;
@@ -48,6 +50,7 @@ use atone_undo_log::{
 };
 use catalog::Catalog;
 use connect::{Connector, close_quietly, connected};
+pub use environment::WrittenTable;
 use mysql_async::{Conn, Pool, prelude::Queryable};
 pub(super) use outbox::SYNTAX;
 pub use reads::Visibility;
@@ -59,6 +62,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
+use text_query::with_values;
 pub use time_zone::OWN_TIME_ZONE;
 pub(super) use tx::Tx;
 
@@ -159,7 +163,8 @@ impl MySql {
     /// connection releases it.
     pub(super) async fn claim(&self, wait: Duration) -> Result<Option<Conn>, BackendError> {
         let mut conn = self.dedicated_connection().await?;
-        let asked = conn.exec_first("SELECT GET_LOCK('atone.coordinator', ?)", (wait.as_secs(),)).await;
+        let asked =
+            conn.query_first(with_values("SELECT GET_LOCK('atone.coordinator', ?)", (wait.as_secs(),))).await;
         let got: Option<Option<i64>> = asked.map_err(|error| self.wrap(error))?;
         Ok((got.flatten() == Some(1)).then_some(conn))
     }

@@ -1,6 +1,7 @@
 //! Creates or verifies the schema `atone`. After a failover it must already exist, because the new primary is
 //! a copy of the old one.
 
+use super::text_query::with_values;
 use crate::backend::{BackendError, lineage};
 use atone_protocol::Lineage;
 use mysql_async::{Conn, prelude::Queryable};
@@ -52,7 +53,7 @@ pub(super) async fn prepare(conn: &mut Conn, name: &str) -> Result<Lineage, Back
         }
     }
     // Two names for one server would split its lock space.
-    conn.exec_drop("INSERT IGNORE INTO atone.resource (one, name) VALUES (1, ?)", (name,))
+    conn.query_drop(with_values("INSERT IGNORE INTO atone.resource (one, name) VALUES (1, ?)", (name,)))
         .await
         .map_err(database)?;
     check(conn, name).await?;
@@ -61,7 +62,9 @@ pub(super) async fn prepare(conn: &mut Conn, name: &str) -> Result<Lineage, Back
         conn.query_drop(LINEAGE).await.map_err(database)?;
         // If two proxies start at once, the first insert wins.
         let insert = "INSERT IGNORE INTO atone.lineage (one, lineage) VALUES (1, ?)";
-        conn.exec_drop(insert, (atone_proxy_base::ids::lineage().to_string(),)).await.map_err(database)?;
+        conn.query_drop(with_values(insert, (atone_proxy_base::ids::lineage().to_string(),)))
+            .await
+            .map_err(database)?;
         read_lineage = self::read_lineage(conn).await.map_err(database)?;
     }
     if !has(conn, "coordinators").await.map_err(database)? {
@@ -108,7 +111,7 @@ async fn read_lineage(conn: &mut Conn) -> Result<Option<String>, mysql_async::Er
 /// Whether this table exists in `atone`.
 async fn has(conn: &mut Conn, table: &str) -> Result<bool, mysql_async::Error> {
     let query = "SELECT 1 FROM information_schema.TABLES WHERE TABLE_SCHEMA = 'atone' AND TABLE_NAME = ?";
-    let there: Option<u8> = conn.exec_first(query, (table,)).await?;
+    let there: Option<u8> = conn.query_first(with_values(query, (table,))).await?;
     Ok(there.is_some())
 }
 

@@ -1,5 +1,6 @@
 //! Reads the triggers of a table, looks up what they use, and asks the server what they would do to a row.
 
+use super::text_query::with_values;
 use super::{MySql, time_zone, writers::Writers};
 use crate::backend::catalog::triggers::{
     RowCheck, TriggerContext, TriggerSettings, UsedFunction, UsedFunctions,
@@ -42,7 +43,7 @@ impl Definition {
                     format!("{name} {events} {sql_mode} {service_user} {}", body.escape_ascii());
                 Self { name, events, fingerprint, service_user }
             };
-        conn.exec_map(query, table, definition).await
+        conn.query_map(with_values(query, table), definition).await
     }
 
     pub fn fingerprint(&self) -> String {

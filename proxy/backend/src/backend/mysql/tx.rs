@@ -1,5 +1,6 @@
 //! A transaction of the service account on MySQL or MariaDB.
 
+use super::text_query::with_values;
 use super::{
     MySql,
     batch::batch,
@@ -31,8 +32,8 @@ pub struct Tx {
     record: Option<Vec<u8>>,
     has_one_part: bool,
     checks_foreign_keys: bool,
-    /// The session has the variable and the time zone for triggers.
-    has_trigger_settings: bool,
+    /// The session has the time zone for the undo, and perhaps the variable for triggers.
+    has_time_zone: bool,
     /// It neither writes nor locks.
     reading: bool,
     pub(super) conn: Conn,
@@ -63,7 +64,7 @@ impl MySql {
             record: None,
             has_one_part: false,
             checks_foreign_keys: true,
-            has_trigger_settings: false,
+            has_time_zone: false,
             reading: false,
             conn,
         }
@@ -123,7 +124,7 @@ impl Tx {
         let query = format!(
             "SELECT parts, record FROM {UNDO_LOG} WHERE xid = ? AND branch_id = ? ORDER BY part FOR UPDATE"
         );
-        let parts = self.conn.exec(query, (xid.to_string(), branch.as_u64())).await;
+        let parts = self.conn.query(with_values(query, (xid.to_string(), branch.as_u64()))).await;
         parts.map_err(|e| self.wrap(e))
     }
 
@@ -215,10 +216,19 @@ impl Tx {
         Ok(shared)
     }
 
+    /// Gives the session this zone, or the server's default zone.
+    pub(crate) async fn set_time_zone(&mut self, zone: Option<&str>) -> Result<(), BackendError> {
+        self.has_time_zone = true;
+        self.conn.reset_connection(true);
+        self.conn.query_drop(super::time_zone::setting(zone)).await.map_err(|e| self.wrap(e))
+    }
+
     pub(crate) async fn announce_undo(&mut self, writer_zone: Option<&str>) -> Result<(), BackendError> {
-        self.has_trigger_settings = true;
         self.conn.reset_connection(true);
         self.conn.query_drop(format!("SET {UNDO_VARIABLE} = 1")).await.map_err(|e| self.wrap(e))?;
+        if std::mem::replace(&mut self.has_time_zone, true) {
+            return Ok(());
+        }
         super::time_zone::adopt(&mut self.conn, writer_zone).await.map_err(|e| self.wrap(e))
     }
 
@@ -317,7 +327,7 @@ impl Tx {
             committed => committed.map_err(|e| self.wrap(e))?,
         };
         // Nothing is left of the transaction, and a reset would drop the prepared statements.
-        self.conn.reset_connection(!self.checks_foreign_keys || self.has_trigger_settings);
+        self.conn.reset_connection(!self.checks_foreign_keys || self.has_time_zone);
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! Undo table maintenance and lock wait queries on MySQL and MariaDB.
 
 use super::MySql;
+use super::text_query::with_values;
 use crate::backend::{
     BackendError,
     own_tables::{BRANCHES_PER_DELETE, MAX_PEEKED_PARTS, RecordPart, UNDO_LOG, Writability},
@@ -41,9 +42,10 @@ impl MySql {
         if *here != *primary {
             return Ok(Vec::new());
         }
-        let mut holders: Result<Vec<u64>, _> = conn.exec(MYSQL, (waiter, &*self.user.get())).await;
+        let mut holders: Result<Vec<u64>, _> =
+            conn.query(with_values(MYSQL, (waiter, &*self.user.get()))).await;
         if holders.is_err() {
-            holders = conn.exec(MARIADB, (waiter, &*self.user.get())).await;
+            holders = conn.query(with_values(MARIADB, (waiter, &*self.user.get()))).await;
         }
         let holders = holders.map_err(|e| self.wrap(e))?;
         for session in &holders {
@@ -158,7 +160,7 @@ impl MySql {
         let query = format!(
             "SELECT DISTINCT xid FROM {UNDO_LOG} WHERE part = 0 AND status <> 'NORMAL' AND xid > ? ORDER BY xid LIMIT {max_rows}"
         );
-        conn.exec(query, (cursor,)).await.map_err(|e| self.wrap(e))
+        conn.query(with_values(query, (cursor,))).await.map_err(|e| self.wrap(e))
     }
 
     pub(crate) async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {

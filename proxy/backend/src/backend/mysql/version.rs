@@ -42,8 +42,12 @@ pub(super) fn of(rows: Option<Vec<Row>>) -> Option<Version> {
 
 /// None if the server does not tell.
 pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Option<Version> {
-    let answer: Vec<u8> = conn.exec_first(query(mariadb), ()).await.ok()??;
-    Some(Version::of(answer))
+    // Branches ask often, so the query stays prepared where the server has room for it.
+    let answer: Option<Vec<u8>> = match conn.exec_first(query(mariadb), ()).await {
+        Err(mysql_async::Error::Server(_)) => conn.query_first(query(mariadb)).await.ok()?,
+        answer => answer.ok()?,
+    };
+    answer.map(Version::of)
 }
 
 impl MySql {

@@ -9,6 +9,7 @@ use super::{
     connect::SETUP,
     owners::{functions_in_x, is_code, parts_of_y, y_has_code},
     pool::{Param, Session},
+    runner::{CODE_REMEDY, Runner},
     tx::type_numbered,
 };
 use atone_undo_log::postgres::quote;
@@ -141,19 +142,51 @@ impl Session {
 
     /// Runs a query as `owner`, or as the service account. With an owner, a transaction must be open. After an error it is
     /// as it was before the query.
-    pub async fn query_as(
-        &mut self,
-        owner: Option<&str>,
-        query: Query<'_>,
-    ) -> Result<Vec<Row>, BackendError> {
-        match owner {
+    pub async fn query_as(&mut self, runner: &Runner, query: Query<'_>) -> Result<Vec<Row>, BackendError> {
+        match &runner.owner {
             // Boxed, because the future of every session would otherwise have room for it.
-            Some(owner) => Box::pin(self.call_as(owner, query)).await,
-            None => self.query(query.sql, query.params).await,
+            Some(owner) => Box::pin(self.call_as(owner, runner, query)).await,
+            None if !runner.has_settings() => self.query(query.sql, query.params).await,
+            None => Box::pin(self.query_with_settings(runner, query)).await,
         }
     }
 
-    async fn call_as(&mut self, owner: &str, query: Query<'_>) -> Result<Vec<Row>, BackendError> {
+    /// Like [`Self::query_as`], for a read on behalf of a write. If the table's code fails, that write is refused.
+    pub async fn read_as(&mut self, runner: &Runner, query: Query<'_>) -> Result<Vec<Row>, BackendError> {
+        self.query_as(runner, query).await.map_err(|error| match &runner.code_of {
+            Some(table) if error.is_permanent() => {
+                let cause = error.refusal().unwrap_or_else(|| error.to_string());
+                BackendError::OwnerCode(
+                    table.clone(),
+                    format!("its code would fail in the undo: {cause}. {CODE_REMEDY}"),
+                )
+            }
+            Some(_) | None => error,
+        })
+    }
+
+    /// After an error in a transaction, its rollback takes the settings back.
+    async fn query_with_settings(
+        &mut self,
+        runner: &Runner,
+        query: Query<'_>,
+    ) -> Result<Vec<Row>, BackendError> {
+        let (set, restore) = runner.around();
+        let client = self.ask();
+        let (was_set, rows, was_restored) = tokio::join!(
+            client.batch_execute(&set),
+            client.query_typed(query.sql, query.params),
+            client.batch_execute(restore)
+        );
+        self.finish(was_set.and(rows).and_then(|rows| was_restored.map(|()| rows)))
+    }
+
+    async fn call_as(
+        &mut self,
+        owner: &str,
+        runner: &Runner,
+        query: Query<'_>,
+    ) -> Result<Vec<Row>, BackendError> {
         let refused = |why: String| BackendError::OwnerCode(format!("of {owner}"), why);
         let oids: Vec<u32> = query.params.iter().map(|(_, kind)| kind.oid()).collect();
         let types: Result<Vec<_>, _> = self.parameter_types(&oids).await?.into_iter().collect();
@@ -163,7 +196,7 @@ impl Session {
             query.params.iter().zip(&types).map(|((value, _), kind)| (*value, type_numbered(kind.sent_as)));
         let params: Vec<Param<'_>> = [(&query.sql as _, Type::TEXT)].into_iter().chain(sent).collect();
         let values: Vec<String> = (2..=params.len()).map(|number| format!("${number}")).collect();
-        let create = definition(owner, &types, query.columns);
+        let create = definition(owner, runner, &types, query.columns);
         let call = format!("SELECT * FROM {FUNCTION}($1, ROW({}))", values.join(", "));
 
         // One round trip has the call and the reset. After an error, the server refuses the rest of it.
@@ -204,8 +237,11 @@ impl Session {
     /// service account. They could queue more only by writing, so that is refused.
     pub async fn fire_deferred_as(&mut self, owner: &str) -> Result<(), BackendError> {
         let before = self.written().await?;
-        self.query_as(Some(owner), Query { sql: "SET CONSTRAINTS ALL IMMEDIATE", params: &[], columns: &[] })
-            .await?;
+        self.query_as(
+            &Runner::of_owner(owner),
+            Query { sql: "SET CONSTRAINTS ALL IMMEDIATE", params: &[], columns: &[] },
+        )
+        .await?;
         if self.written().await? != before {
             return Err(BackendError::OwnerCode(
                 format!("of {owner}"),
@@ -227,7 +263,10 @@ impl Session {
 }
 
 /// The statements that create the function. Its arguments are the SQL and a row of the parameters.
-fn definition(owner: &str, types: &[ParameterType], columns: &[&str]) -> String {
+///
+/// The writer's settings apply to the whole call, because the server checks a parameter's domain before it enters the function.
+/// The path applies only inside, where the service account's rights do not.
+fn definition(owner: &str, runner: &Runner, types: &[ParameterType], columns: &[&str]) -> String {
     let value = |(at, kind): (usize, &ParameterType)| match &kind.cast {
         Some(name) => format!("params.f{}::{name}", at + 1),
         None => format!("params.f{}", at + 1),
@@ -241,8 +280,10 @@ fn definition(owner: &str, types: &[ParameterType], columns: &[&str]) -> String 
     };
     let body = format!("BEGIN {verb} statement{using}; END").replace('\'', "''");
     format!(
-        "SAVEPOINT as_owner; CREATE FUNCTION {FUNCTION}(statement text, params record) RETURNS {returns} \
-         LANGUAGE plpgsql SECURITY DEFINER AS '{body}'; ALTER FUNCTION {FUNCTION} OWNER TO {}",
+        "SAVEPOINT as_owner; {}CREATE FUNCTION {FUNCTION}(statement text, params record) RETURNS {returns} \
+         LANGUAGE plpgsql SECURITY DEFINER {} AS '{body}'; ALTER FUNCTION {FUNCTION} OWNER TO {}",
+        runner.settings,
+        runner.search_path,
         quote(owner)
     )
 }

@@ -9,6 +9,7 @@ use super::{
     simple_tables::assert_stamp,
     tx,
 };
+use crate::backend::catalog::expressions::Dependence;
 use atone_protocol::dyn_future;
 use atone_undo_log::{
     postgres::before_images,
@@ -68,7 +69,11 @@ impl Postgres {
         let (Ok(table), false) = (&entry.table, rows.is_empty()) else { return Ok(Vec::new()) };
         let key = |row: &&Captured| table.key_of(&row.row);
         let wanted: Vec<Vec<Datum>> = rows.iter().map(key).collect();
-        if entry.postgres.runs_as_service && wanted.len() <= BATCHED_KEYS && !session.in_transaction() {
+        if entry.postgres.runs_as_service
+            && entry.postgres.dependence < Dependence::Code
+            && wanted.len() <= BATCHED_KEYS
+            && !session.in_transaction()
+        {
             match self.read_in_one_batch(&mut session, entry, table, &wanted).await {
                 Ok(found) => return self.decode(&mut session, entry, &found).await,
                 // The table has changed.
@@ -76,12 +81,12 @@ impl Postgres {
                 Err(error) => return Err(error),
             }
         }
-        let owner = session.begin_reading(entry, (&table.schema, &table.name), &self.owners).await?;
+        let runner = session.begin_reading(entry, (&table.schema, &table.name), &self.owners).await?;
         let mut found = Vec::with_capacity(wanted.len());
-        for keys in wanted.chunks(tx::keys_per_query(table, owner.is_some())) {
+        for keys in wanted.chunks(tx::keys_per_query(table, runner.owner.is_some())) {
             let (sql, params) = (before_images(table, keys.len()), tx::parameters(entry, keys));
             let query = Query { sql: &sql, params: &tx::bound(&params), columns: &["oid", "bytea"] };
-            found.extend(session.query_as(owner.as_deref(), query).await?);
+            found.extend(session.read_as(&runner, query).await?);
         }
         session.end_reading().await?;
         self.decode(&mut session, entry, &found).await

@@ -12,6 +12,7 @@ use crate::backend::{Parent, Reference};
 use atone_protocol::dyn_future;
 use atone_undo_log::{
     postgres::{Matching, equals, quote},
+    record::Environment,
     table::{Captured, ColumnKind, Row, Table},
 };
 use tokio_postgres::types::Type;
@@ -46,14 +47,14 @@ impl Postgres {
         if columns.len() < reference.columns.len() {
             return Err(self.changed_meanwhile(parent));
         }
-        let (mut session, owner) = self.reader(child, (&table.schema, &table.name)).await?;
+        let (mut session, runner) = self.reader(child, (&table.schema, &table.name)).await?;
         let mut found = Vec::new();
         for rows in rows.chunks(rows_per_query(columns.len())) {
             let matching = Matching::columns(source, &columns, rows);
             let (sql, params) =
                 (matching.select("pg_catalog.record_send(t.*)", table), values(parent, &matching));
             let query = Query { sql: &sql, params: &bound(&params), columns: &["bytea"] };
-            found.extend(session.query_as(owner.as_deref(), query).await?);
+            found.extend(session.read_as(&runner, query).await?);
         }
         session.end_reading().await?;
         self.decode(&mut session, child, &found).await
@@ -65,9 +66,11 @@ impl Postgres {
         &self,
         entry: &Entry,
         rows: &[(&Row, Option<&Row>)],
+        environment: &Environment,
     ) -> Result<Option<String>, BackendError> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(None) };
-        let (mut session, owner) = self.reader(entry, (&table.schema, &table.name)).await?;
+        let (mut session, runner) = self.reader(entry, (&table.schema, &table.name)).await?;
+        let runner = runner.within(environment);
         for constraint in session.query(&format!("{TREE}{UNVALIDATED}"), &[(&layout.oid, Type::OID)]).await? {
             let read = || Ok((constraint.try_get(0)?, constraint.try_get(1)?, constraint.try_get(2)?));
             let (name, violates, column): (String, String, Option<&str>) = session.finish(read())?;
@@ -83,7 +86,7 @@ impl Postgres {
                 let sql = matching.select(&format!("({violates}) IS TRUE"), table);
                 let params = values(entry, &matching);
                 let query = Query { sql: &sql, params: &bound(&params), columns: &["bool"] };
-                let violated = match session.query_as(owner.as_deref(), query).await {
+                let violated = match session.query_as(&runner, query).await {
                     Ok(found) => found.iter().any(|row| row.try_get(0).unwrap_or(true)),
                     Err(error) if error.refusal().is_some() => return Ok(Some(name)),
                     Err(error) => return Err(error),
@@ -116,7 +119,7 @@ impl Postgres {
         if asked.is_empty() {
             return Ok(asked);
         }
-        let (mut session, owner) = self.reader(&parent, (&key.table.0, &key.table.1)).await?;
+        let (mut session, runner) = self.reader(&parent, (&key.table.0, &key.table.1)).await?;
         let mut orphans = Vec::new();
         for asked in asked.chunks(rows_per_query(columns.len())) {
             let value =
@@ -125,7 +128,7 @@ impl Postgres {
                 asked.iter().flat_map(|at| columns.iter().map(|column| value(*at, *column))).collect();
             let sql = without_parent(table, key, &columns, asked.len());
             let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
-            let found = session.query_as(owner.as_deref(), query).await?;
+            let found = session.read_as(&runner, query).await?;
             let found: Vec<i32> = session.finish(found.iter().map(|row| row.try_get(0)).collect())?;
             orphans.extend(found.into_iter().filter_map(|at| asked.get(usize::try_from(at).ok()?)));
         }

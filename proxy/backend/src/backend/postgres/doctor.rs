@@ -47,6 +47,7 @@ impl Postgres {
             if let Some(mut entry) = session.describe(table.try_get(0).map_err(database)?).await? {
                 entry.limit_to(&account.schemas);
                 session.check_owner(&mut entry, &account.owners).await?;
+                session.check_code(&mut entry, &account.owners).await?;
                 entry.postgres.bytes =
                     table.try_get::<_, Option<i64>>(1).map_err(database)?.map(i64::cast_unsigned);
                 entries.push(entry);

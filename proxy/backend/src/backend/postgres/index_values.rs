@@ -11,6 +11,7 @@ use super::{
     keys::EXPRESSIONS,
     owners::{RunAs, qualified},
     pool::Session,
+    runner::Runner,
     tx::{Raw, type_numbered},
 };
 use atone_protocol::dyn_future;
@@ -196,16 +197,17 @@ impl Session {
         let open: Vec<_> = open.into_iter().collect();
         let Some((first, _)) = open.first() else { return Ok(()) };
         let built_in = asked.is_built_in() && first.iter().all(|(kind, _)| *kind < FIRST_USER_OID);
-        let owner =
-            if built_in || entry.postgres.trusted { None } else { self.evaluator(entry, policy).await? };
+        let runner = if built_in || entry.postgres.needs_no_runner() {
+            Runner::default()
+        } else {
+            self.evaluator(entry, policy).await?
+        };
         for rows in open.chunks(ROWS_PER_QUERY.min(PARAMS_AS_OWNER / first.len().max(1))) {
             let inputs: Vec<_> = rows.iter().map(|(inputs, _)| inputs.as_slice()).collect();
             let fetched =
-                self.compute(owner.as_deref(), asked, &inputs).await.map_err(|error| {
-                    match error.is_permanent() {
-                        true => BackendError::Uncomputed(entry.name.clone(), error.to_string()),
-                        false => error,
-                    }
+                self.compute(&runner, asked, &inputs).await.map_err(|error| match error.is_permanent() {
+                    true => BackendError::Uncomputed(entry.name.clone(), error.to_string()),
+                    false => error,
                 })?;
             for ((inputs, rows), held) in rows.iter().zip(fetched) {
                 answers.remember(layout.oid, asked, owned(inputs), &held);
@@ -215,22 +217,26 @@ impl Session {
         Ok(())
     }
 
-    /// The role that evaluates expressions with user-defined names or types. None stands for the service account.
-    async fn evaluator(
-        &mut self,
-        entry: &Entry,
-        policy: &OwnerPolicy,
-    ) -> Result<Option<String>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(None) };
+    /// Who evaluates expressions with user-defined names or types.
+    async fn evaluator(&mut self, entry: &Entry, policy: &OwnerPolicy) -> Result<Runner, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
+            return Ok(Runner::default());
+        };
         let uncomputed = |why: String| BackendError::Uncomputed(entry.name.clone(), why);
-        match self.run_as(&qualified(&table.schema, &table.name), policy).await? {
-            RunAs::Trusted => Ok(None),
-            RunAs::Owner(owner) => Ok(Some(owner)),
+        let name = qualified(&table.schema, &table.name);
+        let (run_as, dependence) = self.run_as_after("", &name, policy).await?;
+        match run_as {
+            RunAs::Trusted | RunAs::Owner(_) => {
+                self.runner_for(run_as, dependence, &name, &entry.name, policy).await
+            }
             RunAs::Refused(why) => Err(uncomputed(why)),
             // The cached expressions may be of an index that is gone, and their names may mean something else now.
             RunAs::NoCode(owner) => match self.expressions(table, layout).await {
-                Ok(now) if now == entry.postgres.index_values => Ok(None),
-                Ok(_) | Err(_) => owner.map(Some).ok_or_else(|| uncomputed("they are being changed".into())),
+                Ok(now) if now == entry.postgres.index_values => Ok(Runner::default()),
+                Ok(_) | Err(_) => owner
+                    .as_deref()
+                    .map(Runner::of_owner)
+                    .ok_or_else(|| uncomputed("they are being changed".into())),
             },
         }
     }
@@ -238,18 +244,18 @@ impl Session {
     /// Returns one record per set of inputs.
     async fn compute(
         &mut self,
-        owner: Option<&str>,
+        runner: &Runner,
         asked: &IndexValues,
         rows: &[&[Value<'_>]],
     ) -> Result<Vec<Vec<u8>>, BackendError> {
         let values: Vec<_> =
             rows.iter().flat_map(|inputs| inputs.iter()).map(|(kind, value)| (Raw(*value), *kind)).collect();
         let params: Vec<_> = values.iter().map(|(raw, kind)| (raw as _, type_numbered(*kind))).collect();
-        if owner.is_some() {
+        if runner.owner.is_some() {
             self.begin("").await?;
         }
         let answers = self
-            .query_as(owner, Query { sql: &asked.query(rows.len()), params: &params, columns: &["bytea"] })
+            .query_as(runner, Query { sql: &asked.query(rows.len()), params: &params, columns: &["bytea"] })
             .await;
         self.end_reading().await?;
         let answers = answers?;

@@ -4,7 +4,8 @@
 //! partition keys, domains and casts, and the triggers that a cascade fires. Even a SELECT does, because the planner
 //! evaluates constant calls in index expressions. Such code must not get the service account's privileges.
 
-use super::{BackendError, Entry, Postgres, batch::Request, pool::Session};
+use super::{BackendError, Entry, Postgres, batch::Request, pool::Session, runner::Runner};
+use crate::backend::catalog::expressions::Dependence;
 use crate::backend::finding::Finding;
 use atone_proxy_base::config::OwnerPolicy;
 use atone_undo_log::postgres::quote;
@@ -70,7 +71,8 @@ macro_rules! is_privileged {
 }
 
 /// For the table `$1`: its owner, whether that role is privileged, whether the service account can run a function as
-/// that role, the unprivileged roles whose code a statement may run, the service account, and whether it may write the table.
+/// that role, the unprivileged roles whose code a statement may run, the service account, whether it may write the table,
+/// whether there is any code, and whether an expression may read the time or a setting.
 ///
 /// The server runs a cascade and its BEFORE triggers as the child's owner, but its AFTER triggers as the caller. The
 /// undo of a table with triggers suppresses its cascades too.
@@ -121,8 +123,12 @@ pub(super) const QUERY: &str = concat!(
         WHERE o.oid = ANY (ARRAY(TABLE with_code)) AND NOT ",
     is_privileged!(),
     " ORDER BY 1), current_user::text, \
-    has_table_privilege(c.oid, 'INSERT') AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE') \
-    FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner WHERE c.oid = to_regclass($1)"
+    has_table_privilege(c.oid, 'INSERT') AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE'), \
+    EXISTS (TABLE with_code), EXISTS (SELECT FROM (TABLE expressions \
+            UNION ALL SELECT conbin::text FROM pg_constraint WHERE contypid = ANY (ARRAY(TABLE types))) e(x) \
+        WHERE x ~ 'SQLVALUEFUNCTION|COERCEVIAIO|ROWCOMPARE' OR EXISTS (SELECT FROM ",
+    functions_in_x!(),
+    " WHERE p.provolatile <> 'i')) FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner WHERE c.oid = to_regclass($1)"
 );
 
 /// Those of the columns `$2` of the table `$1` whose defaults or types may run code.
@@ -237,22 +243,29 @@ impl Session {
 
     /// Who runs the statements on a table, as of now.
     pub async fn run_as(&mut self, table: &str, policy: &OwnerPolicy) -> Result<RunAs, BackendError> {
-        self.run_as_after("", table, policy).await
+        Ok(self.run_as_after("", table, policy).await?.0)
     }
 
-    /// Like [`Self::run_as`], after a statement that locks the table. The lock keeps the answer true.
+    /// Like [`Self::run_as`], after a statement that locks the table. The lock keeps the answer true. Also returns what
+    /// the table's expressions depend on.
     pub async fn run_as_after(
         &mut self,
         lock: &str,
         table: &str,
         policy: &OwnerPolicy,
-    ) -> Result<RunAs, BackendError> {
+    ) -> Result<(RunAs, Dependence), BackendError> {
         let client = self.ask();
         let found = async {
             let (statement, params) = (client.owner_query().await?, [&table as _]);
             let (locked, row) =
                 tokio::join!(client.batch_execute(lock), client.query_opt(statement, &params));
-            locked.and(row).and_then(|row| RunAs::read(row.as_ref(), policy))
+            let row = locked.and(row)?;
+            let dependence = match &row {
+                Some(row) if row.try_get(6)? => Dependence::Code,
+                Some(row) if row.try_get(7)? => Dependence::Session,
+                Some(_) | None => Dependence::Row,
+            };
+            Ok((RunAs::read(row.as_ref(), policy)?, dependence))
         };
         let found = Box::pin(found).await;
         self.finish(found)
@@ -265,10 +278,10 @@ impl Postgres {
         &self,
         entry: &Entry,
         table: (&str, &str),
-    ) -> Result<(Session, Option<String>), BackendError> {
+    ) -> Result<(Session, Runner), BackendError> {
         let (mut session, _) = self.query_connection().await?;
-        let role = session.begin_reading(entry, table, &self.owners).await?;
-        Ok((session, role))
+        let runner = session.begin_reading(entry, table, &self.owners).await?;
+        Ok((session, runner))
     }
 }
 
@@ -279,9 +292,9 @@ impl Session {
         entry: &Entry,
         (schema, table): (&str, &str),
         policy: &OwnerPolicy,
-    ) -> Result<Option<String>, BackendError> {
-        if entry.postgres.trusted {
-            return Ok(None);
+    ) -> Result<Runner, BackendError> {
+        if entry.postgres.needs_no_runner() {
+            return Ok(Runner::default());
         }
         // The entry may be a second old, so the table is examined again.
         let name = qualified(schema, table);
@@ -289,7 +302,7 @@ impl Session {
             self.begin("").await?;
         }
         let lock = format!("LOCK TABLE {name} IN ACCESS SHARE MODE");
-        self.run_as_after(&lock, &name, policy).await?.role(&entry.name)
+        self.runner_after(&lock, &name, &entry.name, policy).await
     }
 
     /// Marks a table as one that cannot be captured, if its undo would need code that nobody may run.
@@ -299,7 +312,9 @@ impl Session {
         policy: &OwnerPolicy,
     ) -> Result<(), BackendError> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(()) };
-        let run_as = self.run_as(&qualified(&table.schema, &table.name), policy).await?;
+        let (run_as, dependence) =
+            self.run_as_after("", &qualified(&table.schema, &table.name), policy).await?;
+        entry.postgres.dependence = dependence;
         entry.postgres.trusted = run_as == RunAs::Trusted;
         entry.postgres.runs_as_service = matches!(run_as, RunAs::Trusted | RunAs::NoCode(_));
         let mut refusal = match run_as {

@@ -44,9 +44,9 @@ impl Tx {
                 qualified(schema, name),
                 conditions.join(" AND ")
             );
-            let role = self.role((schema, name), "ROW SHARE").await?;
+            let runner = self.runner((schema, name), "ROW SHARE").await?;
             let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
-            if self.query_as(role.as_deref(), query).await?.is_empty() {
+            if self.query_as(&runner, query).await?.is_empty() {
                 return Ok(Some(format!("{schema}.{name}")));
             }
         }
@@ -96,8 +96,8 @@ impl Tx {
             "SELECT {what} FROM {} child WHERE {condition} {limit} FOR UPDATE",
             qualified(schema, name)
         );
-        let role = self.role((schema, name), "ROW SHARE").await?;
-        self.query_as(role.as_deref(), Query { sql: &sql, params: &bound(&params), columns: &[kind] }).await
+        let runner = self.runner((schema, name), "ROW SHARE").await?;
+        self.query_as(&runner, Query { sql: &sql, params: &bound(&params), columns: &[kind] }).await
     }
 }
 

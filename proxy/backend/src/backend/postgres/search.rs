@@ -71,13 +71,13 @@ impl Postgres {
         table: &Table,
         condition: &str,
     ) -> Result<Option<Places>, BackendError> {
-        let (mut session, owner) = self.reader(entry, (&table.schema, &table.name)).await?;
+        let (mut session, runner) = self.reader(entry, (&table.schema, &table.name)).await?;
         let query = Query {
             sql: &held(table, condition, HELD_LIMIT + 1),
             params: &[],
             columns: &["text", "text", "int8"],
         };
-        let rows = session.query_as(owner.as_deref(), query).await?;
+        let rows = session.read_as(&runner, query).await?;
         session.end_reading().await?;
         let read = |row: &Row| {
             let none = || "{}".to_owned();
@@ -92,10 +92,10 @@ impl Postgres {
     #[dyn_future]
     pub async fn rows_at(&self, entry: &Entry, places: &Places) -> Result<Vec<Captured>, BackendError> {
         let Ok(table) = &entry.table else { return Ok(Vec::new()) };
-        let (mut session, owner) = self.reader(entry, (&table.schema, &table.name)).await?;
+        let (mut session, runner) = self.reader(entry, (&table.schema, &table.name)).await?;
         let params: [Param<'_>; 2] = [(&places.at, Type::TEXT), (&places.by, Type::TEXT)];
         let query = Query { sql: &rows_at(table), params: &params, columns: &["bytea"] };
-        let rows = session.query_as(owner.as_deref(), query).await?;
+        let rows = session.read_as(&runner, query).await?;
         session.end_reading().await?;
         self.decode(&mut session, entry, &rows).await
     }

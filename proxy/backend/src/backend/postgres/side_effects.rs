@@ -19,8 +19,14 @@ const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
         FROM checked, LATERAL (SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND refobjid = checked.oid \
             AND classid IN ('pg_type'::regclass, 'pg_class'::regclass) OFFSET 0) users)";
 
-/// A fingerprint of [`OBJECTS`] and [`PARTITIONS`] that is much cheaper to compute.
-const VERSION: &str = "SELECT concat(count(*), ' ', sum(made::text::int8)) FROM ( \
+/// A fingerprint of [`OBJECTS`] and [`PARTITIONS`] that is much cheaper to compute. A second one covers the names of all types,
+/// functions and operators that are not temporary. Each table and view has a type of its name.
+const VERSION: &str = "SELECT concat(count(*), ' ', sum(made::text::int8)), \
+    (SELECT coalesce(bit_xor(hashnameextended(name, id::int8 << 32 | schema::int8)), 0) FROM ( \
+        SELECT oid, typnamespace, typname FROM pg_type WHERE oid >= 16384 AND typarray <> 0 \
+        UNION ALL SELECT oid, pronamespace, proname FROM pg_proc WHERE oid >= 16384 \
+        UNION ALL SELECT oid, oprnamespace, oprname FROM pg_operator WHERE oid >= 16384) names (id, schema, name) \
+        WHERE schema NOT IN (SELECT oid FROM pg_namespace WHERE starts_with(nspname, 'pg_temp_'))) FROM ( \
     SELECT xmin FROM pg_proc WHERE oid >= 16384 UNION ALL SELECT xmin FROM pg_operator WHERE oid >= 16384 \
     UNION ALL SELECT xmin FROM pg_cast WHERE oid >= 16384 \
     UNION ALL SELECT unnest(ARRAY[w.xmin, c.xmin]) FROM pg_rewrite w JOIN pg_class c ON c.oid = w.ev_class WHERE w.oid >= 16384 \
@@ -59,11 +65,22 @@ pub(super) struct Snapshot {
     asked: Option<Instant>,
     version: String,
     all: Arc<SideEffects>,
+    /// When the fingerprint of the names was last asked for, and its value.
+    names: Option<(Instant, u64)>,
 }
 
 impl Postgres {
     pub fn side_effects(&self) -> Arc<SideEffects> {
         self.side_effects.read().unwrap_or_else(PoisonError::into_inner).all.clone()
+    }
+
+    /// A number that changes when a name may have come to mean another object. While the catalog is not read in time, it changes
+    /// every second.
+    pub fn names_version(&self) -> u64 {
+        let names = self.side_effects.read().unwrap_or_else(PoisonError::into_inner).names;
+        names.map_or(0, |(asked, fingerprint)| {
+            fingerprint.wrapping_add(asked.elapsed().as_secs().saturating_sub(1))
+        })
     }
 
     pub fn partition_names(&self) -> &PartitionNames {
@@ -77,6 +94,11 @@ impl Postgres {
         let (mut session, _) = self.query_connection().await?;
         let rows = session.recurring_query(&format!("{CHECKED} {VERSION}"), &[]).await?;
         let version: String = session.finish(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())?;
+        for row in &rows {
+            let names = Some((begun, session.finish(row.try_get::<_, i64>(1))?.cast_unsigned()));
+            let mut snapshot = self.side_effects.write().unwrap_or_else(PoisonError::into_inner);
+            snapshot.names = snapshot.names.max(names);
+        }
         if self.side_effects.read().unwrap_or_else(PoisonError::into_inner).version == version {
             self.partition_names.checked(begun);
             return Ok(());
@@ -90,7 +112,7 @@ impl Postgres {
             .finish(rows.iter().map(|row| row.try_get::<_, &str>(0).map(str::to_lowercase)).collect())?;
         let mut snapshot = self.side_effects.write().unwrap_or_else(PoisonError::into_inner);
         if snapshot.asked < asked {
-            *snapshot = Snapshot { asked, version, all };
+            *snapshot = Snapshot { asked, version, all, names: snapshot.names };
             self.partition_names.replace(partitions);
         }
         self.partition_names.checked(begun);

@@ -9,12 +9,14 @@ use super::{
     batch::{BEGIN, Request},
     owners::qualified,
     pool::{Param, Session},
+    runner::Runner,
 };
 use crate::backend::{catalog::schema_version::UndoEntries, own_tables::UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
 use atone_proxy_base::config::OwnerPolicy;
 use atone_undo_log::{
     postgres::{Layout, Matching, before_images, hold_rows, quote},
+    record::Environment,
     reverse::Step,
     table::{Captured, Datum, Row, Table},
 };
@@ -111,8 +113,9 @@ pub struct Tx {
     prepared: HashMap<String, Statement>,
     pub(super) owners: Arc<OwnerPolicy>,
     entries: Arc<UndoEntries<u32>>,
-    /// For each table that it has locked: the role that runs its statements. None stands for the service account.
-    roles: HashMap<String, Option<String>>,
+    /// For each table that it has locked: how its statements run.
+    runners: HashMap<String, Runner>,
+    environment: Environment,
     /// The role whose code may have queued deferred triggers.
     last_owner: Option<String>,
     /// Constraints are deferred.
@@ -146,17 +149,17 @@ impl Postgres {
     }
 
     fn tx(&self, session: Session) -> Tx {
-        let (prepared, roles, owners) = (HashMap::new(), HashMap::new(), self.owners.clone());
         Tx {
             session,
             pid: 0,
             record: None,
             reading: false,
             quiet: false,
-            prepared,
-            owners,
+            prepared: HashMap::new(),
+            owners: self.owners.clone(),
             entries: self.catalog.for_undo.clone(),
-            roles,
+            runners: HashMap::new(),
+            environment: Environment::default(),
             last_owner: None,
             deferred: false,
         }
@@ -214,7 +217,7 @@ impl Tx {
             return Ok(None);
         }
         // The lock comes first, so that no trigger or index is added after the description.
-        self.role((schema, table), if self.reading { "ACCESS SHARE" } else { "ROW EXCLUSIVE" }).await?;
+        self.runner((schema, table), if self.reading { "ACCESS SHARE" } else { "ROW EXCLUSIVE" }).await?;
         match self.session.number(schema, table).await? {
             Some(oid) => {
                 let version = if self.reading { None } else { self.session.schema_version(oid).await? };
@@ -224,24 +227,29 @@ impl Tx {
         }
     }
 
-    /// The role that runs the statements on a table. On first use the table is locked in this mode.
-    pub(super) async fn role(
+    /// Gives all statements on tables the writer's settings. It must precede the first.
+    pub(crate) fn adopt(&mut self, environment: &Environment) {
+        self.environment.clone_from(environment);
+    }
+
+    /// How the statements on a table run. On first use the table is locked in this mode.
+    pub(super) async fn runner(
         &mut self,
         (schema, table): (&str, &str),
         mode: &str,
-    ) -> Result<Option<String>, BackendError> {
+    ) -> Result<Runner, BackendError> {
         let name = qualified(schema, table);
-        if let Some(role) = self.roles.get(&name) {
-            return Ok(role.clone());
+        if let Some(runner) = self.runners.get(&name) {
+            return Ok(runner.clone());
         }
         let lock = format!("LOCK TABLE {name} IN {mode} MODE");
-        let role = self
+        let runner = self
             .session
-            .run_as_after(&lock, &name, &self.owners)
+            .runner_after(&lock, &name, &format!("{schema}.{table}"), &self.owners)
             .await?
-            .role(&format!("{schema}.{table}"))?;
-        self.roles.insert(name, role.clone());
-        Ok(role)
+            .within(&self.environment);
+        self.runners.insert(name, runner.clone());
+        Ok(runner)
     }
 
     /// A default is its owner's code too.
@@ -253,21 +261,25 @@ impl Tx {
         let name = qualified(&table.schema, &table.name);
         if !self.reading && self.session.defaults_have_code(&name, columns).await? {
             let policy = OwnerPolicy { always_run_as_owner: true, ..OwnerPolicy::clone(&self.owners) };
-            let role = self.session.run_as(&name, &policy).await?.role(&table.full_name())?;
-            self.roles.insert(name, role);
+            let runner = self
+                .session
+                .runner_after("", &name, &table.full_name(), &policy)
+                .await?
+                .within(&self.environment);
+            self.runners.insert(name, runner);
         }
         Ok(())
     }
 
-    /// Runs a query as `role`, or as the service account.
+    /// Runs a query as the table's owner, or as the service account.
     pub(super) async fn query_as(
         &mut self,
-        role: Option<&str>,
+        runner: &Runner,
         query: Query<'_>,
     ) -> Result<Vec<tokio_postgres::Row>, BackendError> {
-        let Some(owner) = role else { return self.session.query_as(None, query).await };
+        let Some(owner) = &runner.owner else { return self.session.query_as(runner, query).await };
         self.switch_to(owner).await?;
-        let rows = self.session.query_as(role, query).await;
+        let rows = self.session.query_as(runner, query).await;
         // A call that succeeds ends with RESET ALL.
         self.quiet &= rows.is_err();
         rows.map_err(|error| error.denied_to(owner))
@@ -302,11 +314,11 @@ impl Tx {
             (false, false) => " FOR UPDATE",
         };
         let Ok(table) = &entry.table else { return Ok(None) };
-        let (role, mut found) = (self.role((&table.schema, &table.name), "ROW SHARE").await?, Vec::new());
-        for keys in keys.chunks(keys_per_query(table, role.is_some())) {
+        let (runner, mut found) = (self.runner((&table.schema, &table.name), "ROW SHARE").await?, Vec::new());
+        for keys in keys.chunks(keys_per_query(table, runner.owner.is_some())) {
             let (sql, params) = (before_images(table, keys.len()) + lock, parameters(entry, keys));
             let query = Query { sql: &sql, params: &bound(&params), columns: &["oid", "bytea"] };
-            let rows = self.query_as(role.as_deref(), query).await?;
+            let rows = self.query_as(&runner, query).await?;
             let Some(rows) = self.decode(entry, &rows).await? else { return Ok(None) };
             found.extend(rows);
         }
@@ -320,14 +332,14 @@ impl Tx {
         rows: &[&Row],
     ) -> Result<Option<Vec<Captured>>, BackendError> {
         let Ok(table) = &entry.table else { return Ok(None) };
-        let (role, mut found) = (self.role((&table.schema, &table.name), "ROW SHARE").await?, Vec::new());
+        let (runner, mut found) = (self.runner((&table.schema, &table.name), "ROW SHARE").await?, Vec::new());
         for rows in rows.chunks(rows_per_query(table.columns.len())) {
             let matching = Matching::rows(table, rows);
             let lock = if self.reading { "" } else { " FOR UPDATE" };
             let (sql, params) =
                 (matching.select("pg_catalog.record_send(t.*)", table) + lock, values(entry, &matching));
             let query = Query { sql: &sql, params: &bound(&params), columns: &["bytea"] };
-            let copies = self.query_as(role.as_deref(), query).await?;
+            let copies = self.query_as(&runner, query).await?;
             let Some(copies) = self.decode(entry, &copies).await? else { return Ok(None) };
             // Values may differ although their text forms are equal, and would then be counted twice.
             found.extend(copies.into_iter().filter(|copy| rows.contains(&&copy.row)));
@@ -359,18 +371,18 @@ impl Tx {
         strength: &str,
     ) -> Result<usize, BackendError> {
         let Ok(table) = &entry.table else { return Ok(0) };
-        let role = if entry.postgres.trusted {
-            None
+        let runner = if entry.postgres.needs_no_runner() {
+            Runner::default()
         } else {
-            self.role((&table.schema, &table.name), "ROW SHARE").await?
+            self.runner((&table.schema, &table.name), "ROW SHARE").await?
         };
         let mut locked = 0;
-        for keys in keys.chunks(keys_per_query(table, role.is_some())) {
+        for keys in keys.chunks(keys_per_query(table, runner.owner.is_some())) {
             // A query without columns returns no rows to count if it runs as the owner.
             let sql = format!("SELECT 1 FROM ({}) held", hold_rows(table, keys.len(), strength));
             let params = parameters(entry, keys);
             let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
-            locked += self.query_as(role.as_deref(), query).await?.len();
+            locked += self.query_as(&runner, query).await?.len();
         }
         Ok(locked)
     }
@@ -389,8 +401,8 @@ impl Tx {
     /// triggers.
     pub async fn take(&mut self, entry: &Entry, step: &Step<'_>, quiet: bool) -> Result<(), BackendError> {
         let Ok(table) = &entry.table else { return Ok(()) };
-        let role = self.role((&table.schema, &table.name), "ROW EXCLUSIVE").await?;
-        if let Some(owner) = &role {
+        let runner = self.runner((&table.schema, &table.name), "ROW EXCLUSIVE").await?;
+        if let Some(owner) = &runner.owner {
             self.switch_to(owner).await?;
         }
         if quiet != self.quiet {
@@ -402,17 +414,20 @@ impl Tx {
         let values =
             step.params.iter().map(|value| Raw(value.as_deref())).zip(statement.params().iter().cloned());
         let values: Vec<_> = values.collect();
-        if role.is_some() {
+        if runner.owner.is_some() {
             let query = Query { sql: &step.sql, params: &bound(&values), columns: &[] };
-            return self.query_as(role.as_deref(), query).await.map(drop);
+            return self.query_as(&runner, query).await.map(drop);
         }
         let params: Vec<&(dyn ToSql + Sync)> = values.iter().map(|(value, _)| value as _).collect();
         let client = self.session.ask();
+        let (set, restore) = runner.around();
+        let before = format!("SAVEPOINT step; {set}");
+        let after = format!("RELEASE SAVEPOINT step; {restore}");
         // Pipelined in one round trip.
         let (saved, taken, released) = tokio::join!(
-            client.batch_execute("SAVEPOINT step"),
+            client.batch_execute(&before),
             client.execute(&statement, &params),
-            client.batch_execute("RELEASE SAVEPOINT step")
+            client.batch_execute(&after)
         );
         let done = self.session.finish(saved.and(taken).and(released));
         if done.as_ref().is_err_and(BackendError::is_order_dependent) {
@@ -440,7 +455,7 @@ impl Tx {
         rows: &[&Row],
     ) -> Result<Option<String>, BackendError> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(None) };
-        let role = self.role((&table.schema, &table.name), "ROW SHARE").await?;
+        let runner = self.runner((&table.schema, &table.name), "ROW SHARE").await?;
         for key in
             [&table.key].into_iter().chain(&table.uniques).filter(|key| layout.deferrable.contains(&key.name))
         {
@@ -453,7 +468,7 @@ impl Tx {
                 let sql = format!("{} GROUP BY {list} HAVING count(*) > 1", matching.select("1", table));
                 let params = values(entry, &matching);
                 let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
-                if !self.query_as(role.as_deref(), query).await?.is_empty() {
+                if !self.query_as(&runner, query).await?.is_empty() {
                     return Ok(Some(key.name.clone()));
                 }
             }

@@ -3,7 +3,7 @@
 
 use super::{Backend, Side};
 use crate::backend::{
-    BackendError, Entry, Reference,
+    BackendError, Entry, Reference, TIME_ZONE,
     catalog::entry::{Found, KeyedRows},
     mysql,
     own_tables::{Stored, Writability},
@@ -12,6 +12,7 @@ use crate::backend::{
 use atone_protocol::{BranchId, Xid, dyn_future};
 use atone_proxy_base::metrics::database::UndoTableStats;
 use atone_undo_log::{
+    record::Environment,
     reverse::Step,
     table::{Captured, ColumnKind, Datum, Row, Table},
 };
@@ -174,6 +175,33 @@ impl Tx {
         match &mut self.side {
             Open::MySql(tx) => tx.hold((entry, table), keys, weak).await,
             Open::Postgres(tx) => tx.hold(entry, keys, weak).await.map(|()| Vec::new()),
+        }
+    }
+
+    /// Has the tables' own expressions evaluated in this environment from now on. On MySQL, an empty one means the server's defaults.
+    pub(crate) async fn adopt(&mut self, environment: &Environment) -> Result<(), BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => {
+                tx.set_time_zone(environment.settings.get(TIME_ZONE).map(String::as_str)).await
+            }
+            Open::Postgres(tx) => {
+                tx.adopt(environment);
+                Ok(())
+            }
+        }
+    }
+
+    /// Whether these restored rows have the computed values that the environment has recorded.
+    pub(crate) async fn has_computed_values(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+        environment: &Environment,
+    ) -> Result<bool, BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => tx.has_computed_values(entry, rows, &environment.computed).await,
+            // It has recorded none.
+            Open::Postgres(_) => Ok(true),
         }
     }
 

@@ -288,7 +288,7 @@ impl Jobs {
 mod tests {
     use super::*;
     use crate::leader::proxies::{Preference, Proxies};
-    use atone_protocol::{CHECKED_UNDO, Resource, SIGNED_UNDO};
+    use atone_protocol::{CHECKED_UNDO, Resource, SIGNED_UNDO, UNDO_ENVIRONMENT};
     use atone_tc_server_raft::state::{Entry, State};
 
     #[test]
@@ -336,7 +336,7 @@ mod tests {
         let state = State::default();
         let mut proxies = Proxies::default();
         let (outbox, _tasks) = tokio::sync::mpsc::channel(1);
-        for version in [CHECKED_UNDO - 1, CHECKED_UNDO] {
+        for version in [CHECKED_UNDO - 1, CHECKED_UNDO, UNDO_ENVIRONMENT] {
             let identity =
                 crate::leader::proxies::ProxyIdentity { name: String::new(), tenant: "".into(), version };
             let served = Resource { name: "db".into(), ..Resource::default() };

@@ -24,7 +24,8 @@ const DETERMINISTIC: &str = "ABS ADDDATE ADDTIME ASCII BIN_TO_UUID CAST CEIL CEI
     TRUNCATE UCASE UNHEX UPPER UUID_TO_BIN WEEKDAY";
 
 /// With the clocks, the functions of [`Inputs::Environment`].
-const OF_ENVIRONMENT: &str = "UUID UUID_SHORT RAND USER CURRENT_USER SESSION_USER SYSTEM_USER CONNECTION_ID";
+pub(super) const OF_ENVIRONMENT: &str =
+    "UUID UUID_SHORT RAND USER CURRENT_USER SESSION_USER SYSTEM_USER CONNECTION_ID";
 
 /// Some consecutive tokens of a text.
 #[derive(Clone, Copy)]
@@ -126,7 +127,7 @@ impl<'a> Code<'a> {
     }
 
     /// The expression without the parentheses around all of it.
-    fn unwrapped(mut self) -> Self {
+    pub fn unwrapped(mut self) -> Self {
         while let Some(inner) = self.inside(0).filter(|inner| inner.len() + 2 == self.len()) {
             self = inner;
         }
@@ -170,6 +171,18 @@ impl<'a> Code<'a> {
             at += 1;
         }
         inputs
+    }
+
+    /// Whether the expression has only constants and deterministic built-in functions of `NEW` and `OLD`.
+    pub fn reads_only_its_row(mut self) -> bool {
+        let is_of_new = |code: Self| code.inputs(&BTreeSet::new()) == Inputs::NewRow;
+        while let Some(at) = (0..self.len()).find(|at| self.column_of("old", *at).is_some()) {
+            if !is_of_new(self.before(at)) {
+                return false;
+            }
+            self = self.skip(at + 3);
+        }
+        is_of_new(self)
     }
 
     fn inputs_of_word(self, at: usize) -> Inputs {

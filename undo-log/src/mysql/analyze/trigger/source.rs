@@ -1,6 +1,6 @@
 //! The CREATE TRIGGER statement of a trigger, and the condition by which a trigger skips the undo.
 
-use super::{TriggerForm, expression::Code, statements::form_of};
+use super::{RowChange, TriggerForm, expression::Code, statements::form_of};
 use crate::mysql::sql::{SqlMode, hex, identifier, quoted, tokens};
 use crate::token::{Kind, Token};
 
@@ -26,6 +26,8 @@ pub struct TriggerSource {
     pub body: String,
     /// What the body does. `None` if its statements are not understood.
     pub form: Option<TriggerForm>,
+    /// What the writes of that form do to rows.
+    pub row_changes: Vec<RowChange>,
 }
 
 impl TriggerSource {
@@ -46,16 +48,18 @@ impl TriggerSource {
         // MariaDB's `UPDATE OF column` fires only for some statements.
         let is_conditional = event.has("OF");
         let skipping = inside_if(body, &outside_undo).and_then(|inner| form_of(inner, is_conditional));
-        let form = match skipping {
-            Some(form) => Some(TriggerForm { skips_undo: true, ..form }),
+        let read = match skipping {
+            Some((form, changes)) => Some((TriggerForm { skips_undo: true, ..form }, changes)),
             None => form_of(body, is_conditional),
         };
+        let (form, row_changes) = read.unzip();
         Some(Self {
             create: code.before(name).text().to_owned(),
             event: event.text().to_owned(),
             outside_undo,
             body: body.text().to_owned(),
             form,
+            row_changes: row_changes.unwrap_or_default(),
         })
     }
 

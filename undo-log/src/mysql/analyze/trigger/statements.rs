@@ -5,7 +5,8 @@
 use super::super::CodeEffects;
 use super::expression::Code;
 use super::{
-    AssignmentEffect, Inputs, InsertedValue, NewAssignment, TriggerForm, TriggerWrite, TriggerWriteKind,
+    AssignmentEffect, Inputs, InsertedValue, NewAssignment, RowChange, TriggerForm, TriggerWrite,
+    TriggerWriteKind,
 };
 use std::collections::BTreeSet;
 
@@ -40,29 +41,32 @@ struct Walk<'a> {
     /// The body has a loop, a handler or a LEAVE, so the tests do not say when a statement runs.
     has_jumps: bool,
     form: TriggerForm,
+    row_changes: Vec<RowChange>,
 }
 
 /// The form of a list of statements. `None` if the tokens are not exactly one such list.
 /// `is_conditional`: the list does not run for every row, for a reason that it does not show.
-pub(super) fn form_of(statements: Code<'_>, is_conditional: bool) -> Option<TriggerForm> {
+pub(super) fn form_of(statements: Code<'_>, is_conditional: bool) -> Option<(TriggerForm, Vec<RowChange>)> {
     let mut walk = Walk {
         rest: statements,
         tests: Vec::new(),
         variables: BTreeSet::new(),
         has_jumps: is_conditional,
         form: TriggerForm::default(),
+        row_changes: Vec::new(),
     };
     walk.list(0)?;
     if walk.rest.len() > 0 {
         return None;
     }
     if walk.has_jumps {
+        walk.row_changes.iter_mut().for_each(|change| change.is_variable = true);
         for assignment in &mut walk.form.assignments {
             assignment.inputs = Inputs::Anything;
             assignment.effect = AssignmentEffect::Transforms;
         }
     }
-    Some(walk.form)
+    Some((walk.form, walk.row_changes))
 }
 
 impl<'a> Walk<'a> {
@@ -177,6 +181,12 @@ impl<'a> Walk<'a> {
         } else {
             self.has_jumps |= statement.is(0, "LEAVE ITERATE");
             let effects = CodeEffects::of(statement.text()).ok()?;
+            let tests = Vec::from_iter(
+                self.tests.iter().flat_map(|test| [(test.operand, test.holds), (test.condition, test.holds)]),
+            );
+            for table in &effects.written {
+                self.row_changes.push(RowChange::read(table.clone(), statement, &tests, &self.variables));
+            }
             let writes =
                 effects.written.into_iter().map(|table| TriggerWrite { table, kind: write_kind(statement) });
             self.form.writes.extend(writes);

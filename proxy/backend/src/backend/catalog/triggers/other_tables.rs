@@ -3,18 +3,23 @@
 //! Such a table is a *history*, to which triggers only append, or a *copy*, whose rows they also update or delete.
 
 use super::{Fired, Trigger};
+use crate::backend::catalog::entry::Entry;
 use atone_proxy_base::config::WriteRules;
 use atone_undo_log::{
     mysql::analyze::{
-        Verb,
-        trigger::{InsertedValue, TriggerWrite, TriggerWriteKind},
+        TableName, Verb,
+        trigger::{InsertedValue, RowChange, Term, TriggerWriteKind},
     },
+    mysql::sql::identifier,
     table::{ColumnDefault, Table},
 };
 
+/// The functions that give a value although an argument is NULL.
+const NEVER_NULL: [&str; 6] = ["ifnull", "coalesce", "json_object", "json_array", "concat_ws", "quote"];
+
 /// The `schema.table` of a write in a trigger of `own`.
-fn target(own: &Table, write: &TriggerWrite) -> String {
-    format!("{}.{}", write.table.schema.as_ref().unwrap_or(&own.schema), write.table.name)
+pub(super) fn target(own: &Table, written: &TableName) -> String {
+    format!("{}.{}", written.schema.as_ref().unwrap_or(&own.schema), written.name)
 }
 
 fn written<'a>(trigger: &'a Trigger, own: &'a Table) -> impl Iterator<Item = String> {
@@ -54,12 +59,54 @@ pub(super) fn unsuitable_table(fired: &Fired<'_>) -> Option<String> {
     })
 }
 
-/// The name of a copy that the trigger writes. A copy is right after a rollback only if the undo fires all of its triggers.
-pub(super) fn maintained_copy(fired: &Fired<'_>) -> Option<String> {
-    let changes =
-        || fired.entry.mysql.triggers.iter().flat_map(Trigger::writes).filter(|write| !write.appends());
-    written(fired.trigger, fired.table)
-        .find(|name| changes().any(|write| target(fired.table, write) == *name))
+/// The names of the copies that a trigger writes. A copy is right after a rollback only if the undo fires all of its triggers.
+pub(super) fn maintained_copies<'a>(
+    entry: &'a Entry,
+    own: &'a Table,
+    trigger: &'a Trigger,
+) -> impl Iterator<Item = String> {
+    let changes = || entry.mysql.triggers.iter().flat_map(Trigger::writes).filter(|write| !write.appends());
+    written(trigger, own).filter(move |name| changes().any(|write| target(own, &write.table) == *name))
+}
+
+/// The values that a trigger inserts into a table, each with its column.
+pub(super) fn inserted_values<'a>(
+    table: &'a Table,
+    insert: &'a RowChange,
+) -> impl Iterator<Item = (&'a String, &'a Term)> {
+    let named = insert.values.iter().enumerate();
+    named.filter_map(|(at, (column, value))| Some((column.as_ref().or(table.insert_order.get(at))?, value)))
+}
+
+/// A column of a history that may reject an old value. The write has shown only that it accepts the new one.
+pub(super) fn rejected_value(fired: &Fired<'_>) -> Option<String> {
+    let Fired { trigger, entry, table, context, .. } = fired;
+    trigger.row_changes().iter().find_map(|insert| {
+        let name = target(table, &insert.table);
+        // A copy has held the old value already.
+        let history = context
+            .tables
+            .get(&*name)
+            .filter(|_| maintained_copies(entry, table, trigger).all(|copy| copy != name))?;
+        let checks =
+            history.mysql.created.split(" CHECK (").skip(1).filter(|check| !check.starts_with("json_valid("));
+        let checked = String::from_iter(checks.flat_map(|check| check.lines().next()));
+        inserted_values(history.table.as_ref().ok()?, insert).find_map(|(column, value)| {
+            let limits = *history.mysql.limits.get(&column.to_lowercase())?;
+            let rejects_null = !limits.is_nullable() && !value.calls(&NEVER_NULL);
+            let is_checked = checked.to_lowercase().contains(&identifier(&column.to_lowercase()));
+            let (_, source) = value.columns().find(|(_, source)| {
+                entry.mysql.limits.get(*source).is_none_or(|own| {
+                    is_checked
+                        || rejects_null && own.is_nullable()
+                        || value.as_column().is_some() && limits.is_shorter_than(*own)
+                })
+            })?;
+            Some(format!(
+                "inserts into {name}, whose column {column} may reject a value of {source} in the undo"
+            ))
+        })
+    })
 }
 
 /// An INSERT that may meet the row of an earlier firing, when the undo fires it.
@@ -67,14 +114,14 @@ pub(super) fn possible_duplicate(fired: &Fired<'_>) -> Option<String> {
     let Fired { trigger, entry, table, firing, context } = fired;
     trigger.writes().iter().find_map(|write| {
         let TriggerWriteKind::Insert { columns, values } = &write.kind else { return None };
-        let name = target(table, write);
+        let name = target(table, &write.table);
 
         // A copy has lost that row again: by this trigger, or by the one of the DELETE that is being undone.
         let deletes = |other: &Trigger| {
             other
                 .writes()
                 .iter()
-                .any(|write| write.kind == TriggerWriteKind::Delete && target(table, write) == name)
+                .any(|write| write.kind == TriggerWriteKind::Delete && target(table, &write.table) == name)
         };
         let follows_delete = trigger.event == Verb::Insert && !firing.deletes_by_cascade;
         if deletes(trigger) || follows_delete && entry.fired_by_undo(Verb::Delete).any(deletes) {

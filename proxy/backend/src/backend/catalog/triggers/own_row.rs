@@ -167,6 +167,20 @@ impl Entry {
         names.filter_map(|name| table.column(name)).collect()
     }
 
+    /// The columns that a trigger may give a default when an undo inserts a row again. An UPDATE corrects them only afterwards.
+    pub(super) fn columns_with_trigger_default(&self) -> BTreeSet<String> {
+        let Ok(table) = &self.table else { return BTreeSet::new() };
+        let mut columns = BTreeSet::new();
+        for trigger in self.fired_by_undo(Verb::Insert) {
+            let defaults = trigger.assignments().iter().filter(|assignment| {
+                self.is_default(table, trigger, assignment)
+                    && !trigger.only_fills_key(table, &assignment.column)
+            });
+            columns.extend(defaults.map(|assignment| assignment.column.clone()));
+        }
+        columns
+    }
+
     /// Whether the trigger refuses the write of a row that it would change.
     pub(crate) fn needs_confirmation(&self, trigger: &Trigger) -> bool {
         self.confirmations(trigger).next().is_some()

@@ -1,0 +1,61 @@
+//! A table's own expressions whose results depend on the session. The server evaluates them again in an undo.
+
+use std::collections::BTreeSet;
+
+/// The name of the time zone among the settings of a MySQL branch's environment.
+pub const TIME_ZONE: &str = "time_zone";
+
+/// The settings that an undo on PostgreSQL takes from the writer. They only decide how values are converted, so they give no rights.
+pub const COPIED_SETTINGS: [&str; 3] = ["TimeZone", "DateStyle", "IntervalStyle"];
+
+/// MySQL: a generated column, index or CHECK whose result may depend on the session's time zone or locale.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ZonedExpression {
+    /// The quoted name of the column, index or constraint.
+    pub(crate) name: String,
+    pub(crate) role: Role,
+    /// The expression in parentheses.
+    pub(crate) sql: String,
+    /// The stored columns that it reads, directly or through generated columns.
+    pub(crate) inputs: BTreeSet<String>,
+    pub(crate) converts: Converts,
+}
+
+impl ZonedExpression {
+    /// Whether the server keeps its result, in the row or in an index.
+    pub(crate) fn is_kept(&self) -> bool {
+        self.role != Role::Check
+    }
+}
+
+/// What the server does with an expression's result.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// It stores the result in a column of this type.
+    Stored(String),
+    /// It keeps the result in an index.
+    Indexed,
+    /// It rejects a row for which the result is false.
+    Check,
+}
+
+/// The times that an expression converts between the session's zone and UTC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Converts {
+    /// The values of its TIMESTAMP columns, as `DATE(paid)` does.
+    TimestampColumns,
+    /// Times that the images do not show, as `FROM_UNIXTIME(millis / 1000)` does.
+    AnyTime,
+}
+
+/// PostgreSQL: what the results of a table's CHECKs, domains, indexes and generated columns depend on.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Dependence {
+    /// Only the row.
+    #[default]
+    Row,
+    /// Also the time or a setting, through built-in functions.
+    Session,
+    /// Also functions that may run any SQL, and that look up names in `search_path`.
+    Code,
+}
