@@ -42,6 +42,10 @@ impl Shop {
         self.proxy.reconfigure(&[section]).unwrap();
     }
 
+    pub fn restart_server(&mut self) {
+        self.database.restart().unwrap();
+    }
+
     pub fn database(&self) -> &Database {
         &self.database
     }

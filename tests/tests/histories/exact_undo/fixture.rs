@@ -12,7 +12,7 @@ use std::process::Command;
 pub const TIME_ZONES: [&str; 5] = ["+00:00", "+08:00", "-05:00", "+05:45", "Test/Berlin"];
 
 /// Defines a zone with the summer time of 2024, because the tests' servers have no time zone data.
-const DEFINE_ZONE: [&str; 4] = [
+pub const DEFINE_ZONE: [&str; 4] = [
     "INSERT INTO mysql.time_zone VALUES (1, 'N')",
     "INSERT INTO mysql.time_zone_name VALUES ('Test/Berlin', 1)",
     "INSERT INTO mysql.time_zone_transition_type VALUES (1, 0, 3600, 0, 'CET'), (1, 1, 7200, 1, 'CEST')",

@@ -3,10 +3,13 @@
 //! Each write runs directly and in a global transaction. It is refused with nothing changed, or it stores the same values and is
 //! then undone exactly. `atone check` must have named each trigger that causes a refusal, and supported forms must be accepted.
 //!
+//! `expressions` does the same for a table's own expressions, cascades and copying triggers, and on PostgreSQL too.
+//!
 //! One seed gives one batch of tables. `ATONE_UNDO_WRITES` sets the number of writes per server, and `ATONE_UNDO_FROM` the first
 //! seed. `ATONE_UNDO_RELEASE` names a directory with other programs to test.
 
 mod check;
+mod expressions;
 mod fixture;
 mod tables;
 mod triggers;
@@ -34,11 +37,15 @@ fn number(name: &str) -> Option<usize> {
         .map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text}")))
 }
 
-async fn run(database: Database) {
-    let profile = match std::env::var("ATONE_UNDO_RELEASE") {
+fn profile() -> Profile {
+    match std::env::var("ATONE_UNDO_RELEASE") {
         Ok(dir) => Profile::Prebuilt(std::path::Path::new(dir.leak())),
         Err(_) => Profile::Debug,
-    };
+    }
+}
+
+async fn run(database: Database) {
+    let profile = profile();
     let _programs = crate::programs(profile).await;
     let kind = database.kind();
     let mut fixture = Fixture::start(database, profile).await;

@@ -141,16 +141,16 @@ impl Table {
 
     /// Whether the manual promises that none of its triggers causes a refusal.
     pub fn is_supported(&self) -> bool {
-        // If a trigger deletes from the history, that is a copy. Its triggers are never converted, since it must follow the undo.
+        // If a trigger deletes from the history, that is a copy. These triggers do not restore it. `expressions` has those that do.
         let has_copy = self.definition.iter().any(|statement| statement.contains("DELETE FROM"));
         self.triggers.iter().all(|trigger| {
             let is_supported = match trigger.support {
                 Support::Always => true,
                 Support::IfRowsConform => self.rows_conform,
-                Support::IfConverted => self.is_converted && !(has_copy && trigger.bodies.contains('#')),
+                Support::IfConverted => self.is_converted,
                 Support::Never => false,
             };
-            is_supported && (self.has_key || trigger.column.is_none())
+            is_supported && !has_copy && (self.has_key || trigger.column.is_none())
         })
     }
 }
