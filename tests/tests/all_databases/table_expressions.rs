@@ -90,12 +90,12 @@ async fn a_record_without_the_zone_is_blocked_until_an_operator_chooses_the_serv
         );
         let api = shop.proxy.coordinator_api();
         let shown = api.transaction(&xid).unwrap().1;
-        let branch = shown["branches"][0]["branch_id"].as_str().unwrap();
+        let branch = shown["branches"][0]["branch"].as_str().unwrap();
         assert!(shown.to_string().contains("`day` of shop.payment depends on the time zone"), "{shown}");
 
         let (code, _, errors) = atone(
             api.url(),
-            &["tx", "resolve", &xid, "--branch", branch, "--restore", "--reason", "one zone"],
+            &["tx", "resolve", &xid, "--branch", branch, "--restore", "--reason", "one zone", "--by", "dba"],
         )
         .unwrap();
         assert_eq!(code, 0, "{errors}");

@@ -1,6 +1,7 @@
-//! The undo of many rows scans a table without an index only a few times.
+//! The undo of many rows scans a table without an index only a few times, and does not fill the lock table.
 
 use crate::shop::{Shop, kinds, pooled, run};
+use atone_tests::servers::{Database, Kind};
 use atone_tests::session::Session;
 use atone_tests::{form, wait};
 
@@ -64,4 +65,22 @@ async fn many_rows_without_a_key_are_undone_in_a_few_scans() {
             assert_eq!(run(direct, CONTENT).await, before, "{kind:?}: {}", writes[0]);
         }
     }
+}
+
+/// The undo of a row that a cascading foreign key may reference takes statements of its own, each as the table's owner.
+#[tokio::test]
+async fn an_undo_of_many_statements_does_not_fill_the_servers_lock_table() {
+    let options = ["max_locks_per_transaction=10", "max_connections=40", "max_prepared_transactions=0"];
+    let shop = Shop::on(Database::start_with_options(Kind::Pg15, &options).unwrap()).await;
+    run(&mut shop.direct().await, "CREATE TABLE child (t int PRIMARY KEY REFERENCES t ON DELETE CASCADE)")
+        .await;
+    let (mut app, xid) = shop.global().await;
+    run(&mut app, "INSERT INTO t SELECT i, 1 FROM generate_series(3, 1200) i; SELECT atone_rollback()").await;
+    let api = shop.proxy.coordinator_api();
+    wait::until("the rows are gone", async || match api.status(&xid).unwrap() {
+        status if status == "rolled_back" => Ok(()),
+        status => Err(status),
+    })
+    .await;
+    assert_eq!(shop.totals().await, "2 30");
 }

@@ -1,8 +1,11 @@
 //! Runs one statement with the privileges of a table's owner.
 //!
 //! SET ROLE is not enough, because the owner's code could run RESET ROLE. Inside a SECURITY DEFINER function it cannot.
-//! The function is temporary and serves one call, so the owner never gets to alter it. Afterwards everything that the
+//! The function is defined anew for each call, so the owner gains nothing by altering it. Afterwards everything that the
 //! code may have left in the session is removed: settings, temporary objects, cursors and advisory locks.
+//!
+//! The function itself is temporary, and stays until the transaction ends. The server keeps a lock on each function that is
+//! dropped, so a new one for every statement of a large undo would fill its lock table.
 
 use super::{
     BackendError,
@@ -14,6 +17,8 @@ use super::{
 };
 use atone_undo_log::postgres::quote;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::LazyLock;
 use tokio_postgres::{Error, Row, types::Type};
 
 /// The most parameters of a statement. They travel as one row value.
@@ -21,7 +26,11 @@ pub(super) const PARAMS_AS_OWNER: usize = 1_600;
 /// Built-in types have smaller OIDs.
 pub(super) const FIRST_USER_OID: u32 = 16_384;
 
-const FUNCTION: &str = "pg_temp.atone_as_owner";
+/// Drops the temporary objects, unless all are functions with the arguments of ours. No name without `pg_temp` finds those.
+const DISCARD_LEFTOVERS: &str = "DO $$ BEGIN IF EXISTS (SELECT FROM pg_catalog.pg_depend d \
+    WHERE refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass AND refobjid = pg_catalog.pg_my_temp_schema() AND NOT EXISTS ( \
+        SELECT FROM pg_catalog.pg_proc p WHERE p.tableoid = d.classid AND p.oid = d.objid AND p.proargtypes = '25 2249' OFFSET 0)) \
+    THEN DISCARD TEMP; END IF; END $$";
 /// Ends a call, whether it has succeeded or was rolled back.
 const RELEASE: &str = "RELEASE SAVEPOINT as_owner; SELECT pg_advisory_unlock_all()";
 
@@ -196,12 +205,13 @@ impl Session {
             query.params.iter().zip(&types).map(|((value, _), kind)| (*value, type_numbered(kind.sent_as)));
         let params: Vec<Param<'_>> = [(&query.sql as _, Type::TEXT)].into_iter().chain(sent).collect();
         let values: Vec<String> = (2..=params.len()).map(|number| format!("${number}")).collect();
-        let create = definition(owner, runner, &types, query.columns);
-        let call = format!("SELECT * FROM {FUNCTION}($1, ROW({}))", values.join(", "));
+        let function = function_name(owner, query.columns);
+        let create = definition(&function, owner, runner, &types, query.columns);
+        let call = format!("SELECT * FROM {function}($1, ROW({}))", values.join(", "));
 
         // One round trip has the call and the reset. After an error, the server refuses the rest of it.
         let client = self.ask();
-        let reset = format!("RESET ALL; {SETUP}; CLOSE ALL; UNLISTEN *; DISCARD TEMP; {RELEASE}");
+        let reset = format!("RESET ALL; {SETUP}; CLOSE ALL; UNLISTEN *; {DISCARD_LEFTOVERS}; {RELEASE}");
         let (before, created, rows, mut was_reset, mut after) = tokio::join!(
             client.query_typed_one(PREPARED, &[]),
             client.batch_execute(&create),
@@ -262,11 +272,23 @@ impl Session {
     }
 }
 
+/// Replacing a function changes neither its owner nor its result type, so each pair of them has its own name.
+fn function_name(owner: &str, columns: &[&str]) -> String {
+    static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+    format!("pg_temp.atone_as_owner_{:x}", HASHER.hash_one((owner, columns)))
+}
+
 /// The statements that create the function. Its arguments are the SQL and a row of the parameters.
 ///
 /// The writer's settings apply to the whole call, because the server checks a parameter's domain before it enters the function.
 /// The path applies only inside, where the service account's rights do not.
-fn definition(owner: &str, runner: &Runner, types: &[ParameterType], columns: &[&str]) -> String {
+fn definition(
+    function: &str,
+    owner: &str,
+    runner: &Runner,
+    types: &[ParameterType],
+    columns: &[&str],
+) -> String {
     let value = |(at, kind): (usize, &ParameterType)| match &kind.cast {
         Some(name) => format!("params.f{}::{name}", at + 1),
         None => format!("params.f{}", at + 1),
@@ -280,10 +302,10 @@ fn definition(owner: &str, runner: &Runner, types: &[ParameterType], columns: &[
     };
     let body = format!("BEGIN {verb} statement{using}; END").replace('\'', "''");
     format!(
-        "SAVEPOINT as_owner; {}CREATE FUNCTION {FUNCTION}(statement text, params record) RETURNS {returns} \
-         LANGUAGE plpgsql SECURITY DEFINER {} AS '{body}'; ALTER FUNCTION {FUNCTION} OWNER TO {}",
+        "SAVEPOINT as_owner; {}SET ROLE {}; CREATE OR REPLACE FUNCTION {function}(statement text, params record) RETURNS {returns} \
+         LANGUAGE plpgsql SECURITY DEFINER {} AS '{body}'; GRANT EXECUTE ON FUNCTION {function} TO PUBLIC; RESET ROLE",
         runner.settings,
-        runner.search_path,
-        quote(owner)
+        quote(owner),
+        runner.search_path
     )
 }

@@ -64,7 +64,7 @@ pub static EXPRESSIONS: &[Feature] = &[
         Support::InOneZone,
         "ALTER TABLE # ADD day DATE AS (DATE(paid)) STORED, ADD KEY (day) \
         | ALTER TABLE # ADD day DATE AS (paid) STORED, ADD UNIQUE (day, n) \
-        | ALTER TABLE # ADD day DATETIME AS (paid + INTERVAL n HOUR) STORED INVISIBLE COMMENT 'a /* b (', ADD KEY (day)",
+        | ALTER TABLE # ADD day DATETIME(3) AS (paid + INTERVAL n HOUR) STORED INVISIBLE COMMENT 'a /* b (', ADD KEY (day)",
         "SELECT id, day FROM # FORCE INDEX (day) WHERE day > '2000-01-01'",
     ),
     feature(
