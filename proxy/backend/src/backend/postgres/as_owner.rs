@@ -18,7 +18,7 @@ use super::{
 use atone_undo_log::postgres::quote;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, atomic::Ordering::Relaxed};
 use tokio_postgres::{Error, Row, types::Type};
 
 /// The most parameters of a statement. They travel as one row value.
@@ -211,6 +211,7 @@ impl Session {
 
         // One round trip has the call and the reset. After an error, the server refuses the rest of it.
         let client = self.ask();
+        client.calls_as_owner.fetch_add(1, Relaxed);
         let reset = format!("RESET ALL; {SETUP}; CLOSE ALL; UNLISTEN *; {DISCARD_LEFTOVERS}; {RELEASE}");
         let (before, created, rows, mut was_reset, mut after) = tokio::join!(
             client.query_typed_one(PREPARED, &[]),

@@ -14,7 +14,10 @@ use deadpool::{
 };
 use std::{
     ops::Deref,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 use tokio::sync::OnceCell;
@@ -74,6 +77,7 @@ impl managed::Manager for Manager {
             simple_tables: SimpleTables::default(),
             pid: OnceCell::new(),
             can_suppress_triggers: OnceCell::new(),
+            calls_as_owner: AtomicU32::new(0),
         });
         Ok(Slot { connection, idle_since: Instant::now() })
     }
@@ -82,6 +86,10 @@ impl managed::Manager for Manager {
         if slot.connection.is_closed() { Err(RecycleError::message("closed")) } else { Ok(()) }
     }
 }
+
+/// A connection is replaced after this many statements as a table's owner. The server keeps the compiled form of each temporary
+/// function, some 50 kB, until the connection ends, and gets slower with each.
+const MAX_CALLS_AS_OWNER: u32 = 500;
 
 /// A connection and its prepared statements.
 pub(super) struct Connection {
@@ -94,6 +102,7 @@ pub(super) struct Connection {
     pub pid: OnceCell<i32>,
     /// The result of trying it, if the catalog shows no such privilege.
     pub can_suppress_triggers: OnceCell<bool>,
+    pub calls_as_owner: AtomicU32,
 }
 
 impl Deref for Connection {
@@ -183,7 +192,8 @@ impl Drop for Session {
         let Some(mut slot) = self.slot.take() else { return };
         slot.idle_since = Instant::now();
         // `recycle` would be too late: an open transaction would keep its locks until the next request.
-        if self.busy || self.open || self.client.is_closed() {
+        let is_worn = self.client.calls_as_owner.load(Relaxed) >= MAX_CALLS_AS_OWNER;
+        if self.busy || self.open || is_worn || self.client.is_closed() {
             drop(Object::take(slot));
         }
     }
