@@ -214,3 +214,38 @@ async fn an_undo_after_the_snapshot_gives_the_error_that_applications_retry() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_copy_gets_the_local_time_of_its_own_season() {
+    const ZONE: &str = "INSERT INTO time_zone VALUES (1, 'N'); INSERT INTO time_zone_name VALUES ('Test/Berlin', 1); \
+        INSERT INTO time_zone_transition_type VALUES (1, 0, 3600, 0, 'CET'), (1, 1, 7200, 1, 'CEST'); \
+        INSERT INTO time_zone_transition VALUES (1, 1711846800, 1), (1, 1729990800, 0)";
+    const TABLES: &str = "SET time_zone = 'Test/Berlin'; CREATE TABLE visit (id INT PRIMARY KEY, seen TIMESTAMP NULL); \
+        CREATE TABLE copy (id INT PRIMARY KEY, seen DATETIME); \
+        CREATE TRIGGER i AFTER INSERT ON visit FOR EACH ROW INSERT INTO copy VALUES (NEW.id, NEW.seen); \
+        CREATE TRIGGER u AFTER UPDATE ON visit FOR EACH ROW UPDATE copy SET seen = NEW.seen WHERE id = OLD.id; \
+        INSERT INTO visit VALUES (1, '2024-01-15 12:00'), (2, '2024-07-01 12:00')";
+    let mut shop = Shop::on(Database::start(Kind::Maria).unwrap()).await;
+    run(&mut shop.admin().await, ZONE).await;
+    shop.restart_with("exclude_tables = [\"copy\"]");
+    let app = &mut pooled(&shop).await;
+    run(app, TABLES).await;
+    try_and_undo(app, "UPDATE visit SET seen = NULL").await.unwrap();
+    assert_eq!(run(app, "SELECT TIME(seen) FROM copy").await, "12:00:00 12:00:00");
+}
+
+#[tokio::test]
+async fn an_insert_is_refused_if_its_undo_could_not_be_planned() {
+    let shop = Shop::start(Kind::Pg15).await;
+    let tables = "GRANT CREATE ON SCHEMA shop TO PUBLIC; CREATE TABLE keyless (id int, v int); \
+        CREATE FUNCTION helper(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT $1'; \
+        CREATE FUNCTION wrapper(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT helper($1)'; \
+        CREATE INDEX ON t (wrapper(v)); CREATE INDEX ON keyless (wrapper(v))";
+    run(&mut shop.direct().await, tables).await;
+    for table in ["t", "keyless"] {
+        let refusal = try_and_undo(&mut pooled(&shop).await, &format!("INSERT INTO {table} VALUES (9, 9)"))
+            .await
+            .unwrap_err();
+        assert!(refusal.contains("SET search_path"), "{refusal}");
+    }
+}

@@ -1,7 +1,7 @@
 //! What an undo does about the tables' own expressions, which the server evaluates again for the restored rows.
 
 use super::restore::{Stop, Undo};
-use crate::backend::Entry;
+use crate::backend::{Entry, TIME_ZONE};
 use atone_undo_log::record::{Environment, UndoRecord};
 use std::sync::Arc;
 
@@ -10,6 +10,7 @@ impl Undo<'_> {
     /// without any error, so only an operator may choose the server's default.
     pub(super) async fn assume_time_zone(
         &mut self,
+        record: &UndoRecord,
         entries: &[Arc<Entry>],
         forced: bool,
     ) -> Result<(), Stop> {
@@ -25,7 +26,12 @@ impl Undo<'_> {
                  has written it, or the table was altered since. If the writer had the server's default zone, resolve it with --restore",
                 expression.name, entry.name
             ))),
-            Some(_) | None => Ok(self.tx.adopt(&Environment::default()).await?),
+            Some(_) | None => {
+                // A record has had the zone for triggers since 0.6.0.
+                let mut assumed = Environment::default();
+                assumed.settings.extend(record.time_zone.clone().map(|zone| (TIME_ZONE.to_owned(), zone)));
+                Ok(self.tx.adopt(&assumed).await?)
+            }
         }
     }
 

@@ -177,7 +177,7 @@ impl Undo<'_> {
         let entries = self.entries(&mut record, dropped).await?;
         let tables: Vec<Table> = entries.iter().filter_map(|e| e.table.as_ref().ok().cloned()).collect();
         if environment.is_empty() {
-            self.assume_time_zone(&entries, forced).await?;
+            self.assume_time_zone(&record, &entries, forced).await?;
         }
         let begun = Instant::now();
         let current = self.current(&record, &entries).await?;

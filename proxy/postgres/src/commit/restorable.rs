@@ -5,7 +5,7 @@
 
 use atone_proxy_backend::{BackendError, Entry, Postgres};
 use atone_proxy_txn::{AfterImages, Branch, Change, CommitError};
-use atone_undo_log::table::{Captured, Row};
+use atone_undo_log::table::{Captured, Row, Table};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How the service account gets to restore rows without the server's foreign key checks.
@@ -36,7 +36,7 @@ pub async fn check_restorable(
             // The undo passes through every version of a row, also of one that the branch has inserted.
             let own = branch.changes.iter().filter(|change| change.table() == at);
             let images = Vec::from_iter(own.filter_map(Change::before_image).map(|image| &image.row));
-            if !images.is_empty()
+            if (!images.is_empty() || entry.table.as_ref().is_ok_and(Table::is_keyless))
                 && let Some(why) = backend
                     .unrestorable(entry, &images, &branch.environment)
                     .await

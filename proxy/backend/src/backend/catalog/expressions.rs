@@ -8,13 +8,13 @@ pub const TIME_ZONE: &str = "time_zone";
 /// The settings that an undo on PostgreSQL takes from the writer. They only decide how values are converted, so they give no rights.
 pub const COPIED_SETTINGS: [&str; 3] = ["TimeZone", "DateStyle", "IntervalStyle"];
 
-/// MySQL: a generated column, index or CHECK whose result may depend on the session's time zone or locale.
+/// MySQL: a generated column, index, CHECK or copying trigger whose result may depend on the session's time zone or locale.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ZonedExpression {
-    /// The quoted name of the column, index or constraint.
+    /// The quoted name of the column, index, constraint or trigger.
     pub(crate) name: String,
     pub(crate) role: Role,
-    /// The expression in parentheses.
+    /// The expression in parentheses. It is `(NULL)` if no query can evaluate it.
     pub(crate) sql: String,
     /// The stored columns that it reads, directly or through generated columns.
     pub(crate) inputs: BTreeSet<String>,
@@ -24,7 +24,7 @@ pub struct ZonedExpression {
 impl ZonedExpression {
     /// Whether the server keeps its result, in the row or in an index.
     pub(crate) fn is_kept(&self) -> bool {
-        self.role != Role::Check
+        matches!(self.role, Role::Stored(_) | Role::Indexed)
     }
 }
 
@@ -37,6 +37,8 @@ pub(crate) enum Role {
     Indexed,
     /// It rejects a row for which the result is false.
     Check,
+    /// A trigger writes the result to a copy or a sum.
+    Copied,
 }
 
 /// The times that an expression converts between the session's zone and UTC.

@@ -237,7 +237,7 @@ pub(super) async fn read(
     // An undo can check only those foreign keys itself whose columns are in its images.
     let checkable =
         table.as_ref().is_ok_and(|table| derived::links(table, &keys_across, &columns).is_empty());
-    Ok(Some(Entry {
+    let mut entry = Entry {
         non_transactional,
         name,
         related_by_check,
@@ -256,7 +256,9 @@ pub(super) async fn read(
             limits: columns.iter().map(limits).collect(),
         },
         postgres: Default::default(),
-    }))
+    };
+    entry.mysql.zoned.extend(entry.zoned_triggers());
+    Ok(Some(entry))
 }
 
 /// The foreign keys that cascade to other tables.

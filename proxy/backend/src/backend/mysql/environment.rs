@@ -169,7 +169,7 @@ async fn evaluate(
             Role::Stored(column_type) => {
                 (name, format!("NOT ({})", is_stored_result(name, column_type, sql)))
             }
-            Role::Indexed => (sql, "FALSE".to_owned()),
+            Role::Indexed | Role::Copied => (sql, "FALSE".to_owned()),
             Role::Check => (sql, format!("{sql} IS FALSE")),
         };
         results.push(result.clone());

@@ -57,7 +57,7 @@ impl Postgres {
             Err(error) if error.is_permanent() => {
                 let cause = error.refusal().unwrap_or_else(|| error.to_string());
                 let remedy = if error.is_check_violation() { ROW_REMEDY } else { CODE_REMEDY };
-                Some(format!("the undo could not restore an old row: {cause}. {remedy}"))
+                Some(format!("its expressions would fail in the undo: {cause}. {remedy}"))
             }
             Err(error) => return Err(error),
         };
@@ -75,6 +75,10 @@ impl Session {
         layout: &Layout,
         rows: &[&Row],
     ) -> Result<Option<String>, BackendError> {
+        // Even the undo of an INSERT plans a query. For a table with a key, the read of the before images has shown that to work.
+        if table.is_keyless() {
+            self.query_as(runner, Query { sql: &only_planned(table), params: &[], columns: &[] }).await?;
+        }
         let found = self.recurring_query(&format!("{TREE}{CONDITIONS}"), &[(&layout.oid, Type::OID)]).await?;
         let conditions: Vec<(String, String, bool)> = self.finish(
             found.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?))).collect(),
@@ -121,13 +125,18 @@ impl Session {
     ) -> Result<(), BackendError> {
         let (Ok(table), true) = (&entry.table, entry.depends_on_session()) else { return Ok(()) };
         let runner = self.begin_reading(entry, (&table.schema, &table.name), policy).await?;
-        let sql = format!("SELECT FROM {} LIMIT 0", qualified(&table.schema, &table.name));
+        let sql = only_planned(table);
         match self.read_as(&runner, Query { sql: &sql, params: &[], columns: &[] }).await {
             Err(BackendError::OwnerCode(_, why)) => entry.table = Err(why),
             planned => drop(planned?),
         }
         self.end_reading().await
     }
+}
+
+/// A query without rows. To plan it, the server looks up the functions of the table's indexes.
+fn only_planned(table: &Table) -> String {
+    format!("SELECT FROM {} LIMIT 0", qualified(&table.schema, &table.name))
 }
 
 /// A source with the table's name and row type, whose `count` rows come from parameters.

@@ -11,12 +11,14 @@
 
 use super::{Fired, Trigger, other_tables};
 use crate::backend::catalog::entry::Entry;
+use crate::backend::catalog::expressions::{Converts, Role, ZonedExpression};
 use atone_undo_log::{
     mysql::analyze::{
         Verb,
         trigger::{Action, Assigned, RowChange, RowVersion, Term},
     },
-    table::{ColumnDefault, Table},
+    mysql::sql::identifier,
+    table::{ColumnDefault, ColumnKind, Table},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,6 +42,35 @@ pub(super) fn unrestored_copy(fired: &Fired<'_>) -> Option<String> {
 }
 
 impl Entry {
+    /// The triggers that may convert a time to the session's zone for a copy, as in `SET day = DATE(NEW.paid)`.
+    pub(crate) fn zoned_triggers(&self) -> Vec<ZonedExpression> {
+        let Ok(table) = &self.table else { return Vec::new() };
+        let zoned = |trigger: &Trigger| {
+            other_tables::maintained_copies(self, table, trigger).next()?;
+            let body = trigger.source.as_ref()?.body.to_lowercase();
+            let instants = table.columns.iter().filter(|column| column.kind == ColumnKind::Timestamp);
+            let inputs = BTreeSet::from_iter(
+                instants.map(|column| column.name.clone()).filter(|name| body.contains(&name.to_lowercase())),
+            );
+            let converts =
+                if ["from_unixtime", "unix_timestamp"].iter().any(|function| body.contains(function)) {
+                    Converts::AnyTime
+                } else if inputs.is_empty() {
+                    return None;
+                } else {
+                    Converts::TimestampColumns
+                };
+            Some(ZonedExpression {
+                name: identifier(&trigger.name),
+                role: Role::Copied,
+                sql: "(NULL)".to_owned(),
+                inputs,
+                converts,
+            })
+        };
+        self.mysql.triggers.iter().filter_map(zoned).collect()
+    }
+
     /// The columns that an UPDATE must leave as they are, each with a trigger that finds its row of a copy by only one of their versions.
     pub fn locating_columns(&self) -> Vec<(&str, String)> {
         let Ok(table) = &self.table else { return Vec::new() };
