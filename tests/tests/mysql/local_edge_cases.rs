@@ -92,12 +92,10 @@ async fn a_row_changed_since_the_snapshot_ends_the_local_transaction() {
     let mut other = schema.direct(kind).await;
     // After an undo in any table of the same name, the error would be 1213.
     other.query_drop("RENAME TABLE t TO snapped").await.unwrap();
-    schema
-        .app(kind)
-        .await
-        .query_drop("SELECT atone_begin(); DELETE FROM snapped WHERE FALSE; SELECT atone_commit()")
-        .await
-        .unwrap();
+    let mut enlisting = schema.app(kind).await;
+    for statement in ["SELECT atone_begin()", "DELETE FROM snapped WHERE FALSE", "SELECT atone_commit()"] {
+        enlisting.query_drop(statement).await.unwrap();
+    }
     for (round, write) in
         ["UPDATE snapped SET v = v + 1 WHERE v = 20", "SELECT v FROM snapped WHERE id = 2 FOR UPDATE"]
             .into_iter()

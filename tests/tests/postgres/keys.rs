@@ -196,10 +196,11 @@ async fn values_that_only_the_server_compares_are_held() {
     }
 }
 
-/// The undo could not restore such rows.
+/// The undo could not restore such rows. Everybody may create in the schema, so it is not in the path of the table's code.
 #[tokio::test]
 async fn an_index_that_the_proxy_cannot_compute_is_refused_until_it_can() {
-    let tables = "CREATE FUNCTION inner_one(int) RETURNS int IMMUTABLE RETURN abs($1);
+    let tables = "GRANT CREATE ON SCHEMA shop_keys_uncomputed TO PUBLIC;
+        CREATE FUNCTION inner_one(int) RETURNS int IMMUTABLE RETURN abs($1);
         CREATE FUNCTION f(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN inner_one($1); END';
         CREATE TABLE u (id int PRIMARY KEY, n int); CREATE UNIQUE INDEX ON u (f(n))";
     for kind in Kind::postgres_versions() {

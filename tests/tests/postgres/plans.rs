@@ -112,7 +112,9 @@ async fn a_warm_statement_is_lexed_once_and_builds_no_plan() {
 #[tokio::test]
 async fn a_locking_read_stays_prepared_under_new_tags() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "plans_locking", TABLES).await;
+        // The DDL of other tests would have the statement prepared again.
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "plans_locking", TABLES).await;
         let script = "P - SELECT n FROM stock WHERE item = $1 FOR UPDATE @\nB - - #\nD P -\nE -\nS
             Q SELECT 'ran ' || sum(generic_plans + custom_plans) FROM pg_prepared_statements WHERE statement LIKE 'SELECT n%'";
         let log = run_rounds(&schema, script, 1..12).await;

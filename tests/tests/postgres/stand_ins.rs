@@ -58,7 +58,9 @@ fn read(tag: &str, values: &str) -> String {
 #[tokio::test]
 async fn a_read_by_key_is_planned_once_and_replies_as_the_server_does() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "stand_in_replies", TABLES).await;
+        // The DDL of other tests would have the statement prepared again.
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "stand_in_replies", TABLES).await;
         let mut sessions = Sessions::open(&schema).await;
         sessions.repeat_until_prepared().await;
         let before = sessions.unplanned_runs(READ).await;

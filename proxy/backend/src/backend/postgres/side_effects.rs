@@ -19,12 +19,14 @@ const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
         FROM checked, LATERAL (SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND refobjid = checked.oid \
             AND classid IN ('pg_type'::regclass, 'pg_class'::regclass) OFFSET 0) users)";
 
-/// A fingerprint of [`OBJECTS`] and [`PARTITIONS`] that is much cheaper to compute. A second one covers the names of all types,
-/// functions and operators that are not temporary. Each table and view has a type of its name.
+/// A fingerprint of [`OBJECTS`] and [`PARTITIONS`] that is much cheaper to compute. A second one covers what may hide another object:
+/// operators, and the types and functions that share their name. Each table and view has a type of its name. Temporary objects are left out.
 const VERSION: &str = "SELECT concat(count(*), ' ', sum(made::text::int8)), \
     (SELECT coalesce(bit_xor(hashnameextended(name, id::int8 << 32 | schema::int8)), 0) FROM ( \
-        SELECT oid, typnamespace, typname FROM pg_type WHERE oid >= 16384 AND typarray <> 0 \
-        UNION ALL SELECT oid, pronamespace, proname FROM pg_proc WHERE oid >= 16384 \
+        SELECT oid, typnamespace, typname FROM pg_type t WHERE oid >= 16384 AND typarray <> 0 \
+            AND EXISTS (SELECT FROM pg_type WHERE typname = t.typname AND oid <> t.oid OFFSET 0) \
+        UNION ALL SELECT oid, pronamespace, proname FROM pg_proc p WHERE oid >= 16384 \
+            AND EXISTS (SELECT FROM pg_proc WHERE proname = p.proname AND oid <> p.oid OFFSET 0) \
         UNION ALL SELECT oid, oprnamespace, oprname FROM pg_operator WHERE oid >= 16384) names (id, schema, name) \
         WHERE schema NOT IN (SELECT oid FROM pg_namespace WHERE starts_with(nspname, 'pg_temp_'))) FROM ( \
     SELECT xmin FROM pg_proc WHERE oid >= 16384 UNION ALL SELECT xmin FROM pg_operator WHERE oid >= 16384 \
