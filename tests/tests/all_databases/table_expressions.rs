@@ -249,3 +249,20 @@ async fn an_insert_is_refused_if_its_undo_could_not_be_planned() {
         assert!(refusal.contains("SET search_path"), "{refusal}");
     }
 }
+
+#[tokio::test]
+async fn a_history_whose_values_the_proxy_cannot_read_is_refused() {
+    let mut shop = Shop::start(Kind::Maria).await;
+    shop.restart_with("exclude_tables = [\"history\"]");
+    let app = &mut pooled(&shop).await;
+    run(app, "CREATE TABLE history (s TEXT NOT NULL)").await;
+    for rows in ["SELECT NEW.s", "VALUES ('changed'), (NEW.s)"] {
+        run(
+            app,
+            &format!("CREATE OR REPLACE TRIGGER u AFTER UPDATE ON t FOR EACH ROW INSERT INTO history {rows}"),
+        )
+        .await;
+        let refusal = try_and_undo(app, "UPDATE t SET s = 'new' WHERE id = 1").await.expect_err(rows);
+        assert!(refusal.contains("atone check --sql"), "{refusal}");
+    }
+}

@@ -8,7 +8,7 @@ use atone_proxy_base::config::WriteRules;
 use atone_undo_log::{
     mysql::analyze::{
         TableName, Verb,
-        trigger::{InsertedValue, RowChange, Term, TriggerWriteKind},
+        trigger::{Action, InsertedValue, RowChange, Term, TriggerWriteKind},
     },
     mysql::sql::identifier,
     table::{ColumnDefault, Table},
@@ -88,6 +88,11 @@ pub(super) fn rejected_value(fired: &Fired<'_>) -> Option<String> {
             .tables
             .get(&*name)
             .filter(|_| maintained_copies(entry, table, trigger).all(|copy| copy != name))?;
+        if insert.action == Action::Unknown {
+            return Some(format!(
+                "inserts a query's result or several rows into {name}, which may reject them in the undo"
+            ));
+        }
         let checks =
             history.mysql.created.split(" CHECK (").skip(1).filter(|check| !check.starts_with("json_valid("));
         let checked = String::from_iter(checks.flat_map(|check| check.lines().next()));
