@@ -16,7 +16,7 @@ struct Arguments {
     #[arg(long, value_name = "FILE", required_unless_present_any = ["database", "for_cli"], conflicts_with = "Flags")]
     config: Option<PathBuf>,
     #[command(flatten)]
-    flags: atone_proxy_base::config::Flags,
+    flags: atone_proxy_io::config::Flags,
     /// Check the configuration, databases, coordinators and ports, then exit (1 if a check fails). Changes
     /// nothing, and may run beside a running proxy.
     #[arg(long)]
@@ -84,7 +84,7 @@ async fn run() -> ExitCode {
     let config = arguments
         .config
         .as_deref()
-        .map_or_else(|| arguments.flags.config(), atone_proxy_base::config::Config::load);
+        .map_or_else(|| arguments.flags.config(), atone_proxy_io::config::Config::load);
     if arguments.check {
         return if crate::app::doctor::run(config).await { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }

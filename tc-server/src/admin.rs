@@ -19,9 +19,9 @@ mod show;
 mod transactions;
 
 use atone_protocol::{Refusal, TxStatus, Xid, messages::Answer};
-use atone_tc_server_base::api;
-use atone_tc_server_base::audit::Audit;
-use atone_tc_server_base::security::Security;
+use atone_tc_server_management::api;
+use atone_tc_server_management::audit::Audit;
+use atone_tc_server_management::security::Security;
 use atone_tc_server_node::cluster::Cluster;
 use atone_tc_server_node::drain::Spawner;
 use atone_tc_server_node::leader::LeaderRef;

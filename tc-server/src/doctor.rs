@@ -3,8 +3,8 @@
 
 use crate::traces::Exporter;
 use atone_protocol::dyn_future;
-use atone_tc_server_base::config::Config;
-use atone_tc_server_base::security::Security;
+use atone_tc_server_management::config::Config;
+use atone_tc_server_management::security::Security;
 use atone_tc_server_raft::raft::{Directory, DirectoryError};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
@@ -98,7 +98,7 @@ fn count_blocked(mut http: SocketAddr, tls: bool) -> Option<u64> {
     let mut response = agent.get(format!("{scheme}://{http}/v1/health")).call().ok()?;
     response
         .body_mut()
-        .read_json::<atone_tc_server_base::api::Health>()
+        .read_json::<atone_tc_server_management::api::Health>()
         .ok()?
         .blocked
         .map(|count| count as u64)

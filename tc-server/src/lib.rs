@@ -5,7 +5,7 @@
 //! * The crate `atone-tc-server-raft` has the replicated [`state`], and the [`raft`] log behind it.
 //! * The crate `atone-tc-server-targets` calls the services and brokers of TCC branches, sagas and messages.
 //! * The crate `atone-tc-server-brokers` has the brokers' clients.
-//! * The crate `atone-tc-server-base` has the configuration, and the types of the HTTP API.
+//! * The crate `atone-tc-server-management` has the configuration, and the types of the HTTP API.
 //! * The crate `atone-tc-server-node` has the leader, and serves proxies and Seata's clients.
 //! * The crate `atone-tc-server-cli` is the `atone` command.
 //! * This crate starts a node, and serves operators over HTTP.
@@ -32,10 +32,10 @@ pub mod parts {
     pub use atone_tc_server_targets::{Call, Failure, Receipt, Target, Targets, Transport};
 }
 
-pub use atone_tc_server_base::config::{Config, ConfigError, Otlp, SeataConfig};
-pub use atone_tc_server_base::security::SecurityError;
-pub use atone_tc_server_base::tokens::OperatorToken;
 pub use atone_tc_server_cli as cli;
+pub use atone_tc_server_management::config::{Config, ConfigError, Otlp, SeataConfig};
+pub use atone_tc_server_management::security::SecurityError;
+pub use atone_tc_server_management::tokens::OperatorToken;
 pub use atone_tc_server_raft::{raft, state};
 pub use atone_tc_server_targets::TargetConfig;
 pub use program::main;

@@ -3,8 +3,8 @@
 use crate::doctor;
 use crate::server::{Running, start};
 use atone_protocol::{log, socket};
-use atone_tc_server_base::config::Config;
 use atone_tc_server_cli::recovery::{Confirmation, force_new_cluster};
+use atone_tc_server_management::config::Config;
 use clap::Parser;
 use std::io::Write;
 use std::path::{Path, PathBuf};

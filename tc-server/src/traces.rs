@@ -4,7 +4,7 @@
 mod spans;
 
 use atone_protocol::targets::{FailureKind, Policy};
-use atone_tc_server_base::config::Otlp;
+use atone_tc_server_management::config::Otlp;
 use atone_tc_server_node::cluster::Cluster;
 use atone_tc_server_node::leader::Finished;
 use atone_tc_server_targets::{Failure, retry_after};

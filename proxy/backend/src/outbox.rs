@@ -16,7 +16,7 @@ use atone_protocol::{
     Client, TxStatus, dyn_future,
     targets::{OutboxList, OutboxRequest, OutboxSize},
 };
-use atone_proxy_base::tasks;
+use atone_proxy_io::tasks;
 use delivery::Delivery;
 use futures_util::future::join_all;
 use std::{collections::HashMap, sync::Arc, time::Duration};

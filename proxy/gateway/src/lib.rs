@@ -29,7 +29,7 @@ pub use listener::serve;
 pub use unrouted::UnroutedRequests;
 
 use atone_protocol::{Client, Xid};
-use atone_proxy_base::{
+use atone_proxy_io::{
     config,
     metrics::gateway::{GatewayMetrics, Outcome},
 };

@@ -3,7 +3,7 @@
 use super::Gateway;
 use atone_protocol::dyn_future;
 use atone_protocol::socket;
-use atone_proxy_base::tasks;
+use atone_proxy_io::tasks;
 use axum::body::Body;
 use futures_util::FutureExt;
 use hyper::{Request, body::Incoming, service::service_fn};

@@ -1,6 +1,6 @@
 //! Finds the route of a request, as the application's own router may see that request.
 
-use atone_proxy_base::config::Route;
+use atone_proxy_io::config::Route;
 use hyper::{
     Method, Request,
     header::{ACCEPT, CONTENT_TYPE, UPGRADE},

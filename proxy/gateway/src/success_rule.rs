@@ -3,7 +3,7 @@
 //! Only the value at the rule's pointer is built, and all others are skipped. So a long list costs no memory, and a
 //! string elsewhere need not be valid Unicode.
 
-use atone_proxy_base::config::Success;
+use atone_proxy_io::config::Success;
 use serde::{
     Deserialize, Deserializer,
     de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor},

@@ -11,7 +11,7 @@ use atone_protocol::{
     CallError, Refusal, TxStatus, Xid,
     activity::{Details, Origin},
 };
-use atone_proxy_base::{config::Success, metrics::gateway::Outcome, tasks};
+use atone_proxy_io::{config::Success, metrics::gateway::Outcome, tasks};
 use axum::{
     Json,
     body::Body,

@@ -1,7 +1,7 @@
 //! Forwards requests to the application.
 
 use super::grpc_web;
-use atone_proxy_base::{config, tasks};
+use atone_proxy_io::{config, tasks};
 use axum::{
     body::{Body, HttpBody},
     response::Response,

@@ -1,7 +1,7 @@
 //! Decides from the application's response whether its transaction commits.
 
 use super::{success_rule, upstream::Complete};
-use atone_proxy_base::config::Success;
+use atone_proxy_io::config::Success;
 use flate2::read::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
 use hyper::{
     HeaderMap,

@@ -1,6 +1,6 @@
 //! The MySQL error code of each [`ClientError`], its ERR packet, and the errors that only MySQL sessions raise.
 
-use atone_proxy_base::{net::admission::Full, wire::mysql::packet};
+use atone_proxy_io::{net::admission::Full, wire::mysql::packet};
 use atone_proxy_txn::{ClientError, ErrorKind};
 use std::{io, net::IpAddr};
 

@@ -2,7 +2,7 @@
 
 use super::{error, handshake::authenticate, session::Session, shared::Frontend};
 use atone_protocol::dyn_future;
-use atone_proxy_base::net::{
+use atone_proxy_io::net::{
     HANDSHAKE_TIMEOUT, Packets, Stream,
     admission::{Full, Ticket},
     route::Origin,

@@ -8,7 +8,7 @@ use super::{
     statement::Statement,
 };
 use atone_proxy_backend::Reach;
-use atone_proxy_base::wire::mysql::scan::same_in_any_mode;
+use atone_proxy_io::wire::mysql::scan::same_in_any_mode;
 
 /// What a read may do through the functions and views that it names.
 #[derive(Clone, Copy, PartialEq, Eq)]

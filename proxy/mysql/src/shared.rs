@@ -5,7 +5,7 @@ use super::{
     settings::{Settings, SettingsCache},
 };
 use atone_proxy_backend::MySql;
-use atone_proxy_base::net::{password_key::PasswordKey, route::Route};
+use atone_proxy_io::net::{password_key::PasswordKey, route::Route};
 use atone_proxy_txn::resource::Resource;
 use quick_cache::sync::Cache;
 use std::{sync::Arc, time::Instant};

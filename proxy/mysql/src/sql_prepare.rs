@@ -6,7 +6,7 @@ use super::{
     settings::Settings,
 };
 use atone_proxy_backend::Reach;
-use atone_proxy_base::wire::mysql::scan::{same_in_any_mode, starts_with};
+use atone_proxy_io::wire::mysql::scan::{same_in_any_mode, starts_with};
 use bytes::Bytes;
 
 /// Records the statement if it is a PREPARE.

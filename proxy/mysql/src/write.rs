@@ -20,7 +20,7 @@ use super::{
     transaction::Transaction,
 };
 use crate::speculative;
-use atone_proxy_base::{boxed::boxed, config::Isolation};
+use atone_proxy_io::{boxed::boxed, config::Isolation};
 use atone_proxy_txn::isolation::locks::Locks;
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! The SQLSTATE of each [`ClientError`], its ErrorResponse, and the errors that only PostgreSQL sessions raise.
 
-use atone_proxy_base::{net::admission::Full, wire::postgres::build};
+use atone_proxy_io::{net::admission::Full, wire::postgres::build};
 use atone_proxy_txn::{ClientError, ErrorKind};
 use atone_undo_log::Unsupported;
 
@@ -111,7 +111,7 @@ pub fn protocol(violation: &str) -> ClientError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use atone_proxy_base::wire::postgres::{Fault, message::HEADER};
+    use atone_proxy_io::wire::postgres::{Fault, message::HEADER};
 
     #[test]
     fn a_response_carries_the_sqlstate_and_the_prefixed_message() {

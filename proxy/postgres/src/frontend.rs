@@ -9,7 +9,7 @@ use super::{
     transaction::NameCache,
 };
 use atone_protocol::dyn_future;
-use atone_proxy_base::net::{
+use atone_proxy_io::net::{
     HANDSHAKE_TIMEOUT,
     admission::{Full, Ticket},
     route::{Origin, Route},

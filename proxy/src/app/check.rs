@@ -4,7 +4,7 @@ use atone_proxy_backend::coverage::{
     self, AccountCoverage, ConditionalTable, ConditionalTrigger, Coverage, InvalidCounter, Scan,
     SuggestedColumn, Suggestion,
 };
-use atone_proxy_base::config::{Config, Database};
+use atone_proxy_io::config::{Config, Database};
 use serde_json::json;
 use std::io::Write;
 

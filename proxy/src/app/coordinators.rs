@@ -11,8 +11,8 @@ use atone_proxy_backend::{
     Backend,
     phase_two::{Backends, RollbackSignals, Runner},
 };
-use atone_proxy_base::{activity::Registry, config::CommitBy, tasks};
 use atone_proxy_gateway::UnroutedRequests;
+use atone_proxy_io::{activity::Registry, config::CommitBy, tasks};
 use atone_proxy_txn::isolation::deadlock::{DeadlockMonitor, MonitoredDatabases, serve_requests};
 use futures_util::future::try_join_all;
 use std::{collections::BTreeMap, sync::Arc};

@@ -18,7 +18,7 @@ use atone_proxy_backend::{
     Backend, keep,
     phase_two::{Backends, RollbackSignals, await_deletions},
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::{Account, Database, same_server},
     metrics::sessions::SessionCounter,
     tasks,

@@ -1,7 +1,7 @@
 //! Finds the databases that a section's `also_serve` matches, as they are created and dropped.
 
 use atone_proxy_backend::{Backend, databases_of_server};
-use atone_proxy_base::config::{Config, Database};
+use atone_proxy_io::config::{Config, Database};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
     sync::{Notify, watch},

@@ -4,7 +4,7 @@
 use super::{discovery, embedded, listener::Listeners};
 use atone_protocol::client::{Probed, probe};
 use atone_proxy_backend::{Finding, examine, examine_accounts};
-use atone_proxy_base::config::{CommitBy, Config, Gateway, Isolation};
+use atone_proxy_io::config::{CommitBy, Config, Gateway, Isolation};
 use std::{net::SocketAddr, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

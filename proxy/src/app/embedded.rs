@@ -1,7 +1,7 @@
 //! The embedded coordinator, which runs when `coordinators` is not set.
 
 use atone_protocol::client;
-use atone_proxy_base::config::Config;
+use atone_proxy_io::config::Config;
 use atone_tc_server::Running;
 
 /// The embedded coordinator, if there is one.

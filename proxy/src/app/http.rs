@@ -8,7 +8,7 @@ use atone_protocol::{
     socket,
 };
 use atone_proxy_backend::Backend;
-use atone_proxy_base::{
+use atone_proxy_io::{
     metrics::{
         database,
         gateway::{self, GatewayMetrics},

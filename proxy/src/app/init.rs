@@ -2,7 +2,7 @@
 
 use super::embedded::OperatorToken;
 use atone_proxy_backend::missing_grants;
-use atone_proxy_base::config::{Config, Database, FirstFile, Flags};
+use atone_proxy_io::config::{Config, Database, FirstFile, Flags};
 use std::{
     fs::OpenOptions,
     io::{self, Write},

@@ -3,7 +3,7 @@
 use super::discovery::Discovery;
 use atone_protocol::socket;
 use atone_proxy_backend::Finding;
-use atone_proxy_base::{
+use atone_proxy_io::{
     activity::{Activity, Registry},
     config::{Account, Config, Database},
     metrics::sessions::SessionCounter,

@@ -16,7 +16,7 @@ mod signals;
 mod waiting;
 
 use atone_proxy_backend::phase_two::RollbackSignals;
-use atone_proxy_base::{config::Config, metrics::sessions::SessionCounter, tasks};
+use atone_proxy_io::{config::Config, metrics::sessions::SessionCounter, tasks};
 use coordinators::{Coordinators, until};
 use databases::{Databases, SharedState};
 use embedded::Embedded;

@@ -5,7 +5,7 @@ use super::embedded::command_line::{
 };
 use atone_protocol::{TxStatus, Xid};
 use atone_proxy_backend::{Backend, phase_two::orphans::StoredBranch};
-use atone_proxy_base::config::{Account, Config, Database};
+use atone_proxy_io::config::{Account, Config, Database};
 use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -3,7 +3,7 @@
 
 use super::coordinators::keep_running;
 use atone_proxy_backend::{Backend, BackendError};
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::{Account, Database, Dialect},
     metrics::database::DatabaseMetrics,
     tasks,

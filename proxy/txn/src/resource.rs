@@ -7,7 +7,7 @@ use crate::isolation::{
 };
 use atone_protocol::{Client, Xid, dyn_future};
 use atone_proxy_backend::{Backend, Reach, phase_two::RollbackSignals};
-use atone_proxy_base::{config::WriteRules, net::Packets};
+use atone_proxy_io::{config::WriteRules, net::Packets};
 use std::{sync::Arc, time::Duration};
 
 /// What all sessions of one database share, whatever their protocol.

@@ -3,7 +3,7 @@
 use super::Shown;
 use super::http::{CallError, Server};
 use super::table::{cell, duration, missing_proxies, table};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use clap::Args;
 
 #[derive(Debug, Args)]

@@ -34,7 +34,7 @@ pub enum FileError {
     Certificate(#[from] rcgen::Error),
     /// The tokens file is unusable.
     #[error("tokens file {0}")]
-    Tokens(#[from] atone_tc_server_base::tokens::TokensError),
+    Tokens(#[from] atone_tc_server_management::tokens::TokensError),
     /// A token of this name exists.
     #[error("{} already has a token named {name}: delete its line, or choose another name", path.display())]
     Duplicate {

@@ -3,7 +3,7 @@
 use super::Shown;
 use super::trust::{Trust, is_private};
 use atone_protocol::tls::explain;
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::io;

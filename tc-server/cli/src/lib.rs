@@ -18,7 +18,7 @@ mod token;
 mod top;
 mod trust;
 
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use atone_tc_server_raft::state::Resolution;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use std::io::IsTerminal;

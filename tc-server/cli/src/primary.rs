@@ -3,7 +3,7 @@
 use super::http::{CallError, Server, segment};
 use super::table::cell;
 use super::{Shown, Who};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]

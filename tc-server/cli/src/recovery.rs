@@ -6,8 +6,8 @@ use super::table::cell;
 use super::trust::Trust;
 use super::{Arguments, Who, Work, rows};
 use atone_protocol::{BranchId, Inspection, Xid};
-use atone_tc_server_base::api;
-use atone_tc_server_base::audit::{Audit, AuditEvent, FORCED, PendingEvent};
+use atone_tc_server_management::api;
+use atone_tc_server_management::audit::{Audit, AuditEvent, FORCED, PendingEvent};
 use atone_tc_server_raft::raft::Rebuild;
 use clap::{Args, Parser, Subcommand};
 use std::error::Error;
@@ -221,7 +221,7 @@ pub fn force_new_cluster(data_dir: &Path, confirmation: &Confirmation) -> Result
     println!("Node {} of cluster {} will be the only member of a new cluster.", me.node, me.cluster);
     println!(
         "Its log ends at {}. Later decisions are lost.",
-        atone_tc_server_base::audit::time(rebuild.state.clock())
+        atone_tc_server_management::audit::time(rebuild.state.clock())
     );
     for (node, address) in rebuild.voters.iter().filter(|(node, _)| **node != me.node) {
         println!("Node {node} at {address} is dropped, and must never start with its old data again.");

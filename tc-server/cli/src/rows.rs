@@ -2,7 +2,7 @@
 
 use super::http::{CallError, Reply, Server, segment};
 use super::table::{cell, lines};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use serde_json::json;
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 //! inject terminal escape sequences.
 
 use super::rows;
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use comfy_table::{Table, presets};
 use serde::Serialize;
 use serde_json::Value;

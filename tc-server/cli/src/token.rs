@@ -1,7 +1,7 @@
 //! `atone token`: creates a token for the HTTP API. Works offline and stores only a hash.
 
 use super::files::FileError;
-use atone_tc_server_base::tokens::{Holder, Role, Token, Tokens, name};
+use atone_tc_server_management::tokens::{Holder, Role, Token, Tokens, name};
 use clap::Subcommand;
 use std::fs::OpenOptions;
 use std::io::Write;

@@ -2,7 +2,7 @@
 
 use super::http::{CallError, Server};
 use super::table::{cell, delivery_problems, duration, problems, table};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use std::io::{self, Write};
 use std::time::Duration;
 

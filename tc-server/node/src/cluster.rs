@@ -11,7 +11,7 @@ mod runs;
 use crate::drain::Spawner;
 use crate::leader::{Finished, Inbox, Leader, LeaderRef, SeataTransport};
 use atone_protocol::dyn_future;
-use atone_tc_server_base::config::Config;
+use atone_tc_server_management::config::Config;
 use atone_tc_server_raft::raft::{
     Acknowledged, Directory, Environment, Identity, LoadedNode, Member, Node, NodeError, Options, PeerError,
     PeerMessage, PeerRequest,

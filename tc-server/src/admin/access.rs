@@ -2,8 +2,8 @@
 //! any client is allowed except cross-site requests from a browser.
 
 use super::ApiError;
-use atone_tc_server_base::api;
-use atone_tc_server_base::tokens::{Holder, Role, Tokens, TokensError};
+use atone_tc_server_management::api;
+use atone_tc_server_management::tokens::{Holder, Role, Tokens, TokensError};
 use atone_tc_server_node::listener::RemoteAddr;
 use axum::extract::{ConnectInfo, FromRequestParts, Request, State as Shared};
 use axum::http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN, WWW_AUTHENTICATE};

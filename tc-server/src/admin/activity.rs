@@ -5,7 +5,7 @@ use super::audit::{audited, event};
 use super::transactions::{JsonResult, body, xid};
 use super::{ApiError, SharedAdmin, limit, parameters, show};
 use atone_protocol::activity::SessionInfo;
-use atone_tc_server_base::api::{self, DecideBody};
+use atone_tc_server_management::api::{self, DecideBody};
 use atone_tc_server_node::leader::{Actor, FromProxies, Sample, Wait};
 use axum::Json;
 use axum::body::Bytes;

@@ -6,7 +6,7 @@ use super::transactions::{JsonResult, ROLLBACK_WAIT, body, xid};
 use super::{ApiError, SharedAdmin, api_error, limit, parameters};
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Inspection, Refusal, Xid};
-use atone_tc_server_base::api::{self, ResolveBody};
+use atone_tc_server_management::api::{self, ResolveBody};
 use atone_tc_server_node::leader::{LeaderRef, Resolved, TaskTarget};
 use atone_tc_server_raft::state::{Branch, BranchStatus, Resolution, Transaction};
 use axum::Json;

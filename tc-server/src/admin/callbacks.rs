@@ -8,7 +8,7 @@ use atone_protocol::messages::{Answer, Request};
 use atone_protocol::targets::{Headers, Operation, OutboxEntry, OutboxRequest, TargetRequest, Tcc};
 use atone_protocol::tls::Peer;
 use atone_protocol::{BranchId, TxStatus, Xid};
-use atone_tc_server_base::api::{self, BranchBody, RetryBody, SagaBody, StepBody};
+use atone_tc_server_management::api::{self, BranchBody, RetryBody, SagaBody, StepBody};
 use atone_tc_server_node::leader::{LeaderRef, Saga};
 use atone_tc_server_raft::state::{
     CALLBACK_FORMAT, Callback, DEFAULT_TIMEOUT_MS, MAX_SAGA_TIMEOUT_MS, State,

@@ -4,7 +4,7 @@ use super::access::Principal;
 use super::audit::{audited, event};
 use super::transactions::{JsonResult, body};
 use super::{AdminState, ApiError, SharedAdmin, to};
-use atone_tc_server_base::api::{self, LeaderBody, NodesBody};
+use atone_tc_server_management::api::{self, LeaderBody, NodesBody};
 use atone_tc_server_node::leader::LeaderRef;
 use atone_tc_server_raft::raft::{ChangeError, Description, Identity, Member, PeerError, Role};
 use axum::Json;

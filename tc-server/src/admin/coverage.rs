@@ -3,7 +3,7 @@
 use super::transactions::JsonResult;
 use super::{SharedAdmin, limit, parameters};
 use atone_protocol::{activity::truncate, coverage::CoverageEntry, enlistment::enlisted_name};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use atone_tc_server_node::leader::FromProxies;
 use axum::Json;
 use axum::extract::{RawQuery, State as Shared};

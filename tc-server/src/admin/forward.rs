@@ -3,7 +3,7 @@
 
 use super::access::Principal;
 use super::{AdminState, ApiError};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use atone_tc_server_node::listener::RemoteAddr;
 use atone_tc_server_raft::raft::{ApiRequest, ApiResponse, PeerError};
 use axum::Router;

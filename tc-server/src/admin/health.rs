@@ -3,7 +3,7 @@
 use super::SharedAdmin;
 use super::access::Principal;
 use super::forward::{Caller, Forwarded};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use atone_tc_server_node::leader::ProxyInfo;
 use axum::extract::State as Shared;
 use axum::http::{HeaderMap, StatusCode};

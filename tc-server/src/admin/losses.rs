@@ -5,7 +5,7 @@ use super::audit::{audited, event};
 use super::show::Now;
 use super::transactions::{JsonResult, body};
 use super::{ApiError, SharedAdmin};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use atone_tc_server_node::leader::LeaderRef;
 use atone_tc_server_raft::state::{BranchCopy, Entry, Key, Loss, LostTransaction};
 use axum::Json;

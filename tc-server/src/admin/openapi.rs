@@ -1,7 +1,7 @@
 //! Builds the router and the OpenAPI 3.1 document from one list of routes, so that the document has every route.
 
 use super::{SharedAdmin, access};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use axum::Router;
 use axum::handler::Handler;
 use axum::http::{Method, StatusCode};

@@ -4,7 +4,7 @@ use super::access::Principal;
 use super::audit::{audited, event};
 use super::transactions::{JsonResult, body};
 use super::{ApiError, SharedAdmin};
-use atone_tc_server_base::api::{self, PrimaryBody};
+use atone_tc_server_management::api::{self, PrimaryBody};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, State as Shared};

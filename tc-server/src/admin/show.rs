@@ -3,7 +3,7 @@
 use atone_protocol::activity::Origin;
 use atone_protocol::dependencies::Dependency;
 use atone_protocol::{BranchId, Xid};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use atone_tc_server_node::leader::{Actor, LeaderRef, Record, Wait, WaitKind, Waiting};
 use atone_tc_server_raft::state::{Branch, Kind, LockRow, Millis, State, Transaction};
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ impl Now {
 
     /// A time of the log, by the wall clock.
     pub fn time(self, at: Millis) -> String {
-        atone_tc_server_base::audit::time(at.saturating_add_signed(-self.skew))
+        atone_tc_server_management::audit::time(at.saturating_add_signed(-self.skew))
     }
 }
 

@@ -7,7 +7,7 @@ use super::{ApiError, SharedAdmin, api_error, limit, parameters, show, status};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::tls::Peer;
 use atone_protocol::{TxStatus, Xid, XidPrefix};
-use atone_tc_server_base::api::{self, BeginBody, DecideBody};
+use atone_tc_server_management::api::{self, BeginBody, DecideBody};
 use atone_tc_server_raft::state::{DEFAULT_TIMEOUT_MS, Key, LockRow, MAX_TIMEOUT_MS, State, Transaction};
 use axum::Json;
 use axum::body::Bytes;

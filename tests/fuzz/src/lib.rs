@@ -4,9 +4,9 @@
 mod undo_log_checks;
 // The codecs are private to the proxy, and need none of its other dependencies.
 #[allow(dead_code, unused_imports)]
-#[path = "../../../proxy/base/src/wire/mod.rs"]
+#[path = "../../../proxy/io/src/wire/mod.rs"]
 mod wire;
-#[path = "../../../proxy/base/src/wire/fuzz.rs"]
+#[path = "../../../proxy/io/src/wire/fuzz.rs"]
 mod wire_checks;
 
 #[allow(dead_code)]

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 const LAYERS: [(&str, &[&str]); 8] = [
     ("tc-server/src", &["bin", "lib", "program", "server", "doctor", "admin configured_targets traces"]),
     ("tc-server/node/src", &["network", "service", "seata", "cluster", "leader", "listener drain"]),
-    ("tc-server/base/src", &["security audit", "api tokens config"]),
+    ("tc-server/management/src", &["security audit", "api tokens config"]),
     ("tc-server/raft/src", &["raft", "metrics", "state clock"]),
     ("proxy/txn/src", &["speculative", "txn", "resource", "isolation"]),
     ("proxy/backend/src", &["outbox", "phase_two", "backend"]),
-    ("proxy/base/src", &["net metrics activity write_counts", "plan_cache", "wire config ids tasks boxed"]),
+    ("proxy/io/src", &["net metrics activity write_counts", "plan_cache", "wire config ids tasks boxed"]),
     (
         "undo-log/src",
         &[

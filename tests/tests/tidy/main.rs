@@ -109,7 +109,7 @@ fn undo_log_has_no_io_clock_randomness_or_async() {
 
 #[test]
 fn the_proxys_wire_and_the_coordinators_state_are_pure() {
-    none(impurities(&["proxy/base/src/wire", "proxy/base/src/wire.rs"]), "the proxy's wire module is pure");
+    none(impurities(&["proxy/io/src/wire", "proxy/io/src/wire.rs"]), "the proxy's wire module is pure");
     none(impurities(&["tc-server/node/src/seata/codec.rs"]), "the codec for Seata is pure");
     let state = ["tc-server/raft/src/state", "tc-server/raft/src/state.rs"];
     none(impurities(&state), "the coordinator's state is a function of its log");
@@ -205,7 +205,7 @@ fn planted_bugs_are_in_the_named_places_only() {
         "undo-log/src",
         "proxy",
         "tc-server/src",
-        "tc-server/base",
+        "tc-server/management",
         "tc-server/brokers",
         "tc-server/cli",
         "tc-server/node",
@@ -232,7 +232,7 @@ fn planted_bugs_are_in_the_named_places_only() {
 
 #[test]
 fn only_the_configuration_and_the_backend_match_on_the_dialect() {
-    let allowed = ["proxy/base/src/config", "proxy/backend/src/backend"];
+    let allowed = ["proxy/io/src/config", "proxy/backend/src/backend"];
     let products = ["undo-log/src", "proxy", "tc-server"].iter().flat_map(|place| sources(place));
     let outside = products.filter(|source| !allowed.iter().any(|path| source.path.starts_with(path)));
     let found = outside.flat_map(|source| {
@@ -250,7 +250,7 @@ fn one_file_per_protocol_encodes_client_errors() {
     {
         let others = sources("proxy")
             .into_iter()
-            .filter(|source| source.path != file && !source.path.starts_with("proxy/base/src/wire"));
+            .filter(|source| source.path != file && !source.path.starts_with("proxy/io/src/wire"));
         none(
             others.flat_map(|source| source.places(call)).collect(),
             &format!("errors encoded outside {file}"),

@@ -6,7 +6,7 @@ use super::{
     Entry,
     table_rights::{AccountRights, WRITES},
 };
-use atone_proxy_base::config::WriteRules;
+use atone_proxy_io::config::WriteRules;
 use atone_undo_log::mysql::analyze::Verb;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,7 @@
 
 use super::{Finding, Login, MySql, Postgres, postgres::Hba};
 use atone_protocol::dyn_future;
-use atone_proxy_base::config::{Access, Account, Database, Dialect};
+use atone_proxy_io::config::{Access, Account, Database, Dialect};
 
 /// The most accounts that one finding names.
 const LISTED: usize = 20;

@@ -6,7 +6,7 @@ use super::catalog::triggers::{Firing, TriggerContext, UsedFunctions};
 use super::table_rights::WRITES;
 use super::{BackendError, Entry, MySql, Postgres, Reference, catalog::counters::CounterColumns};
 use atone_protocol::dyn_future;
-use atone_proxy_base::config::{Account, Counter, Dialect, VersionColumn, WriteRules};
+use atone_proxy_io::config::{Account, Counter, Dialect, VersionColumn, WriteRules};
 use atone_undo_log::mysql::analyze::Verb;
 use atone_undo_log::{postgres::likely_rows::names_guessable_key, table::Table};
 use serde::Serialize;

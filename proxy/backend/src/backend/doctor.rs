@@ -2,7 +2,7 @@
 
 use super::{BackendError, Finding, Grant, MySql, Postgres};
 use atone_protocol::dyn_future;
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::{Account, Dialect},
     tasks,
 };

@@ -1,7 +1,7 @@
 //! The sizes and timeouts of the service account's connection pools.
 
 use super::Finding;
-use atone_proxy_base::config::{Account, Dialect};
+use atone_proxy_io::config::{Account, Dialect};
 use std::time::Duration;
 
 /// How long to wait for a connection to an unresponsive server.

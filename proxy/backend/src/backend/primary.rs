@@ -104,7 +104,7 @@ pub(super) trait Server: Sync {
         let mut now = self.primary().now();
         let pools = self.pools(&now.0.primary);
         let old = Self::disconnect(std::mem::replace(&mut now.1, pools));
-        atone_proxy_base::tasks::spawn("connections with old settings", async move {
+        atone_proxy_io::tasks::spawn("connections with old settings", async move {
             // Requests that wait for the old pools still get their connections.
             tokio::time::sleep(super::pool_limits::CONNECT_TIMEOUT).await;
             old.await;
@@ -162,7 +162,7 @@ pub(super) trait Server: Sync {
             let (_, old) = std::mem::replace(&mut *primary.now(), (primary_info.clone(), pools));
             self.forget();
             // Work on the old connections either fails or was valid before the change.
-            atone_proxy_base::tasks::spawn("connections to an old primary", Self::disconnect(old));
+            atone_proxy_io::tasks::spawn("connections to an old primary", Self::disconnect(old));
             Ok(primary_info)
         }
     }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::backend::{Backend, BackendError, Due, Lane};
 use atone_protocol::{CallError, Client, primaries::Standing, targets::Policy};
-use atone_proxy_base::tasks;
+use atone_proxy_io::tasks;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,

@@ -4,7 +4,7 @@
 use super::{LIMIT, forget, in_flight::InFlight, runner::retry_reason, sweep::sweep};
 use crate::backend::{Backend, BackendError, RETRY_PAUSE};
 use atone_protocol::{BranchId, Client, Task, TaskId, TaskKind, TaskOutcome, Xid};
-use atone_proxy_base::tasks::needs_restart;
+use atone_proxy_io::tasks::needs_restart;
 use std::{
     sync::Arc,
     time::{Duration, Instant},

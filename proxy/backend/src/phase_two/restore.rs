@@ -10,7 +10,7 @@ use super::{
 };
 use crate::backend::{Backend, BackendError, Entry, Tx};
 use atone_protocol::failpoint;
-use atone_proxy_base::boxed::boxed;
+use atone_proxy_io::boxed::boxed;
 use atone_undo_log::{
     record::{Dropped, Environment, UndoRecord},
     reverse::{Verdict, as_found, force, reverse},

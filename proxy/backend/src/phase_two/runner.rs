@@ -11,7 +11,7 @@ use super::{
 };
 use crate::backend::{Backend, BackendError};
 use atone_protocol::{Client, Task, TaskId, TaskKind, TaskOutcome, Tasks, dyn_future};
-use atone_proxy_base::{metrics::database::RetryReason, tasks::contain};
+use atone_proxy_io::{metrics::database::RetryReason, tasks::contain};
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use tokio::{
     sync::{Semaphore, watch},

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::backend::{Backend, scratch::Scratch};
 use atone_protocol::{BranchId, Xid};
-use atone_proxy_base::config::Database;
+use atone_proxy_io::config::Database;
 use atone_undo_log::{
     record::{Change, RowEntry, Shape, UndoRecord},
     table::Captured,

@@ -5,7 +5,7 @@
 
 use super::restore::Stop;
 use crate::backend::Entry;
-use atone_proxy_base::config::WriteRules;
+use atone_proxy_io::config::WriteRules;
 use atone_undo_log::{
     mysql::analyze::Verb,
     record::UndoRecord,

@@ -7,7 +7,7 @@ use crate::{
     },
     plan::RunPlan,
 };
-use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_proxy_txn::ServerError;
 use bytes::Bytes;
 

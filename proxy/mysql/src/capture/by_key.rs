@@ -13,7 +13,7 @@ use crate::{
     error::{LOCKED, SYNTAX},
     link::{Link, QueryResult, ServerConnection},
 };
-use atone_proxy_base::wire::mysql::{capability::MORE_RESULTS, changes, reply::OkPacket};
+use atone_proxy_io::wire::mysql::{capability::MORE_RESULTS, changes, reply::OkPacket};
 use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Branch};
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},

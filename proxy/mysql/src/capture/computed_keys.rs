@@ -19,7 +19,7 @@ use crate::{
     link::{Diagnostics, NO_ROWS, QueryResult, ServerConnection},
     plan::{Key, RunPlan, auto_increment},
 };
-use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     mysql::capture::{self, Computed, KeyChange},

@@ -8,7 +8,7 @@ use crate::{
     settings::Settings,
     statement::Statement,
 };
-use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
 use bytes::Bytes;
 
 /// A planned write, and how the client sent it.

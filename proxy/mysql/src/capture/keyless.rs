@@ -12,7 +12,7 @@ use super::{
 };
 use crate::link::{Link, TextRow};
 use atone_proxy_backend::Visibility;
-use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_proxy_txn::{Branch, Change};
 use atone_undo_log::{
     mysql::capture::{self, proof},

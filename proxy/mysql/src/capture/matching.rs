@@ -17,7 +17,7 @@ use crate::{
     link::{Link, QueryResult, ServerConnection, TextRow},
     plan::{Prediction, Target},
 };
-use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_proxy_txn::Branch;
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},

@@ -14,7 +14,7 @@ use crate::{
     link::{End, Link, QueryResult, log_unchecked_commit, raise_again, settings_query, store_settings},
     statement::Statement,
 };
-use atone_proxy_base::wire::mysql::capability::IN_TRANS;
+use atone_proxy_io::wire::mysql::capability::IN_TRANS;
 use std::time::Duration;
 use tokio::time::timeout;
 

@@ -14,7 +14,7 @@ use crate::{
         reply_but_end, send_between,
     },
 };
-use atone_proxy_base::wire::mysql::reply::{Expect, OkPacket};
+use atone_proxy_io::wire::mysql::reply::{Expect, OkPacket};
 use atone_proxy_txn::{ClientError, ServerError};
 use std::io;
 

@@ -11,7 +11,7 @@ use crate::{
     plan::RunPlan,
 };
 use atone_proxy_backend::Entry;
-use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_proxy_txn::{BRANCH_BYTES, Branch, ClientError, resource::Resource};
 use atone_undo_log::{
     mysql::{

@@ -4,7 +4,7 @@ use super::{
     probes::{Hit, Probes},
     watch::{Difference, Watched},
 };
-use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_undo_log::mysql::analyze::Conflict;
 use atone_undo_log::table::Datum;
 use std::collections::HashSet;

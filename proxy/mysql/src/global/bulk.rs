@@ -12,7 +12,7 @@ use crate::{
     statement::{PREPARED_BEFORE, Statement, WriteInput, is_never_captured},
     transaction::Transaction,
 };
-use atone_proxy_base::wire::mysql::{changes::STATE_CHANGED, packet, reply::OkPacket};
+use atone_proxy_io::wire::mysql::{changes::STATE_CHANGED, packet, reply::OkPacket};
 use atone_proxy_txn::{Branch, ClientError};
 use atone_undo_log::mysql::analyze::{Class, Conflict, Verb, Write};
 

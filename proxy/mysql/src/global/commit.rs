@@ -7,7 +7,7 @@ use crate::{
     statement::Statement,
     transaction::Transaction,
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     boxed::boxed,
     net::Packet,
     wire::mysql::{capability, packet, reply::OkPacket},

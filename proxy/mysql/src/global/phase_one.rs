@@ -6,7 +6,7 @@ use crate::{
     link::{QueryResult, ServerConnection},
 };
 use atone_proxy_backend::{MySql, UNDO_LOG};
-use atone_proxy_base::net::Packets;
+use atone_proxy_io::net::Packets;
 use atone_proxy_txn::{AfterImages, Branch, Change, CommitAttempt, CommitError, Local, UndoRows};
 use atone_undo_log::mysql::sql::hex;
 use atone_undo_log::table::Datum;

@@ -21,7 +21,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_proxy_backend::{Reach, Tables};
-use atone_proxy_base::{config::Mode, wire::mysql::reply::OkPacket};
+use atone_proxy_io::{config::Mode, wire::mysql::reply::OkPacket};
 use atone_proxy_txn::{Branch, Change, isolation::lock_check::LockRequest};
 use std::collections::BTreeSet;
 
@@ -147,7 +147,7 @@ async fn return_rows(
     // A read-only transaction cannot insert an undo record, so it has no branch.
     let kept = if !link.state.read_only() { taken.rows.as_slice() } else { &[] };
     for (entry, row) in kept {
-        let branch = tx.branch.get_or_insert_with(|| Branch::new(atone_proxy_base::ids::branch()));
+        let branch = tx.branch.get_or_insert_with(|| Branch::new(atone_proxy_io::ids::branch()));
         let table = branch.table(entry);
         let key = row.key.clone();
         let shared = !read.plan.locking.exclusive;

@@ -14,7 +14,7 @@ use crate::{
     statement::Statement,
     transaction::Transaction,
 };
-use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_proxy_txn::{ClientError, CommitError, ErrorKind, resource::Resource};
 use atone_undo_log::mysql::analyze::TableName;
 

@@ -21,7 +21,7 @@ use crate::{
     statement::{Statement, WriteInput},
     transaction::{Transaction, check_sources},
 };
-use atone_proxy_base::boxed::boxed;
+use atone_proxy_io::boxed::boxed;
 use atone_proxy_txn::{Branch, ClientError, CommitError};
 
 /// Runs a write with capture, and replies. One that cannot be captured is refused, or runs in an XA branch.

@@ -33,7 +33,7 @@ pub async fn start_xa(link: &mut Link, tx: &mut Transaction, has_local_writes: b
     if link.server.xa().is_some() {
         tx.roll_back(link).await?;
     }
-    let branch = atone_proxy_base::ids::branch();
+    let branch = atone_proxy_io::ids::branch();
     let name = link.resource.backend.xa_name(xid, branch);
     let mut statements = Vec::new();
     if !link.take_deferred_begin() && !autocommit {

@@ -1,7 +1,7 @@
 //! Applies an account's host and TLS rules to the client. The server can apply them only to the proxy.
 
 use atone_proxy_backend::{Login, MySql};
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::{Packets, route::Masking},
     wire::mysql::{capability::QUERY_ATTRIBUTES, command, packet::Reader},
 };

@@ -7,7 +7,7 @@ use crate::{
     shared::Frontend,
 };
 use atone_proxy_backend::Login;
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::{Packets, password_key::encrypt, route::Origin},
     wire::mysql::{
         auth::{FAST_SUCCESS, FromClient, FromDatabase, Legs, Method, mixed, with_info},

@@ -12,7 +12,7 @@ use crate::{
     error::{self, malformed},
     shared::Frontend,
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::{
         Packets,
         admission::{Full, Ticket},

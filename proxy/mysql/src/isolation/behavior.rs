@@ -8,7 +8,7 @@ use crate::{
     sql_prepare::executed_in,
     transaction::Trace,
 };
-use atone_proxy_base::wire::mysql::{params::Param, reply::OkPacket};
+use atone_proxy_io::wire::mysql::{params::Param, reply::OkPacket};
 use atone_undo_log::{condition::Search, mysql::capture::calls};
 use std::collections::BTreeSet;
 

@@ -17,7 +17,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_proxy_backend::Entry;
-use atone_proxy_base::net::Packet;
+use atone_proxy_io::net::Packet;
 use atone_proxy_txn::{ClientError, ServerError};
 use atone_undo_log::table::Captured;
 use std::{collections::BTreeSet, sync::Arc};

@@ -20,7 +20,7 @@ use crate::{
 };
 use atone_protocol::{CallError, Refusal};
 use atone_proxy_backend::Hold;
-use atone_proxy_base::wire::mysql::capability::{AUTOCOMMIT, IN_TRANS};
+use atone_proxy_io::wire::mysql::capability::{AUTOCOMMIT, IN_TRANS};
 use atone_proxy_txn::{
     CommitError, Retry,
     isolation::{

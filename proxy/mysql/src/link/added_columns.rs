@@ -18,7 +18,7 @@ use super::{
     result_set::TextRow,
     substitute::prepare,
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::Packet,
     wire::mysql::{
         added_columns::{Split, split_off_columns},

@@ -12,7 +12,7 @@ use super::{
     settings_query::send_between,
     state::outside,
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::Packet,
     wire::mysql::{
         capability::{IN_TRANS, MORE_RESULTS},

@@ -1,6 +1,6 @@
 //! A client's command, as it arrived and as it is sent on.
 
-use atone_proxy_base::wire::mysql::{command, packet};
+use atone_proxy_io::wire::mysql::{command, packet};
 use atone_proxy_txn::{ClientError, control::ControlError};
 use bytes::Bytes;
 use std::io;

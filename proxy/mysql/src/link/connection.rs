@@ -20,7 +20,7 @@ use crate::{
 };
 use atone_protocol::Xid;
 use atone_proxy_backend::MySql;
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::{Packet, Packets},
     wire::mysql::{
         capability, changes, command,

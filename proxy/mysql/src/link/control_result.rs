@@ -10,7 +10,7 @@ use super::{
     server::one_row,
 };
 use crate::settings::Settings;
-use atone_proxy_base::wire::mysql::{changes::STATE_CHANGED, packet};
+use atone_proxy_io::wire::mysql::{changes::STATE_CHANGED, packet};
 use atone_undo_log::mysql::sql::identifier;
 use std::sync::Arc;
 
@@ -79,7 +79,7 @@ pub async fn send_control_result(
     };
     // The flags have the same place in an EOF packet and in the OK packet that replaces it.
     if has_joined && let Some([0xfe, _, _, flags, ..]) = packets.last_mut().map(Vec::as_mut_slice) {
-        *flags |= atone_proxy_base::wire::mysql::capability::IN_TRANS as u8;
+        *flags |= atone_proxy_io::wire::mysql::capability::IN_TRANS as u8;
     }
     if binary
         && let [.., row, end] = &mut packets[..]

@@ -2,7 +2,7 @@
 //! If it has, XA START takes the place of that BEGIN. Otherwise the server gets the BEGIN first.
 
 use super::{Command, End, Link, QueryResult};
-use atone_proxy_base::{config::Mode, wire::mysql::capability::IN_TRANS};
+use atone_proxy_io::{config::Mode, wire::mysql::capability::IN_TRANS};
 
 impl Link {
     /// Defers the running command if it is such a BEGIN. If so, the caller must answer it.

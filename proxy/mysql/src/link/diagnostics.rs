@@ -6,7 +6,7 @@ use super::{
     result_set::{QueryResult, count_in, edit_statuses, rows_in, with_values},
     server::ServerConnection,
 };
-use atone_proxy_base::wire::mysql::{
+use atone_proxy_io::wire::mysql::{
     capability::{IN_TRANS, IN_TRANS_READONLY},
     reply::Expect,
 };

@@ -9,7 +9,7 @@ use super::{
     result_set::{QueryResult, count_in, first_rows, with_values},
 };
 use crate::plan::Sql;
-use atone_proxy_base::wire::mysql::{command, reply::Expect};
+use atone_proxy_io::wire::mysql::{command, reply::Expect};
 use atone_undo_log::{
     mysql::sql::{SqlMode, tokens},
     token::Token,

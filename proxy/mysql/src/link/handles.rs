@@ -7,7 +7,7 @@
 //! statement is prepared again when a handle brings other types than it has seen.
 
 use atone_proxy_backend::Entry;
-use atone_proxy_base::wire::mysql::params::ParamType;
+use atone_proxy_io::wire::mysql::params::ParamType;
 use atone_proxy_txn::tag::Comments;
 use bytes::Bytes;
 use std::{

@@ -5,7 +5,7 @@
 
 use super::server::ServerConnection;
 use crate::settings::{IsolationLevel, Settings};
-use atone_proxy_base::wire::{
+use atone_proxy_io::wire::{
     mysql::scan::{Effect, effect, starts_with},
     text::mentions,
 };

@@ -7,7 +7,7 @@ use super::{
     result_set::QueryResult,
     server::{ServerConnection, fit_in_pipeline},
 };
-use atone_proxy_base::wire::mysql::{command, packet};
+use atone_proxy_io::wire::mysql::{command, packet};
 use std::{io, num::NonZeroU64};
 
 const REQUEST: [u8; packet::HEADER + 1] = [1, 0, 0, 0, command::STATISTICS];

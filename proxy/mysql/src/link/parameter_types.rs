@@ -5,7 +5,7 @@ use super::{
     connection::Link,
     substitute::prepare,
 };
-use atone_proxy_base::wire::mysql::{command, packet::HEADER};
+use atone_proxy_io::wire::mysql::{command, packet::HEADER};
 
 /// The types of 65,535 parameters end within this many bytes of an execution.
 const MAX_HEAD: usize = 256 << 10;

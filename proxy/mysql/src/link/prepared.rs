@@ -12,7 +12,7 @@ use super::{
     session_settings::Epochs,
 };
 use crate::plan::Sql;
-use atone_proxy_base::wire::mysql::{
+use atone_proxy_io::wire::mysql::{
     command,
     packet::HEADER,
     params::{self, Param, ParamType},

@@ -9,7 +9,7 @@ use super::{
     state::outside,
 };
 use crate::error::malformed;
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::{Packet, Packets},
     wire::mysql::{
         command::{self, expect},

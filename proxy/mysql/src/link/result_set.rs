@@ -1,7 +1,7 @@
 //! The results of the proxy's own queries: decoded into rows, or buffered as raw frames and edited in place.
 
 use crate::error::STOPPED;
-use atone_proxy_base::wire::mysql::{
+use atone_proxy_io::wire::mysql::{
     packet::{self, HEADER, Reader},
     reply::{Expect, OkPacket, Outcome, Progress, Tracker},
 };

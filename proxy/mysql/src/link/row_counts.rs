@@ -9,7 +9,7 @@ use super::{
     diagnostics_reply::asks_only_diagnostics,
 };
 use crate::plan::Sql;
-use atone_proxy_base::wire::text::mentions;
+use atone_proxy_io::wire::text::mentions;
 use atone_undo_log::{
     mysql::sql::{SqlMode, tokens},
     token::{Kind, Token},

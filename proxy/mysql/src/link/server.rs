@@ -11,7 +11,7 @@ use super::{
     xa::OpenXa,
 };
 use crate::error::malformed;
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::Packets,
     wire::mysql::{
         capability::{DEPRECATE_EOF, FOUND_ROWS, IN_TRANS, MORE_RESULTS, MULTI_STATEMENTS, QUERY_ATTRIBUTES},

@@ -8,7 +8,7 @@ use crate::{
     plan::Plan,
     settings::{ChangeLog, Settings, SettingsCache, joined},
 };
-use atone_proxy_base::wire::{
+use atone_proxy_io::wire::{
     mysql::scan::{Effect, starts_with},
     text::mentions,
 };
@@ -219,7 +219,7 @@ impl SessionSettings {
 mod tests {
     use super::*;
     use crate::settings::sample;
-    use atone_proxy_base::wire::mysql::scan::effect;
+    use atone_proxy_io::wire::mysql::scan::effect;
 
     fn run(session: &mut SessionSettings, sql: &str) {
         session.note_effect(effect(sql.as_bytes()), Some(sql.as_bytes()));

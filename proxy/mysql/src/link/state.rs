@@ -7,7 +7,7 @@
 //! otherwise autocommit.
 
 use super::tracking::NO_TRANSACTION;
-use atone_proxy_base::wire::{
+use atone_proxy_io::wire::{
     mysql::{
         capability::{AUTOCOMMIT, IN_TRANS, IN_TRANS_READONLY},
         changes::STATE_CHANGED,

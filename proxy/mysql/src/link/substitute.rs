@@ -7,7 +7,7 @@ use super::{
     relay::buffer_reply,
     server::ServerConnection,
 };
-use atone_proxy_base::wire::mysql::{
+use atone_proxy_io::wire::mysql::{
     command,
     packet::{self, HEADER},
     reply::Expect,

@@ -3,7 +3,7 @@
 //! The server reports each state change once, possibly in reply to one of the proxy's queries. The client
 //! must get the changes that it caused, and no others.
 
-use atone_proxy_base::wire::mysql::{
+use atone_proxy_io::wire::mysql::{
     changes::{self, TRANSACTION},
     reply::OkPacket,
 };
@@ -103,7 +103,7 @@ impl StateTracker {
 #[cfg(test)]
 mod tests {
     use super::{NO_TRANSACTION, StateTracker};
-    use atone_proxy_base::wire::mysql::{
+    use atone_proxy_io::wire::mysql::{
         changes::{TRANSACTION, replaced, transaction},
         reply::OkPacket,
     };

@@ -2,7 +2,7 @@
 //!
 //! That is possible only while nothing has run in it but a plain BEGIN, perhaps after a SET TRANSACTION ISOLATION LEVEL.
 
-use atone_proxy_base::wire::{mysql::scan::starts_with, text::mentions};
+use atone_proxy_io::wire::{mysql::scan::starts_with, text::mentions};
 
 /// Statements that only open a transaction.
 const OPENS: [&str; 5] = [

@@ -18,7 +18,7 @@ use crate::{
     statement::Statement,
     transaction::{Transaction, WriteEntry, check_sources},
 };
-use atone_proxy_base::{net::Packet, wire::mysql::reply::OkPacket};
+use atone_proxy_io::{net::Packet, wire::mysql::reply::OkPacket};
 use atone_proxy_txn::ClientError;
 use bytes::Bytes;
 

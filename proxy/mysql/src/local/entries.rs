@@ -8,7 +8,7 @@ use crate::{
     settings::Settings,
     transaction::{Trace, WriteEntry},
 };
-use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_proxy_txn::isolation::locks::{Locks, lock_key};
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},

@@ -11,7 +11,7 @@ use crate::{
     transaction::{Transaction, WriteEntry},
 };
 use atone_proxy_backend::Reach;
-use atone_proxy_base::wire::mysql::{
+use atone_proxy_io::wire::mysql::{
     command,
     packet::{HEADER, MAX_PAYLOAD},
 };

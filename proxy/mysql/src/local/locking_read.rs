@@ -18,7 +18,7 @@ use crate::{
     transaction::{Trace, Transaction, WriteEntry},
 };
 use atone_proxy_backend::Reach;
-use atone_proxy_base::wire::mysql::reply::OkPacket;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_undo_log::mysql::analyze::Locks;
 
 /// Runs a read, by what the functions and views in it may do.

@@ -7,7 +7,7 @@ use crate::{
     statement::{Body, Statement},
     transaction::Transaction,
 };
-use atone_proxy_base::wire::mysql::{command, scan::Effect};
+use atone_proxy_io::wire::mysql::{command, scan::Effect};
 
 /// Follows what the statement may do to the session, and finds out whether an earlier error has ended the transaction.
 /// Returns its SQL as the route must see it. A plain read causes no query.

@@ -16,7 +16,7 @@ use crate::{
     statement::Statement,
     transaction::{ReadVerdict, Reading, RowsRead, Transaction, WriteEntry, check_read, is_being_undone},
 };
-use atone_proxy_base::net::Packet;
+use atone_proxy_io::net::Packet;
 use atone_proxy_txn::{
     ClientError,
     isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT, read_set::Writers},

@@ -24,7 +24,7 @@ use crate::{
     transaction::{Transaction, WriteEntry},
 };
 use atone_proxy_backend::{Hold, Reach};
-use atone_proxy_base::wire::{
+use atone_proxy_io::wire::{
     mysql::{packet::HEADER, reply::OkPacket},
     text::places,
 };

@@ -10,7 +10,7 @@ use crate::{
     settings::{IsolationLevel, Settings},
 };
 use atone_proxy_backend::{BackendError, Entry, MySql, MySqlEntry};
-use atone_proxy_base::config::WriteRules;
+use atone_proxy_io::config::WriteRules;
 use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     Unsupported,

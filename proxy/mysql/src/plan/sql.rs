@@ -12,7 +12,7 @@ use super::{
     statement_plan::{Plan, PlanText},
 };
 use crate::settings::Settings;
-use atone_proxy_base::{
+use atone_proxy_io::{
     plan_cache::{PlanCache, PlanMetrics},
     wire::mysql::scan::same_in_any_mode,
 };

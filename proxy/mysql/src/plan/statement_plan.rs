@@ -10,7 +10,7 @@ use super::{
 };
 use crate::settings::Settings;
 use atone_proxy_backend::Entry;
-use atone_proxy_base::{
+use atone_proxy_io::{
     activity::shown_statement,
     wire::{
         mysql::scan::{Effect, may_be_multi_statement, starts_with},
@@ -96,7 +96,7 @@ struct LazyParts {
 }
 
 /// What the plan is made of.
-impl atone_proxy_base::activity::RunningStatement for Plan {
+impl atone_proxy_io::activity::RunningStatement for Plan {
     fn text_for_operators(&self) -> String {
         self.shown().to_owned()
     }

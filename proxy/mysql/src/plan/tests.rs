@@ -6,7 +6,7 @@ use super::{
 };
 use crate::settings::{IsolationLevel, Settings};
 use atone_proxy_backend::{BackendError, Entry};
-use atone_proxy_base::plan_cache::PlanMetrics;
+use atone_proxy_io::plan_cache::PlanMetrics;
 use atone_undo_log::{
     mysql::sql::{SqlMode, tokens},
     table::{Column, ColumnKind, Key, KeyPart, Table},

@@ -8,7 +8,7 @@
 
 use super::sql::Sql;
 use crate::settings::Settings;
-use atone_proxy_base::wire::mysql::params::Param;
+use atone_proxy_io::wire::mysql::params::Param;
 use atone_undo_log::{
     Unsupported,
     mysql::{

@@ -18,7 +18,7 @@ pub fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met_duplic
         // InnoDB keeps a shared lock on the row that an insert has met as a duplicate.
         if met_duplicate && link.state.in_transaction() {
             if tx.scope() == Scope::Global {
-                tx.branch.get_or_insert_with(|| Branch::new(atone_proxy_base::ids::branch()));
+                tx.branch.get_or_insert_with(|| Branch::new(atone_proxy_io::ids::branch()));
             }
             tx.reservations.keep(tx.xid(), LockMode::Shared.applied_to(locks));
         }

@@ -12,7 +12,7 @@ use crate::{
     transaction::{Transaction, renew_sources},
 };
 use atone_protocol::{CallError, LockKey};
-use atone_proxy_base::boxed::boxed;
+use atone_proxy_io::boxed::boxed;
 use atone_proxy_txn::{
     ClientError,
     isolation::{

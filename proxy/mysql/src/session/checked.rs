@@ -13,7 +13,7 @@ use crate::{
     statement::{Route, Statement},
     transaction::{ReadVerdict, Reading, Sources, Transaction, check_read, check_sources, renew_sources},
 };
-use atone_proxy_base::wire::mysql::packet;
+use atone_proxy_io::wire::mysql::packet;
 use atone_proxy_txn::{ClientError, isolation::read_committed::BUFFER_LIMIT};
 
 /// A statement whose reply is checked.

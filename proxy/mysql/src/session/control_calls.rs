@@ -2,7 +2,7 @@
 
 use super::Session;
 use crate::link::{Command, End, QueryResult, Stop, send_control_result};
-use atone_proxy_base::wire::mysql::params::Param;
+use atone_proxy_io::wire::mysql::params::Param;
 use atone_proxy_txn::{
     Binding, ClientError, ErrorKind,
     control::{ALREADY_WRITTEN, ControlSession, UNBOUND, Value},

@@ -18,7 +18,7 @@ use crate::{
     statement::{Body, Statement},
     transaction::{Reading, SpeculativeReads},
 };
-use atone_proxy_base::wire::mysql::{command, scan::Effect};
+use atone_proxy_io::wire::mysql::{command, scan::Effect};
 use std::ops::ControlFlow;
 
 impl Session {

@@ -32,7 +32,7 @@ use crate::{
     transaction::Reading,
     write::run_write,
 };
-use atone_proxy_base::wire::mysql::packet;
+use atone_proxy_io::wire::mysql::packet;
 use atone_proxy_txn::{isolation::interrupt::InterruptGate, xa::PreparedWait};
 use std::sync::Arc;
 

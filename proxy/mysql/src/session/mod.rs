@@ -30,7 +30,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_protocol::dyn_future;
-use atone_proxy_base::{
+use atone_proxy_io::{
     activity::{Activity, Phase},
     net::{Packets, route::Origin},
     wire::mysql::{command, packet},

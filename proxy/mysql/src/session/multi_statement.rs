@@ -8,7 +8,7 @@ use crate::{
     plan::Parts,
     statement::Statement,
 };
-use atone_proxy_base::wire::mysql::{
+use atone_proxy_io::wire::mysql::{
     capability::MORE_RESULTS,
     packet::{self, HEADER},
 };

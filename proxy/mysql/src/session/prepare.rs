@@ -8,7 +8,7 @@ use crate::{
     plan::{Mentions, Plan, Scope, Sql},
     transaction::Transaction,
 };
-use atone_proxy_base::wire::{
+use atone_proxy_io::wire::{
     mysql::{
         capability::{AUTOCOMMIT, IN_TRANS},
         command,

@@ -15,7 +15,7 @@ use crate::{
     transaction::{Reading, RowsRead},
 };
 use atone_protocol::{Xid, view::Moment};
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::Isolation,
     wire::mysql::{command, params},
 };

@@ -7,7 +7,7 @@ use crate::{
     statement::Statement,
 };
 use atone_proxy_backend::Reach;
-use atone_proxy_base::config::WriteRules;
+use atone_proxy_io::config::WriteRules;
 use atone_proxy_txn::ClientError;
 
 /// What the session's account may write only with an xid.

@@ -7,7 +7,7 @@ use crate::{
     link::{Command, End, Link, QueryResult, ServerConnection},
     transaction::Transaction,
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::route::Origin,
     wire::mysql::{auth::Method, capability, greeting, scan},
 };

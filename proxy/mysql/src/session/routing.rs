@@ -9,7 +9,7 @@ use crate::{
     statement::{Body, Route, RouteState, Statement, route},
     transaction::Transaction,
 };
-use atone_proxy_base::wire::mysql::command;
+use atone_proxy_io::wire::mysql::command;
 use std::sync::Arc;
 
 /// If the settings become known here, the statement gets its plan under them.

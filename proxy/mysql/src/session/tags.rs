@@ -5,7 +5,7 @@ use crate::{
     link::{Command, End, Link, STATEMENT_LIMIT, await_whole},
     plan::Sql,
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::Packets,
     wire::{
         mysql::{

@@ -4,7 +4,7 @@
 //! planned with the prediction and confirms it in its own round trip. Nothing else relies on it.
 
 use super::Settings;
-use atone_proxy_base::wire::{mysql::command::INIT_DB, text::mentions};
+use atone_proxy_io::wire::{mysql::command::INIT_DB, text::mentions};
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Finds a table's keys in the reply to a read.
 
 use crate::transaction::Described;
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::Recorded,
     wire::mysql::result_rows::{BINARY_COLLATION, ResultColumn, ResultSet, RowFormat, result_sets},
 };

@@ -11,7 +11,7 @@ use crate::{
     statement::Statement,
     transaction::{LoggedStatement, SpeculativeReads, Transaction},
 };
-use atone_proxy_base::{config::Isolation, net::Recording, wire::mysql::packet::HEADER};
+use atone_proxy_io::{config::Isolation, net::Recording, wire::mysql::packet::HEADER};
 use atone_proxy_txn::{
     ClientError, HasShape,
     speculative::{

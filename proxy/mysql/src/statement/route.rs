@@ -8,7 +8,7 @@ use crate::{
     error,
     plan::{Commits, Inspection, Kind, Mentions, Parts, Plan, Savepoint, Scope},
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::Mode,
     wire::mysql::{
         command,

@@ -5,7 +5,7 @@ use crate::{
     settings::Settings,
 };
 use atone_protocol::activity::truncate;
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::Isolation,
     net::Recording,
     wire::mysql::{params::Param, result_rows::RowFormat},

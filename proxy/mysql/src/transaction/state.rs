@@ -9,7 +9,7 @@ use crate::{
     service_reads::ImageReads,
 };
 use atone_protocol::{Xid, view::Moment};
-use atone_proxy_base::wire::mysql::packet;
+use atone_proxy_io::wire::mysql::packet;
 use atone_proxy_txn::{
     Binding, Branch, ClientError, ServerError,
     isolation::{ddl_queue::QueuedDdl, missed_rows::MissCheck, reservations::Reservations},
@@ -83,7 +83,7 @@ impl Transaction {
 
     /// Takes the branch out for a write, or makes a new one.
     pub fn take_branch(&mut self) -> Branch {
-        self.branch.take().unwrap_or_else(|| Branch::new(atone_proxy_base::ids::branch()))
+        self.branch.take().unwrap_or_else(|| Branch::new(atone_proxy_io::ids::branch()))
     }
 
     /// Relays a command, and returns whether it has succeeded.

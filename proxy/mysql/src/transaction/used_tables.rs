@@ -6,7 +6,7 @@
 use crate::plan::Plan;
 use atone_protocol::FENCE;
 use atone_proxy_backend::Entry;
-use atone_proxy_base::wire::mysql::scan::starts_with;
+use atone_proxy_io::wire::mysql::scan::starts_with;
 use std::sync::Arc;
 
 /// The tables of the statements before the running one.

@@ -10,7 +10,7 @@ use crate::{
     statement::{Execution, Statement},
     transaction::Transaction,
 };
-use atone_proxy_base::wire::postgres::{Bind, build};
+use atone_proxy_io::wire::postgres::{Bind, build};
 use atone_proxy_txn::{
     ClientError,
     control::{self, UNBOUND, Value, WRITTEN},

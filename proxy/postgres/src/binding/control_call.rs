@@ -5,7 +5,7 @@ use crate::{
     round_trip::{abandon, check_counters, send},
     transaction::Transaction,
 };
-use atone_proxy_base::wire::postgres::Fault;
+use atone_proxy_io::wire::postgres::Fault;
 use atone_proxy_txn::{
     Binding, ClientError, ErrorKind,
     control::{self, ALREADY_WRITTEN, ControlError, ControlSession},

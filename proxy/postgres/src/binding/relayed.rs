@@ -5,7 +5,7 @@ use crate::{
     statement::{Statement, Subject},
     transaction::Transaction,
 };
-use atone_proxy_base::wire::text::mentions_atone;
+use atone_proxy_io::wire::text::mentions_atone;
 use atone_proxy_txn::tag::{self, Tag};
 use atone_undo_log::postgres::{Class, Hidden};
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use crate::{
     statement::{Query, Statement, Subject},
     transaction::Transaction,
 };
-use atone_proxy_base::wire::{
+use atone_proxy_io::wire::{
     postgres::{Bind, Message, subject},
     text::fields,
 };

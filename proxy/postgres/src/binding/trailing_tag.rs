@@ -6,7 +6,7 @@ use crate::{
     statement::{Statement, moves_block, starts_with},
     transaction::Transaction,
 };
-use atone_proxy_base::wire::{
+use atone_proxy_io::wire::{
     postgres::{HEADER, header, subject},
     text::may_carry_xid,
 };

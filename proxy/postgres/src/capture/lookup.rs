@@ -10,7 +10,7 @@ use crate::{
     statement::{Execution, Param, Statement},
     transaction::{Prediction, Target, Transaction, may_be_plain, plain, readable},
 };
-use atone_proxy_base::wire::postgres::text_at;
+use atone_proxy_io::wire::postgres::text_at;
 
 const SAVEPOINT: Rewind = Rewind::Savepoint("atone cached names");
 

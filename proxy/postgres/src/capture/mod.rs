@@ -19,7 +19,7 @@ use super::{
     statement::{Execution, Param},
     transaction::{AFTER_ERROR, Transaction},
 };
-use atone_proxy_base::{config::Mode, wire::postgres::text_at};
+use atone_proxy_io::{config::Mode, wire::postgres::text_at};
 use atone_proxy_txn::ClientError;
 use atone_undo_log::postgres::Class;
 pub use lookup::{end_prediction, locks_plain_tables, release_prediction};

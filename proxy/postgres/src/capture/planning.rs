@@ -9,7 +9,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_proxy_backend::Entry;
-use atone_proxy_base::wire::postgres::Bind;
+use atone_proxy_io::wire::postgres::Bind;
 use atone_undo_log::postgres::Class;
 
 /// Whether the Bind that has just arrived is withheld.

@@ -7,7 +7,7 @@ use crate::{
     statement::Execution,
     transaction::{AFTER_ERROR, Running, Transaction},
 };
-use atone_proxy_base::wire::postgres::{HEADER, build, command_tag};
+use atone_proxy_io::wire::postgres::{HEADER, build, command_tag};
 use std::collections::VecDeque;
 
 /// Gives the client the next rows.

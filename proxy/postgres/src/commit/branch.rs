@@ -13,7 +13,7 @@ use crate::{
 };
 use atone_protocol::Xid;
 use atone_proxy_backend::{Entry, may_finish, unfinishable};
-use atone_proxy_base::{boxed::boxed, wire::postgres::build};
+use atone_proxy_io::{boxed::boxed, wire::postgres::build};
 use atone_proxy_txn::{
     AfterImages, Branch, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, UndoRows, WriteLog,
 };

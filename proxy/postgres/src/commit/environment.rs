@@ -3,7 +3,7 @@
 use super::queries::query_one;
 use crate::link::Link;
 use atone_proxy_backend::COPIED_SETTINGS;
-use atone_proxy_base::wire::postgres::text_at;
+use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_txn::{Branch, CommitError};
 
 /// Gives the branch its environment, if a table needs one. Fails if its writes had different ones.

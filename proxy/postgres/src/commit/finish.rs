@@ -3,7 +3,7 @@
 use crate::link::{Ending, Expected, IDLE, Link, Pipeline, ReplyAction, RunResult, own_name};
 use atone_protocol::Xid;
 use atone_proxy_backend::XaName;
-use atone_proxy_base::wire::postgres::{Fault, build};
+use atone_proxy_io::wire::postgres::{Fault, build};
 use atone_proxy_txn::{ClientError, CommitAttempt, CommitError, ServerError};
 use std::io;
 

@@ -2,7 +2,7 @@
 
 use super::queries::query_one;
 use crate::{catalog::backend_of, link::Link};
-use atone_proxy_base::wire::postgres::text_at;
+use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_txn::{CommitError, LargeObjectWrites};
 use atone_undo_log::postgres::search::{has_own_transaction, is_own_row};
 

@@ -19,7 +19,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_proxy_backend::{BackendError, Tables};
-use atone_proxy_base::wire::postgres::text_at;
+use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_txn::{
     AfterImages, Branch, Change, CommitAttempt, CommitError,
     isolation::{lock_check::LockRequest, locks::Locks},

@@ -5,7 +5,7 @@ use crate::{
     statement::Param,
 };
 use atone_proxy_backend::{Entry, Postgres};
-use atone_proxy_base::wire::postgres::{Fault, Rows, text_at};
+use atone_proxy_io::wire::postgres::{Fault, Rows, text_at};
 use atone_proxy_txn::{CommitError, ServerError};
 use atone_undo_log::decode_hex;
 use atone_undo_log::table::{Captured, Table};

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{catalog::backend_of, link::Link, statement::Param};
 use atone_proxy_backend::{Entry, HELD_LIMIT, Places, Postgres};
-use atone_proxy_base::wire::postgres::Rows;
+use atone_proxy_io::wire::postgres::Rows;
 use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Branch, CommitError, RowVersions};
 use atone_undo_log::{
     postgres::{

@@ -13,7 +13,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_proxy_backend::{Follow, Reach};
-use atone_proxy_base::wire::postgres::{Message, Rows, text_at};
+use atone_proxy_io::wire::postgres::{Message, Rows, text_at};
 use atone_proxy_txn::{
     ClientError,
     isolation::{ddl_queue::raise_fence, fence::Fence},

@@ -9,7 +9,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_protocol::{FENCE, Xid, reservations::MAX_WAIT};
-use atone_proxy_base::wire::postgres::Message;
+use atone_proxy_io::wire::postgres::Message;
 use atone_proxy_txn::{
     isolation::ddl_queue::{Mentioned, keys_to_await},
     tag,

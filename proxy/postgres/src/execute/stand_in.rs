@@ -21,8 +21,8 @@ use crate::{
     transaction::Transaction,
 };
 use atone_proxy_backend::Version;
-use atone_proxy_base::wire::postgres::records::{describe_portal, unwrap_row, wrapping_query};
-use atone_proxy_base::wire::postgres::{Bind, HEADER, messages, result_rows::result_columns};
+use atone_proxy_io::wire::postgres::records::{describe_portal, unwrap_row, wrapping_query};
+use atone_proxy_io::wire::postgres::{Bind, HEADER, messages, result_rows::result_columns};
 use atone_undo_log::postgres::{Class, Verb};
 
 /// Whether the client prepares this statement anew for each tag. `name` is its name on the server.

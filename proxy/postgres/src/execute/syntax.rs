@@ -8,7 +8,7 @@ use crate::{
     link::{End, Link, ReplyAction, own_name},
     statement::Query,
 };
-use atone_proxy_base::wire::postgres::Fault;
+use atone_proxy_io::wire::postgres::Fault;
 
 /// First words that mean something else in a function body. Parsing such a statement by itself looks nothing up.
 const NOT_IN_A_BODY: [&str; 3] = ["BEGIN", "END", "RETURN"];

@@ -10,7 +10,7 @@ use crate::{
     statement::{Execution, Statement, Watch},
     transaction::{MissedRows, PendingCheck, Transaction},
 };
-use atone_proxy_base::config::Mode;
+use atone_proxy_io::config::Mode;
 use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     Unsupported,

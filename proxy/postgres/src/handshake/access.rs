@@ -3,7 +3,7 @@
 use super::startup::{Applicant, MESSAGE_LIMIT, terminate};
 use crate::{catalog::backend_of, error};
 use atone_proxy_backend::{Attempt, Verdict};
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::{
         Packets,
         route::{Masking, Origin, Route},

@@ -10,7 +10,7 @@ use crate::{
     error::{self, too_many_connections},
     link::{connect, fit, invalid},
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::SslMode,
     net::{
         Packets,

@@ -3,7 +3,7 @@
 
 use super::startup::MESSAGE_LIMIT;
 use crate::statement::{ISOLATION, LOCK_WAIT};
-use atone_proxy_base::{config::Isolation, net::Packets, wire::postgres::row};
+use atone_proxy_io::{config::Isolation, net::Packets, wire::postgres::row};
 use atone_proxy_txn::isolation::lock_wait;
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;

@@ -6,7 +6,7 @@
 
 use super::startup::MESSAGE_LIMIT;
 use crate::link::invalid;
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::{Packets, server_tls},
     wire::postgres::{Message, Reader},
 };

@@ -2,7 +2,7 @@
 
 use crate::error;
 use atone_protocol::dyn_future;
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::{Packets, Stream, route::Route},
     wire::postgres::startup::{self, First, Startup},
 };

@@ -20,7 +20,7 @@ use crate::{
     transaction::{Budget, Transaction, Verdict},
 };
 use atone_protocol::view::Moment;
-use atone_proxy_base::{config::Isolation, wire::postgres::text_at};
+use atone_proxy_io::{config::Isolation, wire::postgres::text_at};
 use atone_proxy_txn::{ClientError, isolation::lock_check::LockRequest};
 use std::{sync::Arc, time::Duration};
 

@@ -21,7 +21,7 @@ use atone_protocol::{
     undecided::{Scope, UndecidedBranch},
 };
 use atone_proxy_backend::{Entry, Hold, Tables};
-use atone_proxy_base::config::Mode;
+use atone_proxy_io::config::Mode;
 use atone_proxy_txn::{
     AfterImages, Branch, CommitError,
     isolation::{lock_check::LockRequest, locks::Locks},

@@ -7,7 +7,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_proxy_backend::{Entry, Version};
-use atone_proxy_base::config::Mode;
+use atone_proxy_io::config::Mode;
 use atone_proxy_txn::{ClientError, Constant, WrittenRows};
 use atone_undo_log::postgres::{Argument, Class, Counted, Hidden, may_search};
 use std::sync::Arc;

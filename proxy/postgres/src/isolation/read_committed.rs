@@ -11,7 +11,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_protocol::view::Moment;
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::Isolation,
     wire::{
         postgres::{Message, startup::Startup},

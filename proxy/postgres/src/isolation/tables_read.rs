@@ -7,7 +7,7 @@ use crate::{
     statement::Statement,
 };
 use atone_proxy_backend::Reach;
-use atone_proxy_base::wire::postgres::{Row, text_at};
+use atone_proxy_io::wire::postgres::{Row, text_at};
 use atone_proxy_txn::isolation::read_set::ReadSet;
 use atone_undo_log::{condition::TableUse, postgres::Class};
 

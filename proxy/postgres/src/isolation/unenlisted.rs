@@ -8,7 +8,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_protocol::enlistment::enlisted_name;
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::Isolation,
     wire::{
         postgres::{HEADER, messages},

@@ -17,7 +17,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_protocol::view::Moment;
-use atone_proxy_base::{config::Isolation, wire::postgres::text_at};
+use atone_proxy_io::{config::Isolation, wire::postgres::text_at};
 use atone_proxy_txn::{ClientError, isolation::read_set::ReadSet};
 use atone_undo_log::postgres::{Class, Counted};
 

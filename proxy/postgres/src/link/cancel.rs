@@ -3,7 +3,7 @@
 
 use super::connector::connect;
 use atone_protocol::dyn_future;
-use atone_proxy_base::{net::route::Upstream, wire::postgres::startup::cancel_request};
+use atone_proxy_io::{net::route::Upstream, wire::postgres::startup::cancel_request};
 use atone_proxy_txn::isolation::interrupt::Interrupt;
 use dashmap::DashMap;
 use std::{io, sync::Arc, time::Duration};

@@ -4,7 +4,7 @@ use super::{
     end::invalid,
     run_result::{CapturedRow, Stamp},
 };
-use atone_proxy_base::wire::postgres::{Message, build, row};
+use atone_proxy_io::wire::postgres::{Message, build, row};
 use atone_undo_log::decode_hex;
 use std::io;
 

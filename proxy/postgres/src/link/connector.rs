@@ -1,6 +1,6 @@
 //! Opens the server connections of PostgreSQL sessions.
 
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::SslMode,
     net::{Packets, route::Upstream},
     wire::postgres::startup::TLS_REQUEST,

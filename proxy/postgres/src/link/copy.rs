@@ -1,6 +1,6 @@
 //! Forwards COPY … FROM STDIN data while watching for an error from the server.
 
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::Packets,
     wire::postgres::{LIMIT, Message},
 };

@@ -34,7 +34,7 @@ use super::{
     statement::{Effects, Execution, Plans, STRINGS, Statement, Strings, Subject, Syntax},
 };
 use crate::error;
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::Packets,
     wire::postgres::{Bind, HEADER, LIMIT, header, parameter, subject},
 };

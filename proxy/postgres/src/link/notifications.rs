@@ -9,7 +9,7 @@ use atone_protocol::{
     client::{DatabaseView, ReadEnd},
     view::{Database, Moment},
 };
-use atone_proxy_base::wire::postgres::{message::HEADER, messages};
+use atone_proxy_io::wire::postgres::{message::HEADER, messages};
 use bytes::Bytes;
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::{Instant, sleep_until};

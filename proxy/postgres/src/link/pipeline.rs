@@ -12,7 +12,7 @@ use crate::{
     error,
     statement::{Param, QUERY},
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::Packets,
     wire::postgres::{Bind, Fault, LIMIT, Message, build},
 };

@@ -6,7 +6,7 @@
 use crate::statement::{Execution, Statement};
 use atone_protocol::view::Moment;
 use atone_proxy_backend::Entry;
-use atone_proxy_base::wire::postgres::Bind;
+use atone_proxy_io::wire::postgres::Bind;
 use atone_undo_log::postgres::Class;
 use bytes::Bytes;
 use std::{

@@ -2,7 +2,7 @@
 //!
 //! Only a message's header is needed to release it. Its body is forwarded as it arrives, so a large row is never buffered.
 
-use atone_proxy_base::wire::postgres::Pending;
+use atone_proxy_io::wire::postgres::Pending;
 
 /// The progress of one direction.
 #[derive(Default)]

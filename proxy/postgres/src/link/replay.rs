@@ -1,7 +1,7 @@
 //! Keeps the messages of an implicit transaction that is one write, so that it can run again after a lock conflict.
 
 use crate::{catalog::backend_of, statement::Statement};
-use atone_proxy_base::wire::postgres::{Message, messages};
+use atone_proxy_io::wire::postgres::{Message, messages};
 use atone_proxy_txn::resource::Resource;
 use atone_undo_log::postgres::{Class, Counted};
 use std::collections::VecDeque;
@@ -105,7 +105,7 @@ impl Replay {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use atone_proxy_base::wire::postgres::build::framed;
+    use atone_proxy_io::wire::postgres::build::framed;
 
     /// A lower-case message names a statement or portal.
     #[test]

@@ -6,7 +6,7 @@ use super::{
     reply_action::{Expected, ReplyAction},
     run_result::{Completion, Ending, RunResult},
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::Isolation,
     wire::postgres::{Fault, Message, Rows, build, command_tag, parameter, row, rows_of, text_at},
 };

@@ -1,7 +1,7 @@
 //! The buffer of messages for the client. A reply waits here while the proxy may still replace it with an error.
 
 use super::run_result::RunResult;
-use atone_proxy_base::wire::postgres::messages;
+use atone_proxy_io::wire::postgres::messages;
 use bytes::Bytes;
 
 /// A buffer of at most this size is used again. A larger one is freed, so that an idle session stays small.

@@ -1,6 +1,6 @@
 //! What the server's replies to a pipeline contained.
 
-use atone_proxy_base::wire::postgres::{Message, Rows};
+use atone_proxy_io::wire::postgres::{Message, Rows};
 use atone_proxy_txn::isolation::read_committed::BUFFER_LIMIT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

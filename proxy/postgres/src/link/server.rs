@@ -1,7 +1,7 @@
 //! A session's connection to the PostgreSQL server.
 
 use super::cancel::{Cancellable, Cancels};
-use atone_proxy_base::net::Packets;
+use atone_proxy_io::net::Packets;
 use std::sync::Arc;
 
 /// The connection, and what identifies it.

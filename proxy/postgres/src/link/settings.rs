@@ -2,7 +2,7 @@
 
 use crate::statement::{ENCODING, LOCK_WAIT, STRINGS, Statement, Strings, Syntax};
 use atone_proxy_backend::COPIED_SETTINGS;
-use atone_proxy_base::wire::postgres::{Rows, startup::Startup, text_at};
+use atone_proxy_io::wire::postgres::{Rows, startup::Startup, text_at};
 use atone_proxy_txn::{ClientError, isolation::lock_wait};
 use atone_undo_log::postgres::Multibyte;
 use std::{collections::BTreeMap, time::Duration};

@@ -5,7 +5,7 @@
 
 use super::{own_statements::OwnStatements, shared::Handles};
 use crate::statement::{Prepares, STRINGS, Statement, Subject};
-use atone_proxy_base::wire::postgres::{Bind, subject};
+use atone_proxy_io::wire::postgres::{Bind, subject};
 use atone_proxy_txn::tag::Comments;
 use atone_undo_log::{
     carrier::Carried,

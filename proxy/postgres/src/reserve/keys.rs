@@ -10,7 +10,7 @@ use crate::{
 };
 use atone_protocol::Xid;
 use atone_proxy_backend::{Entry, Reference};
-use atone_proxy_base::wire::postgres::{Row, text_at};
+use atone_proxy_io::wire::postgres::{Row, text_at};
 use atone_proxy_txn::{
     isolation::{cascades::Cascading, locks::Locks, reservations::MAX_KEYS},
     resource::Resource,

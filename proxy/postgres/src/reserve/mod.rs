@@ -19,7 +19,7 @@ use super::{
 use crate::error;
 use atone_protocol::{CallError, TxStatus, Xid};
 use atone_proxy_backend::Entry;
-use atone_proxy_base::{boxed::boxed, config::Mode};
+use atone_proxy_io::{boxed::boxed, config::Mode};
 use atone_proxy_txn::{
     ClientError,
     isolation::{

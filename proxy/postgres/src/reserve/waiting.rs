@@ -6,7 +6,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_protocol::Xid;
-use atone_proxy_base::wire::postgres::text_at;
+use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_txn::{
     ClientError,
     isolation::{lock_wait, locks::Locks, reservations::Progress},

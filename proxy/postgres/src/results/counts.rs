@@ -11,7 +11,7 @@ use crate::{
     },
 };
 use atone_proxy_backend::Entry;
-use atone_proxy_base::{config::Mode, wire::postgres::Rows};
+use atone_proxy_io::{config::Mode, wire::postgres::Rows};
 use atone_proxy_txn::{ClientError, resource::Resource};
 
 /// Why the service account may not see a table.

@@ -7,7 +7,7 @@ use crate::{
     link::{Link, RunResult},
     transaction::{Running, Transaction, disproved, says_uncounted},
 };
-use atone_proxy_base::wire::postgres::Fault;
+use atone_proxy_io::wire::postgres::Fault;
 use atone_proxy_txn::ClientError;
 
 /// undefined_column

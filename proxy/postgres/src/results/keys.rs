@@ -13,7 +13,7 @@ use crate::{
     transaction::{UncapturedChange, WriteSet},
 };
 use atone_proxy_backend::{BackendError, Entry, UNDO_LOG};
-use atone_proxy_base::config::WriteRules;
+use atone_proxy_io::config::WriteRules;
 use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     postgres::{Folds, Verb, Write},

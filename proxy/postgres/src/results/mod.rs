@@ -23,7 +23,7 @@ use super::{
         Transaction,
     },
 };
-use atone_proxy_base::wire::postgres::{Fault, Rows};
+use atone_proxy_io::wire::postgres::{Fault, Rows};
 use atone_proxy_txn::ClientError;
 use atone_undo_log::postgres::{Class, Locking, Verb, Write};
 use counts::{compare_counts, set_baseline};

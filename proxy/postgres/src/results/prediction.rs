@@ -28,7 +28,7 @@ use crate::{
     transaction::{Analysed, Confirmation, ConfirmedBy, Transaction},
 };
 use atone_proxy_backend::{Entry, Version};
-use atone_proxy_base::wire::postgres::{Rows, text_at};
+use atone_proxy_io::wire::postgres::{Rows, text_at};
 use atone_proxy_txn::{ClientError, CommitError, resource::Resource};
 use atone_undo_log::postgres::{Class, STAMP};
 use std::{collections::BTreeMap, sync::Arc};

@@ -8,7 +8,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_proxy_backend::Version;
-use atone_proxy_base::wire::postgres::{
+use atone_proxy_io::wire::postgres::{
     Fault, HEADER, Rows, messages,
     result_rows::{ResultColumn, result_columns},
 };

@@ -19,7 +19,7 @@ use crate::{
     statement::{BlockRole, Execution, ReadCheckKind, Route, Situation, Statement, Unchanged, route},
     transaction::Budget,
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::Mode,
     wire::postgres::{Message, Reader},
 };

@@ -20,7 +20,7 @@ use crate::{
     transaction::large_objects::{self, LargeObjectCall},
 };
 use atone_protocol::Xid;
-use atone_proxy_base::{
+use atone_proxy_io::{
     activity::Phase,
     wire::postgres::{LIMIT, Message, subject},
 };

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::error;
 use atone_protocol::dyn_future;
-use atone_proxy_base::{
+use atone_proxy_io::{
     activity::{Activity, Phase},
     boxed::boxed,
     config::Isolation,

@@ -10,7 +10,7 @@ use crate::{
     statement::{Parsed, Statement, Subject},
     transaction::Transaction,
 };
-use atone_proxy_base::wire::{
+use atone_proxy_io::wire::{
     postgres::{Bind, Message, Reader, subject},
     text::fields,
 };

@@ -11,7 +11,7 @@ use crate::{
     speculative::needs_interception,
     statement::{Execution, Query, Scope, SplitError, Statement, Subject},
 };
-use atone_proxy_base::wire::postgres::{Message, build};
+use atone_proxy_io::wire::postgres::{Message, build};
 use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     Unsupported,

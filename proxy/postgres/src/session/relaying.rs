@@ -11,7 +11,7 @@ use crate::{
     statement::Subject,
     transaction::Transaction,
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::{Event, duplex},
     wire::postgres::{Bind, HEADER, Message, header, parameter},
 };

@@ -15,7 +15,7 @@ use crate::{
     speculative::{before_commit, report_reads},
     transaction::Transaction,
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::Mode,
     wire::postgres::{build, messages},
 };

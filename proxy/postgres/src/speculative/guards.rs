@@ -10,7 +10,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_protocol::{Xid, view::Moment};
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::{Isolation, Mode},
     wire::postgres::text_at,
 };

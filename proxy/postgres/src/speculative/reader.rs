@@ -11,7 +11,7 @@ use crate::{
 };
 use atone_protocol::{dependencies::NextStep, view::Moment};
 use atone_proxy_backend::Entry;
-use atone_proxy_base::{
+use atone_proxy_io::{
     net::Recorded,
     wire::postgres::{
         result_rows::{ResultColumn, result_sets},

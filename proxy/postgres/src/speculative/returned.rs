@@ -1,7 +1,7 @@
 //! Finds a table's keys in the reply to a read.
 
 use atone_proxy_backend::Entry;
-use atone_proxy_base::wire::postgres::{result_rows::ResultColumn, row};
+use atone_proxy_io::wire::postgres::{result_rows::ResultColumn, row};
 use atone_proxy_txn::isolation::returned::KeyColumn;
 use atone_undo_log::{decode_hex, table::Datum};
 

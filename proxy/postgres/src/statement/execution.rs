@@ -1,7 +1,7 @@
 //! One run of a statement. A simple Query and an Execute both become this value, so the stages need not tell them apart.
 
 use super::text::Statement;
-use atone_proxy_base::wire::postgres::Bind;
+use atone_proxy_io::wire::postgres::Bind;
 use atone_undo_log::postgres::{Argument, MarkerValue};
 use bytes::Bytes;
 use std::{

@@ -1,7 +1,7 @@
 //! The query that evaluates a statement's condition on row images instead of on its table.
 
 use super::execution::{Execution, Param};
-use atone_proxy_base::wire::postgres::{Rows, text_at};
+use atone_proxy_io::wire::postgres::{Rows, text_at};
 use atone_proxy_txn::isolation::matching::Restricted;
 use atone_undo_log::{
     condition::Equality,

@@ -5,7 +5,7 @@ use super::{
     query::Query,
     text::{Statement, Syntax},
 };
-use atone_proxy_base::wire::postgres::Parse;
+use atone_proxy_io::wire::postgres::Parse;
 use atone_undo_log::carrier::Carried;
 use std::sync::Arc;
 

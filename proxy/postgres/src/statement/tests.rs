@@ -5,7 +5,7 @@ use super::{
     text::{Statement, Syntax},
 };
 use atone_proxy_backend::Entry;
-use atone_proxy_base::plan_cache::PlanMetrics;
+use atone_proxy_io::plan_cache::PlanMetrics;
 use atone_proxy_txn::HasShape;
 use atone_undo_log::{
     counter::sign_of,

@@ -2,7 +2,7 @@
 
 use super::plan::{Plan, Plans, Strings, names_followed_setting};
 use atone_protocol::activity::truncate;
-use atone_proxy_base::wire::{
+use atone_proxy_io::wire::{
     postgres::Bind,
     text::{may_carry_xid, mentions},
 };

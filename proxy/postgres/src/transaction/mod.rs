@@ -23,7 +23,7 @@ use super::{
 use crate::{error, statement::BlockRole};
 use atone_protocol::{Xid, view::Moment};
 use atone_proxy_backend::Reach;
-use atone_proxy_base::net::Packets;
+use atone_proxy_io::net::Packets;
 use atone_proxy_txn::{
     Binding, ClientError,
     isolation::{

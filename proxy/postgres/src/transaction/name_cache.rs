@@ -4,7 +4,7 @@
 //! is in doubt, the context gets a key that no session has had before. Nothing is cached under that key, so the server is asked.
 
 use super::name_changes::{Change, Lifetime, Setting, Value, hashed};
-use atone_proxy_base::wire::postgres::startup::Startup;
+use atone_proxy_io::wire::postgres::startup::Startup;
 use quick_cache::sync::Cache;
 use std::{
     sync::atomic::{AtomicU64, Ordering},

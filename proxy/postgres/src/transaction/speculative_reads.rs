@@ -9,7 +9,7 @@ use crate::{
     statement::{Execution, ISOLATION, Statement},
 };
 use atone_protocol::{Xid, activity::truncate, view::Database};
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::Isolation,
     net::{Recorded, Recording},
     wire::{

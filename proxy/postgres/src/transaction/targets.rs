@@ -10,7 +10,7 @@ use crate::{
     link::{Link, Rewind},
     statement::{Execution, Statement},
 };
-use atone_proxy_base::wire::{postgres::startup::Startup, text::mentions};
+use atone_proxy_io::wire::{postgres::startup::Startup, text::mentions};
 use atone_proxy_txn::resource::Resource;
 use atone_undo_log::postgres::{Class, Counted};
 use quick_cache::unsync::Cache;

@@ -8,7 +8,7 @@ use super::{
 use crate::statement::Execution;
 use atone_protocol::{BranchId, view::Moment};
 use atone_proxy_backend::Entry;
-use atone_proxy_base::ids;
+use atone_proxy_io::ids;
 use atone_proxy_txn::{
     Branch, ClientError, LargeObjectWrites,
     isolation::{locks::Locks, missed_rows::MissCheck},

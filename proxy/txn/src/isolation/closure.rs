@@ -5,7 +5,7 @@
 //! nobody fail, and only a fence or a lock check decides.
 
 use atone_protocol::{CallError, Client, LockKey, reservations::Reserve};
-use atone_proxy_base::tasks;
+use atone_proxy_io::tasks;
 use std::time::Duration;
 use tokio::{sync::watch, time::Instant};
 

@@ -13,7 +13,7 @@ use atone_protocol::{
     CallError, Client, FENCE, LockKey, Refusal, TxStatus, Xid, client::ClosedTables, dyn_future,
 };
 use atone_proxy_backend::{Backend, Reach};
-use atone_proxy_base::{activity::Activity, wire::text::places};
+use atone_proxy_io::{activity::Activity, wire::text::places};
 use quick_cache::sync::Cache;
 use std::{
     collections::BTreeSet,

@@ -383,7 +383,7 @@ pub async fn serve_requests(
                     && interruptions.len() < MAX_INTERRUPTS
                 {
                     let interrupt = async move { statements.interrupt_if_waiting(reported, &backend).await };
-                    interruptions.spawn(atone_proxy_base::tasks::contain("deadlock interrupt", interrupt));
+                    interruptions.spawn(atone_proxy_io::tasks::contain("deadlock interrupt", interrupt));
                 }
             }
         }

@@ -14,7 +14,7 @@ use super::{
 };
 use atone_protocol::{BranchId, CallError, Client, FENCE, LockKey, Register, TxStatus, Xid, dyn_future};
 use atone_proxy_backend::{Backend, Reach, Tables};
-use atone_proxy_base::{ids, tasks};
+use atone_proxy_io::{ids, tasks};
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::timeout};
 

@@ -16,7 +16,7 @@ use atone_protocol::{
     view::{Database, Moment, ReadState},
 };
 use atone_proxy_backend::{Backend, Reach, Tables};
-use atone_proxy_base::net::Packets;
+use atone_proxy_io::net::Packets;
 use atone_undo_log::table::Captured;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -13,7 +13,7 @@ use atone_protocol::{
     dependencies::Strength,
     view::{Database, Moment},
 };
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::Isolation,
     net::{Recorded, Recording},
     tasks,

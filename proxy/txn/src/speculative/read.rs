@@ -7,7 +7,7 @@ use atone_protocol::{
     dependencies::Strength,
     view::{Moment, Window},
 };
-use atone_proxy_base::net::Recorded;
+use atone_proxy_io::net::Recorded;
 use std::sync::{
     Arc, Mutex, PoisonError,
     atomic::{AtomicBool, Ordering},

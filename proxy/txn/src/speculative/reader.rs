@@ -15,7 +15,7 @@ use crate::{
 };
 use atone_protocol::{dependencies::NextStep, view::Moment};
 use atone_proxy_backend::Entry;
-use atone_proxy_base::net::Recorded;
+use atone_proxy_io::net::Recorded;
 use atone_undo_log::{
     condition::Equality,
     table::{Datum, Row},

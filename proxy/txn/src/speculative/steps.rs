@@ -259,7 +259,7 @@ async fn await_commits<R: Reader>(
         let is_blocked =
             resource.undecided.view().peek(|view| read.writer.is_some_and(|writer| view.is_blocked(writer)));
         let advises =
-            is_yielding && resource.rules.isolation == atone_proxy_base::config::Isolation::ReadSpeculative;
+            is_yielding && resource.rules.isolation == atone_proxy_io::config::Isolation::ReadSpeculative;
         let failure = ClientError::dependency(ErrorKind::Retry, &read.failure());
         return Err(Halt::RollBack(if is_blocked == Some(true) {
             ClientError::blocked_dependency(&read)

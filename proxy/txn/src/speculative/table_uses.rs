@@ -3,7 +3,7 @@
 use crate::isolation::matching::Restricted;
 use atone_protocol::view::ANY_TABLE;
 use atone_proxy_backend::Entry;
-use atone_proxy_base::wire::postgres::result_rows::ResultColumn;
+use atone_proxy_io::wire::postgres::result_rows::ResultColumn;
 use atone_undo_log::{
     condition::{Conditions, Naming, Restriction, TableUse},
     counter::SetItem,

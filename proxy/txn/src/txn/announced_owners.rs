@@ -1,7 +1,7 @@
 //! The [owners](atone_protocol::owners) that one session has announced with `atone_own`.
 
 use atone_protocol::{Client, owners::Presence};
-use atone_proxy_base::net::Packets;
+use atone_proxy_io::net::Packets;
 use std::collections::VecDeque;
 
 /// Behind a pooler, many processes announce themselves on one session. Beyond this many, it forgets the one that was silent longest.

@@ -7,7 +7,7 @@ use super::{WrittenRows, prepared_writes};
 use crate::{isolation::deadlock, resource::Resource};
 use atone_protocol::{TxStatus, Xid, open_branches::BranchEnd};
 use atone_proxy_backend::{Lane, MAX_SIGNALLED, phase_two::Subscription};
-use atone_proxy_base::activity::{Activity, Phase};
+use atone_proxy_io::activity::{Activity, Phase};
 use std::{
     sync::{Arc, Mutex, PoisonError},
     time::Duration,

@@ -13,7 +13,7 @@ use atone_protocol::{
     },
 };
 use atone_proxy_backend::Lane;
-use atone_proxy_base::ids;
+use atone_proxy_io::ids;
 use std::time::Duration;
 
 /// The longest delay of a message: 365 days.

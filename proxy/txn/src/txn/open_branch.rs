@@ -10,7 +10,7 @@ use atone_protocol::{
     client::Call,
     open_branches::{self, BranchEnd},
 };
-use atone_proxy_base::{ids, net::Packets, tasks};
+use atone_proxy_io::{ids, net::Packets, tasks};
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
 

@@ -2,7 +2,7 @@
 
 use super::phase_one::CommitError;
 use atone_protocol::{CallError, Refusal, TxStatus};
-use atone_proxy_base::metrics::database::BranchOutcome;
+use atone_proxy_io::metrics::database::BranchOutcome;
 
 impl From<&CommitError> for BranchOutcome {
     fn from(error: &CommitError) -> Self {

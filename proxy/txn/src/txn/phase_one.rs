@@ -17,7 +17,7 @@ use atone_proxy_backend::{
     Backend, BackendError, XaName,
     phase_two::{Probe, Signer, SigningKey, resolve, xa},
 };
-use atone_proxy_base::{activity::Activity, config::WriteRules, metrics::database::BranchOutcome};
+use atone_proxy_io::{activity::Activity, config::WriteRules, metrics::database::BranchOutcome};
 use atone_undo_log::{
     record::{Environment, UndoRecord},
     table::Row,
@@ -222,7 +222,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             return Box::pin(self.prepare_xa(branch, true)).await;
         }
         let id = branch.id;
-        let key = atone_proxy_base::ids::undo_key();
+        let key = atone_proxy_io::ids::undo_key();
         let mut registered = false;
         let mut locks = Locks::default();
         match self.prepare(&mut branch, key, &mut registered, &mut locks).await {

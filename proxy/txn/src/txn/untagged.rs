@@ -5,7 +5,7 @@
 
 use crate::resource::Resource;
 use atone_protocol::enlistment::enlisted_name;
-use atone_proxy_base::{activity::Activity, tasks, write_counts::Counted};
+use atone_proxy_io::{activity::Activity, tasks, write_counts::Counted};
 use atone_undo_log::shape::Shape;
 use std::sync::Arc;
 

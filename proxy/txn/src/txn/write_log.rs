@@ -14,7 +14,7 @@ use atone_protocol::{
     enlistment::enlisted_name,
     failed_writes::{Cause, FailedWrite, MAX_WRITES, WriteId, WritesCommitted, WritesFailed},
 };
-use atone_proxy_base::{activity::Activity, net::WriteHook, tasks, write_counts::Counted};
+use atone_proxy_io::{activity::Activity, net::WriteHook, tasks, write_counts::Counted};
 use atone_undo_log::shape::Shape;
 use futures_util::future::BoxFuture;
 use std::{

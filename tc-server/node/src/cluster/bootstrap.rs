@@ -1,6 +1,6 @@
 //! Determines the identity of a data directory at startup.
 
-use atone_tc_server_base::config::Config;
+use atone_tc_server_management::config::Config;
 use atone_tc_server_raft::raft::{ClusterId, Directory, Identity, LoadedNode, NodeError};
 
 /// Returns `None` if the node must wait to be added to a cluster.

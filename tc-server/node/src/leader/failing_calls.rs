@@ -1,7 +1,7 @@
 //! The calls for saga steps and TCC branches that keep failing.
 
 use atone_protocol::{Xid, targets::Failure};
-use atone_tc_server_base::api::DeliveryProblem;
+use atone_tc_server_management::api::DeliveryProblem;
 use atone_tc_server_raft::state::{State, Step};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -7,7 +7,7 @@ use atone_protocol::dyn_future;
 use atone_protocol::messages::Answer;
 use atone_protocol::primaries::{Contents, Progress, Standing};
 use atone_protocol::{Refusal, Resource};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use atone_tc_server_raft::state::{
     Entry, LOSSES_FORMAT, RESTORES_FORMAT, State, TOPOLOGY_FORMAT, TopologyChange,
 };

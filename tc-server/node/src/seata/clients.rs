@@ -3,7 +3,7 @@
 use super::codec::{Command, Hello, kind};
 use super::names;
 use crate::leader::{SeataOutcome, SeataTask};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use atone_tc_server_raft::state::{SeataClient, SeataMode};
 use rand::seq::IteratorRandom;
 use serde::{Deserialize, Serialize};

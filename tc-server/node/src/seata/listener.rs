@@ -4,7 +4,7 @@ use super::connection;
 use super::relay::Seata;
 use crate::drain::Spawner;
 use atone_protocol::dyn_future;
-use atone_tc_server_base::config::SeataConfig;
+use atone_tc_server_management::config::SeataConfig;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;

@@ -7,7 +7,7 @@ use atone_protocol::dyn_future;
 use atone_protocol::messages::Answer;
 use atone_protocol::metrics::{Counter, Scrape, labels};
 use atone_protocol::{Refusal, TxStatus};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use atone_tc_server_raft::{
     raft::{decode, encode},
     state::SeataMode,

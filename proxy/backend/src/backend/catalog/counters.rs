@@ -1,7 +1,7 @@
 //! Matches the declared counters and version columns with the catalog.
 
 use crate::backend::Entry;
-use atone_proxy_base::config::{Counter, Direction, VersionColumn, WriteRules};
+use atone_proxy_io::config::{Counter, Direction, VersionColumn, WriteRules};
 use atone_undo_log::{
     counter::Assignment,
     mysql::sql::identifier,

@@ -47,7 +47,7 @@ pub struct Entry {
 
 impl Entry {
     /// Marks the table as one that cannot be captured if its schema is not among these. The service account could not undo a write.
-    pub(crate) fn limit_to(&mut self, schemas: &atone_proxy_base::config::WritableSchemas) {
+    pub(crate) fn limit_to(&mut self, schemas: &atone_proxy_io::config::WritableSchemas) {
         if let Ok(table) = &self.table
             && let Some(why) = schemas.refusal(&table.schema)
         {
@@ -228,7 +228,7 @@ impl Entry {
     }
 
     /// MySQL: whether it is one of the application's tables that are never locked or undone.
-    pub fn is_excluded(&self, rules: &atone_proxy_base::config::WriteRules) -> bool {
+    pub fn is_excluded(&self, rules: &atone_proxy_io::config::WriteRules) -> bool {
         rules.excludes(&self.name) && !self.name.starts_with("atone.")
             || rules.excludes_sequence_tables && self.is_sequence_table() && self.cascades.is_empty()
     }

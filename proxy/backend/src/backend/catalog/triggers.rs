@@ -16,7 +16,7 @@ mod own_row;
 pub(crate) use own_row::RowCheck;
 
 use super::entry::Entry;
-use atone_proxy_base::config::WriteRules;
+use atone_proxy_io::config::WriteRules;
 use atone_undo_log::{
     mysql::{
         analyze::{

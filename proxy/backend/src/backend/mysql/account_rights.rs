@@ -2,7 +2,7 @@
 
 use super::{BackendError, Connector, MySql, ServerSettings, close_quietly};
 use crate::backend::table_rights::{AccountRights, TableRights, WRITES};
-use atone_proxy_base::config::Account;
+use atone_proxy_io::config::Account;
 use atone_undo_log::mysql::sql::identifier;
 use mysql_async::{Conn, Error, params, prelude::Queryable};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,7 +2,7 @@
 
 use super::{BackendError, Connector, MySql, close_quietly};
 use atone_protocol::dyn_future;
-use atone_proxy_base::config::Account;
+use atone_proxy_io::config::Account;
 use mysql_async::{Conn, prelude::Queryable};
 
 /// Each row: user, host, needs TLS, needs a certificate, authenticates by socket, password hash, and whether the

@@ -18,7 +18,7 @@ use crate::backend::{
     },
 };
 use atone_protocol::dyn_future;
-use atone_proxy_base::config::WritableSchemas;
+use atone_proxy_io::config::WritableSchemas;
 use atone_undo_log::{
     mysql::sql::{hex, identifier, without_escapes},
     table::{

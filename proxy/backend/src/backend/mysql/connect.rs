@@ -1,7 +1,7 @@
 //! How the service account connects to MySQL and MariaDB.
 
 use super::{BackendError, CONNECT_TIMEOUT, server::ServerChanged};
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::{Account, ServerTls, SslMode},
     net::server_tls,
 };

@@ -5,7 +5,7 @@ use super::{
     server, triggers, writers,
 };
 use crate::backend::{Entry, Grant, catalog::triggers::UsedFunctions, finding::Finding};
-use atone_proxy_base::config::Account;
+use atone_proxy_io::config::Account;
 use mysql_async::prelude::Queryable;
 
 /// The tables of applications.

@@ -42,7 +42,7 @@ use super::{
 pub use accounts::Login;
 use atone_protocol::Lineage;
 use atone_protocol::dyn_future;
-use atone_proxy_base::config::Account;
+use atone_proxy_io::config::Account;
 use atone_undo_log::{
     condition::{Routine, Search},
     mysql::{analyze::Names, capture},
@@ -429,7 +429,7 @@ async fn start(
         settings.check(name)?;
     }
     let (lineage, refused) = match server::writable(conn, name).await {
-        _ if read_only => (atone_proxy_base::ids::lineage(), None),
+        _ if read_only => (atone_proxy_io::ids::lineage(), None),
         Ok(()) => (schema::prepare(conn, name).await?, None),
         Err(BackendError::Misconfigured { what, .. }) => {
             let Some(lineage) = schema::existing(conn, name).await? else {

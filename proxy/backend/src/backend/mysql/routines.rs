@@ -6,7 +6,7 @@
 use super::{MySql, writers::Writers};
 use crate::backend::BackendError;
 use atone_protocol::dyn_future;
-use atone_proxy_base::config::WriteRules;
+use atone_proxy_io::config::WriteRules;
 use atone_undo_log::mysql::{
     analyze::{RoutineEffects, TableName},
     sql::{SqlMode, identifier},

@@ -62,7 +62,7 @@ pub(super) async fn prepare(conn: &mut Conn, name: &str) -> Result<Lineage, Back
         conn.query_drop(LINEAGE).await.map_err(database)?;
         // If two proxies start at once, the first insert wins.
         let insert = "INSERT IGNORE INTO atone.lineage (one, lineage) VALUES (1, ?)";
-        conn.query_drop(with_values(insert, (atone_proxy_base::ids::lineage().to_string(),)))
+        conn.query_drop(with_values(insert, (atone_proxy_io::ids::lineage().to_string(),)))
             .await
             .map_err(database)?;
         read_lineage = self::read_lineage(conn).await.map_err(database)?;

@@ -2,7 +2,7 @@
 
 use super::{Connector, MySql, close_quietly};
 use crate::backend::{BackendError, Trigger, catalog::triggers::TriggerSettings};
-use atone_proxy_base::config::Account;
+use atone_proxy_io::config::Account;
 use atone_undo_log::{
     mysql::sql::{hex, identifier},
     table::Table,

@@ -7,7 +7,7 @@ use crate::backend::catalog::triggers::{
 };
 use crate::backend::{BackendError, Entry, Firing, Trigger};
 use atone_protocol::dyn_future;
-use atone_proxy_base::config::WriteRules;
+use atone_proxy_io::config::WriteRules;
 use atone_undo_log::{
     mysql::{
         analyze::{CodeEffects, Verb, trigger::TriggerSource},

@@ -7,7 +7,7 @@ use crate::backend::{
     own_tables::{BRANCHES_PER_DELETE, MAX_PEEKED_PARTS, RecordPart, UNDO_LOG, Writability},
 };
 use atone_protocol::{BranchId, Xid, dyn_future};
-use atone_proxy_base::metrics::database::UndoTableStats;
+use atone_proxy_io::metrics::database::UndoTableStats;
 use mysql_async::prelude::Queryable;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;

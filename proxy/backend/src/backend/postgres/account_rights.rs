@@ -2,7 +2,7 @@
 
 use super::{BackendError, Connector, Postgres, doctor::TABLES};
 use crate::backend::table_rights::{AccountRights, TableRights, WRITES};
-use atone_proxy_base::config::Account;
+use atone_proxy_io::config::Account;
 use atone_undo_log::postgres::{quote, tables_written_by};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::{Client, Error, types::Type};

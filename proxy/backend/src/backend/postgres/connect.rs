@@ -1,7 +1,7 @@
 //! How the service account connects to PostgreSQL.
 
 use super::{BackendError, CONNECT_TIMEOUT};
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::{Account, SslMode},
     net::server_tls,
 };
@@ -82,7 +82,7 @@ impl Connector {
         let connecting = async {
             let (client, driver) = Box::pin(self.open()).await?;
             let resource = name.to_owned();
-            atone_proxy_base::tasks::spawn("connection to PostgreSQL", async move {
+            atone_proxy_io::tasks::spawn("connection to PostgreSQL", async move {
                 if let Err(error) = driver.await {
                     tracing::debug!(resource, %error, "service connection lost");
                 }

@@ -5,7 +5,7 @@ use super::{
     schema, surroundings,
 };
 use crate::backend::{Entry, Grant, finding::Finding};
-use atone_proxy_base::config::Account;
+use atone_proxy_io::config::Account;
 
 const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
     pg_catalog.current_setting('fsync')::bool AND (SELECT reset_val <> 'off' FROM pg_catalog.pg_settings \

@@ -10,7 +10,7 @@ use super::{
     tx::{Raw, bound, rows_per_query, type_of, values},
 };
 use atone_protocol::dyn_future;
-use atone_proxy_base::config::OwnerPolicy;
+use atone_proxy_io::config::OwnerPolicy;
 use atone_undo_log::{
     postgres::{Layout, Matching, quote},
     record::Environment,

@@ -2,7 +2,7 @@
 
 use super::{BackendError, Connector, Postgres};
 use atone_protocol::dyn_future;
-use atone_proxy_base::config::Account;
+use atone_proxy_io::config::Account;
 use ipnet::IpNet;
 use std::net::IpAddr;
 use tokio_postgres::{Client, Error, types::Type};

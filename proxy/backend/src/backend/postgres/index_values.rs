@@ -15,7 +15,7 @@ use super::{
     tx::{Raw, type_numbered},
 };
 use atone_protocol::dyn_future;
-use atone_proxy_base::config::OwnerPolicy;
+use atone_proxy_io::config::OwnerPolicy;
 use atone_undo_log::{
     postgres::{Folds, IndexNames, IndexValues, Layout, index_value, is_index_value},
     table::Table,

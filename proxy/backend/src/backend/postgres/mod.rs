@@ -62,7 +62,7 @@ use super::{
     reloadable::Reloadable,
 };
 use atone_protocol::dyn_future;
-use atone_proxy_base::config::{Account, OwnerPolicy, WritableSchemas};
+use atone_proxy_io::config::{Account, OwnerPolicy, WritableSchemas};
 use batch::Request;
 use catalog::Catalog;
 use connect::Connector;
@@ -123,7 +123,7 @@ impl Postgres {
             finding.log(name);
         }
         let lineage = if account.read_only {
-            atone_proxy_base::ids::lineage()
+            atone_proxy_io::ids::lineage()
         } else {
             let lineage = schema::prepare(&client, name).await?;
             identity::create_table(&client, name).await;

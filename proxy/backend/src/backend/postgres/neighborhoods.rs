@@ -5,7 +5,7 @@ use super::Postgres;
 use crate::backend::Entry;
 use crate::backend::{BackendError, Neighborhood, catalog::schema_version::Version};
 use atone_protocol::dyn_future;
-use atone_proxy_base::tasks;
+use atone_proxy_io::tasks;
 use std::{
     collections::{BTreeSet, HashMap},
     sync::{Arc, Mutex, MutexGuard, PoisonError},

@@ -7,7 +7,7 @@
 use super::{BackendError, Entry, Postgres, batch::Request, pool::Session, runner::Runner};
 use crate::backend::catalog::expressions::Dependence;
 use crate::backend::finding::Finding;
-use atone_proxy_base::config::OwnerPolicy;
+use atone_proxy_io::config::OwnerPolicy;
 use atone_undo_log::postgres::quote;
 use std::sync::LazyLock;
 use tokio_postgres::{Client, Error, Row, Statement, types::Type};
@@ -361,7 +361,7 @@ impl Session {
 pub(super) async fn examine(
     client: &Client,
     name: &str,
-    account: &atone_proxy_base::config::Account,
+    account: &atone_proxy_io::config::Account,
 ) -> Result<Vec<Finding>, Error> {
     let policy = &account.owners;
     let statement: Statement = client.prepare_typed(QUERY, &[Type::TEXT]).await?;

@@ -3,7 +3,7 @@
 
 use super::BackendError;
 use crate::backend::Grant;
-use atone_proxy_base::config::Account;
+use atone_proxy_io::config::Account;
 use atone_undo_log::postgres::quote;
 use tokio_postgres::{Client, Error, SimpleQueryMessage, types::Type};
 

@@ -6,7 +6,7 @@
 
 use super::{BackendError, owners::RunAs, pool::Session};
 use crate::backend::catalog::expressions::{COPIED_SETTINGS, Dependence};
-use atone_proxy_base::config::OwnerPolicy;
+use atone_proxy_io::config::OwnerPolicy;
 use atone_undo_log::record::Environment;
 use tokio_postgres::types::Type;
 

@@ -136,7 +136,7 @@ async fn complete(client: &Client, nameless: bool) -> Result<(), Error> {
     if nameless {
         client.batch_execute(LINEAGE).await?;
         let insert = "INSERT INTO atone.lineage (one, lineage) VALUES (1, $1::text) ON CONFLICT DO NOTHING";
-        client.execute_typed(insert, &[(&atone_proxy_base::ids::lineage().to_string(), Type::TEXT)]).await?;
+        client.execute_typed(insert, &[(&atone_proxy_io::ids::lineage().to_string(), Type::TEXT)]).await?;
     }
     client.batch_execute("COMMIT").await
 }

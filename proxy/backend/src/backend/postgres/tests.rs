@@ -3,7 +3,7 @@
 
 use super::Postgres;
 use crate::backend::{BackendError, Entry};
-use atone_proxy_base::config::{Account, Database};
+use atone_proxy_io::config::{Account, Database};
 use std::sync::Arc;
 use tokio_postgres::{Client, Config, NoTls, config::Host};
 
@@ -59,7 +59,7 @@ impl Scratch {
 
 async fn client(config: &Config) -> Client {
     let (client, driver) = config.connect(NoTls).await.expect("a server");
-    atone_proxy_base::tasks::spawn("test", async move {
+    atone_proxy_io::tasks::spawn("test", async move {
         let _ = driver.await;
     });
     client

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::backend::{catalog::schema_version::UndoEntries, own_tables::UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
-use atone_proxy_base::config::OwnerPolicy;
+use atone_proxy_io::config::OwnerPolicy;
 use atone_undo_log::{
     postgres::{Layout, Matching, before_images, hold_rows, quote},
     record::Environment,

@@ -3,7 +3,7 @@
 use super::{BackendError, Postgres, tx::signed};
 use crate::backend::own_tables::{BRANCHES_PER_DELETE, MAX_PEEKED_PARTS, RecordPart, UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
-use atone_proxy_base::metrics::database::UndoTableStats;
+use atone_proxy_io::metrics::database::UndoTableStats;
 use std::{sync::Arc, time::Duration};
 use tokio_postgres::{Error, Row, types::Type};
 

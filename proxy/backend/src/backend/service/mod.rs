@@ -18,7 +18,7 @@ use super::{
 };
 use crate::backend::primary::Server;
 use atone_protocol::{Client, Lineage, dyn_future};
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::{Account, Database, Dialect, Mode, WriteRules},
     metrics::database::DatabaseMetrics,
     tasks,

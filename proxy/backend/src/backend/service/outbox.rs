@@ -14,7 +14,7 @@ use atone_protocol::{
     CallError, Client, Xid, dyn_future,
     targets::{Backlog, MAX_LISTED, Message, OutboxEntry, OutboxRequest, Policy},
 };
-use atone_proxy_base::config::Database;
+use atone_proxy_io::config::Database;
 use dashmap::DashMap;
 use std::{
     collections::BTreeSet,

@@ -69,7 +69,7 @@ impl Backend {
             )
             .await?;
         }
-        self.change(&format!("UPDATE atone.lineage SET lineage = '{}'", atone_proxy_base::ids::lineage()))
+        self.change(&format!("UPDATE atone.lineage SET lineage = '{}'", atone_proxy_io::ids::lineage()))
             .await?;
         self.change("DELETE FROM atone.coordinators").await?;
         self.change(&format!("UPDATE atone.resource SET name = {}", self.literal(name))).await.map(drop)

@@ -10,7 +10,7 @@ use crate::backend::{
     postgres,
 };
 use atone_protocol::{BranchId, Xid, dyn_future};
-use atone_proxy_base::metrics::database::UndoTableStats;
+use atone_proxy_io::metrics::database::UndoTableStats;
 use atone_undo_log::{
     record::Environment,
     reverse::Step,

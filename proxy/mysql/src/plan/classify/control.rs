@@ -3,7 +3,7 @@
 
 use super::words::is_write;
 use crate::settings::{SETTING, WAIT};
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::Isolation,
     wire::mysql::scan::{may_be_multi_statement, names_schema, starts_with},
 };

@@ -1,6 +1,6 @@
 //! Reads the SQL commands PREPARE and EXECUTE.
 
-use atone_proxy_base::wire::text::mentions;
+use atone_proxy_io::wire::text::mentions;
 use atone_undo_log::{
     mysql::sql::{SqlMode, content, tokens},
     token::{Kind as TokenKind, Token},

@@ -1,7 +1,7 @@
 //! Whether and how a statement returns table rows, which decides how `read_committed` checks it.
 
 use super::prepare::prepared_name;
-use atone_proxy_base::wire::{mysql::scan::starts_with, text::mentions};
+use atone_proxy_io::wire::{mysql::scan::starts_with, text::mentions};
 use atone_undo_log::{
     mysql::{
         analyze::{Class, names_in},

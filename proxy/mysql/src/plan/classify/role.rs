@@ -5,7 +5,7 @@ use super::{
     kind::Kind,
     words::{defines_routine, has_more_statements, is_read, is_write},
 };
-use atone_proxy_base::wire::{mysql::scan::may_be_multi_statement, text::mentions};
+use atone_proxy_io::wire::{mysql::scan::may_be_multi_statement, text::mentions};
 use atone_undo_log::mysql::{
     analyze::{Class, split},
     sql::{SqlMode, is_unconditional},

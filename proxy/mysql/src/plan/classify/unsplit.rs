@@ -5,7 +5,7 @@ use super::{
     kind::Kind,
     words::{Inspection, inspection, may_lock},
 };
-use atone_proxy_base::wire::mysql::scan::{Effect, effect};
+use atone_proxy_io::wire::mysql::scan::{Effect, effect};
 use atone_undo_log::mysql::{
     analyze::{Class, classify, split},
     sql::{SqlMode, is_unconditional},

@@ -1,7 +1,7 @@
 //! Tests on a statement's words. Those on its first word need no lexer.
 
 use super::parts::ROUTINES;
-use atone_proxy_base::wire::{
+use atone_proxy_io::wire::{
     mysql::scan::{
         Effect, effect, keeps_found, may_be_multi_statement, same_in_any_mode, skip_comments, starts_with,
     },

@@ -2,7 +2,7 @@
 
 use crate::{catalog::backend_of, link::Link, transaction::Transaction};
 use atone_protocol::view::Moment;
-use atone_proxy_base::wire::postgres::Fault;
+use atone_proxy_io::wire::postgres::Fault;
 use atone_proxy_txn::{
     ClientError,
     isolation::{duplicates::Duplicate, missed_rows::MissCheck},

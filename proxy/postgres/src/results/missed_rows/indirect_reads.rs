@@ -8,7 +8,7 @@ use crate::{
     statement::{Param, Statement},
     transaction::{Transaction, mark_class},
 };
-use atone_proxy_base::wire::postgres::text_at;
+use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_txn::ClientError;
 use atone_undo_log::postgres::{Class, may_search};
 

@@ -9,7 +9,7 @@ use crate::{
     transaction::{Transaction, mark_class},
 };
 use atone_protocol::Xid;
-use atone_proxy_base::wire::postgres::text_at;
+use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_txn::ClientError;
 use atone_undo_log::postgres::{Class, Filled};
 

@@ -4,7 +4,7 @@ use crate::{
     link::{Link, Pipeline, ReplyAction, Stop},
     statement::Param,
 };
-use atone_proxy_base::wire::postgres::Rows;
+use atone_proxy_io::wire::postgres::Rows;
 
 /// Whether a query gets a Sync. In a block the client's own may have been sent already. Outside one, a Sync would commit.
 pub fn syncs(link: &Link) -> bool {

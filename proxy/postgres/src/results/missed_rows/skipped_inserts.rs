@@ -15,7 +15,7 @@ use crate::{
 };
 use atone_protocol::{CallError, Refusal, undecided::Scope, view::Moment};
 use atone_proxy_backend::{Entry, Hold, Reach};
-use atone_proxy_base::wire::postgres::{Row, text_at};
+use atone_proxy_io::wire::postgres::{Row, text_at};
 use atone_proxy_txn::{
     ClientError, ErrorKind,
     isolation::{

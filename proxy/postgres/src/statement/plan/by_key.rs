@@ -1,7 +1,7 @@
 //! Whether a statement names one row by a unique key. Its best plan then does not depend on its values.
 
 use atone_proxy_backend::Postgres;
-use atone_proxy_base::tasks;
+use atone_proxy_io::tasks;
 use atone_undo_log::{
     condition::Conditions,
     postgres::tokens,

@@ -2,7 +2,7 @@
 
 use super::fences::{Need, fences_needed, naming};
 use crate::statement::first_word::starts_with;
-use atone_proxy_base::wire::text::mentions;
+use atone_proxy_io::wire::text::mentions;
 use atone_undo_log::{
     alter::Extension,
     postgres::{Class, Counted, Ddl, NestedDdl, SessionObject, session_object, tokens},

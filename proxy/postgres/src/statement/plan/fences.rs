@@ -2,7 +2,7 @@
 
 use crate::statement::first_word::starts_with;
 use atone_proxy_backend::Follow;
-use atone_proxy_base::wire::text::{mentions, places};
+use atone_proxy_io::wire::text::{mentions, places};
 use atone_undo_log::{
     postgres::{Ddl, split, tokens},
     token::Kind,

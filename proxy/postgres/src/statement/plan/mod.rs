@@ -25,7 +25,7 @@ mod traits;
 use super::first_word::first_word;
 use atone_protocol::activity::MAX_TEXT;
 use atone_proxy_backend::{Entry, Postgres};
-use atone_proxy_base::{
+use atone_proxy_io::{
     plan_cache::{PlanCache, PlanMetrics},
     wire::text::{mentions, mentions_atone},
 };
@@ -145,7 +145,7 @@ struct OnDemand {
     rewrites: [[OnceLock<Option<Arc<Rewrite>>>; 2]; 2],
 }
 
-impl atone_proxy_base::activity::RunningStatement for Plan {
+impl atone_proxy_io::activity::RunningStatement for Plan {
     fn text_for_operators(&self) -> String {
         self.redacted().to_owned()
     }

@@ -2,7 +2,7 @@
 //! names, and the statements that are prepared in SQL.
 
 use crate::statement::first_word::{skip_comments, starts_with};
-use atone_proxy_base::{
+use atone_proxy_io::{
     config::Isolation,
     wire::text::{mentions, mentions_atone, places},
 };

@@ -4,7 +4,7 @@
 
 use super::reads::{reads_unlocked_tables, returns_table_rows};
 use crate::statement::first_word::{moves_block, skip_comments, starts_with};
-use atone_proxy_base::wire::text::{mentions, places};
+use atone_proxy_io::wire::text::{mentions, places};
 use atone_undo_log::postgres::Verb;
 use atone_undo_log::{
     postgres::{Class, Counted, locks_beside_write, stream, tokens},

@@ -2,7 +2,7 @@
 
 use crate::leader::Leader;
 use atone_protocol::targets::Backlog;
-use atone_tc_server_base::api::DeliveryProblem;
+use atone_tc_server_management::api::DeliveryProblem;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A target has a backlog once a message has been ready for this long.

@@ -2,7 +2,7 @@
 
 use crate::leader::{Leader, proxies::ranking::Unhealthy};
 use atone_protocol::{BranchId, TaskKind, Xid};
-use atone_tc_server_base::api::Problem;
+use atone_tc_server_management::api::Problem;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

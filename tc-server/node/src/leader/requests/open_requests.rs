@@ -5,7 +5,7 @@ use atone_protocol::dyn_future;
 use atone_protocol::messages::Answer;
 use atone_protocol::open_branches::{OpenBranch, OpenBranches, OpenKey};
 use atone_protocol::{BranchId, Refusal, Xid};
-use atone_tc_server_base::api;
+use atone_tc_server_management::api;
 use atone_tc_server_raft::state::{Entry, Reporter, TOPOLOGY_FORMAT, TopologyChange};
 use futures_util::future::join_all;
 use std::time::Duration;

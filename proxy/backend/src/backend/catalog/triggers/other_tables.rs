@@ -4,7 +4,7 @@
 
 use super::{Fired, Trigger};
 use crate::backend::catalog::entry::Entry;
-use atone_proxy_base::config::WriteRules;
+use atone_proxy_io::config::WriteRules;
 use atone_undo_log::{
     mysql::analyze::{
         TableName, Verb,

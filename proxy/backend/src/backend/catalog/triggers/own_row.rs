@@ -2,7 +2,7 @@
 
 use super::{Fired, Firing, Trigger};
 use crate::backend::catalog::entry::Entry;
-use atone_proxy_base::config::WriteRules;
+use atone_proxy_io::config::WriteRules;
 use atone_undo_log::{
     mysql::{
         analyze::{

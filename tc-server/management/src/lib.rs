@@ -1,4 +1,4 @@
-//! What the coordinator shares with its command line. None of it runs for each transaction.
+//! What operators manage the coordinator with, shared with its command line. None of it runs for each transaction.
 //!
 //! | Module | Job |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! What all parts of the proxy build on: its configuration, sockets, protocol codecs and metrics. Nothing here knows a transaction's rules.
+//! What enters and leaves the proxy: its configuration, sockets, protocol codecs and metrics. Nothing here knows a transaction's rules.
 
 #![allow(missing_docs, reason = "only the proxy's own crates use its items")]
 
