@@ -12,7 +12,7 @@
 //! 3. `write`, `handshake`: one run of a write in either scope; authentication.
 //! 4. `global`, `local`: the stages in a global transaction, and outside one.
 //! 5. `isolation`: what both need for locking reads, SKIP LOCKED and further runs.
-//! 6. `speculative`: the dependencies of plain reads on undecided rows, and the waits of guarded ones.
+//! 6. `read_dependencies`: the dependencies of plain reads on undecided rows, and the waits of guarded ones.
 //! 7. `reserve`, `capture`: the wait for a statement's keys; its run, and the rows that it has changed.
 //! 8. `transaction`: what the open local transaction has written, read and reserved.
 //! 9. `reach`, `service_reads`: what a statement may touch through views and routines; reads with a client's condition.
@@ -37,12 +37,12 @@ mod link;
 mod local;
 mod plan;
 mod reach;
+mod read_dependencies;
 mod reserve;
 mod service_reads;
 mod session;
 mod settings;
 mod shared;
-mod speculative;
 mod sql_prepare;
 mod statement;
 mod transaction;

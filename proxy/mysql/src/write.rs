@@ -19,7 +19,7 @@ use super::{
     statement::{Statement, WriteInput},
     transaction::Transaction,
 };
-use crate::speculative;
+use crate::read_dependencies;
 use atone_proxy_io::{boxed::boxed, config::Isolation};
 use atone_proxy_txn::isolation::locks::Locks;
 use std::sync::Arc;
@@ -69,7 +69,8 @@ pub async fn run_write(
         Box::pin(await_ddl(link, tx, statement.plan(), true)).await?;
         reserved = boxed(|| reserve(link, tx, &input)).await?;
     }
-    if reserved == Reserved::Refused || speculative::before_write(link, tx, statement).await?.is_break() {
+    if reserved == Reserved::Refused || read_dependencies::before_write(link, tx, statement).await?.is_break()
+    {
         return Ok(Attempt::Answered);
     }
     if let Some(confirmed) =

@@ -12,7 +12,7 @@
 //! 1. `frontend`: accepts clients, and holds what their sessions share.
 //! 2. `session`: the loop. It routes each statement and calls the stages in order.
 //! 3. `handshake`, `binding`, `capture`, `execute`, `isolation`, `ddl`: the stages that start a session, or admit and queue a statement.
-//! 4. `speculative`: the dependencies of plain reads on undecided rows, and the waits of guarded ones.
+//! 4. `read_dependencies`: the dependencies of plain reads on undecided rows, and the waits of guarded ones.
 //! 5. `reserve`, `commit`: the waits for global locks before a statement, and the commit after the last one.
 //! 6. `round_trip`: sends the queue, and runs the proxy's own queries in the client's transaction.
 //! 7. `results`, `planted`: adds what a round trip has returned to the write set; the bug that the tests plant.
@@ -36,11 +36,11 @@ mod handshake;
 mod isolation;
 mod link;
 mod planted;
+mod read_dependencies;
 mod reserve;
 mod results;
 mod round_trip;
 mod session;
-mod speculative;
 mod statement;
 mod transaction;
 

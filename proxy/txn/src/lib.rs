@@ -11,8 +11,8 @@
 #![recursion_limit = "256"]
 
 pub mod isolation;
+pub mod read_dependencies;
 pub mod resource;
-pub mod speculative;
 mod txn;
 
 pub use txn::*;

@@ -10,7 +10,7 @@ const LAYERS: [(&str, &[&str]); 8] = [
     ("tc-server/node/src", &["network", "service", "seata", "cluster", "leader", "listener drain"]),
     ("tc-server/management/src", &["security audit", "api tokens config"]),
     ("tc-server/raft/src", &["raft", "metrics", "state clock"]),
-    ("proxy/txn/src", &["speculative", "txn", "resource", "isolation"]),
+    ("proxy/txn/src", &["read_dependencies", "txn", "resource", "isolation"]),
     ("proxy/backend/src", &["outbox", "phase_two", "backend"]),
     ("proxy/io/src", &["net metrics activity write_counts", "plan_cache", "wire config ids tasks boxed"]),
     (

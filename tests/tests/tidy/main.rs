@@ -191,7 +191,7 @@ fn planted_bugs_are_in_the_named_places_only() {
     let places = [
         "proxy/txn/src/isolation/hidden_rows.rs",
         "proxy/txn/src/isolation/missed_rows.rs",
-        "proxy/txn/src/speculative/writers.rs",
+        "proxy/txn/src/read_dependencies/writers.rs",
         "proxy/backend/src/phase_two/batched.rs",
         "proxy/backend/src/phase_two/xa.rs",
         "proxy/txn/src/txn/messaging.rs",

@@ -17,7 +17,7 @@ use crate::{
     isolation::{AfterRun, Rerun, check_duplicate, check_missed_rows, check_skipped_duplicates},
     link::{COMMIT, Check, End, Link},
     plan::{NoPlan, RunPlan, Scope, no_plan_error},
-    speculative,
+    read_dependencies,
     statement::{Statement, WriteInput},
     transaction::{Transaction, check_sources},
 };
@@ -197,7 +197,7 @@ async fn commit_autocommit_write(
     };
     let mut checked = check_sources(link, tx).await?;
     if let Check::Passed = checked {
-        checked = speculative::before_commit(link, tx).await?;
+        checked = read_dependencies::before_commit(link, tx).await?;
     }
     if let Check::Failed(failure) = checked {
         tx.roll_back(link).await?;

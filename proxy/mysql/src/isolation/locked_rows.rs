@@ -11,9 +11,9 @@ use super::{
 use crate::{
     link::{End, HeldReply, Link, Relayed, prepare_once},
     plan::ReadPlan,
+    read_dependencies::await_children,
     reserve::{Expected, Reserved, fail_wait, may_reserve, reserve_expected},
     settings::Settings,
-    speculative::await_children,
     transaction::Transaction,
 };
 use atone_proxy_backend::Entry;

@@ -13,8 +13,8 @@ use crate::{
         store_settings,
     },
     plan::Commits,
+    read_dependencies,
     settings::SETTINGS_QUERY,
-    speculative,
     statement::Statement,
     transaction::{Transaction, WriteEntry, check_sources},
 };
@@ -85,7 +85,7 @@ pub async fn check_and_commit(
     mut left: PendingDiagnostics,
     rerun: &mut Rerun,
 ) -> Result<Checked, End> {
-    if let Check::Failed(failure) = speculative::before_commit(link, tx).await? {
+    if let Check::Failed(failure) = read_dependencies::before_commit(link, tx).await? {
         return link.roll_back().await.map(|()| Checked::Failed(error::payload(&failure)));
     }
     if let Check::Failed(failure) = check_sources(link, tx).await? {

@@ -13,8 +13,8 @@ use crate::{
     global::own_writes,
     link::{Command, End, Link, pin_row_counts, reply_from_diagnostics},
     plan::{Role, Scope, Sql},
+    read_dependencies,
     reserve::await_ddl,
-    speculative,
     statement::{Body, Statement},
     transaction::{Reading, SpeculativeReads},
 };
@@ -102,13 +102,13 @@ impl Session {
     ) -> Result<(), End> {
         let mut read = None;
         if statement.command.runs_sql() {
-            match speculative::before_statement(&mut self.link, &mut self.tx, statement).await? {
+            match read_dependencies::before_statement(&mut self.link, &mut self.tx, statement).await? {
                 ControlFlow::Continue(running) => read = running,
                 ControlFlow::Break(()) => return Ok(()),
             }
         }
         self.drive(statement, role, reading).await?;
-        speculative::after_statement(&mut self.link, &mut self.tx, statement, read).await
+        read_dependencies::after_statement(&mut self.link, &mut self.tx, statement, read).await
     }
 
     /// What the proxy has of a command's SQL.

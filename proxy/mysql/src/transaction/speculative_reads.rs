@@ -12,7 +12,7 @@ use atone_proxy_io::{
 };
 use atone_proxy_txn::{
     HasShape,
-    speculative::{ReadLog, ReadStatement, StartedRead},
+    read_dependencies::{ReadLog, ReadStatement, StartedRead},
 };
 use std::sync::{Arc, OnceLock};
 

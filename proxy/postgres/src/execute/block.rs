@@ -4,11 +4,11 @@ use crate::{
     commit::{Committed, FailedCommit, commit_action, commit_writes, fire_deferred, queue_proof},
     error,
     link::{End, Expected, Link, ReplyAction, Stop},
+    read_dependencies::before_commit,
     round_trip::{
         check_before, check_counters, count_what_is_deferred, expects_counts, query_after_queue,
         queue_counts, report, send, send_last, send_statements,
     },
-    speculative::before_commit,
     transaction::Transaction,
 };
 use atone_proxy_txn::Branch;

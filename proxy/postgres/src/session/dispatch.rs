@@ -12,10 +12,10 @@ use crate::{
     },
     isolation::{CheckedRead, own_writes::note_plain_statement, pass_unenlisted},
     link::{End, Expected, MALFORMED, Stop},
+    read_dependencies,
     reserve::{Reserved, reserve},
     results::missed_rows,
     round_trip::{count_planning, rely_on_counts},
-    speculative,
     statement::{BlockRole, Execution, ReadCheckKind, Route, Situation, Statement, Unchanged, route},
     transaction::Budget,
 };
@@ -85,7 +85,7 @@ impl Session {
             return Ok(Check::None);
         }
         let reserved = reserve(link, txn, execution).await?;
-        speculative::before_statement(link, txn, execution, reads.is_enabled()).await?;
+        read_dependencies::before_statement(link, txn, execution, reads.is_enabled()).await?;
         if link.resource.backend.mode() == Mode::Xa
             && let Some(tables) = Box::pin(note_plain_statement(link, txn, execution)).await?
         {
@@ -110,7 +110,7 @@ impl Session {
         let Self { link, txn, reads, .. } = self;
         let statement = &execution.statement;
         let reserved = reserve(link, txn, execution).await?;
-        speculative::before_statement(link, txn, execution, reads.is_enabled()).await?;
+        read_dependencies::before_statement(link, txn, execution, reads.is_enabled()).await?;
         if link.resource.backend.mode() == Mode::Xa
             && Box::pin(note_plain_statement(link, txn, execution)).await?.is_some()
         {
@@ -129,7 +129,7 @@ impl Session {
     async fn query<'a>(&mut self, how: Unchanged<'_>, execution: &'a Execution) -> Result<Check<'a>, Stop> {
         let Self { link, txn, reads, .. } = self;
         let reserved = reserve(link, txn, execution).await?;
-        speculative::before_statement(link, txn, execution, reads.is_enabled()).await?;
+        read_dependencies::before_statement(link, txn, execution, reads.is_enabled()).await?;
         self.run_unchanged(how, execution, reserved).await
     }
 

@@ -20,8 +20,8 @@ use crate::{
     capture::{RepeatableRead, end_prediction, release_prediction},
     isolation::{CheckedRead, Claim, Sources, await_sources, claimed_tables, own_writes},
     link::{End, Stop},
+    read_dependencies::{advisory_locks, await_advisory_locks, logs_reads},
     round_trip::{Place, check_counters, report, send},
-    speculative::{advisory_locks, await_advisory_locks, logs_reads},
     statement::{BlockRole, Execution},
     transaction::{Budget, Verdict},
 };

@@ -7,8 +7,8 @@ use crate::{
     execute::{MultiStatement, Step, check_syntax, finish_prepare},
     isolation::{own_writes::may_read_own_writes, resolve_query_side_effects},
     link::{End, OPEN, Stop},
+    read_dependencies::needs_interception,
     round_trip::send,
-    speculative::needs_interception,
     statement::{Execution, Query, Scope, SplitError, Statement, Subject},
 };
 use atone_proxy_io::wire::postgres::{Message, build};

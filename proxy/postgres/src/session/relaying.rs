@@ -6,8 +6,8 @@ use crate::{
     execute::stand_in::begins_read_by_key,
     isolation::{Passage, Reads, may_have_side_effects, passage_of},
     link::{Block, End, IDLE, Link, Relay, Statements, invalid},
+    read_dependencies::{executed_read, logs_reads, needs_interception, report_reads},
     round_trip::send,
-    speculative::{executed_read, logs_reads, needs_interception, report_reads},
     statement::Subject,
     transaction::Transaction,
 };

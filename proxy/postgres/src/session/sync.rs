@@ -7,12 +7,12 @@ use crate::{
     commit::{Committed, FailedCommit, commit_writes, fire_deferred, queue_proof},
     error,
     link::{End, IDLE, Link, ReplyAction, Stop},
+    read_dependencies::{before_commit, report_reads},
     reserve::await_keys,
     results::record_results,
     round_trip::{
         Place, abandon, check_counters, count_what_is_deferred, expects_counts, lacks_baseline, queue_counts,
     },
-    speculative::{before_commit, report_reads},
     transaction::Transaction,
 };
 use atone_proxy_io::{

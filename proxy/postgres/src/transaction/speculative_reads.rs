@@ -19,8 +19,8 @@ use atone_proxy_io::{
 };
 use atone_proxy_txn::{
     ClientError, HasShape,
+    read_dependencies::{Coverage, ReadLog, ReadOutput, ReadStatement, StartedRead, any_table},
     resource::Resource,
-    speculative::{Coverage, ReadLog, ReadOutput, ReadStatement, StartedRead, any_table},
 };
 use std::{
     ops::Range,

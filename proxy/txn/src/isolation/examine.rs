@@ -13,7 +13,7 @@
 //! |---|---|---|---|
 //! | `hidden_rows`, for writes and locking reads | Waits. | Runs again. | Runs again. |
 //! | `read_set`, for `read_committed` | Waits. | Reads again. | Reads again. |
-//! | `speculative`, for dependencies | The commit waits. | The commit fails. | The commit fails. |
+//! | `read_dependencies`, for dependencies | The commit waits. | The commit fails. | The commit fails. |
 
 #[cfg(test)]
 mod tests;

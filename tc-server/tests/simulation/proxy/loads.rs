@@ -1,4 +1,4 @@
-//! Loads at `read_checked` in a global transaction. It follows the proxy's `speculative` module.
+//! Loads at `read_checked` in a global transaction. It follows the proxy's `read_dependencies` module.
 
 use super::Proxy;
 use crate::bugs::Bug;

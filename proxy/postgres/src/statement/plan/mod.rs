@@ -31,7 +31,7 @@ use atone_proxy_io::{
 };
 use atone_proxy_txn::{
     HasShape,
-    speculative::{TableUses, UsesCache, possible_table_names},
+    read_dependencies::{TableUses, UsesCache, possible_table_names},
 };
 use atone_undo_log::{
     carrier::{self, Setting},

@@ -6,7 +6,7 @@ use atone_proxy_io::{
     wire::mysql::result_rows::{BINARY_COLLATION, ResultColumn, ResultSet, RowFormat, result_sets},
 };
 use atone_proxy_txn::isolation::returned::{KeyColumn, Returned};
-use atone_proxy_txn::speculative::any_table;
+use atone_proxy_txn::read_dependencies::any_table;
 use atone_undo_log::table::{ColumnKind, Datum, Table};
 
 /// The tables from which a reply has columns.

@@ -14,7 +14,7 @@ use crate::{
 use atone_proxy_io::{config::Isolation, net::Recording, wire::mysql::packet::HEADER};
 use atone_proxy_txn::{
     ClientError, HasShape,
-    speculative::{
+    read_dependencies::{
         Access, Coverage, ReadOutput, StartedRead, child_writers,
         steps::{self, CommitCheck, Halt},
     },

@@ -18,7 +18,7 @@ use atone_proxy_io::{
         text_at,
     },
 };
-use atone_proxy_txn::speculative::{
+use atone_proxy_txn::read_dependencies::{
     Access, KnownUses, ReadLog, Reader, Resolved, SnapshotRule, TableUses, steps::Halt,
 };
 use atone_proxy_txn::{

@@ -1,4 +1,4 @@
-//! Speculative reads: a plain read sees undecided rows and never waits, but no write may rest on one that is then undone.
+//! The dependencies of plain reads. Such a read sees undecided rows and never waits, but no write may rest on one that is then undone.
 //!
 //! For example, an ORM loads an order whose payment is undecided, edits its note, and saves all columns. If the payment is rolled
 //! back, that save would write it again. So the reader *depends* on the payment's transaction ([`atone_protocol::dependencies`]).

@@ -10,7 +10,7 @@ use crate::{
     statement::{Execution, Statement},
     transaction::{LoggedStatement, Transaction, lock_names},
 };
-use atone_proxy_txn::speculative::{
+use atone_proxy_txn::read_dependencies::{
     Coverage,
     steps::{self, CommitCheck},
 };

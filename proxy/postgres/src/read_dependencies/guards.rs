@@ -16,7 +16,7 @@ use atone_proxy_io::{
 };
 use atone_proxy_txn::{
     ClientError,
-    speculative::{Access, AdvisoryLock, ReadStatement, Reader, SnapshotRule, child_writers, steps},
+    read_dependencies::{Access, AdvisoryLock, ReadStatement, Reader, SnapshotRule, child_writers, steps},
 };
 use std::collections::BTreeSet;
 

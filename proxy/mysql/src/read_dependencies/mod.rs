@@ -1,4 +1,4 @@
-//! Speculative reads on MySQL and MariaDB. [`atone_proxy_txn::speculative`] explains the mechanism.
+//! The dependencies of plain reads on MySQL and MariaDB. [`atone_proxy_txn::read_dependencies`] explains the mechanism.
 //!
 //! `steps` decides which of the shared steps each statement needs. They use the session through `reader`.
 

@@ -14,7 +14,9 @@ use crate::{
 use atone_protocol::{dependencies::NextStep, view::Moment};
 use atone_proxy_backend::Entry;
 use atone_proxy_io::{net::Recorded, wire::mysql::result_rows::RowFormat};
-use atone_proxy_txn::speculative::{Access, KnownUses, ReadLog, Reader, Resolved, SnapshotRule, TableUses};
+use atone_proxy_txn::read_dependencies::{
+    Access, KnownUses, ReadLog, Reader, Resolved, SnapshotRule, TableUses,
+};
 use atone_proxy_txn::{
     Binding,
     isolation::{

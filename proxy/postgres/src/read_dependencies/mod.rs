@@ -1,4 +1,4 @@
-//! Speculative reads on PostgreSQL. [`atone_proxy_txn::speculative`] explains the mechanism.
+//! The dependencies of plain reads on PostgreSQL. [`atone_proxy_txn::read_dependencies`] explains the mechanism.
 //!
 //! `steps` has what the session does around each statement, and `guards` the waits of the statements that ask for protection.
 //! The shared steps use the session through `reader`.
