@@ -8,10 +8,7 @@ mod delivery;
 mod run;
 mod schedule;
 
-use crate::{
-    backend::{Backend, BackendError, MAX_SIGNALLED, Settlement},
-    phase_two::Backends,
-};
+use crate::{Backend, BackendError, MAX_SIGNALLED, Settlement, phase_two::Backends};
 use atone_protocol::{
     Client, TxStatus, dyn_future,
     targets::{OutboxList, OutboxRequest, OutboxSize},

@@ -5,13 +5,12 @@ use super::{Source, none, sources};
 use std::collections::BTreeMap;
 
 /// The top-level modules of each crate, from the top layer down. Modules in one string share a layer and do not import each other.
-const LAYERS: [(&str, &[&str]); 8] = [
+const LAYERS: [(&str, &[&str]); 7] = [
     ("tc-server/src", &["bin", "lib", "program", "server", "doctor", "admin configured_targets traces"]),
     ("tc-server/node/src", &["network", "service", "seata", "cluster", "leader", "listener drain"]),
     ("tc-server/management/src", &["security audit", "api tokens config"]),
     ("tc-server/raft/src", &["raft", "metrics", "state clock"]),
     ("proxy/txn/src", &["read_dependencies", "txn", "resource", "isolation"]),
-    ("proxy/backend/src", &["outbox", "phase_two", "backend"]),
     ("proxy/io/src", &["net metrics activity write_counts", "plan_cache", "wire config ids tasks boxed"]),
     (
         "undo-log/src",
@@ -30,7 +29,7 @@ const LAYERS: [(&str, &[&str]); 8] = [
 /// The folders whose module comment has a numbered list under `# Floors`, from the top down. Each line starts with the modules of
 /// one floor, which do not import each other. `mod` stands for the folder's own items, and is above all others unless it is listed.
 const WITH_FLOORS: [&str; 4] =
-    ["proxy/mysql/src", "proxy/postgres/src", "proxy/backend/src/backend", "tc-server/node/src/leader"];
+    ["proxy/mysql/src", "proxy/postgres/src", "proxy/backend/src", "tc-server/node/src/leader"];
 
 type Path = Vec<String>;
 
@@ -109,8 +108,14 @@ impl Crate {
 
     /// The module that defines what a path names.
     fn definer(&self, path: &[String]) -> Option<Path> {
-        let (own, module) =
-            (1..=path.len()).rev().find_map(|length| self.0.get_key_value(&path[..length]))?;
+        let Some((own, module)) =
+            (1..=path.len()).rev().find_map(|length| self.0.get_key_value(&path[..length]))
+        else {
+            // The path names an item at the crate's root. `lib.rs` may pass it on from a module.
+            let exports = &self.0.get(&["lib".to_owned()][..])?.exports;
+            let export = exports.iter().find(|export| export.last() == path.first())?;
+            return self.definer(export.strip_prefix(&["lib".to_owned()])?);
+        };
         let mut passed = module.exports.iter().chain(&module.imports);
         match passed.find(|other| {
             other.last() == path.get(own.len()) && other.split_last().is_some_and(|(_, from)| from != own)

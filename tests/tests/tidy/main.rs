@@ -232,15 +232,18 @@ fn planted_bugs_are_in_the_named_places_only() {
 
 #[test]
 fn only_the_configuration_and_the_backend_match_on_the_dialect() {
-    let allowed = ["proxy/io/src/config", "proxy/backend/src/backend"];
+    let allowed = ["proxy/io/src/config", "proxy/backend/src"];
+    // These reach the database only through `Backend`, which hides the dialect.
+    let except = ["proxy/backend/src/outbox", "proxy/backend/src/phase_two"];
+    let is_under = |source: &Source, paths: &[&str]| paths.iter().any(|path| source.path.starts_with(path));
     let products = ["undo-log/src", "proxy", "tc-server"].iter().flat_map(|place| sources(place));
-    let outside = products.filter(|source| !allowed.iter().any(|path| source.path.starts_with(path)));
+    let outside = products.filter(|source| !is_under(source, &allowed) || is_under(source, &except));
     let found = outside.flat_map(|source| {
         let arms = source.places("Dialect::").into_iter().filter(|place| place.contains("=>"));
         let matches = source.places("match ").into_iter().filter(|place| place.contains("dialect"));
         arms.chain(matches).collect::<Vec<_>>()
     });
-    none(found.collect(), &format!("match on the dialect outside {allowed:?}"));
+    none(found.collect(), &format!("match on the dialect outside {allowed:?}, or in {except:?}"));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::{
     run::{Claim, Outcome, lease},
     schedule::{Class, Next, Schedule, Turn},
 };
-use crate::backend::{Backend, BackendError, Due, Lane};
+use crate::{Backend, BackendError, Due, Lane};
 use atone_protocol::{CallError, Client, primaries::Standing, targets::Policy};
 use atone_proxy_io::tasks;
 use std::{collections::HashMap, sync::Arc, time::Duration};

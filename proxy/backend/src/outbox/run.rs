@@ -1,6 +1,6 @@
 //! Delivers consecutive messages of a claimed lane.
 
-use crate::backend::{Backend, Due, Setback};
+use crate::{Backend, Due, Setback};
 use atone_protocol::{
     Client,
     targets::{Failure, FailureKind, MAX_QUEUE_WAIT, Policy},

@@ -1,6 +1,6 @@
 //! The order in which a target's lanes are delivered. It is only a cache: the scans find every lane that is missing here.
 
-use crate::backend::Lane;
+use crate::Lane;
 use atone_protocol::targets::Policy;
 use std::{
     collections::{BTreeSet, HashSet, VecDeque},

@@ -7,7 +7,7 @@ use super::{
     Signer,
     rows::{keeps_keys, keys_of, place_rows},
 };
-use crate::backend::{Backend, BackendError, DeclaredCounters, Entry, KeyedRows, Tx};
+use crate::{Backend, BackendError, DeclaredCounters, Entry, KeyedRows, Tx};
 use atone_protocol::planted::{Bug, planted};
 use atone_undo_log::{
     record::{Shape, UndoRecord},

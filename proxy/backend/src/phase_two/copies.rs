@@ -1,6 +1,6 @@
 //! The rows of a table without a key, which are compared by counting equal ones.
 
-use crate::backend::{BackendError, Entry, Tx};
+use crate::{BackendError, Entry, Tx};
 use atone_undo_log::{
     record::UndoRecord,
     reverse::Step,

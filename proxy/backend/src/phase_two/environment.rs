@@ -1,7 +1,7 @@
 //! What an undo does about the tables' own expressions, which the server evaluates again for the restored rows.
 
 use super::restore::{Stop, Undo};
-use crate::backend::{Entry, TIME_ZONE};
+use crate::{Entry, TIME_ZONE};
 use atone_undo_log::record::{Environment, UndoRecord};
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! Deletes the undo records of committed branches, in batches.
 
-use crate::backend::{Backend, BackendError};
+use crate::{Backend, BackendError};
 use atone_protocol::{BranchId, Client, TxStatus, Xid, dyn_future};
 use futures_util::future::join_all;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

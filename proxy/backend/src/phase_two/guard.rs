@@ -4,7 +4,7 @@
 //! committed, the branch can never commit. There is no SELECT … FOR UPDATE first: on MySQL, two of those on a
 //! missing row deadlock when both insert.
 
-use crate::backend::{Backend, BackendError, Tx};
+use crate::{Backend, BackendError, Tx};
 use atone_protocol::{BranchId, Xid, dyn_future};
 use std::{sync::Arc, time::Duration};
 

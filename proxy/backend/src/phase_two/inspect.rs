@@ -2,7 +2,7 @@
 //! It locks no rows.
 
 use super::{Signer, restore::adapt_table, rows::rows_of};
-use crate::backend::{Backend, BackendError, Tx};
+use crate::{Backend, BackendError, Tx};
 use atone_protocol::{InspectedColumn, InspectedRow, Inspection};
 use atone_undo_log::{
     record::{DeclaredColumns, Dropped, UndoRecord},

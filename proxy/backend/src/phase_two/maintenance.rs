@@ -2,7 +2,7 @@
 //! undone records, counting undo rows, and recording the coordinator's log position.
 
 use super::{LIMIT, forget, in_flight::InFlight, runner::retry_reason, sweep::sweep};
-use crate::backend::{Backend, BackendError, RETRY_PAUSE};
+use crate::{Backend, BackendError, RETRY_PAUSE};
 use atone_protocol::{BranchId, Client, Task, TaskId, TaskKind, TaskOutcome, Xid};
 use atone_proxy_io::tasks::needs_restart;
 use std::{

@@ -6,7 +6,7 @@ use super::{
     restore::{Mode, Restored, restore},
     xa,
 };
-use crate::backend::{Backend, BackendError, Settlement, Writability};
+use crate::{Backend, BackendError, Settlement, Writability};
 use atone_protocol::{BranchId, Inspection, Xid, dyn_future};
 
 /// A branch that has an undo record or is prepared.

@@ -8,7 +8,7 @@ use super::{
     guard::{self, Probe},
     rows::rows_of,
 };
-use crate::backend::{Backend, BackendError, Entry, Tx};
+use crate::{Backend, BackendError, Entry, Tx};
 use atone_protocol::failpoint;
 use atone_proxy_io::boxed::boxed;
 use atone_undo_log::{

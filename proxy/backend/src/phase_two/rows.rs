@@ -1,7 +1,7 @@
 //! Reads the current state of an undo record's rows.
 
 use super::copies::Copies;
-use crate::backend::{BackendError, Entry, Tx};
+use crate::{BackendError, Entry, Tx};
 use atone_undo_log::{
     record::UndoRecord,
     table::{Captured, Datum, Row, Table},

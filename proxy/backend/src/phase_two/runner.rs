@@ -9,7 +9,7 @@ use super::{
     restore::{Mode, Restored, restore},
     xa,
 };
-use crate::backend::{Backend, BackendError};
+use crate::{Backend, BackendError};
 use atone_protocol::{Client, Task, TaskId, TaskKind, TaskOutcome, Tasks, dyn_future};
 use atone_proxy_io::{metrics::database::RetryReason, tasks::contain};
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
@@ -182,9 +182,9 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
             .map(|(inspection, primary)| (TaskOutcome::Inspection(Box::new(inspection)), primary)),
         TaskKind::Release | TaskKind::Discard => {
             let settlement = if task.kind == TaskKind::Release {
-                crate::backend::Settlement::Deliver
+                crate::Settlement::Deliver
             } else {
-                crate::backend::Settlement::Discard
+                crate::Settlement::Discard
             };
             backend
                 .settle_messages(&xid.to_string(), settlement)

@@ -6,7 +6,7 @@
 
 use super::restore::{Stop, Undo};
 use super::triggers;
-use crate::backend::{Entry, Reference, rows_per_query};
+use crate::{Entry, Reference, rows_per_query};
 use atone_undo_log::{
     record::UndoRecord,
     reverse::{Step, apart, merged, recreated},

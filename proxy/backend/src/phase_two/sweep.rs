@@ -3,7 +3,7 @@
 //! Their global transaction must be finished. For a guard, every older database transaction must also have
 //! ended, because one of those could be the branch, about to insert its undo record.
 
-use crate::backend::{Backend, BackendError};
+use crate::{Backend, BackendError};
 use atone_protocol::{Client, TxStatus, Xid};
 use futures_util::future::join_all;
 

@@ -7,7 +7,7 @@ use super::{
     guard::{Probe, resolve},
     restore::{Mode, Restored, restore},
 };
-use crate::backend::{Backend, scratch::Scratch};
+use crate::{Backend, scratch::Scratch};
 use atone_protocol::{BranchId, Xid};
 use atone_proxy_io::config::Database;
 use atone_undo_log::{

@@ -4,7 +4,7 @@
 //! every trigger whose changes it can see, corrects them by an UPDATE, and is blocked if a row then differs from its before image.
 
 use super::restore::Stop;
-use crate::backend::Entry;
+use crate::Entry;
 use atone_proxy_io::config::WriteRules;
 use atone_undo_log::{
     mysql::analyze::Verb,

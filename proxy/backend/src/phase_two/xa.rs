@@ -8,7 +8,7 @@ use super::{
     LIMIT,
     guard::{self, Probe},
 };
-use crate::backend::{Backend, BackendError};
+use crate::{Backend, BackendError};
 use atone_protocol::{
     BranchId, Client, TaskOutcome, TxStatus, Xid, dyn_future, failpoint,
     planted::{Bug, planted},

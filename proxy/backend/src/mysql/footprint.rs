@@ -1,0 +1,325 @@
+//! The tables that an uncaptured statement may write: those that it names, and those reached through views,
+//! routines, triggers and foreign keys. The result over-approximates.
+
+use super::{
+    foreign_keys::{self, Link},
+    writers::locks,
+};
+use crate::{Reach, Tables};
+use atone_undo_log::{
+    condition::{Routine, Search},
+    mysql::{
+        analyze::{Names, may_commit, names_in, variables_in},
+        capture::routine,
+        sql::SqlMode,
+    },
+};
+use mysql_async::{Conn, prelude::Queryable};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A schema and a name, in lower case.
+type Named = (String, String);
+/// The names and user variables in a definition, or None if it cannot be read.
+type Body = Option<Names>;
+
+/// The dependency graph of all user tables.
+#[derive(Debug, Default)]
+pub struct Footprint {
+    /// As lock keys name them.
+    tables: BTreeMap<Named, BTreeSet<String>>,
+    /// Views and routines by name, triggers by table.
+    bodies: BTreeMap<Named, Vec<Body>>,
+    /// The same bodies with their searches. Each says whether it runs without a call, as a view or trigger does.
+    routines: BTreeMap<Named, Vec<(Routine, bool)>>,
+    /// The children of each table with cascading foreign keys.
+    children: BTreeMap<Named, Vec<Named>>,
+    /// The tables that each table references.
+    parents: BTreeMap<Named, Vec<Named>>,
+    /// Procedures of any schema that may end the local transaction, directly or through a call.
+    committing: BTreeSet<String>,
+    /// Routines and views of any schema that contain a locking read, directly or indirectly.
+    locking: BTreeSet<String>,
+}
+
+/// Keywords of dynamic SQL.
+const DYNAMIC: [&str; 2] = ["execute", "prepare"];
+
+impl Footprint {
+    /// The tables that a statement with these names may write. `schema` is the session's default, in lower
+    /// case. If it only `deletes`, new references can come only from triggers and routines.
+    pub fn reach(&self, names: &Names, schema: Option<&str>, deletes: bool) -> Reach {
+        let mut found = Tables::default();
+        let mut seen: BTreeSet<(Named, bool)> = BTreeSet::new();
+        let mut open: Vec<(Named, bool)> = Vec::new();
+        if !self.name(names, schema, !deletes, &mut open) {
+            return Reach::Everything;
+        }
+        while let Some((named, refers)) = open.pop() {
+            if !seen.insert((named.clone(), refers)) {
+                continue;
+            }
+            found.written.extend(self.spelt(&named));
+            if refers {
+                let parents = self.parents.get(&named).into_iter().flatten();
+                found.referred.extend(parents.flat_map(|parent| self.spelt(parent)));
+            }
+            open.extend(self.children.get(&named).into_iter().flatten().map(|child| (child.clone(), refers)));
+            for body in self.bodies.get(&named).into_iter().flatten() {
+                let known =
+                    body.as_ref().is_some_and(|names| self.name(names, Some(&named.0), true, &mut open));
+                if !known {
+                    return Reach::Everything;
+                }
+            }
+        }
+        Reach::Tables(found)
+    }
+
+    /// The words and user variables of the views, routines and triggers that a statement with these names may reach. None if
+    /// they cannot be determined.
+    pub fn words_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<String>> {
+        let bodies = self.bodies_reached(names, schema)?.into_iter().flat_map(|named| &self.bodies[&named]);
+        Some(bodies.flatten().flat_map(|body| &body.all).cloned().collect())
+    }
+
+    /// The searches in the routines and triggers that a statement with these names and `calls` may reach.
+    pub fn searches_reached(&self, names: &Names, schema: Option<&str>, calls: &Routine) -> BTreeSet<Search> {
+        let reached = self.bodies_reached(names, schema).unwrap_or_default();
+        let all = |name: Option<&str>| {
+            let named = reached.iter().filter(|named| name.is_none_or(|name| named.1 == name));
+            let bodies = named.filter_map(|named| self.routines.get(named)).flatten();
+            Vec::from_iter(
+                bodies.filter(|(_, is_implied)| *is_implied == name.is_none()).map(|(body, _)| body),
+            )
+        };
+        Routine::searches(all(None).into_iter().chain([calls]), |name| all(Some(name)))
+    }
+
+    fn bodies_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<Named>> {
+        let (mut seen, mut open) = (BTreeSet::new(), Vec::new());
+        self.name(names, schema, true, &mut open).then_some(())?;
+        while let Some((named, _)) = open.pop() {
+            for body in self.bodies.get(&named).filter(|_| seen.insert(named.clone())).into_iter().flatten() {
+                self.name(body.as_ref()?, Some(&named.0), true, &mut open).then_some(())?;
+            }
+        }
+        Some(seen)
+    }
+
+    /// Whether a statement with these names may call a procedure that commits.
+    pub fn commits(&self, names: &Names) -> bool {
+        // The only procedure in `sys` that runs arbitrary SQL.
+        names.all.iter().any(|name| self.committing.contains(name) || name == "execute_prepared_stmt")
+    }
+
+    /// Whether the statement, or anything that it calls, may run a locking read.
+    pub fn locks(&self, names: &Names) -> bool {
+        locks(names) || names.all.iter().any(|name| self.locking.contains(name))
+    }
+
+    /// The tables with this lower-case name, as the catalog spells them.
+    fn spelt(&self, named: &Named) -> impl Iterator<Item = String> {
+        self.tables.get(named).into_iter().flatten().cloned()
+    }
+
+    /// The unknown names: columns, keywords, or objects created since the last load.
+    pub fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
+        let schemas = schema.into_iter().chain(names.qualifiers.iter().map(String::as_str));
+        let schemas: BTreeSet<&str> = schemas.collect();
+        let all: BTreeSet<&String> = names.all.iter().filter(|name| !is_number(name)).collect();
+        let pairs = schemas.iter().flat_map(|schema| all.iter().map(move |name| (*schema, *name)));
+        let known = |(schema, name): &(&str, &String)| {
+            let named = ((*schema).to_owned(), (*name).clone());
+            self.tables.contains_key(&named) || self.bodies.contains_key(&named)
+        };
+        pairs.filter(|pair| !known(pair)).map(|(schema, name)| format!("{schema}.{name}")).collect()
+    }
+
+    /// Adds every object that these names may denote. False if that cannot be determined.
+    fn name(&self, names: &Names, schema: Option<&str>, refers: bool, open: &mut Vec<(Named, bool)>) -> bool {
+        if names.all.iter().any(|n| DYNAMIC.contains(&n.as_str()))
+            || names.qualifiers.iter().any(|q| q == "sys")
+            || names.all.windows(2).any(drops_schema)
+        {
+            return false;
+        }
+        let schemas = schema.into_iter().chain(names.qualifiers.iter().map(String::as_str));
+        for schema in schemas.collect::<BTreeSet<_>>() {
+            for name in names.all.iter().collect::<BTreeSet<_>>() {
+                let named = (schema.to_owned(), name.clone());
+                if self.tables.contains_key(&named) || self.bodies.contains_key(&named) {
+                    open.push((named, refers));
+                }
+            }
+        }
+        true
+    }
+}
+
+/// Whether two adjacent words drop a schema, and so affect tables that the statement does not name.
+fn drops_schema(words: &[String]) -> bool {
+    matches!((words[0].as_str(), words[1].as_str()), ("drop" | "replace", "database" | "schema"))
+}
+
+/// Numbers are listed among the names, because in some positions the server reads them as names.
+pub(super) fn is_number(name: &str) -> bool {
+    let number = name.starts_with("0x") || name.starts_with("0b") || name.parse::<f64>().is_ok();
+    number && name.starts_with(|c: char| c.is_ascii_digit())
+}
+
+const OURS: &str = "NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
+
+pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, mysql_async::Error> {
+    let mut all = Footprint::default();
+    let tables: Vec<(String, String)> = conn
+        .query(format!(
+            "SELECT TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA {OURS}"
+        ))
+        .await?;
+    for (schema, table) in tables {
+        let full = format!("{schema}.{table}");
+        all.tables.entry(lower(&schema, &table)).or_default().insert(full);
+    }
+    let bodies: Vec<(String, String, Option<String>, String)> = conn
+        .query(format!(
+            "SELECT TABLE_SCHEMA, TABLE_NAME, VIEW_DEFINITION, 'VIEW' FROM information_schema.VIEWS WHERE TABLE_SCHEMA {OURS} \
+             UNION ALL SELECT ROUTINE_SCHEMA, ROUTINE_NAME, ROUTINE_DEFINITION, IF(ROUTINE_TYPE = 'FUNCTION', 'FUNCTION', 'PROCEDURE') FROM information_schema.ROUTINES \
+             WHERE ROUTINE_SCHEMA {OURS} \
+             UNION ALL SELECT TRIGGER_SCHEMA, EVENT_OBJECT_TABLE, ACTION_STATEMENT, 'TRIGGER' FROM information_schema.TRIGGERS \
+             WHERE TRIGGER_SCHEMA {OURS}"
+        ))
+        .await?;
+    let declared: Vec<(String, String, String, String)> = conn
+        .query(format!(
+            "SELECT SPECIFIC_SCHEMA, SPECIFIC_NAME, ROUTINE_TYPE, PARAMETER_NAME FROM information_schema.PARAMETERS \
+             WHERE SPECIFIC_SCHEMA {OURS} AND PARAMETER_NAME IS NOT NULL ORDER BY ORDINAL_POSITION"
+        ))
+        .await?;
+    let mut parameters = BTreeMap::<_, Vec<_>>::new();
+    for (schema, name, kind, parameter) in declared {
+        parameters.entry((lower(&schema, &name), kind)).or_default().push(parameter);
+    }
+    let (mut procedures, mut readers) = (Vec::new(), Vec::new());
+    for (schema, name, text, kind) in bodies {
+        let (named, text) = (lower(&schema, &name), text.unwrap_or_default());
+        let body = names_of(&text).filter(|_| !text.is_empty());
+        let commits = || modes().any(|mode| may_commit(text.as_bytes(), mode) == Some(true));
+        match &body {
+            _ if kind != "PROCEDURE" => {}
+            Some(names) if !commits() => procedures.push((named.1.clone(), names.clone())),
+            Some(_) | None => drop(all.committing.insert(named.1.clone())),
+        }
+        readers.extend(body.clone().filter(|_| kind != "TRIGGER").map(|names| (named.1.clone(), names)));
+        let is_implied = kind == "TRIGGER" || kind == "VIEW";
+        let parameters = parameters.remove(&(named.clone(), kind)).unwrap_or_default();
+        all.routines
+            .entry(named.clone())
+            .or_default()
+            .push((routine(&text, SqlMode::default(), &parameters), is_implied));
+        all.bodies.entry(named).or_default().push(body);
+    }
+    while let Some(at) = procedures.iter().position(|(_, names)| all.commits(names)) {
+        all.committing.insert(procedures.swap_remove(at).0);
+    }
+    loop {
+        let found: Vec<_> = readers.extract_if(.., |(_, names)| all.locks(names)).collect();
+        if found.is_empty() {
+            break;
+        }
+        all.locking.extend(found.into_iter().map(|(name, _)| name));
+    }
+    for Link { child, parent, writes } in foreign_keys::links(conn, mariadb).await? {
+        let (child, parent) = (lower(&child.0, &child.1), lower(&parent.0, &parent.1));
+        all.parents.entry(child.clone()).or_default().push(parent.clone());
+        if writes {
+            all.children.entry(parent).or_default().push(child);
+        }
+    }
+    Ok(all)
+}
+
+/// Every `sql_mode` under which a definition may have been created.
+fn modes() -> impl Iterator<Item = SqlMode> {
+    let modes = [(false, false), (true, false), (false, true), (true, true)];
+    modes.into_iter().map(|(ansi_quotes, no_backslash_escapes)| SqlMode {
+        ansi_quotes,
+        no_backslash_escapes,
+        double_byte: None,
+    })
+}
+
+fn names_of(text: &str) -> Option<Names> {
+    let in_mode = |mode| {
+        let mut names = names_in(text.as_bytes(), mode)?;
+        names.all.extend(variables_in(text.as_bytes(), mode));
+        Some(names)
+    };
+    modes().filter_map(in_mode).reduce(|mut all, more| {
+        all.called.extend(more.called);
+        all.qualifiers.extend(more.qualifiers);
+        all.all.extend(more.all);
+        all
+    })
+}
+
+fn lower(schema: &str, name: &str) -> Named {
+    (schema.to_lowercase(), name.to_lowercase())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(sql: &str) -> Names {
+        names_in(sql.as_bytes(), SqlMode::default()).unwrap()
+    }
+
+    #[test]
+    fn definitions_are_read_in_every_sql_mode() {
+        let found = names_of("BEGIN UPDATE \"t\" SET v = 'a\\'; UPDATE u SET v = 'b'; END").unwrap();
+        assert!(["t", "u"].iter().all(|name| found.all.contains(&(*name).to_owned())), "{found:?}");
+    }
+
+    #[test]
+    fn dependencies_are_followed() {
+        let mut all = Footprint::default();
+        let named = |name: &str| ("shop".to_owned(), name.to_owned());
+        for table in ["T", "parent", "child", "log", "other"] {
+            all.tables.insert(named(&table.to_lowercase()), [format!("shop.{table}")].into());
+        }
+        all.children.insert(named("parent"), vec![named("child")]);
+        all.parents.insert(named("child"), vec![named("parent")]);
+        all.parents.insert(named("log"), vec![named("other")]);
+        all.bodies.insert(named("child"), vec![Some(names("BEGIN INSERT INTO log VALUES (1); END"))]);
+        all.bodies.insert(named("vw"), vec![Some(names("select * from `shop`.`parent`"))]);
+        all.bodies.insert(named("p"), vec![Some(names("UPDATE t SET v = 1"))]);
+        all.bodies.insert(named("loops"), vec![Some(names("CALL loops(); CALL p()"))]);
+        all.bodies.insert(named("hidden"), vec![None]);
+        all.bodies.insert(named("dynamic"), vec![Some(names("PREPARE s FROM @x; EXECUTE s"))]);
+        for (sql, found) in [
+            ("REPLACE INTO t VALUES (1)", Some("shop.T")),
+            ("UPDATE vw SET a = 1", Some("shop.child shop.log shop.parent > shop.other shop.parent")),
+            ("REPLACE INTO log VALUES (1)", Some("shop.log > shop.other")),
+            ("DELETE FROM parent LIMIT 1", Some("shop.child shop.log shop.parent > shop.other")),
+            ("DELETE FROM log LIMIT 1", Some("shop.log")),
+            ("CALL p()", Some("shop.T")),
+            ("CALL shop.loops()", Some("shop.T")),
+            ("CALL hidden()", None),
+            ("CALL dynamic()", None),
+            ("CALL sys.table_exists('a', 'b', @x)", None),
+            ("INSERT INTO nowhere SELECT 1", Some("")),
+        ] {
+            let expected = match found {
+                Some(found) => {
+                    let tables = |names: &str| names.split_whitespace().map(str::to_owned).collect();
+                    let (written, referred) = found.split_once('>').unwrap_or((found, ""));
+                    Reach::Tables(Tables { written: tables(written), referred: tables(referred) })
+                }
+                None => Reach::Everything,
+            };
+            let schema = if sql.contains("shop.") { None } else { Some("shop") };
+            let deletes = sql.starts_with("DELETE");
+            assert_eq!(all.reach(&names(sql), schema, deletes), expected, "{sql}");
+        }
+    }
+}

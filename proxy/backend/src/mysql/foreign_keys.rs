@@ -1,0 +1,174 @@
+//! The foreign keys from and to a table, with their cascade rules.
+//!
+//! On MySQL they come from the data dictionary's views. For the same views MariaDB opens every table of every
+//! schema, and has been seen to crash, so InnoDB's own dictionary is read there.
+
+use super::text_query::with_values;
+use crate::{ForeignKeys, Parent, Reference};
+use mysql_async::{Conn, prelude::Queryable};
+use std::collections::BTreeMap;
+
+/// InnoDB's flags for CASCADE and SET NULL.
+const ON_DELETE_SET_NULL: u32 = 2;
+const ON_DELETE: u32 = 1 | ON_DELETE_SET_NULL;
+const ON_UPDATE: u32 = 4 | 8;
+
+/// The foreign keys in both directions.
+pub(super) async fn of_table(
+    conn: &mut Conn,
+    mariadb: bool,
+    named: (&str, &str),
+) -> Result<ForeignKeys, mysql_async::Error> {
+    if mariadb { of_innodb(conn, named).await } else { of_dictionary(conn, named).await }
+}
+
+/// A foreign key's tables, without its columns.
+pub(super) struct Link {
+    pub child: (String, String),
+    pub parent: (String, String),
+    /// It cascades to the child.
+    pub writes: bool,
+}
+
+/// All foreign keys of the server.
+pub(super) async fn links(conn: &mut Conn, mariadb: bool) -> Result<Vec<Link>, mysql_async::Error> {
+    let query = if mariadb {
+        let [child_schema, child, schema, table] =
+            [("FOR_NAME", 1), ("FOR_NAME", -1), ("REF_NAME", 1), ("REF_NAME", -1)].map(|(n, at)| part(n, at));
+        let writes = ON_DELETE | ON_UPDATE;
+        format!(
+            "SELECT {schema}, {table}, {child_schema}, {child}, TYPE & {writes} <> 0 FROM information_schema.INNODB_SYS_FOREIGN"
+        )
+    } else {
+        "SELECT UNIQUE_CONSTRAINT_SCHEMA, REFERENCED_TABLE_NAME, CONSTRAINT_SCHEMA, TABLE_NAME, \
+         DELETE_RULE NOT IN ('RESTRICT', 'NO ACTION') OR UPDATE_RULE NOT IN ('RESTRICT', 'NO ACTION') \
+         FROM information_schema.REFERENTIAL_CONSTRAINTS"
+            .to_owned()
+    };
+    let rows: Vec<(String, String, String, String, bool)> = conn.query(query).await?;
+    let link = |(schema, table, child_schema, child, writes)| Link {
+        child: (child_schema, child),
+        parent: (schema, table),
+        writes,
+    };
+    Ok(rows.into_iter().map(link).collect())
+}
+
+/// Names are stored as `schema/table` in the filename encoding, which the server can decode.
+fn part(name: &str, at: i8) -> String {
+    format!("CONVERT(CONVERT(SUBSTRING_INDEX({name}, '/', {at}) USING binary) USING filename)")
+}
+
+async fn of_dictionary(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, mysql_async::Error> {
+    // One query per direction: the dictionary has no index for both.
+    let query = |schema: &str, table: &str| {
+        format!(
+            "SELECT r.CONSTRAINT_SCHEMA, r.CONSTRAINT_NAME, r.TABLE_NAME, r.DELETE_RULE, r.UPDATE_RULE, k.COLUMN_NAME, \
+             k.REFERENCED_COLUMN_NAME, r.UNIQUE_CONSTRAINT_SCHEMA, r.REFERENCED_TABLE_NAME, k.ORDINAL_POSITION \
+             FROM information_schema.REFERENTIAL_CONSTRAINTS r \
+             JOIN information_schema.KEY_COLUMN_USAGE k ON k.CONSTRAINT_SCHEMA = r.CONSTRAINT_SCHEMA \
+             AND k.CONSTRAINT_NAME = r.CONSTRAINT_NAME AND k.TABLE_NAME = r.TABLE_NAME \
+             WHERE r.{schema} = ? AND r.{table} = ?"
+        )
+    };
+    let (here, own) = (
+        query("UNIQUE_CONSTRAINT_SCHEMA", "REFERENCED_TABLE_NAME"),
+        query("CONSTRAINT_SCHEMA", "TABLE_NAME"),
+    );
+    let both = format!("{here} UNION {own} ORDER BY 1, 2, 10");
+    type Column = (String, String, String, String, String, String, String, String, String, u32);
+    let rows: Vec<Column> = conn.query(with_values(both, (named.0, named.1, named.0, named.1))).await?;
+    let writes = |rule: &str| !matches!(rule, "RESTRICT" | "NO ACTION");
+    let mut found: BTreeMap<(String, String), Key> = BTreeMap::new();
+    for row in rows {
+        let (schema, constraint, table, on_delete, on_update, column, referenced, parent_schema, parent, _) =
+            row;
+        let key = found.entry((schema.clone(), constraint)).or_insert_with(|| Key {
+            child: (schema, table),
+            parent: (parent_schema, parent),
+            columns: Vec::new(),
+            on_delete: writes(&on_delete),
+            sets_null: on_delete.starts_with("SET"),
+            on_update: writes(&on_update),
+        });
+        key.columns.push((column, referenced));
+    }
+    Ok(sorted(found.into_values(), named))
+}
+
+async fn of_innodb(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, mysql_async::Error> {
+    let keys: Vec<(String, String, String, String, String, u32, usize)> = conn
+        .query(format!(
+            "SELECT ID, {}, {}, {}, {}, TYPE, N_COLS FROM information_schema.INNODB_SYS_FOREIGN ORDER BY ID",
+            part("FOR_NAME", 1),
+            part("FOR_NAME", -1),
+            part("REF_NAME", 1),
+            part("REF_NAME", -1)
+        ))
+        .await?;
+    let mut found = Vec::new();
+    for (id, child_schema, child_table, parent_schema, parent_table, rules, count) in keys {
+        let (child, parent) = ((child_schema, child_table), (parent_schema, parent_table));
+        if [&child, &parent].iter().all(|end| (end.0.as_str(), end.1.as_str()) != named) {
+            continue;
+        }
+        let mut columns: Vec<(String, String)> = conn
+            .query(with_values(
+                "SELECT FOR_COL_NAME, REF_COL_NAME FROM information_schema.INNODB_SYS_FOREIGN_COLS WHERE ID = ? ORDER BY POS",
+                (&id,),
+            ))
+            .await?;
+        if columns.len() != count {
+            columns = columns_in_table(conn, &child, &id).await?;
+        }
+        let (on_delete, on_update) = (rules & ON_DELETE != 0, rules & ON_UPDATE != 0);
+        let sets_null = rules & ON_DELETE_SET_NULL != 0;
+        found.push(Key { child, parent, columns, on_delete, sets_null, on_update });
+    }
+    Ok(sorted(found.into_iter(), named))
+}
+
+/// The columns of a foreign key whose id is ambiguous. Since MariaDB 12.1 the id is only the key's name, which
+/// other tables may use too. With a constant schema and table, this view opens only that table.
+async fn columns_in_table(
+    conn: &mut Conn,
+    (schema, table): &(String, String),
+    id: &str,
+) -> Result<Vec<(String, String)>, mysql_async::Error> {
+    let query = "SELECT CONSTRAINT_NAME, COLUMN_NAME, REFERENCED_COLUMN_NAME FROM information_schema.KEY_COLUMN_USAGE \
+        WHERE TABLE_SCHEMA = ? AND TABLE_NAME = ? AND REFERENCED_COLUMN_NAME IS NOT NULL ORDER BY ORDINAL_POSITION";
+    let rows: Vec<(String, String, String)> = conn.query(with_values(query, (schema, table))).await?;
+    // Older releases put the schema before the name.
+    let unqualified = id.split_once('/').map_or(id, |(_, name)| name);
+    let wanted = if rows.iter().any(|(name, ..)| name == id) { id } else { unqualified };
+    Ok(rows
+        .into_iter()
+        .filter(|(name, ..)| name == wanted)
+        .map(|(_, column, parent)| (column, parent))
+        .collect())
+}
+
+/// A foreign key with both tables, and pairs of referencing and referenced column.
+struct Key {
+    child: (String, String),
+    parent: (String, String),
+    columns: Vec<(String, String)>,
+    on_delete: bool,
+    sets_null: bool,
+    on_update: bool,
+}
+
+/// Sorts foreign keys by direction. A self-reference counts as both.
+fn sorted(keys: impl Iterator<Item = Key>, named: (&str, &str)) -> ForeignKeys {
+    let mut found = ForeignKeys::default();
+    let here = |end: &(String, String)| (end.0.as_str(), end.1.as_str()) == named;
+    for Key { child, parent, columns, on_delete, sets_null, on_update } in keys {
+        if here(&child) {
+            found.parents.push(Parent { table: parent.clone(), oid: 0, columns: columns.clone() });
+        }
+        if here(&parent) {
+            found.children.push(Reference { child, oid: 0, columns, on_delete, sets_null, on_update });
+        }
+    }
+    found
+}

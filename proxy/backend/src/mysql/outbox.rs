@@ -1,0 +1,99 @@
+//! The outbox and barrier tables on MySQL. Their texts are binary, so that no collation makes two of them equal.
+
+use super::{MySql, connect::close_quietly};
+use crate::{BackendError, own_tables::Syntax};
+use mysql_async::{Row, Value, prelude::Queryable};
+use std::sync::Arc;
+
+pub(crate) const SYNTAX: Syntax = Syntax {
+    now: "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))",
+    hex: ("X'", "'"),
+    insert: ("INSERT IGNORE INTO", ""),
+    delete_barriers: "DELETE atone.barrier FROM atone.barrier FORCE INDEX (PRIMARY)",
+    by_index: "",
+    outbox_by: |index| format!("atone.outbox FORCE INDEX ({index})"),
+    delete_from: "DELETE atone.outbox FROM",
+    for_each_key,
+    create_outbox: "CREATE TABLE IF NOT EXISTS atone.outbox (
+        id VARBINARY(26) NOT NULL PRIMARY KEY,
+        xid VARBINARY(26) NOT NULL,
+        target VARBINARY(64) NOT NULL,
+        message_key VARBINARY(255) NOT NULL,
+        payload MEDIUMBLOB NOT NULL,
+        state VARBINARY(8) NOT NULL,
+        created_at BIGINT NOT NULL,
+        attempts INT NOT NULL DEFAULT 0,
+        next_at BIGINT NOT NULL DEFAULT 0,
+        last_error VARBINARY(255) NOT NULL DEFAULT '',
+        traceparent VARBINARY(55) NOT NULL DEFAULT '',
+        KEY due (state, target, created_at),
+        KEY in_order (target, message_key, created_at),
+        KEY of_xid (xid)
+    ) ENGINE = InnoDB",
+    create_enlisted: "CREATE TABLE IF NOT EXISTS atone.enlisted (
+        name VARBINARY(768) NOT NULL PRIMARY KEY,
+        used_at DATETIME NOT NULL
+    ) ENGINE = InnoDB ROW_FORMAT = DYNAMIC",
+    create_progress: "CREATE TABLE IF NOT EXISTS atone.progress (one INT PRIMARY KEY, time_ms BIGINT NOT NULL) ENGINE = InnoDB",
+    advance_progress: "ON DUPLICATE KEY UPDATE time_ms = GREATEST(time_ms, {time})",
+    renew_enlisted: "ON DUPLICATE KEY UPDATE used_at = now()",
+    create_barrier: "CREATE TABLE IF NOT EXISTS atone.barrier (
+        token VARBINARY(128) NOT NULL PRIMARY KEY,
+        created_at BIGINT NOT NULL,
+        KEY age (created_at)
+    ) ENGINE = InnoDB",
+};
+
+/// From version 1 to 2. Publishers queue behind it, so it does not wait long.
+const MIGRATION: [&str; 2] = [
+    "SET SESSION lock_wait_timeout = 1, innodb_lock_wait_timeout = 1",
+    "ALTER TABLE atone.outbox ADD traceparent VARBINARY(55) NOT NULL DEFAULT ''",
+];
+
+fn for_each_key(query: &str, keys: &[(String, usize)]) -> String {
+    let each =
+        keys.iter().map(|(key, limit)| query.replace("{limit}", &limit.to_string()).replace("{key}", key));
+    format!("({})", Vec::from_iter(each).join(") UNION ALL ("))
+}
+
+impl MySql {
+    pub(crate) async fn migrate_outbox(&self) -> Result<(), BackendError> {
+        let mut conn = self.connector.get().connect().await?;
+        let migrated = self
+            .in_time(async {
+                for sql in MIGRATION {
+                    conn.query_drop(sql).await.map_err(|error| self.wrap(error))?;
+                }
+                Ok(())
+            })
+            .await;
+        close_quietly(conn).await;
+        migrated
+    }
+
+    pub(crate) async fn select_text(&self, sql: &str) -> Result<(Vec<Vec<String>>, Arc<str>), BackendError> {
+        self.in_time(async {
+            let (mut conn, primary) = self.query_connection().await?;
+            let rows: Vec<Row> = conn.query(sql).await.map_err(|error| self.wrap(error))?;
+            let text = |value| match value {
+                Some(Value::Bytes(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
+                _ => String::new(),
+            };
+            Ok((
+                rows.into_iter().map(|row| row.unwrap_raw().into_iter().map(text).collect()).collect(),
+                primary,
+            ))
+        })
+        .await
+    }
+
+    pub(crate) async fn change(&self, server: Option<&str>, sql: &str) -> Result<u64, BackendError> {
+        self.in_time(async {
+            let (mut conn, primary) = self.write_connection().await?;
+            BackendError::require_server(&self.name, server, &primary)?;
+            conn.query_drop(sql).await.map_err(|error| self.wrap(error))?;
+            Ok(conn.affected_rows())
+        })
+        .await
+    }
+}

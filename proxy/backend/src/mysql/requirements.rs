@@ -1,0 +1,69 @@
+//! The server settings that the proxy depends on, on MySQL and MariaDB.
+
+use crate::{BackendError, Finding};
+use mysql_async::{Conn, prelude::Queryable};
+use std::collections::BTreeMap;
+
+/// Each release lacks some of these, so they cannot be selected by name.
+const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('version', 'log_bin', 'binlog_format', \
+    'transaction_read_only', 'tx_read_only', 'performance_schema', 'innodb_flush_log_at_trx_commit', 'have_ssl')";
+
+/// The server's global variables, and the service account's connection limit.
+pub(super) struct ServerSettings {
+    variables: BTreeMap<String, String>,
+    pub connection_limit: Option<usize>,
+}
+
+impl ServerSettings {
+    pub async fn read(conn: &mut Conn, name: &str) -> Result<Self, BackendError> {
+        let wrap = |source| BackendError::database(name, source);
+        let variables: Vec<(String, String)> = conn.query(VARIABLES).await.map_err(wrap)?;
+        // The session's value is the account's own limit, if it has one. 0 means no limit.
+        let limit: Option<String> = conn.query_first("SELECT @@max_user_connections").await.map_err(wrap)?;
+        let connection_limit = limit.and_then(|limit| limit.parse().ok()).filter(|limit| *limit > 0);
+        Ok(Self { variables: variables.into_iter().collect(), connection_limit })
+    }
+
+    /// Empty if the server has no such variable.
+    pub fn get(&self, variable: &str) -> &str {
+        self.variables.get(variable).map_or("", String::as_str)
+    }
+
+    pub fn is_mariadb(&self) -> bool {
+        self.get("version").contains("MariaDB")
+    }
+
+    /// Fails if the service account's writes would.
+    pub fn check(&self, name: &str) -> Result<(), BackendError> {
+        if is_on(self.get("log_bin")) && self.get("binlog_format") == "STATEMENT" {
+            let what = "binlog_format is STATEMENT, which cannot log the proxy's writes at READ COMMITTED. Set \
+                binlog_format to ROW or MIXED";
+            return Err(BackendError::misconfigured(name, what));
+        }
+        match ["transaction_read_only", "tx_read_only"].into_iter().find(|variable| is_on(self.get(variable)))
+        {
+            Some(variable) => {
+                let what =
+                    format!("{variable} is on for all sessions, so the proxy cannot write. Turn it off");
+                Err(BackendError::misconfigured(name, what))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// MariaDB shows its lock waits without the performance schema.
+    pub fn examine_lock_waits(&self, name: &str) -> Finding {
+        Finding::unless(
+            name,
+            self.is_mariadb() || is_on(self.get("performance_schema")),
+            "its lock waits are visible",
+            "performance_schema is OFF, which hides its lock waits: a deadlock across databases lasts until \
+             innodb_lock_wait_timeout. Set performance_schema = ON and restart the server",
+        )
+    }
+}
+
+/// A switch reads as a number or as a word, and `read_only` has several words for "on" in MariaDB 12.
+pub(super) fn is_on(value: &str) -> bool {
+    !["", "0", "OFF"].iter().any(|off| value.eq_ignore_ascii_case(off))
+}

@@ -1,0 +1,177 @@
+//! The tables that a statement may write, for statements that cannot be checked afterwards.
+//!
+//! It follows the statement's words through every object that they may name. Routine bodies can be in any
+//! language, so nothing is parsed, and strings and comments count too. The result over-approximates.
+
+use super::Postgres;
+use crate::{BackendError, Reach, Tables};
+use atone_protocol::dyn_future;
+use std::collections::BTreeSet;
+use tokio_postgres::{Error, Row, types::Type};
+
+/// `rel`: user relations, with their lock names. `named`: relations and routines, as SQL would name them.
+/// `routine`: routines with their bodies. A compiled procedure has no readable body, and may write and commit
+/// anything.
+const WITH: &str = "WITH rel AS (SELECT c.oid, c.relnamespace AS space, c.relname AS name, \
+        CASE WHEN c.relkind IN ('r', 'p') THEN n.nspname || '.' || r.relname END AS locked \
+        FROM pg_class c JOIN pg_class r ON r.oid = coalesce(pg_partition_root(c.oid), c.oid) \
+        JOIN pg_namespace n ON n.oid = r.relnamespace \
+        WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p', 'v') AND c.relpersistence <> 't'), \
+    named AS (SELECT oid, space, name FROM rel UNION ALL SELECT oid, pronamespace, proname FROM pg_proc WHERE oid >= 16384), \
+    routine AS (SELECT p.*, CASE WHEN p.prokind = 'p' AND l.lanname IN ('c', 'internal') THEN 'EXECUTE COMMIT' ELSE p.prosrc END AS body \
+        FROM pg_proc p JOIN pg_language l ON l.oid = p.prolang)";
+
+/// Each of these queries returns objects: schema, name, written table, referenced table, and text to follow.
+const PROCEDURES: &str = "SELECT pronamespace, proname, NULL, NULL, body FROM routine WHERE prokind = 'p'";
+
+/// Routine bodies, and the targets of triggers, cascades, inheritance, views, rules, defaults and
+/// SQL-standard bodies.
+const WRITES: &str = "SELECT space, name, locked, NULL, '' FROM rel \
+    UNION ALL SELECT pronamespace, proname, NULL, NULL, concat(body, ' ', proconfig) FROM routine WHERE oid >= 16384 \
+    UNION ALL SELECT c.space, c.name, NULL, p.locked, '' FROM pg_constraint k JOIN rel c ON c.oid = k.conrelid \
+        JOIN rel p ON p.oid = k.confrelid \
+    UNION ALL SELECT a.space, a.name, NULL, NULL, concat(b.space::regnamespace, ' ', b.name) FROM ( \
+        SELECT tgrelid, tgfoid FROM pg_trigger WHERE NOT tgisinternal \
+        UNION SELECT confrelid, conrelid FROM pg_constraint WHERE confupdtype IN ('c', 'n', 'd') OR confdeltype IN ('c', 'n', 'd') \
+        UNION SELECT inhparent, inhrelid FROM pg_inherits \
+        UNION SELECT coalesce(w.ev_class, e.adrelid, d.objid), d.refobjid FROM pg_depend d \
+            LEFT JOIN pg_rewrite w ON d.classid = 'pg_rewrite'::regclass AND w.oid = d.objid \
+            LEFT JOIN pg_attrdef e ON d.classid = 'pg_attrdef'::regclass AND e.oid = d.objid \
+            WHERE d.objid >= 16384 AND d.classid IN ('pg_rewrite'::regclass, 'pg_attrdef'::regclass, 'pg_proc'::regclass) \
+        ) way (here, there) JOIN named a ON a.oid = way.here JOIN named b ON b.oid = way.there";
+
+/// Tables by their own name, their unique indexes' names, and the names of their column or element types.
+const PARTS: &str = "SELECT space, name, locked, NULL, '' FROM rel \
+    UNION ALL SELECT t.space, x.relname, t.locked, NULL, '' FROM rel t \
+        JOIN pg_index i ON i.indrelid = t.oid AND (i.indisunique OR i.indisexclusion) JOIN pg_class x ON x.oid = i.indexrelid \
+    UNION ALL SELECT e.typnamespace, e.typname, t.locked, NULL, '' FROM rel t \
+        JOIN pg_attribute a ON a.attrelid = t.oid AND a.atttypid >= 16384 JOIN pg_type y ON y.oid = a.atttypid \
+        JOIN pg_type e ON e.oid IN (y.oid, y.typelem, y.typbasetype)";
+
+const SCHEMAS: &str =
+    "SELECT space, n.nspname, locked, NULL, '' FROM rel JOIN pg_namespace n ON n.oid = space";
+
+/// How the words of a statement lead to tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Follow {
+    /// All tables that running it may write.
+    Writes,
+    /// The tables that it names, or that have an index or type that it names.
+    Parts,
+    /// All tables in the schemas that it names.
+    Schemas,
+}
+
+type WordSet = BTreeSet<String>;
+
+pub(super) struct CatalogObject {
+    schema: WordSet,
+    /// Its schema is named after a role, so it may be the `$user` of a search path.
+    personal: bool,
+    name: WordSet,
+    written: Option<String>,
+    referred: Option<String>,
+    leads_to: WordSet,
+}
+
+impl Postgres {
+    /// Whether this CALL or DO may end its local transaction. Uses the cached procedures if it calls one of
+    /// them.
+    #[dyn_future]
+    pub async fn commits(&self, text: &str) -> Result<bool, BackendError> {
+        let called = text.split_once('(').and_then(|(head, _)| each_word(head).last());
+        let missing = |all: &Vec<CatalogObject>| {
+            called
+                .iter()
+                .filter(|name| !all.iter().any(|object| object.name.contains(*name)))
+                .cloned()
+                .collect()
+        };
+        let procedures = self.catalog.procedures.get(false, missing, async || self.objects(PROCEDURES).await);
+        let (seen_words, _) = follow(&procedures.await?, text, None);
+        Ok(seen_words.contains("commit") || seen_words.contains("rollback"))
+    }
+
+    /// The tables that a statement may reach under this search path, or in any schema if the path is unknown.
+    #[dyn_future]
+    pub async fn reach(&self, text: &str, path: Option<&str>, how: Follow) -> Result<Reach, BackendError> {
+        let query = match how {
+            Follow::Writes => WRITES,
+            Follow::Parts => PARTS,
+            Follow::Schemas => SCHEMAS,
+        };
+        let (seen_words, tables) = follow(&self.objects(query).await?, text, path);
+        let builds = seen_words.contains("format") || text.contains("||");
+        let dynamic = (how == Follow::Writes || builds) && seen_words.contains("execute");
+        Ok(if dynamic { Reach::Everything } else { Reach::Tables(tables) })
+    }
+
+    /// A text with the same reach as a call of this function. It reaches everything if the function is not
+    /// yet committed.
+    #[dyn_future]
+    pub async fn call_of(&self, oid: u32) -> Result<String, BackendError> {
+        let query = "SELECT concat(pronamespace::regnamespace, ' ', proname) FROM pg_proc WHERE oid = $1";
+        let (mut session, _) = self.query_connection().await?;
+        let rows = session.query(query, &[(&oid, Type::OID)]).await?;
+        session.finish(rows.first().map_or_else(|| Ok("EXECUTE".into()), |row| row.try_get(0)))
+    }
+
+    async fn objects(&self, query: &str) -> Result<Vec<CatalogObject>, BackendError> {
+        let query = format!(
+            "{WITH} SELECT n.nspname, n.nspname IN (SELECT rolname FROM pg_roles), t.name, t.written, t.referred, t.body \
+             FROM ({query}) t (space, name, written, referred, body) JOIN pg_namespace n ON n.oid = t.space"
+        );
+        let (mut session, _) = self.query_connection().await?;
+        let rows = session.query(&query, &[]).await?;
+        let object = |row: &Row| {
+            Ok::<_, Error>(CatalogObject {
+                schema: words(row.try_get(0)?),
+                personal: row.try_get(1)?,
+                name: words(row.try_get(2)?),
+                written: row.try_get(3)?,
+                referred: row.try_get(4)?,
+                leads_to: words(row.try_get(5)?),
+            })
+        };
+        session.finish(rows.iter().map(object).collect())
+    }
+}
+
+/// All words reachable from a text, and the tables found on the way.
+fn follow(objects: &[CatalogObject], text: &str, path: Option<&str>) -> (WordSet, Tables) {
+    let (mut seen_words, mut tables, path) = (words(text), Tables::default(), path.map(words));
+    // The text is in a different encoding.
+    let garbled = text.contains(char::REPLACEMENT_CHARACTER);
+    let mut left: Vec<&CatalogObject> = objects.iter().collect();
+    loop {
+        let on_path = |object: &CatalogObject| {
+            path.as_ref()
+                .is_none_or(|path| object.schema.is_subset(path) || object.personal && path.contains("user"))
+        };
+        // A routine may change the search path.
+        let found = |object: &CatalogObject| {
+            on_path(object) || object.schema.is_subset(&seen_words) || seen_words.contains("set_config")
+        };
+        let says = |word: &String| seen_words.contains(word) || garbled && !word.is_ascii();
+        let named: Vec<&CatalogObject> =
+            left.extract_if(.., |object| object.name.iter().all(says) && found(object)).collect();
+        if named.is_empty() {
+            return (seen_words, tables);
+        }
+        for object in named {
+            seen_words.extend(object.leads_to.iter().cloned());
+            tables.written.extend(object.written.clone());
+            tables.referred.extend(object.referred.clone());
+        }
+    }
+}
+
+fn each_word(text: &str) -> impl Iterator<Item = String> {
+    let words = text.split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && c != '_');
+    words.filter(|word| !word.is_empty()).map(str::to_ascii_lowercase)
+}
+
+/// Drops the COMMIT of ON COMMIT DROP, which commits nothing.
+fn words(text: &str) -> WordSet {
+    each_word(&text.to_ascii_lowercase().replace(" on commit ", " ")).collect()
+}

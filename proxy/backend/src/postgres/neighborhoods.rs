@@ -1,0 +1,169 @@
+//! What a write to a table of some name can reach, whichever schema a session finds it in. It is loaded in the
+//! background, because the relay cannot wait.
+
+use super::Postgres;
+use crate::Entry;
+use crate::{BackendError, Neighborhood, catalog::schema_version::Version};
+use atone_protocol::dyn_future;
+use atone_proxy_io::tasks;
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+use tokio_postgres::types::Type;
+
+const TTL: Duration = Duration::from_secs(1);
+/// Unchanged schema versions confirm a result for this long. They do not cover the names of other tables.
+const CONFIRMED_FOR: Duration = Duration::from_secs(10);
+/// A name that more relations share is not looked into.
+const MAX_RELATIONS: usize = 16;
+const CAPACITY: usize = 10_000;
+
+const RELATIONS: &str = "SELECT c.oid FROM pg_class c WHERE c.relname = $1::name AND c.relkind NOT IN ('i', 'I', 'c') \
+    ORDER BY c.oid LIMIT 17";
+
+/// By name.
+#[derive(Default)]
+pub(super) struct Neighborhoods(Mutex<HashMap<String, Slot>>);
+
+#[derive(Default)]
+struct Slot {
+    loaded: Option<Loaded>,
+    /// The start of the running or failed load. A load that finds another value here was overtaken by DDL.
+    loading: Option<Instant>,
+}
+
+#[derive(Clone)]
+struct Loaded {
+    asked: Instant,
+    described: Instant,
+    /// The relations of that name, if all have a version and were described at it.
+    versions: Option<Vec<(u32, Option<Version>)>>,
+    /// `None`: a write may have side effects.
+    reach: Option<Neighborhood>,
+    /// The tables of that name. There are none if a write may have side effects.
+    entries: Arc<[Arc<Entry>]>,
+}
+
+impl Neighborhoods {
+    fn slots(&self) -> MutexGuard<'_, HashMap<String, Slot>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn forget(&self) {
+        self.slots().clear();
+    }
+}
+
+impl Postgres {
+    /// The tables that a write to any table of this name concerns. `None`: that is not known now, or it may have side
+    /// effects.
+    pub fn neighborhood(self: &Arc<Self>, name: &str) -> Option<Neighborhood> {
+        let (mut slots, now) = (self.catalog.neighborhoods.slots(), Instant::now());
+        if !slots.contains_key(name) {
+            if slots.len() >= CAPACITY {
+                slots.clear();
+            }
+            slots.insert(name.to_owned(), Slot::default());
+        }
+        let slot = slots.get_mut(name)?;
+        let fresh = slot.loaded.as_ref().filter(|loaded| now - loaded.asked < TTL);
+        if fresh.is_none_or(|loaded| now - loaded.asked > TTL / 2)
+            && slot.loading.is_none_or(|at| now - at > TTL)
+        {
+            slot.loading = Some(now);
+            tasks::spawn("table lookup", self.clone().reload(name.to_owned(), now, slot.loaded.clone()));
+        }
+        fresh?.reach.clone()
+    }
+
+    /// The tables of this name in all schemas, if a write to any of them changes only its own rows. Otherwise there are none.
+    pub async fn plain_tables(self: &Arc<Self>, name: &str) -> Result<Arc<[Arc<Entry>]>, BackendError> {
+        // This also starts the next load in time.
+        self.neighborhood(name);
+        let fresh = {
+            let slots = self.catalog.neighborhoods.slots();
+            let loaded = slots.get(name).and_then(|slot| slot.loaded.as_ref());
+            loaded.filter(|loaded| loaded.asked.elapsed() < TTL).map(|loaded| loaded.entries.clone())
+        };
+        match fresh {
+            Some(entries) => Ok(entries),
+            None => Ok(self.load_neighborhood(name, Instant::now(), None).await?.entries),
+        }
+    }
+
+    /// Whether every relation of this name is a table with a unique key among `columns`, which are in lower case.
+    #[dyn_future]
+    pub async fn has_key_among(&self, name: &str, columns: &[String]) -> Result<bool, BackendError> {
+        const QUERY: &str = "SELECT FROM pg_class c WHERE c.relname = $1::name AND c.relkind NOT IN ('i', 'I', 'c') \
+            HAVING bool_and(c.relkind = 'r' AND NOT c.relhassubclass AND EXISTS ( \
+                SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indpred IS NULL \
+                AND i.indkey::int2[] <@ ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = c.oid AND lower(attname) = ANY ($2))))";
+        let (mut session, _) = self.query_connection().await?;
+        Ok(!session.query(QUERY, &[(&name, Type::TEXT), (&columns, Type::TEXT_ARRAY)]).await?.is_empty())
+    }
+
+    async fn reload(self: Arc<Self>, name: String, asked: Instant, before: Option<Loaded>) {
+        match self.load_neighborhood(&name, asked, before).await {
+            Ok(loaded) => {
+                let mut slots = self.catalog.neighborhoods.slots();
+                if let Some(slot) = slots.get_mut(&name).filter(|slot| slot.loading == Some(asked)) {
+                    *slot = Slot { loaded: Some(loaded), loading: None };
+                }
+            }
+            Err(error) => {
+                tracing::debug!(resource = self.name, table = name, %error, "cannot look up a table")
+            }
+        }
+    }
+
+    #[dyn_future]
+    async fn load_neighborhood(
+        &self,
+        name: &str,
+        asked: Instant,
+        before: Option<Loaded>,
+    ) -> Result<Loaded, BackendError> {
+        let mut versions = Vec::new();
+        {
+            let (mut session, _) = self.query_connection().await?;
+            for row in session.recurring_query(RELATIONS, &[(&name, Type::TEXT)]).await? {
+                let oid = session.finish(row.try_get(0))?;
+                versions.push((oid, session.schema_version(oid).await?));
+            }
+        }
+        let same = |before: &Loaded| {
+            before.versions.as_ref() == Some(&versions) && before.described.elapsed() < CONFIRMED_FOR
+        };
+        if let Some(before) = before.filter(same) {
+            return Ok(Loaded { asked, ..before });
+        }
+        let (mut names, mut plain, mut exact) =
+            (BTreeSet::new(), (1..=MAX_RELATIONS).contains(&versions.len()), true);
+        let mut entries = Vec::new();
+        for (oid, version) in &versions {
+            if !plain {
+                break;
+            }
+            let entry = self.entry(*oid).await?;
+            exact &= entry.as_ref().is_some_and(|entry| entry.confirmed.is_at(*version));
+            let own = |name: &str| ["atone.", "pg_catalog."].iter().any(|schema| name.starts_with(schema));
+            match entry.filter(|entry| entry.postgres.self_contained && !own(&entry.name)) {
+                Some(entry) if exact || version.is_none() => {
+                    names.extend(entry.neighborhood());
+                    entries.push(entry);
+                }
+                Some(_) | None => plain = false,
+            }
+        }
+        let reach = plain.then(|| names.into_iter().collect());
+        Ok(Loaded {
+            asked,
+            described: asked,
+            versions: exact.then_some(versions),
+            reach,
+            entries: entries.into_iter().filter(|_| plain).collect(),
+        })
+    }
+}

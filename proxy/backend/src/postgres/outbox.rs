@@ -1,0 +1,106 @@
+//! The outbox and barrier tables on PostgreSQL.
+
+use super::{Postgres, Publications};
+use crate::{BackendError, own_tables::Syntax};
+use std::{sync::Arc, time::Duration};
+use tokio_postgres::SimpleQueryMessage;
+
+/// A dead host never replies.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) const SYNTAX: Syntax = Syntax {
+    now: "(EXTRACT(epoch FROM pg_catalog.statement_timestamp()) * 1000000)::pg_catalog.int8",
+    // Without COLLATE, the text has the collation of the encoding's name, which no index serves.
+    hex: ("pg_catalog.convert_from(pg_catalog.decode('", "', 'hex'), 'UTF8') COLLATE pg_catalog.\"default\""),
+    insert: ("INSERT INTO", " ON CONFLICT DO NOTHING RETURNING 1"),
+    delete_barriers: "DELETE FROM atone.barrier",
+    by_index: "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_sort = off; ",
+    outbox_by: |_| "atone.outbox".to_owned(),
+    delete_from: "DELETE FROM",
+    for_each_key,
+    create_outbox: "CREATE TABLE atone.outbox ( \
+        id varchar(26) PRIMARY KEY, \
+        xid varchar(26) NOT NULL, \
+        target varchar(64) NOT NULL, \
+        message_key varchar(255) NOT NULL, \
+        payload text NOT NULL CHECK (octet_length(payload) <= 1048576), \
+        state varchar(8) NOT NULL, \
+        created_at bigint NOT NULL, \
+        attempts integer NOT NULL DEFAULT 0, \
+        next_at bigint NOT NULL DEFAULT 0, \
+        last_error varchar(255) NOT NULL DEFAULT '', \
+            traceparent varchar(55) NOT NULL DEFAULT ''); \
+        CREATE INDEX ON atone.outbox (state, target, created_at); \
+        CREATE INDEX ON atone.outbox (target, message_key, created_at); \
+        CREATE INDEX ON atone.outbox (xid); \
+        REVOKE ALL ON atone.outbox FROM PUBLIC; \
+        GRANT INSERT (id, xid, target, message_key, payload, state, created_at, next_at, traceparent) \
+            ON atone.outbox TO PUBLIC",
+    create_enlisted: "CREATE TABLE atone.enlisted (name text PRIMARY KEY, used_at timestamptz NOT NULL); \
+        REVOKE ALL ON atone.enlisted FROM PUBLIC",
+    create_progress: "CREATE TABLE atone.progress (one int PRIMARY KEY, time_ms bigint NOT NULL); \
+        REVOKE ALL ON atone.progress FROM PUBLIC",
+    advance_progress: "ON CONFLICT (one) DO UPDATE SET time_ms = greatest(progress.time_ms, {time})",
+    renew_enlisted: "ON CONFLICT (name) DO UPDATE SET used_at = now()",
+    create_barrier: "CREATE TABLE atone.barrier (token varchar(128) PRIMARY KEY, created_at bigint NOT NULL); \
+        CREATE INDEX ON atone.barrier (created_at); \
+        REVOKE ALL ON atone.barrier FROM PUBLIC; \
+        GRANT INSERT (token, created_at) ON atone.barrier TO PUBLIC",
+};
+
+/// From version 1 to 2. Publishers queue behind it, so it does not wait long.
+const MIGRATION: &str = "SET LOCAL lock_timeout = '200ms'; \
+    ALTER TABLE atone.outbox ADD traceparent varchar(55) NOT NULL DEFAULT ''; \
+    GRANT INSERT (next_at, traceparent) ON atone.outbox TO PUBLIC";
+
+fn for_each_key(query: &str, keys: &[(String, usize)]) -> String {
+    let values = Vec::from_iter(keys.iter().map(|(key, limit)| format!("({key}, {limit})"))).join(",");
+    let query = query.replace("{key}", "lane.key").replace("{limit}", "lane.size");
+    format!("SELECT found.* FROM (VALUES {values}) lane (key, size), LATERAL ({query}) found")
+}
+
+impl Postgres {
+    pub(crate) async fn migrate_outbox(&self, allow_publication: bool) -> Result<(), BackendError> {
+        self.change_schema(MIGRATION, allow_publication).await
+    }
+
+    async fn simple(
+        &self,
+        server: Option<&str>,
+        sql: &str,
+    ) -> Result<(Vec<SimpleQueryMessage>, Arc<str>), BackendError> {
+        let (mut session, primary) = self.query_connection().await?;
+        BackendError::require_server(&self.name, server, &primary)?;
+        let answer = tokio::time::timeout(TIMEOUT, session.ask().simple_query(sql)).await;
+        let answer = answer.map_err(|_| BackendError::Timeout(self.name.clone()))?;
+        Ok((session.finish(answer)?, primary))
+    }
+
+    pub(crate) async fn select_text(&self, sql: &str) -> Result<(Vec<Vec<String>>, Arc<str>), BackendError> {
+        let (messages, primary) = self.simple(None, sql).await?;
+        let rows = messages.iter().filter_map(|message| match message {
+            SimpleQueryMessage::Row(row) => {
+                Some((0..row.len()).map(|at| row.get(at).unwrap_or_default().to_owned()).collect())
+            }
+            _ => None,
+        });
+        Ok((rows.collect(), primary))
+    }
+
+    pub(crate) async fn change(&self, server: Option<&str>, sql: &str) -> Result<u64, BackendError> {
+        match self.simple(server, sql).await?.0.last() {
+            Some(SimpleQueryMessage::CommandComplete(rows)) => Ok(*rows),
+            _ => Ok(0),
+        }
+    }
+
+    /// Adds a table or a column to the schema `atone`, unless that would stop a subscriber.
+    pub(crate) async fn change_schema(&self, sql: &str, allow_publication: bool) -> Result<(), BackendError> {
+        let client = self.connector.get().connect().await?;
+        Publications::read(&client, &self.name)
+            .await?
+            .before_new_table()
+            .check(&self.name, allow_publication)?;
+        client.batch_execute(sql).await.map_err(|error| BackendError::database(&self.name, error))
+    }
+}

@@ -1,0 +1,389 @@
+//! Decides who may run a statement on a table: the service account, the table's owner, or nobody.
+//!
+//! A statement runs code that the owner controls: the functions of CHECK constraints, indexes, generated columns,
+//! partition keys, domains and casts, and the triggers that a cascade fires. Even a SELECT does, because the planner
+//! evaluates constant calls in index expressions. Such code must not get the service account's privileges.
+
+use super::{BackendError, Entry, Postgres, batch::Request, pool::Session, runner::Runner};
+use crate::catalog::expressions::Dependence;
+use crate::finding::Finding;
+use atone_proxy_io::config::OwnerPolicy;
+use atone_undo_log::postgres::quote;
+use std::sync::LazyLock;
+use tokio_postgres::{Client, Error, Row, Statement, types::Type};
+
+/// A condition on `pg_proc p`: the function may run arbitrary SQL or have side effects. Only compiled immutable
+/// functions and the built-in date and time functions certainly do not. `query_to_xml` is built in too.
+macro_rules! is_code {
+    () => {
+        "NOT ((p.oid < 16384 OR p.prolang IN (12, 13)) AND (p.provolatile = 'i' OR p.provolatile = 's' AND p.oid < 16384 \
+            AND p.proname ~ '^(now$|date|time|extract|age$|to_char|to_date|to_timestamp|overlaps|statement_time|transaction_time)'))"
+    };
+}
+
+/// The functions in the stored expression `x`. `pg_depend` omits built-in ones.
+macro_rules! functions_in_x {
+    () => {
+        "regexp_matches(x, 'funcid ([0-9]+)', 'g') m JOIN pg_proc p ON p.oid = m[1]::oid"
+    };
+}
+
+/// The types that the type `y` is made of, or that its constraints use.
+macro_rules! parts_of_y {
+    () => {
+        "SELECT y.typbasetype UNION ALL SELECT y.typelem \
+        UNION ALL SELECT unnest(ARRAY[r.rngsubtype, r.rngtypid]) FROM pg_range r WHERE y.oid IN (r.rngtypid, r.rngmultitypid) \
+        UNION ALL SELECT a.atttypid FROM pg_attribute a WHERE a.attrelid = y.typrelid AND a.attnum > 0 \
+        UNION ALL SELECT m[1]::oid FROM pg_constraint k, regexp_matches(k.conbin::text, 'typ(?:e|eid|id) ([0-9]+)', 'g') m \
+            WHERE k.contypid = y.oid"
+    };
+}
+
+/// A condition on the type `y`: receiving a value of it runs code.
+macro_rules! y_has_code {
+    () => {
+        concat!(
+            "(EXISTS (SELECT FROM pg_constraint k CROSS JOIN LATERAL (SELECT k.conbin::text) e(x), ",
+            functions_in_x!(),
+            " WHERE k.contypid = y.oid AND ",
+            is_code!(),
+            "))"
+        )
+    };
+}
+
+/// A condition on `pg_class t`: it has no place for code, apart from defaults and triggers. This costs far less than [`QUERY`].
+macro_rules! t_is_simple {
+    () => {
+        "(t.relkind = 'r' AND NOT t.relhassubclass AND NOT t.relispartition AND t.relchecks = 0 AND NOT EXISTS ( \
+            SELECT FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND (atttypid >= 16384 OR attgenerated <> '') \
+            UNION ALL SELECT FROM pg_index WHERE indrelid = t.oid AND (indexprs IS NOT NULL OR indpred IS NOT NULL) \
+            UNION ALL SELECT FROM pg_statistic_ext WHERE stxrelid = t.oid))"
+    };
+}
+pub(super) use {functions_in_x, is_code, parts_of_y, t_is_simple, y_has_code};
+
+/// A condition on `pg_roles r`: the role can get the service account's privileges anyway.
+macro_rules! is_privileged {
+    () => {
+        "(r.rolsuper OR pg_has_role(r.oid, current_user, 'MEMBER'))"
+    };
+}
+
+/// For the table `$1`: its owner, whether that role is privileged, whether the service account can run a function as
+/// that role, the unprivileged roles whose code a statement may run, the service account, whether it may write the table,
+/// whether there is any code, and whether an expression may read the time or a setting.
+///
+/// The server runs a cascade and its BEFORE triggers as the child's owner, but its AFTER triggers as the caller. The
+/// undo of a table with triggers suppresses its cascades too.
+///
+/// The planner expects ten rows from `unnest(ARRAY(…))`. Without it, the estimates of the recursions reach millions,
+/// and every execution clears hash tables for them.
+pub(super) const QUERY: &str = concat!(
+    "WITH RECURSIVE tree(oid) AS (SELECT to_regclass($1)::oid \
+        UNION SELECT i.inhrelid FROM tree t JOIN pg_inherits i ON i.inhparent = t.oid), \
+    family(oid) AS (SELECT oid FROM tree UNION SELECT pg_partition_ancestors(to_regclass($1))::oid), \
+    cascades(oid, child) AS (SELECT oid, false FROM unnest(ARRAY(TABLE tree)) oid WHERE NOT EXISTS (SELECT FROM pg_trigger g \
+            WHERE g.tgrelid = to_regclass($1) AND NOT g.tgisinternal AND g.tgenabled = 'O') \
+        UNION SELECT n.oid, true FROM cascades c CROSS JOIN LATERAL (SELECT f.conrelid FROM pg_trigger g \
+            JOIN pg_constraint f ON f.oid = g.tgconstraint WHERE g.tgrelid = c.oid AND f.confrelid = c.oid \
+            AND (f.confdeltype IN ('c', 'n', 'd') OR f.confupdtype IN ('c', 'n', 'd')) \
+            UNION ALL SELECT i.inhrelid FROM pg_inherits i WHERE i.inhparent = c.oid AND c.child) n(oid)), \
+    expressions(x) AS (SELECT e.x FROM family t CROSS JOIN LATERAL ( \
+        SELECT conbin::text FROM pg_constraint WHERE conrelid = t.oid \
+        UNION ALL SELECT concat(indexprs, indpred) FROM pg_index WHERE indrelid = t.oid \
+        UNION ALL SELECT d.adbin::text FROM pg_attrdef d JOIN pg_attribute a ON a.attrelid = d.adrelid AND a.attnum = d.adnum \
+            WHERE d.adrelid = t.oid AND a.attgenerated <> '' \
+        UNION ALL SELECT stxexprs::text FROM pg_statistic_ext WHERE stxrelid = t.oid \
+        UNION ALL SELECT partexprs::text FROM pg_partitioned_table WHERE partrelid = t.oid) e(x) WHERE e.x <> ''), \
+    types(oid) AS (SELECT unnest(ARRAY(SELECT oid FROM (SELECT atttypid FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 \
+            UNION ALL SELECT m[1]::oid FROM expressions, regexp_matches(x, 'typ(?:e|eid|id) ([0-9]+)', 'g') m) used(oid) \
+            WHERE oid >= 16384)) \
+        UNION SELECT unnest(ARRAY(SELECT part.oid FROM pg_type y CROSS JOIN LATERAL (",
+    parts_of_y!(),
+    ") part(oid) WHERE y.oid = t.oid AND part.oid >= 16384)) FROM types t), \
+    with_code(oid) AS (SELECT oid FROM family WHERE EXISTS (SELECT FROM expressions, ",
+    functions_in_x!(),
+    " WHERE ",
+    is_code!(),
+    ") OR EXISTS (SELECT FROM pg_type y WHERE y.oid = ANY (ARRAY(TABLE types)) AND (",
+    y_has_code!(),
+    " OR EXISTS (SELECT FROM pg_proc p WHERE p.oid = ANY (ARRAY(SELECT castfunc FROM pg_cast WHERE castsource = y.oid \
+            UNION ALL SELECT rngsubdiff::oid FROM pg_range WHERE rngtypid = y.oid)) AND ",
+    is_code!(),
+    "))) OR (SELECT relkind NOT IN ('r', 'p') FROM pg_class WHERE oid = to_regclass($1)) \
+        UNION ALL SELECT c.oid FROM cascades c WHERE c.child AND EXISTS (SELECT FROM pg_trigger g \
+            WHERE g.tgrelid = c.oid AND NOT g.tgisinternal AND g.tgenabled <> 'D' AND g.tgtype & 2 = 0)) \
+    SELECT r.rolname::text, ",
+    is_privileged!(),
+    ", current_setting('is_superuser')::bool OR has_database_privilege(current_database(), 'TEMP') \
+        AND has_database_privilege(r.oid, current_database(), 'TEMP') AND pg_has_role(r.oid, \
+        CASE WHEN current_setting('server_version_num')::int4 < 160000 THEN 'MEMBER' ELSE 'SET' END), \
+    ARRAY(SELECT DISTINCT r.rolname::text FROM pg_class o JOIN pg_roles r ON r.oid = o.relowner \
+        WHERE o.oid = ANY (ARRAY(TABLE with_code)) AND NOT ",
+    is_privileged!(),
+    " ORDER BY 1), current_user::text, \
+    has_table_privilege(c.oid, 'INSERT') AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE'), \
+    EXISTS (TABLE with_code), EXISTS (SELECT FROM (TABLE expressions \
+            UNION ALL SELECT conbin::text FROM pg_constraint WHERE contypid = ANY (ARRAY(TABLE types))) e(x) \
+        WHERE x ~ 'SQLVALUEFUNCTION|COERCEVIAIO|ROWCOMPARE' OR EXISTS (SELECT FROM ",
+    functions_in_x!(),
+    " WHERE p.provolatile <> 'i')) FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner WHERE c.oid = to_regclass($1)"
+);
+
+/// Those of the columns `$2` of the table `$1` whose defaults or types may run code.
+const DEFAULTS: &str = concat!(
+    "SELECT FROM pg_attribute a JOIN pg_type y ON y.oid = a.atttypid \
+    LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum CROSS JOIN LATERAL (SELECT d.adbin::text) e(x) \
+    WHERE a.attrelid = to_regclass($1) AND a.attname::text = ANY ($2) AND (y.oid >= 16384 AND y.typtype <> 'e' \
+    OR x ~ 'COERCETODOMAIN|COERCEVIAIO|JSON|MINMAX|ROWCOMPARE' OR EXISTS (SELECT FROM ",
+    functions_in_x!(),
+    " WHERE p.oid <> 'gen_random_uuid()'::regprocedure AND ",
+    is_code!(),
+    "))"
+);
+
+/// The tables that `doctor` examines: those in the schemas `$1`, or all if that is empty.
+const TABLES: &str = "SELECT format('%I.%I', n.nspname, c.relname) FROM pg_class c \
+    JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' \
+    AND NOT c.relispartition AND c.oid >= 16384 AND (cardinality($1) = 0 OR n.nspname::text = ANY ($1)) ORDER BY 1";
+
+/// Who runs the statements on a table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum RunAs {
+    /// The service account, whatever code the owner adds.
+    Trusted,
+    /// The service account, as long as there is no code. Holds the owner, if the service account can act as it.
+    NoCode(Option<String>),
+    /// This role, the owner.
+    Owner(String),
+    /// Nobody, for this reason.
+    Refused(String),
+}
+
+impl RunAs {
+    /// Reads the result of [`QUERY`].
+    fn read(row: Option<&Row>, policy: &OwnerPolicy) -> Result<Self, Error> {
+        // The table is gone, so its statement fails.
+        let Some(row) = row else { return Ok(Self::NoCode(None)) };
+        let (owner, privileged, reachable): (String, bool, bool) =
+            (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
+        let (mut authors, service): (Vec<String>, &str) = (row.try_get(3)?, row.try_get(4)?);
+        if !row.try_get::<_, bool>(5)? {
+            let (owner, service) = (quote(&owner), quote(service));
+            return Ok(Self::Refused(format!(
+                "the service account may not write it. Run GRANT pg_write_all_data TO {service}, or GRANT {owner} TO {service}"
+            )));
+        }
+        authors.retain(|role| !policy.trusted.contains(role));
+        Ok(match authors.iter().find(|role| **role != owner) {
+            None if privileged || policy.trusted.contains(&owner) => Self::Trusted,
+            None if authors.is_empty() && !policy.always_run_as_owner => {
+                Self::NoCode(reachable.then_some(owner))
+            }
+            None if reachable => Self::Owner(owner),
+            None => Self::Refused(format!(
+                "its constraints, indexes, types, defaults or cascades can run code of its owner {owner}, which must not get the service \
+                 account's privileges. Run GRANT {} TO {} (both roles need TEMPORARY on the database), or add {owner} to \
+                 trusted_owners",
+                quote(&owner),
+                quote(service)
+            )),
+            Some(other) => Self::Refused(format!(
+                "a partition or cascading child runs code of {other}, which must not get the privileges of {owner}. Give \
+                 both tables the same owner, or add {other} to trusted_owners"
+            )),
+        })
+    }
+
+    /// The role to run a statement on `table` as. None stands for the service account.
+    pub fn role(self, table: &str) -> Result<Option<String>, BackendError> {
+        match self {
+            Self::Trusted | Self::NoCode(_) => Ok(None),
+            Self::Owner(owner) => Ok(Some(owner)),
+            Self::Refused(why) => Err(BackendError::OwnerCode(table.to_owned(), why)),
+        }
+    }
+}
+
+/// A statement that aborts the transaction unless the service account may still run statements on this locked table.
+/// Those must not cascade.
+pub(super) fn assert_service<'a>(entry: &Entry, table: &'a String, policy: &'a OwnerPolicy) -> Request<'a> {
+    static SQL: LazyLock<String> = LazyLock::new(|| {
+        format!(
+            "SELECT 1 / (authors <@ $2 AND (NOT $3 OR privileged OR owner = ANY ($2)))::int4 \
+            FROM ({QUERY}) q (owner, privileged, reachable, authors)"
+        )
+    });
+    if entry.postgres.is_simple && !policy.always_run_as_owner {
+        let sql =
+            concat!("SELECT 1 / ", t_is_simple!(), "::int4 FROM pg_class t WHERE t.oid = to_regclass($1)");
+        return Request::new(sql, vec![(table, Type::TEXT)]);
+    }
+    Request::new(
+        &*SQL,
+        vec![
+            (table, Type::TEXT),
+            (&policy.trusted, Type::TEXT_ARRAY),
+            (&policy.always_run_as_owner, Type::BOOL),
+        ],
+    )
+}
+
+/// A table's name in SQL.
+pub(super) fn qualified(schema: &str, name: &str) -> String {
+    format!("{}.{}", quote(schema), quote(name))
+}
+
+impl Session {
+    /// Whether an INSERT that omits these columns may run code.
+    pub async fn defaults_have_code(&mut self, table: &str, columns: &[&str]) -> Result<bool, BackendError> {
+        Ok(!self.query(DEFAULTS, &[(&table, Type::TEXT), (&columns, Type::TEXT_ARRAY)]).await?.is_empty())
+    }
+
+    /// Who runs the statements on a table, as of now.
+    pub async fn run_as(&mut self, table: &str, policy: &OwnerPolicy) -> Result<RunAs, BackendError> {
+        Ok(self.run_as_after("", table, policy).await?.0)
+    }
+
+    /// Like [`Self::run_as`], after a statement that locks the table. The lock keeps the answer true. Also returns what
+    /// the table's expressions depend on.
+    pub async fn run_as_after(
+        &mut self,
+        lock: &str,
+        table: &str,
+        policy: &OwnerPolicy,
+    ) -> Result<(RunAs, Dependence), BackendError> {
+        let client = self.ask();
+        let found = async {
+            let (statement, params) = (client.owner_query().await?, [&table as _]);
+            let (locked, row) =
+                tokio::join!(client.batch_execute(lock), client.query_opt(statement, &params));
+            let row = locked.and(row)?;
+            let dependence = match &row {
+                Some(row) if row.try_get(6)? => Dependence::Code,
+                Some(row) if row.try_get(7)? => Dependence::Session,
+                Some(_) | None => Dependence::Row,
+            };
+            Ok((RunAs::read(row.as_ref(), policy)?, dependence))
+        };
+        let found = Box::pin(found).await;
+        self.finish(found)
+    }
+}
+
+impl Postgres {
+    /// A connection for reading one table, and the role to read it as. [`Session::end_reading`] must follow.
+    pub(super) async fn reader(
+        &self,
+        entry: &Entry,
+        table: (&str, &str),
+    ) -> Result<(Session, Runner), BackendError> {
+        let (mut session, _) = self.query_connection().await?;
+        let runner = session.begin_reading(entry, table, &self.owners).await?;
+        Ok((session, runner))
+    }
+}
+
+impl Session {
+    /// The role to read a table as. [`Self::end_reading`] must follow.
+    pub(super) async fn begin_reading(
+        &mut self,
+        entry: &Entry,
+        (schema, table): (&str, &str),
+        policy: &OwnerPolicy,
+    ) -> Result<Runner, BackendError> {
+        if entry.postgres.needs_no_runner() {
+            return Ok(Runner::default());
+        }
+        // The entry may be a second old, so the table is examined again.
+        let name = qualified(schema, table);
+        if !self.in_transaction() {
+            self.begin("").await?;
+        }
+        let lock = format!("LOCK TABLE {name} IN ACCESS SHARE MODE");
+        self.runner_after(&lock, &name, &entry.name, policy).await
+    }
+
+    /// Marks a table as one that cannot be captured, if its undo would need code that nobody may run.
+    pub(super) async fn check_owner(
+        &mut self,
+        entry: &mut Entry,
+        policy: &OwnerPolicy,
+    ) -> Result<(), BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(()) };
+        let (run_as, dependence) =
+            self.run_as_after("", &qualified(&table.schema, &table.name), policy).await?;
+        entry.postgres.dependence = dependence;
+        entry.postgres.trusted = run_as == RunAs::Trusted;
+        entry.postgres.runs_as_service = matches!(run_as, RunAs::Trusted | RunAs::NoCode(_));
+        let mut refusal = match run_as {
+            RunAs::Trusted | RunAs::NoCode(_) => None,
+            RunAs::Owner(owner)
+                if entry.postgres.row_security.is_some_and(|security| security.binds_owner) =>
+            {
+                Some(format!(
+                    "its undo runs as its owner {owner}, from whom its policies would hide rows. Add {owner} to trusted_owners"
+                ))
+            }
+            RunAs::Owner(owner) => {
+                let types: Vec<u32> = layout
+                    .fields
+                    .iter()
+                    .filter(|field| field.column.is_some())
+                    .map(|field| field.kind)
+                    .collect();
+                self.parameter_types(&types).await?.into_iter().find_map(Result::err).map(|name| {
+                    format!("its type {name} contains a domain that runs code of {owner}. Add {owner} to trusted_owners")
+                })
+            }
+            RunAs::Refused(why) => Some(why),
+        };
+        // The undo also reads cascading children, and every related table if it suppresses triggers.
+        let keys = entry.suppressible_foreign_keys.iter().filter(|_| entry.postgres.has_triggers);
+        let children =
+            entry.cascades.iter().chain(keys.clone().flat_map(|keys| &keys.children)).map(|key| &key.child);
+        for (schema, name) in children.chain(keys.flat_map(|keys| &keys.parents).map(|key| &key.table)) {
+            if refusal.is_none()
+                && let RunAs::Refused(why) = self.run_as(&qualified(schema, name), policy).await?
+            {
+                refusal = Some(format!("its undo reads {schema}.{name}, and {why}"));
+            }
+        }
+        if let Some(why) = refusal {
+            (entry.table, entry.postgres.layout) = (Err(why), None);
+        }
+        Ok(())
+    }
+}
+
+/// The `doctor` check: one warning per table that is refused because of its owner's code.
+pub(super) async fn examine(
+    client: &Client,
+    name: &str,
+    account: &atone_proxy_io::config::Account,
+) -> Result<Vec<Finding>, Error> {
+    let policy = &account.owners;
+    let statement: Statement = client.prepare_typed(QUERY, &[Type::TEXT]).await?;
+    let (mut refused, mut can_race) = (Vec::new(), false);
+    for table in client.query_typed(TABLES, &[(&account.schemas.0, Type::TEXT_ARRAY)]).await? {
+        let table: &str = table.try_get(0)?;
+        let run_as = RunAs::read(client.query_opt(&statement, &[&table]).await?.as_ref(), policy)?;
+        can_race |= matches!(run_as, RunAs::NoCode(_));
+        if let RunAs::Refused(why) = run_as {
+            let warning = format!("table {table} cannot be written in a global transaction: {why}");
+            refused.push(Finding::unless(name, false, "", &warning));
+        }
+    }
+    if refused.is_empty() {
+        refused.push(Finding::of(name, Ok(()), "no table is refused because of its owner's code"));
+    }
+    refused.push(Finding::unless(
+        name,
+        !can_race,
+        "no table's owner can add code that runs as the service account",
+        "a table's owner could add code during an undo, which would run as the service account. Set \
+         always_run_as_owner = true, or list the owners in trusted_owners",
+    ));
+    Ok(refused)
+}

@@ -1,0 +1,85 @@
+//! The probe of a PostgreSQL server, which decides whether it is the primary.
+
+use super::{BackendError, Cause, Pools, Postgres, Primary, Server, requirements, schema};
+use crate::PrimaryInfo;
+use atone_protocol::Lineage;
+use std::sync::Arc;
+use tokio_postgres::Client;
+
+impl Server for Postgres {
+    type Pools = Pools;
+
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn primary(&self) -> &Primary<Pools> {
+        &self.primary
+    }
+
+    async fn probe_server(&self, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
+        let client = self.connector.get().connect().await?;
+        let identity = match self.identity_query.identify(&client).await {
+            Ok(identity) => identity,
+            Err(error) => match error.as_db_error() {
+                Some(error) => {
+                    let what = format!("the server type has changed since the proxy started ({error})");
+                    return Ok(PrimaryInfo { primary: "unknown".into(), alias: None, refused: Some(what) });
+                }
+                None => return Err(BackendError::database(&self.name, error)),
+            },
+        };
+        let known = identity.name == before.primary && before.refused.is_none();
+        let checked =
+            if known || self.read_only { Ok(()) } else { check(&client, &self.name, self.lineage).await };
+        let refused = match checked {
+            Ok(()) => None,
+            Err(BackendError::Misconfigured { what, .. }) => Some(what),
+            Err(BackendError::Database { source: Cause::Postgres(error), .. })
+                if error.as_db_error().is_some() =>
+            {
+                Some(Cause::Postgres(error).to_string())
+            }
+            Err(
+                error @ (BackendError::Database { .. }
+                | BackendError::Uncomputed(..)
+                | BackendError::OwnerCode(..)),
+            ) => return Err(error),
+            Err(error @ (BackendError::Timeout(_) | BackendError::ServerChanged(_))) => {
+                Some(error.to_string())
+            }
+        };
+        if refused.is_none() && !self.read_only {
+            identity.pin(&client, &self.name).await;
+        }
+        Ok(PrimaryInfo { primary: identity.name, alias: Some(identity.current), refused })
+    }
+
+    async fn is_still_primary(&self, known: &PrimaryInfo) -> bool {
+        // A server cannot become a standby without a restart, which would end the connection.
+        let check = async { self.primary.connections().queries.get().await?.run("SELECT 1").await };
+        known.refused.is_none()
+            && matches!(tokio::time::timeout(super::CONNECT_TIMEOUT, check).await, Ok(Ok(())))
+    }
+
+    fn pools(&self, primary: &Arc<str>) -> Pools {
+        Pools::new(&self.name, &self.connector.get(), *self.limits.get(), (self.identity_query, primary))
+    }
+
+    async fn disconnect(pools: Pools) {
+        pools.transactions.close();
+        pools.queries.close();
+        pools.holds.close();
+        pools.finishers.close();
+    }
+
+    fn forget(&self) {
+        self.catalog.forget();
+    }
+}
+
+/// A server that appeared after startup must be a copy of the original.
+async fn check(client: &Client, name: &str, lineage: Lineage) -> Result<(), BackendError> {
+    requirements::check(client, name).await?;
+    schema::check_replacement(client, name, lineage).await
+}

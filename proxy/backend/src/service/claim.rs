@@ -1,0 +1,126 @@
+//! The lock that allows only one embedded coordinator per database.
+//!
+//! An embedded coordinator is known only to its own proxy. A second proxy with its own coordinator would not
+//! see the first one's global locks, and nothing would report that. So each such proxy holds a named lock in
+//! the database server for as long as it runs.
+
+use super::{Backend, Side};
+use crate::BackendError;
+use atone_protocol::dyn_future;
+use mysql_async::{Conn, prelude::Queryable};
+use std::{sync::Arc, time::Duration};
+use tokio_postgres::Client;
+
+/// How long to wait for the lock. A proxy that was just killed, or is shutting down, may still hold it.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between checks that the lock is still held.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between attempts while the lock is not held.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Failed attempts that are not logged. After a reload, this proxy's old connection may hold the lock for a
+/// while.
+const SILENT_RETRIES: u32 = 60;
+
+/// A connection outside the pools. It holds the lock, or sends the heartbeats of a dormant database, or both.
+pub enum Dedicated {
+    MySql(Box<Conn>),
+    Postgres(Client),
+}
+
+impl Dedicated {
+    /// Runs a statement, and returns the number of changed rows.
+    pub(super) async fn change(&mut self, name: &str, sql: &str) -> Result<u64, BackendError> {
+        match self {
+            Self::MySql(conn) => {
+                conn.query_drop(sql).await.map_err(|error| BackendError::database(name, error))?;
+                Ok(conn.affected_rows())
+            }
+            Self::Postgres(client) => {
+                client.execute_typed(sql, &[]).await.map_err(|error| BackendError::database(name, error))
+            }
+        }
+    }
+
+    pub(super) async fn is_alive(&mut self) -> bool {
+        let asked = async {
+            match self {
+                Self::MySql(conn) => conn.ping().await.is_ok(),
+                Self::Postgres(client) => client.simple_query("").await.is_ok(),
+            }
+        };
+        tokio::time::timeout(CHECK_INTERVAL, asked).await.unwrap_or(false)
+    }
+}
+
+impl Backend {
+    /// Takes the lock for the embedded coordinator. Fails if another proxy holds it.
+    #[dyn_future]
+    pub async fn claim(&self) -> Result<(), BackendError> {
+        match self.try_claim(TIMEOUT).await {
+            Ok(Some(claim)) => *self.claim.lock().await = Some(claim),
+            Ok(None) => return Err(BackendError::misconfigured(&self.name, CONFLICT)),
+            // `keep` tries again.
+            Err(error) => {
+                tracing::warn!(resource = self.name, %error, "cannot check whether another proxy serves this database with an embedded coordinator");
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn dedicated_connection(&self) -> Result<Dedicated, BackendError> {
+        Ok(match &self.side {
+            Side::MySql(mysql) => Dedicated::MySql(Box::new(mysql.dedicated_connection().await?)),
+            Side::Postgres(postgres) => Dedicated::Postgres(postgres.dedicated_connection().await?),
+        })
+    }
+
+    async fn try_claim(&self, wait: Duration) -> Result<Option<Dedicated>, BackendError> {
+        Ok(match &self.side {
+            Side::MySql(mysql) => mysql.claim(wait).await?.map(|conn| Dedicated::MySql(Box::new(conn))),
+            Side::Postgres(postgres) => postgres.claim(wait).await?.map(Dedicated::Postgres),
+        })
+    }
+}
+
+const CONFLICT: &str = "another proxy serves it with its own embedded coordinator, so the two would not share global locks. \
+     Set the same coordinators = [\"host:8091\"] in the configuration of both. If the other proxy has \
+     stopped, retry: its lock expires after 15 s";
+
+/// Holds the lock forever, following the primary across failovers.
+#[dyn_future]
+pub async fn keep(backend: Arc<Backend>) {
+    let mut on = backend.primary_info().primary;
+    let mut refused = 0;
+    loop {
+        let is_held = backend.claim.lock().await.is_some();
+        tokio::time::sleep(if is_held { CHECK_INTERVAL } else { RETRY_INTERVAL }).await;
+        // While the database is dormant, its heartbeats check the connection.
+        backend.await_wake().await;
+        let mut claim = backend.claim.lock().await;
+        let primary = backend.primary_info().primary;
+        if let Some(held) = &mut *claim
+            && primary == on
+            && held.is_alive().await
+        {
+            continue;
+        }
+        // Drop the old connection first: it may be to the same server.
+        drop(claim.take());
+        match backend.try_claim(Duration::ZERO).await {
+            Ok(None) => {
+                refused += 1;
+                if refused % SILENT_RETRIES == 0 {
+                    tracing::error!(resource = backend.name(), "{CONFLICT}");
+                }
+            }
+            Ok(new) => {
+                *claim = new;
+                on = primary;
+                refused = 0;
+            }
+            Err(error) => {
+                tracing::debug!(resource = backend.name(), %error, "cannot take the embedded coordinator's lock")
+            }
+        }
+    }
+}
