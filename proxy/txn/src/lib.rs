@@ -1,8 +1,12 @@
 //! The rules of transactions that the sessions of both dialects share.
 //!
-//! | Module | Job |
+//! | Modules | Job |
 //! |---|---|
-//! | `txn`, whose items are at this crate's root | Binding, control operations, write set, phase one, client errors |
+//! | [`read_dependencies`] | The dependencies of plain reads on undecided rows |
+//! | [`control`], [`tag`], `messaging`, `binding` | Control operations, and a session's part in a global transaction |
+//! | `phase_one`, [`xa`], `undo_record`, `locks` | The local commit of a branch |
+//! | `branch` | The write set of a local transaction |
+//! | `error` | The errors that clients see |
 //! | [`resource`] | One database as sessions see it |
 //! | [`isolation`] | Lock checks, fences, reservations, undecided rows, the deadlock monitor |
 
@@ -10,9 +14,39 @@
 // The compiler follows nested futures to prove that they are `Send`.
 #![recursion_limit = "256"]
 
+mod announced_owners;
+mod binding;
+mod branch;
+pub mod control;
+mod counted_writes;
+mod counter_updates;
+mod error;
+mod failed_reads;
 pub mod isolation;
+mod locked_images;
+mod locks;
+mod messaging;
+mod open_branch;
+mod outcome;
+mod phase_one;
+mod prepared_writes;
 pub mod read_dependencies;
 pub mod resource;
-mod txn;
+mod retry;
+mod reusable_timer;
+pub mod tag;
+mod undo_record;
+mod untagged;
+mod write_log;
+mod written_rows;
+pub mod xa;
 
-pub use txn::*;
+pub use binding::{Binding, Scope};
+pub use branch::{AfterImages, BRANCH_BYTES, Branch, Change, PostgresBranch, size};
+pub use counted_writes::{LargeObjectWrites, RowVersions};
+pub use error::{ClientError, ErrorKind};
+pub use failed_reads::FailedReads;
+pub use phase_one::{CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, ServerError, UndoRows};
+pub use retry::Retry;
+pub use write_log::{HasShape, WriteLog};
+pub use written_rows::{Constant, WrittenRows};

@@ -5,12 +5,26 @@ use super::{Source, none, sources};
 use std::collections::BTreeMap;
 
 /// The top-level modules of each crate, from the top layer down. Modules in one string share a layer and do not import each other.
+/// Those joined by `+` count as one module.
 const LAYERS: [(&str, &[&str]); 7] = [
     ("tc-server/src", &["bin", "lib", "program", "server", "doctor", "admin configured_targets traces"]),
     ("tc-server/node/src", &["network", "service", "seata", "cluster", "leader", "listener drain"]),
     ("tc-server/management/src", &["security audit", "api tokens config"]),
     ("tc-server/raft/src", &["raft", "metrics", "state clock"]),
-    ("proxy/txn/src", &["read_dependencies", "txn", "resource", "isolation"]),
+    (
+        "proxy/txn/src",
+        &[
+            "read_dependencies",
+            "binding+control+messaging+tag",
+            "open_branch outcome prepared_writes retry xa",
+            "error+phase_one+undo_record+write_log locks",
+            "counter_updates",
+            "branch+locked_images",
+            "announced_owners counted_writes reusable_timer untagged written_rows",
+            "resource",
+            "failed_reads isolation",
+        ],
+    ),
     ("proxy/io/src", &["net metrics activity write_counts", "plan_cache", "wire config ids tasks boxed"]),
     (
         "undo-log/src",
@@ -128,7 +142,9 @@ impl Crate {
     /// The imports between the children of `folder` that do not lead to a lower floor.
     fn upward(&self, folder: &[String], floors: &[Vec<&str>]) -> Vec<String> {
         let child = |path: &[String]| {
-            Some(path.strip_prefix(folder)?.first().map_or("mod", String::as_str).to_owned())
+            let name = path.strip_prefix(folder)?.first().map_or("mod", String::as_str);
+            let joined = floors.iter().flatten().find(|names| names.split('+').any(|one| one == name));
+            Some(joined.map_or(name, |names| names).to_owned())
         };
         let floor = |name: &str| match floors.iter().position(|floor| floor.contains(&name)) {
             None if name == "mod" || name == "lib" => 0,

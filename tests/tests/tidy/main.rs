@@ -194,7 +194,7 @@ fn planted_bugs_are_in_the_named_places_only() {
         "proxy/txn/src/read_dependencies/writers.rs",
         "proxy/backend/src/phase_two/batched.rs",
         "proxy/backend/src/phase_two/xa.rs",
-        "proxy/txn/src/txn/messaging.rs",
+        "proxy/txn/src/messaging.rs",
         "tc-server/node/src/leader/requests/callbacks.rs",
         "tc-server/node/src/leader/requests.rs",
         "tc-server/node/src/leader/requests/stale.rs",

@@ -15,11 +15,11 @@ pub struct AnnouncedOwners {
 }
 
 impl AnnouncedOwners {
-    pub(super) fn new(coordinator: Client) -> Self {
+    pub(crate) fn new(coordinator: Client) -> Self {
         Self { coordinator, ids: VecDeque::new() }
     }
 
-    pub(super) fn announce(&mut self, id: &str) {
+    pub(crate) fn announce(&mut self, id: &str) {
         match self.ids.iter().position(|known| known == id) {
             Some(at) => drop(self.ids.remove(at)),
             None => self.coordinator.announce_owner(id),

@@ -9,7 +9,7 @@ use atone_proxy_io::{activity::Activity, tasks, write_counts::Counted};
 use atone_undo_log::shape::Shape;
 use std::sync::Arc;
 
-pub(super) fn count_untagged(resource: &Arc<Resource>, activity: &Activity, shape: &Arc<Shape>) {
+pub(crate) fn count_untagged(resource: &Arc<Resource>, activity: &Activity, shape: &Arc<Shape>) {
     let counts = resource.backend.write_counts();
     match resource.enlistment.has(&shape.table).or_else(|| counts.was_enlisted(&shape.table)) {
         Some(true) => count(resource, &activity.account(), shape),

@@ -1,6 +1,6 @@
 //! Maps a commit error to its `outcome` metric label.
 
-use super::phase_one::CommitError;
+use crate::phase_one::CommitError;
 use atone_protocol::{CallError, Refusal, TxStatus};
 use atone_proxy_io::metrics::database::BranchOutcome;
 

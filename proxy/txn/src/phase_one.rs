@@ -3,12 +3,12 @@
 //! The order must hold: after images, Register applied, undo record in the same local transaction, COMMIT,
 //! branch report. The first two steps run concurrently if all lock keys are known in advance.
 
-use super::{AfterImages, WriteLog, branch::Branch, undo_record::record};
 use crate::isolation::undecided::UndecidedRows;
 use crate::isolation::{
     lock_check::{CheckError, LockRequest},
     locks::Locks,
 };
+use crate::{AfterImages, WriteLog, branch::Branch, undo_record::record};
 use atone_protocol::{
     BranchId, CallError, Client, Refusal, Register, TxStatus, UndoKey, Xid, failpoint,
     undecided::{BranchChanges, TableColumns},
@@ -282,7 +282,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         Err(error)
     }
 
-    pub(super) fn report_failed(&self, id: BranchId) -> impl Future<Output = ()> + Send + use<'a, L> {
+    pub(crate) fn report_failed(&self, id: BranchId) -> impl Future<Output = ()> + Send + use<'a, L> {
         Box::pin(self.write_log.branch_failed(self.xid, id))
     }
 
@@ -406,7 +406,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
     }
 
     /// Commits or prepares a registered branch, and reports the outcome.
-    pub(super) async fn end(&mut self, undo: UndoRows<'_>) -> Result<CommitOutcome, CommitError> {
+    pub(crate) async fn end(&mut self, undo: UndoRows<'_>) -> Result<CommitOutcome, CommitError> {
         let id = undo.branch;
         failpoint::reach("proxy.before_local_commit").await;
         let begun = Instant::now();
@@ -507,7 +507,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
 }
 
 /// After a refusal nothing is registered. Without a reply the branch may be.
-pub(super) fn refused(error: CallError, registered: &mut bool) -> CommitError {
+pub(crate) fn refused(error: CallError, registered: &mut bool) -> CommitError {
     *registered = matches!(error, CallError::Unavailable(_));
     CommitError::Call(Box::new(error))
 }

@@ -1,17 +1,17 @@
 //! Finds the rows of a branch that got only counter updates. They take counter locks, and their undo subtracts.
 
-use super::branch::{Branch, Change};
+use crate::branch::{Branch, Change};
 use crate::isolation::locks::Locks;
 use atone_protocol::{BranchId, LockKey};
 use atone_undo_log::table::Captured;
 use std::collections::BTreeSet;
 
 /// The index name of the key that marks a table with counter locks.
-pub(super) const COUNTER_MARK: &str = "counter update";
+pub(crate) const COUNTER_MARK: &str = "counter update";
 
 impl Change {
     /// The change's row, if it may be an update that keeps the key.
-    pub(super) fn updated_row(&self) -> Option<&Captured> {
+    pub(crate) fn updated_row(&self) -> Option<&Captured> {
         match self {
             Self::Updated(_, row) | Self::Left { row, gone: false, new: false, .. } => Some(row),
             _ => None,
@@ -50,7 +50,7 @@ impl Branch {
         self.counter_rows = rows;
     }
 
-    pub(super) fn is_counter_row(&self, table: usize, row: &Captured) -> bool {
+    pub(crate) fn is_counter_row(&self, table: usize, row: &Captured) -> bool {
         !self.counter_rows.is_empty() && self.counter_rows.contains(&(table, row.key.bytes.clone()))
     }
 }
@@ -58,7 +58,7 @@ impl Branch {
 impl Locks {
     /// Adds a key of the branch's own to each table with counter locks. The coordinator, and so a `read_committed` read,
     /// knows a table's writers by their exclusive keys.
-    pub(super) fn mark_counter_tables(&mut self, branch: BranchId) {
+    pub(crate) fn mark_counter_tables(&mut self, branch: BranchId) {
         let value = branch.as_u64().to_be_bytes();
         let mark =
             |key: &LockKey| LockKey::new(key.table(), COUNTER_MARK, &value, &format!("branch {branch}"));

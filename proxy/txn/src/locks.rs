@@ -7,13 +7,13 @@
 //! An unchanged reference needs no lock: the row itself is locked, and the database keeps its parent while it
 //! exists.
 
-use super::{
-    AfterImages,
-    branch::{Branch, Change},
-};
 use crate::isolation::{
     locks::{Locks, lock_key},
     reservations::MAX_KEYS,
+};
+use crate::{
+    AfterImages,
+    branch::{Branch, Change},
 };
 use atone_undo_log::table::{Captured, Table};
 use foldhash::fast::RandomState;

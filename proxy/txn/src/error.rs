@@ -2,7 +2,7 @@
 //!
 //! `mysql/error.rs` and `postgres/error.rs` map each [`ErrorKind`] to that protocol's codes.
 
-use super::CommitError;
+use crate::CommitError;
 use crate::isolation::missed_rows::MissError;
 use crate::isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT};
 use atone_protocol::{CallError, LockKey, Refusal, TxStatus, Xid};

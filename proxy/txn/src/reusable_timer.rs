@@ -12,11 +12,11 @@ use tokio::time::{Instant, Sleep, sleep_until};
 ///
 /// A new `Sleep` takes the runtime's timer lock twice: to register, and when it is dropped. Moving a deadline further on takes no lock.
 #[derive(Default)]
-pub(super) struct ReusableTimer(Mutex<Option<Pin<Box<Sleep>>>>);
+pub(crate) struct ReusableTimer(Mutex<Option<Pin<Box<Sleep>>>>);
 
 impl ReusableTimer {
     /// Like `tokio::time::sleep`. Only one wait may run at a time.
-    pub(super) async fn sleep(&self, duration: Duration) {
+    pub(crate) async fn sleep(&self, duration: Duration) {
         let deadline = Instant::now() + duration;
         poll_fn(|context| {
             let mut timer = self.0.lock().unwrap_or_else(PoisonError::into_inner);

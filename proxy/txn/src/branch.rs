@@ -1,7 +1,7 @@
 //! The write set of a local transaction: its changes in order, and its savepoints.
 
-use super::locked_images::LockedImages;
 use crate::isolation::lock_check::LockRequest;
+use crate::locked_images::LockedImages;
 use atone_protocol::BranchId;
 use atone_proxy_backend::{Entry, Version};
 use atone_undo_log::table::{Canonical, Captured, Datum, Table};
@@ -41,7 +41,7 @@ pub struct Branch {
     /// Set once it has writes that are not captured, and so must be prepared: the tables that those may have changed.
     pub xa: Option<LockRequest>,
     /// What an XA branch has written without capture.
-    pub written_rows: super::WrittenRows,
+    pub written_rows: crate::WrittenRows,
     /// MySQL: the indexes of the tables with a write whose rows were found by assuming that the table has no other columns.
     pub assumed_columns: BTreeSet<usize>,
     /// MySQL: the time zone for the undo record. The commit fills this in.
@@ -53,10 +53,10 @@ pub struct Branch {
     pub mysql: MySqlBranch,
     pub postgres: PostgresBranch,
     /// The indexes of the changes that counter updates made.
-    pub(super) counter_changes: BTreeSet<usize>,
+    pub(crate) counter_changes: BTreeSet<usize>,
     /// The rows that got no other change, by table index and canonical key.
-    pub(super) counter_rows: BTreeSet<(usize, Datum)>,
-    pub(super) locked_images: LockedImages,
+    pub(crate) counter_rows: BTreeSet<(usize, Datum)>,
+    pub(crate) locked_images: LockedImages,
     savepoints: Vec<(String, usize)>,
 }
 
@@ -102,9 +102,9 @@ pub struct PostgresBranch {
     /// The values in the statements that may have changed rows without returning them.
     pub mentioned: atone_undo_log::postgres::likely_rows::MentionedValues,
     /// The most row versions that the transaction has created and removed, by OID. The commit fills this in.
-    pub row_versions: BTreeMap<u32, super::RowVersions>,
+    pub row_versions: BTreeMap<u32, crate::RowVersions>,
     /// What the transaction has done to large objects. The commit fills this in.
-    pub large_object_writes: Option<Box<super::LargeObjectWrites>>,
+    pub large_object_writes: Option<Box<crate::LargeObjectWrites>>,
     /// The OIDs of the large objects that it has created, once they have been found.
     pub large_objects: Vec<u32>,
     /// The number of statements that have returned rows.

@@ -1,9 +1,9 @@
 //! The binding of a session, or of its open local transaction, to a global transaction.
 
-use super::announced_owners::AnnouncedOwners;
-use super::reusable_timer::ReusableTimer;
-use super::{ClientError, Retry, WriteLog, open_branch::OpenBranch, tag::Tag};
-use super::{WrittenRows, prepared_writes};
+use crate::announced_owners::AnnouncedOwners;
+use crate::reusable_timer::ReusableTimer;
+use crate::{ClientError, Retry, WriteLog, open_branch::OpenBranch, tag::Tag};
+use crate::{WrittenRows, prepared_writes};
 use crate::{isolation::deadlock, resource::Resource};
 use atone_protocol::{TxStatus, Xid, open_branches::BranchEnd};
 use atone_proxy_backend::{Lane, MAX_SIGNALLED, phase_two::Subscription};
@@ -32,7 +32,7 @@ pub struct Binding {
     /// The binding comes only from a trace. If its transaction commits first, its writes are local ones.
     pub inherited: bool,
     /// The coordinator was not asked whether that transaction has committed already.
-    pub(super) is_presumed_active: bool,
+    pub(crate) is_presumed_active: bool,
     /// The last inherited xid that was found committed.
     committed: Option<Xid>,
     /// The targets and lanes of the messages that the open local transaction has published.
@@ -94,7 +94,7 @@ impl Binding {
     }
 
     /// Has the outbox task woken when the local transaction ends.
-    pub(super) fn note_published(&mut self, target: String, lane: Lane) {
+    pub(crate) fn note_published(&mut self, target: String, lane: Lane) {
         let published = self.published.get_mut().unwrap_or_else(PoisonError::into_inner);
         if published.len() < MAX_SIGNALLED {
             published.push((target, lane));
@@ -151,7 +151,7 @@ impl Binding {
     }
 
     /// Fails if another global transaction has been joined.
-    pub(super) fn check_same(&self, wanted: Xid) -> Result<(), ClientError> {
+    pub(crate) fn check_same(&self, wanted: Xid) -> Result<(), ClientError> {
         let Some(joined) = self.joined().filter(|joined| *joined != wanted) else { return Ok(()) };
         let (who, advice) = match self.is_local() {
             true => ("local transaction", "COMMIT or ROLLBACK"),
@@ -168,12 +168,12 @@ impl Binding {
             Some(Tag { inherited: tag.inherited && self.tag.is_none_or(|earlier| earlier.inherited), ..tag });
     }
 
-    pub(super) fn recorded_tag(&self) -> Option<Tag> {
+    pub(crate) fn recorded_tag(&self) -> Option<Tag> {
         self.tag
     }
 
     /// Whether a transaction is known to have committed.
-    pub(super) async fn has_committed(&mut self, xid: Xid) -> bool {
+    pub(crate) async fn has_committed(&mut self, xid: Xid) -> bool {
         if self.committed != Some(xid)
             && matches!(
                 self.resource.coordinator.status_for_join(xid).await,
@@ -186,7 +186,7 @@ impl Binding {
     }
 
     /// Whether an earlier question has shown that this transaction has committed.
-    pub(super) fn knows_commit_of(&self, xid: Xid) -> bool {
+    pub(crate) fn knows_commit_of(&self, xid: Xid) -> bool {
         self.committed == Some(xid)
     }
 
@@ -212,14 +212,14 @@ impl Binding {
     }
 
     /// Lets the current binding outlast the local transaction.
-    pub(super) fn extend_to_session(&mut self) {
+    pub(crate) fn extend_to_session(&mut self) {
         if let Some(bound) = &mut self.bound {
             (bound.scope, self.inherited) = (Scope::Session, false);
         }
     }
 
     /// Binds the session.
-    pub(super) fn bind(&mut self, xid: Xid, scope: Scope) {
+    pub(crate) fn bind(&mut self, xid: Xid, scope: Scope) {
         (self.tag, self.inherited) = (None, false);
         self.is_presumed_active = false;
         let _registration = self.resource.monitor.enter(self.connection, xid);

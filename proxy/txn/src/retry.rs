@@ -1,7 +1,7 @@
 //! Decides whether an autocommit write runs again, after it has met a global lock that it had not reserved, or missed a row. Its rollback
 //! has freed its rows, so it can then wait for that key as a reservation does.
 
-use super::CommitError;
+use crate::CommitError;
 use crate::isolation::{lock_check::CheckError, locks::Locks, missed_rows::MissError};
 use atone_protocol::{CallError, Refusal, TxStatus};
 use std::time::{Duration, Instant};

@@ -31,7 +31,7 @@ impl Default for FailedReads {
 }
 
 impl FailedReads {
-    pub(super) fn add(&self, xid: Xid, shape: WriteId, values: impl Hash) {
+    pub(crate) fn add(&self, xid: Xid, shape: WriteId, values: impl Hash) {
         let mut all = self.values.lock().unwrap_or_else(PoisonError::into_inner);
         let mut failed = all.remove(&(xid, shape)).map(|(_, failed)| failed).unwrap_or_default();
         // Beyond the limit, one entry that no repetition removes stands for the rest.
@@ -40,7 +40,7 @@ impl FailedReads {
     }
 
     /// Removes the failure that a read repeats, if any. Returns whether that was the last of its shape.
-    pub(super) fn repeat<V: Hash>(&self, xid: Xid, shape: WriteId, values: impl FnOnce() -> V) -> bool {
+    pub(crate) fn repeat<V: Hash>(&self, xid: Xid, shape: WriteId, values: impl FnOnce() -> V) -> bool {
         let mut all = self.values.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(mut failed) = all.get_mut(&(xid, shape)) else { return false };
         failed.remove(&self.hasher.hash_one(values())) && failed.is_empty()

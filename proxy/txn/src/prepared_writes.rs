@@ -1,17 +1,17 @@
 //! What the view knows of the prepared XA branches of a session's own global transaction.
 
-use super::{ClientError, WrittenRows};
 use crate::resource::Resource;
+use crate::{ClientError, WrittenRows};
 use atone_protocol::{Xid, view::Database};
 
 /// Whether a statement of this transaction must be compared with its prepared writes, as far as is known without a request.
-pub(super) fn may_exist(resource: &Resource, xid: Xid) -> bool {
+pub(crate) fn may_exist(resource: &Resource, xid: Xid) -> bool {
     resource.checks_own_writes()
         && resource.undecided.view().read_leased(|view| view.xa_writes(xid).next().is_none()) != Some(true)
 }
 
 /// What the prepared branches of `xid` have written in this database. `None` if that is nothing, or if the check is turned off.
-pub(super) async fn of(resource: &Resource, xid: Xid) -> Result<Option<WrittenRows>, ClientError> {
+pub(crate) async fn of(resource: &Resource, xid: Xid) -> Result<Option<WrittenRows>, ClientError> {
     if !resource.checks_own_writes() {
         return Ok(None);
     }

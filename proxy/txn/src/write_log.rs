@@ -6,8 +6,8 @@
 //!
 //! A plain read with a lock error is reported too, because an application may take that error for an empty result.
 
-use super::{ClientError, ErrorKind, counter_updates::COUNTER_MARK, untagged::count_untagged};
 use crate::resource::Resource;
+use crate::{ClientError, ErrorKind, counter_updates::COUNTER_MARK, untagged::count_untagged};
 use atone_protocol::{
     BranchId, LockKey, Xid,
     activity::truncate,
@@ -106,7 +106,7 @@ fn is_own_row(key: &LockKey, shape: &Shape) -> bool {
 }
 
 impl WriteLog {
-    pub(super) fn new(resource: Arc<Resource>, activity: Arc<Activity>) -> Arc<Self> {
+    pub(crate) fn new(resource: Arc<Resource>, activity: Arc<Activity>) -> Arc<Self> {
         Arc::new(Self { resource, activity, state: Mutex::default() })
     }
 
@@ -256,7 +256,7 @@ impl WriteLog {
     }
 
     /// Whether the current statement has an error that neither the client nor the server has caused.
-    pub(super) fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.state().has_failed
     }
 
@@ -271,7 +271,7 @@ impl WriteLog {
     }
 
     /// Reports a registered branch that will never commit. If the report is lost, the guard insert resolves the branch.
-    pub(super) async fn branch_failed(&self, xid: Xid, branch: BranchId) {
+    pub(crate) async fn branch_failed(&self, xid: Xid, branch: BranchId) {
         let writes = {
             let mut state = self.state();
             state.is_rolled_back = true;

@@ -1,6 +1,6 @@
 //! MySQL: rows that a locking read has locked and read whole. A write of such a row needs no query for its before image.
 
-use super::{Branch, Change};
+use crate::{Branch, Change};
 use atone_undo_log::{mysql::capture::is_named_by, table::Captured};
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ const MAX_KEPT: usize = 64;
 
 /// The latest of those rows, each with its table's index and the number of changes that preceded it.
 #[derive(Debug, Default)]
-pub(super) struct LockedImages(VecDeque<(usize, usize, Captured)>);
+pub(crate) struct LockedImages(VecDeque<(usize, usize, Captured)>);
 
 impl Branch {
     /// Keeps the image of a row that the transaction has just locked exclusively.

@@ -1,6 +1,6 @@
 //! `atone_tcc`, `atone_barrier` and `atone_publish`, for both protocols.
 
-use super::{
+use crate::{
     ClientError, ErrorKind,
     control::{ControlError, ControlSession},
 };
@@ -36,7 +36,7 @@ fn failed(xid: Option<Xid>, error: &CallError) -> ClientError {
 }
 
 /// Registers a TCC branch, and returns the barrier token for its try.
-pub(super) async fn tcc(
+pub(crate) async fn tcc(
     session: &mut impl ControlSession,
     [target, confirm, cancel, payload, headers]: [Option<&str>; 5],
 ) -> Result<String, ClientError> {
@@ -65,7 +65,7 @@ pub(super) async fn tcc(
 }
 
 /// Answers `run` if the local transaction is the first to pass with this token, and otherwise `skip`.
-pub(super) async fn barrier<S: ControlSession>(
+pub(crate) async fn barrier<S: ControlSession>(
     session: &mut S,
     token: Option<&str>,
 ) -> Result<String, ControlError<S::End>> {
@@ -93,7 +93,7 @@ pub(super) async fn barrier<S: ControlSession>(
 }
 
 /// Inserts a message into the outbox, and returns its id.
-pub(super) async fn publish<S: ControlSession>(
+pub(crate) async fn publish<S: ControlSession>(
     session: &mut S,
     [target, key, delay]: [Option<&str>; 3],
     payload: Payload,
@@ -128,11 +128,11 @@ pub(super) async fn publish<S: ControlSession>(
     if is_null && !policy.takes_null {
         return Err(invalid("the payload is NULL, which only a Kafka target takes").into());
     }
-    let xid = super::tag::unless_late(session.binding()).await;
+    let xid = crate::tag::unless_late(session.binding()).await;
     if let Some(xid) = xid {
         if session.in_local_transaction() {
             // Like any write, it makes the local transaction an open branch.
-            super::tag::follow(session, None, super::tag::Access::Enters, false).await?;
+            crate::tag::follow(session, None, crate::tag::Access::Enters, false).await?;
         }
         // The branch keeps the outcome at the coordinator until the outbox has learned it.
         let branch = TargetRequest::Messages {

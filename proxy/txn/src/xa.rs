@@ -3,10 +3,10 @@
 //! The order must hold: lock check, Register applied, a row in the undo table, prepare, branch report. The branch takes
 //! no global locks, because it keeps its row locks until the decision.
 
-use super::{
+use crate::isolation::{interrupt::InterruptGate, lock_check::LockRequest, locks::Locks};
+use crate::{
     Branch, ClientError, CommitError, CommitOutcome, ErrorKind, Local, PhaseOne, UndoRows, phase_one::refused,
 };
-use crate::isolation::{interrupt::InterruptGate, lock_check::LockRequest, locks::Locks};
 use atone_protocol::{Xid, failpoint, targets::TargetRequest};
 use atone_proxy_backend::{Backend, Blocker};
 use std::{
@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl CommitError {
     /// Whether the writes cannot be captured, although the local transaction is still usable.
-    pub(super) fn is_uncapturable(&self) -> bool {
+    pub(crate) fn is_uncapturable(&self) -> bool {
         matches!(
             self,
             Self::NotFound(..)
@@ -33,7 +33,7 @@ impl CommitError {
 
 impl<L: Local> PhaseOne<'_, L> {
     /// Prepares the branch. `by_key`: the images of its captured writes have not failed.
-    pub(super) async fn prepare_xa(
+    pub(crate) async fn prepare_xa(
         &mut self,
         mut branch: Branch,
         by_key: bool,

@@ -1,6 +1,6 @@
 //! Builds the undo record from a branch's changes and after images.
 
-use super::{
+use crate::{
     AfterImages,
     branch::{Branch, Change},
     phase_one::CommitError,

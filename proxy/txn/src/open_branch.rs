@@ -3,8 +3,8 @@
 //! The request travels beside the first write, and the client's reply waits for the answer. So does the reply to a rollback:
 //! a commit that the client requests next must not find the branch open.
 
-use super::{ClientError, CommitError, CommitOutcome, ErrorKind, WriteLog};
 use crate::resource::Resource;
+use crate::{ClientError, CommitError, CommitOutcome, ErrorKind, WriteLog};
 use atone_protocol::{
     Client, Xid,
     client::Call,
@@ -41,7 +41,7 @@ pub struct OpenBranch {
 }
 
 impl OpenBranch {
-    pub(super) fn new(resource: Arc<Resource>, session: u64, write_log: Arc<WriteLog>) -> Self {
+    pub(crate) fn new(resource: Arc<Resource>, session: u64, write_log: Arc<WriteLog>) -> Self {
         Self { resource, session, write_log, end: None, has_written: false, has_published: false }
     }
 
@@ -124,7 +124,7 @@ impl OpenBranch {
         self.finish(BranchEnd::RolledBack, gate);
     }
 
-    pub(super) fn finish(&mut self, end: BranchEnd, gate: Option<Gate>) {
+    pub(crate) fn finish(&mut self, end: BranchEnd, gate: Option<Gate>) {
         (self.has_written, self.has_published) = (false, false);
         match self.end.take() {
             None => {}

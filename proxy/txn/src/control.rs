@@ -1,6 +1,6 @@
 //! Control operations: begin, create, join, leave, commit and rollback, for both protocols.
 
-use super::{Binding, ClientError, ErrorKind, Scope, messaging, tag::Tag};
+use crate::{Binding, ClientError, ErrorKind, Scope, messaging, tag::Tag};
 use atone_protocol::{
     CallError, Refusal, TxStatus, Xid, owners::check_id, primaries::Standing, targets::Payload,
 };

@@ -7,7 +7,7 @@
 //! that comes only with a trace. If it has committed, the statement is a local one. A write that can run again unnoticed
 //! leaves that question to its Register.
 
-use super::{
+use crate::{
     Binding, ClientError, Scope,
     control::{ControlError, ControlSession},
 };
