@@ -25,12 +25,12 @@ pub fn check(file: &Path) -> Vec<Finding> {
         Err(error) => return vec![Err(error.to_string())],
     };
     let mut found = vec![Ok(format!("{}: syntax is valid", file.display()))];
-    found.extend(examine(&config));
+    found.extend(diagnose_config(&config));
     found
 }
 
 /// Checks a coordinator's settings. For an embedded one, messages use the key names of the proxy's file.
-pub fn examine(config: &Config) -> Vec<Finding> {
+pub fn diagnose_config(config: &Config) -> Vec<Finding> {
     let used = Directory::is_used(&config.data_dir);
     let in_use = matches!(used, Ok(true));
     let grpc = port("listen", &config.listen, in_use);

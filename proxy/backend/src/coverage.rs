@@ -222,7 +222,7 @@ impl Gap {
 
 /// Examines every table that the service account can see, for the account of an `application` if one is named.
 #[dyn_future]
-pub async fn examine(
+pub async fn report(
     name: &str,
     account: &Account,
     rules: &WriteRules,

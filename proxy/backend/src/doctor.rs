@@ -24,7 +24,7 @@ pub async fn databases_of_server(name: &str, account: &Account) -> Result<Vec<St
 
 /// Runs the startup checks on a database.
 #[dyn_future]
-pub async fn examine(name: &str, account: &Account) -> Vec<Finding> {
+pub async fn diagnose_database(name: &str, account: &Account) -> Vec<Finding> {
     let for_reads = || vec![Finding::of(name, Ok(()), "it can be served for reads")];
     let examining = async {
         match account.dialect {
@@ -36,8 +36,8 @@ pub async fn examine(name: &str, account: &Account) -> Vec<Finding> {
                 Postgres::open(name, account).await?.close().await;
                 Ok(for_reads())
             }
-            Dialect::MySql => MySql::examine(name, account).await,
-            Dialect::Postgres => Postgres::examine(name, account).await,
+            Dialect::MySql => MySql::diagnose_server(name, account).await,
+            Dialect::Postgres => Postgres::diagnose_server(name, account).await,
         }
     };
     let examined = tasks::contain("database checks", Box::pin(examining)).await;

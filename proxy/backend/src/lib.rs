@@ -50,7 +50,7 @@ pub use catalog::expressions::{COPIED_SETTINGS, TIME_ZONE};
 pub use catalog::schema_version::Version;
 pub(crate) use catalog::triggers::Trigger;
 pub use catalog::triggers::{CONVERT, Firing};
-pub use doctor::{databases_of_server, examine, missing_grants};
+pub use doctor::{databases_of_server, diagnose_database, missing_grants};
 pub use error::{BackendError, Cause};
 pub use finding::Finding;
 pub use grant::Grant;
@@ -61,7 +61,7 @@ pub use own_tables::{Stored, UNDO_LOG};
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
 pub use postgres::{
-    Attempt, Family, Follow, HELD_LIMIT, KnockOn, Places, Postgres, Verdict, may_finish, rows_per_query,
+    Attempt, Family, Follow, HELD_LIMIT, HbaVerdict, KnockOn, Places, Postgres, may_finish, rows_per_query,
     unfinishable,
 };
 pub(crate) use primary::PrimaryInfo;

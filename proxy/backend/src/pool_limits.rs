@@ -46,7 +46,11 @@ impl PoolLimits {
     }
 
     /// What an operator should know about the server's limit for the account.
-    pub(crate) fn examine(name: &str, account: &Account, allowed: Option<usize>) -> Option<Finding> {
+    pub(crate) fn diagnose_connection_limit(
+        name: &str,
+        account: &Account,
+        allowed: Option<usize>,
+    ) -> Option<Finding> {
         let allowed = allowed.filter(|allowed| *allowed < account.max_connections)?;
         let limit = format!("database '{name}': the server allows the service account {allowed} connections");
         Some(match allowed < POOLS + UNPOOLED {

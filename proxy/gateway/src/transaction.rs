@@ -5,7 +5,7 @@ use super::{
     replay::Replay,
     routing,
     upstream::Failure,
-    verdict::{self, Verdict},
+    verdict::{self, ResponseVerdict},
 };
 use atone_protocol::{
     CallError, Refusal, TxStatus, Xid,
@@ -185,19 +185,19 @@ async fn transact(
 
     // From here on, the gateway may replace the application's response with an error of its own.
     let (outcome, mut error) = match verdict {
-        Verdict::Failed(reason) => {
+        ResponseVerdict::Failed(reason) => {
             let status = roll_back(gateway, xid, &reason).await;
             return (Outcome::RolledBack, labelled(response, xid, status));
         }
-        Verdict::Unreadable(reason) => {
+        ResponseVerdict::Unreadable(reason) => {
             (Outcome::UpstreamFailed, fail(gateway, xid, StatusCode::BAD_GATEWAY, &reason).await)
         }
         // The earlier attempt had to write, and was undone. A success without a write may be its response, from a cache.
-        Verdict::Succeeded if is_retry && gateway.coordinator.has_branches(xid).await != Ok(true) => {
+        ResponseVerdict::Succeeded if is_retry && gateway.coordinator.has_branches(xid).await != Ok(true) => {
             let reason = "the request was undone, and its retry reports success without a write";
             (Outcome::CommitRefused, fail(gateway, xid, StatusCode::CONFLICT, reason).await)
         }
-        Verdict::Succeeded => match commit(gateway, xid).await {
+        ResponseVerdict::Succeeded => match commit(gateway, xid).await {
             Ok(status) => return (Outcome::Committed, labelled(response, xid, status.as_str())),
             Err(refused) => refused,
         },

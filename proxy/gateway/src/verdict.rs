@@ -12,7 +12,7 @@ use std::{borrow::Cow, io::Read};
 const DECISION: HeaderName = HeaderName::from_static("atone-decision");
 
 /// What a response says about its request.
-pub enum Verdict {
+pub enum ResponseVerdict {
     Succeeded,
     /// The response reports a failure, so the client may see it. The text is the reason for the rollback.
     Failed(String),
@@ -21,7 +21,7 @@ pub enum Verdict {
 }
 
 /// Judges a response, and takes the decision header out. A decompressed body may have `limit` bytes.
-pub async fn of(complete: &mut Complete, rules: &[Success], limit: usize) -> Verdict {
+pub async fn of(complete: &mut Complete, rules: &[Success], limit: usize) -> ResponseVerdict {
     let Complete { response, grpc_status, body } = complete;
     let (status, headers) = (response.status(), response.headers_mut());
     let decision = headers
@@ -31,11 +31,11 @@ pub async fn of(complete: &mut Complete, rules: &[Success], limit: usize) -> Ver
         .cloned();
     headers.remove(DECISION);
     if !status.is_success() && !status.is_redirection() {
-        return Verdict::Failed(format!("the upstream answered {}", status.as_u16()));
+        return ResponseVerdict::Failed(format!("the upstream answered {}", status.as_u16()));
     }
     if let Some(code) = grpc_status.as_ref().filter(|code| *code != "0") {
         let code = code.to_str().unwrap_or("?");
-        return Verdict::Failed(format!("the upstream answered with gRPC status {code}"));
+        return ResponseVerdict::Failed(format!("the upstream answered with gRPC status {code}"));
     }
     if let Some(decision) = decision {
         if !decision.as_bytes().eq_ignore_ascii_case(b"rollback") {
@@ -44,11 +44,11 @@ pub async fn of(complete: &mut Complete, rules: &[Success], limit: usize) -> Ver
                 "unknown Atone-Decision, so the request is rolled back; expected rollback or commit"
             );
         }
-        return Verdict::Failed("the upstream asked for it with Atone-Decision".to_owned());
+        return ResponseVerdict::Failed("the upstream asked for it with Atone-Decision".to_owned());
     }
     // A response without a body has only its status to report a failure with.
     if rules.is_empty() || status.is_redirection() || body.as_ref().is_some_and(|body| body.is_empty()) {
-        return Verdict::Succeeded;
+        return ResponseVerdict::Succeeded;
     }
     let headers = headers.clone();
     let body = body.clone();
@@ -58,18 +58,18 @@ pub async fn of(complete: &mut Complete, rules: &[Success], limit: usize) -> Ver
     });
     check.await.unwrap_or_else(|error| Err(error.to_string())).unwrap_or_else(|why| {
         tracing::warn!(why, "the success rule cannot read a response, so the request is rolled back");
-        Verdict::Unreadable(format!("the success rule cannot read the upstream's response: {why}"))
+        ResponseVerdict::Unreadable(format!("the success rule cannot read the upstream's response: {why}"))
     })
 }
 
-fn check_rules(rules: &[Success], body: &[u8]) -> Result<Verdict, String> {
+fn check_rules(rules: &[Success], body: &[u8]) -> Result<ResponseVerdict, String> {
     for rule in rules {
         if !success_rule::holds(rule, body).ok_or("it is not a JSON object or array")? {
             let reason = format!("the upstream's response reports a failure at {}", rule.pointer);
-            return Ok(Verdict::Failed(reason));
+            return Ok(ResponseVerdict::Failed(reason));
         }
     }
-    Ok(Verdict::Succeeded)
+    Ok(ResponseVerdict::Succeeded)
 }
 
 /// The body without its `Content-Encoding`.

@@ -26,7 +26,7 @@ pub async fn run(config: Result<Config, String>, as_json: bool, account: Option<
     };
     let mut results = Vec::new();
     for database in &databases {
-        results.push((database.name.as_str(), examine(database, account).await));
+        results.push((database.name.as_str(), coverage_of(database, account).await));
     }
     let lacks_account =
         |coverage: &Coverage| coverage.account.as_ref().is_some_and(|account| !account.exists);
@@ -83,9 +83,9 @@ pub async fn print_sql(config: Result<Config, String>) -> Result<(), String> {
     std::io::stdout().write_all(&output).map_err(|error| format!("cannot print the statements: {error}"))
 }
 
-async fn examine(database: &Database, account: Option<&str>) -> Result<Coverage, String> {
+async fn coverage_of(database: &Database, account: Option<&str>) -> Result<Coverage, String> {
     let examined =
-        coverage::examine(&database.name, &database.account()?, &database.write_rules(), account).await;
+        coverage::report(&database.name, &database.account()?, &database.write_rules(), account).await;
     examined.map_err(|error| error.to_string())
 }
 

@@ -3,7 +3,7 @@
 
 use super::{discovery, embedded, listener::Listeners};
 use atone_protocol::client::{Probed, probe};
-use atone_proxy_backend::{Finding, examine, examine_accounts};
+use atone_proxy_backend::{Finding, diagnose_database, examine_accounts};
 use atone_proxy_io::config::{CommitBy, Config, Gateway, Isolation};
 use std::{net::SocketAddr, time::Duration};
 use tokio::{
@@ -23,7 +23,7 @@ pub async fn run(config: Result<Config, String>) -> bool {
     let found = match config {
         Ok(config) => {
             let mut found = vec![Finding::Pass(format!("{}: the configuration is valid", config.source()))];
-            found.push(Listeners::examine(&config));
+            found.push(Listeners::diagnose_certificate(&config));
             found.extend(ports(&config).await);
             found.extend(weak_settings(&config));
             let databases = discovery::all_sections(&config).await.unwrap_or_else(|error| {
@@ -33,7 +33,7 @@ pub async fn run(config: Result<Config, String>) -> bool {
             for database in &databases {
                 match database.account() {
                     Ok(account) => {
-                        found.extend(examine(&database.name, &account).await);
+                        found.extend(diagnose_database(&database.name, &account).await);
                         found.extend(examine_accounts(database, &account).await);
                     }
                     Err(error) => found.push(Finding::Fail(error)),
@@ -143,7 +143,7 @@ async fn health_page(http: SocketAddr) -> Option<String> {
 }
 
 async fn coordinators(config: &Config) -> Vec<Finding> {
-    if let Some(examined) = embedded::examine(config) {
+    if let Some(examined) = embedded::diagnose(config) {
         let mut found =
             vec![Finding::Pass("the coordinator is embedded, because coordinators is not set".into())];
         found.extend(examined.into_iter().map(|one| one.map_or_else(Finding::Fail, Finding::Pass)));

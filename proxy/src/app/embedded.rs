@@ -45,14 +45,15 @@ impl Embedded {
 }
 
 /// The results of its `doctor` checks, or `None` if there is no embedded coordinator.
-pub fn examine(config: &Config) -> Option<Vec<Result<String, String>>> {
-    settings(config)
-        .map(|own| own.map_or_else(|why| vec![Err(why)], |own| atone_tc_server::doctor::examine(&own)))
+pub fn diagnose(config: &Config) -> Option<Vec<Result<String, String>>> {
+    settings(config).map(|own| {
+        own.map_or_else(|why| vec![Err(why)], |own| atone_tc_server::doctor::diagnose_config(&own))
+    })
 }
 
 /// A note for `doctor` if its HTTP API admits everybody.
 pub fn missing_tokens(config: &Config) -> Option<String> {
-    // `examine` reports invalid settings.
+    // `diagnose` reports invalid settings.
     atone_tc_server::doctor::missing_tokens(&settings(config)?.ok()?)
 }
 

@@ -84,7 +84,7 @@ impl Listeners {
     }
 
     /// The `doctor` check of the certificate for clients.
-    pub fn examine(config: &Config) -> Finding {
+    pub fn diagnose_certificate(config: &Config) -> Finding {
         match (config.tls.enabled, &config.tls.certificate, &config.tls.key) {
             (Some(false), ..) => Finding::Note("[tls]: clients are not offered TLS".into()),
             (_, Some(certificate), Some(key)) => ClientTls::load(certificate, key)

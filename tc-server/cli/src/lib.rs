@@ -250,7 +250,7 @@ enum Tx {
         /// The transaction.
         xid: String,
         /// The outcome. A saga that has steps left goes on after commit.
-        outcome: api::Verdict,
+        outcome: api::OperatorDecision,
         /// The reason, recorded in the timeline and the audit log.
         #[arg(long)]
         reason: String,

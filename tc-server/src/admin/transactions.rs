@@ -294,7 +294,7 @@ pub(super) async fn decide(
     let api::InDoubtBody { outcome: verdict, reason, by } = body(&bytes)?;
     let verdict = verdict.filter(|_| !reason.trim().is_empty());
     let commit = verdict.ok_or_else(|| ApiError::bad("\"outcome\" and \"reason\" are required"))?
-        == api::Verdict::Commit;
+        == api::OperatorDecision::Commit;
     let event = event(
         if commit { "decide commit" } else { "decide rollback" },
         xid.to_string(),

@@ -227,8 +227,9 @@ async fn a_blocked_rollback_shows_everywhere_with_its_reason() {
     };
     let doctor = async || {
         let own = own.clone();
-        let found =
-            tokio::task::spawn_blocking(move || atone_tc_server::doctor::examine(&own)).await.unwrap();
+        let found = tokio::task::spawn_blocking(move || atone_tc_server::doctor::diagnose_config(&own))
+            .await
+            .unwrap();
         found.into_iter().filter_map(Result::err).collect::<String>()
     };
     assert_eq!(doctor().await, "");

@@ -1,6 +1,6 @@
 //! Password authentication on a raw connection, and COM_CHANGE_USER.
 
-use super::packet::{Packet, Reader};
+use super::packet::{Packet, PayloadReader};
 use super::raw::{Capabilities, Raw};
 use crate::{Context, Failure, Result};
 use mysql_common::crypto;
@@ -35,7 +35,7 @@ struct Greeting {
 
 impl Greeting {
     fn read(packet: Packet) -> Self {
-        let mut reader = Reader(&packet.body);
+        let mut reader = PayloadReader(&packet.body);
         reader.number(1);
         reader.text();
         let at = packet.body.len() - reader.0.len();
@@ -135,7 +135,7 @@ impl Raw {
             let Some(packet) = self.message().await?.pop() else { return Ok(None) };
             match (packet.kind(), packet.body.get(1)) {
                 (0xfe, _) => {
-                    let mut reader = Reader(&packet.body[1..]);
+                    let mut reader = PayloadReader(&packet.body[1..]);
                     let plugin = reader.text().to_vec();
                     nonce = reader.0.strip_suffix(&[0]).unwrap_or(reader.0).to_vec();
                     let answer = scrambled(&plugin, password, &nonce);

@@ -65,9 +65,9 @@ pub fn framed(mut number: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Reads a packet body. It returns zeros after the end.
-pub struct Reader<'a>(pub &'a [u8]);
+pub struct PayloadReader<'a>(pub &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> PayloadReader<'a> {
     /// The next bytes.
     pub fn take(&mut self, count: usize) -> &'a [u8] {
         let (head, rest) = self.0.split_at(count.min(self.0.len()));

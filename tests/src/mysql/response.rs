@@ -1,6 +1,6 @@
 //! Finds the end of a response. The MySQL protocol does not mark it, so it follows from the earlier packets.
 
-use super::packet::{Packet, Reader};
+use super::packet::{Packet, PayloadReader};
 use super::raw::Raw;
 use crate::{Failure, Result};
 
@@ -73,7 +73,7 @@ impl Raw {
             OK => return Ok(ok_status(&first) & MORE_RESULTS != 0),
             _ => {}
         }
-        for _ in 0..Reader(&first.body).lenenc() {
+        for _ in 0..PayloadReader(&first.body).lenenc() {
             self.next(packets).await?;
         }
         if !self.deprecate_eof {
@@ -105,7 +105,7 @@ impl Raw {
 
     async fn prepared(&mut self, packets: &mut Vec<Packet>) -> Result<()> {
         let Some(first) = self.next(packets).await?.filter(|first| first.kind() == OK) else { return Ok(()) };
-        let mut reader = Reader(&first.body[5.min(first.body.len())..]);
+        let mut reader = PayloadReader(&first.body[5.min(first.body.len())..]);
         let (columns, parameters) = (reader.number(2), reader.number(2));
         for count in [parameters, columns].into_iter().filter(|count| *count > 0) {
             for _ in 0..count + u64::from(!self.deprecate_eof) {
@@ -118,14 +118,14 @@ impl Raw {
 
 /// The status flags of an OK packet, including one that replaces EOF.
 fn ok_status(packet: &Packet) -> u64 {
-    let mut reader = Reader(&packet.body[1..]);
+    let mut reader = PayloadReader(&packet.body[1..]);
     reader.lenenc();
     reader.lenenc();
     reader.number(2)
 }
 
 fn eof_status(packet: &Packet) -> u64 {
-    let mut reader = Reader(&packet.body[1..]);
+    let mut reader = PayloadReader(&packet.body[1..]);
     reader.number(2);
     reader.number(2)
 }

@@ -8,7 +8,7 @@
 //! wait for a response, and `<` for the connection to close. A leading digit selects the session; the first is 1.
 
 use super::command::{Form, bytes, execute, expanded, with_number};
-use super::packet::{Packet, Reader};
+use super::packet::{Packet, PayloadReader};
 use super::raw::Raw;
 use super::response::{self, Response};
 use crate::{Context, Failure, Result};
@@ -128,7 +128,7 @@ impl Session {
         self.raw.command(&[&[0x16], &expanded(text)?[..]].concat()).await?;
         let packets = self.raw.answer(Response::Prepared).await?;
         let number = match packets.first() {
-            Some(first) if first.kind() == 0 => Reader(&first.body[1..]).number(4),
+            Some(first) if first.kind() == 0 => PayloadReader(&first.body[1..]).number(4),
             _ => u64::from(NOT_PREPARED),
         };
         self.statements.insert(name.to_owned(), u32::try_from(number).or_fail("a statement")?);

@@ -37,7 +37,7 @@ impl Message {
 
     /// The values of a DataRow.
     pub fn values(&self) -> Vec<Option<Vec<u8>>> {
-        let mut reader = Reader(&self.body);
+        let mut reader = BodyReader(&self.body);
         let count = reader.i16();
         (0..count)
             .map(|_| {
@@ -66,7 +66,7 @@ impl fmt::Debug for Message {
 impl fmt::Display for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = char::from(self.kind);
-        let mut reader = Reader(&self.body);
+        let mut reader = BodyReader(&self.body);
         match kind {
             'E' | 'N' => {
                 write!(f, "{kind}")?;
@@ -114,9 +114,9 @@ fn shown(bytes: &[u8]) -> String {
 }
 
 /// Reads a message body. It returns nothing after the end.
-struct Reader<'a>(&'a [u8]);
+struct BodyReader<'a>(&'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> BodyReader<'a> {
     fn take(&mut self, count: usize) -> &'a [u8] {
         let (head, rest) = self.0.split_at(count.min(self.0.len()));
         self.0 = rest;

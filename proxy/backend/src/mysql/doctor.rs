@@ -45,7 +45,7 @@ impl MySql {
         grants
     }
 
-    pub(crate) async fn examine(name: &str, account: &Account) -> Result<Vec<Finding>, BackendError> {
+    pub(crate) async fn diagnose_server(name: &str, account: &Account) -> Result<Vec<Finding>, BackendError> {
         let wrap = |source| BackendError::database(name, source);
         let mut conn = Connector::new(name, account).connect().await?;
         let settings = ServerSettings::read(&mut conn, name).await?;
@@ -91,13 +91,13 @@ impl MySql {
         let is_synchronous =
             waits.unwrap_or_default().iter().any(|(_, value): &(String, String)| value == "ON");
         found.extend(Finding::of_standbys(name, replicas.unwrap_or_default(), is_synchronous));
-        found.extend(privileges::examine(&mut conn, name, &account.schemas.0).await?);
+        found.extend(privileges::diagnose_privileges(&mut conn, name, &account.schemas.0).await?);
         if account.mode.may_prepare() {
             let checked = super::xa::check(&mut conn, name, settings.is_mariadb()).await;
             found.push(Finding::of(name, checked, "the service account can finish XA branches"));
-            found.extend(super::xa::examine(name, &settings));
+            found.extend(super::xa::diagnose_xa(name, &settings));
         }
-        found.extend(PoolLimits::examine(name, account, settings.connection_limit));
+        found.extend(PoolLimits::diagnose_connection_limit(name, account, settings.connection_limit));
         close_quietly(conn).await;
         Ok(found)
     }

@@ -98,7 +98,8 @@ impl MySql {
         close_quietly(conn).await;
         let (settings, lineage, primary_info) = started?;
         settings.examine_lock_waits(name).log(name);
-        if let Some(finding) = PoolLimits::examine(name, account, settings.connection_limit) {
+        if let Some(finding) = PoolLimits::diagnose_connection_limit(name, account, settings.connection_limit)
+        {
             finding.log(name);
         }
         let (mariadb, limits) = (settings.is_mariadb(), PoolLimits::new(account, settings.connection_limit));

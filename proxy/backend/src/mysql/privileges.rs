@@ -20,7 +20,7 @@ pub(super) async fn check(conn: &mut Conn, name: &str, schemas: &[String]) -> Re
 }
 
 /// The privileges without which the proxy starts, but some of its work fails.
-pub(super) async fn examine(
+pub(super) async fn diagnose_privileges(
     conn: &mut Conn,
     name: &str,
     schemas: &[String],

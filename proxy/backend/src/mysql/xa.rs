@@ -42,7 +42,7 @@ pub(super) async fn check(conn: &mut Conn, name: &str, mariadb: bool) -> Result<
 }
 
 /// What `doctor` says about XA branches on this server.
-pub(super) fn examine(name: &str, settings: &ServerSettings) -> [Finding; 2] {
+pub(super) fn diagnose_xa(name: &str, settings: &ServerSettings) -> [Finding; 2] {
     [
         Finding::unless(
             name,

@@ -67,7 +67,7 @@ impl Postgres {
             .map_err(|error| BackendError::database(name, error))
     }
 
-    pub(crate) async fn examine(name: &str, account: &Account) -> Result<Vec<Finding>, BackendError> {
+    pub(crate) async fn diagnose_server(name: &str, account: &Account) -> Result<Vec<Finding>, BackendError> {
         let database = |error| BackendError::database(name, error);
         let connector = Connector::new(name, account);
         let client = connector.connect().await?;
@@ -109,9 +109,9 @@ impl Postgres {
                 (row.try_get(0).map_err(database)?, row.try_get(1).map_err(database)?);
             found.extend(Finding::of_standbys(name, standbys.unsigned_abs(), is_synchronous));
         }
-        found.push(IdentityQuery::choose(&client).await.map_err(database)?.examine(name));
+        found.push(IdentityQuery::choose(&client).await.map_err(database)?.finding(name));
         found.push(match Publications::read(&client, name).await {
-            Ok(publications) => publications.examine(name, account.allow_publication),
+            Ok(publications) => publications.finding(name, account.allow_publication),
             Err(error) => Finding::Fail(error.to_string()),
         });
         let dumps = client
@@ -121,12 +121,12 @@ impl Postgres {
             .map_err(database)?;
         found.push(Finding::unless(name, dumps, "its owner can dump all of it", "its owner cannot read the row images in the schema atone, and so must run pg_dump with --exclude-schema=atone"));
         let allowed = requirements::connection_limit(&client).await.map_err(database)?;
-        found.extend(PoolLimits::examine(name, account, allowed));
-        found.extend(owners::examine(&client, name, account).await.map_err(database)?);
+        found.extend(PoolLimits::diagnose_connection_limit(name, account, allowed));
+        found.extend(owners::diagnose_owners(&client, name, account).await.map_err(database)?);
         let missing = requirements::missing_grants(&client, account).await.map_err(database)?;
         found.extend(missing.iter().filter_map(|grant| grant.note(name)));
         if account.mode.may_prepare() {
-            found.extend(super::xa::examine(&client, name, &account.user).await?);
+            found.extend(super::xa::diagnose_xa(&client, name, &account.user).await?);
         }
         Ok(found)
     }

@@ -50,7 +50,7 @@ pub struct Attempt<'a> {
 
 /// What the server would do with an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum HbaVerdict {
     Trusted,
     /// It would ask for credentials.
     Challenged,
@@ -61,7 +61,7 @@ pub enum Verdict {
 
 impl Hba {
     /// The first matching rule decides.
-    pub fn verdict(&self, attempt: &Attempt<'_>) -> Verdict {
+    pub fn verdict(&self, attempt: &Attempt<'_>) -> HbaVerdict {
         for rule in &self.rules {
             let parts =
                 [self.transport(rule, attempt), self.database(rule, attempt), self.user(rule, attempt)];
@@ -69,14 +69,14 @@ impl Hba {
                 continue;
             }
             return match rule.method.as_str() {
-                _ if parts.contains(&None) => Verdict::Unknown,
-                "trust" => Verdict::Trusted,
+                _ if parts.contains(&None) => HbaVerdict::Unknown,
+                "trust" => HbaVerdict::Trusted,
                 // The proxy asks clients for no certificate.
-                "reject" | "cert" => Verdict::Refused,
-                _ => Verdict::Challenged,
+                "reject" | "cert" => HbaVerdict::Refused,
+                _ => HbaVerdict::Challenged,
             };
         }
-        Verdict::Refused
+        HbaVerdict::Refused
     }
 
     fn transport(&self, rule: &Rule, attempt: &Attempt<'_>) -> Option<bool> {
@@ -201,14 +201,14 @@ mod tests {
             roles: vec!["staff".into()],
         };
         for (address, tls, database, expected) in [
-            ("10.1.1.1", true, "shop", Verdict::Challenged),
-            ("10.1.1.1", false, "open", Verdict::Refused),
-            ("192.0.2.1", false, "ann", Verdict::Trusted),
-            ("192.0.2.1", true, "shop", Verdict::Refused),
-            ("192.0.2.1", true, "replication", Verdict::Refused),
-            ("192.0.2.1", true, "named", Verdict::Unknown),
-            ("192.0.2.1", true, "matched", Verdict::Unknown),
-            ("the proxy", false, "shop", Verdict::Trusted),
+            ("10.1.1.1", true, "shop", HbaVerdict::Challenged),
+            ("10.1.1.1", false, "open", HbaVerdict::Refused),
+            ("192.0.2.1", false, "ann", HbaVerdict::Trusted),
+            ("192.0.2.1", true, "shop", HbaVerdict::Refused),
+            ("192.0.2.1", true, "replication", HbaVerdict::Refused),
+            ("192.0.2.1", true, "named", HbaVerdict::Unknown),
+            ("192.0.2.1", true, "matched", HbaVerdict::Unknown),
+            ("the proxy", false, "shop", HbaVerdict::Trusted),
         ] {
             let attempt =
                 Attempt { address: address.parse().ok(), tls, database, user: "ann", replication: false };

@@ -90,7 +90,7 @@ impl IdentityQuery {
         Ok(Identity { name: pinned.unwrap_or_else(|| current.clone()), current, unpinned })
     }
 
-    pub(super) fn examine(self, name: &str) -> Finding {
+    pub(super) fn finding(self, name: &str) -> Finding {
         Finding::unless(
             name,
             self.0 != START_ONLY,

@@ -47,7 +47,7 @@ mod xa;
 pub use ddl::Family;
 pub use footprint::Follow;
 pub(crate) use hba::Hba;
-pub use hba::{Attempt, Verdict};
+pub use hba::{Attempt, HbaVerdict};
 pub use knock_on::KnockOn;
 pub(crate) use outbox::SYNTAX;
 pub use search::{HELD_LIMIT, Places};
@@ -114,12 +114,12 @@ impl Postgres {
             requirements::check(&client, name).await?;
             let publications = Publications::read(&client, name).await?;
             publications.check(name, account.allow_publication)?;
-            publications.examine(name, account.allow_publication).log(name);
+            publications.finding(name, account.allow_publication).log(name);
         }
         let identity_query = IdentityQuery::choose(&client).await.map_err(database)?;
-        identity_query.examine(name).log(name);
+        identity_query.finding(name).log(name);
         let allowed = requirements::connection_limit(&client).await.map_err(database)?;
-        if let Some(finding) = PoolLimits::examine(name, account, allowed) {
+        if let Some(finding) = PoolLimits::diagnose_connection_limit(name, account, allowed) {
             finding.log(name);
         }
         let lineage = if account.read_only {

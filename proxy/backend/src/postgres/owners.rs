@@ -358,7 +358,7 @@ impl Session {
 }
 
 /// The `doctor` check: one warning per table that is refused because of its owner's code.
-pub(super) async fn examine(
+pub(super) async fn diagnose_owners(
     client: &Client,
     name: &str,
     account: &atone_proxy_io::config::Account,

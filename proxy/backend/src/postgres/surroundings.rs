@@ -63,7 +63,7 @@ impl Publications {
         Err(BackendError::misconfigured(name, what))
     }
 
-    pub fn examine(&self, name: &str, allowed: bool) -> Finding {
+    pub fn finding(&self, name: &str, allowed: bool) -> Finding {
         match (self.check(name, allowed), &self.names) {
             (Ok(()), Some(names)) if !allowed => Finding::Note(format!(
                 "database '{name}': publication {names} includes the schema atone, and a subscriber that lacks its \

@@ -34,7 +34,7 @@ pub fn unfinishable(service: &str, owner: &str) -> String {
 }
 
 /// The `doctor` checks.
-pub(super) async fn examine(
+pub(super) async fn diagnose_xa(
     client: &Client,
     name: &str,
     service: &str,

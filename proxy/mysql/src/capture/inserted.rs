@@ -18,7 +18,7 @@ use super::{
     images,
     job::{Compared, Job, Ran},
     keyless::{Baseline, images_of},
-    probes::{Hit, Probes, Reader, find_by_values},
+    probes::{Hit, ProbeConnection, Probes, find_by_values},
     steps::{first_queries, refuse_too_large, send_write},
     tally::{Tally, writes_despite_ignore},
     watch::{Difference, Watch, Watched},
@@ -64,10 +64,12 @@ pub async fn capture_inserted(
     } else if write.conflict != Conflict::Keep {
         // Only values that exist are locked, because the lock for a missing one would cover a gap.
         let existing =
-            find_by_values(link, &probes, &probes.all(), Reader::Service(Visibility::Latest)).await?;
+            find_by_values(link, &probes, &probes.all(), ProbeConnection::Service(Visibility::Latest))
+                .await?;
         let existing: BTreeSet<_> = existing.into_iter().flat_map(|hit| hit.lookups).collect();
         hits =
-            find_by_values(link, &probes, &Vec::from_iter(existing), Reader::Session("FOR UPDATE")).await?;
+            find_by_values(link, &probes, &Vec::from_iter(existing), ProbeConnection::Session("FOR UPDATE"))
+                .await?;
         let effect = given.effect.clone();
         let written = Written {
             entry: plan.entry.clone(),
@@ -133,7 +135,8 @@ async fn compare_inserted(
     let not_found = || unverified(name, HINT);
     read_after(link, &mut watch).await?;
     // A stronger lock than INSERT IGNORE has taken would deadlock with another one.
-    let found = find_by_values(link, probes, &probes.all(), Reader::Session("LOCK IN SHARE MODE")).await?;
+    let found =
+        find_by_values(link, probes, &probes.all(), ProbeConnection::Session("LOCK IN SHARE MODE")).await?;
     let mut in_order: Vec<&Hit> = found.iter().collect();
     in_order.sort_by_key(|hit| hit.lookups.first().map(|(_, row)| *row));
     add_late_rows(link, branch, &mut watch.0[0], in_order.into_iter().map(|hit| hit.row.clone()).collect())
@@ -191,7 +194,8 @@ async fn compare_inserted(
     if unexplained > 0 {
         // They may be repeated writes. But they may also hide a row that another session inserted at the last moment.
         let committed =
-            find_by_values(link, probes, &probes.all(), Reader::Service(Visibility::Committed)).await?;
+            find_by_values(link, probes, &probes.all(), ProbeConnection::Service(Visibility::Committed))
+                .await?;
         let written = branch.existence(name);
         if committed
             .iter()

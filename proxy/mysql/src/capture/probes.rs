@@ -26,7 +26,7 @@ pub struct Hit {
 
 /// Who reads the rows.
 #[derive(Clone, Copy)]
-pub enum Reader {
+pub enum ProbeConnection {
     /// The session, with this locking clause.
     Session(&'static str),
     /// The service account, without locks.
@@ -83,7 +83,7 @@ pub async fn find_by_values(
     link: &mut Link,
     probes: &Probes<'_>,
     lookups: &[UniqueValue],
-    reader: Reader,
+    reader: ProbeConnection,
 ) -> Result<Vec<Hit>, WriteError> {
     let by_key = lookups.chunk_by(|a, b| a.0 == b.0);
     let batches: Vec<&[UniqueValue]> = by_key.flat_map(|lookups| lookups.chunks(VALUES_PER_PROBE)).collect();
@@ -93,8 +93,10 @@ pub async fn find_by_values(
     };
     let queries = batches.iter().map(query);
     let results: Vec<Vec<TextRow>> = match reader {
-        Reader::Service(visibility) => link.mysql.read_rows(visibility, &Vec::from_iter(queries)).await?,
-        Reader::Session(lock) => {
+        ProbeConnection::Service(visibility) => {
+            link.mysql.read_rows(visibility, &Vec::from_iter(queries)).await?
+        }
+        ProbeConnection::Session(lock) => {
             let queries: Vec<String> = queries.map(|query| format!("{query} {lock}")).collect();
             link.server.query(&queries).await?.into_iter().map(rows_of).collect::<Result<_, _>>()?
         }

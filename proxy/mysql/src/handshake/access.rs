@@ -3,7 +3,7 @@
 use atone_proxy_backend::{Login, MySql};
 use atone_proxy_io::{
     net::{Packets, route::Masking},
-    wire::mysql::{capability::QUERY_ATTRIBUTES, command, packet::Reader},
+    wire::mysql::{capability::QUERY_ATTRIBUTES, command, packet::PayloadReader},
 };
 use atone_proxy_txn::{ClientError, ErrorKind};
 use ipnet::IpNet;
@@ -144,7 +144,7 @@ pub async fn current_user(database: &mut Packets, capabilities: u32) -> io::Resu
     database.send(&[&[command::QUERY], attributes, CURRENT_USER].concat(), 0).await?;
     loop {
         let packet = database.packet(PACKET_LIMIT).await?;
-        let mut reader = Reader(&packet.payload);
+        let mut reader = PayloadReader(&packet.payload);
         match packet.payload.first() {
             Some(0xff) => return Ok(String::new()),
             Some(0xfe) => {}

@@ -2,7 +2,7 @@
 
 use crate::error::STOPPED;
 use atone_proxy_io::wire::mysql::{
-    packet::{self, HEADER, Reader},
+    packet::{self, HEADER, PayloadReader},
     reply::{Expect, OkPacket, Outcome, Progress, Tracker},
 };
 use atone_proxy_txn::ServerError;
@@ -57,7 +57,7 @@ fn frames_of(result: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
         frames.push(frame);
         rest = more;
     }
-    let columns = Reader(frames.first()?.get(HEADER..)?).lenenc()?;
+    let columns = PayloadReader(frames.first()?.get(HEADER..)?).lenenc()?;
     Some((usize::try_from(columns).ok()?, frames))
 }
 
@@ -130,7 +130,7 @@ pub fn first_rows(result: &[u8], max_rows: usize, deprecate_eof: bool) -> Option
 
 /// Splits a text row into its columns.
 pub fn text_row(payload: &[u8], columns: usize) -> Option<TextRow> {
-    let mut reader = Reader(payload);
+    let mut reader = PayloadReader(payload);
     let mut row = Vec::with_capacity(columns);
     for _ in 0..columns {
         if reader.0.first() == Some(&0xfb) {

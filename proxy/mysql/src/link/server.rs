@@ -16,7 +16,7 @@ use atone_proxy_io::{
     wire::mysql::{
         capability::{DEPRECATE_EOF, FOUND_ROWS, IN_TRANS, MORE_RESULTS, MULTI_STATEMENTS, QUERY_ATTRIBUTES},
         command,
-        packet::{self, Reader},
+        packet::{self, PayloadReader},
         reply::OkPacket,
         scan::may_be_multi_statement,
     },
@@ -369,7 +369,7 @@ impl ServerConnection {
             }
             Some(0xff) => Ok((QueryResult::Error(self.error(first).await), false)),
             _ => {
-                let columns = Reader(&first).lenenc().filter(|c| (1..=65535).contains(c));
+                let columns = PayloadReader(&first).lenenc().filter(|c| (1..=65535).contains(c));
                 self.rows(columns.ok_or_else(|| malformed("a result without columns"))? as usize).await
             }
         }

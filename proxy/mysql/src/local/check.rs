@@ -54,7 +54,7 @@ pub async fn check_so_far(link: &mut Link, tx: &mut Transaction) -> Result<Check
 }
 
 /// The outcome of one statement's lock check.
-pub enum Verdict {
+pub enum LockVerdict {
     Passed,
     /// The statement was rolled back, and must run again.
     RunAgain,
@@ -69,15 +69,15 @@ pub async fn check_statement(
     entries: &[WriteEntry],
     left: &mut PendingDiagnostics,
     rerun: &mut Rerun,
-) -> Result<Verdict, End> {
+) -> Result<LockVerdict, End> {
     let wait = rerun.lock_wait(link);
     Ok(match check(link, entries, left, wait).await {
-        Ok(()) => Verdict::Passed,
+        Ok(()) => LockVerdict::Passed,
         Err(CheckFailure::Lock(error)) if rerun.after_conflict(link, tx, &error, wait).await? => {
-            Verdict::RunAgain
+            LockVerdict::RunAgain
         }
-        Err(CheckFailure::Missed) if rerun.after_miss(link).await? => Verdict::RunAgain,
-        Err(failure) => Verdict::RollBack(failure.for_client()?),
+        Err(CheckFailure::Missed) if rerun.after_miss(link).await? => LockVerdict::RunAgain,
+        Err(failure) => LockVerdict::RollBack(failure.for_client()?),
     })
 }
 

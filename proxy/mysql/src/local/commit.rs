@@ -1,7 +1,7 @@
 //! The commit of local writes, after their lock check: by the client's statement, or by the proxy for one that autocommits.
 
 use super::{
-    check::{Verdict, check_statement, check_writes},
+    check::{LockVerdict, check_statement, check_writes},
     ddl::queue_table_lock,
 };
 use crate::{
@@ -92,9 +92,9 @@ pub async fn check_and_commit(
         return link.roll_back().await.map(|()| Checked::Failed(error::payload(&failure)));
     }
     match check_statement(link, tx, entries, &mut left, rerun).await? {
-        Verdict::Passed => link.transaction_start.autocommitted(),
-        Verdict::RunAgain => return Ok(Checked::Repeat),
-        Verdict::RollBack(failure) => {
+        LockVerdict::Passed => link.transaction_start.autocommitted(),
+        LockVerdict::RunAgain => return Ok(Checked::Repeat),
+        LockVerdict::RollBack(failure) => {
             return link.roll_back().await.map(|()| Checked::Failed(error::payload(&failure)));
         }
     }

@@ -5,7 +5,7 @@
 //! once: a claim, or a routine that returns the rows of a locking read.
 
 use super::{
-    check::{Verdict, check_so_far, check_statement},
+    check::{LockVerdict, check_so_far, check_statement},
     commit::{fail_all, finish_or_repeat},
     fenced::{commits_by_itself, run_fenced},
     skipped_duplicates::entries_for_skipped,
@@ -248,13 +248,13 @@ impl Run<'_> {
             let ok = OkPacket::read(first).filter(|_| first.first() == Some(&0));
             let mut left = PendingDiagnostics::Unfetched(ok.map_or(NO_ROWS, |ok| ok.affected.cast_signed()));
             match check_statement(link, tx, &entries, &mut left, rerun).await? {
-                Verdict::Passed => {
+                LockVerdict::Passed => {
                     link.diagnostics.statement_left(left.known());
                     let has_written = !is_locking_read(link, &self.statement.sql).await?;
                     entries = Vec::from_iter(has_written.then(|| WriteEntry::Keys(Locks::default())));
                 }
-                Verdict::RunAgain => return Ok(Attempt::Repeat),
-                Verdict::RollBack(refusal) => failure = Some(refusal),
+                LockVerdict::RunAgain => return Ok(Attempt::Repeat),
+                LockVerdict::RollBack(refusal) => failure = Some(refusal),
             }
         }
         tx.writes.add(entries);

@@ -1,7 +1,7 @@
 //! The local side of a write's path: chooses the scope of its plan, records its keys and, in autocommit, commits.
 
 use super::{
-    check::{Verdict, check_statement},
+    check::{LockVerdict, check_statement},
     commit::{Checked, check_and_commit},
     entries::{entry_by_key, write_entries},
     planted::passes_early_check,
@@ -175,13 +175,13 @@ async fn finish_local(
     if !job.autocommit {
         link.state.server_replied(ok.status);
         match Box::pin(check_statement(link, tx, &entries, &mut pending, rerun)).await? {
-            Verdict::Passed => {
+            LockVerdict::Passed => {
                 link.diagnostics.statement_left(pending.known());
                 tx.writes.add(vec![WriteEntry::Keys(Locks::default())]);
                 link.send_reply(&payload).await?;
             }
-            Verdict::RunAgain => return Ok(Attempt::Repeat),
-            Verdict::RollBack(failure) => {
+            LockVerdict::RunAgain => return Ok(Attempt::Repeat),
+            LockVerdict::RollBack(failure) => {
                 link.roll_back().await?;
                 link.fail(&failure.for_whole_transaction()).await?;
             }

@@ -15,7 +15,7 @@ use atone_protocol::{dependencies::NextStep, view::Moment};
 use atone_proxy_backend::Entry;
 use atone_proxy_io::{net::Recorded, wire::mysql::result_rows::RowFormat};
 use atone_proxy_txn::read_dependencies::{
-    Access, KnownUses, ReadLog, Reader, Resolved, SnapshotRule, TableUses,
+    Access, KnownUses, ReadLog, ReadSession, Resolved, SnapshotRule, TableUses,
 };
 use atone_proxy_txn::{
     Binding,
@@ -149,7 +149,7 @@ impl<'a> SessionReader<'a> {
     }
 }
 
-impl Reader for SessionReader<'_> {
+impl ReadSession for SessionReader<'_> {
     type Statement = LoggedStatement;
     type Stop = WaitError;
 

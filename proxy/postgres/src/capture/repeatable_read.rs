@@ -18,7 +18,7 @@ use crate::{
     results::LockedRows,
     round_trip::{exchange, send},
     statement::Statement,
-    transaction::{AFTER_ERROR, Budget, Transaction, Verdict},
+    transaction::{AFTER_ERROR, Budget, RunVerdict, Transaction},
 };
 use atone_proxy_backend::{Entry, Hold};
 use atone_proxy_txn::{isolation::locks::lock_key, resource::Resource};
@@ -78,7 +78,7 @@ impl<'a> RepeatableRead<'a> {
         self.read.queue(link, txn, self.rewind, self.rewind.map(drop).ok_or(AFTER_ERROR));
     }
 
-    /// Queues the next run, after [`Verdict::RunAgain`].
+    /// Queues the next run, after [`RunVerdict::RunAgain`].
     pub fn queue_again(&self, link: &mut Link, txn: &mut Transaction) {
         link.portals.captured(&self.read.execution.bind.portal, Some(VecDeque::new()));
         match self.purpose {
@@ -94,13 +94,13 @@ impl<'a> RepeatableRead<'a> {
         link: &mut Link,
         txn: &mut Transaction,
         budget: &mut Budget,
-    ) -> Result<Verdict, Stop> {
+    ) -> Result<RunVerdict, Stop> {
         let locked = Hold::during(&mut self.hold, Box::pin(exchange(link, txn))).await?.locked;
-        let Some(rewind) = self.rewind else { return Ok(Verdict::Passed) };
+        let Some(rewind) = self.rewind else { return Ok(RunVerdict::Passed) };
         let Some(LockedRows { rows, failure }) = locked else {
             link.proceed()?;
             rewind.release(&mut link.pipeline);
-            return Ok(Verdict::Passed);
+            return Ok(RunVerdict::Passed);
         };
         let allowed =
             budget.spend_on_held_rows(rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)));
@@ -130,7 +130,7 @@ impl<'a> RepeatableRead<'a> {
                 }
             }
         }
-        Ok(Verdict::RunAgain)
+        Ok(RunVerdict::RunAgain)
     }
 
     /// Releases the rows that the service account has locked for it.

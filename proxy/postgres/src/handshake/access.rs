@@ -2,13 +2,13 @@
 
 use super::startup::{Applicant, MESSAGE_LIMIT, terminate};
 use crate::{catalog::backend_of, error};
-use atone_proxy_backend::{Attempt, Verdict};
+use atone_proxy_backend::{Attempt, HbaVerdict};
 use atone_proxy_io::{
     net::{
         Packets,
         route::{Masking, Origin, Route},
     },
-    wire::postgres::{Reader, startup::Startup},
+    wire::postgres::{BodyReader, startup::Startup},
 };
 use atone_proxy_txn::{ClientError, ErrorKind, resource::Resource};
 use std::io;
@@ -51,7 +51,7 @@ pub async fn check_access(
         replication: startup.is_physical_replication(),
     };
     let verdict = match backend_of(endpoint.resource).hba(attempt.user).await {
-        Ok(hba) => hba.map_or(Verdict::Unknown, |hba| hba.verdict(&attempt)),
+        Ok(hba) => hba.map_or(HbaVerdict::Unknown, |hba| hba.verdict(&attempt)),
         Err(error) => {
             tracing::warn!(resource = backend.name(), %error, "cannot read pg_hba.conf");
             let error = ClientError::new(
@@ -62,8 +62,8 @@ pub async fn check_access(
         }
     };
     Ok(match verdict {
-        Verdict::Trusted => Access::Free,
-        Verdict::Refused if masking.address || masking.encryption => {
+        HbaVerdict::Trusted => Access::Free,
+        HbaVerdict::Refused if masking.address || masking.encryption => {
             let (what, key) = match (masking.address, masking.encryption) {
                 (true, false) => ("no pg_hba.conf entry admits this address", "treat_as_local"),
                 (true, true) => (
@@ -74,10 +74,10 @@ pub async fn check_access(
             };
             Access::Refused(refusal(endpoint, origin, startup, what, Some(key)))
         }
-        Verdict::Unknown if masking.encryption && database.is_tls() => {
+        HbaVerdict::Unknown if masking.encryption && database.is_tls() => {
             try_plaintext(endpoint, applicant, masking).await?
         }
-        Verdict::Challenged | Verdict::Refused | Verdict::Unknown => Access::WithCredentials,
+        HbaVerdict::Challenged | HbaVerdict::Refused | HbaVerdict::Unknown => Access::WithCredentials,
     })
 }
 
@@ -93,7 +93,7 @@ async fn try_plaintext(
         let message = probe.message(MESSAGE_LIMIT).await?;
         match message.tag {
             b'E' => return Ok(Access::Refused(message.frame.into())),
-            b'R' if Reader(message.body()).int() == Some(0) => {
+            b'R' if BodyReader(message.body()).int() == Some(0) => {
                 probe.write(&terminate()).await?;
                 probe.close_and_wait().await;
                 return Ok(if masking.address { Access::WithCredentials } else { Access::Free });

@@ -18,7 +18,7 @@ use atone_proxy_io::{
         route::{Origin, Route},
     },
     wire::postgres::{
-        Fault, Message, Reader,
+        BodyReader, Fault, Message,
         build::framed,
         parameter,
         startup::{Startup, without_channel_binding},
@@ -145,7 +145,7 @@ impl Handshake<'_> {
         loop {
             let message = next(&mut database, &mut self.applicant.client).await?;
             let first = std::mem::take(&mut may_retry);
-            match (message.tag, Reader(message.body()).int()) {
+            match (message.tag, BodyReader(message.body()).int()) {
                 // A `hostnossl` account, which this client could use directly.
                 (b'E', _) if first && Fault::read(message.body()).state == NO_ENTRY => {
                     database = route.server.connect().await.map_err(|error| self.unreachable(&error))?;
@@ -198,7 +198,7 @@ impl Handshake<'_> {
                 .ok_or_else(|| invalid("a malformed list of SASL mechanisms"))?;
             if client.is_tls() && offered != request.body() {
                 let answer = self.request(&framed(b'R', &CLEARTEXT_PASSWORD.to_be_bytes())).await?;
-                let password = Reader(answer.body()).text().filter(|_| answer.tag == b'p');
+                let password = BodyReader(answer.body()).text().filter(|_| answer.tag == b'p');
                 let error =
                     scram::log_in(database, password.ok_or_else(|| invalid("not a password message"))?)
                         .await?;

@@ -8,7 +8,7 @@ use super::startup::MESSAGE_LIMIT;
 use crate::link::invalid;
 use atone_proxy_io::{
     net::{Packets, server_tls},
-    wire::postgres::{Message, Reader},
+    wire::postgres::{BodyReader, Message},
 };
 use bytes::BytesMut;
 use postgres_protocol::{
@@ -48,7 +48,7 @@ pub async fn log_in(database: &mut Packets, password: &[u8]) -> io::Result<Optio
 }
 
 fn data(message: &Message, step: i32) -> io::Result<&[u8]> {
-    let mut reader = Reader(message.body());
+    let mut reader = BodyReader(message.body());
     let expected = message.tag == b'R' && reader.int() == Some(step);
     if expected { Ok(reader.0) } else { Err(invalid("an unexpected message during SCRAM")) }
 }

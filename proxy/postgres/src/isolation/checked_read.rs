@@ -17,7 +17,7 @@ use crate::{
     reserve::rows_named_by,
     round_trip::{Place, exchange},
     statement::{Execution, ISOLATION, ReadCheckKind},
-    transaction::{Budget, Transaction, Verdict},
+    transaction::{Budget, RunVerdict, Transaction},
 };
 use atone_protocol::view::Moment;
 use atone_proxy_io::{config::Isolation, wire::postgres::text_at};
@@ -90,11 +90,11 @@ impl CheckedRead {
         txn: &mut Transaction,
         reads: &Reads,
         budget: &mut Budget,
-    ) -> Result<Verdict, Stop> {
+    ) -> Result<RunVerdict, Stop> {
         link.queue_prepared(TOUCHED, Vec::new(), ReplyAction::KeepWithHeld);
         let held = exchange(link, txn).await?.held;
         if link.skips() {
-            return Ok(Verdict::Passed);
+            return Ok(RunVerdict::Passed);
         }
         // In `LOCKING` the real setting is the last column.
         let settings = held.query_results.first().and_then(|rows| rows.first());
@@ -102,21 +102,21 @@ impl CheckedRead {
             settings.and_then(|row| text_at(row, if self.kind == ReadCheckKind::Holders { 3 } else { 0 }));
         txn.reads.isolation_read(link.resource.rules.isolation, setting)?;
         if held.passed {
-            return Ok(Verdict::Passed);
+            return Ok(RunVerdict::Passed);
         }
-        let Some(undone) = Box::pin(self.examine(link, txn, reads, &held)).await? else {
+        let Some(undone) = Box::pin(self.check_reply(link, txn, reads, &held)).await? else {
             link.reply.complete = held.complete.map(|at| link.reply.bytes.len() + at).or(link.reply.complete);
             link.reply.bytes.extend(held.frames);
-            return Ok(Verdict::Passed);
+            return Ok(RunVerdict::Passed);
         };
         if !(self.may_repeat && undone.repeats && budget.spend_on_undone_read()) {
             return Err(ClientError::undone(ISOLATION, undone.repeats).into());
         }
         self.since = undone.mark;
-        Ok(Verdict::RunAgain)
+        Ok(RunVerdict::RunAgain)
     }
 
-    /// Queues the next run, after [`Verdict::RunAgain`].
+    /// Queues the next run, after [`RunVerdict::RunAgain`].
     pub fn queue_again(&self, link: &mut Link) {
         // Only a read whose portal the proxy knows gets that verdict.
         let Some(execution) = &self.execution else { return };
@@ -156,7 +156,7 @@ impl CheckedRead {
     }
 
     /// Checks the buffered reply. `None`: it may be sent.
-    async fn examine(
+    async fn check_reply(
         &self,
         link: &mut Link,
         txn: &mut Transaction,

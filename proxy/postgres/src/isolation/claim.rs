@@ -13,7 +13,7 @@ use crate::{
     reserve::{renew_snapshot, table_named},
     round_trip::{check_counters, send},
     statement::{Execution, Statement},
-    transaction::{Budget, Transaction, Verdict},
+    transaction::{Budget, RunVerdict, Transaction},
 };
 use atone_protocol::undecided::MAX_LISTED_KEYS;
 use atone_protocol::{
@@ -174,8 +174,8 @@ impl Claim {
         txn: &mut Transaction,
         execution: &Execution,
         budget: &mut Budget,
-    ) -> Result<Verdict, Stop> {
-        let Some(rewind) = self.rewind.filter(|_| !link.skips()) else { return Ok(Verdict::Passed) };
+    ) -> Result<RunVerdict, Stop> {
+        let Some(rewind) = self.rewind.filter(|_| !link.skips()) else { return Ok(RunVerdict::Passed) };
         let before = &self.before;
         let is_unsent = link.reply.overflows == before.reply_overflows;
         let conflict = self.conflict(link, txn, before.changes.unwrap_or(0)).await;
@@ -186,7 +186,7 @@ impl Claim {
         let repeats = conflict?.is_some_and(|key| is_unsent && budget.spend_on_held_rows([key]).is_ok());
         if !repeats {
             rewind.release(&mut link.pipeline);
-            return Ok(Verdict::Passed);
+            return Ok(RunVerdict::Passed);
         }
 
         // Forget the run, and roll it back.
@@ -207,7 +207,7 @@ impl Claim {
             link.pipeline.rebind(&execution.bind);
             link.portals.captured(&execution.bind.portal, None);
         }
-        Ok(Verdict::RunAgain)
+        Ok(RunVerdict::RunAgain)
     }
 
     /// A key of its tables that it has written and another global transaction holds. Its changes start at `first`.

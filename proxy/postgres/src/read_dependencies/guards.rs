@@ -16,7 +16,9 @@ use atone_proxy_io::{
 };
 use atone_proxy_txn::{
     ClientError,
-    read_dependencies::{Access, AdvisoryLock, ReadStatement, Reader, SnapshotRule, child_writers, steps},
+    read_dependencies::{
+        Access, AdvisoryLock, ReadSession, ReadStatement, SnapshotRule, child_writers, steps,
+    },
 };
 use std::collections::BTreeSet;
 

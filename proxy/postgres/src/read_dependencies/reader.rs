@@ -19,7 +19,7 @@ use atone_proxy_io::{
     },
 };
 use atone_proxy_txn::read_dependencies::{
-    Access, KnownUses, ReadLog, Reader, Resolved, SnapshotRule, TableUses, steps::Halt,
+    Access, KnownUses, ReadLog, ReadSession, Resolved, SnapshotRule, TableUses, steps::Halt,
 };
 use atone_proxy_txn::{
     Binding, ClientError,
@@ -200,7 +200,7 @@ impl<'a> SessionReader<'a> {
     }
 }
 
-impl Reader for SessionReader<'_> {
+impl ReadSession for SessionReader<'_> {
     type Statement = LoggedStatement;
     type Stop = Stop;
 

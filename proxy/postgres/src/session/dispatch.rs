@@ -21,14 +21,14 @@ use crate::{
 };
 use atone_proxy_io::{
     config::Mode,
-    wire::postgres::{Message, Reader},
+    wire::postgres::{BodyReader, Message},
 };
 use atone_undo_log::postgres::{Class, Counted};
 
 impl Session {
     pub(super) async fn on_execute(&mut self, message: &Message) -> Result<(), End> {
         let link = &mut self.link;
-        let mut reader = Reader(message.body());
+        let mut reader = BodyReader(message.body());
         let (portal, limit) = reader.text().zip(reader.int()).ok_or_else(|| link.violated(MALFORMED))?;
         match link.portals.execution(portal, usize::try_from(limit).unwrap_or(0), &message.frame) {
             Some(execution) => self.run_statement(&execution).await,

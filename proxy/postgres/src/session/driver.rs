@@ -23,7 +23,7 @@ use crate::{
     read_dependencies::{advisory_locks, await_advisory_locks, logs_reads},
     round_trip::{Place, check_counters, report, send},
     statement::{BlockRole, Execution},
-    transaction::{Budget, Verdict},
+    transaction::{Budget, RunVerdict},
 };
 use atone_proxy_backend::Hold;
 use atone_undo_log::postgres::Class;
@@ -142,7 +142,7 @@ impl Session {
         Ok(())
     }
 
-    /// A check says [`Verdict::RunAgain`] only while the budget lasts. After that it fails the statement, or leaves it to the commit.
+    /// A check says [`RunVerdict::RunAgain`] only while the budget lasts. After that it fails the statement, or leaves it to the commit.
     async fn run_until_passed<'a>(
         &mut self,
         execution: &'a Execution,
@@ -155,8 +155,8 @@ impl Session {
                 Some(claim) => Box::pin(self.run_claim(claim, execution, runs)).await?,
             };
             match verdict {
-                Verdict::Passed => return Ok(()),
-                Verdict::RunAgain => {}
+                RunVerdict::Passed => return Ok(()),
+                RunVerdict::RunAgain => {}
             }
         }
     }
@@ -166,7 +166,7 @@ impl Session {
         &mut self,
         execution: &'a Execution,
         runs: &mut Runs<'a>,
-    ) -> Result<Verdict, Stop> {
+    ) -> Result<RunVerdict, Stop> {
         // The first run goes through all stages. A later one is queued by the check that has asked for it.
         match &runs.check {
             Check::None => runs.check = self.dispatch(execution).await?,
@@ -175,7 +175,7 @@ impl Session {
         }
         let Self { link, txn, reads, .. } = self;
         match &mut runs.check {
-            Check::None => Ok(Verdict::Passed),
+            Check::None => Ok(RunVerdict::Passed),
             Check::LockedRows(read) => Box::pin(read.check(link, txn, &mut runs.budget)).await,
             Check::Reply(read) => Box::pin(read.check(link, txn, reads, &mut runs.budget)).await,
         }
@@ -187,14 +187,14 @@ impl Session {
         claim: &mut Claim,
         execution: &'a Execution,
         runs: &mut Runs<'a>,
-    ) -> Result<Verdict, Stop> {
+    ) -> Result<RunVerdict, Stop> {
         // A run that the statement's own check has asked for continues under the same hold.
         if matches!(runs.check, Check::None) {
             claim.begin_run(&mut self.link, &mut self.txn, execution).await?;
         }
         let run = async {
             let verdict = Box::pin(self.run_and_check(execution, runs)).await?;
-            if verdict == Verdict::Passed {
+            if verdict == RunVerdict::Passed {
                 // The claim's check needs all that it has written, so the queue must run now.
                 if !self.link.skips() && self.txn.targets.prediction().is_some() {
                     self.confirm_prediction().await?;
@@ -204,8 +204,8 @@ impl Session {
             }
             Ok::<_, Stop>(verdict)
         };
-        if Hold::during(&mut claim.hold, Box::pin(run)).await? == Verdict::RunAgain {
-            return Ok(Verdict::RunAgain);
+        if Hold::during(&mut claim.hold, Box::pin(run)).await? == RunVerdict::RunAgain {
+            return Ok(RunVerdict::RunAgain);
         }
         runs.check.end().await;
         claim.end_hold().await;

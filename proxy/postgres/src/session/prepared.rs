@@ -11,7 +11,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_proxy_io::wire::{
-    postgres::{Bind, Message, Reader, subject},
+    postgres::{Bind, BodyReader, Message, subject},
     text::fields,
 };
 use atone_proxy_txn::{ClientError, tag::Comments};
@@ -80,7 +80,7 @@ pub fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message, isolat
 }
 
 pub fn on_close(link: &mut Link, message: &Message) -> Result<(), End> {
-    let mut reader = Reader(message.body());
+    let mut reader = BodyReader(message.body());
     let (kind, name) = reader.byte().zip(reader.text()).ok_or_else(|| link.violated(MALFORMED))?;
     if kind == b'P' {
         link.portals.closed(name);

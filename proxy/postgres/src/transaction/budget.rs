@@ -5,7 +5,7 @@ use atone_proxy_txn::isolation::{repeats::Repeats, skip_locked::SkipAttempts};
 
 /// What the check of one run has decided. A check that fails the statement returns an error instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RunVerdict {
     /// The client may have the result.
     Passed,
     /// The run has been taken back, and the budget allows another.

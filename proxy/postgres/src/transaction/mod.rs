@@ -33,7 +33,7 @@ use atone_proxy_txn::{
     },
     resource::Resource,
 };
-pub use budget::{Budget, Verdict};
+pub use budget::{Budget, RunVerdict};
 pub use counters::{
     BASELINE, BASELINE_OF_SOME, BaselineRequest, COUNTS, COUNTS_OF_SOME, CountedTables, Counters, Counts,
     PROOF, UncapturedChange, disproved, says_uncounted,

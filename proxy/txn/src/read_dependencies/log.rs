@@ -3,7 +3,7 @@
 use super::{
     dependencies::DependencySet,
     read::{Coverage, KeptReply, Read, Snapshot},
-    reader::{ReadStatement, Reader, SnapshotRule},
+    reader::{ReadSession, ReadStatement, SnapshotRule},
     saves::RecentReads,
     writers::{Unexamined, Writer, writers_met},
 };
@@ -261,7 +261,7 @@ fn add<S: ReadStatement>(set: &mut DependencySet, read: &Read<S>, writer: Writer
 /// Finding dependencies. The log is taken out of its session meanwhile.
 impl<S: ReadStatement> ReadLog<S> {
     /// Turns the reads of the open local transaction into dependencies. After an error the remaining reads stay in the log.
-    pub(super) async fn examine<R: Reader<Statement = S>>(
+    pub(super) async fn make_dependencies<R: ReadSession<Statement = S>>(
         &mut self,
         reader: &mut R,
     ) -> Result<(), Unexamined<R::Stop>> {
@@ -281,7 +281,7 @@ impl<S: ReadStatement> ReadLog<S> {
     }
 
     /// Adds the dependencies of an UPDATE that may save what an earlier transaction has read.
-    pub(super) async fn note_save<R: Reader<Statement = S>>(
+    pub(super) async fn note_save<R: ReadSession<Statement = S>>(
         &mut self,
         reader: &mut R,
         update: &S,
@@ -297,7 +297,7 @@ impl<S: ReadStatement> ReadLog<S> {
 
     /// Examines the reads of global transactions, and tells the coordinator of their dependencies. A read that cannot be examined
     /// counts as having seen an undone row. `NoLeader`: the coordinator has not heard of a firm dependency.
-    pub(super) async fn report<R: Reader<Statement = S>>(
+    pub(super) async fn report<R: ReadSession<Statement = S>>(
         &mut self,
         reader: &mut R,
     ) -> Result<(), Unexamined<R::Stop>> {
@@ -335,7 +335,11 @@ impl<S: ReadStatement> ReadLog<S> {
 }
 
 /// Reports dependencies. Without a leader, the yielding ones are sent when it is back, and the firm ones are an error.
-async fn send<R: Reader>(reader: &mut R, xid: Xid, dependencies: &DependencySet) -> Result<(), CallError> {
+async fn send<R: ReadSession>(
+    reader: &mut R,
+    xid: Xid,
+    dependencies: &DependencySet,
+) -> Result<(), CallError> {
     let resource = reader.resource();
     // After a refusal, the transaction is over or belongs to another tenant, so this session can add no write to it.
     let Err(error @ CallError::Unavailable(_)) =

@@ -31,5 +31,5 @@ mod writers;
 pub use guards::{AdvisoryLock, child_writers};
 pub use log::{ReadLog, ReadOutput, StartedRead};
 pub use read::Coverage;
-pub use reader::{Access, ReadStatement, Reader, Resolved, SnapshotRule};
+pub use reader::{Access, ReadSession, ReadStatement, Resolved, SnapshotRule};
 pub use table_uses::{KnownUses, TableUses, UsesCache, any_table, possible_table_names};

@@ -1,4 +1,4 @@
-//! [`Reader`]: all that the [steps](super::steps) need from a protocol's session.
+//! [`ReadSession`]: all that the [steps](super::steps) need from a protocol's session.
 
 use super::{
     log::ReadLog,
@@ -35,7 +35,7 @@ pub trait ReadStatement: Send + Sync {
 }
 
 /// A session that can evaluate the conditions of its earlier statements.
-pub trait Reader: Send {
+pub trait ReadSession: Send {
     type Statement: ReadStatement;
     /// What ends the running statement or the session.
     type Stop: Send;
@@ -147,12 +147,12 @@ pub enum Access {
 }
 
 /// Evaluates the conditions of one statement.
-pub(super) struct StatementEvaluator<'a, R: Reader> {
+pub(super) struct StatementEvaluator<'a, R: ReadSession> {
     pub reader: &'a mut R,
     pub statement: &'a R::Statement,
 }
 
-impl<R: Reader> Evaluator for StatementEvaluator<'_, R> {
+impl<R: ReadSession> Evaluator for StatementEvaluator<'_, R> {
     type Stop = R::Stop;
 
     fn image_value(&self, table: &Restricted, equality: &Equality) -> Option<Datum> {

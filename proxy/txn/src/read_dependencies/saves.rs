@@ -8,7 +8,7 @@
 
 use super::{
     read::Read,
-    reader::{ReadStatement, Reader, SnapshotRule},
+    reader::{ReadSession, ReadStatement, SnapshotRule},
     table_uses::{TableUses, any_table},
     writers::{Unexamined, Writer, ask, matching, may_have_met, parts_of, uses_of},
 };
@@ -96,7 +96,7 @@ impl<S: ReadStatement> RecentReads<S> {
     }
 
     /// The writers that an UPDATE depends on.
-    pub async fn saved_by<R: Reader<Statement = S>>(
+    pub async fn saved_by<R: ReadSession<Statement = S>>(
         &self,
         reader: &mut R,
         update: &S,
@@ -184,7 +184,7 @@ enum Overlap {
 
 impl Save<'_> {
     /// The changes in this window that a read would have met, leaving out rows and columns that the UPDATE cannot write.
-    async fn met_by<R: Reader>(
+    async fn met_by<R: ReadSession>(
         &self,
         reader: &mut R,
         read: &Read<R::Statement>,

@@ -2,7 +2,7 @@
 
 use super::{
     read::Read,
-    reader::{Access, Reader},
+    reader::{Access, ReadSession},
     writers::{Unexamined, Writer, writers_met},
 };
 use crate::{ClientError, ErrorKind, isolation::lock_check::CheckError};
@@ -55,7 +55,7 @@ pub enum CommitCheck {
 
 /// Waits for the transactions whose undecided rows a statement would read. This is only advice, since the view may lack the newest
 /// branches. Those that it does not wait for become dependencies when the statement is examined.
-pub async fn await_writers<R: Reader>(
+pub async fn await_writers<R: ReadSession>(
     session: &mut R,
     statement: R::Statement,
 ) -> Result<Access, Halt<R::Stop>> {
@@ -78,7 +78,7 @@ pub async fn await_writers<R: Reader>(
 }
 
 /// Waits for the [writers of a parent's children](super::child_writers), which the view has listed after the moment `since`.
-pub async fn await_children<R: Reader>(
+pub async fn await_children<R: ReadSession>(
     session: &mut R,
     writers: BTreeSet<Xid>,
     read: &str,
@@ -90,7 +90,7 @@ pub async fn await_children<R: Reader>(
 }
 
 /// Waits for these transactions as long as for a row lock. A cycle or the timeout is no error.
-pub async fn await_guard<R: Reader>(
+pub async fn await_guard<R: ReadSession>(
     session: &mut R,
     writers: BTreeSet<Xid>,
 ) -> Result<Decisions, Halt<R::Stop>> {
@@ -107,7 +107,7 @@ pub async fn await_guard<R: Reader>(
 }
 
 /// Waits at the leader, unless the client cancels after `begun`.
-async fn await_decisions<R: Reader>(
+async fn await_decisions<R: ReadSession>(
     session: &mut R,
     writers: Vec<Xid>,
     before: NextStep,
@@ -128,18 +128,18 @@ async fn await_decisions<R: Reader>(
     })
 }
 
-async fn examine<R: Reader>(session: &mut R) -> Result<(), Unexamined<R::Stop>> {
+async fn examine_logged_reads<R: ReadSession>(session: &mut R) -> Result<(), Unexamined<R::Stop>> {
     let mut log = std::mem::take(session.log());
-    let examined = log.examine(session).await;
+    let examined = log.make_dependencies(session).await;
     *session.log() = log;
     examined
 }
 
 /// Examines the transaction's reads if the log is full.
-pub async fn make_room<R: Reader>(session: &mut R) -> Result<(), R::Stop> {
+pub async fn make_room<R: ReadSession>(session: &mut R) -> Result<(), R::Stop> {
     // Without a leader the reads stay in the log, and the commit tries again.
     if session.log().is_full()
-        && let Err(Unexamined::Stop(stop)) = examine(session).await
+        && let Err(Unexamined::Stop(stop)) = examine_logged_reads(session).await
     {
         return Err(stop);
     }
@@ -148,7 +148,7 @@ pub async fn make_room<R: Reader>(session: &mut R) -> Result<(), R::Stop> {
 
 /// Tells the coordinator of the undecided rows that global transactions have read. The client must not have the end of its reply
 /// yet, because it may go on with another connection, and commit through another proxy.
-pub async fn report<R: Reader>(session: &mut R) -> Result<(), Halt<R::Stop>> {
+pub async fn report<R: ReadSession>(session: &mut R) -> Result<(), Halt<R::Stop>> {
     let mut log = std::mem::take(session.log());
     let reported = log.report(session).await;
     *session.log() = log;
@@ -162,7 +162,7 @@ pub async fn report<R: Reader>(session: &mut R) -> Result<(), Halt<R::Stop>> {
 
 /// Fails a transaction that is about to write, if one of its reads has been undone by now. `update` is the write if it is an UPDATE
 /// that [may save](super::ReadLog::may_be_saved) an earlier transaction's read.
-pub async fn prepare_write<R: Reader>(
+pub async fn prepare_write<R: ReadSession>(
     session: &mut R,
     update: Option<R::Statement>,
 ) -> Result<(), Halt<R::Stop>> {
@@ -176,15 +176,15 @@ pub async fn prepare_write<R: Reader>(
 }
 
 /// Examines the transaction's reads, and then checks the writers that they depend on.
-pub async fn check<R: Reader>(session: &mut R, when: CommitCheck) -> Result<(), Halt<R::Stop>> {
-    examine(session).await.map_err(Halt::unexamined)?;
+pub async fn check<R: ReadSession>(session: &mut R, when: CommitCheck) -> Result<(), Halt<R::Stop>> {
+    examine_logged_reads(session).await.map_err(Halt::unexamined)?;
     if session.log().dependencies.is_empty() {
         return Ok(());
     }
     Box::pin(check_dependencies(session, when)).await
 }
 
-async fn check_dependencies<R: Reader>(session: &mut R, when: CommitCheck) -> Result<(), Halt<R::Stop>> {
+async fn check_dependencies<R: ReadSession>(session: &mut R, when: CommitCheck) -> Result<(), Halt<R::Stop>> {
     let resource = session.resource();
     let undecided = &resource.undecided;
     let xid = session.binding().xid();
@@ -223,7 +223,7 @@ async fn check_dependencies<R: Reader>(session: &mut R, when: CommitCheck) -> Re
 
 /// Waits up to `limit` for the decisions of some of the transaction's writers. After an error their dependencies stay, because the
 /// client may go on after ROLLBACK TO.
-async fn await_commits<R: Reader>(
+async fn await_commits<R: ReadSession>(
     session: &mut R,
     mut writers: Vec<Xid>,
     before: NextStep,

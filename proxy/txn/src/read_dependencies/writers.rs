@@ -2,7 +2,7 @@
 
 use super::{
     read::{Coverage, KeptReply, Read},
-    reader::{ReadStatement, Reader, Resolved, SnapshotRule, StatementEvaluator},
+    reader::{ReadSession, ReadStatement, Resolved, SnapshotRule, StatementEvaluator},
     table_uses::{KnownUses, TablePart, TableUses, any_table},
 };
 use crate::isolation::{
@@ -52,7 +52,7 @@ impl<Stop> From<Stop> for Unexamined<Stop> {
 }
 
 /// The writers whose rows a read has met, and that have not committed.
-pub(super) async fn writers_met<R: Reader>(
+pub(super) async fn writers_met<R: ReadSession>(
     reader: &mut R,
     read: &Read<R::Statement>,
 ) -> Result<BTreeMap<Writer, Strength>, Unexamined<R::Stop>> {
@@ -96,7 +96,7 @@ pub(super) async fn writers_met<R: Reader>(
 }
 
 /// False if all branches of a statement's tables in this window are known to have committed, as most have by now.
-pub(super) fn may_have_met<R: Reader>(
+pub(super) fn may_have_met<R: ReadSession>(
     reader: &R,
     statement: &R::Statement,
     xid: Option<Xid>,
@@ -107,7 +107,7 @@ pub(super) fn may_have_met<R: Reader>(
 }
 
 /// Asks which storable changes a statement has met.
-pub(super) async fn ask<R: Reader>(
+pub(super) async fn ask<R: ReadSession>(
     reader: &mut R,
     statement: &R::Statement,
     xid: Option<Xid>,
@@ -122,7 +122,7 @@ pub(super) async fn ask<R: Reader>(
 
 /// The tables of a statement. For an opaque one, they are those with changes in this window that its words may name. They stay
 /// opaque only if the view has a gap there.
-pub(super) async fn uses_of<R: Reader>(
+pub(super) async fn uses_of<R: ReadSession>(
     reader: &mut R,
     statement: &R::Statement,
     reply: Option<KeptReply>,
@@ -137,7 +137,7 @@ pub(super) async fn uses_of<R: Reader>(
     }
 }
 
-async fn uses_by_words<R: Reader>(
+async fn uses_by_words<R: ReadSession>(
     reader: &mut R,
     statement: &R::Statement,
     window: Window,
@@ -172,7 +172,7 @@ async fn uses_by_words<R: Reader>(
 }
 
 /// The rows of a table that meet a statement's condition.
-pub(super) fn matching<'u, R: Reader>(
+pub(super) fn matching<'u, R: ReadSession>(
     reader: &mut R,
     statement: &R::Statement,
     part: &'u TablePart,
@@ -182,7 +182,7 @@ pub(super) fn matching<'u, R: Reader>(
 }
 
 /// The rows of a read that count under this coverage.
-pub(super) async fn parts_of<'u, R: Reader>(
+pub(super) async fn parts_of<'u, R: ReadSession>(
     reader: &mut R,
     read: &Read<R::Statement>,
     uses: &'u KnownUses,

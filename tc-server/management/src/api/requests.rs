@@ -33,8 +33,9 @@ pub struct DecideBody {
 
 /// An operator's decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum Verdict {
+// The OpenAPI document has published it under this name.
+#[serde(rename = "Verdict", rename_all = "lowercase")]
+pub enum OperatorDecision {
     Commit,
     Rollback,
 }
@@ -43,7 +44,7 @@ pub enum Verdict {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct InDoubtBody {
-    pub outcome: Option<Verdict>,
+    pub outcome: Option<OperatorDecision>,
     pub reason: String,
     /// The name for the audit log.
     pub by: String,

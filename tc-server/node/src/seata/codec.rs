@@ -138,7 +138,7 @@ pub fn decode(bytes: &[u8], limit: usize) -> Decoded<Option<Frame>> {
     if bytes.iter().zip(MAGIC).any(|(byte, magic)| *byte != magic) {
         return Err(DecodeError::Protocol);
     }
-    let Some(mut head) = bytes.get(MAGIC.len()..HEAD).map(Reader) else { return Ok(None) };
+    let Some(mut head) = bytes.get(MAGIC.len()..HEAD).map(FrameReader) else { return Ok(None) };
     let (length, head_length) = (head.u32()? as usize, usize::from(head.u16()?));
     let ([frame_kind, codec, compression], id) = (head.array()?, head.u32()?);
     if length > limit {
@@ -147,7 +147,7 @@ pub fn decode(bytes: &[u8], limit: usize) -> Decoded<Option<Frame>> {
     if !(HEAD..=length).contains(&head_length) {
         return Err(DecodeError::Malformed);
     }
-    let Some(mut body) = bytes.get(head_length..length).map(Reader) else { return Ok(None) };
+    let Some(mut body) = bytes.get(head_length..length).map(FrameReader) else { return Ok(None) };
     let message = match frame_kind {
         PING => Message::Ping,
         _ if (codec, compression) != (DEFAULT_CODEC, 0) => return Err(DecodeError::Codec(id)),
@@ -158,9 +158,9 @@ pub fn decode(bytes: &[u8], limit: usize) -> Decoded<Option<Frame>> {
     Ok(Some(Frame { id, length, message }))
 }
 
-struct Reader<'a>(&'a [u8]);
+struct FrameReader<'a>(&'a [u8]);
 
-impl Reader<'_> {
+impl FrameReader<'_> {
     fn array<const N: usize>(&mut self) -> Decoded<[u8; N]> {
         let (first, rest) = self.0.split_first_chunk().ok_or(DecodeError::Malformed)?;
         self.0 = rest;

@@ -31,7 +31,7 @@ use atone_tests::servers::Kind;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::tier;
 use fixture::Fixture;
-use oracle::{Failure, Verdict};
+use oracle::{Failure, ReplayVerdict};
 use schedule::Schedule;
 use std::collections::BTreeMap;
 
@@ -92,12 +92,15 @@ async fn check_seeds(
         let has_waited = trace.events.iter().any(trace::Event::waited);
         let name = verdict.name();
         match verdict {
-            Verdict::Equal | Verdict::EqualSerially | Verdict::Conflict => {}
-            Verdict::Cycle | Verdict::OldSnapshot | Verdict::UnreservedValue | Verdict::Raced => {
+            ReplayVerdict::Equal | ReplayVerdict::EqualSerially | ReplayVerdict::Conflict => {}
+            ReplayVerdict::Cycle
+            | ReplayVerdict::OldSnapshot
+            | ReplayVerdict::UnreservedValue
+            | ReplayVerdict::Raced => {
                 println!("{kind:?}, seed {seed}: {name}");
             }
-            Verdict::Refused(why) => println!("{kind:?}, seed {seed}: refused: {why}"),
-            Verdict::Failed(failure, report) => {
+            ReplayVerdict::Refused(why) => println!("{kind:?}, seed {seed}: refused: {why}"),
+            ReplayVerdict::Failed(failure, report) => {
                 failed.push(seed);
                 let shrunk = if failed.len() as u64 <= max_shrunk {
                     shrink::shrink(&mut fixture, schedule, failure, report).await
@@ -186,7 +189,7 @@ async fn a_claim_skips_undecided_jobs_through_an_election() {
     let (election, _) = trace.election.expect("the schedule has an election");
     let is_claim = |event: &trace::Event| event.start == election && event.claim.is_some();
     assert!(trace.events.iter().any(is_claim), "this seed has no claim at its election any more:\n{trace}");
-    if let Verdict::Failed(_, report) = verdict {
+    if let ReplayVerdict::Failed(_, report) = verdict {
         panic!("{report}");
     }
 }
@@ -202,7 +205,7 @@ async fn a_proxy_that_finds_the_new_leader_late_waits_for_its_locks() {
         let mut fixture = Fixture::start(Kind::Maria, Profile::Debug, 3).await.expect("the servers start");
         let (trace, verdict) = oracle::check(&mut fixture, &generate::faults(Kind::Maria, 689)).await;
         assert!(trace.events.iter().any(trace::Event::waited), "this seed has no wait any more:\n{trace}");
-        assert!(matches!(verdict, Verdict::Equal), "{}:\n{trace}", verdict.name());
+        assert!(matches!(verdict, ReplayVerdict::Equal), "{}:\n{trace}", verdict.name());
     }
 }
 
@@ -233,7 +236,7 @@ step: 7 t2 s1 Local | COMMIT";
         event.start = event.step.id;
         event.end = event.step.id;
     }
-    assert!(matches!(oracle::judge(&mut fixture, &schedule, &trace).await, Ok(Verdict::EqualSerially)));
+    assert!(matches!(oracle::judge(&mut fixture, &schedule, &trace).await, Ok(ReplayVerdict::EqualSerially)));
 
     trace.tables.get_mut("c").expect("the table")[0][1] = "7".to_owned();
     let judged = oracle::judge(&mut fixture, &schedule, &trace).await;
@@ -251,7 +254,7 @@ async fn planted_ignore_hidden_rows() {
         let mut fixture = Fixture::start(kind, profile, 1).await.expect("the servers start");
         for seed in 1..=ATTEMPTS {
             let (_, verdict) = oracle::check(&mut fixture, &generate::undecided(kind, seed)).await;
-            if let Verdict::Failed(Failure::Different, report) = verdict {
+            if let ReplayVerdict::Failed(Failure::Different, report) = verdict {
                 println!("{report}");
                 continue 'servers;
             }

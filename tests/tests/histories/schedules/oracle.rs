@@ -16,7 +16,7 @@ const RACY_RUNS: usize = 3;
 /// The position of the column `w`.
 const WRITER: usize = 2;
 
-pub enum Verdict {
+pub enum ReplayVerdict {
     Equal,
     /// The replay could not keep the order, because of locks or a deadlock that the proxy's run did not meet. The
     /// transactions give the same answers and rows one after another.
@@ -37,7 +37,7 @@ pub enum Verdict {
     Failed(Failure, String),
 }
 
-impl Verdict {
+impl ReplayVerdict {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Equal => "equal",
@@ -74,16 +74,16 @@ pub struct Finding {
     racy: bool,
 }
 
-pub async fn check(fixture: &mut Fixture, schedule: &Schedule) -> (Trace, Verdict) {
+pub async fn check(fixture: &mut Fixture, schedule: &Schedule) -> (Trace, ReplayVerdict) {
     let mut runs = 0;
     loop {
         runs += 1;
         let trace = fixture.run(Route::Proxy, schedule, schedule.steps.clone()).await;
         let verdict = match judge(fixture, schedule, &trace).await {
             Ok(verdict) if runs == 1 => verdict,
-            Ok(_) => Verdict::Raced,
+            Ok(_) => ReplayVerdict::Raced,
             Err(finding) if finding.racy && runs < RACY_RUNS => continue,
-            Err(Finding { failure, detail, .. }) => Verdict::Failed(
+            Err(Finding { failure, detail, .. }) => ReplayVerdict::Failed(
                 failure,
                 format!("{}\n-- Through the proxy:\n{trace}{detail}", schedule.preamble()),
             ),
@@ -92,7 +92,11 @@ pub async fn check(fixture: &mut Fixture, schedule: &Schedule) -> (Trace, Verdic
     }
 }
 
-pub async fn judge(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Result<Verdict, Finding> {
+pub async fn judge(
+    fixture: &mut Fixture,
+    schedule: &Schedule,
+    trace: &Trace,
+) -> Result<ReplayVerdict, Finding> {
     check_decisions(trace).map_err(|detail| Finding { failure: Failure::Decision, detail, racy: false })?;
     let mut verdict = find_replay(fixture, schedule, trace).await?;
     let met_only_global_locks =
@@ -107,22 +111,22 @@ pub async fn judge(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) ->
     for refusal in trace.refusals() {
         let error = format!("{}: {}", refusal.sql, refusal.answer);
         verdict = if !refusal.answer.is_lock_error() {
-            Verdict::Refused(error)
+            ReplayVerdict::Refused(error)
         } else if conflict {
-            Verdict::Conflict
+            ReplayVerdict::Conflict
         } else if is_in_cycle(fixture.kind, trace, refusal) {
-            Verdict::Cycle
+            ReplayVerdict::Cycle
         } else if has_old_snapshot(schedule, trace, refusal) {
-            Verdict::OldSnapshot
+            ReplayVerdict::OldSnapshot
         } else if has_met_unreserved_value(schedule, trace, refusal) {
-            Verdict::UnreservedValue
+            ReplayVerdict::UnreservedValue
         } else if schedule.strict {
             let detail =
                 format!("-- One database has no lock error, and step {} is in no cycle.\n", refusal.start);
             let racy = has_rival_waiters(trace) || has_waited_through_election(trace, refusal);
             return Err(Finding { failure: Failure::LockError, detail, racy });
         } else {
-            Verdict::Refused(error)
+            ReplayVerdict::Refused(error)
         };
     }
     Ok(verdict)
@@ -156,7 +160,11 @@ fn is_refused_after_election(trace: &Trace, decision: &Step, answer: &Answer) ->
         && trace.of(decision.transaction.number).any(has_failed)
 }
 
-async fn find_replay(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Result<Verdict, Finding> {
+async fn find_replay(
+    fixture: &mut Fixture,
+    schedule: &Schedule,
+    trace: &Trace,
+) -> Result<ReplayVerdict, Finding> {
     let all: Vec<&Event> = trace.events.iter().filter(|event| event.step.action != Action::Decide).collect();
     let commits = |event: &&Event| !trace.is_undone(event.number());
     let committed: Vec<&Event> = all.iter().copied().filter(commits).collect();
@@ -195,7 +203,7 @@ async fn find_replay(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) 
     };
     let mut first = None;
     for steps in candidates {
-        let Err(direct) = run(steps).await else { return Ok(Verdict::Equal) };
+        let Err(direct) = run(steps).await else { return Ok(ReplayVerdict::Equal) };
         first.get_or_insert(direct);
     }
     let direct = first.expect("there is an order");
@@ -209,7 +217,7 @@ async fn find_replay(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) 
     if out_of_order {
         for order in replay::serial_orders(&committed) {
             if run(steps(&committed, order)).await.is_ok() {
-                return Ok(Verdict::EqualSerially);
+                return Ok(ReplayVerdict::EqualSerially);
             }
         }
     }

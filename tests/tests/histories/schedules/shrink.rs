@@ -1,7 +1,7 @@
 //! Reduces a failing schedule to one that fails with fewer and simpler steps.
 
 use super::fixture::Fixture;
-use super::oracle::{self, Failure, Verdict};
+use super::oracle::{self, Failure, ReplayVerdict};
 use super::schedule::{Action, Schedule, Scope};
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ pub async fn shrink(
 ) -> String {
     'smaller: loop {
         for candidate in simplifications(&schedule) {
-            if let (_, Verdict::Failed(found, smaller)) = oracle::check(fixture, &candidate).await
+            if let (_, ReplayVerdict::Failed(found, smaller)) = oracle::check(fixture, &candidate).await
                 && found == failure
             {
                 (schedule, report) = (candidate, smaller);

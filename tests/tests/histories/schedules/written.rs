@@ -4,7 +4,7 @@
 //! one such line for each of its outcomes. The answers and rows must still be those of one database.
 
 use super::fixture::Fixture;
-use super::oracle::{self, Failure, Verdict};
+use super::oracle::{self, Failure, ReplayVerdict};
 use super::schedule::{Action, Election, Fault, Reads, Schedule, Scope, Statement, Step, Transaction};
 use super::trace::Answer;
 use atone_tests::servers::Kind;
@@ -125,11 +125,11 @@ async fn outcome(fixture: &mut Fixture, schedule: &Schedule, expected: &[&str]) 
     });
     let errors = Vec::from_iter(errors).join(", ");
     match verdict {
-        Verdict::Failed(Failure::Different | Failure::Decision, report) => panic!("{report}"),
-        Verdict::Failed(Failure::Wait, _) => "a claim waits".to_owned(),
-        Verdict::Failed(Failure::LockError, _) => errors,
+        ReplayVerdict::Failed(Failure::Different | Failure::Decision, report) => panic!("{report}"),
+        ReplayVerdict::Failed(Failure::Wait, _) => "a claim waits".to_owned(),
+        ReplayVerdict::Failed(Failure::LockError, _) => errors,
         // Waiters that wake together can get a lock error in the direct replay too, by chance. Atone's error is still the documented one.
-        Verdict::Conflict | Verdict::Raced if expected.contains(&errors.as_str()) => errors,
+        ReplayVerdict::Conflict | ReplayVerdict::Raced if expected.contains(&errors.as_str()) => errors,
         _ => "no needless error".to_owned(),
     }
 }

@@ -1,6 +1,6 @@
 //! Takes the last columns out of a result set, so that the rest is what the server would have sent without them.
 
-use super::packet::{HEADER, MAX_PAYLOAD, Reader, header, put_lenenc};
+use super::packet::{HEADER, MAX_PAYLOAD, PayloadReader, header, put_lenenc};
 use atone_undo_log::table::Datum;
 
 /// A text row has this byte for NULL.
@@ -27,7 +27,7 @@ pub fn split_off_columns(frames: &[u8], count: usize, is_binary: bool, deprecate
     let mut rest = frames;
 
     // The number of columns.
-    let mut first = Reader(next_payload(&mut rest)?);
+    let mut first = PayloadReader(next_payload(&mut rest)?);
     let total = usize::try_from(first.lenenc()?).ok()?;
     let kept = total.checked_sub(count).filter(|_| first.0.is_empty())?;
     split.push(|payload| put_lenenc(payload, kept as u64));
@@ -76,7 +76,7 @@ impl Split {
     }
 
     fn text_row(&mut self, row: &[u8], total: usize, kept: usize) -> Option<()> {
-        let mut reader = Reader(row);
+        let mut reader = PayloadReader(row);
         for _ in 0..kept {
             text_value(&mut reader)?;
         }
@@ -96,7 +96,7 @@ impl Split {
         let is_null =
             |column: usize| bitmap[(column + UNUSED_BITS) / 8] >> ((column + UNUSED_BITS) % 8) & 1 == 1;
 
-        let mut reader = Reader(values);
+        let mut reader = PayloadReader(values);
         for column in (0..kept).filter(|column| !is_null(*column)) {
             match fixed_length(types[column]) {
                 Some(length) => reader.take(length)?,
@@ -130,7 +130,7 @@ impl Split {
 }
 
 /// Reads one value of a text row. The inner `None` is NULL.
-fn text_value<'a>(reader: &mut Reader<'a>) -> Option<Option<&'a [u8]>> {
+fn text_value<'a>(reader: &mut PayloadReader<'a>) -> Option<Option<&'a [u8]>> {
     if reader.0.first() == Some(&NULL) {
         reader.byte()?;
         return Some(None);

@@ -1,7 +1,7 @@
 //! Query attributes in COM_QUERY and COM_STMT_EXECUTE: reads them, and removes them for a server that has none.
 
 use super::{
-    packet::{MAX_PAYLOAD, Reader},
+    packet::{MAX_PAYLOAD, PayloadReader},
     params::ParamType,
 };
 
@@ -28,7 +28,7 @@ struct Value<'a> {
 
 /// The attributes of a COM_QUERY, and the offset of its SQL. `None`: it is malformed.
 pub fn of_query(payload: &[u8]) -> Option<(Vec<Attribute<'_>>, usize)> {
-    let mut reader = Reader(payload.get(1..)?);
+    let mut reader = PayloadReader(payload.get(1..)?);
     let count = usize::try_from(reader.lenenc()?).ok()?;
     reader.lenenc()?;
     let values = if count == 0 { Vec::new() } else { values(&mut reader, count, &[])? };
@@ -81,15 +81,15 @@ pub fn value_count(payload: &[u8]) -> usize {
 }
 
 /// What follows the value count of an execution, and that count.
-fn counted(payload: &[u8], parameters: usize) -> Option<(Reader<'_>, usize)> {
-    let mut reader = Reader(payload.get(EXECUTE_HEAD..)?);
+fn counted(payload: &[u8], parameters: usize) -> Option<(PayloadReader<'_>, usize)> {
+    let mut reader = PayloadReader(payload.get(EXECUTE_HEAD..)?);
     let has_count = parameters > 0 || payload[FLAGS] & COUNT_AVAILABLE != 0;
     let sent = if has_count { usize::try_from(reader.lenenc()?).ok()? } else { 0 };
     Some((reader, sent))
 }
 
 /// Reads the NULL bitmap, the types with their names, and the values.
-fn values<'a>(reader: &mut Reader<'a>, count: usize, long: &[bool]) -> Option<Vec<Value<'a>>> {
+fn values<'a>(reader: &mut PayloadReader<'a>, count: usize, long: &[bool]) -> Option<Vec<Value<'a>>> {
     let nulls = reader.take(count.div_ceil(8))?;
     reader.byte().filter(|with_types| *with_types == 1)?;
     let mut values = Vec::new();

@@ -6,7 +6,7 @@
 //!
 //! Source: MySQL's source documentation, "Caching_sha2_password information".
 
-use super::packet::{Reader, put_lenenc};
+use super::packet::{PayloadReader, put_lenenc};
 use sha2::{Digest, Sha256};
 
 /// Which of the two legs are encrypted.
@@ -141,7 +141,7 @@ impl Method {
 /// An OK packet with another info text. `status_at` is the offset of its status flags.
 pub fn with_info(ok: &[u8], status_at: usize, info: &[u8]) -> Vec<u8> {
     let (fixed, rest) = ok.split_at(status_at + 4);
-    let mut rest = Reader(rest);
+    let mut rest = PayloadReader(rest);
     let state_changes = if rest.lenenc_bytes().is_some() { rest.0 } else { &[] };
     let mut payload = fixed.to_vec();
     put_lenenc(&mut payload, info.len() as u64);

@@ -4,7 +4,7 @@
 //! and that many bytes of changes. Each has a type, a length and data.
 
 use super::{
-    packet::{Reader, put_lenenc},
+    packet::{PayloadReader, put_lenenc},
     reply::OkPacket,
 };
 
@@ -24,8 +24,8 @@ pub fn of(payload: &[u8], ok: &OkPacket) -> Vec<Change> {
         return Vec::new();
     }
     let mut changes = Vec::new();
-    let mut rest = Reader(payload.get(after_info(payload, ok)..).unwrap_or_default());
-    let mut rest = Reader(rest.lenenc_bytes().unwrap_or_default());
+    let mut rest = PayloadReader(payload.get(after_info(payload, ok)..).unwrap_or_default());
+    let mut rest = PayloadReader(rest.lenenc_bytes().unwrap_or_default());
     while let Some(kind) = rest.byte() {
         let Some(data) = rest.lenenc_bytes() else { break };
         changes.push((kind, data.to_vec()));
@@ -68,7 +68,7 @@ pub fn replaced(payload: &[u8], ok: &OkPacket, changes: &[Change]) -> Vec<u8> {
 /// Where the info ends.
 fn after_info(payload: &[u8], ok: &OkPacket) -> usize {
     let fixed = ok.status_at + 4;
-    let mut rest = Reader(payload.get(fixed..).unwrap_or_default());
+    let mut rest = PayloadReader(payload.get(fixed..).unwrap_or_default());
     let length = rest.0.len();
     match rest.lenenc_bytes() {
         Some(_) => fixed + length - rest.0.len(),

@@ -7,7 +7,7 @@
 
 use super::{
     capability::MORE_RESULTS,
-    packet::{HEADER, MAX_PAYLOAD, Reader, header},
+    packet::{HEADER, MAX_PAYLOAD, PayloadReader, header},
 };
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
@@ -93,7 +93,7 @@ impl Codec {
 
     /// Decodes the first packet, if all of it has arrived. Returns its length and its content, at most 16 MiB.
     pub fn decode(&mut self, bytes: &[u8]) -> Result<Option<(usize, Vec<u8>)>, Damaged> {
-        let mut reader = Reader(bytes);
+        let mut reader = PayloadReader(bytes);
         let (Some(length), Some(number), Some(plain_length)) =
             (reader.number(3), reader.byte(), reader.number(3))
         else {
@@ -232,7 +232,7 @@ impl Outgoing {
 
 /// Whether this is an OK or EOF that another result follows. Inside a result, a leading 0 starts a row.
 fn announces_result(payload: &[u8], starts_result: bool) -> Option<bool> {
-    let mut reader = Reader(payload);
+    let mut reader = PayloadReader(payload);
     match reader.byte()? {
         0xfe if payload.len() == 5 => reader.number(2)?,
         0x00 if !starts_result => return None,

@@ -7,7 +7,7 @@ use super::{
         SSL, ZSTD,
     },
     compression::Algorithm,
-    packet::Reader,
+    packet::PayloadReader,
 };
 
 /// A flag of the low half, which MariaDB clears to say that its own flags follow.
@@ -30,7 +30,7 @@ pub struct Greeting {
 impl Greeting {
     /// Reads a version 10 greeting.
     pub fn read(payload: Vec<u8>) -> Option<Self> {
-        let mut reader = Reader(&payload);
+        let mut reader = PayloadReader(&payload);
         if reader.byte()? != 10 {
             return None;
         }
@@ -106,7 +106,7 @@ pub struct Answer {
 impl Answer {
     /// Parses a handshake response. None unless it uses the 4.1 protocol.
     pub fn read(payload: &[u8]) -> Option<Self> {
-        let mut reader = Reader(payload);
+        let mut reader = PayloadReader(payload);
         let capabilities = reader.number(4)? as u32;
         if capabilities & PROTOCOL_41 == 0 {
             return None;
@@ -143,7 +143,7 @@ impl Answer {
 
 /// The authentication plugin of a COM_CHANGE_USER.
 pub fn plugin_of_change_user(payload: &[u8]) -> Option<&[u8]> {
-    let mut reader = Reader(payload.get(1..)?);
+    let mut reader = PayloadReader(payload.get(1..)?);
     reader.until_zero()?;
     let length = reader.byte()?;
     reader.take(usize::from(length))?;

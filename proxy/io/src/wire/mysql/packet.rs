@@ -87,9 +87,9 @@ pub fn put_lenenc(bytes: &mut Vec<u8>, number: u64) {
 
 /// A bounds-checked payload reader. None means that the payload is too short.
 #[derive(Debug, Clone, Copy)]
-pub struct Reader<'a>(pub &'a [u8]);
+pub struct PayloadReader<'a>(pub &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> PayloadReader<'a> {
     pub fn byte(&mut self) -> Option<u8> {
         let (first, rest) = self.0.split_first()?;
         self.0 = rest;

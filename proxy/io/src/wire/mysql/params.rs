@@ -1,6 +1,6 @@
 //! Converts binary statement parameters and query attributes to SQL literals with the same value and type.
 
-use super::{command::STMT_EXECUTE, packet::Reader};
+use super::{command::STMT_EXECUTE, packet::PayloadReader};
 use atone_undo_log::mysql::{capture::KeyValue, sql::hex};
 
 /// A parameter's value.
@@ -100,7 +100,7 @@ fn is_proper(bytes: &[u8], charset: &str) -> bool {
 
 /// The statement id of a COM_STMT_EXECUTE.
 pub fn statement_id(payload: &[u8]) -> Option<u32> {
-    let mut reader = Reader(payload.get(1..)?);
+    let mut reader = PayloadReader(payload.get(1..)?);
     reader.number(4).map(|id| id as u32)
 }
 
@@ -120,9 +120,9 @@ pub fn execute(
 }
 
 /// The body of a COM_STMT_EXECUTE and its number of values, which includes query attributes.
-fn sent(payload: &[u8], count: usize, attributes: bool) -> Option<(Reader<'_>, usize)> {
+fn sent(payload: &[u8], count: usize, attributes: bool) -> Option<(PayloadReader<'_>, usize)> {
     const COUNT_AVAILABLE: u8 = 8;
-    let mut reader = Reader(payload.get(5..)?);
+    let mut reader = PayloadReader(payload.get(5..)?);
     let flags = reader.byte()?;
     reader.take(4)?;
     let sent = match attributes {
@@ -169,7 +169,7 @@ pub fn with_types(payload: &[u8], count: usize, attributes: bool, types: &[Param
 /// None if it is malformed, asks for a result per row, or has the indicator DEFAULT or IGNORE.
 pub fn bulk_rows(payload: &[u8], count: usize, types: &mut Vec<ParamType>) -> Option<Vec<Vec<u8>>> {
     const SENDS_TYPES: u64 = 128;
-    let mut reader = Reader(payload.get(5..)?);
+    let mut reader = PayloadReader(payload.get(5..)?);
     match reader.number(2)? {
         SENDS_TYPES => *types = reader.take(2 * count)?.chunks(2).map(|kind| [kind[0], kind[1]]).collect(),
         0 => {}
@@ -197,7 +197,7 @@ pub fn bulk_rows(payload: &[u8], count: usize, types: &mut Vec<ParamType>) -> Op
 
 /// The offset of the SQL in a COM_QUERY, after its attributes.
 pub fn query_text(payload: &[u8], attributes: bool) -> Option<usize> {
-    let mut reader = Reader(payload.get(1..)?);
+    let mut reader = PayloadReader(payload.get(1..)?);
     if attributes {
         let count = usize::try_from(reader.lenenc()?).ok()?;
         reader.lenenc()?;
@@ -209,7 +209,7 @@ pub fn query_text(payload: &[u8], attributes: bool) -> Option<usize> {
 }
 
 fn values(
-    reader: &mut Reader<'_>,
+    reader: &mut PayloadReader<'_>,
     count: usize,
     named: bool,
     types: &mut Vec<ParamType>,
@@ -234,7 +234,7 @@ fn values(
 
 /// The NULL bitmap, and the types if this execution binds them.
 fn head<'a>(
-    reader: &mut Reader<'a>,
+    reader: &mut PayloadReader<'a>,
     count: usize,
     named: bool,
     types: &mut Vec<ParamType>,
@@ -258,7 +258,7 @@ fn head<'a>(
     Some(nulls)
 }
 
-fn value(reader: &mut Reader<'_>, [kind, flags]: ParamType) -> Option<Param> {
+fn value(reader: &mut PayloadReader<'_>, [kind, flags]: ParamType) -> Option<Param> {
     let unsigned = flags & 0x80 != 0;
     let mut integer = |bytes: usize| {
         let raw = reader.number(bytes)?;
@@ -287,8 +287,8 @@ fn value(reader: &mut Reader<'_>, [kind, flags]: ParamType) -> Option<Param> {
     }
 }
 
-fn date(reader: &mut Reader<'_>, only_date: bool) -> Option<Param> {
-    let mut parts = Reader(reader.lenenc_bytes()?);
+fn date(reader: &mut PayloadReader<'_>, only_date: bool) -> Option<Param> {
+    let mut parts = PayloadReader(reader.lenenc_bytes()?);
     let (year, month, day) = match parts.0.len() {
         0 => (0, 0, 0),
         4 | 7 | 11 => (parts.number(2)?, parts.byte()?, parts.byte()?),
@@ -311,8 +311,8 @@ fn date(reader: &mut Reader<'_>, only_date: bool) -> Option<Param> {
     Some(Param::Temporal(keyword, text))
 }
 
-fn time(reader: &mut Reader<'_>) -> Option<Param> {
-    let mut parts = Reader(reader.lenenc_bytes()?);
+fn time(reader: &mut PayloadReader<'_>) -> Option<Param> {
+    let mut parts = PayloadReader(reader.lenenc_bytes()?);
     if parts.0.is_empty() {
         return Some(Param::Temporal("TIME", "00:00:00".into()));
     }

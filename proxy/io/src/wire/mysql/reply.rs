@@ -4,7 +4,7 @@
 use super::{
     capability::{CURSOR_EXISTS, DEPRECATE_EOF, MORE_RESULTS, OUT_PARAMS},
     changes,
-    packet::{HEADER, MAX_PAYLOAD, Reader, header},
+    packet::{HEADER, MAX_PAYLOAD, PayloadReader, header},
 };
 
 /// What kind of reply a command has.
@@ -197,7 +197,7 @@ impl Tracker {
     /// Handles the first frame of a payload. True if the client must send a file.
     fn frame(&mut self, tag: Option<u8>, body: &[u8], length: usize) -> Result<bool, &'static str> {
         if tag == Some(0xff) && !matches!(self.state, State::Definitions { .. }) {
-            let code = Reader(&body[1..]).number(2).ok_or("an ERR packet without a code")?;
+            let code = PayloadReader(&body[1..]).number(2).ok_or("an ERR packet without a code")?;
             self.outcome.error = Some(code as u16);
             self.state = State::End;
             return Ok(false);
@@ -249,7 +249,7 @@ impl Tracker {
                 self.result_ended();
             }
             Some(0xfb) => return Ok(true),
-            _ => match Reader(body).lenenc() {
+            _ => match PayloadReader(body).lenenc() {
                 Some(columns @ 1..=65535) => {
                     self.state = State::Definitions { left: columns, then: After::Rows }
                 }
@@ -266,7 +266,7 @@ impl Tracker {
     }
 
     fn prepare_ok(&mut self, body: &[u8]) -> Result<(), &'static str> {
-        let mut reader = Reader(body);
+        let mut reader = PayloadReader(body);
         let mut read = || Some((reader.byte()?, reader.number(4)?, reader.number(2)?, reader.number(2)?));
         let (_, id, columns, params) = read().ok_or("a truncated reply to COM_STMT_PREPARE")?;
         self.outcome.prepared = Some((id as u32, params as u16));
@@ -300,7 +300,7 @@ impl Tracker {
     }
 
     fn eof(&mut self, body: &[u8]) -> Result<(), &'static str> {
-        let mut reader = Reader(body);
+        let mut reader = PayloadReader(body);
         let status = reader.take(3).and_then(|_| reader.number(2)).ok_or("a short EOF packet")?;
         self.outcome.status = Some(status as u16);
         self.statuses.push(self.last + HEADER + 3);
@@ -326,7 +326,7 @@ pub struct OkPacket {
 impl OkPacket {
     /// Reads an OK payload (also one tagged 0xfe).
     pub fn read(body: &[u8]) -> Option<Self> {
-        let mut reader = Reader(body);
+        let mut reader = PayloadReader(body);
         reader.byte()?;
         let (affected, last_insert_id) = (reader.lenenc()?, reader.lenenc()?);
         let status_at = body.len() - reader.0.len();

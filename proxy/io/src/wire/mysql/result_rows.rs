@@ -2,7 +2,7 @@
 
 use super::{
     capability::{CURSOR_EXISTS, DEPRECATE_EOF},
-    packet::{HEADER, Reader, header},
+    packet::{HEADER, PayloadReader, header},
     reply::OkPacket,
 };
 use std::borrow::Cow;
@@ -48,7 +48,7 @@ pub fn result_sets(mut bytes: &[u8], capabilities: u32) -> Option<Vec<ResultSet<
         if matches!(first.first()?, 0x00 | 0xff) {
             continue;
         }
-        let count = Reader(first).lenenc()?;
+        let count = PayloadReader(first).lenenc()?;
         let columns = (0..count).map(|_| ResultColumn::read(payloads.next()?)).collect::<Option<_>>()?;
         sets.push(ResultSet { columns, rows: rows(&mut payloads, capabilities) });
     }
@@ -74,11 +74,11 @@ fn rows<'a>(payloads: &mut impl Iterator<Item = &'a [u8]>, capabilities: u32) ->
 
 impl<'a> ResultColumn<'a> {
     fn read(payload: &'a [u8]) -> Option<Self> {
-        let mut reader = Reader(payload);
+        let mut reader = PayloadReader(payload);
         let [_catalog, schema, _table_alias, table, _alias, name] =
             std::array::from_fn(|_| reader.lenenc_bytes());
         // The fields of fixed length come last.
-        let mut fixed = Reader(reader.0.last_chunk::<12>()?);
+        let mut fixed = PayloadReader(reader.0.last_chunk::<12>()?);
         let collation = fixed.number(2)?;
         let _length = fixed.take(4)?;
         Some(Self {
@@ -107,7 +107,7 @@ impl<'a> ResultColumn<'a> {
     }
 
     /// Reads a value of a binary row. An integer becomes its digits.
-    fn binary_value<'r>(&self, reader: &mut Reader<'r>) -> Option<Cow<'r, [u8]>> {
+    fn binary_value<'r>(&self, reader: &mut PayloadReader<'r>) -> Option<Cow<'r, [u8]>> {
         const FLOAT: u8 = 0x04;
         const DOUBLE: u8 = 0x05;
         let Some(size) = self.integer_size() else {
@@ -132,7 +132,7 @@ impl<'a> ResultColumn<'a> {
 impl ResultSet<'_> {
     /// The values of a row. `None` if it is malformed.
     pub fn values<'r>(&self, row: &'r [u8], format: RowFormat) -> Option<Vec<Option<Cow<'r, [u8]>>>> {
-        let mut reader = Reader(row);
+        let mut reader = PayloadReader(row);
         // A binary row has a header byte, and a bitmap of NULLs whose first two bits are unused.
         let nulls = match format {
             RowFormat::Text => &[],

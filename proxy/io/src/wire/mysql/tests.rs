@@ -3,7 +3,7 @@
 use super::{
     capability::DEPRECATE_EOF,
     greeting::{Answer, Greeting},
-    packet::{self, Reader},
+    packet::{self, PayloadReader},
     params::{self, Param},
     reply::{Expect, OkPacket, Progress, Tracker},
     scan::{Effect, effect, names_schema},
@@ -104,7 +104,7 @@ proptest! {
     fn lenenc_round_trips(number: u64) {
         let mut bytes = Vec::new();
         packet::put_lenenc(&mut bytes, number);
-        prop_assert_eq!(Reader(&bytes).lenenc(), Some(number));
+        prop_assert_eq!(PayloadReader(&bytes).lenenc(), Some(number));
     }
 }
 

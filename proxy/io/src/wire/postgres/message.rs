@@ -51,9 +51,9 @@ pub fn subject(tag: u8, body: &[u8]) -> &[u8] {
 
 /// A bounds-checked body reader. None means that the body is too short.
 #[derive(Debug, Clone, Copy)]
-pub struct Reader<'a>(pub &'a [u8]);
+pub struct BodyReader<'a>(pub &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> BodyReader<'a> {
     pub fn take(&mut self, length: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
@@ -112,7 +112,7 @@ pub struct Parse<'a> {
 
 impl<'a> Parse<'a> {
     pub fn read(body: &'a [u8]) -> Option<Self> {
-        let mut reader = Reader(body);
+        let mut reader = BodyReader(body);
         let name = reader.text()?;
         let text = reader.text()?;
         let types = reader.list(|reader| reader.int().map(i32::cast_unsigned))?;
@@ -136,12 +136,12 @@ pub struct Bind {
 
 impl Bind {
     pub fn read(body: &[u8]) -> Option<Self> {
-        let mut reader = Reader(body);
+        let mut reader = BodyReader(body);
         let portal = reader.text()?.to_vec();
         let statement = reader.text()?.to_vec();
-        let formats = reader.list(Reader::short)?;
+        let formats = reader.list(BodyReader::short)?;
         let values = reader.list(|reader| Some(reader.value()?.map(<[u8]>::to_vec)))?;
-        let results = reader.list(Reader::short)?;
+        let results = reader.list(BodyReader::short)?;
         reader.0.is_empty().then_some(Self { portal, statement, formats, values, results })
     }
 
@@ -208,7 +208,7 @@ impl Fault {
     /// Reads the body of an ErrorResponse or NoticeResponse.
     pub fn read(body: &[u8]) -> Self {
         let mut fault = Self::default();
-        let mut reader = Reader(body);
+        let mut reader = BodyReader(body);
         while let Some(field) = reader.byte().filter(|f| *f != 0) {
             let Some(text) = reader.text() else { break };
             let text = String::from_utf8_lossy(text).into_owned();
@@ -229,8 +229,8 @@ impl Fault {
 
 /// The values of a DataRow.
 pub fn row(body: &[u8]) -> Option<Vec<Option<&[u8]>>> {
-    let mut reader = Reader(body);
-    let values = reader.list(Reader::value)?;
+    let mut reader = BodyReader(body);
+    let values = reader.list(BodyReader::value)?;
     reader.0.is_empty().then_some(values)
 }
 
@@ -245,7 +245,7 @@ pub fn text_at(row: &Row, column: usize) -> Option<&str> {
 
 /// Name and value of a ParameterStatus.
 pub fn parameter(body: &[u8]) -> Option<(String, String)> {
-    let mut reader = Reader(body);
+    let mut reader = BodyReader(body);
     let name = String::from_utf8_lossy(reader.text()?).into_owned();
     Some((name, String::from_utf8_lossy(reader.text()?).into_owned()))
 }

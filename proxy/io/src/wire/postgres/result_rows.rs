@@ -1,6 +1,6 @@
 //! Finds the results in a batch's replies, and reads which table column each value comes from.
 
-use super::message::{HEADER, Reader, messages};
+use super::message::{BodyReader, HEADER, messages};
 
 /// One column of a RowDescription.
 #[derive(Debug, Clone, Copy)]
@@ -26,8 +26,8 @@ pub struct ResultSet<'a> {
 
 /// The columns in the body of a RowDescription.
 pub fn result_columns(body: &[u8]) -> Option<Vec<ResultColumn>> {
-    let short = |reader: &mut Reader<'_>| reader.take(2)?.try_into().ok().map(u16::from_be_bytes);
-    let mut reader = Reader(body);
+    let short = |reader: &mut BodyReader<'_>| reader.take(2)?.try_into().ok().map(u16::from_be_bytes);
+    let mut reader = BodyReader(body);
     let count = short(&mut reader)?;
     let column = |_| {
         let _name = reader.text()?;

@@ -1,6 +1,6 @@
 //! The packets before the first message: they have a length and no tag.
 
-use super::message::Reader;
+use super::message::BodyReader;
 
 /// The server's own size limit for a startup packet.
 pub const LIMIT: usize = 10_000;
@@ -70,7 +70,7 @@ pub fn cancel_request(key: &[u8]) -> Vec<u8> {
 
 /// Reads a packet, its length included.
 pub fn read(packet: &[u8]) -> Option<First> {
-    let mut reader = Reader(packet.get(4..)?);
+    let mut reader = BodyReader(packet.get(4..)?);
     match reader.int()? {
         CANCEL => Some(First::Cancel),
         80_877_103 if packet.len() == 8 => Some(First::Tls),
@@ -95,7 +95,7 @@ pub fn read(packet: &[u8]) -> Option<First> {
 /// AuthenticationSASL without the channel binding mechanisms, because the client's TLS channel is not the
 /// server's.
 pub fn without_channel_binding(body: &[u8]) -> Option<Vec<u8>> {
-    let mut reader = Reader(body);
+    let mut reader = BodyReader(body);
     if reader.int()? != 10 {
         return None;
     }

@@ -86,7 +86,7 @@ pub struct Case {
     /// The tables' owner, without a proxy.
     pub owner: Client,
     pub writer: Client,
-    pub reader: Reader,
+    pub reader: ReadingClient,
 }
 
 impl Case {
@@ -120,7 +120,12 @@ impl Case {
                 client.close_statement(&sql.replace("{1}", "?")).await;
             }
         }
-        Self { reader: Reader { client, names: names.clone(), is_in_block: false }, names, owner, writer }
+        Self {
+            reader: ReadingClient { client, names: names.clone(), is_in_block: false },
+            names,
+            owner,
+            writer,
+        }
     }
 
     /// Ends all transactions, whatever the scenario has left open.
@@ -131,13 +136,13 @@ impl Case {
 }
 
 /// The connection that meets the writer's change.
-pub struct Reader {
+pub struct ReadingClient {
     pub client: Client,
     names: Names,
     is_in_block: bool,
 }
 
-impl Reader {
+impl ReadingClient {
     /// Starts a unit of work, after `BEGIN` or in autocommit.
     pub async fn start(&mut self, in_block: bool) -> Checked {
         let Names { kind, form, schema } = &self.names;

@@ -3,7 +3,7 @@
 //! The full tier runs each scenario in all of [`Form::pairwise`], and the others in one. `ATONE_SCENARIO` runs all forms of the
 //! scenarios whose description contains its text.
 
-use super::case::{Case, Reader, prepare_server};
+use super::case::{Case, ReadingClient, prepare_server};
 use super::fixture::{Fixture, ReaderError};
 use super::forms::Form;
 use crate::undecided_rows::client::Client;
@@ -218,7 +218,7 @@ impl Scenario {
     }
 
     /// Runs the statement, which must show the change.
-    async fn load(self, reader: &mut Reader) -> Checked {
+    async fn load(self, reader: &mut ReadingClient) -> Checked {
         let values = reader.run(self.statement).await?.rows.concat();
         let shows_change =
             if self.change == REMOVE { values.is_empty() } else { values.iter().any(|value| value == "77") };
@@ -226,7 +226,7 @@ impl Scenario {
     }
 
     /// Runs the statement, which must find a row without a wait.
-    async fn pass(self, fixture: &Fixture, writer: &Client, reader: &mut Reader) -> Checked {
+    async fn pass(self, fixture: &Fixture, writer: &Client, reader: &mut ReadingClient) -> Checked {
         let answer = fixture.without_wait(writer, reader.run(self.statement)).await?;
         same("it finds a row", answer.count > 0, true)
     }
