@@ -42,8 +42,13 @@ const LAYERS: [(&str, &[&str]); 7] = [
 
 /// The folders whose module comment has a numbered list under `# Floors`, from the top down. Each line starts with the modules of
 /// one floor, which do not import each other. `mod` stands for the folder's own items, and is above all others unless it is listed.
-const WITH_FLOORS: [&str; 4] =
-    ["proxy/mysql/src", "proxy/postgres/src", "proxy/backend/src", "tc-server/node/src/leader"];
+const WITH_FLOORS: [&str; 5] = [
+    "proxy/mysql/src",
+    "proxy/postgres/src",
+    "proxy/backend/src",
+    "proxy/backend/src/postgres",
+    "tc-server/node/src/leader",
+];
 
 type Path = Vec<String>;
 

@@ -12,8 +12,8 @@ use super::{
     connect::SETUP,
     owners::{functions_in_x, is_code, parts_of_y, y_has_code},
     pool::{Param, Session},
+    raw_values::type_numbered,
     runner::{CODE_REMEDY, Runner},
-    tx::type_numbered,
 };
 use atone_undo_log::postgres::quote;
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,11 +5,8 @@ use super::{
     pool::{Connection, Param, Session},
 };
 use futures_util::future::join_all;
-use quick_cache::sync::Cache;
 use std::borrow::Cow;
 use tokio_postgres::{Error, Row, Statement, types::Type};
-
-const CAPACITY: usize = 256;
 
 /// Begins a transaction for statements by key. A plan outlives the table size for which a scan was best.
 pub(super) const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off";
@@ -29,15 +26,6 @@ impl<'a> Request<'a> {
 
     pub fn command(sql: impl Into<Cow<'a, str>>) -> Self {
         Self::new(sql, Vec::new())
-    }
-}
-
-/// A connection's statements, by text and parameter types.
-pub(super) struct PreparedStatements(Cache<(String, Vec<u32>), Statement>);
-
-impl Default for PreparedStatements {
-    fn default() -> Self {
-        Self(Cache::new(CAPACITY))
     }
 }
 

@@ -4,7 +4,8 @@ use super::{
     BackendError, Entry, Postgres,
     batch::Request,
     owners::{assert_service, qualified},
-    tx::{MARK_UNDONE, Raw, Tx, bound, number, parameters, signed, text},
+    raw_values::Raw,
+    tx::{MARK_UNDONE, Tx, bound, number, parameters, signed, text},
     version,
 };
 use crate::{KeyedRows, catalog::entry::Found};

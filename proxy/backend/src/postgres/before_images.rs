@@ -6,16 +6,15 @@ use super::{
     batch::{BEGIN, Request},
     owners::{assert_service, qualified},
     pool::Session,
-    simple_tables::assert_stamp,
     tx,
 };
 use crate::catalog::expressions::Dependence;
 use atone_protocol::dyn_future;
 use atone_undo_log::{
-    postgres::before_images,
+    postgres::{STAMP, before_images},
     table::{Captured, Datum, Table},
 };
-use tokio_postgres::Row;
+use tokio_postgres::{Row, types::Type};
 
 /// Each number of keys has its own prepared statement.
 const BATCHED_KEYS: usize = 32;
@@ -121,4 +120,13 @@ impl Postgres {
         }
         Ok(results.swap_remove(results.len() - 2))
     }
+}
+
+/// A statement that returns its stamp. It aborts the transaction unless `name` means this table, and the stamp is as `expected`.
+fn assert_stamp<'a>(oid: u32, name: &'a String, expected: &'a Option<String>) -> Request<'a> {
+    let sql = format!(
+        "SELECT stamp, 1 / ((to_regclass($1) = '{oid}'::regclass AND ($2 IS NULL OR stamp = $2)) IS TRUE)::int4 \
+         FROM (SELECT {STAMP}) s (stamp)"
+    );
+    Request::new(sql, vec![(name, Type::TEXT), (expected, Type::TEXT)])
 }

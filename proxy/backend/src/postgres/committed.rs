@@ -4,9 +4,10 @@
 use super::{
     BackendError, Entry, Postgres,
     as_owner::Query,
-    describe::TREE,
     owners::qualified,
-    tx::{Raw, bound, rows_per_query, type_of, values},
+    partition_tree::TREE,
+    raw_values::{Raw, type_of},
+    tx::{bound, rows_per_query, values},
 };
 use crate::{Parent, Reference};
 use atone_protocol::dyn_future;

@@ -1,7 +1,9 @@
 //! Builds a table's entry from `pg_catalog`.
 
 use super::{
+    columns::{Described, type_in_full},
     foreign_keys, forms, keys, owners,
+    partition_tree::TREE,
     pool::{Connection, Session},
     requirements::can_suppress_triggers,
 };
@@ -15,11 +17,6 @@ use tokio_postgres::{
     Client, Error, Row, Statement,
     types::{ToSql, Type},
 };
-
-/// The table itself and all its partitions.
-pub(super) const TREE: &str = "WITH RECURSIVE tree AS (SELECT $1::oid AS oid UNION ALL \
-    SELECT i.inhrelid FROM tree t JOIN pg_class c ON c.oid = t.oid AND c.relkind = 'p' \
-    JOIN pg_inherits i ON i.inhparent = t.oid) ";
 
 const TABLE: &str = "SELECT n.nspname, c.relname, c.relkind::text, c.relpersistence::text, c.relrowsecurity, \
     EXISTS (SELECT FROM tree t JOIN pg_class p ON p.oid = t.oid \
@@ -92,18 +89,6 @@ const COLUMNS: &str = "SELECT a.attname, a.atttypid, a.attgenerated <> '', a.att
     FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid JOIN pg_namespace n ON n.oid = t.typnamespace \
     LEFT JOIN pg_type e ON e.oid = CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.typelem END \
     WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
-
-/// A column of the table.
-pub(super) struct Described {
-    pub name: String,
-    /// Its index among the stored columns. None for a generated column.
-    pub stored: Option<usize>,
-    pub not_null: bool,
-    /// Its default, or its domain's.
-    pub default: Option<String>,
-    /// Its type, as a cast names it.
-    pub kind: String,
-}
 
 impl Session {
     /// The table with this OID. None if it does not exist or is temporary.
@@ -366,13 +351,4 @@ fn columns_of(rows: &[Row]) -> Result<Result<Columns, String>, Error> {
         }
     }
     Ok(Ok((columns, fields, described, always)))
-}
-
-/// A type's qualified name, for use in a cast.
-pub(super) fn type_in_full(schema: &str, name: &str) -> String {
-    let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
-    if schema == "pg_catalog" && name.bytes().all(plain) {
-        return format!("pg_catalog.{name}");
-    }
-    format!("{}.{}", quote(schema), quote(name))
 }

@@ -3,11 +3,12 @@
 use super::{
     BackendError, Entry, Postgres,
     as_owner::Query,
-    describe::TREE,
     owners::qualified,
+    partition_tree::TREE,
     pool::Session,
+    raw_values::{Raw, type_of},
     runner::{CODE_REMEDY, Runner},
-    tx::{Raw, bound, rows_per_query, type_of, values},
+    tx::{bound, rows_per_query, values},
 };
 use atone_protocol::dyn_future;
 use atone_proxy_io::config::OwnerPolicy;

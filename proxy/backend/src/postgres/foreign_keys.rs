@@ -1,6 +1,6 @@
 //! The foreign keys from and to a table. Both sides derive the same lock from the same catalog row.
 
-use super::describe::TREE;
+use super::partition_tree::TREE;
 use crate::{ForeignKeys, Parent, Reference};
 use atone_undo_log::{
     postgres::{Field, Form},

@@ -7,12 +7,13 @@
 use super::{
     BackendError, Entry, Postgres,
     as_owner::{FIRST_USER_OID, PARAMS_AS_OWNER, Query},
-    describe::TREE,
+    index_value_cache::Inputs,
     keys::EXPRESSIONS,
     owners::{RunAs, qualified},
+    partition_tree::TREE,
     pool::Session,
+    raw_values::{Raw, type_numbered},
     runner::Runner,
-    tx::{Raw, type_numbered},
 };
 use atone_protocol::dyn_future;
 use atone_proxy_io::config::OwnerPolicy;
@@ -20,58 +21,15 @@ use atone_undo_log::{
     postgres::{Folds, IndexNames, IndexValues, Layout, index_value, is_index_value},
     table::Table,
 };
-use quick_cache::sync::Cache;
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 use tokio_postgres::types::Type;
 
 const ROWS_PER_QUERY: usize = 200;
-/// Maximum cached results per table, and the maximum size of their inputs.
-const CAPACITY: usize = 1000;
-const LONGEST: usize = 256;
-/// Maximum number of cached tables.
-const TABLES: usize = 1000;
 
 /// A row of [`EXPRESSIONS`].
 type Expression = (String, Option<i32>, Option<String>, bool, Option<String>);
-/// The column values that the expressions use.
-type Inputs = Vec<(u32, Option<Vec<u8>>)>;
 
 type Value<'r> = (u32, Option<&'r [u8]>);
-
-/// Cached results, by table OID.
-#[derive(Clone)]
-pub(super) struct IndexValueCache(Arc<Cache<u32, Arc<TableCache>>>);
-
-impl Default for IndexValueCache {
-    fn default() -> Self {
-        Self(Arc::new(Cache::new(TABLES)))
-    }
-}
-
-struct TableCache {
-    asked: IndexValues,
-    answers: Cache<Inputs, Vec<u8>>,
-}
-
-impl IndexValueCache {
-    /// Sets the table's expressions, and clears its results if they have changed.
-    fn start(&self, oid: u32, asked: &IndexValues) {
-        if self.0.get(&oid).is_none_or(|known| known.asked != *asked) {
-            self.0.insert(oid, Arc::new(TableCache { asked: asked.clone(), answers: Cache::new(CAPACITY) }));
-        }
-    }
-
-    fn get(&self, oid: u32, inputs: &Inputs) -> Option<Vec<u8>> {
-        self.0.get(&oid)?.answers.get(inputs)
-    }
-
-    fn remember(&self, oid: u32, asked: &IndexValues, inputs: Inputs, answer: &[u8]) {
-        let length: usize = inputs.iter().map(|(_, value)| value.as_ref().map_or(0, Vec::len)).sum();
-        if let Some(table) = self.0.get(&oid).filter(|table| table.asked == *asked && length <= LONGEST) {
-            table.answers.insert(inputs, answer.to_vec());
-        }
-    }
-}
 
 impl Postgres {
     /// The expressions to evaluate for a table's rows. Falls back to the last known ones if the server

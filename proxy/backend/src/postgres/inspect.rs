@@ -2,7 +2,8 @@
 
 use super::{
     as_owner::FIRST_USER_OID,
-    tx::{Raw, Tx, number, signed, text, type_numbered},
+    raw_values::{Raw, type_numbered},
+    tx::{Tx, number, signed, text},
 };
 use crate::{BackendError, Stored, own_tables::UNDO_LOG};
 use atone_protocol::{BranchId, Xid};

@@ -4,7 +4,7 @@
 //! collation, or citext in arrays and domains) is locked by the server's hash. Any other such column is left
 //! out of the lock key, as are columns that an exclusion constraint does not compare with `=`.
 
-use super::describe::{Described, type_in_full};
+use super::columns::{Described, type_in_full};
 use atone_undo_log::{
     postgres::{Form, index_value},
     table::{ColumnKind, Derived, DerivedPart, Key, KeyPart, Locked, Table},

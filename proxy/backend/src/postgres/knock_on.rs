@@ -9,7 +9,7 @@
 //! The bodies of the trigger functions name the tables. If a body builds its SQL, or calls a function that is not
 //! understood, all tables are counted.
 
-use super::{Postgres, describe::TREE};
+use super::{Postgres, partition_tree::TREE};
 use crate::BackendError;
 use atone_protocol::dyn_future;
 use atone_undo_log::postgres::tables_written_by;

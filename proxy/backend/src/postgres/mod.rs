@@ -1,4 +1,19 @@
 //! The service account on PostgreSQL.
+//!
+//! # Floors
+//!
+//! 1. `account_rights`, `batched_undo`, `before_images`, `committed`, `expressions`, `inspect`, `references`, `search`, `undo_log`: the reads and writes that callers request.
+//! 2. `tx`, `index_values`, `doctor`: a transaction of the service account; the values of expression indexes; the checks of an installation.
+//! 3. `as_owner`: a statement with the rights of a table's owner.
+//! 4. `runner`, `describe`, `version`, `folding`: a statement's role and settings; a table's entry and its version; case folding.
+//! 5. `coordinators`, `ddl`, `hba`, `outbox`, `server`, `xa`: queries that need no table's entry.
+//! 6. `mod+catalog+footprint+knock_on+neighborhoods+side_effects`: [`Postgres`], and the caches that it holds and that load through it.
+//! 7. `owners`, `keys`, `foreign_keys`: who may run a table's code; its keys.
+//! 8. `batch`: several statements in one round trip.
+//! 9. `pool`, `surroundings`: the connection pools; poolers and publications.
+//! 10. `connect`, `identity`, `requirements`, `schema`: a new connection, and what the start checks or creates on it.
+//! 11. `fold_cache`, `index_value_cache`, `partition_names`, `prepared_statements`, `simple_tables`: caches that run no query on a pool.
+//! 12. `columns`, `forms`, `partition_tree`, `raw_values`: plain types and SQL fragments.
 
 mod account_rights;
 mod as_owner;
@@ -6,6 +21,7 @@ mod batch;
 mod batched_undo;
 mod before_images;
 mod catalog;
+mod columns;
 mod committed;
 mod connect;
 mod coordinators;
@@ -13,12 +29,14 @@ mod ddl;
 mod describe;
 mod doctor;
 mod expressions;
+mod fold_cache;
 mod folding;
 mod footprint;
 mod foreign_keys;
 mod forms;
 mod hba;
 mod identity;
+mod index_value_cache;
 mod index_values;
 mod inspect;
 mod keys;
@@ -27,7 +45,10 @@ mod neighborhoods;
 mod outbox;
 mod owners;
 mod partition_names;
+mod partition_tree;
 mod pool;
+mod prepared_statements;
+mod raw_values;
 mod references;
 mod requirements;
 mod runner;

@@ -4,7 +4,7 @@
 //! partition keys, domains and casts, and the triggers that a cascade fires. Even a SELECT does, because the planner
 //! evaluates constant calls in index expressions. Such code must not get the service account's privileges.
 
-use super::{BackendError, Entry, Postgres, batch::Request, pool::Session, runner::Runner};
+use super::{BackendError, Entry, batch::Request, pool::Session};
 use crate::catalog::expressions::Dependence;
 use crate::finding::Finding;
 use atone_proxy_io::config::OwnerPolicy;
@@ -272,39 +272,7 @@ impl Session {
     }
 }
 
-impl Postgres {
-    /// A connection for reading one table, and the role to read it as. [`Session::end_reading`] must follow.
-    pub(super) async fn reader(
-        &self,
-        entry: &Entry,
-        table: (&str, &str),
-    ) -> Result<(Session, Runner), BackendError> {
-        let (mut session, _) = self.query_connection().await?;
-        let runner = session.begin_reading(entry, table, &self.owners).await?;
-        Ok((session, runner))
-    }
-}
-
 impl Session {
-    /// The role to read a table as. [`Self::end_reading`] must follow.
-    pub(super) async fn begin_reading(
-        &mut self,
-        entry: &Entry,
-        (schema, table): (&str, &str),
-        policy: &OwnerPolicy,
-    ) -> Result<Runner, BackendError> {
-        if entry.postgres.needs_no_runner() {
-            return Ok(Runner::default());
-        }
-        // The entry may be a second old, so the table is examined again.
-        let name = qualified(schema, table);
-        if !self.in_transaction() {
-            self.begin("").await?;
-        }
-        let lock = format!("LOCK TABLE {name} IN ACCESS SHARE MODE");
-        self.runner_after(&lock, &name, &entry.name, policy).await
-    }
-
     /// Marks a table as one that cannot be captured, if its undo would need code that nobody may run.
     pub(super) async fn check_owner(
         &mut self,

@@ -4,8 +4,8 @@
 //! server rolls back. `deadpool` limits the size and queues the requests.
 
 use super::{
-    BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits, batch::PreparedStatements,
-    folding::FoldCache, index_values::IndexValueCache, simple_tables::SimpleTables,
+    BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits, fold_cache::FoldCache,
+    index_value_cache::IndexValueCache, prepared_statements::PreparedStatements, simple_tables::SimpleTables,
 };
 use atone_protocol::dyn_future;
 use deadpool::{

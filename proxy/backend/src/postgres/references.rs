@@ -4,7 +4,8 @@ use super::{
     BackendError, Entry,
     as_owner::Query,
     owners::qualified,
-    tx::{Raw, Tx, bound, type_of},
+    raw_values::{Raw, type_of},
+    tx::{Tx, bound},
 };
 use crate::{Parent, Reference};
 use atone_undo_log::{

@@ -4,7 +4,11 @@
 //! let the writer choose what runs with the owner's rights. So the code gets a path of its own: `pg_catalog`, then the schemas in
 //! which nobody may create who does not have those rights already, and `pg_temp` last.
 
-use super::{BackendError, owners::RunAs, pool::Session};
+use super::{
+    BackendError, Entry, Postgres,
+    owners::{RunAs, qualified},
+    pool::Session,
+};
 use crate::catalog::expressions::{COPIED_SETTINGS, Dependence};
 use atone_proxy_io::config::OwnerPolicy;
 use atone_undo_log::record::Environment;
@@ -70,7 +74,39 @@ impl Runner {
     }
 }
 
+impl Postgres {
+    /// A connection for reading one table, and the role to read it as. [`Session::end_reading`] must follow.
+    pub(super) async fn reader(
+        &self,
+        entry: &Entry,
+        table: (&str, &str),
+    ) -> Result<(Session, Runner), BackendError> {
+        let (mut session, _) = self.query_connection().await?;
+        let runner = session.begin_reading(entry, table, &self.owners).await?;
+        Ok((session, runner))
+    }
+}
+
 impl Session {
+    /// The role to read a table as. [`Self::end_reading`] must follow.
+    pub(super) async fn begin_reading(
+        &mut self,
+        entry: &Entry,
+        (schema, table): (&str, &str),
+        policy: &OwnerPolicy,
+    ) -> Result<Runner, BackendError> {
+        if entry.postgres.needs_no_runner() {
+            return Ok(Runner::default());
+        }
+        // The entry may be a second old, so the table is examined again.
+        let name = qualified(schema, table);
+        if !self.in_transaction() {
+            self.begin("").await?;
+        }
+        let lock = format!("LOCK TABLE {name} IN ACCESS SHARE MODE");
+        self.runner_after(&lock, &name, &entry.name, policy).await
+    }
+
     /// The runner for a table, after the statement `lock`. The lock keeps the answer true. `shown` is the table's name in errors.
     pub async fn runner_after(
         &mut self,

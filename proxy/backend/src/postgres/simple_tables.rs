@@ -2,13 +2,12 @@
 //!
 //! The service account may read a table only while no code of an untrusted owner could run. For a simple table, a query of the
 //! catalog asserts that before each read. Its answer holds as long as the table's definition is the same. So a connection asks once, and
-//! afterwards asserts only that the [stamp](STAMP) of a statement on that table has not changed.
+//! afterwards asserts only that the [stamp](atone_undo_log::postgres::STAMP) of a statement on that table has not changed.
 
-use super::{Entry, batch::Request};
-use atone_undo_log::postgres::STAMP;
+use super::Entry;
 use quick_cache::sync::Cache;
 use std::time::Instant;
-use tokio_postgres::{Row, types::Type};
+use tokio_postgres::Row;
 
 const CAPACITY: usize = 128;
 
@@ -38,7 +37,7 @@ impl SimpleTables {
         (!entry.confirmed.query.has_run_since(finding.at)).then_some(finding.stamp)
     }
 
-    /// The catalog has confirmed a table, after [`assert_stamp`] had returned these rows.
+    /// The catalog has confirmed a table, after the statement that asserts its stamp had returned these rows.
     pub fn confirmed(&self, oid: u32, rows: &[Row]) {
         if let Some(stamp) = rows.first().and_then(|row| row.try_get::<_, Option<String>>(0).ok()?) {
             self.0.insert(oid, Finding { stamp, at: Instant::now() });
@@ -49,13 +48,4 @@ impl SimpleTables {
     pub fn clear(&self) {
         self.0.clear();
     }
-}
-
-/// A statement that returns its stamp. It aborts the transaction unless `name` means this table, and the stamp is as `expected`.
-pub(super) fn assert_stamp<'a>(oid: u32, name: &'a String, expected: &'a Option<String>) -> Request<'a> {
-    let sql = format!(
-        "SELECT stamp, 1 / ((to_regclass($1) = '{oid}'::regclass AND ($2 IS NULL OR stamp = $2)) IS TRUE)::int4 \
-         FROM (SELECT {STAMP}) s (stamp)"
-    );
-    Request::new(sql, vec![(name, Type::TEXT), (expected, Type::TEXT)])
 }

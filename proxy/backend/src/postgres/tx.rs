@@ -9,21 +9,22 @@ use super::{
     batch::{BEGIN, Request},
     owners::qualified,
     pool::{Param, Session},
+    raw_values::{Raw, type_of},
     runner::Runner,
 };
 use crate::{catalog::schema_version::UndoEntries, own_tables::UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
 use atone_proxy_io::config::OwnerPolicy;
 use atone_undo_log::{
-    postgres::{Layout, Matching, before_images, hold_rows, quote},
+    postgres::{Matching, before_images, hold_rows, quote},
     record::Environment,
     reverse::Step,
     table::{Captured, Datum, Row, Table},
 };
-use std::{collections::HashMap, error::Error, sync::Arc};
+use std::{collections::HashMap, sync::Arc};
 use tokio_postgres::{
     Statement,
-    types::{IsNull, Kind, ToSql, Type, private::BytesMut, to_sql_checked},
+    types::{ToSql, Type},
 };
 
 /// Maximum rows and parameters per query.
@@ -31,37 +32,6 @@ const ROWS_PER_QUERY: usize = 500;
 const PARAMS_PER_QUERY: usize = 65_535;
 /// Maximum prepared statements per transaction.
 const PREPARED_LIMIT: usize = 256;
-
-/// A value in its type's binary form, as an image holds it.
-#[derive(Debug)]
-pub(super) struct Raw<'a>(pub(super) Option<&'a [u8]>);
-
-impl ToSql for Raw<'_> {
-    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
-        Ok(match self.0 {
-            Some(bytes) => {
-                out.extend_from_slice(bytes);
-                IsNull::No
-            }
-            None => IsNull::Yes,
-        })
-    }
-
-    fn accepts(_: &Type) -> bool {
-        true
-    }
-
-    to_sql_checked!();
-}
-
-/// A column's type for a parameter. Only the OID matters.
-pub(super) fn type_of(layout: &Layout, column: usize) -> Type {
-    type_numbered(layout.type_of(column))
-}
-
-pub(super) fn type_numbered(oid: u32) -> Type {
-    Type::from_oid(oid).unwrap_or_else(|| Type::new(String::new(), oid, Kind::Simple, String::new()))
-}
 
 /// How many keys of this table one query can name.
 pub(super) fn keys_per_query(table: &Table, as_owner: bool) -> usize {
