@@ -78,7 +78,7 @@ impl<'a> Writer<'a> {
             "UPDATE" => Verb::Update,
             _ => Verb::Delete,
         };
-        let on_mysql = entry.mysql.triggers.iter().filter(|trigger| trigger.event == event);
+        let on_mysql = entry.analyzed_triggers().iter().filter(|trigger| trigger.event == event);
         let mut written = Vec::from_iter(
             on_mysql
                 .flat_map(|trigger| trigger.written(&table.schema))

@@ -143,7 +143,8 @@ pub struct ConditionalTable {
 impl ConditionalTable {
     fn of(entry: &Entry) -> Self {
         let table = entry.name.clone();
-        let names = Vec::from_iter(entry.mysql.zoned.iter().map(|expression| expression.name.as_str()));
+        let names =
+            Vec::from_iter(entry.zoned_expressions().iter().map(|expression| expression.name.as_str()));
         if names.is_empty() {
             let reason = "its expressions may depend on the time, on settings or on search_path. A write is refused if they reject \
                 or change its old row. A CHECK that expires between a write and its undo blocks the rollback";
@@ -395,7 +396,7 @@ impl Catalog<'_> {
 
     /// The scans that the triggers of this table cause.
     fn scans(&self, entry: &Entry) -> Vec<Scan> {
-        let changes = Vec::from_iter(entry.postgres.trigger_bodies.iter().flat_map(|body| &body.row_changes));
+        let changes = Vec::from_iter(entry.trigger_bodies().iter().flat_map(|body| &body.row_changes));
         let is_scanned = |table: &Table| {
             changes
                 .iter()
@@ -406,7 +407,7 @@ impl Catalog<'_> {
             .filter(|other| !self.rules.excludes(&other.name))
             .map(|other| Scan {
                 table: other.name.clone(),
-                bytes: other.postgres.bytes.unwrap_or_default(),
+                bytes: other.size().unwrap_or_default(),
                 written_by: entry.name.clone(),
             })
             .collect()
@@ -417,9 +418,7 @@ impl Catalog<'_> {
             return vec![Gap::new(&entry.name, &["INSERT", "UPDATE", "DELETE"], &why)];
         }
         let mut gaps: Vec<Gap> = Vec::new();
-        if entry.postgres.layout.as_ref().is_some_and(|layout| layout.unvalidated)
-            && !self.rules.excludes(&entry.name)
-        {
+        if entry.has_unvalidated_constraint() && !self.rules.excludes(&entry.name) {
             let why = "an old row that violates its NOT VALID constraint could not be restored. Correct such rows, and \
                  run VALIDATE CONSTRAINT";
             gaps.push(Gap::new(&entry.name, &["UPDATE", "DELETE"], why));

@@ -44,7 +44,9 @@ mod table_rights;
 pub use accounts::examine_accounts;
 pub use catalog::column_limits::ColumnLimits;
 pub use catalog::counters::DeclaredCounters;
-pub use catalog::entry::{Entry, MySqlEntry, Neighborhood, Reach, Reference, Tables};
+pub use catalog::entry::{
+    DialectEntry, Entry, MySqlEntry, Neighborhood, PostgresEntry, Reach, Reference, Tables,
+};
 pub(crate) use catalog::entry::{ForeignKeys, KeyedRows, Parent, RowSecurity};
 pub use catalog::expressions::{COPIED_SETTINGS, TIME_ZONE};
 pub use catalog::schema_version::Version;

@@ -212,7 +212,7 @@ impl Branch {
         !uncaptured.is_empty()
             || !unexplained.is_empty()
             || !moved.is_empty()
-            || self.tables.iter().any(|entry| entry.postgres.has_triggers)
+            || self.tables.iter().any(|entry| entry.has_suppressed_triggers())
     }
 
     /// A written table whose own expressions may give other results in another session.
@@ -308,7 +308,7 @@ impl Branch {
         let description = self.description(table).filter(|table| table.refers_or_is_referred_to());
         // An upsert may have updated the row instead of inserting it.
         let surely = gone || new && assigned.is_empty();
-        let fires = self.tables.get(table).is_some_and(|entry| entry.postgres.has_triggers);
+        let fires = self.tables.get(table).is_some_and(|entry| entry.has_suppressed_triggers());
         let touched = description.is_some_and(|table| new || fires || table.assigns_references(assigned));
         let unknown = description.is_some() && touched && !surely;
         let linked = |row: &Captured, old: &Option<Option<Captured>>| match old {

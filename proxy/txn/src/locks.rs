@@ -36,7 +36,7 @@ impl Locks {
             }
             let mut first = |table: usize, row, was: bool| match before.entry((table, key_of(row))) {
                 Entry::Vacant(place) => drop(place.insert(was.then_some(row))),
-                Entry::Occupied(first) if checked_by_step(&branch.tables[table]) => {
+                Entry::Occupied(first) if !branch.tables[table].undo_defers_foreign_keys() => {
                     between.push((table, *first.get(), row));
                 }
                 Entry::Occupied(_) => {}
@@ -124,11 +124,6 @@ impl Locks {
     }
 }
 
-/// Whether the undo relies on the server's checks at each step.
-fn checked_by_step(entry: &atone_proxy_backend::Entry) -> bool {
-    entry.suppressible_foreign_keys.is_none() || entry.postgres.layout.is_none()
-}
-
 fn has_references(row: &Captured) -> bool {
     !row.references.referenced.is_empty() || !row.references.parents.is_empty()
 }
@@ -170,8 +165,7 @@ mod tests {
             suppressible_foreign_keys: None,
             cascades: Vec::new(),
             parents: Vec::new(),
-            mysql: Default::default(),
-            postgres: Default::default(),
+            specific: atone_proxy_backend::DialectEntry::MySql(Default::default()),
             related_by_check: Vec::new(),
             confirmed: Default::default(),
             shape: Default::default(),

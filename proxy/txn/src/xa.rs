@@ -174,8 +174,11 @@ impl PreparedWait {
                 Ok(Some(Blocker::Other)) if since.get_or_insert_with(Instant::now).elapsed() >= limit => {
                     let message = "lock wait timeout: a row is locked by a prepared XA branch; retry. If that is an earlier \
                         branch of the same global transaction, write the row in one local transaction instead";
-                    let kind =
-                        if backend.mysql().is_some() { ErrorKind::Retry } else { ErrorKind::LockTimeout };
+                    let kind = if backend.lock_timeout_keeps_transaction() {
+                        ErrorKind::Retry
+                    } else {
+                        ErrorKind::LockTimeout
+                    };
                     break ClientError::new(kind, message);
                 }
                 Ok(Some(Blocker::Other)) => {}

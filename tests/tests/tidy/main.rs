@@ -246,6 +246,20 @@ fn only_the_configuration_and_the_backend_match_on_the_dialect() {
     none(found.collect(), &format!("match on the dialect outside {allowed:?}, or in {except:?}"));
 }
 
+/// `Entry::as_mysql` and `Entry::as_postgres` panic on the other dialect's entry.
+#[test]
+fn only_a_dialects_own_code_reads_its_part_of_an_entry() {
+    let for_both = ["proxy/backend/src/catalog/entry.rs", "proxy/backend/src/service/tx.rs"];
+    for dialect in ["mysql", "postgres"] {
+        let is_allowed = |path: &str| {
+            path.contains(&format!("/{dialect}/")) || for_both.contains(&path) || path.ends_with("/tests.rs")
+        };
+        let others = sources("proxy").into_iter().filter(|source| !is_allowed(&source.path));
+        let found = others.flat_map(|source| source.places(&format!(".as_{dialect}")));
+        none(found.collect(), &format!("shared code that reads what only {dialect} has"));
+    }
+}
+
 #[test]
 fn one_file_per_protocol_encodes_client_errors() {
     for (call, file) in

@@ -102,7 +102,7 @@ impl CounterColumns {
     /// An error says why the column cannot be a counter.
     pub fn resolve(counter: &Counter, entry: &Entry) -> Result<Self, String> {
         let table = entry.table.as_ref().map_err(Clone::clone)?;
-        if entry.postgres.has_triggers || !entry.triggers.is_empty() {
+        if entry.has_triggers() {
             return Err("the table has triggers".into());
         }
         if table.is_keyless() {
@@ -123,8 +123,7 @@ impl CounterColumns {
             versions.push(name);
         }
         ignored.extend(versions.iter().cloned());
-        // On PostgreSQL it is not known which columns an expression reads.
-        if entry.postgres.layout.is_some()
+        if !entry.knows_index_inputs()
             && table.derived.iter().flat_map(|index| index.names()).any(|part| table.column(part).is_none())
         {
             return Err("the table has a unique index with an expression or a condition".into());
@@ -187,8 +186,7 @@ fn spelled(table: &Table, name: &str) -> Result<String, String> {
 fn definition<'e>(entry: &'e Entry, column: &str) -> &'e str {
     let start = format!("  {} ", identifier(column));
     entry
-        .mysql
-        .created
+        .create_statement()
         .lines()
         .find_map(|line| line.strip_prefix(&start)?.split(" COMMENT ").next())
         .unwrap_or_default()

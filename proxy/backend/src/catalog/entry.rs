@@ -41,8 +41,15 @@ pub struct Entry {
     pub confirmed: Confirmed,
     /// What undo records store of `table`. The first one that needs it fills this in, and all share it.
     pub shape: OnceLock<Arc<Shape>>,
-    pub mysql: MySqlEntry,
-    pub postgres: PostgresEntry,
+    pub specific: DialectEntry,
+}
+
+/// What only one dialect knows of a table. Code for both dialects reads it through the properties of [`Entry`].
+#[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "entries are few and shared, and statements read them often")]
+pub enum DialectEntry {
+    MySql(MySqlEntry),
+    Postgres(PostgresEntry),
 }
 
 impl Entry {
@@ -52,7 +59,39 @@ impl Entry {
             && let Some(why) = schemas.refusal(&table.schema)
         {
             self.table = Err(why);
-            self.postgres.layout = None;
+            if let DialectEntry::Postgres(postgres) = &mut self.specific {
+                postgres.layout = None;
+            }
+        }
+    }
+
+    /// For code that serves only MySQL and MariaDB, and so gets no other entry.
+    pub fn as_mysql(&self) -> &MySqlEntry {
+        match &self.specific {
+            DialectEntry::MySql(mysql) => mysql,
+            DialectEntry::Postgres(_) => unreachable!("{} is a PostgreSQL table", self.name),
+        }
+    }
+
+    pub(crate) fn as_mysql_mut(&mut self) -> &mut MySqlEntry {
+        match &mut self.specific {
+            DialectEntry::MySql(mysql) => mysql,
+            DialectEntry::Postgres(_) => unreachable!("{} is a PostgreSQL table", self.name),
+        }
+    }
+
+    /// For code that serves only PostgreSQL, and so gets no other entry.
+    pub fn as_postgres(&self) -> &PostgresEntry {
+        match &self.specific {
+            DialectEntry::MySql(_) => unreachable!("{} is a MySQL table", self.name),
+            DialectEntry::Postgres(postgres) => postgres,
+        }
+    }
+
+    pub(crate) fn as_postgres_mut(&mut self) -> &mut PostgresEntry {
+        match &mut self.specific {
+            DialectEntry::MySql(_) => unreachable!("{} is a MySQL table", self.name),
+            DialectEntry::Postgres(postgres) => postgres,
         }
     }
 }
@@ -135,7 +174,7 @@ impl Entry {
 
     /// PostgreSQL: all that is known of its keys. `None` if it cannot be captured.
     pub fn table_keys(&self) -> Option<TableKeys<'_>> {
-        let PostgresEntry { layout, index_values, defaults, exact_indexes, .. } = &self.postgres;
+        let PostgresEntry { layout, index_values, defaults, exact_indexes, .. } = self.as_postgres();
         Some(TableKeys {
             table: self.table.as_ref().ok()?,
             layout: layout.as_ref()?,
@@ -147,12 +186,16 @@ impl Entry {
 
     /// Whether one of its own expressions may give another result in another session.
     pub fn depends_on_session(&self) -> bool {
-        !self.mysql.zoned.is_empty() || self.postgres.dependence > Dependence::Row
+        match &self.specific {
+            DialectEntry::MySql(mysql) => !mysql.zoned.is_empty(),
+            DialectEntry::Postgres(postgres) => postgres.dependence > Dependence::Row,
+        }
     }
 
     /// MySQL: whether it is a view, which has no storage engine.
     pub fn is_view(&self) -> bool {
-        self.mysql.created.is_empty() && !self.non_transactional
+        matches!(&self.specific, DialectEntry::MySql(mysql) if mysql.created.is_empty())
+            && !self.non_transactional
     }
 
     /// MySQL: the table's description, or the reason why no write to it can be undone. Its triggers may forbid some writes too.
@@ -160,13 +203,14 @@ impl Entry {
         self.table.as_ref().map_err(String::clone)
     }
 
-    /// PostgreSQL: the table's description, or the reason why an undo could not restore its rows.
+    /// The table's description, or the reason why an undo that fires no trigger could not restore its rows.
     pub fn restorable(&self) -> Result<&Table, String> {
         if let Some(trigger) = self.triggers.first() {
-            return Err(format!(
-                "it has the trigger {trigger}, which the undo would fire. {}",
-                self.postgres.trigger_remedy
-            ));
+            let remedy = match &self.specific {
+                DialectEntry::MySql(_) => "",
+                DialectEntry::Postgres(postgres) => postgres.trigger_remedy,
+            };
+            return Err(format!("it has the trigger {trigger}, which the undo would fire. {remedy}"));
         }
         self.table.as_ref().map_err(Clone::clone)
     }
@@ -194,10 +238,12 @@ impl Entry {
             related_by_check: self.related_by_check.clone(),
             confirmed: Confirmed::default(),
             shape: Default::default(),
-            mysql: self.mysql.clone(),
-            postgres: PostgresEntry {
-                layout: self.postgres.layout.as_ref().map(|layout| layout.project(used)),
-                ..self.postgres.clone()
+            specific: match &self.specific {
+                DialectEntry::MySql(mysql) => DialectEntry::MySql(mysql.clone()),
+                DialectEntry::Postgres(postgres) => DialectEntry::Postgres(PostgresEntry {
+                    layout: postgres.layout.as_ref().map(|layout| layout.project(used)),
+                    ..postgres.clone()
+                }),
             },
         }
     }
@@ -224,7 +270,9 @@ impl Entry {
 
     /// MySQL: whether `exclude_sequence_tables` covers it.
     pub(crate) fn is_sequence_table(&self) -> bool {
-        self.looks_like_sequence_table() && self.triggers.is_empty() && self.postgres.layout.is_none()
+        self.looks_like_sequence_table()
+            && self.triggers.is_empty()
+            && matches!(self.specific, DialectEntry::MySql(_))
     }
 
     /// MySQL: whether it is one of the application's tables that are never locked or undone.
@@ -241,8 +289,8 @@ impl Entry {
 
     /// Whether the definition and the side effects of a write are the same.
     pub(crate) fn acts_like(&self, other: &Self) -> bool {
-        (&self.table, &self.triggers, self.postgres.has_triggers)
-            == (&other.table, &other.triggers, other.postgres.has_triggers)
+        (&self.table, &self.triggers, self.has_suppressed_triggers())
+            == (&other.table, &other.triggers, other.has_suppressed_triggers())
             && (&self.suppressible_foreign_keys, &self.cascades)
                 == (&other.suppressible_foreign_keys, &other.cascades)
     }

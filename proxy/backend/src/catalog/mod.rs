@@ -5,6 +5,7 @@ pub mod counters;
 pub mod entry;
 pub mod expressions;
 pub mod load_turns;
+mod properties;
 pub mod schema_version;
 pub mod table_cache;
 pub mod triggers;

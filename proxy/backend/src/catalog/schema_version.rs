@@ -118,7 +118,7 @@ impl<K: Eq + Hash + Clone> UndoEntries<K> {
         // An entry that blocks the undo is read again, because a grant may be the fix.
         if let (Some(entry), Some(version)) = (&entry, version)
             && entry.table.is_ok()
-            && (entry.triggers.is_empty() || entry.postgres.layout.is_none())
+            && !entry.has_blocking_triggers()
         {
             let validity = Validity { asked, version, refreshing: AtomicBool::new(false) };
             self.0.insert(table, (Arc::new(validity), entry.clone()));

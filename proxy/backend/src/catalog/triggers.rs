@@ -247,7 +247,7 @@ impl Fired<'_> {
 impl Entry {
     /// The triggers that fire and do their work.
     pub(crate) fn fired<'a>(&'a self, firing: &'a Firing) -> impl Iterator<Item = &'a Trigger> {
-        self.mysql.triggers.iter().filter(|trigger| {
+        self.analyzed_triggers().iter().filter(|trigger| {
             firing.by_write.contains(&trigger.event)
                 || firing.by_undo.contains(&trigger.event) && !trigger.skips_undo()
         })
@@ -255,7 +255,7 @@ impl Entry {
 
     /// The triggers that do their work when an undo runs this statement.
     pub fn fired_by_undo(&self, event: Verb) -> impl Iterator<Item = &Trigger> {
-        self.mysql.triggers.iter().filter(move |trigger| trigger.event == event && !trigger.skips_undo())
+        self.analyzed_triggers().iter().filter(move |trigger| trigger.event == event && !trigger.skips_undo())
     }
 
     /// Why its triggers forbid a write: one reason for each that does.
@@ -289,7 +289,7 @@ impl Entry {
         let plain = Firing::of_any_write();
         let upsert = Firing { relies_on_unique_values: true, ..Firing::of_any_write() };
         let mut found = Vec::new();
-        for trigger in &self.mysql.triggers {
+        for trigger in self.analyzed_triggers() {
             let refuses =
                 |firing| Fired { trigger, entry: self, table, firing, context }.obstacle().is_some();
             if refuses(&plain) {
@@ -324,7 +324,7 @@ impl Entry {
             fired.can_be_converted()
                 && (fired.obstacle_to_undo().is_some() || self.needs_confirmation(trigger))
         };
-        let mut triggers = Vec::from_iter(self.mysql.triggers.iter().filter(gains));
+        let mut triggers = Vec::from_iter(self.analyzed_triggers().iter().filter(gains));
         triggers.dedup_by_key(|trigger| &trigger.name);
         triggers
     }

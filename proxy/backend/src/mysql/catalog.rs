@@ -7,7 +7,7 @@ use super::{
     writers::Writers,
 };
 use crate::{
-    Entry, ForeignKeys, Reference,
+    DialectEntry, Entry, ForeignKeys, Reference,
     catalog::{
         column_limits::ColumnLimits,
         entry::MySqlEntry,
@@ -82,7 +82,7 @@ impl Catalog {
     pub(super) async fn unchanged(&self, conn: &mut Conn, entry: &Entry) -> Result<bool, mysql_async::Error> {
         let Ok(table) = &entry.table else { return Ok(false) };
         let named = (table.schema.as_str(), table.name.as_str());
-        if created(conn, named).await? != entry.mysql.created
+        if created(conn, named).await? != entry.as_mysql().created
             || !Definition::all_of(conn, named)
                 .await?
                 .iter()
@@ -248,16 +248,16 @@ pub(super) async fn read(
         suppressible_foreign_keys: checkable.then_some(keys_across),
         confirmed: Default::default(),
         shape: Default::default(),
-        mysql: MySqlEntry {
+        specific: DialectEntry::MySql(MySqlEntry {
             created,
             generated: generated_columns(&columns, mariadb),
             triggers: analyzed_triggers,
             zoned,
             limits: columns.iter().map(limits).collect(),
-        },
-        postgres: Default::default(),
+        }),
     };
-    entry.mysql.zoned.extend(entry.zoned_triggers());
+    let zoned_triggers = entry.zoned_triggers();
+    entry.as_mysql_mut().zoned.extend(zoned_triggers);
     Ok(Some(entry))
 }
 

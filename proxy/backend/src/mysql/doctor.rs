@@ -30,7 +30,7 @@ impl MySql {
         let mut functions = UsedFunctions::new();
         for entry in &entries {
             let Ok(table) = &entry.table else { continue };
-            for trigger in &entry.mysql.triggers {
+            for trigger in &entry.as_mysql().triggers {
                 triggers::note_function(&mut functions, &writers, table, trigger);
             }
         }

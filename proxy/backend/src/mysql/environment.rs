@@ -75,7 +75,7 @@ async fn find_environment(
         let Some(zone) = &zone else { return Ok(Err((entry.name.clone(), NO_OFFSET.to_owned()))) };
         environment.settings.insert(TIME_ZONE.to_owned(), zone.clone());
         for (inputs, results, failed) in evaluate(conn, entry, old).await? {
-            if let Some(ZonedExpression { name, .. }) = failed.and_then(|at| entry.mysql.zoned.get(at)) {
+            if let Some(ZonedExpression { name, .. }) = failed.and_then(|at| entry.as_mysql().zoned.get(at)) {
                 let why = format!(
                     "an old row was written in another time zone, and its {name} has another result in {writer_zone}. \
                      Write the table in one time zone, or set mode = \"auto\""
@@ -103,11 +103,11 @@ async fn switch_to_zone_of_undo(
     // Collect the times that must keep their local value. A trigger may read the clock and every column.
     let mut converted = BTreeSet::new();
     for table in tables {
-        let zoned = &table.entry.mysql.zoned;
+        let zoned = &table.entry.as_mysql().zoned;
         if zoned.iter().any(|expression| expression.converts == Converts::AnyTime) {
             return Ok(None);
         }
-        let has_trigger = table.entry.mysql.triggers.iter().any(|trigger| !trigger.skips_undo());
+        let has_trigger = table.entry.as_mysql().triggers.iter().any(|trigger| !trigger.skips_undo());
         if has_trigger {
             converted.insert(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed());
         }
@@ -159,7 +159,8 @@ async fn evaluate(
     let mut inputs = Vec::new();
     let mut results = Vec::new();
     let mut failures = String::new();
-    for (at, ZonedExpression { name, role, sql, inputs: columns, .. }) in entry.mysql.zoned.iter().enumerate()
+    for (at, ZonedExpression { name, role, sql, inputs: columns, .. }) in
+        entry.as_mysql().zoned.iter().enumerate()
     {
         // The definition is an input too, so that results from before an ALTER TABLE are not compared.
         inputs.push(hex(format!("{} {sql}", entry.name).as_bytes()));

@@ -209,7 +209,8 @@ impl Tx {
         exclusive: bool,
     ) -> Result<Vec<(String, usize)>, BackendError> {
         let mut shared = Vec::new();
-        for query in capture::hold_rows(table, &entry.mysql.created, keys, exclusive).unwrap_or_default() {
+        for query in capture::hold_rows(table, &entry.as_mysql().created, keys, exclusive).unwrap_or_default()
+        {
             let rows: Vec<u8> = self.conn.query(&query).await.map_err(|e| self.wrap(e))?;
             shared.extend((!exclusive).then_some((query, rows.len())));
         }

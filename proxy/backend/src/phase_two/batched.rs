@@ -34,7 +34,7 @@ pub(super) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
     for (at, shape) in record.tables.iter().enumerate() {
         let entry = backend.entry_for_batched_undo(&shape.schema, &shape.name).await.ok()??;
         let table = entry.restorable().ok()?;
-        if entry.postgres.has_triggers
+        if entry.has_suppressed_triggers()
             || entry.depends_on_session()
             || table.is_keyless()
             || Shape::of(table) != **shape

@@ -14,12 +14,12 @@ impl Undo<'_> {
         entries: &[Arc<Entry>],
         forced: bool,
     ) -> Result<(), Stop> {
-        if entries.iter().all(|entry| entry.mysql.zoned.is_empty()) {
+        if entries.iter().all(|entry| entry.zoned_expressions().is_empty()) {
             return Ok(());
         }
         let kept = entries
             .iter()
-            .find_map(|entry| Some((entry, entry.mysql.zoned.iter().find(|one| one.is_kept())?)));
+            .find_map(|entry| Some((entry, entry.zoned_expressions().iter().find(|one| one.is_kept())?)));
         match kept {
             Some((entry, expression)) if !forced => Err(Stop::Blocked(format!(
                 "{} of {} depends on the time zone, and the undo record does not have the writer's zone. A release before 0.7.0 \

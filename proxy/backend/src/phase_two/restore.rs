@@ -241,7 +241,7 @@ impl Undo<'_> {
         for at in 0..record.tables.len() {
             let entry = adapt_table(self.tx, record, at, dropped).await?.map_err(Stop::Blocked)?;
             let name = &entry.name;
-            if !entry.triggers.is_empty() && entry.postgres.layout.is_some() {
+            if entry.has_blocking_triggers() {
                 return Err(Stop::Blocked(format!(
                     "table {name} has triggers now, which the undo would fire"
                 )));

@@ -101,8 +101,8 @@ impl Undo<'_> {
                         _ => {
                             let mut places = later.iter().enumerate();
                             let found = places.find_map(|(at, step)| {
-                                let layout = entry_of(record, entries, step).1.postgres.layout.as_ref()?;
-                                Some((at, apart(record, tables, step, &layout.nullable)?))
+                                let nullable = entry_of(record, entries, step).1.nullable_columns()?;
+                                Some((at, apart(record, tables, step, nullable)?))
                             });
                             match found {
                                 Some((at, parts)) => drop(later.splice(at..=at, parts.map(Cow::Owned))),
@@ -131,15 +131,14 @@ impl Undo<'_> {
         let Some(step) = entry.table.as_ref().ok().and_then(|table| merged(table, steps)) else {
             return Ok(false);
         };
-        let quiet = entry.suppressible_foreign_keys.is_some() && entry.postgres.has_triggers;
+        let quiet = entry.suppressible_foreign_keys.is_some() && entry.has_suppressed_triggers();
         match self.tx.take(entry, &step, quiet).await {
             Ok(()) => {
                 self.unchecked.extend(quiet.then_some(at));
                 Ok(true)
             }
             Err(error) if error.is_order_dependent() => Ok(false),
-            // MySQL's upsert also checks the columns that do not change.
-            Err(error) if entry.postgres.layout.is_none() && error.refusal().is_some() => Ok(false),
+            Err(error) if entry.upsert_checks_all_columns() && error.refusal().is_some() => Ok(false),
             Err(error) => Err(Stop::Failed(error)),
         }
     }
@@ -187,7 +186,7 @@ impl Undo<'_> {
     ) -> Result<Option<Stop>, Stop> {
         let (at, entry) = entry_of(record, entries, step);
         let quiet = entry.suppressible_foreign_keys.is_some()
-            && (entry.postgres.has_triggers || how == Strategy::Unchecked);
+            && (entry.has_suppressed_triggers() || how == Strategy::Unchecked);
         match self.tx.take(entry, step, quiet).await {
             Ok(()) => {
                 if quiet {

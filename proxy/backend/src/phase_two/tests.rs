@@ -50,7 +50,7 @@ impl World {
             let oid = self.scratch.oid(table).await;
             let entry = postgres.entry(oid).await.unwrap().unwrap();
             let (description, layout) =
-                (entry.table.as_ref().unwrap(), entry.postgres.layout.as_ref().unwrap());
+                (entry.table.as_ref().unwrap(), entry.as_postgres().layout.as_ref().unwrap());
             let sql = format!("{sql} RETURNING record_send({table}.*)");
             let rows = client.query(&sql, &[]).await.unwrap_or_else(|e| panic!("{sql}: {e:?}"));
             let records: Vec<&[u8]> = rows.iter().map(|row| row.get(0)).collect();

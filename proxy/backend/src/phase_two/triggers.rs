@@ -23,7 +23,7 @@ pub(super) fn check(
 ) -> Result<(), Stop> {
     for step in steps {
         let entry = &entries[record.rows[step.rows[0]].table as usize];
-        if entry.mysql.triggers.is_empty() {
+        if entry.analyzed_triggers().is_empty() {
             continue;
         }
         let events: &[Verb] = match (&step.from, &step.to) {
@@ -45,7 +45,7 @@ pub(super) fn check(
 /// For a step that has inserted a row again: the UPDATE that gives it its old values where a trigger has set others.
 /// It cannot wait for the other steps, because the next row might get the same default in a unique column.
 pub(super) fn correction<'r>(entry: &Entry, record: &UndoRecord, step: &Step<'r>) -> Option<Step<'r>> {
-    if step.from.is_some() || entry.mysql.triggers.is_empty() {
+    if step.from.is_some() || entry.analyzed_triggers().is_empty() {
         return None;
     }
     let columns = entry.columns_set_in_undo(Verb::Insert);

@@ -33,21 +33,22 @@ impl Tx {
         let names = Vec::from_iter(wanted.iter().map(|rows| qualified(&rows.table.schema, &rows.table.name)));
         let mut requests =
             vec![Request::command(format!("LOCK TABLE {} IN ROW EXCLUSIVE MODE", names.join(", ")))];
-        let is_simple = |rows: &KeyedRows<'_>| rows.entry.postgres.is_simple && !owners.always_run_as_owner;
+        let is_simple =
+            |rows: &KeyedRows<'_>| rows.entry.as_postgres().is_simple && !owners.always_run_as_owner;
         let (simple, others): (Vec<_>, Vec<_>) =
             wanted.iter().zip(&names).partition(|(rows, _)| is_simple(rows));
         let simple = Vec::from_iter(simple.into_iter().map(|(_, name)| name));
         requests.extend(
             (!simple.is_empty()).then(|| Request::new(version::OF_SIMPLE, vec![(&simple, Type::TEXT_ARRAY)])),
         );
-        for layout in others.iter().flat_map(|(rows, _)| &rows.entry.postgres.layout) {
+        for layout in others.iter().flat_map(|(rows, _)| &rows.entry.as_postgres().layout) {
             requests.push(Request::new(version::QUERY, vec![(&layout.oid, Type::OID)]));
         }
         let with_versions = requests.len();
         requests.extend(others.iter().map(|(rows, name)| assert_service(rows.entry, name, &owners)));
         let (results, found) = self.run_and_read(requests, None, wanted).await?;
         let is_current = |KeyedRows { entry, .. }: &KeyedRows<'_>| {
-            let oid = entry.postgres.layout.as_ref().map(|layout| layout.oid);
+            let oid = entry.as_postgres().layout.as_ref().map(|layout| layout.oid);
             let row = results[..with_versions].iter().flatten().find(|row| row.try_get(0).ok() == oid);
             entry.confirmed.is_at(row.and_then(|row| version::read(row, 1).ok()?))
         };

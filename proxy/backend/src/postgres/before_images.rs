@@ -68,8 +68,8 @@ impl Postgres {
         let (Ok(table), false) = (&entry.table, rows.is_empty()) else { return Ok(Vec::new()) };
         let key = |row: &&Captured| table.key_of(&row.row);
         let wanted: Vec<Vec<Datum>> = rows.iter().map(key).collect();
-        if entry.postgres.runs_as_service
-            && entry.postgres.dependence < Dependence::Code
+        if entry.as_postgres().runs_as_service
+            && entry.as_postgres().dependence < Dependence::Code
             && wanted.len() <= BATCHED_KEYS
             && !session.in_transaction()
         {
@@ -102,13 +102,13 @@ impl Postgres {
         let name = qualified(&table.schema, &table.name);
         let params = tx::parameters(entry, keys);
         let is_stamped =
-            entry.postgres.is_simple && !entry.postgres.trusted && !self.owners.always_run_as_owner;
-        let stamped = entry.postgres.layout.as_ref().map(|layout| layout.oid).filter(|_| is_stamped);
+            entry.as_postgres().is_simple && !entry.as_postgres().trusted && !self.owners.always_run_as_owner;
+        let stamped = entry.as_postgres().layout.as_ref().map(|layout| layout.oid).filter(|_| is_stamped);
         let known_stamp = stamped.and_then(|oid| session.simple_tables().stamp_of(oid, entry));
 
         let mut requests = vec![Request::command(format!("{BEGIN}; LOCK TABLE {name} IN ACCESS SHARE MODE"))];
         requests.extend(stamped.map(|oid| assert_stamp(oid, &name, &known_stamp)));
-        if !entry.postgres.trusted && known_stamp.is_none() {
+        if !entry.as_postgres().trusted && known_stamp.is_none() {
             requests.push(assert_service(entry, &name, &self.owners));
         }
         requests.push(Request::new(before_images(table, keys.len()), tx::bound(&params)));

@@ -80,8 +80,8 @@ impl Catalog {
     /// Only the entry of a table without code or index expressions follows from its versions. Returns the time since its renewal.
     fn renewable(&self, oid: u32) -> Option<Duration> {
         let is_plain = |entry: &Arc<Entry>| {
-            entry.postgres.self_contained
-                && (entry.postgres.runs_as_service || entry.postgres.is_simple)
+            entry.as_postgres().self_contained
+                && (entry.as_postgres().runs_as_service || entry.as_postgres().is_simple)
                 && entry.restorable().is_ok_and(|table| table.derived.is_empty())
         };
         let ((entry, _), age) = self.tables.renewable(&oid)?;

@@ -69,7 +69,7 @@ impl Postgres {
         rows: &[(&Row, Option<&Row>)],
         environment: &Environment,
     ) -> Result<Option<String>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(None) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(None) };
         let (mut session, runner) = self.reader(entry, (&table.schema, &table.name)).await?;
         let runner = runner.within(environment);
         for constraint in session.query(&format!("{TREE}{UNVALIDATED}"), &[(&layout.oid, Type::OID)]).await? {
@@ -109,7 +109,9 @@ impl Postgres {
         key: &Parent,
         rows: &[&Row],
     ) -> Result<Vec<usize>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(Vec::new()) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
+            return Ok(Vec::new());
+        };
         let columns: Option<Vec<usize>> = key.columns.iter().map(|(own, _)| table.column(own)).collect();
         let (Some(columns), Some(parent)) = (columns, self.entry(key.oid).await?) else {
             return Ok(Vec::new());

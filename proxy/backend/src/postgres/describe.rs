@@ -7,7 +7,7 @@ use super::{
     pool::{Connection, Session},
     requirements::can_suppress_triggers,
 };
-use crate::{BackendError, Entry, RowSecurity, catalog::entry::PostgresEntry};
+use crate::{BackendError, DialectEntry, Entry, RowSecurity, catalog::entry::PostgresEntry};
 use atone_undo_log::postgres::TriggerBody;
 use atone_undo_log::{
     postgres::{Field, Form, Layout, column_default, quote},
@@ -188,8 +188,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         related_by_check: row.try_get(15)?,
         confirmed: Default::default(),
         shape: Default::default(),
-        mysql: Default::default(),
-        postgres: PostgresEntry {
+        specific: DialectEntry::Postgres(PostgresEntry {
             has_triggers: !ordinary.is_empty(),
             trigger_remedy,
             bytes: None,
@@ -201,7 +200,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
             stands_alone: kind == "r" && locked_as == format!("{schema}.{name}"),
             foreign_keys: across.keys.parents.clone(),
             ..PostgresEntry::default()
-        },
+        }),
     };
     if can_be_quiet {
         entry.suppressible_foreign_keys = Some(across.keys.clone());
@@ -238,9 +237,9 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
                 builtins: Default::default(),
             });
             let stored = described.iter().filter(|column| column.stored.is_some());
-            entry.postgres.defaults =
+            entry.as_postgres_mut().defaults =
                 stored.map(|column| column.default.clone().map(column_default)).collect();
-            entry.postgres.exact_indexes =
+            entry.as_postgres_mut().exact_indexes =
                 entry.table.iter().flat_map(|table| keys::exact(&keys, table)).collect();
             entry.table.iter_mut().for_each(|table| across.link(table, &forms));
             if let Ok(table) = &entry.table
@@ -267,7 +266,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
                 partitioned,
                 locked_as,
             };
-            entry.postgres.layout = entry.table.is_ok().then_some(layout);
+            entry.as_postgres_mut().layout = entry.table.is_ok().then_some(layout);
         }
     }
     Ok(Some(entry))

@@ -45,7 +45,7 @@ impl Postgres {
                 entry.limit_to(&account.schemas);
                 session.check_owner(&mut entry, &account.owners).await?;
                 session.check_code(&mut entry, &account.owners).await?;
-                entry.postgres.bytes =
+                entry.as_postgres_mut().bytes =
                     table.try_get::<_, Option<i64>>(1).map_err(database)?.map(i64::cast_unsigned);
                 entries.push(entry);
             }

@@ -50,7 +50,7 @@ impl Postgres {
         rows: &[&Row],
         environment: &Environment,
     ) -> Result<Option<String>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(None) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(None) };
         let (mut session, runner) = self.reader(entry, (&table.schema, &table.name)).await?;
         let runner = runner.within(environment);
         let why = match session.failing_expression(&runner, entry, table, layout, rows).await {

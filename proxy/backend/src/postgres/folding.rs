@@ -10,7 +10,7 @@ impl Session {
     /// The folded values needed to decode these rows.
     pub async fn folds(&mut self, entry: &Entry, records: &[&[u8]]) -> Result<Folds, BackendError> {
         let mut folds = Folds::default();
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(folds) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(folds) };
         let mut values: BTreeSet<&[u8]> = BTreeSet::new();
         values.extend(records.iter().flat_map(|record| layout.to_fold(table, record)));
         if values.is_empty() {
@@ -36,7 +36,7 @@ impl Session {
 impl Postgres {
     /// The folded values needed to decode these rows. Runs no query if they are cached or not needed.
     pub async fn folds(&self, entry: &Entry, records: &[&[u8]]) -> Result<Folds, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
             return Ok(Folds::default());
         };
         if records.iter().all(|record| layout.to_fold(table, record).is_empty()) {
@@ -52,7 +52,7 @@ impl Postgres {
         entry: &Entry,
         records: &[&[u8]],
     ) -> Result<Folds, BackendError> {
-        if entry.postgres.index_values.is_empty() {
+        if entry.as_postgres().index_values.is_empty() {
             return self.folds(entry, records).await;
         }
         let (mut session, _) = self.query_connection().await?;

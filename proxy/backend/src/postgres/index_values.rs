@@ -39,7 +39,7 @@ impl Postgres {
         session: &mut Session,
         entry: &Entry,
     ) -> Result<IndexValues, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
             return Ok(IndexValues::default());
         };
         if wanted(table).is_empty() {
@@ -127,7 +127,7 @@ impl Session {
         records: &[&[u8]],
         folds: &mut Folds,
     ) -> Result<(), BackendError> {
-        let (asked, Some(layout)) = (&entry.postgres.index_values, &entry.postgres.layout) else {
+        let (asked, Some(layout)) = (&entry.as_postgres().index_values, &entry.as_postgres().layout) else {
             return Ok(());
         };
         if asked.is_empty() {
@@ -155,7 +155,7 @@ impl Session {
         let open: Vec<_> = open.into_iter().collect();
         let Some((first, _)) = open.first() else { return Ok(()) };
         let built_in = asked.is_built_in() && first.iter().all(|(kind, _)| *kind < FIRST_USER_OID);
-        let runner = if built_in || entry.postgres.needs_no_runner() {
+        let runner = if built_in || entry.as_postgres().needs_no_runner() {
             Runner::default()
         } else {
             self.evaluator(entry, policy).await?
@@ -177,7 +177,7 @@ impl Session {
 
     /// Who evaluates expressions with user-defined names or types.
     async fn evaluator(&mut self, entry: &Entry, policy: &OwnerPolicy) -> Result<Runner, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
             return Ok(Runner::default());
         };
         let uncomputed = |why: String| BackendError::Uncomputed(entry.name.clone(), why);
@@ -190,7 +190,7 @@ impl Session {
             RunAs::Refused(why) => Err(uncomputed(why)),
             // The cached expressions may be of an index that is gone, and their names may mean something else now.
             RunAs::NoCode(owner) => match self.expressions(table, layout).await {
-                Ok(now) if now == entry.postgres.index_values => Ok(Runner::default()),
+                Ok(now) if now == entry.as_postgres().index_values => Ok(Runner::default()),
                 Ok(_) | Err(_) => owner
                     .as_deref()
                     .map(Runner::of_owner)

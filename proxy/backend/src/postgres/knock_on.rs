@@ -86,7 +86,7 @@ impl Postgres {
                 return Ok(KnockOn::Anything);
             }
             // Views, rules, and functions in defaults or constraints are not followed.
-            if !self.entry(oid).await?.is_some_and(|entry| entry.postgres.has_code_only_in_triggers) {
+            if !self.entry(oid).await?.is_some_and(|entry| entry.as_postgres().has_code_only_in_triggers) {
                 return Ok(KnockOn::Anything);
             }
 

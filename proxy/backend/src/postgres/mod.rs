@@ -276,10 +276,10 @@ impl Postgres {
         let mut entry = session.describe(oid).await?;
         if let Some(entry) = &mut entry {
             entry.confirmed.set(version);
-            entry.postgres.is_simple = is_simple;
+            entry.as_postgres_mut().is_simple = is_simple;
             entry.limit_to(&self.schemas);
             Box::pin(session.check_owner(entry, &self.owners)).await?;
-            entry.postgres.index_values = self.index_values(&mut session, entry).await?;
+            entry.as_postgres_mut().index_values = self.index_values(&mut session, entry).await?;
         }
         let entry = entry.map(Arc::new);
         self.catalog.remember(oid, asked, entry.clone(), [version, surroundings]);
@@ -291,7 +291,7 @@ impl Postgres {
         let entry = self.entry(oid).await?;
         if entry
             .as_ref()
-            .and_then(|entry| entry.postgres.layout.as_ref())
+            .and_then(|entry| entry.as_postgres().layout.as_ref())
             .is_none_or(|layout| layout.fits(row))
         {
             return Ok(entry);

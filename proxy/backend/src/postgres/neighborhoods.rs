@@ -149,7 +149,7 @@ impl Postgres {
             let entry = self.entry(*oid).await?;
             exact &= entry.as_ref().is_some_and(|entry| entry.confirmed.is_at(*version));
             let own = |name: &str| ["atone.", "pg_catalog."].iter().any(|schema| name.starts_with(schema));
-            match entry.filter(|entry| entry.postgres.self_contained && !own(&entry.name)) {
+            match entry.filter(|entry| entry.as_postgres().self_contained && !own(&entry.name)) {
                 Some(entry) if exact || version.is_none() => {
                     names.extend(entry.neighborhood());
                     entries.push(entry);

@@ -215,7 +215,7 @@ pub(super) fn assert_service<'a>(entry: &Entry, table: &'a String, policy: &'a O
             FROM ({QUERY}) q (owner, privileged, reachable, authors)"
         )
     });
-    if entry.postgres.is_simple && !policy.always_run_as_owner {
+    if entry.as_postgres().is_simple && !policy.always_run_as_owner {
         let sql =
             concat!("SELECT 1 / ", t_is_simple!(), "::int4 FROM pg_class t WHERE t.oid = to_regclass($1)");
         return Request::new(sql, vec![(table, Type::TEXT)]);
@@ -279,28 +279,25 @@ impl Session {
         entry: &mut Entry,
         policy: &OwnerPolicy,
     ) -> Result<(), BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(()) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(()) };
         let (run_as, dependence) =
             self.run_as_after("", &qualified(&table.schema, &table.name), policy).await?;
-        entry.postgres.dependence = dependence;
-        entry.postgres.trusted = run_as == RunAs::Trusted;
-        entry.postgres.runs_as_service = matches!(run_as, RunAs::Trusted | RunAs::NoCode(_));
+        let stored = layout.fields.iter().filter(|field| field.column.is_some());
+        let types: Vec<u32> = stored.map(|field| field.kind).collect();
+        let postgres = entry.as_postgres_mut();
+        postgres.dependence = dependence;
+        postgres.trusted = run_as == RunAs::Trusted;
+        postgres.runs_as_service = matches!(run_as, RunAs::Trusted | RunAs::NoCode(_));
         let mut refusal = match run_as {
             RunAs::Trusted | RunAs::NoCode(_) => None,
             RunAs::Owner(owner)
-                if entry.postgres.row_security.is_some_and(|security| security.binds_owner) =>
+                if entry.as_postgres().row_security.is_some_and(|security| security.binds_owner) =>
             {
                 Some(format!(
                     "its undo runs as its owner {owner}, from whom its policies would hide rows. Add {owner} to trusted_owners"
                 ))
             }
             RunAs::Owner(owner) => {
-                let types: Vec<u32> = layout
-                    .fields
-                    .iter()
-                    .filter(|field| field.column.is_some())
-                    .map(|field| field.kind)
-                    .collect();
                 self.parameter_types(&types).await?.into_iter().find_map(Result::err).map(|name| {
                     format!("its type {name} contains a domain that runs code of {owner}. Add {owner} to trusted_owners")
                 })
@@ -308,7 +305,7 @@ impl Session {
             RunAs::Refused(why) => Some(why),
         };
         // The undo also reads cascading children, and every related table if it suppresses triggers.
-        let keys = entry.suppressible_foreign_keys.iter().filter(|_| entry.postgres.has_triggers);
+        let keys = entry.suppressible_foreign_keys.iter().filter(|_| entry.as_postgres().has_triggers);
         let children =
             entry.cascades.iter().chain(keys.clone().flat_map(|keys| &keys.children)).map(|key| &key.child);
         for (schema, name) in children.chain(keys.flat_map(|keys| &keys.parents).map(|key| &key.table)) {
@@ -319,7 +316,8 @@ impl Session {
             }
         }
         if let Some(why) = refusal {
-            (entry.table, entry.postgres.layout) = (Err(why), None);
+            entry.table = Err(why);
+            entry.as_postgres_mut().layout = None;
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ impl Tx {
         row: &Row,
     ) -> Result<Option<String>, BackendError> {
         let (Some(keys), Ok(table), Some(layout)) =
-            (&entry.suppressible_foreign_keys, &entry.table, &entry.postgres.layout)
+            (&entry.suppressible_foreign_keys, &entry.table, &entry.as_postgres().layout)
         else {
             return Ok(None);
         };
@@ -84,7 +84,9 @@ impl Tx {
         reference: &Reference,
         row: &Row,
     ) -> Result<Vec<tokio_postgres::Row>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(Vec::new()) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
+            return Ok(Vec::new());
+        };
         let Some((condition, columns)) = pointing(table, reference) else { return Ok(Vec::new()) };
         let mut params = Vec::new();
         for column in columns {

@@ -95,7 +95,7 @@ impl Session {
         (schema, table): (&str, &str),
         policy: &OwnerPolicy,
     ) -> Result<Runner, BackendError> {
-        if entry.postgres.needs_no_runner() {
+        if entry.as_postgres().needs_no_runner() {
             return Ok(Runner::default());
         }
         // The entry may be a second old, so the table is examined again.

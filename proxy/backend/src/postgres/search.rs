@@ -107,7 +107,9 @@ impl Postgres {
         entry: &Entry,
         rows: &[Row],
     ) -> Result<Vec<Captured>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(Vec::new()) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
+            return Ok(Vec::new());
+        };
         let records = session.finish(records(rows))?;
         let mut folds = session.folds(entry, &records).await?;
         session.load_index_values(entry, &self.owners, &records, &mut folds).await?;

@@ -136,7 +136,7 @@ async fn needs_server_tables_are_described_or_refused_with_the_reason() {
             (Err(why), Err(expected)) => assert!(why.contains(expected), "{table}: {why}"),
             (found, expected) => panic!("{table}: {found:?}, expected {expected:?}"),
         }
-        assert_eq!(entry.table.is_ok(), entry.postgres.layout.is_some(), "{table}");
+        assert_eq!(entry.table.is_ok(), entry.as_postgres().layout.is_some(), "{table}");
     }
     assert!(postgres.entry(scratch.oid("temporary").await).await.unwrap().is_none());
     assert!(postgres.entry(1).await.unwrap().is_none());
@@ -145,16 +145,16 @@ async fn needs_server_tables_are_described_or_refused_with_the_reason() {
     let kinds: Vec<String> =
         plain.table.as_ref().unwrap().columns.iter().map(|c| format!("{:?}", c.kind)).collect();
     assert_eq!(kinds[4], r#"Postgres("\"public\".\"amount\"")"#);
-    assert_eq!(plain.postgres.layout.as_ref().unwrap().fields[5].column, None);
+    assert_eq!(plain.as_postgres().layout.as_ref().unwrap().fields[5].column, None);
     let rules: Vec<_> =
         plain.cascades.iter().map(|r| (r.columns[0].0.as_str(), r.on_delete, r.on_update)).collect();
     assert_eq!(rules, [("p", true, false), ("q", false, true)]);
     let north = entry(&scratch, &postgres, "north").await;
     assert_eq!(
-        (north.name.as_str(), north.postgres.layout.as_ref().unwrap().partitioned),
+        (north.name.as_str(), north.as_postgres().layout.as_ref().unwrap().partitioned),
         ("public.root", false)
     );
-    assert!(entry(&scratch, &postgres, "root").await.postgres.layout.as_ref().unwrap().partitioned);
+    assert!(entry(&scratch, &postgres, "root").await.as_postgres().layout.as_ref().unwrap().partitioned);
     assert_eq!(entry(&scratch, &postgres, "dependent").await.triggers, ["t"]);
 
     let tables = [plain, north];

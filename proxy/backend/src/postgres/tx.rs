@@ -46,13 +46,13 @@ pub fn rows_per_query(values: usize) -> usize {
 
 /// The values of a condition on rows of this table, with their types.
 pub(super) fn values<'r>(entry: &Entry, matching: &Matching<'r>) -> Vec<(Raw<'r>, Type)> {
-    let Some(layout) = &entry.postgres.layout else { return Vec::new() };
+    let Some(layout) = &entry.as_postgres().layout else { return Vec::new() };
     matching.params.iter().map(|(column, value)| (Raw(*value), type_of(layout, *column))).collect()
 }
 
 /// The key values, flattened.
 pub(super) fn parameters<'k>(entry: &Entry, keys: &'k [Vec<Datum>]) -> Vec<(Raw<'k>, Type)> {
-    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Vec::new() };
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Vec::new() };
     keys.iter()
         .flat_map(|key| key.iter().zip(&table.key.parts))
         .map(|(value, part)| (Raw(Some(value)), type_of(layout, part.column)))
@@ -323,7 +323,7 @@ impl Tx {
         entry: &Entry,
         rows: &[tokio_postgres::Row],
     ) -> Result<Option<Vec<Captured>>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(None) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(None) };
         let records = self.session.finish(records(rows))?;
         let folds = self.session.folds(entry, &records).await?;
         Ok(records.iter().map(|record| layout.decode(table, record, &folds)).collect())
@@ -341,7 +341,7 @@ impl Tx {
         strength: &str,
     ) -> Result<usize, BackendError> {
         let Ok(table) = &entry.table else { return Ok(0) };
-        let runner = if entry.postgres.needs_no_runner() {
+        let runner = if entry.as_postgres().needs_no_runner() {
             Runner::default()
         } else {
             self.runner((&table.schema, &table.name), "ROW SHARE").await?
@@ -424,7 +424,7 @@ impl Tx {
         entry: &Entry,
         rows: &[&Row],
     ) -> Result<Option<String>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(None) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(None) };
         let runner = self.runner((&table.schema, &table.name), "ROW SHARE").await?;
         for key in
             [&table.key].into_iter().chain(&table.uniques).filter(|key| layout.deferrable.contains(&key.name))

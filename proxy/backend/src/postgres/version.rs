@@ -110,7 +110,7 @@ impl Postgres {
 
     #[dyn_future]
     async fn version_since(&self, entry: &Entry, since: Instant) -> Option<Version> {
-        let oid = entry.postgres.layout.as_ref()?.oid;
+        let oid = entry.as_postgres().layout.as_ref()?.oid;
         let read = async { self.query_connection().await.ok()?.0.schema_version(oid).await.ok()? };
         entry.confirmed.query.get(since, read).await
     }
@@ -124,7 +124,7 @@ impl Postgres {
     ) -> Result<Option<String>, BackendError> {
         let locked = Instant::now();
         for entry in tables {
-            let Some(oid) = entry.postgres.layout.as_ref().map(|l| l.oid) else {
+            let Some(oid) = entry.as_postgres().layout.as_ref().map(|l| l.oid) else {
                 return Ok(Some(entry.name.clone()));
             };
             // After a failure the whole definition is compared, which reports the error.
@@ -133,9 +133,9 @@ impl Postgres {
                 None => self.version_since(entry, locked).await,
             };
             let same = |now: &Entry| {
-                (&now.name, &now.postgres.layout) == (&entry.name, &entry.postgres.layout)
+                (&now.name, &now.as_postgres().layout) == (&entry.name, &entry.as_postgres().layout)
                     && now.acts_like(entry)
-                    && now.postgres.self_contained >= entry.postgres.self_contained
+                    && now.as_postgres().self_contained >= entry.as_postgres().self_contained
             };
             // The version does not cover types, privileges and other tables' names. Only a recent entry has those right.
             if self

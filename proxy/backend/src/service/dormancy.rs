@@ -114,7 +114,7 @@ impl Backend {
         if self.messaging.outbox {
             conditions.push("NOT EXISTS (SELECT 1 FROM atone.outbox)".to_owned());
         }
-        if self.mysql().is_some() {
+        if let Side::MySql(_) = &self.side {
             // The service account may be able to write on a server that has become a replica.
             conditions.push("CONCAT(@@global.read_only) IN ('0', 'OFF')".to_owned());
         }

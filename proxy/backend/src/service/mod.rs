@@ -229,6 +229,11 @@ impl Backend {
         &self.database
     }
 
+    /// Whether clients expect their local transaction to survive a lock wait timeout. If it has not, they need another error.
+    pub fn lock_timeout_keeps_transaction(&self) -> bool {
+        matches!(self.side, Side::MySql(_))
+    }
+
     /// For sessions that speak MySQL.
     pub fn mysql(&self) -> Option<&Arc<MySql>> {
         match &self.side {

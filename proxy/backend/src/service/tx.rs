@@ -355,9 +355,10 @@ impl Backend {
     ) -> Result<Option<Arc<Entry>>, BackendError> {
         match &self.side {
             Side::MySql(mysql) => Ok(mysql.cached_table(schema, table).await),
-            Side::Postgres(postgres) => {
-                Ok(postgres.entry_named(schema, table).await?.filter(|entry| entry.postgres.runs_as_service))
-            }
+            Side::Postgres(postgres) => Ok(postgres
+                .entry_named(schema, table)
+                .await?
+                .filter(|entry| entry.as_postgres().runs_as_service)),
         }
     }
 

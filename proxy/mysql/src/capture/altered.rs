@@ -49,7 +49,7 @@ pub async fn recapture(
 fn extends(new: &Entry, old: &Entry) -> bool {
     let (Ok(table), Ok(before)) = (&new.table, &old.table) else { return false };
     (&new.triggers, &new.cascades) == (&old.triggers, &old.cascades)
-        && new.mysql.zoned == old.mysql.zoned
+        && new.as_mysql().zoned == old.as_mysql().zoned
         && table.has_the_keys_of(before)
         && before.columns.iter().all(|column| table.columns.contains(column))
 }

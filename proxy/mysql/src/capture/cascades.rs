@@ -100,7 +100,7 @@ async fn lock_children(
 ) -> Result<Vec<Captured>, WriteError> {
     let table = table_of(child)?;
     let columns: Vec<&str> = key.columns.iter().map(|(column, _)| column.as_str()).collect();
-    let index = probe::index_on(&child.mysql.created, &columns);
+    let index = probe::index_on(&child.as_mysql().created, &columns);
     let query = |values| probe::children(table, index, &columns, values);
     let queries: Vec<String> = values.chunks(PARENTS_PER_QUERY).map(query).collect();
     Ok(images::read(server, table, &queries).await?)

@@ -67,7 +67,7 @@ pub async fn plan_move(
     let mut change = change.clone();
     let set_by_triggers = plan
         .entry
-        .mysql
+        .as_mysql()
         .triggers
         .iter()
         .flat_map(|trigger| &trigger.effects)

@@ -51,8 +51,8 @@ pub async fn capture_inserted(
     images::read_inserts(&mut link.server, branch, None).await?;
     let evaluated = evaluate(link, job, given).await?;
     let whole_rows = if given.has_whole_rows { images_of(table, &evaluated) } else { None };
-    let generated = &plan.entry.mysql.generated;
-    let limits = &plan.entry.mysql.limits;
+    let generated = &plan.entry.as_mysql().generated;
+    let limits = &plan.entry.as_mysql().limits;
     let probes = Probes { table, generated, limits, given, rows: given.values(plan, table, evaluated) };
     refuse_too_large(&link.resource, branch, probes.rows.len(), 0)?;
     let mut watch = Watch::default();
@@ -236,7 +236,7 @@ async fn find_numbered(
     let entry = watched.entry.clone();
     let table = table_of(&entry)?;
     let Some(column) = table.auto_increment.filter(|_| first > 0) else { return Ok(()) };
-    let index = probe::index_on(&entry.mysql.created, &[&table.columns[column].name]);
+    let index = probe::index_on(&entry.as_mysql().created, &[&table.columns[column].name]);
     let mut next = u128::from(first);
     let new = |watched: &Watched| watched.after.iter().filter(|row| !watched.has(row)).count();
     while missing > 0 {

@@ -40,7 +40,7 @@ pub async fn check_restorable(
         );
     }
     let is_localized =
-        branch.tables.iter().flat_map(|entry| &entry.mysql.zoned).any(|one| one.is_localized());
+        branch.tables.iter().flat_map(|entry| &entry.as_mysql().zoned).any(|one| one.is_localized());
     if is_localized && session.text(1).as_deref() != Some("1") {
         return refused(
             "it has expressions that may depend on lc_time_names or default_week_format. Give the session the server's values",

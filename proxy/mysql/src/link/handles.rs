@@ -42,7 +42,8 @@ impl ColumnSource {
     /// Whether the server would give the same columns `now`.
     fn still_holds(&self, now: &Self) -> bool {
         let is_same = |(then, now): (&Arc<Entry>, &Arc<Entry>)| {
-            Arc::ptr_eq(then, now) || then.table == now.table && then.mysql.created == now.mysql.created
+            Arc::ptr_eq(then, now)
+                || then.table == now.table && then.as_mysql().created == now.as_mysql().created
         };
         match (self, now) {
             (Self::Tables(then), Self::Tables(now)) => {

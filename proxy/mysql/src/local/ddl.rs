@@ -199,7 +199,7 @@ async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -
         !table.is_keyless()
             && redefined
                 .iter()
-                .all(|new| !table.is_in_a_key(&new.column) && widens_column(&entry.mysql.created, new))
+                .all(|new| !table.is_in_a_key(&new.column) && widens_column(&entry.as_mysql().created, new))
     }))
 }
 

@@ -9,7 +9,7 @@ use crate::{
     error,
     settings::{IsolationLevel, Settings},
 };
-use atone_proxy_backend::{BackendError, Entry, MySql, MySqlEntry};
+use atone_proxy_backend::{BackendError, DialectEntry, Entry, MySql, MySqlEntry};
 use atone_proxy_io::config::WriteRules;
 use atone_proxy_txn::ClientError;
 use atone_undo_log::{
@@ -164,8 +164,10 @@ impl<'a, C: Catalog> Planner<'a, C> {
                 related_by_check: entry.related_by_check.clone(),
                 confirmed: Default::default(),
                 shape: Default::default(),
-                mysql: MySqlEntry { triggers: entry.mysql.triggers.clone(), ..MySqlEntry::default() },
-                postgres: Default::default(),
+                specific: DialectEntry::MySql(MySqlEntry {
+                    triggers: entry.as_mysql().triggers.clone(),
+                    ..MySqlEntry::default()
+                }),
             }),
             _ => entry,
         })

@@ -143,7 +143,8 @@ impl<C: Catalog> Planner<'_, C> {
         let mut reservation = Reservation::new(tables, rows, write.params.len());
         let entry = reservation.tables[0].0.clone();
         if let Ok(table) = &entry.table {
-            reservation.proposed = ProposedKeys::of(sql, plan.mode(), write, table, &entry.mysql.generated);
+            reservation.proposed =
+                ProposedKeys::of(sql, plan.mode(), write, table, &entry.as_mysql().generated);
         }
         let cascading = Cascading {
             table: &entry,

@@ -132,8 +132,7 @@ fn random_entry(schema: &str, name: &str, random: &mut StdRng) -> Entry {
         related_by_check: Vec::new(),
         confirmed: Default::default(),
         shape: Default::default(),
-        mysql: Default::default(),
-        postgres: Default::default(),
+        specific: atone_proxy_backend::DialectEntry::MySql(Default::default()),
     }
 }
 

@@ -81,7 +81,7 @@ async fn returns_under_policies(
     let oid = txn.targets.guess(name).flatten();
     let Some(entry) = entry_unless_locked(&link.resource, oid).await? else { return Ok(false) };
     let (Ok(table), Some(conditions)) = (&entry.table, statement.plan.conditions()) else { return Ok(false) };
-    let is_wanted = entry.postgres.row_security.is_some()
+    let is_wanted = entry.as_postgres().row_security.is_some()
         && link.resource.undecided.has_holders(&entry.name, None)
         && conditions.uses().any(|place| place.is_target() && !place.restriction(table).columns.is_empty());
     Ok(is_wanted && is_readable(link, txn, name).await?)
@@ -126,7 +126,7 @@ async fn refuse_unreadable_rows(link: &mut Link, txn: &mut Transaction, name: &s
         AND pg_catalog.row_security_active(c.oid)";
     // A table that the session has written under this name is almost certainly the one that is meant.
     let known = entry_of(&link.resource, txn.targets.written.get(name).copied()).await?;
-    if known.is_some_and(|entry| entry.postgres.row_security.is_none()) {
+    if known.is_some_and(|entry| entry.as_postgres().row_security.is_none()) {
         return Ok(());
     }
     let place = Place::after_statement(link);
@@ -135,7 +135,10 @@ async fn refuse_unreadable_rows(link: &mut Link, txn: &mut Transaction, name: &s
     let oid = rows.first().and_then(|row| text_at(row, 0)?.parse().ok());
     match entry_of(&link.resource, oid).await? {
         Some(entry)
-            if entry.postgres.row_security.is_some_and(|security| security.may_write_unreadable_rows) =>
+            if entry
+                .as_postgres()
+                .row_security
+                .is_some_and(|security| security.may_write_unreadable_rows) =>
         {
             let why = "its policies let this role change rows that it may not read, and those cannot be captured. Add a WHERE clause \
                 on a column, which applies the policies for SELECT too";

@@ -83,7 +83,7 @@ impl<'a> Rewritten<'a> {
             for name in statement.tables() {
                 // Without an entry, the statement returns whole rows in place of their keys.
                 let entry = entry_of(&link.resource, txn.targets.number(name)).await.ok().flatten();
-                entries.push(entry.filter(|entry| entry.postgres.index_values.for_all()));
+                entries.push(entry.filter(|entry| entry.as_postgres().index_values.for_all()));
             }
             if reads == 0 {
                 planted::check_early(link, txn, &entries).await?;
@@ -293,9 +293,9 @@ async fn counted_for_local(
         return None;
     }
     let [Some(entry)] = entries else { return Some(CountedTables::All) };
-    let Some(layout) = &entry.postgres.layout else { return Some(CountedTables::All) };
+    let Some(layout) = &entry.as_postgres().layout else { return Some(CountedTables::All) };
 
-    let knock_on = if entry.postgres.self_contained {
+    let knock_on = if entry.as_postgres().self_contained {
         KnockOn::Nothing
     } else if txn.targets.has_ddl() {
         // The service account cannot see this transaction's triggers yet.
@@ -308,8 +308,8 @@ async fn counted_for_local(
         KnockOn::Nothing => {
             // The queries for the counters also read `atone.lock_wait`. And only a counted transaction has its deferred triggers fired
             // early, which keeps their notices before the command tag.
-            let is_counted =
-                txn.targets.sets_lock_wait() || !entry.postgres.self_contained && may_defer(resource).await;
+            let is_counted = txn.targets.sets_lock_wait()
+                || !entry.as_postgres().self_contained && may_defer(resource).await;
             is_counted.then(|| CountedTables::Some([layout.oid].into()))
         }
         KnockOn::Tables(oids) => Some(CountedTables::Some(oids.as_ref().clone())),

@@ -128,14 +128,14 @@ impl Local for LocalCommit<'_> {
     /// lock keys.
     fn keys_are_known(&self, branch: &Branch) -> bool {
         let plain = |entry: &Arc<Entry>| {
-            !entry.postgres.has_triggers && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique())
+            !entry.as_postgres().has_triggers && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique())
         };
         let all_captured = branch.postgres.uncaptured.is_empty()
             && branch.postgres.moved.is_empty()
             && !branch.may_change_references;
         // A refusal after Register would doom the global transaction.
         let may_be_refused =
-            |entry: &Arc<Entry>| entry.postgres.layout.as_ref().is_some_and(|layout| layout.unvalidated);
+            |entry: &Arc<Entry>| entry.as_postgres().layout.as_ref().is_some_and(|layout| layout.unvalidated);
         all_captured
             && branch.postgres.unexplained.is_empty()
             && branch.postgres.large_object_writes.is_none()

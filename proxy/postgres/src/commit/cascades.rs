@@ -220,7 +220,7 @@ async fn current(
     if wanted.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
         return Ok(BTreeMap::new());
     };
     let query = |rows: &[Captured]| {

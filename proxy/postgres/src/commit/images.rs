@@ -119,7 +119,7 @@ async fn find_before_images(
     // If nothing else has written, the first statement on a row saw its before image.
     let all_returned = branch.postgres.uncaptured.is_empty() && branch.postgres.unexplained.is_empty();
     for left in left(branch).filter(|left| seen.insert((left.table, &left.row.key.bytes))) {
-        if left.has_old && all_returned && branch.tables[left.table].postgres.self_contained {
+        if left.has_old && all_returned && branch.tables[left.table].as_postgres().self_contained {
             images.returned.push(left.place);
         } else {
             wanted.entry(left.table).or_default().insert(&left.row.key.bytes, left.row);
@@ -149,7 +149,7 @@ fn table_with_changed_key(branch: &Branch, fetched: &Before) -> Option<String> {
     for left in left(branch) {
         let entry = &branch.tables[left.table];
         let is_unexplained = branch.postgres.unexplained.contains_key(&entry.name);
-        if !is_unexplained && !entry.postgres.has_triggers {
+        if !is_unexplained && !entry.as_postgres().has_triggers {
             continue;
         }
         let key = &left.row.key.bytes;

@@ -39,7 +39,7 @@ impl Visibility {
 pub fn oids(entries: &[Arc<Entry>]) -> String {
     format!(
         "{{{}}}",
-        Vec::from_iter(entries.iter().filter_map(|e| Some(e.postgres.layout.as_ref()?.oid.to_string())))
+        Vec::from_iter(entries.iter().filter_map(|e| Some(e.as_postgres().layout.as_ref()?.oid.to_string())))
             .join(",")
     )
 }
@@ -96,7 +96,7 @@ pub async fn decode_rows(
     rows: Rows,
 ) -> Result<Vec<Captured>, CommitError> {
     let changed = || CommitError::Changed(entry.name.clone());
-    let layout = entry.postgres.layout.as_ref().ok_or_else(changed)?;
+    let layout = entry.as_postgres().layout.as_ref().ok_or_else(changed)?;
     let records: Option<Vec<Vec<u8>>> = rows.iter().map(|row| decode_hex(text_at(row, 0)?)).collect();
     let records = records.ok_or_else(changed)?;
     let slices: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();

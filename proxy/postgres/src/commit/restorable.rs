@@ -21,7 +21,7 @@ pub async fn check_restorable(
     for (at, entry) in branch.tables.iter().enumerate() {
         let refused = |why: String| Err(CommitError::Unrestorable(entry.name.clone(), why));
         let rows = restored(branch, after, at);
-        if !rows.is_empty() && entry.postgres.layout.as_ref().is_some_and(|layout| layout.unvalidated) {
+        if !rows.is_empty() && entry.as_postgres().layout.as_ref().is_some_and(|layout| layout.unvalidated) {
             let images: Vec<_> =
                 rows.iter().map(|(before, after)| (&before.row, after.map(|row| &row.row))).collect();
             if let Some(constraint) =
@@ -119,7 +119,7 @@ async fn find_orphans<'b>(
             .iter()
             .all(|(table, key)| deleted.contains(&(&**table, &key.index, &key.bytes)))
     };
-    for key in &entry.postgres.foreign_keys {
+    for key in &entry.as_postgres().foreign_keys {
         let columns: Vec<usize> = key.columns.iter().filter_map(|(own, _)| table.column(own)).collect();
         let written = |(before, after): &&Images<'b>| {
             !is_known(before)
@@ -145,7 +145,7 @@ async fn find_orphans<'b>(
 /// Whether no order of UPDATEs restores these rows, and one of them would have to be deleted for a moment although
 /// foreign keys reference the table.
 fn swaps_unique_values(entry: &Entry, rows: &[Images<'_>]) -> bool {
-    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return false };
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return false };
     if table.referenced.is_empty() {
         return false;
     }

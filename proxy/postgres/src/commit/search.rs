@@ -131,7 +131,8 @@ impl Search<'_> {
         let mut conditions = Vec::new();
         for entry in parts {
             // Positions are unique only within one partition.
-            let Some(layout) = entry.postgres.layout.as_ref().filter(|layout| !layout.partitioned) else {
+            let Some(layout) = entry.as_postgres().layout.as_ref().filter(|layout| !layout.partitioned)
+            else {
                 return Ok(None);
             };
             let table = table_of(entry)?;

@@ -142,7 +142,9 @@ impl CheckedRead {
             && touched.locked.contains(&named.table.name)
         {
             // Earlier statements have locked the other tables, unless those may inherit from this one.
-            touched.locked.retain(|table| *table != named.table.name && !named.table.postgres.self_contained);
+            touched
+                .locked
+                .retain(|table| *table != named.table.name && !named.table.as_postgres().self_contained);
             let wanted = LockRequest { locks: named.locks, ..LockRequest::default() };
             txn.lock_check(link)
                 .await_free(wanted, wait)

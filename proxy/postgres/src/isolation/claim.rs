@@ -283,7 +283,7 @@ async fn checkpoint(
 /// The key values of the rows that these branches have locked in a table. `None` if the lock keys do not preserve them.
 fn locked_keys(entry: &Entry, branches: &[UndecidedBranch]) -> Option<Vec<Vec<Datum>>> {
     let table = entry.table.as_ref().ok()?;
-    let layout = entry.postgres.layout.as_ref()?;
+    let layout = entry.as_postgres().layout.as_ref()?;
     let keys = branches.iter().flat_map(|branch| &branch.keys);
     let rows = keys.filter(|key| key.table() == entry.name && key.index() == table.key.name);
     rows.map(|key| layout.key_values(table, key.value())).collect()

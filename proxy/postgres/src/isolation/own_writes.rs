@@ -35,7 +35,7 @@ pub async fn note_plain_statement(
             .await
             .map_err(|error| ClientError::backend(&error))?;
         let is_plain = |entry: &Arc<Entry>| {
-            entry.postgres.stands_alone
+            entry.as_postgres().stands_alone
                 && !entry.non_transactional
                 && !link.resource.rules.excludes(&entry.name)
         };
@@ -51,7 +51,7 @@ pub async fn note_plain_statement(
     if let Class::Write(write) = statement.class() {
         let constants = |operand: &str| constant(execution, operand);
         branch.written_rows.add_write(&first.name, statement.plan.conditions(), &write.assigned, &constants);
-        for layout in tables.iter().filter_map(|entry| entry.postgres.layout.as_ref()) {
+        for layout in tables.iter().filter_map(|entry| entry.as_postgres().layout.as_ref()) {
             txn.writes.marks.note_write(write, layout.oid);
         }
     }

@@ -148,7 +148,7 @@ impl<'a> SessionReader<'a> {
     /// Whether the server confirms that a name has meant this table, or no table. The caches follow only the client's statements,
     /// and a trigger or a view can change the `search_path` too.
     async fn confirms(&mut self, name: &str, entry: Option<&Entry>, reply: &[u8]) -> Result<bool, Stop> {
-        let oid = entry.and_then(|entry| entry.postgres.layout.as_ref()).map(|layout| layout.oid);
+        let oid = entry.and_then(|entry| entry.as_postgres().layout.as_ref()).map(|layout| layout.oid);
         if oid.is_some_and(|oid| described_oids(reply).contains(&oid)) {
             return Ok(true);
         }

@@ -22,7 +22,7 @@ pub fn key_columns(
     is_utf8: bool,
 ) -> Vec<KeyColumn> {
     // A table that cannot be captured has no undecided rows.
-    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Vec::new() };
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Vec::new() };
     let key_column = |(at, origin): (usize, &ResultColumn)| {
         let column = layout
             .fields

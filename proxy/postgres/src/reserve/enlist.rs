@@ -26,7 +26,7 @@ pub async fn enlist_targets(resource: &Resource, targets: &Targets, statement: &
             // If the catalog fails, the branch's registration enlists the remaining tables.
             let entry = entry_of(resource, oid).await.ok().flatten();
             let Some(entry) = entry.filter(|entry| {
-                entry.postgres.has_triggers || write.verb == Verb::Delete && !entry.cascades.is_empty()
+                entry.as_postgres().has_triggers || write.verb == Verb::Delete && !entry.cascades.is_empty()
             }) else {
                 return;
             };

@@ -125,7 +125,7 @@ impl<'a> ExpectedKeys<'a> {
     fn keys_from(&self, sources: &KeySources) -> (Locks, Named) {
         let mut locks = Locks::default();
         let Some(entry) = self.tables.only_entry() else { return (locks, Named::All) };
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
             return (locks, Named::All);
         };
         let (given, complete) = sources.given_keys(table, layout, &|marker| self.execution.argument(marker));
@@ -305,7 +305,7 @@ pub async fn compares_unreadable_column(
     execution: &Execution,
     entry: &Entry,
 ) -> Result<bool, Stop> {
-    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else { return Ok(false) };
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(false) };
     if !txn.targets.has_column_grants(layout.oid) || !link.resource.undecided.has_holders(&entry.name, None) {
         return Ok(false);
     }
@@ -340,7 +340,7 @@ pub async fn rows_named_by(
     let needs_no_other_key = match statement.class() {
         // A trigger may assign any column.
         Class::Write(write) if write.verb == Verb::Update => {
-            entry.postgres.trigger_bodies.is_empty()
+            entry.as_postgres().trigger_bodies.is_empty()
                 && table.derived.is_empty()
                 && !write.assigned.iter().any(|column| table.is_in_a_key(column))
         }

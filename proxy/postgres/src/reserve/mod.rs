@@ -151,7 +151,7 @@ async fn find_and_wait(
     given.extend(&further);
     let entry = expected.tables.only_entry();
     let adds = entry.is_some_and(|entry| is_counter_update(&link.resource.backend, entry, execution));
-    let triggers = entry.filter(|entry| entry.postgres.has_triggers && !rows.is_read()).cloned();
+    let triggers = entry.filter(|entry| entry.as_postgres().has_triggers && !rows.is_read()).cloned();
     let mode = LockMode::of(rows.intent, adds);
     let is_nowait = rows.is_nowait();
     let mut waiting = Waiting {

@@ -50,7 +50,7 @@ impl<'s> Unplanned<'s> {
             // An upsert assigns columns by name too.
             let may_update = !write.assigned.is_empty();
             searches.append(&mut catalog.searches_of_triggers(
-                &table.postgres.trigger_bodies,
+                &table.as_postgres().trigger_bodies,
                 write.verb,
                 may_update,
             ));

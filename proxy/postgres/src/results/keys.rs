@@ -49,7 +49,7 @@ pub async fn record_keys(
         rely_if_counted(writes);
         return Ok(());
     };
-    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
         // A table that cannot be captured has no global locks, unless it was just altered.
         whole_table(writes, target, &entry, gone);
         return Ok(());
@@ -86,7 +86,7 @@ pub async fn record_keys(
     let is_key = |column: &String| table.key.parts.iter().any(|p| table.columns[p.column].name == *column);
     let always = table.auto_increment.map(|c| &table.columns[c].name);
     let may_move = assigned.iter().any(|a| is_key(a) || Some(a) == always)
-        || (entry.postgres.has_triggers || table.is_keyless())
+        || (entry.as_postgres().has_triggers || table.is_keyless())
             && (verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty());
     let returns_old = rows.iter().all(|row| row.old.is_some());
     let many = writes.check_row_limit(&link.resource, keys.len()).is_err();

@@ -50,7 +50,7 @@ pub async fn check_locked_rows(
         let by_table =
             overflow.contains_key(oid) || locking.skips && entry.table.as_ref().is_ok_and(|t| t.is_keyless());
         let has_row_keys = entry.table.is_ok() && !by_table;
-        let Some(layout) = entry.postgres.layout.as_ref().filter(|_| has_row_keys) else {
+        let Some(layout) = entry.as_postgres().layout.as_ref().filter(|_| has_row_keys) else {
             tables.insert(entry.name.clone());
             continue;
         };

@@ -70,7 +70,7 @@ pub async fn only_locks(link: &Link, txn: &Transaction, statement: &Statement) -
     }
     for name in statement.tables() {
         let entry = entry_of(&link.resource, txn.targets.written.get(name).copied()).await;
-        if !entry.is_ok_and(|entry| entry.is_some_and(|entry| entry.postgres.self_contained)) {
+        if !entry.is_ok_and(|entry| entry.is_some_and(|entry| entry.as_postgres().self_contained)) {
             return false;
         }
     }
@@ -83,7 +83,7 @@ fn is_as_predicted(link: &Link, statement: &Statement, entry: &Arc<Entry>) -> bo
         Class::Write(_) => {
             link.plans.on_tables(&statement.plan, &[Some(entry.clone())]).returns_all_changes()
         }
-        _ => entry.postgres.self_contained && entry.postgres.layout.is_some(),
+        _ => entry.as_postgres().self_contained && entry.as_postgres().layout.is_some(),
     };
     is_contained && !link.resource.rules.excludes(&entry.name)
 }
@@ -97,7 +97,7 @@ pub fn queue_confirmation(
     predicted: &Entry,
     stamp_suffices: bool,
 ) -> Option<Confirmation> {
-    let table = predicted.postgres.layout.as_ref()?.oid;
+    let table = predicted.as_postgres().layout.as_ref()?.oid;
     let confirmed = txn.writes.branch.as_ref().and_then(|branch| branch.postgres.names.get(name));
     let by = if confirmed == Some(&table) {
         ConfirmedBy::EarlierStatement
@@ -154,7 +154,7 @@ impl Sighting {
     /// The schema version of the table, which `entry` describes. `None`: phase one must read it.
     async fn version(&self, resource: &Resource, txn: &mut Transaction, entry: &Entry) -> Option<Version> {
         // DDL on one member of a partition tree does not invalidate the statements on the others.
-        let analysed = self.analysed.filter(|_| entry.postgres.stands_alone)?;
+        let analysed = self.analysed.filter(|_| entry.as_postgres().stands_alone)?;
         if let Some(known) = txn.targets.versions.get(self.table, analysed) {
             return Some(known);
         }
@@ -198,10 +198,12 @@ impl Sighting {
     /// Like [`Self::confirm`], for a locking read whose rows the branch has taken. It relied on no prediction, so it cannot fail.
     pub async fn confirm_locked(&self, resource: &Resource, txn: &mut Transaction, statement: &Statement) {
         let is_sighted = |entry: &&Arc<Entry>| {
-            entry.postgres.layout.as_ref().is_some_and(|layout| layout.oid == self.table)
+            entry.as_postgres().layout.as_ref().is_some_and(|layout| layout.oid == self.table)
         };
         let in_branch = txn.writes.branch.as_ref().and_then(|branch| branch.tables.iter().find(is_sighted));
-        let Some(entry) = in_branch.filter(|entry| entry.postgres.self_contained).cloned() else { return };
+        let Some(entry) = in_branch.filter(|entry| entry.as_postgres().self_contained).cloned() else {
+            return;
+        };
         let version = self.version(resource, txn, &entry).await;
         let branch = &mut txn.writes.open_branch().postgres;
         branch.versions.extend(version.map(|version| (self.table, version)));

@@ -39,16 +39,16 @@ pub async fn folds_of<'r>(
 /// Decodes a returned row. It has only key columns if its table is in `requested`.
 pub fn keys_of(requested: &[Arc<Entry>], entry: &Entry, bytes: &[u8], folds: &Folds) -> Option<Captured> {
     let (known, keys_only) = known(requested, entry);
-    let (Ok(table), Some(layout)) = (&known.table, &known.postgres.layout) else { return None };
+    let (Ok(table), Some(layout)) = (&known.table, &known.as_postgres().layout) else { return None };
     match keys_only {
-        true => layout.decode_keys(table, &known.postgres.index_values, bytes, folds),
+        true => layout.decode_keys(table, &known.as_postgres().index_values, bytes, folds),
         false => layout.decode(table, bytes, folds),
     }
 }
 
 /// The table's entry as it was when the statement was rewritten, and whether only keys were requested.
 fn known<'e>(requested: &'e [Arc<Entry>], entry: &'e Entry) -> (&'e Entry, bool) {
-    let number = |entry: &Entry| entry.postgres.layout.as_ref().map(|layout| layout.oid);
+    let number = |entry: &Entry| entry.as_postgres().layout.as_ref().map(|layout| layout.oid);
     let found = requested.iter().find(|requested| number(requested) == number(entry));
     found.map_or((entry, false), |found| (&**found, true))
 }

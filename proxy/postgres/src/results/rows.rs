@@ -38,8 +38,11 @@ pub async fn record_rows(
         return Ok(());
     }
     let table = entry.restorable().map_err(|why| ClientError::table(&entry.name, &why))?;
-    let layout =
-        entry.postgres.layout.as_ref().ok_or_else(|| ClientError::internal("a table without a layout"))?;
+    let layout = entry
+        .as_postgres()
+        .layout
+        .as_ref()
+        .ok_or_else(|| ClientError::internal("a table without a layout"))?;
     let key = |column: &&String| table.key.parts.iter().any(|p| table.columns[p.column].name == **column);
     // If a key is assigned, a row's origin is known only from its old values. An identity column accepts
     // only its next value. A trigger may assign either; that is detectable in an UPDATE, but not in an
@@ -53,7 +56,7 @@ pub async fn record_rows(
     }
     let returns_old = rows.iter().all(|row| row.old.is_some());
     let moves = assigned.iter().any(|a| key(&a) || Some(a) == always)
-        || upsert && entry.postgres.has_triggers
+        || upsert && entry.as_postgres().has_triggers
         || table.is_keyless() && (upsert || verb == Verb::Update);
     let own = rows.iter().filter(|row| row.found == row.target || layout.partitioned);
     let folds =

@@ -130,7 +130,7 @@ pub async fn count_what_is_deferred(link: &mut Link, txn: &mut Transaction) {
     let fires = |branch: &Branch| {
         !branch.postgres.uncaptured.is_empty()
             || !branch.postgres.unexplained.is_empty()
-            || branch.tables.iter().any(|entry| !entry.postgres.self_contained)
+            || branch.tables.iter().any(|entry| !entry.as_postgres().self_contained)
     };
     let missing = txn.writes.counters.are_missing() && txn.writes.branch.as_ref().is_some_and(fires);
     if missing && (!txn.checks_local_writes(link) || may_defer(&link.resource).await) {

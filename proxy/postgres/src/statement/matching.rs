@@ -36,7 +36,7 @@ pub fn matching_query(
 /// This also serves under row security, where the server evaluates no condition on images.
 pub fn equated_value(table: &Restricted, equality: &Equality, execution: &Execution) -> Option<Datum> {
     let described = table.table()?;
-    if table.entry.postgres.nondeterministic_columns.contains(&described.columns[equality.column].name) {
+    if table.entry.as_postgres().nondeterministic_columns.contains(&described.columns[equality.column].name) {
         return None;
     }
     image_value(equality, described, &|marker| execution.argument(marker))

@@ -4,7 +4,7 @@ use super::{
     plan::{Plans, Strings},
     text::{Statement, Syntax},
 };
-use atone_proxy_backend::Entry;
+use atone_proxy_backend::{DialectEntry, Entry, PostgresEntry};
 use atone_proxy_io::plan_cache::PlanMetrics;
 use atone_proxy_txn::HasShape;
 use atone_undo_log::{
@@ -171,7 +171,10 @@ fn random_entry(random: &mut StdRng) -> Entry {
         partitioned: false,
         locked_as: "s.t".into(),
     };
-    let mut entry = Entry {
+    let mut specific = PostgresEntry::default();
+    specific.self_contained = random.random();
+    specific.layout = Some(layout);
+    Entry {
         name: "s.t".into(),
         table: Ok(table),
         non_transactional: false,
@@ -182,12 +185,8 @@ fn random_entry(random: &mut StdRng) -> Entry {
         related_by_check: Vec::new(),
         confirmed: Default::default(),
         shape: Default::default(),
-        mysql: Default::default(),
-        postgres: Default::default(),
-    };
-    entry.postgres.self_contained = random.random();
-    entry.postgres.layout = Some(layout);
-    entry
+        specific: DialectEntry::Postgres(specific),
+    }
 }
 
 /// A query's tokens and parameters. The comments and the whitespace of the client's text do not matter.
@@ -240,7 +239,7 @@ fn findings(statement: &Statement, plans: &Plans, catalog: &Catalog) -> BTreeMap
     let entries = Vec::from_iter(statement.tables().iter().map(|_| Some(catalog.entry.clone())));
     let on_tables = plans.on_tables(plan, &entries);
     let table = catalog.entry.table.as_ref().unwrap();
-    let layout = catalog.entry.postgres.layout.as_ref().unwrap();
+    let layout = catalog.entry.as_postgres().layout.as_ref().unwrap();
     let is_insert = matches!(statement.class(), Class::Write(write) if write.verb == atone_undo_log::postgres::Verb::Insert);
     let selected = on_tables.proposed_rows().filter(|rows| is_insert && rows.are_selected());
     let source = selected.and_then(|rows| Some(rows.key_query(&catalog.entry.table_keys()?, values)?.query));

@@ -61,7 +61,7 @@ fn indexes<'t>(entry: &Entry, table: &'t Table) -> Vec<(&'t str, bool)> {
         (key.name.as_str(), is_alike)
     };
     let derived = |index: &'t Derived| {
-        let is_exact = entry.postgres.layout.is_none() || entry.postgres.exact_indexes.contains(&index.name);
+        let is_exact = entry.is_exact_index(&index.name);
         let is_alike = index
             .parts
             .iter()
@@ -89,7 +89,7 @@ impl Duplicate {
         let is_in_index =
             |key: &&LockKey| key.table() == entry.name && index.is_some_and(|(name, _)| key.index() == name);
         // A trigger may have stored other values than the statement gives.
-        let has_triggers = entry.postgres.has_triggers || !entry.triggers.is_empty();
+        let has_triggers = entry.has_triggers();
         let reserved = reserved.exclusive.iter().filter(|key| !has_triggers && is_in_index(key));
         Some(Self {
             entry: entry.clone(),

@@ -286,8 +286,7 @@ impl<'a> Part<'a> {
     fn is(&self, shape: &Shape) -> bool {
         if let Some(Restricted { entry, .. }) = self.conditions
             && let Ok(table) = &entry.table
-            && entry.postgres.layout.is_some()
-            && !entry.postgres.stands_alone
+            && entry.may_share_rows()
             && (0..table.columns.len()).filter_map(|column| shape.place_of(table, column)).count()
                 == shape.columns.len()
         {

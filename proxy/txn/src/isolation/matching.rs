@@ -7,7 +7,6 @@ use atone_protocol::LockKey;
 use atone_proxy_backend::Entry;
 use atone_undo_log::{
     condition::{Equality, Restriction},
-    mysql::capture::key_without_weights,
     record::Shape,
     table::{Datum, Row, Table},
 };
@@ -90,10 +89,7 @@ impl Restricted {
         if table.key.parts.iter().any(|part| row.0[part.column].is_none()) {
             return None;
         }
-        let key = match &self.entry.postgres.layout {
-            Some(layout) => layout.row_key(table, &row)?,
-            None => key_without_weights(table, &row)?,
-        };
+        let key = self.entry.key_of(table, &row)?;
         Some(lock_key(&self.entry.name, &key))
     }
 

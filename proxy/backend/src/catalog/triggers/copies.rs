@@ -68,7 +68,7 @@ impl Entry {
                 converts,
             })
         };
-        self.mysql.triggers.iter().filter_map(zoned).collect()
+        self.analyzed_triggers().iter().filter_map(zoned).collect()
     }
 
     /// The columns that an UPDATE must leave as they are, each with a trigger that finds its row of a copy by only one of their versions.
@@ -113,8 +113,7 @@ impl KeptTable<'_> {
     fn changes(&self, event: Verb) -> Vec<&RowChange> {
         let all = self
             .entry
-            .mysql
-            .triggers
+            .analyzed_triggers()
             .iter()
             .filter(|trigger| trigger.event == event)
             .flat_map(Trigger::row_changes);

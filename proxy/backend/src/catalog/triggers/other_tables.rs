@@ -65,7 +65,8 @@ pub(super) fn maintained_copies<'a>(
     own: &'a Table,
     trigger: &'a Trigger,
 ) -> impl Iterator<Item = String> {
-    let changes = || entry.mysql.triggers.iter().flat_map(Trigger::writes).filter(|write| !write.appends());
+    let changes =
+        || entry.analyzed_triggers().iter().flat_map(Trigger::writes).filter(|write| !write.appends());
     written(trigger, own).filter(move |name| changes().any(|write| target(own, &write.table) == *name))
 }
 
@@ -93,18 +94,21 @@ pub(super) fn rejected_value(fired: &Fired<'_>) -> Option<String> {
                 "inserts a query's result or several rows into {name}, which may reject them in the undo"
             ));
         }
-        let checks =
-            history.mysql.created.split(" CHECK (").skip(1).filter(|check| !check.starts_with("json_valid("));
+        let checks = history
+            .create_statement()
+            .split(" CHECK (")
+            .skip(1)
+            .filter(|check| !check.starts_with("json_valid("));
         let checked = String::from_iter(checks.flat_map(|check| check.lines().next()));
         inserted_values(history.table.as_ref().ok()?, insert).find_map(|(column, value)| {
-            let limits = *history.mysql.limits.get(&column.to_lowercase())?;
+            let limits = history.column_limits(&column.to_lowercase())?;
             let rejects_null = !limits.is_nullable() && !value.calls(&NEVER_NULL);
             let is_checked = checked.to_lowercase().contains(&identifier(&column.to_lowercase()));
             let (_, source) = value.columns().find(|(_, source)| {
-                entry.mysql.limits.get(*source).is_none_or(|own| {
+                entry.column_limits(source).is_none_or(|own| {
                     is_checked
                         || rejects_null && own.is_nullable()
-                        || value.as_column().is_some() && limits.is_shorter_than(*own)
+                        || value.as_column().is_some() && limits.is_shorter_than(own)
                 })
             })?;
             Some(format!(

@@ -110,7 +110,7 @@ impl Entry {
                 && own
                     .all(|one| matches!(one.effect, AssignmentEffect::Stamps | AssignmentEffect::Increments))
         };
-        let setters = || self.mysql.triggers.iter().filter(sets);
+        let setters = || self.analyzed_triggers().iter().filter(sets);
         // The next value of a unique column may be taken.
         setters().any(|trigger| !trigger.skips_undo())
             && setters().all(only_advances)
@@ -213,7 +213,7 @@ impl Entry {
 
         // A trigger may take an empty key for a missing one. A stored row with that key could not be inserted again, and would be
         // mistaken for the row of an INSERT that has given that key.
-        for trigger in &self.mysql.triggers {
+        for trigger in self.analyzed_triggers() {
             let inserts = verb == Verb::Insert || verb == Verb::Delete && !trigger.skips_undo();
             for NewAssignment { column, condition, effect, .. } in trigger.assignments() {
                 if inserts && *effect == AssignmentEffect::FillsEmpty && trigger.only_fills_key(table, column)

@@ -70,5 +70,5 @@ pub async fn may_run_code(link: &Link, statement: &Statement) -> bool {
 /// Whether a write to this table may run a trigger, cascade or function.
 async fn runs_code(link: &Link, statement: &Statement, table: Option<u32>) -> Result<bool, Stop> {
     Ok(statement.calls()
-        || entry_of(&link.resource, table).await?.is_none_or(|entry| !entry.postgres.self_contained))
+        || entry_of(&link.resource, table).await?.is_none_or(|entry| !entry.as_postgres().self_contained))
 }

@@ -171,7 +171,7 @@ impl Check<'_> {
     async fn keys(&self, rows: &BTreeSet<Row>) -> Result<Option<LockRequest>, Stop> {
         let records: Option<Vec<Vec<u8>>> = rows.iter().map(|row| decode_hex(text_at(row, 0)?)).collect();
         let (Some(records), Ok(table), Some(layout)) =
-            (records, &self.entry.table, &self.entry.postgres.layout)
+            (records, &self.entry.table, &self.entry.as_postgres().layout)
         else {
             return Ok(None);
         };

@@ -82,7 +82,7 @@ impl TablePlan<'_> {
         let make = || {
             let entry = self.only_entry()?;
             let table = entry.table.as_ref().ok()?;
-            Some(self.plan.expected_rows()?.key_sources(table, entry.postgres.layout.as_ref()?))
+            Some(self.plan.expected_rows()?.key_sources(table, entry.as_postgres().layout.as_ref()?))
         };
         self.parts.key_sources.get_or_init(make).as_ref()
     }
@@ -145,10 +145,10 @@ impl TablePlan<'_> {
 
 /// The expressions that return a table's keys. Expression index values are included only for `written` rows.
 fn key_parts(entry: &Entry, written: bool) -> KeyParts<'_> {
-    let (Ok(table), Some(layout)) = (&entry.table, &entry.postgres.layout) else {
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
         return KeyParts::default();
     };
-    layout.key_parts(table, written.then_some(&entry.postgres.index_values))
+    layout.key_parts(table, written.then_some(&entry.as_postgres().index_values))
 }
 
 fn returns_all_changes(write: &Write, entry: &Entry) -> bool {
@@ -160,7 +160,7 @@ fn returns_all_changes(write: &Write, entry: &Entry) -> bool {
         let mut keys = table.key.parts.iter().map(|part| part.column).chain(table.auto_increment);
         keys.any(|column| write.assigned.contains(&table.columns[column].name))
     };
-    entry.postgres.self_contained
+    entry.as_postgres().self_contained
         && !may_move_rows
         && names.iter().all(|name| table.insert_order.contains(name))
 }

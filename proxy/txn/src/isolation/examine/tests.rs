@@ -50,8 +50,7 @@ fn in_state_one() -> Restricted {
         related_by_check: Vec::new(),
         confirmed: Default::default(),
         shape: Default::default(),
-        mysql: Default::default(),
-        postgres: Default::default(),
+        specific: atone_proxy_backend::DialectEntry::MySql(Default::default()),
     };
     let by = Restriction {
         filter: Some("state = 1".into()),
