@@ -1,15 +1,15 @@
 //! The write set of a local transaction: its changes in order, and its savepoints.
 
 use crate::isolation::lock_check::LockRequest;
-use crate::locked_images::LockedImages;
-use atone_protocol::BranchId;
-use atone_proxy_backend::{Entry, Version};
-use atone_undo_log::table::{Canonical, Captured, Datum, Table};
+use atone_protocol::{BranchId, LockKey};
+use atone_proxy_backend::Entry;
+use atone_undo_log::{
+    record::UndoRecord,
+    table::{Canonical, Captured, Datum, Table},
+};
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    num::NonZeroU64,
+    collections::{BTreeSet, HashMap},
     sync::Arc,
-    time::Instant,
 };
 
 /// A new branch has room for this many changes. They are large, so moving them to a longer list is costly.
@@ -18,14 +18,51 @@ const USUAL_CHANGES: usize = 16;
 /// The size limit for a branch's before images, and separately for its after images.
 pub const BRANCH_BYTES: usize = 256 << 20;
 
-/// The size of an after image plus its before image, if there is one.
-pub fn size((row, old): &(Captured, Option<Option<Captured>>)) -> usize {
-    row.row.size() + old.iter().flatten().map(|old| old.row.size()).sum::<usize>()
+/// What only one dialect knows of a branch. Each protocol's crate defines its own.
+pub trait DialectBranch: Default + Send + Sync {
+    /// A statement is about to write or lock a table.
+    fn table_used(&mut self) {}
+
+    /// The latest changes have been rolled back. The server may have released table locks too.
+    fn changes_dropped(&mut self);
+
+    /// Moves what the undo needs into its record.
+    fn complete_record(&mut self, record: &mut UndoRecord);
+
+    /// Whether rows were written that are not among the branch's changes.
+    fn has_unlisted_writes(&self) -> bool {
+        false
+    }
+
+    /// Whether the commit has work to do even if no row was written.
+    fn has_other_effects(&self) -> bool {
+        false
+    }
+
+    /// The tables in which the branch's changes may not tell all that has happened to a row.
+    fn uncertain_tables(&self) -> impl Iterator<Item = &String> {
+        std::iter::empty()
+    }
+
+    /// The tables that the server has reported as written, even if they have no changes in the branch.
+    fn written_tables(&self) -> impl Iterator<Item = &String> {
+        std::iter::empty()
+    }
+
+    /// The tables that the rows of unlisted writes may reference.
+    fn referred_tables(&self) -> impl Iterator<Item = &String> {
+        std::iter::empty()
+    }
+
+    /// The shared global locks that belong to no row.
+    fn shared_locks(&self) -> impl Iterator<Item = &LockKey> {
+        std::iter::empty()
+    }
 }
 
 /// The write set of an open local transaction.
 #[derive(Debug)]
-pub struct Branch {
+pub struct Branch<D> {
     /// Identifies this attempt. A retry gets a new id.
     pub id: BranchId,
     /// The tables written. A [`Change`] refers to its table by index.
@@ -42,73 +79,15 @@ pub struct Branch {
     pub xa: Option<LockRequest>,
     /// What an XA branch has written without capture.
     pub written_rows: crate::WrittenRows,
-    /// MySQL: the indexes of the tables with a write whose rows were found by assuming that the table has no other columns.
-    pub assumed_columns: BTreeSet<usize>,
-    /// MySQL: the time zone for the undo record. The commit fills this in.
-    pub time_zone: Option<String>,
-    /// MySQL: the session's time zones at its writes.
-    pub write_zones: Vec<Arc<str>>,
     /// What the undo needs of the session. The commit fills this in.
     pub environment: atone_undo_log::record::Environment,
-    pub mysql: MySqlBranch,
-    pub postgres: PostgresBranch,
+    /// What only the session's dialect knows.
+    pub specific: D,
     /// The indexes of the changes that counter updates made.
     pub(crate) counter_changes: BTreeSet<usize>,
     /// The rows that got no other change, by table index and canonical key.
     pub(crate) counter_rows: BTreeSet<(usize, Datum)>,
-    pub(crate) locked_images: LockedImages,
     savepoints: Vec<(String, usize)>,
-}
-
-/// What the last statement on MySQL has left, which can save the commit its queries. A further write drops it.
-#[derive(Debug, Default)]
-pub struct MySqlBranch {
-    /// Since when the transaction has held the metadata locks of all its tables, if that is known.
-    pub locked: Option<Instant>,
-    /// The server's count of opened tables at that time, if it is known.
-    pub opened: Option<NonZeroU64>,
-    /// All after images, if they were read with that statement.
-    pub after: Option<AfterImages>,
-}
-
-/// What PostgreSQL's row counters and catalog have shown, besides the rows that statements returned. Table names are those
-/// of lock keys.
-#[derive(Debug, Default)]
-pub struct PostgresBranch {
-    /// The keys of its transaction-level advisory locks.
-    pub advisory_locks: BTreeSet<atone_protocol::LockKey>,
-    /// The tables and partitions written, by OID.
-    pub written: BTreeMap<u32, String>,
-    /// The tables with changes that no statement returned.
-    pub uncaptured: BTreeSet<String>,
-    /// For each table, the number of counted changes that no statement returned. Cascades may explain them.
-    pub unexplained: BTreeMap<String, u64>,
-    /// The tables that the uncaptured rows may reference.
-    pub referred: BTreeSet<String>,
-    /// The number of uncaptured changes.
-    pub counted: usize,
-    /// The tables whose keys were updated. The old key of each row is known.
-    pub moved: BTreeSet<String>,
-    /// DDL may have truncated, dropped or altered tables, or added foreign keys.
-    pub takes_tables: bool,
-    /// The tables that local DDL has altered, or given triggers or unique indexes.
-    pub altered_tables: Vec<String>,
-    /// Tables with foreign keys were created, and have no known rows yet.
-    pub created_foreign_keys: bool,
-    /// The schema versions that the session has read under its table locks, by OID.
-    pub versions: BTreeMap<u32, Version>,
-    /// The OID that each name of a self-contained write has been confirmed to mean, under the same locks.
-    pub names: BTreeMap<String, u32>,
-    /// The values in the statements that may have changed rows without returning them.
-    pub mentioned: atone_undo_log::postgres::likely_rows::MentionedValues,
-    /// The most row versions that the transaction has created and removed, by OID. The commit fills this in.
-    pub row_versions: BTreeMap<u32, crate::RowVersions>,
-    /// What the transaction has done to large objects. The commit fills this in.
-    pub large_object_writes: Option<Box<crate::LargeObjectWrites>>,
-    /// The OIDs of the large objects that it has created, once they have been found.
-    pub large_objects: Vec<u32>,
-    /// The number of statements that have returned rows.
-    statements: usize,
 }
 
 /// A table without a key has only `Deleted` and `Resolved`, for each copy that was removed or added.
@@ -171,7 +150,7 @@ impl Change {
     }
 }
 
-impl Branch {
+impl<D: DialectBranch> Branch<D> {
     pub fn new(id: BranchId) -> Self {
         Self {
             id,
@@ -182,15 +161,10 @@ impl Branch {
             orphans: BTreeSet::new(),
             xa: None,
             written_rows: Default::default(),
-            assumed_columns: BTreeSet::new(),
-            time_zone: None,
-            write_zones: Vec::new(),
             environment: Default::default(),
-            mysql: MySqlBranch::default(),
-            postgres: PostgresBranch::default(),
+            specific: D::default(),
             counter_changes: BTreeSet::new(),
             counter_rows: BTreeSet::new(),
-            locked_images: LockedImages::default(),
             savepoints: Vec::new(),
         }
     }
@@ -198,21 +172,9 @@ impl Branch {
     /// Whether no change is known.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
-            && self.postgres.uncaptured.is_empty()
-            && self.postgres.unexplained.is_empty()
-            && !self.postgres.takes_tables
-            && self.postgres.advisory_locks.is_empty()
-            && self.postgres.large_object_writes.is_none()
+            && !self.specific.has_unlisted_writes()
+            && !self.specific.has_other_effects()
             && self.xa.is_none()
-    }
-
-    /// PostgreSQL: whether its commit may have to search a table for changes that no statement has returned.
-    pub fn may_need_search(&self) -> bool {
-        let PostgresBranch { uncaptured, unexplained, moved, .. } = &self.postgres;
-        !uncaptured.is_empty()
-            || !unexplained.is_empty()
-            || !moved.is_empty()
-            || self.tables.iter().any(|entry| entry.has_suppressed_triggers())
     }
 
     /// A written table whose own expressions may give other results in another session.
@@ -227,14 +189,13 @@ impl Branch {
     /// Whether the branch has done more than lock rows.
     pub fn has_writes(&self) -> bool {
         self.changes.iter().any(|change| !matches!(change, Change::Locked { .. }))
-            || !self.postgres.uncaptured.is_empty()
-            || !self.postgres.unexplained.is_empty()
+            || self.specific.has_unlisted_writes()
             || self.xa.is_some()
     }
 
     /// The index of a table, which is added if it is new.
     pub fn table(&mut self, entry: &Arc<Entry>) -> usize {
-        self.mysql = MySqlBranch::default();
+        self.specific.table_used();
         let is_same = |other: &Arc<Entry>| {
             Arc::ptr_eq(other, entry) || other.name == entry.name && other.table == entry.table
         };
@@ -294,36 +255,6 @@ impl Branch {
         self.bytes += rows.iter().map(|r| r.row.size()).sum::<usize>();
         let change = if deleted { Change::Deleted } else { Change::Updated };
         self.changes.extend(rows.into_iter().map(|row| change(table, row)));
-    }
-
-    /// Adds the rows that a PostgreSQL write returned.
-    pub fn left(
-        &mut self,
-        table: usize,
-        rows: Vec<(Captured, Option<Option<Captured>>)>,
-        gone: bool,
-        new: bool,
-        assigned: &[String],
-    ) {
-        let description = self.description(table).filter(|table| table.refers_or_is_referred_to());
-        // An upsert may have updated the row instead of inserting it.
-        let surely = gone || new && assigned.is_empty();
-        let fires = self.tables.get(table).is_some_and(|entry| entry.has_suppressed_triggers());
-        let touched = description.is_some_and(|table| new || fires || table.assigns_references(assigned));
-        let unknown = description.is_some() && touched && !surely;
-        let linked = |row: &Captured, old: &Option<Option<Captured>>| match old {
-            _ if surely => description.is_some(),
-            Some(Some(old)) => old.references != row.references,
-            Some(None) => description.is_some(),
-            None => unknown,
-        };
-        let linked: Vec<bool> = rows.iter().map(|(row, old)| linked(row, old)).collect();
-        self.may_change_references |= unknown && rows.iter().any(|(_, old)| old.is_none());
-        self.bytes += rows.iter().map(size).sum::<usize>();
-        self.postgres.statements += 1;
-        let statement = self.postgres.statements;
-        let change = |((row, old), linked)| Change::Left { table, row, gone, new, old, linked, statement };
-        self.changes.extend(rows.into_iter().zip(linked).map(change));
     }
 
     /// Adds inserted rows by their key literals, with their images if these were read.
@@ -423,9 +354,7 @@ impl Branch {
     pub fn truncate(&mut self, changes: usize) {
         self.changes.truncate(changes);
         self.counter_changes.retain(|at| *at < changes);
-        self.postgres.versions.clear();
-        self.postgres.names.clear();
-        self.locked_images = LockedImages::default();
+        self.specific.changes_dropped();
     }
 
     /// PostgreSQL's SAVEPOINT: a later one with the same name hides this one until it is released.

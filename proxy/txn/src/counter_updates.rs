@@ -1,6 +1,6 @@
 //! Finds the rows of a branch that got only counter updates. They take counter locks, and their undo subtracts.
 
-use crate::branch::{Branch, Change};
+use crate::branch::{Branch, Change, DialectBranch};
 use crate::isolation::locks::Locks;
 use atone_protocol::{BranchId, LockKey};
 use atone_undo_log::table::Captured;
@@ -19,7 +19,7 @@ impl Change {
     }
 }
 
-impl Branch {
+impl<D: DialectBranch> Branch<D> {
     /// Marks the changes from this index on as those of a counter update.
     pub fn note_counter_update(&mut self, first: usize) {
         self.counter_changes.extend(first..self.changes.len());
@@ -33,13 +33,7 @@ impl Branch {
         if rows.is_empty() {
             return;
         }
-        let mut exclusive: BTreeSet<&String> = self
-            .postgres
-            .uncaptured
-            .iter()
-            .chain(&self.postgres.moved)
-            .chain(self.postgres.unexplained.keys())
-            .collect();
+        let mut exclusive: BTreeSet<&String> = self.specific.uncertain_tables().collect();
         for (_, change) in self.changes.iter().enumerate().filter(|(at, _)| !marked.contains(at)) {
             match id(change) {
                 Some(row) => rows.remove(&row),

@@ -7,13 +7,16 @@
 //! An unchanged reference needs no lock: the row itself is locked, and the database keeps its parent while it
 //! exists.
 
-use crate::isolation::{
-    locks::{Locks, lock_key},
-    reservations::MAX_KEYS,
-};
 use crate::{
     AfterImages,
     branch::{Branch, Change},
+};
+use crate::{
+    branch::DialectBranch,
+    isolation::{
+        locks::{Locks, lock_key},
+        reservations::MAX_KEYS,
+    },
 };
 use atone_undo_log::table::{Captured, Table};
 use foldhash::fast::RandomState;
@@ -21,7 +24,7 @@ use std::collections::{BTreeSet, HashMap, hash_map::Entry};
 
 impl Locks {
     /// The locks of a branch. Without `after` images, updated rows are assumed to keep their references.
-    pub fn of(branch: &Branch, after: Option<&AfterImages>) -> Self {
+    pub fn of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>) -> Self {
         let mut locks = Self::default();
         // Each row before the branch, if it existed.
         let mut before: HashMap<(usize, &[u8]), Option<&Captured>, _> =
@@ -75,13 +78,13 @@ impl Locks {
                 locks.changed(name(table), was, Some(row));
             }
         }
-        locks.shared.extend(branch.postgres.advisory_locks.iter().cloned());
+        locks.shared.extend(branch.specific.shared_locks().cloned());
         locks.shared.retain(|key| !locks.exclusive.contains(key));
         locks
     }
 
     /// The locks of the changes from this index on, as far as they are known without after images.
-    pub fn since(branch: &Branch, first: usize) -> Self {
+    pub fn since(branch: &Branch<impl DialectBranch>, first: usize) -> Self {
         let mut locks = Self::default();
         let name = |table: usize| branch.tables[table].name.as_str();
         for (at, change) in branch.changes.iter().enumerate().skip(first).take(MAX_KEYS) {
@@ -146,6 +149,15 @@ mod tests {
         Canonical { index: index.into(), bytes: value.into(), shown: value.into() }
     }
 
+    #[derive(Default)]
+    struct Plain;
+
+    impl DialectBranch for Plain {
+        fn changes_dropped(&mut self) {}
+
+        fn complete_record(&mut self, _: &mut atone_undo_log::record::UndoRecord) {}
+    }
+
     /// Row `id`, which references `parent` and is referenced as `code`.
     fn row(id: &str, parent: &str, code: &str) -> Captured {
         let references = References {
@@ -156,7 +168,7 @@ mod tests {
     }
 
     fn locks(changes: Vec<Change>, after: Option<Vec<Captured>>) -> (Vec<String>, Vec<String>) {
-        let mut branch = Branch::new(BranchId::new(1));
+        let mut branch = Branch::<Plain>::new(BranchId::new(1));
         branch.tables.push(Arc::new(backend::Entry {
             non_transactional: false,
             name: "c".into(),

@@ -3,12 +3,12 @@
 //! The order must hold: after images, Register applied, undo record in the same local transaction, COMMIT,
 //! branch report. The first two steps run concurrently if all lock keys are known in advance.
 
-use crate::isolation::undecided::UndecidedRows;
 use crate::isolation::{
     lock_check::{CheckError, LockRequest},
     locks::Locks,
 };
 use crate::{AfterImages, WriteLog, branch::Branch, undo_record::record};
+use crate::{branch::DialectBranch, isolation::undecided::UndecidedRows};
 use atone_protocol::{
     BranchId, CallError, Client, Refusal, Register, TxStatus, UndoKey, Xid, failpoint,
     undecided::{BranchChanges, TableColumns},
@@ -108,21 +108,32 @@ impl From<io::Error> for CommitError {
 
 /// The dialect-specific steps of phase one.
 pub trait Local {
+    /// The dialect's part of a branch.
+    type Specific: DialectBranch;
+
     /// Whether the lock keys are known without reading any image.
-    fn keys_are_known(&self, branch: &Branch) -> bool;
+    fn keys_are_known(&self, branch: &Branch<Self::Specific>) -> bool;
 
     /// Reads the missing images. Afterwards the branch holds every before image, and the result every after
     /// image.
     fn images(
         &mut self,
-        branch: &mut Branch,
+        branch: &mut Branch<Self::Specific>,
     ) -> impl Future<Output = Result<AfterImages, CommitError>> + Send;
+
+    /// The name of a table whose columns, triggers or foreign keys have changed since it was first written, if any. The
+    /// transaction has held the locks of its tables since `locked`, if not longer.
+    fn changed_table(
+        &mut self,
+        branch: &Branch<Self::Specific>,
+        locked: Instant,
+    ) -> impl Future<Output = Result<Option<String>, BackendError>> + Send;
 
     /// Like [`Self::images`], after it has turned out that a table was altered just before its first write. `None` if the
     /// captured rows cannot be converted.
     fn recapture(
         &mut self,
-        _: &mut Branch,
+        _: &mut Branch<Self::Specific>,
     ) -> impl Future<Output = Result<Option<AfterImages>, CommitError>> + Send {
         async { Ok(None) }
     }
@@ -198,7 +209,7 @@ pub struct PhaseOne<'a, L> {
 impl<'a, L: Local> PhaseOne<'a, L> {
     /// Commits the branch. After an error the local transaction is rolled back, unless the connection was
     /// lost.
-    pub async fn commit_branch(&mut self, branch: Branch) -> Result<CommitOutcome, CommitError> {
+    pub async fn commit_branch(&mut self, branch: Branch<L::Specific>) -> Result<CommitOutcome, CommitError> {
         let begun = Instant::now();
         let settled = self.attempt(branch).await;
         self.backend
@@ -207,7 +218,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         settled
     }
 
-    async fn attempt(&mut self, mut branch: Branch) -> Result<CommitOutcome, CommitError> {
+    async fn attempt(&mut self, mut branch: Branch<L::Specific>) -> Result<CommitOutcome, CommitError> {
         if *self.backend.primary_info().primary != *self.primary {
             self.local.roll_back_local_transaction().await;
             return Err(CommitError::NotPrimary);
@@ -290,7 +301,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
     /// [`Self::commit_late`].
     async fn prepare(
         &mut self,
-        branch: &mut Branch,
+        branch: &mut Branch<L::Specific>,
         key: UndoKey,
         registered: &mut bool,
         late: &mut Locks,
@@ -320,17 +331,12 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             answer
         });
         let looks = async {
-            let locked = branch.mysql.locked.unwrap_or_else(Instant::now);
+            let locked = Instant::now();
             let after = match read {
                 Some(read) => Ok(read),
                 None => self.local.images(branch).await,
             };
-            (
-                after,
-                self.backend
-                    .changed(&branch.tables, locked, branch.mysql.opened, &branch.postgres.versions)
-                    .await,
-            )
+            (after, self.local.changed_table(branch, locked).await)
         };
         let mut answered = None;
         let (after, same) = {

@@ -2,7 +2,7 @@
 
 use crate::{
     AfterImages,
-    branch::{Branch, Change},
+    branch::{Branch, Change, DialectBranch},
     phase_one::CommitError,
 };
 use atone_proxy_backend::DeclaredCounters;
@@ -16,19 +16,18 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 /// Moves the branch's images into its undo record, which leaves the branch without changes. Fails if a row exists although
 /// its last change deleted it, or the reverse. That indicates an uncaptured change.
 pub fn record(
-    branch: &mut Branch,
+    branch: &mut Branch<impl DialectBranch>,
     after: AfterImages,
     counters: &DeclaredCounters,
 ) -> Result<UndoRecord, CommitError> {
     let mut surplus = surplus(branch);
     let changes = std::mem::take(&mut branch.changes);
-    let record = UndoRecord {
+    let mut record = UndoRecord {
         rows: Vec::with_capacity(after.len()),
         changes: Vec::with_capacity(changes.len()),
-        large_objects: std::mem::take(&mut branch.postgres.large_objects),
-        time_zone: branch.time_zone.take(),
         ..UndoRecord::default()
     };
+    branch.specific.complete_record(&mut record);
     let rows = HashMap::with_capacity_and_hasher(changes.len(), RandomState::default());
     let mut builder = Builder { branch, after, record, rows, tables: BTreeMap::new() };
 
@@ -96,7 +95,7 @@ fn copies(change: &Change) -> (&[Captured], i64) {
     }
 }
 
-fn surplus(branch: &Branch) -> Surplus {
+fn surplus(branch: &Branch<impl DialectBranch>) -> Surplus {
     let mut surplus = Surplus::new();
     for change in
         branch.changes.iter().filter(|c| branch.description(c.table()).is_some_and(Table::is_keyless))
@@ -108,8 +107,8 @@ fn surplus(branch: &Branch) -> Surplus {
     surplus
 }
 
-struct Builder<'a> {
-    branch: &'a Branch,
+struct Builder<'a, D> {
+    branch: &'a Branch<D>,
     /// The after images that are not in the record yet.
     after: AfterImages,
     record: UndoRecord,
@@ -118,7 +117,7 @@ struct Builder<'a> {
     tables: BTreeMap<usize, u32>,
 }
 
-impl Builder<'_> {
+impl<D: DialectBranch> Builder<'_, D> {
     fn describe_counters(&mut self, declared: &DeclaredCounters) -> Result<(), CommitError> {
         for (&at, &table) in &self.tables {
             let entry = &self.branch.tables[at];

@@ -3,9 +3,12 @@
 //! The order must hold: lock check, Register applied, a row in the undo table, prepare, branch report. The branch takes
 //! no global locks, because it keeps its row locks until the decision.
 
-use crate::isolation::{interrupt::InterruptGate, lock_check::LockRequest, locks::Locks};
 use crate::{
     Branch, ClientError, CommitError, CommitOutcome, ErrorKind, Local, PhaseOne, UndoRows, phase_one::refused,
+};
+use crate::{
+    DialectBranch,
+    isolation::{interrupt::InterruptGate, lock_check::LockRequest, locks::Locks},
 };
 use atone_protocol::{Xid, failpoint, targets::TargetRequest};
 use atone_proxy_backend::{Backend, Blocker};
@@ -35,7 +38,7 @@ impl<L: Local> PhaseOne<'_, L> {
     /// Prepares the branch. `by_key`: the images of its captured writes have not failed.
     pub(crate) async fn prepare_xa(
         &mut self,
-        mut branch: Branch,
+        mut branch: Branch<L::Specific>,
         by_key: bool,
     ) -> Result<CommitOutcome, CommitError> {
         let xid = self.xid;
@@ -57,7 +60,7 @@ impl<L: Local> PhaseOne<'_, L> {
     /// The check comes first, so that a lock conflict leaves the global transaction usable.
     async fn register_xa(
         &mut self,
-        branch: &mut Branch,
+        branch: &mut Branch<L::Specific>,
         by_key: bool,
         registered: &mut bool,
     ) -> Result<(), CommitError> {
@@ -66,7 +69,7 @@ impl<L: Local> PhaseOne<'_, L> {
         let resource = self.backend.name();
         let mut written = std::mem::take(&mut branch.written_rows);
         let captured = branch.tables.iter().map(|entry| &entry.name);
-        captured.chain(branch.postgres.written.values()).for_each(|table| written.add_table(table));
+        captured.chain(branch.specific.written_tables()).for_each(|table| written.add_table(table));
         let check = self.wanted(branch, by_key).await?.into_request(
             self.backend,
             Some(xid),
@@ -98,7 +101,11 @@ impl<L: Local> PhaseOne<'_, L> {
     }
 
     /// What must be free of global locks: captured rows by key if possible, and all others by table.
-    async fn wanted(&mut self, branch: &mut Branch, by_key: bool) -> Result<LockRequest, CommitError> {
+    async fn wanted(
+        &mut self,
+        branch: &mut Branch<L::Specific>,
+        by_key: bool,
+    ) -> Result<LockRequest, CommitError> {
         let mut wanted = branch.xa.take().unwrap_or_default();
         if by_key && self.local.keys_are_known(branch) {
             return Ok(LockRequest { locks: Locks::of(branch, None), ..wanted });
@@ -113,8 +120,8 @@ impl<L: Local> PhaseOne<'_, L> {
             }
         }
         branch.tables.iter().for_each(|entry| wanted.tables.whole(entry));
-        wanted.tables.written.extend(branch.postgres.written.values().cloned());
-        wanted.tables.referred.append(&mut branch.postgres.referred);
+        wanted.tables.written.extend(branch.specific.written_tables().cloned());
+        wanted.tables.referred.extend(branch.specific.referred_tables().cloned());
         Ok(wanted)
     }
 }

@@ -362,8 +362,9 @@ impl MySql {
         self.catalog.footprint.get(false, |known| known.missing(names, schema), read).await
     }
 
-    /// The name of a table that has gained triggers or foreign keys since it was first written, if any.
-    pub(crate) async fn changed(
+    /// The name of a table that has gained triggers or foreign keys since it was first written, if any. The caller has
+    /// held the tables' locks since `locked`, and while the server had `opened` this many tables.
+    pub async fn changed(
         &self,
         tables: &[Arc<Entry>],
         locked: Instant,

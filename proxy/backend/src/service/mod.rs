@@ -14,8 +14,8 @@ pub mod xa;
 
 use crate::primary::Server;
 use crate::{
-    BackendError, DeclaredCounters, Entry, Messaging, MySql, Postgres, PrimaryInfo, Version,
-    pool_limits::CONNECT_TIMEOUT, reloadable::Reloadable, shared_query::SharedQuery,
+    BackendError, DeclaredCounters, Messaging, MySql, Postgres, PrimaryInfo, pool_limits::CONNECT_TIMEOUT,
+    reloadable::Reloadable, shared_query::SharedQuery,
 };
 use atone_protocol::{Client, Lineage, dyn_future};
 use atone_proxy_io::{
@@ -24,12 +24,13 @@ use atone_proxy_io::{
     tasks,
     write_counts::WriteCounts,
 };
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::{
     collections::BTreeMap,
-    num::NonZeroU64,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
+use std::{
     sync::{Arc, Mutex, PoisonError},
-    time::{Duration, Instant},
+    time::Duration,
 };
 use tokio::sync::Notify;
 use usage::Usage;
@@ -399,22 +400,6 @@ impl Backend {
     /// Waits for [`Self::request_probe`].
     pub async fn probe_requested(&self) {
         self.probe_requested.notified().await;
-    }
-
-    /// The name of a table whose columns, triggers or foreign keys have changed since it was first written,
-    /// if any. The caller has held their locks since `locked`, and while MySQL had `opened` this many tables.
-    /// On PostgreSQL it may have read some `versions` since.
-    pub async fn changed(
-        &self,
-        tables: &[Arc<Entry>],
-        locked: Instant,
-        opened: Option<NonZeroU64>,
-        versions: &BTreeMap<u32, Version>,
-    ) -> Result<Option<String>, BackendError> {
-        match &self.side {
-            Side::MySql(mysql) => mysql.changed(tables, locked, opened).await,
-            Side::Postgres(postgres) => postgres.changed(tables, versions).await,
-        }
     }
 
     /// The current row lock waits, as pairs of waiting and blocking connection.

@@ -3,9 +3,9 @@
 //! The branch holds the row locks and has not committed, so the service account still sees the new columns' old values.
 
 use super::images::read_after_images;
-use crate::link::ServerConnection;
+use crate::{link::ServerConnection, transaction::Branch};
 use atone_proxy_backend::{Entry, MySql};
-use atone_proxy_txn::{AfterImages, Branch, Change, CommitError};
+use atone_proxy_txn::{AfterImages, Change, CommitError};
 use atone_undo_log::table::{Captured, Row, Table};
 use std::collections::HashMap;
 
@@ -34,7 +34,7 @@ pub async fn recapture(
         if let Ok(table) = &new.table
             && (&table.columns, &table.insert_order) != (&before.columns, &before.insert_order)
         {
-            if branch.assumed_columns.contains(&at) || table.is_keyless() {
+            if branch.specific.assumed_columns.contains(&at) || table.is_keyless() {
                 return Ok(None);
             }
             incomplete.extend(add_columns(mysql, branch, at, before, table).await?);

@@ -12,9 +12,10 @@ use super::{
 use crate::{
     error::{LOCKED, SYNTAX},
     link::{Link, QueryResult, ServerConnection},
+    transaction::{Branch, take_image},
 };
 use atone_proxy_io::wire::mysql::{capability::MORE_RESULTS, changes, reply::OkPacket};
-use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Branch};
+use atone_proxy_txn::{AfterImages, BRANCH_BYTES};
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
     table::{ColumnKind, Table},
@@ -89,13 +90,14 @@ pub async fn capture_by_key(
         _ => None,
     };
     let same_rows = |now: &Vec<_>| now.iter().map(key_of).eq(captured.iter().map(key_of));
-    branch.mysql.after = match write.verb {
+    branch.specific.last_statement.after = match write.verb {
         Verb::Delete => job.autocommit.then(AfterImages::default),
         Verb::Update | Verb::Insert => now
             .filter(same_rows)
             .map(|now| now.into_iter().map(|row| ((table, row.key.bytes.clone()), row)).collect()),
     };
-    (branch.mysql.locked, branch.mysql.opened) = (Some(Instant::now()), opened);
+    (branch.specific.last_statement.locked, branch.specific.last_statement.opened) =
+        (Some(Instant::now()), opened);
     branch.may_change_references |=
         write.verb == Verb::Update && description.assigns_references(&write.assigned);
     branch.captured(table, captured, write.verb == Verb::Delete);
@@ -121,13 +123,13 @@ pub async fn capture_locked_row(
     let write = &job.plan.write;
     let is_plain = plan.key_change.is_none() && write.stable && link.settings.is_real_table(&plan.entry.name);
     let key = plan.named.as_ref().filter(|_| is_plain);
-    let Some(row) = key.and_then(|key| branch.take_image(table, key)) else { return Ok(None) };
+    let Some(row) = key.and_then(|key| take_image(branch, table, key)) else { return Ok(None) };
     refuse_too_large(&link.resource, branch, 1, row.row.size())?;
     let ran = send_write(link, job, None, false).await?;
     // The rest of its condition may not hold.
     let captured = Vec::from_iter((rows_matched(&link.server, write.verb, &ran.ok) > 0).then_some(row));
     verify_count(&link.server, plan, captured.len(), &ran.ok)?;
-    branch.mysql.locked = Some(Instant::now());
+    branch.specific.last_statement.locked = Some(Instant::now());
     branch.may_change_references |=
         write.verb == Verb::Update && table_of(&plan.entry)?.assigns_references(&write.assigned);
     branch.captured(table, captured, write.verb == Verb::Delete);

@@ -13,9 +13,9 @@ use super::{
 use crate::{
     link::{Link, ServerConnection},
     plan::RowEffect,
+    transaction::Branch,
 };
 use atone_proxy_backend::{Entry, Firing, Reference};
-use atone_proxy_txn::Branch;
 use atone_undo_log::{
     mysql::capture::probe,
     table::{Captured, Table},

@@ -6,9 +6,9 @@ use super::{
     watch::{Difference, Watch, Watched},
     write_error::{WriteError, aborted, altered, table_of, too_many},
 };
-use crate::{link::Link, plan::RowEffect};
+use crate::{link::Link, plan::RowEffect, transaction::Branch};
 use atone_proxy_backend::Visibility;
-use atone_proxy_txn::{Branch, ClientError, ErrorKind, resource::Resource};
+use atone_proxy_txn::{ClientError, ErrorKind, resource::Resource};
 use atone_undo_log::{
     mysql::capture,
     table::{Captured, Datum, Table},

@@ -19,8 +19,8 @@ use crate::{
     error,
     link::{Link, QueryResult},
     plan::auto_increment,
+    transaction::Branch,
 };
-use atone_proxy_txn::Branch;
 use atone_undo_log::mysql::{analyze::Verb, capture};
 use std::time::Instant;
 
@@ -61,7 +61,8 @@ pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>
         Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => image_error = Some(error.message()),
         Some(result) => (captured, computed) = before_images(plan, description, rows_of(result)?)?,
     }
-    branch.mysql.locked = (plan.image.is_some() && image_error.is_none()).then(Instant::now);
+    branch.specific.last_statement.locked =
+        (plan.image.is_some() && image_error.is_none()).then(Instant::now);
 
     // Refuse what could not be undone, while nothing has changed yet.
     let written = |column: usize| {

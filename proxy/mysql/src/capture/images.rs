@@ -1,7 +1,10 @@
 //! Reads row images on the session's own connection.
 
-use crate::link::{QueryResult, ServerConnection};
-use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError};
+use crate::{
+    link::{QueryResult, ServerConnection},
+    transaction::Branch,
+};
+use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Change, CommitError};
 use atone_undo_log::{
     mysql::capture,
     table::{Captured, Datum, Table},
@@ -91,7 +94,7 @@ async fn read_and_resolve(
         let queries = Vec::from_iter(lookups.iter().flat_map(|lookup| &lookup.queries));
         let (results, opened) = server.query_counting_opens(&queries, counts_opens).await?;
         if opened.is_some() {
-            (branch.mysql.opened, counts_opens) = (opened, false);
+            (branch.specific.last_statement.opened, counts_opens) = (opened, false);
         }
         let mut results = results.into_iter();
         for Lookup { table, queries, inserts } in lookups {

@@ -28,9 +28,9 @@ use crate::{
     error::LOCKED,
     link::{Link, QueryResult, TextRow},
     plan::{GivenValues, Prediction},
+    transaction::Branch,
 };
 use atone_proxy_backend::Visibility;
-use atone_proxy_txn::Branch;
 use atone_undo_log::mysql::{analyze::Conflict, capture::probe};
 use atone_undo_log::table::Datum;
 use std::collections::{BTreeSet, HashSet};

@@ -10,10 +10,13 @@ use super::{
     probes::Probes,
     write_error::WriteError,
 };
-use crate::link::{Link, TextRow};
+use crate::{
+    link::{Link, TextRow},
+    transaction::Branch,
+};
 use atone_proxy_backend::Visibility;
 use atone_proxy_io::wire::mysql::reply::OkPacket;
-use atone_proxy_txn::{Branch, Change};
+use atone_proxy_txn::Change;
 use atone_undo_log::{
     mysql::capture::{self, proof},
     table::{Captured, ColumnKind, Datum, Table},

@@ -16,9 +16,9 @@ use super::{
 use crate::{
     link::{Link, QueryResult, ServerConnection, TextRow},
     plan::{Prediction, Target},
+    transaction::Branch,
 };
 use atone_proxy_io::wire::mysql::reply::OkPacket;
-use atone_proxy_txn::Branch;
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
     table::{Canonical, Captured, Datum, References, Row},

@@ -26,9 +26,8 @@ mod trailing;
 mod watch;
 mod write_error;
 
-use crate::{link::Link, plan::Method};
+use crate::{link::Link, plan::Method, transaction::Branch};
 pub use altered::recapture;
-use atone_proxy_txn::Branch;
 use atone_undo_log::mysql::analyze::Verb;
 pub use batch::{KeyedOutcome, Seen};
 use computed_keys::abort_after_write;
@@ -49,10 +48,10 @@ pub async fn capture_and_run(link: &mut Link, branch: &mut Branch, job: Job<'_>)
     // The commit checks these tables' definitions, even if no row seems to have changed.
     for entry in job.plan.targets().iter().map(|target| &target.entry).chain([&job.plan.entry]) {
         let table = branch.table(entry);
-        branch.assumed_columns.extend(job.plan.assumes_columns().then_some(table));
+        branch.specific.assumed_columns.extend(job.plan.assumes_columns().then_some(table));
     }
-    if !branch.write_zones.contains(&job.settings.time_zone) {
-        branch.write_zones.push(job.settings.time_zone.clone());
+    if !branch.specific.write_zones.contains(&job.settings.time_zone) {
+        branch.specific.write_zones.push(job.settings.time_zone.clone());
     }
     if job.plan.write.verb == Verb::Update && !link.mysql.is_mariadb() {
         link.server.found.will_be_replaced();

@@ -9,10 +9,11 @@ use crate::{
     error,
     link::{Link, QueryResult, ServerConnection, TextRow, show_create},
     plan::RunPlan,
+    transaction::Branch,
 };
 use atone_proxy_backend::Entry;
 use atone_proxy_io::wire::mysql::reply::OkPacket;
-use atone_proxy_txn::{BRANCH_BYTES, Branch, ClientError, resource::Resource};
+use atone_proxy_txn::{BRANCH_BYTES, ClientError, resource::Resource};
 use atone_undo_log::{
     mysql::{
         analyze::Verb,

@@ -1,8 +1,8 @@
 //! The rows that a statement may change, and how they differ after it. The undo follows from that difference.
 
-use crate::plan::RowEffect;
+use crate::{plan::RowEffect, transaction::Branch};
 use atone_proxy_backend::Entry;
-use atone_proxy_txn::{Branch, Change};
+use atone_proxy_txn::Change;
 use atone_undo_log::{
     mysql::capture::Scope,
     table::{Captured, Datum, Table},

@@ -10,10 +10,10 @@ use crate::{
     link::{Command, End, Link, QueryResult},
     plan::Scope,
     statement::{PREPARED_BEFORE, Statement, WriteInput, is_never_captured},
-    transaction::Transaction,
+    transaction::{Branch, Transaction},
 };
 use atone_proxy_io::wire::mysql::{changes::STATE_CHANGED, packet, reply::OkPacket};
-use atone_proxy_txn::{Branch, ClientError};
+use atone_proxy_txn::ClientError;
 use atone_undo_log::mysql::analyze::{Class, Conflict, Verb, Write};
 
 const SAVEPOINT: &str = "atone_bulk";

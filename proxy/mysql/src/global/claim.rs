@@ -10,11 +10,11 @@ use crate::{
     link::{End, Link},
     plan::Scope,
     statement::WriteInput,
-    transaction::Transaction,
+    transaction::{Branch, Transaction},
 };
 use atone_proxy_backend::{Hold, Reach};
 use atone_proxy_txn::{
-    Branch, ClientError,
+    ClientError,
     isolation::{lock_check::LockRequest, locks::Locks},
 };
 use atone_undo_log::mysql::analyze::Verb;

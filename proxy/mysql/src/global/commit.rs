@@ -5,14 +5,14 @@ use crate::{
     capture::recapture,
     link::{COMMIT, Diagnostics, End, Link, Relayed, ended_outside},
     statement::Statement,
-    transaction::Transaction,
+    transaction::{Branch, Transaction},
 };
 use atone_proxy_io::{
     boxed::boxed,
     net::Packet,
     wire::mysql::{capability, packet, reply::OkPacket},
 };
-use atone_proxy_txn::{Binding, Branch, ClientError, CommitError, CommitOutcome, PhaseOne};
+use atone_proxy_txn::{Binding, ClientError, CommitError, CommitOutcome, PhaseOne};
 use bytes::Bytes;
 use std::time::Instant;
 
@@ -77,16 +77,15 @@ pub async fn check_empty(link: &mut Link, tx: &Transaction, mut branch: Branch) 
     if branch.tables.is_empty() {
         return Ok(());
     }
-    let locked = branch.mysql.locked.unwrap_or_else(Instant::now);
-    let backend = &link.resource.backend;
-    let checked =
-        match backend.changed(&branch.tables, locked, branch.mysql.opened, &branch.postgres.versions).await {
-            Ok(None) => Ok(()),
-            Ok(Some(table)) => Box::pin(recapture(&mut link.server, &link.mysql, &mut branch))
-                .await
-                .and_then(|after| after.map(drop).ok_or(CommitError::Changed(table))),
-            Err(error) => Err(CommitError::Backend(error)),
-        };
+    let last = &branch.specific.last_statement;
+    let locked = last.locked.unwrap_or_else(Instant::now);
+    let checked = match link.mysql.changed(&branch.tables, locked, last.opened).await {
+        Ok(None) => Ok(()),
+        Ok(Some(table)) => Box::pin(recapture(&mut link.server, &link.mysql, &mut branch))
+            .await
+            .and_then(|after| after.map(drop).ok_or(CommitError::Changed(table))),
+        Err(error) => Err(CommitError::Backend(error)),
+    };
     checked.map_err(|error| ClientError::commit_failed(tx.xid(), &error))
 }
 

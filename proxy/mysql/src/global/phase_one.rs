@@ -4,13 +4,14 @@ use super::restorable::{check_restorable, may_be_refused};
 use crate::{
     capture::{read_after_images, recapture},
     link::{QueryResult, ServerConnection},
+    transaction::{Branch, MySqlBranch},
 };
-use atone_proxy_backend::{MySql, UNDO_LOG};
+use atone_proxy_backend::{BackendError, MySql, UNDO_LOG};
 use atone_proxy_io::net::Packets;
-use atone_proxy_txn::{AfterImages, Branch, Change, CommitAttempt, CommitError, Local, UndoRows};
+use atone_proxy_txn::{AfterImages, Change, CommitAttempt, CommitError, Local, UndoRows};
 use atone_undo_log::mysql::sql::hex;
 use atone_undo_log::table::Datum;
-use std::{collections::BTreeSet, io};
+use std::{collections::BTreeSet, io, time::Instant};
 
 /// An upper bound for the size of a reverse statement without its values.
 const UNDO_OVERHEAD: usize = 256 << 10;
@@ -30,6 +31,8 @@ pub struct LocalTransaction<'a> {
 }
 
 impl Local for LocalTransaction<'_> {
+    type Specific = MySqlBranch;
+
     fn keys_are_known(&self, branch: &Branch) -> bool {
         branch.unread(None).next().is_none()
             && !branch.may_change_references
@@ -40,7 +43,7 @@ impl Local for LocalTransaction<'_> {
     }
 
     async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
-        let after = match branch.mysql.after.take() {
+        let after = match branch.specific.last_statement.after.take() {
             Some(after) => after,
             None => read_after_images(self.server, branch, true).await?,
         };
@@ -56,6 +59,15 @@ impl Local for LocalTransaction<'_> {
         let adopters = adopters(self.mysql, branch, &after).await?;
         branch.orphans.extend(adopters);
         Ok(after)
+    }
+
+    async fn changed_table(
+        &mut self,
+        branch: &Branch,
+        locked: Instant,
+    ) -> Result<Option<String>, BackendError> {
+        let last = &branch.specific.last_statement;
+        self.mysql.changed(&branch.tables, last.locked.unwrap_or(locked), last.opened).await
     }
 
     async fn recapture(&mut self, branch: &mut Branch) -> Result<Option<AfterImages>, CommitError> {

@@ -18,11 +18,11 @@ use crate::{
     reserve::Reserved,
     settings::Settings,
     statement::Statement,
-    transaction::Transaction,
+    transaction::{Branch, Transaction, keep_image},
 };
 use atone_proxy_backend::{Reach, Tables};
 use atone_proxy_io::{config::Mode, wire::mysql::reply::OkPacket};
-use atone_proxy_txn::{Branch, Change, isolation::lock_check::LockRequest};
+use atone_proxy_txn::{Change, isolation::lock_check::LockRequest};
 use std::collections::BTreeSet;
 
 const UNCLEAR: &str = "a locking read whose rows cannot be determined (lock them first, by SELECT … FROM one table … FOR UPDATE)";
@@ -152,7 +152,7 @@ async fn return_rows(
         let key = row.key.clone();
         let shared = !read.plan.locking.exclusive;
         branch.changes.push(Change::Locked { table, key, shared });
-        taken.image.take().into_iter().for_each(|image| branch.keep_image(table, image));
+        taken.image.take().into_iter().for_each(|image| keep_image(branch, table, image));
     }
     if autocommit {
         link.client.hold();

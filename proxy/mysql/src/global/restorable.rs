@@ -1,9 +1,12 @@
 //! The checks before the local commit that the undo will be exact, in spite of the tables' own expressions and triggers.
 
 use super::triggers;
-use crate::link::{QueryResult, ServerConnection};
+use crate::{
+    link::{QueryResult, ServerConnection},
+    transaction::Branch,
+};
 use atone_proxy_backend::{MySql, WrittenTable};
-use atone_proxy_txn::{AfterImages, Branch, Change, CommitError};
+use atone_proxy_txn::{AfterImages, Change, CommitError};
 
 /// The session's time zone, and whether it has the server's names and numbers for dates.
 const SESSION: &str = "SELECT CAST(@@session.time_zone AS BINARY), CAST(@@session.lc_time_names = @@global.lc_time_names \
@@ -33,7 +36,7 @@ pub async fn check_restorable(
         result => result,
     };
     let zone = session.text(0).ok_or(CommitError::Malformed("the session has no time zone"))?;
-    if branch.write_zones.iter().any(|earlier| **earlier != *zone) {
+    if branch.specific.write_zones.iter().any(|earlier| **earlier != *zone) {
         return refused(
             "it has expressions that depend on the time zone, and the session has changed its zone after a write. \
              Set time_zone before the local transaction",

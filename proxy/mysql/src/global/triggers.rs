@@ -1,9 +1,12 @@
 //! What phase one does for the triggers that a branch's undo would fire. It notes the writer's time zone for them, and has the server
 //! confirm that they would leave the before images unchanged.
 
-use crate::link::{QueryResult, ServerConnection};
+use crate::{
+    link::{QueryResult, ServerConnection},
+    transaction::Branch,
+};
 use atone_proxy_backend::{CONVERT, Entry, Firing, MySql, OWN_TIME_ZONE};
-use atone_proxy_txn::{AfterImages, Branch, Change, CommitError};
+use atone_proxy_txn::{AfterImages, Change, CommitError};
 use atone_undo_log::{
     mysql::{analyze::Verb, capture::ALL_ROWS},
     table::Row,
@@ -37,10 +40,11 @@ pub async fn prepare_undo(
         events.any(|event| entry.fired_by_undo(event).next().is_some())
     });
     if undo_fires_trigger {
-        branch.time_zone = match server.query_one(&format!("SELECT {OWN_TIME_ZONE} {ALL_ROWS}")).await? {
-            QueryResult::Error(error) => return Err(CommitError::Database(error)),
-            result => result.text(0),
-        };
+        branch.specific.time_zone =
+            match server.query_one(&format!("SELECT {OWN_TIME_ZONE} {ALL_ROWS}")).await? {
+                QueryResult::Error(error) => return Err(CommitError::Database(error)),
+                result => result.text(0),
+            };
     }
     check_rows(mysql, branch).await
 }
@@ -88,7 +92,8 @@ async fn check_rows(mysql: &MySql, branch: &Branch) -> Result<(), CommitError> {
             if rows.is_empty() || checks.is_empty() {
                 continue;
             }
-            let failed = mysql.failed_row_check(table, &rows, &checks, branch.time_zone.as_deref()).await;
+            let failed =
+                mysql.failed_row_check(table, &rows, &checks, branch.specific.time_zone.as_deref()).await;
             let Some(check) = failed.map_err(CommitError::Backend)? else { continue };
             let trigger = &check.trigger.name;
             let column = check.column;

@@ -19,10 +19,10 @@ use crate::{
     plan::{NoPlan, RunPlan, Scope, no_plan_error},
     read_dependencies,
     statement::{Statement, WriteInput},
-    transaction::{Transaction, check_sources},
+    transaction::{Branch, Transaction, check_sources},
 };
 use atone_proxy_io::boxed::boxed;
-use atone_proxy_txn::{Branch, ClientError, CommitError};
+use atone_proxy_txn::{ClientError, CommitError};
 
 /// Runs a write with capture, and replies. One that cannot be captured is refused, or runs in an XA branch.
 pub async fn write_in_global(
@@ -131,12 +131,12 @@ async fn check_before_phase_one(
     if ran.diagnostics.is_none() {
         ran.diagnostics = Some(save_diagnostics(&mut link.server, ran).await?);
     }
-    let after = match branch.mysql.after.take() {
+    let after = match branch.specific.last_statement.after.take() {
         Some(after) => after,
         None => read_after_images(&mut link.server, branch, true).await?,
     };
     let checked = check_restorable(&mut link.server, &link.mysql, branch, &after).await;
-    branch.mysql.after = Some(after);
+    branch.specific.last_statement.after = Some(after);
     if let Err(CommitError::Unrestorable(table, why)) = &checked {
         return Err(WriteError::Refused(ClientError::table(table, why)));
     }

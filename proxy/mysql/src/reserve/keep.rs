@@ -1,8 +1,13 @@
 //! Which reservations outlast their statement: those of the rows that the transaction still has locked.
 
-use crate::{error::DEADLOCK, link::Link, plan::Scope, transaction::Transaction};
+use crate::{
+    error::DEADLOCK,
+    link::Link,
+    plan::Scope,
+    transaction::{Branch, Transaction},
+};
 use atone_proxy_txn::{
-    Branch, Change,
+    Change,
     isolation::{
         locks::{Locks, lock_key},
         reservations::MAX_KEYS,

@@ -11,8 +11,9 @@ use crate::{
     reach::calls_writers,
     reserve::release_if_ended,
     statement::{Body, Statement},
+    transaction::Branch,
 };
-use atone_proxy_txn::{Branch, tag};
+use atone_proxy_txn::tag;
 
 impl Session {
     /// Joins the statement's local transaction if a tag calls for it. After an error the statement must not run.

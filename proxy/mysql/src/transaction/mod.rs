@@ -4,6 +4,8 @@
 //! this record, and the commit checks it.
 
 mod beginning;
+mod branch;
+mod locked_images;
 mod rows_read;
 mod sources;
 mod speculative_reads;
@@ -12,6 +14,8 @@ mod used_tables;
 mod write_set;
 
 pub use beginning::Beginning;
+pub use branch::{Branch, MySqlBranch};
+pub use locked_images::{keep_image, take_image};
 pub use rows_read::{ReadVerdict, Reading, RowsRead, Sources, check_read, is_being_undone};
 pub use sources::{check_sources, renew_sources};
 pub use speculative_reads::{

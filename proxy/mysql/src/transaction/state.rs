@@ -1,7 +1,7 @@
 //! [`Transaction`]: that record, and the steps that keep it in line with the server when the transaction ends or fails.
 
-use super::speculative_reads::SpeculativeReads;
 use super::{beginning::Beginning, rows_read::Sources, used_tables::UsedTables, write_set::WriteSet};
+use super::{branch::Branch, speculative_reads::SpeculativeReads};
 use crate::{
     error::{self, TOO_LARGE, UNDOES_ITSELF},
     link::{Command, End, Link, report_failure, send_between},
@@ -11,7 +11,7 @@ use crate::{
 use atone_protocol::{Xid, view::Moment};
 use atone_proxy_io::wire::mysql::packet;
 use atone_proxy_txn::{
-    Binding, Branch, ClientError, ServerError,
+    Binding, ClientError, ServerError,
     isolation::{ddl_queue::QueuedDdl, missed_rows::MissCheck, reservations::Reservations},
     resource::Resource,
 };

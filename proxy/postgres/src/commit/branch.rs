@@ -8,17 +8,18 @@ use super::{
     queries::query_one,
 };
 use crate::{
+    catalog::backend_of,
     link::{End, Link, ReplyAction},
-    transaction::{MARK, Marks, Transaction},
+    transaction::{Branch, MARK, Marks, PostgresBranch, Transaction},
 };
 use atone_protocol::Xid;
-use atone_proxy_backend::{Entry, may_finish, unfinishable};
+use atone_proxy_backend::{BackendError, Entry, may_finish, unfinishable};
 use atone_proxy_io::{boxed::boxed, wire::postgres::build};
 use atone_proxy_txn::{
-    AfterImages, Branch, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, UndoRows, WriteLog,
+    AfterImages, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, UndoRows, WriteLog,
 };
-use std::sync::LazyLock;
 use std::{io, sync::Arc};
+use std::{sync::LazyLock, time::Instant};
 
 /// The maximum size of one part of an undo record.
 const PART_LIMIT: usize = 4 << 20;
@@ -124,26 +125,32 @@ pub async fn commit_branch(
 }
 
 impl Local for LocalCommit<'_> {
+    type Specific = PostgresBranch;
+
     /// Without other unique keys and without triggers that may assign keys, a row's before image has the same
     /// lock keys.
     fn keys_are_known(&self, branch: &Branch) -> bool {
         let plain = |entry: &Arc<Entry>| {
             !entry.as_postgres().has_triggers && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique())
         };
-        let all_captured = branch.postgres.uncaptured.is_empty()
-            && branch.postgres.moved.is_empty()
+        let all_captured = branch.specific.uncaptured.is_empty()
+            && branch.specific.moved.is_empty()
             && !branch.may_change_references;
         // A refusal after Register would doom the global transaction.
         let may_be_refused =
             |entry: &Arc<Entry>| entry.as_postgres().layout.as_ref().is_some_and(|layout| layout.unvalidated);
         all_captured
-            && branch.postgres.unexplained.is_empty()
-            && branch.postgres.large_object_writes.is_none()
+            && branch.specific.unexplained.is_empty()
+            && branch.specific.large_object_writes.is_none()
             && branch.tables.iter().all(|entry| plain(entry) && !may_be_refused(entry))
     }
 
     async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
         boxed(|| read_images(self.link, branch)).await
+    }
+
+    async fn changed_table(&mut self, branch: &Branch, _: Instant) -> Result<Option<String>, BackendError> {
+        backend_of(&self.link.resource).changed(&branch.tables, &branch.specific.versions).await
     }
 
     async fn client_gone(&mut self) {

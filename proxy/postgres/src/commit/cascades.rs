@@ -7,9 +7,9 @@
 //! else has written. Otherwise the tables are scanned.
 
 use super::queries::{check_readable, decode_rows, query_all};
-use crate::{link::Link, statement::Param};
+use crate::{link::Link, statement::Param, transaction::Branch};
 use atone_proxy_backend::{Entry, Postgres, Reference, rows_per_query};
-use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError};
+use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Change, CommitError};
 use atone_undo_log::{
     postgres::Matching,
     table::{Captured, Datum, Row, Table},
@@ -136,7 +136,7 @@ pub async fn follow_cascades(
                     continue;
                 }
                 let entry = backend.entry(reference.oid).await.map_err(CommitError::Backend)?;
-                let Some(entry) = entry.filter(|entry| branch.postgres.unexplained.contains_key(&entry.name))
+                let Some(entry) = entry.filter(|entry| branch.specific.unexplained.contains_key(&entry.name))
                 else {
                     continue;
                 };
@@ -167,7 +167,7 @@ pub async fn follow_cascades(
     // The rows that were found must add up to the changes that the server has counted.
     let explained =
         |(name, counted)| children.get(name).is_some_and(|child| child.explains(u64::clone(counted)));
-    if !branch.postgres.unexplained.iter().all(explained) {
+    if !branch.specific.unexplained.iter().all(explained) {
         return Ok(false);
     }
     add(branch, after, order.iter().filter_map(|name| children.remove(name)));

@@ -1,10 +1,10 @@
 //! Takes from the session what the undo needs to evaluate the tables' own expressions as the writes did.
 
 use super::queries::query_one;
-use crate::link::Link;
+use crate::{link::Link, transaction::Branch};
 use atone_proxy_backend::COPIED_SETTINGS;
 use atone_proxy_io::wire::postgres::text_at;
-use atone_proxy_txn::{Branch, CommitError};
+use atone_proxy_txn::CommitError;
 
 /// Gives the branch its environment, if a table needs one. Fails if its writes had different ones.
 pub async fn read_environment(link: &mut Link, branch: &mut Branch) -> Result<(), CommitError> {

@@ -3,7 +3,8 @@
 //! Every INSERT and UPDATE of a row creates one row version, and every UPDATE and DELETE removes one. The server counts both. Once
 //! as many versions of each kind have been seen, no other change of that table exists.
 
-use atone_proxy_txn::{Branch, Change, RowVersions};
+use crate::transaction::{Branch, RowVersions};
+use atone_proxy_txn::Change;
 use atone_undo_log::{
     postgres::likely_rows::MentionedValues,
     table::{Captured, Datum, Row},
@@ -33,10 +34,10 @@ impl Evidence {
     /// Call it while the branch still has the rows that its statements have returned.
     pub fn of(branch: &mut Branch) -> Self {
         let mut evidence =
-            Self { mentioned: std::mem::take(&mut branch.postgres.mentioned), ..Self::default() };
-        for (oid, name) in &branch.postgres.written {
+            Self { mentioned: std::mem::take(&mut branch.specific.mentioned), ..Self::default() };
+        for (oid, name) in &branch.specific.written {
             // A table that was never counted is never proved complete.
-            let versions = branch.postgres.row_versions.get(oid).copied().unwrap_or(RowVersions::UNKNOWN);
+            let versions = branch.specific.row_versions.get(oid).copied().unwrap_or(RowVersions::UNKNOWN);
             *evidence.counted.entry(name.clone()).or_default() += versions;
         }
         for change in &branch.changes {

@@ -6,9 +6,13 @@ use super::{
     behind_ddl::before_images, cascades::follow_cascades, environment::read_environment, evidence::Evidence,
     key_changes, large_objects::created_large_objects, restorable::check_restorable, search::search_tables,
 };
-use crate::{catalog::backend_of, link::Link};
+use crate::{
+    catalog::backend_of,
+    link::Link,
+    transaction::{Branch, PostgresBranch, may_need_search},
+};
 use atone_proxy_backend::Postgres;
-use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError, PostgresBranch};
+use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Change, CommitError};
 use atone_undo_log::table::{Captured, Datum};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -18,15 +22,15 @@ pub async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterIm
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
     let mut after = AfterImages::default();
-    if let Some(writes) = branch.postgres.large_object_writes.take() {
-        branch.postgres.large_objects = Box::pin(created_large_objects(link, &writes)).await?;
+    if let Some(writes) = branch.specific.large_object_writes.take() {
+        branch.specific.large_objects = Box::pin(created_large_objects(link, &writes)).await?;
     }
-    let evidence = if branch.may_need_search() { Evidence::of(branch) } else { Evidence::default() };
-    for name in std::mem::take(&mut branch.postgres.moved) {
-        if branch.postgres.unexplained.contains_key(&name)
+    let evidence = if may_need_search(branch) { Evidence::of(branch) } else { Evidence::default() };
+    for name in std::mem::take(&mut branch.specific.moved) {
+        if branch.specific.unexplained.contains_key(&name)
             || !key_changes::collapse(branch, &name, &mut after)
         {
-            branch.postgres.uncaptured.insert(name);
+            branch.specific.uncaptured.insert(name);
         }
     }
     // A table whose keys have changed unnoticed is scanned, which may need other before images of the remaining tables.
@@ -34,7 +38,7 @@ pub async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterIm
         drop_uncaptured(branch, &mut after);
         let sources = find_before_images(link, backend, branch).await?;
         match table_with_changed_key(branch, &sources.fetched) {
-            Some(name) => branch.postgres.uncaptured.insert(name),
+            Some(name) => branch.specific.uncaptured.insert(name),
             None => break sources,
         };
     };
@@ -42,14 +46,14 @@ pub async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterIm
     for (id, row) in moved {
         after.entry(id).or_insert(row);
     }
-    let explained = branch.postgres.unexplained.is_empty()
-        || branch.postgres.uncaptured.is_empty()
+    let explained = branch.specific.unexplained.is_empty()
+        || branch.specific.uncaptured.is_empty()
             && Box::pin(follow_cascades(link, backend, branch, &mut after)).await?;
     if !explained {
-        branch.postgres.uncaptured.extend(branch.postgres.unexplained.keys().cloned());
+        branch.specific.uncaptured.extend(branch.specific.unexplained.keys().cloned());
         drop_uncaptured(branch, &mut after);
     }
-    if !branch.postgres.uncaptured.is_empty() {
+    if !branch.specific.uncaptured.is_empty() {
         Box::pin(search_tables(link, branch, &mut after, evidence, true)).await?;
     }
     read_environment(link, branch).await?;
@@ -59,7 +63,7 @@ pub async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterIm
 
 /// Drops what is known of the tables that will be scanned. The scan finds all their changes.
 fn drop_uncaptured(branch: &mut Branch, after: &mut AfterImages) {
-    let Branch { changes, tables, postgres: PostgresBranch { uncaptured, .. }, .. } = branch;
+    let Branch { changes, tables, specific: PostgresBranch { uncaptured, .. }, .. } = branch;
     let stays = |table: usize| !uncaptured.contains(&tables[table].name);
     changes.retain(|change| matches!(change, Change::Locked { .. }) || stays(change.table()));
     after.retain(|(table, _), _| stays(*table));
@@ -117,7 +121,7 @@ async fn find_before_images(
     let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
     let mut seen = BTreeSet::new();
     // If nothing else has written, the first statement on a row saw its before image.
-    let all_returned = branch.postgres.uncaptured.is_empty() && branch.postgres.unexplained.is_empty();
+    let all_returned = branch.specific.uncaptured.is_empty() && branch.specific.unexplained.is_empty();
     for left in left(branch).filter(|left| seen.insert((left.table, &left.row.key.bytes))) {
         if left.has_old && all_returned && branch.tables[left.table].as_postgres().self_contained {
             images.returned.push(left.place);
@@ -148,7 +152,7 @@ fn table_with_changed_key(branch: &Branch, fetched: &Before) -> Option<String> {
     let mut exists = BTreeMap::new();
     for left in left(branch) {
         let entry = &branch.tables[left.table];
-        let is_unexplained = branch.postgres.unexplained.contains_key(&entry.name);
+        let is_unexplained = branch.specific.unexplained.contains_key(&entry.name);
         if !is_unexplained && !entry.as_postgres().has_triggers {
             continue;
         }

@@ -1,6 +1,7 @@
 //! Computes the net change of rows whose keys were updated, when RETURNING gave their old values.
 
-use atone_proxy_txn::{AfterImages, Branch, Change};
+use crate::transaction::Branch;
+use atone_proxy_txn::{AfterImages, Change};
 use atone_undo_log::{
     postgres::search::{Net, net},
     table::{Captured, Datum},

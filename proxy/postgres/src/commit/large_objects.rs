@@ -1,9 +1,9 @@
 //! Finds the large objects that a branch has created, and proves that it has changed no other.
 
 use super::queries::query_one;
-use crate::{catalog::backend_of, link::Link};
+use crate::{catalog::backend_of, link::Link, transaction::LargeObjectWrites};
 use atone_proxy_io::wire::postgres::text_at;
-use atone_proxy_txn::{CommitError, LargeObjectWrites};
+use atone_proxy_txn::CommitError;
 use atone_undo_log::postgres::search::{has_own_transaction, is_own_row};
 
 /// New objects usually have the greatest OIDs. Other sessions may have created this many since.

@@ -16,12 +16,12 @@ use crate::{
     catalog::backend_of,
     link::{End, Link},
     planted,
-    transaction::Transaction,
+    transaction::{Branch, Transaction},
 };
 use atone_proxy_backend::{BackendError, Tables};
 use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_txn::{
-    AfterImages, Branch, Change, CommitAttempt, CommitError,
+    AfterImages, Change, CommitAttempt, CommitError,
     isolation::{lock_check::LockRequest, locks::Locks},
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -75,12 +75,12 @@ pub async fn commit_checked(
 /// Waits until no global transaction holds a key of the written rows.
 async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Result<(), CommitError> {
     branch.find_counter_rows();
-    if branch.postgres.takes_tables {
-        check_tables(link, txn, &branch.postgres.altered_tables).await?;
+    if branch.specific.takes_tables {
+        check_tables(link, txn, &branch.specific.altered_tables).await?;
     }
     let named = txn.writes.named.explain(branch);
     let tables =
-        Tables { written: branch.postgres.uncaptured.clone(), referred: branch.postgres.referred.clone() };
+        Tables { written: branch.specific.uncaptured.clone(), referred: branch.specific.referred.clone() };
     let tables = LockRequest::tables(tables);
     let wait = link.lock_wait();
     let mut after = None;
@@ -92,12 +92,12 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
         let mut found = AfterImages::default();
         let evidence = Evidence::of(branch);
         let only_inserts =
-            branch.postgres.uncaptured.iter().all(|table| evidence.counted(table).removed == 0);
+            branch.specific.uncaptured.iter().all(|table| evidence.counted(table).removed == 0);
         match search_tables(link, branch, &mut found, evidence, false).await {
             Ok(()) => {
                 // The search result replaces the returned rows of these tables.
                 let is_searched =
-                    |table: &usize| branch.postgres.uncaptured.contains(&branch.tables[*table].name);
+                    |table: &usize| branch.specific.uncaptured.contains(&branch.tables[*table].name);
                 branch
                     .changes
                     .retain(|change| !matches!(change, Change::Left { table, .. } if is_searched(table)));

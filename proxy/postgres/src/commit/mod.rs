@@ -28,7 +28,7 @@ use super::{
     round_trip::expects_counts,
     transaction::{PROOF, Transaction},
 };
-use atone_proxy_txn::Branch;
+use crate::transaction::Branch;
 use branch::commit_branch;
 pub use evidence::Evidence;
 pub use finish::{Committed, FailedCommit, commit_action, commit_error_response};

@@ -3,8 +3,9 @@
 //! An old row may violate a constraint that was added with NOT VALID, or loaded with checks off. A CHECK may have expired, and the
 //! table's code may need something of the writer's session that the undo does not have.
 
+use crate::transaction::Branch;
 use atone_proxy_backend::{BackendError, Entry, Postgres};
-use atone_proxy_txn::{AfterImages, Branch, Change, CommitError};
+use atone_proxy_txn::{AfterImages, Change, CommitError};
 use atone_undo_log::table::{Captured, Row, Table};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,7 +60,7 @@ pub async fn check_restorable(
         }
         if entry.suppressible_foreign_keys.is_none()
             && swaps_unique_values(entry, &rows)
-            && branch.postgres.uncaptured.contains(&entry.name)
+            && branch.specific.uncaptured.contains(&entry.name)
         {
             return refused(format!(
                 "rows that other tables may reference swapped NOT NULL unique values; {GRANT}"

@@ -13,10 +13,15 @@ use super::{
     key_changes,
     queries::{Visibility, check_readable, decode_rows, oids, query_all, query_one},
 };
-use crate::{catalog::backend_of, link::Link, statement::Param};
+use crate::{
+    catalog::backend_of,
+    link::Link,
+    statement::Param,
+    transaction::{Branch, RowVersions},
+};
 use atone_proxy_backend::{Entry, HELD_LIMIT, Places, Postgres};
 use atone_proxy_io::wire::postgres::Rows;
-use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Branch, CommitError, RowVersions};
+use atone_proxy_txn::{AfterImages, BRANCH_BYTES, CommitError};
 use atone_undo_log::{
     postgres::{
         likely_rows::{Newest, has_ascending_key, likely_rows},
@@ -63,7 +68,7 @@ pub async fn search_tables(
     mut evidence: Evidence,
     needs_images: bool,
 ) -> Result<(), CommitError> {
-    if branch.postgres.uncaptured.is_empty() {
+    if branch.specific.uncaptured.is_empty() {
         return Ok(());
     }
 
@@ -278,7 +283,7 @@ async fn written(
 ) -> Result<BTreeMap<String, Vec<Arc<Entry>>>, CommitError> {
     let mut tables: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (oid, name) in
-        branch.postgres.written.iter().filter(|(_, name)| branch.postgres.uncaptured.contains(*name))
+        branch.specific.written.iter().filter(|(_, name)| branch.specific.uncaptured.contains(*name))
     {
         let entry = backend.entry(*oid).await.map_err(CommitError::Backend)?;
         let entry =

@@ -148,8 +148,8 @@ impl Fences {
             check_counters(link, txn).await?;
             if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &txn.writes.branch) {
                 branch.tables.iter().for_each(|entry| tables.whole(entry));
-                tables.written.extend(branch.postgres.uncaptured.iter().cloned());
-                tables.referred.extend(branch.postgres.referred.iter().cloned());
+                tables.written.extend(branch.specific.uncaptured.iter().cloned());
+                tables.referred.extend(branch.specific.referred.iter().cloned());
             }
         }
         if link.skips() || reach.is_nothing() || self.standing.iter().any(|(around, _)| *around == reach) {

@@ -9,9 +9,8 @@ use crate::{
         check_before, check_counters, count_what_is_deferred, expects_counts, query_after_queue,
         queue_counts, report, send, send_last, send_statements,
     },
-    transaction::Transaction,
+    transaction::{Branch, Transaction},
 };
-use atone_proxy_txn::Branch;
 
 pub fn begin_block(link: &mut Link, frame: &[u8]) -> Result<(), Stop> {
     if link.batch.is_first() {
@@ -191,7 +190,7 @@ pub async fn run_unnamed_savepoint(link: &mut Link, txn: &mut Transaction, frame
     run_savepoint(link, txn, frame, |_| {}).await?;
     send(link, txn).await?;
     if let Some(branch) = &mut txn.writes.branch {
-        branch.postgres.uncaptured.extend(branch.tables.iter().map(|entry| entry.name.clone()));
+        branch.specific.uncaptured.extend(branch.tables.iter().map(|entry| entry.name.clone()));
     }
     Ok(())
 }

@@ -155,9 +155,9 @@ async fn prepare_unparsed(link: &mut Link, txn: &mut Transaction, statement: &St
     }
     if takes_tables || definition.adds_reference {
         let branch = txn.writes.open_branch();
-        branch.postgres.takes_tables |= takes_tables;
-        branch.postgres.altered_tables.extend(definition.altered_table().map(str::to_owned));
-        branch.postgres.created_foreign_keys |= definition.adds_reference;
+        branch.specific.takes_tables |= takes_tables;
+        branch.specific.altered_tables.extend(definition.altered_table().map(str::to_owned));
+        branch.specific.created_foreign_keys |= definition.adds_reference;
     }
     txn.targets.note_ddl(statement);
     txn.targets.forget(statement);

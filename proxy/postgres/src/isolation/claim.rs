@@ -13,7 +13,7 @@ use crate::{
     reserve::{renew_snapshot, table_named},
     round_trip::{check_counters, send},
     statement::{Execution, Statement},
-    transaction::{Budget, RunVerdict, Transaction},
+    transaction::{Branch, Budget, RunVerdict, Transaction},
 };
 use atone_protocol::undecided::MAX_LISTED_KEYS;
 use atone_protocol::{
@@ -23,7 +23,7 @@ use atone_protocol::{
 use atone_proxy_backend::{Entry, Hold, Tables};
 use atone_proxy_io::config::Mode;
 use atone_proxy_txn::{
-    AfterImages, Branch, CommitError,
+    AfterImages, CommitError,
     isolation::{lock_check::LockRequest, locks::Locks},
     resource::Resource,
 };
@@ -222,18 +222,18 @@ impl Claim {
         let mut locks = Locks::since(branch, first);
         // The rows that a routine has written must be searched for, which changes the client encoding to UTF-8.
         let mut unknown = Branch::new(branch.id);
-        unknown.postgres.written.clone_from(&branch.postgres.written);
-        unknown.postgres.uncaptured.extend(
+        unknown.specific.written.clone_from(&branch.specific.written);
+        unknown.specific.uncaptured.extend(
             branch
-                .postgres
+                .specific
                 .uncaptured
                 .iter()
-                .chain(branch.postgres.unexplained.keys())
+                .chain(branch.specific.unexplained.keys())
                 .filter(|table| is_claimed(table))
                 .cloned(),
         );
         if link.settings.reports_utf8()
-            && first_held(link, txn, LockRequest::tables(Tables::only(unknown.postgres.uncaptured.clone())))
+            && first_held(link, txn, LockRequest::tables(Tables::only(unknown.specific.uncaptured.clone())))
                 .await
                 .is_some()
         {

@@ -150,7 +150,7 @@ pub async fn await_advisory_locks(
     let xid = txn.binding.xid();
     if xid.is_some() && resource.backend.mode() != Mode::Xa {
         resource.enlist(AdvisoryLock::TABLE).await;
-        txn.writes.open_branch().postgres.advisory_locks.extend(taken.iter().map(AdvisoryLock::lock_key));
+        txn.writes.open_branch().specific.advisory_locks.extend(taken.iter().map(AdvisoryLock::lock_key));
     }
 
     // The previous holder has registered before it released the lock in the database, so a current view has it.

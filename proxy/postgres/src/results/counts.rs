@@ -111,11 +111,11 @@ pub async fn note_uncaptured(
     }
     entry.restorable().map_err(|why| refused(&why))?;
     let branch = txn.writes.open_branch();
-    branch.postgres.referred.extend(entry.parents.iter().cloned());
-    branch.postgres.written.insert(uncaptured.oid, entry.name.clone());
-    *branch.postgres.unexplained.entry(entry.name.clone()).or_default() +=
+    branch.specific.referred.extend(entry.parents.iter().cloned());
+    branch.specific.written.insert(uncaptured.oid, entry.name.clone());
+    *branch.specific.unexplained.entry(entry.name.clone()).or_default() +=
         uncaptured.counted - uncaptured.captured;
-    branch.postgres.counted += counted;
+    branch.specific.counted += counted;
     txn.writes.check_row_limit(resource, 0)
 }
 

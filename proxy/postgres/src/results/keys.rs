@@ -10,7 +10,7 @@ use crate::{
     catalog::{FIRST_USER_OID, entry_of},
     error,
     link::Link,
-    transaction::{UncapturedChange, WriteSet},
+    transaction::{UncapturedChange, WriteSet, add_returned_rows},
 };
 use atone_proxy_backend::{BackendError, Entry, UNDO_LOG};
 use atone_proxy_io::config::WriteRules;
@@ -100,9 +100,9 @@ pub async fn record_keys(
     }
     if !many {
         let branch = writes.open_branch();
-        branch.postgres.written.insert(target, entry.name.clone());
+        branch.specific.written.insert(target, entry.name.clone());
         let at = branch.table(&entry);
-        branch.left(at, keys, verb == Verb::Delete, verb == Verb::Insert, assigned);
+        add_returned_rows(branch, at, keys, verb == Verb::Delete, verb == Verb::Insert, assigned);
         if std::mem::take(&mut branch.may_change_references) {
             // The rows' previous references are unknown.
             whole_table(writes, target, &entry, gone);
@@ -127,7 +127,7 @@ pub async fn record_uncaptured(
     if uncaptured.oid < FIRST_USER_OID {
         // DDL in a routine may have written this system catalog.
         if DEFINITIONS.contains(&uncaptured.oid) {
-            writes.open_branch().postgres.takes_tables = true;
+            writes.open_branch().specific.takes_tables = true;
         }
         return Ok(());
     }
@@ -153,7 +153,7 @@ async fn shared_table(
         return Err(error::undo_table());
     }
     if let (Some(branch), None) = (&mut writes.branch, &entry) {
-        branch.postgres.takes_tables |= branch.postgres.created_foreign_keys;
+        branch.specific.takes_tables |= branch.specific.created_foreign_keys;
     }
     let is_listed =
         |table: &str| link.settings.required_tables.iter().any(|listed| WriteRules::names(listed, table));
@@ -168,9 +168,9 @@ async fn shared_table(
 /// Marks a whole table as written. If rows were only deleted (`gone`), no references were added.
 fn whole_table(writes: &mut WriteSet, oid: u32, entry: &Entry, gone: bool) {
     let branch = writes.open_branch();
-    branch.postgres.written.insert(oid, entry.name.clone());
-    branch.postgres.uncaptured.insert(entry.name.clone());
+    branch.specific.written.insert(oid, entry.name.clone());
+    branch.specific.uncaptured.insert(entry.name.clone());
     if !gone {
-        branch.postgres.referred.extend(entry.parents.iter().cloned());
+        branch.specific.referred.extend(entry.parents.iter().cloned());
     }
 }

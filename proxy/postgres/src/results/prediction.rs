@@ -98,7 +98,7 @@ pub fn queue_confirmation(
     stamp_suffices: bool,
 ) -> Option<Confirmation> {
     let table = predicted.as_postgres().layout.as_ref()?.oid;
-    let confirmed = txn.writes.branch.as_ref().and_then(|branch| branch.postgres.names.get(name));
+    let confirmed = txn.writes.branch.as_ref().and_then(|branch| branch.specific.names.get(name));
     let by = if confirmed == Some(&table) {
         ConfirmedBy::EarlierStatement
     } else if stamp_suffices && let Some(position) = link.pipeline.last_statement() {
@@ -172,7 +172,7 @@ impl Sighting {
     ) -> Result<(), ClientError> {
         let entry = self.entry(link, txn, statement).await?;
         let version = self.version(&link.resource, txn, &entry).await;
-        let branch = &mut txn.writes.open_branch().postgres;
+        let branch = &mut txn.writes.open_branch().specific;
         branch.versions.extend(version.map(|version| (self.table, version)));
         branch.names.insert(statement.tables()[0].clone(), self.table);
         Ok(())
@@ -205,7 +205,7 @@ impl Sighting {
             return;
         };
         let version = self.version(resource, txn, &entry).await;
-        let branch = &mut txn.writes.open_branch().postgres;
+        let branch = &mut txn.writes.open_branch().specific;
         branch.versions.extend(version.map(|version| (self.table, version)));
         branch.names.insert(statement.tables()[0].clone(), self.table);
     }

@@ -5,9 +5,9 @@ use crate::{
     catalog::backend_of,
     error,
     link::{CapturedRow, Link},
-    transaction::{Transaction, UncapturedChange},
+    transaction::{Transaction, UncapturedChange, add_returned_rows, size},
 };
-use atone_proxy_txn::{BRANCH_BYTES, Change, ClientError, CommitError, size};
+use atone_proxy_txn::{BRANCH_BYTES, Change, ClientError, CommitError};
 use atone_undo_log::postgres::{Verb, Write};
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -95,12 +95,12 @@ pub async fn record_rows(
         .any(|other| !Arc::ptr_eq(other, &entry) && other.name == entry.name && other.table != entry.table);
     let own = rows.iter().filter(|row| !children.contains(&row.found));
     for row in own {
-        branch.postgres.written.entry(row.found).or_insert_with(|| entry.name.clone());
+        branch.specific.written.entry(row.found).or_insert_with(|| entry.name.clone());
     }
     if uncaptured {
-        branch.postgres.uncaptured.insert(entry.name.clone());
+        branch.specific.uncaptured.insert(entry.name.clone());
     } else if moved && !table.is_keyless() {
-        branch.postgres.moved.insert(entry.name.clone());
+        branch.specific.moved.insert(entry.name.clone());
     }
     let bytes = branch.bytes + captured.iter().map(size).sum::<usize>();
     if bytes > BRANCH_BYTES {
@@ -121,7 +121,7 @@ pub async fn record_rows(
             });
         }
     } else {
-        branch.left(at, captured, verb == Verb::Delete, verb == Verb::Insert, assigned);
+        add_returned_rows(branch, at, captured, verb == Verb::Delete, verb == Verb::Insert, assigned);
     }
     txn.writes.marks.note_captured(verb, target);
     for child in children {

@@ -12,10 +12,10 @@ use crate::{
     link::{End, Link, ReplyAction},
     statement::Statement,
     transaction::{
-        BASELINE, BASELINE_OF_SOME, COUNTS, COUNTS_OF_SOME, CountedTables, MARK_BASELINE, Transaction,
+        BASELINE, BASELINE_OF_SOME, Branch, COUNTS, COUNTS_OF_SOME, CountedTables, MARK_BASELINE, Transaction,
     },
 };
-use atone_proxy_txn::{Branch, ClientError};
+use atone_proxy_txn::ClientError;
 use atone_undo_log::postgres::{Class, Counted};
 use std::collections::BTreeSet;
 
@@ -128,8 +128,8 @@ pub async fn check_before(link: &mut Link, txn: &mut Transaction) -> Result<(), 
 /// Deferred triggers fire at COMMIT, and must be counted even if the baseline was dropped.
 pub async fn count_what_is_deferred(link: &mut Link, txn: &mut Transaction) {
     let fires = |branch: &Branch| {
-        !branch.postgres.uncaptured.is_empty()
-            || !branch.postgres.unexplained.is_empty()
+        !branch.specific.uncaptured.is_empty()
+            || !branch.specific.unexplained.is_empty()
             || branch.tables.iter().any(|entry| !entry.as_postgres().self_contained)
     };
     let missing = txn.writes.counters.are_missing() && txn.writes.branch.as_ref().is_some_and(fires);

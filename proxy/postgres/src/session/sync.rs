@@ -13,13 +13,12 @@ use crate::{
     round_trip::{
         Place, abandon, check_counters, count_what_is_deferred, expects_counts, lacks_baseline, queue_counts,
     },
-    transaction::Transaction,
+    transaction::{Branch, Transaction},
 };
 use atone_proxy_io::{
     config::Mode,
     wire::postgres::{build, messages},
 };
-use atone_proxy_txn::Branch;
 
 impl Session {
     pub(super) async fn on_sync(&mut self) -> Result<(), End> {

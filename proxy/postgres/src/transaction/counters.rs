@@ -9,9 +9,9 @@
 //!
 //! Foreign tables have no counts, so a write to one is detected by its table lock.
 
+use super::counted_writes::RowVersions;
 use crate::catalog::FIRST_USER_OID;
 use atone_proxy_io::wire::postgres::{Row, text_at};
-use atone_proxy_txn::RowVersions;
 use atone_undo_log::postgres::{Verb, Write};
 use std::collections::{BTreeMap, BTreeSet};
 

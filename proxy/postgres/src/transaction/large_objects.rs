@@ -3,9 +3,9 @@
 //!
 //! Drivers use large objects through FunctionCall messages, which show their effects. For SQL, the row counters of the catalogs do.
 
-use super::counters::UncapturedChange;
+use super::{counted_writes::LargeObjectWrites, counters::UncapturedChange};
 use crate::error;
-use atone_proxy_txn::{ClientError, LargeObjectWrites};
+use atone_proxy_txn::ClientError;
 
 /// The OIDs of `pg_largeobject`, which has the pages, of `pg_largeobject_metadata`, and of `pg_shdepend`, which has the owners.
 const PAGES: u32 = 2613;

@@ -3,7 +3,9 @@
 //! Three sources make up the [`WriteSet`]: the rows that rewritten statements return, the server's row counters, and the statements
 //! that are still queued. In a global transaction it becomes a branch. Outside one only its keys are kept, for the lock check.
 
+mod branch;
 mod budget;
+mod counted_writes;
 mod counters;
 pub mod large_objects;
 mod marks;
@@ -33,7 +35,9 @@ use atone_proxy_txn::{
     },
     resource::Resource,
 };
+pub use branch::{Branch, PostgresBranch, add_returned_rows, may_need_search, size};
 pub use budget::{Budget, RunVerdict};
+pub use counted_writes::{LargeObjectWrites, RowVersions};
 pub use counters::{
     BASELINE, BASELINE_OF_SOME, BaselineRequest, COUNTS, COUNTS_OF_SOME, CountedTables, Counters, Counts,
     PROOF, UncapturedChange, disproved, says_uncounted,
@@ -143,7 +147,7 @@ impl Transaction {
         if self.writes.large_objects.any() {
             let writes = std::mem::take(&mut self.writes.large_objects);
             if self.binding.is_bound() {
-                self.writes.open_branch().postgres.large_object_writes = Some(Box::new(writes));
+                self.writes.open_branch().specific.large_object_writes = Some(Box::new(writes));
             }
         }
     }

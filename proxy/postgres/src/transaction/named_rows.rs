@@ -3,8 +3,9 @@
 //! The row counters show only that such a write has changed its table. If they count exactly as many rows as these writes have
 //! reported, nothing else has changed that table. The commit then checks the named keys, and not the whole table.
 
+use super::{branch::Branch, counted_writes::RowVersions};
 use atone_proxy_backend::Entry;
-use atone_proxy_txn::{Branch, RowVersions, isolation::locks::Locks};
+use atone_proxy_txn::isolation::locks::Locks;
 use atone_undo_log::postgres::Verb;
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -40,7 +41,7 @@ impl NamedWrites {
 
     /// Takes the tables whose changes these writes explain out of a branch's uncaptured ones. Returns the keys to check instead.
     pub fn explain(&self, branch: &mut Branch) -> Locks {
-        let branch = &mut branch.postgres;
+        let branch = &mut branch.specific;
         let mut locks = Locks::default();
         for (table, written) in &self.0 {
             let mut counted = RowVersions::default();

@@ -1,6 +1,8 @@
 //! What the open local transaction has written, as far as the proxy knows.
 
 use super::{
+    branch::{Branch, may_need_search},
+    counted_writes::LargeObjectWrites,
     counters::Counters,
     marks::Marks,
     named_rows::{NamedRows, NamedWrites},
@@ -10,7 +12,7 @@ use atone_protocol::{BranchId, view::Moment};
 use atone_proxy_backend::Entry;
 use atone_proxy_io::ids;
 use atone_proxy_txn::{
-    Branch, ClientError, LargeObjectWrites,
+    ClientError,
     isolation::{locks::Locks, missed_rows::MissCheck},
     resource::Resource,
 };
@@ -120,9 +122,9 @@ impl WriteSet {
 
     /// Gives a branch that is about to commit what a search of its tables needs.
     pub fn add_evidence_to(&mut self, branch: &mut Branch) {
-        if branch.may_need_search() {
-            branch.postgres.mentioned = std::mem::take(&mut self.mentioned);
-            branch.postgres.row_versions = self.counters.take_versions();
+        if may_need_search(branch) {
+            branch.specific.mentioned = std::mem::take(&mut self.mentioned);
+            branch.specific.row_versions = self.counters.take_versions();
         }
     }
 
@@ -149,7 +151,7 @@ impl WriteSet {
 
     /// Fails if `more` rows would exceed `max_rows`.
     pub fn check_row_limit(&self, resource: &Resource, more: usize) -> Result<(), ClientError> {
-        let rows = self.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.postgres.counted));
+        let rows = self.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.specific.counted));
         let limit = resource.max_rows;
         if rows.saturating_add(more) <= limit {
             return Ok(());
@@ -195,7 +197,7 @@ mod tests {
         assert!(!writes.may_have_written());
         writes.counters.rely();
         assert!(writes.may_have_written() && !writes.has_changes());
-        writes.open_branch().postgres.uncaptured.insert("s.t".into());
+        writes.open_branch().specific.uncaptured.insert("s.t".into());
         assert!(writes.has_changes());
     }
 }
