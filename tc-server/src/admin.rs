@@ -46,7 +46,7 @@ const ELECTION: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state shared by all handlers.
-pub struct AdminState {
+pub(crate) struct AdminState {
     /// This node and its cluster.
     pub cluster: Arc<Cluster>,
     /// The audit log of operator actions.

@@ -38,7 +38,7 @@ const RETRYABLE: [u16; 4] = [429, 502, 503, 504];
 const HEADERS: &str = "OTEL_EXPORTER_OTLP_HEADERS";
 
 /// A client for the collector.
-pub struct Exporter {
+pub(crate) struct Exporter {
     agent: ureq::Agent,
     url: Uri,
     headers: HeaderMap,
@@ -47,7 +47,7 @@ pub struct Exporter {
 
 impl Exporter {
     /// Checks the settings. It does not connect.
-    pub fn new(settings: &Otlp) -> Result<Self, String> {
+    pub(crate) fn new(settings: &Otlp) -> Result<Self, String> {
         let base = settings.endpoint.trim_end_matches('/').trim_end_matches("/v1/traces");
         let url = format!("{base}/v1/traces").parse().ok();
         let url = url
@@ -76,7 +76,7 @@ impl Exporter {
     }
 
     /// Subscribes to the node's finished transactions. The future exports them, forever.
-    pub fn start(self, cluster: Arc<Cluster>) -> impl Future<Output = ()> {
+    pub(crate) fn start(self, cluster: Arc<Cluster>) -> impl Future<Output = ()> {
         let (queue, mut finished) = mpsc::channel(QUEUE);
         cluster.export_to(queue);
         let (exporter, mut failing) = (Arc::new(self), false);

@@ -29,7 +29,7 @@ pub(super) struct Checkout {
 }
 
 impl Checkout {
-    pub fn start(servers: &Servers, order: &Order<'_>) -> Result<Self> {
+    pub(crate) fn start(servers: &Servers, order: &Order<'_>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe().or_fail("finding this program")?);
         command.arg("checkout").args(servers.proxy_ports().map(|port| port.to_string()));
         command.args([order.customer, order.item, &order.count.to_string()]);
@@ -48,7 +48,7 @@ impl Checkout {
     }
 
     /// Prints the output until the checkout pauses, and returns the xid.
-    pub fn until_paused(&mut self) -> Result<String> {
+    pub(crate) fn until_paused(&mut self) -> Result<String> {
         let mut xid = None;
         while let Some((who, what)) = self.next()? {
             if what == PAUSED {
@@ -60,12 +60,12 @@ impl Checkout {
         Err(Failure::new("the checkout exited before it paused"))
     }
 
-    pub fn resume(&mut self) -> Result<()> {
+    pub(crate) fn resume(&mut self) -> Result<()> {
         writeln!(self.stdin).or_fail("resuming the checkout")
     }
 
     /// Prints the remaining output, and checks the final status.
-    pub fn expect_status(mut self, expected: &str) -> Result<()> {
+    pub(crate) fn expect_status(mut self, expected: &str) -> Result<()> {
         let mut status = String::new();
         while let Some((who, what)) = self.next()? {
             if let Some(ended) = what.strip_prefix(ENDED) {
@@ -80,7 +80,7 @@ impl Checkout {
         Err(Failure::new(format!("the transaction is '{status}', expected {expected} ({exit})")))
     }
 
-    pub fn kill9(&mut self) {
+    pub(crate) fn kill9(&mut self) {
         // These fail only if it has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();

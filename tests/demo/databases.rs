@@ -15,7 +15,7 @@ const MARIADB_PORT: u16 = 3306;
 const POSTGRES_PORT: u16 = 5432;
 
 /// Runs MariaDB and PostgreSQL until Ctrl-C.
-pub async fn serve() -> Result<()> {
+pub(crate) async fn serve() -> Result<()> {
     temp_dir::use_disk();
     let mariadb = Database::start_on(Kind::Maria, MARIADB_PORT)?;
     let postgres = Database::start_on(Kind::Pg15, POSTGRES_PORT)?;

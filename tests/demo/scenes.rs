@@ -9,7 +9,7 @@ use atone_tests::servers::database::APP;
 use atone_tests::{Context, Failure, Result, api};
 
 /// Runs the demo. With `keep`, the servers then stay up until Ctrl-C.
-pub async fn run(keep: bool) -> Result<()> {
+pub(crate) async fn run(keep: bool) -> Result<()> {
     output::title("Atone demo: one transaction across MariaDB and PostgreSQL");
     let servers = step("starting the servers", Servers::start())?;
     let shop = step("creating the tables", Shop::create(&servers).await)?;

@@ -27,7 +27,7 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    pub fn start() -> Result<Self> {
+    pub(crate) fn start() -> Result<Self> {
         output::section("Setup");
         temp_dir::use_disk();
         let profile = Profile::for_demo();
@@ -57,7 +57,7 @@ impl Servers {
     }
 
     /// The proxy's ports for MariaDB and PostgreSQL.
-    pub fn proxy_ports(&self) -> [u16; 2] {
+    pub(crate) fn proxy_ports(&self) -> [u16; 2] {
         KINDS.map(|kind| self.proxy.port(kind))
     }
 }

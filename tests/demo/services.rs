@@ -26,7 +26,7 @@ fn port(text: &str) -> Result<u16> {
 
 /// `checkout MARIADB-PORT POSTGRES-PORT CUSTOMER ITEM COUNT`: begins the global transaction, calls the
 /// services, and commits or rolls back.
-pub async fn checkout(args: &[&str]) -> Result<()> {
+pub(crate) async fn checkout(args: &[&str]) -> Result<()> {
     let [mariadb, postgres, customer, item, count] = args else {
         return Err(Failure::new("checkout takes five arguments"));
     };
@@ -70,7 +70,7 @@ fn fail(service: &str, reason: &str) -> ! {
 }
 
 /// `order-service PORT XID CUSTOMER ITEM COUNT AMOUNT`: inserts the order in MariaDB, with autocommit.
-pub async fn order_service(args: &[&str]) -> Result<()> {
+pub(crate) async fn order_service(args: &[&str]) -> Result<()> {
     let [mariadb, xid, customer, item, count, amount] = args else {
         return Err(Failure::new("order-service takes six arguments"));
     };
@@ -83,7 +83,7 @@ pub async fn order_service(args: &[&str]) -> Result<()> {
 }
 
 /// `payment-service PORT XID CUSTOMER AMOUNT`: transfers the amount in MariaDB, in a local transaction.
-pub async fn payment_service(args: &[&str]) -> Result<()> {
+pub(crate) async fn payment_service(args: &[&str]) -> Result<()> {
     let [mariadb, xid, customer, amount] = args else {
         return Err(Failure::new("payment-service takes four arguments"));
     };
@@ -101,7 +101,7 @@ pub async fn payment_service(args: &[&str]) -> Result<()> {
 }
 
 /// `stock-service PORT XID CUSTOMER ITEM COUNT`: moves items from the stock to a parcel in PostgreSQL.
-pub async fn stock_service(args: &[&str]) -> Result<()> {
+pub(crate) async fn stock_service(args: &[&str]) -> Result<()> {
     let [postgres, xid, customer, item, count] = args else {
         return Err(Failure::new("stock-service takes five arguments"));
     };
@@ -120,7 +120,7 @@ pub async fn stock_service(args: &[&str]) -> Result<()> {
 }
 
 /// `shipping-service CUSTOMER`: uses no database, and fails for one customer.
-pub fn shipping_service(args: &[&str]) -> Result<()> {
+pub(crate) fn shipping_service(args: &[&str]) -> Result<()> {
     let [customer] = args else {
         return Err(Failure::new("shipping-service takes one argument"));
     };

@@ -42,7 +42,7 @@ pub(super) struct Shop {
 }
 
 impl Shop {
-    pub async fn create(servers: &Servers) -> Result<Self> {
+    pub(crate) async fn create(servers: &Servers) -> Result<Self> {
         let (mariadb, postgres) = (servers.mariadb.port(), servers.postgres.port());
         let mut conn = sql::connect(mariadb, SERVICE, None).await?;
         conn.query_drop(format!("CREATE DATABASE {SCHEMA}")).await?;
@@ -67,7 +67,7 @@ impl Shop {
     }
 
     /// Prints a summary of both databases, and returns a complete dump of each.
-    pub async fn show(&self, when: &str) -> Result<[String; 2]> {
+    pub(crate) async fn show(&self, when: &str) -> Result<[String; 2]> {
         let orders = "SELECT GROUP_CONCAT('#', id ORDER BY id SEPARATOR ', ') FROM orders";
         let accounts = "SELECT GROUP_CONCAT(owner, ' ', balance ORDER BY owner SEPARATOR ', ') FROM account";
         let parcels = "SELECT string_agg('#' || id, ', ' ORDER BY id) FROM parcel";
@@ -83,20 +83,20 @@ impl Shop {
     }
 
     /// Checks which customers have a row in a table of MariaDB.
-    pub async fn check_customers(&self, table: &str, expected: &str) -> Result<String> {
+    pub(crate) async fn check_customers(&self, table: &str, expected: &str) -> Result<String> {
         let query = format!("SELECT GROUP_CONCAT(customer ORDER BY customer SEPARATOR ', ') FROM {table}");
         verify((&format!("the rows in {table}"), self.mariadb_value(&query).await?, expected.to_owned()))
     }
 
     /// Checks the members in PostgreSQL.
-    pub async fn check_members(&self, expected: &str) -> Result<String> {
+    pub(crate) async fn check_members(&self, expected: &str) -> Result<String> {
         let members =
             self.postgres_value("SELECT string_agg(customer, ', ' ORDER BY customer) FROM member").await?;
         verify(("the rows in member", members, expected.to_owned()))
     }
 
     /// Checks that no money or item was created or lost. Returns one line per check.
-    pub async fn check(&self) -> Result<Vec<String>> {
+    pub(crate) async fn check(&self) -> Result<Vec<String>> {
         let money = self.mariadb_value("SELECT SUM(balance) FROM account").await?;
         let revenue = self.mariadb_value("SELECT balance FROM account WHERE owner = 'shop'").await?;
         let sold = self.mariadb_value("SELECT SUM(amount) FROM orders").await?;

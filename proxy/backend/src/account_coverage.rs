@@ -18,12 +18,12 @@ pub(crate) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     /// Whether the server lets the account run this statement.
-    pub fn may_run(&self, statement: &str, table: &str) -> bool {
+    pub(crate) fn may_run(&self, statement: &str, table: &str) -> bool {
         self.rights.tables.get(table).is_some_and(|rights| rights.writes.contains(statement))
     }
 
     /// Each has its reason in the first sentence, and its fix in the second.
-    pub fn refusals(&self, statement: &'static str, entry: &'a Entry) -> Vec<String> {
+    pub(crate) fn refusals(&self, statement: &'static str, entry: &'a Entry) -> Vec<String> {
         let grantee = &self.rights.grantee;
         let mut refusals = Vec::new();
         for table in self.reached(statement, entry).into_iter().filter(|table| !self.rules.excludes(table)) {

@@ -7,12 +7,12 @@ use std::time::Duration;
 pub const UNDO_LOG: &str = "atone.undo_log";
 
 /// The most branches whose undo records one statement deletes.
-pub const BRANCHES_PER_DELETE: usize = 200;
+pub(crate) const BRANCHES_PER_DELETE: usize = 200;
 
 /// Whether the primary is known to accept writes. MySQL's service account could write to a read-only replica too, so it checks
 /// before it writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Writability {
+pub(crate) enum Writability {
     /// The previous step of the same operation has checked it.
     JustChecked,
     /// The next write must check it.
@@ -23,18 +23,18 @@ pub enum Writability {
 pub type Stored = (String, Vec<(u16, Vec<u8>)>);
 
 /// One part of an undo record: xid, branch id, status, part count and bytes.
-pub type RecordPart = (String, u64, String, u16, Vec<u8>);
+pub(crate) type RecordPart = (String, u64, String, u16, Vec<u8>);
 
 /// A statement reads the undo record of another transaction only if that has at most this many parts.
-pub const MAX_PEEKED_PARTS: u16 = 8;
+pub(crate) const MAX_PEEKED_PARTS: u16 = 8;
 
 /// The row of `atone.coordinators` expires after this long without an update. Proxies update it every few seconds.
-pub const EXPIRY: Duration = Duration::from_secs(10);
+pub(crate) const EXPIRY: Duration = Duration::from_secs(10);
 /// A proxy without a leader dates that row this many seconds back. So a newer date shows that another proxy has one.
-pub const LEADERLESS_LAG_S: u64 = 2;
+pub(crate) const LEADERLESS_LAG_S: u64 = 2;
 
 /// The row of `atone.coordinators`.
-pub struct Known {
+pub(crate) struct Known {
     /// The cluster that owns the database.
     pub cluster: String,
     /// The leader that reported `entry`.
@@ -48,12 +48,12 @@ pub struct Known {
 }
 
 /// How long the owner must have been silent before this cluster replaces it.
-pub fn expiry(now: &LogPosition, owner: &str) -> Duration {
+pub(crate) fn expiry(now: &LogPosition, owner: &str) -> Duration {
     if now.succeeds(owner) { Duration::ZERO } else { EXPIRY }
 }
 
 /// The SQL that differs between the dialects.
-pub struct Syntax {
+pub(crate) struct Syntax {
     /// The server's time in microseconds. All proxies use this one clock.
     pub now: &'static str,
     /// What stands before and after a text in hexadecimal.

@@ -5,10 +5,10 @@ use atone_proxy_io::config::{Account, Dialect};
 use std::time::Duration;
 
 /// How long to wait for a connection to an unresponsive server.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The server drops the embedded coordinator's lock of a proxy that has been idle this long. Its host may have lost power.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Transactions, single queries and holds each have a pool, so that none can starve another.
 const POOLS: usize = 3;
@@ -16,7 +16,7 @@ const POOLS: usize = 3;
 const UNPOOLED: usize = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PoolLimits {
+pub(crate) struct PoolLimits {
     pub transactions: usize,
     pub queries: usize,
     pub holds: usize,

@@ -9,7 +9,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs one query at a time.
 #[derive(Default)]
-pub struct SharedQuery<T>(Mutex<Option<Run<T>>>);
+pub(crate) struct SharedQuery<T>(Mutex<Option<Run<T>>>);
 
 struct Run<T> {
     begun: Instant,
@@ -19,7 +19,7 @@ struct Run<T> {
 
 impl<T: Clone> SharedQuery<T> {
     /// The result of a query that began after this call.
-    pub async fn run<E>(&self, query: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+    pub(crate) async fn run<E>(&self, query: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         let requested = Instant::now();
         let mut last = self.0.lock().await;
         match &*last {

@@ -7,14 +7,14 @@ use hyper::{
 };
 use percent_encoding::percent_decode;
 
-pub const XID: HeaderName = HeaderName::from_static("atone-xid");
+pub(crate) const XID: HeaderName = HeaderName::from_static("atone-xid");
 /// In a response, tells the caller that the request ran in its transaction.
-pub const JOINED: HeaderName = HeaderName::from_static("atone-joined");
+pub(crate) const JOINED: HeaderName = HeaderName::from_static("atone-joined");
 /// CGI and WSGI servers give this header the same variable as `Atone-Xid`.
 const XID_WITH_UNDERSCORE: HeaderName = HeaderName::from_static("atone_xid");
 const SEATA_XID: HeaderName = HeaderName::from_static("tx_xid");
 const SEATA_XID_WITH_HYPHEN: HeaderName = HeaderName::from_static("tx-xid");
-pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+pub(crate) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 const BAGGAGE: HeaderName = HeaderName::from_static("baggage");
 /// The limits of W3C Trace Context. An SDK may drop all of a `tracestate` that exceeds one.
@@ -22,7 +22,7 @@ const MAX_MEMBERS: usize = 32;
 const MAX_TRACESTATE: usize = 512;
 
 /// Removes every xid from the headers, and returns them as they were sent.
-pub fn take_xids(headers: &mut HeaderMap) -> Vec<String> {
+pub(crate) fn take_xids(headers: &mut HeaderMap) -> Vec<String> {
     let mut found = Vec::new();
     for name in [XID, XID_WITH_UNDERSCORE, SEATA_XID, SEATA_XID_WITH_HYPHEN] {
         found.extend(headers.get_all(&name).iter().map(|value| decoded(value.as_bytes())));
@@ -48,7 +48,7 @@ pub fn take_xids(headers: &mut HeaderMap) -> Vec<String> {
 }
 
 /// The xid that all of these carriers name, if there is any.
-pub fn single_xid(sent: &[String]) -> Result<Option<Xid>, String> {
+pub(crate) fn single_xid(sent: &[String]) -> Result<Option<Xid>, String> {
     let xids: Vec<Xid> =
         sent.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(|error| format!("{error}"))?;
     if xids.windows(2).any(|pair| pair[0] != pair[1]) {
@@ -59,7 +59,7 @@ pub fn single_xid(sent: &[String]) -> Result<Option<Xid>, String> {
 
 /// Adds an xid to headers that have none. OpenTelemetry passes `tracestate` on only under a valid `traceparent`,
 /// and some SDKs write SQL comments only for sampled spans.
-pub fn put_xid(headers: &mut HeaderMap, xid: Xid) {
+pub(crate) fn put_xid(headers: &mut HeaderMap, xid: Xid) {
     let mut state = format!("atone={xid}");
     let parent = sampled_parent(headers).unwrap_or_else(|| {
         // A `tracestate` belongs to its `traceparent`.

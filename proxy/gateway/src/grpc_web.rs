@@ -17,18 +17,18 @@ fn has_type(headers: &HeaderMap, prefix: &str) -> bool {
     start.is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
 }
 
-pub fn is_grpc_web(headers: &HeaderMap) -> bool {
+pub(crate) fn is_grpc_web(headers: &HeaderMap) -> bool {
     has_type(headers, "application/grpc-web")
 }
 
 /// Asks for a response whose frames the gateway can read.
-pub fn request_uncompressed(headers: &mut HeaderMap) {
+pub(crate) fn request_uncompressed(headers: &mut HeaderMap) {
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     headers.remove("grpc-accept-encoding");
 }
 
 /// The `grpc-status` in a response's body. None if it is missing or cannot be read.
-pub fn status(headers: &HeaderMap, body: &[u8]) -> Option<HeaderValue> {
+pub(crate) fn status(headers: &HeaderMap, body: &[u8]) -> Option<HeaderValue> {
     if !has_type(headers, "application/grpc-web-text") {
         return status_in_frames(body);
     }

@@ -6,7 +6,7 @@ use futures_util::{StreamExt, stream};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::{Request, body::Frame, http::request::Parts};
 
-pub struct Replay {
+pub(crate) struct Replay {
     head: Parts,
     body: Kept,
 }
@@ -19,13 +19,13 @@ enum Kept {
 
 impl Replay {
     /// A request that is sent only once.
-    pub fn once(request: Request<Body>) -> Self {
+    pub(crate) fn once(request: Request<Body>) -> Self {
         let (head, body) = request.into_parts();
         Self { head, body: Kept::Once(Some(body)) }
     }
 
     /// Reads the body, unless it exceeds `limit` bytes or has trailers.
-    pub async fn read(request: Request<Body>, limit: usize) -> Result<Self, axum::Error> {
+    pub(crate) async fn read(request: Request<Body>, limit: usize) -> Result<Self, axum::Error> {
         let ((head, mut body), mut read) = (request.into_parts(), Vec::new());
         while let Some(frame) = body.frame().await.transpose()? {
             match frame.data_ref().filter(|data| read.len() + data.len() <= limit) {
@@ -40,13 +40,13 @@ impl Replay {
         Ok(Self { head, body: Kept::Whole(read.into()) })
     }
 
-    pub fn is_repeatable(&self) -> bool {
+    pub(crate) fn is_repeatable(&self) -> bool {
         matches!(self.body, Kept::Whole(_))
     }
 
     /// Lets a streamed body through, but for its last frame, which waits for `gate`. An application that reads its
     /// request before it works thus starts only after the gate.
-    pub fn hold_back_end(&mut self, gate: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn hold_back_end(&mut self, gate: impl Future<Output = ()> + Send + 'static) {
         let Kept::Once(slot) = &mut self.body else { return };
         let frames = Box::pin(BodyStream::new(slot.take().unwrap_or_default()).peekable());
         let gated = stream::unfold((frames, Some(gate)), async |(mut frames, mut gate)| {
@@ -61,7 +61,7 @@ impl Replay {
     }
 
     /// The request for the next attempt.
-    pub fn request(&mut self) -> Request<Body> {
+    pub(crate) fn request(&mut self) -> Request<Body> {
         let body = match &mut self.body {
             Kept::Whole(bytes) => bytes.clone().into(),
             Kept::Once(body) => body.take().unwrap_or_default(),

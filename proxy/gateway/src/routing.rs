@@ -12,7 +12,7 @@ const FORM_TYPES: [&str; 2] = ["application/x-www-form-urlencoded", "multipart/f
 const OVERRIDING_METHODS: &[Method] = &[Method::PUT, Method::PATCH, Method::DELETE];
 
 /// The first of these routes that matches. Routes for the request's own method come first.
-pub fn find<'r, B>(routes: &'r [Route], request: &Request<B>) -> Option<&'r Route> {
+pub(crate) fn find<'r, B>(routes: &'r [Route], request: &Request<B>) -> Option<&'r Route> {
     // Such a request outlives any transaction, so only a route that names GET gives it one.
     let is_endless = opens_stream(request);
     let routes = routes.iter().filter(|route| !(is_endless && route.has_any_method()));

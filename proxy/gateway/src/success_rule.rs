@@ -15,7 +15,7 @@ use std::fmt;
 ///
 /// An array is a batch of responses, as in GraphQL or JSON-RPC, unless the pointer starts with an index. The rule must
 /// then hold for each of them.
-pub fn holds(rule: &Success, body: &[u8]) -> Option<bool> {
+pub(crate) fn holds(rule: &Success, body: &[u8]) -> Option<bool> {
     let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body).trim_ascii_start();
     if !body.starts_with(b"{") && !body.starts_with(b"[") {
         return None;

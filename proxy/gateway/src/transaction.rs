@@ -38,7 +38,7 @@ const STATUS: HeaderName = HeaderName::from_static("atone-status");
 const DECIDER: &str = "the gateway";
 
 /// Runs in its own task, so that the transaction is decided even if the client disconnects.
-pub async fn run(
+pub(crate) async fn run(
     gateway: Arc<Gateway>,
     name: String,
     client: SocketAddr,
@@ -239,7 +239,7 @@ async fn commit(gateway: &Gateway, xid: Xid) -> Result<TxStatus, (Outcome, Respo
 }
 
 /// Rolls back, and returns the transaction's status.
-pub async fn roll_back(gateway: &Gateway, xid: Xid, reason: &str) -> &'static str {
+pub(crate) async fn roll_back(gateway: &Gateway, xid: Xid, reason: &str) -> &'static str {
     match gateway.coordinator.rollback_as(DECIDER, xid, reason, ROLLBACK_WAIT).await {
         // The application has the xid, and may have committed it.
         Ok(status) | Err(CallError::Refused(Refusal::Finished { status, .. })) => status.as_str(),

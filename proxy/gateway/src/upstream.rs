@@ -28,7 +28,7 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// Why the application gave no usable response. The texts go to clients, so they name no address.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-pub enum Failure {
+pub(crate) enum Failure {
     #[error("the upstream is unreachable")]
     Unreachable,
     #[error("the connection broke before the response was complete")]
@@ -42,7 +42,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    pub fn status(self) -> StatusCode {
+    pub(crate) fn status(self) -> StatusCode {
         match self {
             Self::Unreachable | Self::Broken | Self::TooLarge | Self::NoStatus => StatusCode::BAD_GATEWAY,
             Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
@@ -51,7 +51,7 @@ impl Failure {
 }
 
 /// The application, with a pool of connections to it.
-pub struct Upstream {
+pub(crate) struct Upstream {
     client: Client<HttpConnector, Body>,
     /// Opens a new connection for each request.
     unpooled: Client<HttpConnector, Body>,
@@ -60,7 +60,7 @@ pub struct Upstream {
 }
 
 /// A response that has been read to its end.
-pub struct Complete {
+pub(crate) struct Complete {
     pub response: Response,
     /// A gRPC call reports its result here, under the HTTP status 200.
     pub grpc_status: Option<HeaderValue>,
@@ -69,7 +69,7 @@ pub struct Complete {
 }
 
 impl Upstream {
-    pub fn new(config: &config::Gateway) -> Self {
+    pub(crate) fn new(config: &config::Gateway) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
@@ -87,7 +87,11 @@ impl Upstream {
     }
 
     /// Turns a client's request into one for the application.
-    pub fn address(&self, request: &mut Request<Body>, client: SocketAddr) -> Result<(), &'static str> {
+    pub(crate) fn address(
+        &self,
+        request: &mut Request<Body>,
+        client: SocketAddr,
+    ) -> Result<(), &'static str> {
         if request.method() == Method::CONNECT {
             return Err("CONNECT is not supported");
         }
@@ -127,7 +131,7 @@ impl Upstream {
     }
 
     /// Streams a request and its response.
-    pub async fn relay(&self, mut request: Request<Body>) -> Result<Response, Failure> {
+    pub(crate) async fn relay(&self, mut request: Request<Body>) -> Result<Response, Failure> {
         let client = request.headers().contains_key(UPGRADE).then(|| hyper::upgrade::on(&mut request));
         // The application may close a kept connection just as the request arrives.
         let is_repeatable = request.method().is_safe() && request.body().is_end_stream();
@@ -149,7 +153,7 @@ impl Upstream {
 
     /// Streams a request, and reads all of its response. The application may still write, or fail, after it has
     /// sent the headers.
-    pub async fn fetch(&self, mut request: Request<Body>, limit: usize) -> Result<Complete, Failure> {
+    pub(crate) async fn fetch(&self, mut request: Request<Body>, limit: usize) -> Result<Complete, Failure> {
         remove_upgrade(request.headers_mut());
         if grpc_web::is_grpc_web(request.headers()) {
             grpc_web::request_uncompressed(request.headers_mut());

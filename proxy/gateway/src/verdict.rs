@@ -12,7 +12,7 @@ use std::{borrow::Cow, io::Read};
 const DECISION: HeaderName = HeaderName::from_static("atone-decision");
 
 /// What a response says about its request.
-pub enum ResponseVerdict {
+pub(crate) enum ResponseVerdict {
     Succeeded,
     /// The response reports a failure, so the client may see it. The text is the reason for the rollback.
     Failed(String),
@@ -21,7 +21,7 @@ pub enum ResponseVerdict {
 }
 
 /// Judges a response, and takes the decision header out. A decompressed body may have `limit` bytes.
-pub async fn of(complete: &mut Complete, rules: &[Success], limit: usize) -> ResponseVerdict {
+pub(crate) async fn of(complete: &mut Complete, rules: &[Success], limit: usize) -> ResponseVerdict {
     let Complete { response, grpc_status, body } = complete;
     let (status, headers) = (response.status(), response.headers_mut());
     let decision = headers

@@ -5,36 +5,37 @@ use atone_proxy_txn::{ClientError, ErrorKind};
 use std::{io, net::IpAddr};
 
 /// ER_LOCK_DEADLOCK.
-pub const DEADLOCK: u16 = 1213;
+pub(crate) const DEADLOCK: u16 = 1213;
 /// ER_DUP_ENTRY.
-pub const DUPLICATE_KEY: u16 = 1062;
+pub(crate) const DUPLICATE_KEY: u16 = 1062;
 /// ER_QUERY_INTERRUPTED.
-pub const INTERRUPTED: u16 = 1317;
+pub(crate) const INTERRUPTED: u16 = 1317;
 /// The account lacks a privilege on a table, or on a column.
-pub const ACCESS_DENIED: [u16; 2] = [1142, 1143];
+pub(crate) const ACCESS_DENIED: [u16; 2] = [1142, 1143];
 /// With MariaDB's `innodb_snapshot_isolation`, a row has changed since the snapshot. The server has rolled the transaction back.
-pub const CHANGED_SINCE_SNAPSHOT: u16 = 1020;
+pub(crate) const CHANGED_SINCE_SNAPSHOT: u16 = 1020;
 /// ER_PARSE_ERROR.
-pub const SYNTAX: u16 = 1064;
+pub(crate) const SYNTAX: u16 = 1064;
 /// Errors of a statement that was killed or timed out.
-pub const STOPPED: [u16; 3] = [1317, 1969, 3024];
+pub(crate) const STOPPED: [u16; 3] = [1317, 1969, 3024];
 /// The packet exceeds `max_allowed_packet`.
-pub const TOO_LARGE: u16 = 1153;
+pub(crate) const TOO_LARGE: u16 = 1153;
 /// MySQL's error for a row lock that NOWAIT has met.
-pub const LOCK_NOWAIT: u16 = 3572;
+pub(crate) const LOCK_NOWAIT: u16 = 3572;
 /// Errors of a locking read that the write would hit as well: lock waits, deadlocks, kills and time limits.
 /// The last two, a row changed since the snapshot and a full lock table, roll back the whole transaction.
-pub const LOCKED: [u16; 9] = [1205, 1213, 1317, 1969, 3024, 1792, LOCK_NOWAIT, CHANGED_SINCE_SNAPSHOT, 1206];
+pub(crate) const LOCKED: [u16; 9] =
+    [1205, 1213, 1317, 1969, 3024, 1792, LOCK_NOWAIT, CHANGED_SINCE_SNAPSHOT, 1206];
 /// Errors that roll back only the statement: a column, key or trigger rejected a value.
-pub const UNDOES_ITSELF: [u16; 18] = [
+pub(crate) const UNDOES_ITSELF: [u16; 18] = [
     1048, 1062, 1136, 1216, 1217, 1264, 1265, 1292, 1364, 1365, 1366, 1406, 1451, 1452, 1644, 1690, 3819,
     4025,
 ];
 
 /// `max_statement_time` has passed.
-pub const MARIADB_STATEMENT_TIMEOUT: u16 = 1969;
+pub(crate) const MARIADB_STATEMENT_TIMEOUT: u16 = 1969;
 /// `max_execution_time` has passed.
-pub const MYSQL_STATEMENT_TIMEOUT: u16 = 3024;
+pub(crate) const MYSQL_STATEMENT_TIMEOUT: u16 = 3024;
 
 /// The error number and SQLSTATE. These are released and must not change.
 fn codes(kind: ErrorKind) -> (u16, &'static str) {
@@ -67,15 +68,15 @@ fn before_greeting(code: u16, message: &str) -> Vec<u8> {
 }
 
 /// The database is down.
-pub fn unreachable(database: &str, cause: &str) -> Vec<u8> {
+pub(crate) fn unreachable(database: &str, cause: &str) -> Vec<u8> {
     before_greeting(2003, &format!("database '{database}' cannot be reached: {cause}"))
 }
 
-pub fn too_many_connections(full: Full) -> Vec<u8> {
+pub(crate) fn too_many_connections(full: Full) -> Vec<u8> {
     before_greeting(1040, &full.to_string())
 }
 
-pub fn host_not_allowed(client: IpAddr) -> Vec<u8> {
+pub(crate) fn host_not_allowed(client: IpAddr) -> Vec<u8> {
     before_greeting(
         1130,
         &format!("host '{client}' is not allowed to connect: it is not in the proxy's allow_from"),
@@ -83,41 +84,41 @@ pub fn host_not_allowed(client: IpAddr) -> Vec<u8> {
 }
 
 /// The payload of the ERR packet.
-pub fn payload(error: &ClientError) -> Vec<u8> {
+pub(crate) fn payload(error: &ClientError) -> Vec<u8> {
     let (code, state) = codes(error.kind());
     packet::error(code, state, &error.to_string())
 }
 
 /// The MySQL error number.
-pub fn code(error: &ClientError) -> u16 {
+pub(crate) fn code(error: &ClientError) -> u16 {
     codes(error.kind()).0
 }
 
-pub fn no_table(table: &str) -> ClientError {
+pub(crate) fn no_table(table: &str) -> ClientError {
     let message = format!(
         "table {table} is not visible to the service account, or is a temporary table, which cannot be undone"
     );
     ClientError::new(ErrorKind::Unsupported, message)
 }
 
-pub fn reserved_schema() -> ClientError {
+pub(crate) fn reserved_schema() -> ClientError {
     ClientError::new(ErrorKind::AccessDenied, "access denied: the schema atone is reserved for the proxy")
 }
 
-pub fn cleartext_password_refused() -> ClientError {
+pub(crate) fn cleartext_password_refused() -> ClientError {
     let message = "only one of the client and database connections uses TLS, and this authentication method would send the \
          password in clear text on the other. Use TLS on both or on neither, or use the account's default plugin";
     ClientError::new(ErrorKind::Authentication, message)
 }
 
-pub fn wrong_public_key() -> ClientError {
+pub(crate) fn wrong_public_key() -> ClientError {
     let message = "the client encrypted the password with a public key that is not the proxy's. Let the client request \
          the key (get-server-public-key, allowPublicKeyRetrieval), or use TLS";
     ClientError::new(ErrorKind::Authentication, message)
 }
 
 /// The statement wrote other rows than its before image holds.
-pub fn rows_changed(table: &str, captured: u64, written: u64) -> ClientError {
+pub(crate) fn rows_changed(table: &str, captured: u64, written: u64) -> ClientError {
     let message = format!(
         "{written} rows of {table} were written but {captured} were captured: another session changed which rows the \
          statement matches. The local transaction was rolled back; retry it"
@@ -126,14 +127,14 @@ pub fn rows_changed(table: &str, captured: u64, written: u64) -> ClientError {
 }
 
 /// The statement wrote rows although its image query failed.
-pub fn no_before_image(table: &str, cause: &str) -> ClientError {
+pub(crate) fn no_before_image(table: &str, cause: &str) -> ClientError {
     let message =
         format!("cannot read the before image of {table} ({cause}). The local transaction was rolled back");
     ClientError::new(ErrorKind::Unsupported, message)
 }
 
 /// Rows were not found under the keys that an UPDATE assigned.
-pub fn moved_rows_not_found(table: &str, moved: usize, found: usize) -> ClientError {
+pub(crate) fn moved_rows_not_found(table: &str, moved: usize, found: usize) -> ClientError {
     let message = format!(
         "{moved} rows of {table} were given new keys, but {found} were found by the assigned values. \
          Assign keys exactly as the column stores them. The local transaction was rolled back"
@@ -141,7 +142,7 @@ pub fn moved_rows_not_found(table: &str, moved: usize, found: usize) -> ClientEr
     ClientError::new(ErrorKind::Unsupported, message)
 }
 
-pub fn ambiguous_generated_keys(table: &str) -> ClientError {
+pub(crate) fn ambiguous_generated_keys(table: &str) -> ClientError {
     let message = format!(
         "the INSERT into {table} mixes given and generated keys, and the generated keys cannot be distinguished from \
          those of concurrent inserts. The local transaction was rolled back; retry it, or give all keys or none"
@@ -150,7 +151,7 @@ pub fn ambiguous_generated_keys(table: &str) -> ClientError {
 }
 
 /// The local transaction was rolled back without a request from the client.
-pub fn rolled_back(cause: &str) -> ClientError {
+pub(crate) fn rolled_back(cause: &str) -> ClientError {
     ClientError::new(
         ErrorKind::Retry,
         format!("the local transaction was rolled back ({cause}); send ROLLBACK and retry it"),
@@ -158,7 +159,7 @@ pub fn rolled_back(cause: &str) -> ClientError {
 }
 
 /// The peer has broken the protocol.
-pub fn malformed(what: &'static str) -> io::Error {
+pub(crate) fn malformed(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 

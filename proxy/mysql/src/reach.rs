@@ -12,18 +12,18 @@ use atone_proxy_io::wire::mysql::scan::same_in_any_mode;
 
 /// What a read may do through the functions and views that it names.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum SideEffect {
+pub(crate) enum SideEffect {
     Nothing,
     Locks,
     Writes,
 }
 
 /// Whether a read calls something that may write.
-pub async fn calls_writers(link: &mut Link, sql: &Sql) -> Result<bool, End> {
+pub(crate) async fn calls_writers(link: &mut Link, sql: &Sql) -> Result<bool, End> {
     Ok(side_effect(link, sql).await? == SideEffect::Writes)
 }
 
-pub async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect, End> {
+pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect, End> {
     let sql = link.certain_sql(sql).await?;
     let Some(names) = sql.plan.names() else { return Ok(SideEffect::Writes) };
     let by_view = names.called.is_empty();
@@ -53,7 +53,7 @@ pub async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect, End> 
 }
 
 /// The tables that a statement may write.
-pub async fn reach_of(link: &mut Link, statement: &Statement) -> Result<Reach, End> {
+pub(crate) async fn reach_of(link: &mut Link, statement: &Statement) -> Result<Reach, End> {
     let settings = match link.settings.current() {
         Some(known) => known.clone(),
         None if link.state.is_tracked() && !link.state.autocommits() => {
@@ -65,7 +65,7 @@ pub async fn reach_of(link: &mut Link, statement: &Statement) -> Result<Reach, E
 }
 
 /// The reach of a statement that has run, if the real settings differ from those it was `planned` with.
-pub async fn reach_unless(link: &Link, planned: &Settings, statement: &Statement) -> Option<Reach> {
+pub(crate) async fn reach_unless(link: &Link, planned: &Settings, statement: &Statement) -> Option<Reach> {
     match link.settings.current() {
         Some(now) if std::ptr::eq(&**now, planned) || now.fingerprint() == planned.fingerprint() => None,
         Some(now) => Some(reach_by(link, now, statement).await),
@@ -74,7 +74,7 @@ pub async fn reach_unless(link: &Link, planned: &Settings, statement: &Statement
     }
 }
 
-pub async fn reach_by(link: &Link, settings: &Settings, statement: &Statement) -> Reach {
+pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &Statement) -> Reach {
     let own = link.sql_under(&statement.sql, settings);
     let executes = own.plan.starts_with(&["EXECUTE"]);
     let prepared = executed_in(link, &own.plan, settings);

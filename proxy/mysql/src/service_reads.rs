@@ -36,7 +36,7 @@ const RIGHTS_TTL: Duration = Duration::from_secs(60);
 const TIME_ZONE: &str = "SELECT CAST(@@time_zone AS BINARY) LIMIT 1";
 
 /// Whether the query reads only base tables, and the client could run it. A view may depend on who reads it.
-pub async fn is_allowed(
+pub(crate) async fn is_allowed(
     link: &mut Link,
     settings: &Settings,
     names: &QueryNames,
@@ -63,7 +63,7 @@ pub async fn is_allowed(
 }
 
 /// Whether the session may read all columns of a table. Like the result of [`is_allowed`], a yes is cached for its account.
-pub async fn may_read_table(link: &mut Link, table: &Table) -> Result<bool, End> {
+pub(crate) async fn may_read_table(link: &mut Link, table: &Table) -> Result<bool, End> {
     let query = format!("SELECT * FROM {}.{}", identifier(&table.schema), identifier(&table.name));
     let key = (link.settings().await?.account.clone(), query);
     let frontend = link.frontend.clone();
@@ -79,12 +79,12 @@ pub async fn may_read_table(link: &mut Link, table: &Table) -> Result<bool, End>
 }
 
 /// The session's time zone. `None` if it cannot be read.
-pub async fn time_zone(link: &mut Link) -> Result<Option<String>, End> {
+pub(crate) async fn time_zone(link: &mut Link) -> Result<Option<String>, End> {
     Ok(link.server.query_one(TIME_ZONE).await?.text(0))
 }
 
 /// The rows of a query in a schema and, unless that is UTC, a time zone. `None` if it fails.
-pub async fn read(
+pub(crate) async fn read(
     frontend: &Frontend,
     context: (&str, Option<&str>),
     query: &str,
@@ -98,24 +98,24 @@ pub async fn read(
 
 /// Evaluates conditions on row images, without a query in the client's session.
 #[derive(Clone)]
-pub struct ImageReads {
+pub(crate) struct ImageReads {
     frontend: Arc<Frontend>,
     mode: SqlMode,
     time_zone: Option<String>,
 }
 
 impl ImageReads {
-    pub fn new(link: &Link, settings: &Settings) -> Self {
+    pub(crate) fn new(link: &Link, settings: &Settings) -> Self {
         Self { frontend: link.frontend.clone(), mode: settings.mode, time_zone: None }
     }
 
     /// For the conditions of a statement that the session has been allowed to run. They need no [`Self::admit`].
-    pub fn in_time_zone(link: &Link, settings: &Settings, time_zone: Option<String>) -> Self {
+    pub(crate) fn in_time_zone(link: &Link, settings: &Settings, time_zone: Option<String>) -> Self {
         Self { time_zone, ..Self::new(link, settings) }
     }
 
     /// Whether this condition may be evaluated for the session. It must be called first.
-    pub async fn admit(
+    pub(crate) async fn admit(
         &mut self,
         link: &mut Link,
         settings: &Settings,

@@ -51,7 +51,7 @@ const REMEMBERED_RIGHTS: usize = 2000;
 type ReadRight = (String, Option<String>, Arc<[String]>);
 
 /// What the sessions of one database share for these reads.
-pub struct ServiceReads {
+pub(crate) struct ServiceReads {
     pub(crate) running: Semaphore,
     pub(crate) allowed: Cache<ReadRight, Instant>,
     /// When an account was last found to be allowed the query for a whole table.

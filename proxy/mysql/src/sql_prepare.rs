@@ -10,7 +10,7 @@ use atone_proxy_io::wire::mysql::scan::{same_in_any_mode, starts_with};
 use bytes::Bytes;
 
 /// Records the statement if it is a PREPARE.
-pub async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End> {
+pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End> {
     if !sql.plan.may_prepare() {
         return Ok(());
     }
@@ -26,21 +26,25 @@ pub async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End> {
 
 /// Forgets all names before a statement that may call a procedure, which may redefine them. An EXECUTE
 /// can do so only if its reach is unbounded.
-pub fn invalidate_prepared(link: &mut Link, plan: &Plan, reach: &Reach) {
+pub(crate) fn invalidate_prepared(link: &mut Link, plan: &Plan, reach: &Reach) {
     if *reach == Reach::Everything || !plan.starts_with(&["EXECUTE"]) {
         link.statements.forget_names();
     }
 }
 
 /// The SQL that an EXECUTE runs, if it was prepared under the current schema and `sql_mode`.
-pub fn executed_sql(link: &Link, plan: &Plan) -> Option<Sql> {
+pub(crate) fn executed_sql(link: &Link, plan: &Plan) -> Option<Sql> {
     let (then, text) = named_text(link, plan).filter(|(_, text)| same_in_any_mode(text))?;
     // A statement keeps the schema and `sql_mode` that it was prepared under.
     link.settings.is_current(*then).then(|| link.read_sql(text.clone()))
 }
 
 /// The SQL that an EXECUTE runs, and the default schema that it was prepared in.
-pub fn executed_in<'a>(link: &'a Link, plan: &Plan, now: &'a Settings) -> Option<(Sql, &'a Option<String>)> {
+pub(crate) fn executed_in<'a>(
+    link: &'a Link,
+    plan: &Plan,
+    now: &'a Settings,
+) -> Option<(Sql, &'a Option<String>)> {
     let (then, text) = named_text(link, plan).filter(|(_, text)| same_in_any_mode(text))?;
     let schema =
         if link.settings.is_current(*then) { &now.schema } else { &link.settings.context(*then)?.schema };
@@ -48,7 +52,7 @@ pub fn executed_in<'a>(link: &'a Link, plan: &Plan, now: &'a Settings) -> Option
 }
 
 /// The SQL that an EXECUTE names, whatever it was prepared under. For any other statement, its own.
-pub fn named_or_own(link: &Link, sql: &Sql) -> Sql {
+pub(crate) fn named_or_own(link: &Link, sql: &Sql) -> Sql {
     named_text(link, &sql.plan).map_or_else(|| sql.clone(), |(_, text)| link.read_sql(text.clone()))
 }
 
@@ -59,7 +63,7 @@ fn named_text<'a>(link: &'a Link, plan: &Plan) -> Option<&'a (u64, Bytes)> {
 
 /// Whether this is one read or write, or the EXECUTE of one. Its functions and triggers can neither
 /// commit nor prepare.
-pub fn stays_within(link: &Link, plan: &Plan) -> bool {
+pub(crate) fn stays_within(link: &Link, plan: &Plan) -> bool {
     let verbs = ["SELECT", "WITH", "INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "DO", "SHOW", "EXPLAIN"];
     starts_with(named_text(link, plan).map_or(plan.text(), |(_, prepared)| prepared), &verbs)
 }

@@ -25,7 +25,7 @@ use atone_proxy_txn::isolation::locks::Locks;
 use std::sync::Arc;
 
 /// Runs a write once. Unless the result is [`Attempt::Repeat`], the client has its reply.
-pub async fn run_write(
+pub(crate) async fn run_write(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,

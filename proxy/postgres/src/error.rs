@@ -28,19 +28,19 @@ fn sqlstate(kind: ErrorKind) -> &'static str {
 }
 
 /// The ErrorResponse for a full listener.
-pub fn too_many_connections(full: Full) -> Vec<u8> {
+pub(crate) fn too_many_connections(full: Full) -> Vec<u8> {
     let mut out = Vec::new();
     build::error(&mut out, "FATAL", "53300", &format!("atone: {full}"));
     out
 }
 
 /// The ErrorResponse with severity ERROR.
-pub fn response(error: &ClientError) -> Vec<u8> {
+pub(crate) fn response(error: &ClientError) -> Vec<u8> {
     with_severity(error, "ERROR")
 }
 
 /// The ErrorResponse with severity FATAL, which ends the session.
-pub fn fatal_response(error: &ClientError) -> Vec<u8> {
+pub(crate) fn fatal_response(error: &ClientError) -> Vec<u8> {
     with_severity(error, "FATAL")
 }
 
@@ -51,27 +51,27 @@ fn with_severity(error: &ClientError, severity: &str) -> Vec<u8> {
 }
 
 /// A statement's snapshot has a change that was undone while it waited.
-pub fn undone_after_snapshot() -> ClientError {
+pub(crate) fn undone_after_snapshot() -> ClientError {
     let message = "could not serialize access: a global transaction that had changed matching rows was rolled back; retry the transaction";
     ClientError::new(ErrorKind::Retry, message)
 }
 
-pub fn stopping() -> ClientError {
+pub(crate) fn stopping() -> ClientError {
     ClientError::new(ErrorKind::Shutdown, "the proxy is shutting down; reconnect")
 }
 
 /// A construct that a global transaction cannot protect.
-pub fn unprotected(construct: impl Into<String>) -> ClientError {
+pub(crate) fn unprotected(construct: impl Into<String>) -> ClientError {
     ClientError::unsupported(&Unsupported::new(construct.into()))
 }
 
 /// A read that `read_committed` cannot check.
-pub fn unchecked_read(construct: &str) -> ClientError {
+pub(crate) fn unchecked_read(construct: &str) -> ClientError {
     ClientError::uncheckable("atone.isolation", construct)
 }
 
 /// A local write that cannot be checked for global locks.
-pub fn unchecked_write(construct: &Unsupported) -> ClientError {
+pub(crate) fn unchecked_write(construct: &Unsupported) -> ClientError {
     let message = format!(
         "{construct} cannot be checked for global locks; it was not executed. Send the SET as a separate query"
     );
@@ -79,7 +79,7 @@ pub fn unchecked_write(construct: &Unsupported) -> ClientError {
 }
 
 /// A function called by a read changed rows.
-pub fn written_by_read(table: &str) -> ClientError {
+pub(crate) fn written_by_read(table: &str) -> ClientError {
     let message = format!(
         "rows of {table} were changed by a function that a read called; such changes are not captured and cannot be \
          undone. The local transaction was rolled back"
@@ -87,24 +87,24 @@ pub fn written_by_read(table: &str) -> ClientError {
     ClientError::new(ErrorKind::Unsupported, message)
 }
 
-pub fn undo_table() -> ClientError {
+pub(crate) fn undo_table() -> ClientError {
     ClientError::new(
         ErrorKind::AccessDenied,
         "permission denied: the table atone.undo_log is reserved for the proxy; restore a dump on a direct connection",
     )
 }
 
-pub fn unreachable(cause: &str) -> ClientError {
+pub(crate) fn unreachable(cause: &str) -> ClientError {
     ClientError::new(ErrorKind::Unavailable, format!("the database cannot be reached: {cause}"))
 }
 
-pub fn cleartext_password() -> ClientError {
+pub(crate) fn cleartext_password() -> ClientError {
     let message = "the database requests a cleartext password, and only one of the client and database connections uses \
          TLS. Use TLS on both, or scram-sha-256 for the account";
     ClientError::new(ErrorKind::Authentication, message)
 }
 
-pub fn protocol(violation: &str) -> ClientError {
+pub(crate) fn protocol(violation: &str) -> ClientError {
     ClientError::new(ErrorKind::Protocol, violation)
 }
 

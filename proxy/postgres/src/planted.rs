@@ -7,7 +7,7 @@ use atone_proxy_txn::{ClientError, isolation::lock_check::LockRequest};
 use std::sync::Arc;
 
 /// Checks a local write for global locks before it has locked its rows, if the bug is planted.
-pub async fn check_early(
+pub(crate) async fn check_early(
     link: &mut Link,
     txn: &Transaction,
     entries: &[Option<Arc<Entry>>],
@@ -23,6 +23,6 @@ pub async fn check_early(
 }
 
 /// Whether that early check replaces the one at commit.
-pub fn skips_commit_check() -> bool {
+pub(crate) fn skips_commit_check() -> bool {
     planted(Bug::CheckBeforeRowLock)
 }

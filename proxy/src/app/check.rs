@@ -64,7 +64,7 @@ pub async fn run(config: Result<Config, String>, as_json: bool, account: Option<
 }
 
 /// Prints the statements that make refused triggers skip the undo. It prints nothing unless it can read every database.
-pub async fn print_sql(config: Result<Config, String>) -> Result<(), String> {
+pub(crate) async fn print_sql(config: Result<Config, String>) -> Result<(), String> {
     let mut output = Vec::new();
     for database in super::discovery::all_sections(&config?).await? {
         let script =

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// The connections of all tenants.
-pub struct Coordinators {
+pub(crate) struct Coordinators {
     pub addresses: Vec<String>,
     pub embedded: Option<Embedded>,
     pub commit_by: CommitBy,
@@ -35,7 +35,7 @@ pub struct Coordinators {
 }
 
 /// A tenant's connection.
-pub struct TenantConnection {
+pub(crate) struct TenantConnection {
     pub client: Client,
     /// What the tenant's gateways add to `atone coverage`.
     pub unrouted: Arc<UnroutedRequests>,
@@ -45,7 +45,7 @@ pub struct TenantConnection {
 
 impl Coordinators {
     /// Starts serving these databases of a tenant, replacing any with the same names.
-    pub fn join(&mut self, tenant: &str, backends: Backends) -> Arc<TenantConnection> {
+    pub(crate) fn join(&mut self, tenant: &str, backends: Backends) -> Arc<TenantConnection> {
         if let Some(connection) = self.open.get(tenant) {
             connection.change(|served| served.extend(backends));
             connection.client.reverify();
@@ -100,19 +100,19 @@ impl Coordinators {
     }
 
     /// Gives up the leases on the views of the global locks. The other proxies' commits would wait for their end.
-    pub async fn return_leases(&self) {
+    pub(crate) async fn return_leases(&self) {
         futures_util::future::join_all(self.open.values().map(|one| one.client.return_lease())).await;
     }
 
     /// The connection of a tenant, which may have no database here.
-    pub fn connection(&mut self, tenant: &str) -> Arc<TenantConnection> {
+    pub(crate) fn connection(&mut self, tenant: &str) -> Arc<TenantConnection> {
         let open = self.open.get(tenant).cloned();
         open.unwrap_or_else(|| self.join(tenant, Backends::new()))
     }
 
     /// Checks that the coordinator would accept these databases, because one refused database makes it refuse
     /// the whole connection. A name that is already served is not checked: only the switch itself can tell.
-    pub async fn accept(&self, tenant: &str, backends: &Backends) -> Result<(), String> {
+    pub(crate) async fn accept(&self, tenant: &str, backends: &Backends) -> Result<(), String> {
         let mut resources = announced(backends);
         if let Some(connection) = self.open.get(tenant) {
             resources.retain(|resource| !connection.served.borrow().contains_key(&resource.name));
@@ -144,12 +144,12 @@ impl TenantConnection {
     }
 
     /// Registers a database's deadlock monitor, so that it gets the coordinator's requests.
-    pub fn watch(&self, monitor: Arc<DeadlockMonitor>, backend: Arc<Backend>) {
+    pub(crate) fn watch(&self, monitor: Arc<DeadlockMonitor>, backend: Arc<Backend>) {
         self.watched.send_modify(|all| drop(all.insert(backend.name().to_owned(), (monitor, backend))));
     }
 
     /// Stops serving a database, unless another has replaced it under the same name.
-    pub fn leave(&self, backend: &Arc<Backend>) {
+    pub(crate) fn leave(&self, backend: &Arc<Backend>) {
         self.watched.send_modify(|all| all.retain(|_, (_, other)| !Arc::ptr_eq(other, backend)));
         let there = self.served.borrow().get(backend.name()).is_some_and(|other| Arc::ptr_eq(other, backend));
         if there {
@@ -192,7 +192,7 @@ fn announced(backends: &Backends) -> Vec<Announced> {
 }
 
 /// Runs a task until `stop` is cancelled.
-pub async fn until(stop: CancellationToken, task: impl Future<Output = ()>) {
+pub(crate) async fn until(stop: CancellationToken, task: impl Future<Output = ()>) {
     tokio::select! {
         () = stop.cancelled() => {}
         () = task => {}
@@ -200,7 +200,7 @@ pub async fn until(stop: CancellationToken, task: impl Future<Output = ()>) {
 }
 
 /// Spawns a background task that runs until `stop` is cancelled, and is started again if it panics.
-pub fn keep_running<F: Future<Output = ()> + Send + 'static>(
+pub(crate) fn keep_running<F: Future<Output = ()> + Send + 'static>(
     name: &'static str,
     stop: &CancellationToken,
     mut start: impl FnMut() -> F + Send + 'static,

@@ -44,7 +44,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 const NOT_OPENED: &str = "it is being opened";
 
 /// State shared by all databases. Only a restart changes it.
-pub struct SharedState {
+pub(crate) struct SharedState {
     pub listeners: Arc<Listeners>,
     pub rollback_signals: Arc<RollbackSignals>,
     pub max_rows: usize,
@@ -63,7 +63,7 @@ pub struct SharedState {
     pub arrivals: mpsc::Sender<Arrival>,
 }
 
-pub struct Databases {
+pub(crate) struct Databases {
     shared: SharedState,
     databases: BTreeMap<String, ServedDatabase>,
     waiting: BTreeMap<String, (Arc<WaitingDatabase>, Weak<TcpListener>)>,
@@ -110,7 +110,7 @@ enum Opened {
 
 /// The databases to remove and to add.
 #[derive(Default)]
-pub struct Reconfiguration {
+pub(crate) struct Reconfiguration {
     gone: Vec<String>,
     new: Vec<(PreparedDatabase, Socket)>,
     /// Those that keep their sessions, each with a backend that has tried the new credentials, certificates and limits.
@@ -160,13 +160,13 @@ impl Reconfiguration {
 }
 
 impl Databases {
-    pub fn new(shared: SharedState) -> Self {
+    pub(crate) fn new(shared: SharedState) -> Self {
         Self { shared, databases: BTreeMap::new(), waiting: BTreeMap::new() }
     }
 
     /// Opens the databases at start-up. Those that are down or broken will wait, unless all are: then the fault is more
     /// likely in the configuration or on this machine.
-    pub async fn prepare_start(
+    pub(crate) async fn prepare_start(
         &self,
         wanted: &[Database],
         certificate: Option<&Tls>,
@@ -179,7 +179,7 @@ impl Databases {
     }
 
     /// Opens the new and changed databases for a reload. All of those must be usable.
-    pub async fn prepare_reload(
+    pub(crate) async fn prepare_reload(
         &self,
         wanted: &[Database],
         coordinators: &Coordinators,
@@ -307,7 +307,7 @@ impl Databases {
     }
 
     /// The change that adds the databases which patterns match now, and removes the dropped ones.
-    pub fn prepare_matches(&self, configured: &[Database]) -> Result<Reconfiguration, String> {
+    pub(crate) fn prepare_matches(&self, configured: &[Database]) -> Result<Reconfiguration, String> {
         let wanted = expand(configured, &self.shared.listeners.discovery.listings.borrow())?;
         let known = self.databases.keys().chain(self.waiting.keys());
         let gone = known.filter(|name| wanted.iter().all(|one| one.name != **name)).cloned().collect();
@@ -328,7 +328,7 @@ impl Databases {
 
     /// Starts serving waiting databases that have come up, after the same checks as a reload. They are added together, because each
     /// change reopens the stream to the coordinator.
-    pub async fn admit(&mut self, arrivals: Vec<Arrival>, coordinators: &mut Coordinators) {
+    pub(crate) async fn admit(&mut self, arrivals: Vec<Arrival>, coordinators: &mut Coordinators) {
         let prepared = join_all(
             arrivals.iter().map(|one| self.prepare_arrival(&one.database, &one.backend, coordinators)),
         )
@@ -396,7 +396,7 @@ impl Databases {
     }
 
     /// Applies a prepared change. Removed and changed databases drain their sessions first.
-    pub fn change(&mut self, mut change: Reconfiguration, coordinators: &mut Coordinators) {
+    pub(crate) fn change(&mut self, mut change: Reconfiguration, coordinators: &mut Coordinators) {
         for one in change.gone.iter().filter_map(|name| self.databases.remove(name)) {
             one.closing.cancel();
             let drain = self.shared.drain;
@@ -428,7 +428,7 @@ impl Databases {
     }
 
     /// Shows the current databases and coordinator connections to the HTTP endpoints.
-    pub fn publish(&self, coordinators: &Coordinators) {
+    pub(crate) fn publish(&self, coordinators: &Coordinators) {
         self.shared.status_view.send_replace(Status {
             coordinators: coordinators.open.values().map(|connection| connection.client.clone()).collect(),
             backends: self
@@ -516,7 +516,7 @@ impl Databases {
     }
 
     /// ` name=address` for each database, in the order of the configuration file.
-    pub fn addresses(&self, order: &[Database]) -> Result<String, String> {
+    pub(crate) fn addresses(&self, order: &[Database]) -> Result<String, String> {
         let of = |database: &Database| {
             let served = self.databases.get(&database.name).map(|one| one.ready.address);
             let address = served.or_else(|| self.waiting.get(&database.name).map(|(one, _)| one.address));
@@ -526,7 +526,7 @@ impl Databases {
     }
 
     /// Waits until the undo records of committed transactions are deleted. Another cluster could not take over otherwise.
-    pub async fn flush_deletions(&self) {
+    pub(crate) async fn flush_deletions(&self) {
         let writable = self
             .databases
             .values()
@@ -535,7 +535,7 @@ impl Databases {
     }
 
     /// Closes the service connections.
-    pub async fn close(&self) {
+    pub(crate) async fn close(&self) {
         for one in self.databases.values() {
             one.ready.backend.close().await;
         }

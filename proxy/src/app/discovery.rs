@@ -16,10 +16,10 @@ const MIN_PAUSE: Duration = Duration::from_millis(200);
 const REOPEN_PAUSE: Duration = Duration::from_secs(2);
 
 /// For each section with a pattern, the names of all databases of its server.
-pub type Listings = BTreeMap<String, Vec<String>>;
+pub(crate) type Listings = BTreeMap<String, Vec<String>>;
 
 /// The configured sections, followed by one for each matched database.
-pub fn expand(configured: &[Database], listings: &Listings) -> Result<Vec<Database>, String> {
+pub(crate) fn expand(configured: &[Database], listings: &Listings) -> Result<Vec<Database>, String> {
     let mut all = configured.to_vec();
     for section in configured.iter().filter(|section| section.also_serve.is_some()) {
         let names = listings.get(&section.name).map_or(&[][..], Vec::as_slice);
@@ -38,7 +38,7 @@ pub fn expand(configured: &[Database], listings: &Listings) -> Result<Vec<Databa
 }
 
 /// Like [`expand`], for a command that serves nothing.
-pub async fn all_sections(config: &Config) -> Result<Vec<Database>, String> {
+pub(crate) async fn all_sections(config: &Config) -> Result<Vec<Database>, String> {
     let mut listings = Listings::new();
     for section in config.databases.iter().filter(|section| section.also_serve.is_some()) {
         let names = databases_of_server(&section.name, &section.account()?).await;
@@ -49,7 +49,7 @@ pub async fn all_sections(config: &Config) -> Result<Vec<Database>, String> {
 
 /// The listings of a running proxy.
 #[derive(Default)]
-pub struct Discovery {
+pub(crate) struct Discovery {
     pub listings: watch::Sender<Listings>,
     /// When the query for each section's listing began.
     listed_at: watch::Sender<BTreeMap<String, Instant>>,
@@ -58,7 +58,7 @@ pub struct Discovery {
 
 impl Discovery {
     /// Keeps one section's listing up to date, forever.
-    pub async fn run(self: Arc<Self>, backend: Arc<Backend>) {
+    pub(crate) async fn run(self: Arc<Self>, backend: Arc<Backend>) {
         let section = backend.name();
         let mut previous = BTreeMap::new();
         loop {
@@ -90,7 +90,7 @@ impl Discovery {
     }
 
     /// Whether the server of a section has this database now. It waits for a new listing.
-    pub async fn exists(&self, section: &str, database: &str) -> bool {
+    pub(crate) async fn exists(&self, section: &str, database: &str) -> bool {
         let now = Instant::now();
         self.requested.notify_waiters();
         // The sender is a field of `self`, so it cannot be gone.

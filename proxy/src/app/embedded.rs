@@ -5,11 +5,11 @@ use atone_proxy_io::config::Config;
 use atone_tc_server::Running;
 
 /// The embedded coordinator, if there is one.
-pub struct Embedded(Option<Running>);
+pub(crate) struct Embedded(Option<Running>);
 
 impl Embedded {
     /// Starts it if it is configured. Also returns the coordinator addresses to use.
-    pub async fn start(config: &Config) -> Result<(Self, Vec<String>), String> {
+    pub(crate) async fn start(config: &Config) -> Result<(Self, Vec<String>), String> {
         let Some(own) = settings(config) else { return Ok((Self(None), config.coordinators.clone())) };
         let running = atone_tc_server::start(own?).await.map_err(|e| format!("embedded coordinator: {e}"))?;
         tracing::info!(http = %running.http, "embedded coordinator started, with its API and console at this address");
@@ -18,17 +18,17 @@ impl Embedded {
     }
 
     /// The way to call it without a socket.
-    pub fn in_process(&self) -> Option<client::Embedded> {
+    pub(crate) fn in_process(&self) -> Option<client::Embedded> {
         self.0.as_ref().map(Running::embedded)
     }
 
     /// Checks the targets of a reloaded configuration. The returned function applies them.
-    pub fn prepare_targets(&self, config: &Config) -> Result<Option<impl FnOnce() + use<>>, String> {
+    pub(crate) fn prepare_targets(&self, config: &Config) -> Result<Option<impl FnOnce() + use<>>, String> {
         self.0.as_ref().zip(settings(config)).map(|(running, own)| running.prepare_targets(&own?)).transpose()
     }
 
     /// Waits until it fails, and returns the reason.
-    pub async fn failure(&self) -> String {
+    pub(crate) async fn failure(&self) -> String {
         match &self.0 {
             Some(running) => {
                 format!("the embedded coordinator stopped: {}", running.failed().await)
@@ -37,7 +37,7 @@ impl Embedded {
         }
     }
 
-    pub async fn stop(self) {
+    pub(crate) async fn stop(self) {
         if let Some(running) = self.0 {
             running.stop().await;
         }
@@ -45,29 +45,29 @@ impl Embedded {
 }
 
 /// The results of its `doctor` checks, or `None` if there is no embedded coordinator.
-pub fn diagnose(config: &Config) -> Option<Vec<Result<String, String>>> {
+pub(crate) fn diagnose(config: &Config) -> Option<Vec<Result<String, String>>> {
     settings(config).map(|own| {
         own.map_or_else(|why| vec![Err(why)], |own| atone_tc_server::doctor::diagnose_config(&own))
     })
 }
 
 /// A note for `doctor` if its HTTP API admits everybody.
-pub fn missing_tokens(config: &Config) -> Option<String> {
+pub(crate) fn missing_tokens(config: &Config) -> Option<String> {
     // `diagnose` reports invalid settings.
     atone_tc_server::doctor::missing_tokens(&settings(config)?.ok()?)
 }
 
-pub use atone_tc_server::OperatorToken;
+pub(crate) use atone_tc_server::OperatorToken;
 
 /// Tries to reach its targets.
-pub async fn probe_targets(config: &Config) -> Vec<Result<String, String>> {
+pub(crate) async fn probe_targets(config: &Config) -> Vec<Result<String, String>> {
     atone_tc_server::doctor::probe_targets(&translate(config).unwrap_or_default()).await
 }
 
 /// The command line of `atone`, some of whose commands run in this program.
-pub use atone_tc_server::cli::recovery as command_line;
+pub(crate) use atone_tc_server::cli::recovery as command_line;
 /// The result of the `doctor` check for blocked rollbacks.
-pub use atone_tc_server::doctor::blocked_rollbacks;
+pub(crate) use atone_tc_server::doctor::blocked_rollbacks;
 
 fn settings(config: &Config) -> Option<Result<atone_tc_server::Config, String>> {
     config.coordinators.is_empty().then(|| translate(config))

@@ -12,7 +12,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// The running gateways.
 #[derive(Default)]
-pub struct Gateways {
+pub(crate) struct Gateways {
     /// The listening address and the metrics of each.
     pub all: Vec<(SocketAddr, Arc<GatewayMetrics>)>,
     closing: CancellationToken,
@@ -20,7 +20,7 @@ pub struct Gateways {
 }
 
 impl Gateways {
-    pub async fn start(config: &Config, coordinators: &mut Coordinators) -> Result<Self, String> {
+    pub(crate) async fn start(config: &Config, coordinators: &mut Coordinators) -> Result<Self, String> {
         let mut running = Self::default();
         for section in &config.gateways {
             let listener = Arc::new(bind(section.listen, "gateway: listen").await?);
@@ -43,12 +43,12 @@ impl Gateways {
     }
 
     /// ` gateway=address` for each.
-    pub fn addresses(&self) -> String {
+    pub(crate) fn addresses(&self) -> String {
         self.all.iter().map(|(address, _)| format!(" gateway={address}")).collect()
     }
 
     /// Stops accepting, and waits for the current requests.
-    pub async fn drain(&self, limit: Duration) {
+    pub(crate) async fn drain(&self, limit: Duration) {
         self.closing.cancel();
         self.work.close();
         if tokio::time::timeout(limit, self.work.wait()).await.is_err() {

@@ -35,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 
 /// What the proxy currently serves.
 #[derive(Clone, Default)]
-pub struct Status {
+pub(crate) struct Status {
     /// One client per tenant.
     pub coordinators: Vec<Client>,
     /// The databases and their listening addresses.
@@ -45,7 +45,7 @@ pub struct Status {
 }
 
 #[derive(Clone)]
-pub struct HttpState {
+pub(crate) struct HttpState {
     pub status_view: watch::Receiver<Status>,
     pub metrics: Arc<SessionCounter>,
     /// They are set as the last step of the start.
@@ -84,7 +84,7 @@ impl Status {
 const NO_DATABASE: &str = "no database is reachable";
 
 /// Serves the health pages and the metrics.
-pub async fn serve(listener: std::net::TcpListener, page: HttpState) {
+pub(crate) async fn serve(listener: std::net::TcpListener, page: HttpState) {
     let run = async || match listener.try_clone().and_then(TcpListener::from_std) {
         Ok(listener) => route(listener, page.clone()).await,
         Err(error) => tracing::error!(%error, "cannot start the HTTP server"),

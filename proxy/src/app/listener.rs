@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 const NEW_DATABASE_WAIT: Duration = Duration::from_secs(10);
 
 /// What the listeners of all databases share.
-pub struct Listeners {
+pub(crate) struct Listeners {
     tls: Option<Arc<ClientTls>>,
     password_key: Arc<PasswordKey>,
     /// Counts the sessions of the whole proxy.
@@ -63,7 +63,7 @@ fn with_patterns(databases: &[Database]) -> Vec<(Database, Account)> {
 }
 
 impl Listeners {
-    pub fn new(config: &Config, all_sessions: Arc<SessionCounter>) -> Result<Self, String> {
+    pub(crate) fn new(config: &Config, all_sessions: Arc<SessionCounter>) -> Result<Self, String> {
         let tls = ClientTls::new(config)?.map(Arc::new);
         let expected =
             config.databases.iter().filter_map(|one| Some((one.name.clone(), one.account().ok()?)));
@@ -84,7 +84,7 @@ impl Listeners {
     }
 
     /// The `doctor` check of the certificate for clients.
-    pub fn diagnose_certificate(config: &Config) -> Finding {
+    pub(crate) fn diagnose_certificate(config: &Config) -> Finding {
         match (config.tls.enabled, &config.tls.certificate, &config.tls.key) {
             (Some(false), ..) => Finding::Note("[tls]: clients are not offered TLS".into()),
             (_, Some(certificate), Some(key)) => ClientTls::load(certificate, key)
@@ -94,12 +94,12 @@ impl Listeners {
     }
 
     /// Reads the certificate for clients again.
-    pub fn renew_certificate(&self) -> Result<(), String> {
+    pub(crate) fn renew_certificate(&self) -> Result<(), String> {
         self.tls.as_deref().map_or(Ok(()), ClientTls::renew)
     }
 
     /// Stops expecting the databases that a reload has removed.
-    pub fn reloaded(&self, databases: &[Database]) {
+    pub(crate) fn reloaded(&self, databases: &[Database]) {
         self.directory().patterns = with_patterns(databases);
         self.directory().expected.retain(|(name, _)| databases.iter().any(|database| database.name == *name));
     }
@@ -110,7 +110,7 @@ impl Listeners {
 
     /// The listener of a database. After `stop`, its sessions end as soon as they are between local
     /// transactions.
-    pub fn add(
+    pub(crate) fn add(
         self: &Arc<Self>,
         config: &Database,
         resource: Arc<Resource>,
@@ -203,7 +203,7 @@ enum Frontend {
 }
 
 /// Accepts the clients of one database.
-pub struct Listener {
+pub(crate) struct Listener {
     frontend: Frontend,
     shared: Arc<Listeners>,
     /// Counts the sessions of this database.
@@ -220,7 +220,7 @@ impl Listener {
     }
 
     /// A listener for the same resource, with new certificates and limits.
-    pub fn renewed(&self, config: &Database) -> Arc<Self> {
+    pub(crate) fn renewed(&self, config: &Database) -> Arc<Self> {
         let resource = match &self.frontend {
             Frontend::MySql(frontend) => &frontend.resource,
             Frontend::Postgres(frontend) => &frontend.resource,
@@ -229,7 +229,7 @@ impl Listener {
     }
 
     /// Accepts clients until it is stopped.
-    pub async fn serve(self: Arc<Self>, socket: Arc<TcpListener>) {
+    pub(crate) async fn serve(self: Arc<Self>, socket: Arc<TcpListener>) {
         loop {
             let accepted = tokio::select! {
                 () = self.stop.cancelled() => return,

@@ -1,17 +1,17 @@
 //! The proxy process: start-up, configuration reload and graceful shutdown.
 
-pub mod check;
+pub(crate) mod check;
 mod coordinators;
 mod databases;
 mod discovery;
-pub mod doctor;
+pub(crate) mod doctor;
 mod embedded;
 mod gateways;
 mod http;
-pub mod init;
+pub(crate) mod init;
 mod listener;
 mod monitor;
-pub mod recovery;
+pub(crate) mod recovery;
 mod signals;
 mod waiting;
 
@@ -220,14 +220,14 @@ async fn reload(
 }
 
 /// Binds a socket. The error names the configuration key.
-pub async fn bind(address: SocketAddr, key: &str) -> Result<TcpListener, String> {
+pub(crate) async fn bind(address: SocketAddr, key: &str) -> Result<TcpListener, String> {
     atone_protocol::socket::listen(address)
         .await
         .map_err(|e| format!("{key} {address}: {e}; choose another address"))
 }
 
 /// The bound address, with port 0 resolved.
-pub fn address(listener: &TcpListener) -> Result<SocketAddr, String> {
+pub(crate) fn address(listener: &TcpListener) -> Result<SocketAddr, String> {
     listener.local_addr().map_err(|e| e.to_string())
 }
 

@@ -26,7 +26,7 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 const CATALOG_BACKOFF_FACTOR: u32 = 20;
 
 /// Keeps the cache of views and routines with side effects up to date.
-pub async fn watch_catalog(backend: Arc<Backend>) {
+pub(crate) async fn watch_catalog(backend: Arc<Backend>) {
     let mut took = Duration::ZERO;
     loop {
         backend.await_wake().await;
@@ -39,7 +39,7 @@ pub async fn watch_catalog(backend: Arc<Backend>) {
 }
 
 /// Looks for a restore of the database, forever.
-pub async fn watch_progress(backend: Arc<Backend>, coordinator: Client) {
+pub(crate) async fn watch_progress(backend: Arc<Backend>, coordinator: Client) {
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
         backend.await_wake().await;
@@ -52,7 +52,7 @@ pub async fn watch_progress(backend: Arc<Backend>, coordinator: Client) {
 }
 
 /// Finds out whether this proxy alone has lost the leader, forever.
-pub async fn watch_peers(backend: Arc<Backend>, coordinator: Client) {
+pub(crate) async fn watch_peers(backend: Arc<Backend>, coordinator: Client) {
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
         backend.look_for_peers(&coordinator).await;
@@ -90,7 +90,12 @@ async fn stay_dormant(backend: &Backend, coordinator: &Client, round: u64, claim
 
 /// Probes the primary every second, after a broken connection and at the coordinator's request. A probe
 /// opens a connection, so most are skipped while the database is idle. `claims`: the proxy holds the embedded coordinator's lock there.
-pub async fn watch(backend: Arc<Backend>, coordinator: Client, sessions: Arc<DeadlockMonitor>, claims: bool) {
+pub(crate) async fn watch(
+    backend: Arc<Backend>,
+    coordinator: Client,
+    sessions: Arc<DeadlockMonitor>,
+    claims: bool,
+) {
     let mut last_activity = Instant::now();
     let (mut last, mut round, mut running) = (Instant::now(), 0, tokio::task::JoinSet::new());
     loop {

@@ -3,7 +3,7 @@
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// What a signal asks for.
-pub enum Request {
+pub(crate) enum Request {
     /// SIGTERM or SIGINT.
     Shutdown,
     /// SIGHUP.
@@ -11,7 +11,7 @@ pub enum Request {
 }
 
 /// The signal handlers.
-pub struct Signals {
+pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
@@ -19,14 +19,14 @@ pub struct Signals {
 
 impl Signals {
     /// Installs the handlers. From then on these signals no longer kill the process.
-    pub fn new() -> Result<Self, String> {
+    pub(crate) fn new() -> Result<Self, String> {
         let listen = |kind| signal(kind).map_err(|error| format!("signals: {error}"));
         let (terminate, interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
         Ok(Self { terminate, interrupt, hangup: listen(SignalKind::hangup())? })
     }
 
     /// Waits for the next signal.
-    pub async fn next(&mut self) -> Request {
+    pub(crate) async fn next(&mut self) -> Request {
         tokio::select! {
             _ = self.terminate.recv() => Request::Shutdown,
             _ = self.interrupt.recv() => Request::Shutdown,
@@ -35,7 +35,7 @@ impl Signals {
     }
 
     /// Waits for a shutdown signal.
-    pub async fn end(&mut self) {
+    pub(crate) async fn end(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}

@@ -36,13 +36,13 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 static OPENING: Semaphore = Semaphore::const_new(16);
 
 /// Connects to a database, and runs its start-up checks.
-pub async fn open(config: &Database, account: &Account) -> Result<Backend, BackendError> {
+pub(crate) async fn open(config: &Database, account: &Account) -> Result<Backend, BackendError> {
     let _turn = OPENING.acquire().await;
     let opened = tokio::time::timeout(OPEN_TIMEOUT, Box::pin(Backend::open(config, account.clone()))).await;
     opened.unwrap_or_else(|_| Err(BackendError::Timeout(config.name.clone())))
 }
 
-pub struct WaitingDatabase {
+pub(crate) struct WaitingDatabase {
     pub config: Database,
     pub account: Account,
     pub address: SocketAddr,
@@ -54,7 +54,7 @@ pub struct WaitingDatabase {
 }
 
 /// A waiting database that has been opened.
-pub struct Arrival {
+pub(crate) struct Arrival {
     pub database: Arc<WaitingDatabase>,
     pub backend: Arc<Backend>,
     /// Takes the reason if it cannot be served.
@@ -62,7 +62,7 @@ pub struct Arrival {
 }
 
 impl WaitingDatabase {
-    pub fn new(
+    pub(crate) fn new(
         (config, account): (Database, Account),
         address: SocketAddr,
         reason: String,
@@ -73,12 +73,16 @@ impl WaitingDatabase {
         Arc::new(Self { config, account, address, metrics, reason: Mutex::new(reason), stop })
     }
 
-    pub fn reason(&self) -> String {
+    pub(crate) fn reason(&self) -> String {
         self.reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Starts refusing clients and retrying the database. A matched database has no `listener` of its own.
-    pub fn start(self: &Arc<Self>, listener: Option<Arc<TcpListener>>, arrivals: mpsc::Sender<Arrival>) {
+    pub(crate) fn start(
+        self: &Arc<Self>,
+        listener: Option<Arc<TcpListener>>,
+        arrivals: mpsc::Sender<Arrival>,
+    ) {
         if let Some(listener) = listener {
             tracing::warn!(resource = self.config.name, "{}; it will be served when it is up", self.reason());
             let this = self.clone();

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// Moves the branch's images into its undo record, which leaves the branch without changes. Fails if a row exists although
 /// its last change deleted it, or the reverse. That indicates an uncaptured change.
-pub fn record(
+pub(crate) fn record(
     branch: &mut Branch<impl DialectBranch>,
     after: AfterImages,
     counters: &DeclaredCounters,

@@ -73,7 +73,7 @@ impl Constant {
 }
 
 /// Gives the value of a marker or literal in a statement.
-pub type Constants<'a> = &'a dyn Fn(&str) -> Constant;
+pub(crate) type Constants<'a> = &'a dyn Fn(&str) -> Constant;
 
 /// Some rows of a table: those that have one of the listed values in each of these columns.
 type RowSet = Vec<(String, Vec<Constant>)>;

@@ -19,7 +19,7 @@ pub(super) struct Destination {
 }
 
 impl Destination {
-    pub fn new(config: &TargetConfig, secret: Option<String>) -> Result<Self, String> {
+    pub(crate) fn new(config: &TargetConfig, secret: Option<String>) -> Result<Self, String> {
         let (scheme, rest) = config.url.split_once("://").unwrap_or_default();
         let (account, servers) = rest.rsplit_once('@').unwrap_or(("", rest));
         let servers: Vec<_> =

@@ -13,7 +13,7 @@ const TOKEN: &str = "ATONE_TOKEN";
 
 /// No argument takes the token itself, because every local user can read a process's arguments.
 #[derive(Debug, Args)]
-pub struct Trust {
+pub(crate) struct Trust {
     /// A file containing your token (`atone token create`) [default: the variable ATONE_TOKEN].
     #[arg(long, global = true, env = "ATONE_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,

@@ -26,7 +26,7 @@ pub(super) struct Principal {
 
 impl Principal {
     /// The name for the audit log: the token's name, followed by a differing `by` in parentheses.
-    pub fn who(&self, by: &str) -> String {
+    pub(crate) fn who(&self, by: &str) -> String {
         match &self.holder {
             None => by.to_owned(),
             Some(holder) if by.is_empty() || by == holder.name => holder.name.clone(),
@@ -35,12 +35,12 @@ impl Principal {
     }
 
     /// The token name and IP address, which identify the client across requests.
-    pub fn origin(&self) -> String {
+    pub(crate) fn origin(&self) -> String {
         format!("{}@{}", self.who(""), self.peer.ip())
     }
 
     /// Whether it may see more than the health status.
-    pub fn may_view(&self) -> bool {
+    pub(crate) fn may_view(&self) -> bool {
         self.role >= Some(Role::View)
     }
 }

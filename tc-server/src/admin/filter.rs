@@ -21,7 +21,7 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    pub fn new(parameters: &BTreeMap<String, String>, now: Millis) -> Result<Self, ApiError> {
+    pub(crate) fn new(parameters: &BTreeMap<String, String>, now: Millis) -> Result<Self, ApiError> {
         let ago = |name: &str, default| match parameters.get(name) {
             None => Ok(default),
             Some(text) => text
@@ -37,7 +37,7 @@ impl Filter {
         })
     }
 
-    pub fn matches(&self, xid: Xid, tx: &Transaction, record: &Record) -> bool {
+    pub(crate) fn matches(&self, xid: Xid, tx: &Transaction, record: &Record) -> bool {
         let has = |text: &str, part: &str| text.to_lowercase().contains(part);
         let found = |part: &String| {
             let of_xid = part.starts_with('0') && xid.to_string().to_lowercase().starts_with(part);

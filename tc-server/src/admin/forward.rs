@@ -43,7 +43,7 @@ impl Caller<'_> {
     }
 
     /// GETs a page from a node, given by its id and gRPC address.
-    pub async fn get<T: DeserializeOwned>(
+    pub(crate) async fn get<T: DeserializeOwned>(
         &self,
         admin: &AdminState,
         node: (u64, &str),

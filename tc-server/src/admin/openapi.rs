@@ -27,7 +27,7 @@ pub(super) struct Route {
 }
 
 impl Route {
-    pub fn get<T: 'static>(
+    pub(crate) fn get<T: 'static>(
         path: &'static str,
         id: &'static str,
         handler: impl Handler<T, SharedAdmin>,
@@ -35,7 +35,7 @@ impl Route {
         Self { method: Method::GET, path, id, handler: get(handler), query: &[], body: None, reply: None }
     }
 
-    pub fn post<T: 'static>(
+    pub(crate) fn post<T: 'static>(
         path: &'static str,
         id: &'static str,
         handler: impl Handler<T, SharedAdmin>,
@@ -43,15 +43,15 @@ impl Route {
         Self { method: Method::POST, path, id, handler: post(handler), query: &[], body: None, reply: None }
     }
 
-    pub fn query(self, query: &'static [&'static str]) -> Self {
+    pub(crate) fn query(self, query: &'static [&'static str]) -> Self {
         Self { query, ..self }
     }
 
-    pub fn body<T: JsonSchema>(self) -> Self {
+    pub(crate) fn body<T: JsonSchema>(self) -> Self {
         Self { body: Some(SchemaGenerator::subschema_for::<T>), ..self }
     }
 
-    pub fn reply<T: JsonSchema>(self, codes: &'static [u16]) -> Self {
+    pub(crate) fn reply<T: JsonSchema>(self, codes: &'static [u16]) -> Self {
         Self { reply: Some((SchemaGenerator::subschema_for::<T>, codes)), ..self }
     }
 

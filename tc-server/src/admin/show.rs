@@ -16,12 +16,12 @@ pub(super) struct Now {
 }
 
 impl Now {
-    pub fn of(leader: &LeaderRef) -> Self {
+    pub(crate) fn of(leader: &LeaderRef) -> Self {
         Self { at: leader.now(), skew: leader.clock_skew() }
     }
 
     /// A time of the log, by the wall clock.
-    pub fn time(self, at: Millis) -> String {
+    pub(crate) fn time(self, at: Millis) -> String {
         atone_tc_server_management::audit::time(at.saturating_add_signed(-self.skew))
     }
 }

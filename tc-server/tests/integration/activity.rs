@@ -13,7 +13,7 @@ use std::time::Duration;
 const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 const WAIT: Duration = Duration::from_secs(3);
 
-pub fn origin(account: &str) -> Origin {
+pub(crate) fn origin(account: &str) -> Origin {
     Origin {
         account: account.into(),
         client: "10.0.0.7:4711".into(),
@@ -25,7 +25,7 @@ pub fn origin(account: &str) -> Origin {
 }
 
 /// Registers a branch on one key, as a proxy does around its local commit.
-pub async fn write(client: &Client, xid: Xid, key: u64, origin: Origin) -> BranchId {
+pub(crate) async fn write(client: &Client, xid: Xid, key: u64, origin: Origin) -> BranchId {
     let id = branch();
     client.register(register(xid, id, &[key], WAIT)).await.unwrap();
     client.report_details(Details { xid, branch: Some(id), origin, elapsed: Duration::from_millis(5) });
@@ -36,7 +36,7 @@ pub async fn write(client: &Client, xid: Xid, key: u64, origin: Origin) -> Branc
 }
 
 /// A proxy whose undo is always blocked.
-pub fn blocking(proxy: Proxy) -> Client {
+pub(crate) fn blocking(proxy: Proxy) -> Client {
     let outcome = |task: &atone_protocol::Task| match task.kind {
         TaskKind::RollBack => {
             TaskOutcome::Blocked("shop.secret row 7 was changed; shop.item row 1 was changed".into())

@@ -90,7 +90,7 @@ impl Nodes {
 }
 
 /// A node reveals its term when it rejects a leader of an earlier one.
-pub async fn term_of(data_dir: &Path, grpc: &str) -> u64 {
+pub(crate) async fn term_of(data_dir: &Path, grpc: &str) -> u64 {
     let me = Directory::read_identity(data_dir).unwrap().unwrap();
     let (vote, entries) = (Vote::new_committed(0, 0), Vec::new());
     let ask = PeerRequest::Append(AppendRequest { vote, entries, prev_log_id: None, leader_commit: None });

@@ -5,7 +5,7 @@ use atone_protocol::{BranchId, TxStatus, Xid};
 use atone_tc_server::state::{Callback, Command, Entry, NewSaga};
 
 /// The entries up to the success of the first `acted` of three steps.
-pub fn saga(format: u8, acted: u64) -> (Xid, Vec<Entry>) {
+pub(crate) fn saga(format: u8, acted: u64) -> (Xid, Vec<Entry>) {
     let step = |backward: &str| Callback {
         target: "t".into(),
         forward: "/do".into(),

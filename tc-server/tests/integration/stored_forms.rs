@@ -11,7 +11,7 @@ use openraft::EntryPayload;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-pub const T0: u64 = 1_800_000_000_000;
+pub(crate) const T0: u64 = 1_800_000_000_000;
 
 /// The entries of version 1.
 fn command() -> Command {
@@ -118,7 +118,7 @@ fn of_a_tenant() -> Command {
 }
 
 /// The entries that version 5 adds.
-pub fn signed() -> Command {
+pub(crate) fn signed() -> Command {
     let [active, committed, rolled_back] = [12, 13, 14].map(|number| Xid::new(T0, number));
     let mut entries = vec![Entry::Upgrade { format: 5 }];
     entries.extend([active, committed, rolled_back].map(|xid| Entry::Begin {
@@ -179,7 +179,7 @@ fn unhex(text: &str) -> Vec<u8> {
 }
 
 /// Reads a sample. With `ATONE_GOLDEN=write`, first creates it if it is missing.
-pub fn golden(name: &str, now: &[u8]) -> Vec<u8> {
+pub(crate) fn golden(name: &str, now: &[u8]) -> Vec<u8> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("ATONE_GOLDEN").is_some() && !path.exists() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -298,7 +298,7 @@ fn log_versions_5_to_9_are_read_for_ever() {
 }
 
 /// The state that these commands make.
-pub fn image(commands: &[Command]) -> Image {
+pub(crate) fn image(commands: &[Command]) -> Image {
     let mut state = State::default();
     for entry in commands.iter().flat_map(|command| command.entries.clone()) {
         state.apply(T0, entry);
@@ -308,7 +308,7 @@ pub fn image(commands: &[Command]) -> Image {
     image
 }
 
-pub fn is_read(sample: &[u8], image: &Image) {
+pub(crate) fn is_read(sample: &[u8], image: &Image) {
     let read = Image::decode(sample).unwrap();
     assert_eq!(read.meta.last_log_id, Some(id(9)));
     assert_eq!(read.state.hash(), image.state.hash(), "the format has changed without a new version");

@@ -12,14 +12,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// A leader whose clock has jumped this far may refuse or forget an xid.
 const CLOCK_JUMP_MS: u64 = 60_000;
 
-pub struct Begins {
+pub(crate) struct Begins {
     env: Arc<Env>,
     /// The run of the leader that must know each xid. `None` stands for all leaders.
     known: Mutex<BTreeMap<Xid, Option<String>>>,
 }
 
 impl Begins {
-    pub fn new(env: &Arc<Env>) -> Self {
+    pub(crate) fn new(env: &Arc<Env>) -> Self {
         Self { env: Arc::clone(env), known: Mutex::default() }
     }
 
@@ -28,12 +28,12 @@ impl Begins {
     }
 
     /// An application gets an xid before its begin is logged.
-    pub fn accepted(&self, xid: Xid, leader: &LeaderRef) {
+    pub(crate) fn accepted(&self, xid: Xid, leader: &LeaderRef) {
         self.known().insert(xid, Some(leader.reached().run));
     }
 
     /// Checks an answer that a proxy has received.
-    pub fn observe(&self, request: &Request, answer: &Answer, leader: &LeaderRef) {
+    pub(crate) fn observe(&self, request: &Request, answer: &Answer, leader: &LeaderRef) {
         if leader.now() > self.env.time() + MAX_START_SKEW_MS.unsigned_abs() + CLOCK_JUMP_MS {
             self.env.violate(|| "the cluster's clock has followed a step of a wall clock".to_owned());
         }

@@ -4,7 +4,7 @@ use crate::database::Writer;
 
 /// The rule that is broken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bug {
+pub(crate) enum Bug {
     /// A branch without an undo record is reported as undone, and no guard keeps it from committing later.
     NoGuard,
     /// A COMMIT whose reply was lost is reported as failed.
@@ -97,7 +97,7 @@ pub enum Bug {
 
 /// What a run does besides AT branches. Each part slows the others down, so most seeds leave some out.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Mix {
+pub(crate) struct Mix {
     pub xa: bool,
     /// TCC branches, sagas and messages.
     pub targets: bool,
@@ -110,7 +110,7 @@ pub struct Mix {
 
 impl Mix {
     /// Every fourth row has a counter, and two of three writers only add to it.
-    pub fn is_counter_update(self, writer: Writer, row: usize) -> bool {
+    pub(crate) fn is_counter_update(self, writer: Writer, row: usize) -> bool {
         let number = match writer {
             Writer::Branch(_, branch) => branch.as_u64(),
             Writer::Local(number) => number,
@@ -119,7 +119,7 @@ impl Mix {
     }
 
     /// Any sixteen seeds in a row have all mixes. A run with a planted bug has the part that the bug is in.
-    pub fn of(seed: u64, bug: Option<Bug>) -> Self {
+    pub(crate) fn of(seed: u64, bug: Option<Bug>) -> Self {
         use Bug::*;
         let Some(bug) = bug else {
             return Self {
@@ -162,7 +162,7 @@ impl Mix {
 }
 
 /// All bugs, with their command-line names.
-pub const BUGS: &[(&str, Bug)] = &[
+pub(crate) const BUGS: &[(&str, Bug)] = &[
     ("no_guard", Bug::NoGuard),
     ("doubt_is_failure", Bug::DoubtIsFailure),
     ("commit_before_register", Bug::CommitBeforeRegister),

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 const REST: Duration = Duration::from_millis(20);
 
 /// The lock key of a row.
-pub fn key(row: usize) -> LockKey {
+pub(crate) fn key(row: usize) -> LockKey {
     LockKey::new(&table(row), "PRIMARY", &[row as u8], &row.to_string())
 }
 
@@ -58,7 +58,7 @@ struct Memory {
 }
 
 /// The invariant checker.
-pub struct Checker {
+pub(crate) struct Checker {
     pub begins: Begins,
     pub awaited: Awaited,
     env: Arc<Env>,
@@ -72,7 +72,7 @@ fn decision(tx: &Transaction) -> Option<bool> {
 }
 
 impl Checker {
-    pub fn new(env: &Arc<Env>, coordinators: &Arc<Coordinators>) -> Arc<Self> {
+    pub(crate) fn new(env: &Arc<Env>, coordinators: &Arc<Coordinators>) -> Arc<Self> {
         let (env, coordinators) = (Arc::clone(env), Arc::clone(coordinators));
         Arc::new(Self {
             begins: Begins::new(&env),
@@ -85,7 +85,7 @@ impl Checker {
     }
 
     /// Sets the databases to check.
-    pub fn watch(&self, databases: &[Arc<Database>]) {
+    pub(crate) fn watch(&self, databases: &[Arc<Database>]) {
         let _ = self.databases.set(databases.iter().map(Arc::downgrade).collect());
     }
 
@@ -98,7 +98,7 @@ impl Checker {
     }
 
     /// The decision, if any node has applied one.
-    pub fn decided(&self, xid: Xid) -> Option<bool> {
+    pub(crate) fn decided(&self, xid: Xid) -> Option<bool> {
         if let Some(known) = self.memory().decided.get(&xid) {
             return Some(*known);
         }
@@ -107,27 +107,27 @@ impl Checker {
     }
 
     /// A client requests the commit. From now on, a failover must not lose the transaction's branches.
-    pub fn requests_commit(&self, xid: Xid) {
+    pub(crate) fn requests_commit(&self, xid: Xid) {
         self.memory().commit_requested.insert(xid);
     }
 
     /// A proxy reports the outcome of a branch.
-    pub fn reports(&self, branch: Branch) {
+    pub(crate) fn reports(&self, branch: Branch) {
         self.memory().reported.insert(branch);
     }
 
     /// A client is told that its branch is committed, or relies on its writes while it is open.
-    pub fn branch_committed(&self, branch: Branch, rows: Vec<(usize, usize)>) {
+    pub(crate) fn branch_committed(&self, branch: Branch, rows: Vec<(usize, usize)>) {
         self.memory().acknowledged.insert(branch, rows);
     }
 
     /// A branch whose writes were acknowledged has rolled back before any commit. Its transaction may commit without it.
-    pub fn withdrawn(&self, branch: Branch) {
+    pub(crate) fn withdrawn(&self, branch: Branch) {
         self.memory().acknowledged.remove(&branch);
     }
 
     /// A client is told that its branch has failed.
-    pub fn failed(&self, branch: Branch) {
+    pub(crate) fn failed(&self, branch: Branch) {
         self.memory().failed.insert(branch);
         let by = Writer::Branch(branch.0, branch.1);
         if self
@@ -139,7 +139,7 @@ impl Checker {
     }
 
     /// A client has the outcome of a write. Unless it `has_failed`, it may have repeated an earlier one.
-    pub fn write_ended(&self, xid: Xid, database: usize, has_failed: bool) {
+    pub(crate) fn write_ended(&self, xid: Xid, database: usize, has_failed: bool) {
         match has_failed && xid.is_strict() {
             true => self.memory().unrepeated.insert((xid, database)),
             false => self.memory().unrepeated.remove(&(xid, database)),
@@ -147,7 +147,7 @@ impl Checker {
     }
 
     /// Checks a committed undo row. A branch's record must match the changes in `rows`.
-    pub fn recorded(&self, branch: Branch, undo: &Undo, rows: &[Image]) {
+    pub(crate) fn recorded(&self, branch: Branch, undo: &Undo, rows: &[Image]) {
         let by = Writer::Branch(branch.0, branch.1);
         let mut memory = self.memory();
         match undo {
@@ -168,19 +168,25 @@ impl Checker {
     }
 
     /// An XA branch is prepared. It must commit after its transaction, and not before.
-    pub fn prepared(&self, branch: Branch) {
+    pub(crate) fn prepared(&self, branch: Branch) {
         self.memory().prepared.insert(branch);
     }
 
     /// Whether no decision or report depends on the branch yet.
-    pub fn may_be_lost(&self, branch: Branch) -> bool {
+    pub(crate) fn may_be_lost(&self, branch: Branch) -> bool {
         let memory = self.memory();
         !memory.commit_requested.contains(&branch.0) && !memory.reported.contains(&branch)
     }
 
     /// Checks a committed write. It must not follow its transaction's commit, or overwrite undecided data unless both
     /// are counter updates.
-    pub fn written(&self, database: &str, row: usize, (before, after): (&Value, &Value), of: Option<Branch>) {
+    pub(crate) fn written(
+        &self,
+        database: &str,
+        row: usize,
+        (before, after): (&Value, &Value),
+        of: Option<Branch>,
+    ) {
         let is_counter_update = |writer: Writer| self.env.mix.is_counter_update(writer, row);
         let shares = of
             .map(|(xid, branch)| Writer::Branch(xid, branch))
@@ -212,7 +218,7 @@ impl Checker {
     }
 
     /// Checks an outcome that a client received.
-    pub fn answered(&self, xid: Xid, committed: bool) {
+    pub(crate) fn answered(&self, xid: Xid, committed: bool) {
         let decided = self.decided(xid);
         if decided != Some(committed) {
             self.env.violate(|| {
@@ -222,13 +228,13 @@ impl Checker {
     }
 
     /// A transaction has loaded this row. The promise about loads leaves out counter updates.
-    pub fn loaded(&self, xid: Xid, row: usize, mut value: Value) {
+    pub(crate) fn loaded(&self, xid: Xid, row: usize, mut value: Value) {
         value.retain(|by| !self.env.mix.is_counter_update(*by, row));
         self.memory().loads.insert(xid, value);
     }
 
     /// Checks that a read returned only committed data.
-    pub fn read(&self, what: &str, value: &Value) {
+    pub(crate) fn read(&self, what: &str, value: &Value) {
         for by in value {
             if let Writer::Branch(xid, _) = by
                 && self.decided(*xid) != Some(true)
@@ -239,7 +245,7 @@ impl Checker {
     }
 
     /// Runs all checks if a coordinator has applied a new entry.
-    pub fn check_if_changed(&self) {
+    pub(crate) fn check_if_changed(&self) {
         let news = self.coordinators.all().any(|(number, there)| {
             let place = self.memory().places.get(&number).map(|(place, ..)| *place);
             there.cluster.node().is_some_and(|node| place != Some(node.applied()))
@@ -250,7 +256,7 @@ impl Checker {
     }
 
     /// Runs all checks.
-    pub fn check(&self) {
+    pub(crate) fn check(&self) {
         let running =
             self.coordinators.all().filter_map(|(number, there)| Some((number, there.cluster.node()?)));
         let nodes: Vec<_> = running.collect();
@@ -355,7 +361,7 @@ impl Checker {
     }
 
     /// Describes some unfinished work, or returns `None` if all is done.
-    pub fn unfinished(&self) -> Option<String> {
+    pub(crate) fn unfinished(&self) -> Option<String> {
         let Some((_, leader)) = self.coordinators.leaders().next() else {
             return Some("there is no leader".to_owned());
         };
@@ -381,7 +387,7 @@ impl Checker {
 
     /// The final check: each row holds exactly the committed writes. Returns the numbers of commits, rollbacks and
     /// prepared branches.
-    pub fn final_check(&self) -> (usize, usize, usize) {
+    pub(crate) fn final_check(&self) -> (usize, usize, usize) {
         self.check();
         let memory = self.memory();
         let mut found: BTreeMap<Writer, Vec<(usize, usize)>> = BTreeMap::new();

@@ -21,9 +21,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 /// The real client's retry budget.
-pub const BUDGET: Duration = Duration::from_secs(5);
+pub(crate) const BUDGET: Duration = Duration::from_secs(5);
 /// The retry budget for decisions.
-pub const DECISION: Duration = Duration::from_secs(15);
+pub(crate) const DECISION: Duration = Duration::from_secs(15);
 /// A partition is detected after this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
@@ -62,7 +62,7 @@ struct Listed {
 }
 
 /// One stream to one leader.
-pub struct Stream {
+pub(crate) struct Stream {
     node: usize,
     running: Arc<Running>,
     leader: LeaderRef,
@@ -78,7 +78,7 @@ pub struct Stream {
 }
 
 /// A proxy's client for the coordinators.
-pub struct CoordinatorClient {
+pub(crate) struct CoordinatorClient {
     env: Arc<Env>,
     coordinators: Arc<Coordinators>,
     checker: Arc<Checker>,
@@ -91,7 +91,7 @@ pub struct CoordinatorClient {
 }
 
 impl CoordinatorClient {
-    pub fn new(
+    pub(crate) fn new(
         (env, checker): (&Arc<Env>, &Arc<Checker>),
         coordinators: &Arc<Coordinators>,
         proxy: usize,
@@ -111,7 +111,7 @@ impl CoordinatorClient {
     }
 
     /// The leader that it has a stream to.
-    pub fn leader(&self) -> Option<LeaderRef> {
+    pub(crate) fn leader(&self) -> Option<LeaderRef> {
         self.stream.borrow().as_ref().map(|stream| Arc::clone(&stream.leader))
     }
 
@@ -120,7 +120,7 @@ impl CoordinatorClient {
     }
 
     /// Keeps a stream open to the leader, forever.
-    pub async fn keep(&self, resources: impl Fn() -> Vec<Resource>, tasks: mpsc::Sender<ToProxy>) {
+    pub(crate) async fn keep(&self, resources: impl Fn() -> Vec<Resource>, tasks: mpsc::Sender<ToProxy>) {
         let mut node = self.proxy;
         loop {
             let (there, running) = (Place::Node(node), self.coordinators.running(node));
@@ -224,7 +224,7 @@ impl CoordinatorClient {
     }
 
     /// Holds a lease on the view for most of the time, forever.
-    pub async fn keep_view_lease(&self) {
+    pub(crate) async fn keep_view_lease(&self) {
         loop {
             let request = self.view.lease_request();
             if let Some(Answer::Newest(newest)) = self.call(Request::Feed(FeedRequest::Lease), LEASE).await {
@@ -240,7 +240,7 @@ impl CoordinatorClient {
     }
 
     /// Looks at the view once it is current. `None` if no leader has confirmed it.
-    pub async fn look<T>(&self, resource: &str, look: impl FnOnce(&Database) -> T) -> Option<T> {
+    pub(crate) async fn look<T>(&self, resource: &str, look: impl FnOnce(&Database) -> T) -> Option<T> {
         if !self.view.is_leased() {
             let question = Request::Feed(FeedRequest::Position(resource.to_owned()));
             let Answer::Newest(newest) = self.call(question, BUDGET).await? else { return None };
@@ -265,7 +265,7 @@ impl CoordinatorClient {
     }
 
     /// An owner's only session on this proxy begins or ends.
-    pub fn report_owner(&self, owner: String, presence: Presence) {
+    pub(crate) fn report_owner(&self, owner: String, presence: Presence) {
         if presence == Presence::Announced {
             self.listed().owners.insert(owner.clone());
         } else {
@@ -275,12 +275,12 @@ impl CoordinatorClient {
     }
 
     /// Returns whether a commit will wait for the branch.
-    pub async fn open_branch(&self, branch: OpenBranch) -> bool {
+    pub(crate) async fn open_branch(&self, branch: OpenBranch) -> bool {
         self.listed().branches.insert(branch.key, branch.clone());
         self.call(Request::Open(branch), BUDGET).await.is_some()
     }
 
-    pub async fn close_branch(&self, key: OpenKey, end: BranchEnd) {
+    pub(crate) async fn close_branch(&self, key: OpenKey, end: BranchEnd) {
         let close = Request::Close { key, lost: end == BranchEnd::Lost };
         while end != BranchEnd::Completed && self.call(close.clone(), BUDGET).await.is_none() {}
         self.listed().branches.remove(&key);
@@ -288,7 +288,7 @@ impl CoordinatorClient {
     }
 
     /// Sends a request to the leader, with retries. Returns `None`, an unknown outcome, when the budget is spent.
-    pub async fn call(&self, request: Request, budget: Duration) -> Option<Answer> {
+    pub(crate) async fn call(&self, request: Request, budget: Duration) -> Option<Answer> {
         let deadline = Instant::now() + budget;
         if let Request::PipelinedBegin { xid, .. } = &request {
             self.listed().begins.insert(*xid);
@@ -374,7 +374,7 @@ impl CoordinatorClient {
     }
 
     /// Inspects the state of a random node, leader or not.
-    pub fn inspect_any_node(&self, look: impl FnOnce(&State) -> bool) -> bool {
+    pub(crate) fn inspect_any_node(&self, look: impl FnOnce(&State) -> bool) -> bool {
         let count = self.coordinators.count();
         let node =
             self.coordinators.running(self.env.random(0..count)).and_then(|there| there.cluster.node());
@@ -382,14 +382,14 @@ impl CoordinatorClient {
     }
 
     /// Closes the stream when the proxy dies.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         if let Some(stream) = self.stream.send_replace(None) {
             stream.open.cancel();
         }
     }
 
     /// Sends a message that has no reply.
-    pub fn send(&self, what: impl FnOnce(&LeaderRef, SessionId) + Send + 'static) {
+    pub(crate) fn send(&self, what: impl FnOnce(&LeaderRef, SessionId) + Send + 'static) {
         let Some(stream) = self.stream.borrow().clone() else { return };
         let there = self.carry(&stream, true);
         tokio::spawn(async move {
@@ -404,7 +404,7 @@ impl CoordinatorClient {
     }
 
     /// Like `send`, with no delay.
-    pub fn send_now(&self, what: impl FnOnce(&LeaderRef, SessionId)) {
+    pub(crate) fn send_now(&self, what: impl FnOnce(&LeaderRef, SessionId)) {
         if let Some(stream) = self.stream.borrow().as_ref().filter(|s| !s.running.alive.is_cancelled()) {
             what(&stream.leader, stream.id);
         }

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 const SNAPSHOT_AFTER: u64 = 48 << 10;
 
 /// All coordinators.
-pub struct Coordinators {
+pub(crate) struct Coordinators {
     env: Arc<Env>,
     /// In memory where possible, to avoid waiting for a real disk.
     directory: TempDir,
@@ -50,7 +50,7 @@ struct Machine {
 }
 
 /// A coordinator process.
-pub struct Running {
+pub(crate) struct Running {
     /// The production code.
     pub cluster: Arc<Cluster>,
     /// Cancelled when the process dies.
@@ -62,7 +62,7 @@ pub struct Running {
 
 impl Coordinators {
     /// Creates this many machines, all stopped.
-    pub fn new(env: &Arc<Env>, count: usize) -> Arc<Self> {
+    pub(crate) fn new(env: &Arc<Env>, count: usize) -> Arc<Self> {
         let memory = std::path::Path::new("/dev/shm");
         let made = tempfile::Builder::new().prefix("atone-simulation-").tempdir_in(memory);
         let directory = made.or_else(|_| tempfile::tempdir()).expect("a directory for data");
@@ -80,32 +80,32 @@ impl Coordinators {
     }
 
     /// Sets the checker that inspects each node before it dies.
-    pub fn set_checker(&self, checker: &Arc<Checker>) {
+    pub(crate) fn set_checker(&self, checker: &Arc<Checker>) {
         let _ = self.checker.set(Arc::downgrade(checker));
     }
 
     /// Sets the targets, before any node starts.
-    pub fn set_targets(&self, targets: &Arc<Targets>) {
+    pub(crate) fn set_targets(&self, targets: &Arc<Targets>) {
         let _ = self.targets.set(Arc::downgrade(targets));
     }
 
     /// The number of machines.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.nodes.len()
     }
 
     /// The process on a machine.
-    pub fn running(&self, node: usize) -> Option<Arc<Running>> {
+    pub(crate) fn running(&self, node: usize) -> Option<Arc<Running>> {
         self.nodes[node].running.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// All running processes.
-    pub fn all(&self) -> impl Iterator<Item = (usize, Arc<Running>)> + '_ {
+    pub(crate) fn all(&self) -> impl Iterator<Item = (usize, Arc<Running>)> + '_ {
         (0..self.nodes.len()).filter_map(|node| Some((node, self.running(node)?)))
     }
 
     /// The nodes that believe they are the leader.
-    pub fn leaders(&self) -> impl Iterator<Item = (usize, LeaderRef)> + '_ {
+    pub(crate) fn leaders(&self) -> impl Iterator<Item = (usize, LeaderRef)> + '_ {
         self.all().filter_map(|(node, running)| Some((node, running.cluster.leader()?)))
     }
 
@@ -115,7 +115,7 @@ impl Coordinators {
     }
 
     /// Sets a machine's clock.
-    pub fn set_clock(&self, node: usize, ahead_ms: i64) {
+    pub(crate) fn set_clock(&self, node: usize, ahead_ms: i64) {
         self.nodes[node].skew.store(ahead_ms, Ordering::Relaxed);
     }
 
@@ -147,7 +147,7 @@ impl Coordinators {
     }
 
     /// Starts a coordinator. The first node bootstraps the cluster, and the others wait to join.
-    pub fn start(self: &Arc<Self>, node: usize) {
+    pub(crate) fn start(self: &Arc<Self>, node: usize) {
         if self.running(node).is_some() || self.nodes[node].leaving.load(Ordering::Relaxed) {
             return;
         }
@@ -199,7 +199,7 @@ impl Coordinators {
     }
 
     /// Kills the process. Unsynced writes are lost, and its remaining tasks can no longer send anything.
-    pub fn kill(&self, node: usize) {
+    pub(crate) fn kill(&self, node: usize) {
         if let Some(checker) = self.checker.get().and_then(Weak::upgrade) {
             checker.check();
         }
@@ -221,7 +221,7 @@ impl Coordinators {
     }
 
     /// Fills a node's disk. The node must exit without acknowledging the failed write.
-    pub fn fill_disk(&self, node: usize) {
+    pub(crate) fn fill_disk(&self, node: usize) {
         if let Some(running) = self.running(node) {
             self.nodes[node].may_exit.store(true, Ordering::Relaxed);
             running.disk.fill();
@@ -229,7 +229,7 @@ impl Coordinators {
     }
 
     /// Removes a node from the cluster, wipes its machine, and adds it as a new node.
-    pub async fn replace(self: &Arc<Self>, node: usize) {
+    pub(crate) async fn replace(self: &Arc<Self>, node: usize) {
         let address = format!("node-{}", node + 1);
         let member = |leader: &LeaderRef| leader.node().members().into_iter().find(|m| m.address == address);
         let Some(member) = self.leaders().find_map(|(_, leader)| member(&leader)) else { return };
@@ -263,7 +263,7 @@ impl Coordinators {
     }
 
     /// Transfers leadership and restarts the node, as for maintenance.
-    pub async fn maintain(self: &Arc<Self>, node: usize) {
+    pub(crate) async fn maintain(self: &Arc<Self>, node: usize) {
         let Some(running) = self.running(node) else { return };
         while_alive(&running.alive, running.cluster.transfer_leadership()).await;
         self.kill(node);
@@ -271,7 +271,7 @@ impl Coordinators {
     }
 
     /// Starts all nodes and adds them to the first node's cluster.
-    pub async fn form(self: &Arc<Self>, members: usize) {
+    pub(crate) async fn form(self: &Arc<Self>, members: usize) {
         (0..members).for_each(|node| self.start(node));
         for node in 1..members {
             self.add(node).await;
@@ -279,7 +279,7 @@ impl Coordinators {
     }
 
     /// Adds a node to the cluster, retrying until it succeeds.
-    pub async fn add(&self, node: usize) {
+    pub(crate) async fn add(&self, node: usize) {
         let address = format!("node-{}", node + 1);
         loop {
             let leader = self.leaders().next();

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 /// Restores a dump of the first database again and again, and serves each for a while as this proxy.
-pub async fn run(scenario: Arc<Scenario>, proxy: usize) {
+pub(crate) async fn run(scenario: Arc<Scenario>, proxy: usize) {
     let (env, key) = (&scenario.env, (scenario.databases[0].name(), Lineage::new(1)));
     for number in 0.. {
         sleep(env.ms(100..1_000)).await;

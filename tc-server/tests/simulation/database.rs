@@ -8,8 +8,8 @@ mod connection;
 mod outbox;
 mod prepared;
 
-pub use connection::Connection;
-pub use outbox::{Due, Published};
+pub(crate) use connection::Connection;
+pub(crate) use outbox::{Due, Published};
 
 use crate::checker::Checker;
 use crate::environment::{Env, Place};
@@ -24,25 +24,25 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 /// The rows of each database's first table. There are few, to cause conflicts.
-pub const HOT_ROWS: usize = 8;
+pub(crate) const HOT_ROWS: usize = 8;
 /// Rows per database. Each of the others is a table of its own, so that tables are enlisted throughout a run.
-pub const ROWS: usize = HOT_ROWS + 12;
+pub(crate) const ROWS: usize = HOT_ROWS + 12;
 /// How long a statement waits for a row lock.
 const ROW_LOCK_WAIT: Duration = Duration::from_millis(1_500);
 /// How long a guard insert waits before it kills the blocking session.
 const ZOMBIE_AFTER: Duration = Duration::from_secs(2);
 
 /// The table of a row.
-pub fn table(row: usize) -> String {
+pub(crate) fn table(row: usize) -> String {
     if row < HOT_ROWS { "t".to_owned() } else { format!("t{row}") }
 }
 
 /// A branch of a transaction.
-pub type Branch = (Xid, BranchId);
+pub(crate) type Branch = (Xid, BranchId);
 
 /// The writer of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Writer {
+pub(crate) enum Writer {
     /// A branch.
     Branch(Xid, BranchId),
     /// A local transaction.
@@ -59,7 +59,7 @@ impl fmt::Display for Writer {
 }
 
 /// The end of an xid, for the trace.
-pub fn brief(xid: Xid) -> String {
+pub(crate) fn brief(xid: Xid) -> String {
     xid.to_string()[20..].to_owned()
 }
 
@@ -68,11 +68,11 @@ fn short(branch: &BranchId) -> String {
 }
 
 /// The value of a row.
-pub type Value = Vec<Writer>;
+pub(crate) type Value = Vec<Writer>;
 
 /// The before and after image of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Image {
+pub(crate) struct Image {
     pub row: usize,
     pub before: Value,
     pub after: Value,
@@ -80,7 +80,7 @@ pub struct Image {
 
 /// A row of the undo table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Undo {
+pub(crate) enum Undo {
     /// The branch is committed locally, with these images.
     Normal(Vec<Image>),
     /// The branch can never commit. Holds the next session id at the time of the insert.
@@ -91,7 +91,7 @@ pub enum Undo {
 
 /// Why a command failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refused {
+pub(crate) enum Refused {
     /// The connection is lost, and the outcome is unknown.
     Lost,
     /// A lock wait timed out, or the key already exists. Nothing was done.
@@ -151,7 +151,7 @@ impl State {
 }
 
 /// A database.
-pub struct Database {
+pub(crate) struct Database {
     pub number: usize,
     env: Arc<Env>,
     checker: Arc<Checker>,
@@ -163,11 +163,11 @@ pub struct Database {
 }
 
 impl Database {
-    pub fn enlisted(&self) -> MutexGuard<'_, std::collections::BTreeSet<String>> {
+    pub(crate) fn enlisted(&self) -> MutexGuard<'_, std::collections::BTreeSet<String>> {
         self.enlisted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn new(env: &Arc<Env>, checker: &Arc<Checker>, number: usize) -> Arc<Self> {
+    pub(crate) fn new(env: &Arc<Env>, checker: &Arc<Checker>, number: usize) -> Arc<Self> {
         let state = State {
             epoch: 1,
             up: true,
@@ -192,7 +192,7 @@ impl Database {
     }
 
     /// The resource's name.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         format!("db{}", self.number)
     }
 
@@ -201,19 +201,19 @@ impl Database {
     }
 
     /// The current primary, or `None` while the database is down.
-    pub fn epoch(&self) -> Option<u64> {
+    pub(crate) fn epoch(&self) -> Option<u64> {
         let state = self.state();
         state.up.then_some(state.epoch)
     }
 
     /// Inspects the committed data.
-    pub fn inspect<T>(&self, read: impl FnOnce(&[Value], &BTreeMap<Branch, Undo>) -> T) -> T {
+    pub(crate) fn inspect<T>(&self, read: impl FnOnce(&[Value], &BTreeMap<Branch, Undo>) -> T) -> T {
         let state = self.state();
         read(&state.rows, &state.undo)
     }
 
     /// The number of open local transactions.
-    pub fn open(&self) -> usize {
+    pub(crate) fn open(&self) -> usize {
         self.state().sessions.len()
     }
 
@@ -242,7 +242,7 @@ impl Database {
     }
 
     /// Connects, and begins a local transaction.
-    pub async fn begin(self: &Arc<Self>, proxy: usize) -> Result<Connection, Refused> {
+    pub(crate) async fn begin(self: &Arc<Self>, proxy: usize) -> Result<Connection, Refused> {
         let me = Arc::clone(self);
         // If the reply is lost, the dropped connection ends the session.
         let begun = self.request(proxy, None, async move {
@@ -348,7 +348,7 @@ impl Database {
     }
 
     /// Crashes, and loses all changes that are neither committed nor prepared.
-    pub fn die(&self) {
+    pub(crate) fn die(&self) {
         self.env.log(|| format!("{} dies", self.name()));
         let mut state = self.state();
         state.up = false;
@@ -359,7 +359,7 @@ impl Database {
     }
 
     /// Starts again. Proxies see it as a new primary.
-    pub fn start(&self) {
+    pub(crate) fn start(&self) {
         let mut state = self.state();
         if std::mem::replace(&mut state.up, true) {
             return;
@@ -372,7 +372,7 @@ impl Database {
 
     /// Promotes a standby that lacks the last commits. It loses only commits that no decision can depend on yet,
     /// because Atone cannot repair a loss after a decision.
-    pub fn fail_over(&self) {
+    pub(crate) fn fail_over(&self) {
         let most = self.env.random(1..4);
         let mut state = self.state();
         if state.up {
@@ -404,7 +404,7 @@ impl Database {
     }
 
     /// Removes the undone records of finished transactions, and their guards if no older session is open.
-    pub async fn sweep(
+    pub(crate) async fn sweep(
         self: &Arc<Self>,
         proxy: usize,
         finished: BTreeSet<Xid>,
@@ -430,7 +430,7 @@ impl Database {
     }
 
     /// Deletes the records of committed branches.
-    pub async fn forget(self: &Arc<Self>, proxy: usize, branch: Branch) -> Result<u64, Refused> {
+    pub(crate) async fn forget(self: &Arc<Self>, proxy: usize, branch: Branch) -> Result<u64, Refused> {
         let me = Arc::clone(self);
         let forget = async move {
             let mut state = me.state();

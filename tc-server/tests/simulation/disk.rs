@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 const BLOCK: usize = 1024;
 
 /// One machine's disk, until the machine crashes.
-pub struct SimulatedDisk {
+pub(crate) struct SimulatedDisk {
     env: Arc<Env>,
     alive: CancellationToken,
     full: Arc<AtomicBool>,
@@ -22,17 +22,17 @@ pub struct SimulatedDisk {
 }
 
 impl SimulatedDisk {
-    pub fn new(env: Arc<Env>, alive: CancellationToken) -> Self {
+    pub(crate) fn new(env: Arc<Env>, alive: CancellationToken) -> Self {
         Self { env, alive, full: Arc::default(), slow: Arc::default() }
     }
 
     /// The next write fails.
-    pub fn fill(&self) {
+    pub(crate) fn fill(&self) {
         self.full.store(true, Ordering::Relaxed);
     }
 
     /// While set, each write takes hundreds of milliseconds.
-    pub fn slow(&self, slow: bool) {
+    pub(crate) fn slow(&self, slow: bool) {
         self.slow.store(slow, Ordering::Relaxed);
     }
 }
@@ -67,7 +67,7 @@ impl Disk for SimulatedDisk {
 }
 
 /// Simulates a crash: the preallocated zeros after the log's end are lost, and a torn, unacknowledged write may follow.
-pub fn cut(env: &Env, directory: &Path) -> io::Result<()> {
+pub(crate) fn cut(env: &Env, directory: &Path) -> io::Result<()> {
     // A node that waits to join has no log.
     if !directory.join("log").exists() {
         return Ok(());
@@ -89,6 +89,6 @@ pub fn cut(env: &Env, directory: &Path) -> io::Result<()> {
 }
 
 /// The downtime of a machine.
-pub fn reboot(env: &Env) -> Duration {
+pub(crate) fn reboot(env: &Env) -> Duration {
     env.ms(50..3_000)
 }

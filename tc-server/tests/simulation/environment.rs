@@ -17,13 +17,13 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 /// The start time of a run, in milliseconds since 1970.
-pub const EPOCH: u64 = 1_800_000_000_000;
+pub(crate) const EPOCH: u64 = 1_800_000_000_000;
 /// The number of trace lines shown for a failing run.
 const LAST: usize = 60;
 
 /// A network endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub(crate) enum Place {
     /// A coordinator.
     Node(usize),
     /// A proxy.
@@ -33,7 +33,7 @@ pub enum Place {
 }
 
 /// The environment of one run.
-pub struct Env {
+pub(crate) struct Env {
     /// The planted bug.
     pub bug: Option<Bug>,
     pub mix: Mix,
@@ -59,7 +59,7 @@ fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Runs a future until `alive` is cancelled. Cancellation wins, even if the future is ready.
-pub async fn while_alive<T>(alive: &CancellationToken, what: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn while_alive<T>(alive: &CancellationToken, what: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
         () = alive.cancelled() => None,
@@ -69,7 +69,7 @@ pub async fn while_alive<T>(alive: &CancellationToken, what: impl Future<Output 
 
 impl Env {
     /// The environment for this seed.
-    pub fn new(seed: u64, bug: Option<Bug>, verbose: bool) -> Arc<Self> {
+    pub(crate) fn new(seed: u64, bug: Option<Bug>, verbose: bool) -> Arc<Self> {
         let hash = crc32fast::Hasher::new();
         let record = Record { verbose, last: VecDeque::new(), hash, lines: 0, violation: None };
         Arc::new(Self {
@@ -84,68 +84,68 @@ impl Env {
     }
 
     /// A random value in the range.
-    pub fn random<T: SampleUniform>(&self, range: impl SampleRange<T>) -> T {
+    pub(crate) fn random<T: SampleUniform>(&self, range: impl SampleRange<T>) -> T {
         held(&self.rng).random_range(range)
     }
 
     /// True with this probability in percent.
-    pub fn with_percent(&self, percent: u32) -> bool {
+    pub(crate) fn with_percent(&self, percent: u32) -> bool {
         self.random(0..100) < percent
     }
 
     /// A random duration in this range of milliseconds.
-    pub fn ms(&self, range: std::ops::Range<u64>) -> Duration {
+    pub(crate) fn ms(&self, range: std::ops::Range<u64>) -> Duration {
         Duration::from_millis(self.random(range))
     }
 
     /// The true time in Unix milliseconds.
-    pub fn time(&self) -> u64 {
+    pub(crate) fn time(&self) -> u64 {
         EPOCH + self.age().as_millis() as u64
     }
 
     /// A new xid or message id.
-    pub fn new_xid(&self) -> Xid {
+    pub(crate) fn new_xid(&self) -> Xid {
         Xid::new(self.time(), self.random(0..=u128::MAX)).with_strict_option(None)
     }
 
     /// Whether this bug is planted.
-    pub fn has(&self, bug: Bug) -> bool {
+    pub(crate) fn has(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
     }
 
     /// The time since the run began.
-    pub fn age(&self) -> Duration {
+    pub(crate) fn age(&self) -> Duration {
         self.begun.elapsed()
     }
 
     /// Stops random faults and heals all partitions.
-    pub fn stop_faults(&self) {
+    pub(crate) fn stop_faults(&self) {
         self.faults_stopped.store(true, Ordering::Relaxed);
         held(&self.cut).clear();
     }
 
     /// Whether faults have stopped.
-    pub fn faults_stopped(&self) -> bool {
+    pub(crate) fn faults_stopped(&self) -> bool {
         self.faults_stopped.load(Ordering::Relaxed)
     }
 
     /// Drops all messages in one direction.
-    pub fn cut(&self, from: Place, to: Place) {
+    pub(crate) fn cut(&self, from: Place, to: Place) {
         held(&self.cut).insert((from, to));
     }
 
     /// Delivers them again.
-    pub fn heal(&self, from: Place, to: Place) {
+    pub(crate) fn heal(&self, from: Place, to: Place) {
         held(&self.cut).remove(&(from, to));
     }
 
     /// Whether messages in this direction are dropped.
-    pub fn is_cut(&self, from: Place, to: Place) -> bool {
+    pub(crate) fn is_cut(&self, from: Place, to: Place) -> bool {
         held(&self.cut).contains(&(from, to))
     }
 
     /// Waits for a message to travel. Returns false if it is lost.
-    pub async fn travel(&self, from: Place, to: Place) -> bool {
+    pub(crate) async fn travel(&self, from: Place, to: Place) -> bool {
         if self.is_cut(from, to) {
             return false;
         }
@@ -154,13 +154,13 @@ impl Env {
     }
 
     /// A random message latency.
-    pub fn delay(&self) -> Duration {
+    pub(crate) fn delay(&self) -> Duration {
         let late = !self.faults_stopped() && self.with_percent(3);
         if late { self.ms(5..900) } else { self.ms(1..4) }
     }
 
     /// Adds a line to the trace.
-    pub fn log(&self, line: impl FnOnce() -> String) {
+    pub(crate) fn log(&self, line: impl FnOnce() -> String) {
         let line = format!("{:9.3} {}", self.age().as_secs_f64(), line());
         let mut record = held(&self.record);
         record.hash.update(line.as_bytes());
@@ -175,7 +175,7 @@ impl Env {
     }
 
     /// Records the first violation of an invariant.
-    pub fn violate(&self, what: impl FnOnce() -> String) {
+    pub(crate) fn violate(&self, what: impl FnOnce() -> String) {
         if held(&self.record).violation.is_none() {
             let what = what();
             self.log(|| format!("VIOLATION: {what}"));
@@ -184,12 +184,12 @@ impl Env {
     }
 
     /// The violation, if there is one.
-    pub fn violation(&self) -> Option<String> {
+    pub(crate) fn violation(&self) -> Option<String> {
         held(&self.record).violation.clone()
     }
 
     /// The last lines of the trace.
-    pub fn trace_tail(&self) -> String {
+    pub(crate) fn trace_tail(&self) -> String {
         held(&self.record).last.iter().fold(String::new(), |mut all, line| {
             let _ = writeln!(all, "  {line}");
             all
@@ -197,11 +197,11 @@ impl Env {
     }
 
     /// The number of trace lines and their hash. Both are the same in every run of a seed.
-    pub fn trace(&self) -> (u64, u32) {
+    pub(crate) fn trace(&self) -> (u64, u32) {
         let record = held(&self.record);
         (record.lines, record.hash.clone().finalize())
     }
 }
 
 /// How wrong a node's clock can be at its start. The models of proxies do not follow the cluster's time.
-pub const MAX_START_SKEW_MS: i64 = 20 * 60_000;
+pub(crate) const MAX_START_SKEW_MS: i64 = 20 * 60_000;

@@ -16,7 +16,7 @@ const MAX_STALL: Duration = Duration::from_secs(3);
 
 /// The faults of a run.
 #[derive(Clone, Copy)]
-pub enum Faults {
+pub(crate) enum Faults {
     /// All kinds.
     Any,
     /// Only leader crashes, each of which must be followed by a prompt election.
@@ -24,7 +24,7 @@ pub enum Faults {
 }
 
 /// Injects faults forever.
-pub async fn inject(scenario: &Arc<Scenario>, fault_mode: Faults) {
+pub(crate) async fn inject(scenario: &Arc<Scenario>, fault_mode: Faults) {
     match fault_mode {
         Faults::Any => all_faults(scenario).await,
         Faults::Successions => successions(scenario).await,
@@ -179,7 +179,7 @@ async fn fail_over(scenario: &Arc<Scenario>, number: usize) {
 }
 
 /// Resets the clocks and starts everything that is down.
-pub fn recover(scenario: &Arc<Scenario>) {
+pub(crate) fn recover(scenario: &Arc<Scenario>) {
     (0..NODES).for_each(|node| {
         scenario.coordinators.set_clock(node, 0);
         scenario.coordinators.start(node);

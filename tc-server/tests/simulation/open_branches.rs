@@ -8,18 +8,18 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// For each open branch: the run of the leader that confirmed it, and whether a commit has reached that leader since.
 #[derive(Default)]
-pub struct Awaited(Mutex<BTreeMap<Branch, (String, bool)>>);
+pub(crate) struct Awaited(Mutex<BTreeMap<Branch, (String, bool)>>);
 
 impl Awaited {
     fn all(&self) -> MutexGuard<'_, BTreeMap<Branch, (String, bool)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn opened(&self, branch: Branch, leader: &LeaderRef) {
+    pub(crate) fn opened(&self, branch: Branch, leader: &LeaderRef) {
         self.all().insert(branch, (leader.reached().run, false));
     }
 
-    pub fn commit_arrives(&self, xid: Xid, leader: &LeaderRef) {
+    pub(crate) fn commit_arrives(&self, xid: Xid, leader: &LeaderRef) {
         if leader.node().read(|state| state.transaction(xid).is_some()) {
             for (_, (run, awaited)) in self.all().iter_mut().filter(|(branch, _)| branch.0 == xid) {
                 *awaited |= *run == leader.reached().run;
@@ -28,7 +28,7 @@ impl Awaited {
     }
 
     /// Returns whether a commit was waiting for it.
-    pub fn ended(&self, branch: Branch) -> bool {
+    pub(crate) fn ended(&self, branch: Branch) -> bool {
         self.all().remove(&branch).is_some_and(|(_, awaited)| awaited)
     }
 }

@@ -41,7 +41,7 @@ const READ_ATTEMPTS: usize = 5;
 
 /// The outcome of a local transaction, as its client sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub(crate) enum Ended {
     /// It is committed.
     Committed,
     /// It is not committed, and never will be.
@@ -51,7 +51,7 @@ pub enum Ended {
 }
 
 /// One proxy process.
-pub struct Proxy {
+pub(crate) struct Proxy {
     pub number: usize,
     /// Cancelled when the process dies.
     pub alive: CancellationToken,
@@ -72,7 +72,7 @@ pub struct Proxy {
 
 impl Proxy {
     /// Starts one.
-    pub fn start(
+    pub(crate) fn start(
         number: usize,
         (env, checker): (&Arc<Env>, &Arc<Checker>),
         coordinators: &Arc<Coordinators>,
@@ -142,13 +142,13 @@ impl Proxy {
     }
 
     /// Spawns a task that dies with the process.
-    pub fn run(&self, what: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn run(&self, what: impl Future<Output = ()> + Send + 'static) {
         let alive = self.alive.clone();
         tokio::spawn(async move { while_alive(&alive, what).await });
     }
 
     /// Kills the process.
-    pub fn die(&self) {
+    pub(crate) fn die(&self) {
         self.env.log(|| format!("proxy {} dies", self.number));
         self.alive.cancel();
         self.client.close();
@@ -176,12 +176,12 @@ impl Proxy {
     }
 
     /// Sends a client's request to the coordinator.
-    pub async fn call(&self, request: Request, budget: Duration) -> Option<Answer> {
+    pub(crate) async fn call(&self, request: Request, budget: Duration) -> Option<Answer> {
         self.client.call(request, budget).await
     }
 
     /// An owner's session begins or ends.
-    pub fn report_owner(&self, owner: &str, mut presence: Presence) {
+    pub(crate) fn report_owner(&self, owner: &str, mut presence: Presence) {
         if presence == Presence::Unknown && self.env.has(Bug::LostSessionEndsOwner) {
             presence = Presence::ClientEnded;
         }
@@ -189,7 +189,7 @@ impl Proxy {
     }
 
     /// Begins a global transaction. Returns whether the application gets the xid.
-    pub async fn begin(self: &Arc<Self>, xid: Xid, timeout: Duration, owner: &str) -> bool {
+    pub(crate) async fn begin(self: &Arc<Self>, xid: Xid, timeout: Duration, owner: &str) -> bool {
         let name = String::new();
         let request = match !owner.is_empty() || self.env.with_percent(80) {
             true => Request::PipelinedBegin {
@@ -211,7 +211,7 @@ impl Proxy {
     }
 
     /// Runs an AT or an XA branch that writes these rows, and sometimes publishes a message.
-    pub async fn branch(&self, of: Branch, database: usize, rows: &[usize]) -> Ended {
+    pub(crate) async fn branch(&self, of: Branch, database: usize, rows: &[usize]) -> Ended {
         let mut reservations = Reservations::new(self, Some(of.0), of.1.as_u64());
         let ended = match self.write_rows(of, database, rows, &mut reservations).await {
             Some(written) => self.phase_one(of, database, written).await,
@@ -441,7 +441,7 @@ impl Proxy {
     }
 
     /// A new branch id.
-    pub fn new_branch_id(&self) -> BranchId {
+    pub(crate) fn new_branch_id(&self) -> BranchId {
         BranchId::new(self.env.random(1..=u64::MAX))
     }
 }

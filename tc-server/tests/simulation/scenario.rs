@@ -23,9 +23,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Nodes of the cluster.
-pub const NODES: usize = 3;
+pub(crate) const NODES: usize = 3;
 /// Databases.
-pub const DATABASES: usize = 2;
+pub(crate) const DATABASES: usize = 2;
 /// Proxies. Each reaches all databases.
 const PROXIES: usize = 2;
 const CLIENTS: usize = 8;
@@ -41,7 +41,7 @@ const CHECK_EVERY: u32 = 20;
 const STEP: Duration = Duration::from_millis(1);
 
 /// All components of a run.
-pub struct Scenario {
+pub(crate) struct Scenario {
     pub env: Arc<Env>,
     pub checker: Arc<Checker>,
     pub coordinators: Arc<Coordinators>,
@@ -55,7 +55,7 @@ pub struct Scenario {
 
 /// What runs have done.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Work {
+pub(crate) struct Work {
     pub committed: usize,
     pub rolled_back: usize,
     pub xa_branches: usize,
@@ -67,7 +67,7 @@ pub struct Work {
 
 impl Work {
     /// Each count with its name.
-    pub fn counts(&self) -> [(usize, &'static str); 7] {
+    pub(crate) fn counts(&self) -> [(usize, &'static str); 7] {
         [
             (self.committed, "commits"),
             (self.rolled_back, "rollbacks"),
@@ -82,7 +82,7 @@ impl Work {
 
 /// The result of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     pub work: Work,
     /// The number of trace lines, and their hash.
     pub trace: (u64, u32),
@@ -91,7 +91,7 @@ pub struct Outcome {
 }
 
 /// Runs one seed.
-pub fn run(seed: u64, fault_mode: Faults, bug: Option<Bug>, verbose: bool) -> Outcome {
+pub(crate) fn run(seed: u64, fault_mode: Faults, bug: Option<Bug>, verbose: bool) -> Outcome {
     let mut builder = Builder::new_current_thread();
     let builder = builder.enable_time().start_paused(true).rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()));
     let runtime = builder.build().expect("a runtime");
@@ -203,19 +203,19 @@ impl Scenario {
     }
 
     /// A random proxy.
-    pub fn proxy(&self) -> Arc<Proxy> {
+    pub(crate) fn proxy(&self) -> Arc<Proxy> {
         let number = self.env.random(0..PROXIES);
         Arc::clone(&self.proxies.lock().unwrap_or_else(PoisonError::into_inner)[number])
     }
 
     /// Replaces a proxy with a new process.
-    pub fn restart_proxy(&self, number: usize) {
+    pub(crate) fn restart_proxy(&self, number: usize) {
         let new = Proxy::start(number, (&self.env, &self.checker), &self.coordinators, &self.databases);
         self.proxies.lock().unwrap_or_else(PoisonError::into_inner)[number] = new;
     }
 
     /// All proxies, including dead ones.
-    pub fn all_proxies(&self) -> Vec<Arc<Proxy>> {
+    pub(crate) fn all_proxies(&self) -> Vec<Arc<Proxy>> {
         self.proxies.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -352,7 +352,7 @@ impl Scenario {
     }
 
     /// Begins and commits a transaction that needs no lock. Returns whether it has committed.
-    pub async fn commit_empty(&self) -> bool {
+    pub(crate) async fn commit_empty(&self) -> bool {
         let (xid, proxy) = (self.env.new_xid(), self.proxy());
         if !proxy.begin(xid, DECISION, "").await {
             return false;

@@ -3,7 +3,7 @@
 mod consumer;
 mod participant;
 
-pub use participant::DECLINE;
+pub(crate) use participant::DECLINE;
 
 use crate::bugs::Bug;
 use crate::checker::Checker;
@@ -22,14 +22,14 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 /// The target whose calls are retried without a limit.
-pub const PATIENT: &str = "patient";
+pub(crate) const PATIENT: &str = "patient";
 /// The target with `max_attempts`. Its branches can become blocked.
-pub const LIMITED: &str = "limited";
+pub(crate) const LIMITED: &str = "limited";
 /// The limit for one attempt.
-pub const TIMEOUT: Duration = Duration::from_millis(800);
+pub(crate) const TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The services behind all targets.
-pub struct Targets {
+pub(crate) struct Targets {
     env: Arc<Env>,
     pub participant: Participant,
     pub consumer: Consumer,
@@ -37,7 +37,7 @@ pub struct Targets {
 }
 
 impl Targets {
-    pub fn new(env: &Arc<Env>, checker: &Arc<Checker>, databases: &[Arc<Database>]) -> Arc<Self> {
+    pub(crate) fn new(env: &Arc<Env>, checker: &Arc<Checker>, databases: &[Arc<Database>]) -> Arc<Self> {
         Arc::new(Self {
             env: Arc::clone(env),
             participant: Participant::new(env, checker),
@@ -47,13 +47,13 @@ impl Targets {
     }
 
     /// Stops or starts the services.
-    pub fn set_down(&self, down: bool) {
+    pub(crate) fn set_down(&self, down: bool) {
         self.env.log(|| format!("the targets are down: {down}"));
         self.down.store(down, Relaxed);
     }
 
     /// Makes one attempt. A call that was sent arrives even if its sender dies or stops waiting.
-    pub async fn call(self: Arc<Self>, call: Call) -> Result<(), Failure> {
+    pub(crate) async fn call(self: Arc<Self>, call: Call) -> Result<(), Failure> {
         if self.env.has(Bug::FailedStepStays) && self.participant.compensates_unacknowledged(&call) {
             return Ok(());
         }
@@ -82,7 +82,7 @@ impl Targets {
 }
 
 /// The targets of one coordinator process.
-pub fn configure(targets: &Weak<Targets>, alive: &CancellationToken) -> parts::Targets {
+pub(crate) fn configure(targets: &Weak<Targets>, alive: &CancellationToken) -> parts::Targets {
     let target = |(name, max_attempts): (&str, _)| {
         let transport = Box::new(Link { targets: targets.clone(), alive: alive.clone() });
         let policy = Policy { max_attempts, timeout: TIMEOUT, max_concurrency: 8, ..Policy::default() };

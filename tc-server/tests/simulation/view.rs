@@ -10,14 +10,14 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// The view of one proxy process.
-pub struct ProxyView {
+pub(crate) struct ProxyView {
     env: Arc<Env>,
     view: Mutex<View>,
 }
 
 /// The events of one stream that have left the leader, and have not reached the proxy.
 #[derive(Default)]
-pub struct InFlight {
+pub(crate) struct InFlight {
     events: Mutex<VecDeque<Event>>,
     /// The id of the feed.
     feed: OnceLock<u64>,
@@ -29,7 +29,7 @@ impl InFlight {
         self.events.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn sink(self: &Arc<Self>) -> Sink {
+    pub(crate) fn sink(self: &Arc<Self>) -> Sink {
         let in_flight = Arc::clone(self);
         Box::new(move |event: Event| {
             if let EventKind::Started(feed) = event.kind {
@@ -41,18 +41,18 @@ impl InFlight {
         })
     }
 
-    pub fn feed(&self) -> u64 {
+    pub(crate) fn feed(&self) -> u64 {
         self.feed.get().copied().unwrap_or_default()
     }
 
     /// The number of the newest event in flight, or 0.
-    pub fn newest(&self) -> u64 {
+    pub(crate) fn newest(&self) -> u64 {
         self.events().back().map_or(0, |event| event.number)
     }
 }
 
 impl ProxyView {
-    pub fn new(env: &Arc<Env>) -> Self {
+    pub(crate) fn new(env: &Arc<Env>) -> Self {
         Self { env: Arc::clone(env), view: Mutex::default() }
     }
 
@@ -61,7 +61,7 @@ impl ProxyView {
     }
 
     /// Applies the events up to this number. Returns what the leader wants acknowledged.
-    pub fn receive(&self, in_flight: &InFlight, number: u64) -> Option<Position> {
+    pub(crate) fn receive(&self, in_flight: &InFlight, number: u64) -> Option<Position> {
         let mut events = in_flight.events();
         let mut wanted = None;
         while events.front().is_some_and(|event| event.number <= number) {
@@ -72,17 +72,17 @@ impl ProxyView {
         wanted
     }
 
-    pub fn end_stream(&self) {
+    pub(crate) fn end_stream(&self) {
         if !self.env.has(Bug::ViewOutlivesItsLease) {
             self.view().end_stream();
         }
     }
 
-    pub fn drop_lease(&self) {
+    pub(crate) fn drop_lease(&self) {
         self.view().drop_lease();
     }
 
-    pub fn lease_request(&self) -> LeaseRequest {
+    pub(crate) fn lease_request(&self) -> LeaseRequest {
         let start = if self.env.has(Bug::ViewOutlivesItsLease) {
             Instant::now() + 20 * LEASE
         } else {
@@ -91,26 +91,26 @@ impl ProxyView {
         self.view().lease_request(start)
     }
 
-    pub fn lease_granted(&self, request: LeaseRequest, newest: Position) {
+    pub(crate) fn lease_granted(&self, request: LeaseRequest, newest: Position) {
         self.view().lease_granted(request, newest);
     }
 
     /// Looks at the view as it is.
-    pub fn peek<T>(&self, resource: &str, look: impl FnOnce(&Database) -> T) -> Option<T> {
+    pub(crate) fn peek<T>(&self, resource: &str, look: impl FnOnce(&Database) -> T) -> Option<T> {
         self.view().database(&resource.into()).map(look)
     }
 
     /// A moment before any read that starts after this call.
-    pub fn now(&self) -> atone_protocol::view::Moment {
+    pub(crate) fn now(&self) -> atone_protocol::view::Moment {
         self.view().now()
     }
 
     /// Whether the view is current without a question.
-    pub fn is_leased(&self) -> bool {
+    pub(crate) fn is_leased(&self) -> bool {
         self.view().is_leased(Instant::now()) || self.env.has(Bug::ViewWithoutLease)
     }
 
-    pub fn has(&self, position: Position) -> bool {
+    pub(crate) fn has(&self, position: Position) -> bool {
         self.view().has(position)
     }
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const SIZES: [u64; 2] = [10_000, 100_000];
 const PAYLOAD: &str = r#"{"order": 7}"#;
 
-pub async fn measure(options: &Options) -> Result<()> {
+pub(crate) async fn measure(options: &Options) -> Result<()> {
     let target = Target::start().await?;
     println!(
         "\n| server | keys | 10,000, per s | 100,000, per s | ratio | published, per s | 100,000 over that | added MiB |"

@@ -44,7 +44,7 @@ struct Cost {
     proxy: f64,
 }
 
-pub async fn measure(options: &Options) -> Result<()> {
+pub(crate) async fn measure(options: &Options) -> Result<()> {
     for &kind in &options.servers {
         let (mut server, mut proxy) = start(options, kind, Durability::Full).await?;
         let mut rounds = vec![Vec::new(); WORK.len()];
@@ -67,7 +67,7 @@ pub async fn measure(options: &Options) -> Result<()> {
 }
 
 /// Measures global transactions on PostgreSQL before and after many tables are created.
-pub async fn measure_with_many_tables(options: &Options) -> Result<()> {
+pub(crate) async fn measure_with_many_tables(options: &Options) -> Result<()> {
     let (mut server, mut proxy) = start(options, Kind::Pg18, Durability::Lazy).await?;
     let mut costs = Vec::new();
     for tables in [0, options.tables] {

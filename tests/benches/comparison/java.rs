@@ -26,13 +26,13 @@ const PACKAGE_SOURCES: &str = "clients/java/atone-core/src/main/java/atone";
 const LONGEST_START: Duration = Duration::from_secs(300);
 
 /// The installed programs.
-pub struct Java {
+pub(crate) struct Java {
     java: PathBuf,
     dir: PathBuf,
 }
 
 impl Java {
-    pub fn install() -> Result<Self> {
+    pub(crate) fn install() -> Result<Self> {
         let jdk = ["default-jdk-headless"];
         let (java, javac) = (program("java", &jdk)?, program("javac", &jdk)?);
         let (sources, mut hasher) = (workspace().join("tests/benches/comparison/java"), DefaultHasher::new());
@@ -73,7 +73,7 @@ impl Java {
     }
 
     /// Starts Seata's server. Each setting has the form `name=value`.
-    pub fn server(&self, settings: &[String]) -> Result<SeataServer> {
+    pub(crate) fn server(&self, settings: &[String]) -> Result<SeataServer> {
         let (dir, port) = (TempDir::new("seata")?, ports::free());
         let mut command = self.command("server", &dir)?;
         command.args([format!("-Dserver.servicePort={port}"), format!("-Dserver.port={}", ports::free())]);
@@ -93,7 +93,7 @@ impl Java {
     }
 
     /// Starts a load generator. Its arguments are described in `Bench.java`.
-    pub fn generator(&self, args: &[String], seata_port: Option<u16>) -> Result<Generator> {
+    pub(crate) fn generator(&self, args: &[String], seata_port: Option<u16>) -> Result<Generator> {
         let dir = TempDir::new("generator")?;
         if let Some(port) = seata_port {
             let registry =
@@ -108,7 +108,7 @@ impl Java {
     }
 
     /// Starts a load generator that uses Atone's Java package.
-    pub fn package_generator(&self, args: &[String]) -> Result<Generator> {
+    pub(crate) fn package_generator(&self, args: &[String]) -> Result<Generator> {
         self.start_generator("package", "PackageBench", args, TempDir::new("generator")?)
     }
 
@@ -134,7 +134,7 @@ fn package_files() -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-pub struct SeataServer {
+pub(crate) struct SeataServer {
     pub process: Process,
     pub port: u16,
 
@@ -142,19 +142,19 @@ pub struct SeataServer {
 }
 
 /// A running load generator. It also ends when its input does, so it cannot outlive this process for long.
-pub struct Generator {
+pub(crate) struct Generator {
     child: Child,
     answers: BufReader<ChildStdout>,
     dir: TempDir,
 }
 
 impl Generator {
-    pub fn pid(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Makes one run, and returns its result.
-    pub fn ask(&mut self, request: &str) -> Result<Value> {
+    pub(crate) fn ask(&mut self, request: &str) -> Result<Value> {
         let (input, mut line) = (self.child.stdin.as_mut().expect("stdin is piped"), String::new());
         let asked = writeln!(input, "{request}").and_then(|()| self.answers.read_line(&mut line));
         asked.ok().and_then(|_| serde_json::from_str(&line).ok()).ok_or_else(|| {

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 /// What each link adds to a round trip.
 #[derive(Clone, Copy, Default)]
-pub struct Delay(pub Duration);
+pub(crate) struct Delay(pub Duration);
 
 impl Delay {
     /// The port through which `target` is reached. Threads relay it, because tokio's timers count milliseconds.
-    pub fn before(self, target: u16) -> u16 {
+    pub(crate) fn before(self, target: u16) -> u16 {
         if self.0.is_zero() {
             return target;
         }
@@ -48,7 +48,7 @@ impl Delay {
     }
 
     /// None without a delay: the proxy then embeds its coordinator.
-    pub fn coordinators(self, profile: Profile) -> Result<Vec<Coordinator>> {
+    pub(crate) fn coordinators(self, profile: Profile) -> Result<Vec<Coordinator>> {
         if self.0.is_zero() {
             return Ok(Vec::new());
         }

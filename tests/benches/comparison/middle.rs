@@ -9,7 +9,7 @@ use atone_tests::bench::{lab::Server, relay::Relay};
 use atone_tests::servers::{Coordinator, Proxy, ports};
 
 #[derive(Default)]
-pub struct Middle {
+pub(crate) struct Middle {
     /// For each database server, the port to which the application sends its statements.
     pub sql_ports: Vec<u16>,
     /// The port of the coordinator of Seata's client.
@@ -26,7 +26,7 @@ pub struct Middle {
 
 impl Middle {
     /// Starts what `system` needs. All modes of Atone share the proxy and its cluster.
-    pub async fn start(
+    pub(crate) async fn start(
         system: System,
         options: &Options,
         java: &Java,
@@ -76,7 +76,7 @@ impl Middle {
     }
 
     /// The processes whose CPU time counts as the middle's.
-    pub fn pids(&self) -> Vec<u32> {
+    pub(crate) fn pids(&self) -> Vec<u32> {
         let mut pids = Vec::from_iter(self.main_pid);
         pids.extend(&self.cluster_pids);
         pids.extend(self.relays.iter().map(Relay::pid));

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// The clients of a throughput measurement.
-pub const CLIENTS: usize = 16;
+pub(crate) const CLIENTS: usize = 16;
 /// The messages of a latency measurement.
 const SAMPLES: usize = 300;
 /// The pause before each of them, after which the relay is idle.
@@ -28,13 +28,13 @@ struct Received {
     last: Instant,
 }
 
-pub struct Target {
+pub(crate) struct Target {
     pub section: String,
     received: watch::Receiver<Received>,
 }
 
 impl Target {
-    pub async fn start() -> Result<Self> {
+    pub(crate) async fn start() -> Result<Self> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.or_fail("a port")?;
         let address = listener.local_addr().or_fail("a port")?;
         let (sender, received) = watch::channel(Received { calls: 0, last: Instant::now() });
@@ -46,19 +46,19 @@ impl Target {
         Ok(Self { section: format!("[[target]]\nname = \"sink\"\nurl = \"http://{address}\"\n"), received })
     }
 
-    pub fn calls(&self) -> u64 {
+    pub(crate) fn calls(&self) -> u64 {
         self.received.borrow().calls
     }
 
     /// Waits for this many calls in all. Returns when the last one arrived.
-    pub async fn until(&self, calls: u64) -> Result<Instant> {
+    pub(crate) async fn until(&self, calls: u64) -> Result<Instant> {
         let mut received = self.received.clone();
         let arrived = tokio::time::timeout(wait::TIMEOUT, received.wait_for(|all| all.calls >= calls)).await;
         Ok(arrived.or_fail("waiting for a message")?.or_fail("the target has stopped")?.last)
     }
 }
 
-pub async fn measure(options: &Options) -> Result<()> {
+pub(crate) async fn measure(options: &Options) -> Result<()> {
     let (target, time) = (Target::start().await?, Duration::from_secs_f64(options.seconds));
     println!(
         "\n| server | COMMIT sent to delivery, median ms | p99 ms | messages per second, {CLIENTS} clients |"

@@ -6,7 +6,7 @@ use atone_tests::servers::{Kind, binaries::Profile};
 use atone_tests::{Context, Failure, Result};
 use std::{fmt, str::FromStr, time::Duration};
 
-pub const USAGE: &str = "usage: cargo bench --bench comparison -- [PART...] [OPTION...]
+pub(crate) const USAGE: &str = "usage: cargo bench --bench comparison -- [PART...] [OPTION...]
 
 parts (default: all)
   seata     transactions per second of the same JDBC statements in each mode
@@ -75,7 +75,7 @@ const PARTS: [(&str, Part); 6] = [
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub(crate) enum Part {
     Seata,
     Cpu,
     Tables,
@@ -86,7 +86,7 @@ pub enum Part {
 
 /// `Bench.java` defines these.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Workload {
+pub(crate) enum Workload {
     Tpcc,
     Update,
     Order,
@@ -99,7 +99,7 @@ pub enum Workload {
 
 /// One row of the comparison with Seata.
 #[derive(Clone, Copy)]
-pub struct Cell {
+pub(crate) struct Cell {
     pub kind: Kind,
     pub workload: Workload,
     pub clients: u32,
@@ -107,7 +107,7 @@ pub struct Cell {
 
 impl Cell {
     /// The name of its pair of connection pools.
-    pub fn pools(&self) -> String {
+    pub(crate) fn pools(&self) -> String {
         format!("{:?}{}", self.kind, if self.workload == Workload::Prepared { "Prepared" } else { "" })
     }
 
@@ -129,7 +129,7 @@ impl fmt::Display for Cell {
     }
 }
 
-pub struct Options {
+pub(crate) struct Options {
     pub parts: Vec<Part>,
     pub cells: Vec<Cell>,
     pub modes: Vec<Setup>,
@@ -146,7 +146,7 @@ pub struct Options {
 }
 
 impl Options {
-    pub fn parse(args: &[String]) -> Result<Self> {
+    pub(crate) fn parse(args: &[String]) -> Result<Self> {
         let mut options = Self {
             parts: Vec::new(),
             cells: list(CELLS, Cell::parse)?,
@@ -229,16 +229,16 @@ impl Options {
         Ok(())
     }
 
-    pub fn runs(&self, system: System) -> bool {
+    pub(crate) fn runs(&self, system: System) -> bool {
         self.modes.iter().any(|mode| mode.system == system)
     }
 
     /// The kind of server that holds Seata's database store.
-    pub fn store(&self) -> Kind {
+    pub(crate) fn store(&self) -> Kind {
         self.store.unwrap_or(self.cells[0].kind)
     }
 
-    pub fn starts_seata(&self) -> bool {
+    pub(crate) fn starts_seata(&self) -> bool {
         self.parts.contains(&Part::Seata) && self.modes.iter().any(|mode| mode.system.uses_seata_client())
     }
 }

@@ -4,13 +4,13 @@ use atone_tests::Result;
 use atone_tests::bench::lab::{Server, number, run};
 
 /// They slow the server down.
-pub const SERVER_OPTIONS: &[&str] = &[
+pub(crate) const SERVER_OPTIONS: &[&str] = &[
     "shared_preload_libraries=pg_stat_statements",
     "pg_stat_statements.track=all",
     "pg_stat_statements.track_planning=on",
 ];
 
-pub async fn reset(servers: &mut [Server]) -> Result<()> {
+pub(crate) async fn reset(servers: &mut [Server]) -> Result<()> {
     for server in servers {
         run(&mut server.admin, "CREATE EXTENSION IF NOT EXISTS pg_stat_statements").await?;
         run(&mut server.admin, "SELECT pg_stat_statements_reset()").await?;
@@ -19,7 +19,7 @@ pub async fn reset(servers: &mut [Server]) -> Result<()> {
 }
 
 /// Describes the counts since [`reset`].
-pub async fn describe(servers: &mut [Server], transactions: f64) -> Result<String> {
+pub(crate) async fn describe(servers: &mut [Server], transactions: f64) -> Result<String> {
     let mut calls = 0;
     let mut plans = 0;
     for server in servers {

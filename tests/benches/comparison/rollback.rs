@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 const TIMEOUT_MS: u64 = 600_000;
 
-pub async fn measure(options: &Options) -> Result<()> {
+pub(crate) async fn measure(options: &Options) -> Result<()> {
     println!(
         "\n| server | rows | direct UPDATE, s | write, s | rollback, s | both / direct | both, µs per row |"
     );

@@ -33,7 +33,7 @@ struct Run {
     cpu: [f64; 3],
 }
 
-pub async fn measure(options: &Options, java: &Java) -> Result<()> {
+pub(crate) async fn measure(options: &Options, java: &Java) -> Result<()> {
     let mut servers: Vec<Server> = Vec::new();
     for cell in &options.cells {
         if !servers.iter().any(|server| server.database.kind() == cell.kind) {

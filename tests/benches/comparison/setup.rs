@@ -3,11 +3,11 @@
 use std::fmt;
 
 /// The ending of a mode's name that puts its proxy or relay beside the application.
-pub const BESIDE: &str = "-beside";
+pub(crate) const BESIDE: &str = "-beside";
 
 /// What runs the transactions.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum System {
+pub(crate) enum System {
     Local,
     Xa,
     XaRelay,
@@ -18,7 +18,7 @@ pub enum System {
 
 /// Where Seata's server keeps its transactions.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum SeataStore {
+pub(crate) enum SeataStore {
     /// Seata's default. The server answers before its log is on the disk.
     File,
     FlushedFile,
@@ -27,7 +27,7 @@ pub enum SeataStore {
 
 /// How the application uses Atone's proxy.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum AtoneClient {
+pub(crate) enum AtoneClient {
     Tags,
     Session,
     JavaPackage,
@@ -36,7 +36,7 @@ pub enum AtoneClient {
 }
 
 impl System {
-    pub const ALL: [Self; 11] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Local,
         Self::Xa,
         Self::XaRelay,
@@ -51,7 +51,7 @@ impl System {
     ];
 
     /// The system's name on the command line and in the load generator.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Local => "local",
             Self::Xa => "xa",
@@ -67,24 +67,24 @@ impl System {
         }
     }
 
-    pub fn uses_seata_client(self) -> bool {
+    pub(crate) fn uses_seata_client(self) -> bool {
         matches!(self, Self::Seata(_) | Self::SeataOnAtone)
     }
 
     /// Whether statements pass Atone's proxy or a relay.
-    pub fn is_proxied(self) -> bool {
+    pub(crate) fn is_proxied(self) -> bool {
         matches!(self, Self::Atone(_) | Self::XaRelay)
     }
 
     /// Whether the report gives each mode's throughput as a multiple of this system's.
-    pub fn is_baseline(self) -> bool {
+    pub(crate) fn is_baseline(self) -> bool {
         matches!(self, Self::Seata(_) | Self::XaRelay)
     }
 }
 
 /// One entry of `--modes`.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Setup {
+pub(crate) struct Setup {
     pub system: System,
     /// Whether the proxy or relay runs beside the application, so that the link between them has no delay.
     pub is_beside: bool,

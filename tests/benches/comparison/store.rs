@@ -26,12 +26,12 @@ const ASYNC_COMMITTING: u8 = 8;
 /// Phase two can fall behind for as long as the load lasts, and the warm-up takes over a minute.
 const LONGEST_DRAIN: Duration = Duration::from_secs(600);
 
-pub struct DatabaseStore {
+pub(crate) struct DatabaseStore {
     server: Server,
 }
 
 impl DatabaseStore {
-    pub async fn start(kind: Kind) -> Result<Self> {
+    pub(crate) async fn start(kind: Kind) -> Result<Self> {
         let mut server = Server::start(kind, Durability::Full).await?;
         for (table, columns) in tables(kind) {
             run(&mut server.direct, &format!("CREATE TABLE {table} ({columns})")).await?;
@@ -46,12 +46,12 @@ impl DatabaseStore {
         Ok(Self { server })
     }
 
-    pub fn pid(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.server.database.pid()
     }
 
     /// The settings with which Seata's server uses this store, over a link with this delay.
-    pub fn settings(&self, delay: Delay) -> Vec<String> {
+    pub(crate) fn settings(&self, delay: Delay) -> Vec<String> {
         let (product, driver, parameters) = if self.server.database.kind().is_postgres() {
             ("postgresql", "org.postgresql.Driver", "sslmode=disable&currentSchema=shop")
         } else {
@@ -73,7 +73,7 @@ impl DatabaseStore {
     /// Waits for phase two of all committed transactions, so that it does not run during another mode's turn.
     ///
     /// Seata deletes the row of a transaction that was rolled back only after 130 s. This does not wait for that.
-    pub async fn drain(&mut self) -> Result<()> {
+    pub(crate) async fn drain(&mut self) -> Result<()> {
         let count = format!("SELECT COUNT(*) FROM global_table WHERE status = {ASYNC_COMMITTING}");
         let begun = Instant::now();
         let backlog = number(&mut self.server.direct, &count).await?;

@@ -11,13 +11,13 @@ use std::process::Command;
 const ALLOCATION_CALLERS: usize = 12;
 
 /// The directory of one run: the script that starts the program, the pipes that control callgrind, and the dump.
-pub struct Callgrind {
+pub(crate) struct Callgrind {
     dir: TempDir,
 }
 
 impl Callgrind {
     /// Writes a script that runs `program` under callgrind, without counting yet.
-    pub fn wrap(program: &Path) -> Result<Self> {
+    pub(crate) fn wrap(program: &Path) -> Result<Self> {
         let valgrind = install::program("valgrind", &["valgrind"])?;
         let callgrind = Self { dir: TempDir::new("callgrind")? };
         let mut words = vec![
@@ -45,17 +45,17 @@ impl Callgrind {
     }
 
     /// The script, which takes the program's arguments.
-    pub fn script(&self) -> PathBuf {
+    pub(crate) fn script(&self) -> PathBuf {
         self.dir.join("run")
     }
 
     /// Starts to count in the process that the script has become.
-    pub fn start_counting(&self, pid: u32) -> Result<()> {
+    pub(crate) fn start_counting(&self, pid: u32) -> Result<()> {
         self.command(pid, &["instrumentation", "on"])
     }
 
     /// The counts so far, in callgrind's file format.
-    pub fn dump(&self, pid: u32) -> Result<String> {
+    pub(crate) fn dump(&self, pid: u32) -> Result<String> {
         self.command(pid, &["dump"])?;
         // Callgrind numbers the dumps of a process.
         let file = self.dir.join("dump.1");

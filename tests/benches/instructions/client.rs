@@ -13,7 +13,7 @@ use std::fmt::Write;
 
 /// The value for one `?` of a statement.
 #[derive(Clone)]
-pub enum Value {
+pub(crate) enum Value {
     Number(String),
     /// A string without quotes or backslashes.
     Text(String),
@@ -32,7 +32,7 @@ impl From<&str> for Value {
 }
 
 /// A connection to the proxy.
-pub enum Connection {
+pub(crate) enum Connection {
     /// It sends the values as literals.
     Text(Session),
     /// It sends the values as parameters of PostgreSQL's unnamed statement, as psycopg does.
@@ -97,14 +97,14 @@ fn rows_of(response: &[Message]) -> Result<Rows> {
 }
 
 /// The connections to one database. They are taken first in, first out, so that they pass between the terminals.
-pub struct Pool {
+pub(crate) struct Pool {
     idle: RefCell<VecDeque<Connection>>,
     statements: Cell<u64>,
 }
 
 impl Pool {
     /// Opens one connection for each terminal.
-    pub async fn open(target: Target, port: u16, terminals: usize) -> Result<Self> {
+    pub(crate) async fn open(target: Target, port: u16, terminals: usize) -> Result<Self> {
         let mut idle = VecDeque::new();
         for _ in 0..terminals {
             idle.push_back(Connection::open(target, port).await?);
@@ -112,20 +112,20 @@ impl Pool {
         Ok(Self { idle: RefCell::new(idle), statements: Cell::new(0) })
     }
 
-    pub fn take(&self) -> Pooled<'_> {
+    pub(crate) fn take(&self) -> Pooled<'_> {
         let connection = self.idle.borrow_mut().pop_front();
         assert!(connection.is_some(), "a terminal takes one connection of a pool at a time");
         Pooled { pool: self, connection }
     }
 
     /// The number of statements that its connections have sent.
-    pub fn statements(&self) -> u64 {
+    pub(crate) fn statements(&self) -> u64 {
         self.statements.get()
     }
 }
 
 /// A connection that returns to its pool when it is dropped.
-pub struct Pooled<'p> {
+pub(crate) struct Pooled<'p> {
     pool: &'p Pool,
     /// `None` only during `drop`.
     connection: Option<Connection>,
@@ -133,7 +133,7 @@ pub struct Pooled<'p> {
 
 impl Pooled<'_> {
     /// Runs a statement that has a `?` for each value.
-    pub async fn query(&mut self, sql: &str, values: &[Value]) -> Result<Rows> {
+    pub(crate) async fn query(&mut self, sql: &str, values: &[Value]) -> Result<Rows> {
         self.pool.statements.set(self.pool.statements.get() + 1);
         self.connection.as_mut().expect("present until dropped").query(sql, values).await
     }

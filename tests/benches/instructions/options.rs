@@ -4,7 +4,7 @@ use atone_tests::servers::Kind;
 use atone_tests::{Context, Failure, Result};
 use std::path::PathBuf;
 
-pub const USAGE: &str = "\
+pub(crate) const USAGE: &str = "\
 Usage: cargo bench --bench instructions -- [TARGET...] [OPTION...]
 
 Targets (default: mysql postgres):
@@ -22,7 +22,7 @@ Options:
 
 /// A database family and the protocol in which the clients send their statements.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Target {
+pub(crate) enum Target {
     MySql,
     Postgres,
     PostgresExtended,
@@ -32,7 +32,7 @@ impl Target {
     const ALL: [Self; 3] = [Self::MySql, Self::Postgres, Self::PostgresExtended];
 
     /// The target's name on the command line.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::MySql => "mysql",
             Self::Postgres => "postgres",
@@ -41,7 +41,7 @@ impl Target {
     }
 
     /// The target's name in the report.
-    pub fn title(self) -> &'static str {
+    pub(crate) fn title(self) -> &'static str {
         match self {
             Self::MySql => "MySQL",
             Self::Postgres => "PostgreSQL",
@@ -49,7 +49,7 @@ impl Target {
         }
     }
 
-    pub fn kind(self) -> Kind {
+    pub(crate) fn kind(self) -> Kind {
         match self {
             Self::MySql => Kind::MySql,
             Self::Postgres | Self::PostgresExtended => Kind::Pg18,
@@ -58,7 +58,7 @@ impl Target {
 }
 
 /// The options that [`USAGE`] describes.
-pub struct Options {
+pub(crate) struct Options {
     pub targets: Vec<Target>,
     pub transactions: u64,
     pub warm_up: u64,
@@ -69,7 +69,7 @@ pub struct Options {
 }
 
 impl Options {
-    pub fn parse(args: &[String]) -> Result<Self> {
+    pub(crate) fn parse(args: &[String]) -> Result<Self> {
         let mut options = Self {
             targets: Vec::new(),
             transactions: 400,

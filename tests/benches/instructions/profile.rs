@@ -16,14 +16,15 @@ use atone_tests::{Context, Failure, Result};
 use std::collections::HashMap;
 
 /// The functions of mimalloc that Rust's allocator calls to get memory. Growing a block counts as an allocation.
-pub const ALLOCATION_FUNCTIONS: [&str; 3] = ["mi_malloc_aligned", "mi_zalloc_aligned", "mi_realloc_aligned"];
+pub(crate) const ALLOCATION_FUNCTIONS: [&str; 3] =
+    ["mi_malloc_aligned", "mi_zalloc_aligned", "mi_realloc_aligned"];
 
 /// Counts by function name.
-pub type Counts = HashMap<String, u64>;
+pub(crate) type Counts = HashMap<String, u64>;
 
 /// What a process has done while callgrind counted.
 #[derive(Default)]
-pub struct Costs {
+pub(crate) struct Costs {
     /// All instructions outside the kernel, in all threads.
     pub instructions: u64,
     /// All calls of [`ALLOCATION_FUNCTIONS`].
@@ -37,7 +38,7 @@ pub struct Costs {
 }
 
 impl Costs {
-    pub fn parse(dump: &str) -> Result<Self> {
+    pub(crate) fn parse(dump: &str) -> Result<Self> {
         let mut costs = Self::default();
         let mut names = Names::default();
         let mut function = "";
@@ -79,7 +80,7 @@ impl Costs {
 }
 
 /// The entries with the largest counts, in descending order.
-pub fn largest(counts: &Counts, limit: usize) -> Vec<(&str, u64)> {
+pub(crate) fn largest(counts: &Counts, limit: usize) -> Vec<(&str, u64)> {
     let mut entries: Vec<(&str, u64)> = counts.iter().map(|(name, count)| (name.as_str(), *count)).collect();
     entries.sort_by_key(|(name, count)| (std::cmp::Reverse(*count), *name));
     entries.truncate(limit);

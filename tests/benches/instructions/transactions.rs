@@ -23,14 +23,14 @@ macro_rules! values {
 }
 
 /// The two databases.
-pub struct Shop {
+pub(crate) struct Shop {
     pub orders: Pool,
     pub stock: Pool,
 }
 
 /// How the transactions of a run have ended.
 #[derive(Default)]
-pub struct Outcomes {
+pub(crate) struct Outcomes {
     pub committed: u64,
     /// The committed transactions that are New-Orders.
     pub new_orders: u64,
@@ -41,7 +41,7 @@ pub struct Outcomes {
 
 impl Shop {
     /// Runs the transactions with these numbers, on concurrent terminals without think times.
-    pub async fn run(&self, numbers: Range<u64>, terminals: usize) -> Result<Outcomes> {
+    pub(crate) async fn run(&self, numbers: Range<u64>, terminals: usize) -> Result<Outcomes> {
         let outcomes = RefCell::new(Outcomes::default());
         let run_terminal = async |terminal: usize| {
             let warehouse = terminal as u32 % WAREHOUSES + 1;
@@ -55,7 +55,7 @@ impl Shop {
     }
 
     /// The number of statements so far, with `BEGIN`, `COMMIT` and the calls of Atone's functions.
-    pub fn statements(&self) -> u64 {
+    pub(crate) fn statements(&self) -> u64 {
         self.orders.statements() + self.stock.statements()
     }
 

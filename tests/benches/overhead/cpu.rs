@@ -5,20 +5,20 @@ use std::process::Command;
 
 /// A clock of CPU time.
 #[derive(Clone, Copy)]
-pub struct Cpu {
+pub(crate) struct Cpu {
     pid: u32,
     ticks_per_second: f64,
 }
 
 impl Cpu {
     /// The clock of this process.
-    pub fn of(pid: u32) -> Result<Self> {
+    pub(crate) fn of(pid: u32) -> Result<Self> {
         let ticks = install::run(Command::new("getconf").arg("CLK_TCK"))?;
         Ok(Self { pid, ticks_per_second: ticks.trim().parse().or_fail("getconf CLK_TCK")? })
     }
 
     /// Seconds used so far.
-    pub fn seconds(&self) -> Result<f64> {
+    pub(crate) fn seconds(&self) -> Result<f64> {
         let path = format!("/proc/{}/stat", self.pid);
         let text = std::fs::read_to_string(&path).or_fail(&path)?;
         // The name in parentheses may contain spaces. utime and stime are the 12th and 13th fields after it.

@@ -29,7 +29,7 @@ enum Work {
 }
 
 /// Measures.
-pub async fn measure(servers: &Servers, size: Size, report: &mut Report) -> Result<()> {
+pub(crate) async fn measure(servers: &Servers, size: Size, report: &mut Report) -> Result<()> {
     let (rounds, length) = match size.rounds {
         1 => (1, Duration::from_millis(300)),
         _ => (3, Duration::from_secs(3)),

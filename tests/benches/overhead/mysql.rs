@@ -17,7 +17,7 @@ use mysql_async::prelude::Queryable;
 const SCHEMA: &str = "shop";
 
 /// Starts the servers and measures both.
-pub async fn measure(size: Size, report: &mut Report) -> Result<()> {
+pub(crate) async fn measure(size: Size, report: &mut Report) -> Result<()> {
     let mut fixture = Fixture::start(crate::profile(), Durability::Full)?;
     for kind in Kind::MYSQL_FAMILY {
         fill(fixture.database(kind).port()).await?;

@@ -8,13 +8,13 @@ use atone_tests::bench::relay::Relay;
 use atone_tests::{Context, Result};
 
 /// Rows of the table that is written.
-pub const ROWS: u32 = 1000;
+pub(crate) const ROWS: u32 = 1000;
 
 /// Rows that a bulk read returns.
-pub const BULK: u32 = 20_000;
+pub(crate) const BULK: u32 = 20_000;
 
 /// The direct, relayed and proxied paths to one database, with CPU clocks for the last two.
-pub struct Paths<C> {
+pub(crate) struct Paths<C> {
     pub database: &'static str,
     pub connections: [C; 3],
     pub relay: Cpu,
@@ -23,7 +23,7 @@ pub struct Paths<C> {
 
 impl<C> Paths<C> {
     /// Opens a connection on each path. `ports` are the database's and the proxy's.
-    pub async fn open(
+    pub(crate) async fn open(
         database: &'static str,
         [direct, proxied]: [u16; 2],
         relay: &Relay,
@@ -39,7 +39,7 @@ impl<C> Paths<C> {
     }
 
     /// Measures one kind of work on all three paths, and reports the ratios.
-    pub async fn compare(
+    pub(crate) async fn compare(
         &mut self,
         work: &str,
         operations: u32,

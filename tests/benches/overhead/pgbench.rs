@@ -21,7 +21,12 @@ const SECONDS: &str = "1";
 const PROTOCOLS: [&str; 3] = ["simple", "extended", "prepared"];
 
 /// Measures each script in each protocol.
-pub async fn measure(database: &Database, proxy: &Proxy, size: Size, report: &mut Report) -> Result<()> {
+pub(crate) async fn measure(
+    database: &Database,
+    proxy: &Proxy,
+    size: Size,
+    report: &mut Report,
+) -> Result<()> {
     let rounds = if size.rounds > 1 { 3 } else { 1 };
     let (kind, relay) = (database.kind(), Relay::start(database.port())?);
     let paths = [database.port(), relay.port(), proxy.port(kind)];

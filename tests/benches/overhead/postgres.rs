@@ -17,7 +17,7 @@ use tokio_postgres::{Client, Statement};
 const SETTINGS: [&str; 3] = ["fsync=on", "full_page_writes=on", "max_prepared_transactions=10"];
 
 /// Both databases, the coordinator and the proxy.
-pub struct Servers {
+pub(crate) struct Servers {
     pub ledger: Database,
     archive: Database,
     coordinator: Coordinator,
@@ -26,7 +26,7 @@ pub struct Servers {
 
 impl Servers {
     /// Starts them, with a schema of the application in each database.
-    pub async fn start() -> Result<Self> {
+    pub(crate) async fn start() -> Result<Self> {
         let [ledger, archive] = Kind::POSTGRES.map(|kind| Database::start_with_options(kind, &SETTINGS));
         let (ledger, archive) = (ledger?, archive?);
         let coordinator = Coordinator::start(crate::profile())?;
@@ -40,7 +40,7 @@ impl Servers {
 }
 
 /// Measures local work, pgbench and global work.
-pub async fn measure(mut servers: Servers, size: Size, report: &mut Report) -> Result<()> {
+pub(crate) async fn measure(mut servers: Servers, size: Size, report: &mut Report) -> Result<()> {
     for database in [&servers.ledger, &servers.archive] {
         fill(database.port()).await?;
     }

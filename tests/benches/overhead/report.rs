@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 /// The measurements, in order of first use.
 #[derive(Default)]
-pub struct Report {
+pub(crate) struct Report {
     ratios: Vec<(String, Vec<f64>)>,
     throughputs: Vec<(String, Vec<f64>)>,
     cpu: Vec<(String, f64, u32)>,
@@ -15,17 +15,17 @@ pub struct Report {
 
 impl Report {
     /// One round's ratio of two times: above 1 is slower.
-    pub fn ratio(&mut self, name: &str, value: f64) {
+    pub(crate) fn ratio(&mut self, name: &str, value: f64) {
         add(&mut self.ratios, name, value);
     }
 
     /// One round's ratio of two throughputs: below 1 is slower.
-    pub fn throughput(&mut self, name: &str, value: f64) {
+    pub(crate) fn throughput(&mut self, name: &str, value: f64) {
         add(&mut self.throughputs, name, value);
     }
 
     /// CPU seconds that some transactions took.
-    pub fn cpu(&mut self, name: &str, seconds: f64, transactions: u32) {
+    pub(crate) fn cpu(&mut self, name: &str, seconds: f64, transactions: u32) {
         match self.cpu.iter_mut().find(|(known, ..)| known == name) {
             Some((_, sum, count)) => {
                 *sum += seconds;
@@ -36,7 +36,7 @@ impl Report {
     }
 
     /// Prints a table.
-    pub fn print(&self) {
+    pub(crate) fn print(&self) {
         table("ratio of times (above 1 is slower), median of rounds (low to high)", &self.ratios);
         table("ratio of transactions per second (below 1 is slower), the same", &self.throughputs);
         println!("\nCPU per transaction, µs");
@@ -46,7 +46,7 @@ impl Report {
     }
 
     /// Writes `target/atone-bench.json`.
-    pub fn write(&self) -> Result<()> {
+    pub(crate) fn write(&self) -> Result<()> {
         let cpu = self
             .cpu
             .iter()

@@ -7,7 +7,7 @@ use atone_tests::Result;
 use std::time::Instant;
 
 /// A CPU clock that is read around one path, with its name in the report.
-pub struct Clock {
+pub(crate) struct Clock {
     pub path: usize,
     pub name: String,
     pub cpu: Cpu,
@@ -15,14 +15,14 @@ pub struct Clock {
 
 impl Clock {
     /// The clocks of the proxy and the coordinator for this path.
-    pub fn both(work: &str, path: usize, [proxy, coordinator]: [Cpu; 2]) -> [Self; 2] {
+    pub(crate) fn both(work: &str, path: usize, [proxy, coordinator]: [Cpu; 2]) -> [Self; 2] {
         let clocks = [("proxy", proxy), ("coordinator", coordinator)];
         clocks.map(|(program, cpu)| Self { path, name: format!("{work}: {program}"), cpu })
     }
 }
 
 /// Returns each round's times in seconds, by path. `work` gets the path and a unique number.
-pub async fn rounds<const PATHS: usize>(
+pub(crate) async fn rounds<const PATHS: usize>(
     size: Size,
     operations: u32,
     clocks: [Clock; 2],

@@ -39,7 +39,7 @@ async fn run(session: &mut Session, sql: &str) -> Result<()> {
 }
 
 /// Prints one line per server and workload.
-pub async fn measure() -> Result<()> {
+pub(crate) async fn measure() -> Result<()> {
     println!("| server | statement | CPU per byte, 10 MB against 1 MB | added memory at 1 MB | at 10 MB |");
     println!("|---|---|---|---|---|");
     for (kind, home) in [(Kind::Maria, "mysql"), (Kind::Pg18, "public")] {

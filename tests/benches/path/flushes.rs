@@ -18,11 +18,11 @@ extern "C" fn fdatasync(_: i32) -> i32 {
 }
 "#;
 
-pub struct SlowFlushes(TempDir);
+pub(crate) struct SlowFlushes(TempDir);
 
 impl SlowFlushes {
     /// Builds the library, and a script that runs this program with it.
-    pub fn around(program: &Path) -> Result<Self> {
+    pub(crate) fn around(program: &Path) -> Result<Self> {
         let flushes = Self(TempDir::new("flushes")?);
         let [source, library, delay] = ["flush.rs", "flush.so", "delay"].map(|name| flushes.0.join(name));
         fs::write(&source, LIBRARY).or_fail(source.display())?;
@@ -34,11 +34,11 @@ impl SlowFlushes {
         Ok(flushes)
     }
 
-    pub fn script(&self) -> PathBuf {
+    pub(crate) fn script(&self) -> PathBuf {
         self.0.join("atone-tc")
     }
 
-    pub fn delay(&self, delay: Duration) -> Result<()> {
+    pub(crate) fn delay(&self, delay: Duration) -> Result<()> {
         File::create(self.0.join("delay"))
             .and_then(|file| file.set_len(delay.as_micros() as u64))
             .or_fail("the delay")

@@ -14,13 +14,13 @@ const DATA: u8 = 0;
 /// The gRPC header: compression 1 and length 4 bytes.
 const GRPC_HEADER: usize = 5;
 
-pub struct FrameCounter {
+pub(crate) struct FrameCounter {
     pub address: String,
     frames: Arc<AtomicU32>,
 }
 
 impl FrameCounter {
-    pub fn to(target: String) -> Result<Self> {
+    pub(crate) fn to(target: String) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").or_fail("a port")?;
         let counter =
             Self { address: listener.local_addr().or_fail("a port")?.to_string(), frames: Arc::default() };
@@ -44,7 +44,7 @@ impl FrameCounter {
     }
 
     /// The frames in both directions since the last call.
-    pub fn take(&self) -> u32 {
+    pub(crate) fn take(&self) -> u32 {
         self.frames.swap(0, Ordering::Relaxed)
     }
 }

@@ -20,7 +20,7 @@ const READ_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What a delay applies to.
 #[derive(Clone, Copy)]
-pub enum Delayed {
+pub(crate) enum Delayed {
     /// Each round trip between two processes.
     Links,
     DatabaseLinks,
@@ -28,7 +28,7 @@ pub enum Delayed {
     Flushes,
 }
 
-pub struct System {
+pub(crate) struct System {
     profile: Profile,
     mode: &'static str,
     readers: JoinSet<()>,
@@ -43,7 +43,7 @@ pub struct System {
 
 impl System {
     /// Starts everything but the proxies, which will have this `mode`.
-    pub async fn start(profile: Profile, mode: &'static str) -> Result<Self> {
+    pub(crate) async fn start(profile: Profile, mode: &'static str) -> Result<Self> {
         let mut servers = Vec::new();
         for _ in 0..2 {
             let mut server = Server::start(KIND, Durability::Full).await?;
@@ -79,7 +79,7 @@ impl System {
     }
 
     /// Starts proxies until there are this many. Each has ordinary reads, and so wants a current view of the locks.
-    pub async fn grow_to(&mut self, proxies: usize) -> Result<()> {
+    pub(crate) async fn grow_to(&mut self, proxies: usize) -> Result<()> {
         let keys = format!("{READ_CHECKED}\nmode = '{}'", self.mode);
         let sections =
             Vec::from_iter(self.servers.iter().map(|(server, link)| {
@@ -105,12 +105,12 @@ impl System {
         Ok(())
     }
 
-    pub async fn connect(&self, proxy: usize) -> Result<Client> {
+    pub(crate) async fn connect(&self, proxy: usize) -> Result<Client> {
         let sessions = self.proxies[proxy].1.iter().map(|link| Session::open(KIND, link.port(), "shop"));
         Ok(Client(try_join_all(sessions).await?))
     }
 
-    pub fn delay(&self, delayed: Delayed, delay: Duration) -> Result<()> {
+    pub(crate) fn delay(&self, delayed: Delayed, delay: Duration) -> Result<()> {
         let to_databases = self.servers.iter().map(|(_, link)| link);
         match delayed {
             Delayed::Flushes => self.flushes.delay(delay)?,
@@ -127,7 +127,7 @@ impl System {
     }
 
     /// Ends all delays, and waits for phase two, which would be in the next transaction's way.
-    pub async fn settle(&self) -> Result<()> {
+    pub(crate) async fn settle(&self) -> Result<()> {
         self.delay(Delayed::Links, Duration::ZERO)?;
         self.delay(Delayed::Flushes, Duration::ZERO)?;
         let leader = self.coordinators[0].0.api();

@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// The row of `account` that no transaction writes.
-pub const UNWRITTEN_ROW: u32 = ACCOUNTS;
+pub(crate) const UNWRITTEN_ROW: u32 = ACCOUNTS;
 
 /// What a transaction does in each of its two databases.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub(crate) enum Work {
     Update,
     UpdateByTrace,
     UpdateRolledBack,
@@ -35,7 +35,7 @@ impl fmt::Display for Work {
 }
 
 impl Work {
-    pub const ALL: [Self; 5] =
+    pub(crate) const ALL: [Self; 5] =
         [Self::Update, Self::UpdateByTrace, Self::UpdateRolledBack, Self::Order, Self::OrderByJoin];
 
     fn statements(self, xid: &str, row: u32) -> Vec<String> {
@@ -61,11 +61,11 @@ impl Work {
 }
 
 /// A session in each database, through one proxy.
-pub struct Client(pub Vec<Session>);
+pub(crate) struct Client(pub Vec<Session>);
 
 impl Client {
     /// Runs a transaction on a row of its own, and returns the time of each statement.
-    pub async fn run(&mut self, work: Work) -> Result<Vec<Duration>> {
+    pub(crate) async fn run(&mut self, work: Work) -> Result<Vec<Duration>> {
         static TRANSACTIONS: AtomicU32 = AtomicU32::new(0);
         let row = 1 + TRANSACTIONS.fetch_add(1, Ordering::Relaxed) % (UNWRITTEN_ROW - 1);
         let mut times = Vec::new();

@@ -38,7 +38,7 @@ pub(super) fn external(orders: &Orders<'_>, reader: usize, key: &Key, list: &[Va
 }
 
 impl<'a> Graph<'a> {
-    pub fn of(orders: &'a Orders<'a>) -> Self {
+    pub(crate) fn of(orders: &'a Orders<'a>) -> Self {
         let mut graph = Self { orders, links: BTreeMap::new() };
         for (key, list) in &orders.committed {
             let writers: Vec<Option<usize>> = list.iter().map(|value| orders.writer(key, *value)).collect();
@@ -121,7 +121,7 @@ impl<'a> Graph<'a> {
     }
 
     /// All forbidden cycles, each with a description.
-    pub fn anomalies(&self) -> Vec<Anomaly> {
+    pub(crate) fn anomalies(&self) -> Vec<Anomaly> {
         use Edge::{Rw, Wr, Ww};
         let mut anomalies = Vec::new();
         for (kind, first, rest) in [

@@ -16,7 +16,7 @@ pub(super) struct Orders<'a> {
 }
 
 impl<'a> Orders<'a> {
-    pub fn of(history: &'a History) -> Self {
+    pub(crate) fn of(history: &'a History) -> Self {
         let mut writers = BTreeMap::new();
         let mut found: BTreeMap<&Key, &[Value]> = BTreeMap::new();
         for (number, transaction) in history.transactions.iter().enumerate() {
@@ -47,16 +47,16 @@ impl<'a> Orders<'a> {
     }
 
     /// The transaction that appended this value.
-    pub fn writer(&self, key: &'a Key, value: Value) -> Option<usize> {
+    pub(crate) fn writer(&self, key: &'a Key, value: Value) -> Option<usize> {
         self.writers.get(&(key, value)).copied()
     }
 
-    pub fn transaction(&self, number: usize) -> &'a Transaction {
+    pub(crate) fn transaction(&self, number: usize) -> &'a Transaction {
         &self.history.transactions[number]
     }
 
     /// A transaction with an unknown outcome counts as committed if one of its values is present.
-    pub fn has_committed(&self, number: usize) -> bool {
+    pub(crate) fn has_committed(&self, number: usize) -> bool {
         let transaction = self.transaction(number);
         match transaction.outcome {
             Outcome::Committed => true,
@@ -87,7 +87,7 @@ impl<'a> Orders<'a> {
     }
 
     /// Values that no read of any kind may return.
-    pub fn malformed(&self) -> Vec<Anomaly> {
+    pub(crate) fn malformed(&self) -> Vec<Anomaly> {
         let mut anomalies = Vec::new();
         for (who, _, key, list) in self.reads() {
             let name = who.map_or("the end", |transaction| &transaction.name);
@@ -107,7 +107,7 @@ impl<'a> Orders<'a> {
     }
 
     /// Incompatible reads. Without rolled-back values, each read must be a prefix of the whole list.
-    pub fn incompatible(&self) -> Vec<Anomaly> {
+    pub(crate) fn incompatible(&self) -> Vec<Anomaly> {
         let locking_reads = self.reads().filter(|(_, locking_reads, ..)| *locking_reads);
         let wrong = locking_reads.filter_map(|(who, _, key, list)| {
             let whole = self.committed.get(key)?;
@@ -123,7 +123,7 @@ impl<'a> Orders<'a> {
     }
 
     /// Committed values that are missing from the final state.
-    pub fn lost(&self) -> Vec<Anomaly> {
+    pub(crate) fn lost(&self) -> Vec<Anomaly> {
         let committed = self.history.transactions.iter().filter(|t| t.outcome == Outcome::Committed);
         let appends =
             committed.flat_map(|transaction| transaction.ops.iter().map(move |op| (transaction, op)));
@@ -139,12 +139,12 @@ impl<'a> Orders<'a> {
     }
 
     /// The observed values of a list, each with its writer.
-    pub fn found(&self, key: &'a Key) -> Vec<(Value, Option<usize>)> {
+    pub(crate) fn found(&self, key: &'a Key) -> Vec<(Value, Option<usize>)> {
         let list = self.found.get(key).copied().unwrap_or_default();
         list.iter().map(|value| (*value, self.writer(key, *value))).collect()
     }
 
-    pub fn keys(&self) -> impl Iterator<Item = &'a Key> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &'a Key> {
         self.found.keys().copied()
     }
 }

@@ -75,12 +75,12 @@ impl Unpacker<'_> {
     }
 
     /// The names of the available packages that start like this.
-    pub fn names(&self, prefix: &str) -> Result<Vec<String>> {
+    pub(crate) fn names(&self, prefix: &str) -> Result<Vec<String>> {
         Ok(run(self.command("apt-cache").args(["pkgnames", prefix]))?.lines().map(str::to_owned).collect())
     }
 
     /// Unpacks some packages with their dependencies, and others alone.
-    pub fn extract(&self, with_dependencies: &[&str], alone: &[&str]) -> Result<()> {
+    pub(crate) fn extract(&self, with_dependencies: &[&str], alone: &[&str]) -> Result<()> {
         let download = ["install", "--download-only", "--reinstall", "--no-install-recommends", "--yes"];
         run(self.command("apt-get").args(download).args(with_dependencies))?;
         if !alone.is_empty() {
@@ -96,14 +96,14 @@ impl Unpacker<'_> {
     }
 
     /// The paths, below `usr`, of the files in such a directory.
-    pub fn files(&self, dir: &str) -> Result<Vec<String>> {
+    pub(crate) fn files(&self, dir: &str) -> Result<Vec<String>> {
         let files = fs::read_dir(self.root.join("usr").join(dir)).or_fail(dir)?.flatten();
         Ok(files.map(|file| format!("{dir}/{}", file.file_name().display())).collect())
     }
 
     /// Replaces the program at this path below `usr` with a script that runs it with the unpacked libraries, and with `more`
     /// arguments. In those, `$usr` is that directory.
-    pub fn wrap(&self, path: &str, more: &str) -> Result<()> {
+    pub(crate) fn wrap(&self, path: &str, more: &str) -> Result<()> {
         let program = self.root.join("usr").join(path);
         fs::rename(&program, program.with_extension("real")).or_fail(program.display())?;
         let (up, arch) = ("/*".repeat(path.split('/').count()), std::env::consts::ARCH);

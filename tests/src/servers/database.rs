@@ -108,7 +108,7 @@ pub(super) struct Launch {
 
 impl Launch {
     /// Prepares a server with a new port and an empty directory.
-    pub fn new(kind: Kind, durability: Durability, options: &[&str]) -> Result<Self> {
+    pub(crate) fn new(kind: Kind, durability: Durability, options: &[&str]) -> Result<Self> {
         Self::of(kind, install::server(kind)?, durability, options)
     }
 
@@ -129,7 +129,7 @@ impl Launch {
     }
 
     /// The data directory.
-    pub fn data(&self) -> PathBuf {
+    pub(crate) fn data(&self) -> PathBuf {
         self.dir.join("data")
     }
 
@@ -147,7 +147,7 @@ impl Launch {
     }
 
     /// Starts the server on a copy of the cached template, which is much faster than initialising a data directory.
-    pub fn start(self) -> Result<Server> {
+    pub(crate) fn start(self) -> Result<Server> {
         let name = format!("template-{:?}-{}", self.kind, self.installation.version).to_lowercase();
         let template = install::once(&name, |cached| {
             install::step(&format!("initialising a data directory for {}", self.installation));

@@ -24,7 +24,7 @@ fn longest_wait(kind: Kind) -> &'static str {
 }
 
 /// A connection whose statements carry a tag, unless its xid is empty.
-pub struct Tagged {
+pub(crate) struct Tagged {
     pub session: Session,
     pub xid: String,
 }
@@ -40,12 +40,12 @@ impl Tagged {
         Self { session, xid }
     }
 
-    pub async fn open(shop: &Shop, global: bool) -> Self {
+    pub(crate) async fn open(shop: &Shop, global: bool) -> Self {
         Self::at(shop.kind, &shop.proxy, global).await
     }
 
     /// An undecided global transaction that has run these statements.
-    pub async fn holding(shop: &Shop, script: &str) -> Self {
+    pub(crate) async fn holding(shop: &Shop, script: &str) -> Self {
         let mut holder = Self::open(shop, true).await;
         holder.run(script).await.unwrap();
         holder
@@ -56,7 +56,7 @@ impl Tagged {
     }
 
     /// Runs statements that are separated by ` | `, and returns the rows of the last.
-    pub async fn run(&mut self, script: &str) -> Result<Rows, ServerError> {
+    pub(crate) async fn run(&mut self, script: &str) -> Result<Rows, ServerError> {
         let mut rows = Rows::new();
         for sql in script.split(" | ") {
             rows = self.session.query(&self.tagged(sql)).await?;
@@ -64,7 +64,7 @@ impl Tagged {
         Ok(rows)
     }
 
-    pub async fn decide(&mut self, decision: &str) {
+    pub(crate) async fn decide(&mut self, decision: &str) {
         while !self.xid.is_empty()
             && self.session.query(&format!("SELECT atone_{decision}('{}')", self.xid)).await.unwrap()
                 == [["rolling_back"]]
@@ -72,7 +72,7 @@ impl Tagged {
     }
 
     /// Rolls back as soon as a session waits for it.
-    pub async fn roll_back_under_waiter(&mut self, shop: &Shop) {
+    pub(crate) async fn roll_back_under_waiter(&mut self, shop: &Shop) {
         shop.proxy.coordinator_api().await_waiters(&self.xid, 1).await;
         self.decide("rollback").await;
     }

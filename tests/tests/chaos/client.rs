@@ -38,7 +38,7 @@ const FINISHED: [&str; 2] = ["1792", "25006"];
 
 /// The outcome that a client saw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen {
+pub(crate) enum Seen {
     Committed,
     RolledBack,
     Nothing,
@@ -46,7 +46,7 @@ pub enum Seen {
 
 /// What an attempt does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Work {
+pub(crate) enum Work {
     /// A global transaction that moves money.
     Transfer {
         xa: bool,
@@ -62,7 +62,7 @@ pub enum Work {
 
 /// A transaction that was begun.
 #[derive(Clone, Debug)]
-pub struct Attempt {
+pub(crate) struct Attempt {
     /// The xid of a transfer, or a name that the client chose.
     pub id: String,
     pub seen: Seen,
@@ -76,7 +76,7 @@ type Pool = VecDeque<(usize, Session)>;
 
 /// State shared by all clients.
 #[derive(Clone)]
-pub struct Workload {
+pub(crate) struct Workload {
     ports: Ports,
     coordinators: Vec<Api>,
     service: Option<Arc<Service>>,
@@ -89,7 +89,7 @@ pub struct Workload {
 }
 
 impl Workload {
-    pub fn open(cluster: &Cluster) -> Self {
+    pub(crate) fn open(cluster: &Cluster) -> Self {
         let (ports, service) = (cluster.ports.clone(), cluster.service.clone());
         let coordinators = cluster.coordinators.iter().map(Coordinator::api).collect();
         let gap = Arc::new(Mutex::new((Instant::now(), Duration::ZERO)));
@@ -110,19 +110,19 @@ impl Workload {
     }
 
     /// The transfers that have committed.
-    pub fn commits(&self) -> u64 {
+    pub(crate) fn commits(&self) -> u64 {
         self.commits.load(Relaxed)
     }
 
     /// Waits for the next commit.
-    pub async fn next_commit(&self) {
+    pub(crate) async fn next_commit(&self) {
         let before = self.commits.load(Relaxed);
         let look = async || if self.commits.load(Relaxed) > before { Ok(()) } else { Err("none") };
         wait::until("something commits again", look).await;
     }
 
     /// The longest gap between commits since the last call.
-    pub fn longest_gap(&self) -> Duration {
+    pub(crate) fn longest_gap(&self) -> Duration {
         std::mem::take(&mut self.gap.lock().unwrap().1)
     }
 
@@ -133,7 +133,7 @@ impl Workload {
     }
 
     /// Runs transactions until the workload stops.
-    pub async fn work(self, seed: u64) -> Vec<Attempt> {
+    pub(crate) async fn work(self, seed: u64) -> Vec<Attempt> {
         let mut client = Client {
             workload: self,
             seed,
@@ -170,21 +170,21 @@ impl Workload {
 }
 
 /// The running clients.
-pub struct Clients {
+pub(crate) struct Clients {
     pub workload: Workload,
     working: Vec<JoinHandle<Vec<Attempt>>>,
 }
 
 impl Clients {
     /// Starts the clients.
-    pub fn enter(cluster: &Cluster, random: &mut StdRng) -> Self {
+    pub(crate) fn enter(cluster: &Cluster, random: &mut StdRng) -> Self {
         let workload = Workload::open(cluster);
         let working = (0..CLIENTS).map(|_| tokio::spawn(workload.clone().work(random.random()))).collect();
         Self { workload, working }
     }
 
     /// Stops the clients and returns their attempts.
-    pub async fn leave(self) -> atone_tests::Result<Vec<Attempt>> {
+    pub(crate) async fn leave(self) -> atone_tests::Result<Vec<Attempt>> {
         self.workload.close();
         let mut attempts = Vec::new();
         for client in self.working {

@@ -11,20 +11,20 @@ use atone_tests::{Context, Failure, Result, install, wait};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub const KINDS: [Kind; 3] = [Kind::MySql, Kind::Maria, Kind::Pg15];
+pub(crate) const KINDS: [Kind; 3] = [Kind::MySql, Kind::Maria, Kind::Pg15];
 const COORDINATORS: u8 = 3;
 /// A long run uses up this budget for finished transactions, so that any further growth of a coordinator's memory is a leak.
 const RETENTION_MIB: u32 = 4;
 /// The `mode` of each database, by proxy. AT and XA branches therefore write the same rows.
-pub const MODES: [[&str; 3]; 3] = [["at", "auto", "at"], ["xa"; 3], ["at"; 3]];
+pub(crate) const MODES: [[&str; 3]; 3] = [["at", "auto", "at"], ["xa"; 3], ["at"; 3]];
 /// The proxy whose traffic is measured while another member is sick.
-pub const HEALTHY_PROXY: usize = 0;
+pub(crate) const HEALTHY_PROXY: usize = 0;
 /// The proxy that falls sick.
-pub const SICK_PROXY: usize = 2;
+pub(crate) const SICK_PROXY: usize = 2;
 
 /// Which proxies a cluster has.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Proxies {
+pub(crate) enum Proxies {
     /// An AT and an XA proxy.
     Direct,
     /// Those two, and one behind [`SickLinks`].
@@ -32,15 +32,15 @@ pub enum Proxies {
 }
 
 /// The links of the proxy that falls sick.
-pub struct SickLinks {
+pub(crate) struct SickLinks {
     pub to_leader: Forwarder,
     pub to_databases: Vec<Forwarder>,
 }
 
 /// The proxies' ports: by proxy, then by database.
-pub type Ports = Vec<[u16; 3]>;
+pub(crate) type Ports = Vec<[u16; 3]>;
 
-pub struct Cluster {
+pub(crate) struct Cluster {
     pub databases: Vec<Database>,
     pub coordinators: Vec<Coordinator>,
     pub links: Links,
@@ -55,7 +55,7 @@ pub struct Cluster {
 }
 
 /// Builds and installs everything, then enters a private network. Returns false if this user cannot create one.
-pub fn enter_private_network(profile: Profile) -> Result<bool> {
+pub(crate) fn enter_private_network(profile: Profile) -> Result<bool> {
     binaries(profile)?;
     for kind in KINDS {
         install::server(kind)?;
@@ -64,7 +64,7 @@ pub fn enter_private_network(profile: Profile) -> Result<bool> {
 }
 
 impl Cluster {
-    pub async fn begin(own_network: bool, profile: Profile, wanted: Proxies) -> Result<Self> {
+    pub(crate) async fn begin(own_network: bool, profile: Profile, wanted: Proxies) -> Result<Self> {
         let databases = std::thread::scope(|scope| {
             // Full durability, because faults kill them.
             let start = |kind: Kind| {
@@ -142,16 +142,16 @@ impl Cluster {
         })
     }
 
-    pub fn has_sick_proxy(&self) -> bool {
+    pub(crate) fn has_sick_proxy(&self) -> bool {
         self.sick_links.is_some()
     }
 
-    pub fn sick_links(&self) -> Result<&SickLinks> {
+    pub(crate) fn sick_links(&self) -> Result<&SickLinks> {
         self.sick_links.as_ref().or_fail("no proxy has its own links")
     }
 
     /// Makes sure that the sick proxy's stream passes its link. After a broken stream, it may have found the leader's own address.
-    pub async fn connect_sick_proxy_by_link(&mut self) -> Result<()> {
+    pub(crate) async fn connect_sick_proxy_by_link(&mut self) -> Result<()> {
         let leader = self.coordinators[self.await_leader().await].grpc();
         let link = self.sick_links()?.to_leader.address();
         let uses_link = |proxy: &mut Proxy| {
@@ -178,7 +178,7 @@ impl Cluster {
     }
 
     /// The coordinators' data directories.
-    pub fn data_directories(&self) -> Vec<PathBuf> {
+    pub(crate) fn data_directories(&self) -> Vec<PathBuf> {
         let mut directories = Vec::from_iter(self.coordinators.iter().map(Coordinator::data));
         if let Some(disk) = &self.disk {
             directories[self.coordinators.len() - 1] = disk.data();
@@ -187,16 +187,16 @@ impl Cluster {
     }
 
     /// How often a running leader has been deposed.
-    pub fn leadership_losses(&mut self) -> usize {
+    pub(crate) fn leadership_losses(&mut self) -> usize {
         self.coordinators.iter_mut().map(|node| node.log().matches("leadership lost").count()).sum()
     }
 
-    pub async fn await_leader(&self) -> usize {
+    pub(crate) async fn await_leader(&self) -> usize {
         wait::until("there is a leader", async || self.leader().ok_or("none")).await
     }
 
     /// The index of the leader, if there is one.
-    pub fn leader(&self) -> Option<usize> {
+    pub(crate) fn leader(&self) -> Option<usize> {
         self.coordinators.iter().position(|coordinator| {
             let health = coordinator.api().get("/v1/health");
             health.is_ok_and(|(code, body)| {
@@ -208,7 +208,7 @@ impl Cluster {
     }
 
     /// The leader's API.
-    pub fn api(&self) -> Option<Api> {
+    pub(crate) fn api(&self) -> Option<Api> {
         self.leader().map(|leader| self.coordinators[leader].api())
     }
 }

@@ -32,10 +32,10 @@ const AGAIN: &str = "umount disk && mv left image && mount -o loop image disk";
 const ACKNOWLEDGED: usize = 30;
 
 /// The disk.
-pub struct Disk(TempDir);
+pub(crate) struct Disk(TempDir);
 
 /// Checks that everything a coordinator acknowledged is on disk, before any background writeback could put it there.
-pub fn check_durability(profile: Profile) -> Result<()> {
+pub(crate) fn check_durability(profile: Profile) -> Result<()> {
     let Some(disk) = Disk::mount()? else { return Ok(()) };
     let (mut coordinator, _way) = Coordinator::joining(profile, Some(&disk.data()))?;
     let (code, _, error) = run_cli(&binaries(profile)?.atone, &coordinator.url(), &["cluster", "init"])?;
@@ -56,7 +56,7 @@ pub fn check_durability(profile: Profile) -> Result<()> {
 
 impl Disk {
     /// Returns `None` if this user cannot mount a disk.
-    pub fn mount() -> Result<Option<Self>> {
+    pub(crate) fn mount() -> Result<Option<Self>> {
         let place = TempDir::new("disk")?;
         let mounted = Command::new("sh").args(["-c", MAKE]).current_dir(place.path()).output();
         Ok(mounted.is_ok_and(|output| output.status.success()).then_some(Self(place)))
@@ -67,21 +67,21 @@ impl Disk {
     }
 
     /// The path for a data directory on it.
-    pub fn data(&self) -> PathBuf {
+    pub(crate) fn data(&self) -> PathBuf {
         self.0.join("disk/data")
     }
 
     /// Fills the disk.
-    pub fn fill(&self) -> Result<()> {
+    pub(crate) fn fill(&self) -> Result<()> {
         self.run(FILL)
     }
 
-    pub fn clear(&self) -> Result<()> {
+    pub(crate) fn clear(&self) -> Result<()> {
         std::fs::remove_file(self.0.join("disk/filler")).or_fail("the filler")
     }
 
     /// Stalls flushes for this long.
-    pub async fn stall(&self, duration: Duration) -> Result<()> {
+    pub(crate) async fn stall(&self, duration: Duration) -> Result<()> {
         let times = (duration.as_millis() / STALL_MS).max(1).to_string();
         let seconds = format!("0.{STALL_MS}");
         let mut stalls = tokio::process::Command::new("sh");

@@ -5,10 +5,14 @@ use crate::report::{Rule, Violation};
 use std::collections::BTreeMap;
 
 /// For each attempt, its operations by their number.
-pub type Effects = BTreeMap<String, BTreeMap<u64, String>>;
+pub(crate) type Effects = BTreeMap<String, BTreeMap<u64, String>>;
 
 /// `is_committed` says whether a transfer or a post is in the ledger.
-pub fn check(attempts: &[Attempt], effects: &Effects, is_committed: impl Fn(&str) -> bool) -> Vec<Violation> {
+pub(crate) fn check(
+    attempts: &[Attempt],
+    effects: &Effects,
+    is_committed: impl Fn(&str) -> bool,
+) -> Vec<Violation> {
     let (mut violations, none) = (Vec::new(), BTreeMap::new());
     // For each key, the number of its latest acknowledged message.
     let mut latest: BTreeMap<&str, u64> = BTreeMap::new();

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// One fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fault {
+pub(crate) enum Fault {
     /// kill -9 of the leader.
     LeaderDies,
     /// kill -9 of a follower.
@@ -72,7 +72,7 @@ fn signal(name: &str, pid: u32) -> Result<()> {
 
 impl Fault {
     /// The faults that this machine supports and whose names contain this text.
-    pub fn all(cluster: &Cluster, name: &str) -> Vec<Self> {
+    pub(crate) fn all(cluster: &Cluster, name: &str) -> Vec<Self> {
         let mut possible = vec![
             Self::LeaderDies,
             Self::FollowerDies,
@@ -95,7 +95,7 @@ impl Fault {
     }
 
     /// Injects the fault for this long, and then recovers from it.
-    pub async fn inject(self, cluster: &mut Cluster, duration: Duration) -> Result<()> {
+    pub(crate) async fn inject(self, cluster: &mut Cluster, duration: Duration) -> Result<()> {
         let count = cluster.coordinators.len();
         let leader = cluster.leader().unwrap_or_default();
         let follower = (leader + 1) % count;
@@ -191,7 +191,7 @@ async fn die(cluster: &mut Cluster, who: &[usize], duration: Duration) -> Result
     who.iter().try_for_each(|index| cluster.coordinators[*index].restart())
 }
 
-pub async fn hang(pid: u32, duration: Duration) -> Result<()> {
+pub(crate) async fn hang(pid: u32, duration: Duration) -> Result<()> {
     signal("STOP", pid)?;
     tokio::time::sleep(duration).await;
     signal("CONT", pid)

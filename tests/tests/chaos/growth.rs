@@ -23,7 +23,7 @@ const COLUMNS: [&str; 6] = [
     "undo rows",
 ];
 
-pub struct Growth {
+pub(crate) struct Growth {
     begun: Instant,
     /// The time of the last sample, or of the clients' start.
     counted_at: Instant,
@@ -40,13 +40,13 @@ impl Default for Growth {
 
 impl Growth {
     /// Notes that new clients have started, which count their commits from 0.
-    pub fn restart_count(&mut self) {
+    pub(crate) fn restart_count(&mut self) {
         self.counted_at = Instant::now();
         self.commits = 0;
     }
 
     /// Takes and prints a sample, if one is due.
-    pub async fn sample(&mut self, cluster: &mut Cluster, commits: u64) {
+    pub(crate) async fn sample(&mut self, cluster: &mut Cluster, commits: u64) {
         if self.counted_at.elapsed() < INTERVAL {
             return;
         }

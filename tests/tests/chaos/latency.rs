@@ -11,7 +11,7 @@ use std::time::Instant;
 const SHOWN_ERRORS: usize = 3;
 
 /// One sickness. An order belongs to the period in which it has begun.
-pub struct Episode {
+pub(crate) struct Episode {
     pub sickness: Sickness,
     pub baseline: Range<Instant>,
     pub sick: Range<Instant>,
@@ -19,7 +19,7 @@ pub struct Episode {
 }
 
 #[derive(Default)]
-pub struct HealthyTraffic {
+pub(crate) struct HealthyTraffic {
     pub episodes: Vec<Episode>,
     pub orders: Vec<Order>,
 }

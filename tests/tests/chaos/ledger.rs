@@ -12,12 +12,12 @@ use atone_tests::{Context, Failure, Result, postgres, sql, wait};
 use mysql_async::prelude::Queryable;
 use std::collections::BTreeMap;
 
-pub const SCHEMA: &str = "shop_chaos";
-pub const ACCOUNTS: u32 = 24;
+pub(crate) const SCHEMA: &str = "shop_chaos";
+pub(crate) const ACCOUNTS: u32 = 24;
 const BALANCE: i64 = 100_000;
 
 /// Creates the tables, and runs the statements in `more`.
-pub async fn open(databases: &[Database], more: &[String]) -> Result<()> {
+pub(crate) async fn open(databases: &[Database], more: &[String]) -> Result<()> {
     let accounts: Vec<String> = (0..ACCOUNTS).map(|id| format!("({id}, {BALANCE})")).collect();
     let tables = [
         "CREATE TABLE account (id INT PRIMARY KEY, balance BIGINT NOT NULL)".to_owned(),
@@ -48,7 +48,7 @@ pub async fn open(databases: &[Database], more: &[String]) -> Result<()> {
     Ok(())
 }
 
-pub async fn query(database: &Database, sql: &str) -> Result<Rows> {
+pub(crate) async fn query(database: &Database, sql: &str) -> Result<Rows> {
     let mut session = Session::open(database.kind(), database.port(), SCHEMA).await?;
     session.query(sql).await.map_err(|(_, message)| message).or_fail(sql)
 }
@@ -146,7 +146,7 @@ async fn wait_until_idle(cluster: &Cluster) {
 }
 
 /// Returns the violated invariants.
-pub async fn check_invariants(cluster: &Cluster, attempts: &[Attempt]) -> Result<Vec<Violation>> {
+pub(crate) async fn check_invariants(cluster: &Cluster, attempts: &[Attempt]) -> Result<Vec<Violation>> {
     wait_until_idle(cluster).await;
     let mut violations = Vec::new();
     // By transaction: the expected number of databases, and those that have it.

@@ -11,7 +11,7 @@ const LOOPBACK: &str = "127.0.0.1";
 
 /// The kind of partition of one coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Partition {
+pub(crate) enum Partition {
     /// Its incoming packets are dropped.
     Incoming,
     /// Its outgoing packets are dropped.
@@ -34,7 +34,7 @@ impl fmt::Display for Partition {
 }
 
 /// The links to all coordinators.
-pub enum Links {
+pub(crate) enum Links {
     /// Each coordinator has its own network namespace. This process, the proxies and the databases share the first.
     Hosts(Host, Vec<Host>),
     /// All coordinators are on loopback, each behind a forwarder that can hold its traffic.
@@ -44,7 +44,7 @@ pub enum Links {
 impl Links {
     /// Starts this many coordinators. The last one uses `data` as its data directory. `more` gives the end of
     /// their configuration, from the address at which they reach this process.
-    pub fn begin(
+    pub(crate) fn begin(
         own_network: bool,
         profile: Profile,
         count: u8,
@@ -66,7 +66,7 @@ impl Links {
     }
 
     /// The address at which the coordinators reach this process.
-    pub fn own_address(&self) -> &str {
+    pub(crate) fn own_address(&self) -> &str {
         match self {
             Self::Hosts(bridge, _) => bridge.address(),
             Self::Ports(_) => LOOPBACK,
@@ -74,7 +74,7 @@ impl Links {
     }
 
     /// The partitions that these links support.
-    pub fn partitions(&self) -> &'static [Partition] {
+    pub(crate) fn partitions(&self) -> &'static [Partition] {
         match self {
             Self::Hosts(..) => {
                 &[Partition::Incoming, Partition::Outgoing, Partition::Isolated, Partition::Split]
@@ -84,7 +84,7 @@ impl Links {
     }
 
     /// Applies or heals a partition of this coordinator.
-    pub fn partition(&self, partition: Partition, which: usize, happens: bool) -> Result<()> {
+    pub(crate) fn partition(&self, partition: Partition, which: usize, happens: bool) -> Result<()> {
         let (bridge, hosts) = match self {
             Self::Hosts(bridge, hosts) => (bridge, hosts),
             Self::Ports(links) if partition == Partition::Incoming => {

@@ -21,7 +21,7 @@ const ROWS_PER_CLIENT: usize = 500;
 /// The row of `product` that the sick proxy reads. No order writes it.
 const READ_ROW: usize = CLIENTS.len() * ROWS_PER_CLIENT;
 /// The last row of `product`, which is left to the killed application.
-pub const SPARE_ROW: usize = READ_ROW + 1;
+pub(crate) const SPARE_ROW: usize = READ_ROW + 1;
 /// The time between a client's requests. At full load, the healthy clients would gain the CPU time that a stalled one leaves.
 const PACE: Duration = Duration::from_millis(200);
 /// One order in this many is rolled back.
@@ -30,14 +30,14 @@ const TIMEOUT_MS: u32 = 6_000;
 /// A client that gets no reply for this long reconnects.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub enum Outcome {
+pub(crate) enum Outcome {
     Committed,
     RolledBack,
     Failed(String),
 }
 
 /// One order on the healthy proxy.
-pub struct Order {
+pub(crate) struct Order {
     pub begun: Instant,
     pub latency: Duration,
     pub outcome: Outcome,
@@ -52,13 +52,13 @@ struct Shared {
 }
 
 /// The running clients.
-pub struct Orders {
+pub(crate) struct Orders {
     shared: Arc<Shared>,
     clients: Vec<JoinHandle<()>>,
 }
 
 impl Orders {
-    pub fn start(cluster: &Cluster) -> Self {
+    pub(crate) fn start(cluster: &Cluster) -> Self {
         let shared = Arc::new(Shared::default());
         let client = |proxy: usize| Client {
             shared: Arc::clone(&shared),
@@ -72,11 +72,11 @@ impl Orders {
         Self { shared, clients }
     }
 
-    pub fn commits(&self) -> u64 {
+    pub(crate) fn commits(&self) -> u64 {
         self.shared.commits.load(Relaxed)
     }
 
-    pub async fn next_commit(&self) {
+    pub(crate) async fn next_commit(&self) {
         let before = self.commits();
         wait::until("an order commits", async || {
             if self.commits() > before {
@@ -91,7 +91,7 @@ impl Orders {
     }
 
     /// Lets the running orders end, and returns all of the healthy proxy.
-    pub async fn stop(self) -> Result<Vec<Order>> {
+    pub(crate) async fn stop(self) -> Result<Vec<Order>> {
         self.shared.is_stopped.store(true, Relaxed);
         for client in self.clients {
             client.await.or_fail("a client")?;
@@ -175,18 +175,18 @@ impl Client {
     }
 }
 
-pub fn sell(row: usize, xid: &str) -> String {
+pub(crate) fn sell(row: usize, xid: &str) -> String {
     tagged(&format!("UPDATE product SET n = n + 1 WHERE id = {row}"), xid)
 }
 
 /// Runs a statement, and returns its first value or an empty text.
-pub async fn value(session: &mut Session, sql: &str) -> Result<String> {
+pub(crate) async fn value(session: &mut Session, sql: &str) -> Result<String> {
     let rows = session.query(sql).await.map_err(|(_, message)| message).or_fail(sql)?;
     Ok(rows.into_iter().flatten().next().unwrap_or_default())
 }
 
 /// Checks that each order is in all databases or in none.
-pub async fn check(cluster: &Cluster) -> Result<Vec<Violation>> {
+pub(crate) async fn check(cluster: &Cluster) -> Result<Vec<Violation>> {
     const PRODUCTS: &str = "SELECT id, n FROM product ORDER BY id";
     let first = ledger::query(&cluster.databases[0], PRODUCTS).await?;
     let mut violations = Vec::new();

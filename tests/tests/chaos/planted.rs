@@ -22,7 +22,7 @@ const ROUND: Duration = Duration::from_secs(5);
 const ROUNDS: usize = 20;
 
 /// Looks for the bugs whose names contain this text.
-pub async fn find(name: &str, random: &mut StdRng) -> Result<()> {
+pub(crate) async fn find(name: &str, random: &mut StdRng) -> Result<()> {
     let bugs: Vec<_> = BUGS.into_iter().filter(|(bug, _)| bug.contains(name)).collect();
     bugs.first().or_fail(format!("no planted bug has {name:?} in its name"))?;
     for (bug, rule) in bugs {

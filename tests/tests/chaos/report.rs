@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// What an invariant is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rule {
+pub(crate) enum Rule {
     /// The rows that AT and XA branches write.
     Ledger,
     Stock,
@@ -19,7 +19,7 @@ pub enum Rule {
 }
 
 /// A violated invariant, and how.
-pub struct Violation(pub Rule, pub String);
+pub(crate) struct Violation(pub Rule, pub String);
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -28,7 +28,7 @@ impl fmt::Display for Violation {
 }
 
 #[derive(Default)]
-pub struct Report {
+pub(crate) struct Report {
     /// By fault: the longest gap between commits, and the time from recovery to the first commit.
     gaps: BTreeMap<String, Vec<(Duration, Duration)>>,
     pub healthy: HealthyTraffic,
@@ -39,7 +39,7 @@ pub struct Report {
 
 impl Report {
     /// Records the commit gap and recovery time of a fault or upgrade step.
-    pub fn note(&mut self, what: String, gap: Duration, recovered: Duration) {
+    pub(crate) fn note(&mut self, what: String, gap: Duration, recovered: Duration) {
         let (seconds, after) = (gap.as_secs_f64(), recovered.as_secs_f64());
         println!("{what}: {seconds:.1} s without a commit, the next one {after:.1} s after recovery");
         self.gaps.entry(what).or_default().push((gap, recovered));

@@ -22,7 +22,7 @@ enum Step {
 }
 
 /// Deals the faults in a random order. Each comes once before any comes again.
-pub struct Schedule {
+pub(crate) struct Schedule {
     all: Vec<Step>,
     remaining: Vec<Step>,
     /// Whether the clients of `client` run. They take all CPU time that they can get.
@@ -30,7 +30,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    pub fn new(faults: Vec<Fault>, sicknesses: Vec<Sickness>) -> Self {
+    pub(crate) fn new(faults: Vec<Fault>, sicknesses: Vec<Sickness>) -> Self {
         let all =
             faults.into_iter().map(Step::Brief).chain(sicknesses.into_iter().map(Step::Lasting)).collect();
         Self { all, remaining: Vec::new(), has_transfers: true }
@@ -45,7 +45,7 @@ impl Schedule {
     }
 
     /// Runs clients and injects faults until `end`.
-    pub async fn round(
+    pub(crate) async fn round(
         &mut self,
         cluster: &mut Cluster,
         random: &mut StdRng,

@@ -13,20 +13,20 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 
 /// The target's name.
-pub const TARGET: &str = "service";
+pub(crate) const TARGET: &str = "service";
 /// The path of an action that answers 409, in half of the cases after it has run.
-pub const DECLINE: &str = "decline";
+pub(crate) const DECLINE: &str = "decline";
 /// The share of calls that fail before their work, and also of those that fail after it.
 const FAILURES: f64 = 0.05;
 /// An operation that takes longer closes its session.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The `[[target]]` section.
-pub fn section(host: &str, port: u16) -> String {
+pub(crate) fn section(host: &str, port: u16) -> String {
     format!("[[target]]\nname = \"{TARGET}\"\nurl = \"http://{host}:{port}/message\"\ntimeout_ms = 2000\n")
 }
 
-pub struct Service {
+pub(crate) struct Service {
     ports: Ports,
     /// By database.
     idle: Mutex<[Vec<Session>; 3]>,
@@ -35,7 +35,7 @@ pub struct Service {
 }
 
 /// The HTTP server. It stops when it is dropped.
-pub struct Server(JoinHandle<std::io::Result<()>>);
+pub(crate) struct Server(JoinHandle<std::io::Result<()>>);
 
 impl Drop for Server {
     fn drop(&mut self) {
@@ -44,11 +44,11 @@ impl Drop for Server {
 }
 
 impl Service {
-    pub fn new(ports: Ports) -> Arc<Self> {
+    pub(crate) fn new(ports: Ports) -> Arc<Self> {
         Arc::new(Self { ports, idle: Mutex::default(), next: AtomicU64::new(1) })
     }
 
-    pub async fn listen(self: &Arc<Self>, host: &str, port: u16) -> atone_tests::Result<Server> {
+    pub(crate) async fn listen(self: &Arc<Self>, host: &str, port: u16) -> atone_tests::Result<Server> {
         let listener = tokio::net::TcpListener::bind((host, port)).await.or_fail("the service's port")?;
         let service = Arc::clone(self);
         let handler = move |uri: Uri, headers: HeaderMap, payload: String| async move {
@@ -76,7 +76,7 @@ impl Service {
     }
 
     /// Records an operation in one local transaction. Returns false if the barrier skips it.
-    pub async fn run(&self, token: &str, operation: &str, payload: &str) -> Result<bool, ServerError> {
+    pub(crate) async fn run(&self, token: &str, operation: &str, payload: &str) -> Result<bool, ServerError> {
         let mut words = payload.split(' ');
         let side: usize = words.next().and_then(|side| side.parse().ok()).expect("a side");
         let (owner, step) = (words.next().expect("an owner"), words.next().unwrap_or_default());
@@ -108,7 +108,7 @@ impl Service {
     }
 
     /// Closes the sessions that are not in use.
-    pub fn close_idle_sessions(&self) {
+    pub(crate) fn close_idle_sessions(&self) {
         self.idle.lock().unwrap().iter_mut().for_each(Vec::clear);
     }
 }

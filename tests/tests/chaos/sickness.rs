@@ -41,7 +41,7 @@ const THROTTLE: &str =
     "for period in $(seq $2); do kill -STOP $1 || exit 1; sleep 0.08; kill -CONT $1; sleep 0.02; done";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Sickness {
+pub(crate) enum Sickness {
     SlowLink,
     FrozenProxy,
     ThrottledProxy,
@@ -68,7 +68,7 @@ impl fmt::Display for Sickness {
 }
 
 /// The statements that create the tables of the orders and of the largest write.
-pub fn tables() -> Vec<String> {
+pub(crate) fn tables() -> Vec<String> {
     let mut statements = Vec::new();
     for (table, rows) in [("product", SPARE_ROW + 1), ("batch", MAX_ROWS)] {
         statements.push(format!("CREATE TABLE {table} (id INT PRIMARY KEY, n INT NOT NULL)"));
@@ -81,14 +81,14 @@ pub fn tables() -> Vec<String> {
 }
 
 impl Sickness {
-    pub const OF_PROXIES: [Self; 4] =
+    pub(crate) const OF_PROXIES: [Self; 4] =
         [Self::SlowLink, Self::FrozenProxy, Self::ThrottledProxy, Self::ProxyWithoutDatabase];
-    pub const OF_OTHERS: [Self; 4] =
+    pub(crate) const OF_OTHERS: [Self; 4] =
         [Self::FrozenFollower, Self::ThrottledLeader, Self::KilledApplication, Self::LargestWrite];
 
     /// Waits for a healthy cluster, leaves it alone for a while, and then injects this fault and ends it. `earlier` is the number of
     /// times that the run has injected it before.
-    pub async fn run(
+    pub(crate) async fn run(
         self,
         cluster: &mut Cluster,
         orders: &Orders,

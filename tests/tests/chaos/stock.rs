@@ -5,14 +5,14 @@ use atone_tests::Result;
 use atone_tests::servers::{Database, Kind};
 use atone_tests::session::{ServerError, Session};
 
-pub const DECLARATION: &str =
+pub(crate) const DECLARATION: &str =
     "[[database.counter]]\ntable = \"stock\"\ncolumn = \"n\"\nshared = \"decrease\"";
-pub const ITEMS: u64 = 5_000;
+pub(crate) const ITEMS: u64 = 5_000;
 /// The next item goes on sale after this many commits. About half sell out by then.
-pub const COMMITS_PER_ITEM: u64 = 20;
+pub(crate) const COMMITS_PER_ITEM: u64 = 20;
 const QUANTITY: u32 = 5;
 
-pub fn tables() -> [String; 3] {
+pub(crate) fn tables() -> [String; 3] {
     [
         "CREATE TABLE stock (id INT PRIMARY KEY, n INT NOT NULL)".to_owned(),
         "CREATE TABLE sale (item INT, xid VARCHAR(40), PRIMARY KEY (item, xid))".to_owned(),
@@ -24,7 +24,7 @@ pub fn tables() -> [String; 3] {
 }
 
 /// Buys one, unless the item is sold out. The open local transaction has joined `xid`.
-pub async fn buy(
+pub(crate) async fn buy(
     session: &mut Session,
     kind: Kind,
     item: u64,
@@ -45,7 +45,7 @@ pub async fn buy(
     Ok(())
 }
 
-pub async fn check(database: &Database) -> Result<Vec<Violation>> {
+pub(crate) async fn check(database: &Database) -> Result<Vec<Violation>> {
     let sold = "SELECT id, n, (SELECT COUNT(*) FROM sale WHERE item = id) AS sold FROM stock";
     let wrong = crate::ledger::query(
         database,

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
 /// Upgrades everything, and then keeps the clients running for this long.
-pub async fn upgrade(
+pub(crate) async fn upgrade(
     cluster: &mut Cluster,
     random: &mut StdRng,
     then: Duration,

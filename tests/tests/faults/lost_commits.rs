@@ -10,18 +10,18 @@ use atone_tests::{sql, wait};
 use serde_json::{Value, json};
 
 /// A database behind an address that can move, with the rows 1 to 4 in `shop.t`.
-pub struct Stack {
+pub(crate) struct Stack {
     pub address: Forwarder,
     pub database: Database,
     pub proxy: Proxy,
     pub coordinator: Coordinator,
 }
 
-pub async fn run(session: &mut Session, statement: &str) -> String {
+pub(crate) async fn run(session: &mut Session, statement: &str) -> String {
     session.query(statement).await.unwrap_or_else(|error| panic!("{statement}: {error:?}")).concat().join(" ")
 }
 
-pub async fn direct(database: &Database) -> Session {
+pub(crate) async fn direct(database: &Database) -> Session {
     match database.kind().is_postgres() {
         true => Session::open_as(SERVICE, database.kind(), database.port(), "public").await.unwrap(),
         false => Session::MySql(Box::new(sql::connect(database.port(), SERVICE, None).await.unwrap())),
@@ -29,7 +29,7 @@ pub async fn direct(database: &Database) -> Session {
 }
 
 impl Stack {
-    pub async fn start(database: Database, keys: &str) -> Self {
+    pub(crate) async fn start(database: Database, keys: &str) -> Self {
         let (kind, mut admin) = (database.kind(), direct(&database).await);
         run(
             &mut admin,
@@ -52,7 +52,7 @@ impl Stack {
         }
     }
 
-    pub async fn session(&self) -> Session {
+    pub(crate) async fn session(&self) -> Session {
         let kind = self.database.kind();
         wait::until("the database is back", async || Session::open(kind, self.proxy.port(kind), "shop").await)
             .await
@@ -69,7 +69,7 @@ impl Stack {
         }
     }
 
-    pub async fn write(&self, row: u32) -> String {
+    pub(crate) async fn write(&self, row: u32) -> String {
         wait::until("a write succeeds", async || self.try_write(row).await).await
     }
 
@@ -84,7 +84,7 @@ impl Stack {
         .await;
     }
 
-    pub fn cli(&self, arguments: &[&str]) -> String {
+    pub(crate) fn cli(&self, arguments: &[&str]) -> String {
         let (code, text, error) = atone(&self.coordinator.url(), arguments).unwrap();
         assert_eq!(code, 0, "{arguments:?}: {error}");
         text

@@ -27,7 +27,7 @@ struct Progress {
 /// A server's kind, and a port that leads to it.
 type Side = (Kind, u16);
 
-pub struct Bank {
+pub(crate) struct Bank {
     tellers: JoinSet<()>,
     progress: Arc<Progress>,
     /// The database that is debited and the one that is credited, without the proxy.
@@ -93,7 +93,7 @@ async fn teller(sides: [Side; 2], progress: Arc<Progress>) {
 
 impl Bank {
     /// Creates the tables, on the server at this port too, and starts three tellers.
-    pub async fn open(kind: Kind, port: u16) -> Self {
+    pub(crate) async fn open(kind: Kind, port: u16) -> Self {
         let (healthy, address) = (Database::lease(Kind::Maria).unwrap(), Forwarder::to(port).unwrap());
         let sides = [(Kind::Maria, healthy.port()), (kind, address.port())];
         for side in sides {
@@ -115,7 +115,7 @@ impl Bank {
         Self { tellers, progress, sides, proxy, coordinator, address, _healthy: healthy }
     }
 
-    pub async fn await_commits(&self, count: usize) {
+    pub(crate) async fn await_commits(&self, count: usize) {
         let goal = self.progress.committed.load(Relaxed) + count;
         wait::until("transfers commit", async || {
             if self.progress.committed.load(Relaxed) >= goal { Ok(()) } else { Err(self.cli(&["health"])) }
@@ -124,7 +124,7 @@ impl Bank {
     }
 
     /// Waits until transfers commit again, stops the tellers, and waits for phase two.
-    pub async fn close(&mut self) {
+    pub(crate) async fn close(&mut self) {
         self.await_commits(50).await;
         self.progress.stops.store(true, Relaxed);
         std::mem::take(&mut self.tellers).join_all().await;
@@ -140,7 +140,7 @@ impl Bank {
     }
 
     /// The names of the transfers that only one database has.
-    pub async fn half_done(&self) -> BTreeSet<String> {
+    pub(crate) async fn half_done(&self) -> BTreeSet<String> {
         let mut entries = Vec::new();
         for side in self.sides {
             let rows = admin(side).await.query("SELECT id FROM shop.entry").await.unwrap();
@@ -149,14 +149,14 @@ impl Bank {
         &entries[0] ^ &entries[1]
     }
 
-    pub async fn repeat_credit(&self, name: &str) {
+    pub(crate) async fn repeat_credit(&self, name: &str) {
         let kind = self.sides[1].0;
         let mut session = Session::open(kind, self.proxy.port(kind), "shop").await.unwrap();
         run(&mut session, &format!("BEGIN; {}; COMMIT", booking(name.parse().unwrap(), 1).join("; "))).await;
     }
 
     /// Each balance is the sum of its entries, and no transfer that was rolled back has an entry.
-    pub async fn check_books(&self) {
+    pub(crate) async fn check_books(&self) {
         let wrong = "SELECT id FROM shop.account a \
                      WHERE balance <> (SELECT COALESCE(SUM(amount), 0) FROM shop.entry WHERE account = a.id) \
                      UNION SELECT id FROM shop.entry WHERE id % 5 = 0";
@@ -165,18 +165,18 @@ impl Bank {
         }
     }
 
-    pub fn cli(&self, arguments: &[&str]) -> String {
+    pub(crate) fn cli(&self, arguments: &[&str]) -> String {
         let (_, text, error) = atone(&self.coordinator.url(), arguments).unwrap();
         text + &error
     }
 
-    pub fn losses(&self) -> Vec<Value> {
+    pub(crate) fn losses(&self) -> Vec<Value> {
         let list: Value = serde_json::from_str(&self.cli(&["lost", "list", "--json"])).unwrap();
         list["losses"].as_array().unwrap().clone()
     }
 
     /// What `doctor` says of the database that is credited.
-    pub fn doctor(&self) -> String {
+    pub(crate) fn doctor(&self) -> String {
         doctor(&[section(self.sides[1])]).unwrap_or_else(|report| report)
     }
 }

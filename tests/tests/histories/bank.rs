@@ -32,7 +32,7 @@ struct Client {
 }
 
 /// Runs the workload in its own schema.
-pub async fn run(fixture: &Fixture, name: &str, clients: u64, each: u32, seed: u64) -> Bank {
+pub(crate) async fn run(fixture: &Fixture, name: &str, clients: u64, each: u32, seed: u64) -> Bank {
     let rows: Vec<String> = (0..ACCOUNTS).map(|id| format!("({id}, {BALANCE})")).collect();
     let tables = format!(
         "CREATE TABLE account (id INT PRIMARY KEY, balance BIGINT NOT NULL); INSERT INTO account VALUES {}",

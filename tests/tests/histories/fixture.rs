@@ -9,7 +9,7 @@ use atone_tests::{Result, sql};
 use mysql_async::prelude::Queryable;
 
 /// The servers.
-pub struct Fixture {
+pub(crate) struct Fixture {
     databases: [Database; 2],
     coordinator: Coordinator,
     proxy: Proxy,
@@ -17,7 +17,7 @@ pub struct Fixture {
 
 impl Fixture {
     /// Starts them, with these failpoints in the proxy and the coordinator.
-    pub fn start(profile: Profile, kinds: [Kind; 2], failpoints: &str) -> Result<Self> {
+    pub(crate) fn start(profile: Profile, kinds: [Kind; 2], failpoints: &str) -> Result<Self> {
         let databases = std::thread::scope(|scope| {
             let second = scope.spawn(|| Database::lease(kinds[1]));
             let first = Database::lease(kinds[0])?;
@@ -35,7 +35,7 @@ impl Fixture {
     }
 
     /// Kills the selected processes together, and restarts them.
-    pub fn crash(&mut self, proxy: bool, coordinator: bool) -> Result<()> {
+    pub(crate) fn crash(&mut self, proxy: bool, coordinator: bool) -> Result<()> {
         if proxy {
             self.proxy.kill9();
         }
@@ -49,13 +49,13 @@ impl Fixture {
         Ok(())
     }
 
-    pub fn api(&self) -> Api {
+    pub(crate) fn api(&self) -> Api {
         self.coordinator.api()
     }
 
     /// Creates a schema with these tables in both databases. `; ` separates the statements. `may_crash`: the proxy or
     /// the coordinator may be killed while clients use it.
-    pub async fn schema(&self, name: &str, tables: &str, may_crash: bool) -> Result<Schema> {
+    pub(crate) async fn schema(&self, name: &str, tables: &str, may_crash: bool) -> Result<Schema> {
         let schema = format!("shop_{name}");
         let [mysql, postgres] = &self.databases;
         let mut conn = sql::connect(mysql.port(), SERVICE, None).await?;
@@ -82,7 +82,7 @@ impl Fixture {
 
 /// A schema with the same name in both databases.
 #[derive(Clone)]
-pub struct Schema {
+pub(crate) struct Schema {
     pub name: String,
     pub kinds: [Kind; 2],
     pub may_crash: bool,
@@ -94,7 +94,7 @@ pub struct Schema {
 
 impl Schema {
     /// The name of a row in a history.
-    pub fn row_name(&self, side: usize, id: u32) -> String {
+    pub(crate) fn row_name(&self, side: usize, id: u32) -> String {
         format!("{}.{id}", self.kinds[side].resource())
     }
 }

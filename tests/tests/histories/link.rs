@@ -25,7 +25,7 @@ struct Isolation {
 }
 
 /// A session.
-pub struct Link {
+pub(crate) struct Link {
     session: Session,
     /// The xid with which it tags its statements.
     tag: Option<String>,
@@ -35,7 +35,7 @@ pub struct Link {
 
 /// Why a statement failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stopped {
+pub(crate) enum Stopped {
     /// Nothing was done, and it may be retried.
     Refused,
     /// The outcome is unknown, and the session is unusable.
@@ -83,13 +83,13 @@ impl Link {
     }
 
     /// Runs a statement as text.
-    pub async fn query(&mut self, sql: &str) -> Result<Rows, Stopped> {
+    pub(crate) async fn query(&mut self, sql: &str) -> Result<Rows, Stopped> {
         let answer = self.session.query(&self.tagged(sql)).await;
         answer.map_err(|error| self.stopped(sql, &error))
     }
 
     /// Runs a statement that returns no rows, as text or prepared.
-    pub async fn run(&mut self, sql: &str, prepared: bool) -> Result<(), Stopped> {
+    pub(crate) async fn run(&mut self, sql: &str, prepared: bool) -> Result<(), Stopped> {
         if !prepared {
             return self.query(sql).await.map(drop);
         }
@@ -98,7 +98,7 @@ impl Link {
     }
 
     /// The dialect's string concatenation.
-    pub fn concatenate(&self, column: &str, text: &str) -> String {
+    pub(crate) fn concatenate(&self, column: &str, text: &str) -> String {
         match self.session {
             Session::MySql(_) => format!("CONCAT({column}, '{text}')"),
             Session::Postgres(_) => format!("{column} || '{text}'"),
@@ -120,7 +120,7 @@ impl Link {
 }
 
 /// One client's sessions on both databases, through the proxy or direct.
-pub struct Pair {
+pub(crate) struct Pair {
     pub links: [Link; 2],
     /// Uses non-default isolation levels.
     pub other_isolation: bool,
@@ -136,12 +136,12 @@ pub struct Pair {
 
 impl Pair {
     /// Every second client uses non-default isolation levels.
-    pub async fn through(schema: &Schema, client: u64) -> Self {
+    pub(crate) async fn through(schema: &Schema, client: u64) -> Self {
         let how = Isolation { other: client % 2 == 1, strict: !client.is_multiple_of(3) };
         Self::open(schema.through, schema, how, schema.may_crash).await
     }
 
-    pub async fn direct(schema: &Schema) -> Self {
+    pub(crate) async fn direct(schema: &Schema) -> Self {
         Self::open(schema.direct, schema, Isolation::default(), false).await
     }
 
@@ -161,7 +161,7 @@ impl Pair {
     }
 
     /// Begins a global transaction on this side, and joins it on the other.
-    pub async fn begin(&mut self, side: usize) -> Result<String, Stopped> {
+    pub(crate) async fn begin(&mut self, side: usize) -> Result<String, Stopped> {
         self.begun += 1;
         self.creator = side;
         let form = Form::nth(self.begun);
@@ -178,7 +178,7 @@ impl Pair {
     }
 
     /// Commits where the transaction began, or rolls back from this side, and returns the status.
-    pub async fn end(&mut self, side: usize, commits: bool) -> Result<String, Stopped> {
+    pub(crate) async fn end(&mut self, side: usize, commits: bool) -> Result<String, Stopped> {
         let side = if commits { self.creator } else { side };
         let (form, [tag, _]) = (Form::nth(self.begun), self.links.each_mut().map(|link| link.tag.take()));
         let call = form.decide(commits, &tag.unwrap_or_default());

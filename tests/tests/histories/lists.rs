@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// The size and contention of a run.
 #[derive(Clone, Copy)]
-pub struct Shape {
+pub(crate) struct Shape {
     pub clients: u64,
     /// Transactions per client.
     pub each: u32,
@@ -31,7 +31,7 @@ pub struct Shape {
 
 impl Shape {
     /// Parses a list.
-    pub fn parse(text: &str) -> Vec<Value> {
+    pub(crate) fn parse(text: &str) -> Vec<Value> {
         text.split_terminator(',').map(|value| value.parse().expect("a number")).collect()
     }
 }
@@ -50,7 +50,7 @@ struct Work {
 }
 
 /// Runs the workload in its own schema.
-pub async fn run(fixture: &mut Fixture, name: &str, shape: Shape, seed: u64) -> History {
+pub(crate) async fn run(fixture: &mut Fixture, name: &str, shape: Shape, seed: u64) -> History {
     let rows: Vec<String> = (0..shape.lists).map(|id| format!("({id}, '')")).collect();
     let tables = format!(
         "CREATE TABLE list (id INT PRIMARY KEY, v TEXT NOT NULL); INSERT INTO list VALUES {}",

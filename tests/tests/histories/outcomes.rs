@@ -6,7 +6,7 @@ use atone_tests::wait;
 
 /// A global transaction as its client saw it.
 #[derive(Clone, Debug)]
-pub struct ClientView {
+pub(crate) struct ClientView {
     pub xid: String,
     pub reported: Option<String>,
     /// Whether a crash may have lost the transaction. The coordinator answers a begin before it logs it (docs/contributing/protocol.md,
@@ -15,7 +15,7 @@ pub struct ClientView {
 }
 
 /// Waits until it is committed, rolled back or blocked.
-pub async fn outcome(fixture: &Fixture, transaction: &ClientView) -> Outcome {
+pub(crate) async fn outcome(fixture: &Fixture, transaction: &ClientView) -> Outcome {
     let ClientView { xid, reported, may_be_unlogged } = transaction;
     let api = fixture.api();
     let outcome = wait::until(&format!("{xid} has ended"), async || {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 /// A history with too few of any of these checks too little.
-pub struct Stats {
+pub(crate) struct Stats {
     committed: usize,
     /// Of these, those that wrote or read in both databases.
     spanning: usize,
@@ -19,7 +19,7 @@ pub struct Stats {
 }
 
 impl Stats {
-    pub fn of(history: &History) -> Self {
+    pub(crate) fn of(history: &History) -> Self {
         let ended = |global: bool, outcome| {
             let all = history.transactions.iter().filter(move |t| t.outcome == outcome && !t.ops.is_empty());
             all.filter(move |t| t.name.starts_with("global-") == global)
@@ -39,7 +39,7 @@ impl Stats {
     }
 
     /// Requires minimum shares of all transactions.
-    pub fn assert_coverage(&self, shape: Shape) {
+    pub(crate) fn assert_coverage(&self, shape: Shape) {
         let all = shape.clients as usize * shape.each as usize;
         for (what, count, least) in [
             // The minimums are low: on a hot row, a tenth of the usual count occurs once in thousands of runs.

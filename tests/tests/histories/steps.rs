@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// A running client.
-pub struct Steps {
+pub(crate) struct Steps {
     pub pair: Pair,
     pub schema: Schema,
     pub shape: Shape,
@@ -28,12 +28,18 @@ pub struct Steps {
 type Ended = Result<(), Stopped>;
 
 impl Steps {
-    pub fn new(pair: Pair, schema: Schema, shape: Shape, random: StdRng, values: Arc<AtomicU64>) -> Self {
+    pub(crate) fn new(
+        pair: Pair,
+        schema: Schema,
+        shape: Shape,
+        random: StdRng,
+        values: Arc<AtomicU64>,
+    ) -> Self {
         Self { pair, schema, shape, random, values, ops: Vec::new(), savepoint_rollbacks: Vec::new() }
     }
 
     /// Runs a local transaction of several statements. Also returns whether its end was requested.
-    pub async fn block(&mut self, side: usize, commits: bool) -> (bool, Ended) {
+    pub(crate) async fn block(&mut self, side: usize, commits: bool) -> (bool, Ended) {
         if let Err(stopped) = self.pair.links[side].query("BEGIN").await {
             return (false, Err(stopped));
         }
@@ -60,7 +66,7 @@ impl Steps {
     }
 
     /// A random step inside a global transaction.
-    pub async fn global_step(&mut self, side: usize) -> Ended {
+    pub(crate) async fn global_step(&mut self, side: usize) -> Ended {
         match self.random.random_range(0..20) {
             0..8 => self.append(side).await,
             8..10 => self.append_to_two(side).await,
@@ -72,7 +78,7 @@ impl Steps {
     }
 
     /// A random autocommit statement.
-    pub async fn local_step(&mut self, side: usize) -> Ended {
+    pub(crate) async fn local_step(&mut self, side: usize) -> Ended {
         match self.random.random_range(0..20) {
             0..9 => self.append(side).await,
             9..11 => self.append_to_two(side).await,
@@ -84,7 +90,7 @@ impl Steps {
     }
 
     /// Whether it commits, unless something is refused.
-    pub fn commits(&mut self) -> bool {
+    pub(crate) fn commits(&mut self) -> bool {
         self.random.random_range(0..100) >= self.shape.rollbacks
     }
 

@@ -10,36 +10,36 @@ use atone_tests::{Result, sql, wait};
 use serde_json::Value;
 
 /// A section for the database `shop`, on a free port.
-pub fn section(url: &str) -> String {
+pub(crate) fn section(url: &str) -> String {
     format!("[[database]]\nname = \"shop\"\nlisten = \"127.0.0.1:0\"\nurl = \"{url}\"\n")
 }
 
 /// The URL of a database for another account, which has the service account's password.
-pub fn url_as(database: &Database, user: &str) -> String {
+pub(crate) fn url_as(database: &Database, user: &str) -> String {
     database.url().replace(&format!("//{}:", SERVICE.0), &format!("//{user}:"))
 }
 
 /// A proxy with an embedded coordinator.
-pub fn start(section: &str) -> Result<Proxy> {
+pub(crate) fn start(section: &str) -> Result<Proxy> {
     Proxy::start_at(Profile::Debug, None, &[], section)
 }
 
 /// What a proxy prints when it refuses to start.
-pub fn start_error(section: &str) -> String {
+pub(crate) fn start_error(section: &str) -> String {
     start(section).err().expect("the proxy does not start").to_string()
 }
 
-pub fn health(proxy: &Proxy) -> Value {
+pub(crate) fn health(proxy: &Proxy) -> Value {
     proxy.http().get("/v1/health").unwrap().1
 }
 
 /// The port of the database `shop`.
-pub fn port(proxy: &Proxy) -> u16 {
+pub(crate) fn port(proxy: &Proxy) -> u16 {
     health(proxy)["listening"]["shop"].as_str().unwrap().rsplit_once(':').unwrap().1.parse().unwrap()
 }
 
 /// Waits until a field of the health page has this value.
-pub async fn until_health(proxy: &Proxy, pointer: &str, value: impl Into<Value>) {
+pub(crate) async fn until_health(proxy: &Proxy, pointer: &str, value: impl Into<Value>) {
     let value = value.into();
     wait::until(&format!("health has {pointer} = {value}"), async || {
         let health = health(proxy);
@@ -50,15 +50,15 @@ pub async fn until_health(proxy: &Proxy, pointer: &str, value: impl Into<Value>)
 
 /// The output of `atone doctor`.
 #[derive(Debug)]
-pub struct Report(String);
+pub(crate) struct Report(String);
 
-pub fn doctor(section: &str) -> Report {
+pub(crate) fn doctor(section: &str) -> Report {
     let line = if section.contains(defaults::LATEST) { "" } else { defaults::line() };
     doctor_without_defaults(&format!("{line}{section}"))
 }
 
 /// The report for a file without the key `defaults`.
-pub fn doctor_without_defaults(section: &str) -> Report {
+pub(crate) fn doctor_without_defaults(section: &str) -> Report {
     let dir = TempDir::new("doctor").unwrap();
     let (file, data) = (dir.join("proxy.toml"), dir.join("data"));
     let ports = "http = \"127.0.0.1:0\"\ncoordinator_http = \"127.0.0.1:0\"";
@@ -70,14 +70,14 @@ pub fn doctor_without_defaults(section: &str) -> Report {
 
 impl Report {
     #[track_caller]
-    pub fn passes(&self) -> &Self {
+    pub(crate) fn passes(&self) -> &Self {
         assert!(!self.0.contains("FAIL"), "{}", self.0);
         self
     }
 
     /// Asserts that a line starts with `level` and contains `words`.
     #[track_caller]
-    pub fn has(&self, level: &str, words: &str) -> &Self {
+    pub(crate) fn has(&self, level: &str, words: &str) -> &Self {
         let found = self.0.lines().any(|line| line.starts_with(level) && line.contains(words));
         assert!(found, "no {level} with '{words}' in:\n{}", self.0);
         self
@@ -85,7 +85,7 @@ impl Report {
 }
 
 /// A direct session with all privileges.
-pub async fn admin(database: &Database) -> Session {
+pub(crate) async fn admin(database: &Database) -> Session {
     match database.kind().is_postgres() {
         true => Session::open_as(SERVICE, database.kind(), database.port(), "public").await.unwrap(),
         false => Session::MySql(Box::new(sql::connect(database.port(), SERVICE, None).await.unwrap())),
@@ -93,12 +93,12 @@ pub async fn admin(database: &Database) -> Session {
 }
 
 /// The application's session in the schema `shop`.
-pub async fn app(kind: Kind, port: u16) -> Session {
+pub(crate) async fn app(kind: Kind, port: u16) -> Session {
     Session::open(kind, port, "shop").await.unwrap()
 }
 
 /// Runs statements that are separated by `; `, and returns the first value of the last result.
-pub async fn run(session: &mut Session, statements: &str) -> String {
+pub(crate) async fn run(session: &mut Session, statements: &str) -> String {
     let mut rows = Vec::new();
     for statement in statements.split("; ") {
         rows = session.query(statement).await.unwrap_or_else(|error| panic!("{statement}: {error:?}"));
@@ -107,7 +107,7 @@ pub async fn run(session: &mut Session, statements: &str) -> String {
 }
 
 /// Creates the application's table `shop.t` with the row (1, 10). Returns a direct session.
-pub async fn create_shop(database: &Database) -> Session {
+pub(crate) async fn create_shop(database: &Database) -> Session {
     let (mut admin, postgres) = (admin(database).await, database.kind().is_postgres());
     run(&mut admin, if postgres { "CREATE SCHEMA shop AUTHORIZATION app" } else { "CREATE DATABASE shop" })
         .await;
@@ -120,14 +120,14 @@ pub async fn create_shop(database: &Database) -> Session {
 }
 
 /// Runs one statement in a new global transaction, by its tag. Returns the xid, which stays undecided.
-pub async fn write_undecided(session: &mut Session, statement: &str) -> String {
+pub(crate) async fn write_undecided(session: &mut Session, statement: &str) -> String {
     let xid = run(session, "SELECT atone_create('order', 600000)").await;
     run(session, &format!("{statement} /*atone_xid='{xid}'*/")).await;
     xid
 }
 
 /// Rolls the session's global transaction back, and waits until that is done.
-pub async fn roll_back(session: &mut Session) {
+pub(crate) async fn roll_back(session: &mut Session) {
     let xid = run(session, "SELECT atone_xid()").await;
     wait::until("the rollback is done", async || {
         let status = run(session, &format!("SELECT atone_rollback('{xid}')")).await;
@@ -137,7 +137,7 @@ pub async fn roll_back(session: &mut Session) {
 }
 
 /// Asserts that a change of `shop.t` is undone.
-pub async fn rollback_works(session: &mut Session) {
+pub(crate) async fn rollback_works(session: &mut Session) {
     let before = run(session, "SELECT v FROM t WHERE id = 1").await;
     let during = run(
         session,

@@ -25,7 +25,7 @@ async fn rows(session: &mut Session) -> [Rows; 2] {
 }
 
 /// Rollbacks and a commit, as text and prepared, with lock conflicts and local writes on a second session.
-pub async fn transactions(mut one: Session, mut other: Session) {
+pub(crate) async fn transactions(mut one: Session, mut other: Session) {
     let lock_timeout = if matches!(one, Session::Postgres(_)) { "55P03" } else { "1205" };
     run(&mut one, TABLES).await;
     let before = rows(&mut other).await;
@@ -71,14 +71,14 @@ fn assert_commits(client: &mut Command) {
 }
 
 /// A commit from the vendor's client, with its default settings.
-pub fn mysql_client(mut client: Command, port: u16, (user, password): (&str, &str)) {
+pub(crate) fn mysql_client(mut client: Command, port: u16, (user, password): (&str, &str)) {
     client.args(["--no-defaults", "--batch", "--skip-column-names", "--host=127.0.0.1"]);
     client.args([format!("--port={port}"), format!("--user={user}"), format!("--password={password}")]);
     assert_commits(client.arg("--execute").arg(SCRIPT.join(";")));
 }
 
 /// The same with `psql`.
-pub fn psql(mut client: Command, port: u16, (user, password): (&str, &str)) {
+pub(crate) fn psql(mut client: Command, port: u16, (user, password): (&str, &str)) {
     client.args(["--no-psqlrc", "--quiet", "--no-align", "--tuples-only", "--set=ON_ERROR_STOP=1"]);
     client.arg(format!("postgres://{user}:{password}@127.0.0.1:{port}/shop"));
     assert_commits(client.args(SCRIPT.map(|statement| format!("--command={statement}"))));

@@ -33,7 +33,7 @@ fn is_visited(seat: u32) -> bool {
 }
 
 /// Runs the SQL script in this directory of `examples/`. Returns a direct session.
-pub async fn create_tables(database: &Database, directory: &str) -> Session {
+pub(crate) async fn create_tables(database: &Database, directory: &str) -> Session {
     let (mut admin, postgres) = (admin(database).await, database.kind().is_postgres());
     if !postgres {
         run(&mut admin, "CREATE DATABASE shop; USE shop").await;

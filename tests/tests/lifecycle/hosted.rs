@@ -8,14 +8,14 @@ use atone_tests::servers::{Database, Kind, binaries::workspace, temp_dir::TempDi
 use atone_tests::session::Session;
 
 /// What `atone init` has produced for the account `hosted`.
-pub struct Initialized {
+pub(crate) struct Initialized {
     /// The `[[database]]` section, on a free port.
     pub section: String,
     grants: Vec<String>,
 }
 
 /// Has an administrator run each grant that `atone init` prints. Only optional ones may fail.
-pub async fn initialize(database: &Database, options: &str) -> Initialized {
+pub(crate) async fn initialize(database: &Database, options: &str) -> Initialized {
     let kind = database.kind();
     let accounts = if kind.is_postgres() {
         "CREATE USER hosted PASSWORD 'secret'; CREATE USER master CREATEROLE PASSWORD 'secret'; ALTER DATABASE shop OWNER TO master; \

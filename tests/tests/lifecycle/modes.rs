@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 /// Quotes, a backslash and text beyond ASCII.
 const AWKWARD: &str = r#"{"name": "O'Hara \\ é 😀", "table": "atone.undo_log"}"#;
 
-pub struct Setup {
+pub(crate) struct Setup {
     pub target: Target,
     pub session: Session,
     pub direct: Session,
@@ -36,7 +36,7 @@ fn coordinator(target: &Target) -> Coordinator {
     Coordinator::start_with(Profile::Debug, &sections).unwrap()
 }
 
-pub async fn setup(kind: Kind) -> Setup {
+pub(crate) async fn setup(kind: Kind) -> Setup {
     let (database, target) = (Database::lease(kind).unwrap(), Target::start().unwrap());
     let (direct, coordinator) = (create_shop(&database).await, coordinator(&target));
     let section = section(&database.url()) + "outbox = true\nbarrier = true\n";
@@ -44,7 +44,7 @@ pub async fn setup(kind: Kind) -> Setup {
     Setup { target, session: app(kind, port(&proxy)).await, direct, proxy, coordinator, database }
 }
 
-pub async fn until_value(session: &mut Session, sql: &str, expected: &str) {
+pub(crate) async fn until_value(session: &mut Session, sql: &str, expected: &str) {
     wait::until(&format!("{sql} is {expected}"), async || {
         let value = run(session, sql).await;
         if value == expected { Ok(()) } else { Err(value) }
@@ -52,7 +52,7 @@ pub async fn until_value(session: &mut Session, sql: &str, expected: &str) {
     .await;
 }
 
-pub async fn until_page(api: &Api, path: &str, pointer: &str, expected: &str) -> Value {
+pub(crate) async fn until_page(api: &Api, path: &str, pointer: &str, expected: &str) -> Value {
     wait::until(&format!("{path} has {pointer} = {expected}"), async || {
         let page = api.get(path).unwrap().1;
         if page.pointer(pointer).is_some_and(|value| value == expected) { Ok(page) } else { Err(page) }
@@ -60,7 +60,7 @@ pub async fn until_page(api: &Api, path: &str, pointer: &str, expected: &str) ->
     .await
 }
 
-pub fn bodies(calls: &[Call]) -> Vec<&str> {
+pub(crate) fn bodies(calls: &[Call]) -> Vec<&str> {
     calls.iter().map(|call| call.body.as_str()).collect()
 }
 

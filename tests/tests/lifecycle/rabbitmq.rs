@@ -15,14 +15,14 @@ use std::process::Command;
 /// Debian's wrapper in `/usr/sbin` would switch to the system's account and directories.
 const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 
-pub struct Broker {
+pub(crate) struct Broker {
     server: Process,
     _epmd: Process,
     _directory: TempDir,
 }
 
 impl Broker {
-    pub fn start(port: u16) -> Self {
+    pub(crate) fn start(port: u16) -> Self {
         // The file appears before another test has finished installing the package.
         let installing = install::lock("rabbitmq").unwrap();
         if !Path::new(SERVER).exists() {

@@ -10,10 +10,10 @@ use atone_tests::{install, wait};
 use serde_json::Value;
 
 /// A dump of the schemas `shop` and `atone`, made with the vendor's tools.
-pub struct Dump(TempDir);
+pub(crate) struct Dump(TempDir);
 
 impl Dump {
-    pub fn of(database: &Database) -> Self {
+    pub(crate) fn of(database: &Database) -> Self {
         let dump = Self(TempDir::new("dump").unwrap());
         let mut tool = database.program("pg_dump");
         if database.kind().is_postgres() {
@@ -33,7 +33,7 @@ impl Dump {
     }
 
     /// Loads it through this port.
-    pub fn restore(&self, database: &Database, port: u16) -> atone_tests::Result<String> {
+    pub(crate) fn restore(&self, database: &Database, port: u16) -> atone_tests::Result<String> {
         let file = self.0.join("dump");
         if database.kind().is_postgres() {
             let url = Database::url_at(database.kind(), port);

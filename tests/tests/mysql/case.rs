@@ -13,7 +13,7 @@ use mysql_async::{Conn, Row};
 
 /// How the statements reach the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Mode {
+pub(crate) enum Mode {
     /// Text protocol, each statement in its own local transaction.
     Autocommit,
     /// Text protocol, all in one local transaction.
@@ -24,23 +24,23 @@ pub enum Mode {
 
 impl Mode {
     /// Every mode.
-    pub const ALL: [Self; 3] = [Self::Autocommit, Self::Local, Self::Prepared];
+    pub(crate) const ALL: [Self; 3] = [Self::Autocommit, Self::Local, Self::Prepared];
 }
 
 /// The response to one statement.
 #[derive(PartialEq, Debug)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     Done { affected: u64, last_insert_id: Option<u64>, info: String, warnings: u16, rows: Vec<String> },
     Failed { code: u16, state: String, message: String },
 }
 
 /// Runs a case in every mode on both servers.
-pub async fn check(name: &str, tables: &str, statements: &[&str]) {
+pub(crate) async fn check(name: &str, tables: &str, statements: &[&str]) {
     check_modes(name, tables, statements, &Mode::ALL).await;
 }
 
 /// Runs a case in these modes on both servers. Outside the full tier, each server gets only some.
-pub async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &[Mode]) {
+pub(crate) async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &[Mode]) {
     for kind in Kind::mysql_servers() {
         let named =
             if kind == Kind::Maria { [Mode::Autocommit, Mode::Local] } else { [Mode::Local, Mode::Prepared] };
@@ -51,14 +51,14 @@ pub async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &
 }
 
 /// Runs a case on one server, for syntax that the other lacks.
-pub async fn check_on(kind: Kind, name: &str, tables: &str, statements: &[&str]) {
+pub(crate) async fn check_on(kind: Kind, name: &str, tables: &str, statements: &[&str]) {
     for mode in tier::sample(&[Mode::Local, Mode::Prepared], &Mode::ALL) {
         check_one(name, tables, statements, kind, mode).await;
     }
 }
 
 /// Checks only that a rollback restores the rows, for statements whose results differ from run to run.
-pub async fn check_rollback(schema: &Schema<'_>, kind: Kind, conn: &mut Conn, statements: &[&str]) {
+pub(crate) async fn check_rollback(schema: &Schema<'_>, kind: Kind, conn: &mut Conn, statements: &[&str]) {
     let before = schema.dump(kind).await;
     for mode in Mode::ALL {
         let xid = sql::create(conn).await.unwrap();
@@ -128,7 +128,7 @@ async fn run_in(xid: &str, conn: &mut Conn, statements: &[&str], mode: Mode) -> 
 }
 
 /// Runs statements and returns the responses. The session's clock is fixed so that runs are comparable.
-pub async fn run(conn: &mut Conn, statements: &[&str], mode: Mode) -> Vec<Outcome> {
+pub(crate) async fn run(conn: &mut Conn, statements: &[&str], mode: Mode) -> Vec<Outcome> {
     conn.query_drop("SET timestamp = 1700000000").await.unwrap();
     if mode == Mode::Local {
         conn.query_drop("BEGIN").await.unwrap();
@@ -144,7 +144,7 @@ pub async fn run(conn: &mut Conn, statements: &[&str], mode: Mode) -> Vec<Outcom
 }
 
 /// Runs one statement.
-pub async fn outcome(conn: &mut Conn, statement: &str, mode: Mode) -> Outcome {
+pub(crate) async fn outcome(conn: &mut Conn, statement: &str, mode: Mode) -> Outcome {
     let rows: Result<Vec<Row>, mysql_async::Error> = match mode {
         Mode::Prepared => conn.exec(statement, ()).await,
         Mode::Autocommit | Mode::Local => conn.query(statement).await,
@@ -165,22 +165,22 @@ pub async fn outcome(conn: &mut Conn, statement: &str, mode: Mode) -> Outcome {
 }
 
 /// A schema of the shared fixture.
-pub async fn schema(name: &str, tables: &str) -> Schema<'static> {
+pub(crate) async fn schema(name: &str, tables: &str) -> Schema<'static> {
     Fixture::shared().schema(name, tables).await
 }
 
 /// Like [`schema`], for a test that expects lock timeouts.
-pub async fn impatient_schema(name: &str, tables: &str) -> Schema<'static> {
+pub(crate) async fn impatient_schema(name: &str, tables: &str) -> Schema<'static> {
     schema(name, tables).await.impatient()
 }
 
 /// An application's connections to the order database and the account database.
-pub async fn both(schema: &Schema<'_>) -> (Conn, Conn) {
+pub(crate) async fn both(schema: &Schema<'_>) -> (Conn, Conn) {
     (schema.app(Kind::MySql).await, schema.app(Kind::Maria).await)
 }
 
 /// Runs statements separated by `|` and returns the first error, if any.
-pub async fn error_of(conn: &mut Conn, script: &str) -> (u16, String) {
+pub(crate) async fn error_of(conn: &mut Conn, script: &str) -> (u16, String) {
     for statement in script.split(" | ") {
         let reported = sql::error_of(conn, statement).await;
         if reported.0 != 0 {
@@ -191,7 +191,7 @@ pub async fn error_of(conn: &mut Conn, script: &str) -> (u16, String) {
 }
 
 /// A session that has run these statements in an undecided global transaction.
-pub async fn inside(schema: &Schema<'_>, kind: Kind, script: &str) -> TaggingConn {
+pub(crate) async fn inside(schema: &Schema<'_>, kind: Kind, script: &str) -> TaggingConn {
     let mut conn = schema.tagging(kind).await;
     conn.begin_global().await.unwrap();
     assert_eq!(conn.first_error(script).await, Default::default(), "{kind:?}: {script}");
@@ -199,7 +199,7 @@ pub async fn inside(schema: &Schema<'_>, kind: Kind, script: &str) -> TaggingCon
 }
 
 /// Has the blocked branches of a transaction tried again.
-pub fn retry(schema: &Schema<'_>, xid: &str) {
+pub(crate) fn retry(schema: &Schema<'_>, xid: &str) {
     let api = schema.fixture.api();
     for branch in api.transaction(xid).unwrap().1["branches"].as_array().unwrap() {
         let id = branch["branch"].as_str().unwrap();
@@ -212,7 +212,7 @@ pub fn retry(schema: &Schema<'_>, xid: &str) {
 }
 
 /// The [`outcome`] of a statement with the connection's tag.
-pub async fn tagged_outcome(conn: &mut TaggingConn, statement: &str, mode: Mode) -> Outcome {
+pub(crate) async fn tagged_outcome(conn: &mut TaggingConn, statement: &str, mode: Mode) -> Outcome {
     let statement = conn.tagged(statement);
     outcome(conn.driver(), &statement, mode).await
 }

@@ -35,7 +35,7 @@ const FIRST: [(&str, &str); 4] = [
 ];
 
 /// Waits until the server runs a statement that begins with this text.
-pub async fn until_running(schema: &Schema<'_>, kind: Kind, text: &str) {
+pub(crate) async fn until_running(schema: &Schema<'_>, kind: Kind, text: &str) {
     let mut direct = schema.direct(kind).await;
     let query =
         format!("SELECT 1 FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND INFO LIKE '{text}%'");

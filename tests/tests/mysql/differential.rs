@@ -40,7 +40,7 @@ CREATE VIEW w AS SELECT id, s FROM t;
 ";
 
 /// The schema without the tables that a script does not name. Creating them takes longer than the script.
-pub fn tables_for(script: &str) -> String {
+pub(crate) fn tables_for(script: &str) -> String {
     let is_named = |table: &str| script.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == table);
     let is_needed = |statement: &&str| {
         statement.split(' ').nth(2).is_none_or(|table| !["k", "l", "q"].contains(&table) || is_named(table))
@@ -55,7 +55,7 @@ fn without_locks() -> &'static Fixture {
 }
 
 /// A connection that never reports the slow-query flag, which depends on machine load.
-pub async fn connect(schema: &Schema<'_>, port: u16, capabilities: Capabilities) -> Result<Raw> {
+pub(crate) async fn connect(schema: &Schema<'_>, port: u16, capabilities: Capabilities) -> Result<Raw> {
     let mut raw = Raw::connect(port, APP, &schema.name, capabilities).await?;
     let patient = raw.query(b"SET long_query_time = 3600");
     raw.command(&patient).await?;
@@ -97,7 +97,7 @@ const LANES: usize = 3;
 
 /// Plays all sessions, several schemas at a time, and returns what `play` reports. Some responses contain the
 /// schema's name.
-pub async fn in_lanes(
+pub(crate) async fn in_lanes(
     (fixture, kind): (&Fixture, Kind),
     prefix: &str,
     sessions: &[(&str, &str)],
@@ -122,7 +122,7 @@ pub async fn in_lanes(
 
 /// Whether a session has a value of a megabyte or more. That occupies an unoptimised proxy for seconds, during which
 /// other sessions would time out.
-pub fn is_large((_, script): &(&str, &str)) -> bool {
+pub(crate) fn is_large((_, script): &(&str, &str)) -> bool {
     script
         .split('*')
         .filter_map(|rest| rest.split_once('}')?.0.parse::<usize>().ok())

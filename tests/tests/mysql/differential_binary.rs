@@ -1,7 +1,7 @@
 //! Sessions of prepared statements, in the language of `atone_tests::mysql::script`.
 
 /// Session names and scripts.
-pub const BINARY: &[(&str, &str)] = &[
+pub(crate) const BINARY: &[(&str, &str)] = &[
     ("one after another", "P a SELECT 1, 'x', NULL\nE a\nP b SELECT ? + 1, ?\nE b 41 | 'text\nE b NULL | NULL\nC a\nE b 1 | 'y\nC b"),
     ("all types", "P a SELECT * FROM k ORDER BY id\nE a\nE a\nP b SELECT g, j, bits, ti, dt FROM k WHERE id = ?\nE b 2\nE b 1\nE b 3"),
     ("literals", "P a SELECT 1, -1, 1.50, 1e300, x'00FF', TRUE, DATE '2024-02-29', TIME '-10:11:12.5', TIMESTAMP '2024-02-29 00:00:00', CAST(1 AS UNSIGNED)\nE a"),

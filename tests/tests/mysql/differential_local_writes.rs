@@ -1,7 +1,7 @@
 //! Sessions that write outside global transactions. The lock check must be invisible to them.
 
 /// Session names and scripts.
-pub const GUARDED: &[(&str, &str)] = &[
+pub(crate) const GUARDED: &[(&str, &str)] = &[
     (
         "what writes leave to be asked for",
         "Q SELECT SQL_CALC_FOUND_ROWS id FROM t ORDER BY id LIMIT 1\nQ UPDATE t SET v = 11 WHERE id = 1\nQ SELECT FOUND_ROWS()\nQ SELECT id FROM t\nQ BEGIN
@@ -104,7 +104,7 @@ pub const GUARDED: &[(&str, &str)] = &[
 
 /// Sessions that run while other connections hold row locks. In a global transaction they would block the
 /// others.
-pub const WAITING: &[(&str, &str)] = &[
+pub(crate) const WAITING: &[(&str, &str)] = &[
     (
         "prepared writes that wait in vain, alone and not",
         "2 Q BEGIN\n2 Q UPDATE k SET i8 = 1 WHERE id = 2\nP u UPDATE k SET i8 = ? WHERE id + 0 = ?\nP x DELETE FROM q WHERE v > ?\nQ SET innodb_lock_wait_timeout = 1\nE u 5 | 2\nQ SHOW WARNINGS\nQ SHOW COUNT(*) ERRORS\nQ SELECT @@error_count, ROW_COUNT()

@@ -1,10 +1,10 @@
 //! What of the differential test a global transaction answers otherwise: refusals, by how the lines begin.
 
 /// Session names and the prefixes of their refused lines, in order.
-pub type Refused = &'static [(&'static str, &'static [&'static str])];
+pub(crate) type Refused = &'static [(&'static str, &'static [&'static str])];
 
 /// For text statements.
-pub const TEXT: Refused = &[
+pub(crate) const TEXT: Refused = &[
     ("comments", &["Q /*! SELECT 1 */", "Q /*!99999 broken */ SELECT 2", "Q /*M! SELECT 3 */"]),
     ("errors of names", &["Q CALL nothing()", "Q DROP TABLE nothing"]),
     ("errors of constraints", &["Q INSERT INTO t VALUES (1)"]),
@@ -79,7 +79,7 @@ pub const TEXT: Refused = &[
 ];
 
 /// For prepared statements.
-pub const BINARY: Refused = &[
+pub(crate) const BINARY: Refused = &[
     ("unknown statements", &["E 999", "E a"]),
     ("too few parameters", &["E a 1", "E a", "A a 3"]),
     ("a time that is cut short", &["E a 12:0be80702"]),
@@ -94,10 +94,11 @@ pub const BINARY: Refused = &[
 ];
 
 /// The same on MySQL, which cannot prepare some of them.
-pub const BINARY_BY_MYSQL: Refused = &[("warnings", &["E w"]), ("transactions", &["E b", "E s", "E r"])];
+pub(crate) const BINARY_BY_MYSQL: Refused =
+    &[("warnings", &["E w"]), ("transactions", &["E b", "E s", "E r"])];
 
 /// For local transactions.
-pub const TRANSACTIONS: Refused = &[
+pub(crate) const TRANSACTIONS: Refused = &[
     // The other session gets the global lock error.
     ("a lock that is not free", &["Q SELECT v FROM t WHERE id = 1 FOR UPDATE"]),
     ("implicit commits", &["Q CREATE TABLE m (a INT)", "Q LOCK TABLES t READ", "Q UNLOCK TABLES"]),
@@ -116,7 +117,7 @@ pub const TRANSACTIONS: Refused = &[
 ];
 
 /// For the sessions that test local writes.
-pub const GUARDED: Refused = &[
+pub(crate) const GUARDED: Refused = &[
     ("keys that are taken, given, and replaced", &["Q UPDATE t SET id = LAST_INSERT_ID(300) WHERE"]),
     ("local transactions and savepoints", &["Q CREATE TABLE implied (a INT)"]),
     (

@@ -1,7 +1,7 @@
 //! Sessions of statements as text, in the language of `atone_tests::mysql::script`.
 
 /// Session names and scripts.
-pub const TEXT: &[(&str, &str)] = &[
+pub(crate) const TEXT: &[(&str, &str)] = &[
     ("values", "Q SELECT 1, 'x', NULL, '', 1.50, 1e300, x'00FF', b'101', TRUE, -9223372036854775808, DATE '2024-02-29'"),
     ("all types", "Q SELECT * FROM k ORDER BY id\nQ SELECT g, j, bits FROM k WHERE id = 2"),
     ("empty results", "Q SELECT * FROM t WHERE FALSE\nQ SELECT * FROM k LIMIT 0\nQ SHOW WARNINGS\nQ SHOW TABLES LIKE 'nothing'"),

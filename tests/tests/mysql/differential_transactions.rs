@@ -1,7 +1,7 @@
 //! Sessions about local transactions and their flags in each status, in the language of `atone_tests::mysql::script`.
 
 /// Session names and scripts.
-pub const TRANSACTIONS: &[(&str, &str)] = &[
+pub(crate) const TRANSACTIONS: &[(&str, &str)] = &[
     (
         "status flags",
         "Q BEGIN\nQ SELECT 1\nQ INSERT INTO t (v) VALUES (9)\nQ nonsense\nQ SELECT COUNT(*) FROM t\nping\nQ COMMIT\nping\nQ ROLLBACK",
@@ -69,7 +69,7 @@ pub const TRANSACTIONS: &[(&str, &str)] = &[
 ];
 
 /// For clients that track transaction state.
-pub const TRACKED: &[(&str, &str)] = &[
+pub(crate) const TRACKED: &[(&str, &str)] = &[
     (
         "tracked writes and reads",
         "Q SET session_track_transaction_info = 'STATE'\nQ UPDATE t SET v = 1 WHERE id = 1\nQ DELETE FROM t WHERE id = 99\nQ INSERT INTO t (v) VALUES (7)\nQ SELECT v FROM t WHERE id = 1 FOR UPDATE\nQ BEGIN\nQ UPDATE t SET v = 2 WHERE id = 1\nQ UPDATE t SET v = 3 WHERE id = 2\nping\nQ SET @a = 1\nQ SELECT 1\nQ SELECT v FROM t WHERE id = 1\nQ COMMIT

@@ -14,7 +14,7 @@ use atone_tests::{sql, wait};
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, params};
 
-pub const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT);
+pub(crate) const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT);
 INSERT INTO t VALUES (1, 10), (2, 20), (3, 30);
 CREATE TABLE u (id INT PRIMARY KEY, name VARCHAR(20) UNIQUE, v INT);
 INSERT INTO u VALUES (1, 'one', 0), (2, 'two', 0);
@@ -42,14 +42,14 @@ INSERT INTO m VALUES (1, 0);
 ";
 
 /// A session that has run this in an undecided global transaction.
-pub async fn holding(schema: &Schema<'_>, kind: Kind, write: &str) -> Conn {
+pub(crate) async fn holding(schema: &Schema<'_>, kind: Kind, write: &str) -> Conn {
     let mut holder = schema.app(kind).await;
     sql::begin(&mut holder).await.unwrap();
     holder.query_drop(write).await.unwrap_or_else(|error| panic!("{kind:?}: {write}: {error}"));
     holder
 }
 
-pub async fn value(conn: &mut Conn, query: &str) -> String {
+pub(crate) async fn value(conn: &mut Conn, query: &str) -> String {
     sql::one(conn, query).await.unwrap().unwrap_or_default()
 }
 
@@ -170,7 +170,7 @@ async fn a_locked_row_is_never_overwritten() {
 }
 
 /// The error code for a lock conflict: 1205 rolls back the statement, 1213 the local transaction.
-pub fn refused(statements: &str) -> u16 {
+pub(crate) fn refused(statements: &str) -> u16 {
     let whole = ["BEGIN", "SET autocommit", "XA"].iter().any(|word| statements.starts_with(word));
     if whole { 1213 } else { 1205 }
 }

@@ -10,14 +10,14 @@ use atone_tests::servers::Kind;
 use atone_tests::tier;
 
 /// A general-purpose table, and one that references it.
-pub const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v int CHECK (v >= 0), s text);
+pub(crate) const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v int CHECK (v >= 0), s text);
     INSERT INTO t VALUES (1, 10, 'one'), (2, 20, NULL), (3, 30, 'drei ß');
     CREATE TABLE c (id int PRIMARY KEY, t_id int REFERENCES t);
     INSERT INTO c VALUES (10, 1)";
 
 /// How the statements reach the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Mode {
+pub(crate) enum Mode {
     /// Simple queries, each in its own local transaction.
     Autocommit,
     /// Simple queries, all in one local transaction.
@@ -30,7 +30,7 @@ pub enum Mode {
 
 impl Mode {
     /// Every mode.
-    pub const ALL: [Self; 4] = [Self::Autocommit, Self::Local, Self::PreparedLocal, Self::Prepared];
+    pub(crate) const ALL: [Self; 4] = [Self::Autocommit, Self::Local, Self::PreparedLocal, Self::Prepared];
 
     fn is_local(self) -> bool {
         matches!(self, Self::Local | Self::PreparedLocal)
@@ -38,22 +38,22 @@ impl Mode {
 }
 
 /// A schema of the shared fixture.
-pub async fn schema(kind: Kind, name: &str, tables: &str) -> PgSchema<'static> {
+pub(crate) async fn schema(kind: Kind, name: &str, tables: &str) -> PgSchema<'static> {
     PgFixture::shared().schema(kind, name, tables).await
 }
 
 /// Like [`schema`], for a test that expects lock timeouts.
-pub async fn impatient_schema(kind: Kind, name: &str, tables: &str) -> PgSchema<'static> {
+pub(crate) async fn impatient_schema(kind: Kind, name: &str, tables: &str) -> PgSchema<'static> {
     schema(kind, name, tables).await.impatient()
 }
 
 /// Runs a case in every mode on both servers.
-pub async fn check(name: &str, tables: &str, statements: &[&str]) {
+pub(crate) async fn check(name: &str, tables: &str, statements: &[&str]) {
     check_modes(name, tables, statements, &Mode::ALL).await;
 }
 
 /// Runs a case in some modes on both servers.
-pub async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &[Mode]) {
+pub(crate) async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &[Mode]) {
     for kind in Kind::postgres_versions() {
         let schema = existing_schema(kind, name);
         for mode in tier::sample(&[Mode::Autocommit, Mode::PreparedLocal], modes) {
@@ -63,7 +63,7 @@ pub async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &
 }
 
 /// Runs a case in one mode on one server.
-pub async fn check_one(name: &str, tables: &str, statements: &[&str], kind: Kind, mode: Mode) {
+pub(crate) async fn check_one(name: &str, tables: &str, statements: &[&str], kind: Kind, mode: Mode) {
     check_in(&existing_schema(kind, name), tables, statements, mode).await;
 }
 
@@ -107,7 +107,7 @@ async fn run_in(xid: &str, raw: &mut Raw, statements: &[&str], mode: Mode) -> Ve
 }
 
 /// Runs statements and returns the responses.
-pub async fn run(raw: &mut Raw, statements: &[&str], mode: Mode) -> Vec<String> {
+pub(crate) async fn run(raw: &mut Raw, statements: &[&str], mode: Mode) -> Vec<String> {
     if mode.is_local() {
         raw.query("BEGIN").await.unwrap();
     }
@@ -140,17 +140,17 @@ fn reported(answer: &[Message]) -> String {
 }
 
 /// The SQLSTATE and message of a statement's error, or empty strings.
-pub async fn error_of(raw: &mut Raw, sql: &str) -> (String, String) {
+pub(crate) async fn error_of(raw: &mut Raw, sql: &str) -> (String, String) {
     error_in(&raw.query(sql).await.unwrap_or_else(|error| panic!("{sql}: {error}")))
 }
 
 /// The same for a response.
-pub fn error_in(answer: &[Message]) -> (String, String) {
+pub(crate) fn error_in(answer: &[Message]) -> (String, String) {
     let error = answer.iter().find(|message| message.kind == b'E');
     error.map(|error| (error.field('C'), error.field('M'))).unwrap_or_default()
 }
 
 /// A schema that is there already, for another task of the same test.
-pub fn existing_schema(kind: Kind, name: &str) -> PgSchema<'static> {
+pub(crate) fn existing_schema(kind: Kind, name: &str) -> PgSchema<'static> {
     PgSchema::new(PgFixture::shared(), kind, name)
 }

@@ -2,7 +2,7 @@
 //! blocks and in pipelines. Written in the language of `atone_tests::postgres::script`.
 
 /// Session names and scripts.
-pub const BLOCKS: &[(&str, &str)] = &[
+pub(crate) const BLOCKS: &[(&str, &str)] = &[
     (
         "what refuses blocks, behind a write",
         "Q UPDATE t SET v = 11; VACUUM t\nQ UPDATE t SET v = 12; VACUUM t; SELECT 1\nQ UPDATE t SET v = 13; CREATE DATABASE nowhere\nQ DELETE FROM c; CREATE INDEX CONCURRENTLY i ON t (s); SELECT 1\nQ INSERT INTO t VALUES (7); DROP INDEX CONCURRENTLY t_pkey
@@ -44,7 +44,7 @@ pub const BLOCKS: &[(&str, &str)] = &[
 ];
 
 /// Sessions that a global transaction does not refuse.
-pub const WELCOME: &[(&str, &str)] = &[(
+pub(crate) const WELCOME: &[(&str, &str)] = &[(
     "blocks of texts",
     "Q UPDATE t SET v = 11; LOCK TABLE t IN SHARE MODE; SELECT 1\nQ LOCK TABLE t IN SHARE MODE; UPDATE t SET v = 12\nQ UPDATE t SET v = 13; DECLARE x CURSOR FOR SELECT v FROM t; FETCH x; CLOSE x\nQ FETCH x\nQ UPDATE t SET v = 15; SET LOCAL work_mem = 1000; SHOW work_mem\nQ SHOW work_mem
      Q SET LOCAL work_mem = 1000; UPDATE t SET v = 16; COMMIT; SHOW work_mem\nQ SET LOCAL work_mem = 1000; UPDATE t SET v = 17; ROLLBACK; UPDATE t SET v = 18 WHERE id = 1\nQ SET LOCAL work_mem = 1000; UPDATE t SET v = 19; BEGIN; UPDATE t SET v = 20; COMMIT\nQ SHOW work_mem

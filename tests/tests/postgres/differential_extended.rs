@@ -1,7 +1,7 @@
 //! Sessions of the extended protocol, in the language of `atone_tests::postgres::script`.
 
 /// Session names and scripts.
-pub const EXTENDED: &[(&str, &str)] = &[
+pub(crate) const EXTENDED: &[(&str, &str)] = &[
     ("one at a time", "P - SELECT $1::int + 1, $2::text\nB - - 41 | \\N\nD P -\nE -\nS"),
     ("asked step by step", "P - SELECT 1 AS one\nH\n< 1\nB - -\nH\n< 2\nD P -\nH\n< T\nE -\nH\n< C\nS"),
     (

@@ -2,7 +2,7 @@
 //! invisible to them. Written in the language of `atone_tests::postgres::script`.
 
 /// Session names and scripts.
-pub const LOCAL: &[(&str, &str)] = &[
+pub(crate) const LOCAL: &[(&str, &str)] = &[
     (
         "views and rules",
         "Q CREATE VIEW w AS SELECT * FROM t; CREATE VIEW r AS SELECT id, v FROM t; CREATE RULE ru AS ON UPDATE TO r DO INSTEAD UPDATE t SET v = NEW.v WHERE id = OLD.id

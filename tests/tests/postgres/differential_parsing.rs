@@ -2,7 +2,7 @@
 //! `atone_tests::postgres::script`.
 
 /// Session names and scripts.
-pub const PARSING: &[(&str, &str)] = &[
+pub(crate) const PARSING: &[(&str, &str)] = &[
     (
         "a syntax error after a commit",
         "Q begin; insert into t values (7); commit; selec 2\nQ SELECT count(*) FROM t

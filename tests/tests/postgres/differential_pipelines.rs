@@ -4,7 +4,7 @@
 //! rolled back. Written in the language of `atone_tests::postgres::script`.
 
 /// Session names and scripts.
-pub const WITHIN: &[(&str, &str)] = &[
+pub(crate) const WITHIN: &[(&str, &str)] = &[
     (
         "a read behind a write",
         "P i INSERT INTO t VALUES ($1)\nS\nB - i 17\nE -\nQ SELECT 1\nB - i 8\nE -\nS\nQ SELECT count(*) FROM t
@@ -51,7 +51,7 @@ pub const WITHIN: &[(&str, &str)] = &[
 ];
 
 /// Writes that 18 rolls back after ReadyForQuery. No write follows them.
-pub const LOST: &[(&str, &str)] = &[
+pub(crate) const LOST: &[(&str, &str)] = &[
     (
         "a read behind a write",
         "P i INSERT INTO t VALUES ($1)\nB - i 7\nE -\nQ SELECT count(*) FROM t\nS\nQ SELECT count(*) FROM t\nQ SELECT count(*) FROM t",
@@ -87,7 +87,7 @@ pub const LOST: &[(&str, &str)] = &[
 ];
 
 /// The same, followed by a write.
-pub const LOST_AND_MORE: &[(&str, &str)] = &[(
+pub(crate) const LOST_AND_MORE: &[(&str, &str)] = &[(
     "more writes",
     "P i INSERT INTO t VALUES ($1)\nB - i 7\nE -\nQ SELECT count(*) FROM t\nS\nQ SELECT count(*) FROM t\nB - i 7\nE -\nS\nB - i 9\nE -\nQ UPDATE t SET v = 5\nS\nQ UPDATE t SET v = 6\nQ UPDATE t SET v = 7\nQ TABLE t",
 )];

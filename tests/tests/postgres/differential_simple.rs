@@ -1,7 +1,7 @@
 //! Sessions of simple queries, in the language of `atone_tests::postgres::script`.
 
 /// Session names and scripts.
-pub const SIMPLE: &[(&str, &str)] = &[
+pub(crate) const SIMPLE: &[(&str, &str)] = &[
     ("values", "Q SELECT 1, 'x', NULL, '', 1.50::numeric, true, 'infinity'::timestamptz, '{a,NULL}'::text[]"),
     ("nothing", "Q\nQ ;\nQ -- a remark\nQ /* one /* in another */ */ ;;\nQ SELECT\nQ VALUES (1), (2)\nQ TABLE t"),
     (

@@ -31,7 +31,7 @@ fn tables() -> String {
 }
 
 /// A session that has run this in an undecided global transaction.
-pub async fn holding(schema: &PgSchema<'_>, write: &str) -> Raw {
+pub(crate) async fn holding(schema: &PgSchema<'_>, write: &str) -> Raw {
     let mut raw = schema.raw(true).await.unwrap();
     raw.one("SELECT atone_begin('holder')").await.unwrap();
     assert_eq!(error_of(&mut raw, write).await, Default::default(), "{write}");

@@ -34,7 +34,7 @@ mod sample_of_postgres {
 
 #[path = "../all_databases"]
 mod sample_of_all_databases {
-    pub mod shop;
+    pub(crate) mod shop;
     mod tags;
 
     mod undecided_rows {
@@ -69,7 +69,7 @@ mod sample_of_lifecycle {
     mod access_rights;
     mod defaults;
     mod demo;
-    pub mod deployment;
+    pub(crate) mod deployment;
     mod gateway;
-    pub mod modes;
+    pub(crate) mod modes;
 }

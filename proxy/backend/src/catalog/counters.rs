@@ -147,7 +147,7 @@ impl CounterColumns {
 }
 
 /// The catalog's spelling of a version column. An error says why the column cannot be one.
-pub fn version_column(entry: &Entry, column: &str) -> Result<String, String> {
+pub(crate) fn version_column(entry: &Entry, column: &str) -> Result<String, String> {
     let table = entry.table.as_ref().map_err(Clone::clone)?;
     if table.is_keyless() {
         return Err("the table has no primary key".into());

@@ -419,7 +419,7 @@ pub struct Reference {
 }
 
 /// Some rows of one table, by key.
-pub struct KeyedRows<'a> {
+pub(crate) struct KeyedRows<'a> {
     pub entry: &'a Entry,
     pub table: &'a Table,
     pub keys: Vec<Vec<Datum>>,
@@ -428,4 +428,4 @@ pub struct KeyedRows<'a> {
 }
 
 /// The rows that exist, table by table. `None` if a table does not match its entry.
-pub type Found = Option<Vec<Vec<Captured>>>;
+pub(crate) type Found = Option<Vec<Vec<Captured>>>;

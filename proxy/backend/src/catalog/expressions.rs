@@ -52,7 +52,7 @@ pub(crate) enum Converts {
 
 /// PostgreSQL: what the results of a table's CHECKs, domains, indexes and generated columns depend on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Dependence {
+pub(crate) enum Dependence {
     /// Only the row.
     #[default]
     Row,

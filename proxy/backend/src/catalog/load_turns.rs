@@ -24,7 +24,7 @@ impl Default for LoadTurns {
 
 impl LoadTurns {
     /// Waits until no other session is loading this table. Look into the cache again afterwards.
-    pub async fn take(&self, table: impl Hash) -> Option<MutexGuard<'_, ()>> {
+    pub(crate) async fn take(&self, table: impl Hash) -> Option<MutexGuard<'_, ()>> {
         let lock = &self.locks[self.hasher.hash_one(table) as usize % LOCKS];
         tokio::time::timeout(PATIENCE, lock.lock()).await.ok()
     }

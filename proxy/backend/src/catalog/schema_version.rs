@@ -105,7 +105,7 @@ impl<K: Eq + Hash + Clone> Default for UndoEntries<K> {
 
 impl<K: Eq + Hash + Clone> UndoEntries<K> {
     /// The table's entry at this version, which the caller has read under the table's lock.
-    pub async fn get<E>(
+    pub(crate) async fn get<E>(
         &self,
         (table, version): (K, Option<Version>),
         read: impl Future<Output = Result<Option<Entry>, E>>,
@@ -133,12 +133,16 @@ pub(crate) struct SharedVersion(Mutex<Option<(Instant, Version)>>);
 
 impl SharedVersion {
     /// Whether a query has begun after this time, or is running.
-    pub fn has_run_since(&self, time: Instant) -> bool {
+    pub(crate) fn has_run_since(&self, time: Instant) -> bool {
         self.0.try_lock().map_or(true, |last| last.is_some_and(|(begun, _)| begun > time))
     }
 
     /// The result of a query that began after `since`. None if it failed.
-    pub async fn get(&self, since: Instant, read: impl Future<Output = Option<Version>>) -> Option<Version> {
+    pub(crate) async fn get(
+        &self,
+        since: Instant,
+        read: impl Future<Output = Option<Version>>,
+    ) -> Option<Version> {
         let mut last = self.0.lock().await;
         if last.is_none_or(|(asked, _)| asked <= since) {
             let asked = Instant::now();

@@ -11,9 +11,9 @@ use std::{
 };
 
 /// A schema change made elsewhere is seen after at most this long.
-pub const TTL: Duration = Duration::from_secs(1);
+pub(crate) const TTL: Duration = Duration::from_secs(1);
 /// Maximum number of cached tables.
-pub const CAPACITY: usize = 10_000;
+pub(crate) const CAPACITY: usize = 10_000;
 
 #[derive(Clone)]
 struct Cached<V> {
@@ -22,36 +22,36 @@ struct Cached<V> {
     renewed: Instant,
 }
 
-pub struct TableCache<K, V>(Cache<K, Cached<V>>);
+pub(crate) struct TableCache<K, V>(Cache<K, Cached<V>>);
 
 impl<K: Eq + Hash, V: Clone> TableCache<K, V> {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Cache::new(CAPACITY))
     }
 
     /// Stores what a query that began at `asked` has found.
-    pub fn insert(&self, table: K, value: V, asked: Instant) {
+    pub(crate) fn insert(&self, table: K, value: V, asked: Instant) {
         self.0.insert(table, Cached { value, loaded: asked, renewed: asked });
     }
 
-    pub fn recent(&self, table: &(impl Hash + Equivalent<K>)) -> Option<V> {
+    pub(crate) fn recent(&self, table: &(impl Hash + Equivalent<K>)) -> Option<V> {
         self.0.get(table).filter(|known| known.renewed.elapsed() < TTL).map(|known| known.value)
     }
 
     /// The description, if it is young enough to be renewed, and the time since it last was.
-    pub fn renewable(&self, table: &K) -> Option<(V, Duration)> {
+    pub(crate) fn renewable(&self, table: &K) -> Option<(V, Duration)> {
         let known = self.0.get(table).filter(|known| known.loaded.elapsed() < MAX_AGE)?;
         Some((known.value, known.renewed.elapsed()))
     }
 
     /// Renews the description if it passes the test, which judges it by versions that were read at `asked`.
-    pub fn renew(&self, table: K, asked: Instant, is_current: impl FnOnce(&V) -> bool) -> Option<V> {
+    pub(crate) fn renew(&self, table: K, asked: Instant, is_current: impl FnOnce(&V) -> bool) -> Option<V> {
         let known = self.0.get(&table).filter(|known| is_current(&known.value))?;
         self.0.insert(table, Cached { renewed: asked, ..known.clone() });
         Some(known.value)
     }
 
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.0.clear();
     }
 }

@@ -67,13 +67,13 @@ impl TriggerSettings {
 
 /// A stored function that a trigger calls, or a view through which it does.
 #[derive(Debug)]
-pub struct UsedFunction {
+pub(crate) struct UsedFunction {
     pub name: String,
     pub may_write: bool,
 }
 
 /// What the rules must know besides the table itself.
-pub struct TriggerContext<'a> {
+pub(crate) struct TriggerContext<'a> {
     pub rules: &'a WriteRules,
     /// At least the tables that the triggers write, by `schema.table`.
     pub tables: &'a BTreeMap<&'a str, &'a Entry>,
@@ -81,7 +81,7 @@ pub struct TriggerContext<'a> {
 }
 
 /// By the schema and name of the trigger. One that may write takes precedence.
-pub type UsedFunctions = BTreeMap<(String, String), UsedFunction>;
+pub(crate) type UsedFunctions = BTreeMap<(String, String), UsedFunction>;
 
 /// The events that a write and its undo fire.
 #[derive(Debug, Clone, Default)]

@@ -35,19 +35,19 @@ pub(crate) struct TtlCache<T> {
 }
 
 impl<T> TtlCache<T> {
-    pub fn new(fresh: Duration) -> Self {
+    pub(crate) fn new(fresh: Duration) -> Self {
         let (known, generation) = (RwLock::new(None), AtomicU64::new(0));
         Self { fresh, known, generation, reading: Mutex::new(()), unknown_names: DashSet::new() }
     }
 
     /// The last value, however old.
-    pub fn last(&self) -> Option<Arc<T>> {
+    pub(crate) fn last(&self) -> Option<Arc<T>> {
         self.known().map(|(_, _, all)| all)
     }
 
     /// Extends the life of the value, if one that was read at `asked` is the same. The caller does so once per time to
     /// live, and gets as long again to finish.
-    pub fn renew(&self, asked: Instant, now: &T)
+    pub(crate) fn renew(&self, asked: Instant, now: &T)
     where
         T: PartialEq,
     {
@@ -60,7 +60,7 @@ impl<T> TtlCache<T> {
         }
     }
 
-    pub fn forget(&self) {
+    pub(crate) fn forget(&self) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         self.generation.fetch_add(1, Ordering::Relaxed);
         *known = None;
@@ -68,7 +68,7 @@ impl<T> TtlCache<T> {
 
     /// The cached value. Reloads if it has expired, if `now` is set, or if `missing` returns a name not seen
     /// before.
-    pub async fn get<E>(
+    pub(crate) async fn get<E>(
         &self,
         now: bool,
         missing: impl Fn(&T) -> Vec<String>,

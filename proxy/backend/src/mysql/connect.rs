@@ -52,7 +52,7 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    pub fn new(name: &str, account: &Account) -> Self {
+    pub(crate) fn new(name: &str, account: &Account) -> Self {
         let (plain, mode) = (options(account), account.tls.mode);
         // A hosted server asks for an IAM token in clear text. Only one whose certificate is verified gets it.
         let encrypted = plain
@@ -71,7 +71,7 @@ impl Connector {
     }
 
     /// A new connection outside any pool.
-    pub async fn connect(&self) -> Result<Conn, BackendError> {
+    pub(crate) async fn connect(&self) -> Result<Conn, BackendError> {
         if self.account.tls.mode != SslMode::Prefer {
             return connected(|| Conn::new(self.options()), &self.name).await;
         }
@@ -95,11 +95,11 @@ impl Connector {
     }
 
     /// The options for a pool. They fit the server that [`Self::connect`] reached last.
-    pub fn options(&self) -> OptsBuilder {
+    pub(crate) fn options(&self) -> OptsBuilder {
         self.with_password(if self.uses_tls.load(Relaxed) { &self.encrypted } else { &self.plain })
     }
 
-    pub fn password(&self) -> String {
+    pub(crate) fn password(&self) -> String {
         self.account.current_password()
     }
 

@@ -24,7 +24,7 @@ type Body = Option<Names>;
 
 /// The dependency graph of all user tables.
 #[derive(Debug, Default)]
-pub struct Footprint {
+pub(crate) struct Footprint {
     /// As lock keys name them.
     tables: BTreeMap<Named, BTreeSet<String>>,
     /// Views and routines by name, triggers by table.
@@ -47,7 +47,7 @@ const DYNAMIC: [&str; 2] = ["execute", "prepare"];
 impl Footprint {
     /// The tables that a statement with these names may write. `schema` is the session's default, in lower
     /// case. If it only `deletes`, new references can come only from triggers and routines.
-    pub fn reach(&self, names: &Names, schema: Option<&str>, deletes: bool) -> Reach {
+    pub(crate) fn reach(&self, names: &Names, schema: Option<&str>, deletes: bool) -> Reach {
         let mut found = Tables::default();
         let mut seen: BTreeSet<(Named, bool)> = BTreeSet::new();
         let mut open: Vec<(Named, bool)> = Vec::new();
@@ -77,13 +77,18 @@ impl Footprint {
 
     /// The words and user variables of the views, routines and triggers that a statement with these names may reach. None if
     /// they cannot be determined.
-    pub fn words_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<String>> {
+    pub(crate) fn words_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<String>> {
         let bodies = self.bodies_reached(names, schema)?.into_iter().flat_map(|named| &self.bodies[&named]);
         Some(bodies.flatten().flat_map(|body| &body.all).cloned().collect())
     }
 
     /// The searches in the routines and triggers that a statement with these names and `calls` may reach.
-    pub fn searches_reached(&self, names: &Names, schema: Option<&str>, calls: &Routine) -> BTreeSet<Search> {
+    pub(crate) fn searches_reached(
+        &self,
+        names: &Names,
+        schema: Option<&str>,
+        calls: &Routine,
+    ) -> BTreeSet<Search> {
         let reached = self.bodies_reached(names, schema).unwrap_or_default();
         let all = |name: Option<&str>| {
             let named = reached.iter().filter(|named| name.is_none_or(|name| named.1 == name));
@@ -107,13 +112,13 @@ impl Footprint {
     }
 
     /// Whether a statement with these names may call a procedure that commits.
-    pub fn commits(&self, names: &Names) -> bool {
+    pub(crate) fn commits(&self, names: &Names) -> bool {
         // The only procedure in `sys` that runs arbitrary SQL.
         names.all.iter().any(|name| self.committing.contains(name) || name == "execute_prepared_stmt")
     }
 
     /// Whether the statement, or anything that it calls, may run a locking read.
-    pub fn locks(&self, names: &Names) -> bool {
+    pub(crate) fn locks(&self, names: &Names) -> bool {
         locks(names) || names.all.iter().any(|name| self.locking.contains(name))
     }
 
@@ -123,7 +128,7 @@ impl Footprint {
     }
 
     /// The unknown names: columns, keywords, or objects created since the last load.
-    pub fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
+    pub(crate) fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
         let schemas = schema.into_iter().chain(names.qualifiers.iter().map(String::as_str));
         let schemas: BTreeSet<&str> = schemas.collect();
         let all: BTreeSet<&String> = names.all.iter().filter(|name| !is_number(name)).collect();

@@ -15,7 +15,7 @@ pub(super) struct ServerSettings {
 }
 
 impl ServerSettings {
-    pub async fn read(conn: &mut Conn, name: &str) -> Result<Self, BackendError> {
+    pub(crate) async fn read(conn: &mut Conn, name: &str) -> Result<Self, BackendError> {
         let wrap = |source| BackendError::database(name, source);
         let variables: Vec<(String, String)> = conn.query(VARIABLES).await.map_err(wrap)?;
         // The session's value is the account's own limit, if it has one. 0 means no limit.
@@ -25,16 +25,16 @@ impl ServerSettings {
     }
 
     /// Empty if the server has no such variable.
-    pub fn get(&self, variable: &str) -> &str {
+    pub(crate) fn get(&self, variable: &str) -> &str {
         self.variables.get(variable).map_or("", String::as_str)
     }
 
-    pub fn is_mariadb(&self) -> bool {
+    pub(crate) fn is_mariadb(&self) -> bool {
         self.get("version").contains("MariaDB")
     }
 
     /// Fails if the service account's writes would.
-    pub fn check(&self, name: &str) -> Result<(), BackendError> {
+    pub(crate) fn check(&self, name: &str) -> Result<(), BackendError> {
         if is_on(self.get("log_bin")) && self.get("binlog_format") == "STATEMENT" {
             let what = "binlog_format is STATEMENT, which cannot log the proxy's writes at READ COMMITTED. Set \
                 binlog_format to ROW or MIXED";
@@ -52,7 +52,7 @@ impl ServerSettings {
     }
 
     /// MariaDB shows its lock waits without the performance schema.
-    pub fn examine_lock_waits(&self, name: &str) -> Finding {
+    pub(crate) fn examine_lock_waits(&self, name: &str) -> Finding {
         Finding::unless(
             name,
             self.is_mariadb() || is_on(self.get("performance_schema")),

@@ -31,7 +31,7 @@ const MARIADB: &str = "SELECT CONCAT_WS(':', CAST(@@hostname AS BINARY), @@port,
 
 /// The connections of the service account to one server.
 #[derive(Clone)]
-pub struct Pools {
+pub(crate) struct Pools {
     /// For transactions; a connection is reset after each use, unless its transaction has committed.
     pub transactions: Pool,
     /// For single statements, mostly catalog queries.

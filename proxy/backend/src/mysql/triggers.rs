@@ -30,7 +30,10 @@ pub(super) struct Definition {
 }
 
 impl Definition {
-    pub async fn all_of(conn: &mut Conn, table: (&str, &str)) -> Result<Vec<Self>, mysql_async::Error> {
+    pub(crate) async fn all_of(
+        conn: &mut Conn,
+        table: (&str, &str),
+    ) -> Result<Vec<Self>, mysql_async::Error> {
         let query = "SELECT TRIGGER_NAME, EVENT_MANIPULATION, ACTION_STATEMENT, SQL_MODE, USER() \
             FROM information_schema.TRIGGERS WHERE TRIGGER_SCHEMA = ? AND EVENT_OBJECT_TABLE = ? ORDER BY TRIGGER_NAME";
         let definition =
@@ -44,12 +47,16 @@ impl Definition {
         conn.query_map(with_values(query, table), definition).await
     }
 
-    pub fn fingerprint(&self) -> String {
+    pub(crate) fn fingerprint(&self) -> String {
         self.fingerprint.clone()
     }
 
     /// One trigger for each of its events. MariaDB allows several.
-    pub async fn analyze(&self, conn: &mut Conn, schema: &str) -> Result<Vec<Trigger>, mysql_async::Error> {
+    pub(crate) async fn analyze(
+        &self,
+        conn: &mut Conn,
+        schema: &str,
+    ) -> Result<Vec<Trigger>, mysql_async::Error> {
         // Only SHOW CREATE has the original text. In `information_schema`, strings have lost their escapes.
         let query = format!("SHOW CREATE TRIGGER {}.{}", identifier(schema), identifier(&self.name));
         let shown: Option<mysql_async::Row> = match conn.query_first(query).await {

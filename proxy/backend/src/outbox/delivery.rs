@@ -38,7 +38,7 @@ struct Scan {
     delivered: u64,
 }
 
-pub struct Delivery {
+pub(crate) struct Delivery {
     backend: Arc<Backend>,
     coordinator: Client,
     target: String,
@@ -51,7 +51,7 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    pub fn new(backend: Arc<Backend>, coordinator: Client, target: String) -> Self {
+    pub(crate) fn new(backend: Arc<Backend>, coordinator: Client, target: String) -> Self {
         let now = Instant::now();
         let scans =
             [Class::Fresh, Class::Retry].map(|class| Scan { class, from: 0, next_page: now, delivered: 0 });
@@ -67,7 +67,7 @@ impl Delivery {
         }
     }
 
-    pub async fn run(mut self, mut signals: mpsc::Receiver<Lane>) {
+    pub(crate) async fn run(mut self, mut signals: mpsc::Receiver<Lane>) {
         while self.last_busy.elapsed() < MAX_IDLE || !self.schedule.is_empty() {
             self.backend.await_wake().await;
             while let Ok(lane) = signals.try_recv() {

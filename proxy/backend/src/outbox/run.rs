@@ -16,7 +16,7 @@ const MARGIN: Duration = Duration::from_secs(1);
 const MIN_FAILED_RETRY: Duration = Duration::from_millis(100);
 
 /// How long a run needs its claim.
-pub fn lease(policy: &Policy) -> Duration {
+pub(crate) fn lease(policy: &Policy) -> Duration {
     RUN_TIME + call_budget(policy) + MARGIN
 }
 
@@ -26,7 +26,7 @@ fn call_budget(policy: &Policy) -> Duration {
 
 /// What the runs of one claim share.
 #[derive(Clone)]
-pub struct Claim {
+pub(crate) struct Claim {
     pub backend: Arc<Backend>,
     pub coordinator: Client,
     pub policy: Policy,
@@ -37,7 +37,7 @@ pub struct Claim {
 }
 
 #[derive(Default)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     /// The ids, in order.
     pub delivered: Vec<String>,
     /// What ended the run early.
@@ -45,7 +45,7 @@ pub struct Outcome {
 }
 
 impl Claim {
-    pub async fn deliver(self, run: Vec<Due>) -> Outcome {
+    pub(crate) async fn deliver(self, run: Vec<Due>) -> Outcome {
         let mut outcome = Outcome::default();
         for due in run {
             let (id, attempts, is_retry) =

@@ -22,13 +22,13 @@ const MAX_TIMED_PAUSE: Duration = Duration::from_secs(5);
 
 /// Whether the first message of a lane has failed before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Class {
+pub(crate) enum Class {
     Fresh,
     Retry,
 }
 
 /// A lane's turn to be read and delivered. It occupies a slot until it is handed to [`Schedule::end`].
-pub struct Turn {
+pub(crate) struct Turn {
     pub lane: Lane,
     pub class: Class,
     /// The most messages of its run.
@@ -36,7 +36,7 @@ pub struct Turn {
 }
 
 /// What follows a turn.
-pub enum Next {
+pub(crate) enum Next {
     /// The lane has nothing due.
     Forget,
     /// This many messages have left the lane, which may have more.
@@ -53,7 +53,7 @@ struct Queue {
 }
 
 #[derive(Default)]
-pub struct Schedule {
+pub(crate) struct Schedule {
     /// The lanes that are queued, running or paused.
     known: HashSet<Lane>,
     /// By class.
@@ -64,16 +64,16 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
-    pub fn add_signalled(&mut self, lane: Lane) {
+    pub(crate) fn add_signalled(&mut self, lane: Lane) {
         self.add(lane, Class::Fresh, MAX_LANES / 2);
     }
 
     /// Returns whether the lane is new.
-    pub fn add_scanned(&mut self, lane: Lane, class: Class) -> bool {
+    pub(crate) fn add_scanned(&mut self, lane: Lane, class: Class) -> bool {
         let is_new = self.add(lane, class, MAX_LANES);
         let queue = &mut self.queues[class as usize];
         if is_new {
@@ -83,7 +83,7 @@ impl Schedule {
     }
 
     /// Whether all lanes from the last scanned page have had their turn.
-    pub fn wants_page(&self, class: Class) -> bool {
+    pub(crate) fn wants_page(&self, class: Class) -> bool {
         self.queues[class as usize].scanned == 0
     }
 
@@ -94,12 +94,12 @@ impl Schedule {
         is_new
     }
 
-    pub fn next_retry(&self) -> Option<Instant> {
+    pub(crate) fn next_retry(&self) -> Option<Instant> {
         self.paused.first().map(|(at, _)| *at)
     }
 
     /// Takes as many turns as there are free slots.
-    pub fn take(&mut self, policy: &Policy, now: Instant) -> Vec<Turn> {
+    pub(crate) fn take(&mut self, policy: &Policy, now: Instant) -> Vec<Turn> {
         while self.next_retry().is_some_and(|at| at <= now)
             && let Some((_, lane)) = self.paused.pop_first()
         {
@@ -122,7 +122,7 @@ impl Schedule {
         taken
     }
 
-    pub fn end(&mut self, Turn { lane, class, .. }: Turn, next: Next, now: Instant) {
+    pub(crate) fn end(&mut self, Turn { lane, class, .. }: Turn, next: Next, now: Instant) {
         self.queues[class as usize].running -= 1;
         match next {
             // Even after a short run: signals were ignored while the lane was claimed, on this proxy and on others.

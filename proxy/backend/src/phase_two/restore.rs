@@ -30,7 +30,7 @@ const LOOK_AFTER: Duration = Duration::from_millis(1500);
 
 /// How a branch is undone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub(crate) enum Mode {
     /// Only if each row matches its after image or its before image.
     Checked,
     /// Overwrites whatever the rows contain now.
@@ -41,7 +41,7 @@ pub enum Mode {
 
 /// How an attempt ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Restored {
+pub(crate) enum Restored {
     /// The branch has no remaining effect, and never will.
     Done,
     /// An operator must resolve it. Nothing was changed.

@@ -65,7 +65,7 @@ pub(super) struct Difference<'r> {
 
 impl<'r> Difference<'r> {
     /// Compares the rows that have keys, in all columns but those that triggers advance. `now` is in the record's order.
-    pub fn all(record: &'r UndoRecord, entries: &'r [Arc<Entry>], now: &[Option<Row>]) -> Vec<Self> {
+    pub(crate) fn all(record: &'r UndoRecord, entries: &'r [Arc<Entry>], now: &[Option<Row>]) -> Vec<Self> {
         let advanced = Vec::from_iter(entries.iter().map(|entry| entry.columns_advanced_by_triggers()));
         let mut differences = Vec::new();
         for (row, (now, before)) in now.iter().zip(record.first_images()).enumerate() {
@@ -92,7 +92,7 @@ impl<'r> Difference<'r> {
     }
 
     /// The UPDATE that writes the differing columns once more, if a trigger may have set them.
-    pub fn correction(&self) -> Option<Step<'r>> {
+    pub(crate) fn correction(&self) -> Option<Step<'r>> {
         if !self.may_be_from_trigger() {
             return None;
         }
@@ -101,7 +101,7 @@ impl<'r> Difference<'r> {
     }
 
     /// Why the rollback is blocked.
-    pub fn reason(&self) -> String {
+    pub(crate) fn reason(&self) -> String {
         let row = &self.record.rows[self.row];
         let mut reason =
             format!("{} row {} does not match its before image after the undo", self.entry.name, row.shown);

@@ -132,7 +132,7 @@ impl Types {
 
 impl Session {
     /// How to send a value of each type. `Err` names a type for which there is no way.
-    pub async fn parameter_types(
+    pub(crate) async fn parameter_types(
         &mut self,
         oids: &[u32],
     ) -> Result<Vec<Result<ParameterType, String>>, BackendError> {
@@ -151,7 +151,11 @@ impl Session {
 
     /// Runs a query as `owner`, or as the service account. With an owner, a transaction must be open. After an error it is
     /// as it was before the query.
-    pub async fn query_as(&mut self, runner: &Runner, query: Query<'_>) -> Result<Vec<Row>, BackendError> {
+    pub(crate) async fn query_as(
+        &mut self,
+        runner: &Runner,
+        query: Query<'_>,
+    ) -> Result<Vec<Row>, BackendError> {
         match &runner.owner {
             // Boxed, because the future of every session would otherwise have room for it.
             Some(owner) => Box::pin(self.call_as(owner, runner, query)).await,
@@ -161,7 +165,11 @@ impl Session {
     }
 
     /// Like [`Self::query_as`], for a read on behalf of a write. If the table's code fails, that write is refused.
-    pub async fn read_as(&mut self, runner: &Runner, query: Query<'_>) -> Result<Vec<Row>, BackendError> {
+    pub(crate) async fn read_as(
+        &mut self,
+        runner: &Runner,
+        query: Query<'_>,
+    ) -> Result<Vec<Row>, BackendError> {
         self.query_as(runner, query).await.map_err(|error| match &runner.code_of {
             Some(table) if error.is_permanent() => {
                 let cause = error.refusal().unwrap_or_else(|| error.to_string());
@@ -246,7 +254,7 @@ impl Session {
 
     /// Fires the deferred triggers and constraints that the code of `owner` may have queued, which COMMIT would run as the
     /// service account. They could queue more only by writing, so that is refused.
-    pub async fn fire_deferred_as(&mut self, owner: &str) -> Result<(), BackendError> {
+    pub(crate) async fn fire_deferred_as(&mut self, owner: &str) -> Result<(), BackendError> {
         let before = self.written().await?;
         self.query_as(
             &Runner::of_owner(owner),
@@ -268,7 +276,7 @@ impl Session {
     }
 
     /// Ends a read that may have begun a transaction. The rollback also discards what the owner's code wrote.
-    pub async fn end_reading(&mut self) -> Result<(), BackendError> {
+    pub(crate) async fn end_reading(&mut self) -> Result<(), BackendError> {
         if self.in_transaction() { self.end("ROLLBACK").await } else { Ok(()) }
     }
 }

@@ -20,11 +20,11 @@ pub(super) struct Request<'a> {
 
 impl<'a> Request<'a> {
     /// The server infers the parameters of type `UNKNOWN`.
-    pub fn new(sql: impl Into<Cow<'a, str>>, params: Vec<Param<'a>>) -> Self {
+    pub(crate) fn new(sql: impl Into<Cow<'a, str>>, params: Vec<Param<'a>>) -> Self {
         Self { sql: sql.into(), is_command: params.is_empty(), params }
     }
 
-    pub fn command(sql: impl Into<Cow<'a, str>>) -> Self {
+    pub(crate) fn command(sql: impl Into<Cow<'a, str>>) -> Self {
         Self::new(sql, Vec::new())
     }
 }
@@ -70,7 +70,7 @@ async fn run(client: &Connection, requests: &[Request<'_>]) -> Result<Vec<Vec<Ro
 
 impl Session {
     /// Like [`Self::query`], for a query that stays prepared.
-    pub async fn recurring_query(
+    pub(crate) async fn recurring_query(
         &mut self,
         sql: &str,
         params: &[Param<'_>],
@@ -80,7 +80,7 @@ impl Session {
     }
 
     /// The rows of each request, or the first error. In a transaction, nothing runs after an error but ROLLBACK.
-    pub async fn batch(&mut self, requests: &[Request<'_>]) -> Result<Vec<Vec<Row>>, BackendError> {
+    pub(crate) async fn batch(&mut self, requests: &[Request<'_>]) -> Result<Vec<Vec<Row>>, BackendError> {
         let client = self.ask();
         let results = Box::pin(run(&client, requests)).await;
         if results.is_err() {

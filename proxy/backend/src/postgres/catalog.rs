@@ -41,7 +41,7 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let (tables, expressions, deferrable) = (TableCache::new(), Cache::new(CAPACITY), Mutex::default());
         let (turns, neighborhoods, for_undo) = Default::default();
         Self {
@@ -58,16 +58,16 @@ impl Catalog {
         }
     }
 
-    pub fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {
+    pub(crate) fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {
         self.tables.recent(&oid).map(|(entry, _)| entry)
     }
 
-    pub fn oid_of(&self, schema: &str, table: &str) -> Option<u32> {
+    pub(crate) fn oid_of(&self, schema: &str, table: &str) -> Option<u32> {
         self.oids.get(&(schema.to_owned(), table.to_owned()))
     }
 
     /// This table, and those that are likely to be needed next.
-    pub fn in_use_with(&self, oid: u32) -> Vec<u32> {
+    pub(crate) fn in_use_with(&self, oid: u32) -> Vec<u32> {
         let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
         in_use.retain(|other| *other != oid && self.renewable(*other).is_some());
         in_use.truncate(IN_USE - 1);
@@ -88,29 +88,29 @@ impl Catalog {
         entry.as_ref().is_some_and(is_plain).then_some(age)
     }
 
-    pub fn renew(&self, oid: u32, asked: Instant, versions: Versions) {
+    pub(crate) fn renew(&self, oid: u32, asked: Instant, versions: Versions) {
         if self.renewable(oid).is_some() {
             self.tables.renew(oid, asked, |(_, known)| *known == versions);
         }
     }
 
     /// The last known index expressions of a table, however old.
-    pub fn expressions(&self, oid: u32) -> IndexValues {
+    pub(crate) fn expressions(&self, oid: u32) -> IndexValues {
         self.expressions.get(&oid).unwrap_or_default()
     }
 
-    pub fn remember_expressions(&self, oid: u32, fetched: &IndexValues) {
+    pub(crate) fn remember_expressions(&self, oid: u32, fetched: &IndexValues) {
         self.expressions.insert(oid, fetched.clone());
     }
 
-    pub fn remember(&self, oid: u32, asked: Instant, entry: Option<Arc<Entry>>, versions: Versions) {
+    pub(crate) fn remember(&self, oid: u32, asked: Instant, entry: Option<Arc<Entry>>, versions: Versions) {
         if let Some(Ok(table)) = entry.as_ref().map(|entry| &entry.table) {
             self.oids.insert((table.schema.clone(), table.name.clone()), oid);
         }
         self.tables.insert(oid, (entry, versions), asked);
     }
 
-    pub fn forget(&self) {
+    pub(crate) fn forget(&self) {
         self.tables.clear();
         self.procedures.forget();
         self.neighborhoods.forget();
@@ -118,11 +118,11 @@ impl Catalog {
         *self.deferrable() = None;
     }
 
-    pub fn recently_deferrable(&self) -> Option<bool> {
+    pub(crate) fn recently_deferrable(&self) -> Option<bool> {
         self.deferrable().filter(|(asked, _)| asked.elapsed() < TTL).map(|(_, some)| some)
     }
 
-    pub fn remember_deferrable(&self, asked: Instant, some: bool) {
+    pub(crate) fn remember_deferrable(&self, asked: Instant, some: bool) {
         *self.deferrable() = Some((asked, some));
     }
 

@@ -42,7 +42,7 @@ const DEAD_AFTER: Duration = Duration::from_secs(10);
 
 /// Opens service connections to one database.
 #[derive(Clone)]
-pub struct Connector {
+pub(crate) struct Connector {
     name: String,
     account: Arc<Account>,
     tls: Tls,
@@ -51,7 +51,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    pub fn new(name: &str, account: &Account) -> Self {
+    pub(crate) fn new(name: &str, account: &Account) -> Self {
         let tls = Tls {
             connector: server_tls::connector(&account.tls),
             name: server_tls::server_name(&account.host),
@@ -77,7 +77,7 @@ impl Connector {
     }
 
     /// A new connection, set up. Its driver is a task that ends when the client is dropped.
-    pub async fn connect(&self) -> Result<Client, BackendError> {
+    pub(crate) async fn connect(&self) -> Result<Client, BackendError> {
         let name = self.name.as_str();
         let connecting = async {
             let (client, driver) = Box::pin(self.open()).await?;

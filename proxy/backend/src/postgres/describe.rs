@@ -92,14 +92,14 @@ const COLUMNS: &str = "SELECT a.attname, a.atttypid, a.attgenerated <> '', a.att
 
 impl Session {
     /// The table with this OID. None if it does not exist or is temporary.
-    pub async fn describe(&mut self, oid: u32) -> Result<Option<Entry>, BackendError> {
+    pub(crate) async fn describe(&mut self, oid: u32) -> Result<Option<Entry>, BackendError> {
         let client = self.ask();
         let entry = describe(&client, oid).await;
         self.finish(entry)
     }
 
     /// The OID of the table with this name.
-    pub async fn number(&mut self, schema: &str, table: &str) -> Result<Option<u32>, BackendError> {
+    pub(crate) async fn number(&mut self, schema: &str, table: &str) -> Result<Option<u32>, BackendError> {
         let query = "SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
             WHERE n.nspname = $1::text AND c.relname = $2::text";
         let rows = self.query(query, &[(&schema, Type::TEXT), (&table, Type::TEXT)]).await?;

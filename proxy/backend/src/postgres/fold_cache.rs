@@ -19,7 +19,7 @@ impl Default for FoldCache {
 
 impl FoldCache {
     /// Moves the cached values into `folds`, and leaves the rest in `values`.
-    pub fn take(&self, values: &mut BTreeSet<&[u8]>, folds: &mut Folds) {
+    pub(crate) fn take(&self, values: &mut BTreeSet<&[u8]>, folds: &mut Folds) {
         values.retain(|value| match self.0.get(*value) {
             Some(folded) => {
                 folds.insert(value.to_vec(), folded);
@@ -29,7 +29,7 @@ impl FoldCache {
         });
     }
 
-    pub fn remember(&self, value: &[u8], folded: &[u8]) {
+    pub(crate) fn remember(&self, value: &[u8], folded: &[u8]) {
         if value.len().max(folded.len()) <= LONGEST {
             self.0.insert(value.to_vec(), folded.to_vec());
         }

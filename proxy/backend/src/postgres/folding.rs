@@ -8,7 +8,7 @@ use tokio_postgres::types::Type;
 
 impl Session {
     /// The folded values needed to decode these rows.
-    pub async fn folds(&mut self, entry: &Entry, records: &[&[u8]]) -> Result<Folds, BackendError> {
+    pub(crate) async fn folds(&mut self, entry: &Entry, records: &[&[u8]]) -> Result<Folds, BackendError> {
         let mut folds = Folds::default();
         let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(folds) };
         let mut values: BTreeSet<&[u8]> = BTreeSet::new();

@@ -53,7 +53,7 @@ const PIN: &str = "INSERT INTO atone.server AS s VALUES (1, pg_postmaster_start_
 
 /// A query that identifies a connection's server. Any role can run it, under any session settings.
 #[derive(Debug, Clone, Copy)]
-pub struct IdentityQuery(&'static str);
+pub(crate) struct IdentityQuery(&'static str);
 
 pub(super) struct Identity {
     /// The pinned identity, or else the current one.

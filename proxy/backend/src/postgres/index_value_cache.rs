@@ -30,17 +30,17 @@ struct TableCache {
 
 impl IndexValueCache {
     /// Sets the table's expressions, and clears its results if they have changed.
-    pub fn start(&self, oid: u32, asked: &IndexValues) {
+    pub(crate) fn start(&self, oid: u32, asked: &IndexValues) {
         if self.0.get(&oid).is_none_or(|known| known.asked != *asked) {
             self.0.insert(oid, Arc::new(TableCache { asked: asked.clone(), answers: Cache::new(CAPACITY) }));
         }
     }
 
-    pub fn get(&self, oid: u32, inputs: &Inputs) -> Option<Vec<u8>> {
+    pub(crate) fn get(&self, oid: u32, inputs: &Inputs) -> Option<Vec<u8>> {
         self.0.get(&oid)?.answers.get(inputs)
     }
 
-    pub fn remember(&self, oid: u32, asked: &IndexValues, inputs: Inputs, answer: &[u8]) {
+    pub(crate) fn remember(&self, oid: u32, asked: &IndexValues, inputs: Inputs, answer: &[u8]) {
         let length: usize = inputs.iter().map(|(_, value)| value.as_ref().map_or(0, Vec::len)).sum();
         if let Some(table) = self.0.get(&oid).filter(|table| table.asked == *asked && length <= LONGEST) {
             table.answers.insert(inputs, answer.to_vec());

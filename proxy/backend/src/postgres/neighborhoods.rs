@@ -51,7 +51,7 @@ impl Neighborhoods {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn forget(&self) {
+    pub(crate) fn forget(&self) {
         self.slots().clear();
     }
 }

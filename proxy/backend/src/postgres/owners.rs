@@ -197,7 +197,7 @@ impl RunAs {
     }
 
     /// The role to run a statement on `table` as. None stands for the service account.
-    pub fn role(self, table: &str) -> Result<Option<String>, BackendError> {
+    pub(crate) fn role(self, table: &str) -> Result<Option<String>, BackendError> {
         match self {
             Self::Trusted | Self::NoCode(_) => Ok(None),
             Self::Owner(owner) => Ok(Some(owner)),
@@ -237,18 +237,22 @@ pub(super) fn qualified(schema: &str, name: &str) -> String {
 
 impl Session {
     /// Whether an INSERT that omits these columns may run code.
-    pub async fn defaults_have_code(&mut self, table: &str, columns: &[&str]) -> Result<bool, BackendError> {
+    pub(crate) async fn defaults_have_code(
+        &mut self,
+        table: &str,
+        columns: &[&str],
+    ) -> Result<bool, BackendError> {
         Ok(!self.query(DEFAULTS, &[(&table, Type::TEXT), (&columns, Type::TEXT_ARRAY)]).await?.is_empty())
     }
 
     /// Who runs the statements on a table, as of now.
-    pub async fn run_as(&mut self, table: &str, policy: &OwnerPolicy) -> Result<RunAs, BackendError> {
+    pub(crate) async fn run_as(&mut self, table: &str, policy: &OwnerPolicy) -> Result<RunAs, BackendError> {
         Ok(self.run_as_after("", table, policy).await?.0)
     }
 
     /// Like [`Self::run_as`], after a statement that locks the table. The lock keeps the answer true. Also returns what
     /// the table's expressions depend on.
-    pub async fn run_as_after(
+    pub(crate) async fn run_as_after(
         &mut self,
         lock: &str,
         table: &str,

@@ -28,7 +28,7 @@ use tokio_postgres::{
 
 /// The connections to one server.
 #[derive(Clone)]
-pub struct Pools {
+pub(crate) struct Pools {
     /// For transactions, which may wait for locks.
     pub transactions: Pool,
     /// For single queries, mostly on the catalog.
@@ -40,7 +40,7 @@ pub struct Pools {
 }
 
 #[derive(Clone)]
-pub struct Pool(managed::Pool<Manager>);
+pub(crate) struct Pool(managed::Pool<Manager>);
 
 struct Manager {
     name: String,
@@ -129,7 +129,7 @@ pub(super) struct Session {
 pub(super) type Param<'a> = (&'a (dyn ToSql + Sync), Type);
 
 impl Pools {
-    pub fn new(
+    pub(crate) fn new(
         name: &str,
         connector: &Connector,
         limits: PoolLimits,
@@ -175,12 +175,12 @@ impl Pool {
         Ok(Session { client, pool: self.clone(), busy: false, open: false, slot: Some(slot) })
     }
 
-    pub fn close_idle(&self) {
+    pub(crate) fn close_idle(&self) {
         self.0.retain(|slot, _| slot.idle_since.elapsed() < self.0.manager().idle_timeout);
     }
 
     /// Closes the idle connections and refuses new requests.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.0.close();
         // `close` keeps a connection that was just returned for a waiting request.
         self.0.retain(|_, _| false);
@@ -201,63 +201,63 @@ impl Drop for Session {
 
 impl Session {
     /// Marks the connection busy until [`Session::finish`].
-    pub fn ask(&mut self) -> Arc<Connection> {
+    pub(crate) fn ask(&mut self) -> Arc<Connection> {
         self.busy = true;
         self.client.clone()
     }
 
-    pub fn simple_tables(&self) -> &SimpleTables {
+    pub(crate) fn simple_tables(&self) -> &SimpleTables {
         &self.client.simple_tables
     }
 
-    pub fn fold_cache(&self) -> FoldCache {
+    pub(crate) fn fold_cache(&self) -> FoldCache {
         self.pool.0.manager().fold_cache.clone()
     }
 
-    pub fn answers(&self) -> IndexValueCache {
+    pub(crate) fn answers(&self) -> IndexValueCache {
         self.pool.0.manager().answers.clone()
     }
 
     /// Marks the connection idle.
-    pub fn finish<T>(&mut self, answer: Result<T, tokio_postgres::Error>) -> Result<T, BackendError> {
+    pub(crate) fn finish<T>(&mut self, answer: Result<T, tokio_postgres::Error>) -> Result<T, BackendError> {
         self.busy = false;
         answer.map_err(|error| BackendError::database(&self.pool.0.manager().name, error))
     }
 
     /// Whether a transaction is open, which an error would abort.
-    pub fn in_transaction(&self) -> bool {
+    pub(crate) fn in_transaction(&self) -> bool {
         self.open
     }
 
     #[dyn_future]
-    pub async fn query(&mut self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, BackendError> {
+    pub(crate) async fn query(&mut self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, BackendError> {
         let answer = self.ask().query_typed(sql, params).await;
         self.finish(answer)
     }
 
-    pub async fn execute(&mut self, sql: &str, params: &[Param<'_>]) -> Result<u64, BackendError> {
+    pub(crate) async fn execute(&mut self, sql: &str, params: &[Param<'_>]) -> Result<u64, BackendError> {
         let answer = self.ask().execute_typed(sql, params).await;
         self.finish(answer)
     }
 
-    pub async fn run(&mut self, sql: &str) -> Result<(), BackendError> {
+    pub(crate) async fn run(&mut self, sql: &str) -> Result<(), BackendError> {
         let answer = self.ask().batch_execute(sql).await;
         self.finish(answer)
     }
 
     /// The next batch begins a transaction.
-    pub fn expect_transaction(&mut self) {
+    pub(crate) fn expect_transaction(&mut self) {
         self.open = true;
     }
 
-    pub async fn begin(&mut self, how: &str) -> Result<(), BackendError> {
+    pub(crate) async fn begin(&mut self, how: &str) -> Result<(), BackendError> {
         self.open = true;
         self.run(&format!("BEGIN {how}")).await
     }
 
     /// Runs COMMIT or ROLLBACK. COMMIT of an aborted transaction would roll back silently, so callers never
     /// continue after an error without rolling back to a savepoint.
-    pub async fn end(&mut self, how: &str) -> Result<(), BackendError> {
+    pub(crate) async fn end(&mut self, how: &str) -> Result<(), BackendError> {
         self.run(how).await?;
         self.open = false;
         Ok(())

@@ -51,12 +51,12 @@ pub(super) struct Runner {
 }
 
 impl Runner {
-    pub fn of_owner(owner: &str) -> Self {
+    pub(crate) fn of_owner(owner: &str) -> Self {
         Self { owner: Some(owner.to_owned()), ..Self::default() }
     }
 
     /// Adds the writer's settings, as far as they are listed.
-    pub fn within(mut self, environment: &Environment) -> Self {
+    pub(crate) fn within(mut self, environment: &Environment) -> Self {
         let set = |name: &str| {
             Some(format!("SET {name} = '{}'; ", environment.settings.get(name)?.replace('\'', "''")))
         };
@@ -65,11 +65,11 @@ impl Runner {
     }
 
     /// The statements before and after one that the service account runs. They are empty if it needs none.
-    pub fn around(&self) -> (String, &'static str) {
+    pub(crate) fn around(&self) -> (String, &'static str) {
         (format!("{}{}", self.settings, self.search_path), if self.has_settings() { RESTORE } else { "" })
     }
 
-    pub fn has_settings(&self) -> bool {
+    pub(crate) fn has_settings(&self) -> bool {
         !self.settings.is_empty() || !self.search_path.is_empty()
     }
 }
@@ -108,7 +108,7 @@ impl Session {
     }
 
     /// The runner for a table, after the statement `lock`. The lock keeps the answer true. `shown` is the table's name in errors.
-    pub async fn runner_after(
+    pub(crate) async fn runner_after(
         &mut self,
         lock: &str,
         table: &str,
@@ -120,7 +120,7 @@ impl Session {
     }
 
     /// Like [`Self::runner_after`], when the table has been examined.
-    pub async fn runner_for(
+    pub(crate) async fn runner_for(
         &mut self,
         run_as: RunAs,
         dependence: Dependence,

@@ -32,20 +32,20 @@ impl SimpleTables {
     ///
     /// An outdated stamp is safe, but puts an error into the server's log. A client's session notices a change first, and has the
     /// table's version read.
-    pub fn stamp_of(&self, oid: u32, entry: &Entry) -> Option<String> {
+    pub(crate) fn stamp_of(&self, oid: u32, entry: &Entry) -> Option<String> {
         let finding = self.0.get(&oid)?;
         (!entry.confirmed.query.has_run_since(finding.at)).then_some(finding.stamp)
     }
 
     /// The catalog has confirmed a table, after the statement that asserts its stamp had returned these rows.
-    pub fn confirmed(&self, oid: u32, rows: &[Row]) {
+    pub(crate) fn confirmed(&self, oid: u32, rows: &[Row]) {
         if let Some(stamp) = rows.first().and_then(|row| row.try_get::<_, Option<String>>(0).ok()?) {
             self.0.insert(oid, Finding { stamp, at: Instant::now() });
         }
     }
 
     /// The connection has dropped its prepared statements, and so their stamps.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.0.clear();
     }
 }

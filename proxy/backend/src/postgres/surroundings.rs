@@ -37,7 +37,7 @@ pub(super) struct Publications {
 }
 
 impl Publications {
-    pub async fn read(client: &Client, name: &str) -> Result<Self, BackendError> {
+    pub(crate) async fn read(client: &Client, name: &str) -> Result<Self, BackendError> {
         let query = "SELECT string_agg(quote_ident(pubname), ', ' ORDER BY pubname), \
             to_regclass('atone.resource') IS NOT NULL FROM pg_publication WHERE puballtables \
             OR oid IN (SELECT pnpubid FROM pg_publication_namespace WHERE pnnspid = to_regnamespace('atone'))";
@@ -47,12 +47,12 @@ impl Publications {
     }
 
     /// The same check then applies to one more table.
-    pub fn before_new_table(self) -> Self {
+    pub(crate) fn before_new_table(self) -> Self {
         Self { created: false, ..self }
     }
 
     /// Fails if creating the schema would stop a subscriber, unless the operator has `allowed` that.
-    pub fn check(&self, name: &str, allowed: bool) -> Result<(), BackendError> {
+    pub(crate) fn check(&self, name: &str, allowed: bool) -> Result<(), BackendError> {
         let Some(names) = self.names.as_ref().filter(|_| !self.created && !allowed) else { return Ok(()) };
         let what = format!(
             "publication {names} (FOR ALL TABLES, or of the schema atone) would include the proxy's tables, and \
@@ -63,7 +63,7 @@ impl Publications {
         Err(BackendError::misconfigured(name, what))
     }
 
-    pub fn finding(&self, name: &str, allowed: bool) -> Finding {
+    pub(crate) fn finding(&self, name: &str, allowed: bool) -> Finding {
         match (self.check(name, allowed), &self.names) {
             (Ok(()), Some(names)) if !allowed => Finding::Note(format!(
                 "database '{name}': publication {names} includes the schema atone, and a subscriber that lacks its \

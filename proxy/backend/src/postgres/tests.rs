@@ -15,7 +15,7 @@ pub(crate) struct Scratch {
 }
 
 impl Scratch {
-    pub async fn new(name: &str) -> Self {
+    pub(crate) async fn new(name: &str) -> Self {
         let url = std::env::var("ATONE_TEST_POSTGRES").expect("ATONE_TEST_POSTGRES names a server");
         let mut config: Config = url.parse().expect("a url");
         let server = client(&config).await;
@@ -39,19 +39,19 @@ impl Scratch {
         Self { client: client(&config).await, account }
     }
 
-    pub async fn run(&self, sql: &str) {
+    pub(crate) async fn run(&self, sql: &str) {
         self.client.batch_execute(sql).await.unwrap_or_else(|e| panic!("{sql}: {e:?}"));
     }
 
     /// Another connection of this user to the database.
-    pub async fn another(&self, user: &str) -> Client {
+    pub(crate) async fn another(&self, user: &str) -> Client {
         let mut config = Config::new();
         config.host(&self.account.host).port(self.account.port).dbname(&self.account.database);
         config.user(user).password("atone");
         client(&config).await
     }
 
-    pub async fn oid(&self, table: &str) -> u32 {
+    pub(crate) async fn oid(&self, table: &str) -> u32 {
         let query = format!("SELECT '{table}'::regclass::oid");
         self.client.query_one(&query, &[]).await.unwrap().get(0)
     }

@@ -1,16 +1,16 @@
 //! [`Backend`]: one database as the service account uses it, whatever its dialect.
 
-pub mod claim;
-pub mod coordinators;
-pub mod dormancy;
-pub mod enlisted;
-pub mod outbox;
-pub mod portable;
-pub mod progress;
-pub mod recovery;
-pub mod tx;
-pub mod usage;
-pub mod xa;
+pub(crate) mod claim;
+pub(crate) mod coordinators;
+pub(crate) mod dormancy;
+pub(crate) mod enlisted;
+pub(crate) mod outbox;
+pub(crate) mod portable;
+pub(crate) mod progress;
+pub(crate) mod recovery;
+pub(crate) mod tx;
+pub(crate) mod usage;
+pub(crate) mod xa;
 
 use crate::primary::Server;
 use crate::{

@@ -98,7 +98,7 @@ impl Messaging {
 
 /// What happens to the messages of a global transaction.
 #[derive(Clone, Copy)]
-pub enum Settlement {
+pub(crate) enum Settlement {
     Deliver,
     Discard,
     /// The coordinator no longer knows the outcome, so an operator must decide.

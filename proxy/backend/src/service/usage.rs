@@ -25,19 +25,19 @@ impl Usage {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn note_use(&self) {
+    pub(crate) fn note_use(&self) {
         self.state().used = Some(Instant::now());
     }
 
-    pub fn is_used(&self) -> bool {
+    pub(crate) fn is_used(&self) -> bool {
         self.state().used.is_some_and(|at| at.elapsed() < USED_FOR)
     }
 
-    pub fn set_stale(&self, stale: bool) {
+    pub(crate) fn set_stale(&self, stale: bool) {
         self.state().stale = stale;
     }
 
-    pub fn is_stale(&self) -> bool {
+    pub(crate) fn is_stale(&self) -> bool {
         self.state().stale
     }
 }

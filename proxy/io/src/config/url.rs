@@ -8,7 +8,7 @@ use percent_encoding::percent_decode_str;
 use std::collections::BTreeMap;
 
 /// Looks up an environment variable.
-pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(crate) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 const FORM: &str = "mysql://user:password@host:port or postgres://user:password@host:port/database";
 
@@ -151,7 +151,7 @@ impl Url {
 }
 
 /// An application's URL, split into what the proxy understands and what only the application's driver does.
-pub struct ApplicationUrl {
+pub(crate) struct ApplicationUrl {
     /// The URL without its parameters.
     pub base: String,
     /// The parameters that have an effect, each as `name=value`.
@@ -163,7 +163,7 @@ pub struct ApplicationUrl {
 }
 
 impl ApplicationUrl {
-    pub fn split(text: &str) -> Self {
+    pub(crate) fn split(text: &str) -> Self {
         // A `?` before the `@` belongs to the password.
         let text = text.trim();
         let host_start = text[..parameters_start(text)].rfind('@').unwrap_or_default();
@@ -189,7 +189,7 @@ impl ApplicationUrl {
     }
 
     /// The URL for the proxy.
-    pub fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         if self.kept.is_empty() {
             self.base.clone()
         } else {
@@ -236,7 +236,7 @@ fn is_name(name: &str) -> bool {
 }
 
 /// In lower case, without `-` and `_`.
-pub fn normalized(text: &str) -> String {
+pub(crate) fn normalized(text: &str) -> String {
     text.replace(['-', '_'], "").to_ascii_lowercase()
 }
 

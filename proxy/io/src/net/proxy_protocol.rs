@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 const MAX_LINE: usize = 107;
 
 /// Reads the header and nothing after it. `None`: the connection is the load balancer's own, such as a health check.
-pub async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
+pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
     let mut header = vec![0; 4];
     stream.read_exact(&mut header).await?;
     if !is_header(&header) {

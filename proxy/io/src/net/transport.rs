@@ -31,12 +31,12 @@ struct Compression {
 }
 
 impl Transport {
-    pub fn new(socket: Stream) -> Self {
+    pub(crate) fn new(socket: Stream) -> Self {
         Self { socket, compression: None }
     }
 
     /// Compresses from now on. `received` has been read from the stream already.
-    pub fn compress(&mut self, algorithm: Algorithm, received: BytesMut) -> io::Result<()> {
+    pub(crate) fn compress(&mut self, algorithm: Algorithm, received: BytesMut) -> io::Result<()> {
         let codec = Codec::new(algorithm)?;
         let (plain, unsent) = (Bytes::new(), Bytes::new());
         self.compression = Some(Box::new(Compression { codec, received, plain, unsent }));

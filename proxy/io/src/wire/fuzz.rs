@@ -1,5 +1,7 @@
 //! What the decoders must do with any input. The fuzz targets in `tests/fuzz` and the seeded tests below call these.
 
+#![allow(unreachable_pub, reason = "the fuzz targets include this file, and export its checks")]
+
 use crate::wire::{
     mysql::{
         attributes,

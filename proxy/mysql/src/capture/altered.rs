@@ -20,7 +20,7 @@ struct Incomplete {
 
 /// Converts the branch to the current definitions of its tables, and returns its after images. `None` if its writes may have had
 /// other rows, keys or side effects than were captured.
-pub async fn recapture(
+pub(crate) async fn recapture(
     server: &mut ServerConnection,
     mysql: &MySql,
     branch: &mut Branch,

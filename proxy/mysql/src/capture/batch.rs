@@ -12,7 +12,7 @@ use atone_proxy_txn::ServerError;
 use bytes::Bytes;
 
 /// The queries that precede a write.
-pub fn leading_queries(job: Job<'_>, settings_query: Option<String>) -> Vec<String> {
+pub(crate) fn leading_queries(job: Job<'_>, settings_query: Option<String>) -> Vec<String> {
     let begin = job.autocommit.then(|| BEGIN.to_owned());
     begin
         .into_iter()
@@ -23,7 +23,7 @@ pub fn leading_queries(job: Job<'_>, settings_query: Option<String>) -> Vec<Stri
 }
 
 /// A write and its leading queries as one multi-statement, which stops at its first error.
-pub struct Batch {
+pub(crate) struct Batch {
     pub payload: Vec<u8>,
     /// The number of leading queries.
     leading: usize,
@@ -34,7 +34,7 @@ pub struct Batch {
 
 impl Batch {
     /// `None`: the write is prepared, needs no query, or does not fit into one packet with its queries.
-    pub fn new(link: &Link, job: Job<'_>) -> Option<Self> {
+    pub(crate) fn new(link: &Link, job: Job<'_>) -> Option<Self> {
         let command = Some(&job.statement.command).filter(|command| command.is_query())?;
         let (head, text) = command.payload.split_at(link.text_at(command)?);
         let begins = job.autocommit;
@@ -54,7 +54,7 @@ impl Batch {
     }
 
     /// Returns the results from the write's own onward. Those of BEGIN and of the plan's queries stay in `results`.
-    pub fn split(&self, link: &mut Link, results: &mut Vec<QueryResult>) -> Vec<QueryResult> {
+    pub(crate) fn split(&self, link: &mut Link, results: &mut Vec<QueryResult>) -> Vec<QueryResult> {
         let rest = results.split_off(self.leading.min(results.len()));
         let at = usize::from(self.begins);
         if self.reads_found_rows && matches!(results.get(at), Some(QueryResult::Rows(_))) {
@@ -69,7 +69,7 @@ impl Batch {
 }
 
 /// The results of the queries around a write.
-pub struct Seen {
+pub(crate) struct Seen {
     /// The values of its key expressions.
     pub key_queries: Vec<QueryResult>,
     /// The rows that matched before it ran.
@@ -79,7 +79,7 @@ pub struct Seen {
 }
 
 /// The result of a write of which only the keys are captured.
-pub enum KeyedOutcome {
+pub(crate) enum KeyedOutcome {
     Done {
         ok: OkPacket,
         payload: Bytes,
@@ -94,7 +94,7 @@ pub enum KeyedOutcome {
 }
 
 impl KeyedOutcome {
-    pub fn of(
+    pub(crate) fn of(
         plan: &RunPlan,
         mut before: Vec<QueryResult>,
         own: QueryResult,

@@ -26,7 +26,7 @@ use std::time::Instant;
 const MAX_LENGTH: usize = 16 << 10;
 
 /// Whether nothing in the before image can be a reason to refuse the write.
-pub fn captures_by_key(link: &Link, branch: &Branch, table: &Table, job: Job<'_>) -> bool {
+pub(crate) fn captures_by_key(link: &Link, branch: &Branch, table: &Table, job: Job<'_>) -> bool {
     let plan = job.plan;
     let write = &job.plan.write;
     let length = job.statement.command.payload.len() + 2 * plan.image.as_ref().map_or(0, String::len);
@@ -44,7 +44,7 @@ pub fn captures_by_key(link: &Link, branch: &Branch, table: &Table, job: Job<'_>
 }
 
 /// Runs the write, and adds its row to `branch`. `None`: nothing has happened, and it must be captured step by step.
-pub async fn capture_by_key(
+pub(crate) async fn capture_by_key(
     link: &mut Link,
     branch: &mut Branch,
     job: Job<'_>,
@@ -113,7 +113,7 @@ pub async fn capture_by_key(
 }
 
 /// Runs a write whose before image a locking read has taken. `None`: there is no such image, and nothing has happened.
-pub async fn capture_locked_row(
+pub(crate) async fn capture_locked_row(
     link: &mut Link,
     branch: &mut Branch,
     table: usize,

@@ -28,7 +28,7 @@ use std::{
 const PARENTS_PER_QUERY: usize = 500;
 
 /// Rows that a statement writes directly.
-pub struct Written {
+pub(crate) struct Written {
     pub entry: Arc<Entry>,
     pub rows: Vec<Captured>,
     pub effect: RowEffect,
@@ -43,7 +43,7 @@ fn referenced_values(table: &Table, key: &Reference, rows: &[Captured]) -> Optio
 }
 
 /// Watches these rows and, to any depth, the children that their change would reach.
-pub async fn watch_with_children(
+pub(crate) async fn watch_with_children(
     link: &mut Link,
     branch: &Branch,
     watch: &mut Watch,
@@ -107,7 +107,7 @@ async fn lock_children(
 }
 
 /// After the statement: finds the children whose own key a cascade has changed, under their parents' new values.
-pub async fn find_moved_children(
+pub(crate) async fn find_moved_children(
     link: &mut Link,
     branch: &Branch,
     watch: &mut Watch,

@@ -16,7 +16,7 @@ use atone_undo_log::{
 use std::collections::HashSet;
 
 /// The error for a statement whose rows were not all found. `hint` says what else than a race may be the cause.
-pub fn unverified(table: &str, hint: &str) -> WriteError {
+pub(crate) fn unverified(table: &str, hint: &str) -> WriteError {
     let message = format!(
         "the rows of {table} that the statement wrote could not all be identified: another session changed such rows \
          at the same time, or {hint}. The local transaction was rolled back; retry it"
@@ -25,7 +25,7 @@ pub fn unverified(table: &str, hint: &str) -> WriteError {
 }
 
 /// Reads images through the service account.
-pub async fn read_as_service(
+pub(crate) async fn read_as_service(
     link: &Link,
     table: &Table,
     visibility: Visibility,
@@ -42,7 +42,7 @@ pub async fn read_as_service(
 }
 
 /// The last step before the statement: refuses what could not be undone, and counts the rows without a key.
-pub async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
+pub(crate) async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
     for watched in watch.0.iter_mut().filter(|watched| !watched.before.is_empty()) {
         let table = table_of(&watched.entry)?;
         let effect = &watched.effect;
@@ -62,7 +62,7 @@ pub async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<(), Write
 }
 
 /// Reads the watched rows again after the statement.
-pub async fn read_after(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
+pub(crate) async fn read_after(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
     for watched in &mut watch.0 {
         let table = table_of(&watched.entry)?;
         watched.after = match &watched.scope {
@@ -80,7 +80,7 @@ pub async fn read_after(link: &mut Link, watch: &mut Watch) -> Result<(), WriteE
 
 /// Adds rows that were found and locked only after the statement. Such a row is new unless it existed before:
 /// by an earlier change of this branch, or else in the committed data, which the lock keeps as it was.
-pub async fn add_late_rows(
+pub(crate) async fn add_late_rows(
     link: &Link,
     branch: &Branch,
     watched: &mut Watched,
@@ -128,7 +128,7 @@ pub async fn add_late_rows(
 }
 
 /// Adds the differences to the branch, children first. `relied_on`: see [`Difference::add_to`], for the first table.
-pub fn record_differences(
+pub(crate) fn record_differences(
     resource: &Resource,
     branch: &mut Branch,
     differences: Vec<Difference>,

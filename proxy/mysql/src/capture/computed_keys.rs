@@ -28,7 +28,7 @@ use atone_undo_log::{
 use std::{collections::BTreeSet, io};
 
 /// A planned UPDATE of key columns.
-pub struct Moving {
+pub(crate) struct Moving {
     change: KeyChange,
     /// The new keys.
     wanted: Vec<Vec<String>>,
@@ -37,7 +37,7 @@ pub struct Moving {
 }
 
 /// Computes the new keys. `None` if every row keeps its key.
-pub async fn plan_move(
+pub(crate) async fn plan_move(
     server: &mut ServerConnection,
     table: &Table,
     plan: &RunPlan,
@@ -77,7 +77,7 @@ pub async fn plan_move(
 }
 
 /// Whether rows already exist at the keys that an INSERT computes. The INSERT should then fail.
-pub async fn keys_are_taken(
+pub(crate) async fn keys_are_taken(
     server: &mut ServerConnection,
     table: &Table,
     plan: &RunPlan,
@@ -93,7 +93,7 @@ pub async fn keys_are_taken(
 
 /// Reads the rows at their new keys and pairs them with their before images. Any mismatch aborts the
 /// local transaction.
-pub async fn read_moved(
+pub(crate) async fn read_moved(
     server: &mut ServerConnection,
     table: &Table,
     moving: Moving,
@@ -126,7 +126,7 @@ async fn read_at_keys(
 
 /// Reads the rows of an INSERT with computed keys at once, before a later statement can hide a wrong
 /// computation.
-pub async fn read_inserted(
+pub(crate) async fn read_inserted(
     server: &mut ServerConnection,
     table: &Table,
     keys: &[Vec<String>],
@@ -142,7 +142,7 @@ pub async fn read_inserted(
 }
 
 /// Completes the keys with the generated numbers. `step` is `auto_increment_increment`.
-pub async fn with_generated_keys(
+pub(crate) async fn with_generated_keys(
     server: &mut ServerConnection,
     table: &Table,
     keys: Vec<Key>,
@@ -172,7 +172,7 @@ pub async fn with_generated_keys(
 }
 
 /// Saves a statement's diagnostics before the proxy's next query clears them.
-pub async fn save_diagnostics(server: &mut ServerConnection, ran: &Ran) -> io::Result<Diagnostics> {
+pub(crate) async fn save_diagnostics(server: &mut ServerConnection, ran: &Ran) -> io::Result<Diagnostics> {
     let rows = if ran.returned.is_some() { NO_ROWS } else { ran.ok.affected.cast_signed() };
     Diagnostics::keep(server, rows, ran.ok.warnings > 0).await
 }
@@ -182,7 +182,11 @@ fn distinct(keys: Vec<Vec<String>>) -> Vec<Vec<String>> {
 }
 
 /// The keys of an INSERT's rows, given the results of its key queries.
-pub fn resolved_keys(plan: &RunPlan, table: &Table, reply: Vec<QueryResult>) -> Result<Vec<Key>, WriteError> {
+pub(crate) fn resolved_keys(
+    plan: &RunPlan,
+    table: &Table,
+    reply: Vec<QueryResult>,
+) -> Result<Vec<Key>, WriteError> {
     let refuse = |why: &str| refused(&plan.entry.name, why);
     let mut values = Vec::new();
     for result in reply {
@@ -205,7 +209,7 @@ pub fn resolved_keys(plan: &RunPlan, table: &Table, reply: Vec<QueryResult>) -> 
 }
 
 /// The statement has run, so an error must abort the transaction. Its rows would otherwise stay uncaptured.
-pub fn abort_after_write(error: WriteError) -> WriteError {
+pub(crate) fn abort_after_write(error: WriteError) -> WriteError {
     match error {
         WriteError::Server(error) => aborted(&error.message()),
         WriteError::Refused(failure) => WriteError::Aborted(failure),

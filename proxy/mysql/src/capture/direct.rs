@@ -29,7 +29,11 @@ use std::time::Instant;
 const WRONG_VALUE: u16 = 1525;
 
 /// Runs the write, and adds its rows to `branch`.
-pub async fn capture_directly(link: &mut Link, branch: &mut Branch, job: Job<'_>) -> Result<Ran, WriteError> {
+pub(crate) async fn capture_directly(
+    link: &mut Link,
+    branch: &mut Branch,
+    job: Job<'_>,
+) -> Result<Ran, WriteError> {
     let plan = job.plan;
     let write = &job.plan.write;
     let table = branch.table(&plan.entry);

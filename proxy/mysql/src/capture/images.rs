@@ -15,7 +15,7 @@ const LOOKUPS_AT_ONCE: usize = 8;
 
 /// Reads the inserted rows that have no image yet. These images stay current until the rows are written
 /// again.
-pub async fn read_inserts(
+pub(crate) async fn read_inserts(
     server: &mut ServerConnection,
     branch: &mut Branch,
     table: Option<usize>,
@@ -121,7 +121,7 @@ async fn read_and_resolve(
 }
 
 /// Locks and reads the rows that exist at these keys.
-pub async fn read_keys(
+pub(crate) async fn read_keys(
     server: &mut ServerConnection,
     table: &Table,
     keys: &[Vec<String>],
@@ -130,7 +130,7 @@ pub async fn read_keys(
 }
 
 /// Reads the after image of every written row. With `counts_opens`, the branch also gets the server's count of opened tables.
-pub async fn read_after_images(
+pub(crate) async fn read_after_images(
     server: &mut ServerConnection,
     branch: &mut Branch,
     counts_opens: bool,
@@ -182,7 +182,7 @@ const DENIED: u16 = 1142;
 const SHARED_SKIPPING: &str = "FOR SHARE SKIP LOCKED";
 
 /// Reads rows that this transaction has written, and therefore already locks.
-pub async fn read_own(
+pub(crate) async fn read_own(
     server: &mut ServerConnection,
     table: &Table,
     queries: &[String],
@@ -204,7 +204,7 @@ fn without_update_lock(queries: &[String]) -> Vec<String> {
 }
 
 /// Runs image queries and decodes their rows.
-pub async fn read(
+pub(crate) async fn read(
     server: &mut ServerConnection,
     table: &Table,
     queries: &[String],

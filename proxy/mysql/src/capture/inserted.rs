@@ -39,7 +39,7 @@ const HINT: &str =
     "it stores other key values than it seems to give (give them exactly as the column stores them)";
 
 /// Runs the write, and adds its rows to `branch`.
-pub async fn capture_inserted(
+pub(crate) async fn capture_inserted(
     link: &mut Link,
     branch: &mut Branch,
     job: Job<'_>,

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 /// A planned write, and how the client sent it.
 #[derive(Clone, Copy)]
-pub struct Job<'a> {
+pub(crate) struct Job<'a> {
     pub plan: &'a RunPlan,
     pub statement: &'a Statement,
     /// The plan for all of its runs. The offsets in `plan.write` refer to the text of this one.
@@ -25,19 +25,19 @@ pub struct Job<'a> {
 
 impl Job<'_> {
     /// Whether the write can run again after a rollback, without the client noticing the first run.
-    pub fn is_repeatable(&self) -> bool {
+    pub(crate) fn is_repeatable(&self) -> bool {
         !self.plan.write.assigns_variable && !self.shared.may_be_stateful()
     }
 
     /// The text from which the proxy's own versions of the write are built.
-    pub fn sql(&self) -> &str {
+    pub(crate) fn sql(&self) -> &str {
         // A write that is not UTF-8 has no plan.
         self.shared.sql().unwrap_or_default()
     }
 }
 
 /// The result of a write.
-pub struct Ran {
+pub(crate) struct Ran {
     /// The write's OK packet, or the packet that ends its rows.
     pub payload: Bytes,
     pub ok: OkPacket,
@@ -48,11 +48,11 @@ pub struct Ran {
 }
 
 /// A write that has run, and whether all its rows were found.
-pub type Compared = (Ran, Result<(), WriteError>);
+pub(crate) type Compared = (Ran, Result<(), WriteError>);
 
 /// How one run of a write ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Attempt {
+pub(crate) enum Attempt {
     /// The client has its reply.
     Answered,
     /// The client has the server's error for a duplicate key.
@@ -63,13 +63,13 @@ pub enum Attempt {
 
 impl Attempt {
     /// The client has this error of the server.
-    pub fn failed_with(code: u16) -> Self {
+    pub(crate) fn failed_with(code: u16) -> Self {
         if code == DUPLICATE_KEY { Self::Duplicate } else { Self::Answered }
     }
 }
 
 /// Buffered result frames, without the final packet.
-pub struct ReturnedRows {
+pub(crate) struct ReturnedRows {
     pub frames: Vec<u8>,
     /// The sequence id of the final packet.
     pub end: u8,

@@ -26,7 +26,7 @@ const HINT: &str =
     "it stores other values than it seems to give (give them exactly as the columns store them)";
 
 /// What is known before the INSERT runs.
-pub enum Baseline {
+pub(crate) enum Baseline {
     /// The images of the new rows, unless the server warns.
     Proved(Vec<Captured>),
     /// The rows that already have the evaluated values, including uncommitted ones.
@@ -37,7 +37,7 @@ pub enum Baseline {
 
 impl Baseline {
     /// Reads the table, unless the images are `proved`.
-    pub async fn read(
+    pub(crate) async fn read(
         link: &Link,
         probes: &Probes<'_>,
         proved: Option<Vec<Captured>>,
@@ -53,7 +53,7 @@ impl Baseline {
     }
 
     /// The rows that the INSERT with this reply has added.
-    pub async fn new_rows(
+    pub(crate) async fn new_rows(
         self,
         link: &Link,
         branch: &Branch,
@@ -101,7 +101,7 @@ impl Baseline {
 }
 
 /// The images of the new rows, from the evaluated values of all columns. `None` if one may be stored differently.
-pub fn images_of(table: &Table, evaluated: &[TextRow]) -> Option<Vec<Captured>> {
+pub(crate) fn images_of(table: &Table, evaluated: &[TextRow]) -> Option<Vec<Captured>> {
     let image = |row: &[Option<Datum>]| {
         let mut values = table.columns.iter().zip(row);
         if !values.all(|(column, value)| proof::is_stored_unchanged(&column.kind, value.as_deref())) {

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Runs a write, and reads the keys of its rows.
-pub async fn capture_keys(link: &mut Link, job: Job<'_>) -> Result<KeyedOutcome, End> {
+pub(crate) async fn capture_keys(link: &mut Link, job: Job<'_>) -> Result<KeyedOutcome, End> {
     let Some(batch) = Batch::new(link, job) else { return run_pipelined(link, job).await };
     let after = keys_after(link, job);
     let trailing = trailing_queries(&link.server, after.as_deref());

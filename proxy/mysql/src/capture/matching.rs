@@ -38,7 +38,7 @@ struct Matched {
 }
 
 /// Runs the write, and adds its rows to `branch`.
-pub async fn capture_matching(
+pub(crate) async fn capture_matching(
     link: &mut Link,
     branch: &mut Branch,
     job: Job<'_>,

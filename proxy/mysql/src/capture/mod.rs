@@ -27,23 +27,27 @@ mod watch;
 mod write_error;
 
 use crate::{link::Link, plan::Method, transaction::Branch};
-pub use altered::recapture;
+pub(crate) use altered::recapture;
 use atone_undo_log::mysql::analyze::Verb;
-pub use batch::{KeyedOutcome, Seen};
+pub(crate) use batch::{KeyedOutcome, Seen};
 use computed_keys::abort_after_write;
-pub use computed_keys::{resolved_keys, save_diagnostics};
+pub(crate) use computed_keys::{resolved_keys, save_diagnostics};
 use direct::capture_directly;
-pub use images::{read_after_images, read_inserts};
+pub(crate) use images::{read_after_images, read_inserts};
 use inserted::capture_inserted;
-pub use job::{Attempt, Job, Ran};
-pub use local_keys::capture_keys;
+pub(crate) use job::{Attempt, Job, Ran};
+pub(crate) use local_keys::capture_keys;
 use matching::capture_matching;
-pub use returning::{send_autocommit_reply, send_write_reply};
-pub use trailing::Trailing;
-pub use write_error::{WriteError, aborted, rows_of};
+pub(crate) use returning::{send_autocommit_reply, send_write_reply};
+pub(crate) use trailing::Trailing;
+pub(crate) use write_error::{WriteError, aborted, rows_of};
 
 /// Runs the write, and adds its rows to `branch`.
-pub async fn capture_and_run(link: &mut Link, branch: &mut Branch, job: Job<'_>) -> Result<Ran, WriteError> {
+pub(crate) async fn capture_and_run(
+    link: &mut Link,
+    branch: &mut Branch,
+    job: Job<'_>,
+) -> Result<Ran, WriteError> {
     let first = branch.changes.len();
     // The commit checks these tables' definitions, even if no row seems to have changed.
     for entry in job.plan.targets().iter().map(|target| &target.entry).chain([&job.plan.entry]) {

@@ -31,7 +31,7 @@ const TIMED_OUT: u16 = 1205;
 /// Timeout of an interrupt.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
 
-pub async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<KeyedOutcome, End> {
+pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<KeyedOutcome, End> {
     let Job { plan, statement: Statement { command, .. }, autocommit, .. } = job;
     let reads_settings = link.settings.current().is_none();
     let ours = leading_queries(job, reads_settings.then(|| settings_query(link, None)));

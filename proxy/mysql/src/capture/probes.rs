@@ -16,17 +16,17 @@ use std::collections::{BTreeMap, HashSet};
 const VALUES_PER_PROBE: usize = 100;
 
 /// One unique value of one row of the INSERT: indexes into its keys and its rows.
-pub type UniqueValue = (usize, usize);
+pub(crate) type UniqueValue = (usize, usize);
 
 /// An existing row, and the values that it has.
-pub struct Hit {
+pub(crate) struct Hit {
     pub row: Captured,
     pub lookups: Vec<UniqueValue>,
 }
 
 /// Who reads the rows.
 #[derive(Clone, Copy)]
-pub enum ProbeConnection {
+pub(crate) enum ProbeConnection {
     /// The session, with this locking clause.
     Session(&'static str),
     /// The service account, without locks.
@@ -34,7 +34,7 @@ pub enum ProbeConnection {
 }
 
 /// The evaluated rows of an INSERT.
-pub struct Probes<'a> {
+pub(crate) struct Probes<'a> {
     pub table: &'a Table,
     /// The generated columns of the table.
     pub generated: &'a [(String, String)],
@@ -46,13 +46,13 @@ pub struct Probes<'a> {
 
 impl Probes<'_> {
     /// Every value that can conflict, ordered by key.
-    pub fn all(&self) -> Vec<UniqueValue> {
+    pub(crate) fn all(&self) -> Vec<UniqueValue> {
         let all = (0..self.given.keys.len()).flat_map(|key| (0..self.rows.len()).map(move |row| (key, row)));
         all.filter(|lookup| self.value(*lookup).is_some()).collect()
     }
 
     /// The rows that give a unique value which a later row gives too.
-    pub fn repeated_later(&self) -> HashSet<usize> {
+    pub(crate) fn repeated_later(&self) -> HashSet<usize> {
         let mut later = HashSet::new();
         self.all()
             .into_iter()
@@ -79,7 +79,7 @@ impl Probes<'_> {
 }
 
 /// Finds the rows that have these values, which must be ordered by key.
-pub async fn find_by_values(
+pub(crate) async fn find_by_values(
     link: &mut Link,
     probes: &Probes<'_>,
     lookups: &[UniqueValue],

@@ -25,10 +25,10 @@ const MAX_BUFFERED: usize = 64 << 20;
 const MAX_RETRIES: usize = 10;
 
 /// Returns the first generated key of the last INSERT. On MariaDB it preserves that INSERT's warnings.
-pub const LAST_ID: &str = "SELECT LAST_INSERT_ID() LIMIT 1";
+pub(crate) const LAST_ID: &str = "SELECT LAST_INSERT_ID() LIMIT 1";
 
 /// Runs the command unchanged and buffers its rows. `generated`: the server generates keys.
-pub async fn run_returning(
+pub(crate) async fn run_returning(
     link: &mut Link,
     command: &Command,
     generated: bool,
@@ -58,7 +58,7 @@ pub async fn run_returning(
 }
 
 /// Like [`run_returning`], for a text that replaces the client's.
-pub async fn run_returning_instead(
+pub(crate) async fn run_returning_instead(
     link: &mut Link,
     job: Job<'_>,
     sql: &str,
@@ -77,7 +77,7 @@ pub async fn run_returning_instead(
 }
 
 /// Reads the result of [`LAST_ID`].
-pub async fn read_last_id(server: &mut ServerConnection) -> io::Result<Option<u64>> {
+pub(crate) async fn read_last_id(server: &mut ServerConnection) -> io::Result<Option<u64>> {
     let mut result = server.single_result().await?;
     // A KILL QUERY for the INSERT arrived late and hit this query.
     for _ in 0..MAX_RETRIES {
@@ -90,7 +90,11 @@ pub async fn read_last_id(server: &mut ServerConnection) -> io::Result<Option<u6
 }
 
 /// Replies to an autocommit statement as if it had committed by itself.
-pub async fn send_autocommit_reply(link: &mut Link, ran: &Ran, commit: Option<&[u8]>) -> Result<(), End> {
+pub(crate) async fn send_autocommit_reply(
+    link: &mut Link,
+    ran: &Ran,
+    commit: Option<&[u8]>,
+) -> Result<(), End> {
     let deprecate_eof = link.server.deprecates_eof();
     let reply = match (&ran.returned, OkPacket::read(&ran.payload)) {
         (Some(_), Some(own)) if deprecate_eof => combined(&own, &ran.payload, commit),
@@ -101,7 +105,7 @@ pub async fn send_autocommit_reply(link: &mut Link, ran: &Ran, commit: Option<&[
 }
 
 /// Sends the rows that a write has returned, and then this final packet.
-pub async fn send_write_reply(link: &mut Link, ran: &Ran, end: &[u8]) -> Result<(), End> {
+pub(crate) async fn send_write_reply(link: &mut Link, ran: &Ran, end: &[u8]) -> Result<(), End> {
     let Some(returned) = &ran.returned else { return link.send_reply(end).await };
     link.client.write(&returned.frames).await?;
     link.send_last_packet(end, returned.end).await

@@ -24,7 +24,7 @@ use atone_undo_log::{
 
 /// Runs the first queries of a write. In the same round trip it checks that no temporary table shadows one of
 /// these tables and, with `begin`, begins the transaction.
-pub async fn first_queries(
+pub(crate) async fn first_queries(
     link: &mut Link,
     entries: &[&Entry],
     begin: bool,
@@ -46,7 +46,7 @@ pub async fn first_queries(
 }
 
 /// Runs the write itself, or the `rewritten` text in its place. `generated`: the server may generate keys.
-pub async fn send_write(
+pub(crate) async fn send_write(
     link: &mut Link,
     job: Job<'_>,
     rewritten: Option<String>,
@@ -67,7 +67,7 @@ pub async fn send_write(
 }
 
 /// Refuses to add this many rows and bytes to the branch, if they exceed a limit.
-pub fn refuse_too_large(
+pub(crate) fn refuse_too_large(
     resource: &Resource,
     branch: &Branch,
     rows: usize,
@@ -87,7 +87,7 @@ pub fn refuse_too_large(
 }
 
 /// Refuses to overwrite a value that the undo could not restore exactly. `written` selects the columns.
-pub async fn refuse_inexact(
+pub(crate) async fn refuse_inexact(
     server: &mut ServerConnection,
     table: &Table,
     rows: &[Captured],
@@ -142,7 +142,7 @@ fn refuse_temporary(table: &str, shown: QueryResult) -> Result<(), WriteError> {
 }
 
 /// The number of rows that a statement matched, whether or not it changed them.
-pub fn rows_matched(server: &ServerConnection, verb: Verb, ok: &OkPacket) -> u64 {
+pub(crate) fn rows_matched(server: &ServerConnection, verb: Verb, ok: &OkPacket) -> u64 {
     match verb {
         Verb::Update if server.counts_matched() => ok.affected,
         // MariaDB omits the matched count if it knows in advance that no row matches, as with LIMIT 0.
@@ -152,7 +152,7 @@ pub fn rows_matched(server: &ServerConnection, verb: Verb, ok: &OkPacket) -> u64
 }
 
 /// Splits the rows of the image query into before images and the new key values computed for each.
-pub fn before_images(
+pub(crate) fn before_images(
     plan: &RunPlan,
     table: &Table,
     rows: Vec<TextRow>,
@@ -166,7 +166,7 @@ pub fn before_images(
 }
 
 /// Fails unless the write has matched as many rows as were captured.
-pub fn verify_count(
+pub(crate) fn verify_count(
     server: &ServerConnection,
     plan: &RunPlan,
     captured: usize,

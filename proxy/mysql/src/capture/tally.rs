@@ -11,7 +11,7 @@ use std::collections::HashSet;
 
 /// How the rows of an upsert relate to the rows that they were found in.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub(crate) struct Tally {
     /// All rows of the statement.
     pub rows: u64,
     /// The upsert's rows that were found in no table row. They must have got generated numbers.
@@ -25,7 +25,7 @@ pub struct Tally {
 }
 
 impl Tally {
-    pub fn of(probes: &Probes<'_>, conflict: Conflict, hits: &[Hit], watched: &Watched) -> Self {
+    pub(crate) fn of(probes: &Probes<'_>, conflict: Conflict, hits: &[Hit], watched: &Watched) -> Self {
         let count = probes.rows.len();
         let replaced = if conflict == Conflict::Replace { probes.repeated_later() } else { HashSet::new() };
         let mut found = vec![Vec::new(); count];
@@ -58,7 +58,7 @@ impl Tally {
     ///
     /// It counts 1 for an insert and 2 for an update. An unchanged row is 0, or 1 with CLIENT_FOUND_ROWS. REPLACE
     /// counts each row that it inserts or deletes.
-    pub fn unexplained(
+    pub(crate) fn unexplained(
         &self,
         conflict: Conflict,
         affected: Option<u64>,
@@ -87,6 +87,6 @@ impl Tally {
 }
 
 /// The inserts and updates of an INSERT IGNORE: its records less its duplicates. One of a single row reports neither.
-pub fn writes_despite_ignore(ok: &OkPacket) -> Option<u64> {
+pub(crate) fn writes_despite_ignore(ok: &OkPacket) -> Option<u64> {
     if ok.affected == 0 { Some(0) } else { ok.info_number(0)?.checked_sub(ok.info_number(1)?) }
 }

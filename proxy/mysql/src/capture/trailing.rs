@@ -15,7 +15,7 @@ use atone_undo_log::{
 use std::io;
 
 /// The results of those queries.
-pub struct Trailing {
+pub(crate) struct Trailing {
     /// The diagnostics, until they are taken.
     pub reply: Option<DiagnosticsReplies>,
     /// The results of the key queries.
@@ -23,12 +23,12 @@ pub struct Trailing {
 }
 
 /// The frames to send after the write, if it has key queries.
-pub fn trailing_queries(server: &ServerConnection, after: Option<&[String]>) -> Vec<u8> {
+pub(crate) fn trailing_queries(server: &ServerConnection, after: Option<&[String]>) -> Vec<u8> {
     after.map(|after| [Diagnostics::queries(server), server.frames_of(after)].concat()).unwrap_or_default()
 }
 
 /// Reads their results.
-pub async fn trailing_results(
+pub(crate) async fn trailing_results(
     server: &mut ServerConnection,
     after: Option<Vec<String>>,
 ) -> io::Result<Option<Trailing>> {
@@ -39,7 +39,7 @@ pub async fn trailing_results(
 
 /// Queries for the keys after a write, if they must be read and the rows are known in advance. They take no
 /// locks, because after a failed write the rows belong to others.
-pub fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
+pub(crate) fn keys_after(link: &Link, job: Job<'_>) -> Option<Vec<String>> {
     let plan = job.plan;
     let step = job.settings.auto_increment_increment;
     let table = plan.table().filter(|_| job.autocommit && !link.state.is_tracked())?;

@@ -13,7 +13,7 @@ use std::{
 };
 
 /// The watched rows of one table.
-pub struct Watched {
+pub(crate) struct Watched {
     pub entry: Arc<Entry>,
     /// The rows' before images, in the order in which they were found.
     pub before: Vec<Captured>,
@@ -31,7 +31,7 @@ pub struct Watched {
 }
 
 /// What a statement did to one table. Without a key, a changed row is one that is gone and one that is new.
-pub struct Difference {
+pub(crate) struct Difference {
     pub entry: Arc<Entry>,
     pub gone: Vec<Captured>,
     /// Before images.
@@ -42,11 +42,11 @@ pub struct Difference {
 
 /// The watched tables, parents before their children.
 #[derive(Default)]
-pub struct Watch(pub Vec<Watched>);
+pub(crate) struct Watch(pub Vec<Watched>);
 
 impl Watch {
     /// The index of a table, which is added if it is new. It must be one that can be protected.
-    pub fn table(&mut self, entry: &Arc<Entry>) -> usize {
+    pub(crate) fn table(&mut self, entry: &Arc<Entry>) -> usize {
         self.0.iter().position(|watched| watched.entry.name == entry.name).unwrap_or_else(|| {
             self.0.push(Watched {
                 entry: entry.clone(),
@@ -63,25 +63,25 @@ impl Watch {
     }
 
     /// The number of watched rows, and their size.
-    pub fn size(&self) -> (usize, usize) {
+    pub(crate) fn size(&self) -> (usize, usize) {
         let rows = || self.0.iter().flat_map(|watched| &watched.before);
         (rows().count(), rows().map(|row| row.row.size()).sum())
     }
 }
 
 impl Watched {
-    pub fn has(&self, row: &Captured) -> bool {
+    pub(crate) fn has(&self, row: &Captured) -> bool {
         self.keys.contains(&row.key.bytes)
     }
 
     /// The watched rows that were not found at their keys after the statement.
-    pub fn gone(&self) -> impl Iterator<Item = &Captured> {
+    pub(crate) fn gone(&self) -> impl Iterator<Item = &Captured> {
         let now: HashSet<&[u8]> = self.after.iter().map(|row| &*row.key.bytes).collect();
         self.before.iter().filter(move |row| !now.contains(&*row.key.bytes))
     }
 
     /// Adds rows. `only_null`: the columns that change can only become NULL.
-    pub fn add(&mut self, rows: &[Captured], effect: &RowEffect, only_null: bool) {
+    pub(crate) fn add(&mut self, rows: &[Captured], effect: &RowEffect, only_null: bool) {
         self.before.extend(rows.iter().filter(|row| self.keys.insert(row.key.bytes.clone())).cloned());
         self.effect.deletes |= effect.deletes;
         self.effect.columns.extend(effect.columns.iter().cloned());
@@ -89,14 +89,14 @@ impl Watched {
     }
 
     /// Drops all but the first `count` watched rows, which turned out to be unrelated.
-    pub fn forget_since(&mut self, count: usize) {
+    pub(crate) fn forget_since(&mut self, count: usize) {
         let unrelated: HashSet<Datum> = self.before.drain(count..).map(|row| row.key.bytes).collect();
         self.keys.retain(|key| !unrelated.contains(key));
         self.after.retain(|row| !unrelated.contains(&row.key.bytes));
     }
 
     /// Without a key: a scope that holds the watched rows whatever happens to them. None if a value is damaged.
-    pub fn scope_of_rows(&self, table: &Table) -> Option<Scope> {
+    pub(crate) fn scope_of_rows(&self, table: &Table) -> Option<Scope> {
         let updates = !self.effect.columns.is_empty();
         // Any temporal column may have ON UPDATE CURRENT_TIMESTAMP.
         let open = |at: usize| {
@@ -112,7 +112,7 @@ impl Watched {
 
     /// Compares the rows. `inserts`: the statement inserts into this table. None if the result cannot be all that the
     /// statement did, or includes another session's changes.
-    pub fn difference(self, inserts: bool) -> Option<Difference> {
+    pub(crate) fn difference(self, inserts: bool) -> Option<Difference> {
         let Self { entry, before, keys, effect, scope, after, .. } = self;
         let mut found =
             Difference { entry, gone: Vec::new(), changed: Vec::new(), kept: Vec::new(), new: Vec::new() };
@@ -146,12 +146,12 @@ impl Watched {
 
 impl Difference {
     /// The number of changes that it adds to a branch.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.gone.len() + self.changed.len() + self.new.len()
     }
 
     /// Turns each changed row into one that is gone and one that is new. `after` includes their after images.
-    pub fn split_changed(&mut self, after: Vec<Captured>) {
+    pub(crate) fn split_changed(&mut self, after: Vec<Captured>) {
         let keys: HashSet<&Datum> = self.changed.iter().map(|row| &row.key.bytes).collect();
         self.new.extend(after.into_iter().filter(|row| keys.contains(&row.key.bytes)));
         self.gone.append(&mut self.changed);
@@ -159,7 +159,7 @@ impl Difference {
 
     /// Adds the changes to a branch. With `relied_on`, the unchanged rows get shared locks: the statement would have
     /// had another effect without them.
-    pub fn add_to(self, branch: &mut Branch, relied_on: bool) {
+    pub(crate) fn add_to(self, branch: &mut Branch, relied_on: bool) {
         let Self { entry, mut gone, changed, kept, new } = self;
         let table = branch.table(&entry);
         branch.may_change_references |= !changed.is_empty();

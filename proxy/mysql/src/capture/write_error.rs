@@ -9,7 +9,7 @@ use atone_proxy_txn::{ClientError, CommitError, ServerError};
 use atone_undo_log::table::Table;
 
 /// Why a write did not complete.
-pub enum WriteError {
+pub(crate) enum WriteError {
     /// The proxy refused it, and it had no effect.
     Refused(ClientError),
     /// The server returned an error for one of the proxy's queries.
@@ -41,7 +41,7 @@ impl From<BackendError> for WriteError {
 }
 
 /// The rows of one of the proxy's queries.
-pub fn rows_of(result: QueryResult) -> Result<Vec<TextRow>, WriteError> {
+pub(crate) fn rows_of(result: QueryResult) -> Result<Vec<TextRow>, WriteError> {
     match result {
         QueryResult::Rows(rows) => Ok(rows),
         QueryResult::Error(error) => Err(WriteError::Server(error)),
@@ -50,28 +50,28 @@ pub fn rows_of(result: QueryResult) -> Result<Vec<TextRow>, WriteError> {
     }
 }
 
-pub fn too_many() -> WriteError {
+pub(crate) fn too_many() -> WriteError {
     let what = "the statement matches too many rows (max_rows) or too many bytes";
     WriteError::Refused(ClientError::too_large(what))
 }
 
 /// Rolls the local transaction back. A retry may succeed.
-pub fn aborted(cause: &str) -> WriteError {
+pub(crate) fn aborted(cause: &str) -> WriteError {
     WriteError::Aborted(error::rolled_back(cause))
 }
 
 /// An image does not fit the table's description.
-pub fn altered() -> WriteError {
+pub(crate) fn altered() -> WriteError {
     aborted("a row image does not match its table, which was altered")
 }
 
 /// Refuses a write to this table.
-pub fn refused(table: &str, why: &str) -> WriteError {
+pub(crate) fn refused(table: &str, why: &str) -> WriteError {
     WriteError::Refused(ClientError::table(table, why))
 }
 
 /// The table's definition. A plan names only tables that had one.
-pub fn table_of(entry: &Entry) -> Result<&Table, WriteError> {
+pub(crate) fn table_of(entry: &Entry) -> Result<&Table, WriteError> {
     entry.table.as_ref().map_err(|_| altered())
 }
 

@@ -19,7 +19,11 @@ use atone_undo_log::mysql::analyze::{Class, Conflict, Verb, Write};
 const SAVEPOINT: &str = "atone_bulk";
 
 /// Runs a bulk execution, in an XA branch if the database's mode calls for that.
-pub async fn run_bulk(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
+pub(crate) async fn run_bulk(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
     let command = &statement.command;
     let plan = statement.plan();
     tx.open_branch(link);

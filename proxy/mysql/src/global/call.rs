@@ -14,7 +14,7 @@ use crate::{
 use atone_undo_log::{Unsupported, mysql::analyze::RoutineEffects};
 
 /// Runs a CALL. The proxy cannot check what a procedure reads, so AT refuses it at `read_committed`.
-pub async fn run_call(
+pub(crate) async fn run_call(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
@@ -50,7 +50,11 @@ async fn check_call(link: &Link, statement: &Statement, settings: &Settings) -> 
 }
 
 /// Relays a statement whose routines may write excluded tables.
-pub async fn relay_call(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
+pub(crate) async fn relay_call(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
     // A later start of the XA transaction would roll those writes back.
     if link.resource.backend.mode().may_prepare() && !link.state.autocommits() {
         if let Err(stop) = start_xa(link, tx, false).await {

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 
 /// Whether a write's rows are checked before its reply. That holds for a claim, unless it autocommits and may wait, since
 /// Register then suffices. It also holds for any other write that can run again.
-pub async fn is_checked_at_once(
+pub(crate) async fn is_checked_at_once(
     link: &mut Link,
     job: Job<'_>,
     has_written: bool,
@@ -40,7 +40,7 @@ pub async fn is_checked_at_once(
 }
 
 /// Like [`capture_and_run`], with the check. `None`: the local transaction has been begun again, without the write.
-pub async fn run_and_check(
+pub(crate) async fn run_and_check(
     link: &mut Link,
     tx: &mut Transaction,
     branch: &mut Branch,

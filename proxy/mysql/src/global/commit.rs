@@ -17,7 +17,7 @@ use bytes::Bytes;
 use std::time::Instant;
 
 /// How phase one has ended.
-pub struct Committed {
+pub(crate) struct Committed {
     /// The server's reply to COMMIT, unless it was lost.
     pub reply: Result<Option<Bytes>, ClientError>,
     /// Why it has failed, if it has.
@@ -27,7 +27,7 @@ pub struct Committed {
 
 impl Committed {
     /// Ends the session if its connection is lost. The client must have its reply first.
-    pub fn check_connection(&self) -> Result<(), End> {
+    pub(crate) fn check_connection(&self) -> Result<(), End> {
         // Without a reply to its COMMIT, the branch was found committed on another connection.
         if self.is_unanswered || self.error.as_ref().is_some_and(CommitError::ends_session) {
             Err(End::Done)
@@ -38,7 +38,11 @@ impl Committed {
 }
 
 /// Runs a statement that commits the open transaction.
-pub async fn run_commit(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
+pub(crate) async fn run_commit(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
     let command = &statement.command;
     if let Some(branch) = tx.branch.take_if(|branch| branch.is_empty())
         && let Err(failure) = check_empty(link, tx, branch).await
@@ -73,7 +77,11 @@ pub async fn run_commit(link: &mut Link, tx: &mut Transaction, statement: &State
 }
 
 /// Fails if a branch without changes may have written rows after all, because its plans had outdated table definitions.
-pub async fn check_empty(link: &mut Link, tx: &Transaction, mut branch: Branch) -> Result<(), ClientError> {
+pub(crate) async fn check_empty(
+    link: &mut Link,
+    tx: &Transaction,
+    mut branch: Branch,
+) -> Result<(), ClientError> {
     if branch.tables.is_empty() {
         return Ok(());
     }
@@ -91,7 +99,7 @@ pub async fn check_empty(link: &mut Link, tx: &Transaction, mut branch: Branch) 
 
 /// Commits an autocommit statement whose reply was relayed or `held` except for its `end`, and completes that reply.
 /// Without a branch, it rolls back.
-pub async fn commit_relayed(
+pub(crate) async fn commit_relayed(
     link: &mut Link,
     tx: &mut Transaction,
     branch: Option<Branch>,
@@ -124,7 +132,7 @@ pub async fn commit_relayed(
 }
 
 /// Runs phase one, which ends with the statement `commit`.
-pub async fn commit_branch(
+pub(crate) async fn commit_branch(
     link: &mut Link,
     binding: &mut Binding,
     mut branch: Branch,

@@ -15,7 +15,7 @@ use atone_undo_log::{
 };
 
 /// Reports a failed write, and rolls the local transaction back if necessary.
-pub async fn stop_write(
+pub(crate) async fn stop_write(
     link: &mut Link,
     tx: &mut Transaction,
     stopped: WriteError,
@@ -50,7 +50,7 @@ pub async fn stop_write(
 
 /// Answers a write to a table that the catalog does not have. The client gets the server's own error, unless it is a temporary table.
 /// The write to such a table is relayed, and is never undone.
-pub async fn no_table(
+pub(crate) async fn no_table(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
@@ -73,7 +73,7 @@ fn is_temporary(shown: &QueryResult) -> bool {
 }
 
 /// Whether a statement is a multi-table write that changes only temporary tables, and only reads the others.
-pub async fn is_temporary_join(link: &mut Link, statement: &Statement) -> Result<bool, End> {
+pub(crate) async fn is_temporary_join(link: &mut Link, statement: &Statement) -> Result<bool, End> {
     let plan = statement.plan();
     let Ok(write) = plan.write() else { return Ok(false) };
     let Some(join) = &write.join else { return Ok(false) };
@@ -126,7 +126,7 @@ pub async fn is_temporary_join(link: &mut Link, statement: &Statement) -> Result
 }
 
 /// Relays a write to temporary tables, unless it calls a function that may write.
-pub async fn relay_temporary_write(
+pub(crate) async fn relay_temporary_write(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
@@ -141,7 +141,11 @@ pub async fn relay_temporary_write(
 }
 
 /// Refuses a statement. If the server cannot parse it either, the client gets the server's syntax error.
-pub async fn refuse_unknown(link: &mut Link, statement: &Statement, what: &Unsupported) -> Result<(), End> {
+pub(crate) async fn refuse_unknown(
+    link: &mut Link,
+    statement: &Statement,
+    what: &Unsupported,
+) -> Result<(), End> {
     let command = &statement.command;
     let text = statement.sql.text();
     let mode = statement.plan().mode();

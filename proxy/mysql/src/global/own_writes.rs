@@ -17,7 +17,7 @@ use atone_undo_log::mysql::{
 use std::sync::Arc;
 
 /// Adds a statement that runs without capture. `reach` are the tables that it may change.
-pub async fn describe_write(
+pub(crate) async fn describe_write(
     link: &mut Link,
     statement: &Statement,
     settings: &Arc<Settings>,
@@ -52,7 +52,11 @@ fn may_read(plan: &Plan) -> bool {
 }
 
 /// Fails a read that may concern rows which a prepared branch of its own global transaction has written.
-pub async fn check_read(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), Stop> {
+pub(crate) async fn check_read(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), Stop> {
     if !may_read(statement.plan())
         || statement.plan().starts_with(&["SHOW", "DESC", "DESCRIBE", "EXPLAIN"])
         || link.state.aborted().is_some()

@@ -17,7 +17,7 @@ use std::{collections::BTreeSet, io, time::Instant};
 const UNDO_OVERHEAD: usize = 256 << 10;
 
 /// An open local transaction and the statement that commits it.
-pub struct LocalTransaction<'a> {
+pub(crate) struct LocalTransaction<'a> {
     pub server: &'a mut ServerConnection,
     pub mysql: &'a MySql,
     pub client: &'a mut Packets,

@@ -20,7 +20,7 @@ use atone_undo_log::mysql::{
 use std::sync::Arc;
 
 /// Refuses a write with a join, subquery, trigger or routine that could miss such rows. They cannot be locked ahead.
-pub async fn refuse_indirect_reads(
+pub(crate) async fn refuse_indirect_reads(
     link: &mut Link,
     tx: &mut Transaction,
     plan: &Plan,
@@ -43,7 +43,7 @@ pub async fn refuse_indirect_reads(
 }
 
 /// Locks the rows that an uncaptured statement will change, if it could otherwise miss such a row.
-pub async fn lock_ahead(
+pub(crate) async fn lock_ahead(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,

@@ -28,7 +28,7 @@ use std::collections::BTreeSet;
 const UNCLEAR: &str = "a locking read whose rows cannot be determined (lock them first, by SELECT … FROM one table … FOR UPDATE)";
 
 /// Runs a read, unless it calls a function that may write a protected table. `locks`: it has FOR UPDATE or FOR SHARE.
-pub async fn read_in_global(
+pub(crate) async fn read_in_global(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,

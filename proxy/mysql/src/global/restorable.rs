@@ -13,12 +13,12 @@ const SESSION: &str = "SELECT CAST(@@session.time_zone AS BINARY), CAST(@@sessio
     AND @@session.default_week_format = @@global.default_week_format AS BINARY) LIMIT 1";
 
 /// Whether [`check_restorable`] may refuse the branch.
-pub fn may_be_refused(branch: &Branch) -> bool {
+pub(crate) fn may_be_refused(branch: &Branch) -> bool {
     triggers::has_row_checks(branch) || branch.session_dependent_table().is_some()
 }
 
 /// Gives the branch what its undo needs of the session. Fails with `Unrestorable` if that would not be enough.
-pub async fn check_restorable(
+pub(crate) async fn check_restorable(
     server: &mut ServerConnection,
     mysql: &MySql,
     branch: &mut Branch,

@@ -15,19 +15,19 @@ use atone_undo_log::{
 const VERBS: [Verb; 3] = [Verb::Insert, Verb::Update, Verb::Delete];
 
 /// Whether the branch may be refused for what a trigger would do to its rows.
-pub fn has_row_checks(branch: &Branch) -> bool {
+pub(crate) fn has_row_checks(branch: &Branch) -> bool {
     with_triggers(branch).any(|(_, entry)| {
         !entry.locating_columns().is_empty() || VERBS.iter().any(|verb| !entry.row_checks(*verb).is_empty())
     })
 }
 
 /// The branch's tables that have triggers, with their indexes.
-pub fn with_triggers(branch: &Branch) -> impl Iterator<Item = (usize, &Entry)> {
+pub(crate) fn with_triggers(branch: &Branch) -> impl Iterator<Item = (usize, &Entry)> {
     branch.tables.iter().map(|entry| &**entry).enumerate().filter(|(_, entry)| !entry.triggers.is_empty())
 }
 
 /// Runs all of these steps. The branch's inserted rows must have been read.
-pub async fn prepare_undo(
+pub(crate) async fn prepare_undo(
     server: &mut ServerConnection,
     mysql: &MySql,
     branch: &mut Branch,

@@ -22,19 +22,27 @@ const NOT_XA: &str = "the statement needs an XA branch, but this local transacti
     it has written, locked or protected rows without the xid. Give the xid with its first statement";
 
 /// Whether a statement that capture has refused with this error runs in an XA branch instead.
-pub fn runs_uncaptured(resource: &Resource, refusal: &ClientError) -> bool {
+pub(crate) fn runs_uncaptured(resource: &Resource, refusal: &ClientError) -> bool {
     resource.backend.mode().may_prepare()
         && matches!(refusal.kind(), ErrorKind::Unsupported | ErrorKind::TransactionTooLarge)
 }
 
 /// Like [`run_uncaptured`], for a statement for which the branch has not been opened yet.
-pub async fn run_in_xa(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
+pub(crate) async fn run_in_xa(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
     tx.open_branch(link);
     Box::pin(run_uncaptured(link, tx, statement)).await
 }
 
 /// Runs a statement in an XA branch. In autocommit, phase one follows at once.
-pub async fn run_uncaptured(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
+pub(crate) async fn run_uncaptured(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
     let command = &statement.command;
     let settings = link.settings().await?;
     let autocommit = link.state.autocommits();

@@ -25,7 +25,7 @@ use atone_proxy_io::boxed::boxed;
 use atone_proxy_txn::{ClientError, CommitError};
 
 /// Runs a write with capture, and replies. One that cannot be captured is refused, or runs in an XA branch.
-pub async fn write_in_global(
+pub(crate) async fn write_in_global(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
@@ -156,7 +156,7 @@ async fn enlist(link: &Link, plan: &RunPlan) {
 
 /// Keeps or commits the branch, and replies. `opened_before`: the session had the branch before this write. With `rerun`,
 /// an autocommit write may run again after its phase one has met a global lock.
-pub async fn finish_write(
+pub(crate) async fn finish_write(
     link: &mut Link,
     tx: &mut Transaction,
     branch: Branch,
@@ -231,7 +231,7 @@ async fn commit_autocommit_write(
 }
 
 /// Reports why a write has no plan.
-pub async fn refuse_unplanned(
+pub(crate) async fn refuse_unplanned(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,

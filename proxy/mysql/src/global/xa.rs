@@ -14,7 +14,11 @@ const ISOLATION: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transac
     'innodb_snapshot_isolation')";
 
 /// Makes the local transaction an XA transaction of its xid. If it cannot become one, it stays as it is.
-pub async fn start_xa(link: &mut Link, tx: &mut Transaction, has_local_writes: bool) -> Result<(), Stop> {
+pub(crate) async fn start_xa(
+    link: &mut Link,
+    tx: &mut Transaction,
+    has_local_writes: bool,
+) -> Result<(), Stop> {
     let Some(xid) = tx.binding.joined() else { return Ok(()) };
     let state = &link.state;
     let autocommit = link.state.autocommits();
@@ -68,7 +72,7 @@ async fn reads_are_protected(server: &mut ServerConnection, tx: &Transaction) ->
 }
 
 /// Follows the results of the proxy's statements. After an error the local transaction is rolled back.
-pub async fn own_results(
+pub(crate) async fn own_results(
     link: &mut Link,
     tx: &mut Transaction,
     results: Vec<QueryResult>,

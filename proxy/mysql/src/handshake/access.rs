@@ -17,7 +17,7 @@ const CURRENT_USER: &[u8] = b"SELECT CAST(CURRENT_USER() AS BINARY) LIMIT 1";
 const INSECURE_TRANSPORT: u16 = 3159;
 
 /// The check of one login.
-pub struct AccountCheck<'a> {
+pub(crate) struct AccountCheck<'a> {
     pub mysql: &'a MySql,
     pub resource: &'a str,
     pub masking: Masking,
@@ -26,7 +26,7 @@ pub struct AccountCheck<'a> {
 }
 
 /// What is known before the server sees the credentials.
-pub enum Precheck {
+pub(crate) enum Precheck {
     /// The client may use each of these accounts, one of which the server will choose.
     Admit(Vec<Login>),
     Refuse(ClientError),
@@ -45,7 +45,7 @@ enum Reason {
 
 impl AccountCheck<'_> {
     /// Decides from the user name, if all accounts of that name agree.
-    pub async fn before(&self) -> Precheck {
+    pub(crate) async fn before(&self) -> Precheck {
         // The server unquotes and transcodes other names, so it may choose an account that a lookup would miss.
         let plain = |name: &&str| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.$".contains(&b));
         let Some(user) = std::str::from_utf8(self.user).ok().filter(plain) else {
@@ -70,7 +70,7 @@ impl AccountCheck<'_> {
     }
 
     /// Decides on the account that the server chose, given as `user@host`.
-    pub async fn after(&self, account: &str) -> Result<Login, ClientError> {
+    pub(crate) async fn after(&self, account: &str) -> Result<Login, ClientError> {
         let (user, host) = account.rsplit_once('@').unwrap_or_default();
         let chosen = |login: &Login| login.user == user && login.host.eq_ignore_ascii_case(host);
         let login = self.logins(user).await?.into_iter().find(chosen);
@@ -131,7 +131,7 @@ impl AccountCheck<'_> {
 }
 
 /// The error for a plaintext client of a database with `require_tls`.
-pub fn tls_required() -> ClientError {
+pub(crate) fn tls_required() -> ClientError {
     ClientError::new(
         ErrorKind::Server(INSECURE_TRANSPORT),
         "connections without TLS are prohibited (require_tls)",
@@ -139,7 +139,7 @@ pub fn tls_required() -> ClientError {
 }
 
 /// Asks the server which account it chose. Empty if it does not say, as with an expired password.
-pub async fn current_user(database: &mut Packets, capabilities: u32) -> io::Result<String> {
+pub(crate) async fn current_user(database: &mut Packets, capabilities: u32) -> io::Result<String> {
     let attributes: &[u8] = if capabilities & QUERY_ATTRIBUTES == 0 { &[] } else { &[0, 1] };
     database.send(&[&[command::QUERY], attributes, CURRENT_USER].concat(), 0).await?;
     loop {

@@ -20,10 +20,10 @@ use bytes::Bytes;
 use std::io;
 
 /// The size limit for a handshake packet.
-pub const HANDSHAKE_LIMIT: usize = 1 << 20;
+pub(crate) const HANDSHAKE_LIMIT: usize = 1 << 20;
 
 /// One authentication exchange, at connect or for COM_CHANGE_USER.
-pub struct AuthExchange<'a> {
+pub(crate) struct AuthExchange<'a> {
     pub frontend: &'a Frontend,
     pub origin: Origin,
     pub client: &'a mut Packets,
@@ -38,7 +38,7 @@ pub struct AuthExchange<'a> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AuthOutcome {
+pub(crate) enum AuthOutcome {
     /// The server sent OK with these status flags.
     Accepted(u16),
     /// The server rejected the client, which has received the error. The server decides whether to
@@ -56,7 +56,7 @@ enum Ending {
 }
 
 /// Which of the two connections are secure. The server counts a Unix socket as secure.
-pub fn legs(frontend: &Frontend, client: &Packets, database: &Packets) -> Legs {
+pub(crate) fn legs(frontend: &Frontend, client: &Packets, database: &Packets) -> Legs {
     match (client.is_tls(), database.is_tls() || database.is_socket()) {
         (false, true) => Legs::PlaintextClient,
         (true, false) => Legs::PlaintextDatabase { cleartext: frontend.route.may_expose_password() },
@@ -67,7 +67,7 @@ pub fn legs(frontend: &Frontend, client: &Packets, database: &Packets) -> Legs {
 impl AuthExchange<'_> {
     /// Sends the frames in `request`, and runs until the server or the proxy ends the exchange. `user` starts with
     /// the zero-terminated user name.
-    pub async fn run(mut self, request: &[u8], user: &[u8]) -> io::Result<AuthOutcome> {
+    pub(crate) async fn run(mut self, request: &[u8], user: &[u8]) -> io::Result<AuthOutcome> {
         let frontend = self.frontend;
         let check = AccountCheck {
             mysql: &frontend.mysql,

@@ -46,7 +46,7 @@ pub struct Connected {
 }
 
 /// Relays the handshake. `None`: the client was rejected, and has received the error.
-pub async fn authenticate(
+pub(crate) async fn authenticate(
     frontend: &Frontend,
     mut client: Packets,
     mut database: Packets,

@@ -7,5 +7,5 @@ mod access;
 mod auth;
 mod greeting;
 
-pub use auth::{AuthExchange, AuthOutcome, legs};
-pub use greeting::{Connected, authenticate};
+pub(crate) use auth::{AuthExchange, AuthOutcome, legs};
+pub(crate) use greeting::{Connected, authenticate};

@@ -20,7 +20,7 @@ const DIAGNOSTICS: &str = "row_count found_rows";
 
 /// The default is that of an unknown statement.
 #[derive(Default)]
-pub struct Behavior {
+pub(crate) struct Behavior {
     trace: Trace,
     /// The statement is an UPDATE whose reply shows whether it has left a row as it was.
     pub counts_changes: bool,
@@ -42,7 +42,7 @@ pub struct Behavior {
 
 impl Behavior {
     /// `params` are those of a prepared statement's execution.
-    pub async fn of(link: &Link, settings: Option<&Settings>, sql: &Sql, params: Vec<Param>) -> Self {
+    pub(crate) async fn of(link: &Link, settings: Option<&Settings>, sql: &Sql, params: Vec<Param>) -> Self {
         let known = async {
             let settings = settings?;
             let mysql = &link.mysql;
@@ -72,7 +72,7 @@ impl Behavior {
     }
 
     /// `inner`: the words of what it reaches. None if the text cannot be read.
-    pub fn of_plan(plan: &Plan, inner: &BTreeSet<String>) -> Option<Self> {
+    pub(crate) fn of_plan(plan: &Plan, inner: &BTreeSet<String>) -> Option<Self> {
         let own = plan.vocabulary()?;
         let says = |words: &BTreeSet<String>, any: &str| any.split(' ').any(|word| words.contains(word));
         let has = |any: &str| says(own, any) || says(inner, any);
@@ -126,7 +126,7 @@ impl Behavior {
 
     /// Prepares for a second run. Only a claim is worth the round trip that saves session state, and in a transaction only a
     /// claim is checked in time.
-    pub async fn set_up(
+    pub(crate) async fn set_up(
         &self,
         rerun: &mut Rerun,
         link: &mut Link,
@@ -148,7 +148,7 @@ impl Behavior {
     }
 
     /// The statement's trace, given the packet that has ended its reply.
-    pub fn trace(&self, end: &[u8]) -> Trace {
+    pub(crate) fn trace(&self, end: &[u8]) -> Trace {
         match OkPacket::read(end).filter(|_| self.counts_changes && end.first() == Some(&0)) {
             Some(ok) => trace_of_update(&ok),
             None => self.trace,
@@ -156,7 +156,7 @@ impl Behavior {
     }
 
     /// Whether the statement may have skipped a duplicate, given the last packet of its reply.
-    pub fn may_have_skipped(&self, end: &[u8]) -> bool {
+    pub(crate) fn may_have_skipped(&self, end: &[u8]) -> bool {
         match OkPacket::read(end).filter(|_| self.counts_duplicates && end.first() == Some(&0)) {
             Some(ok) => ok.warnings > 0,
             None => self.skips_duplicates,
@@ -165,7 +165,7 @@ impl Behavior {
 }
 
 /// The trace of an UPDATE, from "Rows matched: 2  Changed: 1".
-pub fn trace_of_update(ok: &OkPacket) -> Trace {
+pub(crate) fn trace_of_update(ok: &OkPacket) -> Trace {
     match (ok.matched(), ok.info_number(1)) {
         (Some(matched), Some(changed)) if matched == changed => Trace::Changes,
         _ => Trace::ExclusiveLocks,

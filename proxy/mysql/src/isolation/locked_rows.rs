@@ -27,7 +27,7 @@ use std::{collections::BTreeSet, sync::Arc};
     clippy::large_enum_variant,
     reason = "the large variant is the usual one, and a box would cost an allocation"
 )]
-pub enum Locked {
+pub(crate) enum Locked {
     /// The rows are locked, and no other global transaction holds one.
     Rows(LockedRows),
     /// The read has taken no row lock, or has given them back. The statement must run again.
@@ -36,7 +36,7 @@ pub enum Locked {
 
 /// How the read was run.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum ReadRun {
+pub(crate) enum ReadRun {
     /// Unchanged. It finds the locked rows, and any inserted since.
     AsItCame,
     /// Restricted to the locked rows.
@@ -46,7 +46,7 @@ pub enum ReadRun {
 }
 
 /// Waits for the rows of a locking read.
-pub async fn reserve_read(
+pub(crate) async fn reserve_read(
     link: &mut Link,
     tx: &mut Transaction,
     read: &Read<'_>,
@@ -94,7 +94,7 @@ fn may_meet_new_rows(link: &Link, tx: &Transaction, read: &Read<'_>) -> bool {
 ///
 /// If the read is the first statement of its transaction, it frees its row locks for a holder's undo, and runs again. A later
 /// one cannot, so it reserves again before it waits for a row lock.
-pub async fn lock_and_wait(
+pub(crate) async fn lock_and_wait(
     link: &mut Link,
     tx: &mut Transaction,
     read: &Read<'_>,
@@ -154,7 +154,7 @@ pub async fn lock_and_wait(
 }
 
 /// Whether a locking read has returned other rows than the proxy locked and checked.
-pub enum OtherRows {
+pub(crate) enum OtherRows {
     None,
     /// The read has returned others, or the proxy cannot rule that out.
     Possible,
@@ -164,7 +164,7 @@ pub enum OtherRows {
 
 /// Compares the read's rows with those that were locked. At READ COMMITTED, rows may have appeared during the lock wait,
 /// so the keys are read again if the count is no proof.
-pub async fn found_others(
+pub(crate) async fn found_others(
     link: &mut Link,
     read: &Read<'_>,
     relayed: &Relayed,
@@ -207,7 +207,7 @@ pub async fn found_others(
 }
 
 /// The reply to a locking read, whose rows the client has got.
-pub struct SentRows {
+pub(crate) struct SentRows {
     pub relayed: Relayed,
     /// The last packet, which is still to be sent.
     pub end: Packet,
@@ -215,7 +215,7 @@ pub struct SentRows {
 }
 
 /// Sends the reply of a read that has run already. Any other read runs now, restricted to the locked rows if it might find others.
-pub async fn send_locked_rows(
+pub(crate) async fn send_locked_rows(
     link: &mut Link,
     read: &Read<'_>,
     taken: &mut LockedRows,

@@ -24,7 +24,7 @@ use atone_undo_log::{
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// One run of a locking read.
-pub struct Read<'a> {
+pub(crate) struct Read<'a> {
     /// `None` outside a global transaction.
     pub xid: Option<Xid>,
     pub statement: &'a Statement,
@@ -37,7 +37,7 @@ pub struct Read<'a> {
 }
 
 /// Why a locking read cannot lock its rows one by one.
-pub enum NoRead {
+pub(crate) enum NoRead {
     /// The read reads no known table.
     NoTable,
     /// The read's locks cannot be determined.
@@ -50,7 +50,7 @@ fn can_tell_locks(link: &Link, command: &Command, sql: &Sql, settings: &Settings
 }
 
 /// Whether a locking read returns only rows that it is known to lock. `sql` is the read under these settings.
-pub fn only_locks(link: &Link, command: &Command, sql: &Sql, settings: &Settings) -> bool {
+pub(crate) fn only_locks(link: &Link, command: &Command, sql: &Sql, settings: &Settings) -> bool {
     !link.state.tables_locked()
         && !link.state.is_tracked()
         && settings.select_limit().is_none()
@@ -61,7 +61,7 @@ pub fn only_locks(link: &Link, command: &Command, sql: &Sql, settings: &Settings
 }
 
 /// Finds the plan of a locking read, and its values.
-pub async fn analyze_read<'a>(
+pub(crate) async fn analyze_read<'a>(
     link: &mut Link,
     xid: Option<Xid>,
     statement: &'a Statement,
@@ -107,7 +107,7 @@ pub async fn analyze_read<'a>(
 
 impl Read<'_> {
     /// The read's tables with their keys. Empty if one of them cannot be protected.
-    pub fn tables(&self) -> &[Keyed] {
+    pub(crate) fn tables(&self) -> &[Keyed] {
         self.plan.reservation.as_ref().map_or(&[], |reservation| &reservation.tables)
     }
 
@@ -118,34 +118,34 @@ impl Read<'_> {
         rows.is_complete(table, &rows.given(table, self.values.literals()))
     }
 
-    pub fn names(&self) -> BTreeSet<String> {
+    pub(crate) fn names(&self) -> BTreeSet<String> {
         self.tables().iter().map(|(entry, _)| entry.name.clone()).collect()
     }
 
-    pub fn first(&self) -> String {
+    pub(crate) fn first(&self) -> String {
         self.names().into_iter().next().unwrap_or_default()
     }
 
-    pub fn wait_limit(&self, wait: Duration) -> Duration {
+    pub(crate) fn wait_limit(&self, wait: Duration) -> Duration {
         if self.plan.locking.waits { wait } else { Duration::ZERO }
     }
 
     /// Whether only the clock or a subquery makes its rows unstable. Restricting it could then list very many
     /// rows and change their order.
-    pub fn only_drifts(&self) -> bool {
+    pub(crate) fn only_drifts(&self) -> bool {
         let locking = &self.plan.locking;
         locking.drifts && !locking.skips && locking.limit.is_none()
     }
 
     /// Whether the read is an unordered join with LIMIT. The key query may have chosen other rows than the read
     /// would.
-    pub fn is_left_to_the_server(&self, taken: &LockedRows) -> bool {
+    pub(crate) fn is_left_to_the_server(&self, taken: &LockedRows) -> bool {
         let locking = &self.plan.locking;
         !locking.single && !locking.skips && locking.order.is_none() && self.may_find_others(taken)
     }
 
     /// Whether the unchanged read may return the same number of rows, but different ones.
-    pub fn may_find_others(&self, taken: &LockedRows) -> bool {
+    pub(crate) fn may_find_others(&self, taken: &LockedRows) -> bool {
         let locking = &self.plan.locking;
         let all_fit = !locking.single
             && locking.nested.is_none()
@@ -163,14 +163,14 @@ impl Read<'_> {
     }
 
     /// The read restricted to the locked rows. `None`: not all of them are known.
-    pub fn on_rows(&self, taken: &LockedRows) -> Option<String> {
+    pub(crate) fn on_rows(&self, taken: &LockedRows) -> Option<String> {
         let row = |place: &Option<usize>| place.map(|at| &taken.rows[at].1);
         let found: Vec<_> = taken.matches.iter().map(|places| places.iter().map(row).collect()).collect();
         self.queries().filter(|_| taken.whole.is_empty())?.on_rows(&found)
     }
 
     /// The query for the read's keys, excluding the rows in `passed`.
-    pub fn keys(&self, passed: &[(Arc<Entry>, Captured)]) -> Option<String> {
+    pub(crate) fn keys(&self, passed: &[(Arc<Entry>, Captured)]) -> Option<String> {
         if passed.is_empty() {
             return Some(self.plan.key_query.as_ref()?.fill(self.values.literals()));
         }
@@ -194,7 +194,7 @@ impl Read<'_> {
 
 /// The rows that a read has locked.
 #[derive(Default)]
-pub struct LockedRows {
+pub(crate) struct LockedRows {
     pub rows: Vec<(Arc<Entry>, Captured)>,
     /// For each result row and each table, an index into `rows`.
     pub matches: Vec<Vec<Option<usize>>>,

@@ -27,10 +27,10 @@ use std::{
 };
 
 /// The values of a row key.
-pub type RowKey = Vec<Datum>;
+pub(crate) type RowKey = Vec<Datum>;
 
 /// The rows to look at in one table.
-pub struct Lookup {
+pub(crate) struct Lookup {
     pub entry: Arc<Entry>,
     /// The undecided rows themselves.
     pub rows: BTreeSet<RowKey>,
@@ -42,7 +42,7 @@ pub struct Lookup {
 
 impl Lookup {
     /// The queries for all rows but [`Self::rows`]. None if a value is damaged.
-    pub fn queries(&self, table: &Table) -> Option<Vec<String>> {
+    pub(crate) fn queries(&self, table: &Table) -> Option<Vec<String>> {
         let mut queries = Vec::new();
         for (columns, values) in &self.values {
             let columns: Vec<&str> = columns.iter().map(String::as_str).collect();
@@ -56,17 +56,17 @@ impl Lookup {
 }
 
 #[derive(Default)]
-pub struct Lookups {
+pub(crate) struct Lookups {
     pub tables: BTreeMap<String, Lookup>,
     /// One key of each branch whose rows cannot all be looked up.
     pub unclear: Locks,
 }
 
 /// Whether the write may have reached a table.
-pub type IsWritten<'a> = &'a (dyn Fn(&str) -> bool + Sync);
+pub(crate) type IsWritten<'a> = &'a (dyn Fn(&str) -> bool + Sync);
 
 impl Lookups {
-    pub async fn of(
+    pub(crate) async fn of(
         mysql: &MySql,
         undecided: &UndecidedRows,
         branches: &[UndecidedBranch],
@@ -88,7 +88,7 @@ impl Lookups {
     }
 
     /// A branch keeps all its keys until it ends, so one stands for all.
-    pub fn add_unclear(&mut self, branch: &UndecidedBranch) {
+    pub(crate) fn add_unclear(&mut self, branch: &UndecidedBranch) {
         self.unclear.exclusive.extend(branch.keys.iter().chain(&branch.shared).next().cloned());
     }
 

@@ -22,7 +22,7 @@ use atone_undo_log::{
 use std::{sync::Arc, time::Duration};
 
 /// What becomes of a run after the check.
-pub enum AfterRun {
+pub(crate) enum AfterRun {
     Stands,
     /// The local transaction has been begun again, without the statement.
     RunAgain,
@@ -31,7 +31,7 @@ pub enum AfterRun {
 }
 
 /// Checks a statement that has `found` so many rows, and waits up to `wait` for the branches that may have hidden others.
-pub async fn check_missed_rows(
+pub(crate) async fn check_missed_rows(
     link: &mut Link,
     tx: &mut Transaction,
     found: u64,
@@ -45,7 +45,7 @@ pub async fn check_missed_rows(
 }
 
 /// Checks a write that has failed. If it has met a duplicate in this table, this waits for that row's holder.
-pub async fn check_duplicate(
+pub(crate) async fn check_duplicate(
     link: &mut Link,
     tx: &mut Transaction,
     entry: &Arc<Entry>,
@@ -66,7 +66,7 @@ pub async fn check_duplicate(
 
 /// Checks a captured write with IGNORE that has warned, and so may have skipped a duplicate. The capture itself finds and locks the
 /// rows that an INSERT has met in an index on columns.
-pub async fn check_skipped_duplicates(
+pub(crate) async fn check_skipped_duplicates(
     link: &mut Link,
     tx: &mut Transaction,
     entry: &Arc<Entry>,

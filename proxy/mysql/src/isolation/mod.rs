@@ -13,13 +13,13 @@ mod row_locks;
 mod skip_locked;
 mod skipping;
 
-pub use behavior::{Behavior, trace_of_update};
-pub use locked_rows::{
+pub(crate) use behavior::{Behavior, trace_of_update};
+pub(crate) use locked_rows::{
     Locked, OtherRows, SentRows, found_others, lock_and_wait, reserve_read, send_locked_rows,
 };
-pub use locking_reads::{LockedRows, NoRead, Read, analyze_read, only_locks};
-pub use lookups::{Lookup, Lookups, RowKey};
-pub use missed_rows::{AfterRun, check_duplicate, check_missed_rows, check_skipped_duplicates};
-pub use rerun::{Rerun, Restart};
-pub use row_locks::LockFailure;
-pub use skipping::Skipped;
+pub(crate) use locking_reads::{LockedRows, NoRead, Read, analyze_read, only_locks};
+pub(crate) use lookups::{Lookup, Lookups, RowKey};
+pub(crate) use missed_rows::{AfterRun, check_duplicate, check_missed_rows, check_skipped_duplicates};
+pub(crate) use rerun::{Rerun, Restart};
+pub(crate) use row_locks::LockFailure;
+pub(crate) use skipping::Skipped;

@@ -34,18 +34,18 @@ const SKIPPING: Duration = Duration::from_secs(2);
 
 /// How a statement with SKIP LOCKED locks the rows that it takes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Skips {
+pub(crate) enum Skips {
     Exclusively,
     Sharing,
 }
 
 /// The statements that bring the session back to where it was before a statement, after a ROLLBACK.
 #[derive(Clone, Default)]
-pub struct Restart(Vec<String>);
+pub(crate) struct Restart(Vec<String>);
 
 impl Restart {
     /// Call it before the statement. `None`: the transaction has done more, or cannot be begun identically.
-    pub async fn of(link: &mut Link, has_written: bool) -> Result<Option<Self>, End> {
+    pub(crate) async fn of(link: &mut Link, has_written: bool) -> Result<Option<Self>, End> {
         let Some(opening) = link.transaction_start.opening(link.state.in_transaction()) else {
             return Ok(None);
         };
@@ -63,7 +63,7 @@ impl Restart {
     }
 
     /// Saves these user variables, or `LAST_INSERT_ID()`, so that the restart restores them.
-    pub async fn keeping(mut self, link: &mut Link, values: &[String]) -> Result<Option<Self>, End> {
+    pub(crate) async fn keeping(mut self, link: &mut Link, values: &[String]) -> Result<Option<Self>, End> {
         let mut save = Vec::new();
         let mut restore = Vec::new();
         for (at, value) in values.iter().enumerate() {
@@ -83,7 +83,7 @@ impl Restart {
     }
 
     /// Rolls back and begins again. False if that has failed, or if a table without transactions keeps its changes.
-    pub async fn run(&self, link: &mut Link) -> Result<bool, End> {
+    pub(crate) async fn run(&self, link: &mut Link) -> Result<bool, End> {
         let statements: Vec<&str> = [ROLLBACK].into_iter().chain(self.0.iter().map(String::as_str)).collect();
         for result in link.server.query(&statements).await? {
             match result {
@@ -102,7 +102,7 @@ impl Restart {
 
 /// The runs of one statement.
 #[derive(Default)]
-pub struct Rerun {
+pub(crate) struct Rerun {
     progress: Progress,
     /// How to take a run back. `None`: that is not possible.
     restart: Option<Restart>,
@@ -139,18 +139,18 @@ pub(super) struct HeldRows {
 
 impl Rerun {
     /// A stage begins a run. Returns whether it is the statement's first.
-    pub fn begin(&mut self) -> bool {
+    pub(crate) fn begin(&mut self) -> bool {
         let is_first = self.progress == Progress::New;
         self.progress = self.progress.max(Progress::Begun);
         is_first
     }
 
-    pub fn is_set_up(&self) -> bool {
+    pub(crate) fn is_set_up(&self) -> bool {
         self.progress >= Progress::SetUp
     }
 
     /// Says how a run is taken back. The statement's lock wait timeout counts from now.
-    pub fn set_up(&mut self, restart: Option<Restart>) {
+    pub(crate) fn set_up(&mut self, restart: Option<Restart>) {
         self.progress = Progress::SetUp;
         self.restart = restart;
         self.retry = Retry::new(true);
@@ -168,11 +168,11 @@ impl Rerun {
     }
 
     /// The local transaction has begun anew, so the next run takes all steps of a first one. The budget stays as it is.
-    pub fn start_over(&mut self) {
+    pub(crate) fn start_over(&mut self) {
         *self = Self { repeats: self.repeats, ..Self::default() };
     }
 
-    pub fn is_possible(&self) -> bool {
+    pub(crate) fn is_possible(&self) -> bool {
         self.restart.is_some()
     }
 
@@ -181,12 +181,12 @@ impl Rerun {
     }
 
     /// The last run cannot be taken back.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         self.restart = None;
     }
 
     /// Takes one run from the budget. Returns false if none is left.
-    pub fn spend(&mut self) -> bool {
+    pub(crate) fn spend(&mut self) -> bool {
         self.repeats.spend()
     }
 
@@ -208,19 +208,19 @@ impl Rerun {
     }
 
     /// How the next run skips undecided rows, if it does.
-    pub fn skips(&self) -> Option<Skips> {
+    pub(crate) fn skips(&self) -> Option<Skips> {
         let (skips, begun) = self.skips?;
         (self.may_avoid_waits() && begun.elapsed() < SKIPPING).then_some(skips)
     }
 
     /// How long a run's lock check waits with its row locks.
-    pub fn lock_wait(&self, link: &Link) -> Duration {
+    pub(crate) fn lock_wait(&self, link: &Link) -> Duration {
         if self.skips().is_some() && self.restart.is_some() { Duration::ZERO } else { link.lock_wait() }
     }
 
     /// A lock check has failed, after waiting for at most `waited`. If the statement may run again, this rolls back, waits for
     /// the key, and returns true. If not, the caller must roll back.
-    pub async fn after_conflict(
+    pub(crate) async fn after_conflict(
         &mut self,
         link: &mut Link,
         tx: &mut Transaction,
@@ -241,7 +241,7 @@ impl Rerun {
 
     /// Phase one of an autocommit write has failed, and has rolled it back. If the cause was a global lock, this waits for the
     /// key, and returns whether the write runs again.
-    pub async fn after_failed_commit(
+    pub(crate) async fn after_failed_commit(
         &mut self,
         link: &mut Link,
         tx: &mut Transaction,
@@ -254,7 +254,7 @@ impl Rerun {
 
     /// An autocommit write of a global transaction has failed its check for missed rows. If it may run again, this rolls back,
     /// waits for the hidden row, and returns true.
-    pub async fn after_autocommit_miss(
+    pub(crate) async fn after_autocommit_miss(
         &mut self,
         link: &mut Link,
         tx: &mut Transaction,
@@ -271,7 +271,7 @@ impl Rerun {
 
     /// Takes back a statement that has missed rows through no fault of its own: they were hidden, it was the victim of a
     /// deadlock, perhaps with an undo, or it has lost its hold. Returns whether it runs again.
-    pub async fn after_miss(&mut self, link: &mut Link) -> Result<bool, End> {
+    pub(crate) async fn after_miss(&mut self, link: &mut Link) -> Result<bool, End> {
         if !self.is_possible() || !self.spend() {
             return Ok(false);
         }

@@ -18,7 +18,7 @@ use atone_undo_log::{
 use std::sync::Arc;
 
 /// Why the rows could not be locked.
-pub enum LockFailure {
+pub(crate) enum LockFailure {
     Server(ServerError),
     Unreadable(String),
     /// The rows were locked, but the read must fail.
@@ -32,7 +32,7 @@ impl From<End> for LockFailure {
     }
 }
 
-pub fn wanted(read: &Read<'_>, taken: &LockedRows) -> LockRequest {
+pub(crate) fn wanted(read: &Read<'_>, taken: &LockedRows) -> LockRequest {
     let keys = taken.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
     let mut wanted = LockRequest::tables(Tables::only(taken.whole.clone()));
     *(match read.plan.locking.exclusive {
@@ -44,7 +44,7 @@ pub fn wanted(read: &Read<'_>, taken: &LockedRows) -> LockRequest {
 
 /// How [`lock_rows`] takes its locks.
 #[derive(Clone, Copy)]
-pub struct LockOptions {
+pub(crate) struct LockOptions {
     /// The session is in autocommit, so a transaction must begin first.
     pub autocommit: bool,
     /// The read fails above this many rows. It is set if each row needs its own global lock.
@@ -52,7 +52,7 @@ pub struct LockOptions {
 }
 
 /// Locks the rows except those in `passed`, and reads their keys.
-pub async fn lock_rows(
+pub(crate) async fn lock_rows(
     link: &mut Link,
     read: &Read<'_>,
     LockOptions { autocommit, max_rows }: LockOptions,
@@ -117,7 +117,7 @@ async fn read_once(
 
 /// Like [`lock_rows`] in an open transaction, but returns `None` instead of waiting for a row lock. It needs MySQL's
 /// `FOR UPDATE NOWAIT`, which fails only the statement. On MariaDB that is a timeout, which may end the transaction.
-pub async fn try_lock_rows(
+pub(crate) async fn try_lock_rows(
     link: &mut Link,
     read: &Read<'_>,
     max_rows: Option<usize>,

@@ -35,7 +35,7 @@ struct HeldLocks {
 }
 
 /// One run: locks the read's rows that have neither a row lock nor a global lock.
-pub async fn skip_locked(
+pub(crate) async fn skip_locked(
     link: &mut Link,
     read: &Read<'_>,
     options: LockOptions,

@@ -23,13 +23,13 @@ const MAX_EXCLUDED: usize = 5_000;
 
 /// The rows that one run must pass. This is advice: the run is checked afterwards.
 #[derive(Default)]
-pub struct Skipped {
+pub(crate) struct Skipped {
     tables: Vec<Lookup>,
     shares: bool,
 }
 
 impl Skipped {
-    pub async fn of(link: &mut Link, xid: Option<Xid>, reach: &Reach, rerun: &Rerun) -> Self {
+    pub(crate) async fn of(link: &mut Link, xid: Option<Xid>, reach: &Reach, rerun: &Rerun) -> Self {
         let Some(skips) = rerun.skips() else { return Self::default() };
         Self::in_tables(link, xid, reach, skips).await
     }
@@ -51,7 +51,7 @@ impl Skipped {
         Self { tables, shares: skips == Skips::Sharing }
     }
 
-    pub async fn hold(&self, link: &Link) -> Option<Hold> {
+    pub(crate) async fn hold(&self, link: &Link) -> Option<Hold> {
         if self.tables.is_empty() {
             return None;
         }
@@ -72,12 +72,12 @@ impl Skipped {
         true
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.tables.is_empty()
     }
 
     /// The write with the rows excluded, as a query. `None` if there are none, or it must stay as it is.
-    pub fn exclude(&self, link: &Link, command: &Command, write: &WriteInput) -> Option<Statement> {
+    pub(crate) fn exclude(&self, link: &Link, command: &Command, write: &WriteInput) -> Option<Statement> {
         let WriteInput { sql, settings, values } = write;
         if self.tables.is_empty() || link.state.is_tracked() || link.has_long_data(command) {
             return None;

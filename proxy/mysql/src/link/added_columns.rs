@@ -28,7 +28,7 @@ use atone_proxy_io::{
 use atone_proxy_txn::ServerError;
 
 /// A reply that the client has not got yet.
-pub struct HeldReply {
+pub(crate) struct HeldReply {
     /// All of it but the final packet.
     pub frames: Vec<u8>,
     pub relayed: Relayed,
@@ -36,7 +36,7 @@ pub struct HeldReply {
 }
 
 /// The result of a read with added columns.
-pub enum ExtendedRead {
+pub(crate) enum ExtendedRead {
     /// The client's reply, and the values of the added columns in each row.
     Rows(HeldReply, Vec<TextRow>),
     /// The server's error. It may concern an added column, which the account may have no right to read.
@@ -47,7 +47,7 @@ pub enum ExtendedRead {
 
 /// Runs `command`, whose SQL is `text`, with `columns` inserted at the offset `at`. Those are `count` columns of bytes.
 /// `in_own_transaction`: the proxy has begun the open transaction, so the status flags must not show it.
-pub async fn read_with_added_columns(
+pub(crate) async fn read_with_added_columns(
     link: &mut Link,
     command: &Command,
     text: &[u8],

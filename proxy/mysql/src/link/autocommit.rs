@@ -23,15 +23,15 @@ use atone_proxy_io::{
 use atone_proxy_txn::resource::Resource;
 
 /// At 10,000 kills a second, one BEGIN let 70 of 6,000 writes through, two let 4, and three none.
-pub const BEGINS: [&str; 3] = [BEGIN; 3];
+pub(crate) const BEGINS: [&str; 3] = [BEGIN; 3];
 /// Not `BEGIN`, which starts a block under MariaDB's `sql_mode=ORACLE`.
-pub const BEGIN: &str = "START TRANSACTION";
+pub(crate) const BEGIN: &str = "START TRANSACTION";
 
 /// Commits an autocommit statement's transaction, whatever `completion_type` says.
-pub const COMMIT: &str = "COMMIT AND NO CHAIN NO RELEASE";
+pub(crate) const COMMIT: &str = "COMMIT AND NO CHAIN NO RELEASE";
 
 /// The reply to an autocommit command that the proxy has wrapped in a transaction.
-pub struct RunInTransaction {
+pub(crate) struct RunInTransaction {
     pub relayed: Relayed,
     /// The last packet, which the client has not got yet.
     pub end: Packet,
@@ -41,7 +41,7 @@ pub struct RunInTransaction {
 
 /// Runs a command in a transaction and relays its reply except for the last packet. With `reads_settings`, the settings are
 /// queried in the same round trip.
-pub async fn run_in_transaction(
+pub(crate) async fn run_in_transaction(
     link: &mut Link,
     command: &Command,
     reads_settings: bool,
@@ -51,7 +51,7 @@ pub async fn run_in_transaction(
 }
 
 /// Like [`run_in_transaction`], for a large command whose first frame has not been read yet.
-pub async fn run_large_in_transaction(link: &mut Link, first: usize) -> Result<RunInTransaction, End> {
+pub(crate) async fn run_large_in_transaction(link: &mut Link, first: usize) -> Result<RunInTransaction, End> {
     link.server.restore_multi_statements(LARGE).await?;
     link.server.packets.write(&link.server.frames_of(&BEGINS)).await?;
     pass_frames(&mut link.client, &mut link.server, first).await?;
@@ -72,7 +72,7 @@ async fn relay_in_transaction(link: &mut Link, begun: &[QueryResult]) -> Result<
 }
 
 /// Logs that a write autocommitted before its lock check.
-pub fn log_unchecked_commit(resource: &Resource) {
+pub(crate) fn log_unchecked_commit(resource: &Resource) {
     tracing::error!(
         resource = resource.backend.name(),
         "a local write autocommitted without a lock check: KILL QUERY interrupted every \
@@ -82,7 +82,7 @@ pub fn log_unchecked_commit(resource: &Resource) {
 
 /// A statement's OK packet as if it had autocommitted: its own session state changes plus the GTID of the
 /// COMMIT.
-pub fn combined(ok: &OkPacket, own: &[u8], commit: Option<&[u8]>) -> Vec<u8> {
+pub(crate) fn combined(ok: &OkPacket, own: &[u8], commit: Option<&[u8]>) -> Vec<u8> {
     let reply =
         |payload: &[u8]| OkPacket::read(payload).map(|ok| changes::of(payload, &ok)).unwrap_or_default();
     let mut all = changes::of(own, ok);
@@ -93,7 +93,7 @@ pub fn combined(ok: &OkPacket, own: &[u8], commit: Option<&[u8]>) -> Vec<u8> {
 }
 
 /// The final packet of a result set, as it would be after an autocommit.
-pub fn ended_outside(end: &[u8], failed: bool, deprecate_eof: bool) -> Vec<u8> {
+pub(crate) fn ended_outside(end: &[u8], failed: bool, deprecate_eof: bool) -> Vec<u8> {
     let mut reply = end.to_vec();
     if failed {
         return reply;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use std::io;
 
 /// The size limit for a statement in a global transaction.
-pub const STATEMENT_LIMIT: usize = 64 << 20;
+pub(crate) const STATEMENT_LIMIT: usize = 64 << 20;
 
 /// The cursor flags of COM_STMT_EXECUTE.
 const CURSORS: u8 = 7;
@@ -27,7 +27,7 @@ impl From<io::Error> for End {
 }
 
 /// Why a step fails: the client gets an error, or the session ends.
-pub type Stop = ControlError<End>;
+pub(crate) type Stop = ControlError<End>;
 
 impl From<End> for Stop {
     fn from(end: End) -> Self {
@@ -37,7 +37,7 @@ impl From<End> for Stop {
 
 /// The outcome of a check that leaves the session open. The function that returns it says what to roll back after a failure.
 #[must_use]
-pub enum Check {
+pub(crate) enum Check {
     Passed,
     /// The client gets this error.
     Failed(ClientError),
@@ -45,7 +45,7 @@ pub enum Check {
 
 /// A complete command.
 #[derive(Clone)]
-pub struct Command {
+pub(crate) struct Command {
     /// The command's frames as received.
     pub frames: Bytes,
     pub payload: Bytes,
@@ -54,21 +54,21 @@ pub struct Command {
 }
 
 impl Command {
-    pub fn new(payload: Vec<u8>) -> Self {
+    pub(crate) fn new(payload: Vec<u8>) -> Self {
         Self { frames: packet::frames(&payload, 0).0.into(), payload: payload.into(), is_substitute: false }
     }
 
-    pub fn code(&self) -> u8 {
+    pub(crate) fn code(&self) -> u8 {
         self.payload.first().copied().unwrap_or_default()
     }
 
     /// Whether the command is a COM_QUERY, which carries its SQL as text.
-    pub fn is_query(&self) -> bool {
+    pub(crate) fn is_query(&self) -> bool {
         self.code() == command::QUERY
     }
 
     /// Whether the command runs SQL, given as text or prepared.
-    pub fn runs_sql(&self) -> bool {
+    pub(crate) fn runs_sql(&self) -> bool {
         matches!(self.code(), command::QUERY | command::STMT_EXECUTE | command::STMT_BULK_EXECUTE)
     }
 
@@ -77,12 +77,12 @@ impl Command {
     }
 
     /// Whether its rows are fetched later.
-    pub fn opens_cursor(&self) -> bool {
+    pub(crate) fn opens_cursor(&self) -> bool {
         self.code() == command::STMT_EXECUTE && self.payload.get(5).is_none_or(|flags| flags & CURSORS != 0)
     }
 
     /// The same query with `new` in place of its `text`. Its attributes stay.
-    pub fn with_text(&self, text: &[u8], new: &[u8]) -> Self {
+    pub(crate) fn with_text(&self, text: &[u8], new: &[u8]) -> Self {
         Self::new([&self.payload[..self.payload.len() - text.len()], new].concat())
     }
 }

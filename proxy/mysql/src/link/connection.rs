@@ -47,7 +47,7 @@ use std::{io, sync::Arc, time::Duration};
 const MAX_ATTEMPTS: usize = 50;
 
 /// Both sockets of a session, and what the proxy knows of the server's side of it.
-pub struct Link {
+pub(crate) struct Link {
     pub resource: Arc<Resource>,
     pub mysql: Arc<MySql>,
     pub frontend: Arc<Frontend>,
@@ -66,14 +66,14 @@ pub struct Link {
 }
 
 /// A COM_STMT_EXECUTE that may or may not reach the server.
-pub struct Execution {
+pub(crate) struct Execution {
     executions_before: u64,
     has_long_data: bool,
 }
 
 impl Link {
     /// `answer` is the client's handshake response, and `status` that of the server's OK.
-    pub fn new(
+    pub(crate) fn new(
         frontend: Arc<Frontend>,
         mut client: Packets,
         server: ServerConnection,
@@ -101,7 +101,7 @@ impl Link {
     }
 
     /// If the arriving command names a handle of a shared statement, makes it name the server's statement.
-    pub async fn resolve_handle(&mut self, length: usize) -> Result<(), End> {
+    pub(crate) async fn resolve_handle(&mut self, length: usize) -> Result<(), End> {
         const NAMED: usize = packet::HEADER + 5;
         if !self.statements.has_handles() || packet::HEADER + length < NAMED {
             return Ok(());
@@ -124,7 +124,7 @@ impl Link {
     }
 
     /// Reads a command of at most `limit` bytes, whose first frame has this `length`.
-    pub async fn read_command(&mut self, length: usize, limit: usize) -> Result<Command, End> {
+    pub(crate) async fn read_command(&mut self, length: usize, limit: usize) -> Result<Command, End> {
         let (frames, payload, sequence) = if length >= packet::MAX_PAYLOAD {
             let payload = self.client.packet(limit).await?.payload;
             let (frames, sequence) = packet::frames(&payload, 0);
@@ -140,7 +140,7 @@ impl Link {
     }
 
     /// Consumes a large command that has not been read yet, and answers it with an error.
-    pub async fn refuse_large(&mut self, failure: &ClientError) -> Result<(), End> {
+    pub(crate) async fn refuse_large(&mut self, failure: &ClientError) -> Result<(), End> {
         let (size, sequence) = await_whole(&mut self.client).await?;
         self.client.take(size);
         self.state.command_received(sequence.wrapping_add(1));
@@ -148,7 +148,7 @@ impl Link {
     }
 
     /// Follows a command before it is routed.
-    pub fn command_received(&mut self, command: &Command, plan: &Arc<Plan>) {
+    pub(crate) fn command_received(&mut self, command: &Command, plan: &Arc<Plan>) {
         self.running = plan.clone();
         self.statements.note(&command.payload);
         // These commands do nothing in the transaction.
@@ -161,7 +161,7 @@ impl Link {
     }
 
     /// Sends the client's COM_STMT_CLOSE, and closes what the proxy has prepared for that statement. Neither has a reply.
-    pub async fn close_statement(&mut self, command: &Command) -> Result<(), End> {
+    pub(crate) async fn close_statement(&mut self, command: &Command) -> Result<(), End> {
         self.close_extended(command).await?;
         self.statements.note(&command.payload);
         Ok(self.server.send(command).await?)
@@ -176,14 +176,14 @@ impl Link {
     }
 
     /// The client has its reply.
-    pub fn command_answered(&mut self) {
+    pub(crate) fn command_answered(&mut self) {
         // A plan without a template holds the whole text.
         self.running = self.frontend.plans.empty().plan;
         self.server.found.saved().into_iter().for_each(|found| self.diagnostics.save_found_rows(found));
     }
 
     /// A command is streamed without inspection, so it may change anything.
-    pub fn uninspected_command_sent(&mut self) {
+    pub(crate) fn uninspected_command_sent(&mut self) {
         self.settings.note_effect(scan::Effect::Everything, None);
         self.statements.forget_names();
         self.statements.forget_types();
@@ -191,7 +191,7 @@ impl Link {
     }
 
     /// The server has reset the session.
-    pub fn session_reset(&mut self) {
+    pub(crate) fn session_reset(&mut self) {
         self.state.session_reset();
         self.server.session_reset();
         self.statements = Statements::default();
@@ -200,7 +200,7 @@ impl Link {
 
     /// Begins a command if it is an execution. Clients send its parameter types only once, so they are added if the
     /// proxy has kept an earlier execution from the server.
-    pub fn begin_execution(&mut self, command: &mut Command) -> Option<Execution> {
+    pub(crate) fn begin_execution(&mut self, command: &mut Command) -> Option<Execution> {
         if command.code() != command::STMT_EXECUTE {
             return None;
         }
@@ -217,7 +217,7 @@ impl Link {
     }
 
     /// Ends an execution. The server drops its long data even if it has not seen the execution.
-    pub async fn end_execution(&mut self, execution: Execution, command: &Command) -> Result<(), End> {
+    pub(crate) async fn end_execution(&mut self, execution: Execution, command: &Command) -> Result<(), End> {
         let was_sent = self.server.executions() != execution.executions_before;
         self.statements.forget_long_data(&command.payload);
         self.statements.executed(&command.payload, was_sent);
@@ -228,12 +228,12 @@ impl Link {
     }
 
     /// The offset of the SQL text in a COM_QUERY.
-    pub fn text_at(&self, command: &Command) -> Option<usize> {
+    pub(crate) fn text_at(&self, command: &Command) -> Option<usize> {
         params::query_text(&command.payload, self.server.has_attributes())
     }
 
     /// The SQL that a command runs. A query is lexed here, and a prepared statement was when it was prepared.
-    pub fn sql_of(&self, command: &Command) -> Option<Sql> {
+    pub(crate) fn sql_of(&self, command: &Command) -> Option<Sql> {
         if command.is_query() {
             return self.text_at(command).map(|at| self.read_sql(command.payload.slice(at..)));
         }
@@ -246,17 +246,17 @@ impl Link {
     }
 
     /// Lexes a text, and finds its plan under the session's settings, as far as they are known.
-    pub fn read_sql(&self, text: Bytes) -> Sql {
+    pub(crate) fn read_sql(&self, text: Bytes) -> Sql {
         self.frontend.plans.read(text, self.settings.current().map(Arc::as_ref))
     }
 
     /// The same SQL as these settings read it.
-    pub fn sql_under(&self, sql: &Sql, settings: &Settings) -> Sql {
+    pub(crate) fn sql_under(&self, sql: &Sql, settings: &Settings) -> Sql {
         self.frontend.plans.under(sql, settings)
     }
 
     /// The values of a command's parameters. `None`: they cannot be decoded, or it is a bulk execution.
-    pub fn params_of(&mut self, command: &Command) -> Option<Vec<Param>> {
+    pub(crate) fn params_of(&mut self, command: &Command) -> Option<Vec<Param>> {
         match command.code() {
             command::QUERY => Some(Vec::new()),
             command::STMT_EXECUTE => self.statements.params(&command.payload, self.server.has_attributes()),
@@ -265,12 +265,12 @@ impl Link {
     }
 
     /// Whether a parameter was sent as long data. The server discards that with the first run, so there is no second.
-    pub fn has_long_data(&self, command: &Command) -> bool {
+    pub(crate) fn has_long_data(&self, command: &Command) -> bool {
         !command.is_query() && self.statements.sent_ahead(&command.payload)
     }
 
     /// Whether the command's text means what it would under `now`. A prepared statement keeps its earlier settings.
-    pub fn reads_as(&self, command: &Command, now: &Settings) -> bool {
+    pub(crate) fn reads_as(&self, command: &Command, now: &Settings) -> bool {
         let prepared =
             || self.statements.sql(&command.payload).zip(self.statements.reading(&command.payload));
         command.is_query()
@@ -278,7 +278,7 @@ impl Link {
     }
 
     /// The settings, queried from the server if they may have changed. The first query also identifies the server.
-    pub async fn settings(&mut self) -> Result<Arc<Settings>, End> {
+    pub(crate) async fn settings(&mut self) -> Result<Arc<Settings>, End> {
         if let Some(known) = self.settings.current() {
             return Ok(known.clone());
         }
@@ -301,7 +301,7 @@ impl Link {
     }
 
     /// The predicted settings. `None` if they are known, or must be queried first.
-    pub fn predicted_settings(&self) -> Option<Arc<Settings>> {
+    pub(crate) fn predicted_settings(&self) -> Option<Arc<Settings>> {
         if self.state.is_tracked() || self.state.tables_locked() {
             return None;
         }
@@ -309,12 +309,12 @@ impl Link {
     }
 
     /// The known or else the predicted settings.
-    pub fn likely_settings(&self) -> Option<Arc<Settings>> {
+    pub(crate) fn likely_settings(&self) -> Option<Arc<Settings>> {
         self.settings.current().cloned().or_else(|| self.predicted_settings())
     }
 
     /// The same SQL with the tokens that the server will see. The settings are queried only if they decide that.
-    pub async fn certain_sql(&mut self, sql: &Sql) -> Result<Sql, End> {
+    pub(crate) async fn certain_sql(&mut self, sql: &Sql) -> Result<Sql, End> {
         if !sql.is_guessed() {
             return Ok(sql.clone());
         }
@@ -333,12 +333,12 @@ impl Link {
     }
 
     /// What the session's statements have shown of the open transaction's isolation level.
-    pub fn levels(&self) -> &super::isolation_level::LevelTracker {
+    pub(crate) fn levels(&self) -> &super::isolation_level::LevelTracker {
         &self.settings.isolation
     }
 
     /// The isolation level of the next statement.
-    pub async fn isolation_level(&mut self, settings: &Arc<Settings>) -> io::Result<IsolationLevel> {
+    pub(crate) async fn isolation_level(&mut self, settings: &Arc<Settings>) -> io::Result<IsolationLevel> {
         match self.settings.isolation.is_overridden() {
             true => Ok(IsolationLevel::Unknown),
             false => {
@@ -351,7 +351,7 @@ impl Link {
     }
 
     /// Whether the session or its transaction may have been set to a level at which a write's queries take no locks.
-    pub async fn may_be_read_committed(&mut self, settings: &Arc<Settings>) -> io::Result<bool> {
+    pub(crate) async fn may_be_read_committed(&mut self, settings: &Arc<Settings>) -> io::Result<bool> {
         let levels = &mut self.settings.isolation;
         let mariadb = self.mysql.is_mariadb();
         Ok(levels.is_lowered()
@@ -360,24 +360,28 @@ impl Link {
     }
 
     /// How long the session waits for global locks.
-    pub fn lock_wait(&self) -> Duration {
+    pub(crate) fn lock_wait(&self) -> Duration {
         self.settings.lock_wait.unwrap_or(self.resource.lock_wait)
     }
 
     /// Checks for global locks that end when the client disconnects. Those of `xid` do not count.
-    pub fn lock_check(&mut self, xid: Option<Xid>) -> LockCheck<'_> {
+    pub(crate) fn lock_check(&mut self, xid: Option<Xid>) -> LockCheck<'_> {
         self.resource.lock_check(xid, self.server.id(), &mut self.client)
     }
 
     /// Waits until no other global transaction holds anything in `wanted`.
-    pub async fn await_free(&mut self, xid: Option<Xid>, wanted: LockRequest) -> Result<(), ClientError> {
+    pub(crate) async fn await_free(
+        &mut self,
+        xid: Option<Xid>,
+        wanted: LockRequest,
+    ) -> Result<(), ClientError> {
         let wait = self.lock_wait();
         let checked = self.lock_check(xid).await_free(wanted, wait).await;
         checked.map_err(|error| ClientError::lock_check(xid, &error))
     }
 
     /// Sends KILL QUERY for this session, through the service account.
-    pub fn interrupter(&self) -> Interrupt {
+    pub(crate) fn interrupter(&self) -> Interrupt {
         let identity = self.server.identity().cloned().unwrap_or_default();
         let mysql = self.mysql.clone();
         let id = self.server.id();
@@ -389,13 +393,13 @@ impl Link {
     }
 
     /// Relays a command and its reply.
-    pub async fn relay(&mut self, command: &Command) -> Result<Relayed, End> {
+    pub(crate) async fn relay(&mut self, command: &Command) -> Result<Relayed, End> {
         self.server.send(command).await?;
         self.relay_reply(command).await
     }
 
     /// Relays the reply to a command that was already sent.
-    pub async fn relay_reply(&mut self, command: &Command) -> Result<Relayed, End> {
+    pub(crate) async fn relay_reply(&mut self, command: &Command) -> Result<Relayed, End> {
         let relayed = relay_reply(&mut self.client, &mut self.server, command).await?;
         self.note_counts(command, relayed.failed());
         self.state.reply_relayed(&relayed.outcome);
@@ -406,7 +410,7 @@ impl Link {
     }
 
     /// Streams a command whose first frame has this `length` and has not been read yet, and relays its reply.
-    pub async fn relay_large(&mut self, length: usize) -> Result<(), End> {
+    pub(crate) async fn relay_large(&mut self, length: usize) -> Result<(), End> {
         let relayed = stream_command(&mut self.client, &mut self.server, length).await?;
         self.state.reply_relayed(&relayed.outcome);
         Ok(())
@@ -414,13 +418,17 @@ impl Link {
 
     /// Relays a command and its reply, but returns the final packet instead of sending it. With `ours`, the status
     /// flags hide the proxy's transaction.
-    pub async fn relay_but_end(&mut self, command: &Command, ours: bool) -> Result<(Relayed, Packet), End> {
+    pub(crate) async fn relay_but_end(
+        &mut self,
+        command: &Command,
+        ours: bool,
+    ) -> Result<(Relayed, Packet), End> {
         self.server.send(command).await?;
         reply_but_end(&mut self.client, &mut self.server, Expect::Results, ours).await
     }
 
     /// Drops the saved FOUND_ROWS() unless the client's command leaves it unchanged.
-    pub fn note_counts(&mut self, command: &Command, failed: bool) {
+    pub(crate) fn note_counts(&mut self, command: &Command, failed: bool) {
         if self.server.found.saved().is_none() || failed {
             return;
         }
@@ -434,7 +442,7 @@ impl Link {
     }
 
     /// On MySQL an UPDATE sets FOUND_ROWS().
-    pub fn note_matched(&mut self, verb: Verb, ok: &OkPacket) {
+    pub(crate) fn note_matched(&mut self, verb: Verb, ok: &OkPacket) {
         if verb == Verb::Update && !self.mysql.is_mariadb() {
             let matched = self.server.updated_rows(ok);
             self.server.found.client_found(matched);
@@ -442,12 +450,12 @@ impl Link {
     }
 
     /// Saves the diagnostics of an autocommit statement that has run in a transaction of the proxy.
-    pub fn autocommit_left(&mut self, diagnostics: Diagnostics) {
+    pub(crate) fn autocommit_left(&mut self, diagnostics: Diagnostics) {
         self.diagnostics.statement_left(Some(diagnostics.outside(self.server.capabilities())));
     }
 
     /// Pings the server to learn whether the local transaction is still open after this error.
-    pub async fn is_open_after(&mut self, code: u16) -> Result<bool, End> {
+    pub(crate) async fn is_open_after(&mut self, code: u16) -> Result<bool, End> {
         let QueryResult::Ok(mut ok, payload) = self.server.ping().await? else { return Err(End::Done) };
         if changes::transaction(&payload, &ok).is_some() {
             self.server.tracked.report_swallowed();
@@ -464,7 +472,7 @@ impl Link {
     }
 
     /// Rolls the transaction back without a request from the client.
-    pub async fn roll_back(&mut self) -> Result<(), End> {
+    pub(crate) async fn roll_back(&mut self) -> Result<(), End> {
         if let QueryResult::Ok(ok, _) = self.server.roll_back().await? {
             self.state.server_replied(ok.status);
         }
@@ -472,7 +480,7 @@ impl Link {
     }
 
     /// Sends one of the proxy's own errors.
-    pub async fn fail(&mut self, failure: &ClientError) -> Result<(), End> {
+    pub(crate) async fn fail(&mut self, failure: &ClientError) -> Result<(), End> {
         tracing::debug!(connection = self.server.id(), resource = self.resource.backend.name(), %failure, "refused");
         self.diagnostics.command_refused();
         let payload = self.error_payload(failure);
@@ -480,13 +488,13 @@ impl Link {
     }
 
     /// The ERR payload of an error that the client gets next. The running write counts as failed.
-    pub fn error_payload(&self, failure: &ClientError) -> Vec<u8> {
+    pub(crate) fn error_payload(&self, failure: &ClientError) -> Vec<u8> {
         self.write_log.failed(failure);
         error::payload(failure)
     }
 
     /// Sends the error of a failed step, or ends the session.
-    pub async fn stop(&mut self, stop: Stop) -> Result<(), End> {
+    pub(crate) async fn stop(&mut self, stop: Stop) -> Result<(), End> {
         match stop {
             Stop::Refused(failure) => self.fail(&failure).await,
             Stop::End(end) => Err(end),
@@ -494,17 +502,17 @@ impl Link {
     }
 
     /// Refuses something that a global transaction does not support.
-    pub async fn unsupported(&mut self, what: &str) -> Result<(), End> {
+    pub(crate) async fn unsupported(&mut self, what: &str) -> Result<(), End> {
         self.fail(&ClientError::unsupported(&Unsupported::new(what))).await
     }
 
     /// Sends a reply of one OK or ERR packet.
-    pub async fn send_reply(&mut self, payload: &[u8]) -> Result<(), End> {
+    pub(crate) async fn send_reply(&mut self, payload: &[u8]) -> Result<(), End> {
         self.send_last_packet(payload, self.state.reply_sequence()).await
     }
 
     /// Sends a reply's final packet with this sequence id.
-    pub async fn send_last_packet(&mut self, payload: &[u8], sequence: u8) -> Result<(), End> {
+    pub(crate) async fn send_last_packet(&mut self, payload: &[u8], sequence: u8) -> Result<(), End> {
         let payload = self.server.tracked.send_reply(payload);
         Ok(self.client.send(&payload, sequence).await?)
     }

@@ -38,13 +38,13 @@ struct Rendered {
 
 /// The replies that a session has seen.
 #[derive(Default)]
-pub struct ControlResults(Vec<Rendered>);
+pub(crate) struct ControlResults(Vec<Rendered>);
 
 /// Sends one value as a result set, in text or binary format.
 ///
 /// `has_joined`: the reply says that a local transaction is open, even if the server has none yet. A driver that trusts the flag
 /// would otherwise skip its ROLLBACK after an error, and leave an aborted transaction in its pool.
-pub async fn send_control_result(
+pub(crate) async fn send_control_result(
     link: &mut Link,
     control_results: &mut ControlResults,
     value: Option<&str>,

@@ -6,7 +6,7 @@ use atone_proxy_io::{config::Mode, wire::mysql::capability::IN_TRANS};
 
 impl Link {
     /// Defers the running command if it is such a BEGIN. If so, the caller must answer it.
-    pub fn defer_begin(&mut self, command: &Command) -> bool {
+    pub(crate) fn defer_begin(&mut self, command: &Command) -> bool {
         let state = &self.state;
         let may_defer = self.resource.backend.mode() == Mode::Xa
             && command.is_query()
@@ -24,12 +24,12 @@ impl Link {
     }
 
     /// Returns whether a BEGIN was deferred. The caller begins the transaction in another way.
-    pub fn take_deferred_begin(&mut self) -> bool {
+    pub(crate) fn take_deferred_begin(&mut self) -> bool {
         std::mem::take(&mut self.has_deferred_begin) && self.state.in_transaction()
     }
 
     /// Sends a deferred BEGIN. If it fails, the session ends, because the client's next writes would commit one by one.
-    pub async fn send_deferred_begin(&mut self) -> Result<(), End> {
+    pub(crate) async fn send_deferred_begin(&mut self) -> Result<(), End> {
         if self.take_deferred_begin() {
             let QueryResult::Ok(ok, _) = Box::pin(self.server.query_one("BEGIN")).await? else {
                 return Err(End::Done);

@@ -13,7 +13,7 @@ use atone_proxy_io::wire::mysql::{
 use std::io;
 
 /// The value of ROW_COUNT() after an error or a result set.
-pub const NO_ROWS: i64 = -1;
+pub(crate) const NO_ROWS: i64 = -1;
 
 /// The queries that return a statement's warnings and errors.
 const DIAGNOSTICS: [&str; 4] =
@@ -24,7 +24,7 @@ const COUNTED: &str = "SELECT FOUND_ROWS(), @@warning_count LIMIT 1";
 
 /// The saved diagnostics of one statement.
 #[derive(Default)]
-pub struct Diagnostics {
+pub(crate) struct Diagnostics {
     /// ROW_COUNT(). `None`: the server's value is right.
     pub(super) rows: Option<i64>,
     /// FOUND_ROWS(). `None`: the server's value is right.
@@ -35,7 +35,7 @@ pub struct Diagnostics {
 
 /// The session's diagnostics area, where the proxy's own statements have overwritten the server's.
 #[derive(Default)]
-pub struct DiagnosticsArea {
+pub(crate) struct DiagnosticsArea {
     /// What the client's last statement left. `None`: the server still has it.
     saved: Option<Diagnostics>,
     /// What remains if the proxy refuses the current command.
@@ -50,12 +50,12 @@ impl DiagnosticsArea {
     }
 
     /// The client's statement has left these. `None`: the server still has them.
-    pub fn statement_left(&mut self, diagnostics: Option<Diagnostics>) {
+    pub(crate) fn statement_left(&mut self, diagnostics: Option<Diagnostics>) {
         self.saved = diagnostics;
     }
 
     /// The statement's reply is dropped, and its diagnostics with it.
-    pub fn statement_discarded(&mut self) {
+    pub(crate) fn statement_discarded(&mut self) {
         self.saved = None;
     }
 
@@ -81,24 +81,24 @@ impl DiagnosticsArea {
 }
 
 /// The raw replies to [`DIAGNOSTICS`].
-pub struct DiagnosticsReplies([Vec<u8>; 4]);
+pub(crate) struct DiagnosticsReplies([Vec<u8>; 4]);
 
 impl DiagnosticsReplies {
     /// The statement's diagnostics. The replies are kept only if it `warned`.
-    pub fn left(self, rows: i64, warned: bool) -> Diagnostics {
+    pub(crate) fn left(self, rows: i64, warned: bool) -> Diagnostics {
         Diagnostics { rows: Some(rows), found: None, reply: warned.then_some(self.0) }
     }
 }
 
 /// The diagnostics of a statement that the proxy commits. They must be fetched before any other query.
-pub enum PendingDiagnostics {
+pub(crate) enum PendingDiagnostics {
     Known(Diagnostics),
     /// Not fetched yet. Holds the value of ROW_COUNT().
     Unfetched(i64),
 }
 
 impl PendingDiagnostics {
-    pub fn of(rows: i64, warned: bool) -> Self {
+    pub(crate) fn of(rows: i64, warned: bool) -> Self {
         match warned {
             true => Self::Unfetched(rows),
             false => Self::Known(Diagnostics { rows: Some(rows), ..Diagnostics::default() }),
@@ -106,11 +106,11 @@ impl PendingDiagnostics {
     }
 
     /// No diagnostics to preserve.
-    pub fn none() -> Self {
+    pub(crate) fn none() -> Self {
         Self::Known(Diagnostics::default())
     }
 
-    pub fn known(self) -> Option<Diagnostics> {
+    pub(crate) fn known(self) -> Option<Diagnostics> {
         match self {
             Self::Known(diagnostics) => Some(diagnostics),
             Self::Unfetched(_) => None,
@@ -118,7 +118,7 @@ impl PendingDiagnostics {
     }
 
     /// Pipelines `queries`, preceded by the diagnostics queries if these are still needed.
-    pub async fn query<Q: AsRef<str>>(
+    pub(crate) async fn query<Q: AsRef<str>>(
         &mut self,
         server: &mut ServerConnection,
         queries: &[Q],
@@ -134,7 +134,7 @@ impl PendingDiagnostics {
 
 impl Diagnostics {
     /// Fetches the diagnostics that COMMIT would clear.
-    pub async fn keep(server: &mut ServerConnection, rows: i64, warned: bool) -> io::Result<Self> {
+    pub(crate) async fn keep(server: &mut ServerConnection, rows: i64, warned: bool) -> io::Result<Self> {
         if !warned {
             return Ok(Self { rows: Some(rows), ..Self::default() });
         }
@@ -144,7 +144,7 @@ impl Diagnostics {
     }
 
     /// The frames of the diagnostics queries, to pipeline after a statement.
-    pub fn queries(server: &ServerConnection) -> Vec<u8> {
+    pub(crate) fn queries(server: &ServerConnection) -> Vec<u8> {
         let [warnings, errors, counts @ ..] = DIAGNOSTICS;
         let found = server.found.saved().is_none().then_some(COUNTED);
         let all: Vec<&str> = [warnings, errors].into_iter().chain(found).chain(counts).collect();
@@ -152,7 +152,7 @@ impl Diagnostics {
     }
 
     /// Reads the replies to [`Self::queries`]. `server.found` must not have changed in between.
-    pub async fn results(server: &mut ServerConnection) -> io::Result<DiagnosticsReplies> {
+    pub(crate) async fn results(server: &mut ServerConnection) -> io::Result<DiagnosticsReplies> {
         let found = server.found.saved().is_none();
         let mut results = [const { Vec::new() }; 4];
         for (at, result) in results.iter_mut().enumerate() {

@@ -70,7 +70,11 @@ pub(super) fn asks_only_diagnostics(text: &[u8]) -> bool {
 }
 
 /// Starts a command. Returns true if it has asked for the previous statement's diagnostics, and has its reply.
-pub async fn reply_from_diagnostics(link: &mut Link, command: &Command, sql: &Sql) -> Result<bool, End> {
+pub(crate) async fn reply_from_diagnostics(
+    link: &mut Link,
+    command: &Command,
+    sql: &Sql,
+) -> Result<bool, End> {
     let saved = link.diagnostics.begin_command();
     link.server.found = FoundRows::new(saved.as_ref().and_then(|diagnostics| diagnostics.found));
     let Some(diagnostics) = saved else { return Ok(false) };

@@ -5,32 +5,32 @@
 
 use super::result_set::QueryResult;
 
-pub const FOUND_ROWS_QUERY: &str = "SELECT FOUND_ROWS() LIMIT 1";
+pub(crate) const FOUND_ROWS_QUERY: &str = "SELECT FOUND_ROWS() LIMIT 1";
 
 /// The value that the client must see. `None`: the server still has it.
-pub struct FoundRows(Option<i64>);
+pub(crate) struct FoundRows(Option<i64>);
 
 impl FoundRows {
     pub(super) fn new(saved: Option<i64>) -> Self {
         Self(saved)
     }
 
-    pub fn saved(&self) -> Option<i64> {
+    pub(crate) fn saved(&self) -> Option<i64> {
         self.0
     }
 
     /// A statement of the client sets the value on the server.
-    pub fn replaced_by_client(&mut self) {
+    pub(crate) fn replaced_by_client(&mut self) {
         self.0 = None;
     }
 
     /// Queries of the proxy precede a statement of the client that sets the value, so the old one need not be saved.
-    pub fn will_be_replaced(&mut self) {
+    pub(crate) fn will_be_replaced(&mut self) {
         self.0.get_or_insert(0);
     }
 
     /// The client's statement has found this many rows, and queries of the proxy follow it.
-    pub fn client_found(&mut self, rows: u64) {
+    pub(crate) fn client_found(&mut self, rows: u64) {
         self.0 = Some(rows.cast_signed());
     }
 
@@ -40,12 +40,12 @@ impl FoundRows {
     }
 
     /// Like [`Self::queried`], for the first query of a pipeline whose later results were read already.
-    pub fn queried_first(&mut self, result: &QueryResult) {
+    pub(crate) fn queried_first(&mut self, result: &QueryResult) {
         self.0 = result.number();
     }
 
     /// Inserts [`FOUND_ROWS_QUERY`] before the first SELECT, unless the value is saved. Returns its position.
-    pub fn add_query(&self, queries: &mut Vec<&str>) -> Option<usize> {
+    pub(crate) fn add_query(&self, queries: &mut Vec<&str>) -> Option<usize> {
         let counts = |query: &&str| {
             query.starts_with("SELECT") || query.get(..4).is_some_and(|w| w.eq_ignore_ascii_case("WITH"))
         };

@@ -31,7 +31,7 @@ const NULL_TYPE: u8 = 6;
 const UNKNOWN_SOURCE_TTL: Duration = Duration::from_secs(1);
 
 /// What the columns in the reply to a COM_STMT_PREPARE follow from. The proxy repeats that reply only while this is unchanged.
-pub enum ColumnSource {
+pub(crate) enum ColumnSource {
     /// The definitions of these tables.
     Tables(Vec<Arc<Entry>>),
     /// Views, functions or temporary tables, as they were at this time and in this generation of the catalog.
@@ -58,7 +58,7 @@ impl ColumnSource {
 }
 
 /// What a command's handle stands for.
-pub struct Resolved {
+pub(crate) struct Resolved {
     /// The id to send to the server.
     pub id: u32,
     /// This statement must first drop the long data of another handle.
@@ -98,25 +98,25 @@ pub(super) struct Handles {
 }
 
 impl Handles {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.handles.is_empty()
     }
 
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.handles.len() >= MAX_HANDLES
     }
 
-    pub fn get(&self, handle: u32) -> Option<&Handle> {
+    pub(crate) fn get(&self, handle: u32) -> Option<&Handle> {
         self.handles.get(&handle)
     }
 
-    pub fn get_mut(&mut self, handle: u32) -> Option<&mut Handle> {
+    pub(crate) fn get_mut(&mut self, handle: u32) -> Option<&mut Handle> {
         self.handles.get_mut(&handle)
     }
 
     /// The statement for a new handle. A text that comes again with the same tag gets a new one: the client may want two
     /// cursors. So does one whose tables have changed, since its columns may be others `now`.
-    pub fn find(&self, text: &[u8], comments: Comments, now: &ColumnSource) -> Option<u32> {
+    pub(crate) fn find(&self, text: &[u8], comments: Comments, now: &ColumnSource) -> Option<u32> {
         let statement = *self.by_text.get(text)?;
         let shared = self.shared.get(&statement)?;
         let has_columns = shared.reply.get(COLUMN_COUNT) != Some(&[0, 0]);
@@ -125,7 +125,7 @@ impl Handles {
     }
 
     /// The server has prepared a statement, which is about to get its first handle.
-    pub fn share(
+    pub(crate) fn share(
         &mut self,
         statement: u32,
         text: Bytes,
@@ -141,7 +141,7 @@ impl Handles {
     }
 
     /// Adds a handle. Returns it, and the server's reply.
-    pub fn add(&mut self, statement: u32, comments: Comments) -> Option<(u32, &[u8])> {
+    pub(crate) fn add(&mut self, statement: u32, comments: Comments) -> Option<(u32, &[u8])> {
         let shared = self.shared.get_mut(&statement)?;
         (shared.handles, shared.newest) = (shared.handles + 1, comments);
         let handle = loop {
@@ -155,16 +155,16 @@ impl Handles {
     }
 
     /// The handle that has used a statement last.
-    pub fn user(&self, statement: u32) -> Option<u32> {
+    pub(crate) fn user(&self, statement: u32) -> Option<u32> {
         Some(self.shared.get(&statement)?.user)
     }
 
-    pub fn set_user(&mut self, statement: u32, handle: u32) {
+    pub(crate) fn set_user(&mut self, statement: u32, handle: u32) {
         self.shared.entry(statement).and_modify(|shared| shared.user = handle);
     }
 
     /// The statement runs with these types.
-    pub fn note_types(&mut self, statement: u32, types: &[ParamType]) {
+    pub(crate) fn note_types(&mut self, statement: u32, types: &[ParamType]) {
         if let Some(shared) = self.shared.get_mut(&statement) {
             shared
                 .seen_types
@@ -173,7 +173,7 @@ impl Handles {
     }
 
     /// Whether the statement has run with another type for one of these parameters.
-    pub fn has_seen_other_types(&self, statement: u32, types: &[ParamType]) -> bool {
+    pub(crate) fn has_seen_other_types(&self, statement: u32, types: &[ParamType]) -> bool {
         let differs = |(at, seen): &(usize, ParamType)| {
             types.get(*at).is_none_or(|own| own[0] != NULL_TYPE && own != seen)
         };
@@ -181,7 +181,7 @@ impl Handles {
     }
 
     /// Moves all handles of a statement to a new one with the same text.
-    pub fn replace(&mut self, old: u32, new: u32) {
+    pub(crate) fn replace(&mut self, old: u32, new: u32) {
         let Some(shared) = self.shared.remove(&old) else { return };
         let of_handles = self.handles.values_mut().map(|handle| &mut handle.statement);
         of_handles
@@ -192,7 +192,7 @@ impl Handles {
     }
 
     /// Removes a handle. Returns whether it was the last of its statement.
-    pub fn remove(&mut self, handle: u32) -> bool {
+    pub(crate) fn remove(&mut self, handle: u32) -> bool {
         let Some(Handle { statement, .. }) = self.handles.remove(&handle) else { return false };
         let Some(shared) = self.shared.get_mut(&statement) else { return false };
         shared.handles -= 1;

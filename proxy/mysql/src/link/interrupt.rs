@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 /// The period in which the running statement may be interrupted.
 #[derive(Default)]
-pub struct Interrupts {
+pub(crate) struct Interrupts {
     gate: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
     /// Watches the running statement for a wait on a prepared branch.
     prepared_wait: Option<Arc<PreparedWait>>,
@@ -28,7 +28,7 @@ pub struct Interrupts {
 
 impl Interrupts {
     /// A statement begins that the monitor may interrupt through this gate.
-    pub fn gate_opened(
+    pub(crate) fn gate_opened(
         &mut self,
         gate: (Arc<InterruptGate>, Arc<WriteLog>),
         prepared_wait: Option<Arc<PreparedWait>>,
@@ -37,7 +37,7 @@ impl Interrupts {
     }
 
     /// The snapshot of the next statement is from after this moment.
-    pub fn snapshot_follows(&mut self, resource: &Arc<Resource>, mark: Moment) {
+    pub(crate) fn snapshot_follows(&mut self, resource: &Arc<Resource>, mark: Moment) {
         self.snapshot.get_or_insert_with(|| (resource.clone(), mark)).1 = mark;
     }
 
@@ -46,12 +46,12 @@ impl Interrupts {
         code == INTERRUPTED && self.gate.is_some() || code == CHANGED_SINCE_SNAPSHOT
     }
 
-    pub fn is_victim(&self) -> bool {
+    pub(crate) fn is_victim(&self) -> bool {
         self.deadlock.is_some()
     }
 
     /// The caller rolls back if the statement was a deadlock victim. Returns the client's error in that case.
-    pub fn deadlock_handled(&mut self) -> Option<ClientError> {
+    pub(crate) fn deadlock_handled(&mut self) -> Option<ClientError> {
         self.deadlock.take()
     }
 

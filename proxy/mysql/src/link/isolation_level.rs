@@ -13,7 +13,7 @@ use std::{io, sync::Arc};
 
 /// Follows the statements that may set the level.
 #[derive(Default)]
-pub struct LevelTracker {
+pub(crate) struct LevelTracker {
     /// The session's default, valid as long as these settings are.
     default: Option<(Arc<Settings>, IsolationLevel)>,
     /// The open or next transaction may have another level.
@@ -28,7 +28,7 @@ pub struct LevelTracker {
 
 impl LevelTracker {
     /// Records a statement that is about to run.
-    pub fn note(&mut self, sql: &[u8], in_transaction: bool) {
+    pub(crate) fn note(&mut self, sql: &[u8], in_transaction: bool) {
         self.overridden &= in_transaction || !self.begun;
         self.lowered &= self.overridden;
         self.is_serializable &= self.overridden;
@@ -44,22 +44,22 @@ impl LevelTracker {
     }
 
     /// Whether the open or next transaction may have a level of its own.
-    pub fn is_overridden(&self) -> bool {
+    pub(crate) fn is_overridden(&self) -> bool {
         self.overridden
     }
 
     /// Whether that level is SERIALIZABLE.
-    pub fn is_serializable(&self) -> bool {
+    pub(crate) fn is_serializable(&self) -> bool {
         self.is_serializable
     }
 
     /// Whether that level may be below REPEATABLE READ.
-    pub fn is_lowered(&self) -> bool {
+    pub(crate) fn is_lowered(&self) -> bool {
         self.lowered
     }
 
     /// The level of a transaction that has none of its own. The server is asked once after each change of the settings.
-    pub async fn session_default(
+    pub(crate) async fn session_default(
         &mut self,
         server: &mut ServerConnection,
         settings: &Arc<Settings>,

@@ -44,23 +44,23 @@ mod tracking;
 mod transaction_start;
 mod xa;
 
-pub use added_columns::{ExtendedRead, HeldReply, read_with_added_columns};
-pub use autocommit::{
+pub(crate) use added_columns::{ExtendedRead, HeldReply, read_with_added_columns};
+pub(crate) use autocommit::{
     BEGIN, COMMIT, RunInTransaction, combined, ended_outside, log_unchecked_commit, run_in_transaction,
     run_large_in_transaction,
 };
-pub use command::{Check, Command, End, STATEMENT_LIMIT, Stop};
-pub use connection::Link;
-pub use control_result::{ControlResults, send_control_result};
-pub use diagnostics::{Diagnostics, DiagnosticsReplies, NO_ROWS, PendingDiagnostics};
-pub use diagnostics_reply::reply_from_diagnostics;
-pub use found_rows::FOUND_ROWS_QUERY;
-pub use handles::ColumnSource;
-pub use relay::{Relayed, await_whole, reply_but_end};
-pub use result_set::{QueryResult, TextRow, edit_statuses, edit_statuses_of, end_packet};
-pub use row_counts::{pin_row_counts, with_pinned_counts};
-pub use server::{ROLLBACK, ServerConnection, show_create};
-pub use server_errors::{raise_again, report_failure};
-pub use settings_query::{send_between, settings_query, store_settings};
-pub use substitute::{code_of, prepare_once, syntax_error};
-pub use xa::OpenXa;
+pub(crate) use command::{Check, Command, End, STATEMENT_LIMIT, Stop};
+pub(crate) use connection::Link;
+pub(crate) use control_result::{ControlResults, send_control_result};
+pub(crate) use diagnostics::{Diagnostics, DiagnosticsReplies, NO_ROWS, PendingDiagnostics};
+pub(crate) use diagnostics_reply::reply_from_diagnostics;
+pub(crate) use found_rows::FOUND_ROWS_QUERY;
+pub(crate) use handles::ColumnSource;
+pub(crate) use relay::{Relayed, await_whole, reply_but_end};
+pub(crate) use result_set::{QueryResult, TextRow, edit_statuses, edit_statuses_of, end_packet};
+pub(crate) use row_counts::{pin_row_counts, with_pinned_counts};
+pub(crate) use server::{ROLLBACK, ServerConnection, show_create};
+pub(crate) use server_errors::{raise_again, report_failure};
+pub(crate) use settings_query::{send_between, settings_query, store_settings};
+pub(crate) use substitute::{code_of, prepare_once, syntax_error};
+pub(crate) use xa::OpenXa;

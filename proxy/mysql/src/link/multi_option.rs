@@ -4,7 +4,7 @@
 //! not. It leaves the option on until the client could notice.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MultiOption {
+pub(crate) enum MultiOption {
     Off,
     /// The client has it off, and the proxy has enabled it on the server.
     Borrowed,
@@ -15,29 +15,29 @@ pub enum MultiOption {
 
 impl MultiOption {
     /// The state after the client has chosen, in its handshake or by COM_SET_OPTION.
-    pub fn chosen(is_on: bool) -> Self {
+    pub(crate) fn chosen(is_on: bool) -> Self {
         if is_on { Self::On } else { Self::Off }
     }
 
-    pub fn is_on_for_client(self) -> bool {
+    pub(crate) fn is_on_for_client(self) -> bool {
         matches!(self, Self::On | Self::Unconfirmed)
     }
 
     /// The proxy is about to send a multi-statement. Returns whether it must enable the option first.
-    pub fn needed(&mut self) -> bool {
+    pub(crate) fn needed(&mut self) -> bool {
         let was_off = matches!(self, Self::Off | Self::Unconfirmed);
         *self = if self.is_on_for_client() { Self::On } else { Self::Borrowed };
         was_off
     }
 
     /// The client is about to notice the option. Returns whether the proxy must disable it first.
-    pub fn given_back(&mut self) -> bool {
+    pub(crate) fn given_back(&mut self) -> bool {
         let was_borrowed = *self == Self::Borrowed;
         *self = if was_borrowed { Self::Off } else { *self };
         was_borrowed
     }
 
-    pub fn session_reset(&mut self) {
+    pub(crate) fn session_reset(&mut self) {
         *self = if self.is_on_for_client() { Self::Unconfirmed } else { Self::Off };
     }
 }

@@ -15,7 +15,7 @@ const REPLY_LIMIT: usize = 1 << 16;
 
 impl ServerConnection {
     /// Runs a multi-statement, and with `counts` returns the count after it.
-    pub async fn run_counting_opens(
+    pub(crate) async fn run_counting_opens(
         &mut self,
         payload: &[u8],
         counts: bool,
@@ -25,7 +25,7 @@ impl ServerConnection {
     }
 
     /// Like [`Self::query`]. With `counts`, it returns the count after the queries if they can be pipelined.
-    pub async fn query_counting_opens(
+    pub(crate) async fn query_counting_opens(
         &mut self,
         queries: &[&String],
         counts: bool,

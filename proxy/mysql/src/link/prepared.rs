@@ -42,7 +42,7 @@ const NAMING: [u8; 6] = [
 ];
 
 #[derive(Default)]
-pub struct Statements {
+pub(crate) struct Statements {
     /// By the server's id. A shared one has the tag and the types of the handle that has used it last.
     known: HashMap<u32, Prepared>,
     handles: Handles,
@@ -81,7 +81,7 @@ struct Extended {
 
 impl Statements {
     /// Records a prepared statement, with the settings epochs that decide its meaning.
-    pub fn prepared(
+    pub(crate) fn prepared(
         &mut self,
         id: u32,
         params: u16,
@@ -143,27 +143,39 @@ impl Statements {
     }
 
     /// Whether this id is one of the proxy's.
-    pub fn is_handle(&self, id: u32) -> bool {
+    pub(crate) fn is_handle(&self, id: u32) -> bool {
         self.handles.get(id).is_some()
     }
 
-    pub fn has_room_for_handle(&self) -> bool {
+    pub(crate) fn has_room_for_handle(&self) -> bool {
         !self.handles.is_full()
     }
 
     /// The statement that a tagged text can share, and the epochs at which it was prepared. `now` is what its columns follow from.
-    pub fn find_shared(&self, text: &[u8], comments: Comments, now: &ColumnSource) -> Option<(u32, Epochs)> {
+    pub(crate) fn find_shared(
+        &self,
+        text: &[u8],
+        comments: Comments,
+        now: &ColumnSource,
+    ) -> Option<(u32, Epochs)> {
         let id = self.handles.find(text, comments, now)?;
         Some((id, self.known.get(&id)?.reading))
     }
 
     /// Lets later texts share a statement that has just been prepared, with this reply.
-    pub fn share(&mut self, id: u32, text: &[u8], reply: Vec<u8>, comments: Comments, source: ColumnSource) {
+    pub(crate) fn share(
+        &mut self,
+        id: u32,
+        text: &[u8],
+        reply: Vec<u8>,
+        comments: Comments,
+        source: ColumnSource,
+    ) {
         self.handles.share(id, Bytes::copy_from_slice(text), reply, comments, source);
     }
 
     /// Gives a shared statement a new handle. Returns the reply to the client's COM_STMT_PREPARE.
-    pub fn add_handle(&mut self, id: u32, comments: Comments) -> Option<Vec<u8>> {
+    pub(crate) fn add_handle(&mut self, id: u32, comments: Comments) -> Option<Vec<u8>> {
         let (handle, reply) = self.handles.add(id, comments)?;
         let mut reply = reply.to_vec();
         reply.get_mut(HEADER + 1..HEADER + 5)?.copy_from_slice(&handle.to_le_bytes());
@@ -249,16 +261,16 @@ impl Statements {
     }
 
     /// The client has prepared a statement whose text is too large to keep.
-    pub fn prepared_oversized(&mut self) {
+    pub(crate) fn prepared_oversized(&mut self) {
         self.has_oversized = true;
     }
 
-    pub fn has_oversized(&self) -> bool {
+    pub(crate) fn has_oversized(&self) -> bool {
         self.has_oversized
     }
 
     /// The SQL command PREPARE has defined this name, with the context epoch and text if they are known.
-    pub fn name_defined(&mut self, name: String, statement: Option<(u64, Bytes)>) {
+    pub(crate) fn name_defined(&mut self, name: String, statement: Option<(u64, Bytes)>) {
         match statement.filter(|_| self.by_name.len() < MAX_NAMES) {
             Some(statement) => self.by_name.insert(name, statement),
             None => self.by_name.remove(&name),
@@ -266,11 +278,11 @@ impl Statements {
     }
 
     /// A statement may have redefined any name.
-    pub fn forget_names(&mut self) {
+    pub(crate) fn forget_names(&mut self) {
         self.by_name.clear();
     }
 
-    pub fn named(&self, name: &str) -> Option<&(u64, Bytes)> {
+    pub(crate) fn named(&self, name: &str) -> Option<&(u64, Bytes)> {
         self.by_name.get(name)
     }
 
@@ -283,22 +295,22 @@ impl Statements {
     }
 
     /// What the text of an executed statement carries.
-    pub fn carried(&self, payload: &[u8]) -> Carried {
+    pub(crate) fn carried(&self, payload: &[u8]) -> Carried {
         self.get(payload).map(|prepared| prepared.carried.clone()).unwrap_or_default()
     }
 
     /// For each parameter of an execution, whether it was sent as long data.
-    pub fn long_parameters(&self, payload: &[u8]) -> Option<Vec<bool>> {
+    pub(crate) fn long_parameters(&self, payload: &[u8]) -> Option<Vec<bool>> {
         Some(self.get(payload)?.long.iter().map(Option::is_some).collect())
     }
 
     /// The proxy refused a COM_STMT_PREPARE, so there is no last statement.
-    pub fn refused(&mut self) {
+    pub(crate) fn refused(&mut self) {
         self.last = Some(NO_STATEMENT);
     }
 
     /// Resolves the id -1, which on MariaDB means the last prepared statement.
-    pub fn numbered(&self, command: Command) -> Command {
+    pub(crate) fn numbered(&self, command: Command) -> Command {
         match (params::statement_id(&command.payload), self.last) {
             (Some(u32::MAX), Some(last)) if NAMING.contains(&command.code()) => {
                 let payload = [&command.payload[..1], &last.to_le_bytes(), &command.payload[5..]].concat();
@@ -309,7 +321,7 @@ impl Statements {
     }
 
     /// Follows the commands that affect prepared statements.
-    pub fn note(&mut self, payload: &[u8]) {
+    pub(crate) fn note(&mut self, payload: &[u8]) {
         match payload.first() {
             Some(&command::STMT_PREPARE) => self.last = None,
             Some(&command::STMT_CLOSE) => {
@@ -325,7 +337,7 @@ impl Statements {
     }
 
     /// Records long data that was too large to keep.
-    pub fn too_long(&mut self, payload: &[u8]) {
+    pub(crate) fn too_long(&mut self, payload: &[u8]) {
         let id = params::statement_id(payload);
         let id = if id == Some(u32::MAX) { self.last } else { id };
         if let Some(prepared) = id.and_then(|id| self.known.get_mut(&id)) {
@@ -356,7 +368,7 @@ impl Statements {
     }
 
     /// The server discards long data after an execution or a reset.
-    pub fn forget_long_data(&mut self, payload: &[u8]) {
+    pub(crate) fn forget_long_data(&mut self, payload: &[u8]) {
         let Some(prepared) = self.get_mut(payload) else {
             return;
         };
@@ -365,25 +377,25 @@ impl Statements {
     }
 
     /// Whether the next execution has long data. Such an execution cannot be repeated.
-    pub fn sent_ahead(&self, payload: &[u8]) -> bool {
+    pub(crate) fn sent_ahead(&self, payload: &[u8]) -> bool {
         self.get(payload).is_some_and(|p| p.too_long || p.long.iter().any(Option::is_some))
     }
 
-    pub fn sql(&self, payload: &[u8]) -> Option<&Sql> {
+    pub(crate) fn sql(&self, payload: &[u8]) -> Option<&Sql> {
         self.get(payload).map(|prepared| &prepared.sql)
     }
 
-    pub fn control(&self, payload: &[u8]) -> Option<Control> {
+    pub(crate) fn control(&self, payload: &[u8]) -> Option<Control> {
         self.get(payload)?.control.clone()
     }
 
     /// The settings epochs at which it was prepared.
-    pub fn reading(&self, payload: &[u8]) -> Option<Epochs> {
+    pub(crate) fn reading(&self, payload: &[u8]) -> Option<Epochs> {
         self.get(payload).map(|p| p.reading)
     }
 
     /// Records the parameter types of a relayed execution. Later ones may omit them.
-    pub fn note_types(&mut self, payload: &[u8], attributes: bool) {
+    pub(crate) fn note_types(&mut self, payload: &[u8], attributes: bool) {
         let Some(prepared) = self.get_mut(payload) else {
             return;
         };
@@ -395,14 +407,14 @@ impl Statements {
     }
 
     /// Records whether an execution reached the server. If not, the next one must carry its types.
-    pub fn executed(&mut self, payload: &[u8], sent: bool) {
+    pub(crate) fn executed(&mut self, payload: &[u8], sent: bool) {
         if let Some(prepared) = self.get_mut(payload) {
             prepared.types_unsent = !sent;
         }
     }
 
     /// The execution with the types added, if the server has not seen them.
-    pub fn with_unseen_types(&self, payload: &[u8], attributes: bool) -> Option<Vec<u8>> {
+    pub(crate) fn with_unseen_types(&self, payload: &[u8], attributes: bool) -> Option<Vec<u8>> {
         let prepared = self.get(payload).filter(|prepared| prepared.types_unsent)?;
         params::with_types(payload, usize::from(prepared.params), attributes, &prepared.types)
     }
@@ -413,14 +425,14 @@ impl Statements {
     }
 
     /// The executions that a bulk execution stands for. `None`: it cannot be split.
-    pub fn bulk_rows(&mut self, payload: &[u8]) -> Option<Vec<Vec<u8>>> {
+    pub(crate) fn bulk_rows(&mut self, payload: &[u8]) -> Option<Vec<Vec<u8>>> {
         let ahead = self.sent_ahead(payload);
         let prepared = self.get_mut(payload).filter(|_| !ahead)?;
         params::bulk_rows(payload, usize::from(prepared.params), &mut prepared.types)
     }
 
     /// Decodes an execution's parameters, and remembers their types. `None`: they cannot be decoded.
-    pub fn params(&mut self, payload: &[u8], attributes: bool) -> Option<Vec<Param>> {
+    pub(crate) fn params(&mut self, payload: &[u8], attributes: bool) -> Option<Vec<Param>> {
         let prepared = self.get_mut(payload)?;
         if prepared.too_long {
             return None;

@@ -25,27 +25,27 @@ const MAX_LENGTH: usize = 1 << 30;
 /// The size limit for a reply's final frame.
 const END_LIMIT: usize = 1 << 20;
 /// Stands in for an uninspected command, which may be a multi-statement.
-pub const LARGE: &[u8] = b"\x03;;";
+pub(crate) const LARGE: &[u8] = b"\x03;;";
 
 /// Commands whose replies carry transaction state tracking.
 const TRACKED_COMMANDS: [u8; 5] =
     [command::QUERY, command::STMT_EXECUTE, command::PING, command::INIT_DB, command::STMT_RESET];
 
 /// A summary of a relayed reply.
-pub struct Relayed {
+pub(crate) struct Relayed {
     pub outcome: Outcome,
     /// The number of rows.
     pub rows: u64,
 }
 
 impl Relayed {
-    pub fn failed(&self) -> bool {
+    pub(crate) fn failed(&self) -> bool {
         self.outcome.error.is_some()
     }
 }
 
 /// Relays the reply to a buffered command.
-pub async fn relay_reply(
+pub(crate) async fn relay_reply(
     client: &mut Packets,
     server: &mut ServerConnection,
     command: &Command,
@@ -73,7 +73,7 @@ pub async fn relay_reply(
 
 /// Relays a reply, but returns the final packet instead of sending it. With `ours`, the status flags hide the proxy's
 /// transaction.
-pub async fn reply_but_end(
+pub(crate) async fn reply_but_end(
     client: &mut Packets,
     server: &mut ServerConnection,
     expect: Expect,
@@ -120,7 +120,7 @@ async fn end(server: &mut ServerConnection, tracker: &mut Tracker) -> io::Result
 }
 
 /// Streams a command whose first frame has not been read yet, and relays its reply.
-pub async fn stream_command(
+pub(crate) async fn stream_command(
     client: &mut Packets,
     server: &mut ServerConnection,
     first: usize,
@@ -135,7 +135,7 @@ pub async fn stream_command(
 }
 
 /// Streams a large command to the server.
-pub async fn pass_frames(
+pub(crate) async fn pass_frames(
     client: &mut Packets,
     server: &mut ServerConnection,
     first: usize,
@@ -256,7 +256,7 @@ async fn copy_both_ways(client: &mut Packets, server: &mut ServerConnection) -> 
 
 /// Buffers the whole command, so that a slow client cannot prolong a fence. Returns its size and last
 /// sequence id.
-pub async fn await_whole(client: &mut Packets) -> Result<(usize, u8), End> {
+pub(crate) async fn await_whole(client: &mut Packets) -> Result<(usize, u8), End> {
     let mut bytes = 0;
     while bytes <= MAX_LENGTH {
         client.fill_to(bytes + HEADER).await?;
@@ -271,7 +271,7 @@ pub async fn await_whole(client: &mut Packets) -> Result<(usize, u8), End> {
 }
 
 /// Reads one whole reply as raw frames.
-pub async fn buffer_reply(server: &mut ServerConnection, expect: Expect) -> io::Result<Vec<u8>> {
+pub(crate) async fn buffer_reply(server: &mut ServerConnection, expect: Expect) -> io::Result<Vec<u8>> {
     let mut tracker = Tracker::new(expect, server.capabilities());
     let mut result = Vec::new();
     loop {

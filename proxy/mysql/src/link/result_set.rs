@@ -10,11 +10,11 @@ use atone_undo_log::table::Datum;
 use bytes::Bytes;
 
 /// A row in the text protocol.
-pub type TextRow = Vec<Option<Datum>>;
+pub(crate) type TextRow = Vec<Option<Datum>>;
 
 /// The result of one query.
 #[derive(Debug)]
-pub enum QueryResult {
+pub(crate) enum QueryResult {
     Ok(OkPacket, Bytes),
     Rows(Vec<TextRow>),
     /// The rows exceeded a limit, and were discarded.
@@ -23,27 +23,27 @@ pub enum QueryResult {
 }
 
 impl QueryResult {
-    pub fn error(&self) -> Option<&ServerError> {
+    pub(crate) fn error(&self) -> Option<&ServerError> {
         if let Self::Error(error) = self { Some(error) } else { None }
     }
 
     /// Whether the query was killed or timed out.
-    pub fn was_stopped(&self) -> bool {
+    pub(crate) fn was_stopped(&self) -> bool {
         self.error().is_some_and(|error| STOPPED.contains(&error.code))
     }
 
     /// The first row, or an empty one.
-    pub fn first_row(&self) -> &[Option<Datum>] {
+    pub(crate) fn first_row(&self) -> &[Option<Datum>] {
         if let Self::Rows(rows) = self { rows.first().map_or(&[], Vec::as_slice) } else { &[] }
     }
 
     /// A column of the first row.
-    pub fn text(&self, column: usize) -> Option<String> {
+    pub(crate) fn text(&self, column: usize) -> Option<String> {
         Some(String::from_utf8_lossy(self.first_row().get(column)?.as_deref()?).into_owned())
     }
 
     /// The first column of the first row.
-    pub fn number<N: std::str::FromStr>(&self) -> Option<N> {
+    pub(crate) fn number<N: std::str::FromStr>(&self) -> Option<N> {
         self.text(0)?.parse().ok()
     }
 }
@@ -62,7 +62,7 @@ fn frames_of(result: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
 }
 
 /// Replaces these columns in a one-row result.
-pub fn with_values(
+pub(crate) fn with_values(
     result: &[u8],
     values: &[(usize, i64)],
     binary: bool,
@@ -104,13 +104,13 @@ fn numbers_row(row: &[u8], columns: usize, values: &[(usize, i64)]) -> Option<Ve
 }
 
 /// The number of rows in a result.
-pub fn rows_in(result: &[u8], deprecate_eof: bool) -> Option<i64> {
+pub(crate) fn rows_in(result: &[u8], deprecate_eof: bool) -> Option<i64> {
     let (columns, frames) = frames_of(result)?;
     i64::try_from(frames.len()).ok()?.checked_sub_unsigned(columns as u64 + 2 + u64::from(!deprecate_eof))
 }
 
 /// The integer in a result of one row and one column.
-pub fn count_in(result: &[u8], deprecate_eof: bool) -> Option<i64> {
+pub(crate) fn count_in(result: &[u8], deprecate_eof: bool) -> Option<i64> {
     let (columns, frames) = frames_of(result)?;
     let frame = frames.get(columns + 1 + usize::from(!deprecate_eof))?;
     let row = text_row(&frame[HEADER..], columns)?;
@@ -118,7 +118,7 @@ pub fn count_in(result: &[u8], deprecate_eof: bool) -> Option<i64> {
 }
 
 /// A result truncated to `max_rows` rows.
-pub fn first_rows(result: &[u8], max_rows: usize, deprecate_eof: bool) -> Option<Vec<u8>> {
+pub(crate) fn first_rows(result: &[u8], max_rows: usize, deprecate_eof: bool) -> Option<Vec<u8>> {
     let (columns, mut frames) = frames_of(result)?;
     let end = frames.pop()?;
     frames.truncate(columns + 1 + usize::from(!deprecate_eof) + max_rows);
@@ -129,7 +129,7 @@ pub fn first_rows(result: &[u8], max_rows: usize, deprecate_eof: bool) -> Option
 }
 
 /// Splits a text row into its columns.
-pub fn text_row(payload: &[u8], columns: usize) -> Option<TextRow> {
+pub(crate) fn text_row(payload: &[u8], columns: usize) -> Option<TextRow> {
     let mut reader = PayloadReader(payload);
     let mut row = Vec::with_capacity(columns);
     for _ in 0..columns {
@@ -144,7 +144,7 @@ pub fn text_row(payload: &[u8], columns: usize) -> Option<TextRow> {
 }
 
 /// Reads the OK or EOF packet that ends a reply. `None` for an error.
-pub fn end_packet(end: &[u8], deprecate_eof: bool) -> Option<OkPacket> {
+pub(crate) fn end_packet(end: &[u8], deprecate_eof: bool) -> Option<OkPacket> {
     match *end {
         [0xff, ..] => None,
         [0xfe, a, b, c, d, ..] if !deprecate_eof => {
@@ -164,12 +164,16 @@ pub fn end_packet(end: &[u8], deprecate_eof: bool) -> Option<OkPacket> {
 }
 
 /// Changes the status flags in a whole buffered reply, and returns its outcome. `None` if it is malformed.
-pub fn edit_statuses(reply: &mut [u8], capabilities: u32, edit: impl Fn(u16) -> u16) -> Option<Outcome> {
+pub(crate) fn edit_statuses(
+    reply: &mut [u8],
+    capabilities: u32,
+    edit: impl Fn(u16) -> u16,
+) -> Option<Outcome> {
     edit_statuses_of(Expect::Results, reply, capabilities, edit)
 }
 
 /// Like [`edit_statuses`], for any kind of reply.
-pub fn edit_statuses_of(
+pub(crate) fn edit_statuses_of(
     expect: Expect,
     reply: &mut [u8],
     capabilities: u32,

@@ -51,7 +51,7 @@ const AFTER_LIST: [&str; 12] = [
 const MAX_ALIAS: usize = 255;
 
 /// The text with the calls of its first statement rewritten. `None` if there are none.
-pub fn with_pinned_counts(sql: &Sql) -> Option<Vec<u8>> {
+pub(crate) fn with_pinned_counts(sql: &Sql) -> Option<Vec<u8>> {
     if !sql.plan.may_read_counts() {
         return None;
     }
@@ -132,7 +132,7 @@ fn has_alias(text: &[u8], item: &[Token]) -> bool {
 }
 
 /// Sets the variables that a statement reads. A query is rewritten here, and a prepared statement was before.
-pub async fn pin_row_counts(link: &mut Link, command: &mut Command, sql: &mut Sql) -> Result<(), End> {
+pub(crate) async fn pin_row_counts(link: &mut Link, command: &mut Command, sql: &mut Sql) -> Result<(), End> {
     if !command.runs_sql() || !sql.plan.may_read_counts() {
         return Ok(());
     }

@@ -45,10 +45,10 @@ const KILLED: &[u8] = b"\xff\x25\x05#70100Query execution was interrupted";
 /// How often a killed ROLLBACK is retried.
 const MAX_ROLLBACKS: usize = 50;
 /// Rolls back, whatever `completion_type` says.
-pub const ROLLBACK: &str = "ROLLBACK AND NO CHAIN NO RELEASE";
+pub(crate) const ROLLBACK: &str = "ROLLBACK AND NO CHAIN NO RELEASE";
 
 /// The session's database connection.
-pub struct ServerConnection {
+pub(crate) struct ServerConnection {
     pub packets: Packets,
     pub found: FoundRows,
     pub tracked: StateTracker,
@@ -69,7 +69,7 @@ pub struct ServerConnection {
 
 impl ServerConnection {
     /// Wraps an authenticated connection.
-    pub fn new(packets: Packets, capabilities: u32, id: u64, row_limit: usize) -> Self {
+    pub(crate) fn new(packets: Packets, capabilities: u32, id: u64, row_limit: usize) -> Self {
         Self {
             packets,
             found: FoundRows::new(None),
@@ -87,12 +87,12 @@ impl ServerConnection {
     }
 
     /// The server's id of this connection.
-    pub fn id(&self) -> u64 {
+    pub(crate) fn id(&self) -> u64 {
         self.id
     }
 
     /// The server's identity. It is queried together with the first settings.
-    pub fn identity(&self) -> Option<&Arc<str>> {
+    pub(crate) fn identity(&self) -> Option<&Arc<str>> {
         self.identity.as_ref()
     }
 
@@ -101,22 +101,22 @@ impl ServerConnection {
     }
 
     /// The proxy's XA transaction, if the local transaction is one.
-    pub fn xa(&self) -> Option<&OpenXa> {
+    pub(crate) fn xa(&self) -> Option<&OpenXa> {
         self.xa.as_ref()
     }
 
     /// The proxy is about to send XA START.
-    pub fn xa_started(&mut self, xa: OpenXa) {
+    pub(crate) fn xa_started(&mut self, xa: OpenXa) {
         self.xa = Some(xa);
     }
 
     /// The XA transaction was prepared or committed.
-    pub fn xa_ended(&mut self) {
+    pub(crate) fn xa_ended(&mut self) {
         self.xa = None;
     }
 
     /// Whether the client has enabled multi-statements.
-    pub fn multi_statements(&self) -> bool {
+    pub(crate) fn multi_statements(&self) -> bool {
         self.multi_option.is_on_for_client()
     }
 
@@ -134,49 +134,52 @@ impl ServerConnection {
         self.executions
     }
 
-    pub fn capabilities(&self) -> u32 {
+    pub(crate) fn capabilities(&self) -> u32 {
         self.capabilities
     }
 
     /// Whether an UPDATE reports its matched rows as affected, and not its changed ones.
-    pub fn counts_matched(&self) -> bool {
+    pub(crate) fn counts_matched(&self) -> bool {
         self.capabilities & FOUND_ROWS != 0
     }
 
     /// The number of rows that an UPDATE matched.
-    pub fn updated_rows(&self, ok: &OkPacket) -> u64 {
+    pub(crate) fn updated_rows(&self, ok: &OkPacket) -> u64 {
         ok.matched().filter(|_| !self.counts_matched()).unwrap_or(ok.affected)
     }
 
     /// Whether commands carry query attributes.
-    pub fn has_attributes(&self) -> bool {
+    pub(crate) fn has_attributes(&self) -> bool {
         self.capabilities & QUERY_ATTRIBUTES != 0
     }
 
     /// Whether a result set ends with an OK packet.
-    pub fn deprecates_eof(&self) -> bool {
+    pub(crate) fn deprecates_eof(&self) -> bool {
         self.capabilities & DEPRECATE_EOF != 0
     }
 
     /// A COM_QUERY payload.
-    pub fn query_payload(&self, sql: &str) -> Vec<u8> {
+    pub(crate) fn query_payload(&self, sql: &str) -> Vec<u8> {
         let start: &[u8] = if self.has_attributes() { &[command::QUERY, 0, 1] } else { &[command::QUERY] };
         [start, sql.as_bytes()].concat()
     }
 
     /// The frames for a series of queries.
-    pub fn frames_of<Q: AsRef<str>>(&self, queries: &[Q]) -> Vec<u8> {
+    pub(crate) fn frames_of<Q: AsRef<str>>(&self, queries: &[Q]) -> Vec<u8> {
         Vec::from_iter(queries.iter().map(|query| packet::frames(&self.query_payload(query.as_ref()), 0).0))
             .concat()
     }
 
     /// Runs queries with one result each, pipelined if they are small. It preserves FOUND_ROWS() for the client.
-    pub async fn query<Q: AsRef<str>>(&mut self, queries: &[Q]) -> io::Result<Vec<QueryResult>> {
+    pub(crate) async fn query<Q: AsRef<str>>(&mut self, queries: &[Q]) -> io::Result<Vec<QueryResult>> {
         self.query_with(queries, fit_in_pipeline(queries).then_some(&[])).await
     }
 
     /// Like [`Self::query`], but always pipelined. The results must be small.
-    pub async fn query_pipelined<Q: AsRef<str>>(&mut self, queries: &[Q]) -> io::Result<Vec<QueryResult>> {
+    pub(crate) async fn query_pipelined<Q: AsRef<str>>(
+        &mut self,
+        queries: &[Q],
+    ) -> io::Result<Vec<QueryResult>> {
         self.query_with(queries, Some(&[])).await
     }
 
@@ -205,7 +208,7 @@ impl ServerConnection {
     }
 
     /// Writes pipelined commands, buffering any replies that arrive meanwhile.
-    pub async fn write(&mut self, all: &[u8]) -> io::Result<()> {
+    pub(crate) async fn write(&mut self, all: &[u8]) -> io::Result<()> {
         match all.len() <= PIPELINE_LIMIT {
             true => self.packets.write(all).await,
             false => self.packets.write_while_reading(all).await,
@@ -213,17 +216,17 @@ impl ServerConnection {
     }
 
     /// Runs one query.
-    pub async fn query_one(&mut self, sql: &str) -> io::Result<QueryResult> {
+    pub(crate) async fn query_one(&mut self, sql: &str) -> io::Result<QueryResult> {
         Ok(self.query(&[sql]).await?.remove(0))
     }
 
     /// Sends a ping, which returns the status flags and preserves the diagnostics.
-    pub async fn ping(&mut self) -> io::Result<QueryResult> {
+    pub(crate) async fn ping(&mut self) -> io::Result<QueryResult> {
         self.run(&Command::new(vec![command::PING])).await
     }
 
     /// Ends the period in which the statement may be interrupted.
-    pub async fn close_gate(&mut self) -> io::Result<()> {
+    pub(crate) async fn close_gate(&mut self) -> io::Result<()> {
         if self.interrupts.close_gate().await {
             // A ping absorbs the interrupt, so that it cannot hit the next statement.
             self.packets.send(&[command::PING], 0).await?;
@@ -234,7 +237,7 @@ impl ServerConnection {
 
     /// Rolls the transaction back. On MariaDB a killed ROLLBACK may leave it open, and the next BEGIN would
     /// commit it. So it is retried, and finally the connection is closed.
-    pub async fn roll_back(&mut self) -> io::Result<QueryResult> {
+    pub(crate) async fn roll_back(&mut self) -> io::Result<QueryResult> {
         for _ in 0..MAX_ROLLBACKS {
             if let Some(OpenXa { name, .. }) = &self.xa {
                 // XA END fails after a deadlock, which leaves the transaction ended already.
@@ -259,7 +262,11 @@ impl ServerConnection {
 
     /// Runs a multi-statement, given as a COM_QUERY payload. Returns the results up to the first error. The replies to the
     /// commands in `behind` stay unread.
-    pub async fn run_payload(&mut self, payload: &[u8], behind: &[u8]) -> io::Result<Vec<QueryResult>> {
+    pub(crate) async fn run_payload(
+        &mut self,
+        payload: &[u8],
+        behind: &[u8],
+    ) -> io::Result<Vec<QueryResult>> {
         let on = if self.multi_option.needed() { packet::frames(&ON, 0).0 } else { Vec::new() };
         self.write(&[&on[..], &packet::frames(payload, 0).0, behind].concat()).await?;
         if !on.is_empty() {
@@ -313,7 +320,7 @@ impl ServerConnection {
     }
 
     /// Disables multi-statements if only the proxy enabled them.
-    pub async fn give_back_multi_statements(&mut self) -> io::Result<()> {
+    pub(crate) async fn give_back_multi_statements(&mut self) -> io::Result<()> {
         if self.multi_option.given_back() {
             self.packets.send(&OFF, 0).await?;
             self.packets.packet(PACKET_LIMIT).await?;
@@ -322,26 +329,31 @@ impl ServerConnection {
     }
 
     /// Sends a command unchanged and reads its one result.
-    pub async fn run(&mut self, command: &Command) -> io::Result<QueryResult> {
+    pub(crate) async fn run(&mut self, command: &Command) -> io::Result<QueryResult> {
         self.send(command).await?;
         self.single_result().await
     }
 
     /// Sends a command unchanged.
-    pub async fn send(&mut self, command: &Command) -> io::Result<()> {
+    pub(crate) async fn send(&mut self, command: &Command) -> io::Result<()> {
         self.restore_multi_statements(&command.payload).await?;
         self.executions += u64::from(command.is_clients_execution());
         self.packets.write(&command.frames).await
     }
 
     /// Pipelines a command between these frames.
-    pub async fn send_between(&mut self, before: &[u8], command: &Command, behind: &[u8]) -> io::Result<()> {
+    pub(crate) async fn send_between(
+        &mut self,
+        before: &[u8],
+        command: &Command,
+        behind: &[u8],
+    ) -> io::Result<()> {
         self.executions += u64::from(command.is_clients_execution());
         self.write(&[before, &command.frames, behind].concat()).await
     }
 
     /// Reads a result that must be the last. A further one would be mistaken for the next query's.
-    pub async fn single_result(&mut self) -> io::Result<QueryResult> {
+    pub(crate) async fn single_result(&mut self) -> io::Result<QueryResult> {
         match self.result().await? {
             (result, false) => Ok(result),
             (_, true) => Err(malformed("unexpected second result for one query")),
@@ -349,7 +361,7 @@ impl ServerConnection {
     }
 
     /// Reads the results of `count` queries.
-    pub async fn results(&mut self, count: usize) -> io::Result<Vec<QueryResult>> {
+    pub(crate) async fn results(&mut self, count: usize) -> io::Result<Vec<QueryResult>> {
         let mut results = Vec::with_capacity(count);
         for _ in 0..count {
             results.push(self.single_result().await?);
@@ -415,15 +427,15 @@ impl ServerConnection {
 }
 
 /// Makes a query return its row even if the session has set `sql_select_limit` to 0.
-pub fn one_row(query: &str) -> String {
+pub(crate) fn one_row(query: &str) -> String {
     format!("{query} LIMIT 1")
 }
 
-pub fn fit_in_pipeline<Q: AsRef<str>>(queries: &[Q]) -> bool {
+pub(crate) fn fit_in_pipeline<Q: AsRef<str>>(queries: &[Q]) -> bool {
     queries.iter().map(|query| query.as_ref().len()).sum::<usize>() <= PIPELINE_LIMIT
 }
 
 /// The query that shows whether a temporary table shadows this one.
-pub fn show_create(schema: &str, table: &str) -> String {
+pub(crate) fn show_create(schema: &str, table: &str) -> String {
     format!("SHOW CREATE TABLE {}.{}", identifier(schema), identifier(table))
 }

@@ -16,7 +16,7 @@ const SIGNALLED: usize = 128;
 
 /// Reports a failed statement, and rolls back the transaction that the proxy opened for it. `reply` has its diagnostics, if
 /// they were already fetched.
-pub async fn report_failure(
+pub(crate) async fn report_failure(
     link: &mut Link,
     error: ServerError,
     reply: Option<DiagnosticsReplies>,
@@ -48,7 +48,7 @@ pub async fn report_failure(
 }
 
 /// Raises `error` on the server again, so that SHOW WARNINGS returns it instead of later errors.
-pub async fn raise_again(server: &mut ServerConnection, error: &ServerError) -> io::Result<()> {
+pub(crate) async fn raise_again(server: &mut ServerConnection, error: &ServerError) -> io::Result<()> {
     if error.message().chars().count() > SIGNALLED {
         return Ok(());
     }

@@ -23,14 +23,14 @@ const CONTEXT_HISTORY: usize = 64;
 
 /// The settings that decide what a statement's text means.
 #[derive(PartialEq)]
-pub struct ParseContext {
+pub(crate) struct ParseContext {
     pub schema: Option<String>,
     sql_mode: String,
 }
 
 /// Counters of possible setting changes. A prepared statement keeps the meaning it had at its epochs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Epochs {
+pub(crate) struct Epochs {
     /// Incremented when the default schema or `sql_mode` may have changed.
     pub context: u64,
     /// Incremented when the client character set may have changed.
@@ -38,7 +38,7 @@ pub struct Epochs {
 }
 
 /// What the proxy knows of one session's settings.
-pub struct SessionSettings {
+pub(crate) struct SessionSettings {
     current: Option<Arc<Settings>>,
     /// The last value seen of `@atone_lock_wait_ms`.
     pub(super) lock_wait: Option<Duration>,
@@ -76,57 +76,57 @@ impl SessionSettings {
     }
 
     /// The settings, unless they may have changed since they were last queried.
-    pub fn current(&self) -> Option<&Arc<Settings>> {
+    pub(crate) fn current(&self) -> Option<&Arc<Settings>> {
         self.current.as_ref()
     }
 
     /// A statement may have set one of Atone's variables, which is then queried again with the settings.
-    pub fn own_variable_set(&mut self) {
+    pub(crate) fn own_variable_set(&mut self) {
         self.current = None;
     }
 
     /// Whether `foreign_key_checks` has been off at some time.
-    pub fn skipped_foreign_keys(&self) -> bool {
+    pub(crate) fn skipped_foreign_keys(&self) -> bool {
         self.skipped_foreign_keys
     }
 
     /// Whether it is known that no temporary table shadows this table.
-    pub fn is_real_table(&self, name: &str) -> bool {
+    pub(crate) fn is_real_table(&self, name: &str) -> bool {
         self.real_tables.contains(name)
     }
 
     /// The server has shown that no temporary table shadows this table.
-    pub fn table_confirmed(&mut self, name: String) {
+    pub(crate) fn table_confirmed(&mut self, name: String) {
         self.real_tables.insert(name);
     }
 
     /// Whether the running statement may be DDL.
-    pub fn may_change_tables(&self) -> bool {
+    pub(crate) fn may_change_tables(&self) -> bool {
         matches!(self.pending, Effect::TemporaryTables | Effect::Everything)
     }
 
-    pub fn epochs(&self) -> Epochs {
+    pub(crate) fn epochs(&self) -> Epochs {
         self.epochs
     }
 
     /// The parse context of an epoch, if it is known.
-    pub fn context(&self, epoch: u64) -> Option<&ParseContext> {
+    pub(crate) fn context(&self, epoch: u64) -> Option<&ParseContext> {
         self.contexts.get(&epoch)
     }
 
     /// Whether the parse context of `epoch` is known to equal the current one.
-    pub fn is_current(&self, epoch: u64) -> bool {
+    pub(crate) fn is_current(&self, epoch: u64) -> bool {
         epoch == self.epochs.context
             || self.context(epoch).is_some_and(|then| self.context(self.epochs.context) == Some(then))
     }
 
     /// Whether the running statement may change the settings.
-    pub fn may_have_changed(&self) -> bool {
+    pub(crate) fn may_have_changed(&self) -> bool {
         self.pending != Effect::None
     }
 
     /// Records what the running statement may change. `sql` is its text, if that is known.
-    pub fn note_effect(&mut self, effect: Effect, sql: Option<&[u8]>) {
+    pub(crate) fn note_effect(&mut self, effect: Effect, sql: Option<&[u8]>) {
         let contains = |word: &[u8]| sql.is_none_or(|sql| mentions(sql, word));
         if effect != Effect::None {
             // In a USE statement these words would be part of a schema name.
@@ -146,7 +146,7 @@ impl SessionSettings {
 
     /// Records a statement outside a global transaction. There, a stored function or trigger may create a temporary table.
     /// `views_call`: some view may call a stored function.
-    pub fn note_unchecked(&mut self, plan: Option<&Plan>, views_call: impl FnOnce() -> bool) {
+    pub(crate) fn note_unchecked(&mut self, plan: Option<&Plan>, views_call: impl FnOnce() -> bool) {
         let calls_nothing = |plan: &Plan| {
             if plan.starts_with(&["SELECT"]) {
                 !views_call() && self.current.is_some() && (!plan.may_call() || plan.calls_only_built_ins())
@@ -160,7 +160,7 @@ impl SessionSettings {
     }
 
     /// Applies the recorded effect, once its statement has run.
-    pub fn take_effect(&mut self) {
+    pub(crate) fn take_effect(&mut self) {
         let effect = std::mem::replace(&mut self.pending, Effect::None);
         if effect != Effect::None {
             if let Some(known) = self.current.take() {
@@ -199,12 +199,12 @@ impl SessionSettings {
     }
 
     /// Discards the settings and the basis of predictions, after COM_CHANGE_USER.
-    pub fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         (self.current, self.since) = (None, ChangeLog::default());
     }
 
     /// Whether `sql`, prepared at `then`, would mean the same if it were prepared under `now`.
-    pub fn means_the_same(&self, sql: &[u8], then: Epochs, now: &Settings) -> bool {
+    pub(crate) fn means_the_same(&self, sql: &[u8], then: Epochs, now: &Settings) -> bool {
         // Non-ASCII bytes may be other characters now, and may hide quotes.
         if then.charset != self.epochs.charset && !sql.is_ascii() {
             return false;

@@ -19,7 +19,7 @@ const FINGERPRINT_SQL: &str = "CAST(CONCAT_WS('|', @@sql_mode, @@character_set_c
 
 /// The settings query, with the server's identity if that is unknown. With `predicted`, it fails unless
 /// the prediction is right.
-pub fn settings_query(link: &Link, predicted: Option<&Settings>) -> String {
+pub(crate) fn settings_query(link: &Link, predicted: Option<&Settings>) -> String {
     let mut query = SETTINGS_QUERY.to_owned();
     if link.server.identity().is_none() {
         query += &format!(", ({})", link.resource.backend.identity());
@@ -31,7 +31,7 @@ pub fn settings_query(link: &Link, predicted: Option<&Settings>) -> String {
 }
 
 /// Stores the result of [`settings_query`]. An error is ignored.
-pub fn store_settings(link: &mut Link, result: &QueryResult) {
+pub(crate) fn store_settings(link: &mut Link, result: &QueryResult) {
     if let (None, Some(identity)) = (link.server.identity(), result.text(Settings::COLUMNS)) {
         link.server.identified(&identity);
     }
@@ -42,7 +42,7 @@ pub fn store_settings(link: &mut Link, result: &QueryResult) {
 
 /// Pipelines the queries in `before` and then a command. With `reads_settings`, the settings query goes first.
 /// Returns the results of `before`. Those of the queries `behind` the command stay unread.
-pub async fn send_between(
+pub(crate) async fn send_between(
     link: &mut Link,
     before: &[&str],
     reads_settings: bool,

@@ -19,7 +19,7 @@ use atone_proxy_io::wire::{
 use atone_proxy_txn::ClientError;
 
 /// A connection's protocol state. The fields change only through the events below.
-pub struct ProtocolState {
+pub(crate) struct ProtocolState {
     /// The status flags of the server's last OK or EOF packet.
     status: u16,
     reply_sequence: u8,
@@ -41,51 +41,51 @@ impl ProtocolState {
         }
     }
 
-    pub fn in_transaction(&self) -> bool {
+    pub(crate) fn in_transaction(&self) -> bool {
         self.status & IN_TRANS != 0
     }
 
-    pub fn read_only(&self) -> bool {
+    pub(crate) fn read_only(&self) -> bool {
         self.status & IN_TRANS_READONLY != 0
     }
 
     /// Whether the variable `autocommit` is on.
-    pub fn autocommit(&self) -> bool {
+    pub(crate) fn autocommit(&self) -> bool {
         self.status & AUTOCOMMIT != 0
     }
 
     /// Whether the next statement is a local transaction of its own.
-    pub fn autocommits(&self) -> bool {
+    pub(crate) fn autocommits(&self) -> bool {
         self.autocommit() && !self.in_transaction()
     }
 
     /// The status flags that outlast a statement, apart from those that follow from the settings.
-    pub fn lasting_status(&self) -> u16 {
+    pub(crate) fn lasting_status(&self) -> u16 {
         self.status & (IN_TRANS | AUTOCOMMIT | IN_TRANS_READONLY)
     }
 
     /// The sequence id of the first reply packet for the current command.
-    pub fn reply_sequence(&self) -> u8 {
+    pub(crate) fn reply_sequence(&self) -> u8 {
         self.reply_sequence
     }
 
     /// Whether LOCK TABLES is in effect.
-    pub fn tables_locked(&self) -> bool {
+    pub(crate) fn tables_locked(&self) -> bool {
         self.tables_locked
     }
 
     /// Whether the client uses `session_track_transaction_info`, and so would see the proxy's own queries.
-    pub fn is_tracked(&self) -> bool {
+    pub(crate) fn is_tracked(&self) -> bool {
         self.is_tracked
     }
 
     /// An error that may have ended the transaction, so that the status flags may be out of date.
-    pub fn unverified_error(&self) -> Option<u16> {
+    pub(crate) fn unverified_error(&self) -> Option<u16> {
         self.unverified_error
     }
 
     /// The error that every statement gets, from a rollback that the client did not request until it ends the transaction.
-    pub fn aborted(&self) -> Option<&ClientError> {
+    pub(crate) fn aborted(&self) -> Option<&ClientError> {
         self.aborted.as_ref()
     }
 
@@ -95,7 +95,7 @@ impl ProtocolState {
     }
 
     /// The server has answered with these status flags.
-    pub fn server_replied(&mut self, status: u16) {
+    pub(crate) fn server_replied(&mut self, status: u16) {
         self.status = status;
     }
 
@@ -110,49 +110,49 @@ impl ProtocolState {
     }
 
     /// The server has returned an error that may have ended the transaction.
-    pub fn statement_failed(&mut self, code: u16) {
+    pub(crate) fn statement_failed(&mut self, code: u16) {
         if self.in_transaction() {
             self.unverified_error = Some(code);
         }
     }
 
     /// The caller finds out what the unverified error has done, or makes that irrelevant. Returns the error.
-    pub fn error_handled(&mut self) -> Option<u16> {
+    pub(crate) fn error_handled(&mut self) -> Option<u16> {
         self.unverified_error.take()
     }
 
     /// The proxy ends the transaction, in a way whose reply the client does not see.
-    pub fn transaction_ended(&mut self) {
+    pub(crate) fn transaction_ended(&mut self) {
         self.status = outside(self.status);
     }
 
     /// The transaction was rolled back without a request from the client.
-    pub fn transaction_aborted(&mut self, failure: ClientError) {
+    pub(crate) fn transaction_aborted(&mut self, failure: ClientError) {
         self.aborted = Some(failure);
     }
 
     /// The client has ended its aborted transaction.
-    pub fn abort_acknowledged(&mut self) {
+    pub(crate) fn abort_acknowledged(&mut self) {
         self.aborted = None;
     }
 
     /// LOCK TABLES has run. Even one that fails releases the earlier locks.
-    pub fn lock_tables_ran(&mut self, succeeded: bool) {
+    pub(crate) fn lock_tables_ran(&mut self, succeeded: bool) {
         self.tables_locked = succeeded;
     }
 
     /// A statement has released the table locks, or may have.
-    pub fn tables_unlocked(&mut self) {
+    pub(crate) fn tables_unlocked(&mut self) {
         self.tables_locked = false;
     }
 
     /// The client sends a statement whose writes are checked. It may turn state tracking on.
-    pub fn checked_statement_sent(&mut self, sql: &[u8]) {
+    pub(crate) fn checked_statement_sent(&mut self, sql: &[u8]) {
         self.is_tracked |= mentions(sql, b"session_track_transaction_info");
     }
 
     /// The client sends a statement that is relayed without any check. It may lock or unlock tables.
-    pub fn unchecked_statement_sent(&mut self, sql: &[u8]) {
+    pub(crate) fn unchecked_statement_sent(&mut self, sql: &[u8]) {
         if starts_with(sql, &["LOCK", "UNLOCK"]) {
             self.tables_locked = starts_with(sql, &["LOCK"]);
         }
@@ -165,7 +165,7 @@ impl ProtocolState {
 }
 
 /// A statement's status flags as they would be after it autocommitted.
-pub fn outside(status: u16) -> u16 {
+pub(crate) fn outside(status: u16) -> u16 {
     status & !(IN_TRANS | IN_TRANS_READONLY | STATE_CHANGED)
 }
 

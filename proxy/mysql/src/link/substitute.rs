@@ -25,7 +25,7 @@ pub(super) async fn prepare(
 }
 
 /// The server's error for a text, found by preparing it without running it.
-pub async fn syntax_error(server: &mut ServerConnection, text: &[u8]) -> Result<Option<Vec<u8>>, End> {
+pub(crate) async fn syntax_error(server: &mut ServerConnection, text: &[u8]) -> Result<Option<Vec<u8>>, End> {
     let (reply, id) = prepare(server, text).await?;
     let Some(id) = id else { return Ok(Some(reply)) };
     server.packets.send(&[&[command::STMT_CLOSE], &id[..]].concat(), 0).await?;
@@ -33,14 +33,14 @@ pub async fn syntax_error(server: &mut ServerConnection, text: &[u8]) -> Result<
 }
 
 /// The error number, if a reply is an error.
-pub fn code_of(result: &[u8]) -> Option<u16> {
+pub(crate) fn code_of(result: &[u8]) -> Option<u16> {
     let error = result.get(HEADER..)?.strip_prefix(&[0xff])?;
     error.first_chunk().map(|code| u16::from_le_bytes(*code))
 }
 
 /// Prepares a replacement for a prepared read, to get binary rows. Returns the command that executes and
 /// closes it. `None`: the server rejects it, as it will usually reject the original.
-pub async fn prepare_once(server: &mut ServerConnection, sql: &str) -> Result<Option<Command>, End> {
+pub(crate) async fn prepare_once(server: &mut ServerConnection, sql: &str) -> Result<Option<Command>, End> {
     Ok(prepare(server, sql.as_bytes()).await?.1.map(|id| {
         let payload = [&[command::STMT_EXECUTE], &id[..], &[0, 1, 0, 0, 0]].concat();
         let close = [&[command::STMT_CLOSE], &id[..]].concat();

@@ -10,16 +10,16 @@ use atone_proxy_io::wire::mysql::{
 use std::borrow::Cow;
 
 /// Eight flag characters, as described under "Server Tracking of Client Session State" in the MySQL manual.
-pub type TrackedState = [u8; 8];
+pub(crate) type TrackedState = [u8; 8];
 
 /// No transaction is open.
-pub const NO_TRANSACTION: TrackedState = *b"________";
+pub(crate) const NO_TRANSACTION: TrackedState = *b"________";
 /// The flags for a statement that is unsafe for replication, such as FOUND_ROWS(), and for a result set.
 const UNSAFE: u8 = 1 << 5;
 const SENT: u8 = 1 << 6;
 
 /// The real state and the client's view of it.
-pub struct StateTracker {
+pub(crate) struct StateTracker {
     /// The state that the server last reported.
     real: TrackedState,
     /// The state last reported to the client.
@@ -62,12 +62,12 @@ impl StateTracker {
     }
 
     /// The client's write has caused every flag that the proxy's queries set, except those for results.
-    pub fn wrote(&mut self) {
+    pub(crate) fn wrote(&mut self) {
         self.ours &= UNSAFE | SENT;
     }
 
     /// The client has read a result set.
-    pub fn read(&mut self) {
+    pub(crate) fn read(&mut self) {
         self.ours &= UNSAFE;
     }
 

@@ -23,7 +23,7 @@ const LEVELS: [&str; 4] = [
 
 /// How the transaction began, as long as nothing else has run in it.
 #[derive(Debug, Default)]
-pub struct TransactionStart {
+pub(crate) struct TransactionStart {
     /// The last commands were these opening statements.
     last: Vec<&'static str>,
     /// The commands before the current one were these.
@@ -38,12 +38,12 @@ pub struct TransactionStart {
 
 impl TransactionStart {
     /// The statements that begin the current command's transaction again. `None` if it may not be the first in it.
-    pub fn opening(&self, in_transaction: bool) -> Option<Vec<&'static str>> {
+    pub(crate) fn opening(&self, in_transaction: bool) -> Option<Vec<&'static str>> {
         self.is_first(in_transaction).then(|| self.by.clone())
     }
 
     /// Whether the current command is certainly the first in its transaction.
-    pub fn is_first(&self, in_transaction: bool) -> bool {
+    pub(crate) fn is_first(&self, in_transaction: bool) -> bool {
         let is_opened = self.by.last().is_some_and(|last| OPENS.contains(last));
         !self.characterized && is_opened == in_transaction
     }
@@ -55,7 +55,7 @@ impl TransactionStart {
             && !self.characterized
     }
 
-    pub fn may_have_savepoint(&self) -> bool {
+    pub(crate) fn may_have_savepoint(&self) -> bool {
         self.saved
     }
 
@@ -85,12 +85,12 @@ impl TransactionStart {
     }
 
     /// An uninspected command is about to run.
-    pub fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         (self.last, self.by, self.characterized) = (Vec::new(), Vec::new(), true);
     }
 
     /// The proxy has committed an autocommit statement, which has used up any characteristics.
-    pub fn autocommitted(&mut self) {
+    pub(crate) fn autocommitted(&mut self) {
         self.by.clear();
         self.characterized = false;
     }

@@ -3,7 +3,7 @@
 use atone_protocol::{BranchId, Xid};
 use atone_proxy_backend::XaName;
 
-pub struct OpenXa {
+pub(crate) struct OpenXa {
     pub xid: Xid,
     pub branch: BranchId,
     pub name: XaName,
@@ -11,7 +11,7 @@ pub struct OpenXa {
 
 impl OpenXa {
     /// The statements that prepare or commit it, each with its semicolon.
-    pub fn end(&self, prepare: bool, mariadb: bool) -> String {
+    pub(crate) fn end(&self, prepare: bool, mariadb: bool) -> String {
         let name = &self.name;
         match (prepare, mariadb) {
             (false, _) => format!("XA END {name}; XA COMMIT {name} ONE PHASE; "),

@@ -34,7 +34,7 @@ const UNDO_POLL: Duration = Duration::from_millis(10);
 
 /// Waits until the written rows have no global lock. If the check fails, the local transaction must be
 /// rolled back.
-pub async fn check_writes(link: &mut Link, entries: &[WriteEntry]) -> Result<Check, End> {
+pub(crate) async fn check_writes(link: &mut Link, entries: &[WriteEntry]) -> Result<Check, End> {
     let checked = check(link, entries, &mut PendingDiagnostics::none(), link.lock_wait()).await;
     match checked {
         Ok(()) => Ok(Check::Passed),
@@ -44,7 +44,7 @@ pub async fn check_writes(link: &mut Link, entries: &[WriteEntry]) -> Result<Che
 
 /// Checks the writes so far, before a statement that may commit. If the check fails, they have been
 /// rolled back.
-pub async fn check_so_far(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
+pub(crate) async fn check_so_far(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
     let Check::Failed(failure) = check_writes(link, tx.writes.entries()).await? else {
         tx.writes.clear();
         return Ok(Check::Passed);
@@ -54,7 +54,7 @@ pub async fn check_so_far(link: &mut Link, tx: &mut Transaction) -> Result<Check
 }
 
 /// The outcome of one statement's lock check.
-pub enum LockVerdict {
+pub(crate) enum LockVerdict {
     Passed,
     /// The statement was rolled back, and must run again.
     RunAgain,
@@ -63,7 +63,7 @@ pub enum LockVerdict {
 }
 
 /// Checks the statement that has just run.
-pub async fn check_statement(
+pub(crate) async fn check_statement(
     link: &mut Link,
     tx: &mut Transaction,
     entries: &[WriteEntry],
@@ -230,7 +230,7 @@ async fn known_keys(
 }
 
 /// Runs XA END, after which no query can read keys. An error may have ended the transaction, so it causes a full rollback.
-pub async fn run_xa_end(link: &mut Link, tx: &mut Transaction, command: &Command) -> Result<(), End> {
+pub(crate) async fn run_xa_end(link: &mut Link, tx: &mut Transaction, command: &Command) -> Result<(), End> {
     match keys_to_check(link, tx.writes.entries(), &mut PendingDiagnostics::none()).await {
         Ok(_) if tx.writes.is_clear() => {}
         // The savepoints are gone, so a later ROLLBACK TO keeps everything.

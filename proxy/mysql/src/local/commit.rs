@@ -23,7 +23,7 @@ use atone_proxy_txn::ClientError;
 use bytes::Bytes;
 
 /// What follows the check of one statement.
-pub enum Checked {
+pub(crate) enum Checked {
     /// The statement is committed, with this OK payload for the client.
     Passed(Vec<u8>),
     /// The statement was rolled back, and runs again.
@@ -33,7 +33,7 @@ pub enum Checked {
 }
 
 /// Runs a statement that commits or may commit, unless the writes so far fail their check.
-pub async fn run_committing(
+pub(crate) async fn run_committing(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
@@ -71,13 +71,13 @@ pub async fn run_committing(
 }
 
 /// Fails the statement and rolls back the local transaction.
-pub async fn fail_all(link: &mut Link, tx: &mut Transaction, failure: ClientError) -> Result<(), End> {
+pub(crate) async fn fail_all(link: &mut Link, tx: &mut Transaction, failure: ClientError) -> Result<(), End> {
     tx.abandon_writes(link).await?;
     link.fail(&failure.for_whole_transaction()).await
 }
 
 /// Checks and commits an autocommit statement. Returns the client's OK payload, and saves its diagnostics.
-pub async fn check_and_commit(
+pub(crate) async fn check_and_commit(
     link: &mut Link,
     tx: &mut Transaction,
     entries: &[WriteEntry],
@@ -124,7 +124,7 @@ pub async fn check_and_commit(
 }
 
 /// Checks and commits a statement whose reply was relayed except for the last packet.
-pub async fn finish_relayed(
+pub(crate) async fn finish_relayed(
     link: &mut Link,
     tx: &mut Transaction,
     entries: &[WriteEntry],
@@ -135,7 +135,7 @@ pub async fn finish_relayed(
     finish_or_repeat(link, tx, entries, held, end, failed, &mut Rerun::default()).await.map(drop)
 }
 
-pub async fn finish_or_repeat(
+pub(crate) async fn finish_or_repeat(
     link: &mut Link,
     tx: &mut Transaction,
     entries: &[WriteEntry],

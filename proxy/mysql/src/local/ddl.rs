@@ -91,7 +91,7 @@ impl Affected {
 }
 
 /// Runs a DDL statement that affects `taken`.
-pub async fn run_ddl(
+pub(crate) async fn run_ddl(
     link: &mut Link,
     tx: &mut Transaction,
     command: &Command,
@@ -176,7 +176,7 @@ async fn access_denial(link: &mut Link, affected: &Affected) -> Result<Option<Cl
 
 /// Gives the holders of the tables of a LOCK TABLES … WRITE time to finish. No undo can run under that lock, and gh-ost's
 /// RENAME in another session would wait for one.
-pub async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, plan: &Plan) -> Result<(), End> {
+pub(crate) async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, plan: &Plan) -> Result<(), End> {
     let affected = Affected::of(link, write_locked(plan.text(), plan.mode())).await?;
     tx.table_lock = (!affected.tables.is_empty()).then(|| Box::new(affected.queue(link)));
     if let Some(queued) = &tx.table_lock

@@ -17,7 +17,7 @@ use atone_undo_log::{
 use std::collections::BTreeMap;
 
 /// The entries for one write.
-pub fn write_entries(
+pub(crate) fn write_entries(
     server: &ServerConnection,
     plan: &RunPlan,
     settings: &Settings,
@@ -37,7 +37,7 @@ pub fn write_entries(
 ///
 /// If an UPDATE touches no unique column and no foreign key, only the row's key must be free. A holder of one
 /// of its other values also holds the row, unless the value came from a write that was itself checked.
-pub fn entry_by_key(plan: &RunPlan) -> Option<WriteEntry> {
+pub(crate) fn entry_by_key(plan: &RunPlan) -> Option<WriteEntry> {
     let named = plan.named.as_ref()?;
     let table = plan.table()?;
     let mut keys = capture::key_of_numbers(table, named).map(|key| vec![key]);

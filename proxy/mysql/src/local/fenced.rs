@@ -17,7 +17,7 @@ use atone_proxy_txn::{
 };
 
 /// Whether the statement may end the transaction that it runs in.
-pub async fn commits_by_itself(link: &Link, sql: &Sql) -> bool {
+pub(crate) async fn commits_by_itself(link: &Link, sql: &Sql) -> bool {
     let settings = link.likely_settings();
     let sql = settings.as_ref().map_or_else(|| sql.clone(), |settings| link.sql_under(sql, settings));
     if sql.plan.may_be_multi_statement() && !sql.is_readable() {
@@ -36,7 +36,11 @@ pub async fn commits_by_itself(link: &Link, sql: &Sql) -> bool {
 }
 
 /// Runs a statement behind a fence.
-pub async fn run_fenced(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<(), End> {
+pub(crate) async fn run_fenced(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
     let command = &statement.command;
     let reach = reach_of(link, statement).await?;
     let fence = match check_and_fence(link, tx, reach.clone()).await {
@@ -59,7 +63,7 @@ pub async fn run_fenced(link: &mut Link, tx: &mut Transaction, statement: &State
 }
 
 /// Checks the writes so far and raises a fence. If either fails, the local transaction is rolled back.
-pub async fn check_and_fence(
+pub(crate) async fn check_and_fence(
     link: &mut Link,
     tx: &mut Transaction,
     reach: Reach,
@@ -77,7 +81,7 @@ pub async fn check_and_fence(
 }
 
 /// Raises a fence. `None`: the statement reaches no table.
-pub async fn raise_fence(link: &Link, reach: Reach) -> Result<Option<Fence>, ClientError> {
+pub(crate) async fn raise_fence(link: &Link, reach: Reach) -> Result<Option<Fence>, ClientError> {
     if reach.is_nothing() {
         return Ok(None);
     }
@@ -87,7 +91,7 @@ pub async fn raise_fence(link: &Link, reach: Reach) -> Result<Option<Fence>, Cli
 }
 
 /// Lifts the fence once the statement has ended, whatever the result of relaying it.
-pub async fn lift_fence<T>(
+pub(crate) async fn lift_fence<T>(
     server: &mut ServerConnection,
     fence: Option<Fence>,
     relayed: Result<T, End>,

@@ -20,7 +20,7 @@ use atone_proxy_io::wire::mysql::{
 const LONG_DATA: usize = 7;
 
 /// How a large command is handled.
-pub enum Large {
+pub(crate) enum Large {
     /// Streamed.
     Passed,
     /// Buffered and analysed like a small one.
@@ -32,7 +32,7 @@ pub enum Large {
 }
 
 /// Classifies a large command by its code and length.
-pub async fn classify_large(link: &mut Link, length: usize) -> Result<Large, End> {
+pub(crate) async fn classify_large(link: &mut Link, length: usize) -> Result<Large, End> {
     if !link.resource.checks_writes {
         return Ok(Large::Passed);
     }
@@ -57,7 +57,7 @@ pub async fn classify_large(link: &mut Link, length: usize) -> Result<Large, End
 }
 
 /// Runs an unanalysed query behind a fence around the whole database.
-pub async fn fence_large(link: &mut Link, tx: &mut Transaction, length: usize) -> Result<(), End> {
+pub(crate) async fn fence_large(link: &mut Link, tx: &mut Transaction, length: usize) -> Result<(), End> {
     match check_and_fence(link, tx, Reach::Everything).await {
         Ok(fence) => {
             link.state.tables_unlocked();
@@ -72,7 +72,11 @@ pub async fn fence_large(link: &mut Link, tx: &mut Transaction, length: usize) -
 }
 
 /// Streams a command that may write anything.
-pub async fn run_large_checked(link: &mut Link, tx: &mut Transaction, length: usize) -> Result<(), End> {
+pub(crate) async fn run_large_checked(
+    link: &mut Link,
+    tx: &mut Transaction,
+    length: usize,
+) -> Result<(), End> {
     // A check before the statement would have to buffer it in order to refuse it.
     link.state.tables_unlocked();
     if !link.state.autocommits() {
@@ -87,7 +91,7 @@ pub async fn run_large_checked(link: &mut Link, tx: &mut Transaction, length: us
 }
 
 /// Streams a large command outside a global transaction.
-pub async fn relay_large(link: &mut Link, length: usize) -> Result<(), End> {
+pub(crate) async fn relay_large(link: &mut Link, length: usize) -> Result<(), End> {
     let beginning = HEADER + LONG_DATA;
     link.client.fill_to(beginning).await?;
     let payload = &link.client.arrived()[HEADER..beginning];

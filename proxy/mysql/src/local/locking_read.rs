@@ -22,7 +22,7 @@ use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_undo_log::mysql::analyze::Locks;
 
 /// Runs a read, by what the functions and views in it may do.
-pub async fn read_in_local(
+pub(crate) async fn read_in_local(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
@@ -39,7 +39,7 @@ pub async fn read_in_local(
 }
 
 /// One run of a locking read. It is only relayed if it reads no known table.
-pub async fn lock_in_local(
+pub(crate) async fn lock_in_local(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,

@@ -11,7 +11,11 @@ use atone_proxy_io::wire::mysql::{command, scan::Effect};
 
 /// Follows what the statement may do to the session, and finds out whether an earlier error has ended the transaction.
 /// Returns its SQL as the route must see it. A plain read causes no query.
-pub async fn observe_local(link: &mut Link, tx: &mut Transaction, statement: &Statement) -> Result<Sql, End> {
+pub(crate) async fn observe_local(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<Sql, End> {
     let command = &statement.command;
     let plan = statement.plan();
     note_effect(link, statement);

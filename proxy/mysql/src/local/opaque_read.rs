@@ -24,7 +24,7 @@ use atone_proxy_txn::{
 
 /// Runs a local locking read whose rows cannot be identified. It waits for every current lock holder in
 /// the tables that it may reach.
-pub async fn lock_by_table(
+pub(crate) async fn lock_by_table(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
@@ -75,7 +75,7 @@ async fn read_and_await_holders(
 
 /// One run of an autocommit read that may write or lock, in a transaction that can be rolled back. If a writer
 /// is being undone, the read releases its row locks first and runs again afterwards.
-pub async fn checked_autocommit_read(
+pub(crate) async fn checked_autocommit_read(
     link: &mut Link,
     tx: &mut Transaction,
     reading: &Reading,
@@ -136,7 +136,7 @@ async fn relay_buffered(
 }
 
 /// Fails a statement whose buffered reply is dropped. Unless it was an `autocommit` one, its transaction is rolled back.
-pub async fn stop_checked(
+pub(crate) async fn stop_checked(
     link: &mut Link,
     tx: &mut Transaction,
     failure: ClientError,
@@ -151,7 +151,7 @@ pub async fn stop_checked(
 }
 
 /// Finishes a read in a transaction that stays open.
-pub async fn end_read(
+pub(crate) async fn end_read(
     link: &mut Link,
     tx: &mut Transaction,
     relayed: &Relayed,
@@ -172,7 +172,7 @@ pub async fn end_read(
 }
 
 /// Runs a statement that the proxy does not analyse. It may still be a locking read.
-pub async fn run_unanalysed(
+pub(crate) async fn run_unanalysed(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,

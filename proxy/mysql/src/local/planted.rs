@@ -9,7 +9,11 @@ use atone_proxy_backend::Tables;
 use atone_proxy_txn::isolation::lock_check::LockRequest;
 
 /// Runs the early check if the bug is active. Returns false if the client has its error.
-pub async fn passes_early_check(link: &mut Link, tx: &mut Transaction, table: &str) -> Result<bool, End> {
+pub(crate) async fn passes_early_check(
+    link: &mut Link,
+    tx: &mut Transaction,
+    table: &str,
+) -> Result<bool, End> {
     if skips_check() {
         let wanted = LockRequest::tables(Tables::only([table.to_owned()].into()));
         if let Err(failure) = link.await_free(None, wanted).await {
@@ -21,6 +25,6 @@ pub async fn passes_early_check(link: &mut Link, tx: &mut Transaction, table: &s
 }
 
 /// Whether the proper check is left out.
-pub fn skips_check() -> bool {
+pub(crate) fn skips_check() -> bool {
     planted(Bug::CheckBeforeRowLock)
 }

@@ -11,14 +11,14 @@ use atone_proxy_txn::isolation::{key_set::KeySet, locks::Locks};
 use atone_undo_log::table::Locked;
 
 /// Whether the key is a value of one of this table's unique indexes on an expression or a generated column.
-pub fn is_computed_value(entry: &Entry, key: &LockKey) -> bool {
+pub(crate) fn is_computed_value(entry: &Entry, key: &LockKey) -> bool {
     let Ok(table) = &entry.table else { return false };
     key.table() == entry.name
         && table.derived.iter().any(|index| index.locked == Locked::WithRow && index.name == key.index())
 }
 
 /// The entries for a statement that may write the tables of `reach`, and has `reserved` these keys.
-pub async fn entries_for_skipped(mysql: &MySql, reach: &Reach, reserved: &Locks) -> Vec<WriteEntry> {
+pub(crate) async fn entries_for_skipped(mysql: &MySql, reach: &Reach, reserved: &Locks) -> Vec<WriteEntry> {
     let Reach::Tables(tables) = reach else {
         return vec![WriteEntry::Unknown(Reach::Everything, Trace::AnyComputedValue)];
     };

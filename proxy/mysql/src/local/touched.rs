@@ -41,7 +41,7 @@ const LOCKED_BY_ANOTHER: [u16; 2] = [1205, 3572];
 const TESTS_PER_ROUND_TRIP: usize = 200;
 
 /// Why the writes must be rolled back.
-pub enum CheckFailure {
+pub(crate) enum CheckFailure {
     Lock(CheckError),
     /// A query has failed, which may have ended the transaction.
     Query(ServerError),
@@ -57,7 +57,7 @@ impl From<io::Error> for CheckFailure {
 }
 
 impl CheckFailure {
-    pub fn for_client(self) -> Result<ClientError, End> {
+    pub(crate) fn for_client(self) -> Result<ClientError, End> {
         match self {
             Self::Lock(error) => Ok(ClientError::lock_check(None, &error)),
             Self::Query(error) => Ok(ClientError::database(error.code, &error.message())),
@@ -69,14 +69,14 @@ impl CheckFailure {
 
 /// The keys that must be free before a commit.
 #[derive(Default)]
-pub struct Touched {
+pub(crate) struct Touched {
     pub locks: Locks,
     /// See [`Lookups::unclear`].
     pub unclear: Locks,
 }
 
 /// Adds the keys that the `unknown` writes have touched to the `known` ones. Both are dropped if no branch is undecided.
-pub async fn find_touched(
+pub(crate) async fn find_touched(
     link: &mut Link,
     known: Locks,
     unknown: &[(Reach, Trace)],

@@ -4,7 +4,7 @@ use crate::{link::Link, plan::Scope, statement::Statement};
 use atone_proxy_txn::isolation::enlistment::Unchecked;
 
 /// Admits a write to one table that has no triggers or cascades, and that calls no stored function.
-pub async fn admit_unchecked(link: &Link, statement: &Statement) -> Option<Unchecked> {
+pub(crate) async fn admit_unchecked(link: &Link, statement: &Statement) -> Option<Unchecked> {
     let command = &statement.command;
     let target = statement.plan().sole_target()?;
     if !link.resource.enlistment.may_admit(&target.name) {

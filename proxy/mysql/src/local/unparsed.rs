@@ -39,7 +39,7 @@ const REVEALS_NOTHING: [u16; 4] = [1205, 1213, 1317, 3572];
 
 /// One run of a statement, and the check of the tables that it may reach. `is_write`: it is one INSERT, UPDATE or DELETE,
 /// whose text the proxy may rewrite.
-pub async fn run_unparsed(
+pub(crate) async fn run_unparsed(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
@@ -62,7 +62,7 @@ pub async fn run_unparsed(
 }
 
 /// Executes a prepared statement that was too large to keep.
-pub async fn run_oversized(
+pub(crate) async fn run_oversized(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
@@ -75,7 +75,7 @@ pub async fn run_oversized(
 }
 
 /// Whether the statement is a read that returns rows which it locks.
-pub async fn is_locking_read(link: &mut Link, sql: &Sql) -> Result<bool, End> {
+pub(crate) async fn is_locking_read(link: &mut Link, sql: &Sql) -> Result<bool, End> {
     let sql = executed_sql(link, &sql.plan).unwrap_or_else(|| sql.clone());
     let plan = &sql.plan;
     if plan.may_be_multi_statement() || !plan.is_plain_read() {
@@ -85,7 +85,7 @@ pub async fn is_locking_read(link: &mut Link, sql: &Sql) -> Result<bool, End> {
 }
 
 /// Whether a statement has SKIP LOCKED, itself or in what it reaches.
-pub async fn skips_locked(link: &Link, sql: &Sql) -> bool {
+pub(crate) async fn skips_locked(link: &Link, sql: &Sql) -> bool {
     Box::pin(Behavior::of(link, link.settings.current().map(Arc::as_ref), sql, Vec::new()))
         .await
         .skips

@@ -23,7 +23,7 @@ use atone_proxy_txn::{
 };
 
 /// One run of a write. If its keys cannot be read in the round trip that runs it, it is checked by table.
-pub async fn write_in_local(
+pub(crate) async fn write_in_local(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,

@@ -7,10 +7,10 @@ use super::{
 use atone_undo_log::table::{Datum, Table};
 
 /// The key of a row to insert. `None` stands for the part that the server generates.
-pub type Key = Vec<Option<String>>;
+pub(crate) type Key = Vec<Option<String>>;
 
 /// Fills in the values that the server computed. `Err` is a reason for the client.
-pub fn resolve(plan: &RunPlan, table: &Table, results: &[Option<Datum>]) -> Result<Vec<Key>, String> {
+pub(crate) fn resolve(plan: &RunPlan, table: &Table, results: &[Option<Datum>]) -> Result<Vec<Key>, String> {
     let part = |given: &KeyGiven| match given {
         KeyGiven::Literal(literal) => Ok(Some(literal.clone())),
         KeyGiven::Generated => Ok(None),
@@ -48,18 +48,21 @@ pub fn resolve(plan: &RunPlan, table: &Table, results: &[Option<Datum>]) -> Resu
 }
 
 /// Whether only some of the rows have generated keys.
-pub fn mixes(rows: &[Key]) -> bool {
+pub(crate) fn mixes(rows: &[Key]) -> bool {
     let numbered = generated(rows);
     numbered != 0 && numbered != rows.len()
 }
 
 /// The number of rows with generated keys.
-pub fn generated(rows: &[Key]) -> usize {
+pub(crate) fn generated(rows: &[Key]) -> usize {
     rows.iter().filter(|r| r.iter().any(Option::is_none)).count()
 }
 
 /// Fills in the generated numbers, in the order in which the server assigns them.
-pub fn numbered(rows: Vec<Key>, mut numbers: impl Iterator<Item = String>) -> Option<Vec<Vec<String>>> {
+pub(crate) fn numbered(
+    rows: Vec<Key>,
+    mut numbers: impl Iterator<Item = String>,
+) -> Option<Vec<Vec<String>>> {
     rows.into_iter()
         .map(|row| row.into_iter().map(|part| part.or_else(|| numbers.next())).collect())
         .collect()

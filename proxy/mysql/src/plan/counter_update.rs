@@ -5,7 +5,7 @@ use atone_proxy_backend::{Backend, Entry};
 use atone_undo_log::{counter::sign_of, mysql::analyze::Verb};
 
 /// Whether this run only adds to the table's counters. That depends on the signs of its values, so each run asks.
-pub fn is_counter_update(backend: &Backend, entry: &Entry, plan: &Plan, values: &Values) -> bool {
+pub(crate) fn is_counter_update(backend: &Backend, entry: &Entry, plan: &Plan, values: &Values) -> bool {
     let sign = |at: usize| sign_of(values.literals().get(at)?.as_bytes());
     let assignments = || Some(plan.set_list()?.iter().map(|item| item.assignment(&sign)).collect());
     plan.write().is_ok_and(|write| write.verb == Verb::Update && write.join.is_none())

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// How to learn what an INSERT gives to some columns.
 #[derive(Debug, Clone, Default)]
-pub struct GivenValues {
+pub(crate) struct GivenValues {
     /// The unique keys by which its rows are found.
     pub(crate) keys: Vec<Key>,
     /// The names of those that are on generated columns or expressions. Their parts are the inputs of those.
@@ -53,7 +53,7 @@ pub struct GivenValues {
 }
 
 /// The table plan from which each run gets its [`GivenValues`].
-pub struct GivenPlan {
+pub(crate) struct GivenPlan {
     /// What all runs have in common.
     common: GivenValues,
     queries: Vec<Fragments>,
@@ -66,7 +66,7 @@ pub struct GivenPlan {
 
 impl GivenPlan {
     /// Fills in the values of one run. It fails if ON DUPLICATE KEY UPDATE gives a key column anything but a plain value.
-    pub fn fill(&self, table: &Table, run: &Run<'_>) -> Result<GivenValues, NoPlan> {
+    pub(crate) fn fill(&self, table: &Table, run: &Run<'_>) -> Result<GivenValues, NoPlan> {
         let literals = run.values.literals();
         let mut given = self.common.clone();
         given.queries = self.queries.iter().map(|query| query.fill(literals)).collect();
@@ -91,7 +91,7 @@ impl GivenPlan {
 }
 
 /// The literals of one row, in the order of [`GivenValues::columns`]. None is NULL or a number yet to be generated.
-pub type RowLiterals = Vec<Option<String>>;
+pub(crate) type RowLiterals = Vec<Option<String>>;
 
 /// What the statement gives to one column.
 #[derive(Default)]
@@ -359,7 +359,7 @@ impl GivenValues {
     }
 
     /// The values of each row, from the rows that the queries returned.
-    pub fn values(
+    pub(crate) fn values(
         &self,
         plan: &RunPlan,
         table: &Table,
@@ -403,7 +403,12 @@ impl GivenValues {
 
     /// Without a key: the scope of the evaluated values in the columns of the chosen kinds. A column that is given NULL is left
     /// open, because it may store something else.
-    pub fn scope(&self, table: &Table, rows: &[RowLiterals], is_chosen: fn(&ColumnKind) -> bool) -> Scope {
+    pub(crate) fn scope(
+        &self,
+        table: &Table,
+        rows: &[RowLiterals],
+        is_chosen: fn(&ColumnKind) -> bool,
+    ) -> Scope {
         let mut scope = Scope::default();
         for (at, column) in self.columns.iter().enumerate() {
             if !Scope::can_use(table, *column) || !is_chosen(&table.columns[*column].kind) {

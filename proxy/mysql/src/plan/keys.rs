@@ -16,7 +16,7 @@ use atone_undo_log::{
 };
 
 /// A write while its table plan is built. Its values are not known, so numbered markers stand for them.
-pub struct Text<'a> {
+pub(crate) struct Text<'a> {
     pub sql: &'a str,
     pub write: &'a Write,
     pub markers: &'a [Literal],
@@ -24,7 +24,7 @@ pub struct Text<'a> {
 }
 
 /// A write in one of its runs.
-pub struct Run<'a> {
+pub(crate) struct Run<'a> {
     /// The plan's text.
     pub sql: &'a str,
     pub values: &'a Values,
@@ -33,13 +33,13 @@ pub struct Run<'a> {
 
 impl Run<'_> {
     /// The value of a literal or parameter. `None` for NULL, DEFAULT and expressions.
-    pub fn plain(&self, value: &Value) -> Option<KeyValue> {
+    pub(crate) fn plain(&self, value: &Value) -> Option<KeyValue> {
         self.values.key_value(self.sql, value, &self.settings.charset)
     }
 }
 
 /// Where an INSERT has the keys of its rows.
-pub struct InsertedKeys {
+pub(crate) struct InsertedKeys {
     /// For each row, the source of each key part.
     rows: Vec<Vec<KeySource>>,
     /// The key expressions to evaluate before it, each with the index of its column.
@@ -54,7 +54,7 @@ enum KeySource {
 }
 
 impl InsertedKeys {
-    pub fn plan(table: &Table, text: &Text<'_>) -> Result<Self, NoPlan> {
+    pub(crate) fn plan(table: &Table, text: &Text<'_>) -> Result<Self, NoPlan> {
         let names = text.write.rows.columns.as_ref().unwrap_or(&table.insert_order);
         let place_of = |part: &KeyPart| {
             let name = table.columns[part.column].name.to_lowercase();
@@ -121,7 +121,7 @@ impl InsertedKeys {
 
     /// The key parts of each row in one run. This is a guard: it fails if the column would convert a value in a way that is not
     /// modelled, such as a number for a date.
-    pub fn keys(&self, table: &Table, run: &Run<'_>) -> Result<Vec<Inserted>, NoPlan> {
+    pub(crate) fn keys(&self, table: &Table, run: &Run<'_>) -> Result<Vec<Inserted>, NoPlan> {
         let part = |(source, part): (&KeySource, &KeyPart)| match source {
             KeySource::Constant(given) => Ok(given.clone()),
             KeySource::Value(value) => key_given(table, part.column, run.plain(value), run.settings),
@@ -130,7 +130,7 @@ impl InsertedKeys {
     }
 
     /// The key expressions of one run.
-    pub fn expressions(&self, table: &Table, run: &Run<'_>) -> Vec<KeyExpression> {
+    pub(crate) fn expressions(&self, table: &Table, run: &Run<'_>) -> Vec<KeyExpression> {
         let fill = |(expression, column): &(Fragments, usize)| KeyExpression {
             expression: expression.fill(run.values.literals()),
             column: *column,
@@ -172,11 +172,11 @@ fn key_given(
 }
 
 /// Where the condition of an UPDATE or DELETE has a value for each part of the key.
-pub struct NamedKey(Vec<Value>);
+pub(crate) struct NamedKey(Vec<Value>);
 
 impl NamedKey {
     /// `None` unless the condition gives all of the key's columns.
-    pub fn plan(table: &Table, write: &Write) -> Option<Self> {
+    pub(crate) fn plan(table: &Table, write: &Write) -> Option<Self> {
         let value_of = |part: &KeyPart| {
             let name = table.columns[part.column].name.to_lowercase();
             let (_, value) = write.pinned.iter().find(|(pinned, _)| pinned.to_lowercase() == name)?;
@@ -187,7 +187,7 @@ impl NamedKey {
 
     /// The key literals of the only row that a run can match. This is a guard: `None` if a value may match several rows, as the
     /// number 0 does in a column of strings.
-    pub fn literals(&self, table: &Table, run: &Run<'_>) -> Option<Vec<String>> {
+    pub(crate) fn literals(&self, table: &Table, run: &Run<'_>) -> Option<Vec<String>> {
         let literal = |(value, part): (&Value, &KeyPart)| {
             naming_literal(&table.columns[part.column].kind, table.storage(part.column), &run.plain(value)?)
         };
@@ -196,7 +196,7 @@ impl NamedKey {
 }
 
 /// The key columns that an UPDATE assigns.
-pub struct AssignedKey {
+pub(crate) struct AssignedKey {
     /// What all runs have in common. Its expressions have numbered markers, and belong into the image query.
     pub change: KeyChange,
     /// Each assigned value, with the index of its part in the key.
@@ -205,7 +205,7 @@ pub struct AssignedKey {
 
 impl AssignedKey {
     /// `None` if the UPDATE does not assign the key.
-    pub fn plan(table: &Table, text: &Text<'_>) -> Result<Option<Self>, NoPlan> {
+    pub(crate) fn plan(table: &Table, text: &Text<'_>) -> Result<Option<Self>, NoPlan> {
         let Text { sql, write, markers, settings } = *text;
         let refused = |why: String| Err(NoPlan::Table(table.full_name(), why));
         let mut change = KeyChange {
@@ -244,7 +244,7 @@ impl AssignedKey {
     }
 
     /// How one run changes the key.
-    pub fn change(&self, table: &Table, run: &Run<'_>) -> Result<KeyChange, NoPlan> {
+    pub(crate) fn change(&self, table: &Table, run: &Run<'_>) -> Result<KeyChange, NoPlan> {
         let mut change = self.change.clone();
         for (part, value) in &self.values {
             let column = table.key.parts[*part].column;
@@ -271,19 +271,19 @@ impl AssignedKey {
 }
 
 /// Whether an AUTO_INCREMENT column reads this as 0, which requests the next number.
-pub fn is_zero(text: &str) -> bool {
+pub(crate) fn is_zero(text: &str) -> bool {
     text.trim().parse::<f64>().is_ok_and(|n| n == 0.0)
 }
 
 /// The number of key expressions per query.
-pub const VALUES_PER_QUERY: usize = 500;
+pub(crate) const VALUES_PER_QUERY: usize = 500;
 
 /// The key parts of one row to insert.
-pub type Inserted = Vec<KeyGiven>;
+pub(crate) type Inserted = Vec<KeyGiven>;
 
 /// The source of one key part in an INSERT.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum KeyGiven {
+pub(crate) enum KeyGiven {
     /// A literal that matches the stored value.
     Literal(String),
     /// An AUTO_INCREMENT number.
@@ -294,7 +294,7 @@ pub enum KeyGiven {
 
 /// A key expression that the server evaluates.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeyExpression {
+pub(crate) struct KeyExpression {
     pub(crate) expression: String,
     /// The column's index.
     pub(crate) column: usize,
@@ -303,7 +303,7 @@ pub struct KeyExpression {
 }
 
 /// Refuses a row that does not give a value for each column. `VALUES ()` gives every column its default.
-pub fn check_width(values: usize, columns: usize) -> Result<(), Unsupported> {
+pub(crate) fn check_width(values: usize, columns: usize) -> Result<(), Unsupported> {
     match values == 0 || values == columns {
         true => Ok(()),
         false => Err(Unsupported::new(format!("an INSERT of {values} values into {columns} columns"))),

@@ -17,7 +17,7 @@ use atone_undo_log::{
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 /// How a locking read finds and locks its rows.
-pub struct ReadPlan {
+pub(crate) struct ReadPlan {
     /// The text that `locking` describes. It is the plan's own, unless a LIMIT or a locking clause had to be added.
     pub sql: String,
     pub(crate) locking: Locking,
@@ -34,7 +34,7 @@ pub struct ReadPlan {
 }
 
 /// The columns with which a locking read identifies its own row. Each text goes before its FROM.
-pub struct AddedColumns {
+pub(crate) struct AddedColumns {
     /// The columns for the row's key.
     pub key: String,
     /// The columns for the row's whole image, if a write could use that as its before image.
@@ -43,7 +43,7 @@ pub struct AddedColumns {
 
 /// Why a locking read has no plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NoReadPlan {
+pub(crate) enum NoReadPlan {
     /// The read reads one table, which the catalog does not have. That is a temporary table, or an error.
     NoTable,
     /// The rows that it locks cannot be determined.

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 /// How to capture one run of a write. It is the write's table plan, with the run's values filled in.
 #[derive(Debug)]
-pub struct RunPlan {
+pub(crate) struct RunPlan {
     /// The table written. In a join, the first target.
     pub(crate) entry: Arc<Entry>,
     pub(crate) write: Arc<Write>,
@@ -46,7 +46,7 @@ pub struct RunPlan {
 
 /// How the rows of a write are found.
 #[derive(Debug)]
-pub enum Method {
+pub(crate) enum Method {
     /// The written rows are those of the image query, or those at the inserted keys.
     Direct,
     /// The written rows are among those that the condition matches in these tables, and their children.
@@ -57,7 +57,7 @@ pub enum Method {
 
 /// A table that an UPDATE or DELETE writes.
 #[derive(Debug)]
-pub struct Target {
+pub(crate) struct Target {
     pub(crate) entry: Arc<Entry>,
     /// The table's place in the join, if there is one.
     pub(crate) source: Option<Source>,

@@ -39,7 +39,7 @@
 //! A statement without a template, such as a multi-statement or a bulk insert, takes the same steps. Its plan is built from its
 //! whole text, and is dropped afterwards. Planning takes no row lock, and sends nothing on the client's connection.
 
-pub mod auto_increment;
+pub(crate) mod auto_increment;
 mod classify;
 mod counter_update;
 mod given;
@@ -58,17 +58,17 @@ mod tests;
 mod values;
 mod write;
 
-pub use auto_increment::Key;
-pub use classify::{Commits, Facts, Inspection, Kind, Mentions, Parts, ReadKind, Role, Savepoint};
-pub use counter_update::is_counter_update;
-pub use given::{GivenValues, RowLiterals};
-pub use locking_read::{NoReadPlan, ReadPlan};
-pub use method::{Method, RunPlan, Target};
-pub use planner::{Calls, Keyed, NoPlan, Planner, Scope, no_plan_error};
-pub use reads::Prediction;
-pub use reservation::{QueryNames, Reservation};
-pub use row_effect::RowEffect;
-pub use sql::{Plans, Sql};
-pub use statement_plan::Plan;
-pub use values::Values;
-pub use write::MAX_LOCAL_KEYS;
+pub(crate) use auto_increment::Key;
+pub(crate) use classify::{Commits, Facts, Inspection, Kind, Mentions, Parts, ReadKind, Role, Savepoint};
+pub(crate) use counter_update::is_counter_update;
+pub(crate) use given::{GivenValues, RowLiterals};
+pub(crate) use locking_read::{NoReadPlan, ReadPlan};
+pub(crate) use method::{Method, RunPlan, Target};
+pub(crate) use planner::{Calls, Keyed, NoPlan, Planner, Scope, no_plan_error};
+pub(crate) use reads::Prediction;
+pub(crate) use reservation::{QueryNames, Reservation};
+pub(crate) use row_effect::RowEffect;
+pub(crate) use sql::{Plans, Sql};
+pub(crate) use statement_plan::Plan;
+pub(crate) use values::Values;
+pub(crate) use write::MAX_LOCAL_KEYS;

@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// The kind of transaction that a statement runs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub(crate) enum Scope {
     /// The statement's writes are captured as row images, for a branch.
     Global,
     /// Only the keys of the statement's writes are needed, for the lock check.
@@ -29,18 +29,18 @@ pub enum Scope {
 }
 
 /// A table's entry, and its definition with only the key columns.
-pub type Keyed = (Arc<Entry>, Table);
+pub(crate) type Keyed = (Arc<Entry>, Table);
 
 /// What the accepted routines of a statement may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Calls {
+pub(crate) enum Calls {
     OnlyRead,
     MayWriteExcluded,
 }
 
 /// Why a write cannot be captured.
 #[derive(Debug, Clone)]
-pub enum NoPlan {
+pub(crate) enum NoPlan {
     Unsupported(Unsupported),
     /// The table cannot be protected: its name and the reason.
     Table(String, String),
@@ -69,7 +69,7 @@ impl From<Unsupported> for NoPlan {
 }
 
 /// Finds or builds the table plans of statements, under one session's settings.
-pub struct Planner<'a, C = MySql> {
+pub(crate) struct Planner<'a, C = MySql> {
     pub(super) catalog: &'a C,
     plans: &'a Plans,
     pub(super) settings: &'a Settings,
@@ -81,7 +81,7 @@ pub struct Planner<'a, C = MySql> {
 }
 
 impl<'a, C: Catalog> Planner<'a, C> {
-    pub fn new(catalog: &'a C, plans: &'a Plans, settings: &'a Settings, scope: Scope) -> Self {
+    pub(crate) fn new(catalog: &'a C, plans: &'a Plans, settings: &'a Settings, scope: Scope) -> Self {
         Self { catalog, plans, settings, scope, routine_rules: None, used: Mutex::new(Some(Vec::new())) }
     }
 
@@ -127,7 +127,7 @@ impl<'a, C: Catalog> Planner<'a, C> {
     }
 
     /// The entry of a table that a statement names.
-    pub async fn entry(&self, name: &TableName) -> Result<Arc<Entry>, NoPlan> {
+    pub(crate) async fn entry(&self, name: &TableName) -> Result<Arc<Entry>, NoPlan> {
         let schema = name.schema.as_ref().or(self.settings.schema.as_ref());
         let schema = schema
             .ok_or_else(|| Unsupported::new(format!("table {name} without a schema (none is selected)")))?;
@@ -228,7 +228,7 @@ impl Planner<'_> {
 }
 
 /// The client's error for a write that cannot be planned.
-pub fn no_plan_error(no: NoPlan) -> ClientError {
+pub(crate) fn no_plan_error(no: NoPlan) -> ClientError {
     match no {
         NoPlan::Unsupported(what) => ClientError::unsupported(&what),
         NoPlan::Table(table, why) | NoPlan::NonTransactional(table, why) => ClientError::table(&table, &why),

@@ -19,7 +19,7 @@ use atone_undo_log::{Unsupported, mysql::analyze::Selection};
 
 /// How far the result of such a query predicts the write. Later variants promise less.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub enum Prediction {
+pub(crate) enum Prediction {
     /// The write will find the same rows, and perhaps new ones. An equal count proves that it found no others.
     #[default]
     Locked,
@@ -67,7 +67,7 @@ impl<C: Catalog> Planner<'_, C> {
 }
 
 /// Refuses a query that the write would evaluate a second time, with another result or effect.
-pub fn refuse_unrepeatable(query: &Selection<'_>) -> Result<(), Unsupported> {
+pub(crate) fn refuse_unrepeatable(query: &Selection<'_>) -> Result<(), Unsupported> {
     query.unrepeatable_call().map_or(Ok(()), |call| {
         Err(Unsupported::new(format!(
             "a write whose join or query uses {call} (select the keys first, then write by key)"
@@ -76,7 +76,7 @@ pub fn refuse_unrepeatable(query: &Selection<'_>) -> Result<(), Unsupported> {
 }
 
 /// The statements that save and restore the user variables which a query assigns, so that they advance only once.
-pub fn keeping_variables(query: &Selection<'_>) -> Option<[String; 2]> {
+pub(crate) fn keeping_variables(query: &Selection<'_>) -> Option<[String; 2]> {
     let assignments = query.assigned_variables().into_iter().enumerate().map(|(at, name)| {
         let copy = format!("@`atone {at}`");
         (format!("{copy} = {name}"), format!("{name} = {copy}"))

@@ -22,7 +22,7 @@ use atone_undo_log::{
 use std::sync::Arc;
 
 /// Where a statement has its keys, and how to find the rows whose keys it does not give.
-pub struct Reservation {
+pub(crate) struct Reservation {
     /// The tables whose rows it locks. There is at least one.
     pub tables: Vec<Keyed>,
     pub(crate) rows: ExpectedRows,
@@ -37,7 +37,7 @@ pub struct Reservation {
 }
 
 /// What is needed to follow the cascades of an UPDATE or DELETE.
-pub struct CascadingRows {
+pub(crate) struct CascadingRows {
     /// The query for all columns of the rows that it matches.
     pub(crate) matching: RestrictedQuery,
     /// The columns that it assigns.
@@ -45,7 +45,7 @@ pub struct CascadingRows {
 }
 
 /// The names in a query of the service account.
-pub struct QueryNames {
+pub(crate) struct QueryNames {
     pub tables: Vec<TableName>,
     /// The tables again, and all other names.
     pub all: Arc<[String]>,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 /// What may happen to a row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct RowEffect {
+pub(crate) struct RowEffect {
     /// The row may be deleted.
     pub(crate) deletes: bool,
     /// The columns that may change, in lower case.

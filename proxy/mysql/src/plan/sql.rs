@@ -30,7 +30,7 @@ use bytes::Bytes;
 use std::{ops::Range, sync::Arc};
 
 /// The plans of one database.
-pub struct Plans {
+pub(crate) struct Plans {
     /// The key is `Settings::plan_context`, or `None` for a session whose settings are not known.
     cache: PlanCache<Option<Arc<str>>, Plan>,
     /// What a command without SQL has.
@@ -39,7 +39,7 @@ pub struct Plans {
 
 /// A statement as one session reads it. A clone is cheap.
 #[derive(Clone)]
-pub struct Sql {
+pub(crate) struct Sql {
     lexed: Arc<LexedText>,
     pub(crate) plan: Arc<Plan>,
 }
@@ -63,7 +63,7 @@ enum LexerMode {
 }
 
 impl Plans {
-    pub fn new(metrics: Arc<PlanMetrics>) -> Self {
+    pub(crate) fn new(metrics: Arc<PlanMetrics>) -> Self {
         let lexed = LexedText { text: Bytes::new(), lexed: Lexed::default(), mode: LexerMode::Any };
         let plan = Plan::new(PlanText::Whole { text: Bytes::new(), end: 0, is_guessed: false }, None);
         Self { cache: PlanCache::new(metrics), empty: Sql { lexed: Arc::new(lexed), plan: Arc::new(plan) } }
@@ -167,7 +167,7 @@ fn depends_on_mode(text: &[u8], lexed: &Lexed) -> bool {
 
 impl Sql {
     /// The text that was read.
-    pub fn text(&self) -> &Bytes {
+    pub(crate) fn text(&self) -> &Bytes {
         &self.lexed.text
     }
 

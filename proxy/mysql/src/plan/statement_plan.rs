@@ -54,7 +54,7 @@ pub(super) enum PlanText {
 }
 
 /// What holds for every statement with one template, under one set of settings.
-pub struct Plan {
+pub(crate) struct Plan {
     text: PlanText,
     /// The length of the text without the semicolon or comment after its last token.
     body_length: usize,
@@ -120,7 +120,7 @@ impl Plan {
     }
 
     /// The template, or the whole text of a statement that has none.
-    pub fn text(&self) -> &[u8] {
+    pub(crate) fn text(&self) -> &[u8] {
         match &self.text {
             PlanText::Template(text) | PlanText::Whole { text, .. } => text,
         }
@@ -146,7 +146,7 @@ impl Plan {
         sql.ok_or_else(|| Unsupported::new(NOT_UTF8))
     }
 
-    pub fn mode(&self) -> SqlMode {
+    pub(crate) fn mode(&self) -> SqlMode {
         self.mode
     }
 
@@ -316,7 +316,7 @@ impl Plan {
     }
 
     /// The analysis of an INSERT, UPDATE or DELETE, or the reason why it cannot be captured.
-    pub fn write(&self) -> Result<&Arc<Write>, Unsupported> {
+    pub(crate) fn write(&self) -> Result<&Arc<Write>, Unsupported> {
         let analyze = || analyze_write(self.sql()?.as_bytes(), self.mode).map(Arc::new);
         self.lazy.write.get_or_init(analyze).as_ref().map_err(Clone::clone)
     }

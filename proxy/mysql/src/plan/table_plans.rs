@@ -56,7 +56,7 @@ impl<T> Default for Slot<T> {
 
 impl TablePlans {
     /// An estimate of their size.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let writes = self.writes.iter().map(Slot::columns);
         let reads = self.reads.iter().map(Slot::columns);
         BYTES_PER_COLUMN * writes.chain(reads).chain([self.reservation.columns()]).sum::<usize>() as u64
@@ -69,7 +69,7 @@ impl<T: Clone> Slot<T> {
     }
 
     /// The table plan, if it was built for this isolation level and its tables are unchanged.
-    pub async fn current(&self, catalog: &impl Catalog, level: IsolationLevel) -> Option<T> {
+    pub(crate) async fn current(&self, catalog: &impl Catalog, level: IsolationLevel) -> Option<T> {
         let built = self.latest().filter(|built| built.level == level)?;
         for UsedTable { schema, name, entry } in &built.used {
             // After an error the caller builds the plan again, which repeats the lookup and reports the error.
@@ -81,7 +81,7 @@ impl<T: Clone> Slot<T> {
         Some(built.plan.clone())
     }
 
-    pub fn store(&self, plan: T, used: Vec<UsedTable>, level: IsolationLevel) {
+    pub(crate) fn store(&self, plan: T, used: Vec<UsedTable>, level: IsolationLevel) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(Built { plan, used, level }));
     }
 
@@ -94,7 +94,7 @@ impl<T: Clone> Slot<T> {
 }
 
 /// What planning needs of the database.
-pub trait Catalog: Sync {
+pub(crate) trait Catalog: Sync {
     /// The entry of a table or view. `None` if there is none. It is the same `Arc` until the definition is read again.
     fn table(
         &self,

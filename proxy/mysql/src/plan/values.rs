@@ -23,10 +23,10 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-pub const NOT_UTF8: &str = "a statement with names that are not valid UTF-8";
+pub(crate) const NOT_UTF8: &str = "a statement with names that are not valid UTF-8";
 
 /// The values of one statement, in the order of its markers.
-pub struct Values {
+pub(crate) struct Values {
     /// Each as SQL that the proxy's own queries can contain.
     literals: Arc<[Literal]>,
     origins: Vec<Origin>,
@@ -94,7 +94,7 @@ impl Values {
         Ok(values)
     }
 
-    pub fn literals(&self) -> &Arc<[Literal]> {
+    pub(crate) fn literals(&self) -> &Arc<[Literal]> {
         &self.literals
     }
 

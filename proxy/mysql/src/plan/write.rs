@@ -26,10 +26,10 @@ use atone_undo_log::{
 use std::sync::Arc;
 
 /// The most keys kept for one local write. With more rows its keys count as unknown.
-pub const MAX_LOCAL_KEYS: usize = 10_000;
+pub(crate) const MAX_LOCAL_KEYS: usize = 10_000;
 
 /// How a write is captured, in all of its runs. [`WritePlan::fill`] gives the plan for one run.
-pub struct WritePlan {
+pub(crate) struct WritePlan {
     /// The table written. In a join, the first target.
     entry: Arc<Entry>,
     /// The catalog's own entry for that table, which in a local plan has more columns than `entry`.
@@ -76,7 +76,7 @@ fn unknown_keys() -> NoPlan {
 
 impl Planner<'_> {
     /// How to capture one run of a write. `level` is the transaction's, if [`Plan::needs_isolation_level`].
-    pub async fn write(
+    pub(crate) async fn write(
         &self,
         plan: &Plan,
         values: &Values,

@@ -6,4 +6,4 @@ mod reader;
 mod returned;
 mod steps;
 
-pub use steps::{after_statement, await_children, before_commit, before_statement, before_write};
+pub(crate) use steps::{after_statement, await_children, before_commit, before_statement, before_write};

@@ -40,7 +40,7 @@ use std::{
 };
 
 /// A session, for the examination of its reads.
-pub struct SessionReader<'a> {
+pub(crate) struct SessionReader<'a> {
     link: &'a mut Link,
     tx: &'a mut Transaction,
     /// The session waits only if it has a right on these tables.
@@ -50,7 +50,7 @@ pub struct SessionReader<'a> {
 }
 
 /// A copy of a statement for the log.
-pub fn logged(link: &mut Link, statement: &Statement) -> LoggedStatement {
+pub(crate) fn logged(link: &mut Link, statement: &Statement) -> LoggedStatement {
     LoggedStatement {
         sql: statement.sql.clone(),
         params: link.params_of(&statement.command),
@@ -62,16 +62,16 @@ pub fn logged(link: &mut Link, statement: &Statement) -> LoggedStatement {
 }
 
 impl<'a> SessionReader<'a> {
-    pub fn before_statement(link: &'a mut Link, tx: &'a mut Transaction) -> Self {
+    pub(crate) fn before_statement(link: &'a mut Link, tx: &'a mut Transaction) -> Self {
         Self::before_lock(link, tx, &[])
     }
 
     /// Before a statement that locks rows of these tables.
-    pub fn before_lock(link: &'a mut Link, tx: &'a mut Transaction, tables: &'a [Keyed]) -> Self {
+    pub(crate) fn before_lock(link: &'a mut Link, tx: &'a mut Transaction, tables: &'a [Keyed]) -> Self {
         Self { link, tx, tables, may_query: true }
     }
 
-    pub fn after_statement(link: &'a mut Link, tx: &'a mut Transaction) -> Self {
+    pub(crate) fn after_statement(link: &'a mut Link, tx: &'a mut Transaction) -> Self {
         Self { link, tx, tables: &[], may_query: false }
     }
 
@@ -91,7 +91,7 @@ impl<'a> SessionReader<'a> {
     }
 
     /// The session's variables. `None` if they are not known, and cannot be queried now.
-    pub async fn variables(&mut self) -> Result<Option<&SessionVariables>, End> {
+    pub(crate) async fn variables(&mut self) -> Result<Option<&SessionVariables>, End> {
         let current = self.link.settings.current();
         self.tx
             .reads
@@ -110,7 +110,7 @@ impl<'a> SessionReader<'a> {
     }
 
     /// Whether the open transaction's plain reads lock their rows.
-    pub async fn is_serializable(&mut self) -> Result<bool, End> {
+    pub(crate) async fn is_serializable(&mut self) -> Result<bool, End> {
         if self.link.levels().is_serializable() || self.link.levels().is_lowered() {
             return Ok(self.link.levels().is_serializable());
         }

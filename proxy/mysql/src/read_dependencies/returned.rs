@@ -10,7 +10,7 @@ use atone_proxy_txn::read_dependencies::any_table;
 use atone_undo_log::table::{ColumnKind, Datum, Table};
 
 /// The tables from which a reply has columns.
-pub fn described(reply: Recorded<'_>, capabilities: u32) -> Described {
+pub(crate) fn described(reply: Recorded<'_>, capabilities: u32) -> Described {
     let Some(sets) = result_sets(reply.bytes(), capabilities).filter(|_| reply.is_whole()) else {
         return Described { schemas: Vec::new(), tables: any_table().to_vec() };
     };
@@ -25,7 +25,7 @@ pub fn described(reply: Recorded<'_>, capabilities: u32) -> Described {
 }
 
 /// The values that a reply has of a table's row key.
-pub fn returned(reply: Recorded<'_>, capabilities: u32, format: RowFormat, table: &Table) -> Returned {
+pub(crate) fn returned(reply: Recorded<'_>, capabilities: u32, format: RowFormat, table: &Table) -> Returned {
     let Some(sets) = result_sets(reply.bytes(), capabilities) else { return Returned::Unknown };
     let key_columns = |set: &ResultSet<'_>| {
         let mut columns = Vec::new();

@@ -22,7 +22,7 @@ use atone_proxy_txn::{
 use std::{cell::LazyCell, collections::BTreeSet, ops::ControlFlow};
 
 /// A plain read that is about to run.
-pub struct RunningRead {
+pub(crate) struct RunningRead {
     started: StartedRead,
     is_autocommit: bool,
 }
@@ -59,7 +59,7 @@ fn logs_reads(link: &Link, tx: &Transaction) -> bool {
 
 /// Checks the transaction if the statement may commit it, and begins the window of a plain read. After `Break`, the client has an
 /// error, and the statement must not run.
-pub async fn before_statement(
+pub(crate) async fn before_statement(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
@@ -215,7 +215,7 @@ async fn await_writers(
 }
 
 /// Waits for the undecided children of the rows that a read has reserved, and is about to lock FOR UPDATE.
-pub async fn await_children(
+pub(crate) async fn await_children(
     link: &mut Link,
     tx: &mut Transaction,
     read: &Plan,
@@ -245,7 +245,7 @@ pub async fn await_children(
 }
 
 /// Logs a read that has run, or the sources of a write. The dependencies of a global transaction are reported at once.
-pub async fn after_statement(
+pub(crate) async fn after_statement(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
@@ -324,7 +324,7 @@ fn log_running_write(link: &Link, tx: &mut Transaction) {
 
 /// Call it when a write has reserved its rows. It waits for the rows that the write reads, and fails the transaction if one of its
 /// reads has been undone by now. After `Break`, the client has an error.
-pub async fn before_write(
+pub(crate) async fn before_write(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,
@@ -367,7 +367,7 @@ async fn prepare_write(
 }
 
 /// Checks an autocommit write that has run. If the check fails, it must be rolled back.
-pub async fn before_commit(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
+pub(crate) async fn before_commit(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
     log_running_write(link, tx);
     if !tx.reads.log.concerns_commit() {
         return Ok(Check::Passed);

@@ -17,7 +17,7 @@ use atone_proxy_txn::{
 use atone_undo_log::mysql::capture::key_of_numbers;
 
 /// Keeps the reservations of a write that has changed rows. `before` is [`Transaction::recorded`] before it.
-pub fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met_duplicate: bool) {
+pub(crate) fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met_duplicate: bool) {
     let mut locks = tx.reservations.expected().clone();
     if tx.recorded() <= before {
         // InnoDB keeps a shared lock on the row that an insert has met as a duplicate.
@@ -44,7 +44,7 @@ pub fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met_duplic
 }
 
 /// Releases what the last statement has not kept, and everything if the local transaction has ended.
-pub fn release_if_ended(link: &Link, tx: &mut Transaction) {
+pub(crate) fn release_if_ended(link: &Link, tx: &mut Transaction) {
     tx.miss_check = None;
     if !link.state.in_transaction() {
         tx.reservations.leave_tables();

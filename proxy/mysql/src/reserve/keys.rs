@@ -25,7 +25,7 @@ use atone_undo_log::{
 const MAX_IMAGES: usize = 200;
 
 /// One run of a statement that is about to wait for its rows.
-pub struct Expected<'a> {
+pub(crate) struct Expected<'a> {
     pub reservation: &'a Reservation,
     /// The text that the reservation was planned from.
     pub sql: &'a str,
@@ -39,7 +39,7 @@ pub struct Expected<'a> {
 
 /// The keys whose values a statement gives.
 #[derive(Default)]
-pub struct Given {
+pub(crate) struct Given {
     pub locks: Locks,
     /// The rows that its new values reference.
     pub parents: Vec<LockKey>,
@@ -53,12 +53,12 @@ impl<'a> Expected<'a> {
     }
 
     /// The values that the statement gives for rows of its first table.
-    pub fn given_rows(&self) -> Vec<GivenRow<'a>> {
+    pub(crate) fn given_rows(&self) -> Vec<GivenRow<'a>> {
         self.reservation.rows.given(&self.reservation.tables[0].1, self.values.literals())
     }
 
     /// The keys of those rows and, `with_parents`, the keys of the rows that they reference.
-    pub async fn given(&self, link: &Link, given_rows: &[GivenRow<'_>], with_parents: bool) -> Given {
+    pub(crate) async fn given(&self, link: &Link, given_rows: &[GivenRow<'_>], with_parents: bool) -> Given {
         let (entry, table) = &self.reservation.tables[0];
         let rows = &self.reservation.rows;
         let mut given = Given::default();
@@ -92,7 +92,7 @@ impl<'a> Expected<'a> {
 
     /// The keys of the rows that match now. Unless the statement `names_rows`, it reads both versions of uncommitted changes:
     /// the statement would wait for their row locks, and either version may be the one that lasts. `None` if they cannot be read.
-    pub async fn read(&self, link: &mut Link, names_rows: bool) -> Result<Option<Locks>, End> {
+    pub(crate) async fn read(&self, link: &mut Link, names_rows: bool) -> Result<Option<Locks>, End> {
         let mut locks = Locks::default();
         let Reservation { tables, rows, query_names, .. } = self.reservation;
         let query = rows.query().and_then(|query| query.fill(self.values.literals()));
@@ -122,13 +122,13 @@ impl<'a> Expected<'a> {
     }
 
     /// Whether [`Self::further`] may find any keys.
-    pub fn may_have_further_keys(&self) -> bool {
+    pub(crate) fn may_have_further_keys(&self) -> bool {
         self.reservation.proposed.is_some() || self.reservation.cascading.is_some()
     }
 
     /// The unique keys that only the server can compute, and the keys of the rows that cascades would reach now. Each costs a
     /// query, so they are read only for the tables in which transactions other than `xid` have undecided rows.
-    pub async fn further(&self, link: &mut Link, xid: Option<Xid>) -> Result<Locks, End> {
+    pub(crate) async fn further(&self, link: &mut Link, xid: Option<Xid>) -> Result<Locks, End> {
         let mut locks = Locks::default();
         let Reservation { tables, rows, proposed, cascading, .. } = self.reservation;
         let entry = &tables[0].0;

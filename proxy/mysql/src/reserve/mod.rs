@@ -9,8 +9,8 @@ mod routines;
 mod rows;
 mod wait;
 
-pub use keep::{keep_written, release_if_ended};
-pub use keys::Expected;
-pub use routines::reserve_for_routines;
-pub use rows::{Reserved, reserve_expected, reserve_write};
-pub use wait::{WaitError, await_ddl, await_keys, fail_wait, may_reserve, timeouts};
+pub(crate) use keep::{keep_written, release_if_ended};
+pub(crate) use keys::Expected;
+pub(crate) use routines::reserve_for_routines;
+pub(crate) use rows::{Reserved, reserve_expected, reserve_write};
+pub(crate) use wait::{WaitError, await_ddl, await_keys, fail_wait, may_reserve, timeouts};

@@ -17,7 +17,7 @@ use std::{collections::BTreeSet, time::Instant};
 
 /// Waits for the rows of the searches of the routines and triggers that a local statement runs. `reach` has their tables.
 /// Returns what must be checked before the commit, or `None` if the client has its error.
-pub async fn reserve_for_routines(
+pub(crate) async fn reserve_for_routines(
     link: &mut Link,
     tx: &mut Transaction,
     searches: &BTreeSet<Search>,

@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 /// How the wait for a statement's rows has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Reserved {
+pub(crate) enum Reserved {
     AtOnce,
     /// Others may have woken with it, and may change rows so that they match.
     AfterWait,
@@ -53,7 +53,7 @@ struct Waiting<'a> {
 }
 
 /// Waits for the rows of a write, before each of its runs.
-pub async fn reserve_write(
+pub(crate) async fn reserve_write(
     link: &mut Link,
     tx: &mut Transaction,
     plan: &Plan,
@@ -79,7 +79,7 @@ pub async fn reserve_write(
 }
 
 /// Waits for the rows that a statement is expected to lock.
-pub async fn reserve_expected(
+pub(crate) async fn reserve_expected(
     link: &mut Link,
     tx: &mut Transaction,
     mut expected: Expected<'_>,

@@ -29,7 +29,7 @@ const MARIADB_TIMEOUT: &str = "CAST(CEIL(@@max_statement_time * 1000) AS BINARY)
 const MYSQL_TIMEOUT: &str = "CAST(@@max_execution_time AS BINARY)";
 
 /// Why a statement does not run.
-pub enum WaitError {
+pub(crate) enum WaitError {
     /// The leader has refused its keys.
     Refused(Box<Refusal>),
     /// The statement was cancelled, its timeout has passed, or there is no leader. Its transaction goes on.
@@ -44,13 +44,13 @@ impl From<End> for WaitError {
 }
 
 /// Under LOCK TABLES no undo could finish, and a client that tracks its transaction would see the proxy's queries.
-pub fn may_reserve(link: &Link, tx: &Transaction) -> bool {
+pub(crate) fn may_reserve(link: &Link, tx: &Transaction) -> bool {
     let is_tracked = link.state.is_tracked() && tx.xid().is_none();
     tx.reservations.are_possible() && !link.state.tables_locked() && !is_tracked
 }
 
 /// One wait of a statement for keys.
-pub struct KeyWait<'a> {
+pub(crate) struct KeyWait<'a> {
     pub xid: Option<Xid>,
     /// The rows that its new values reference.
     pub parents: &'a [LockKey],
@@ -63,25 +63,30 @@ pub struct KeyWait<'a> {
 }
 
 /// How long a session waits.
-pub struct Timeouts {
+pub(crate) struct Timeouts {
     lock_wait: Duration,
     /// [`Duration::MAX`] if it has none.
     statement: Duration,
 }
 
 impl Timeouts {
-    pub fn shortest(&self) -> Duration {
+    pub(crate) fn shortest(&self) -> Duration {
         self.lock_wait.min(self.statement)
     }
 }
 
 impl KeyWait<'_> {
-    pub fn new(xid: Option<Xid>, begun: Instant) -> Self {
+    pub(crate) fn new(xid: Option<Xid>, begun: Instant) -> Self {
         Self { xid, parents: &[], tables: &[], begun, kind: Wait::Visible, is_select: false }
     }
 
     /// Reserves keys, and returns whether others had them first.
-    pub async fn run(self, link: &mut Link, tx: &mut Transaction, locks: Locks) -> Result<bool, WaitError> {
+    pub(crate) async fn run(
+        self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        locks: Locks,
+    ) -> Result<bool, WaitError> {
         let queued = match tx.reservations.reserve(self.xid, locks, self.parents).await {
             Progress::Granted { waited } => return Ok(waited),
             Progress::Refused(refusal) => Err(refusal),
@@ -114,7 +119,7 @@ impl KeyWait<'_> {
 }
 
 /// The session's timeouts. `None` if it may not read one of these tables, means a temporary table, or is a deadlock's victim.
-pub async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option<Timeouts>, WaitError> {
+pub(crate) async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option<Timeouts>, WaitError> {
     for (_, table) in tables {
         if !Box::pin(may_read_table(link, table)).await? {
             return Ok(None);
@@ -143,7 +148,7 @@ pub async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option<Timeou
 }
 
 /// Tells the client why its statement does not run. As in InnoDB, a deadlock fails the whole transaction, and a timeout does not.
-pub async fn fail_wait(link: &mut Link, tx: &mut Transaction, error: WaitError) -> Result<(), End> {
+pub(crate) async fn fail_wait(link: &mut Link, tx: &mut Transaction, error: WaitError) -> Result<(), End> {
     let failure = match error {
         WaitError::Refused(refusal) => ClientError::reservation(tx.xid(), &refusal),
         WaitError::Stopped(failure) => return link.fail(&failure).await,
@@ -159,7 +164,7 @@ pub async fn fail_wait(link: &mut Link, tx: &mut Transaction, error: WaitError) 
 }
 
 /// Reserves keys between two attempts of an autocommit write. Returns whether it has got them.
-pub async fn await_keys(
+pub(crate) async fn await_keys(
     link: &mut Link,
     tx: &mut Transaction,
     mut locks: Locks,
@@ -186,7 +191,12 @@ async fn await_keys_of(
 
 /// In a global transaction, waits for queued DDL on the statement's tables. A read waits too if its local transaction may
 /// write later, because its metadata lock would hold the DDL up.
-pub async fn await_ddl(link: &mut Link, tx: &mut Transaction, plan: &Plan, writes: bool) -> Result<(), End> {
+pub(crate) async fn await_ddl(
+    link: &mut Link,
+    tx: &mut Transaction,
+    plan: &Plan,
+    writes: bool,
+) -> Result<(), End> {
     let Some(xid) = tx.binding.joined().filter(|_| writes || !link.state.autocommits()) else {
         return Ok(());
     };

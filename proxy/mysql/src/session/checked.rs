@@ -17,7 +17,7 @@ use atone_proxy_io::wire::mysql::packet;
 use atone_proxy_txn::{ClientError, isolation::read_committed::BUFFER_LIMIT};
 
 /// A statement whose reply is checked.
-pub struct CheckedStatement {
+pub(crate) struct CheckedStatement {
     reading: Reading,
     /// The statement is a local transaction of its own.
     autocommit: bool,
@@ -26,7 +26,7 @@ pub struct CheckedStatement {
 }
 
 impl CheckedStatement {
-    pub async fn of(link: &mut Link, tx: &Transaction, reading: Reading) -> Result<Self, End> {
+    pub(crate) async fn of(link: &mut Link, tx: &Transaction, reading: Reading) -> Result<Self, End> {
         let autocommit = link.state.autocommits();
         // A write keeps its row locks, so inside a transaction only the first statement can run again.
         let restart =
@@ -37,7 +37,7 @@ impl CheckedStatement {
 
 /// Whether a read may write through its calls, and would commit that before its check. A BEGIN would release table locks, and in
 /// a global transaction such calls are refused anyway.
-pub fn needs_own_transaction(link: &Link, reading: &Reading) -> bool {
+pub(crate) fn needs_own_transaction(link: &Link, reading: &Reading) -> bool {
     !reading.writes
         && reading.calls
         && link.state.autocommits()

@@ -2,7 +2,7 @@
 
 use crate::{link::Stop, plan::Parts};
 
-pub enum Halt {
+pub(crate) enum Halt {
     Stop(Stop),
     /// The text is a multi-statement, and each of its statements must take the steps by itself.
     Split(Parts),

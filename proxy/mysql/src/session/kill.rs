@@ -8,7 +8,7 @@ use crate::{
 use atone_protocol::CancelledSession;
 
 /// The connection of a statement `KILL [HARD | SOFT] QUERY id`, as drivers and clients write it.
-pub fn killed_connection(sql: &Sql) -> Option<u64> {
+pub(crate) fn killed_connection(sql: &Sql) -> Option<u64> {
     connection_in(sql.text().get(sql.body())?)
 }
 
@@ -22,7 +22,7 @@ fn connection_in(text: &[u8]) -> Option<u64> {
 }
 
 /// Relays a KILL QUERY for this session. It is passed on only if the server accepts it, so the server checks the client's right.
-pub async fn relay_kill(
+pub(crate) async fn relay_kill(
     link: &mut Link,
     tx: &mut Transaction,
     command: &Command,

@@ -25,7 +25,7 @@ use atone_undo_log::{
 use bytes::Bytes;
 use std::time::Instant;
 
-pub async fn prepare(
+pub(crate) async fn prepare(
     link: &mut Link,
     tx: &mut Transaction,
     reads: &mut Reads,

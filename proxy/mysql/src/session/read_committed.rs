@@ -24,7 +24,7 @@ use atone_undo_log::mysql::analyze::Class;
 use std::sync::Arc;
 
 /// A session's state for checked reads.
-pub struct Reads {
+pub(crate) struct Reads {
     /// The session has mentioned the variable, or `read_committed` is the default.
     enabled: bool,
     /// The running statement may set it.
@@ -34,46 +34,46 @@ pub struct Reads {
 }
 
 impl Reads {
-    pub fn new(default: Isolation) -> Self {
+    pub(crate) fn new(default: Isolation) -> Self {
         Self { enabled: default == Isolation::ReadCommitted, named: false, known: None }
     }
 
     /// The variable's last known value, if it is valid.
-    pub fn isolation(&self) -> Option<Isolation> {
+    pub(crate) fn isolation(&self) -> Option<Isolation> {
         self.known.as_ref()?.1.as_ref().ok().copied()
     }
 
     /// Whether the session may want `read_committed`.
-    pub fn are_checked(&self) -> bool {
+    pub(crate) fn are_checked(&self) -> bool {
         self.enabled
     }
 
     /// Like [`Self::are_checked`], but false if the session is known to have chosen another level.
-    pub fn may_be_read_committed(&self) -> bool {
+    pub(crate) fn may_be_read_committed(&self) -> bool {
         self.enabled && self.isolation().is_none_or(|level| level == Isolation::ReadCommitted)
     }
 
     /// A query arrives. In a multi-statement, reads may follow the SET.
-    pub fn note_arrival(&mut self, plan: &Plan) {
+    pub(crate) fn note_arrival(&mut self, plan: &Plan) {
         self.enabled |= plan.may_be_multi_statement() && plan.may_name_isolation();
     }
 
     /// A statement is about to run, or to be prepared.
-    pub fn note_mention(&mut self, plan: &Plan) {
+    pub(crate) fn note_mention(&mut self, plan: &Plan) {
         if plan.may_name_isolation() {
             (self.enabled, self.named) = (true, true);
         }
     }
 
     /// If the statement may have set the variable, it is queried again.
-    pub fn statement_ran(&mut self, link: &mut Link) {
+    pub(crate) fn statement_ran(&mut self, link: &mut Link) {
         if std::mem::take(&mut self.named) {
             link.settings.own_variable_set();
         }
     }
 
     /// Remembers the moment before a transaction's first statement. Any session may turn `read_committed` on within it.
-    pub async fn note_mark(&self, link: &Link, mark: &mut Moment) {
+    pub(crate) async fn note_mark(&self, link: &Link, mark: &mut Moment) {
         if !link.state.in_transaction() || link.transaction_start.is_first(true) {
             let undecided = &link.resource.undecided;
             *mark = if self.enabled { undecided.await_mark().await } else { undecided.mark() };
@@ -82,7 +82,7 @@ impl Reads {
 }
 
 /// What must be checked before the client gets the statement's reply, if anything.
-pub async fn plan_check(
+pub(crate) async fn plan_check(
     link: &mut Link,
     reads: &mut Reads,
     xid: Option<Xid>,

@@ -11,14 +11,14 @@ use atone_proxy_io::config::WriteRules;
 use atone_proxy_txn::ClientError;
 
 /// What the session's account may write only with an xid.
-pub enum Required {
+pub(crate) enum Required {
     Nothing,
     /// As the configuration lists them.
     Tables(Vec<String>),
     Everything,
 }
 
-pub async fn required(link: &mut Link) -> Result<Required, End> {
+pub(crate) async fn required(link: &mut Link) -> Result<Required, End> {
     if !link.resource.rules.may_require_xid() {
         return Ok(Required::Nothing);
     }
@@ -35,7 +35,7 @@ pub async fn required(link: &mut Link) -> Result<Required, End> {
 }
 
 /// The error for this write, if it needs an xid. Through a join, trigger or routine it may write any table that it reaches.
-pub async fn missing_xid(link: &mut Link, statement: &Statement) -> Result<Option<ClientError>, End> {
+pub(crate) async fn missing_xid(link: &mut Link, statement: &Statement) -> Result<Option<ClientError>, End> {
     let listed = match required(link).await? {
         Required::Nothing => return Ok(None),
         Required::Everything => return Ok(Some(ClientError::xid_required(None))),
@@ -53,7 +53,7 @@ pub async fn missing_xid(link: &mut Link, statement: &Statement) -> Result<Optio
 }
 
 /// The table of a write that changes no other by a trigger, cascade or function.
-pub async fn sole_table(link: &mut Link, sql: &Sql) -> Result<Option<String>, End> {
+pub(crate) async fn sole_table(link: &mut Link, sql: &Sql) -> Result<Option<String>, End> {
     let settings = link.settings().await?;
     let mysql = link.mysql.clone();
     let sql = link.sql_under(sql, &settings);

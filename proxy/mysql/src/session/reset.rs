@@ -14,13 +14,17 @@ use atone_proxy_io::{
 use atone_proxy_txn::Binding;
 
 /// What COM_CHANGE_USER needs from the handshake.
-pub struct Authenticated {
+pub(crate) struct Authenticated {
     pub origin: Origin,
     pub method: Method,
 }
 
 /// Returns whether the server has reset the session.
-pub async fn reset_connection(link: &mut Link, tx: &mut Transaction, command: &Command) -> Result<bool, End> {
+pub(crate) async fn reset_connection(
+    link: &mut Link,
+    tx: &mut Transaction,
+    command: &Command,
+) -> Result<bool, End> {
     link.server.give_back_multi_statements().await?;
     tx.binding.open_branch.roll_back(&mut link.client);
     let was_reset = tx.relay(link, command).await?;
@@ -31,7 +35,7 @@ pub async fn reset_connection(link: &mut Link, tx: &mut Transaction, command: &C
 }
 
 /// Returns whether the server has reset the session.
-pub async fn change_user(
+pub(crate) async fn change_user(
     link: &mut Link,
     binding: &Binding,
     last: &mut Authenticated,

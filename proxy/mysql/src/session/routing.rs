@@ -13,7 +13,7 @@ use atone_proxy_io::wire::mysql::command;
 use std::sync::Arc;
 
 /// If the settings become known here, the statement gets its plan under them.
-pub async fn decide(
+pub(crate) async fn decide(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &mut Statement,

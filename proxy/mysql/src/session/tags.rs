@@ -25,7 +25,7 @@ use atone_undo_log::{
 const SEAM: usize = 16;
 
 /// What the running command carries. The statements of a multi-statement share it.
-pub struct Tags {
+pub(crate) struct Tags {
     /// The client sends query attributes.
     client_attributes: bool,
     /// The server has none, so they are removed.
@@ -34,7 +34,7 @@ pub struct Tags {
 }
 
 /// How a large command is handled.
-pub enum LargeCommand {
+pub(crate) enum LargeCommand {
     /// The command has nothing to do with a global transaction.
     Untagged,
     /// The command is buffered and inspected.
@@ -44,14 +44,14 @@ pub enum LargeCommand {
 }
 
 impl Tags {
-    pub fn new(client_attributes: bool, server_attributes: bool) -> Self {
+    pub(crate) fn new(client_attributes: bool, server_attributes: bool) -> Self {
         let removes_attributes = client_attributes && !server_attributes;
         Self { client_attributes, removes_attributes, xid: Ok(None) }
     }
 }
 
 /// Lexes a new command and reads its tags. Returns the command for the server, and its SQL if the proxy has that.
-pub async fn read_tags(
+pub(crate) async fn read_tags(
     link: &mut Link,
     binding: &Binding,
     tags: &mut Tags,
@@ -122,7 +122,7 @@ pub async fn read_tags(
 
 /// What a text carries. If the session's settings decide where a string ends and thus what is a comment, they are queried, and
 /// the text is read again.
-pub async fn carried_by(link: &mut Link, sql: &mut Sql) -> Result<Carried, End> {
+pub(crate) async fn carried_by(link: &mut Link, sql: &mut Sql) -> Result<Carried, End> {
     let text = sql.text();
     if sql.is_guessed() && text.contains(&b'\\') && mentions_atone(text) {
         let other = SqlMode { no_backslash_escapes: true, ..SqlMode::default() };
@@ -136,7 +136,11 @@ pub async fn carried_by(link: &mut Link, sql: &mut Sql) -> Result<Carried, End> 
 }
 
 /// Looks for tags in a large command. A tag may be at its very end, so a statement is buffered first.
-pub async fn inspect_large(link: &mut Link, binding: &Binding, tags: &Tags) -> Result<LargeCommand, End> {
+pub(crate) async fn inspect_large(
+    link: &mut Link,
+    binding: &Binding,
+    tags: &Tags,
+) -> Result<LargeCommand, End> {
     let code = link.client.arrived()[HEADER];
     let executes = matches!(code, command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
     if code == command::STMT_SEND_LONG_DATA {
@@ -175,7 +179,7 @@ pub async fn inspect_large(link: &mut Link, binding: &Binding, tags: &Tags) -> R
 }
 
 /// Overwrites the attributes of a large query that will be streamed, if the server would not understand them.
-pub fn blank_attributes(client: &mut Packets, tags: &Tags) {
+pub(crate) fn blank_attributes(client: &mut Packets, tags: &Tags) {
     let arrived = client.arrived();
     let length = packet::header(arrived).map_or(0, |(length, _)| length);
     if tags.removes_attributes

@@ -15,7 +15,7 @@ use crate::{
 use atone_undo_log::mysql::analyze::{Class, split};
 
 /// Starts or ends the XA transaction before a statement. `written`: the transaction has local writes.
-pub async fn follow_xa(
+pub(crate) async fn follow_xa(
     link: &mut Link,
     tx: &mut Transaction,
     statement: &Statement,

@@ -13,7 +13,7 @@ const MAX_LENGTH: usize = 1 << 10;
 const CAPACITY: usize = 1_000;
 
 /// Settings by the previous fingerprint and the statements run since.
-pub struct SettingsCache(Cache<(Vec<u8>, Vec<u8>), Arc<Settings>>);
+pub(crate) struct SettingsCache(Cache<(Vec<u8>, Vec<u8>), Arc<Settings>>);
 
 impl Default for SettingsCache {
     fn default() -> Self {
@@ -23,7 +23,7 @@ impl Default for SettingsCache {
 
 /// What has happened since the settings were last known.
 #[derive(Default)]
-pub struct ChangeLog {
+pub(crate) struct ChangeLog {
     /// The last known settings.
     before: Option<Arc<Settings>>,
     /// The statements that may have changed them. `None`: unknown.
@@ -34,17 +34,17 @@ pub struct ChangeLog {
 
 impl ChangeLog {
     /// The log of a new session, with the handshake fields that decide its defaults.
-    pub fn for_account(result: Vec<u8>) -> Self {
+    pub(crate) fn for_account(result: Vec<u8>) -> Self {
         Self { before: None, history: Some(result), may_have_moved: false }
     }
 
     /// An empty log after these settings.
-    pub fn known(before: Arc<Settings>) -> Self {
+    pub(crate) fn known(before: Arc<Settings>) -> Self {
         Self { before: Some(before), history: Some(Vec::new()), may_have_moved: false }
     }
 
     /// Appends a statement. `None`: an unknown one.
-    pub fn record(&mut self, text: Option<&[u8]>) {
+    pub(crate) fn record(&mut self, text: Option<&[u8]>) {
         self.may_have_moved |= text.is_some_and(|text| text.contains(&INIT_DB) || mentions(text, b"USE"));
         self.history = joined(self.history.take(), text);
     }
@@ -56,14 +56,14 @@ impl ChangeLog {
         ))
     }
 
-    pub fn predicted(&self, settings_cache: &SettingsCache) -> Option<Arc<Settings>> {
+    pub(crate) fn predicted(&self, settings_cache: &SettingsCache) -> Option<Arc<Settings>> {
         let found = self.key().and_then(|key| settings_cache.0.get(&key));
         // With the former schema, a write would look for hidden rows in another tenant's table.
         found.or_else(|| self.before.clone().filter(|_| !self.may_have_moved))
     }
 
     /// Caches the confirmed settings for the next session with the same log.
-    pub fn end(&mut self, now: &Arc<Settings>, settings_cache: &SettingsCache) {
+    pub(crate) fn end(&mut self, now: &Arc<Settings>, settings_cache: &SettingsCache) {
         let right = self
             .predicted(settings_cache)
             .is_some_and(|predicted| predicted.fingerprint() == now.fingerprint());
@@ -75,7 +75,7 @@ impl ChangeLog {
 }
 
 /// Appends to a statement history. `None` if it is unknown or too long.
-pub fn joined(history: Option<Vec<u8>>, more: Option<&[u8]>) -> Option<Vec<u8>> {
+pub(crate) fn joined(history: Option<Vec<u8>>, more: Option<&[u8]>) -> Option<Vec<u8>> {
     let mut history = history?;
     let more = more?;
     history.extend(more);

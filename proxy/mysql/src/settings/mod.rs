@@ -4,7 +4,7 @@
 
 mod cache;
 
-pub use cache::{ChangeLog, SettingsCache, joined};
+pub(crate) use cache::{ChangeLog, SettingsCache, joined};
 
 use atone_proxy_txn::isolation::lock_wait;
 use atone_undo_log::table::Datum;
@@ -15,13 +15,13 @@ use atone_undo_log::{
 use std::{io, sync::Arc, time::Duration};
 
 /// The variable for the session's lock wait.
-pub const WAIT: &str = "@atone_lock_wait_ms";
+pub(crate) const WAIT: &str = "@atone_lock_wait_ms";
 /// The variable for the session's isolation from global transactions.
-pub const SETTING: &str = "@atone_isolation";
+pub(crate) const SETTING: &str = "@atone_isolation";
 
 /// The settings' values at the last query.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// The lexer mode.
     pub(crate) mode: SqlMode,
     pub(crate) sql_mode: String,
@@ -55,7 +55,7 @@ pub struct Settings {
 
 /// What is known of the isolation level of a local transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IsolationLevel {
+pub(crate) enum IsolationLevel {
     /// READ COMMITTED or READ UNCOMMITTED: each statement has a fresh snapshot, and no gaps are locked.
     ReadCommitted,
     /// REPEATABLE READ or SERIALIZABLE: locking reads also keep new rows out.
@@ -64,7 +64,7 @@ pub enum IsolationLevel {
 }
 
 /// Returns the settings as binary strings, which `character_set_results` does not affect.
-pub const SETTINGS_QUERY: &str = "SELECT CAST(@@sql_mode AS BINARY), CAST(@@character_set_client AS BINARY), \
+pub(crate) const SETTINGS_QUERY: &str = "SELECT CAST(@@sql_mode AS BINARY), CAST(@@character_set_client AS BINARY), \
     CAST(@@character_set_connection AS BINARY), CAST(@@auto_increment_increment AS BINARY), CAST(@@max_allowed_packet AS BINARY), \
     CAST(@@sql_select_limit AS BINARY), CAST(CURRENT_USER() AS BINARY), CAST(DATABASE() AS BINARY), \
     CAST(@atone_lock_wait_ms AS BINARY), CAST(@@character_set_results AS BINARY), CAST(@@foreign_key_checks + 0 AS BINARY), \
@@ -111,7 +111,7 @@ impl Settings {
     }
 
     /// Parses the row of [`SETTINGS_QUERY`].
-    pub fn parse(row: &[Option<Datum>]) -> io::Result<Self> {
+    pub(crate) fn parse(row: &[Option<Datum>]) -> io::Result<Self> {
         let malformed = || io::Error::new(io::ErrorKind::InvalidData, "cannot read the session's settings");
         let text = |at: usize| row.get(at)?.as_ref().map(|v| String::from_utf8_lossy(v).into_owned());
         let known = |at: usize| text(at).ok_or_else(malformed);
@@ -168,7 +168,7 @@ fn unreadable(modes: &str, charsets: [&str; 2], results: &str) -> Option<Unsuppo
 
 /// Typical settings with this `sql_mode`.
 #[cfg(test)]
-pub fn sample(sql_mode: &str) -> Settings {
+pub(crate) fn sample(sql_mode: &str) -> Settings {
     let values = [sql_mode, "utf8mb4", "utf8mb4", "1", "67108864", "18446744073709551615", "app@%", "shop"];
     let row: Vec<_> = values.into_iter().map(|value| Some(value.into())).chain([None, None]).collect();
     Settings::parse(&row).unwrap()

@@ -8,7 +8,7 @@ use atone_undo_log::control::Control;
 
 /// What the proxy has of a command's SQL.
 #[derive(Clone)]
-pub enum Body {
+pub(crate) enum Body {
     Text,
     /// The command executes a prepared control statement.
     Control(Control),
@@ -20,7 +20,7 @@ pub enum Body {
 
 /// A command and its SQL. This is the value that the stages get.
 #[derive(Clone)]
-pub struct Statement {
+pub(crate) struct Statement {
     pub command: Command,
     pub body: Body,
     /// The statement's text is empty if the proxy does not have it.
@@ -29,17 +29,17 @@ pub struct Statement {
 
 impl Statement {
     /// A statement that the proxy has derived from the client's.
-    pub fn derived(command: Command, sql: Sql) -> Self {
+    pub(crate) fn derived(command: Command, sql: Sql) -> Self {
         Self { command, body: Body::Text, sql }
     }
 
-    pub fn plan(&self) -> &Plan {
+    pub(crate) fn plan(&self) -> &Plan {
         &self.sql.plan
     }
 
     /// The command without a semicolon after its one statement. Followed by a comment or by one of the proxy's queries, that
     /// would make the server send a further result. `None` if it has none.
-    pub fn unterminated(&self) -> Option<Command> {
+    pub(crate) fn unterminated(&self) -> Option<Command> {
         let text = self.sql.text();
         let (statement, rest) = text.split_at(self.sql.body().end);
         if !self.command.is_query() || !rest.contains(&b';') {
@@ -49,12 +49,12 @@ impl Statement {
     }
 
     /// What a query wants of the proxy itself. A prepared statement was examined when it was prepared.
-    pub fn mentions(&self) -> Option<&Mentions> {
+    pub(crate) fn mentions(&self) -> Option<&Mentions> {
         if self.command.is_query() { self.plan().mentions() } else { None }
     }
 
     /// Whether the proxy itself executes or refuses it, because it addresses Atone.
-    pub fn is_for_proxy(&self) -> bool {
+    pub(crate) fn is_for_proxy(&self) -> bool {
         matches!(self.body, Body::Control(_)) || self.mentions().is_some_and(Mentions::any)
     }
 }

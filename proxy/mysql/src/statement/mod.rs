@@ -6,6 +6,6 @@ mod command;
 mod route;
 mod write_input;
 
-pub use command::{Body, Statement};
-pub use route::{PREPARED_BEFORE, Route, RouteState, is_never_captured, route};
-pub use write_input::WriteInput;
+pub(crate) use command::{Body, Statement};
+pub(crate) use route::{PREPARED_BEFORE, Route, RouteState, is_never_captured, route};
+pub(crate) use write_input::WriteInput;

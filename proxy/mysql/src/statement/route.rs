@@ -23,12 +23,12 @@ use atone_undo_log::{
 };
 
 /// The refusal of a statement that was prepared under other settings. It may no longer mean what the proxy would read in its text.
-pub const PREPARED_BEFORE: &str =
+pub(crate) const PREPARED_BEFORE: &str =
     "a statement prepared before the session's schema or sql_mode may have changed (prepare it again)";
 
 /// What the route depends on, besides the statement.
 #[derive(Clone, Copy)]
-pub struct RouteState<'a> {
+pub(crate) struct RouteState<'a> {
     pub scope: Scope,
     /// The database's `mode`.
     pub mode: Mode,
@@ -57,7 +57,7 @@ pub struct RouteState<'a> {
 
 /// How a statement is run. An [`Effect`] is what it may do to the settings of a session in a global transaction.
 #[derive(Debug)]
-pub enum Route {
+pub(crate) enum Route {
     /// The statement touches no protected row.
     Relay(Effect),
     /// The statement is relayed unless it calls a function that writes or locks.
@@ -103,7 +103,7 @@ pub enum Route {
 
 const RELAY: Route = Route::Relay(Effect::None);
 
-pub fn route(statement: &Statement, state: RouteState<'_>) -> Route {
+pub(crate) fn route(statement: &Statement, state: RouteState<'_>) -> Route {
     let plan = statement.plan();
     let code = statement.command.code();
     let executes = matches!(code, command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
@@ -288,7 +288,7 @@ fn in_local(statement: &Statement, state: RouteState<'_>, may_split: bool) -> Ro
 }
 
 /// Whether the database's mode has this statement run in an XA branch, without an attempt to capture it.
-pub fn is_never_captured(mode: Mode, plan: &Plan) -> bool {
+pub(crate) fn is_never_captured(mode: Mode, plan: &Plan) -> bool {
     match (mode, &plan.facts().class) {
         (Mode::Xa, Class::Write) => true,
         (Mode::Xa | Mode::Auto, Class::Unsupported(_)) => {

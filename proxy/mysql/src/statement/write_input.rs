@@ -10,7 +10,7 @@ use atone_undo_log::{Unsupported, mysql::analyze::names_in};
 use std::sync::Arc;
 
 /// A write as one set of settings reads it.
-pub struct WriteInput {
+pub(crate) struct WriteInput {
     /// In UTF-8, if it can be converted.
     pub sql: Sql,
     /// The session's settings. Outside a global transaction they may be predicted ones, which the server confirms with the write.
@@ -20,7 +20,7 @@ pub struct WriteInput {
 }
 
 impl WriteInput {
-    pub fn new(link: &mut Link, statement: &Statement, settings: Arc<Settings>) -> Self {
+    pub(crate) fn new(link: &mut Link, statement: &Statement, settings: Arc<Settings>) -> Self {
         let sql = link.frontend.plans.in_utf8(&statement.sql, &settings);
         let values = match (&settings.unreadable, link.params_of(&statement.command)) {
             (Some(what), _) => Err(what.clone()),
@@ -31,7 +31,7 @@ impl WriteInput {
     }
 
     /// How to capture this run.
-    pub async fn plan(&self, link: &mut Link, scope: Scope) -> Result<RunPlan, NoPlan> {
+    pub(crate) async fn plan(&self, link: &mut Link, scope: Scope) -> Result<RunPlan, NoPlan> {
         let values = self.values.as_ref().map_err(Clone::clone)?;
         let mut level = IsolationLevel::Unknown;
         if scope == Scope::Global && self.sql.plan.needs_isolation_level() {

@@ -11,7 +11,7 @@ const MAX_SAVEPOINTS: usize = 1000;
 
 /// What the local transaction has done, as far as it matters for beginning it again.
 #[derive(Default)]
-pub struct Beginning {
+pub(crate) struct Beginning {
     /// The isolation level that SET TRANSACTION gave it.
     pub level: Option<&'static str>,
     pub savepoints: Vec<String>,
@@ -22,7 +22,7 @@ pub struct Beginning {
 
 impl Beginning {
     /// Records a statement that is about to run. `open`: a transaction is open.
-    pub fn note(&mut self, plan: &Plan, open: bool) {
+    pub(crate) fn note(&mut self, plan: &Plan, open: bool) {
         let class = &plan.facts().class;
         match class {
             Class::Begin => {

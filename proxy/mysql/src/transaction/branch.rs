@@ -10,10 +10,10 @@ use std::{
 };
 
 /// The write set of an open local transaction in a global one.
-pub type Branch = atone_proxy_txn::Branch<MySqlBranch>;
+pub(crate) type Branch = atone_proxy_txn::Branch<MySqlBranch>;
 
 #[derive(Debug, Default)]
-pub struct MySqlBranch {
+pub(crate) struct MySqlBranch {
     /// The indexes of the tables with a write whose rows were found by assuming that the table has no other columns.
     pub assumed_columns: BTreeSet<usize>,
     /// The time zone for the undo record. The commit fills this in.
@@ -27,7 +27,7 @@ pub struct MySqlBranch {
 
 /// What the last statement has left, which can save the commit its queries. A further write drops it.
 #[derive(Debug, Default)]
-pub struct LastStatement {
+pub(crate) struct LastStatement {
     /// Since when the transaction has held the metadata locks of all its tables, if that is known.
     pub locked: Option<Instant>,
     /// The server's count of opened tables at that time, if it is known.

@@ -7,14 +7,14 @@ use atone_undo_log::{mysql::capture::is_named_by, table::Captured};
 const MAX_KEPT: usize = 64;
 
 /// Keeps the image of a row that the transaction has just locked exclusively.
-pub fn keep_image(branch: &mut Branch, table: usize, row: Captured) {
+pub(crate) fn keep_image(branch: &mut Branch, table: usize, row: Captured) {
     let images = &mut branch.specific.locked_images;
     images.truncate(MAX_KEPT - 1);
     images.push_front((table, branch.changes.len(), row));
 }
 
 /// Takes the image of the row with these key literals, unless the transaction may have changed it since.
-pub fn take_image(branch: &mut Branch, table: usize, key: &[String]) -> Option<Captured> {
+pub(crate) fn take_image(branch: &mut Branch, table: usize, key: &[String]) -> Option<Captured> {
     let description = branch.description(table).filter(|_| branch.xa.is_none())?;
     let is_wanted =
         |(of, _, row): &(usize, usize, Captured)| *of == table && is_named_by(description, &row.row, key);

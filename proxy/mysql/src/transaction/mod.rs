@@ -13,13 +13,13 @@ mod state;
 mod used_tables;
 mod write_set;
 
-pub use beginning::Beginning;
-pub use branch::{Branch, MySqlBranch};
-pub use locked_images::{keep_image, take_image};
-pub use rows_read::{ReadVerdict, Reading, RowsRead, Sources, check_read, is_being_undone};
-pub use sources::{check_sources, renew_sources};
-pub use speculative_reads::{
+pub(crate) use beginning::Beginning;
+pub(crate) use branch::{Branch, MySqlBranch};
+pub(crate) use locked_images::{keep_image, take_image};
+pub(crate) use rows_read::{ReadVerdict, Reading, RowsRead, Sources, check_read, is_being_undone};
+pub(crate) use sources::{check_sources, renew_sources};
+pub(crate) use speculative_reads::{
     Described, LoggedStatement, PreparedStatement, SessionVariables, SpeculativeReads,
 };
-pub use state::Transaction;
-pub use write_set::{Trace, WriteEntry, described};
+pub(crate) use state::Transaction;
+pub(crate) use write_set::{Trace, WriteEntry, described};

@@ -24,19 +24,19 @@ use std::time::Duration;
 
 /// A read set whose conditions the service account may evaluate.
 #[derive(Clone)]
-pub struct RowsRead {
+pub(crate) struct RowsRead {
     rows: ReadSet,
     images: Option<ImageReads>,
 }
 
 impl RowsRead {
     /// Any row of these tables.
-    pub fn whole(reach: Reach) -> Self {
+    pub(crate) fn whole(reach: Reach) -> Self {
         Self { rows: ReadSet::whole(reach), images: None }
     }
 
     /// What a statement reads besides the rows that it writes. `None` if it may use a view or a stored function.
-    pub async fn of(
+    pub(crate) async fn of(
         link: &mut Link,
         settings: &Settings,
         statement: &Statement,
@@ -82,13 +82,13 @@ impl RowsRead {
         Ok(Some(Self { rows, images: Some(images) }))
     }
 
-    pub fn reach(&self) -> &Reach {
+    pub(crate) fn reach(&self) -> &Reach {
         self.rows.reach()
     }
 
     /// Waits until the writers of these rows are decided, and reports whether one was undone after the mark `since`.
     /// A session that `holds_rows` does not wait for an undo, which may need its row locks.
-    pub async fn await_writers(
+    pub(crate) async fn await_writers(
         &self,
         link: &mut Link,
         xid: Option<Xid>,
@@ -114,7 +114,7 @@ impl RowsRead {
 
 /// The outcome of the wait for the writers of the rows that a statement has read.
 #[must_use]
-pub enum ReadVerdict {
+pub(crate) enum ReadVerdict {
     /// No writer was undone, so the result may be sent.
     Stands,
     /// A writer was undone. The check of the statement's next run needs this mark.
@@ -124,13 +124,13 @@ pub enum ReadVerdict {
 }
 
 /// Whether the conflict is with a transaction that is rolling back.
-pub fn is_being_undone(error: &CallError) -> bool {
+pub(crate) fn is_being_undone(error: &CallError) -> bool {
     use CallError::Refused;
     matches!(error, Refused(Refusal::Conflict { holder_status: TxStatus::RollingBack, deadlock, .. }) if deadlock.is_empty())
 }
 
 /// A read to check.
-pub struct Reading {
+pub(crate) struct Reading {
     pub xid: Option<Xid>,
     pub rows: RowsRead,
     /// The read locks rows.
@@ -146,16 +146,16 @@ pub struct Reading {
 
 impl Reading {
     /// A plain read of these rows.
-    pub fn new(xid: Option<Xid>, rows: RowsRead, calls: bool, repeats: bool) -> Self {
+    pub(crate) fn new(xid: Option<Xid>, rows: RowsRead, calls: bool, repeats: bool) -> Self {
         Self { xid, rows, locks: false, nowait: false, calls, writes: false, repeats }
     }
 
     /// How long its check waits.
-    pub fn lock_wait(&self, link: &Link) -> Duration {
+    pub(crate) fn lock_wait(&self, link: &Link) -> Duration {
         if self.nowait { Duration::ZERO } else { link.lock_wait() }
     }
 
-    pub fn failure(&self, error: &CallError) -> ClientError {
+    pub(crate) fn failure(&self, error: &CallError) -> ClientError {
         if self.locks {
             ClientError::local_write_check(error)
         } else {
@@ -165,7 +165,7 @@ impl Reading {
 }
 
 /// Waits for the writers of the rows that this read has returned.
-pub async fn check_read(
+pub(crate) async fn check_read(
     link: &mut Link,
     reading: &Reading,
     since: Moment,
@@ -176,7 +176,7 @@ pub async fn check_read(
 }
 
 /// What the running write reads. If it autocommits, that is checked before its commit.
-pub enum Sources {
+pub(crate) enum Sources {
     Unchecked(Box<RowsRead>, Moment),
     /// The check has failed, because a writer of the rows that were read was rolled back.
     Undone,

@@ -11,7 +11,7 @@ use crate::{
 use atone_proxy_txn::ClientError;
 
 /// Waits for the writers of the rows that the next write will read, and notes the mark for the check after it.
-pub async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Result<ReadVerdict, End> {
+pub(crate) async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Result<ReadVerdict, End> {
     let xid = tx.xid();
     let Some(Sources::Unchecked(rows, _)) = tx.sources.take() else { return Ok(ReadVerdict::Stands) };
     let mut since = link.resource.undecided.mark();
@@ -31,7 +31,7 @@ pub async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Result<Read
 }
 
 /// Checks what the running write has read. If the check fails, the write must be rolled back.
-pub async fn check_sources(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
+pub(crate) async fn check_sources(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
     let xid = tx.xid();
     let Some(Sources::Unchecked(rows, since)) = tx.sources.take() else { return Ok(Check::Passed) };
     match Box::pin(rows.await_writers(link, xid, since, true, link.lock_wait())).await? {

@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 
 /// A session's state for speculative reads.
 #[derive(Default)]
-pub struct SpeculativeReads {
+pub(crate) struct SpeculativeReads {
     pub log: ReadLog<LoggedStatement>,
     /// The session's `@atone_isolation` at its last statement.
     pub isolation: Isolation,
@@ -34,7 +34,7 @@ pub struct SpeculativeReads {
 }
 
 /// The variables that an examination needs. A query for them after a statement would replace its warnings, so they are read before.
-pub struct SessionVariables {
+pub(crate) struct SessionVariables {
     /// The variables are valid as long as these settings are.
     pub settings: Arc<Settings>,
     /// The session's default isolation level, as the server spells it.
@@ -43,7 +43,7 @@ pub struct SessionVariables {
 }
 
 /// A statement that has run, with all that its conditions depend on.
-pub struct LoggedStatement {
+pub(crate) struct LoggedStatement {
     pub sql: Sql,
     /// `None` if they cannot be decoded.
     pub params: Option<Vec<Param>>,
@@ -58,13 +58,13 @@ pub struct LoggedStatement {
 
 /// The origins of a reply's columns, in lower case.
 #[derive(Clone, Default)]
-pub struct Described {
+pub(crate) struct Described {
     pub schemas: Vec<String>,
     pub tables: Vec<String>,
 }
 
 /// A logged statement as the session's settings read it.
-pub struct PreparedStatement {
+pub(crate) struct PreparedStatement {
     pub settings: Arc<Settings>,
     pub values: Values,
 }
@@ -87,12 +87,12 @@ impl ReadStatement for LoggedStatement {
 }
 
 impl SpeculativeReads {
-    pub fn new(isolation: Isolation) -> Self {
+    pub(crate) fn new(isolation: Isolation) -> Self {
         Self { isolation, ..Self::default() }
     }
 
     /// The local transaction has committed or rolled back.
-    pub fn transaction_ended(&mut self) {
+    pub(crate) fn transaction_ended(&mut self) {
         self.log.transaction_ended();
         self.may_have_written = false;
         self.first_read = None;

@@ -18,7 +18,7 @@ use atone_proxy_txn::{
 use std::sync::Arc;
 
 /// The open local transaction of a session, and its part in a global one.
-pub struct Transaction {
+pub(crate) struct Transaction {
     pub binding: Binding,
     /// In a global transaction: what it has written.
     pub branch: Option<Branch>,
@@ -43,7 +43,7 @@ pub struct Transaction {
 
 impl Transaction {
     /// `id` is that of the server connection.
-    pub fn new(resource: &Arc<Resource>, id: u64) -> Self {
+    pub(crate) fn new(resource: &Arc<Resource>, id: u64) -> Self {
         let binding = Binding::new(resource.clone(), id);
         let reservations = resource.reservations(id);
         let (writes, beginning, used) = Default::default();
@@ -63,36 +63,36 @@ impl Transaction {
         }
     }
 
-    pub fn xid(&self) -> Option<Xid> {
+    pub(crate) fn xid(&self) -> Option<Xid> {
         self.binding.xid()
     }
 
-    pub fn scope(&self) -> Scope {
+    pub(crate) fn scope(&self) -> Scope {
         if self.binding.is_bound() { Scope::Global } else { Scope::Local }
     }
 
     /// Whether a rollback would lose writes or savepoints.
-    pub fn has_written(&self) -> bool {
+    pub(crate) fn has_written(&self) -> bool {
         self.branch.is_some() || !self.writes.is_clear()
     }
 
     /// The number of changes or entries that it has recorded.
-    pub fn recorded(&self) -> usize {
+    pub(crate) fn recorded(&self) -> usize {
         self.branch.as_ref().map_or(0, |branch| branch.changes.len()) + self.writes.entries().len()
     }
 
     /// Takes the branch out for a write, or makes a new one.
-    pub fn take_branch(&mut self) -> Branch {
+    pub(crate) fn take_branch(&mut self) -> Branch {
         self.branch.take().unwrap_or_else(|| Branch::new(atone_proxy_io::ids::branch()))
     }
 
     /// Relays a command, and returns whether it has succeeded.
-    pub async fn relay(&mut self, link: &mut Link, command: &Command) -> Result<bool, End> {
+    pub(crate) async fn relay(&mut self, link: &mut Link, command: &Command) -> Result<bool, End> {
         self.relay_reading_settings(link, command, false).await
     }
 
     /// Like [`Self::relay`]. With `reads_settings`, the settings are queried in the same round trip.
-    pub async fn relay_reading_settings(
+    pub(crate) async fn relay_reading_settings(
         &mut self,
         link: &mut Link,
         command: &Command,
@@ -114,7 +114,7 @@ impl Transaction {
     }
 
     /// Relays the client's ROLLBACK.
-    pub async fn relay_rollback(&mut self, link: &mut Link, command: &Command) -> Result<(), End> {
+    pub(crate) async fn relay_rollback(&mut self, link: &mut Link, command: &Command) -> Result<(), End> {
         if self.binding.is_bound() {
             self.binding.open_branch.roll_back(&mut link.client);
         }
@@ -127,7 +127,7 @@ impl Transaction {
     }
 
     /// Relays a statement about a savepoint, and applies it to the recorded writes if it succeeds.
-    pub async fn relay_savepoint(
+    pub(crate) async fn relay_savepoint(
         &mut self,
         link: &mut Link,
         command: &Command,
@@ -153,7 +153,7 @@ impl Transaction {
     }
 
     /// Outside a global transaction: drops the writes if this error has ended their transaction.
-    pub async fn forget_if_ended(&mut self, link: &mut Link, code: u16) -> Result<(), End> {
+    pub(crate) async fn forget_if_ended(&mut self, link: &mut Link, code: u16) -> Result<(), End> {
         if !link.is_open_after(code).await? {
             self.writes.clear();
         }
@@ -162,7 +162,7 @@ impl Transaction {
 
     /// Outside a global transaction: rolls back. A client's XA transaction rejects ROLLBACK, so its writes are kept for
     /// another check at its end.
-    pub async fn abandon_writes(&mut self, link: &mut Link) -> Result<(), End> {
+    pub(crate) async fn abandon_writes(&mut self, link: &mut Link) -> Result<(), End> {
         link.roll_back().await?;
         if !link.state.in_transaction() {
             self.writes.clear();
@@ -171,7 +171,7 @@ impl Transaction {
     }
 
     /// Outside a global transaction: rolls back, and sends the error.
-    pub async fn fail_local(&mut self, link: &mut Link, failure: &ClientError) -> Result<(), End> {
+    pub(crate) async fn fail_local(&mut self, link: &mut Link, failure: &ClientError) -> Result<(), End> {
         link.roll_back().await?;
         self.writes.clear();
         link.fail(failure).await
@@ -182,7 +182,7 @@ impl Transaction {
     /// A deadlock, a full lock table, or a lock wait with `innodb_rollback_on_timeout` does. The next write
     /// would then autocommit unprotected. ERR packets carry no status flags, but a ping returns them and
     /// preserves the diagnostics.
-    pub async fn check_after_error(&mut self, link: &mut Link, code: u16) -> Result<(), End> {
+    pub(crate) async fn check_after_error(&mut self, link: &mut Link, code: u16) -> Result<(), End> {
         if !self.binding.is_bound() {
             link.state.statement_failed(code);
             return Ok(());
@@ -205,7 +205,7 @@ impl Transaction {
     }
 
     /// Reports the server's error for one of the proxy's queries as that of the client's statement.
-    pub async fn report_server_error(
+    pub(crate) async fn report_server_error(
         &mut self,
         link: &mut Link,
         error: ServerError,
@@ -221,14 +221,14 @@ impl Transaction {
     }
 
     /// Rolls the local transaction back without a request from the client.
-    pub async fn roll_back(&mut self, link: &mut Link) -> Result<(), End> {
+    pub(crate) async fn roll_back(&mut self, link: &mut Link) -> Result<(), End> {
         self.branch = None;
         self.binding.open_branch.roll_back(&mut link.client);
         link.roll_back().await
     }
 
     /// Rolls back and sends the error. Unless it was an `autocommit` statement, later ones get that error too.
-    pub async fn abort(
+    pub(crate) async fn abort(
         &mut self,
         link: &mut Link,
         failure: ClientError,
@@ -242,7 +242,7 @@ impl Transaction {
     }
 
     /// Precedes a write. In autocommit, its reply follows Register anyway.
-    pub fn open_branch(&mut self, link: &mut Link) {
+    pub(crate) fn open_branch(&mut self, link: &mut Link) {
         if let Some(xid) = self.binding.xid().filter(|_| !link.state.autocommits()) {
             let sequence = link.state.reply_sequence();
             self.binding
@@ -252,7 +252,7 @@ impl Transaction {
     }
 
     /// Records a write or locking read of a global transaction.
-    pub fn show_statement(&self, plan: &Plan) {
+    pub(crate) fn show_statement(&self, plan: &Plan) {
         if let Some(xid) = self.binding.xid() {
             let is_new = self.binding.write_log.writes(true);
             self.binding.activity().note_statement(xid, is_new.then(|| plan.shown()));

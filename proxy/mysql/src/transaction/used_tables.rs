@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// The tables of the statements before the running one.
 #[derive(Default)]
-pub struct UsedTables {
+pub(crate) struct UsedTables {
     written: Vec<Arc<Entry>>,
     any: bool,
     /// The running statement uses no table but those in `written`.
@@ -19,7 +19,7 @@ pub struct UsedTables {
 }
 
 impl UsedTables {
-    pub fn statement_begins(&mut self, plan: &Plan, in_transaction: bool) {
+    pub(crate) fn statement_begins(&mut self, plan: &Plan, in_transaction: bool) {
         self.any = in_transaction && (self.any || !self.is_current_known);
         self.written.retain(|_| in_transaction);
         let text = plan.session_text();
@@ -27,24 +27,24 @@ impl UsedTables {
     }
 
     /// The running statement uses only this table, or none.
-    pub fn uses_only(&mut self, table: Option<&Arc<Entry>>) {
+    pub(crate) fn uses_only(&mut self, table: Option<&Arc<Entry>>) {
         self.is_current_known = table.is_none_or(|entry| entry.cascades.is_empty());
         let new = table.filter(|entry| self.written.iter().all(|known| known.name != entry.name));
         self.written.extend(new.cloned());
     }
 
     /// A command runs that is not inspected.
-    pub fn uses_any(&mut self) {
+    pub(crate) fn uses_any(&mut self) {
         self.any = true;
     }
 
     /// Whether the transaction certainly has a metadata lock on this table.
-    pub fn has_written(&self, table: &str) -> bool {
+    pub(crate) fn has_written(&self, table: &str) -> bool {
         self.written.iter().any(|entry| entry.name == table)
     }
 
     /// A write also locks its table's neighbours by foreign keys.
-    pub fn may_include(&self, table: &str) -> bool {
+    pub(crate) fn may_include(&self, table: &str) -> bool {
         let reaches = |entry: &Arc<Entry>| {
             table == FENCE
                 || entry.name == table

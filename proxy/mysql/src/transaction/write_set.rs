@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 /// The entries in order, and the savepoints among them.
 #[derive(Default)]
-pub struct WriteSet {
+pub(crate) struct WriteSet {
     entries: Vec<WriteEntry>,
     savepoints: Vec<(String, usize)>,
 }
 
 /// What one statement wrote.
 #[derive(Clone)]
-pub enum WriteEntry {
+pub(crate) enum WriteEntry {
     /// Rows by their old keys. `again`: their unique values must be read again. `linked`: their references
     /// may have changed.
     Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool },
@@ -31,7 +31,7 @@ pub enum WriteEntry {
 
 impl WriteEntry {
     /// Makes it the entry of a counter update, if its rows are known.
-    pub fn share_counters(&mut self) {
+    pub(crate) fn share_counters(&mut self) {
         if let Self::Rows { entry, rows, .. } = self {
             let mut locks = Locks::default();
             rows.iter().for_each(|row| locks.row(&entry.name, row));
@@ -43,62 +43,62 @@ impl WriteEntry {
     }
 
     /// An entry for unknown rows of one table.
-    pub fn table(entry: &Entry, trace: Trace) -> Self {
+    pub(crate) fn table(entry: &Entry, trace: Trace) -> Self {
         let mut tables = Tables::default();
         tables.whole(entry);
         Self::Unknown(Reach::Tables(tables), trace)
     }
 
     /// An entry for a statement that may have done anything to these tables.
-    pub fn anything(reach: Reach) -> Self {
+    pub(crate) fn anything(reach: Reach) -> Self {
         Self::Unknown(reach, Trace::AnyLocks)
     }
 }
 
 /// The table's definition, if it has usable keys.
-pub fn described(entry: &Entry) -> Option<&Table> {
+pub(crate) fn described(entry: &Entry) -> Option<&Table> {
     entry.table.as_ref().ok()
 }
 
 impl WriteSet {
     /// Whether there are no entries and no savepoints.
-    pub fn is_clear(&self) -> bool {
+    pub(crate) fn is_clear(&self) -> bool {
         self.entries.is_empty() && self.savepoints.is_empty()
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.entries.clear();
         self.savepoints.clear();
     }
 
-    pub fn add(&mut self, entries: Vec<WriteEntry>) {
+    pub(crate) fn add(&mut self, entries: Vec<WriteEntry>) {
         self.entries.extend(entries);
     }
 
-    pub fn entries(&self) -> &[WriteEntry] {
+    pub(crate) fn entries(&self) -> &[WriteEntry] {
         &self.entries
     }
 
     /// SAVEPOINT. It replaces an earlier one with the same name.
-    pub fn savepoint(&mut self, name: String) {
+    pub(crate) fn savepoint(&mut self, name: String) {
         self.savepoints.retain(|s| s.0 != name);
         self.savepoints.push((name, self.entries.len()));
     }
 
     /// Drops the savepoints, because an uninspected statement may have redefined them.
-    pub fn forget_savepoints(&mut self) {
+    pub(crate) fn forget_savepoints(&mut self) {
         self.savepoints.clear();
     }
 
     /// ROLLBACK TO. For an unknown savepoint all entries are kept.
-    pub fn rollback_to(&mut self, name: &str) {
+    pub(crate) fn rollback_to(&mut self, name: &str) {
         let Some(at) = self.savepoints.iter().position(|s| s.0 == name) else { return };
         self.entries.truncate(self.savepoints[at].1);
         self.savepoints.truncate(at + 1);
     }
 
     /// RELEASE SAVEPOINT.
-    pub fn release(&mut self, name: &str) {
+    pub(crate) fn release(&mut self, name: &str) {
         if let Some(at) = self.savepoints.iter().position(|s| s.0 == name) {
             self.savepoints.truncate(at);
         }
@@ -109,7 +109,7 @@ impl WriteSet {
 ///
 /// Locks count only where they must, because at REPEATABLE READ a scan also locks the rows that it passes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub enum Trace {
+pub(crate) enum Trace {
     Changes,
     /// The statement may store the value that a row has, or read FOR UPDATE.
     ExclusiveLocks,

@@ -35,7 +35,7 @@ const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
 
 /// The placeholder that is prepared on the server instead: the same parameters and one `text` column.
 /// Parameters are `text` unless the client declared a type, or cast a payload to `bytea`.
-pub fn placeholder(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
+pub(crate) fn placeholder(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
     let count = parameter_count(control);
     let list: String = (1..=count).map(|n| format!(", ${n}::pg_catalog.text")).collect();
     let text =
@@ -101,7 +101,7 @@ fn needs_no_server(link: &Link, txn: &Transaction, control: &Control) -> bool {
 }
 
 /// Answers the Bind of a control statement in the proxy, if only its Execute and a Sync follow.
-pub fn answer_bind(
+pub(crate) fn answer_bind(
     link: &mut Link,
     txn: &Transaction,
     statement: &Statement,
@@ -119,7 +119,7 @@ pub fn answer_bind(
 }
 
 /// Executes a control statement.
-pub async fn run_control(
+pub(crate) async fn run_control(
     link: &mut Link,
     txn: &mut Transaction,
     control: &Control,

@@ -11,7 +11,7 @@ use atone_proxy_txn::{
     control::{self, ALREADY_WRITTEN, ControlError, ControlSession},
 };
 
-pub struct ControlCall<'a> {
+pub(crate) struct ControlCall<'a> {
     pub link: &'a mut Link,
     pub txn: &'a mut Transaction,
 }

@@ -8,8 +8,8 @@ mod control;
 mod control_call;
 mod relayed;
 mod tags;
-pub mod trailing_tag;
+pub(crate) mod trailing_tag;
 
-pub use control::{answer_bind, placeholder, run_control};
-pub use relayed::{Relaying, relaying, writes_unchecked};
-pub use tags::{join_by_tag, note_refused, release_binding};
+pub(crate) use control::{answer_bind, placeholder, run_control};
+pub(crate) use relayed::{Relaying, relaying, writes_unchecked};
+pub(crate) use tags::{join_by_tag, note_refused, release_binding};

@@ -11,14 +11,20 @@ use atone_undo_log::postgres::{Class, Hidden};
 use std::sync::Arc;
 
 /// What the relay does with a message.
-pub enum Relaying {
+pub(crate) enum Relaying {
     Intercept,
     /// The message is relayed. Its transaction has this tag from now on.
     Pass(Option<Tag>),
 }
 
 /// Decides whether a Query, Parse or Bind can be relayed, as far as tags and control statements go.
-pub fn relaying(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject, body: &[u8]) -> Relaying {
+pub(crate) fn relaying(
+    link: &Link,
+    txn: &Transaction,
+    relay: &Relay,
+    about: &Subject,
+    body: &[u8],
+) -> Relaying {
     let xid = match about.carried() {
         // The message has its own text.
         Some(carried) => {
@@ -72,7 +78,7 @@ pub fn relaying(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject, 
 }
 
 /// Whether a message may write unseen, in a transaction that could try to join later.
-pub fn writes_unchecked(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject) -> bool {
+pub(crate) fn writes_unchecked(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject) -> bool {
     match about {
         _ if txn.captures(link) => false,
         Subject::Bind(bound) => bound.as_ref().is_none_or(|bound| {

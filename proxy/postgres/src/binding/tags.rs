@@ -25,7 +25,7 @@ use std::borrow::Cow;
 /// Joins the message's local transaction if a tag calls for it. Returns whether the message commits or rolls that transaction back.
 ///
 /// `isolated`: the session may use `read_committed`.
-pub async fn join_by_tag(
+pub(crate) async fn join_by_tag(
     link: &mut Link,
     txn: &mut Transaction,
     message: &Message,
@@ -59,7 +59,7 @@ pub async fn join_by_tag(
 }
 
 /// Ends the binding of a local transaction that this message has ended. `ends`: it is a COMMIT or ROLLBACK.
-pub fn release_binding(link: &Link, txn: &mut Transaction, tag: u8, ends: bool) {
+pub(crate) fn release_binding(link: &Link, txn: &mut Transaction, tag: u8, ends: bool) {
     let failed = link.block.is_explicit() && link.skips() || link.block.has_failed();
     let idle = matches!(tag, b'S' | b'Q' | b'F') && !link.block.is_explicit() && !link.batch.awaits_sync();
     if idle || ends && !failed {
@@ -69,7 +69,7 @@ pub fn release_binding(link: &Link, txn: &mut Transaction, tag: u8, ends: bool) 
 }
 
 /// Records the statement of a message that is refused before it runs, with the xid of its tag.
-pub fn note_refused(link: &Link, txn: &Transaction, message: &Message, about: &Subject) {
+pub(crate) fn note_refused(link: &Link, txn: &Transaction, message: &Message, about: &Subject) {
     let Some(statement) = link.statements.all_of(about, message.body()).first() else {
         // The statement that ran last is not the one that fails.
         if let Subject::Bind(None) = about {

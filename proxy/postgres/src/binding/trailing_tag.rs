@@ -27,7 +27,7 @@ enum Next {
 }
 
 /// Whether the statement has no tag, and is the first write of its local transaction, so that a later tag would come too late.
-pub fn may_follow(txn: &Transaction, statement: &Statement, carried: &Carried) -> bool {
+pub(crate) fn may_follow(txn: &Transaction, statement: &Statement, carried: &Carried) -> bool {
     let is_first = !txn.binding.is_bound() && !txn.unchecked.any() && !txn.writes.may_have_written();
     is_first
         && carried.tags.is_empty()
@@ -39,12 +39,12 @@ pub fn may_follow(txn: &Transaction, statement: &Statement, carried: &Carried) -
 }
 
 /// Whether the Bind of this statement must be intercepted for such a tag. `rest` is what has arrived after it.
-pub fn is_possible(link: &Link, txn: &Transaction, statement: &Statement, rest: &[u8]) -> bool {
+pub(crate) fn is_possible(link: &Link, txn: &Transaction, statement: &Statement, rest: &[u8]) -> bool {
     may_follow(txn, statement, statement.carried()) && !matches!(next(link, rest, 0), Next::Other)
 }
 
 /// What the first tagged text carries that follows the Bind which has just been read.
-pub async fn await_next(link: &mut Link) -> Result<Option<Carried>, End> {
+pub(crate) async fn await_next(link: &mut Link) -> Result<Option<Carried>, End> {
     let mut seen = 0;
     while !link.replay.is_pending() {
         match next(link, link.client.arrived(), seen) {

@@ -37,7 +37,7 @@ const CONFIRMED: &str = concat!(
 );
 
 /// Whether a name is a plain table, looked up on the server unless the session has done so lately.
-pub async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<bool, Stop> {
+pub(crate) async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<bool, Stop> {
     if link.block.has_failed() || !may_be_plain(link, name) {
         return Ok(false);
     }
@@ -72,7 +72,7 @@ pub async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str) -> Res
 }
 
 /// Like [`is_plain`], for a statement to which the table's policies for SELECT apply anyway. Further columns do not change its rows.
-pub async fn is_readable(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<bool, Stop> {
+pub(crate) async fn is_readable(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<bool, Stop> {
     if link.block.has_failed() || !may_be_plain(link, name) {
         return Ok(false);
     }
@@ -80,7 +80,7 @@ pub async fn is_readable(link: &mut Link, txn: &mut Transaction, name: &str) -> 
 }
 
 /// Whether all tables of a locking read are plain, apart from any policies.
-pub async fn locks_plain_tables(
+pub(crate) async fn locks_plain_tables(
     link: &mut Link,
     txn: &mut Transaction,
     statement: &Statement,
@@ -94,7 +94,7 @@ pub async fn locks_plain_tables(
 }
 
 /// Predicts [`is_plain`] for a local write, and queues the confirmation. `None` if nothing is cached or the write could not be retried.
-pub fn predict_plain(
+pub(crate) fn predict_plain(
     link: &mut Link,
     txn: &mut Transaction,
     name: &str,
@@ -122,14 +122,14 @@ pub fn predict_plain(
 }
 
 /// Queues the release of the prediction's savepoint.
-pub fn release_prediction(link: &mut Link, txn: &Transaction) {
+pub(crate) fn release_prediction(link: &mut Link, txn: &Transaction) {
     if let Some(prediction) = txn.targets.prediction().filter(|_| !link.skips()) {
         prediction.rewind.release(&mut link.pipeline);
     }
 }
 
 /// Recovers from a misprediction once the queue has run, and returns the write to run again. `synced`: a Sync followed it.
-pub async fn end_prediction(
+pub(crate) async fn end_prediction(
     link: &mut Link,
     txn: &mut Transaction,
     synced: bool,

@@ -22,16 +22,16 @@ use super::{
 use atone_proxy_io::{config::Mode, wire::postgres::text_at};
 use atone_proxy_txn::ClientError;
 use atone_undo_log::postgres::Class;
-pub use lookup::{end_prediction, locks_plain_tables, release_prediction};
+pub(crate) use lookup::{end_prediction, locks_plain_tables, release_prediction};
 use lookup::{is_plain, is_readable, predict_plain};
-pub use planning::withhold_bind;
-pub use repeatable_read::RepeatableRead;
-pub use resume::resume;
+pub(crate) use planning::withhold_bind;
+pub(crate) use repeatable_read::RepeatableRead;
+pub(crate) use resume::resume;
 use rewritten::Rewritten;
 use std::collections::VecDeque;
 
 /// How a write's changes can be learned.
-pub enum Method {
+pub(crate) enum Method {
     Returning,
     /// Only from the row counters.
     Counters,
@@ -40,7 +40,7 @@ pub enum Method {
 }
 
 /// Chooses the method by the mode and by what the write's table is.
-pub async fn choose_method(
+pub(crate) async fn choose_method(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
@@ -90,7 +90,7 @@ async fn returns_under_policies(
 /// Rewrites and queues a write or locking read. Its rows are recorded when the queue runs.
 ///
 /// A read that must not wait for the holders of its rows is returned, because it may have to run again.
-pub async fn capture<'a>(
+pub(crate) async fn capture<'a>(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &'a Execution,

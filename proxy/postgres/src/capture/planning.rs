@@ -13,7 +13,12 @@ use atone_proxy_io::wire::postgres::Bind;
 use atone_undo_log::postgres::Class;
 
 /// Whether the Bind that has just arrived is withheld.
-pub fn withhold_bind(link: &Link, txn: &Transaction, statement: &Statement, bind: &Bind) -> Option<Delivery> {
+pub(crate) fn withhold_bind(
+    link: &Link,
+    txn: &Transaction,
+    statement: &Statement,
+    bind: &Bind,
+) -> Option<Delivery> {
     let is_write = matches!(statement.class(), Class::Write(_));
     let is_captured = is_write || matches!(statement.class(), Class::Locking(Some(_)));
     if !is_captured || !txn.binding.is_bound() || link.block.has_failed() {
@@ -33,7 +38,7 @@ pub fn withhold_bind(link: &Link, txn: &Transaction, statement: &Statement, bind
 ///
 /// It may not if the two could differ. A literal such as `'now'` is evaluated when it is parsed. Inferred parameter types and result
 /// columns stay as they were, although DDL may just have changed the table.
-pub fn is_reusable(execution: &Execution, table: &Entry) -> bool {
+pub(crate) fn is_reusable(execution: &Execution, table: &Entry) -> bool {
     let statement = &execution.statement;
     let parameters = execution.bind.values.len();
     // The server reads a value in text format as any type, or rejects it. It might misread one in binary format.

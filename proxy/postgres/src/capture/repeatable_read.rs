@@ -31,7 +31,7 @@ use std::{
 const SAVEPOINT: &str = "atone skip locked";
 
 /// A locking read that has been queued, and is taken back if it locks a row with a global lock.
-pub struct RepeatableRead<'a> {
+pub(crate) struct RepeatableRead<'a> {
     read: Rewritten<'a>,
     purpose: Purpose,
     /// How the current run can be taken back. `None`: it cannot.
@@ -79,7 +79,7 @@ impl<'a> RepeatableRead<'a> {
     }
 
     /// Queues the next run, after [`RunVerdict::RunAgain`].
-    pub fn queue_again(&self, link: &mut Link, txn: &mut Transaction) {
+    pub(crate) fn queue_again(&self, link: &mut Link, txn: &mut Transaction) {
         link.portals.captured(&self.read.execution.bind.portal, Some(VecDeque::new()));
         match self.purpose {
             // Its savepoint is still there.
@@ -89,7 +89,7 @@ impl<'a> RepeatableRead<'a> {
     }
 
     /// Runs the queue. If the read has locked rows that have global locks, it is taken back.
-    pub async fn check(
+    pub(crate) async fn check(
         &mut self,
         link: &mut Link,
         txn: &mut Transaction,
@@ -134,7 +134,7 @@ impl<'a> RepeatableRead<'a> {
     }
 
     /// Releases the rows that the service account has locked for it.
-    pub async fn end(self) {
+    pub(crate) async fn end(self) {
         if let Some(hold) = self.hold {
             hold.end().await;
         }

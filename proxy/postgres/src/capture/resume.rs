@@ -11,7 +11,11 @@ use atone_proxy_io::wire::postgres::{HEADER, build, command_tag};
 use std::collections::VecDeque;
 
 /// Gives the client the next rows.
-pub async fn resume(link: &mut Link, txn: &mut Transaction, execution: &Execution) -> Result<(), Stop> {
+pub(crate) async fn resume(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+) -> Result<(), Stop> {
     // The previous Execute may exhaust the portal.
     send(link, txn).await?;
     link.proceed()?;

@@ -26,7 +26,7 @@ use std::sync::Arc;
 const LOCAL_ROWS: usize = 10_000;
 
 /// One execution of a write or locking read, with the proxy's extra columns.
-pub struct Rewritten<'a> {
+pub(crate) struct Rewritten<'a> {
     pub execution: &'a Execution,
     rewrite: Arc<Rewrite>,
     lifetime: Lifetime,
@@ -57,7 +57,7 @@ enum Lifetime {
 
 impl<'a> Rewritten<'a> {
     /// Chooses among the forms that the statement's plan offers.
-    pub async fn new(
+    pub(crate) async fn new(
         link: &mut Link,
         txn: &Transaction,
         execution: &'a Execution,
@@ -124,7 +124,7 @@ impl<'a> Rewritten<'a> {
     }
 
     /// Queues its messages, after the savepoint of `rewind` if there is one. `rerun` is stored in [`Running`].
-    pub fn queue(
+    pub(crate) fn queue(
         &self,
         link: &mut Link,
         txn: &mut Transaction,

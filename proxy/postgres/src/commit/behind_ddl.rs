@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const BLOCKED_DDL: &str = "SELECT pid FROM pg_catalog.pg_locks WHERE NOT granted AND locktype = 'relation' \
     AND mode = 'AccessExclusiveLock' AND pg_catalog.pg_backend_pid() = ANY (pg_catalog.pg_blocking_pids(pid))";
 
-pub async fn before_images(
+pub(crate) async fn before_images(
     link: &mut Link,
     backend: &Postgres,
     entry: &Entry,

@@ -68,7 +68,7 @@ struct LocalCommit<'a> {
 }
 
 /// Runs phase one.
-pub async fn commit_branch(
+pub(crate) async fn commit_branch(
     link: &mut Link,
     txn: &mut Transaction,
     xid: Xid,

@@ -116,7 +116,7 @@ fn changed_parents<'c>(table: &Table, reference: &Reference, changed: &'c [Chang
 }
 
 /// Adds the cascaded rows to the branch. Returns false, and adds nothing, unless they explain all counted changes.
-pub async fn follow_cascades(
+pub(crate) async fn follow_cascades(
     link: &mut Link,
     backend: &Postgres,
     branch: &mut Branch,

@@ -7,7 +7,7 @@ use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_txn::CommitError;
 
 /// Gives the branch its environment, if a table needs one. Fails if its writes had different ones.
-pub async fn read_environment(link: &mut Link, branch: &mut Branch) -> Result<(), CommitError> {
+pub(crate) async fn read_environment(link: &mut Link, branch: &mut Branch) -> Result<(), CommitError> {
     let Some(entry) = branch.session_dependent_table() else { return Ok(()) };
     // The server reports a change only at the end of a batch, so it is asked.
     let list = COPIED_SETTINGS.map(|name| format!("pg_catalog.current_setting('{name}')")).join(", ");

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The evidence of one local transaction. Table names are those of lock keys.
 #[derive(Default)]
-pub struct Evidence {
+pub(crate) struct Evidence {
     pub mentioned: MentionedValues,
     /// For each table, the keys of the rows that were deleted or updated.
     pub removed: BTreeMap<String, MentionedValues>,
@@ -32,7 +32,7 @@ struct Returned {
 
 impl Evidence {
     /// Call it while the branch still has the rows that its statements have returned.
-    pub fn of(branch: &mut Branch) -> Self {
+    pub(crate) fn of(branch: &mut Branch) -> Self {
         let mut evidence =
             Self { mentioned: std::mem::take(&mut branch.specific.mentioned), ..Self::default() };
         for (oid, name) in &branch.specific.written {
@@ -59,20 +59,20 @@ impl Evidence {
     }
 
     /// Notes rows of this table from which a foreign key may have cascaded.
-    pub fn note_removed<'r>(&mut self, table: &str, rows: impl Iterator<Item = &'r Captured>) {
+    pub(crate) fn note_removed<'r>(&mut self, table: &str, rows: impl Iterator<Item = &'r Captured>) {
         let values = self.removed.entry(table.to_owned()).or_default();
         for key in rows.flat_map(|row| &row.references.referenced) {
             values.add_text(&key.shown);
         }
     }
 
-    pub fn counted(&self, table: &str) -> RowVersions {
+    pub(crate) fn counted(&self, table: &str) -> RowVersions {
         self.counted.get(table).copied().unwrap_or(RowVersions::UNKNOWN)
     }
 
     /// How many versions are known to have been created and removed. `made` are the transaction's own rows that a search has
     /// found, and `replaced` the committed rows that it no longer sees. `None` if the search has missed a returned row.
-    pub fn seen(
+    pub(crate) fn seen(
         &self,
         table: &str,
         made: &[&Captured],

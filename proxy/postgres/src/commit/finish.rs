@@ -11,7 +11,7 @@ use std::io;
 const INTERNAL_ERROR: &str = "XX000";
 
 /// How a commit has ended.
-pub enum Committed {
+pub(crate) enum Committed {
     /// With the messages for the client, and the isolation level if the transaction was prepared instead.
     Yes {
         reply: Vec<u8>,
@@ -21,7 +21,7 @@ pub enum Committed {
 }
 
 /// A local commit that failed.
-pub struct FailedCommit {
+pub(crate) struct FailedCommit {
     /// The messages for the client.
     pub response: Vec<u8>,
     /// The database connection is lost.
@@ -31,12 +31,12 @@ pub struct FailedCommit {
 }
 
 /// The client does not see the result of the COMMIT of an internal block.
-pub fn commit_action(link: &Link) -> ReplyAction {
+pub(crate) fn commit_action(link: &Link) -> ReplyAction {
     if link.block.is_internal() { ReplyAction::DropUnlessError } else { ReplyAction::Pass }
 }
 
 /// The ErrorResponse for a failed local commit. The server's own error is passed on unchanged.
-pub fn commit_error_response(link: &Link, xid: Option<Xid>, error: CommitError) -> Vec<u8> {
+pub(crate) fn commit_error_response(link: &Link, xid: Option<Xid>, error: CommitError) -> Vec<u8> {
     if let CommitError::Database(error) = error {
         return error.payload.to_vec();
     }
@@ -44,7 +44,7 @@ pub fn commit_error_response(link: &Link, xid: Option<Xid>, error: CommitError) 
 }
 
 /// Runs `pipeline`, followed by the client's COMMIT or the Sync that commits.
-pub async fn finish(
+pub(crate) async fn finish(
     link: &mut Link,
     mut pipeline: Pipeline,
     commit: Option<&[u8]>,
@@ -75,7 +75,7 @@ pub async fn finish(
 }
 
 /// Runs `pipeline`, followed by PREPARE TRANSACTION in place of the commit. `by_client`: it has sent a COMMIT.
-pub async fn prepare_transaction(
+pub(crate) async fn prepare_transaction(
     link: &mut Link,
     mut pipeline: Pipeline,
     name: &XaName,
@@ -112,7 +112,7 @@ fn attempt(link: &mut Link, ran: RunResult, done: bool, reply: Vec<u8>) -> Commi
 
 /// After a Query in a pipeline, PostgreSQL 18 answers a Sync as if it had committed, but the next message may fail and roll
 /// everything back. So the proxy sends a harmless message. Returns what has become of the commit if that fails.
-pub async fn probe_commit(link: &mut Link) -> io::Result<Option<CommitAttempt>> {
+pub(crate) async fn probe_commit(link: &mut Link) -> io::Result<Option<CommitAttempt>> {
     let mut probe = Pipeline::default();
     let name = own_name();
     probe.parse(&name, b"", &[], ReplyAction::Drop);
@@ -127,7 +127,7 @@ pub async fn probe_commit(link: &mut Link) -> io::Result<Option<CommitAttempt>> 
 }
 
 /// Rolls back instead, and leaves the session's queue as it is. If the connection is lost, the server rolls back by itself.
-pub async fn roll_back(link: &mut Link) {
+pub(crate) async fn roll_back(link: &mut Link) {
     let mut pipeline = Pipeline::default();
     pipeline.poison();
     pipeline.sync();

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// The service account reads the before images that were not returned: it does not see the uncommitted changes, and
 /// the row locks keep the rows stable. Other changes are found by their foreign keys, or else by a search of their tables.
-pub async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterImages, CommitError> {
+pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterImages, CommitError> {
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
     let mut after = AfterImages::default();

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// Replaces a table's returned rows with their net changes. Returns false, and changes nothing, unless every
 /// old value is known.
-pub fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages) -> bool {
+pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages) -> bool {
     let mut at = None;
     // Each current row, with the index of the before image that it came from.
     let mut now: BTreeMap<Datum, (Captured, Option<usize>)> = BTreeMap::new();
@@ -56,7 +56,7 @@ pub fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages) -> boo
 }
 
 /// Adds net changes to the branch.
-pub fn record(branch: &mut Branch, at: usize, net: Vec<Net>) {
+pub(crate) fn record(branch: &mut Branch, at: usize, net: Vec<Net>) {
     branch.changes.extend(net.into_iter().map(|change| match change {
         Net::New(row) => Change::Resolved(at, vec![row]),
         Net::Was(row) => Change::Updated(at, row),

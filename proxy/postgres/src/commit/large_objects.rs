@@ -11,7 +11,7 @@ const NEWEST: u64 = 100;
 const WHAT: &str = "large objects";
 
 /// The OIDs of the new objects. Fails if the undo could not restore all large objects by deleting those.
-pub async fn created_large_objects(
+pub(crate) async fn created_large_objects(
     link: &mut Link,
     writes: &LargeObjectWrites,
 ) -> Result<Vec<u32>, CommitError> {

@@ -44,7 +44,7 @@ const TAKEN: &str = "SELECT l.relation::pg_catalog.text, CASE WHEN l.mode = 'Acc
     AND (l.mode IN ('AccessExclusiveLock', 'ShareRowExclusiveLock') OR l.mode = 'ShareLock' AND n.named) AND l.granted AND l.relation >= 16384";
 
 /// Checks the transaction, and commits it together with the queued messages.
-pub async fn commit_checked(
+pub(crate) async fn commit_checked(
     link: &mut Link,
     txn: &mut Transaction,
     mut branch: Branch,

@@ -30,13 +30,13 @@ use super::{
 };
 use crate::transaction::Branch;
 use branch::commit_branch;
-pub use evidence::Evidence;
-pub use finish::{Committed, FailedCommit, commit_action, commit_error_response};
+pub(crate) use evidence::Evidence;
+pub(crate) use finish::{Committed, FailedCommit, commit_action, commit_error_response};
 use local::commit_checked;
-pub use search::search_tables;
+pub(crate) use search::search_tables;
 
 /// Commits the transaction whose writes are in `branch`. `commit` is the Execute message of the client's COMMIT, unless a Sync commits.
-pub async fn commit_writes(
+pub(crate) async fn commit_writes(
     link: &mut Link,
     txn: &mut Transaction,
     mut branch: Branch,
@@ -59,7 +59,7 @@ pub async fn commit_writes(
 
 /// Queues the query that fails if the transaction has written, if that is all which its commit needs. It then commits in the same
 /// round trip.
-pub fn queue_proof(link: &mut Link, txn: &Transaction) -> bool {
+pub(crate) fn queue_proof(link: &mut Link, txn: &Transaction) -> bool {
     let suffices =
         expects_counts(link, txn) && !txn.writes.may_have_written() && !txn.checks_local_writes(link);
     if suffices {
@@ -70,7 +70,7 @@ pub fn queue_proof(link: &mut Link, txn: &Transaction) -> bool {
 
 /// Fires deferred triggers and constraints before the last count. Their writes belong to the branch, and their errors come before
 /// Register. `always`: do so even if the catalog shows none, provided that the transaction is counted.
-pub async fn fire_deferred(link: &mut Link, txn: &Transaction, always: bool) {
+pub(crate) async fn fire_deferred(link: &mut Link, txn: &Transaction, always: bool) {
     let is_counted = expects_counts(link, txn);
     let is_branch = txn.binding.is_bound() && txn.writes.may_have_written() && !link.block.has_failed();
     if is_counted && always || (is_counted || is_branch) && may_defer(&link.resource).await {

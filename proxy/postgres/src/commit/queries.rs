@@ -22,7 +22,7 @@ const FIRST: &str = "SELECT pg_catalog.current_setting('transaction_isolation'),
     (SELECT pg_catalog.bool_or(pg_catalog.row_security_active(t)) FROM pg_catalog.unnest($1::pg_catalog.text::pg_catalog.oid[]) t)";
 
 /// What the client's transaction can see of some tables.
-pub struct Visibility {
+pub(crate) struct Visibility {
     pub isolation: String,
     /// A policy may hide rows of one of them.
     pub has_row_security: bool,
@@ -30,13 +30,13 @@ pub struct Visibility {
 
 impl Visibility {
     /// Whether a committed row that the transaction does not see is one that it has removed itself.
-    pub fn shows_removed_rows(&self) -> bool {
+    pub(crate) fn shows_removed_rows(&self) -> bool {
         self.isolation == "read committed" && !self.has_row_security
     }
 }
 
 /// The tables' OIDs, as an array literal.
-pub fn oids(entries: &[Arc<Entry>]) -> String {
+pub(crate) fn oids(entries: &[Arc<Entry>]) -> String {
     format!(
         "{{{}}}",
         Vec::from_iter(entries.iter().filter_map(|e| Some(e.as_postgres().layout.as_ref()?.oid.to_string())))
@@ -45,7 +45,7 @@ pub fn oids(entries: &[Arc<Entry>]) -> String {
 }
 
 /// Runs one query with parameters of type `text`. `entries` are the tables that an error names.
-pub async fn query_one(
+pub(crate) async fn query_one(
     link: &mut Link,
     sql: &str,
     texts: &[&str],
@@ -56,7 +56,7 @@ pub async fn query_one(
 }
 
 /// Runs queries in one round trip.
-pub async fn query_all(
+pub(crate) async fn query_all(
     link: &mut Link,
     queries: &[(String, Vec<Param>)],
     entries: &[Arc<Entry>],
@@ -78,7 +78,10 @@ pub async fn query_all(
 }
 
 /// Checks the privileges first, since a failing query would abort the transaction.
-pub async fn check_readable(link: &mut Link, entries: &[Arc<Entry>]) -> Result<Visibility, CommitError> {
+pub(crate) async fn check_readable(
+    link: &mut Link,
+    entries: &[Arc<Entry>],
+) -> Result<Visibility, CommitError> {
     let row = query_one(link, FIRST, &[&oids(entries)], entries).await?.pop().unwrap_or_default();
     let Some(closed) = text_at(&row, 2) else {
         let isolation = text_at(&row, 0).unwrap_or_default().to_owned();
@@ -89,7 +92,7 @@ pub async fn check_readable(link: &mut Link, entries: &[Arc<Entry>]) -> Result<V
 }
 
 /// Decodes rows that a query returned in hexadecimal.
-pub async fn decode_rows(
+pub(crate) async fn decode_rows(
     backend: &Postgres,
     entry: &Entry,
     table: &Table,

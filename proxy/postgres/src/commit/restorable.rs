@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const GRANT: &str = "run GRANT SET ON PARAMETER session_replication_role TO the service account";
 
 /// Marks the branch's orphans. Fails if its undo would be refused.
-pub async fn check_restorable(
+pub(crate) async fn check_restorable(
     backend: &Postgres,
     branch: &mut Branch,
     after: &AfterImages,

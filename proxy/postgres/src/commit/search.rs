@@ -61,7 +61,7 @@ struct Search<'a> {
 }
 
 /// Adds the uncaptured changes to the branch. `needs_images`: it belongs to a global transaction.
-pub async fn search_tables(
+pub(crate) async fn search_tables(
     link: &mut Link,
     branch: &mut Branch,
     after: &mut AfterImages,

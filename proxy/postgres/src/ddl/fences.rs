@@ -24,7 +24,7 @@ const PATH: &str = "SHOW search_path";
 
 /// A session's fences.
 #[derive(Default)]
-pub struct Fences {
+pub(crate) struct Fences {
     standing: Vec<(Reach, Fence)>,
     /// How many belong to statements that have succeeded.
     succeeded: usize,
@@ -36,17 +36,17 @@ pub struct Fences {
 }
 
 impl Fences {
-    pub fn any(&self) -> bool {
+    pub(crate) fn any(&self) -> bool {
         !self.standing.is_empty() || self.turns.any()
     }
 
     /// Whether a fence covers all that a procedure or function can reach.
-    pub fn guard_a_call(&self) -> bool {
+    pub(crate) fn guard_a_call(&self) -> bool {
         !self.standing.is_empty()
     }
 
     /// Raises the fences for a Query, Bind or FunctionCall. `begins_batch`: it is the first message after a ReadyForQuery.
-    pub async fn raise(
+    pub(crate) async fn raise(
         &mut self,
         link: &mut Link,
         txn: &mut Transaction,
@@ -178,7 +178,7 @@ impl Fences {
     }
 
     /// Lifts fences after ReadyForQuery: all if the transaction is over, and those of its last statements if it has failed.
-    pub async fn lift(&mut self, link: &Link) {
+    pub(crate) async fn lift(&mut self, link: &Link) {
         let is_over = match link.block.status() {
             _ if link.skips() => return,
             IDLE => true,

@@ -8,5 +8,5 @@ mod queue;
 mod turns;
 mod waiting;
 
-pub use fences::Fences;
-pub use waiting::await_ddl;
+pub(crate) use fences::Fences;
+pub(crate) use waiting::await_ddl;

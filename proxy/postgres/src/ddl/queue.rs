@@ -62,7 +62,7 @@ impl Found {
 }
 
 /// A quick test for [`queue_ddl`], with false positives.
-pub fn may_have_ddl(link: &Link, statement: &Statement) -> bool {
+pub(crate) fn may_have_ddl(link: &Link, statement: &Statement) -> bool {
     let definition = &statement.plan.definition;
     definition.on_tables.is_some()
         || definition.nested.is_some()
@@ -70,7 +70,7 @@ pub fn may_have_ddl(link: &Link, statement: &Statement) -> bool {
 }
 
 /// Waits for the turn of the DDL in the statements of one message.
-pub async fn queue_ddl(
+pub(crate) async fn queue_ddl(
     link: &mut Link,
     txn: &mut Transaction,
     turns: &mut Turns,

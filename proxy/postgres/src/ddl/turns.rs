@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What DDL does to its tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     Additive,
     /// The DDL runs CONCURRENTLY.
     Online,
@@ -36,7 +36,7 @@ pub enum Kind {
 }
 
 /// The turn that a statement needs.
-pub struct Wanted {
+pub(crate) struct Wanted {
     pub family: Family,
     pub kind: Kind,
     /// No other statement shares its transaction.
@@ -49,7 +49,7 @@ pub struct Wanted {
 
 /// The turns of one session.
 #[derive(Default)]
-pub struct Turns {
+pub(crate) struct Turns {
     taken: Vec<(Kind, QueuedDdl)>,
     /// How many belong to statements that have succeeded.
     succeeded: usize,
@@ -57,12 +57,17 @@ pub struct Turns {
 }
 
 impl Turns {
-    pub fn any(&self) -> bool {
+    pub(crate) fn any(&self) -> bool {
         !self.taken.is_empty() || self.database.is_some()
     }
 
     /// Waits for a turn. False if the client has cancelled the statement.
-    pub async fn take(&mut self, link: &Link, wanted: Wanted, wait: Duration) -> Result<bool, CallError> {
+    pub(crate) async fn take(
+        &mut self,
+        link: &Link,
+        wanted: Wanted,
+        wait: Duration,
+    ) -> Result<bool, CallError> {
         let resource = &link.resource;
         let session = &link.server.cancellable;
         let mut cancelled = std::pin::pin!(session.cancelled());
@@ -136,7 +141,7 @@ impl Turns {
     }
 
     /// After ROLLBACK TO SAVEPOINT. The DDL that remains still has its table locks, and the rest must not hold anybody up.
-    pub async fn rolled_back_to_savepoint(&mut self) {
+    pub(crate) async fn rolled_back_to_savepoint(&mut self) {
         for (_, queued) in self.taken.iter_mut().filter(|(kind, _)| *kind != Kind::ChangesParts) {
             queued.reopen().await;
         }
@@ -144,12 +149,12 @@ impl Turns {
     }
 
     /// The statements so far have succeeded, and the transaction goes on.
-    pub fn keep(&mut self) {
+    pub(crate) fn keep(&mut self) {
         self.succeeded = self.taken.len();
     }
 
     /// Ends the turns of the statements that have failed or, if the transaction `is_over`, all.
-    pub async fn end(&mut self, is_over: bool) {
+    pub(crate) async fn end(&mut self, is_over: bool) {
         if is_over {
             self.succeeded = 0;
         }

@@ -24,7 +24,7 @@ const HAS_LOCK: &str = "SELECT 1 FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_c
 
 /// In a global transaction, waits for queued DDL on the tables of a Query, Parse or Bind. A read in a block waits too, because its
 /// table lock would hold the DDL up.
-pub async fn await_ddl(
+pub(crate) async fn await_ddl(
     link: &mut Link,
     txn: &mut Transaction,
     message: &Message,

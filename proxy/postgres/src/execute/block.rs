@@ -12,7 +12,7 @@ use crate::{
     transaction::{Branch, Transaction},
 };
 
-pub fn begin_block(link: &mut Link, frame: &[u8]) -> Result<(), Stop> {
+pub(crate) fn begin_block(link: &mut Link, frame: &[u8]) -> Result<(), Stop> {
     if link.batch.is_first() {
         link.batch.implicit_ended();
     }
@@ -24,7 +24,7 @@ pub fn begin_block(link: &mut Link, frame: &[u8]) -> Result<(), Stop> {
 }
 
 /// Runs a COMMIT, whose Execute message is `frame`.
-pub async fn run_commit(
+pub(crate) async fn run_commit(
     link: &mut Link,
     txn: &mut Transaction,
     frame: &[u8],
@@ -129,7 +129,7 @@ async fn end_refused(link: &mut Link, txn: &mut Transaction) -> Result<(), Stop>
     Err(Stop::Skipped)
 }
 
-pub async fn run_rollback(
+pub(crate) async fn run_rollback(
     link: &mut Link,
     txn: &mut Transaction,
     frame: &[u8],
@@ -162,7 +162,7 @@ async fn has_only_read(link: &mut Link, txn: &mut Transaction) -> Result<bool, E
 }
 
 /// Runs SAVEPOINT or RELEASE, and then `follows` it in the branch. Earlier changes must be counted now, to separate them from later ones.
-pub async fn run_savepoint(
+pub(crate) async fn run_savepoint(
     link: &mut Link,
     txn: &mut Transaction,
     frame: &[u8],
@@ -186,7 +186,11 @@ pub async fn run_savepoint(
 }
 
 /// With an unknown savepoint name, a later ROLLBACK TO may undo any of the rows so far. Their tables are checked whole.
-pub async fn run_unnamed_savepoint(link: &mut Link, txn: &mut Transaction, frame: &[u8]) -> Result<(), Stop> {
+pub(crate) async fn run_unnamed_savepoint(
+    link: &mut Link,
+    txn: &mut Transaction,
+    frame: &[u8],
+) -> Result<(), Stop> {
     run_savepoint(link, txn, frame, |_| {}).await?;
     send(link, txn).await?;
     if let Some(branch) = &mut txn.writes.branch {
@@ -195,7 +199,7 @@ pub async fn run_unnamed_savepoint(link: &mut Link, txn: &mut Transaction, frame
     Ok(())
 }
 
-pub async fn roll_back_to(
+pub(crate) async fn roll_back_to(
     link: &mut Link,
     txn: &mut Transaction,
     frame: &[u8],

@@ -12,7 +12,7 @@ use crate::{
     transaction::Transaction,
 };
 
-pub async fn run_command(
+pub(crate) async fn run_command(
     link: &mut Link,
     txn: &mut Transaction,
     command: Command<'_>,

@@ -10,12 +10,12 @@ mod command;
 mod multi_statement;
 mod rules;
 mod session_objects;
-pub mod stand_in;
+pub(crate) mod stand_in;
 mod syntax;
 mod unchanged;
 
-pub use command::run_command;
-pub use multi_statement::{MultiStatement, Step, finish_prepare};
-pub use rules::write_with_rules;
-pub use syntax::check_syntax;
-pub use unchanged::{refuse_statement, run_watched};
+pub(crate) use command::run_command;
+pub(crate) use multi_statement::{MultiStatement, Step, finish_prepare};
+pub(crate) use rules::write_with_rules;
+pub(crate) use syntax::check_syntax;
+pub(crate) use unchanged::{refuse_statement, run_watched};

@@ -21,7 +21,7 @@ const NOTHING: &str = "SELECT WHERE false";
 
 /// What the session does with the next statement.
 #[derive(PartialEq)]
-pub enum Step {
+pub(crate) enum Step {
     Run,
     /// The statement is a PREPARE TRANSACTION that ends the internal block. Run it, then call [`finish_prepare`].
     Prepare,
@@ -31,14 +31,14 @@ pub enum Step {
 
 /// The internal blocks of one query.
 #[derive(Default)]
-pub struct MultiStatement {
+pub(crate) struct MultiStatement {
     /// The server's "no transaction in progress" notice, saved for a PREPARE TRANSACTION that ends the internal block.
     notice: Vec<u8>,
 }
 
 impl MultiStatement {
     /// Prepares for the first statement in `rest`, at the start and around each transaction control statement.
-    pub async fn next_step(
+    pub(crate) async fn next_step(
         &mut self,
         link: &mut Link,
         txn: &mut Transaction,
@@ -99,7 +99,7 @@ impl MultiStatement {
 }
 
 /// After a failed [`Step::Prepare`] the block is internal again, so that the Sync rolls it back.
-pub async fn finish_prepare(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+pub(crate) async fn finish_prepare(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     send(link, txn).await?;
     if link.skips() {
         link.block.begun_internally();

@@ -10,7 +10,7 @@ use crate::{
     transaction::Transaction,
 };
 
-pub async fn write_with_rules(
+pub(crate) async fn write_with_rules(
     link: &mut Link,
     txn: &mut Transaction,
     statement: &Statement,

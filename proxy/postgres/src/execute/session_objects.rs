@@ -18,7 +18,7 @@ const IS_NOT_PERMANENT: &str = "SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_catalo
     WHERE oid = pg_catalog.to_regclass($1) AND relpersistence <> 't')";
 
 /// `refusal` is the reason for the client if the statement reaches further.
-pub async fn run_on_session_object(
+pub(crate) async fn run_on_session_object(
     link: &mut Link,
     txn: &mut Transaction,
     object: SessionObject,

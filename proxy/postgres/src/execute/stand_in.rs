@@ -46,7 +46,7 @@ fn last_execute(after_bind: &[u8]) -> Option<NextExecute> {
 }
 
 /// Whether the relay must leave this Parse to the session, since its batch is a plain read with a stand-in. `rest` has arrived after it.
-pub fn begins_read_by_key(link: &Link, parsed: &Parsed, rest: &[u8]) -> bool {
+pub(crate) fn begins_read_by_key(link: &Link, parsed: &Parsed, rest: &[u8]) -> bool {
     let statement = &parsed.statement;
     if statement.carried().tags.is_empty() || *statement.class() != Class::Read || link.batch.has_begun() {
         return false;
@@ -56,7 +56,12 @@ pub fn begins_read_by_key(link: &Link, parsed: &Parsed, rest: &[u8]) -> bool {
 }
 
 /// Whether the Bind of a plain read that has just arrived is withheld for a stand-in.
-pub fn withhold_read(link: &Link, txn: &Transaction, statement: &Statement, bind: &Bind) -> Option<Delivery> {
+pub(crate) fn withhold_read(
+    link: &Link,
+    txn: &Transaction,
+    statement: &Statement,
+    bind: &Bind,
+) -> Option<Delivery> {
     if *statement.class() != Class::Read
         || !bind.portal.is_empty()
         || !link.can_run()
@@ -72,7 +77,7 @@ pub fn withhold_read(link: &Link, txn: &Transaction, statement: &Statement, bind
 }
 
 /// Binds the stand-in of a write in an XA branch, if it can have one. `tables` are all that have its table's name.
-pub fn open_write(link: &mut Link, execution: &Execution, tables: Vec<Version>) {
+pub(crate) fn open_write(link: &mut Link, execution: &Execution, tables: Vec<Version>) {
     let Execution { statement, bind, .. } = execution;
     let Class::Write(write) = statement.class() else { return };
     let has_one_plan = || match write.verb {
@@ -101,7 +106,7 @@ pub fn open_write(link: &mut Link, execution: &Execution, tables: Vec<Version>) 
 }
 
 /// One run of a read's stand-in.
-pub struct StandIn {
+pub(crate) struct StandIn {
     statement: Kept,
     /// The client has asked for the description of its portal.
     described: bool,
@@ -109,7 +114,7 @@ pub struct StandIn {
 
 impl StandIn {
     /// Binds the stand-in of a read, if it can have one. The caller queues the Execute, and then calls [`Self::run`].
-    pub fn open(link: &mut Link, txn: &Transaction, execution: &Execution) -> Option<Self> {
+    pub(crate) fn open(link: &mut Link, txn: &Transaction, execution: &Execution) -> Option<Self> {
         let Execution { statement, bind, .. } = execution;
         if !link.portals.is_withheld(&bind.portal) || !link.can_run() {
             return None;
@@ -143,7 +148,7 @@ impl StandIn {
     }
 
     /// Runs the queue, and adds the rows to the client's reply.
-    pub async fn run(
+    pub(crate) async fn run(
         mut self,
         link: &mut Link,
         txn: &mut Transaction,

@@ -17,7 +17,7 @@ const NOT_IN_A_BODY: [&str; 3] = ["BEGIN", "END", "RETURN"];
 const AFTER_PARSING: &str = "exec_parse_message";
 
 /// Whether the server can parse the statements of a query. If not, the client has been sent the server's error.
-pub async fn check_syntax(link: &mut Link, query: &Query) -> Result<bool, End> {
+pub(crate) async fn check_syntax(link: &mut Link, query: &Query) -> Result<bool, End> {
     let name = own_name();
     let mut first_error = None;
     // In a failed block every Parse fails, so only the kind of error tells.

@@ -18,7 +18,7 @@ use atone_undo_log::{
 };
 
 /// Fails if the proxy has aborted the block, unless the statement ends it.
-pub fn admit_statement(link: &mut Link, statement: &Statement) -> Result<(), Stop> {
+pub(crate) fn admit_statement(link: &mut Link, statement: &Statement) -> Result<(), Stop> {
     link.proceed()?;
     if statement.ends_transaction() {
         link.block.adopted();
@@ -30,7 +30,11 @@ pub fn admit_statement(link: &mut Link, statement: &Statement) -> Result<(), Sto
 }
 
 /// Refuses a statement that cannot be protected. The server's syntax error takes precedence.
-pub fn refuse_statement(link: &mut Link, execution: &Execution, what: &Unsupported) -> Result<(), Stop> {
+pub(crate) fn refuse_statement(
+    link: &mut Link,
+    execution: &Execution,
+    what: &Unsupported,
+) -> Result<(), Stop> {
     if execution.is_simple() {
         link.pipeline.parse_query(execution.statement.sent());
     }
@@ -38,7 +42,7 @@ pub fn refuse_statement(link: &mut Link, execution: &Execution, what: &Unsupport
 }
 
 /// Queues the Execute of a statement that the link has opened.
-pub async fn run_watched(
+pub(crate) async fn run_watched(
     link: &mut Link,
     txn: &mut Transaction,
     watch: Watch<'_>,

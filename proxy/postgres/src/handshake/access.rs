@@ -15,13 +15,13 @@ use std::io;
 
 /// The database that a client has connected to, and the way to its server.
 #[derive(Clone, Copy)]
-pub struct Endpoint<'a> {
+pub(crate) struct Endpoint<'a> {
     pub resource: &'a Resource,
     pub route: &'a Route,
 }
 
 /// What a client may get.
-pub enum Access {
+pub(crate) enum Access {
     /// Whatever the server grants.
     Free,
     /// A session, if the server asks for credentials.
@@ -31,7 +31,7 @@ pub enum Access {
 }
 
 /// Finds out what the server would do if the client connected directly.
-pub async fn check_access(
+pub(crate) async fn check_access(
     endpoint: Endpoint<'_>,
     applicant: &Applicant,
     database: &Packets,
@@ -105,7 +105,7 @@ async fn try_plaintext(
 }
 
 /// Logs a refusal and returns its ErrorResponse. `key` is the configuration key that could exempt the client.
-pub fn refusal(
+pub(crate) fn refusal(
     endpoint: Endpoint<'_>,
     origin: Origin,
     startup: &Startup,

@@ -54,7 +54,7 @@ pub struct Connected {
 }
 
 /// Relays the handshake. `None`: there is no session, and the client has received the error.
-pub async fn authenticate(
+pub(crate) async fn authenticate(
     endpoint: Endpoint<'_>,
     mut applicant: Applicant,
     origin: Origin,

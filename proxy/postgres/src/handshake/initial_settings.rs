@@ -14,7 +14,7 @@ const QUERY: &str = "SELECT pg_catalog.current_setting('atone.isolation', true),
 
 /// The settings' initial values.
 #[derive(Default)]
-pub struct InitialSettings {
+pub(crate) struct InitialSettings {
     /// `atone.isolation`, if it is set. An invalid value counts as `read_committed`, so that the first read reports it.
     pub(crate) isolation: Option<Isolation>,
     /// `default_transaction_isolation`.
@@ -26,7 +26,7 @@ pub struct InitialSettings {
 }
 
 /// Queries them after the first ReadyForQuery.
-pub async fn request(
+pub(crate) async fn request(
     database: &mut Packets,
     client: &mut Packets,
     identity: &str,

@@ -10,6 +10,7 @@ mod initial_settings;
 mod scram;
 mod startup;
 
-pub use access::{Endpoint, refusal};
-pub use authentication::{Connected, authenticate};
-pub use startup::{Applicant, Request, read_request, refuse_unserved};
+pub(crate) use access::{Endpoint, refusal};
+pub(crate) use authentication::{Connected, authenticate};
+pub(crate) use startup::{Applicant, read_request};
+pub use startup::{Request, refuse_unserved};

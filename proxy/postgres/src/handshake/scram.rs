@@ -22,7 +22,7 @@ const SASL_CONTINUE: i32 = 11;
 const SASL_FINAL: i32 = 12;
 
 /// Answers the server's AuthenticationSASL, which offers channel binding. Returns the server's error, if it sends one.
-pub async fn log_in(database: &mut Packets, password: &[u8]) -> io::Result<Option<Message>> {
+pub(crate) async fn log_in(database: &mut Packets, password: &[u8]) -> io::Result<Option<Message>> {
     let (mechanism, binding) = match database.peer_certificate().and_then(server_tls::end_point) {
         Some(hash) => (SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(hash)),
         None => (SCRAM_SHA_256, ChannelBinding::unsupported()),

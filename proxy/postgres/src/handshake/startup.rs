@@ -13,7 +13,7 @@ use std::io;
 use tokio::net::TcpStream;
 
 /// The size limit for a handshake message.
-pub const MESSAGE_LIMIT: usize = 1 << 20;
+pub(crate) const MESSAGE_LIMIT: usize = 1 << 20;
 
 /// The first byte of a TLS handshake. A startup packet starts with the high byte of its length.
 const HANDSHAKE: u8 = 0x16;
@@ -57,7 +57,7 @@ impl Applicant {
 }
 
 /// Negotiates TLS and reads the request. `None`: the client has received an error.
-pub async fn read_request(route: &Route, client: TcpStream) -> io::Result<Option<Request>> {
+pub(crate) async fn read_request(route: &Route, client: TcpStream) -> io::Result<Option<Request>> {
     let mut first = [0];
     client.peek(&mut first).await?;
     let mut client = match &route.client_tls {
@@ -100,7 +100,7 @@ pub async fn read_request(route: &Route, client: TcpStream) -> io::Result<Option
 }
 
 /// A Terminate message.
-pub fn terminate() -> BytesMut {
+pub(crate) fn terminate() -> BytesMut {
     let mut out = BytesMut::new();
     frontend::terminate(&mut out);
     out

@@ -25,11 +25,11 @@ use atone_proxy_txn::{ClientError, isolation::lock_check::LockRequest};
 use std::{sync::Arc, time::Duration};
 
 /// Like [`READING`], but its first column always makes the pipeline buffer the reply.
-pub const LOCKING: &str = "SELECT 'read_committed', \
+pub(crate) const LOCKING: &str = "SELECT 'read_committed', \
     pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation'), \
     pg_catalog.current_setting('atone.isolation', true)";
 
-pub struct CheckedRead {
+pub(crate) struct CheckedRead {
     /// `None`: a portal that only the server knows, such as an SQL cursor.
     execution: Option<Execution>,
     kind: ReadCheckKind,
@@ -48,7 +48,7 @@ struct Undone {
 
 impl CheckedRead {
     /// Queues what precedes the Execute of a read.
-    pub fn begin(link: &mut Link, kind: ReadCheckKind, execution: &Execution) -> Self {
+    pub(crate) fn begin(link: &mut Link, kind: ReadCheckKind, execution: &Execution) -> Self {
         let mut execution = execution.clone();
         let (since, may_repeat) = match link.portals.read(&execution.bind.portal) {
             Some((since, is_first)) => {
@@ -64,7 +64,7 @@ impl CheckedRead {
     }
 
     /// Like [`Self::begin`], for a portal that only the server knows.
-    pub fn of_cursor(link: &mut Link, kind: ReadCheckKind) -> Self {
+    pub(crate) fn of_cursor(link: &mut Link, kind: ReadCheckKind) -> Self {
         let read = Self { execution: None, kind, since: Moment::default(), may_repeat: false };
         read.queue_gate(link);
         read
@@ -79,12 +79,12 @@ impl CheckedRead {
     }
 
     /// Has the reply to the Execute that was queued last buffered. `None`: the read has been answered in another way.
-    pub fn buffered(self, link: &mut Link) -> Option<Self> {
+    pub(crate) fn buffered(self, link: &mut Link) -> Option<Self> {
         (!link.skips() && link.pipeline.hold_last()).then_some(self)
     }
 
     /// Runs the queue, which ends with the read's Execute. If its rows pass the check, the client gets them.
-    pub async fn check(
+    pub(crate) async fn check(
         &mut self,
         link: &mut Link,
         txn: &mut Transaction,
@@ -117,7 +117,7 @@ impl CheckedRead {
     }
 
     /// Queues the next run, after [`RunVerdict::RunAgain`].
-    pub fn queue_again(&self, link: &mut Link) {
+    pub(crate) fn queue_again(&self, link: &mut Link) {
         // Only a read whose portal the proxy knows gets that verdict.
         let Some(execution) = &self.execution else { return };
         link.portals.reread(&execution.bind.portal, self.since);

@@ -43,7 +43,7 @@ const UNDO_POLLS: usize = 20;
 const UNDO_POLL: Duration = Duration::from_millis(10);
 
 /// The runs of one claim.
-pub struct Claim {
+pub(crate) struct Claim {
     tables: Vec<Arc<Entry>>,
     /// `None`: it runs once. A plain locking read repeats itself.
     rewind: Option<Rewind>,
@@ -66,7 +66,7 @@ struct Checkpoint {
 }
 
 /// The tables that a statement reads with SKIP LOCKED, as written.
-pub fn claimed_tables(link: &Link, statement: &Statement) -> Vec<String> {
+pub(crate) fn claimed_tables(link: &Link, statement: &Statement) -> Vec<String> {
     let mut names = match statement.class() {
         // Shared locks would not make it skip anything.
         Class::Locking(Some(locking)) if !locking.exclusive => return Vec::new(),
@@ -81,7 +81,7 @@ pub fn claimed_tables(link: &Link, statement: &Statement) -> Vec<String> {
 
 impl Claim {
     /// `None` if the statement is no claim.
-    pub async fn of(
+    pub(crate) async fn of(
         link: &mut Link,
         txn: &mut Transaction,
         execution: &Execution,
@@ -146,7 +146,7 @@ impl Claim {
     }
 
     /// Prepares a run, for which the undecided rows stay locked.
-    pub async fn begin_run(
+    pub(crate) async fn begin_run(
         &mut self,
         link: &mut Link,
         txn: &mut Transaction,
@@ -161,14 +161,14 @@ impl Claim {
     }
 
     /// Releases the undecided rows.
-    pub async fn end_hold(&mut self) {
+    pub(crate) async fn end_hold(&mut self) {
         if let Some(hold) = self.hold.take() {
             hold.end().await;
         }
     }
 
     /// Checks a run that has completed. If it has taken an undecided row, it is rolled back.
-    pub async fn check(
+    pub(crate) async fn check(
         &self,
         link: &mut Link,
         txn: &mut Transaction,

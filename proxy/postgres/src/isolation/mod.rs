@@ -5,7 +5,7 @@
 
 mod checked_read;
 mod claim;
-pub mod own_writes;
+pub(crate) mod own_writes;
 mod read_committed;
 mod rows_read;
 mod side_effects;
@@ -13,9 +13,11 @@ mod tables_read;
 mod unenlisted;
 mod write_sources;
 
-pub use checked_read::CheckedRead;
-pub use claim::{Claim, claimed_tables};
-pub use read_committed::Reads;
-pub use side_effects::{may_have_side_effects, resolve_bound_side_effects, resolve_query_side_effects};
-pub use unenlisted::{Passage, pass_unenlisted, passage_of};
-pub use write_sources::{Sources, await_sources};
+pub(crate) use checked_read::CheckedRead;
+pub(crate) use claim::{Claim, claimed_tables};
+pub(crate) use read_committed::Reads;
+pub(crate) use side_effects::{
+    may_have_side_effects, resolve_bound_side_effects, resolve_query_side_effects,
+};
+pub(crate) use unenlisted::{Passage, pass_unenlisted, passage_of};
+pub(crate) use write_sources::{Sources, await_sources};

@@ -19,7 +19,7 @@ const UUID_TYPE: u32 = 2950;
 
 /// In `mode = "xa"`, makes the local transaction a branch for a write or locking read whose tables are known from its text. Returns
 /// their versions, or `None` if the statement may have other effects, which the row counters must then show.
-pub async fn note_plain_statement(
+pub(crate) async fn note_plain_statement(
     link: &Link,
     txn: &mut Transaction,
     execution: &Execution,
@@ -79,7 +79,7 @@ fn table_names(link: &Link, statement: &Statement) -> Vec<String> {
 }
 
 /// Whether a statement reads tables. What a write misses is checked after it has run.
-pub fn may_read_own_writes(statement: &Statement) -> bool {
+pub(crate) fn may_read_own_writes(statement: &Statement) -> bool {
     match statement.class() {
         Class::Read => statement.plan.traits.is_plain_read || statement.starts_with(&["TABLE"]),
         Class::Locking(_) => true,
@@ -90,7 +90,11 @@ pub fn may_read_own_writes(statement: &Statement) -> bool {
 }
 
 /// Fails a read that may concern rows which a prepared branch of its own global transaction has written.
-pub async fn check_read(link: &Link, txn: &mut Transaction, execution: &Execution) -> Result<(), Stop> {
+pub(crate) async fn check_read(
+    link: &Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+) -> Result<(), Stop> {
     let statement = &execution.statement;
     if !may_read_own_writes(statement) || !link.can_run() {
         return Ok(());

@@ -29,12 +29,12 @@ const READING_WITH_DEFAULT: &str = "SELECT coalesce(nullif(pg_catalog.current_se
     pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation')";
 
 /// The query for the isolation settings. Its first column is `read_committed` whenever reads must be checked.
-pub fn settings_query(link: &Link) -> &'static str {
+pub(crate) fn settings_query(link: &Link) -> &'static str {
     if link.resource.rules.isolation == Isolation::ReadCommitted { READING_WITH_DEFAULT } else { READING }
 }
 
 /// A session's state for checked reads.
-pub struct Reads {
+pub(crate) struct Reads {
     /// The session has mentioned the setting.
     enabled: bool,
     /// The moment before the transaction began.
@@ -45,33 +45,33 @@ pub struct Reads {
 
 impl Reads {
     /// The state of a new session. `given`: it starts at `read_committed`.
-    pub fn new(startup: &Startup, given: bool) -> Self {
+    pub(crate) fn new(startup: &Startup, given: bool) -> Self {
         let names = |text: &str| text.to_ascii_lowercase().contains(ISOLATION);
         let enabled = given || startup.parameters.iter().any(|(name, value)| names(name) || names(value));
         Self { enabled, since: Moment::default(), between_batches: true }
     }
 
     /// Whether the session may use `read_committed`.
-    pub fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.enabled
     }
 
-    pub fn is_between_batches(&self) -> bool {
+    pub(crate) fn is_between_batches(&self) -> bool {
         self.between_batches
     }
 
     /// The moment before the transaction began.
-    pub fn since(&self) -> Moment {
+    pub(crate) fn since(&self) -> Moment {
         self.since
     }
 
     /// The moment before a statement's snapshot, given the one from before the statement.
-    pub fn mark_of_snapshot(&self, since: Moment, snapshot_per_statement: bool) -> Moment {
+    pub(crate) fn mark_of_snapshot(&self, since: Moment, snapshot_per_statement: bool) -> Moment {
         if snapshot_per_statement { since } else { since.min(self.since) }
     }
 
     /// Follows the `atone` settings in a message, and remembers the moment before a transaction begins.
-    pub async fn inspect(
+    pub(crate) async fn inspect(
         &mut self,
         link: &mut Link,
         txn: &Transaction,
@@ -106,7 +106,7 @@ impl Reads {
     }
 
     /// Queries whether the session uses `read_committed` now.
-    pub async fn are_isolated(&self, link: &mut Link, txn: &mut Transaction) -> Result<bool, End> {
+    pub(crate) async fn are_isolated(&self, link: &mut Link, txn: &mut Transaction) -> Result<bool, End> {
         if !self.enabled || link.block.has_failed() || link.skips() {
             return Ok(false);
         }
@@ -115,7 +115,7 @@ impl Reads {
     }
 
     /// Whether a local locking read needs no check beyond that of its locked rows. Under `read_committed` it must return no others.
-    pub async fn allow_row_check(
+    pub(crate) async fn allow_row_check(
         &self,
         link: &mut Link,
         txn: &mut Transaction,
@@ -128,6 +128,6 @@ impl Reads {
 }
 
 /// Whether each statement takes its own snapshot at this isolation level.
-pub fn has_snapshot_per_statement(level: &str) -> bool {
+pub(crate) fn has_snapshot_per_statement(level: &str) -> bool {
     matches!(level, "read committed" | "read uncommitted")
 }

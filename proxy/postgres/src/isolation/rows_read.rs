@@ -16,7 +16,7 @@ use atone_proxy_txn::{
 };
 
 /// The check of the rows that a statement reads.
-pub struct RowsRead<'a> {
+pub(crate) struct RowsRead<'a> {
     pub rows: &'a ReadSet,
     /// The statement, if its conditions may be evaluated.
     pub execution: Option<&'a Execution>,
@@ -29,7 +29,7 @@ pub struct RowsRead<'a> {
 
 impl RowsRead<'_> {
     /// Waits until their writers are decided. `Some`: one was undone, and the next read needs this mark.
-    pub async fn await_writers(
+    pub(crate) async fn await_writers(
         &self,
         link: &mut Link,
         txn: &mut Transaction,

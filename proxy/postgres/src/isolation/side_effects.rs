@@ -11,7 +11,7 @@ use atone_undo_log::postgres::{Class, Counted, Hidden};
 use std::sync::Arc;
 
 /// Whether a message that looks like a plain read must be intercepted anyway.
-pub fn may_have_side_effects(link: &Link, txn: &Transaction, about: &Subject, body: &[u8]) -> bool {
+pub(crate) fn may_have_side_effects(link: &Link, txn: &Transaction, about: &Subject, body: &[u8]) -> bool {
     let is_wide = link.settings.reported_syntax().wide.is_some();
     link.statements.all_of(about, body).iter().any(|statement| {
         hidden_in(link, txn, statement, txn.targets.has_ddl()) != Hidden::default()
@@ -20,7 +20,7 @@ pub fn may_have_side_effects(link: &Link, txn: &Transaction, about: &Subject, bo
 }
 
 /// Resolves the side effects of a simple Query's statements.
-pub fn resolve_query_side_effects(link: &mut Link, txn: &Transaction, statements: &[Arc<Statement>]) {
+pub(crate) fn resolve_query_side_effects(link: &mut Link, txn: &Transaction, statements: &[Arc<Statement>]) {
     let mut defines = txn.targets.has_ddl();
     for statement in statements {
         statement.hides(hidden_in(link, txn, statement, defines));
@@ -30,7 +30,7 @@ pub fn resolve_query_side_effects(link: &mut Link, txn: &Transaction, statements
 }
 
 /// Resolves the side effects of a statement that is being bound. `statement` is the one with this name, if the protocol has prepared it.
-pub fn resolve_bound_side_effects(
+pub(crate) fn resolve_bound_side_effects(
     link: &mut Link,
     txn: &Transaction,
     name: &[u8],

@@ -14,7 +14,7 @@ use atone_undo_log::{condition::TableUse, postgres::Class};
 /// Returns whether the transaction has an id, whether a cursor WITH HOLD exists, and each accessed table or view: its kind,
 /// lock name, whether rows were locked, and its OID unless a read of it may reach other tables. A policy may do so if it has a
 /// subquery, or uses another object such as a user's function.
-pub const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL THEN 'w' END, \
+pub(crate) const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL THEN 'w' END, \
     CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable) THEN 'h' END, t.kind, t.name, t.locks, t.plain FROM (VALUES (1)) one \
     LEFT JOIN (SELECT c.relkind::pg_catalog.text AS kind, (n.nspname || '.' || r.relname)::pg_catalog.text AS name, \
     CASE WHEN r.relkind IN ('r', 'p') AND NOT (r.relkind = 'r' AND r.relhassubclass) \
@@ -30,7 +30,7 @@ pub const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_ass
 
 /// The result of [`TOUCHED`].
 #[derive(Default)]
-pub struct Touched {
+pub(crate) struct Touched {
     pub has_written: bool,
     pub has_holdable_cursor: bool,
     /// The tables in which rows were locked.
@@ -48,7 +48,7 @@ async fn is_plain_read(link: &Link, statement: &Statement) -> bool {
 }
 
 impl Touched {
-    pub fn read(rows: &[Row]) -> Option<Self> {
+    pub(crate) fn read(rows: &[Row]) -> Option<Self> {
         let first = rows.first()?;
         let mut touched = Self {
             has_written: first.first()?.is_some(),
@@ -79,7 +79,7 @@ impl Touched {
     }
 
     /// What the statement has read. The locks also show the tables of earlier statements, and those that it writes.
-    pub async fn read_set(&self, link: &Link, statement: Option<&Statement>) -> ReadSet {
+    pub(crate) async fn read_set(&self, link: &Link, statement: Option<&Statement>) -> ReadSet {
         let whole = || ReadSet::whole(Reach::only(self.tables.iter().cloned().collect()));
         let Some(statement) = statement.filter(|statement| statement.is_utf8()) else { return whole() };
         let is_plain_read = is_plain_read(link, statement).await;

@@ -19,7 +19,7 @@ use atone_proxy_txn::isolation::enlistment::Unchecked;
 use atone_undo_log::postgres::Hidden;
 
 /// What the relay does with a message that may write, or begin or end a block.
-pub enum Passage {
+pub(crate) enum Passage {
     Intercept,
     /// The message runs nothing by itself, or only begins or ends a block.
     Pass,
@@ -27,7 +27,7 @@ pub enum Passage {
 }
 
 /// Decides on a Query, Parse or Bind that the lock check would intercept. `rest` is what has arrived after it.
-pub fn passage_of(
+pub(crate) fn passage_of(
     link: &Link,
     txn: &Transaction,
     reads: &Reads,
@@ -89,7 +89,12 @@ fn admit_unchecked(
 }
 
 /// Queues an intercepted Execute unchanged if its write is admitted. Returns whether it is.
-pub fn pass_unenlisted(link: &mut Link, txn: &mut Transaction, reads: &Reads, execution: &Execution) -> bool {
+pub(crate) fn pass_unenlisted(
+    link: &mut Link,
+    txn: &mut Transaction,
+    reads: &Reads,
+    execution: &Execution,
+) -> bool {
     if execution.is_simple() || execution.limit != 0 {
         return false;
     }

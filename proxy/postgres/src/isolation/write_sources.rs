@@ -22,13 +22,13 @@ use atone_proxy_txn::{ClientError, isolation::read_set::ReadSet};
 use atone_undo_log::postgres::{Class, Counted};
 
 /// A write whose sources must be checked once it has run.
-pub struct Sources {
+pub(crate) struct Sources {
     /// The moment before its snapshot.
     since: Moment,
 }
 
 /// Waits for the writers of the rows that a write will read. `None`: there is nothing to check.
-pub async fn await_sources(
+pub(crate) async fn await_sources(
     link: &mut Link,
     txn: &mut Transaction,
     reads: &Reads,
@@ -77,7 +77,7 @@ pub async fn await_sources(
 
 impl Sources {
     /// Fails the local transaction unless all that the write has read is decided. The write has run.
-    pub async fn check(
+    pub(crate) async fn check(
         self,
         link: &mut Link,
         txn: &mut Transaction,

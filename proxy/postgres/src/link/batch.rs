@@ -32,7 +32,7 @@ enum NextSync {
 }
 
 #[derive(Default)]
-pub struct Batch {
+pub(crate) struct Batch {
     /// The server's major version.
     major: u32,
     /// A Query has continued an implicit transaction in this session. PostgreSQL 18 may then fail the next message after a Sync,
@@ -56,66 +56,66 @@ struct Progress {
 }
 
 impl Batch {
-    pub fn new(major: u32) -> Self {
+    pub(crate) fn new(major: u32) -> Self {
         Self { major, ..Self::default() }
     }
 
     /// Whether the client has sent an earlier message in this batch.
-    pub fn has_begun(&self) -> bool {
+    pub(crate) fn has_begun(&self) -> bool {
         self.current.begun
     }
 
-    pub fn has_executed(&self) -> bool {
+    pub(crate) fn has_executed(&self) -> bool {
         self.current.executed
     }
 
     /// Whether an implicit transaction is open.
-    pub fn is_implicit(&self) -> bool {
+    pub(crate) fn is_implicit(&self) -> bool {
         self.current.implicit != Implicit::Nothing
     }
 
     /// Whether anything has run since the last Sync.
-    pub fn awaits_sync(&self) -> bool {
+    pub(crate) fn awaits_sync(&self) -> bool {
         self.has_executed() || self.is_implicit()
     }
 
     /// Whether the server may have portals that the proxy cannot bind again.
-    pub fn has_unknown_portals(&self) -> bool {
+    pub(crate) fn has_unknown_portals(&self) -> bool {
         self.current.bound_in_relay
     }
 
     /// Whether the current statement is the first of an implicit transaction.
-    pub fn is_first(&self) -> bool {
+    pub(crate) fn is_first(&self) -> bool {
         self.current.is_first
     }
 
     /// Whether a simple Query is running. Its last CommandComplete is sent only after the commit.
-    pub fn is_query(&self) -> bool {
+    pub(crate) fn is_query(&self) -> bool {
         self.current.is_query
     }
 
     /// Whether the implicit transaction would stay open after a simple Query.
-    pub fn survives_query(&self) -> bool {
+    pub(crate) fn survives_query(&self) -> bool {
         self.is_implicit() && self.major >= 18
     }
 
     /// Whether the last message was such a Query.
-    pub fn ends_in_query(&self) -> bool {
+    pub(crate) fn ends_in_query(&self) -> bool {
         self.current.implicit == Implicit::ExecutesAndQuery
     }
 
     /// Whether the proxy may put a query with its own Sync before the current statement.
-    pub fn allows_own_sync(&self) -> bool {
+    pub(crate) fn allows_own_sync(&self) -> bool {
         self.is_first() && !self.was_continued
     }
 
     /// Whether the current statement is the last of the batch.
-    pub fn sync_follows(&self) -> bool {
+    pub(crate) fn sync_follows(&self) -> bool {
         self.current.sync != NextSync::Later
     }
 
     /// The relay has forwarded a message. `outside_block`: no block is open or being opened.
-    pub fn relayed(&mut self, tag: u8, outside_block: bool) {
+    pub(crate) fn relayed(&mut self, tag: u8, outside_block: bool) {
         match tag {
             b'E' => self.executed(outside_block, true),
             b'B' => self.current.bound_in_relay = true,
@@ -127,63 +127,63 @@ impl Batch {
     }
 
     /// The relay stops while replies are outstanding. `synced`: its last message has ended a batch.
-    pub fn relay_interrupted(&mut self, synced: bool) {
+    pub(crate) fn relay_interrupted(&mut self, synced: bool) {
         self.current.executed = !synced;
     }
 
     /// An intercepted message is about to be handled.
-    pub fn message_received(&mut self, tag: u8) {
+    pub(crate) fn message_received(&mut self, tag: u8) {
         if self.ends_in_query() && matches!(tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F') {
             self.current.implicit = Implicit::Executes;
         }
     }
 
-    pub fn message_handled(&mut self, tag: u8) {
+    pub(crate) fn message_handled(&mut self, tag: u8) {
         self.current.begun = !matches!(tag, b'S' | b'Q' | b'F') || self.awaits_sync();
     }
 
     /// An Execute is about to run. `reaches_server` is false for a control statement.
-    pub fn execute_received(&mut self, block: &Block, sync_follows: bool, reaches_server: bool) {
+    pub(crate) fn execute_received(&mut self, block: &Block, sync_follows: bool, reaches_server: bool) {
         self.statement_received(block, sync_follows);
         self.executed(!block.is_explicit(), reaches_server);
     }
 
     /// The proxy is about to run the statements of a simple Query.
-    pub fn query_received(&mut self, block: &Block, statements: usize) {
+    pub(crate) fn query_received(&mut self, block: &Block, statements: usize) {
         self.statement_received(block, statements == 1);
         self.current.is_query = true;
     }
 
     /// One of those statements has been queued.
-    pub fn statement_queued(&mut self) {
+    pub(crate) fn statement_queued(&mut self) {
         self.current.is_first = false;
     }
 
     /// A simple Query has been answered, and the implicit transaction is still open.
-    pub fn query_continued(&mut self) {
+    pub(crate) fn query_continued(&mut self) {
         (self.current.implicit, self.current.is_query) = (Implicit::ExecutesAndQuery, false);
         self.was_continued = true;
     }
 
     /// The implicit transaction has ended without a Sync, or a BEGIN that came first has replaced it.
-    pub fn implicit_ended(&mut self) {
+    pub(crate) fn implicit_ended(&mut self) {
         self.current.implicit = Implicit::Nothing;
     }
 
     /// The Sync that follows has been sent already, or the server need not get it. `None`: it must still be sent.
-    pub fn sync_answered(&mut self, status: Option<u8>) {
+    pub(crate) fn sync_answered(&mut self, status: Option<u8>) {
         let unanswered = if self.sync_follows() { NextSync::Follows } else { NextSync::Later };
         self.current.sync = status.map_or(unanswered, NextSync::Answered);
     }
 
     /// Records that the client's Sync has arrived. Returns its status if it has been answered.
-    pub fn sync_received(&mut self) -> Option<u8> {
+    pub(crate) fn sync_received(&mut self) -> Option<u8> {
         let NextSync::Answered(status) = self.current.sync else { return None };
         self.current.sync = NextSync::Follows;
         Some(status)
     }
 
-    pub fn synchronized(&mut self) {
+    pub(crate) fn synchronized(&mut self) {
         self.current = Progress::default();
     }
 

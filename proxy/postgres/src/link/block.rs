@@ -8,13 +8,13 @@ use crate::statement::BlockRole;
 use atone_proxy_txn::ClientError;
 
 /// ReadyForQuery status: no transaction is open.
-pub const IDLE: u8 = b'I';
+pub(crate) const IDLE: u8 = b'I';
 
 /// ReadyForQuery status: a transaction is open.
-pub const OPEN: u8 = b'T';
+pub(crate) const OPEN: u8 = b'T';
 
 /// ReadyForQuery status: the open transaction has failed.
-pub const FAILED: u8 = b'E';
+pub(crate) const FAILED: u8 = b'E';
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -32,7 +32,7 @@ enum Position {
     Other,
 }
 
-pub struct Block {
+pub(crate) struct Block {
     /// The status of the last ReadyForQuery, updated when a later statement ends the transaction or its failure.
     status: u8,
     kind: Kind,
@@ -46,7 +46,7 @@ pub struct Block {
 }
 
 impl Block {
-    pub fn new(status: u8) -> Self {
+    pub(crate) fn new(status: u8) -> Self {
         Self {
             status,
             kind: Kind::None,
@@ -57,47 +57,47 @@ impl Block {
         }
     }
 
-    pub fn status(&self) -> u8 {
+    pub(crate) fn status(&self) -> u8 {
         self.status
     }
 
     /// How many transactions the client has ended. The status does not show an end if another block has begun at once.
-    pub fn ends(&self) -> u64 {
+    pub(crate) fn ends(&self) -> u64 {
         self.ends
     }
 
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.status == IDLE
     }
 
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.kind != Kind::None
     }
 
-    pub fn is_explicit(&self) -> bool {
+    pub(crate) fn is_explicit(&self) -> bool {
         self.kind == Kind::Explicit
     }
 
-    pub fn is_internal(&self) -> bool {
+    pub(crate) fn is_internal(&self) -> bool {
         self.kind == Kind::Internal
     }
 
     /// Whether the server accepts only statements that end the block.
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.is_explicit() && self.status == FAILED
     }
 
     /// Whether the current statement is the first of the client's block.
-    pub fn is_at_start(&self) -> bool {
+    pub(crate) fn is_at_start(&self) -> bool {
         self.is_explicit() && self.position == Position::First
     }
 
-    pub fn abort_reason(&self) -> Option<&ClientError> {
+    pub(crate) fn abort_reason(&self) -> Option<&ClientError> {
         self.aborted.as_ref()
     }
 
     /// The client runs a statement or Query.
-    pub fn statement_received(&mut self, role: BlockRole) {
+    pub(crate) fn statement_received(&mut self, role: BlockRole) {
         self.position = match (self.position, role) {
             (Position::Opening, BlockRole::Several) => Position::Other,
             (Position::Opening, BlockRole::SetsLevel) => Position::Opening,
@@ -109,54 +109,54 @@ impl Block {
     }
 
     /// The client prepares a statement. Returns whether that may take the snapshot of a block.
-    pub fn parse_received(&mut self) -> bool {
+    pub(crate) fn parse_received(&mut self) -> bool {
         self.position == Position::Opening && !std::mem::replace(&mut self.has_parsed, true)
     }
 
     /// Whether the statement that has just been received in this role comes before the snapshot of a block, or may take it.
-    pub fn may_take_snapshot(&self, role: BlockRole) -> bool {
+    pub(crate) fn may_take_snapshot(&self, role: BlockRole) -> bool {
         self.position != Position::Other && !self.has_parsed || role == BlockRole::Several && self.is_idle()
     }
 
     /// A ReadyForQuery has arrived that does not end the client's batch, or that the relay has passed on.
-    pub fn reported(&mut self, status: Option<u8>) {
+    pub(crate) fn reported(&mut self, status: Option<u8>) {
         self.status = status.unwrap_or(self.status);
     }
 
     /// The client's Sync has been answered. An internal block never outlasts it.
-    pub fn synchronized(&mut self, status: Option<u8>) {
+    pub(crate) fn synchronized(&mut self, status: Option<u8>) {
         self.reported(status);
         self.relay_drained(false);
     }
 
     /// All relayed messages have been answered. `implicit`: the status may show an implicit transaction as open.
-    pub fn relay_drained(&mut self, implicit: bool) {
+    pub(crate) fn relay_drained(&mut self, implicit: bool) {
         self.kind = if self.is_idle() || implicit { Kind::None } else { Kind::Explicit };
     }
 
-    pub fn begun_by_client(&mut self) {
+    pub(crate) fn begun_by_client(&mut self) {
         self.kind = Kind::Explicit;
     }
 
-    pub fn begun_internally(&mut self) {
+    pub(crate) fn begun_internally(&mut self) {
         self.kind = Kind::Internal;
     }
 
     /// The client is about to end the transaction, so an internal block counts as its own.
-    pub fn adopted(&mut self) {
+    pub(crate) fn adopted(&mut self) {
         if self.is_internal() {
             self.kind = Kind::Explicit;
         }
     }
 
     /// A COMMIT or ROLLBACK has ended the transaction. `chain`: it has begun the next block.
-    pub fn ended(&mut self, chain: bool) {
+    pub(crate) fn ended(&mut self, chain: bool) {
         self.ends += 1;
         (self.status, self.kind) = if chain { (OPEN, Kind::Explicit) } else { (IDLE, Kind::None) };
     }
 
     /// A ROLLBACK TO has succeeded, which clears a failure before any ReadyForQuery reports that.
-    pub fn recovered(&mut self) {
+    pub(crate) fn recovered(&mut self) {
         self.status = OPEN;
         if !self.is_open() {
             self.kind = Kind::Explicit;
@@ -164,19 +164,19 @@ impl Block {
     }
 
     /// The proxy has rolled the transaction back. The client still believes in an explicit block.
-    pub fn abandoned(&mut self) {
+    pub(crate) fn abandoned(&mut self) {
         if self.is_internal() {
             self.kind = Kind::None;
         }
     }
 
     /// The proxy has replaced the client's block by a failed one, whose status the server has reported.
-    pub fn aborted(&mut self, status: Option<u8>, why: ClientError) {
+    pub(crate) fn aborted(&mut self, status: Option<u8>, why: ClientError) {
         (self.status, self.aborted) = (status.unwrap_or(FAILED), Some(why));
     }
 
     /// The client ends its block. Returns why the proxy had aborted it, if so.
-    pub fn abort_acknowledged(&mut self) -> Option<ClientError> {
+    pub(crate) fn abort_acknowledged(&mut self) -> Option<ClientError> {
         self.aborted.take()
     }
 }

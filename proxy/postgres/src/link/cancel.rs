@@ -30,7 +30,7 @@ struct Signals {
 }
 
 /// One session's registration. Dropping it removes the entry.
-pub struct Cancellable {
+pub(crate) struct Cancellable {
     all: Arc<Cancels>,
     key: Vec<u8>,
     signals: Arc<Signals>,
@@ -95,12 +95,12 @@ impl Cancellable {
     }
 
     /// Waits for the client's next cancel request. The server ignores it while the statement waits in the proxy.
-    pub fn cancelled(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn cancelled(&self) -> impl Future<Output = ()> + use<> {
         self.signals.cancelled.clone().notified_owned()
     }
 
     /// A handle that cancels the session's running statement.
-    pub fn interrupt(&self) -> Interrupt {
+    pub(crate) fn interrupt(&self) -> Interrupt {
         let all = self.all.clone();
         let key = self.key.clone();
         Box::new(move || {

@@ -9,11 +9,11 @@ use atone_undo_log::decode_hex;
 use std::io;
 
 /// The number of columns added per table, after the client's.
-pub const ADDED_COLUMNS: usize = 4;
+pub(crate) const ADDED_COLUMNS: usize = 4;
 
 /// Gives the captured rows of a DataRow to `capture`, and appends the client's part to `reply`. `reads`: the number
 /// of tables of a locking read, or 0 for a write.
-pub fn split_row(
+pub(crate) fn split_row(
     message: &Message,
     write: usize,
     reads: usize,
@@ -52,7 +52,7 @@ pub fn split_row(
 }
 
 /// Appends the RowDescription of the client's own columns, if it has any.
-pub fn split_description(message: &Message, reads: usize, reply: &mut Vec<u8>) -> io::Result<()> {
+pub(crate) fn split_description(message: &Message, reads: usize, reply: &mut Vec<u8>) -> io::Result<()> {
     let body = message.body();
     let malformed = || invalid("a malformed RowDescription");
     let count = body.get(..2).map(|c| usize::from(u16::from_be_bytes([c[0], c[1]]))).ok_or_else(malformed)?;

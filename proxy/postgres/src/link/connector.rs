@@ -8,7 +8,7 @@ use atone_proxy_io::{
 use std::io;
 
 /// Connects, with TLS if `sslmode` calls for it.
-pub async fn connect(server: &Upstream) -> io::Result<Packets> {
+pub(crate) async fn connect(server: &Upstream) -> io::Result<Packets> {
     let mut database = server.connect().await?;
     if server.mode == SslMode::Disable {
         return Ok(database);

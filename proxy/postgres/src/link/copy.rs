@@ -12,7 +12,10 @@ use std::io;
 const PASS_ON: usize = 64 << 10;
 
 /// Forwards the client's data until the server sends a message, or the client finishes (`None`).
-pub async fn forward_copy_data(database: &mut Packets, client: &mut Packets) -> io::Result<Option<Message>> {
+pub(crate) async fn forward_copy_data(
+    database: &mut Packets,
+    client: &mut Packets,
+) -> io::Result<Option<Message>> {
     let mut waiting = BytesMut::new();
     loop {
         if !waiting.is_empty() && (waiting.len() >= PASS_ON || client.arrived().is_empty()) {

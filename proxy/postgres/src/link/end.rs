@@ -7,7 +7,7 @@ use std::io;
 
 /// Why a session ended.
 #[derive(Debug)]
-pub enum End {
+pub(crate) enum End {
     /// A side closed the connection.
     Done,
     /// The proxy is shutting down, and the session is between local transactions.
@@ -23,15 +23,15 @@ impl From<io::Error> for End {
 }
 
 /// What the client is told about a message that cannot be decoded.
-pub const MALFORMED: &str = "a malformed message";
+pub(crate) const MALFORMED: &str = "a malformed message";
 
 /// The error for bytes that break the protocol.
-pub fn invalid(what: &'static str) -> io::Error {
+pub(crate) fn invalid(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
 /// Why a stage does not go on. The session turns this into the client's error in one place.
-pub enum Stop {
+pub(crate) enum Stop {
     /// A message has failed, and the client has that error.
     Skipped,
     Refused(ClientError),

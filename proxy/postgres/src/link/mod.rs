@@ -40,28 +40,28 @@ use atone_proxy_io::{
 };
 use atone_proxy_txn::{ClientError, WriteLog, resource::Resource};
 use batch::Batch;
-pub use block::{Block, FAILED, IDLE, OPEN};
+pub(crate) use block::{Block, FAILED, IDLE, OPEN};
 use bytes::BytesMut;
-pub use cancel::Cancels;
-pub use columns::ADDED_COLUMNS;
-pub use connector::connect;
-pub use end::{End, MALFORMED, Stop, invalid};
+pub(crate) use cancel::Cancels;
+pub(crate) use columns::ADDED_COLUMNS;
+pub(crate) use connector::connect;
+pub(crate) use end::{End, MALFORMED, Stop, invalid};
 use own_statements::OwnQuery;
-pub use own_statements::{Form, Kept, Prepared};
-pub use pipeline::{Pipeline, is_own_name, own_name};
+pub(crate) use own_statements::{Form, Kept, Prepared};
+pub(crate) use pipeline::{Pipeline, is_own_name, own_name};
 use portals::Portals;
-pub use portals::{Delivery, NextExecute, OwnPortal};
+pub(crate) use portals::{Delivery, NextExecute, OwnPortal};
 use postgres_protocol::message::frontend;
 use recovery::Recovery;
-pub use relay::Relay;
+pub(crate) use relay::Relay;
 use replay::Replay;
 use reply::Reply;
-pub use reply_action::{Expected, ReplyAction};
-pub use rewind::Rewind;
-pub use run_result::{CapturedRow, Completion, Ending, Held, RunResult, Stamp};
-pub use server::ServerConnection;
-pub use settings::{SessionSettings, fit};
-pub use statements::Statements;
+pub(crate) use reply_action::{Expected, ReplyAction};
+pub(crate) use rewind::Rewind;
+pub(crate) use run_result::{CapturedRow, Completion, Ending, Held, RunResult, Stamp};
+pub(crate) use server::ServerConnection;
+pub(crate) use settings::{SessionSettings, fit};
+pub(crate) use statements::Statements;
 use std::{io, sync::Arc, time::Duration};
 
 /// The rows of a simple Query are forwarded when this much is buffered.
@@ -70,7 +70,7 @@ const BUFFER_LIMIT: usize = 1 << 20;
 /// The portal of the queries that stay prepared.
 const PORTAL: &str = "atone counts";
 
-pub struct Link {
+pub(crate) struct Link {
     pub resource: Arc<Resource>,
     pub client: Packets,
     pub server: ServerConnection,
@@ -95,7 +95,7 @@ pub struct Link {
 
 impl Link {
     /// `status` comes from the first ReadyForQuery.
-    pub fn new(
+    pub(crate) fn new(
         resource: Arc<Resource>,
         mut client: Packets,
         server: ServerConnection,
@@ -129,45 +129,45 @@ impl Link {
     }
 
     /// Whether an error has occurred, so that the client's messages are skipped until its Sync.
-    pub fn skips(&self) -> bool {
+    pub(crate) fn skips(&self) -> bool {
         self.recovery.is_skipping()
     }
 
     /// Stops a stage once a message has failed.
-    pub fn proceed(&self) -> Result<(), Stop> {
+    pub(crate) fn proceed(&self) -> Result<(), Stop> {
         if self.skips() { Err(Stop::Skipped) } else { Ok(()) }
     }
 
     /// Whether the next statement will reach the server's executor.
-    pub fn can_run(&self) -> bool {
+    pub(crate) fn can_run(&self) -> bool {
         !self.skips() && !self.block.has_failed() && self.block.abort_reason().is_none()
     }
 
     /// Whether the client's Sync comes next and commits nothing, so that it can be sent with the current statement.
-    pub fn may_sync_early(&self) -> bool {
+    pub(crate) fn may_sync_early(&self) -> bool {
         self.batch.sync_follows() && !self.block.is_internal() && !self.batch.is_implicit()
     }
 
     /// Whether a table's keys would arrive in UTF-8.
-    pub fn uses_utf8(&self) -> bool {
+    pub(crate) fn uses_utf8(&self) -> bool {
         self.settings.reports_utf8() && !self.settings.may_be_recoded()
     }
 
     /// How the server will lex the next text. It reports the settings only with a ReadyForQuery.
-    pub fn syntax(&self) -> Syntax {
+    pub(crate) fn syntax(&self) -> Syntax {
         let is_current = !self.batch.awaits_sync() && self.pipeline.is_empty();
         if is_current { self.settings.reported_syntax() } else { self.syntax_in_pipeline() }
     }
 
     /// The syntax in which to read a statement while earlier messages may still change the settings.
-    pub fn syntax_in_pipeline(&self) -> Syntax {
+    pub(crate) fn syntax_in_pipeline(&self) -> Syntax {
         let strings =
             if self.statements.has_standard_strings() { Strings::Standard } else { Strings::Unknown };
         Syntax { strings, ..self.settings.reported_syntax() }
     }
 
     /// The statements that a client's message is about. `known` is an earlier result, which may be for this message.
-    pub fn subject_of(&self, tag: u8, body: &[u8], syntax: Syntax, known: Option<Subject>) -> Subject {
+    pub(crate) fn subject_of(&self, tag: u8, body: &[u8], syntax: Syntax, known: Option<Subject>) -> Subject {
         match tag {
             b'Q' | b'P' => known
                 .filter(|known| known.was_read_from(tag, body, syntax))
@@ -178,17 +178,17 @@ impl Link {
     }
 
     /// What the database's views and functions make a statement do.
-    pub fn effects_of(&self, statement: &Statement) -> Arc<Effects> {
+    pub(crate) fn effects_of(&self, statement: &Statement) -> Arc<Effects> {
         statement.plan.effects(&backend_of(&self.resource).side_effects())
     }
 
     /// How long the session waits for global locks.
-    pub fn lock_wait(&self) -> Duration {
+    pub(crate) fn lock_wait(&self) -> Duration {
         self.settings.lock_wait.unwrap_or(self.resource.lock_wait)
     }
 
     /// The Binds that recreate all portals after a rollback. `None` if a portal's statement is gone.
-    pub fn binds(&self) -> Option<Vec<Arc<Bind>>> {
+    pub(crate) fn binds(&self) -> Option<Vec<Arc<Bind>>> {
         let bind = |(statement, bind): (&Statement, &Arc<Bind>)| {
             self.statements.is_current(bind, statement).then(|| bind.clone())
         };
@@ -196,7 +196,7 @@ impl Link {
     }
 
     /// Records ParameterStatus values.
-    pub fn record_parameters(&mut self, settings: impl IntoIterator<Item = (String, String)>) {
+    pub(crate) fn record_parameters(&mut self, settings: impl IntoIterator<Item = (String, String)>) {
         for (name, value) in settings {
             self.statements.reported(&name, &value);
             self.settings.reported(name, value);
@@ -204,19 +204,19 @@ impl Link {
     }
 
     /// Records the session state in a result: settings, and which Parse and Close messages succeeded.
-    pub fn observe(&mut self, ran: &mut RunResult) {
+    pub(crate) fn observe(&mut self, ran: &mut RunResult) {
         self.record_parameters(std::mem::take(&mut ran.parameters));
         self.statements.names_answered(std::mem::take(&mut ran.named), ran.error.is_some());
         self.statements.described(std::mem::take(&mut ran.descriptions), ran.error.is_some());
     }
 
     /// An Execute is about to run. `reaches_server` is false for a control statement.
-    pub fn execute_received(&mut self, reaches_server: bool) {
+    pub(crate) fn execute_received(&mut self, reaches_server: bool) {
         self.batch.execute_received(&self.block, self.client.arrived().starts_with(b"S"), reaches_server);
     }
 
     /// A Sync has ended the batch, with this status if the server sent one.
-    pub fn synchronized(&mut self, status: Option<u8>) {
+    pub(crate) fn synchronized(&mut self, status: Option<u8>) {
         self.block.synchronized(status);
         self.batch.synchronized();
         self.recovery.resumed();
@@ -231,31 +231,31 @@ impl Link {
     }
 
     /// The ErrorResponse of an error that the client gets next. The running write counts as failed.
-    pub fn error_response(&self, failure: &ClientError) -> Vec<u8> {
+    pub(crate) fn error_response(&self, failure: &ClientError) -> Vec<u8> {
         self.write_log.failed(failure);
         error::response(failure)
     }
 
     /// Like [`Self::fail`], with one of the proxy's own errors.
-    pub fn refuse(&mut self, failure: &ClientError) {
+    pub(crate) fn refuse(&mut self, failure: &ClientError) {
         let response = self.error_response(failure);
         self.fail(&response);
     }
 
     /// Replies with an error that the server has raised or will never see. The rest of the batch is skipped.
-    pub fn fail(&mut self, response: &[u8]) {
+    pub(crate) fn fail(&mut self, response: &[u8]) {
         self.reply.bytes.extend(response);
         self.recovery.failed();
     }
 
     /// Replies to a message that cannot be decoded. The session ends with the returned value.
-    pub fn violated(&mut self, what: &str) -> End {
+    pub(crate) fn violated(&mut self, what: &str) -> End {
         self.reply.bytes.extend(error::fatal_response(&error::protocol(what)));
         End::Done
     }
 
     /// Sends the buffered reply to the client.
-    pub async fn flush_reply(&mut self) -> Result<(), End> {
+    pub(crate) async fn flush_reply(&mut self) -> Result<(), End> {
         let mut bytes = self.reply.take();
         self.notifications.take_from(&mut bytes);
         if !bytes.is_empty() {
@@ -267,7 +267,7 @@ impl Link {
     }
 
     /// Forwards the messages that the server has sent unasked: notices, notifications, settings and closing errors.
-    pub async fn forward_async_messages(&mut self) -> Result<(), End> {
+    pub(crate) async fn forward_async_messages(&mut self) -> Result<(), End> {
         while let Some(head) = header(self.server.packets.arrived()) {
             let (tag, length) = head.map_err(invalid)?;
             if self.server.packets.arrived().len() < length {
@@ -286,7 +286,7 @@ impl Link {
     }
 
     /// Queues what the server has not got yet of an execution, up to its Execute.
-    pub fn open(&mut self, execution: &Execution) {
+    pub(crate) fn open(&mut self, execution: &Execution) {
         let Execution { statement, bind, .. } = execution;
         if execution.is_simple() {
             self.pipeline.parse_query(statement.sent());
@@ -306,7 +306,7 @@ impl Link {
     }
 
     /// Opens an internal block, unless one of either kind is open.
-    pub fn ensure_block(&mut self) {
+    pub(crate) fn ensure_block(&mut self) {
         if !self.block.is_open() {
             self.pipeline.command("BEGIN", ReplyAction::Drop);
             self.block.begun_internally();
@@ -314,13 +314,23 @@ impl Link {
     }
 
     /// Queues one of the proxy's frequent queries, which stay prepared. `values` are in binary format.
-    pub fn queue_prepared(&mut self, sql: &'static str, values: Vec<Option<Vec<u8>>>, action: ReplyAction) {
+    pub(crate) fn queue_prepared(
+        &mut self,
+        sql: &'static str,
+        values: Vec<Option<Vec<u8>>>,
+        action: ReplyAction,
+    ) {
         let prepared = self.statements.own.query(OwnQuery::Constant(sql));
         self.queue_own(&prepared, || sql.into(), values, action);
     }
 
     /// Like [`Self::queue_prepared`], for the query that confirms the table with this OID. `sql` gives its text.
-    pub fn queue_probe(&mut self, table: u32, sql: impl FnOnce() -> String, values: Vec<Option<Vec<u8>>>) {
+    pub(crate) fn queue_probe(
+        &mut self,
+        table: u32,
+        sql: impl FnOnce() -> String,
+        values: Vec<Option<Vec<u8>>>,
+    ) {
         let prepared = self.statements.own.query(OwnQuery::Probe(table));
         self.queue_own(&prepared, sql, values, ReplyAction::Keep);
     }
@@ -344,25 +354,29 @@ impl Link {
 
     /// Stops using the statements that are kept by their text, if a new table, function or type may hide one that they name. The server
     /// does not notice that by itself.
-    pub fn drop_outdated_statements(&mut self) {
+    pub(crate) fn drop_outdated_statements(&mut self) {
         let backend = crate::catalog::backend_of(&self.resource);
         self.statements.names_seen(backend.names_version().wrapping_add(self.resource.ddl.announcements()));
     }
 
     /// Queues a Close for each of the proxy's statements that is no longer used.
-    pub fn close_stale_statements(&mut self) {
+    pub(crate) fn close_stale_statements(&mut self) {
         self.statements.own.take_stale().iter().for_each(|name| self.pipeline.close(b'S', name));
     }
 
     /// Runs another pipeline than the session's. What the client would get of it is appended to `reply`.
-    pub async fn run_into(&mut self, pipeline: &mut Pipeline, reply: &mut Vec<u8>) -> io::Result<RunResult> {
+    pub(crate) async fn run_into(
+        &mut self,
+        pipeline: &mut Pipeline,
+        reply: &mut Vec<u8>,
+    ) -> io::Result<RunResult> {
         let mut ran = pipeline.run(&mut self.server.packets, &mut self.client, reply).await?;
         self.observe(&mut ran);
         Ok(ran)
     }
 
     /// Runs a pipeline of the proxy's own statements. The client gets only asynchronous messages.
-    pub async fn run_own(&mut self, pipeline: &mut Pipeline) -> io::Result<RunResult> {
+    pub(crate) async fn run_own(&mut self, pipeline: &mut Pipeline) -> io::Result<RunResult> {
         let mut replies = Vec::new();
         let ran = self.run_into(pipeline, &mut replies).await?;
         self.reply.keep_async(&replies);
@@ -370,7 +384,7 @@ impl Link {
     }
 
     /// Like [`Self::run_own`], for the session's queue.
-    pub async fn run_internal(&mut self) -> io::Result<RunResult> {
+    pub(crate) async fn run_internal(&mut self) -> io::Result<RunResult> {
         let mut pipeline = std::mem::take(&mut self.pipeline);
         let ran = self.run_own(&mut pipeline).await;
         self.pipeline = pipeline;
@@ -378,7 +392,7 @@ impl Link {
     }
 
     /// Runs one of the proxy's own statements, with a Sync.
-    pub async fn query_with_sync(&mut self, sql: &str) -> io::Result<RunResult> {
+    pub(crate) async fn query_with_sync(&mut self, sql: &str) -> io::Result<RunResult> {
         self.pipeline.command(sql, ReplyAction::Keep);
         self.pipeline.sync();
         let ran = self.run_internal().await?;
@@ -387,7 +401,7 @@ impl Link {
     }
 
     /// Sends a Sync after an error, and rolls back the block that may remain.
-    pub async fn roll_back_failed(&mut self) -> io::Result<()> {
+    pub(crate) async fn roll_back_failed(&mut self) -> io::Result<()> {
         self.pipeline.sync();
         self.recovery.sync_sent();
         if self.run_internal().await?.ready.is_some_and(|status| status != IDLE) {
@@ -397,7 +411,7 @@ impl Link {
     }
 
     /// Runs a text in the simple protocol. The client gets its diagnostics, and the results whose tag `forwards` accepts.
-    pub async fn simple_query(
+    pub(crate) async fn simple_query(
         &mut self,
         text: &str,
         mut forwards: impl FnMut(u8) -> bool,

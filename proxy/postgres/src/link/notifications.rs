@@ -24,7 +24,7 @@ const CONFIRMATION_WAIT: Duration = Duration::from_secs(3);
 const PAUSES: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(20)];
 
 /// The held notifications of one session. They are delivered in the order of their arrival.
-pub struct Notifications {
+pub(crate) struct Notifications {
     view: DatabaseView,
     /// The process id of the session's own connection.
     own_process: u64,
@@ -33,7 +33,7 @@ pub struct Notifications {
 }
 
 /// What a notification waits for.
-pub struct Hold {
+pub(crate) struct Hold {
     sender: u64,
     /// The sender's branches up to this moment count.
     until: ReadEnd,
@@ -41,16 +41,16 @@ pub struct Hold {
 }
 
 impl Notifications {
-    pub fn new(view: DatabaseView, own_process: u64) -> Self {
+    pub(crate) fn new(view: DatabaseView, own_process: u64) -> Self {
         Self { view, own_process, oldest_first: VecDeque::new(), next_look: Instant::now() }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.oldest_first.is_empty()
     }
 
     /// Looks at the body of a NotificationResponse. `None`: the client may have it at once.
-    pub fn must_hold(&self, body: &[u8]) -> Option<Hold> {
+    pub(crate) fn must_hold(&self, body: &[u8]) -> Option<Hold> {
         let sender = u64::from(u32::from_be_bytes(*body.first_chunk()?));
         let has_branch = |view: &Database| view.has_branch_of_session(sender, Moment::FUTURE);
         // A proxy's view always has the branches of its own sessions.
@@ -63,12 +63,12 @@ impl Notifications {
         (may_be_undecided || !self.is_empty()).then(|| Hold { sender, until, arrived_at: Instant::now() })
     }
 
-    pub fn hold(&mut self, frame: Bytes, hold: Hold) {
+    pub(crate) fn hold(&mut self, frame: Bytes, hold: Hold) {
         self.oldest_first.push_back((frame, hold));
     }
 
     /// Waits until the oldest notification may be delivered, and returns it. Cancel safe.
-    pub async fn next(&mut self) -> Bytes {
+    pub(crate) async fn next(&mut self) -> Bytes {
         loop {
             sleep_until(self.next_look).await;
             let Some((_, oldest)) = self.oldest_first.front() else { return std::future::pending().await };
@@ -88,7 +88,7 @@ impl Notifications {
     }
 
     /// Takes the notifications that must be held out of a buffer of whole messages.
-    pub fn take_from(&mut self, replies: &mut Vec<u8>) {
+    pub(crate) fn take_from(&mut self, replies: &mut Vec<u8>) {
         if !messages(replies).any(|(tag, _)| tag == b'A') {
             return;
         }

@@ -11,7 +11,7 @@ const CAPACITY: usize = 100;
 
 /// One of the proxy's queries.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum OwnQuery {
+pub(crate) enum OwnQuery {
     /// The query with this text.
     Constant(&'static str),
     /// The query that confirms the table with this OID.
@@ -19,7 +19,7 @@ pub enum OwnQuery {
 }
 
 /// The server's name for one of these statements.
-pub struct Prepared {
+pub(crate) struct Prepared {
     pub name: Arc<str>,
     /// The caller must queue its Parse.
     pub is_new: bool,
@@ -27,7 +27,7 @@ pub struct Prepared {
 
 /// How a client's statement is kept prepared, and for which tables.
 #[derive(PartialEq, Eq)]
-pub enum Form {
+pub(crate) enum Form {
     /// With the extra columns, for this version of its table.
     Rewritten(Version),
     /// As it is, for these versions of all tables that its name can mean.
@@ -35,7 +35,7 @@ pub enum Form {
 }
 
 /// A statement whose user awaits its result at once. It is taken out for each use, and put back only after a success.
-pub struct Kept {
+pub(crate) struct Kept {
     pub name: Arc<str>,
     /// The caller must queue its Parse.
     pub is_new: bool,
@@ -57,7 +57,7 @@ struct Reused {
 }
 
 #[derive(Default)]
-pub struct OwnStatements {
+pub(crate) struct OwnStatements {
     queries: BTreeMap<OwnQuery, Arc<str>>,
     /// The rewritten forms of the client's named statements, by those names.
     named: BTreeMap<Vec<u8>, (Arc<str>, Arc<Rewrite>)>,
@@ -72,7 +72,7 @@ pub struct OwnStatements {
 }
 
 impl OwnStatements {
-    pub fn query(&mut self, query: OwnQuery) -> Prepared {
+    pub(crate) fn query(&mut self, query: OwnQuery) -> Prepared {
         if let Some(name) = self.queries.get(&query) {
             return Prepared { name: name.clone(), is_new: false };
         }
@@ -86,7 +86,7 @@ impl OwnStatements {
     }
 
     /// This rewritten form of the client's statement with the name `original`.
-    pub fn rewritten(&mut self, original: &[u8], rewrite: &Arc<Rewrite>) -> Prepared {
+    pub(crate) fn rewritten(&mut self, original: &[u8], rewrite: &Arc<Rewrite>) -> Prepared {
         match self.named.get(original) {
             Some((name, known)) if known == rewrite => return Prepared { name: name.clone(), is_new: false },
             Some(_) | None => self.forget_rewritten(original),
@@ -97,7 +97,7 @@ impl OwnStatements {
     }
 
     /// This form of a statement that comes again with other tags.
-    pub fn reused(&mut self, statement: &Statement, form: Form) -> Prepared {
+    pub(crate) fn reused(&mut self, statement: &Statement, form: Form) -> Prepared {
         let body = statement.body();
         let is_same = |one: &&Reused| one.form == form && one.body == body && one.types == statement.types;
         if let Some(known) = self.reused.iter().find(is_same) {
@@ -113,7 +113,7 @@ impl OwnStatements {
     }
 
     /// Takes out the statement for this text, or names a new one. [`Self::put_back`] or [`Self::close_later`] must follow.
-    pub fn take(&mut self, text: &str, types: &[u32], version: Option<Version>) -> Kept {
+    pub(crate) fn take(&mut self, text: &str, types: &[u32], version: Option<Version>) -> Kept {
         match self
             .kept
             .iter()
@@ -131,7 +131,7 @@ impl OwnStatements {
         }
     }
 
-    pub fn put_back(&mut self, statement: Kept) {
+    pub(crate) fn put_back(&mut self, statement: Kept) {
         if self.kept.len() >= CAPACITY {
             self.stale.push(self.kept.remove(0).name);
         }
@@ -145,7 +145,7 @@ impl OwnStatements {
     }
 
     /// The replies have arrived. After an error, newly prepared statements must be prepared again.
-    pub fn answered(&mut self, error: bool) {
+    pub(crate) fn answered(&mut self, error: bool) {
         if error && !self.fresh.is_empty() {
             self.queries.retain(|_, name| !self.fresh.contains(name));
             self.named.retain(|_, (name, _)| !self.fresh.contains(name));
@@ -156,29 +156,29 @@ impl OwnStatements {
     }
 
     /// The client's statement with this name is gone.
-    pub fn forget_rewritten(&mut self, original: &[u8]) {
+    pub(crate) fn forget_rewritten(&mut self, original: &[u8]) {
         self.stale.extend(self.named.remove(original).map(|(name, _)| name));
     }
 
     /// A statement that is kept by its text has turned out to be outdated.
-    pub fn forget_reused(&mut self) {
+    pub(crate) fn forget_reused(&mut self) {
         self.stale.extend(self.reused.drain(..).map(|one| one.name));
         self.stale.extend(self.kept.drain(..).map(|one| one.name));
     }
 
     /// The server may have dropped any of them.
-    pub fn forget_all(&mut self) {
+    pub(crate) fn forget_all(&mut self) {
         self.stale.extend(std::mem::take(&mut self.queries).into_values());
         self.stale.extend(std::mem::take(&mut self.named).into_values().map(|(name, _)| name));
         self.forget_reused();
     }
 
     /// Has another statement with one of the proxy's names closed together with these.
-    pub fn close_later(&mut self, name: Arc<str>) {
+    pub(crate) fn close_later(&mut self, name: Arc<str>) {
         self.stale.push(name);
     }
 
-    pub fn take_stale(&mut self) -> Vec<Arc<str>> {
+    pub(crate) fn take_stale(&mut self) -> Vec<Arc<str>> {
         std::mem::take(&mut self.stale)
     }
 }

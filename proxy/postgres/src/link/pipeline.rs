@@ -36,18 +36,18 @@ const PASS_ON: usize = 32 << 10;
 const HOLD: usize = 1 << 20;
 
 /// A new name for one of the proxy's statements or portals. After an error its Close is skipped, so no name is used twice.
-pub fn own_name() -> String {
+pub(crate) fn own_name() -> String {
     static USED: AtomicU64 = AtomicU64::new(1);
     format!("atone {}", USED.fetch_add(1, Relaxed))
 }
 
-pub fn is_own_name(name: &[u8]) -> bool {
+pub(crate) fn is_own_name(name: &[u8]) -> bool {
     name.starts_with(b"atone ")
 }
 
 /// Unsent messages and expected replies.
 #[derive(Default)]
-pub struct Pipeline {
+pub(crate) struct Pipeline {
     out: Vec<u8>,
     awaited: VecDeque<(Expected, ReplyAction)>,
     /// The most captured rows to keep. `None`: all.
@@ -64,48 +64,52 @@ pub struct Pipeline {
 
 impl Pipeline {
     /// The session's main pipeline, whose reply goes straight to the client.
-    pub fn of_client() -> Self {
+    pub(crate) fn of_client() -> Self {
         Self { prompt: true, ..Self::default() }
     }
 
     /// An empty pipeline that can be interrupted like this one.
-    pub fn beside(&self) -> Self {
+    pub(crate) fn beside(&self) -> Self {
         Self { gate: self.gate.clone(), ..Self::default() }
     }
 
     /// Whether no message is queued.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.out.is_empty()
     }
 
     /// The size of the queued messages.
-    pub fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.out.len()
     }
 
     /// Whether the server has got messages from it since the last Sync.
-    pub fn is_unsynced(&self) -> bool {
+    pub(crate) fn is_unsynced(&self) -> bool {
         self.unsynced
     }
 
-    pub fn synchronized(&mut self) {
+    pub(crate) fn synchronized(&mut self) {
         self.unsynced = false;
     }
 
     /// Begins the period in which the deadlock monitor may interrupt the statement.
-    pub fn open_gate(&mut self, gate: (Arc<InterruptGate>, Arc<WriteLog>), wait: Option<Arc<PreparedWait>>) {
+    pub(crate) fn open_gate(
+        &mut self,
+        gate: (Arc<InterruptGate>, Arc<WriteLog>),
+        wait: Option<Arc<PreparedWait>>,
+    ) {
         (self.gate, self.prepared_wait) = (Some(gate), wait);
     }
 
     /// Ends that period. A late cancel cannot hit the next statement: the backend gets it first, and discards it while idle.
-    pub async fn close_gate(&mut self) {
+    pub(crate) async fn close_gate(&mut self) {
         if let Some((gate, _)) = self.gate.take() {
             gate.close().await;
         }
     }
 
     /// Whether the queue holds nothing that executes or ends anything.
-    pub fn only_prepares(&self) -> bool {
+    pub(crate) fn only_prepares(&self) -> bool {
         !self
             .awaited
             .iter()
@@ -113,7 +117,7 @@ impl Pipeline {
     }
 
     /// The position that the client's last queued statement will have in [`RunResult::completions`].
-    pub fn last_statement(&self) -> Option<usize> {
+    pub(crate) fn last_statement(&self) -> Option<usize> {
         let statements = self
             .awaited
             .iter()
@@ -122,31 +126,31 @@ impl Pipeline {
     }
 
     /// Takes the queued messages, to send them with others.
-    pub fn split(&mut self) -> Self {
+    pub(crate) fn split(&mut self) -> Self {
         let out = std::mem::take(&mut self.out);
         let awaited = std::mem::take(&mut self.awaited);
         Self { out, awaited, ..Self::default() }
     }
 
-    pub fn append(&mut self, later: Self) {
+    pub(crate) fn append(&mut self, later: Self) {
         self.out.extend(later.out);
         self.awaited.extend(later.awaited);
     }
 
     /// Queues a client's message, whose reply is forwarded.
-    pub fn pass(&mut self, frame: &[u8], expected: Expected) {
+    pub(crate) fn pass(&mut self, frame: &[u8], expected: Expected) {
         self.pass_with(frame, expected, ReplyAction::Pass);
     }
 
     /// Queues a client's message with another reply action.
-    pub fn pass_with(&mut self, frame: &[u8], expected: Expected, action: ReplyAction) {
+    pub(crate) fn pass_with(&mut self, frame: &[u8], expected: Expected, action: ReplyAction) {
         self.out.extend_from_slice(frame);
         self.awaited.push_back((expected, action));
     }
 
     /// Buffers the reply to the last queued Execute. Returns false if there is none that the client would
     /// get.
-    pub fn hold_last(&mut self) -> bool {
+    pub(crate) fn hold_last(&mut self) -> bool {
         match self.awaited.back_mut() {
             Some((Expected::Execute, action @ ReplyAction::Pass)) => {
                 *action = ReplyAction::Hold;
@@ -156,24 +160,24 @@ impl Pipeline {
         }
     }
 
-    pub fn parse(&mut self, name: &str, sql: &[u8], types: &[u32], action: ReplyAction) {
+    pub(crate) fn parse(&mut self, name: &str, sql: &[u8], types: &[u32], action: ReplyAction) {
         build::parse(&mut self.out, name, sql, types);
         self.awaited.push_back((Expected::Parse, action));
     }
 
     /// Prepares a text from a simple Query. The client gets the server's syntax errors and notices.
-    pub fn parse_query(&mut self, sql: &[u8]) {
+    pub(crate) fn parse_query(&mut self, sql: &[u8]) {
         self.close(b'S', QUERY);
         self.parse(QUERY, sql, &[], ReplyAction::DropExceptDiagnostics);
     }
 
-    pub fn bind(&mut self, bind: &Bind, action: ReplyAction) {
+    pub(crate) fn bind(&mut self, bind: &Bind, action: ReplyAction) {
         build::bind(&mut self.out, bind);
         self.awaited.push_back((Expected::Bind, action));
     }
 
     /// Binds the values of `bind` to another portal and statement, which returns `added_columns` more text columns.
-    pub fn bind_as(
+    pub(crate) fn bind_as(
         &mut self,
         portal: &str,
         statement: &str,
@@ -186,7 +190,7 @@ impl Pipeline {
     }
 
     /// Binds one of the client's portals anew, for another run.
-    pub fn rebind(&mut self, bind: &Bind) {
+    pub(crate) fn rebind(&mut self, bind: &Bind) {
         if !bind.portal.is_empty() {
             self.close(b'P', &String::from_utf8_lossy(&bind.portal));
         }
@@ -194,31 +198,31 @@ impl Pipeline {
     }
 
     /// Describes a statement. That fails like a Bind if the statement is gone or its result has changed, but does not plan it.
-    pub fn describe_statement(&mut self, name: &str, action: ReplyAction) {
+    pub(crate) fn describe_statement(&mut self, name: &str, action: ReplyAction) {
         build::describe(&mut self.out, b'S', name);
         self.awaited.push_back((Expected::DescribeStatement, action));
     }
 
     /// Describes a portal.
-    pub fn describe(&mut self, portal: &str, action: ReplyAction) {
+    pub(crate) fn describe(&mut self, portal: &str, action: ReplyAction) {
         build::describe(&mut self.out, b'P', portal);
         self.awaited.push_back((Expected::DescribePortal, action));
     }
 
     /// Executes a portal for at most `limit` rows; 0 means all.
-    pub fn execute(&mut self, portal: &str, limit: usize, action: ReplyAction) {
+    pub(crate) fn execute(&mut self, portal: &str, limit: usize, action: ReplyAction) {
         build::execute(&mut self.out, portal, i32::try_from(limit).unwrap_or_default());
         self.awaited.push_back((Expected::Execute, action));
     }
 
     /// Closes a statement (`S`) or portal (`P`).
-    pub fn close(&mut self, kind: u8, name: &str) {
+    pub(crate) fn close(&mut self, kind: u8, name: &str) {
         build::close(&mut self.out, kind, name);
         self.awaited.push_back((Expected::Close, ReplyAction::Drop));
     }
 
     /// Queues one of the proxy's own queries, from its Parse to its Close.
-    pub fn query(&mut self, sql: &str, params: &[Param], limit: usize, action: ReplyAction) {
+    pub(crate) fn query(&mut self, sql: &str, params: &[Param], limit: usize, action: ReplyAction) {
         let name = self.bind_own(sql, params);
         self.execute(&name, limit, action);
         self.close(b'P', &name);
@@ -226,12 +230,12 @@ impl Pipeline {
     }
 
     /// Like [`Self::query`], without parameters or a row limit.
-    pub fn command(&mut self, sql: &str, action: ReplyAction) {
+    pub(crate) fn command(&mut self, sql: &str, action: ReplyAction) {
         self.query(sql, &[], 0, action);
     }
 
     /// Queues the Parse and Bind of such a query. Returns the name of its statement and portal.
-    pub fn bind_own(&mut self, sql: &str, params: &[Param]) -> String {
+    pub(crate) fn bind_own(&mut self, sql: &str, params: &[Param]) -> String {
         let name = own_name();
         self.parse(
             &name,
@@ -244,33 +248,33 @@ impl Pipeline {
     }
 
     /// Binds one of the proxy's statements to a portal of the same name.
-    pub fn bind_params(&mut self, name: &str, params: &[Param]) {
+    pub(crate) fn bind_params(&mut self, name: &str, params: &[Param]) {
         let (formats, values) = params.iter().map(|param| (param.format, param.value.clone())).unzip();
         self.bind_as(name, name, &Bind { formats, values, ..Bind::default() }, 0, ReplyAction::Drop);
     }
 
     /// Queues a Sync. The client's ReadyForQuery is built separately.
-    pub fn sync(&mut self) {
+    pub(crate) fn sync(&mut self) {
         build::sync(&mut self.out);
         self.awaited.push_back((Expected::Sync, ReplyAction::Drop));
     }
 
     /// An empty simple Query. PostgreSQL 18 treats a Sync after a Query differently from one after an
     /// Execute.
-    pub fn query_nothing(&mut self) {
+    pub(crate) fn query_nothing(&mut self) {
         build::empty_query(&mut self.out);
         self.awaited.push_back((Expected::Nothing, ReplyAction::Drop));
     }
 
     /// Makes the server's transaction fail, by binding a statement that does not exist.
-    pub fn poison(&mut self) {
+    pub(crate) fn poison(&mut self) {
         let statement = b"atone refused the statement before".to_vec();
         self.bind(&Bind { statement, ..Bind::default() }, ReplyAction::Drop);
     }
 
     /// Sends the queue and reads the replies up to the first error. The client's part is appended to `reply`, and is forwarded early
     /// only if it cannot need retracting.
-    pub async fn run(
+    pub(crate) async fn run(
         &mut self,
         database: &mut Packets,
         client: &mut Packets,

@@ -16,7 +16,7 @@ use std::{
 
 /// What became of the client's Bind.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub enum Delivery {
+pub(crate) enum Delivery {
     #[default]
     Sent,
     /// The server has not got it, nor the Describe that followed if `described`.
@@ -26,7 +26,7 @@ pub enum Delivery {
 }
 
 /// An Execute of the unnamed portal that has arrived directly behind its Bind.
-pub struct NextExecute {
+pub(crate) struct NextExecute {
     /// A Describe comes between them.
     pub described: bool,
     pub has_limit: bool,
@@ -36,7 +36,7 @@ pub struct NextExecute {
 
 impl NextExecute {
     /// `next` are the bytes after the Bind.
-    pub fn at_start_of(next: &[u8]) -> Option<Self> {
+    pub(crate) fn at_start_of(next: &[u8]) -> Option<Self> {
         const DESCRIBE: &[u8] = b"D\0\0\0\x06P\0";
         const EXECUTE: &[u8] = b"E\0\0\0\x09\0";
         let execute = next.strip_prefix(DESCRIBE).unwrap_or(next).strip_prefix(EXECUTE)?;
@@ -51,7 +51,7 @@ impl NextExecute {
 
 /// The proxy's portal for a locking read that has more rows.
 #[derive(Clone)]
-pub struct OwnPortal {
+pub(crate) struct OwnPortal {
     pub name: String,
     /// The tables for which it returns only keys.
     pub entries: Vec<Option<Arc<Entry>>>,
@@ -71,7 +71,7 @@ struct Portal {
 }
 
 #[derive(Default)]
-pub struct Portals {
+pub(crate) struct Portals {
     portals: BTreeMap<Vec<u8>, Portal>,
     /// The proxy's portals to close.
     stale: Vec<String>,
@@ -82,7 +82,7 @@ pub struct Portals {
 
 impl Portals {
     /// Records a Bind. A portal whose statement is unknown stays unknown too.
-    pub fn bound(
+    pub(crate) fn bound(
         &mut self,
         bind: Bind,
         statement: Option<Arc<Statement>>,
@@ -104,26 +104,26 @@ impl Portals {
         }
     }
 
-    pub fn closed(&mut self, name: &[u8]) {
+    pub(crate) fn closed(&mut self, name: &[u8]) {
         self.exhausted(name);
         self.portals.remove(name);
     }
 
-    pub fn transaction_ended(&mut self) {
+    pub(crate) fn transaction_ended(&mut self) {
         *self = Self::default();
     }
 
     /// The statement and the Bind of each portal.
-    pub fn all(&self) -> impl Iterator<Item = (&Statement, &Arc<Bind>)> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&Statement, &Arc<Bind>)> {
         self.portals.values().map(|portal| (&*portal.statement, &portal.bind))
     }
 
-    pub fn statement(&self, name: &[u8]) -> Option<&Statement> {
+    pub(crate) fn statement(&self, name: &[u8]) -> Option<&Statement> {
         self.portals.get(name).map(|portal| &*portal.statement)
     }
 
     /// What an Execute of this portal runs.
-    pub fn execution(&self, name: &[u8], limit: usize, message: &Bytes) -> Option<Execution> {
+    pub(crate) fn execution(&self, name: &[u8], limit: usize, message: &Bytes) -> Option<Execution> {
         let Portal { statement, bind, .. } = self.portals.get(name)?;
         Some(Execution {
             statement: statement.clone(),
@@ -134,7 +134,7 @@ impl Portals {
     }
 
     /// Whether a portal or cursor may still write or lock, or has buffered rows. Its next Execute must be intercepted.
-    pub fn need_interception(&self) -> bool {
+    pub(crate) fn need_interception(&self) -> bool {
         let is_open = |portal: &Portal| match &portal.unfetched {
             Some(rest) => !rest.is_empty(),
             None => {
@@ -144,73 +144,73 @@ impl Portals {
         self.locking_cursor || self.portals.values().any(|portal| portal.own.is_some() || is_open(portal))
     }
 
-    pub fn is_withheld(&self, name: &[u8]) -> bool {
+    pub(crate) fn is_withheld(&self, name: &[u8]) -> bool {
         self.portals.get(name).is_some_and(|portal| matches!(portal.delivery, Delivery::Withheld { .. }))
     }
 
     /// What became of the portal's Bind. The caller makes up for it.
-    pub fn take_delivery(&mut self, name: &[u8]) -> Delivery {
+    pub(crate) fn take_delivery(&mut self, name: &[u8]) -> Delivery {
         self.portals.get_mut(name).map(|portal| std::mem::take(&mut portal.delivery)).unwrap_or_default()
     }
 
     /// The portal has run with capture, and these messages are left for the next Execute. `None`: that run was taken back.
-    pub fn captured(&mut self, name: &[u8], unfetched: Option<VecDeque<Vec<u8>>>) {
+    pub(crate) fn captured(&mut self, name: &[u8], unfetched: Option<VecDeque<Vec<u8>>>) {
         if let Some(portal) = self.portals.get_mut(name) {
             portal.unfetched = unfetched;
         }
     }
 
     /// The messages that are left for a portal's next Execute. `None`: the portal has not run with capture.
-    pub fn unfetched(&mut self, name: &[u8]) -> Option<&mut VecDeque<Vec<u8>>> {
+    pub(crate) fn unfetched(&mut self, name: &[u8]) -> Option<&mut VecDeque<Vec<u8>>> {
         self.portals.get_mut(name)?.unfetched.as_mut()
     }
 
     /// A locking read runs with a row limit, so the proxy's portal stays open.
-    pub fn suspended(&mut self, name: &[u8], own: OwnPortal) {
+    pub(crate) fn suspended(&mut self, name: &[u8], own: OwnPortal) {
         if let Some(portal) = self.portals.get_mut(name) {
             portal.own = Some(own);
         }
     }
 
-    pub fn own(&self, name: &[u8]) -> Option<OwnPortal> {
+    pub(crate) fn own(&self, name: &[u8]) -> Option<OwnPortal> {
         self.portals.get(name)?.own.clone()
     }
 
     /// The proxy's portal has returned all its rows.
-    pub fn exhausted(&mut self, name: &[u8]) {
+    pub(crate) fn exhausted(&mut self, name: &[u8]) {
         self.stale
             .extend(self.portals.get_mut(name).and_then(|portal| portal.own.take()).map(|own| own.name));
     }
 
-    pub fn take_stale(&mut self) -> Vec<String> {
+    pub(crate) fn take_stale(&mut self) -> Vec<String> {
         std::mem::take(&mut self.stale)
     }
 
     /// The portal runs as a checked read. Returns the moment before its snapshot, and whether this is its first Execute.
-    pub fn read(&mut self, name: &[u8]) -> Option<(Moment, bool)> {
+    pub(crate) fn read(&mut self, name: &[u8]) -> Option<(Moment, bool)> {
         self.portals.get_mut(name).map(|portal| (portal.since, !std::mem::replace(&mut portal.is_read, true)))
     }
 
     /// Records that a portal's checked read is repeated, with a snapshot from after this mark.
-    pub fn reread(&mut self, name: &[u8], since: Moment) {
+    pub(crate) fn reread(&mut self, name: &[u8], since: Moment) {
         if let Some(portal) = self.portals.get_mut(name) {
             portal.since = since;
         }
     }
 
     /// A DECLARE has been queued.
-    pub fn declared(&mut self, statement: &Statement, locks: bool) {
+    pub(crate) fn declared(&mut self, statement: &Statement, locks: bool) {
         self.locking_cursor |= locks;
         let binary = statement.plan.cursor.as_ref().filter(|cursor| cursor.is_binary);
         self.binary_cursors.extend(binary.map(|cursor| cursor.name.clone()));
     }
 
-    pub fn has_locking_cursor(&self) -> bool {
+    pub(crate) fn has_locking_cursor(&self) -> bool {
         self.locking_cursor
     }
 
     /// Whether this is a FETCH from a cursor that was declared BINARY.
-    pub fn fetches_binary(&self, statement: &Statement) -> bool {
+    pub(crate) fn fetches_binary(&self, statement: &Statement) -> bool {
         let cursor = statement.plan.cursor.as_ref();
         statement.starts_with(&["FETCH"])
             && cursor.is_some_and(|cursor| self.binary_cursors.contains(&cursor.name))

@@ -19,62 +19,62 @@ struct Deferred {
 }
 
 #[derive(Default)]
-pub struct Recovery {
+pub(crate) struct Recovery {
     skipping: Option<Skipping>,
     deferred: Option<Deferred>,
 }
 
 impl Recovery {
-    pub fn is_skipping(&self) -> bool {
+    pub(crate) fn is_skipping(&self) -> bool {
         self.skipping.is_some()
     }
 
     /// Whether the server waits for a Sync because the proxy has made its transaction fail.
-    pub fn is_poisoned(&self) -> bool {
+    pub(crate) fn is_poisoned(&self) -> bool {
         self.skipping.is_some_and(|skipping| skipping.poisoned)
     }
 
-    pub fn has_deferred(&self) -> bool {
+    pub(crate) fn has_deferred(&self) -> bool {
         self.deferred.is_some()
     }
 
     /// A message has failed.
-    pub fn failed(&mut self) {
+    pub(crate) fn failed(&mut self) {
         self.skipping.get_or_insert_default();
     }
 
     /// A check that precedes the commit has failed.
-    pub fn commit_refused(&mut self) {
+    pub(crate) fn commit_refused(&mut self) {
         self.skipping.get_or_insert_default().refuses_commit = true;
     }
 
     /// The proxy has made the server's transaction fail.
-    pub fn poisoned(&mut self) {
+    pub(crate) fn poisoned(&mut self) {
         self.skipping.get_or_insert_default().poisoned = true;
     }
 
     /// The proxy has queued a Sync. The client's messages are still skipped until its own.
-    pub fn sync_sent(&mut self) {
+    pub(crate) fn sync_sent(&mut self) {
         self.skipping.iter_mut().for_each(|skipping| skipping.poisoned = false);
     }
 
     /// The client's COMMIT was skipped. Returns whether the transaction must end anyway.
-    pub fn commit_skipped(&mut self) -> bool {
+    pub(crate) fn commit_skipped(&mut self) -> bool {
         self.skipping.as_mut().is_some_and(|skipping| std::mem::take(&mut skipping.refuses_commit))
     }
 
     /// The client's Sync has been answered, or the proxy has undone an error of its own.
-    pub fn resumed(&mut self) {
+    pub(crate) fn resumed(&mut self) {
         self.skipping = None;
     }
 
     /// The implicit transaction has failed after the client got its last ReadyForQuery.
-    pub fn deferred(&mut self, response: Vec<u8>, at_sync: bool) {
+    pub(crate) fn deferred(&mut self, response: Vec<u8>, at_sync: bool) {
         self.deferred = Some(Deferred { response, at_sync });
     }
 
     /// A message has arrived. Returns the deferred error if this message gets it. `is_known`: whether the statement of a Bind exists.
-    pub fn message_received(&mut self, tag: u8, is_known: impl FnOnce() -> bool) -> Option<Vec<u8>> {
+    pub(crate) fn message_received(&mut self, tag: u8, is_known: impl FnOnce() -> bool) -> Option<Vec<u8>> {
         let gets_it = |deferred: &mut Deferred| {
             matches!(tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F') || tag == b'S' && deferred.at_sync
         };

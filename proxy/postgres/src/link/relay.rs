@@ -6,7 +6,7 @@ use atone_proxy_io::wire::postgres::Pending;
 
 /// The progress of one direction.
 #[derive(Default)]
-pub struct Flow {
+pub(crate) struct Flow {
     /// Bytes of the current message that have not arrived yet.
     missing: usize,
     /// Bytes that have arrived and may be forwarded.
@@ -14,25 +14,25 @@ pub struct Flow {
 }
 
 impl Flow {
-    pub fn free(&self) -> usize {
+    pub(crate) fn free(&self) -> usize {
         self.free
     }
 
     /// Releases the current message as far as it is among the `buffered` bytes. Returns true at a message boundary.
-    pub fn advance(&mut self, buffered: usize) -> bool {
+    pub(crate) fn advance(&mut self, buffered: usize) -> bool {
         let arrived = self.missing.min(buffered - self.free);
         self.missing -= arrived;
         self.free += arrived;
         self.missing == 0
     }
 
-    pub fn forwarded(&mut self, bytes: usize) {
+    pub(crate) fn forwarded(&mut self, bytes: usize) {
         self.free -= bytes;
     }
 }
 
 #[derive(Default)]
-pub struct Relay {
+pub(crate) struct Relay {
     /// Relayed messages that await a reply.
     pub pending: Pending,
     pub client: Flow,
@@ -43,34 +43,34 @@ pub struct Relay {
 
 impl Relay {
     /// The bytes that may be forwarded to the server and to the client.
-    pub fn free(&self) -> (usize, usize) {
+    pub(crate) fn free(&self) -> (usize, usize) {
         (self.client.free, self.server.free)
     }
 
     /// Whether replies are outstanding or not yet forwarded.
-    pub fn awaits_server(&self) -> bool {
+    pub(crate) fn awaits_server(&self) -> bool {
         !self.pending.is_empty() || self.server.missing > 0 || self.server.free > 0
     }
 
     /// Whether the client has had all of the server's last message, so that another may be sent to it.
-    pub fn is_between_server_messages(&self) -> bool {
+    pub(crate) fn is_between_server_messages(&self) -> bool {
         self.server.missing == 0 && self.server.free == 0
     }
 
     /// Whether a block is being opened that the server has not reported yet.
-    pub fn is_opening_block(&self) -> bool {
+    pub(crate) fn is_opening_block(&self) -> bool {
         self.opening
     }
 
     /// The client's next message is forwarded.
-    pub fn client_sent(&mut self, tag: u8, length: usize, opens_block: bool) {
+    pub(crate) fn client_sent(&mut self, tag: u8, length: usize, opens_block: bool) {
         self.pending.sent(tag);
         self.opening |= opens_block;
         self.client.missing = length;
     }
 
     /// The server's next message is forwarded.
-    pub fn server_sent(&mut self, tag: u8, length: usize) {
+    pub(crate) fn server_sent(&mut self, tag: u8, length: usize) {
         self.pending.answered(tag);
         self.opening &= !self.pending.is_empty();
         self.server.missing = length;

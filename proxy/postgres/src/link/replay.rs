@@ -11,7 +11,7 @@ const MAX_MESSAGES: usize = 6;
 
 /// The client's messages since the last ReadyForQuery.
 #[derive(Default)]
-pub struct Replay {
+pub(crate) struct Replay {
     /// `None`: they cannot be repeated.
     seen: Option<Vec<Message>>,
     /// The messages' statement can run again.
@@ -39,21 +39,21 @@ fn is_repeatable(statement: &Statement, resource: &Resource) -> bool {
 
 impl Replay {
     /// Whether messages wait to be handled again.
-    pub fn is_pending(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         !self.queued.is_empty()
     }
 
-    pub fn next_message(&mut self) -> Option<Message> {
+    pub(crate) fn next_message(&mut self) -> Option<Message> {
         self.queued.pop_front()
     }
 
     /// A batch begins. Returns whether it is a repetition.
-    pub fn batch_begun(&mut self, in_block: bool) -> bool {
+    pub(crate) fn batch_begun(&mut self, in_block: bool) -> bool {
         (self.seen, self.repeatable) = ((!in_block).then(Vec::new), false);
         std::mem::take(&mut self.again)
     }
 
-    pub fn message_received(&mut self, message: &Message) {
+    pub(crate) fn message_received(&mut self, message: &Message) {
         let Some(seen) = &mut self.seen else { return };
         let repeatable = match message.tag {
             // A named statement or portal would exist already.
@@ -65,39 +65,39 @@ impl Replay {
     }
 
     /// Whether the batch so far is kept, and this statement could run again.
-    pub fn could_repeat(&self, statement: &Statement, resource: &Resource) -> bool {
+    pub(crate) fn could_repeat(&self, statement: &Statement, resource: &Resource) -> bool {
         self.seen.is_some() && is_repeatable(statement, resource)
     }
 
     /// Whether these bytes after a Bind end the batch, so that all of it will be kept.
-    pub fn will_keep(&self, rest: &[u8]) -> bool {
+    pub(crate) fn will_keep(&self, rest: &[u8]) -> bool {
         let tags = Vec::from_iter(messages(rest).take(3).map(|(tag, _)| tag));
         matches!(tags[..], [b'E', b'S', ..] | [b'D', b'E', b'S'])
             && self.seen.as_ref().is_some_and(|seen| seen.len() + 3 <= MAX_MESSAGES)
     }
 
     /// A statement is about to run.
-    pub fn statement_received(&mut self, statement: &Statement, resource: &Resource) {
+    pub(crate) fn statement_received(&mut self, statement: &Statement, resource: &Resource) {
         if is_repeatable(statement, resource) { self.repeatable = true } else { self.forbid() }
     }
 
     /// The client has got a part of the reply, or a statement has effects that a rollback leaves.
-    pub fn forbid(&mut self) {
+    pub(crate) fn forbid(&mut self) {
         self.seen = None;
     }
 
     /// The batch has failed. Returns its messages if they can be repeated.
-    pub fn batch_failed(&mut self) -> Option<Vec<Message>> {
+    pub(crate) fn batch_failed(&mut self) -> Option<Vec<Message>> {
         self.seen.take().filter(|_| self.repeatable)
     }
 
     /// Like [`Self::batch_failed`], after [`Self::could_repeat`]. The statement may have been refused before it was about to run.
-    pub fn batch_refused(&mut self) -> Option<Vec<Message>> {
+    pub(crate) fn batch_refused(&mut self) -> Option<Vec<Message>> {
         self.seen.take()
     }
 
     /// Queues those messages again.
-    pub fn repeat(&mut self, messages: Vec<Message>) {
+    pub(crate) fn repeat(&mut self, messages: Vec<Message>) {
         (self.queued, self.again) = (messages.into(), true);
     }
 }

@@ -19,7 +19,7 @@ const NO_DATA: &[u8] = b"n\0\0\0\x04";
 const NO_ACTIVE_TRANSACTION: &str = "25P01";
 
 /// The replies of one round trip so far.
-pub struct Replies<'a> {
+pub(crate) struct Replies<'a> {
     reply: &'a mut Vec<u8>,
     ran: RunResult,
     max_captured: Option<usize>,
@@ -34,7 +34,7 @@ pub struct Replies<'a> {
 }
 
 impl<'a> Replies<'a> {
-    pub fn new(reply: &'a mut Vec<u8>, max_captured: Option<usize>) -> Self {
+    pub(crate) fn new(reply: &'a mut Vec<u8>, max_captured: Option<usize>) -> Self {
         Self {
             reply,
             ran: RunResult::default(),
@@ -47,28 +47,28 @@ impl<'a> Replies<'a> {
     }
 
     /// The client's part.
-    pub fn buffered(&self) -> &[u8] {
+    pub(crate) fn buffered(&self) -> &[u8] {
         self.reply
     }
 
     /// Records that the client's part of the replies has been sent early.
-    pub fn flushed(&mut self) {
+    pub(crate) fn flushed(&mut self) {
         self.reply.clear();
         (self.ran.last_complete, self.ran.flushed) = (None, true);
         self.ran.completions.iter_mut().rev().take_while(|one| one.offset > 0).for_each(|one| one.offset = 0);
     }
 
-    pub fn finish(self) -> RunResult {
+    pub(crate) fn finish(self) -> RunResult {
         self.ran
     }
 
     /// The action that applies, given the result of the last [`ReplyAction::Gate`].
-    pub fn gated(&self, action: ReplyAction) -> ReplyAction {
+    pub(crate) fn gated(&self, action: ReplyAction) -> ReplyAction {
         if action == ReplyAction::Hold && self.ran.held.passed { ReplyAction::Pass } else { action }
     }
 
     /// Returns whether the notice comes from the client's running statement and was added to its reply.
-    pub fn notice(&mut self, message: &Message, expected: Expected, action: ReplyAction) -> bool {
+    pub(crate) fn notice(&mut self, message: &Message, expected: Expected, action: ReplyAction) -> bool {
         let notice = Fault::read(message.body());
         // The warning's text depends on the server's language, but its routine does not.
         self.ran.doubtful |= notice.routine == "SyncRepWaitForLSN";
@@ -91,7 +91,7 @@ impl<'a> Replies<'a> {
         false
     }
 
-    pub fn error(&mut self, message: Message, expected: Expected, action: ReplyAction) {
+    pub(crate) fn error(&mut self, message: Message, expected: Expected, action: ReplyAction) {
         // An error at the Sync comes from the client's deferred constraints.
         let is_forwarded = expected == Expected::Sync || !action.is_ours();
         if is_forwarded {
@@ -103,7 +103,12 @@ impl<'a> Replies<'a> {
     }
 
     /// Any other message that does not end the expected reply.
-    pub fn part(&mut self, message: &Message, expected: Expected, action: ReplyAction) -> io::Result<()> {
+    pub(crate) fn part(
+        &mut self,
+        message: &Message,
+        expected: Expected,
+        action: ReplyAction,
+    ) -> io::Result<()> {
         match (message.tag, expected) {
             (b'D', Expected::Execute) => return self.row(message, action),
             (b'I', Expected::Nothing) => {}
@@ -173,7 +178,12 @@ impl<'a> Replies<'a> {
     }
 
     /// The message that ends the expected reply.
-    pub fn end(&mut self, message: &Message, expected: Expected, action: ReplyAction) -> io::Result<()> {
+    pub(crate) fn end(
+        &mut self,
+        message: &Message,
+        expected: Expected,
+        action: ReplyAction,
+    ) -> io::Result<()> {
         self.ran.named += usize::from(matches!(message.tag, b'1' | b'3') && action == ReplyAction::Pass);
         match (message.tag, action) {
             _ if expected == Expected::Execute => self.completion(message, action),

@@ -9,7 +9,7 @@ pub(super) const KEPT_CAPACITY: usize = 4 << 10;
 
 /// Messages not yet sent to the client.
 #[derive(Default)]
-pub struct Reply {
+pub(crate) struct Reply {
     pub bytes: Vec<u8>,
     /// The offset of the last statement's CommandComplete.
     pub complete: Option<usize>,
@@ -19,7 +19,7 @@ pub struct Reply {
 
 impl Reply {
     /// Appends the ParameterStatus and NotificationResponse messages among these.
-    pub fn keep_async(&mut self, replies: &[u8]) {
+    pub(crate) fn keep_async(&mut self, replies: &[u8]) {
         messages(replies)
             .filter(|(tag, _)| matches!(tag, b'S' | b'A'))
             .for_each(|(_, frame)| self.bytes.extend(frame));
@@ -27,7 +27,7 @@ impl Reply {
 
     /// Follows a round trip that has appended to the buffer. In a simple Query outside a block, the server would have committed
     /// before the last CommandComplete, so the messages of deferred triggers go there.
-    pub fn appended(&mut self, ran: &mut RunResult, is_query: bool, in_block: bool) {
+    pub(crate) fn appended(&mut self, ran: &mut RunResult, is_query: bool, in_block: bool) {
         self.overflows += u64::from(ran.flushed);
         self.complete = ran.last_complete.or(self.complete.filter(|_| !ran.flushed));
         let error = ran.error.as_ref().filter(|(_, forwarded)| *forwarded).map(|(error, _)| &error.frame);
@@ -45,7 +45,7 @@ impl Reply {
     }
 
     /// Empties the buffer, for sending.
-    pub fn take(&mut self) -> Vec<u8> {
+    pub(crate) fn take(&mut self) -> Vec<u8> {
         self.complete = None;
         std::mem::take(&mut self.bytes)
     }

@@ -2,7 +2,7 @@
 
 /// The expected reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Expected {
+pub(crate) enum Expected {
     /// ParseComplete.
     Parse,
     /// BindComplete.
@@ -23,12 +23,12 @@ pub enum Expected {
 
 impl Expected {
     /// Whether the reply ends with ReadyForQuery.
-    pub fn awaits_ready(self) -> bool {
+    pub(crate) fn awaits_ready(self) -> bool {
         matches!(self, Self::Nothing | Self::Sync)
     }
 
     /// Whether a message with this tag ends the reply.
-    pub fn ends(self, tag: u8) -> bool {
+    pub(crate) fn ends(self, tag: u8) -> bool {
         match self {
             Self::Parse => tag == b'1',
             Self::Bind => tag == b'2',
@@ -43,7 +43,7 @@ impl Expected {
 
 /// What to do with a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReplyAction {
+pub(crate) enum ReplyAction {
     /// Forward it.
     Pass,
     /// Forward it without notices.
@@ -88,17 +88,17 @@ pub enum ReplyAction {
 
 impl ReplyAction {
     /// Whether the client gets the notices that come with it.
-    pub fn forwards_notices(self) -> bool {
+    pub(crate) fn forwards_notices(self) -> bool {
         matches!(self, Self::Pass | Self::DropExceptDiagnostics | Self::Capture { .. })
     }
 
     /// Whether this is the Execute of a COMMIT or SET CONSTRAINTS that the proxy runs for the client.
-    pub fn runs_deferred_triggers(self, expected: Expected) -> bool {
+    pub(crate) fn runs_deferred_triggers(self, expected: Expected) -> bool {
         expected == Expected::Execute && matches!(self, Self::Commits | Self::DropUnlessError)
     }
 
     /// Whether the client sees nothing of it, not even an error.
-    pub fn is_ours(self) -> bool {
+    pub(crate) fn is_ours(self) -> bool {
         matches!(self, Self::Drop | Self::Keep | Self::Gate | Self::KeepWithHeld)
     }
 }

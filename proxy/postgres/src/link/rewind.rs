@@ -3,7 +3,7 @@
 use super::{pipeline::Pipeline, reply_action::ReplyAction};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rewind {
+pub(crate) enum Rewind {
     /// In a block: roll back to the proxy's savepoint of this name.
     Savepoint(&'static str),
     /// The statement is the first of an implicit transaction: roll all of that back, and bind its portals again.
@@ -12,12 +12,12 @@ pub enum Rewind {
 
 impl Rewind {
     /// Queues what must precede the statement.
-    pub fn mark(self, pipeline: &mut Pipeline) {
+    pub(crate) fn mark(self, pipeline: &mut Pipeline) {
         self.queue("SAVEPOINT", pipeline);
     }
 
     /// Queues the rollback. An implicit transaction must be made to fail, since a Sync would commit it.
-    pub fn roll_back(self, pipeline: &mut Pipeline) {
+    pub(crate) fn roll_back(self, pipeline: &mut Pipeline) {
         self.queue("ROLLBACK TO SAVEPOINT", pipeline);
         if self == Self::Transaction {
             pipeline.poison();
@@ -26,7 +26,7 @@ impl Rewind {
     }
 
     /// Queues what must follow the statement's last run.
-    pub fn release(self, pipeline: &mut Pipeline) {
+    pub(crate) fn release(self, pipeline: &mut Pipeline) {
         self.queue("RELEASE SAVEPOINT", pipeline);
     }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A reply that the client may get later.
 #[derive(Debug, Default)]
-pub struct Held {
+pub(crate) struct Held {
     pub frames: Vec<u8>,
     /// The offset of its CommandComplete.
     pub complete: Option<usize>,
@@ -20,7 +20,7 @@ pub struct Held {
 
 impl Held {
     /// Appends messages.
-    pub fn extend(&mut self, frames: &[u8]) {
+    pub(crate) fn extend(&mut self, frames: &[u8]) {
         self.overflow |= self.frames.len() + frames.len() > BUFFER_LIMIT;
         if self.overflow {
             self.frames = Vec::new();
@@ -32,7 +32,7 @@ impl Held {
 
 /// A row returned by a write or locking read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CapturedRow {
+pub(crate) struct CapturedRow {
     /// The index of the write.
     pub write: usize,
     /// The OID of the table that the statement named.
@@ -49,7 +49,7 @@ pub struct CapturedRow {
 
 /// What a prepared statement says of itself and of its session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stamp {
+pub(crate) struct Stamp {
     /// When the server last analysed it. See [`atone_undo_log::postgres::STAMP`].
     pub analysed: Option<u64>,
     /// The value of `atone.lock_wait`, or an empty text.
@@ -58,21 +58,21 @@ pub struct Stamp {
 
 impl Stamp {
     /// Reads the texts that the server returns for the two.
-    pub fn read(analysed: &str, lock_wait: &str) -> Self {
+    pub(crate) fn read(analysed: &str, lock_wait: &str) -> Self {
         Self { analysed: u64::from_str_radix(analysed, 16).ok(), lock_wait: lock_wait.to_owned() }
     }
 }
 
 impl CapturedRow {
     /// The row, and its old version if there is one.
-    pub fn records(&self) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = &[u8]> {
         std::iter::once(&*self.row).chain(self.old.iter().flatten().map(Vec::as_slice))
     }
 }
 
 /// The part of a write's reply that waits for another Execute.
 #[derive(Debug, Default, Clone)]
-pub struct Unfetched {
+pub(crate) struct Unfetched {
     /// The number of rows already sent.
     pub given: usize,
     /// The remaining messages. The last is the CommandComplete.
@@ -81,7 +81,7 @@ pub struct Unfetched {
 
 /// The result of running the queue.
 #[derive(Debug, Default)]
-pub struct RunResult {
+pub(crate) struct RunResult {
     /// The rows of each of the proxy's queries.
     pub kept: Vec<Rows>,
     /// The captured rows.
@@ -124,14 +124,14 @@ pub struct RunResult {
 
 /// What a command tag says of the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub(crate) enum Ending {
     Committed,
     Prepared,
 }
 
 /// The end of one Execute.
 #[derive(Debug)]
-pub struct Completion {
+pub(crate) struct Completion {
     /// The completion's offset in the reply, or 0 if the client has it already.
     pub offset: usize,
     /// The row count in its command tag.

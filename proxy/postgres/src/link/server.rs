@@ -5,7 +5,7 @@ use atone_proxy_io::net::Packets;
 use std::sync::Arc;
 
 /// The connection, and what identifies it.
-pub struct ServerConnection {
+pub(crate) struct ServerConnection {
     pub packets: Packets,
     /// The backend's process id.
     pub id: u64,
@@ -18,7 +18,12 @@ pub struct ServerConnection {
 
 impl ServerConnection {
     /// Registers the session for cancel requests under its `key`.
-    pub fn new(packets: Packets, key: Vec<u8>, cancels: &Arc<Cancels>, reported_identity: String) -> Self {
+    pub(crate) fn new(
+        packets: Packets,
+        key: Vec<u8>,
+        cancels: &Arc<Cancels>,
+        reported_identity: String,
+    ) -> Self {
         let id = key.first_chunk::<4>().map_or(0, |id| u32::from_be_bytes(*id).into());
         Self { packets, id, identity: "".into(), reported_identity, cancellable: cancels.enter(key) }
     }

@@ -8,7 +8,7 @@ use atone_undo_log::postgres::Multibyte;
 use std::{collections::BTreeMap, time::Duration};
 
 /// One session's settings.
-pub struct SessionSettings {
+pub(crate) struct SessionSettings {
     /// The role that the client authenticated as.
     pub account: String,
     /// The values of the server's ParameterStatus messages.
@@ -65,7 +65,11 @@ impl Derived {
 
 impl SessionSettings {
     /// `checks_writes`: the database or the account is configured to check local writes.
-    pub fn new(fit: Result<(), String>, checks_writes: bool, parameters: BTreeMap<String, String>) -> Self {
+    pub(crate) fn new(
+        fit: Result<(), String>,
+        checks_writes: bool,
+        parameters: BTreeMap<String, String>,
+    ) -> Self {
         let account = String::new();
         let checks_writes = checks_writes && fit.is_ok();
         Self {
@@ -84,30 +88,30 @@ impl SessionSettings {
     }
 
     /// The last reported value of a setting.
-    pub fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.parameters.get(name).map(String::as_str)
     }
 
     /// The server's major version, or 0 if it is unknown.
-    pub fn major(&self) -> u32 {
+    pub(crate) fn major(&self) -> u32 {
         self.derived.major
     }
 
     /// How the server lexes texts, as of its last report.
-    pub fn reported_syntax(&self) -> Syntax {
+    pub(crate) fn reported_syntax(&self) -> Syntax {
         self.derived.syntax
     }
 
-    pub fn reports_utf8(&self) -> bool {
+    pub(crate) fn reports_utf8(&self) -> bool {
         self.derived.encoding.as_deref().is_none_or(|encoding| encoding == "UTF8")
     }
 
-    pub fn may_be_recoded(&self) -> bool {
+    pub(crate) fn may_be_recoded(&self) -> bool {
         self.recoded
     }
 
     /// A ParameterStatus has arrived.
-    pub fn reported(&mut self, name: String, value: String) {
+    pub(crate) fn reported(&mut self, name: String, value: String) {
         if self.writes == GlobalWrites::InEarlierBatch && COPIED_SETTINGS.contains(&&*name) {
             self.replaced_after_write.extend(self.parameters.remove_entry(&name));
         }
@@ -115,50 +119,50 @@ impl SessionSettings {
         self.derived = Derived::of(&self.parameters);
     }
 
-    pub fn statement_queued(&mut self, statement: &Statement) {
+    pub(crate) fn statement_queued(&mut self, statement: &Statement) {
         let current = self.derived.encoding.as_deref().unwrap_or_default();
         self.recoded |= !statement.plan.session.encoding.keeps(current);
     }
 
-    pub fn synchronized(&mut self) {
+    pub(crate) fn synchronized(&mut self) {
         self.recoded = false;
         if self.writes == GlobalWrites::InThisBatch {
             self.writes = GlobalWrites::InEarlierBatch;
         }
     }
 
-    pub fn global_write_queued(&mut self) {
+    pub(crate) fn global_write_queued(&mut self) {
         if self.writes == GlobalWrites::None {
             self.writes = GlobalWrites::InThisBatch;
         }
     }
 
-    pub fn transaction_ended(&mut self) {
+    pub(crate) fn transaction_ended(&mut self) {
         self.writes = GlobalWrites::None;
         self.replaced_after_write.clear();
     }
 
     /// Whether a setting is known to have had another value at a write of the open transaction.
-    pub fn has_written_under_other(&self, name: &str, value: &str) -> bool {
+    pub(crate) fn has_written_under_other(&self, name: &str, value: &str) -> bool {
         self.writes == GlobalWrites::InEarlierBatch
             && self.get(name).is_some_and(|reported| reported != value)
             || self.replaced_after_write.iter().any(|(setting, old)| setting == name && old != value)
     }
 
     /// A query has returned `atone.lock_wait`. Fails if the value is invalid.
-    pub fn lock_wait_read(&mut self, value: Option<&str>) -> Result<(), ClientError> {
+    pub(crate) fn lock_wait_read(&mut self, value: Option<&str>) -> Result<(), ClientError> {
         self.lock_wait = lock_wait::read(LOCK_WAIT, value).map_err(ClientError::misuse)?;
         Ok(())
     }
 
     /// Like [`Self::lock_wait_read`], for a query that returns it in its last column, if it has rows.
-    pub fn lock_wait_returned(&mut self, rows: &Rows) -> Result<(), ClientError> {
+    pub(crate) fn lock_wait_returned(&mut self, rows: &Rows) -> Result<(), ClientError> {
         rows.first().map_or(Ok(()), |row| self.lock_wait_read(text_at(row, row.len().saturating_sub(1))))
     }
 }
 
 /// Checks that a session with this startup packet may enter global transactions on the database `ours`.
-pub fn fit(ours: &str, startup: &Startup) -> Result<(), String> {
+pub(crate) fn fit(ours: &str, startup: &Startup) -> Result<(), String> {
     if startup.get("replication").is_some_and(|r| !matches!(r, "false" | "off" | "no" | "0")) {
         return Err("a replication connection".into());
     }

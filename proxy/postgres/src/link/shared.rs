@@ -61,18 +61,18 @@ pub(super) struct Handles {
 }
 
 impl Handles {
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.handles.len() >= MAX_HANDLES
     }
 
     /// The server's name for a handle, and its comments.
-    pub fn get(&self, handle: &[u8]) -> Option<(&str, Comments)> {
+    pub(crate) fn get(&self, handle: &[u8]) -> Option<(&str, Comments)> {
         let (id, comments) = self.handles.get(handle)?;
         Some((&self.statements.get(id)?.name, *comments))
     }
 
     /// Adds a handle for a statement without its tag. The caller must queue a Parse and a Describe under the returned name.
-    pub fn add(&mut self, handle: &[u8], statement: &Statement, comments: Comments) -> Arc<str> {
+    pub(crate) fn add(&mut self, handle: &[u8], statement: &Statement, comments: Comments) -> Arc<str> {
         let id = self.next_id;
         self.next_id += 1;
         let name = Arc::<str>::from(own_name());
@@ -92,7 +92,7 @@ impl Handles {
     }
 
     /// Removes a handle. Returns the server's name if it was the last of its statement.
-    pub fn remove(&mut self, handle: &[u8]) -> Option<Arc<str>> {
+    pub(crate) fn remove(&mut self, handle: &[u8]) -> Option<Arc<str>> {
         let (id, _) = self.handles.remove(handle)?;
         let shared = self.statements.get_mut(&id)?;
         shared.handles -= 1;
@@ -107,7 +107,7 @@ impl Handles {
     }
 
     /// These descriptions have arrived. After an `error` the server has skipped the other requests.
-    pub fn described(&mut self, descriptions: Vec<Vec<u8>>, error: bool) {
+    pub(crate) fn described(&mut self, descriptions: Vec<Vec<u8>>, error: bool) {
         for description in descriptions {
             let Some(mut newcomer) = self.undescribed.pop_front() else { break };
             newcomer.identity.description = description;
@@ -120,7 +120,7 @@ impl Handles {
 
     /// At the end of a batch, moves each new handle to the statement with the same identity. Returns the names of the statements to
     /// close. One that `has_portal` must stay, since the proxy may bind it again, so its handle waits for a later batch.
-    pub fn merge(&mut self, has_portal: impl Fn(&[u8]) -> bool) -> Vec<Arc<str>> {
+    pub(crate) fn merge(&mut self, has_portal: impl Fn(&[u8]) -> bool) -> Vec<Arc<str>> {
         self.undescribed.clear();
         let mut closed = Vec::new();
         for newcomer in std::mem::take(&mut self.described) {
@@ -155,12 +155,12 @@ impl Handles {
         closed
     }
 
-    pub fn names_changed(&mut self) {
+    pub(crate) fn names_changed(&mut self) {
         self.statements.values_mut().for_each(|shared| shared.is_outdated = true);
     }
 
     /// The server may have dropped the statements, so no handle moves to one that it has now.
-    pub fn stop_sharing(&mut self) {
+    pub(crate) fn stop_sharing(&mut self) {
         self.described.clear();
         for id in std::mem::take(&mut self.by_identity).into_values() {
             self.statements.entry(id).and_modify(|shared| shared.identity = None);

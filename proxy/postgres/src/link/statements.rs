@@ -24,7 +24,7 @@ const CAPACITY: usize = 20_000;
 type Before = Option<(Vec<u8>, Arc<Statement>)>;
 
 #[derive(Default)]
-pub struct Statements {
+pub(crate) struct Statements {
     /// The proxy's own.
     pub own: OwnStatements,
     parsed: BTreeMap<Vec<u8>, Arc<Statement>>,
@@ -49,26 +49,26 @@ pub struct Statements {
 }
 
 impl Statements {
-    pub fn get(&self, name: &[u8]) -> Option<Arc<Statement>> {
+    pub(crate) fn get(&self, name: &[u8]) -> Option<Arc<Statement>> {
         self.parsed.get(self.on_server(name)).cloned()
     }
 
     /// The name under which the server knows a statement.
-    pub fn on_server<'a>(&'a self, name: &'a [u8]) -> &'a [u8] {
+    pub(crate) fn on_server<'a>(&'a self, name: &'a [u8]) -> &'a [u8] {
         self.handles.get(name).map_or(name, |(shared, _)| shared.as_bytes())
     }
 
-    pub fn is_handle(&self, name: &[u8]) -> bool {
+    pub(crate) fn is_handle(&self, name: &[u8]) -> bool {
         self.handles.get(name).is_some()
     }
 
     /// What remains of a handle's comments.
-    pub fn comments_of_handle(&self, name: &[u8]) -> Option<Comments> {
+    pub(crate) fn comments_of_handle(&self, name: &[u8]) -> Option<Comments> {
         self.handles.get(name).map(|(_, comments)| comments)
     }
 
     /// What the text of a statement has carried.
-    pub fn carried(&self, name: &[u8]) -> Option<Cow<'_, Carried>> {
+    pub(crate) fn carried(&self, name: &[u8]) -> Option<Cow<'_, Carried>> {
         match self.handles.get(name) {
             Some((_, comments)) => Some(Cow::Owned(comments.carried())),
             None => Some(Cow::Borrowed(self.parsed.get(name)?.carried())),
@@ -76,12 +76,12 @@ impl Statements {
     }
 
     /// Whether this name can become a handle. If it is in use, the server must say so.
-    pub fn may_share(&self, name: &[u8]) -> bool {
+    pub(crate) fn may_share(&self, name: &[u8]) -> bool {
         !name.is_empty() && !self.parsed.contains_key(name) && !self.handles.is_full() && !self.may_escape
     }
 
     /// Records the Parse of a statement without its tag, and makes `name` a handle. Returns the statement's name on the server.
-    pub fn share(
+    pub(crate) fn share(
         &mut self,
         name: &[u8],
         statement: &Arc<Statement>,
@@ -96,28 +96,28 @@ impl Statements {
     }
 
     /// The descriptions of shared statements have arrived. After an `error`, no more will.
-    pub fn described(&mut self, descriptions: Vec<Vec<u8>>, error: bool) {
+    pub(crate) fn described(&mut self, descriptions: Vec<Vec<u8>>, error: bool) {
         self.handles.described(descriptions, error);
     }
 
     /// Removes a handle. Returns the statement to close, if it was its last.
-    pub fn remove_handle(&mut self, name: &[u8]) -> Option<Arc<str>> {
+    pub(crate) fn remove_handle(&mut self, name: &[u8]) -> Option<Arc<str>> {
         self.handles.remove(name).inspect(|shared| self.remove(shared.as_bytes()))
     }
 
     /// The shared statements may be outdated or gone.
-    pub fn stop_sharing(&mut self) {
+    pub(crate) fn stop_sharing(&mut self) {
         self.handles.stop_sharing();
     }
 
     /// The statement with this name or, for a read that was prepared in SQL, its PREPARE.
-    pub fn find(&self, name: &[u8]) -> Option<&Arc<Statement>> {
+    pub(crate) fn find(&self, name: &[u8]) -> Option<&Arc<Statement>> {
         let by_sql = || self.reads_by_sql.get(std::str::from_utf8(name).ok()?);
         self.parsed.get(self.on_server(name)).or_else(by_sql)
     }
 
     /// The statements of a message with this body. A Bind may also name a read that was prepared in SQL.
-    pub fn all_of<'a>(&'a self, about: &'a Subject, body: &[u8]) -> &'a [Arc<Statement>] {
+    pub(crate) fn all_of<'a>(&'a self, about: &'a Subject, body: &[u8]) -> &'a [Arc<Statement>] {
         match about {
             Subject::Bind(None) => self.find(subject(b'B', body)).map_or(&[], std::slice::from_ref),
             Subject::Query(_) | Subject::Parse(_) | Subject::Bind(Some(_)) | Subject::Nothing => {
@@ -127,22 +127,22 @@ impl Statements {
     }
 
     /// Whether the name in this Bind still means this statement.
-    pub fn is_current(&self, bind: &Bind, statement: &Statement) -> bool {
+    pub(crate) fn is_current(&self, bind: &Bind, statement: &Statement) -> bool {
         self.parsed.get(&bind.statement).is_some_and(|now| std::ptr::eq(&**now, statement))
     }
 
     /// Whether the server may know statements that the proxy does not.
-    pub fn is_incomplete(&self) -> bool {
+    pub(crate) fn is_incomplete(&self) -> bool {
         self.incomplete
     }
 
     /// Whether `standard_conforming_strings` has certainly always been on.
-    pub fn has_standard_strings(&self) -> bool {
+    pub(crate) fn has_standard_strings(&self) -> bool {
         !self.may_escape
     }
 
     /// Whether a message with this body may write rows. A Parse or Bind also counts if it begins or ends a block.
-    pub fn may_write(&self, about: &Subject, body: &[u8]) -> bool {
+    pub(crate) fn may_write(&self, about: &Subject, body: &[u8]) -> bool {
         match about {
             Subject::Query(query) => query.may_write(),
             // A statement prepared in SQL can be bound by the protocol too.
@@ -157,7 +157,7 @@ impl Statements {
     }
 
     /// Whether EXECUTE of this name definitely only reads.
-    pub fn reads(&self, name: &str) -> bool {
+    pub(crate) fn reads(&self, name: &str) -> bool {
         match (self.parsed.get(name.as_bytes()), self.by_sql.get(name)) {
             (Some(statement), None) => *statement.class() == Class::Read,
             (None, Some(reads)) => *reads && !self.incomplete,
@@ -166,7 +166,7 @@ impl Statements {
     }
 
     /// Whether EXECUTE of this name may lock the rows that it returns.
-    pub fn locks(&self, name: &str) -> bool {
+    pub(crate) fn locks(&self, name: &str) -> bool {
         let locking = |statement: &Arc<Statement>| {
             matches!(statement.class(), Class::Locking(_)) || statement.locks_within()
         };
@@ -174,7 +174,7 @@ impl Statements {
     }
 
     /// Sets a statement's hidden side effects.
-    pub fn hides(&mut self, name: &[u8], hidden: Hidden) {
+    pub(crate) fn hides(&mut self, name: &[u8], hidden: Hidden) {
         if let Some(statement) = self.get(name) {
             statement.hides(hidden);
         } else if let Ok(name) = std::str::from_utf8(name) {
@@ -184,12 +184,12 @@ impl Statements {
     }
 
     /// Follows a ParameterStatus.
-    pub fn reported(&mut self, name: &str, value: &str) {
+    pub(crate) fn reported(&mut self, name: &str, value: &str) {
         self.may_escape |= name == STRINGS && value != "on";
     }
 
     /// Follows SQL's PREPARE, and any mention of `standard_conforming_strings`.
-    pub fn observe(&mut self, statement: &Arc<Statement>) {
+    pub(crate) fn observe(&mut self, statement: &Arc<Statement>) {
         let changes = &statement.plan.session;
         self.may_escape |= changes.mentions_strings;
         if changes.may_deallocate_all {
@@ -227,7 +227,7 @@ impl Statements {
     }
 
     /// The relay forwards a Query or Parse.
-    pub fn relayed(&mut self, about: &Subject) {
+    pub(crate) fn relayed(&mut self, about: &Subject) {
         if about.statements().iter().any(|statement| statement.plan.session.may_deallocate) {
             self.own.forget_all();
         }
@@ -240,7 +240,7 @@ impl Statements {
     }
 
     /// Records a Parse. `is_late`: it follows an Execute of the same batch.
-    pub fn parse_sent(&mut self, name: &[u8], statement: &Arc<Statement>, is_late: bool) {
+    pub(crate) fn parse_sent(&mut self, name: &[u8], statement: &Arc<Statement>, is_late: bool) {
         self.observe(statement);
         self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(name).into_owned()));
         // A Parse under a name in use fails, and keeps the old statement. The unnamed one is always dropped.
@@ -256,13 +256,13 @@ impl Statements {
     }
 
     /// Records a Close, with the statement's name if it closes one.
-    pub fn close_sent(&mut self, name: Option<&[u8]>) {
+    pub(crate) fn close_sent(&mut self, name: Option<&[u8]>) {
         self.unanswered.push_back(name.and_then(|name| Some((name.to_vec(), self.get(name)?))));
         name.into_iter().for_each(|name| self.remove(name));
     }
 
     /// The first `done` unanswered Parse and Close messages have succeeded. After an `error`, the rest did not.
-    pub fn names_answered(&mut self, done: usize, error: bool) {
+    pub(crate) fn names_answered(&mut self, done: usize, error: bool) {
         self.unanswered.drain(..done.min(self.unanswered.len()));
         if error {
             self.undo_skipped(self.unanswered.len());
@@ -270,7 +270,7 @@ impl Statements {
     }
 
     /// Reverts the first `count` unanswered messages, which failed or were skipped.
-    pub fn undo_skipped(&mut self, count: usize) {
+    pub(crate) fn undo_skipped(&mut self, count: usize) {
         let count = count.min(self.unanswered.len());
         let all: Vec<Before> = self.unanswered.drain(..count).collect();
         for (name, before) in all.into_iter().rev().flatten() {
@@ -280,7 +280,7 @@ impl Statements {
     }
 
     /// The names of the statements parsed after an Execute of this batch, the latest first.
-    pub fn take_parsed_late(&mut self) -> impl Iterator<Item = String> + use<> {
+    pub(crate) fn take_parsed_late(&mut self) -> impl Iterator<Item = String> + use<> {
         std::mem::take(&mut self.parsed_late).into_iter().rev()
     }
 
@@ -297,7 +297,7 @@ impl Statements {
     }
 
     /// The batch has ended. `has_portal` says whether a portal is bound to the statement with a name.
-    pub fn synchronized(&mut self, has_portal: impl Fn(&[u8]) -> bool) {
+    pub(crate) fn synchronized(&mut self, has_portal: impl Fn(&[u8]) -> bool) {
         // A Parse that is still unanswered was skipped.
         self.parsed_late.clear();
         self.unanswered.clear();
@@ -308,12 +308,12 @@ impl Statements {
     }
 
     /// DISCARD ALL has succeeded.
-    pub fn discarded(&mut self) {
+    pub(crate) fn discarded(&mut self) {
         *self = Self { may_escape: self.may_escape, ..Self::default() };
     }
 
     /// The server has this statement under this name.
-    pub fn remember(&mut self, name: Vec<u8>, statement: Arc<Statement>) {
+    pub(crate) fn remember(&mut self, name: Vec<u8>, statement: Arc<Statement>) {
         if self.order.len() >= CAPACITY
             && let Some(oldest) = self.order.pop_front()
         {
@@ -327,7 +327,7 @@ impl Statements {
     }
 
     /// The server has dropped this statement, or is about to.
-    pub fn remove(&mut self, name: &[u8]) {
+    pub(crate) fn remove(&mut self, name: &[u8]) {
         if self.parsed.remove(name).is_some() && !name.is_empty() {
             self.own.forget_rewritten(name);
             self.order.retain(|other| other != name);

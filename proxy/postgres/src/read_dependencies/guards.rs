@@ -32,7 +32,7 @@ const ADVISORY_LOCKS: &str = "SELECT CASE WHEN objsubid = 1 \
     FROM pg_catalog.pg_locks WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid() AND granted";
 
 /// The session's `atone.isolation`. It is queried only if the session `may_have_set` it.
-pub async fn isolation(
+pub(crate) async fn isolation(
     link: &mut Link,
     txn: &mut Transaction,
     place: Place,
@@ -48,7 +48,7 @@ pub async fn isolation(
 
 /// Waits for the transactions whose undecided rows a statement would read. Those that it cannot wait for become dependencies when the
 /// statement is examined.
-pub async fn await_writers(
+pub(crate) async fn await_writers(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
@@ -65,7 +65,7 @@ pub async fn await_writers(
 }
 
 /// Waits for the undecided children of the rows that a read has reserved, and is about to lock FOR UPDATE.
-pub async fn await_children(
+pub(crate) async fn await_children(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
@@ -113,7 +113,7 @@ async fn await_child_writers(
 }
 
 /// The advisory locks that the session holds.
-pub async fn advisory_locks(
+pub(crate) async fn advisory_locks(
     link: &mut Link,
     txn: &mut Transaction,
     place: Place,
@@ -130,7 +130,7 @@ pub async fn advisory_locks(
 
 /// Call it when a statement that takes transaction-level advisory locks is queued. It waits for the undecided transactions that have
 /// held the same locks, and makes the branch hold them until its own decision. `earlier` are the locks from before the statement.
-pub async fn await_advisory_locks(
+pub(crate) async fn await_advisory_locks(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,

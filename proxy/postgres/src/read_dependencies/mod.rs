@@ -8,7 +8,7 @@ mod reader;
 mod returned;
 mod steps;
 
-pub use guards::{advisory_locks, await_advisory_locks};
-pub use steps::{
+pub(crate) use guards::{advisory_locks, await_advisory_locks};
+pub(crate) use steps::{
     before_commit, before_statement, executed_read, logs_reads, needs_interception, report_reads,
 };

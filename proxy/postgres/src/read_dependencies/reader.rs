@@ -48,7 +48,7 @@ const LACKS_RIGHT: &str =
 const LEVEL: &str = "SELECT pg_catalog.current_setting('transaction_isolation')";
 
 /// A session, for the examination of its reads.
-pub struct SessionReader<'a> {
+pub(crate) struct SessionReader<'a> {
     link: &'a mut Link,
     txn: &'a mut Transaction,
     place: Place,
@@ -57,12 +57,12 @@ pub struct SessionReader<'a> {
 }
 
 /// A copy of a statement that is about to run.
-pub fn logged(link: &Link, txn: &Transaction, execution: &Execution) -> LoggedStatement {
+pub(crate) fn logged(link: &Link, txn: &Transaction, execution: &Execution) -> LoggedStatement {
     LoggedStatement::new(link, execution.clone(), txn.targets.name_context())
 }
 
 /// What stops a statement whose step has not passed. Any error fails its transaction.
-pub fn stop_of(halt: Halt<Stop>) -> Stop {
+pub(crate) fn stop_of(halt: Halt<Stop>) -> Stop {
     match halt {
         Halt::Stop(stop) => stop,
         Halt::Cancelled => ClientError::cancelled().into(),
@@ -84,17 +84,17 @@ fn described_oids(reply: &[u8]) -> BTreeSet<u32> {
 }
 
 impl<'a> SessionReader<'a> {
-    pub fn new(link: &'a mut Link, txn: &'a mut Transaction, place: Place) -> Self {
+    pub(crate) fn new(link: &'a mut Link, txn: &'a mut Transaction, place: Place) -> Self {
         Self { link, txn, place, has_queried: false }
     }
 
     /// Whether the examination may have sent a query.
-    pub fn has_queried(&self) -> bool {
+    pub(crate) fn has_queried(&self) -> bool {
         self.has_queried
     }
 
     /// The isolation level of the open transaction, or else that of the next.
-    pub async fn level(&mut self) -> Result<Option<String>, Stop> {
+    pub(crate) async fn level(&mut self) -> Result<Option<String>, Stop> {
         self.has_queried = true;
         let rows = read_settings(self.link, self.txn, self.place, LEVEL).await?;
         Ok(rows.first().and_then(|row| text_at(row, 0)).map(str::to_owned))

@@ -15,7 +15,7 @@ const VARCHAR: u32 = 1043;
 const UUID: u32 = 2950;
 
 /// The columns of one result that come from a table's row key. `rows` is `None` if they are not all known.
-pub fn key_columns(
+pub(crate) fn key_columns(
     columns: &[ResultColumn],
     rows: Option<&[&[u8]]>,
     entry: &Entry,

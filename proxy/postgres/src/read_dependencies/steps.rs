@@ -18,7 +18,7 @@ use atone_undo_log::postgres::{Class, Counted};
 use std::sync::Arc;
 
 /// Whether the session's plain reads are logged, if its isolation makes dependencies.
-pub fn logs_reads(link: &Link, txn: &Transaction) -> bool {
+pub(crate) fn logs_reads(link: &Link, txn: &Transaction) -> bool {
     let is_checked =
         link.settings.checks_writes || txn.binding.joined().is_some() && link.settings.fit.is_ok();
     is_checked && link.resource.has_speculative_reads()
@@ -33,13 +33,13 @@ fn may_meet_undecided(link: &Link, txn: &Transaction, statement: &Statement) -> 
 }
 
 /// The read that a statement runs, if it is SQL's EXECUTE of one.
-pub fn executed_read<'l>(link: &'l Link, statement: &Statement) -> Option<&'l Arc<Statement>> {
+pub(crate) fn executed_read<'l>(link: &'l Link, statement: &Statement) -> Option<&'l Arc<Statement>> {
     let Class::Counted(Counted::Execute(name)) = statement.class() else { return None };
     link.statements.find(name.as_bytes()).filter(|_| link.statements.reads(name))
 }
 
 /// Whether a statement that could otherwise be relayed needs one of the steps here.
-pub fn needs_interception(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+pub(crate) fn needs_interception(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     let traits = &statement.plan.traits;
     if traits.is_plain_read {
         let may_wait = txn.reads.may_be_serializable()
@@ -53,7 +53,7 @@ pub fn needs_interception(link: &Link, txn: &Transaction, statement: &Statement)
 
 /// Call it when a statement has reserved its rows, and is about to be queued. A guarded statement waits here. A write fails if one of
 /// its transaction's reads has been undone by now. `may_have_set`: the session has mentioned `atone.isolation`.
-pub async fn before_statement(
+pub(crate) async fn before_statement(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
@@ -163,7 +163,7 @@ async fn prepare_write(
 }
 
 /// Checks a transaction that is about to commit. After an error it must be rolled back.
-pub async fn before_commit(link: &mut Link, txn: &mut Transaction) -> Result<(), Stop> {
+pub(crate) async fn before_commit(link: &mut Link, txn: &mut Transaction) -> Result<(), Stop> {
     if !txn.reads.concerns_commit()
         || !link.can_run()
         || !(txn.writes.may_have_changed_rows() || txn.unchecked.any())
@@ -183,7 +183,7 @@ pub async fn before_commit(link: &mut Link, txn: &mut Transaction) -> Result<(),
 }
 
 /// Tells the coordinator of the undecided rows that a global transaction has read. The client must not have its ReadyForQuery yet.
-pub async fn report_reads(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+pub(crate) async fn report_reads(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     let has_ended = !link.block.is_open() && !link.batch.survives_query() && !link.pipeline.is_unsynced();
     let place = if has_ended { Place::Idle } else { Place::before_statement(link) };
     let mut reader = SessionReader::new(link, txn, place);

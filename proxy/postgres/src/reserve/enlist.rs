@@ -10,7 +10,7 @@ use atone_proxy_backend::Follow;
 use atone_proxy_txn::resource::Resource;
 use atone_undo_log::postgres::{Class, Verb};
 
-pub async fn enlist_targets(resource: &Resource, targets: &Targets, statement: &Statement) {
+pub(crate) async fn enlist_targets(resource: &Resource, targets: &Targets, statement: &Statement) {
     for name in statement.tables() {
         if name.contains('"') {
             resource.enlist(&name.replace('"', "")).await;

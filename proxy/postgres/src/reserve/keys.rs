@@ -33,7 +33,7 @@ const UNREADABLE: &str = "SELECT a.attname FROM pg_catalog.pg_attribute a WHERE 
     AND NOT pg_catalog.has_column_privilege(a.attrelid, a.attnum, 'SELECT')";
 
 /// A statement that is about to run.
-pub struct ExpectedKeys<'a> {
+pub(crate) struct ExpectedKeys<'a> {
     pub execution: &'a Execution,
     pub rows: &'a ExpectedRows,
     /// The statement's plan, for those of its tables that can have global locks.
@@ -42,7 +42,7 @@ pub struct ExpectedKeys<'a> {
 
 /// What the keys in a statement say of its rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Named {
+pub(crate) enum Named {
     /// A read would add no key.
     All,
     /// The statement gives another unique key. The rows' own keys must be read, but no row can be hidden.
@@ -52,7 +52,7 @@ pub enum Named {
 
 /// The entry of the table that a name means in the session. This fails if the catalog cannot be read, because a statement
 /// without its tables would not be checked for undecided rows.
-pub async fn table_named(
+pub(crate) async fn table_named(
     link: &mut Link,
     txn: &mut Transaction,
     name: &str,
@@ -87,7 +87,7 @@ async fn find_table(
 
 impl<'a> ExpectedKeys<'a> {
     /// Resolves the statement's tables.
-    pub async fn of(
+    pub(crate) async fn of(
         link: &mut Link,
         txn: &mut Transaction,
         execution: &'a Execution,
@@ -111,7 +111,7 @@ impl<'a> ExpectedKeys<'a> {
     }
 
     /// The keys whose values the statement gives, and how far they go.
-    pub fn given(&self) -> (Locks, Named) {
+    pub(crate) fn given(&self) -> (Locks, Named) {
         if let Some(sources) = self.tables.key_sources() {
             return self.keys_from(sources);
         }
@@ -145,7 +145,7 @@ impl<'a> ExpectedKeys<'a> {
 
     /// The rows that the statement will store, if it is worth a query to have the server compute their keys. For `INSERT … SELECT`
     /// that is always so, since the proxy knows none of its keys. For another write it is so only beside undecided rows.
-    pub fn proposed_rows(&self, link: &Link, xid: Option<Xid>) -> Option<&Arc<ProposedRows>> {
+    pub(crate) fn proposed_rows(&self, link: &Link, xid: Option<Xid>) -> Option<&Arc<ProposedRows>> {
         let rows = self.tables.proposed_rows()?;
         let is_selected = rows.are_selected() && self.rows.intent == Intent::Insert;
         let is_wanted =
@@ -154,7 +154,7 @@ impl<'a> ExpectedKeys<'a> {
     }
 
     /// The keys of those rows. `None` if the query has failed, or there are no rows.
-    pub async fn computed(
+    pub(crate) async fn computed(
         &self,
         link: &mut Link,
         txn: &mut Transaction,
@@ -178,7 +178,7 @@ impl<'a> ExpectedKeys<'a> {
     }
 
     /// The statement's only table, if the statement may change other tables through that table's foreign keys.
-    pub fn cascading(&self, xid: Option<Xid>) -> Option<Cascading<'_>> {
+    pub(crate) fn cascading(&self, xid: Option<Xid>) -> Option<Cascading<'_>> {
         let Class::Write(write) = self.execution.statement.class() else { return None };
         let table = self.tables.only_entry()?;
         Some(Cascading { table, intent: self.rows.intent, assigned: &write.assigned, xid })
@@ -186,7 +186,7 @@ impl<'a> ExpectedKeys<'a> {
     }
 
     /// The keys of the rows that those cascades would reach now, in the tables that have undecided rows.
-    pub async fn cascaded(
+    pub(crate) async fn cascaded(
         &self,
         link: &mut Link,
         txn: &mut Transaction,
@@ -232,7 +232,7 @@ impl<'a> ExpectedKeys<'a> {
     }
 
     /// The keys of the rows that match now. `None` if they cannot be read before the statement.
-    pub async fn read(&self, link: &mut Link, txn: &mut Transaction) -> Result<Option<Locks>, Stop> {
+    pub(crate) async fn read(&self, link: &mut Link, txn: &mut Transaction) -> Result<Option<Locks>, Stop> {
         let mut locks = Locks::default();
         let place = Place::before_statement(link);
         let query = self.tables.key_query().filter(|_| self.may_query(place));
@@ -282,7 +282,7 @@ async fn folds_of(resource: &Resource, entry: &Entry, records: &[Vec<u8>]) -> Fo
 }
 
 /// The OID that a relation's name has in the session. It takes no lock.
-pub async fn resolve_name(
+pub(crate) async fn resolve_name(
     link: &mut Link,
     txn: &mut Transaction,
     place: Place,
@@ -299,7 +299,7 @@ pub async fn resolve_name(
 
 /// Whether the server will refuse a statement, because it compares a column of this table that the client may not read. Such a statement
 /// must not wait first, which would tell whether an undecided row has that value.
-pub async fn compares_unreadable_column(
+pub(crate) async fn compares_unreadable_column(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
@@ -320,7 +320,7 @@ pub async fn compares_unreadable_column(
 }
 
 /// The rows of a local statement that cannot return their keys, if its text gives all keys that it must check.
-pub async fn rows_named_by(
+pub(crate) async fn rows_named_by(
     link: &Link,
     txn: &Transaction,
     execution: &Execution,

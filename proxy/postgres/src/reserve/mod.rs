@@ -37,22 +37,22 @@ use atone_undo_log::{
     postgres::{ExpectedRows, ProposedRows},
     table::{Datum, Intent, Row},
 };
-pub use enlist::enlist_targets;
+pub(crate) use enlist::enlist_targets;
 use keys::{ExpectedKeys, Named};
-pub use keys::{compares_unreadable_column, resolve_name, rows_named_by, table_named};
+pub(crate) use keys::{compares_unreadable_column, resolve_name, rows_named_by, table_named};
 use snapshot::check_old_snapshot;
-pub use snapshot::renew_snapshot;
+pub(crate) use snapshot::renew_snapshot;
 use std::{
     collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
 use unplanned::Unplanned;
-pub use waiting::{await_keys, timeouts};
+pub(crate) use waiting::{await_keys, timeouts};
 
 /// What the wait has learned for the later stages.
 #[derive(Default)]
-pub struct Reserved {
+pub(crate) struct Reserved {
     /// The statement is a read with a limit, and no row matched just now.
     pub polls: bool,
     /// The table that it writes, if that has triggers.
@@ -66,12 +66,12 @@ pub struct Reserved {
 }
 
 impl Reserved {
-    pub fn has_checks(&self) -> bool {
+    pub(crate) fn has_checks(&self) -> bool {
         self.own_rows.is_some() || self.unplanned_rows.is_some()
     }
 
     /// What must be checked once the statement has run.
-    pub fn into_checks(self) -> impl Iterator<Item = MissCheck> {
+    pub(crate) fn into_checks(self) -> impl Iterator<Item = MissCheck> {
         self.own_rows.into_iter().chain(self.unplanned_rows.map(|check| *check))
     }
 }
@@ -89,7 +89,7 @@ struct Waiting<'a> {
 }
 
 /// Waits until the statement may run.
-pub async fn reserve(
+pub(crate) async fn reserve(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,

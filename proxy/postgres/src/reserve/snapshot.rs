@@ -18,7 +18,7 @@ const KEPT: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned()
     WHERE pg_catalog.current_setting('transaction_isolation') IN ('repeatable read', 'serializable')";
 
 /// Makes the next statement see all that has committed so far, if possible. Returns whether it does.
-pub async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
+pub(crate) async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
     let place = Place::before_statement(link);
     if place == Place::Idle {
         return Ok(true);
@@ -43,7 +43,7 @@ pub async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Result<bo
 }
 
 /// A branch that concerns the next statement has been undone since its block began. That matters if the block keeps its snapshot.
-pub async fn check_old_snapshot(
+pub(crate) async fn check_old_snapshot(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,

@@ -28,7 +28,7 @@ use atone_undo_log::{
 use std::{collections::BTreeSet, time::Instant};
 
 /// How a statement's unplanned writes choose their rows.
-pub struct Unplanned<'s> {
+pub(crate) struct Unplanned<'s> {
     /// The conditions in its own text, which can be evaluated.
     own: Option<&'s Conditions>,
     searches: BTreeSet<Search>,
@@ -36,7 +36,7 @@ pub struct Unplanned<'s> {
 
 impl<'s> Unplanned<'s> {
     /// `None` if it has no such write. `triggers` is the table that it writes, if that has triggers.
-    pub fn of(link: &Link, statement: &'s Statement, triggers: Option<&Entry>) -> Option<Self> {
+    pub(crate) fn of(link: &Link, statement: &'s Statement, triggers: Option<&Entry>) -> Option<Self> {
         let is_unplanned = *statement.class() == Class::Counted(Counted::Plain);
         match statement.class() {
             Class::Counted(Counted::Plain | Counted::Procedure) => {}
@@ -64,7 +64,7 @@ impl<'s> Unplanned<'s> {
     }
 
     /// Waits for the rows that are hidden now, and returns what the check after the statement needs.
-    pub async fn wait(
+    pub(crate) async fn wait(
         &self,
         link: &mut Link,
         txn: &mut Transaction,

@@ -17,7 +17,7 @@ const TIMEOUTS: &str = "SELECT pg_catalog.current_setting('atone.lock_wait', tru
     pg_catalog.current_setting('lock_timeout'), pg_catalog.current_setting('statement_timeout')";
 
 /// How long the session waits for a global lock, and its statement timeout.
-pub async fn timeouts(
+pub(crate) async fn timeouts(
     link: &mut Link,
     txn: &mut Transaction,
     place: Place,
@@ -29,7 +29,7 @@ pub async fn timeouts(
 }
 
 /// Reserves keys, and returns whether others had the keys first. `limit` turns the session's timeout into that of this wait.
-pub async fn await_keys(
+pub(crate) async fn await_keys(
     link: &mut Link,
     txn: &mut Transaction,
     xid: Option<Xid>,

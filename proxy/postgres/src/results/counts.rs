@@ -20,7 +20,7 @@ const NOT_KEPT: &str = "it was created in this transaction";
 const TEMPORARY_SCHEMA: &str = "pg_temp_";
 
 /// Records the result of a baseline query.
-pub fn set_baseline(
+pub(crate) fn set_baseline(
     link: &mut Link,
     txn: &mut Transaction,
     request: &BaselineRequest,
@@ -45,7 +45,7 @@ fn without_counts(link: &Link, txn: &Transaction) -> Result<Counts, ClientError>
 
 /// Handles each table with uncaptured changes. An error comes with the offset in the reply at which it belongs, which is that of the
 /// `last` CommandComplete if it concerns that statement. Returns the changes to system catalogs that temporary tables may explain.
-pub async fn compare_counts(
+pub(crate) async fn compare_counts(
     link: &mut Link,
     txn: &mut Transaction,
     rows: &Rows,
@@ -84,7 +84,7 @@ pub async fn compare_counts(
 }
 
 /// Marks a table with uncaptured changes, which is searched at commit.
-pub async fn note_uncaptured(
+pub(crate) async fn note_uncaptured(
     link: &Link,
     txn: &mut Transaction,
     uncaptured: &UncapturedChange,
@@ -120,7 +120,7 @@ pub async fn note_uncaptured(
 }
 
 /// Makes the branch an XA branch, if the mode calls for it after `rows` rows of this table were changed.
-pub fn leaves_to_xa(resource: &Resource, writes: &mut WriteSet, entry: &Entry, rows: usize) -> bool {
+pub(crate) fn leaves_to_xa(resource: &Resource, writes: &mut WriteSet, entry: &Entry, rows: usize) -> bool {
     let needed = match resource.backend.mode() {
         Mode::At => false,
         Mode::Xa => true,

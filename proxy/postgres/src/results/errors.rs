@@ -23,10 +23,15 @@ const NOT_SUPPORTED: &str = "0A000";
 const REVALIDATION: &str = "RevalidateCachedQuery";
 
 /// Without the counters, capture cannot be proven complete.
-pub const UNCOUNTED: &str = "a session whose track_counts is off";
+pub(crate) const UNCOUNTED: &str = "a session whose track_counts is off";
 
 /// Puts the right error into the reply, and starts skipping. `unfinished` is the first rewritten statement that has not completed.
-pub fn explain_error(link: &mut Link, txn: &mut Transaction, ran: &RunResult, unfinished: Option<&Running>) {
+pub(crate) fn explain_error(
+    link: &mut Link,
+    txn: &mut Transaction,
+    ran: &RunResult,
+    unfinished: Option<&Running>,
+) {
     let Some((error, is_forwarded)) = &ran.error else { return };
     let fault = Fault::read(error.body());
     // A statement that the proxy keeps prepared may be outdated, or gone.

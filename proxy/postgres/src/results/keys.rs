@@ -25,7 +25,7 @@ use std::{collections::BTreeSet, sync::Arc};
 const DEFINITIONS: [u32; 6] = [1249, 1259, 2606, 2611, 2618, 2620];
 
 /// Records the keys of the rows that a write returned.
-pub async fn record_keys(
+pub(crate) async fn record_keys(
     link: &Link,
     writes: &mut WriteSet,
     write: &Write,
@@ -119,7 +119,7 @@ fn rely_if_counted(writes: &mut WriteSet) {
 }
 
 /// Marks a table in which the counters show uncaptured changes.
-pub async fn record_uncaptured(
+pub(crate) async fn record_uncaptured(
     link: &Link,
     writes: &mut WriteSet,
     uncaptured: &UncapturedChange,

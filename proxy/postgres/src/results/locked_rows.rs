@@ -17,7 +17,7 @@ use atone_undo_log::{postgres::Locking, table::Captured};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// Rows of a read that other global transactions hold.
-pub struct LockedRows {
+pub(crate) struct LockedRows {
     pub rows: Vec<(Arc<Entry>, Captured)>,
     /// The client's error if they cannot be skipped.
     pub failure: ClientError,
@@ -25,7 +25,7 @@ pub struct LockedRows {
 
 /// Checks the rows that a read has locked, and in a global transaction adds them to the branch. `rerun`: whether the read
 /// can run again, or why not. If it can, the rows that others hold are returned instead of waited for.
-pub async fn check_locked_rows(
+pub(crate) async fn check_locked_rows(
     link: &mut Link,
     txn: &mut Transaction,
     locking: &Locking,

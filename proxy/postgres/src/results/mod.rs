@@ -9,7 +9,7 @@ mod counts;
 mod errors;
 mod keys;
 mod locked_rows;
-pub mod missed_rows;
+pub(crate) mod missed_rows;
 mod prediction;
 mod returned;
 mod rows;
@@ -29,18 +29,18 @@ use atone_undo_log::postgres::{Class, Locking, Verb, Write};
 use counts::{compare_counts, set_baseline};
 use errors::explain_error;
 use keys::record_keys;
-pub use locked_rows::LockedRows;
+pub(crate) use locked_rows::LockedRows;
 use locked_rows::check_locked_rows;
 use prediction::{Sighting, is_probe_result, mispredicted};
-pub use prediction::{only_locks, predicted_table, queue_confirmation};
+pub(crate) use prediction::{only_locks, predicted_table, queue_confirmation};
 use returned::Returned;
-pub use returned::keys_of;
+pub(crate) use returned::keys_of;
 use rows::record_rows;
 use std::collections::VecDeque;
 
 /// What a round trip leaves for the stage that has started it.
 #[derive(Default)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     /// The reply of a checked read.
     pub held: Held,
     /// The globally locked rows that a read has met, if it can run again. Its result is not in the reply.
@@ -51,7 +51,7 @@ pub struct Outcome {
 type Rejection = (usize, ClientError);
 
 /// Records the result of a pipeline run. After an error the link skips the rest of the batch.
-pub async fn record_results(
+pub(crate) async fn record_results(
     link: &mut Link,
     txn: &mut Transaction,
     mut ran: RunResult,

@@ -34,14 +34,18 @@ use atone_undo_log::postgres::{Class, STAMP};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// The table that a name has meant to a statement, which holds a lock on it.
-pub struct Sighting {
+pub(crate) struct Sighting {
     table: u32,
     /// When the server last analysed a prepared statement on this table, if that is known.
     analysed: Option<Analysed>,
 }
 
 /// The predicted table of a write or locking read in a global transaction. A write has one only if it is expected to need no counters.
-pub async fn predicted_table(link: &Link, txn: &Transaction, statement: &Statement) -> Option<Arc<Entry>> {
+pub(crate) async fn predicted_table(
+    link: &Link,
+    txn: &Transaction,
+    statement: &Statement,
+) -> Option<Arc<Entry>> {
     let [name] = statement.tables() else { return None };
     let is_candidate = match statement.class() {
         Class::Write(write) => {
@@ -60,7 +64,7 @@ pub async fn predicted_table(link: &Link, txn: &Transaction, statement: &Stateme
 }
 
 /// Whether a locking read in a global transaction is expected to write nothing, like a plain SELECT.
-pub async fn only_locks(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+pub(crate) async fn only_locks(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     let is_harmless = matches!(statement.class(), Class::Locking(Some(_)))
         && txn.binding.is_local()
         && !statement.calls()
@@ -90,7 +94,7 @@ fn is_as_predicted(link: &Link, statement: &Statement, entry: &Arc<Entry>) -> bo
 
 /// Decides how the `predicted` table of the statement that was queued last is confirmed, and queues a probe if one is needed.
 /// `stamp_suffices`: the statement returns a stamp from an earlier analysis.
-pub fn queue_confirmation(
+pub(crate) fn queue_confirmation(
     link: &mut Link,
     txn: &mut Transaction,
     name: &str,
@@ -126,13 +130,13 @@ fn queue_probe(link: &mut Link, txn: &mut Transaction, name: &str, predicted: u3
 }
 
 /// Whether these rows are the result of a probe.
-pub fn is_probe_result(rows: &Rows) -> bool {
+pub(crate) fn is_probe_result(rows: &Rows) -> bool {
     rows.first().and_then(|row| text_at(row, 0)) == Some("target")
 }
 
 impl Sighting {
     /// Reads the result of the probe for the `predicted` table, and records the session's lock wait.
-    pub fn by_probe(link: &mut Link, predicted: u32, result: &Rows) -> Result<Self, ClientError> {
+    pub(crate) fn by_probe(link: &mut Link, predicted: u32, result: &Rows) -> Result<Self, ClientError> {
         let column = |at| result.first().and_then(|row| text_at(row, at)).unwrap_or_default();
         let table = column(1).parse().unwrap_or_default();
         let stamp = Stamp::read(column(2), column(3));
@@ -145,7 +149,7 @@ impl Sighting {
     }
 
     /// Reads the stamp in a row of the statement itself, which stands in for the probe. `None` if the row has none.
-    pub fn by_stamp(link: &mut Link, row: &CapturedRow) -> Result<Option<Self>, ClientError> {
+    pub(crate) fn by_stamp(link: &mut Link, row: &CapturedRow) -> Result<Option<Self>, ClientError> {
         let Some(stamp) = &row.stamp else { return Ok(None) };
         link.settings.lock_wait_read(Some(&stamp.lock_wait))?;
         Ok(Some(Self { table: row.target, analysed: stamp.analysed.map(Analysed::Statement) }))
@@ -164,7 +168,7 @@ impl Sighting {
     }
 
     /// Confirms the prediction of a statement that has returned rows. Phase one will check the table's definition.
-    pub async fn confirm(
+    pub(crate) async fn confirm(
         &self,
         link: &Link,
         txn: &mut Transaction,
@@ -179,7 +183,7 @@ impl Sighting {
     }
 
     /// Confirms the prediction of a statement without rows. The branch may not have its table, so the definition is checked now.
-    pub async fn confirm_without_rows(
+    pub(crate) async fn confirm_without_rows(
         &self,
         link: &Link,
         txn: &mut Transaction,
@@ -196,7 +200,12 @@ impl Sighting {
     }
 
     /// Like [`Self::confirm`], for a locking read whose rows the branch has taken. It relied on no prediction, so it cannot fail.
-    pub async fn confirm_locked(&self, resource: &Resource, txn: &mut Transaction, statement: &Statement) {
+    pub(crate) async fn confirm_locked(
+        &self,
+        resource: &Resource,
+        txn: &mut Transaction,
+        statement: &Statement,
+    ) {
         let is_sighted = |entry: &&Arc<Entry>| {
             entry.as_postgres().layout.as_ref().is_some_and(|layout| layout.oid == self.table)
         };
@@ -225,7 +234,7 @@ impl Sighting {
 }
 
 /// Probes for the table of a write that has returned no row, and so no stamp. A statement trigger may have fired all the same.
-pub async fn confirm_afterwards(
+pub(crate) async fn confirm_afterwards(
     link: &mut Link,
     txn: &mut Transaction,
     statement: &Statement,
@@ -245,7 +254,7 @@ pub async fn confirm_afterwards(
 }
 
 /// The error for a statement that has reached another table than was predicted, or a changed one.
-pub fn mispredicted(txn: &mut Transaction, statement: &Statement) -> ClientError {
+pub(crate) fn mispredicted(txn: &mut Transaction, statement: &Statement) -> ClientError {
     txn.targets.written.clear();
     ClientError::commit_failed(txn.binding.xid(), &CommitError::Changed(statement.tables().join(", ")))
 }

@@ -8,7 +8,7 @@ use atone_undo_log::{postgres::Folds, table::Captured};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// What one statement has returned.
-pub struct Returned {
+pub(crate) struct Returned {
     pub rows: Vec<CapturedRow>,
     /// The row count in its command tag.
     pub count: u64,
@@ -20,7 +20,7 @@ pub struct Returned {
 
 /// What is needed to compute these rows' lock keys. Expression index values are included only if the rows
 /// were `written`.
-pub async fn folds_of<'r>(
+pub(crate) async fn folds_of<'r>(
     resource: &Resource,
     requested: &[Arc<Entry>],
     entry: &Entry,
@@ -37,7 +37,12 @@ pub async fn folds_of<'r>(
 }
 
 /// Decodes a returned row. It has only key columns if its table is in `requested`.
-pub fn keys_of(requested: &[Arc<Entry>], entry: &Entry, bytes: &[u8], folds: &Folds) -> Option<Captured> {
+pub(crate) fn keys_of(
+    requested: &[Arc<Entry>],
+    entry: &Entry,
+    bytes: &[u8],
+    folds: &Folds,
+) -> Option<Captured> {
     let (known, keys_only) = known(requested, entry);
     let (Ok(table), Some(layout)) = (&known.table, &known.as_postgres().layout) else { return None };
     match keys_only {

@@ -11,7 +11,7 @@ use atone_proxy_txn::{BRANCH_BYTES, Change, ClientError, CommitError};
 use atone_undo_log::postgres::{Verb, Write};
 use std::{collections::BTreeSet, sync::Arc};
 
-pub async fn record_rows(
+pub(crate) async fn record_rows(
     link: &Link,
     txn: &mut Transaction,
     write: &Write,

@@ -39,12 +39,12 @@ fn permanent_rows(catalog: &str) -> Option<String> {
 }
 
 /// Whether DDL on a temporary table may have caused this change.
-pub fn may_explain(change: &UncapturedChange) -> bool {
+pub(crate) fn may_explain(change: &UncapturedChange) -> bool {
     ACCOMPANYING.contains(&change.table.as_str()) || permanent_rows(&change.table).is_some()
 }
 
 /// Fails unless temporary tables explain these changes.
-pub async fn prove(link: &mut Link, changes: &[UncapturedChange]) -> Result<(), Stop> {
+pub(crate) async fn prove(link: &mut Link, changes: &[UncapturedChange]) -> Result<(), Stop> {
     let sources = changes
         .iter()
         .filter_map(|change| Some(format!("{} t WHERE {}", change.table, permanent_rows(&change.table)?)));

@@ -20,12 +20,12 @@ use atone_undo_log::postgres::{Class, Counted};
 use std::collections::BTreeSet;
 
 /// Queues the baseline query for all tables, before the first statement that may change rows.
-pub fn begin_counting(link: &mut Link, txn: &mut Transaction) {
+pub(crate) fn begin_counting(link: &mut Link, txn: &mut Transaction) {
     begin_counting_in(link, txn, &CountedTables::All);
 }
 
 /// Queues the baseline query for these tables, unless all of them have a baseline.
-pub fn begin_counting_in(link: &mut Link, txn: &mut Transaction, wanted: &CountedTables) {
+pub(crate) fn begin_counting_in(link: &mut Link, txn: &mut Transaction, wanted: &CountedTables) {
     if link.block.has_failed() {
         return;
     }
@@ -45,7 +45,7 @@ pub fn begin_counting_in(link: &mut Link, txn: &mut Transaction, wanted: &Counte
 }
 
 /// Queues the query for the current counts of the tables that have a baseline.
-pub fn queue_counts(link: &mut Link, txn: &Transaction) {
+pub(crate) fn queue_counts(link: &mut Link, txn: &Transaction) {
     match txn.writes.counters.expected_tables() {
         CountedTables::Some(oids) => link.queue_prepared(COUNTS_OF_SOME, oid_array(oids), ReplyAction::Keep),
         CountedTables::All => link.queue_prepared(COUNTS, Vec::new(), ReplyAction::Keep),
@@ -59,7 +59,7 @@ fn oid_array(oids: &BTreeSet<u32>) -> Vec<Option<Vec<u8>>> {
 }
 
 /// Takes the baseline before a Bind. The planner runs IMMUTABLE and STABLE functions, whatever they call.
-pub fn count_planning(link: &mut Link, txn: &mut Transaction, statement: &Statement) {
+pub(crate) fn count_planning(link: &mut Link, txn: &mut Transaction, statement: &Statement) {
     if txn.captures(link)
         && (*statement.class() == Class::Counted(Counted::Plain) || proves_read(link, txn, statement))
     {
@@ -70,7 +70,7 @@ pub fn count_planning(link: &mut Link, txn: &mut Transaction, statement: &Statem
 /// Whether the counters must prove that this read writes nothing. SHOW is exempt: it takes no snapshot,
 /// so SET TRANSACTION may follow it. In a transaction that joined by a tag, so is a SELECT that the catalog shows to be
 /// harmless, as before its first write.
-pub fn proves_read(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+pub(crate) fn proves_read(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
     let is_harmless = || {
         txn.binding.is_local()
             && statement.starts_with(&["SELECT"])
@@ -83,7 +83,7 @@ pub fn proves_read(link: &Link, txn: &Transaction, statement: &Statement) -> boo
 }
 
 /// Prepares for a statement whose writes only the counters can reveal.
-pub fn rely_on_counts(link: &mut Link, txn: &mut Transaction, procedure: bool) {
+pub(crate) fn rely_on_counts(link: &mut Link, txn: &mut Transaction, procedure: bool) {
     let is_first =
         !link.block.is_open() && !txn.writes.may_have_written() && !txn.writes.counters.are_expected();
     if procedure && is_first && txn.checks_local_writes(link) {
@@ -95,17 +95,17 @@ pub fn rely_on_counts(link: &mut Link, txn: &mut Transaction, procedure: bool) {
 }
 
 /// Whether there will be a baseline once the queue has run.
-pub fn expects_counts(link: &Link, txn: &Transaction) -> bool {
+pub(crate) fn expects_counts(link: &Link, txn: &Transaction) -> bool {
     !link.block.has_failed() && txn.writes.counters.are_expected()
 }
 
 /// Whether a statement relies on the counters although there is no baseline. That is an internal error.
-pub fn lacks_baseline(link: &Link, txn: &Transaction) -> bool {
+pub(crate) fn lacks_baseline(link: &Link, txn: &Transaction) -> bool {
     txn.writes.counters.relied_on() && !txn.writes.counters.are_expected() && !link.block.has_failed()
 }
 
 /// Runs the queue and compares the counters with the captured rows.
-pub async fn check_counters(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+pub(crate) async fn check_counters(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     if lacks_baseline(link, txn) {
         let failure = ClientError::internal("the row counters have no baseline for this write");
         return report(link, txn, failure.into()).await;
@@ -118,7 +118,7 @@ pub async fn check_counters(link: &mut Link, txn: &mut Transaction) -> Result<()
 
 /// Like [`check_counters`], before a transaction control statement. Its Parse and Bind stay queued
 /// if there is nothing to compare.
-pub async fn check_before(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+pub(crate) async fn check_before(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     match expects_counts(link, txn) || lacks_baseline(link, txn) {
         true => check_counters(link, txn).await,
         false => send_statements(link, txn).await,
@@ -126,7 +126,7 @@ pub async fn check_before(link: &mut Link, txn: &mut Transaction) -> Result<(), 
 }
 
 /// Deferred triggers fire at COMMIT, and must be counted even if the baseline was dropped.
-pub async fn count_what_is_deferred(link: &mut Link, txn: &mut Transaction) {
+pub(crate) async fn count_what_is_deferred(link: &mut Link, txn: &mut Transaction) {
     let fires = |branch: &Branch| {
         !branch.specific.uncaptured.is_empty()
             || !branch.specific.unexplained.is_empty()

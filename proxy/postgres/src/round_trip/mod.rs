@@ -8,9 +8,9 @@ mod counting;
 mod sending;
 mod side_query;
 
-pub use counting::{
+pub(crate) use counting::{
     begin_counting, begin_counting_in, check_before, check_counters, count_planning, count_what_is_deferred,
     expects_counts, lacks_baseline, proves_read, queue_counts, rely_on_counts,
 };
-pub use sending::{abandon, exchange, query_after_queue, report, send, send_last, send_statements};
-pub use side_query::{InSession, Place, describe, read_settings, recurring_query, side_query};
+pub(crate) use sending::{abandon, exchange, query_after_queue, report, send, send_last, send_statements};
+pub(crate) use side_query::{InSession, Place, describe, read_settings, recurring_query, side_query};

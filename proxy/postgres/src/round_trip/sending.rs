@@ -9,23 +9,23 @@ use crate::{
 };
 
 /// Runs the queue and records the results.
-pub async fn send(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+pub(crate) async fn send(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     if link.pipeline.is_empty() { Ok(()) } else { exchange(link, txn).await.map(drop) }
 }
 
 /// Like [`send`], for a stage that has queued a checked or repeatable read.
-pub async fn exchange(link: &mut Link, txn: &mut Transaction) -> Result<Outcome, End> {
+pub(crate) async fn exchange(link: &mut Link, txn: &mut Transaction) -> Result<Outcome, End> {
     let ran = txn.run_pipeline(link).await?;
     record_results(link, txn, ran).await
 }
 
 /// Like [`send`], unless the queue holds only messages that may wait behind one of the proxy's queries.
-pub async fn send_statements(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+pub(crate) async fn send_statements(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     if link.pipeline.only_prepares() { Ok(()) } else { send(link, txn).await }
 }
 
 /// Runs the queue, together with the client's Sync if that comes next.
-pub async fn send_last(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+pub(crate) async fn send_last(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     if !link.may_sync_early() {
         return send(link, txn).await;
     }
@@ -36,7 +36,7 @@ pub async fn send_last(link: &mut Link, txn: &mut Transaction) -> Result<(), End
 }
 
 /// Runs one of the proxy's prepared queries after the queue. It has no results if anything fails.
-pub async fn query_after_queue(
+pub(crate) async fn query_after_queue(
     link: &mut Link,
     txn: &mut Transaction,
     sql: &'static str,
@@ -52,7 +52,7 @@ pub async fn query_after_queue(
 
 /// Sends the error with which a stage has stopped, and makes the local transaction fail as a server error would. An error of an
 /// earlier message takes precedence.
-pub async fn report(link: &mut Link, txn: &mut Transaction, stop: Stop) -> Result<(), End> {
+pub(crate) async fn report(link: &mut Link, txn: &mut Transaction, stop: Stop) -> Result<(), End> {
     let response = match stop {
         Stop::Skipped => return Ok(()),
         Stop::End(end) => return Err(end),
@@ -72,7 +72,7 @@ pub async fn report(link: &mut Link, txn: &mut Transaction, stop: Stop) -> Resul
 }
 
 /// Rolls the local transaction back. An implicit one must be made to fail, since a Sync would commit it.
-pub async fn abandon(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+pub(crate) async fn abandon(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     send(link, txn).await?;
     txn.discard(link);
     link.block.abandoned();

@@ -22,7 +22,7 @@ const CLIENT_ERRORS: [&str; 4] = ["57", "40P01", "55P03", "XX"];
 
 /// The server's transaction state before the statement.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub(crate) enum Place {
     Idle,
     Block,
     /// In an implicit transaction, which has no savepoints. Only a query that cannot fail may run.
@@ -31,7 +31,7 @@ pub enum Place {
 
 impl Place {
     /// Before a client's message is handled.
-    pub fn before_message(link: &Link) -> Self {
+    pub(crate) fn before_message(link: &Link) -> Self {
         if link.block.is_open() {
             Self::Block
         } else if link.batch.has_begun() || link.batch.awaits_sync() {
@@ -42,12 +42,12 @@ impl Place {
     }
 
     /// After a statement was executed.
-    pub fn after_statement(link: &Link) -> Self {
+    pub(crate) fn after_statement(link: &Link) -> Self {
         if link.block.is_open() { Self::Block } else { Self::Implicit }
     }
 
     /// Before a statement is executed.
-    pub fn before_statement(link: &Link) -> Self {
+    pub(crate) fn before_statement(link: &Link) -> Self {
         if link.block.is_open() {
             Self::Block
         } else if link.batch.allows_own_sync() && !link.pipeline.is_unsynced() {
@@ -59,7 +59,7 @@ impl Place {
 }
 
 /// Up to `limit` rows of the query, or none if it fails.
-pub async fn side_query(
+pub(crate) async fn side_query(
     link: &mut Link,
     txn: &mut Transaction,
     place: Place,
@@ -73,7 +73,7 @@ pub async fn side_query(
 }
 
 /// Like [`side_query`], for a query that stays prepared while its table has this `version`.
-pub async fn recurring_query(
+pub(crate) async fn recurring_query(
     link: &mut Link,
     txn: &mut Transaction,
     place: Place,
@@ -112,7 +112,7 @@ pub async fn recurring_query(
 }
 
 /// The row of a query for the session's settings. It takes no lock and cannot fail, so it needs no savepoint.
-pub async fn read_settings(
+pub(crate) async fn read_settings(
     link: &mut Link,
     txn: &mut Transaction,
     place: Place,
@@ -123,7 +123,7 @@ pub async fn read_settings(
 }
 
 /// The columns of a statement's result, without running it. `None` if it has none, or cannot be prepared.
-pub async fn describe(
+pub(crate) async fn describe(
     link: &mut Link,
     txn: &mut Transaction,
     place: Place,
@@ -189,7 +189,7 @@ async fn run_aside(
 }
 
 /// Evaluates a statement's condition on row images, by side queries.
-pub struct InSession<'a> {
+pub(crate) struct InSession<'a> {
     pub link: &'a mut Link,
     pub txn: &'a mut Transaction,
     pub execution: &'a Execution,

@@ -18,7 +18,7 @@ use atone_proxy_txn::{ClientError, tag::Comments};
 use atone_undo_log::{Unsupported, control::Function, postgres::Class};
 use std::sync::Arc;
 
-pub async fn on_parse(
+pub(crate) async fn on_parse(
     link: &mut Link,
     txn: &mut Transaction,
     message: &Message,
@@ -46,7 +46,12 @@ pub async fn on_parse(
 }
 
 /// `isolated`: the session may use `read_committed`.
-pub fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message, isolated: bool) -> Result<(), End> {
+pub(crate) fn on_bind(
+    link: &mut Link,
+    txn: &mut Transaction,
+    message: &Message,
+    isolated: bool,
+) -> Result<(), End> {
     let mut bind = Bind::read(message.body()).ok_or_else(|| link.violated(MALFORMED))?;
     let is_handle = link.statements.is_handle(&bind.statement);
     if is_handle {
@@ -79,7 +84,7 @@ pub fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message, isolat
     Ok(())
 }
 
-pub fn on_close(link: &mut Link, message: &Message) -> Result<(), End> {
+pub(crate) fn on_close(link: &mut Link, message: &Message) -> Result<(), End> {
     let mut reader = BodyReader(message.body());
     let (kind, name) = reader.byte().zip(reader.text()).ok_or_else(|| link.violated(MALFORMED))?;
     if kind == b'P' {
@@ -93,7 +98,7 @@ pub fn on_close(link: &mut Link, message: &Message) -> Result<(), End> {
     Ok(())
 }
 
-pub fn on_describe_statement(link: &mut Link, message: &Message) {
+pub(crate) fn on_describe_statement(link: &mut Link, message: &Message) {
     match named(message.body()).filter(|name| link.statements.is_handle(name)) {
         Some(name) => link
             .pipeline
@@ -108,7 +113,7 @@ fn named(body: &[u8]) -> Option<&[u8]> {
 }
 
 /// Whether the relay must leave a message to the functions here, because it makes or names a handle.
-pub fn concerns_handle(link: &Link, about: &Subject, body: &[u8]) -> bool {
+pub(crate) fn concerns_handle(link: &Link, about: &Subject, body: &[u8]) -> bool {
     let is_handle = |name: &[u8]| link.statements.is_handle(name);
     let names_handle = |statement: &Arc<Statement>| {
         statement.plan.session.named_statements.iter().any(|named| is_handle(&named.name))
@@ -146,7 +151,7 @@ fn remove_handle(link: &mut Link, name: &[u8]) {
 }
 
 /// Gives the handles that SQL's EXECUTE or DEALLOCATE names statements of their own, under their names.
-pub fn unshare_named(link: &mut Link, naming: &Statement) {
+pub(crate) fn unshare_named(link: &mut Link, naming: &Statement) {
     for named in &naming.plan.session.named_statements {
         let name = &named.name;
         if !link.statements.is_handle(name) {

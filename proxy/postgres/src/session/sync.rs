@@ -229,7 +229,7 @@ fn retract_results(link: &mut Link, error: &[u8]) {
 }
 
 /// Rolls the local transaction back, because its global transaction is rolling back.
-pub async fn abort_for_global_rollback(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+pub(crate) async fn abort_for_global_rollback(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
     let Some(error) = txn.binding.acknowledge_rollback() else { return Ok(()) };
     // After a Query the client has had ReadyForQuery, and may send anything.
     let is_between = link.batch.ends_in_query();

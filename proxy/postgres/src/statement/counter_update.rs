@@ -12,7 +12,7 @@ const INTEGERS: [u32; 3] = [20, 21, 23];
 
 const NUMERIC: u32 = 1700;
 
-pub fn is_counter_update(backend: &Backend, entry: &Entry, execution: &Execution) -> bool {
+pub(crate) fn is_counter_update(backend: &Backend, entry: &Entry, execution: &Execution) -> bool {
     let sign_at = |marker| sign(execution.argument(marker)?);
     let assignments = || {
         let items = execution.statement.plan.set_list()?;

@@ -10,14 +10,14 @@ use std::{
 };
 
 /// The name under which the statement of a simple Query is prepared. It is closed before each use.
-pub const QUERY: &str = "atone query";
+pub(crate) const QUERY: &str = "atone query";
 
 /// Execute of all rows of the unnamed portal.
-pub const EXECUTE_ALL: &[u8] = b"E\0\0\0\x09\0\0\0\0\0";
+pub(crate) const EXECUTE_ALL: &[u8] = b"E\0\0\0\x09\0\0\0\0\0";
 
 /// A statement with its parameters.
 #[derive(Clone)]
-pub struct Execution {
+pub(crate) struct Execution {
     pub statement: Arc<Statement>,
     pub bind: Arc<Bind>,
     /// The most rows to return, or 0 for all.
@@ -28,23 +28,23 @@ pub struct Execution {
 
 impl Execution {
     /// A statement of a simple Query. It runs in the unnamed portal.
-    pub fn simple(statement: Arc<Statement>) -> Self {
+    pub(crate) fn simple(statement: Arc<Statement>) -> Self {
         static BIND: LazyLock<Arc<Bind>> =
             LazyLock::new(|| Arc::new(Bind { statement: QUERY.into(), ..Bind::default() }));
         Self { statement, bind: BIND.clone(), limit: 0, message: None }
     }
 
-    pub fn is_simple(&self) -> bool {
+    pub(crate) fn is_simple(&self) -> bool {
         self.message.is_none()
     }
 
     /// The Execute message that runs it unchanged.
-    pub fn frame(&self) -> &[u8] {
+    pub(crate) fn frame(&self) -> &[u8] {
         self.message.as_deref().unwrap_or(EXECUTE_ALL)
     }
 
     /// The value for a marker of its plan, from a literal or a parameter. `None` if it is NULL or cannot be read.
-    pub fn argument(&self, marker: usize) -> Option<Argument<'_>> {
+    pub(crate) fn argument(&self, marker: usize) -> Option<Argument<'_>> {
         let operand = self.statement.values().get(marker)?;
         let MarkerValue::Parameter(at) = operand else { return Argument::of_literal(operand) };
         let value = Cow::Borrowed(self.bind.values.get(at)?.as_deref()?);
@@ -52,7 +52,7 @@ impl Execution {
     }
 
     /// The client's parameters at these positions, as they were sent.
-    pub fn params(&self, positions: &[usize]) -> Vec<Param> {
+    pub(crate) fn params(&self, positions: &[usize]) -> Vec<Param> {
         let param = |at: usize| Param {
             kind: self.declared_type(at),
             format: self.format(at),
@@ -62,18 +62,18 @@ impl Execution {
     }
 
     /// The OID of a parameter's type, or 0 if the server infers it.
-    pub fn declared_type(&self, at: usize) -> u32 {
+    pub(crate) fn declared_type(&self, at: usize) -> u32 {
         self.statement.types.get(at).copied().unwrap_or(0)
     }
 
     /// 0 if a parameter is sent as text, and 1 if in binary format.
-    pub fn format(&self, at: usize) -> u16 {
+    pub(crate) fn format(&self, at: usize) -> u16 {
         self.bind.formats.get(at).or(self.bind.formats.first()).copied().unwrap_or(0)
     }
 }
 
 /// A parameter of one of the proxy's own queries.
-pub struct Param {
+pub(crate) struct Param {
     /// The type's OID, or 0 if the server infers it.
     pub kind: u32,
     pub format: u16,
@@ -82,16 +82,16 @@ pub struct Param {
 
 impl Param {
     /// A value in text format, whose type the server infers.
-    pub fn text(text: &str) -> Self {
+    pub(crate) fn text(text: &str) -> Self {
         Self { kind: 0, format: 0, value: Some(text.into()) }
     }
 
     /// A value of type `text`, whose binary form is the text itself.
-    pub fn of_type_text(text: &str) -> Self {
+    pub(crate) fn of_type_text(text: &str) -> Self {
         Self::binary(25, Some(text.into()))
     }
 
-    pub fn binary(kind: u32, value: Option<Vec<u8>>) -> Self {
+    pub(crate) fn binary(kind: u32, value: Option<Vec<u8>>) -> Self {
         Self { kind, format: 1, value }
     }
 }

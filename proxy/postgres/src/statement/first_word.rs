@@ -1,19 +1,19 @@
 //! Reads the first word of SQL text, without the lexer. Plans are built with it, and it can look at a message that is still ahead.
 
 /// The first word after whitespace and comments; empty if something else comes first.
-pub fn first_word(text: &[u8]) -> &[u8] {
+pub(crate) fn first_word(text: &[u8]) -> &[u8] {
     let text = skip_comments(text);
     &text[..text.iter().take_while(|b| b.is_ascii_alphabetic()).count()]
 }
 
 /// Whether the first word is among these, which are separated by spaces.
-pub fn starts_with(text: &[u8], words: &str) -> bool {
+pub(crate) fn starts_with(text: &[u8], words: &str) -> bool {
     let first = first_word(text);
     !first.is_empty() && words.as_bytes().split(|b| *b == b' ').any(|word| first.eq_ignore_ascii_case(word))
 }
 
 /// Skips leading whitespace, semicolons and nested comments. Empty if a comment is not closed.
-pub fn skip_comments(text: &[u8]) -> &[u8] {
+pub(crate) fn skip_comments(text: &[u8]) -> &[u8] {
     let mut rest = text.trim_ascii_start();
     loop {
         if let Some(behind) = rest.strip_prefix(b";") {
@@ -40,7 +40,7 @@ pub fn skip_comments(text: &[u8]) -> &[u8] {
 }
 
 /// Whether the statement begins or ends a block. In a pipeline the server reports that only at the Sync.
-pub fn moves_block(text: &[u8]) -> bool {
+pub(crate) fn moves_block(text: &[u8]) -> bool {
     starts_with(text, "BEGIN START COMMIT END ROLLBACK ABORT")
 }
 

@@ -13,7 +13,7 @@ use atone_undo_log::{
 const MAX_PARAMETERS: usize = i16::MAX as usize;
 
 /// The query for the images that a statement would choose, and its parameters.
-pub fn matching_query(
+pub(crate) fn matching_query(
     table: &Restricted,
     images: &[Row],
     execution: &Execution,
@@ -34,7 +34,7 @@ pub fn matching_query(
 /// The bytes that an image must have in a column that the statement equates with one of its values.
 ///
 /// This also serves under row security, where the server evaluates no condition on images.
-pub fn equated_value(table: &Restricted, equality: &Equality, execution: &Execution) -> Option<Datum> {
+pub(crate) fn equated_value(table: &Restricted, equality: &Equality, execution: &Execution) -> Option<Datum> {
     let described = table.table()?;
     if table.entry.as_postgres().nondeterministic_columns.contains(&described.columns[equality.column].name) {
         return None;
@@ -43,7 +43,7 @@ pub fn equated_value(table: &Restricted, equality: &Equality, execution: &Execut
 }
 
 /// The indexes in the result of that query. `None` if it has not evaluated the condition.
-pub fn matched_images(rows: &Rows) -> Option<Vec<usize>> {
+pub(crate) fn matched_images(rows: &Rows) -> Option<Vec<usize>> {
     let numbers = || rows.iter().filter_map(|row| text_at(row, 0));
     numbers()
         .any(|number| number == EVALUATED)

@@ -32,14 +32,14 @@ mod subject;
 mod tests;
 mod text;
 
-pub use counter_update::is_counter_update;
-pub use execution::{Execution, Param, QUERY};
-pub use first_word::{moves_block, starts_with};
-pub use matching::{equated_value, matched_images, matching_query};
-pub use plan::{
+pub(crate) use counter_update::is_counter_update;
+pub(crate) use execution::{Execution, Param, QUERY};
+pub(crate) use first_word::{moves_block, starts_with};
+pub(crate) use matching::{equated_value, matched_images, matching_query};
+pub(crate) use plan::{
     BlockRole, ENCODING, Effects, ISOLATION, LOCK_WAIT, Need, Plans, Prepares, STRINGS, Strings, TablePlan,
 };
-pub use query::{Query, SplitError};
-pub use route::{Command, ReadCheckKind, Route, Scope, Situation, Unchanged, Watch, route};
-pub use subject::{Parsed, Subject};
-pub use text::{Statement, Syntax};
+pub(crate) use query::{Query, SplitError};
+pub(crate) use route::{Command, ReadCheckKind, Route, Scope, Situation, Unchanged, Watch, route};
+pub(crate) use subject::{Parsed, Subject};
+pub(crate) use text::{Statement, Syntax};

@@ -21,7 +21,7 @@ const PADDING_LIMIT: usize = 1 << 20;
 
 /// Why a query string cannot be split into statements.
 #[derive(PartialEq)]
-pub enum SplitError {
+pub(crate) enum SplitError {
     /// The split depends on settings that the string itself may change.
     Ambiguous,
     /// The lexer rejects it.
@@ -29,7 +29,7 @@ pub enum SplitError {
 }
 
 /// The statements of a simple Query.
-pub struct Query {
+pub(crate) struct Query {
     /// The settings under which it was read.
     pub syntax: Syntax,
     /// There is always one. A text that is empty or cannot be split counts as one.
@@ -52,7 +52,7 @@ struct Whole {
 impl Query {
     /// Reads the text of a Query. One pass of the lexer finds its tags, where its statements end and, if there is only one, that
     /// statement's template. Each of several statements is then read by itself.
-    pub fn read(raw: &[u8], syntax: Syntax, plans: &Plans) -> Self {
+    pub(crate) fn read(raw: &[u8], syntax: Syntax, plans: &Plans) -> Self {
         let text = syntax.legible(raw);
         let mut splitter = has_inner_semicolon(&text).then(|| Splitter::new(&text));
         let tokens = stream(&text, syntax.is_standard()).inspect(|token| {
@@ -94,24 +94,24 @@ impl Query {
     }
 
     /// The client's bytes.
-    pub fn raw(&self) -> &[u8] {
+    pub(crate) fn raw(&self) -> &[u8] {
         self.whole.as_ref().map_or_else(|| self.statements[0].sent(), |whole| &whole.raw)
     }
 
     /// Each of several statements, with its bytes in the query. It is empty if there is only one.
-    pub fn parts(&self) -> impl Iterator<Item = (&Statement, &[u8])> {
+    pub(crate) fn parts(&self) -> impl Iterator<Item = (&Statement, &[u8])> {
         let texts =
             self.whole.iter().flat_map(|whole| whole.parts.iter().map(|part| &whole.raw[part.clone()]));
         self.statements.iter().map(Arc::as_ref).zip(texts)
     }
 
     /// The xid tags and settings in its text.
-    pub fn carried(&self) -> &Carried {
+    pub(crate) fn carried(&self) -> &Carried {
         self.whole.as_ref().map_or_else(|| self.statements[0].carried(), |whole| &whole.carried)
     }
 
     /// Whether the relay must look at it as a possible write.
-    pub fn may_write(&self) -> bool {
+    pub(crate) fn may_write(&self) -> bool {
         // An ambiguous text may have statements that the proxy does not see.
         let may_hide_more = self.error.is_some() && has_inner_semicolon(self.raw());
         self.whole.is_some() || may_hide_more || self.statements[0].may_write()
@@ -119,7 +119,7 @@ impl Query {
 
     /// Why its statements cannot run one by one. The server parses all of them before it runs the first, so none may change how
     /// a later one is lexed. `current` gives the value of a setting.
-    pub fn split_error<'s>(&self, current: impl Fn(&str) -> &'s str) -> Option<&SplitError> {
+    pub(crate) fn split_error<'s>(&self, current: impl Fn(&str) -> &'s str) -> Option<&SplitError> {
         let Some(whole) = &self.whole else { return self.error.as_ref() };
         let changes = || self.statements.iter().map(|statement| &statement.plan.session);
         let text = self.syntax.legible(&whole.raw);

@@ -17,7 +17,7 @@ const UNCLEAR: &str = "FOR UPDATE or FOR SHARE on anything but plain tables in t
 
 /// What the proxy does about the session's writes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Scope {
+pub(crate) enum Scope {
     /// The writes belong to a global transaction.
     #[default]
     Global,
@@ -29,7 +29,7 @@ pub enum Scope {
 
 /// What the route depends on, besides the statement.
 #[derive(Clone, Copy, Default)]
-pub struct Situation {
+pub(crate) struct Situation {
     pub scope: Scope,
     /// The client has a block open.
     pub in_block: bool,
@@ -49,7 +49,7 @@ pub struct Situation {
 
 /// How a statement is run.
 #[derive(Debug)]
-pub enum Route<'a> {
+pub(crate) enum Route<'a> {
     /// The proxy executes it.
     Control(&'a Control),
     /// The statement returns the rows that it writes, if its table allows that.
@@ -65,7 +65,7 @@ pub enum Route<'a> {
 
 /// How a statement runs that gets no extra result columns.
 #[derive(Debug, Clone, Copy)]
-pub struct Unchanged<'a> {
+pub(crate) struct Unchanged<'a> {
     pub watch: Watch<'a>,
     /// The statement's reply is buffered until this check has passed.
     pub check: Option<ReadCheckKind>,
@@ -73,14 +73,14 @@ pub struct Unchanged<'a> {
 
 impl Unchanged<'_> {
     /// A write or locking read of an XA branch, whose tables are known.
-    pub const BY_TEXT: Self = Self { watch: Watch::ByText, check: None };
+    pub(crate) const BY_TEXT: Self = Self { watch: Watch::ByText, check: None };
     /// A write whose rows cannot be returned.
-    pub const WRITE: Self = Self { watch: Watch::Counted(&Counted::Plain), check: None };
+    pub(crate) const WRITE: Self = Self { watch: Watch::Counted(&Counted::Plain), check: None };
 }
 
 /// How the proxy learns what such a statement writes.
 #[derive(Debug, Clone, Copy)]
-pub enum Watch<'a> {
+pub(crate) enum Watch<'a> {
     /// The statement's writes are not tracked.
     Untracked,
     /// In a global transaction the counters prove that it writes nothing.
@@ -97,7 +97,7 @@ pub enum Watch<'a> {
 
 /// What a buffered reply waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadCheckKind {
+pub(crate) enum ReadCheckKind {
     /// The writers of its rows, if the session turns out to use `read_committed`.
     Writers,
     /// The writers of its rows as for [`Self::Writers`], and under any setting the lock holders of the tables in which it has locked rows.
@@ -106,7 +106,7 @@ pub enum ReadCheckKind {
 
 /// A statement that changes the state of the session or of its transaction.
 #[derive(Debug, Clone, Copy)]
-pub enum Command<'a> {
+pub(crate) enum Command<'a> {
     Setting,
     ResetAll,
     DiscardAll,
@@ -129,7 +129,7 @@ pub enum Command<'a> {
     Release(&'a str),
 }
 
-pub fn route(statement: &Statement, now: Situation) -> Route<'_> {
+pub(crate) fn route(statement: &Statement, now: Situation) -> Route<'_> {
     let unchanged = |watch| Unchanged { watch, check: now.check_of(statement) };
     let is_local = now.scope == Scope::Local;
     match statement.class() {
@@ -187,13 +187,13 @@ pub fn route(statement: &Statement, now: Situation) -> Route<'_> {
 
 impl Situation {
     /// Whether this is a read that `read_committed` would check.
-    pub fn isolates(self, statement: &Statement) -> bool {
+    pub(crate) fn isolates(self, statement: &Statement) -> bool {
         let is_refused = || self.scope == Scope::Global && matches!(statement.class(), Class::Unsupported(_));
         self.isolated && !self.failed && statement.gives_rows() && !is_refused()
     }
 
     /// Whether a local statement may return locked rows that cannot be identified.
-    pub fn locks_opaquely(self, statement: &Statement) -> bool {
+    pub(crate) fn locks_opaquely(self, statement: &Statement) -> bool {
         let locks = self.source_locks || matches!(statement.class(), Class::Locking(_));
         // A procedure that commits has a fence instead, and could not commit after the proxy's query.
         let is_fenced =

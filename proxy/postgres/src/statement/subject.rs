@@ -9,7 +9,7 @@ use atone_proxy_io::wire::postgres::Parse;
 use atone_undo_log::carrier::Carried;
 use std::sync::Arc;
 
-pub enum Subject {
+pub(crate) enum Subject {
     Query(Query),
     Parse(Parsed),
     /// The statement that a Bind names. `None`: it was prepared in SQL, or the proxy does not know it.
@@ -19,7 +19,7 @@ pub enum Subject {
 }
 
 /// The statement of a Parse.
-pub struct Parsed {
+pub(crate) struct Parsed {
     /// The statement's name, which is empty for the unnamed statement.
     pub name: Vec<u8>,
     pub statement: Arc<Statement>,
@@ -29,7 +29,7 @@ pub struct Parsed {
 
 impl Subject {
     /// Reads the text in the body of a Query or Parse.
-    pub fn read(tag: u8, body: &[u8], syntax: Syntax, plans: &Plans) -> Self {
+    pub(crate) fn read(tag: u8, body: &[u8], syntax: Syntax, plans: &Plans) -> Self {
         if tag == b'Q' {
             return Self::Query(Query::read(query_text(body), syntax, plans));
         }
@@ -39,7 +39,7 @@ impl Subject {
     }
 
     /// Whether [`Self::read`] would give the same for this message.
-    pub fn was_read_from(&self, tag: u8, body: &[u8], syntax: Syntax) -> bool {
+    pub(crate) fn was_read_from(&self, tag: u8, body: &[u8], syntax: Syntax) -> bool {
         match (self, tag) {
             (Self::Query(query), b'Q') => query.syntax == syntax && query.raw() == query_text(body),
             (Self::Parse(parsed), b'P') => {
@@ -53,7 +53,7 @@ impl Subject {
         }
     }
 
-    pub fn statements(&self) -> &[Arc<Statement>] {
+    pub(crate) fn statements(&self) -> &[Arc<Statement>] {
         match self {
             Self::Query(query) => &query.statements,
             Self::Parse(parsed) => std::slice::from_ref(&parsed.statement),
@@ -63,7 +63,7 @@ impl Subject {
     }
 
     /// The statements whose text is in the message itself. A Bind has none.
-    pub fn new_statements(&self) -> &[Arc<Statement>] {
+    pub(crate) fn new_statements(&self) -> &[Arc<Statement>] {
         match self {
             Self::Query(_) | Self::Parse(_) => self.statements(),
             Self::Bind(_) | Self::Nothing => &[],
@@ -71,7 +71,7 @@ impl Subject {
     }
 
     /// The xid tags and settings in the message's own text.
-    pub fn carried(&self) -> Option<&Carried> {
+    pub(crate) fn carried(&self) -> Option<&Carried> {
         match self {
             Self::Query(query) => Some(query.carried()),
             Self::Parse(parsed) => Some(parsed.statement.carried()),
@@ -80,11 +80,11 @@ impl Subject {
     }
 
     /// Whether its first statement begins or ends a block.
-    pub fn moves_block(&self) -> bool {
+    pub(crate) fn moves_block(&self) -> bool {
         self.statements().first().is_some_and(|statement| statement.plan.traits.moves_block)
     }
 
-    pub fn block_role(&self) -> BlockRole {
+    pub(crate) fn block_role(&self) -> BlockRole {
         match self.statements() {
             [] => BlockRole::Other,
             [one] => one.plan.traits.block_role,

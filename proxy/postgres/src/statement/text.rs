@@ -22,7 +22,7 @@ use std::{
 
 /// The session's settings that decide how a text is lexed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Syntax {
+pub(crate) struct Syntax {
     pub strings: Strings,
     /// The server has last reported `standard_conforming_strings` as on. If `strings` is unknown, tags are found by this.
     pub reported_standard: bool,
@@ -46,7 +46,7 @@ impl Syntax {
     }
 
     /// The tags in a text that is not read as a statement yet.
-    pub fn tags_in(self, raw: &[u8]) -> Carried {
+    pub(crate) fn tags_in(self, raw: &[u8]) -> Carried {
         let text = self.legible(raw);
         carrier::tags_of(&text, &self.lex(&text))
     }
@@ -57,7 +57,7 @@ impl Syntax {
 }
 
 /// A prepared statement, or one statement of a simple Query.
-pub struct Statement {
+pub(crate) struct Statement {
     /// The statement's text. If the original is not UTF-8, this is good only for the analysis.
     pub text: Arc<str>,
     /// The original bytes, if they are not UTF-8.
@@ -78,7 +78,7 @@ pub struct Statement {
 
 impl Statement {
     /// Reads a text in the client's encoding. This is the one pass of the lexer over it.
-    pub fn read(raw: &[u8], types: Vec<u32>, syntax: Syntax, plans: &Plans) -> Self {
+    pub(crate) fn read(raw: &[u8], types: Vec<u32>, syntax: Syntax, plans: &Plans) -> Self {
         let legible = syntax.legible(raw);
         // The strict check is many times faster than the lossy conversion.
         let text: Arc<str> = std::str::from_utf8(&legible)
@@ -126,39 +126,39 @@ impl Statement {
     }
 
     /// The bytes to send to the server.
-    pub fn sent(&self) -> &[u8] {
+    pub(crate) fn sent(&self) -> &[u8] {
         self.raw.as_deref().unwrap_or(self.text.as_bytes())
     }
 
     /// Whether the statement is UTF-8, so that it can be rewritten.
-    pub fn is_utf8(&self) -> bool {
+    pub(crate) fn is_utf8(&self) -> bool {
         self.raw.is_none()
     }
 
     /// The statement's values for the markers in its plan.
-    pub fn values(&self) -> Values<'_> {
+    pub(crate) fn values(&self) -> Values<'_> {
         Values { text: &self.text, lexed: &self.lexed }
     }
 
     /// The statement's text without the comments before and after it.
-    pub fn body(&self) -> &str {
+    pub(crate) fn body(&self) -> &str {
         &self.text[self.lexed.body.clone()]
     }
 
     /// Whether a comment before it has a hint for the planner.
-    pub fn has_leading_hint(&self) -> bool {
+    pub(crate) fn has_leading_hint(&self) -> bool {
         mentions(self.text[..self.lexed.body.start].as_bytes(), b"/*+")
     }
 
     /// Whether the statement may have a string literal. The server evaluates some, such as `'now'`, when it parses the statement.
-    pub fn may_have_string(&self) -> bool {
+    pub(crate) fn may_have_string(&self) -> bool {
         let body = self.body();
         let is_dollar_quote = |after: &str| !after.starts_with(|c: char| c.is_ascii_digit());
         body.contains('\'') || body.split('$').skip(1).any(is_dollar_quote)
     }
 
     /// Whether a statement that was prepared earlier for the same body may mean the same, and the body is likely to come again.
-    pub fn has_reusable_body(&self) -> bool {
+    pub(crate) fn has_reusable_body(&self) -> bool {
         const MAX_LENGTH: usize = 4 << 10;
         self.parameter_count() > 0
             && self.body().len() <= MAX_LENGTH
@@ -167,7 +167,7 @@ impl Statement {
     }
 
     /// Whether the client has declared a built-in type for each parameter, so that no DDL can change them.
-    pub fn has_fixed_types(&self) -> bool {
+    pub(crate) fn has_fixed_types(&self) -> bool {
         /// The server infers this type too.
         const UNKNOWN: u32 = 705;
         const BUILT_IN: std::ops::Range<u32> = 1..16_384;
@@ -176,18 +176,18 @@ impl Statement {
     }
 
     /// The xid tags and settings in its text.
-    pub fn carried(&self) -> &Carried {
+    pub(crate) fn carried(&self) -> &Carried {
         &self.carried
     }
 
     /// The W3C trace context in its comments.
-    pub fn traceparent(&self) -> Option<&[u8]> {
+    pub(crate) fn traceparent(&self) -> Option<&[u8]> {
         let text = self.text.as_bytes();
         self.lexed.comments.iter().find_map(|comment| carrier::traceparent(&text[comment.source.clone()]))
     }
 
     /// Whether [`Self::without_tag`] leaves no tag behind.
-    pub fn has_removable_tag(&self) -> bool {
+    pub(crate) fn has_removable_tag(&self) -> bool {
         let body = &self.lexed.body;
         let is_blocked = self.has_leading_hint() && may_carry_xid(self.text[..body.start].as_bytes());
         let is_whole = self.lexed.error.is_none() && !body.is_empty() && self.is_utf8();
@@ -195,7 +195,7 @@ impl Statement {
     }
 
     /// The same statement without the comments at its end. Spaces replace a tag before it, so that error positions stay.
-    pub fn without_tag(&self) -> Self {
+    pub(crate) fn without_tag(&self) -> Self {
         let leading = &self.text[..self.lexed.body.start];
         let text = match may_carry_xid(leading.as_bytes()) {
             true => " ".repeat(leading.len()) + self.body(),
@@ -217,7 +217,7 @@ impl Statement {
     }
 
     /// The statement's text for operators: without comments, and with `?` for each literal.
-    pub fn redacted(&self) -> String {
+    pub(crate) fn redacted(&self) -> String {
         let mut rest = self.plan.redacted();
         let mut text = String::with_capacity(rest.len());
         for (index, value) in self.lexed.values.iter().enumerate() {
@@ -237,7 +237,7 @@ impl Statement {
     }
 
     /// The number of values that a Bind must give.
-    pub fn parameter_count(&self) -> usize {
+    pub(crate) fn parameter_count(&self) -> usize {
         let number = |kind: ValueKind| if let ValueKind::Parameter(index) = kind { index + 1 } else { 0 };
         let highest = match self.lexed.template {
             Some(_) => self.lexed.values.iter().map(|value| number(value.kind)).max().unwrap_or(0),
@@ -248,33 +248,33 @@ impl Statement {
 
     /// Whether a Bind is known to have the right numbers of values and result formats. The server's error for a wrong number
     /// describes the statement, so no other may take its place.
-    pub fn has_counts_of(&self, bind: &Bind) -> bool {
+    pub(crate) fn has_counts_of(&self, bind: &Bind) -> bool {
         self.parameter_count() == bind.values.len()
             && (bind.results.len() <= 1 || self.plan.listed_columns() == Some(bind.results.len()))
     }
 
     /// Whether its first word is one of these.
-    pub fn starts_with(&self, words: &[&str]) -> bool {
+    pub(crate) fn starts_with(&self, words: &[&str]) -> bool {
         self.plan.starts_with(words)
     }
 
     /// The names of the table that it writes or of those that it locks, as written.
-    pub fn tables(&self) -> &[String] {
+    pub(crate) fn tables(&self) -> &[String] {
         &self.plan.tables
     }
 
     /// Whether the relay must look at it as a possible write. That includes a lone comment, which may be the tag of an earlier one.
-    pub fn may_write(&self) -> bool {
+    pub(crate) fn may_write(&self) -> bool {
         self.plan.traits.may_write || self.plan.class == Class::Empty && !self.lexed.comments.is_empty()
     }
 
     /// Whether the statement may change what the session's names mean.
-    pub fn changes_names(&self) -> bool {
+    pub(crate) fn changes_names(&self) -> bool {
         self.plan.session.changes_names(self.text.as_bytes())
     }
 
     /// Whether the statement returns table rows and, by its text, only reads.
-    pub fn gives_rows(&self) -> bool {
+    pub(crate) fn gives_rows(&self) -> bool {
         match self.class() {
             Class::Read if self.starts_with(&["WITH"]) => true,
             Class::Read | Class::Counted(Counted::Plain) | Class::Locking(_) | Class::Unsupported(_) => {
@@ -285,17 +285,17 @@ impl Statement {
     }
 
     /// Whether the statement is a COMMIT or ROLLBACK of the whole transaction.
-    pub fn ends_transaction(&self) -> bool {
+    pub(crate) fn ends_transaction(&self) -> bool {
         matches!(self.plan.class, Class::Commit { .. } | Class::Rollback { .. })
     }
 
     /// Whether the statement is PREPARE TRANSACTION, the only PREPARE that is classified as unsupported.
-    pub fn prepares_transaction(&self) -> bool {
+    pub(crate) fn prepares_transaction(&self) -> bool {
         matches!(self.plan.class, Class::Unsupported(_)) && self.starts_with(&["PREPARE"])
     }
 
     /// Whether the statement begins or ends a block, or needs one.
-    pub fn controls_block(&self) -> bool {
+    pub(crate) fn controls_block(&self) -> bool {
         matches!(
             self.plan.class,
             Class::Begin | Class::Savepoint(_) | Class::RollbackTo(_) | Class::Release(_)
@@ -305,7 +305,7 @@ impl Statement {
 
     /// Whether the server runs it completely before describing its rows, so that an error has no RowDescription.
     /// That holds for all but plain reads.
-    pub fn runs_before_describing(&self) -> bool {
+    pub(crate) fn runs_before_describing(&self) -> bool {
         // The empty word stands for a query in parentheses.
         let is_query = self.starts_with(&["SELECT", "VALUES", "TABLE", ""]);
         match self.class() {
@@ -318,29 +318,29 @@ impl Statement {
     }
 
     /// Whether the statement uses a view or function that writes or locks rows.
-    pub fn has_hidden_effects(&self) -> bool {
+    pub(crate) fn has_hidden_effects(&self) -> bool {
         self.hides_write.load(Relaxed) || self.locks_in_routine()
     }
 
     /// Whether the statement uses a view or function that locks rows.
-    pub fn locks_in_routine(&self) -> bool {
+    pub(crate) fn locks_in_routine(&self) -> bool {
         self.hides_lock.load(Relaxed)
     }
 
     /// Records what the views and functions that it uses may do in its next execution.
-    pub fn hides(&self, hidden: Hidden) {
+    pub(crate) fn hides(&self, hidden: Hidden) {
         let runs_query = || !self.starts_with(&["SHOW", "FETCH", "MOVE", "CLOSE"]);
         self.hides_write.store(hidden.writes && runs_query(), Relaxed);
         self.hides_lock.store(hidden.locks && runs_query() && !self.starts_with(&["EXPLAIN"]), Relaxed);
     }
 
     /// Whether a write or locking read may call functions that write.
-    pub fn calls(&self) -> bool {
+    pub(crate) fn calls(&self) -> bool {
         self.hides_write.load(Relaxed) || self.plan.traits.calls
     }
 
     /// Whether a write, CALL, DO or CREATE TABLE AS contains a read that locks other rows.
-    pub fn locks_within(&self) -> bool {
+    pub(crate) fn locks_within(&self) -> bool {
         let writes = match self.plan.class {
             Class::Write(_) | Class::Counted(Counted::Plain | Counted::Procedure) => true,
             Class::Unsupported(_) => self.plan.traits.is_counted,
@@ -351,7 +351,7 @@ impl Statement {
 
     /// The statement's class, including the hidden side effects.
     #[inline]
-    pub fn class(&self) -> &Class {
+    pub(crate) fn class(&self) -> &Class {
         static LOCKS: Class = Class::Locking(None);
         static WRITES: Class = Class::Counted(Counted::Plain);
         match self.control.as_deref().unwrap_or(&self.plan.class) {
@@ -378,7 +378,7 @@ fn analysis_needs_values(text: &str, lexed: &Lexed, strings: Strings) -> bool {
 #[cfg(test)]
 impl Statement {
     /// A statement under the default settings.
-    pub fn of(text: &str) -> Self {
+    pub(crate) fn of(text: &str) -> Self {
         let syntax = Syntax { strings: Strings::Standard, reported_standard: true, wide: None };
         Self::read(text.as_bytes(), Vec::new(), syntax, &Plans::new(Arc::default()))
     }

@@ -8,12 +8,12 @@ use atone_undo_log::{record::UndoRecord, table::Captured};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The write set of an open local transaction.
-pub type Branch = atone_proxy_txn::Branch<PostgresBranch>;
+pub(crate) type Branch = atone_proxy_txn::Branch<PostgresBranch>;
 
 /// What PostgreSQL's row counters and catalog have shown, besides the rows that statements returned. Table names are those
 /// of lock keys.
 #[derive(Debug, Default)]
-pub struct PostgresBranch {
+pub(crate) struct PostgresBranch {
     /// The keys of its transaction-level advisory locks.
     pub advisory_locks: BTreeSet<LockKey>,
     /// The tables and partitions written, by OID.
@@ -86,12 +86,12 @@ impl DialectBranch for PostgresBranch {
 }
 
 /// The size of an after image plus its before image, if there is one.
-pub fn size((row, old): &(Captured, Option<Option<Captured>>)) -> usize {
+pub(crate) fn size((row, old): &(Captured, Option<Option<Captured>>)) -> usize {
     row.row.size() + old.iter().flatten().map(|old| old.row.size()).sum::<usize>()
 }
 
 /// Whether the commit may have to search a table for changes that no statement has returned.
-pub fn may_need_search(branch: &Branch) -> bool {
+pub(crate) fn may_need_search(branch: &Branch) -> bool {
     let PostgresBranch { uncaptured, unexplained, moved, .. } = &branch.specific;
     !uncaptured.is_empty()
         || !unexplained.is_empty()
@@ -100,7 +100,7 @@ pub fn may_need_search(branch: &Branch) -> bool {
 }
 
 /// Adds the rows that a write returned.
-pub fn add_returned_rows(
+pub(crate) fn add_returned_rows(
     branch: &mut Branch,
     table: usize,
     rows: Vec<(Captured, Option<Option<Captured>>)>,

@@ -5,7 +5,7 @@ use atone_proxy_txn::isolation::{repeats::Repeats, skip_locked::SkipAttempts};
 
 /// What the check of one run has decided. A check that fails the statement returns an error instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RunVerdict {
+pub(crate) enum RunVerdict {
     /// The client may have the result.
     Passed,
     /// The run has been taken back, and the budget allows another.
@@ -14,7 +14,7 @@ pub enum RunVerdict {
 
 /// The runs of one statement so far. All reasons count towards one total, and none may recur without end.
 #[derive(Default)]
-pub struct Budget {
+pub(crate) struct Budget {
     /// All runs, and how often each row has been in the way.
     attempts: SkipAttempts,
     /// The runs that have read rows which were then undone.
@@ -23,12 +23,15 @@ pub struct Budget {
 
 impl Budget {
     /// A run has taken these rows, which other global transactions hold. `Err` says why there must be no further run.
-    pub fn spend_on_held_rows(&mut self, keys: impl IntoIterator<Item = LockKey>) -> Result<(), String> {
+    pub(crate) fn spend_on_held_rows(
+        &mut self,
+        keys: impl IntoIterator<Item = LockKey>,
+    ) -> Result<(), String> {
         self.attempts.with(keys)
     }
 
     /// A run has read rows that were undone meanwhile. Returns whether there may be another.
-    pub fn spend_on_undone_read(&mut self) -> bool {
+    pub(crate) fn spend_on_undone_read(&mut self) -> bool {
         self.undone_reads.spend() && self.attempts.with([]).is_ok()
     }
 }

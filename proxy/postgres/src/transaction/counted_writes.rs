@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 /// A number of row versions in one table. An INSERT creates one, a DELETE removes one, and an UPDATE does both.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RowVersions {
+pub(crate) struct RowVersions {
     pub created: u64,
     pub removed: u64,
 }
 
 impl RowVersions {
     /// More than any search can find.
-    pub const UNKNOWN: Self = Self { created: u64::MAX, removed: u64::MAX };
+    pub(crate) const UNKNOWN: Self = Self { created: u64::MAX, removed: u64::MAX };
 }
 
 impl std::ops::AddAssign for RowVersions {
@@ -23,7 +23,7 @@ impl std::ops::AddAssign for RowVersions {
 
 /// What a local transaction has done to large objects.
 #[derive(Debug, Default)]
-pub struct LargeObjectWrites {
+pub(crate) struct LargeObjectWrites {
     /// How many it has created at most.
     pub created: u64,
     /// How many pages its SQL statements have added.
@@ -39,7 +39,7 @@ pub struct LargeObjectWrites {
 }
 
 impl LargeObjectWrites {
-    pub fn any(&self) -> bool {
+    pub(crate) fn any(&self) -> bool {
         self.created > 0 || self.counted_pages > 0 || self.has_written_open_object || self.has_other_change
     }
 }

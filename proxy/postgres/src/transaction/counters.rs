@@ -50,7 +50,7 @@ macro_rules! counts_as_text {
 }
 
 /// The counts before the first statement. It also stores them in a transaction-local setting.
-pub const BASELINE: &str = concat!(
+pub(crate) const BASELINE: &str = concat!(
     "SELECT pg_catalog.set_config('atone.counts', ',' || coalesce((SELECT \
      pg_catalog.string_agg(oid || ':' || ",
     counts_as_text!(),
@@ -74,7 +74,7 @@ macro_rules! counts_from {
 }
 
 /// The current counts.
-pub const COUNTS: &str = concat!(counts_from!(), changed!());
+pub(crate) const COUNTS: &str = concat!(counts_from!(), changed!());
 
 /// The tables with changed rows among those whose OIDs are in the array `$1`.
 macro_rules! changed_among {
@@ -87,7 +87,7 @@ macro_rules! changed_among {
 }
 
 /// Like [`BASELINE`], for some tables. It stores nothing.
-pub const BASELINE_OF_SOME: &str = concat!(
+pub(crate) const BASELINE_OF_SOME: &str = concat!(
     "SELECT coalesce((SELECT pg_catalog.string_agg(oid || ':' || ",
     counts_as_text!(),
     ", ',') FROM ",
@@ -96,10 +96,10 @@ pub const BASELINE_OF_SOME: &str = concat!(
 );
 
 /// Like [`COUNTS`], for some tables.
-pub const COUNTS_OF_SOME: &str = concat!(counts_from!(), changed_among!());
+pub(crate) const COUNTS_OF_SOME: &str = concat!(counts_from!(), changed_among!());
 
 /// Fails with an error that names a table, if anything changed since the baseline.
-pub const PROOF: &str = concat!(
+pub(crate) const PROOF: &str = concat!(
     "SELECT (SELECT CASE WHEN pg_catalog.current_setting('track_counts') <> 'on' THEN 'uncounted' \
      WHEN pg_catalog.count(*) = 0 THEN '0' ELSE 'changed [' || pg_catalog.min(name) || ']' END FROM ",
     changed!(),
@@ -108,22 +108,22 @@ pub const PROOF: &str = concat!(
 );
 
 /// The table named by the error of a failed proof.
-pub fn disproved(message: &str) -> Option<&str> {
+pub(crate) fn disproved(message: &str) -> Option<&str> {
     // The rest of the message, including its quotes, depends on the server's language.
     Some(message.split_once("changed [")?.1.rsplit_once(']')?.0)
 }
 
 /// Whether a proof failed because `track_counts` is off.
-pub fn says_uncounted(message: &str) -> bool {
+pub(crate) fn says_uncounted(message: &str) -> bool {
     message.contains("uncounted")
 }
 
 /// Table name and count, by OID.
-pub type Counts = BTreeMap<u32, (String, Count)>;
+pub(crate) type Counts = BTreeMap<u32, (String, Count)>;
 
 /// The numbers of changed rows in one table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Count {
+pub(crate) struct Count {
     rows: u64,
     updated: u64,
     deleted: u64,
@@ -158,7 +158,7 @@ struct Captured {
 
 /// The tables whose counts are read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CountedTables {
+pub(crate) enum CountedTables {
     /// The tables with these OIDs.
     Some(BTreeSet<u32>),
     All,
@@ -179,7 +179,7 @@ impl CountedTables {
     }
 
     /// These tables and `more`. `None` if that adds no table.
-    pub fn widened(&self, more: &Self) -> Option<Self> {
+    pub(crate) fn widened(&self, more: &Self) -> Option<Self> {
         match (self, more) {
             (Self::All, _) => None,
             (Self::Some(_), Self::All) => Some(Self::All),
@@ -191,7 +191,7 @@ impl CountedTables {
 
 /// A baseline query in the pipeline.
 #[derive(Debug)]
-pub struct BaselineRequest {
+pub(crate) struct BaselineRequest {
     /// The number of queued writes before it. Its counts include their rows.
     pub earlier_writes: usize,
     /// The tables that had a baseline before it. They keep that one.
@@ -201,7 +201,7 @@ pub struct BaselineRequest {
 
 /// The counters of the current local transaction.
 #[derive(Debug, Default)]
-pub struct Counters {
+pub(crate) struct Counters {
     /// The baseline queries in the pipeline. Each covers more tables than the one before it.
     requested: Vec<BaselineRequest>,
     /// The counts up to which everything is accounted for. `None`: not queried in this transaction.
@@ -224,7 +224,7 @@ pub struct Counters {
 
 /// A table whose count differs from the number of captured rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UncapturedChange {
+pub(crate) struct UncapturedChange {
     pub oid: u32,
     /// `schema.table`
     pub table: String,
@@ -238,38 +238,38 @@ pub struct UncapturedChange {
 
 impl Counters {
     /// Whether this transaction has a baseline.
-    pub fn known(&self) -> bool {
+    pub(crate) fn known(&self) -> bool {
         self.baseline.is_some()
     }
 
     /// Whether it will have one once the queue has run.
-    pub fn are_expected(&self) -> bool {
+    pub(crate) fn are_expected(&self) -> bool {
         self.known() || !self.requested.is_empty()
     }
 
     /// The tables that will have a baseline once the queue has run.
-    pub fn expected_tables(&self) -> &CountedTables {
+    pub(crate) fn expected_tables(&self) -> &CountedTables {
         self.requested.last().map_or(&self.tables, |request| &request.tables)
     }
 
     /// A baseline query for these tables has been queued after `earlier_writes` writes.
-    pub fn baseline_requested(&mut self, tables: CountedTables, earlier_writes: usize) {
+    pub(crate) fn baseline_requested(&mut self, tables: CountedTables, earlier_writes: usize) {
         let counted_before = self.expected_tables().clone();
         self.requested.push(BaselineRequest { earlier_writes, counted_before, tables });
     }
 
     /// The queue has run. Returns its baseline queries.
-    pub fn answered(&mut self) -> Vec<BaselineRequest> {
+    pub(crate) fn answered(&mut self) -> Vec<BaselineRequest> {
         std::mem::take(&mut self.requested)
     }
 
     /// Resets for the next transaction.
-    pub fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         *self = Self { requested: std::mem::take(&mut self.requested), ..Self::default() };
     }
 
     /// Drops the baseline within a transaction.
-    pub fn forget_within(&mut self) {
+    pub(crate) fn forget_within(&mut self) {
         let versions = self.take_versions();
         self.forget();
         self.versions = versions;
@@ -277,27 +277,27 @@ impl Counters {
     }
 
     /// Whether a new baseline is needed before the commit.
-    pub fn are_missing(&self) -> bool {
+    pub(crate) fn are_missing(&self) -> bool {
         self.within && self.baseline.is_none()
     }
 
     /// Records a statement whose writes only the counters can reveal.
-    pub fn rely(&mut self) {
+    pub(crate) fn rely(&mut self) {
         self.relied_on = true;
     }
 
     /// Whether such a statement has run.
-    pub fn relied_on(&self) -> bool {
+    pub(crate) fn relied_on(&self) -> bool {
         self.relied_on
     }
 
     /// A statement has been queued whose changes to system catalogs need no undo.
-    pub fn expect_catalog_changes(&mut self) {
+    pub(crate) fn expect_catalog_changes(&mut self) {
         self.ignores_catalogs = true;
     }
 
     /// Counts the rows that a write has returned.
-    pub fn captured(&mut self, table: u32, rows: u64, write: &Write) {
+    pub(crate) fn captured(&mut self, table: u32, rows: u64, write: &Write) {
         let may_replace_rows = write.verb != Verb::Insert || !write.assigned.is_empty();
         let captured = self.captured.entry(table).or_default();
         captured.rows += rows;
@@ -308,14 +308,14 @@ impl Counters {
     }
 
     /// The most row versions that the transaction has created and removed in each table. Call it after the last comparison.
-    pub fn take_versions(&mut self) -> BTreeMap<u32, RowVersions> {
+    pub(crate) fn take_versions(&mut self) -> BTreeMap<u32, RowVersions> {
         self.keep_captured_of(&CountedTables::default());
         std::mem::take(&mut self.versions)
     }
 
     /// The rows captured so far were written while only the `counted` tables had a baseline. Those of other tables are
     /// included in a later one.
-    pub fn keep_captured_of(&mut self, counted: &CountedTables) {
+    pub(crate) fn keep_captured_of(&mut self, counted: &CountedTables) {
         self.captured.retain(|oid, captured| {
             if !counted.contains(*oid) {
                 *self.versions.entry(*oid).or_default() += captured.versions;
@@ -325,7 +325,7 @@ impl Counters {
     }
 
     /// Parses the result of [`COUNTS`]. `None` if `track_counts` is off.
-    pub fn read(rows: &[Row]) -> Option<Counts> {
+    pub(crate) fn read(rows: &[Row]) -> Option<Counts> {
         let mut counts = Counts::new();
         for row in rows {
             let text = |at| text_at(row, at);
@@ -338,7 +338,7 @@ impl Counters {
     }
 
     /// Parses the result of [`BASELINE`].
-    pub fn read_baseline(rows: &[Row]) -> Option<Counts> {
+    pub(crate) fn read_baseline(rows: &[Row]) -> Option<Counts> {
         let text = |at| text_at(rows.first()?, at);
         if text(1)? != "on" {
             return None;
@@ -352,12 +352,12 @@ impl Counters {
 
     /// Whether the transaction has written, which is when the result of [`COUNTS`] has a
     /// transaction id.
-    pub fn has_written(rows: &[Row]) -> bool {
+    pub(crate) fn has_written(rows: &[Row]) -> bool {
         rows.iter().any(|row| row.get(4).is_some_and(Option::is_some))
     }
 
     /// Sets the baseline of those of these `tables` that have none yet.
-    pub fn begin(&mut self, tables: CountedTables, mut counts: Counts) {
+    pub(crate) fn begin(&mut self, tables: CountedTables, mut counts: Counts) {
         let counted_before = std::mem::replace(&mut self.tables, tables);
         counts.retain(|oid, _| !counted_before.contains(*oid));
         self.baseline.get_or_insert_default().append(&mut counts);
@@ -365,21 +365,21 @@ impl Counters {
     }
 
     /// Starts without a baseline, so every counted row is assumed to be new.
-    pub fn begin_without_baseline(&mut self) {
+    pub(crate) fn begin_without_baseline(&mut self) {
         self.tables = CountedTables::All;
         self.restart_at(Counts::new());
         self.old = true;
     }
 
     /// Makes these counts the baseline of all counted tables.
-    pub fn restart_at(&mut self, counts: Counts) {
+    pub(crate) fn restart_at(&mut self, counts: Counts) {
         self.baseline = Some(counts);
         self.old = false;
         self.keep_captured_of(&CountedTables::default());
     }
 
     /// Returns the tables with uncaptured changes, and makes `counts` the new baseline. `written`: the transaction has an id.
-    pub fn check(&mut self, counts: Counts, written: bool) -> Vec<UncapturedChange> {
+    pub(crate) fn check(&mut self, counts: Counts, written: bool) -> Vec<UncapturedChange> {
         let mut uncaptured = Vec::new();
         if let Some(before) = self.baseline.as_ref().filter(|_| written || !self.old) {
             // A table with captured rows but no count was dropped, or never existed.

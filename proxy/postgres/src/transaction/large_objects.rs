@@ -14,12 +14,12 @@ const OWNERS: u32 = 1214;
 /// The flag of `lo_open` for writing.
 const INV_WRITE: u32 = 0x0002_0000;
 
-pub const CHANGES_EXISTING: &str = "a change to a large object that this local transaction has not created, which cannot be undone \
+pub(crate) const CHANGES_EXISTING: &str = "a change to a large object that this local transaction has not created, which cannot be undone \
     (store the new content in a new large object, and delete the old one after the commit),";
 
 /// The function of a FunctionCall message, if it is one of those for large objects.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum LargeObjectCall {
+pub(crate) enum LargeObjectCall {
     Reads,
     Creates,
     /// `lo_open` for writing, of the object with this OID.
@@ -31,7 +31,7 @@ pub enum LargeObjectCall {
 
 impl LargeObjectCall {
     /// Reads the body of a FunctionCall message. The OIDs of built-in functions are the same in every version.
-    pub fn of(body: &[u8]) -> Option<Self> {
+    pub(crate) fn of(body: &[u8]) -> Option<Self> {
         let (function, rest) = body.split_first_chunk::<4>()?;
         Some(match u32::from_be_bytes(*function) {
             // lo_close, loread, lo_lseek, lo_tell, lo_lseek64, lo_tell64
@@ -51,11 +51,11 @@ impl LargeObjectCall {
         })
     }
 
-    pub fn changes_data(self) -> bool {
+    pub(crate) fn changes_data(self) -> bool {
         matches!(self, Self::Creates | Self::Writes | Self::Deletes)
     }
 
-    pub fn note_in(self, writes: &mut LargeObjectWrites) {
+    pub(crate) fn note_in(self, writes: &mut LargeObjectWrites) {
         match self {
             Self::Reads => {}
             Self::Creates => writes.created += 1,
@@ -77,7 +77,7 @@ fn two_integers(after_function: &[u8]) -> Option<[u32; 2]> {
 }
 
 /// Notes a counted change, if it is one of large objects. `all` are the changes that the same comparison has found.
-pub fn note_counted(
+pub(crate) fn note_counted(
     writes: &mut LargeObjectWrites,
     change: &UncapturedChange,
     all: &[UncapturedChange],
@@ -101,6 +101,6 @@ pub fn note_counted(
     true
 }
 
-pub fn refusal() -> ClientError {
+pub(crate) fn refusal() -> ClientError {
     error::unprotected(CHANGES_EXISTING)
 }

@@ -21,14 +21,14 @@ macro_rules! counts {
 }
 
 /// Stores the counts from before the transaction.
-pub const MARK_BASELINE: &str = concat!(
+pub(crate) const MARK_BASELINE: &str = concat!(
     "SELECT pg_catalog.set_config('atone.written', ',' || coalesce((SELECT pg_catalog.string_agg(entry, '') FROM ",
     counts!(),
     "), ''), true) WHERE coalesce(pg_catalog.current_setting('atone.written', true), '') = ''"
 );
 
 /// Marks the tables whose counts have grown since, and those in [`Marks`].
-pub const MARK: &str = concat!(
+pub(crate) const MARK: &str = concat!(
     "SELECT pg_catalog.pg_advisory_xact_lock_shared($1::pg_catalog.int4 # m, root::pg_catalog.int4) FROM \
      (SELECT coalesce(pg_catalog.pg_partition_root(oid)::pg_catalog.oid, oid) AS root, mark FROM (SELECT oid, mark FROM ",
     counts!(),
@@ -44,7 +44,7 @@ pub const MARK: &str = concat!(
 
 /// What the counts do not show of a local transaction's writes.
 #[derive(Default)]
-pub struct Marks {
+pub(crate) struct Marks {
     /// The tables of captured inserts, which may precede the baseline.
     inserted: BTreeSet<u32>,
     /// The tables of captured updates.
@@ -58,26 +58,26 @@ pub struct Marks {
 }
 
 impl Marks {
-    pub fn note_statement(&mut self, class: &Class) {
+    pub(crate) fn note_statement(&mut self, class: &Class) {
         self.opaque |= matches!(class, Class::Counted(_));
         if let Class::Write(write) = class {
             self.assigned.extend(write.assigned.iter().cloned());
         }
     }
 
-    pub fn note_opaque(&mut self) {
+    pub(crate) fn note_opaque(&mut self) {
         self.opaque = true;
     }
 
     /// Notes a write that is neither captured nor counted.
-    pub fn note_write(&mut self, write: &Write, table: u32) {
+    pub(crate) fn note_write(&mut self, write: &Write, table: u32) {
         self.note_captured(write.verb, table);
         if !write.assigned.is_empty() {
             self.updated.insert(table);
         }
     }
 
-    pub fn note_captured(&mut self, verb: Verb, table: u32) {
+    pub(crate) fn note_captured(&mut self, verb: Verb, table: u32) {
         match verb {
             Verb::Insert => self.inserted.insert(table),
             Verb::Update => self.updated.insert(table),
@@ -86,7 +86,7 @@ impl Marks {
     }
 
     /// The parameters of [`MARK`].
-    pub fn into_params(self, xid: Xid) -> Vec<Option<Vec<u8>>> {
+    pub(crate) fn into_params(self, xid: Xid) -> Vec<Option<Vec<u8>>> {
         let array = |oids: BTreeSet<u32>| {
             format!("{{{}}}", Vec::from_iter(oids.iter().map(u32::to_string)).join(","))
         };
@@ -108,6 +108,6 @@ fn lock_class(xid: Xid) -> [u8; 4] {
 }
 
 /// The hash of an xid, as a parameter of the queries that read the marks.
-pub fn mark_class(xid: Xid) -> Param {
+pub(crate) fn mark_class(xid: Xid) -> Param {
     Param::binary(0, Some(lock_class(xid).into()))
 }

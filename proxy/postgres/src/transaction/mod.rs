@@ -7,7 +7,7 @@ mod branch;
 mod budget;
 mod counted_writes;
 mod counters;
-pub mod large_objects;
+pub(crate) mod large_objects;
 mod marks;
 mod name_cache;
 mod name_changes;
@@ -35,25 +35,25 @@ use atone_proxy_txn::{
     },
     resource::Resource,
 };
-pub use branch::{Branch, PostgresBranch, add_returned_rows, may_need_search, size};
-pub use budget::{Budget, RunVerdict};
-pub use counted_writes::{LargeObjectWrites, RowVersions};
-pub use counters::{
+pub(crate) use branch::{Branch, PostgresBranch, add_returned_rows, may_need_search, size};
+pub(crate) use budget::{Budget, RunVerdict};
+pub(crate) use counted_writes::{LargeObjectWrites, RowVersions};
+pub(crate) use counters::{
     BASELINE, BASELINE_OF_SOME, BaselineRequest, COUNTS, COUNTS_OF_SOME, CountedTables, Counters, Counts,
     PROOF, UncapturedChange, disproved, says_uncounted,
 };
-pub use marks::{MARK, MARK_BASELINE, Marks, mark_class};
-pub use name_cache::NameCache;
-pub use named_rows::NamedRows;
-pub use speculative_reads::{LoggedStatement, ReadContext, SpeculativeReads, lock_names};
+pub(crate) use marks::{MARK, MARK_BASELINE, Marks, mark_class};
+pub(crate) use name_cache::NameCache;
+pub(crate) use named_rows::NamedRows;
+pub(crate) use speculative_reads::{LoggedStatement, ReadContext, SpeculativeReads, lock_names};
 use std::time::Duration;
-pub use targets::{Prediction, Target, Targets, may_be_plain};
-pub use unchecked::UncheckedWrites;
-pub use versions::Analysed;
-pub use write_set::{Confirmation, ConfirmedBy, MissedRows, PendingCheck, Running, WriteSet};
+pub(crate) use targets::{Prediction, Target, Targets, may_be_plain};
+pub(crate) use unchecked::UncheckedWrites;
+pub(crate) use versions::Analysed;
+pub(crate) use write_set::{Confirmation, ConfirmedBy, MissedRows, PendingCheck, Running, WriteSet};
 
 /// Why a statement cannot be taken back. Only SKIP LOCKED shows these to the client.
-pub const AFTER_ERROR: &str = "SKIP LOCKED cannot skip it after an error";
+pub(crate) const AFTER_ERROR: &str = "SKIP LOCKED cannot skip it after an error";
 const BEHIND_OTHERS: &str = "SKIP LOCKED cannot skip it after other statements of a pipeline or multi-statement query: put them \
      between BEGIN and COMMIT, or run the read first";
 
@@ -63,7 +63,7 @@ const ADVISORY: &str =
 
 pub(super) use targets::{plain, readable};
 
-pub struct Transaction {
+pub(crate) struct Transaction {
     pub binding: Binding,
     pub writes: WriteSet,
     pub reservations: Reservations,
@@ -76,7 +76,7 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    pub fn scope(&self, link: &Link) -> Scope {
+    pub(crate) fn scope(&self, link: &Link) -> Scope {
         match (self.binding.is_bound(), link.settings.checks_writes) {
             (true, _) => Scope::Global,
             (false, true) => Scope::Local,
@@ -85,44 +85,44 @@ impl Transaction {
     }
 
     /// Whether the session is outside a global transaction and its writes are checked.
-    pub fn checks_local_writes(&self, link: &Link) -> bool {
+    pub(crate) fn checks_local_writes(&self, link: &Link) -> bool {
         self.scope(link) == Scope::Local
     }
 
     /// Whether writes are captured, for a branch or for the lock check.
-    pub fn captures(&self, link: &Link) -> bool {
+    pub(crate) fn captures(&self, link: &Link) -> bool {
         self.scope(link) != Scope::Unchecked
     }
 
     /// Whether the next statement is the first of the client's block, which could then begin anew unnoticed.
-    pub fn is_at_start(&self, link: &Link) -> bool {
+    pub(crate) fn is_at_start(&self, link: &Link) -> bool {
         link.block.is_at_start() && !self.writes.may_have_written()
     }
 
     /// Call it when the block has learned of a statement in this role, before the server gets that statement.
-    pub fn note_snapshot(&mut self, link: &Link, role: BlockRole) {
+    pub(crate) fn note_snapshot(&mut self, link: &Link, role: BlockRole) {
         if link.block.may_take_snapshot(role) {
             self.snapshot_begins(&link.resource);
         }
     }
 
     /// The server's next message may take the snapshot of the client's block.
-    pub fn snapshot_begins(&mut self, resource: &Resource) {
+    pub(crate) fn snapshot_begins(&mut self, resource: &Resource) {
         self.snapshot_mark = resource.undecided.mark();
         self.reads.log.snapshot_begins(resource.undecided.view());
     }
 
-    pub fn read_context(&self) -> ReadContext {
+    pub(crate) fn read_context(&self) -> ReadContext {
         ReadContext { xid: self.binding.joined(), name_context: self.targets.name_context() }
     }
 
     /// A statement has arrived, perhaps with a tag.
-    pub fn statement_begun(&self, statement: &Statement, tagged: Option<Xid>) {
+    pub(crate) fn statement_begun(&self, statement: &Statement, tagged: Option<Xid>) {
         self.binding.write_log.statement_begun(self.binding.joined().or(tagged), statement.plan.clone());
     }
 
     /// Records a write or locking read.
-    pub fn show_statement(&self, statement: &Statement) {
+    pub(crate) fn show_statement(&self, statement: &Statement) {
         let is_new = self.binding.write_log.writes(self.binding.is_bound());
         if let Some(xid) = self.binding.xid() {
             let activity = self.binding.activity();
@@ -134,7 +134,7 @@ impl Transaction {
     }
 
     /// Makes a global commit wait for the local transaction, if that `writes` next or has queued a write.
-    pub fn announce_branch(&mut self, client: &mut Packets, writes: bool) {
+    pub(crate) fn announce_branch(&mut self, client: &mut Packets, writes: bool) {
         if let Some(xid) = self.binding.xid()
             && (writes || self.binding.open_branch.has_written || self.writes.may_have_changed_rows())
         {
@@ -143,7 +143,7 @@ impl Transaction {
     }
 
     /// Call it before the commit. In a global transaction, the branch takes over what was done to large objects.
-    pub fn add_large_objects_to_branch(&mut self) {
+    pub(crate) fn add_large_objects_to_branch(&mut self) {
         if self.writes.large_objects.any() {
             let writes = std::mem::take(&mut self.writes.large_objects);
             if self.binding.is_bound() {
@@ -153,17 +153,17 @@ impl Transaction {
     }
 
     /// Global lock checks for this session.
-    pub fn lock_check<'a>(&self, link: &'a mut Link) -> LockCheck<'a> {
+    pub(crate) fn lock_check<'a>(&self, link: &'a mut Link) -> LockCheck<'a> {
         link.resource.lock_check(self.binding.xid(), link.server.id, &mut link.client)
     }
 
     /// The client's error for a failed lock check.
-    pub fn lock_error(&self, error: &CheckError) -> ClientError {
+    pub(crate) fn lock_error(&self, error: &CheckError) -> ClientError {
         ClientError::lock_check(self.binding.xid(), error)
     }
 
     /// Like [`Self::lock_error`]. An autocommit write may run again instead, if the holder is rolling back.
-    pub fn retryable_lock_error(&mut self, error: &CheckError) -> ClientError {
+    pub(crate) fn retryable_lock_error(&mut self, error: &CheckError) -> ClientError {
         if let CheckError::Call(call) = error {
             self.binding.retry.note_call(call);
         }
@@ -174,7 +174,7 @@ impl Transaction {
     ///
     /// Waiting for the tables to be free could starve: FOR UPDATE and foreign keys do not conflict with the table locks of CREATE
     /// TRIGGER and CREATE INDEX. Rows that this session has locked cannot gain a new holder.
-    pub async fn await_holders(
+    pub(crate) async fn await_holders(
         &self,
         link: &mut Link,
         tables: Vec<String>,
@@ -186,7 +186,7 @@ impl Transaction {
     }
 
     /// Sends the queued messages and reads their replies, without recording them.
-    pub async fn run_pipeline(&mut self, link: &mut Link) -> std::io::Result<RunResult> {
+    pub(crate) async fn run_pipeline(&mut self, link: &mut Link) -> std::io::Result<RunResult> {
         if link.block.is_explicit() {
             self.announce_branch(&mut link.client, false);
         }
@@ -195,7 +195,7 @@ impl Transaction {
 
     /// Replaces the reply from offset `at` on with an error, and makes the server's transaction fail as a server error would.
     /// An offset beyond the end appends the error.
-    pub async fn fail_at(&mut self, link: &mut Link, at: usize, response: &[u8]) -> Result<(), End> {
+    pub(crate) async fn fail_at(&mut self, link: &mut Link, at: usize, response: &[u8]) -> Result<(), End> {
         link.reply.bytes.truncate(at);
         link.reply.bytes.extend(response);
         link.pipeline.poison();
@@ -207,7 +207,7 @@ impl Transaction {
     }
 
     /// How a statement that has not run yet could be taken back, or why it could not.
-    pub fn rewind(
+    pub(crate) fn rewind(
         &self,
         link: &Link,
         statement: &Statement,
@@ -225,12 +225,12 @@ impl Transaction {
     }
 
     /// Whether the implicit transaction will hold only the next statement, and all portals can be bound again after its rollback.
-    pub fn may_restart(&self, link: &Link) -> bool {
+    pub(crate) fn may_restart(&self, link: &Link) -> bool {
         link.batch.is_first() && !self.writes.may_have_written() && link.binds().is_some()
     }
 
     /// Takes the last statement back. A part of that is only queued.
-    pub async fn take_back(&mut self, link: &mut Link, rewind: Rewind) -> Result<(), End> {
+    pub(crate) async fn take_back(&mut self, link: &mut Link, rewind: Rewind) -> Result<(), End> {
         rewind.roll_back(&mut link.pipeline);
         if rewind == Rewind::Transaction {
             let binds = link.binds().unwrap_or_default();
@@ -244,14 +244,14 @@ impl Transaction {
     }
 
     /// The local transaction is being rolled back.
-    pub fn discard(&mut self, link: &mut Link) {
+    pub(crate) fn discard(&mut self, link: &mut Link) {
         self.binding.open_branch.roll_back(&mut link.client);
         self.reservations.release();
         self.writes.discard();
     }
 
     /// The relay has passed a ReadyForQuery on.
-    pub fn relayed_ready(&mut self, link: &Link) {
+    pub(crate) fn relayed_ready(&mut self, link: &Link) {
         self.unchecked.ready(link.block.is_idle());
         self.reads_answered(link, link.block.is_idle());
         if link.block.status() == FAILED {
@@ -266,7 +266,7 @@ impl Transaction {
     }
 
     /// The client's Sync has been answered.
-    pub fn synchronized(&mut self, link: &mut Link) {
+    pub(crate) fn synchronized(&mut self, link: &mut Link) {
         self.unchecked.synchronized();
         self.reads_answered(link, !link.block.is_open());
         if !link.replay.is_pending() {

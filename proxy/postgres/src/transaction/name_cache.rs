@@ -33,7 +33,7 @@ impl Default for NameCache {
 }
 
 #[derive(Clone, Copy)]
-pub struct Resolution {
+pub(crate) struct Resolution {
     /// The OID, if it is a plain table.
     pub(crate) number: Option<u32>,
     /// The session had set `atone.lock_wait`.
@@ -42,7 +42,7 @@ pub struct Resolution {
 }
 
 /// A fingerprint of everything that affects name resolution in a session.
-pub struct NameContext {
+pub(crate) struct NameContext {
     /// A hash of the startup parameters.
     origin: u64,
     /// The state of each of [`Setting::ALL`].
@@ -90,7 +90,7 @@ impl State {
 
 impl NameContext {
     /// The context of a new session.
-    pub fn from(startup: &Startup) -> Self {
+    pub(crate) fn from(startup: &Startup) -> Self {
         let origin = hashed(["user", "options", "search_path", "role"].map(|name| startup.get(name)));
         let mut context = Self { origin, settings: Default::default(), key: 0, has_changes: false };
         context.compute_key();
@@ -98,17 +98,17 @@ impl NameContext {
     }
 
     /// Two contexts with the same key resolve names alike.
-    pub fn key(&self) -> u64 {
+    pub(crate) fn key(&self) -> u64 {
         self.key
     }
 
     /// Like [`Self::key`], for a [`Resolution`], which also depends on `atone.lock_wait`.
-    pub fn resolution_key(&self) -> u64 {
+    pub(crate) fn resolution_key(&self) -> u64 {
         self.key ^ self.settings[Setting::LockWait as usize].current
     }
 
     /// A statement with these changes has been sent.
-    pub fn assign(&mut self, changes: &[Change]) {
+    pub(crate) fn assign(&mut self, changes: &[Change]) {
         for &Change { setting, value, lifetime } in changes {
             self.settings[setting as usize].assign(value, lifetime);
             if setting == Setting::Authorization {
@@ -122,7 +122,7 @@ impl NameContext {
     }
 
     /// An error or a rollback may have skipped or reverted any of the changes since the session was last idle.
-    pub fn may_have_reverted(&mut self) {
+    pub(crate) fn may_have_reverted(&mut self) {
         self.update(|state| {
             if let Some(lifetime) = state.revertible {
                 state.assign(Value::Unknown, lifetime);
@@ -131,12 +131,12 @@ impl NameContext {
     }
 
     /// A COMMIT or ROLLBACK has been sent.
-    pub fn end_sent(&mut self) {
+    pub(crate) fn end_sent(&mut self) {
         self.update(|state| state.current = state.after_commit);
     }
 
     /// A transaction has ended, but later statements have been sent already. A local value may belong to either.
-    pub fn earlier_transaction_ended(&mut self) {
+    pub(crate) fn earlier_transaction_ended(&mut self) {
         self.update(|state| {
             if state.current != state.after_commit {
                 state.current = unique();
@@ -145,7 +145,7 @@ impl NameContext {
     }
 
     /// The server has answered all statements, and no transaction is open.
-    pub fn became_idle(&mut self) {
+    pub(crate) fn became_idle(&mut self) {
         self.update(|state| *state = State { current: state.after_commit, revertible: None, ..*state });
         self.has_changes = false;
     }

@@ -10,7 +10,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// A part of a session's state on which cached names depend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Setting {
+pub(crate) enum Setting {
     SearchPath,
     Role,
     Authorization,
@@ -21,7 +21,7 @@ pub enum Setting {
 }
 
 impl Setting {
-    pub const ALL: [Self; 5] =
+    pub(crate) const ALL: [Self; 5] =
         [Self::SearchPath, Self::Role, Self::Authorization, Self::Definitions, Self::LockWait];
 
     fn named(name: &[u8]) -> Option<Self> {
@@ -37,7 +37,7 @@ impl Setting {
 
 /// The new value of a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Value {
+pub(crate) enum Value {
     /// The value with which the session has started.
     Initial,
     /// The hash of a value that the statement gives.
@@ -48,23 +48,23 @@ pub enum Value {
 
 /// How long a new value lasts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lifetime {
+pub(crate) enum Lifetime {
     Transaction,
     Connection,
 }
 
 /// One assignment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Change {
+pub(crate) struct Change {
     pub setting: Setting,
     pub value: Value,
     pub lifetime: Lifetime,
 }
 
 /// The values of a statement's parameters.
-pub type Parameters = [Option<Vec<u8>>];
+pub(crate) type Parameters = [Option<Vec<u8>>];
 
-pub fn hashed(what: impl Hash) -> u64 {
+pub(crate) fn hashed(what: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     what.hash(&mut hasher);
     hasher.finish()
@@ -75,12 +75,12 @@ fn for_session(settings: &[Setting], value: Value) -> Vec<Change> {
 }
 
 /// The changes of a statement that may assign anything.
-pub fn unknown_changes() -> Vec<Change> {
+pub(crate) fn unknown_changes() -> Vec<Change> {
     for_session(&Setting::ALL, Value::Unknown)
 }
 
 /// The changes that a statement's own text makes. `standard` is `standard_conforming_strings`.
-pub fn changes_in(text: &str, standard: bool, parameters: &Parameters) -> Vec<Change> {
+pub(crate) fn changes_in(text: &str, standard: bool, parameters: &Parameters) -> Vec<Change> {
     let sql = text.as_bytes();
     let Ok(mut all) = tokens(sql, standard) else { return unknown_changes() };
     while all.pop_if(|last| last.is_punct(sql, b';')).is_some() {}

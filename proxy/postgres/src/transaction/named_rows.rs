@@ -13,14 +13,14 @@ use std::{collections::BTreeMap, sync::Arc};
 const MAX_KEYS: usize = 10_000;
 
 /// The keys that one statement names.
-pub struct NamedRows {
+pub(crate) struct NamedRows {
     pub table: Arc<Entry>,
     pub locks: Locks,
 }
 
 /// The writes with [`NamedRows`] in one local transaction, by table.
 #[derive(Default)]
-pub struct NamedWrites(BTreeMap<String, Written>);
+pub(crate) struct NamedWrites(BTreeMap<String, Written>);
 
 #[derive(Default)]
 struct Written {
@@ -30,7 +30,7 @@ struct Written {
 
 impl NamedWrites {
     /// An UPDATE or DELETE has reported `count` rows.
-    pub fn add(&mut self, rows: NamedRows, verb: Verb, count: u64) {
+    pub(crate) fn add(&mut self, rows: NamedRows, verb: Verb, count: u64) {
         let written = self.0.entry(rows.table.name.clone()).or_default();
         if count > 0 && written.locks.exclusive.len() < MAX_KEYS {
             written.locks.extend(&rows.locks);
@@ -40,7 +40,7 @@ impl NamedWrites {
     }
 
     /// Takes the tables whose changes these writes explain out of a branch's uncaptured ones. Returns the keys to check instead.
-    pub fn explain(&self, branch: &mut Branch) -> Locks {
+    pub(crate) fn explain(&self, branch: &mut Branch) -> Locks {
         let branch = &mut branch.specific;
         let mut locks = Locks::default();
         for (table, written) in &self.0 {

@@ -31,7 +31,7 @@ use std::{
 const KEPT_CAPACITY: usize = 16 << 10;
 
 /// A session's state for speculative reads.
-pub struct SpeculativeReads {
+pub(crate) struct SpeculativeReads {
     pub log: ReadLog<LoggedStatement>,
     /// The last known value of `atone.isolation`.
     isolation: Isolation,
@@ -73,7 +73,7 @@ impl Running {
 }
 
 /// A statement that has run, with all that its examination needs.
-pub struct LoggedStatement {
+pub(crate) struct LoggedStatement {
     /// For SQL's EXECUTE, this has the prepared statement, without its values.
     pub execution: Execution,
     /// See [`super::Targets::name_context`].
@@ -85,7 +85,7 @@ pub struct LoggedStatement {
 
 impl LoggedStatement {
     /// A statement that is about to run.
-    pub fn new(link: &Link, execution: Execution, name_context: u64) -> Self {
+    pub(crate) fn new(link: &Link, execution: Execution, name_context: u64) -> Self {
         Self {
             names_partition: (lock_names(link, &execution.statement) == any_table()).into(),
             execution,
@@ -95,12 +95,12 @@ impl LoggedStatement {
     }
 
     /// Whether its batch has failed. Its client may then have had no right to the rows that it names.
-    pub fn may_have_failed(&self) -> bool {
+    pub(crate) fn may_have_failed(&self) -> bool {
         self.may_have_failed
     }
 
     /// Finds out whether it has named a partition, if that is still open. Returns whether it was.
-    pub async fn check_partitions(&self, resource: &Resource) -> bool {
+    pub(crate) async fn check_partitions(&self, resource: &Resource) -> bool {
         if self.names_partition.get().is_some() {
             return false;
         }
@@ -118,14 +118,14 @@ fn has_used_partition(resource: &Resource, statement: &Statement) -> Option<bool
 }
 
 /// The names that a statement's tables may have in lock keys. The rows of a partition are locked under the name of its root.
-pub fn lock_names<'s>(link: &Link, statement: &'s Statement) -> &'s [String] {
+pub(crate) fn lock_names<'s>(link: &Link, statement: &'s Statement) -> &'s [String] {
     let names = statement.plan.table_names();
     if backend_of(&link.resource).partition_names().has_any(names) { any_table() } else { names }
 }
 
 /// The session's state when a read is sent.
 #[derive(Clone, Copy)]
-pub struct ReadContext {
+pub(crate) struct ReadContext {
     pub xid: Option<Xid>,
     pub name_context: u64,
 }
@@ -157,7 +157,7 @@ impl ReadStatement for LoggedStatement {
 
 impl SpeculativeReads {
     /// `level` is the session's `default_transaction_isolation`.
-    pub fn new(isolation: Isolation, level: &str) -> Self {
+    pub(crate) fn new(isolation: Isolation, level: &str) -> Self {
         Self {
             log: ReadLog::default(),
             isolation,
@@ -170,24 +170,28 @@ impl SpeculativeReads {
         }
     }
 
-    pub fn isolation(&self) -> Isolation {
+    pub(crate) fn isolation(&self) -> Isolation {
         self.isolation
     }
 
-    pub fn may_keep_snapshot(&self) -> bool {
+    pub(crate) fn may_keep_snapshot(&self) -> bool {
         self.may_keep_snapshot
     }
 
-    pub fn may_be_serializable(&self) -> bool {
+    pub(crate) fn may_be_serializable(&self) -> bool {
         self.may_be_serializable
     }
 
-    pub fn may_hold_session_locks(&self) -> bool {
+    pub(crate) fn may_hold_session_locks(&self) -> bool {
         self.may_hold_session_locks
     }
 
     /// A query has returned `atone.isolation` for the latest statement. Fails if the value is invalid.
-    pub fn isolation_read(&mut self, default: Isolation, value: Option<&str>) -> Result<(), ClientError> {
+    pub(crate) fn isolation_read(
+        &mut self,
+        default: Isolation,
+        value: Option<&str>,
+    ) -> Result<(), ClientError> {
         self.isolation = Isolation::parse(ISOLATION, value)
             .map_err(|why| ClientError::invalid_value(&why))?
             .unwrap_or(default);
@@ -198,7 +202,7 @@ impl SpeculativeReads {
     }
 
     /// Follows what a statement may do to the isolation level and the advisory locks. `values` are its parameters.
-    pub fn statement_sent(&mut self, statement: &Statement, values: &[u8]) {
+    pub(crate) fn statement_sent(&mut self, statement: &Statement, values: &[u8]) {
         let traits = &statement.plan.traits;
         if traits.may_set_level {
             let says = |word: &[u8]| mentions(statement.text.as_bytes(), word) || mentions(values, word);
@@ -210,17 +214,17 @@ impl SpeculativeReads {
     }
 
     /// Whether a global transaction's read is running.
-    pub fn has_running_global_read(&self) -> bool {
+    pub(crate) fn has_running_global_read(&self) -> bool {
         self.running.iter().any(|read| read.is_global)
     }
 
     /// Whether a commit must check the transaction's reads.
-    pub fn concerns_commit(&self) -> bool {
+    pub(crate) fn concerns_commit(&self) -> bool {
         !self.running.is_empty() || self.log.concerns_commit()
     }
 
     /// The relay forwards a read. `bind` is the body of its Bind message, unless it came in a simple Query.
-    pub fn read_relayed(
+    pub(crate) fn read_relayed(
         &mut self,
         link: &Link,
         ReadContext { xid, name_context }: ReadContext,
@@ -247,7 +251,7 @@ impl SpeculativeReads {
     }
 
     /// An intercepted read, or a write that reads other rows, is about to be queued.
-    pub fn read_queued(
+    pub(crate) fn read_queued(
         &mut self,
         link: &Link,
         ReadContext { xid, name_context }: ReadContext,
@@ -271,19 +275,19 @@ impl SpeculativeReads {
     }
 
     /// A statement of the oldest unanswered batch has failed.
-    pub fn batch_failed(&mut self) {
+    pub(crate) fn batch_failed(&mut self) {
         for read in self.running.iter_mut().filter(|read| read.is_in_oldest_batch()) {
             read.may_have_failed = true;
         }
     }
 
     /// The oldest unanswered batch will run again, and its client gets none of this reply.
-    pub fn batch_discarded(&mut self) {
+    pub(crate) fn batch_discarded(&mut self) {
         self.running.retain(|read| !read.is_in_oldest_batch());
     }
 
     /// The relay passes these bytes of the server on. `ends_message`: they end with a whole message.
-    pub fn reply_relayed(&mut self, link: &Link, bytes: &[u8], ends_message: bool) {
+    pub(crate) fn reply_relayed(&mut self, link: &Link, bytes: &[u8], ends_message: bool) {
         if self.running.is_empty() {
             self.relayed.clear();
             if !ends_message {
@@ -303,7 +307,7 @@ impl SpeculativeReads {
     }
 
     /// The server has answered the oldest batch, or all of it that it has got so far.
-    pub fn batch_answered(&mut self, link: &Link) {
+    pub(crate) fn batch_answered(&mut self, link: &Link) {
         self.log_answered(link, Running::is_in_oldest_batch);
         for read in &mut self.running {
             if let ReplyPlace::Relayed { batches_ahead } = &mut read.reply {
@@ -313,7 +317,7 @@ impl SpeculativeReads {
     }
 
     /// The session leaves the relay, which has had all its replies.
-    pub fn relay_drained(&mut self, link: &Link) {
+    pub(crate) fn relay_drained(&mut self, link: &Link) {
         self.log_answered(link, |read| matches!(read.reply, ReplyPlace::Relayed { .. }));
     }
 

@@ -54,7 +54,7 @@ pub(crate) use plain;
 
 /// What a name resolves to.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Target {
+pub(crate) enum Target {
     /// A plain table, with its OID.
     Plain(u32),
     /// A table that would be plain if no policies applied to the session.
@@ -65,7 +65,7 @@ pub enum Target {
 }
 
 /// A queued write whose table is only predicted.
-pub struct Prediction {
+pub(crate) struct Prediction {
     pub execution: Execution,
     pub rewind: Rewind,
     /// The query that confirms it has failed, so the write has not run.
@@ -73,7 +73,7 @@ pub struct Prediction {
 }
 
 /// One session's resolved names.
-pub struct Targets {
+pub(crate) struct Targets {
     /// Shared with the other sessions of the database.
     shared: Arc<NameCache>,
     /// The key for the shared cache.
@@ -102,7 +102,7 @@ pub struct Targets {
 }
 
 impl Targets {
-    pub fn new(startup: &Startup, shared: Arc<NameCache>) -> Self {
+    pub(crate) fn new(startup: &Startup, shared: Arc<NameCache>) -> Self {
         Self {
             shared,
             context: NameContext::from(startup),
@@ -122,7 +122,7 @@ impl Targets {
     }
 
     /// Whether the name is a plain table, if that is known.
-    pub fn get(&self, name: &str) -> Option<bool> {
+    pub(crate) fn get(&self, name: &str) -> Option<bool> {
         self.known
             .get(name)
             .filter(|(_, at)| at.elapsed() < FRESH)
@@ -130,19 +130,19 @@ impl Targets {
     }
 
     /// The OID of a table that is plain, apart from any policies.
-    pub fn number(&self, name: &str) -> Option<u32> {
+    pub(crate) fn number(&self, name: &str) -> Option<u32> {
         match self.known.get(name)?.0 {
             Target::Plain(oid) | Target::WithPolicies(oid) => Some(oid),
             Target::WithRules | Target::Other => None,
         }
     }
 
-    pub fn has_rules(&self, name: &str) -> bool {
+    pub(crate) fn has_rules(&self, name: &str) -> bool {
         self.known.get(name).is_some_and(|(target, _)| *target == Target::WithRules)
     }
 
     /// The table that a name probably means; `Some(None)` if it recently meant none.
-    pub fn guess(&self, name: &str) -> Option<Option<u32>> {
+    pub(crate) fn guess(&self, name: &str) -> Option<Option<u32>> {
         // In a pipeline, the result of a write may arrive after a later statement has changed the context.
         let written = self.written.peek(name).filter(|_| !self.written_expires);
         if let Some(oid) = written.copied().or(self.number(name)) {
@@ -153,41 +153,41 @@ impl Targets {
     }
 
     /// A number that is equal at two times only if the session resolves names alike at both.
-    pub fn name_context(&self) -> u64 {
+    pub(crate) fn name_context(&self) -> u64 {
         self.context.key()
     }
 
-    pub fn sets_lock_wait(&self) -> bool {
+    pub(crate) fn sets_lock_wait(&self) -> bool {
         self.sets_lock_wait
     }
 
     /// Whether the open transaction may have changed name resolution.
-    pub fn have_moved(&self) -> bool {
+    pub(crate) fn have_moved(&self) -> bool {
         self.moved
     }
 
     /// Whether the open transaction may have run DDL, which the service account cannot see yet.
-    pub fn has_ddl(&self) -> bool {
+    pub(crate) fn has_ddl(&self) -> bool {
         self.ddl
     }
 
     /// A lookup has found the table whose keys to reserve for this name, or none.
-    pub fn guessed(&self, name: &str, oid: Option<u32>) {
+    pub(crate) fn guessed(&self, name: &str, oid: Option<u32>) {
         self.shared.guesses.insert(self.key(name), (oid, Instant::now()));
     }
 
     /// A lookup has found that the session may read only some columns of this table.
-    pub fn note_column_grants(&self, oid: u32) {
+    pub(crate) fn note_column_grants(&self, oid: u32) {
         self.shared.column_grants.insert((self.name_context(), oid), ());
     }
 
     /// Whether a lookup has found that the session may read only some columns of this table.
-    pub fn has_column_grants(&self, oid: u32) -> bool {
+    pub(crate) fn has_column_grants(&self, oid: u32) -> bool {
         self.shared.column_grants.get(&(self.name_context(), oid)).is_some()
     }
 
     /// A real lookup has returned. `None`: there is no such relation. `waits`: `atone.lock_wait` is set.
-    pub fn resolved(&mut self, name: &str, target: Option<Target>, waits: bool) {
+    pub(crate) fn resolved(&mut self, name: &str, target: Option<Target>, waits: bool) {
         self.learn(name, target.unwrap_or(Target::Other), waits);
         // A missing table, or one with rules, is not cached for other sessions.
         if target.is_some_and(|target| target != Target::WithRules) {
@@ -205,7 +205,12 @@ impl Targets {
 
     /// Predicts the plain table of a write from the shared cache; `Some(None)` if it has none. The caller must have the server confirm
     /// a table before the write runs.
-    pub fn predict(&mut self, name: &str, execution: &Execution, rewind: Rewind) -> Option<Option<u32>> {
+    pub(crate) fn predict(
+        &mut self,
+        name: &str,
+        execution: &Execution,
+        rewind: Rewind,
+    ) -> Option<Option<u32>> {
         if self.forced_lookups > 0 || self.get(name).is_some() {
             return None;
         }
@@ -219,19 +224,19 @@ impl Targets {
         Some(Some(number))
     }
 
-    pub fn prediction(&self) -> Option<&Prediction> {
+    pub(crate) fn prediction(&self) -> Option<&Prediction> {
         self.prediction.as_ref()
     }
 
     /// One of the proxy's queries has failed before any write. Returns whether a wrong prediction explains that.
-    pub fn confirmation_failed(&mut self) -> bool {
+    pub(crate) fn confirmation_failed(&mut self) -> bool {
         let Some(prediction) = &mut self.prediction else { return false };
         (prediction.is_wrong, self.forced_lookups) = (true, LOOKUPS_AFTER_MISS);
         true
     }
 
     /// Ends the prediction. After an `error` it may be unconfirmed, so the names are forgotten.
-    pub fn take_prediction(&mut self, error: bool) -> Option<Prediction> {
+    pub(crate) fn take_prediction(&mut self, error: bool) -> Option<Prediction> {
         self.prediction.take().inspect(|_| {
             if error {
                 self.known.clear();
@@ -240,21 +245,26 @@ impl Targets {
     }
 
     /// A statement in a global transaction has written or locked the table with this OID under this name.
-    pub fn note_written(&mut self, name: &str, oid: u32) {
+    pub(crate) fn note_written(&mut self, name: &str, oid: u32) {
         if self.written.get(name) != Some(&oid) {
             self.written.insert(name.to_owned(), oid);
         }
     }
 
     /// A statement that may be DDL has been sent.
-    pub fn note_ddl(&mut self, statement: &Statement) {
+    pub(crate) fn note_ddl(&mut self, statement: &Statement) {
         let definition = &statement.plan.definition;
         self.ddl |= definition.may_define;
         self.has_unannounced_ddl |= definition.may_define && definition.session_object.is_none();
     }
 
     /// Follows a statement that has been sent for execution with these parameters.
-    pub fn statement_sent(&mut self, resource: &Resource, statement: &Statement, parameters: &Parameters) {
+    pub(crate) fn statement_sent(
+        &mut self,
+        resource: &Resource,
+        statement: &Statement,
+        parameters: &Parameters,
+    ) {
         let chooses_names =
             || statement.plan.effects(&backend_of(resource).side_effects()).reached.chooses_names;
         let changes = match statement.class() {
@@ -279,23 +289,23 @@ impl Targets {
     }
 
     /// A name has not meant what the caches say. Perhaps a trigger has changed the `search_path`.
-    pub fn guess_was_wrong(&mut self, name: &str) {
+    pub(crate) fn guess_was_wrong(&mut self, name: &str) {
         self.shared.guesses.remove(&self.key(name));
         self.change_context(|context| context.assign(&unknown_changes()));
     }
 
     /// A statement has failed, or was rolled back.
-    pub fn failed(&mut self) {
+    pub(crate) fn failed(&mut self) {
         self.change_context(NameContext::may_have_reverted);
     }
 
     /// See [`NameContext::earlier_transaction_ended`].
-    pub fn earlier_transaction_ended(&mut self) {
+    pub(crate) fn earlier_transaction_ended(&mut self) {
         self.change_context(NameContext::earlier_transaction_ended);
     }
 
     /// See [`NameContext::became_idle`].
-    pub fn became_idle(&mut self) {
+    pub(crate) fn became_idle(&mut self) {
         self.change_context(NameContext::became_idle);
         self.reverted();
     }
@@ -309,7 +319,7 @@ impl Targets {
     }
 
     /// Clears the session's own names after a statement that may change resolution or privileges.
-    pub fn forget(&mut self, statement: &Statement) {
+    pub(crate) fn forget(&mut self, statement: &Statement) {
         let text = statement.text.as_bytes();
         self.known.clear();
         self.moved = true;
@@ -320,14 +330,14 @@ impl Targets {
     }
 
     /// Clears all of the session's own names. The shared ones stay.
-    pub fn expire(&mut self) {
+    pub(crate) fn expire(&mut self) {
         self.known.clear();
         self.written.clear();
         (self.moved, self.written_expires) = (true, true);
     }
 
     /// A ROLLBACK has been queued, which reverts the transaction's local settings.
-    pub fn reverted(&mut self) {
+    pub(crate) fn reverted(&mut self) {
         if std::mem::take(&mut self.written_expires) {
             self.written.clear();
         }
@@ -338,7 +348,7 @@ impl Targets {
 
     /// The server has reported the end of the transaction. After DDL the catalog cache is cleared, so that other sessions need not
     /// wait for it to expire.
-    pub fn ended(&mut self, resource: &Resource) {
+    pub(crate) fn ended(&mut self, resource: &Resource) {
         self.reverted();
         self.versions.transaction_ended();
         if std::mem::take(&mut self.ddl) {
@@ -348,12 +358,12 @@ impl Targets {
     }
 
     /// Whether a transaction with DDL has ended, and [`Self::announce_ddl`] must precede the client's reply.
-    pub fn must_announce_ddl(&self) -> bool {
+    pub(crate) fn must_announce_ddl(&self) -> bool {
         self.has_unannounced_ddl && !self.ddl
     }
 
     /// Makes the sessions of all proxies drop the statements that they keep by their text.
-    pub async fn announce_ddl(&mut self, resource: &Resource, session: u64) {
+    pub(crate) async fn announce_ddl(&mut self, resource: &Resource, session: u64) {
         if self.must_announce_ddl() {
             self.has_unannounced_ddl = false;
             resource.ddl.announce_names(&resource.coordinator, session).await;
@@ -361,7 +371,7 @@ impl Targets {
     }
 
     /// Reloads the side effects after this session's DDL, so that later statements need not wait for the next periodic load.
-    pub async fn refresh_catalog(&mut self, resource: &Resource) {
+    pub(crate) async fn refresh_catalog(&mut self, resource: &Resource) {
         if std::mem::take(&mut self.stale_catalog) {
             Box::pin(resource.backend.refresh_side_effects()).await;
         }
@@ -382,6 +392,6 @@ impl Targets {
 }
 
 /// Keys must arrive in UTF-8, and a name with a database prefix cannot be resolved.
-pub fn may_be_plain(link: &Link, name: &str) -> bool {
+pub(crate) fn may_be_plain(link: &Link, name: &str) -> bool {
     link.uses_utf8() && name.matches('.').count() < 2
 }

@@ -6,7 +6,7 @@
 use atone_proxy_txn::isolation::enlistment::Unchecked;
 
 #[derive(Default)]
-pub struct UncheckedWrites {
+pub(crate) struct UncheckedWrites {
     /// The last one of the open local transaction.
     latest: Option<usize>,
     /// The admissions of those that the server may still be running.
@@ -15,29 +15,29 @@ pub struct UncheckedWrites {
 
 impl UncheckedWrites {
     /// Whether the open local transaction may have one.
-    pub fn any(&self) -> bool {
+    pub(crate) fn any(&self) -> bool {
         self.latest.is_some()
     }
 
     /// Records a possible write, sent while `earlier` ReadyForQuery messages were outstanding.
-    pub fn sent(&mut self, admitted: Option<Unchecked>, earlier: usize) {
+    pub(crate) fn sent(&mut self, admitted: Option<Unchecked>, earlier: usize) {
         self.latest = Some(earlier);
         self.admitted.extend(admitted.map(|admitted| (admitted, earlier)));
     }
 
     /// A ReadyForQuery has arrived in the relay.
-    pub fn ready(&mut self, is_idle: bool) {
+    pub(crate) fn ready(&mut self, is_idle: bool) {
         self.latest =
             self.latest.filter(|earlier| *earlier > 0 || !is_idle).map(|earlier| earlier.saturating_sub(1));
         self.admitted.retain_mut(|(_, earlier)| earlier.checked_sub(1).map(|left| *earlier = left).is_some());
     }
 
     /// The server has finished everything that it was sent.
-    pub fn synchronized(&mut self) {
+    pub(crate) fn synchronized(&mut self) {
         self.admitted.clear();
     }
 
-    pub fn transaction_ended(&mut self) {
+    pub(crate) fn transaction_ended(&mut self) {
         self.latest = None;
     }
 }

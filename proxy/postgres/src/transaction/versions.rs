@@ -10,7 +10,7 @@ const CAPACITY: usize = 1000;
 
 /// When the server last analysed a prepared statement.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Analysed {
+pub(crate) enum Analysed {
     /// A rewritten statement of the client, in an earlier transaction with this stamp.
     Statement(u64),
     /// The table's probe, in an earlier transaction with this stamp.
@@ -19,7 +19,7 @@ pub enum Analysed {
     ProbeJustNow(u64),
 }
 
-pub struct Versions {
+pub(crate) struct Versions {
     /// By the table's OID and the analysis.
     known: Cache<(u32, Analysed), Version>,
     /// The OID, stamp and version for the probes that the open transaction has analysed, and has not run since.
@@ -33,12 +33,12 @@ impl Default for Versions {
 }
 
 impl Versions {
-    pub fn get(&self, table: u32, analysed: Analysed) -> Option<Version> {
+    pub(crate) fn get(&self, table: u32, analysed: Analysed) -> Option<Version> {
         self.known.get(&(table, analysed)).copied()
     }
 
     /// The version has been read after a statement had shown this analysis, and under its table lock.
-    pub fn insert(&mut self, table: u32, analysed: Analysed, version: Version) {
+    pub(crate) fn insert(&mut self, table: u32, analysed: Analysed, version: Version) {
         match analysed {
             Analysed::Statement(_) | Analysed::Probe(_) => self.known.insert((table, analysed), version),
             Analysed::ProbeJustNow(stamp) => self.provisional.push((table, stamp, version)),
@@ -46,12 +46,12 @@ impl Versions {
     }
 
     /// The table's probe is about to run.
-    pub fn probe_queued(&mut self, table: u32) {
+    pub(crate) fn probe_queued(&mut self, table: u32) {
         self.provisional.retain(|(probed, ..)| *probed != table);
     }
 
     /// The transaction has ended, so no further analysis can have its stamp.
-    pub fn transaction_ended(&mut self) {
+    pub(crate) fn transaction_ended(&mut self) {
         for (table, stamp, version) in self.provisional.drain(..) {
             self.known.insert((table, Analysed::Probe(stamp)), version);
         }

@@ -20,7 +20,7 @@ use atone_undo_log::postgres::{Class, ProposedRows, Verb, likely_rows::Mentioned
 use std::sync::Arc;
 
 /// A queued write or locking read whose rows have not been captured yet.
-pub struct Running {
+pub(crate) struct Running {
     pub execution: Execution,
     /// The tables for which only keys are returned.
     pub entries: Vec<Option<Arc<Entry>>>,
@@ -34,14 +34,14 @@ pub struct Running {
 
 /// How the predicted table of a write or locking read is confirmed.
 #[derive(Clone, Copy)]
-pub struct Confirmation {
+pub(crate) struct Confirmation {
     /// The OID of the predicted table.
     pub table: u32,
     pub by: ConfirmedBy,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum ConfirmedBy {
+pub(crate) enum ConfirmedBy {
     /// An earlier statement of the branch has shown that the name means this table.
     EarlierStatement,
     /// The stamp in the statement's own rows.
@@ -54,7 +54,7 @@ pub enum ConfirmedBy {
 }
 
 /// A queued statement that is checked for missed rows once it has run.
-pub struct PendingCheck {
+pub(crate) struct PendingCheck {
     pub execution: Execution,
     /// The statement's position among the client's statements in the pipeline.
     pub position: usize,
@@ -62,7 +62,7 @@ pub struct PendingCheck {
 }
 
 /// The rows that it may have missed.
-pub enum MissedRows {
+pub(crate) enum MissedRows {
     SkippedInserts {
         /// The moment before it ran.
         mark: Moment,
@@ -79,7 +79,7 @@ pub enum MissedRows {
 }
 
 #[derive(Default)]
-pub struct WriteSet {
+pub(crate) struct WriteSet {
     pub running: Vec<Running>,
     pub to_check: Vec<PendingCheck>,
     /// If a statement in the queue may store rows: the moment before the first, for the check of a duplicate-key error.
@@ -102,12 +102,12 @@ pub struct WriteSet {
 
 impl WriteSet {
     /// The branch, created on first use.
-    pub fn open_branch(&mut self) -> &mut Branch {
+    pub(crate) fn open_branch(&mut self) -> &mut Branch {
         self.branch.get_or_insert_with(|| Branch::new(ids::branch()))
     }
 
     /// Remembers the values of a statement that may change rows without returning them.
-    pub fn note_values(&mut self, execution: &Execution) {
+    pub(crate) fn note_values(&mut self, execution: &Execution) {
         // The markers of a statement without a template are its parameters.
         for marker in 0..execution.statement.values().lexed.values.len().max(execution.bind.values.len()) {
             if let Some(argument) = execution.argument(marker) {
@@ -121,7 +121,7 @@ impl WriteSet {
     }
 
     /// Gives a branch that is about to commit what a search of its tables needs.
-    pub fn add_evidence_to(&mut self, branch: &mut Branch) {
+    pub(crate) fn add_evidence_to(&mut self, branch: &mut Branch) {
         if may_need_search(branch) {
             branch.specific.mentioned = std::mem::take(&mut self.mentioned);
             branch.specific.row_versions = self.counters.take_versions();
@@ -129,12 +129,12 @@ impl WriteSet {
     }
 
     /// Whether changes have been captured.
-    pub fn has_changes(&self) -> bool {
+    pub(crate) fn has_changes(&self) -> bool {
         self.branch.as_ref().is_some_and(|branch| !branch.is_empty())
     }
 
     /// Like [`Self::may_have_written`], but locking reads do not count.
-    pub fn may_have_changed_rows(&self) -> bool {
+    pub(crate) fn may_have_changed_rows(&self) -> bool {
         self.counters.relied_on()
             || self.large_objects.any()
             || self
@@ -145,12 +145,12 @@ impl WriteSet {
     }
 
     /// Whether any statement so far has written or may have.
-    pub fn may_have_written(&self) -> bool {
+    pub(crate) fn may_have_written(&self) -> bool {
         self.branch.is_some() || self.counters.relied_on() || !self.running.is_empty()
     }
 
     /// Fails if `more` rows would exceed `max_rows`.
-    pub fn check_row_limit(&self, resource: &Resource, more: usize) -> Result<(), ClientError> {
+    pub(crate) fn check_row_limit(&self, resource: &Resource, more: usize) -> Result<(), ClientError> {
         let rows = self.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.specific.counted));
         let limit = resource.max_rows;
         if rows.saturating_add(more) <= limit {
@@ -162,7 +162,7 @@ impl WriteSet {
     }
 
     /// The keys that the branch has locked since the last call, and whether those before them are still reserved.
-    pub fn newly_locked(&mut self) -> Option<(Locks, bool)> {
+    pub(crate) fn newly_locked(&mut self) -> Option<(Locks, bool)> {
         let known = self.reserved.take();
         let branch = self.branch.as_ref()?;
         let covered = known.filter(|(id, _)| *id == branch.id).map(|(_, changes)| changes);
@@ -171,13 +171,13 @@ impl WriteSet {
     }
 
     /// An error or a partial rollback has freed row locks, so the reserved keys are no longer those of the branch.
-    pub fn row_locks_freed(&mut self) {
+    pub(crate) fn row_locks_freed(&mut self) {
         self.reserved = None;
         self.named = NamedWrites::default();
     }
 
     /// Forgets the writes of a transaction that has ended.
-    pub fn discard(&mut self) {
+    pub(crate) fn discard(&mut self) {
         self.branch = None;
         self.running.clear();
         self.named = NamedWrites::default();

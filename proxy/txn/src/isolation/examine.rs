@@ -268,12 +268,12 @@ enum Test<'r> {
 
 impl<'a> Part<'a> {
     /// The rows that meet these conditions.
-    pub fn matching(conditions: &'a Restricted, columns: Option<&'a [String]>) -> Self {
+    pub(crate) fn matching(conditions: &'a Restricted, columns: Option<&'a [String]>) -> Self {
         Self { conditions: Some(conditions), columns, ..Self::whole(&conditions.entry.name) }
     }
 
     /// Any row of a table.
-    pub fn whole(table: &'a str) -> Self {
+    pub(crate) fn whole(table: &'a str) -> Self {
         Self { table, conditions: None, columns: None, row: None, returned: None }
     }
 

@@ -35,7 +35,7 @@ pub(crate) struct Hidden {
 
 impl Hidden {
     /// The rows that match, or with `least` [`Match::Perhaps`] may match.
-    pub fn among(rows: Vec<MetRow>, least: Match) -> Self {
+    pub(crate) fn among(rows: Vec<MetRow>, least: Match) -> Self {
         let mut hidden = Self::default();
         for row in rows {
             let is_certain = row.evidence == Evidence::Certain;

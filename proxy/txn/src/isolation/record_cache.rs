@@ -66,7 +66,7 @@ pub(super) struct RecordCache {
 }
 
 impl RecordCache {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         // A record must fit into its shard.
         let options = OptionsBuilder::new()
             .shards(1)
@@ -86,22 +86,22 @@ impl RecordCache {
     }
 
     /// The record of a branch, if it was read earlier. The branch may have finished since.
-    pub fn get(&self, branch: BranchId) -> Option<Arc<UndoRecord>> {
+    pub(crate) fn get(&self, branch: BranchId) -> Option<Arc<UndoRecord>> {
         self.records.get(&branch)
     }
 
-    pub fn is_oversized(&self, branch: BranchId) -> bool {
+    pub(crate) fn is_oversized(&self, branch: BranchId) -> bool {
         self.oversized.contains_key(&branch)
     }
 
-    pub fn insert(&self, xid: Xid, branch: BranchId, record: Arc<UndoRecord>) {
+    pub(crate) fn insert(&self, xid: Xid, branch: BranchId, record: Arc<UndoRecord>) {
         let is_large = record.rows.len().max(record.changes.len()) > LARGE_ROWS;
         self.records.insert(branch, record);
         self.queue().push_back(Cached { xid, branch, is_large, ended_at: None });
     }
 
     /// Adds a record that was read from the database, or notes that it is too large to be read again.
-    pub fn insert_stored(&self, xid: Xid, branch: BranchId, record: Arc<UndoRecord>) {
+    pub(crate) fn insert_stored(&self, xid: Xid, branch: BranchId, record: Arc<UndoRecord>) {
         if RecordSize.weight(&branch, &record) > MAX_RECORD_BYTES {
             self.oversized.insert(branch, ());
         } else {
@@ -110,7 +110,7 @@ impl RecordCache {
     }
 
     /// Looks at up to `limit` records, each in its turn, and drops those that are no longer needed.
-    pub fn prune(&self, limit: usize, now: Instant, in_view: impl Fn(Xid, BranchId) -> InView) {
+    pub(crate) fn prune(&self, limit: usize, now: Instant, in_view: impl Fn(Xid, BranchId) -> InView) {
         let count = self.queue().len().min(limit);
         for _ in 0..count {
             // The queue is not locked while a record is freed, which takes long for a large one.

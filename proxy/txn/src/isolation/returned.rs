@@ -57,7 +57,7 @@ pub(crate) struct ReturnedKeys {
 
 impl ReturnedKeys {
     /// `fixed` are the columns that the read's condition fixes. `None` if no result has all other columns of the key.
-    pub fn of(entry: &Arc<Entry>, fixed: &[usize], results: &[Vec<KeyColumn>]) -> Option<Self> {
+    pub(crate) fn of(entry: &Arc<Entry>, fixed: &[usize], results: &[Vec<KeyColumn>]) -> Option<Self> {
         let table = entry.table.as_ref().ok().filter(|table| !table.is_keyless())?;
         let key = Vec::from_iter(table.key.parts.iter().map(|part| part.column));
         let has_key = |result: &&Vec<KeyColumn>| {
@@ -73,19 +73,19 @@ impl ReturnedKeys {
     }
 
     /// Whether a whole key is known to be in the result.
-    pub fn has_row(&self) -> bool {
+    pub(crate) fn has_row(&self) -> bool {
         self.sets.iter().any(|set| {
             set.columns.len() == self.key_length && set.rows.iter().any(|key| key.iter().all(Option::is_some))
         })
     }
 
     /// The read has named keys that the result may lack.
-    pub fn with_missed_rows(self) -> Self {
+    pub(crate) fn with_missed_rows(self) -> Self {
         Self { otherwise: Presence::PerhapsMissed, ..self }
     }
 
     /// Whether the row with this after image was returned.
-    pub fn presence(&self, shape: &Shape, after: Option<&Row>) -> Presence {
+    pub(crate) fn presence(&self, shape: &Shape, after: Option<&Row>) -> Presence {
         let (Some(after), Ok(table)) = (after, &self.entry.table) else { return self.otherwise };
         let mut presence = self.otherwise;
         for set in &self.sets {

@@ -22,12 +22,12 @@ struct Cause {
 }
 
 impl DependencySet {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Adds a dependency, unless there is one as strong on the same writer.
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         writer: Writer,
         strength: Strength,
@@ -39,14 +39,14 @@ impl DependencySet {
         }
     }
 
-    pub fn remove(&mut self, writers: &[Xid]) {
+    pub(crate) fn remove(&mut self, writers: &[Xid]) {
         for writer in writers {
             self.0.remove(&Writer::Known(*writer));
         }
     }
 
     /// Forgets the transaction `own`, and the writers that the view shows as committed.
-    pub fn forget_committed(&mut self, view: &Database, own: Option<Xid>) {
+    pub(crate) fn forget_committed(&mut self, view: &Database, own: Option<Xid>) {
         self.0.retain(|writer, cause| {
             writer.xid().is_none_or(|xid| {
                 Some(xid) != own && (view.may_roll_back(xid) || !view.has_all_undos_after(cause.since))
@@ -55,7 +55,7 @@ impl DependencySet {
     }
 
     /// The known writers of the dependencies with this strength.
-    pub fn writers(&self, strength: Strength) -> Vec<Xid> {
+    pub(crate) fn writers(&self, strength: Strength) -> Vec<Xid> {
         self.0
             .iter()
             .filter(|(_, cause)| cause.strength == strength)
@@ -63,20 +63,25 @@ impl DependencySet {
             .collect()
     }
 
-    pub fn on(&self, writer: Writer, undecided: &UndecidedRows) -> Option<Dependency> {
+    pub(crate) fn on(&self, writer: Writer, undecided: &UndecidedRows) -> Option<Dependency> {
         let statement = self.0.get(&writer)?.statement.clone();
         Some(Dependency { writer: writer.xid(), resource: undecided.resource().to_owned(), statement })
     }
 
     /// The report of the dependencies with this strength, if there are any.
-    pub fn report(&self, xid: Xid, strength: Strength, undecided: &UndecidedRows) -> Option<Dependencies> {
+    pub(crate) fn report(
+        &self,
+        xid: Xid,
+        strength: Strength,
+        undecided: &UndecidedRows,
+    ) -> Option<Dependencies> {
         let all = self.0.iter().filter(|(_, cause)| cause.strength == strength);
         let reads = Vec::from_iter(all.filter_map(|(writer, _)| self.on(*writer, undecided)));
         (!reads.is_empty()).then_some(Dependencies { xid, reads })
     }
 
     /// Has the coordinator log all of them for the global transaction `xid`.
-    pub async fn send(
+    pub(crate) async fn send(
         &self,
         xid: Xid,
         undecided: &UndecidedRows,

@@ -40,7 +40,7 @@ pub(super) struct KeptReply {
 }
 
 impl KeptReply {
-    pub fn of(reply: Recorded<'_>, limit: usize) -> Self {
+    pub(crate) fn of(reply: Recorded<'_>, limit: usize) -> Self {
         let bytes = reply.bytes();
         Self {
             bytes: bytes[..bytes.len().min(limit)].into(),
@@ -48,7 +48,7 @@ impl KeptReply {
         }
     }
 
-    pub fn recorded(&self) -> Recorded<'_> {
+    pub(crate) fn recorded(&self) -> Recorded<'_> {
         if self.is_whole { Recorded::Whole(&self.bytes) } else { Recorded::Start(&self.bytes) }
     }
 }
@@ -72,7 +72,7 @@ pub(super) struct Read<S> {
 
 impl<S> Read<S> {
     /// A read of all its tables, without a snapshot of its transaction.
-    pub fn new(
+    pub(crate) fn new(
         statement: S,
         xid: Option<Xid>,
         since: Moment,
@@ -93,7 +93,7 @@ impl<S> Read<S> {
     }
 
     /// When its snapshot was taken.
-    pub fn window(&self, rule: SnapshotRule) -> Window {
+    pub(crate) fn window(&self, rule: SnapshotRule) -> Window {
         let until = self.end.moment();
         match (&self.snapshot, rule) {
             (None, _) | (_, SnapshotRule::PerStatement) => Window { since: self.since, until },
@@ -104,23 +104,23 @@ impl<S> Read<S> {
         }
     }
 
-    pub fn reply(&self) -> Option<KeptReply> {
+    pub(crate) fn reply(&self) -> Option<KeptReply> {
         self.reply.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Keeps only the start of the reply. Every row that meets the read's condition then counts as returned.
-    pub fn cut_reply(&self, limit: usize) {
+    pub(crate) fn cut_reply(&self, limit: usize) {
         if let Some(reply) = &mut *self.reply.lock().unwrap_or_else(PoisonError::into_inner) {
             *reply = KeptReply::of(reply.recorded(), limit);
         }
     }
 
     /// No later transaction depends on this read: it has met no undecided row, or the client has had its error.
-    pub fn settle(&self) {
+    pub(crate) fn settle(&self) {
         self.is_settled.store(true, Ordering::Relaxed);
     }
 
-    pub fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         self.is_settled.load(Ordering::Relaxed)
     }
 }

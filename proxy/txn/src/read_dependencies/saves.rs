@@ -51,12 +51,12 @@ fn share_a_table(some: &[String], others: &[String]) -> bool {
 }
 
 impl<S: ReadStatement> RecentReads<S> {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.oldest_first.is_empty()
     }
 
     /// Whether a later UPDATE may depend on a read of one of these tables.
-    pub fn has_table(&mut self, names: &[String]) -> bool {
+    pub(crate) fn has_table(&mut self, names: &[String]) -> bool {
         while self.oldest_first.front().is_some_and(|(at, read)| read.is_settled() || at.elapsed() > MEMORY) {
             self.oldest_first.pop_front();
         }
@@ -65,7 +65,7 @@ impl<S: ReadStatement> RecentReads<S> {
             .any(|(_, read)| !read.is_settled() && share_a_table(read.statement.table_names(), names))
     }
 
-    pub fn add(&mut self, read: Arc<Read<S>>) {
+    pub(crate) fn add(&mut self, read: Arc<Read<S>>) {
         if self.oldest_first.len() >= MAX_READS {
             self.oldest_first.pop_front();
         }
@@ -73,12 +73,12 @@ impl<S: ReadStatement> RecentReads<S> {
         self.open += 1;
     }
 
-    pub fn transaction_ended(&mut self) {
+    pub(crate) fn transaction_ended(&mut self) {
         self.open = 0;
     }
 
     /// This writer's rollback has failed one of the session's statements.
-    pub fn failed_by(&mut self, writer: Xid) {
+    pub(crate) fn failed_by(&mut self, writer: Xid) {
         // The reads that can have seen an older writer's change are forgotten by now.
         self.have_failed.retain(|_, at| at.elapsed() <= MEMORY);
         self.have_failed.insert(writer, Instant::now());
@@ -96,7 +96,7 @@ impl<S: ReadStatement> RecentReads<S> {
     }
 
     /// The writers that an UPDATE depends on.
-    pub async fn saved_by<R: ReadSession<Statement = S>>(
+    pub(crate) async fn saved_by<R: ReadSession<Statement = S>>(
         &self,
         reader: &mut R,
         update: &S,

@@ -55,7 +55,7 @@ impl TablePart {
     }
 
     /// Any row and column of a table.
-    pub fn whole(entry: Arc<Entry>, naming: Option<Naming>) -> Self {
+    pub(crate) fn whole(entry: Arc<Entry>, naming: Option<Naming>) -> Self {
         Self {
             rows: Restricted { entry, by: Restriction::default() },
             columns: None,

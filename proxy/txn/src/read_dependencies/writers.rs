@@ -30,7 +30,7 @@ pub(super) enum Writer {
 }
 
 impl Writer {
-    pub fn xid(self) -> Option<Xid> {
+    pub(crate) fn xid(self) -> Option<Xid> {
         match self {
             Self::Unknown => None,
             Self::Known(xid) => Some(xid),

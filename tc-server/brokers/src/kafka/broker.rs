@@ -20,7 +20,7 @@ const MAX_CONNECTIONS: usize = 16;
 /// because the connection that the broker does not read is closed by then.
 const MAX_AGE: Duration = Duration::from_secs(300);
 
-pub struct Broker {
+pub(crate) struct Broker {
     address: String,
     slots: Semaphore,
     /// Each with the time at which it was opened.
@@ -31,7 +31,7 @@ pub struct Broker {
 }
 
 impl Broker {
-    pub fn new(address: &str) -> Self {
+    pub(crate) fn new(address: &str) -> Self {
         Self {
             address: address.to_owned(),
             slots: Semaphore::new(MAX_CONNECTIONS),
@@ -42,7 +42,7 @@ impl Broker {
     }
 
     /// Sends a Produce request once. During a pause it sends nothing, and fails with [`FailureKind::Busy`].
-    pub async fn produce(
+    pub(crate) async fn produce(
         &self,
         connector: &Connector,
         mut attempt: Attempt<'_>,
@@ -74,7 +74,7 @@ impl Broker {
         Ok(produced)
     }
 
-    pub fn disconnect(&self) {
+    pub(crate) fn disconnect(&self) {
         lock(&self.idle).clear();
     }
 

@@ -28,12 +28,12 @@ const MAX_RESPONSE: u32 = 16 << 20;
 const LOADING_PAUSE: Duration = Duration::from_millis(50);
 
 /// How connections are opened.
-pub struct Connector {
+pub(crate) struct Connector {
     pub tls: Option<TlsConnector>,
     pub login: Option<Login>,
 }
 
-pub struct Connection {
+pub(crate) struct Connection {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     correlation_id: i32,
     produce_version: i16,
@@ -46,7 +46,7 @@ fn malformed() -> io::Error {
 }
 
 impl Connector {
-    pub async fn connect(&self, address: &str) -> io::Result<Connection> {
+    pub(crate) async fn connect(&self, address: &str) -> io::Result<Connection> {
         let (host, port) = address.rsplit_once(':').unwrap_or_default();
         let host = host.trim_matches(['[', ']']);
         let tcp = TcpStream::connect((host, port.parse::<u16>().map_err(io::Error::other)?)).await?;
@@ -72,7 +72,7 @@ impl Connector {
 }
 
 impl Connection {
-    pub async fn metadata(&mut self, topic: &str, create: bool) -> io::Result<Metadata> {
+    pub(crate) async fn metadata(&mut self, topic: &str, create: bool) -> io::Result<Metadata> {
         Metadata::of(
             self.request((ApiKey::Metadata, METADATA_VERSION), Metadata::request(topic, create)).await?,
         )
@@ -80,7 +80,7 @@ impl Connection {
     }
 
     /// Asks for a producer id. `None` if the broker has none to give: before Kafka 2.8 that needs the right IDEMPOTENT_WRITE.
-    pub async fn new_producer(&mut self) -> io::Result<Option<Producer>> {
+    pub(crate) async fn new_producer(&mut self) -> io::Result<Option<Producer>> {
         while self.is_idempotent {
             let request = InitProducerIdRequest::default().with_transactional_id(None);
             let answer: InitProducerIdResponse = self.request((ApiKey::InitProducerId, 0), request).await?;
@@ -96,13 +96,13 @@ impl Connection {
         Ok(None)
     }
 
-    pub async fn produce(&mut self, request: ProduceRequest) -> io::Result<Produced> {
+    pub(crate) async fn produce(&mut self, request: ProduceRequest) -> io::Result<Produced> {
         Produced::of(self.request((ApiKey::Produce, self.produce_version), request).await?)
             .ok_or_else(malformed)
     }
 
     /// A broker sends nothing on an idle connection, except to close it.
-    pub fn is_open(&mut self) -> bool {
+    pub(crate) fn is_open(&mut self) -> bool {
         self.stream.read(&mut [0]).now_or_never().is_none()
     }
 

@@ -20,12 +20,12 @@ const ALL_REPLICAS: i16 = -1;
 /// How long a broker waits for its replicas, as with Java's `request.timeout.ms`.
 const REPLICATION_TIMEOUT_MS: i32 = 30_000;
 
-pub fn text(text: &str) -> StrBytes {
+pub(crate) fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
 /// The newest version of Produce that both sides support.
-pub fn produce_version(response: &ApiVersionsResponse) -> Result<i16, String> {
+pub(crate) fn produce_version(response: &ApiVersionsResponse) -> Result<i16, String> {
     let offered = response.api_keys.iter().find(|api| api.api_key == ApiKey::Produce as i16);
     let common =
         |version: &i16| offered.is_some_and(|api| (api.min_version..=api.max_version).contains(version));
@@ -38,7 +38,7 @@ pub fn produce_version(response: &ApiVersionsResponse) -> Result<i16, String> {
 }
 
 /// What a broker knows of one topic.
-pub struct Metadata {
+pub(crate) struct Metadata {
     pub error: Option<ResponseError>,
     /// The address of each partition's leader, if it has one.
     pub leaders: Vec<Option<String>>,
@@ -47,13 +47,13 @@ pub struct Metadata {
 }
 
 impl Metadata {
-    pub fn request(topic: &str, create: bool) -> MetadataRequest {
+    pub(crate) fn request(topic: &str, create: bool) -> MetadataRequest {
         let topic = MetadataRequestTopic::default().with_name(Some(TopicName(text(topic))));
         MetadataRequest::default().with_topics(Some(vec![topic])).with_allow_auto_topic_creation(create)
     }
 
     /// `None` if the topic or one of its partitions is missing.
-    pub fn of(MetadataResponse { brokers, mut topics, .. }: MetadataResponse) -> Option<Self> {
+    pub(crate) fn of(MetadataResponse { brokers, mut topics, .. }: MetadataResponse) -> Option<Self> {
         let mut topic = topics.pop()?;
         topic.partitions.sort_by_key(|partition| partition.partition_index);
         let leaders = topic.partitions.iter().zip(0..).map(|(partition, at)| {
@@ -69,7 +69,7 @@ impl Metadata {
     }
 }
 
-pub struct Record<'a> {
+pub(crate) struct Record<'a> {
     pub key: Option<&'a [u8]>,
     /// `None` is a tombstone.
     pub value: Option<&'a [u8]>,
@@ -78,7 +78,7 @@ pub struct Record<'a> {
 }
 
 /// A request with only this record, without compression. Without a stamp it is not idempotent.
-pub fn produce(
+pub(crate) fn produce(
     topic: &str,
     partition: i32,
     record: &Record,
@@ -117,7 +117,7 @@ pub fn produce(
 }
 
 /// The answer for one record.
-pub struct Produced {
+pub(crate) struct Produced {
     pub error: Option<ResponseError>,
     pub reason: Option<String>,
     /// The pause that a quota demands. It says nothing about whether the record is stored.
@@ -125,7 +125,7 @@ pub struct Produced {
 }
 
 impl Produced {
-    pub fn of(mut response: ProduceResponse) -> Option<Self> {
+    pub(crate) fn of(mut response: ProduceResponse) -> Option<Self> {
         let partition = response.responses.pop()?.partition_responses.pop()?;
         let reasons = partition.record_errors.into_iter().map(|record| record.batch_index_error_message);
         let reason = reasons.chain([partition.error_message]).flatten().find(|reason| !reason.is_empty());

@@ -17,13 +17,13 @@ const MAX_UNANSWERED: usize = 10_000;
 
 /// What identifies one record to the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stamp {
+pub(crate) struct Stamp {
     pub producer_id: i64,
     pub epoch: i16,
     pub sequence: i32,
 }
 
-pub struct Producer {
+pub(crate) struct Producer {
     id: i64,
     epoch: i16,
     /// The next sequence number for each partition.
@@ -33,7 +33,7 @@ pub struct Producer {
 }
 
 impl Producer {
-    pub fn new(id: i64, epoch: i16) -> Self {
+    pub(crate) fn new(id: i64, epoch: i16) -> Self {
         Self { id, epoch, sequences: BTreeMap::new(), unanswered: None }
     }
 
@@ -48,21 +48,21 @@ type Lane = (usize, String);
 
 /// The producers of one target that no attempt is using.
 #[derive(Default)]
-pub struct Producers {
+pub(crate) struct Producers {
     idle: Mutex<Vec<Producer>>,
     unanswered: Mutex<BTreeMap<Lane, Producer>>,
 }
 
 impl Producers {
     /// Starts an attempt to send a message.
-    pub fn attempt<'a>(&'a self, partition: usize, key: &str, token: &'a str) -> Attempt<'a> {
+    pub(crate) fn attempt<'a>(&'a self, partition: usize, key: &str, token: &'a str) -> Attempt<'a> {
         let lane = (partition, if key.is_empty() { token } else { key }.to_owned());
         Attempt { producers: self, lane, token, producer: None }
     }
 }
 
 /// One attempt. It returns its producer when it is dropped, which is also how a timeout ends it.
-pub struct Attempt<'a> {
+pub(crate) struct Attempt<'a> {
     producers: &'a Producers,
     lane: Lane,
     token: &'a str,
@@ -71,7 +71,7 @@ pub struct Attempt<'a> {
 
 impl Attempt<'_> {
     /// Takes an existing producer for this attempt. `None`: the broker must create one.
-    pub fn reuse(&self) -> Option<Producer> {
+    pub(crate) fn reuse(&self) -> Option<Producer> {
         let waiting = lock(&self.producers.unanswered).remove(&self.lane);
         match waiting {
             Some(producer) if producer.unanswered.as_deref() == Some(self.token) => Some(producer),
@@ -81,7 +81,7 @@ impl Attempt<'_> {
     }
 
     /// Notes that the record is about to be sent by this producer.
-    pub fn send_by(&mut self, producer: Producer) -> Stamp {
+    pub(crate) fn send_by(&mut self, producer: Producer) -> Stamp {
         let producer = self.producer.insert(producer);
         producer.unanswered = Some(self.token.to_owned());
         let sequence = *producer.sequences.entry(self.lane.0).or_default();
@@ -89,7 +89,7 @@ impl Attempt<'_> {
     }
 
     /// Handles the broker's answer.
-    pub fn finish(mut self, error: Option<ResponseError>) {
+    pub(crate) fn finish(mut self, error: Option<ResponseError>) {
         let Some(mut producer) = self.producer.take() else { return };
         self.producer = match error {
             None | Some(ResponseError::DuplicateSequenceNumber) => {

@@ -6,13 +6,16 @@ use std::sync::Arc;
 
 const MECHANISMS: [&str; 3] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"];
 
-pub struct Login {
+pub(crate) struct Login {
     pub mechanism: &'static str,
     account: Arc<SASLConfig>,
 }
 
 impl Login {
-    pub fn new(mechanism: Option<&str>, account: Option<(String, String)>) -> Result<Option<Self>, String> {
+    pub(crate) fn new(
+        mechanism: Option<&str>,
+        account: Option<(String, String)>,
+    ) -> Result<Option<Self>, String> {
         let Some((user, password)) = account else {
             let why = "sasl: needs a user in the URL, and secret_file or secret_env";
             return if mechanism.is_none() { Ok(None) } else { Err(why.into()) };
@@ -27,7 +30,7 @@ impl Login {
     }
 
     /// Begins an exchange.
-    pub fn start(&self) -> io::Result<Session> {
+    pub(crate) fn start(&self) -> io::Result<Session> {
         let name = Mechname::parse(self.mechanism.as_bytes()).map_err(io::Error::other)?;
         SASLClient::new(self.account.clone())
             .start_suggested(&[name])

@@ -17,7 +17,7 @@ const MAX_RESPONSE: u32 = 4 << 20;
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
 
 #[derive(Deserialize)]
-pub struct Response {
+pub(crate) struct Response {
     pub code: i32,
     pub remark: Option<String>,
     #[serde(skip)]
@@ -31,19 +31,19 @@ struct Idle {
 }
 
 /// A client for name servers and brokers.
-pub struct Remoting {
+pub(crate) struct Remoting {
     /// The access key and the secret key.
     login: Option<(String, hmac::Key)>,
     idle: Mutex<Vec<Idle>>,
 }
 
 impl Remoting {
-    pub fn new(login: Option<(String, String)>) -> Self {
+    pub(crate) fn new(login: Option<(String, String)>) -> Self {
         let key = |secret: String| hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
         Self { login: login.map(|(name, secret)| (name, key(secret))), idle: Mutex::default() }
     }
 
-    pub async fn request(
+    pub(crate) async fn request(
         &self,
         server: &str,
         code: i32,
@@ -55,7 +55,7 @@ impl Remoting {
             .map_err(|error| format!("{server}: {error}"))
     }
 
-    pub fn disconnect(&self) {
+    pub(crate) fn disconnect(&self) {
         self.idle().clear();
     }
 

@@ -15,7 +15,7 @@ const AVOIDANCE: Duration = Duration::from_secs(30);
 
 /// The topic's queues. A broker that has disappeared keeps its place, because its keys must not move to other queues.
 #[derive(Default)]
-pub struct Route {
+pub(crate) struct Route {
     /// By name.
     brokers: BTreeMap<String, Broker>,
     pub loaded: Option<Instant>,
@@ -34,7 +34,7 @@ struct Broker {
 /// A name server's answer.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct RouteData {
+pub(crate) struct RouteData {
     broker_datas: Vec<BrokerData>,
     queue_datas: Vec<QueueData>,
 }
@@ -55,7 +55,7 @@ struct QueueData {
 }
 
 impl RouteData {
-    pub fn read(body: &[u8]) -> serde_json::Result<Self> {
+    pub(crate) fn read(body: &[u8]) -> serde_json::Result<Self> {
         serde_json::from_slice(&quote_numeric_keys(body))
     }
 }
@@ -77,7 +77,7 @@ fn quote_numeric_keys(mut rest: &[u8]) -> Vec<u8> {
 }
 
 impl Route {
-    pub fn update(&mut self, data: RouteData) {
+    pub(crate) fn update(&mut self, data: RouteData) {
         self.brokers.values_mut().for_each(|broker| broker.is_listed = false);
         for queues in data.queue_datas {
             let listed = data.broker_datas.iter().find(|broker| broker.broker_name == queues.broker_name);
@@ -89,14 +89,14 @@ impl Route {
     }
 
     /// Records how a message to the broker at this address has ended.
-    pub fn record(&mut self, address: &str, has_failed: bool) {
+    pub(crate) fn record(&mut self, address: &str, has_failed: bool) {
         for broker in self.brokers.values_mut().filter(|broker| broker.master == address) {
             broker.failed_at = has_failed.then(Instant::now);
         }
     }
 
     /// The broker's address and the queue for a message. One without a key has no order to keep, so it prefers a healthy broker.
-    pub fn queue(&self, call: &Call) -> Option<(String, u16)> {
+    pub(crate) fn queue(&self, call: &Call) -> Option<(String, u16)> {
         let among = |is_eligible: fn(&Broker) -> bool| {
             let brokers = self.brokers.values().filter(|broker| is_eligible(broker));
             let mut queues =

@@ -28,16 +28,16 @@ impl Accepted {
     }
 
     /// The tenant of a begin that the state does not know yet.
-    pub fn tenant_of(&self, xid: Xid) -> Option<String> {
+    pub(crate) fn tenant_of(&self, xid: Xid) -> Option<String> {
         Some(self.lock().get(&xid)?.tenant.clone())
     }
 
     /// The creator of a begin that the state does not know yet.
-    pub fn creator_of(&self, xid: Xid) -> Option<String> {
+    pub(crate) fn creator_of(&self, xid: Xid) -> Option<String> {
         Some(self.lock().get(&xid)?.creator.clone())
     }
 
-    pub fn unlogged(&self, state: &State) -> MutexGuard<'_, BTreeMap<Xid, Initiator>> {
+    pub(crate) fn unlogged(&self, state: &State) -> MutexGuard<'_, BTreeMap<Xid, Initiator>> {
         let mut accepted = self.lock();
         let is_over =
             |xid: Xid| state.status(xid).is_some() || xid.begun_ms() + 2 * MAX_SKEW_MS < state.clock();

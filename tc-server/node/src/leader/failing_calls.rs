@@ -32,7 +32,7 @@ impl FailingCalls {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn by_target(&self, state: &State) -> Vec<DeliveryProblem> {
+    pub(crate) fn by_target(&self, state: &State) -> Vec<DeliveryProblem> {
         let mut targets = BTreeMap::new();
         for ((xid, step), FailingCall { target, error, since }) in self.lock().iter() {
             // A call that was resolved during its pause is still tracked.
@@ -51,13 +51,13 @@ impl FailingCalls {
         targets.into_values().collect()
     }
 
-    pub fn track(&self, key: (Xid, Step)) -> TrackedCall<'_> {
+    pub(crate) fn track(&self, key: (Xid, Step)) -> TrackedCall<'_> {
         TrackedCall { calls: self, key, since: Instant::now() }
     }
 }
 
 impl TrackedCall<'_> {
-    pub fn record(&self, target: &str, failure: &Failure, attempts: u32) {
+    pub(crate) fn record(&self, target: &str, failure: &Failure, attempts: u32) {
         if attempts >= FAILING_ATTEMPTS && failure.is_attempt() {
             self.calls.lock().insert(
                 self.key,

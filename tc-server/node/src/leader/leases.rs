@@ -47,23 +47,23 @@ impl Leases {
     }
 
     /// A table has been added to a set.
-    pub fn announce(&self) {
+    pub(crate) fn announce(&self) {
         self.changed.send_replace(());
         self.sweep.notify_one();
     }
 
     /// Changes to the sets have been logged.
-    pub fn logged(&self) {
+    pub(crate) fn logged(&self) {
         self.changed.send_replace(());
     }
 
-    pub fn changes(&self) -> watch::Receiver<()> {
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
     /// Extends a lease, with the version that its holder has seen and the tables that it still writes unchecked. False if the
     /// lease has run out.
-    pub fn renew(&self, key: (String, u64), seen: u64, busy: Vec<String>) -> bool {
+    pub(crate) fn renew(&self, key: (String, u64), seen: u64, busy: Vec<String>) -> bool {
         let mut holders = self.holders();
         let lasts = holders.get(&key).is_none_or(|known| known.expires.is_some());
         if lasts {
@@ -73,16 +73,16 @@ impl Leases {
         lasts
     }
 
-    pub fn request_sweep(&self) {
+    pub(crate) fn request_sweep(&self) {
         self.sweep.notify_one();
     }
 
-    pub async fn sweep_requested(&self) {
+    pub(crate) async fn sweep_requested(&self) {
         self.sweep.notified().await;
     }
 
     /// Forgets the holders whose end is logged.
-    pub fn drop_ended(&self, state: &State) {
+    pub(crate) fn drop_ended(&self, state: &State) {
         self.holders().retain(|(resource, id), holder| {
             let set = state.enlistments().get(resource);
             holder.expires.is_some() || set.is_some_and(|set| set.holders.contains(id))
@@ -90,7 +90,7 @@ impl Leases {
     }
 
     /// The ends of leases and the acknowledgements that are due.
-    pub fn due(&self, resource: &str, set: &Enlistment) -> Vec<EnlistmentChange> {
+    pub(crate) fn due(&self, resource: &str, set: &Enlistment) -> Vec<EnlistmentChange> {
         let mut holders = self.holders();
         let mut changes = Vec::new();
         let now = Instant::now();

@@ -126,7 +126,7 @@ impl LockTable for State {
 
 impl Memory {
     /// Empty memory. `seed` determines task ids and jitter.
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self {
             proxies: Proxies::default(),
             open: OpenTable::default(),
@@ -152,7 +152,7 @@ impl Memory {
     }
 
     /// Reconciles a transaction's tasks with its state.
-    pub fn refresh(&mut self, state: &State, xid: Xid) {
+    pub(crate) fn refresh(&mut self, state: &State, xid: Xid) {
         let tx = state.transaction(xid);
         let tasks = match tx {
             Some(tx) => {
@@ -174,7 +174,7 @@ impl Memory {
 
     /// Sends the pending requests of deadlock detection. One that does not fit into a proxy's queue is repeated with the next
     /// report of the wait.
-    pub fn send_queries(&mut self) {
+    pub(crate) fn send_queries(&mut self) {
         for (to, request) in std::mem::take(&mut self.waiters.graph.queries.to_send) {
             let resource = match &request {
                 DeadlockRequest::QueryBindings { resource, .. }
@@ -194,7 +194,7 @@ impl Memory {
     }
 
     /// Tells the proxies which tables DDL has closed, where that may have changed.
-    pub fn announce_ddl(&mut self) {
+    pub(crate) fn announce_ddl(&mut self) {
         for (resource, tables) in self.waiters.reservations.take_ddl_changes() {
             for session in
                 self.proxies.sessions.values().filter(|session| session.resources.contains_key(&resource))
@@ -206,14 +206,14 @@ impl Memory {
     }
 
     /// Removes a task from a proxy's outstanding set.
-    pub fn release(&mut self, session: SessionId, task: TaskId) {
+    pub(crate) fn release(&mut self, session: SessionId, task: TaskId) {
         if let Some(session) = self.proxies.sessions.get_mut(&session) {
             session.outstanding.remove(task);
         }
     }
 
     /// Assigns queued tasks to proxies, as far as they have capacity.
-    pub fn assign_tasks(&mut self, state: &State, now: Instant) {
+    pub(crate) fn assign_tasks(&mut self, state: &State, now: Instant) {
         for target in self.jobs.ready_targets() {
             while let Some(key) = self.jobs.first_ready(&target)
                 && self.assign(&target, key, state.undo_key(key), now)
@@ -258,18 +258,18 @@ impl Memory {
     }
 
     /// Whether there are reports, and all are deletions of undo records after a commit.
-    pub fn only_forgets(&self) -> bool {
+    pub(crate) fn only_forgets(&self) -> bool {
         let forgets = |key| self.jobs.table.get(key).is_none_or(|job| job.kind == TaskKind::Forget);
         !self.reports.is_empty() && self.reports.iter().all(|(_, key)| forgets(key))
     }
 
     /// Whether a queued task has a connected proxy.
-    pub fn can_assign(&self) -> bool {
+    pub(crate) fn can_assign(&self) -> bool {
         self.jobs.ready_targets().iter().any(|target| self.proxies.reach(target))
     }
 
     /// Requeues the tasks of a disconnected proxy at once, and returns their number.
-    pub fn disconnect(&mut self, id: SessionId) -> usize {
+    pub(crate) fn disconnect(&mut self, id: SessionId) -> usize {
         self.waiters.graph.forget(id);
         self.inspections.disconnect(id);
         self.open.disconnect(id);
@@ -291,7 +291,7 @@ impl Memory {
     }
 
     /// Requeues the tasks of unhealthy proxies, and returns their number. Tasks are idempotent, and the first report counts.
-    pub fn recall_tasks(&mut self) -> usize {
+    pub(crate) fn recall_tasks(&mut self) -> usize {
         let mut recalled = Vec::new();
         for (key, job) in &self.jobs.table {
             if let Phase::Sent(proxy) = job.phase
@@ -308,7 +308,7 @@ impl Memory {
     }
 
     /// Wakes the watchers of a transaction.
-    pub fn notify(&mut self, xid: Xid) {
+    pub(crate) fn notify(&mut self, xid: Xid) {
         if let Some(watchers) = self.watchers.get(&xid) {
             watchers.send_replace(());
         }
@@ -316,16 +316,16 @@ impl Memory {
     }
 
     /// Wakes the watchers of all transactions.
-    pub fn notify_all(&self) {
+    pub(crate) fn notify_all(&self) {
         self.watchers.values().for_each(|watchers| watchers.send_replace(()));
     }
 
-    pub fn watch(&mut self, xid: Xid) -> watch::Receiver<()> {
+    pub(crate) fn watch(&mut self, xid: Xid) -> watch::Receiver<()> {
         self.watchers.entry(xid).or_insert_with(|| watch::channel(()).0).subscribe()
     }
 
     /// Called when a watcher is dropped.
-    pub fn unwatch(&mut self, xid: Xid) {
+    pub(crate) fn unwatch(&mut self, xid: Xid) {
         if self.watchers.get(&xid).is_some_and(|watchers| watchers.receiver_count() == 0) {
             self.watchers.remove(&xid);
         }

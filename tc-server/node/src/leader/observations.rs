@@ -64,7 +64,7 @@ pub(super) struct Observations {
 }
 
 impl Observations {
-    pub fn add_sample(&mut self, sample: Sample) {
+    pub(crate) fn add_sample(&mut self, sample: Sample) {
         if self.samples.len() == MAX_SAMPLES {
             self.samples.pop_front();
         }
@@ -75,18 +75,18 @@ impl Observations {
         }
     }
 
-    pub fn samples(&self) -> Vec<Sample> {
+    pub(crate) fn samples(&self) -> Vec<Sample> {
         self.samples.iter().copied().collect()
     }
 
     /// Returns the id for [`Self::end_wait`].
-    pub fn begin_wait(&mut self, wait: CurrentWait) -> u64 {
+    pub(crate) fn begin_wait(&mut self, wait: CurrentWait) -> u64 {
         self.next += 1;
         self.waits.insert(self.next, wait);
         self.next
     }
 
-    pub fn end_wait(&mut self, id: u64, now: Millis) {
+    pub(crate) fn end_wait(&mut self, id: u64, now: Millis) {
         let Some(CurrentWait { waiter, want: LockRequest { lock, .. }, since, .. }) = self.waits.remove(&id)
         else {
             return;
@@ -106,16 +106,16 @@ impl Observations {
         }
     }
 
-    pub fn waits(&self) -> impl Iterator<Item = &CurrentWait> {
+    pub(crate) fn waits(&self) -> impl Iterator<Item = &CurrentWait> {
         self.waits.values()
     }
 
-    pub fn ended_waits(&self) -> u64 {
+    pub(crate) fn ended_waits(&self) -> u64 {
         self.ended_waits
     }
 
     /// The keys with the longest recent waits, including those that are still open.
-    pub fn hot_rows(&self, limit: usize, now: Millis) -> Vec<(Lock, Contention)> {
+    pub(crate) fn hot_rows(&self, limit: usize, now: Millis) -> Vec<(Lock, Contention)> {
         let [mut all, before] = self.hot.clone();
         let open = self.waits().map(|wait| {
             (wait.want.lock.clone(), Contention { waits: 1, waited_ms: now.saturating_sub(wait.since) })

@@ -50,22 +50,22 @@ pub(super) struct Outstanding {
 }
 
 impl Outstanding {
-    pub fn insert(&mut self, task: TaskId, kind: TaskKind) {
+    pub(crate) fn insert(&mut self, task: TaskId, kind: TaskKind) {
         let tasks = if kind == TaskKind::Forget { &mut self.deletions } else { &mut self.others };
         tasks.insert(task);
     }
 
-    pub fn remove(&mut self, task: TaskId) {
+    pub(crate) fn remove(&mut self, task: TaskId) {
         if !self.deletions.remove(&task) {
             self.others.remove(&task);
         }
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = TaskId> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = TaskId> {
         self.deletions.iter().chain(&self.others).copied()
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.deletions.len() + self.others.len()
     }
 
@@ -157,7 +157,7 @@ pub(super) enum Preference {
 }
 
 /// Who has opened a stream.
-pub struct ProxyIdentity {
+pub(crate) struct ProxyIdentity {
     pub name: String,
     pub tenant: Arc<str>,
     /// The version of the contract that the proxy speaks.
@@ -167,7 +167,7 @@ pub struct ProxyIdentity {
 impl Proxies {
     /// Adds a proxy. Fails, with advice for the operator, if a connected proxy serves a different database
     /// under the same name.
-    pub fn connect(
+    pub(crate) fn connect(
         &mut self,
         ProxyIdentity { name, tenant, version }: ProxyIdentity,
         resources: Vec<Resource>,
@@ -232,7 +232,7 @@ impl Proxies {
     }
 
     /// Sends each proxy the verdicts that it lacks. Returns whether any has changed.
-    pub fn send_verdicts(&mut self, has_lost_commits: impl Fn(&str) -> bool) -> bool {
+    pub(crate) fn send_verdicts(&mut self, has_lost_commits: impl Fn(&str) -> bool) -> bool {
         let mut changed = false;
         for (id, session) in &mut self.sessions {
             for (name, served) in &mut session.resources {
@@ -261,7 +261,7 @@ impl Proxies {
     }
 
     /// Removes a proxy, and returns its tasks.
-    pub fn disconnect(&mut self, id: SessionId) -> Option<Outstanding> {
+    pub(crate) fn disconnect(&mut self, id: SessionId) -> Option<Outstanding> {
         self.databases.values_mut().for_each(|database| drop(database.views.remove(&id)));
         self.in_phase_one.retain(|_, stream| *stream != id);
         let session = self.sessions.remove(&id)?;
@@ -270,51 +270,51 @@ impl Proxies {
     }
 
     /// Whether a proxy is at this resource's primary, as far as is known.
-    pub fn is_at_primary(&self, id: SessionId, resource: &str) -> bool {
+    pub(crate) fn is_at_primary(&self, id: SessionId, resource: &str) -> bool {
         self.databases.get(resource).is_none_or(|database| database.admits(id))
     }
 
     /// Whether this is the current primary. False until this leader has had a report for the resource.
-    pub fn is_primary(&self, resource: &str, primary: &str) -> bool {
+    pub(crate) fn is_primary(&self, resource: &str, primary: &str) -> bool {
         self.databases.get(resource).is_some_and(|database| database.is_primary(primary))
     }
 
     /// Records that a branch is locally committed on `primary`.
-    pub fn record_commit(&mut self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
+    pub(crate) fn record_commit(&mut self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
         if let Some(database) = self.databases.get(resource).filter(|database| database.is_primary(primary)) {
             self.branch_reports.insert((xid, branch), database.round);
         }
     }
 
     /// Whether the branch is known to be locally committed on the current primary.
-    pub fn is_committed(&self, xid: Xid, branch: BranchId, resource: &str) -> bool {
+    pub(crate) fn is_committed(&self, xid: Xid, branch: BranchId, resource: &str) -> bool {
         let report = self.branch_reports.get(&(xid, branch));
         self.databases.get(resource).is_some_and(|database| report == Some(&database.round))
     }
 
     /// A session registers this branch. An older proxy may never say what has become of it.
-    pub fn begin_phase_one(&mut self, stream: SessionId, branch: (Xid, BranchId)) {
+    pub(crate) fn begin_phase_one(&mut self, stream: SessionId, branch: (Xid, BranchId)) {
         if self.sessions.get(&stream).is_some_and(|session| session.version >= WRITE_REPORTS) {
             self.in_phase_one.insert(branch, stream);
         }
     }
 
     /// The branches whose sessions are committing them.
-    pub fn in_phase_one(&self) -> impl Iterator<Item = (Xid, BranchId)> {
+    pub(crate) fn in_phase_one(&self) -> impl Iterator<Item = (Xid, BranchId)> {
         self.in_phase_one.keys().copied()
     }
 
-    pub fn end_phase_one(&mut self, branch: (Xid, BranchId)) {
+    pub(crate) fn end_phase_one(&mut self, branch: (Xid, BranchId)) {
         self.in_phase_one.remove(&branch);
     }
 
     /// Whether a live session is about to commit this branch, and to report that.
-    pub fn is_in_phase_one(&self, branch: (Xid, BranchId)) -> bool {
+    pub(crate) fn is_in_phase_one(&self, branch: (Xid, BranchId)) -> bool {
         self.in_phase_one.contains_key(&branch)
     }
 
     /// Drops the branch reports of a decided transaction.
-    pub fn drop_branch_reports(&mut self, xid: Xid) {
+    pub(crate) fn drop_branch_reports(&mut self, xid: Xid) {
         let first = (xid, BranchId::new(0));
         let last = (xid, BranchId::new(u64::MAX));
         let all = self.branch_reports.range(first..=last).map(|(key, _)| *key);
@@ -326,19 +326,19 @@ impl Proxies {
     }
 
     /// This stream has registered a branch of an undecided transaction.
-    pub fn record_registrant(&mut self, stream: SessionId, xid: Xid, branch: BranchId) {
+    pub(crate) fn record_registrant(&mut self, stream: SessionId, xid: Xid, branch: BranchId) {
         if self.sessions.len() > 1 {
             self.registrants.entry(xid).or_default().insert(branch, stream);
         }
     }
 
     /// A transaction needs no more tasks.
-    pub fn forget_registrants(&mut self, xid: Xid) {
+    pub(crate) fn forget_registrants(&mut self, xid: Xid) {
         self.registrants.remove(&xid);
     }
 
     /// Which proxy should make the first attempt at a branch's task.
-    pub fn first_choice(&self, (xid, branch): (Xid, BranchId)) -> Preference {
+    pub(crate) fn first_choice(&self, (xid, branch): (Xid, BranchId)) -> Preference {
         let registrant = self.registrants.get(&xid).and_then(|branches| branches.get(&branch));
         registrant.map_or(Preference::None, |stream| Preference::Registrant(*stream))
     }
@@ -364,14 +364,19 @@ impl Proxies {
     }
 
     /// Whether a task that this proxy runs should go to a healthier one.
-    pub fn should_give_up(&self, id: SessionId, target: &TaskTarget, kind: TaskKind) -> bool {
+    pub(crate) fn should_give_up(&self, id: SessionId, target: &TaskTarget, kind: TaskKind) -> bool {
         let fitness = |session: &Session| session.health.fitness(&target.resource);
         let Some(own) = self.sessions.get(&id).map(fitness) else { return false };
         own >= Fitness::Slow && self.candidates(target, kind).any(|(_, other)| fitness(other) < own)
     }
 
     /// Chooses the proxy for a task among the healthiest: the preferred one, or else the least busy.
-    pub fn choose(&self, target: &TaskTarget, kind: TaskKind, preference: Preference) -> Option<SessionId> {
+    pub(crate) fn choose(
+        &self,
+        target: &TaskTarget,
+        kind: TaskKind,
+        preference: Preference,
+    ) -> Option<SessionId> {
         // No outcome counts during a round.
         if self.databases.get(&target.resource).is_some_and(|database| !database.is_settled()) {
             return None;
@@ -390,14 +395,14 @@ impl Proxies {
     }
 
     /// Whether a connected proxy serves the branch's database.
-    pub fn reach(&self, target: &TaskTarget) -> bool {
+    pub(crate) fn reach(&self, target: &TaskTarget) -> bool {
         self.sessions
             .iter()
             .any(|(id, session)| session.serves(target) && self.is_at_primary(*id, &target.resource))
     }
 
     /// Why no proxy serves it, with advice for the operator.
-    pub fn unreached(&self, target: &TaskTarget) -> Option<String> {
+    pub(crate) fn unreached(&self, target: &TaskTarget) -> Option<String> {
         if self.reach(target) {
             return None;
         }

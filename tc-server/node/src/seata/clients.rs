@@ -14,16 +14,16 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 /// How long a client may take for phase two of a branch.
-pub const TASK_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TASK_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESOURCES: usize = 4_096;
 const MAX_RESOURCE_ID: usize = 4_096;
 
 /// A request to a client, and where to send its branch status.
-pub type Outgoing = (Command, Option<oneshot::Sender<u8>>);
+pub(crate) type Outgoing = (Command, Option<oneshot::Sender<u8>>);
 
 /// Which clients may finish a branch, from the closest to the one that registered it.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub enum Reach {
+pub(crate) enum Reach {
     Connection,
     Host,
     Application,
@@ -31,7 +31,7 @@ pub enum Reach {
 }
 
 /// A registered connection.
-pub struct Client {
+pub(crate) struct Client {
     pub identity: Arc<SeataClient>,
     pub tenant: String,
     /// The major and minor number of its release.
@@ -46,7 +46,7 @@ pub struct Client {
 }
 
 impl Client {
-    pub fn new(
+    pub(crate) fn new(
         hello: &Hello,
         node: u64,
         address: SocketAddr,
@@ -79,7 +79,7 @@ impl Client {
     }
 
     /// Records that it serves a resource, and returns the resource's name.
-    pub fn add_resource(&self, id: &str) -> Result<String, String> {
+    pub(crate) fn add_resource(&self, id: &str) -> Result<String, String> {
         let (name, mut resources) = (names::resource(id), self.resources());
         if !resources.contains_key(&name) {
             if resources.len() >= MAX_RESOURCES || id.len() > MAX_RESOURCE_ID {
@@ -132,15 +132,15 @@ impl Client {
 
 /// The clients by connection id.
 #[derive(Default)]
-pub struct Clients(Mutex<BTreeMap<u64, Arc<Client>>>);
+pub(crate) struct Clients(Mutex<BTreeMap<u64, Arc<Client>>>);
 
 impl Clients {
-    pub fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Client>>> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Client>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Attempts phase two. `None` if no client is within reach.
-    pub async fn finish(&self, task: &SeataTask, reach: Reach) -> Option<SeataOutcome> {
+    pub(crate) async fn finish(&self, task: &SeataTask, reach: Reach) -> Option<SeataOutcome> {
         let first = &task.branch.client;
         let ids = if reach == Reach::Connection { first.connection..=first.connection } else { 0..=u64::MAX };
         let (client, resource) = self
@@ -155,7 +155,7 @@ impl Clients {
     }
 
     /// Has one client of each database delete the undo records that are older than `days`.
-    pub fn purge(&self, days: i16) {
+    pub(crate) fn purge(&self, days: i16) {
         let mut databases = BTreeMap::new();
         for client in self.lock().values() {
             databases.extend(
@@ -172,7 +172,7 @@ impl Clients {
         }
     }
 
-    pub fn list(&self) -> Vec<api::SeataClient> {
+    pub(crate) fn list(&self) -> Vec<api::SeataClient> {
         let describe = |client: &Arc<Client>| api::SeataClient {
             application: client.identity.application.clone(),
             address: client.address.to_string(),

@@ -5,7 +5,7 @@ const HEAD: usize = 16;
 const MAGIC: [u8; 3] = [0xda, 0xda, 1];
 const DEFAULT_CODEC: u8 = 1;
 /// Seata's own limit.
-pub const MAX_FRAME: usize = 8 << 20;
+pub(crate) const MAX_FRAME: usize = 8 << 20;
 
 /// The kinds of frame.
 const REQUEST: u8 = 0;
@@ -15,28 +15,28 @@ const PING: u8 = 3;
 const PONG: u8 = 4;
 
 /// The types of request. That of the response is one higher.
-pub mod kind {
-    pub const BEGIN: u16 = 1;
-    pub const COMMIT_BRANCH: u16 = 3;
-    pub const ROLL_BACK_BRANCH: u16 = 5;
-    pub const COMMIT: u16 = 7;
-    pub const ROLLBACK: u16 = 9;
-    pub const REGISTER: u16 = 11;
-    pub const REPORT: u16 = 13;
-    pub const STATUS: u16 = 15;
-    pub const SAGA_REPORT: u16 = 17;
-    pub const LOCK_QUERY: u16 = 21;
-    pub const MERGED: u16 = 59;
-    pub const HELLO_TM: u16 = 101;
-    pub const HELLO_RM: u16 = 103;
-    pub const PURGE: u16 = 111;
+pub(crate) mod kind {
+    pub(crate) const BEGIN: u16 = 1;
+    pub(crate) const COMMIT_BRANCH: u16 = 3;
+    pub(crate) const ROLL_BACK_BRANCH: u16 = 5;
+    pub(crate) const COMMIT: u16 = 7;
+    pub(crate) const ROLLBACK: u16 = 9;
+    pub(crate) const REGISTER: u16 = 11;
+    pub(crate) const REPORT: u16 = 13;
+    pub(crate) const STATUS: u16 = 15;
+    pub(crate) const SAGA_REPORT: u16 = 17;
+    pub(crate) const LOCK_QUERY: u16 = 21;
+    pub(crate) const MERGED: u16 = 59;
+    pub(crate) const HELLO_TM: u16 = 101;
+    pub(crate) const HELLO_RM: u16 = 103;
+    pub(crate) const PURGE: u16 = 111;
     /// The response to some of the requests in a merged one.
-    pub const BATCH: u16 = 121;
+    pub(crate) const BATCH: u16 = 121;
 }
 
 /// Why a frame cannot be read. The connection must close.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum DecodeError {
+pub(crate) enum DecodeError {
     #[error("not a Seata frame of version 1; set transport.protocol = seata in a client from 1.4 to 2.6")]
     Protocol,
     #[error("a frame of {0} bytes is too large")]
@@ -52,7 +52,7 @@ pub enum DecodeError {
 
 /// A frame from a client.
 #[derive(Debug, PartialEq)]
-pub struct Frame {
+pub(crate) struct Frame {
     pub id: u32,
     /// Its length on the wire.
     pub length: usize,
@@ -60,7 +60,7 @@ pub struct Frame {
 }
 
 #[derive(Debug, PartialEq)]
-pub enum Message {
+pub(crate) enum Message {
     Ping,
     Hello(Hello),
     Request(Request),
@@ -72,7 +72,7 @@ pub enum Message {
 
 /// The registration of a transaction manager (TM) or resource manager (RM).
 #[derive(Debug, PartialEq)]
-pub struct Hello {
+pub(crate) struct Hello {
     pub kind: u16,
     pub version: String,
     pub application: String,
@@ -82,7 +82,7 @@ pub struct Hello {
 }
 
 #[derive(Debug, PartialEq)]
-pub enum Request {
+pub(crate) enum Request {
     Begin { timeout_ms: i32, name: String },
     Commit(String),
     Rollback(String),
@@ -94,7 +94,7 @@ pub enum Request {
 }
 
 #[derive(Debug, PartialEq)]
-pub struct Branch {
+pub(crate) struct Branch {
     pub xid: String,
     pub mode: u8,
     pub resource: String,
@@ -103,9 +103,9 @@ pub struct Branch {
 }
 
 /// A failed request: Seata's error code, and a message.
-pub type Failure = (u8, String);
+pub(crate) type Failure = (u8, String);
 
-pub enum Response {
+pub(crate) enum Response {
     Begun(Result<String, Failure>),
     /// The type of the request, and the global status. Clients act on the status even after a failure.
     Status(u16, u8, Option<Failure>),
@@ -115,7 +115,7 @@ pub enum Response {
 }
 
 /// A request to a client.
-pub enum Command {
+pub(crate) enum Command {
     Finish {
         commit: bool,
         xid: String,
@@ -134,7 +134,7 @@ pub enum Command {
 type Decoded<T> = Result<T, DecodeError>;
 
 /// Reads the first frame. `None` if it is incomplete.
-pub fn decode(bytes: &[u8], limit: usize) -> Decoded<Option<Frame>> {
+pub(crate) fn decode(bytes: &[u8], limit: usize) -> Decoded<Option<Frame>> {
     if bytes.iter().zip(MAGIC).any(|(byte, magic)| *byte != magic) {
         return Err(DecodeError::Protocol);
     }
@@ -263,7 +263,7 @@ impl FrameReader<'_> {
 
 /// Encoded frames that wait to be sent.
 #[derive(Default)]
-pub struct Writer(pub Vec<u8>);
+pub(crate) struct Writer(pub Vec<u8>);
 
 impl Writer {
     fn put(&mut self, bytes: &[u8]) -> &mut Self {
@@ -319,22 +319,22 @@ impl Writer {
         }
     }
 
-    pub fn pong(&mut self, id: u32) {
+    pub(crate) fn pong(&mut self, id: u32) {
         self.frame(PONG, id, |out| out);
     }
 
     /// Answers a hello. A refusal has no message field, so its reason takes the place of the version, which clients log.
-    pub fn hello(&mut self, id: u32, kind: u16, version: Result<&str, &str>) {
+    pub(crate) fn hello(&mut self, id: u32, kind: u16, version: Result<&str, &str>) {
         let (Ok(text) | Err(text)) = version;
         self.frame(RESPONSE, id, |out| out.u16(kind + 1).put(&[version.is_ok().into()]).text(text));
     }
 
-    pub fn response(&mut self, id: u32, response: &Response) {
+    pub(crate) fn response(&mut self, id: u32, response: &Response) {
         self.frame(RESPONSE, id, |out| out.body(response));
     }
 
     /// Answers all requests of a merged one, in their order.
-    pub fn merged(&mut self, id: u32, responses: &[Response]) {
+    pub(crate) fn merged(&mut self, id: u32, responses: &[Response]) {
         self.frame(RESPONSE, id, |out| {
             out.u16(kind::MERGED + 1)
                 .sized(0, |out| responses.iter().fold(out.u16(responses.len() as u16), Self::body))
@@ -342,13 +342,13 @@ impl Writer {
     }
 
     /// Answers one request of a merged one.
-    pub fn part(&mut self, id: u32, part: u32, response: &Response) {
+    pub(crate) fn part(&mut self, id: u32, part: u32, response: &Response) {
         self.frame(RESPONSE, id, |out| {
             out.u16(kind::BATCH).sized(0, |out| out.u16(1).body(response).put(&part.to_be_bytes()))
         });
     }
 
-    pub fn command(&mut self, id: u32, command: &Command) {
+    pub(crate) fn command(&mut self, id: u32, command: &Command) {
         match command {
             Command::Finish { commit, xid, branch, mode, resource, data } => self.frame(REQUEST, id, |out| {
                 out.u16(if *commit { kind::COMMIT_BRANCH } else { kind::ROLL_BACK_BRANCH });

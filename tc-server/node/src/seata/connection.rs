@@ -52,7 +52,7 @@ struct Connection<'a> {
 }
 
 /// Serves a client until it disconnects or falls silent. The error says why it was refused.
-pub async fn serve(
+pub(crate) async fn serve(
     seata: &Seata,
     mut socket: TcpStream,
     address: SocketAddr,

@@ -1,5 +1,7 @@
 //! The check of the fuzz target `seata_wire`, and its seeded test.
 
+#![allow(unreachable_pub, reason = "the fuzz targets include this file, and export its checks")]
+
 use super::codec::{MAX_FRAME, Message, decode};
 
 fn framed(kind: u8, body: &[u8]) -> Vec<u8> {

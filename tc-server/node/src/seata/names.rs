@@ -8,13 +8,13 @@ const MAX_LABEL: usize = 200;
 const MAX_KEYS: usize = 100_000;
 
 /// Shortens a client's text, and removes its control characters.
-pub fn label(text: &str) -> String {
+pub(crate) fn label(text: &str) -> String {
     let start = text.char_indices().take_while(|(at, _)| *at < MAX_LABEL);
     start.map(|(_, c)| c).filter(|c| !c.is_control()).collect()
 }
 
 /// The resource name for a JDBC URL or a TCC action. The prefix keeps its locks apart from those of proxies.
-pub fn resource(id: &str) -> String {
+pub(crate) fn resource(id: &str) -> String {
     let id = without_secrets(id);
     match label(&id) {
         short if short == id => format!("seata:{id}"),
@@ -60,7 +60,7 @@ fn without_secrets(url: &str) -> String {
 }
 
 /// Parses `stock:1,2;line:7_1`. Seata does not escape values, so one with a separator locks each of its parts.
-pub fn lock_keys(text: &str) -> Result<Vec<LockKey>, String> {
+pub(crate) fn lock_keys(text: &str) -> Result<Vec<LockKey>, String> {
     let (mut keys, mut table) = (Vec::new(), String::new());
     for mut rows in text.split(';').filter(|rows| !rows.is_empty()) {
         if let Some((name, rest)) = rows.split_once(':') {

@@ -32,14 +32,14 @@ const OUTCOMES: [&str; 4] = ["ok", "lock_conflict", "refused", "unavailable"];
 
 /// Why a request failed.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum CallError {
+pub(crate) enum CallError {
     Refused(Box<Refusal>),
     /// Its outcome is unknown.
     Unavailable(String),
 }
 
 /// The leader's answer, with the transaction's status if it has one.
-pub type CallResult = Result<Option<TxStatus>, CallError>;
+pub(crate) type CallResult = Result<Option<TxStatus>, CallError>;
 
 /// A request to another node. Encoded with postcard, so the order of the variants must not change.
 #[derive(Serialize, Deserialize)]

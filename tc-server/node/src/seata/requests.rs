@@ -13,25 +13,25 @@ use std::time::Duration;
 
 /// Seata's `GlobalStatus`.
 mod status {
-    pub const UNKNOWN: u8 = 0;
-    pub const BEGIN: u8 = 1;
-    pub const ROLLBACK_RETRYING: u8 = 5;
-    pub const TIMEOUT_ROLLING_BACK: u8 = 6;
-    pub const COMMITTED: u8 = 9;
-    pub const ROLLED_BACK: u8 = 11;
-    pub const ROLLBACK_FAILED: u8 = 12;
-    pub const TIMEOUT_ROLLED_BACK: u8 = 13;
-    pub const FINISHED: u8 = 15;
+    pub(crate) const UNKNOWN: u8 = 0;
+    pub(crate) const BEGIN: u8 = 1;
+    pub(crate) const ROLLBACK_RETRYING: u8 = 5;
+    pub(crate) const TIMEOUT_ROLLING_BACK: u8 = 6;
+    pub(crate) const COMMITTED: u8 = 9;
+    pub(crate) const ROLLED_BACK: u8 = 11;
+    pub(crate) const ROLLBACK_FAILED: u8 = 12;
+    pub(crate) const TIMEOUT_ROLLED_BACK: u8 = 13;
+    pub(crate) const FINISHED: u8 = 15;
 }
 
 /// Seata's `TransactionExceptionCode`.
 mod code {
-    pub const OTHER: u8 = 0;
-    pub const LOCK_CONFLICT: u8 = 2;
-    pub const NO_TRANSACTION: u8 = 10;
-    pub const NOT_ACTIVE: u8 = 11;
-    pub const FAIL_FAST_IN_1: u8 = 19;
-    pub const FAIL_FAST: u8 = 20;
+    pub(crate) const OTHER: u8 = 0;
+    pub(crate) const LOCK_CONFLICT: u8 = 2;
+    pub(crate) const NO_TRANSACTION: u8 = 10;
+    pub(crate) const NOT_ACTIVE: u8 = 11;
+    pub(crate) const FAIL_FAST_IN_1: u8 = 19;
+    pub(crate) const FAIL_FAST: u8 = 20;
 }
 
 /// Of Seata's `BranchStatus`.
@@ -55,13 +55,13 @@ fn parse_xid(text: &str) -> Result<Xid, String> {
 }
 
 /// Answers the requests of one client.
-pub struct Handler<'a> {
+pub(crate) struct Handler<'a> {
     pub seata: &'a Seata,
     pub client: Arc<Client>,
 }
 
 impl Handler<'_> {
-    pub async fn answer(&self, request: Request) -> Response {
+    pub(crate) async fn answer(&self, request: Request) -> Response {
         let release = self.client.release;
         let fail = |error| failure(release, error);
         let by = || format!("{} at {}", self.client.identity.application, self.client.identity.host);

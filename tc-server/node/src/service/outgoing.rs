@@ -28,12 +28,12 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub fn add_event(&mut self, event: Event) {
+    pub(crate) fn add_event(&mut self, event: Event) {
         self.note(self.is_awaited || self.is_awaited_event(&event.kind));
         self.events.push(event);
     }
 
-    pub fn add_pushed(&mut self, message: ToProxy) {
+    pub(crate) fn add_pushed(&mut self, message: ToProxy) {
         let is_awaited = match &message {
             ToProxy::Task(task) => task.kind != TaskKind::Forget,
             ToProxy::Verdict(verdict) => {
@@ -69,7 +69,7 @@ impl Outgoing {
     }
 
     /// Returns when a frame must be sent.
-    pub async fn ready(&self) {
+    pub(crate) async fn ready(&self) {
         match self.due {
             Some(_) if self.is_awaited => {}
             Some(due) => tokio::time::sleep_until(due).await,
@@ -78,7 +78,7 @@ impl Outgoing {
     }
 
     /// Removes everything, for the next frame.
-    pub fn take(&mut self) -> (Vec<Event>, Vec<ToProxy>) {
+    pub(crate) fn take(&mut self) -> (Vec<Event>, Vec<ToProxy>) {
         self.is_awaited = false;
         self.due = None;
         (std::mem::take(&mut self.events), std::mem::take(&mut self.pushed))

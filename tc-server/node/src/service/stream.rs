@@ -79,7 +79,7 @@ pub(super) async fn accept(
 
 impl ProxyStream {
     /// Handles a message that has no answer. It takes effect at once.
-    pub fn report(&self, message: FromProxy) {
+    pub(crate) fn report(&self, message: FromProxy) {
         let leader = &self.leader;
         if leader.is_foreign_to(&self.tenant, &message) {
             return;

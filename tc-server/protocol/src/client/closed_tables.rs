@@ -56,12 +56,12 @@ impl ClosedTables {
 pub(super) struct Registry(Mutex<BTreeMap<String, Arc<ClosedTables>>>);
 
 impl Registry {
-    pub fn of(&self, resource: &str) -> Arc<ClosedTables> {
+    pub(crate) fn of(&self, resource: &str) -> Arc<ClosedTables> {
         Arc::clone(locked(&self.0).entry(resource.to_owned()).or_default())
     }
 
     /// The stream has ended, so no notice would open them.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         locked(&self.0).values().for_each(|closed| closed.set(Vec::new()));
     }
 }

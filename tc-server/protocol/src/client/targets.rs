@@ -6,7 +6,7 @@ use crate::targets::{Failure, FailureKind, Message, OutboxList, OutboxRequest, P
 use std::time::Duration;
 
 /// Starts to handle an operator's request, and later calls [`Client::report_outbox`]. It must not block.
-pub type OutboxHandler = Box<dyn Fn(OutboxRequest) + Send + Sync>;
+pub(crate) type OutboxHandler = Box<dyn Fn(OutboxRequest) + Send + Sync>;
 
 impl Client {
     /// Registers a branch without locks: TCC, XA, or one for messages.

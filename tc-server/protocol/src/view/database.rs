@@ -139,11 +139,11 @@ fn first_keys(keys: &[LockKey], tables: Option<&[&str]>, limit: usize) -> (Vec<L
 }
 
 impl Branch {
-    pub fn written_tables(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn written_tables(&self) -> impl Iterator<Item = &str> {
         tables_of(&self.keys)
     }
 
-    pub fn key_count(&self) -> usize {
+    pub(crate) fn key_count(&self) -> usize {
         self.keys.len() + self.shared.len()
     }
 

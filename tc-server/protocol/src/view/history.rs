@@ -27,7 +27,7 @@ pub(super) struct History {
 }
 
 impl History {
-    pub fn push(&mut self, branch: Branch) {
+    pub(crate) fn push(&mut self, branch: Branch) {
         self.keys += branch.key_count();
         *self.transactions.entry(branch.xid).or_default() += 1;
         self.oldest_first.push_back(branch);
@@ -56,17 +56,17 @@ impl History {
         }
     }
 
-    pub fn has(&self, xid: Xid) -> bool {
+    pub(crate) fn has(&self, xid: Xid) -> bool {
         self.transactions.contains_key(&xid)
     }
 
     /// The remembered branches that have ended after this moment, newest first.
-    pub fn ended_after(&self, since: Moment) -> impl Iterator<Item = &Branch> {
+    pub(crate) fn ended_after(&self, since: Moment) -> impl Iterator<Item = &Branch> {
         self.oldest_first.iter().rev().take_while(move |branch| branch.ended_at > since)
     }
 
     /// Whether [`Self::ended_after`] has every branch that wrote a table for which `is_meant` holds.
-    pub fn has_all_after(&self, since: Moment, is_meant: impl Fn(&str) -> bool) -> bool {
+    pub(crate) fn has_all_after(&self, since: Moment, is_meant: impl Fn(&str) -> bool) -> bool {
         self.last_forgotten <= since
             || self.floor <= since
                 && !self.forgotten.iter().any(|(table, last)| *last > since && is_meant(table))

@@ -36,7 +36,7 @@ impl<T> Default for KeyIndex<T> {
 }
 
 impl<T: Copy + PartialEq> KeyIndex<T> {
-    pub fn insert<'k>(&mut self, user: T, keys: impl Iterator<Item = (&'k LockKey, Mode)>) {
+    pub(crate) fn insert<'k>(&mut self, user: T, keys: impl Iterator<Item = (&'k LockKey, Mode)>) {
         for (key, mode) in keys {
             let users = self
                 .0
@@ -49,7 +49,7 @@ impl<T: Copy + PartialEq> KeyIndex<T> {
         }
     }
 
-    pub fn remove<'k>(&mut self, user: T, keys: impl Iterator<Item = (&'k LockKey, Mode)>) {
+    pub(crate) fn remove<'k>(&mut self, user: T, keys: impl Iterator<Item = (&'k LockKey, Mode)>) {
         for (key, _) in keys {
             let Some((key, mut users)) = self.0.remove_entry(key) else { continue };
             users.exclusive.retain(|other| *other != user);
@@ -65,7 +65,7 @@ impl<T: Copy + PartialEq> KeyIndex<T> {
     }
 
     /// The users whose mode conflicts with this one.
-    pub fn conflicting(&self, key: &LockKey, mode: Mode) -> impl Iterator<Item = T> + use<'_, T> {
+    pub(crate) fn conflicting(&self, key: &LockKey, mode: Mode) -> impl Iterator<Item = T> + use<'_, T> {
         let users = if self.0.is_empty() { None } else { self.0.get(key) };
         let exclusive = users.map_or(&[][..], |users| &users.exclusive);
         let shared = users.filter(|_| mode == Mode::Exclusive).map_or(&[][..], |users| &users.shared);

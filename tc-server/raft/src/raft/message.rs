@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The format version. A later release must keep writing this one until all nodes are upgraded.
-pub const VERSION: u8 = 1;
+pub(crate) const VERSION: u8 = 1;
 /// No encoded heartbeat has more bytes.
 const MAX_HEARTBEAT: usize = 64;
 

@@ -35,20 +35,20 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    pub fn message(&self, request: PeerRequest) -> PeerMessage {
+    pub(crate) fn message(&self, request: PeerRequest) -> PeerMessage {
         PeerMessage { cluster: self.identity.cluster, from: self.identity.node, to: self.node, request }
     }
 
-    pub async fn ask(&self, request: PeerRequest, limit: Duration) -> Result<PeerReply, NoReply> {
+    pub(crate) async fn ask(&self, request: PeerRequest, limit: Duration) -> Result<PeerReply, NoReply> {
         self.check_reachable(self.peers.ask(&self.address, &self.message(request), limit).await)
     }
 
-    pub fn check_reachable<T>(&self, reply: Result<T, PeerError>) -> Result<T, NoReply> {
+    pub(crate) fn check_reachable<T>(&self, reply: Result<T, PeerError>) -> Result<T, NoReply> {
         self.peers.log_reachability(self.node, &self.address, reply.as_ref().err().map(ToString::to_string));
         reply.map_err(|error| Unreachable::new(&error))
     }
 
-    pub fn unexpected_reply(&self) -> NoReply {
+    pub(crate) fn unexpected_reply(&self) -> NoReply {
         Unreachable::from_string(format!("unexpected reply from node {}", self.node))
     }
 }

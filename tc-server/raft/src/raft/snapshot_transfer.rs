@@ -75,7 +75,7 @@ pub(super) enum Received {
 }
 
 impl IncomingSnapshot {
-    pub fn add(&self, chunk: SnapshotChunk) -> Received {
+    pub(crate) fn add(&self, chunk: SnapshotChunk) -> Received {
         let mut incoming = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if chunk.offset == 0 {
             *incoming = Some(Prefix {

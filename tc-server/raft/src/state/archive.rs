@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 const RECORD_OVERHEAD: u64 = 88;
 
 /// The first lock keys of each branch of a committed transaction. They tell an operator which rows a lost commit had written.
-pub type CommittedRows = Vec<(BranchId, Keys)>;
+pub(crate) type CommittedRows = Vec<(BranchId, Keys)>;
 
 /// The start of a record, which can be read without the rest.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -67,11 +67,11 @@ impl Record {
         Self(bytes.as_slice().into())
     }
 
-    pub fn header(&self) -> Header {
+    pub(crate) fn header(&self) -> Header {
         postcard::from_bytes(&self.0).expect("`encode` wrote the record, and snapshots have a checksum")
     }
 
-    pub fn decode(&self) -> Archived {
+    pub(crate) fn decode(&self) -> Archived {
         let Stored { header, mut transaction, saga, branches, rows } =
             postcard::from_bytes(&self.0).expect("`encode` wrote the record, and snapshots have a checksum");
         transaction.saga = saga;
@@ -102,28 +102,28 @@ fn second(xid: Xid) -> u64 {
 }
 
 impl Archive {
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.count
     }
 
     /// The memory that the records take. All nodes compute the same number.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    pub fn get(&self, xid: Xid) -> Option<&Record> {
+    pub(crate) fn get(&self, xid: Xid) -> Option<&Record> {
         self.groups.get(&second(xid))?.get(&xid)
     }
 
     /// Adds a transaction that is not archived yet.
-    pub fn insert(&mut self, xid: Xid, archived: Archived) {
+    pub(crate) fn insert(&mut self, xid: Xid, archived: Archived) {
         let record = Record::encode(archived);
         self.count += 1;
         self.bytes += record.cost();
         Arc::make_mut(self.groups.entry(second(xid)).or_default()).insert(xid, record);
     }
 
-    pub fn remove(&mut self, xid: Xid) -> Option<Archived> {
+    pub(crate) fn remove(&mut self, xid: Xid) -> Option<Archived> {
         let group = Arc::make_mut(self.groups.get_mut(&second(xid))?);
         let record = group.remove(&xid)?;
         if group.is_empty() {
@@ -135,11 +135,14 @@ impl Archive {
     }
 
     /// All records, ordered by begin time.
-    pub fn iter(&self) -> impl Iterator<Item = (Xid, &Record)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Xid, &Record)> {
         self.groups.values().flat_map(|group| group.iter()).map(|(xid, record)| (*xid, record))
     }
 
-    pub fn within(&self, range: RangeInclusive<Xid>) -> impl DoubleEndedIterator<Item = (Xid, &Record)> {
+    pub(crate) fn within(
+        &self,
+        range: RangeInclusive<Xid>,
+    ) -> impl DoubleEndedIterator<Item = (Xid, &Record)> {
         let groups = self.groups.range(second(*range.start())..=second(*range.end()));
         groups.flat_map(move |(_, group)| group.range(range.clone())).map(|(xid, record)| (*xid, record))
     }

@@ -22,7 +22,7 @@ const MAX_ROWS: usize = 16;
 
 /// What is retained of finished transactions beyond [`State::transaction`].
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Retention {
+pub(crate) struct Retention {
     pub(super) budget_mib: Option<u32>,
     pub(super) archive: Archive,
     /// The rows of the committed transactions that are not archived yet.

@@ -31,23 +31,23 @@ fn key(tenant: &str, id: &str) -> [u8; 16] {
 
 impl EndedSagas {
     /// Adds a finished transaction, if it is a saga with an id.
-    pub fn insert(&mut self, xid: Xid, tx: &Transaction) {
+    pub(crate) fn insert(&mut self, xid: Xid, tx: &Transaction) {
         let (Some(saga), Some(finished_at)) = (&tx.saga, tx.finished_at) else { return };
         let expiry = (finished_at - finished_at % GROUP_MS).saturating_add(GROUP_MS + RETENTION_MS);
         let ended = EndedSaga { xid, digest: saga.digest, committed: tx.decision == Some(Decision::Commit) };
         Arc::make_mut(self.0.entry(expiry).or_default()).insert(key(&tx.tenant, &saga.id), ended);
     }
 
-    pub fn find(&self, tenant: &str, id: &str) -> Option<EndedSaga> {
+    pub(crate) fn find(&self, tenant: &str, id: &str) -> Option<EndedSaga> {
         let key = key(tenant, id);
         self.0.values().find_map(|group| group.get(&key)).copied()
     }
 
-    pub fn has_expired(&self, now: Millis) -> bool {
+    pub(crate) fn has_expired(&self, now: Millis) -> bool {
         self.0.keys().next().is_some_and(|expiry| *expiry <= now)
     }
 
-    pub fn expire(&mut self, now: Millis) {
+    pub(crate) fn expire(&mut self, now: Millis) {
         self.0.retain(|expiry, _| *expiry > now);
     }
 }

@@ -9,9 +9,9 @@ use tokio::task::JoinHandle;
 
 /// The answers about each transaction, in order.
 #[derive(Clone, Default)]
-pub struct Acknowledged(BTreeMap<Xid, Vec<&'static str>>);
+pub(crate) struct Acknowledged(BTreeMap<Xid, Vec<&'static str>>);
 
-pub struct Load {
+pub(crate) struct Load {
     acknowledged: Arc<Mutex<Acknowledged>>,
     /// The longest time without an answer.
     stall: Arc<Mutex<(Instant, Duration)>>,
@@ -20,7 +20,7 @@ pub struct Load {
 
 impl Load {
     /// Starts eight clients for these coordinators.
-    pub fn begin(coordinators: &[String]) -> Self {
+    pub(crate) fn begin(coordinators: &[String]) -> Self {
         let proxy = Proxy::among(coordinators, &["orders"], "p1", None);
         let (client, _) = proxy.answering(|task| match task.kind {
             TaskKind::Resolve => TaskOutcome::Committed,
@@ -52,21 +52,21 @@ impl Load {
     }
 
     /// Waits for this number of answered transactions.
-    pub async fn until(&self, count: usize) {
+    pub(crate) async fn until(&self, count: usize) {
         let answered = || async { (self.count() >= count).then_some(()) };
         until("enough is answered", answered).await;
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.acknowledged.lock().unwrap().0.len()
     }
 
     /// The longest time without an answer since the last call.
-    pub fn stall(&self) -> Duration {
+    pub(crate) fn stall(&self) -> Duration {
         std::mem::take(&mut self.stall.lock().unwrap().1)
     }
 
-    pub fn end(self) -> Acknowledged {
+    pub(crate) fn end(self) -> Acknowledged {
         self.writers.iter().for_each(JoinHandle::abort);
         self.acknowledged.lock().unwrap().clone()
     }
@@ -91,7 +91,7 @@ async fn one(client: &Client, n: u64, acknowledged: &Mutex<Acknowledged>) {
 
 impl Acknowledged {
     /// Checks that this coordinator agrees with every answer.
-    pub async fn holds_at(&self, address: &str) {
+    pub(crate) async fn holds_at(&self, address: &str) {
         for (xid, answers) in &self.0 {
             let (code, body) = http("GET", format!("http://{address}/v1/transactions/{xid}"), None).await;
             assert_eq!(code, 200, "{xid} was answered {answers:?} and is gone: {body}");

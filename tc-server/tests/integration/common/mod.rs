@@ -1,10 +1,10 @@
 //! Coordinators in this process or their own, and fake proxies that consist of a client and task replies.
 
-pub mod certs;
-pub mod load;
-pub mod openapi;
-pub mod process;
-pub mod seata;
+pub(crate) mod certs;
+pub(crate) mod load;
+pub(crate) mod openapi;
+pub(crate) mod process;
+pub(crate) mod seata;
 
 use atone_protocol::tls::Tls;
 use atone_protocol::{
@@ -19,46 +19,46 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-pub const LONG: Duration = Duration::from_secs(30);
+pub(crate) const LONG: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-pub fn config(data_dir: &Path) -> Config {
+pub(crate) fn config(data_dir: &Path) -> Config {
     let any = || "127.0.0.1:0".to_owned();
     Config { listen: any(), http: any(), data_dir: data_dir.to_owned(), ..Config::default() }
 }
 
-pub async fn start(data_dir: &Path) -> Running {
+pub(crate) async fn start(data_dir: &Path) -> Running {
     atone_tc_server::start(config(data_dir)).await.unwrap()
 }
 
-pub fn xid() -> Xid {
+pub(crate) fn xid() -> Xid {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     Xid::new(now as u64, rand::random())
 }
 
-pub fn branch() -> BranchId {
+pub(crate) fn branch() -> BranchId {
     BranchId::new(rand::random())
 }
 
-pub fn key(n: u64) -> LockKey {
+pub(crate) fn key(n: u64) -> LockKey {
     LockKey::new("shop.item", "PRIMARY", &n.to_be_bytes(), &n.to_string())
 }
 
 /// The key with a value of this length.
-pub fn padded(key: &LockKey, length: usize) -> LockKey {
+pub(crate) fn padded(key: &LockKey, length: usize) -> LockKey {
     let mut value = key.value().to_vec();
     value.resize(length, 7);
     LockKey::new(key.table(), key.index(), &value, key.shown())
 }
 
-pub fn register(xid: Xid, branch: BranchId, keys: &[u64], wait: Duration) -> Register {
+pub(crate) fn register(xid: Xid, branch: BranchId, keys: &[u64], wait: Duration) -> Register {
     let keys = keys.iter().copied().map(key).collect();
     let (resource, lineage) = ("orders".into(), None);
     Register { xid, branch, resource, lineage, undo_key: None, keys, shared: Vec::new(), wait, session: 0 }
 }
 
 /// A fake proxy whose tasks the test answers.
-pub struct Proxy {
+pub(crate) struct Proxy {
     pub client: Client,
     pub tasks: Tasks,
     pub deadlock_requests: DeadlockRequests,
@@ -68,17 +68,17 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    pub fn new(coordinator: &str, resources: &[&str], primary: &str) -> Self {
+    pub(crate) fn new(coordinator: &str, resources: &[&str], primary: &str) -> Self {
         Self::of(coordinator, resources, primary, None)
     }
 
     /// A proxy whose databases have this lineage.
-    pub fn of(coordinator: &str, resources: &[&str], primary: &str, lineage: Option<Lineage>) -> Self {
+    pub(crate) fn of(coordinator: &str, resources: &[&str], primary: &str, lineage: Option<Lineage>) -> Self {
         Self::among(&[coordinator.to_owned()], resources, primary, lineage)
     }
 
     /// A proxy with several coordinators.
-    pub fn among(
+    pub(crate) fn among(
         coordinators: &[String],
         resources: &[&str],
         primary: &str,
@@ -88,12 +88,12 @@ impl Proxy {
     }
 
     /// A proxy with a certificate.
-    pub fn with(coordinator: &str, tls: Option<Arc<Tls>>) -> Self {
+    pub(crate) fn with(coordinator: &str, tls: Option<Arc<Tls>>) -> Self {
         Self::for_tenant(coordinator, tls, "")
     }
 
     /// A proxy with a tenant.
-    pub fn for_tenant(coordinator: &str, tls: Option<Arc<Tls>>, tenant: &str) -> Self {
+    pub(crate) fn for_tenant(coordinator: &str, tls: Option<Arc<Tls>>, tenant: &str) -> Self {
         Self::made(&[coordinator.to_owned()], (&["orders"], "p1", None), tls, tenant)
     }
 
@@ -134,7 +134,7 @@ impl Proxy {
         }
     }
 
-    pub async fn task(&mut self) -> Task {
+    pub(crate) async fn task(&mut self) -> Task {
         tokio::time::timeout(LONG, self.next_task()).await.expect("a task").expect("a connection")
     }
 
@@ -151,12 +151,12 @@ impl Proxy {
     }
 
     /// The stream breaks, as when the proxy dies.
-    pub fn kill(self) {
+    pub(crate) fn kill(self) {
         self.connection.abort();
     }
 
     /// From now on every task is answered by `answer` and shown to the test.
-    pub fn answering(
+    pub(crate) fn answering(
         mut self,
         answer: impl Fn(&Task) -> TaskOutcome + Send + 'static,
     ) -> (Client, mpsc::UnboundedReceiver<Task>) {
@@ -174,14 +174,14 @@ impl Proxy {
 }
 
 /// Begins a transaction with a default timeout.
-pub async fn begin(client: &Client) -> Xid {
+pub(crate) async fn begin(client: &Client) -> Xid {
     let xid = xid();
     client.begin(xid, "test", Duration::from_secs(60)).await.unwrap();
     xid
 }
 
 /// Calls the HTTP API, and returns status and body. A JSON body must match the OpenAPI document.
-pub async fn http(method: &'static str, url: String, body: Option<String>) -> (u16, String) {
+pub(crate) async fn http(method: &'static str, url: String, body: Option<String>) -> (u16, String) {
     let ask = move || {
         let agent: ureq::Agent = ureq::Agent::config_builder()
             .http_status_as_error(false)
@@ -201,18 +201,18 @@ pub async fn http(method: &'static str, url: String, body: Option<String>) -> (u
     tokio::task::spawn_blocking(ask).await.unwrap()
 }
 
-pub async fn get(running: &Running, path: &str) -> (u16, serde_json::Value) {
+pub(crate) async fn get(running: &Running, path: &str) -> (u16, serde_json::Value) {
     let (status, body) = http("GET", format!("http://{}{path}", running.http), None).await;
     (status, serde_json::from_str(&body).unwrap_or_else(|_| panic!("{path}: {body}")))
 }
 
-pub async fn post(running: &Running, path: &str, body: &str) -> (u16, serde_json::Value) {
+pub(crate) async fn post(running: &Running, path: &str, body: &str) -> (u16, serde_json::Value) {
     let (status, body) = http("POST", format!("http://{}{path}", running.http), Some(body.to_owned())).await;
     (status, serde_json::from_str(&body).unwrap_or_else(|_| panic!("{path}: {body}")))
 }
 
 /// Polls until the condition holds. For states that no event announces.
-pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, look: impl Fn() -> F) -> T {
+pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, look: impl Fn() -> F) -> T {
     let looking = async {
         loop {
             if let Some(found) = look().await {
@@ -225,7 +225,7 @@ pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, look: impl Fn()
 }
 
 /// What a probe of the database `orders` at the address of `p1` has found.
-pub fn probed(primary: &str) -> Resource {
+pub(crate) fn probed(primary: &str) -> Resource {
     Resource {
         name: "orders".into(),
         primary: primary.into(),

@@ -3,10 +3,10 @@
 use serde_json::Value;
 use std::sync::LazyLock;
 
-pub static DOCUMENT: LazyLock<Value> = LazyLock::new(atone_tc_server::parts::openapi_document);
+pub(crate) static DOCUMENT: LazyLock<Value> = LazyLock::new(atone_tc_server::parts::openapi_document);
 
 /// Whether a path is an instance of a template such as `/v1/transactions/{xid}`.
-pub fn fits(template: &str, path: &str) -> bool {
+pub(crate) fn fits(template: &str, path: &str) -> bool {
     template.split('/').count() == path.split('/').count()
         && template
             .split('/')
@@ -15,7 +15,7 @@ pub fn fits(template: &str, path: &str) -> bool {
 }
 
 /// Panics unless the document allows this reply.
-pub fn check(method: &str, path: &str, status: u16, reply: &Value) {
+pub(crate) fn check(method: &str, path: &str, status: u16, reply: &Value) {
     let route = DOCUMENT["paths"].as_object().unwrap().iter().find(|(template, _)| fits(template, path));
     let Some(operation) = route.and_then(|(_, route)| route.get(method.to_lowercase())) else {
         return assert!(status >= 400, "{method} {path} is not documented");
@@ -26,7 +26,7 @@ pub fn check(method: &str, path: &str, status: u16, reply: &Value) {
     assert!(is_valid(schema, reply), "{method} {path}: {status} {reply} does not match {schema}");
 }
 
-pub fn is_valid(schema: &Value, value: &Value) -> bool {
+pub(crate) fn is_valid(schema: &Value, value: &Value) -> bool {
     if let Some(allowed) = schema.as_bool() {
         return allowed;
     }

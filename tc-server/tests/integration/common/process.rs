@@ -6,7 +6,7 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::net::TcpSocket;
 
-pub struct Coordinator {
+pub(crate) struct Coordinator {
     process: Child,
     pub grpc: String,
     pub http: String,
@@ -39,20 +39,25 @@ fn stable_address() -> String {
 }
 
 impl Coordinator {
-    pub fn spawn(directory: &Path, grpc: &str) -> Self {
+    pub(crate) fn spawn(directory: &Path, grpc: &str) -> Self {
         Self::spawn_with(directory, grpc, "")
     }
 
-    pub fn spawn_with(directory: &Path, grpc: &str, failpoint: &str) -> Self {
+    pub(crate) fn spawn_with(directory: &Path, grpc: &str, failpoint: &str) -> Self {
         Self::run(Command::new(env!("CARGO_BIN_EXE_atone-tc")), directory, (grpc, ""), failpoint)
     }
 
     /// Starts with `join = true`.
-    pub fn joining(directory: &Path, grpc: &str) -> Self {
+    pub(crate) fn joining(directory: &Path, grpc: &str) -> Self {
         Self::run(Command::new(env!("CARGO_BIN_EXE_atone-tc")), directory, (grpc, "join = true"), "")
     }
 
-    pub fn run(mut command: Command, directory: &Path, (grpc, more): (&str, &str), failpoint: &str) -> Self {
+    pub(crate) fn run(
+        mut command: Command,
+        directory: &Path,
+        (grpc, more): (&str, &str),
+        failpoint: &str,
+    ) -> Self {
         let listen = if grpc == "127.0.0.1:0" { stable_address() } else { grpc.to_owned() };
         let mut process = command
             .arg("--config")
@@ -72,17 +77,17 @@ impl Coordinator {
     }
 
     /// Waits until the process exits.
-    pub async fn ended(mut self) -> ExitStatus {
+    pub(crate) async fn ended(mut self) -> ExitStatus {
         tokio::task::spawn_blocking(move || self.process.wait().unwrap()).await.unwrap()
     }
 
     /// SIGKILL.
-    pub fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
     }
 
-    pub fn signal(&self, name: &str) {
+    pub(crate) fn signal(&self, name: &str) {
         let id = self.process.id().to_string();
         assert!(Command::new("sh").args(["-c", "kill -s $0 $1", name, &id]).status().unwrap().success());
     }
@@ -96,7 +101,7 @@ impl Drop for Coordinator {
 }
 
 /// The error output of a failed start.
-pub fn refused(directory: &Path, grpc: &str) -> String {
+pub(crate) fn refused(directory: &Path, grpc: &str) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_atone-tc"))
         .arg("--config")
         .arg(configuration(directory, grpc, "join = true"))
@@ -107,11 +112,11 @@ pub fn refused(directory: &Path, grpc: &str) -> String {
     String::from_utf8(output.stderr).unwrap()
 }
 
-pub fn atone(http: &str, arguments: &[&str]) -> Output {
+pub(crate) fn atone(http: &str, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_atone")).args(["--server", http]).args(arguments).output().unwrap()
 }
 
-pub fn printed(output: &Output) -> String {
+pub(crate) fn printed(output: &Output) -> String {
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout.clone()).unwrap()
 }

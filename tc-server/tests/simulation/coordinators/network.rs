@@ -17,7 +17,7 @@ const UNDER_WAY: usize = 64;
 type Messages = BoxStream<'static, Vec<u8>>;
 
 /// The network as one running node sees it.
-pub struct Network {
+pub(crate) struct Network {
     pub all: Weak<Coordinators>,
     pub from: usize,
     pub alive: CancellationToken,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// A connection with an open local transaction. The server notices a drop only after a delay.
-pub struct Connection {
+pub(crate) struct Connection {
     pub(super) database: Arc<Database>,
     pub(super) proxy: usize,
     pub(super) session: u64,
@@ -19,7 +19,7 @@ pub struct Connection {
 
 impl Connection {
     /// Another connection to the same database.
-    pub async fn beside(&self) -> Result<Self, Refused> {
+    pub(crate) async fn beside(&self) -> Result<Self, Refused> {
         self.database.begin(self.proxy).await
     }
 
@@ -32,7 +32,7 @@ impl Connection {
     }
 
     /// Locks a row and reads it.
-    pub async fn lock(&self, row: usize) -> Result<Value, Refused> {
+    pub(crate) async fn lock(&self, row: usize) -> Result<Value, Refused> {
         self.request(|db, session| {
             Box::pin(async move {
                 db.lock(session, Lock::Row(row), ROW_LOCK_WAIT).await?;
@@ -45,7 +45,7 @@ impl Connection {
     }
 
     /// Writes a row that is locked.
-    pub async fn write(&self, row: usize, value: Value) -> Result<(), Refused> {
+    pub(crate) async fn write(&self, row: usize, value: Value) -> Result<(), Refused> {
         self.request(|db, session| {
             Box::pin(async move {
                 let mut state = db.state();
@@ -58,7 +58,7 @@ impl Connection {
     }
 
     /// Inserts a message into the outbox.
-    pub async fn publish(&self, id: Xid, message: Published, waiting: bool) -> Result<(), Refused> {
+    pub(crate) async fn publish(&self, id: Xid, message: Published, waiting: bool) -> Result<(), Refused> {
         self.request(|db, session| {
             Box::pin(async move {
                 let mut state = db.state();
@@ -70,12 +70,17 @@ impl Connection {
     }
 
     /// Reads all rows as of one moment.
-    pub async fn read(&self) -> Result<Vec<Value>, Refused> {
+    pub(crate) async fn read(&self) -> Result<Vec<Value>, Refused> {
         self.request(|db, _| Box::pin(async move { Ok(db.state().rows.clone()) })).await
     }
 
     /// Sends the undo record and the COMMIT in one message. If the record is refused, nothing is committed.
-    pub async fn commit_with(&self, branch: Branch, images: Vec<Image>, anyway: bool) -> Result<(), Refused> {
+    pub(crate) async fn commit_with(
+        &self,
+        branch: Branch,
+        images: Vec<Image>,
+        anyway: bool,
+    ) -> Result<(), Refused> {
         self.request(|db, session| {
             Box::pin(async move {
                 // Wait for an uncommitted insert of the same key.
@@ -93,7 +98,7 @@ impl Connection {
     }
 
     /// Sends the row for the undo table and the PREPARE in one message. Only the checker reads the images.
-    pub async fn prepare_with(&self, branch: Branch, images: Vec<Image>) -> Result<(), Refused> {
+    pub(crate) async fn prepare_with(&self, branch: Branch, images: Vec<Image>) -> Result<(), Refused> {
         self.request(|db, session| {
             Box::pin(async move {
                 db.lock(session, Lock::Undo(branch), Duration::from_secs(60)).await?;
@@ -108,14 +113,14 @@ impl Connection {
     }
 
     /// Commits.
-    pub async fn commit(mut self, of: Option<Branch>) -> Result<(), Refused> {
+    pub(crate) async fn commit(mut self, of: Option<Branch>) -> Result<(), Refused> {
         let done = self.request(|db, session| Box::pin(async move { db.commit(session, of) })).await;
         self.ended = done.is_ok();
         done
     }
 
     /// Rolls back.
-    pub async fn roll_back(mut self) {
+    pub(crate) async fn roll_back(mut self) {
         let undone = self.request(|db, session| {
             Box::pin(async move {
                 db.end(session);
@@ -126,7 +131,7 @@ impl Connection {
     }
 
     /// The guard insert. It waits for an uncommitted insert of the same key. Returns true if it inserted the guard.
-    pub async fn guard(&self, branch: Branch) -> Result<bool, Refused> {
+    pub(crate) async fn guard(&self, branch: Branch) -> Result<bool, Refused> {
         self.request(|db, session| {
             Box::pin(async move {
                 while db.lock(session, Lock::Undo(branch), ZOMBIE_AFTER).await == Err(Refused::No) {
@@ -146,12 +151,12 @@ impl Connection {
     }
 
     /// The undo record, whose key is locked.
-    pub async fn record(&self, branch: Branch) -> Result<Option<Undo>, Refused> {
+    pub(crate) async fn record(&self, branch: Branch) -> Result<Option<Undo>, Refused> {
         self.request(|db, session| Box::pin(async move { db.record(session, branch) })).await
     }
 
     /// Changes the undo record, whose key is locked.
-    pub async fn set_record(&self, branch: Branch, undo: Option<Undo>) -> Result<(), Refused> {
+    pub(crate) async fn set_record(&self, branch: Branch, undo: Option<Undo>) -> Result<(), Refused> {
         self.request(|db, session| Box::pin(async move { db.set_record(session, branch, undo) })).await
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// A message, as the application has published it.
 #[derive(Debug, Clone, Copy)]
-pub struct Published {
+pub(crate) struct Published {
     pub xid: Option<Xid>,
     pub key: u8,
     pub created_at: Instant,
@@ -26,7 +26,7 @@ struct Row {
 
 /// A message that is due.
 #[derive(Clone, Copy)]
-pub struct Due {
+pub(crate) struct Due {
     pub id: Xid,
     pub key: u8,
     pub attempts: u32,
@@ -35,7 +35,7 @@ pub struct Due {
 
 /// The committed rows, by message id.
 #[derive(Default)]
-pub struct Outbox {
+pub(crate) struct Outbox {
     rows: BTreeMap<Xid, Row>,
     /// All messages that were committed. Only the checks read it.
     pub(super) published: BTreeMap<Xid, Published>,
@@ -54,12 +54,12 @@ impl Outbox {
         self.published.remove(&id);
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
     /// The due messages at the start of each key. Without `in_order`, every due message is a run of its own.
-    pub fn runs(&self, in_order: bool) -> Vec<Vec<Due>> {
+    pub(crate) fn runs(&self, in_order: bool) -> Vec<Vec<Due>> {
         let mut rows: Vec<_> = self.rows.iter().collect();
         rows.sort_by_key(|(id, row)| (row.message.key, row.message.created_at, **id));
         let due = |(id, row): &(&Xid, &Row)| {
@@ -75,24 +75,24 @@ impl Outbox {
     }
 
     /// Keeps other proxies off the message until a time. False if one of them was first.
-    pub fn claim(&mut self, due: Due, until: Instant) -> bool {
+    pub(crate) fn claim(&mut self, due: Due, until: Instant) -> bool {
         let row = self.rows.get_mut(&due.id).filter(|row| row.next_at <= due.read_at);
         row.map(|row| row.next_at = until).is_some()
     }
 
-    pub fn delete(&mut self, ids: &[Xid]) {
+    pub(crate) fn delete(&mut self, ids: &[Xid]) {
         self.rows.retain(|id, _| !ids.contains(id));
     }
 
     /// Records that an attempt failed, unless another proxy has claimed the message since.
-    pub fn postpone(&mut self, due: Due, claimed_until: Instant, pause: Duration) {
+    pub(crate) fn postpone(&mut self, due: Due, claimed_until: Instant, pause: Duration) {
         if let Some(row) = self.rows.get_mut(&due.id).filter(|row| row.next_at <= claimed_until) {
             (row.attempts, row.next_at) = (due.attempts + 1, Instant::now() + pause);
         }
     }
 
     /// Applies the outcome of a global transaction to its messages.
-    pub fn settle(&mut self, xid: Xid, committed: bool) {
+    pub(crate) fn settle(&mut self, xid: Xid, committed: bool) {
         self.rows.retain(|_, row| {
             let waits = row.waiting && row.message.xid == Some(xid);
             row.waiting &= !waits;
@@ -101,7 +101,7 @@ impl Outbox {
     }
 
     /// The transactions that messages wait for.
-    pub fn awaited(&self) -> BTreeSet<Xid> {
+    pub(crate) fn awaited(&self) -> BTreeSet<Xid> {
         self.rows.values().filter(|row| row.waiting).filter_map(|row| row.message.xid).collect()
     }
 }
@@ -114,7 +114,7 @@ impl Row {
 
 impl Database {
     /// Runs a statement on the outbox. Returns its result and the primary that it ran on.
-    pub async fn outbox<T: Send + 'static>(
+    pub(crate) async fn outbox<T: Send + 'static>(
         self: &Arc<Self>,
         proxy: usize,
         statement: impl FnOnce(&mut Outbox) -> T + Send + 'static,
@@ -128,12 +128,12 @@ impl Database {
     }
 
     /// Whether a message is in the outbox.
-    pub fn has_messages(&self) -> bool {
+    pub(crate) fn has_messages(&self) -> bool {
         !self.state().outbox.is_empty()
     }
 
     /// Inspects all messages that were committed.
-    pub fn inspect_published<T>(&self, read: impl FnOnce(&BTreeMap<Xid, Published>) -> T) -> T {
+    pub(crate) fn inspect_published<T>(&self, read: impl FnOnce(&BTreeMap<Xid, Published>) -> T) -> T {
         read(&self.state().outbox.published)
     }
 }

@@ -19,19 +19,19 @@ impl Database {
     }
 
     /// The branches that are prepared now.
-    pub fn prepared_now(&self) -> Vec<Branch> {
+    pub(crate) fn prepared_now(&self) -> Vec<Branch> {
         self.state().prepared.keys().copied().collect()
     }
 
     /// Lists the prepared branches. Also returns the primary that it ran on.
-    pub async fn prepared(self: &Arc<Self>, proxy: usize) -> Result<(Vec<Branch>, u64), Refused> {
+    pub(crate) async fn prepared(self: &Arc<Self>, proxy: usize) -> Result<(Vec<Branch>, u64), Refused> {
         let me = Arc::clone(self);
         self.request(proxy, None, async move { Ok((me.prepared_now(), me.epoch().ok_or(Refused::Lost)?)) })
             .await
     }
 
     /// Commits or rolls back a branch, if it is prepared. Returns the primary that it ran on.
-    pub async fn finish_prepared(
+    pub(crate) async fn finish_prepared(
         self: &Arc<Self>,
         proxy: usize,
         branch: Branch,

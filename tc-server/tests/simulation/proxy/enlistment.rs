@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 const DRAIN_WAIT: Duration = Duration::from_millis(50);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-pub struct Enlistment {
+pub(crate) struct Enlistment {
     env: Arc<Env>,
     resource: String,
     state: Mutex<State>,
@@ -34,14 +34,14 @@ struct State {
 }
 
 /// A running statement that is not checked.
-pub struct Unchecked<'a> {
+pub(crate) struct Unchecked<'a> {
     enlistment: &'a Enlistment,
     table: String,
     lapses: u64,
 }
 
 impl Enlistment {
-    pub fn new(env: &Arc<Env>, resource: String) -> Self {
+    pub(crate) fn new(env: &Arc<Env>, resource: String) -> Self {
         Self { env: Arc::clone(env), resource, state: Mutex::default() }
     }
 
@@ -54,7 +54,7 @@ impl Enlistment {
     }
 
     /// Lets a statement run unchecked, if its table is not enlisted.
-    pub fn admit(&self, table: String) -> Option<Unchecked<'_>> {
+    pub(crate) fn admit(&self, table: String) -> Option<Unchecked<'_>> {
         let mut state = self.state();
         if !self.is_leased(&state) || state.tables.contains(&table) {
             return None;
@@ -64,7 +64,7 @@ impl Enlistment {
     }
 
     /// Enlists a table before a global transaction locks rows in it. A failure is left to Register, which enlists too.
-    pub async fn enlist(&self, client: &CoordinatorClient, table: String) {
+    pub(crate) async fn enlist(&self, client: &CoordinatorClient, table: String) {
         if self.state().requested.contains(&table) {
             return;
         }
@@ -83,7 +83,7 @@ impl Enlistment {
     }
 
     /// Renews the lease, forever.
-    pub async fn keep_lease(&self, client: &CoordinatorClient) {
+    pub(crate) async fn keep_lease(&self, client: &CoordinatorClient) {
         let mut holder = self.env.random(0..=u64::MAX);
         loop {
             if !self.busy().is_empty() {
@@ -115,7 +115,7 @@ impl Enlistment {
 
 impl Unchecked<'_> {
     /// Ends the statement. Returns whether the lease has lasted all the while.
-    pub fn end(self) -> bool {
+    pub(crate) fn end(self) -> bool {
         let state = self.enlistment.state();
         self.enlistment.is_leased(&state) && state.lapses == self.lapses
     }

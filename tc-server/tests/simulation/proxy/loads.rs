@@ -16,7 +16,7 @@ const COMMIT_WAIT_MS: u64 = 2_000;
 
 impl Proxy {
     /// Reads a row by its key. The client gets it once the coordinator has logged the dependencies on its writers.
-    pub async fn load(&self, xid: Xid, database: usize, row: usize) -> Option<Value> {
+    pub(crate) async fn load(&self, xid: Xid, database: usize, row: usize) -> Option<Value> {
         let resource = self.databases[database].name();
         let window = Window::since(self.client.view.now());
         let connection = self.databases[database].begin(self.number).await.ok()?;

@@ -51,7 +51,7 @@ impl Proxy {
     }
 
     /// A local write.
-    pub async fn write(&self, number: u64, database: usize, row: usize) -> Ended {
+    pub(crate) async fn write(&self, number: u64, database: usize, row: usize) -> Ended {
         let early = self.env.has(Bug::CheckBeforeRowLock);
         if early && !self.is_free(database, row, false).await {
             return Ended::Failed;
@@ -107,7 +107,7 @@ impl Proxy {
     }
 
     /// SELECT … FOR UPDATE outside a global transaction. Its result must never be undone.
-    pub async fn lock_and_read(&self, database: usize, row: usize) {
+    pub(crate) async fn lock_and_read(&self, database: usize, row: usize) {
         let Ok(connection) = self.databases[database].begin(self.number).await else { return };
         let Ok(value) = connection.lock(row).await else { return };
         if !self.is_free(database, row, false).await {
@@ -167,7 +167,7 @@ impl Proxy {
     }
 
     /// A read at `read_committed` isolation: it reads first, and checks afterwards.
-    pub async fn read(&self, database: usize) {
+    pub(crate) async fn read(&self, database: usize) {
         if self.env.mix.views {
             return self.read_with_view(database).await;
         }

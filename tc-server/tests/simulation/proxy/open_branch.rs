@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 impl Proxy {
     /// Writes a row, signals `responded`, and ends the local transaction later.
-    pub async fn late_branch(
+    pub(crate) async fn late_branch(
         &self,
         of: Branch,
         (database, row): (usize, usize),

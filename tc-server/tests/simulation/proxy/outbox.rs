@@ -43,7 +43,7 @@ impl Proxy {
     }
 
     /// A local transaction that only publishes. It may roll back, or commit after its global transaction is decided.
-    pub async fn post(&self, database: usize, xid: Option<Xid>) {
+    pub(crate) async fn post(&self, database: usize, xid: Option<Xid>) {
         let Ok(connection) = self.databases[database].begin(self.number).await else { return };
         if self.publish(&connection, database, xid).await.is_err() || self.env.with_percent(15) {
             return connection.roll_back().await;

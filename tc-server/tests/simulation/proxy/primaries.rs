@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// What a proxy knows of one database.
-pub struct Seen {
+pub(crate) struct Seen {
     /// The primaries that it has found.
     pub epochs: BTreeSet<u64>,
     /// The leader's last round.
@@ -47,7 +47,7 @@ impl Proxy {
     }
 
     /// Records and reports the current primary, as found by a probe of this `round`. Without one, it takes no time.
-    pub fn observe_primary(&self, database: usize, epoch: u64, round: Option<u64>) {
+    pub(crate) fn observe_primary(&self, database: usize, epoch: u64, round: Option<u64>) {
         // A probe that began before a failover may finish after it.
         if self.seen()[database].epochs.last() > Some(&epoch) {
             return;

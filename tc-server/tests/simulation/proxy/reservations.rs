@@ -16,12 +16,12 @@ pub(super) struct Reservations<'a> {
 }
 
 impl<'a> Reservations<'a> {
-    pub fn new(proxy: &'a Proxy, xid: Option<Xid>, session: u64) -> Self {
+    pub(crate) fn new(proxy: &'a Proxy, xid: Option<Xid>, session: u64) -> Self {
         Self { proxy, xid, session, tickets: Vec::new() }
     }
 
     /// Waits for a row's key. Returns whether the statement may run. Half of the statements do not know their keys.
-    pub async fn reserve(&mut self, writer: Writer, database: usize, row: usize) -> bool {
+    pub(crate) async fn reserve(&mut self, writer: Writer, database: usize, row: usize) -> bool {
         let Proxy { env, client, .. } = self.proxy;
         if client.leader().is_none() || env.with_percent(50) {
             return true;
@@ -32,7 +32,7 @@ impl<'a> Reservations<'a> {
     }
 
     /// Tells the leader of a key that nobody else seems to want, without waiting for it.
-    pub fn hold(&mut self, writer: Writer, database: usize, row: usize) {
+    pub(crate) fn hold(&mut self, writer: Writer, database: usize, row: usize) {
         let reserve = self.request(writer, database, row);
         self.proxy.client.send(move |leader, stream| leader.hold(stream, &reserve));
     }
@@ -56,7 +56,7 @@ impl<'a> Reservations<'a> {
     }
 
     /// Whether a reservation was requested.
-    pub fn is_used(&self) -> bool {
+    pub(crate) fn is_used(&self) -> bool {
         !self.tickets.is_empty()
     }
 }

@@ -11,7 +11,7 @@ use atone_tc_server::parts::Call;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
-pub struct Consumer {
+pub(crate) struct Consumer {
     env: Arc<Env>,
     checker: Arc<Checker>,
     databases: Vec<Arc<Database>>,
@@ -19,7 +19,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    pub fn new(env: &Arc<Env>, checker: &Arc<Checker>, databases: &[Arc<Database>]) -> Self {
+    pub(crate) fn new(env: &Arc<Env>, checker: &Arc<Checker>, databases: &[Arc<Database>]) -> Self {
         let (env, checker) = (Arc::clone(env), Arc::clone(checker));
         Self { env, checker, databases: databases.to_vec(), arrived: Mutex::default() }
     }
@@ -29,7 +29,7 @@ impl Consumer {
         message.xid.map_or(Some(true), |xid| self.checker.decided(xid))
     }
 
-    pub fn receive(&self, call: &Call) {
+    pub(crate) fn receive(&self, call: &Call) {
         let id: Xid = call.token.parse().expect("the coordinator checks the id");
         let mut arrived = self.arrived.lock().unwrap_or_else(PoisonError::into_inner);
         if !arrived.insert(id) {
@@ -57,7 +57,7 @@ impl Consumer {
     }
 
     /// The final check. Returns the number of messages that have arrived.
-    pub fn final_check(&self) -> usize {
+    pub(crate) fn final_check(&self) -> usize {
         let arrived = self.arrived.lock().unwrap_or_else(PoisonError::into_inner);
         for database in &self.databases {
             database.inspect_published(|all| {

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The path of an action that answers 409. Every other path is the name of its operation.
-pub const DECLINE: &str = "decline";
+pub(crate) const DECLINE: &str = "decline";
 
 #[derive(Default)]
 struct State {
@@ -33,7 +33,7 @@ struct Saga {
     ran: Vec<(u64, Operation)>,
 }
 
-pub struct Participant {
+pub(crate) struct Participant {
     env: Arc<Env>,
     checker: Arc<Checker>,
     state: Mutex<State>,
@@ -46,7 +46,7 @@ fn parse(token: &str) -> Option<(Branch, Operation)> {
 }
 
 impl Participant {
-    pub fn new(env: &Arc<Env>, checker: &Arc<Checker>) -> Self {
+    pub(crate) fn new(env: &Arc<Env>, checker: &Arc<Checker>) -> Self {
         Self { env: Arc::clone(env), checker: Arc::clone(checker), state: Mutex::default() }
     }
 
@@ -55,7 +55,7 @@ impl Participant {
     }
 
     /// Handles a call. The payload of a TCC branch is its id. That of a step is `SAGA_ID STEPS`.
-    pub fn handle(&self, call: &Call) -> Result<(), Failure> {
+    pub(crate) fn handle(&self, call: &Call) -> Result<(), Failure> {
         if let Err(why) = self.check_call(call) {
             self.env.violate(|| format!("{}: {why}", call.token));
             return Err(why.into());
@@ -118,7 +118,7 @@ impl Participant {
     }
 
     /// Records a saga, and checks that no other has its id.
-    pub fn saga_begun(&self, id: &str, xid: Xid, steps: u64) {
+    pub(crate) fn saga_begun(&self, id: &str, xid: Xid, steps: u64) {
         let mut state = self.state();
         state.sagas.entry(xid).or_insert(Saga { steps, ran: Vec::new() });
         if *state.saga_ids.entry(id.to_owned()).or_insert(xid) != xid {
@@ -137,7 +137,7 @@ impl Participant {
     }
 
     /// The final check. Returns the numbers of TCC branches and of sagas.
-    pub fn final_check(&self) -> (usize, usize) {
+    pub(crate) fn final_check(&self) -> (usize, usize) {
         let state = self.state();
         for ((xid, branch), ran) in &state.tcc {
             let decided = self.checker.decided(*xid);

@@ -6,11 +6,11 @@ use atone_tests::wait::until;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-pub const WRITERS: usize = 8;
+pub(crate) const WRITERS: usize = 8;
 /// The call to the next service, after each local transaction.
 const PAUSE: Duration = Duration::from_millis(50);
 
-pub struct Traffic<'a> {
+pub(crate) struct Traffic<'a> {
     shop: &'a Shop,
     /// The statements of a writer's order in a round, separated by `; `.
     order: fn(usize, usize) -> String,
@@ -21,12 +21,12 @@ pub struct Traffic<'a> {
 }
 
 impl<'a> Traffic<'a> {
-    pub fn new(shop: &'a Shop, undo_every: usize, order: fn(usize, usize) -> String) -> Self {
+    pub(crate) fn new(shop: &'a Shop, undo_every: usize, order: fn(usize, usize) -> String) -> Self {
         Self { shop, order, undo_every, finished: Cell::new(0), slowest: Cell::default() }
     }
 
     /// Runs the writers from before the work until after it. Returns the number of committed orders.
-    pub async fn beside(&self, work: impl Future<Output = ()>) -> usize {
+    pub(crate) async fn beside(&self, work: impl Future<Output = ()>) -> usize {
         let (is_over, committed, kind) = (&Cell::new(false), &Cell::new(0), self.shop.kind);
         let write = |writer| async move {
             let mut session = pooled(self.shop).await;
@@ -66,13 +66,13 @@ impl<'a> Traffic<'a> {
     }
 
     /// Waits until some more orders have finished.
-    pub async fn go_on(&self) {
+    pub(crate) async fn go_on(&self) {
         let wanted = self.finished.get() + WRITERS;
         until("the writers go on", async || (self.finished.get() >= wanted).then_some(()).ok_or("not yet"))
             .await;
     }
 
-    pub fn slowest(&self) -> Duration {
+    pub(crate) fn slowest(&self) -> Duration {
         self.slowest.get()
     }
 

@@ -8,7 +8,7 @@ const TRANSACTIONS: u32 = 10;
 
 /// Runs the transactions with the numbers from 100 on. `work` gives the statements of one, which may contain `BEGIN` and `COMMIT`.
 /// Returns the numbers of those that have committed, in order and separated by spaces.
-pub async fn with_rollbacks(shop: &Shop, work: impl Fn(u32) -> String) -> String {
+pub(crate) async fn with_rollbacks(shop: &Shop, work: impl Fn(u32) -> String) -> String {
     let client = async |first: u32| {
         let app = &mut pooled(shop).await;
         for number in first..first + TRANSACTIONS {

@@ -5,7 +5,7 @@ use crate::shop::{Shop, pooled, run};
 use atone_tests::api::atone;
 use serde_json::json;
 
-pub async fn check(shop: &mut Shop) {
+pub(crate) async fn check(shop: &mut Shop) {
     run(&mut shop.direct().await, "CREATE TABLE log (id INT PRIMARY KEY)").await;
     // It commits although one of its writes is refused.
     let mut session = pooled(shop).await;
@@ -70,7 +70,7 @@ pub async fn check(shop: &mut Shop) {
 }
 
 /// The list has no line for an installer's write, one line for a bulk insert of any size, and no literal.
-pub async fn check_lines(shop: &Shop) {
+pub(crate) async fn check_lines(shop: &Shop) {
     run(&mut shop.direct().await, "CREATE TABLE country (id INT PRIMARY KEY, name VARCHAR(20))").await;
     let mut job = pooled(shop).await;
     run(&mut job, "INSERT INTO country VALUES (1, 'installed')").await;

@@ -33,7 +33,7 @@ async fn reset(shop: &Shop) {
     run(&mut shop.direct().await, "DELETE FROM t WHERE id > 2; UPDATE t SET v = id * 10").await;
 }
 
-pub async fn check(shop: &mut Shop) {
+pub(crate) async fn check(shop: &mut Shop) {
     // First, because a crash soon after an open branch rolls back for another reason.
     a_restart_forgets_no_failed_write(shop).await;
     let named = "(lock wait timeout) and was not repeated: UPDATE t SET v = v + ? WHERE id = ?";

@@ -7,7 +7,7 @@ use atone_tests::{mysql, postgres};
 
 const REQUESTS: usize = 30;
 
-pub async fn check(shop: &Shop) {
+pub(crate) async fn check(shop: &Shop) {
     let (mut app, mut xids) = (pooled(shop).await, Vec::new());
     for _ in 0..REQUESTS {
         xids.push(run(&mut app, "SELECT atone_create('request', 600000)").await);

@@ -11,7 +11,7 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row as Response};
 
 /// One server, and its current schema.
-pub struct Server<'a> {
+pub(crate) struct Server<'a> {
     servers: &'a Servers,
     kind: Kind,
     service: Conn,
@@ -20,7 +20,7 @@ pub struct Server<'a> {
 
 impl<'a> Server<'a> {
     /// Connects as the service account.
-    pub async fn new(servers: &'a Servers, kind: Kind) -> Self {
+    pub(crate) async fn new(servers: &'a Servers, kind: Kind) -> Self {
         let service = sql::connect(servers.direct(kind), SERVICE, None).await;
         Self { servers, kind, service: service.expect("the service account can connect"), schemas: 0 }
     }

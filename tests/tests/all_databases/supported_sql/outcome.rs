@@ -2,7 +2,7 @@
 
 /// The outcome of one statement, or of several that a row treats as one.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// It changed rows. A rollback restored every byte, and a commit kept the changes.
     Captured,
     /// It succeeded and changed nothing that a dump shows.
@@ -19,7 +19,7 @@ pub enum Outcome {
 
 /// An error from a server or the proxy.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ServerError {
+pub(crate) struct ServerError {
     /// Its number or SQLSTATE.
     pub code: String,
     /// Its message, without the schema name.
@@ -28,7 +28,7 @@ pub struct ServerError {
 
 impl ServerError {
     /// The message without its `atone: ` prefix, if it is Atone's.
-    pub fn ours(&self) -> Option<&str> {
+    pub(crate) fn ours(&self) -> Option<&str> {
         self.text.strip_prefix("atone: ")
     }
 }

@@ -29,10 +29,10 @@ deleted and inserted. As the primary key, rows are updated, inserted and deleted
 ";
 
 /// The outcomes on the two servers of one family.
-pub type Family<'a> = (&'a [Section], [(&'a str, Vec<Vec<Outcome>>); 2]);
+pub(crate) type Family<'a> = (&'a [Section], [(&'a str, Vec<Vec<Outcome>>); 2]);
 
 /// The whole page.
-pub fn render(families: &[Family<'_>]) -> String {
+pub(crate) fn render(families: &[Family<'_>]) -> String {
     let mut page = HEAD.to_owned();
     for (sections, servers) in families {
         let names = servers.each_ref().map(|(name, _)| *name);

@@ -11,7 +11,7 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The operations that a run needs from a server.
-pub trait Server {
+pub(crate) trait Server {
     /// A client's connection.
     type Session;
 
@@ -37,13 +37,13 @@ pub trait Server {
 
 /// How a session reaches the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Route {
+pub(crate) enum Route {
     Direct,
     Proxy,
 }
 
 /// Runs every row of all sections. Returns for each row one outcome per statement, or one for all.
-pub async fn play_all(mut server: impl Server, sections: &[Section]) -> Vec<Vec<Outcome>> {
+pub(crate) async fn play_all(mut server: impl Server, sections: &[Section]) -> Vec<Vec<Outcome>> {
     let mut outcomes = Vec::new();
     for section in sections {
         for row in &section.rows {

@@ -9,7 +9,7 @@ mod postgres_writes;
 mod types;
 
 /// Rows that belong together.
-pub struct Section {
+pub(crate) struct Section {
     pub title: &'static str,
     pub form: Form,
     pub rows: Vec<Row>,
@@ -17,7 +17,7 @@ pub struct Section {
 
 /// How a section looks on the page.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub(crate) enum Form {
     /// One line per row.
     Statements,
     /// One line per pair of rows: a type as a column and as the key.
@@ -26,7 +26,7 @@ pub enum Form {
 
 /// One statement or sequence to try.
 #[derive(Clone, Default)]
-pub struct Row {
+pub(crate) struct Row {
     /// Its description on the page.
     pub title: String,
     /// The application's initial tables. `{schema}` is the schema name, here and in the statements.
@@ -99,7 +99,7 @@ fn section(title: &'static str, tables: &str, rows: Vec<Row>) -> Section {
 }
 
 /// The sections for MySQL and MariaDB.
-pub fn mysql() -> Vec<Section> {
+pub(crate) fn mysql() -> Vec<Section> {
     [mysql_writes::sections(), mysql_objects::sections(), mysql_types::sections()]
         .into_iter()
         .flatten()
@@ -107,7 +107,7 @@ pub fn mysql() -> Vec<Section> {
 }
 
 /// The sections for PostgreSQL.
-pub fn postgres() -> Vec<Section> {
+pub(crate) fn postgres() -> Vec<Section> {
     let all = [postgres_writes::sections(), postgres_objects::sections(), postgres_types::sections()];
     all.into_iter().flatten().collect()
 }

@@ -11,7 +11,7 @@ use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 const EXTENSIONS: [&str; 4] = ["citext", "hstore", "ltree", "postgres_fdw"];
 
 /// The servers.
-pub struct Servers {
+pub(crate) struct Servers {
     databases: [Database; 4],
     proxy: Proxy,
     _coordinator: Coordinator,
@@ -19,7 +19,7 @@ pub struct Servers {
 
 impl Servers {
     /// Starts them.
-    pub async fn start() -> Result<Self> {
+    pub(crate) async fn start() -> Result<Self> {
         let kinds = [Kind::MySql, Kind::Maria, Kind::Pg15, Kind::Pg18];
         let databases = Database::each(kinds, Database::lease)?;
         for database in &databases[2..] {
@@ -33,13 +33,13 @@ impl Servers {
     }
 
     /// The port of a database itself.
-    pub fn direct(&self, kind: Kind) -> u16 {
+    pub(crate) fn direct(&self, kind: Kind) -> u16 {
         let database = self.databases.iter().find(|database| database.kind() == kind);
         database.expect("all kinds are there").port()
     }
 
     /// The proxy's port for it.
-    pub fn proxied(&self, kind: Kind) -> u16 {
+    pub(crate) fn proxied(&self, kind: Kind) -> u16 {
         self.proxy.port(kind)
     }
 }

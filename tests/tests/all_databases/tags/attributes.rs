@@ -42,7 +42,7 @@ async fn prepare(raw: &mut Raw, sql: &str) -> Vec<u8> {
     raw.answer(Response::Prepared).await.unwrap()[0].body[1..5].to_vec()
 }
 
-pub async fn check(shop: &Shop) {
+pub(crate) async fn check(shop: &Shop) {
     let xid = create(&mut shop.app().await).await;
     let raw = &mut Raw::connect(shop.proxy.port(shop.kind), APP, "shop", Capabilities::New).await.unwrap();
     let (state, baggage) = (format!("a=b,atone={xid}"), format!("atone.xid={xid}"));

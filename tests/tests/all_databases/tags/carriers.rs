@@ -3,7 +3,7 @@
 use super::{create, insert, misuse, run, survivors, tag};
 use crate::shop::Shop;
 
-pub async fn check(shop: &Shop) {
+pub(crate) async fn check(shop: &Shop) {
     a_comment_joins_its_statement(shop).await;
     a_local_transaction_joins_until_its_first_write(shop).await;
     the_next_transaction_is_not_joined(shop).await;

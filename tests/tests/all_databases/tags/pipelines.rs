@@ -7,7 +7,7 @@ use atone_tests::postgres::script::play;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
 
-pub async fn check(shop: &Shop) {
+pub(crate) async fn check(shop: &Shop) {
     let xid = create(&mut shop.app().await).await;
     let run = |sql: &str| format!("P - {sql}\nB - -\nE - 0\n");
     let (read, tagged) =

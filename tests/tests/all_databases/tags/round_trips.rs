@@ -4,7 +4,7 @@ use super::{create, run, tag};
 use crate::shop::Shop;
 use atone_tests::servers::RoundTripCounter;
 
-pub async fn check(shop: &mut Shop) {
+pub(crate) async fn check(shop: &mut Shop) {
     let counter = RoundTripCounter::to(shop.database().port()).unwrap();
     shop.restart_at(counter.port(), "");
     let shop = &*shop;

@@ -5,7 +5,7 @@ use crate::shop::Shop;
 
 const EXCLUDED: &str = "exclude_tables = [\"next_id\", \"shop.audit\"]";
 
-pub async fn check(shop: &mut Shop) {
+pub(crate) async fn check(shop: &mut Shop) {
     let function = match shop.kind.is_postgres() {
         true => format!("CREATE FUNCTION f() RETURNS INT LANGUAGE sql AS '{} RETURNING id'", insert(50)),
         false => format!("CREATE FUNCTION f() RETURNS INT DETERMINISTIC BEGIN {}; RETURN 1; END", insert(50)),

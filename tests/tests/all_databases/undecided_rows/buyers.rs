@@ -90,7 +90,7 @@ async fn buy(cluster: &Cluster, direct: &mut Client, cancelled_share: f64) -> Ve
     orders
 }
 
-pub async fn rollbacks_do_not_cascade_among_buyers(kind: Kind) {
+pub(crate) async fn rollbacks_do_not_cascade_among_buyers(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &[TABLE]).await;
     for order in buy(&cluster, &mut direct, 0.0).await {
         assert_eq!(order.outcome, Outcome::Committed, "an order fails without any rollback");

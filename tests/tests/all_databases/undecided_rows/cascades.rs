@@ -25,7 +25,7 @@ const CHANGES: [(&str, bool); 6] = [
     ("UPDATE tax SET rate = 8 WHERE id = 2", false),
 ];
 
-pub async fn a_delete_waits_for_the_rows_of_its_cascades(kind: Kind) {
+pub(crate) async fn a_delete_waits_for_the_rows_of_its_cascades(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
     let mut failures = Failures::default();
     let conditions = ["id = {1}", "nr = {11}"].into_iter().cycle();

@@ -13,7 +13,7 @@ use tokio_postgres::types::{IsNull, ToSql, Type, private::BytesMut, to_sql_check
 
 /// How a statement is sent.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Variant {
+pub(crate) struct Variant {
     pub global: bool,
     pub prepared: bool,
     /// Inside `BEGIN … COMMIT`.
@@ -23,7 +23,7 @@ pub struct Variant {
 
 impl Variant {
     /// All of them in the full tier. Otherwise one, which changes with the number of the case.
-    pub fn of_case(number: usize) -> impl Iterator<Item = Self> {
+    pub(crate) fn of_case(number: usize) -> impl Iterator<Item = Self> {
         (0..16).filter(move |bits| tier::is_full() || *bits == number * 7 % 16).map(|bits| {
             let [global, prepared, block, second_proxy] = [1, 2, 4, 8].map(|bit| bits & bit != 0);
             Self { global, prepared, block, second_proxy }
@@ -32,13 +32,13 @@ impl Variant {
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Answer {
+pub(crate) struct Answer {
     /// The number of rows that were written or returned.
     pub count: u64,
     pub rows: Rows,
 }
 
-pub struct Client {
+pub(crate) struct Client {
     session: Session,
     pub prepared: bool,
     /// The tag of its statements.
@@ -46,44 +46,44 @@ pub struct Client {
 }
 
 impl Client {
-    pub async fn open(kind: Kind, port: u16) -> Self {
+    pub(crate) async fn open(kind: Kind, port: u16) -> Self {
         Self::over(Session::open_like_driver(kind, port, "shop").await.unwrap())
     }
 
-    pub fn over(session: Session) -> Self {
+    pub(crate) fn over(session: Session) -> Self {
         Self { session, prepared: false, xid: None }
     }
 
     /// Sends a statement as text and without a tag. It may not fail.
-    pub async fn must(&mut self, sql: &str) -> Rows {
+    pub(crate) async fn must(&mut self, sql: &str) -> Rows {
         self.session.query(sql).await.expect(sql)
     }
 
     /// Removes a statement from the MySQL driver's cache. The server would run it in the schema in which it was prepared.
-    pub async fn close_statement(&mut self, text: &str) {
+    pub(crate) async fn close_statement(&mut self, text: &str) {
         if let (Session::MySql(conn), true) = (&mut self.session, self.prepared) {
             let cached = conn.prep(text).await.expect(text);
             conn.close(cached).await.expect(text);
         }
     }
 
-    pub async fn set_level(&mut self, level: &str) {
+    pub(crate) async fn set_level(&mut self, level: &str) {
         let scope = if let Session::Postgres(_) = self.session { "CHARACTERISTICS AS" } else { "" };
         self.must(&format!("SET SESSION {scope} TRANSACTION ISOLATION LEVEL {level}")).await;
     }
 
-    pub async fn set_lock_wait(&mut self, milliseconds: u32) {
+    pub(crate) async fn set_lock_wait(&mut self, milliseconds: u32) {
         let setting =
             if let Session::Postgres(_) = self.session { "atone.lock_wait" } else { "@atone_lock_wait_ms" };
         self.must(&format!("SET {setting} = {milliseconds}")).await;
     }
 
-    pub async fn begin_global(&mut self) {
+    pub(crate) async fn begin_global(&mut self) {
         self.xid = Some(self.must(&Form::Tags.begin("undecided", 600_000)).await.concat().concat());
     }
 
     /// Decides its global transaction, if it has one. The first reply must be final, so nothing may hold up an undo.
-    pub async fn decide(&mut self, commits: bool) -> Checked {
+    pub(crate) async fn decide(&mut self, commits: bool) -> Checked {
         let Some(xid) = self.xid.take() else { return Ok(()) };
         let call = Form::Tags.decide(commits, &xid);
         let status = self.must(&call).await.concat().concat();
@@ -98,14 +98,14 @@ impl Client {
     }
 
     /// Runs statements that are separated by ` | ` as one local transaction, and returns the answer to the last.
-    pub async fn transaction(&mut self, script: &str) -> Checked<Answer> {
+    pub(crate) async fn transaction(&mut self, script: &str) -> Checked<Answer> {
         self.must("BEGIN").await;
         let answer = self.run(script).await?;
         self.run("COMMIT").await.map(|_| answer)
     }
 
     /// Runs statements that are separated by ` | `, and returns the answer to the last. After an error it rolls back.
-    pub async fn run(&mut self, script: &str) -> Checked<Answer> {
+    pub(crate) async fn run(&mut self, script: &str) -> Checked<Answer> {
         let mut answer = Answer::default();
         for sql in script.split(" | ") {
             match self.send(sql).await {
@@ -120,7 +120,7 @@ impl Client {
     }
 
     /// An integer or a quoted string in braces is a parameter if the client prepares, and a literal otherwise.
-    pub async fn send(&mut self, sql: &str) -> Result<Answer, ServerError> {
+    pub(crate) async fn send(&mut self, sql: &str) -> Result<Answer, ServerError> {
         let prepared = self.prepared && !["BEGIN", "COMMIT"].contains(&sql);
         let (mut text, mut values) = (String::new(), Vec::new());
         for (at, part) in sql.split(['{', '}']).enumerate() {

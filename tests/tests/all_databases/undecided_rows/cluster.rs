@@ -9,7 +9,7 @@ use atone_tests::session::Session;
 use atone_tests::wait;
 use std::time::Duration;
 
-pub struct Cluster {
+pub(crate) struct Cluster {
     pub kind: Kind,
     proxies: [Proxy; 2],
     coordinator: Coordinator,
@@ -17,7 +17,7 @@ pub struct Cluster {
 }
 
 /// Creates the schema, and runs these statements in it. Returns the connection, which bypasses the proxy.
-pub async fn create_schema(database: &Database, definitions: &[&str]) -> Client {
+pub(crate) async fn create_schema(database: &Database, definitions: &[&str]) -> Client {
     let (kind, port) = (database.kind(), database.port());
     let (home, owner) = if kind.is_postgres() { ("public", "AUTHORIZATION app") } else { ("mysql", "") };
     let mut admin = Session::open_as(SERVICE, kind, port, home).await.unwrap();
@@ -31,12 +31,12 @@ pub async fn create_schema(database: &Database, definitions: &[&str]) -> Client 
 
 impl Cluster {
     /// Also returns a direct connection.
-    pub async fn start(kind: Kind, definitions: &[&str]) -> (Self, Client) {
+    pub(crate) async fn start(kind: Kind, definitions: &[&str]) -> (Self, Client) {
         Self::start_with(kind, definitions, "").await
     }
 
     /// The same, with these further keys in the proxies' `[[database]]` section.
-    pub async fn start_with(kind: Kind, definitions: &[&str], keys: &str) -> (Self, Client) {
+    pub(crate) async fn start_with(kind: Kind, definitions: &[&str], keys: &str) -> (Self, Client) {
         let database = Database::lease(kind).unwrap();
         let direct = create_schema(&database, definitions).await;
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
@@ -46,11 +46,11 @@ impl Cluster {
     }
 
     /// The first proxy's port.
-    pub fn port(&self) -> u16 {
+    pub(crate) fn port(&self) -> u16 {
         self.proxies[0].port(self.kind)
     }
 
-    pub async fn client(&self, variant: Variant) -> Client {
+    pub(crate) async fn client(&self, variant: Variant) -> Client {
         let port = self.proxies[usize::from(variant.second_proxy)].port(self.database.kind());
         let mut client = Client::open(self.kind, port).await;
         client.prepared = variant.prepared;
@@ -61,23 +61,23 @@ impl Cluster {
     }
 
     /// An undecided global transaction with one branch for each of these statements.
-    pub async fn holding(&self, script: &str) -> Client {
+    pub(crate) async fn holding(&self, script: &str) -> Client {
         let mut holder = self.client(Variant { global: true, ..Variant::default() }).await;
         holder.run(script).await.unwrap();
         holder
     }
 
-    pub fn restart_coordinator(&mut self) {
+    pub(crate) fn restart_coordinator(&mut self) {
         self.coordinator.kill9();
         self.coordinator.restart().unwrap();
     }
 
-    pub fn restart_coordinator_with(&mut self, failpoints: &str) {
+    pub(crate) fn restart_coordinator_with(&mut self, failpoints: &str) {
         self.coordinator.restart_with(failpoints).unwrap();
     }
 
     /// Completes once the coordinator's state has the end of this transaction's rollback.
-    pub async fn await_undo(&self, xid: &str) {
+    pub(crate) async fn await_undo(&self, xid: &str) {
         wait::until("the transaction is undone", async || {
             let status = self.coordinator.api().status(xid).unwrap();
             if status == "rolled_back" { Ok(()) } else { Err(status) }
@@ -86,19 +86,19 @@ impl Cluster {
     }
 
     /// The output of the command `atone` with these arguments.
-    pub fn command(&self, arguments: &[&str]) -> String {
+    pub(crate) fn command(&self, arguments: &[&str]) -> String {
         let (code, output, error) = atone_tests::api::atone(&self.coordinator.url(), arguments).unwrap();
         assert_eq!(code, 0, "{error}");
         output
     }
 
     /// The value of one of the coordinator's counters.
-    pub fn metric(&self, name: &str) -> u64 {
+    pub(crate) fn metric(&self, name: &str) -> u64 {
         self.coordinator.api().counter(name).unwrap()
     }
 
     /// Kills the coordinator, starts the work, and starts the coordinator again a moment later. Then it rolls the holder back.
-    pub async fn through_outage<T>(
+    pub(crate) async fn through_outage<T>(
         &mut self,
         mut holder: Client,
         work: impl Future<Output = T>,
@@ -113,7 +113,7 @@ impl Cluster {
     }
 
     /// Runs the work until it waits for the holder, and then the `interruption`. Returns the results of both.
-    pub async fn once_waiting<T, U>(
+    pub(crate) async fn once_waiting<T, U>(
         &self,
         holder: &Client,
         work: impl Future<Output = T>,
@@ -127,7 +127,7 @@ impl Cluster {
     }
 
     /// Completes once the coordinator shows no lock wait.
-    pub async fn no_wait(&self) {
+    pub(crate) async fn no_wait(&self) {
         atone_tests::wait::until("no session waits", async || {
             let (_, body) = self.coordinator.api().get("/v1/waits").expect("the coordinator answers");
             if body["waits"].as_array().is_some_and(Vec::is_empty) { Ok(()) } else { Err(body) }
@@ -136,12 +136,12 @@ impl Cluster {
     }
 
     /// Completes once the coordinator shows a lock wait.
-    pub async fn any_wait(&self) {
+    pub(crate) async fn any_wait(&self) {
         self.coordinator.api().await_waiters("", 1).await;
     }
 
     /// Runs the work, and fails if the coordinator shows a lock wait meanwhile.
-    pub async fn without_wait<T>(&self, work: impl Future<Output = Checked<T>>) -> Checked<T> {
+    pub(crate) async fn without_wait<T>(&self, work: impl Future<Output = Checked<T>>) -> Checked<T> {
         let mut work = std::pin::pin!(work);
         tokio::select! {
             result = &mut work => return result,
@@ -151,7 +151,7 @@ impl Cluster {
     }
 
     /// Decides the holder as soon as the work has ended or waits for it. Also returns whether it waited.
-    pub async fn beside<T>(
+    pub(crate) async fn beside<T>(
         &self,
         mut holder: Client,
         commits: bool,

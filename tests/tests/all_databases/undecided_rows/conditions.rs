@@ -189,7 +189,7 @@ fn procedure(kind: Kind, name: &str, body: &str) -> String {
 }
 
 /// The cancellation commits locally while the procedure waits for a row lock, and is then rolled back.
-pub async fn a_routine_does_not_miss_a_row_that_is_hidden_while_it_runs(kind: Kind) {
+pub(crate) async fn a_routine_does_not_miss_a_row_that_is_hidden_while_it_runs(kind: Kind) {
     let pay = procedure(kind, "pay", &format!("UPDATE report SET customer = 1 WHERE id = 0; {PAY_BILL}"));
     let (cluster, mut direct) = start(kind, &[&pay]).await;
     let running = match kind.is_postgres() {
@@ -243,7 +243,7 @@ pub async fn a_routine_does_not_miss_a_row_that_is_hidden_while_it_runs(kind: Ki
     }
 }
 
-pub async fn routines_wait_for_hidden_rows(kind: Kind) {
+pub(crate) async fn routines_wait_for_hidden_rows(kind: Kind) {
     let claim = format!(
         "DELETE FROM report WHERE id IN (SELECT * FROM (SELECT id FROM report FOR UPDATE SKIP LOCKED) job); {PAY_BILL}"
     );
@@ -264,14 +264,14 @@ pub async fn routines_wait_for_hidden_rows(kind: Kind) {
     check_variants(&cluster, &mut direct, &[IN_ROUTINES, own].concat(), None, adjust).await.assert_none();
 }
 
-pub async fn conditions_compare_as_in_the_session(kind: Kind) {
+pub(crate) async fn conditions_compare_as_in_the_session(kind: Kind) {
     let zone = if kind.is_postgres() { "SET TIME ZONE 5" } else { "SET time_zone = '+05:00'" };
     let (cluster, mut direct) = start(kind, &[]).await;
     direct.must(zone).await;
     check_all(&cluster, &mut direct, TYPES, Some(zone)).await.assert_none();
 }
 
-pub async fn statements_wait_for_hidden_rows(kind: Kind) {
+pub(crate) async fn statements_wait_for_hidden_rows(kind: Kind) {
     let own = if kind.is_postgres() { HIDDEN_ON_POSTGRES } else { HIDDEN_ON_MYSQL };
     let (cluster, mut direct) = start(kind, &[]).await;
     let mut failures = check_all(&cluster, &mut direct, &[HIDDEN, own].concat(), None).await;
@@ -291,7 +291,7 @@ pub async fn statements_wait_for_hidden_rows(kind: Kind) {
     failures.assert_none();
 }
 
-pub async fn read_committed_waits_by_row(kind: Kind) {
+pub(crate) async fn read_committed_waits_by_row(kind: Kind) {
     let name = if kind.is_postgres() { "atone.isolation" } else { "@atone_isolation" };
     let (cluster, mut direct) = start(kind, &[]).await;
     let setting = format!("SET {name} = 'read_committed'");

@@ -18,7 +18,7 @@ const PAY: &str = "UPDATE sale SET paid = 1 WHERE id = 1";
 const READ_PAID: &str = "SELECT paid FROM sale WHERE id = {1}";
 const STORE: &str = "INSERT INTO report VALUES (1, 1)";
 /// Is part of the error of a transaction whose read was undone.
-pub const UNDONE: &str = "which has rolled back. The read was: SELECT";
+pub(crate) const UNDONE: &str = "which has rolled back. The read was: SELECT";
 
 /// An undecided write, and a read whose result it changes.
 const MEETING: [(&str, &str); 8] = [
@@ -68,7 +68,7 @@ fn is_undone_read<T: std::fmt::Debug>(kind: Kind, result: Checked<T>) -> Checked
     }
 }
 
-pub async fn a_commit_follows_the_decision_of_the_rows_that_it_has_read(kind: Kind) {
+pub(crate) async fn a_commit_follows_the_decision_of_the_rows_that_it_has_read(kind: Kind) {
     let (cluster, mut direct) = Cluster::start_with(kind, &TABLES, READ_SPECULATIVE).await;
     let mut failures = Failures::default();
     for (number, (write, read)) in MEETING.into_iter().enumerate() {
@@ -96,7 +96,7 @@ pub async fn a_commit_follows_the_decision_of_the_rows_that_it_has_read(kind: Ki
     failures.assert_none();
 }
 
-pub async fn other_rows_and_columns_make_no_dependency(kind: Kind) {
+pub(crate) async fn other_rows_and_columns_make_no_dependency(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
     let mut failures = Failures::default();
     let writing = PASSING.map(|(write, read)| (write, format!("{read} | {STORE}")));
@@ -120,7 +120,7 @@ pub async fn other_rows_and_columns_make_no_dependency(kind: Kind) {
 }
 
 /// If it wrote on, its own readers would fail too.
-pub async fn a_reader_of_an_undone_row_commits_no_local_transaction(kind: Kind) {
+pub(crate) async fn a_reader_of_an_undone_row_commits_no_local_transaction(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
     for global in [false, true] {
         reset(&mut direct).await;
@@ -140,7 +140,7 @@ pub async fn a_reader_of_an_undone_row_commits_no_local_transaction(kind: Kind) 
 }
 
 /// The snapshot dates from the first read, and still has the change after its undo.
-pub async fn a_later_read_of_an_old_snapshot_depends_too(kind: Kind) {
+pub(crate) async fn a_later_read_of_an_old_snapshot_depends_too(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
     for prepared in [false, true] {
         reset(&mut direct).await;
@@ -154,7 +154,7 @@ pub async fn a_later_read_of_an_old_snapshot_depends_too(kind: Kind) {
     }
 }
 
-pub async fn a_save_depends_on_the_load_of_its_row(kind: Kind) {
+pub(crate) async fn a_save_depends_on_the_load_of_its_row(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
     let load = "SELECT id, paid, note FROM sale WHERE id = {1}";
     let save_all = "UPDATE sale SET paid = {1}, note = {5} WHERE id = {1}";
@@ -180,7 +180,7 @@ pub async fn a_save_depends_on_the_load_of_its_row(kind: Kind) {
     }
 }
 
-pub async fn read_uncommitted_makes_no_dependency(kind: Kind) {
+pub(crate) async fn read_uncommitted_makes_no_dependency(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
     let setting = if kind.is_postgres() { "atone.isolation" } else { "@atone_isolation" };
     for global in [false, true] {
@@ -203,7 +203,7 @@ pub async fn read_uncommitted_makes_no_dependency(kind: Kind) {
 }
 
 /// The reader's two local transactions use different proxies, and the coordinator restarts between them.
-pub async fn a_dependency_is_shown_and_outlasts_a_restart(kind: Kind) {
+pub(crate) async fn a_dependency_is_shown_and_outlasts_a_restart(kind: Kind) {
     let (mut cluster, mut direct) = Cluster::start(kind, &TABLES).await;
     reset(&mut direct).await;
     let mut holder = cluster.holding(PAY).await;
@@ -229,7 +229,7 @@ pub async fn a_dependency_is_shown_and_outlasts_a_restart(kind: Kind) {
     assert_eq!(reports(&mut direct).await, 0);
 }
 
-pub async fn commits_in_a_cycle_go_on_and_are_counted(kind: Kind) {
+pub(crate) async fn commits_in_a_cycle_go_on_and_are_counted(kind: Kind) {
     let (cluster, mut direct) = Cluster::start_with(kind, &TABLES, READ_SPECULATIVE).await;
     reset(&mut direct).await;
     let mut first = cluster.holding(PAY).await;

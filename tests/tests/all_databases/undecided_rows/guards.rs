@@ -57,7 +57,7 @@ fn cases(kind: Kind) -> Vec<Case> {
     cases
 }
 
-pub async fn a_guarded_check_waits_for_the_decision(kind: Kind) {
+pub(crate) async fn a_guarded_check_waits_for_the_decision(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
     let mut failures = Failures::default();
     for (number, Case { holder_guard, level, guard, waits }) in cases(kind).into_iter().enumerate() {
@@ -87,7 +87,7 @@ pub async fn a_guarded_check_waits_for_the_decision(kind: Kind) {
 }
 
 /// The coordinator's state has an undo a moment before the proxies hear of it. A check in that moment does not see the undone row.
-pub async fn a_check_right_after_an_undo_passes(kind: Kind) {
+pub(crate) async fn a_check_right_after_an_undo_passes(kind: Kind) {
     let (mut cluster, mut direct) = Cluster::start(kind, &TABLES).await;
     cluster.restart_coordinator_with("tc.before_effects=pause:400");
     let count_entries = "INSERT INTO total SELECT count(*) FROM entry WHERE account = 1";

@@ -15,7 +15,7 @@ fn values(rows: impl IntoIterator<Item = String>) -> String {
 }
 
 /// Local writes remove old rows, while orders add new ones to the same table.
-pub async fn cleaners_pass_steady_orders(kind: Kind) {
+pub(crate) async fn cleaners_pass_steady_orders(kind: Kind) {
     let tables = [
         "CREATE TABLE purchase (id INT PRIMARY KEY, day INT)",
         "CREATE TABLE attic (id INT PRIMARY KEY)",
@@ -82,7 +82,7 @@ pub async fn cleaners_pass_steady_orders(kind: Kind) {
 }
 
 /// Overlapping batches are upserted in key order, which is the usual cure for their deadlocks.
-pub async fn sorted_upserts_wait_for_each_other(kind: Kind) {
+pub(crate) async fn sorted_upserts_wait_for_each_other(kind: Kind) {
     let (cluster, mut direct) =
         Cluster::start(kind, &["CREATE TABLE tally (id INT PRIMARY KEY, n INT)"]).await;
     let keys = |order: u32| (1..=8).map(|k| order * k * 7 % 40).collect::<BTreeSet<_>>();
@@ -128,7 +128,7 @@ const ORDERS: u32 = 2000;
 
 /// As in TPC-C, a delivery takes the oldest order of each district. One session rolls its deliveries back, and three commit.
 /// Their gap locks must not hold up an undo.
-pub async fn deliveries_stay_in_turn(kind: Kind) {
+pub(crate) async fn deliveries_stay_in_turn(kind: Kind) {
     let rows = values((0..DISTRICTS).flat_map(|d| (0..ORDERS).map(move |o| format!("{d}, {o}"))));
     let tables = [
         "CREATE TABLE new_order (d INT, o INT, PRIMARY KEY (d, o))",

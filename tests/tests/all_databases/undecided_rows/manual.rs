@@ -96,10 +96,10 @@ async fn run_page(kind: Kind, name: &str) -> usize {
     page.matches(HEADER).count()
 }
 
-pub async fn the_isolation_examples_work_as_written(kind: Kind) {
+pub(crate) async fn the_isolation_examples_work_as_written(kind: Kind) {
     assert_eq!(run_page(kind, "isolation.md").await, 11);
 }
 
-pub async fn the_schema_change_example_works_as_written(kind: Kind) {
+pub(crate) async fn the_schema_change_example_works_as_written(kind: Kind) {
     assert_eq!(run_page(kind, "schema-changes.md").await, 1);
 }

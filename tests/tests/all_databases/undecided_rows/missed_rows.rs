@@ -24,7 +24,7 @@ fn retryable(kind: Kind) -> &'static str {
     if kind.is_postgres() { "40001" } else { "1213" }
 }
 
-pub async fn no_row_is_missed_while_there_is_no_leader(kind: Kind) {
+pub(crate) async fn no_row_is_missed_while_there_is_no_leader(kind: Kind) {
     let (mut cluster, mut direct) = Cluster::start(kind, &TABLES).await;
     let mut failures = Failures::default();
     for (payment, second_proxy) in PAYMENTS.into_iter().zip([true, false]) {
@@ -63,7 +63,7 @@ async fn cascade_hides_a_reserved_row(cluster: &Cluster, direct: &mut Client) ->
     same("prices", direct.must("SELECT price FROM line").await.concat(), vec!["12".to_owned(); 2])
 }
 
-pub async fn no_row_is_missed_without_a_reservation(kind: Kind) {
+pub(crate) async fn no_row_is_missed_without_a_reservation(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
     let mut failures = Failures::default();
     failures.record("a cascade", cascade_hides_a_reserved_row(&cluster, &mut direct).await);

@@ -55,7 +55,7 @@ async fn first_error(cluster: &Cluster, statements: &[&[u8]]) -> Option<String> 
     None
 }
 
-pub async fn an_opaque_read_depends_on_the_writers_of_its_tables(kind: Kind) {
+pub(crate) async fn an_opaque_read_depends_on_the_writers_of_its_tables(kind: Kind) {
     let (cluster, _direct) = Cluster::start(kind, &TABLES).await;
     let undone_read = if kind.is_postgres() { "40001" } else { "1213" };
     let mut failures = Failures::default();
@@ -77,7 +77,7 @@ pub async fn an_opaque_read_depends_on_the_writers_of_its_tables(kind: Kind) {
 }
 
 /// An ORM loads a row in autocommit, and saves the value that it has read.
-pub async fn a_save_depends_on_an_opaque_autocommit_read(kind: Kind) {
+pub(crate) async fn a_save_depends_on_an_opaque_autocommit_read(kind: Kind) {
     let (cluster, _direct) = Cluster::start(kind, &TABLES).await;
     let undone_read = if kind.is_postgres() { "40001" } else { "1213" };
     let mut failures = Failures::default();

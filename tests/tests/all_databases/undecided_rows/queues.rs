@@ -109,7 +109,7 @@ async fn start(kind: Kind) -> (Cluster, Client) {
     Cluster::start(kind, &[&TABLES[..], if kind.is_postgres() { &[FUNCTION] } else { &[] }].concat()).await
 }
 
-pub async fn a_claim_takes_a_free_job(kind: Kind) {
+pub(crate) async fn a_claim_takes_a_free_job(kind: Kind) {
     let (cluster, mut direct) = start(kind).await;
     let mut failures = Failures::default();
     for (number, claim) in Claim::all(kind).into_iter().enumerate() {
@@ -182,7 +182,7 @@ async fn a_claim_at_repeatable_read_outlasts_an_undo_on_postgresql() {
     }
 }
 
-pub async fn workers_run_each_committed_job_once(kind: Kind) {
+pub(crate) async fn workers_run_each_committed_job_once(kind: Kind) {
     let (cluster, mut direct) = start(kind).await;
     let mut failures = Failures::default();
     // A plain read, a write with a join, and a routine or a write with LIMIT.

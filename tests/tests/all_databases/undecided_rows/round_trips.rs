@@ -26,7 +26,7 @@ const CHANGES: [(&str, [usize; 4]); 3] = [
 /// Background queries can only raise a count, so the lowest of several is exact.
 const RUNS: usize = 15;
 
-pub async fn only_a_change_of_the_conditions_columns_costs_a_round_trip(kind: Kind) {
+pub(crate) async fn only_a_change_of_the_conditions_columns_costs_a_round_trip(kind: Kind) {
     let database = Database::lease(kind).unwrap();
     create_schema(&database, &TABLE).await;
     let (counter, coordinator) =

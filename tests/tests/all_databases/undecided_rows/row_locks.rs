@@ -12,7 +12,7 @@ const TABLE: [&str; 2] = ["CREATE TABLE t (id INT PRIMARY KEY, v INT)", "INSERT 
 const BUMP: &str = "UPDATE t SET v = v + 1 WHERE id = 1";
 
 /// The first session stays in its transaction until the write has ended.
-pub async fn a_row_that_the_server_leaves_free_can_be_written(kind: Kind) {
+pub(crate) async fn a_row_that_the_server_leaves_free_can_be_written(kind: Kind) {
     let mut scripts = vec![vec!["SAVEPOINT s", BUMP, "ROLLBACK TO SAVEPOINT s"]];
     if kind.is_postgres() {
         scripts.push(vec!["SAVEPOINT s", BUMP, "SELECT 1 / 0"]);
@@ -96,7 +96,7 @@ async fn a_deadlock_through_a_new_row_is_found_on_mysql_8_and_mariadb() {
 }
 
 /// The images of a branch are read by key. In a small table of key columns only, MySQL would rather scan and lock all rows.
-pub async fn a_commit_locks_no_other_rows(kind: Kind) {
+pub(crate) async fn a_commit_locks_no_other_rows(kind: Kind) {
     let table = [
         "CREATE TABLE link (a INT, b INT, PRIMARY KEY (a, b))",
         "INSERT INTO link VALUES (1, 1), (1, 2), (2, 1), (2, 2), (3, 1), (4, 1)",

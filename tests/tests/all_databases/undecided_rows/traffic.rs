@@ -18,7 +18,7 @@ const UNDONE_EVERY: u32 = 3;
 const FIRST_ORDER: u32 = 100_000;
 
 #[derive(Default)]
-pub struct Traffic {
+pub(crate) struct Traffic {
     begun: Cell<u32>,
     stopped: Cell<bool>,
     decided: Cell<u32>,
@@ -28,7 +28,7 @@ pub struct Traffic {
 
 impl Traffic {
     /// Runs the job once all sessions are busy. `order` gives the branch of the order with a number. No order may fail.
-    pub async fn run<T>(
+    pub(crate) async fn run<T>(
         &self,
         cluster: &Cluster,
         order: impl Fn(u32) -> String,
@@ -48,7 +48,7 @@ impl Traffic {
         })
     }
 
-    pub async fn await_decided(&self, count: u32) {
+    pub(crate) async fn await_decided(&self, count: u32) {
         for next in 1..=count {
             wait::until("an order is decided", async || same("decided", self.decided.get().min(next), next))
                 .await;

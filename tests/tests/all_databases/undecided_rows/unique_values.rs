@@ -76,7 +76,7 @@ const TAKEN: [(&str, &str); 6] = [
     ),
 ];
 
-pub async fn a_write_waits_for_the_holder_of_its_unique_value(kind: Kind) {
+pub(crate) async fn a_write_waits_for_the_holder_of_its_unique_value(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &tables(kind)).await;
     let mut failures = Failures::default();
     let taken = TAKEN
@@ -99,7 +99,7 @@ pub async fn a_write_waits_for_the_holder_of_its_unique_value(kind: Kind) {
 }
 
 /// The proxy cannot compute these values beforehand, so only the check of the error finds their holder.
-pub async fn a_duplicate_key_error_stands_only_if_the_existing_row_does(kind: Kind) {
+pub(crate) async fn a_duplicate_key_error_stands_only_if_the_existing_row_does(kind: Kind) {
     let (cluster, mut direct) = Cluster::start(kind, &tables(kind)).await;
     let mut failures = Failures::default();
     let insert = |mail: &str| format!("INSERT INTO person VALUES (6, reverse('{mail}'))");

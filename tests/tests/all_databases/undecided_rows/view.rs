@@ -19,7 +19,7 @@ async fn read_committed(cluster: &Cluster) -> Client {
     reader
 }
 
-pub async fn statements_by_value_pass_a_large_batch(kind: Kind) {
+pub(crate) async fn statements_by_value_pass_a_large_batch(kind: Kind) {
     let tables = [STOCK, &fill(25_000), "CREATE INDEX by_nr ON stock (nr)"];
     let (cluster, _) = Cluster::start(kind, &tables).await;
     // The server evaluates a condition on at most 10,000 images.

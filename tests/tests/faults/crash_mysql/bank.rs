@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 const SCHEMA: &str = "shop_bank";
 
 /// The number of accounts per database, and their initial balance.
-pub const ACCOUNTS: u64 = 4;
+pub(crate) const ACCOUNTS: u64 = 4;
 const BALANCE: i64 = 1000;
 
 /// The coordinator rolls back a transfer whose client has crashed or left after this time.
@@ -25,7 +25,7 @@ const LONG_TIMEOUT_MS: u32 = 600_000;
 
 /// How the client intends to end a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum End {
+pub(crate) enum End {
     Commit,
     Rollback,
     /// The client disconnects without a decision.
@@ -34,7 +34,7 @@ pub enum End {
 
 /// The outcome of a transfer as its client saw it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Attempt {
+pub(crate) struct Attempt {
     pub xid: String,
     /// `committed`, `rolled_back`, or unknown.
     pub reported: Option<String>,
@@ -42,19 +42,19 @@ pub struct Attempt {
 
 /// The proxy's ports.
 #[derive(Clone, Copy)]
-pub struct Ports {
+pub(crate) struct Ports {
     orders: u16,
     accounts: u16,
 }
 
 /// The servers, and the transfers attempted on them.
-pub struct Bank {
+pub(crate) struct Bank {
     pub fixture: Fixture,
     pub attempts: Vec<Attempt>,
 }
 
 impl Bank {
-    pub async fn open(durability: Durability) -> Result<Self> {
+    pub(crate) async fn open(durability: Durability) -> Result<Self> {
         let fixture = Fixture::start(Profile::Debug, durability)?;
         let bank = Self { fixture, attempts: Vec::new() };
         for kind in Kind::MYSQL_FAMILY {
@@ -73,7 +73,7 @@ impl Bank {
         Ok(bank)
     }
 
-    pub fn ports(&self) -> Ports {
+    pub(crate) fn ports(&self) -> Ports {
         Ports { orders: self.fixture.proxy.port(Kind::MySql), accounts: self.fixture.proxy.port(Kind::Maria) }
     }
 
@@ -82,7 +82,7 @@ impl Bank {
     }
 
     /// Checks that the very next transfer commits.
-    pub async fn check_recovered(&mut self, place: &str) {
+    pub(crate) async fn check_recovered(&mut self, place: &str) {
         let form = next_form();
         let mut orders = connect(self.ports().orders).await.expect(place);
         let xid = sql::one(&mut orders, &form.begin("transfer", LONG_TIMEOUT_MS))
@@ -96,7 +96,7 @@ impl Bank {
     }
 
     /// Waits until no work is pending, checks the invariants, and clears the attempts.
-    pub async fn check_invariants(&mut self, place: &str) {
+    pub(crate) async fn check_invariants(&mut self, place: &str) {
         let api = self.fixture.api();
         wait::until(&format!("{place}: no lock is left"), async || {
             let locks = api.locks("limit=1000").map_err(|error| error.to_string())?;
@@ -166,7 +166,7 @@ fn next_form() -> Form {
 }
 
 /// One transfer by a client that stops at the first error. Returns `None` if it did not begin.
-pub async fn transfer(ports: Ports, account: u64, end: End) -> Option<Attempt> {
+pub(crate) async fn transfer(ports: Ports, account: u64, end: End) -> Option<Attempt> {
     let form = next_form();
     let mut orders = connect(ports.orders).await.ok()?;
     let xid = sql::one(&mut orders, &form.begin("transfer", SHORT_TIMEOUT_MS)).await.ok()??;

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tokio_postgres::Client;
 
 /// The number of accounts per database, and their initial balance.
-pub const ACCOUNTS: usize = 4;
+pub(crate) const ACCOUNTS: usize = 4;
 const BALANCE: usize = 1000;
 
 /// The coordinator rolls back a transfer whose client has crashed or left after this time.
@@ -24,7 +24,7 @@ const LONG_TIMEOUT_MS: u32 = 600_000;
 
 /// How the client intends to end a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum End {
+pub(crate) enum End {
     Commit,
     Rollback,
     /// The client disconnects without a decision.
@@ -33,23 +33,23 @@ pub enum End {
 
 /// The outcome of a transfer as its client saw it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Attempt {
+pub(crate) struct Attempt {
     pub xid: String,
     /// `committed`, `rolled_back`, or unknown.
     pub reported: Option<String>,
 }
 
 /// The proxy's ports for PostgreSQL 15 and 18.
-pub type Ports = [u16; 2];
+pub(crate) type Ports = [u16; 2];
 
 /// The servers, and the transfers attempted on them.
-pub struct Bank {
+pub(crate) struct Bank {
     pub fixture: PgFixture,
     pub attempts: Vec<Attempt>,
 }
 
 impl Bank {
-    pub async fn open() -> Result<Self> {
+    pub(crate) async fn open() -> Result<Self> {
         let fixture = PgFixture::start_only(Kind::POSTGRES, Profile::Debug, Durability::Full)?;
         let bank = Self { fixture, attempts: Vec::new() };
         for kind in Kind::POSTGRES {
@@ -66,7 +66,7 @@ impl Bank {
         Ok(bank)
     }
 
-    pub fn ports(&self) -> Ports {
+    pub(crate) fn ports(&self) -> Ports {
         Kind::POSTGRES.map(|kind| self.fixture.proxy.port(kind))
     }
 
@@ -75,7 +75,7 @@ impl Bank {
     }
 
     /// Checks that the very next transfer commits.
-    pub async fn check_recovered(&mut self, place: &str) {
+    pub(crate) async fn check_recovered(&mut self, place: &str) {
         let form = next_form();
         let mut ledger = connect(self.ports()[0]).await.expect(place);
         let xid = ledger.one(&form.begin("transfer", LONG_TIMEOUT_MS)).await.expect(place);
@@ -86,7 +86,7 @@ impl Bank {
     }
 
     /// Waits until no work is pending, checks the invariants, and clears the attempts.
-    pub async fn check_invariants(&mut self, place: &str) {
+    pub(crate) async fn check_invariants(&mut self, place: &str) {
         let api = self.fixture.api();
         wait::until(&format!("{place}: no lock is left"), async || {
             let locks = api.locks("limit=1000").map_err(|error| error.to_string())?;
@@ -154,7 +154,7 @@ fn next_form() -> Form {
 }
 
 /// One transfer by a client that stops at the first error. Returns `None` if it did not begin.
-pub async fn transfer(ports: Ports, account: usize, end: End) -> Option<Attempt> {
+pub(crate) async fn transfer(ports: Ports, account: usize, end: End) -> Option<Attempt> {
     let form = next_form();
     let mut ledger = connect(ports[0]).await.ok()?;
     let xid = ledger.one(&form.begin("transfer", SHORT_TIMEOUT_MS)).await.ok()?;

@@ -14,14 +14,14 @@ const NOT_SUPPORTED: u16 = 1235;
 
 /// The numbers of writes by outcome.
 #[derive(Debug, Default)]
-pub struct Counts {
+pub(crate) struct Counts {
     pub undone: usize,
     refused: usize,
     failed_as_directly: usize,
 }
 
 impl Counts {
-    pub fn writes(&self) -> usize {
+    pub(crate) fn writes(&self) -> usize {
         self.undone + self.refused + self.failed_as_directly
     }
 }
@@ -43,7 +43,7 @@ struct Expected {
 }
 
 /// The sessions for one table.
-pub struct Checker<'a> {
+pub(crate) struct Checker<'a> {
     table: &'a Table,
     /// What `atone check` has reported.
     warnings: &'a str,
@@ -52,7 +52,12 @@ pub struct Checker<'a> {
 }
 
 impl<'a> Checker<'a> {
-    pub async fn connect(fixture: &Fixture, schema: &str, table: &'a Table, warnings: &'a str) -> Self {
+    pub(crate) async fn connect(
+        fixture: &Fixture,
+        schema: &str,
+        table: &'a Table,
+        warnings: &'a str,
+    ) -> Self {
         let connect = async |port: u16| {
             let options = sql::options(port, APP, Some(schema));
             let mut conn = Conn::new(options.client_found_rows(table.counts_found_rows)).await.unwrap();
@@ -65,7 +70,11 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks one transaction. The error says what is wrong.
-    pub async fn check(&mut self, transaction: &Transaction, counts: &mut Counts) -> Result<(), String> {
+    pub(crate) async fn check(
+        &mut self,
+        transaction: &Transaction,
+        counts: &mut Counts,
+    ) -> Result<(), String> {
         let before = self.rows().await;
         let expected = self.run_directly(transaction).await;
         let start = UNIX_EPOCH.elapsed().unwrap().as_secs();

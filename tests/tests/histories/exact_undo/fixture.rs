@@ -9,17 +9,17 @@ use atone_tests::sql;
 use mysql_async::{Conn, prelude::Queryable};
 use std::process::Command;
 
-pub const TIME_ZONES: [&str; 5] = ["+00:00", "+08:00", "-05:00", "+05:45", "Test/Berlin"];
+pub(crate) const TIME_ZONES: [&str; 5] = ["+00:00", "+08:00", "-05:00", "+05:45", "Test/Berlin"];
 
 /// Defines a zone with the summer time of 2024, because the tests' servers have no time zone data.
-pub const DEFINE_ZONE: [&str; 4] = [
+pub(crate) const DEFINE_ZONE: [&str; 4] = [
     "INSERT INTO mysql.time_zone VALUES (1, 'N')",
     "INSERT INTO mysql.time_zone_name VALUES ('Test/Berlin', 1)",
     "INSERT INTO mysql.time_zone_transition_type VALUES (1, 0, 3600, 0, 'CET'), (1, 1, 7200, 1, 'CEST')",
     "INSERT INTO mysql.time_zone_transition VALUES (1, 1711846800, 1), (1, 1729990800, 0)",
 ];
 
-pub struct Fixture {
+pub(crate) struct Fixture {
     pub proxy: Proxy,
     pub database: Database,
     profile: Profile,
@@ -27,7 +27,7 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    pub async fn start(database: Database, profile: Profile) -> Self {
+    pub(crate) async fn start(database: Database, profile: Profile) -> Self {
         let mut admin = sql::connect(database.port(), SERVICE, None).await.unwrap();
         for statement in DEFINE_ZONE {
             admin.query_drop(statement).await.unwrap();
@@ -43,12 +43,12 @@ impl Fixture {
         Self { proxy, database, profile, admin }
     }
 
-    pub fn kind(&self) -> Kind {
+    pub(crate) fn kind(&self) -> Kind {
         self.database.kind()
     }
 
     /// Creates a schema with these tables, and sets the server's time zone.
-    pub async fn create(&mut self, schema: &str, zone: &str, tables: &[Table]) {
+    pub(crate) async fn create(&mut self, schema: &str, zone: &str, tables: &[Table]) {
         let first = [
             format!("SET GLOBAL time_zone = '{zone}'"),
             format!("CREATE DATABASE {schema}"),
@@ -59,12 +59,12 @@ impl Fixture {
         }
     }
 
-    pub async fn drop_schema(&mut self, schema: &str) {
+    pub(crate) async fn drop_schema(&mut self, schema: &str) {
         self.admin.query_drop(format!("DROP DATABASE {schema}")).await.unwrap();
     }
 
     /// Runs the script of `atone check --sql` in the vendor's client.
-    pub fn convert_triggers(&self) {
+    pub(crate) fn convert_triggers(&self) {
         let script = self.check("--sql");
         let path = self.database.dir().join("convert.sql");
         std::fs::write(&path, &script).unwrap();
@@ -77,7 +77,7 @@ impl Fixture {
     }
 
     /// The parts of the report of `atone check` that name triggers.
-    pub fn warnings(&self) -> String {
+    pub(crate) fn warnings(&self) -> String {
         let report: serde_json::Value = serde_json::from_str(&self.check("--json")).unwrap();
         let database = &report["databases"][0];
         assert!(database["gaps"].is_array(), "{report}");

@@ -8,9 +8,9 @@ use rand::prelude::*;
 use std::fmt;
 
 /// The number of rows. With a key, their ids count from 1.
-pub const ROWS: usize = 6;
+pub(crate) const ROWS: usize = 6;
 
-pub struct Table {
+pub(crate) struct Table {
     pub name: String,
     pub has_key: bool,
     /// The types of the columns `c0`, `c1` and so on. Every table also has `id`, `n`, `name`, `former`, `version` and `stamp`.
@@ -29,7 +29,7 @@ pub struct Table {
 }
 
 impl Table {
-    pub fn generate(rng: &mut StdRng, kind: Kind, number: usize, is_converted: bool) -> Self {
+    pub(crate) fn generate(rng: &mut StdRng, kind: Kind, number: usize, is_converted: bool) -> Self {
         let has_key = rng.random_bool(0.55);
         let has_triggers = rng.random_bool(if has_key { 0.85 } else { 0.15 });
         let triggers = if has_triggers { rng.random_range(1..=3) } else { 0 };
@@ -114,12 +114,12 @@ impl Table {
     }
 
     /// The columns that writes assign, apart from `id`.
-    pub fn columns(&self) -> Vec<&'static str> {
+    pub(crate) fn columns(&self) -> Vec<&'static str> {
         ["n", "name", "c0", "c1"][..2 + self.types.len()].to_vec()
     }
 
     /// A value for each of [`Self::columns`].
-    pub fn values(&self, rng: &mut StdRng) -> Vec<&'static str> {
+    pub(crate) fn values(&self, rng: &mut StdRng) -> Vec<&'static str> {
         let mut values = if self.triggers.is_empty() {
             vec!["1", "'ann'"]
         } else if self.rows_conform {
@@ -131,16 +131,16 @@ impl Table {
         values
     }
 
-    pub fn has(&self, label: &str) -> bool {
+    pub(crate) fn has(&self, label: &str) -> bool {
         self.triggers.iter().any(|trigger| trigger.label == label)
     }
 
-    pub fn name_of(&self, trigger: &Trigger) -> String {
+    pub(crate) fn name_of(&self, trigger: &Trigger) -> String {
         format!("{}_{}", self.name, trigger.label)
     }
 
     /// Whether the manual promises that none of its triggers causes a refusal.
-    pub fn is_supported(&self) -> bool {
+    pub(crate) fn is_supported(&self) -> bool {
         // If a trigger deletes from the history, that is a copy. These triggers do not restore it. `expressions` has those that do.
         let has_copy = self.definition.iter().any(|statement| statement.contains("DELETE FROM"));
         self.triggers.iter().all(|trigger| {

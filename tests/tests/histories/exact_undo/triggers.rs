@@ -2,7 +2,7 @@
 
 /// When writes must be accepted despite a trigger.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Support {
+pub(crate) enum Support {
     Always,
     /// If the trigger would leave the existing rows unchanged.
     IfRowsConform,
@@ -12,7 +12,7 @@ pub enum Support {
 }
 
 /// A form of trigger.
-pub struct Trigger {
+pub(crate) struct Trigger {
     /// The last part of its name. No label begins with another.
     pub label: &'static str,
     /// Its possible events, separated by ` | `.
@@ -24,13 +24,13 @@ pub struct Trigger {
     pub support: Support,
 }
 
-pub const TOUCH: &str = "touch";
-pub const COUNT: &str = "count";
-pub const FILL_KEY: &str = "fill_key";
+pub(crate) const TOUCH: &str = "touch";
+pub(crate) const COUNT: &str = "count";
+pub(crate) const FILL_KEY: &str = "fill_key";
 /// The history of this trigger has a foreign key to the table.
-pub const LINKED: &str = "linked";
+pub(crate) const LINKED: &str = "linked";
 
-pub static TRIGGERS: [Trigger; 16] = [
+pub(crate) static TRIGGERS: [Trigger; 16] = [
     Trigger {
         label: TOUCH,
         events: "BEFORE UPDATE",

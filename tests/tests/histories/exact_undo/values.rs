@@ -5,7 +5,7 @@ use mysql_async::Value;
 use rand::prelude::*;
 
 /// A column type.
-pub struct Type {
+pub(crate) struct Type {
     /// The definitions that share these values, separated by ` | `.
     definitions: &'static str,
     /// The expression that reads the column `#` without loss.
@@ -83,28 +83,28 @@ const TYPES: [Type; 13] = [
 ];
 
 /// One of the choices that ` | ` separates.
-pub fn one_of(rng: &mut StdRng, choices: &'static str) -> &'static str {
+pub(crate) fn one_of(rng: &mut StdRng, choices: &'static str) -> &'static str {
     choices.split(" | ").choose(rng).unwrap()
 }
 
 impl Type {
-    pub fn choose(rng: &mut StdRng, kind: Kind) -> &'static Self {
+    pub(crate) fn choose(rng: &mut StdRng, kind: Kind) -> &'static Self {
         let count = if kind == Kind::Maria { TYPES.len() } else { TYPES.len() - 1 };
         &TYPES[rng.random_range(0..count)]
     }
 
-    pub fn definition(&self, rng: &mut StdRng) -> &'static str {
+    pub(crate) fn definition(&self, rng: &mut StdRng) -> &'static str {
         one_of(rng, self.definitions)
     }
 
-    pub fn value(&self, rng: &mut StdRng) -> &'static str {
+    pub(crate) fn value(&self, rng: &mut StdRng) -> &'static str {
         let choices = if rng.random_bool(0.15) { "NULL | DEFAULT | DEFAULT" } else { self.values };
         one_of(rng, choices)
     }
 }
 
 /// The parameter that a driver would bind in place of this SQL, if there is one.
-pub fn parameter(rng: &mut StdRng, sql: &str) -> Option<Value> {
+pub(crate) fn parameter(rng: &mut StdRng, sql: &str) -> Option<Value> {
     if sql == "NULL" {
         return Some(Value::NULL);
     }

@@ -7,13 +7,13 @@ use mysql_async::Value;
 use rand::prelude::*;
 use std::fmt;
 
-pub struct Transaction {
+pub(crate) struct Transaction {
     /// Its writes are between BEGIN and COMMIT. Otherwise each commits by itself.
     pub is_explicit: bool,
     pub writes: Vec<Write>,
 }
 
-pub struct Write {
+pub(crate) struct Write {
     pub sql: String,
     /// The parameters, if it is prepared.
     pub params: Option<Vec<Value>>,
@@ -22,7 +22,7 @@ pub struct Write {
 }
 
 impl Transaction {
-    pub fn generate(rng: &mut StdRng, table: &Table) -> Self {
+    pub(crate) fn generate(rng: &mut StdRng, table: &Table) -> Self {
         let writes = (0..rng.random_range(1..=3)).map(|_| Write::generate(rng, table)).collect();
         Self { is_explicit: rng.random(), writes }
     }

@@ -11,7 +11,7 @@ use std::fmt::{self, Write};
 
 /// A case.
 #[derive(Clone)]
-pub struct Case {
+pub(crate) struct Case {
     /// The server.
     pub kind: Kind,
     /// The seed that generates it.
@@ -28,22 +28,22 @@ pub struct Case {
 
 impl Case {
     /// How its statements get their xid.
-    pub fn form(&self) -> Form {
+    pub(crate) fn form(&self) -> Form {
         Form::nth(self.seed)
     }
 
     /// The statement that begins its global transaction.
-    pub fn begin(&self) -> String {
+    pub(crate) fn begin(&self) -> String {
         self.form().begin("property", 60_000)
     }
 
     /// A statement as it is sent in that transaction.
-    pub fn in_global(&self, statement: &Statement, xid: &str) -> Statement {
+    pub(crate) fn in_global(&self, statement: &Statement, xid: &str) -> Statement {
         Statement { template: self.form().statement(&statement.template, xid), ..statement.clone() }
     }
 
     /// The case of this seed.
-    pub fn new(kind: Kind, seed: u64) -> Self {
+    pub(crate) fn new(kind: Kind, seed: u64) -> Self {
         let dialect = dialect(kind);
         let mut rng = SmallRng::seed_from_u64(seed);
         let settings = dialect.settings(&mut rng);
@@ -57,7 +57,7 @@ impl Case {
     }
 
     /// The case without its nondeterministic statements.
-    pub fn deterministic(&self) -> Vec<Statement> {
+    pub(crate) fn deterministic(&self) -> Vec<Statement> {
         self.script.iter().filter(|statement| !statement.nondeterministic).cloned().collect()
     }
 }
@@ -81,7 +81,7 @@ impl fmt::Display for Case {
 
 /// A failure of a case.
 #[derive(Debug)]
-pub struct Finding {
+pub(crate) struct Finding {
     /// Its category. A shrunk case must fail with the same one.
     pub sort: &'static str,
     /// The details.
@@ -90,7 +90,7 @@ pub struct Finding {
 
 impl Finding {
     /// A finding.
-    pub fn new(sort: &'static str, text: impl Into<String>) -> Self {
+    pub(crate) fn new(sort: &'static str, text: impl Into<String>) -> Self {
         Self { sort, text: text.into() }
     }
 }

@@ -14,7 +14,7 @@ use crate::property::stats::Stats;
 use atone_tests::servers::Kind;
 
 /// The coverage of a case that passed.
-pub struct Checked {
+pub(crate) struct Checked {
     /// The outcomes of its statements.
     pub stats: Stats,
     /// Its global transactions.
@@ -22,7 +22,7 @@ pub struct Checked {
 }
 
 /// Runs a case.
-pub async fn check(case: &Case) -> Result<Checked, Finding> {
+pub(crate) async fn check(case: &Case) -> Result<Checked, Finding> {
     let fixture = Fixture::shared();
     let mut schemas = Vec::new();
     for _ in 0..5 {

@@ -9,7 +9,7 @@ use atone_tests::servers::Kind;
 use rand::rngs::SmallRng;
 
 /// The definition of an auto-generated key column.
-pub struct Numbered {
+pub(crate) struct Numbered {
     /// The definition, without the name.
     pub definition: &'static str,
     /// The type of its values.
@@ -19,7 +19,7 @@ pub struct Numbered {
 }
 
 /// The dialect of one server.
-pub trait Dialect: Send + Sync {
+pub(crate) trait Dialect: Send + Sync {
     /// A quoted identifier.
     fn quoted(&self, name: &str) -> String;
 
@@ -64,7 +64,7 @@ pub trait Dialect: Send + Sync {
 }
 
 /// The dialect of a server.
-pub fn dialect(kind: Kind) -> Box<dyn Dialect> {
+pub(crate) fn dialect(kind: Kind) -> Box<dyn Dialect> {
     match kind {
         Kind::MySql | Kind::Maria => Box::new(MySql { maria: kind == Kind::Maria }),
         Kind::Pg15 | Kind::Pg18 => Box::new(Postgres { newest: kind == Kind::Pg18 }),

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 const KINDS: [Kind; 4] = [Kind::MySql, Kind::Maria, Kind::Pg15, Kind::Pg18];
 
 /// The servers.
-pub struct Fixture {
+pub(crate) struct Fixture {
     databases: BTreeMap<Kind, Database>,
     coordinator: Coordinator,
     proxy: Proxy,
@@ -22,7 +22,7 @@ pub struct Fixture {
 
 impl Fixture {
     /// The fixture that all property tests share.
-    pub fn shared() -> &'static Self {
+    pub(crate) fn shared() -> &'static Self {
         static SHARED: OnceLock<Fixture> = OnceLock::new();
         SHARED.get_or_init(|| Self::start().expect("the servers start"))
     }
@@ -41,17 +41,17 @@ impl Fixture {
     }
 
     /// The port of a server.
-    pub fn port(&self, kind: Kind, through_the_proxy: bool) -> u16 {
+    pub(crate) fn port(&self, kind: Kind, through_the_proxy: bool) -> u16 {
         if through_the_proxy { self.proxy.port(kind) } else { self.databases[&kind].port() }
     }
 
     /// The coordinator's API.
-    pub fn api(&self) -> Api {
+    pub(crate) fn api(&self) -> Api {
         self.coordinator.api()
     }
 
     /// Creates the objects that all cases share on this server.
-    pub async fn prepare(&self, kind: Kind) -> Result<()> {
+    pub(crate) async fn prepare(&self, kind: Kind) -> Result<()> {
         match kind {
             Kind::MySql | Kind::Maria => Ok(()),
             Kind::Pg15 | Kind::Pg18 => postgres::prepare(self.port(kind, false)).await,
@@ -59,7 +59,7 @@ impl Fixture {
     }
 
     /// Creates a schema with the tables and rows of a case, and returns its name.
-    pub async fn schema(&self, case: &Case) -> Result<String> {
+    pub(crate) async fn schema(&self, case: &Case) -> Result<String> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let schema = format!("shop_p{}", NEXT.fetch_add(1, Relaxed));
         let port = self.port(case.kind, false);
@@ -71,7 +71,7 @@ impl Fixture {
     }
 
     /// An exact dump of a schema.
-    pub async fn dump(&self, kind: Kind, schema: &str) -> Result<String> {
+    pub(crate) async fn dump(&self, kind: Kind, schema: &str) -> Result<String> {
         let port = self.port(kind, false);
         match kind {
             Kind::MySql | Kind::Maria => mysql::dump(port, schema).await,
@@ -80,7 +80,7 @@ impl Fixture {
     }
 
     /// Sets all sequences of a schema to this value, which hides the values that refused statements consumed.
-    pub async fn count_from(&self, kind: Kind, schema: &str, number: usize) -> Result<()> {
+    pub(crate) async fn count_from(&self, kind: Kind, schema: &str, number: usize) -> Result<()> {
         match kind {
             Kind::MySql | Kind::Maria => Ok(()),
             Kind::Pg15 | Kind::Pg18 => postgres::count_from(self.port(kind, false), schema, number).await,
@@ -88,7 +88,7 @@ impl Fixture {
     }
 
     /// Drops schemas.
-    pub async fn remove(&self, kind: Kind, schemas: &[String]) -> Result<()> {
+    pub(crate) async fn remove(&self, kind: Kind, schemas: &[String]) -> Result<()> {
         let port = self.port(kind, false);
         match kind {
             Kind::MySql | Kind::Maria => mysql::remove(port, schemas).await,
@@ -97,7 +97,7 @@ impl Fixture {
     }
 
     /// Waits until a transaction is finished and holds no lock. The error describes its state otherwise.
-    pub async fn finished(&self, xid: &str) -> std::result::Result<String, String> {
+    pub(crate) async fn finished(&self, xid: &str) -> std::result::Result<String, String> {
         let (api, deadline) = (self.api(), wait::Deadline::new());
         loop {
             let status = api.status(xid).map_err(|error| error.to_string())?;
@@ -114,7 +114,7 @@ impl Fixture {
     }
 
     /// Waits until these transactions have no undo record, and returns those that still do after the timeout.
-    pub async fn undo_left(&self, kind: Kind, xids: &[String]) -> Result<Vec<String>> {
+    pub(crate) async fn undo_left(&self, kind: Kind, xids: &[String]) -> Result<Vec<String>> {
         let deadline = wait::Deadline::new();
         loop {
             let port = self.port(kind, false);

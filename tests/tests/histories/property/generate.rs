@@ -7,8 +7,8 @@ mod script;
 mod statements;
 mod tables;
 
-pub use script::script;
-pub use tables::{Table, rows, tables};
+pub(crate) use script::script;
+pub(crate) use tables::{Table, rows, tables};
 
 use crate::property::dialect::Dialect;
 use crate::property::statement::{Statement, Value};
@@ -17,7 +17,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 /// The generator's state.
-pub struct Gen<'a> {
+pub(crate) struct Gen<'a> {
     /// The random generator.
     pub rng: SmallRng,
     /// The dialect.
@@ -30,22 +30,22 @@ pub struct Gen<'a> {
 
 impl<'a> Gen<'a> {
     /// A generator without tables.
-    pub fn new(rng: SmallRng, dialect: &'a dyn Dialect, tables: &'a [Table]) -> Self {
+    pub(crate) fn new(rng: SmallRng, dialect: &'a dyn Dialect, tables: &'a [Table]) -> Self {
         Self { rng, dialect, tables, values: Vec::new(), names: 0 }
     }
 
     /// True with this probability in percent.
-    pub fn percent(&mut self, percent: u32) -> bool {
+    pub(crate) fn percent(&mut self, percent: u32) -> bool {
         self.rng.random_range(0..100) < percent
     }
 
     /// One of these.
-    pub fn pick<T: Clone>(&mut self, of: &[T]) -> T {
+    pub(crate) fn pick<T: Clone>(&mut self, of: &[T]) -> T {
         of[self.rng.random_range(0..of.len())].clone()
     }
 
     /// One of these, chosen by weight.
-    pub fn weighted<T: Clone>(&mut self, of: &[(u32, T)]) -> T {
+    pub(crate) fn weighted<T: Clone>(&mut self, of: &[(u32, T)]) -> T {
         let mut at = self.rng.random_range(0..of.iter().map(|(weight, _)| weight).sum());
         for (weight, thing) in of {
             if at < *weight {
@@ -57,13 +57,13 @@ impl<'a> Gen<'a> {
     }
 
     /// A unique number.
-    pub fn number(&mut self) -> u32 {
+    pub(crate) fn number(&mut self) -> u32 {
         self.names += 1;
         self.names
     }
 
     /// The text of a value. Integers are mostly small, so that keys collide.
-    pub fn text_of(&mut self, of: &Type) -> String {
+    pub(crate) fn text_of(&mut self, of: &Type) -> String {
         if of.family == Family::Int && self.percent(60) {
             return self.rng.random_range(1..12).to_string();
         }
@@ -72,19 +72,19 @@ impl<'a> Gen<'a> {
     }
 
     /// A template placeholder for this value.
-    pub fn place(&mut self, of: &Type, text: Option<&str>, assigned: bool) -> String {
+    pub(crate) fn place(&mut self, of: &Type, text: Option<&str>, assigned: bool) -> String {
         self.values.push(self.dialect.value(of, text, assigned));
         format!("\u{1}{}\u{2}", self.values.len() - 1)
     }
 
     /// A template placeholder for a random value.
-    pub fn any(&mut self, of: &Type, assigned: bool) -> String {
+    pub(crate) fn any(&mut self, of: &Type, assigned: bool) -> String {
         let text = self.text_of(of);
         self.place(of, Some(&text), assigned)
     }
 
     /// A statement from this template, with the values that were placed since the last statement.
-    pub fn finish(&mut self, kind: &'static str, template: String) -> Statement {
+    pub(crate) fn finish(&mut self, kind: &'static str, template: String) -> Statement {
         let prepared = self.percent(40);
         let mut statement = Statement::plain(kind, template);
         statement.values = std::mem::take(&mut self.values);

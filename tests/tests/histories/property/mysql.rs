@@ -1,7 +1,7 @@
 //! MySQL and MariaDB.
 
-pub mod schema;
-pub mod session;
+pub(crate) mod schema;
+pub(crate) mod session;
 mod special;
 mod types;
 
@@ -13,7 +13,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 /// The dialect.
-pub struct MySql {
+pub(crate) struct MySql {
     /// Whether the server is MariaDB.
     pub maria: bool,
 }

@@ -1,11 +1,11 @@
 //! PostgreSQL.
 
-pub mod schema;
-pub mod session;
+pub(crate) mod schema;
+pub(crate) mod session;
 mod special;
 mod types;
 
-pub use types::{EXTENSIONS, OWN};
+pub(crate) use types::{EXTENSIONS, OWN};
 
 use crate::property::dialect::{Dialect, Numbered};
 use crate::property::generate::{Gen, Table};
@@ -15,10 +15,10 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 /// The schema for the objects that all cases share.
-pub const SHARED: &str = "shop_types";
+pub(crate) const SHARED: &str = "shop_types";
 
 /// The dialect.
-pub struct Postgres {
+pub(crate) struct Postgres {
     /// Whether the server is PostgreSQL 18.
     pub newest: bool,
 }

@@ -22,7 +22,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 /// Runs the cases on one server.
-pub async fn run(kind: Kind) {
+pub(crate) async fn run(kind: Kind) {
     let fixture = Fixture::shared();
     fixture.prepare(kind).await.expect("what all cases share can be made");
     let one = number("ATONE_PROPERTY_SEED");

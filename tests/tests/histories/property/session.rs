@@ -10,7 +10,7 @@ use atone_tests::{Context, Result, wait};
 
 /// The response to a statement.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Response {
+pub(crate) enum Response {
     /// Success: the number of changed rows and the whole response. Rows are sorted, because an unspecified order may
     /// differ.
     Done(u64, String),
@@ -22,19 +22,19 @@ pub enum Response {
 
 impl Response {
     /// An error.
-    pub fn error(code: String, sentence: String) -> Self {
+    pub(crate) fn error(code: String, sentence: String) -> Self {
         if sentence.starts_with("atone: ") { Self::Refused(sentence) } else { Self::Failed(code, sentence) }
     }
 
     /// Whether Atone's error ended the local transaction.
-    pub fn ended(&self) -> bool {
+    pub(crate) fn ended(&self) -> bool {
         matches!(self, Self::Refused(why) if why.contains("rolled back"))
     }
 }
 
 /// A response with the transaction status, if the server reports it: open (`T`), failed (`E`) or idle (`I`).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Reply {
+pub(crate) struct Reply {
     /// The response.
     pub answer: Response,
     /// The state.
@@ -43,7 +43,7 @@ pub struct Reply {
 
 impl Reply {
     /// The same with the schema name removed from errors.
-    pub fn without(self, schema: &str) -> Self {
+    pub(crate) fn without(self, schema: &str) -> Self {
         let answer = match self.answer {
             Response::Failed(code, sentence) => Response::Failed(code, sentence.replace(schema, "…")),
             other => other,
@@ -53,7 +53,7 @@ impl Reply {
 }
 
 /// A connection.
-pub enum Session {
+pub(crate) enum Session {
     /// To MySQL or MariaDB.
     MySql(Box<mysql_async::Conn>),
     /// To PostgreSQL.
@@ -62,7 +62,7 @@ pub enum Session {
 
 impl Session {
     /// An application connection to this schema, with these settings.
-    pub async fn open(
+    pub(crate) async fn open(
         kind: Kind,
         schema: &str,
         settings: &[String],
@@ -82,7 +82,7 @@ impl Session {
     }
 
     /// Runs a statement.
-    pub async fn run(&mut self, statement: &Statement) -> Result<Reply> {
+    pub(crate) async fn run(&mut self, statement: &Statement) -> Result<Reply> {
         let reported = async {
             match self {
                 Self::MySql(conn) => mysql::run(conn, statement).await,
@@ -95,7 +95,7 @@ impl Session {
     }
 
     /// The single value that one of Atone's functions returns.
-    pub async fn one(&mut self, sql: &str) -> Result<String> {
+    pub(crate) async fn one(&mut self, sql: &str) -> Result<String> {
         match self {
             Self::MySql(conn) => atone_tests::sql::one(conn, sql).await?.or_fail("NULL"),
             Self::Postgres(raw) => raw.one(sql).await,

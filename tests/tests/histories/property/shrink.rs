@@ -7,7 +7,7 @@ use crate::property::check::check;
 const TRIES: usize = 150;
 
 /// A smaller case with the same kind of failure.
-pub async fn shrink(mut case: Case, mut finding: Finding) -> (Case, Finding) {
+pub(crate) async fn shrink(mut case: Case, mut finding: Finding) -> (Case, Finding) {
     let mut tries = 0;
     loop {
         let mut smaller = false;

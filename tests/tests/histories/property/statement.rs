@@ -2,7 +2,7 @@
 
 /// A value as a driver binds it.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Param {
+pub(crate) enum Param {
     /// NULL.
     Null,
     /// Characters.
@@ -19,7 +19,7 @@ pub enum Param {
 
 /// A value in both forms.
 #[derive(Clone, Debug)]
-pub struct Value {
+pub(crate) struct Value {
     /// As a literal.
     pub sql: String,
     /// Its expression in a prepared statement, with `?` as the placeholder.
@@ -30,7 +30,7 @@ pub struct Value {
 
 /// A statement.
 #[derive(Clone, Debug)]
-pub struct Statement {
+pub(crate) struct Statement {
     /// Its category, for the statistics.
     pub kind: &'static str,
     /// Its text, with `\u{1}number\u{2}` for each value.
@@ -47,23 +47,23 @@ pub struct Statement {
 
 impl Statement {
     /// A statement without values.
-    pub fn plain(kind: &'static str, text: impl Into<String>) -> Self {
+    pub(crate) fn plain(kind: &'static str, text: impl Into<String>) -> Self {
         let template = text.into();
         Self { kind, template, values: Vec::new(), prepared: false, nondeterministic: false, data: None }
     }
 
     /// Whether it changes rows.
-    pub fn writes(&self) -> bool {
+    pub(crate) fn writes(&self) -> bool {
         !["control", "select"].contains(&self.kind)
     }
 
     /// With the values in the text.
-    pub fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         self.fill(|value| value.sql.clone())
     }
 
     /// With placeholders, and the values in placeholder order.
-    pub fn bound(&self, place: impl Fn(usize) -> String) -> (String, Vec<Param>) {
+    pub(crate) fn bound(&self, place: impl Fn(usize) -> String) -> (String, Vec<Param>) {
         let mut params = Vec::new();
         let text = self.fill(|value| {
             params.push(value.param.clone());

@@ -16,7 +16,7 @@ struct Count {
 
 /// All counts.
 #[derive(Clone, Default)]
-pub struct Stats {
+pub(crate) struct Stats {
     counts: BTreeMap<&'static str, Count>,
     why: BTreeMap<String, usize>,
     /// Cases that could not commit, because a local COMMIT was refused.
@@ -25,7 +25,7 @@ pub struct Stats {
 
 impl Stats {
     /// Counts a statement that was run through the proxy.
-    pub fn add(&mut self, statement: &Statement, answer: &Response) {
+    pub(crate) fn add(&mut self, statement: &Statement, answer: &Response) {
         let count = self.counts.entry(statement.kind).or_default();
         match answer {
             Response::Done(0, _) => count.idle += 1,
@@ -42,7 +42,7 @@ impl Stats {
     }
 
     /// Adds another tally.
-    pub fn join(&mut self, other: Self) {
+    pub(crate) fn join(&mut self, other: Self) {
         self.not_committed += other.not_committed;
         for (kind, count) in other.counts {
             let sum = self.counts.entry(kind).or_default();
@@ -57,7 +57,7 @@ impl Stats {
     }
 
     /// The numbers of writes that changed rows, changed none, were refused, and failed.
-    pub fn writes(&self) -> [usize; 4] {
+    pub(crate) fn writes(&self) -> [usize; 4] {
         let writes = self.counts.iter().filter(|(kind, _)| !["control", "select"].contains(*kind));
         writes.fold([0; 4], |[captured, idle, refused, failed], (_, count)| {
             [captured + count.captured, idle + count.idle, refused + count.refused, failed + count.failed]

@@ -2,7 +2,7 @@
 
 /// The operations that a type supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Family {
+pub(crate) enum Family {
     /// Integers.
     Int,
     /// Other exact numbers.
@@ -27,7 +27,7 @@ pub enum Family {
 
 /// A column type.
 #[derive(Debug)]
-pub struct Type {
+pub(crate) struct Type {
     /// Its name in CREATE TABLE.
     pub sql: &'static str,
     /// Its family.
@@ -39,6 +39,6 @@ pub struct Type {
 }
 
 /// Defines a type.
-pub const fn of(sql: &'static str, family: Family, key: u32, values: &'static [&'static str]) -> Type {
+pub(crate) const fn of(sql: &'static str, family: Family, key: u32, values: &'static [&'static str]) -> Type {
     Type { sql, family, key, values }
 }

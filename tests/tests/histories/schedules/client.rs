@@ -11,9 +11,9 @@ use mysql_async::{Conn, Params, Row, Value};
 use tokio_postgres::SimpleQueryMessage;
 
 /// The executor ends every wait. No timeout should do so on a busy machine.
-pub const LONG_LOCK_WAIT_MS: u32 = 30_000;
+pub(crate) const LONG_LOCK_WAIT_MS: u32 = 30_000;
 
-pub struct Client {
+pub(crate) struct Client {
     session: Session,
     /// The server's id of the connection.
     pub id: u64,
@@ -24,7 +24,7 @@ pub struct Client {
 
 impl Client {
     /// The sessions differ in their capability flags, by their `number`.
-    pub async fn open(kind: Kind, port: u16, schema: &str, number: usize) -> Result<Self> {
+    pub(crate) async fn open(kind: Kind, port: u16, schema: &str, number: usize) -> Result<Self> {
         let session = match number {
             2 => Session::open(kind, port, schema).await?,
             _ => Session::open_like_driver(kind, port, schema).await?,
@@ -36,7 +36,7 @@ impl Client {
         Ok(client)
     }
 
-    pub async fn set_lock_wait(&mut self, milliseconds: u32) {
+    pub(crate) async fn set_lock_wait(&mut self, milliseconds: u32) {
         if std::mem::replace(&mut self.lock_wait_ms, milliseconds) != milliseconds {
             let setting = match self.session {
                 Session::MySql(_) => "@atone_lock_wait_ms",
@@ -46,7 +46,7 @@ impl Client {
         }
     }
 
-    pub async fn set_level(&mut self, level: &'static str) {
+    pub(crate) async fn set_level(&mut self, level: &'static str) {
         if std::mem::replace(&mut self.level, level) != level {
             let scope = match self.session {
                 Session::MySql(_) => "SESSION",
@@ -57,7 +57,7 @@ impl Client {
     }
 
     /// Sets Atone's isolation of reads.
-    pub async fn set_read_committed(&mut self, on: bool) {
+    pub(crate) async fn set_read_committed(&mut self, on: bool) {
         if std::mem::replace(&mut self.read_committed, on) != on {
             let setting = match self.session {
                 Session::MySql(_) => "@atone_isolation",
@@ -68,12 +68,12 @@ impl Client {
     }
 
     /// Runs a statement that may not fail.
-    pub async fn must(&mut self, sql: &str) -> Rows {
+    pub(crate) async fn must(&mut self, sql: &str) -> Rows {
         self.session.query(sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"))
     }
 
     /// Returns once all is undone.
-    pub async fn roll_back_globally(&mut self, xid: &str) {
+    pub(crate) async fn roll_back_globally(&mut self, xid: &str) {
         wait::until("the undo ends", async || {
             let status = self.must(&format!("SELECT atone_rollback('{xid}')")).await;
             if status == [["rolled_back"]] { Ok(()) } else { Err(status) }
@@ -81,7 +81,7 @@ impl Client {
         .await;
     }
 
-    pub async fn run(&mut self, statement: &Statement) -> Answer {
+    pub(crate) async fn run(&mut self, statement: &Statement) -> Answer {
         let result = match &mut self.session {
             Session::MySql(conn) => mysql(conn, statement).await.map_err(session::mysql_error),
             Session::Postgres(client) => {

@@ -12,14 +12,14 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// One coordinator, or a cluster.
-pub struct Coordinators {
+pub(crate) struct Coordinators {
     nodes: Vec<Coordinator>,
     /// The node that was killed, and has not been started again.
     dead: Option<usize>,
 }
 
 impl Coordinators {
-    pub fn start(profile: Profile, count: usize) -> Result<Self> {
+    pub(crate) fn start(profile: Profile, count: usize) -> Result<Self> {
         if count == 1 {
             return Ok(Self { nodes: vec![Coordinator::start(profile)?], dead: None });
         }
@@ -34,12 +34,12 @@ impl Coordinators {
     }
 
     /// The address list for proxies.
-    pub fn addresses(&self) -> String {
+    pub(crate) fn addresses(&self) -> String {
         Vec::from_iter(self.nodes.iter().map(Coordinator::grpc)).join(",")
     }
 
     /// The index of the leader. `None` during an election.
-    pub fn leader(&self) -> Option<usize> {
+    pub(crate) fn leader(&self) -> Option<usize> {
         if self.nodes.len() == 1 {
             return Some(0);
         }
@@ -50,13 +50,13 @@ impl Coordinators {
     }
 
     /// The leader's reply to a GET. `None` during an election.
-    pub fn get(&self, path: &str) -> Option<Value> {
+    pub(crate) fn get(&self, path: &str) -> Option<Value> {
         let (status, body) = self.nodes[self.leader()?].api().get(path).ok()?;
         (status == 200).then_some(body)
     }
 
     /// Repeats a request until a leader answers it.
-    pub fn until_answered<T>(&self, request: impl Fn(usize, Api) -> Option<T>) -> T {
+    pub(crate) fn until_answered<T>(&self, request: impl Fn(usize, Api) -> Option<T>) -> T {
         let deadline = Deadline::new();
         loop {
             if let Some(answer) = self.leader().and_then(|leader| request(leader, self.nodes[leader].api())) {
@@ -68,7 +68,7 @@ impl Coordinators {
     }
 
     /// Starts an election. After a crash it returns at once, while there is no leader.
-    pub fn elect(&mut self, election: Election) {
+    pub(crate) fn elect(&mut self, election: Election) {
         match election {
             Election::AfterCrash => {
                 let leader = self.until_answered(|leader, _| Some(leader));
@@ -85,7 +85,7 @@ impl Coordinators {
     }
 
     /// Starts the node that was killed, if any, once another leads.
-    pub fn recover(&mut self) {
+    pub(crate) fn recover(&mut self) {
         if let Some(node) = self.dead {
             self.until_answered(|_, _| Some(()));
             self.nodes[node].restart().expect("the node starts");

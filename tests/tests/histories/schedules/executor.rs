@@ -18,13 +18,13 @@ const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(4), Duration
 const HOLD_GIVES_WAY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Route {
+pub(crate) enum Route {
     Proxy,
     /// Without tags and decisions. A global rollback becomes a local one.
     Direct,
 }
 
-pub struct Executor<'a> {
+pub(crate) struct Executor<'a> {
     route: Route,
     /// By session. A running step owns its client.
     clients: &'a mut [Option<Client>],
@@ -44,7 +44,7 @@ pub struct Executor<'a> {
 }
 
 impl<'a> Executor<'a> {
-    pub fn new(
+    pub(crate) fn new(
         route: Route,
         clients: &'a mut [Option<Client>],
         views: &'a mut LockViews,
@@ -58,7 +58,7 @@ impl<'a> Executor<'a> {
         Self { route, clients, views, coordinators, fault, jobs, queue, tasks, running, xids, tick: 0, trace }
     }
 
-    pub async fn run(mut self) -> Result<Trace> {
+    pub(crate) async fn run(mut self) -> Result<Trace> {
         while !self.queue.is_empty() || !self.running.is_empty() {
             let mut grace = Duration::ZERO;
             if let Some(at) = self.next() {

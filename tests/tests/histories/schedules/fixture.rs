@@ -13,9 +13,9 @@ use atone_tests::session::Session;
 use atone_tests::{Result, postgres, sql};
 use mysql_async::prelude::Queryable;
 
-pub const SCHEMA: &str = "shop_schedules";
+pub(crate) const SCHEMA: &str = "shop_schedules";
 
-pub struct Fixture {
+pub(crate) struct Fixture {
     pub kind: Kind,
     proxied: Vec<Option<Client>>,
     direct: Vec<Option<Client>>,
@@ -28,7 +28,7 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    pub async fn start(kind: Kind, profile: Profile, nodes: usize) -> Result<Self> {
+    pub(crate) async fn start(kind: Kind, profile: Profile, nodes: usize) -> Result<Self> {
         let database = Database::lease(kind)?;
         let port = database.port();
         create_schema(kind, port, SCHEMA).await?;
@@ -57,7 +57,7 @@ impl Fixture {
     }
 
     /// Resets the tables and sessions as the schedule says, and runs these steps.
-    pub async fn run(&mut self, route: Route, schedule: &Schedule, steps: Vec<Step>) -> Trace {
+    pub(crate) async fn run(&mut self, route: Route, schedule: &Schedule, steps: Vec<Step>) -> Trace {
         for sql in schedule.tables.map(|table| format!("DELETE FROM {table}")).iter().chain(&schedule.setup) {
             self.owner.must(sql).await;
         }
@@ -82,7 +82,7 @@ impl Fixture {
     }
 }
 
-pub async fn create_schema(kind: Kind, port: u16, schema: &str) -> Result<()> {
+pub(crate) async fn create_schema(kind: Kind, port: u16, schema: &str) -> Result<()> {
     if kind.is_postgres() {
         let app = APP.0;
         let sql = format!(

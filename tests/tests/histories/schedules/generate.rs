@@ -15,7 +15,7 @@ const LEVELS: [&str; 2] = ["READ COMMITTED", "REPEATABLE READ"];
 type Script = VecDeque<(Transaction, Action)>;
 
 /// Two or three sessions with statements of all forms. Most decisions follow the local commit at once.
-pub fn mixed(kind: Kind, seed: u64) -> Schedule {
+pub(crate) fn mixed(kind: Kind, seed: u64) -> Schedule {
     let mut generator = Generator::mixed(kind, seed);
     let setup = generator.tables.map(|table| generator.rows(table)).to_vec();
     let sessions = generator.rng.random_range(2..MAX_SESSIONS);
@@ -52,7 +52,7 @@ pub fn mixed(kind: Kind, seed: u64) -> Schedule {
 
 /// Two to four transactions, each in its own session, that stay undecided across each other's steps. The first is global,
 /// and moves rows into or out of the others' conditions.
-pub fn undecided(kind: Kind, seed: u64) -> Schedule {
+pub(crate) fn undecided(kind: Kind, seed: u64) -> Schedule {
     let mut generator = Generator::undecided(kind, seed);
     let setup = generator.tables.map(|table| generator.rows(table)).to_vec();
     interleave(&mut generator, seed, setup)
@@ -60,7 +60,7 @@ pub fn undecided(kind: Kind, seed: u64) -> Schedule {
 
 /// Like [`undecided`], with an election before one of the steps. It also has cascades, NOWAIT, and unique indexes with an expression
 /// or a condition.
-pub fn faults(kind: Kind, seed: u64) -> Schedule {
+pub(crate) fn faults(kind: Kind, seed: u64) -> Schedule {
     let mut generator = Generator::undecided(kind, seed);
     let mut setup = Vec::new();
     match generator.rng.random_range(0..10) {

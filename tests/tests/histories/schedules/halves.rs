@@ -6,7 +6,7 @@ use std::ops::Range;
 const MIN_SEEDS: u64 = 200;
 
 /// Returns the result of each half, or the one result of a short range. Each half gets a thread, because the fixtures block.
-pub fn run<T: Send>(seeds: Range<u64>, check: impl AsyncFn(Range<u64>) -> T + Sync) -> Vec<T> {
+pub(crate) fn run<T: Send>(seeds: Range<u64>, check: impl AsyncFn(Range<u64>) -> T + Sync) -> Vec<T> {
     let count = seeds.end - seeds.start;
     let middle = seeds.start + count / 2;
     let parts = if count < MIN_SEEDS { vec![seeds] } else { vec![seeds.start..middle, middle..seeds.end] };

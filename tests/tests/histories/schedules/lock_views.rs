@@ -6,14 +6,14 @@ use atone_tests::servers::Kind;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::session::Session;
 
-pub struct LockViews {
+pub(crate) struct LockViews {
     /// A direct connection of the service account.
     server: Session,
     kind: Kind,
 }
 
 impl LockViews {
-    pub async fn open(kind: Kind, port: u16, schema: &str) -> Result<Self> {
+    pub(crate) async fn open(kind: Kind, port: u16, schema: &str) -> Result<Self> {
         let mut server = Session::open_as(SERVICE, kind, port, schema).await?;
         if !kind.is_postgres() {
             let dirty = "SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED";
@@ -23,7 +23,7 @@ impl LockViews {
     }
 
     /// The keys of this table on which other transactions than `own` have global locks.
-    pub fn held_keys(coordinators: &Coordinators, table: &str, own: Option<&String>) -> Vec<String> {
+    pub(crate) fn held_keys(coordinators: &Coordinators, table: &str, own: Option<&String>) -> Vec<String> {
         let locks = coordinators.until_answered(|_, api| api.locks("").ok());
         let in_table = |name: &str| name.rsplit('.').next() == Some(table);
         let others = locks.iter().filter(|lock| {
@@ -35,12 +35,12 @@ impl LockViews {
 
     /// The keys of the rows that this transaction wrote last. On MySQL and MariaDB, where `UPDATE` returns no rows,
     /// this includes uncommitted writes.
-    pub async fn written_keys(&mut self, table: &str, number: usize) -> Vec<String> {
+    pub(crate) async fn written_keys(&mut self, table: &str, number: usize) -> Vec<String> {
         let rows = self.server.query(&format!("SELECT id FROM {table} WHERE w = {number}")).await;
         rows.expect("the table can be read").concat()
     }
 
-    pub async fn in_database(&mut self) -> Vec<u64> {
+    pub(crate) async fn in_database(&mut self) -> Vec<u64> {
         let sql = match self.kind {
             Kind::Pg15 | Kind::Pg18 => "SELECT pid FROM pg_locks WHERE NOT granted",
             Kind::MySql => {
@@ -62,7 +62,7 @@ impl LockViews {
     }
 
     /// During an election there are none, so the next step starts only once there is a leader, or no step needs one.
-    pub fn at_coordinator(coordinators: &Coordinators) -> Vec<u64> {
+    pub(crate) fn at_coordinator(coordinators: &Coordinators) -> Vec<u64> {
         let Some(body) = coordinators.get("/v1/waits") else { return Vec::new() };
         let waits = body["waits"].as_array().expect("the waits are a list");
         // The coordinator learns late that a row lock was granted.

@@ -16,7 +16,7 @@ const RACY_RUNS: usize = 3;
 /// The position of the column `w`.
 const WRITER: usize = 2;
 
-pub enum ReplayVerdict {
+pub(crate) enum ReplayVerdict {
     Equal,
     /// The replay could not keep the order, because of locks or a deadlock that the proxy's run did not meet. The
     /// transactions give the same answers and rows one after another.
@@ -38,7 +38,7 @@ pub enum ReplayVerdict {
 }
 
 impl ReplayVerdict {
-    pub fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Equal => "equal",
             Self::EqualSerially => "equal serially",
@@ -57,7 +57,7 @@ impl ReplayVerdict {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// A decision failed, or a row outlived its rollback.
     Decision,
     /// No replay gives the same answers and rows.
@@ -68,13 +68,13 @@ pub enum Failure {
     Wait,
 }
 
-pub struct Finding {
+pub(crate) struct Finding {
     pub failure: Failure,
     detail: String,
     racy: bool,
 }
 
-pub async fn check(fixture: &mut Fixture, schedule: &Schedule) -> (Trace, ReplayVerdict) {
+pub(crate) async fn check(fixture: &mut Fixture, schedule: &Schedule) -> (Trace, ReplayVerdict) {
     let mut runs = 0;
     loop {
         runs += 1;
@@ -92,7 +92,7 @@ pub async fn check(fixture: &mut Fixture, schedule: &Schedule) -> (Trace, Replay
     }
 }
 
-pub async fn judge(
+pub(crate) async fn judge(
     fixture: &mut Fixture,
     schedule: &Schedule,
     trace: &Trace,

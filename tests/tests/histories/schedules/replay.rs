@@ -8,7 +8,7 @@ use std::collections::HashSet;
 const MAX_ORDERS: usize = 48;
 
 /// The step that repeats an event. A claim skips the same held rows, and a transaction that was undone rolls back locally.
-pub fn step(trace: &Trace, event: &Event) -> Step {
+pub(crate) fn step(trace: &Trace, event: &Event) -> Step {
     let mut step = event.step.clone();
     if trace.is_undone(event.number()) {
         step.transaction.scope = Scope::GlobalRollback;
@@ -37,7 +37,7 @@ fn unskipped(event: &Event) -> Option<String> {
 }
 
 /// The steps as they were sent, including the refused ones. The client rolled back after those.
-pub fn as_sent(events: &[&Event]) -> Vec<Step> {
+pub(crate) fn as_sent(events: &[&Event]) -> Vec<Step> {
     let steps = events.iter().flat_map(|Event { step, answer, .. }| {
         let rollback = answer.is_refusal() && !step.commits();
         [Some(step.clone()), rollback.then(|| Step { action: Action::Rollback, ..step.clone() })]
@@ -46,7 +46,7 @@ pub fn as_sent(events: &[&Event]) -> Vec<Step> {
 }
 
 /// The steps for one database, where a global transaction is a local one that ends at its decision.
-pub fn in_one_database(steps: &[Step]) -> Vec<Step> {
+pub(crate) fn in_one_database(steps: &[Step]) -> Vec<Step> {
     let (mut begun, mut changed) = (HashSet::new(), Vec::new());
     for step in steps {
         if step.transaction.scope == Scope::Local {
@@ -69,7 +69,7 @@ pub fn in_one_database(steps: &[Step]) -> Vec<Step> {
 
 /// The steps of these events, once for each autocommit statement that woke together with the next step. That step then starts
 /// before the statement commits. PostgreSQL chooses its rows by their old versions, waits, and returns the new ones.
-pub fn with_overlaps(trace: &Trace, events: &[&Event]) -> Vec<Vec<Step>> {
+pub(crate) fn with_overlaps(trace: &Trace, events: &[&Event]) -> Vec<Vec<Step>> {
     let mut lists = Vec::new();
     for (at, pair) in events.windows(2).enumerate() {
         let woke_together = pair.iter().all(|event| event.waited() && event.end == pair[0].end);
@@ -86,7 +86,7 @@ pub fn with_overlaps(trace: &Trace, events: &[&Event]) -> Vec<Vec<Step>> {
 }
 
 /// The orders in which the events may have taken effect, as lists of positions. The likeliest come first.
-pub fn orders(events: &[&Event]) -> Vec<Vec<usize>> {
+pub(crate) fn orders(events: &[&Event]) -> Vec<Vec<usize>> {
     // A refused step releases its transaction's locks when it ends.
     let earliest = |event: &Event| if event.answer.is_refusal() { event.end } else { event.start };
     let mut placements: Vec<Vec<usize>> = vec![
@@ -123,7 +123,7 @@ pub fn orders(events: &[&Event]) -> Vec<Vec<usize>> {
 
 /// The orders in which the transactions run one after another, as lists of positions. None precedes a transaction that
 /// had ended before it began. The order of their ends comes first.
-pub fn serial_orders(events: &[&Event]) -> Vec<Vec<usize>> {
+pub(crate) fn serial_orders(events: &[&Event]) -> Vec<Vec<usize>> {
     let mut transactions: Vec<Vec<usize>> = Vec::new();
     for (at, event) in events.iter().enumerate() {
         match transactions.iter_mut().find(|own| events[own[0]].number() == event.number()) {

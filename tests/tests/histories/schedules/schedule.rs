@@ -2,13 +2,14 @@
 
 use atone_tests::servers::Kind;
 
-pub const MAX_SESSIONS: usize = 4;
-pub const TABLES: [&str; 8] = ["a", "b", "c", "parent", "deleted", "orphaned", "by_expression", "partial"];
+pub(crate) const MAX_SESSIONS: usize = 4;
+pub(crate) const TABLES: [&str; 8] =
+    ["a", "b", "c", "parent", "deleted", "orphaned", "by_expression", "partial"];
 /// `w` is the number of the transaction that last wrote the row. No statement copies it.
 const COLUMNS: &str = "id int PRIMARY KEY, n int NOT NULL, w int NOT NULL, u int";
 
 /// The statements that create a table.
-pub fn definition(kind: Kind, table: &str) -> Vec<String> {
+pub(crate) fn definition(kind: Kind, table: &str) -> Vec<String> {
     let create = |more: &str| format!("CREATE TABLE {table} ({COLUMNS}{more})");
     let child =
         |action: &str| create(&format!(", FOREIGN KEY (u) REFERENCES parent (id) ON DELETE {action}"));
@@ -33,7 +34,7 @@ pub fn definition(kind: Kind, table: &str) -> Vec<String> {
 
 /// How the coordinators get another leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Election {
+pub(crate) enum Election {
     /// The leader is killed.
     AfterCrash,
     /// It hands over, as in a rolling restart.
@@ -42,14 +43,14 @@ pub enum Election {
 
 /// An election that begins just before a step.
 #[derive(Debug, Clone, Copy)]
-pub struct Fault {
+pub(crate) struct Fault {
     /// The id of that step.
     pub step: usize,
     pub election: Election,
 }
 
 #[derive(Clone)]
-pub struct Schedule {
+pub(crate) struct Schedule {
     pub kind: Kind,
     pub seed: u64,
     pub fault: Option<Fault>,
@@ -69,7 +70,7 @@ pub struct Schedule {
 
 impl Schedule {
     /// The SQL that comes before the steps.
-    pub fn preamble(&self) -> String {
+    pub(crate) fn preamble(&self) -> String {
         let tables = self.tables.map(|table| definition(self.kind, table).join(";\n")).join(";\n");
         let (levels, rows) = (self.levels.join(", "), self.setup.join(";\n"));
         let isolation = if self.read_committed { "; all at Atone's read_committed" } else { "" };
@@ -79,7 +80,7 @@ impl Schedule {
 
 /// A transaction. Only a global one may have several statements in autocommit, and each is then a branch.
 #[derive(Clone, Copy)]
-pub struct Transaction {
+pub(crate) struct Transaction {
     /// From 1.
     pub number: usize,
     pub session: usize,
@@ -90,14 +91,14 @@ pub struct Transaction {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub(crate) enum Scope {
     Local,
     GlobalCommit,
     GlobalRollback,
 }
 
 #[derive(Clone)]
-pub struct Step {
+pub(crate) struct Step {
     /// Unique in its schedule.
     pub id: usize,
     pub transaction: Transaction,
@@ -105,18 +106,18 @@ pub struct Step {
 }
 
 impl Step {
-    pub fn statement(&self) -> Option<&Statement> {
+    pub(crate) fn statement(&self) -> Option<&Statement> {
         if let Action::Run(statement) = &self.action { Some(statement) } else { None }
     }
 
     /// Whether it ends with the local commit.
-    pub fn commits(&self) -> bool {
+    pub(crate) fn commits(&self) -> bool {
         self.action == Action::Commit || self.transaction.autocommit && self.statement().is_some()
     }
 }
 
 #[derive(Clone, PartialEq, Eq)]
-pub enum Action {
+pub(crate) enum Action {
     Begin,
     Run(Statement),
     Commit,
@@ -127,7 +128,7 @@ pub enum Action {
 }
 
 #[derive(Clone, PartialEq, Eq)]
-pub struct Statement {
+pub(crate) struct Statement {
     /// Integers in square brackets are parameters if it is prepared, and literals otherwise.
     pub template: String,
     pub prepared: bool,
@@ -136,7 +137,7 @@ pub struct Statement {
 
 /// How a statement reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reads {
+pub(crate) enum Reads {
     /// It writes or locks all the rows that decide its result.
     Locked,
     /// It writes or locks rows, and has a subquery, join or source that it may only read.
@@ -146,21 +147,21 @@ pub enum Reads {
 }
 
 impl Statement {
-    pub fn plain(sql: impl Into<String>) -> Self {
+    pub(crate) fn plain(sql: impl Into<String>) -> Self {
         Self { template: sql.into(), prepared: false, reads: Reads::Locked }
     }
 
     /// Whether it is a queue claim that may skip rows.
-    pub fn skips(&self) -> bool {
+    pub(crate) fn skips(&self) -> bool {
         self.template.contains("SKIP LOCKED")
     }
 
-    pub fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         self.template.replace(['[', ']'], "")
     }
 
     /// The text with placeholders, which are numbered from 1, and the parameters.
-    pub fn bound(&self, placeholder: impl Fn(usize) -> String) -> (String, Vec<i32>) {
+    pub(crate) fn bound(&self, placeholder: impl Fn(usize) -> String) -> (String, Vec<i32>) {
         let (mut text, mut parameters) = (String::new(), Vec::new());
         for (at, part) in self.template.split(['[', ']']).enumerate() {
             if at % 2 == 0 {

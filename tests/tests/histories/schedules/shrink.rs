@@ -6,7 +6,7 @@ use super::schedule::{Action, Schedule, Scope};
 use std::collections::BTreeSet;
 
 /// Returns the report of the smallest schedule found that fails in the same way.
-pub async fn shrink(
+pub(crate) async fn shrink(
     fixture: &mut Fixture,
     mut schedule: Schedule,
     failure: Failure,

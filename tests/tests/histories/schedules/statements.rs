@@ -13,7 +13,7 @@
 
 use atone_tests::servers::Kind;
 
-pub const CONDITIONS: &[&str] = &[
+pub(crate) const CONDITIONS: &[&str] = &[
     "id = {id}",
     "id = {id} AND n > 0",
     "n = {n}",
@@ -25,7 +25,7 @@ pub const CONDITIONS: &[&str] = &[
 ];
 
 /// Conditions that name no unique key, on columns that `MOVES` change.
-pub const SEARCHES: &[&str] = &[
+pub(crate) const SEARCHES: &[&str] = &[
     "n = {n}",
     "n = 0",
     "n > 0",
@@ -39,7 +39,7 @@ pub const SEARCHES: &[&str] = &[
 ];
 
 /// Writes that move rows into or out of most searches.
-pub const MOVES: &[&str] = &[
+pub(crate) const MOVES: &[&str] = &[
     "UPDATE {t} SET n = {n}, w = {w} WHERE id = {id}",
     "UPDATE {t} SET n = n + 1, w = {w} WHERE {if}",
     "UPDATE {t} SET n = 1 - n, w = {w} WHERE {if}",
@@ -53,7 +53,7 @@ pub const MOVES: &[&str] = &[
 
 /// Statements that use only the first table. A claim with `SKIP LOCKED` has one `ORDER BY`, which follows its condition,
 /// and it returns the key first.
-pub fn searching(kind: Kind) -> Vec<&'static str> {
+pub(crate) fn searching(kind: Kind) -> Vec<&'static str> {
     let common: &[&str] = &[
         "UPDATE {t} SET w = {w} WHERE {if}",
         "DELETE FROM {t} WHERE {if}",
@@ -87,13 +87,13 @@ pub fn searching(kind: Kind) -> Vec<&'static str> {
 }
 
 /// Locking reads that must not wait.
-pub const WITHOUT_WAIT: &[&str] = &[
+pub(crate) const WITHOUT_WAIT: &[&str] = &[
     "SELECT id, n, w FROM {t} WHERE {if} FOR UPDATE NOWAIT",
     "SELECT id, n, w FROM {t} WHERE id = {id} AND n >= 0 FOR UPDATE NOWAIT",
 ];
 
 /// Writes that change the first table through its foreign key, or that need its parent.
-pub const CASCADES: &[&str] = &[
+pub(crate) const CASCADES: &[&str] = &[
     "DELETE FROM parent WHERE id = {id}",
     "DELETE FROM parent WHERE id <= {id}",
     "DELETE FROM parent WHERE id = {id}",
@@ -104,7 +104,7 @@ pub const CASCADES: &[&str] = &[
 
 /// Writes that take or free a value of a unique index with an expression or a condition. Each changes one row, since the order of a
 /// scan would decide whether several collide.
-pub fn unique_values(kind: Kind) -> Vec<&'static str> {
+pub(crate) fn unique_values(kind: Kind) -> Vec<&'static str> {
     let common: &[&str] = &[
         "INSERT INTO {t} VALUES ({w} + 10, [0], {w}, {u})",
         "INSERT INTO {t} VALUES ([7], {n}, {w}, {u})",
@@ -125,7 +125,7 @@ pub fn unique_values(kind: Kind) -> Vec<&'static str> {
 }
 
 /// Writes to the second table that only read the first.
-pub fn copying(kind: Kind) -> [&'static str; 4] {
+pub(crate) fn copying(kind: Kind) -> [&'static str; 4] {
     [
         "INSERT INTO {t} SELECT id + 10 * {w}, n, {w}, NULL FROM {o} WHERE {if}",
         "UPDATE {t} SET n = n + 1, w = {w} WHERE id IN (SELECT id FROM {o} WHERE {if})",
@@ -138,9 +138,9 @@ pub fn copying(kind: Kind) -> [&'static str; 4] {
     ]
 }
 
-pub const READS: &[&str] = &["SELECT id, n, w, u FROM {s}", "SELECT id, n FROM {s} WHERE {if}"];
+pub(crate) const READS: &[&str] = &["SELECT id, n, w, u FROM {s}", "SELECT id, n FROM {s} WHERE {if}"];
 
-pub const SIMPLE_WRITES: &[&str] = &[
+pub(crate) const SIMPLE_WRITES: &[&str] = &[
     "UPDATE {t} SET n = n + 1, w = {w} WHERE id = {id}",
     "UPDATE {t} SET n = {n}, w = {w} WHERE {if}",
     "UPDATE {t} SET n = 0 WHERE id = {id}",
@@ -151,7 +151,7 @@ pub const SIMPLE_WRITES: &[&str] = &[
 ];
 
 /// Statements on a row that always exists. `#` is its key, and its unique value.
-pub const BY_KEY: &[&str] = &[
+pub(crate) const BY_KEY: &[&str] = &[
     "UPDATE a SET n = n + 1, w = {w} WHERE id = [#]",
     "UPDATE a SET n = 0, w = {w} WHERE id = [#] AND n > 0",
     "UPDATE a SET n = n + 1, w = {w} WHERE u = [#]",
@@ -160,14 +160,14 @@ pub const BY_KEY: &[&str] = &[
 ];
 
 /// Statements on a row that comes and goes.
-pub const BY_CHANGING_KEY: &[&str] = &[
+pub(crate) const BY_CHANGING_KEY: &[&str] = &[
     "INSERT INTO b VALUES ([1], {n}, {w}, NULL)",
     "DELETE FROM b WHERE id = [1]",
     "UPDATE b SET n = n + 1, w = {w} WHERE id = [1]",
 ];
 
 /// Writes that change the result of most queries on the first table.
-pub const SOURCE_CHANGES: &[&str] = &[
+pub(crate) const SOURCE_CHANGES: &[&str] = &[
     "UPDATE a SET n = 1 - n, w = {w}",
     "UPDATE a SET n = 1 - n, w = {w} WHERE n = 0 OR id = {id}",
     "DELETE FROM a WHERE n = 0 OR id = {id}",
@@ -219,11 +219,11 @@ const POSTGRES: &[&str] = &[
 ];
 
 /// Whether a statement of this form may read rows that it does not lock.
-pub fn has_source(form: &str) -> bool {
+pub(crate) fn has_source(form: &str) -> bool {
     ["{o}", "{s}", "{first}"].iter().any(|source| form.contains(source))
 }
 
-pub fn inserts_if_absent(kind: Kind) -> &'static [&'static str] {
+pub(crate) fn inserts_if_absent(kind: Kind) -> &'static [&'static str] {
     if kind.is_postgres() {
         &[
             "INSERT INTO {t} VALUES {row} ON CONFLICT DO NOTHING",
@@ -235,6 +235,6 @@ pub fn inserts_if_absent(kind: Kind) -> &'static [&'static str] {
 }
 
 /// All forms but the plain reads and the simple writes.
-pub fn complex(kind: Kind) -> Vec<&'static str> {
+pub(crate) fn complex(kind: Kind) -> Vec<&'static str> {
     [COMMON, if kind.is_postgres() { POSTGRES } else { MYSQL }, inserts_if_absent(kind)].concat()
 }

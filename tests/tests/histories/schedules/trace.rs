@@ -11,30 +11,30 @@ const LOCK_ERRORS: [&str; 6] = ["1205", "1213", "3572", "55P03", "40P01", "40001
 const UNSUPPORTED: [&str; 2] = ["1235", "0A000"];
 
 #[derive(Clone)]
-pub enum Answer {
+pub(crate) enum Answer {
     Done { count: u64, rows: Rows },
     Error { code: String, message: String },
 }
 
 impl Answer {
     /// After such an error the client rolls back, and its transaction must have no effect.
-    pub fn is_refusal(&self) -> bool {
+    pub(crate) fn is_refusal(&self) -> bool {
         self.is_lock_error() || self.has_code(&UNSUPPORTED)
     }
 
-    pub fn is_lock_error(&self) -> bool {
+    pub(crate) fn is_lock_error(&self) -> bool {
         self.has_code(&LOCK_ERRORS)
     }
 
-    pub fn is_deadlock(&self) -> bool {
+    pub(crate) fn is_deadlock(&self) -> bool {
         self.has_code(&["1213", "40P01"])
     }
 
-    pub fn has_code(&self, codes: &[&str]) -> bool {
+    pub(crate) fn has_code(&self, codes: &[&str]) -> bool {
         matches!(self, Self::Error { code, .. } if codes.contains(&code.as_str()))
     }
 
-    pub fn is_value(&self, value: &str) -> bool {
+    pub(crate) fn is_value(&self, value: &str) -> bool {
         matches!(self, Self::Done { rows, .. } if *rows == [[value]])
     }
 }
@@ -62,7 +62,7 @@ impl fmt::Display for Answer {
 }
 
 /// A step that ran. Time is counted in ticks: in each, one step starts, and all steps run until they end or wait.
-pub struct Event {
+pub(crate) struct Event {
     pub step: Step,
     pub sql: String,
     pub start: usize,
@@ -73,7 +73,7 @@ pub struct Event {
 }
 
 /// What a claim with `SKIP LOCKED` met.
-pub struct Claim {
+pub(crate) struct Claim {
     /// The keys with global locks, which it may skip. `None` if another transaction was open or waited: its row locks and
     /// reservations are not known, so any row may be skipped.
     pub held: Option<Vec<String>>,
@@ -82,22 +82,22 @@ pub struct Claim {
 }
 
 impl Event {
-    pub fn waited(&self) -> bool {
+    pub(crate) fn waited(&self) -> bool {
         self.end > self.start
     }
 
     /// The number of its transaction.
-    pub fn number(&self) -> usize {
+    pub(crate) fn number(&self) -> usize {
         self.step.transaction.number
     }
 
-    pub fn runs_at(&self, tick: usize) -> bool {
+    pub(crate) fn runs_at(&self, tick: usize) -> bool {
         (self.start..=self.end).contains(&tick)
     }
 }
 
 #[derive(Default)]
-pub struct Trace {
+pub(crate) struct Trace {
     /// In the order of their start.
     pub events: Vec<Event>,
     /// An election, with the tick at whose start it began.
@@ -108,17 +108,17 @@ pub struct Trace {
 
 impl Trace {
     /// The run of this step's statement. A `BEGIN` that was added for a replay shares its id.
-    pub fn event(&self, step: &Step) -> Option<&Event> {
+    pub(crate) fn event(&self, step: &Step) -> Option<&Event> {
         self.events.iter().find(|event| event.step.id == step.id && event.step.statement().is_some())
     }
 
     /// The events of the transaction with this number.
-    pub fn of(&self, number: usize) -> impl Iterator<Item = &Event> {
+    pub(crate) fn of(&self, number: usize) -> impl Iterator<Item = &Event> {
         self.events.iter().filter(move |event| event.number() == number)
     }
 
     /// Whether this transaction was rolled back, or is going to be.
-    pub fn is_undone(&self, number: usize) -> bool {
+    pub(crate) fn is_undone(&self, number: usize) -> bool {
         self.of(number).any(|Event { step, answer, .. }| {
             step.transaction.scope == Scope::GlobalRollback
                 || step.action == Action::Rollback
@@ -127,7 +127,7 @@ impl Trace {
     }
 
     /// Whether a local transaction other than this one has begun and not ended.
-    pub fn has_other_open(&self, number: usize) -> bool {
+    pub(crate) fn has_other_open(&self, number: usize) -> bool {
         let ends = |event: &Event| {
             matches!(event.step.action, Action::Commit | Action::Rollback) || event.answer.is_refusal()
         };
@@ -138,7 +138,7 @@ impl Trace {
         })
     }
 
-    pub fn refusals(&self) -> impl Iterator<Item = &Event> {
+    pub(crate) fn refusals(&self) -> impl Iterator<Item = &Event> {
         self.events.iter().filter(|event| event.answer.is_refusal())
     }
 }

@@ -22,7 +22,7 @@ static FILES: LazyLock<Vec<String>> = LazyLock::new(|| {
 });
 
 /// Whether a file has this very schedule, so that its own test asserts the outcome.
-pub fn has(schedule: &Schedule) -> bool {
+pub(crate) fn has(schedule: &Schedule) -> bool {
     let text = text_of(schedule);
     FILES.iter().any(|file| file.ends_with(&text))
 }
@@ -33,7 +33,7 @@ fn server(kind: Kind) -> String {
 }
 
 /// A schedule in the form of the files. A step has its id, transaction and session, their options, and after a bar its action.
-pub fn text_of(schedule: &Schedule) -> String {
+pub(crate) fn text_of(schedule: &Schedule) -> String {
     let mut lines = vec![
         format!("server: {}", server(schedule.kind)),
         format!("seed: {}", schedule.seed),
@@ -98,7 +98,7 @@ fn read_step(line: &str) -> Step {
     Step { id: number(0), transaction, action }
 }
 
-pub fn read(kind: Kind, file: &'static str) -> Schedule {
+pub(crate) fn read(kind: Kind, file: &'static str) -> Schedule {
     let fault = |(step, election): (&str, &str)| Fault {
         step: step.parse().expect("the id of a step"),
         election: variant(&[election], &[Election::AfterCrash, Election::ByTransfer]),

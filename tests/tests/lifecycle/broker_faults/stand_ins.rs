@@ -30,11 +30,11 @@ fn serve(answer: impl Fn(u16, &[u8]) -> Vec<u8> + Clone + Send + 'static) -> u16
 
 /// The payloads that a broker has stored.
 #[derive(Clone, Default)]
-pub struct Log(Arc<Mutex<Vec<Option<Vec<u8>>>>>);
+pub(crate) struct Log(Arc<Mutex<Vec<Option<Vec<u8>>>>>);
 
 impl Log {
     /// Removes and returns them.
-    pub fn take(&self) -> Vec<Option<Vec<u8>>> {
+    pub(crate) fn take(&self) -> Vec<Option<Vec<u8>>> {
         std::mem::take(&mut self.0.lock().unwrap())
     }
 }
@@ -51,7 +51,7 @@ fn varbytes(rest: &mut &[u8]) -> Option<Vec<u8>> {
 }
 
 /// A Kafka broker with the compacted topic `t` of one partition. It answers each record with this throttle time.
-pub fn kafka(throttle_ms: i32, log: &Log) -> u16 {
+pub(crate) fn kafka(throttle_ms: i32, log: &Log) -> u16 {
     const INVALID_RECORD: i16 = 87;
     /// The request's header, its fields and the batch's header.
     const BEFORE_RECORD: usize = 15 + 27 + 61;
@@ -86,7 +86,7 @@ fn remoting_response(code: i32, body: &str) -> Vec<u8> {
 }
 
 /// A RocketMQ broker that stores each message, and answers with this code.
-pub fn rocketmq_broker(code: i32, log: &Log) -> u16 {
+pub(crate) fn rocketmq_broker(code: i32, log: &Log) -> u16 {
     let log = log.clone();
     serve(move |_, request| {
         let (length, rest) = request.split_first_chunk().unwrap();
@@ -96,7 +96,7 @@ pub fn rocketmq_broker(code: i32, log: &Log) -> u16 {
 }
 
 /// A name server that lists the brokers at these ports. An old one does not quote the id of a master.
-pub fn name_server(ports: &[u16], is_old: bool) -> u16 {
+pub(crate) fn name_server(ports: &[u16], is_old: bool) -> u16 {
     let each = |entry: fn(&u16) -> Value| Vec::from_iter(ports.iter().map(entry));
     let route = json!({
         "brokerDatas": each(|port| json!({ "brokerName": port.to_string(), "brokerAddrs": { "0": format!("127.0.0.1:{port}") } })),

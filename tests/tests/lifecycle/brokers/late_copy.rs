@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 const DELAYED: &str = "price-1";
 
 /// Relays Kafka's requests, but keeps the first one that contains [`DELAYED`] and closes its connection.
-pub struct Relay {
+pub(crate) struct Relay {
     port: u16,
     kept: Arc<OnceLock<Vec<u8>>>,
 }
@@ -37,7 +37,7 @@ fn relay_connection(mut client: TcpStream, broker: u16, kept: &OnceLock<Vec<u8>>
 }
 
 impl Relay {
-    pub fn to(broker: u16) -> Self {
+    pub(crate) fn to(broker: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let relay = Self { port: listener.local_addr().unwrap().port(), kept: Arc::default() };
         let kept = relay.kept.clone();
@@ -50,13 +50,13 @@ impl Relay {
         relay
     }
 
-    pub fn port(&self) -> u16 {
+    pub(crate) fn port(&self) -> u16 {
         self.port
     }
 }
 
 /// `broker` is the port of the listener that advertises the relay.
-pub async fn check(relay: &Relay, broker: u16, consume: impl Fn() -> Vec<String>) {
+pub(crate) async fn check(relay: &Relay, broker: u16, consume: impl Fn() -> Vec<String>) {
     let database = Database::lease(DATABASE).unwrap();
     let mut direct = create_shop(&database).await;
     let listed = Forwarder::to(broker).unwrap();

@@ -16,7 +16,7 @@ const COM_STMT_PREPARE: u8 = 0x16;
 
 /// Records the texts that a driver prepares. Its statement cache can grow only by a new one.
 #[derive(Clone)]
-pub struct Relay {
+pub(crate) struct Relay {
     pub port: u16,
     texts: Arc<Mutex<BTreeSet<String>>>,
     down_until: watch::Sender<Instant>,
@@ -29,7 +29,7 @@ fn listen(host: &str) -> TcpListener {
 }
 
 impl Relay {
-    pub fn start(kind: Kind, target: u16) -> Self {
+    pub(crate) fn start(kind: Kind, target: u16) -> Self {
         let listener = listen("127.0.0.1");
         let port = listener.local_addr().unwrap().port();
         let relay = Self { port, texts: Arc::default(), down_until: watch::channel(Instant::now()).0 };
@@ -44,7 +44,7 @@ impl Relay {
         relay
     }
 
-    pub fn prepared(&self) -> BTreeSet<String> {
+    pub(crate) fn prepared(&self) -> BTreeSet<String> {
         self.texts.lock().unwrap().clone()
     }
 
@@ -105,7 +105,7 @@ fn next_message(kind: Kind, bytes: &[u8]) -> Option<(usize, Option<&[u8]>)> {
 type Seen = (String, Option<String>);
 
 /// Two HTTP servers, of which a service may forward the xid only to the first.
-pub struct Peers {
+pub(crate) struct Peers {
     pub listed: String,
     pub other: String,
     /// A listed host that reads a request, and closes the connection without an answer.
@@ -117,7 +117,7 @@ impl Peers {
     /// The first has these paths: `/redirect` to the other, `/rollback` of the xid, and `/outage/SECONDS` of the relay.
     /// It acknowledges every call but those of `/silent`, and the first of `/flaky` after each [`Self::take`], which gets 504.
     /// `/status/CODE` answers as a load balancer does.
-    pub fn start(api: &Api, relay: &Relay) -> Self {
+    pub(crate) fn start(api: &Api, relay: &Relay) -> Self {
         let listeners = ["127.0.0.1", "127.0.0.2"].map(listen);
         let [listed, other] = listeners.each_ref().map(|one| format!("http://{}", one.local_addr().unwrap()));
         let closing = listen("127.0.0.1");
@@ -159,7 +159,7 @@ impl Peers {
     }
 
     /// The paths and xids of the requests since the last call.
-    pub fn take(&self) -> Vec<Seen> {
+    pub(crate) fn take(&self) -> Vec<Seen> {
         std::mem::take(&mut self.seen.lock().unwrap())
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 /// For each service and family. That makes over 20,000 in all.
 const REQUESTS: usize = 1500;
 
-pub async fn check(stack: &mut Stack, service: Service) {
+pub(crate) async fn check(stack: &mut Stack, service: Service) {
     let peers = Peers::start(&stack.api, &service.relay);
     let mut suite = Suite { stack, service, peers, xids: Vec::new() };
     suite.no_cache_grows_and_no_write_is_untagged().await;

@@ -22,7 +22,7 @@ use std::time::Duration;
 const START_ATTEMPTS: usize = 5;
 
 /// A service, and what it can do.
-pub struct Package {
+pub(crate) struct Package {
     pub command: fn() -> Result<Command>,
     /// Its ways to write in a local transaction, and in autocommit.
     pub local: &'static [&'static str],
@@ -38,18 +38,18 @@ pub struct Package {
     pub keeps_local_transactions: bool,
 }
 
-pub fn folder(language: &str) -> String {
+pub(crate) fn folder(language: &str) -> String {
     workspace().join("tests/clients").join(language).display().to_string()
 }
 
 /// The command that runs the Spring service, built with this Maven profile.
-pub fn spring_on(profile: &str) -> Result<Command> {
+pub(crate) fn spring_on(profile: &str) -> Result<Command> {
     let mut command = examples::jvm(&folder("spring"), profile)?;
     command.args(["-jar", "target/app.jar"]);
     Ok(command)
 }
 
-pub static SPRING: Package = Package {
+pub(crate) static SPRING: Package = Package {
     command: || spring_on("boot-3.5"),
     local: &["jpa", "mybatis", "local", "second"],
     autocommit: &["autocommit", "mybatis-autocommit", "batch", "texts", "reused"],
@@ -59,7 +59,7 @@ pub static SPRING: Package = Package {
     has_routers: true,
     keeps_local_transactions: true,
 };
-pub static DJANGO: Package = Package {
+pub(crate) static DJANGO: Package = Package {
     command: || examples::python_script(&folder("python"), "django_app.py"),
     local: &["orm", "second"],
     autocommit: &["autocommit", "batch"],
@@ -69,7 +69,7 @@ pub static DJANGO: Package = Package {
     has_routers: true,
     keeps_local_transactions: false,
 };
-pub static FLASK: Package = Package {
+pub(crate) static FLASK: Package = Package {
     command: || examples::python_script(&folder("python"), "flask_app.py"),
     local: &["orm", "local"],
     autocommit: &["autocommit"],
@@ -77,13 +77,13 @@ pub static FLASK: Package = Package {
     keeps_local_transactions: true,
     ..DJANGO
 };
-pub static FASTAPI: Package = Package {
+pub(crate) static FASTAPI: Package = Package {
     command: || examples::python_script(&folder("python"), "fastapi_app.py"),
     clients: &["httpx"],
     takes_seata_header: true,
     ..FLASK
 };
-pub static SEQUELIZE: Package = Package {
+pub(crate) static SEQUELIZE: Package = Package {
     command: || examples::node(folder("node").as_ref(), "sequelize.cjs"),
     local: &["orm", "prepared"],
     autocommit: &["autocommit", "callbacks", "reused"],
@@ -91,12 +91,12 @@ pub static SEQUELIZE: Package = Package {
     has_routers: false,
     ..SPRING
 };
-pub static TYPEORM: Package = Package {
+pub(crate) static TYPEORM: Package = Package {
     command: || examples::node(folder("node").as_ref(), "typeorm.mjs"),
     has_commit_hooks: false,
     ..SEQUELIZE
 };
-pub static GO: Package = Package {
+pub(crate) static GO: Package = Package {
     command: || examples::go(&folder("go")),
     local: &["orm", "local"],
     autocommit: &["autocommit", "reused"],
@@ -105,53 +105,53 @@ pub static GO: Package = Package {
 };
 
 impl Package {
-    pub fn ways(&self) -> impl Iterator<Item = &'static str> + Clone {
+    pub(crate) fn ways(&self) -> impl Iterator<Item = &'static str> + Clone {
         self.local.iter().chain(self.autocommit).copied()
     }
 }
 
-pub fn leaf(op: &str, text: &str, number: usize) -> Value {
+pub(crate) fn leaf(op: &str, text: &str, number: usize) -> Value {
     json!({ "op": op, "text": text, "number": number, "steps": [] })
 }
 
-pub fn nest(op: &str, steps: Vec<Value>) -> Value {
+pub(crate) fn nest(op: &str, steps: Vec<Value>) -> Value {
     json!({ "op": op, "text": "", "number": 0, "steps": steps })
 }
 
-pub fn block(retries: usize, steps: Vec<Value>) -> Value {
+pub(crate) fn block(retries: usize, steps: Vec<Value>) -> Value {
     json!({ "op": "transaction", "text": "", "number": retries, "steps": steps })
 }
 
-pub fn call(client: &str, url: &str, steps: Vec<Value>) -> Value {
+pub(crate) fn call(client: &str, url: &str, steps: Vec<Value>) -> Value {
     json!({ "op": "call", "text": format!("{client} {url}"), "number": 0, "steps": steps })
 }
 
 /// A proxy and its databases.
-pub struct Stack {
+pub(crate) struct Stack {
     pub api: Api,
     direct: Vec<Session>,
     pub proxy: Proxy,
     databases: Vec<Database>,
 }
 
-pub struct Books {
+pub(crate) struct Books {
     pub entries: BTreeSet<usize>,
     /// The sum of the accounts.
     pub total: usize,
 }
 
 impl Stack {
-    pub async fn start(kinds: &[Kind]) -> Self {
+    pub(crate) async fn start(kinds: &[Kind]) -> Self {
         Self::start_with(kinds, None).await
     }
 
     /// Starts a proxy that uses this coordinator, or else its embedded one.
-    pub async fn start_with(kinds: &[Kind], coordinator: Option<&Coordinator>) -> Self {
+    pub(crate) async fn start_with(kinds: &[Kind], coordinator: Option<&Coordinator>) -> Self {
         Self::launch(kinds, coordinator, "").await
     }
 
     /// Like [`Self::start_with`]. `keys` holds further lines for each database's section.
-    pub async fn launch(kinds: &[Kind], coordinator: Option<&Coordinator>, keys: &str) -> Self {
+    pub(crate) async fn launch(kinds: &[Kind], coordinator: Option<&Coordinator>, keys: &str) -> Self {
         let databases: Vec<_> = kinds.iter().map(|kind| Database::lease(*kind).unwrap()).collect();
         let accounts = Vec::from_iter((1..=80).map(|id| format!("({id}, 0)"))).join(", ");
         let tables = format!(
@@ -181,20 +181,25 @@ impl Stack {
         self.databases.iter().position(|database| database.kind() == kind).unwrap()
     }
 
-    pub fn proxy_port(&self, kind: Kind) -> u16 {
+    pub(crate) fn proxy_port(&self, kind: Kind) -> u16 {
         self.proxy.port(kind)
     }
 
-    pub fn database(&self, kind: Kind) -> &Database {
+    pub(crate) fn database(&self, kind: Kind) -> &Database {
         &self.databases[self.index(kind)]
     }
 
-    pub fn serve(&self, package: &'static Package, kind: Kind) -> Service {
+    pub(crate) fn serve(&self, package: &'static Package, kind: Kind) -> Service {
         self.serve_with(package, kind, &[])
     }
 
     /// Starts a service with these environment variables in place of the usual ones.
-    pub fn serve_with(&self, package: &'static Package, kind: Kind, variables: &[(&str, u16)]) -> Service {
+    pub(crate) fn serve_with(
+        &self,
+        package: &'static Package,
+        kind: Kind,
+        variables: &[(&str, u16)],
+    ) -> Service {
         let (mut command, logs) = ((package.command)().unwrap(), TempDir::new("service").unwrap());
         let given_port = variables.iter().find(|(name, _)| *name == "PORT");
         let port = given_port.map_or_else(ports::free, |(_, port)| *port);
@@ -220,18 +225,18 @@ impl Stack {
         Service { package, kind, relay, port, agent: config.build().into(), process, _logs: logs }
     }
 
-    pub async fn entries(&mut self, kind: Kind) -> BTreeSet<usize> {
+    pub(crate) async fn entries(&mut self, kind: Kind) -> BTreeSet<usize> {
         self.ids_in(kind, "entry").await
     }
 
-    pub async fn ids_in(&mut self, kind: Kind, table: &str) -> BTreeSet<usize> {
+    pub(crate) async fn ids_in(&mut self, kind: Kind, table: &str) -> BTreeSet<usize> {
         let at = self.index(kind);
         let rows = self.direct[at].query(&format!("SELECT id FROM {table}")).await.unwrap();
         rows.concat().iter().map(|id| id.parse().unwrap()).collect()
     }
 
     /// Waits until all is decided, and then reads and resets the tables.
-    pub async fn take_books(&mut self, kind: Kind) -> Books {
+    pub(crate) async fn take_books(&mut self, kind: Kind) -> Books {
         wait::until("no lock is held", async || {
             let locks = self.api.locks("").unwrap();
             if locks.is_empty() { Ok(()) } else { Err(locks) }
@@ -244,7 +249,7 @@ impl Stack {
     }
 
     /// Checks that `atone coverage` has seen tagged writes, and no others.
-    pub fn assert_all_tagged(&self) {
+    pub(crate) fn assert_all_tagged(&self) {
         let page = self.api.get("/v1/coverage").unwrap().1;
         let tables = page["tables"].as_array().unwrap();
         let is_tagged =
@@ -254,9 +259,9 @@ impl Stack {
 }
 
 /// The status and the body.
-pub type Reply = (u16, String);
+pub(crate) type Reply = (u16, String);
 
-pub struct Service {
+pub(crate) struct Service {
     pub package: &'static Package,
     pub kind: Kind,
     pub relay: Relay,
@@ -267,11 +272,11 @@ pub struct Service {
 }
 
 impl Service {
-    pub fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("http://127.0.0.1:{}/run", self.port)
     }
 
-    pub fn send(&self, header: Option<(&str, &str)>, steps: &[Value]) -> Reply {
+    pub(crate) fn send(&self, header: Option<(&str, &str)>, steps: &[Value]) -> Reply {
         let request = self.agent.post(self.url()).header("Content-Type", "application/json");
         let request = header.into_iter().fold(request, |request, (name, xid)| request.header(name, xid));
         let mut response = request.send(json!(steps).to_string()).unwrap();
@@ -279,7 +284,7 @@ impl Service {
     }
 
     /// Sends a request, and does not wait for its response. The caller keeps the connection open.
-    pub fn send_without_waiting(&self, steps: &[Value]) -> TcpStream {
+    pub(crate) fn send_without_waiting(&self, steps: &[Value]) -> TcpStream {
         let body = json!(steps).to_string();
         let head = "POST /run HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json";
         let request = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
@@ -289,7 +294,7 @@ impl Service {
     }
 
     /// Sends requests, each with its xid if it has one, from this many users.
-    pub fn run_all(&self, users: usize, requests: Vec<(Option<String>, Vec<Value>)>) -> Vec<Reply> {
+    pub(crate) fn run_all(&self, users: usize, requests: Vec<(Option<String>, Vec<Value>)>) -> Vec<Reply> {
         let (queue, replies) = (Mutex::new(requests.into_iter().enumerate()), Mutex::new(Vec::new()));
         let next = || queue.lock().unwrap().next();
         let user = || {

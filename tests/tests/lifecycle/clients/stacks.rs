@@ -17,8 +17,8 @@ static PYTHON_STACKS: Package =
 static JAVA_STACKS: Package =
     Package { command: || examples::java(&folder("stacks/java"), "target/app.jar", false), ..GO };
 static GO_STACKS: Package = Package { command: || examples::go(&folder("stacks/go")), ..GO };
-pub static RAILS: Package = Package { command: || examples::rails("rails"), ..GO };
-pub static PDO: Package = Package { command: || examples::php("php-pdo"), ..GO };
+pub(crate) static RAILS: Package = Package { command: || examples::rails("rails"), ..GO };
+pub(crate) static PDO: Package = Package { command: || examples::php("php-pdo"), ..GO };
 
 /// For each way: a write that is undone, one that is kept, and concurrent requests that end in their own transactions.
 async fn covered(package: &'static Package, kind: Kind, ways: &[&str]) {

@@ -38,7 +38,7 @@ const POSTGRES: &[&str] = &[
 const SPECIAL: &str = "INSERT INTO special (n) VALUES (1)";
 const PLAIN: &str = "UPDATE t SET v = v + 1 WHERE id = 1";
 
-pub async fn check(setup: &mut Setup) {
+pub(crate) async fn check(setup: &mut Setup) {
     let (proxy, postgres) = (setup.proxy("auto"), setup.kind.is_postgres());
     let (mut session, mut other) = (setup.session(&proxy).await, setup.session(&proxy).await);
     for statement in if postgres { POSTGRES } else { MYSQL } {

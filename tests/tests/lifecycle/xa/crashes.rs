@@ -8,7 +8,7 @@ use atone_tests::wait;
 
 const WRITE: &str = "UPDATE t SET v = v + 1";
 
-pub async fn check(setup: &mut Setup) {
+pub(crate) async fn check(setup: &mut Setup) {
     let mut proxy = setup.proxy("xa");
     the_proxy_dies(setup, &mut proxy).await;
     a_prepare_comes_after_the_rollback(setup, &mut proxy).await;

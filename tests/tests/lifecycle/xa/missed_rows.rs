@@ -23,7 +23,7 @@ const INDIRECT_READS: [&str; 5] = [
 ];
 
 /// `first` runs XA branches. `later` may use another proxy.
-pub async fn check(setup: &mut Setup, first: &mut Session, later: &mut Session) {
+pub(crate) async fn check(setup: &mut Setup, first: &mut Session, later: &mut Session) {
     let postgres = setup.kind.is_postgres();
     let (scope, refused) =
         if postgres { ("SESSION CHARACTERISTICS AS", "55000") } else { ("SESSION", "1568") };

@@ -45,7 +45,7 @@ const CASES: [(&str, &[&str], &[&str]); 4] = [
     ),
 ];
 
-pub async fn check(setup: &mut Setup) {
+pub(crate) async fn check(setup: &mut Setup) {
     let function = match setup.kind.is_postgres() {
         true => "CREATE FUNCTION sum_of_t() RETURNS bigint LANGUAGE sql AS 'SELECT sum(v) FROM t'",
         false => "CREATE FUNCTION sum_of_t() RETURNS INT READS SQL DATA RETURN (SELECT sum(v) FROM t)",

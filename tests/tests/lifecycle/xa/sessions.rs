@@ -5,7 +5,7 @@ use crate::deployment::{roll_back, run};
 use atone_tests::api::atone;
 use atone_tests::session::Session;
 
-pub async fn check(setup: &mut Setup) {
+pub(crate) async fn check(setup: &mut Setup) {
     let proxy = setup.proxy("xa");
     let (mut session, mut other) = (setup.session(&proxy).await, setup.session(&proxy).await);
     local_transactions_become_prepared(setup, &mut session).await;

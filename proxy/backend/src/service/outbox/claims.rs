@@ -26,7 +26,7 @@ impl Lane {
 }
 
 /// A message that was found in the order of publication. Times are the server's, in microseconds.
-pub struct Listed {
+pub(crate) struct Listed {
     pub(crate) lane: Lane,
     pub(crate) created_at: i64,
     pub(crate) is_due: bool,
@@ -34,7 +34,7 @@ pub struct Listed {
 }
 
 /// A message that is due.
-pub struct Due {
+pub(crate) struct Due {
     pub message: Message,
     pub(crate) has_payload: bool,
     /// Its failed attempts.
@@ -44,7 +44,7 @@ pub struct Due {
 }
 
 /// A call that did not deliver its message.
-pub struct Setback {
+pub(crate) struct Setback {
     pub id: String,
     pub failure: Failure,
     /// The failed attempts so far.

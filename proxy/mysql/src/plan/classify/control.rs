@@ -20,7 +20,7 @@ use atone_undo_log::{
 
 /// What a text that mentions `atone` wants of the proxy.
 #[derive(Debug, Default)]
-pub struct Mentions {
+pub(crate) struct Mentions {
     /// Why the value that it gives to one of Atone's variables is invalid.
     pub(crate) invalid_value: Option<String>,
     pub(crate) control: Option<Result<Control, Unsupported>>,
@@ -35,7 +35,7 @@ impl Mentions {
     }
 
     /// Whether the server never sees the statement as it is.
-    pub fn any(&self) -> bool {
+    pub(crate) fn any(&self) -> bool {
         self.invalid_value.is_some() || self.control.is_some() || self.names_schema
     }
 }

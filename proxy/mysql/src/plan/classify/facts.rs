@@ -13,7 +13,7 @@ use atone_undo_log::mysql::{
 
 /// The kind of a statement, from three points of view.
 #[derive(Debug, PartialEq)]
-pub struct Facts {
+pub(crate) struct Facts {
     /// What the statement is to a global transaction.
     pub(crate) class: Class,
     /// What the statement is to a local transaction.

@@ -19,7 +19,7 @@ const UNPARSED: [&str; 19] = [
 ];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// The statement touches no row.
     Inert,
     /// A read, which may call a function that writes.
@@ -39,7 +39,7 @@ pub enum Kind {
 
 /// How a statement commits the open transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Commits {
+pub(crate) enum Commits {
     /// The status flags show whether it has.
     Perhaps,
     /// COMMIT AND CHAIN, which opens the next one.
@@ -53,7 +53,7 @@ pub enum Commits {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Savepoint {
+pub(crate) enum Savepoint {
     Set(String),
     /// A SAVEPOINT whose name cannot be compared reliably.
     SetUnknown,
@@ -62,7 +62,7 @@ pub enum Savepoint {
 }
 
 /// `all` are the tokens of `text`.
-pub fn kind_of(text: &[u8], all: &[Token], class: &Class, mode: SqlMode) -> Kind {
+pub(crate) fn kind_of(text: &[u8], all: &[Token], class: &Class, mode: SqlMode) -> Kind {
     match class {
         Class::Empty | Class::Use | Class::Control(_) | Class::Autocommit(false) => Kind::Inert,
         Class::Read | Class::Set => Kind::Read,

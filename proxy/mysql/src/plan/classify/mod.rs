@@ -10,15 +10,15 @@ mod role;
 mod unsplit;
 mod words;
 
-pub use control::Mentions;
-pub use facts::Facts;
-pub use kind::{Commits, Kind, Savepoint};
-pub use parts::{Parts, parts};
-pub use prepare::{executes, prepares, prepares_nothing};
-pub use read_kind::{ReadKind, reads_more, reads_nothing};
-pub use role::{Role, role_of};
-pub use unsplit::{needs_no_split, only_reads};
-pub use words::{
+pub(crate) use control::Mentions;
+pub(crate) use facts::Facts;
+pub(crate) use kind::{Commits, Kind, Savepoint};
+pub(crate) use parts::{Parts, parts};
+pub(crate) use prepare::{executes, prepares, prepares_nothing};
+pub(crate) use read_kind::{ReadKind, reads_more, reads_nothing};
+pub(crate) use role::{Role, role_of};
+pub(crate) use unsplit::{needs_no_split, only_reads};
+pub(crate) use words::{
     Inspection, Words, computes, defines_routine, ends_plainly, has_more_statements, has_skip_locked,
     surely_free,
 };

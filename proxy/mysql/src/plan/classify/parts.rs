@@ -10,14 +10,14 @@ use atone_undo_log::{
 use std::ops::Range;
 
 /// Objects whose definition may contain several statements.
-pub const ROUTINES: [&str; 5] = ["PROCEDURE", "FUNCTION", "TRIGGER", "EVENT", "PACKAGE"];
+pub(crate) const ROUTINES: [&str; 5] = ["PROCEDURE", "FUNCTION", "TRIGGER", "EVENT", "PACKAGE"];
 
 /// First words of statements that contain semicolons or request a file.
 const COMPOUND: [&str; 9] = ["BEGIN", "IF", "CASE", "LOOP", "WHILE", "REPEAT", "FOR", "DECLARE", "LOAD"];
 
 /// The statements of one query.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Parts {
+pub(crate) struct Parts {
     /// The statements' byte ranges.
     pub(crate) ranges: Vec<Range<usize>>,
     /// A semicolon and a comment follow the last one. The server treats that as an empty statement.
@@ -25,7 +25,7 @@ pub struct Parts {
 }
 
 /// Splits a query, if the server definitely splits it at the same places.
-pub fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
+pub(crate) fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
     // The meaning of a version comment depends on the server.
     if !is_unconditional(text, mode) {
         return None;

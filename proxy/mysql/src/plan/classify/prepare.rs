@@ -7,7 +7,7 @@ use atone_undo_log::{
 };
 
 /// A prepared statement's name, if the proxy compares it as the server does.
-pub fn prepared_name(text: &[u8], token: &Token) -> Option<String> {
+pub(crate) fn prepared_name(text: &[u8], token: &Token) -> Option<String> {
     let name = std::str::from_utf8(token.text(text)).ok().filter(|name| name.is_ascii())?.to_lowercase();
     match token.kind {
         TokenKind::Word => Some(name),
@@ -20,7 +20,7 @@ pub fn prepared_name(text: &[u8], token: &Token) -> Option<String> {
 }
 
 /// Whether the SQL definitely prepares no statement.
-pub fn prepares_nothing(text: &[u8], mode: SqlMode) -> bool {
+pub(crate) fn prepares_nothing(text: &[u8], mode: SqlMode) -> bool {
     const PREPARE: &[u8] = b"PREPARE";
     if !mentions(text, PREPARE) {
         return true;
@@ -33,7 +33,7 @@ pub fn prepares_nothing(text: &[u8], mode: SqlMode) -> bool {
 }
 
 /// The name in a PREPARE, and the statement if it is one string literal. `None`: even the name is unknown.
-pub fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Vec<u8>>)> {
+pub(crate) fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Vec<u8>>)> {
     let mut all = tokens(text, mode).ok()?;
     while all.last().is_some_and(|t| t.is_punct(text, b';')) {
         all.pop();
@@ -54,7 +54,7 @@ pub fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Vec<u8>>)>
 }
 
 /// The name in an EXECUTE.
-pub fn executes(text: &[u8], mode: SqlMode) -> Option<String> {
+pub(crate) fn executes(text: &[u8], mode: SqlMode) -> Option<String> {
     prepared_name(text, tokens(text, mode).ok()?.get(1)?)
 }
 

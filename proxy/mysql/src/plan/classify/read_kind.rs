@@ -12,7 +12,7 @@ use atone_undo_log::{
 
 /// Whether and how a statement returns table rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadKind {
+pub(crate) enum ReadKind {
     Other,
     Read,
     /// A read that locks rows.
@@ -23,7 +23,7 @@ pub enum ReadKind {
 }
 
 /// `all` are the tokens of `text`.
-pub fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows: bool) -> ReadKind {
+pub(crate) fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows: bool) -> ReadKind {
     let says = |words: &[&str]| all.iter().any(|t| words.iter().any(|word| t.is_word(text, word)));
     let Some(first) = all.iter().find(|t| !t.is_punct(text, b'(')) else { return ReadKind::Other };
     let gives = ["SELECT", "TABLE", "VALUES"];
@@ -64,7 +64,7 @@ pub fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows: bool)
 }
 
 /// Whether a locking read also returns rows of tables that it does not lock.
-pub fn reads_more(text: &[u8], mode: SqlMode) -> bool {
+pub(crate) fn reads_more(text: &[u8], mode: SqlMode) -> bool {
     let all = tokens(text, mode).unwrap_or_default();
     let count = |word| all.iter().filter(|t| t.is_word(text, word)).count();
     count("SELECT") != 1 || count("OF") > 0
@@ -81,7 +81,7 @@ fn keeps(text: &[u8], all: &[Token]) -> bool {
 }
 
 /// A quick test that it definitely reads no table.
-pub fn reads_nothing(text: &[u8]) -> bool {
+pub(crate) fn reads_nothing(text: &[u8]) -> bool {
     let says = |word: &[u8]| mentions(text, word);
     let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\' | b';'));
     let names = || names_in(text, SqlMode::default()).is_some_and(|names| names.called.is_empty());

@@ -13,7 +13,7 @@ use atone_undo_log::mysql::{
 
 /// What a statement means for the binding. A multi-statement has the greatest of its parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
+pub(crate) enum Role {
     /// The statement touches no protected row.
     Neutral,
     /// The statement writes only a table in `exclude_tables`, and is relayed.
@@ -28,7 +28,7 @@ pub enum Role {
     Write,
 }
 
-pub fn role_of(text: &[u8], mode: SqlMode) -> Role {
+pub(crate) fn role_of(text: &[u8], mode: SqlMode) -> Role {
     if is_write(text) {
         return Role::Write;
     }

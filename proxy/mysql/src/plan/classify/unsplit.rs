@@ -14,7 +14,7 @@ use std::ops::Range;
 
 /// Whether no part of a multi-statement writes or ends a transaction, except through what it calls. `has_writes`: the local
 /// transaction has writes or savepoints.
-pub fn needs_no_split(text: &[u8], mode: SqlMode, has_writes: bool, tables_locked: bool) -> bool {
+pub(crate) fn needs_no_split(text: &[u8], mode: SqlMode, has_writes: bool, tables_locked: bool) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let Some((_, before)) = parts.split_last() else { return false };
     let is_harmless = |part: &Range<usize>| {
@@ -30,7 +30,7 @@ pub fn needs_no_split(text: &[u8], mode: SqlMode, has_writes: bool, tables_locke
 }
 
 /// Whether this is a multi-statement of plain reads.
-pub fn only_reads(text: &[u8], mode: SqlMode) -> bool {
+pub(crate) fn only_reads(text: &[u8], mode: SqlMode) -> bool {
     let Ok(parts) = split(text, mode) else { return false };
     let reads = |part: &[u8]| matches!(classify(part, mode), Class::Read | Class::Empty) && !may_lock(part);
     // A piece of a version comment means something else on its own.

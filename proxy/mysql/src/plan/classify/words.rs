@@ -43,11 +43,11 @@ const RELEVANT_AFTER_WRITES: [&str; 15] = [
 const NO_LOCKS: [&str; 7] = ["PREPARE", "DEALLOCATE", "SHOW", "DESC", "DESCRIBE", "HELP", "KILL"];
 
 /// The most words between CREATE and TRIGGER, with a DEFINER clause.
-pub const DEFINER: usize = 9;
+pub(crate) const DEFINER: usize = 9;
 
 /// How closely a statement must be inspected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Inspection {
+pub(crate) enum Inspection {
     /// Not at all: it only reads.
     None,
     /// The statement is inspected for the functions that it calls.
@@ -62,7 +62,7 @@ const STATEFUL: [&[u8]; 6] = [b"NEXT", b"SETVAL", b"_LOCK", b"LAST_INSERT_ID", b
 /// The results of the byte scans that the session needs for every statement. A scan may match inside a name, and in a text
 /// without a template also inside a string or comment. Each errs on the side of more inspection.
 #[derive(Debug, PartialEq)]
-pub struct Words {
+pub(crate) struct Words {
     /// The statement starts like a read.
     pub(in crate::plan) is_read: bool,
     /// The statement starts like a write.
@@ -86,7 +86,7 @@ pub struct Words {
 }
 
 impl Words {
-    pub fn of(text: &[u8]) -> Self {
+    pub(crate) fn of(text: &[u8]) -> Self {
         let says = |words: &[&[u8]]| words.iter().any(|word| mentions(text, word));
         let may_be_multi_statement = may_be_multi_statement(text);
         let is_plain = is_write(text) || starts_with(text, &["SELECT", "COMMIT", "ROLLBACK"]);
@@ -114,12 +114,12 @@ impl Words {
 }
 
 /// Whether the statement starts like a read.
-pub fn is_read(text: &[u8]) -> bool {
+pub(crate) fn is_read(text: &[u8]) -> bool {
     starts_with(text, &READS)
 }
 
 /// Whether the statement starts like a write.
-pub fn is_write(text: &[u8]) -> bool {
+pub(crate) fn is_write(text: &[u8]) -> bool {
     starts_with(text, &["INSERT", "UPDATE", "DELETE", "REPLACE"])
 }
 
@@ -128,7 +128,7 @@ fn has_read(text: &[u8]) -> bool {
 }
 
 /// Whether a statement evaluates the queries and calls in it. DDL does so only to fill a table.
-pub fn computes(text: &[u8], mode: SqlMode) -> bool {
+pub(crate) fn computes(text: &[u8], mode: SqlMode) -> bool {
     if !has_read(text) && !text.contains(&b'(') {
         return false;
     }
@@ -141,7 +141,7 @@ pub fn computes(text: &[u8], mode: SqlMode) -> bool {
 }
 
 /// A quick first pass. `open`: the session has writes, savepoints or table locks.
-pub fn inspection(text: &[u8], open: bool) -> Inspection {
+pub(crate) fn inspection(text: &[u8], open: bool) -> Inspection {
     let creates = starts_with(text, &["CREATE"]);
     if may_be_multi_statement(text) || creates && has_read(text) {
         return Inspection::Full;
@@ -167,7 +167,7 @@ pub fn inspection(text: &[u8], open: bool) -> Inspection {
 }
 
 /// Whether the statement defines a routine, whose body may contain semicolons.
-pub fn defines_routine(text: &[u8], mode: SqlMode) -> bool {
+pub(crate) fn defines_routine(text: &[u8], mode: SqlMode) -> bool {
     let first = split(text, mode).unwrap_or_default().first().cloned().unwrap_or_default();
     let text = &text[first];
     let all = tokens(text, mode).unwrap_or_default();
@@ -176,7 +176,7 @@ pub fn defines_routine(text: &[u8], mode: SqlMode) -> bool {
 }
 
 /// Whether more statements follow a routine definition.
-pub fn has_more_statements(text: &[u8], mode: SqlMode) -> bool {
+pub(crate) fn has_more_statements(text: &[u8], mode: SqlMode) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let [_, later @ ..] = parts.as_slice() else { return false };
     let ends = |part: &Range<usize>| starts_with(&text[part.clone()], &["END"]);
@@ -184,7 +184,7 @@ pub fn has_more_statements(text: &[u8], mode: SqlMode) -> bool {
 }
 
 /// Whether the text is one statement, followed at most by comments and then a semicolon.
-pub fn ends_plainly(text: &[u8], mode: SqlMode) -> bool {
+pub(crate) fn ends_plainly(text: &[u8], mode: SqlMode) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let [one] = parts.as_slice() else { return false };
     let end = text[one.end..].trim_ascii_end();
@@ -193,7 +193,7 @@ pub fn ends_plainly(text: &[u8], mode: SqlMode) -> bool {
 }
 
 /// A quick test for a locking clause, with false positives.
-pub fn may_lock(text: &[u8]) -> bool {
+pub(crate) fn may_lock(text: &[u8]) -> bool {
     if starts_with(text, &NO_LOCKS) {
         return false;
     }
@@ -208,13 +208,13 @@ pub fn may_lock(text: &[u8]) -> bool {
 }
 
 /// Whether the statement definitely locks nothing, although `may_lock` matched.
-pub fn surely_free(text: &[u8]) -> bool {
+pub(crate) fn surely_free(text: &[u8]) -> bool {
     let plain = text.is_ascii() && same_in_any_mode(text);
     plain && locks(text, SqlMode::default()) == Locks::None
 }
 
 /// Whether the text itself has SKIP LOCKED.
-pub fn has_skip_locked(text: &[u8], mode: SqlMode) -> bool {
+pub(crate) fn has_skip_locked(text: &[u8], mode: SqlMode) -> bool {
     let skips = |pair: &[Token]| pair[0].is_word(text, "SKIP") && pair[1].is_word(text, "LOCKED");
     mentions(text, b"SKIP") && tokens(text, mode).is_ok_and(|all| all.windows(2).any(skips))
 }

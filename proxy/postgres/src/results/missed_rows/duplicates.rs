@@ -13,7 +13,7 @@ const DUPLICATES: [&str; 2] = ["23505", "23P01"];
 
 /// Waits for the holder of the row that has caused this error. `Err`: the error does not stand, and the client gets this one.
 /// `since` is a mark from before the statement.
-pub async fn check_duplicate(
+pub(crate) async fn check_duplicate(
     link: &mut Link,
     txn: &mut Transaction,
     fault: &Fault,

@@ -18,7 +18,7 @@ use atone_undo_log::table::{Datum, Row};
 use std::time::Duration;
 
 /// Waits for the branches that may have hidden rows from the statement, and fails if one is undone.
-pub async fn check(
+pub(crate) async fn check(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,

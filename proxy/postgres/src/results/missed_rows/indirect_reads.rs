@@ -35,7 +35,7 @@ const SOURCES: &str = "WITH RECURSIVE used AS (SELECT relation, mode = 'RowExclu
     ON oid >= 16384 AND pg_catalog.strpos(pg_catalog.lower(source), pg_catalog.lower(proname)) > 0) \
     SELECT source FROM sources WHERE true IN (SELECT written FROM used)";
 
-pub async fn check(link: &mut Link, txn: &mut Transaction, statement: &Statement) -> Result<(), Stop> {
+pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &Statement) -> Result<(), Stop> {
     let Some(xid) = txn.binding.xid() else { return Ok(()) };
     let write = if let Class::Write(write) = statement.class() { Some(write) } else { None };
     let name = write.map_or("", |_| &statement.tables()[0]);
@@ -62,7 +62,7 @@ pub async fn check(link: &mut Link, txn: &mut Transaction, statement: &Statement
 }
 
 /// Whether a write may run a trigger, cascade or function, in whichever schema its table is.
-pub async fn may_run_code(link: &Link, statement: &Statement) -> bool {
+pub(crate) async fn may_run_code(link: &Link, statement: &Statement) -> bool {
     let Some(name) = &statement.plan.traits.plain_target else { return true };
     !backend_of(&link.resource).plain_tables(name).await.is_ok_and(|tables| !tables.is_empty())
 }

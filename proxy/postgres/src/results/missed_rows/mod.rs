@@ -17,13 +17,13 @@ use crate::{
 };
 use atone_proxy_txn::isolation::missed_rows::MissCheck;
 use atone_undo_log::postgres::{Class, ProposedRows, Verb};
-pub use duplicates::check_duplicate;
-pub use queries::syncs;
+pub(crate) use duplicates::check_duplicate;
+pub(crate) use queries::syncs;
 use std::sync::Arc;
 
 /// Notes the statement that was queued last. `hidden` are the checks for rows that undecided branches hide from it, and
 /// `selected` are the rows that it will store, if a query for them has succeeded.
-pub async fn note(
+pub(crate) async fn note(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
@@ -65,13 +65,13 @@ pub async fn note(
 }
 
 /// Whether a statement that has run needs this check. Most have found all the rows that they name, and need none.
-pub fn is_needed(pending: &PendingCheck, completions: &[Completion]) -> bool {
+pub(crate) fn is_needed(pending: &PendingCheck, completions: &[Completion]) -> bool {
     let Some(completion) = completions.get(pending.position) else { return false };
     !matches!(&pending.rows, MissedRows::Hidden(check) if check.has_found_all(completion.rows))
 }
 
 /// Checks statements that have run. An error replaces the first failing statement's completion, and all that follows.
-pub async fn check(
+pub(crate) async fn check(
     link: &mut Link,
     txn: &mut Transaction,
     pending: Vec<PendingCheck>,

@@ -43,7 +43,7 @@ const IS_REPLACED: &str = "SELECT FROM versions, branches, LATERAL (SELECT repla
     AND writer NOT IN (SELECT transactionid FROM pg_catalog.pg_locks WHERE locktype = 'transactionid') END LIMIT 1";
 
 /// Checks an UPDATE or DELETE that reported `count` rows.
-pub async fn check(
+pub(crate) async fn check(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,

@@ -7,12 +7,12 @@ use crate::{
 use atone_proxy_io::wire::postgres::Rows;
 
 /// Whether a query gets a Sync. In a block the client's own may have been sent already. Outside one, a Sync would commit.
-pub fn syncs(link: &Link) -> bool {
+pub(crate) fn syncs(link: &Link) -> bool {
     link.block.is_explicit() && !link.batch.is_implicit()
 }
 
 /// An error, such as from a cancel request, fails the client's transaction.
-pub async fn run(link: &mut Link, sql: &str, params: &[Param]) -> Result<Rows, Stop> {
+pub(crate) async fn run(link: &mut Link, sql: &str, params: &[Param]) -> Result<Rows, Stop> {
     let mut pipeline = Pipeline::default();
     pipeline.query(sql, params, 0, ReplyAction::Keep);
     if syncs(link) {

@@ -37,7 +37,7 @@ const RESOLVE: &str = concat!(
 );
 
 /// The current moment. With an older one, an undo from before the statement could fail it.
-pub async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Moment {
+pub(crate) async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Moment {
     if let [insert] = statement.plan.skipping_inserts()
         && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.number(&insert.table)).await
         && link.resource.rules.excludes(&entry.name)
@@ -48,7 +48,7 @@ pub async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> 
 }
 
 /// Checks a statement that reported `count` rows. `selected` are the rows that its own INSERT has proposed, if they may be read again.
-pub async fn check(
+pub(crate) async fn check(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,

@@ -27,7 +27,7 @@ pub(super) struct EquatedColumns {
 }
 
 impl EquatedColumns {
-    pub fn of(conditions: &Conditions) -> Option<Arc<Self>> {
+    pub(crate) fn of(conditions: &Conditions) -> Option<Arc<Self>> {
         let [place] = Vec::from_iter(conditions.uses())[..] else { return None };
         let equated = place.constants().into_iter().filter(|one| one.values.len() == 1);
         let columns = Vec::from_iter(equated.map(|one| one.column));
@@ -39,7 +39,7 @@ impl EquatedColumns {
     }
 
     /// Whether they are known to include a unique key. The catalog is read in the background, so that no read waits for it.
-    pub fn have_key(self: &Arc<Self>, backend: &Arc<Postgres>) -> bool {
+    pub(crate) fn have_key(self: &Arc<Self>, backend: &Arc<Postgres>) -> bool {
         let mut asked_at = self.asked_at.lock().unwrap_or_else(PoisonError::into_inner);
         if asked_at.is_none_or(|at| at.elapsed() > TTL) {
             *asked_at = Some(Instant::now());

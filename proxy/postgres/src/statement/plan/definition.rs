@@ -10,7 +10,7 @@ use atone_undo_log::{
 
 /// What a statement does to the definitions of tables. For a query or a write, nothing is set.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Definition {
+pub(crate) struct Definition {
     /// The statement is a CREATE, ALTER or DROP.
     pub(crate) may_define: bool,
     /// The statement may create an object through which a read can write or lock, such as a view. The proxy must know that object
@@ -34,7 +34,7 @@ pub struct Definition {
 
 /// DDL on tables or indexes. [`Ddl`] explains the fields.
 #[derive(Debug, PartialEq, Eq)]
-pub struct TableDdl {
+pub(crate) struct TableDdl {
     pub(crate) relations: Vec<String>,
     pub(crate) altered: Option<String>,
     pub(crate) extension: Option<Extension>,

@@ -15,7 +15,7 @@ use std::{
 };
 
 /// The side effects of one statement under one snapshot of the catalog.
-pub struct Effects {
+pub(crate) struct Effects {
     /// The snapshot. A weak reference keeps its address from being reused, but lets its content go.
     catalog: Weak<SideEffects>,
     pub(crate) reached: Reached,

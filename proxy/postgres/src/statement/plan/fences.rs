@@ -10,7 +10,7 @@ use atone_undo_log::{
 
 /// The protection that a statement needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Need {
+pub(crate) enum Need {
     Fence(Follow),
     /// A fence, whether or not it commits.
     Call,
@@ -21,7 +21,7 @@ pub enum Need {
 }
 
 /// What each statement of a query needs. A procedure is fenced only if it commits.
-pub fn fences_needed(text: &[u8]) -> Vec<Need> {
+pub(crate) fn fences_needed(text: &[u8]) -> Vec<Need> {
     if !starts_with(text, "CALL DO CREATE")
         && ![&b"ALTER"[..], b"DROP", b"DECLARE"].iter().any(|word| mentions(text, word))
     {
@@ -78,7 +78,7 @@ fn is_plain_index(sql: &[u8]) -> bool {
 }
 
 /// The text to search for names. The string arguments of a CALL are left out.
-pub fn naming(text: &[u8]) -> String {
+pub(crate) fn naming(text: &[u8]) -> String {
     let calls = starts_with(text, "CALL") && !text.contains(&b'\\');
     let Some(all) = tokens(text, true).ok().filter(|_| calls) else {
         return String::from_utf8_lossy(text).into_owned();

@@ -47,26 +47,26 @@ use atone_undo_log::{
     token::Kind,
 };
 use by_key::EquatedColumns;
-pub use definition::Definition;
-pub use effects::Effects;
-pub use fences::Need;
+pub(crate) use definition::Definition;
+pub(crate) use effects::Effects;
+pub(crate) use fences::Need;
 use reads::{Cursor, cursor_of};
 use session::SessionChanges;
-pub use session::{ENCODING, ISOLATION, LOCK_WAIT, Prepares, STRINGS, names_followed_setting};
+pub(crate) use session::{ENCODING, ISOLATION, LOCK_WAIT, Prepares, STRINGS, names_followed_setting};
 use std::{
     collections::BTreeSet,
     sync::{Arc, Mutex, OnceLock},
 };
-pub use tables::TablePlan;
+pub(crate) use tables::TablePlan;
 use traits::Traits;
-pub use traits::{BlockRole, has_inner_semicolon};
+pub(crate) use traits::{BlockRole, has_inner_semicolon};
 
 /// The most words of a statement that are followed to tables.
 const MAX_WORDS: usize = 256;
 
 /// The value of `standard_conforming_strings`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Strings {
+pub(crate) enum Strings {
     /// `on`: a backslash is an ordinary character.
     Standard,
     /// `off`: a backslash escapes the next character.
@@ -94,7 +94,7 @@ impl Plans {
     }
 }
 
-pub struct Plan {
+pub(crate) struct Plan {
     /// The template, or the text of a statement that has none. All offsets in the plan refer to it.
     sql: Arc<str>,
     is_template: bool,

@@ -4,7 +4,7 @@ use crate::statement::first_word::starts_with;
 use atone_undo_log::{postgres::tokens, token::Token};
 
 /// Whether a text returns table rows and has no write in it.
-pub fn returns_table_rows(text: &[u8]) -> bool {
+pub(crate) fn returns_table_rows(text: &[u8]) -> bool {
     if starts_with(text, "SELECT VALUES TABLE FETCH COPY") {
         return true;
     }
@@ -25,7 +25,7 @@ pub fn returns_table_rows(text: &[u8]) -> bool {
 }
 
 /// Whether a locking read also returns rows of tables that it does not lock.
-pub fn reads_unlocked_tables(text: &[u8]) -> bool {
+pub(crate) fn reads_unlocked_tables(text: &[u8]) -> bool {
     let all = tokens(text, true).unwrap_or_default();
     let count = |word| all.iter().filter(|t| t.is_word(text, word)).count();
     count("SELECT") != 1 || count("OF") > 0
@@ -33,13 +33,13 @@ pub fn reads_unlocked_tables(text: &[u8]) -> bool {
 
 /// The cursor that a DECLARE or FETCH names.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Cursor {
+pub(crate) struct Cursor {
     pub name: String,
     /// The DECLARE makes it binary.
     pub(crate) is_binary: bool,
 }
 
-pub fn cursor_of(text: &[u8]) -> Option<Cursor> {
+pub(crate) fn cursor_of(text: &[u8]) -> Option<Cursor> {
     if !starts_with(text, "DECLARE FETCH") {
         return None;
     }

@@ -11,18 +11,18 @@ use atone_undo_log::postgres::{prepared_names, prepares_read, stream, tokens};
 use std::time::Duration;
 
 /// The setting that decides how string literals are lexed.
-pub const STRINGS: &str = "standard_conforming_strings";
+pub(crate) const STRINGS: &str = "standard_conforming_strings";
 
 /// The setting for the client's encoding.
-pub const ENCODING: &str = "client_encoding";
+pub(crate) const ENCODING: &str = "client_encoding";
 
 /// The proxy's own settings. The server stores them like any custom setting.
-pub const ISOLATION: &str = "atone.isolation";
-pub const LOCK_WAIT: &str = "atone.lock_wait";
+pub(crate) const ISOLATION: &str = "atone.isolation";
+pub(crate) const LOCK_WAIT: &str = "atone.lock_wait";
 
 /// What a statement changes in its session.
 #[derive(Debug, PartialEq, Eq)]
-pub struct SessionChanges {
+pub(crate) struct SessionChanges {
     /// The statement's changes to `standard_conforming_strings`.
     pub(crate) strings: Assigned,
     /// The statement mentions `standard_conforming_strings` in any way.
@@ -47,7 +47,7 @@ pub struct SessionChanges {
 
 /// What SQL's PREPARE does in a statement.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Prepares {
+pub(crate) enum Prepares {
     /// The statement may prepare statements under these names. `only_reads`: they are certainly reads.
     Named { names: Vec<String>, only_reads: bool },
     /// The statement may prepare a statement under any name.
@@ -55,7 +55,7 @@ pub enum Prepares {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct NamedStatement {
+pub(crate) struct NamedStatement {
     pub name: Vec<u8>,
     /// The named statement is executed, and not deallocated.
     pub(crate) is_executed: bool,
@@ -64,7 +64,7 @@ pub struct NamedStatement {
 /// The values that a statement assigns to one setting, in lower case and without punctuation. An empty one stands for a value
 /// that is not known.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Assigned(Vec<Vec<u8>>);
+pub(crate) struct Assigned(Vec<Vec<u8>>);
 
 impl Assigned {
     /// Whether the setting has this value afterwards if it had it before. Dumps start by setting values that usually hold already.
@@ -114,7 +114,7 @@ impl SessionChanges {
 }
 
 /// Whether a string names a setting whose changes a plan records. The analysis must see such a string.
-pub fn names_followed_setting(string: &[u8]) -> bool {
+pub(crate) fn names_followed_setting(string: &[u8]) -> bool {
     [STRINGS, ENCODING].iter().any(|name| string.len() > name.len() && mentions(string, name.as_bytes()))
 }
 

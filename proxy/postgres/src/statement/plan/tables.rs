@@ -23,7 +23,7 @@ const BYTES_PER_COLUMN: u64 = 256;
 type Entries = [Option<Arc<Entry>>];
 
 /// A plan, applied to the tables that its names mean in one session.
-pub struct TablePlan<'p> {
+pub(crate) struct TablePlan<'p> {
     plan: &'p Plan,
     parts: Arc<Parts>,
 }

@@ -23,7 +23,7 @@ const MAX_NAME: usize = 63;
 
 /// What a statement means for the start of a transaction block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BlockRole {
+pub(crate) enum BlockRole {
     /// BEGIN or START TRANSACTION.
     Begins,
     /// SET TRANSACTION ISOLATION LEVEL.
@@ -35,7 +35,7 @@ pub enum BlockRole {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct Traits {
+pub(crate) struct Traits {
     /// The statement may write or lock rows. The relay forwards other statements without a check.
     pub(crate) may_write: bool,
     /// The statement may have a locking clause.
@@ -175,7 +175,7 @@ impl Traits {
 }
 
 /// Whether a semicolon is followed by anything but whitespace and more semicolons.
-pub fn has_inner_semicolon(text: &[u8]) -> bool {
+pub(crate) fn has_inner_semicolon(text: &[u8]) -> bool {
     let end = text.iter().rposition(|byte| !byte.is_ascii_whitespace() && *byte != b';').unwrap_or(0);
     memchr::memchr(b';', &text[..end]).is_some()
 }

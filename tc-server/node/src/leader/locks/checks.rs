@@ -33,12 +33,12 @@ pub(in crate::leader) struct Waiting {
 }
 
 impl Checks {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.count
     }
 
     /// The number of checks waiting for a key.
-    pub fn waiting_for(&self, resource: &str, key: &LockKey) -> usize {
+    pub(crate) fn waiting_for(&self, resource: &str, key: &LockKey) -> usize {
         if self.by_lock.is_empty() {
             return 0;
         }
@@ -47,7 +47,7 @@ impl Checks {
 
     /// Waits for a key held by a transaction other than `xid`. Fails at once if the holder is rolling back,
     /// because its undo may need the caller's row locks. `more`: the check covers other keys too.
-    pub fn join(
+    pub(crate) fn join(
         &mut self,
         want: LockRequest,
         xid: Option<Xid>,
@@ -74,7 +74,7 @@ impl Checks {
         Ok(Waiting { want, id, wakeup })
     }
 
-    pub fn leave(&mut self, waiting: &Waiting) {
+    pub(crate) fn leave(&mut self, waiting: &Waiting) {
         self.of_more.remove(&waiting.id);
         let Some(wakeups) = self.by_lock.get_mut(&waiting.want.lock) else { return };
         self.count -= usize::from(wakeups.remove(&waiting.id).is_some());
@@ -84,12 +84,12 @@ impl Checks {
     }
 
     /// Wakes the checks that wait for a released key.
-    pub fn freed(&self, lock: &Lock) {
+    pub(crate) fn freed(&self, lock: &Lock) {
         self.by_lock.get(lock).into_iter().flat_map(BTreeMap::values).for_each(|wakeup| wakeup.wake());
     }
 
     /// Fails the checks that wait for these locks, whose holder is rolling back.
-    pub fn rolls_back(&self, xid: Xid, holds: &[LockRequest]) {
+    pub(crate) fn rolls_back(&self, xid: Xid, holds: &[LockRequest]) {
         for LockRequest { lock, .. } in holds {
             for wakeup in self.by_lock.get(lock).into_iter().flat_map(BTreeMap::values) {
                 wakeup.fail(conflict(lock, xid, TxStatus::RollingBack));

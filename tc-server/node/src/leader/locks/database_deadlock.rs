@@ -27,23 +27,23 @@ pub(in crate::leader) struct ProxyQueries {
 }
 
 impl ProxyQueries {
-    pub fn bound(&self, connection: &Connection) -> Option<Xid> {
+    pub(crate) fn bound(&self, connection: &Connection) -> Option<Xid> {
         self.bound.get(connection).map(|(xid, _)| *xid)
     }
 
     /// Keeps only the bindings of connections that block others.
-    pub fn keep(&mut self, is_awaited: impl Fn(&Connection) -> bool) {
+    pub(crate) fn keep(&mut self, is_awaited: impl Fn(&Connection) -> bool) {
         self.bound.retain(|connection, _| is_awaited(connection));
     }
 
     /// Asks a proxy for all row-lock waits in a database.
-    pub fn watch_row_waits(&mut self, proxy: SessionId, resource: &str) {
+    pub(crate) fn watch_row_waits(&mut self, proxy: SessionId, resource: &str) {
         let request = DeadlockRequest::WatchRowWaits { resource: resource.to_owned() };
         self.to_send.push((Recipient::Proxy(proxy), request));
     }
 
     /// Drops the bindings reported by a disconnected proxy.
-    pub fn forget(&mut self, reporter: SessionId) {
+    pub(crate) fn forget(&mut self, reporter: SessionId) {
         self.bound.retain(|_, (_, proxy)| *proxy != reporter);
     }
 }
@@ -66,7 +66,7 @@ impl Graph {
     }
 
     /// Records a connection's binding. Returns the node from which to search for a cycle.
-    pub fn bound(&mut self, reporter: SessionId, bound: Bound) -> Option<Party> {
+    pub(crate) fn bound(&mut self, reporter: SessionId, bound: Bound) -> Option<Party> {
         let connection = Connection::new(&*bound.resource, bound.session)?;
         match bound.xid {
             Some(xid) if self.is_awaited(&connection) => {

@@ -66,27 +66,27 @@ struct RowWait {
 }
 
 impl Graph {
-    pub fn has_row_lock_waits(&self) -> bool {
+    pub(crate) fn has_row_lock_waits(&self) -> bool {
         !self.stuck.is_empty()
     }
 
     /// Records that a connection's branch is queued for a global lock.
-    pub fn waits(&mut self, connection: Connection, xid: Xid) {
+    pub(crate) fn waits(&mut self, connection: Connection, xid: Xid) {
         self.remove(&connection);
         self.queued.insert(connection, xid);
     }
 
-    pub fn stop_waiting(&mut self, connection: &Connection) {
+    pub(crate) fn stop_waiting(&mut self, connection: &Connection) {
         self.queued.remove(connection);
     }
 
     /// Records that a local transaction outside any global one waits for a key.
-    pub fn local_waits(&mut self, connection: Connection, want: LockRequest, wakeup: Arc<Wakeup>) {
+    pub(crate) fn local_waits(&mut self, connection: Connection, want: LockRequest, wakeup: Arc<Wakeup>) {
         self.remove(&connection);
         self.locals.insert(connection, (want, wakeup));
     }
 
-    pub fn local_stop_waiting(&mut self, connection: &Connection) {
+    pub(crate) fn local_stop_waiting(&mut self, connection: &Connection) {
         self.locals.remove(connection);
     }
 
@@ -96,11 +96,11 @@ impl Graph {
     }
 
     /// Records a waiting read.
-    pub fn reader_waits(&mut self, who: Party, id: u64, reading: WaitingRead) {
+    pub(crate) fn reader_waits(&mut self, who: Party, id: u64, reading: WaitingRead) {
         self.readers.entry(who).or_default().insert(id, reading);
     }
 
-    pub fn reader_stop_waiting(&mut self, who: &Party, id: u64) {
+    pub(crate) fn reader_stop_waiting(&mut self, who: &Party, id: u64) {
         if let Some(readings) = self.readers.get_mut(who) {
             readings.remove(&id);
             if readings.is_empty() {
@@ -110,7 +110,7 @@ impl Graph {
     }
 
     /// Fails the waiting locking reads of a transaction that has been decided.
-    pub fn fail_lockers(&mut self, xid: Xid, own: &Refusal) {
+    pub(crate) fn fail_lockers(&mut self, xid: Xid, own: &Refusal) {
         let readings = self.readers.get(&Party::Global(xid)).into_iter().flat_map(BTreeMap::values);
         readings.filter(|reading| reading.locks).for_each(|reading| reading.wakeup.fail(own.clone()));
     }
@@ -121,7 +121,7 @@ impl Graph {
     }
 
     /// Fails the waiting reads of a deadlock victim. Returns whether there were any.
-    pub fn fail_readers(&mut self, who: &Party, cycle: &[Party]) -> bool {
+    pub(crate) fn fail_readers(&mut self, who: &Party, cycle: &[Party]) -> bool {
         let Some(readings) = self.readers.remove(who) else { return false };
         for WaitingRead { refusal, wakeup, .. } in readings.into_values() {
             wakeup.fail(with_cycle(refusal, cycle));
@@ -131,7 +131,7 @@ impl Graph {
 
     /// Records a proxy's report of a row-lock wait. If the statement waits, returns the node from which to
     /// search for a cycle.
-    pub fn report_row_wait(&mut self, reporter: SessionId, stuck: RowLockWait) -> Option<Party> {
+    pub(crate) fn report_row_wait(&mut self, reporter: SessionId, stuck: RowLockWait) -> Option<Party> {
         let connection = Connection::new(&*stuck.resource, stuck.session)?;
         // Another proxy may see the same wait without knowing its transaction.
         let known = self.stuck.get(&connection);
@@ -241,7 +241,7 @@ impl Graph {
     }
 
     /// Drops the reports of a disconnected proxy.
-    pub fn forget(&mut self, reporter: SessionId) {
+    pub(crate) fn forget(&mut self, reporter: SessionId) {
         let reported = self.stuck.iter().filter(|(_, stuck)| stuck.reporter == reporter);
         for connection in reported.map(|(connection, _)| connection.clone()).collect::<Vec<_>>() {
             self.remove(&connection);
@@ -259,7 +259,7 @@ impl Graph {
     }
 
     /// Returns whether the connection was waiting in a check.
-    pub fn fail_local(&mut self, connection: &Connection, cycle: &[Party], held: Held<'_>) -> bool {
+    pub(crate) fn fail_local(&mut self, connection: &Connection, cycle: &[Party], held: Held<'_>) -> bool {
         let Some((want, wakeup)) = self.locals.remove(connection) else { return false };
         match held.others(&want, None).into_iter().next() {
             Some((holder, status)) => wakeup.fail(with_cycle(conflict(&want.lock, holder, status), cycle)),

@@ -88,7 +88,12 @@ pub(in crate::leader) struct Changed {
 }
 
 impl Reservation {
-    pub fn new(stream: SessionId, xid: Option<Xid>, connection: Connection, wants: Vec<LockRequest>) -> Self {
+    pub(crate) fn new(
+        stream: SessionId,
+        xid: Option<Xid>,
+        connection: Connection,
+        wants: Vec<LockRequest>,
+    ) -> Self {
         Self {
             stream,
             xid,
@@ -103,17 +108,17 @@ impl Reservation {
 
     /// Adds a parent row. Those who wait for its global lock go on one at a time: with the shared row lock all at once,
     /// they would deadlock if they then update it.
-    pub fn add_parent(&mut self, mut want: LockRequest, held: Held<'_>) {
+    pub(crate) fn add_parent(&mut self, mut want: LockRequest, held: Held<'_>) {
         want.shared = held.others(&want, self.xid).is_empty();
         self.parents.insert(want.lock.clone());
         self.wants.push(want);
     }
 
-    pub fn is_ddl(&self) -> bool {
+    pub(crate) fn is_ddl(&self) -> bool {
         self.xid.is_none() && self.wants.first().is_some_and(|want| want.lock.key.is_fence())
     }
 
-    pub fn party(&self) -> Party {
+    pub(crate) fn party(&self) -> Party {
         self.xid.map_or_else(|| Party::Local(self.connection.clone()), Party::Global)
     }
 
@@ -127,7 +132,7 @@ impl Reservation {
 }
 
 impl Blocker<'_> {
-    pub fn party(&self) -> Party {
+    pub(crate) fn party(&self) -> Party {
         match self {
             Self::Lock(xid, _) | Self::Passable(xid, _) => Party::Global(*xid),
             Self::Granted(other) | Self::Waiting(other) => other.party(),
@@ -135,7 +140,7 @@ impl Blocker<'_> {
     }
 
     /// How hard it is to get past. Overtaking a waiter is harmless, and a global lock cannot be overtaken.
-    pub fn strength(&self) -> u8 {
+    pub(crate) fn strength(&self) -> u8 {
         match self {
             Self::Waiting(_) => 0,
             Self::Granted(_) | Self::Passable(..) => 1,
@@ -146,32 +151,32 @@ impl Blocker<'_> {
 
 impl Reservations {
     /// The number that wait.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.waiting.len()
     }
 
-    pub fn waiting_for(&self, lock: &Lock) -> usize {
+    pub(crate) fn waiting_for(&self, lock: &Lock) -> usize {
         self.by_lock.get(lock).map_or(0, |queue| queue.waiting.len())
     }
 
-    pub fn has_several(&self, who: &Party) -> bool {
+    pub(crate) fn has_several(&self, who: &Party) -> bool {
         self.by_party.range((who.clone(), 0)..=(who.clone(), Position::MAX)).nth(1).is_some()
     }
 
-    pub fn get(&self, position: Position) -> Option<&Reservation> {
+    pub(crate) fn get(&self, position: Position) -> Option<&Reservation> {
         self.all.get(&position)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (Position, &Reservation)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Position, &Reservation)> {
         self.all.iter().map(|(position, reservation)| (*position, reservation))
     }
 
-    pub fn take_changes(&mut self) -> Vec<Changed> {
+    pub(crate) fn take_changes(&mut self) -> Vec<Changed> {
         std::mem::take(&mut self.changes)
     }
 
     /// Whether no key of a new reservation is reserved, or locked by another transaction. It then has no blockers.
-    pub fn is_uncontended(&self, reservation: &Reservation, held: Held<'_>) -> bool {
+    pub(crate) fn is_uncontended(&self, reservation: &Reservation, held: Held<'_>) -> bool {
         let is_free = |want: &LockRequest| {
             !self.by_lock.contains_key(&want.lock) && held.others(want, reservation.xid).is_empty()
         };
@@ -179,7 +184,7 @@ impl Reservations {
     }
 
     /// Queues a reservation, unless it is queued already. `None` if there is no room.
-    pub fn join(&mut self, ticket: (SessionId, Ticket), reservation: Reservation) -> Option<Position> {
+    pub(crate) fn join(&mut self, ticket: (SessionId, Ticket), reservation: Reservation) -> Option<Position> {
         if let Some(known) = self.by_ticket.get(&ticket) {
             return Some(*known);
         }
@@ -187,7 +192,7 @@ impl Reservations {
     }
 
     /// Grants a reservation that need not wait, if there is room. One that is queued already keeps its position.
-    pub fn join_granted(&mut self, ticket: (SessionId, Ticket), reservation: Reservation) {
+    pub(crate) fn join_granted(&mut self, ticket: (SessionId, Ticket), reservation: Reservation) {
         match self.by_ticket.get(&ticket) {
             Some(known) => self.grant(*known),
             None => {
@@ -221,7 +226,7 @@ impl Reservations {
         Some(position)
     }
 
-    pub fn grant(&mut self, position: Position) {
+    pub(crate) fn grant(&mut self, position: Position) {
         let Some(reservation) = self.all.get_mut(&position) else { return };
         reservation.stage = Stage::Granted;
         if reservation.is_ddl() {
@@ -236,21 +241,21 @@ impl Reservations {
         }
     }
 
-    pub fn release(&mut self, ticket: (SessionId, Ticket), held: Held<'_>) {
+    pub(crate) fn release(&mut self, ticket: (SessionId, Ticket), held: Held<'_>) {
         if let Some(position) = self.by_ticket.remove(&ticket) {
             self.remove(position, held);
         }
     }
 
     /// Releases the reservations of a proxy whose stream has ended.
-    pub fn disconnect(&mut self, proxy: SessionId, held: Held<'_>) {
+    pub(crate) fn disconnect(&mut self, proxy: SessionId, held: Held<'_>) {
         let own = self.by_ticket.range((proxy, Ticket(0))..=(proxy, Ticket(u64::MAX)));
         for ticket in own.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
             self.release(ticket, held);
         }
     }
 
-    pub fn remove(&mut self, position: Position, held: Held<'_>) {
+    pub(crate) fn remove(&mut self, position: Position, held: Held<'_>) {
         let Some(reservation) = self.all.remove(&position) else { return };
         self.changes.push(reservation.change(position));
         if self.ddl.remove(&position) {
@@ -275,7 +280,7 @@ impl Reservations {
     }
 
     /// Wakes the waiters for these keys that nothing blocks any longer.
-    pub fn wake_next<'l>(&self, locks: impl IntoIterator<Item = &'l Lock>, held: Held<'_>) {
+    pub(crate) fn wake_next<'l>(&self, locks: impl IntoIterator<Item = &'l Lock>, held: Held<'_>) {
         if self.waiting.is_empty() {
             return;
         }
@@ -288,7 +293,7 @@ impl Reservations {
     }
 
     /// What is in a reservation's way, by key.
-    pub fn blockers<'a>(
+    pub(crate) fn blockers<'a>(
         &'a self,
         position: Position,
         held: Held<'a>,
@@ -392,7 +397,7 @@ impl Reservations {
     }
 
     /// Each resource whose DDL has changed since the last call, with its closed tables.
-    pub fn take_ddl_changes(&mut self) -> Vec<(String, Vec<String>)> {
+    pub(crate) fn take_ddl_changes(&mut self) -> Vec<(String, Vec<String>)> {
         let changed = std::mem::take(&mut self.ddl_changes);
         let locks = || self.ddl.iter().flat_map(|position| &self.all[position].wants).map(|want| &want.lock);
         let closed = |resource: String| {
@@ -410,7 +415,7 @@ impl Reservations {
     /// Proxies report the row-lock waits of global transactions' statements by themselves. That leaves out local
     /// transactions, undos, and the DDL or procedure behind a fence. A waiting reservation is none of these: the leader
     /// knows what it waits for.
-    pub fn unwatched_blocker(&self, position: Position, held: Held<'_>) -> Option<Party> {
+    pub(crate) fn unwatched_blocker(&self, position: Position, held: Held<'_>) -> Option<Party> {
         let is_unwatched = |(want, blocker): &(&LockRequest, Blocker<'_>)| match blocker {
             Blocker::Granted(other) => other.xid.is_none(),
             Blocker::Lock(_, status) | Blocker::Passable(_, status) => {
@@ -422,7 +427,7 @@ impl Reservations {
     }
 
     /// The conflict with a global lock whose holder has such a status.
-    pub fn lock_conflict(
+    pub(crate) fn lock_conflict(
         &self,
         position: Position,
         held: Held<'_>,
@@ -451,7 +456,11 @@ impl Reservations {
     }
 
     /// The edges of the wait-for graph that start at `who`.
-    pub fn waits_for<'a>(&'a self, who: &Party, held: Held<'a>) -> impl Iterator<Item = Party> + use<'a> {
+    pub(crate) fn waits_for<'a>(
+        &'a self,
+        who: &Party,
+        held: Held<'a>,
+    ) -> impl Iterator<Item = Party> + use<'a> {
         self.waits_of(who, held).map(|(_, blocker)| blocker.party())
     }
 
@@ -463,7 +472,7 @@ impl Reservations {
     }
 
     /// Breaks a cycle without an error, if one of its members waits only for a reservation of the next.
-    pub fn overtake(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
+    pub(crate) fn overtake(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
         let edges = cycle
             .iter()
             .zip(cycle.iter().cycle().skip(1))
@@ -483,7 +492,7 @@ impl Reservations {
     /// Breaks a cycle in which a transaction waits at the fence of a migration, and the migration's next statement for it.
     /// Overtaking would only move that wait into the database. The transaction is the victim, unless the migration merely
     /// drains the whole resource, and can go on without that.
-    pub fn spare_migration(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
+    pub(crate) fn spare_migration(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
         let member = |at: usize| &cycle[at % cycle.len()];
         let victim = (0..cycle.len()).find_map(|at| {
             let (migration, _) = self
@@ -504,7 +513,7 @@ impl Reservations {
     }
 
     /// Stops waiting for parent rows if one is being undone. That undo may need the session's other row locks.
-    pub fn overtake_undo_of_parent(&mut self, position: Position, held: Held<'_>) {
+    pub(crate) fn overtake_undo_of_parent(&mut self, position: Position, held: Held<'_>) {
         if self
             .blockers(position, held)
             .any(|(_, blocker)| matches!(blocker, Blocker::Passable(_, TxStatus::RollingBack)))
@@ -518,7 +527,7 @@ impl Reservations {
     ///
     /// The member that waits for the victim goes first in its queue. Those ahead of it probably take their locks in the
     /// victim's order, and each would form the same cycle again.
-    pub fn fail_victim(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
+    pub(crate) fn fail_victim(&mut self, cycle: &[Party], held: Held<'_>) -> bool {
         let [victim, next, ..] = cycle else { return false };
         let Some((position, _)) = self.edge(victim, next, held) else { return false };
         let Some(refusal) = self.lock_conflict(position, held, |_| true) else { return false };

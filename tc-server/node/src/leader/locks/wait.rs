@@ -41,7 +41,7 @@ pub(in crate::leader) struct Connection {
 
 impl Connection {
     /// `None` if the id is unknown (0).
-    pub fn new(resource: impl Into<Arc<str>>, number: u64) -> Option<Self> {
+    pub(crate) fn new(resource: impl Into<Arc<str>>, number: u64) -> Option<Self> {
         (number != 0).then(|| Self { resource: resource.into(), number })
     }
 }
@@ -73,17 +73,17 @@ pub(in crate::leader) struct Wakeup {
 
 impl Wakeup {
     /// Waits to be woken. `None` means try again.
-    pub async fn woken(&self) -> Option<Refusal> {
+    pub(crate) async fn woken(&self) -> Option<Refusal> {
         self.woken.notified().await;
         self.verdict.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     /// Wakes the waiter to try again.
-    pub fn wake(&self) {
+    pub(crate) fn wake(&self) {
         self.woken.notify_one();
     }
 
-    pub fn fail(&self, refusal: Refusal) {
+    pub(crate) fn fail(&self, refusal: Refusal) {
         self.verdict.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(refusal);
         self.woken.notify_one();
     }

@@ -46,12 +46,12 @@ pub(in crate::leader) struct QueuePosition {
 }
 
 impl Waiters {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.by_id.len() + self.reservations.len()
     }
 
     /// The number of waiters for a key.
-    pub fn waiting_for(&self, resource: &str, key: &LockKey) -> usize {
+    pub(crate) fn waiting_for(&self, resource: &str, key: &LockKey) -> usize {
         if self.len() == 0 {
             return 0;
         }
@@ -60,7 +60,13 @@ impl Waiters {
     }
 
     /// What keeps `xid` from these locks now: another holder, or a waiter ahead of position `before`.
-    pub fn obstacle(&self, xid: Xid, wants: &[LockRequest], before: u64, held: Held<'_>) -> Option<Refusal> {
+    pub(crate) fn obstacle(
+        &self,
+        xid: Xid,
+        wants: &[LockRequest],
+        before: u64,
+        held: Held<'_>,
+    ) -> Option<Refusal> {
         wants.iter().find_map(|want| {
             let holder = held.others(want, Some(xid)).into_iter().next();
             let (who, status) = match holder {
@@ -73,7 +79,7 @@ impl Waiters {
     }
 
     /// Whether another transaction is already queued for a key that `xid` does not hold.
-    pub fn must_queue(&self, xid: Xid, wants: &[LockRequest], held: Held<'_>) -> bool {
+    pub(crate) fn must_queue(&self, xid: Xid, wants: &[LockRequest], held: Held<'_>) -> bool {
         let behind =
             |want: &LockRequest| self.older(want, xid, u64::MAX).is_some() && !held.holds(&want.lock, xid);
         !self.by_lock.is_empty() && wants.iter().any(behind)
@@ -88,7 +94,7 @@ impl Waiters {
 
     /// Joins the queue. Fails at once if the queue is full or a holder is already decided. If the wait closes
     /// a cycle and `xid` is the victim, its wakeup carries the refusal.
-    pub fn join(
+    pub(crate) fn join(
         &mut self,
         xid: Xid,
         holds_locks: bool,
@@ -136,7 +142,7 @@ impl Waiters {
 
     /// Called when `xid` got keys without queueing. An upgrade from shared to exclusive can add edges to the
     /// graph, and its own queued requests no longer need to wait for these keys.
-    pub fn granted(&mut self, xid: Xid, held: Held<'_>) {
+    pub(crate) fn granted(&mut self, xid: Xid, held: Held<'_>) {
         if self.by_xid.contains_key(&xid) || self.graph.has_row_lock_waits() {
             self.break_cycles_of(&Party::Global(xid), held);
             self.wake_own(xid, held);
@@ -153,7 +159,7 @@ impl Waiters {
     }
 
     /// Leaves the queue, and wakes the waiters that were only waiting behind it.
-    pub fn leave(&mut self, id: u64, held: Held<'_>) {
+    pub(crate) fn leave(&mut self, id: u64, held: Held<'_>) {
         let Some(waiter) = self.by_id.remove(&id) else { return };
         if let Some(places) = self.by_xid.get_mut(&waiter.xid) {
             places.remove(&id);
@@ -200,7 +206,7 @@ impl Waiters {
     }
 
     /// Fails victims until no cycle passes through `who`.
-    pub fn break_cycles_of(&mut self, who: &Party, held: Held<'_>) {
+    pub(crate) fn break_cycles_of(&mut self, who: &Party, held: Held<'_>) {
         while let Some(cycle) = self.cycle(who, held) {
             if self.graph.yielding.give_way(&cycle) {
                 continue;
@@ -231,7 +237,7 @@ impl Waiters {
 
     /// Wakes the next waiters for these keys, unless something else blocks them. Each waiter is examined
     /// once, however many of the keys it wants.
-    pub fn wake_next<'l>(&self, locks: impl IntoIterator<Item = &'l Lock>, held: Held<'_>) {
+    pub(crate) fn wake_next<'l>(&self, locks: impl IntoIterator<Item = &'l Lock>, held: Held<'_>) {
         let mut next = BTreeSet::new();
         for lock in locks {
             // Behind the first exclusive request, only its own transaction and current holders may proceed.
@@ -255,7 +261,7 @@ impl Waiters {
     }
 
     /// Fails the waiters of `xid`, which is decided or rollback-only, with `own`.
-    pub fn decided(&mut self, xid: Xid, own: &Refusal) {
+    pub(crate) fn decided(&mut self, xid: Xid, own: &Refusal) {
         for id in self.by_xid.get(&xid).into_iter().flatten() {
             self.by_id[id].wakeup.fail(own.clone());
         }
@@ -264,7 +270,7 @@ impl Waiters {
 
     /// Fails the waiters for locks of `xid`, which is rolling back, so that their row locks do not delay the
     /// undo.
-    pub fn rolls_back(&self, xid: Xid, holds: &[LockRequest]) {
+    pub(crate) fn rolls_back(&self, xid: Xid, holds: &[LockRequest]) {
         for LockRequest { lock, shared } in holds {
             for (id, shares) in self.by_lock.get(lock).into_iter().flatten() {
                 let waiter = &self.by_id[id];

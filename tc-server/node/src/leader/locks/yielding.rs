@@ -21,11 +21,11 @@ struct YieldingWait {
 
 impl YieldingWaits {
     /// Adds the wait with this id.
-    pub fn begin(&mut self, who: Party, id: u64, behind: BTreeSet<Xid>, wakeup: Arc<Wakeup>) {
+    pub(crate) fn begin(&mut self, who: Party, id: u64, behind: BTreeSet<Xid>, wakeup: Arc<Wakeup>) {
         self.0.entry(who).or_default().insert(id, YieldingWait { behind, wakeup });
     }
 
-    pub fn end(&mut self, who: &Party, id: u64) {
+    pub(crate) fn end(&mut self, who: &Party, id: u64) {
         let Some(waits) = self.0.get_mut(who) else { return };
         waits.remove(&id);
         if waits.is_empty() {
@@ -34,7 +34,12 @@ impl YieldingWaits {
     }
 
     /// The transactions that a wait has not given way to. Those for which `is_awaited` is false are removed first.
-    pub fn remaining(&mut self, who: &Party, id: u64, is_awaited: impl Fn(Xid) -> bool) -> BTreeSet<Xid> {
+    pub(crate) fn remaining(
+        &mut self,
+        who: &Party,
+        id: u64,
+        is_awaited: impl Fn(Xid) -> bool,
+    ) -> BTreeSet<Xid> {
         let Some(wait) = self.0.get_mut(who).and_then(|waits| waits.get_mut(&id)) else {
             return BTreeSet::new();
         };
@@ -43,12 +48,12 @@ impl YieldingWaits {
     }
 
     /// The transactions that a party waits for in this way.
-    pub fn awaited_by(&self, who: &Party) -> impl Iterator<Item = Xid> + '_ {
+    pub(crate) fn awaited_by(&self, who: &Party) -> impl Iterator<Item = Xid> + '_ {
         self.0.get(who).into_iter().flat_map(BTreeMap::values).flat_map(|wait| &wait.behind).copied()
     }
 
     /// Removes the first edge of a cycle that belongs to such a wait. Returns whether there was one.
-    pub fn give_way(&mut self, cycle: &[Party]) -> bool {
+    pub(crate) fn give_way(&mut self, cycle: &[Party]) -> bool {
         for (who, next) in cycle.iter().zip(cycle.iter().cycle().skip(1)) {
             let (Some(waits), Party::Global(writer)) = (self.0.get_mut(who), next) else { continue };
             for wait in waits.values_mut() {

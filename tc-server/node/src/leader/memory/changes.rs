@@ -17,12 +17,12 @@ pub(in crate::leader) struct Changes {
 }
 
 impl Changes {
-    pub fn report(&mut self, xid: Xid, branch: BranchId, tables: Vec<TableColumns>) {
+    pub(crate) fn report(&mut self, xid: Xid, branch: BranchId, tables: Vec<TableColumns>) {
         self.active.entry(xid).or_default().insert(branch, tables);
     }
 
     /// A transaction is decided.
-    pub fn decide(&mut self, xid: Xid, tx: Option<&Transaction>) {
+    pub(crate) fn decide(&mut self, xid: Xid, tx: Option<&Transaction>) {
         let reports = self.active.remove(&xid).unwrap_or_default();
         let decided = match tx.filter(|tx| tx.decision == Some(Decision::Commit)) {
             Some(tx) if tx.branches.len() > 1 => tx.branches.keys().map(|id| (*id, Vec::new())).collect(),
@@ -37,11 +37,11 @@ impl Changes {
     }
 
     /// What a branch has reported.
-    pub fn of(&self, xid: Xid, branch: BranchId) -> Option<&Vec<TableColumns>> {
+    pub(crate) fn of(&self, xid: Xid, branch: BranchId) -> Option<&Vec<TableColumns>> {
         self.active.get(&xid).and_then(|branches| branches.get(&branch)).or_else(|| self.decided.get(&branch))
     }
 
-    pub fn may_overlap(&self, xid: Option<Xid>, branch: BranchId, wanted: &[TableColumns]) -> bool {
+    pub(crate) fn may_overlap(&self, xid: Option<Xid>, branch: BranchId, wanted: &[TableColumns]) -> bool {
         let active = xid.and_then(|xid| self.active.get(&xid)?.get(&branch));
         let changed = active.or_else(|| self.decided.get(&branch));
         changed.is_none_or(|changed| changed.iter().any(|one| wanted.iter().any(|other| one.overlaps(other))))

@@ -74,12 +74,12 @@ impl Subscriber {
     }
 
     /// The event that a view needs in order to be current.
-    pub fn newest(&self) -> Position {
+    pub(crate) fn newest(&self) -> Position {
         self.newest
     }
 
     /// Asks the proxy to acknowledge all branches so far, unless it has. Returns the number to wait for.
-    pub fn request_acknowledgement(&mut self, now: Instant) -> Option<u64> {
+    pub(crate) fn request_acknowledgement(&mut self, now: Instant) -> Option<u64> {
         if self.acknowledged >= self.last_registered {
             return None;
         }
@@ -91,18 +91,18 @@ impl Subscriber {
         Some(self.last_registered)
     }
 
-    pub fn acknowledge(&mut self, position: Position, now: Instant) {
+    pub(crate) fn acknowledge(&mut self, position: Position, now: Instant) {
         if position.feed == self.newest.feed && position.number > self.acknowledged {
             self.acknowledged = position.number;
             self.awaited_since = (self.acknowledged < self.last_requested).then_some(now);
         }
     }
 
-    pub fn acknowledged(&self) -> u64 {
+    pub(crate) fn acknowledged(&self) -> u64 {
         self.acknowledged
     }
 
-    pub fn awaited_since(&self) -> Option<Instant> {
+    pub(crate) fn awaited_since(&self) -> Option<Instant> {
         self.awaited_since
     }
 
@@ -206,16 +206,16 @@ pub(in crate::leader) struct Sources<'a> {
 }
 
 impl Feed {
-    pub fn subscriber(&self, stream: SessionId) -> Option<&Subscriber> {
+    pub(crate) fn subscriber(&self, stream: SessionId) -> Option<&Subscriber> {
         self.subscribers.get(&stream)
     }
 
-    pub fn subscriber_mut(&mut self, stream: SessionId) -> Option<&mut Subscriber> {
+    pub(crate) fn subscriber_mut(&mut self, stream: SessionId) -> Option<&mut Subscriber> {
         self.subscribers.get_mut(&stream)
     }
 
     /// Starts the feed with the id `feed` for a connected proxy, with a snapshot.
-    pub fn subscribe(
+    pub(crate) fn subscribe(
         &mut self,
         stream: SessionId,
         subscription: Subscription,
@@ -275,7 +275,7 @@ impl Feed {
     }
 
     /// Call it after a proxy has connected or disconnected.
-    pub fn update_peers(&mut self, proxies: &Proxies) {
+    pub(crate) fn update_peers(&mut self, proxies: &Proxies) {
         self.subscribers.retain(|stream, _| proxies.sessions.contains_key(stream));
         for (stream, subscriber) in &mut self.subscribers {
             let mut others = proxies.sessions.iter().filter(|(other, _)| *other != stream);
@@ -289,7 +289,7 @@ impl Feed {
     }
 
     /// Sends whatever has changed about a transaction's branches since the last call.
-    pub fn sync(&mut self, state: &State, changes: &Changes, xid: Xid) {
+    pub(crate) fn sync(&mut self, state: &State, changes: &Changes, xid: Xid) {
         let tx = state.transaction(xid);
         if tx.is_none_or(|tx| tx.decision.is_some()) {
             self.subscribers.values_mut().for_each(|subscriber| subscriber.send_xa_decision(xid));
@@ -327,7 +327,14 @@ impl Feed {
     }
 
     /// Like [`Self::sync`] for one branch that has just been registered. A transaction may have thousands.
-    pub fn registered(&mut self, state: &State, changes: &Changes, xid: Xid, id: BranchId, session: u64) {
+    pub(crate) fn registered(
+        &mut self,
+        state: &State,
+        changes: &Changes,
+        xid: Xid,
+        id: BranchId,
+        session: u64,
+    ) {
         if let Some(tx) = state.transaction(xid)
             && tx.branch(id).is_some_and(has_row_keys)
             && !self.announced.contains_key(&(xid, id))
@@ -337,7 +344,7 @@ impl Feed {
     }
 
     /// An XA branch of this undecided transaction has just been registered.
-    pub fn xa_registered(&mut self, xid: Xid, tx: &Transaction, id: BranchId, writes: &XaWrites) {
+    pub(crate) fn xa_registered(&mut self, xid: Xid, tx: &Transaction, id: BranchId, writes: &XaWrites) {
         self.subscribers.values_mut().for_each(|subscriber| subscriber.send_xa_branch(xid, tx, id, writes));
     }
 
@@ -353,14 +360,14 @@ impl Feed {
     }
 
     /// A branch has said which columns it has changed.
-    pub fn reported(&mut self, branch: (Xid, BranchId), tables: &[TableColumns]) {
+    pub(crate) fn reported(&mut self, branch: (Xid, BranchId), tables: &[TableColumns]) {
         if let Some(Announced { resource, .. }) = self.announced.get(&branch) {
             broadcast(self.subscribers.values_mut(), resource, Change::Reported(branch, tables.to_vec()));
         }
     }
 
     /// Tells each proxy of the reservations that the other proxies have begun or ended since the last call.
-    pub fn send_reservations(&mut self, reservations: &mut Reservations) {
+    pub(crate) fn send_reservations(&mut self, reservations: &mut Reservations) {
         for change in reservations.take_changes() {
             let others = self.subscribers.iter_mut().filter(|(stream, _)| **stream != change.stream);
             for (_, subscriber) in others.filter(|(_, subscriber)| subscriber.serves(&change.resource)) {

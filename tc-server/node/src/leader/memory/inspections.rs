@@ -16,11 +16,11 @@ struct PendingInspection {
 pub(in crate::leader) struct Inspections(BTreeMap<TaskId, PendingInspection>);
 
 impl Inspections {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         task: TaskId,
         session: SessionId,
@@ -30,13 +30,13 @@ impl Inspections {
         self.0.insert(task, PendingInspection { session, resource, reply });
     }
 
-    pub fn remove(&mut self, task: TaskId) {
+    pub(crate) fn remove(&mut self, task: TaskId) {
         self.0.remove(&task);
     }
 
     /// Delivers an outcome to the waiting caller, or returns it if it belongs to another kind of task. Rows
     /// read from a former primary are discarded.
-    pub fn answer(
+    pub(crate) fn answer(
         &mut self,
         task: TaskId,
         outcome: TaskOutcome,
@@ -55,7 +55,7 @@ impl Inspections {
     }
 
     /// Fails the inspections assigned to a disconnected proxy.
-    pub fn disconnect(&mut self, session: SessionId) {
+    pub(crate) fn disconnect(&mut self, session: SessionId) {
         self.0.retain(|_, inspection| inspection.session != session);
     }
 }

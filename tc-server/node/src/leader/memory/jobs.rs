@@ -121,7 +121,7 @@ fn newest_of_each_resource(tx: &Transaction) -> Vec<(BranchId, &atone_tc_server_
 
 impl Jobs {
     /// An empty table. The seed must differ each time, or task ids would repeat.
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self {
             table: BTreeMap::new(),
             ids: BTreeMap::new(),
@@ -134,7 +134,7 @@ impl Jobs {
 
     /// Reconciles the table with the tasks that `xid` needs, leaving matching jobs untouched. Returns the
     /// assigned tasks that are no longer needed.
-    pub fn reconcile(
+    pub(crate) fn reconcile(
         &mut self,
         xid: Xid,
         mut wanted: BTreeMap<BranchId, (TaskKind, TaskTarget)>,
@@ -199,7 +199,7 @@ impl Jobs {
     }
 
     /// The job of a task.
-    pub fn find(&self, id: TaskId) -> Option<Key> {
+    pub(crate) fn find(&self, id: TaskId) -> Option<Key> {
         self.ids.get(&id).copied()
     }
 
@@ -217,7 +217,7 @@ impl Jobs {
         }
     }
 
-    pub fn sent(&mut self, key: Key, session: SessionId, now: Instant) {
+    pub(crate) fn sent(&mut self, key: Key, session: SessionId, now: Instant) {
         if let Some(job) = self.table.get_mut(&key) {
             job.last = Some(session);
         }
@@ -226,21 +226,21 @@ impl Jobs {
 
     /// Marks the outcome as being proposed. If the entry has no effect because of a competing one, the task
     /// is assigned again.
-    pub fn reported(&mut self, key: Key, now: Instant) {
+    pub(crate) fn reported(&mut self, key: Key, now: Instant) {
         self.set(key, Phase::Reported, Some(now + RESEND));
     }
 
     /// Whether a task of this kind has an outcome that is being logged.
-    pub fn is_reported(&self, key: Key, kind: TaskKind) -> bool {
+    pub(crate) fn is_reported(&self, key: Key, kind: TaskKind) -> bool {
         self.table.get(&key).is_some_and(|job| job.kind == kind && job.phase == Phase::Reported)
     }
 
-    pub fn requeue(&mut self, key: Key) {
+    pub(crate) fn requeue(&mut self, key: Key) {
         self.set(key, Phase::Queued, None);
     }
 
     /// Schedules a retry with exponential backoff and jitter.
-    pub fn postpone(&mut self, key: Key, why: String, now: Instant) {
+    pub(crate) fn postpone(&mut self, key: Key, why: String, now: Instant) {
         let Some(job) = self.table.get_mut(&key) else { return };
         let wait = job.backoff.mul_f64(self.rng.random_range(0.5..1.0));
         job.backoff = (job.backoff * 2).min(BACKOFF_MAX);
@@ -249,12 +249,12 @@ impl Jobs {
     }
 
     /// A random number from 0 to 1.
-    pub fn jitter(&mut self) -> f64 {
+    pub(crate) fn jitter(&mut self) -> f64 {
         self.rng.random()
     }
 
     /// Requeues the jobs that are due. Returns those whose proxy did not report in time.
-    pub fn expire(&mut self, now: Instant) -> Vec<(SessionId, TaskId)> {
+    pub(crate) fn expire(&mut self, now: Instant) -> Vec<(SessionId, TaskId)> {
         let mut late = Vec::new();
         while let Some((at, key)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
             self.due.remove(&(at, key));
@@ -269,17 +269,17 @@ impl Jobs {
     }
 
     /// When [`Jobs::expire`] next has work.
-    pub fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_due(&self) -> Option<Instant> {
         self.due.first().map(|(at, _)| *at)
     }
 
     /// Databases with queued jobs.
-    pub fn ready_targets(&self) -> Vec<TaskTarget> {
+    pub(crate) fn ready_targets(&self) -> Vec<TaskTarget> {
         self.ready.keys().cloned().collect()
     }
 
     /// The oldest queued job of a database.
-    pub fn first_ready(&self, target: &TaskTarget) -> Option<Key> {
+    pub(crate) fn first_ready(&self, target: &TaskTarget) -> Option<Key> {
         self.ready.get(target)?.first_key_value().map(|(_, key)| *key)
     }
 }

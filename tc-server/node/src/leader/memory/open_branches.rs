@@ -82,7 +82,7 @@ impl Proxy {
 }
 
 impl OpenTable {
-    pub fn new(state: &State) -> Self {
+    pub(crate) fn new(state: &State) -> Self {
         let now = Instant::now();
         let unheard = |(id, reporter): (&u64, &Reporter)| {
             (*id, Proxy { reporter: reporter.clone(), stream: 0, link: Link::Unheard(now), last_open: now })
@@ -92,7 +92,7 @@ impl OpenTable {
     }
 
     /// Takes the list that a stream starts with.
-    pub fn replace(&mut self, session: SessionId, reporter: Reporter, list: OpenBranches) {
+    pub(crate) fn replace(&mut self, session: SessionId, reporter: Reporter, list: OpenBranches) {
         let OpenBranches { reporter: id, stream, branches, begins } = list;
         self.inherited.extend(begins);
         if self.proxies.get(&id).is_some_and(|known| known.stream > stream) {
@@ -111,7 +111,7 @@ impl OpenTable {
     }
 
     /// Adds a branch, unless a newer stream has replaced this one.
-    pub fn open(&mut self, session: SessionId, branch: OpenBranch) {
+    pub(crate) fn open(&mut self, session: SessionId, branch: OpenBranch) {
         if let Some((&id, proxy)) = self.proxies.iter_mut().find(|(_, proxy)| proxy.is_on(session)) {
             proxy.last_open = Instant::now();
             self.insert(id, branch, false);
@@ -119,17 +119,17 @@ impl OpenTable {
     }
 
     /// A branch with its proxy.
-    pub fn get(&self, key: OpenKey) -> Option<(&Open, &Reporter)> {
+    pub(crate) fn get(&self, key: OpenKey) -> Option<(&Open, &Reporter)> {
         let open = self.branches.get(&key)?;
         Some((open, &self.proxies.get(&open.reporter)?.reporter))
     }
 
-    pub fn remove(&mut self, key: OpenKey) {
+    pub(crate) fn remove(&mut self, key: OpenKey) {
         self.branches.remove(&key);
     }
 
     /// The reporter of a branch, and whether it is logged. `None` if the branch or the stream has ended.
-    pub fn reporter_of(&mut self, key: OpenKey) -> Option<(u64, &Reporter, &mut bool)> {
+    pub(crate) fn reporter_of(&mut self, key: OpenKey) -> Option<(u64, &Reporter, &mut bool)> {
         let id = self.branches.get(&key)?.reporter;
         let Proxy { reporter, link: Link::Connected { logged, .. }, .. } = self.proxies.get_mut(&id)? else {
             return None;
@@ -137,13 +137,13 @@ impl OpenTable {
         Some((id, reporter, logged))
     }
 
-    pub fn set_registered(&mut self, xid: Xid, resource: &str, session: u64) {
+    pub(crate) fn set_registered(&mut self, xid: Xid, resource: &str, session: u64) {
         for (_, open) in self.branches.range_mut(all_of(xid)) {
             open.registered |= open.branch.resource == resource && open.branch.session == session;
         }
     }
 
-    pub fn disconnect(&mut self, session: SessionId) {
+    pub(crate) fn disconnect(&mut self, session: SessionId) {
         if let Some((id, proxy)) = self.proxies.iter_mut().find(|(_, proxy)| proxy.is_on(session)) {
             proxy.link = Link::Disconnected(Instant::now());
             self.branches.retain(|_, open| open.reporter != *id || !open.registered);
@@ -155,12 +155,12 @@ impl OpenTable {
     }
 
     /// The open branches of a transaction, each with its proxy.
-    pub fn of(&self, xid: Xid) -> impl Iterator<Item = (&Open, &Reporter)> {
+    pub(crate) fn of(&self, xid: Xid) -> impl Iterator<Item = (&Open, &Reporter)> {
         self.branches.range(all_of(xid)).filter_map(|(key, _)| self.get(*key))
     }
 
     /// Records a commit request. Returns what it must wait for, as the reason for a rollback.
-    pub fn request_commit(&mut self, xid: Xid, tenant: &str) -> Option<String> {
+    pub(crate) fn request_commit(&mut self, xid: Xid, tenant: &str) -> Option<String> {
         self.branches.range_mut(all_of(xid)).for_each(|(_, open)| open.awaited = true);
         if let Some((open, proxy)) = self.of(xid).find(|(_, proxy)| proxy.tenant == tenant) {
             return Some(open.describe(proxy, "was still open when the commit stopped waiting"));
@@ -170,14 +170,14 @@ impl OpenTable {
     }
 
     /// The branches of proxies that have not come back.
-    pub fn lost(&self) -> Vec<OpenKey> {
+    pub(crate) fn lost(&self) -> Vec<OpenKey> {
         let is_lost =
             |open: &&Open| self.proxies.get(&open.reporter).is_some_and(|proxy| proxy.absence() >= RECONNECT);
         self.branches.values().filter(is_lost).map(|open| open.branch.key).collect()
     }
 
     /// The inherited transactions in which a silent reporter may have had a branch, each with that reason.
-    pub fn unaccounted(&self, state: &State) -> Vec<(Xid, String)> {
+    pub(crate) fn unaccounted(&self, state: &State) -> Vec<(Xid, String)> {
         let silent: Vec<_> = self.unheard().filter(|proxy| proxy.absence() >= RECONNECT).collect();
         let reason = |xid: &Xid| {
             let tenant = &state.transaction(*xid)?.tenant;
@@ -187,13 +187,13 @@ impl OpenTable {
     }
 
     /// A transaction from [`Self::unaccounted`] is rollback-only now.
-    pub fn accounted(&mut self, xid: Xid) {
+    pub(crate) fn accounted(&mut self, xid: Xid) {
         self.inherited.remove(&xid);
     }
 
     /// Returns the reporters that need not be any longer, and forgets proxies that are gone. Their removal must reach the
     /// log before any later proposal.
-    pub fn retire(&mut self, state: &State) -> Vec<u64> {
+    pub(crate) fn retire(&mut self, state: &State) -> Vec<u64> {
         let busy: BTreeSet<u64> = self.branches.values().map(|open| open.reporter).collect();
         let accounted = self.unaccounted(state).is_empty();
         let mut retired = Vec::new();
@@ -220,7 +220,7 @@ impl OpenTable {
 
 impl Open {
     /// A reason for a rollback that names the session.
-    pub fn describe(&self, proxy: &Reporter, what: &str) -> String {
+    pub(crate) fn describe(&self, proxy: &Reporter, what: &str) -> String {
         let OpenBranch { resource, session, .. } = &self.branch;
         format!("the local transaction of session {session} on {resource} (proxy {}) {what}", proxy.name)
     }

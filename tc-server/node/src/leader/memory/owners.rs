@@ -20,7 +20,7 @@ pub(in crate::leader) struct Owners {
 }
 
 impl Owners {
-    pub fn report(&mut self, stream: SessionId, owner: Key, presence: Presence, now: Instant) {
+    pub(crate) fn report(&mut self, stream: SessionId, owner: Key, presence: Presence, now: Instant) {
         let streams = self.announced.entry(owner.clone()).or_default();
         if presence == Presence::Announced {
             streams.insert(stream);
@@ -36,12 +36,12 @@ impl Owners {
         }
     }
 
-    pub fn commit_requested(&mut self, xid: Xid) {
+    pub(crate) fn commit_requested(&mut self, xid: Xid) {
         self.asked_to_commit.insert(xid);
     }
 
     /// The end of a stream says nothing of the applications behind its proxy.
-    pub fn disconnect(&mut self, stream: SessionId) {
+    pub(crate) fn disconnect(&mut self, stream: SessionId) {
         self.announced.retain(|_, streams| {
             streams.remove(&stream);
             !streams.is_empty()
@@ -49,7 +49,7 @@ impl Owners {
     }
 
     /// The active transactions whose owners have been gone for the grace period, each with that owner.
-    pub fn abandoned<'s>(&mut self, state: &'s State, now: Instant) -> Vec<(Xid, &'s str)> {
+    pub(crate) fn abandoned<'s>(&mut self, state: &'s State, now: Instant) -> Vec<(Xid, &'s str)> {
         self.asked_to_commit.retain(|xid| state.transaction(*xid).is_some_and(|tx| tx.decision.is_none()));
         let mut transactions = BTreeMap::<_, Vec<Xid>>::new();
         for (xid, tx) in

@@ -14,16 +14,16 @@ pub(in crate::leader) struct Readers {
 }
 
 impl Readers {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.count
     }
 
     /// Wakes the readers that wait for a transaction.
-    pub fn notify(&self, xid: Xid) {
+    pub(crate) fn notify(&self, xid: Xid) {
         self.by_xid.get(&xid).into_iter().flat_map(BTreeMap::values).for_each(|wakeup| wakeup.wake());
     }
 
-    pub fn join(&mut self, behind: &BTreeSet<Xid>, wakeup: &Arc<Wakeup>) -> u64 {
+    pub(crate) fn join(&mut self, behind: &BTreeSet<Xid>, wakeup: &Arc<Wakeup>) -> u64 {
         let id = self.next;
         self.next += 1;
         self.count += 1;
@@ -33,7 +33,7 @@ impl Readers {
         id
     }
 
-    pub fn leave(&mut self, behind: &BTreeSet<Xid>, id: u64) {
+    pub(crate) fn leave(&mut self, behind: &BTreeSet<Xid>, id: u64) {
         self.count -= 1;
         for xid in behind {
             if let Some(wakeups) = self.by_xid.get_mut(xid) {

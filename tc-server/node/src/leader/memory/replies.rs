@@ -13,20 +13,20 @@ pub(in crate::leader) struct Replies<T> {
 
 impl<T> Replies<T> {
     /// The id of a new request.
-    pub fn begin(&mut self) -> u64 {
+    pub(crate) fn begin(&mut self) -> u64 {
         self.pending.retain(|_, reply| !reply.is_closed());
         self.last += 1;
         self.last
     }
 
     /// A proxy's reply to that request. If it was not sent, the receiver fails at once.
-    pub fn expect(&mut self, proxy: SessionId, is_sent: bool) -> oneshot::Receiver<T> {
+    pub(crate) fn expect(&mut self, proxy: SessionId, is_sent: bool) -> oneshot::Receiver<T> {
         let (reply, replied) = oneshot::channel();
         self.pending.extend(is_sent.then_some(((proxy, self.last), reply)));
         replied
     }
 
-    pub fn deliver(&mut self, proxy: SessionId, request: u64, value: T) {
+    pub(crate) fn deliver(&mut self, proxy: SessionId, request: u64, value: T) {
         if let Some(reply) = self.pending.remove(&(proxy, request)) {
             // Nobody listens after the timeout.
             let _ = reply.send(value);

@@ -39,7 +39,7 @@ pub(in crate::leader) struct Awaited {
 
 impl ViewLeases {
     /// Takes over the logged leases that this leader does not know. An earlier leader may just have renewed them.
-    pub fn inherit(&mut self, state: &State, now: Instant) {
+    pub(crate) fn inherit(&mut self, state: &State, now: Instant) {
         for subscription in state.view_leases() {
             self.all
                 .entry(*subscription)
@@ -47,12 +47,12 @@ impl ViewLeases {
         }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
     /// Starts or extends the lease of a stream. The error is the reason for a refusal.
-    pub fn renew(&mut self, feed: &Feed, stream: SessionId, now: Instant) -> Result<(), &'static str> {
+    pub(crate) fn renew(&mut self, feed: &Feed, stream: SessionId, now: Instant) -> Result<(), &'static str> {
         let subscriber = feed.subscriber(stream).ok_or("the stream has no feed")?;
         if self.returned.contains(&stream) {
             return Err("the lease was given back");
@@ -67,31 +67,31 @@ impl ViewLeases {
     }
 
     /// Whether Registers wait for this subscription now.
-    pub fn is_held(&self, subscription: Subscription, now: Instant) -> bool {
+    pub(crate) fn is_held(&self, subscription: Subscription, now: Instant) -> bool {
         self.all.get(&subscription).is_some_and(|lease| lease.expires.is_some_and(|expires| now < expires))
     }
 
     /// A proxy has opened a stream, so it has given up the leases of its earlier ones.
-    pub fn supersede(&mut self, new: Subscription, now: Instant) {
+    pub(crate) fn supersede(&mut self, new: Subscription, now: Instant) {
         for (_, lease) in self.all.range_mut(Subscription { stream: 0, ..new }..new) {
             lease.expires = lease.expires.and(Some(now));
         }
     }
 
     /// A proxy has given its lease back for good.
-    pub fn give_back(&mut self, stream: SessionId, subscription: Subscription, now: Instant) {
+    pub(crate) fn give_back(&mut self, stream: SessionId, subscription: Subscription, now: Instant) {
         self.returned.insert(stream);
         self.supersede(Subscription { stream: subscription.stream.saturating_add(1), ..subscription }, now);
     }
 
     /// A stream has ended. Its lease lasts, because its proxy may not know that yet.
-    pub fn disconnect(&mut self, stream: SessionId) {
+    pub(crate) fn disconnect(&mut self, stream: SessionId) {
         self.returned.remove(&stream);
     }
 
     /// Asks the holders for their acknowledgements of the branches of a resource, and returns what to wait for. The stream `own`
     /// needs none: it gets the events before the answer.
-    pub fn request_acknowledgements(
+    pub(crate) fn request_acknowledgements(
         &self,
         feed: &mut Feed,
         own: SessionId,
@@ -117,7 +117,7 @@ impl ViewLeases {
     }
 
     /// Whether this lease still keeps its Register waiting.
-    pub fn still_blocks(&self, feed: &Feed, awaited: &Awaited, now: Instant) -> bool {
+    pub(crate) fn still_blocks(&self, feed: &Feed, awaited: &Awaited, now: Instant) -> bool {
         let has_acknowledged = |(stream, number)| {
             feed.subscriber(stream).is_some_and(|subscriber| subscriber.acknowledged() >= number)
         };
@@ -127,7 +127,7 @@ impl ViewLeases {
     }
 
     /// Ends the leases that have run out, and returns all whose end must be logged.
-    pub fn expire(&mut self, now: Instant) -> Vec<Subscription> {
+    pub(crate) fn expire(&mut self, now: Instant) -> Vec<Subscription> {
         for lease in self.all.values_mut() {
             lease.expires.take_if(|expires| *expires <= now);
         }
@@ -135,7 +135,7 @@ impl ViewLeases {
     }
 
     /// The end of these leases is logged.
-    pub fn forget(&mut self, ended: &[Subscription]) {
+    pub(crate) fn forget(&mut self, ended: &[Subscription]) {
         for subscription in ended {
             self.all.remove(subscription);
         }

@@ -44,7 +44,7 @@ pub(in crate::leader) enum Symptom {
 
 impl Symptom {
     /// The name in JSON and metrics.
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Slow { .. } => "slow",
             Self::Silent => "silent",
@@ -52,7 +52,7 @@ impl Symptom {
         }
     }
 
-    pub fn describe(self) -> String {
+    pub(crate) fn describe(self) -> String {
         match self {
             Self::Slow { delay, usual } => format!(
                 "it is slow, and answers in {} ms where its peers take {} ms",
@@ -122,7 +122,7 @@ pub(in crate::leader) struct Health {
 }
 
 impl Health {
-    pub fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self {
             measured: Measurements::default(),
             of_stream: None,
@@ -132,16 +132,16 @@ impl Health {
     }
 
     /// The proxy has opened another stream. That alone does not make it healthy.
-    pub fn reconnected(self) -> Self {
+    pub(crate) fn reconnected(self) -> Self {
         Self { measured: Measurements::default(), ..self }
     }
 
-    pub fn judged_at(&self) -> Instant {
+    pub(crate) fn judged_at(&self) -> Instant {
         self.judged_at
     }
 
     /// Returns the number of the next ping.
-    pub fn ping(&mut self, now: Instant) -> u64 {
+    pub(crate) fn ping(&mut self, now: Instant) -> u64 {
         let measured = &mut self.measured;
         measured.pings += 1;
         if measured.unanswered.len() < SAMPLES {
@@ -151,7 +151,7 @@ impl Health {
     }
 
     /// Takes a reply, which also stands for those to all earlier pings.
-    pub fn pong(&mut self, pong: Pong, now: Instant) {
+    pub(crate) fn pong(&mut self, pong: Pong, now: Instant) {
         let measured = &mut self.measured;
         while let Some(&(_, sent)) = measured.unanswered.front().filter(|(number, _)| *number <= pong.number)
         {
@@ -163,7 +163,7 @@ impl Health {
     }
 
     /// The median of the latest round trips, where an unanswered ping counts with its age. `None` if there are too few.
-    pub fn delay(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn delay(&self, now: Instant) -> Option<Duration> {
         let ages = self.measured.unanswered.iter().map(|(_, sent)| now - *sent);
         let mut samples = Vec::from_iter(ages.chain(self.measured.round_trips.iter().copied()).take(SAMPLES));
         samples.sort_unstable_by(|one, other| other.cmp(one));
@@ -171,7 +171,7 @@ impl Health {
     }
 
     /// Notes the present symptoms. `usual` is the delay of its peers. `owes_acknowledgement` is all that shows of an older proxy.
-    pub fn judge(&mut self, usual: Option<Duration>, owes_acknowledgement: bool, now: Instant) {
+    pub(crate) fn judge(&mut self, usual: Option<Duration>, owes_acknowledgement: bool, now: Instant) {
         self.judged_at = now;
         let symptom = match self.delay(now).zip(usual) {
             _ if owes_acknowledgement || self.measured.unanswered.len() >= SILENT_PINGS => {
@@ -192,17 +192,17 @@ impl Health {
     }
 
     /// Its fitness as far as its stream decides that.
-    pub fn of_stream(&self) -> Fitness {
+    pub(crate) fn of_stream(&self) -> Fitness {
         self.of_stream.as_ref().map_or(Fitness::Healthy, |episode| episode.fitness(self.judged_at))
     }
 
-    pub fn fitness(&self, resource: &str) -> Fitness {
+    pub(crate) fn fitness(&self, resource: &str) -> Fitness {
         let of_database = self.of_databases.get(resource).map(|episode| episode.fitness(self.judged_at));
         self.of_stream().max(of_database.unwrap_or(Fitness::Healthy))
     }
 
     /// Why it is unhealthy, for operators. A cause that concerns only one database comes with its name.
-    pub fn causes(&self) -> impl Iterator<Item = (Option<&str>, Symptom)> {
+    pub(crate) fn causes(&self) -> impl Iterator<Item = (Option<&str>, Symptom)> {
         let of_databases =
             self.of_databases.iter().map(|(resource, episode)| (Some(resource.as_str()), episode));
         let all = self.of_stream.iter().map(|episode| (None, episode)).chain(of_databases);

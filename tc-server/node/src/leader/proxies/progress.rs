@@ -28,23 +28,23 @@ pub(in crate::leader) struct KnownProgress {
 }
 
 impl KnownProgress {
-    pub fn newest(&self) -> Millis {
+    pub(crate) fn newest(&self) -> Millis {
         self.newest
     }
 
-    pub fn advance(&mut self, time: Millis) {
+    pub(crate) fn advance(&mut self, time: Millis) {
         self.newest = self.newest.max(time);
     }
 
     /// Notes that the database's contents are being logged. The time among them replaces the known one.
-    pub fn propose_comparison(&mut self) {
+    pub(crate) fn propose_comparison(&mut self) {
         self.newest = 0;
         self.check = RestoreCheck::Proposed;
     }
 
     /// Takes over what the log has, after the leader's last proposal has ended. If a comparison has failed to reach the log, the
     /// old time comes back, and a proxy asks again.
-    pub fn follow_log(&mut self, logged: Millis) {
+    pub(crate) fn follow_log(&mut self, logged: Millis) {
         self.advance(logged);
         if self.check == RestoreCheck::Proposed {
             self.check = RestoreCheck::None;
@@ -52,7 +52,7 @@ impl KnownProgress {
     }
 
     /// The time to log now, if one is due.
-    pub fn take_due(&mut self, logged: Millis) -> Option<Millis> {
+    pub(crate) fn take_due(&mut self, logged: Millis) -> Option<Millis> {
         if self.newest <= logged || self.logged_at.is_some_and(|at| at.elapsed() < LOG_INTERVAL) {
             return None;
         }

@@ -12,12 +12,12 @@ use tokio::time::Instant;
 pub(super) struct Departed(BTreeMap<String, Health>);
 
 impl Departed {
-    pub fn add(&mut self, proxy: String, health: Health) {
+    pub(crate) fn add(&mut self, proxy: String, health: Health) {
         self.0.insert(proxy, health);
     }
 
     /// The health with which a new stream starts.
-    pub fn take(&mut self, proxy: &str) -> Health {
+    pub(crate) fn take(&mut self, proxy: &str) -> Health {
         self.0.remove(proxy).map_or_else(|| Health::new(Instant::now()), Health::reconnected)
     }
 }
@@ -38,7 +38,11 @@ impl Session {
 
 impl Proxies {
     /// Judges each proxy, and sends its next ping. `awaited_since` tells since when a stream has owed an acknowledgement.
-    pub fn check_health(&mut self, now: Instant, awaited_since: impl Fn(SessionId) -> Option<Instant>) {
+    pub(crate) fn check_health(
+        &mut self,
+        now: Instant,
+        awaited_since: impl Fn(SessionId) -> Option<Instant>,
+    ) {
         /// An older proxy counts as silent once an acknowledgement is this late.
         const OVERDUE: Duration = Duration::from_millis(500);
 
@@ -85,7 +89,7 @@ impl Proxies {
     }
 
     /// Whether a proxy may have a lease on its view. One lease covers all its databases, so it keeps that if it only lacks some of them.
-    pub fn may_lease(&self, id: SessionId) -> bool {
+    pub(crate) fn may_lease(&self, id: SessionId) -> bool {
         let Some(session) = self.sessions.get(&id) else { return false };
         let mut is_preferred = session.resources.keys().map(|name| !self.is_outranked(session, name));
         if session.health.of_stream() == Fitness::Healthy {
@@ -96,7 +100,7 @@ impl Proxies {
     }
 
     /// The unhealthy proxies, and those that were silent when their streams ended a moment ago.
-    pub fn unhealthy(&self) -> Vec<Unhealthy<'_>> {
+    pub(crate) fn unhealthy(&self) -> Vec<Unhealthy<'_>> {
         let mut all = Vec::new();
         for session in self.sessions.values() {
             // If no proxy reaches a database, the fault is not theirs.

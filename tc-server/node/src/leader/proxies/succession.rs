@@ -61,7 +61,7 @@ pub(in crate::leader) struct Succession {
 
 impl Succession {
     /// `round` must be random, so that a probe for another leader does not count.
-    pub fn new(resource: &Resource, primary: Primary, round: u64) -> Self {
+    pub(crate) fn new(resource: &Resource, primary: Primary, round: u64) -> Self {
         let name = resource.name.clone();
         let lineage = resource.lineage;
         let logged = primary.clone();
@@ -79,7 +79,7 @@ impl Succession {
         }
     }
 
-    pub fn connect(&mut self, id: SessionId, resource: Resource, knows_rounds: bool) {
+    pub(crate) fn connect(&mut self, id: SessionId, resource: Resource, knows_rounds: bool) {
         let Resource { primary, address, evidence, .. } = resource;
         let history = &evidence.history;
         let fresh = !primary.is_empty();
@@ -109,7 +109,7 @@ impl Succession {
     }
 
     /// Handles a probe's result. It may be from a frozen proxy, and predate what others have reported.
-    pub fn report(&mut self, id: SessionId, Resource { primary: server, evidence, .. }: Resource) {
+    pub(crate) fn report(&mut self, id: SessionId, Resource { primary: server, evidence, .. }: Resource) {
         let Some(view) = self.views.get_mut(&id).filter(|_| !server.is_empty()) else { return };
         let was_primary = view.server == self.primary.server;
         let is_primary = server == self.primary.server;
@@ -131,7 +131,7 @@ impl Succession {
     }
 
     /// Makes the writable server with this identity or address a candidate, and returns its identity.
-    pub fn nominate(&mut self, wanted: &str) -> Result<String, String> {
+    pub(crate) fn nominate(&mut self, wanted: &str) -> Result<String, String> {
         let named = |view: &&mut View| {
             !view.unusable && !view.server.is_empty() && (view.server == wanted || view.address == wanted)
         };
@@ -152,7 +152,7 @@ impl Succession {
 
     /// Handles a proxy's report on `atone.progress`. A database that has gone back is treated like a new primary: a round starts,
     /// so its undecided branches are checked again, and nothing is decided on it before its contents are logged.
-    pub fn report_progress(&mut self, report: &Progress) {
+    pub(crate) fn report_progress(&mut self, report: &Progress) {
         if !self.is_primary(&report.server) {
             return;
         }
@@ -167,7 +167,7 @@ impl Succession {
         }
     }
 
-    pub fn report_contents(&mut self, id: SessionId, mut contents: Contents) {
+    pub(crate) fn report_contents(&mut self, id: SessionId, mut contents: Contents) {
         // The primary's contents from before this round lack the branches that have committed since.
         let is_outdated = contents.server == self.logged.server && contents.round != self.round;
         let is_wanted = !self.is_settled() && !is_outdated;
@@ -182,7 +182,7 @@ impl Succession {
     }
 
     /// What the successor has kept. `Err`: a proxy has yet to read it. `Ok(None)`: only older proxies reach it.
-    pub fn contents(&self) -> Result<Option<&Contents>, ()> {
+    pub(crate) fn contents(&self) -> Result<Option<&Contents>, ()> {
         let views = || self.views.values().filter(|view| view.server == self.primary.server);
         let mut reports = views().filter_map(|view| view.contents.as_ref());
         match reports.find(|contents| contents.server == self.primary.server) {
@@ -192,7 +192,7 @@ impl Succession {
     }
 
     /// Takes a succession back before it is logged. The successor counts as a copy.
-    pub fn refuse_successor(&mut self) {
+    pub(crate) fn refuse_successor(&mut self) {
         let copy = std::mem::replace(&mut self.primary, self.logged.clone()).server;
         tracing::error!(
             resource = self.name,
@@ -219,7 +219,7 @@ impl Succession {
     }
 
     /// Starts or ends a round, as the views and the time demand.
-    pub fn decide(&mut self) {
+    pub(crate) fn decide(&mut self) {
         if self.contested.is_none() && self.views.values().any(|view| self.is_candidate(view)) {
             self.start_round();
         }
@@ -283,23 +283,23 @@ impl Succession {
         (self.primary.server, self.primary.addresses, self.contested) = (server, Vec::new(), None);
     }
 
-    pub fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         self.contested.is_none()
             && self.logged.server == self.primary.server
             && self.progress.check == RestoreCheck::None
     }
 
     /// Whether results from this server count.
-    pub fn is_primary(&self, server: &str) -> bool {
+    pub(crate) fn is_primary(&self, server: &str) -> bool {
         self.is_settled() && self.reported && self.primary.server == server
     }
 
     /// Whether a proxy is at the primary, as far as is known.
-    pub fn admits(&self, id: SessionId) -> bool {
+    pub(crate) fn admits(&self, id: SessionId) -> bool {
         self.views.get(&id).is_none_or(|view| view.server.is_empty() || view.server == self.primary.server)
     }
 
-    pub fn standing(&self, view: &View) -> Standing {
+    pub(crate) fn standing(&self, view: &View) -> Standing {
         if self.is_primary(&view.server) {
             Standing::Primary
         } else if !view.fresh
@@ -312,7 +312,7 @@ impl Succession {
     }
 
     /// Why a server is not used, with advice for the operator.
-    pub fn refusal(&self, View { server, address, unusable, .. }: &View) -> String {
+    pub(crate) fn refusal(&self, View { server, address, unusable, .. }: &View) -> String {
         let name = &self.name;
         let primary = &self.primary.server;
         let addresses = self.primary.addresses.join(", ");

@@ -5,7 +5,7 @@ use super::{Section, row, rows, section};
 
 const BUMP: &str = "FOR EACH ROW UPDATE other SET v = v + 1";
 
-pub fn sections() -> Vec<Section> {
+pub(crate) fn sections() -> Vec<Section> {
     vec![
         section(
             "Tables",

@@ -72,6 +72,6 @@ const TYPES: &[Type] = &[
     ty("VECTOR(3)", &["STRING_TO_VECTOR('[1, 2, 3]')"], "STRING_TO_VECTOR('[0, 0, 0.5]')"),
 ];
 
-pub fn sections() -> Vec<Section> {
+pub(crate) fn sections() -> Vec<Section> {
     vec![section("Types", TYPES, &[LAX])]
 }

@@ -3,14 +3,14 @@
 use super::{Section, row, rows, section};
 
 /// A table with a primary key, a unique key, generated ids and an auto-updated column, and tables to join.
-pub const KV: &str =
+pub(crate) const KV: &str =
     "CREATE TABLE kv (id BIGINT UNSIGNED AUTO_INCREMENT PRIMARY KEY, name VARCHAR(50) NOT NULL UNIQUE, v INT,
   upd TIMESTAMP(6) NULL ON UPDATE CURRENT_TIMESTAMP(6));
 INSERT INTO kv (id, name, v) VALUES (3002, 'dup', 1), (3003, 'x', 2);
 CREATE TABLE other (id INT PRIMARY KEY, v INT);
 INSERT INTO other VALUES (1, 1), (2, 5), (3002, 7)";
 
-pub fn sections() -> Vec<Section> {
+pub(crate) fn sections() -> Vec<Section> {
     vec![
         section(
             "INSERT, REPLACE, LOAD DATA",

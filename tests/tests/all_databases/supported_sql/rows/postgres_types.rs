@@ -105,6 +105,6 @@ const TYPES: &[Type] = &[
     ty("int2vector", &["'1 2'"], "'3'"),
 ];
 
-pub fn sections() -> Vec<Section> {
+pub(crate) fn sections() -> Vec<Section> {
     vec![section("Types", TYPES, &[])]
 }

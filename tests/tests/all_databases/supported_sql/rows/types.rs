@@ -3,7 +3,7 @@
 use super::{Form, Row, Section};
 
 /// A type with values that are hard to restore, and a replacement value.
-pub struct Type {
+pub(crate) struct Type {
     /// As written in CREATE TABLE.
     pub name: &'static str,
     /// Statements that it needs before the table is created.
@@ -15,12 +15,12 @@ pub struct Type {
 }
 
 /// A built-in type.
-pub const fn ty(name: &'static str, values: &'static [&'static str], other: &'static str) -> Type {
+pub(crate) const fn ty(name: &'static str, values: &'static [&'static str], other: &'static str) -> Type {
     Type { name, needs: "", values, other }
 }
 
 /// A type that must be created first.
-pub const fn made(
+pub(crate) const fn made(
     name: &'static str,
     needs: &'static str,
     values: &'static [&'static str],
@@ -30,7 +30,7 @@ pub const fn made(
 }
 
 /// Two rows for each type. Every session runs `outside` first.
-pub fn section(title: &'static str, types: &[Type], outside: &[&str]) -> Section {
+pub(crate) fn section(title: &'static str, types: &[Type], outside: &[&str]) -> Section {
     let rows = types.iter().flat_map(|kind| [plain(kind, outside), key(kind, outside)]);
     Section { title, form: Form::Types, rows: rows.collect() }
 }

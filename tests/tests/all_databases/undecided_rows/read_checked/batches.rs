@@ -56,7 +56,7 @@ async fn round_trips(counter: &RoundTripCounter, reader: &mut Client, load: &str
     counts
 }
 
-pub async fn a_load_by_an_integer_or_uuid_sends_no_further_query(kind: Kind) {
+pub(crate) async fn a_load_by_an_integer_or_uuid_sends_no_further_query(kind: Kind) {
     let (fixture, mut direct) = Fixture::start(kind, &REPORT).await;
     // Both measurements write an enlisted table.
     fixture.writer(STORE).await.decide(true).await.unwrap();
@@ -79,7 +79,7 @@ pub async fn a_load_by_an_integer_or_uuid_sends_no_further_query(kind: Kind) {
     }
 }
 
-pub async fn a_load_by_text_concerns_only_its_row(kind: Kind) {
+pub(crate) async fn a_load_by_text_concerns_only_its_row(kind: Kind) {
     let (fixture, mut direct) = Fixture::start(kind, &REPORT).await;
     create_table(&mut direct, kind, "product", Key::Text, 2_000).await;
     let mut batch = fixture.writer("UPDATE product SET price = 77 WHERE nr > 0").await;

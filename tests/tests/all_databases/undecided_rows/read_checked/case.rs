@@ -19,7 +19,7 @@ const POLICY: &str = "ALTER TABLE product ENABLE ROW LEVEL SECURITY \
 const MAX_ROW: usize = 4;
 
 /// Creates the accounts, and the namesakes in the schema `shop`.
-pub async fn prepare_server(fixture: &Fixture, direct: &mut Client) {
+pub(crate) async fn prepare_server(fixture: &Fixture, direct: &mut Client) {
     let kind = fixture.kind;
     let mut admin =
         Client::over(Session::open_as(SERVICE, kind, fixture.database.port(), "shop").await.unwrap());
@@ -51,7 +51,7 @@ async fn create_tables(owner: &mut Client, kind: Kind, schema: &str, key: Key) {
 
 /// Turns a scenario's statements into those of its case.
 #[derive(Clone)]
-pub struct Names {
+pub(crate) struct Names {
     kind: Kind,
     form: Form,
     schema: String,
@@ -59,7 +59,7 @@ pub struct Names {
 
 impl Names {
     /// Replaces `#1` by the key of the first product, and so on.
-    pub fn with_keys(&self, sql: &str) -> String {
+    pub(crate) fn with_keys(&self, sql: &str) -> String {
         (1..=MAX_ROW).fold(sql.to_owned(), |sql, row| {
             sql.replace(&format!("#{row}"), &self.form.key.value(self.kind, row))
         })
@@ -81,7 +81,7 @@ impl Names {
     }
 }
 
-pub struct Case {
+pub(crate) struct Case {
     pub names: Names,
     /// The tables' owner, without a proxy.
     pub owner: Client,
@@ -90,7 +90,7 @@ pub struct Case {
 }
 
 impl Case {
-    pub async fn create(fixture: &Fixture, number: usize, form: Form) -> Self {
+    pub(crate) async fn create(fixture: &Fixture, number: usize, form: Form) -> Self {
         let kind = fixture.kind;
         let schema = format!("shop_{number}");
         let names = Names { kind, form, schema: schema.clone() };
@@ -129,14 +129,14 @@ impl Case {
     }
 
     /// Ends all transactions, whatever the scenario has left open.
-    pub async fn roll_back(&mut self) -> Checked {
+    pub(crate) async fn roll_back(&mut self) -> Checked {
         self.reader.client.must("ROLLBACK").await;
         self.reader.client.decide(false).await.and(self.writer.decide(false).await)
     }
 }
 
 /// The connection that meets the writer's change.
-pub struct ReadingClient {
+pub(crate) struct ReadingClient {
     pub client: Client,
     names: Names,
     is_in_block: bool,
@@ -144,7 +144,7 @@ pub struct ReadingClient {
 
 impl ReadingClient {
     /// Starts a unit of work, after `BEGIN` or in autocommit.
-    pub async fn start(&mut self, in_block: bool) -> Checked {
+    pub(crate) async fn start(&mut self, in_block: bool) -> Checked {
         let Names { kind, form, schema } = &self.names;
         self.is_in_block = in_block;
         if form.switches_schema && !kind.is_postgres() {
@@ -161,11 +161,11 @@ impl ReadingClient {
         Ok(())
     }
 
-    pub async fn run(&mut self, script: &str) -> Checked<Answer> {
+    pub(crate) async fn run(&mut self, script: &str) -> Checked<Answer> {
         self.client.run(&self.names.for_reader(script)).await
     }
 
-    pub async fn commit_locally(&mut self) -> Checked {
+    pub(crate) async fn commit_locally(&mut self) -> Checked {
         if self.is_in_block {
             self.client.run("COMMIT").await?;
         }
@@ -173,7 +173,7 @@ impl ReadingClient {
     }
 
     /// Runs the last statement, and commits locally and then globally.
-    pub async fn finish(&mut self, sql: &str) -> Checked<Answer> {
+    pub(crate) async fn finish(&mut self, sql: &str) -> Checked<Answer> {
         let answer = self.run(sql).await?;
         self.commit_locally().await?;
         commit_globally(&mut self.client).await?;

@@ -52,7 +52,7 @@ impl RemoteProxy {
 }
 
 /// The change comes and goes within the gap, so the reader's proxy never learns of it.
-pub async fn a_load_without_a_leader_is_checked_later(kind: Kind) {
+pub(crate) async fn a_load_without_a_leader_is_checked_later(kind: Kind) {
     let (fixture, mut direct) = Fixture::start(kind, &TABLES).await;
     // The first global write to a table would wait for the lease of the proxy that is cut off.
     fixture.writer("UPDATE product SET note = 1 WHERE id = 2").await.decide(true).await.unwrap();
@@ -84,7 +84,7 @@ pub async fn a_load_without_a_leader_is_checked_later(kind: Kind) {
 }
 
 /// Another proxy could commit the transaction, so the load must not succeed before the leader knows its dependency.
-pub async fn a_tagged_load_without_a_leader_ends_its_connection(kind: Kind) {
+pub(crate) async fn a_tagged_load_without_a_leader_ends_its_connection(kind: Kind) {
     let (fixture, _) = Fixture::start(kind, &TABLES).await;
     let mut writer = fixture.writer(REPRICE).await;
     let remote = RemoteProxy::start(&fixture);
@@ -99,7 +99,7 @@ pub async fn a_tagged_load_without_a_leader_ends_its_connection(kind: Kind) {
 }
 
 /// No retry can succeed before an operator has resolved the rollback, so the error must name it.
-pub async fn a_reader_learns_that_a_rollback_is_blocked(kind: Kind) {
+pub(crate) async fn a_reader_learns_that_a_rollback_is_blocked(kind: Kind) {
     let (fixture, mut direct) = Fixture::start(kind, &TABLES).await;
     let mut writer = fixture.writer("UPDATE product SET price = 77 WHERE id <= 2").await;
     direct.must("UPDATE product SET price = 5 WHERE id = 2").await;

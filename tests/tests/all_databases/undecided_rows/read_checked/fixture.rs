@@ -8,7 +8,7 @@ use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use std::fmt::Debug;
 
-pub struct Fixture {
+pub(crate) struct Fixture {
     pub kind: Kind,
     pub proxies: [Proxy; 2],
     pub coordinator: Coordinator,
@@ -17,7 +17,7 @@ pub struct Fixture {
 
 impl Fixture {
     /// Runs the definitions in the schema `shop`. Also returns a direct connection.
-    pub async fn start(kind: Kind, definitions: &[&str]) -> (Self, Client) {
+    pub(crate) async fn start(kind: Kind, definitions: &[&str]) -> (Self, Client) {
         let database = Database::lease(kind).unwrap();
         let direct = create_schema(&database, definitions).await;
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
@@ -25,16 +25,16 @@ impl Fixture {
         (Self { kind, proxies: [proxy(), proxy()], coordinator, database }, direct)
     }
 
-    pub fn port(&self, proxy: usize) -> u16 {
+    pub(crate) fn port(&self, proxy: usize) -> u16 {
         self.proxies[proxy].port(self.kind)
     }
 
-    pub async fn client(&self, proxy: usize) -> Client {
+    pub(crate) async fn client(&self, proxy: usize) -> Client {
         Client::open(self.kind, self.port(proxy)).await
     }
 
     /// An undecided global transaction that has run this script through the first proxy.
-    pub async fn writer(&self, script: &str) -> Client {
+    pub(crate) async fn writer(&self, script: &str) -> Client {
         let mut writer = self.client(0).await;
         writer.begin_global().await;
         writer.run(script).await.unwrap();
@@ -42,7 +42,7 @@ impl Fixture {
     }
 
     /// Runs the work until it waits for the writer, and then the writer's `reaction`. Fails if the work ends without that wait.
-    pub async fn once_waiting<T: Debug>(
+    pub(crate) async fn once_waiting<T: Debug>(
         &self,
         writer: &mut Client,
         work: impl Future<Output = T>,
@@ -59,7 +59,7 @@ impl Fixture {
     }
 
     /// Runs the work, and fails if it waits for the writer.
-    pub async fn without_wait<T>(
+    pub(crate) async fn without_wait<T>(
         &self,
         writer: &Client,
         work: impl Future<Output = Checked<T>>,
@@ -78,7 +78,7 @@ impl Fixture {
 }
 
 /// Commits the client's global transaction, if it has one. After an error the client keeps its xid.
-pub async fn commit_globally(client: &mut Client) -> Checked {
+pub(crate) async fn commit_globally(client: &mut Client) -> Checked {
     let Some(xid) = client.xid.take() else { return Ok(()) };
     let answer = client.run(&format!("SELECT atone_commit('{xid}')")).await;
     if answer.is_err() {
@@ -89,7 +89,7 @@ pub async fn commit_globally(client: &mut Client) -> Checked {
 
 /// Why a reader cannot commit.
 #[derive(Clone, Copy, Debug)]
-pub enum ReaderError {
+pub(crate) enum ReaderError {
     /// The loaded version was rolled back.
     Undone,
     /// The proxy cannot tell whether it was.
@@ -104,7 +104,7 @@ pub enum ReaderError {
 
 impl ReaderError {
     /// Checks that the result is this error. Several share a code, so their words are compared too.
-    pub fn check<T: Debug>(self, kind: Kind, result: Checked<T>) -> Checked {
+    pub(crate) fn check<T: Debug>(self, kind: Kind, result: Checked<T>) -> Checked {
         let (mysql, postgres, words) = match self {
             Self::Undone => ("1213", "40001", "which has rolled back"),
             Self::Unchecked => ("1213", "40001", "could not be checked"),

@@ -4,7 +4,7 @@ use atone_tests::servers::Kind;
 use std::collections::HashSet;
 
 #[derive(Clone, Copy, Debug)]
-pub struct Form {
+pub(crate) struct Form {
     /// The reader uses `BEGIN` even where autocommit would do.
     pub block: bool,
     pub prepared: bool,
@@ -24,7 +24,7 @@ pub struct Form {
 
 /// How the reader writes a table's name. The writer uses the plain one.
 #[derive(Clone, Copy, Debug)]
-pub enum Spelling {
+pub(crate) enum Spelling {
     Plain,
     Quoted,
     /// With its schema, and on PostgreSQL in capitals.
@@ -33,14 +33,14 @@ pub enum Spelling {
 
 /// The type of a primary key.
 #[derive(Clone, Copy, Debug)]
-pub enum Key {
+pub(crate) enum Key {
     Integer,
     Text,
     Uuid,
 }
 
 impl Key {
-    pub fn column_type(self, kind: Kind) -> &'static str {
+    pub(crate) fn column_type(self, kind: Kind) -> &'static str {
         match self {
             Self::Integer => "INT",
             Self::Text => "VARCHAR(20)",
@@ -50,7 +50,7 @@ impl Key {
     }
 
     /// The key of the row with this number, with its parameter in braces.
-    pub fn value(self, kind: Kind, row: usize) -> String {
+    pub(crate) fn value(self, kind: Kind, row: usize) -> String {
         let uuid = format!("{{'6ccd780c-baba-4026-9564-{row:012x}'}}");
         match self {
             Self::Integer => format!("{{{row}}}"),
@@ -63,7 +63,7 @@ impl Key {
 
 impl Form {
     /// A few forms, among which any two values of two fields occur together.
-    pub fn pairwise(kind: Kind) -> Vec<Self> {
+    pub(crate) fn pairwise(kind: Kind) -> Vec<Self> {
         let policies = if kind.is_postgres() { 2 } else { 1 };
         let form = |values: Vec<usize>| Self {
             block: values[0] == 1,

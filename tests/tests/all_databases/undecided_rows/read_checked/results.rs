@@ -149,7 +149,7 @@ const POSTGRES_READS: &[Read] = &[
     Read::of("high", "Q SELECT * FROM parted WHERE shelf = 1"),
 ];
 
-pub async fn a_returned_row_is_loaded_however_it_arrives(kind: Kind) {
+pub(crate) async fn a_returned_row_is_loaded_however_it_arrives(kind: Kind) {
     let objects: &[&str] = if kind.is_postgres() { &POSTGRES_OBJECTS } else { &MYSQL_OBJECTS };
     let (fixture, mut direct) = Fixture::start(kind, &[&TABLES[..], objects].concat()).await;
     let mut reads = [COMMON_READS, if kind.is_postgres() { POSTGRES_READS } else { MYSQL_READS }].concat();

@@ -93,7 +93,7 @@ struct Scenario {
     is_global: bool,
 }
 
-pub async fn each_scenario_ends_alike_in_all_forms(kind: Kind) {
+pub(crate) async fn each_scenario_ends_alike_in_all_forms(kind: Kind) {
     let (fixture, mut direct) = Fixture::start(kind, &[]).await;
     prepare_server(&fixture, &mut direct).await;
     let run = async |(number, (scenario, form)): (usize, (Scenario, Form))| {

@@ -3,7 +3,7 @@
 use atone_tests::servers::Kind;
 
 /// Something that a table can have.
-pub struct Feature {
+pub(crate) struct Feature {
     pub servers: &'static [Kind],
     /// The statements that add it, separated by `;;`.
     pub definition: &'static str,
@@ -14,7 +14,7 @@ pub struct Feature {
 
 /// When the manual promises that writes are accepted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Support {
+pub(crate) enum Support {
     Always,
     /// If the rows come from the writer's zone.
     InOneZone,
@@ -33,7 +33,7 @@ const POSTGRES: &[Kind] = &[Kind::Pg15, Kind::Pg18];
 const ALL: &[Kind] = &[Kind::Maria, Kind::MySql, Kind::Pg15, Kind::Pg18];
 
 /// The functions and domains of a PostgreSQL schema. They name other functions without their schemas. Everybody may create in `open`.
-pub const CODE: &str = "CREATE FUNCTION plain(text) RETURNS text LANGUAGE sql IMMUTABLE AS 'SELECT unaccent($1)';
+pub(crate) const CODE: &str = "CREATE FUNCTION plain(text) RETURNS text LANGUAGE sql IMMUTABLE AS 'SELECT unaccent($1)';
     CREATE FUNCTION place(int) RETURNS earth LANGUAGE sql IMMUTABLE AS 'SELECT ll_to_earth($1, 0)';
     CREATE FUNCTION day_of(timestamptz) RETURNS date LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RETURN $1::date; END';
     CREATE FUNCTION shown(date) RETURNS text LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RETURN $1::text; END';
@@ -51,7 +51,7 @@ const fn feature(
     Feature { servers, definition, read, support }
 }
 
-pub static EXPRESSIONS: &[Feature] = &[
+pub(crate) static EXPRESSIONS: &[Feature] = &[
     feature(ALL, Support::Always, "ALTER TABLE # ADD doubled INT GENERATED ALWAYS AS (n * 2) STORED", ""),
     feature(
         ALL,
@@ -160,7 +160,7 @@ pub static EXPRESSIONS: &[Feature] = &[
 ];
 
 /// A table has at most one of these. `ON INSERT` and the like stand for the start of an AFTER trigger.
-pub static TRIGGERS: &[Feature] = &[
+pub(crate) static TRIGGERS: &[Feature] = &[
     feature(
         INNODB,
         Support::WithoutCascade,

@@ -19,7 +19,7 @@ enum Times {
     RepeatedHourAndSummer,
 }
 
-pub struct Table {
+pub(crate) struct Table {
     pub name: String,
     kind: Kind,
     features: Vec<&'static Feature>,
@@ -33,7 +33,7 @@ pub struct Table {
     pub settings: String,
 }
 
-pub fn choose_zone(rng: &mut StdRng, kind: Kind) -> &'static str {
+pub(crate) fn choose_zone(rng: &mut StdRng, kind: Kind) -> &'static str {
     let zones = if kind.is_postgres() {
         "'UTC' | 'Asia/Shanghai' | 'Etc/GMT+5' | 'Europe/Berlin' | 'Europe/Berlin'"
     } else {
@@ -47,7 +47,7 @@ fn set_zone(kind: Kind, zone: &str) -> String {
 }
 
 impl Table {
-    pub fn generate(rng: &mut StdRng, kind: Kind, number: usize, server_zone: &'static str) -> Self {
+    pub(crate) fn generate(rng: &mut StdRng, kind: Kind, number: usize, server_zone: &'static str) -> Self {
         let of_server =
             |all: &'static [Feature]| all.iter().filter(move |feature| feature.servers.contains(&kind));
         let count = rng.random_range(0..=3);
@@ -137,7 +137,7 @@ impl Table {
         one_of(rng, season)
     }
 
-    pub fn write(&self, rng: &mut StdRng) -> String {
+    pub(crate) fn write(&self, rng: &mut StdRng) -> String {
         let rows = format!("id {} {}", one_of(rng, "= | = | >"), rng.random_range(1..=7));
         let new_id = rng.random_range(7..=30);
         let n = rng.random_range(1..=9);
@@ -159,7 +159,7 @@ impl Table {
     }
 
     /// The queries that read all its tables, and through each index.
-    pub fn reads(&self) -> Vec<String> {
+    pub(crate) fn reads(&self) -> Vec<String> {
         let instant =
             if self.kind.is_postgres() { "extract(epoch FROM paid)" } else { "UNIX_TIMESTAMP(paid)" };
         let own = format!("SELECT #.*, {instant} FROM #");
@@ -169,7 +169,7 @@ impl Table {
     }
 
     /// Whether the manual promises that no write is refused.
-    pub fn is_supported(&self) -> bool {
+    pub(crate) fn is_supported(&self) -> bool {
         let offset_fits = self.kind.is_postgres() || self.times != Times::RepeatedHourAndSummer;
         let is_ordinary = self.has_one_zone && self.times == Times::Ordinary;
         self.features.iter().all(|feature| match feature.support {

@@ -6,7 +6,7 @@ use rand::Rng;
 
 /// Where a column's values come from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Filled {
+pub(crate) enum Filled {
     /// Statements supply them.
     Given,
     /// The server generates them, and statements may supply them too.
@@ -19,7 +19,7 @@ pub enum Filled {
 
 /// A column.
 #[derive(Clone, Debug)]
-pub struct Column {
+pub(crate) struct Column {
     /// Its quoted name.
     pub name: String,
     /// Its type.
@@ -36,13 +36,13 @@ pub struct Column {
 
 impl Column {
     /// A column whose values statements supply.
-    pub fn given(name: String, of: &'static Type, not_null: bool, definition: String) -> Self {
+    pub(crate) fn given(name: String, of: &'static Type, not_null: bool, definition: String) -> Self {
         Self { name, of, not_null, filled: Filled::Given, points_at: Vec::new(), definition }
     }
 }
 
 /// An auto-generated key.
-pub fn counted(r#gen: &mut Gen, name: &str) -> Column {
+pub(crate) fn counted(r#gen: &mut Gen, name: &str) -> Column {
     let numbered = &r#gen.dialect.numbered()[r#gen.rng.random_range(0..r#gen.dialect.numbered().len())];
     let of = r#gen
         .dialect
@@ -56,7 +56,7 @@ pub fn counted(r#gen: &mut Gen, name: &str) -> Column {
 }
 
 /// A key that statements supply. It is an integer if it partitions the table.
-pub fn key(r#gen: &mut Gen, name: &str, whole: bool) -> Column {
+pub(crate) fn key(r#gen: &mut Gen, name: &str, whole: bool) -> Column {
     let types = r#gen.dialect.types().into_iter();
     let types: Vec<(u32, &'static Type)> = types
         .filter(|of| of.key > 0 && (!whole || of.family == Family::Int))
@@ -68,7 +68,7 @@ pub fn key(r#gen: &mut Gen, name: &str, whole: bool) -> Column {
 }
 
 /// Any column.
-pub fn plain(r#gen: &mut Gen, name: &str, shapes: bool) -> Column {
+pub(crate) fn plain(r#gen: &mut Gen, name: &str, shapes: bool) -> Column {
     let mut types = r#gen.dialect.types();
     types.retain(|of| shapes || of.family != Family::Shape);
     let of = r#gen.pick(&types);
@@ -85,7 +85,7 @@ pub fn plain(r#gen: &mut Gen, name: &str, shapes: bool) -> Column {
 }
 
 /// A column that is computed from another one.
-pub fn generated(r#gen: &mut Gen, name: &str, table: &Table) -> Option<Column> {
+pub(crate) fn generated(r#gen: &mut Gen, name: &str, table: &Table) -> Option<Column> {
     let from: Vec<Column> =
         table.columns.iter().filter(|column| column.filled == Filled::Given).cloned().collect();
     let from = if from.is_empty() { return None } else { r#gen.pick(&from) };

@@ -6,7 +6,7 @@ use rand::Rng;
 
 impl Gen<'_> {
     /// The SET list. Columns on the right-hand side get this prefix. `moves` also assigns a key column.
-    pub fn assignments(&mut self, table: &Table, before: &str, moves: bool) -> String {
+    pub(crate) fn assignments(&mut self, table: &Table, before: &str, moves: bool) -> String {
         let mut places = table.settable();
         places.retain(|place| !table.key.contains(place));
         let mut chosen: Vec<usize> = Vec::new();
@@ -29,7 +29,7 @@ impl Gen<'_> {
     }
 
     /// An expression for a column.
-    pub fn expression(&mut self, column: &Column, before: &str) -> String {
+    pub(crate) fn expression(&mut self, column: &Column, before: &str) -> String {
         let own = format!("{before}{}", column.name);
         let forms = self.dialect.expressions(column.of.family);
         match self.rng.random_range(0..100) {
@@ -43,7 +43,7 @@ impl Gen<'_> {
     }
 
     /// A WHERE condition: usually one row by key, sometimes all rows.
-    pub fn condition(&mut self, table: &Table, before: &str) -> String {
+    pub(crate) fn condition(&mut self, table: &Table, before: &str) -> String {
         match self.rng.random_range(0..100) {
             0..45 => self.one_row(table, before),
             45..55 => self.some_rows(table, before),
@@ -56,7 +56,7 @@ impl Gen<'_> {
     }
 
     /// A condition on the key that probably matches one row.
-    pub fn one_row(&mut self, table: &Table, before: &str) -> String {
+    pub(crate) fn one_row(&mut self, table: &Table, before: &str) -> String {
         let columns = table.key_columns();
         if columns.is_empty() {
             return self.simple(table, before);

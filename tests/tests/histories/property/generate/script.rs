@@ -5,7 +5,7 @@ use crate::property::statement::Statement;
 use rand::Rng;
 
 /// A script.
-pub fn script(r#gen: &mut Gen) -> Vec<Statement> {
+pub(crate) fn script(r#gen: &mut Gen) -> Vec<Statement> {
     let mut script = Vec::new();
     let mut local = false;
     let mut savepoints: Vec<String> = Vec::new();

@@ -18,7 +18,7 @@ enum Verb {
 
 impl Gen<'_> {
     /// One statement, or a few that belong together.
-    pub fn statements(&mut self) -> Vec<Statement> {
+    pub(crate) fn statements(&mut self) -> Vec<Statement> {
         let table = self.pick(self.tables);
         let verb = self.weighted(&[
             (22, Verb::Insert),
@@ -54,7 +54,7 @@ impl Gen<'_> {
     }
 
     /// The column list and the rows of an INSERT.
-    pub fn insert_parts(&mut self, table: &Table, count: usize, loose: bool) -> (String, String) {
+    pub(crate) fn insert_parts(&mut self, table: &Table, count: usize, loose: bool) -> (String, String) {
         let mut columns = Vec::new();
         for (place, column) in table.columns.iter().enumerate() {
             let taken = match column.filled {
@@ -102,7 +102,7 @@ impl Gen<'_> {
     }
 
     /// A value for a column, sometimes an invalid one.
-    pub fn given(&mut self, column: &Column, loose: bool) -> String {
+    pub(crate) fn given(&mut self, column: &Column, loose: bool) -> String {
         if !column.points_at.is_empty() && self.percent(95) {
             // The first keys of the pool probably exist.
             let place = self.rng.random_range(0..column.points_at.len().min(5));

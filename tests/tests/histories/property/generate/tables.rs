@@ -7,7 +7,7 @@ use rand::Rng;
 
 /// A table.
 #[derive(Clone, Debug)]
-pub struct Table {
+pub(crate) struct Table {
     /// Its quoted name.
     pub name: String,
     /// Its columns.
@@ -24,7 +24,7 @@ pub struct Table {
 
 impl Table {
     /// The key columns, or all sortable columns if there is no key.
-    pub fn key_columns(&self) -> Vec<Column> {
+    pub(crate) fn key_columns(&self) -> Vec<Column> {
         if self.key.is_empty() {
             return self.columns.iter().filter(|column| column.of.key > 0).cloned().collect();
         }
@@ -32,7 +32,7 @@ impl Table {
     }
 
     /// The columns that a statement may set.
-    pub fn settable(&self) -> Vec<usize> {
+    pub(crate) fn settable(&self) -> Vec<usize> {
         let places = 0..self.columns.len();
         places.filter(|&place| self.columns[place].filled == Filled::Given).collect()
     }
@@ -79,7 +79,7 @@ const NAMES: &[&str] = &[
 ];
 
 /// Up to three tables. A later one may reference an earlier one.
-pub fn tables(r#gen: &mut Gen) -> Vec<Table> {
+pub(crate) fn tables(r#gen: &mut Gen) -> Vec<Table> {
     let mut tables: Vec<Table> = Vec::new();
     for number in 0..r#gen.rng.random_range(1..=3) {
         let table = table(r#gen, number, &tables);
@@ -209,7 +209,7 @@ fn create(r#gen: &mut Gen, table: &Table, shape: Shape, constraints: Vec<String>
 }
 
 /// A table's initial rows. Constraints may reject some, in every schema alike.
-pub fn rows(r#gen: &mut Gen, table: &Table) -> Vec<Statement> {
+pub(crate) fn rows(r#gen: &mut Gen, table: &Table) -> Vec<Statement> {
     let count = r#gen.rng.random_range(0..10);
     let insert = |_| {
         let (columns, values) = r#gen.insert_parts(table, 1, false);

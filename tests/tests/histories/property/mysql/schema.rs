@@ -11,7 +11,7 @@ async fn service(port: u16) -> Result<Conn> {
 }
 
 /// Creates a schema with a case's tables and rows.
-pub async fn make(port: u16, schema: &str, case: &Case) -> Result<()> {
+pub(crate) async fn make(port: u16, schema: &str, case: &Case) -> Result<()> {
     let mut conn = service(port).await?;
     conn.query_drop(format!("CREATE DATABASE {schema}")).await?;
     conn.query_drop(format!("USE {schema}")).await?;
@@ -30,7 +30,7 @@ pub async fn make(port: u16, schema: &str, case: &Case) -> Result<()> {
 }
 
 /// An exact dump of a schema.
-pub async fn dump(port: u16, schema: &str) -> Result<String> {
+pub(crate) async fn dump(port: u16, schema: &str) -> Result<String> {
     let mut conn = service(port).await?;
     let dump = sql::dump(&mut conn, schema).await?;
     conn.disconnect().await?;
@@ -38,7 +38,7 @@ pub async fn dump(port: u16, schema: &str) -> Result<String> {
 }
 
 /// Drops schemas.
-pub async fn remove(port: u16, schemas: &[String]) -> Result<()> {
+pub(crate) async fn remove(port: u16, schemas: &[String]) -> Result<()> {
     let mut conn = service(port).await?;
     for schema in schemas {
         conn.query_drop(format!("DROP DATABASE {schema}")).await?;
@@ -47,7 +47,7 @@ pub async fn remove(port: u16, schemas: &[String]) -> Result<()> {
 }
 
 /// The xids that have a record in the undo table.
-pub async fn undo_records(port: u16) -> Result<Vec<String>> {
+pub(crate) async fn undo_records(port: u16) -> Result<Vec<String>> {
     let mut conn = service(port).await?;
     let xids = conn.query("SELECT DISTINCT xid FROM atone.undo_log").await?;
     conn.disconnect().await?;

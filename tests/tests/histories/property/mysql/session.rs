@@ -7,7 +7,7 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Params, Row, Value};
 
 /// Runs a statement and records the whole response.
-pub async fn run(conn: &mut Conn, statement: &Statement) -> Result<Reply, Failure> {
+pub(crate) async fn run(conn: &mut Conn, statement: &Statement) -> Result<Reply, Failure> {
     let rows: Result<Vec<Row>, mysql_async::Error> = if statement.prepared {
         let (text, params) = statement.bound(|_| "?".to_owned());
         let params: Vec<Value> = params.into_iter().map(value).collect();

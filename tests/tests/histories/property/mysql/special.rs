@@ -4,7 +4,7 @@ use crate::property::generate::{Gen, Table};
 use crate::property::statement::Statement;
 
 /// A random one.
-pub fn special(r#gen: &mut Gen, table: &Table, maria: bool) -> Vec<Statement> {
+pub(crate) fn special(r#gen: &mut Gen, table: &Table, maria: bool) -> Vec<Statement> {
     let name = &table.name;
     let limit = r#gen.pick(&[0, 1, 2, 5]);
     let count = r#gen.pick(&[1, 2, 4]);

@@ -4,7 +4,7 @@ use crate::property::types::Family::{Binary, Bits, Float, Int, Json, Number, Oth
 use crate::property::types::{Type, of};
 
 /// The types that both have.
-pub static BOTH: &[Type] = &[
+pub(crate) static BOTH: &[Type] = &[
     of("TINYINT", Int, 2, &["1", "0", "-128", "127", "5"]),
     of("TINYINT(1)", Int, 0, &["1", "4", "-128", "0"]),
     of("SMALLINT UNSIGNED", Int, 2, &["7", "0", "65535", "256"]),
@@ -121,7 +121,7 @@ pub static BOTH: &[Type] = &[
 ];
 
 /// The types that only MySQL has.
-pub static MYSQL: &[Type] = &[of(
+pub(crate) static MYSQL: &[Type] = &[of(
     "VARCHAR(20) CHARACTER SET utf8mb4 COLLATE utf8mb4_0900_as_cs",
     Text,
     2,
@@ -129,7 +129,7 @@ pub static MYSQL: &[Type] = &[of(
 )];
 
 /// The types that only MariaDB has.
-pub static MARIADB: &[Type] = &[
+pub(crate) static MARIADB: &[Type] = &[
     of("UUID", Other, 1, &["00112233-4455-6677-8899-aabbccddeeff", "00000000-0000-0000-0000-000000000000"]),
     of("INET6", Other, 1, &["::1", "2001:db8::ff00:42:8329", "::", "::ffff:192.0.2.1"]),
 ];

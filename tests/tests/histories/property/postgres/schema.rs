@@ -13,7 +13,7 @@ async fn service(port: u16) -> Result<Client> {
 }
 
 /// Creates the types that all cases share.
-pub async fn prepare(port: u16) -> Result<()> {
+pub(crate) async fn prepare(port: u16) -> Result<()> {
     let service = service(port).await?;
     let mut text = format!(
         "CREATE SCHEMA {SHARED}; GRANT USAGE ON SCHEMA {SHARED} TO {}; SET search_path = {SHARED};",
@@ -26,7 +26,7 @@ pub async fn prepare(port: u16) -> Result<()> {
 }
 
 /// Creates a schema with a case's tables and rows.
-pub async fn make(port: u16, schema: &str, case: &Case) -> Result<()> {
+pub(crate) async fn make(port: u16, schema: &str, case: &Case) -> Result<()> {
     let service = service(port).await?;
     service.batch_execute(&format!("CREATE SCHEMA {schema} AUTHORIZATION {}", APP.0)).await?;
     let owner = sql::connect(port, APP, Some(&format!("{schema},{SHARED}"))).await?;
@@ -39,7 +39,7 @@ pub async fn make(port: u16, schema: &str, case: &Case) -> Result<()> {
 }
 
 /// An exact dump of a schema, in both text and binary format.
-pub async fn dump(port: u16, schema: &str) -> Result<String> {
+pub(crate) async fn dump(port: u16, schema: &str) -> Result<String> {
     let service = service(port).await?;
     let mut text = sql::dump(&service, schema).await?;
     let tables = rows(&service, &format!(
@@ -56,7 +56,7 @@ pub async fn dump(port: u16, schema: &str) -> Result<String> {
 }
 
 /// Sets all its sequences to this value.
-pub async fn count_from(port: u16, schema: &str, number: usize) -> Result<()> {
+pub(crate) async fn count_from(port: u16, schema: &str, number: usize) -> Result<()> {
     let sql = format!(
         "SELECT setval(c.oid, {number}) FROM pg_class c WHERE relnamespace = '{schema}'::regnamespace AND relkind = 'S'"
     );
@@ -64,14 +64,14 @@ pub async fn count_from(port: u16, schema: &str, number: usize) -> Result<()> {
 }
 
 /// Drops schemas.
-pub async fn remove(port: u16, schemas: &[String]) -> Result<()> {
+pub(crate) async fn remove(port: u16, schemas: &[String]) -> Result<()> {
     let drops: Vec<String> = schemas.iter().map(|schema| format!("DROP SCHEMA {schema} CASCADE")).collect();
     let quiet = "SET client_min_messages = warning; ";
     Ok(service(port).await?.batch_execute(&format!("{quiet}{}", drops.join("; "))).await?)
 }
 
 /// The xids that have a record in the undo table.
-pub async fn undo_records(port: u16) -> Result<Vec<String>> {
+pub(crate) async fn undo_records(port: u16) -> Result<Vec<String>> {
     rows(&service(port).await?, "SELECT DISTINCT xid::text FROM atone.undo_log").await
 }
 

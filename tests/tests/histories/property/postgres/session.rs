@@ -10,13 +10,13 @@ use atone_tests::servers::postgres::SHOP;
 use atone_tests::{Context, Result};
 
 /// A connection of the application to a schema.
-pub async fn open(port: u16, schema: &str) -> Result<Raw> {
+pub(crate) async fn open(port: u16, schema: &str) -> Result<Raw> {
     let options = format!("-c search_path={schema},{SHARED}");
     Raw::connect(port, APP, SHOP, &[("options", &options)]).await
 }
 
 /// Runs a statement and records the whole response.
-pub async fn run(raw: &mut Raw, statement: &Statement) -> Result<Reply> {
+pub(crate) async fn run(raw: &mut Raw, statement: &Statement) -> Result<Reply> {
     let messages = match &statement.data {
         Some(data) => copy(raw, &statement.text(), data).await?,
         None if statement.prepared => prepared(raw, statement).await?,

@@ -4,7 +4,7 @@ use crate::property::generate::{Gen, Table};
 use crate::property::statement::Statement;
 
 /// A random one.
-pub fn special(r#gen: &mut Gen, table: &Table, newest: bool) -> Vec<Statement> {
+pub(crate) fn special(r#gen: &mut Gen, table: &Table, newest: bool) -> Vec<Statement> {
     let name = &table.name;
     let keys: Vec<String> = table.key_columns().into_iter().map(|column| column.name).collect();
     if keys.is_empty() {

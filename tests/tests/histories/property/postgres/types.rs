@@ -5,14 +5,14 @@ use crate::property::types::Family::{Array, Binary, Float, Int, Json, Number, Ot
 use crate::property::types::{Type, of};
 
 /// Creates the user-defined types.
-pub const OWN: &str = "CREATE TYPE mood AS ENUM ('ok', 'Sad', '');
+pub(crate) const OWN: &str = "CREATE TYPE mood AS ENUM ('ok', 'Sad', '');
     CREATE DOMAIN posint AS int CHECK (VALUE > 0);
     CREATE DOMAIN tags AS text[];
     CREATE TYPE pair AS (a int, \"B b\" text[]);
     CREATE TYPE span AS RANGE (subtype = float8);";
 
 /// The types that every server has.
-pub static ALL: &[Type] = &[
+pub(crate) static ALL: &[Type] = &[
     of("smallint", Int, 2, &["1", "-32768", "32767", "0"]),
     of("int", Int, 6, &["1", "2", "3", "-2147483648", "2147483647", "0", "42"]),
     of("bigint", Int, 4, &["1", "9223372036854775807", "-9223372036854775808", "12", "9007199254740993"]),
@@ -126,7 +126,7 @@ pub static ALL: &[Type] = &[
 ];
 
 /// The types of extensions, each with the extension's name.
-pub static EXTENSIONS: &[(&str, Type)] = &[
+pub(crate) static EXTENSIONS: &[(&str, Type)] = &[
     ("citext", of("citext", Text, 1, &["a", "A", "", "Ünï"])),
     ("hstore", of("hstore", Other, 1, &["a=>1, \"b c\"=>NULL", "", "k=>\"\\\"\""])),
 ];

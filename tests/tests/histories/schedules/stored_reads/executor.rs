@@ -23,7 +23,7 @@ const NOT_ACTIVE: [&str; 2] = ["1792", "25006"];
 
 /// What a transaction has done. Times are line numbers of the log.
 #[derive(Default)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     pub number: i32,
     pub xid: Option<String>,
     pub is_impatient: bool,
@@ -54,7 +54,7 @@ impl Turns {
 }
 
 /// Returns the outcomes, and a log of all statements in the order in which they ended.
-pub async fn run(schedule: &Schedule, connections: &mut [[Client; 2]]) -> (Vec<Outcome>, Vec<String>) {
+pub(crate) async fn run(schedule: &Schedule, connections: &mut [[Client; 2]]) -> (Vec<Outcome>, Vec<String>) {
     let log = RefCell::new(Vec::new());
     let new_turns = |_| Turns { given: Semaphore::new(0), taken: watch::Sender::new(0) };
     let turns = Vec::from_iter(schedule.transactions.iter().map(new_turns));

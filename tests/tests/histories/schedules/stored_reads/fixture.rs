@@ -11,7 +11,7 @@ use atone_tests::servers::atone::{READ_CHECKED, READ_SPECULATIVE};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::{Database, Kind, Proxy};
 
-pub struct Fixture {
+pub(crate) struct Fixture {
     pub lanes: Vec<Lane>,
     proxies: [Proxy; 2],
     pub coordinators: Coordinators,
@@ -19,7 +19,7 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    pub fn start(kind: Kind, profile: Profile, isolation: Isolation, nodes: usize) -> Result<Self> {
+    pub(crate) fn start(kind: Kind, profile: Profile, isolation: Isolation, nodes: usize) -> Result<Self> {
         let database = Database::lease(kind)?;
         let coordinators = Coordinators::start(profile, nodes)?;
         let keys = match isolation {
@@ -30,7 +30,7 @@ impl Fixture {
         Ok(Self { lanes: Vec::new(), proxies: [proxy()?, proxy()?], coordinators, database })
     }
 
-    pub async fn add_lanes(&mut self, count: usize) -> Result<()> {
+    pub(crate) async fn add_lanes(&mut self, count: usize) -> Result<()> {
         let kind = self.database.kind();
         for _ in 0..count {
             let schema = format!("{SCHEMA}_{}", self.lanes.len());
@@ -53,7 +53,7 @@ impl Fixture {
 }
 
 /// A schema with its connections. The tables have the same names in all lanes.
-pub struct Lane {
+pub(crate) struct Lane {
     /// One connection to each proxy, for each transaction of a schedule.
     pub connections: Vec<[Client; 2]>,
     /// Fills and reads the tables, directly.
@@ -61,7 +61,7 @@ pub struct Lane {
 }
 
 impl Lane {
-    pub async fn run(&mut self, schedule: &Schedule) -> Run {
+    pub(crate) async fn run(&mut self, schedule: &Schedule) -> Run {
         for table in TABLES {
             self.owner.must(&format!("DELETE FROM {table}")).await;
             self.owner.must(&schedule.setup(table)).await;
@@ -78,7 +78,7 @@ impl Lane {
 }
 
 /// What has happened in one schedule.
-pub struct Run {
+pub(crate) struct Run {
     seed: u64,
     pub outcomes: Vec<Outcome>,
     /// The column `v` of every row at the end.
@@ -88,7 +88,7 @@ pub struct Run {
 
 impl Run {
     /// The seed, this heading, and all statements.
-    pub fn report(&self, heading: &str) -> String {
+    pub(crate) fn report(&self, heading: &str) -> String {
         let lines = Vec::from_iter(self.log.iter().enumerate().map(|(at, line)| format!("{at:2} {line}")));
         format!("ATONE_SCHEDULE_SEED={}: {heading}\n{}", self.seed, lines.join("\n"))
     }

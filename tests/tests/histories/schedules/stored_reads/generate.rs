@@ -7,8 +7,8 @@ use rand::prelude::*;
 use std::time::Duration;
 
 const STEP_WAIT: Duration = Duration::from_millis(40);
-pub const TABLES: [&str; 2] = ["source", "target"];
-pub const MAX_TRANSACTIONS: usize = 5;
+pub(crate) const TABLES: [&str; 2] = ["source", "target"];
+pub(crate) const MAX_TRANSACTIONS: usize = 5;
 /// Every transaction may update these rows. All are in one group.
 const SHARED_ROWS: [i32; 2] = [1, 2];
 const SHARED_GROUP: i32 = 1;
@@ -21,12 +21,12 @@ const FIRST_INSERTED: i32 = 20;
 
 /// Atone's isolation of plain reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Isolation {
+pub(crate) enum Isolation {
     Speculative,
     Checked,
 }
 
-pub struct Schedule {
+pub(crate) struct Schedule {
     pub seed: u64,
     pub isolation: Isolation,
     /// Whether the last turn comes late. It is then the decision of the first transaction.
@@ -42,7 +42,7 @@ pub struct Schedule {
     pub step_wait: Duration,
 }
 
-pub struct Transaction {
+pub(crate) struct Transaction {
     /// From 1.
     pub number: i32,
     pub is_global: bool,
@@ -54,14 +54,14 @@ pub struct Transaction {
 }
 
 #[derive(Clone, Copy)]
-pub struct Step {
+pub(crate) struct Step {
     /// The transaction has one connection to each proxy.
     pub proxy: usize,
     pub action: Action,
 }
 
 #[derive(Clone, Copy)]
-pub enum Action {
+pub(crate) enum Action {
     Begin,
     Read(Read),
     Write(Write),
@@ -70,25 +70,25 @@ pub enum Action {
 }
 
 #[derive(Clone, Copy)]
-pub struct Read {
+pub(crate) struct Read {
     pub table: &'static str,
     pub rows: Rows,
 }
 
 #[derive(Clone, Copy)]
-pub enum Rows {
+pub(crate) enum Rows {
     ByKey(i32),
     ByGroup(i32),
 }
 
 #[derive(Clone, Copy)]
-pub struct Write {
+pub(crate) struct Write {
     pub table: &'static str,
     pub change: Change,
 }
 
 #[derive(Clone, Copy)]
-pub enum Change {
+pub(crate) enum Change {
     Update(i32),
     Insert,
     /// Deletes the transaction's removable row.
@@ -111,13 +111,13 @@ enum Shape {
 }
 
 impl Schedule {
-    pub fn speculative(seed: u64) -> Self {
+    pub(crate) fn speculative(seed: u64) -> Self {
         Self::generate(&mut StdRng::seed_from_u64(seed), seed, Isolation::Speculative)
     }
 
     /// Most of these start with a load of an undecided row. In a third the first transaction is slow, and in another third it may
     /// close a cycle.
-    pub fn checked(seed: u64) -> Self {
+    pub(crate) fn checked(seed: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
         let mut schedule = Self::generate(rng, seed, Isolation::Checked);
         if rng.random_bool(0.8) {
@@ -216,7 +216,7 @@ impl Schedule {
     }
 
     /// The statement that fills a table.
-    pub fn setup(&self, table: &str) -> String {
+    pub(crate) fn setup(&self, table: &str) -> String {
         let shared = SHARED_ROWS.map(|id| (id, SHARED_GROUP));
         let removable =
             (1..=MAX_TRANSACTIONS as i32).map(|number| (FIRST_REMOVABLE + number, REMOVABLE_GROUP));
@@ -301,7 +301,7 @@ fn write(rng: &mut StdRng) -> Write {
 
 impl Read {
     /// The statement, with its parameters in square brackets.
-    pub fn template(self, offset: i32) -> String {
+    pub(crate) fn template(self, offset: i32) -> String {
         let condition = match self.rows {
             Rows::ByKey(id) => format!("id = [{}]", offset + id),
             Rows::ByGroup(group) => format!("grp = [{}]", offset + group),
@@ -310,7 +310,7 @@ impl Read {
     }
 
     /// The numbers of the transactions that have removed a row which this read would have found. `found` is without the offset.
-    pub fn removers(self, found: &[i32]) -> Vec<i32> {
+    pub(crate) fn removers(self, found: &[i32]) -> Vec<i32> {
         let expects = |number: &i32| match self.rows {
             Rows::ByKey(id) => id == FIRST_REMOVABLE + number,
             Rows::ByGroup(group) => group == REMOVABLE_GROUP,
@@ -320,12 +320,12 @@ impl Read {
     }
 
     /// Whether it loads a row even if it does not return it.
-    pub fn names_key(self) -> bool {
+    pub(crate) fn names_key(self) -> bool {
         matches!(self.rows, Rows::ByKey(_))
     }
 
     /// Whether this write of the transaction `writer` changes the read's result.
-    pub fn meets(self, write: Write, writer: i32) -> bool {
+    pub(crate) fn meets(self, write: Write, writer: i32) -> bool {
         let (id, group) = write.row(writer);
         let meets_row = match self.rows {
             Rows::ByKey(read) => read == id,
@@ -354,7 +354,7 @@ impl Write {
     }
 
     /// The statement by which the transaction `number` stores `value`, with its parameters in square brackets.
-    pub fn template(self, offset: i32, number: i32, value: i32) -> String {
+    pub(crate) fn template(self, offset: i32, number: i32, value: i32) -> String {
         let table = self.table;
         let removable = offset + FIRST_REMOVABLE + number;
         match self.change {

@@ -8,13 +8,13 @@ const BEFORE_WRITER: &str = "saw a change of global transaction ";
 const UNDONE: &str = "which has rolled back";
 
 /// Why a commit at `read_checked` has given up its wait for a writer.
-pub enum CommitError {
+pub(crate) enum CommitError {
     Timeout,
     Cycle,
 }
 
 impl CommitError {
-    pub fn of(outcome: &Outcome) -> Option<Self> {
+    pub(crate) fn of(outcome: &Outcome) -> Option<Self> {
         let message = outcome.error.as_ref().filter(|message| message.contains("The read was"))?;
         // The error of a global commit names both causes. Only an impatient transaction reaches its timeout.
         if message.contains("timeout") && (outcome.xid.is_none() || outcome.is_impatient) {
@@ -28,7 +28,7 @@ impl CommitError {
 }
 
 /// While the leader stays, every read can be checked and every decision is answered.
-pub fn check_no_sign_of_an_outage(outcomes: &[Outcome]) -> Result<(), String> {
+pub(crate) fn check_no_sign_of_an_outage(outcomes: &[Outcome]) -> Result<(), String> {
     match outcomes.iter().find(|outcome| outcome.met_outage) {
         Some(outcome) => Err(format!("transaction {} failed as if the leader had been lost", outcome.number)),
         None => Ok(()),
@@ -37,7 +37,11 @@ pub fn check_no_sign_of_an_outage(outcomes: &[Outcome]) -> Result<(), String> {
 
 /// `stored` has the column `v` of every row at the end. `counted` is how many commits the coordinator has let go on without a
 /// decision that they waited for.
-pub fn check_nothing_came_back(outcomes: &[Outcome], stored: &[i32], counted: u64) -> Result<(), String> {
+pub(crate) fn check_nothing_came_back(
+    outcomes: &[Outcome],
+    stored: &[i32],
+    counted: u64,
+) -> Result<(), String> {
     let undone =
         Vec::from_iter(outcomes.iter().filter(|outcome| !outcome.committed).map(|outcome| outcome.number));
     let rests_on_undone =
@@ -58,7 +62,7 @@ pub fn check_nothing_came_back(outcomes: &[Outcome], stored: &[i32], counted: u6
 }
 
 /// Returns how many transactions have failed for a read. Each must name an undone transaction that had changed a row of that read.
-pub fn check_errors(outcomes: &[Outcome]) -> Result<u64, String> {
+pub(crate) fn check_errors(outcomes: &[Outcome]) -> Result<u64, String> {
     let mut failed = 0;
     for reader in outcomes {
         let Some(message) = &reader.error else { continue };
