@@ -57,6 +57,7 @@ mod server_made_keys;
 mod session;
 mod settings_cache;
 mod skip_locked;
+mod split_reads;
 mod statements;
 mod subqueries;
 mod tls;

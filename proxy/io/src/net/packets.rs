@@ -50,8 +50,8 @@ pub struct Packets {
     hook: Option<Arc<dyn WriteHook>>,
     /// If it is set, each write is kept here until the next one.
     tail: Option<Vec<u8>>,
-    /// If it is set, writes are copied there, up to that many bytes.
-    recording: Option<(super::Recording, usize)>,
+    /// If it is set, writes are copied there.
+    recorder: Option<Recorder>,
     /// Counts the writes that were not held.
     writes: u64,
 }
@@ -59,6 +59,14 @@ pub struct Packets {
 /// Work that must be done before the peer gets any further bytes.
 pub trait WriteHook: Send + Sync {
     fn take_pending(&self) -> Option<BoxFuture<'static, ()>>;
+}
+
+/// A recording that is under way.
+struct Recorder {
+    recording: super::Recording,
+    limit: usize,
+    /// The number of holds at its start. What a later hold captures is recorded only if it is written after the release.
+    holds: usize,
 }
 
 /// Writes that are held back.
@@ -99,7 +107,7 @@ impl Packets {
             gates: VecDeque::new(),
             hook: None,
             tail: None,
-            recording: None,
+            recorder: None,
             writes: 0,
         }
     }
@@ -270,14 +278,16 @@ impl Packets {
 
     /// Writes bytes that are already framed.
     pub async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if let Some(Recorder { recording, limit, holds }) = &mut self.recorder
+            && *holds == self.held.len()
+        {
+            recording.add(bytes, || *limit);
+        }
         if let Some(held) = self.held.last_mut() {
             held.add(bytes);
             return Ok(());
         }
         self.writes += 1;
-        if let Some((recording, limit)) = &mut self.recording {
-            recording.add(bytes, || *limit);
-        }
         let earlier = self.tail.as_mut().map(|tail| std::mem::replace(tail, bytes.to_vec()));
         if earlier.as_ref().is_some_and(Vec::is_empty) {
             return Ok(());
@@ -289,23 +299,27 @@ impl Packets {
     }
 
     /// From now on, keeps the latest write back. So a reply of any size streams through, but the peer does not get its end.
+    ///
+    /// Within a [hold](Self::hold) this does nothing, because the peer gets no write anyway. A tail from before the hold stays.
     pub fn keep_tail(&mut self) {
-        self.tail = Some(Vec::new());
+        if self.held.is_empty() {
+            self.tail = Some(Vec::new());
+        }
     }
 
     /// Ends [`Self::keep_tail`], and returns the bytes that the peer has not got.
     pub fn take_tail(&mut self) -> Vec<u8> {
-        self.tail.take().unwrap_or_default()
+        if self.held.is_empty() { self.tail.take().unwrap_or_default() } else { Vec::new() }
     }
 
-    /// Copies the next writes to a recording, up to `limit` bytes.
+    /// Copies the next writes to a recording, up to `limit` bytes. That works within a hold too.
     pub fn record(&mut self, recording: super::Recording, limit: usize) {
-        self.recording = Some((recording, limit));
+        self.recorder = Some(Recorder { recording, limit, holds: self.held.len() });
     }
 
     /// Ends [`Self::record`].
     pub fn take_recording(&mut self) -> Option<super::Recording> {
-        self.recording.take().map(|(recording, _)| recording)
+        self.recorder.take().map(|recorder| recorder.recording)
     }
 
     /// A number that changes with each [`Self::write`] that is not held.
