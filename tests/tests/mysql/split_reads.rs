@@ -77,8 +77,14 @@ async fn a_load_in_a_split_text_depends_on_an_undecided_row() {
                 .unwrap();
             assert_eq!(sql::rollback(&mut writer).await.unwrap(), "rolled_back");
 
-            let (code, message) =
-                error_of(&mut reader, &format!("INSERT INTO cart VALUES (1, 1) {tag}")).await;
+            let save = format!("INSERT INTO cart VALUES (1, 1) {tag}");
+            let (code, message) = if is_tagged {
+                // The coordinator has the dependency, and refuses the branch.
+                reader.query_drop(save).await.unwrap();
+                error_of(&mut reader, "COMMIT").await
+            } else {
+                error_of(&mut reader, &save).await
+            };
             assert_eq!(code, DEADLOCK, "{kind:?}, tagged: {is_tagged}: {message}");
             schema.fixture.api().rollback(&own).unwrap();
         }
