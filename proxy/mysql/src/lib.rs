@@ -15,7 +15,7 @@
 //! 6. `read_dependencies`: the dependencies of plain reads on undecided rows, and the waits of guarded ones.
 //! 7. `reserve`, `capture`: the wait for a statement's keys; its run, and the rows that it has changed.
 //! 8. `transaction`: what the open local transaction has written, read and reserved.
-//! 9. `reach`, `service_reads`: what a statement may touch through views and routines; reads with a client's condition.
+//! 9. `reach`, `replica`, `service_reads`: what a statement may touch through views and routines; the calls that a replica serves; reads with a client's condition.
 //! 10. `sql_prepare`: the statements that the SQL command PREPARE has defined.
 //! 11. `statement`: a command with its plan and values, and its route.
 //! 12. `link`: both sockets and the protocol state.
@@ -38,6 +38,7 @@ mod local;
 mod plan;
 mod reach;
 mod read_dependencies;
+mod replica;
 mod reserve;
 mod service_reads;
 mod session;

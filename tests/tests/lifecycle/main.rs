@@ -47,6 +47,7 @@ mod rabbitmq;
 mod recovery;
 mod release_files;
 mod releases;
+mod replicas;
 mod restores;
 mod rolling_restart;
 mod seata;

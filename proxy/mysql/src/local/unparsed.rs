@@ -17,6 +17,7 @@ use crate::{
     link::{Check, Command, End, Link, NO_ROWS, PendingDiagnostics, RunInTransaction, run_in_transaction},
     plan::Sql,
     reach::{SideEffect, reach_by, reach_of, reach_unless, side_effect},
+    replica::only_reads_on_replica,
     reserve::reserve_for_routines,
     settings::{SETTING, Settings},
     sql_prepare::{executed_sql, invalidate_prepared, named_or_own, stays_within},
@@ -46,6 +47,9 @@ pub(crate) async fn run_unparsed(
     is_write: bool,
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
+    if only_reads_on_replica(link, statement).await? {
+        return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered);
+    }
     if !link.state.tables_locked() && commits_by_itself(link, &statement.sql).await {
         return Box::pin(run_fenced(link, tx, statement)).await.map(|()| Attempt::Answered);
     }

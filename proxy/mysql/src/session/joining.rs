@@ -9,6 +9,7 @@ use crate::{
     link::{End, Link, Stop},
     plan::{Role, Scope, Sql},
     reach::calls_writers,
+    replica::only_reads_on_replica,
     reserve::release_if_ended,
     statement::{Body, Statement},
     transaction::Branch,
@@ -53,8 +54,9 @@ impl Session {
         let unbound = !self.tx.binding.is_bound();
         let checks_calls =
             unbound && role == Role::Read && (joins || self.link.resource.rules.may_require_xid());
-        let writes =
+        let may_write =
             role == Role::Write || checks_calls && read_may_write(&mut self.link, &statement.sql).await?;
+        let writes = may_write && !stays_local_on_replica(&mut self.link, statement).await?;
         if !joins {
             if writes && let Some(failure) = missing_xid(&mut self.link, statement).await? {
                 return Err(failure.into());
@@ -110,6 +112,17 @@ impl Session {
             self.tx.binding.record_tag(*xid);
         }
     }
+}
+
+/// Whether the database is a replica, and serves this statement although it looks like a write.
+async fn stays_local_on_replica(link: &mut Link, statement: &Statement) -> Result<bool, End> {
+    if !link.resource.backend.is_read_only() {
+        return Ok(false);
+    }
+    // The statements of a multi-statement come here one by one. If it is not split, the check of local writes refuses it.
+    let has_parts =
+        statement.command.is_query() && statement.sql.parts().is_some_and(|parts| parts.ranges.len() > 1);
+    Ok(has_parts && link.resource.checks_writes || only_reads_on_replica(link, statement).await?)
 }
 
 async fn read_may_write(link: &mut Link, sql: &Sql) -> Result<bool, End> {

@@ -207,12 +207,15 @@ fn is_repeatable_write(link: &Link, txn: &Transaction, statement: &Statement) ->
 /// Whether a statement must enter the global transaction, because it may write, or lock rows or advisory keys. So must a read under `read_committed`,
 /// to know which uncommitted rows are its own transaction's.
 fn enters(link: &Link, statement: &Statement, isolated: bool) -> bool {
+    let must_enter = || isolated || statement.plan.traits.takes_transaction_locks;
     match statement.class() {
-        Class::Read => {
-            isolated
-                || statement.plan.traits.takes_transaction_locks
-                || link.effects_of(statement).reached.local != Hidden::default()
+        // Nothing can enter on a replica, so a call runs as a local statement. If the row counters then show a write, its check fails.
+        Class::Read | Class::Counted(_)
+            if link.resource.backend.is_read_only() && link.settings.checks_writes =>
+        {
+            must_enter() || link.effects_of(statement).reached.local.locks
         }
+        Class::Read => must_enter() || link.effects_of(statement).reached.local != Hidden::default(),
         class => {
             matches!(class, Class::Write(_) | Class::Locking(_) | Class::Counted(_) | Class::Unsupported(_))
         }
