@@ -144,6 +144,35 @@ async fn an_undone_change_in_a_dump_is_undone_again_or_the_restore_fails() {
     assert!(error.contains("COPY failed for table \"undo_log\""), "{error}");
 }
 
+/// A probe first asks whether `atone.server` exists, and then reads it. pg_restore may drop it in between.
+#[tokio::test]
+async fn a_probe_that_meets_the_drop_of_its_table_keeps_the_server() {
+    let mut shop = Shop::start(Kind::Pg15).await;
+    // A new pooled connection reads that table too, so the pools are filled first.
+    shop.order(18).await;
+    shop.order(19).await;
+    // A proxy probes often while it has a session in a global transaction.
+    let mut sessions = [shop.session(0).await, shop.session(1).await];
+    for session in &mut sessions {
+        run(session, "SELECT atone_begin('order', 600000)").await;
+    }
+    let mut restore = Session::open_as(SERVICE, Kind::Pg15, shop.database.port(), "shop").await.unwrap();
+    run(&mut restore, "BEGIN").await;
+    run(&mut restore, "DROP TABLE atone.server").await;
+    let waiting_probes = "SELECT count(*) >= 2 FROM pg_locks WHERE NOT granted AND locktype = 'relation'";
+    until_value(&mut shop.direct, waiting_probes, "t").await;
+    run(&mut restore, "COMMIT").await;
+
+    for session in &mut sessions {
+        assert_eq!(run(session, "SELECT atone_commit()").await, "committed");
+    }
+    shop.order(20).await;
+    shop.order(21).await;
+    for proxy in &mut shop.proxies {
+        assert!(!proxy.log().contains("not this resource's primary"), "{}", proxy.log());
+    }
+}
+
 /// pg_restore creates the keys last. If it is slow, the coordinator notices the restore before that.
 #[tokio::test]
 async fn a_restore_that_is_noticed_half_way_can_create_its_keys() {

@@ -84,9 +84,16 @@ impl IdentityQuery {
     pub(super) async fn identify(self, client: &Client) -> Result<Identity, Error> {
         let row = client.query_typed_one(&format!("SELECT ({}), {CAN_PIN}", self.0), &[]).await?;
         let (current, can_pin): (Arc<str>, bool) = (row.try_get::<_, &str>(0)?.into(), row.try_get(1)?);
-        let pinned = if can_pin { client.query_typed_opt(PINNED, &[]).await? } else { None };
-        let pinned = pinned.map(|row| row.try_get::<_, &str>(0).map(Arc::from)).transpose()?;
-        let unpinned = can_pin && pinned.is_none();
+        let (mut pinned, mut unpinned) = (None, false);
+        if can_pin {
+            match client.query_typed_opt(PINNED, &[]).await {
+                Ok(Some(row)) => pinned = Some(Arc::from(row.try_get::<_, &str>(0)?)),
+                Ok(None) => unpinned = true,
+                // The table was dropped after the first query, as `pg_restore --clean` does. The server is still the same.
+                Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => {}
+                Err(error) => return Err(error),
+            }
+        }
         Ok(Identity { name: pinned.unwrap_or_else(|| current.clone()), current, unpinned })
     }
 
