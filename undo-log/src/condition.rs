@@ -4,17 +4,17 @@
 //! proxy has the server evaluate those conjuncts on row images, to find the undecided rows that matter. Everything here
 //! errs on one side: a conjunct that is not understood is left out, and so counts as true.
 
-mod blocks;
+mod choice;
 mod constants;
 mod keys;
 mod searches;
 
 use crate::{
+    outline::{Block, ClauseKind, Conjunct, Operator, Outline, Source, Verb},
     table::Table,
-    token::{Kind, Token},
+    token::{Cursor, Kind, Span},
 };
-use blocks::Block;
-use std::ops::Range;
+use std::sync::Arc;
 
 pub use constants::ColumnValues;
 pub use keys::Naming;
@@ -30,14 +30,8 @@ const UNRESERVED: &str = "AT DATE DAY DIV EPOCH ESCAPE FIRST HOUR INTERVAL LAST 
 
 /// What differs between the dialects.
 pub(crate) trait Syntax {
-    /// The name that a token spells, in the form in which names are compared.
-    fn name(&self, sql: &[u8], token: &Token) -> Option<String>;
-
-    /// Whether a column of the catalog has this name, which came from [`Self::name`].
-    fn is_column(&self, name: &str, column: &str) -> bool;
-
     /// Whether the tokens of an expression show nothing that forbids a second evaluation. This test needs no table.
-    fn may_run_twice(&self, _sql: &[u8], _expression: &[Token]) -> bool {
+    fn may_run_twice(&self, _expression: Cursor<'_>) -> bool {
         true
     }
 
@@ -47,10 +41,8 @@ pub(crate) trait Syntax {
 
 /// The tables that a statement reads, updates or deletes from, and its conditions on them.
 pub struct Conditions {
-    sql: String,
-    tokens: Vec<Token>,
+    outline: Arc<Outline<'static>>,
     syntax: Box<dyn Syntax + Send + Sync>,
-    blocks: Vec<Block>,
 }
 
 /// One place in which a statement names a table, view or common table expression.
@@ -58,7 +50,7 @@ pub struct Conditions {
 pub struct TableUse<'a> {
     conditions: &'a Conditions,
     block: &'a Block,
-    source: &'a blocks::Source,
+    source: &'a Source,
 }
 
 /// What a statement says of one table's rows.
@@ -97,164 +89,41 @@ impl Restriction {
     }
 }
 
-/// The tokens of a statement.
-#[derive(Clone, Copy)]
-struct Words<'a> {
-    sql: &'a [u8],
-    tokens: &'a [Token],
+/// Whether a word in a condition is certainly no name: it is reserved, or stands next to an operand.
+fn is_keyword(all: Cursor<'_>, at: usize) -> bool {
+    let ends_operand = |at| {
+        all.is_value(at)
+            || all.is_punct(at, b')')
+            || all.is_name(at) && !all.is(at, RESERVED) && !all.is(at, "WHERE ON BY")
+    };
+    let is_beside_operand = all.is_value(at + 1)
+        || all.is(at + 1, "FROM")
+        || at > 0 && ends_operand(at - 1)
+        || all.follows(at, "WITH ASC DESC");
+    all.is(at, RESERVED) || all.is(at, UNRESERVED) && is_beside_operand
 }
 
-impl Words<'_> {
-    /// Whether the token is one of these keywords. A qualified name never is.
-    fn is(&self, at: usize, words: &str) -> bool {
-        let Some(token) = self.tokens.get(at).filter(|token| token.kind == Kind::Word) else { return false };
-        words.split_ascii_whitespace().any(|word| token.is_word(self.sql, word)) && !self.follows(at, b'.')
-    }
-
-    fn is_punct(&self, at: usize, sign: u8) -> bool {
-        self.tokens.get(at).is_some_and(|token| token.is_punct(self.sql, sign))
-    }
-
-    fn follows(&self, at: usize, sign: u8) -> bool {
-        at > 0 && self.is_punct(at - 1, sign)
-    }
-
-    fn is_kind(&self, at: usize, kinds: &[Kind]) -> bool {
-        self.tokens.get(at).is_some_and(|token| kinds.contains(&token.kind))
-    }
-
-    fn is_name(&self, at: usize) -> bool {
-        self.is_kind(at, &[Kind::Word, Kind::Quoted])
-    }
-
-    /// Whether a word in a condition is certainly no name: it is reserved, or stands next to an operand.
-    fn is_keyword(&self, at: usize) -> bool {
-        let is_value = |at| self.is_kind(at, &[Kind::Number, Kind::String, Kind::Param]);
-        let ends_operand = |at| {
-            is_value(at)
-                || self.is_punct(at, b')')
-                || self.is_name(at) && !self.is(at, RESERVED) && !self.is(at, "WHERE ON BY")
-        };
-        let is_beside_operand = is_value(at + 1)
-            || self.is(at + 1, "FROM")
-            || ends_operand(at - 1)
-            || self.is(at - 1, "WITH ASC DESC");
-        self.is(at, RESERVED) || self.is(at, UNRESERVED) && is_beside_operand
-    }
-
-    /// The token after this one, or after its closing parenthesis or bracket.
-    fn next(&self, at: usize) -> usize {
-        let mut depth = 0_usize;
-        for at in at..self.tokens.len() {
-            depth += usize::from(self.is_punct(at, b'(') || self.is_punct(at, b'['));
-            depth = depth.saturating_sub(usize::from(self.is_punct(at, b')') || self.is_punct(at, b']')));
-            if depth == 0 {
-                return at + 1;
-            }
-        }
-        self.tokens.len().max(at + 1)
-    }
-
-    /// The tokens of a range that are not inside parentheses.
-    fn top_level(&self, range: Range<usize>) -> impl Iterator<Item = usize> {
-        std::iter::successors(Some(range.start), |at| Some(self.next(*at)))
-            .take_while(move |at| *at < range.end)
-    }
-
-    /// The last token of the dotted name that starts here.
-    fn end_of_name(&self, mut at: usize) -> usize {
-        while self.is_punct(at + 1, b'.') && self.is_name(at + 2) {
-            at += 2;
-        }
-        at
-    }
-
-    /// For a conjunct `column = operand` or `operand = column`: the operand. `is_column` gets the last token of a name.
-    fn equated_operand(
-        &self,
-        conjunct: Range<usize>,
-        is_column: impl Fn(usize) -> bool,
-    ) -> Option<Range<usize>> {
-        let sign = self.top_level(conjunct.clone()).find(|at| self.is_punct(*at, b'='))?;
-        let names_column = |side: &Range<usize>| {
-            self.is_name(side.start)
-                && self.end_of_name(side.start) + 1 == side.end
-                && is_column(side.end - 1)
-        };
-        let left = conjunct.start..sign;
-        let right = sign + 1..conjunct.end;
-        if names_column(&left) && self.is_operand(right.clone()) {
-            return Some(right);
-        }
-        (names_column(&right) && self.is_operand(left.clone())).then_some(left)
-    }
-
-    /// Whether these tokens are one value, call or parenthesis, perhaps with a sign and casts.
-    fn is_operand(&self, range: Range<usize>) -> bool {
-        let belongs = |at: usize| {
-            let is_prefix = self.is_name(at) && !self.is(at, "ANY SOME ALL NOT") || self.is_punct(at, b'-');
-            self.is_kind(at, &[Kind::Number, Kind::String, Kind::Param])
-                || self.is_punct(at, b'(')
-                || self.is_punct(at, b':')
-                || self.is_name(at) && self.follows(at, b':')
-                || at == range.start && is_prefix
-        };
-        !range.is_empty() && self.top_level(range.clone()).all(belongs)
-    }
-
-    /// The operands of a condition's AND operators.
-    fn conjuncts(&self, condition: Range<usize>) -> Vec<Range<usize>> {
-        let (mut pending, mut found) = (vec![condition], Vec::new());
-        while let Some(range) = pending.pop() {
-            let is_enclosed = self.is_punct(range.start, b'(') && self.next(range.start) == range.end;
-            if is_enclosed && range.len() > 2 && !self.is(range.start + 1, "SELECT WITH VALUES") {
-                pending.push(range.start + 1..range.end - 1);
-                continue;
-            }
-            let (mut parts, mut start, mut cases, mut betweens) = (Vec::new(), range.start, 0_usize, 0);
-            let mut is_conjunction = true;
-            for at in self.top_level(range.clone()) {
-                cases = (cases + usize::from(self.is(at, "CASE")))
-                    .saturating_sub(usize::from(self.is(at, "END")));
-                if cases > 0 {
-                    continue;
-                }
-                // These bind less tightly than AND. In MySQL `||` is OR.
-                is_conjunction &= !self.is(at, "OR XOR") && !self.is_punct(at, b'|');
-                is_conjunction &= !(self.is_punct(at, b':') && self.is_punct(at + 1, b'='));
-                betweens += usize::from(self.is(at, "BETWEEN"));
-                if self.is(at, "AND") && betweens > 0 {
-                    betweens -= 1;
-                } else if self.is(at, "AND") {
-                    parts.push(std::mem::replace(&mut start, at + 1)..at);
-                }
-            }
-            if is_conjunction && !parts.is_empty() {
-                pending.extend(parts.into_iter().chain(std::iter::once(start..range.end)).rev());
-            } else {
-                found.push(range);
-            }
-        }
-        found
-    }
+/// Whether these tokens are one value, call or parenthesis, perhaps with a sign and casts.
+fn is_operand(tokens: Cursor<'_>) -> bool {
+    tokens.top_level().all(|at| {
+        let is_prefix = at == 0 && (tokens.is_name(at) || tokens.is_punct(at, b'-'));
+        let is_type = tokens.is_name(at) && tokens.follows_punct(at, b':');
+        tokens.is_value(at) || tokens.is_any_punct(at, b"(:") || is_type || is_prefix
+    })
 }
 
 impl Conditions {
-    /// `None` if the statement may use a table in a way that is not understood.
-    pub(crate) fn new(
-        sql: String,
-        tokens: Vec<Token>,
-        syntax: Box<dyn Syntax + Send + Sync>,
-    ) -> Option<Self> {
-        let blocks = blocks::all(Words { sql: sql.as_bytes(), tokens: &tokens })?;
-        Some(Self { sql, tokens, syntax, blocks })
+    /// `None` if the statement may use a table in a way that is not understood. Its text must be UTF-8.
+    pub(crate) fn new(outline: Arc<Outline<'static>>, syntax: Box<dyn Syntax + Send + Sync>) -> Option<Self> {
+        choice::is_described(&outline, outline.blocks().ok()?).then(|| Self { outline, syntax })
     }
 
     /// Each use of a table, in the order of the text. The target of an INSERT is none.
     pub fn uses(&self) -> impl Iterator<Item = TableUse<'_>> {
-        self.blocks
-            .iter()
-            .flat_map(|block| block.sources.iter().map(|source| TableUse { conditions: self, block, source }))
+        self.blocks().iter().flat_map(move |block| {
+            let tables = block.sources.iter().filter(|source| source.table().is_some());
+            tables.map(move |source| TableUse { conditions: self, block, source })
+        })
     }
 
     /// The names of its tables, in lower case and without their schemas.
@@ -264,107 +133,130 @@ impl Conditions {
 
     /// Whether the statement skips locked rows anywhere.
     pub fn skips_locked(&self) -> bool {
-        self.blocks.iter().any(|block| block.skips_locked)
+        self.blocks().iter().any(Block::skips_locked)
     }
 
     /// Whether it has a limit anywhere, so that other rows may take the place of those that it would choose now.
     pub fn has_limit(&self) -> bool {
-        (0..self.tokens.len()).any(|at| self.words().is(at, "LIMIT FETCH"))
+        self.outline.cursor().has("LIMIT FETCH")
     }
 
-    fn words(&self) -> Words<'_> {
-        Words { sql: self.sql.as_bytes(), tokens: &self.tokens }
+    fn blocks(&self) -> &[Block] {
+        // `new` has checked that they are known.
+        self.outline.blocks().unwrap_or_default()
     }
 
-    fn name(&self, at: usize) -> Option<String> {
-        self.syntax.name(self.sql.as_bytes(), self.tokens.get(at)?)
-    }
-
-    fn text(&self, tokens: Range<usize>) -> &str {
-        &self.sql[self.tokens[tokens.start].start..self.tokens[tokens.end - 1].end]
-    }
-
+    /// The stored column that the token with this index names.
     fn column(&self, at: usize, table: &Table) -> Option<usize> {
-        let name = self.name(at)?;
-        table.columns.iter().position(|column| self.syntax.is_column(&name, &column.name))
+        let name = self.outline.cursor().name(at)?;
+        table
+            .columns
+            .iter()
+            .position(|column| self.outline.cursor().dialect().names_column(&name, &column.name))
+    }
+
+    /// Whether a token may stand for any column of a table. A generated column may follow from any other.
+    fn may_mean_any_column(&self, at: usize, table: &Table) -> bool {
+        let all = self.outline.cursor();
+        let is_generated = |name: String| {
+            table
+                .insert_order
+                .iter()
+                .any(|column| self.outline.cursor().dialect().names_column(&name, column))
+        };
+        all.is(at, "NATURAL") || self.column(at, table).is_none() && all.name(at).is_some_and(is_generated)
+    }
+
+    /// The distinct stored columns that the tokens with these indexes name. `None` if they may use any.
+    fn columns_among(&self, tokens: impl Iterator<Item = usize>, table: &Table) -> Option<Vec<String>> {
+        let mut columns = Vec::new();
+        for at in tokens {
+            if self.may_mean_any_column(at, table) {
+                return None;
+            }
+            let column = self.column(at, table).map(|column| &table.columns[column].name);
+            if let Some(column) = column.filter(|column| !columns.contains(*column)) {
+                columns.push(column.clone());
+            }
+        }
+        Some(columns)
     }
 }
 
 impl<'a> TableUse<'a> {
     /// The name as written.
     pub fn text(&self) -> &'a str {
-        self.conditions.text(self.source.name.clone())
+        self.name().text()
     }
 
     /// The parts of the name, without quotes.
     pub fn path(&self) -> Vec<String> {
-        self.source.name.clone().step_by(2).filter_map(|at| self.conditions.name(at)).collect()
+        self.name().indexes().step_by(2).filter_map(|at| self.name().name(at)).collect()
     }
 
-    /// Whether it is the first table of an UPDATE or DELETE.
+    /// Whether it is the first table that an UPDATE names, or the first from which a DELETE deletes.
     pub fn is_target(&self) -> bool {
-        self.block.writes && std::ptr::eq(self.source, &self.block.sources[0])
+        let all = self.conditions.outline.cursor();
+        let name = |at: usize| all.lower_name(at);
+        let is_deleted = |source: &&Source| {
+            self.block.deleted.iter().any(|target| name(*target) == source.reference().and_then(name))
+        };
+        let mut tables = self.block.sources.iter().filter(|source| source.table().is_some());
+        let target = tables.clone().find(is_deleted).or_else(|| tables.next());
+        matches!(self.block.verb, Verb::Update | Verb::Delete)
+            && target.is_some_and(|target| std::ptr::eq(self.source, target))
     }
 
     /// Whether its query block has SKIP LOCKED.
     pub fn skips_locked(&self) -> bool {
-        self.block.skips_locked
+        self.block.skips_locked()
     }
 
     /// Whether the statement only reads these rows. A claim writes those that it selects with SKIP LOCKED.
     pub fn is_only_read(&self) -> bool {
         let is_written = |other: TableUse<'_>| other.is_target() && other.path() == self.path();
-        !(self.is_target() || self.block.skips_locked && self.conditions.uses().any(is_written))
+        !(self.is_target() || self.skips_locked() && self.conditions.uses().any(is_written))
     }
 
     /// Whether the statement has a common table expression of this name.
     pub fn may_be_common_table(&self) -> bool {
-        let (conditions, words) = (self.conditions, self.conditions.words());
-        let name = conditions.name(self.source.name.start);
-        let defines = |at: usize| {
-            let after = if words.is_punct(at + 1, b'(') { words.next(at + 1) } else { at + 1 };
-            words.is(after, "AS")
-                && (words.is_punct(after + 1, b'(') || words.is(after + 1, "MATERIALIZED NOT"))
-        };
-        self.source.name.len() == 1
-            && (0..words.tokens.len()).any(|at| defines(at) && conditions.name(at) == name)
+        self.conditions.outline.may_be_common_table(&self.name().span())
     }
 
     /// The statement's conditions on the rows of this table.
     pub fn restriction(&self, table: &Table) -> Restriction {
-        let Self { conditions, block, source } = *self;
-        let words = conditions.words();
-        let (mut kept, mut columns, mut is_exact) = (Vec::new(), Vec::new(), block.is_single);
+        let mut kept = Vec::new();
+        let mut columns = Vec::new();
         let mut equalities = Vec::new();
-        for conjunct in block.conditions_on(source).flat_map(|condition| words.conjuncts(condition)) {
-            match self.expression(conjunct.clone(), table, false) {
-                Some((text, used)) => {
-                    let is_column = |at| conditions.column(at, table).is_some();
-                    if let ([column], Some(value)) = (&used[..], words.equated_operand(conjunct, is_column)) {
-                        equalities
-                            .push(Equality { column: *column, value: conditions.text(value).to_owned() });
-                    }
-                    kept.push(format!("({text})"));
-                    columns.extend(used);
-                }
-                None => is_exact = false,
+        let mut is_exact = self.is_alone();
+        for conjunct in self.conjuncts() {
+            let Some((text, used)) = self.expression(&conjunct.span, table, false) else {
+                is_exact = false;
+                continue;
+            };
+            if used.len() == 1 {
+                equalities.extend(self.equality(conjunct, table));
             }
+            kept.push(format!("({text})"));
+            columns.extend(used);
         }
-        let first =
-            block.limit.clone().filter(|_| is_exact && !self.may_be_common_table()).and_then(|limit| {
-                let Some(order) = block.order.clone() else { return Some(conditions.text(limit).to_owned()) };
-                let (order, used) = self.expression(order, table, true)?;
-                columns.extend(used);
-                Some(format!("ORDER BY {order} {}", conditions.text(limit)))
-            });
+
+        // The first rows in some order can be named only if no condition was left out.
+        let first = self.limit().filter(|_| is_exact && !self.may_be_common_table()).and_then(|limit| {
+            let limit = self.conditions.outline.part(&limit).text();
+            let Some(order) = self.block.clause(ClauseKind::OrderBy) else { return Some(limit.to_owned()) };
+            let (order, used) = self.expression(&order.body, table, true)?;
+            columns.extend(used);
+            Some(format!("ORDER BY {order} {limit}"))
+        });
         columns.sort_unstable();
         columns.dedup();
         Restriction {
             filter: (!kept.is_empty() && !self.may_be_common_table()).then(|| kept.join(" AND ")),
-            is_exact: is_exact && (first.is_some() || !block.has_limit),
+            is_exact: is_exact && (first.is_some() || !self.block.has_limit()),
             first,
             columns,
-            depends_on: self.depends_on(table),
+            depends_on: self.conditions.columns_among(self.choosing_tokens(), table),
             has_only_equalities: kept.len() == equalities.len(),
             equalities,
         }
@@ -373,89 +265,84 @@ impl<'a> TableUse<'a> {
     /// The columns of this table that the statement names anywhere. `None` if it may use all, as with `*`.
     pub fn used_columns(&self, table: &Table) -> Option<Vec<String>> {
         let conditions = self.conditions;
-        let words = conditions.words();
-        let reference = conditions.name(self.source.reference);
-        let mut columns = Vec::new();
-        for at in 1..words.tokens.len() {
-            // In `count(*)` and in a product, a star stands for no column.
+        let all = conditions.outline.cursor();
+        // In `count(*)` and in a product, a star stands for no column.
+        let is_star = |at: usize| {
             let is_in_list =
-                words.follows(at, b',') || words.follows(at, b'.') || words.is_punct(at + 1, b',');
-            if words.is_punct(at, b'*') && (is_in_list || words.is(at + 1, "FROM")) || words.is(at, "NATURAL")
-            {
-                return None;
-            }
-            let Some(name) = conditions.name(at).filter(|_| words.is_name(at)) else { continue };
-            let is_named = |column: &String| conditions.syntax.is_column(&name, column);
-            if let Some(column) =
-                table.columns.iter().map(|column| &column.name).find(|column| is_named(column))
-            {
-                if !columns.contains(column) {
-                    columns.push(column.clone());
-                }
-                continue;
-            }
-            // A generated column may follow from any other. In PostgreSQL a table's own name stands for its whole row.
+                all.follows_punct(at, b',') || all.follows_punct(at, b'.') || all.is_punct(at + 1, b',');
+            all.is_punct(at, b'*') && (is_in_list || all.is(at + 1, "FROM"))
+        };
+        // In PostgreSQL a table's own name stands for its whole row.
+        let reference = self.reference();
+        let is_whole_row = |at: usize| {
             let is_table_name =
-                |one: TableUse<'_>| one.source.name.contains(&at) || one.source.reference == at;
-            let is_whole_row = Some(&name) == reference.as_ref()
-                && !words.is_punct(at + 1, b'.')
-                && !conditions.uses().any(is_table_name);
-            if is_whole_row || table.insert_order.iter().any(is_named) {
-                return None;
-            }
+                |one: TableUse<'_>| one.name().span().contains(&at) || one.source.alias == Some(at);
+            all.is_name(at)
+                && all.name(at) == reference
+                && conditions.column(at, table).is_none()
+                && !all.is_punct(at + 1, b'.')
+                && !conditions.uses().any(is_table_name)
+        };
+        if all.indexes().any(|at| is_star(at) || is_whole_row(at)) {
+            return None;
         }
-        Some(columns)
+        conditions.columns_among(1..all.len(), table)
+    }
+
+    fn name(&self) -> Cursor<'a> {
+        self.conditions.outline.part(self.source.table().unwrap_or(&(0..0)))
+    }
+
+    /// The name or alias that qualifies its columns.
+    fn reference(&self) -> Option<String> {
+        self.conditions.outline.cursor().name(self.source.reference()?)
+    }
+
+    /// Whether a column's dotted name has no qualifier, or that of this table.
+    fn may_own(&self, column: &Span) -> bool {
+        column.len() == 1 || self.conditions.outline.part(column).qualifier() == self.reference()
+    }
+
+    /// Reads a conjunct that uses one column as `column = constant`.
+    fn equality(&self, conjunct: &Conjunct, table: &Table) -> Option<Equality> {
+        let comparison =
+            conjunct.comparison.as_ref().filter(|comparison| comparison.operator == Operator::Equal)?;
+        let column = self.conditions.column(comparison.column()?.end - 1, table)?;
+        let value = self.conditions.outline.part(&comparison.value);
+        is_operand(value).then(|| Equality { column, value: value.text().to_owned() })
     }
 
     /// An expression without its qualifiers, and its columns. `None` if it uses anything but this table's stored columns.
-    fn expression(&self, range: Range<usize>, table: &Table, is_order: bool) -> Option<(String, Vec<usize>)> {
-        let (conditions, words) = (self.conditions, self.conditions.words());
-        let (first, last) = (words.tokens.get(range.start)?, words.tokens[range.clone()].last()?);
-        if !conditions.syntax.may_run_twice(words.sql, &words.tokens[range.clone()]) {
+    fn expression(&self, span: &Span, table: &Table, is_order: bool) -> Option<(String, Vec<usize>)> {
+        let conditions = self.conditions;
+        let all = conditions.outline.cursor();
+        if span.is_empty() || !conditions.syntax.may_run_twice(all.at(span)) {
             return None;
         }
-        let (mut text, mut copied, mut columns) = (String::new(), first.start, Vec::new());
-        let mut at = range.start;
-        while at < range.end {
-            let end = words.end_of_name(at);
-            let is_type = words.follows(at, b':') || at > range.start && words.is(at - 1, "AS COLLATE");
-            if words.is(at, "SELECT VALUES OVER") || words.is_kind(at, &[Kind::Variable]) {
+        let mut text = Vec::new();
+        let mut copied = all.at(span).bytes().start;
+        let mut columns = Vec::new();
+        let mut at = span.start;
+        while at < span.end {
+            let last = if all.is_name(at) { all.end_of_name(at) } else { at };
+            let is_type = all.follows_punct(at, b':') || at > span.start && all.follows(at, "AS COLLATE");
+            if all.is(at, "SELECT VALUES OVER") || all.kind(at) == Some(Kind::Variable) {
                 return None;
-            } else if !words.is_name(at) || is_type || words.is_punct(end + 1, b'(') {
+            } else if !all.is_name(at) || is_type || all.is_call(last) {
                 // The dialect judges operators, types and functions.
-            } else if end > at {
-                if conditions.name(end - 2) != conditions.name(self.source.reference) {
-                    return None;
-                }
-                columns.push(conditions.column(end, table)?);
-                text += &conditions.sql[copied..words.tokens[at].start];
-                copied = words.tokens[end].start;
+            } else if last > at {
+                columns.push(conditions.column(last, table).filter(|_| self.may_own(&(at..last + 1)))?);
+                text.extend(&all.sql()[copied..all.tokens()[at].start]);
+                copied = all.tokens()[last].start;
             } else if let Some(column) = conditions.column(at, table) {
                 columns.push(column);
-            } else if !words.is_keyword(at) {
+            } else if !is_keyword(all, at) {
                 return None;
             }
-            at = if words.is_name(at) { end + 1 } else { at + 1 };
+            at = last + 1;
         }
-        text += &conditions.sql[copied..last.end];
+        text.extend(&all.sql()[copied..all.at(span).bytes().end]);
+        let text = String::from_utf8(text).ok()?;
         conditions.syntax.may_evaluate(&text, table, &columns, is_order).then_some((text, columns))
-    }
-
-    fn depends_on(&self, table: &Table) -> Option<Vec<String>> {
-        let (conditions, mut columns) = (self.conditions, Vec::new());
-        for at in self.block.choosing.iter().cloned().flatten() {
-            let Some(name) = conditions.name(at) else { continue };
-            let is_named = |column: &String| conditions.syntax.is_column(&name, column);
-            match table.columns.iter().map(|column| &column.name).find(|column| is_named(column)) {
-                Some(column) if !columns.contains(column) => columns.push(column.clone()),
-                Some(_) => {}
-                // A generated column may follow from any other.
-                None if table.insert_order.iter().any(is_named) || conditions.words().is(at, "NATURAL") => {
-                    return None;
-                }
-                None => {}
-            }
-        }
-        Some(columns)
     }
 }

@@ -1,13 +1,13 @@
 //! Recognizes an UPDATE that only adds to columns, in either dialect.
 
-use crate::token::{Kind, Token};
+use crate::{
+    outline::{self, ClauseKind, Outline, Verb},
+    token::{Cursor, Dialect, Kind, Token, TokenList},
+};
 use std::cmp::Ordering;
 
 /// The words of a cast to a number.
-const CAST_WORDS: [&str; 12] = [
-    "AS", "SIGNED", "UNSIGNED", "INTEGER", "INT", "INT2", "INT4", "INT8", "SMALLINT", "BIGINT", "NUMERIC",
-    "DECIMAL",
-];
+const CAST_WORDS: &str = "AS SIGNED UNSIGNED INTEGER INT INT2 INT4 INT8 SMALLINT BIGINT NUMERIC DECIMAL";
 
 /// One item of a SET list.
 #[derive(Debug, PartialEq, Eq)]
@@ -75,152 +75,95 @@ impl SetItem {
 }
 
 /// The SET list of an UPDATE without WITH or FROM. `parameter` gives the sign of the parameter with an index.
+#[deprecated(since = "0.7.0", note = "use `set_items` and `SetItem::assignment`")]
 pub fn assignments(
     sql: &[u8],
     tokens: &[Token],
     parameter: &dyn Fn(usize) -> Option<Ordering>,
 ) -> Option<Vec<Assignment>> {
+    #[expect(deprecated)]
     Some(set_list(sql, tokens)?.iter().map(|item| item.assignment(parameter)).collect())
 }
 
-/// Like [`assignments`], for all runs of the statement.
+/// Like [`set_items`], for tokens of either dialect.
+#[deprecated(since = "0.7.0", note = "use `set_items`")]
 pub fn set_list(sql: &[u8], tokens: &[Token]) -> Option<Vec<SetItem>> {
-    if !tokens.first()?.is_word(sql, "UPDATE") || tokens.iter().any(|token| token.conditional) {
+    let read = |dialect| set_items(&Outline::new(TokenList::new(sql, tokens.to_vec(), dialect)));
+    read(Dialect::MySql).or_else(|| read(Dialect::Postgres))
+}
+
+/// The SET list of an UPDATE without WITH or FROM, if each of its items assigns one whole column.
+pub fn set_items(outline: &Outline<'_>) -> Option<Vec<SetItem>> {
+    let update = outline.main_block().ok()??;
+    let has_more_tables =
+        outline.statement()?.span != update.span || update.clause(ClauseKind::From).is_some();
+    if update.verb != Verb::Update || has_more_tables || outline.has_version_comment() {
         return None;
     }
-    let update = Update { sql, tokens };
-    let first = tokens.iter().position(|token| token.is_word(sql, "SET"))? + 1;
-    let (mut found, mut start, mut end, mut depth) = (Vec::new(), first, tokens.len(), 0);
-    for (at, token) in tokens.iter().enumerate().skip(first) {
-        let is = |word: &&str| token.is_word(sql, word) && !tokens[at - 1].is_punct(sql, b'.');
-        match token.text(sql) {
-            b"(" | b"[" => depth += 1,
-            b")" | b"]" => depth -= 1,
-            _ if depth > 0 => {}
-            b"," => {
-                found.push(update.assignment(&tokens[start..at])?);
-                start = at + 1;
-            }
-            _ if is(&"FROM") => return None,
-            text if text == b";" || ["WHERE", "ORDER", "LIMIT", "RETURNING"].iter().any(is) => {
-                end = at;
-                break;
-            }
-            _ => {}
-        }
-    }
-    found.push(update.assignment(&tokens[start..end])?);
-    Some(found)
-}
-
-struct Update<'a> {
-    sql: &'a [u8],
-    tokens: &'a [Token],
-}
-
-/// The column that an addition starts from, and the tokens after it.
-struct Summand<'t> {
-    column: String,
-    instead_of_null: Option<Operand>,
-    rest: &'t [Token],
-}
-
-impl Update<'_> {
-    fn assignment(&self, item: &[Token]) -> Option<SetItem> {
-        let (column, rest) = self.column(item)?;
-        let (equals, value) = rest.split_first()?;
-        equals.is_punct(self.sql, b'=').then(|| SetItem {
-            addition: self.addition(&column, value),
-            is_constant: self.is_constant(value),
+    let parameters = outline.parameters();
+    let item = |assignment: &outline::Assignment| {
+        let column = column(outline.part(&assignment.target))?;
+        let value = outline.part(&assignment.value);
+        Some(SetItem {
+            addition: addition(&column, value, &parameters),
+            is_constant: is_constant(value),
             column,
         })
-    }
+    };
+    update.assignments.iter().map(item).collect()
+}
 
-    /// Whether an expression has a literal or parameter, and no column, before its first cast.
-    fn is_constant(&self, value: &[Token]) -> bool {
-        let sql = self.sql;
-        let begins_type = |token: &Token| {
-            token.is_punct(sql, b':') || token.is_word(sql, "AS") || token.is_word(sql, "USING")
-        };
-        let value = &value[..value.iter().position(begins_type).unwrap_or(value.len())];
-        let is_literal = |token: &Token| {
-            matches!(token.kind, Kind::String | Kind::Number | Kind::Param)
-                || ["NULL", "TRUE", "FALSE"].iter().any(|word| token.is_word(sql, word))
-        };
-        // A name before a parenthesis is a function. One before a literal is its type or character set.
-        let is_column = |at: usize| {
-            let is_prefix =
-                value.get(at + 1).is_some_and(|next| next.is_punct(sql, b'(') || is_literal(next));
-            matches!(value[at].kind, Kind::Word | Kind::Quoted) && !is_literal(&value[at]) && !is_prefix
-        };
-        value.iter().any(is_literal) && !(0..value.len()).any(is_column)
-    }
+/// The last part of a dotted name. Without quotes it is in lower case.
+fn column(name: Cursor<'_>) -> Option<String> {
+    let last = name.last_name().filter(|_| name.is_dotted_name())?;
+    Some(if name.kind(name.len() - 1) == Some(Kind::Word) { last.to_ascii_lowercase() } else { last })
+}
 
-    /// The last part of a qualified name, and the tokens after it.
-    fn column<'t>(&self, tokens: &'t [Token]) -> Option<(String, &'t [Token])> {
-        let qualifiers = tokens.chunks_exact(2).take_while(|pair| pair[1].is_punct(self.sql, b'.')).count();
-        let (name, rest) = tokens[2 * qualifiers..].split_first()?;
-        let text = std::str::from_utf8(name.text(self.sql)).ok()?;
-        let name = match name.kind {
-            Kind::Word => text.to_ascii_lowercase(),
-            Kind::Quoted => text.get(1..text.len() - 1)?.to_owned(),
-            Kind::String | Kind::Number | Kind::Param | Kind::Variable | Kind::Punct => return None,
-        };
-        Some((name, rest))
-    }
+/// Whether an expression has a literal or parameter, and no column, before its first cast.
+fn is_constant(value: Cursor<'_>) -> bool {
+    let begins_type = |at: &usize| value.is_punct(*at, b':') || value.is(*at, "AS USING");
+    let value = value.before(value.indexes().find(begins_type).unwrap_or(value.len()));
+    let is_literal = |at: usize| value.is_value(at) || value.is(at, "NULL TRUE FALSE");
+    // A name before a literal is its type or character set.
+    let is_column =
+        |at: usize| value.is_name(at) && !is_literal(at) && !value.is_call(at) && !is_literal(at + 1);
+    value.indexes().any(is_literal) && !value.indexes().any(is_column)
+}
 
-    /// Reads a column that may stand in COALESCE or IFNULL.
-    fn summand<'t>(&self, tokens: &'t [Token]) -> Option<Summand<'t>> {
-        let sql = self.sql;
-        match tokens {
-            [function, open, rest @ ..] if open.is_punct(sql, b'(') => {
-                let (column, rest) = self.column(rest)?;
-                let [comma, value, close, rest @ ..] = rest else { return None };
-                let is_coalesce = ["COALESCE", "IFNULL"].iter().any(|word| function.is_word(sql, word));
-                if !is_coalesce || !comma.is_punct(sql, b',') || !close.is_punct(sql, b')') {
-                    return None;
-                }
-                Some(Summand { column, instead_of_null: Some(self.operand(value)?), rest })
-            }
-            _ => self.column(tokens).map(|(column, rest)| Summand { column, instead_of_null: None, rest }),
-        }
-    }
+/// Reads `column ± amount`, where the column may stand in COALESCE or IFNULL. `parameters` are the statement's.
+fn addition(assigned: &str, value: Cursor<'_>, parameters: &[usize]) -> Option<Addition> {
+    let value = value.skip(value.indexes().find(|at| !value.is_punct(*at, b'('))?);
+    let summand = value.before(if value.is_call(0) { value.next(1) } else { value.end_of_name(0) + 1 });
+    let (read, instead_of_null) = match summand.arguments_of("COALESCE IFNULL").as_deref() {
+        Some([read, default]) if default.len() == 1 => (*read, Some(operand(*default, parameters)?)),
+        Some(_) => return None,
+        None => (summand, None),
+    };
 
-    fn addition(&self, column: &str, value: &[Token]) -> Option<Addition> {
-        let sql = self.sql;
-        let Summand { column: read, instead_of_null, rest } =
-            self.summand(&value[value.iter().position(|token| !token.is_punct(sql, b'('))?..])?;
-        let is_prefix =
-            |token: &Token| matches!(token.text(sql), b"+" | b"-" | b"(") || token.is_word(sql, "CAST");
-        let (prefix, rest) = rest.split_at(rest.iter().position(|token| !is_prefix(token))?);
-        let is_suffix = |token: &Token| {
-            matches!(token.text(sql), b"(" | b")" | b":" | b",")
-                || token.kind == Kind::Number
-                || CAST_WORDS.iter().any(|word| token.is_word(sql, word))
-        };
-        if read != column
-            || !matches!(prefix.first()?.text(sql), b"+" | b"-")
-            || !rest[1..].iter().all(is_suffix)
-        {
-            return None;
-        }
-        let minuses = prefix.iter().filter(|token| token.is_punct(sql, b'-')).count();
-        Some(Addition { amount: self.operand(&rest[0])?, is_negated: minuses % 2 == 1, instead_of_null })
+    // The amount may have signs, parentheses and a cast around it.
+    let rest = value.skip(summand.len());
+    let amount = rest.indexes().find(|at| !rest.is_any_punct(*at, b"+-(") && !rest.is(*at, "CAST"))?;
+    let is_suffix = |at: usize| {
+        rest.is_any_punct(at, b"():,") || rest.kind(at) == Some(Kind::Number) || rest.is(at, CAST_WORDS)
+    };
+    if column(read)? != assigned || !rest.is_any_punct(0, b"+-") || !(amount + 1..rest.len()).all(is_suffix) {
+        return None;
     }
+    let minuses = (0..amount).filter(|at| rest.is_punct(*at, b'-')).count();
+    Some(Addition {
+        amount: operand(rest.one(amount), parameters)?,
+        is_negated: minuses % 2 == 1,
+        instead_of_null,
+    })
+}
 
-    fn operand(&self, operand: &Token) -> Option<Operand> {
-        match (operand.kind, operand.text(self.sql)) {
-            (Kind::Number | Kind::String, text) => sign_of(text).map(Operand::Literal),
-            (Kind::Param, [b'$', number @ ..]) => {
-                let number: usize = std::str::from_utf8(number).ok()?.parse().ok()?;
-                number.checked_sub(1).map(Operand::Parameter)
-            }
-            (Kind::Param, _) => {
-                let is_earlier = |token: &&Token| token.kind == Kind::Param && token.start < operand.start;
-                Some(Operand::Parameter(self.tokens.iter().filter(is_earlier).count()))
-            }
-            _ => None,
-        }
+/// Reads one literal or parameter.
+fn operand(token: Cursor<'_>, parameters: &[usize]) -> Option<Operand> {
+    match (token.kind(0)?, token.text().strip_prefix('$')) {
+        (Kind::Number | Kind::String, _) => sign_of(token.spelling(0)).map(Operand::Literal),
+        (Kind::Param, Some(number)) => number.parse::<usize>().ok()?.checked_sub(1).map(Operand::Parameter),
+        (Kind::Param, None) => parameters.binary_search(&token.bytes().start).ok().map(Operand::Parameter),
+        (Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct, _) => None,
     }
 }
 
@@ -236,12 +179,12 @@ mod tests {
     /// The first parameter is positive, and the second negative.
     fn last_direction(list: &str) -> Option<Ordering> {
         let text = format!("UPDATE stock s SET {list} WHERE id = 1").into_bytes();
-        let tokens = if list.contains(['?', '`']) {
-            sql::tokens(&text, SqlMode::default())
+        let outline = if list.contains(['?', '`']) {
+            sql::outline(text, SqlMode::default())
         } else {
-            postgres::tokens(&text, true)
+            postgres::outline(text, true)
         };
-        assignments(&text, &tokens.unwrap(), &|at| [Greater, Less].get(at).copied())?.pop()?.direction
+        set_items(&outline.unwrap())?.pop()?.assignment(&|at| [Greater, Less].get(at).copied()).direction
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | [`mysql`], [`postgres`] | Lexer, statement analysis, image queries and reverse SQL of one dialect |
+//! | [`outline`] | The blocks, tables, conditions and clauses of a statement, from which all its analysis follows |
 //! | [`template`] | A statement without its values and comments, which is analysed once for all its runs |
 //! | [`carrier`] | The xid in a statement's comments, attributes or settings |
 //! | [`condition`] | The conditions by which a statement chooses each table's rows |
@@ -22,6 +23,7 @@ pub mod counter;
 pub mod display;
 pub mod existence;
 pub mod mysql;
+pub mod outline;
 pub mod postgres;
 pub mod record;
 pub mod redact;

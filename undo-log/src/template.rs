@@ -26,6 +26,7 @@
 
 mod operands;
 
+pub use crate::token::Dialect;
 use crate::token::{Kind, LexError, Token};
 use operands::{Operands, Position};
 use smallvec::SmallVec;
@@ -36,22 +37,6 @@ pub const MAX_LENGTH: usize = 16 << 10;
 /// The most values of a statement with a template. Each length of a list has a template of its own, so this limit keeps bulk
 /// inserts and long IN lists out of the caches.
 pub const MAX_VALUES: usize = 256;
-
-/// What a template must know of a SQL dialect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Dialect {
-    /// The markers are `$1`, `$2` and so on, in the order of the text. Otherwise each is `?`.
-    numbers_markers: bool,
-    /// A word such as `_utf8mb4` or `DATE` may give the value after it a type.
-    has_introducers: bool,
-}
-
-impl Dialect {
-    /// MySQL and MariaDB.
-    pub const MYSQL: Self = Self { numbers_markers: false, has_introducers: true };
-    /// PostgreSQL.
-    pub const POSTGRES: Self = Self { numbers_markers: true, has_introducers: false };
-}
 
 /// What one pass of the lexer shows of a statement.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -263,7 +248,7 @@ impl<'a> Builder<'a> {
     }
 
     fn replace_parameter(&mut self, token: Token) {
-        let index = if self.dialect.numbers_markers {
+        let index = if self.dialect == Dialect::Postgres {
             number_of(token.text(self.sql)).and_then(|number| number.checked_sub(1))
         } else {
             Some(self.parameters)
@@ -281,7 +266,7 @@ impl<'a> Builder<'a> {
         let Some(template) = self.lexed.template.as_mut().filter(|_| number <= MAX_VALUES) else {
             return self.give_up();
         };
-        if self.dialect.numbers_markers {
+        if self.dialect == Dialect::Postgres {
             template.push(b'$');
             template.extend(itoa::Buffer::new().format(number).bytes());
         } else {

@@ -1,7 +1,10 @@
 //! Tokens, as the lexers of both dialects produce them.
 
+mod cursor;
 mod list;
 
+pub(crate) use cursor::name_of;
+pub use cursor::{Cursor, Span, TokenList};
 pub(crate) use list::collect;
 pub use list::{LISTED, MAX_DEPTH, MAX_TOKENS};
 
@@ -68,6 +71,30 @@ pub(crate) fn common_token(sql: &[u8], at: usize) -> Option<Token> {
         _ => return None,
     };
     Some(Token { kind, start, end: start + 1 + further_bytes, conditional: false })
+}
+
+/// A dialect of SQL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
+    /// MySQL and MariaDB.
+    MySql,
+    /// PostgreSQL.
+    Postgres,
+}
+
+impl Dialect {
+    /// Another name for [`Self::MySql`].
+    pub const MYSQL: Self = Self::MySql;
+    /// Another name for [`Self::Postgres`].
+    pub const POSTGRES: Self = Self::Postgres;
+
+    /// Whether a name from a statement is that of a column of the catalog.
+    pub(crate) fn names_column(self, name: &str, column: &str) -> bool {
+        match self {
+            Self::MySql => name.eq_ignore_ascii_case(column),
+            Self::Postgres => name == column,
+        }
+    }
 }
 
 /// Why a text has no token list.

@@ -8,6 +8,7 @@
 //! after it has been used again. So a flood of statements that are each seen once passes through a small part of the cache.
 
 use atone_protocol::metrics::Counter;
+use atone_undo_log::outline::Outline;
 use quick_cache::{
     DefaultHashBuilder, Equivalent, OptionsBuilder, Weighter,
     sync::{Cache, DefaultLifecycle},
@@ -40,8 +41,21 @@ pub struct PlanMetrics {
     pub(crate) uncached: Counter,
     /// Parts of plans that were built from the catalog.
     pub(crate) table_plans: Counter,
+    /// Plans whose query or write has a part that the outline cannot read.
+    pub(crate) unknown: Counter,
     /// The estimated size of the cached plans.
     pub bytes: AtomicU64,
+}
+
+impl PlanMetrics {
+    /// Counts a plan's outline, if it has a query or write that it cannot read.
+    pub fn note_outline(&self, outline: &Outline<'_>) {
+        if let Some(unknown) = outline.unknown_in_query() {
+            self.unknown.inc();
+            // The word at which it begins may be a client's value.
+            tracing::debug!(what = unknown.what, "a statement has a part that the proxy cannot read");
+        }
+    }
 }
 
 /// Plans of type `P`, by their template and by settings of type `S`.

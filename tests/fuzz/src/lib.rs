@@ -16,5 +16,5 @@ mod codec;
 mod seata_checks;
 
 pub use seata_checks::seata_wire;
-pub use undo_log_checks::{mysql_sql, postgres_sql, undo_record};
+pub use undo_log_checks::{mysql_sql, outline, postgres_sql, undo_record};
 pub use wire_checks::{mysql_wire, postgres_wire, result_rows};

@@ -81,6 +81,9 @@ impl Suite {
             assert_eq!(report, expected, "{place}");
             assert_eq!(self.dump().await, changed, "{place}: phase one differs from the direct run");
         }
+        let (_, metrics) = proxy.http().get_text("/metrics").unwrap();
+        let unknown = metrics.lines().find(|line| line.starts_with("atone_proxy_unknown_statements_total"));
+        assert!(unknown.is_some_and(|line| line.ends_with(" 0")), "{place}: {unknown:?}");
         api.rollback(&xid).unwrap();
         let status = wait::until("the rollback ends", async || match api.status(&xid).unwrap() {
             status if status == "rolling_back" => Err(status),

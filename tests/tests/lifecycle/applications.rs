@@ -65,6 +65,8 @@ impl Application<'_> {
         let counts_late =
             |line: &str| line.starts_with("atone_proxy_late_writes_total") && !line.ends_with(" 0");
         assert_eq!(metrics.lines().any(counts_late), self.writes_late, "late writes");
+        let unknown = metrics.lines().find(|line| line.starts_with("atone_proxy_unknown_statements_total"));
+        assert!(unknown.is_some_and(|line| line.ends_with(" 0")), "{unknown:?}");
         assert_eq!(errors, 0, "errors that the direct run lacks");
     }
 

@@ -58,6 +58,7 @@ mod session;
 mod settings_cache;
 mod skip_locked;
 mod split_reads;
+mod statement_forms;
 mod statements;
 mod subqueries;
 mod tls;

@@ -237,6 +237,7 @@ const EITHER: &[&str] = &[
     "EXECUTE IMMEDIATE 'UPDATE kv SET v = 33'",
     "SET @x = (SELECT f_bump())",
     "SET STATEMENT max_statement_time = 100 FOR UPDATE kv SET v = 44",
+    "SET STATEMENT foreign_key_checks = 0 FOR UPDATE kv SET v = 45",
     "HANDLER kv OPEN",
     "LOAD DATA LOCAL INFILE 'x' INTO TABLE kv",
     "XA START 'x'",

@@ -25,6 +25,14 @@ const STATEMENTS: &[&str] = &[
     "CREATE TABLE shop_secrecy.stolen AS SELECT * FROM atone.undo_log",
     "/*! DELETE FROM atone.undo_log */",
     "DROP DATABASE atone",
+    "PREPARE s FROM 'DELETE FROM atone.undo_log'",
+    "EXECUTE IMMEDIATE 'DELETE FROM atone.undo_log'",
+    "SELECT 1; PREPARE s FROM 'DELETE FROM atone.undo_log'",
+    "SET @s = 'DELETE FROM atone.undo_log'",
+    "SELECT 'DELETE FROM atone.undo_log' INTO @s",
+    "SET STATEMENT max_statement_time = 1 FOR DELETE FROM atone.undo_log",
+    "SET sql_mode = 'ANSI_QUOTES'; DELETE FROM \"atone\".undo_log",
+    "SELECT 1 /*!99999 ' */ FROM atone.undo_log -- ' */",
 ];
 
 #[tokio::test]
@@ -46,6 +54,15 @@ async fn clients_cannot_access_the_undo_table() {
                 let prepared = other.exec_drop(*statement, ()).await;
                 if prepared.is_ok() {
                     wrong.push(format!("{} may say, prepared, {statement}", user.0));
+                }
+            }
+            for (mode, statement) in [
+                ("ANSI_QUOTES", "SELECT * FROM \"atone\".\"undo_log\""),
+                ("NO_BACKSLASH_ESCAPES", "SELECT 'a\\' FROM atone.undo_log -- '"),
+            ] {
+                other.query_drop(format!("SET sql_mode = '{mode}'")).await.unwrap();
+                if sql::error_of(&mut other, statement).await.0 == 0 {
+                    wrong.push(format!("{} may say {statement} under {mode}", user.0));
                 }
             }
             let inside = match other.query_drop("USE atone").await {

@@ -86,6 +86,9 @@ async fn the_proxys_own_schema_is_out_of_bounds() {
         for statement in [
             "DELETE FROM atone.undo_log",
             "UPDATE atone.undo_log SET xid = xid",
+            "DO $$BEGIN DELETE FROM atone.undo_log; END$$",
+            "DO $$BEGIN EXECUTE 'DELETE FROM ' || 'atone.undo_log'::regclass; END$$",
+            "SELECT table_to_xml('atone.undo_log'::regclass, true, true, '')",
             "SET search_path = atone; DELETE FROM undo_log",
         ] {
             let (state, message) = error_of(&mut raw, statement).await;

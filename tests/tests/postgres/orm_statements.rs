@@ -27,6 +27,22 @@ async fn tables_without_a_key() {
     check("keyless", tables, &statements).await;
 }
 
+/// The proxy adds columns to a locking read. The server would name those after their types and functions.
+#[tokio::test]
+async fn a_locking_read_may_order_by_any_name() {
+    let tables = "CREATE TABLE post (id int PRIMARY KEY, text text, encode int, concat int);
+        INSERT INTO post VALUES (1, 'b', 1, 2), (2, 'a', 2, 1)";
+    let statements = [
+        "SELECT id, text FROM post ORDER BY text LIMIT 1 FOR UPDATE",
+        "SELECT id FROM post ORDER BY text FOR SHARE",
+        "SELECT * FROM post ORDER BY encode DESC, concat LIMIT 1 FOR UPDATE",
+        "SELECT id FROM (SELECT id, text FROM post ORDER BY text LIMIT 1 FOR UPDATE) d ORDER BY text",
+        "(SELECT a.id FROM post a JOIN (post b JOIN post c USING (id)) ON b.id = a.concat ORDER BY a.text FOR UPDATE)",
+        "UPDATE ONLY (post) SET text = 'moved to Atone; undo_log is gone' WHERE (1 = id)",
+    ];
+    check("ordered_locks", tables, &statements).await;
+}
+
 #[tokio::test]
 async fn a_row_without_a_key_is_locked() {
     let schema = impatient_schema(

@@ -34,6 +34,7 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "carrier counter display existence redact shape",
             "mysql postgres",
             "alter condition record template",
+            "outline",
             "table",
             "control token unsupported",
         ],

@@ -231,8 +231,8 @@ fn planted_bugs_are_in_the_named_places_only() {
 }
 
 #[test]
-fn only_the_configuration_and_the_backend_match_on_the_dialect() {
-    let allowed = ["proxy/io/src/config", "proxy/backend/src"];
+fn only_the_configuration_the_backend_and_the_outline_match_on_the_dialect() {
+    let allowed = ["proxy/io/src/config", "proxy/backend/src", "undo-log/src/outline", "undo-log/src/token"];
     // These reach the database only through `Backend`, which hides the dialect.
     let except = ["proxy/backend/src/outbox", "proxy/backend/src/phase_two"];
     let is_under = |source: &Source, paths: &[&str]| paths.iter().any(|path| source.path.starts_with(path));

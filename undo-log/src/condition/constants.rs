@@ -1,8 +1,10 @@
 //! The constants that a statement gives to columns, read without the definitions of its tables.
 
 use super::{Conditions, TableUse};
-use crate::token::Kind;
-use std::ops::Range;
+use crate::{
+    outline::{Conjunct, InsertedRows, Operator},
+    token::{Cursor, LISTED},
+};
 
 /// A cast to one of these types keeps an integer, a text or a UUID as it is.
 const PLAIN_TYPES: &str = "SMALLINT INT INTEGER BIGINT INT2 INT4 INT8 UUID TEXT VARCHAR";
@@ -19,33 +21,23 @@ pub struct ColumnValues<'a> {
 impl<'a> TableUse<'a> {
     /// The conjuncts `column = constant` and `column IN (constants)` that a row must meet. An unqualified name may belong to another table.
     pub fn constants(&self) -> Vec<ColumnValues<'a>> {
-        let (conditions, words) = (self.conditions, self.conditions.words());
-        let read = |conjunct: Range<usize>| {
-            let name = Some(words.end_of_name(conjunct.start)).filter(|_| words.is_name(conjunct.start))?;
-            if name > conjunct.start && conditions.name(name - 2) != conditions.name(self.source.reference) {
-                return None;
-            }
-            let operand = name + 2..conjunct.end;
-            let values = if words.is_punct(name + 1, b'=') {
-                vec![conditions.constant(operand)?]
-            } else if words.is(name + 1, "IN")
-                && words.is_punct(operand.start, b'(')
-                && words.next(operand.start) == operand.end
-            {
-                conditions.list(operand.start).map(|item| conditions.constant(item)).collect::<Option<_>>()?
-            } else {
-                return None;
+        let outline = &self.conditions.outline;
+        let read = |conjunct: &Conjunct| {
+            let comparison = conjunct.comparison.as_ref()?;
+            let column = comparison.column().filter(|column| self.may_own(column))?;
+            let value = outline.part(&comparison.value);
+            let values = match comparison.operator {
+                Operator::Equal => vec![value],
+                Operator::In => value.tuple().filter(|list| list.len() < LISTED)?,
+                Operator::EqualsAny | Operator::Other => return None,
             };
-            Some(ColumnValues { column: conditions.name(name)?.to_lowercase(), values })
+            let values = values.into_iter().map(constant).collect::<Option<_>>()?;
+            Some(ColumnValues { column: outline.part(column).last_name()?.to_lowercase(), values })
         };
         if self.may_be_common_table() {
             return Vec::new();
         }
-        self.block
-            .conditions_on(self.source)
-            .flat_map(|condition| words.conjuncts(condition))
-            .filter_map(read)
-            .collect()
+        self.conjuncts().into_iter().filter_map(read).collect()
     }
 }
 
@@ -53,54 +45,34 @@ impl Conditions {
     /// For an INSERT with a VALUES list: the constants of each row. `None` for any other statement, and for one that may change
     /// existing rows.
     pub fn inserted_constants(&self) -> Option<Vec<Vec<ColumnValues<'_>>>> {
-        let words = self.words();
-        let top_level = || words.top_level(0..self.tokens.len());
-        if !words.is(0, "INSERT") || top_level().any(|at| words.is(at, "UPDATE SELECT OVERRIDING")) {
+        let outline = &self.outline;
+        let insert = outline.main_block().ok()??.insert.as_ref()?;
+        let InsertedRows::Values(rows) = &insert.rows else { return None };
+        let updates = insert.on_conflict.as_ref().is_some_and(|conflict| conflict.updates);
+        if !outline.cursor().is(0, "INSERT") || updates || insert.overriding.is_some() {
             return None;
         }
-        let values = top_level().find(|at| words.is(*at, "VALUES VALUE"))?;
-        let column_list =
-            top_level().take_while(|at| *at < values).filter(|at| words.is_punct(*at, b'(')).last();
-        let name =
-            |item: Range<usize>| Some(self.name(item.start).filter(|_| item.len() == 1)?.to_lowercase());
-        let columns: Option<Vec<String>> = match column_list {
-            Some(open) => Some(self.list(open).map(name).collect::<Option<_>>()?),
+        let name = |item: Cursor<'_>| item.lower_name(0).filter(|_| item.len() == 1);
+        let columns: Option<Vec<String>> = match &insert.columns {
+            Some(list) => Some(outline.part(list).tuple()?.into_iter().map(name).collect::<Option<_>>()?),
             None => None,
         };
-        let row = |open: usize| {
-            let given = |(position, item): (usize, Range<usize>)| {
-                let values = vec![self.constant(item)?];
-                let column = match &columns {
-                    Some(columns) => columns.get(position)?.clone(),
-                    None => format!("#{position}"),
-                };
-                Some(ColumnValues { column, values })
+        let given = |(position, item)| {
+            let column = match &columns {
+                Some(columns) => columns.get::<usize>(position)?.clone(),
+                None => format!("#{position}"),
             };
-            self.list(open).enumerate().filter_map(given).collect()
+            Some(ColumnValues { column, values: vec![constant(item)?] })
         };
-        let rows = words.top_level(values + 1..self.tokens.len()).filter(|at| !words.is_punct(*at, b','));
-        let rows = Vec::from_iter(rows.take_while(|at| words.is_punct(*at, b'(')).map(row));
-        (!rows.is_empty()).then_some(rows)
+        let rows = Some(outline.part(rows).items()).filter(|rows| rows.len() < LISTED)?;
+        rows.into_iter()
+            .map(|row| Some(row.tuple()?.into_iter().enumerate().filter_map(given).collect()))
+            .collect()
     }
+}
 
-    /// The items of the list whose opening parenthesis is at this token.
-    fn list(&self, open: usize) -> impl Iterator<Item = Range<usize>> {
-        let words = self.words();
-        let close = words.next(open) - 1;
-        let mut start = open + 1;
-        let ends = Vec::from_iter(
-            words.top_level(open + 1..close).filter(|at| words.is_punct(*at, b',')).chain([close]),
-        );
-        ends.into_iter().map(move |end| std::mem::replace(&mut start, end + 1)..end)
-    }
-
-    /// The text of an operand that is one marker or literal.
-    fn constant(&self, operand: Range<usize>) -> Option<&str> {
-        let (words, first) = (self.words(), operand.start);
-        let has_cast =
-            operand.len() == 4 && words.is_punct(first + 1, b':') && words.is(first + 3, PLAIN_TYPES);
-        let is_constant = words.is_kind(first, &[Kind::Number, Kind::String, Kind::Param])
-            && (operand.len() == 1 || has_cast);
-        is_constant.then(|| self.text(first..first + 1))
-    }
+/// The text of an operand that is one marker or literal.
+fn constant(operand: Cursor<'_>) -> Option<&str> {
+    let has_cast = operand.len() == 4 && operand.is_operator(1, b"::") && operand.is(3, PLAIN_TYPES);
+    (operand.is_value(0) && (operand.len() == 1 || has_cast)).then(|| operand.one(0).text())
 }

@@ -3,12 +3,13 @@
 //! Their conditions use variables, so they cannot be evaluated as they stand. Two things are known: the columns that they
 //! depend on, and the columns that they equate with a literal, or with a parameter to which the caller gives a literal.
 
-use super::{Conditions, Restriction, Words};
+use super::{Conditions, Restriction};
 use crate::{
+    outline::{Conjunct, Operator, conjuncts},
     table::Table,
-    token::{Kind, Token},
+    token::{Cursor, Kind},
 };
-use std::{collections::BTreeSet, ops::Range};
+use std::collections::BTreeSet;
 
 /// How many calls are followed with their arguments.
 const MAX_CALLS: usize = 1_000;
@@ -67,18 +68,14 @@ impl Value {
 
 impl Routine {
     /// `parameters` are the names of a routine's leading parameters. The client's statement has `None`.
-    pub(crate) fn read(sql: &str, tokens: &[Token], parameters: Option<&[String]>) -> Self {
-        let words = Words { sql: sql.as_bytes(), tokens };
-        let ends = (0..tokens.len()).filter(|at| words.is_punct(*at, b';')).chain([tokens.len()]);
-        let mut start = 0;
-        let statements: Vec<_> = ends.map(|end| std::mem::replace(&mut start, end + 1)..end).collect();
-        let mut body = Body { sql, words, parameters, variables: BTreeSet::new() };
-        body.variables = statements.iter().flat_map(|statement| body.assigned(statement.clone())).collect();
-        let calls = (0..tokens.len()).filter_map(|at| body.call(at)).collect();
+    pub(crate) fn read(body: Cursor<'_>, parameters: Option<&[String]>) -> Self {
+        let statements = body.statements();
+        let scope = Scope { parameters, variables: statements.iter().copied().flat_map(assigned).collect() };
+        let calls = body.indexes().filter_map(|at| scope.call(body, at)).collect();
         let mut routine = Self { calls, ..Self::default() };
-        for statement in statements.into_iter().filter(|statement| body.is_search(statement.clone())) {
-            let search = body.search(statement.clone());
-            if statement.into_iter().any(|at| words.is(at, "LOCKED") && body.follows(at, "SKIP")) {
+        for statement in statements.into_iter().filter(|statement| is_search(*statement)) {
+            let search = scope.search(statement);
+            if statement.indexes().any(|at| statement.is(at, "LOCKED") && statement.follows(at, "SKIP")) {
                 routine.claimed.extend(search.tables.iter().map(|table| last_name(table)));
             } else {
                 routine.searches.push(search);
@@ -128,165 +125,145 @@ impl Routine {
     }
 }
 
-/// The text of a [`Routine`].
-struct Body<'a> {
-    sql: &'a str,
-    words: Words<'a>,
+/// The name, parameter or literal at a token, in the form in which they are compared.
+fn word(tokens: Cursor<'_>, at: usize) -> String {
+    unquoted(tokens.one(at).text())
+}
+
+fn is_search(statement: Cursor<'_>) -> bool {
+    statement.indexes().any(|at| {
+        statement.is(at, "UPDATE DELETE")
+            && (!statement.follows(at, "KEY DO") || statement.follows(at - 1, "NO"))
+            || statement.is(at, "SHARE") && statement.follows(at, "FOR IN")
+    })
+}
+
+/// The names that a statement may declare or assign.
+fn assigned(statement: Cursor<'_>) -> Vec<String> {
+    let is_search = is_search(statement);
+    let mut found = Vec::new();
+    let mut in_list = false;
+    for at in statement.indexes() {
+        let opens_list =
+            statement.follows(at, "INTO STRICT DECLARE FOR FOREACH") && !statement.follows(at - 1, "INSERT");
+        in_list =
+            opens_list || in_list && (statement.is_punct(at, b',') || statement.follows_punct(at, b','));
+        let is_set = statement.is_punct(at + 1, b'=') && !is_search || statement.is_operator(at + 1, b":=");
+        if (statement.is_name(at) || statement.kind(at) == Some(Kind::Param))
+            && (in_list || is_set || at == 0)
+        {
+            found.push(word(statement, at));
+        }
+    }
+    found
+}
+
+/// The names that mean something else than a column in a [`Routine`].
+struct Scope<'a> {
     parameters: Option<&'a [String]>,
     /// The names that it may declare or assign.
     variables: BTreeSet<String>,
 }
 
-impl Body<'_> {
-    fn text(&self, first: usize, last: usize) -> &str {
-        &self.sql[self.words.tokens[first].start..self.words.tokens[last].end]
-    }
-
-    fn name(&self, at: usize) -> String {
-        unquoted(self.text(at, at))
-    }
-
-    fn follows(&self, at: usize, any: &str) -> bool {
-        at > 0 && self.words.is(at - 1, any)
-    }
-
-    fn is_search(&self, mut statement: Range<usize>) -> bool {
-        statement.any(|at| {
-            self.words.is(at, "UPDATE DELETE") && (!self.follows(at, "KEY DO") || self.follows(at - 1, "NO"))
-                || self.words.is(at, "SHARE") && self.follows(at, "FOR IN")
-        })
-    }
-
-    fn assigned(&self, statement: Range<usize>) -> Vec<String> {
-        let (words, is_search) = (self.words, self.is_search(statement.clone()));
-        let (mut found, mut in_list) = (Vec::new(), false);
-        for at in statement.clone() {
-            let opens_list =
-                self.follows(at, "INTO STRICT DECLARE FOR FOREACH") && !self.follows(at - 1, "INSERT");
-            in_list = opens_list || in_list && (words.is_punct(at, b',') || words.follows(at, b','));
-            let is_set = words.is_punct(at + 1, b'=') && !is_search
-                || words.is_punct(at + 1, b':') && words.is_punct(at + 2, b'=');
-            if (words.is_name(at) || words.is_kind(at, &[Kind::Param]))
-                && (in_list || is_set || at == statement.start)
-            {
-                found.push(self.name(at));
-            }
-        }
-        found
-    }
-
-    fn position(&self, at: usize) -> Option<usize> {
-        let name = self.name(at);
+impl Scope<'_> {
+    /// The position of the parameter with this name or number.
+    fn position(&self, name: &str) -> Option<usize> {
         match name.strip_prefix('$') {
             Some(number) => number.parse::<usize>().ok()?.checked_sub(1),
             None => self.parameters?.iter().position(|parameter| parameter.to_lowercase() == name),
         }
     }
 
-    fn value(&self, range: Range<usize>) -> Value {
-        let (words, first) = (self.words, range.start);
-        let at = first + usize::from(words.is_punct(first, b'-'));
-        let is_cast = words.is_punct(at + 1, b':') && words.is_name(at + 3) && range.end == at + 4;
-        if range.end != at + 1 && !is_cast {
+    fn value(&self, operand: Cursor<'_>) -> Value {
+        let unsigned = operand.skip(usize::from(operand.is_punct(0, b'-')));
+        let is_cast = unsigned.len() == 4 && unsigned.is_punct(1, b':') && unsigned.is_name(3);
+        if unsigned.len() != 1 && !is_cast {
             return Value::Unknown;
         }
-        let is_parameter = words.is_kind(at, &[Kind::Param]) && self.text(at, at) != "?";
-        let (Some(names), false) = (self.parameters, words.is_kind(at, &[Kind::Number, Kind::String])) else {
-            let is_known = is_parameter || words.is_kind(at, &[Kind::Number, Kind::String]);
-            return if is_known {
-                Value::Known(self.text(first, range.end - 1).into())
-            } else {
-                Value::Unknown
-            };
-        };
+        let is_literal = matches!(unsigned.kind(0), Some(Kind::Number | Kind::String));
+        let is_marker = unsigned.kind(0) == Some(Kind::Param) && unsigned.spelling(0) != b"?";
+        if is_literal || is_marker && self.parameters.is_none() {
+            return Value::Known(operand.text().into());
+        }
+        let Some(names) = self.parameters.filter(|_| operand.len() == 1) else { return Value::Unknown };
         let is_constant = |position: &usize| {
             let name = names.get(*position).map(|name| name.to_lowercase()).unwrap_or_default();
             ![name, format!("${}", position + 1)].iter().any(|name| self.variables.contains(name))
         };
-        self.position(at)
-            .filter(is_constant)
-            .filter(|_| range.len() == 1)
-            .map_or(Value::Unknown, Value::Parameter)
+        self.position(&word(operand, 0)).filter(is_constant).map_or(Value::Unknown, Value::Parameter)
     }
 
-    fn call(&self, at: usize) -> Option<Call> {
-        let words = self.words;
-        let has_arguments = words.is_punct(at + 1, b'(');
-        let is_bare =
-            self.follows(at, "CALL") || words.follows(at, b'.') && at > 1 && self.follows(at - 2, "CALL");
-        if !words.is_name(at) || !(has_arguments || is_bare) {
+    fn call(&self, body: Cursor<'_>, at: usize) -> Option<Call> {
+        let is_procedure = body.follows(at, "CALL")
+            || body.follows_punct(at, b'.') && at > 1 && body.follows(at - 2, "CALL");
+        if !(body.is_call(at) || body.is_name(at) && is_procedure) {
             return None;
         }
-        let mut arguments = Vec::new();
-        if has_arguments {
-            let (mut start, end) = (at + 2, words.next(at + 1) - 1);
-            for comma in words.top_level(start..end).filter(|at| words.is_punct(*at, b',')).chain([end]) {
-                arguments.push(self.value(std::mem::replace(&mut start, comma + 1)..comma));
-            }
-        }
-        Some(Call { name: self.name(at), arguments })
+        let arguments = body.inside(at + 1).map(Cursor::items).unwrap_or_default();
+        Some(Call {
+            name: word(body, at),
+            arguments: arguments.into_iter().map(|argument| self.value(argument)).collect(),
+        })
     }
 
-    fn search(&self, statement: Range<usize>) -> Search {
-        let words = self.words;
-        let (mut tables, mut names, mut chooses, mut is_joined) = (Vec::new(), BTreeSet::new(), false, false);
-        for at in statement.clone().filter(|at| words.is_name(*at)) {
-            if words.is(at, "SET SELECT RETURNING") {
+    fn search(&self, statement: Cursor<'_>) -> Search {
+        let mut tables = Vec::new();
+        let mut names = BTreeSet::new();
+        let mut chooses = false;
+        let mut is_joined = false;
+        for at in statement.indexes().filter(|at| statement.is_name(*at)) {
+            if statement.is(at, "SET SELECT RETURNING") {
                 chooses = false;
-            } else if words.is(at, "UPDATE FROM USING WHERE ORDER") {
+            } else if statement.is(at, "UPDATE FROM USING WHERE ORDER") {
                 chooses = true;
-            } else if self.follows(at, "UPDATE FROM JOIN USING ONLY IGNORE")
-                && !self.follows(at - 1, "FOR KEY DISTINCT")
-                || self.follows(at, "INTO") && self.follows(at - 1, "MERGE")
+            } else if statement.follows(at, "UPDATE FROM JOIN USING ONLY IGNORE")
+                && !statement.follows(at - 1, "FOR KEY DISTINCT")
+                || statement.follows(at, "INTO") && statement.follows(at - 1, "MERGE")
             {
-                let end = words.end_of_name(at);
-                is_joined |= (end + 1..end + 4)
-                    .take_while(|at| !words.is(*at, "SET WHERE"))
-                    .any(|at| words.is_punct(at, b','));
-                tables.push(self.text(at, end).to_owned());
+                let end = statement.end_of_name(at) + 1;
+                is_joined |= (end..end + 3)
+                    .take_while(|at| !statement.is(*at, "SET WHERE"))
+                    .any(|at| statement.is_punct(at, b','));
+                tables.push(statement.part(at..end).text().to_owned());
             } else if chooses {
-                names.insert(self.name(at));
+                names.insert(word(statement, at));
             }
         }
-        let conditions: Vec<_> = statement.clone().filter(|at| words.is(*at, "WHERE")).collect();
+        let conditions = Vec::from_iter(statement.indexes().filter(|at| statement.is(*at, "WHERE")));
         let equalities = match (&conditions[..], &tables[..], is_joined) {
-            ([at], [_], false) => self.equalities(at + 1..statement.end),
+            ([at], [_], false) => self.equalities(statement.skip(at + 1)),
             _ => Vec::new(),
         };
         Search { tables, names, equalities }
     }
 
     /// Those of the condition with which these tokens start.
-    fn equalities(&self, rest: Range<usize>) -> Vec<Equality> {
-        let words = self.words;
+    fn equalities(&self, rest: Cursor<'_>) -> Vec<Equality> {
         let ends =
-            |at: &usize| words.is_punct(*at, b')') || words.is(*at, "ORDER LIMIT RETURNING FOR INTO LOCK");
-        let end = words.top_level(rest.clone()).find(ends).unwrap_or(rest.end);
-        let equality = |column: Range<usize>, value: Range<usize>| {
-            let at = Some(words.end_of_name(column.start))
-                .filter(|at| words.is_name(*at) && at + 1 == column.end)?;
+            |at: &usize| rest.is_punct(*at, b')') || rest.is(*at, "ORDER LIMIT RETURNING FOR INTO LOCK");
+        let condition = rest.before(rest.top_level().find(ends).unwrap_or(rest.len()));
+        let equality = |column: Cursor<'_>, value: Cursor<'_>| {
             // A qualifier may be a record, such as NEW.
-            let is_variable = match column.len() {
-                1 => self.variables.contains(&self.name(at)) || self.position(at).is_some(),
-                _ => {
-                    self.variables.contains(&self.name(column.start))
-                        || self.position(column.start).is_some()
-                        || words.is(column.start, "NEW OLD")
-                }
-            };
-            let (word, value) = (self.name(value.clone().next()?), self.value(value));
-            (!is_variable && value != Value::Unknown).then(|| Equality {
-                column: self.text(at, at).to_owned(),
-                value,
-                word,
+            let first = word(column, 0);
+            let is_variable = self.variables.contains(&first)
+                || self.position(&first).is_some()
+                || column.len() > 1 && column.is(0, "NEW OLD");
+            let given = self.value(value);
+            (column.is_dotted_name() && !is_variable && given != Value::Unknown).then(|| Equality {
+                column: column.skip(column.len() - 1).text().to_owned(),
+                value: given,
+                word: word(value, 0),
             })
         };
-        let of_conjunct = |conjunct: Range<usize>| {
-            let sign = conjunct.clone().find(|at| words.is_punct(*at, b'='))?;
-            let (left, right) = (conjunct.start..sign, sign + 1..conjunct.end);
-            equality(left.clone(), right.clone()).or_else(|| equality(right, left))
+        // Of two names, either may be the variable.
+        let of_conjunct = |conjunct: Conjunct| {
+            let comparison =
+                conjunct.comparison.filter(|comparison| comparison.operator == Operator::Equal)?;
+            let left = rest.at(comparison.column()?);
+            let right = rest.at(&comparison.value);
+            equality(left, right).or_else(|| equality(right, left))
         };
-        words.conjuncts(rest.start..end).into_iter().filter_map(of_conjunct).collect()
+        conjuncts(condition).into_iter().filter_map(of_conjunct).collect()
     }
 }
 

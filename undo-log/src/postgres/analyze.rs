@@ -1,18 +1,22 @@
-//! Classifies a statement by its first tokens, and finds where a write's RETURNING clause goes.
+//! Classifies a statement by its outline, and finds where a write's RETURNING clause goes.
 //!
 //! Nothing is inferred about rows or tables. The server reports the target table, and its counters of changed
-//! rows reveal any other writes.
+//! rows reveal any other writes. So a statement that may write, and whose outline has an unknown part, is [`Class::Counted`].
 
 use super::{
+    control::control,
     fragment::Rewrite,
+    functions::may_call_writer,
     index_values::KeyParts,
-    lexer::tokens,
-    locking::{Locking, Locks},
+    lexer::outline,
+    locking::{Locking, locking},
+    write::write,
 };
 use crate::{
     Unsupported,
     control::Control,
-    token::{Kind, Token},
+    outline::{ClauseKind, Outline, StatementKind},
+    token::{Cursor, Kind},
 };
 use std::ops::Range;
 
@@ -171,246 +175,154 @@ pub fn classify_either_way(sql: &[u8]) -> Class {
     class
 }
 
-/// The server truncates identifiers to this many bytes.
-const LONGEST: usize = 63;
 const COUNTED: Class = Class::Counted(Counted::Plain);
 
 fn unsupported(what: impl Into<String>) -> Class {
     Class::Unsupported(Unsupported::new(what))
 }
 
-/// Classifies one statement. A second one after a semicolon is unsupported.
+/// Like [`Class::of`], for a text.
 pub fn classify(sql: &[u8], standard: bool) -> Class {
-    match tokens(sql, standard) {
-        Err(error) => unsupported(error.to_string()),
-        Ok(all) => {
-            let end = all.iter().rposition(|t| !t.is_punct(sql, b';')).map_or(0, |p| p + 1);
-            Tokens { sql, tokens: &all[..end] }.classify_with(standard)
+    outline(sql, standard)
+        .map_or_else(|error| unsupported(error.to_string()), |outline| Class::of(&outline, standard))
+}
+
+impl Class {
+    /// Classifies one statement. A second one after a semicolon is unsupported. `standard` is `standard_conforming_strings`.
+    pub fn of(outline: &Outline<'_>, standard: bool) -> Self {
+        let statement = match outline.statements() {
+            [] => return Self::Empty,
+            [statement] => statement,
+            _ => return unsupported("a multi-statement query"),
+        };
+        let tokens = outline.part(&statement.span);
+        if let Some(control) = control(tokens, standard) {
+            return control.map_or_else(Self::Unsupported, Self::Control);
+        }
+        match statement.kind {
+            StatementKind::Query if statement.verb.is_none() => COUNTED,
+            StatementKind::Query => match (read(outline), outline.locking_clauses()) {
+                (Self::Read, 1..) => Self::Locking(locking(outline)),
+                (class, _) => counted_if_it_may_call(tokens, class),
+            },
+            StatementKind::Write if tokens.is(0, "REPLACE") => command(outline, tokens),
+            StatementKind::Write => write(outline).map_or(COUNTED, Self::Write),
+            StatementKind::Command => command(outline, tokens),
         }
     }
 }
 
-/// A statement, token by token.
-pub(super) struct Tokens<'a> {
-    pub sql: &'a [u8],
-    pub tokens: &'a [Token],
+/// The class of a statement that is neither a query nor a write.
+fn command(outline: &Outline<'_>, tokens: Cursor<'_>) -> Class {
+    let Some(first) = tokens.indexes().find(|at| !tokens.is_punct(*at, b'(')) else { return Class::Empty };
+    let verb = String::from_utf8_lossy(tokens.spelling(first)).to_ascii_uppercase();
+    let named = |at: usize, class: fn(String) -> Class| {
+        tokens.name(at).map_or_else(|| unsupported(format!("{verb} without a name")), class)
+    };
+    match verb.as_str() {
+        "SHOW" | "FETCH" | "MOVE" | "CLOSE" => Class::Read,
+        // Its query, including any writes of its functions, runs during the commit.
+        "DECLARE" if tokens.indexes().any(|at| tokens.is(at, "HOLD") && tokens.follows(at, "WITH")) => {
+            unsupported("DECLARE … WITH HOLD")
+        }
+        "DECLARE" if outline.locking_clauses() > 0 => Class::Locking(None),
+        "DECLARE" => counted_if_it_may_call(tokens, read(outline)),
+        "EXPLAIN" => explain(tokens),
+        "COPY" => copy(outline, tokens),
+        "WITH" => COUNTED,
+        "CALL" | "DO" => Class::Counted(Counted::Procedure),
+        "EXECUTE" => named(1, |name| Class::Counted(Counted::Execute(name))),
+        "BEGIN" => Class::Begin,
+        "START" if tokens.is(1, "TRANSACTION") => Class::Begin,
+        "COMMIT" | "END" if tokens.is(1, "PREPARED") => unsupported("COMMIT PREPARED"),
+        "COMMIT" | "END" => Class::Commit { chain: chains(tokens) },
+        "ROLLBACK" | "ABORT" => rollback(tokens),
+        "SAVEPOINT" => named(1, Class::Savepoint),
+        "RELEASE" => named(1 + usize::from(tokens.is(1, "SAVEPOINT")), Class::Release),
+        "RESET" if tokens.is(1, "ALL") => Class::ResetAll,
+        "SET" | "RESET" | "DEALLOCATE" | "UNLISTEN" | "LISTEN" | "NOTIFY" => Class::Session,
+        // The service account must be able to read the before images.
+        "LOCK" if !tokens.has("MODE") || tokens.has("ACCESS") && tokens.has("EXCLUSIVE") => {
+            unsupported("LOCK TABLE in ACCESS EXCLUSIVE MODE, which keeps the proxy from reading the table,")
+        }
+        "LOCK" => Class::Session,
+        "DISCARD" if tokens.is(1, "ALL") => Class::DiscardAll,
+        "DISCARD" if tokens.is(1, "PLANS SEQUENCES") => Class::Session,
+        "DISCARD" => COUNTED,
+        "PREPARE" if tokens.is(1, "TRANSACTION") => unsupported("PREPARE TRANSACTION"),
+        "PREPARE" => Class::Session,
+        "TRUNCATE" => unsupported(verb),
+        other => {
+            unsupported(format!("{}, which cannot be undone,", other.chars().take(32).collect::<String>()))
+        }
+    }
 }
 
-impl Tokens<'_> {
-    pub fn is(&self, at: usize, word: &str) -> bool {
-        self.tokens.get(at).is_some_and(|t| t.is_word(self.sql, word))
-    }
+fn chains(tokens: Cursor<'_>) -> bool {
+    tokens.has("CHAIN") && !tokens.has("NO")
+}
 
-    pub fn is_punct(&self, at: usize, sign: u8) -> bool {
-        self.tokens.get(at).is_some_and(|t| t.is_punct(self.sql, sign))
+fn rollback(tokens: Cursor<'_>) -> Class {
+    if tokens.is(1, "PREPARED") {
+        return unsupported("ROLLBACK PREPARED");
     }
+    let Some(to) = tokens.find("TO") else { return Class::Rollback { chain: chains(tokens) } };
+    let at = to + 1 + usize::from(tokens.is(to + 1, "SAVEPOINT") && to + 2 < tokens.len());
+    tokens.name(at).map_or_else(|| unsupported("ROLLBACK TO without a name"), Class::RollbackTo)
+}
 
-    pub fn has(&self, word: &str) -> bool {
-        self.tokens.iter().any(|t| t.is_word(self.sql, word))
+/// The class of a query, leaving aside its calls and locks.
+fn read(outline: &Outline<'_>) -> Class {
+    let all = outline.cursor();
+    let (writes, creates_table) = match outline.blocks() {
+        Ok(blocks) => (
+            blocks.iter().any(|block| block.verb.writes()),
+            blocks.iter().any(|block| block.clause(ClauseKind::Into).is_some()),
+        ),
+        // Then any word that may begin a write counts as one.
+        Err(_) => (
+            all.indexes().any(|at| all.is(at, "INSERT UPDATE DELETE MERGE") && !all.follows(at, "FOR KEY")),
+            all.indexes().any(|at| all.is(at, "INTO") && !all.follows(at, "INSERT MERGE")),
+        ),
+    };
+    match (creates_table, writes) {
+        (true, _) => unsupported("SELECT … INTO a table"),
+        (false, true) => COUNTED,
+        (false, false) => Class::Read,
     }
+}
 
-    /// A name as the server folds it.
-    pub fn name(&self, at: usize) -> Option<String> {
-        let token = self.tokens.get(at)?;
-        let text = std::str::from_utf8(token.text(self.sql)).ok()?;
-        let mut name = match token.kind {
-            Kind::Word => text.to_ascii_lowercase(),
-            Kind::Quoted if text.starts_with('"') => text.get(1..text.len() - 1)?.replace("\"\"", "\""),
-            Kind::Quoted | Kind::String | Kind::Number | Kind::Param | Kind::Variable | Kind::Punct => {
-                return None;
-            }
-        };
-        while name.len() > LONGEST {
-            name.pop();
-        }
-        Some(name)
+/// A read that calls a function that may write is counted.
+fn counted_if_it_may_call(tokens: Cursor<'_>, class: Class) -> Class {
+    if class == Class::Read && may_call_writer(tokens) { COUNTED } else { class }
+}
+
+fn explain(tokens: Cursor<'_>) -> Class {
+    let runs = tokens
+        .indexes()
+        .any(|at| tokens.lower_name(at).is_some_and(|name| name == "analyze" || name == "analyse"));
+    if runs && tokens.has("CREATE REFRESH DECLARE") {
+        unsupported("EXPLAIN ANALYZE of CREATE, REFRESH or DECLARE")
+    } else if runs && tokens.has("INSERT UPDATE DELETE MERGE EXECUTE") {
+        COUNTED
+    } else {
+        // The planner calls some functions too.
+        counted_if_it_may_call(tokens, Class::Read)
     }
+}
 
-    pub fn classify(&self) -> Class {
-        if self.tokens.iter().any(|t| t.is_punct(self.sql, b';')) {
-            return unsupported("a multi-statement query");
-        }
-        let Some(mut first) = self.tokens.iter().position(|t| !t.is_punct(self.sql, b'(')) else {
-            return Class::Empty;
-        };
-        if let Some(control) = self.control() {
-            return control.map_or_else(Class::Unsupported, Class::Control);
-        }
-        if self.is(0, "WITH") {
-            let Some(main) = self.main_verb() else { return COUNTED };
-            first = main;
-        }
-        let verb = String::from_utf8_lossy(self.tokens[first].text(self.sql)).to_ascii_uppercase();
-        match verb.as_str() {
-            "SELECT" | "TABLE" | "VALUES" => match (self.read(), self.locks()) {
-                (Class::Read, Locks::Of(mut locking)) => {
-                    locking.calls = self.counted_if_it_may_call(Class::Read) != Class::Read;
-                    Class::Locking(Some(locking))
-                }
-                (Class::Read, Locks::Unclear) => Class::Locking(None),
-                (class, _) => self.counted_if_it_may_call(class),
-            },
-            "SHOW" | "FETCH" | "MOVE" | "CLOSE" => Class::Read,
-            // Its query, including any writes of its functions, runs during the commit.
-            "DECLARE" if (1..self.tokens.len()).any(|at| self.is(at - 1, "WITH") && self.is(at, "HOLD")) => {
-                unsupported("DECLARE … WITH HOLD")
-            }
-            "DECLARE" => match self.locks() {
-                Locks::None => self.counted_if_it_may_call(self.read()),
-                Locks::Unclear | Locks::Of(_) => Class::Locking(None),
-            },
-            "EXPLAIN" => self.explain(),
-            "COPY" => self.copy(),
-            "INSERT" | "UPDATE" | "DELETE" => self.write(first).map_or(COUNTED, Class::Write),
-            "MERGE" | "WITH" => COUNTED,
-            "CALL" | "DO" => Class::Counted(Counted::Procedure),
-            "EXECUTE" => self.name(1).map_or_else(
-                || unsupported("EXECUTE without a name"),
-                |name| Class::Counted(Counted::Execute(name)),
-            ),
-            "BEGIN" => Class::Begin,
-            "START" if self.is(1, "TRANSACTION") => Class::Begin,
-            "COMMIT" | "END" if self.is(1, "PREPARED") => unsupported("COMMIT PREPARED"),
-            "COMMIT" | "END" => Class::Commit { chain: self.chains() },
-            "ROLLBACK" | "ABORT" => self.rollback(),
-            "SAVEPOINT" => {
-                self.name(1).map_or_else(|| unsupported("SAVEPOINT without a name"), Class::Savepoint)
-            }
-            "RELEASE" => self
-                .name(1 + usize::from(self.is(1, "SAVEPOINT")))
-                .map_or_else(|| unsupported("RELEASE without a name"), Class::Release),
-            "RESET" if self.is(1, "ALL") => Class::ResetAll,
-            "SET" | "RESET" | "DEALLOCATE" | "UNLISTEN" | "LISTEN" | "NOTIFY" => Class::Session,
-            // The service account must be able to read the before images.
-            "LOCK" if !self.has("MODE") || self.has("ACCESS") && self.has("EXCLUSIVE") => unsupported(
-                "LOCK TABLE in ACCESS EXCLUSIVE MODE, which keeps the proxy from reading the table,",
-            ),
-            "LOCK" => Class::Session,
-            "DISCARD" if self.is(1, "ALL") => Class::DiscardAll,
-            "DISCARD" if self.is(1, "PLANS") || self.is(1, "SEQUENCES") => Class::Session,
-            "DISCARD" => COUNTED,
-            "PREPARE" if self.is(1, "TRANSACTION") => unsupported("PREPARE TRANSACTION"),
-            "PREPARE" => Class::Session,
-            "TRUNCATE" => unsupported(verb),
-            other => unsupported(format!(
-                "{}, which cannot be undone,",
-                other.chars().take(32).collect::<String>()
-            )),
-        }
+fn copy(outline: &Outline<'_>, tokens: Cursor<'_>) -> Class {
+    if tokens.has("PROGRAM") {
+        return unsupported("COPY … PROGRAM");
     }
-
-    fn chains(&self) -> bool {
-        self.has("CHAIN") && !self.has("NO")
+    let direction = tokens.find("FROM TO").unwrap_or(tokens.len());
+    if tokens.is(direction, "FROM") {
+        return Class::Counted(Counted::Copy);
+    } else if matches!(tokens.kind(direction + 1), Some(Kind::Quoted | Kind::String)) {
+        return unsupported("COPY … TO a server-side file");
     }
-
-    fn rollback(&self) -> Class {
-        if self.is(1, "PREPARED") {
-            return unsupported("ROLLBACK PREPARED");
-        }
-        let Some(to) = self.tokens.iter().position(|t| t.is_word(self.sql, "TO")) else {
-            return Class::Rollback { chain: self.chains() };
-        };
-        let at = to + 1 + usize::from(self.is(to + 1, "SAVEPOINT") && to + 2 < self.tokens.len());
-        self.name(at).map_or_else(|| unsupported("ROLLBACK TO without a name"), Class::RollbackTo)
-    }
-
-    fn read(&self) -> Class {
-        // SELECT … INTO creates a table. INTO appears nowhere else at the top level of a read.
-        let mut depth = 0_i32;
-        for token in self.tokens {
-            match token.text(self.sql) {
-                b"(" => depth += 1,
-                b")" => depth -= 1,
-                _ if depth == 0 && token.is_word(self.sql, "INTO") => {
-                    return unsupported("SELECT … INTO a table");
-                }
-                _ => {}
-            }
-        }
-        if self.writes_inside() { COUNTED } else { Class::Read }
-    }
-
-    /// A read that calls a function that may write is counted.
-    fn counted_if_it_may_call(&self, class: Class) -> Class {
-        if class == Class::Read && self.may_call_writer() { COUNTED } else { class }
-    }
-
-    fn explain(&self) -> Class {
-        let quoted =
-            |t: &Token| t.kind == Kind::Quoted && t.text(self.sql).eq_ignore_ascii_case(b"\"analyze\"");
-        if !self.has("ANALYZE") && !self.has("ANALYSE") && !self.tokens.iter().any(quoted) {
-            // The planner calls some functions.
-            return self.counted_if_it_may_call(Class::Read);
-        }
-        let has = |words: &[&str]| words.iter().any(|w| self.has(w));
-        match () {
-            () if has(&["CREATE", "REFRESH", "DECLARE"]) => {
-                unsupported("EXPLAIN ANALYZE of CREATE, REFRESH or DECLARE")
-            }
-            () if has(&["INSERT", "UPDATE", "DELETE", "MERGE", "EXECUTE"]) => COUNTED,
-            () => self.counted_if_it_may_call(Class::Read),
-        }
-    }
-
-    fn copy(&self) -> Class {
-        if self.has("PROGRAM") {
-            return unsupported("COPY … PROGRAM");
-        }
-        let mut depth = 0_i32;
-        for token in self.tokens {
-            match token.text(self.sql) {
-                b"(" => depth += 1,
-                b")" => depth -= 1,
-                _ if depth == 0 && token.is_word(self.sql, "FROM") => return Class::Counted(Counted::Copy),
-                _ if depth == 0 && token.is_word(self.sql, "TO") => break,
-                _ => {}
-            }
-        }
-        let to_file = |at: usize| {
-            self.is(at, "TO")
-                && self.tokens.get(at + 1).is_some_and(|t| matches!(t.kind, Kind::Quoted | Kind::String))
-        };
-        if (0..self.tokens.len()).any(to_file) {
-            return unsupported("COPY … TO a server-side file");
-        }
-        match (self.writes_inside(), self.locks()) {
-            (true, _) => COUNTED,
-            (false, Locks::None) => self.counted_if_it_may_call(Class::Read),
-            (false, Locks::Unclear | Locks::Of(_)) => Class::Locking(None),
-        }
-    }
-
-    /// The verb after `WITH name AS (…), …`: the first one outside parentheses.
-    fn main_verb(&self) -> Option<usize> {
-        let mut depth = 0_i32;
-        for (at, token) in self.tokens.iter().enumerate() {
-            match token.text(self.sql) {
-                b"(" => depth += 1,
-                b")" => depth -= 1,
-                _ if depth == 0
-                    && at > 1
-                    && ["SELECT", "TABLE", "VALUES", "INSERT", "UPDATE", "DELETE", "MERGE"]
-                        .iter()
-                        .any(|w| self.is(at, w)) =>
-                {
-                    return Some(at);
-                }
-                _ => {}
-            }
-        }
-        None
-    }
-
-    /// Whether a write is nested in parentheses. `FOR NO KEY UPDATE` and `DO UPDATE` do not count.
-    pub fn writes_inside(&self) -> bool {
-        let writes = |at: usize| {
-            let none = ["FOR", "KEY", "DO"].iter().any(|w| self.is(at - 1, w)) || self.is_punct(at - 1, b'.');
-            !none && ["INSERT", "UPDATE", "DELETE", "MERGE"].iter().any(|w| self.is(at, w))
-        };
-        let mut depth = 0_i32;
-        (1..self.tokens.len()).any(|at| {
-            depth += i32::from(self.is_punct(at - 1, b'(')) - i32::from(self.is_punct(at - 1, b')'));
-            depth > 0 && writes(at)
-        })
+    match (read(outline), outline.locking_clauses()) {
+        (Class::Read, 1..) => Class::Locking(None),
+        (class, _) => counted_if_it_may_call(tokens, class),
     }
 }

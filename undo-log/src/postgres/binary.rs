@@ -4,7 +4,7 @@
 //! columns are omitted. Source: `record_send` and the types' send functions in PostgreSQL's source.
 
 /// A column's type OID and value.
-pub type Value<'a> = (u32, Option<&'a [u8]>);
+pub(crate) type Value<'a> = (u32, Option<&'a [u8]>);
 
 /// The value of each column and its type.
 pub fn record(bytes: &[u8]) -> Option<Vec<Value<'_>>> {

@@ -1,7 +1,10 @@
 //! Word-level scans of routine bodies. They can be in any language, so nothing is parsed.
 
-use super::{lexer::tokens, matching_images::conditions};
-use crate::token::Kind;
+use super::lexer::{token_list, tokens};
+use crate::{
+    outline::Outline,
+    token::{Cursor, Kind},
+};
 use std::{collections::BTreeSet, ops::Range};
 
 /// How a body uses FOR UPDATE or FOR SHARE.
@@ -59,11 +62,30 @@ pub(super) fn locks(body: &str) -> Locks {
     locks_by(body, true)
 }
 
-/// The tables that a statement or routine reads with SKIP LOCKED, as written.
+/// The tables that a statement or routine reads with SKIP LOCKED, as written. Of such a statement that cannot be read, every name
+/// is listed.
 pub fn skipped_tables(sql: &str, standard: bool) -> Vec<String> {
-    let all = conditions(sql, standard);
-    let uses = all.iter().flat_map(|all| all.uses()).filter(|one| one.skips_locked());
-    BTreeSet::from_iter(uses.map(|one| one.text().to_owned())).into_iter().collect()
+    let Ok(list) = token_list(sql, standard) else { return Vec::new() };
+    let skips =
+        |part: &Cursor<'_>| part.indexes().any(|at| part.is(at, "LOCKED") && part.follows(at, "SKIP"));
+    let mut names = BTreeSet::new();
+    for part in list.cursor().statements().into_iter().filter(skips) {
+        let outline = Outline::in_routine(part);
+        match outline.blocks() {
+            Ok(blocks) => {
+                let sources =
+                    blocks.iter().filter(|block| block.skips_locked()).flat_map(|block| &block.sources);
+                names.extend(
+                    sources.filter_map(|source| Some(outline.part(source.table()?).text().to_owned())),
+                );
+            }
+            Err(_) => {
+                let firsts = part.indexes().filter(|at| part.is_name(*at) && !part.follows_punct(*at, b'.'));
+                names.extend(firsts.map(|at| part.part(at..part.end_of_name(at) + 1).text().to_owned()));
+            }
+        }
+    }
+    names.into_iter().collect()
 }
 
 /// Whether a write contains a locking read that does not name the written table.

@@ -1,10 +1,8 @@
 //! Recognizes a self-contained write: it names one table, that table's columns, and built-in functions and types.
 
-use super::analyze::Tokens;
-use crate::token::Kind;
+use crate::token::{Cursor, Kind};
 use std::{
     collections::{BTreeSet, HashSet},
-    ops::Range,
     sync::LazyLock,
 };
 
@@ -24,33 +22,26 @@ const TYPES: &str = "bigint bool boolean bytea char character date decimal doubl
 static KEYWORD: LazyLock<HashSet<&str>> = LazyLock::new(|| KEYWORDS.split_ascii_whitespace().collect());
 static TYPE: LazyLock<HashSet<&str>> = LazyLock::new(|| TYPES.split_ascii_whitespace().collect());
 
-impl Tokens<'_> {
-    /// The names that must be columns of `table` for the write to be self-contained. None if it is not, anyway. The
-    /// caller checks the function calls.
-    pub(super) fn column_names(&self, table: &Range<usize>, reference: &Range<usize>) -> Option<Vec<String>> {
-        let own = (0..self.tokens.len())
-            .find(|at| self.tokens[*at].span() == *reference)
-            .and_then(|at| self.name(at));
-        let mut names = BTreeSet::new();
-        for (at, token) in self.tokens.iter().enumerate().filter(|(_, token)| token.start >= table.end) {
-            if !matches!(token.kind, Kind::Word | Kind::Quoted) {
-                continue;
-            }
-            let name = self.name(at)?;
-            let (is_word, qualified) = (token.kind == Kind::Word, self.is_punct(at - 1, b'.'));
-            let among = |words: &HashSet<&str>| is_word && !qualified && words.contains(&*name);
-            let before_string = self.tokens.get(at + 1).is_some_and(|next| next.kind == Kind::String);
-            let is_type = self.is_punct(at - 1, b':') || before_string && !among(&KEYWORD);
-            if is_word && REACHING.contains(&&*name) || is_type && !among(&TYPE) || names.len() > MOST_NAMES {
-                return None;
-            }
-            let is_table = own.as_ref() == Some(&name) && !qualified;
-            if !(is_table || among(&KEYWORD) || among(&TYPE) || self.is_punct(at + 1, b'(')) {
-                names.insert(name);
-            }
+/// The names that must be columns of the written table for the write to be self-contained. `None` if it is not, anyway. `rest` follows
+/// the table's name, and `reference` qualifies its columns. The caller checks the function calls.
+pub(super) fn column_names(rest: Cursor<'_>, reference: Option<String>) -> Option<Vec<String>> {
+    let mut names = BTreeSet::new();
+    for at in rest.indexes().filter(|at| rest.is_name(*at)) {
+        let name = rest.name(at)?;
+        let is_word = rest.kind(at) == Some(Kind::Word);
+        let qualified = rest.follows_punct(at, b'.');
+        let among = |words: &HashSet<&str>| is_word && !qualified && words.contains(&*name);
+        let is_type =
+            rest.follows_punct(at, b':') || rest.kind(at + 1) == Some(Kind::String) && !among(&KEYWORD);
+        if is_word && REACHING.contains(&&*name) || is_type && !among(&TYPE) || names.len() > MOST_NAMES {
+            return None;
         }
-        Some(names.into_iter().collect())
+        let is_table = reference.as_ref() == Some(&name) && !qualified;
+        if !(is_table || among(&KEYWORD) || among(&TYPE) || rest.is_call(at)) {
+            names.insert(name);
+        }
     }
+    Some(names.into_iter().collect())
 }
 
 #[cfg(test)]

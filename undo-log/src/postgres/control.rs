@@ -1,143 +1,103 @@
 //! Parses control statements: `SELECT atone_begin(…)` and the other functions, and `SET atone.xid = …`. Only
 //! the plain forms are accepted. Any other use is refused, so that a mistyped call never passes silently.
 
-use super::{
-    analyze::{Class, Tokens},
-    fragment::{MarkerValue, Values},
-};
+use super::fragment::{MarkerValue, Values};
 use crate::{
     Unsupported,
     control::{Argument, Control, Function},
-    token::{Kind, Token},
+    token::{Cursor, Kind},
 };
 
-impl Tokens<'_> {
-    /// Classifies the statement. Arguments are read as standard strings, so one that would differ is refused.
-    pub fn classify_with(&self, standard_strings: bool) -> Class {
-        let differs = |t: &Token| t.text(self.sql).starts_with(b"'") && t.text(self.sql).contains(&b'\\');
-        match self.classify() {
-            Class::Control(_) if !standard_strings && self.tokens.iter().any(differs) => {
-                Class::Unsupported(Unsupported::control(
-                    "a backslash in the argument of an atone function without standard_conforming_strings",
-                ))
-            }
-            class => class,
-        }
+/// `None` if it is no control statement. Arguments are read as standard strings, so one that would differ is refused.
+pub(super) fn control(tokens: Cursor<'_>, standard_strings: bool) -> Option<Result<Control, Unsupported>> {
+    let control = set_or_call(tokens)?;
+    let differs = |at: usize| tokens.spelling(at).starts_with(b"'") && tokens.spelling(at).contains(&b'\\');
+    if control.is_ok() && !standard_strings && tokens.indexes().any(differs) {
+        let what = "a backslash in the argument of an atone function without standard_conforming_strings";
+        return Some(Err(Unsupported::control(what)));
     }
+    Some(control)
+}
 
-    pub fn control(&self) -> Option<Result<Control, Unsupported>> {
-        let named = |at: usize| {
-            // Each of their names starts with `atone`, perhaps in quotes.
-            let text = self.tokens.get(at)?.text(self.sql);
-            text.strip_prefix(b"\"")
-                .unwrap_or(text)
-                .get(..5)
-                .filter(|start| start.eq_ignore_ascii_case(b"atone"))?;
-            self.name(at).filter(|n| *n == n.to_ascii_lowercase() && Function::named(n.as_bytes()).is_some())
+fn set_or_call(tokens: Cursor<'_>) -> Option<Result<Control, Unsupported>> {
+    let is_setting =
+        |at: &usize| tokens.name(*at).is_some_and(|name| name == "atone") && tokens.is_punct(at + 1, b'.');
+    if tokens.is(0, "SET RESET")
+        && let Some(at) = (1..4).find(is_setting)
+    {
+        // The server stores these settings, and the proxy reads them when needed. SET LOCAL of the xid is a tag.
+        let is_kept = |name: String| {
+            name == "lock_wait" || name == "isolation" || name == "xid" && tokens.is(1, "LOCAL")
         };
-        if (self.is(0, "SET") || self.is(0, "RESET"))
-            && let Some(at) = (1..self.tokens.len().min(4))
-                .find(|at| self.name(*at).is_some_and(|n| n == "atone") && self.is_punct(at + 1, b'.'))
-        {
-            // The server stores these settings, and the proxy reads them when needed. SET LOCAL of the xid is a tag.
-            let kept = self.name(at + 2).is_some_and(|name| {
-                name == "lock_wait" || name == "isolation" || name == "xid" && self.is(1, "LOCAL")
-            });
-            return (!kept).then(|| self.set(at));
-        }
-        let at = (0..self.tokens.len()).find(|at| named(*at).is_some() && self.is_punct(at + 1, b'('))?;
-        Some(self.call(at, &named(at)?))
+        return (!tokens.name(at + 2).is_some_and(is_kept)).then(|| set(tokens, at));
     }
+    let function_at = |at: usize| {
+        let is_ours =
+            |name: &String| *name == name.to_ascii_lowercase() && Function::named(name.as_bytes()).is_some();
+        Some((at, tokens.name(at).filter(is_ours)?))
+    };
+    let (at, function) = tokens.indexes().filter(|at| tokens.is_call(*at)).find_map(function_at)?;
+    Some(call(tokens, at, &function))
+}
 
-    /// `SET atone.xid = 'x'`, `SET atone.xid TO DEFAULT`, `RESET atone.xid`.
-    fn set(&self, at: usize) -> Result<Control, Unsupported> {
-        let wrong = || Unsupported::control("SET atone.xid with anything but one literal, '' or DEFAULT");
-        if self.name(at + 2).as_deref() != Some("xid") {
-            return Err(Unsupported::control(
-                "an atone.* setting other than atone.xid, atone.lock_wait and atone.isolation",
-            ));
-        }
-        let argument = match &self.tokens[at + 3..] {
-            [] if self.is(0, "RESET") => Argument::Null,
-            [eq, value] if eq.is_punct(self.sql, b'=') || eq.is_word(self.sql, "TO") => {
-                self.literal(value).ok_or_else(wrong)?
-            }
-            _ => return Err(wrong()),
-        };
-        Ok(Control { function: Function::SetXid, arguments: vec![argument], column: None })
+/// `SET atone.xid = 'x'`, `SET atone.xid TO DEFAULT`, `RESET atone.xid`.
+fn set(tokens: Cursor<'_>, at: usize) -> Result<Control, Unsupported> {
+    if tokens.name(at + 2).as_deref() != Some("xid") {
+        return Err(Unsupported::control(
+            "an atone.* setting other than atone.xid, atone.lock_wait and atone.isolation",
+        ));
     }
+    let rest = tokens.skip(at + 3);
+    let argument = match rest.len() {
+        0 if tokens.is(0, "RESET") => Some(Argument::Null),
+        2 if rest.is_punct(0, b'=') || rest.is(0, "TO") => literal(rest.skip(1)),
+        _ => None,
+    };
+    let wrong = || Unsupported::control("SET atone.xid with anything but one literal, '' or DEFAULT");
+    Ok(Control { function: Function::SetXid, arguments: vec![argument.ok_or_else(wrong)?], column: None })
+}
 
-    fn literal(&self, token: &Token) -> Option<Argument> {
-        let text = std::str::from_utf8(token.text(self.sql)).ok()?;
-        match token.kind {
-            Kind::String => string(text).map(Argument::Text),
-            Kind::Number => Some(Argument::Text(text.to_owned())),
-            Kind::Param => text.get(1..)?.parse::<usize>().ok()?.checked_sub(1).map(Argument::Param),
-            Kind::Word if ["NULL", "DEFAULT"].iter().any(|w| token.is_word(self.sql, w)) => {
-                Some(Argument::Null)
-            }
-            Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => None,
-        }
+/// The argument that the first token gives.
+fn literal(tokens: Cursor<'_>) -> Option<Argument> {
+    let text = std::str::from_utf8(tokens.spelling(0)).ok()?;
+    match tokens.kind(0)? {
+        Kind::String => string(text).map(Argument::Text),
+        Kind::Number => Some(Argument::Text(text.to_owned())),
+        Kind::Param => text.get(1..)?.parse::<usize>().ok()?.checked_sub(1).map(Argument::Param),
+        Kind::Word if tokens.is(0, "NULL DEFAULT") => Some(Argument::Null),
+        Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => None,
     }
+}
 
-    /// Drivers that interpolate values put them in parentheses.
-    fn without_parentheses<'t>(&self, mut part: &'t [Token]) -> &'t [Token] {
-        while let [first, inner @ .., last] = part
-            && first.is_punct(self.sql, b'(')
-            && last.is_punct(self.sql, b')')
-        {
-            part = inner;
-        }
-        part
+/// `SELECT f(…) [[AS] name]`; an argument may be cast.
+fn call(tokens: Cursor<'_>, at: usize, function: &str) -> Result<Control, Unsupported> {
+    let wrong = || {
+        Unsupported::control(format!(
+            "{function}() anywhere but alone, as SELECT {function}(…) [AS name], with literals or parameters as arguments"
+        ))
+    };
+    let list = tokens.inside(at + 1).filter(|_| at == 1 && tokens.is(0, "SELECT")).ok_or_else(wrong)?;
+    let known = Function::named(function.as_bytes()).ok_or_else(wrong)?;
+    let mut arguments = Vec::new();
+    // Drivers that interpolate values put them in parentheses.
+    for part in list.items().into_iter().filter(|_| !list.is_empty()).map(Cursor::unwrapped) {
+        let is_type = |at: usize| part.kind(at) == Some(Kind::Word) || part.is_punct(at, b'.');
+        let is_cast = part.is_operator(1, b"::") && (3..part.len()).all(is_type);
+        let is_bytea = is_cast && known.takes_bytes(arguments.len()) && part.spells(part.len() - 1, "bytea");
+        let argument = literal(part).filter(|_| part.len() == 1 || is_cast);
+        arguments.push(if is_bytea { argument.and_then(as_bytea) } else { argument }.ok_or_else(wrong)?);
     }
-
-    /// `SELECT f(…) [[AS] name]`; an argument may be cast.
-    fn call(&self, at: usize, function: &str) -> Result<Control, Unsupported> {
-        let wrong = || {
-            Unsupported::control(format!(
-                "{function}() anywhere but alone, as SELECT {function}(…) [AS name], with literals or parameters as arguments"
-            ))
-        };
-        if at != 1 || !self.is(0, "SELECT") {
-            return Err(wrong());
-        }
-        let mut depth = 0_i32;
-        let closes = |n: &usize| {
-            depth += i32::from(self.is_punct(*n, b'(')) - i32::from(self.is_punct(*n, b')'));
-            depth == 0
-        };
-        let close = (at + 1..self.tokens.len()).find(closes).ok_or_else(wrong)?;
-        let known = Function::named(function.as_bytes()).ok_or_else(wrong)?;
-        let mut arguments = Vec::new();
-        for part in self.tokens[at + 2..close].split(|t| t.is_punct(self.sql, b',')) {
-            match self.without_parentheses(part) {
-                [] if close == at + 2 => {}
-                [value] => arguments.push(self.literal(value).ok_or_else(wrong)?),
-                [value, a, b, cast @ ..]
-                    if a.is_punct(self.sql, b':')
-                        && b.is_punct(self.sql, b':')
-                        && cast.iter().all(|t| t.kind == Kind::Word || t.is_punct(self.sql, b'.')) =>
-                {
-                    let is_bytea = known.takes_bytes(arguments.len())
-                        && cast.last().is_some_and(|name| name.is_word(self.sql, "bytea"));
-                    let argument =
-                        if is_bytea { self.literal(value).and_then(as_bytea) } else { self.literal(value) };
-                    arguments.push(argument.ok_or_else(wrong)?);
-                }
-                _ => return Err(wrong()),
-            }
-        }
-        if !known.accepts(arguments.len()) {
-            return Err(Unsupported::control(format!("{function}() with {} arguments", arguments.len())));
-        }
-        let column = match self.tokens.len() - close {
-            1 => None,
-            2 => Some(self.name(close + 1).ok_or_else(wrong)?),
-            3 if self.is(close + 1, "AS") => Some(self.name(close + 2).ok_or_else(wrong)?),
-            _ => return Err(wrong()),
-        };
-        Ok(Control { function: known, arguments, column })
+    if !known.accepts(arguments.len()) {
+        return Err(Unsupported::control(format!("{function}() with {} arguments", arguments.len())));
     }
+    let alias = tokens.skip(tokens.next(at + 1));
+    let column = match alias.len() {
+        0 => None,
+        1 => Some(alias.name(0).ok_or_else(wrong)?),
+        2 if alias.is(0, "AS") => Some(alias.name(1).ok_or_else(wrong)?),
+        _ => return Err(wrong()),
+    };
+    Ok(Control { function: known, arguments, column })
 }
 
 /// The call that one statement makes, given the `control` in its template.

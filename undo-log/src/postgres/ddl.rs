@@ -1,9 +1,9 @@
 //! Finds the relations that DDL names, in a statement or in the body of a routine.
 
-use super::tokens;
+use super::token_list;
 use crate::{
     alter::{Extension, additive, additive_index},
-    token::{Kind, Token},
+    token::Cursor,
 };
 
 /// A TRUNCATE, ALTER TABLE, DROP of tables or indexes, or CREATE of a trigger, an index or a table with foreign keys.
@@ -32,17 +32,18 @@ pub struct NestedDdl {
 impl<'s> Ddl<'s> {
     /// `None` for any other statement.
     pub fn read(text: &'s str) -> Option<Self> {
-        let sql = text.as_bytes();
-        let all = tokens(sql, true).or_else(|_| tokens(sql, false)).ok()?;
-        let is = |at: usize, word: &str| all.get(at).is_some_and(|token| token.is_word(sql, word));
-        let parents = (0..all.len()).filter(|at| is(*at, "REFERENCES"));
-        let parents = parents.filter_map(|at| Some(name_at(text, &all, at + 1)?.0));
+        let list = token_list(text, true).or_else(|_| token_list(text, false)).ok()?;
+        let all = list.cursor();
+        let parents = all.indexes().filter(|at| all.is(*at, "REFERENCES"));
+        let parents = parents.filter_map(|at| Some(&text[name_at(all, at + 1)?.bytes()]));
+
+        // Find the first relation, and whether further ones may follow it.
         let (mut at, is_list) = match () {
-            () if is(0, "TRUNCATE") => (1, true),
-            () if is(0, "DROP") && (is(1, "TABLE") || is(1, "INDEX")) => (2, true),
-            () if is(0, "ALTER") && is(1, "TABLE") => (2, false),
-            () if !is(0, "CREATE") => return None,
-            () if is(1, "TABLE") || is(2, "TABLE") => {
+            () if all.is(0, "TRUNCATE") => (1, true),
+            () if all.is(0, "DROP") && all.is(1, "TABLE INDEX") => (2, true),
+            () if all.is(0, "ALTER") && all.is(1, "TABLE") => (2, false),
+            () if !all.is(0, "CREATE") => return None,
+            () if all.part(1..3).has("TABLE") => {
                 let ddl = Self {
                     relations: parents.collect(),
                     altered: None,
@@ -51,37 +52,33 @@ impl<'s> Ddl<'s> {
                 };
                 return (!ddl.relations.is_empty()).then_some(ddl);
             }
-            () if (1..5).any(|at| is(at, "TRIGGER")) || is(1, "INDEX") || is(1, "UNIQUE") => {
-                (1 + (2..all.len()).find(|at| is(*at, "ON"))?, false)
-            }
+            () if all.part(1..5).has("TRIGGER") || all.is(1, "INDEX UNIQUE") => (1 + all.find("ON")?, false),
             () => return None,
         };
         let mut relations = Vec::new();
         loop {
-            while ["TABLE", "IF", "EXISTS", "ONLY"].iter().any(|word| is(at, word)) {
+            while all.is(at, "TABLE IF EXISTS ONLY") {
                 at += 1;
             }
-            let (name, last) = name_at(text, &all, at)?;
-            relations.push(name);
-            at = last + 1;
-            if !is_list || !all.get(at).is_some_and(|token| token.is_punct(sql, b',')) {
+            let name = name_at(all, at)?;
+            relations.push(&text[name.bytes()]);
+            at += name.len();
+            if !is_list || !all.is_punct(at, b',') {
                 break;
             }
             at += 1;
         }
         relations.extend(parents);
-        let name = text.get(all[at - 1].span())?;
-        let altered = (!is_list).then(|| match name.strip_prefix('"') {
-            Some(quoted) => quoted.trim_end_matches('"').replace("\"\"", "\""),
-            None => name.to_ascii_lowercase(),
-        });
+        let altered = (!is_list).then(|| all.name(at - 1).unwrap_or_default());
         let extension = match () {
-            () if is(0, "ALTER") => additive(sql, &all[at..]),
-            () if is(0, "CREATE") && is(1, "INDEX") => additive_index(sql, &all[at..]),
+            () if all.is(0, "ALTER") => additive(all.sql(), all.skip(at).tokens()),
+            () if all.is(0, "CREATE") && all.is(1, "INDEX") => {
+                additive_index(all.sql(), all.skip(at).tokens())
+            }
             () => None,
         };
-        let drops = |at: usize| is(at, "DROP") && !is(at + 1, "DEFAULT") && !is(at + 1, "NOT");
-        let reaches_further = (0..all.len()).any(|at| drops(at) || is(0, "TRUNCATE") && is(at, "CASCADE"));
+        let drops = |at: usize| all.is(at, "DROP") && !all.is(at + 1, "DEFAULT NOT");
+        let reaches_further = all.indexes().any(drops) || all.is(0, "TRUNCATE") && all.has("CASCADE");
         Some(Self { relations, altered, extension, reaches_further })
     }
 }
@@ -112,14 +109,10 @@ impl NestedDdl {
     }
 }
 
-/// The qualified name that starts at this token, and the index of its last token.
-pub(super) fn name_at<'s>(text: &'s str, all: &[Token], mut at: usize) -> Option<(&'s str, usize)> {
-    let start = all.get(at)?.start;
-    while all.get(at + 1).is_some_and(|token| token.is_punct(text.as_bytes(), b'.')) {
-        at += 2;
-    }
-    let last = all.get(at).filter(|token| matches!(token.kind, Kind::Word | Kind::Quoted))?;
-    Some((text.get(start..last.end)?, at))
+/// The dotted name that starts at this token.
+pub(super) fn name_at(tokens: Cursor<'_>, at: usize) -> Option<Cursor<'_>> {
+    let end = tokens.end_of_name(at) + 1;
+    (tokens.is_name(at) && !tokens.is_punct(end, b'.')).then(|| tokens.part(at..end))
 }
 
 #[cfg(test)]

@@ -1,11 +1,10 @@
 //! A derived table whose rows a read locks. It gets extra columns that identify those rows, so a `*` over it must be
 //! spelled out.
 
-use super::{
-    analyze::Tokens,
-    select::{Item, Select},
+use crate::{
+    outline::{Block, ClauseKind, JoinCondition, Outline, Source},
+    token::Cursor,
 };
-use crate::token::Kind;
 use std::ops::Range;
 
 /// The extra column that holds a whole row, for a derived table that selects `*`.
@@ -23,84 +22,98 @@ pub(super) struct Derived {
     pub edits: Vec<(Range<usize>, String)>,
 }
 
-impl Tokens<'_> {
-    /// `None` if extra columns in `item` could show in the result.
-    pub(super) fn derived(
-        &self,
-        outer: &Select,
-        item: &Item,
-        (inner, select): (&Self, &Select),
-    ) -> Option<Derived> {
-        let (body, alias) = (item.query.clone()?, self.tokens[item.reference].span());
-        let from = inner.tokens[select.from].start;
-        let (mut edits, mut stars) = (Vec::new(), Vec::new());
-        for column in self.select_list(outer) {
-            let bare = column.len() == 1 && self.is_punct(column.start, b'*');
-            if !(bare || self.is_star(&column) && self.name(column.start) == self.name(item.reference)) {
-                continue;
-            }
-            if bare && (1..self.tokens.len()).any(|at| self.is(at, "USING") || self.is(at, "NATURAL")) {
-                return None;
-            }
-            let (own, whole_row) = inner.columns(select, &self.text(item.reference))?;
-            let of = |other: &Item| {
-                if other == item { own.clone() } else { format!("{}.*", self.text(other.reference)) }
-            };
-            let list =
-                if bare { outer.items.iter().map(of).collect::<Vec<_>>().join(", ") } else { own.clone() };
-            edits.push((
-                self.tokens[column.start].start..self.tokens[column.end - 1].end,
-                format!(" {list} "),
-            ));
-            edits.extend(whole_row.filter(|_| stars.is_empty()).map(|column| (from..from, column)));
-            stars.push(column.start);
+/// `source` is the derived table in `outer`, and `inner` its query. `None` if extra columns in it could show in the result.
+pub(super) fn derived(
+    outline: &Outline<'_>,
+    outer: &Block,
+    source: &Source,
+    inner: &Block,
+) -> Option<Derived> {
+    let all = outline.cursor();
+    let reference = source.reference()?;
+    let alias = all.one(reference);
+    let from = outline.part(&inner.clause(ClauseKind::From)?.span).bytes().start;
+
+    // Spell out each star that covers it.
+    let mut edits = Vec::new();
+    let mut stars = Vec::new();
+    for result in outer.results.iter().map(|result| outline.part(result)) {
+        let is_bare = is_bare_star(result);
+        if !(is_bare || is_qualified_star(result) && result.name(0) == alias.name(0)) {
+            continue;
         }
-        let end = outer.clause.as_ref().map_or(self.tokens.len(), |clause| clause.at);
-        let whole = |at: usize| {
-            let names_it = self.name(at).is_some() && self.name(at) == self.name(item.reference);
-            let declares = at == item.reference || self.is(at - 1, "AS") || self.is_punct(at - 1, b'.');
-            let column = self.is_punct(at + 1, b'.') && !self.is_punct(at + 2, b'*');
-            names_it && !declares && !column && !body.contains(&at) && !stars.contains(&at)
+        if is_bare && outer.sources.iter().any(|other| other.condition == JoinCondition::CommonColumns) {
+            return None;
+        }
+        let (own, whole_row) = columns(outline, inner, alias.text())?;
+        let of = |other: &Source| {
+            Some(if other == source {
+                own.clone()
+            } else {
+                format!("{}.*", all.one(other.reference()?).text())
+            })
         };
-        (select.from > 1 && !(1..end).any(whole)).then_some(Derived { alias, from, tables: 0, edits })
+        let list = if is_bare {
+            outer.sources.iter().map(of).collect::<Option<Vec<_>>>()?.join(", ")
+        } else {
+            own.clone()
+        };
+        edits.push((result.bytes(), format!(" {list} ")));
+        edits.extend(whole_row.filter(|_| stars.is_empty()).map(|column| (from..from, column)));
+        stars.push(result.span().start);
     }
 
-    /// Its columns as a select list over `alias`, and the extra column that this list needs.
-    fn columns(&self, select: &Select, alias: &str) -> Option<(String, Option<String>)> {
-        let list = self.select_list(select);
-        if let ([only], [table, ..]) = (list.as_slice(), select.items.as_slice()) {
-            let bare = only.len() == 1 && self.is_punct(only.start, b'*') && select.items.len() == 1;
-            if bare || self.is_star(only) {
-                let row = self.text(if bare { table.reference } else { only.start });
-                return Some((
-                    format!("({alias}.{WHOLE_ROW}).*"),
-                    Some(format!(", COALESCE({row}.*) AS {WHOLE_ROW} ")),
-                ));
-            }
-        }
-        let mut names = Vec::new();
-        for column in &list {
-            let last = column.end.checked_sub(1).filter(|_| !column.is_empty())?;
-            let path = column.clone().all(|at| match (at - column.start) % 2 {
-                0 => matches!(self.tokens[at].kind, Kind::Word | Kind::Quoted),
-                _ => self.is_punct(at, b'.'),
-            });
-            let constant = ["TRUE", "FALSE", "NULL"].iter().any(|word| self.is(last, word));
-            let name = self.name(last).filter(|_| self.is(last - 1, "AS") || path && !constant)?;
-            if names.iter().any(|(known, _)| *known == name) {
-                return None;
-            }
-            names.push((name, format!("{alias}.{}", self.text(last))));
-        }
-        Some((names.into_iter().map(|(_, column)| column).collect::<Vec<_>>().join(", "), None))
-    }
+    // Any other use of its whole row would show the extra columns.
+    let uses_whole_row = |at: usize| {
+        let declares = at == reference || all.follows(at, "AS") || all.follows_punct(at, b'.');
+        let is_column = all.is_punct(at + 1, b'.') && !all.is_punct(at + 2, b'*');
+        all.is_name(at)
+            && all.name(at) == alias.name(0)
+            && !declares
+            && !is_column
+            && !inner.span.contains(&at)
+            && !stars.contains(&at)
+    };
+    let mut before_locking = outer.span.start..outer.start_of(&[ClauseKind::Locking]);
+    (!inner.results.is_empty() && !before_locking.any(uses_whole_row)).then(|| Derived {
+        alias: alias.bytes(),
+        from,
+        tables: 0,
+        edits,
+    })
+}
 
-    /// Whether these tokens are `name.*`.
-    fn is_star(&self, column: &Range<usize>) -> bool {
-        column.len() == 3 && self.is_punct(column.start + 1, b'.') && self.is_punct(column.start + 2, b'*')
+/// The columns of a query as a select list over `alias`, and the extra column that this list needs.
+fn columns(outline: &Outline<'_>, query: &Block, alias: &str) -> Option<(String, Option<String>)> {
+    let list = Vec::from_iter(query.results.iter().map(|result| outline.part(result)));
+    let row = match (&list[..], &query.sources[..]) {
+        ([only], [table]) if is_bare_star(*only) => Some(outline.cursor().one(table.reference()?)),
+        ([only], _) if is_qualified_star(*only) => Some(only.one(0)),
+        _ => None,
+    };
+    if let Some(row) = row {
+        return Some((
+            format!("({alias}.{WHOLE_ROW}).*"),
+            Some(format!(", COALESCE({}.*) AS {WHOLE_ROW} ", row.text())),
+        ));
     }
+    let mut names = Vec::new();
+    let mut columns = Vec::new();
+    for column in list {
+        let last = column.len().checked_sub(1)?;
+        let has_name =
+            column.follows(last, "AS") || column.is_dotted_name() && !column.is(last, "TRUE FALSE NULL");
+        names.push(column.name(last).filter(|name| has_name && !names.contains(name))?);
+        columns.push(format!("{alias}.{}", column.one(last).text()));
+    }
+    Some((columns.join(", "), None))
+}
 
-    fn text(&self, at: usize) -> String {
-        String::from_utf8_lossy(self.tokens[at].text(self.sql)).into_owned()
-    }
+fn is_bare_star(result: Cursor<'_>) -> bool {
+    result.len() == 1 && result.is_punct(0, b'*')
+}
+
+/// Whether a result is `name.*`.
+fn is_qualified_star(result: Cursor<'_>) -> bool {
+    result.len() == 3 && result.is_punct(1, b'.') && result.is_punct(2, b'*')
 }

@@ -1,25 +1,28 @@
 //! The rows that a write or locking read is expected to lock, before it runs. This is a prediction: it may miss rows.
 
 use super::{
-    analyze::{Class, Columns, Tokens, Verb, Write, sent},
+    analyze::{Class, Columns, Verb, Write, sent},
+    constants::{column_list, is_constant},
     folds::Folds,
     fragment::{Fragment, MarkerValue},
+    functions::may_run_twice,
     index_values::KeyParts,
     layout::{Layout, quote},
-    lexer::tokens,
+    lexer::{outline, tokens},
     locking::Locking,
-    proposed::{Evaluated, ProposedRows, Source, TableKeys},
+    pinned::own_comparisons,
+    proposed::{Evaluated, ProposedRows, Source, TableKeys, listed_rows},
+    unlocked::{as_select, is_repeatable, with_typed_values, without_waits},
 };
 use crate::{
+    outline::{Block, Comparison, Insert, InsertedRows, Operator, Outline},
     table::{ColumnDefault, ColumnKind, Datum, Derived, GivenKeys, Intent, Key, KeyPart, Row, Table},
-    token::{Kind, LISTED, Token},
+    token::{Cursor, Kind},
 };
-use std::{borrow::Cow, collections::BTreeMap, ops::Range};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 /// The most combinations of listed values.
 const MAX_COMBINATIONS: usize = 1000;
-/// Parts of the names of built-in functions that must not run twice, or would not give the same rows.
-const VOLATILE: [&str; 7] = ["advisory", "nextval", "pg_sleep", "random", "set_config", "setseed", "setval"];
 
 /// The words of the casts that keep an integer, a string or a UUID as it is.
 const PLAIN_CASTS: &str =
@@ -96,12 +99,19 @@ pub struct ExpectedRows {
     /// The inserted rows, or the assignments of an UPDATE.
     values: Vec<Vec<Option<Constant>>>,
     class: Class,
+    outline: Arc<Outline<'static>>,
     standard: bool,
 }
 
 impl ExpectedRows {
-    /// `None` for a statement that waits for no rows, or whose tables are unknown.
+    /// Like [`Self::of_outline`], for a text.
     pub fn of(sql: &str, standard: bool, class: &Class) -> Option<Self> {
+        Self::of_outline(Arc::new(outline(sql.to_owned(), standard).ok()?), standard, class)
+    }
+
+    /// `None` for a statement that waits for no rows, or whose tables are unknown. The `sql` that the other methods take must be the
+    /// outline's text.
+    pub fn of_outline(outline: Arc<Outline<'static>>, standard: bool, class: &Class) -> Option<Self> {
         let intent = match class {
             Class::Write(write) => match write.verb {
                 Verb::Insert => Intent::Insert,
@@ -113,24 +123,30 @@ impl ExpectedRows {
             Class::Locking(Some(_)) => Intent::Share,
             _ => return None,
         };
-        let all = statement_tokens(sql, standard)?;
-        let words = Tokens { sql: sql.as_bytes(), tokens: &all };
-        let (reference, values) = match class {
-            Class::Write(write) if write.verb == Verb::Insert => (None, words.inserted(write)),
-            Class::Write(write) => (Some(&write.reference), words.assignments()),
-            Class::Locking(Some(Locking { tables, derived: None, .. })) if tables.len() == 1 => {
-                (Some(&tables[0].1), None)
-            }
-            _ => (None, None),
+        let block = outline.main_block().ok()??;
+        let (columns, values) = match &block.insert {
+            Some(insert) => inserted(&outline, insert).unwrap_or_default(),
+            None => assigned(&outline, block),
         };
-        let conditions =
-            reference.filter(|_| all.len() < LISTED).and_then(|reference| words.column_conditions(reference));
-        let mut conditions: BTreeMap<_, _> =
-            conditions.into_iter().flatten().filter_map(|range| words.alternatives(range)).collect();
+
+        let reference = match class {
+            Class::Write(write) => Some(&write.reference),
+            Class::Locking(Some(Locking { tables, derived: None, .. })) if tables.len() == 1 => {
+                Some(&tables[0].1)
+            }
+            _ => None,
+        };
+        let has_it = |at: &usize| Some(&outline.cursor().one(*at).bytes()) == reference;
+        let reference = block.sources.iter().filter_map(|source| source.reference()).find(has_it);
+        let comparisons =
+            reference.map(|reference| own_comparisons(&outline, block, reference)).unwrap_or_default();
+        let mut conditions: BTreeMap<_, _> = comparisons
+            .into_iter()
+            .filter_map(|(column, comparison)| Some((column, alternatives(&outline, comparison)?)))
+            .collect();
         // A limit may spare most of the listed rows.
-        conditions.retain(|_, values| values.len() == 1 || !(words.has("LIMIT") || words.has("FETCH")));
-        let (columns, values) = values.unwrap_or_default();
-        Some(Self { intent, conditions, columns, values, class: class.clone(), standard })
+        conditions.retain(|_, values| values.len() == 1 || !outline.cursor().has("LIMIT FETCH"));
+        Some(Self { intent, conditions, columns, values, class: class.clone(), outline, standard })
     }
 
     /// Whether it is a locking read with NOWAIT.
@@ -147,22 +163,15 @@ impl ExpectedRows {
     /// something that cannot run twice.
     pub fn proposed_rows(&self, sql: &str, keys: &TableKeys<'_>) -> Option<ProposedRows> {
         let Class::Write(write) = &self.class else { return None };
-        let all = statement_tokens(sql, self.standard)?;
-        let words = Tokens { sql: sql.as_bytes(), tokens: &all };
-        match write.verb {
-            Verb::Insert => self.inserted_rows(&words, sql, write, keys),
-            Verb::Update => self.updated_rows(&words, sql, write, keys),
-            Verb::Delete => None,
+        let block = self.outline.main_block().ok()??;
+        match (&block.insert, write.verb) {
+            (Some(insert), _) => self.inserted_rows(block, insert, keys),
+            (None, Verb::Update) => self.updated_rows(block, sql, write, keys),
+            (None, Verb::Insert | Verb::Delete) => None,
         }
     }
 
-    fn inserted_rows(
-        &self,
-        words: &Tokens<'_>,
-        sql: &str,
-        write: &Write,
-        keys: &TableKeys<'_>,
-    ) -> Option<ProposedRows> {
+    fn inserted_rows(&self, block: &Block, insert: &Insert, keys: &TableKeys<'_>) -> Option<ProposedRows> {
         let table = keys.table;
         let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
         let is_written = |column: usize| names.contains(&table.columns[column].name);
@@ -170,34 +179,32 @@ impl ExpectedRows {
             return None;
         }
 
-        // Find the tokens between the column list and ON CONFLICT or RETURNING.
-        let all = words.tokens;
-        let after_table = all.iter().position(|token| token.span() == write.reference)? + 1;
-        let has_list = !self.columns.is_empty();
-        let start = words.enclosed(after_table).filter(|_| has_list).map_or(after_table, |list| list.end + 1);
-        let ends =
-            |at: &usize| words.is(*at, "RETURNING") || words.is(*at, "ON") && words.is(at + 1, "CONFLICT");
-        let end = words.top_level(start..all.len()).find(ends).unwrap_or(all.len());
-        if let Some(source) = words.listed_rows(sql, start..end, Evaluated::BuiltIns) {
+        // A column list with a field, such as `(address.city)`, has no names.
+        if insert.columns.is_some() && self.columns.is_empty() {
+            return None;
+        }
+        if let Some(source) = listed_rows(&self.outline, insert, Evaluated::BuiltIns) {
             return Some(ProposedRows { columns: self.columns.clone(), source });
         }
 
         // Otherwise a query computes the rows.
-        let start = words.next_clause(after_table, &["SELECT", "WITH"]);
-        let insert = words.next_clause(0, &["INSERT"]);
-        let is_repeatable = |at: usize| words.may_run_twice(at) && !words.is_locking_clause(at);
-        if start >= end || !(0..insert).chain(start..end).all(is_repeatable) {
+        let InsertedRows::Query(query) = &insert.rows else { return None };
+        let with = self.outline.cursor().before(block.span.start);
+        if !may_run_twice(with)
+            || !may_run_twice(self.outline.part(query))
+            || self.outline.locking_clauses() > 0
+        {
             return None;
         }
         let type_at = |place: usize| Some(keys.type_of(keys.column_named(names.get(place)?)?));
-        let source = words.with_typed_values(sql, start..end, type_at);
-        let query = format!("{} SELECT * FROM ({source}) s", &sql[..all[insert].start]);
+        let source = with_typed_values(&self.outline, query, type_at)?;
+        let query = format!("{} SELECT * FROM ({source}) s", with.text());
         Some(ProposedRows { columns: self.columns.clone(), source: Source::Query(self.fragment(&query)?) })
     }
 
     fn updated_rows(
         &self,
-        words: &Tokens<'_>,
+        block: &Block,
         sql: &str,
         write: &Write,
         keys: &TableKeys<'_>,
@@ -207,8 +214,6 @@ impl ExpectedRows {
         if !self.needs_server(keys, is_written) {
             return None;
         }
-        let list = words.set_list();
-        let assignments = words.separated(list.start + 1..list.end, |at| words.is_punct(at, b','));
         let mut columns = Vec::new();
         let mut values = Vec::new();
         for column in keys.columns() {
@@ -218,21 +223,17 @@ impl ExpectedRows {
                 values.push(format!("{}.{}", &sql[write.reference.clone()], quote(name)));
                 continue;
             }
-            let assigns_it = |one: &&Range<usize>| {
-                words.name(one.start).as_ref() == Some(name) && words.is_punct(one.start + 1, b'=')
-            };
-            let assignment = assignments.iter().find(assigns_it)?;
-            let value = assignment.start + 2..assignment.end;
-            if value.is_empty()
-                || words.is(value.start, "DEFAULT")
-                || !value.clone().all(|at| words.may_run_twice(at))
-            {
+            let assigns_it = |target: Cursor<'_>| target.len() == 1 && target.name(0).as_ref() == Some(name);
+            let assignment =
+                block.assignments.iter().find(|one| assigns_it(self.outline.part(&one.target)))?;
+            let value = self.outline.part(&assignment.value);
+            if value.is(0, "DEFAULT") || !may_run_twice(value) {
                 return None;
             }
-            let text = &sql[words.tokens[value.start].start..words.tokens[value.end - 1].end];
+            let text = value.text();
             values.push(format!("({text})::{}", keys.type_of(column)));
         }
-        Some(ProposedRows { columns, source: Source::Query(self.select(sql, &values.join(", "))?) })
+        Some(ProposedRows { columns, source: Source::Query(self.select(&values.join(", "))?) })
     }
 
     /// Whether a write to these columns may give a row a unique value that [`KeySources`] cannot compute.
@@ -266,29 +267,24 @@ impl ExpectedRows {
         let Class::Write(write @ Write { verb: Verb::Update | Verb::Delete, .. }) = &self.class else {
             return None;
         };
-        self.select(sql, &format!("{}.*", &sql[write.reference.clone()]))
+        self.select(&format!("{}.*", &sql[write.reference.clone()]))
     }
 
     /// An UPDATE or DELETE as a query for this select list, which waits for no row lock.
-    fn select(&self, sql: &str, list: &str) -> Option<Fragment> {
-        let Class::Write(write) = &self.class else { return None };
-        let all = statement_tokens(sql, self.standard)?;
-        self.unlocked(sql, &Tokens { sql: sql.as_bytes(), tokens: &all }.as_select(sql, write, list)?)
+    fn select(&self, list: &str) -> Option<Fragment> {
+        self.unlocked(&as_select(&self.outline, list)?)
     }
 
     /// A query with the statement's condition, without its locking clauses. `None` if the condition cannot be evaluated twice.
-    fn unlocked(&self, sql: &str, select: &str) -> Option<Fragment> {
-        let original = statement_tokens(sql, self.standard)?;
-        let original = Tokens { sql: sql.as_bytes(), tokens: &original };
-        if !original.is_repeatable(&self.class) {
+    fn unlocked(&self, select: &str) -> Option<Fragment> {
+        if !is_repeatable(&self.outline) {
             return None;
         }
-        let all = statement_tokens(select, self.standard)?;
-        self.fragment(&Tokens { sql: select.as_bytes(), tokens: &all }.without_waits(select))
+        self.fragment(&without_waits(&outline(select, self.standard).ok()?)?)
     }
 
     fn fragment(&self, query: &str) -> Option<Fragment> {
-        Fragment::of(query, &statement_tokens(query, self.standard)?)
+        Fragment::of(query, &tokens(query.as_bytes(), self.standard).ok()?)
     }
 
     /// Works out which of its values make which keys of this table.
@@ -325,10 +321,11 @@ impl ExpectedRows {
     pub fn query(&self, sql: &str, keys: &[Option<KeyParts<'_>>]) -> Option<Fragment> {
         match &self.class {
             Class::Locking(Some(locking)) => {
-                self.unlocked(sql, &locking.rewrite(sql, Columns::default(), keys).apply_to_template(sql))
+                self.unlocked(&locking.rewrite(sql, Columns::default(), keys).apply_to_template(sql))
             }
-            Class::Write(write) => self
-                .select(sql, &format!("{}, ''", sent(&sql[write.reference.clone()], keys.first()?.as_ref()))),
+            Class::Write(write) => {
+                self.select(&format!("{}, ''", sent(&sql[write.reference.clone()], keys.first()?.as_ref())))
+            }
             _ => None,
         }
     }
@@ -404,12 +401,6 @@ impl MatchedKey {
     }
 }
 
-fn statement_tokens(sql: &str, standard: bool) -> Option<Vec<Token>> {
-    let mut all = tokens(sql.as_bytes(), standard).ok()?;
-    all.retain(|token| !token.is_punct(sql.as_bytes(), b';'));
-    Some(all)
-}
-
 impl Constant {
     /// Whether [`Self::binary`] knows this type.
     fn has_binary_form(kind: &ColumnKind) -> bool {
@@ -458,165 +449,60 @@ impl Argument<'_> {
     }
 }
 
+/// The names of some columns, and for each row their constants.
 type Values = (Vec<String>, Vec<Vec<Option<Constant>>>);
 
-impl Tokens<'_> {
-    /// The first top-level token from `start` on that is one of these words, or the end.
-    fn next_clause(&self, start: usize, words: &[&str]) -> usize {
-        let opens = |at: &usize| {
-            words.iter().any(|word| self.is(*at, word)) && (*at == 0 || !self.is(at - 1, "DISTINCT"))
-        };
-        self.top_level(start..self.tokens.len()).find(opens).unwrap_or(self.tokens.len())
+/// A number, plain string or parameter, perhaps in parentheses and with a cast.
+fn constant(value: Cursor<'_>) -> Option<Constant> {
+    let signed = value.skip(value.indexes().find(|at| !value.is_punct(*at, b'('))?);
+    let sign = if signed.is_punct(0, b'-') { "-" } else { "" };
+    let rest = signed.skip(sign.len());
+    // A cast to another type may change the value.
+    let is_cast = |at: usize| {
+        rest.is_any_punct(at, b":)")
+            || rest.is(at, "CHARACTER") && rest.is(at + 1, "VARYING")
+            || rest.name(at).is_some_and(|name| PLAIN_CASTS.split(' ').any(|plain| plain == name))
+    };
+    if !(1..rest.len()).all(is_cast) || !is_constant(value) {
+        return None;
     }
-
-    /// A number, plain string or parameter, perhaps in parentheses and with a cast.
-    fn constant(&self, range: Range<usize>) -> Option<Constant> {
-        let mut rest = range.clone().skip_while(|at| self.is_punct(*at, b'(')).peekable();
-        let sign = if rest.next_if(|at| self.is_punct(*at, b'-')).is_some() { "-" } else { "" };
-        let token = self.tokens.get(rest.next()?)?;
-        // A cast to another type may change the value.
-        let is_cast = |at: usize| {
-            self.is_punct(at, b':')
-                || self.is_punct(at, b')')
-                || self.is(at, "CHARACTER") && self.is(at + 1, "VARYING")
-                || self.name(at).is_some_and(|name| PLAIN_CASTS.split(' ').any(|plain| plain == name))
-        };
-        if !rest.all(is_cast) || !self.is_constant(range) {
-            return None;
+    let text = rest.one(0).text();
+    match rest.kind(0)? {
+        Kind::Number => Some(Constant::Literal(format!("{sign}{text}").into_bytes())),
+        _ if !sign.is_empty() => None,
+        Kind::Param => Some(Constant::Marker(text[1..].parse::<usize>().ok()?.checked_sub(1)?)),
+        Kind::String => {
+            Some(Constant::Literal(Argument::of_literal(MarkerValue::String(text))?.value.into_owned()))
         }
-        let text = std::str::from_utf8(token.text(self.sql)).ok()?;
-        match token.kind {
-            Kind::Number => Some(Constant::Literal(format!("{sign}{text}").into_bytes())),
-            _ if !sign.is_empty() => None,
-            Kind::Param => Some(Constant::Marker(text[1..].parse::<usize>().ok()?.checked_sub(1)?)),
-            Kind::String => {
-                Some(Constant::Literal(Argument::of_literal(MarkerValue::String(text))?.value.into_owned()))
-            }
-            Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => None,
-        }
+        Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => None,
     }
+}
 
-    /// Reads `column = constant` or `column IN (constants)`.
-    fn alternatives(&self, range: Range<usize>) -> Option<(String, Vec<Constant>)> {
-        let (at, rest) = (range.start, range.start + 2..range.end);
-        let values = if self.is_punct(at + 1, b'=') {
-            vec![rest]
-        } else {
-            self.tuple(rest).filter(|_| self.is(at + 1, "IN"))?
-        };
-        Some((self.name(at)?, values.into_iter().map(|value| self.constant(value)).collect::<Option<_>>()?))
+/// The constants of `column = constant` or `column IN (constants)`.
+fn alternatives(outline: &Outline<'_>, comparison: &Comparison) -> Option<Vec<Constant>> {
+    let value = outline.part(&comparison.value);
+    match comparison.operator {
+        Operator::Equal => Some(vec![constant(value)?]),
+        Operator::In => value.tuple()?.into_iter().map(constant).collect(),
+        Operator::EqualsAny | Operator::Other => None,
     }
+}
 
-    fn inserted(&self, write: &Write) -> Option<Values> {
-        let at = self.tokens.iter().position(|token| token.span() == write.reference)? + 1;
-        let columns =
-            self.enclosed(at).map_or(Some(Vec::new()), |inside| self.column_list(at..inside.end + 1))?;
-        let first = self.next_clause(at, &["VALUES"]) + 1;
-        let rows = self
-            .separated(first..self.next_clause(first, &["ON", "RETURNING"]), |at| self.is_punct(at, b','));
-        let values = |row| Some(self.tuple(row)?.into_iter().map(|value| self.constant(value)).collect());
-        Some((columns, rows.into_iter().filter_map(values).collect()))
-    }
+fn inserted(outline: &Outline<'_>, insert: &Insert) -> Option<Values> {
+    let columns = insert.columns.as_ref().map_or(Some(Vec::new()), |list| column_list(outline.part(list)))?;
+    let InsertedRows::Values(rows) = &insert.rows else { return Some((columns, Vec::new())) };
+    let values = |row: Cursor<'_>| Some(row.tuple()?.into_iter().map(constant).collect());
+    Some((columns, outline.part(rows).items().into_iter().filter_map(values).collect()))
+}
 
-    fn set_list(&self) -> Range<usize> {
-        let set = self.next_clause(0, &["SET"]);
-        set..self.next_clause(set, &["FROM", "WHERE", "RETURNING"])
-    }
-
-    fn assignments(&self) -> Option<Values> {
-        let list = self.set_list();
-        let all = self.separated(list.start + 1..list.end, |at| self.is_punct(at, b','));
-        let (columns, values): (Vec<_>, _) = all
-            .into_iter()
-            .filter_map(|one| self.alternatives(one))
-            .map(|(name, mut values)| (name, values.pop()))
-            .unzip();
-        (!columns.is_empty()).then(|| (columns, vec![values]))
-    }
-
-    /// Whether all but the SET and RETURNING lists can be evaluated twice.
-    fn is_repeatable(&self, class: &Class) -> bool {
-        let (set, end) = match class {
-            Class::Write(_) => (self.set_list(), self.next_clause(0, &["RETURNING"])),
-            _ => (0..0, self.tokens.len()),
-        };
-        (0..end).all(|at| set.contains(&at) || self.may_run_twice(at))
-    }
-
-    /// False for the call of a function with effects or varying results, and for WHERE CURRENT OF.
-    pub(super) fn may_run_twice(&self, at: usize) -> bool {
-        let is_volatile = |name: String| VOLATILE.iter().any(|part| name.contains(part));
-        match self.is_punct(at + 1, b'(') {
-            true => !self.is_unknown(at) && !self.name(at).is_some_and(is_volatile),
-            false => !(self.is(at, "CURRENT") && self.is(at + 1, "OF")),
-        }
-    }
-
-    /// An UPDATE or DELETE as a query.
-    fn as_select(&self, sql: &str, write: &Write, list: &str) -> Option<String> {
-        let start = |at: usize| self.tokens.get(at).map_or(write.end, |token| token.start);
-        let verb = self.next_clause(0, &["UPDATE", "DELETE"]);
-        let table = verb + 1 + usize::from(write.verb == Verb::Delete);
-        let (table_end, end) = (
-            self.next_clause(table, &["SET", "USING", "WHERE", "RETURNING"]),
-            self.next_clause(table, &["RETURNING"]),
-        );
-        let rest = if write.verb == Verb::Update { self.set_list().end } else { table_end };
-        let joins = self.is(rest, "FROM") || self.is(rest, "USING");
-        let (with, target) = (&sql[..start(verb)], sql.get(start(table)..start(table_end))?);
-        let rest = sql.get(start(rest + usize::from(joins))..start(end))?;
-        let comma = if joins { "," } else { "" };
-        Some(format!("{with} SELECT {list} FROM {target}{comma} {rest}"))
-    }
-
-    /// The text of the query of an INSERT, with a cast for each bare value in its select list. The INSERT would give that value its
-    /// column's type, but in a subquery it would be text.
-    fn with_typed_values<'t>(
-        &self,
-        sql: &str,
-        query: Range<usize>,
-        type_at: impl Fn(usize) -> Option<&'t str>,
-    ) -> String {
-        let mut text = String::new();
-        let mut copied = self.tokens[query.start].start;
-        if self.is(query.start, "SELECT") {
-            let end = self
-                .next_clause(query.start, &["FROM", "WHERE", "UNION", "EXCEPT", "INTERSECT"])
-                .min(query.end);
-            let items = self.separated(query.start + 1..end, |at| self.is_punct(at, b','));
-            // After a star, the positions are unknown.
-            let before_star = items.into_iter().take_while(|item| !self.is_punct(item.end - 1, b'*'));
-            for (place, item) in before_star.enumerate() {
-                // An alias, as in `1 AS n`, cannot stand inside the cast.
-                if item.len() <= 2
-                    && self.is_constant(item.clone())
-                    && let Some(kind) = type_at(place)
-                {
-                    let value = self.tokens[item.start].start..self.tokens[item.end - 1].end;
-                    text += &format!("{}({})::{kind}", &sql[copied..value.start], &sql[value.clone()]);
-                    copied = value.end;
-                }
-            }
-        }
-        text + &sql[copied..self.tokens[query.end - 1].end]
-    }
-
-    /// The text without its locking clauses. Those with SKIP LOCKED stay, because they choose the rows.
-    fn without_waits(&self, sql: &str) -> String {
-        let (mut text, mut copied) = (String::new(), 0);
-        for at in (0..self.tokens.len()).filter(|at| self.is_locking_clause(*at)) {
-            let ends = |at: usize| ["LIMIT", "OFFSET", "FETCH", "FOR"].iter().any(|word| self.is(at, word));
-            let last =
-                self.top_level(at + 1..self.tokens.len()).take_while(|at| !ends(*at)).last().unwrap_or(at);
-            if !self.is(last, "LOCKED")
-                && let Some(before) = sql.get(copied..self.tokens[at].start)
-            {
-                text += before;
-                copied = self.tokens[last].end;
-            }
-        }
-        text + &sql[copied..]
-    }
+/// The columns to which an UPDATE assigns constants, as one row.
+fn assigned(outline: &Outline<'_>, block: &Block) -> Values {
+    let constants = block.assignments.iter().filter(|one| one.target.len() == 1).filter_map(|one| {
+        Some((outline.cursor().name(one.target.start)?, Some(constant(outline.part(&one.value))?)))
+    });
+    let (columns, values): (Vec<_>, Vec<_>) = constants.unzip();
+    let rows = if columns.is_empty() { Vec::new() } else { vec![values] };
+    (columns, rows)
 }
 
 #[cfg(test)]

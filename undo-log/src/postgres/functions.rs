@@ -5,9 +5,11 @@
 //! global transaction such a read is refused if it turns out to have written. Outside one, see
 //! `side_effects`.
 
-use super::analyze::Tokens;
-use crate::token::Kind;
-use std::{collections::HashSet, ops::Range, sync::LazyLock};
+use crate::token::{Cursor, Kind};
+use std::{collections::HashSet, sync::LazyLock};
+
+/// Parts of the names of built-in functions that must not run twice, or would not give the same rows.
+const VOLATILE: [&str; 7] = ["advisory", "nextval", "pg_sleep", "random", "set_config", "setseed", "setval"];
 
 static KNOWN: LazyLock<HashSet<&str>> = LazyLock::new(|| BUILTIN.split_ascii_whitespace().collect());
 static KEYWORD: LazyLock<HashSet<&str>> = LazyLock::new(|| KEYWORDS.split_ascii_whitespace().collect());
@@ -17,61 +19,45 @@ pub(super) fn passes_for_builtin(name: &str) -> bool {
     KNOWN.contains(name) || KEYWORD.contains(name)
 }
 
-impl Tokens<'_> {
-    /// Whether the statement calls a function that may write.
-    pub(super) fn may_call_writer(&self) -> bool {
-        (0..self.tokens.len()).any(|at| self.is_punct(at + 1, b'(') && self.is_unknown(at))
-    }
+/// Whether the tokens call a function that may write.
+pub(super) fn may_call_writer(tokens: Cursor<'_>) -> bool {
+    tokens.indexes().any(|at| is_unknown_call(tokens, at))
+}
 
-    /// The same check for a write, where the table's name may itself precede a parenthesis.
-    pub(super) fn may_call_writer_beside(&self, table: &Range<usize>) -> bool {
-        let target = |at: usize| self.is(at, "CONFLICT") && at > 0 && self.is(at - 1, "ON");
-        (0..self.tokens.len()).any(|at| {
-            let name = table.contains(&self.tokens[at].span().start) || target(at);
-            !name && self.is_punct(at + 1, b'(') && self.is_unknown(at)
-        })
+/// Whether a user's function may be called at this token.
+pub(super) fn is_unknown_call(tokens: Cursor<'_>, at: usize) -> bool {
+    if !tokens.is_call(at) {
+        return false;
     }
+    let quoted = tokens.kind(at) == Some(Kind::Quoted);
+    let Some(name) = tokens.name(at) else { return quoted };
+    let qualified = tokens.follows_punct(at, b'.');
+    let own = qualified && tokens.before(at + 1).qualifier().is_none_or(|schema| schema != "pg_catalog");
+    if quoted || qualified {
+        return own || !KNOWN.contains(&*name);
+    }
+    // An alias with a column list. No call can follow a query in parentheses, as in `(VALUES (1)) v (k)`.
+    let follows_query =
+        at > 0 && tokens.opening(at - 1).is_some_and(|open| tokens.is(open + 1, "VALUES SELECT"));
+    !(tokens.follows(at, "AS WITH RECURSIVE") || passes_for_builtin(&name) || follows_query)
+}
 
-    /// Whether this name before a parenthesis may be a user function.
-    pub(super) fn is_unknown(&self, at: usize) -> bool {
-        let quoted = match self.tokens[at].kind {
-            Kind::Word => false,
-            Kind::Quoted => self.tokens[at].text(self.sql).first() != Some(&b'\''),
-            Kind::String | Kind::Number | Kind::Param | Kind::Variable | Kind::Punct => return false,
-        };
-        let Some(name) = self.name(at) else { return quoted };
-        let qualified = at > 0 && self.is_punct(at - 1, b'.');
-        let own = qualified && (at < 2 || self.name(at - 2).is_none_or(|schema| schema != "pg_catalog"));
-        if own || quoted || qualified {
-            return own || !KNOWN.contains(&*name);
-        }
-        // An alias with a column list.
-        let named = at > 0 && ["AS", "WITH", "RECURSIVE"].iter().any(|word| self.is(at - 1, word));
-        !(named || passes_for_builtin(&name) || self.follows_derived_table(at))
-    }
+/// False if the tokens call a function with effects or varying results, or have WHERE CURRENT OF.
+pub(super) fn may_run_twice(tokens: Cursor<'_>) -> bool {
+    let is_volatile = |name: String| VOLATILE.iter().any(|part| name.contains(part));
+    !tokens.indexes().any(|at| {
+        is_unknown_call(tokens, at)
+            || tokens.is_call(at) && tokens.name(at).is_some_and(is_volatile)
+            || tokens.is(at, "CURRENT") && tokens.is(at + 1, "OF")
+    })
+}
 
-    /// Whether the token before this one closes a query in parentheses, as in `(VALUES (1)) v (k)`. No call can follow that.
-    fn follows_derived_table(&self, at: usize) -> bool {
-        if at == 0 || !self.is_punct(at - 1, b')') {
-            return false;
-        }
-        let mut depth = 0;
-        let opening = (0..at).rev().find(|at| {
-            depth += i32::from(self.is_punct(*at, b')')) - i32::from(self.is_punct(*at, b'('));
-            depth == 0
-        });
-        opening.is_some_and(|at| self.is(at + 1, "VALUES") || self.is(at + 1, "SELECT"))
+/// For a SELECT that writes nothing by itself: the names of the functions that it calls and that are not built in.
+pub(super) fn calls_of_read(tokens: Cursor<'_>) -> Option<Vec<String>> {
+    if tokens.has("INSERT UPDATE DELETE MERGE INTO") || !tokens.is(0, "SELECT WITH") {
+        return None;
     }
-
-    /// For a SELECT that writes nothing by itself: the names of the functions that it calls and that are not built in.
-    pub(super) fn calls_of_read(&self) -> Option<Vec<String>> {
-        let may_write = ["INSERT", "UPDATE", "DELETE", "MERGE", "INTO"].iter().any(|word| self.has(word));
-        if may_write || !(self.is(0, "SELECT") || self.is(0, "WITH")) {
-            return None;
-        }
-        let calls = (0..self.tokens.len()).filter(|at| self.is_punct(at + 1, b'(') && self.is_unknown(*at));
-        calls.map(|at| self.name(at)).collect()
-    }
+    tokens.indexes().filter(|at| is_unknown_call(tokens, *at)).map(|at| tokens.name(at)).collect()
 }
 
 /// Keywords that may precede a parenthesis, and types with a length.

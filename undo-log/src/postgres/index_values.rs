@@ -6,10 +6,9 @@
 //! Source: PostgreSQL manual, 11.7 (indexes on expressions) and 11.8 (partial indexes).
 
 use super::{
-    analyze::Tokens,
     binary::{Value, record},
     layout::quote,
-    lexer::tokens,
+    lexer::{token_list, tokens},
 };
 use crate::token::{Kind, Token};
 use std::{
@@ -70,8 +69,9 @@ impl IndexValues {
     ) -> Self {
         let (mut values, mut used) = (Self::default(), BTreeSet::new());
         for (name, sql) in expressions {
-            let Ok(tokens) = tokens(sql.as_bytes(), true) else { continue };
-            let words = Tokens { sql: sql.as_bytes(), tokens: &tokens };
+            let Ok(list) = token_list(&sql, true) else { continue };
+            let words = list.cursor();
+            let tokens = words.tokens();
             let dots: Vec<usize> = (1..tokens.len()).filter(|at| words.is_punct(*at, b'.')).collect();
             if dots.iter().any(|at| words.is_punct(at + 1, b'*')) {
                 // A function of the whole row.
@@ -92,7 +92,7 @@ impl IndexValues {
             used.extend((0..columns.len()).filter(|at| names.contains(&columns[*at].0)));
             values.expressions.push(IndexExpression {
                 name,
-                sql: in_any_session(&sql, &tokens),
+                sql: in_any_session(&sql, tokens),
                 common,
                 built_in,
             });

@@ -2,7 +2,12 @@
 //!
 //! Source: PostgreSQL's documentation, "Lexical Structure", and `scan.l`.
 
-use crate::token::{Kind, LexError, Token, collect, common_token, count_lexer_pass, is_word_byte};
+use crate::{
+    outline::Outline,
+    token::{
+        Dialect, Kind, LexError, Token, TokenList, collect, common_token, count_lexer_pass, is_word_byte,
+    },
+};
 
 /// The name of an unterminated construct.
 type Open = &'static str;
@@ -13,6 +18,22 @@ type Open = &'static str;
 /// statements.
 pub fn tokens(sql: &[u8], standard: bool) -> Result<Vec<Token>, LexError> {
     collect(sql, stream(sql, standard))
+}
+
+/// Like [`tokens`], as a list for a [`crate::token::Cursor`].
+pub fn token_list<'a>(
+    sql: impl AsRef<[u8]> + Send + Sync + 'a,
+    standard: bool,
+) -> Result<TokenList<'a>, LexError> {
+    tokens(sql.as_ref(), standard).map(|all| TokenList::new(sql, all, Dialect::Postgres))
+}
+
+/// The outline of a text.
+pub fn outline<'a>(
+    sql: impl AsRef<[u8]> + Send + Sync + 'a,
+    standard: bool,
+) -> Result<Outline<'a>, LexError> {
+    token_list(sql, standard).map(Outline::new)
 }
 
 /// Every token, one at a time, for a text of any size. It ends after an error.

@@ -2,12 +2,14 @@
 //! locked, extra columns after the client's own identify the locked rows.
 
 use super::{
-    analyze::{Columns, Tokens, sent},
-    derived::Derived,
+    analyze::{Columns, sent},
+    derived::{Derived, derived},
     fragment::Rewrite,
+    functions::may_call_writer,
     index_values::KeyParts,
-    select::{Item, Select},
+    write::quotable,
 };
+use crate::outline::{Block, ClauseKind, LockStrength, LockWait, Outline, Source, SourceKind, Verb};
 use std::ops::Range;
 
 /// A read that locks the rows it returns.
@@ -32,16 +34,6 @@ pub struct Locking {
     pub(super) derived: Option<Derived>,
 }
 
-/// Whether a read locks rows.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Locks {
-    None,
-    /// It locks rows that cannot be determined.
-    Unclear,
-    /// It locks rows of these tables.
-    Of(Locking),
-}
-
 impl Locking {
     /// Gives the statement four extra columns per table: the named table, the row's table or partition, the
     /// row, and an empty one. `keys` limits a table's rows to their key parts.
@@ -53,17 +45,20 @@ impl Locking {
                 format!("{row}.tableoid::pg_catalog.text"),
                 sent(row, keys.get(at).and_then(Option::as_ref)),
             );
-            let values = match self.derived.as_ref().filter(|derived| at < derived.tables) {
-                None => format!("{oid}, {image}"),
+            let (oid, image) = match self.derived.as_ref().filter(|derived| at < derived.tables) {
+                None => (oid, image),
                 Some(Derived { alias, from, .. }) => {
                     edits.push((
                         *from..*from,
                         format!(", {oid} AS \"atone oid {at}\", {image} AS \"atone row {at}\" "),
                     ));
-                    format!("{0}.\"atone oid {at}\", {0}.\"atone row {at}\"", &sql[alias.clone()])
+                    let alias = &sql[alias.clone()];
+                    (format!("{alias}.\"atone oid {at}\""), format!("{alias}.\"atone row {at}\""))
                 }
             };
-            columns.push(format!("{}, {values}, ''", extra.named_table(name)));
+            // Without an alias, a column is named after its type or function, and ORDER BY could take it for one of the client's.
+            let values = [extra.named_table(name), oid, image, "''".to_owned()];
+            columns.extend(values.map(|value| format!("{value} AS \"atone column\"")));
         }
         let comma = if self.bare { "" } else { ", " };
         edits.push((self.from..self.from, format!("{comma}{} ", columns.join(", "))));
@@ -73,78 +68,104 @@ impl Locking {
     }
 }
 
-impl Tokens<'_> {
-    pub(super) fn locks(&self) -> Locks {
-        match (0..self.tokens.len()).filter(|at| self.is_locking_clause(*at)).count() {
-            0 => Locks::None,
-            clauses => self.locking(clauses).map_or(Locks::Unclear, Locks::Of),
-        }
-    }
+/// Analyzes a query with locking clauses. `None` unless those are the statement's own and that of one derived table.
+pub(super) fn locking(outline: &Outline<'_>) -> Option<Locking> {
+    // Parentheses around the statement do not matter, since it only gets further columns.
+    let outer = plain_select(outline, &outline.part(&outline.statement()?.span).unwrapped().span())?;
+    let mut locked = locked_sources(outline, outer)?;
+    let mut clauses = Vec::from_iter(&outer.locking);
 
-    /// The clauses must be those of the statement itself and of one derived table.
-    fn locking(&self, count: usize) -> Option<Locking> {
-        let outer = self.select()?;
-        let mut locked: Vec<&Item> =
-            outer.clause.iter().flat_map(|clause| &clause.locks).map(|at| &outer.items[*at]).collect();
-        let has_clause = |item: &Item| {
-            item.query.clone().is_some_and(|mut query| query.any(|at| self.is_locking_clause(at)))
+    // The tables of a derived table come first.
+    let has_locks = |source: &&Source| match &source.kind {
+        SourceKind::Derived(query) => {
+            let blocks = outline.blocks_in(query).unwrap_or_default();
+            locked.contains(source) || blocks.iter().any(|block| !block.locking.is_empty())
+        }
+        SourceKind::Table(_) | SourceKind::Function => false,
+    };
+    let mut rewritten = None;
+    if let Some(source @ Source { kind: SourceKind::Derived(query), .. }) =
+        outer.sources.iter().find(has_locks)
+    {
+        let inner = plain_select(outline, query)?;
+        let tables = if locked.contains(&source) {
+            inner.sources.iter().collect()
+        } else {
+            locked_sources(outline, inner)?
         };
-        let derived = outer
-            .items
-            .iter()
-            .find(|item| item.query.is_some() && (locked.contains(item) || has_clause(item)));
-        let (mut tables, mut rewritten, mut inner_clause) = (Vec::new(), None, None);
-        if let Some(item) = derived {
-            let tokens = Tokens { sql: self.sql, tokens: &self.tokens[item.query.clone()?] };
-            let inner: Select = tokens.select()?;
-            let whole = locked.contains(&item);
-            let covers =
-                |at: &usize| whole || inner.clause.as_ref().is_some_and(|clause| clause.locks.contains(at));
-            tables = (0..inner.items.len())
-                .filter(covers)
-                .map(|at| tokens.spans(&inner.items[at]))
-                .collect::<Option<_>>()?;
-            rewritten =
-                Some(Derived { tables: tables.len(), ..self.derived(&outer, item, (&tokens, &inner))? });
-            locked.retain(|other| *other != item);
-            inner_clause = inner.clause;
-        }
-        for item in locked {
-            tables.push(self.spans(item)?);
-        }
-        let clauses: Vec<_> = outer.clause.iter().chain(&inner_clause).collect();
-        if clauses.len() != count || outer.clause.is_none() && self.may_group(&outer) {
-            return None;
-        }
-        Some(Locking {
-            tables,
-            exclusive: clauses.iter().any(|clause| clause.exclusive),
-            weak: clauses.iter().all(|clause| clause.weak),
-            skips: clauses.iter().any(|clause| clause.skips),
-            waits: clauses.iter().all(|clause| clause.waits),
-            calls: false,
-            from: self.tokens[outer.from].start,
-            bare: outer.from == 1,
-            derived: rewritten,
-        })
+        rewritten = Some(Derived { tables: tables.len(), ..derived(outline, outer, source, inner)? });
+        locked.retain(|other| *other != source);
+        locked.splice(..0, tables);
+        clauses.extend(&inner.locking);
+    }
+    if clauses.len() != outline.locking_clauses() || outer.locking.is_empty() && may_group(outline, outer) {
+        return None;
     }
 
-    /// The byte ranges of a table's name and qualifier. `None` for a derived table.
-    fn spans(&self, item: &Item) -> Option<(Range<usize>, Range<usize>)> {
-        let name = self.tokens[item.name.start].start..self.tokens[item.name.end - 1].end;
-        let quotable = !self.sql[name.clone()].windows(7).any(|text| text == b"$atone$");
-        (item.query.is_none() && quotable).then(|| (name, self.tokens[item.reference].span()))
+    let spans = |source: &Source| {
+        let name = quotable(outline.part(source.table()?))?;
+        Some((name.bytes(), outline.cursor().one(source.reference()?).bytes()))
+    };
+    Some(Locking {
+        tables: locked.into_iter().map(spans).collect::<Option<_>>()?,
+        exclusive: clauses.iter().any(|clause| clause.strength == LockStrength::Update),
+        weak: clauses.iter().all(|clause| clause.strength == LockStrength::KeyShare),
+        skips: clauses.iter().any(|clause| clause.wait == LockWait::SkipLocked),
+        waits: clauses.iter().all(|clause| clause.wait == LockWait::Wait),
+        calls: may_call_writer(outline.cursor()),
+        from: outline.part(&outer.clause(ClauseKind::From)?.span).bytes().start,
+        bare: outer.results.is_empty(),
+        derived: rewritten,
+    })
+}
+
+/// The block of these tokens, if they are one SELECT from tables and derived tables, with at most one locking clause.
+fn plain_select<'o>(outline: &'o Outline<'_>, query: &Range<usize>) -> Option<&'o Block> {
+    let block = outline.block_of(query).ok()??;
+    let is_plain = |source: &Source| {
+        let has_options = source.is_lateral || source.is_partial || source.renames_columns;
+        source.kind != SourceKind::Function && source.reference().is_some() && !has_options
+    };
+    let is_select = block.verb == Verb::Select && !block.sources.is_empty() && block.locking.len() <= 1;
+    (is_select && block.sources.iter().all(is_plain)).then_some(block)
+}
+
+/// The sources that a block's locking clause locks.
+fn locked_sources<'o>(outline: &Outline<'_>, block: &'o Block) -> Option<Vec<&'o Source>> {
+    let all = outline.cursor();
+    let Some(clause) = block.locking.first() else { return Some(Vec::new()) };
+    if clause.tables.is_empty() {
+        return Some(block.sources.iter().collect());
     }
+    let named = clause.tables.iter().map(|name| {
+        let name = all.name(name.start).filter(|_| name.len() == 1)?;
+        block
+            .sources
+            .iter()
+            .find(|source| source.reference().and_then(|at| all.name(at)).as_ref() == Some(&name))
+    });
+    named.collect()
+}
+
+/// Whether a query may merge rows, so that it cannot return further columns. Any call may be an aggregate.
+fn may_group(outline: &Outline<'_>, block: &Block) -> bool {
+    let ordering = block.start_of(&[ClauseKind::OrderBy])..block.span.end;
+    let mut computing = block.results.iter().cloned().chain([ordering]).flatten();
+    outline.part(&block.modifiers).has("DISTINCT")
+        || block.first_clause(&[ClauseKind::GroupBy, ClauseKind::Having]).is_some()
+        || computing.any(|at| outline.cursor().is_punct(at, b'('))
 }
 
 #[cfg(test)]
 mod tests {
     use crate::postgres::{Class, Columns, classify};
 
+    /// The rewritten read, without the aliases of its extra columns.
     fn respelled(sql: &str) -> Option<String> {
         match classify(sql.as_bytes(), true) {
             Class::Locking(locking) => {
-                Some(locking?.rewrite(sql, Columns::default(), &[]).apply_to_template(sql))
+                let rewritten = locking?.rewrite(sql, Columns::default(), &[]).apply_to_template(sql);
+                Some(rewritten.replace(" AS \"atone column\"", ""))
             }
             other => panic!("{sql}: {other:?}"),
         }
@@ -160,6 +181,7 @@ mod tests {
         };
         for (sql, before, tables, after) in [
             ("SELECT * FROM t FOR UPDATE", "SELECT * , ", vec![("t", "t")], " FROM t FOR UPDATE"),
+            ("(SELECT * FROM t FOR UPDATE)", "(SELECT * , ", vec![("t", "t")], " FROM t FOR UPDATE)"),
             ("SELECT FROM t for share", "SELECT ", vec![("t", "t")], " FROM t for share"),
             (
                 "SELECT a IS DISTINCT FROM b FROM s.\"T\" AS x, ONLY u WHERE x.a = (SELECT 1 FROM z) ORDER BY 1 LIMIT 2 FOR NO KEY UPDATE SKIP LOCKED",
@@ -223,7 +245,7 @@ mod tests {
             "SELECT * FROM a, b FOR UPDATE OF a FOR SHARE OF b",
             "SELECT * FROM a FOR UPDATE OF b",
             "SELECT * FROM t TABLESAMPLE SYSTEM (10) FOR UPDATE",
-            "(SELECT * FROM t FOR UPDATE)",
+            "(SELECT * FROM t) FOR UPDATE",
             "SELECT 1 FOR UPDATE",
         ] {
             assert_eq!(respelled(sql), None, "{sql}");

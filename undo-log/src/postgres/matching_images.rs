@@ -3,16 +3,18 @@
 //! The images are binary parameters in a union with the table itself, which gives each value its column's collation.
 
 use super::{
-    analyze::Tokens,
     fragment::{Filled, Fragment, Values},
+    functions::may_run_twice,
     layout::{quote, target},
-    lexer::tokens,
+    lexer::{outline, tokens},
 };
 use crate::{
     condition::{Conditions, Restriction, Syntax},
+    outline::Outline,
     table::{ColumnKind, Table},
-    token::Token,
+    token::Cursor,
 };
+use std::sync::Arc;
 
 /// The column that numbers the images.
 const NUMBER: &str = "\"atone image\"";
@@ -22,17 +24,8 @@ pub const EVALUATED: &str = "-2";
 struct Postgres;
 
 impl Syntax for Postgres {
-    fn name(&self, sql: &[u8], token: &Token) -> Option<String> {
-        Tokens { sql, tokens: std::slice::from_ref(token) }.name(0)
-    }
-
-    fn is_column(&self, name: &str, column: &str) -> bool {
-        name == column
-    }
-
-    fn may_run_twice(&self, sql: &[u8], expression: &[Token]) -> bool {
-        let words = Tokens { sql, tokens: expression };
-        (0..expression.len()).all(|at| words.may_run_twice(at))
+    fn may_run_twice(&self, expression: Cursor<'_>) -> bool {
+        may_run_twice(expression)
     }
 
     fn may_evaluate(&self, _: &str, _: &Table, _: &[usize], _: bool) -> bool {
@@ -41,8 +34,13 @@ impl Syntax for Postgres {
 }
 
 /// The conditions of a statement.
+pub fn conditions_of(outline: Arc<Outline<'static>>) -> Option<Conditions> {
+    Conditions::new(outline, Box::new(Postgres))
+}
+
+/// Like [`conditions_of`], for a text.
 pub fn conditions(sql: &str, standard: bool) -> Option<Conditions> {
-    Conditions::new(sql.to_owned(), tokens(sql.as_bytes(), standard).ok()?, Box::new(Postgres))
+    conditions_of(Arc::new(outline(sql.to_owned(), standard).ok()?))
 }
 
 /// The query for the indexes of those of `count` images that a restriction chooses. The values of the

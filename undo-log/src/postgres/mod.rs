@@ -32,13 +32,13 @@ mod prepare;
 mod proposed;
 pub(crate) mod reverse;
 pub mod search;
-mod select;
 mod side_effects;
 mod split;
 mod temporary;
 #[cfg(test)]
 mod tests;
 mod triggers;
+mod unlocked;
 mod write;
 
 pub use analyze::{Class, Columns, Counted, STAMP, Verb, Write, classify, classify_either_way};
@@ -55,12 +55,14 @@ pub use index_values::{IndexValues, KeyParts, index_value, is_index_value};
 pub(crate) use layout::integer;
 pub(crate) use layout::target;
 pub use layout::{FOLD, Field, Layout, before_images, equals, hold_rows, images_after, quote};
-pub use lexer::{stream, tokens, word_bytes};
+pub use lexer::{outline, stream, token_list, tokens, word_bytes};
 pub use locking::Locking;
 pub use matching::Matching;
-pub use matching_images::{EVALUATED, conditions, matching_images};
+pub use matching_images::{EVALUATED, conditions, conditions_of, matching_images};
 pub use multibyte::Multibyte;
-pub use on_conflict::{SkippingInsert, skipping_inserts};
+#[expect(deprecated)]
+pub use on_conflict::skipping_inserts;
+pub use on_conflict::{SkippingInsert, skipping_inserts_of};
 pub use pinned::Comparisons;
 pub use prepare::{prepared_names, prepares_read};
 pub use proposed::{KeyQuery, ProposedRows, TableKeys, column_default};

@@ -1,15 +1,20 @@
 //! Inserts that may skip a row, and the query for the existing rows that made them do so. RETURNING shows neither.
 
 use super::{
-    analyze::{Tokens, sent},
+    analyze::sent,
+    constants::column_list,
     fragment::{Filled, Values},
     index_values::is_index_value,
     layout::{equals, quote, target},
-    lexer::tokens,
-    proposed::{Evaluated, ProposedRows, Source, TableKeys},
+    lexer::outline,
+    proposed::{Evaluated, ProposedRows, Source, TableKeys, listed_rows},
 };
-use crate::table::{ColumnKind, Derived, Key};
-use std::{collections::BTreeSet, ops::Range};
+use crate::{
+    outline::{Block, Outline, Unknown},
+    table::{ColumnKind, Derived, Key},
+    token::Cursor,
+};
+use std::collections::BTreeSet;
 
 /// An INSERT with `ON CONFLICT DO NOTHING` or `DO UPDATE … WHERE`.
 #[derive(Debug)]
@@ -45,65 +50,52 @@ struct Conflict {
 }
 
 /// The inserts of a statement that may skip rows, also within WITH.
-pub fn skipping_inserts(sql: &str, standard: bool) -> Vec<SkippingInsert> {
-    let all = tokens(sql.as_bytes(), standard).unwrap_or_default();
-    let words = Tokens { sql: sql.as_bytes(), tokens: &all };
-    let starts = (0..all.len()).filter(|at| words.is(*at, "INSERT") && words.is(at + 1, "INTO"));
-    starts.filter_map(|at| words.skipping_insert(sql, at)).collect()
+pub fn skipping_inserts_of<'o>(outline: &'o Outline<'_>) -> Result<Vec<SkippingInsert>, &'o Unknown> {
+    Ok(outline.blocks()?.iter().filter_map(|block| skipping_insert(outline, block)).collect())
 }
 
-impl Tokens<'_> {
-    fn skipping_insert(&self, sql: &str, start: usize) -> Option<SkippingInsert> {
-        let from = |at: usize| self.top_level(at..self.tokens.len());
-        let action = from(start)
-            .find(|at| self.is(*at, "DO") && (self.is(at + 1, "NOTHING") || self.is(at + 1, "UPDATE")))?;
-        let on = self
-            .top_level(start..action)
-            .filter(|at| self.is(*at, "ON") && self.is(at + 1, "CONFLICT"))
-            .last()?;
-        let locks = self.is(action + 1, "UPDATE");
-        if locks && !from(action).any(|at| self.is(at, "WHERE")) {
-            return None;
-        }
-        let mut at = start + 2;
-        while self.is_punct(at + 1, b'.') {
-            at += 2;
-        }
-        let table = sql[self.tokens[start + 2].start..self.tokens.get(at)?.end].to_owned();
-        at += if self.is(at + 1, "AS") { 3 } else { 1 };
-        let list = self
-            .enclosed(at)
-            .and_then(|inside| Some((self.column_list(at..inside.end + 1)?, inside.end + 1)));
-        let (columns, at) = list.unwrap_or((Vec::new(), at));
-        let rows = self
-            .listed_rows(sql, at..on, Evaluated::Constants)
-            .map(|source| ProposedRows { columns, source });
-        let full_count = match &rows {
-            Some(ProposedRows { source: Source::Values(rows), .. }) if start == 0 => Some(rows.len() as u64),
-            Some(_) | None => None,
-        };
-        Some(SkippingInsert { table, full_count, locks, rows, arbiter: self.arbiter(on + 2..action) })
-    }
+/// Like [`skipping_inserts_of`], for a text. It has none if it cannot be read.
+#[deprecated(since = "0.7.0", note = "use `skipping_inserts_of`, which says if the statement cannot be read")]
+pub fn skipping_inserts(sql: &str, standard: bool) -> Vec<SkippingInsert> {
+    outline(sql, standard).ok().and_then(|outline| skipping_inserts_of(&outline).ok()).unwrap_or_default()
+}
 
-    /// Reads the tokens between ON CONFLICT and DO.
-    fn arbiter(&self, range: Range<usize>) -> Arbiter {
-        if range.is_empty() {
-            return Arbiter::AnyKey;
+fn skipping_insert(outline: &Outline<'_>, block: &Block) -> Option<SkippingInsert> {
+    let insert = block.insert.as_ref()?;
+    let conflict =
+        insert.on_conflict.as_ref().filter(|conflict| !conflict.updates || conflict.is_conditional)?;
+    let columns = insert.columns.as_ref().map_or(Some(Vec::new()), |list| column_list(outline.part(list)));
+    let rows = columns
+        .zip(listed_rows(outline, insert, Evaluated::Constants))
+        .map(|(columns, source)| ProposedRows { columns, source });
+    let full_count = match &rows {
+        Some(ProposedRows { source: Source::Values(rows), .. }) if block.span.start == 0 => {
+            Some(rows.len() as u64)
         }
-        if self.is(range.start, "ON") {
-            return self.name(range.start + 2).map_or(Arbiter::Other, Arbiter::Constraint);
-        }
-        let Some(parts) = self.enclosed(range.start).and_then(|list| self.tuple(range.start..list.end + 1))
-        else {
-            return Arbiter::Other;
-        };
+        Some(_) | None => None,
+    };
+    let table = outline.part(&insert.table).text().to_owned();
+    Some(SkippingInsert {
+        table,
+        full_count,
+        locks: conflict.updates,
+        rows,
+        arbiter: arbiter(outline.part(&conflict.target)),
+    })
+}
+
+/// Reads the tokens between ON CONFLICT and DO.
+fn arbiter(target: Cursor<'_>) -> Arbiter {
+    if target.is_empty() {
+        Arbiter::AnyKey
+    } else if target.is(0, "ON") {
+        target.name(2).map_or(Arbiter::Other, Arbiter::Constraint)
+    } else if let Some(parts) = target.inside(0) {
         Arbiter::Parts(
-            parts.into_iter().map(|part| self.name(part.start).filter(|_| part.len() == 1)).collect(),
+            parts.items().into_iter().map(|part| part.name(0).filter(|_| part.len() == 1)).collect(),
         )
-    }
-
-    pub(super) fn column_list(&self, range: Range<usize>) -> Option<Vec<String>> {
-        self.tuple(range)?.iter().map(|name| self.name(name.start).filter(|_| name.len() == 1)).collect()
+    } else {
+        Arbiter::Other
     }
 }
 

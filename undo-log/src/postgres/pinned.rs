@@ -1,18 +1,18 @@
 //! Bounds the rows that an UPDATE or DELETE can match, by the key values in its condition.
 
 use super::{
-    analyze::{Tokens, Write},
+    analyze::Write,
+    constants::is_constant,
     fragment::{Filled, Fragment, Values},
-    lexer::tokens,
+    lexer::outline,
+    write::target,
 };
 use crate::{
+    outline::{Block, Comparison, Operator, Outline},
     table::{Key, Table},
-    token::{Kind, LISTED, Token},
+    token::{Kind, LISTED},
 };
-use std::{collections::BTreeMap, ops::Range};
-
-/// The most conditions that are examined.
-const MAX_CONDITIONS: usize = 64;
+use std::collections::BTreeMap;
 
 /// The conjuncts of a write's WHERE clause that compare a column of its table with constants.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -24,26 +24,49 @@ pub struct Comparisons {
 }
 
 impl Comparisons {
-    /// Finds those of a write. A WHERE clause that is not understood has none.
-    pub fn of(sql: &str, standard: bool, write: &Write) -> Self {
-        let text = &sql.as_bytes()[..write.end];
-        let Some(all) = tokens(text, standard).ok().filter(|all| all.len() < LISTED) else {
-            return Self::default();
-        };
-        let words = Tokens { sql: text, tokens: &all };
+    /// Finds those of a write. A WHERE clause that is not understood has none, and so may match any row.
+    pub fn of_outline(outline: &Outline<'_>) -> Self {
         let mut found = Self::default();
-        for range in words.column_conditions(&write.reference).unwrap_or_default() {
-            found.pinned.extend(words.equality(range.clone()));
-            // The first use of a parameter decides its type, and so how the client encodes it.
-            let reused = |token: &Token| {
-                token.kind == Kind::Param
-                    && all[..range.start].iter().any(|earlier| earlier.text(text) == token.text(text))
+        let all = outline.cursor();
+        let (Ok(Some(block)), Ok(sql)) = (outline.main_block(), std::str::from_utf8(all.sql())) else {
+            return found;
+        };
+        let Some((_, reference)) = target(block) else { return found };
+        let mut first_uses = BTreeMap::new();
+        for at in all.indexes().filter(|at| all.kind(*at) == Some(Kind::Param)) {
+            first_uses.entry(all.spelling(at)).or_insert(at);
+        }
+        for (column, comparison) in own_comparisons(outline, block, reference) {
+            let value = outline.part(&comparison.value);
+            if !is_constant(value) {
+                continue;
+            }
+            let count = match comparison.operator {
+                Operator::Equal => Some(1),
+                Operator::In => value.tuple().map(|list| list.len() as u64),
+                Operator::EqualsAny | Operator::Other => None,
             };
-            if words.is_comparison(range.clone()) && !all[range.clone()].iter().any(reused) {
-                found.conjuncts.extend(words.name(range.start).zip(Fragment::of(sql, &all[range])));
+            found.pinned.extend(count.map(|count| (column.clone(), count)));
+
+            // The first use of a parameter decides its type, and so how the client encodes it.
+            let is_reused = |at: usize| {
+                first_uses.get(all.spelling(at)).is_some_and(|first| *first < comparison.value.start)
+            };
+            let unqualified = all.part(comparison.columns[0].end - 1..comparison.value.end);
+            // It can be copied without its qualifier only if the column comes first, and is not in parentheses.
+            let is_copyable = !unqualified.is_empty() && !unqualified.is_punct(1, b')');
+            if is_copyable && !comparison.value.clone().any(is_reused) {
+                found
+                    .conjuncts
+                    .extend(Fragment::of(sql, unqualified.tokens()).map(|conjunct| (column, conjunct)));
             }
         }
         found
+    }
+
+    /// Like [`Self::of_outline`], for a text.
+    pub fn of(sql: &str, standard: bool, write: &Write) -> Self {
+        outline(&sql[..write.end], standard).map(|outline| Self::of_outline(&outline)).unwrap_or_default()
     }
 
     /// The most rows that the write can match, if its WHERE clause lists the values of a unique key.
@@ -70,56 +93,19 @@ impl Comparisons {
     }
 }
 
-impl Tokens<'_> {
-    /// The conjuncts of the WHERE clause that may start with a column of the written table, without its qualifier.
-    pub(super) fn column_conditions(&self, reference: &Range<usize>) -> Option<Vec<Range<usize>>> {
-        let reference = self.name(self.tokens.iter().position(|token| token.span() == *reference)?)?;
-        let clause = |word| self.top_level(0..self.tokens.len()).find(|at| self.is(*at, word));
-        let end =
-            ["RETURNING", "ORDER", "LIMIT", "OFFSET", "FETCH", "FOR"].into_iter().filter_map(clause).min();
-        let condition = clause("WHERE")? + 1..end.unwrap_or(self.tokens.len());
-        let (mut found, mut open) = (Vec::new(), vec![condition]);
-        for _ in 0..MAX_CONDITIONS {
-            let Some(range) = open.pop() else { break };
-            if self.top_level(range.clone()).any(|at| self.is(at, "OR") || self.is(at, "CASE")) {
-                continue;
-            }
-            for part in self.separated(range, |at| self.is(at, "AND")) {
-                match self.tuple(part.clone()) {
-                    Some(_) if self.is(part.start + 1, "SELECT") || self.is(part.start + 1, "WITH") => {}
-                    Some(inner) => open.extend(inner),
-                    None => found.extend(self.unqualified(part, &reference)),
-                }
-            }
-        }
-        Some(found)
-    }
-
-    fn unqualified(&self, range: Range<usize>, reference: &str) -> Option<Range<usize>> {
-        let mut at = range.start;
-        while self.is_punct(at + 1, b'.') {
-            at += 2;
-        }
-        (at == range.start || self.name(at - 2)? == reference).then_some(at..range.end)
-    }
-
-    /// Whether only a comparison operator and constants follow the column.
-    fn is_comparison(&self, range: Range<usize>) -> bool {
-        let operator = |at: usize| {
-            b"<=>".iter().any(|sign| self.is_punct(at, *sign)) || self.is(at, "IN") || self.is(at, "ANY")
-        };
-        let values = (range.start + 1..range.end).find(|at| !operator(*at));
-        values.is_some_and(|at| at > range.start + 1 && self.is_constant(at..range.end))
-    }
-
-    /// Reads `column = constant` or `column IN (constants)`: the column, and the number of constants.
-    fn equality(&self, range: Range<usize>) -> Option<(String, u64)> {
-        let at = range.start;
-        let values = at + 2..range.end;
-        let count = match self.is_punct(at + 1, b'=') {
-            true => 1,
-            false => self.tuple(values.clone()).filter(|_| self.is(at + 1, "IN"))?.len(),
-        };
-        self.is_constant(values).then_some((self.name(at)?, count as u64))
-    }
+/// The comparisons in a block's WHERE clause whose column may belong to the table that `reference` names, each with that column's name.
+pub(super) fn own_comparisons<'b>(
+    outline: &Outline<'_>,
+    block: &'b Block,
+    reference: usize,
+) -> Vec<(String, &'b Comparison)> {
+    // A long list of values is abridged.
+    let is_complete = outline.cursor().len() < LISTED;
+    let reference = outline.cursor().name(reference);
+    let own = |comparison: &'b Comparison| {
+        let column = outline.part(comparison.column()?);
+        let may_be_own = column.len() == 1 || column.qualifier() == reference;
+        Some((column.last_name().filter(|_| may_be_own && is_complete)?, comparison))
+    };
+    block.conjuncts.iter().filter_map(|conjunct| own(conjunct.comparison.as_ref()?)).collect()
 }

@@ -4,21 +4,20 @@
 //! on `lower(email)`, a partial index or a key with a date, it has the server compute them from the proposed rows.
 
 use super::{
-    analyze::{Tokens, sent},
+    analyze::sent,
+    constants::{built_in_value, is_constant},
     folds::Folds,
     fragment::{Filled, Fragment, Values},
     index_values::{IndexValues, is_index_value},
     layout::{Layout, quote},
-    lexer::tokens,
+    lexer::token_list,
 };
 use crate::{
+    outline::{Insert, InsertedRows, Outline},
     table::{ColumnDefault, ColumnKind, Derived, GivenKeys, Locked, Table},
-    token::{Kind, LISTED, Token},
+    token::{Cursor, Kind, LISTED, Token},
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Range,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// All that the catalog says about the keys of one table.
 #[derive(Clone, Copy)]
@@ -111,64 +110,62 @@ impl TableKeys<'_> {
     }
 }
 
-impl Tokens<'_> {
-    /// The rows of an INSERT, if the tokens between its column list and its end are VALUES or `SELECT * FROM unnest(…)`.
-    pub(super) fn listed_rows(&self, sql: &str, range: Range<usize>, evaluated: Evaluated) -> Option<Source> {
-        let mut at = range.start;
-        if self.is(at, "OVERRIDING") && self.is(at + 1, "SYSTEM") {
-            at += 3;
-        }
-        if self.is(at, "VALUES") {
-            return self.constant_rows(sql, at + 1..range.end, evaluated).map(Source::Values);
-        }
-        let unnests = self.is(at, "SELECT")
-            && self.is_punct(at + 1, b'*')
-            && self.is(at + 2, "FROM")
-            && self.is(at + 3, "UNNEST");
-        if !unnests {
-            return None;
-        }
-        let [arrays] = self.constant_rows(sql, at + 4..range.end, evaluated)?.try_into().ok()?;
-        Some(Source::Arrays(arrays))
+/// The rows of an INSERT, if they are VALUES or `SELECT * FROM unnest(…)`.
+pub(super) fn listed_rows(outline: &Outline<'_>, insert: &Insert, evaluated: Evaluated) -> Option<Source> {
+    // With OVERRIDING USER VALUE, the server ignores some of the values.
+    if insert.overriding.as_ref().is_some_and(|clause| !outline.part(clause).is(1, "SYSTEM")) {
+        return None;
     }
-
-    fn constant_rows(
-        &self,
-        sql: &str,
-        range: Range<usize>,
-        evaluated: Evaluated,
-    ) -> Option<Vec<Vec<Option<Fragment>>>> {
-        // The first use of a parameter decides its type, and so how the client encodes it.
-        let mut first_use = BTreeMap::new();
-        for token in self.tokens[..range.end].iter().filter(|token| token.kind == Kind::Param) {
-            first_use.entry(token.text(self.sql)).or_insert(token.start);
+    match &insert.rows {
+        InsertedRows::Values(rows) => {
+            constant_rows(outline, outline.part(rows), evaluated).map(Source::Values)
         }
-        let is_first =
-            |token: &Token| token.kind != Kind::Param || first_use[token.text(self.sql)] == token.start;
-        // The lexer abridges longer lists.
-        let constant = |value: Range<usize>| {
-            let tokens = &self.tokens[value.clone()];
-            if value.len() >= LISTED || !tokens.iter().all(is_first) {
+        InsertedRows::Query(query) => {
+            let query = outline.part(query);
+            if !(query.is(0, "SELECT")
+                && query.is_punct(1, b'*')
+                && query.is(2, "FROM")
+                && query.is(3, "UNNEST"))
+            {
                 return None;
             }
-            match evaluated {
-                _ if self.is_constant(value.clone()) => Fragment::of(sql, tokens),
-                Evaluated::Constants => None,
-                Evaluated::BuiltIns => self.built_in_value(sql, value),
-            }
-        };
-        let rows =
-            Some(self.separated(range, |at| self.is_punct(at, b','))).filter(|rows| rows.len() <= LISTED)?;
-        rows.into_iter().map(|row| Some(self.tuple(row)?.into_iter().map(constant).collect())).collect()
+            let [arrays] = constant_rows(outline, query.skip(4), evaluated)?.try_into().ok()?;
+            Some(Source::Arrays(arrays))
+        }
+        InsertedRows::Assigned(_) | InsertedRows::Defaults => None,
     }
+}
+
+fn constant_rows(
+    outline: &Outline<'_>,
+    rows: Cursor<'_>,
+    evaluated: Evaluated,
+) -> Option<Vec<Vec<Option<Fragment>>>> {
+    let sql = std::str::from_utf8(rows.sql()).ok()?;
+    // The first use of a parameter decides its type, and so how the client encodes it.
+    let mut first_use = BTreeMap::new();
+    for token in outline.cursor().tokens().iter().filter(|token| token.kind == Kind::Param) {
+        first_use.entry(&sql[token.span()]).or_insert(token.start);
+    }
+    let is_first = |token: &Token| token.kind != Kind::Param || first_use[&sql[token.span()]] == token.start;
+    // The lexer abridges longer lists.
+    let constant = |value: Cursor<'_>| {
+        if value.len() >= LISTED || !value.tokens().iter().all(is_first) {
+            return None;
+        }
+        match evaluated {
+            _ if is_constant(value) => Fragment::of(sql, value.tokens()),
+            Evaluated::Constants => None,
+            Evaluated::BuiltIns => built_in_value(value),
+        }
+    };
+    let rows = Some(rows.items()).filter(|rows| rows.len() <= LISTED)?;
+    rows.into_iter().map(|row| Some(row.tuple()?.into_iter().map(constant).collect())).collect()
 }
 
 /// A column's default, from its text in the catalog.
 pub fn column_default(sql: String) -> ColumnDefault {
-    // The test for a constant looks at the token before each word.
-    let enclosed = format!("({sql})");
-    let all = tokens(enclosed.as_bytes(), true).unwrap_or_default();
-    let is_constant = Tokens { sql: enclosed.as_bytes(), tokens: &all }.is_constant(0..all.len());
+    let is_constant = token_list(&sql, true).is_ok_and(|list| is_constant(list.cursor()));
     // A session may read a backslash in another way.
     if is_constant && !sql.contains('\\') {
         ColumnDefault::Literal(sql)

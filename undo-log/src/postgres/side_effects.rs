@@ -5,11 +5,10 @@
 
 use super::Verb;
 use super::{
-    analyze::Tokens,
     bodies::{Locks, calls, locks, may_choose_names, skipped_tables, words},
     ddl::NestedDdl,
-    functions::passes_for_builtin,
-    lexer::tokens,
+    functions::{calls_of_read, passes_for_builtin},
+    lexer::token_list,
 };
 use crate::{
     condition::{Routine, Search},
@@ -257,8 +256,8 @@ impl SideEffects {
         if self.computing.is_empty() || !sql.contains(&b'(') || sql.contains(&b'\\') {
             return false;
         }
-        let Ok(all) = tokens(sql, true) else { return false };
-        let calls = Tokens { sql, tokens: &all }.calls_of_read().unwrap_or_default();
+        let Ok(list) = token_list(sql, true) else { return false };
+        let calls = calls_of_read(list.cursor()).unwrap_or_default();
         !calls.is_empty() && calls.iter().all(|name| self.computing.contains(name))
     }
 
@@ -323,20 +322,19 @@ fn computing_names(objects: &[Object]) -> HashSet<String> {
 
 /// A text, and the strings in it that it may run: the body of a DO, and dynamic SQL.
 fn routines(sql: &str, parameters: Option<&[String]>) -> Vec<Routine> {
-    let all = tokens(sql.as_bytes(), true).unwrap_or_default();
-    let is_block =
-        parameters.is_none() && all.first().is_some_and(|first| first.is_word(sql.as_bytes(), "DO"));
-    let is_dynamic = parameters.is_some() && all.iter().any(|token| token.is_word(sql.as_bytes(), "EXECUTE"));
-    let mut found = vec![Routine::read(sql, &all, parameters)];
-    for string in all.iter().filter(|token| token.kind == Kind::String && (is_block || is_dynamic)) {
+    let Ok(list) = token_list(sql, true) else { return Vec::new() };
+    let all = list.cursor();
+    let is_block = parameters.is_none() && all.is(0, "DO");
+    let is_dynamic = parameters.is_some() && all.has("EXECUTE");
+    let mut found = vec![Routine::read(all, parameters)];
+    for string in all.tokens().iter().filter(|token| token.kind == Kind::String && (is_block || is_dynamic)) {
         let text = content(&sql[string.span()]);
         if is_block {
             found.extend(routines(&text, Some(&[])));
         } else {
             // It may end within a string, which the next part closes.
-            let text = text.replace('\'', " ");
-            let all = tokens(text.as_bytes(), true).unwrap_or_default();
-            found.push(Routine::read(&text, &all, Some(&[])).without_values());
+            let list = token_list(text.replace('\'', " "), true);
+            found.extend(list.map(|list| Routine::read(list.cursor(), Some(&[])).without_values()));
         }
     }
     found
@@ -424,14 +422,16 @@ impl<'a> Text<'a> {
     }
 
     fn names_under(&self, standard: bool) -> Option<Vec<NameUse>> {
-        let all = match tokens(self.sql, standard) {
+        let list = match token_list(self.sql, standard) {
+            Ok(list) => list,
             Err(error) if error.is_limit() => return None,
-            lexed => lexed.unwrap_or_default(),
+            // The server does not run SQL that cannot be lexed.
+            Err(_) => return Some(Vec::new()),
         };
-        let words = Tokens { sql: self.sql, tokens: &all };
+        let words = list.cursor();
         let mut names = Vec::new();
         let mut may_be_relation = false;
-        for (at, token) in all.iter().enumerate() {
+        for (at, token) in words.tokens().iter().enumerate() {
             let name = match words.name(at) {
                 Some(name) => name,
                 // `U&"…"` may spell any name.

@@ -1,6 +1,7 @@
 //! Recognizes the statements that make an object which ends with its session, and so needs no undo.
 
-use super::{Class, analyze::Tokens, ddl::name_at, lexer::tokens};
+use super::{Class, ddl::name_at, lexer::token_list};
+use crate::{outline::Outline, token::Cursor};
 
 /// An object that lasts no longer than its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,97 +18,62 @@ pub enum SessionObject {
 
 /// What a statement does, if it can concern only objects of its session.
 pub fn session_object(sql: &[u8]) -> Option<SessionObject> {
-    let read = |standard: bool| {
-        let all = tokens(sql, standard).ok()?;
-        let end = all.iter().rposition(|token| !token.is_punct(sql, b';')).map_or(0, |last| last + 1);
-        Tokens { sql, tokens: &all[..end] }.session_object()
-    };
+    let read = |standard: bool| object_of(token_list(sql, standard).ok()?.cursor().without_semicolons());
     read(true).filter(|found| !sql.contains(&b'\\') || read(false) == Some(*found))
 }
 
 /// The tables of an ANALYZE, as written. `None` for any other statement, and for one that names no table.
 pub fn analyzed_tables(text: &str) -> Option<Vec<&str>> {
-    let sql = text.as_bytes();
-    let all = tokens(sql, true).ok()?;
-    let words = Tokens { sql, tokens: &all };
-    if !words.is_any(0, &["ANALYZE", "ANALYSE"]) {
+    let list = token_list(text, true).ok()?;
+    let all = list.cursor().without_semicolons();
+    if !all.is(0, "ANALYZE ANALYSE") {
         return None;
     }
-    let mut tables = Vec::new();
-    let mut expects_table = true;
-    // Options and columns are in parentheses, which are never nested.
-    let mut in_list = false;
-    for at in 1..all.len() {
-        if in_list || words.is_punct(at, b'(') {
-            in_list = !words.is_punct(at, b')');
-        } else if !words.is_any(at, &["VERBOSE", "ONLY"]) {
-            if expects_table {
-                tables.push(name_at(text, &all, at)?.0);
-            }
-            expects_table = words.is_punct(at, b',');
-        }
-    }
-    (!tables.is_empty()).then_some(tables)
+    // Options and columns are in parentheses.
+    let table = |item: Cursor<'_>| {
+        let first = item.top_level().find(|at| !item.is_punct(*at, b'(') && !item.is(*at, "VERBOSE ONLY"))?;
+        Some(&text[name_at(item, first)?.bytes()])
+    };
+    all.skip(1).items().into_iter().map(table).collect()
 }
 
-impl Tokens<'_> {
-    fn session_object(&self) -> Option<SessionObject> {
-        if self.defines_temporary_function() {
-            return Some(SessionObject::Function);
-        }
-        let position = |word: &str| (0..self.tokens.len()).find(|at| self.is(*at, word));
-        if (0..self.tokens.len()).any(|at| self.is_punct(at, b';')) {
-            return None;
-        }
-        if self.is(0, "DECLARE") {
-            let query = position("HOLD").filter(|hold| self.is(hold + 1, "FOR"))? + 2;
-            return self.only_reads_from(query).then_some(SessionObject::HeldCursor);
-        }
-        let temporary = 1 + usize::from(self.is_any(1, &["LOCAL", "GLOBAL"]));
-        if self.is(0, "CREATE")
-            && self.is_any(temporary, &["TEMP", "TEMPORARY"])
-            && self.is(temporary + 1, "TABLE")
-        {
-            let starts_query = |at: &usize| {
-                let first = (at + 1..).find(|next| !self.is_punct(*next, b'(')).unwrap_or_default();
-                self.is(*at, "AS") && self.is_any(first, &["SELECT", "WITH", "VALUES", "TABLE", "EXECUTE"])
-            };
-            let query = (0..self.tokens.len()).find(starts_query);
-            let is_harmless = !self.has("INHERITS") && query.is_none_or(|at| self.only_reads_from(at + 1));
-            return is_harmless.then_some(SessionObject::Table);
-        }
-        let names_tables = self.is_any(0, &["TRUNCATE", "ANALYZE", "ANALYSE"])
-            || self.is(0, "DROP") && self.is(1, "TABLE")
-            || self.is(0, "CREATE") && self.is(1 + usize::from(self.is(1, "UNIQUE")), "INDEX");
-        (names_tables && !self.has("CONCURRENTLY")).then_some(SessionObject::NamedTables)
+fn object_of(tokens: Cursor<'_>) -> Option<SessionObject> {
+    if tokens.statements().len() > 1 {
+        return None;
     }
+    if defines_temporary_function(tokens) {
+        return Some(SessionObject::Function);
+    }
+    if tokens.is(0, "DECLARE") {
+        let hold = tokens.find("HOLD").filter(|hold| tokens.is(hold + 1, "FOR"))?;
+        return only_reads(tokens.skip(hold + 2)).then_some(SessionObject::HeldCursor);
+    }
+    let temporary = 1 + usize::from(tokens.is(1, "LOCAL GLOBAL"));
+    if tokens.is(0, "CREATE") && tokens.is(temporary, "TEMP TEMPORARY") && tokens.is(temporary + 1, "TABLE") {
+        // In a column's definition, AS stands within parentheses.
+        let is_harmless =
+            !tokens.has("INHERITS") && tokens.find("AS").is_none_or(|at| only_reads(tokens.skip(at + 1)));
+        return is_harmless.then_some(SessionObject::Table);
+    }
+    let names_tables = tokens.is(0, "TRUNCATE ANALYZE ANALYSE")
+        || tokens.is(0, "DROP") && tokens.is(1, "TABLE")
+        || tokens.is(0, "CREATE") && tokens.is(1 + usize::from(tokens.is(1, "UNIQUE")), "INDEX");
+    (names_tables && !tokens.has("CONCURRENTLY")).then_some(SessionObject::NamedTables)
+}
 
-    /// Whether the tokens from this one on are a plain read.
-    fn only_reads_from(&self, start: usize) -> bool {
-        self.tokens
-            .get(start..)
-            .is_some_and(|tokens| Tokens { sql: self.sql, tokens }.classify() == Class::Read)
-    }
+/// Whether the tokens are a plain read.
+fn only_reads(query: Cursor<'_>) -> bool {
+    Class::of(&Outline::new(query.to_list()), true) == Class::Read
+}
 
-    fn defines_temporary_function(&self) -> bool {
-        let starts = |words: &[&str]| {
-            words.iter().enumerate().all(|(at, word)| self.is(at, word)).then_some(words.len())
-        };
-        let forms = [
-            &["CREATE", "OR", "REPLACE", "FUNCTION"][..],
-            &["CREATE", "FUNCTION"],
-            &["DROP", "FUNCTION", "IF", "EXISTS"],
-            &["DROP", "FUNCTION"],
-        ];
-        let Some(at) = forms.into_iter().find_map(starts) else { return false };
-        let mut depth = 0_i32;
-        let goes_on = (at..self.tokens.len()).any(|at| {
-            depth += i32::from(self.is_punct(at, b'(')) - i32::from(self.is_punct(at, b')'));
-            let more = self.is(at, "CASCADE") || depth == 0 && self.is_punct(at, b',');
-            self.is_punct(at, b';') || more && self.is(0, "DROP")
-        });
-        self.name(at).is_some_and(|schema| schema == "pg_temp") && self.is_punct(at + 1, b'.') && !goes_on
-    }
+fn defines_temporary_function(tokens: Cursor<'_>) -> bool {
+    let starts = |words: &&str| words.split(' ').enumerate().all(|(at, word)| tokens.is(at, word));
+    let forms = ["CREATE OR REPLACE FUNCTION", "CREATE FUNCTION", "DROP FUNCTION IF EXISTS", "DROP FUNCTION"];
+    let Some(rest) = forms.into_iter().find(starts).map(|form| tokens.skip(form.split(' ').count())) else {
+        return false;
+    };
+    let drops_more = tokens.is(0, "DROP") && (rest.has("CASCADE") || rest.items().len() > 1);
+    rest.name(0).is_some_and(|schema| schema == "pg_temp") && rest.is_punct(1, b'.') && !drops_more
 }
 
 #[cfg(test)]

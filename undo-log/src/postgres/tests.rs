@@ -36,6 +36,8 @@ fn statements_are_classified_by_first_tokens() {
         "SELECT nextval('s'), pg_advisory_xact_lock(1)",
         "EXPLAIN SELECT 1 FROM t FOR UPDATE",
         "; SELECT 1",
+        "WITH x AS (SELECT 1) (SELECT * FROM x) UNION ALL (SELECT 2)",
+        "(WITH x AS (SELECT 1) SELECT * FROM x) UNION SELECT 2",
     ] {
         assert_eq!(class(sql), Class::Read, "{sql}");
     }
@@ -71,8 +73,6 @@ fn statements_are_classified_by_first_tokens() {
         "UPDATE ONLY (t) SET a = 1",
         "WITH x AS (WITH y AS (SELECT 1) DELETE FROM t USING y RETURNING *) SELECT * FROM x",
         "WITH x AS (WITH y AS (SELECT 1) DELETE FROM t USING y RETURNING *) INSERT INTO u SELECT * FROM x",
-        "WITH x AS (SELECT 1) (SELECT * FROM x) UNION ALL (SELECT 2)",
-        "(WITH x AS (SELECT 1) SELECT * FROM x) UNION SELECT 2",
         "EXPLAIN (\"analyze\") UPDATE t SET a = 1",
         "COPY (DELETE FROM t RETURNING *) TO STDOUT",
         "INSERT INTO \"a$atone$b\" VALUES (1)",

@@ -1,15 +1,14 @@
 //! Finds the tables that a PL/pgSQL trigger function writes, from the tokens of its body.
 
-use super::{analyze::Tokens, lexer::tokens};
-use crate::token::Kind;
+use super::{functions::is_unknown_call, lexer::token_list};
+use crate::token::Cursor;
 use std::collections::BTreeSet;
 
 /// Statements whose effects the body does not show: dynamic SQL, procedures, cursors and DDL.
-const OPAQUE: [&str; 10] =
-    ["EXECUTE", "CALL", "FETCH", "MOVE", "COPY", "TRUNCATE", "REFRESH", "CREATE", "ALTER", "DROP"];
+const OPAQUE: &str = "EXECUTE CALL FETCH MOVE COPY TRUNCATE REFRESH CREATE ALTER DROP";
 
 /// Words of PL/pgSQL and of writes that may precede a parenthesis without being a function.
-const BEFORE_PARENTHESIS: [&str; 7] = ["IF", "ELSIF", "ELSEIF", "WHILE", "RETURN", "PERFORM", "CONFLICT"];
+const BEFORE_PARENTHESIS: &str = "IF ELSIF ELSEIF WHILE RETURN PERFORM CONFLICT";
 
 /// The names of the tables that a function with this body inserts into, updates or deletes from, without their schemas.
 /// The set may also have names of other things.
@@ -20,26 +19,22 @@ pub fn tables_written_by(body: &str) -> Option<BTreeSet<String>> {
     if body.contains('\\') {
         return None;
     }
-    let all = tokens(body.as_bytes(), true).ok()?;
-    let words = Tokens { sql: body.as_bytes(), tokens: &all };
+    let list = token_list(body, true).ok()?;
+    let words = list.cursor();
 
     let mut names = BTreeSet::new();
     let mut last_target = None;
-    for at in 0..all.len() {
-        let is_block = words.is(at, "DO") && !words.is(at + 1, "UPDATE") && !words.is(at + 1, "NOTHING");
-        if is_block || words.is_any(at, &OPAQUE) {
+    for at in words.indexes() {
+        let is_block = words.is(at, "DO") && !words.is(at + 1, "UPDATE NOTHING");
+        if is_block || words.is(at, OPAQUE) {
             return None;
         }
-        if let Some(target) = words.target_after(at) {
+        if let Some(target) = target_after(words, at) {
             names.insert(words.name(target)?);
             last_target = Some(target);
         }
         // The name of an INSERT's table is followed by its column list.
-        let is_call = words.is_punct(at + 1, b'(')
-            && last_target != Some(at)
-            && !words.is_any(at, &BEFORE_PARENTHESIS)
-            && words.is_unknown(at);
-        if is_call {
+        if is_unknown_call(words, at) && last_target != Some(at) && !words.is(at, BEFORE_PARENTHESIS) {
             return None;
         }
     }
@@ -57,40 +52,30 @@ pub struct RowChange {
 
 /// The UPDATE and DELETE statements that stand in a function's body.
 pub fn row_changes_in(body: &str) -> Vec<RowChange> {
-    let Ok(all) = tokens(body.as_bytes(), true) else { return Vec::new() };
-    let words = Tokens { sql: body.as_bytes(), tokens: &all };
+    let Ok(list) = token_list(body, true) else { return Vec::new() };
+    let words = list.cursor();
     let change_at = |at: usize| {
         // `DO UPDATE` belongs to an upsert, and `FOR UPDATE` to a read.
-        let is_clause = at > 0 && words.is_any(at - 1, &["DO", "FOR", "KEY"]);
-        if is_clause || !words.is_any(at, &["UPDATE", "DELETE"]) {
+        if words.follows(at, "DO FOR KEY") || !words.is(at, "UPDATE DELETE") {
             return None;
         }
-        let target = words.target_after(at)?;
-        let statement = (target..all.len()).take_while(|next| !words.is_punct(*next, b';'));
+        let target = target_after(words, at)?;
+        let statement = (target..words.len()).take_while(|next| !words.is_punct(*next, b';'));
         let condition =
             statement.skip_while(|next| !words.is(*next, "WHERE")).filter_map(|next| words.name(next));
         Some(RowChange { table: words.name(target)?, condition: condition.collect() })
     };
-    (0..all.len()).filter_map(change_at).collect()
+    words.indexes().filter_map(change_at).collect()
 }
 
-impl Tokens<'_> {
-    /// If a write begins at this token, the position of the last part of its table's name.
-    fn target_after(&self, at: usize) -> Option<usize> {
-        if !self.is_any(at, &["INSERT", "UPDATE", "DELETE", "MERGE"]) {
-            return None;
-        }
-        let mut target = at + 1;
-        while self.is_any(target, &["INTO", "FROM", "ONLY"]) || self.is_punct(target, b'(') {
-            target += 1;
-        }
-        while self.is_punct(target + 1, b'.') {
-            target += 2;
-        }
-        // `FOR UPDATE` may end its statement.
-        let is_name = matches!(self.tokens.get(target)?.kind, Kind::Word | Kind::Quoted);
-        is_name.then_some(target)
+/// If a write begins at this token, the position of the last part of its table's name.
+fn target_after(body: Cursor<'_>, at: usize) -> Option<usize> {
+    if !body.is(at, "INSERT UPDATE DELETE MERGE") {
+        return None;
     }
+    let first = (at + 1..).find(|next| !body.is(*next, "INTO FROM ONLY") && !body.is_punct(*next, b'('))?;
+    // `FOR UPDATE` may end its statement.
+    body.is_name(first).then(|| body.end_of_name(first))
 }
 
 #[cfg(test)]

@@ -1,113 +1,69 @@
 //! Finds the table, the assigned columns and the RETURNING clause of an INSERT, UPDATE or DELETE.
 
-use super::analyze::{Tokens, Verb, Write};
+use super::{
+    analyze::{Verb, Write},
+    contained::column_names,
+    functions::is_unknown_call,
+};
+use crate::{
+    outline::{self, Block, ClauseKind, Outline},
+    token::{Cursor, Span},
+};
 
-impl Tokens<'_> {
-    /// None if the position of RETURNING is uncertain, or if it would miss some written rows.
-    pub(super) fn write(&self, first: usize) -> Option<Write> {
-        if self.writes_inside() {
-            return None;
-        }
-        let mut at = first + 1;
-        let verb = match () {
-            () if self.is(first, "INSERT") => Verb::Insert,
-            () if self.is(first, "UPDATE") => Verb::Update,
-            () => Verb::Delete,
-        };
-        let keyword = match verb {
-            Verb::Insert => Some("INTO"),
-            Verb::Update => None,
-            Verb::Delete => Some("FROM"),
-        };
-        if let Some(keyword) = keyword {
-            if !self.is(at, keyword) {
-                return None;
-            }
-            at += 1;
-        }
-        // `ONLY` is reserved; `ONLY (name)` is rare.
-        at += usize::from(verb != Verb::Insert && self.is(at, "ONLY"));
-        let start = at;
-        let mut last = at;
-        loop {
-            self.name(last)?;
-            if !self.is_punct(last + 1, b'.') {
-                break;
-            }
-            last += 2;
-        }
-        let table = self.tokens[start].start..self.tokens[last].end;
-        if self.sql[table.clone()].windows(7).any(|w| w == b"$atone$") {
-            return None;
-        }
-        let mut reference = self.tokens[last].span();
-        at = last + 1;
-        at += usize::from(verb != Verb::Insert && self.is_punct(at, b'*'));
-        let aliased = self.is(at, "AS");
-        let followers: &[&str] = match verb {
-            Verb::Insert => &["OVERRIDING", "DEFAULT", "VALUES", "SELECT", "WITH", "TABLE"],
-            Verb::Update => &["SET"],
-            Verb::Delete => &["USING", "WHERE", "RETURNING"],
-        };
-        let follows =
-            at == self.tokens.len() || self.is_punct(at, b'(') || followers.iter().any(|w| self.is(at, w));
-        if aliased || !follows {
-            at += usize::from(aliased);
-            if self.name(at).is_none() || (verb == Verb::Insert && !aliased) {
-                return None;
-            }
-            reference = self.tokens[at].span();
-            at += 1;
-        }
-        let (assigned, returning) = self.clauses(at)?;
-        let calls = self.may_call_writer_beside(&table);
-        Some(Write {
-            verb,
-            calls,
-            contained: if first == 0 && !calls { self.column_names(&table, &reference) } else { None },
-            table,
-            reference,
-            assigned,
-            returning,
-            end: self.tokens[self.tokens.len() - 1].end,
-            values: self.has("VALUES"),
-        })
+/// `None` if the position of RETURNING is uncertain, or if it would miss some written rows.
+pub(super) fn write(outline: &Outline<'_>) -> Option<Write> {
+    let all = outline.cursor();
+    let statement = &outline.statement()?.span;
+    let block = outline.main_block().ok()?.filter(|block| block.span.end == statement.end)?;
+    if outline.blocks().ok()?.iter().filter(|block| block.verb.writes()).count() > 1 {
+        return None;
     }
+    let verb = match block.verb {
+        outline::Verb::Insert => Verb::Insert,
+        outline::Verb::Update => Verb::Update,
+        outline::Verb::Delete => Verb::Delete,
+        outline::Verb::Select
+        | outline::Verb::Table
+        | outline::Verb::Values
+        | outline::Verb::Replace
+        | outline::Verb::Merge => return None,
+    };
+    // The proxy's own queries repeat the text from the table on, which `ONLY (table)` would leave unbalanced.
+    let (table, reference) = target(block).filter(|(table, _)| !all.is_punct(table.end, b')'))?;
 
-    /// The columns after SET, and whether there is a RETURNING, both outside parentheses.
-    fn clauses(&self, from: usize) -> Option<(Vec<String>, bool)> {
-        let (mut assigned, mut returning, mut setting, mut target, mut depth) =
-            (Vec::new(), false, false, false, 0_i32);
-        let mut at = from;
-        while at < self.tokens.len() {
-            let outside = depth == 0;
-            match self.tokens[at].text(self.sql) {
-                b"(" if setting && target => {
-                    // (a, b) = …
-                    at += 1;
-                    while at < self.tokens.len() && !self.is_punct(at, b')') {
-                        assigned.extend(self.name(at));
-                        at += 1;
-                    }
-                    target = false;
-                }
-                b"(" | b"[" => depth += 1,
-                b")" | b"]" => depth -= 1,
-                b"," if outside && setting => target = true,
-                _ if !outside => {}
-                _ if self.is(at, "RETURNING") => (returning, setting) = (true, false),
-                _ if self.is(at, "SET") && !returning => (setting, target) = (true, true),
-                // `a IS DISTINCT FROM b` does not end the SET list.
-                _ if self.is(at, "FROM") && self.is(at - 1, "DISTINCT") => {}
-                _ if self.is(at, "FROM") || self.is(at, "WHERE") => setting = false,
-                _ if setting && target => {
-                    assigned.push(self.name(at)?);
-                    target = false;
-                }
-                _ => {}
-            }
-            at += 1;
-        }
-        (depth == 0).then_some((assigned, returning))
+    // The table's name may precede its column list, and CONFLICT its target.
+    let is_no_call = |at: usize| table.contains(&at) || all.is(at, "CONFLICT") && all.follows(at, "ON");
+    let calls = all.indexes().any(|at| is_unknown_call(all, at) && !is_no_call(at));
+    let may_be_contained = block.span.start == statement.start && !calls;
+    let assigned = block.assignments.iter().flat_map(|assignment| &assignment.columns);
+    Some(Write {
+        verb,
+        table: quotable(all.at(table))?.bytes(),
+        reference: all.one(reference).bytes(),
+        assigned: assigned.map(|column| all.name(*column)).collect::<Option<_>>()?,
+        returning: block.clause(ClauseKind::Returning).is_some(),
+        end: outline.part(statement).bytes().end,
+        values: all.has("VALUES"),
+        calls,
+        contained: if may_be_contained {
+            column_names(all.skip(table.end), all.name(reference))
+        } else {
+            None
+        },
+    })
+}
+
+/// The name of the table that a block writes, and the token that qualifies its columns.
+pub(super) fn target(block: &Block) -> Option<(&Span, usize)> {
+    match &block.insert {
+        Some(insert) => Some((&insert.table, insert.alias.unwrap_or(insert.table.end - 1))),
+        None => block.sources.first().and_then(|source| source.table().zip(source.reference())),
     }
+}
+
+/// A table's name, if the proxy can read it and can put it between `$atone$` quotes.
+pub(super) fn quotable(name: Cursor<'_>) -> Option<Cursor<'_>> {
+    let is_readable = name.indexes().step_by(2).all(|at| name.name(at).is_some());
+    let has_quote = name.sql()[name.bytes()].windows(7).any(|text| text == b"$atone$");
+    (is_readable && !has_quote).then_some(name)
 }

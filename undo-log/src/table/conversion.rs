@@ -16,7 +16,7 @@ pub(crate) enum Conversion {
 
 impl Conversion {
     /// `None` if the current type is not the same or a wider one.
-    pub fn between(then: &ColumnKind, now: &ColumnKind, storage: Storage) -> Option<Self> {
+    pub(crate) fn between(then: &ColumnKind, now: &ColumnKind, storage: Storage) -> Option<Self> {
         Some(match (then, now) {
             _ if then.means_the_same_as(now) => match storage {
                 Storage::Scaled(_, digits @ 1..) | Storage::Moment(_, digits @ 1..) => {
@@ -43,7 +43,7 @@ impl Conversion {
         })
     }
 
-    pub fn apply(self, mut value: Vec<u8>) -> Vec<u8> {
+    pub(crate) fn apply(self, mut value: Vec<u8>) -> Vec<u8> {
         match self {
             Self::None => {}
             Self::Fraction(digits) => {

@@ -189,7 +189,7 @@ impl Operands {
         };
         // `LIKE$1` would be one word.
         let touches_word =
-            self.dialect.numbers_markers && previous.kind == Kind::Word && previous.end == token.start;
+            self.dialect == Dialect::Postgres && previous.kind == Kind::Word && previous.end == token.start;
         if is_operand && !touches_word {
             Position::Operand { start: if is_sign { previous.start } else { token.start }, kind }
         } else {
@@ -213,7 +213,7 @@ impl Operands {
             (Kind::Word, _) if previous.is_word(sql, "SELECT") => list == List::Operands,
             (Kind::Word, first) => {
                 let is_introducer = first == b'_' || is_any(sql, previous, &INTRODUCERS);
-                is_any(sql, previous, &OPERATORS) || self.dialect.has_introducers && is_introducer
+                is_any(sql, previous, &OPERATORS) || self.dialect == Dialect::MySql && is_introducer
             }
             _ => false,
         }

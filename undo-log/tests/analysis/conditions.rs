@@ -57,7 +57,7 @@ fn a_table_gets_the_conjuncts_that_concern_it_alone() {
         ),
         ("DELETE FROM t", ""),
         (
-            "DELETE FROM t USING u WHERE day = 1 AND a < now() - INTERVAL '1' DAY",
+            "SELECT 1 FROM t, u WHERE day = 1 AND a < now() - INTERVAL '1' DAY",
             "(a < now() - INTERVAL '1' DAY) ~",
         ),
         ("DELETE FROM t WHERE a = 1 AND f(b) AND generated = 1 AND RAND() < 1 AND random() < 1", "(a = 1) ~"),

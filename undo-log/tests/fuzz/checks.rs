@@ -1,7 +1,15 @@
 //! What must hold for any input. The fuzz targets in `tests/fuzz` and the seeded tests beside this file call these.
 
+#![allow(unreachable_pub, reason = "the fuzz targets are another crate")]
+
 use atone_undo_log::{
-    mysql::{analyze, sql},
+    counter::set_items,
+    mysql::{
+        analyze,
+        capture::{self, ValueClass},
+        sql,
+    },
+    outline::Outline,
     postgres,
     record::UndoRecord,
     token::Token,
@@ -69,10 +77,48 @@ pub fn postgres_sql(input: &[u8]) {
     let _ =
         (postgres::classify_either_way(text), postgres::prepares_read(text), postgres::prepared_names(text));
     let (class, Ok(utf8)) = (postgres::classify(text, standard), str::from_utf8(text)) else { return };
-    let _ = postgres::locks_beside_write(utf8);
+    let _ = (postgres::locks_beside_write(utf8), postgres::skipped_tables(utf8, standard));
+    let _ = postgres::ExpectedRows::of(utf8, standard, &class).map(|rows| rows.query(utf8, &[None]));
     if let postgres::Class::Write(write) = class {
         let rewrite = write.rewrite(utf8, postgres::Columns { old_rows: true, stamp: true }, None);
         assert!(rewrite.apply_to_template(utf8).starts_with(&utf8[..write.end]));
+    }
+}
+
+/// The outline of either dialect, and the conditions that follow from it. The first byte selects the dialect.
+pub fn outline(input: &[u8]) {
+    let Some((flags, Ok(text))) = input.split_first().map(|(flags, text)| (flags, str::from_utf8(text)))
+    else {
+        return;
+    };
+    let mode = sql::SqlMode::default();
+    let (outline, conditions) = if flags & 1 == 0 {
+        (sql::outline(text, mode), capture::conditions(text, mode, &[ValueClass::Text; 4]))
+    } else {
+        (postgres::outline(text, true), postgres::conditions(text, true))
+    };
+    let Ok(outline) = outline else { return };
+    let all = outline.cursor();
+    all.statements().into_iter().for_each(|part| drop(Outline::in_routine(part)));
+    assert_ordered(text.as_bytes(), outline.statements().iter().map(|statement| statement.span.clone()));
+    let _ = (
+        set_items(&outline),
+        analyze::tables_read(&outline),
+        analyze::Selection::of(text, mode).locked(true),
+    );
+    if let Some(conditions) = &conditions {
+        let _ = (conditions.inserted_constants(), conditions.table_names());
+        conditions.uses().for_each(|one| drop((one.constants(), one.is_only_read(), one.is_locked())));
+    }
+    let Ok(blocks) = outline.blocks() else { return };
+    for block in blocks {
+        let clauses = block.clauses.iter().map(|clause| clause.span.clone());
+        assert_ordered(text.as_bytes(), [block.span.start..block.modifiers.end].into_iter().chain(clauses));
+        assert_ordered(text.as_bytes(), block.conjuncts.iter().map(|conjunct| conjunct.span.clone()));
+        assert!(
+            block.span.end <= all.len()
+                && block.clauses.iter().all(|clause| clause.span.end <= block.span.end)
+        );
     }
 }
 

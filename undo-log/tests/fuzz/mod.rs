@@ -58,6 +58,11 @@ proptest! {
     }
 
     #[test]
+    fn outline(input in statement()) {
+        checks::outline(&input);
+    }
+
+    #[test]
     fn undo_record(input in body()) {
         checks::undo_record(&input);
     }

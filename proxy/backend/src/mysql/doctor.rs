@@ -25,7 +25,7 @@ impl MySql {
         for (schema, table) in conn.query::<(String, String), _>(TABLES).await.map_err(wrap)? {
             entries.extend(catalog::read(&mut conn, mariadb, &schema, &table).await.map_err(wrap)?);
         }
-        let writers = writers::read(&mut conn, true).await.map_err(wrap)?;
+        let writers = writers::read(&mut conn, &Default::default(), true).await.map_err(wrap)?;
         close_quietly(conn).await;
         let mut functions = UsedFunctions::new();
         for entry in &entries {

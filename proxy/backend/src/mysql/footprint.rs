@@ -2,6 +2,7 @@
 //! routines, triggers and foreign keys. The result over-approximates.
 
 use super::{
+    definitions::{Definitions, Listed},
     foreign_keys::{self, Link},
     writers::locks,
 };
@@ -174,7 +175,11 @@ pub(super) fn is_number(name: &str) -> bool {
 
 const OURS: &str = "NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
 
-pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, mysql_async::Error> {
+pub(super) async fn read(
+    conn: &mut Conn,
+    definitions: &Definitions,
+    mariadb: bool,
+) -> Result<Footprint, mysql_async::Error> {
     let mut all = Footprint::default();
     let tables: Vec<(String, String)> = conn
         .query(format!(
@@ -185,13 +190,15 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, my
         let full = format!("{schema}.{table}");
         all.tables.entry(lower(&schema, &table)).or_default().insert(full);
     }
-    let bodies: Vec<(String, String, Option<String>, String)> = conn
+    // A trigger has its own name, and belongs to its table's.
+    let bodies: Vec<(String, String, String, String, Option<String>, Option<String>)> = conn
         .query(format!(
-            "SELECT TABLE_SCHEMA, TABLE_NAME, VIEW_DEFINITION, 'VIEW' FROM information_schema.VIEWS WHERE TABLE_SCHEMA {OURS} \
-             UNION ALL SELECT ROUTINE_SCHEMA, ROUTINE_NAME, ROUTINE_DEFINITION, IF(ROUTINE_TYPE = 'FUNCTION', 'FUNCTION', 'PROCEDURE') FROM information_schema.ROUTINES \
-             WHERE ROUTINE_SCHEMA {OURS} \
-             UNION ALL SELECT TRIGGER_SCHEMA, EVENT_OBJECT_TABLE, ACTION_STATEMENT, 'TRIGGER' FROM information_schema.TRIGGERS \
-             WHERE TRIGGER_SCHEMA {OURS}"
+            "SELECT 'VIEW', TABLE_SCHEMA, TABLE_NAME, TABLE_NAME, NULL, VIEW_DEFINITION \
+             FROM information_schema.VIEWS WHERE TABLE_SCHEMA {OURS} \
+             UNION ALL SELECT CONCAT(ROUTINE_TYPE), ROUTINE_SCHEMA, ROUTINE_NAME, ROUTINE_NAME, CAST(CREATED AS CHAR), ROUTINE_DEFINITION \
+             FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA {OURS} \
+             UNION ALL SELECT 'TRIGGER', TRIGGER_SCHEMA, EVENT_OBJECT_TABLE, TRIGGER_NAME, CAST(CREATED AS CHAR), ACTION_STATEMENT \
+             FROM information_schema.TRIGGERS WHERE TRIGGER_SCHEMA {OURS}"
         ))
         .await?;
     let declared: Vec<(String, String, String, String)> = conn
@@ -205,22 +212,26 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, my
         parameters.entry((lower(&schema, &name), kind)).or_default().push(parameter);
     }
     let (mut procedures, mut readers) = (Vec::new(), Vec::new());
-    for (schema, name, text, kind) in bodies {
-        let (named, text) = (lower(&schema, &name), text.unwrap_or_default());
-        let body = names_of(&text).filter(|_| !text.is_empty());
-        let commits = || modes().any(|mode| may_commit(text.as_bytes(), mode) == Some(true));
+    for (kind, schema, owner, name, created, shown) in bodies {
+        let named = lower(&schema, &owner);
+        let (text, mode) = if kind == "VIEW" {
+            // The server prints a view itself, with escapes.
+            (shown.unwrap_or_default(), SqlMode::default())
+        } else {
+            let listed = Listed { kind: kind.clone(), schema, name, created, shown };
+            definitions.body(conn, listed).await?.map(|body| (body.text, body.mode)).unwrap_or_default()
+        };
+        let body = names_of(&text, mode).filter(|_| !text.is_empty());
+        let commits = || may_commit(text.as_bytes(), mode) == Some(true);
         match &body {
-            _ if kind != "PROCEDURE" => {}
+            _ if ["VIEW", "FUNCTION", "TRIGGER"].contains(&&*kind) => {}
             Some(names) if !commits() => procedures.push((named.1.clone(), names.clone())),
             Some(_) | None => drop(all.committing.insert(named.1.clone())),
         }
         readers.extend(body.clone().filter(|_| kind != "TRIGGER").map(|names| (named.1.clone(), names)));
         let is_implied = kind == "TRIGGER" || kind == "VIEW";
         let parameters = parameters.remove(&(named.clone(), kind)).unwrap_or_default();
-        all.routines
-            .entry(named.clone())
-            .or_default()
-            .push((routine(&text, SqlMode::default(), &parameters), is_implied));
+        all.routines.entry(named.clone()).or_default().push((routine(&text, mode, &parameters), is_implied));
         all.bodies.entry(named).or_default().push(body);
     }
     while let Some(at) = procedures.iter().position(|(_, names)| all.commits(names)) {
@@ -243,28 +254,10 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, my
     Ok(all)
 }
 
-/// Every `sql_mode` under which a definition may have been created.
-fn modes() -> impl Iterator<Item = SqlMode> {
-    let modes = [(false, false), (true, false), (false, true), (true, true)];
-    modes.into_iter().map(|(ansi_quotes, no_backslash_escapes)| SqlMode {
-        ansi_quotes,
-        no_backslash_escapes,
-        double_byte: None,
-    })
-}
-
-fn names_of(text: &str) -> Option<Names> {
-    let in_mode = |mode| {
-        let mut names = names_in(text.as_bytes(), mode)?;
-        names.all.extend(variables_in(text.as_bytes(), mode));
-        Some(names)
-    };
-    modes().filter_map(in_mode).reduce(|mut all, more| {
-        all.called.extend(more.called);
-        all.qualifiers.extend(more.qualifiers);
-        all.all.extend(more.all);
-        all
-    })
+fn names_of(text: &str, mode: SqlMode) -> Option<Names> {
+    let mut names = names_in(text.as_bytes(), mode)?;
+    names.all.extend(variables_in(text.as_bytes(), mode));
+    Some(names)
 }
 
 fn lower(schema: &str, name: &str) -> Named {
@@ -280,8 +273,9 @@ mod tests {
     }
 
     #[test]
-    fn definitions_are_read_in_every_sql_mode() {
-        let found = names_of("BEGIN UPDATE \"t\" SET v = 'a\\'; UPDATE u SET v = 'b'; END").unwrap();
+    fn a_definition_is_read_in_its_sql_mode() {
+        let mode = super::super::definitions::lexer_mode("ANSI_QUOTES,NO_BACKSLASH_ESCAPES");
+        let found = names_of("BEGIN UPDATE \"t\" SET v = 'a\\'; UPDATE u SET v = 'b'; END", mode).unwrap();
         assert!(["t", "u"].iter().all(|name| found.all.contains(&(*name).to_owned())), "{found:?}");
     }
 

@@ -7,6 +7,7 @@ mod batched_undo;
 mod catalog;
 mod connect;
 mod coordinators;
+mod definitions;
 mod derived;
 mod doctor;
 mod environment;
@@ -81,6 +82,7 @@ pub struct MySql {
     mariadb: bool,
     pub catalog: Catalog,
     grants: grants::Grants,
+    definitions: definitions::Definitions,
     /// The tables that a branch has referenced with foreign key checks off.
     unchecked_parents: dashmap::DashSet<String>,
     primary: Primary<Pools>,
@@ -120,6 +122,7 @@ impl MySql {
             primary,
             lineage,
             waits_read: tokio::sync::Mutex::default(),
+            definitions: Default::default(),
             unchecked_parents: dashmap::DashSet::new(),
         })
     }
@@ -279,7 +282,7 @@ impl MySql {
     async fn read_writers(&self, may_lock: bool) -> Result<writers::Writers, BackendError> {
         self.in_time(async {
             let (mut conn, _) = self.query_connection().await?;
-            writers::read(&mut conn, may_lock).await.map_err(|e| self.wrap(e))
+            writers::read(&mut conn, &self.definitions, may_lock).await.map_err(|e| self.wrap(e))
         })
         .await
     }
@@ -355,7 +358,7 @@ impl MySql {
         let read = async || {
             self.in_time(async {
                 let (mut conn, _) = self.query_connection().await?;
-                footprint::read(&mut conn, self.mariadb).await.map_err(|e| self.wrap(e))
+                footprint::read(&mut conn, &self.definitions, self.mariadb).await.map_err(|e| self.wrap(e))
             })
             .await
         };

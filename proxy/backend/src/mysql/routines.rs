@@ -3,13 +3,13 @@
 //! No definition is cached, because a routine can be replaced without the proxy and the catalog has no version for it. Each is read
 //! by SHOW CREATE, which gives its exact text, its parameters and its `sql_mode`.
 
-use super::{MySql, writers::Writers};
+use super::{MySql, definitions::lexer_mode, writers::Writers};
 use crate::BackendError;
 use atone_protocol::dyn_future;
 use atone_proxy_io::config::WriteRules;
 use atone_undo_log::mysql::{
     analyze::{RoutineEffects, TableName},
-    sql::{SqlMode, identifier},
+    sql::identifier,
 };
 use mysql_async::{Row, prelude::Queryable};
 use std::collections::BTreeSet;
@@ -128,10 +128,5 @@ fn effects_of(shown: Option<Row>) -> Result<RoutineEffects, &'static str> {
     if modes.contains("ORACLE") {
         return Err("was created under sql_mode ORACLE");
     }
-    let mode = SqlMode {
-        ansi_quotes: modes.contains("ANSI_QUOTES"),
-        no_backslash_escapes: modes.contains("NO_BACKSLASH_ESCAPES"),
-        double_byte: None,
-    };
-    RoutineEffects::of(definition.as_bytes(), mode)
+    RoutineEffects::of(definition.as_bytes(), lexer_mode(&modes))
 }

@@ -80,7 +80,7 @@ impl Definition {
             // MariaDB has another grammar of statements in this mode.
             source.form = None;
         }
-        let effects = CodeEffects::of(source.as_ref().map_or("", |source| &source.body));
+        let effects = CodeEffects::under(source.as_ref().map_or("", |source| &source.body), settings.mode());
         let trigger = Trigger { name: self.name.clone(), event: Verb::Insert, effects, source, settings };
         let all = [("INSERT", Verb::Insert), ("UPDATE", Verb::Update), ("DELETE", Verb::Delete)];
         let own = all.into_iter().filter(|(word, _)| self.events.contains(word));

@@ -1,13 +1,16 @@
 //! Names through which a read may write or lock rows: stored functions, packages, views that call them, and
 //! views with a locking clause.
 
-use super::footprint::is_number;
+use super::{
+    definitions::{Body, Definitions, Listed},
+    footprint::is_number,
+};
 use atone_undo_log::mysql::analyze::CodeEffects;
 use atone_undo_log::mysql::{
     analyze::{Names, names_in},
-    sql::{SqlMode, identifier},
+    sql::SqlMode,
 };
-use mysql_async::{Conn, Row, prelude::Queryable};
+use mysql_async::{Conn, prelude::Queryable};
 use std::collections::BTreeSet;
 
 /// The names, in lower case, from all user schemas.
@@ -25,7 +28,7 @@ pub struct Writers {
 
 type Views = BTreeSet<(String, String)>;
 
-const ROUTINES: &str = "SELECT ROUTINE_SCHEMA, LOWER(ROUTINE_NAME), IF(ROUTINE_TYPE = 'FUNCTION', ROUTINE_DEFINITION, NULL) \
+const ROUTINES: &str = "SELECT ROUTINE_SCHEMA, LOWER(ROUTINE_NAME), CAST(CREATED AS CHAR), IF(ROUTINE_TYPE = 'FUNCTION', ROUTINE_DEFINITION, NULL) \
     FROM information_schema.ROUTINES \
     WHERE ROUTINE_TYPE <> 'PROCEDURE' AND ROUTINE_SCHEMA NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
 const VIEWS: &str = "SELECT LOWER(TABLE_SCHEMA), LOWER(TABLE_NAME), VIEW_DEFINITION FROM information_schema.VIEWS \
@@ -142,24 +145,26 @@ pub(super) fn locks(names: &Names) -> bool {
 
 /// Loads the names. Reading views can be slow, so it is skipped unless there are functions or `may_lock` is
 /// set.
-pub(super) async fn read(conn: &mut Conn, may_lock: bool) -> Result<Writers, mysql_async::Error> {
-    let mut functions: Vec<(String, String, Option<String>)> = conn.query(ROUTINES).await?;
+pub(super) async fn read(
+    conn: &mut Conn,
+    definitions: &Definitions,
+    may_lock: bool,
+) -> Result<Writers, mysql_async::Error> {
+    let functions: Vec<(String, String, Option<String>, Option<String>)> = conn.query(ROUTINES).await?;
     let mut writers = Writers {
-        functions: functions.iter().map(|(_, name, _)| name.clone()).collect(),
-        qualified: functions.iter().map(|(schema, name, _)| (schema.clone(), name.clone())).collect(),
+        functions: functions.iter().map(|(_, name, ..)| name.clone()).collect(),
+        qualified: functions.iter().map(|(schema, name, ..)| (schema.clone(), name.clone())).collect(),
         ..Writers::default()
     };
-    for (schema, name, body) in &mut functions {
-        if body.as_ref().is_some_and(|body| may_hide_code(body, &writers.functions)) {
-            *body = exact_definition(conn, schema, name).await?;
-        }
-    }
-    let without_effects = |body: Option<String>| {
-        let effects = CodeEffects::of(&body?).ok()?;
+    let without_effects = |body: Body| {
+        let effects = CodeEffects::under(&body.text, body.mode).ok()?;
         (effects.written.is_empty() && !effects.has_state).then_some(effects.names)
     };
-    let mut objects =
-        Vec::from_iter(functions.into_iter().map(|(_, name, body)| (name, without_effects(body))));
+    let mut objects = Vec::new();
+    for (schema, name, created, shown) in functions {
+        let listed = Listed { kind: "FUNCTION".to_owned(), schema, name: name.clone(), created, shown };
+        objects.push((name, definitions.body(conn, listed).await?.and_then(without_effects)));
+    }
     if may_lock || !writers.functions.is_empty() {
         let views: Vec<(String, String, Option<String>)> = conn.query(VIEWS).await?;
         let read = |text: Option<String>| {
@@ -175,33 +180,6 @@ pub(super) async fn read(conn: &mut Conn, may_lock: bool) -> Result<Writers, mys
     }
     writers.harmless = harmless(objects);
     Ok(writers)
-}
-
-/// Whether a body has a statement or call in what seems to be a string or comment. MySQL's `information_schema` shows `'it''s'` as
-/// `'it's'`, so the code between two such strings looks like one.
-fn may_hide_code(body: &str, functions: &BTreeSet<String>) -> bool {
-    const VERBS: [&str; 8] = ["select", "insert", "replace", "update", "delete", "call", "create", "drop"];
-    let is_code = |word: &&str| VERBS.contains(word) || functions.contains(*word);
-    let Some(names) = names_in(body.as_bytes(), SqlMode::default()) else { return true };
-    let lowercase = body.to_lowercase();
-    let words = lowercase.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '$');
-    body.contains(['\'', '"'])
-        && words.filter(is_code).count() > names.all.iter().map(String::as_str).filter(is_code).count()
-}
-
-/// A function as it was written, from its parameters on. `None` if the server does not show it, and it then counts as one that writes.
-async fn exact_definition(
-    conn: &mut Conn,
-    schema: &str,
-    name: &str,
-) -> Result<Option<String>, mysql_async::Error> {
-    let query = format!("SHOW CREATE FUNCTION {}.{}", identifier(schema), identifier(name));
-    let shown: Option<Row> = match conn.query_first(query).await {
-        Err(mysql_async::Error::Server(_)) => None,
-        shown => shown?,
-    };
-    let text = shown.and_then(|row| row.get_opt::<String, _>(2)?.ok());
-    Ok(text.and_then(|text| Some(text[text.find('(')?..].to_owned())))
 }
 
 /// The names of the functions and views that have no effects, and use none that has. An object with effects of its own has no names.

@@ -246,6 +246,12 @@ fn render_plans(scrape: &mut Scrape, all: &[(&str, &DatabaseMetrics)]) {
         all.iter()
             .map(|(database, metrics)| (labels(&[("database", database)]), metrics.plans.table_plans.get())),
     );
+    scrape.counters(
+        "atone_proxy_unknown_statements_total",
+        "Analysed queries and writes with a part that the proxy cannot read; a cached plan counts once",
+        all.iter()
+            .map(|(database, metrics)| (labels(&[("database", database)]), metrics.plans.unknown.get())),
+    );
     scrape.gauges(
         "atone_proxy_plan_cache_bytes",
         "Estimated size of the cached plans",

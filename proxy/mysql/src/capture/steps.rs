@@ -52,6 +52,7 @@ pub(crate) async fn send_write(
     rewritten: Option<String>,
     generated: bool,
 ) -> Result<Ran, WriteError> {
+    let rewritten = rewritten.map(|sql| job.statement.sql.with_options(sql));
     let ran = match (rewritten, job.plan.write.returning) {
         (None, false) => reply(link.server.run(&job.statement.command).await?)?,
         (Some(sql), false) => reply(link.server.query_one(&sql).await?)?,

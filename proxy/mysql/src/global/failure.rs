@@ -8,11 +8,29 @@ use crate::{
     statement::Statement,
     transaction::Transaction,
 };
+use atone_proxy_io::wire::mysql::packet::HEADER;
 use atone_proxy_txn::ClientError;
 use atone_undo_log::{
     Unsupported,
     mysql::analyze::{TableName, may_be_syntax_error},
 };
+
+/// A syntax error in an expression shows first in an image query. This replaces it by the error for the client's own text.
+pub(crate) async fn restate_syntax_error(
+    link: &mut Link,
+    statement: &Statement,
+    stopped: &mut WriteError,
+) -> Result<(), End> {
+    if let WriteError::Server(error) = stopped
+        && error.code == SYNTAX
+        && statement.command.is_query()
+        && let Some(own) = syntax_error(&mut link.server, statement.sql.text()).await?
+        && code_of(&own) == Some(SYNTAX)
+    {
+        error.payload = own[HEADER..].to_vec().into();
+    }
+    Ok(())
+}
 
 /// Reports a failed write, and rolls the local transaction back if necessary.
 pub(crate) async fn stop_write(

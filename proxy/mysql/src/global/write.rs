@@ -4,7 +4,9 @@
 use super::{
     claim::{is_checked_at_once, run_and_check},
     commit::{check_empty, commit_branch},
-    failure::{is_temporary_join, no_table, refuse_unknown, relay_temporary_write, stop_write},
+    failure::{
+        is_temporary_join, no_table, refuse_unknown, relay_temporary_write, restate_syntax_error, stop_write,
+    },
     prepared_rows::refuse_indirect_reads,
     restorable::{check_restorable, may_be_refused},
     uncaptured::{run_uncaptured, runs_uncaptured},
@@ -118,6 +120,9 @@ pub(crate) async fn write_in_global(
             tx.roll_back(link).await?;
         }
         return Box::pin(run_uncaptured(link, tx, statement)).await.map(|()| Attempt::Answered);
+    }
+    if let Err(stopped) = &mut ran {
+        Box::pin(restate_syntax_error(link, statement, stopped)).await?;
     }
     finish_write(link, tx, branch, ran, opened_before, autocommit, may_repeat.then_some(rerun)).await
 }

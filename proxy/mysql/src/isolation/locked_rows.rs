@@ -229,7 +229,7 @@ pub(crate) async fn send_locked_rows(
     let mut command = read.statement.command.clone();
     let mut run = ReadRun::AsItCame;
     if read.may_find_others(taken) {
-        let restricted = match read.on_rows(taken) {
+        let restricted = match read.on_rows(taken).map(|sql| read.statement.sql.with_options(sql)) {
             Some(sql) if command.is_query() => {
                 Some(command.with_text(read.statement.sql.text(), sql.as_bytes()))
             }

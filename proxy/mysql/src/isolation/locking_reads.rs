@@ -54,6 +54,7 @@ pub(crate) fn only_locks(link: &Link, command: &Command, sql: &Sql, settings: &S
     !link.state.tables_locked()
         && !link.state.is_tracked()
         && settings.select_limit().is_none()
+        && sql.select_limit().is_none()
         && !command.opens_cursor()
         && can_tell_locks(link, command, sql, settings)
         && matches!(sql.plan.locks(), Locks::Of(_))
@@ -74,6 +75,9 @@ pub(crate) async fn analyze_read<'a>(
     if !can_tell_locks(link, command, &own, settings) || scope == Scope::Local && command.opens_cursor() {
         return Err(NoRead::Unclear);
     }
+    // The statement's own row limit counts as the session's does, so that only the rows which it returns are locked.
+    let limited = own.select_limit().map(|limit| settings.with_select_limit(limit));
+    let settings = limited.as_ref().unwrap_or(settings);
     let sql = link.frontend.plans.in_utf8(&own, settings);
     let plan = match link.frontend.planner(settings, scope).locking_read(&sql.plan).await {
         Ok(plan) => plan,

@@ -99,6 +99,7 @@ impl Skipped {
         };
         let rewritten =
             self.tables.iter().filter(|lookup| lookup.rows.len() <= MAX_EXCLUDED).find_map(exclude_from)?;
+        let rewritten = sql.with_options(rewritten);
         if rewritten.len() + 1024 > settings.max_allowed_packet {
             return None;
         }

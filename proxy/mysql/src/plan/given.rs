@@ -127,7 +127,9 @@ impl<C: Catalog> Planner<'_, C> {
                 refuse_unrepeatable(&selection)?;
             }
             given.prediction = given.prediction.max(self.prediction(&selection, level).await?);
-            *query = Selection::of(query, mode).locked(!self.catalog.is_mariadb());
+            drop(selection);
+            let locked = Selection::of(query, mode).locked(!self.catalog.is_mariadb());
+            *query = locked;
         }
         let overwrites = write.conflict != Conflict::Keep && !given.keys.is_empty();
         if given.prediction == Prediction::Stale && (overwrites || given.pins()) {

@@ -9,8 +9,9 @@ use super::{
 use crate::settings::IsolationLevel;
 use atone_undo_log::{
     mysql::{
-        analyze::{Locking, Locks, locks, locks_with, nested_locks, with_inner_clause},
+        analyze::{KnownFunctions, Locking, Locks, nested_locks, with_inner_clause},
         capture::{ExpectedRows, Fragments, LockingRead, added_columns, numbered_markers},
+        sql::outline,
     },
     table::{Builtins, ColumnKind, Table},
 };
@@ -63,9 +64,9 @@ impl<C: Catalog> Planner<'_, C> {
     }
 
     async fn build_locking_read(&self, plan: &Plan) -> Result<ReadPlan, NoReadPlan> {
-        let (sql, locking) = match self.analyze_locks(plan) {
+        let (sql, locking) = match self.analyze_locks(plan, KnownFunctions::default()) {
             Some(analyzed) => analyzed,
-            None => self.analyze_with_builtins(plan).await.ok_or(NoReadPlan::Unclear)?,
+            None => self.analyze_with_functions(plan).await.ok_or(NoReadPlan::Unclear)?,
         };
 
         // Look up the tables.
@@ -104,32 +105,32 @@ impl<C: Catalog> Planner<'_, C> {
         Ok(read)
     }
 
-    /// Like [`Self::analyze_locks`], for a read with a function that only some servers have, as in `id = UUID_TO_BIN(?)`.
-    async fn analyze_with_builtins(&self, plan: &Plan) -> Option<(String, Locking)> {
-        let sql = plan.sql().ok().filter(|_| self.settings.select_limit().is_none())?;
-        let analyze = |builtins| match locks_with(sql.as_bytes(), plan.mode(), builtins) {
-            Locks::Of(locking) => Some(locking),
-            Locks::Unclear | Locks::None => None,
-        };
+    /// Like [`Self::analyze_locks`], for a read with a function that not all servers have, as in `id = UUID_TO_BIN(?)`.
+    async fn analyze_with_functions(&self, plan: &Plan) -> Option<(String, Locking)> {
+        // Before each run in a global transaction, the catalog has shown that no function of the read writes or locks rows.
+        let others = if self.scope == Scope::Global { &plan.names()?.called[..] } else { &[] };
+        let analyze = |builtins| self.analyze_locks(plan, KnownFunctions { builtins, others });
         // MySQL 8 has all of them. The table's definition says which this server has. Without one, the read stays unclear.
-        let assumed = analyze(Builtins::MySql8)?;
+        let (_, assumed) = analyze(Builtins::MySql8)?;
         let (_, keys) = self.keyed(&assumed.tables.first()?.name).await.ok()?;
-        Some((sql.to_owned(), analyze(keys?.builtins)?))
+        analyze(keys?.builtins)
     }
 
     /// The text whose rows are to be locked, and its analysis.
-    fn analyze_locks(&self, plan: &Plan) -> Option<(String, Locking)> {
+    fn analyze_locks(&self, plan: &Plan, known: KnownFunctions<'_>) -> Option<(String, Locking)> {
         let sql = plan.sql().ok()?;
         let select_limit = self.settings.select_limit();
-        match (plan.locks(), select_limit) {
+        match (plan.locks_with(known), select_limit) {
             // The session's `sql_select_limit` is written into the read, so that only the rows which it returns are locked.
             (Locks::Of(locking), Some(limit)) if locking.plain && locking.limit.is_none() => {
                 let (read, clause) = sql.split_at(locking.clause.start);
                 let limited = format!("{read} LIMIT {limit} {clause}");
-                let Locks::Of(locking) = locks(limited.as_bytes(), plan.mode()) else { return None };
+                let Locks::Of(locking) = Locks::of(&outline(&limited, plan.mode()).ok()?, known) else {
+                    return None;
+                };
                 Some((limited, locking))
             }
-            (Locks::Of(locking), _) => Some((sql.to_owned(), locking.clone())),
+            (Locks::Of(locking), _) => Some((sql.to_owned(), locking)),
             // Outside a global transaction, derived tables are checked by table.
             (Locks::Unclear, None) if self.scope == Scope::Global => {
                 let sql = with_inner_clause(sql.as_bytes(), plan.mode()).unwrap_or_else(|| sql.into());

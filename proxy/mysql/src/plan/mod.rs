@@ -46,6 +46,7 @@ mod given;
 mod keys;
 mod locking_read;
 mod method;
+mod options;
 mod planner;
 mod reads;
 mod reservation;

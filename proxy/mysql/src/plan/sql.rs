@@ -1,5 +1,11 @@
 //! [`Sql`]: one statement's text with its values and its plan. [`Plans`] makes it, in one pass of the lexer.
 //!
+//! # SET STATEMENT
+//!
+//! MariaDB's drivers send a timeout or a row limit as `SET STATEMENT max_statement_time = 5 FOR …`. The template omits these
+//! *options* as it omits a comment, so the plan and every check see only the statement itself. The server gets them with the client's
+//! text, or before a statement that the proxy sends in its place. The proxy's own queries never have them.
+//!
 //! # When the settings are not known
 //!
 //! A SET may change `sql_mode` or the character set, and the proxy asks the server for them only when it must. Until then it
@@ -9,6 +15,7 @@
 
 use super::{
     classify::Parts,
+    options::{StatementOptions, lex},
     statement_plan::{Plan, PlanText},
 };
 use crate::settings::Settings;
@@ -22,9 +29,9 @@ use atone_undo_log::{
     control::Control,
     mysql::{
         analyze::control_with_values,
-        sql::{SqlMode, in_utf8, stream},
+        sql::{SqlMode, in_utf8},
     },
-    template::{self, Dialect, Lexed},
+    template::{self, Lexed},
 };
 use bytes::Bytes;
 use std::{ops::Range, sync::Arc};
@@ -35,6 +42,7 @@ pub(crate) struct Plans {
     cache: PlanCache<Option<Arc<str>>, Plan>,
     /// What a command without SQL has.
     empty: Sql,
+    metrics: Arc<PlanMetrics>,
 }
 
 /// A statement as one session reads it. A clone is cheap.
@@ -49,6 +57,7 @@ struct LexedText {
     text: Bytes,
     lexed: Lexed,
     mode: LexerMode,
+    options: Option<Box<StatementOptions>>,
 }
 
 /// How far a pass of the lexer holds.
@@ -64,9 +73,15 @@ enum LexerMode {
 
 impl Plans {
     pub(crate) fn new(metrics: Arc<PlanMetrics>) -> Self {
-        let lexed = LexedText { text: Bytes::new(), lexed: Lexed::default(), mode: LexerMode::Any };
-        let plan = Plan::new(PlanText::Whole { text: Bytes::new(), end: 0, is_guessed: false }, None);
-        Self { cache: PlanCache::new(metrics), empty: Sql { lexed: Arc::new(lexed), plan: Arc::new(plan) } }
+        let lexed =
+            LexedText { text: Bytes::new(), lexed: Lexed::default(), mode: LexerMode::Any, options: None };
+        let plan = Plan::new(
+            PlanText::Whole { text: Bytes::new(), end: 0, is_guessed: false },
+            None,
+            metrics.clone(),
+        );
+        let empty = Sql { lexed: Arc::new(lexed), plan: Arc::new(plan) };
+        Self { cache: PlanCache::new(metrics.clone()), empty, metrics }
     }
 
     /// Stands in for the SQL of a command that has none.
@@ -77,13 +92,13 @@ impl Plans {
     /// Lexes a statement, and finds its plan. `settings` are the session's, if they are known.
     pub(crate) fn read(&self, text: Bytes, settings: Option<&Settings>) -> Sql {
         let mode = settings.map_or_else(SqlMode::default, |settings| settings.mode);
-        let lexed = Lexed::of(&text, stream(&text, mode), Dialect::MYSQL);
+        let (lexed, options) = lex(&text, mode);
         let lexed = if !depends_on_mode(&text, &lexed) {
-            LexedText { text, lexed, mode: LexerMode::Any }
+            LexedText { text, lexed, mode: LexerMode::Any, options }
         } else if settings.is_some() {
-            LexedText { text, lexed, mode: LexerMode::Known(mode) }
+            LexedText { text, lexed, mode: LexerMode::Known(mode), options }
         } else {
-            LexedText { text, lexed: lexed.without_template(), mode: LexerMode::Guessed }
+            LexedText { text, lexed: lexed.without_template(), mode: LexerMode::Guessed, options }
         };
         self.find_plan(Arc::new(lexed), settings)
     }
@@ -119,13 +134,18 @@ impl Plans {
         let build = || {
             let text = match template {
                 Some(template) => PlanText::Template(Bytes::copy_from_slice(template)),
-                None => PlanText::Whole {
-                    text: lexed.text.clone(),
-                    end: if lexed.lexed.error.is_some() { lexed.text.len() } else { lexed.lexed.body.end },
-                    is_guessed: lexed.mode == LexerMode::Guessed,
-                },
+                None => {
+                    let start = lexed.start_of_plan();
+                    let end =
+                        if lexed.lexed.error.is_some() { lexed.text.len() } else { lexed.lexed.body.end };
+                    PlanText::Whole {
+                        text: lexed.text.slice(start..),
+                        end: end - start,
+                        is_guessed: lexed.mode == LexerMode::Guessed,
+                    }
+                }
             };
-            Plan::new(text, settings)
+            Plan::new(text, settings, self.metrics.clone())
         };
         let context = settings.map(|settings| settings.plan_context().clone());
         let plan = self.cache.get_or_build(&context, template, build);
@@ -140,11 +160,21 @@ impl Plans {
     /// Reads a statement as if it had no template, so that its plan is built from its own literals.
     #[cfg(test)]
     pub(super) fn read_without_template(&self, text: Bytes, settings: &Settings) -> Sql {
-        let lexed = Lexed::of(&text, stream(&text, settings.mode), Dialect::MYSQL).without_template();
-        self.find_plan(
-            Arc::new(LexedText { text, lexed, mode: LexerMode::Known(settings.mode) }),
-            Some(settings),
-        )
+        let (lexed, options) = lex(&text, settings.mode);
+        let lexed = LexedText {
+            text,
+            lexed: lexed.without_template(),
+            mode: LexerMode::Known(settings.mode),
+            options,
+        };
+        self.find_plan(Arc::new(lexed), Some(settings))
+    }
+}
+
+impl LexedText {
+    /// The offset at which the plan's text begins, if that is no template.
+    fn start_of_plan(&self) -> usize {
+        if self.options.is_some() && self.lexed.template.is_none() { self.lexed.body.start } else { 0 }
     }
 }
 
@@ -173,12 +203,27 @@ impl Sql {
 
     /// The bytes of the text from its first token to its last, without a semicolon at the end.
     pub(crate) fn body(&self) -> Range<usize> {
-        self.lexed.lexed.body.clone()
+        let LexedText { lexed, options, .. } = &*self.lexed;
+        options.as_ref().map_or(lexed.body.start, |options| options.start)..lexed.body.end
+    }
+
+    /// A statement that the proxy sends in place of this one, with this one's timeout and row limit.
+    pub(crate) fn with_options(&self, replacement: String) -> String {
+        match &self.lexed.options {
+            Some(options) => format!("{} {replacement}", options.text),
+            None => replacement,
+        }
+    }
+
+    /// The value that it gives to `sql_select_limit` for its own run.
+    pub(crate) fn select_limit(&self) -> Option<&str> {
+        self.lexed.options.as_ref()?.select_limit.as_deref()
     }
 
     /// The bytes of the text that correspond to these of its plan's text.
     pub(crate) fn source_of(&self, range: Range<usize>) -> Range<usize> {
-        self.lexed.lexed.source_of(range)
+        let start = self.lexed.start_of_plan();
+        self.lexed.lexed.source_of(range.start + start..range.end + start)
     }
 
     /// Where the text has the value for each marker of its template. `None` if it has no template.

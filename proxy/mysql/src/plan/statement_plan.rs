@@ -12,6 +12,7 @@ use crate::settings::Settings;
 use atone_proxy_backend::Entry;
 use atone_proxy_io::{
     activity::shown_statement,
+    plan_cache::PlanMetrics,
     wire::{
         mysql::scan::{Effect, may_be_multi_statement, starts_with},
         text::{mentions, mentions_atone},
@@ -24,17 +25,18 @@ use atone_proxy_txn::{
 use atone_undo_log::{
     Unsupported, carrier,
     condition::Conditions,
-    counter::{SetItem, set_list},
+    counter::{SetItem, set_items},
     mysql::{
         analyze::{
-            Locks, Names, Selection, TableName, Write, analyze_write, locks, may_commit, names_in,
-            objects_in, sole_target, split, variables_in,
+            KnownFunctions, Locks, Names, TableName, Write, loaded_table, may_commit, names_in, objects_of,
+            sole_target_of, split, tables_read, variables_in,
         },
-        capture::{ValueClass, conditions},
-        sql::{SqlMode, is_unconditional, stream, tokens},
+        capture::{ValueClass, conditions_of},
+        sql::{SqlMode, is_unconditional, outline, stream},
     },
+    outline::Outline,
     shape::Shape,
-    token::{Kind as TokenKind, Token},
+    token::{Kind as TokenKind, LexError, Token},
 };
 use bytes::Bytes;
 use std::{
@@ -63,6 +65,7 @@ pub(crate) struct Plan {
     context: Option<Arc<str>>,
     words: Words,
     lazy: LazyParts,
+    metrics: Arc<PlanMetrics>,
     /// The parts that also depend on the catalog.
     pub(super) tables: TablePlans,
 }
@@ -71,6 +74,7 @@ pub(crate) struct Plan {
 #[derive(Default)]
 struct LazyParts {
     sql: OnceLock<Option<Box<str>>>,
+    outline: OnceLock<Box<Result<Outline<'static>, LexError>>>,
     facts: OnceLock<Facts>,
     role: OnceLock<Role>,
     mentions: OnceLock<Option<Mentions>>,
@@ -103,7 +107,7 @@ impl atone_proxy_io::activity::RunningStatement for Plan {
 }
 
 impl Plan {
-    pub(super) fn new(text: PlanText, settings: Option<&Settings>) -> Self {
+    pub(super) fn new(text: PlanText, settings: Option<&Settings>, metrics: Arc<PlanMetrics>) -> Self {
         let (words, body_length) = match &text {
             PlanText::Template(template) => (Words::of(template), length_without_terminator(template)),
             PlanText::Whole { text, end, .. } => (Words::of(text), *end),
@@ -115,6 +119,7 @@ impl Plan {
             context: settings.map(|settings| settings.plan_context().clone()),
             words,
             lazy: LazyParts::default(),
+            metrics,
             tables: TablePlans::default(),
         }
     }
@@ -244,8 +249,17 @@ impl Plan {
 
 /// What its tokens show. Each of these is computed once.
 impl Plan {
+    /// Its structure, from which most of what follows is computed.
+    pub(crate) fn outline(&self) -> Result<&Outline<'static>, &LexError> {
+        let read = || {
+            let (PlanText::Template(text) | PlanText::Whole { text, .. }) = &self.text;
+            Box::new(outline(text.clone(), self.mode).inspect(|outline| self.metrics.note_outline(outline)))
+        };
+        (**self.lazy.outline.get_or_init(read)).as_ref()
+    }
+
     pub(crate) fn facts(&self) -> &Facts {
-        self.lazy.facts.get_or_init(|| Facts::of(self.text(), self.mode))
+        self.lazy.facts.get_or_init(|| Facts::of_outline(self.outline(), self.mode))
     }
 
     /// What the statement means for the binding of its local transaction.
@@ -258,7 +272,9 @@ impl Plan {
         let find = || {
             let names_atone =
                 mentions_atone(self.text()) && carrier::in_mysql(self.text(), self.mode).names_atone;
-            names_atone.then(|| Mentions::of(self.text(), self.mode))
+            let is_guessed = matches!(self.text, PlanText::Whole { is_guessed: true, .. });
+            names_atone
+                .then(|| Mentions::of(self.text(), self.mode, self.outline().ok().filter(|_| !is_guessed)))
         };
         self.lazy.mentions.get_or_init(find).as_ref()
     }
@@ -274,7 +290,14 @@ impl Plan {
 
     /// The statement's names that may be tables, views or routines.
     pub(crate) fn objects(&self) -> Option<&Names> {
-        self.lazy.objects.get_or_init(|| objects_in(self.text(), self.mode)).as_ref()
+        let narrow = || {
+            let names = self.names()?.clone();
+            Some(match self.outline() {
+                Ok(outline) => objects_of(outline, names),
+                Err(_) => names,
+            })
+        };
+        self.lazy.objects.get_or_init(narrow).as_ref()
     }
 
     /// The statement's keywords and names in lower case, and its user variables.
@@ -295,7 +318,7 @@ impl Plan {
 
     /// The table of a write that names only one target.
     pub(crate) fn sole_target(&self) -> Option<&TableName> {
-        self.lazy.sole_target.get_or_init(|| sole_target(self.text(), self.mode)).as_ref()
+        self.lazy.sole_target.get_or_init(|| sole_target_of(self.outline().ok()?)).as_ref()
     }
 
     /// The tables and views that its result's columns may come from. `None` if they are not all known.
@@ -304,8 +327,9 @@ impl Plan {
             if !self.calls_only_built_ins() || !self.is_write() && !self.starts_with(&["SELECT"]) {
                 return None;
             }
-            let query = Selection::of(self.sql().ok()?, self.mode);
-            Some(query.tables()?.chain(self.sole_target()).cloned().collect())
+            let mut tables = tables_read(self.outline().ok()?)?;
+            tables.extend(self.sole_target().cloned());
+            Some(tables)
         };
         self.lazy.tables_read.get_or_init(find).as_deref()
     }
@@ -317,7 +341,11 @@ impl Plan {
 
     /// The analysis of an INSERT, UPDATE or DELETE, or the reason why it cannot be captured.
     pub(crate) fn write(&self) -> Result<&Arc<Write>, Unsupported> {
-        let analyze = || analyze_write(self.sql()?.as_bytes(), self.mode).map(Arc::new);
+        let analyze = || {
+            self.sql()?;
+            let outline = self.outline().map_err(|error| Unsupported::new(error.to_string()))?;
+            Write::of(outline, self.mode).map(Arc::new)
+        };
         self.lazy.write.get_or_init(analyze).as_ref().map_err(Clone::clone)
     }
 
@@ -328,15 +356,17 @@ impl Plan {
 
     /// The SET list of an UPDATE, which says whether it only adds to columns.
     pub(super) fn set_list(&self) -> Option<&[SetItem]> {
-        self.lazy
-            .set_list
-            .get_or_init(|| set_list(self.body(), &tokens(self.body(), self.mode).ok()?))
-            .as_deref()
+        self.lazy.set_list.get_or_init(|| set_items(self.outline().ok()?)).as_deref()
     }
 
     /// The analysis of its locking clause.
     pub(crate) fn locks(&self) -> &Locks {
-        self.lazy.locks.get_or_init(|| Box::new(locks(self.body(), self.mode)))
+        self.lazy.locks.get_or_init(|| Box::new(self.locks_with(KnownFunctions::default())))
+    }
+
+    /// Like [`Self::locks`], on a server that has these further functions built in.
+    pub(super) fn locks_with(&self, known: KnownFunctions<'_>) -> Locks {
+        self.outline().map_or(Locks::Unclear, |outline| Locks::of(outline, known))
     }
 
     /// Whether the statement definitely locks nothing, although [`Self::may_lock`] holds.
@@ -345,7 +375,10 @@ impl Plan {
     }
 
     pub(crate) fn has_skip_locked(&self) -> bool {
-        *self.lazy.has_skip_locked.get_or_init(|| classify::has_skip_locked(self.text(), self.mode))
+        *self
+            .lazy
+            .has_skip_locked
+            .get_or_init(|| self.says(b"SKIP") && self.outline().is_ok_and(classify::has_skip_locked))
     }
 
     /// Whether the statement definitely reads no table.
@@ -355,7 +388,10 @@ impl Plan {
 
     /// Whether a locking read also returns rows of tables that it does not lock.
     pub(crate) fn reads_more(&self) -> bool {
-        *self.lazy.reads_more.get_or_init(|| classify::reads_more(self.text(), self.mode))
+        *self
+            .lazy
+            .reads_more
+            .get_or_init(|| self.outline().ok().is_none_or(Outline::may_read_unlocked_tables))
     }
 
     /// Whether a write reads other rows than it writes.
@@ -365,7 +401,7 @@ impl Plan {
             if self.starts_with(&["INSERT", "REPLACE"]) && !self.says(b"SELECT") {
                 return false;
             }
-            match self.sql().ok().and_then(|sql| conditions(sql, self.mode, &[])) {
+            match self.conditions_for(&[]) {
                 Some(all) => all.uses().any(|one| one.is_only_read()),
                 None => self.says(b"SELECT") || self.says(b"JOIN"),
             }
@@ -385,7 +421,7 @@ impl Plan {
     /// The names of the tables that it reads, updates or deletes from, in lower case and without their schemas.
     pub(crate) fn table_names(&self) -> &[String] {
         self.lazy.table_names.get_or_init(|| {
-            let conditions = self.sql().ok().and_then(|sql| conditions(sql, self.mode, &[]));
+            let conditions = self.conditions_for(&[]);
             let mut names = match conditions {
                 Some(conditions) => conditions.table_names(),
                 None => possible_table_names(self.text()),
@@ -409,8 +445,12 @@ impl Plan {
 
     /// The conditions by which it chooses the rows of each table, with numbered markers in place of these values.
     pub(crate) fn conditions(&self, values: &Values) -> Option<Arc<Conditions>> {
-        let build = |classes: &[ValueClass]| conditions(self.sql().ok()?, self.mode, classes).map(Arc::new);
+        let build = |classes: &[ValueClass]| self.conditions_for(classes).map(Arc::new);
         self.lazy.conditions.get_or_build(values.classes(self.mode), build)
+    }
+
+    fn conditions_for(&self, classes: &[ValueClass]) -> Option<Conditions> {
+        conditions_of(self.outline().ok()?, self.mode, classes)
     }
 }
 
@@ -463,11 +503,7 @@ impl Plan {
 
     /// The table of a LOAD DATA or LOAD XML.
     pub(crate) fn loaded_table(&self) -> Option<TableName> {
-        let text = self.text();
-        let all = tokens(text, self.mode).ok()?;
-        let into =
-            all.windows(2).find(|pair| pair[0].is_word(text, "INTO") && pair[1].is_word(text, "TABLE"))?;
-        sole_target(&[b"INSERT ", &text[into[1].end..]].concat(), self.mode)
+        loaded_table(self.outline().ok()?.cursor())
     }
 
     /// Whether the text may be or contain the SQL command PREPARE.

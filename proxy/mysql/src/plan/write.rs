@@ -280,7 +280,9 @@ impl<C: Catalog> Planner<'_, C> {
                 refuse_unrepeatable(&query)?;
                 keep_variables = keeping_variables(&query);
             }
-            image = query.locked(by_table);
+            let locked = query.locked(by_table);
+            drop(query);
+            image = locked;
         }
 
         let named_key = if is_direct { NamedKey::plan(table, write) } else { None };

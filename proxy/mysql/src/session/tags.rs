@@ -124,11 +124,14 @@ pub(crate) async fn read_tags(
 /// the text is read again.
 pub(crate) async fn carried_by(link: &mut Link, sql: &mut Sql) -> Result<Carried, End> {
     let text = sql.text();
-    if sql.is_guessed() && text.contains(&b'\\') && mentions_atone(text) {
+    if sql.is_guessed() && mentions_atone(text) {
         let other = SqlMode { no_backslash_escapes: true, ..SqlMode::default() };
         let may_be_double_byte = text.windows(2).any(|pair| !pair[0].is_ascii() && pair[1] == b'\\');
-        if may_be_double_byte || carrier::in_mysql(text, SqlMode::default()) != carrier::in_mysql(text, other)
-        {
+        let may_differ = text.contains(&b'\\')
+            && (may_be_double_byte
+                || carrier::in_mysql(text, SqlMode::default()) != carrier::in_mysql(text, other));
+        // What seems to name the schema `atone` may be in a string.
+        if may_differ || sql.plan.mentions().is_some_and(|mentions| mentions.names_schema) {
             *sql = Box::pin(link.settings()).await.map(|settings| link.sql_under(sql, &settings))?;
         }
     }

@@ -85,6 +85,12 @@ impl Settings {
         format!("{modes}|{charset}|{connection}|{}|{rest}", self.results).into_bytes()
     }
 
+    /// The same settings with another value of `sql_select_limit`.
+    pub(crate) fn with_select_limit(&self, limit: &str) -> Self {
+        let plan_context = format!("{}|{limit}", self.plan_context).into();
+        Self { select_limit: limit.to_owned(), plan_context, ..self.clone() }
+    }
+
     /// The most rows that a SELECT without LIMIT returns, if `sql_select_limit` restricts that.
     pub(crate) fn select_limit(&self) -> Option<u32> {
         self.select_limit.parse().ok().filter(|limit| *limit < u32::MAX)

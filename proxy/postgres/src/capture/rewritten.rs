@@ -188,7 +188,7 @@ impl<'a> Rewritten<'a> {
         match execution.statement.class() {
             // The probe can follow later, unless another statement comes first, which may change what the name means.
             Class::Write(write) => {
-                let skips_no_row = execution.statement.plan.skipping_inserts().is_empty();
+                let skips_no_row = !execution.statement.plan.may_skip_inserts();
                 link.batch.sync_follows() || write.verb == Verb::Insert && write.values && skips_no_row
             }
             // An empty result is right, unless the types of its parameters were inferred from an older definition.

@@ -3,8 +3,8 @@
 //! A value is known only if the statement gives it as a literal or a parameter, and assigns it unconditionally.
 
 use atone_undo_log::{
-    postgres::{may_choose_names, tokens},
-    token::{Kind, Token},
+    postgres::{may_choose_names, token_list},
+    token::{Cursor, Kind},
 };
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -81,14 +81,12 @@ pub(crate) fn unknown_changes() -> Vec<Change> {
 
 /// The changes that a statement's own text makes. `standard` is `standard_conforming_strings`.
 pub(crate) fn changes_in(text: &str, standard: bool, parameters: &Parameters) -> Vec<Change> {
-    let sql = text.as_bytes();
-    let Ok(mut all) = tokens(sql, standard) else { return unknown_changes() };
-    while all.pop_if(|last| last.is_punct(sql, b';')).is_some() {}
+    let Ok(list) = token_list(text, standard) else { return unknown_changes() };
+    let words = list.cursor().without_semicolons();
     // The proxy could not split this text into its statements.
-    if all.iter().any(|token| token.is_punct(sql, b';')) {
+    if words.statements().len() > 1 {
         return unknown_changes();
     }
-    let words = Words { sql, tokens: &all, parameters };
     if words.is(0, "DISCARD") && words.is(1, "ALL") {
         for_session(&Setting::ALL, Value::Initial)
     } else if words.is(0, "RESET") && words.is(1, "ALL") {
@@ -97,140 +95,93 @@ pub(crate) fn changes_in(text: &str, standard: bool, parameters: &Parameters) ->
     } else if words.is(0, "DISCARD") && words.is(1, "TEMP TEMPORARY") {
         for_session(&[Setting::Definitions], Value::Initial)
     } else if words.is(0, "SET RESET") {
-        words.assignment().unwrap_or_else(unknown_changes)
+        assignment(words).unwrap_or_else(unknown_changes)
     } else if words.is(0, "CREATE ALTER DROP GRANT REVOKE") {
         for_session(&[Setting::Definitions], Value::Unknown)
     } else if words.is(0, "DO") && may_choose_names(text) {
         unknown_changes()
     } else {
-        words.calls().unwrap_or_else(unknown_changes)
+        calls(words, parameters).unwrap_or_else(unknown_changes)
     }
 }
 
-struct Words<'a> {
-    sql: &'a [u8],
-    tokens: &'a [Token],
-    parameters: &'a Parameters,
+/// The changes of a SET or RESET. `None` if the setting's name cannot be read.
+fn assignment(statement: Cursor<'_>) -> Option<Vec<Change>> {
+    let first = (1..statement.len()).find(|at| !statement.is(*at, "LOCAL SESSION"))?;
+    let end = statement.end_of_name(first) + 1;
+    let name = statement.part(first..end).text().replace('"', "");
+    // `U&"…"` may spell any name.
+    if name.contains('&') {
+        return None;
+    }
+    let Some(setting) = Setting::named(name.as_bytes()) else { return Some(Vec::new()) };
+    let value = if statement.is(0, "RESET") {
+        Value::Initial
+    } else if statement.is(end, "FROM") {
+        Value::Unknown
+    } else {
+        Value::Given(hashed(("SET", statement.skip(end).text())))
+    };
+    let lifetime = if statement.is(1, "LOCAL") { Lifetime::Transaction } else { Lifetime::Connection };
+    Some(vec![Change { setting, value, lifetime }])
 }
 
-impl Words<'_> {
-    /// Whether the token is one of these words.
-    fn is(&self, at: usize, words: &str) -> bool {
-        self.tokens.get(at).is_some_and(|token| words.split(' ').any(|word| token.is_word(self.sql, word)))
-    }
+/// The changes of the calls of `set_config`. `None` if the name of a setting cannot be read.
+fn calls(statement: Cursor<'_>, parameters: &Parameters) -> Option<Vec<Change>> {
+    // If the statement selects nothing but such calls, each of those at its top level runs exactly once.
+    let belongs_to_call = |at: usize| {
+        statement.is_any_punct(at, b"(,.")
+            || statement.spells(at, "set_config pg_catalog AS")
+            || statement.follows(at, "AS")
+    };
+    let is_list = statement.is(0, "SELECT") && statement.top_level().skip(1).all(belongs_to_call);
+    let run_once = Vec::from_iter(statement.top_level().filter(|_| is_list));
 
-    fn is_punct(&self, at: usize, sign: u8) -> bool {
-        self.tokens.get(at).is_some_and(|token| token.is_punct(self.sql, sign))
-    }
-
-    /// The changes of a SET or RESET. `None` if the setting's name cannot be read.
-    fn assignment(&self) -> Option<Vec<Change>> {
-        let at = (1..self.tokens.len()).find(|at| !self.is(*at, "LOCAL SESSION"))?;
-        let last = if self.is_punct(at + 1, b'.') { at + 2 } else { at };
-        let mut name = self.sql[self.tokens[at].start..self.tokens.get(last)?.end].to_vec();
-        name.retain(|byte| *byte != b'"');
-        // `U&"…"` may spell any name.
-        if name.contains(&b'&') {
-            return None;
+    let mut changes = Vec::new();
+    for at in statement.indexes().filter(|at| statement.is_call(*at)) {
+        if statement.name(at).as_deref() != Some("set_config") {
+            continue;
         }
-        let Some(setting) = Setting::named(&name) else { return Some(Vec::new()) };
-        let value = if self.is(0, "RESET") {
-            Value::Initial
-        } else if self.is(last + 1, "FROM") {
-            Value::Unknown
-        } else {
-            Value::Given(hashed(("SET", &self.sql[self.tokens[last].end..self.tokens.last()?.end])))
+        let [name, value, is_local, ..] = statement.inside(at + 1)?.items()[..] else { return None };
+        let Some(setting) = Setting::named(constant(name, parameters)?) else { continue };
+        let lifetime = lifetime(is_local, parameters);
+        let value = match constant(value, parameters) {
+            Some(value) if run_once.binary_search(&at).is_ok() && lifetime.is_some() => {
+                Value::Given(hashed(value))
+            }
+            Some(_) | None => Value::Unknown,
         };
-        let lifetime = if self.is(1, "LOCAL") { Lifetime::Transaction } else { Lifetime::Connection };
-        Some(vec![Change { setting, value, lifetime }])
+        changes.push(Change { setting, value, lifetime: lifetime.unwrap_or(Lifetime::Connection) });
     }
+    Some(changes)
+}
 
-    /// The changes of the calls of `set_config`. `None` if the name of a setting cannot be read.
-    fn calls(&self) -> Option<Vec<Change>> {
-        let is_list = self.is_list_of_calls();
-        let mut changes = Vec::new();
-        let mut depth = 0;
-        for (at, token) in self.tokens.iter().enumerate() {
-            depth += self.nesting(token);
-            if !self.is(at, "set_config") && token.text(self.sql) != b"\"set_config\"" {
-                continue;
-            }
-            if !self.is_punct(at + 1, b'(') {
-                continue;
-            }
-            let [name, value, is_local] = self.arguments(at + 1)?;
-            let Some(setting) = Setting::named(self.constant(name)?) else { continue };
-            let lifetime = self.lifetime(is_local);
-            let value = match self.constant(value) {
-                Some(value) if is_list && depth == 0 && lifetime.is_some() => Value::Given(hashed(value)),
-                Some(_) | None => Value::Unknown,
-            };
-            changes.push(Change { setting, value, lifetime: lifetime.unwrap_or(Lifetime::Connection) });
+/// The value of an argument that is a plain string or a parameter.
+fn constant<'a>(argument: Cursor<'a>, parameters: &'a Parameters) -> Option<&'a [u8]> {
+    let keeps_value = |at: usize| argument.is_punct(at, b':') || argument.is(at, "text varchar bool boolean");
+    if !(1..argument.len()).all(keeps_value) {
+        return None;
+    }
+    let text = argument.spelling(0);
+    match argument.kind(0)? {
+        Kind::String => {
+            let content = text.strip_prefix(b"'")?.strip_suffix(b"'")?;
+            (!content.contains(&b'\'') && !content.contains(&b'\\')).then_some(content)
         }
-        Some(changes)
-    }
-
-    /// Whether the statement selects nothing but calls of `set_config`, so that each runs exactly once.
-    fn is_list_of_calls(&self) -> bool {
-        let mut depth = 0;
-        self.is(0, "SELECT")
-            && self.tokens.iter().enumerate().skip(1).all(|(at, token)| {
-                depth += self.nesting(token);
-                depth > 0
-                    || b"),.".iter().any(|sign| self.is_punct(at, *sign))
-                    || self.is(at, "set_config pg_catalog AS")
-                    || self.is(at - 1, "AS")
-            })
-    }
-
-    fn nesting(&self, token: &Token) -> i32 {
-        i32::from(token.is_punct(self.sql, b'(')) - i32::from(token.is_punct(self.sql, b')'))
-    }
-
-    /// The three arguments in the parenthesis that opens at this token.
-    fn arguments(&self, open: usize) -> Option<[&[Token]; 3]> {
-        let mut depth = 0;
-        let mut arguments = self.tokens[open + 1..].split(|token| {
-            depth += self.nesting(token);
-            depth < 0 || depth == 0 && token.is_punct(self.sql, b',')
-        });
-        Some([arguments.next()?, arguments.next()?, arguments.next()?])
-    }
-
-    /// The value of an argument that is a plain string or a parameter.
-    fn constant(&self, argument: &[Token]) -> Option<&[u8]> {
-        let (token, cast) = argument.split_first()?;
-        let keeps_value = |token: &Token| {
-            token.is_punct(self.sql, b':')
-                || ["text", "varchar", "bool", "boolean"].iter().any(|name| token.is_word(self.sql, name))
-        };
-        if !cast.iter().all(keeps_value) {
-            return None;
+        Kind::Param => {
+            let number: usize = std::str::from_utf8(&text[1..]).ok()?.parse().ok()?;
+            parameters.get(number.checked_sub(1)?)?.as_deref()
         }
-        let text = token.text(self.sql);
-        match token.kind {
-            Kind::String => {
-                let content = text.strip_prefix(b"'")?.strip_suffix(b"'")?;
-                (!content.contains(&b'\'') && !content.contains(&b'\\')).then_some(content)
-            }
-            Kind::Param => {
-                let number: usize = std::str::from_utf8(&text[1..]).ok()?.parse().ok()?;
-                self.parameters.get(number.checked_sub(1)?)?.as_deref()
-            }
-            Kind::Word | Kind::Quoted | Kind::Number | Kind::Variable | Kind::Punct => None,
-        }
+        Kind::Word | Kind::Quoted | Kind::Number | Kind::Variable | Kind::Punct => None,
     }
+}
 
-    /// Reads the third argument of `set_config`.
-    fn lifetime(&self, is_local: &[Token]) -> Option<Lifetime> {
-        match is_local {
-            [word] if word.is_word(self.sql, "TRUE") => Some(Lifetime::Transaction),
-            [word] if word.is_word(self.sql, "FALSE") => Some(Lifetime::Connection),
-            _ => match self.constant(is_local)? {
-                [1 | b'1' | b't' | b'T', ..] => Some(Lifetime::Transaction),
-                [0 | b'0' | b'f' | b'F', ..] => Some(Lifetime::Connection),
-                _ => None,
-            },
-        }
+/// Reads the third argument of `set_config`.
+fn lifetime(is_local: Cursor<'_>, parameters: &Parameters) -> Option<Lifetime> {
+    let is_keyword = is_local.len() == 1 && is_local.is(0, "TRUE FALSE");
+    match if is_keyword { is_local.spelling(0) } else { constant(is_local, parameters)? } {
+        [1 | b'1' | b't' | b'T', ..] => Some(Lifetime::Transaction),
+        [0 | b'0' | b'f' | b'F', ..] => Some(Lifetime::Connection),
+        _ => None,
     }
 }

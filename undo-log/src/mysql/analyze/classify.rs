@@ -1,16 +1,20 @@
-//! Classifies a statement by its first tokens.
+//! Classifies a statement by its verb.
 //!
-//! There is no full parse, because a read must pass whatever it contains. Anything that is not certainly a
-//! read or a known write is `Unsupported`.
+//! A read passes whatever it contains, even if its outline has an unknown part. Anything that is not certainly a read or a known
+//! write is `Unsupported`.
 
 use super::{control, functions::names_in};
 use crate::{
     Unsupported,
     control::Control,
-    mysql::sql::{SqlMode, stream, tokens},
-    token::{Kind, LexError, Token},
+    mysql::sql::{SqlMode, outline, stream},
+    outline::{Outline, StatementKind},
+    token::{Cursor, Dialect, Kind, LexError, Token, TokenList},
 };
 use std::ops::Range;
+
+pub(super) const VERSION_COMMENT: &str = "a version comment (/*! … */; write its contents without it)";
+const WRITES: &str = "INSERT REPLACE UPDATE DELETE";
 
 /// A statement's effect on transactions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,53 +77,75 @@ pub fn split(sql: &[u8], mode: SqlMode) -> Result<Vec<Range<usize>>, LexError> {
     Ok(statements)
 }
 
-/// Classifies one statement. A trailing semicolon is allowed, a second statement is not.
+/// Like [`Class::of`], for a text.
 pub fn classify(sql: &[u8], mode: SqlMode) -> Class {
-    match tokens(sql, mode) {
-        Ok(tokens) => classify_tokens(sql, mode, &tokens),
-        Err(error) => unsupported(error.to_string()),
-    }
+    outline(sql, mode)
+        .map_or_else(|error| unsupported(error.to_string()), |outline| Class::of(&outline, mode))
+}
+
+/// Like [`classify`], for the tokens of `sql`.
+#[deprecated(since = "0.7.0", note = "use `Class::of`")]
+pub fn classify_tokens(sql: &[u8], mode: SqlMode, all: &[Token]) -> Class {
+    Class::of(&Outline::new(TokenList::new(sql, all.to_vec(), Dialect::MySql)), mode)
 }
 
 fn unsupported(what: impl Into<String>) -> Class {
     Class::Unsupported(Unsupported::new(what))
 }
 
-/// Like [`classify`], for the tokens of `sql`.
-pub fn classify_tokens(sql: &[u8], mode: SqlMode, all: &[Token]) -> Class {
-    let end = all.iter().rposition(|t| !t.is_punct(sql, b';')).map_or(0, |p| p + 1);
-    let tokens = &all[..end];
-    if tokens.iter().any(|t| t.is_punct(sql, b';')) {
-        return unsupported("a multi-statement query");
+impl Class {
+    /// Classifies one statement. A trailing semicolon is allowed, a second statement is not.
+    pub fn of(outline: &Outline<'_>, mode: SqlMode) -> Self {
+        let statement = match outline.statements() {
+            [] if !outline.has_version_comment() => return Self::Empty,
+            [statement] if !outline.has_version_comment() => statement,
+            [] | [_] => return unsupported(VERSION_COMMENT),
+            _ => return unsupported("a multi-statement query"),
+        };
+        let tokens = outline.part(&statement.span);
+        let unwrapped = tokens.skip(tokens.indexes().take_while(|at| tokens.is_punct(*at, b'(')).count());
+        if unwrapped.kind(0) != Some(Kind::Word) {
+            return unsupported("a statement that does not begin with a keyword");
+        }
+        if let Some(control) = control::control(tokens.sql(), mode, unwrapped.tokens()) {
+            return control.map_or_else(Self::Unsupported, Self::Control);
+        }
+        let verb = statement.verb.map(|verb| outline.cursor().one(verb));
+        let is_in_parentheses = statement.verb.is_some_and(|verb| outline.cursor().follows_punct(verb, b'('));
+        match statement.kind {
+            StatementKind::Query if verb.is_some() => read(tokens),
+            StatementKind::Write if verb.is_some_and(|verb| verb.is(0, WRITES)) && !is_in_parentheses => {
+                Self::Write
+            }
+            _ if unwrapped.is(0, "WITH") && tokens.has(WRITES) => {
+                unsupported("a WITH statement that may write")
+            }
+            _ if unwrapped.is(0, "WITH") => read(tokens),
+            StatementKind::Query | StatementKind::Write | StatementKind::Command => command(unwrapped, mode),
+        }
     }
-    if tokens.iter().any(|t| t.conditional) {
-        return unsupported("a version comment (/*! … */; write its contents without it)");
-    }
-    let tokens = unwrap_parentheses(sql, tokens);
-    let words = Tokens { sql, mode, tokens };
-    let Some(first) = tokens.first() else { return Class::Empty };
-    if first.kind != Kind::Word {
-        return unsupported("a statement that does not begin with a keyword");
-    }
-    if let Some(control) = control::control(sql, mode, tokens) {
-        return control.map_or_else(Class::Unsupported, Class::Control);
-    }
-    let verb = String::from_utf8_lossy(first.text(sql)).to_ascii_uppercase();
+}
+
+/// The class of a statement that is neither a query nor a write.
+fn command(tokens: Cursor<'_>, mode: SqlMode) -> Class {
+    let verb = String::from_utf8_lossy(tokens.spelling(0)).to_ascii_uppercase();
     match verb.as_str() {
-        "SELECT" | "TABLE" | "VALUES" => words.read(),
-        "WITH" => words.with(),
-        "SHOW" | "HELP" => Class::Read,
-        "DESCRIBE" | "DESC" | "EXPLAIN" => words.explain(),
-        "INSERT" | "REPLACE" | "UPDATE" | "DELETE" => Class::Write,
-        "BEGIN" => words.begin(),
-        "START" if words.is(1, "TRANSACTION") => words.start(),
-        "COMMIT" => words.completion().map_or_else(Class::Unsupported, Class::Commit),
-        "ROLLBACK" => words.rollback(),
-        "SAVEPOINT" => words.savepoint(1, 2),
-        "RELEASE" if words.is(1, "SAVEPOINT") => words.release(),
-        "SET" => words.set(),
+        "SHOW" | "HELP" | "PREPARE" | "DEALLOCATE" | "DO" | "KILL" => Class::Read,
+        "DESCRIBE" | "DESC" | "EXPLAIN" if tokens.has("ANALYZE") && tokens.has(WRITES) => {
+            unsupported("EXPLAIN ANALYZE of a write")
+        }
+        "DESCRIBE" | "DESC" | "EXPLAIN" => Class::Read,
+        "BEGIN" if tokens.len() == 1 || tokens.len() == 2 && tokens.is(1, "WORK") => Class::Begin,
+        "BEGIN" => unsupported("BEGIN with options, or a BEGIN … END block,"),
+        "START" if tokens.is(1, "TRANSACTION") => start(tokens.skip(2)),
+        "COMMIT" => completion(tokens).map_or_else(Class::Unsupported, Class::Commit),
+        "ROLLBACK" => rollback(tokens),
+        "SAVEPOINT" => with_savepoint("SAVEPOINT", tokens.skip(1), Class::Savepoint),
+        "RELEASE" if tokens.is(1, "SAVEPOINT") => {
+            with_savepoint("RELEASE SAVEPOINT", tokens.skip(2), Class::Release)
+        }
+        "SET" => set(tokens, mode),
         "USE" => Class::Use,
-        "PREPARE" | "DEALLOCATE" | "DO" | "KILL" => Class::Read,
         "CALL" => unsupported("CALL of a procedure (set mode = \"auto\", or send its statements one by one)"),
         "LOAD" => unsupported("LOAD DATA (set mode = \"auto\", or use multi-row INSERTs)"),
         "EXECUTE" => {
@@ -135,203 +161,114 @@ pub fn classify_tokens(sql: &[u8], mode: SqlMode, all: &[Token]) -> Class {
     }
 }
 
-/// `(SELECT …)` reads like `SELECT …`.
-fn unwrap_parentheses<'t>(sql: &[u8], mut tokens: &'t [Token]) -> &'t [Token] {
-    while tokens.first().is_some_and(|t| t.is_punct(sql, b'(')) {
-        tokens = &tokens[1..];
+fn read(tokens: Cursor<'_>) -> Class {
+    if tokens.indexes().any(|at| tokens.is(at, "INTO") && tokens.is(at + 1, "OUTFILE DUMPFILE")) {
+        return unsupported("SELECT … INTO a file (run it outside the global transaction)");
     }
-    tokens
+    Class::Read
 }
 
-struct Tokens<'a> {
-    sql: &'a [u8],
-    mode: SqlMode,
-    tokens: &'a [Token],
+/// `[WITH CONSISTENT SNAPSHOT | READ WRITE | READ ONLY] [, …]` after START TRANSACTION.
+fn start(options: Cursor<'_>) -> Class {
+    let is_known =
+        |at: usize| options.is_punct(at, b',') || options.is(at, "WITH CONSISTENT SNAPSHOT READ WRITE ONLY");
+    if options.indexes().all(is_known) {
+        Class::Begin
+    } else {
+        unsupported("START TRANSACTION with unknown options")
+    }
 }
 
-impl<'a> Tokens<'a> {
-    fn is(&self, at: usize, word: &str) -> bool {
-        self.tokens.get(at).is_some_and(|t| t.is_word(self.sql, word))
+/// `[WORK] [AND [NO] CHAIN] [[NO] RELEASE]` after COMMIT or ROLLBACK.
+fn completion(tokens: Cursor<'_>) -> Result<Completion, Unsupported> {
+    let options = tokens.skip(1 + usize::from(tokens.is(1, "WORK")));
+    let words =
+        options.indexes().map(|at| String::from_utf8_lossy(options.spelling(at)).to_ascii_uppercase());
+    match Vec::from_iter(words).join(" ").as_str() {
+        "" | "AND NO CHAIN" | "NO RELEASE" | "AND NO CHAIN NO RELEASE" => Ok(Completion::Plain),
+        "AND CHAIN" | "AND CHAIN NO RELEASE" => Ok(Completion::Chain),
+        "RELEASE" | "AND NO CHAIN RELEASE" => Ok(Completion::Release),
+        _ => Err(Unsupported::new("COMMIT or ROLLBACK with unknown options")),
+    }
+}
+
+fn rollback(tokens: Cursor<'_>) -> Class {
+    let rest = tokens.skip(1 + usize::from(tokens.is(1, "WORK")));
+    if rest.is(0, "TO") {
+        let name = rest.skip(1 + usize::from(rest.is(1, "SAVEPOINT") && rest.len() > 2));
+        return with_savepoint("ROLLBACK TO", name, Class::RollbackTo);
+    }
+    completion(tokens).map_or_else(Class::Unsupported, Class::Rollback)
+}
+
+/// The class of a statement that ends with a savepoint's name, which it gets in lower case. Only ASCII is accepted, because the
+/// server's collation treats `e` and `é` as equal.
+fn with_savepoint(statement: &str, name: Cursor<'_>, class: fn(String) -> Class) -> Class {
+    let is_plain =
+        |name: &String| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_$ -.".contains(&byte));
+    match name.name(0).filter(is_plain) {
+        Some(plain) if name.len() == 1 => class(plain.to_ascii_lowercase()),
+        Some(_) | None => unsupported(format!("{statement} without a simple ASCII savepoint name")),
+    }
+}
+
+fn set(tokens: Cursor<'_>, mode: SqlMode) -> Class {
+    if tokens.is(1, "STATEMENT") {
+        return unsupported(
+            "SET STATEMENT, except with numbers for max_statement_time and sql_select_limit before a query, a write or a CALL,",
+        );
+    }
+    // These commit the local transaction.
+    if let Some(word) = ["PASSWORD", "DEFAULT"].into_iter().find(|word| tokens.is(1, word)) {
+        return unsupported(format!("SET {word}"));
+    }
+    let assignments = tokens.skip(1).items();
+    if assignments.iter().any(|item| item.is(0, "PASSWORD") || item.is(0, "DEFAULT") && item.is(1, "ROLE")) {
+        return unsupported("SET PASSWORD or SET DEFAULT ROLE, which commits the local transaction,");
+    }
+    if let Some(scope) = assignments.iter().find_map(|item| global_scope(*item)) {
+        return unsupported(format!(
+            "SET {scope}, which changes a server-wide setting and cannot be undone,"
+        ));
     }
 
-    fn has(&self, word: &str) -> bool {
-        self.tokens.iter().any(|t| t.is_word(self.sql, word))
+    let value = match Vec::from_iter(assignments.into_iter().filter_map(value_for_autocommit))[..] {
+        [] => return Class::Set,
+        [value] if value.len() == 1 => value.spelling(0).to_ascii_uppercase(),
+        _ => return unsupported("SET autocommit to an expression (use 0 or 1)"),
+    };
+    if tokens.has("SELECT") || names_in(tokens.sql(), mode).is_none_or(|names| !names.called.is_empty()) {
+        return unsupported(
+            "SET autocommit together with a query or a function call (use two SET statements)",
+        );
     }
+    match value.as_slice() {
+        b"1" | b"ON" | b"TRUE" | b"'ON'" | b"'1'" => Class::Autocommit(true),
+        b"0" | b"OFF" | b"FALSE" | b"'OFF'" => Class::Autocommit(false),
+        _ => unsupported("SET autocommit to an expression (use 0 or 1)"),
+    }
+}
 
-    /// The savepoint name at a position, unquoted and in lower case. Only ASCII is accepted, because the
-    /// server's collation treats `e` and `é` as equal.
-    fn name(&self, at: usize) -> Option<String> {
-        let name = super::names::name(self.sql, self.tokens.get(at)?)?;
-        let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'$' | b' ' | b'-' | b'.');
-        name.bytes().all(plain).then(|| name.to_ascii_lowercase())
-    }
+/// The value of an assignment, if that is to the system variable `autocommit`.
+fn value_for_autocommit(assignment: Cursor<'_>) -> Option<Cursor<'_>> {
+    let names_it = |at: usize| {
+        let text = String::from_utf8_lossy(assignment.spelling(at)).to_ascii_lowercase();
+        let is_user_variable = text.starts_with('@') && !text.starts_with("@@");
+        let name = text.trim_start_matches('@').replace(['`', '"'], "");
+        let is_name =
+            assignment.is_name(at) || assignment.kind(at) == Some(Kind::Variable) && !is_user_variable;
+        is_name && name.rsplit('.').next() == Some("autocommit")
+    };
+    let sign = assignment.indexes().find(|at| assignment.is_punct(*at, b'='))?;
+    (0..sign).any(names_it).then(|| assignment.skip(sign + 1))
+}
 
-    fn read(&self) -> Class {
-        let into_file = |(at, t): (usize, &Token)| {
-            t.is_word(self.sql, "INTO") && (self.is(at + 1, "OUTFILE") || self.is(at + 1, "DUMPFILE"))
-        };
-        if self.tokens.iter().enumerate().any(into_file) {
-            return unsupported("SELECT … INTO a file (run it outside the global transaction)");
-        }
-        Class::Read
-    }
-
-    /// WITH … SELECT reads; WITH … UPDATE and DELETE write.
-    fn with(&self) -> Class {
-        let mut depth = 0;
-        for (at, token) in self.tokens.iter().enumerate() {
-            match token.text(self.sql) {
-                b"(" => depth += 1,
-                b")" => depth -= 1,
-                _ if depth == 0 && token.is_word(self.sql, "SELECT") => return self.read(),
-                _ if depth == 0
-                    && at > 0
-                    && ["UPDATE", "DELETE", "INSERT", "REPLACE"].iter().any(|w| self.is(at, w)) =>
-                {
-                    return Class::Write;
-                }
-                _ => {}
-            }
-        }
-        // In `WITH … (SELECT …)` the verb is inside parentheses.
-        if ["UPDATE", "DELETE", "INSERT", "REPLACE"].iter().any(|w| self.has(w)) {
-            return unsupported("a WITH statement that may write");
-        }
-        self.read()
-    }
-
-    fn explain(&self) -> Class {
-        let write = ["UPDATE", "DELETE", "INSERT", "REPLACE"].iter().any(|w| self.has(w));
-        if self.has("ANALYZE") && write { unsupported("EXPLAIN ANALYZE of a write") } else { Class::Read }
-    }
-
-    fn begin(&self) -> Class {
-        match self.tokens.len() {
-            1 => Class::Begin,
-            2 if self.is(1, "WORK") => Class::Begin,
-            _ => unsupported("BEGIN with options, or a BEGIN … END block,"),
-        }
-    }
-
-    /// `START TRANSACTION [WITH CONSISTENT SNAPSHOT | READ WRITE | READ ONLY] [, …]`
-    fn start(&self) -> Class {
-        let known = ["WITH", "CONSISTENT", "SNAPSHOT", "READ", "WRITE", "ONLY"];
-        let plain = |t: &Token| t.is_punct(self.sql, b',') || known.iter().any(|w| t.is_word(self.sql, w));
-        if self.tokens[2..].iter().all(plain) {
-            Class::Begin
-        } else {
-            unsupported("START TRANSACTION with unknown options")
-        }
-    }
-
-    /// `[WORK] [AND [NO] CHAIN] [[NO] RELEASE]` after COMMIT or ROLLBACK.
-    fn completion(&self) -> Result<Completion, Unsupported> {
-        let mut rest: Vec<String> = self.tokens[1..]
-            .iter()
-            .map(|t| String::from_utf8_lossy(t.text(self.sql)).to_ascii_uppercase())
-            .collect();
-        if rest.first().is_some_and(|w| w == "WORK") {
-            rest.remove(0);
-        }
-        match rest.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-            [] | ["AND", "NO", "CHAIN"] | ["NO", "RELEASE"] | ["AND", "NO", "CHAIN", "NO", "RELEASE"] => {
-                Ok(Completion::Plain)
-            }
-            ["AND", "CHAIN"] | ["AND", "CHAIN", "NO", "RELEASE"] => Ok(Completion::Chain),
-            ["RELEASE"] | ["AND", "NO", "CHAIN", "RELEASE"] => Ok(Completion::Release),
-            _ => Err(Unsupported::new("COMMIT or ROLLBACK with unknown options")),
-        }
-    }
-
-    fn rollback(&self) -> Class {
-        let to = usize::from(self.is(1, "WORK")) + 1;
-        if self.is(to, "TO") {
-            let at = to + 1 + usize::from(self.is(to + 1, "SAVEPOINT") && self.tokens.len() > to + 2);
-            return match self.name(at) {
-                Some(name) if self.tokens.len() == at + 1 => Class::RollbackTo(name),
-                _ => unsupported("ROLLBACK TO without a simple ASCII savepoint name"),
-            };
-        }
-        self.completion().map_or_else(Class::Unsupported, Class::Rollback)
-    }
-
-    fn savepoint(&self, at: usize, length: usize) -> Class {
-        match self.name(at) {
-            Some(name) if self.tokens.len() == length => Class::Savepoint(name),
-            _ => unsupported("SAVEPOINT without a simple ASCII savepoint name"),
-        }
-    }
-
-    fn release(&self) -> Class {
-        match self.name(2) {
-            Some(name) if self.tokens.len() == 3 => Class::Release(name),
-            _ => unsupported("RELEASE SAVEPOINT without a simple ASCII savepoint name"),
-        }
-    }
-
-    fn set(&self) -> Class {
-        for word in ["PASSWORD", "STATEMENT", "DEFAULT"] {
-            // SET STATEMENT … FOR runs a statement (MariaDB); the others commit the local transaction.
-            if self.is(1, word) {
-                return unsupported(format!("SET {word}"));
-            }
-        }
-        let behind_comma = |at: usize| self.tokens[at - 1].is_punct(self.sql, b',');
-        if (2..self.tokens.len()).any(|at| {
-            behind_comma(at) && (self.is(at, "PASSWORD") || self.is(at, "DEFAULT") && self.is(at + 1, "ROLE"))
-        }) {
-            return unsupported("SET PASSWORD or SET DEFAULT ROLE, which commits the local transaction,");
-        }
-        if let Some(scope) = (1..self.tokens.len()).find_map(|at| self.global_scope(at)) {
-            return unsupported(format!(
-                "SET {scope}, which changes a server-wide setting and cannot be undone,"
-            ));
-        }
-        let touches = |t: &Token| {
-            let text = String::from_utf8_lossy(t.text(self.sql)).to_ascii_lowercase();
-            // A single `@` marks a user variable.
-            let own = text.starts_with('@') && !text.starts_with("@@");
-            let text = text.trim_start_matches('@').replace(['`', '"'], "");
-            !own && matches!(t.kind, Kind::Word | Kind::Quoted | Kind::Variable)
-                && text.rsplit('.').next().is_some_and(|name| name == "autocommit")
-        };
-        let mut depth = 0;
-        let assignments = self.tokens[1..].split(|t| {
-            depth += i32::from(t.is_punct(self.sql, b'(')) - i32::from(t.is_punct(self.sql, b')'));
-            depth == 0 && t.is_punct(self.sql, b',')
-        });
-        // `:=` is two tokens.
-        let sides = |one: &'a [Token]| {
-            let (name, value) = one.split_at(one.iter().position(|t| t.is_punct(self.sql, b'='))?);
-            name.iter().any(touches).then_some(&value[1..])
-        };
-        let value = match assignments.filter_map(sides).collect::<Vec<_>>().as_slice() {
-            [] => return Class::Set,
-            [[value]] => value.text(self.sql).to_ascii_uppercase(),
-            _ => return unsupported("SET autocommit to an expression (use 0 or 1)"),
-        };
-        if self.has("SELECT") || names_in(self.sql, self.mode).is_none_or(|names| !names.called.is_empty()) {
-            return unsupported(
-                "SET autocommit together with a query or a function call (use two SET statements)",
-            );
-        }
-        match value.as_slice() {
-            b"1" | b"ON" | b"TRUE" | b"'ON'" | b"'1'" => Class::Autocommit(true),
-            b"0" | b"OFF" | b"FALSE" | b"'OFF'" => Class::Autocommit(false),
-            _ => unsupported("SET autocommit to an expression (use 0 or 1)"),
-        }
-    }
-
-    /// The scope of the assignment at this position, if it is server-wide.
-    fn global_scope(&self, at: usize) -> Option<&'static str> {
-        if at > 1 && !self.tokens[at - 1].is_punct(self.sql, b',') {
-            return None;
-        }
-        let text = String::from_utf8_lossy(self.tokens[at].text(self.sql)).to_ascii_uppercase();
-        let text = text.strip_prefix("@@").unwrap_or(&text).replace(['`', '"'], "");
-        let scope = text.split('.').next()?;
-        ["GLOBAL", "PERSIST", "PERSIST_ONLY"].into_iter().find(|known| *known == scope)
-    }
+/// The scope of an assignment, if it is server-wide.
+fn global_scope(assignment: Cursor<'_>) -> Option<&'static str> {
+    let text = String::from_utf8_lossy(assignment.spelling(0)).to_ascii_uppercase();
+    let text = text.strip_prefix("@@").unwrap_or(&text).replace(['`', '"'], "");
+    let scope = text.split('.').next()?;
+    ["GLOBAL", "PERSIST", "PERSIST_ONLY"].into_iter().find(|known| *known == scope)
 }
 
 #[cfg(test)]
@@ -413,7 +350,10 @@ mod tests {
             "START TRANSACTION foo",
             "SAVEPOINT é",
             "SET DEFAULT ROLE a TO b",
-            "SET STATEMENT max_statement_time=1 FOR UPDATE t SET a=1",
+            "SET STATEMENT foreign_key_checks=0 FOR UPDATE t SET a=1",
+            "SET STATEMENT max_statement_time=1, sql_mode='' FOR SELECT 1",
+            "SET STATEMENT max_statement_time=f() FOR SELECT 1",
+            "SET STATEMENT max_statement_time=1 FOR DROP TABLE t",
             "BEGIN NOT ATOMIC UPDATE t SET a=1; END",
             "START SLAVE",
             "EXECUTE IMMEDIATE 'UPDATE t SET a=1'",

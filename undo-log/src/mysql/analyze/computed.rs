@@ -4,14 +4,15 @@
 //! The check only refuses earlier, with a clearer message.
 
 use super::{
-    Value, functions, names,
-    stability::{is_clock, listed_unstable},
+    Value,
+    functions::unknown_calls,
+    stability::{RANDOM, advances_sequence, calls, is_clock, is_unstable},
     write::Write,
 };
 use crate::{
     Unsupported,
-    mysql::sql::{SqlMode, tokens},
-    token::{Kind, Token},
+    mysql::sql::{SqlMode, token_list},
+    token::{Cursor, Kind},
 };
 
 /// Deterministic functions that are native on at least one server. The proxy checks separately for a stored
@@ -19,27 +20,12 @@ use crate::{
 const PURE: &str =
     "MD5 SHA SHA1 UUID_TO_BIN BIN_TO_UUID IS_UUID NVL NVL2 LENGTHB CHR TO_CHAR NATURAL_SORT_KEY CRC32C";
 
-/// Functions that return a new value each time.
-pub(super) const RANDOM: &str = "RAND UUID UUID_SHORT UUID_V4 UUID_V7 SYS_GUID RANDOM_BYTES";
-
 /// Whether an UPDATE assigns a column to itself: `SET id = id`.
 pub fn assigns_itself(sql: &str, mode: SqlMode, write: &Write, at: usize) -> bool {
     let (Some(column), Some(value)) = (write.assigned.get(at), write.values.get(at)) else { return false };
-    let sql = sql.as_bytes();
-    let Ok(found) = tokens(&sql[value.span.clone()], mode) else { return false };
-    let text = &sql[value.span.clone()];
-    let same = |token: &Token| {
-        names::name(text, token).is_some_and(|name| name.to_lowercase() == column.to_lowercase())
-    };
-    // The column may be qualified.
-    let qualified = |token: &[Token]| match token {
-        [name, dot] => names::name(text, name).is_some() && dot.is_punct(text, b'.'),
-        _ => false,
-    };
-    let itself = match found.split_last() {
-        Some((last, before)) => same(last) && before.chunks(2).all(qualified),
-        None => false,
-    };
+    let Ok(list) = token_list(&sql[value.span.clone()], mode) else { return false };
+    let value = list.cursor();
+    let itself = value.is_dotted_name() && value.lower_name(value.len() - 1) == Some(column.to_lowercase());
     // In a join the value may be another table's column.
     itself
         && write.join.is_none()
@@ -55,11 +41,10 @@ pub fn check_update_key(sql: &str, mode: SqlMode, write: &Write, at: usize) -> R
     if write.assigned.iter().filter(|a| same(a, column)).count() > 1 {
         return Err(Unsupported::new(format!("an UPDATE that assigns its key column {column} twice")));
     }
-    let text = &sql[value.span.clone()];
-    let found = tokens(text.as_bytes(), mode).map_err(|e| Unsupported::new(e.to_string()))?;
+    let list = token_list(&sql[value.span.clone()], mode).map_err(|e| Unsupported::new(e.to_string()))?;
     let earlier = &write.assigned[..at];
-    let names = found.iter().filter_map(|t| names::name(text.as_bytes(), t));
-    if let Some(name) = names.into_iter().find(|n| earlier.iter().any(|e| same(e, n))) {
+    let mut names = list.cursor().indexes().filter_map(|at| list.cursor().name(at));
+    if let Some(name) = names.find(|name| earlier.iter().any(|column| same(column, name))) {
         return Err(Unsupported::new(format!(
             "an UPDATE that assigns its key column {column} from {name}, which it assigns earlier,"
         )));
@@ -98,71 +83,54 @@ pub enum Evaluation {
 
 /// Classifies an expression, or a query.
 pub fn evaluation(text: &str, mode: SqlMode, write: &Write) -> Evaluation {
-    let text = text.as_bytes();
-    let Ok(found) = tokens(text, mode) else { return Evaluation::Impossible };
-    let of = |(at, token): (usize, &Token)| {
-        let (word, next) = (String::from_utf8_lossy(token.text(text)), found.get(at + 1));
-        let called =
-            |list: &str| functions::listed(list, &word) && next.is_some_and(|t| t.is_punct(text, b'('));
-        let empty = found.get(at + 2).is_some_and(|t| t.is_punct(text, b')'));
-        match token.kind {
-            Kind::Variable if word.starts_with("@@") || write.assigns_variable => Evaluation::Impossible,
-            Kind::Word if called("SLEEP GET_LOCK RELEASE_LOCK BENCHMARK SETVAL LASTVAL") => {
-                Evaluation::Impossible
-            }
-            Kind::Word if called("LAST_INSERT_ID") && !empty => Evaluation::Impossible,
-            Kind::Word if called("NEXTVAL") => Evaluation::Once,
-            Kind::Word if token.is_word(text, "NEXT") && next.is_some_and(|t| t.is_word(text, "VALUE")) => {
-                Evaluation::Once
-            }
-            Kind::Word if is_clock(&word) || called(RANDOM) => Evaluation::Volatile,
-            Kind::Word
-            | Kind::Quoted
-            | Kind::Variable
-            | Kind::String
-            | Kind::Number
-            | Kind::Param
-            | Kind::Punct => Evaluation::Repeatable,
+    let Ok(list) = token_list(text, mode) else { return Evaluation::Impossible };
+    let all = list.cursor();
+    let of = |at: usize| {
+        let has_effect = calls(all, at, "SLEEP GET_LOCK RELEASE_LOCK BENCHMARK SETVAL LASTVAL")
+            || calls(all, at, "LAST_INSERT_ID") && !reads_last_id(all, at);
+        if has_effect || is_changing_variable(all, at, write) {
+            Evaluation::Impossible
+        } else if advances_sequence(all, at) {
+            Evaluation::Once
+        } else if is_clock(all, at) || calls(all, at, RANDOM) {
+            Evaluation::Volatile
+        } else {
+            Evaluation::Repeatable
         }
     };
     // A stored function in VALUES may take the next id from an excluded table. In a query, such a function is refused.
-    let may_take_id = !write.has_query
-        && write.rows.query.is_none()
-        && functions::unknown_call(text, &found, PURE).is_some();
+    let may_take_id =
+        !write.has_query && write.rows.query.is_none() && unknown_calls(all, PURE).next().is_some();
     let least = if may_take_id { Evaluation::Once } else { Evaluation::Repeatable };
-    found.iter().enumerate().map(of).fold(least, Evaluation::max)
+    all.indexes().map(of).fold(least, Evaluation::max)
+}
+
+/// A user variable is stable unless the statement assigns one.
+fn is_changing_variable(tokens: Cursor<'_>, at: usize, write: &Write) -> bool {
+    tokens.kind(at) == Some(Kind::Variable)
+        && (tokens.spelling(at).starts_with(b"@@") || write.assigns_variable)
+}
+
+/// Without an argument, LAST_INSERT_ID only reads.
+fn reads_last_id(tokens: Cursor<'_>, at: usize) -> bool {
+    tokens.is(at, "LAST_INSERT_ID") && tokens.inside(at + 1).is_some_and(Cursor::is_empty)
 }
 
 /// Fails with the part of the expression that is not deterministic.
 fn unchanging(sql: &str, mode: SqlMode, write: &Write, value: &Value) -> Result<(), String> {
-    let text = sql[value.span.clone()].as_bytes();
-    let found = tokens(text, mode).map_err(|e| e.to_string())?;
-
-    for (at, token) in found.iter().enumerate() {
-        let spelled = String::from_utf8_lossy(token.text(text)).into_owned();
-        let followed = |sign: u8, by: usize| found.get(at + by).is_some_and(|t| t.is_punct(text, sign));
-        match token.kind {
-            // A user variable is stable unless the statement assigns one.
-            Kind::Variable if spelled.starts_with("@@") || write.assigns_variable => return Err(spelled),
-            // Without an argument it only reads.
-            Kind::Word if token.is_word(text, "LAST_INSERT_ID") && followed(b'(', 1) && followed(b')', 2) => {
-            }
-            Kind::Word | Kind::Quoted if listed_unstable(&spelled) => {
-                return Err(format!("{}, which is not deterministic,", spelled.to_uppercase()));
-            }
-            Kind::Word
-            | Kind::Quoted
-            | Kind::Variable
-            | Kind::String
-            | Kind::Number
-            | Kind::Param
-            | Kind::Punct => {}
+    let list = token_list(&sql[value.span.clone()], mode).map_err(|e| e.to_string())?;
+    let all = list.cursor();
+    for at in all.indexes() {
+        if is_changing_variable(all, at, write) {
+            return Err(all.one(at).text().to_owned());
+        } else if is_unstable(all, at) && !reads_last_id(all, at) {
+            return Err(format!("{}, which is not deterministic,", all.one(at).text().to_uppercase()));
         }
     }
-    match functions::unknown_call(text, &found, PURE) {
-        Some(name) => Err(format!("{name}(), which is not deterministic,")),
-        None => Ok(()),
-    }
+    let call = unknown_calls(all, PURE).next();
+    call.map_or(Ok(()), |at| {
+        Err(format!("{}(), which is not deterministic,", all.name(at).unwrap_or_default()))
+    })
 }
 
 #[cfg(test)]

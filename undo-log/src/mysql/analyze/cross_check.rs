@@ -3,16 +3,18 @@
 //! sqlparser gets normalized tokens, without comments and with simple literals, so that neither `sql_mode`
 //! nor a string's contents can mislead it. Its rendering and spans are never used.
 //!
-//! sqlparser is only a second opinion, because it mistakes modifiers for table names.
+//! sqlparser is only a second opinion, because it mistakes modifiers for table names. Its disagreement refuses the write. That it
+//! does not know an expression is no disagreement: it then gets the statement without its expressions.
 
 use super::{
-    outline::{Omission, omissions},
+    skeleton::{Omission, is_small, omissions},
     write::{Verb, Write},
 };
 use crate::{
     Unsupported,
     mysql::sql::identifier,
-    token::{Kind, Token},
+    outline::{Block, Outline},
+    token::{Cursor, Kind},
 };
 use sqlparser::{
     ast::{
@@ -23,32 +25,20 @@ use sqlparser::{
     parser::{Parser, ParserError},
 };
 
-/// Interval units that sqlparser does not know. They are reserved words, so none is a name.
-const UNITS: [&str; 11] = [
-    "YEAR_MONTH",
-    "DAY_HOUR",
-    "DAY_MINUTE",
-    "DAY_SECOND",
-    "DAY_MICROSECOND",
-    "HOUR_MINUTE",
-    "HOUR_SECOND",
-    "HOUR_MICROSECOND",
-    "MINUTE_SECOND",
-    "MINUTE_MICROSECOND",
-    "SECOND_MICROSECOND",
-];
-
-pub(super) fn confirm(sql: &str, tokens: &[Token], write: &Write) -> Result<(), Unsupported> {
-    let omitted = omissions(sql.as_bytes(), tokens, write)?;
-    let statements = read(sql, tokens, &omitted)
-        .map_err(|e| Unsupported::new(format!("a statement that the proxy cannot parse ({e})")))?;
+pub(super) fn confirm(outline: &Outline<'_>, block: &Block, write: &Write) -> Result<(), Unsupported> {
+    let tokens = outline.part(&block.span);
+    let whole = if is_small(tokens) { read(tokens, &[]).ok() } else { None };
+    let rows = if whole.is_some() { write.rows.count } else { 1 };
+    let statements = match whole {
+        Some(statements) => statements,
+        None => read(tokens, &omissions(outline, block)?)
+            .map_err(|e| Unsupported::new(format!("a statement that the proxy cannot parse ({e})")))?,
+    };
     let [statement] = &statements[..] else {
         return Err(Unsupported::new("a multi-statement query"));
     };
     let agreed = match (write.verb, statement) {
-        (Verb::Insert, Statement::Insert(insert)) => {
-            same_insert(insert, write, if omitted.is_empty() { write.rows.count } else { 1 })
-        }
+        (Verb::Insert, Statement::Insert(insert)) => same_insert(insert, write, rows),
         (Verb::Update, Statement::Update(update)) => same_update(update, write),
         (Verb::Delete, Statement::Delete(delete)) => same_delete(delete, write),
         _ => None,
@@ -56,53 +46,41 @@ pub(super) fn confirm(sql: &str, tokens: &[Token], write: &Write) -> Result<(), 
     agreed.ok_or_else(|| Unsupported::new("a statement with ambiguous syntax"))
 }
 
-/// Parses a small statement, or the outline of a large one.
-pub(super) fn read(sql: &str, tokens: &[Token], omitted: &[Omission]) -> Result<Vec<Statement>, ParserError> {
-    let plain = respell(sql, tokens, omitted);
+/// Parses a small statement, or the skeleton of any.
+pub(super) fn read(tokens: Cursor<'_>, omitted: &[Omission]) -> Result<Vec<Statement>, ParserError> {
+    let plain = respell(tokens, omitted);
     Parser::new(&MySqlDialect {}).with_recursion_limit(200).try_with_sql(&plain)?.parse_statements()
 }
 
-fn respell(sql: &str, tokens: &[Token], omitted: &[Omission]) -> String {
-    let (mut plain, mut omitted) = (String::new(), omitted.iter().peekable());
-    let mut last_end = 0;
-    let stands = |at: usize, sign: u8| tokens.get(at).is_some_and(|t| t.is_punct(sql.as_bytes(), sign));
-    for (at, token) in tokens.iter().enumerate() {
-        if let Some((part, replacement)) = omitted.next_if(|(part, _)| part.start <= token.start) {
+fn respell(tokens: Cursor<'_>, omitted: &[Omission]) -> String {
+    let mut plain = String::new();
+    let mut omitted = omitted.iter().peekable();
+    let mut at = 0;
+    while at < tokens.len() {
+        if let Some((part, replacement)) = omitted.next_if(|(part, _)| part.start == tokens.span().start + at)
+        {
             plain.extend([" ", replacement, " "]);
-            last_end = part.end;
-        }
-        if token.start < last_end {
+            at += part.len();
             continue;
         }
-        if token.start > last_end || token.start == 0 {
+        if tokens.one(at).bytes().start > tokens.before(at).bytes().end {
             plain.push(' ');
         }
-        last_end = token.end;
-        let text = &sql[token.span()];
-        match token.kind {
-            // sqlparser does not know `!`. Only names are compared, so any unary operator will do.
-            Kind::Punct if text == "!" && !sql[token.end..].starts_with('=') => plain.push('-'),
-            // sqlparser knows MOD only as a function.
-            Kind::Word
-                if text.eq_ignore_ascii_case("MOD")
-                    && !stands(at + 1, b'(')
-                    && !at.checked_sub(1).is_some_and(|before| stands(before, b'.')) =>
-            {
-                plain.push('%');
-            }
-            Kind::Word if UNITS.iter().any(|unit| text.eq_ignore_ascii_case(unit)) => plain.push_str("DAY"),
+        let text = tokens.one(at).text();
+        match tokens.tokens()[at].kind {
             Kind::String => plain.push_str("'s'"),
             // A template has a marker for the literal in `DATE '…'` or `_binary '…'`, where no parameter may stand.
-            Kind::Param if at > 0 && tokens[at - 1].kind == Kind::Word => plain.push_str(" 's'"),
+            Kind::Param if at > 0 && tokens.kind(at - 1) == Some(Kind::Word) => plain.push_str(" 's'"),
             Kind::Number if text.contains('\'') => plain.push_str("'s'"),
             Kind::Number if text.bytes().all(|b| b.is_ascii_digit()) => plain.push('1'),
             Kind::Quoted if text.starts_with('"') => {
-                plain.push_str(&identifier(&text[1..text.len() - 1].replace("\"\"", "\"")));
+                plain.push_str(&identifier(&tokens.name(at).unwrap_or_default()))
             }
             Kind::Word | Kind::Quoted | Kind::Number | Kind::Param | Kind::Variable | Kind::Punct => {
                 plain.push_str(text)
             }
         }
+        at += 1;
     }
     plain
 }

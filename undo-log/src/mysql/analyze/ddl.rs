@@ -1,10 +1,10 @@
 //! Finds the tables that a DDL statement truncates, drops, renames, alters, indexes or references.
 
-use super::{TableName, names::name};
+use super::TableName;
 use crate::{
     alter::{Extension, Redefinition, additive, additive_index},
-    mysql::sql::{SqlMode, tokens},
-    token::Token,
+    mysql::sql::{SqlMode, token_list, tokens},
+    token::Cursor,
 };
 
 /// The objects whose pending undo records a DDL statement would invalidate.
@@ -22,71 +22,23 @@ pub enum Taken {
 ///
 /// A new foreign key counts for its parent, whose undecided rows have not locked the values that it references.
 pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
-    let all = tokens(sql, mode).ok()?;
-    let mut words = Tokens { sql, rest: all.as_slice() };
-    if words.takes("TRUNCATE") {
-        words.takes("TABLE");
-        return Some(Taken::Tables(vec![words.table()?]));
+    let list = token_list(sql, mode).ok()?;
+    let all = list.cursor();
+    let rest = all.skip(1);
+    if all.is(0, "TRUNCATE") {
+        Some(Taken::Tables(vec![TableName::at(after(rest, "TABLE"), 0)?]))
+    } else if all.is(0, "RENAME") && rest.is(0, "TABLE TABLES") {
+        listed_tables(after_if_exists(rest.skip(1)))
+    } else if all.is(0, "DROP") {
+        dropped(rest)
+    } else if all.is(0, "ALTER") {
+        let rest = after(rest, "ONLINE OFFLINE IGNORE");
+        if rest.is(0, "TABLE") { altered(after_if_exists(rest.skip(1))) } else { None }
+    } else if all.is(0, "CREATE") {
+        created(rest)
+    } else {
+        None
     }
-    if words.takes("RENAME") {
-        if !words.takes("TABLE") && !words.takes("TABLES") {
-            return None;
-        }
-        words.if_exists();
-        let mut tables = vec![words.table()?];
-        while words.behind(b',') {
-            tables.push(words.table()?);
-        }
-        return Some(Taken::Tables(tables));
-    }
-    if words.takes("DROP") {
-        return words.dropped();
-    }
-    if words.takes("ALTER") {
-        while ["ONLINE", "OFFLINE", "IGNORE"].iter().any(|word| words.takes(word)) {}
-        if !words.takes("TABLE") {
-            return None;
-        }
-        words.if_exists();
-        let table = words.table()?;
-        if words.only_switches_keys() || words.only_tends_partitions() {
-            return None;
-        }
-        if let Some(extension) = additive(sql, words.rest) {
-            return Some(Taken::Extended(table, extension));
-        }
-        let mut tables = words.referenced(&table);
-        tables.splice(..0, std::iter::once(table).chain(words.exchanged()));
-        return Some(Taken::Tables(tables));
-    }
-    if words.takes("CREATE") {
-        let replaces = words.takes("OR") && words.takes("REPLACE");
-        if words.takes("TABLE") || words.takes("SEQUENCE") {
-            words.if_exists();
-            let table = words.table()?;
-            let mut tables = words.referenced(&table);
-            tables.extend(replaces.then_some(table));
-            return (!tables.is_empty()).then_some(Taken::Tables(tables));
-        }
-        if replaces && (words.takes("DATABASE") || words.takes("SCHEMA")) {
-            return Some(Taken::Schema(words.name()?));
-        }
-        if words.takes("UNIQUE") && words.takes("INDEX") {
-            return words.on_table();
-        }
-        if words.takes("INDEX") || words.takes("FULLTEXT") || words.takes("SPATIAL") {
-            let table = words.table_after("ON")?;
-            return Some(match additive_index(sql, words.rest) {
-                Some(extension) => Taken::Extended(table, extension),
-                None => Taken::Tables(vec![table]),
-            });
-        }
-        // TRIGGER may follow a DEFINER clause. An undo would fire the new trigger.
-        if words.rest.iter().take(DEFINER).any(|token| token.is_word(sql, "TRIGGER")) {
-            return words.on_table();
-        }
-    }
-    None
 }
 
 /// Whether a new definition widens its column, in a table with this output of SHOW CREATE TABLE.
@@ -100,124 +52,113 @@ pub fn widens_column(created: &str, new: &Redefinition) -> bool {
 
 /// The tables that a LOCK TABLES locks for writing.
 pub fn write_locked(sql: &[u8], mode: SqlMode) -> Vec<TableName> {
-    let all = tokens(sql, mode).unwrap_or_default();
-    let items = all.get(2..).unwrap_or_default().split(|token| token.is_punct(sql, b','));
-    let written = items.filter(|item| item.iter().any(|token| token.is_word(sql, "WRITE")));
-    written.filter_map(|rest| Tokens { sql, rest }.table()).collect()
+    let Ok(list) = token_list(sql, mode) else { return Vec::new() };
+    let items = list.cursor().skip(2).items();
+    items.into_iter().filter(|item| item.has("WRITE")).filter_map(|item| TableName::at(item, 0)).collect()
+}
+
+/// The table of a LOAD DATA or LOAD XML.
+pub fn loaded_table(statement: Cursor<'_>) -> Option<TableName> {
+    let into = statement.find("INTO").filter(|at| statement.is(at + 1, "TABLE"))?;
+    let is_one = statement.without_semicolons().statements().len() == 1;
+    let is_certain = is_one && !statement.tokens().iter().any(|token| token.conditional);
+    TableName::at(statement, into + 2).filter(|_| is_certain)
 }
 
 /// The maximum number of tokens between CREATE and TRIGGER.
 const DEFINER: usize = 9;
 
-struct Tokens<'a> {
-    sql: &'a [u8],
-    rest: &'a [Token],
+/// The tokens after any of these keywords at their start.
+fn after<'a>(tokens: Cursor<'a>, words: &str) -> Cursor<'a> {
+    tokens.skip(tokens.indexes().take_while(|at| tokens.is(*at, words)).count())
 }
 
-impl Tokens<'_> {
-    fn is(&self, word: &str) -> bool {
-        self.rest.first().is_some_and(|token| token.is_word(self.sql, word))
-    }
+fn after_if_exists(tokens: Cursor<'_>) -> Cursor<'_> {
+    if tokens.is(0, "IF") { after(tokens.skip(1), "NOT EXISTS") } else { tokens }
+}
 
-    fn takes(&mut self, word: &str) -> bool {
-        let is = self.is(word);
-        if is {
-            self.rest = &self.rest[1..];
-        }
-        is
-    }
+/// The tokens after the table's name with which these begin.
+fn after_table(tokens: Cursor<'_>) -> Cursor<'_> {
+    tokens.skip(tokens.end_of_name(0) + 1)
+}
 
-    fn if_exists(&mut self) {
-        if self.takes("IF") {
-            self.takes("NOT");
-            self.takes("EXISTS");
-        }
-    }
+/// The first table of each item of a list.
+fn listed_tables(list: Cursor<'_>) -> Option<Taken> {
+    list.items().into_iter().map(|item| TableName::at(item, 0)).collect::<Option<_>>().map(Taken::Tables)
+}
 
-    fn table(&mut self) -> Option<TableName> {
-        let first = self.name()?;
-        if !self.rest.first().is_some_and(|token| token.is_punct(self.sql, b'.')) {
-            return Some(TableName { schema: None, name: first });
-        }
-        self.rest = &self.rest[1..];
-        Some(TableName { schema: Some(first), name: self.name()? })
-    }
+/// The table of an index or trigger.
+fn on_table(tokens: Cursor<'_>) -> Option<Taken> {
+    Some(Taken::Tables(vec![TableName::at(tokens, tokens.find("ON")? + 1)?]))
+}
 
-    fn name(&mut self) -> Option<String> {
-        let (first, rest) = self.rest.split_first()?;
-        self.rest = rest;
-        name(self.sql, first)
-    }
+/// The parents of the foreign keys in a definition. A name without a schema is in that of the `child`.
+fn referenced(definition: Cursor<'_>, child: &TableName) -> Vec<TableName> {
+    let keywords = definition.indexes().filter(|at| definition.is(*at, "REFERENCES"));
+    let parents = keywords.filter_map(|at| TableName::at(definition, at + 1));
+    parents.map(|parent| TableName { schema: parent.schema.or(child.schema.clone()), ..parent }).collect()
+}
 
-    /// Skips past the next occurrence of this punctuation.
-    fn behind(&mut self, sign: u8) -> bool {
-        let at = self.rest.iter().position(|token| token.is_punct(self.sql, sign));
-        self.rest = at.map_or(&[], |at| &self.rest[at + 1..]);
-        at.is_some()
+/// Reads what follows DROP.
+fn dropped(tokens: Cursor<'_>) -> Option<Taken> {
+    let names = after_if_exists(tokens.skip(1));
+    if tokens.is(0, "INDEX") {
+        on_table(tokens)
+    } else if tokens.is(0, "DATABASE SCHEMA") {
+        Some(Taken::Schema(names.name(0)?))
+    } else if tokens.is(0, "TABLE TABLES") {
+        listed_tables(names)
+    } else {
+        None
     }
+}
 
-    /// The table after the next occurrence of this word.
-    fn table_after(&mut self, word: &str) -> Option<TableName> {
-        while !self.takes(word) {
-            self.rest = self.rest.get(1..)?;
-        }
-        self.table()
+/// Reads what follows ALTER TABLE.
+fn altered(tokens: Cursor<'_>) -> Option<Taken> {
+    let table = TableName::at(tokens, 0)?;
+    let clauses = after_table(tokens);
+    // Dumps switch the keys off and on. The other four return a result set, and change no rows.
+    let only_switches_keys =
+        clauses.is(0, "DISABLE ENABLE") && clauses.is(1, "KEYS") && clauses.items().len() == 1;
+    if only_switches_keys || clauses.is(0, "ANALYZE CHECK OPTIMIZE REPAIR") && clauses.is(1, "PARTITION") {
+        return None;
     }
-
-    fn on_table(&mut self) -> Option<Taken> {
-        Some(Taken::Tables(vec![self.table_after("ON")?]))
+    if let Some(extension) = additive(clauses.sql(), clauses.tokens()) {
+        return Some(Taken::Extended(table, extension));
     }
+    // The other table of EXCHANGE PARTITION … WITH TABLE, and of MariaDB's CONVERT TABLE … TO PARTITION.
+    let before_other =
+        if clauses.is(0, "EXCHANGE") { clauses.find("WITH") } else { clauses.is(0, "CONVERT").then_some(0) };
+    let other =
+        before_other.filter(|at| clauses.is(at + 1, "TABLE")).and_then(|at| TableName::at(clauses, at + 2));
+    let parents = referenced(clauses, &table);
+    Some(Taken::Tables([table].into_iter().chain(other).chain(parents).collect()))
+}
 
-    /// The parents of the foreign keys that follow. A name without a schema is in that of the `child`.
-    fn referenced(&self, child: &TableName) -> Vec<TableName> {
-        let mut words = Tokens { ..*self };
-        let parents = std::iter::from_fn(|| words.table_after("REFERENCES"));
-        parents.map(|parent| TableName { schema: parent.schema.or(child.schema.clone()), ..parent }).collect()
-    }
-
-    fn dropped(&mut self) -> Option<Taken> {
-        if self.takes("INDEX") {
-            return self.on_table();
-        }
-        if self.takes("DATABASE") || self.takes("SCHEMA") {
-            self.if_exists();
-            return Some(Taken::Schema(self.name()?));
-        }
-        if !self.takes("TABLE") && !self.takes("TABLES") {
-            return None;
-        }
-        self.if_exists();
-        let mut tables = vec![self.table()?];
-        while self.rest.first().is_some_and(|token| token.is_punct(self.sql, b',')) {
-            self.rest = &self.rest[1..];
-            tables.push(self.table()?);
-        }
-        Some(Taken::Tables(tables))
-    }
-
-    /// The other table of EXCHANGE PARTITION … WITH TABLE, and of MariaDB's CONVERT TABLE … TO PARTITION.
-    fn exchanged(mut self) -> Option<TableName> {
-        let exchanges = self.takes("EXCHANGE");
-        if !exchanges && !self.takes("CONVERT") {
-            return None;
-        }
-        while exchanges && !self.takes("WITH") {
-            self.rest = self.rest.get(1..)?;
-        }
-        if self.takes("TABLE") { self.table() } else { None }
-    }
-
-    /// ANALYZE, CHECK, OPTIMIZE or REPAIR PARTITION, which return a result set and change no rows.
-    fn only_tends_partitions(&self) -> bool {
-        ["ANALYZE", "CHECK", "OPTIMIZE", "REPAIR"].iter().any(|word| self.is(word))
-            && self.rest.get(1).is_some_and(|token| token.is_word(self.sql, "PARTITION"))
-    }
-
-    /// ENABLE or DISABLE KEYS, as dumps have them.
-    fn only_switches_keys(&self) -> bool {
-        (self.is("DISABLE") || self.is("ENABLE"))
-            && self.rest.get(1).is_some_and(|token| token.is_word(self.sql, "KEYS"))
-            && !self.rest.iter().any(|token| token.is_punct(self.sql, b','))
+/// Reads what follows CREATE.
+fn created(tokens: Cursor<'_>) -> Option<Taken> {
+    let replaces = tokens.is(0, "OR") && tokens.is(1, "REPLACE");
+    let tokens = tokens.skip(if replaces { 2 } else { 0 });
+    if tokens.is(0, "TABLE SEQUENCE") {
+        let definition = after_if_exists(tokens.skip(1));
+        let table = TableName::at(definition, 0)?;
+        let mut tables = referenced(definition, &table);
+        tables.extend(replaces.then_some(table));
+        (!tables.is_empty()).then_some(Taken::Tables(tables))
+    } else if replaces && tokens.is(0, "DATABASE SCHEMA") {
+        Some(Taken::Schema(tokens.name(1)?))
+    } else if tokens.is(0, "INDEX FULLTEXT SPATIAL") {
+        let target = tokens.skip(tokens.find("ON")? + 1);
+        let table = TableName::at(target, 0)?;
+        Some(match additive_index(target.sql(), after_table(target).tokens()) {
+            Some(extension) => Taken::Extended(table, extension),
+            None => Taken::Tables(vec![table]),
+        })
+    } else if tokens.is(0, "UNIQUE") || tokens.before(DEFINER).has("TRIGGER") {
+        // TRIGGER may follow a DEFINER clause. An undo would fire the new trigger.
+        on_table(tokens)
+    } else {
+        None
     }
 }
 

@@ -6,7 +6,7 @@
 use super::names;
 use crate::{
     mysql::sql::{SqlMode, stream},
-    token::{Kind, Token},
+    token::{Cursor, Kind},
 };
 use std::{collections::HashSet, sync::LazyLock};
 
@@ -75,20 +75,12 @@ fn add(names: &mut Vec<String>, name: String) -> Option<()> {
     Some(())
 }
 
-/// Whether it calls anything but common native functions, and so may not be deterministic.
-pub(super) fn calls_unknown(sql: &[u8], tokens: &[Token]) -> bool {
-    unknown_call(sql, tokens, "").is_some()
-}
-
-/// The first such call of a function that is not listed in `more` either.
-pub(super) fn unknown_call(sql: &[u8], tokens: &[Token], more: &str) -> Option<String> {
-    let calls =
-        |pair: &&[Token]| matches!(pair[0].kind, Kind::Word | Kind::Quoted) && pair[1].is_punct(sql, b'(');
-    let known =
-        |name: &str| RESERVED_NAMES.contains(name) || BUILTIN_NAMES.contains(name) || listed(more, name);
-    let mut called =
-        tokens.windows(2).filter(calls).map(|pair| names::name(sql, &pair[0]).unwrap_or_default());
-    called.find(|name| !known(&name.to_ascii_lowercase()))
+/// The index of each call of a function that is neither a common native one nor listed in `more`, and so may not be deterministic.
+pub(super) fn unknown_calls(tokens: Cursor<'_>, more: &str) -> impl Iterator<Item = usize> {
+    let is_known = move |name: String| {
+        RESERVED_NAMES.contains(&name) || BUILTIN_NAMES.contains(&name) || listed(more, &name)
+    };
+    tokens.indexes().filter(move |at| tokens.is_call(*at) && !tokens.lower_name(*at).is_some_and(is_known))
 }
 
 static RESERVED_NAMES: LazyLock<HashSet<String>> = LazyLock::new(|| in_lower_case(RESERVED));

@@ -1,7 +1,10 @@
-//! The tables of an UPDATE or DELETE: one with its alias, partitions and index hints, or a join.
+//! The tables of an UPDATE or DELETE.
 
-use super::{names::TableName, reader::Reader, write::Write};
-use crate::Unsupported;
+use super::names::TableName;
+use crate::{
+    Unsupported,
+    outline::{Block, Outline},
+};
 use std::ops::Range;
 
 /// The tables of a multi-table UPDATE or DELETE.
@@ -24,116 +27,23 @@ pub struct Source {
     pub reference: Range<usize>,
 }
 
-/// Keywords that may follow a table, and so are not its alias.
-pub(super) const FOLLOWERS: [&str; 19] = [
-    "JOIN",
-    "INNER",
-    "LEFT",
-    "RIGHT",
-    "CROSS",
-    "NATURAL",
-    "STRAIGHT_JOIN",
-    "ON",
-    "USING",
-    "USE",
-    "FORCE",
-    "IGNORE",
-    "FOR",
-    "SET",
-    "WHERE",
-    "ORDER",
-    "LIMIT",
-    "RETURNING",
-    "PARTITION",
-];
-
-/// Keywords that are valid after the FROM of an image query, but not in a write.
-const CLAUSES: [&str; 9] =
-    ["UNION", "EXCEPT", "INTERSECT", "INTO", "GROUP", "HAVING", "PROCEDURE", "LOCK", "FOR"];
-
-impl Reader<'_> {
-    /// Reads table references up to one of the keywords in `until`. `common` are the names that WITH defines.
-    pub(super) fn tables(
-        &mut self,
-        write: &mut Write,
-        common: &[String],
-        until: &[&str],
-    ) -> Result<(), Unsupported> {
-        let (from, mut sources, mut count) = (self.at, Vec::new(), 0);
-        loop {
-            while self.is_punct(b'(') && !self.is_derived() {
-                self.at += 1;
-                write.extended = true;
-            }
-            count += 1;
-            if self.is_punct(b'(') || self.take("LATERAL") || self.take("JSON_TABLE") {
-                self.skip();
-            } else {
-                let source = self.source(write)?;
-                let defined = |name: &String| name.eq_ignore_ascii_case(&source.name.name);
-                if source.name.schema.is_some() || !common.iter().any(defined) {
-                    sources.push(source);
-                }
-            }
-            if !self.skip_to_next_table(write, until)? {
-                break;
-            }
+/// The tables of an UPDATE or DELETE. `common` are the names that its WITH clause defines.
+pub(super) fn tables(outline: &Outline<'_>, block: &Block, common: &[String]) -> Result<Join, Unsupported> {
+    let mut sources = Vec::new();
+    for source in &block.sources {
+        let Some((name, reference)) = source.table().zip(source.full_reference()) else { continue };
+        let name = TableName::of_target(outline.part(name))?;
+        if name.schema.is_none() && common.iter().any(|defined| defined.eq_ignore_ascii_case(&name.name)) {
+            continue;
         }
-        let first = sources.first().ok_or_else(|| Unsupported::new("a write to a derived table"))?;
-        (write.table, write.target) = (first.name.clone(), self.since(from));
-        write.join = (count > 1).then_some(Join { sources, deleted: Vec::new() });
-        Ok(())
+        let reference = outline.part(&reference);
+        sources.push(Source {
+            name,
+            alias: reference.last_name().unwrap_or_default(),
+            reference: reference.bytes(),
+        });
     }
-
-    /// Whether this parenthesis holds a query, rather than a join that begins with a derived table.
-    fn is_derived(&self) -> bool {
-        let mut inner = Reader { at: self.at + 1, ..*self };
-        if !inner.is_punct(b'(') {
-            return self.is_query();
-        }
-        inner.skip();
-        self.is_query()
-            && (inner.is_punct(b')') || inner.is_any(&["UNION", "EXCEPT", "INTERSECT", "ORDER", "LIMIT"]))
-    }
-
-    /// `table [PARTITION (…)] [[AS] alias]`
-    fn source(&mut self, write: &mut Write) -> Result<Source, Unsupported> {
-        let from = self.at;
-        let name = self.table("an UPDATE or DELETE")?;
-        let mut source = Source { alias: name.name.clone(), name, reference: self.since(from) };
-        if self.take("PARTITION") {
-            write.extended = true;
-            self.skip();
-        }
-        if self.take("AS") || !self.is_any(&FOLLOWERS) && !self.is_any(&CLAUSES) {
-            let from = self.at;
-            if let Some(alias) = self.name() {
-                (source.alias, source.reference) = (alias, self.since(from));
-            }
-        }
-        Ok(source)
-    }
-
-    /// Skips index hints and a join condition. Returns whether another table follows.
-    fn skip_to_next_table(&mut self, write: &mut Write, until: &[&str]) -> Result<bool, Unsupported> {
-        while !(self.is_done() || self.is_any(until)) {
-            write.extended = true;
-            if self.take_punct(b',') || self.take("JOIN") || self.take("STRAIGHT_JOIN") {
-                return Ok(true);
-            }
-            if self.is_any(&["INDEX", "KEY"]) {
-                // A hint may have FOR JOIN, FOR ORDER BY or FOR GROUP BY.
-                while !(self.is_done() || self.is_punct(b'(')) {
-                    self.at += 1;
-                }
-            } else if self.is_any(&CLAUSES) {
-                let rest = self.rest();
-                return Err(Unsupported::new(format!("an UPDATE or DELETE with {rest} after a table")));
-            }
-            self.skip();
-        }
-        Ok(false)
-    }
+    Ok(Join { sources, deleted: block.deleted.iter().filter_map(|at| outline.cursor().name(*at)).collect() })
 }
 
 #[cfg(test)]

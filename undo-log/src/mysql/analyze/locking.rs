@@ -2,20 +2,24 @@
 //! tables are locked and how rows are selected, their keys can be queried first.
 
 mod nested;
+mod order;
 
 pub use nested::{Nested, nested_locks, with_inner_clause};
 
 use super::{
-    functions::{listed, unknown_call},
-    names::{self, TableName},
-    stability::{is_clock, listed_unstable},
+    functions::unknown_calls,
+    names::TableName,
+    stability::{calls, is_clock, is_volatile},
 };
 use crate::{
-    mysql::sql::{SqlMode, tokens},
+    mysql::sql::{SqlMode, outline},
+    outline::{
+        Block, ClauseKind, Join, JoinCondition, LockClause, LockStrength, LockWait, Outline, Source, Verb,
+    },
     table::Builtins,
-    token::{Kind, Token},
+    token::{Cursor, Kind},
 };
-use std::{borrow::Cow, ops::Range};
+use std::ops::Range;
 
 /// Whether a read locks rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +41,7 @@ pub struct Locking {
     pub exclusive: bool,
     /// SKIP LOCKED: a second run may find other rows.
     pub skips: bool,
-    /// Its rows depend on something that it does not lock: the time, or a subquery.
+    /// Its rows may depend on something that it does not lock: the time, a subquery, or a function that the proxy does not know.
     pub drifts: bool,
     /// Neither NOWAIT nor SKIP LOCKED.
     pub waits: bool,
@@ -90,382 +94,200 @@ pub struct Locked {
     pub on: Option<Range<usize>>,
 }
 
-/// Keywords between two tables of FROM.
-const JOINS: [&str; 8] = ["JOIN", "INNER", "LEFT", "RIGHT", "CROSS", "NATURAL", "OUTER", "STRAIGHT_JOIN"];
-/// Keywords that end the FROM clause.
-const ENDS: [&str; 8] = ["WHERE", "ORDER", "LIMIT", "FETCH", "FOR", "LOCK", "GROUP", "HAVING"];
-/// Keywords that begin an index hint.
-const HINTS: [&str; 3] = ["USE", "FORCE", "IGNORE"];
-/// Keywords that break the one-to-one mapping between rows found and rows returned.
-const OTHER: [&str; 12] = [
-    "UNION",
-    "EXCEPT",
-    "INTERSECT",
-    "INTO",
-    "GROUP",
-    "HAVING",
-    "WINDOW",
-    "PROCEDURE",
-    "OVER",
-    "WITH",
-    "PARTITION",
-    "SQL_CALC_FOUND_ROWS",
-];
-const AGGREGATES: &str = "COUNT SUM MIN MAX AVG GROUP_CONCAT BIT_AND BIT_OR BIT_XOR STD STDDEV STDDEV_POP STDDEV_SAMP VAR_POP \
-    VAR_SAMP VARIANCE JSON_ARRAYAGG JSON_OBJECTAGG ANY_VALUE DISTINCT DISTINCTROW";
+/// The functions that a locking read may call, beyond those that all servers have built in.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct KnownFunctions<'a> {
+    /// Those that are built into this server, and are deterministic.
+    pub builtins: Builtins,
+    /// Further names in lower case, of which the catalog shows that they write and lock nothing. They may give another result each time.
+    pub others: &'a [String],
+}
 
-/// Analyzes one statement.
+const AGGREGATES: &str = "COUNT SUM MIN MAX AVG GROUP_CONCAT BIT_AND BIT_OR BIT_XOR STD STDDEV STDDEV_POP STDDEV_SAMP VAR_POP \
+    VAR_SAMP VARIANCE JSON_ARRAYAGG JSON_OBJECTAGG ANY_VALUE ST_COLLECT";
+
+impl Locks {
+    /// Analyzes one statement.
+    pub fn of(outline: &Outline<'_>, known: KnownFunctions<'_>) -> Self {
+        let clauses = outline.locking_clauses();
+        if clauses == 0 {
+            return Self::None;
+        }
+        let block = plain_statement(outline).filter(|_| clauses == 1);
+        // `SELECT 1 FROM DUAL FOR UPDATE` has no row to lock.
+        if block.is_some_and(|block| !block.locking.is_empty() && block.sources.is_empty())
+            && outline.blocks().is_ok_and(|all| all.len() == 1)
+        {
+            return Self::None;
+        }
+        block.and_then(|block| locking(outline, block, known)).map_or(Self::Unclear, Self::Of)
+    }
+}
+
+/// Like [`Locks::of`], for a text.
 pub fn locks(sql: &[u8], mode: SqlMode) -> Locks {
     locks_with(sql, mode, Builtins::Common)
 }
 
 /// Like [`locks`], for a server that has these further functions built in.
 pub fn locks_with(sql: &[u8], mode: SqlMode, builtins: Builtins) -> Locks {
-    let Ok(mut all) = tokens(sql, mode) else { return Locks::Unclear };
-    while all.last().is_some_and(|t| t.is_punct(sql, b';')) {
-        all.pop();
-    }
-    let words = Tokens { sql, tokens: &all };
-    let clauses: Vec<usize> = (0..all.len()).filter(|at| words.is_clause(*at)).collect();
-    match clauses.as_slice() {
-        [] => Locks::None,
-        [clause] if std::str::from_utf8(sql).is_ok() => {
-            words.locking(*clause, builtins).map_or(Locks::Unclear, Locks::Of)
-        }
-        _ => Locks::Unclear,
-    }
+    outline(sql, mode)
+        .map_or(Locks::Unclear, |outline| Locks::of(&outline, KnownFunctions { builtins, others: &[] }))
 }
 
-struct Tokens<'a> {
-    sql: &'a [u8],
-    tokens: &'a [Token],
+/// The block of a statement that is one SELECT and nothing else, so that queries can be made from parts of its text.
+fn plain_statement<'o>(outline: &'o Outline<'_>) -> Option<&'o Block> {
+    let all = outline.cursor();
+    let is_copyable =
+        !outline.has_version_comment() && std::str::from_utf8(&all.sql()[..all.bytes().end]).is_ok();
+    let block = outline.block_of(&outline.statement()?.span).ok()??;
+    (is_copyable && block.verb == Verb::Select).then_some(block)
 }
 
-impl Tokens<'_> {
-    fn is(&self, at: usize, word: &str) -> bool {
-        self.tokens.get(at).is_some_and(|t| t.is_word(self.sql, word))
+fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> Option<Locking> {
+    let [clause] = &block.locking[..] else { return None };
+    let from = block.clause(ClauseKind::From)?;
+    let filter = block.clause(ClauseKind::Where);
+    if clause.span.end != block.span.end || block.verb != Verb::Select || !returns_found_rows(outline, block)
+    {
+        return None;
+    }
+    // A subquery locks nothing. It is allowed only in WHERE, where it adds no columns.
+    let subqueries = &outline.blocks_in(&block.span).ok()?[1..];
+    if !subqueries.iter().all(|query| filter.is_some_and(|filter| filter.span.contains(&query.span.start))) {
+        return None;
+    }
+    let single = block.sources.len() == 1;
+    let calls_unknown = calls_unknown_function(outline.part(&block.span), known)?;
+    // The conditions of a join are evaluated twice.
+    if calls_unknown && !single {
+        return None;
     }
 
-    fn any(&self, at: usize, words: &[&str]) -> bool {
-        words.iter().any(|word| self.is(at, word))
+    // Find the locked tables.
+    let items =
+        block.sources.iter().map(|source| locked(outline, block, source)).collect::<Option<Vec<_>>>()?;
+    let tables = locked_by(outline, block, clause, &items)?;
+    let has_join = |join: Join| block.sources.iter().any(|source| source.join == join);
+    let outer = has_join(Join::Left) || has_join(Join::Right);
+
+    // With a limit, the query for the keys must have the same order.
+    let offset = block.clause(ClauseKind::Offset);
+    if offset.is_some() && !block.has_limit() {
+        return None;
+    }
+    let limit =
+        block.start_of(&[ClauseKind::Limit, ClauseKind::Offset, ClauseKind::Fetch, ClauseKind::Locking])
+            ..clause.span.start;
+    let limit = outline.part(&limit);
+    let positions = if block.has_limit() { order::positions(outline, block, outer)? } else { Vec::new() };
+
+    // A skipped row of a LEFT JOIN yields NULLs. The second run must reproduce that through its ON.
+    let skips = clause.wait == LockWait::SkipLocked;
+    let has_plain_on =
+        block.sources.iter().zip(&items).all(|(source, item)| source.join != Join::Left || item.on.is_some());
+    if skips && (has_join(Join::Right) || !has_plain_on && tables != items[..1]) {
+        return None;
+    }
+    // Per-table keys cannot exclude the join rows that an offset skipped, because other matches share those keys.
+    let passes_rows = offset.is_some() || limit.items().len() > 1;
+    let by_matches = passes_rows && !single || skips && tables.iter().any(|table| table.on.is_some());
+    if by_matches && !items.iter().all(|item| tables.contains(item)) {
+        return None;
     }
 
-    fn is_punct(&self, at: usize, sign: u8) -> bool {
-        self.tokens.get(at).is_some_and(|t| t.is_punct(self.sql, sign))
-    }
+    let conditions = outline.part(&(from.span.start..filter.unwrap_or(from).span.end));
+    let merges_rows = outline.part(&block.modifiers).has("DISTINCT DISTINCTROW")
+        || block.results.iter().any(|result| has_aggregate(outline.part(result)));
+    let locking = Locking {
+        tables,
+        exclusive: clause.strength == LockStrength::Update,
+        skips,
+        drifts: calls_unknown
+            || !subqueries.is_empty()
+            || conditions.indexes().any(|at| is_clock(conditions, at)),
+        waits: clause.wait == LockWait::Wait,
+        plain: !merges_rows,
+        single,
+        outer,
+        by_matches,
+        from: outline.part(&from.span).bytes().start,
+        condition: outline.part(&from.span).bytes().end,
+        filter: filter.map(|filter| outline.part(&filter.body).bytes()),
+        order: block.clause(ClauseKind::OrderBy).map(|order| outline.part(&order.span).bytes()),
+        limit: (!limit.is_empty()).then(|| limit.bytes()),
+        clause: outline.part(&clause.span).bytes(),
+        params: outline.parameters(),
+        positions,
+        nested: None,
+    };
+    (locking.plain || !locking.varies()).then_some(locking)
+}
 
-    fn name(&self, at: usize) -> Option<String> {
-        names::name(self.sql, self.tokens.get(at)?)
-    }
+/// Whether a block has nothing that groups its rows, compares them in a window, or sends them elsewhere.
+fn returns_found_rows(outline: &Outline<'_>, block: &Block) -> bool {
+    use ClauseKind::{GroupBy, Having, Into, Procedure, Window};
+    let tokens = outline.part(&block.span);
+    let has_window_function =
+        tokens.top_level().any(|at| tokens.is(at, "OVER") && tokens.follows_punct(at, b')'));
+    block.first_clause(&[Into, GroupBy, Having, Window, Procedure]).is_none()
+        && !has_window_function
+        && !outline.part(&block.modifiers).has("SQL_CALC_FOUND_ROWS")
+}
 
-    fn is_clause(&self, at: usize) -> bool {
-        self.is(at, "FOR") && self.any(at + 1, &["UPDATE", "SHARE"])
-            || self.is(at, "LOCK") && self.is(at + 1, "IN") && self.is(at + 2, "SHARE")
-    }
+fn has_aggregate(expression: Cursor<'_>) -> bool {
+    expression.indexes().any(|at| calls(expression, at, AGGREGATES))
+}
 
-    fn locking(&self, clause: usize, builtins: Builtins) -> Option<Locking> {
-        let depths = self.depths();
-        let conditional = self.tokens.iter().any(|t| t.conditional);
-        if !self.is(0, "SELECT") || depths[clause] != 0 || conditional || self.unstable(builtins) {
-            return None;
-        }
-        let top = |word: &str| (1..clause).find(|at| self.is(*at, word) && depths[*at] == 0);
-        if OTHER.iter().any(|word| top(word).is_some()) {
-            return None;
-        }
-        let from = top("FROM")?;
-        let (order, offset) = (top("ORDER"), top("OFFSET"));
-        let limit = top("LIMIT").or_else(|| top("FETCH").map(|fetch| offset.unwrap_or(fetch)));
-        // OFFSET may be an identifier on MySQL, and may appear without LIMIT on MariaDB.
-        if offset.is_some_and(|offset| offset < from || limit.is_none_or(|limit| offset < limit)) {
-            return None;
-        }
-        let end_of_from = order.or(limit).unwrap_or(clause);
-        let filter = top("WHERE");
-        let condition = filter.unwrap_or(end_of_from);
-        if condition <= from || filter.is_some_and(|at| at + 1 >= end_of_from) {
-            return None;
-        }
-        // A subquery locks nothing. It is allowed only in WHERE, where it adds no columns.
-        let selects = |part: Range<usize>| part.filter(|at| self.is(*at, "SELECT")).count();
-        let subqueries = selects(condition..end_of_from);
-        if selects(1..self.tokens.len()) != subqueries {
-            return None;
-        }
-        let items = self.items(from + 1, condition, &depths)?;
-        let (tables, exclusive, rest) = self.clause(clause, &items)?;
-        let (waits, skips) = match self.tokens.len() - rest {
-            0 => (true, false),
-            1 if self.is(rest, "NOWAIT") => (false, false),
-            2 if self.is(rest, "SKIP") && self.is(rest + 1, "LOCKED") => (false, true),
-            2 if self.is(rest, "WAIT") => (true, false),
-            _ => return None,
-        };
-        let list = &self.tokens[1..from];
-        let plain = !list.iter().any(|t| self.aggregates(t));
-        let is_join =
-            |at: usize, word: &str| self.is(at, word) && depths[at] == 0 && !self.is_punct(at + 1, b'(');
-        let joins = |word: &str| (from..condition).any(|at| is_join(at, word));
-        let outer = joins("LEFT") || joins("RIGHT");
-        let single = items.len() == 1;
-        let mut positions = Vec::new();
-        if let Some(limit) = limit {
-            positions =
-                order.map_or(Some(Vec::new()), |order| self.positions(from, order + 2..limit, &depths))?;
-            // In an outer join with NATURAL or USING, a common column's side depends on the select list.
-            let bare = !(outer && (joins("NATURAL") || top("USING").is_some()));
-            // The order must not depend on what the select list computes.
-            if !self.orders_by_columns(list, order, limit, bare, &positions) {
-                return None;
-            }
-        }
-        // Per-table keys cannot exclude the join rows that an offset skipped, because other matches share
-        // those keys.
-        let passes =
-            offset.is_some() || limit.is_some_and(|limit| (limit..clause).any(|at| self.is_punct(at, b',')));
-        // A skipped row of a LEFT JOIN yields NULLs. The second run must reproduce that through its ON.
-        let lefts = (from..condition).filter(|at| is_join(*at, "LEFT")).count();
-        let has_plain_on = lefts == items.iter().filter(|item| item.on.is_some()).count();
-        if skips && (joins("RIGHT") || !has_plain_on && tables != items[..1]) {
-            return None;
-        }
-        let by_matches = passes && !single || skips && tables.iter().any(|table| table.on.is_some());
-        if by_matches && !items.iter().all(|item| tables.contains(item)) {
-            return None;
-        }
-        let clock = |t: &Token| t.kind != Kind::String && is_clock(&self.word(t));
-        let start = |at: usize| self.tokens[at].start;
-        let end = |at: usize| self.tokens[at - 1].end;
-        let locking = Locking {
-            tables,
-            exclusive,
-            skips,
-            drifts: subqueries > 0 || self.tokens[from..end_of_from].iter().any(clock),
-            waits,
-            plain,
-            single,
-            outer,
-            by_matches,
-            from: start(from),
-            condition: end(condition),
-            filter: filter.map(|at| start(at + 1)..end(end_of_from)),
-            order: order.map(|at| start(at)..end(limit.unwrap_or(clause))),
-            limit: limit.map(|at| start(at)..end(clause)),
-            clause: start(clause)..end(self.tokens.len()),
-            params: self.tokens.iter().filter(|t| t.kind == Kind::Param).map(|t| t.start).collect(),
-            positions,
-            nested: None,
-        };
-        (plain || !locking.varies()).then_some(locking)
+/// Whether a read calls one of [`KnownFunctions::others`]. `None` if it calls a function that is not known, or if two runs may certainly find
+/// different rows for a reason other than the time or a subquery.
+fn calls_unknown_function(read: Cursor<'_>, known: KnownFunctions<'_>) -> Option<bool> {
+    if read.indexes().any(|at| read.kind(at) == Some(Kind::Variable) || is_volatile(read, at)) {
+        return None;
     }
-
-    fn word(&self, token: &Token) -> Cow<'_, str> {
-        String::from_utf8_lossy(token.text(self.sql))
-    }
-
-    fn aggregates(&self, token: &Token) -> bool {
-        token.kind == Kind::Word && listed(AGGREGATES, &self.word(token))
-    }
-
-    /// Whether two runs may find different rows, for a reason other than the time or a subquery.
-    fn unstable(&self, builtins: Builtins) -> bool {
-        let unstable = |t: &Token| match t.kind {
-            Kind::Variable => true,
-            Kind::Word if t.is_word(self.sql, "SELECT") => false,
-            Kind::Word | Kind::Quoted => listed_unstable(&self.word(t)) && !is_clock(&self.word(t)),
-            Kind::String | Kind::Number | Kind::Param | Kind::Punct => false,
-        };
+    let mut is_unknown = false;
+    for at in unknown_calls(read, "INDEX") {
         // After a schema or in quotes, the name of a built-in function may mean a stored one.
-        let may_be_stored = |call: &[Token]| {
-            call[2].is_punct(self.sql, b'(')
-                && (call[1].kind == Kind::Quoted || call[0].is_punct(self.sql, b'.'))
-        };
-        let further = if self.tokens.windows(3).any(may_be_stored) { "" } else { builtins.names() };
-        self.tokens[1..].iter().any(unstable)
-            || unknown_call(self.sql, self.tokens, format!("INDEX {further}").trim_end()).is_some()
+        if !read.is(at, known.builtins.names()) {
+            read.lower_name(at).filter(|name| known.others.contains(name))?;
+            is_unknown = true;
+        }
     }
+    Some(is_unknown)
+}
 
-    /// Parses the locking clause: its tables, whether it is FOR UPDATE, and the next token's index.
-    fn clause(&self, at: usize, items: &[Locked]) -> Option<(Vec<Locked>, bool, usize)> {
-        if self.is(at, "LOCK") {
-            return self.is(at + 3, "MODE").then(|| (items.to_vec(), false, at + 4));
+/// A source as a table that can be locked. `None` unless it is a whole table.
+fn locked(outline: &Outline<'_>, block: &Block, source: &Source) -> Option<Locked> {
+    let name = TableName::of(outline.part(source.table().filter(|_| !source.is_partial)?))?;
+    let on = match &source.condition {
+        JoinCondition::On(on, _) if source.join == Join::Left && !block.has_nested_joins => {
+            Some(outline.part(on).bytes())
         }
-        let exclusive = self.is(at + 1, "UPDATE");
-        if !self.is(at + 2, "OF") {
-            return Some((items.to_vec(), exclusive, at + 2));
-        }
-        let (mut named, mut at) = (Vec::new(), at + 3);
-        loop {
-            let name = self.name(at)?.to_lowercase();
-            let spelt = |item: &&Locked| {
-                let token = self.tokens.iter().find(|t| t.end == item.reference.end);
-                token.and_then(|t| names::name(self.sql, t)).is_some_and(|n| n.to_lowercase() == name)
-            };
-            named.push(items.iter().find(spelt)?.clone());
-            at += 1;
-            if !self.is_punct(at, b',') {
-                return Some((named, exclusive, at));
-            }
-            at += 1;
-        }
-    }
+        JoinCondition::On(..) | JoinCondition::None | JoinCondition::CommonColumns => None,
+    };
+    let unhinted = outline.cursor().before(source.hints.start).bytes().end;
+    let hint = unhinted..outline.part(&source.hints).bytes().end;
+    Some(Locked { name, reference: outline.part(&source.full_reference()?).bytes(), hint, on })
+}
 
-    /// Whether ORDER BY uses only table columns, by name or by these positions. Unqualified columns need
-    /// `bare`.
-    fn orders_by_columns(
-        &self,
-        list: &[Token],
-        order: Option<usize>,
-        end: usize,
-        bare: bool,
-        positions: &[(Range<usize>, Range<usize>)],
-    ) -> bool {
-        let Some(order) = order else { return true };
-        // None if the server may compare the name differently.
-        let spelt = |t: &Token| {
-            let name = names::name(self.sql, t)?;
-            name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_').then(|| name.to_ascii_lowercase())
-        };
-        // A string is its own column name, even without AS.
-        let may_name = |at: usize| match list[at].kind {
-            Kind::String => true,
-            Kind::Word | Kind::Quoted => {
-                at > 0 && !list[at - 1].is_punct(self.sql, b',') && !list[at - 1].is_punct(self.sql, b'.')
-            }
-            Kind::Number | Kind::Param | Kind::Variable | Kind::Punct => false,
-        };
-        let aliases: Vec<_> = (0..list.len()).filter(|at| may_name(*at)).map(|at| spelt(&list[at])).collect();
-        let aliased = |column: &Token| {
-            let name = spelt(column);
-            aliases.iter().any(|alias| alias.is_none() || name.is_none() || *alias == name)
-        };
-        let Some(items) = self.tokens.get(order + 2..end) else { return false };
-        let names = |t: &Token| matches!(t.kind, Kind::Word | Kind::Quoted);
-        let is = |at: usize, sign: u8| items.get(at).is_some_and(|t| t.is_punct(self.sql, sign));
-        let direction = |t: &Token| t.is_word(self.sql, "ASC") || t.is_word(self.sql, "DESC");
-        let (mut depth, mut named) = (0, false);
-        for (at, token) in items.iter().enumerate() {
-            depth += i32::from(is(at, b'(')) - i32::from(is(at, b')'));
-            if depth == 0 && is(at, b',') && !std::mem::take(&mut named) || self.aggregates(token) {
-                return false;
-            }
-            named |= positions.iter().any(|(position, _)| position.start == token.start);
-            if names(token) && !direction(token) && !is(at + 1, b'(') {
-                named = true;
-                let qualified = is(at + 1, b'.') || at > 0 && is(at - 1, b'.');
-                if !qualified && (!bare || aliased(token)) {
-                    return false;
-                }
-            }
-        }
-        named
+/// Those of a block's `items` that a locking clause locks.
+fn locked_by(
+    outline: &Outline<'_>,
+    block: &Block,
+    clause: &LockClause,
+    items: &[Locked],
+) -> Option<Vec<Locked>> {
+    let all = outline.cursor();
+    if clause.tables.is_empty() {
+        return (!items.is_empty()).then(|| items.to_vec());
     }
-
-    /// The positions among these items of ORDER BY, each with its column. None if one is not a plain column.
-    fn positions(
-        &self,
-        from: usize,
-        order: Range<usize>,
-        depths: &[i32],
-    ) -> Option<Vec<(Range<usize>, Range<usize>)>> {
-        let split = |part: Range<usize>| {
-            let all: Vec<usize> = part.collect();
-            all.split(|at| depths[*at] == 0 && self.is_punct(*at, b','))
-                .map(<[usize]>::to_vec)
-                .collect::<Vec<_>>()
-        };
-        let (list, mut found) = (split(1..from), Vec::new());
-        for item in split(order) {
-            let (&[at] | &[at, _]) = item.as_slice() else { continue };
-            let Ok(position) = self.word(&self.tokens[at]).parse::<usize>() else { continue };
-            let before = list.get(..position)?;
-            let (first, rest) = before.last()?.split_first()?;
-            let dots =
-                rest.chunks(2).take_while(|pair| self.is_punct(pair[0], b'.') && pair.len() == 2).count();
-            let last = first + 2 * dots;
-            let plain = self.name(last).is_some() && (rest.len() == 2 * dots || self.is(last + 1, "AS"));
-            // A star stands for an unknown number of columns.
-            if !plain || before.iter().any(|item| item.last().is_none_or(|at| self.is_punct(*at, b'*'))) {
-                return None;
-            }
-            found.push((self.tokens[at].span(), self.tokens[*first].start..self.tokens[last].end));
-        }
-        Some(found)
-    }
-
-    /// The parenthesis depth before each token.
-    fn depths(&self) -> Vec<i32> {
-        let mut depth = 0;
-        let step = |token: &Token| {
-            let before = depth;
-            match token.text(self.sql) {
-                b"(" => depth += 1,
-                b")" => depth -= 1,
-                _ => {}
-            }
-            before
-        };
-        self.tokens.iter().map(step).collect()
-    }
-
-    /// The tables between FROM and `end`. None unless all are plain tables.
-    fn items(&self, mut at: usize, end: usize, depths: &[i32]) -> Option<Vec<Locked>> {
-        let (mut items, mut left) = (Vec::new(), false);
-        let free = |at: usize| at >= end || self.any(at, &JOINS) || self.any(at, &ENDS);
-        loop {
-            let first = self.name(at).filter(|_| !free(at))?;
-            let (mut schema, mut table, mut reference) = (None, first, at..at + 1);
-            at += 1;
-            if self.is_punct(at, b'.') {
-                schema = Some(std::mem::replace(&mut table, self.name(at + 1)?));
-                reference = reference.start..at + 2;
-                at += 2;
-            }
-            let plain = |at: usize| !free(at) && !self.any(at, &["ON", "USING"]) && !self.any(at, &HINTS);
-            if self.is(at, "AS") || self.name(at).is_some() && plain(at) {
-                at += usize::from(self.is(at, "AS"));
-                self.name(at)?;
-                reference = at..at + 1;
-                at += 1;
-            }
-            let unhinted = self.tokens[at - 1].end;
-            if self.any(at, &HINTS) {
-                while at < end && !self.is_punct(at, b')') {
-                    at += 1;
-                }
-                at = Some(at + 1).filter(|_| at < end)?;
-            }
-            let hint = unhinted..self.tokens[at - 1].end;
-            let span = self.tokens[reference.start].start..self.tokens[reference.end - 1].end;
-            // A join's condition.
-            let begins = at;
-            if self.any(at, &["ON", "USING"]) {
-                while at < end && !(depths[at] == 0 && (self.is_punct(at, b',') || self.any(at, &JOINS))) {
-                    at += 1;
-                }
-            }
-            // A second ON belongs to an enclosing join.
-            let own = |at: usize| depths[at] > 0 || !self.any(at, &["ON", "USING"]);
-            let on = (left && self.is(begins, "ON") && at > begins + 1 && (begins + 1..at).all(own))
-                .then(|| self.tokens[begins + 1].start..self.tokens[at - 1].end);
-            items.push(Locked { name: TableName { schema, name: table }, reference: span, hint, on });
-            if at >= end {
-                return Some(items);
-            }
-            left = self.is(at, "LEFT");
-            if self.is_punct(at, b',') {
-                at += 1;
-                continue;
-            }
-            let joined = at;
-            while self.any(at, &JOINS) {
-                at += 1;
-            }
-            if at == joined {
-                return None;
-            }
-        }
-    }
+    let named = clause.tables.iter().map(|name| {
+        let name = all.lower_name(name.start).filter(|_| name.len() == 1)?;
+        let is_named =
+            |source: &Source| source.reference().and_then(|at| all.lower_name(at)).as_ref() == Some(&name);
+        Some(items[block.sources.iter().position(is_named)?].clone())
+    });
+    named.collect()
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
 //! Identifiers and table names.
 
-use crate::token::{Kind, Token};
+use crate::{
+    Unsupported,
+    token::{Cursor, Dialect, Token, name_of},
+};
 
 /// A table as the statement names it. The catalog resolves it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -9,6 +12,28 @@ pub struct TableName {
     pub schema: Option<String>,
     /// The table.
     pub name: String,
+}
+
+impl TableName {
+    /// Reads `[schema.]table`. `None` if the tokens are anything else.
+    pub(crate) fn of(name: Cursor<'_>) -> Option<Self> {
+        let schema = match name.len() {
+            1 => None,
+            3 if name.is_punct(1, b'.') => Some(name.name(0)?),
+            _ => return None,
+        };
+        Some(Self { schema, name: name.last_name()? })
+    }
+
+    /// Reads the name that begins at this token.
+    pub(super) fn at(tokens: Cursor<'_>, first: usize) -> Option<Self> {
+        Self::of(tokens.part(first..tokens.end_of_name(first) + 1))
+    }
+
+    /// Like [`Self::of`], for a table of a write.
+    pub(super) fn of_target(name: Cursor<'_>) -> Result<Self, Unsupported> {
+        Self::of(name).ok_or_else(|| Unsupported::new("a write to something other than [schema.]table"))
+    }
 }
 
 impl std::fmt::Display for TableName {
@@ -22,14 +47,5 @@ impl std::fmt::Display for TableName {
 
 /// A token's identifier, unquoted. None if it is not an identifier or not UTF-8.
 pub(crate) fn name(sql: &[u8], token: &Token) -> Option<String> {
-    let text = std::str::from_utf8(token.text(sql)).ok()?;
-    match token.kind {
-        Kind::Word => Some(text.to_owned()),
-        Kind::Quoted => {
-            let quote = text.chars().next()?;
-            let inner = text.get(1..text.len() - 1)?;
-            Some(inner.replace(&format!("{quote}{quote}"), &quote.to_string()))
-        }
-        Kind::String | Kind::Number | Kind::Param | Kind::Variable | Kind::Punct => None,
-    }
+    name_of(sql, token, Dialect::MySql)
 }

@@ -1,38 +1,39 @@
 //! The names in a statement that may be tables, views or routines, without its keywords and columns.
 
-use super::{Names, Selection, analyze_write, names_in};
+use super::{Names, names_in};
 use crate::{
-    mysql::sql::{SqlMode, is_unconditional, tokens},
+    mysql::sql::{SqlMode, outline},
+    outline::{Outline, StatementKind},
     token::LISTED,
 };
 
-/// Like [`names_in`]. For one query or write whose tables are all known, only those and the called names are listed.
-pub fn objects_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
-    let mut names = names_in(sql, mode)?;
-    if let Some(tables) = tables_in(sql, mode) {
+/// Narrows the `names` of a statement. For one query or write whose tables are all known, only those and the called names remain.
+pub fn objects_of(outline: &Outline<'_>, mut names: Names) -> Names {
+    if let Some(tables) = tables_in(outline) {
         names.all = [tables, names.called.clone(), names.qualifiers.clone()].concat();
     }
-    Some(names)
+    names
 }
 
-fn tables_in(sql: &[u8], mode: SqlMode) -> Option<Vec<String>> {
-    let all = tokens(sql, mode).ok().filter(|all| all.len() < LISTED && is_unconditional(sql, mode))?;
-    if all.split_last()?.1.iter().any(|token| token.is_punct(sql, b';')) {
+/// Like [`objects_of`], for a text.
+pub fn objects_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
+    let names = names_in(sql, mode)?;
+    Some(match outline(sql, mode) {
+        Ok(outline) => objects_of(&outline, names),
+        Err(_) => names,
+    })
+}
+
+fn tables_in(outline: &Outline<'_>) -> Option<Vec<String>> {
+    let is_abridged = outline.cursor().len() >= LISTED;
+    if outline.statement()?.kind == StatementKind::Command || is_abridged || outline.has_version_comment() {
         return None;
     }
-    let mut tables: Vec<_> = Selection::of(std::str::from_utf8(sql).ok()?, mode).tables()?.cloned().collect();
-    if !all[0].is_word(sql, "SELECT") {
-        let write = analyze_write(sql, mode).ok()?;
-        tables.extend(
-            write
-                .join
-                .into_iter()
-                .flat_map(|join| join.sources)
-                .map(|source| source.name)
-                .chain([write.table]),
-        );
-    }
-    Some(tables.iter().map(|table| table.name.to_lowercase()).collect())
+    let names = outline.blocks().ok()?.iter().flat_map(|block| {
+        let target = block.insert.iter().map(|insert| &insert.table);
+        target.chain(block.sources.iter().filter_map(|source| source.table()))
+    });
+    names.map(|name| Some(outline.part(name).last_name()?.to_lowercase())).collect()
 }
 
 #[cfg(test)]
@@ -44,7 +45,7 @@ mod tests {
         for (sql, expected) in [
             ("DELETE FROM memo ORDER BY id LIMIT 1", "memo"),
             ("SELECT id, buyer, f(1) FROM a, b WHERE x IN (SELECT y FROM c)", "a b c f"),
-            ("UPDATE a JOIN b ON 1 SET x = (SELECT y FROM c)", "c a b a"),
+            ("UPDATE a JOIN b ON 1 SET x = (SELECT y FROM c)", "a b c"),
             ("SELECT 1 FROM a; DELETE FROM b", "select from a delete from b"),
             ("CALL p", "call p"),
         ] {

@@ -1,8 +1,15 @@
 //! What a stored procedure or function does, from the tokens of its definition. The result over-approximates.
 
-use super::{Names, TableName, blocks::blocks, may_commit, names_in, stored_code::Body};
-use crate::mysql::sql::{SqlMode, tokens};
-use crate::token::Kind;
+use super::{
+    Names, TableName, may_commit, names_in,
+    selection::tables_read,
+    stored_code::{starts_write, target},
+};
+use crate::{
+    mysql::sql::{SqlMode, token_list},
+    outline::{Outline, is_locking_clause},
+    token::{Cursor, Kind},
+};
 
 const UNREADABLE: &str = "has a definition that cannot be analysed";
 const CONTROLS: &str = "has transaction control, DDL, dynamic SQL or an administrative statement";
@@ -37,68 +44,67 @@ impl RoutineEffects {
     /// Reads the output of SHOW CREATE PROCEDURE or FUNCTION, or a CALL statement. The error says what else it may do, and can
     /// follow "it".
     pub fn of(sql: &[u8], mode: SqlMode) -> Result<Self, &'static str> {
-        let all = tokens(sql, mode).map_err(|_| UNREADABLE)?;
-        if all.iter().any(|token| token.conditional) {
+        let list = token_list(sql, mode).map_err(|_| UNREADABLE)?;
+        let mut body = list.cursor();
+        if body.is_empty() || body.tokens().iter().any(|token| token.conditional) {
             return Err(UNREADABLE);
         }
 
         // Skip the definer and the name, up to the list of parameters.
-        let mut body = Body { sql, tokens: &all };
         let mut variables = Vec::new();
         if body.is(0, "CREATE") {
-            let open = all.iter().position(|token| token.is_punct(sql, b'(')).ok_or(UNREADABLE)?;
-            body.tokens = &all[open..];
-            let names = body.items(1).into_iter().map(|at| at + usize::from(body.is(at, "IN OUT INOUT")));
-            variables.extend(names.filter_map(|at| body.name(at)));
+            body = body.skip(body.indexes().find(|at| body.is_punct(*at, b'(')).ok_or(UNREADABLE)?);
+            let parameters = body.inside(0).ok_or(UNREADABLE)?.items();
+            variables.extend(
+                parameters.into_iter().filter_map(|one| one.name(usize::from(one.is(0, "IN OUT INOUT")))),
+            );
         }
-        let text = &sql[body.tokens.first().ok_or(UNREADABLE)?.start..];
+        let text = &sql[body.bytes().start..];
         if may_commit(text, mode) != Some(false) {
             return Err(CONTROLS);
         }
 
         let mut effects = Self { names: names_in(text, mode).ok_or(UNREADABLE)?, ..Self::default() };
-        for tokens in body.tokens.split(|token| token.is_punct(sql, b';')) {
-            effects.add(&Body { sql, tokens }, &mut variables)?;
+        for part in body.statements() {
+            effects.add(part, &mut variables)?;
         }
         Ok(effects)
     }
 
     /// Adds one statement, which may follow the heads of compound statements such as `IF … THEN`. `variables` are the parameters and
     /// the local variables declared so far.
-    fn add(&mut self, part: &Body<'_>, variables: &mut Vec<String>) -> Result<(), &'static str> {
+    fn add(&mut self, part: Cursor<'_>, variables: &mut Vec<String>) -> Result<(), &'static str> {
         let mut set_is_clause = false;
-        for (at, token) in part.tokens.iter().enumerate() {
+        for at in part.indexes() {
             let is_pair = |first, second| part.is(at, first) && part.is(at + 1, second);
             if part.is(at, CONTROL_WORDS)
                 || CONTROL_PAIRS.iter().any(|&(first, second)| is_pair(first, second))
-                || part.is(at, "BINLOG") && part.has_kind(at + 1, Kind::String)
+                || part.is(at, "BINLOG") && part.kind(at + 1) == Some(Kind::String)
             {
                 return Err(CONTROLS);
             } else if is_pair("LANGUAGE", "JAVASCRIPT") {
                 return Err(UNREADABLE);
-            } else if token.kind == Kind::Variable {
+            } else if part.kind(at) == Some(Kind::Variable) {
                 // The proxy's own settings are user variables.
-                if String::from_utf8_lossy(token.text(part.sql)).to_lowercase().contains("atone_") {
+                if String::from_utf8_lossy(part.spelling(at)).to_lowercase().contains("atone_") {
                     return Err(SETS);
                 }
-            } else if part.starts_write(at) {
-                self.written.push(part.target(at).ok_or("has a write that names several tables")?);
+            } else if starts_write(part, at) {
+                self.written.push(target(part.skip(at))?);
                 set_is_clause = true;
-            } else if is_pair("FOR", "UPDATE SHARE") || is_pair("LOCK", "IN") {
-                let queries = blocks(part.sql, part.tokens).ok_or(UNREADABLE)?;
-                self.locked.extend(queries.into_iter().flat_map(|query| query.tables).map(|(name, _)| name));
+            } else if is_locking_clause(part, at) {
+                self.locked.extend(tables_read(&Outline::in_routine(part)).ok_or(UNREADABLE)?);
             } else if part.is(at, "CALL") {
-                let (name, last) = part.qualified_name(at + 1).ok_or(UNREADABLE)?;
-                if part.is_punct(last + 1, b'.') {
+                if part.end_of_name(at + 1) > at + 3 {
                     return Err("calls a package");
                 }
-                self.procedures.push(name);
+                self.procedures.push(TableName::at(part, at + 1).ok_or(UNREADABLE)?);
             } else if part.is(at, "DECLARE") {
-                let more = (at + 3..).step_by(2).take_while(|name| part.is_punct(name - 1, b','));
+                let more = (at + 3..).step_by(2).take_while(|name| part.follows_punct(*name, b','));
                 variables.extend(more.chain([at + 1]).filter_map(|name| part.name(name)));
             } else if part.is(at, "SIGNAL RESIGNAL") {
                 set_is_clause = true;
-            } else if part.is(at, "SET") && !set_is_clause && part.sets_setting(at, variables) {
+            } else if part.is(at, "SET") && !set_is_clause && sets_setting(part, at, variables) {
                 return Err(SETS);
             }
         }
@@ -106,35 +112,13 @@ impl RoutineEffects {
     }
 }
 
-impl Body<'_> {
-    /// Whether the SET at this token assigns anything but local and user variables. A name that is not declared is a system variable.
-    fn sets_setting(&self, set: usize, variables: &[String]) -> bool {
-        let is_in_type = self.is_punct(set + 1, b'(') || set > 0 && self.is(set - 1, "CHARACTER CHAR");
-        let is_harmless = |at: usize| {
-            let is_declared = |name: String| variables.iter().any(|known| known.eq_ignore_ascii_case(&name));
-            let is_user_variable =
-                self.has_kind(at, Kind::Variable) && !self.tokens[at].text(self.sql).starts_with(b"@@");
-            (is_user_variable || self.name(at).is_some_and(is_declared)) && self.has_kind(at + 1, Kind::Punct)
-        };
-        !is_in_type && !self.items(set + 1).into_iter().all(is_harmless)
-    }
-
-    /// The first token of each item in the list that starts at this token.
-    fn items(&self, first: usize) -> Vec<usize> {
-        let mut items = vec![first];
-        let mut depth = 0;
-        for at in first..self.tokens.len() {
-            depth += i32::from(self.is_punct(at, b'(')) - i32::from(self.is_punct(at, b')'));
-            if depth < 0 {
-                break;
-            } else if depth == 0 && self.is_punct(at, b',') {
-                items.push(at + 1);
-            }
-        }
-        items
-    }
-
-    fn has_kind(&self, at: usize, kind: Kind) -> bool {
-        self.tokens.get(at).is_some_and(|token| token.kind == kind)
-    }
+/// Whether the SET at this token assigns anything but local and user variables. A name that is not declared is a system variable.
+fn sets_setting(part: Cursor<'_>, set: usize, variables: &[String]) -> bool {
+    let is_in_type = part.is_punct(set + 1, b'(') || part.follows(set, "CHARACTER CHAR");
+    let is_harmless = |item: Cursor<'_>| {
+        let is_declared = |name: String| variables.iter().any(|known| known.eq_ignore_ascii_case(&name));
+        let is_user_variable = item.kind(0) == Some(Kind::Variable) && !item.spelling(0).starts_with(b"@@");
+        (is_user_variable || item.name(0).is_some_and(is_declared)) && item.kind(1) == Some(Kind::Punct)
+    };
+    !is_in_type && !part.skip(set + 1).items().into_iter().all(is_harmless)
 }

@@ -1,9 +1,10 @@
 //! The rows of an INSERT, and the values that statements assign.
 
-use super::insert::row_of;
 use crate::{
+    Unsupported,
     mysql::sql::{SqlMode, stream},
-    token::Token,
+    outline::{Insert, InsertedRows, Outline},
+    token::{Cursor, Dialect, Kind, LISTED, Token, TokenList},
 };
 use std::{borrow::Cow, ops::Range};
 
@@ -27,38 +28,100 @@ pub struct Rows {
 }
 
 impl Rows {
+    /// `params` are the offsets of the statement's parameters.
+    pub(super) fn of(
+        outline: &Outline<'_>,
+        insert: &Insert,
+        params: &[usize],
+        mode: SqlMode,
+    ) -> Result<Self, Unsupported> {
+        let mut rows =
+            Self { alias: insert.alias.and_then(|at| outline.cursor().name(at)), ..Self::default() };
+        if let Some(list) = insert.columns.as_ref().map(|list| outline.part(list)) {
+            let column = |name: Cursor<'_>| name.last_name().filter(|_| name.is_dotted_name());
+            let columns: Option<Vec<String>> =
+                values_of(list).and_then(|names| names.into_iter().map(column).collect());
+            rows.columns =
+                Some(columns.ok_or_else(|| Unsupported::new("an INSERT with a malformed column list"))?);
+            rows.columns_end = Some(list.bytes().end - 1);
+        }
+        match &insert.rows {
+            InsertedRows::Values(list) => {
+                let list = outline.part(list);
+                rows.kept =
+                    list.items().into_iter().map(|row| row_of(row, params)).collect::<Result<_, _>>()?;
+                rows.count = rows.kept.len();
+                rows.span = Some(list.bytes());
+                if rows.count > LISTED {
+                    // The token list is abridged.
+                    rows.kept.truncate(1);
+                    rows.count = tokens_of_rows(list.sql(), mode, list.bytes()).count();
+                }
+            }
+            InsertedRows::Assigned(assignments) => {
+                let columns =
+                    assignments.iter().map(|one| outline.part(&one.target).last_name().unwrap_or_default());
+                rows.columns = Some(columns.collect());
+                rows.kept =
+                    vec![assignments.iter().map(|one| Value::of(outline.part(&one.value), params)).collect()];
+                rows.count = 1;
+            }
+            InsertedRows::Query(query) if outline.part(query).is(0, "VALUES") => {
+                return Err(Unsupported::new("an INSERT with ORDER BY, LIMIT or UNION after its VALUES"));
+            }
+            InsertedRows::Query(query) => rows.query = Some(outline.part(query).bytes()),
+            InsertedRows::Defaults => return Err(Unsupported::new("an INSERT without VALUES or SELECT")),
+        }
+        Ok(rows)
+    }
+
     /// The rows of the analyzed statement, in order. Those that were not kept are lexed again.
     pub fn iter<'a>(&'a self, sql: &'a [u8], mode: SqlMode) -> Box<dyn Iterator<Item = Cow<'a, Row>> + 'a> {
         let Some(span) = self.span.clone().filter(|_| self.kept.len() < self.count) else {
             return Box::new(self.kept.iter().map(Cow::Borrowed));
         };
-        let (mut tokens, mut params, mut row) = (tokens_in(sql, mode, span), 0, Vec::new());
-        Box::new(std::iter::from_fn(move || {
-            row.clear();
-            for (token, depth) in tokens.by_ref().skip_while(|(token, _)| token.is_punct(sql, b',')) {
-                row.push(token);
-                if depth == 0 {
-                    break;
-                }
-            }
-            row_of(sql, &row, &mut params).map(Cow::Owned)
+        let mut params = Vec::new();
+        Box::new(tokens_of_rows(sql, mode, span).map_while(move |tokens| {
+            params.extend(tokens.iter().filter(|token| token.kind == Kind::Param).map(|token| token.start));
+            row_of(TokenList::new(sql, tokens, Dialect::MySql).cursor(), &params).ok().map(Cow::Owned)
         }))
     }
 }
 
-/// The number of rows in this part of a statement.
-pub(super) fn count(sql: &[u8], mode: SqlMode, span: Range<usize>) -> usize {
-    tokens_in(sql, mode, span).filter(|(token, depth)| *depth == 0 && token.is_punct(sql, b')')).count()
+/// The items of a list in parentheses, which may be empty.
+fn values_of(list: Cursor<'_>) -> Option<Vec<Cursor<'_>>> {
+    list.enclosed().map(|inner| if inner.is_empty() { Vec::new() } else { inner.items() })
 }
 
-/// The tokens in this part of a statement, each with the parenthesis depth after it.
-fn tokens_in(sql: &[u8], mode: SqlMode, span: Range<usize>) -> impl Iterator<Item = (Token, i32)> {
-    let within = stream(&sql[..span.end], mode)
+fn row_of(row: Cursor<'_>, params: &[usize]) -> Result<Row, Unsupported> {
+    // MySQL also writes VALUES ROW(1, 2), in an INSERT as a table value constructor.
+    if row.is(0, "ROW") {
+        return Err(Unsupported::new("INSERT … VALUES ROW(…)"));
+    }
+    let values = values_of(row).filter(|values| !values.iter().any(|value| value.is_empty()));
+    let values = values.ok_or_else(|| Unsupported::new("an INSERT with a malformed VALUES list"))?;
+    if values.len() > LISTED {
+        return Err(Unsupported::new(format!("an INSERT with over {LISTED} values in a row")));
+    }
+    Ok(values.into_iter().map(|value| Value::of(value, params)).collect())
+}
+
+/// The tokens of each row in this part of a statement, straight from the lexer.
+fn tokens_of_rows(sql: &[u8], mode: SqlMode, span: Range<usize>) -> impl Iterator<Item = Vec<Token>> {
+    let mut tokens = stream(&sql[..span.end], mode)
         .map_while(Result::ok)
         .skip_while(move |token| token.start < span.start);
-    within.scan(0, |depth, token| {
-        *depth += i32::from(token.is_punct(sql, b'(')) - i32::from(token.is_punct(sql, b')'));
-        Some((token, *depth))
+    std::iter::from_fn(move || {
+        let mut row = Vec::new();
+        let mut depth = 0;
+        for token in tokens.by_ref().skip_while(|token| token.is_punct(sql, b',')) {
+            row.push(token);
+            depth += i32::from(token.is_punct(sql, b'(')) - i32::from(token.is_punct(sql, b')'));
+            if depth == 0 {
+                return Some(row);
+            }
+        }
+        None
     })
 }
 
@@ -72,6 +135,25 @@ pub struct Value {
     pub span: Range<usize>,
     /// Its kind.
     pub kind: ValueKind,
+}
+
+impl Value {
+    /// `params` are the offsets of the statement's parameters.
+    pub(super) fn of(tokens: Cursor<'_>, params: &[usize]) -> Self {
+        let span = tokens.bytes();
+        let kind = match (tokens.len(), tokens.kind(0)) {
+            (1, Some(Kind::Number)) => ValueKind::Number,
+            (1, Some(Kind::String)) => ValueKind::Text,
+            (1, Some(Kind::Param)) => ValueKind::Param(params.partition_point(|offset| *offset < span.start)),
+            (1, _) if tokens.is(0, "NULL") => ValueKind::Null,
+            (1, _) if tokens.is(0, "DEFAULT") => ValueKind::Default,
+            (2, _) if tokens.is_any_punct(0, b"+-") && tokens.kind(1) == Some(Kind::Number) => {
+                ValueKind::Number
+            }
+            _ => ValueKind::Expression,
+        };
+        Self { span, kind }
+    }
 }
 
 /// The kind of a value's expression. Only simple ones can be used directly as a key.

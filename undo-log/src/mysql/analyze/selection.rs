@@ -1,15 +1,14 @@
 //! What decides the rows of a query that runs ahead of a write, and whether the write will find the same ones.
 
 use super::{
-    blocks::{Block, blocks, with_shared_locks},
-    computed::RANDOM,
-    functions::listed,
     names::TableName,
-    stability::is_clock,
+    shared_locks::{lockable, with_shared_locks},
+    stability::{RANDOM, advances_sequence, calls, is_clock},
 };
 use crate::{
-    mysql::sql::{SqlMode, tokens},
-    token::{Kind, Token},
+    mysql::sql::{SqlMode, outline},
+    outline::{Block, ClauseKind, Outline, Verb},
+    token::{Cursor, Kind, LISTED},
 };
 
 /// Words through which a new row can remove or change rows of the result.
@@ -17,101 +16,104 @@ const NOT_MONOTONE: &str = "LEFT RIGHT EXCEPT HAVING OVER OFFSET GROUP COUNT SUM
     BIT_XOR STD STDDEV STDDEV_POP STDDEV_SAMP VAR_POP VAR_SAMP VARIANCE JSON_ARRAYAGG JSON_OBJECTAGG";
 const SIDE_EFFECTS: &str = "NEXTVAL SETVAL GET_LOCK RELEASE_LOCK";
 
+/// Each SELECT and TABLE of a statement. `None` if some may be missing.
+fn queries<'o>(outline: &'o Outline<'_>) -> Option<Vec<&'o Block>> {
+    // A long list of subqueries is abridged.
+    let blocks = outline.blocks().ok().filter(|blocks| blocks.len() < LISTED)?;
+    Some(blocks.iter().filter(|block| matches!(block.verb, Verb::Select | Verb::Table)).collect())
+}
+
+/// The tables, views and common table expressions that the queries in a statement read. `None` if they are not all known.
+pub fn tables_read(outline: &Outline<'_>) -> Option<Vec<TableName>> {
+    let sources = queries(outline)?.into_iter().flat_map(|block| lockable(outline, block));
+    sources.map(|source| TableName::of(outline.part(source.table()?))).collect()
+}
+
 /// The analysis of a query's text.
 pub struct Selection<'a> {
     sql: &'a str,
-    tokens: Vec<Token>,
-    blocks: Option<Vec<Block>>,
+    /// `None` if the text cannot be lexed.
+    outline: Option<Outline<'a>>,
+    tables: Option<Vec<TableName>>,
 }
 
 impl<'a> Selection<'a> {
     /// Analyzes a query, or a write with queries in it.
     pub fn of(sql: &'a str, mode: SqlMode) -> Self {
-        let tokens = tokens(sql.as_bytes(), mode).ok();
-        let blocks = tokens.as_ref().and_then(|tokens| blocks(sql.as_bytes(), tokens));
-        Self { sql, tokens: tokens.unwrap_or_default(), blocks }
+        let outline = outline(sql, mode).ok();
+        Self { sql, tables: outline.as_ref().and_then(tables_read), outline }
     }
 
-    /// The tables, views and common table expressions that it reads. None if they are not all known.
+    /// The tables, views and common table expressions that it reads. None if they are not all known. The other methods then
+    /// describe only what is known.
     pub fn tables(&self) -> Option<impl Iterator<Item = &TableName>> {
-        Some(self.blocks.as_ref()?.iter().flat_map(|block| &block.tables).map(|(name, _)| name))
+        self.tables.as_ref().map(|tables| tables.iter())
     }
 
     /// The text with a locking clause in every query block. `by_table`: the server has `FOR SHARE OF`.
     pub fn locked(&self, by_table: bool) -> String {
-        with_shared_locks(self.sql, self.blocks.as_deref().unwrap_or_default(), by_table)
+        match self.queries() {
+            Some((outline, blocks)) => with_shared_locks(self.sql, outline, &blocks, by_table),
+            None => self.sql.to_owned(),
+        }
     }
 
     /// Whether other sessions can only add rows to its result, once the rows that it has found are locked.
     pub fn is_monotone(&self) -> bool {
-        let reading = |blocks: &Vec<Block>| blocks.iter().filter(|block| !block.tables.is_empty()).count();
-        self.blocks.as_ref().is_some_and(|blocks| {
-            reading(blocks) == 0 || blocks.len() == 1 && !self.has(NOT_MONOTONE) && !self.has_limit()
-        })
+        let Some((outline, blocks)) = self.queries() else { return false };
+        self.tables.as_ref().is_some_and(Vec::is_empty)
+            || blocks.len() == 1 && !outline.cursor().has(NOT_MONOTONE) && !self.has_limit()
     }
 
     /// Whether the same data may give another result.
     pub fn is_volatile(&self) -> bool {
-        self.calls(RANDOM).next().is_some()
-            || self.words().any(is_clock)
+        self.find(|all, at| calls(all, at, RANDOM) || is_clock(all, at)).is_some()
             || !self.assigned_variables().is_empty()
     }
 
     /// Whether two runs may agree by chance.
     pub fn calls_rand(&self) -> bool {
-        self.calls("RAND").next().is_some()
+        self.find(|all, at| calls(all, at, "RAND")).is_some()
     }
 
     /// A function that chooses rows at random or has a side effect, so that the query must not run twice.
     pub fn unrepeatable_call(&self) -> Option<String> {
-        let in_select_list = |call: &Token| {
-            let block = self.blocks.iter().flatten().rfind(|block| block.span.contains(&call.start));
-            block.is_some_and(|block| block.from.is_none_or(|from| call.start < from))
+        let blocks = self.queries().map(|(_, blocks)| blocks).unwrap_or_default();
+        let is_before_from = |at: usize| {
+            let innermost = blocks.iter().rfind(|block| block.span.contains(&at));
+            innermost.is_some_and(|block| at < block.start_of(&[ClauseKind::From]))
         };
-        let filters = self.has_limit() || self.has("HAVING");
-        let random = self.calls(RANDOM).find(|call| filters || !in_select_list(call));
-        let next_value =
-            self.pairs().find(|(a, b)| listed("NEXT", self.text(a)) && listed("VALUE", self.text(b)));
-        let call = random
-            .or(self.calls(SIDE_EFFECTS).next())
-            .map(|call| format!("{}()", self.text(call).to_uppercase()));
-        call.or(next_value.map(|_| "NEXT VALUE".to_owned()))
+        let filters = self.has_limit() || self.find(|all, at| all.is(at, "HAVING")).is_some();
+        let random = self.find(|all, at| calls(all, at, RANDOM) && (filters || !is_before_from(at)));
+        match random.or_else(|| self.find(|all, at| calls(all, at, SIDE_EFFECTS))) {
+            Some(call) => Some(format!("{}()", call.name(0)?.to_uppercase())),
+            None => self.find(advances_sequence).map(|_| "NEXT VALUE".to_owned()),
+        }
     }
 
     /// The user variables that it assigns with `:=`, as written.
     pub fn assigned_variables(&self) -> Vec<&'a str> {
+        let Some(all) = self.outline.as_ref().map(Outline::cursor) else { return Vec::new() };
         let assigned =
-            self.pairs().filter(|(name, next)| name.kind == Kind::Variable && self.text(next) == ":");
-        assigned.map(|(name, _)| self.text(name)).collect()
+            all.indexes().filter(|at| all.kind(*at) == Some(Kind::Variable) && all.is_punct(at + 1, b':'));
+        assigned.map(|at| &self.sql[all.one(at).bytes()]).collect()
     }
 
     /// The largest LIMIT only overrides `sql_select_limit`.
     fn has_limit(&self) -> bool {
-        self.pairs().any(|(word, count)| {
-            listed("LIMIT FETCH", self.text(word)) && self.text(count).parse() != Ok(u64::MAX)
-        })
+        self.find(|all, at| all.is(at, "LIMIT FETCH") && all.one(at + 1).text().parse() != Ok(u64::MAX))
+            .is_some()
     }
 
-    fn has(&self, list: &str) -> bool {
-        self.words().any(|word| listed(list, word))
+    fn queries(&self) -> Option<(&Outline<'a>, Vec<&Block>)> {
+        let outline = self.outline.as_ref()?;
+        Some((outline, queries(outline)?))
     }
 
-    fn calls(&self, list: &str) -> impl Iterator<Item = &Token> {
-        self.pairs()
-            .filter(move |(name, next)| self.text(next) == "(" && listed(list, self.text(name)))
-            .map(|(name, _)| name)
-    }
-
-    fn words(&self) -> impl Iterator<Item = &str> {
-        self.tokens.iter().filter(|token| token.kind == Kind::Word).map(|token| self.text(token))
-    }
-
-    fn pairs(&self) -> impl Iterator<Item = (&Token, &Token)> {
-        self.tokens.iter().zip(self.tokens.iter().skip(1))
-    }
-
-    fn text(&self, token: &Token) -> &'a str {
-        self.sql.get(token.span()).unwrap_or_default()
+    /// The first token that is wanted.
+    fn find(&self, is_wanted: impl Fn(Cursor<'_>, usize) -> bool) -> Option<Cursor<'_>> {
+        let all = self.outline.as_ref()?.cursor();
+        all.indexes().find(|at| is_wanted(all, *at)).map(|at| all.one(at))
     }
 }
 

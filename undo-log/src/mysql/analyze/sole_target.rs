@@ -1,35 +1,30 @@
-//! Finds the table of a write that names exactly one target, whatever else the statement contains.
+//! Finds the table of a write that names exactly one target.
 
-use super::names::{TableName, name};
-use crate::mysql::sql::{SqlMode, tokens};
+use super::names::TableName;
+use crate::{
+    mysql::sql::{SqlMode, outline},
+    outline::Outline,
+};
 
-const MODIFIERS: [&str; 5] = ["LOW_PRIORITY", "HIGH_PRIORITY", "DELAYED", "QUICK", "IGNORE"];
+/// `None` unless it is one INSERT or REPLACE, or one UPDATE or DELETE without a join or a WITH clause.
+pub fn sole_target_of(outline: &Outline<'_>) -> Option<TableName> {
+    written_table(outline).filter(|_| !outline.has_version_comment())
+}
 
-/// `None` unless it is one INSERT or REPLACE, or one UPDATE or DELETE without a join.
+/// Like [`sole_target_of`], also if the write has a version comment that every server runs.
+pub(super) fn written_table(outline: &Outline<'_>) -> Option<TableName> {
+    let block = outline.block_of(&outline.statement()?.span).ok()?.filter(|block| block.verb.writes())?;
+    let name = match (&block.insert, &block.sources[..]) {
+        (Some(insert), _) => &insert.table,
+        (None, [source]) if block.deleted.is_empty() => source.table()?,
+        (None, _) => return None,
+    };
+    TableName::of(outline.part(name))
+}
+
+/// Like [`sole_target_of`], for a text.
 pub fn sole_target(sql: &[u8], mode: SqlMode) -> Option<TableName> {
-    let all = tokens(sql, mode).ok()?;
-    let all = &all[..=all.iter().rposition(|token| !token.is_punct(sql, b';'))?];
-    if all.iter().any(|token| token.conditional || token.is_punct(sql, b';')) {
-        return None;
-    }
-    let is = |at: usize, words: &[&str]| all.get(at).is_some_and(|t| words.iter().any(|w| t.is_word(sql, w)));
-    let mut at = 1 + (1..all.len()).take_while(|at| is(*at, &MODIFIERS)).count();
-    let inserts = is(0, &["INSERT", "REPLACE"]);
-    match () {
-        () if inserts => at += usize::from(is(at, &["INTO"])),
-        () if is(0, &["DELETE"]) && is(at, &["FROM"]) => at += 1,
-        () if is(0, &["UPDATE"]) => {}
-        () => return None,
-    }
-    let mut table = TableName { schema: None, name: name(sql, all.get(at)?)? };
-    if all.get(at + 1).is_some_and(|token| token.is_punct(sql, b'.')) {
-        at += 2;
-        table = TableName { schema: Some(table.name), name: name(sql, all.get(at)?)? };
-    }
-    let ends = |at: usize| at == all.len() || is(at, &["SET", "WHERE", "ORDER", "LIMIT", "RETURNING"]);
-    let alias = at + 1 + usize::from(is(at + 1, &["AS"]));
-    let aliased = all.get(alias).is_some_and(|token| name(sql, token).is_some()) && ends(alias + 1);
-    (inserts || ends(at + 1) || aliased).then_some(table)
+    sole_target_of(&outline(sql, mode).ok()?)
 }
 
 #[cfg(test)]

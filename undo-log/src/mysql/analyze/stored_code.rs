@@ -1,9 +1,14 @@
 //! What the body of a trigger or stored function does, from its tokens. The result over-approximates.
 
-use super::{Names, TableName, functions::listed, names, names_in};
-use crate::mysql::sql::{SqlMode, tokens};
-use crate::token::{Kind, Token};
+use super::{Names, TableName, names_in, sole_target::written_table};
+use crate::{
+    mysql::sql::{SqlMode, token_list},
+    outline::Outline,
+    token::{Cursor, Kind},
+};
 use std::collections::BTreeSet;
+
+const UNREADABLE: &str = "has a definition that the service account cannot read";
 
 /// The effects of one body.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -21,22 +26,30 @@ pub struct CodeEffects {
 }
 
 impl CodeEffects {
-    /// Reads a body as `information_schema` shows it. The error says why its writes cannot be known, and can follow "it".
+    /// Reads a body as it was written, under the `sql_mode` of its creation. The error says why its writes cannot be known, and can
+    /// follow "it".
+    pub fn under(body: &str, mode: SqlMode) -> Result<Self, &'static str> {
+        let list = token_list(body, mode).ok().filter(|_| !body.is_empty()).ok_or(UNREADABLE)?;
+        Ok(Self { names: names_in(body.as_bytes(), mode).ok_or(UNREADABLE)?, ..effects(list.cursor())? })
+    }
+
+    /// Like [`Self::under`], for a body whose `sql_mode` is not known. Every mode in which it can be lexed counts.
+    #[deprecated(since = "0.7.0", note = "use `CodeEffects::under`")]
     pub fn of(body: &str) -> Result<Self, &'static str> {
-        // The `sql_mode` at its creation decides where its strings end, so every possible reading counts.
-        let mut readings = Vec::new();
-        for (ansi_quotes, no_backslash_escapes) in
-            [(false, false), (true, false), (false, true), (true, true)]
-        {
-            let mode = SqlMode { ansi_quotes, no_backslash_escapes, double_byte: None };
-            if let (Ok(tokens), Some(names)) =
-                (tokens(body.as_bytes(), mode), names_in(body.as_bytes(), mode))
-            {
-                readings.push(Self { names, ..Body { sql: body.as_bytes(), tokens: &tokens }.effects()? });
-            }
-        }
-        let all = readings.into_iter().reduce(Self::joined).filter(|_| !body.is_empty());
-        all.ok_or("has a definition that the service account cannot read")
+        let modes = [(false, false), (true, false), (false, true), (true, true)];
+        let modes = modes.map(|(ansi_quotes, no_backslash_escapes)| SqlMode {
+            ansi_quotes,
+            no_backslash_escapes,
+            double_byte: None,
+        });
+        let mut readings = modes
+            .into_iter()
+            .filter(|mode| token_list(body, *mode).is_ok())
+            .map(|mode| Self::under(body, mode));
+        readings
+            .next()
+            .unwrap_or(Err(UNREADABLE))
+            .and_then(|first| readings.try_fold(first, |all, other| Ok(all.joined(other?))))
     }
 
     fn joined(mut self, other: Self) -> Self {
@@ -53,95 +66,67 @@ impl CodeEffects {
     }
 }
 
-pub(super) struct Body<'a> {
-    pub sql: &'a [u8],
-    pub tokens: &'a [Token],
+/// The body in the output of SHOW CREATE for a routine, a package or a trigger. That of a routine begins with its characteristics.
+pub fn body_of_definition(definition: &str, mode: SqlMode) -> Option<&str> {
+    let list = token_list(definition, mode).ok()?;
+    let all = list.cursor();
+    let kind = all.find("PROCEDURE FUNCTION PACKAGE TRIGGER")?;
+    let first = if all.is(kind, "TRIGGER") {
+        all.find("EACH")? + 2
+    } else {
+        let after_name =
+            all.end_of_name(kind + 1 + usize::from(all.is(kind, "PACKAGE") && all.is(kind + 1, "BODY"))) + 1;
+        if all.is_punct(after_name, b'(') { all.next(after_name) } else { after_name }
+    };
+    // It may begin inside a version comment, so it is cut after the token before it.
+    definition.get(all.before(first).bytes().end..)
 }
 
-impl Body<'_> {
-    fn effects(&self) -> Result<CodeEffects, &'static str> {
-        let mut effects = CodeEffects::default();
-        for at in 0..self.tokens.len() {
-            let follows = |words| at > 0 && self.is(at - 1, words);
-            if self.is(at, "CALL") {
-                return Err("calls a procedure");
-            } else if self.is(at, "CREATE DROP LOAD EXECUTE") {
-                return Err("creates or drops a table");
-            }
-            if self.starts_write(at) {
-                effects.written.push(self.target(at).ok_or("has a write that names several tables")?);
-            }
-            effects.new_columns.extend(self.assigned_new_column(at));
-            effects.may_signal |= self.is(at, "SIGNAL RESIGNAL");
-            effects.has_state |= self.is(at, "UPDATE SHARE VALUE") && follows("FOR IN NEXT")
-                || self.is(at, "GET_LOCK RELEASE_LOCK RELEASE_ALL_LOCKS LAST_INSERT_ID NEXTVAL SETVAL")
-                || self.tokens[at].kind == Kind::Variable;
+/// The effects of these tokens, without their names.
+pub(super) fn effects(body: Cursor<'_>) -> Result<CodeEffects, &'static str> {
+    let mut effects = CodeEffects::default();
+    for at in body.indexes() {
+        if body.is(at, "CALL") {
+            return Err("calls a procedure");
+        } else if body.is(at, "CREATE DROP LOAD EXECUTE") {
+            return Err("creates or drops a table");
         }
-        Ok(effects)
-    }
-
-    pub fn starts_write(&self, at: usize) -> bool {
-        // INSERT() and REPLACE() are string functions. UPDATE may be part of a locking read or an upsert.
-        self.is(at, "INSERT REPLACE") && !self.is_punct(at + 1, b'(')
-            || self.is(at, "UPDATE") && (at == 0 || !self.is(at - 1, "FOR KEY"))
-            || self.is(at, "DELETE")
-    }
-
-    /// The name that starts at this token, with its schema if it has one, and the index of its last token.
-    pub fn qualified_name(&self, at: usize) -> Option<(TableName, usize)> {
-        let first = self.name(at)?;
-        if !self.is_punct(at + 1, b'.') {
-            return Some((TableName { schema: None, name: first }, at));
+        if starts_write(body, at) {
+            effects.written.push(target(body.skip(at))?);
         }
-        Some((TableName { schema: Some(first), name: self.name(at + 2)? }, at + 2))
+        effects.new_columns.extend(assigned_new_column(body, at));
+        effects.may_signal |= body.is(at, "SIGNAL RESIGNAL");
+        effects.has_state |= body.is(at, "UPDATE SHARE VALUE") && body.follows(at, "FOR IN NEXT")
+            || body.is(at, "GET_LOCK RELEASE_LOCK RELEASE_ALL_LOCKS LAST_INSERT_ID NEXTVAL SETVAL")
+            || body.kind(at) == Some(Kind::Variable);
     }
+    Ok(effects)
+}
 
-    /// The table of the write that begins at this token. `None` if it may write others too.
-    pub fn target(&self, verb: usize) -> Option<TableName> {
-        let mut at = verb + 1;
-        while self.is(at, "LOW_PRIORITY DELAYED HIGH_PRIORITY QUICK IGNORE INTO") {
-            at += 1;
-        }
-        if self.is(verb, "DELETE") {
-            self.is(at, "FROM").then_some(())?;
-            at += 1;
-        }
-        let (table, at) = self.qualified_name(at)?;
-        // Only an alias may stand between the table and the next clause.
-        let mut before_clause = (at + 1..self.tokens.len())
-            .take_while(|next| !self.is(*next, "SET WHERE ORDER LIMIT") && !self.is_punct(*next, b';'));
-        let is_alone = self.is(verb, "INSERT REPLACE")
-            || before_clause
-                .all(|next| self.name(next).is_some() && !self.is(next, "JOIN STRAIGHT_JOIN USING"));
-        is_alone.then_some(table)
-    }
+pub(super) fn starts_write(body: Cursor<'_>, at: usize) -> bool {
+    // INSERT() and REPLACE() are string functions. UPDATE may be part of a locking read or an upsert.
+    body.is(at, "INSERT REPLACE") && !body.is_call(at)
+        || body.is(at, "UPDATE") && !body.follows(at, "FOR KEY")
+        || body.is(at, "DELETE")
+}
 
-    /// The column, if `NEW.column` starts at this token and may be the target of an assignment.
-    fn assigned_new_column(&self, at: usize) -> Option<String> {
-        if at == 0 || !self.name(at)?.eq_ignore_ascii_case("NEW") || !self.is_punct(at + 1, b'.') {
-            return None;
-        }
-        let starts_item = self.is(at - 1, "SET") || self.is_punct(at - 1, b',');
-        let is_target = starts_item && self.is_punct(at + 3, b'=')
-            || self.is_punct(at + 3, b':')
-            || self.is(at - 1, "INTO");
-        Some(self.name(at + 2).filter(|_| is_target)?.to_lowercase())
-    }
+/// The table of the write with which these tokens begin.
+pub(super) fn target(rest: Cursor<'_>) -> Result<TableName, &'static str> {
+    let write = rest.before(rest.indexes().find(|at| rest.is_punct(*at, b';')).unwrap_or(rest.len()));
+    let outline = Outline::new(write.to_list());
+    outline.blocks().map_err(|_| "has a write that cannot be analysed")?;
+    written_table(&outline).ok_or("has a write that names several tables")
+}
 
-    /// Whether the token is one of these keywords. A qualified name never is.
-    pub fn is(&self, at: usize, words: &str) -> bool {
-        let is_word = self.tokens.get(at).is_some_and(|token| token.kind == Kind::Word);
-        let is_qualified = at > 0 && self.is_punct(at - 1, b'.');
-        is_word && !is_qualified && self.name(at).is_some_and(|word| listed(words, &word))
+/// The column, if `NEW.column` starts at this token and may be the target of an assignment.
+fn assigned_new_column(body: Cursor<'_>, at: usize) -> Option<String> {
+    if !body.is_punct(at + 1, b'.') || body.lower_name(at)? != "new" {
+        return None;
     }
-
-    pub fn is_punct(&self, at: usize, sign: u8) -> bool {
-        self.tokens.get(at).is_some_and(|token| token.is_punct(self.sql, sign))
-    }
-
-    pub fn name(&self, at: usize) -> Option<String> {
-        names::name(self.sql, self.tokens.get(at)?)
-    }
+    let starts_item = body.follows(at, "SET") || body.follows_punct(at, b',');
+    let is_target =
+        starts_item && body.is_punct(at + 3, b'=') || body.is_punct(at + 3, b':') || body.follows(at, "INTO");
+    body.lower_name(at + 2).filter(|_| is_target)
 }
 
 #[cfg(test)]
@@ -152,7 +137,7 @@ mod tests {
     fn writes_and_assignments_are_found() {
         let body = "BEGIN IF NEW.a = 1 THEN SET NEW.b = REPLACE(NEW.c, 'UPDATE x', ''), `NEW`.`D` := 2; END IF; \
             INSERT IGNORE INTO log.h VALUES (1) ON DUPLICATE KEY UPDATE n = 1; UPDATE t AS u SET n = 0; DELETE FROM v WHERE 1; END";
-        let effects = CodeEffects::of(body).unwrap();
+        let effects = CodeEffects::under(body, SqlMode::default()).unwrap();
         assert_eq!(Vec::from_iter(effects.written.iter().map(ToString::to_string)), ["log.h", "t", "v"]);
         assert_eq!(Vec::from_iter(effects.new_columns), ["b", "d"]);
         assert!(!effects.may_signal && !effects.has_state);
@@ -168,7 +153,7 @@ mod tests {
             "DELETE FROM a USING a, b",
             "",
         ] {
-            assert!(CodeEffects::of(body).is_err(), "{body}");
+            assert!(CodeEffects::under(body, SqlMode::default()).is_err(), "{body}");
         }
     }
 }

@@ -1,93 +1,29 @@
 //! Distinguishes possible syntax errors from valid but unsupported statements.
 
-use super::{cross_check, outline};
-use crate::mysql::sql::{SqlMode, tokens};
+use super::{cross_check, skeleton::is_small};
+use crate::mysql::sql::{SqlMode, outline};
+
+/// The first keywords of valid statements, other than INSERT, UPDATE and DELETE.
+const STATEMENTS: &str = "ALTER ANALYZE BACKUP BEGIN BINLOG CACHE CALL CASE CHANGE CHECK CHECKSUM CLONE COMMIT CREATE DEALLOCATE \
+    DECLARE DESC DESCRIBE DO DROP EXECUTE EXPLAIN FLUSH FOR GET GRANT HANDLER HELP IF IMPORT INSTALL KILL LOAD LOCK LOOP OPTIMIZE \
+    PREPARE PURGE RELEASE RENAME REPAIR REPEAT REPLACE RESET RESIGNAL RESTART REVOKE ROLLBACK SAVEPOINT SELECT SET SHOW SHUTDOWN \
+    SIGNAL START STOP TABLE TRUNCATE UNINSTALL UNLOCK USE VALUES WHILE WITH XA";
 
 /// Whether the server may also reject this unsupported statement as a syntax error.
 pub fn may_be_syntax_error(sql: &[u8], mode: SqlMode) -> bool {
-    let (text, tokens) = match (std::str::from_utf8(sql), tokens(sql, mode)) {
-        (Ok(text), Ok(tokens)) => (text, tokens),
+    let outline = match (std::str::from_utf8(sql), outline(sql, mode)) {
+        (Ok(_), Ok(outline)) => outline,
         (_, lexed) => return !lexed.is_err_and(|error| error.is_limit()),
     };
-    let Some(first) = tokens.first() else { return false };
-    let verb = text[first.span()].to_ascii_uppercase();
-    match verb.as_str() {
-        _ if tokens.iter().any(|t| t.conditional) => false,
-        "INSERT" | "UPDATE" | "DELETE" => {
-            outline::is_small(sql, &tokens) && cross_check::read(text, &tokens, &[]).is_err()
-        }
-        known => !STATEMENTS.contains(&known),
+    let all = outline.cursor();
+    if all.is_empty() || outline.has_version_comment() {
+        false
+    } else if all.is(0, "INSERT UPDATE DELETE") {
+        is_small(all) && cross_check::read(all, &[]).is_err()
+    } else {
+        !all.is(0, STATEMENTS)
     }
 }
-
-/// The first keywords of other valid statements.
-const STATEMENTS: [&str; 65] = [
-    "ALTER",
-    "ANALYZE",
-    "BACKUP",
-    "BEGIN",
-    "BINLOG",
-    "CACHE",
-    "CALL",
-    "CASE",
-    "CHANGE",
-    "CHECK",
-    "CHECKSUM",
-    "CLONE",
-    "COMMIT",
-    "CREATE",
-    "DEALLOCATE",
-    "DECLARE",
-    "DESC",
-    "DESCRIBE",
-    "DO",
-    "DROP",
-    "EXECUTE",
-    "EXPLAIN",
-    "FLUSH",
-    "FOR",
-    "GET",
-    "GRANT",
-    "HANDLER",
-    "HELP",
-    "IF",
-    "IMPORT",
-    "INSTALL",
-    "KILL",
-    "LOAD",
-    "LOCK",
-    "LOOP",
-    "OPTIMIZE",
-    "PREPARE",
-    "PURGE",
-    "RELEASE",
-    "RENAME",
-    "REPAIR",
-    "REPEAT",
-    "REPLACE",
-    "RESET",
-    "RESIGNAL",
-    "RESTART",
-    "REVOKE",
-    "ROLLBACK",
-    "SAVEPOINT",
-    "SELECT",
-    "SET",
-    "SHOW",
-    "SHUTDOWN",
-    "SIGNAL",
-    "START",
-    "STOP",
-    "TABLE",
-    "TRUNCATE",
-    "UNINSTALL",
-    "UNLOCK",
-    "USE",
-    "VALUES",
-    "WHILE",
-    "WITH",
-    "XA",
-];
 
 #[cfg(test)]
 mod tests {

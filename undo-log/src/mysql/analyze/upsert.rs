@@ -1,52 +1,47 @@
 //! What ON DUPLICATE KEY UPDATE assigns to a conflicting row.
 
-use super::{names::name, write::Write};
+use super::write::Write;
 use crate::{
-    mysql::sql::{SqlMode, tokens},
-    token::Token,
+    mysql::sql::{SqlMode, token_list},
+    token::Cursor,
 };
 
 /// The columns that may change, in lower case, and whether each gets the value that was to be inserted.
 pub fn assigned_on_conflict(sql: &str, mode: SqlMode, write: &Write) -> Vec<(String, bool)> {
     let mut assigned = Vec::new();
     for (column, value) in write.assigned.iter().zip(&write.values) {
-        let (column, text) = (column.to_lowercase(), sql[value.span.clone()].as_bytes());
-        let same = |token: &Token| name(text, token).is_some_and(|name| name.to_lowercase() == column);
-        let is_table = |token: &Token| name(text, token).is_some_and(|name| name == write.table.name);
-        let found = tokens(text, mode).unwrap_or_default();
-        // LAST_INSERT_ID returns its argument.
-        let value = match found.as_slice() {
-            [call, _, inner @ .., close]
-                if call.is_word(text, "LAST_INSERT_ID") && close.is_punct(text, b')') =>
-            {
-                inner
-            }
-            all => all,
+        let column = column.to_lowercase();
+        let is_inserted = match token_list(&sql[value.span.clone()], mode) {
+            Ok(value) => is_inserted_value(value.cursor(), &column, write),
+            Err(_) => Some(false),
         };
-        let is_dot = |token: &Token| token.is_punct(text, b'.');
-        let given = match value {
-            [itself] if same(itself) => continue,
-            [_, first, table, second, of]
-                if is_dot(first)
-                    && is_table(table)
-                    && is_dot(second)
-                    && same(of)
-                    && write.rows.query.is_none() =>
-            {
-                continue;
-            }
-            [call, _, of, _] => (call.is_word(text, "VALUES") || call.is_word(text, "VALUE")) && same(of),
-            [row, dot, of] if is_dot(dot) && same(of) => match name(text, row) {
-                row if row == write.rows.alias => true,
-                Some(row) if row == write.table.name && write.rows.query.is_none() => continue,
-                // A column of the query. The count of written rows shows if it is not the inserted one.
-                _ => write.rows.query.is_some(),
-            },
-            _ => false,
-        };
-        assigned.push((column, given));
+        assigned.extend(is_inserted.map(|is_inserted| (column, is_inserted)));
     }
     assigned
+}
+
+/// Whether a column gets the value that was to be inserted. `None` if it keeps its own.
+fn is_inserted_value(mut value: Cursor<'_>, column: &str, write: &Write) -> Option<bool> {
+    // LAST_INSERT_ID returns its argument.
+    if let Some([argument]) = value.arguments_of("LAST_INSERT_ID").as_deref() {
+        value = *argument;
+    }
+    let names_column = |name: Cursor<'_>| {
+        name.is_dotted_name() && name.lower_name(name.len() - 1).as_deref() == Some(column)
+    };
+    if let Some([argument]) = value.arguments_of("VALUES VALUE").as_deref() {
+        return Some(argument.len() == 1 && names_column(*argument));
+    }
+    if !names_column(value) {
+        return Some(false);
+    }
+    match value.qualifier() {
+        None => None,
+        row if value.len() == 3 && row == write.rows.alias => Some(true),
+        Some(table) if table == write.table.name && write.rows.query.is_none() => None,
+        // A column of the query. The count of written rows shows if it is not the inserted one.
+        Some(_) => Some(value.len() == 3 && write.rows.query.is_some()),
+    }
 }
 
 #[cfg(test)]

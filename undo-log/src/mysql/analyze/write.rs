@@ -5,19 +5,17 @@
 
 use super::{
     cross_check,
-    forbidden::{refuse_locking_subquery, refuse_session_counters},
-    join::Join,
+    forbidden::refuse_forbidden,
+    join::{self, Join},
     names::TableName,
-    outline::refuse_query_clauses,
     pinned::pinned,
-    reader::Reader,
-    rows::{self, Rows, Value},
-    stability::stable_token,
+    rows::{Rows, Value},
+    stability::is_stable,
 };
 use crate::{
     Unsupported,
-    mysql::sql::{SqlMode, tokens},
-    token::{Kind, LISTED, Token},
+    mysql::sql::{SqlMode, outline},
+    outline::{self, Block, ClauseKind, InsertedRows, Outline},
 };
 use std::ops::Range;
 
@@ -87,8 +85,6 @@ pub struct Write {
     pub assigns_variable: bool,
     /// It contains a SELECT or TABLE.
     pub has_query: bool,
-    /// It has syntax that sqlparser may not know.
-    pub(super) extended: bool,
 }
 
 impl Write {
@@ -96,244 +92,149 @@ impl Write {
     pub fn is_upsert(&self) -> bool {
         self.verb == Verb::Insert && (self.ignore || self.conflict != Conflict::Keep)
     }
-}
 
-/// Analyzes a statement that [`super::classify`] classified as a write.
-pub fn analyze_write(sql: &[u8], mode: SqlMode) -> Result<Write, Unsupported> {
-    let text =
-        std::str::from_utf8(sql).map_err(|_| Unsupported::new("a statement that is not valid UTF-8"))?;
-    let mut all = tokens(sql, mode).map_err(|e| Unsupported::new(e.to_string()))?;
-    while all.last().is_some_and(|t| t.is_punct(sql, b';')) {
-        all.pop();
-    }
-    if all.iter().any(|t| t.is_punct(sql, b';')) {
-        return Err(Unsupported::new("a multi-statement query"));
-    }
-    let mut reader = Reader { sql, tokens: &all, at: 0 };
-    let mut write = reader.write()?;
-    write.params = all.iter().filter(|t| t.kind == Kind::Param).map(|t| t.start).collect();
-    let assigns =
-        |w: &[Token]| w[0].is_punct(sql, b':') && w[1].is_punct(sql, b'=') && w[0].end == w[1].start;
-    write.assigns_variable = all.windows(2).any(assigns);
-    write.has_query = all.iter().any(|t| t.is_word(sql, "SELECT") || t.is_word(sql, "TABLE"));
-    if let Some(span) = write.rows.span.clone().filter(|_| write.rows.count > LISTED) {
-        // The token list is abridged.
-        write.rows.count = rows::count(sql, mode, span);
-    }
-    refuse_session_counters(sql, &all)?;
-    let says = |words: &[u8]| sql.windows(words.len()).any(|w| w.eq_ignore_ascii_case(words));
-    if says(b"/*+") && says(b"SET_VAR") {
-        // The hint would not apply to the image queries.
-        return Err(Unsupported::new("a write with a SET_VAR optimizer hint"));
-    }
-    match write.extended {
-        true => refuse_query_clauses(sql, &all, &write)?,
-        false => cross_check::confirm(text, &all, &write)?,
-    }
-    refuse_locking_subquery(sql, &all, &write)?;
-    Ok(write)
-}
-
-/// Keywords after the tables of a DELETE.
-const AFTER_DELETE: [&str; 4] = ["WHERE", "ORDER", "LIMIT", "RETURNING"];
-
-impl Reader<'_> {
-    fn write(&mut self) -> Result<Write, Unsupported> {
-        let (with, common) = self.with();
-        let conflict = if self.is("REPLACE") { Conflict::Replace } else { Conflict::Keep };
-        let verb = if self.take("INSERT") || self.take("REPLACE") {
-            Verb::Insert
-        } else if self.take("UPDATE") {
-            Verb::Update
-        } else if self.take("DELETE") {
-            Verb::Delete
-        } else {
-            return Err(Unsupported::new("a statement that is not INSERT, REPLACE, UPDATE or DELETE"));
+    /// Analyzes a statement whose [`super::Class`] is a write. `mode` is the one under which it was lexed.
+    pub fn of(outline: &Outline<'_>, mode: SqlMode) -> Result<Self, Unsupported> {
+        let all = outline.cursor();
+        if std::str::from_utf8(&all.sql()[..all.bytes().end]).is_err() {
+            return Err(Unsupported::new("a statement that is not valid UTF-8"));
+        } else if outline.statements().len() > 1 {
+            return Err(Unsupported::new("a multi-statement query"));
+        } else if outline.has_version_comment() {
+            return Err(Unsupported::new(super::classify::VERSION_COMMENT));
+        }
+        let not_understood =
+            |unknown| Unsupported::new(format!("a write that the proxy cannot read ({unknown})"));
+        let blocks = outline.blocks().map_err(not_understood)?;
+        let no_write = || Unsupported::new("a statement that is not INSERT, REPLACE, UPDATE or DELETE");
+        let statement = outline.statement().ok_or_else(no_write)?;
+        let main = outline.main_block().map_err(not_understood)?;
+        let block = main.filter(|block| block.span.end == statement.span.end).ok_or_else(no_write)?;
+        let verb = match block.verb {
+            outline::Verb::Insert | outline::Verb::Replace => Verb::Insert,
+            outline::Verb::Update => Verb::Update,
+            outline::Verb::Delete => Verb::Delete,
+            outline::Verb::Select | outline::Verb::Table | outline::Verb::Values | outline::Verb::Merge => {
+                return Err(no_write());
+            }
         };
-        let mut write = Write {
+
+        // Fill in what all writes have.
+        let with = statement.span.start..block.span.start;
+        let params = outline.parameters();
+        let targets = block.assignments.iter().map(|assignment| outline.part(&assignment.target));
+        let values =
+            block.assignments.iter().map(|assignment| Value::of(outline.part(&assignment.value), &params));
+        let mut write = Self {
             verb,
             table: TableName { schema: None, name: String::new() },
-            target: 0..0,
-            extended: with.is_some() || conflict == Conflict::Replace,
-            with,
+            target: outline.part(&block.tables).bytes(),
+            with: (!with.is_empty()).then(|| outline.part(&with).bytes()),
             join: None,
-            ignore: false,
-            conflict,
-            assigned: Vec::new(),
-            qualifiers: Vec::new(),
-            values: Vec::new(),
+            ignore: outline.part(&block.modifiers).has("IGNORE"),
+            conflict: if block.verb == outline::Verb::Replace { Conflict::Replace } else { Conflict::Keep },
+            assigned: targets.clone().map(|target| target.last_name().unwrap_or_default()).collect(),
+            qualifiers: targets.map(|target| target.qualifier()).collect(),
+            values: values.collect(),
             tail: None,
             order: None,
             limit: None,
             stable: true,
             pinned: Vec::new(),
             rows: Rows::default(),
-            returning: false,
-            params: Vec::new(),
-            assigns_variable: false,
-            has_query: false,
+            returning: block.clause(ClauseKind::Returning).is_some(),
+            params,
+            assigns_variable: all.indexes().any(|at| all.is_operator(at, b":=")),
+            has_query: all.has("SELECT TABLE"),
         };
-        self.modifiers(&mut write)?;
-        match verb {
-            Verb::Insert if write.with.is_some() => return Err(Unsupported::new("WITH before INSERT")),
-            Verb::Insert => {
-                self.take("INTO");
-                let from = self.at;
-                write.table = self.table("INSERT")?;
-                write.target = self.since(from);
-                if self.take("PARTITION") {
-                    write.extended = true;
-                    self.skip();
-                }
-                self.insert(&mut write)?;
+        match &block.insert {
+            Some(insert) => write.add_insert(outline, insert, mode)?,
+            None => {
+                write.add_tables(outline, block, &outline.common_tables_of(&with))?;
+                write.add_tail(outline, block);
             }
-            Verb::Update => self.update(&mut write, &common)?,
-            Verb::Delete => self.delete(&mut write, &common)?,
+        }
+
+        refuse_forbidden(outline, blocks, block, &write.table)?;
+        if with.is_empty() && is_basic(block) {
+            cross_check::confirm(outline, block, &write)?;
         }
         Ok(write)
     }
 
-    /// The WITH clause, and the names that it defines.
-    fn with(&mut self) -> (Option<Range<usize>>, Vec<String>) {
-        if !self.take("WITH") {
-            return (None, Vec::new());
+    fn add_insert(
+        &mut self,
+        outline: &Outline<'_>,
+        insert: &outline::Insert,
+        mode: SqlMode,
+    ) -> Result<(), Unsupported> {
+        if self.with.is_some() {
+            return Err(Unsupported::new("WITH before INSERT"));
         }
-        self.take("RECURSIVE");
-        let mut names = Vec::from_iter(self.name());
-        while !(self.is_done() || self.is_any(&["UPDATE", "DELETE", "INSERT", "REPLACE"])) {
-            match self.take_punct(b',') {
-                true => names.extend(self.name()),
-                false => self.skip(),
+        if insert.on_conflict.is_some() {
+            if self.conflict == Conflict::Replace {
+                return Err(Unsupported::new("REPLACE with ON DUPLICATE KEY UPDATE"));
             }
+            self.conflict = Conflict::Update;
         }
-        (Some(self.since(0)), names)
-    }
-
-    fn modifiers(&mut self, write: &mut Write) -> Result<(), Unsupported> {
-        loop {
-            let deletes = write.verb == Verb::Delete;
-            if self.is("DELAYED") {
-                return Err(Unsupported::new("INSERT DELAYED (leave out DELAYED)"));
-            }
-            if deletes && self.is("HISTORY") {
-                return Err(Unsupported::new("DELETE HISTORY"));
-            }
-            if self.take("IGNORE") {
-                write.ignore = true;
-            } else if !(self.take("LOW_PRIORITY")
-                || self.take("HIGH_PRIORITY")
-                || deletes && self.take("QUICK"))
-            {
-                return Ok(());
-            }
-            write.extended = true;
-        }
-    }
-
-    fn update(&mut self, write: &mut Write, common: &[String]) -> Result<(), Unsupported> {
-        self.tables(write, common, &["SET"])?;
-        if !self.take("SET") {
-            return Err(Unsupported::new("an UPDATE without SET"));
-        }
-        self.assignments(write, &["WHERE", "ORDER", "LIMIT", "RETURNING"])?;
-        self.tail(write)
-    }
-
-    /// `column = value, …`, up to one of these keywords.
-    pub(super) fn assignments(&mut self, write: &mut Write, until: &[&str]) -> Result<(), Unsupported> {
-        let mut params = self.params_before();
-        loop {
-            let (qualifier, column) = self.assignment_target()?;
-            write.qualifiers.push(qualifier);
-            write.assigned.push(column);
-            let from = self.at;
-            self.skip_expression(until);
-            write.values.push(self.value(from, &mut params)?);
-            if !self.take_punct(b',') {
-                return Ok(());
-            }
-        }
-    }
-
-    /// `FROM table`, `targets FROM tables` or `FROM targets USING tables`, and the tail.
-    fn delete(&mut self, write: &mut Write, common: &[String]) -> Result<(), Unsupported> {
-        let separator = if self.take("FROM") { "USING" } else { "FROM" };
-        let from = self.at;
-        let targets = self.delete_targets().filter(|_| self.take(separator));
-        if targets.is_none() {
-            if separator == "FROM" {
-                return Err(Unsupported::new(format!("a malformed DELETE, at '{}'", self.rest())));
-            }
-            self.at = from;
-        }
-        write.extended |= targets.is_some();
-        self.tables(write, common, &AFTER_DELETE)?;
-        if let Some(join) = &mut write.join {
-            join.deleted =
-                targets.ok_or_else(|| Unsupported::new("a DELETE from a join that names no target"))?;
-        }
-        self.tail(write)
-    }
-
-    /// `[schema.]name[.*], …`, as the names without their schemas.
-    fn delete_targets(&mut self) -> Option<Vec<String>> {
-        let mut targets = Vec::new();
-        loop {
-            let mut name = self.name()?;
-            while self.take_punct(b'.') && !self.take_punct(b'*') {
-                name = self.name()?;
-            }
-            targets.push(name);
-            if !self.take_punct(b',') {
-                return Some(targets);
-            }
-        }
-    }
-
-    /// `[WHERE …] [ORDER BY …] [LIMIT …]` to the end.
-    fn tail(&mut self, write: &mut Write) -> Result<(), Unsupported> {
-        let Some(first) = self.tokens.get(self.at) else { return Ok(()) };
-        if !self.is_any(&AFTER_DELETE) {
-            return Err(Unsupported::new(format!(
-                "a clause that is not WHERE, ORDER BY or LIMIT, at '{}'",
-                self.rest()
-            )));
-        }
-        let last = self.tokens[self.tokens.len() - 1];
-        write.tail = Some(first.start..last.end);
-        let mut depth = 0_i32;
-        let mut order = None;
-        let mut limit = None;
-        for at in self.at..self.tokens.len() {
-            self.at = at;
-            let token = self.tokens[at];
-            match token.text(self.sql) {
-                b"(" => depth += 1,
-                b")" => depth -= 1,
-                _ if depth != 0 => {}
-                _ if self.is("RETURNING") => {
-                    let what = "RETURNING in an UPDATE or DELETE (read the rows with SELECT … FOR UPDATE)";
-                    return Err(Unsupported::new(what));
-                }
-                _ if self.is("ORDER") && limit.is_some() => {
-                    return Err(Unsupported::new("ORDER BY after LIMIT"));
-                }
-                _ if self.is("ORDER") => order = Some(token.start),
-                _ if self.is("LIMIT") => limit = Some(token.start),
-                _ => {}
-            }
-        }
-        if depth != 0 {
-            return Err(Unsupported::new("a write with unbalanced parentheses"));
-        }
-        write.order = order.map(|start| start..limit.unwrap_or(last.end));
-        write.limit = limit;
-        let (before, tail) = self.tokens.split_at(self.tokens.partition_point(|t| t.start < first.start));
-        write.stable = limit.is_none()
-            && tail.iter().all(|t| stable_token(self.sql, t))
-            && !super::functions::calls_unknown(self.sql, tail);
-        let params = before.iter().filter(|t| t.kind == Kind::Param).count();
-        write.pinned = pinned(self.sql, tail, params);
+        self.table = TableName::of_target(outline.part(&insert.table))?;
+        self.target = outline.part(&insert.table).bytes();
+        self.rows = Rows::of(outline, insert, &self.params, mode)?;
         Ok(())
     }
+
+    /// `common` are the names that WITH defines.
+    fn add_tables(
+        &mut self,
+        outline: &Outline<'_>,
+        block: &Block,
+        common: &[String],
+    ) -> Result<(), Unsupported> {
+        let tables = join::tables(outline, block, common)?;
+        self.table = tables
+            .sources
+            .first()
+            .ok_or_else(|| Unsupported::new("a write to a derived table"))?
+            .name
+            .clone();
+        if block.sources.len() > 1 {
+            if self.verb == Verb::Delete && tables.deleted.is_empty() {
+                return Err(Unsupported::new("a DELETE from a join that names no target"));
+            }
+            self.join = Some(tables);
+        }
+        Ok(())
+    }
+
+    /// Reads `[WHERE …] [ORDER BY …] [LIMIT …]`.
+    fn add_tail(&mut self, outline: &Outline<'_>, block: &Block) {
+        let first = block.start_of(&[ClauseKind::Where, ClauseKind::OrderBy, ClauseKind::Limit]);
+        let tail = outline.part(&(first..block.span.end));
+        let start_of = |kind| block.clause(kind).map(|clause| outline.part(&clause.span).bytes().start);
+        self.tail = (!tail.is_empty()).then(|| tail.bytes());
+        self.limit = start_of(ClauseKind::Limit);
+        self.order = start_of(ClauseKind::OrderBy).map(|start| start..self.limit.unwrap_or(tail.bytes().end));
+        self.stable = self.limit.is_none() && is_stable(tail);
+        if self.order.is_none() && self.limit.is_none() {
+            self.pinned = pinned(outline, block);
+        }
+    }
+}
+
+/// Whether a write has none of the syntax that sqlparser knows only in part: modifiers, joins, hints, upserts and queries.
+fn is_basic(block: &Block) -> bool {
+    let has_plain_table = match (&block.insert, &block.sources[..]) {
+        (Some(insert), _) => {
+            let has_more = insert.has_partition || insert.alias.is_some() || insert.on_conflict.is_some();
+            block.verb == outline::Verb::Insert && !has_more && !matches!(insert.rows, InsertedRows::Query(_))
+        }
+        (None, [table]) => !table.is_partial && table.hints.is_empty() && !block.has_nested_joins,
+        (None, _) => false,
+    };
+    has_plain_table && block.modifiers.is_empty() && block.deleted.is_empty()
+}
+
+/// Like [`Write::of`], for a text.
+pub fn analyze_write(sql: &[u8], mode: SqlMode) -> Result<Write, Unsupported> {
+    Write::of(&outline(sql, mode).map_err(|error| Unsupported::new(error.to_string()))?, mode)
 }

@@ -11,10 +11,9 @@ use super::{
 use crate::{
     mysql::{
         analyze::{Locking, Value, ValueKind, Verb, Write, pinned},
-        sql::{SqlMode, identifier, tokens},
+        sql::{SqlMode, identifier, outline},
     },
     table::{Builtins, ColumnKind, Datum, GivenKeys, Intent, Key, Row, Table},
-    token::Token,
 };
 use std::borrow::Cow;
 
@@ -148,16 +147,13 @@ impl ExpectedRows {
     pub fn of_read(read: &LockingRead<'_>, mode: SqlMode) -> Self {
         let locking = read.locking;
         let mut given = Vec::new();
-        if let (Some(filter), [table]) = (&locking.filter, &read.tables[..])
+        if let [table] = &read.tables[..]
             && locking.single
             && locking.nested.is_none()
+            && let Ok(outline) = outline(read.sql, mode)
+            && let Ok(Some(block)) = outline.main_block()
         {
-            // The condition runs from its WHERE, which is the token before it.
-            let all = tokens(read.sql.as_bytes(), mode).unwrap_or_default();
-            let index_of = |offset: usize| all.partition_point(|token: &Token| token.start < offset);
-            let condition = all.get(index_of(filter.start).saturating_sub(1)..index_of(filter.end));
-            let values_before = locking.params.partition_point(|at| *at < filter.start);
-            let values = pinned(read.sql.as_bytes(), condition.unwrap_or_default(), values_before);
+            let values = pinned(&outline, block);
             given.extend(GivenColumns::of(
                 table,
                 &Text { sql: read.sql, mode, places: &locking.params, markers: read.params },

@@ -4,19 +4,18 @@
 
 use super::{
     Literal,
-    fragments::{marker_number, numbered_markers},
+    fragments::marker_number,
     query::{name_of, splice_at},
     restricted::{reads_local_time, restricted, restricted_literal, restricted_with_markers},
 };
 use crate::{
     condition::{Conditions, Restriction, Routine, Syntax},
-    mysql::{
-        analyze::name,
-        sql::{SqlMode, identifier, tokens},
-    },
+    mysql::sql::{SqlMode, identifier, outline, token_list, tokens},
+    outline::Outline,
     table::{ColumnKind, Row, Table},
-    token::{Kind, Token},
+    token::{Dialect, Kind, Token, TokenList},
 };
+use std::sync::Arc;
 
 /// The column that numbers the images.
 const NUMBER: &str = "`atone image`";
@@ -52,14 +51,6 @@ struct MySql {
 }
 
 impl Syntax for MySql {
-    fn name(&self, sql: &[u8], token: &Token) -> Option<String> {
-        name(sql, token)
-    }
-
-    fn is_column(&self, name: &str, column: &str) -> bool {
-        name.eq_ignore_ascii_case(column)
-    }
-
     fn may_evaluate(&self, expression: &str, table: &Table, columns: &[usize], is_order: bool) -> bool {
         // In the union an ENUM or SET is a string, and no longer compares or sorts by its number.
         let has_labels =
@@ -82,31 +73,56 @@ impl Syntax for MySql {
 
 /// The conditions of a statement, for all runs whose values have these classes. Their text has a numbered marker for each
 /// value.
-pub fn conditions(sql: &str, mode: SqlMode, classes: &[ValueClass]) -> Option<Conditions> {
-    let (sql, all) = with_literals(sql, mode, &numbered_markers(classes.len()))?;
-    Conditions::new(sql, all, Box::new(MySql { mode, classes: classes.to_vec() }))
+pub fn conditions_of(outline: &Outline<'_>, mode: SqlMode, classes: &[ValueClass]) -> Option<Conditions> {
+    let all = outline.cursor();
+    let mut text = Vec::with_capacity(all.sql().len() + 4 * classes.len());
+    let mut tokens = all.tokens().to_vec();
+    let mut numbers = 0..classes.len();
+    let mut copied = 0;
+    for token in &mut tokens {
+        let original = token.span();
+        text.extend(&all.sql()[copied..original.start]);
+        copied = original.end;
+        let Some(number) = Some(token.kind).filter(|kind| *kind == Kind::Param).and_then(|_| numbers.next())
+        else {
+            (token.start, token.end) = (text.len(), text.len() + original.len());
+            text.extend(&all.sql()[original]);
+            continue;
+        };
+        // `id=?and v` is valid, but `id=5and v` is not.
+        let touches =
+            |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_');
+        text.extend(touches(text.last()).then_some(b' '));
+        token.start = text.len();
+        text.extend(format!("?{number}").bytes());
+        token.end = text.len();
+        text.extend(touches(all.sql().get(copied)).then_some(b' '));
+    }
+    let numbered = outline.respelled(TokenList::new(String::from_utf8(text).ok()?, tokens, Dialect::MySql));
+    Conditions::new(Arc::new(numbered), Box::new(MySql { mode, classes: classes.to_vec() }))
 }
 
-fn with_literals(sql: &str, mode: SqlMode, params: &[Literal]) -> Option<(String, Vec<Token>)> {
-    let mut all = tokens(sql.as_bytes(), mode).ok()?;
-    let places: Vec<usize> =
-        all.iter().filter(|token| token.kind == Kind::Param).map(|token| token.start).collect();
-    let sql = splice_at(sql, 0..sql.len(), &places, params);
-    if !places.is_empty() {
-        all = tokens(sql.as_bytes(), mode).ok()?;
-    }
-    Some((sql, all))
+/// Like [`conditions_of`], for a text.
+pub fn conditions(sql: &str, mode: SqlMode, classes: &[ValueClass]) -> Option<Conditions> {
+    conditions_of(&outline(sql, mode).ok()?, mode, classes)
 }
 
 /// The calls in a statement. `params` are its parameters as literals.
 pub fn calls(sql: &str, mode: SqlMode, params: &[Literal]) -> Routine {
-    let read = with_literals(sql, mode, params).map(|(sql, all)| Routine::read(&sql, &all, None));
-    read.unwrap_or_default().only_calls()
+    let Ok(all) = tokens(sql.as_bytes(), mode) else { return Routine::default() };
+    let places =
+        Vec::from_iter(all.iter().filter(|token| token.kind == Kind::Param).map(|token| token.start));
+    let list = if places.is_empty() {
+        Ok(TokenList::new(sql, all, Dialect::MySql))
+    } else {
+        token_list(splice_at(sql, 0..sql.len(), &places, params), mode)
+    };
+    list.map(|list| Routine::read(list.cursor(), None).only_calls()).unwrap_or_default()
 }
 
 /// The body of a routine or trigger with parameters of these names.
 pub fn routine(body: &str, mode: SqlMode, parameters: &[String]) -> Routine {
-    Routine::read(body, &tokens(body.as_bytes(), mode).unwrap_or_default(), Some(parameters))
+    token_list(body, mode).map(|list| Routine::read(list.cursor(), Some(parameters))).unwrap_or_default()
 }
 
 /// A query for the images that a restriction chooses. The service account may run it.

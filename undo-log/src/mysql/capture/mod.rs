@@ -37,7 +37,7 @@ pub use key::{
 };
 pub use key_change::{Computed, KeyChange, NewPart};
 pub use locking_read::{LockingRead, added_columns, widths_of_keys};
-pub use matching_images::{MatchingImages, ValueClass, calls, conditions, routine};
+pub use matching_images::{MatchingImages, ValueClass, calls, conditions, conditions_of, routine};
 pub use proposed::ProposedKeys;
 pub(crate) use query::where_key;
 pub use query::{

@@ -8,7 +8,7 @@ use super::{
 use crate::{
     mysql::{
         analyze::{Locks, Write, locks},
-        sql::{SqlMode, identifier, tokens},
+        sql::{SqlMode, identifier, outline},
     },
     record::{RowEntry, Shape, UndoRecord},
     table::{Captured, ColumnKind, Datum, Key, Row, Table},
@@ -103,16 +103,10 @@ pub fn excluding(
     schema: Option<&str>,
     (table, keys): (&Table, &[Vec<Datum>]),
 ) -> Option<String> {
-    let (text, mut open) = (sql.as_bytes(), Vec::new());
-    let all = tokens(text, mode).ok()?;
-    let block = all.iter().enumerate().find_map(|(at, token)| {
-        if token.is_punct(text, b'(') {
-            open.push(token.end);
-        }
-        let start = token.is_punct(text, b')').then(|| open.pop())??;
-        all[at - 1].is_word(text, "LOCKED").then_some(start..token.start)
-    })?;
-    let Locks::Of(read) = locks(&text[block.clone()], mode) else { return None };
+    let outline = outline(sql, mode).ok()?;
+    let claim = outline.blocks().ok()?.iter().find(|block| block.skips_locked())?;
+    let block = outline.part(&claim.span).bytes();
+    let Locks::Of(read) = locks(&sql.as_bytes()[block.clone()], mode) else { return None };
     let [locked] = read.tables.as_slice() else { return None };
     let is_table =
         locked.name.name == table.name && locked.name.schema.as_deref().or(schema) == Some(&table.schema);

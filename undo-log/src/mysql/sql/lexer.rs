@@ -5,7 +5,12 @@
 //! statement must not contain marked tokens.
 
 use super::DoubleByte;
-use crate::token::{Kind, LexError, Token, collect, common_token, count_lexer_pass, is_word_byte};
+use crate::{
+    outline::Outline,
+    token::{
+        Dialect, Kind, LexError, Token, TokenList, collect, common_token, count_lexer_pass, is_word_byte,
+    },
+};
 
 /// The parts of the session's `sql_mode` and character set that change how text is read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -21,6 +26,19 @@ pub struct SqlMode {
 /// The tokens of one statement. Long lists are abridged; see [`crate::token::LISTED`].
 pub fn tokens(sql: &[u8], mode: SqlMode) -> Result<Vec<Token>, LexError> {
     collect(sql, stream(sql, mode))
+}
+
+/// Like [`tokens`], as a list for a [`crate::token::Cursor`].
+pub fn token_list<'a>(
+    sql: impl AsRef<[u8]> + Send + Sync + 'a,
+    mode: SqlMode,
+) -> Result<TokenList<'a>, LexError> {
+    tokens(sql.as_ref(), mode).map(|all| TokenList::new(sql, all, Dialect::MySql))
+}
+
+/// The outline of a text.
+pub fn outline<'a>(sql: impl AsRef<[u8]> + Send + Sync + 'a, mode: SqlMode) -> Result<Outline<'a>, LexError> {
+    token_list(sql, mode).map(Outline::new)
 }
 
 /// Every token, one at a time, for a text of any size. It ends after an error.

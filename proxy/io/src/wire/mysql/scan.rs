@@ -2,8 +2,8 @@
 
 use crate::wire::text::{mentions, places};
 
-/// Whether the text names the schema `atone`. Inside a string that counts only together with the undo table,
-/// or in dynamic SQL, so `SELECT 'atone'` passes.
+/// Whether a text that mentions `atone` may name that schema, if the server may execute its strings or may end them elsewhere.
+/// Inside a string the word counts only together with the undo table, or in dynamic SQL, so `SET @a = 'atone'` passes.
 pub fn names_schema(text: &[u8]) -> bool {
     use atone_undo_log::{
         mysql::sql::{SqlMode, stream},

@@ -15,6 +15,7 @@ use atone_undo_log::{
         analyze::{Class, classify, split},
         sql::{SqlMode, tokens},
     },
+    outline::{Outline, StatementKind},
     token::Kind as TokenKind,
 };
 
@@ -28,16 +29,32 @@ pub(crate) struct Mentions {
 }
 
 impl Mentions {
-    pub(crate) fn of(text: &[u8], mode: SqlMode) -> Self {
+    /// `outline` is that of the text, if the server certainly finds the same tokens.
+    pub(crate) fn of(text: &[u8], mode: SqlMode, outline: Option<&Outline<'_>>) -> Self {
         let control =
             if is_write(text) && !may_be_multi_statement(text) { None } else { read_control(text, mode) };
-        Self { invalid_value: invalid_value(text), control, names_schema: names_schema(text) }
+        let names_schema = match outline.filter(|outline| has_only_data(outline)) {
+            Some(outline) => outline
+                .cursor()
+                .indexes()
+                .any(|at| outline.cursor().lower_name(at).as_deref() == Some("atone")),
+            None => names_schema(text),
+        };
+        Self { invalid_value: invalid_value(text), control, names_schema }
     }
 
     /// Whether the server never sees the statement as it is.
     pub(crate) fn any(&self) -> bool {
         self.invalid_value.is_some() || self.control.is_some() || self.names_schema
     }
+}
+
+/// Whether the strings of a text are data, which the server neither executes nor keeps for a later PREPARE.
+fn has_only_data(outline: &Outline<'_>) -> bool {
+    let all = outline.cursor();
+    outline.statements().iter().all(|statement| statement.kind != StatementKind::Command)
+        && !outline.has_version_comment()
+        && !all.tokens().iter().any(|token| token.kind == TokenKind::Variable)
 }
 
 /// Parses a control statement. `None`: the SQL contains none. One among other statements is an error, since

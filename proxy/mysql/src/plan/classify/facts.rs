@@ -5,10 +5,14 @@ use super::{
     read_kind::{ReadKind, read_kind_of},
     words::may_lock,
 };
-use atone_undo_log::mysql::sql::is_unconditional;
-use atone_undo_log::mysql::{
-    analyze::{Class, Locks, classify, classify_tokens, locks},
-    sql::{SqlMode, tokens},
+use atone_undo_log::{
+    Unsupported,
+    mysql::{
+        analyze::{Class, KnownFunctions, Locks},
+        sql::{SqlMode, outline},
+    },
+    outline::Outline,
+    token::LexError,
 };
 
 /// The kind of a statement, from three points of view.
@@ -28,29 +32,37 @@ pub(crate) struct Facts {
 
 impl Facts {
     pub(crate) fn of(text: &[u8], mode: SqlMode) -> Self {
-        let Ok(all) = tokens(text, mode) else {
+        Self::of_outline(outline(text, mode).as_ref(), mode)
+    }
+
+    pub(crate) fn of_outline(outline: Result<&Outline<'_>, &LexError>, mode: SqlMode) -> Self {
+        let outline = match outline {
+            Ok(outline) => outline,
             // The server either rejects it too, or lexes it differently.
-            let returns = ReadKind::Uncheckable("a statement that the proxy cannot parse");
-            return Self {
-                class: classify(text, mode),
-                kind: Kind::Unparsed,
-                returns,
-                locks_rows: false,
-                defines_temporary_table: false,
-            };
+            Err(error) => {
+                return Self {
+                    class: Class::Unsupported(Unsupported::new(error.to_string())),
+                    kind: Kind::Unparsed,
+                    returns: ReadKind::Uncheckable("a statement that the proxy cannot parse"),
+                    locks_rows: false,
+                    defines_temporary_table: false,
+                };
+            }
         };
-        let class = classify_tokens(text, mode, &all);
-        let locks_rows = class != Class::Write && may_lock(text) && locks(text, mode) != Locks::None;
-        let kind = kind_of(text, &all, &class, mode);
-        let returns = read_kind_of(text, &all, &class, locks_rows);
-        let is = |at: usize, word: &str| all.get(at).is_some_and(|token| token.is_word(text, word));
-        let is_one_statement = all.iter().rev().skip(1).all(|token| !token.is_punct(text, b';'));
-        let defines_temporary_table = (is(0, "CREATE") || is(0, "DROP"))
-            && is(1, "TEMPORARY")
-            && is(2, "TABLE")
-            && is_one_statement
+        let tokens = outline.cursor().skip(outline.statement().map_or(0, |statement| statement.span.start));
+        let text = tokens.sql();
+        let class = Class::of(outline, mode);
+        let locks_rows = class != Class::Write
+            && may_lock(text)
+            && Locks::of(outline, KnownFunctions::default()) != Locks::None;
+        let kind = kind_of(text, tokens.tokens(), &class, mode);
+        let returns = read_kind_of(text, tokens.tokens(), &class, locks_rows);
+        let defines_temporary_table = tokens.is(0, "CREATE DROP")
+            && tokens.is(1, "TEMPORARY")
+            && tokens.is(2, "TABLE")
+            && outline.statement().is_some()
             && !locks_rows
-            && is_unconditional(text, mode);
+            && !outline.has_version_comment();
         Self { class, kind, returns, locks_rows, defines_temporary_table }
     }
 }

@@ -15,7 +15,7 @@ pub(crate) use facts::Facts;
 pub(crate) use kind::{Commits, Kind, Savepoint};
 pub(crate) use parts::{Parts, parts};
 pub(crate) use prepare::{executes, prepares, prepares_nothing};
-pub(crate) use read_kind::{ReadKind, reads_more, reads_nothing};
+pub(crate) use read_kind::{ReadKind, reads_nothing};
 pub(crate) use role::{Role, role_of};
 pub(crate) use unsplit::{needs_no_split, only_reads};
 pub(crate) use words::{

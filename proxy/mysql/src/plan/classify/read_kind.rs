@@ -5,7 +5,7 @@ use atone_proxy_io::wire::{mysql::scan::starts_with, text::mentions};
 use atone_undo_log::{
     mysql::{
         analyze::{Class, names_in},
-        sql::{SqlMode, tokens},
+        sql::SqlMode,
     },
     token::{Kind as TokenKind, Token},
 };
@@ -63,13 +63,6 @@ pub(crate) fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows
     }
 }
 
-/// Whether a locking read also returns rows of tables that it does not lock.
-pub(crate) fn reads_more(text: &[u8], mode: SqlMode) -> bool {
-    let all = tokens(text, mode).unwrap_or_default();
-    let count = |word| all.iter().filter(|t| t.is_word(text, word)).count();
-    count("SELECT") != 1 || count("OF") > 0
-}
-
 /// Whether a read stores its result in variables or files, which discarding the reply would not undo.
 fn keeps(text: &[u8], all: &[Token]) -> bool {
     let assigns = |two: &[Token]| {
@@ -112,7 +105,8 @@ mod tests {
             ("HANDLER t READ FIRST", "uncheckable"),
             ("SELECT v INTO @x FROM t", "uncheckable"),
             ("SELECT @x := v FROM t", "uncheckable"),
-            ("SET STATEMENT max_statement_time = 1 FOR SELECT * FROM t", "uncheckable"),
+            ("SET STATEMENT max_statement_time = 1 FOR SELECT * FROM t", "read"),
+            ("SET STATEMENT sql_mode = '' FOR SELECT * FROM t", "uncheckable"),
             ("SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED", "uncheckable"),
             ("SELECT * FROM t FOR UPDATE", "locks"),
             ("WITH a AS (SELECT 1) UPDATE t SET v = 1", "other"),
@@ -128,7 +122,9 @@ mod tests {
 
     #[test]
     fn a_locking_read_may_read_more() {
-        let more = |sql: &str| reads_more(sql.as_bytes(), SqlMode::default());
+        let more = |sql: &str| {
+            atone_undo_log::mysql::sql::outline(sql, SqlMode::default()).unwrap().may_read_unlocked_tables()
+        };
         assert!(!more("SELECT t.id, c.v FROM c JOIN t ON t.id = c.t_id FOR UPDATE"));
         assert!(more("SELECT t.id, c.v FROM c JOIN t ON t.id = c.t_id FOR UPDATE OF t"));
         assert!(more("SELECT (SELECT 1 FROM c) FROM t FOR UPDATE"));

@@ -12,7 +12,7 @@ use atone_undo_log::{
         analyze::{Locks, locks, split},
         sql::{SqlMode, tokens},
     },
-    token::Token,
+    outline::Outline,
 };
 use std::ops::Range;
 
@@ -214,9 +214,9 @@ pub(crate) fn surely_free(text: &[u8]) -> bool {
 }
 
 /// Whether the text itself has SKIP LOCKED.
-pub(crate) fn has_skip_locked(text: &[u8], mode: SqlMode) -> bool {
-    let skips = |pair: &[Token]| pair[0].is_word(text, "SKIP") && pair[1].is_word(text, "LOCKED");
-    mentions(text, b"SKIP") && tokens(text, mode).is_ok_and(|all| all.windows(2).any(skips))
+pub(crate) fn has_skip_locked(outline: &Outline<'_>) -> bool {
+    let all = outline.cursor();
+    all.indexes().any(|at| all.is(at, "LOCKED") && all.follows(at, "SKIP"))
 }
 
 #[cfg(test)]

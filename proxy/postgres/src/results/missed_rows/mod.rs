@@ -53,7 +53,7 @@ pub(crate) async fn note(
                 txn.writes.marks.note_opaque();
             }
         }
-        if may_insert && !statement.plan.skipping_inserts().is_empty() {
+        if may_insert && statement.plan.may_skip_inserts() {
             let mark = Box::pin(skipped_inserts::mark(link, txn, statement)).await;
             checks.push(MissedRows::SkippedInserts { mark, selected });
         }

@@ -25,8 +25,8 @@ use atone_proxy_txn::{
         repeats::MAX_REPEATS,
     },
 };
-use atone_undo_log::decode_hex;
 use atone_undo_log::postgres::{ProposedRows, SkippingInsert};
+use atone_undo_log::{Unsupported, decode_hex};
 use std::{collections::BTreeSet, time::Duration};
 
 const RESOLVE: &str = concat!(
@@ -38,7 +38,7 @@ const RESOLVE: &str = concat!(
 
 /// The current moment. With an older one, an undo from before the statement could fail it.
 pub(crate) async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Moment {
-    if let [insert] = statement.plan.skipping_inserts()
+    if let Some([insert]) = statement.plan.skipping_inserts()
         && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.number(&insert.table)).await
         && link.resource.rules.excludes(&entry.name)
     {
@@ -57,12 +57,11 @@ pub(crate) async fn check(
     mark: Moment,
 ) -> Result<(), Stop> {
     let statement = &execution.statement;
-    for insert in statement
-        .plan
-        .skipping_inserts()
-        .iter()
-        .filter(|insert| count.is_none() || insert.full_count != count)
-    {
+    let Some(inserts) = statement.plan.skipping_inserts() else {
+        let what = Unsupported::new("ON CONFLICT in a statement that the proxy cannot read");
+        return Err(ClientError::unsupported(&what).into());
+    };
+    for insert in inserts.iter().filter(|insert| count.is_none() || insert.full_count != count) {
         let (oid, readable) = resolve(link, txn, &insert.table).await?;
         let entry = entry_of(&link.resource, oid).await?;
         let Some(entry) = entry.filter(|entry| !link.resource.rules.excludes(&entry.name)) else {
@@ -75,9 +74,8 @@ pub(crate) async fn check(
             continue;
         }
         // A query that reads the written table gives other rows once the insert has changed that.
-        let selected = selected.filter(|_| {
-            statement.plan.skipping_inserts().len() == 1 && (count == Some(0) || !reads_its_table(statement))
-        });
+        let selected =
+            selected.filter(|_| inserts.len() == 1 && (count == Some(0) || !reads_its_table(statement)));
         if let Some(keys) = entry.table_keys().filter(|_| readable && statement.is_utf8())
             && let Some(rows) = insert.rows.as_ref().or(selected)
             && let Some(query) = insert.conflict_query(rows, &keys, statement.values())

@@ -4,8 +4,7 @@ use atone_proxy_backend::Postgres;
 use atone_proxy_io::tasks;
 use atone_undo_log::{
     condition::Conditions,
-    postgres::tokens,
-    token::{Kind, Token},
+    outline::{Outline, Verb},
 };
 use std::{
     sync::{
@@ -58,22 +57,16 @@ impl EquatedColumns {
 }
 
 /// The number of columns of a single SELECT whose list has only names.
-pub(super) fn listed_columns(text: &[u8]) -> Option<usize> {
-    let all = tokens(text, true).ok()?;
-    let (first, rest) = all.split_first()?;
-    let begins_query =
-        |token: &Token| ["SELECT", "VALUES", "TABLE"].iter().any(|word| token.is_word(text, word));
-    if !first.is_word(text, "SELECT") || rest.iter().any(begins_query) {
-        return None;
-    }
-    let list = &rest[..rest.iter().position(|token| token.is_word(text, "FROM"))?];
-    let is_name = |token: &Token| {
-        // In `a IS DISTINCT FROM b`, the list goes on after FROM.
-        matches!(token.kind, Kind::Word | Kind::Quoted) && !token.is_word(text, "DISTINCT")
-            || token.is_punct(text, b'.')
+pub(super) fn listed_columns(outline: &Outline<'_>) -> Option<usize> {
+    let [query] = outline.blocks().ok()? else { return None };
+    let is_name = |result: &std::ops::Range<usize>| {
+        let result = outline.part(result);
+        !result.is_empty() && result.indexes().all(|at| result.is_name(at) || result.is_punct(at, b'.'))
     };
-    let items = list.split(|token| token.is_punct(text, b','));
-    items.clone().all(|item| !item.is_empty() && item.iter().all(is_name)).then(|| items.count())
+    let is_plain =
+        query.verb == Verb::Select && outline.statement()?.span == query.span && !query.sources.is_empty();
+    (is_plain && !query.results.is_empty() && query.results.iter().all(is_name))
+        .then_some(query.results.len())
 }
 
 #[cfg(test)]
@@ -87,11 +80,15 @@ mod tests {
             ("select t.a AS \"x, y\", t.\"from\" b FROM t FOR UPDATE", Some(2)),
             ("SELECT t.* FROM t", None),
             ("SELECT FROM t", None),
-            ("SELECT a IS DISTINCT FROM b, c FROM t", None),
+            ("SELECT a IS DISTINCT FROM b, c FROM t", Some(2)),
             ("SELECT current_query(), a FROM t", None),
             ("SELECT a FROM t UNION VALUES (1)", None),
         ] {
-            assert_eq!(listed_columns(text.as_bytes()), count, "{text}");
+            assert_eq!(
+                listed_columns(&atone_undo_log::postgres::outline(text, true).unwrap()),
+                count,
+                "{text}"
+            );
         }
     }
 }

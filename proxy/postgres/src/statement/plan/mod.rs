@@ -34,12 +34,15 @@ use atone_proxy_txn::{
     read_dependencies::{TableUses, UsesCache, possible_table_names},
 };
 use atone_undo_log::{
+    Unsupported,
     carrier::{self, Setting},
     condition::Conditions,
-    counter::{SetItem, set_list},
+    counter::{SetItem, set_items},
+    outline::Outline,
     postgres::{
-        Class, Columns, Comparisons, ExpectedRows, KeyParts, Rewrite, SkippingInsert, Verb, classify,
-        classify_either_way, code_without, conditions, skipping_inserts, stream, tokens,
+        Class, Columns, Comparisons, ExpectedRows, KeyParts, Rewrite, SkippingInsert, Verb,
+        classify_either_way, code_without, conditions_of, outline, skipped_tables, skipping_inserts_of,
+        stream,
     },
     redact::redact,
     shape::Shape,
@@ -76,20 +79,27 @@ pub(crate) enum Strings {
 }
 
 /// The plans that the sessions of one database share.
-pub struct Plans(PlanCache<Strings, Plan>);
+pub struct Plans {
+    cache: PlanCache<Strings, Plan>,
+    metrics: Arc<PlanMetrics>,
+}
 
 impl Plans {
     pub fn new(metrics: Arc<PlanMetrics>) -> Self {
-        Self(PlanCache::new(metrics))
+        Self { cache: PlanCache::new(metrics.clone()), metrics }
     }
 
     /// The plan for a text that has been lexed. If the text has no template, the plan is its own.
     pub(super) fn plan_of(&self, text: &Arc<str>, lexed: &Lexed, strings: Strings) -> Arc<Plan> {
         let template = lexed.template.as_deref();
-        self.0.get_or_build(&strings, template, || {
+        self.cache.get_or_build(&strings, template, || {
             let sql =
                 template.map_or_else(|| text.clone(), |template| String::from_utf8_lossy(template).into());
-            Plan::new(sql, template.is_some(), strings)
+            let plan = Plan::new(sql, template.is_some(), strings);
+            if let Some(outline) = &plan.outline {
+                self.metrics.note_outline(outline);
+            }
+            plan
         })
     }
 }
@@ -99,6 +109,8 @@ pub(crate) struct Plan {
     sql: Arc<str>,
     is_template: bool,
     strings: Strings,
+    /// Its structure, from which most of the plan follows. `None` if the text cannot be lexed.
+    outline: Option<Arc<Outline<'static>>>,
     /// The statement's first word. It is empty if something else comes first.
     first_word: String,
     /// The statement's class by its text alone. Views and functions may add to that.
@@ -137,7 +149,7 @@ struct OnDemand {
     table_uses: UsesCache<()>,
     comparisons: OnceLock<Comparisons>,
     set_list: OnceLock<Option<Vec<SetItem>>>,
-    skipping_inserts: OnceLock<Vec<SkippingInsert>>,
+    skipping_inserts: OnceLock<Option<Vec<SkippingInsert>>>,
     skipped_tables: OnceLock<Vec<String>>,
     words: OnceLock<String>,
     code: OnceLock<String>,
@@ -155,10 +167,13 @@ impl Plan {
     fn new(sql: Arc<str>, is_template: bool, strings: Strings) -> Self {
         let text = sql.as_bytes();
         let standard_strings = strings != Strings::Escaped;
-        let class = match strings {
-            Strings::Standard | Strings::Escaped => classify(text, standard_strings),
-            Strings::Unknown => classify_either_way(text),
+        let outline = outline(Arc::<[u8]>::from(sql.clone()), standard_strings).map(Arc::new);
+        let class = match &outline {
+            _ if strings == Strings::Unknown && text.contains(&b'\\') => classify_either_way(text),
+            Ok(outline) => Class::of(outline, standard_strings),
+            Err(error) => Class::Unsupported(Unsupported::new(error.to_string())),
         };
+        let outline = outline.ok();
         let tables = match &class {
             Class::Write(write) => vec![sql[write.table.clone()].to_owned()],
             Class::Locking(Some(locking)) => {
@@ -174,10 +189,10 @@ impl Plan {
             strings,
             first_word: String::from_utf8_lossy(first_word(text)).into_owned(),
             tables,
-            traits: Traits::of(&sql, &class, carried.names_atone),
+            traits: Traits::of(&sql, outline.as_deref(), &class, carried.names_atone),
             session: SessionChanges::of(text, carried.names_atone),
             definition: Definition::of(&sql, &class),
-            cursor: cursor_of(text),
+            cursor: outline.as_deref().and_then(cursor_of),
             names_atone: carried.names_atone,
             xid_settings: carried.settings,
             on_demand: OnDemand::default(),
@@ -185,6 +200,7 @@ impl Plan {
             has_reloaded_functions: false.into(),
             table_parts: Mutex::default(),
             class,
+            outline,
             sql,
         }
     }
@@ -219,13 +235,13 @@ impl Plan {
 
     /// What its text says of the rows that it will lock. `None` if it waits for no rows, or its tables are not known.
     pub(crate) fn expected_rows(&self) -> Option<&ExpectedRows> {
-        let make = || ExpectedRows::of(&self.sql, self.standard_strings(), &self.class);
+        let make = || ExpectedRows::of_outline(self.outline.clone()?, self.standard_strings(), &self.class);
         self.on_demand.expected_rows.get_or_init(make).as_ref()
     }
 
     /// The conditions by which it chooses the rows of each table. `None` if they are not understood.
     pub(crate) fn conditions(&self) -> Option<&Conditions> {
-        self.on_demand.conditions.get_or_init(|| conditions(&self.sql, self.standard_strings())).as_ref()
+        self.on_demand.conditions.get_or_init(|| conditions_of(self.outline.clone()?)).as_ref()
     }
 
     /// Whether the statement is known to name one row of its only table by a unique key.
@@ -236,7 +252,7 @@ impl Plan {
 
     /// The number of result columns, if the statement is a SELECT that lists them by name.
     pub(crate) fn listed_columns(&self) -> Option<usize> {
-        *self.on_demand.listed_columns.get_or_init(|| by_key::listed_columns(self.sql.as_bytes()))
+        *self.on_demand.listed_columns.get_or_init(|| by_key::listed_columns(self.outline.as_ref()?))
     }
 
     /// The names of the tables that it reads, updates or deletes from, in lower case and without their schemas.
@@ -262,8 +278,8 @@ impl Plan {
 
     /// The comparisons with constants in the WHERE clause of a write.
     pub(crate) fn comparisons(&self) -> &Comparisons {
-        self.on_demand.comparisons.get_or_init(|| match &self.class {
-            Class::Write(write) => Comparisons::of(&self.sql, self.standard_strings(), write),
+        self.on_demand.comparisons.get_or_init(|| match (&self.class, &self.outline) {
+            (Class::Write(_), Some(outline)) => Comparisons::of_outline(outline),
             _ => Comparisons::default(),
         })
     }
@@ -271,21 +287,29 @@ impl Plan {
     /// The SET list of a plain UPDATE, which says whether it only adds to columns.
     pub(super) fn set_list(&self) -> Option<&[SetItem]> {
         let read = || {
-            let text = self.sql.as_bytes();
             let is_update = matches!(&self.class, Class::Write(write) if write.verb == Verb::Update);
-            if is_update { set_list(text, &tokens(text, self.standard_strings()).ok()?) } else { None }
+            if is_update { set_items(self.outline.as_ref()?) } else { None }
         };
         self.on_demand.set_list.get_or_init(read).as_deref()
     }
 
-    /// The statement's inserts that may skip rows.
-    pub(crate) fn skipping_inserts(&self) -> &[SkippingInsert] {
-        self.on_demand.skipping_inserts.get_or_init(|| {
+    /// The statement's inserts that may skip rows. `None` if it may have some that cannot be read.
+    pub(crate) fn skipping_inserts(&self) -> Option<&[SkippingInsert]> {
+        let find = || {
             if !mentions(self.sql.as_bytes(), b"CONFLICT") {
-                return Vec::new();
+                return Some(Vec::new());
             }
-            skipping_inserts(&self.sql, self.standard_strings())
-        })
+            let outline = self.outline.as_ref()?;
+            let all = outline.cursor();
+            let has_clause = all.indexes().any(|at| all.is(at, "CONFLICT") && all.follows(at, "ON"));
+            if has_clause { skipping_inserts_of(outline).ok() } else { Some(Vec::new()) }
+        };
+        self.on_demand.skipping_inserts.get_or_init(find).as_deref()
+    }
+
+    /// Whether one of its inserts may skip a row.
+    pub(crate) fn may_skip_inserts(&self) -> bool {
+        self.skipping_inserts().is_none_or(|inserts| !inserts.is_empty())
     }
 
     /// The tables that its text reads with SKIP LOCKED, as written.
@@ -294,9 +318,7 @@ impl Plan {
             if !mentions(self.sql.as_bytes(), b"LOCKED") {
                 return Vec::new();
             }
-            let uses = self.conditions().into_iter().flat_map(Conditions::uses);
-            let names = uses.filter(|one| one.skips_locked()).map(|one| one.text().to_owned());
-            BTreeSet::from_iter(names).into_iter().collect()
+            skipped_tables(&self.sql, self.standard_strings())
         })
     }
 

@@ -62,7 +62,7 @@ impl Plans {
         let columns: usize =
             tables.filter_map(|entry| entry.table.as_ref().ok()).map(|table| table.columns.len()).sum();
         let template = plan.is_template.then_some(plan.sql.as_bytes());
-        self.0.tables_planned(&plan.strings, template, columns as u64 * BYTES_PER_COLUMN);
+        self.cache.tables_planned(&plan.strings, template, columns as u64 * BYTES_PER_COLUMN);
         TablePlan { plan, parts }
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! Several rest on words that occur anywhere in the template. A false yes only makes the proxy more careful.
 
-use super::reads::{reads_unlocked_tables, returns_table_rows};
+use super::reads::returns_table_rows;
 use crate::statement::first_word::{moves_block, skip_comments, starts_with};
 use atone_proxy_io::wire::text::{mentions, places};
-use atone_undo_log::postgres::Verb;
 use atone_undo_log::{
+    outline::{Block, Clause, ClauseKind, Outline},
     postgres::{Class, Counted, locks_beside_write, stream, tokens},
     token::{Kind, Token},
 };
@@ -17,9 +17,6 @@ const READS: &str = "SELECT SHOW VALUES TABLE BEGIN START COMMIT END ROLLBACK AB
 
 /// First words of unparsed statements whose writes the counters reveal.
 const WRITES: &str = "WITH INSERT UPDATE DELETE MERGE SELECT VALUES EXPLAIN DECLARE CALL DO EXECUTE REFRESH";
-
-/// The server truncates longer identifiers.
-const MAX_NAME: usize = 63;
 
 /// What a statement means for the start of a transaction block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,7 +87,7 @@ pub(crate) struct Traits {
 }
 
 impl Traits {
-    pub(super) fn of(sql: &str, class: &Class, names_atone: bool) -> Self {
+    pub(super) fn of(sql: &str, outline: Option<&Outline<'_>>, class: &Class, names_atone: bool) -> Self {
         let text = sql.as_bytes();
         let says = |words: &str| words.split(' ').any(|word| mentions(text, word.as_bytes()));
         let is_several = has_inner_semicolon(text);
@@ -121,15 +118,12 @@ impl Traits {
             Class::Counted(_) => true,
             _ => text.contains(&b'('),
         };
-        let plain_target = match class {
-            Class::Write(write) if !write.calls => {
-                target(text).filter(|(_, end)| *end == write.table.end).map(|(name, _)| name)
-            }
-            _ => None,
-        };
+        let write =
+            outline.filter(|_| is_write).and_then(|outline| Some((outline, outline.main_block().ok()??)));
+        let plain_target = write.filter(|_| !calls).and_then(|(outline, block)| target(outline, block));
 
         // What the statement reads.
-        let returns_table_rows = !is_write && returns_table_rows(text);
+        let returns_table_rows = !is_write && returns_table_rows(text, outline);
         let is_query = matches!(class, Class::Read | Class::Counted(Counted::Plain));
         let is_plain_read = is_query && (returns_table_rows || starts_with(text, "DECLARE")) && says("FROM");
         let has_second_table = says("SELECT USING") || starts_with(text, "UPDATE") && says("FROM");
@@ -145,7 +139,8 @@ impl Traits {
             block_role,
             rolls_back_to: starts_with(text, "ROLLBACK") && mentions(text, b" TO "),
             returns_table_rows,
-            reads_unlocked_tables: matches!(class, Class::Locking(Some(_))) && reads_unlocked_tables(text),
+            reads_unlocked_tables: matches!(class, Class::Locking(Some(_)))
+                && outline.is_none_or(Outline::may_read_unlocked_tables),
             may_select_all: text.contains(&b'*'),
             calls,
             has_second_parenthesis: places(text, b"(").nth(1).is_some(),
@@ -155,20 +150,12 @@ impl Traits {
             locks_beside_write: (is_write || is_unparsed) && says_lock(sql),
             is_nowait: says("NOWAIT"),
             takes_advisory_locks: says("advisory"),
-            may_need_read_access: match class {
-                Class::Write(write) => {
-                    write.verb == Verb::Insert || write.returning || has_condition_on_name(sql)
-                }
-                _ => true,
-            },
+            may_need_read_access: write.is_none_or(|(outline, block)| may_read_target(outline, block)),
             takes_transaction_locks: says("advisory_xact_lock"),
             reaches_other_server: says("dblink"),
             changes_session_state: says("nextval setval set_config"),
             inserts_undo_row: names_atone && inserts_undo_row(text),
-            returned_column: match class {
-                Class::Write(write) if write.returning => returned_column(&sql[..write.end]),
-                _ => None,
-            },
+            returned_column: write.and_then(|(outline, block)| returned_column(outline, block)),
             plain_target,
         }
     }
@@ -180,20 +167,20 @@ pub(crate) fn has_inner_semicolon(text: &[u8]) -> bool {
     memchr::memchr(b';', &text[..end]).is_some()
 }
 
-/// Whether a name follows the last WHERE, unlike in `WHERE true` or `WHERE 1 = 1`.
-fn has_condition_on_name(sql: &str) -> bool {
-    let Some(at) = places(sql.as_bytes(), b"WHERE").last() else { return false };
-    let mut words =
-        sql[at + "WHERE".len()..].split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty());
-    words.any(|word| !word.eq_ignore_ascii_case("true"))
+/// Whether a write inserts, returns rows, or has a name in its condition, unlike in `WHERE true` or `WHERE 1 = 1`.
+fn may_read_target(outline: &Outline<'_>, write: &Block) -> bool {
+    let has_name = |clause: &Clause| {
+        let condition = outline.part(&clause.body);
+        condition.indexes().any(|at| condition.is_name(at) && !condition.is(at, "TRUE"))
+    };
+    write.insert.is_some()
+        || !write.results.is_empty()
+        || write.clause(ClauseKind::Where).is_some_and(has_name)
 }
 
-fn returned_column(write: &str) -> Option<String> {
-    let (before, last) = write.rsplit_once(' ')?;
-    let column = last.rsplit('.').next()?.trim_matches('"');
-    let is_alone =
-        before.rsplit(|c: char| !c.is_ascii_alphabetic()).next()?.eq_ignore_ascii_case("RETURNING");
-    is_alone.then(|| column.to_owned())
+fn returned_column(outline: &Outline<'_>, write: &Block) -> Option<String> {
+    let [result] = &write.results[..] else { return None };
+    Some(outline.part(result)).filter(|result| result.is_dotted_name())?.last_name()
 }
 
 fn says_lock(text: &str) -> bool {
@@ -259,30 +246,24 @@ fn inserts_undo_row(text: &[u8]) -> bool {
     })
 }
 
-/// The name of the table that a write begins with, as the catalog has it, and where it ends.
-fn target(text: &[u8]) -> Option<(String, usize)> {
-    if !starts_with(text, "UPDATE INSERT DELETE") {
-        return None;
-    }
-    let tokens = stream(text, true).map_while(Result::ok).skip(1);
-    let mut tokens =
-        tokens.skip_while(|token| ["INTO", "FROM", "ONLY"].iter().any(|word| token.is_word(text, word)));
-    let mut last = tokens.next()?;
-    while tokens.next().is_some_and(|token| token.is_punct(text, b'.')) {
-        last = tokens.next()?;
-    }
-    let written = std::str::from_utf8(last.text(text)).ok().filter(|name| name.is_ascii())?;
-    let name = match last.kind {
-        Kind::Word => written.to_ascii_lowercase(),
-        _ => written.strip_prefix('"')?.strip_suffix('"').filter(|name| !name.contains('"'))?.to_owned(),
+/// The table of a write without a WITH clause, as the catalog names it.
+fn target(outline: &Outline<'_>, write: &Block) -> Option<String> {
+    let name = match &write.insert {
+        Some(insert) => &insert.table,
+        None => write.sources.first()?.table()?,
     };
-    (name.len() <= MAX_NAME).then_some((name, last.end))
+    // How the server folds other letters depends on its encoding.
+    outline.part(name).last_name().filter(|name| name.is_ascii() && write.span.start == 0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use atone_undo_log::postgres::classify;
+    use atone_undo_log::postgres::{classify, outline};
+
+    fn traits(text: &str) -> Traits {
+        Traits::of(text, outline(text, true).ok().as_ref(), &classify(text.as_bytes(), true), false)
+    }
 
     #[test]
     fn comments_and_parentheses_hide_no_write() {
@@ -313,7 +294,7 @@ mod tests {
 
     #[test]
     fn only_plain_reads_skip_inspection() {
-        let may_write = |text: &str| Traits::of(text, &classify(text.as_bytes(), true), false).may_write;
+        let may_write = |text: &str| traits(text).may_write;
         for text in [
             "SELECT substring(a FOR 3), 'for'",
             "SELECT count(*) FROM t WHERE v IN (1)",
@@ -346,16 +327,17 @@ mod tests {
 
     #[test]
     fn the_target_is_named_as_in_the_catalog() {
-        let name = |sql: &str| target(sql.as_bytes()).map(|(name, _)| name);
-        for sql in
-            ["UPDATE ONLY s.Log SET v = 1", "/* c */ insert into \"S\" . \"log\" (a)", "DELETE FROM log"]
-        {
+        let name = |sql: &str| traits(sql).plain_target;
+        for sql in [
+            "UPDATE ONLY s.Log SET v = 1",
+            "/* c */ insert into \"S\" . \"log\" (a) VALUES (1)",
+            "DELETE FROM log",
+        ] {
             assert_eq!(name(sql).as_deref(), Some("log"), "{sql}");
         }
         assert_eq!(name("DELETE FROM \"Log\"").as_deref(), Some("Log"));
-        for sql in
-            ["WITH a AS (SELECT 1) DELETE FROM log", "DELETE FROM \"a\"\"b\"", "UPDATE é SET v = 1", "UPDATE"]
-        {
+        assert_eq!(name("DELETE FROM \"a\"\"b\"").as_deref(), Some("a\"b"));
+        for sql in ["WITH a AS (SELECT 1) DELETE FROM log", "UPDATE é SET v = 1", "UPDATE"] {
             assert_eq!(name(sql), None, "{sql}");
         }
     }

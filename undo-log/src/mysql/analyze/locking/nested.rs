@@ -1,11 +1,12 @@
 //! A locking read in a derived table, which ORMs send for a lock with LIMIT and eager loading:
 //! `SELECT … FROM (SELECT … LIMIT 1 FOR UPDATE) a LEFT JOIN … [FOR UPDATE]`.
 
-use super::{JOINS, Locking, OTHER, Tokens};
-use crate::table::Builtins;
+use super::{
+    KnownFunctions, Locking, calls_unknown_function, locked, locking, plain_statement, returns_found_rows,
+};
 use crate::{
-    mysql::sql::{SqlMode, tokens},
-    token::Kind,
+    mysql::sql::{SqlMode, outline},
+    outline::{Block, ClauseKind, Outline, SourceKind},
 };
 use std::ops::Range;
 
@@ -29,69 +30,62 @@ pub struct Nested {
 ///
 /// A read with LIMIT is replaced by one of the locked rows, so the server never runs the original.
 pub fn with_inner_clause(sql: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
-    let mut all = tokens(sql, mode).ok()?;
-    all.pop_if(|last| last.is_punct(sql, b';'));
-    let outer = Tokens { sql, tokens: &all };
-    let depths = outer.depths();
-    let from = (1..all.len()).find(|at| depths[*at] == 0 && outer.is(*at, "FROM"))?;
-    let close = (from + 2..all.len()).find(|at| depths[*at] == 1 && outer.is_punct(*at, b')'))?;
-    (from + 2..close).find(|at| depths[*at] == 1 && outer.is(*at, "LIMIT"))?;
-    let clause = (0..all.len()).find(|at| outer.is_clause(*at)).filter(|at| *at > close)?;
-    let (inner, rest) = sql.split_at(all[close - 1].end);
-    Some([inner, b" ", &sql[all[clause].start..all.last()?.end], rest].concat())
+    let outline = outline(sql, mode).ok()?;
+    let (outer, inner) = blocks(&outline)?;
+    inner.clause(ClauseKind::Limit).filter(|_| outline.locking_clauses() == 1)?;
+    let clause = outline.part(&outer.locking.first()?.span).bytes();
+    let (before, after) = sql.split_at(outline.part(&inner.span).bytes().end);
+    Some([before, b" ", &sql[clause], after].concat())
+}
+
+/// The block of a SELECT whose first source is a derived table, and the block of that.
+fn blocks<'o>(outline: &'o Outline<'_>) -> Option<(&'o Block, &'o Block)> {
+    let outer = plain_statement(outline)?;
+    let SourceKind::Derived(query) = &outer.sources.first()?.kind else { return None };
+    // Only one parenthesis may stand between FROM and that query.
+    let inner = outline.block_of(query).ok()?.filter(|_| query.start == outer.tables.start + 1)?;
+    Some((outer, inner))
 }
 
 /// Analyzes such a read. None for any other statement.
 pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
-    let mut all = tokens(sql, mode).ok().filter(|_| std::str::from_utf8(sql).is_ok())?;
-    all.pop_if(|last| last.is_punct(sql, b';'));
-    let outer = Tokens { sql, tokens: &all };
-    let depths = outer.depths();
-    let top = |words: &[&str]| (1..all.len()).find(|at| depths[*at] == 0 && outer.any(*at, words));
-    let from = top(&["FROM"]).filter(|from| outer.is(0, "SELECT") && outer.is_punct(from + 1, b'('))?;
-    let close = (from + 2..all.len()).find(|at| depths[*at] == 1 && outer.is_punct(*at, b')'))?;
-    let alias = close + 1 + usize::from(outer.is(close + 1, "AS"));
-    outer.name(alias).filter(|_| !all.iter().any(|token| token.conditional))?;
-    let clauses: Vec<usize> = (0..all.len()).filter(|at| outer.is_clause(*at)).collect();
-    let (clause, outer_clause) = match *clauses.as_slice() {
-        [inner] => (inner, None),
-        [inner, last] if depths[last] == 0 => (inner, Some(last)),
-        _ => return None,
-    };
-    let inner = Tokens { sql, tokens: &all[from + 2..close] };
-    let mut locking =
-        inner.locking(clause.checked_sub(from + 2).filter(|_| clause < close)?, Builtins::Common)?;
-    if !locking.plain || locking.skips || locking.by_matches {
+    let outline = outline(sql, mode).ok()?;
+    let (outer, inner) = blocks(&outline)?;
+    let known = KnownFunctions::default();
+    let mut locking = locking(&outline, inner, known)?;
+    let has_other_clause = outer.locking.len() > 1 || outline.locking_clauses() != 1 + outer.locking.len();
+    if !locking.plain || locking.skips || locking.by_matches || has_other_clause {
         return None;
     }
-    let end = outer_clause.unwrap_or(all.len());
-    let order = top(&["ORDER"]).filter(|order| *order < end);
-    if order.is_some_and(|order| order <= alias) || end <= alias {
-        return None;
-    }
+    let end = outer.start_of(&[ClauseKind::Locking]);
+    let order = outer.clause(ClauseKind::OrderBy).map_or(end, |order| order.span.start)..end;
     locking.nested = Some(Box::new(Nested {
-        inner: all[from + 2].start..all[close - 1].end,
-        alias: all[alias].span(),
+        inner: outline.part(&inner.span).bytes(),
+        alias: outline.cursor().one(outer.sources[0].alias?).bytes(),
         tables: locking.tables.len(),
-        from: all[from].start,
-        order: order.map_or(all[end - 1].end, |order| all[order].start)..all[end - 1].end,
+        from: outline.part(&outer.clause(ClauseKind::From)?.span).bytes().start,
+        order: outline.part(&order).bytes(),
     }));
-    if let Some(clause) = outer_clause {
+    if let [clause] = &outer.locking[..] {
         // Both must take the same kind of lock, and the outer rows must follow from the inner ones.
-        let same =
-            sql[all[clause].start..all[all.len() - 1].end].eq_ignore_ascii_case(&sql[locking.clause.clone()]);
-        let subquery = (1..from).chain(close..end).any(|at| outer.is(at, "SELECT"));
-        let selective = top(&OTHER).or(top(&["LIMIT", "FETCH", "OFFSET", "OF"])).is_some();
-        if !same || subquery || selective || outer.unstable(Builtins::Common) {
+        let is_same = sql[outline.part(&(end..outer.span.end)).bytes()]
+            .eq_ignore_ascii_case(&sql[locking.clause.clone()]);
+        let has_subquery = outline.blocks().ok()?.len() > 1 + outline.blocks_in(&inner.span).ok()?.len();
+        let is_selective = !returns_found_rows(&outline, outer)
+            || outer.has_limit()
+            || outer.clause(ClauseKind::Offset).is_some()
+            || !clause.tables.is_empty();
+        if !is_same
+            || has_subquery
+            || is_selective
+            || calls_unknown_function(outline.part(&outer.span), known)?
+        {
             return None;
         }
-        let joins_end = top(&["WHERE"]).or(order).unwrap_or(end);
-        let first = (alias + 1..joins_end).find(|at| !outer.any(*at, &JOINS) && !outer.is_punct(*at, b','));
-        if let Some(first) = first {
-            locking.tables.extend(outer.items(first, joins_end, &depths)?);
+        for source in &outer.sources[1..] {
+            locking.tables.push(locked(&outline, outer, source)?);
         }
     }
-    locking.params = all.iter().filter(|token| token.kind == Kind::Param).map(|token| token.start).collect();
     // The outer read returns any number of rows for each inner one.
     locking.plain = false;
     Some(locking)

@@ -23,6 +23,12 @@ fn locked_tables_are_reported() {
         ("SELECT * FROM a.b, b.a FOR UPDATE OF a", "b.a:b.a", true),
         ("SELECT * FROM a LEFT JOIN b ON a.x = b.x LIMIT 1 FOR UPDATE OF a SKIP LOCKED", "a:a", true),
         ("SELECT COUNT(*) FROM t WHERE a IN (1, 2) FOR UPDATE WAIT 5", "t:t", true),
+        (
+            "SELECT uuid, next, count, t.order FROM t WHERE rand = now ORDER BY max LIMIT 1 FOR UPDATE",
+            "t:t",
+            true,
+        ),
+        ("SELECT 1 FROM a LEFT JOIN (b JOIN c ON b.y = c.y) ON a.x = b.x FOR UPDATE", "a:a b:b c:c", true),
     ] {
         let Locks::Of(locking) = of(sql) else { panic!("{sql}: {:?}", of(sql)) };
         let references = locking.tables.iter().map(|t| format!("{}:{}", t.name, &sql[t.reference.clone()]));

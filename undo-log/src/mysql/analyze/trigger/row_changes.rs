@@ -4,8 +4,8 @@
 //! term with opposite signs, once `NEW` and `OLD` are exchanged.
 
 use super::super::{TableName, stability::is_clock};
-use super::expression::{Code, OF_ENVIRONMENT};
-use crate::token::Kind;
+use super::expression::{OF_ENVIRONMENT, column_of, find, reads_only_its_row};
+use crate::token::{Cursor, Kind};
 use std::collections::BTreeSet;
 
 /// An expression without its spacing, and with its names in lower case.
@@ -75,15 +75,15 @@ pub enum Assigned {
 }
 
 impl Term {
-    fn of(code: Code<'_>) -> Self {
+    fn of(code: Cursor<'_>) -> Self {
         let code = code.unwrapped();
         let mut parts = Vec::new();
         let mut at = 0;
         while at < code.len() {
-            let of_row = |name, version| Some(Part::Column(version, code.column_of(name, at)?));
+            let of_row = |name, version| Some(Part::Column(version, column_of(code, name, at)?));
             let column = of_row("old", RowVersion::Old).or_else(|| of_row("new", RowVersion::New));
             let other =
-                Part::Other(code.name(at).unwrap_or_else(|| code.skip(at).before(1).text().to_owned()));
+                Part::Other(code.lower_name(at).unwrap_or_else(|| code.skip(at).before(1).text().to_owned()));
             at += if column.is_some() { 3 } else { 1 };
             parts.push(column.unwrap_or(other));
         }
@@ -143,8 +143,8 @@ impl RowChange {
     /// Reads a write. `tests` are the expressions of the branches around it, each with whether the write is inside its branch.
     pub(super) fn read(
         table: TableName,
-        write: Code<'_>,
-        tests: &[(Code<'_>, bool)],
+        write: Cursor<'_>,
+        tests: &[(Cursor<'_>, bool)],
         variables: &BTreeSet<String>,
     ) -> Self {
         let mut guard = Term::default();
@@ -154,7 +154,7 @@ impl RowChange {
                 guard.0.extend(test.0.into_iter().chain([Part::Other(holds.to_string())]));
             }
         }
-        let find = |words| write.find(|at| write.is(at, words));
+        let find = |words| find(write, words);
         let end = find("WHERE").unwrap_or(write.len());
         let assignments_after =
             |at: usize| Vec::from_iter(write.before(end).skip(at + 1).items().into_iter().map(assignment));
@@ -189,48 +189,48 @@ impl RowChange {
     }
 }
 
-fn is_variable(code: Code<'_>, variables: &BTreeSet<String>) -> bool {
+fn is_variable(code: Cursor<'_>, variables: &BTreeSet<String>) -> bool {
     (0..code.len()).filter(|at| *at == 0 || !code.is_punct(at - 1, b'.')).any(|at| {
-        code.tokens[at].kind == Kind::Variable
+        code.tokens()[at].kind == Kind::Variable
             || code.is(at, OF_ENVIRONMENT) && (code.is_punct(at + 1, b'(') || code.is(at, "CURRENT_USER"))
-            || code.name(at).is_some_and(|name| is_clock(&name) || variables.contains(&name))
+            || is_clock(code, at)
+            || code.lower_name(at).is_some_and(|name| variables.contains(&name))
     })
 }
 
 /// The values of an INSERT or REPLACE of exactly one row.
-fn inserted_row(write: Code<'_>) -> Option<Vec<(Option<String>, Term)>> {
-    let source =
-        write.find(|at| write.is(at, "VALUES VALUE SET SELECT")).filter(|at| !write.is(*at, "SELECT"))?;
+fn inserted_row(write: Cursor<'_>) -> Option<Vec<(Option<String>, Term)>> {
+    let source = find(write, "VALUES VALUE SET SELECT").filter(|at| !write.is(*at, "SELECT"))?;
     let items = write.skip(source + 1).items();
     if write.is(source, "SET") {
-        return Some(items.into_iter().map(|item| (item.name(0), Term::of(item.skip(2)))).collect());
+        return Some(items.into_iter().map(|item| (item.lower_name(0), Term::of(item.skip(2)))).collect());
     }
     let [row] = items[..] else { return None };
-    let mut columns = (0..source).rev().find_map(|at| write.inside(at)).into_iter().flat_map(Code::items);
+    let mut columns = (0..source).rev().find_map(|at| write.inside(at)).into_iter().flat_map(Cursor::items);
     Some(
         row.inside(0)?
             .items()
             .into_iter()
-            .map(|value| (columns.next().and_then(|name| name.name(0)), Term::of(value)))
+            .map(|value| (columns.next().and_then(|name| name.lower_name(0)), Term::of(value)))
             .collect(),
     )
 }
 
-fn assignment(item: Code<'_>) -> (String, Assigned) {
-    let equals = item.find(|at| item.is_punct(at, b'=')).unwrap_or_default();
-    let Some(column) = equals.checked_sub(1).and_then(|at| item.name(at)) else {
+fn assignment(item: Cursor<'_>) -> (String, Assigned) {
+    let equals = item.top_level().find(|at| item.is_punct(*at, b'=')).unwrap_or_default();
+    let Some(column) = equals.checked_sub(1).and_then(|at| item.lower_name(at)) else {
         return (String::new(), Assigned::Unknown);
     };
     let value = item.skip(equals + 1).unwrapped();
-    let is_own = |code: Code<'_>| {
+    let is_own = |code: Cursor<'_>| {
         Term::of(code).0.last() == Some(&Part::Other(column.clone()))
             && (code.len() == 1 || code.len() == 3 && code.is_punct(1, b'.'))
     };
     let mut terms = terms_of(value);
     let own = terms.iter().position(|(sign, term)| *sign == 1 && is_own(*term)).map(|at| terms.remove(at));
-    let assigned = if own.is_some() && terms.iter().all(|(_, term)| term.reads_only_its_row()) {
+    let assigned = if own.is_some() && terms.iter().all(|(_, term)| reads_only_its_row(*term)) {
         Assigned::Sum(terms.into_iter().map(|(sign, term)| (sign, Term::of(term))).collect())
-    } else if value.reads_only_its_row() || value.is(0, "VALUES VALUE") && value.len() == 4 {
+    } else if reads_only_its_row(value) || value.is(0, "VALUES VALUE") && value.len() == 4 {
         Assigned::Value(Term::of(value))
     } else if own.is_none()
         && (value.is(0, "SELECT") || value.is(0, "IFNULL COALESCE") && value.is(3, "SELECT"))
@@ -243,16 +243,16 @@ fn assignment(item: Code<'_>) -> (String, Assigned) {
 }
 
 /// Splits a sum into its terms with their signs.
-fn terms_of(sum: Code<'_>) -> Vec<(i32, Code<'_>)> {
+fn terms_of(sum: Cursor<'_>) -> Vec<(i32, Cursor<'_>)> {
     let mut terms = Vec::new();
     let mut open = vec![(1, sum)];
     while let Some((sign, sum)) = open.pop() {
         let sum = sum.unwrapped();
         // A sign after another operator belongs to its operand.
         let follows_operand =
-            |at: usize| at > 0 && (sum.tokens[at - 1].kind != Kind::Punct || sum.is_punct(at - 1, b')'));
+            |at: usize| at > 0 && (sum.tokens()[at - 1].kind != Kind::Punct || sum.is_punct(at - 1, b')'));
         let next_sign = |from: usize| {
-            sum.find(|at| {
+            sum.outside_cases().find(|&at| {
                 at >= from && (sum.is_punct(at, b'+') || sum.is_punct(at, b'-')) && follows_operand(at)
             })
         };

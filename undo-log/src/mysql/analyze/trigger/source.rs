@@ -1,8 +1,8 @@
 //! The CREATE TRIGGER statement of a trigger, and the condition by which a trigger skips the undo.
 
-use super::{RowChange, TriggerForm, expression::Code, statements::form_of};
-use crate::mysql::sql::{SqlMode, hex, identifier, quoted, tokens};
-use crate::token::{Kind, Token};
+use super::{RowChange, TriggerForm, expression::find, statements::form_of};
+use crate::mysql::sql::{SqlMode, hex, identifier, quoted, token_list, tokens};
+use crate::token::{Cursor, Kind, Token};
 
 /// The user variable that is set during an undo.
 pub const UNDO_VARIABLE: &str = "@atone_undo";
@@ -33,11 +33,13 @@ pub struct TriggerSource {
 impl TriggerSource {
     /// Reads a definition under the `sql_mode` of its creation. `service_user` is the user name under which undos run.
     pub fn read(sql: &str, mode: SqlMode, service_user: &str) -> Option<Self> {
-        let all = tokens(sql.as_bytes(), mode).ok()?;
-        let code = Code { sql, tokens: &all };
-        let name = code.find(|at| code.is(at, "TRIGGER"))? + 1;
-        let event = code.find(|at| code.is(at, "BEFORE AFTER") && code.is(at + 1, "INSERT UPDATE DELETE"))?;
-        let event_end = code.find(|at| code.is(at, "EACH"))? + 2;
+        let list = token_list(sql, mode).ok()?;
+        let code = list.cursor();
+        let name = find(code, "TRIGGER")? + 1;
+        let event = code
+            .top_level()
+            .find(|&at| code.is(at, "BEFORE AFTER") && code.is(at + 1, "INSERT UPDATE DELETE"))?;
+        let event_end = find(code, "EACH")? + 2;
         let event = code.before(event_end).skip(event);
         let has_position = code.is(event_end, "FOLLOWS PRECEDES") && !code.is_punct(event_end + 1, b':');
         let body = without_semicolon(code.skip(event_end + if has_position { 2 } else { 0 }));
@@ -82,28 +84,28 @@ impl TriggerSource {
     }
 }
 
-fn without_semicolon(code: Code<'_>) -> Code<'_> {
+fn without_semicolon(code: Cursor<'_>) -> Cursor<'_> {
     let last = code.len().saturating_sub(1);
     if code.is_punct(last, b';') { code.before(last) } else { code }
 }
 
 /// The tokens between `IF condition THEN` at the start of a body and `END IF` at its end. They are a list of statements only if
 /// that IF has no ELSE and ends there.
-fn inside_if<'a>(mut body: Code<'a>, condition: &str) -> Option<Code<'a>> {
+fn inside_if<'a>(mut body: Cursor<'a>, condition: &str) -> Option<Cursor<'a>> {
     if body.is(0, "BEGIN") && body.is(body.len() - 1, "END") {
         body = without_semicolon(body.before(body.len() - 1).skip(1));
     }
     let head = format!("IF {condition} THEN");
     let expected = tokens(head.as_bytes(), SqlMode::default()).ok()?;
     let is_same = |(found, expected): (&Token, &Token)| {
-        let text = &body.sql[found.span()];
+        let text = found.text(body.sql());
         match expected.kind {
-            Kind::String => *text == head[expected.span()],
-            _ => text.eq_ignore_ascii_case(&head[expected.span()]),
+            Kind::String => text == expected.text(head.as_bytes()),
+            _ => text.eq_ignore_ascii_case(expected.text(head.as_bytes())),
         }
     };
     let end = body.len().checked_sub(2).filter(|end| *end > expected.len())?;
     let is_enclosed =
-        body.tokens.iter().zip(&expected).all(is_same) && body.is(end, "END") && body.is(end + 1, "IF");
+        body.tokens().iter().zip(&expected).all(is_same) && body.is(end, "END") && body.is(end + 1, "IF");
     is_enclosed.then(|| body.before(end).skip(expected.len()))
 }

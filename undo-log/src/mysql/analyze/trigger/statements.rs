@@ -2,12 +2,16 @@
 //!
 //! The server has accepted the body, so the walk checks only as much syntax as it needs to find the end of each statement.
 
-use super::super::CodeEffects;
-use super::expression::Code;
+use super::super::stored_code::effects;
+use super::expression::{
+    column_of, find, inputs, is_current_time, is_increment_of, keeps_given, new_columns, tests_empty,
+    tests_null,
+};
 use super::{
     AssignmentEffect, Inputs, InsertedValue, NewAssignment, RowChange, TriggerForm, TriggerWrite,
     TriggerWriteKind,
 };
+use crate::token::Cursor;
 use std::collections::BTreeSet;
 
 /// The most levels of nested statements.
@@ -17,8 +21,8 @@ const MAX_DEPTH: usize = 100;
 #[derive(Clone, Copy)]
 struct Test<'a> {
     /// The operand of a `CASE operand WHEN value`. It is empty otherwise.
-    operand: Code<'a>,
-    condition: Code<'a>,
+    operand: Cursor<'a>,
+    condition: Cursor<'a>,
     /// The walk is inside this branch. Otherwise it is in a later one.
     holds: bool,
 }
@@ -34,7 +38,7 @@ impl Test<'_> {
 }
 
 struct Walk<'a> {
-    rest: Code<'a>,
+    rest: Cursor<'a>,
     /// The tests that lead to the current statement.
     tests: Vec<Test<'a>>,
     variables: BTreeSet<String>,
@@ -46,7 +50,7 @@ struct Walk<'a> {
 
 /// The form of a list of statements. `None` if the tokens are not exactly one such list.
 /// `is_conditional`: the list does not run for every row, for a reason that it does not show.
-pub(super) fn form_of(statements: Code<'_>, is_conditional: bool) -> Option<(TriggerForm, Vec<RowChange>)> {
+pub(super) fn form_of(statements: Cursor<'_>, is_conditional: bool) -> Option<(TriggerForm, Vec<RowChange>)> {
     let mut walk = Walk {
         rest: statements,
         tests: Vec::new(),
@@ -56,7 +60,7 @@ pub(super) fn form_of(statements: Code<'_>, is_conditional: bool) -> Option<(Tri
         row_changes: Vec::new(),
     };
     walk.list(0)?;
-    if walk.rest.len() > 0 {
+    if !walk.rest.is_empty() {
         return None;
     }
     if walk.has_jumps {
@@ -70,7 +74,7 @@ pub(super) fn form_of(statements: Code<'_>, is_conditional: bool) -> Option<(Tri
 }
 
 impl<'a> Walk<'a> {
-    fn advance(&mut self, count: usize) -> Code<'a> {
+    fn advance(&mut self, count: usize) -> Cursor<'a> {
         let passed = self.rest.before(count);
         self.rest = self.rest.skip(count);
         passed
@@ -84,19 +88,19 @@ impl<'a> Walk<'a> {
     }
 
     /// Passes and returns the expression before this keyword.
-    fn until(&mut self, word: &str) -> Option<Code<'a>> {
-        let end = self.rest.find(|at| self.rest.is(at, word))?;
+    fn until(&mut self, word: &str) -> Option<Cursor<'a>> {
+        let end = find(self.rest, word)?;
         Some(self.advance(end))
     }
 
     /// Passes and returns the rest of a statement, without its semicolon.
-    fn until_semicolon(&mut self) -> Code<'a> {
+    fn until_semicolon(&mut self) -> Cursor<'a> {
         let end = (0..self.rest.len()).find(|at| self.rest.is_punct(*at, b';'));
         self.advance(end.unwrap_or(self.rest.len()))
     }
 
     fn list(&mut self, depth: usize) -> Option<()> {
-        while self.rest.len() > 0 && !self.rest.is(0, "END ELSE ELSEIF WHEN UNTIL") {
+        while !self.rest.is_empty() && !self.rest.is(0, "END ELSE ELSEIF WHEN UNTIL") {
             self.statement(depth)?;
             self.advance(1);
         }
@@ -151,7 +155,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Walks the branches of an IF or CASE, up to its END.
-    fn branches(&mut self, operand: Code<'a>, depth: usize) -> Option<()> {
+    fn branches(&mut self, operand: Cursor<'a>, depth: usize) -> Option<()> {
         let outer_tests = self.tests.len();
         while self.accept("IF ELSEIF WHEN") {
             let condition = self.until("THEN")?;
@@ -168,19 +172,20 @@ impl<'a> Walk<'a> {
     }
 
     /// Notes what a statement without inner statements does.
-    fn simple(&mut self, statement: Code<'a>) -> Option<()> {
+    fn simple(&mut self, statement: Cursor<'a>) -> Option<()> {
         if statement.is(0, "DECLARE") {
-            self.variables.extend(statement.skip(1).items().into_iter().filter_map(|item| item.name(0)));
+            self.variables
+                .extend(statement.skip(1).items().into_iter().filter_map(|item| item.lower_name(0)));
         } else if statement.is(0, "SET") && !statement.is(1, "STATEMENT") {
             for item in statement.skip(1).items() {
-                if let Some(column) = item.column_of("new", 0) {
+                if let Some(column) = column_of(item, "new", 0) {
                     let value = item.skip(if item.is_punct(3, b':') { 5 } else { 4 });
                     self.assign(column, value);
                 }
             }
         } else {
             self.has_jumps |= statement.is(0, "LEAVE ITERATE");
-            let effects = CodeEffects::of(statement.text()).ok()?;
+            let effects = effects(statement).ok()?;
             let tests = Vec::from_iter(
                 self.tests.iter().flat_map(|test| [(test.operand, test.holds), (test.condition, test.holds)]),
             );
@@ -194,32 +199,34 @@ impl<'a> Walk<'a> {
         Some(())
     }
 
-    fn assign(&mut self, column: String, value: Code<'a>) {
+    fn assign(&mut self, column: String, value: Cursor<'a>) {
         let expressions = || self.tests.iter().flat_map(|test| [test.operand, test.condition]).chain([value]);
-        let inputs = expressions().map(|code| code.inputs(&self.variables)).fold(Inputs::NewRow, Inputs::max);
-        let known_true = || self.tests.iter().filter(|test| test.holds && test.operand.len() == 0);
-        let effect = if self.tests.is_empty() && inputs == Inputs::Environment && value.is_current_time() {
+        let inputs =
+            expressions().map(|code| inputs(code, &self.variables)).fold(Inputs::NewRow, Inputs::max);
+        let known_true = || self.tests.iter().filter(|test| test.holds && test.operand.is_empty());
+        let effect = if self.tests.is_empty() && inputs == Inputs::Environment && is_current_time(value) {
             AssignmentEffect::Stamps
-        } else if self.tests.is_empty() && value.is_increment_of(&column) {
+        } else if self.tests.is_empty() && is_increment_of(value, &column) {
             AssignmentEffect::Increments
-        } else if value.keeps_given(&column) || known_true().any(|test| test.condition.tests_null(&column)) {
+        } else if keeps_given(value, &column) || known_true().any(|test| tests_null(test.condition, &column))
+        {
             AssignmentEffect::FillsNull
-        } else if self.tests.len() == 1 && known_true().any(|test| test.condition.tests_empty(&column)) {
+        } else if self.tests.len() == 1 && known_true().any(|test| tests_empty(test.condition, &column)) {
             AssignmentEffect::FillsEmpty
-        } else if value.new_columns().any(|read| read == column) {
+        } else if new_columns(value).any(|read| read == column) {
             AssignmentEffect::Transforms
         } else {
             AssignmentEffect::Overwrites
         };
         let tests = Vec::from_iter(self.tests.iter().map(Test::sql));
         let condition = if tests.is_empty() { "TRUE".to_owned() } else { tests.join(" AND ") };
-        let reads = expressions().flat_map(Code::new_columns).collect();
+        let reads = expressions().flat_map(new_columns).collect();
         let value = value.text().to_owned();
         self.form.assignments.push(NewAssignment { column, value, condition, inputs, reads, effect });
     }
 }
 
-fn write_kind(write: Code<'_>) -> TriggerWriteKind {
+fn write_kind(write: Cursor<'_>) -> TriggerWriteKind {
     if write.is(0, "DELETE") {
         return TriggerWriteKind::Delete;
     } else if !write.is(0, "INSERT") || write.has("UPDATE") {
@@ -227,8 +234,9 @@ fn write_kind(write: Code<'_>) -> TriggerWriteKind {
     } else if write.before(3).has("IGNORE") {
         return TriggerWriteKind::InsertIgnore;
     }
-    let names = |items: &[Code<'_>]| items.iter().map(|item| item.name(0)).collect::<Option<Vec<_>>>();
-    let Some(source) = write.find(|at| write.is(at, "VALUES VALUE SET SELECT")) else {
+    let names =
+        |items: &[Cursor<'_>]| items.iter().map(|item| item.lower_name(0)).collect::<Option<Vec<_>>>();
+    let Some(source) = find(write, "VALUES VALUE SET SELECT") else {
         return TriggerWriteKind::Insert { columns: None, values: Vec::new() };
     };
     if write.is(source, "SET") {
@@ -240,11 +248,11 @@ fn write_kind(write: Code<'_>) -> TriggerWriteKind {
     let row = if write.is(source, "SELECT") { None } else { write.inside(source + 1) };
     TriggerWriteKind::Insert {
         columns,
-        values: row.into_iter().flat_map(Code::items).map(inserted_value).collect(),
+        values: row.into_iter().flat_map(Cursor::items).map(inserted_value).collect(),
     }
 }
 
-fn inserted_value(value: Code<'_>) -> InsertedValue {
+fn inserted_value(value: Cursor<'_>) -> InsertedValue {
     if value.len() == 1 && (value.is(0, "NULL DEFAULT") || value.text() == "0") {
         InsertedValue::Omitted
     } else if value.has("UUID UUID_SHORT") {

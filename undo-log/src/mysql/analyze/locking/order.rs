@@ -1,0 +1,68 @@
+//! Whether the query for a locking read's keys can have the read's ORDER BY, although it has another select list.
+
+use super::has_aggregate;
+use crate::{
+    outline::{Block, ClauseKind, JoinCondition, Outline},
+    token::{Cursor, Kind},
+};
+use std::ops::Range;
+
+/// Each position in ORDER BY, with the column of the select list that it stands for. `None` unless the order uses only table columns.
+pub(super) fn positions(
+    outline: &Outline<'_>,
+    block: &Block,
+    has_outer_join: bool,
+) -> Option<Vec<(Range<usize>, Range<usize>)>> {
+    let Some(order) = block.clause(ClauseKind::OrderBy) else { return Some(Vec::new()) };
+    let results = Vec::from_iter(block.results.iter().map(|result| outline.part(result)));
+    let aliases = Vec::from_iter(results.iter().filter_map(|result| possible_alias(*result)).map(comparable));
+    // In an outer join with NATURAL or USING, a common column's side depends on the select list.
+    let has_common_columns =
+        has_outer_join && block.sources.iter().any(|source| source.condition == JoinCondition::CommonColumns);
+    let may_mean_result = |name: Cursor<'_>| {
+        let name = comparable(name);
+        has_common_columns || aliases.iter().any(|alias| alias.is_none() || name.is_none() || *alias == name)
+    };
+
+    let mut positions = Vec::new();
+    for item in outline.part(&order.body).items() {
+        let item = item.before(item.len() - usize::from(item.follows(item.len(), "ASC DESC")));
+        if let Ok(position) = item.text().parse::<usize>() {
+            positions.push((item.bytes(), column_at(&results, position)?.bytes()));
+            continue;
+        }
+        let names = Vec::from_iter(item.indexes().filter(|at| item.is_name(*at) && !item.is_call(*at)));
+        let is_qualified = |at: usize| item.is_punct(at + 1, b'.') || item.follows_punct(at, b'.');
+        if names.is_empty()
+            || has_aggregate(item)
+            || names.iter().any(|at| !is_qualified(*at) && may_mean_result(item.one(*at)))
+        {
+            return None;
+        }
+    }
+    Some(positions)
+}
+
+/// The last token of a result, if it may give that a name. A string is its own column name, even without AS.
+fn possible_alias(result: Cursor<'_>) -> Option<Cursor<'_>> {
+    let last = result.len().checked_sub(1)?;
+    let may_name = result.kind(last) == Some(Kind::String)
+        || result.is_name(last) && last > 0 && !result.follows_punct(last, b'.');
+    may_name.then(|| result.one(last))
+}
+
+/// A name in lower case. `None` if the server may compare it in another way.
+fn comparable(name: Cursor<'_>) -> Option<String> {
+    name.lower_name(0).filter(|name| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'))
+}
+
+/// The column at a position of the select list, which counts from 1. `None` if it is an expression.
+fn column_at<'a>(results: &[Cursor<'a>], position: usize) -> Option<Cursor<'a>> {
+    let up_to = results.get(..position)?;
+    let result = *up_to.last()?;
+    let column = result.before(result.end_of_name(0) + 1);
+    let is_column = result.is_name(0) && (column.len() == result.len() || result.is(column.len(), "AS"));
+    // A star stands for an unknown number of columns.
+    let has_star = up_to.iter().any(|result| result.follows_punct(result.len(), b'*'));
+    (is_column && !has_star).then_some(column)
+}

@@ -1,0 +1,196 @@
+//! The outline of a statement: its query blocks, with their tables, conditions, assignments, results and locking clauses.
+//!
+//! This is the only reader of the structure of queries and writes, and it serves both dialects. Every other analysis is a function of
+//! the outline. It is no syntax tree: an expression is only a [`Span`] of tokens, whose bytes can be copied into another query.
+//!
+//! ```text
+//! UPDATE stock s SET n = n - 1 WHERE s.item = ? AND shop IN (SELECT id FROM shop)
+//!
+//! block UPDATE   source stock, alias s    assignment n = «n - 1»    conjuncts «s.item» = «?», «shop» IN «(SELECT …)»
+//! block SELECT   result «id»              source shop
+//! ```
+//!
+//! # What it does not understand
+//!
+//! An expression may have any syntax, because the outline looks only for the subqueries in it. Anything else that does not fit
+//! the grammar is [`Unknown`], and [`Outline::blocks`] then returns that in place of the blocks. So a caller cannot take a table
+//! that was not understood for one that is not there.
+
+mod block;
+mod clauses;
+mod conjuncts;
+mod insert;
+mod queries;
+mod sources;
+mod statement;
+
+pub use block::{
+    Assignment, Block, Clause, ClauseKind, Comparison, Conjunct, Insert, InsertedRows, Join, JoinCondition,
+    LockClause, LockStrength, LockWait, OnConflict, Operator, Source, SourceKind, Verb,
+};
+pub(crate) use clauses::is_locking_clause;
+pub(crate) use conjuncts::conjuncts;
+pub use statement::{Statement, StatementKind, statement_options};
+
+use crate::token::{Cursor, Span, TokenList};
+use queries::BlockReader;
+
+/// A part of a text that the outline cannot read. It may concern any row of every table that the text can reach.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{what}, at '{word}'")]
+pub struct Unknown {
+    /// What was found, as a noun phrase.
+    pub what: &'static str,
+    /// The token at which it begins.
+    pub word: String,
+}
+
+impl Unknown {
+    fn at(tokens: Cursor<'_>, what: &'static str) -> Self {
+        let word = match tokens.spelling(0) {
+            [] => "the end".to_owned(),
+            word => String::from_utf8_lossy(word).chars().take(40).collect(),
+        };
+        Self { what, word }
+    }
+}
+
+/// The structure of a text of one or more statements.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Outline<'a> {
+    tokens: TokenList<'a>,
+    statements: Vec<Statement>,
+    /// In the order of the text.
+    blocks: Result<Vec<Block>, Unknown>,
+    /// The name of each common table expression, in the order of the text.
+    common_tables: Vec<usize>,
+}
+
+impl<'a> Outline<'a> {
+    /// Reads a client's text.
+    pub fn new(tokens: TokenList<'a>) -> Self {
+        let statements = statement::statements(tokens.cursor());
+        let read = BlockReader::of_statements(&tokens, &statements);
+        Self::from_parts(tokens, statements, read)
+    }
+
+    /// Reads what stands between two semicolons in a routine's body, such as `IF a THEN SELECT b INTO c FROM t`.
+    pub fn in_routine(part: Cursor<'a>) -> Self {
+        let tokens = part.to_list();
+        let read = BlockReader::of_routine(&tokens);
+        Self::from_parts(tokens, Vec::new(), read)
+    }
+
+    fn from_parts(tokens: TokenList<'a>, statements: Vec<Statement>, read: queries::Found) -> Self {
+        Self { tokens, statements, blocks: read.blocks, common_tables: read.common_tables }
+    }
+
+    /// The same outline for a text in which some tokens are spelled in another way.
+    pub(crate) fn respelled<'b>(&self, tokens: TokenList<'b>) -> Outline<'b> {
+        debug_assert_eq!(tokens.cursor().len(), self.cursor().len());
+        let Self { statements, blocks, common_tables, .. } = self;
+        Outline {
+            tokens,
+            statements: statements.clone(),
+            blocks: blocks.clone(),
+            common_tables: common_tables.clone(),
+        }
+    }
+
+    /// All tokens. An index into them is what the outline's other types store.
+    pub fn cursor(&self) -> Cursor<'_> {
+        self.tokens.cursor()
+    }
+
+    /// The tokens of one of its parts.
+    pub fn part(&self, span: &Span) -> Cursor<'_> {
+        self.cursor().part(span.clone())
+    }
+
+    /// The statements of the text, without empty ones at its end.
+    pub fn statements(&self) -> &[Statement] {
+        &self.statements
+    }
+
+    /// The statement, if the text has exactly one.
+    pub fn statement(&self) -> Option<&Statement> {
+        match &self.statements[..] {
+            [one] => Some(one),
+            _ => None,
+        }
+    }
+
+    /// Each SELECT, TABLE, VALUES and write in the text, in order.
+    pub fn blocks(&self) -> Result<&[Block], &Unknown> {
+        self.blocks.as_deref()
+    }
+
+    /// The blocks that begin within a span.
+    pub fn blocks_in(&self, span: &Span) -> Result<&[Block], &Unknown> {
+        let all = self.blocks()?;
+        let index_of = |token: usize| all.partition_point(|block| block.span.start < token);
+        Ok(&all[index_of(span.start)..index_of(span.end)])
+    }
+
+    /// The block that consists of exactly these tokens. A query with a set operator has none.
+    pub fn block_of(&self, span: &Span) -> Result<Option<&Block>, &Unknown> {
+        Ok(self.blocks_in(span)?.first().filter(|block| block.span == *span))
+    }
+
+    /// The block of the only statement's own verb. `None` for several statements, a set operation, or another command.
+    pub fn main_block(&self) -> Result<Option<&Block>, &Unknown> {
+        let Some(verb) = self.statement().and_then(|statement| statement.verb) else {
+            return self.blocks().map(|_| None);
+        };
+        let block = self.blocks_in(&(verb..verb + 1))?.first();
+        let is_all = |block: &&Block| {
+            self.cursor().skip(block.span.end).tokens().iter().all(|token| {
+                token.is_punct(self.cursor().sql(), b')') || token.is_punct(self.cursor().sql(), b';')
+            })
+        };
+        Ok(block.filter(is_all))
+    }
+
+    /// The part that it cannot read, if the text has a query or a write. Other commands, such as DDL, have no outline by design.
+    pub fn unknown_in_query(&self) -> Option<&Unknown> {
+        let has_command = self.statements.iter().any(|statement| statement.kind == StatementKind::Command);
+        self.blocks().err().filter(|_| !has_command)
+    }
+
+    /// Whether a table's name may mean a common table expression of the text.
+    pub fn may_be_common_table(&self, name: &Span) -> bool {
+        let all = self.cursor();
+        let is_same = |defined: &usize| all.lower_name(*defined) == all.lower_name(name.start);
+        name.len() == 1 && self.common_tables.iter().any(is_same)
+    }
+
+    /// The names that a WITH clause defines itself, and not within its queries.
+    pub(crate) fn common_tables_of(&self, with: &Span) -> Vec<String> {
+        let clause = self.part(with);
+        let is_defined = |at: &usize| self.common_tables.binary_search(&(with.start + at)).is_ok();
+        clause.top_level().filter(is_defined).filter_map(|at| clause.name(at)).collect()
+    }
+
+    /// The number of locking clauses in its statements. It is known also if a part is not.
+    pub fn locking_clauses(&self) -> usize {
+        let count = |tokens: Cursor<'_>| tokens.indexes().filter(|at| is_locking_clause(tokens, *at)).count();
+        self.statements.iter().map(|statement| count(self.part(&statement.span))).sum()
+    }
+
+    /// Whether a locking read may also use rows of tables that it does not lock.
+    pub fn may_read_unlocked_tables(&self) -> bool {
+        !matches!(self.blocks(), Ok([block]) if block.locking.iter().all(|clause| clause.tables.is_empty()))
+    }
+
+    /// Whether the text has a version comment. Parts of it must then not be copied, since they may end inside the comment.
+    pub fn has_version_comment(&self) -> bool {
+        self.cursor().tokens().iter().any(|token| token.conditional)
+    }
+
+    /// The byte offset of each parameter, in order.
+    pub fn parameters(&self) -> Vec<usize> {
+        let parameters =
+            self.cursor().tokens().iter().filter(|token| token.kind == crate::token::Kind::Param);
+        parameters.map(|token| token.start).collect()
+    }
+}

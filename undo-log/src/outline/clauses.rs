@@ -1,0 +1,340 @@
+//! Reads one SELECT, TABLE, VALUES, UPDATE, DELETE or MERGE: splits it into its clauses, and reads each.
+
+use super::{
+    Assignment, Block, Clause, ClauseKind, LockClause, LockStrength, LockWait, Unknown, Verb,
+    conjuncts::conjuncts, queries::BlockReader, sources,
+};
+use crate::token::{Cursor, Dialect, Span};
+use ClauseKind as K;
+
+const SELECT_MODIFIERS: &str = "ALL DISTINCT DISTINCTROW HIGH_PRIORITY STRAIGHT_JOIN SQL_SMALL_RESULT SQL_BIG_RESULT \
+    SQL_BUFFER_RESULT SQL_CACHE SQL_NO_CACHE SQL_CALC_FOUND_ROWS";
+
+/// The clauses that end a query. They may come in any order.
+const LAST_CLAUSES: &[ClauseKind] = &[K::Limit, K::Offset, K::Fetch, K::Procedure, K::Locking];
+
+/// The clauses that a block may have, in their order. Those of one group may come in any order.
+fn grammar(verb: Verb, dialect: Dialect) -> &'static [&'static [ClauseKind]] {
+    match (verb, dialect) {
+        (Verb::Select, _) => {
+            &[&[K::From], &[K::Where], &[K::GroupBy], &[K::Having], &[K::Window], &[K::OrderBy], LAST_CLAUSES]
+        }
+        (Verb::Table | Verb::Values, _) => &[&[K::OrderBy], LAST_CLAUSES],
+        (Verb::Update, Dialect::MySql) => {
+            &[&[K::Set], &[K::Where], &[K::OrderBy], &[K::Limit], &[K::Returning]]
+        }
+        (Verb::Update, Dialect::Postgres) => &[&[K::Set], &[K::From], &[K::Where], &[K::Returning]],
+        (Verb::Delete, _) => {
+            &[&[K::From], &[K::Using], &[K::Where], &[K::OrderBy], &[K::Limit], &[K::Returning]]
+        }
+        (Verb::Insert | Verb::Replace | Verb::Merge, _) => &[&[K::Returning]],
+    }
+}
+
+/// Whether FOR UPDATE, LOCK IN SHARE MODE or the like begins at this token.
+pub(crate) fn is_locking_clause(tokens: Cursor<'_>, at: usize) -> bool {
+    let is = |offset: usize, words: &str| tokens.is(at + offset, words);
+    let of_dialect = || match tokens.dialect() {
+        Dialect::MySql => is(0, "LOCK") && is(1, "IN") && is(2, "SHARE"),
+        Dialect::Postgres => is(0, "FOR") && (is(1, "NO") && is(2, "KEY") || is(1, "KEY") && is(2, "SHARE")),
+    };
+    is(0, "FOR") && is(1, "UPDATE SHARE") || of_dialect()
+}
+
+/// The clause that begins at this token. `current` is the one before it.
+pub(super) fn clause_at(tokens: Cursor<'_>, at: usize, current: Option<ClauseKind>) -> Option<ClauseKind> {
+    const KEYWORDS: &str =
+        "INTO SET FROM WHERE GROUP HAVING WINDOW ORDER LIMIT OFFSET FETCH PROCEDURE FOR LOCK RETURNING";
+    // After AS, PostgreSQL takes any keyword for a name. FOR ORDER BY belongs to an index hint.
+    if !tokens.is(at, KEYWORDS) || tokens.follows(at, "AS FOR") {
+        return None;
+    }
+    let is_postgres = tokens.dialect() == Dialect::Postgres;
+    let is_next = |words: &str| tokens.is(at + 1, words);
+    Some(match &tokens.spelling(at).to_ascii_uppercase()[..] {
+        b"INTO" => K::Into,
+        // On PostgreSQL it may also name a column.
+        b"SET" if current.is_none() && tokens.is(0, "UPDATE") => K::Set,
+        b"FROM" if tokens.follows(at, "DISTINCT") && tokens.follows(at - 1, "IS NOT") => return None,
+        b"FROM" if tokens.follows(at, "ROWS") && tokens.is_punct(at + 1, b'(') && current.is_some() => {
+            return None;
+        }
+        b"FROM" => K::From,
+        b"WHERE" => K::Where,
+        b"GROUP" if is_next("BY") => K::GroupBy,
+        b"HAVING" => K::Having,
+        b"WINDOW" if tokens.is(at + 2, "AS") => K::Window,
+        b"ORDER" if is_next("BY") => K::OrderBy,
+        b"LIMIT" => K::Limit,
+        // On MySQL it may also name a column.
+        b"OFFSET" if is_postgres || current == Some(K::Limit) || tokens.is(at + 2, "ROW ROWS") => K::Offset,
+        b"FETCH" if is_next("FIRST NEXT") => K::Fetch,
+        b"PROCEDURE" if !is_postgres => K::Procedure,
+        b"RETURNING" => K::Returning,
+        _ if is_locking_clause(tokens, at) => K::Locking,
+        _ => return None,
+    })
+}
+
+/// The clauses of a block, from the token `first` on. Fails unless `grammar` allows them in that order.
+fn split(tokens: Cursor<'_>, first: usize, grammar: &[&[ClauseKind]]) -> Result<Vec<Clause>, Unknown> {
+    let mut clauses: Vec<Clause> = Vec::new();
+    let mut group = 0;
+    let mut has_join = false;
+    for at in tokens.top_level().filter(|at| *at >= first) {
+        let current = clauses.last().map(|clause| clause.kind);
+        // After a join, USING begins that join's condition.
+        has_join |= tokens.is(at, "JOIN STRAIGHT_JOIN");
+        let is_using =
+            tokens.is(at, "USING") && tokens.is(0, "DELETE") && current == Some(K::From) && !has_join;
+        let Some(kind) = clause_at(tokens, at, current).or(is_using.then_some(K::Using)) else { continue };
+
+        // INTO may stand anywhere in a query. In a routine it also follows RETURNING.
+        let is_free = kind == K::Into && (grammar.contains(&LAST_CLAUSES) || current == Some(K::Returning));
+        let is_repeated = kind != K::Locking && clauses.iter().any(|clause| clause.kind == kind);
+        match grammar[group..].iter().position(|kinds| kinds.contains(&kind)) {
+            Some(later) if !is_repeated => group += later,
+            None if is_free && !is_repeated => {}
+            Some(_) | None => return Err(Unknown::at(tokens.skip(at), "a clause in an unexpected place")),
+        }
+
+        let span = tokens.skip(at).span();
+        if let Some(previous) = clauses.last_mut() {
+            previous.span.end = span.start;
+            previous.body = previous.body.start.min(span.start)..span.start;
+        }
+        let keywords = if matches!(kind, K::GroupBy | K::OrderBy) { 2 } else { 1 };
+        clauses.push(Clause { kind, span, body: tokens.skip(at + keywords).span() });
+    }
+    Ok(clauses)
+}
+
+/// The index of the first token after the verb and its modifiers.
+pub(super) fn after_modifiers(tokens: Cursor<'_>, verb: Verb) -> usize {
+    let modifiers = match (verb, tokens.dialect()) {
+        (Verb::Select, Dialect::MySql) => SELECT_MODIFIERS,
+        (Verb::Select, Dialect::Postgres) => "ALL DISTINCT",
+        (Verb::Delete, Dialect::MySql) if tokens.is(1, "HISTORY") && tokens.is(2, "FROM") => "HISTORY",
+        (Verb::Delete, Dialect::MySql) => "LOW_PRIORITY QUICK IGNORE",
+        (Verb::Insert | Verb::Replace | Verb::Update, Dialect::MySql) => {
+            "LOW_PRIORITY HIGH_PRIORITY DELAYED IGNORE"
+        }
+        (Verb::Merge, _) => "INTO",
+        (Verb::Table | Verb::Values, _)
+        | (Verb::Insert | Verb::Replace | Verb::Update | Verb::Delete, Dialect::Postgres) => "",
+    };
+    let end = (1..).find(|at| !tokens.is(*at, modifiers)).unwrap_or(1);
+    if tokens.follows(end, "DISTINCT") && tokens.is(end, "ON") { tokens.next(end + 1) } else { end }
+}
+
+/// Reads a block that is no INSERT.
+pub(super) fn block<'a>(
+    reader: &mut BlockReader<'a>,
+    verb: Verb,
+    tokens: Cursor<'a>,
+) -> Result<Block, Unknown> {
+    let mut block = Block::new(verb, tokens.span());
+    let first = after_modifiers(tokens, verb);
+    let modifiers = tokens.part(1..first);
+    block.modifiers = modifiers.span();
+    reader.expression(modifiers)?;
+
+    // The actions of a MERGE have clauses of their own, which do not concern its choice of rows.
+    let last_clauses =
+        if verb == Verb::Merge { tokens.find("RETURNING").unwrap_or(tokens.len()) } else { first };
+    block.clauses = split(tokens, last_clauses, grammar(verb, tokens.dialect()))?;
+    let head_end = block.clauses.first().map_or(tokens.span().end, |clause| clause.span.start);
+    let head = tokens.part(first..head_end - tokens.span().start);
+    let clause = |kind| block.clause(kind).map(|clause| tokens.at(&clause.body));
+    let from = clause(K::From);
+    let using = clause(K::Using);
+
+    // Find the tables, and what else stands between the verb and the first clause.
+    let (tables, further_tables) = match (verb, tokens.dialect(), using) {
+        (Verb::Select, ..) => {
+            block.results = results(reader, head)?;
+            (from, None)
+        }
+        (Verb::Values, ..) if !is_list_of_rows(head) => {
+            return Err(Unknown::at(head, "a malformed VALUES list"));
+        }
+        (Verb::Values, ..) => {
+            reader.expression(head)?;
+            (None, None)
+        }
+        (Verb::Update, ..) if block.clause(K::Set).is_none() => {
+            return Err(Unknown::at(head, "an UPDATE without SET"));
+        }
+        (Verb::Table | Verb::Update, ..) => (Some(head), from),
+        (Verb::Delete, ..) if from.is_none() => return Err(Unknown::at(head, "a DELETE without FROM")),
+        (Verb::Delete, Dialect::Postgres, _) if head.is_empty() => (from, using),
+        (Verb::Delete, Dialect::MySql, None) => {
+            block.deleted = delete_targets(head)?;
+            (from, None)
+        }
+        (Verb::Delete, Dialect::MySql, Some(_)) if head.is_empty() => {
+            block.deleted = from.map_or(Ok(Vec::new()), delete_targets)?;
+            (using, None)
+        }
+        (Verb::Merge, ..) => {
+            let using = head.find("USING").ok_or_else(|| Unknown::at(head, "a MERGE without USING"))?;
+            let is_action = |at: &usize| head.is(*at, "WHEN") && *at > using;
+            let actions = head.outside_cases().find(is_action).unwrap_or(head.len());
+            reader.expression(head.skip(actions))?;
+            (Some(head.before(using)), Some(head.part(using + 1..actions)))
+        }
+        (Verb::Delete | Verb::Insert | Verb::Replace, ..) => {
+            return Err(Unknown::at(head, "a malformed write"));
+        }
+    };
+    if let Some(tables) = tables {
+        block.tables = tables.span();
+    }
+    for list in tables.into_iter().chain(further_tables) {
+        sources::read(reader, list, &mut block)?;
+    }
+    read_clauses(reader, tokens, &mut block)?;
+    Ok(block)
+}
+
+/// Reads the clauses of a block that are no lists of tables.
+fn read_clauses<'a>(
+    reader: &mut BlockReader<'a>,
+    tokens: Cursor<'a>,
+    block: &mut Block,
+) -> Result<(), Unknown> {
+    for clause in &block.clauses {
+        let body = tokens.at(&clause.body);
+        if body.is_empty() {
+            return Err(Unknown::at(tokens.at(&clause.span), "an empty clause"));
+        }
+        match clause.kind {
+            K::From | K::Using | K::Into => {}
+            K::Set => block.assignments = assignments(reader, body)?,
+            K::Where => {
+                reader.expression(body)?;
+                block.conjuncts = conjuncts(body);
+            }
+            K::Returning => block.results = results(reader, body)?,
+            K::Locking => block.locking.push(lock_clause(tokens.at(&clause.span))?),
+            K::GroupBy
+            | K::Having
+            | K::Window
+            | K::OrderBy
+            | K::Limit
+            | K::Offset
+            | K::Fetch
+            | K::Procedure => {
+                reader.expression(body)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Reads the RETURNING clause of an INSERT, which begins at the token `first` or is missing.
+pub(super) fn returning<'a>(
+    reader: &mut BlockReader<'a>,
+    tokens: Cursor<'a>,
+    first: usize,
+    block: &mut Block,
+) -> Result<(), Unknown> {
+    block.clauses = split(tokens, first, grammar(block.verb, tokens.dialect()))?;
+    read_clauses(reader, tokens, block)
+}
+
+/// Reads the clauses after a query in parentheses, and returns the locking ones.
+pub(super) fn after_parentheses<'a>(
+    reader: &mut BlockReader<'a>,
+    tokens: Cursor<'a>,
+) -> Result<Vec<LockClause>, Unknown> {
+    let mut block = Block::new(Verb::Table, tokens.span());
+    block.clauses = split(tokens, 0, grammar(Verb::Table, tokens.dialect()))?;
+    if block.clauses.first().map_or(tokens.span().end, |clause| clause.span.start) != tokens.span().start {
+        return Err(Unknown::at(tokens, "an unknown clause after a query in parentheses"));
+    }
+    read_clauses(reader, tokens, &mut block)?;
+    Ok(block.locking)
+}
+
+fn results<'a>(reader: &mut BlockReader<'a>, list: Cursor<'a>) -> Result<Vec<Span>, Unknown> {
+    reader.expression(list)?;
+    Ok(if list.is_empty() { Vec::new() } else { list.items().into_iter().map(Cursor::span).collect() })
+}
+
+/// Whether these tokens can follow VALUES.
+pub(super) fn is_list_of_rows(list: Cursor<'_>) -> bool {
+    !list.is_empty() && list.top_level().all(|at| list.is_any_punct(at, b"(,") || list.is(at, "ROW"))
+}
+
+/// Reads `[schema.]table[.*], …`.
+fn delete_targets(list: Cursor<'_>) -> Result<Vec<usize>, Unknown> {
+    if list.is_empty() {
+        return Ok(Vec::new());
+    }
+    let target = |item: Cursor<'_>| {
+        let last = item.end_of_name(0);
+        let has_star =
+            item.len() == last + 3 && item.is_punct(last + 1, b'.') && item.is_punct(last + 2, b'*');
+        let is_table = item.is_name(0) && (item.len() == last + 1 || has_star);
+        if is_table {
+            Ok(item.span().start + last)
+        } else {
+            Err(Unknown::at(item, "a malformed target of a DELETE"))
+        }
+    };
+    list.items().into_iter().map(target).collect()
+}
+
+/// Reads `column = value, …`.
+pub(super) fn assignments<'a>(
+    reader: &mut BlockReader<'a>,
+    list: Cursor<'a>,
+) -> Result<Vec<Assignment>, Unknown> {
+    reader.expression(list)?;
+    let read = |item: Cursor<'_>| {
+        let sign = item.top_level().find(|at| item.is_punct(*at, b'='))?;
+        let target = item.before(sign - usize::from(item.follows_punct(sign, b':')));
+        let columns = match (item.dialect(), target.tuple()) {
+            (Dialect::MySql, _) if target.is_dotted_name() => vec![target.skip(target.len() - 1)],
+            (Dialect::MySql, _) => return None,
+            (Dialect::Postgres, Some(columns)) => columns,
+            (Dialect::Postgres, None) => vec![target],
+        };
+        let value = item.skip(sign + 1);
+        let is_complete = !value.is_empty() && columns.iter().all(|column| column.is_name(0));
+        let columns = columns.iter().map(|column| column.span().start).collect();
+        is_complete.then(|| Assignment { target: target.span(), columns, value: value.span() })
+    };
+    let unknown = |item| Unknown::at(item, "an assignment that is not column = value");
+    list.items().into_iter().map(|item| read(item).ok_or_else(|| unknown(item))).collect()
+}
+
+/// Reads `FOR strength [OF table, …] [NOWAIT | SKIP LOCKED | WAIT n]`, or the same with `LOCK IN SHARE MODE`.
+fn lock_clause(tokens: Cursor<'_>) -> Result<LockClause, Unknown> {
+    let (strength, mut at) = match &tokens.spelling(1).to_ascii_uppercase()[..] {
+        b"UPDATE" => (LockStrength::Update, 2),
+        b"NO" if tokens.is(3, "UPDATE") => (LockStrength::Update, 4),
+        b"SHARE" => (LockStrength::Share, 2),
+        b"IN" if tokens.is(3, "MODE") => (LockStrength::Share, 4),
+        b"KEY" => (LockStrength::KeyShare, 3),
+        _ => return Err(Unknown::at(tokens, "a malformed locking clause")),
+    };
+    let mut tables = Vec::new();
+    while (if tables.is_empty() { tokens.is(at, "OF") } else { tokens.is_punct(at, b',') })
+        && tokens.is_name(at + 1)
+    {
+        let end = tokens.end_of_name(at + 1) + 1;
+        tables.push(tokens.part(at + 1..end).span());
+        at = end;
+    }
+    let option = tokens.skip(at);
+    let wait = match option.len() {
+        0 => LockWait::Wait,
+        1 if option.is(0, "NOWAIT") => LockWait::NoWait,
+        2 if option.is(0, "SKIP") && option.is(1, "LOCKED") => LockWait::SkipLocked,
+        2 if option.is(0, "WAIT") => LockWait::Wait,
+        _ => return Err(Unknown::at(option, "an unknown option of a locking clause")),
+    };
+    Ok(LockClause { span: tokens.span(), strength, tables, wait })
+}

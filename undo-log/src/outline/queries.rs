@@ -1,0 +1,271 @@
+//! Finds the blocks of a text: those of its statements, set operations and WITH clauses, and the subqueries in its expressions.
+//!
+//! A query in parentheses is put on a list and read later, so that no nesting can exhaust the stack. Each token is looked at a
+//! fixed number of times.
+
+use super::{
+    Block, ClauseKind, LockClause, Statement, StatementKind, Unknown, Verb,
+    clauses::{self, is_locking_clause},
+    insert,
+    statement::{QUERIES, WRITES, runs_everywhere, with_clause},
+};
+use crate::token::{Cursor, Dialect, Kind, TokenList};
+
+const SET_OPERATORS: &str = "UNION EXCEPT INTERSECT";
+/// Commands that use no table, except through their subqueries and the routines that they call.
+const WITHOUT_TABLES: &str = "ABORT BEGIN CALL CLOSE COMMIT DEALLOCATE DISCARD DO END EXECUTE FETCH HELP KILL LISTEN MOVE NOTIFY \
+    RELEASE RESET ROLLBACK SAVEPOINT SET SHOW START UNLISTEN USE XA";
+/// Commands that may end with a query or a write.
+const PREFIXES: &str = "DECLARE DESC DESCRIBE EXPLAIN PREPARE";
+
+/// What a [`BlockReader`] has found.
+pub(super) struct Found {
+    pub(super) blocks: Result<Vec<Block>, Unknown>,
+    pub(super) common_tables: Vec<usize>,
+}
+
+/// A query or write that is still to be read.
+struct Pending<'a> {
+    tokens: Cursor<'a>,
+    /// The locking clauses after its parentheses.
+    locking: Vec<LockClause>,
+}
+
+/// Collects the blocks of one text.
+#[derive(Default)]
+pub(super) struct BlockReader<'a> {
+    pending: Vec<Pending<'a>>,
+    blocks: Vec<Block>,
+    common_tables: Vec<usize>,
+}
+
+impl<'a> BlockReader<'a> {
+    pub(super) fn of_statements(list: &'a TokenList<'_>, statements: &[Statement]) -> Found {
+        Self::run(list, |reader| {
+            for statement in statements {
+                let tokens = list.cursor().part(statement.span.clone());
+                match statement.kind {
+                    StatementKind::Query | StatementKind::Write => reader.add_query(tokens),
+                    StatementKind::Command => reader.command(tokens)?,
+                }
+            }
+            Ok(())
+        })
+    }
+
+    pub(super) fn of_routine(list: &'a TokenList<'_>) -> Found {
+        // PL/pgSQL's `FOR row IN query LOOP` is followed by a statement, without a semicolon.
+        let all = list.cursor();
+        let parts = all.split(all.top_level().filter(|at| all.is(*at, "LOOP")));
+        Self::run(list, |reader| parts.into_iter().try_for_each(|part| reader.prefixed(part)))
+    }
+
+    fn run(list: &'a TokenList<'_>, begin: impl FnOnce(&mut Self) -> Result<(), Unknown>) -> Found {
+        let mut reader = Self::default();
+        let read = check_tokens(list).and_then(|()| begin(&mut reader)).and_then(|()| reader.read_pending());
+        reader.blocks.sort_unstable_by_key(|block| block.span.start);
+        reader.common_tables.sort_unstable();
+        Found { blocks: read.map(|()| reader.blocks), common_tables: reader.common_tables }
+    }
+
+    fn read_pending(&mut self) -> Result<(), Unknown> {
+        while let Some(Pending { tokens, locking }) = self.pending.pop() {
+            self.query(tokens, locking)?;
+        }
+        Ok(())
+    }
+
+    /// Notes a query or write, which is read later.
+    pub(super) fn add_query(&mut self, tokens: Cursor<'a>) {
+        self.pending.push(Pending { tokens, locking: Vec::new() });
+    }
+
+    /// Finds the subqueries of an expression, or of a list of expressions.
+    pub(super) fn expression(&mut self, tokens: Cursor<'a>) -> Result<(), Unknown> {
+        let mut at = 0;
+        while at < tokens.len() {
+            if let Some(inner) = tokens.inside(at).filter(|inner| is_subquery(*inner)) {
+                self.add_query(inner);
+                at = tokens.next(at);
+                continue;
+            }
+            // After AS, PostgreSQL takes any keyword for a name.
+            let is_stray = tokens.is(at, "SELECT TABLE UNION JOIN") || is_locking_clause(tokens, at);
+            if is_stray && !tokens.follows(at, "AS") {
+                return Err(Unknown::at(tokens.skip(at), "a query in an unexpected place"));
+            }
+            at += 1;
+        }
+        Ok(())
+    }
+
+    /// Reads a statement that is neither a query nor a write.
+    fn command(&mut self, tokens: Cursor<'a>) -> Result<(), Unknown> {
+        let is_compound = tokens.is(0, "BEGIN") && tokens.is(1, "NOT");
+        if tokens.is(0, "SHOW") {
+            // Its keywords are none of a query, as in SHOW CREATE TABLE.
+            self.expression(tokens.skip(tokens.find("WHERE").unwrap_or(tokens.len())))
+        } else if tokens.is(0, "SET") && tokens.is(1, "STATEMENT") && !tokens.is_punct(2, b'=') {
+            Err(Unknown::at(tokens.skip(2), "SET STATEMENT with anything but a timeout or a row limit"))
+        } else if tokens.is_empty() || tokens.is(0, WITHOUT_TABLES) && !is_compound {
+            self.expression(tokens)
+        } else if tokens.is(0, PREFIXES) || tokens.is(0, "ANALYZE") && tokens.has("SELECT UPDATE DELETE") {
+            self.prefixed(tokens.skip(1))
+        } else if tokens.is(0, "COPY") {
+            self.copy(tokens)
+        } else {
+            Err(Unknown::at(tokens, "a statement that is neither a query nor a write"))
+        }
+    }
+
+    /// Reads tokens that may end with a query or a write, such as `c CURSOR FOR SELECT …`.
+    fn prefixed(&mut self, tokens: Cursor<'a>) -> Result<(), Unknown> {
+        let begins = |at: &usize| {
+            let is_function = tokens.is(*at, "INSERT REPLACE") && tokens.is_punct(at + 1, b'(');
+            (tokens.is(*at, QUERIES) || tokens.is(*at, WRITES) || tokens.is(*at, "PERFORM")) && !is_function
+                || tokens.is(*at, "WITH") && with_clause(tokens.skip(*at)).is_some()
+                || tokens.is_punct(*at, b'(') && continues_query(tokens.skip(tokens.next(*at)))
+        };
+        let start = tokens.top_level().find(begins).unwrap_or(tokens.len());
+        if start < tokens.len() {
+            self.add_query(tokens.skip(start));
+        }
+        self.expression(tokens.before(start))
+    }
+
+    /// Reads `COPY (statement) TO …` or `COPY table [(columns)] TO …`.
+    fn copy(&mut self, tokens: Cursor<'a>) -> Result<(), Unknown> {
+        if let Some(statement) = tokens.inside(1) {
+            self.add_query(statement);
+            return Ok(());
+        }
+        let direction = tokens.find("TO FROM").filter(|at| tokens.is(*at, "TO"));
+        let direction = direction.ok_or_else(|| Unknown::at(tokens, "a COPY into a table"))?;
+        let end = tokens.top_level().take_while(|at| *at < direction).find(|at| tokens.is_punct(*at, b'('));
+        let block = clauses::block(self, Verb::Table, tokens.before(end.unwrap_or(direction)))?;
+        self.blocks.push(block);
+        Ok(())
+    }
+
+    /// Reads `[WITH …] operand [UNION operand …]`, or a write. `locking` applies to its last operand.
+    fn query(&mut self, mut tokens: Cursor<'a>, mut locking: Vec<LockClause>) -> Result<(), Unknown> {
+        if tokens.is(0, "WITH") {
+            let with =
+                with_clause(tokens).ok_or_else(|| Unknown::at(tokens.skip(1), "a malformed WITH clause"))?;
+            for (name, statement) in with.tables {
+                self.common_tables.push(name.span().start);
+                self.add_query(statement);
+            }
+            tokens = with.rest;
+        }
+
+        // The query of an INSERT may have set operators of its own.
+        let is_operator = |at: &usize| {
+            tokens.is(*at, SET_OPERATORS) && !tokens.follows(*at, "AS") && !tokens.is(0, "INSERT REPLACE")
+        };
+        let operands = tokens.split(tokens.top_level().filter(is_operator));
+        let last = operands.len() - 1;
+        for (index, mut operand) in operands.into_iter().enumerate() {
+            if index > 0 && operand.is(0, "ALL DISTINCT") {
+                operand = operand.skip(1);
+            }
+            let locking = if index == last { std::mem::take(&mut locking) } else { Vec::new() };
+            self.operand(operand, last > 0, locking)?;
+        }
+        Ok(())
+    }
+
+    /// Reads one block, or a query in parentheses with the clauses after them.
+    fn operand(
+        &mut self,
+        tokens: Cursor<'a>,
+        is_operand: bool,
+        mut locking: Vec<LockClause>,
+    ) -> Result<(), Unknown> {
+        if let Some(inner) = tokens.inside(0) {
+            locking.extend(clauses::after_parentheses(self, tokens.skip(tokens.next(0)))?);
+            self.pending.push(Pending { tokens: inner, locking });
+            return Ok(());
+        }
+        let verb = verb_of(tokens).ok_or_else(|| Unknown::at(tokens, "neither a query nor a write"))?;
+        if verb.writes() && (is_operand || !locking.is_empty()) {
+            return Err(Unknown::at(tokens, "a UNION, EXCEPT, INTERSECT or locking clause after a write"));
+        }
+        let mut block = match verb {
+            Verb::Insert | Verb::Replace => insert::block(self, verb, tokens)?,
+            Verb::Select | Verb::Table | Verb::Values | Verb::Update | Verb::Delete | Verb::Merge => {
+                clauses::block(self, verb, tokens)?
+            }
+        };
+        block.is_operand = is_operand;
+        block.locking.extend(locking);
+        self.blocks.push(block);
+        Ok(())
+    }
+}
+
+/// Fails if the tokens may not be those that the server sees, or if their parentheses do not match.
+fn check_tokens(list: &TokenList<'_>) -> Result<(), Unknown> {
+    let all = list.cursor();
+    for (at, token) in all.tokens().iter().enumerate().filter(|(_, token)| token.conditional) {
+        if !runs_everywhere(all.sql(), all.before(at).bytes().end, token) {
+            return Err(Unknown::at(all.skip(at), "a version comment that only some servers run"));
+        }
+    }
+    if list.is_balanced() { Ok(()) } else { Err(Unknown::at(all.skip(all.len()), "unbalanced parentheses")) }
+}
+
+fn verb_of(tokens: Cursor<'_>) -> Option<Verb> {
+    let is_postgres = tokens.dialect() == Dialect::Postgres;
+    if tokens.kind(0) != Some(Kind::Word) {
+        return None;
+    }
+    Some(match &tokens.spelling(0).to_ascii_uppercase()[..] {
+        b"SELECT" => Verb::Select,
+        b"PERFORM" if is_postgres => Verb::Select,
+        b"TABLE" => Verb::Table,
+        b"VALUES" => Verb::Values,
+        b"INSERT" => Verb::Insert,
+        b"REPLACE" if !is_postgres => Verb::Replace,
+        b"UPDATE" => Verb::Update,
+        b"DELETE" => Verb::Delete,
+        b"MERGE" if is_postgres => Verb::Merge,
+        _ => return None,
+    })
+}
+
+/// Whether these tokens can only follow the first operand of a query.
+fn continues_query(rest: Cursor<'_>) -> bool {
+    rest.is(0, SET_OPERATORS)
+        || matches!(
+            clauses::clause_at(rest, 0, None),
+            Some(
+                ClauseKind::OrderBy
+                    | ClauseKind::Limit
+                    | ClauseKind::Offset
+                    | ClauseKind::Fetch
+                    | ClauseKind::Locking
+            )
+        )
+}
+
+/// Whether the inside of a parenthesis in an expression must be read as a query.
+fn is_subquery(inner: Cursor<'_>) -> bool {
+    // `string_agg((a) ORDER BY b)` continues like a query. MySQL also has a function VALUES.
+    inner.is(0, "SELECT WITH TABLE")
+        || inner.is(0, "VALUES") && inner.find(SET_OPERATORS).is_some()
+        || inner.is_punct(0, b'(') && continues_query(inner.skip(inner.next(0))) && begins_with_query(inner)
+}
+
+/// Whether the inside of a parenthesis in a list of tables is a query, and not a join.
+pub(super) fn is_derived_table(inner: Cursor<'_>) -> bool {
+    inner.is(0, "WITH") || inner.is(0, QUERIES) || is_subquery(inner)
+}
+
+/// Whether the first word after some opening parentheses begins a query.
+pub(super) fn begins_with_query(tokens: Cursor<'_>) -> bool {
+    // The limit keeps the time linear. Beyond it, a query is assumed, and is `Unknown` if it is none.
+    const MAX_PARENTHESES: usize = 32;
+    let first = (0..MAX_PARENTHESES).find(|at| !tokens.is_punct(*at, b'('));
+    first.is_none_or(|at| tokens.is(at, "WITH") || tokens.is(at, QUERIES))
+}

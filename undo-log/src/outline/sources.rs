@@ -1,0 +1,194 @@
+//! Reads a list of tables: its tables, derived tables and functions, with their aliases, hints and joins.
+
+use super::{
+    Block, Join, JoinCondition, Source, SourceKind, Unknown,
+    conjuncts::conjuncts,
+    queries::{BlockReader, is_derived_table},
+};
+use crate::token::{Cursor, Dialect};
+
+/// A join operator.
+struct JoinOperator {
+    join: Join,
+    is_natural: bool,
+    /// The token after it.
+    end: usize,
+}
+
+/// Adds the sources of a list to its block. Joins in parentheses are flattened.
+pub(super) fn read<'a>(
+    reader: &mut BlockReader<'a>,
+    list: Cursor<'a>,
+    block: &mut Block,
+) -> Result<(), Unknown> {
+    if list.dialect() == Dialect::MySql && list.len() == 1 && list.is(0, "DUAL") {
+        return Ok(());
+    }
+    let mut operator = JoinOperator { join: Join::Inner, is_natural: false, end: 0 };
+    loop {
+        // Enter the parentheses around a join. Those around a query belong to the source.
+        let mut at = operator.end;
+        while let Some(inner) = list.inside(at) {
+            let content = inner.unwrapped();
+            if is_derived_table(content) {
+                break;
+            }
+            block.has_nested_joins = true;
+            at = content.span().start - list.span().start;
+        }
+        let mut source = source(reader, list, &mut at)?;
+        source.join = operator.join;
+        if operator.is_natural {
+            source.condition = JoinCondition::CommonColumns;
+        }
+
+        // Read the conditions that follow it. A second one, or one after a parenthesis, belongs to an enclosing join.
+        loop {
+            let condition = if list.is_punct(at, b')') {
+                at += 1;
+                continue;
+            } else if list.is(at, "ON") {
+                let condition = list.skip(at + 1);
+                let condition = condition.before(end_of_condition(condition));
+                if condition.is_empty() {
+                    return Err(Unknown::at(list.skip(at), "an empty join condition"));
+                }
+                reader.expression(condition)?;
+                at += 1 + condition.len();
+                JoinCondition::On(condition.span(), conjuncts(condition))
+            } else if list.is(at, "USING") && list.is_punct(at + 1, b'(') {
+                at = list.next(at + 1);
+                JoinCondition::CommonColumns
+            } else {
+                break;
+            };
+            block.has_nested_joins |= source.condition != JoinCondition::None;
+            if source.condition != JoinCondition::CommonColumns {
+                source.condition = condition;
+            }
+        }
+        block.sources.push(source);
+
+        if at >= list.len() {
+            return Ok(());
+        }
+        operator = join_operator(list, at)
+            .ok_or_else(|| Unknown::at(list.skip(at), "unknown syntax after a table"))?;
+    }
+}
+
+/// The comma or join operator that begins at this token.
+fn join_operator(list: Cursor<'_>, at: usize) -> Option<JoinOperator> {
+    if list.is_punct(at, b',') {
+        return Some(JoinOperator { join: Join::Inner, is_natural: false, end: at + 1 });
+    }
+    // On MySQL, FULL is a name.
+    let (kinds, last_words) = match list.dialect() {
+        Dialect::MySql => ("NATURAL INNER CROSS LEFT RIGHT OUTER", "JOIN STRAIGHT_JOIN"),
+        Dialect::Postgres => ("NATURAL INNER CROSS LEFT RIGHT OUTER FULL", "JOIN"),
+    };
+    let last = (at..at + 4).find(|at| !list.is(*at, kinds)).filter(|last| list.is(*last, last_words))?;
+    let words = list.part(at..last);
+    let sides = [("LEFT", Join::Left), ("RIGHT", Join::Right), ("FULL", Join::Full)];
+    let join = sides.into_iter().find(|(word, _)| words.has(word)).map_or(Join::Inner, |(_, join)| join);
+    Some(JoinOperator { join, is_natural: words.has("NATURAL"), end: last + 1 })
+}
+
+/// The length of the ON condition with which these tokens begin.
+fn end_of_condition(rest: Cursor<'_>) -> usize {
+    let ends = |at: &usize| {
+        rest.is_punct(*at, b')') || rest.is(*at, "ON USING") || join_operator(rest, *at).is_some()
+    };
+    rest.top_level().find(ends).unwrap_or(rest.len())
+}
+
+/// Reads the source that begins at the token `at`, and moves `at` behind it.
+fn source<'a>(reader: &mut BlockReader<'a>, list: Cursor<'a>, at: &mut usize) -> Result<Source, Unknown> {
+    let is_postgres = list.dialect() == Dialect::Postgres;
+    let is_lateral = list.is(*at, "LATERAL") && (is_postgres || list.is_punct(*at + 1, b'('));
+    *at += usize::from(is_lateral);
+    let kind = source_kind(reader, list, at)?;
+
+    // `[PARTITION (…)] [[AS] alias [(columns)]] [TABLESAMPLE …] [index hints]`
+    let mut is_partial = !is_postgres && list.is(*at, "PARTITION") && list.is_punct(*at + 1, b'(');
+    if is_partial {
+        *at = list.next(*at + 1);
+    }
+    let has_as = list.is(*at, "AS");
+    *at += usize::from(has_as);
+    let keywords = if is_postgres {
+        "ON USING FOR WITH ORDER GROUP TABLESAMPLE"
+    } else {
+        "ON USING FOR WITH ORDER GROUP USE FORCE IGNORE"
+    };
+    let is_alias =
+        list.is_name(*at) && (has_as || !list.is(*at, keywords) && join_operator(list, *at).is_none());
+    let alias = is_alias.then(|| list.span().start + *at);
+    *at += usize::from(is_alias);
+    let renames_columns = (is_alias || has_as) && list.is_punct(*at, b'(');
+    if renames_columns {
+        reader.expression(list.part(*at..list.next(*at)))?;
+        *at = list.next(*at);
+    }
+    while is_postgres && list.is(*at, "TABLESAMPLE REPEATABLE") {
+        let open = if list.is(*at, "TABLESAMPLE") { list.end_of_name(*at + 1) + 1 } else { *at + 1 };
+        reader.expression(
+            list.inside(open).ok_or_else(|| Unknown::at(list.skip(*at), "a malformed TABLESAMPLE"))?,
+        )?;
+        *at = list.next(open);
+        is_partial = true;
+    }
+    let first_hint = *at;
+    while list.is(*at, "USE FORCE IGNORE") && list.is(*at + 1, "INDEX KEY") {
+        let open = (*at + 2..).find(|word| !list.is(*word, "FOR JOIN ORDER GROUP BY")).unwrap_or_default();
+        list.inside(open).ok_or_else(|| Unknown::at(list.skip(*at), "a malformed index hint"))?;
+        *at = list.next(open);
+    }
+    let hints = list.part(first_hint..*at).span();
+    Ok(Source {
+        kind,
+        alias,
+        renames_columns,
+        is_lateral,
+        is_partial,
+        hints,
+        join: Join::Inner,
+        condition: JoinCondition::None,
+    })
+}
+
+/// Reads a table's name, a query in parentheses or a call, and moves `at` behind it.
+fn source_kind<'a>(
+    reader: &mut BlockReader<'a>,
+    list: Cursor<'a>,
+    at: &mut usize,
+) -> Result<SourceKind, Unknown> {
+    let is_postgres = list.dialect() == Dialect::Postgres;
+    if let Some(query) = list.inside(*at).map(Cursor::unwrapped).filter(|query| is_derived_table(*query)) {
+        reader.add_query(query);
+        *at = list.next(*at);
+        return Ok(SourceKind::Derived(query.span()));
+    }
+    if is_postgres && list.is(*at, "ONLY") {
+        *at += 1;
+        if let Some(name) = list.inside(*at).filter(|name| name.is_dotted_name()) {
+            *at = list.next(*at);
+            return Ok(SourceKind::Table(name.span()));
+        }
+    }
+    if !list.is_name(*at) || list.is(*at, "SELECT TABLE JOIN ON") {
+        return Err(Unknown::at(list.skip(*at), "something other than a table"));
+    }
+    let first = *at;
+    let is_list_of_functions = list.is(first, "ROWS") && list.is(first + 1, "FROM");
+    *at = if is_list_of_functions { first + 2 } else { list.end_of_name(first) + 1 };
+    if list.is_punct(*at, b'(') {
+        let end = list.next(*at);
+        reader.expression(list.part(*at..end))?;
+        *at = if list.is(end, "WITH") && list.is(end + 1, "ORDINALITY") { end + 2 } else { end };
+        return Ok(SourceKind::Function);
+    }
+    let name = list.part(first..*at);
+    *at += usize::from(is_postgres && list.is_punct(*at, b'*'));
+    Ok(SourceKind::Table(name.span()))
+}
