@@ -113,7 +113,10 @@ pub fn outline(input: &[u8]) {
     let Ok(blocks) = outline.blocks() else { return };
     for block in blocks {
         let clauses = block.clauses.iter().map(|clause| clause.span.clone());
-        assert_ordered(text.as_bytes(), [block.span.start..block.modifiers.end].into_iter().chain(clauses));
+        assert_ordered(
+            text.as_bytes(),
+            std::iter::once(block.span.start..block.modifiers.end).chain(clauses),
+        );
         assert_ordered(text.as_bytes(), block.conjuncts.iter().map(|conjunct| conjunct.span.clone()));
         assert!(
             block.span.end <= all.len()

@@ -191,7 +191,8 @@ pub(super) async fn read(
         all.tables.entry(lower(&schema, &table)).or_default().insert(full);
     }
     // A trigger has its own name, and belongs to its table's.
-    let bodies: Vec<(String, String, String, String, Option<String>, Option<String>)> = conn
+    type Body = (String, String, String, String, Option<String>, Option<String>);
+    let bodies: Vec<Body> = conn
         .query(format!(
             "SELECT 'VIEW', TABLE_SCHEMA, TABLE_NAME, TABLE_NAME, NULL, VIEW_DEFINITION \
              FROM information_schema.VIEWS WHERE TABLE_SCHEMA {OURS} \
