@@ -2,15 +2,14 @@
 
 use crate::{
     table::{ColumnKind, Conversion, Storage},
-    token::{Kind, Token},
+    token::{Cursor, Dialect, Kind, Token, TokenList},
 };
 
 /// Words that constrain or compute a column, or give it a type that cannot be captured.
 const CONSTRAINING: &str = "UNIQUE PRIMARY KEY REFERENCES CHECK AUTO_INCREMENT SERIAL BIGSERIAL SMALLSERIAL GENERATED AS \
     VERSIONING VECTOR";
-/// What ADD can add besides a column or a non-unique index.
-const OTHER_OBJECTS: &str =
-    "CONSTRAINT PRIMARY UNIQUE FOREIGN CHECK EXCLUDE NOT PARTITION PERIOD SYSTEM SPATIAL VECTOR (";
+/// What ADD can add besides a column.
+const OTHER_OBJECTS: &str = "INDEX KEY FULLTEXT CONSTRAINT PRIMARY UNIQUE FOREIGN CHECK EXCLUDE NOT PARTITION PERIOD SYSTEM SPATIAL VECTOR (";
 /// The names that a default may use. Any other may be a column, whose undecided value it would copy, or a function that writes.
 const IN_DEFAULTS: &str = "NULL TRUE FALSE NOW CURRENT_TIMESTAMP CURRENT_DATE LOCALTIMESTAMP UUID GEN_RANDOM_UUID JSON_ARRAY JSON_OBJECT";
 /// Words with which a new definition may change the stored bytes.
@@ -37,47 +36,43 @@ pub struct Redefinition {
 
 /// What these clauses of an ALTER TABLE add or redefine. `None` if a clause is certainly not additive.
 pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
-    let (words, mut depth, mut extension) = (words(sql, clauses), 0, Extension::default());
-    let words: Vec<&str> = words.iter().map(String::as_str).filter(|word| *word != ";").collect();
-    let ends_clause = |word: &&str| {
-        depth += nesting(word);
-        depth == 0 && *word == ","
-    };
-    for clause in words.split(ends_clause) {
-        let (verb, rest) = clause.split_first()?;
-        let rest = rest.strip_prefix(&["COLUMN"]).unwrap_or(rest);
-        let (column, definition) = match (*verb, rest.strip_prefix(&["IF", "NOT", "EXISTS"]).unwrap_or(rest))
-        {
-            ("ALGORITHM" | "LOCK", rest) if rest.len() <= 2 => continue,
-            ("ADD", ["INDEX" | "KEY" | "FULLTEXT", rest @ ..]) if indexes_columns(rest) => continue,
-            ("ADD", ["INDEX" | "KEY" | "FULLTEXT", ..]) => return None,
-            ("ADD", [name, rest @ ..]) if !is_among(name, OTHER_OBJECTS) && may_be_omitted(rest) => {
+    // The dialects differ in nothing that is read here.
+    let list = TokenList::new(sql, clauses.to_vec(), Dialect::MySql);
+    let mut extension = Extension::default();
+    for clause in list.cursor().without_semicolons().items() {
+        let rest = clause.skip(1).after("COLUMN");
+        let rest = rest.skip(if rest.is_phrase(0, "IF NOT EXISTS") { 3 } else { 0 });
+        let all = words(sql, rest.tokens());
+        let verb = clause.lower_name(0)?;
+        let (column, definition) = match (&*verb, &Vec::from_iter(all.iter().map(String::as_str))[..]) {
+            ("algorithm" | "lock", rest) if rest.len() <= 2 => continue,
+            ("add", ["INDEX" | "KEY" | "FULLTEXT", ..]) if indexes_columns(rest) => continue,
+            ("add", [name, ..]) if !is_among(name, OTHER_OBJECTS) && may_be_omitted(rest.skip(1)) => {
                 extension.changes_columns = true;
                 continue;
             }
-            ("MODIFY", [name, rest @ ..])
-            | ("ALTER", [name, "TYPE", rest @ ..] | [name, "SET", "DATA", "TYPE", rest @ ..]) => (name, rest),
-            ("CHANGE", [old, name, rest @ ..]) if old == name => (name, rest),
+            ("modify", [_, ..]) => (&all[0], &all[1..]),
+            ("alter", [_, "TYPE", ..]) => (&all[0], &all[2..]),
+            ("alter", [_, "SET", "DATA", "TYPE", ..]) => (&all[0], &all[4..]),
+            ("change", [old, new, ..]) if old == new => (&all[0], &all[2..]),
             _ => return None,
         };
-        let column = match column.starts_with(['`', '"']) {
-            true => unquoted(column).to_owned(),
-            false => column.to_ascii_lowercase(),
-        };
+        let is_quoted = column.starts_with(['`', '"']);
+        let column = if is_quoted { unquoted(column).to_owned() } else { column.to_ascii_lowercase() };
         let written = clauses.iter().map(|token| String::from_utf8_lossy(token.text(sql)));
         let spellings =
             written.map(|text| unquoted(&text).to_owned()).filter(|text| text.eq_ignore_ascii_case(&column));
-        let (spellings, words) = (spellings.collect(), definition.iter().map(ToString::to_string).collect());
+        let spellings = spellings.collect();
         extension.changes_columns = true;
-        extension.redefined.push(Redefinition { column, spellings, words });
+        extension.redefined.push(Redefinition { column, spellings, words: definition.to_vec() });
     }
     Some(extension)
 }
 
 /// The same for what follows the table's name in a CREATE INDEX that is not unique.
 pub fn additive_index(sql: &[u8], definition: &[Token]) -> Option<Extension> {
-    let words = words(sql, definition);
-    indexes_columns(&Vec::from_iter(words.iter().map(String::as_str))).then(Extension::default)
+    indexes_columns(TokenList::new(sql, definition.to_vec(), Dialect::MySql).cursor())
+        .then(Extension::default)
 }
 
 impl Redefinition {
@@ -149,52 +144,28 @@ impl Capacity {
 }
 
 /// Whether an INSERT may omit a column with this definition, and its default depends on no row.
-fn may_be_omitted(definition: &[&str]) -> bool {
-    let default = definition.iter().position(|word| *word == "DEFAULT").map(|at| &definition[at + 1..]);
-    let is_constant = |default: &[&str]| {
-        let value = if default.first() == Some(&"(") {
-            in_parentheses(default)
-        } else {
-            &default[..default.len().min(1)]
-        };
-        let is_harmless = |word: &str| !is_name(word) || is_among(word, IN_DEFAULTS);
-        value.iter().all(|word| is_harmless(word))
-            && default.windows(2).all(|pair| pair[1] != "(" || is_harmless(pair[0]))
+fn may_be_omitted(definition: Cursor<'_>) -> bool {
+    let is_constant = |default: Cursor<'_>| {
+        let is_evaluated = |at: &usize| *at < default.next(0) || default.is_call(*at);
+        default
+            .indexes()
+            .filter(is_evaluated)
+            .all(|at| !default.is_name(at) || default.spells(at, IN_DEFAULTS))
     };
-    !has_any(definition, CONSTRAINING)
-        && !has_any(definition, "PARTITION PARTITIONING")
-        && default.map_or(!is_not_null(definition), is_constant)
+    let default =
+        definition.indexes().find(|at| definition.is(*at, "DEFAULT")).map(|at| definition.skip(at + 1));
+    !definition.indexes().any(|at| definition.spells(at, CONSTRAINING))
+        && !definition.has("PARTITION PARTITIONING")
+        && default.map_or(!definition.has_phrase("NOT NULL"), is_constant)
 }
 
 /// Whether an index has only columns and their prefixes. An expression or a condition may fail on a before image.
-fn indexes_columns(definition: &[&str]) -> bool {
-    let Some(start) = definition.iter().position(|word| *word == "(") else { return false };
-    let parts = in_parentheses(&definition[start..]);
-    let is_prefix = |at: usize| {
-        at > 0
-            && parts[at - 1] != ","
-            && parts.get(at + 1).is_some_and(|length| length.parse::<u32>().is_ok())
-    };
-    !has_any(definition, "WHERE PARTITION PARTITIONING")
-        && (0..parts.len()).all(|at| parts[at] != "(" || is_prefix(at))
-}
-
-/// The words within the parenthesis that the first one opens.
-fn in_parentheses<'w>(words: &'w [&'w str]) -> &'w [&'w str] {
-    let mut depth = 0;
-    let end = words.iter().position(|word| {
-        depth += nesting(word);
-        depth == 0
-    });
-    &words[1..end.unwrap_or(words.len())]
-}
-
-fn nesting(word: &str) -> i32 {
-    i32::from(word == "(") - i32::from(word == ")")
-}
-
-fn is_name(word: &str) -> bool {
-    word.starts_with(|first: char| first.is_alphabetic() || "_`\"".contains(first)) && !word.ends_with('\'')
+fn indexes_columns(definition: Cursor<'_>) -> bool {
+    let Some(parts) = definition.top_level().find_map(|at| definition.inside(at)) else { return false };
+    let is_prefix =
+        |at: usize| at > 0 && parts.is_call(at - 1) && parts.one(at + 1).text().parse::<u32>().is_ok();
+    !definition.has("WHERE PARTITION PARTITIONING")
+        && parts.indexes().all(|at| !parts.is_punct(at, b'(') || is_prefix(at))
 }
 
 fn unquoted(name: &str) -> &str {

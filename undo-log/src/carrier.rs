@@ -10,7 +10,7 @@ use crate::{
     mysql::{self, sql::SqlMode},
     postgres::{self, MarkerValue, Values},
     template::Lexed,
-    token::{Kind, LexError, Token},
+    token::{Cursor, Kind, LexError, Token, parameter_index},
 };
 use smallvec::SmallVec;
 use std::borrow::Cow;
@@ -116,10 +116,13 @@ pub fn traceparent(sql: &[u8]) -> Option<&[u8]> {
 /// Reads a PostgreSQL text. `standard` is `standard_conforming_strings`.
 pub fn in_postgres(sql: &[u8], standard: bool) -> Carried {
     let mut carried = in_comments(sql, postgres::stream(sql, standard));
-    if carried.names_atone || find(sql, b"set_config").is_some() {
-        let tokens = postgres::tokens(sql, standard).unwrap_or_default();
-        let at = |at: usize| set_local(sql, &tokens, at).or_else(|| set_config(sql, &tokens[at..]));
-        carried.settings = (0..tokens.len()).filter_map(at).collect();
+    if (carried.names_atone || find(sql, b"set_config").is_some())
+        && let Ok(list) = postgres::token_list(sql, standard)
+    {
+        for statement in list.cursor().statements() {
+            let calls = statement.indexes().filter_map(|at| set_config(statement.skip(at)));
+            carried.settings.extend(set_local(statement).into_iter().chain(calls));
+        }
     }
     carried
 }
@@ -337,38 +340,23 @@ fn places(text: &[u8], word: &[u8]) -> impl Iterator<Item = usize> {
         .filter(move |at| text.get(*at..at + word.len()).is_some_and(|here| here.eq_ignore_ascii_case(word)))
 }
 
-/// `SET LOCAL atone.xid = value`, if a statement starts with it at this token.
-fn set_local(sql: &[u8], tokens: &[Token], at: usize) -> Option<Setting> {
-    let starts = at == 0 || tokens[at - 1].is_punct(sql, b';');
-    let [set, local, rest @ ..] = &tokens[at..] else { return None };
-    if !(starts && set.is_word(sql, "SET") && local.is_word(sql, "LOCAL")) {
-        return None;
-    }
-    let rest = rest.split(|token| token.is_punct(sql, b';')).next()?;
-    let sign = rest.iter().position(|token| token.is_punct(sql, b'=') || token.is_word(sql, "TO"))?;
-    let name = rest[..sign].iter().flat_map(|token| token.text(sql)).filter(|byte| **byte != b'"');
-    let is_ours = name.map(u8::to_ascii_lowercase).eq(SETTING.bytes());
+/// The statement `SET LOCAL atone.xid = value`.
+fn set_local(statement: Cursor<'_>) -> Option<Setting> {
+    let sign = statement.indexes().find(|at| statement.is_punct(*at, b'=') || statement.is(*at, "TO"))?;
+    let name = (2..sign).flat_map(|at| statement.spelling(at)).filter(|byte| **byte != b'"');
+    let is_ours = statement.is_phrase(0, "SET LOCAL") && name.map(u8::to_ascii_lowercase).eq(SETTING.bytes());
     is_ours.then(|| Setting {
         name: Argument::Text(SETTING.into()),
-        value: argument(sql, &rest[sign + 1..]),
+        value: argument(statement.skip(sign + 1)),
         local: Some(Argument::Text("true".into())),
     })
 }
 
 /// A call of `set_config` at the start of `tokens`, unless it certainly names another setting.
-fn set_config(sql: &[u8], tokens: &[Token]) -> Option<Setting> {
-    let [call, open, rest @ ..] = tokens else { return None };
-    if !(call.is_word(sql, "set_config") && open.is_punct(sql, b'(')) {
-        return None;
-    }
-    let mut depth = 0_i32;
-    let mut arguments = rest.split(|token| {
-        depth += i32::from(token.is_punct(sql, b'(')) - i32::from(token.is_punct(sql, b')'));
-        depth < 0 || depth == 0 && token.is_punct(sql, b',')
-    });
-    let mut next = || argument(sql, arguments.next()?);
-    let name = next().filter(may_name_xid)?;
-    Some(Setting { name, value: next(), local: next() })
+fn set_config(tokens: Cursor<'_>) -> Option<Setting> {
+    let mut arguments = tokens.inside(1).filter(|_| tokens.is(0, "set_config"))?.items().into_iter();
+    let mut next = || argument(arguments.next()?);
+    Some(Setting { name: next().filter(may_name_xid)?, value: next(), local: next() })
 }
 
 fn may_name_xid(name: &Argument) -> bool {
@@ -380,28 +368,16 @@ fn may_name_xid(name: &Argument) -> bool {
 }
 
 /// A literal or parameter, optionally in parentheses or with a cast.
-fn argument(sql: &[u8], mut tokens: &[Token]) -> Option<Argument> {
-    while let [open, inner @ .., close] = tokens
-        && open.is_punct(sql, b'(')
-        && close.is_punct(sql, b')')
-    {
-        tokens = inner;
-    }
-    let (token, cast) = tokens.split_first()?;
-    let in_cast =
-        |token: &Token| token.kind == Kind::Word || token.is_punct(sql, b':') || token.is_punct(sql, b'.');
-    if cast.first().is_some_and(|first| !first.is_punct(sql, b':')) || !cast.iter().all(in_cast) {
-        return None;
-    }
-    let text = std::str::from_utf8(token.text(sql)).ok()?;
-    match token.kind {
+fn argument(tokens: Cursor<'_>) -> Option<Argument> {
+    let tokens = tokens.unwrapped();
+    let in_cast = |at: usize| tokens.kind(at) == Some(Kind::Word) || tokens.is_any_punct(at, b":.");
+    let text = tokens.one(0).text();
+    match tokens.kind(0)? {
+        _ if tokens.len() > 1 && !(tokens.is_punct(1, b':') && (2..tokens.len()).all(in_cast)) => None,
         Kind::String => Some(Argument::Text(text.strip_prefix('\'')?.strip_suffix('\'')?.to_owned())),
-        Kind::Param => text.get(1..)?.parse::<usize>().ok()?.checked_sub(1).map(Argument::Param),
-        Kind::Word if token.is_word(sql, "NULL") || token.is_word(sql, "DEFAULT") => Some(Argument::Null),
-        Kind::Word if token.is_word(sql, "TRUE") || token.is_word(sql, "FALSE") => {
-            Some(Argument::Text(text.into()))
-        }
-        Kind::Word | Kind::Quoted | Kind::Number | Kind::Variable | Kind::Punct => None,
+        Kind::Param => parameter_index(text.as_bytes()).map(Argument::Param),
+        _ if tokens.is(0, "NULL DEFAULT") => Some(Argument::Null),
+        _ => tokens.is(0, "TRUE FALSE").then(|| Argument::Text(text.into())),
     }
 }
 

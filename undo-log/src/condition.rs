@@ -10,7 +10,7 @@ mod keys;
 mod searches;
 
 use crate::{
-    outline::{Block, ClauseKind, Conjunct, Operator, Outline, Source, Verb},
+    outline::{Block, ClauseKind, Conjunct, Outline, Source, Verb},
     table::Table,
     token::{Cursor, Kind, Span},
 };
@@ -149,21 +149,15 @@ impl Conditions {
     /// The stored column that the token with this index names.
     fn column(&self, at: usize, table: &Table) -> Option<usize> {
         let name = self.outline.cursor().name(at)?;
-        table
-            .columns
-            .iter()
-            .position(|column| self.outline.cursor().dialect().names_column(&name, &column.name))
+        let dialect = self.outline.cursor().dialect();
+        table.columns.iter().position(|column| dialect.is_same_name(&name, &column.name))
     }
 
     /// Whether a token may stand for any column of a table. A generated column may follow from any other.
     fn may_mean_any_column(&self, at: usize, table: &Table) -> bool {
         let all = self.outline.cursor();
-        let is_generated = |name: String| {
-            table
-                .insert_order
-                .iter()
-                .any(|column| self.outline.cursor().dialect().names_column(&name, column))
-        };
+        let is_generated =
+            |name: String| table.insert_order.iter().any(|one| all.dialect().is_same_name(&name, one));
         all.is(at, "NATURAL") || self.column(at, table).is_none() && all.name(at).is_some_and(is_generated)
     }
 
@@ -225,9 +219,7 @@ impl<'a> TableUse<'a> {
 
     /// The statement's conditions on the rows of this table.
     pub fn restriction(&self, table: &Table) -> Restriction {
-        let mut kept = Vec::new();
-        let mut columns = Vec::new();
-        let mut equalities = Vec::new();
+        let (mut kept, mut columns, mut equalities) = (Vec::new(), Vec::new(), Vec::new());
         let mut is_exact = self.is_alone();
         for conjunct in self.conjuncts() {
             let Some((text, used)) = self.expression(&conjunct.span, table, false) else {
@@ -305,10 +297,9 @@ impl<'a> TableUse<'a> {
 
     /// Reads a conjunct that uses one column as `column = constant`.
     fn equality(&self, conjunct: &Conjunct, table: &Table) -> Option<Equality> {
-        let comparison =
-            conjunct.comparison.as_ref().filter(|comparison| comparison.operator == Operator::Equal)?;
-        let column = self.conditions.column(comparison.column()?.end - 1, table)?;
-        let value = self.conditions.outline.part(&comparison.value);
+        let (name, value) = conjunct.equality()?;
+        let (column, value) =
+            (self.conditions.column(name.end - 1, table)?, self.conditions.outline.part(value));
         is_operand(value).then(|| Equality { column, value: value.text().to_owned() })
     }
 
@@ -319,9 +310,7 @@ impl<'a> TableUse<'a> {
         if span.is_empty() || !conditions.syntax.may_run_twice(all.at(span)) {
             return None;
         }
-        let mut text = Vec::new();
-        let mut copied = all.at(span).bytes().start;
-        let mut columns = Vec::new();
+        let (mut qualifiers, mut columns) = (Vec::new(), Vec::new());
         let mut at = span.start;
         while at < span.end {
             let last = if all.is_name(at) { all.end_of_name(at) } else { at };
@@ -332,8 +321,7 @@ impl<'a> TableUse<'a> {
                 // The dialect judges operators, types and functions.
             } else if last > at {
                 columns.push(conditions.column(last, table).filter(|_| self.may_own(&(at..last + 1)))?);
-                text.extend(&all.sql()[copied..all.tokens()[at].start]);
-                copied = all.tokens()[last].start;
+                qualifiers.push((all.tokens()[at].start..all.tokens()[last].start, String::new()));
             } else if let Some(column) = conditions.column(at, table) {
                 columns.push(column);
             } else if !is_keyword(all, at) {
@@ -341,8 +329,8 @@ impl<'a> TableUse<'a> {
             }
             at = last + 1;
         }
-        text.extend(&all.sql()[copied..all.at(span).bytes().end]);
-        let text = String::from_utf8(text).ok()?;
+        std::str::from_utf8(&all.sql()[all.at(span).bytes()]).ok()?;
+        let text = all.at(span).edited(qualifiers);
         conditions.syntax.may_evaluate(&text, table, &columns, is_order).then_some((text, columns))
     }
 }

@@ -1,5 +1,10 @@
 //! Control statements: the `atone_*` functions and the xid variable. Each dialect parses them into these types.
 
+use crate::{
+    Unsupported,
+    token::{Cursor, Dialect},
+};
+
 /// A statement that the proxy executes itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Control {
@@ -12,6 +17,33 @@ pub struct Control {
 }
 
 impl Control {
+    /// Reads `SELECT function(arguments) [[AS] name]`, and refuses a call at any other token than the second. The dialect reads
+    /// the `name`, and each `argument`, for which it learns whether that may be bytes.
+    pub(crate) fn of_call(
+        tokens: Cursor<'_>,
+        (at, function): (usize, Function),
+        mut argument: impl FnMut(Cursor<'_>, bool) -> Option<Argument>,
+        name: impl Fn(Cursor<'_>) -> Option<String>,
+    ) -> Result<Self, Unsupported> {
+        let wrong = || function.misplaced(tokens.dialect());
+        let list = tokens.inside(at + 1).filter(|_| at == 1 && tokens.is(0, "SELECT")).ok_or_else(wrong)?;
+        let mut arguments = Vec::new();
+        for item in list.items().into_iter().filter(|_| !list.is_empty()) {
+            arguments.push(argument(item, function.takes_bytes(arguments.len())).ok_or_else(wrong)?);
+        }
+        if !function.accepts(arguments.len()) {
+            let what = format!("{}() with {} arguments", function.name(), arguments.len());
+            return Err(Unsupported::control(what));
+        }
+        let mut alias = tokens.skip(tokens.next(at + 1));
+        if tokens.dialect() == Dialect::MySql && alias.is_phrase(0, "FROM DUAL") {
+            alias = alias.skip(2);
+        }
+        alias = alias.skip(usize::from(alias.len() == 2 && alias.is(0, "AS")));
+        let column = (!alias.is_empty()).then(|| name(alias).filter(|_| alias.len() == 1).ok_or_else(wrong));
+        Ok(Self { function, arguments, column: column.transpose()? })
+    }
+
     /// The name of the result column.
     pub fn column_name(&self) -> &str {
         self.column.as_deref().unwrap_or(match self.function {
@@ -20,13 +52,7 @@ impl Control {
             Function::Barrier => "barrier",
             Function::Publish => "id",
             Function::Own => "owner",
-            Function::Begin
-            | Function::Create
-            | Function::Xid
-            | Function::Join
-            | Function::JoinLocal
-            | Function::Leave
-            | Function::SetXid => "xid",
+            _ => "xid",
         })
     }
 }
@@ -91,6 +117,14 @@ impl Function {
     pub(crate) fn named(name: &[u8]) -> Option<Self> {
         let found = NAMES.into_iter().find(|(known, _)| name.eq_ignore_ascii_case(known.as_bytes()));
         found.map(|(_, function)| function)
+    }
+
+    /// The refusal of a call that is not in the plain form.
+    pub(crate) fn misplaced(self, dialect: Dialect) -> Unsupported {
+        let (name, markers) = (self.name(), if dialect == Dialect::MySql { "?" } else { "parameters" });
+        Unsupported::control(format!(
+            "{name}() anywhere but alone, as SELECT {name}(…) [AS name], with literals or {markers} as arguments"
+        ))
     }
 
     /// Whether its arguments are stored or sent on, so that they must be read exactly.

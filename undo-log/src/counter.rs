@@ -2,7 +2,7 @@
 
 use crate::{
     outline::{self, ClauseKind, Outline, Verb},
-    token::{Cursor, Dialect, Kind, Token, TokenList},
+    token::{Cursor, Dialect, Kind, Token, TokenList, parameter_index},
 };
 use std::cmp::Ordering;
 
@@ -94,21 +94,16 @@ pub fn set_list(sql: &[u8], tokens: &[Token]) -> Option<Vec<SetItem>> {
 
 /// The SET list of an UPDATE without WITH or FROM, if each of its items assigns one whole column.
 pub fn set_items(outline: &Outline<'_>) -> Option<Vec<SetItem>> {
-    let update = outline.main_block().ok()??;
-    let has_more_tables =
-        outline.statement()?.span != update.span || update.clause(ClauseKind::From).is_some();
-    if update.verb != Verb::Update || has_more_tables || outline.has_version_comment() {
+    let update = outline.sole_block().filter(|block| block.verb == Verb::Update)?;
+    if update.clause(ClauseKind::From).is_some() || outline.has_version_comment() {
         return None;
     }
     let parameters = outline.parameters();
     let item = |assignment: &outline::Assignment| {
         let column = column(outline.part(&assignment.target))?;
         let value = outline.part(&assignment.value);
-        Some(SetItem {
-            addition: addition(&column, value, &parameters),
-            is_constant: is_constant(value),
-            column,
-        })
+        let addition = addition(&column, value, &parameters);
+        Some(SetItem { column, addition, is_constant: is_constant(value) })
     };
     update.assignments.iter().map(item).collect()
 }
@@ -149,21 +144,19 @@ fn addition(assigned: &str, value: Cursor<'_>, parameters: &[usize]) -> Option<A
     if column(read)? != assigned || !rest.is_any_punct(0, b"+-") || !(amount + 1..rest.len()).all(is_suffix) {
         return None;
     }
-    let minuses = (0..amount).filter(|at| rest.is_punct(*at, b'-')).count();
-    Some(Addition {
-        amount: operand(rest.one(amount), parameters)?,
-        is_negated: minuses % 2 == 1,
-        instead_of_null,
-    })
+    let is_negated = (0..amount).filter(|at| rest.is_punct(*at, b'-')).count() % 2 == 1;
+    Some(Addition { amount: operand(rest.one(amount), parameters)?, is_negated, instead_of_null })
 }
 
 /// Reads one literal or parameter.
 fn operand(token: Cursor<'_>, parameters: &[usize]) -> Option<Operand> {
-    match (token.kind(0)?, token.text().strip_prefix('$')) {
-        (Kind::Number | Kind::String, _) => sign_of(token.spelling(0)).map(Operand::Literal),
-        (Kind::Param, Some(number)) => number.parse::<usize>().ok()?.checked_sub(1).map(Operand::Parameter),
-        (Kind::Param, None) => parameters.binary_search(&token.bytes().start).ok().map(Operand::Parameter),
-        (Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct, _) => None,
+    match token.kind(0)? {
+        Kind::Number | Kind::String => sign_of(token.spelling(0)).map(Operand::Literal),
+        Kind::Param if token.text().starts_with('$') => {
+            parameter_index(token.spelling(0)).map(Operand::Parameter)
+        }
+        Kind::Param => parameters.binary_search(&token.bytes().start).ok().map(Operand::Parameter),
+        Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => None,
     }
 }
 

@@ -32,8 +32,9 @@ pub(crate) use clauses::is_locking_clause;
 pub(crate) use conjuncts::conjuncts;
 pub use statement::{Statement, StatementKind, statement_options};
 
-use crate::token::{Cursor, Span, TokenList};
+use crate::token::{Cursor, Dialect, Kind, Span, TokenList};
 use queries::BlockReader;
+use std::ops::Range;
 
 /// A part of a text that the outline cannot read. It may concern any row of every table that the text can reach.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -70,31 +71,22 @@ impl<'a> Outline<'a> {
     /// Reads a client's text.
     pub fn new(tokens: TokenList<'a>) -> Self {
         let statements = statement::statements(tokens.cursor());
-        let read = BlockReader::of_statements(&tokens, &statements);
-        Self::from_parts(tokens, statements, read)
+        let (blocks, common_tables) = BlockReader::of_statements(&tokens, &statements);
+        Self { tokens, statements, blocks, common_tables }
     }
 
     /// Reads what stands between two semicolons in a routine's body, such as `IF a THEN SELECT b INTO c FROM t`.
     pub fn in_routine(part: Cursor<'a>) -> Self {
         let tokens = part.to_list();
-        let read = BlockReader::of_routine(&tokens);
-        Self::from_parts(tokens, Vec::new(), read)
-    }
-
-    fn from_parts(tokens: TokenList<'a>, statements: Vec<Statement>, read: queries::Found) -> Self {
-        Self { tokens, statements, blocks: read.blocks, common_tables: read.common_tables }
+        let (blocks, common_tables) = BlockReader::of_routine(&tokens);
+        Self { tokens, statements: Vec::new(), blocks, common_tables }
     }
 
     /// The same outline for a text in which some tokens are spelled in another way.
     pub(crate) fn respelled<'b>(&self, tokens: TokenList<'b>) -> Outline<'b> {
         debug_assert_eq!(tokens.cursor().len(), self.cursor().len());
-        let Self { statements, blocks, common_tables, .. } = self;
-        Outline {
-            tokens,
-            statements: statements.clone(),
-            blocks: blocks.clone(),
-            common_tables: common_tables.clone(),
-        }
+        let (statements, common_tables) = (self.statements.clone(), self.common_tables.clone());
+        Outline { tokens, statements, blocks: self.blocks.clone(), common_tables }
     }
 
     /// All tokens. An index into them is what the outline's other types store.
@@ -107,6 +99,11 @@ impl<'a> Outline<'a> {
         self.cursor().part(span.clone())
     }
 
+    /// The bytes of one of its parts.
+    pub fn bytes(&self, span: &Span) -> Range<usize> {
+        self.part(span).bytes()
+    }
+
     /// The statements of the text, without empty ones at its end.
     pub fn statements(&self) -> &[Statement] {
         &self.statements
@@ -114,10 +111,7 @@ impl<'a> Outline<'a> {
 
     /// The statement, if the text has exactly one.
     pub fn statement(&self) -> Option<&Statement> {
-        match &self.statements[..] {
-            [one] => Some(one),
-            _ => None,
-        }
+        self.statements.first().filter(|_| self.statements.len() == 1)
     }
 
     /// Each SELECT, TABLE, VALUES and write in the text, in order.
@@ -143,12 +137,58 @@ impl<'a> Outline<'a> {
             return self.blocks().map(|_| None);
         };
         let block = self.blocks_in(&(verb..verb + 1))?.first();
-        let is_all = |block: &&Block| {
-            self.cursor().skip(block.span.end).tokens().iter().all(|token| {
-                token.is_punct(self.cursor().sql(), b')') || token.is_punct(self.cursor().sql(), b';')
-            })
+        let all = self.cursor();
+        Ok(block.filter(|block| (block.span.end..all.len()).all(|at| all.is_any_punct(at, b");"))))
+    }
+
+    /// The block of the only statement, if that has no WITH clause, parentheses or set operator.
+    pub fn sole_block(&self) -> Option<&Block> {
+        self.block_of(&self.statement()?.span).ok()?
+    }
+
+    /// The sources that a block's first locking clause locks. `None` if it names something else.
+    pub fn locked_sources<'b>(&self, block: &'b Block) -> Option<Vec<&'b Source>> {
+        let all = self.cursor();
+        let Some(clause) = block.locking.first() else { return Some(Vec::new()) };
+        let named = clause.tables.iter().map(|name| {
+            let name = all.name(name.start).filter(|_| name.len() == 1)?;
+            let is_same = |reference: String| all.dialect().is_same_name(&reference, &name);
+            block.sources.iter().find(|one| one.reference().and_then(|at| all.name(at)).is_some_and(is_same))
+        });
+        if clause.tables.is_empty() { Some(block.sources.iter().collect()) } else { named.collect() }
+    }
+
+    /// The value of `column = value`, or those of `column IN (values)`.
+    pub fn listed_values(&self, comparison: &Comparison) -> Option<Vec<Cursor<'_>>> {
+        let value = self.part(&comparison.value);
+        match comparison.operator {
+            Operator::Equal => Some(vec![value]),
+            Operator::In => value.tuple(),
+            Operator::EqualsAny | Operator::Other => None,
+        }
+    }
+
+    /// The columns that an INSERT names, which may be none. `None` if it names anything else, such as a field of PostgreSQL.
+    pub fn inserted_columns(&self, insert: &Insert) -> Option<Vec<String>> {
+        let names = match (&insert.rows, &insert.columns) {
+            (InsertedRows::Assigned(list), _) => list.iter().map(|one| self.part(&one.target)).collect(),
+            (_, Some(list)) if list.len() > 2 => self.part(list).tuple()?,
+            (..) => Vec::new(),
         };
-        Ok(block.filter(is_all))
+        let is_column =
+            |name: Cursor<'_>| name.len() == 1 || name.dialect() == Dialect::MySql && name.is_dotted_name();
+        names.into_iter().map(|name| name.last_name().filter(|_| is_column(name))).collect()
+    }
+
+    /// The values of each row of an INSERT, if its text lists them.
+    pub fn inserted_values(&self, insert: &Insert) -> Option<Vec<Vec<Cursor<'_>>>> {
+        match &insert.rows {
+            InsertedRows::Values(rows) => self.part(rows).items().into_iter().map(Cursor::tuple).collect(),
+            InsertedRows::Assigned(list) => {
+                Some(vec![list.iter().map(|one| self.part(&one.value)).collect()])
+            }
+            InsertedRows::Query(_) | InsertedRows::Defaults => None,
+        }
     }
 
     /// The part that it cannot read, if the text has a query or a write. Other commands, such as DDL, have no outline by design.
@@ -189,8 +229,7 @@ impl<'a> Outline<'a> {
 
     /// The byte offset of each parameter, in order.
     pub fn parameters(&self) -> Vec<usize> {
-        let parameters =
-            self.cursor().tokens().iter().filter(|token| token.kind == crate::token::Kind::Param);
-        parameters.map(|token| token.start).collect()
+        let all = self.cursor().tokens().iter();
+        all.filter(|token| token.kind == Kind::Param).map(|token| token.start).collect()
     }
 }

@@ -1,6 +1,6 @@
 //! The shape of a statement: what stays the same when an application sends it again, with other values.
 
-use crate::token::{Kind, LexError, Token};
+use crate::token::{Cursor, Dialect, Kind, LexError, Token, TokenList};
 
 /// The verb, the table and the locking clause are looked for among this many tokens.
 const INSPECTED_TOKENS: usize = 1_000;
@@ -8,14 +8,10 @@ const INSPECTED_TOKENS: usize = 1_000;
 const MAX_LENGTH: usize = 8 << 10;
 /// The keywords that count as values where a value may stand.
 const VALUE_WORDS: [&str; 4] = ["NULL", "DEFAULT", "TRUE", "FALSE"];
-/// The words that begin a write, unless they follow one of [`BEFORE_CLAUSES`].
-const VERBS: [&str; 7] = ["INSERT", "UPDATE", "DELETE", "REPLACE", "MERGE", "TRUNCATE", "LOAD"];
-const BEFORE_CLAUSES: [&str; 4] = ["FOR", "KEY", "ON", "OR"];
+/// The words that begin a write, unless they belong to a clause such as FOR UPDATE.
+const VERBS: &str = "INSERT UPDATE DELETE REPLACE MERGE TRUNCATE LOAD";
 /// The words between a verb and its table.
-const MODIFIERS: [&str; 8] =
-    ["INTO", "FROM", "TABLE", "ONLY", "IGNORE", "LOW_PRIORITY", "HIGH_PRIORITY", "DELAYED"];
-/// The first words of other statements that may write.
-const MAY_WRITE: [&str; 4] = ["CALL", "DO", "EXECUTE", "COPY"];
+const MODIFIERS: &str = "INTO FROM TABLE ONLY IGNORE LOW_PRIORITY HIGH_PRIORITY DELAYED";
 /// The start of the names of the functions that the proxy executes itself.
 const CONTROL_PREFIX: &[u8] = b"atone_";
 
@@ -42,46 +38,36 @@ impl Shape {
         let mut stream = tokens.map_while(Result::ok);
         let tokens: Vec<Token> = stream.by_ref().take(INSPECTED_TOKENS).collect();
         let text = text_of(sql, tokens.iter().copied().chain(stream));
-        let is = |at: usize, words: &[&str]| {
-            tokens.get(at).is_some_and(|token| words.iter().any(|word| token.is_word(sql, word)))
-        };
-        let is_punct = |at: usize, byte| tokens.get(at).is_some_and(|token| token.is_punct(sql, byte));
-        let is_verb = |at: &usize| {
-            is(*at, &VERBS) && !is_punct(at + 1, b'(') && !(*at > 0 && is(at - 1, &BEFORE_CLAUSES))
-        };
+        // Its keywords are the same in both dialects.
+        let list = TokenList::new(sql, tokens, Dialect::MySql);
+        let all = list.cursor();
+        let is_verb =
+            |at: &usize| all.is(*at, VERBS) && !all.is_call(*at) && !all.follows(*at, "FOR KEY ON OR");
         // Only WITH has a write further on.
-        let verb = (0..if is(0, &["WITH"]) { tokens.len() } else { 1 }).find(is_verb);
-        let table = verb.or(is(0, &["COPY"]).then_some(0)).and_then(|verb| {
-            let before = if is(verb, &["DELETE"]) {
-                "FROM"
-            } else if is(verb, &["LOAD"]) {
-                "TABLE"
-            } else {
-                ""
-            };
-            let start = (verb..tokens.len()).find(|at| before.is_empty() || is(*at, &[before]))?;
-            let mut at = (start + 1..).find(|at| !is(*at, &MODIFIERS))?;
-            while is_punct(at + 1, b'.') {
-                at += 2;
-            }
-            let name = tokens.get(at).filter(|name| matches!(name.kind, Kind::Word | Kind::Quoted))?;
-            Some(String::from_utf8_lossy(name.text(sql)).trim_matches(['`', '"']).to_lowercase())
+        let verb = (0..if all.is(0, "WITH") { all.len() } else { 1 }).find(is_verb);
+        let table = verb.or(all.is(0, "COPY").then_some(0)).and_then(|verb| written_table(all.skip(verb)));
+        let is_control_call = (1..all.len()).any(|at| {
+            let prefix = all.spelling(at).get(..CONTROL_PREFIX.len());
+            all.is_call(at) && prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case(CONTROL_PREFIX))
         });
-        let locks = |at| is(at, &["FOR", "LOCK"]) && is(at + 1, &["UPDATE", "SHARE", "NO", "KEY", "IN"]);
-        let is_control_call = (1..tokens.len()).any(|at| {
-            let prefix = tokens[at].text(sql).get(..CONTROL_PREFIX.len());
-            prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case(CONTROL_PREFIX)) && is_punct(at + 1, b'(')
-        });
+        let locks = all.has_phrase("FOR|LOCK UPDATE|SHARE|NO|KEY|IN");
         Self {
             id: crc32fast::hash(text.as_bytes()),
             text,
             table: table.unwrap_or_default(),
-            writes: verb.is_some() || is(0, &MAY_WRITE) || (0..tokens.len()).any(locks),
-            reads: is(0, &["FETCH", "TABLE"])
-                || (is(0, &["SELECT", "WITH"]) || is_punct(0, b'(')) && !is_control_call,
-            is_nowait: tokens.iter().any(|token| token.is_word(sql, "NOWAIT")),
+            writes: verb.is_some() || all.is(0, "CALL DO EXECUTE COPY") || locks,
+            reads: all.is(0, "FETCH TABLE")
+                || (all.is(0, "SELECT WITH") || all.is_punct(0, b'(')) && !is_control_call,
+            is_nowait: all.has("NOWAIT"),
         }
     }
+}
+
+/// The first table after a verb. A shape only labels a statement, of which it may see just the start, so it has no outline.
+fn written_table(write: Cursor<'_>) -> Option<String> {
+    let keyword = if write.is(0, "LOAD") { "TABLE" } else { "FROM" };
+    let before_table = if write.is(0, "DELETE LOAD") { write.find(keyword)? } else { 0 };
+    Some(write.skip(before_table + 1).after(MODIFIERS).dotted_name(0).last_name()?.to_lowercase())
 }
 
 /// The statement with `?` for each value, and with each list reduced to its first element.

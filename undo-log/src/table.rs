@@ -337,6 +337,11 @@ impl Table {
         self.referenced.iter().chain(self.parents.iter().map(|parent| &parent.key))
     }
 
+    /// The row key, unless the whole row serves as one, and the other unique keys.
+    pub(crate) fn unique_keys(&self) -> impl Iterator<Item = &Key> {
+        Some(&self.key).filter(|_| !self.is_keyless()).into_iter().chain(&self.uniques)
+    }
+
     /// All keys: the row key, other unique keys, referenced keys and foreign keys.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &Key> {
         std::iter::once(&self.key).chain(&self.uniques).chain(self.links())

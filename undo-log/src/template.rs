@@ -27,7 +27,7 @@
 mod operands;
 
 pub use crate::token::Dialect;
-use crate::token::{Kind, LexError, Token};
+use crate::token::{Kind, LexError, Token, parameter_index};
 use operands::{Operands, Position};
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -248,11 +248,8 @@ impl<'a> Builder<'a> {
     }
 
     fn replace_parameter(&mut self, token: Token) {
-        let index = if self.dialect == Dialect::Postgres {
-            number_of(token.text(self.sql)).and_then(|number| number.checked_sub(1))
-        } else {
-            Some(self.parameters)
-        };
+        let is_numbered = self.dialect == Dialect::Postgres;
+        let index = if is_numbered { parameter_index(token.text(self.sql)) } else { Some(self.parameters) };
         self.parameters += 1;
         match index {
             Some(index) => self.replace_value(token.span(), ValueKind::Parameter(index)),
@@ -317,11 +314,6 @@ impl<'a> Builder<'a> {
         }
         self.lexed
     }
-}
-
-/// The number of a parameter such as `$12`.
-fn number_of(parameter: &[u8]) -> Option<usize> {
-    std::str::from_utf8(parameter.get(1..)?).ok()?.parse().ok()
 }
 
 /// The kind of value that a token would be, if it is a literal.

@@ -3,7 +3,6 @@
 mod cursor;
 mod list;
 
-pub(crate) use cursor::name_of;
 pub use cursor::{Cursor, Span, TokenList};
 pub(crate) use list::collect;
 pub use list::{LISTED, MAX_DEPTH, MAX_TOKENS};
@@ -12,6 +11,9 @@ use std::{
     ops::Range,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
+
+/// PostgreSQL truncates identifiers to this many bytes.
+const LONGEST_POSTGRES_NAME: usize = 63;
 
 static LEXER_PASSES: AtomicU64 = AtomicU64::new(0);
 
@@ -73,6 +75,11 @@ pub(crate) fn common_token(sql: &[u8], at: usize) -> Option<Token> {
     Some(Token { kind, start, end: start + 1 + further_bytes, conditional: false })
 }
 
+/// The index, from 0, of a PostgreSQL parameter such as `$12`.
+pub(crate) fn parameter_index(parameter: &[u8]) -> Option<usize> {
+    std::str::from_utf8(parameter.strip_prefix(b"$")?).ok()?.parse::<usize>().ok()?.checked_sub(1)
+}
+
 /// A dialect of SQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
@@ -88,12 +95,9 @@ impl Dialect {
     /// Another name for [`Self::Postgres`].
     pub const POSTGRES: Self = Self::Postgres;
 
-    /// Whether a name from a statement is that of a column of the catalog.
-    pub(crate) fn names_column(self, name: &str, column: &str) -> bool {
-        match self {
-            Self::MySql => name.eq_ignore_ascii_case(column),
-            Self::Postgres => name == column,
-        }
+    /// Whether two names, without their quotes, mean the same column or alias.
+    pub(crate) fn is_same_name(self, one: &str, other: &str) -> bool {
+        one == other || self == Self::MySql && one.eq_ignore_ascii_case(other)
     }
 }
 
@@ -165,6 +169,22 @@ impl Token {
     #[inline]
     pub fn text<'a>(&self, sql: &'a [u8]) -> &'a [u8] {
         &sql[self.start..self.end]
+    }
+
+    /// See [`Cursor::name`].
+    pub(crate) fn name(&self, sql: &[u8], dialect: Dialect) -> Option<String> {
+        let text = std::str::from_utf8(self.text(sql)).ok()?;
+        let mut name = match self.kind {
+            Kind::Word if dialect == Dialect::Postgres => text.to_ascii_lowercase(),
+            Kind::Word => text.to_owned(),
+            Kind::Quoted if text.starts_with('"') => text.get(1..text.len() - 1)?.replace("\"\"", "\""),
+            Kind::Quoted if text.starts_with('`') => text.get(1..text.len() - 1)?.replace("``", "`"),
+            _ => return None,
+        };
+        while dialect == Dialect::Postgres && name.len() > LONGEST_POSTGRES_NAME {
+            name.pop();
+        }
+        Some(name)
     }
 
     /// Whether it is this unquoted word, in any case.

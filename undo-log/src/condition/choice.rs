@@ -32,9 +32,8 @@ impl<'a> TableUse<'a> {
         };
         // With USING, an unqualified name may stand for the other table's column.
         let rejects_nulls = |conjunct: &&Conjunct| {
-            conditions
-                .compared_columns(conjunct)
-                .is_some_and(|(names, _)| names.iter().all(|name| name.len() > 1))
+            let compared = conditions.compared_columns(conjunct);
+            compared.is_some_and(|(names, _)| names.iter().all(|name| name.len() > 1))
         };
         let equalities = block.conjuncts.iter().filter(rejects_nulls);
         if block.sources.iter().any(|other| matches!(other.join, Join::Right | Join::Full)) {
@@ -61,7 +60,7 @@ impl<'a> TableUse<'a> {
         let is_plain = if limit.kind == ClauseKind::Limit {
             count.len() == 1
         } else {
-            count.is(count.len() - 1, "ONLY")
+            count.follows(count.len(), "ONLY")
         };
 
         // An aggregate or DISTINCT makes one result row of many.
@@ -80,18 +79,12 @@ impl<'a> TableUse<'a> {
     pub(super) fn choosing_tokens(&self) -> impl Iterator<Item = usize> {
         use ClauseKind::{From, GroupBy, Having, OrderBy, Using, Where};
         let block = self.block;
-        let clauses = block
-            .clauses
-            .iter()
-            .filter(|clause| [From, Using, Where, GroupBy, Having, OrderBy].contains(&clause.kind));
+        let chooses = |kind| [From, Using, Where, GroupBy, Having, OrderBy].contains(kind);
+        let clauses =
+            block.clauses.iter().filter(move |clause| chooses(&clause.kind)).map(|clause| &clause.body);
         // A query may order by a column of its select list.
         let orders_results = block.verb == Verb::Select && block.clause(OrderBy).is_some();
         let results = block.results.iter().filter(move |_| orders_results);
-        [&block.tables]
-            .into_iter()
-            .chain(clauses.map(|clause| &clause.body))
-            .chain(results)
-            .cloned()
-            .flatten()
+        [&block.tables].into_iter().chain(clauses).chain(results).cloned().flatten()
     }
 }

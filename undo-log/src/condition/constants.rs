@@ -2,7 +2,7 @@
 
 use super::{Conditions, TableUse};
 use crate::{
-    outline::{Conjunct, InsertedRows, Operator},
+    outline::{Conjunct, InsertedRows},
     token::{Cursor, LISTED},
 };
 
@@ -25,12 +25,7 @@ impl<'a> TableUse<'a> {
         let read = |conjunct: &Conjunct| {
             let comparison = conjunct.comparison.as_ref()?;
             let column = comparison.column().filter(|column| self.may_own(column))?;
-            let value = outline.part(&comparison.value);
-            let values = match comparison.operator {
-                Operator::Equal => vec![value],
-                Operator::In => value.tuple().filter(|list| list.len() < LISTED)?,
-                Operator::EqualsAny | Operator::Other => return None,
-            };
+            let values = outline.listed_values(comparison).filter(|list| list.len() < LISTED)?;
             let values = values.into_iter().map(constant).collect::<Option<_>>()?;
             Some(ColumnValues { column: outline.part(column).last_name()?.to_lowercase(), values })
         };
@@ -47,27 +42,18 @@ impl Conditions {
     pub fn inserted_constants(&self) -> Option<Vec<Vec<ColumnValues<'_>>>> {
         let outline = &self.outline;
         let insert = outline.main_block().ok()??.insert.as_ref()?;
-        let InsertedRows::Values(rows) = &insert.rows else { return None };
         let updates = insert.on_conflict.as_ref().is_some_and(|conflict| conflict.updates);
-        if !outline.cursor().is(0, "INSERT") || updates || insert.overriding.is_some() {
+        let has_values = matches!(insert.rows, InsertedRows::Values(_));
+        if !outline.cursor().is(0, "INSERT") || !has_values || updates || insert.overriding.is_some() {
             return None;
         }
-        let name = |item: Cursor<'_>| item.lower_name(0).filter(|_| item.len() == 1);
-        let columns: Option<Vec<String>> = match &insert.columns {
-            Some(list) => Some(outline.part(list).tuple()?.into_iter().map(name).collect::<Option<_>>()?),
-            None => None,
-        };
-        let given = |(position, item)| {
-            let column = match &columns {
-                Some(columns) => columns.get::<usize>(position)?.clone(),
-                None => format!("#{position}"),
-            };
+        let columns = outline.inserted_columns(insert)?;
+        let given = |(at, item): (usize, _)| {
+            let column = if columns.is_empty() { format!("#{at}") } else { columns.get(at)?.to_lowercase() };
             Some(ColumnValues { column, values: vec![constant(item)?] })
         };
-        let rows = Some(outline.part(rows).items()).filter(|rows| rows.len() < LISTED)?;
-        rows.into_iter()
-            .map(|row| Some(row.tuple()?.into_iter().enumerate().filter_map(given).collect()))
-            .collect()
+        let rows = outline.inserted_values(insert).filter(|rows| rows.len() < LISTED)?;
+        Some(rows.into_iter().map(|row| row.into_iter().enumerate().filter_map(given).collect()).collect())
     }
 }
 

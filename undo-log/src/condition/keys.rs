@@ -84,17 +84,10 @@ impl TableUse<'_> {
         depth: usize,
     ) -> Naming {
         fixed.extend(self.fixed_by(all, table));
-        let of_column = |column| {
-            fixed
-                .iter()
-                .filter(|(one, _)| *one == column)
-                .map(|(_, naming)| *naming)
-                .max()
-                .unwrap_or_default()
-        };
-        let of_key = |key: &Key| key.parts.iter().map(|part| of_column(part.column)).min();
-        let keys = table.uniques.iter().chain((!table.is_keyless()).then_some(&table.key));
-        let naming = keys.filter_map(of_key).max().unwrap_or_default();
+        let namings = |column| fixed.iter().filter(move |(one, _)| *one == column).map(|(_, naming)| *naming);
+        let of_key =
+            |key: &Key| key.parts.iter().map(|part| namings(part.column).max().unwrap_or_default()).min();
+        let naming = table.unique_keys().filter_map(of_key).max().unwrap_or_default();
         if naming != Naming::Search || depth == 0 {
             return naming;
         }
@@ -108,10 +101,7 @@ impl TableUse<'_> {
             let condition = self.conditions.outline.part(&conjunct.span);
             condition.split(condition.outside_cases().filter(|at| condition.is(*at, "OR")))
         });
-        if lists.any(|operands| operands.len() > 1 && operands.into_iter().all(names_rows)) {
-            Naming::Rows
-        } else {
-            Naming::Search
-        }
+        let has_list = lists.any(|operands| operands.len() > 1 && operands.into_iter().all(names_rows));
+        if has_list { Naming::Rows } else { Naming::Search }
     }
 }

@@ -5,9 +5,9 @@
 
 use super::{Conditions, Restriction};
 use crate::{
-    outline::{Conjunct, Operator, conjuncts},
+    outline::{Conjunct, conjuncts},
     table::Table,
-    token::{Cursor, Kind},
+    token::{Cursor, Kind, parameter_index},
 };
 use std::collections::BTreeSet;
 
@@ -75,7 +75,7 @@ impl Routine {
         let mut routine = Self { calls, ..Self::default() };
         for statement in statements.into_iter().filter(|statement| is_search(*statement)) {
             let search = scope.search(statement);
-            if statement.indexes().any(|at| statement.is(at, "LOCKED") && statement.follows(at, "SKIP")) {
+            if statement.has_phrase("SKIP LOCKED") {
                 routine.claimed.extend(search.tables.iter().map(|table| last_name(table)));
             } else {
                 routine.searches.push(search);
@@ -168,10 +168,8 @@ struct Scope<'a> {
 impl Scope<'_> {
     /// The position of the parameter with this name or number.
     fn position(&self, name: &str) -> Option<usize> {
-        match name.strip_prefix('$') {
-            Some(number) => number.parse::<usize>().ok()?.checked_sub(1),
-            None => self.parameters?.iter().position(|parameter| parameter.to_lowercase() == name),
-        }
+        parameter_index(name.as_bytes())
+            .or_else(|| self.parameters?.iter().position(|one| one.to_lowercase() == name))
     }
 
     fn value(&self, operand: Cursor<'_>) -> Value {
@@ -202,15 +200,13 @@ impl Scope<'_> {
         let arguments = body.inside(at + 1).map(Cursor::items).unwrap_or_default();
         Some(Call {
             name: word(body, at),
-            arguments: arguments.into_iter().map(|argument| self.value(argument)).collect(),
+            arguments: arguments.into_iter().map(|one| self.value(one)).collect(),
         })
     }
 
     fn search(&self, statement: Cursor<'_>) -> Search {
-        let mut tables = Vec::new();
-        let mut names = BTreeSet::new();
-        let mut chooses = false;
-        let mut is_joined = false;
+        let (mut tables, mut names) = (Vec::new(), BTreeSet::new());
+        let (mut chooses, mut is_joined) = (false, false);
         for at in statement.indexes().filter(|at| statement.is_name(*at)) {
             if statement.is(at, "SET SELECT RETURNING") {
                 chooses = false;
@@ -220,11 +216,10 @@ impl Scope<'_> {
                 && !statement.follows(at - 1, "FOR KEY DISTINCT")
                 || statement.follows(at, "INTO") && statement.follows(at - 1, "MERGE")
             {
-                let end = statement.end_of_name(at) + 1;
-                is_joined |= (end..end + 3)
-                    .take_while(|at| !statement.is(*at, "SET WHERE"))
-                    .any(|at| statement.is_punct(at, b','));
-                tables.push(statement.part(at..end).text().to_owned());
+                let name = statement.dotted_name(at);
+                let mut next = (at + name.len()..).take(3).take_while(|at| !statement.is(*at, "SET WHERE"));
+                is_joined |= next.any(|at| statement.is_punct(at, b','));
+                tables.push(name.text().to_owned());
             } else if chooses {
                 names.insert(word(statement, at));
             }
@@ -257,10 +252,7 @@ impl Scope<'_> {
         };
         // Of two names, either may be the variable.
         let of_conjunct = |conjunct: Conjunct| {
-            let comparison =
-                conjunct.comparison.filter(|comparison| comparison.operator == Operator::Equal)?;
-            let left = rest.at(comparison.column()?);
-            let right = rest.at(&comparison.value);
+            let (left, right) = conjunct.equality().map(|(left, right)| (rest.at(left), rest.at(right)))?;
             equality(left, right).or_else(|| equality(right, left))
         };
         conjuncts(condition).into_iter().filter_map(of_conjunct).collect()

@@ -3,7 +3,7 @@
 use crate::token::Span;
 
 /// One SELECT, TABLE, VALUES, INSERT, UPDATE, DELETE or MERGE, without the WITH clause before it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Block {
     /// What it does.
     pub verb: Verb,
@@ -40,21 +40,14 @@ pub struct Block {
 impl Block {
     pub(super) fn new(verb: Verb, span: Span) -> Self {
         let nothing = span.start + 1..span.start + 1;
-        Self {
-            verb,
-            span,
-            is_operand: false,
-            modifiers: nothing.clone(),
-            results: Vec::new(),
-            sources: Vec::new(),
-            tables: nothing,
-            has_nested_joins: false,
-            clauses: Vec::new(),
-            conjuncts: Vec::new(),
-            assignments: Vec::new(),
-            locking: Vec::new(),
-            deleted: Vec::new(),
-            insert: None,
+        Self { verb, span, modifiers: nothing.clone(), tables: nothing, ..Self::default() }
+    }
+
+    /// The name of the table that an INSERT writes, or else of the first source, with the token that qualifies its columns.
+    pub fn target(&self) -> Option<(&Span, usize)> {
+        match &self.insert {
+            Some(insert) => Some((&insert.table, insert.alias.unwrap_or(insert.table.end - 1))),
+            None => self.sources.first().and_then(|source| source.table().zip(source.reference())),
         }
     }
 
@@ -85,33 +78,26 @@ impl Block {
 }
 
 /// The first keyword of a block.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[expect(missing_docs, reason = "each variant is named after its keyword")]
 pub enum Verb {
     /// SELECT, or PERFORM in a routine.
+    #[default]
     Select,
     /// `TABLE t` or `COPY t TO`, which read all rows and columns.
     Table,
-    /// A list of rows.
     Values,
-    /// INSERT.
     Insert,
-    /// MySQL's REPLACE.
     Replace,
-    /// UPDATE.
     Update,
-    /// DELETE.
     Delete,
-    /// PostgreSQL's MERGE.
     Merge,
 }
 
 impl Verb {
     /// Whether the block changes rows.
     pub fn writes(self) -> bool {
-        match self {
-            Self::Select | Self::Table | Self::Values => false,
-            Self::Insert | Self::Replace | Self::Update | Self::Delete | Self::Merge => true,
-        }
+        !matches!(self, Self::Select | Self::Table | Self::Values)
     }
 }
 
@@ -172,10 +158,7 @@ pub struct Source {
 impl Source {
     /// Its dotted name, if it is a table, a view or a common table expression.
     pub fn table(&self) -> Option<&Span> {
-        match &self.kind {
-            SourceKind::Table(name) => Some(name),
-            SourceKind::Derived(_) | SourceKind::Function => None,
-        }
+        if let SourceKind::Table(name) = &self.kind { Some(name) } else { None }
     }
 
     /// The token that qualifies its columns: its alias, or the last part of a table's name.
@@ -233,6 +216,14 @@ pub struct Conjunct {
     pub comparison: Option<Comparison>,
 }
 
+impl Conjunct {
+    /// The dotted name of the column and the other side, if it is `column = value`.
+    pub fn equality(&self) -> Option<(&Span, &Span)> {
+        let comparison = self.comparison.as_ref().filter(|one| one.operator == Operator::Equal)?;
+        Some((comparison.column()?, &comparison.value))
+    }
+}
+
 /// A conjunct such as `t.id = 5`, `5 = id`, `(a, b) IN ((1, 2))` or `n > $1`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Comparison {
@@ -247,10 +238,7 @@ pub struct Comparison {
 impl Comparison {
     /// The column, unless it is a row of several.
     pub fn column(&self) -> Option<&Span> {
-        match &self.columns[..] {
-            [one] => Some(one),
-            _ => None,
-        }
+        self.columns.first().filter(|_| self.columns.len() == 1)
     }
 }
 

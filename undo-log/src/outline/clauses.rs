@@ -33,12 +33,11 @@ fn grammar(verb: Verb, dialect: Dialect) -> &'static [&'static [ClauseKind]] {
 
 /// Whether FOR UPDATE, LOCK IN SHARE MODE or the like begins at this token.
 pub(crate) fn is_locking_clause(tokens: Cursor<'_>, at: usize) -> bool {
-    let is = |offset: usize, words: &str| tokens.is(at + offset, words);
-    let of_dialect = || match tokens.dialect() {
-        Dialect::MySql => is(0, "LOCK") && is(1, "IN") && is(2, "SHARE"),
-        Dialect::Postgres => is(0, "FOR") && (is(1, "NO") && is(2, "KEY") || is(1, "KEY") && is(2, "SHARE")),
-    };
-    is(0, "FOR") && is(1, "UPDATE SHARE") || of_dialect()
+    let is = |phrase: &str| tokens.is_phrase(at, phrase);
+    match tokens.dialect() {
+        Dialect::MySql => is("FOR UPDATE|SHARE") || is("LOCK IN SHARE"),
+        Dialect::Postgres => is("FOR UPDATE|SHARE") || is("FOR NO KEY") || is("FOR KEY SHARE"),
+    }
 }
 
 /// The clause that begins at this token. `current` is the one before it.
@@ -56,9 +55,7 @@ pub(super) fn clause_at(tokens: Cursor<'_>, at: usize, current: Option<ClauseKin
         // On PostgreSQL it may also name a column.
         b"SET" if current.is_none() && tokens.is(0, "UPDATE") => K::Set,
         b"FROM" if tokens.follows(at, "DISTINCT") && tokens.follows(at - 1, "IS NOT") => return None,
-        b"FROM" if tokens.follows(at, "ROWS") && tokens.is_punct(at + 1, b'(') && current.is_some() => {
-            return None;
-        }
+        b"FROM" if tokens.follows(at, "ROWS") && tokens.is_call(at) && current.is_some() => return None,
         b"FROM" => K::From,
         b"WHERE" => K::Where,
         b"GROUP" if is_next("BY") => K::GroupBy,
@@ -114,14 +111,11 @@ pub(super) fn after_modifiers(tokens: Cursor<'_>, verb: Verb) -> usize {
     let modifiers = match (verb, tokens.dialect()) {
         (Verb::Select, Dialect::MySql) => SELECT_MODIFIERS,
         (Verb::Select, Dialect::Postgres) => "ALL DISTINCT",
-        (Verb::Delete, Dialect::MySql) if tokens.is(1, "HISTORY") && tokens.is(2, "FROM") => "HISTORY",
+        (Verb::Delete, Dialect::MySql) if tokens.is_phrase(1, "HISTORY FROM") => "HISTORY",
         (Verb::Delete, Dialect::MySql) => "LOW_PRIORITY QUICK IGNORE",
-        (Verb::Insert | Verb::Replace | Verb::Update, Dialect::MySql) => {
-            "LOW_PRIORITY HIGH_PRIORITY DELAYED IGNORE"
-        }
         (Verb::Merge, _) => "INTO",
-        (Verb::Table | Verb::Values, _)
-        | (Verb::Insert | Verb::Replace | Verb::Update | Verb::Delete, Dialect::Postgres) => "",
+        (_, Dialect::MySql) if verb.writes() => "LOW_PRIORITY HIGH_PRIORITY DELAYED IGNORE",
+        _ => "",
     };
     let end = (1..).find(|at| !tokens.is(*at, modifiers)).unwrap_or(1);
     if tokens.follows(end, "DISTINCT") && tokens.is(end, "ON") { tokens.next(end + 1) } else { end }
@@ -143,8 +137,7 @@ pub(super) fn block<'a>(
     let last_clauses =
         if verb == Verb::Merge { tokens.find("RETURNING").unwrap_or(tokens.len()) } else { first };
     block.clauses = split(tokens, last_clauses, grammar(verb, tokens.dialect()))?;
-    let head_end = block.clauses.first().map_or(tokens.span().end, |clause| clause.span.start);
-    let head = tokens.part(first..head_end - tokens.span().start);
+    let head = before_clauses(tokens, &block).skip(first);
     let clause = |kind| block.clause(kind).map(|clause| tokens.at(&clause.body));
     let from = clause(K::From);
     let using = clause(K::Using);
@@ -183,13 +176,9 @@ pub(super) fn block<'a>(
             reader.expression(head.skip(actions))?;
             (Some(head.before(using)), Some(head.part(using + 1..actions)))
         }
-        (Verb::Delete | Verb::Insert | Verb::Replace, ..) => {
-            return Err(Unknown::at(head, "a malformed write"));
-        }
+        _ => return Err(Unknown::at(head, "a malformed write")),
     };
-    if let Some(tables) = tables {
-        block.tables = tables.span();
-    }
+    block.tables = tables.map_or(block.tables, Cursor::span);
     for list in tables.into_iter().chain(further_tables) {
         sources::read(reader, list, &mut block)?;
     }
@@ -217,44 +206,27 @@ fn read_clauses<'a>(
             }
             K::Returning => block.results = results(reader, body)?,
             K::Locking => block.locking.push(lock_clause(tokens.at(&clause.span))?),
-            K::GroupBy
-            | K::Having
-            | K::Window
-            | K::OrderBy
-            | K::Limit
-            | K::Offset
-            | K::Fetch
-            | K::Procedure => {
-                reader.expression(body)?;
-            }
+            _ => reader.expression(body)?,
         }
     }
     Ok(())
 }
 
-/// Reads the RETURNING clause of an INSERT, which begins at the token `first` or is missing.
-pub(super) fn returning<'a>(
+/// Reads tokens that are only a block's last clauses: the RETURNING of an INSERT, or what follows a query in parentheses.
+pub(super) fn last_clauses<'a>(
     reader: &mut BlockReader<'a>,
     tokens: Cursor<'a>,
-    first: usize,
     block: &mut Block,
 ) -> Result<(), Unknown> {
-    block.clauses = split(tokens, first, grammar(block.verb, tokens.dialect()))?;
+    block.clauses = split(tokens, 0, grammar(block.verb, tokens.dialect()))?;
+    if !before_clauses(tokens, block).is_empty() {
+        return Err(Unknown::at(tokens, "an unknown clause"));
+    }
     read_clauses(reader, tokens, block)
 }
 
-/// Reads the clauses after a query in parentheses, and returns the locking ones.
-pub(super) fn after_parentheses<'a>(
-    reader: &mut BlockReader<'a>,
-    tokens: Cursor<'a>,
-) -> Result<Vec<LockClause>, Unknown> {
-    let mut block = Block::new(Verb::Table, tokens.span());
-    block.clauses = split(tokens, 0, grammar(Verb::Table, tokens.dialect()))?;
-    if block.clauses.first().map_or(tokens.span().end, |clause| clause.span.start) != tokens.span().start {
-        return Err(Unknown::at(tokens, "an unknown clause after a query in parentheses"));
-    }
-    read_clauses(reader, tokens, &mut block)?;
-    Ok(block.locking)
+fn before_clauses<'a>(tokens: Cursor<'a>, block: &Block) -> Cursor<'a> {
+    block.clauses.first().map_or(tokens, |first| tokens.before(first.span.start - tokens.span().start))
 }
 
 fn results<'a>(reader: &mut BlockReader<'a>, list: Cursor<'a>) -> Result<Vec<Span>, Unknown> {
@@ -269,21 +241,13 @@ pub(super) fn is_list_of_rows(list: Cursor<'_>) -> bool {
 
 /// Reads `[schema.]table[.*], …`.
 fn delete_targets(list: Cursor<'_>) -> Result<Vec<usize>, Unknown> {
-    if list.is_empty() {
-        return Ok(Vec::new());
-    }
     let target = |item: Cursor<'_>| {
-        let last = item.end_of_name(0);
-        let has_star =
-            item.len() == last + 3 && item.is_punct(last + 1, b'.') && item.is_punct(last + 2, b'*');
-        let is_table = item.is_name(0) && (item.len() == last + 1 || has_star);
-        if is_table {
-            Ok(item.span().start + last)
-        } else {
-            Err(Unknown::at(item, "a malformed target of a DELETE"))
-        }
+        let has_star = item.follows_punct(item.len(), b'*') && item.follows_punct(item.len() - 1, b'.');
+        let name = item.before(item.len() - 2 * usize::from(has_star));
+        let malformed = || Unknown::at(item, "a malformed target of a DELETE");
+        name.is_dotted_name().then(|| name.span().end - 1).ok_or_else(malformed)
     };
-    list.items().into_iter().map(target).collect()
+    list.items().into_iter().filter(|_| !list.is_empty()).map(target).collect()
 }
 
 /// Reads `column = value, …`.
@@ -324,15 +288,14 @@ fn lock_clause(tokens: Cursor<'_>) -> Result<LockClause, Unknown> {
     while (if tables.is_empty() { tokens.is(at, "OF") } else { tokens.is_punct(at, b',') })
         && tokens.is_name(at + 1)
     {
-        let end = tokens.end_of_name(at + 1) + 1;
-        tables.push(tokens.part(at + 1..end).span());
-        at = end;
+        tables.push(tokens.dotted_name(at + 1).span());
+        at = tokens.end_of_name(at + 1) + 1;
     }
     let option = tokens.skip(at);
     let wait = match option.len() {
         0 => LockWait::Wait,
         1 if option.is(0, "NOWAIT") => LockWait::NoWait,
-        2 if option.is(0, "SKIP") && option.is(1, "LOCKED") => LockWait::SkipLocked,
+        2 if option.is_phrase(0, "SKIP LOCKED") => LockWait::SkipLocked,
         2 if option.is(0, "WAIT") => LockWait::Wait,
         _ => return Err(Unknown::at(option, "an unknown option of a locking clause")),
     };

@@ -20,11 +20,9 @@ pub(crate) fn conjuncts(condition: Cursor<'_>) -> Vec<Conjunct> {
         while let Some(inner) = part.enclosed().filter(is_condition) {
             part = inner;
         }
-        match and_operators(part) {
-            Some(operators) if !operators.is_empty() => {
-                pending.extend(part.split(operators.into_iter()).into_iter().rev())
-            }
-            Some(_) | None => found.push(Conjunct { span: part.span(), comparison: comparison(part) }),
+        match and_operators(part).filter(|operators| !operators.is_empty()) {
+            Some(operators) => pending.extend(part.split(operators.into_iter()).into_iter().rev()),
+            None => found.push(Conjunct { span: part.span(), comparison: comparison(part) }),
         }
     }
     found
@@ -42,12 +40,8 @@ fn and_operators(condition: Cursor<'_>) -> Option<Vec<usize>> {
     let mut operators = Vec::new();
     let mut open_betweens = 0;
     for at in condition.outside_cases() {
-        let is_looser = condition.is(at, "OR UNION")
-            || is_mysql
-                && (condition.is(at, "XOR")
-                    || condition.is_operator(at, b"||")
-                    || condition.is_operator(at, b":="));
-        if is_looser {
+        let is_loose_sign = condition.is_operator(at, b"||") || condition.is_operator(at, b":=");
+        if condition.is(at, "OR UNION") || is_mysql && (condition.is(at, "XOR") || is_loose_sign) {
             return None;
         } else if condition.is(at, "BETWEEN") {
             open_betweens += 1;
@@ -72,12 +66,8 @@ fn comparison(conjunct: Cursor<'_>) -> Option<Comparison> {
     };
     let left = conjunct.before(start);
     let right = conjunct.skip(start + length);
-    let needs_list = matches!(operator, Operator::In | Operator::EqualsAny);
-    if left.is_empty()
-        || right.is_empty()
-        || first_loose_operator(right).is_some()
-        || needs_list && right.enclosed().is_none()
-    {
+    let lacks_list = matches!(operator, Operator::In | Operator::EqualsAny) && right.enclosed().is_none();
+    if left.is_empty() || right.is_empty() || first_loose_operator(right).is_some() || lacks_list {
         return None;
     }
     if let Some(columns) = column_names(left) {

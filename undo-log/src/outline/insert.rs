@@ -23,7 +23,7 @@ pub(super) fn block<'a>(
     if !tokens.is_name(at) || is_postgres && !has_into {
         return Err(Unknown::at(tokens.skip(at), "something other than a table"));
     }
-    let table = tokens.part(at..tokens.end_of_name(at) + 1);
+    let table = tokens.dotted_name(at);
     at += table.len();
     let mut alias = None;
     if is_postgres && tokens.is(at, "AS") && tokens.is_name(at + 1) {
@@ -58,35 +58,23 @@ pub(super) fn block<'a>(
         rows = rows.before(word);
     }
     let rows = inserted_rows(reader, rows)?;
-    let on_conflict = if conflict < rest.len() {
-        Some(on_conflict(reader, rest.skip(conflict), &mut block)?)
-    } else {
-        None
-    };
-    clauses::returning(reader, tokens, at + returning, &mut block)?;
-    block.insert = Some(Box::new(Insert {
-        table: table.span(),
-        alias,
-        has_partition,
-        columns,
-        overriding,
-        rows,
-        on_conflict,
-    }));
+    let clause = Some(rest.skip(conflict)).filter(|clause| !clause.is_empty());
+    let on_conflict = clause.map(|clause| on_conflict(reader, clause, &mut block)).transpose()?;
+    clauses::last_clauses(reader, tokens.skip(at + returning), &mut block)?;
+    let table = table.span();
+    block.insert =
+        Some(Box::new(Insert { table, alias, has_partition, columns, overriding, rows, on_conflict }));
     Ok(block)
 }
 
 fn begins_conflict_clause(tokens: Cursor<'_>, at: usize) -> bool {
-    tokens.is(at, "ON")
-        && match tokens.dialect() {
-            Dialect::MySql => {
-                tokens.is(at + 1, "DUPLICATE") && tokens.is(at + 2, "KEY") && tokens.is(at + 3, "UPDATE")
-            }
-            // A join's condition may begin with a column named `conflict`.
-            Dialect::Postgres => {
-                tokens.is(at + 1, "CONFLICT") && (tokens.is_punct(at + 2, b'(') || tokens.is(at + 2, "ON DO"))
-            }
+    match tokens.dialect() {
+        Dialect::MySql => tokens.is_phrase(at, "ON DUPLICATE KEY UPDATE"),
+        // A join's condition may begin with a column named `conflict`.
+        Dialect::Postgres => {
+            tokens.is_phrase(at, "ON CONFLICT") && (tokens.is_call(at + 1) || tokens.is(at + 2, "ON DO"))
         }
+    }
 }
 
 /// Whether MySQL's `AS alias [(columns)]` begins at this token, and ends the rows.
@@ -133,7 +121,7 @@ fn on_conflict<'a>(
     if action.is(0, "NOTHING") && action.len() == 1 {
         return Ok(OnConflict { target: target.span(), updates: false, is_conditional: false });
     }
-    if !action.is(0, "UPDATE") || !action.is(1, "SET") {
+    if !action.is_phrase(0, "UPDATE SET") {
         return Err(Unknown::at(action, "an unknown action of ON CONFLICT"));
     }
     let condition = action.find("WHERE").unwrap_or(action.len());

@@ -9,7 +9,7 @@ use super::{
     insert,
     statement::{QUERIES, WRITES, runs_everywhere, with_clause},
 };
-use crate::token::{Cursor, Dialect, Kind, TokenList};
+use crate::token::{Cursor, Dialect, TokenList};
 
 const SET_OPERATORS: &str = "UNION EXCEPT INTERSECT";
 /// Commands that use no table, except through their subqueries and the routines that they call.
@@ -18,23 +18,14 @@ const WITHOUT_TABLES: &str = "ABORT BEGIN CALL CLOSE COMMIT DEALLOCATE DISCARD D
 /// Commands that may end with a query or a write.
 const PREFIXES: &str = "DECLARE DESC DESCRIBE EXPLAIN PREPARE";
 
-/// What a [`BlockReader`] has found.
-pub(super) struct Found {
-    pub(super) blocks: Result<Vec<Block>, Unknown>,
-    pub(super) common_tables: Vec<usize>,
-}
-
-/// A query or write that is still to be read.
-struct Pending<'a> {
-    tokens: Cursor<'a>,
-    /// The locking clauses after its parentheses.
-    locking: Vec<LockClause>,
-}
+/// The blocks of a text, and the name of each common table expression.
+type Found = (Result<Vec<Block>, Unknown>, Vec<usize>);
 
 /// Collects the blocks of one text.
 #[derive(Default)]
 pub(super) struct BlockReader<'a> {
-    pending: Vec<Pending<'a>>,
+    /// The queries and writes that are still to be read, each with the locking clauses after its parentheses.
+    pending: Vec<(Cursor<'a>, Vec<LockClause>)>,
     blocks: Vec<Block>,
     common_tables: Vec<usize>,
 }
@@ -65,11 +56,11 @@ impl<'a> BlockReader<'a> {
         let read = check_tokens(list).and_then(|()| begin(&mut reader)).and_then(|()| reader.read_pending());
         reader.blocks.sort_unstable_by_key(|block| block.span.start);
         reader.common_tables.sort_unstable();
-        Found { blocks: read.map(|()| reader.blocks), common_tables: reader.common_tables }
+        (read.map(|()| reader.blocks), reader.common_tables)
     }
 
     fn read_pending(&mut self) -> Result<(), Unknown> {
-        while let Some(Pending { tokens, locking }) = self.pending.pop() {
+        while let Some((tokens, locking)) = self.pending.pop() {
             self.query(tokens, locking)?;
         }
         Ok(())
@@ -77,7 +68,7 @@ impl<'a> BlockReader<'a> {
 
     /// Notes a query or write, which is read later.
     pub(super) fn add_query(&mut self, tokens: Cursor<'a>) {
-        self.pending.push(Pending { tokens, locking: Vec::new() });
+        self.pending.push((tokens, Vec::new()));
     }
 
     /// Finds the subqueries of an expression, or of a list of expressions.
@@ -101,13 +92,12 @@ impl<'a> BlockReader<'a> {
 
     /// Reads a statement that is neither a query nor a write.
     fn command(&mut self, tokens: Cursor<'a>) -> Result<(), Unknown> {
-        let is_compound = tokens.is(0, "BEGIN") && tokens.is(1, "NOT");
         if tokens.is(0, "SHOW") {
             // Its keywords are none of a query, as in SHOW CREATE TABLE.
             self.expression(tokens.skip(tokens.find("WHERE").unwrap_or(tokens.len())))
-        } else if tokens.is(0, "SET") && tokens.is(1, "STATEMENT") && !tokens.is_punct(2, b'=') {
+        } else if tokens.is_phrase(0, "SET STATEMENT") && !tokens.is_punct(2, b'=') {
             Err(Unknown::at(tokens.skip(2), "SET STATEMENT with anything but a timeout or a row limit"))
-        } else if tokens.is_empty() || tokens.is(0, WITHOUT_TABLES) && !is_compound {
+        } else if tokens.is_empty() || tokens.is(0, WITHOUT_TABLES) && !tokens.is_phrase(0, "BEGIN NOT") {
             self.expression(tokens)
         } else if tokens.is(0, PREFIXES) || tokens.is(0, "ANALYZE") && tokens.has("SELECT UPDATE DELETE") {
             self.prefixed(tokens.skip(1))
@@ -150,19 +140,19 @@ impl<'a> BlockReader<'a> {
     /// Reads `[WITH …] operand [UNION operand …]`, or a write. `locking` applies to its last operand.
     fn query(&mut self, mut tokens: Cursor<'a>, mut locking: Vec<LockClause>) -> Result<(), Unknown> {
         if tokens.is(0, "WITH") {
-            let with =
-                with_clause(tokens).ok_or_else(|| Unknown::at(tokens.skip(1), "a malformed WITH clause"))?;
-            for (name, statement) in with.tables {
-                self.common_tables.push(name.span().start);
+            let malformed = || Unknown::at(tokens.skip(1), "a malformed WITH clause");
+            let (tables, rest) = with_clause(tokens).ok_or_else(malformed)?;
+            for (name, statement) in tables {
+                self.common_tables.push(name);
                 self.add_query(statement);
             }
-            tokens = with.rest;
+            tokens = rest;
         }
 
         // The query of an INSERT may have set operators of its own.
-        let is_operator = |at: &usize| {
-            tokens.is(*at, SET_OPERATORS) && !tokens.follows(*at, "AS") && !tokens.is(0, "INSERT REPLACE")
-        };
+        let is_insert = tokens.is(0, "INSERT REPLACE");
+        let is_operator =
+            |at: &usize| tokens.is(*at, SET_OPERATORS) && !tokens.follows(*at, "AS") && !is_insert;
         let operands = tokens.split(tokens.top_level().filter(is_operator));
         let last = operands.len() - 1;
         for (index, mut operand) in operands.into_iter().enumerate() {
@@ -183,8 +173,10 @@ impl<'a> BlockReader<'a> {
         mut locking: Vec<LockClause>,
     ) -> Result<(), Unknown> {
         if let Some(inner) = tokens.inside(0) {
-            locking.extend(clauses::after_parentheses(self, tokens.skip(tokens.next(0)))?);
-            self.pending.push(Pending { tokens: inner, locking });
+            let mut around = Block::new(Verb::Table, tokens.span());
+            clauses::last_clauses(self, tokens.skip(tokens.next(0)), &mut around)?;
+            locking.extend(around.locking);
+            self.pending.push((inner, locking));
             return Ok(());
         }
         let verb = verb_of(tokens).ok_or_else(|| Unknown::at(tokens, "neither a query nor a write"))?;
@@ -193,9 +185,7 @@ impl<'a> BlockReader<'a> {
         }
         let mut block = match verb {
             Verb::Insert | Verb::Replace => insert::block(self, verb, tokens)?,
-            Verb::Select | Verb::Table | Verb::Values | Verb::Update | Verb::Delete | Verb::Merge => {
-                clauses::block(self, verb, tokens)?
-            }
+            _ => clauses::block(self, verb, tokens)?,
         };
         block.is_operand = is_operand;
         block.locking.extend(locking);
@@ -212,14 +202,11 @@ fn check_tokens(list: &TokenList<'_>) -> Result<(), Unknown> {
             return Err(Unknown::at(all.skip(at), "a version comment that only some servers run"));
         }
     }
-    if list.is_balanced() { Ok(()) } else { Err(Unknown::at(all.skip(all.len()), "unbalanced parentheses")) }
+    if list.is_balanced { Ok(()) } else { Err(Unknown::at(all.skip(all.len()), "unbalanced parentheses")) }
 }
 
 fn verb_of(tokens: Cursor<'_>) -> Option<Verb> {
     let is_postgres = tokens.dialect() == Dialect::Postgres;
-    if tokens.kind(0) != Some(Kind::Word) {
-        return None;
-    }
     Some(match &tokens.spelling(0).to_ascii_uppercase()[..] {
         b"SELECT" => Verb::Select,
         b"PERFORM" if is_postgres => Verb::Select,
@@ -236,17 +223,9 @@ fn verb_of(tokens: Cursor<'_>) -> Option<Verb> {
 
 /// Whether these tokens can only follow the first operand of a query.
 fn continues_query(rest: Cursor<'_>) -> bool {
+    use ClauseKind::{Fetch, Limit, Locking, Offset, OrderBy};
     rest.is(0, SET_OPERATORS)
-        || matches!(
-            clauses::clause_at(rest, 0, None),
-            Some(
-                ClauseKind::OrderBy
-                    | ClauseKind::Limit
-                    | ClauseKind::Offset
-                    | ClauseKind::Fetch
-                    | ClauseKind::Locking
-            )
-        )
+        || matches!(clauses::clause_at(rest, 0, None), Some(OrderBy | Limit | Offset | Fetch | Locking))
 }
 
 /// Whether the inside of a parenthesis in an expression must be read as a query.

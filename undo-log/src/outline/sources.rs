@@ -36,11 +36,7 @@ pub(super) fn read<'a>(
             block.has_nested_joins = true;
             at = content.span().start - list.span().start;
         }
-        let mut source = source(reader, list, &mut at)?;
-        source.join = operator.join;
-        if operator.is_natural {
-            source.condition = JoinCondition::CommonColumns;
-        }
+        let mut source = source(reader, list, &operator, &mut at)?;
 
         // Read the conditions that follow it. A second one, or one after a parenthesis, belongs to an enclosing join.
         loop {
@@ -103,11 +99,16 @@ fn end_of_condition(rest: Cursor<'_>) -> usize {
 }
 
 /// Reads the source that begins at the token `at`, and moves `at` behind it.
-fn source<'a>(reader: &mut BlockReader<'a>, list: Cursor<'a>, at: &mut usize) -> Result<Source, Unknown> {
+fn source<'a>(
+    reader: &mut BlockReader<'a>,
+    list: Cursor<'a>,
+    operator: &JoinOperator,
+    at: &mut usize,
+) -> Result<Source, Unknown> {
     let is_postgres = list.dialect() == Dialect::Postgres;
     let is_lateral = list.is(*at, "LATERAL") && (is_postgres || list.is_punct(*at + 1, b'('));
     *at += usize::from(is_lateral);
-    let kind = source_kind(reader, list, at)?;
+    let kind = kind(reader, list, at)?;
 
     // `[PARTITION (…)] [[AS] alias [(columns)]] [TABLESAMPLE …] [index hints]`
     let mut is_partial = !is_postgres && list.is(*at, "PARTITION") && list.is_punct(*at + 1, b'(');
@@ -116,13 +117,9 @@ fn source<'a>(reader: &mut BlockReader<'a>, list: Cursor<'a>, at: &mut usize) ->
     }
     let has_as = list.is(*at, "AS");
     *at += usize::from(has_as);
-    let keywords = if is_postgres {
-        "ON USING FOR WITH ORDER GROUP TABLESAMPLE"
-    } else {
-        "ON USING FOR WITH ORDER GROUP USE FORCE IGNORE"
-    };
-    let is_alias =
-        list.is_name(*at) && (has_as || !list.is(*at, keywords) && join_operator(list, *at).is_none());
+    let is_keyword = list.is(*at, "ON USING FOR WITH ORDER GROUP")
+        || list.is(*at, if is_postgres { "TABLESAMPLE" } else { "USE FORCE IGNORE" });
+    let is_alias = list.is_name(*at) && (has_as || !is_keyword && join_operator(list, *at).is_none());
     let alias = is_alias.then(|| list.span().start + *at);
     *at += usize::from(is_alias);
     let renames_columns = (is_alias || has_as) && list.is_punct(*at, b'(');
@@ -132,9 +129,9 @@ fn source<'a>(reader: &mut BlockReader<'a>, list: Cursor<'a>, at: &mut usize) ->
     }
     while is_postgres && list.is(*at, "TABLESAMPLE REPEATABLE") {
         let open = if list.is(*at, "TABLESAMPLE") { list.end_of_name(*at + 1) + 1 } else { *at + 1 };
-        reader.expression(
-            list.inside(open).ok_or_else(|| Unknown::at(list.skip(*at), "a malformed TABLESAMPLE"))?,
-        )?;
+        let arguments =
+            list.inside(open).ok_or_else(|| Unknown::at(list.skip(*at), "a malformed TABLESAMPLE"))?;
+        reader.expression(arguments)?;
         *at = list.next(open);
         is_partial = true;
     }
@@ -145,24 +142,12 @@ fn source<'a>(reader: &mut BlockReader<'a>, list: Cursor<'a>, at: &mut usize) ->
         *at = list.next(open);
     }
     let hints = list.part(first_hint..*at).span();
-    Ok(Source {
-        kind,
-        alias,
-        renames_columns,
-        is_lateral,
-        is_partial,
-        hints,
-        join: Join::Inner,
-        condition: JoinCondition::None,
-    })
+    let condition = if operator.is_natural { JoinCondition::CommonColumns } else { JoinCondition::None };
+    Ok(Source { kind, alias, renames_columns, is_lateral, is_partial, hints, join: operator.join, condition })
 }
 
 /// Reads a table's name, a query in parentheses or a call, and moves `at` behind it.
-fn source_kind<'a>(
-    reader: &mut BlockReader<'a>,
-    list: Cursor<'a>,
-    at: &mut usize,
-) -> Result<SourceKind, Unknown> {
+fn kind<'a>(reader: &mut BlockReader<'a>, list: Cursor<'a>, at: &mut usize) -> Result<SourceKind, Unknown> {
     let is_postgres = list.dialect() == Dialect::Postgres;
     if let Some(query) = list.inside(*at).map(Cursor::unwrapped).filter(|query| is_derived_table(*query)) {
         reader.add_query(query);
@@ -180,12 +165,12 @@ fn source_kind<'a>(
         return Err(Unknown::at(list.skip(*at), "something other than a table"));
     }
     let first = *at;
-    let is_list_of_functions = list.is(first, "ROWS") && list.is(first + 1, "FROM");
+    let is_list_of_functions = list.is_phrase(first, "ROWS FROM");
     *at = if is_list_of_functions { first + 2 } else { list.end_of_name(first) + 1 };
     if list.is_punct(*at, b'(') {
         let end = list.next(*at);
         reader.expression(list.part(*at..end))?;
-        *at = if list.is(end, "WITH") && list.is(end + 1, "ORDINALITY") { end + 2 } else { end };
+        *at = if list.is_phrase(end, "WITH ORDINALITY") { end + 2 } else { end };
         return Ok(SourceKind::Function);
     }
     let name = list.part(first..*at);

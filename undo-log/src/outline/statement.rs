@@ -35,10 +35,7 @@ pub enum StatementKind {
 
 pub(super) fn statements(all: Cursor<'_>) -> Vec<Statement> {
     let all = all.without_semicolons();
-    if all.is_empty() {
-        return Vec::new();
-    }
-    all.statements().into_iter().map(statement).collect()
+    all.statements().into_iter().filter(|_| !all.is_empty()).map(statement).collect()
 }
 
 fn statement(mut tokens: Cursor<'_>) -> Statement {
@@ -47,11 +44,8 @@ fn statement(mut tokens: Cursor<'_>) -> Statement {
     }
     let mut rest = Some(tokens);
     while let Some(wrapped) = rest.filter(|rest| rest.is_punct(0, b'(') || rest.is(0, "WITH")) {
-        rest = if wrapped.is(0, "WITH") {
-            with_clause(wrapped).map(|with| with.rest)
-        } else {
-            Some(wrapped.skip(1))
-        };
+        let after_with = || Some(with_clause(wrapped)?.1);
+        rest = if wrapped.is(0, "WITH") { after_with() } else { Some(wrapped.skip(1)) };
     }
     let kind = match rest {
         Some(rest) if rest.is(0, WRITES) => StatementKind::Write,
@@ -92,16 +86,9 @@ pub fn statement_options(sql: &[u8], tokens: impl Iterator<Item = Token>) -> Opt
     (first.is_punct(sql, b'(') || verbs.any(|verb| first.is_word(sql, verb))).then_some(count)
 }
 
-/// A WITH clause.
-pub(super) struct With<'a> {
-    /// The name of each common table expression, and its statement.
-    pub(super) tables: Vec<(Cursor<'a>, Cursor<'a>)>,
-    /// What follows the clause.
-    pub(super) rest: Cursor<'a>,
-}
-
-/// Reads `WITH [RECURSIVE] name [(columns)] AS [[NOT] MATERIALIZED] (statement) [SEARCH …] [CYCLE …], …`.
-pub(super) fn with_clause(tokens: Cursor<'_>) -> Option<With<'_>> {
+/// Reads `WITH [RECURSIVE] name [(columns)] AS [[NOT] MATERIALIZED] (statement) [SEARCH …] [CYCLE …], …`. Returns the token of
+/// each name with its statement, and what follows the clause.
+pub(super) fn with_clause(tokens: Cursor<'_>) -> Option<(Vec<(usize, Cursor<'_>)>, Cursor<'_>)> {
     // The word after a name, if a common table expression begins with that name.
     let after_head = |name: usize| {
         let after = if tokens.is_punct(name + 1, b'(') { tokens.next(name + 1) } else { name + 1 };
@@ -114,7 +101,7 @@ pub(super) fn with_clause(tokens: Cursor<'_>) -> Option<With<'_>> {
         while tokens.is(at, "NOT MATERIALIZED") {
             at += 1;
         }
-        tables.push((tokens.one(name), tokens.inside(at)?));
+        tables.push((tokens.span().start + name, tokens.inside(at)?));
         at = tokens.next(at);
         if tokens.is(at, "SEARCH CYCLE") {
             let ends = |at: &usize| {
@@ -126,7 +113,7 @@ pub(super) fn with_clause(tokens: Cursor<'_>) -> Option<With<'_>> {
             at = (at..tokens.len()).find(ends)?;
         }
         if !tokens.is_punct(at, b',') {
-            return Some(With { tables, rest: tokens.skip(at) });
+            return Some((tables, tokens.skip(at)));
         }
         name = at + 1;
     }

@@ -201,10 +201,7 @@ impl Class {
         }
         match statement.kind {
             StatementKind::Query if statement.verb.is_none() => COUNTED,
-            StatementKind::Query => match (read(outline), outline.locking_clauses()) {
-                (Self::Read, 1..) => Self::Locking(locking(outline)),
-                (class, _) => counted_if_it_may_call(tokens, class),
-            },
+            StatementKind::Query => query(outline, || locking(outline)),
             StatementKind::Write if tokens.is(0, "REPLACE") => command(outline, tokens),
             StatementKind::Write => write(outline).map_or(COUNTED, Self::Write),
             StatementKind::Command => command(outline, tokens),
@@ -222,11 +219,9 @@ fn command(outline: &Outline<'_>, tokens: Cursor<'_>) -> Class {
     match verb.as_str() {
         "SHOW" | "FETCH" | "MOVE" | "CLOSE" => Class::Read,
         // Its query, including any writes of its functions, runs during the commit.
-        "DECLARE" if tokens.indexes().any(|at| tokens.is(at, "HOLD") && tokens.follows(at, "WITH")) => {
-            unsupported("DECLARE … WITH HOLD")
-        }
+        "DECLARE" if tokens.has_phrase("WITH HOLD") => unsupported("DECLARE … WITH HOLD"),
         "DECLARE" if outline.locking_clauses() > 0 => Class::Locking(None),
-        "DECLARE" => counted_if_it_may_call(tokens, read(outline)),
+        "DECLARE" => query(outline, || None),
         "EXPLAIN" => explain(tokens),
         "COPY" => copy(outline, tokens),
         "WITH" => COUNTED,
@@ -271,8 +266,8 @@ fn rollback(tokens: Cursor<'_>) -> Class {
     tokens.name(at).map_or_else(|| unsupported("ROLLBACK TO without a name"), Class::RollbackTo)
 }
 
-/// The class of a query, leaving aside its calls and locks.
-fn read(outline: &Outline<'_>) -> Class {
+/// The class of a query. `locking` says which rows it locks, if it has a locking clause.
+fn query(outline: &Outline<'_>, locking: impl FnOnce() -> Option<Locking>) -> Class {
     let all = outline.cursor();
     let (writes, creates_table) = match outline.blocks() {
         Ok(blocks) => (
@@ -288,26 +283,26 @@ fn read(outline: &Outline<'_>) -> Class {
     match (creates_table, writes) {
         (true, _) => unsupported("SELECT … INTO a table"),
         (false, true) => COUNTED,
-        (false, false) => Class::Read,
+        (false, false) if outline.locking_clauses() > 0 => Class::Locking(locking()),
+        (false, false) => counted_if_it_may_call(all),
     }
 }
 
 /// A read that calls a function that may write is counted.
-fn counted_if_it_may_call(tokens: Cursor<'_>, class: Class) -> Class {
-    if class == Class::Read && may_call_writer(tokens) { COUNTED } else { class }
+fn counted_if_it_may_call(tokens: Cursor<'_>) -> Class {
+    if may_call_writer(tokens) { COUNTED } else { Class::Read }
 }
 
 fn explain(tokens: Cursor<'_>) -> Class {
-    let runs = tokens
-        .indexes()
-        .any(|at| tokens.lower_name(at).is_some_and(|name| name == "analyze" || name == "analyse"));
+    let runs =
+        tokens.indexes().any(|at| matches!(tokens.lower_name(at).as_deref(), Some("analyze" | "analyse")));
     if runs && tokens.has("CREATE REFRESH DECLARE") {
         unsupported("EXPLAIN ANALYZE of CREATE, REFRESH or DECLARE")
     } else if runs && tokens.has("INSERT UPDATE DELETE MERGE EXECUTE") {
         COUNTED
     } else {
         // The planner calls some functions too.
-        counted_if_it_may_call(tokens, Class::Read)
+        counted_if_it_may_call(tokens)
     }
 }
 
@@ -321,8 +316,5 @@ fn copy(outline: &Outline<'_>, tokens: Cursor<'_>) -> Class {
     } else if matches!(tokens.kind(direction + 1), Some(Kind::Quoted | Kind::String)) {
         return unsupported("COPY … TO a server-side file");
     }
-    match (read(outline), outline.locking_clauses()) {
-        (Class::Read, 1..) => Class::Locking(None),
-        (class, _) => counted_if_it_may_call(tokens, class),
-    }
+    query(outline, || None)
 }

@@ -1,10 +1,7 @@
 //! Word-level scans of routine bodies. They can be in any language, so nothing is parsed.
 
 use super::lexer::{token_list, tokens};
-use crate::{
-    outline::Outline,
-    token::{Cursor, Kind},
-};
+use crate::{outline::Outline, token::Kind};
 use std::{collections::BTreeSet, ops::Range};
 
 /// How a body uses FOR UPDATE or FOR SHARE.
@@ -66,22 +63,17 @@ pub(super) fn locks(body: &str) -> Locks {
 /// is listed.
 pub fn skipped_tables(sql: &str, standard: bool) -> Vec<String> {
     let Ok(list) = token_list(sql, standard) else { return Vec::new() };
-    let skips =
-        |part: &Cursor<'_>| part.indexes().any(|at| part.is(at, "LOCKED") && part.follows(at, "SKIP"));
     let mut names = BTreeSet::new();
-    for part in list.cursor().statements().into_iter().filter(skips) {
+    for part in list.cursor().statements().into_iter().filter(|part| part.has_phrase("SKIP LOCKED")) {
         let outline = Outline::in_routine(part);
         match outline.blocks() {
             Ok(blocks) => {
-                let sources =
-                    blocks.iter().filter(|block| block.skips_locked()).flat_map(|block| &block.sources);
-                names.extend(
-                    sources.filter_map(|source| Some(outline.part(source.table()?).text().to_owned())),
-                );
+                let sources = blocks.iter().filter(|one| one.skips_locked()).flat_map(|one| &one.sources);
+                names.extend(sources.filter_map(|one| Some(outline.part(one.table()?).text().to_owned())));
             }
             Err(_) => {
                 let firsts = part.indexes().filter(|at| part.is_name(*at) && !part.follows_punct(*at, b'.'));
-                names.extend(firsts.map(|at| part.part(at..part.end_of_name(at) + 1).text().to_owned()));
+                names.extend(firsts.map(|at| part.dotted_name(at).text().to_owned()));
             }
         }
     }

@@ -1,7 +1,9 @@
 //! The expressions that have the same value in a second query: literals and parameters, with casts.
 
 use super::{fragment::Fragment, lexer::tokens};
+use crate::outline::Outline;
 use crate::token::{Cursor, Kind};
+use std::collections::BTreeMap;
 
 /// An expression of constants, the current date and the built-in functions from which keys are usually made. Each function gets
 /// its schema, so that no user's function of the same name runs.
@@ -9,22 +11,21 @@ pub(super) fn built_in_value(value: Cursor<'_>) -> Option<Fragment> {
     const FUNCTIONS: &str =
         "btrim concat date_trunc decode encode lower md5 now replace sha256 to_char upper";
     const TYPES: &str = "bigint bytea date int integer text timestamp timestamptz uuid varchar";
-    let mut text = String::new();
-    let mut copied = value.bytes().start;
+    let mut schemas = Vec::new();
     for (at, token) in value.tokens().iter().enumerate() {
-        text += std::str::from_utf8(&value.sql()[copied..token.start]).ok()?;
         match token.kind {
             Kind::Number | Kind::Param => {}
             Kind::String if !value.spelling(at).contains(&b'\\') => {}
             Kind::Punct if value.is_any_punct(at, b"(),:") => {}
             Kind::Word if value.follows_punct(at, b':') && value.is(at, TYPES) => {}
             Kind::Word if value.is(at, "CURRENT_DATE CURRENT_TIMESTAMP") => {}
-            Kind::Word if value.is_call(at) && value.is(at, FUNCTIONS) => text += "pg_catalog.",
+            Kind::Word if value.is_call(at) && value.is(at, FUNCTIONS) => {
+                schemas.push((token.start..token.start, "pg_catalog.".into()))
+            }
             Kind::String | Kind::Punct | Kind::Word | Kind::Quoted | Kind::Variable => return None,
         }
-        text += value.one(at).text();
-        copied = token.end;
     }
+    let text = value.edited(schemas);
     Fragment::of(&text, &tokens(text.as_bytes(), true).ok()?)
 }
 
@@ -48,7 +49,9 @@ pub(super) fn is_constant(value: Cursor<'_>) -> bool {
     !value.is_empty() && value.indexes().all(is_part)
 }
 
-/// The names in a column list with its parentheses. `None` if it has anything else, such as a field.
-pub(super) fn column_list(list: Cursor<'_>) -> Option<Vec<String>> {
-    list.tuple()?.into_iter().map(|name| name.name(0).filter(|_| name.len() == 1)).collect()
+/// The token at which each parameter is first used. That use decides its type, and so how the client encodes it.
+pub(super) fn first_uses<'o>(outline: &'o Outline<'_>) -> BTreeMap<&'o [u8], usize> {
+    let all = outline.cursor();
+    let parameters = all.indexes().rev().filter(|at| all.kind(*at) == Some(Kind::Param));
+    parameters.map(|at| (all.spelling(at), at)).collect()
 }

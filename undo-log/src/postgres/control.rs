@@ -5,7 +5,7 @@ use super::fragment::{MarkerValue, Values};
 use crate::{
     Unsupported,
     control::{Argument, Control, Function},
-    token::{Cursor, Kind},
+    token::{Cursor, Kind, parameter_index},
 };
 
 /// `None` if it is no control statement. Arguments are read as standard strings, so one that would differ is refused.
@@ -32,12 +32,11 @@ fn set_or_call(tokens: Cursor<'_>) -> Option<Result<Control, Unsupported>> {
         return (!tokens.name(at + 2).is_some_and(is_kept)).then(|| set(tokens, at));
     }
     let function_at = |at: usize| {
-        let is_ours =
-            |name: &String| *name == name.to_ascii_lowercase() && Function::named(name.as_bytes()).is_some();
-        Some((at, tokens.name(at).filter(is_ours)?))
+        let name = tokens.name(at).filter(|name| *name == name.to_ascii_lowercase())?;
+        Some((at, Function::named(name.as_bytes())?))
     };
-    let (at, function) = tokens.indexes().filter(|at| tokens.is_call(*at)).find_map(function_at)?;
-    Some(call(tokens, at, &function))
+    let call = tokens.indexes().filter(|at| tokens.is_call(*at)).find_map(function_at)?;
+    Some(Control::of_call(tokens, call, argument, |alias| alias.name(0)))
 }
 
 /// `SET atone.xid = 'x'`, `SET atone.xid TO DEFAULT`, `RESET atone.xid`.
@@ -63,41 +62,21 @@ fn literal(tokens: Cursor<'_>) -> Option<Argument> {
     match tokens.kind(0)? {
         Kind::String => string(text).map(Argument::Text),
         Kind::Number => Some(Argument::Text(text.to_owned())),
-        Kind::Param => text.get(1..)?.parse::<usize>().ok()?.checked_sub(1).map(Argument::Param),
+        Kind::Param => parameter_index(text.as_bytes()).map(Argument::Param),
         Kind::Word if tokens.is(0, "NULL DEFAULT") => Some(Argument::Null),
         Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => None,
     }
 }
 
-/// `SELECT f(…) [[AS] name]`; an argument may be cast.
-fn call(tokens: Cursor<'_>, at: usize, function: &str) -> Result<Control, Unsupported> {
-    let wrong = || {
-        Unsupported::control(format!(
-            "{function}() anywhere but alone, as SELECT {function}(…) [AS name], with literals or parameters as arguments"
-        ))
-    };
-    let list = tokens.inside(at + 1).filter(|_| at == 1 && tokens.is(0, "SELECT")).ok_or_else(wrong)?;
-    let known = Function::named(function.as_bytes()).ok_or_else(wrong)?;
-    let mut arguments = Vec::new();
+/// An argument of a call, which may be cast.
+fn argument(item: Cursor<'_>, takes_bytes: bool) -> Option<Argument> {
     // Drivers that interpolate values put them in parentheses.
-    for part in list.items().into_iter().filter(|_| !list.is_empty()).map(Cursor::unwrapped) {
-        let is_type = |at: usize| part.kind(at) == Some(Kind::Word) || part.is_punct(at, b'.');
-        let is_cast = part.is_operator(1, b"::") && (3..part.len()).all(is_type);
-        let is_bytea = is_cast && known.takes_bytes(arguments.len()) && part.spells(part.len() - 1, "bytea");
-        let argument = literal(part).filter(|_| part.len() == 1 || is_cast);
-        arguments.push(if is_bytea { argument.and_then(as_bytea) } else { argument }.ok_or_else(wrong)?);
-    }
-    if !known.accepts(arguments.len()) {
-        return Err(Unsupported::control(format!("{function}() with {} arguments", arguments.len())));
-    }
-    let alias = tokens.skip(tokens.next(at + 1));
-    let column = match alias.len() {
-        0 => None,
-        1 => Some(alias.name(0).ok_or_else(wrong)?),
-        2 if alias.is(0, "AS") => Some(alias.name(1).ok_or_else(wrong)?),
-        _ => return Err(wrong()),
-    };
-    Ok(Control { function: known, arguments, column })
+    let item = item.unwrapped();
+    let is_type = |at: usize| item.kind(at) == Some(Kind::Word) || item.is_punct(at, b'.');
+    let is_cast = item.is_operator(1, b"::") && (3..item.len()).all(is_type);
+    let argument = literal(item).filter(|_| item.len() == 1 || is_cast)?;
+    let is_bytea = is_cast && takes_bytes && item.spells(item.len() - 1, "bytea");
+    if is_bytea { as_bytea(argument) } else { Some(argument) }
 }
 
 /// The call that one statement makes, given the `control` in its template.

@@ -7,7 +7,7 @@ use crate::{
 };
 
 /// A TRUNCATE, ALTER TABLE, DROP of tables or indexes, or CREATE of a trigger, an index or a table with foreign keys.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Ddl<'s> {
     /// Its tables or indexes, as written. The parent of a new foreign key counts, because its undecided rows have not locked the
     /// values that the key references.
@@ -40,16 +40,11 @@ impl<'s> Ddl<'s> {
         // Find the first relation, and whether further ones may follow it.
         let (mut at, is_list) = match () {
             () if all.is(0, "TRUNCATE") => (1, true),
-            () if all.is(0, "DROP") && all.is(1, "TABLE INDEX") => (2, true),
-            () if all.is(0, "ALTER") && all.is(1, "TABLE") => (2, false),
+            () if all.is_phrase(0, "DROP TABLE|INDEX") => (2, true),
+            () if all.is_phrase(0, "ALTER TABLE") => (2, false),
             () if !all.is(0, "CREATE") => return None,
             () if all.part(1..3).has("TABLE") => {
-                let ddl = Self {
-                    relations: parents.collect(),
-                    altered: None,
-                    extension: None,
-                    reaches_further: false,
-                };
+                let ddl = Self { relations: parents.collect(), ..Self::default() };
                 return (!ddl.relations.is_empty()).then_some(ddl);
             }
             () if all.part(1..5).has("TRIGGER") || all.is(1, "INDEX UNIQUE") => (1 + all.find("ON")?, false),
@@ -72,9 +67,7 @@ impl<'s> Ddl<'s> {
         let altered = (!is_list).then(|| all.name(at - 1).unwrap_or_default());
         let extension = match () {
             () if all.is(0, "ALTER") => additive(all.sql(), all.skip(at).tokens()),
-            () if all.is(0, "CREATE") && all.is(1, "INDEX") => {
-                additive_index(all.sql(), all.skip(at).tokens())
-            }
+            () if all.is_phrase(0, "CREATE INDEX") => additive_index(all.sql(), all.skip(at).tokens()),
             () => None,
         };
         let drops = |at: usize| all.is(at, "DROP") && !all.is(at + 1, "DEFAULT NOT");
@@ -111,8 +104,7 @@ impl NestedDdl {
 
 /// The dotted name that starts at this token.
 pub(super) fn name_at(tokens: Cursor<'_>, at: usize) -> Option<Cursor<'_>> {
-    let end = tokens.end_of_name(at) + 1;
-    (tokens.is_name(at) && !tokens.is_punct(end, b'.')).then(|| tokens.part(at..end))
+    Some(tokens.dotted_name(at)).filter(|name| name.is_name(0) && !tokens.is_punct(at + name.len(), b'.'))
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ pub(super) fn derived(
     let all = outline.cursor();
     let reference = source.reference()?;
     let alias = all.one(reference);
-    let from = outline.part(&inner.clause(ClauseKind::From)?.span).bytes().start;
+    let from = outline.bytes(&inner.clause(ClauseKind::From)?.span).start;
 
     // Spell out each star that covers it.
     let mut edits = Vec::new();
@@ -53,11 +53,8 @@ pub(super) fn derived(
                 format!("{}.*", all.one(other.reference()?).text())
             })
         };
-        let list = if is_bare {
-            outer.sources.iter().map(of).collect::<Option<Vec<_>>>()?.join(", ")
-        } else {
-            own.clone()
-        };
+        let covered = outer.sources.iter().filter(|other| is_bare || *other == source);
+        let list = covered.map(of).collect::<Option<Vec<_>>>()?.join(", ");
         edits.push((result.bytes(), format!(" {list} ")));
         edits.extend(whole_row.filter(|_| stars.is_empty()).map(|column| (from..from, column)));
         stars.push(result.span().start);
@@ -75,12 +72,8 @@ pub(super) fn derived(
             && !stars.contains(&at)
     };
     let mut before_locking = outer.span.start..outer.start_of(&[ClauseKind::Locking]);
-    (!inner.results.is_empty() && !before_locking.any(uses_whole_row)).then(|| Derived {
-        alias: alias.bytes(),
-        from,
-        tables: 0,
-        edits,
-    })
+    let is_hidden = !inner.results.is_empty() && !before_locking.any(uses_whole_row);
+    is_hidden.then(|| Derived { alias: alias.bytes(), from, tables: 0, edits })
 }
 
 /// The columns of a query as a select list over `alias`, and the extra column that this list needs.
@@ -92,10 +85,8 @@ fn columns(outline: &Outline<'_>, query: &Block, alias: &str) -> Option<(String,
         _ => None,
     };
     if let Some(row) = row {
-        return Some((
-            format!("({alias}.{WHOLE_ROW}).*"),
-            Some(format!(", COALESCE({}.*) AS {WHOLE_ROW} ", row.text())),
-        ));
+        let extra = format!(", COALESCE({}.*) AS {WHOLE_ROW} ", row.text());
+        return Some((format!("({alias}.{WHOLE_ROW}).*"), Some(extra)));
     }
     let mut names = Vec::new();
     let mut columns = Vec::new();

@@ -2,7 +2,7 @@
 
 use super::{
     analyze::{Class, Columns, Verb, Write, sent},
-    constants::{column_list, is_constant},
+    constants::is_constant,
     folds::Folds,
     fragment::{Fragment, MarkerValue},
     functions::may_run_twice,
@@ -15,9 +15,9 @@ use super::{
     unlocked::{as_select, is_repeatable, with_typed_values, without_waits},
 };
 use crate::{
-    outline::{Block, Comparison, Insert, InsertedRows, Operator, Outline},
+    outline::{Block, Insert, InsertedRows, Outline},
     table::{ColumnDefault, ColumnKind, Datum, Derived, GivenKeys, Intent, Key, KeyPart, Row, Table},
-    token::{Cursor, Kind},
+    token::{Cursor, Kind, parameter_index},
 };
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
@@ -81,7 +81,7 @@ pub struct KeySources {
 
 #[derive(Debug, PartialEq, Eq)]
 struct MatchedKey {
-    /// Its position in [`own_keys`].
+    /// Its position in [`Table::unique_keys`].
     key: usize,
     /// The values that the clause allows for each of its parts.
     alternatives: Vec<Vec<Constant>>,
@@ -140,10 +140,10 @@ impl ExpectedRows {
         let reference = block.sources.iter().filter_map(|source| source.reference()).find(has_it);
         let comparisons =
             reference.map(|reference| own_comparisons(&outline, block, reference)).unwrap_or_default();
-        let mut conditions: BTreeMap<_, _> = comparisons
-            .into_iter()
-            .filter_map(|(column, comparison)| Some((column, alternatives(&outline, comparison)?)))
-            .collect();
+        let alternatives =
+            |one| outline.listed_values(one)?.into_iter().map(constant).collect::<Option<Vec<_>>>();
+        let listed = comparisons.into_iter().filter_map(|(column, one)| Some((column, alternatives(one)?)));
+        let mut conditions = BTreeMap::from_iter(listed);
         // A limit may spare most of the listed rows.
         conditions.retain(|_, values| values.len() == 1 || !outline.cursor().has("LIMIT FETCH"));
         Some(Self { intent, conditions, columns, values, class: class.clone(), outline, standard })
@@ -190,8 +190,7 @@ impl ExpectedRows {
         // Otherwise a query computes the rows.
         let InsertedRows::Query(query) = &insert.rows else { return None };
         let with = self.outline.cursor().before(block.span.start);
-        if !may_run_twice(with)
-            || !may_run_twice(self.outline.part(query))
+        if ![with, self.outline.part(query)].into_iter().all(may_run_twice)
             || self.outline.locking_clauses() > 0
         {
             return None;
@@ -214,8 +213,7 @@ impl ExpectedRows {
         if !self.needs_server(keys, is_written) {
             return None;
         }
-        let mut columns = Vec::new();
-        let mut values = Vec::new();
+        let (mut columns, mut values) = (Vec::new(), Vec::new());
         for column in keys.columns() {
             let name = &table.columns[column].name;
             columns.push(name.clone());
@@ -230,18 +228,22 @@ impl ExpectedRows {
             if value.is(0, "DEFAULT") || !may_run_twice(value) {
                 return None;
             }
-            let text = value.text();
-            values.push(format!("({text})::{}", keys.type_of(column)));
+            values.push(format!("({})::{}", value.text(), keys.type_of(column)));
         }
         Some(ProposedRows { columns, source: Source::Query(self.select(&values.join(", "))?) })
+    }
+
+    /// Where each row of `values` has this column.
+    fn place_of(&self, table: &Table, column: usize) -> Option<usize> {
+        let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
+        names.iter().position(|name| *name == table.columns[column].name)
     }
 
     /// Whether a write to these columns may give a row a unique value that [`KeySources`] cannot compute.
     fn needs_server(&self, keys: &TableKeys<'_>, is_written: impl Fn(usize) -> bool) -> bool {
         let table = keys.table;
-        let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
         let is_given = |column: usize| {
-            let place = names.iter().position(|name| *name == table.columns[column].name);
+            let place = self.place_of(table, column);
             let has_constant =
                 |row: &Vec<Option<Constant>>| place.and_then(|at| row.get(at)).is_some_and(Option::is_some);
             !self.values.is_empty()
@@ -259,7 +261,7 @@ impl ExpectedRows {
             !has_generated && columns().any(&is_written) && !columns().all(is_given)
         };
         let derived = keys.derived().flat_map(Derived::names).filter_map(|name| keys.column_named(name));
-        own_keys(table).any(needs_plain) || derived.chain(keys.inputs()).any(&is_written)
+        table.unique_keys().any(needs_plain) || derived.chain(keys.inputs()).any(&is_written)
     }
 
     /// For an UPDATE or DELETE: the query for all columns of the rows that it would match now.
@@ -290,7 +292,7 @@ impl ExpectedRows {
     /// Works out which of its values make which keys of this table.
     pub fn key_sources(&self, table: &Table, layout: &Layout) -> KeySources {
         let mut matched = Vec::new();
-        for (position, key) in own_keys(table).enumerate() {
+        for (position, key) in table.unique_keys().enumerate() {
             let allowed = |part: &KeyPart| self.conditions.get(&table.columns[part.column].name).cloned();
             let Some(alternatives) = key.parts.iter().map(allowed).collect::<Option<Vec<_>>>() else {
                 continue;
@@ -302,15 +304,10 @@ impl ExpectedRows {
             }
         }
 
-        let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
-        let place = |column: usize| {
-            Some((column, names.iter().position(|name| *name == table.columns[column].name)?))
-        };
+        let place = |column: usize| Some((column, self.place_of(table, column)?));
         let places = Vec::from_iter(layout.key_columns(table).into_iter().filter_map(place));
-        let constants = |values: &Vec<Option<Constant>>| {
-            Vec::from_iter(
-                places.iter().filter_map(|(column, at)| Some((*column, values.get(*at)?.clone()?))),
-            )
+        let constants = |values: &Vec<Option<Constant>>| -> Vec<_> {
+            places.iter().filter_map(|(column, at)| Some((*column, values.get(*at)?.clone()?))).collect()
         };
         let assigned = self.values.iter().map(constants).filter(|row| !row.is_empty()).collect();
         KeySources { intent: self.intent, matched, assigned }
@@ -331,11 +328,6 @@ impl ExpectedRows {
     }
 }
 
-/// The row key, unless the whole row serves as one, and the other unique keys.
-fn own_keys(table: &Table) -> impl Iterator<Item = &Key> {
-    Some(&table.key).filter(|_| !table.is_keyless()).into_iter().chain(&table.uniques)
-}
-
 impl KeySources {
     /// The keys that consist of integers, strings and UUIDs in one run of the statement, and whether they name all rows that it
     /// can match.
@@ -354,7 +346,7 @@ impl KeySources {
 
         // The keys of the rows that the statement finds.
         for matched in &self.matched {
-            let Some(key) = own_keys(table).nth(matched.key) else { continue };
+            let Some(key) = table.unique_keys().nth(matched.key) else { continue };
             for row in matched.rows(table, key, arguments).unwrap_or_default() {
                 let Some(value) = canonical(key, &row, false) else { continue };
                 given.own.push(value);
@@ -372,7 +364,7 @@ impl KeySources {
             for (column, constant) in constants {
                 row.0[*column] = constant.binary(&table.columns[*column].kind, arguments);
             }
-            given.own.extend(own_keys(table).filter_map(|key| canonical(key, &row, false)));
+            given.own.extend(table.unique_keys().filter_map(|key| canonical(key, &row, false)));
             for parent in &table.parents {
                 given
                     .parents
@@ -460,7 +452,7 @@ fn constant(value: Cursor<'_>) -> Option<Constant> {
     // A cast to another type may change the value.
     let is_cast = |at: usize| {
         rest.is_any_punct(at, b":)")
-            || rest.is(at, "CHARACTER") && rest.is(at + 1, "VARYING")
+            || rest.is_phrase(at, "CHARACTER VARYING")
             || rest.name(at).is_some_and(|name| PLAIN_CASTS.split(' ').any(|plain| plain == name))
     };
     if !(1..rest.len()).all(is_cast) || !is_constant(value) {
@@ -470,7 +462,7 @@ fn constant(value: Cursor<'_>) -> Option<Constant> {
     match rest.kind(0)? {
         Kind::Number => Some(Constant::Literal(format!("{sign}{text}").into_bytes())),
         _ if !sign.is_empty() => None,
-        Kind::Param => Some(Constant::Marker(text[1..].parse::<usize>().ok()?.checked_sub(1)?)),
+        Kind::Param => parameter_index(text.as_bytes()).map(Constant::Marker),
         Kind::String => {
             Some(Constant::Literal(Argument::of_literal(MarkerValue::String(text))?.value.into_owned()))
         }
@@ -478,21 +470,10 @@ fn constant(value: Cursor<'_>) -> Option<Constant> {
     }
 }
 
-/// The constants of `column = constant` or `column IN (constants)`.
-fn alternatives(outline: &Outline<'_>, comparison: &Comparison) -> Option<Vec<Constant>> {
-    let value = outline.part(&comparison.value);
-    match comparison.operator {
-        Operator::Equal => Some(vec![constant(value)?]),
-        Operator::In => value.tuple()?.into_iter().map(constant).collect(),
-        Operator::EqualsAny | Operator::Other => None,
-    }
-}
-
 fn inserted(outline: &Outline<'_>, insert: &Insert) -> Option<Values> {
-    let columns = insert.columns.as_ref().map_or(Some(Vec::new()), |list| column_list(outline.part(list)))?;
-    let InsertedRows::Values(rows) = &insert.rows else { return Some((columns, Vec::new())) };
-    let values = |row: Cursor<'_>| Some(row.tuple()?.into_iter().map(constant).collect());
-    Some((columns, outline.part(rows).items().into_iter().filter_map(values).collect()))
+    let rows = outline.inserted_values(insert).unwrap_or_default();
+    let constants = rows.into_iter().map(|row| row.into_iter().map(constant).collect());
+    Some((outline.inserted_columns(insert)?, constants.collect()))
 }
 
 /// The columns to which an UPDATE assigns constants, as one row.

@@ -6,7 +6,7 @@
 
 use crate::{
     template::{Lexed, ValueKind},
-    token::{Kind, Token},
+    token::{Kind, Token, parameter_index},
 };
 use std::{fmt::Write as _, ops::Range};
 
@@ -91,9 +91,8 @@ impl Fragment {
         let end = tokens.last()?.end;
         let mut markers = Vec::new();
         for token in tokens.iter().filter(|token| token.kind == Kind::Param) {
-            let number: usize = sql[token.start + 1..token.end].parse().ok()?;
-            markers
-                .push(Marker { span: token.start - start..token.end - start, index: number.checked_sub(1)? });
+            let index = parameter_index(token.text(sql.as_bytes()))?;
+            markers.push(Marker { span: token.start - start..token.end - start, index });
         }
         Some(Self { text: sql[start..end].to_owned(), markers })
     }

@@ -48,7 +48,7 @@ pub(super) fn may_run_twice(tokens: Cursor<'_>) -> bool {
     !tokens.indexes().any(|at| {
         is_unknown_call(tokens, at)
             || tokens.is_call(at) && tokens.name(at).is_some_and(is_volatile)
-            || tokens.is(at, "CURRENT") && tokens.is(at + 1, "OF")
+            || tokens.is_phrase(at, "CURRENT OF")
     })
 }
 

@@ -252,7 +252,7 @@ impl Layout {
         folds: &Folds,
     ) -> Option<GivenKeys> {
         let (row, others) = self.split_keys(table, index_values, bytes)?;
-        let plain = Some(&table.key).filter(|_| !table.is_keyless()).into_iter().chain(&table.uniques);
+        let plain = table.unique_keys();
         let mut own = Vec::from_iter(plain.filter_map(|key| self.canonical(table, key, &row, folds, false)));
         for index in table.derived.iter().filter(|index| !index.links()) {
             own.extend(self.derived(table, index, (&row, &others), folds));

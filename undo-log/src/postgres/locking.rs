@@ -41,17 +41,13 @@ impl Locking {
         let (mut columns, mut edits) = (Vec::new(), Vec::new());
         for (at, (table, reference)) in self.tables.iter().enumerate() {
             let (name, row) = (&sql[table.clone()], &sql[reference.clone()]);
-            let (oid, image) = (
-                format!("{row}.tableoid::pg_catalog.text"),
-                sent(row, keys.get(at).and_then(Option::as_ref)),
-            );
+            let oid = format!("{row}.tableoid::pg_catalog.text");
+            let image = sent(row, keys.get(at).and_then(Option::as_ref));
             let (oid, image) = match self.derived.as_ref().filter(|derived| at < derived.tables) {
                 None => (oid, image),
                 Some(Derived { alias, from, .. }) => {
-                    edits.push((
-                        *from..*from,
-                        format!(", {oid} AS \"atone oid {at}\", {image} AS \"atone row {at}\" "),
-                    ));
+                    let inner = format!(", {oid} AS \"atone oid {at}\", {image} AS \"atone row {at}\" ");
+                    edits.push((*from..*from, inner));
                     let alias = &sql[alias.clone()];
                     (format!("{alias}.\"atone oid {at}\""), format!("{alias}.\"atone row {at}\""))
                 }
@@ -72,7 +68,7 @@ impl Locking {
 pub(super) fn locking(outline: &Outline<'_>) -> Option<Locking> {
     // Parentheses around the statement do not matter, since it only gets further columns.
     let outer = plain_select(outline, &outline.part(&outline.statement()?.span).unwrapped().span())?;
-    let mut locked = locked_sources(outline, outer)?;
+    let mut locked = outline.locked_sources(outer)?;
     let mut clauses = Vec::from_iter(&outer.locking);
 
     // The tables of a derived table come first.
@@ -91,7 +87,7 @@ pub(super) fn locking(outline: &Outline<'_>) -> Option<Locking> {
         let tables = if locked.contains(&source) {
             inner.sources.iter().collect()
         } else {
-            locked_sources(outline, inner)?
+            outline.locked_sources(inner)?
         };
         rewritten = Some(Derived { tables: tables.len(), ..derived(outline, outer, source, inner)? });
         locked.retain(|other| *other != source);
@@ -113,7 +109,7 @@ pub(super) fn locking(outline: &Outline<'_>) -> Option<Locking> {
         skips: clauses.iter().any(|clause| clause.wait == LockWait::SkipLocked),
         waits: clauses.iter().all(|clause| clause.wait == LockWait::Wait),
         calls: may_call_writer(outline.cursor()),
-        from: outline.part(&outer.clause(ClauseKind::From)?.span).bytes().start,
+        from: outline.bytes(&outer.clause(ClauseKind::From)?.span).start,
         bare: outer.results.is_empty(),
         derived: rewritten,
     })
@@ -128,23 +124,6 @@ fn plain_select<'o>(outline: &'o Outline<'_>, query: &Range<usize>) -> Option<&'
     };
     let is_select = block.verb == Verb::Select && !block.sources.is_empty() && block.locking.len() <= 1;
     (is_select && block.sources.iter().all(is_plain)).then_some(block)
-}
-
-/// The sources that a block's locking clause locks.
-fn locked_sources<'o>(outline: &Outline<'_>, block: &'o Block) -> Option<Vec<&'o Source>> {
-    let all = outline.cursor();
-    let Some(clause) = block.locking.first() else { return Some(Vec::new()) };
-    if clause.tables.is_empty() {
-        return Some(block.sources.iter().collect());
-    }
-    let named = clause.tables.iter().map(|name| {
-        let name = all.name(name.start).filter(|_| name.len() == 1)?;
-        block
-            .sources
-            .iter()
-            .find(|source| source.reference().and_then(|at| all.name(at)).as_ref() == Some(&name))
-    });
-    named.collect()
 }
 
 /// Whether a query may merge rows, so that it cannot return further columns. Any call may be an aggregate.

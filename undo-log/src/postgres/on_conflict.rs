@@ -2,7 +2,6 @@
 
 use super::{
     analyze::sent,
-    constants::column_list,
     fragment::{Filled, Values},
     index_values::is_index_value,
     layout::{equals, quote, target},
@@ -64,24 +63,15 @@ fn skipping_insert(outline: &Outline<'_>, block: &Block) -> Option<SkippingInser
     let insert = block.insert.as_ref()?;
     let conflict =
         insert.on_conflict.as_ref().filter(|conflict| !conflict.updates || conflict.is_conditional)?;
-    let columns = insert.columns.as_ref().map_or(Some(Vec::new()), |list| column_list(outline.part(list)));
-    let rows = columns
-        .zip(listed_rows(outline, insert, Evaluated::Constants))
-        .map(|(columns, source)| ProposedRows { columns, source });
+    let rows = outline.inserted_columns(insert).zip(listed_rows(outline, insert, Evaluated::Constants));
     let full_count = match &rows {
-        Some(ProposedRows { source: Source::Values(rows), .. }) if block.span.start == 0 => {
-            Some(rows.len() as u64)
-        }
+        Some((_, Source::Values(rows))) if block.span.start == 0 => Some(rows.len() as u64),
         Some(_) | None => None,
     };
-    let table = outline.part(&insert.table).text().to_owned();
-    Some(SkippingInsert {
-        table,
-        full_count,
-        locks: conflict.updates,
-        rows,
-        arbiter: arbiter(outline.part(&conflict.target)),
-    })
+    let rows = rows.map(|(columns, source)| ProposedRows { columns, source });
+    let (table, arbiter) =
+        (outline.part(&insert.table).text().to_owned(), arbiter(outline.part(&conflict.target)));
+    Some(SkippingInsert { table, full_count, locks: conflict.updates, rows, arbiter })
 }
 
 /// Reads the tokens between ON CONFLICT and DO.
@@ -91,9 +81,7 @@ fn arbiter(target: Cursor<'_>) -> Arbiter {
     } else if target.is(0, "ON") {
         target.name(2).map_or(Arbiter::Other, Arbiter::Constraint)
     } else if let Some(parts) = target.inside(0) {
-        Arbiter::Parts(
-            parts.items().into_iter().map(|part| part.name(0).filter(|_| part.len() == 1)).collect(),
-        )
+        Arbiter::Parts(parts.items().iter().map(|part| part.name(0).filter(|_| part.len() == 1)).collect())
     } else {
         Arbiter::Other
     }
@@ -113,8 +101,8 @@ impl SkippingInsert {
         let mut params = Vec::new();
         let relation = rows.relation(keys, &keys.columns(), given, &mut params)?;
         let table = keys.table;
-        let plain = Some(&table.key).filter(|_| !table.is_keyless()).into_iter().chain(&table.uniques);
-        let conflicts = plain
+        let conflicts = table
+            .unique_keys()
             .filter_map(|key| self.plain_conflict(keys, key))
             .chain(keys.derived().filter_map(|index| self.derived_conflict(keys, index)))
             .filter(|conflict| conflict.columns.iter().all(|column| relation.known.contains(column)));
@@ -174,11 +162,8 @@ impl SkippingInsert {
             values.input_names().map(|name| keys.column_named(name)).collect::<Option<Vec<_>>>()?;
         let mut conditions = Vec::new();
         if let Some(predicate) = &index.condition {
-            conditions.push(format!(
-                "({}) AND {}",
-                values.as_indexed(predicate)?,
-                values.of_row(predicate, "v")?
-            ));
+            let (existing, proposed) = (values.as_indexed(predicate)?, values.of_row(predicate, "v")?);
+            conditions.push(format!("({existing}) AND {proposed}"));
         }
         for part in &index.parts {
             if is_index_value(&part.value) {

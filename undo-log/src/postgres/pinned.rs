@@ -2,15 +2,14 @@
 
 use super::{
     analyze::Write,
-    constants::is_constant,
+    constants::{first_uses, is_constant},
     fragment::{Filled, Fragment, Values},
     lexer::outline,
-    write::target,
 };
 use crate::{
-    outline::{Block, Comparison, Operator, Outline},
+    outline::{Block, Comparison, Outline},
     table::{Key, Table},
-    token::{Kind, LISTED},
+    token::LISTED,
 };
 use std::collections::BTreeMap;
 
@@ -31,24 +30,16 @@ impl Comparisons {
         let (Ok(Some(block)), Ok(sql)) = (outline.main_block(), std::str::from_utf8(all.sql())) else {
             return found;
         };
-        let Some((_, reference)) = target(block) else { return found };
-        let mut first_uses = BTreeMap::new();
-        for at in all.indexes().filter(|at| all.kind(*at) == Some(Kind::Param)) {
-            first_uses.entry(all.spelling(at)).or_insert(at);
-        }
+        let Some((_, reference)) = block.target() else { return found };
+        let first_uses = first_uses(outline);
         for (column, comparison) in own_comparisons(outline, block, reference) {
             let value = outline.part(&comparison.value);
             if !is_constant(value) {
                 continue;
             }
-            let count = match comparison.operator {
-                Operator::Equal => Some(1),
-                Operator::In => value.tuple().map(|list| list.len() as u64),
-                Operator::EqualsAny | Operator::Other => None,
-            };
+            let count = outline.listed_values(comparison).map(|list| list.len() as u64);
             found.pinned.extend(count.map(|count| (column.clone(), count)));
 
-            // The first use of a parameter decides its type, and so how the client encodes it.
             let is_reused = |at: usize| {
                 first_uses.get(all.spelling(at)).is_some_and(|first| *first < comparison.value.start)
             };
@@ -56,9 +47,7 @@ impl Comparisons {
             // It can be copied without its qualifier only if the column comes first, and is not in parentheses.
             let is_copyable = !unqualified.is_empty() && !unqualified.is_punct(1, b')');
             if is_copyable && !comparison.value.clone().any(is_reused) {
-                found
-                    .conjuncts
-                    .extend(Fragment::of(sql, unqualified.tokens()).map(|conjunct| (column, conjunct)));
+                found.conjuncts.extend(Fragment::of(sql, unqualified.tokens()).map(|text| (column, text)));
             }
         }
         found
@@ -76,8 +65,7 @@ impl Comparisons {
                 all.checked_mul(*self.pinned.get(&table.columns[part.column].name)?)
             })
         };
-        let key = Some(&table.key).filter(|_| !table.is_keyless());
-        key.into_iter().chain(&table.uniques).filter_map(combinations).min()
+        table.unique_keys().filter_map(combinations).min()
     }
 
     /// The part of the WHERE clause that concerns these columns.

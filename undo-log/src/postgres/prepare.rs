@@ -31,8 +31,9 @@ pub fn prepared_names(sql: &[u8]) -> Option<Vec<String>> {
         for at in all.indexes() {
             if all.is(at, "PREPARE") && all.is_name(at + 1) {
                 names.push(all.name(at + 1)?);
-            }
-            if all.is(at, "DO") && (all.kind(at + 1) == Some(Kind::String) || all.is(at + 1, "LANGUAGE")) {
+            } else if all.is(at, "DO")
+                && (all.kind(at + 1) == Some(Kind::String) || all.is(at + 1, "LANGUAGE"))
+            {
                 return None;
             }
         }

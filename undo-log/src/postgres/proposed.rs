@@ -5,7 +5,7 @@
 
 use super::{
     analyze::sent,
-    constants::{built_in_value, is_constant},
+    constants::{built_in_value, first_uses, is_constant},
     folds::Folds,
     fragment::{Filled, Fragment, Values},
     index_values::{IndexValues, is_index_value},
@@ -15,7 +15,7 @@ use super::{
 use crate::{
     outline::{Insert, InsertedRows, Outline},
     table::{ColumnDefault, ColumnKind, Derived, GivenKeys, Locked, Table},
-    token::{Cursor, Kind, LISTED, Token},
+    token::{Cursor, LISTED},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -122,11 +122,7 @@ pub(super) fn listed_rows(outline: &Outline<'_>, insert: &Insert, evaluated: Eva
         }
         InsertedRows::Query(query) => {
             let query = outline.part(query);
-            if !(query.is(0, "SELECT")
-                && query.is_punct(1, b'*')
-                && query.is(2, "FROM")
-                && query.is(3, "UNNEST"))
-            {
+            if !(query.is(0, "SELECT") && query.is_punct(1, b'*') && query.is_phrase(2, "FROM UNNEST")) {
                 return None;
             }
             let [arrays] = constant_rows(outline, query.skip(4), evaluated)?.try_into().ok()?;
@@ -142,15 +138,11 @@ fn constant_rows(
     evaluated: Evaluated,
 ) -> Option<Vec<Vec<Option<Fragment>>>> {
     let sql = std::str::from_utf8(rows.sql()).ok()?;
-    // The first use of a parameter decides its type, and so how the client encodes it.
-    let mut first_use = BTreeMap::new();
-    for token in outline.cursor().tokens().iter().filter(|token| token.kind == Kind::Param) {
-        first_use.entry(&sql[token.span()]).or_insert(token.start);
-    }
-    let is_first = |token: &Token| token.kind != Kind::Param || first_use[&sql[token.span()]] == token.start;
+    let first_uses = first_uses(outline);
+    let is_first = |at: usize| first_uses.get(outline.cursor().spelling(at)).is_none_or(|first| *first == at);
     // The lexer abridges longer lists.
     let constant = |value: Cursor<'_>| {
-        if value.len() >= LISTED || !value.tokens().iter().all(is_first) {
+        if value.len() >= LISTED || !value.span().all(is_first) {
             return None;
         }
         match evaluated {

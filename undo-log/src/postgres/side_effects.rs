@@ -37,6 +37,13 @@ pub struct Object {
     pub uses: Vec<u32>,
 }
 
+impl Object {
+    /// The text of a routine.
+    fn body(&self) -> Option<&str> {
+        if let Role::Routine { body, .. } = &self.role { Some(body) } else { None }
+    }
+}
+
 /// The kind of an [`Object`].
 #[derive(Debug, Clone)]
 pub enum Role {
@@ -174,39 +181,29 @@ impl SideEffects {
         let mut writing = all_writing.clone();
         // Other calls are already assumed to write.
         writing.called.retain(|name| passes_for_builtin(name));
+        let routes = |to| Routes::to(with_users(to, objects, &saying, &calling));
         let lockers = |least| {
-            let first = locking.iter().filter(|(locks, _)| *locks >= least).map(|(_, object)| *object);
-            Routes::to(with_users(first.collect(), objects, &saying, &calling))
+            routes(locking.iter().filter(|(locks, _)| *locks >= least).map(|(_, one)| *one).collect())
         };
         let skips = |object: &&Object| {
             saying.get("locked").is_some_and(|all| all.iter().any(|other| other.oid == object.oid))
         };
         let claimers: Vec<_> = saying.get("skip").into_iter().flatten().copied().filter(skips).collect();
-        let claimed = claimers.iter().flat_map(|object| match &object.role {
-            Role::Routine { body, .. } => skipped_tables(body, true),
-            Role::Relation { .. } | Role::Operator | Role::Cast { .. } | Role::Domain => Vec::new(),
-        });
+        let claimed =
+            claimers.iter().filter_map(|one| one.body()).flat_map(|body| skipped_tables(body, true));
         let locking_routes = lockers(Locks::ToWrite);
         let mut searching = HashMap::<_, Vec<_>>::new();
         for Object { name, role, .. } in objects {
             if let Role::Routine { body, parameters, .. } = role
                 && (all_writing.called.contains(name) || locking_routes.called.contains(name))
             {
-                searching
-                    .entry(name.to_ascii_lowercase())
-                    .or_default()
-                    .extend(routines(body, Some(parameters)));
+                let same_name = searching.entry(name.to_ascii_lowercase()).or_default();
+                same_name.extend(routines(body, Some(parameters)));
             }
         }
-        let renamers = objects
-            .iter()
-            .filter(|object| matches!(&object.role, Role::Routine { body, .. } if may_choose_names(body)));
-        let nested = |object: &'_ Object| match &object.role {
-            Role::Routine { body, .. } => NestedDdl::of(body),
-            Role::Relation { .. } | Role::Operator | Role::Cast { .. } | Role::Domain => None,
-        };
-        let altering = Vec::from_iter(objects.iter().filter_map(|object| Some((object, nested(object)?))));
-        let routes = |to| Routes::to(with_users(to, objects, &saying, &calling));
+        let renamers = objects.iter().filter(|object| object.body().is_some_and(may_choose_names));
+        let altering =
+            Vec::from_iter(objects.iter().filter_map(|one| Some((one, NestedDdl::of(one.body()?)?))));
         Self {
             searching,
             computing: computing_names(objects),
@@ -215,11 +212,11 @@ impl SideEffects {
                 .into_iter()
                 .map(|(object, ddl)| (object.oid, routes(vec![object]), ddl))
                 .collect(),
-            renaming: Routes::to(with_users(renamers.collect(), objects, &saying, &calling)),
+            renaming: routes(renamers.collect()),
             writing,
             all_writing,
             claimed: BTreeSet::from_iter(claimed).into_iter().collect(),
-            claiming: Routes::to(with_users(claimers, objects, &saying, &calling)),
+            claiming: routes(claimers),
             locking: locking_routes,
             only_locking: lockers(Locks::ToRead),
         }
@@ -227,7 +224,7 @@ impl SideEffects {
 
     /// What this SQL reaches. It is lexed only if the database has objects with side effects.
     pub fn reached_by(&self, sql: &[u8]) -> Reached {
-        let text = Text::new(sql);
+        let text = Text { sql, names: OnceCell::new() };
         let writes = self.writing.within(&text);
         let leads_to_claim = self.claiming.within(&text);
         // The written rows of a claim are checked at once, so its locks on them do not count either.
@@ -404,11 +401,7 @@ struct NameUse {
     is_called: bool,
 }
 
-impl<'a> Text<'a> {
-    fn new(sql: &'a [u8]) -> Self {
-        Self { sql, names: OnceCell::new() }
-    }
-
+impl Text<'_> {
     /// The names in it, however its strings are read. `None`: it may have any name.
     fn names(&self) -> Option<&[NameUse]> {
         let read = || {
@@ -441,8 +434,8 @@ impl<'a> Text<'a> {
             // Relation names appear only after one of these keywords.
             may_be_relation |= matches!(name.as_str(), "from" | "table" | "copy");
             // `(x).f` calls it too.
-            let is_called = words.is_punct(at + 1, b'(')
-                || at > 1 && words.is_punct(at - 1, b'.') && words.is_punct(at - 2, b')');
+            let is_called =
+                words.is_call(at) || words.follows_punct(at, b'.') && words.follows_punct(at - 1, b')');
             names.push(NameUse { name, may_be_relation, is_called });
         }
         Some(names)

@@ -1,7 +1,8 @@
 //! Splits a multi-statement query at its semicolons.
 
 use super::lexer::stream;
-use crate::{Unsupported, token::Token};
+use crate::Unsupported;
+use crate::token::{Dialect, Token, TokenList};
 use std::ops::Range;
 
 /// The statements of a query.
@@ -71,10 +72,7 @@ impl<'a> Splitter<'a> {
 }
 
 /// CREATE [OR REPLACE] FUNCTION or PROCEDURE.
-fn defines(sql: &[u8], statement: &[Token]) -> bool {
-    let is = |at: usize, words: &[&str]| {
-        statement.get(at).is_some_and(|token| words.iter().any(|word| token.is_word(sql, word)))
-    };
-    let kinds = ["FUNCTION", "PROCEDURE"];
-    is(0, &["CREATE"]) && (is(1, &kinds) || is(1, &["OR"]) && is(3, &kinds))
+fn defines(sql: &[u8], head: &[Token]) -> bool {
+    let list = TokenList::new(sql, head.to_vec(), Dialect::Postgres);
+    list.cursor().is(0, "CREATE") && list.cursor().skip(1).after("OR REPLACE").is(0, "FUNCTION PROCEDURE")
 }

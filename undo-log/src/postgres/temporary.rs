@@ -40,23 +40,21 @@ pub fn analyzed_tables(text: &str) -> Option<Vec<&str>> {
 fn object_of(tokens: Cursor<'_>) -> Option<SessionObject> {
     if tokens.statements().len() > 1 {
         return None;
-    }
-    if defines_temporary_function(tokens) {
+    } else if defines_temporary_function(tokens) {
         return Some(SessionObject::Function);
-    }
-    if tokens.is(0, "DECLARE") {
+    } else if tokens.is(0, "DECLARE") {
         let hold = tokens.find("HOLD").filter(|hold| tokens.is(hold + 1, "FOR"))?;
         return only_reads(tokens.skip(hold + 2)).then_some(SessionObject::HeldCursor);
     }
     let temporary = 1 + usize::from(tokens.is(1, "LOCAL GLOBAL"));
-    if tokens.is(0, "CREATE") && tokens.is(temporary, "TEMP TEMPORARY") && tokens.is(temporary + 1, "TABLE") {
+    if tokens.is(0, "CREATE") && tokens.is_phrase(temporary, "TEMP|TEMPORARY TABLE") {
         // In a column's definition, AS stands within parentheses.
         let is_harmless =
             !tokens.has("INHERITS") && tokens.find("AS").is_none_or(|at| only_reads(tokens.skip(at + 1)));
         return is_harmless.then_some(SessionObject::Table);
     }
     let names_tables = tokens.is(0, "TRUNCATE ANALYZE ANALYSE")
-        || tokens.is(0, "DROP") && tokens.is(1, "TABLE")
+        || tokens.is_phrase(0, "DROP TABLE")
         || tokens.is(0, "CREATE") && tokens.is(1 + usize::from(tokens.is(1, "UNIQUE")), "INDEX");
     (names_tables && !tokens.has("CONCURRENTLY")).then_some(SessionObject::NamedTables)
 }
@@ -67,11 +65,9 @@ fn only_reads(query: Cursor<'_>) -> bool {
 }
 
 fn defines_temporary_function(tokens: Cursor<'_>) -> bool {
-    let starts = |words: &&str| words.split(' ').enumerate().all(|(at, word)| tokens.is(at, word));
     let forms = ["CREATE OR REPLACE FUNCTION", "CREATE FUNCTION", "DROP FUNCTION IF EXISTS", "DROP FUNCTION"];
-    let Some(rest) = forms.into_iter().find(starts).map(|form| tokens.skip(form.split(' ').count())) else {
-        return false;
-    };
+    let Some(form) = forms.into_iter().find(|form| tokens.is_phrase(0, form)) else { return false };
+    let rest = tokens.skip(form.split(' ').count());
     let drops_more = tokens.is(0, "DROP") && (rest.has("CASCADE") || rest.items().len() > 1);
     rest.name(0).is_some_and(|schema| schema == "pg_temp") && rest.is_punct(1, b'.') && !drops_more
 }

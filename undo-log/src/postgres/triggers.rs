@@ -60,9 +60,9 @@ pub fn row_changes_in(body: &str) -> Vec<RowChange> {
             return None;
         }
         let target = target_after(words, at)?;
-        let statement = (target..words.len()).take_while(|next| !words.is_punct(*next, b';'));
-        let condition =
-            statement.skip_while(|next| !words.is(*next, "WHERE")).filter_map(|next| words.name(next));
+        let statement = words.skip(target).first_statement();
+        let tail = statement.indexes().skip_while(|at| !statement.is(*at, "WHERE"));
+        let condition = tail.filter_map(|at| statement.name(at));
         Some(RowChange { table: words.name(target)?, condition: condition.collect() })
     };
     words.indexes().filter_map(change_at).collect()

@@ -20,9 +20,7 @@ pub(super) fn as_select(outline: &Outline<'_>, list: &str) -> Option<String> {
     let further_tables = match block.verb {
         Verb::Update => block.clause(ClauseKind::From),
         Verb::Delete => block.clause(ClauseKind::Using),
-        Verb::Select | Verb::Table | Verb::Values | Verb::Insert | Verb::Replace | Verb::Merge => {
-            return None;
-        }
+        _ => return None,
     };
     let with = outline.cursor().before(block.span.start).text();
     let mut query = format!("{with} SELECT {list} FROM {}", outline.part(&block.tables).text());
@@ -42,42 +40,21 @@ pub(super) fn with_typed_values<'t>(
     query: &Span,
     type_at: impl Fn(usize) -> Option<&'t str>,
 ) -> Option<String> {
-    let sql = std::str::from_utf8(outline.cursor().sql()).ok()?;
-    let bytes = outline.part(query).bytes();
     let first = outline.blocks_in(query).ok()?.first().filter(|block| block.span.start == query.start);
     let results = first.into_iter().flat_map(|block| &block.results).map(|result| outline.part(result));
-    let mut text = String::new();
-    let mut copied = bytes.start;
     // After a star, the positions are unknown.
-    for (place, result) in results.take_while(|result| !result.follows_punct(result.len(), b'*')).enumerate()
-    {
-        // An alias, as in `1 AS n`, cannot stand inside the cast.
-        if result.len() <= 2
-            && is_constant(result)
-            && let Some(kind) = type_at(place)
-        {
-            text += &format!("{}({})::{kind}", &sql[copied..result.bytes().start], result.text());
-            copied = result.bytes().end;
-        }
-    }
-    Some(text + &sql[copied..bytes.end])
+    let placed = results.take_while(|result| !result.follows_punct(result.len(), b'*')).enumerate();
+    // An alias, as in `1 AS n`, cannot stand inside the cast.
+    let bare = placed.filter(|(_, result)| result.len() <= 2 && is_constant(*result));
+    let casts =
+        bare.filter_map(|(at, value)| Some((value.bytes(), format!("({})::{}", value.text(), type_at(at)?))));
+    Some(outline.part(query).edited(casts.collect()))
 }
 
 /// The text of a query without its locking clauses. Those with SKIP LOCKED stay, because they choose the rows.
 pub(super) fn without_waits(outline: &Outline<'_>) -> Option<String> {
-    let sql = std::str::from_utf8(outline.cursor().sql()).ok()?;
     let clauses = outline.blocks().ok()?.iter().flat_map(|block| &block.locking);
-    let mut waiting = Vec::from_iter(
-        clauses
-            .filter(|clause| clause.wait != LockWait::SkipLocked)
-            .map(|clause| outline.part(&clause.span).bytes()),
-    );
-    waiting.sort_by_key(|clause| clause.start);
-    let mut text = String::new();
-    let mut copied = 0;
-    for clause in waiting {
-        text += &sql[copied..clause.start];
-        copied = clause.end;
-    }
-    Some(text + &sql[copied..outline.cursor().without_semicolons().bytes().end.max(copied)])
+    let waiting = clauses.filter(|clause| clause.wait != LockWait::SkipLocked);
+    let removals = waiting.map(|clause| (outline.bytes(&clause.span), String::new()));
+    Some(outline.cursor().without_semicolons().edited(removals.collect()))
 }

@@ -6,8 +6,8 @@ use super::{
     functions::is_unknown_call,
 };
 use crate::{
-    outline::{self, Block, ClauseKind, Outline},
-    token::{Cursor, Span},
+    outline::{self, ClauseKind, Outline},
+    token::Cursor,
 };
 
 /// `None` if the position of RETURNING is uncertain, or if it would miss some written rows.
@@ -22,14 +22,10 @@ pub(super) fn write(outline: &Outline<'_>) -> Option<Write> {
         outline::Verb::Insert => Verb::Insert,
         outline::Verb::Update => Verb::Update,
         outline::Verb::Delete => Verb::Delete,
-        outline::Verb::Select
-        | outline::Verb::Table
-        | outline::Verb::Values
-        | outline::Verb::Replace
-        | outline::Verb::Merge => return None,
+        _ => return None,
     };
     // The proxy's own queries repeat the text from the table on, which `ONLY (table)` would leave unbalanced.
-    let (table, reference) = target(block).filter(|(table, _)| !all.is_punct(table.end, b')'))?;
+    let (table, reference) = block.target().filter(|(table, _)| !all.is_punct(table.end, b')'))?;
 
     // The table's name may precede its column list, and CONFLICT its target.
     let is_no_call = |at: usize| table.contains(&at) || all.is(at, "CONFLICT") && all.follows(at, "ON");
@@ -42,7 +38,7 @@ pub(super) fn write(outline: &Outline<'_>) -> Option<Write> {
         reference: all.one(reference).bytes(),
         assigned: assigned.map(|column| all.name(*column)).collect::<Option<_>>()?,
         returning: block.clause(ClauseKind::Returning).is_some(),
-        end: outline.part(statement).bytes().end,
+        end: outline.bytes(statement).end,
         values: all.has("VALUES"),
         calls,
         contained: if may_be_contained {
@@ -51,14 +47,6 @@ pub(super) fn write(outline: &Outline<'_>) -> Option<Write> {
             None
         },
     })
-}
-
-/// The name of the table that a block writes, and the token that qualifies its columns.
-pub(super) fn target(block: &Block) -> Option<(&Span, usize)> {
-    match &block.insert {
-        Some(insert) => Some((&insert.table, insert.alias.unwrap_or(insert.table.end - 1))),
-        None => block.sources.first().and_then(|source| source.table().zip(source.reference())),
-    }
 }
 
 /// A table's name, if the proxy can read it and can put it between `$atone$` quotes.

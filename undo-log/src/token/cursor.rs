@@ -14,9 +14,6 @@
 use super::{Dialect, Kind, Token};
 use std::{fmt, ops::Range, sync::Arc};
 
-/// PostgreSQL truncates identifiers to this many bytes.
-const LONGEST_POSTGRES_NAME: usize = 63;
-
 /// Some consecutive tokens, as indexes into a whole [`TokenList`].
 pub type Span = Range<usize>;
 
@@ -27,7 +24,8 @@ pub struct TokenList<'a> {
     tokens: Vec<Token>,
     /// For a parenthesis or bracket, the index of the one that closes or opens it. For any other token, its own index.
     partners: Vec<u32>,
-    is_balanced: bool,
+    /// Each parenthesis and bracket has a partner.
+    pub(crate) is_balanced: bool,
     dialect: Dialect,
 }
 
@@ -59,11 +57,6 @@ impl<'a> TokenList<'a> {
     /// A cursor on all tokens.
     pub fn cursor(&self) -> Cursor<'_> {
         Cursor { sql: (*self.sql).as_ref(), list: self, start: 0, end: self.tokens.len() }
-    }
-
-    /// Whether each parenthesis and bracket has a partner.
-    pub(crate) fn is_balanced(&self) -> bool {
-        self.is_balanced
     }
 }
 
@@ -164,6 +157,23 @@ impl<'a> Cursor<'a> {
         self.part(count..self.len())
     }
 
+    /// The tokens after any of these keywords at their start.
+    pub fn after(self, words: &str) -> Self {
+        self.skip(self.indexes().take_while(|at| self.is(*at, words)).count())
+    }
+
+    /// Like [`Self::text`], with these of the whole text's byte ranges replaced. They must not overlap.
+    pub fn edited(self, mut edits: Vec<(Range<usize>, String)>) -> String {
+        edits.sort_by_key(|(range, _)| range.start);
+        let (mut text, mut copied) = (Vec::new(), self.bytes().start);
+        for (range, replacement) in &edits {
+            text.extend(self.sql[copied..range.start].iter().chain(replacement.as_bytes()));
+            copied = range.end;
+        }
+        text.extend(&self.sql[copied..self.bytes().end]);
+        String::from_utf8_lossy(&text).into_owned()
+    }
+
     /// The tokens without the semicolons at their end.
     pub fn without_semicolons(self) -> Self {
         self.before(self.indexes().rfind(|at| !self.is_punct(*at, b';')).map_or(0, |last| last + 1))
@@ -204,6 +214,16 @@ impl<'a> Cursor<'a> {
         self.spells(at, words) && !self.follows_punct(at, b'.')
     }
 
+    /// Whether these keywords follow each other from this token on. A bar separates alternatives, as in `FOR UPDATE|SHARE`.
+    pub fn is_phrase(self, at: usize, phrase: &str) -> bool {
+        (at..).zip(phrase.split(' ')).all(|(at, words)| words.split('|').any(|word| self.is(at, word)))
+    }
+
+    /// Whether this phrase stands anywhere. See [`Self::is_phrase`].
+    pub fn has_phrase(self, phrase: &str) -> bool {
+        self.indexes().any(|at| self.is_phrase(at, phrase))
+    }
+
     /// Whether the token before this one is one of these keywords.
     pub fn follows(self, at: usize, words: &str) -> bool {
         at > 0 && self.is(at - 1, words)
@@ -222,8 +242,7 @@ impl<'a> Cursor<'a> {
 
     /// Whether a token is one of these signs.
     pub fn is_any_punct(self, at: usize, signs: &[u8]) -> bool {
-        self.token(at)
-            .is_some_and(|token| token.kind == Kind::Punct && signs.contains(&self.sql[token.start]))
+        signs.iter().any(|sign| self.is_punct(at, *sign))
     }
 
     /// Whether the token before this one is this sign.
@@ -257,7 +276,7 @@ impl<'a> Cursor<'a> {
     ///
     /// `None` if it is no name, or cannot be read, as `U&"…"` or bytes that are not UTF-8.
     pub fn name(self, at: usize) -> Option<String> {
-        name_of(self.sql, self.token(at)?, self.dialect())
+        self.token(at)?.name(self.sql, self.dialect())
     }
 
     /// Like [`Self::name`], in lower case.
@@ -271,6 +290,11 @@ impl<'a> Cursor<'a> {
             at += 2;
         }
         at
+    }
+
+    /// The dotted name that starts here, or else this one token.
+    pub fn dotted_name(self, at: usize) -> Self {
+        self.part(at..self.end_of_name(at) + 1)
     }
 
     /// Whether the tokens are one name, perhaps with qualifiers.
@@ -303,10 +327,7 @@ impl Cursor<'_> {
 
     /// The parenthesis that the one at this index closes.
     pub fn opening(self, close: usize) -> Option<usize> {
-        if !self.is_punct(close, b')') {
-            return None;
-        }
-        let partner = self.list.partners[self.start + close] as usize;
+        let partner = self.is_punct(close, b')').then(|| self.list.partners[self.start + close] as usize)?;
         partner.checked_sub(self.start).filter(|open| *open < close)
     }
 
@@ -353,12 +374,15 @@ impl Cursor<'_> {
         self.split(self.indexes().filter(|at| self.is_punct(*at, b';')))
     }
 
+    /// The tokens before the first semicolon.
+    pub fn first_statement(self) -> Self {
+        self.before(self.indexes().find(|at| self.is_punct(*at, b';')).unwrap_or(self.len()))
+    }
+
     /// What is inside the parenthesis that opens at this index. `None` if none opens there, or if it is not closed.
     pub fn inside(self, open: usize) -> Option<Self> {
-        if !self.is_punct(open, b'(') {
-            return None;
-        }
-        let close = self.list.partners[self.start + open] as usize - self.start;
+        let close =
+            self.is_punct(open, b'(').then(|| self.list.partners[self.start + open])? as usize - self.start;
         (close < self.len()).then(|| self.part(open + 1..close))
     }
 
@@ -384,22 +408,4 @@ impl Cursor<'_> {
     pub fn arguments_of(self, functions: &str) -> Option<Vec<Self>> {
         self.skip(1).tuple().filter(|_| self.is(0, functions))
     }
-}
-
-/// See [`Cursor::name`].
-pub(crate) fn name_of(sql: &[u8], token: &Token, dialect: Dialect) -> Option<String> {
-    let text = std::str::from_utf8(token.text(sql)).ok()?;
-    let mut name = match token.kind {
-        Kind::Word if dialect == Dialect::Postgres => text.to_ascii_lowercase(),
-        Kind::Word => text.to_owned(),
-        Kind::Quoted if text.starts_with('"') => text.get(1..text.len() - 1)?.replace("\"\"", "\""),
-        Kind::Quoted if text.starts_with('`') => text.get(1..text.len() - 1)?.replace("``", "`"),
-        Kind::Quoted | Kind::String | Kind::Number | Kind::Param | Kind::Variable | Kind::Punct => {
-            return None;
-        }
-    };
-    while dialect == Dialect::Postgres && name.len() > LONGEST_POSTGRES_NAME {
-        name.pop();
-    }
-    Some(name)
 }

@@ -107,21 +107,16 @@ impl Class {
         if unwrapped.kind(0) != Some(Kind::Word) {
             return unsupported("a statement that does not begin with a keyword");
         }
-        if let Some(control) = control::control(tokens.sql(), mode, unwrapped.tokens()) {
+        if let Some(control) = control::control(unwrapped, mode) {
             return control.map_or_else(Self::Unsupported, Self::Control);
         }
-        let verb = statement.verb.map(|verb| outline.cursor().one(verb));
-        let is_in_parentheses = statement.verb.is_some_and(|verb| outline.cursor().follows_punct(verb, b'('));
+        let is_bare_write = |at| outline.cursor().is(at, WRITES) && !outline.cursor().follows_punct(at, b'(');
         match statement.kind {
-            StatementKind::Query if verb.is_some() => read(tokens),
-            StatementKind::Write if verb.is_some_and(|verb| verb.is(0, WRITES)) && !is_in_parentheses => {
-                Self::Write
-            }
-            _ if unwrapped.is(0, "WITH") && tokens.has(WRITES) => {
-                unsupported("a WITH statement that may write")
-            }
-            _ if unwrapped.is(0, "WITH") => read(tokens),
-            StatementKind::Query | StatementKind::Write | StatementKind::Command => command(unwrapped, mode),
+            StatementKind::Query if statement.verb.is_some() => read(tokens),
+            StatementKind::Write if statement.verb.is_some_and(is_bare_write) => Self::Write,
+            _ if !unwrapped.is(0, "WITH") => command(unwrapped, mode),
+            _ if tokens.has(WRITES) => unsupported("a WITH statement that may write"),
+            _ => read(tokens),
         }
     }
 }
@@ -137,12 +132,13 @@ fn command(tokens: Cursor<'_>, mode: SqlMode) -> Class {
         "DESCRIBE" | "DESC" | "EXPLAIN" => Class::Read,
         "BEGIN" if tokens.len() == 1 || tokens.len() == 2 && tokens.is(1, "WORK") => Class::Begin,
         "BEGIN" => unsupported("BEGIN with options, or a BEGIN … END block,"),
-        "START" if tokens.is(1, "TRANSACTION") => start(tokens.skip(2)),
+        "START" if tokens.is(1, "TRANSACTION") && are_start_options(tokens.skip(2)) => Class::Begin,
+        "START" if tokens.is(1, "TRANSACTION") => unsupported("START TRANSACTION with unknown options"),
         "COMMIT" => completion(tokens).map_or_else(Class::Unsupported, Class::Commit),
         "ROLLBACK" => rollback(tokens),
-        "SAVEPOINT" => with_savepoint("SAVEPOINT", tokens.skip(1), Class::Savepoint),
+        "SAVEPOINT" => savepoint("SAVEPOINT", tokens.skip(1), Class::Savepoint),
         "RELEASE" if tokens.is(1, "SAVEPOINT") => {
-            with_savepoint("RELEASE SAVEPOINT", tokens.skip(2), Class::Release)
+            savepoint("RELEASE SAVEPOINT", tokens.skip(2), Class::Release)
         }
         "SET" => set(tokens, mode),
         "USE" => Class::Use,
@@ -162,21 +158,15 @@ fn command(tokens: Cursor<'_>, mode: SqlMode) -> Class {
 }
 
 fn read(tokens: Cursor<'_>) -> Class {
-    if tokens.indexes().any(|at| tokens.is(at, "INTO") && tokens.is(at + 1, "OUTFILE DUMPFILE")) {
+    if tokens.has_phrase("INTO OUTFILE|DUMPFILE") {
         return unsupported("SELECT … INTO a file (run it outside the global transaction)");
     }
     Class::Read
 }
 
-/// `[WITH CONSISTENT SNAPSHOT | READ WRITE | READ ONLY] [, …]` after START TRANSACTION.
-fn start(options: Cursor<'_>) -> Class {
-    let is_known =
-        |at: usize| options.is_punct(at, b',') || options.is(at, "WITH CONSISTENT SNAPSHOT READ WRITE ONLY");
-    if options.indexes().all(is_known) {
-        Class::Begin
-    } else {
-        unsupported("START TRANSACTION with unknown options")
-    }
+/// Whether these are only known options of START TRANSACTION.
+fn are_start_options(tokens: Cursor<'_>) -> bool {
+    tokens.items().iter().all(|option| option.after("WITH CONSISTENT SNAPSHOT READ WRITE ONLY").is_empty())
 }
 
 /// `[WORK] [AND [NO] CHAIN] [[NO] RELEASE]` after COMMIT or ROLLBACK.
@@ -196,14 +186,14 @@ fn rollback(tokens: Cursor<'_>) -> Class {
     let rest = tokens.skip(1 + usize::from(tokens.is(1, "WORK")));
     if rest.is(0, "TO") {
         let name = rest.skip(1 + usize::from(rest.is(1, "SAVEPOINT") && rest.len() > 2));
-        return with_savepoint("ROLLBACK TO", name, Class::RollbackTo);
+        return savepoint("ROLLBACK TO", name, Class::RollbackTo);
     }
     completion(tokens).map_or_else(Class::Unsupported, Class::Rollback)
 }
 
 /// The class of a statement that ends with a savepoint's name, which it gets in lower case. Only ASCII is accepted, because the
 /// server's collation treats `e` and `é` as equal.
-fn with_savepoint(statement: &str, name: Cursor<'_>, class: fn(String) -> Class) -> Class {
+fn savepoint(statement: &str, name: Cursor<'_>, class: fn(String) -> Class) -> Class {
     let is_plain =
         |name: &String| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_$ -.".contains(&byte));
     match name.name(0).filter(is_plain) {
@@ -223,7 +213,7 @@ fn set(tokens: Cursor<'_>, mode: SqlMode) -> Class {
         return unsupported(format!("SET {word}"));
     }
     let assignments = tokens.skip(1).items();
-    if assignments.iter().any(|item| item.is(0, "PASSWORD") || item.is(0, "DEFAULT") && item.is(1, "ROLE")) {
+    if assignments.iter().any(|item| item.is(0, "PASSWORD") || item.is_phrase(0, "DEFAULT ROLE")) {
         return unsupported("SET PASSWORD or SET DEFAULT ROLE, which commits the local transaction,");
     }
     if let Some(scope) = assignments.iter().find_map(|item| global_scope(*item)) {
@@ -232,10 +222,11 @@ fn set(tokens: Cursor<'_>, mode: SqlMode) -> Class {
         ));
     }
 
+    let expression = || unsupported("SET autocommit to an expression (use 0 or 1)");
     let value = match Vec::from_iter(assignments.into_iter().filter_map(value_for_autocommit))[..] {
         [] => return Class::Set,
         [value] if value.len() == 1 => value.spelling(0).to_ascii_uppercase(),
-        _ => return unsupported("SET autocommit to an expression (use 0 or 1)"),
+        _ => return expression(),
     };
     if tokens.has("SELECT") || names_in(tokens.sql(), mode).is_none_or(|names| !names.called.is_empty()) {
         return unsupported(
@@ -245,7 +236,7 @@ fn set(tokens: Cursor<'_>, mode: SqlMode) -> Class {
     match value.as_slice() {
         b"1" | b"ON" | b"TRUE" | b"'ON'" | b"'1'" => Class::Autocommit(true),
         b"0" | b"OFF" | b"FALSE" | b"'OFF'" => Class::Autocommit(false),
-        _ => unsupported("SET autocommit to an expression (use 0 or 1)"),
+        _ => expression(),
     }
 }
 

@@ -3,44 +3,36 @@
 //!
 //! Source: MySQL manual, 15.3.3 (statements that cause an implicit commit).
 
-use super::functions::listed;
-use crate::{
-    mysql::sql::{SqlMode, tokens},
-    token::Kind,
-};
+use crate::mysql::sql::{SqlMode, token_list};
 
 /// Whether the SQL itself may commit, ignoring what it calls. None if it cannot be lexed.
 pub fn may_commit(sql: &[u8], mode: SqlMode) -> Option<bool> {
-    let all = match tokens(sql, mode) {
-        Ok(all) => all,
+    let list = match token_list(sql, mode) {
+        Ok(list) => list,
         Err(error) => return error.is_limit().then_some(true),
     };
-    let text = |at: usize| all.get(at).map(|t| String::from_utf8_lossy(t.text(sql))).unwrap_or_default();
-    let is = |at: usize, words: &str| listed(words, &text(at));
-    let commits = |at: usize| match text(at).to_ascii_uppercase().as_str() {
+    let all = list.cursor();
+    let commits = |at: usize| match String::from_utf8_lossy(all.spelling(at)).to_ascii_uppercase().as_str() {
         "COMMIT" | "AUTOCOMMIT" | "@@AUTOCOMMIT" | "EXECUTE" | "`AUTOCOMMIT`" | "XA" | "ALTER" | "RENAME"
         | "GRANT" | "REVOKE" | "OPTIMIZE" | "FLUSH" | "INSTALL" | "UNINSTALL" => true,
         // After a ROLLBACK, later statements run in autocommit.
-        "ROLLBACK" => !is(at + 1 + usize::from(is(at + 1, "WORK")), "TO"),
-        "SET" => is(at + 1, "PASSWORD") && is(at + 2, "FOR"),
-        "CACHE" | "LOAD" => is(at + 1, "INDEX"),
-        "RESET" => is(at + 1, "MASTER SLAVE REPLICA BINARY QUERY"),
-        "START" => is(at + 1, "TRANSACTION"),
-        "BEGIN" => is(at + 1, "; WORK") || at + 1 == all.len(),
-        "TRUNCATE" => !is(at + 1, "("),
+        "ROLLBACK" => !all.is(at + 1, "TO") && !all.is_phrase(at + 1, "WORK TO"),
+        "SET" => all.is_phrase(at + 1, "PASSWORD FOR"),
+        "CACHE" | "LOAD" => all.is(at + 1, "INDEX"),
+        "RESET" => all.is(at + 1, "MASTER SLAVE REPLICA BINARY QUERY"),
+        "START" => all.is(at + 1, "TRANSACTION"),
+        "BEGIN" => all.is(at + 1, "WORK") || all.is_punct(at + 1, b';') || at + 1 == all.len(),
+        "TRUNCATE" => !all.is_call(at),
         "CREATE" | "DROP" => {
-            let what = if is(at + 1, "OR") { at + 3 } else { at + 1 };
-            !(is(what, "TEMPORARY PREPARE") || at > 0 && is(at - 1, "SHOW"))
+            let what = if all.is(at + 1, "OR") { at + 3 } else { at + 1 };
+            !all.is(what, "TEMPORARY PREPARE") && !all.follows(at, "SHOW")
         }
         "LOCK" | "UNLOCK" | "ANALYZE" | "CHECK" | "REPAIR" => {
-            is(at + 1, "TABLE TABLES LOCAL NO_WRITE_TO_BINLOG")
+            all.is(at + 1, "TABLE TABLES LOCAL NO_WRITE_TO_BINLOG")
         }
         other => other.starts_with("@@") && other.ends_with(".AUTOCOMMIT"),
     };
-    Some(
-        (0..all.len())
-            .any(|at| matches!(all[at].kind, Kind::Word | Kind::Quoted | Kind::Variable) && commits(at)),
-    )
+    Some(all.indexes().any(|at| !all.is_value(at) && commits(at)))
 }
 
 #[cfg(test)]

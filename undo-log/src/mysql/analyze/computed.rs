@@ -25,11 +25,10 @@ pub fn assigns_itself(sql: &str, mode: SqlMode, write: &Write, at: usize) -> boo
     let (Some(column), Some(value)) = (write.assigned.get(at), write.values.get(at)) else { return false };
     let Ok(list) = token_list(&sql[value.span.clone()], mode) else { return false };
     let value = list.cursor();
-    let itself = value.is_dotted_name() && value.lower_name(value.len() - 1) == Some(column.to_lowercase());
+    let is_same = |name: &String| name.to_lowercase() == column.to_lowercase();
     // In a join the value may be another table's column.
-    itself
-        && write.join.is_none()
-        && !write.assigned[..at].iter().any(|earlier| earlier.to_lowercase() == column.to_lowercase())
+    let itself = value.is_dotted_name() && value.last_name().as_ref().is_some_and(is_same);
+    itself && write.join.is_none() && !write.assigned[..at].iter().any(is_same)
 }
 
 /// Refuses an UPDATE's key expression that cannot be evaluated in advance. `at` is the assignment's index.
@@ -42,15 +41,13 @@ pub fn check_update_key(sql: &str, mode: SqlMode, write: &Write, at: usize) -> R
         return Err(Unsupported::new(format!("an UPDATE that assigns its key column {column} twice")));
     }
     let list = token_list(&sql[value.span.clone()], mode).map_err(|e| Unsupported::new(e.to_string()))?;
-    let earlier = &write.assigned[..at];
+    let refusal =
+        |why| Unsupported::new(format!("an UPDATE that assigns its key column {column} from {why}"));
     let mut names = list.cursor().indexes().filter_map(|at| list.cursor().name(at));
-    if let Some(name) = names.find(|name| earlier.iter().any(|column| same(column, name))) {
-        return Err(Unsupported::new(format!(
-            "an UPDATE that assigns its key column {column} from {name}, which it assigns earlier,"
-        )));
+    if let Some(name) = names.find(|name| write.assigned[..at].iter().any(|one| same(one, name))) {
+        return Err(refusal(format!("{name}, which it assigns earlier,")));
     }
-    unchanging(sql, mode, write, value)
-        .map_err(|why| Unsupported::new(format!("an UPDATE that assigns its key column {column} from {why}")))
+    unchanging(sql, mode, write, value).map_err(refusal)
 }
 
 /// Refuses an INSERT's key expression that cannot be evaluated in advance.

@@ -3,109 +3,58 @@
 //! A function must be alone in its SELECT, with literals or `?` as arguments. Any other use is refused, so
 //! that a mistyped call never passes silently.
 
-use super::names;
 use crate::{
     Unsupported,
     control::{Argument, Control, Function},
     mysql::sql::{SqlMode, content},
     template::{Value, ValueKind},
-    token::{Kind, Token},
+    token::{Cursor, Dialect, Kind, Token},
 };
 
 /// None if it is not a control statement.
-pub(super) fn control(sql: &[u8], mode: SqlMode, tokens: &[Token]) -> Option<Result<Control, Unsupported>> {
-    let ours = |t: &Token| {
-        let text = t.text(sql);
-        match t.kind {
-            Kind::Word | Kind::Quoted => Function::named(text).is_some(),
-            Kind::Variable => is_variable(text),
-            Kind::String | Kind::Number | Kind::Param | Kind::Punct => false,
-        }
-    };
-    let at = tokens.iter().position(ours)?;
-    if tokens[0].is_word(sql, "SET") {
-        return Some(set(sql, tokens, at));
+pub(super) fn control(tokens: Cursor<'_>, mode: SqlMode) -> Option<Result<Control, Unsupported>> {
+    let is_ours = |at: usize| Function::named(tokens.spelling(at)).is_some() || is_variable(tokens, at);
+    let at = tokens.indexes().find(|at| is_ours(*at))?;
+    if tokens.is(0, "SET") {
+        return Some(set(tokens, at));
     }
-    // Reading the variable is an ordinary read. Assigning it elsewhere would look like a join without being
-    // one.
-    if tokens[at].kind == Kind::Variable {
-        let assigned = |n: usize| tokens.get(n + 1).is_some_and(|t| t.is_punct(sql, b':'));
-        let into = tokens.iter().any(|t| t.is_word(sql, "INTO"));
-        let anywhere = (0..tokens.len()).any(|n| ours(&tokens[n]) && assigned(n));
+    // Reading the variable is an ordinary read. Assigning it elsewhere would look like a join without being one.
+    let Some(function) = Function::named(tokens.spelling(at)) else {
+        let may_assign =
+            |at: usize| tokens.spells(at, "INTO") || is_ours(at) && tokens.is_punct(at + 1, b':');
         let what = "assigning @atone_xid outside a SET statement";
-        return (anywhere || into).then(|| Err(Unsupported::control(what)));
-    }
-    let followed = tokens.get(at + 1).is_some_and(|t| t.is_punct(sql, b'('));
-    followed.then(|| function(sql, mode, tokens, at))
+        return tokens.indexes().any(may_assign).then(|| Err(Unsupported::control(what)));
+    };
+    let (sql, mut params) = (tokens.sql(), 0);
+    let read = |item: Cursor<'_>, takes_bytes: bool| match item.tokens() {
+        [_, token] if takes_bytes && item.is(0, "_binary") => {
+            // In a template a marker stands for the string.
+            let marker = || argument(sql, token, &mut params).filter(|_| token.kind == Kind::Param);
+            bytes(sql, mode, token).map(Argument::Bytes).or_else(marker)
+        }
+        [token] => call_argument(sql, mode, token, takes_bytes, &mut params),
+        _ => None,
+    };
+    let alias = |name: Cursor<'_>| {
+        if name.kind(0)? == Kind::String { string(name.spelling(0)) } else { name.name(0) }
+    };
+    tokens.is_call(at).then(|| Control::of_call(tokens, (at, function), read, alias))
 }
 
 /// `@atone_xid`, in any quotes.
-fn is_variable(text: &[u8]) -> bool {
-    let plain: Vec<u8> = text.iter().copied().filter(|b| !matches!(b, b'`' | b'\'' | b'"')).collect();
-    plain.eq_ignore_ascii_case(b"@atone_xid")
+fn is_variable(tokens: Cursor<'_>, at: usize) -> bool {
+    let plain = tokens.spelling(at).iter().filter(|byte| !b"`'\"".contains(byte));
+    tokens.kind(at) == Some(Kind::Variable) && plain.map(u8::to_ascii_lowercase).eq(*b"@atone_xid")
 }
 
-fn set(sql: &[u8], tokens: &[Token], at: usize) -> Result<Control, Unsupported> {
-    let wrong = || {
-        Unsupported::control(
-            "SET @atone_xid with anything but one literal, '', NULL or ? (and nothing else in the statement)",
-        )
-    };
-    let value = match (at, &tokens[at + 1..]) {
-        (1, [eq, value]) if eq.is_punct(sql, b'=') => value,
-        (1, [colon, eq, value]) if colon.is_punct(sql, b':') && eq.is_punct(sql, b'=') => value,
-        _ => return Err(wrong()),
-    };
-    let argument = argument(sql, value, &mut 0).ok_or_else(wrong)?;
-    Ok(Control { function: Function::SetXid, arguments: vec![argument], column: None })
-}
-
-fn function(sql: &[u8], mode: SqlMode, tokens: &[Token], at: usize) -> Result<Control, Unsupported> {
-    let function = names::name(sql, &tokens[at]).unwrap_or_default().to_ascii_lowercase();
-    let wrong = || misplaced(&function);
-    if at != 1 || !tokens[0].is_word(sql, "SELECT") {
-        return Err(wrong());
-    }
-    let close = tokens.iter().position(|t| t.is_punct(sql, b')')).ok_or_else(wrong)?;
-    let known = Function::named(function.as_bytes()).ok_or_else(wrong)?;
-    let mut arguments = Vec::new();
-    let mut params = 0;
-    for part in tokens[at + 2..close].split(|t| t.is_punct(sql, b',')) {
-        let takes_bytes = known.takes_bytes(arguments.len());
-        let read = match part {
-            [] if close == at + 2 => break,
-            [binary, token] if takes_bytes && binary.is_word(sql, "_binary") => {
-                // In a template a marker stands for the string.
-                let marker = || argument(sql, token, &mut params).filter(|_| token.kind == Kind::Param);
-                bytes(sql, mode, token).map(Argument::Bytes).or_else(marker)
-            }
-            [token] => call_argument(sql, mode, token, takes_bytes, &mut params),
-            _ => None,
-        };
-        arguments.push(read.ok_or_else(wrong)?);
-    }
-    if !known.accepts(arguments.len()) {
-        return Err(Unsupported::control(format!("{function}() with {} arguments", arguments.len())));
-    }
-    let mut rest = &tokens[close + 1..];
-    if rest.first().is_some_and(|t| t.is_word(sql, "FROM"))
-        && rest.get(1).is_some_and(|t| t.is_word(sql, "DUAL"))
-    {
-        rest = &rest[2..];
-    }
-    let column = match rest {
-        [] => None,
-        [as_word, name] if as_word.is_word(sql, "AS") => Some(alias(sql, name).ok_or_else(wrong)?),
-        [name] => Some(alias(sql, name).ok_or_else(wrong)?),
-        _ => return Err(wrong()),
-    };
-    Ok(Control { function: known, arguments, column })
-}
-
-fn misplaced(function: &str) -> Unsupported {
-    Unsupported::control(format!(
-        "{function}() anywhere but alone, as SELECT {function}(…) [AS name], with literals or ? as arguments"
-    ))
+fn set(tokens: Cursor<'_>, at: usize) -> Result<Control, Unsupported> {
+    const WRONG: &str =
+        "SET @atone_xid with anything but one literal, '', NULL or ? (and nothing else in the statement)";
+    let sign = 2 + usize::from(tokens.is_punct(2, b':'));
+    let is_plain = at == 1 && tokens.is_punct(sign, b'=') && tokens.len() == sign + 2;
+    let value = is_plain.then(|| argument(tokens.sql(), &tokens.tokens()[sign + 1], &mut 0)).flatten();
+    let arguments = vec![value.ok_or_else(|| Unsupported::control(WRONG))?];
+    Ok(Control { function: Function::SetXid, arguments, column: None })
 }
 
 /// The argument that one token of a call gives. `params` counts the parameters before it.
@@ -148,7 +97,7 @@ pub fn control_with_values(
             ValueKind::Number if matches!(sql[value.source.start], b'-' | b'+') => None,
             ValueKind::Number => literal(Kind::Number),
         };
-        *argument = filled.ok_or_else(|| misplaced(control.function.name()))?;
+        *argument = filled.ok_or_else(|| control.function.misplaced(Dialect::MySql))?;
     }
     Ok(control)
 }
@@ -162,13 +111,6 @@ fn bytes(sql: &[u8], mode: SqlMode, token: &Token) -> Option<Vec<u8>> {
             const_hex::decode([&b"0"[..digits.len() % 2], digits].concat()).ok()
         }
         _ => None,
-    }
-}
-
-fn alias(sql: &[u8], token: &Token) -> Option<String> {
-    match token.kind {
-        Kind::String => string(token.text(sql)),
-        _ => names::name(sql, token),
     }
 }
 

@@ -18,8 +18,8 @@ use crate::{
 };
 use sqlparser::{
     ast::{
-        AssignmentTarget, Delete, FromTable, Insert, ObjectName, SetExpr, Statement, TableFactor,
-        TableObject, TableWithJoins, Update,
+        AssignmentTarget, Delete, FromTable, Insert, ObjectName, ObjectNamePart, SetExpr, Statement,
+        TableFactor, TableObject, TableWithJoins, Update,
     },
     dialect::MySqlDialect,
     parser::{Parser, ParserError},
@@ -41,9 +41,9 @@ pub(super) fn confirm(outline: &Outline<'_>, block: &Block, write: &Write) -> Re
         (Verb::Insert, Statement::Insert(insert)) => same_insert(insert, write, rows),
         (Verb::Update, Statement::Update(update)) => same_update(update, write),
         (Verb::Delete, Statement::Delete(delete)) => same_delete(delete, write),
-        _ => None,
+        _ => false,
     };
-    agreed.ok_or_else(|| Unsupported::new("a statement with ambiguous syntax"))
+    agreed.then_some(()).ok_or_else(|| Unsupported::new("a statement with ambiguous syntax"))
 }
 
 /// Parses a small statement, or the skeleton of any.
@@ -76,88 +76,66 @@ fn respell(tokens: Cursor<'_>, omitted: &[Omission]) -> String {
             Kind::Quoted if text.starts_with('"') => {
                 plain.push_str(&identifier(&tokens.name(at).unwrap_or_default()))
             }
-            Kind::Word | Kind::Quoted | Kind::Number | Kind::Param | Kind::Variable | Kind::Punct => {
-                plain.push_str(text)
-            }
+            _ => plain.push_str(text),
         }
         at += 1;
     }
     plain
 }
 
-/// Compares schema and table name. A name with more parts never matches.
-fn same_name(name: &ObjectName, write: &Write) -> Option<()> {
-    let parts: Option<Vec<&str>> = name.0.iter().map(|p| p.as_ident().map(|i| i.value.as_str())).collect();
-    let ours: Vec<&str> =
-        write.table.schema.iter().map(String::as_str).chain([write.table.name.as_str()]).collect();
-    // sqlparser leaves doubled quotes in identifiers unchanged.
-    let parts: Vec<String> = parts?.iter().map(|p| p.replace("``", "`")).collect();
-    let ours: Vec<String> = ours.iter().map(|p| p.replace("``", "`")).collect();
-    (parts == ours).then_some(())
+/// Whether a part of a name is ours. sqlparser leaves doubled quotes in identifiers unchanged.
+fn same_part(part: &ObjectNamePart, ours: &str) -> bool {
+    part.as_ident().is_some_and(|theirs| theirs.value.replace("``", "`") == ours.replace("``", "`"))
 }
 
-fn same_table(table: &TableWithJoins, write: &Write) -> Option<()> {
-    match &table.relation {
-        TableFactor::Table { name, args: None, partitions, .. }
-            if table.joins.is_empty() && partitions.is_empty() =>
-        {
-            same_name(name, write)
-        }
-        _ => None,
-    }
+/// Compares schema and table name. A name with more parts never matches.
+fn same_name(name: &ObjectName, write: &Write) -> bool {
+    let ours = Vec::from_iter(write.table.schema.iter().chain([&write.table.name]));
+    name.0.len() == ours.len() && name.0.iter().zip(ours).all(|(theirs, ours)| same_part(theirs, ours))
+}
+
+fn same_table(table: &TableWithJoins, write: &Write) -> bool {
+    let TableFactor::Table { name, args: None, partitions, .. } = &table.relation else { return false };
+    table.joins.is_empty() && partitions.is_empty() && same_name(name, write)
 }
 
 fn same_column(name: &ObjectName, ours: &str) -> bool {
-    name.0
-        .last()
-        .and_then(|p| p.as_ident())
-        .is_some_and(|i| i.value.replace("``", "`") == ours.replace("``", "`"))
+    name.0.last().is_some_and(|part| same_part(part, ours))
 }
 
 /// `rows`: how many rows sqlparser was given.
-fn same_insert(insert: &Insert, write: &Write, rows: usize) -> Option<()> {
-    let TableObject::TableName(name) = &insert.table else { return None };
-    same_name(name, write)?;
+fn same_insert(insert: &Insert, write: &Write, rows: usize) -> bool {
+    let TableObject::TableName(name) = &insert.table else { return false };
     let plain = !insert.ignore && !insert.overwrite && !insert.replace_into && insert.on.is_none();
     let plain = plain && insert.priority.is_none() && insert.partitioned.is_none();
-    if !plain || insert.returning.is_some() != write.returning {
-        return None;
-    }
-    if !insert.assignments.is_empty() {
-        let columns = write.rows.columns.as_ref()?;
-        return (columns.len() == insert.assignments.len() && write.rows.count == 1).then_some(());
+    if !plain || !same_name(name, write) || insert.returning.is_some() != write.returning {
+        return false;
     }
     let ours = write.rows.columns.as_deref().unwrap_or_default();
-    let same = insert.columns.len() == ours.len()
-        && insert.columns.iter().zip(ours).all(|(theirs, ours)| same_column(theirs, ours));
-    let SetExpr::Values(values) = insert.source.as_ref()?.body.as_ref() else { return None };
-    let widths: Vec<usize> = values.rows.iter().map(|r| r.content.len()).collect();
-    let ours: Vec<usize> = write.rows.kept.iter().take(rows).map(Vec::len).collect();
-    (same && widths == ours).then_some(())
+    if !insert.assignments.is_empty() {
+        return ours.len() == insert.assignments.len() && write.rows.count == 1;
+    }
+    let Some(SetExpr::Values(values)) = insert.source.as_ref().map(|source| &*source.body) else {
+        return false;
+    };
+    insert.columns.len() == ours.len()
+        && insert.columns.iter().zip(ours).all(|(theirs, ours)| same_column(theirs, ours))
+        && values.rows.iter().map(|row| row.content.len()).eq(write.rows.kept.iter().take(rows).map(Vec::len))
 }
 
-fn same_update(update: &Update, write: &Write) -> Option<()> {
-    same_table(&update.table, write)?;
-    if update.from.is_some() || update.returning.is_some() || update.assignments.len() != write.assigned.len()
-    {
-        return None;
-    }
+fn same_update(update: &Update, write: &Write) -> bool {
     let same = update.assignments.iter().zip(&write.assigned).all(|(theirs, ours)| match &theirs.target {
         AssignmentTarget::ColumnName(name) => same_column(name, ours),
         AssignmentTarget::Tuple(_) => false,
     });
-    same.then_some(())
+    let plain = update.from.is_none() && update.returning.is_none();
+    plain && same && update.assignments.len() == write.assigned.len() && same_table(&update.table, write)
 }
 
-fn same_delete(delete: &Delete, write: &Write) -> Option<()> {
-    if !delete.tables.is_empty() || delete.using.is_some() || delete.returning.is_some() {
-        return None;
-    }
+fn same_delete(delete: &Delete, write: &Write) -> bool {
     let (FromTable::WithFromKeyword(from) | FromTable::WithoutKeyword(from)) = &delete.from;
-    match from.as_slice() {
-        [table] => same_table(table, write),
-        _ => None,
-    }
+    let plain = delete.tables.is_empty() && delete.using.is_none() && delete.returning.is_none();
+    plain && matches!(&from[..], [table] if same_table(table, write))
 }
 
 #[cfg(test)]

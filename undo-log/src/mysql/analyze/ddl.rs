@@ -26,13 +26,13 @@ pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
     let all = list.cursor();
     let rest = all.skip(1);
     if all.is(0, "TRUNCATE") {
-        Some(Taken::Tables(vec![TableName::at(after(rest, "TABLE"), 0)?]))
-    } else if all.is(0, "RENAME") && rest.is(0, "TABLE TABLES") {
+        Some(Taken::Tables(vec![TableName::at(rest.after("TABLE"), 0)?]))
+    } else if all.is_phrase(0, "RENAME TABLE|TABLES") {
         listed_tables(after_if_exists(rest.skip(1)))
     } else if all.is(0, "DROP") {
         dropped(rest)
     } else if all.is(0, "ALTER") {
-        let rest = after(rest, "ONLINE OFFLINE IGNORE");
+        let rest = rest.after("ONLINE OFFLINE IGNORE");
         if rest.is(0, "TABLE") { altered(after_if_exists(rest.skip(1))) } else { None }
     } else if all.is(0, "CREATE") {
         created(rest)
@@ -68,18 +68,8 @@ pub fn loaded_table(statement: Cursor<'_>) -> Option<TableName> {
 /// The maximum number of tokens between CREATE and TRIGGER.
 const DEFINER: usize = 9;
 
-/// The tokens after any of these keywords at their start.
-fn after<'a>(tokens: Cursor<'a>, words: &str) -> Cursor<'a> {
-    tokens.skip(tokens.indexes().take_while(|at| tokens.is(*at, words)).count())
-}
-
 fn after_if_exists(tokens: Cursor<'_>) -> Cursor<'_> {
-    if tokens.is(0, "IF") { after(tokens.skip(1), "NOT EXISTS") } else { tokens }
-}
-
-/// The tokens after the table's name with which these begin.
-fn after_table(tokens: Cursor<'_>) -> Cursor<'_> {
-    tokens.skip(tokens.end_of_name(0) + 1)
+    if tokens.is(0, "IF") { tokens.skip(1).after("NOT EXISTS") } else { tokens }
 }
 
 /// The first table of each item of a list.
@@ -116,11 +106,10 @@ fn dropped(tokens: Cursor<'_>) -> Option<Taken> {
 /// Reads what follows ALTER TABLE.
 fn altered(tokens: Cursor<'_>) -> Option<Taken> {
     let table = TableName::at(tokens, 0)?;
-    let clauses = after_table(tokens);
+    let clauses = tokens.skip(tokens.end_of_name(0) + 1);
     // Dumps switch the keys off and on. The other four return a result set, and change no rows.
-    let only_switches_keys =
-        clauses.is(0, "DISABLE ENABLE") && clauses.is(1, "KEYS") && clauses.items().len() == 1;
-    if only_switches_keys || clauses.is(0, "ANALYZE CHECK OPTIMIZE REPAIR") && clauses.is(1, "PARTITION") {
+    let only_switches_keys = clauses.is_phrase(0, "DISABLE|ENABLE KEYS") && clauses.items().len() == 1;
+    if only_switches_keys || clauses.is_phrase(0, "ANALYZE|CHECK|OPTIMIZE|REPAIR PARTITION") {
         return None;
     }
     if let Some(extension) = additive(clauses.sql(), clauses.tokens()) {
@@ -137,7 +126,7 @@ fn altered(tokens: Cursor<'_>) -> Option<Taken> {
 
 /// Reads what follows CREATE.
 fn created(tokens: Cursor<'_>) -> Option<Taken> {
-    let replaces = tokens.is(0, "OR") && tokens.is(1, "REPLACE");
+    let replaces = tokens.is_phrase(0, "OR REPLACE");
     let tokens = tokens.skip(if replaces { 2 } else { 0 });
     if tokens.is(0, "TABLE SEQUENCE") {
         let definition = after_if_exists(tokens.skip(1));
@@ -150,7 +139,7 @@ fn created(tokens: Cursor<'_>) -> Option<Taken> {
     } else if tokens.is(0, "INDEX FULLTEXT SPATIAL") {
         let target = tokens.skip(tokens.find("ON")? + 1);
         let table = TableName::at(target, 0)?;
-        Some(match additive_index(target.sql(), after_table(target).tokens()) {
+        Some(match additive_index(target.sql(), target.tokens()) {
             Some(extension) => Taken::Extended(table, extension),
             None => Taken::Tables(vec![table]),
         })

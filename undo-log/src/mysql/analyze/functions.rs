@@ -3,10 +3,9 @@
 //!
 //! Only well-known functions are treated as native: servers differ, and a quoted name is never native.
 
-use super::names;
 use crate::{
     mysql::sql::{SqlMode, stream},
-    token::{Cursor, Kind},
+    token::{Cursor, Dialect, Kind},
 };
 use std::{collections::HashSet, sync::LazyLock};
 
@@ -35,7 +34,7 @@ pub fn names_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
             after_into &= token.is_punct(sql, b'.');
             continue;
         }
-        let name = names::name(sql, &token)?.to_lowercase();
+        let name = token.name(sql, Dialect::MySql)?.to_lowercase();
         let next = tokens.peek().and_then(|next| next.as_ref().ok());
         // The parenthesis after the table of an INSERT opens its column list.
         let is_target = after_into;

@@ -36,12 +36,8 @@ pub(super) fn tables(outline: &Outline<'_>, block: &Block, common: &[String]) ->
         if name.schema.is_none() && common.iter().any(|defined| defined.eq_ignore_ascii_case(&name.name)) {
             continue;
         }
-        let reference = outline.part(&reference);
-        sources.push(Source {
-            name,
-            alias: reference.last_name().unwrap_or_default(),
-            reference: reference.bytes(),
-        });
+        let alias = outline.part(&reference).last_name().unwrap_or_default();
+        sources.push(Source { name, alias, reference: outline.bytes(&reference) });
     }
     Ok(Join { sources, deleted: block.deleted.iter().filter_map(|at| outline.cursor().name(*at)).collect() })
 }

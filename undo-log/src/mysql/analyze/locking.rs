@@ -13,9 +13,7 @@ use super::{
 };
 use crate::{
     mysql::sql::{SqlMode, outline},
-    outline::{
-        Block, ClauseKind, Join, JoinCondition, LockClause, LockStrength, LockWait, Outline, Source, Verb,
-    },
+    outline::{Block, ClauseKind, Join, JoinCondition, LockStrength, LockWait, Outline, Source, Verb},
     table::Builtins,
     token::{Cursor, Kind},
 };
@@ -115,9 +113,7 @@ impl Locks {
         }
         let block = plain_statement(outline).filter(|_| clauses == 1);
         // `SELECT 1 FROM DUAL FOR UPDATE` has no row to lock.
-        if block.is_some_and(|block| !block.locking.is_empty() && block.sources.is_empty())
-            && outline.blocks().is_ok_and(|all| all.len() == 1)
-        {
+        if block.is_some() && matches!(outline.blocks(), Ok([only]) if only.sources.is_empty()) {
             return Self::None;
         }
         block.and_then(|block| locking(outline, block, known)).map_or(Self::Unclear, Self::Of)
@@ -140,7 +136,7 @@ fn plain_statement<'o>(outline: &'o Outline<'_>) -> Option<&'o Block> {
     let all = outline.cursor();
     let is_copyable =
         !outline.has_version_comment() && std::str::from_utf8(&all.sql()[..all.bytes().end]).is_ok();
-    let block = outline.block_of(&outline.statement()?.span).ok()??;
+    let block = outline.sole_block()?;
     (is_copyable && block.verb == Verb::Select).then_some(block)
 }
 
@@ -148,8 +144,8 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     let [clause] = &block.locking[..] else { return None };
     let from = block.clause(ClauseKind::From)?;
     let filter = block.clause(ClauseKind::Where);
-    if clause.span.end != block.span.end || block.verb != Verb::Select || !returns_found_rows(outline, block)
-    {
+    let ends_select = block.verb == Verb::Select && clause.span.end == block.span.end;
+    if !ends_select || !returns_found_rows(outline, block) {
         return None;
     }
     // A subquery locks nothing. It is allowed only in WHERE, where it adds no columns.
@@ -167,7 +163,8 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     // Find the locked tables.
     let items =
         block.sources.iter().map(|source| locked(outline, block, source)).collect::<Option<Vec<_>>>()?;
-    let tables = locked_by(outline, block, clause, &items)?;
+    let tables = outline.locked_sources(block)?.into_iter().map(|source| locked(outline, block, source));
+    let tables = tables.collect::<Option<Vec<_>>>().filter(|tables| !tables.is_empty())?;
     let has_join = |join: Join| block.sources.iter().any(|source| source.join == join);
     let outer = has_join(Join::Left) || has_join(Join::Right);
 
@@ -177,9 +174,8 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
         return None;
     }
     let limit =
-        block.start_of(&[ClauseKind::Limit, ClauseKind::Offset, ClauseKind::Fetch, ClauseKind::Locking])
-            ..clause.span.start;
-    let limit = outline.part(&limit);
+        block.start_of(&[ClauseKind::Limit, ClauseKind::Offset, ClauseKind::Fetch]).min(clause.span.start);
+    let limit = outline.part(&(limit..clause.span.start));
     let positions = if block.has_limit() { order::positions(outline, block, outer)? } else { Vec::new() };
 
     // A skipped row of a LEFT JOIN yields NULLs. The second run must reproduce that through its ON.
@@ -197,26 +193,25 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
     }
 
     let conditions = outline.part(&(from.span.start..filter.unwrap_or(from).span.end));
+    let reads_clock = conditions.indexes().any(|at| is_clock(conditions, at));
     let merges_rows = outline.part(&block.modifiers).has("DISTINCT DISTINCTROW")
         || block.results.iter().any(|result| has_aggregate(outline.part(result)));
     let locking = Locking {
         tables,
         exclusive: clause.strength == LockStrength::Update,
         skips,
-        drifts: calls_unknown
-            || !subqueries.is_empty()
-            || conditions.indexes().any(|at| is_clock(conditions, at)),
+        drifts: calls_unknown || !subqueries.is_empty() || reads_clock,
         waits: clause.wait == LockWait::Wait,
         plain: !merges_rows,
         single,
         outer,
         by_matches,
-        from: outline.part(&from.span).bytes().start,
-        condition: outline.part(&from.span).bytes().end,
-        filter: filter.map(|filter| outline.part(&filter.body).bytes()),
-        order: block.clause(ClauseKind::OrderBy).map(|order| outline.part(&order.span).bytes()),
+        from: outline.bytes(&from.span).start,
+        condition: outline.bytes(&from.span).end,
+        filter: filter.map(|filter| outline.bytes(&filter.body)),
+        order: block.clause(ClauseKind::OrderBy).map(|order| outline.bytes(&order.span)),
         limit: (!limit.is_empty()).then(|| limit.bytes()),
-        clause: outline.part(&clause.span).bytes(),
+        clause: outline.bytes(&clause.span),
         params: outline.parameters(),
         positions,
         nested: None,
@@ -261,33 +256,13 @@ fn locked(outline: &Outline<'_>, block: &Block, source: &Source) -> Option<Locke
     let name = TableName::of(outline.part(source.table().filter(|_| !source.is_partial)?))?;
     let on = match &source.condition {
         JoinCondition::On(on, _) if source.join == Join::Left && !block.has_nested_joins => {
-            Some(outline.part(on).bytes())
+            Some(outline.bytes(on))
         }
-        JoinCondition::On(..) | JoinCondition::None | JoinCondition::CommonColumns => None,
+        _ => None,
     };
     let unhinted = outline.cursor().before(source.hints.start).bytes().end;
-    let hint = unhinted..outline.part(&source.hints).bytes().end;
-    Some(Locked { name, reference: outline.part(&source.full_reference()?).bytes(), hint, on })
-}
-
-/// Those of a block's `items` that a locking clause locks.
-fn locked_by(
-    outline: &Outline<'_>,
-    block: &Block,
-    clause: &LockClause,
-    items: &[Locked],
-) -> Option<Vec<Locked>> {
-    let all = outline.cursor();
-    if clause.tables.is_empty() {
-        return (!items.is_empty()).then(|| items.to_vec());
-    }
-    let named = clause.tables.iter().map(|name| {
-        let name = all.lower_name(name.start).filter(|_| name.len() == 1)?;
-        let is_named =
-            |source: &Source| source.reference().and_then(|at| all.lower_name(at)).as_ref() == Some(&name);
-        Some(items[block.sources.iter().position(is_named)?].clone())
-    });
-    named.collect()
+    let hint = unhinted..outline.bytes(&source.hints).end;
+    Some(Locked { name, reference: outline.bytes(&source.full_reference()?), hint, on })
 }
 
 #[cfg(test)]

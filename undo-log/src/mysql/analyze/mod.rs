@@ -35,7 +35,6 @@ pub use classify::classify_tokens;
 pub use classify::{Class, Completion, classify, split};
 pub use commits::may_commit;
 pub use computed::{Evaluation, assigns_itself, check_insert_key, check_update_key, evaluation};
-
 pub use control::control_with_values;
 pub use ddl::{Taken, loaded_table, taken, widens_column, write_locked};
 pub use functions::{Names, names_in, variables_in};
@@ -45,6 +44,7 @@ pub use locking::{
 };
 pub use names::TableName;
 pub use objects::{objects_in, objects_of};
+pub(crate) use pinned::pinned;
 pub use routines::RoutineEffects;
 pub use rows::{Row, Rows, Value, ValueKind};
 pub use selection::{Selection, tables_read};
@@ -53,4 +53,3 @@ pub use stored_code::{CodeEffects, body_of_definition};
 pub use syntax::may_be_syntax_error;
 pub use upsert::assigned_on_conflict;
 pub use write::{Conflict, Verb, Write, analyze_write};
-pub(crate) use {names::name, pinned::pinned};

@@ -1,9 +1,6 @@
-//! Identifiers and table names.
+//! The names of tables.
 
-use crate::{
-    Unsupported,
-    token::{Cursor, Dialect, Token, name_of},
-};
+use crate::{Unsupported, token::Cursor};
 
 /// A table as the statement names it. The catalog resolves it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -27,7 +24,7 @@ impl TableName {
 
     /// Reads the name that begins at this token.
     pub(super) fn at(tokens: Cursor<'_>, first: usize) -> Option<Self> {
-        Self::of(tokens.part(first..tokens.end_of_name(first) + 1))
+        Self::of(tokens.dotted_name(first))
     }
 
     /// Like [`Self::of`], for a table of a write.
@@ -43,9 +40,4 @@ impl std::fmt::Display for TableName {
         }
         f.write_str(&self.name)
     }
-}
-
-/// A token's identifier, unquoted. None if it is not an identifier or not UTF-8.
-pub(crate) fn name(sql: &[u8], token: &Token) -> Option<String> {
-    name_of(sql, token, Dialect::MySql)
 }

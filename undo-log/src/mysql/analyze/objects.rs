@@ -18,10 +18,8 @@ pub fn objects_of(outline: &Outline<'_>, mut names: Names) -> Names {
 /// Like [`objects_of`], for a text.
 pub fn objects_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
     let names = names_in(sql, mode)?;
-    Some(match outline(sql, mode) {
-        Ok(outline) => objects_of(&outline, names),
-        Err(_) => names,
-    })
+    let Ok(outline) = outline(sql, mode) else { return Some(names) };
+    Some(objects_of(&outline, names))
 }
 
 fn tables_in(outline: &Outline<'_>) -> Option<Vec<String>> {

@@ -2,7 +2,7 @@
 //! a row.
 
 use super::rows::Value;
-use crate::outline::{Block, Conjunct, Operator, Outline};
+use crate::outline::{Block, Conjunct, Outline};
 
 /// The first words of the expressions that usually give a binary key.
 const CONVERSIONS: &str = "UNHEX UUID_TO_BIN _binary";
@@ -13,10 +13,8 @@ const CONVERSIONS: &str = "UNHEX UUID_TO_BIN _binary";
 pub(crate) fn pinned(outline: &Outline<'_>, block: &Block) -> Vec<(String, Value)> {
     let params = outline.parameters();
     let equality = |conjunct: &Conjunct| {
-        let comparison =
-            conjunct.comparison.as_ref().filter(|comparison| comparison.operator == Operator::Equal)?;
-        let column = outline.part(comparison.column()?).last_name()?;
-        let value = outline.part(&comparison.value);
+        let (column, value) = conjunct.equality()?;
+        let (column, value) = (outline.part(column).last_name()?, outline.part(value));
         let is_constant = if value.len() == 1 { value.is_value(0) } else { value.is(0, CONVERSIONS) };
         is_constant.then(|| (column, Value::of(value, &params)))
     };

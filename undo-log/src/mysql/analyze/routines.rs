@@ -18,13 +18,13 @@ const SETS: &str = "changes a setting";
 /// Keywords of such statements, besides those that [`may_commit`] finds.
 const CONTROL_WORDS: &str =
     "ROLLBACK SAVEPOINT PREPARE CREATE DROP LOAD KILL PURGE CHANGE OUTFILE DUMPFILE UNLOCK";
-/// Those that may also be names, each with the words that follow it in a statement.
-const CONTROL_PAIRS: [(&str, &str); 5] = [
-    ("START STOP", "SLAVE REPLICA ALL GROUP_REPLICATION"),
-    ("LOCK CLONE", "INSTANCE LOCAL"),
-    ("BACKUP", "STAGE LOCK"),
-    ("IMPORT", "TABLE"),
-    ("RESET", "PERSIST"),
+/// Those that may also be names, with the words that follow them in a statement.
+const CONTROL_PHRASES: [&str; 5] = [
+    "START|STOP SLAVE|REPLICA|ALL|GROUP_REPLICATION",
+    "LOCK|CLONE INSTANCE|LOCAL",
+    "BACKUP STAGE|LOCK",
+    "IMPORT TABLE",
+    "RESET PERSIST",
 ];
 
 /// The effects of one routine, without those of the routines that it calls.
@@ -55,9 +55,7 @@ impl RoutineEffects {
         if body.is(0, "CREATE") {
             body = body.skip(body.indexes().find(|at| body.is_punct(*at, b'(')).ok_or(UNREADABLE)?);
             let parameters = body.inside(0).ok_or(UNREADABLE)?.items();
-            variables.extend(
-                parameters.into_iter().filter_map(|one| one.name(usize::from(one.is(0, "IN OUT INOUT")))),
-            );
+            variables.extend(parameters.into_iter().filter_map(|one| one.after("IN OUT INOUT").name(0)));
         }
         let text = &sql[body.bytes().start..];
         if may_commit(text, mode) != Some(false) {
@@ -76,13 +74,12 @@ impl RoutineEffects {
     fn add(&mut self, part: Cursor<'_>, variables: &mut Vec<String>) -> Result<(), &'static str> {
         let mut set_is_clause = false;
         for at in part.indexes() {
-            let is_pair = |first, second| part.is(at, first) && part.is(at + 1, second);
             if part.is(at, CONTROL_WORDS)
-                || CONTROL_PAIRS.iter().any(|&(first, second)| is_pair(first, second))
+                || CONTROL_PHRASES.iter().any(|phrase| part.is_phrase(at, phrase))
                 || part.is(at, "BINLOG") && part.kind(at + 1) == Some(Kind::String)
             {
                 return Err(CONTROLS);
-            } else if is_pair("LANGUAGE", "JAVASCRIPT") {
+            } else if part.is_phrase(at, "LANGUAGE JAVASCRIPT") {
                 return Err(UNREADABLE);
             } else if part.kind(at) == Some(Kind::Variable) {
                 // The proxy's own settings are user variables.

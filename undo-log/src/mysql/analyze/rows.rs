@@ -37,13 +37,10 @@ impl Rows {
     ) -> Result<Self, Unsupported> {
         let mut rows =
             Self { alias: insert.alias.and_then(|at| outline.cursor().name(at)), ..Self::default() };
-        if let Some(list) = insert.columns.as_ref().map(|list| outline.part(list)) {
-            let column = |name: Cursor<'_>| name.last_name().filter(|_| name.is_dotted_name());
-            let columns: Option<Vec<String>> =
-                values_of(list).and_then(|names| names.into_iter().map(column).collect());
-            rows.columns =
-                Some(columns.ok_or_else(|| Unsupported::new("an INSERT with a malformed column list"))?);
-            rows.columns_end = Some(list.bytes().end - 1);
+        if insert.columns.is_some() || matches!(insert.rows, InsertedRows::Assigned(_)) {
+            let malformed = || Unsupported::new("an INSERT with a malformed column list");
+            rows.columns = Some(outline.inserted_columns(insert).ok_or_else(malformed)?);
+            rows.columns_end = insert.columns.as_ref().map(|list| outline.bytes(list).end - 1);
         }
         match &insert.rows {
             InsertedRows::Values(list) => {
@@ -58,18 +55,15 @@ impl Rows {
                     rows.count = tokens_of_rows(list.sql(), mode, list.bytes()).count();
                 }
             }
-            InsertedRows::Assigned(assignments) => {
-                let columns =
-                    assignments.iter().map(|one| outline.part(&one.target).last_name().unwrap_or_default());
-                rows.columns = Some(columns.collect());
+            InsertedRows::Assigned(list) => {
                 rows.kept =
-                    vec![assignments.iter().map(|one| Value::of(outline.part(&one.value), params)).collect()];
+                    vec![list.iter().map(|one| Value::of(outline.part(&one.value), params)).collect()];
                 rows.count = 1;
             }
             InsertedRows::Query(query) if outline.part(query).is(0, "VALUES") => {
                 return Err(Unsupported::new("an INSERT with ORDER BY, LIMIT or UNION after its VALUES"));
             }
-            InsertedRows::Query(query) => rows.query = Some(outline.part(query).bytes()),
+            InsertedRows::Query(query) => rows.query = Some(outline.bytes(query)),
             InsertedRows::Defaults => return Err(Unsupported::new("an INSERT without VALUES or SELECT")),
         }
         Ok(rows)
@@ -88,17 +82,13 @@ impl Rows {
     }
 }
 
-/// The items of a list in parentheses, which may be empty.
-fn values_of(list: Cursor<'_>) -> Option<Vec<Cursor<'_>>> {
-    list.enclosed().map(|inner| if inner.is_empty() { Vec::new() } else { inner.items() })
-}
-
 fn row_of(row: Cursor<'_>, params: &[usize]) -> Result<Row, Unsupported> {
     // MySQL also writes VALUES ROW(1, 2), in an INSERT as a table value constructor.
     if row.is(0, "ROW") {
         return Err(Unsupported::new("INSERT … VALUES ROW(…)"));
     }
-    let values = values_of(row).filter(|values| !values.iter().any(|value| value.is_empty()));
+    let values = row.enclosed().map(|inner| if inner.is_empty() { Vec::new() } else { inner.items() });
+    let values = values.filter(|values| !values.iter().any(|value| value.is_empty()));
     let values = values.ok_or_else(|| Unsupported::new("an INSERT with a malformed VALUES list"))?;
     if values.len() > LISTED {
         return Err(Unsupported::new(format!("an INSERT with over {LISTED} values in a row")));

@@ -10,6 +10,7 @@ use crate::{
     outline::{Block, ClauseKind, Outline, Verb},
     token::{Cursor, Kind, LISTED},
 };
+use std::ops::Range;
 
 /// Words through which a new row can remove or change rows of the result.
 const NOT_MONOTONE: &str = "LEFT RIGHT EXCEPT HAVING OVER OFFSET GROUP COUNT SUM MIN MAX AVG GROUP_CONCAT BIT_AND BIT_OR \
@@ -52,10 +53,9 @@ impl<'a> Selection<'a> {
 
     /// The text with a locking clause in every query block. `by_table`: the server has `FOR SHARE OF`.
     pub fn locked(&self, by_table: bool) -> String {
-        match self.queries() {
-            Some((outline, blocks)) => with_shared_locks(self.sql, outline, &blocks, by_table),
-            None => self.sql.to_owned(),
-        }
+        let Some((outline, blocks)) = self.queries() else { return self.sql.to_owned() };
+        let Range { start, end } = outline.cursor().bytes();
+        [&self.sql[..start], &with_shared_locks(outline, &blocks, by_table), &self.sql[end..]].concat()
     }
 
     /// Whether other sessions can only add rows to its result, once the rows that it has found are locked.

@@ -3,7 +3,8 @@
 //! A locking clause covers only its own block. Subqueries, derived tables and the parts of a union read the snapshot
 //! unless they have one too, whereas those of a write read the current rows.
 
-use crate::outline::{Block, ClauseKind, Outline, Source, SourceKind};
+use crate::outline::ClauseKind::{Fetch, Limit, Offset, OrderBy};
+use crate::outline::{Block, Outline, Source, SourceKind};
 
 /// Their tables have no row versions, and MySQL refuses to lock them.
 const SYSTEM_SCHEMAS: [&str; 2] = ["information_schema", "performance_schema"];
@@ -18,12 +19,7 @@ pub(super) fn lockable<'b>(outline: &Outline<'_>, block: &'b Block) -> Vec<&'b S
 }
 
 /// The text with shared locks in each of these blocks that has no locking clause. `by_table`: the server has `FOR SHARE OF`.
-pub(super) fn with_shared_locks(
-    sql: &str,
-    outline: &Outline<'_>,
-    blocks: &[&Block],
-    by_table: bool,
-) -> String {
+pub(super) fn with_shared_locks(outline: &Outline<'_>, blocks: &[&Block], by_table: bool) -> String {
     let mut insertions = Vec::new();
     for block in blocks.iter().filter(|block| block.locking.is_empty()) {
         let tables = lockable(outline, block);
@@ -38,27 +34,16 @@ pub(super) fn with_shared_locks(
             let names = tables.iter().filter_map(|table| Some(outline.part(&table.full_reference()?).text()));
             clause = format!(" FOR SHARE OF {} ", Vec::from_iter(names).join(", "));
         }
-        let mut own = block.span.clone();
+        let mut own = outline.bytes(&block.span);
         if block.is_operand {
-            own.end = block.start_of(&[
-                ClauseKind::OrderBy,
-                ClauseKind::Limit,
-                ClauseKind::Offset,
-                ClauseKind::Fetch,
-            ]);
-            insertions.push((outline.part(&own).bytes().start, "(".to_owned()));
+            let end = block.start_of(&[OrderBy, Limit, Offset, Fetch]);
+            own = outline.bytes(&(block.span.start..end));
+            insertions.push((own.start..own.start, "(".to_owned()));
             clause.push(')');
         }
-        insertions.push((outline.part(&own).bytes().end, clause));
+        insertions.push((own.end..own.end, clause));
     }
-    insertions.sort_by_key(|(at, _)| *at);
-    let mut text = String::new();
-    let mut copied = 0;
-    for (at, inserted) in insertions {
-        text.extend([&sql[copied..at], &inserted]);
-        copied = at;
-    }
-    text + &sql[copied..]
+    outline.cursor().edited(insertions)
 }
 
 #[cfg(test)]

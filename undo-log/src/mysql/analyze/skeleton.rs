@@ -35,9 +35,7 @@ pub(super) fn omissions(outline: &Outline<'_>, block: &Block) -> Result<Vec<Omis
     let mut values = Vec::from_iter(block.assignments.iter().map(|assignment| assignment.value.clone()));
     let mut further_rows = None;
     match block.insert.as_ref().map(|insert| &insert.rows) {
-        Some(InsertedRows::Assigned(assignments)) => {
-            values.extend(assignments.iter().map(|one| one.value.clone()))
-        }
+        Some(InsertedRows::Assigned(list)) => values.extend(list.iter().map(|one| one.value.clone())),
         Some(InsertedRows::Values(rows)) => {
             let rows = outline.part(rows);
             values.extend(rows.inside(0).into_iter().flat_map(Cursor::items).map(Cursor::span));

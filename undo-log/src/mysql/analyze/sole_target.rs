@@ -13,13 +13,9 @@ pub fn sole_target_of(outline: &Outline<'_>) -> Option<TableName> {
 
 /// Like [`sole_target_of`], also if the write has a version comment that every server runs.
 pub(super) fn written_table(outline: &Outline<'_>) -> Option<TableName> {
-    let block = outline.block_of(&outline.statement()?.span).ok()?.filter(|block| block.verb.writes())?;
-    let name = match (&block.insert, &block.sources[..]) {
-        (Some(insert), _) => &insert.table,
-        (None, [source]) if block.deleted.is_empty() => source.table()?,
-        (None, _) => return None,
-    };
-    TableName::of(outline.part(name))
+    let block = outline.sole_block().filter(|block| block.verb.writes())?;
+    let is_sole = block.sources.len() <= 1 && block.deleted.is_empty();
+    TableName::of(outline.part(block.target().filter(|_| is_sole)?.0))
 }
 
 /// Like [`sole_target_of`], for a text.

@@ -27,7 +27,7 @@ pub(super) fn is_clock(tokens: Cursor<'_>, at: usize) -> bool {
 
 /// Whether this token takes the next value of one of MariaDB's sequences. `sequence.NEXTVAL` does so in Oracle mode.
 pub(super) fn advances_sequence(tokens: Cursor<'_>, at: usize) -> bool {
-    tokens.is(at, "NEXT") && tokens.is(at + 1, "VALUE")
+    tokens.is_phrase(at, "NEXT VALUE")
         || tokens.spells(at, "NEXTVAL") && (tokens.is_call(at) || tokens.follows_punct(at, b'.'))
 }
 

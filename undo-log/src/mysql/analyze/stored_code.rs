@@ -36,33 +36,25 @@ impl CodeEffects {
     /// Like [`Self::under`], for a body whose `sql_mode` is not known. Every mode in which it can be lexed counts.
     #[deprecated(since = "0.7.0", note = "use `CodeEffects::under`")]
     pub fn of(body: &str) -> Result<Self, &'static str> {
-        let modes = [(false, false), (true, false), (false, true), (true, true)];
-        let modes = modes.map(|(ansi_quotes, no_backslash_escapes)| SqlMode {
-            ansi_quotes,
-            no_backslash_escapes,
-            double_byte: None,
-        });
-        let mut readings = modes
-            .into_iter()
-            .filter(|mode| token_list(body, *mode).is_ok())
-            .map(|mode| Self::under(body, mode));
-        readings
-            .next()
-            .unwrap_or(Err(UNREADABLE))
-            .and_then(|first| readings.try_fold(first, |all, other| Ok(all.joined(other?))))
-    }
-
-    fn joined(mut self, other: Self) -> Self {
-        if self != other {
-            self.written.extend(other.written);
-            self.new_columns.extend(other.new_columns);
-            self.may_signal |= other.may_signal;
-            self.has_state |= other.has_state;
-            self.names.called.extend(other.names.called);
-            self.names.qualifiers.extend(other.names.qualifiers);
-            self.names.all.extend(other.names.all);
+        let mut all = None::<Self>;
+        for (ansi_quotes, no_backslash_escapes) in
+            [(false, false), (true, false), (false, true), (true, true)]
+        {
+            let mode = SqlMode { ansi_quotes, no_backslash_escapes, double_byte: None };
+            let Ok(_) = token_list(body, mode) else { continue };
+            let more = Self::under(body, mode)?;
+            let all = all.get_or_insert_with(|| more.clone());
+            if *all != more {
+                all.written.extend(more.written);
+                all.new_columns.extend(more.new_columns);
+                all.may_signal |= more.may_signal;
+                all.has_state |= more.has_state;
+                all.names.called.extend(more.names.called);
+                all.names.qualifiers.extend(more.names.qualifiers);
+                all.names.all.extend(more.names.all);
+            }
         }
-        self
+        all.ok_or(UNREADABLE)
     }
 }
 
@@ -74,8 +66,7 @@ pub fn body_of_definition(definition: &str, mode: SqlMode) -> Option<&str> {
     let first = if all.is(kind, "TRIGGER") {
         all.find("EACH")? + 2
     } else {
-        let after_name =
-            all.end_of_name(kind + 1 + usize::from(all.is(kind, "PACKAGE") && all.is(kind + 1, "BODY"))) + 1;
+        let after_name = all.end_of_name(kind + 1 + usize::from(all.is_phrase(kind, "PACKAGE BODY"))) + 1;
         if all.is_punct(after_name, b'(') { all.next(after_name) } else { after_name }
     };
     // It may begin inside a version comment, so it is cut after the token before it.
@@ -112,8 +103,7 @@ pub(super) fn starts_write(body: Cursor<'_>, at: usize) -> bool {
 
 /// The table of the write with which these tokens begin.
 pub(super) fn target(rest: Cursor<'_>) -> Result<TableName, &'static str> {
-    let write = rest.before(rest.indexes().find(|at| rest.is_punct(*at, b';')).unwrap_or(rest.len()));
-    let outline = Outline::new(write.to_list());
+    let outline = Outline::new(rest.first_statement().to_list());
     outline.blocks().map_err(|_| "has a write that cannot be analysed")?;
     written_table(&outline).ok_or("has a write that names several tables")
 }

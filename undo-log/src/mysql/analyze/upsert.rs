@@ -11,10 +11,9 @@ pub fn assigned_on_conflict(sql: &str, mode: SqlMode, write: &Write) -> Vec<(Str
     let mut assigned = Vec::new();
     for (column, value) in write.assigned.iter().zip(&write.values) {
         let column = column.to_lowercase();
-        let is_inserted = match token_list(&sql[value.span.clone()], mode) {
-            Ok(value) => is_inserted_value(value.cursor(), &column, write),
-            Err(_) => Some(false),
-        };
+        let value = token_list(&sql[value.span.clone()], mode);
+        let is_inserted =
+            value.map_or(Some(false), |value| is_inserted_value(value.cursor(), &column, write));
         assigned.extend(is_inserted.map(|is_inserted| (column, is_inserted)));
     }
     assigned
@@ -26,9 +25,8 @@ fn is_inserted_value(mut value: Cursor<'_>, column: &str, write: &Write) -> Opti
     if let Some([argument]) = value.arguments_of("LAST_INSERT_ID").as_deref() {
         value = *argument;
     }
-    let names_column = |name: Cursor<'_>| {
-        name.is_dotted_name() && name.lower_name(name.len() - 1).as_deref() == Some(column)
-    };
+    let is_it = |name: String| name.to_lowercase() == column;
+    let names_column = |name: Cursor<'_>| name.is_dotted_name() && name.last_name().is_some_and(is_it);
     if let Some([argument]) = value.arguments_of("VALUES VALUE").as_deref() {
         return Some(argument.len() == 1 && names_column(*argument));
     }

@@ -15,7 +15,8 @@ use super::{
 use crate::{
     Unsupported,
     mysql::sql::{SqlMode, outline},
-    outline::{self, Block, ClauseKind, InsertedRows, Outline},
+    outline::{self, Block, ClauseKind, Insert, InsertedRows, Outline},
+    token::Span,
 };
 use std::ops::Range;
 
@@ -114,9 +115,7 @@ impl Write {
             outline::Verb::Insert | outline::Verb::Replace => Verb::Insert,
             outline::Verb::Update => Verb::Update,
             outline::Verb::Delete => Verb::Delete,
-            outline::Verb::Select | outline::Verb::Table | outline::Verb::Values | outline::Verb::Merge => {
-                return Err(no_write());
-            }
+            _ => return Err(no_write()),
         };
 
         // Fill in what all writes have.
@@ -128,8 +127,8 @@ impl Write {
         let mut write = Self {
             verb,
             table: TableName { schema: None, name: String::new() },
-            target: outline.part(&block.tables).bytes(),
-            with: (!with.is_empty()).then(|| outline.part(&with).bytes()),
+            target: outline.bytes(&block.tables),
+            with: (!with.is_empty()).then(|| outline.bytes(&with)),
             join: None,
             ignore: outline.part(&block.modifiers).has("IGNORE"),
             conflict: if block.verb == outline::Verb::Replace { Conflict::Replace } else { Conflict::Keep },
@@ -150,7 +149,7 @@ impl Write {
         match &block.insert {
             Some(insert) => write.add_insert(outline, insert, mode)?,
             None => {
-                write.add_tables(outline, block, &outline.common_tables_of(&with))?;
+                write.add_tables(outline, block, &with)?;
                 write.add_tail(outline, block);
             }
         }
@@ -165,7 +164,7 @@ impl Write {
     fn add_insert(
         &mut self,
         outline: &Outline<'_>,
-        insert: &outline::Insert,
+        insert: &Insert,
         mode: SqlMode,
     ) -> Result<(), Unsupported> {
         if self.with.is_some() {
@@ -178,25 +177,15 @@ impl Write {
             self.conflict = Conflict::Update;
         }
         self.table = TableName::of_target(outline.part(&insert.table))?;
-        self.target = outline.part(&insert.table).bytes();
+        self.target = outline.bytes(&insert.table);
         self.rows = Rows::of(outline, insert, &self.params, mode)?;
         Ok(())
     }
 
-    /// `common` are the names that WITH defines.
-    fn add_tables(
-        &mut self,
-        outline: &Outline<'_>,
-        block: &Block,
-        common: &[String],
-    ) -> Result<(), Unsupported> {
-        let tables = join::tables(outline, block, common)?;
-        self.table = tables
-            .sources
-            .first()
-            .ok_or_else(|| Unsupported::new("a write to a derived table"))?
-            .name
-            .clone();
+    fn add_tables(&mut self, outline: &Outline<'_>, block: &Block, with: &Span) -> Result<(), Unsupported> {
+        let tables = join::tables(outline, block, &outline.common_tables_of(with))?;
+        let first = tables.sources.first().ok_or_else(|| Unsupported::new("a write to a derived table"))?;
+        self.table = first.name.clone();
         if block.sources.len() > 1 {
             if self.verb == Verb::Delete && tables.deleted.is_empty() {
                 return Err(Unsupported::new("a DELETE from a join that names no target"));
@@ -210,7 +199,7 @@ impl Write {
     fn add_tail(&mut self, outline: &Outline<'_>, block: &Block) {
         let first = block.start_of(&[ClauseKind::Where, ClauseKind::OrderBy, ClauseKind::Limit]);
         let tail = outline.part(&(first..block.span.end));
-        let start_of = |kind| block.clause(kind).map(|clause| outline.part(&clause.span).bytes().start);
+        let start_of = |kind| block.clause(kind).map(|clause| outline.bytes(&clause.span).start);
         self.tail = (!tail.is_empty()).then(|| tail.bytes());
         self.limit = start_of(ClauseKind::Limit);
         self.order = start_of(ClauseKind::OrderBy).map(|start| start..self.limit.unwrap_or(tail.bytes().end));

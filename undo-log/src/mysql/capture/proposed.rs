@@ -95,7 +95,7 @@ impl ProposedKeys {
 /// Whether an INSERT gives a unique key an expression that only the server can evaluate. A key with a generated number is new.
 fn computes_key(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> bool {
     let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
-    let keys = Some(&table.key).filter(|_| !table.is_keyless()).into_iter().chain(&table.uniques);
+    let keys = table.unique_keys();
     let given = keys.filter(|key| key.parts.iter().all(|part| table.auto_increment != Some(part.column)));
     let columns = Vec::from_iter(given.flat_map(|key| &key.parts).map(|part| part.column));
     write.rows.iter(sql.as_bytes(), mode).take(MAX_ROWS).any(|row| {

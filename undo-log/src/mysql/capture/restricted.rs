@@ -8,12 +8,9 @@ use super::{
     fragments::{Fragments, marker_number},
 };
 use crate::{
-    mysql::{
-        analyze::name,
-        sql::{SqlMode, content, hex, identifier, quoted, stream},
-    },
+    mysql::sql::{SqlMode, content, hex, identifier, quoted, stream},
     table::Builtins,
-    token::{Kind, Token},
+    token::{Dialect, Kind, Token},
 };
 use std::borrow::Cow;
 
@@ -108,7 +105,7 @@ fn rewrite(
             }
             Kind::Word if called && listed(builtins.names()) => out += text,
             Kind::Word | Kind::Quoted if !called => {
-                out += &identifier(&name(sql, token).filter(|name| name.is_ascii())?)
+                out += &identifier(&token.name(sql, Dialect::MySql).filter(|name| name.is_ascii())?)
             }
             Kind::Number if is_number(text) && !called => out += text,
             Kind::Param if is_marker(text.as_bytes()) && !called => out += text,

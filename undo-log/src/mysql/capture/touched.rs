@@ -105,7 +105,7 @@ pub fn excluding(
 ) -> Option<String> {
     let outline = outline(sql, mode).ok()?;
     let claim = outline.blocks().ok()?.iter().find(|block| block.skips_locked())?;
-    let block = outline.part(&claim.span).bytes();
+    let block = outline.bytes(&claim.span);
     let Locks::Of(read) = locks(&sql.as_bytes()[block.clone()], mode) else { return None };
     let [locked] = read.tables.as_slice() else { return None };
     let is_table =

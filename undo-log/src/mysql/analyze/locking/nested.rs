@@ -33,8 +33,8 @@ pub fn with_inner_clause(sql: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     let outline = outline(sql, mode).ok()?;
     let (outer, inner) = blocks(&outline)?;
     inner.clause(ClauseKind::Limit).filter(|_| outline.locking_clauses() == 1)?;
-    let clause = outline.part(&outer.locking.first()?.span).bytes();
-    let (before, after) = sql.split_at(outline.part(&inner.span).bytes().end);
+    let clause = outline.bytes(&outer.locking.first()?.span);
+    let (before, after) = sql.split_at(outline.bytes(&inner.span).end);
     Some([before, b" ", &sql[clause], after].concat())
 }
 
@@ -60,16 +60,16 @@ pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
     let end = outer.start_of(&[ClauseKind::Locking]);
     let order = outer.clause(ClauseKind::OrderBy).map_or(end, |order| order.span.start)..end;
     locking.nested = Some(Box::new(Nested {
-        inner: outline.part(&inner.span).bytes(),
+        inner: outline.bytes(&inner.span),
         alias: outline.cursor().one(outer.sources[0].alias?).bytes(),
         tables: locking.tables.len(),
-        from: outline.part(&outer.clause(ClauseKind::From)?.span).bytes().start,
-        order: outline.part(&order).bytes(),
+        from: outline.bytes(&outer.clause(ClauseKind::From)?.span).start,
+        order: outline.bytes(&order),
     }));
     if let [clause] = &outer.locking[..] {
         // Both must take the same kind of lock, and the outer rows must follow from the inner ones.
-        let is_same = sql[outline.part(&(end..outer.span.end)).bytes()]
-            .eq_ignore_ascii_case(&sql[locking.clause.clone()]);
+        let is_same =
+            sql[outline.bytes(&(end..outer.span.end))].eq_ignore_ascii_case(&sql[locking.clause.clone()]);
         let has_subquery = outline.blocks().ok()?.len() > 1 + outline.blocks_in(&inner.span).ok()?.len();
         let is_selective = !returns_found_rows(&outline, outer)
             || outer.has_limit()

@@ -147,12 +147,7 @@ pub(super) fn tests_null(code: Cursor<'_>, column: &str) -> bool {
     let code = code.unwrapped();
     match code.arguments_of("ISNULL") {
         Some(arguments) => is_column(arguments[0], "new", column),
-        None => {
-            code.len() == 5
-                && is_column(code.before(3), "new", column)
-                && code.is(3, "IS")
-                && code.is(4, "NULL")
-        }
+        None => code.len() == 5 && is_column(code.before(3), "new", column) && code.is_phrase(3, "IS NULL"),
     }
 }
 

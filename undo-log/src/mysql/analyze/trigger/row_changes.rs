@@ -4,7 +4,8 @@
 //! term with opposite signs, once `NEW` and `OLD` are exchanged.
 
 use super::super::{TableName, stability::is_clock};
-use super::expression::{OF_ENVIRONMENT, column_of, find, reads_only_its_row};
+use super::expression::{OF_ENVIRONMENT, column_of, reads_only_its_row};
+use crate::outline::{Assignment, ClauseKind, Insert, Outline, Verb};
 use crate::token::{Cursor, Kind};
 use std::collections::BTreeSet;
 
@@ -82,8 +83,7 @@ impl Term {
         while at < code.len() {
             let of_row = |name, version| Some(Part::Column(version, column_of(code, name, at)?));
             let column = of_row("old", RowVersion::Old).or_else(|| of_row("new", RowVersion::New));
-            let other =
-                Part::Other(code.lower_name(at).unwrap_or_else(|| code.skip(at).before(1).text().to_owned()));
+            let other = Part::Other(code.lower_name(at).unwrap_or_else(|| code.one(at).text().to_owned()));
             at += if column.is_some() { 3 } else { 1 };
             parts.push(column.unwrap_or(other));
         }
@@ -143,7 +143,7 @@ impl RowChange {
     /// Reads a write. `tests` are the expressions of the branches around it, each with whether the write is inside its branch.
     pub(super) fn read(
         table: TableName,
-        write: Cursor<'_>,
+        outline: &Outline<'_>,
         tests: &[(Cursor<'_>, bool)],
         variables: &BTreeSet<String>,
     ) -> Self {
@@ -154,43 +154,33 @@ impl RowChange {
                 guard.0.extend(test.0.into_iter().chain([Part::Other(holds.to_string())]));
             }
         }
-        let find = |words| find(write, words);
-        let end = find("WHERE").unwrap_or(write.len());
-        let assignments_after =
-            |at: usize| Vec::from_iter(write.before(end).skip(at + 1).items().into_iter().map(assignment));
-        let upsert = find("DUPLICATE").filter(|at| write.is(at + 1, "KEY"));
-        let mut change = Self {
-            table,
-            guard,
-            condition: Term::of(write.skip(end + 1)),
-            values: Vec::new(),
-            assignments: Vec::new(),
-            action: Action::Unknown,
-            is_variable: tests
-                .iter()
-                .map(|(test, _)| *test)
-                .chain([write])
-                .any(|code| is_variable(code, variables)),
-        };
-        if write.is(0, "DELETE") {
+        let write = outline.cursor();
+        let mut codes = tests.iter().map(|(test, _)| *test).chain([write]);
+        let is_variable = codes.any(|code| is_variable(code, variables));
+        let (condition, values, assignments) = Default::default();
+        let mut change =
+            Self { table, guard, condition, values, assignments, action: Action::Unknown, is_variable };
+        let Some(block) = outline.sole_block() else { return change };
+        let tail = write.skip(block.start_of(&[ClauseKind::Where, ClauseKind::OrderBy, ClauseKind::Limit]));
+        change.condition = Term::of(tail.after("WHERE"));
+        if block.verb == Verb::Delete {
             change.action = Action::Delete;
-        } else if let (true, Some(set)) = (write.is(0, "UPDATE"), find("SET")) {
+        } else if block.verb == Verb::Update && (tail.is_empty() || tail.is(0, "WHERE")) {
             change.action = Action::Update;
-            change.assignments = assignments_after(set);
-        } else if let Some(values) =
-            inserted_row(write.before(upsert.map_or(write.len(), |at| at.saturating_sub(1))))
-        {
-            change.action =
-                if upsert.is_some() || write.is(0, "REPLACE") { Action::Overwrite } else { Action::Insert };
+        } else if let Some(values) = block.insert.as_ref().and_then(|insert| inserted_row(outline, insert)) {
+            let overwrites = block.verb == Verb::Replace || !block.assignments.is_empty();
+            change.action = if overwrites { Action::Overwrite } else { Action::Insert };
             change.values = values;
-            change.assignments = upsert.map(|at| assignments_after(at + 2)).unwrap_or_default();
+        } else {
+            return change;
         }
+        change.assignments = block.assignments.iter().map(|one| assignment(outline, one)).collect();
         change
     }
 }
 
 fn is_variable(code: Cursor<'_>, variables: &BTreeSet<String>) -> bool {
-    (0..code.len()).filter(|at| *at == 0 || !code.is_punct(at - 1, b'.')).any(|at| {
+    code.indexes().filter(|at| !code.follows_punct(*at, b'.')).any(|at| {
         code.tokens()[at].kind == Kind::Variable
             || code.is(at, OF_ENVIRONMENT) && (code.is_punct(at + 1, b'(') || code.is(at, "CURRENT_USER"))
             || is_clock(code, at)
@@ -199,29 +189,15 @@ fn is_variable(code: Cursor<'_>, variables: &BTreeSet<String>) -> bool {
 }
 
 /// The values of an INSERT or REPLACE of exactly one row.
-fn inserted_row(write: Cursor<'_>) -> Option<Vec<(Option<String>, Term)>> {
-    let source = find(write, "VALUES VALUE SET SELECT").filter(|at| !write.is(*at, "SELECT"))?;
-    let items = write.skip(source + 1).items();
-    if write.is(source, "SET") {
-        return Some(items.into_iter().map(|item| (item.lower_name(0), Term::of(item.skip(2)))).collect());
-    }
-    let [row] = items[..] else { return None };
-    let mut columns = (0..source).rev().find_map(|at| write.inside(at)).into_iter().flat_map(Cursor::items);
-    Some(
-        row.inside(0)?
-            .items()
-            .into_iter()
-            .map(|value| (columns.next().and_then(|name| name.lower_name(0)), Term::of(value)))
-            .collect(),
-    )
+fn inserted_row(outline: &Outline<'_>, insert: &Insert) -> Option<Vec<(Option<String>, Term)>> {
+    let [row] = &outline.inserted_values(insert)?[..] else { return None };
+    let mut columns = outline.inserted_columns(insert)?.into_iter().map(|name| name.to_lowercase());
+    Some(row.iter().map(|value| (columns.next(), Term::of(*value))).collect())
 }
 
-fn assignment(item: Cursor<'_>) -> (String, Assigned) {
-    let equals = item.top_level().find(|at| item.is_punct(*at, b'=')).unwrap_or_default();
-    let Some(column) = equals.checked_sub(1).and_then(|at| item.lower_name(at)) else {
-        return (String::new(), Assigned::Unknown);
-    };
-    let value = item.skip(equals + 1).unwrapped();
+fn assignment(outline: &Outline<'_>, item: &Assignment) -> (String, Assigned) {
+    let column = outline.cursor().lower_name(item.columns[0]).unwrap_or_default();
+    let value = outline.part(&item.value).unwrapped();
     let is_own = |code: Cursor<'_>| {
         Term::of(code).0.last() == Some(&Part::Other(column.clone()))
             && (code.len() == 1 || code.len() == 3 && code.is_punct(1, b'.'))
@@ -251,12 +227,7 @@ fn terms_of(sum: Cursor<'_>) -> Vec<(i32, Cursor<'_>)> {
         // A sign after another operator belongs to its operand.
         let follows_operand =
             |at: usize| at > 0 && (sum.tokens()[at - 1].kind != Kind::Punct || sum.is_punct(at - 1, b')'));
-        let next_sign = |from: usize| {
-            sum.outside_cases().find(|&at| {
-                at >= from && (sum.is_punct(at, b'+') || sum.is_punct(at, b'-')) && follows_operand(at)
-            })
-        };
-        match std::iter::successors(next_sign(0), |at| next_sign(at + 1)).last() {
+        match sum.outside_cases().filter(|at| sum.is_any_punct(*at, b"+-") && follows_operand(*at)).last() {
             Some(at) => open.extend([
                 (if sum.is_punct(at, b'-') { -sign } else { sign }, sum.skip(at + 1)),
                 (sign, sum.before(at)),

@@ -36,13 +36,11 @@ impl TriggerSource {
         let list = token_list(sql, mode).ok()?;
         let code = list.cursor();
         let name = find(code, "TRIGGER")? + 1;
-        let event = code
-            .top_level()
-            .find(|&at| code.is(at, "BEFORE AFTER") && code.is(at + 1, "INSERT UPDATE DELETE"))?;
+        let event = code.top_level().find(|at| code.is_phrase(*at, "BEFORE|AFTER INSERT|UPDATE|DELETE"))?;
         let event_end = find(code, "EACH")? + 2;
         let event = code.before(event_end).skip(event);
         let has_position = code.is(event_end, "FOLLOWS PRECEDES") && !code.is_punct(event_end + 1, b':');
-        let body = without_semicolon(code.skip(event_end + if has_position { 2 } else { 0 }));
+        let body = code.skip(event_end + if has_position { 2 } else { 0 }).without_semicolons();
 
         // Any account can set the variable, so the condition also tests the user.
         let user = quoted(service_user).unwrap_or_else(|| hex(service_user.as_bytes()));
@@ -84,16 +82,11 @@ impl TriggerSource {
     }
 }
 
-fn without_semicolon(code: Cursor<'_>) -> Cursor<'_> {
-    let last = code.len().saturating_sub(1);
-    if code.is_punct(last, b';') { code.before(last) } else { code }
-}
-
 /// The tokens between `IF condition THEN` at the start of a body and `END IF` at its end. They are a list of statements only if
 /// that IF has no ELSE and ends there.
 fn inside_if<'a>(mut body: Cursor<'a>, condition: &str) -> Option<Cursor<'a>> {
     if body.is(0, "BEGIN") && body.is(body.len() - 1, "END") {
-        body = without_semicolon(body.before(body.len() - 1).skip(1));
+        body = body.part(1..body.len() - 1).without_semicolons();
     }
     let head = format!("IF {condition} THEN");
     let expected = tokens(head.as_bytes(), SqlMode::default()).ok()?;
@@ -105,7 +98,6 @@ fn inside_if<'a>(mut body: Cursor<'a>, condition: &str) -> Option<Cursor<'a>> {
         }
     };
     let end = body.len().checked_sub(2).filter(|end| *end > expected.len())?;
-    let is_enclosed =
-        body.tokens().iter().zip(&expected).all(is_same) && body.is(end, "END") && body.is(end + 1, "IF");
+    let is_enclosed = body.tokens().iter().zip(&expected).all(is_same) && body.is_phrase(end, "END IF");
     is_enclosed.then(|| body.before(end).skip(expected.len()))
 }

@@ -11,7 +11,7 @@ use super::{
     AssignmentEffect, Inputs, InsertedValue, NewAssignment, RowChange, TriggerForm, TriggerWrite,
     TriggerWriteKind,
 };
-use crate::token::Cursor;
+use crate::{outline::Outline, token::Cursor};
 use std::collections::BTreeSet;
 
 /// The most levels of nested statements.
@@ -95,8 +95,7 @@ impl<'a> Walk<'a> {
 
     /// Passes and returns the rest of a statement, without its semicolon.
     fn until_semicolon(&mut self) -> Cursor<'a> {
-        let end = (0..self.rest.len()).find(|at| self.rest.is_punct(*at, b';'));
-        self.advance(end.unwrap_or(self.rest.len()))
+        self.advance(self.rest.first_statement().len())
     }
 
     fn list(&mut self, depth: usize) -> Option<()> {
@@ -113,9 +112,7 @@ impl<'a> Walk<'a> {
             return None;
         }
         let has_label = self.rest.is_punct(1, b':');
-        if has_label {
-            self.advance(2);
-        }
+        self.advance(if has_label { 2 } else { 0 });
         if self.accept("BEGIN") {
             while self.accept("NOT ATOMIC") {}
             self.list(depth + 1)?;
@@ -189,12 +186,11 @@ impl<'a> Walk<'a> {
             let tests = Vec::from_iter(
                 self.tests.iter().flat_map(|test| [(test.operand, test.holds), (test.condition, test.holds)]),
             );
-            for table in &effects.written {
-                self.row_changes.push(RowChange::read(table.clone(), statement, &tests, &self.variables));
+            let outline = Outline::new(statement.to_list());
+            for table in effects.written {
+                self.row_changes.push(RowChange::read(table.clone(), &outline, &tests, &self.variables));
+                self.form.writes.push(TriggerWrite { table, kind: write_kind(&outline) });
             }
-            let writes =
-                effects.written.into_iter().map(|table| TriggerWrite { table, kind: write_kind(statement) });
-            self.form.writes.extend(writes);
         }
         Some(())
     }
@@ -226,29 +222,22 @@ impl<'a> Walk<'a> {
     }
 }
 
-fn write_kind(write: Cursor<'_>) -> TriggerWriteKind {
-    if write.is(0, "DELETE") {
-        return TriggerWriteKind::Delete;
-    } else if !write.is(0, "INSERT") || write.has("UPDATE") {
-        return TriggerWriteKind::Update;
-    } else if write.before(3).has("IGNORE") {
-        return TriggerWriteKind::InsertIgnore;
-    }
-    let names =
-        |items: &[Cursor<'_>]| items.iter().map(|item| item.lower_name(0)).collect::<Option<Vec<_>>>();
-    let Some(source) = find(write, "VALUES VALUE SET SELECT") else {
-        return TriggerWriteKind::Insert { columns: None, values: Vec::new() };
-    };
-    if write.is(source, "SET") {
-        let items = write.skip(source + 1).items();
-        let values = items.iter().map(|item| inserted_value(item.skip(2))).collect();
-        return TriggerWriteKind::Insert { columns: names(&items), values };
-    }
-    let columns = (0..source).rev().find_map(|at| write.inside(at)).and_then(|list| names(&list.items()));
-    let row = if write.is(source, "SELECT") { None } else { write.inside(source + 1) };
-    TriggerWriteKind::Insert {
-        columns,
-        values: row.into_iter().flat_map(Cursor::items).map(inserted_value).collect(),
+fn write_kind(write: &Outline<'_>) -> TriggerWriteKind {
+    let all = write.cursor();
+    match write.sole_block().and_then(|block| block.insert.as_ref()) {
+        _ if all.is(0, "DELETE") => TriggerWriteKind::Delete,
+        Some(insert) if all.is(0, "INSERT") && !all.has("UPDATE") => {
+            if all.before(3).has("IGNORE") {
+                return TriggerWriteKind::InsertIgnore;
+            }
+            let names = write.inserted_columns(insert).filter(|names| !names.is_empty());
+            let first_row = write.inserted_values(insert).into_iter().flatten().next().unwrap_or_default();
+            TriggerWriteKind::Insert {
+                columns: names.map(|names| names.iter().map(|name| name.to_lowercase()).collect()),
+                values: first_row.into_iter().map(inserted_value).collect(),
+            }
+        }
+        Some(_) | None => TriggerWriteKind::Update,
     }
 }
 

@@ -71,3 +71,18 @@ fn only_an_insert_without_an_update_appends() {
         assert_eq!(source(body).form.unwrap().writes[0].appends(), appends, "{body}");
     }
 }
+
+#[test]
+fn an_inserts_columns_are_those_of_its_column_list() {
+    for (body, expected) in [
+        ("INSERT INTO log (a, log.B) VALUES (1, 2)", Some("a b")),
+        ("INSERT INTO log (a) (SELECT MAX(v) FROM u)", Some("a")),
+        ("INSERT INTO log SET a = 1", Some("a")),
+        ("INSERT INTO log PARTITION (p1) VALUES (1)", None),
+        ("INSERT INTO log WITH c AS (SELECT 1) SELECT * FROM c", None),
+    ] {
+        let kind = source(body).form.unwrap().writes.remove(0).kind;
+        let TriggerWriteKind::Insert { columns, .. } = kind else { panic!("{body}") };
+        assert_eq!(columns.map(|names| names.join(" ")).as_deref(), expected, "{body}");
+    }
+}
