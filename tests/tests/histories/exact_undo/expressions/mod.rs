@@ -136,7 +136,18 @@ impl Checker<'_> {
             ),
             false => format!("CHECK TABLE {name}"),
         };
-        match self.direct.query(&query).await {
+        // From 15.19 on, amcheck evaluates an index's expressions without the session's search_path. So the functions get that path,
+        // for the time of the check.
+        if self.kind.is_postgres() {
+            run_sql(&mut self.direct, "BEGIN").await;
+            for function in ["plain", "place", "outside"] {
+                run_sql(&mut self.direct, &format!("ALTER FUNCTION {function} SET search_path FROM CURRENT"))
+                    .await;
+            }
+        }
+        let checked = self.direct.query(&query).await;
+        run_sql(&mut self.direct, "ROLLBACK").await;
+        match checked {
             Ok(rows) if rows.iter().all(|row| row.last().is_some_and(|verdict| verdict == "OK")) => Ok(()),
             verdict => Err(format!("an index is damaged: {verdict:?}")),
         }
