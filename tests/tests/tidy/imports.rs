@@ -34,9 +34,9 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "carrier counter display existence redact shape",
             "mysql postgres",
             "alter condition record template",
-            "outline",
+            "control outline",
             "table",
-            "control token unsupported",
+            "token unsupported",
         ],
     ),
 ];
