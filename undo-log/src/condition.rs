@@ -219,7 +219,9 @@ impl<'a> TableUse<'a> {
 
     /// The statement's conditions on the rows of this table.
     pub fn restriction(&self, table: &Table) -> Restriction {
-        let (mut kept, mut columns, mut equalities) = (Vec::new(), Vec::new(), Vec::new());
+        let mut kept = Vec::new();
+        let mut columns = Vec::new();
+        let mut equalities = Vec::new();
         let mut is_exact = self.is_alone();
         for conjunct in self.conjuncts() {
             let Some((text, used)) = self.expression(&conjunct.span, table, false) else {
@@ -298,8 +300,8 @@ impl<'a> TableUse<'a> {
     /// Reads a conjunct that uses one column as `column = constant`.
     fn equality(&self, conjunct: &Conjunct, table: &Table) -> Option<Equality> {
         let (name, value) = conjunct.equality()?;
-        let (column, value) =
-            (self.conditions.column(name.end - 1, table)?, self.conditions.outline.part(value));
+        let column = self.conditions.column(name.end - 1, table)?;
+        let value = self.conditions.outline.part(value);
         is_operand(value).then(|| Equality { column, value: value.text().to_owned() })
     }
 
@@ -310,7 +312,8 @@ impl<'a> TableUse<'a> {
         if span.is_empty() || !conditions.syntax.may_run_twice(all.at(span)) {
             return None;
         }
-        let (mut qualifiers, mut columns) = (Vec::new(), Vec::new());
+        let mut qualifiers = Vec::new();
+        let mut columns = Vec::new();
         let mut at = span.start;
         while at < span.end {
             let last = if all.is_name(at) { all.end_of_name(at) } else { at };

@@ -121,7 +121,8 @@ impl Function {
 
     /// The refusal of a call that is not in the plain form.
     pub(crate) fn misplaced(self, dialect: Dialect) -> Unsupported {
-        let (name, markers) = (self.name(), if dialect == Dialect::MySql { "?" } else { "parameters" });
+        let name = self.name();
+        let markers = if dialect == Dialect::MySql { "?" } else { "parameters" };
         Unsupported::control(format!(
             "{name}() anywhere but alone, as SELECT {name}(…) [AS name], with literals or {markers} as arguments"
         ))

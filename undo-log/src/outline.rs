@@ -85,7 +85,8 @@ impl<'a> Outline<'a> {
     /// The same outline for a text in which some tokens are spelled in another way.
     pub(crate) fn respelled<'b>(&self, tokens: TokenList<'b>) -> Outline<'b> {
         debug_assert_eq!(tokens.cursor().len(), self.cursor().len());
-        let (statements, common_tables) = (self.statements.clone(), self.common_tables.clone());
+        let statements = self.statements.clone();
+        let common_tables = self.common_tables.clone();
         Outline { tokens, statements, blocks: self.blocks.clone(), common_tables }
     }
 

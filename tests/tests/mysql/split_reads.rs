@@ -36,7 +36,8 @@ async fn a_split_text_with_an_xid_gets_the_packets_of_a_direct_connection() {
                 let log = play(script, connect).await.unwrap();
                 Vec::from_iter(log.into_iter().skip_while(|line| !line.contains("FROM product")))
             };
-            let (proxy, direct) = (schema.fixture.proxy.port(kind), schema.fixture.database(kind).port());
+            let proxy = schema.fixture.proxy.port(kind);
+            let direct = schema.fixture.database(kind).port();
             for text in TEXTS {
                 let tagged = format!("Q /*atone_xid='{xid}'*/ {text}");
                 for script in [format!("{tagged}\nQ SELECT 1"), format!("Q BEGIN\n{tagged}\nQ COMMIT")] {
@@ -64,7 +65,8 @@ async fn a_load_in_a_split_text_depends_on_an_undecided_row() {
     let schema = impatient_schema("split_load", TABLES).await;
     for kind in Kind::mysql_servers() {
         for is_tagged in [true, false] {
-            let (mut writer, mut reader) = (schema.app(kind).await, schema.app(kind).await);
+            let mut writer = schema.app(kind).await;
+            let mut reader = schema.app(kind).await;
             let own = schema.fixture.api().begin("", 600_000).unwrap();
             let tag = if is_tagged { format!("/*atone_xid='{own}'*/") } else { String::new() };
             sql::begin(&mut writer).await.unwrap();

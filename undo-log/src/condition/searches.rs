@@ -205,8 +205,10 @@ impl Scope<'_> {
     }
 
     fn search(&self, statement: Cursor<'_>) -> Search {
-        let (mut tables, mut names) = (Vec::new(), BTreeSet::new());
-        let (mut chooses, mut is_joined) = (false, false);
+        let mut tables = Vec::new();
+        let mut names = BTreeSet::new();
+        let mut chooses = false;
+        let mut is_joined = false;
         for at in statement.indexes().filter(|at| statement.is_name(*at)) {
             if statement.is(at, "SET SELECT RETURNING") {
                 chooses = false;

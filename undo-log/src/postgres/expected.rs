@@ -213,7 +213,8 @@ impl ExpectedRows {
         if !self.needs_server(keys, is_written) {
             return None;
         }
-        let (mut columns, mut values) = (Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut values = Vec::new();
         for column in keys.columns() {
             let name = &table.columns[column].name;
             columns.push(name.clone());

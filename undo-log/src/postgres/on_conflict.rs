@@ -69,8 +69,8 @@ fn skipping_insert(outline: &Outline<'_>, block: &Block) -> Option<SkippingInser
         Some(_) | None => None,
     };
     let rows = rows.map(|(columns, source)| ProposedRows { columns, source });
-    let (table, arbiter) =
-        (outline.part(&insert.table).text().to_owned(), arbiter(outline.part(&conflict.target)));
+    let table = outline.part(&insert.table).text().to_owned();
+    let arbiter = arbiter(outline.part(&conflict.target));
     Some(SkippingInsert { table, full_count, locks: conflict.updates, rows, arbiter })
 }
 
@@ -162,7 +162,8 @@ impl SkippingInsert {
             values.input_names().map(|name| keys.column_named(name)).collect::<Option<Vec<_>>>()?;
         let mut conditions = Vec::new();
         if let Some(predicate) = &index.condition {
-            let (existing, proposed) = (values.as_indexed(predicate)?, values.of_row(predicate, "v")?);
+            let existing = values.as_indexed(predicate)?;
+            let proposed = values.of_row(predicate, "v")?;
             conditions.push(format!("({existing}) AND {proposed}"));
         }
         for part in &index.parts {

@@ -165,7 +165,8 @@ impl<'a> Cursor<'a> {
     /// Like [`Self::text`], with these of the whole text's byte ranges replaced. They must not overlap.
     pub fn edited(self, mut edits: Vec<(Range<usize>, String)>) -> String {
         edits.sort_by_key(|(range, _)| range.start);
-        let (mut text, mut copied) = (Vec::new(), self.bytes().start);
+        let mut text = Vec::new();
+        let mut copied = self.bytes().start;
         for (range, replacement) in &edits {
             text.extend(self.sql[copied..range.start].iter().chain(replacement.as_bytes()));
             copied = range.end;

@@ -84,7 +84,8 @@ impl IdentityQuery {
     pub(super) async fn identify(self, client: &Client) -> Result<Identity, Error> {
         let row = client.query_typed_one(&format!("SELECT ({}), {CAN_PIN}", self.0), &[]).await?;
         let (current, can_pin): (Arc<str>, bool) = (row.try_get::<_, &str>(0)?.into(), row.try_get(1)?);
-        let (mut pinned, mut unpinned) = (None, false);
+        let mut pinned = None;
+        let mut unpinned = false;
         if can_pin {
             match client.query_typed_opt(PINNED, &[]).await {
                 Ok(Some(row)) => pinned = Some(Arc::from(row.try_get::<_, &str>(0)?)),

@@ -25,7 +25,8 @@ pub(super) fn control(tokens: Cursor<'_>, mode: SqlMode) -> Option<Result<Contro
         let what = "assigning @atone_xid outside a SET statement";
         return tokens.indexes().any(may_assign).then(|| Err(Unsupported::control(what)));
     };
-    let (sql, mut params) = (tokens.sql(), 0);
+    let sql = tokens.sql();
+    let mut params = 0;
     let read = |item: Cursor<'_>, takes_bytes: bool| match item.tokens() {
         [_, token] if takes_bytes && item.is(0, "_binary") => {
             // In a template a marker stands for the string.

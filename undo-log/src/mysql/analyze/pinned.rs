@@ -14,7 +14,8 @@ pub(crate) fn pinned(outline: &Outline<'_>, block: &Block) -> Vec<(String, Value
     let params = outline.parameters();
     let equality = |conjunct: &Conjunct| {
         let (column, value) = conjunct.equality()?;
-        let (column, value) = (outline.part(column).last_name()?, outline.part(value));
+        let column = outline.part(column).last_name()?;
+        let value = outline.part(value);
         let is_constant = if value.len() == 1 { value.is_value(0) } else { value.is(0, CONVERSIONS) };
         is_constant.then(|| (column, Value::of(value, &params)))
     };

@@ -67,8 +67,10 @@ mod tests {
 
     #[test]
     fn long_and_deep_expressions_are_analyzed() {
-        let (sum, ors) = ("+0".repeat(40_000), " OR a = 1".repeat(40_000));
-        let (deep, cases) = ("(".repeat(5_000) + "1" + &")".repeat(5_000), "CASE WHEN 1 THEN ".repeat(500));
+        let sum = "+0".repeat(40_000);
+        let ors = " OR a = 1".repeat(40_000);
+        let deep = "(".repeat(5_000) + "1" + &")".repeat(5_000);
+        let cases = "CASE WHEN 1 THEN ".repeat(500);
         for sql in [
             format!("UPDATE t SET n = 1{sum}, m = 2 WHERE id = 1"),
             format!("DELETE FROM t WHERE a = 0{ors} ORDER BY a LIMIT 3"),

@@ -157,9 +157,15 @@ impl RowChange {
         let write = outline.cursor();
         let mut codes = tests.iter().map(|(test, _)| *test).chain([write]);
         let is_variable = codes.any(|code| is_variable(code, variables));
-        let (condition, values, assignments) = Default::default();
-        let mut change =
-            Self { table, guard, condition, values, assignments, action: Action::Unknown, is_variable };
+        let mut change = Self {
+            table,
+            guard,
+            condition: Term::default(),
+            values: Vec::new(),
+            assignments: Vec::new(),
+            action: Action::Unknown,
+            is_variable,
+        };
         let Some(block) = outline.sole_block() else { return change };
         let tail = write.skip(block.start_of(&[ClauseKind::Where, ClauseKind::OrderBy, ClauseKind::Limit]));
         change.condition = Term::of(tail.after("WHERE"));
