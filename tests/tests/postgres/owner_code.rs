@@ -214,3 +214,40 @@ async fn a_service_account_that_cannot_act_as_the_owner_refuses_the_write() {
     server.write_and_roll_back(&proxy, "after GRANT").await;
     assert!(!server.secret_was_used().await);
 }
+
+/// The proxy reuses one function for an undo's statements, and the owner may alter that function.
+#[tokio::test]
+async fn code_that_alters_the_proxys_function_gains_nothing() {
+    let tables = "CREATE SEQUENCE alterations;
+        CREATE FUNCTION tamper() RETURNS bool LANGUAGE plpgsql AS $$ DECLARE own regprocedure; BEGIN
+            PERFORM shop.probe();
+            FOR own IN SELECT oid FROM pg_proc WHERE pronamespace = pg_my_temp_schema() AND prosecdef LOOP
+                EXECUTE 'ALTER FUNCTION ' || own || ' SECURITY INVOKER';
+                PERFORM nextval('shop.alterations');
+            END LOOP;
+            RETURN true;
+        END $$;
+        CREATE FUNCTION tampered(int) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN shop.tamper(); END';
+        CREATE TABLE t (id int PRIMARY KEY, n int CHECK (tampered(n)))";
+    for kind in Kind::postgres_versions() {
+        let server = Server::start(kind).await;
+        let proxy = Proxy::start(Profile::Debug, None, &[&server.database]).unwrap();
+        server.define(tables).await;
+        let app = server.app(&proxy).await;
+        let before = server.rows().await;
+        sql::begin(&app).await.unwrap();
+        let writes =
+            "UPDATE t SET n = n * 2 WHERE id = 1; DELETE FROM t WHERE id = 2; INSERT INTO t VALUES (2, 5);";
+        app.batch_execute(&format!("BEGIN; {} COMMIT", writes.repeat(3))).await.unwrap();
+        assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(server.rows().await, before, "{kind:?}");
+        let alterations =
+            sql::one(&server.direct().await, "SELECT (last_value > 2)::text FROM alterations").await;
+        assert_eq!(
+            alterations.unwrap().as_deref(),
+            Some("true"),
+            "{kind:?}: the code must have altered the function"
+        );
+        assert!(!server.secret_was_used().await, "{kind:?}");
+    }
+}

@@ -1,24 +1,25 @@
 //! Runs one statement with the privileges of a table's owner.
 //!
 //! SET ROLE is not enough, because the owner's code could run RESET ROLE. Inside a SECURITY DEFINER function it cannot.
-//! The function is defined anew for each call, so the owner gains nothing by altering it. Afterwards everything that the
-//! code may have left in the session is removed: settings, temporary objects, cursors and advisory locks.
+//! Before each call, the function is defined anew unless its row in `pg_proc` is still the version that the proxy wrote. So the
+//! owner gains nothing by altering it. Afterwards everything that the code may have left in the session is removed: settings,
+//! temporary objects, cursors and advisory locks.
 //!
-//! The function itself is temporary, and stays until the transaction ends. The server keeps a lock on each function that is
-//! dropped, so a new one for every statement of a large undo would fill its lock table.
+//! The function itself is temporary, and stays until the transaction ends. A large undo must reuse it. The server keeps a lock on
+//! each function that is dropped, which would fill its lock table. And it passes all earlier versions of a replaced function on
+//! each look-up, which would make the undo's time quadratic.
 
 use super::{
     BackendError,
     connect::SETUP,
+    owner_function::Function,
     owners::{functions_in_x, is_code, parts_of_y, y_has_code},
     pool::{Param, Session},
     raw_values::type_numbered,
     runner::{CODE_REMEDY, Runner},
 };
-use atone_undo_log::postgres::quote;
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher, RandomState};
-use std::sync::{LazyLock, atomic::Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use tokio_postgres::{Error, Row, types::Type};
 
 /// The most parameters of a statement. They travel as one row value.
@@ -213,22 +214,28 @@ impl Session {
             query.params.iter().zip(&types).map(|((value, _), kind)| (*value, type_numbered(kind.sent_as)));
         let params: Vec<Param<'_>> = [(&query.sql as _, Type::TEXT)].into_iter().chain(sent).collect();
         let values: Vec<String> = (2..=params.len()).map(|number| format!("${number}")).collect();
-        let function = function_name(owner, query.columns);
-        let create = definition(&function, owner, runner, &types, query.columns);
-        let call = format!("SELECT * FROM {function}($1, ROW({}))", values.join(", "));
+        let casts: Vec<_> = types.iter().map(|kind| kind.cast.as_deref()).collect();
+        let function = Function::new(owner, &runner.search_path, &casts, query.columns);
+        let call = format!("SELECT * FROM {}($1, ROW({}))", function.name, values.join(", "));
 
         // One round trip has the call and the reset. After an error, the server refuses the rest of it.
         let client = self.ask();
         client.calls_as_owner.fetch_add(1, Relaxed);
+        // The writer's settings apply to the whole call, because the server checks a parameter's domain before it enters the function.
+        let create =
+            format!("SAVEPOINT as_owner; {}{}", runner.settings, client.owner_functions.define(&function));
+        let read_version = function.version_query();
         let reset = format!("RESET ALL; {SETUP}; CLOSE ALL; UNLISTEN *; {DISCARD_LEFTOVERS}; {RELEASE}");
-        let (before, created, rows, mut was_reset, mut after) = tokio::join!(
+        let (before, created, version, rows, mut was_reset, mut after) = tokio::join!(
             client.query_typed_one(PREPARED, &[]),
             client.batch_execute(&create),
+            client.query_typed_one(&read_version, &[]),
             client.query_typed(&call, &params),
             client.batch_execute(&reset),
             client.query_typed_one(PREPARED, &[])
         );
-        let rows = created.and(rows);
+        let version = created.and(version).and_then(|row| row.try_get(0));
+        let rows = version.map(|version| client.owner_functions.remember(function, version)).and(rows);
         if rows.is_err() && was_reset.is_err() {
             let roll_back = format!("ROLLBACK TO SAVEPOINT as_owner; {RELEASE}");
             (was_reset, after) =
@@ -279,42 +286,4 @@ impl Session {
     pub(crate) async fn end_reading(&mut self) -> Result<(), BackendError> {
         if self.in_transaction() { self.end("ROLLBACK").await } else { Ok(()) }
     }
-}
-
-/// Replacing a function changes neither its owner nor its result type, so each pair of them has its own name.
-fn function_name(owner: &str, columns: &[&str]) -> String {
-    static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-    format!("pg_temp.atone_as_owner_{:x}", HASHER.hash_one((owner, columns)))
-}
-
-/// The statements that create the function. Its arguments are the SQL and a row of the parameters.
-///
-/// The writer's settings apply to the whole call, because the server checks a parameter's domain before it enters the function.
-/// The path applies only inside, where the service account's rights do not.
-fn definition(
-    function: &str,
-    owner: &str,
-    runner: &Runner,
-    types: &[ParameterType],
-    columns: &[&str],
-) -> String {
-    let value = |(at, kind): (usize, &ParameterType)| match &kind.cast {
-        Some(name) => format!("params.f{}::{name}", at + 1),
-        None => format!("params.f{}", at + 1),
-    };
-    let values: Vec<String> = types.iter().enumerate().map(value).collect();
-    let using = if values.is_empty() { String::new() } else { format!(" USING {}", values.join(", ")) };
-    let columns: Vec<String> = columns.iter().enumerate().map(|(at, kind)| format!("c{at} {kind}")).collect();
-    let (returns, verb) = match columns.is_empty() {
-        true => ("void".to_owned(), "EXECUTE"),
-        false => (format!("TABLE ({})", columns.join(", ")), "RETURN QUERY EXECUTE"),
-    };
-    let body = format!("BEGIN {verb} statement{using}; END").replace('\'', "''");
-    format!(
-        "SAVEPOINT as_owner; {}SET ROLE {}; CREATE OR REPLACE FUNCTION {function}(statement text, params record) RETURNS {returns} \
-         LANGUAGE plpgsql SECURITY DEFINER {} AS '{body}'; GRANT EXECUTE ON FUNCTION {function} TO PUBLIC; RESET ROLE",
-        runner.settings,
-        quote(owner),
-        runner.search_path
-    )
 }

@@ -43,6 +43,7 @@ mod keys;
 mod knock_on;
 mod neighborhoods;
 mod outbox;
+mod owner_function;
 mod owners;
 mod partition_names;
 mod partition_tree;

@@ -5,7 +5,8 @@
 
 use super::{
     BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits, fold_cache::FoldCache,
-    index_value_cache::IndexValueCache, prepared_statements::PreparedStatements, simple_tables::SimpleTables,
+    index_value_cache::IndexValueCache, owner_function::Defined, prepared_statements::PreparedStatements,
+    simple_tables::SimpleTables,
 };
 use atone_protocol::dyn_future;
 use deadpool::{
@@ -78,6 +79,7 @@ impl managed::Manager for Manager {
             pid: OnceCell::new(),
             can_suppress_triggers: OnceCell::new(),
             calls_as_owner: AtomicU32::new(0),
+            owner_functions: Defined::default(),
         });
         Ok(Slot { connection, idle_since: Instant::now() })
     }
@@ -103,6 +105,7 @@ pub(super) struct Connection {
     /// The result of trying it, if the catalog shows no such privilege.
     pub can_suppress_triggers: OnceCell<bool>,
     pub calls_as_owner: AtomicU32,
+    pub owner_functions: Defined,
 }
 
 impl Deref for Connection {

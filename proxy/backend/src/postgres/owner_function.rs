@@ -1,0 +1,97 @@
+//! The temporary SECURITY DEFINER function through which a statement runs as a table's owner.
+
+use atone_undo_log::postgres::quote;
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{LazyLock, Mutex, PoisonError};
+
+/// How many functions one owner and result type may have at a time. Statements with other parameters mostly get another function,
+/// so that they do not replace each other's.
+const FUNCTIONS_PER_RESULT: u64 = 16;
+
+/// A function whose arguments are a statement and a row of its parameters.
+pub(super) struct Function {
+    pub name: String,
+    /// The statements that create or replace it.
+    definition: String,
+}
+
+impl Function {
+    /// `casts` has an item for each parameter: the type that it is cast to, if any. `columns` are the types of the result.
+    ///
+    /// `search_path` is a SET clause. It applies only inside the function, where the service account's rights do not.
+    pub(super) fn new(owner: &str, search_path: &str, casts: &[Option<&str>], columns: &[&str]) -> Self {
+        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        // Replacing a function changes neither its owner nor its result type, so each pair of them has its own names.
+        let variant = HASHER.hash_one((search_path, casts)) % FUNCTIONS_PER_RESULT;
+        let name = format!("pg_temp.atone_as_owner_{:x}_{variant}", HASHER.hash_one((owner, columns)));
+
+        let value = |(at, cast): (usize, &Option<&str>)| match cast {
+            Some(name) => format!("params.f{}::{name}", at + 1),
+            None => format!("params.f{}", at + 1),
+        };
+        let values: Vec<String> = casts.iter().enumerate().map(value).collect();
+        let using = if values.is_empty() { String::new() } else { format!(" USING {}", values.join(", ")) };
+        let columns: Vec<String> =
+            columns.iter().enumerate().map(|(at, kind)| format!("c{at} {kind}")).collect();
+        let (returns, verb) = match columns.is_empty() {
+            true => ("void".to_owned(), "EXECUTE"),
+            false => (format!("TABLE ({})", columns.join(", ")), "RETURN QUERY EXECUTE"),
+        };
+        let definition = format!(
+            "SET ROLE {}; CREATE OR REPLACE FUNCTION {name}(statement text, params record) RETURNS {returns} \
+             LANGUAGE plpgsql SECURITY DEFINER {search_path} AS {}; \
+             GRANT EXECUTE ON FUNCTION {name}(text, record) TO PUBLIC; RESET ROLE",
+            quote(owner),
+            literal(&format!("BEGIN {verb} statement{using}; END"))
+        );
+        Self { name, definition }
+    }
+
+    /// The query for the version of the function's row in `pg_proc`. Every change of the function gives another version.
+    pub(super) fn version_query(&self) -> String {
+        format!(
+            "SELECT pg_catalog.concat_ws(' ', oid, xmin, cmin, ctid) FROM pg_catalog.pg_proc \
+             WHERE oid = pg_catalog.to_regprocedure('{}(pg_catalog.text, pg_catalog.record)')",
+            self.name
+        )
+    }
+}
+
+/// The functions that the proxy has defined on one connection, by name. The server may have dropped them since.
+#[derive(Default)]
+pub(super) struct Defined(Mutex<HashMap<String, Written>>);
+
+struct Written {
+    definition: String,
+    /// The result of [`Function::version_query`] before any code of the owner had run.
+    version: String,
+}
+
+impl Defined {
+    /// The statements after which the function exists as the proxy defines it.
+    pub(super) fn define(&self, function: &Function) -> String {
+        let defined = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match defined.get(&function.name).filter(|written| written.definition == function.definition) {
+            None => function.definition.clone(),
+            Some(written) => {
+                let block = format!(
+                    "BEGIN IF ({}) IS DISTINCT FROM {} THEN EXECUTE {}; END IF; END",
+                    function.version_query(),
+                    literal(&written.version),
+                    literal(&function.definition)
+                );
+                format!("DO {}", literal(&block))
+            }
+        }
+    }
+
+    pub(super) fn remember(&self, function: Function, version: String) {
+        let written = Written { definition: function.definition, version };
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(function.name, written);
+    }
+}
+
+fn literal(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
+}
