@@ -141,7 +141,11 @@ pub struct TriggerBody {
 impl TriggerBody {
     /// `events` is the trigger's `pg_trigger.tgtype`, and `source` the text of its function.
     pub fn read(events: i16, source: &str) -> Self {
-        Self { events, routines: routines(source, Some(&[])), row_changes: super::row_changes_in(source) }
+        Self {
+            events,
+            routines: routines(source, true, Some(&[])),
+            row_changes: super::row_changes_in(source),
+        }
     }
 }
 
@@ -198,7 +202,7 @@ impl SideEffects {
                 && (all_writing.called.contains(name) || locking_routes.called.contains(name))
             {
                 let same_name = searching.entry(name.to_ascii_lowercase()).or_default();
-                same_name.extend(routines(body, Some(parameters)));
+                same_name.extend(routines(body, true, Some(parameters)));
             }
         }
         let renamers = objects.iter().filter(|object| object.body().is_some_and(may_choose_names));
@@ -259,10 +263,11 @@ impl SideEffects {
     }
 
     /// The searches of a statement that is not understood, such as a MERGE, and of the routines that it calls.
-    pub fn searches(&self, sql: &str, is_understood: bool) -> BTreeSet<Search> {
-        let mut own = routines(sql, None);
-        if is_understood {
-            own[0] = std::mem::take(&mut own[0]).only_calls();
+    /// `standard` is the session's `standard_conforming_strings`.
+    pub fn searches(&self, sql: &str, standard: bool, is_understood: bool) -> BTreeSet<Search> {
+        let mut own = routines(sql, standard, None);
+        if let Some(statement) = own.first_mut().filter(|_| is_understood) {
+            *statement = std::mem::take(statement).only_calls();
         }
         Routine::searches(&own, |name| self.searching.get(name).into_iter().flatten().collect())
     }
@@ -318,8 +323,8 @@ fn computing_names(objects: &[Object]) -> HashSet<String> {
 }
 
 /// A text, and the strings in it that it may run: the body of a DO, and dynamic SQL.
-fn routines(sql: &str, parameters: Option<&[String]>) -> Vec<Routine> {
-    let Ok(list) = token_list(sql, true) else { return Vec::new() };
+fn routines(sql: &str, standard: bool, parameters: Option<&[String]>) -> Vec<Routine> {
+    let Ok(list) = token_list(sql, standard) else { return Vec::from_iter(fragment(sql)) };
     let all = list.cursor();
     let is_block = parameters.is_none() && all.is(0, "DO");
     let is_dynamic = parameters.is_some() && all.has("EXECUTE");
@@ -327,14 +332,20 @@ fn routines(sql: &str, parameters: Option<&[String]>) -> Vec<Routine> {
     for string in all.tokens().iter().filter(|token| token.kind == Kind::String && (is_block || is_dynamic)) {
         let text = content(&sql[string.span()]);
         if is_block {
-            found.extend(routines(&text, Some(&[])));
+            found.extend(routines(&text, standard, Some(&[])));
         } else {
-            // It may end within a string, which the next part closes.
-            let list = token_list(text.replace('\'', " "), true);
-            found.extend(list.map(|list| Routine::read(list.cursor(), Some(&[])).without_values()));
+            found.extend(fragment(&text));
         }
     }
     found
+}
+
+/// Reads a text that may end within a string, such as a part of dynamic SQL. The content of its strings counts as SQL.
+fn fragment(text: &str) -> Option<Routine> {
+    // A quoted name or a comment may be open too. Without any such character, every text can be lexed.
+    let list = token_list(text.replace('\'', " "), true)
+        .or_else(|_| token_list(text.replace(['\'', '"', '$', '/'], " "), true));
+    Some(Routine::read(list.ok()?.cursor(), Some(&[])).without_values())
 }
 
 /// The text of a string literal. Backslashes stay.

@@ -70,7 +70,7 @@ impl Plan {
     pub(crate) fn searches(&self, catalog: &Arc<SideEffects>, only_routines: bool) -> BTreeSet<Search> {
         let effects = self.effects(catalog);
         effects.searches[usize::from(only_routines)]
-            .get_or_init(|| catalog.searches(&self.sql, only_routines))
+            .get_or_init(|| catalog.searches(&self.sql, self.standard_strings(), only_routines))
             .clone()
     }
 }
