@@ -203,9 +203,18 @@ impl Place {
             }
             holder.query("BEGIN").await.unwrap();
             let inside = holder.query(read).await;
-            // It writes the rows that it locks, so it holds their global locks.
-            assert_eq!(inside.is_ok(), read.contains("takes"), "{read}: {inside:?}");
+            // `takes` writes the rows that it locks, so it holds their global locks. `twice` locks nothing itself.
+            let is_accepted = read.contains("takes") || read.contains("twice");
+            assert_eq!(inside.is_ok(), is_accepted, "{read}: {inside:?}");
             holder.query("ROLLBACK").await.unwrap();
+        }
+        if !postgres {
+            // A locking read that calls such a function takes global locks like any other.
+            app.query("INSERT INTO o VALUES (7, 4)").await.unwrap();
+            let locked = holder.query("SELECT twice(v) FROM o WHERE id = 7 FOR UPDATE").await.unwrap();
+            assert_eq!(locked, [["8"]]);
+            let (_, message) = app.query("UPDATE o SET v = 0 WHERE id = 7").await.unwrap_err();
+            assert!(message.contains(LOCKED), "{message}");
         }
     }
 
