@@ -12,7 +12,7 @@
 use super::{
     BackendError,
     connect::SETUP,
-    owner_function::Function,
+    owner_function::{Function, ParameterType},
     owners::{functions_in_x, is_code, parts_of_y, y_has_code},
     pool::{Param, Session},
     raw_values::type_numbered,
@@ -66,14 +66,6 @@ pub(super) struct Query<'a> {
     pub params: &'a [Param<'a>],
     /// The types of its result columns. Empty if its rows are not needed.
     pub columns: &'a [&'a str],
-}
-
-/// How to send a value without running code, which would happen outside the function.
-pub(super) struct ParameterType {
-    /// A type with the same binary form.
-    pub sent_as: u32,
-    /// The real type, if it is another.
-    cast: Option<String>,
 }
 
 /// A row of [`TYPES`].
@@ -214,8 +206,7 @@ impl Session {
             query.params.iter().zip(&types).map(|((value, _), kind)| (*value, type_numbered(kind.sent_as)));
         let params: Vec<Param<'_>> = [(&query.sql as _, Type::TEXT)].into_iter().chain(sent).collect();
         let values: Vec<String> = (2..=params.len()).map(|number| format!("${number}")).collect();
-        let casts: Vec<_> = types.iter().map(|kind| kind.cast.as_deref()).collect();
-        let function = Function::new(owner, &runner.search_path, &casts, query.columns);
+        let function = Function::new(owner, &runner.search_path, &types, query.columns);
         let call = format!("SELECT * FROM {}($1, ROW({}))", function.name, values.join(", "));
 
         // One round trip has the call and the reset. After an error, the server refuses the rest of it.

@@ -9,6 +9,15 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 /// so that they do not replace each other's.
 const FUNCTIONS_PER_RESULT: u64 = 16;
 
+/// How to send a value without running code, which would happen outside the function.
+#[derive(Hash)]
+pub(super) struct ParameterType {
+    /// A type with the same binary form.
+    pub sent_as: u32,
+    /// The real type, if it is another.
+    pub cast: Option<String>,
+}
+
 /// A function whose arguments are a statement and a row of its parameters.
 pub(super) struct Function {
     pub name: String,
@@ -17,20 +26,20 @@ pub(super) struct Function {
 }
 
 impl Function {
-    /// `casts` has an item for each parameter: the type that it is cast to, if any. `columns` are the types of the result.
+    /// `types` are those of the parameters, and `columns` those of the result.
     ///
     /// `search_path` is a SET clause. It applies only inside the function, where the service account's rights do not.
-    pub(super) fn new(owner: &str, search_path: &str, casts: &[Option<&str>], columns: &[&str]) -> Self {
+    pub(super) fn new(owner: &str, search_path: &str, types: &[ParameterType], columns: &[&str]) -> Self {
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         // Replacing a function changes neither its owner nor its result type, so each pair of them has its own names.
-        let variant = HASHER.hash_one((search_path, casts)) % FUNCTIONS_PER_RESULT;
+        let variant = HASHER.hash_one((search_path, types)) % FUNCTIONS_PER_RESULT;
         let name = format!("pg_temp.atone_as_owner_{:x}_{variant}", HASHER.hash_one((owner, columns)));
 
-        let value = |(at, cast): (usize, &Option<&str>)| match cast {
+        let value = |(at, kind): (usize, &ParameterType)| match &kind.cast {
             Some(name) => format!("params.f{}::{name}", at + 1),
             None => format!("params.f{}", at + 1),
         };
-        let values: Vec<String> = casts.iter().enumerate().map(value).collect();
+        let values: Vec<String> = types.iter().enumerate().map(value).collect();
         let using = if values.is_empty() { String::new() } else { format!(" USING {}", values.join(", ")) };
         let columns: Vec<String> =
             columns.iter().enumerate().map(|(at, kind)| format!("c{at} {kind}")).collect();
@@ -38,12 +47,14 @@ impl Function {
             true => ("void".to_owned(), "EXECUTE"),
             false => (format!("TABLE ({})", columns.join(", ")), "RETURN QUERY EXECUTE"),
         };
+        // The server keeps the types of a function's first call, so other types need another definition.
+        let sent_types = Vec::from_iter(types.iter().map(|kind| kind.sent_as));
         let definition = format!(
             "SET ROLE {}; CREATE OR REPLACE FUNCTION {name}(statement text, params record) RETURNS {returns} \
              LANGUAGE plpgsql SECURITY DEFINER {search_path} AS {}; \
              GRANT EXECUTE ON FUNCTION {name}(text, record) TO PUBLIC; RESET ROLE",
             quote(owner),
-            literal(&format!("BEGIN {verb} statement{using}; END"))
+            literal(&format!("BEGIN {verb} statement{using}; END /* {sent_types:?} */"))
         );
         Self { name, definition }
     }
