@@ -299,6 +299,15 @@ pub const READ_CHECKED: &str = "isolation = \"read_checked\"";
 /// The line for the isolation of the older defaults.
 pub const READ_SPECULATIVE: &str = "isolation = \"read_speculative\"";
 
+/// What a debug proxy knows of a query's text.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Outline {
+    /// All that it can read, as in a release.
+    Parsed,
+    /// Nothing: the outline of every query that names a table is `Unknown`. Writes keep theirs.
+    Blind,
+}
+
 /// A `[[database]]` section, without its `listen`.
 pub struct Section {
     name: String,
@@ -416,6 +425,23 @@ impl Proxy {
     pub fn lose_reservations(&mut self) -> Result<()> {
         self.shorten_lock_wait()?;
         self.restart_with("proxy.reserve=fail")
+    }
+
+    /// Gives a new proxy this outline. A blind one needs a restart.
+    pub fn set_outline(&mut self, outline: Outline) -> Result<()> {
+        if outline == Outline::Parsed {
+            return Ok(());
+        }
+        // After a kill, the first global write would wait for the old leases.
+        self.stop()?;
+        self.0.env = &[("ATONE_BLIND_OUTLINE", "1")];
+        self.restart()
+    }
+
+    /// How many statements with an unknown part it has counted for this kind of database.
+    pub fn unknown_statements(&self, kind: Kind) -> Result<u64> {
+        let database = kind.resource();
+        self.http().counter(&format!("atone_proxy_unknown_statements_total{{database=\"{database}\"}}"))
     }
 
     /// Restarts a proxy that embeds its coordinator, with other sections for the same databases.

@@ -150,13 +150,24 @@ impl Client {
 async fn mysql(conn: &mut Conn, text: &str, values: Option<&[&str]>) -> mysql_async::Result<Answer> {
     let value = |text: &&str| text.parse().map_or_else(|_| text.trim_matches('\'').into(), Value::Int);
     let rows: Vec<Row> = match values {
-        None => conn.query(text).await?,
+        None => rows_of_all_results(conn, text).await?,
         Some([]) => conn.exec(text, Params::Empty).await?,
         Some(values) => conn.exec(text, values.iter().map(value).collect::<Vec<Value>>()).await?,
     };
     let text = |value: &Value| value.as_sql(true).replace('\'', "");
     let rows: Rows = rows.into_iter().map(|row| row.unwrap().iter().map(text).collect()).collect();
     Ok(Answer { count: conn.affected_rows().max(rows.len() as u64), rows })
+}
+
+async fn rows_of_all_results(conn: &mut Conn, text: &str) -> mysql_async::Result<Vec<Row>> {
+    let mut results = conn.query_iter(text).await?;
+    let mut rows = results.collect::<Row>().await?;
+    while !results.is_empty() {
+        rows.extend(results.collect::<Row>().await?);
+    }
+    // This reports an error of the last statement.
+    results.drop_result().await?;
+    Ok(rows)
 }
 
 /// A parameter that is text or a UUID, whichever the server expects.

@@ -109,6 +109,8 @@ impl<'a> Executor<'a> {
         }
         self.running.insert(client.id, step.clone());
         let start = self.tick;
+        let decided_xid =
+            self.xids.get(&transaction.number).filter(|_| step.action == Action::Decide).cloned();
         self.tasks.spawn(async move {
             let mut sql = statement.text();
             if discard {
@@ -121,6 +123,11 @@ impl<'a> Executor<'a> {
             }
             if discard || answer.is_refusal() {
                 client.must("ROLLBACK").await;
+            }
+            if let Some(xid) = decided_xid.filter(|_| answer.is_refusal()) {
+                // The error of a commit can come before the end of its undo.
+                let rollback = Statement::plain(format!("SELECT atone_rollback('{xid}')"));
+                while client.run(&rollback).await.is_value("rolling_back") {}
             }
             (client, Event { step, sql, start, end: start, answer, claim })
         });

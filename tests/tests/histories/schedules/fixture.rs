@@ -6,6 +6,7 @@ use super::executor::{Executor, Route};
 use super::lock_views::LockViews;
 use super::schedule::{MAX_SESSIONS, Schedule, Step, TABLES, definition};
 use super::trace::Trace;
+use atone_tests::servers::atone::Outline;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Database, Kind, Proxy};
@@ -22,14 +23,23 @@ pub(crate) struct Fixture {
     /// Fills and reads the tables, directly.
     owner: Client,
     views: LockViews,
-    _proxies: [Proxy; 2],
+    pub proxies: [Proxy; 2],
     coordinators: Coordinators,
     _database: Database,
 }
 
 impl Fixture {
     pub(crate) async fn start(kind: Kind, profile: Profile, nodes: usize) -> Result<Self> {
-        let database = Database::lease(kind)?;
+        Self::on(Database::lease(kind)?, profile, nodes, Outline::Parsed).await
+    }
+
+    pub(crate) async fn on(
+        database: Database,
+        profile: Profile,
+        nodes: usize,
+        outline: Outline,
+    ) -> Result<Self> {
+        let kind = database.kind();
         let port = database.port();
         create_schema(kind, port, SCHEMA).await?;
         let mut owner = Client::open(kind, port, SCHEMA, 0).await?;
@@ -38,7 +48,10 @@ impl Fixture {
         }
         let coordinators = Coordinators::start(profile, nodes)?;
         let proxy = || Proxy::start(profile, Some(&coordinators.addresses()), &[&database]);
-        let proxies = [proxy()?, proxy()?];
+        let mut proxies = [proxy()?, proxy()?];
+        for proxy in &mut proxies {
+            proxy.set_outline(outline)?;
+        }
         // A seed then behaves alone as it does after other seeds.
         Session::open(kind, proxies[0].port(kind), SCHEMA)
             .await?
@@ -53,7 +66,14 @@ impl Fixture {
             direct.push(Some(Client::open(kind, port, SCHEMA, number).await?));
         }
         let views = LockViews::open(kind, port, SCHEMA).await?;
-        Ok(Self { kind, proxied, direct, owner, views, _proxies: proxies, coordinators, _database: database })
+        Ok(Self { kind, proxied, direct, owner, views, proxies, coordinators, _database: database })
+    }
+
+    /// Sets the lock wait of the sessions that use a proxy.
+    pub(crate) async fn set_lock_wait(&mut self, milliseconds: u32) {
+        for client in self.proxied.iter_mut().flatten() {
+            client.set_lock_wait(milliseconds).await;
+        }
     }
 
     /// Resets the tables and sessions as the schedule says, and runs these steps.

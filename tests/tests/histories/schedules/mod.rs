@@ -5,11 +5,13 @@
 //! for their rows, and accept no needless lock error. Those in `faults` do the same through an election among three coordinators.
 //! `written` has the schedules with a documented lock error or wait.
 //! `stored_reads` has its own schedules and oracle, for transactions that store what they have read. So has `xa`, for XA branches.
+//! `blind` runs schedules through proxies that cannot read any query.
 //!
 //! `ATONE_SCHEDULES` sets the number of schedules per test, and `ATONE_SCHEDULE_FROM` the first seed (default 1).
 //! `ATONE_SCHEDULE_SEED` runs and prints a single schedule. `ATONE_SCHEDULE_SHRINK` sets how many failures are shrunk.
 //! `ATONE_SCHEDULE_RELEASE` names a directory with the programs of an earlier release, for a comparison.
 
+mod blind;
 mod client;
 mod coordinators;
 mod executor;

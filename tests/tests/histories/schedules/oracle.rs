@@ -132,7 +132,17 @@ pub(crate) async fn judge(
     Ok(verdict)
 }
 
-/// Every decision succeeds, and no row remains of a transaction that was refused or rolled back.
+/// Judges only the answers and rows. Any statement or commit may have waited, or got a lock error or a refusal.
+pub(crate) async fn judge_rows(
+    fixture: &mut Fixture,
+    schedule: &Schedule,
+    trace: &Trace,
+) -> Result<(), String> {
+    check_undone_rows(trace)?;
+    find_replay(fixture, schedule, trace).await.map(drop).map_err(|finding| finding.detail)
+}
+
+/// Every decision succeeds, and takes effect.
 fn check_decisions(trace: &Trace) -> Result<(), String> {
     for Event { step, answer, .. } in &trace.events {
         let number = step.transaction.number;
@@ -140,6 +150,13 @@ fn check_decisions(trace: &Trace) -> Result<(), String> {
         if step.action == Action::Decide && !is_decided && !is_refused_after_election(trace, step, answer) {
             return Err(format!("-- The decision of transaction {number} failed.\n"));
         }
+    }
+    check_undone_rows(trace)
+}
+
+/// No row remains of a transaction that was refused or rolled back.
+fn check_undone_rows(trace: &Trace) -> Result<(), String> {
+    for number in trace.events.iter().map(Event::number) {
         if trace.is_undone(number)
             && trace.tables.values().flatten().any(|row| row[WRITER] == number.to_string())
         {

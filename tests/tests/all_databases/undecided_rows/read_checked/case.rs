@@ -1,7 +1,8 @@
 //! The tables and connections for one scenario in one form. Each case has a new schema, so no cache knows its tables.
 
 use super::fixture::{Fixture, commit_globally};
-use super::forms::{Form, Key, Spelling};
+use super::forms::{Form, Key, Spelling, Trace, WriteTarget};
+use super::wrapping::{SqlPrepared, Wrapping};
 use crate::undecided_rows::Checked;
 use crate::undecided_rows::client::{Answer, Client};
 use atone_tests::servers::Kind;
@@ -10,9 +11,11 @@ use atone_tests::session::Session;
 
 /// The writer's account, and another. Neither owns a table.
 const ACCOUNTS: [(&str, &str); 2] = [("seller", "password"), ("buyer", "password")];
-const TABLES: [&str; 3] = ["product", "item", "report"];
+const TABLES: [&str; 5] = ["product", "item", "report", "product_view", "report_view"];
 const ROWS: &str = "INSERT INTO product VALUES (#1, 'a', 1, 1, 10, 0), (#2, 'b', 1, 1, 10, 0), (#3, 'c', 1, 2, 10, 0) \
-    | INSERT INTO item VALUES (1, #1), (2, #2), (3, NULL)";
+    | INSERT INTO item VALUES (1, #1, 0), (2, #2, 0), (3, NULL, 0)";
+const VIEWS: &str =
+    "CREATE VIEW product_view AS SELECT * FROM product | CREATE VIEW report_view AS SELECT * FROM report";
 const POLICY: &str = "ALTER TABLE product ENABLE ROW LEVEL SECURITY \
     | CREATE POLICY own ON product USING (tenant = current_setting('app.tenant')::int)";
 /// The highest number that follows `#` in a statement.
@@ -40,13 +43,29 @@ async fn create_tables(owner: &mut Client, kind: Kind, schema: &str, key: Key) {
     let key = key.column_type(kind);
     let tables = format!(
         "CREATE TABLE product (id {key} PRIMARY KEY, sku VARCHAR(20) NOT NULL UNIQUE, tenant INT, shelf INT, price INT, note INT) \
-         | CREATE TABLE item (nr INT PRIMARY KEY, product_id {key}) | CREATE TABLE report (nr INT PRIMARY KEY, total INT)"
+         | CREATE TABLE item (nr INT PRIMARY KEY, product_id {key}, visits INT) \
+         | CREATE TABLE report (nr INT PRIMARY KEY, total INT)"
     );
     owner.run(&tables).await.unwrap();
     if kind.is_postgres() {
         owner.must(&format!("GRANT USAGE ON SCHEMA {schema} TO PUBLIC")).await;
         owner.must("GRANT SELECT, INSERT, UPDATE, DELETE ON product, item, report TO PUBLIC").await;
     }
+}
+
+async fn create_views(owner: &mut Client, kind: Kind) {
+    owner.run(VIEWS).await.unwrap();
+    if kind.is_postgres() {
+        owner.must("GRANT SELECT, INSERT, UPDATE ON product_view, report_view TO PUBLIC").await;
+    }
+}
+
+/// Commits a global transaction, and returns the comment with which a job continues its trace.
+pub(crate) async fn trace_of_committed_request(client: &mut Client) -> String {
+    client.begin_global().await;
+    let comment = format!("/*tracestate='atone%3D{}'*/", client.xid.as_ref().expect("it has begun"));
+    client.decide(true).await.unwrap();
+    comment
 }
 
 /// Turns a scenario's statements into those of its case.
@@ -65,8 +84,14 @@ impl Names {
         })
     }
 
-    /// Also spells the tables as the reader does.
+    /// Also names and spells the tables as the reader does.
     fn for_reader(&self, sql: &str) -> String {
+        let sql = match self.form.write_target {
+            WriteTarget::Table => sql.to_owned(),
+            WriteTarget::View => sql
+                .replace("UPDATE product", "UPDATE product_view")
+                .replace("INTO report", "INTO report_view"),
+        };
         let spell = |word: &str| match self.form.spelling {
             _ if !TABLES.contains(&word) => word.to_owned(),
             Spelling::Plain => word.to_owned(),
@@ -77,7 +102,7 @@ impl Names {
             }
             Spelling::Qualified => format!("{}.{word}", self.schema),
         };
-        Vec::from_iter(self.with_keys(sql).split(' ').map(spell)).join(" ")
+        Vec::from_iter(self.with_keys(&sql).split(' ').map(spell)).join(" ")
     }
 }
 
@@ -106,8 +131,15 @@ impl Case {
         if form.row_security {
             owner.run(POLICY).await.unwrap();
         }
+        if form.write_target == WriteTarget::View {
+            create_views(&mut owner, kind).await;
+        }
 
-        let writer = open(ACCOUNTS[0], fixture.port(0), &schema).await;
+        let mut writer = open(ACCOUNTS[0], fixture.port(0), &schema).await;
+        let comment = match form.trace {
+            Trace::Absent => None,
+            Trace::OfCommittedRequest => Some(trace_of_committed_request(&mut writer).await),
+        };
         let account = ACCOUNTS[usize::from(form.other_account)];
         let home = if form.switches_schema { "shop" } else { &schema };
         let mut client = open(account, fixture.port(usize::from(form.second_proxy)), home).await;
@@ -120,12 +152,14 @@ impl Case {
                 client.close_statement(&sql.replace("{1}", "?")).await;
             }
         }
-        Self {
-            reader: ReadingClient { client, names: names.clone(), is_in_block: false },
-            names,
-            owner,
-            writer,
-        }
+        let reader = ReadingClient {
+            client,
+            names: names.clone(),
+            comment,
+            prepared_texts: Vec::new(),
+            is_in_block: false,
+        };
+        Self { names, owner, writer, reader }
     }
 
     /// Ends all transactions, whatever the scenario has left open.
@@ -139,6 +173,10 @@ impl Case {
 pub(crate) struct ReadingClient {
     pub client: Client,
     names: Names,
+    /// The comment after each statement.
+    comment: Option<String>,
+    /// The texts that it has given to SQL's `PREPARE`. Each one's position is its number.
+    prepared_texts: Vec<String>,
     is_in_block: bool,
 }
 
@@ -161,8 +199,46 @@ impl ReadingClient {
         Ok(())
     }
 
-    pub(crate) async fn run(&mut self, script: &str) -> Checked<Answer> {
-        self.client.run(&self.names.for_reader(script)).await
+    /// Runs one statement in the form of the case.
+    pub(crate) async fn run(&mut self, sql: &str) -> Checked<Answer> {
+        self.run_wrapped(self.names.form.wrapping, sql).await
+    }
+
+    /// Runs a read whose transaction must not write, because its commit would then wait.
+    pub(crate) async fn run_without_write(&mut self, sql: &str) -> Checked<Answer> {
+        let wrapping = self.names.form.wrapping;
+        self.run_wrapped(if wrapping == Wrapping::AfterWrite { Wrapping::AfterRead } else { wrapping }, sql)
+            .await
+    }
+
+    async fn run_wrapped(&mut self, wrapping: Wrapping, sql: &str) -> Checked<Answer> {
+        let sql = wrapping.apply(&self.names.for_reader(sql));
+        self.client.prepared = self.names.form.prepared && wrapping.fits_binary_protocol();
+        if wrapping == Wrapping::Executed { self.execute(&sql).await } else { self.send(&sql).await }
+    }
+
+    /// Runs the statement by SQL's `EXECUTE`, and prepares it the first time.
+    async fn execute(&mut self, sql: &str) -> Checked<Answer> {
+        let Names { kind, form, .. } = self.names;
+        let statement = if form.prepared {
+            SqlPrepared::with_parameters(kind, sql)
+        } else {
+            SqlPrepared::with_literals(kind, sql)
+        };
+        let known = self.prepared_texts.iter().position(|text| *text == statement.text);
+        let number = known.unwrap_or(self.prepared_texts.len());
+        if known.is_none() {
+            self.send(&statement.prepare(number)).await?;
+            self.prepared_texts.push(statement.text.clone());
+        }
+        self.send(&statement.execute(number)).await
+    }
+
+    async fn send(&mut self, script: &str) -> Checked<Answer> {
+        match &self.comment {
+            Some(comment) => self.client.run(&format!("{script} {comment}")).await,
+            None => self.client.run(script).await,
+        }
     }
 
     pub(crate) async fn commit_locally(&mut self) -> Checked {

@@ -8,6 +8,9 @@ use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use std::fmt::Debug;
 
+/// The table for [`Fixture::await_views`].
+pub(crate) const EVENT_TABLE: &str = "CREATE TABLE event_marker (id INT PRIMARY KEY)";
+
 pub(crate) struct Fixture {
     pub kind: Kind,
     pub proxies: [Proxy; 2],
@@ -18,10 +21,15 @@ pub(crate) struct Fixture {
 impl Fixture {
     /// Runs the definitions in the schema `shop`. Also returns a direct connection.
     pub(crate) async fn start(kind: Kind, definitions: &[&str]) -> (Self, Client) {
-        let database = Database::lease(kind).unwrap();
+        Self::on(Database::lease(kind).unwrap(), definitions, "").await
+    }
+
+    /// The same on this server, with these further keys in the proxies' `[[database]]` section.
+    pub(crate) async fn on(database: Database, definitions: &[&str], keys: &str) -> (Self, Client) {
+        let kind = database.kind();
         let direct = create_schema(&database, definitions).await;
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
-        let proxy = || Proxy::serving(Some(&coordinator), &[Section::of(&database, "")]).unwrap();
+        let proxy = || Proxy::serving(Some(&coordinator), &[Section::of(&database, keys)]).unwrap();
         (Self { kind, proxies: [proxy(), proxy()], coordinator, database }, direct)
     }
 
@@ -58,6 +66,24 @@ impl Fixture {
         Ok(result)
     }
 
+    /// Runs the work, and the writer's `reaction` as soon as the work has ended or waits for it.
+    pub(crate) async fn beside<T>(
+        &self,
+        writer: &mut Client,
+        work: impl Future<Output = T>,
+        reaction: impl AsyncFnOnce(&mut Client) -> Checked,
+    ) -> Checked<T> {
+        let mut work = Box::pin(work);
+        let early_result = tokio::select! {
+            result = &mut work => Some(result),
+            () = self.is_awaited(writer) => None,
+        };
+        let rest = async { if let Some(result) = early_result { result } else { work.await } };
+        let (result, reacted) = tokio::join!(rest, Box::pin(reaction(writer)));
+        reacted.map_err(|why| format!("the writer failed: {why}"))?;
+        Ok(result)
+    }
+
     /// Runs the work, and fails if it waits for the writer.
     pub(crate) async fn without_wait<T>(
         &self,
@@ -70,6 +96,12 @@ impl Fixture {
             () = self.is_awaited(writer) => {}
         }
         work.await.and(Err("it waited".to_owned()))
+    }
+
+    /// Waits until both proxies know of every undo that has ended. A view may lag in those, but it has each answered Register and
+    /// all events before it. So this registers a branch. It needs the table of [`EVENT_TABLE`].
+    pub(crate) async fn await_views(&self) {
+        self.writer("INSERT INTO event_marker VALUES (1)").await.decide(false).await.unwrap();
     }
 
     async fn is_awaited(&self, writer: &Client) {
@@ -85,6 +117,25 @@ pub(crate) async fn commit_globally(client: &mut Client) -> Checked {
         client.xid = Some(xid);
     }
     same("the rows of the commit", answer?.count, 1)
+}
+
+/// The writer's reaction in most cases.
+pub(crate) async fn roll_back(writer: &mut Client) -> Checked {
+    writer.decide(false).await
+}
+
+/// Whether an application retries its transaction after this error.
+pub(crate) fn is_retryable(error: &str) -> bool {
+    has_code(error, &["1205", "1213", "40001", "40P01", "55P03"])
+}
+
+/// Whether the proxy has refused a statement that it cannot protect.
+pub(crate) fn is_refusal(error: &str) -> bool {
+    has_code(error, &["1235", "0A000"])
+}
+
+fn has_code(error: &str, codes: &[&str]) -> bool {
+    codes.iter().any(|code| error.starts_with(&format!("error {code}:")))
 }
 
 /// Why a reader cannot commit.

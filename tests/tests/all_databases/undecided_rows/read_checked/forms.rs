@@ -1,7 +1,8 @@
 //! The forms of a scenario: all that must not change its result.
 
+use super::wrapping::Wrapping;
 use atone_tests::servers::Kind;
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Form {
@@ -20,6 +21,24 @@ pub(crate) struct Form {
     pub row_security: bool,
     pub spelling: Spelling,
     pub key: Key,
+    pub wrapping: Wrapping,
+    pub write_target: WriteTarget,
+    pub trace: Trace,
+}
+
+/// What the reader's writes name. Its reads name the tables, because a read through a view is a search.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriteTarget {
+    Table,
+    View,
+}
+
+/// The trace in a comment of the reader's statements.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Trace {
+    Absent,
+    /// The reader is a job that a request has started. That request has committed, so the job's transactions are local.
+    OfCommittedRequest,
 }
 
 /// How the reader writes a table's name. The writer uses the plain one.
@@ -65,6 +84,7 @@ impl Form {
     /// A few forms, among which any two values of two fields occur together.
     pub(crate) fn pairwise(kind: Kind) -> Vec<Self> {
         let policies = if kind.is_postgres() { 2 } else { 1 };
+        let wrappings = Wrapping::all(kind);
         let form = |values: Vec<usize>| Self {
             block: values[0] == 1,
             prepared: values[1] == 1,
@@ -75,34 +95,64 @@ impl Form {
             row_security: values[6] == 1,
             spelling: [Spelling::Plain, Spelling::Quoted, Spelling::Qualified][values[7]],
             key: [Key::Integer, Key::Text, Key::Uuid][values[8]],
+            wrapping: wrappings[values[9]],
+            write_target: [WriteTarget::Table, WriteTarget::View][values[10]],
+            trace: [Trace::Absent, Trace::OfCommittedRequest][values[11]],
         };
-        cover_pairs(&[2, 2, 2, 2, 2, 2, policies, 3, 3]).into_iter().map(form).collect()
+        cover_pairs(&[2, 2, 2, 2, 2, 2, policies, 3, 3, wrappings.len(), 2, 2])
+            .into_iter()
+            .map(form)
+            .collect()
+    }
+
+    /// This form without what a global transaction refuses: a write through a view, a second xid, and `EXECUTE` on MySQL or of a
+    /// locking read.
+    pub(crate) fn in_global_transaction(self, kind: Kind, statement: &str) -> Self {
+        let may_execute = kind.is_postgres() && !statement.ends_with("FOR UPDATE");
+        let is_refused = self.wrapping == Wrapping::Executed && !may_execute;
+        let wrapping = if is_refused { Wrapping::Bare } else { self.wrapping };
+        Self { wrapping, write_target: WriteTarget::Table, trace: Trace::Absent, ..self }
     }
 }
 
-/// Chooses combinations of values until all pairs are covered, each time the one that covers the most new pairs. `sizes` has the
-/// number of values of each field.
+/// A field's position, and one of its values.
+type Choice = (usize, usize);
+
+/// Chooses combinations of values until all pairs are covered. `sizes` has the number of values of each field.
+///
+/// A combination starts from a missing pair. Each further field gets the value that covers the most missing pairs.
 fn cover_pairs(sizes: &[usize]) -> Vec<Vec<usize>> {
-    let mut combinations = vec![Vec::new()];
-    for &size in sizes {
-        let longer =
-            combinations.iter().flat_map(|start| (0..size).map(|value| [&start[..], &[value]].concat()));
-        combinations = longer.collect();
-    }
-    let mut missing: HashSet<_> = combinations.iter().flat_map(|values| pairs(values)).collect();
-    let mut chosen = Vec::new();
-    while !missing.is_empty() {
-        let gain = |values: &&Vec<usize>| pairs(values).filter(|pair| missing.contains(pair)).count();
-        let best = combinations.iter().max_by_key(gain).expect("there are combinations");
-        for pair in pairs(best) {
-            missing.remove(&pair);
+    let choices_of = |field: usize| (0..sizes[field]).map(move |value| (field, value));
+    let mut missing = pairs(&Vec::from_iter((0..sizes.len()).flat_map(choices_of)));
+    let mut combinations = Vec::new();
+    while let Some(first_pair) = missing.last() {
+        let mut chosen = first_pair.to_vec();
+        for field in 0..sizes.len() {
+            if chosen.iter().any(|(chosen_field, _)| *chosen_field == field) {
+                continue;
+            }
+            let gain = |choice: &Choice| {
+                chosen.iter().filter(|other| missing.contains(&pair(*choice, **other))).count()
+            };
+            // Ties go to each value in turn, so that no value fills most of the combinations.
+            let mut candidates = Vec::from_iter(choices_of(field));
+            candidates.rotate_left(combinations.len() % sizes[field]);
+            let best = candidates.into_iter().max_by_key(gain).expect("a field has values");
+            chosen.push(best);
         }
-        chosen.push(best.clone());
+        missing = &missing - &pairs(&chosen);
+        chosen.sort();
+        combinations.push(chosen.into_iter().map(|(_, value)| value).collect());
     }
-    chosen
+    combinations
 }
 
-/// Each two fields of a combination, as their positions followed by their values.
-fn pairs(values: &[usize]) -> impl Iterator<Item = [usize; 4]> {
-    (0..values.len()).flat_map(move |one| (0..one).map(move |other| [one, other, values[one], values[other]]))
+/// Each two of these choices that concern different fields.
+fn pairs(choices: &[Choice]) -> BTreeSet<[Choice; 2]> {
+    let all = choices.iter().flat_map(|one| choices.iter().map(|other| pair(*one, *other)));
+    all.filter(|[(one_field, _), (other_field, _)]| one_field != other_field).collect()
+}
+
+fn pair(one: Choice, other: Choice) -> [Choice; 2] {
+    [one.min(other), one.max(other)]
 }

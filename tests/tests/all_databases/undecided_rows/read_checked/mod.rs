@@ -1,36 +1,80 @@
 //! The level `read_checked`: a transaction that has loaded a row cannot commit a write if that version of the row is rolled back.
 //!
-//! `scenarios` is one table of cases, which runs in the `forms` that must not matter. `results` has the ways in which rows reach a
-//! client. `faults` takes the leader away and blocks a rollback. `batches` loads rows beside thousands of undecided ones.
-//! `names` has the cases that only PostgreSQL has.
+//! | module | cases |
+//! |---|---|
+//! | `scenarios` | One table of cases, which runs in the `forms` that must not matter. |
+//! | `blind` | The same, through proxies that cannot read any query. |
+//! | `composed` | Generated reads: how a key reaches its table, and how it is returned. |
+//! | `results` | The ways in which rows reach a client. |
+//! | `unusual_loads` | Loads by writes, `COPY` and `SET`, and of tables with unusual names. |
+//! | `time_conditions` | Loads whose condition no longer holds at the commit. |
+//! | `later_saves` | Writes that follow a load in a later transaction. |
+//! | `indirect_writes` | Local writes that must find a hidden row, although they do not name its table plainly. |
+//! | `unprotected` | The manual's list of reads that make no dependency. |
+//! | `faults` | A lost leader, and a blocked rollback. |
+//! | `batches` | Loads beside thousands of undecided rows. |
+//! | `names` | What only PostgreSQL has. |
 
 mod batches;
+mod blind;
 mod case;
+mod composed;
+mod connection;
 mod faults;
 mod fixture;
 mod forms;
+mod indirect_writes;
+mod later_saves;
 mod names;
 mod results;
 mod scenarios;
+mod selection;
+mod time_conditions;
+mod unprotected;
+mod unusual_loads;
+mod wrapping;
+
+use atone_tests::servers::database::Release;
+use atone_tests::servers::{Database, Kind};
+
+/// Defines a test that calls the function of the same name with this argument.
+macro_rules! define_test {
+    ($(#[$tier:meta])* $module:ident::$test:ident($argument:expr)) => {
+        #[tokio::test]
+        $(#[$tier])*
+        async fn $test() {
+            super::$module::$test($argument).await;
+        }
+    };
+}
+
+/// Defines the tests that run on any release of a server.
+macro_rules! release_tests {
+    ($(#[$tier:meta])* on $database:expr) => {
+        define_test!($(#[$tier])* scenarios::each_scenario_ends_alike_in_all_forms($database));
+        define_test!($(#[$tier])* blind::a_blind_outline_gives_no_wrong_row($database));
+        define_test!($(#[$tier])* composed::a_composed_read_loads_its_row_and_no_other($database));
+        define_test!($(#[$tier])* unusual_loads::an_unusual_load_stores_no_undone_value($database));
+        define_test!($(#[$tier])* time_conditions::a_condition_counts_as_it_stood_at_the_read($database));
+        define_test!($(#[$tier])* later_saves::a_later_save_depends_on_the_load_of_its_row($database));
+        define_test!($(#[$tier])* indirect_writes::an_indirect_write_waits_for_a_hidden_row($database));
+        define_test!($(#[$tier])* unprotected::an_unprotected_read_makes_no_dependency($database));
+    };
+}
 
 /// Defines each test for one kind of server.
 macro_rules! server_tests {
     ($(#[$tier:meta])* $server:ident: $kind:ident) => {
         mod $server {
-            server_tests!($(#[$tier])* $kind, scenarios::each_scenario_ends_alike_in_all_forms);
-            server_tests!($(#[$tier])* $kind, results::a_returned_row_is_loaded_however_it_arrives);
-            server_tests!($(#[$tier])* $kind, faults::a_load_without_a_leader_is_checked_later);
-            server_tests!($(#[$tier])* $kind, faults::a_reader_learns_that_a_rollback_is_blocked);
-            server_tests!(#[ignore = "full tier"] $kind, faults::a_tagged_load_without_a_leader_ends_its_connection);
-            server_tests!(#[ignore = "full tier"] $kind, batches::a_load_by_an_integer_or_uuid_sends_no_further_query);
-            server_tests!(#[ignore = "full tier"] $kind, batches::a_load_by_text_concerns_only_its_row);
-        }
-    };
-    ($(#[$tier:meta])* $kind:ident, $module:ident::$test:ident) => {
-        #[tokio::test]
-        $(#[$tier])*
-        async fn $test() {
-            super::$module::$test(atone_tests::servers::Kind::$kind).await;
+            use super::{Database, Kind};
+
+            release_tests!($(#[$tier])* on Database::lease(Kind::$kind).unwrap());
+            define_test!($(#[$tier])* results::a_returned_row_is_loaded_however_it_arrives(Kind::$kind));
+            define_test!($(#[$tier])* faults::a_load_without_a_leader_is_checked_later(Kind::$kind));
+            define_test!($(#[$tier])* faults::a_reader_learns_that_a_rollback_is_blocked(Kind::$kind));
+            define_test!(#[ignore = "full tier"] faults::a_tagged_load_without_a_leader_ends_its_connection(Kind::$kind));
+            define_test!(#[ignore = "full tier"] batches::a_load_by_an_integer_or_uuid_sends_no_further_query(Kind::$kind));
+            define_test!(#[ignore = "full tier"] batches::a_load_by_text_concerns_only_its_row(Kind::$kind));
         }
     };
 }
@@ -39,3 +83,9 @@ server_tests!(mariadb: Maria);
 server_tests!(postgresql_15: Pg15);
 server_tests!(#[ignore = "full tier"] mysql_9: MySql);
 server_tests!(#[ignore = "full tier"] postgresql_18: Pg18);
+
+mod mysql_8_0 {
+    use super::{Database, Release};
+
+    release_tests!(#[ignore = "full tier"] on Database::start_release(Release::MySql80, &[]).unwrap());
+}

@@ -3,15 +3,13 @@
 //! Each read returns row 2 of its table, and not row 3. It runs beside an undecided change of row 2, whose rollback must fail
 //! the reader, and beside one of row 3, whose rollback must not. The scripts are those of `atone_tests::{mysql, postgres}::script`.
 
+use super::connection::Connection;
 use super::fixture::{Fixture, ReaderError, commit_globally};
 use crate::undecided_rows::client::Client;
 use crate::undecided_rows::{Checked, Failures, same};
-use atone_tests::form::Form;
 use atone_tests::mysql::raw::Capabilities;
 use atone_tests::servers::Kind;
-use atone_tests::servers::database::APP;
-use atone_tests::servers::postgres::SHOP;
-use atone_tests::{mysql, postgres, tier};
+use atone_tests::tier;
 
 const TABLES: [&str; 6] = [
     "CREATE TABLE product (id INT PRIMARY KEY, shelf INT, label VARCHAR(20), successor INT)",
@@ -217,70 +215,5 @@ impl Case {
             direct.must("SELECT id FROM report WHERE total = 1").await.len(),
             usize::from(!fails),
         )
-    }
-}
-
-/// A raw connection to the second proxy.
-enum Connection {
-    MySql(mysql::script::Session),
-    Postgres(postgres::Raw),
-}
-
-impl Connection {
-    async fn open(fixture: &Fixture, capabilities: Capabilities) -> Self {
-        let port = fixture.port(1);
-        if fixture.kind.is_postgres() {
-            Self::Postgres(
-                postgres::Raw::connect(port, APP, SHOP, &[("search_path", "shop")])
-                    .await
-                    .unwrap()
-                    .gathering(),
-            )
-        } else {
-            let raw = mysql::Raw::connect(port, APP, "shop", capabilities).await.unwrap();
-            Self::MySql(mysql::script::Session::new(raw))
-        }
-    }
-
-    /// Runs a script with this tag, up to its first error. Returns all that the server has sent.
-    async fn play(&mut self, script: &str, xid: Option<&str>) -> Checked<String> {
-        let mut received = Vec::new();
-        for line in script.lines().map(str::trim) {
-            let line = match (line.split_once(' '), xid) {
-                (Some((command @ ("Q" | "P"), sql)), Some(xid)) => {
-                    format!("{command} {}", Form::Tags.statement(sql, xid))
-                }
-                _ => line.to_owned(),
-            };
-            received.extend(self.send(&line).await.map_err(|why| format!("{why} ({line})"))?);
-        }
-        Ok(String::from_utf8_lossy(&received).into_owned())
-    }
-
-    async fn send(&mut self, line: &str) -> Checked<Vec<u8>> {
-        let mut received = Vec::new();
-        match self {
-            Self::MySql(session) => {
-                for packet in session.say(line).await.expect(line) {
-                    if let [0xff, low, high, message @ ..] = &packet.body[..] {
-                        return Err(format!(
-                            "error {}: {}",
-                            u16::from_le_bytes([*low, *high]),
-                            message.escape_ascii()
-                        ));
-                    }
-                    received.extend(packet.body);
-                }
-            }
-            Self::Postgres(raw) => {
-                for message in postgres::script::say(raw, line).await.expect(line) {
-                    if message.kind == b'E' {
-                        return Err(format!("error {}: {}", message.field('C'), message.field('M')));
-                    }
-                    received.extend(message.body);
-                }
-            }
-        }
-        Ok(received)
     }
 }

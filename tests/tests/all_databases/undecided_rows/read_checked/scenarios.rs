@@ -1,22 +1,23 @@
 //! The table of isolation scenarios. In each, a writer leaves a change undecided, and a local or global reader runs a statement.
 //!
-//! The full tier runs each scenario in all of [`Form::pairwise`], and the others in one. `ATONE_SCENARIO` runs all forms of the
-//! scenarios whose description contains its text.
+//! The full tier runs each scenario in all of [`Form::pairwise`], and the others in one.
 
 use super::case::{Case, ReadingClient, prepare_server};
-use super::fixture::{Fixture, ReaderError};
-use super::forms::Form;
-use crate::undecided_rows::client::Client;
+use super::fixture::{Fixture, ReaderError, is_retryable, roll_back};
+use super::forms::{Form, WriteTarget};
+use super::selection;
+use super::wrapping::Wrapping;
+use crate::undecided_rows::client::{Answer, Client};
 use crate::undecided_rows::{Checked, Failures, same};
 use Course::*;
-use atone_tests::servers::Kind;
-use atone_tests::{tier, wait};
+use atone_tests::servers::{Database, Kind};
+use atone_tests::wait;
 use futures_util::{StreamExt, stream};
 
 /// The cases overlap, so each has namesakes with undecided and undone rows.
 const CONCURRENT_CASES: usize = 4;
 /// Shorter than the reader's wait, so that a cycle which nobody finds fails the writer.
-const WRITER_LOCK_WAIT_MS: u32 = 8_000;
+pub(crate) const WRITER_LOCK_WAIT_MS: u32 = 8_000;
 
 // Three products cost 10. The first two are on shelf 1, and each has an item.
 const REPRICE: &str = "UPDATE product SET price = 77 WHERE id = #1";
@@ -32,8 +33,11 @@ const BY_LEFT_JOIN: &str =
     "SELECT i.nr, p.id AS p_id, p.price AS p_price FROM item i LEFT JOIN product p ON p.id = i.product_id";
 const LIST: &str = "SELECT * FROM product WHERE shelf = {1} ORDER BY sku";
 
-const STORE: &str = "INSERT INTO report VALUES ({1}, {77})";
-const SAVE: &str = "UPDATE product SET price = {77}, note = {5} WHERE id = #1";
+pub(crate) const STORE: &str = "INSERT INTO report VALUES ({1}, {77})";
+pub(crate) const SAVE: &str = "UPDATE product SET price = {77}, note = {5} WHERE id = #1";
+/// In a cycle, the reader copies the price to another row, which the writer then wants.
+pub(crate) const COPY: &str = "UPDATE product SET price = {77} WHERE id = #2";
+pub(crate) const CLOSE_CYCLE: &str = "UPDATE product SET note = 1 WHERE id = #2";
 
 /// The writer's change, the reader's statement, and what may follow.
 const SCENARIOS: &[(&str, &str, &[Course])] = &[
@@ -64,7 +68,7 @@ const SCENARIOS: &[(&str, &str, &[Course])] = &[
 
 /// What follows the reader's statement.
 #[derive(Clone, Copy, Debug)]
-enum Course {
+pub(crate) enum Course {
     /// The reader stores the value. Its commit waits, and succeeds after the writer's.
     Committed,
     /// The reader's commit waits, and fails after the writer's rollback.
@@ -86,24 +90,26 @@ enum Course {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Scenario {
+pub(crate) struct Scenario {
     change: &'static str,
-    statement: &'static str,
-    course: Course,
-    is_global: bool,
+    pub statement: &'static str,
+    pub course: Course,
+    pub is_global: bool,
 }
 
-pub(crate) async fn each_scenario_ends_alike_in_all_forms(kind: Kind) {
-    let (fixture, mut direct) = Fixture::start(kind, &[]).await;
+pub(crate) async fn each_scenario_ends_alike_in_all_forms(database: Database) {
+    let (fixture, mut direct) = Fixture::on(database, &[], "").await;
     prepare_server(&fixture, &mut direct).await;
     let run = async |(number, (scenario, form)): (usize, (Scenario, Form))| {
         let mut case = Box::pin(Case::create(&fixture, number, form)).await;
         let played = Box::pin(scenario.play(&fixture, &mut case, form)).await;
         let ended = case.roll_back().await;
-        let stored = scenario.check_tables(&mut case.owner).await;
-        (format!("{scenario:?}\n    {form:?}"), played.and(ended).and(stored))
+        let reports = usize::from(matches!(scenario.course, Committed | Passes | PassesAfterUndo));
+        let stored = scenario.check_tables(&mut case.owner, reports).await;
+        (scenario.describe(form), played.and(ended).and(stored))
     };
-    let mut results = stream::iter(cases(kind)).enumerate().map(&run).buffer_unordered(CONCURRENT_CASES);
+    let mut results =
+        stream::iter(cases(fixture.kind)).enumerate().map(&run).buffer_unordered(CONCURRENT_CASES);
     let mut failures = Failures::default();
     while let Some((case, result)) = results.next().await {
         failures.record(case, result);
@@ -111,36 +117,47 @@ pub(crate) async fn each_scenario_ends_alike_in_all_forms(kind: Kind) {
     failures.assert_none();
 }
 
-fn cases(kind: Kind) -> Vec<(Scenario, Form)> {
+/// The scenarios of this run, each with a form.
+pub(crate) fn cases(kind: Kind) -> Vec<(Scenario, Form)> {
     let scenarios = SCENARIOS.iter().flat_map(|&(change, statement, courses)| {
         courses.iter().flat_map(move |&course| {
             [false, true].map(|is_global| Scenario { change, statement, course, is_global })
         })
     });
     let forms = Form::pairwise(kind);
-    let wanted = std::env::var("ATONE_SCENARIO").ok();
     let mut cases = Vec::new();
     for (number, scenario) in scenarios.enumerate() {
-        if wanted.is_none() && !tier::is_full() {
-            // Each pass through the forms starts one later, so that a form gets both local and global readers.
-            cases.push((scenario, forms[(number + number / forms.len()) % forms.len()]));
-        } else if format!("{scenario:?}").contains(wanted.as_deref().unwrap_or_default()) {
-            cases.extend(forms.iter().map(|form| (scenario, *form)));
+        // Each pass through the forms starts one later, so that a form gets both local and global readers.
+        for form in selection::variants(number + number / forms.len(), &forms) {
+            let form =
+                if scenario.is_global { form.in_global_transaction(kind, scenario.statement) } else { form };
+            if selection::includes(&scenario.describe(form)) {
+                cases.push((scenario, form));
+            }
         }
     }
-    assert!(!cases.is_empty(), "no scenario matches {wanted:?}");
+    assert!(!cases.is_empty(), "no scenario matches ATONE_SCENARIO");
     cases
 }
 
 impl Scenario {
-    /// Makes the writer's change, and starts the reader's transaction.
-    async fn start(self, case: &mut Case, form: Form) -> Checked {
-        let Case { names, writer, reader, .. } = case;
+    pub(crate) fn describe(self, form: Form) -> String {
+        format!("{self:?}\n    {form:?}")
+    }
+
+    /// Runs the statement before the writer's change, if the form says so.
+    pub(crate) async fn warm_up(self, reader: &mut ReadingClient, form: Form) -> Checked {
         if form.warm {
             reader.start(true).await?;
             reader.run(self.statement).await?;
             reader.client.must("ROLLBACK").await;
         }
+        Ok(())
+    }
+
+    /// Makes the writer's change, and starts the reader's transaction.
+    pub(crate) async fn start(self, case: &mut Case, form: Form) -> Checked {
+        let Case { names, writer, reader, .. } = case;
         writer.begin_global().await;
         writer.run(&names.with_keys(self.change)).await?;
         if self.is_global && !matches!(self.course, SavedLater) {
@@ -156,10 +173,10 @@ impl Scenario {
     }
 
     async fn play(self, fixture: &Fixture, case: &mut Case, form: Form) -> Checked {
+        self.warm_up(&mut case.reader, form).await?;
         self.start(case, form).await?;
         let Case { names, writer, reader, .. } = case;
         let kind = fixture.kind;
-        let roll_back = async |writer: &mut Client| writer.decide(false).await;
         match self.course {
             Committed => {
                 self.load(reader).await?;
@@ -195,8 +212,8 @@ impl Scenario {
             Cycle => {
                 self.load(reader).await?;
                 writer.set_lock_wait(WRITER_LOCK_WAIT_MS).await;
-                let copy = reader.finish("UPDATE product SET price = {77} WHERE id = #2");
-                let write = names.with_keys("UPDATE product SET note = 1 WHERE id = #2");
+                let copy = reader.finish(COPY);
+                let write = names.with_keys(CLOSE_CYCLE);
                 let close_cycle = async |writer: &mut Client| writer.run(&write).await.map(drop);
                 let error = if self.is_global { ReaderError::StillUndecided } else { ReaderError::Deadlock };
                 error.check(kind, fixture.once_waiting(writer, copy, close_cycle).await?)
@@ -211,15 +228,37 @@ impl Scenario {
                 reader.finish(STORE).await.map(drop)
             }
             FindsHidden { rows } => {
-                let answer = fixture.once_waiting(writer, reader.finish(self.statement), roll_back).await?;
+                let mut answer =
+                    fixture.once_waiting(writer, reader.finish(self.statement), roll_back).await?;
+                // Such a write reserves no rows, so it meets the hidden row only after it has run. It cannot always run again.
+                let is_unreserved =
+                    form.wrapping == Wrapping::Executed || form.write_target == WriteTarget::View;
+                if is_unreserved && answer.as_ref().is_err_and(|error| is_retryable(error)) {
+                    answer = self.retry(reader, form).await;
+                }
                 same("the rows found", answer?.count, rows)
             }
         }
     }
 
+    /// Runs the statement in a new transaction, as an application does after a retryable error.
+    async fn retry(self, reader: &mut ReadingClient, form: Form) -> Checked<Answer> {
+        if self.is_global {
+            reader.client.decide(false).await?;
+            reader.client.begin_global().await;
+        }
+        reader.start(form.block).await?;
+        reader.finish(self.statement).await
+    }
+
     /// Runs the statement, which must show the change.
-    async fn load(self, reader: &mut ReadingClient) -> Checked {
-        let values = reader.run(self.statement).await?.rows.concat();
+    pub(crate) async fn load(self, reader: &mut ReadingClient) -> Checked {
+        let answer = if let SavedLater = self.course {
+            reader.run_without_write(self.statement).await?
+        } else {
+            reader.run(self.statement).await?
+        };
+        let values = answer.rows.concat();
         let shows_change =
             if self.change == REMOVE { values.is_empty() } else { values.iter().any(|value| value == "77") };
         same("the load shows the change", shows_change, true)
@@ -232,14 +271,13 @@ impl Scenario {
     }
 
     /// Checks what is left once all transactions have ended.
-    async fn check_tables(self, owner: &mut Client) -> Checked {
+    pub(crate) async fn check_tables(self, owner: &mut Client, reports: usize) -> Checked {
         let prices = owner.must("SELECT price FROM product ORDER BY sku").await.concat().join(" ");
         same(
             "the prices",
             prices.as_str(),
             if let Committed = self.course { "77 10 10" } else { "10 10 10" },
         )?;
-        let has_stored = matches!(self.course, Committed | Passes | PassesAfterUndo);
-        same("the reports", owner.must("SELECT nr FROM report").await.len(), usize::from(has_stored))
+        same("the reports", owner.must("SELECT nr FROM report").await.len(), reports)
     }
 }

@@ -6,6 +6,7 @@ use super::super::client::{Client, LONG_LOCK_WAIT_MS};
 use super::super::schedule::Statement;
 use super::super::trace::Answer;
 use super::generate::{Action, Isolation, Read, Schedule, Step, Transaction, Write};
+use atone_tests::servers::atone::Outline;
 use atone_tests::wait::{Deadline, SHORT_LOCK_WAIT_MS};
 use futures_util::future::join_all;
 use std::cell::RefCell;
@@ -233,9 +234,10 @@ impl Session<'_> {
 
     fn rows(&self, answer: Answer) -> Result<Vec<Vec<String>>, String> {
         let is_retryable = answer.is_lock_error() || shows_outage(&answer);
+        let is_excused = self.schedule.outline == Outline::Blind && answer.is_refusal();
         match answer {
             Answer::Done { rows, .. } => Ok(rows),
-            Answer::Error { message, .. } if is_retryable => Err(message),
+            Answer::Error { message, .. } if is_retryable || is_excused => Err(message),
             Answer::Error { .. } => {
                 panic!("an error that no client retries:\n{}", self.log.borrow().join("\n"))
             }

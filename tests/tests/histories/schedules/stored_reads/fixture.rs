@@ -7,27 +7,40 @@ use crate::schedules::coordinators::Coordinators;
 use crate::schedules::fixture::{SCHEMA, create_schema};
 use crate::schedules::number;
 use atone_tests::Result;
-use atone_tests::servers::atone::{READ_CHECKED, READ_SPECULATIVE};
+use atone_tests::servers::atone::{Outline, READ_CHECKED, READ_SPECULATIVE};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::{Database, Kind, Proxy};
 
 pub(crate) struct Fixture {
     pub lanes: Vec<Lane>,
-    proxies: [Proxy; 2],
+    pub proxies: [Proxy; 2],
     pub coordinators: Coordinators,
     database: Database,
 }
 
 impl Fixture {
     pub(crate) fn start(kind: Kind, profile: Profile, isolation: Isolation, nodes: usize) -> Result<Self> {
-        let database = Database::lease(kind)?;
+        Self::on(Database::lease(kind)?, profile, isolation, nodes, Outline::Parsed)
+    }
+
+    pub(crate) fn on(
+        database: Database,
+        profile: Profile,
+        isolation: Isolation,
+        nodes: usize,
+        outline: Outline,
+    ) -> Result<Self> {
         let coordinators = Coordinators::start(profile, nodes)?;
         let keys = match isolation {
             Isolation::Speculative => READ_SPECULATIVE,
             Isolation::Checked => READ_CHECKED,
         };
         let proxy = || Proxy::start_with(profile, Some(&coordinators.addresses()), &[&database], keys);
-        Ok(Self { lanes: Vec::new(), proxies: [proxy()?, proxy()?], coordinators, database })
+        let mut proxies = [proxy()?, proxy()?];
+        for proxy in &mut proxies {
+            proxy.set_outline(outline)?;
+        }
+        Ok(Self { lanes: Vec::new(), proxies, coordinators, database })
     }
 
     pub(crate) async fn add_lanes(&mut self, count: usize) -> Result<()> {

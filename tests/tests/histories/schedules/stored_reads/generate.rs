@@ -3,6 +3,7 @@
 //! Both tables have the columns `id`, `grp`, `v` and `w`. A write sets `w` to the number of its transaction. It sets `v` to a set of
 //! transactions, as bits: its own, and all from whose rows the transaction has computed that value.
 
+use atone_tests::servers::atone::Outline;
 use rand::prelude::*;
 use std::time::Duration;
 
@@ -29,6 +30,8 @@ pub(crate) enum Isolation {
 pub(crate) struct Schedule {
     pub seed: u64,
     pub isolation: Isolation,
+    /// The outline of the proxies. A blind one may refuse a statement.
+    pub outline: Outline,
     /// Whether the last turn comes late. It is then the decision of the first transaction.
     pub has_slow_writer: bool,
     /// Is added to every id and group. A session remembers its reads, so no two schedules share a key.
@@ -131,6 +134,15 @@ impl Schedule {
         schedule
     }
 
+    /// Like [`Self::checked`], for proxies with a blind outline. Those wait more often, so all lock waits are short.
+    pub(crate) fn blind(seed: u64) -> Self {
+        let mut schedule = Self { outline: Outline::Blind, ..Self::checked(seed) };
+        for transaction in &mut schedule.transactions {
+            transaction.is_impatient = true;
+        }
+        schedule
+    }
+
     /// The first transaction writes, and then another loads one of those rows, before any other step.
     fn start_with_load(&mut self, rng: &mut StdRng) {
         // At SERIALIZABLE the read would wait. A save in a later transaction must keep the row of its load.
@@ -206,6 +218,7 @@ impl Schedule {
         Self {
             seed,
             isolation,
+            outline: Outline::Parsed,
             has_slow_writer: false,
             offset: (seed % 1_000_000) as i32 * 100,
             transactions,
