@@ -53,6 +53,9 @@ const THREAD_STACK: usize = 8 << 20;
 
 /// Runs `atone-proxy` with the arguments of this process.
 pub fn main() -> ExitCode {
+    if cfg!(debug_assertions) && std::env::var_os("ATONE_BLIND_OUTLINE").is_some() {
+        atone_proxy_backend::blind_queries();
+    }
     match tokio::runtime::Builder::new_multi_thread().thread_stack_size(THREAD_STACK).enable_all().build() {
         Ok(runtime) => runtime.block_on(run()),
         Err(error) => {

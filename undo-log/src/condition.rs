@@ -6,11 +6,15 @@
 
 mod choice;
 mod constants;
+mod flow;
 mod keys;
+mod loads;
+mod results;
+mod saves;
 mod searches;
 
 use crate::{
-    outline::{Block, ClauseKind, Conjunct, Outline, Source, Verb},
+    outline::{Block, ClauseKind, Conjunct, Operator, Outline, Source, Verb},
     table::Table,
     token::{Cursor, Kind, Span},
 };
@@ -18,7 +22,10 @@ use std::sync::Arc;
 
 pub use constants::ColumnValues;
 pub use keys::Naming;
-pub use searches::{Routine, Search};
+pub use loads::{Load, Place, ReturnedColumn, TableDefinition};
+pub use results::Form;
+pub(crate) use saves::may_be_saved_value;
+pub use searches::{Routine, Search, View};
 
 /// The reserved words in a condition.
 const RESERVED: &str = "ALL AND ANY ARRAY AS ASC ASYMMETRIC BETWEEN BINARY BOTH CASE COLLATE CURRENT_DATE CURRENT_TIMESTAMP \
@@ -28,8 +35,15 @@ const RESERVED: &str = "ALL AND ANY ARRAY AS ASC ASYMMETRIC BETWEEN BINARY BOTH 
 const UNRESERVED: &str = "AT DATE DAY DIV EPOCH ESCAPE FIRST HOUR INTERVAL LAST MICROSECOND MINUTE MOD MONTH NULLS PRECISION REGEXP \
     SECOND TIME TIMESTAMP TIMESTAMPTZ VARYING WEEK WITHOUT XOR YEAR ZONE";
 
+/// The functions and keywords whose value depends on when a statement runs.
+const CLOCKS: &str = "AGE CLOCK_TIMESTAMP CURDATE CURRENT_DATE CURRENT_SETTING CURRENT_TIME CURRENT_TIMESTAMP CURTIME LOCALTIME \
+    LOCALTIMESTAMP NOW STATEMENT_TIMESTAMP SYSDATE TRANSACTION_TIMESTAMP UNIX_TIMESTAMP UTC_DATE UTC_TIME UTC_TIMESTAMP";
+
 /// What differs between the dialects.
 pub(crate) trait Syntax {
+    /// A name in quotes.
+    fn quote(&self, name: &str) -> String;
+
     /// Whether the tokens of an expression show nothing that forbids a second evaluation. This test needs no table.
     fn may_run_twice(&self, _expression: Cursor<'_>) -> bool {
         true
@@ -43,6 +57,8 @@ pub(crate) trait Syntax {
 pub struct Conditions {
     outline: Arc<Outline<'static>>,
     syntax: Box<dyn Syntax + Send + Sync>,
+    /// The table of each INSERT that may change existing rows, with the index of its block.
+    upserts: Vec<(usize, Source)>,
 }
 
 /// One place in which a statement names a table, view or common table expression.
@@ -115,7 +131,14 @@ fn is_operand(tokens: Cursor<'_>) -> bool {
 impl Conditions {
     /// `None` if the statement may use a table in a way that is not understood. Its text must be UTF-8.
     pub(crate) fn new(outline: Arc<Outline<'static>>, syntax: Box<dyn Syntax + Send + Sync>) -> Option<Self> {
-        choice::is_described(&outline, outline.blocks().ok()?).then(|| Self { outline, syntax })
+        let blocks = outline.blocks().ok().filter(|blocks| choice::is_described(&outline, blocks))?;
+        let upsert = |(index, block): (usize, &Block)| {
+            let insert = block.insert.as_ref()?;
+            (block.verb == Verb::Replace || !block.assignments.is_empty())
+                .then(|| (index, Source::of_insert(insert)))
+        };
+        let upserts = blocks.iter().enumerate().filter_map(upsert).collect();
+        Some(Self { outline, syntax, upserts })
     }
 
     /// Each use of a table, in the order of the text. The target of an INSERT is none.
@@ -126,9 +149,19 @@ impl Conditions {
         })
     }
 
-    /// The names of its tables, in lower case and without their schemas.
+    /// Like [`Self::uses`], followed by the target of each INSERT that may change existing rows.
+    pub fn uses_with_upserts(&self) -> impl Iterator<Item = TableUse<'_>> {
+        let upserts = self.upserts.iter().map(|(block, source)| TableUse {
+            conditions: self,
+            block: &self.blocks()[*block],
+            source,
+        });
+        self.uses().chain(upserts)
+    }
+
+    /// The names of the tables in [`Self::uses_with_upserts`], in lower case and without their schemas.
     pub fn table_names(&self) -> Vec<String> {
-        self.uses().filter_map(|one| Some(one.path().pop()?.to_lowercase())).collect()
+        self.uses_with_upserts().filter_map(|one| Some(one.path().pop()?.to_lowercase())).collect()
     }
 
     /// Whether the statement skips locked rows anywhere.
@@ -139,6 +172,72 @@ impl Conditions {
     /// Whether it has a limit anywhere, so that other rows may take the place of those that it would choose now.
     pub fn has_limit(&self) -> bool {
         self.outline.cursor().has("LIMIT FETCH")
+    }
+
+    /// Whether the statement is a MERGE, or has one.
+    pub fn has_merge(&self) -> bool {
+        self.blocks().iter().any(|block| block.verb == Verb::Merge)
+    }
+
+    /// Whether an expression may read the clock, so that it may have another value when it is evaluated again.
+    fn reads_clock(&self, span: &Span) -> bool {
+        let expression = self.outline.part(span);
+        // A column may be named `age` or `now`.
+        let needs_call = |at| expression.spells(at, "AGE NOW");
+        expression
+            .indexes()
+            .any(|at| expression.spells(at, CLOCKS) && (expression.is_call(at) || !needs_call(at)))
+    }
+
+    /// Whether an expression is a constant that the proxy may have evaluated later.
+    fn is_lasting_constant(&self, value: Cursor<'_>) -> bool {
+        !value.is_empty()
+            && !self.depends_on_rows(&value.span())
+            && !self.reads_clock(&value.span())
+            && !value.tokens().iter().any(|token| token.kind == Kind::Variable)
+            && self.syntax.may_run_twice(value)
+    }
+
+    /// Adds a comparison with constants to a restriction, with one of this table's columns in place of the equal one that it names.
+    fn restrict_like(
+        &self,
+        restriction: &mut Restriction,
+        conjunct: &Conjunct,
+        table: &Table,
+        column: usize,
+    ) {
+        let Some(comparison) = conjunct.comparison.as_ref().filter(|one| one.column().is_some()) else {
+            return;
+        };
+        let value = self.outline.part(&comparison.value);
+        let operator = match comparison.operator {
+            Operator::Equal => "=",
+            Operator::In => "IN",
+            Operator::EqualsAny => "= ANY",
+            Operator::Other => return,
+        };
+        let text =
+            format!("({} {operator} {})", self.syntax.quote(&table.columns[column].name), value.text());
+        if !self.is_lasting_constant(value) || !self.syntax.may_evaluate(&text, table, &[column], false) {
+            return;
+        }
+        if restriction.filter.is_none() {
+            *restriction = Restriction {
+                has_only_equalities: true,
+                depends_on: restriction.depends_on.take(),
+                ..Restriction::default()
+            };
+        }
+        if comparison.operator == Operator::Equal && is_operand(value) {
+            restriction.equalities.push(Equality { column, value: value.text().to_owned() });
+        } else {
+            restriction.has_only_equalities = false;
+        }
+        restriction.filter =
+            Some(Vec::from_iter(restriction.filter.take().into_iter().chain([text])).join(" AND "));
+        if let Err(at) = restriction.columns.binary_search(&column) {
+            restriction.columns.insert(at, column);
+        }
     }
 
     fn blocks(&self) -> &[Block] {
@@ -188,7 +287,7 @@ impl<'a> TableUse<'a> {
         self.name().indexes().step_by(2).filter_map(|at| self.name().name(at)).collect()
     }
 
-    /// Whether it is the first table that an UPDATE names, or the first from which a DELETE deletes.
+    /// Whether it is the first table that an UPDATE, MERGE or upsert names, or the first from which a DELETE deletes.
     pub fn is_target(&self) -> bool {
         let all = self.conditions.outline.cursor();
         let name = |at: usize| all.lower_name(at);
@@ -197,8 +296,7 @@ impl<'a> TableUse<'a> {
         };
         let mut tables = self.block.sources.iter().filter(|source| source.table().is_some());
         let target = tables.clone().find(is_deleted).or_else(|| tables.next());
-        matches!(self.block.verb, Verb::Update | Verb::Delete)
-            && target.is_some_and(|target| std::ptr::eq(self.source, target))
+        self.block.verb.writes() && target.is_none_or(|target| std::ptr::eq(self.source, target))
     }
 
     /// Whether its query block has SKIP LOCKED.
@@ -219,11 +317,25 @@ impl<'a> TableUse<'a> {
 
     /// The statement's conditions on the rows of this table.
     pub fn restriction(&self, table: &Table) -> Restriction {
+        self.restriction_by(self.conjuncts(), table)
+    }
+
+    /// The conditions that hold for the same rows whenever they are evaluated. So they lack a limit, and those that read the clock.
+    pub fn lasting_restriction(&self, table: &Table) -> Restriction {
+        if let Some(insert) = &self.block.insert {
+            return self.conflicting_rows(insert, table).unwrap_or_default();
+        }
+        let mut conjuncts = self.conjuncts();
+        conjuncts.retain(|conjunct| !self.conditions.reads_clock(&conjunct.span));
+        Restriction { first: None, is_exact: false, ..self.restriction_by(conjuncts, table) }
+    }
+
+    fn restriction_by(&self, conjuncts: Vec<&Conjunct>, table: &Table) -> Restriction {
         let mut kept = Vec::new();
         let mut columns = Vec::new();
         let mut equalities = Vec::new();
         let mut is_exact = self.is_alone();
-        for conjunct in self.conjuncts() {
+        for conjunct in conjuncts {
             let Some((text, used)) = self.expression(&conjunct.span, table, false) else {
                 is_exact = false;
                 continue;
@@ -260,14 +372,15 @@ impl<'a> TableUse<'a> {
     pub fn used_columns(&self, table: &Table) -> Option<Vec<String>> {
         let conditions = self.conditions;
         let all = conditions.outline.cursor();
+        let reference = self.reference();
+        let has_other_qualifier =
+            |at: usize| all.follows_punct(at, b'.') && at > 1 && !self.is_qualifier(at - 2);
         // In `count(*)` and in a product, a star stands for no column.
         let is_star = |at: usize| {
-            let is_in_list =
-                all.follows_punct(at, b',') || all.follows_punct(at, b'.') || all.is_punct(at + 1, b',');
-            all.is_punct(at, b'*') && (is_in_list || all.is(at + 1, "FROM"))
+            let is_item = self.block.results.contains(&(at..at + 1));
+            all.is_punct(at, b'*') && (is_item || all.follows_punct(at, b'.') && !has_other_qualifier(at))
         };
         // In PostgreSQL a table's own name stands for its whole row.
-        let reference = self.reference();
         let is_whole_row = |at: usize| {
             let is_table_name =
                 |one: TableUse<'_>| one.name().span().contains(&at) || one.source.alias == Some(at);
@@ -277,10 +390,10 @@ impl<'a> TableUse<'a> {
                 && !all.is_punct(at + 1, b'.')
                 && !conditions.uses().any(is_table_name)
         };
-        if all.indexes().any(|at| is_star(at) || is_whole_row(at)) {
+        if self.block.verb == Verb::Table || all.indexes().any(|at| is_star(at) || is_whole_row(at)) {
             return None;
         }
-        conditions.columns_among(1..all.len(), table)
+        conditions.columns_among((1..all.len()).filter(|at| !has_other_qualifier(*at)), table)
     }
 
     fn name(&self) -> Cursor<'a> {
@@ -290,6 +403,12 @@ impl<'a> TableUse<'a> {
     /// The name or alias that qualifies its columns.
     fn reference(&self) -> Option<String> {
         self.conditions.outline.cursor().name(self.source.reference()?)
+    }
+
+    /// Whether the token with this index may qualify its columns. On PostgreSQL that may also be a row in parentheses.
+    fn is_qualifier(&self, at: usize) -> bool {
+        let all = self.conditions.outline.cursor();
+        all.name(at).zip(self.reference()).is_none_or(|(name, own)| all.dialect().is_same_name(&name, &own))
     }
 
     /// Whether a column's dotted name has no qualifier, or that of this table.

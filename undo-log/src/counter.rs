@@ -1,6 +1,7 @@
 //! Recognizes an UPDATE that only adds to columns, in either dialect.
 
 use crate::{
+    condition::may_be_saved_value,
     outline::{self, ClauseKind, Outline, Verb},
     token::{Cursor, Dialect, Kind, Token, TokenList, parameter_index},
 };
@@ -30,7 +31,7 @@ pub struct SetItem {
     column: String,
     /// `None` unless the item is `c = c ± value` or `c = COALESCE(c, value) ± value`.
     addition: Option<Addition>,
-    /// The value is a literal or parameter, perhaps with a cast.
+    /// The value may be one that the client has read.
     is_constant: bool,
 }
 
@@ -52,7 +53,7 @@ enum Operand {
 }
 
 impl SetItem {
-    /// The column, if the item sets it to a literal or parameter. The client may have read that value earlier.
+    /// The column, if the item may set it to a value that the client has read earlier.
     pub fn column_set_to_constant(&self) -> Option<&str> {
         self.is_constant.then_some(&self.column)
     }
@@ -103,7 +104,7 @@ pub fn set_items(outline: &Outline<'_>) -> Option<Vec<SetItem>> {
         let column = column(outline.part(&assignment.target))?;
         let value = outline.part(&assignment.value);
         let addition = addition(&column, value, &parameters);
-        Some(SetItem { column, addition, is_constant: is_constant(value) })
+        Some(SetItem { is_constant: may_be_saved_value(&column, value, false), column, addition })
     };
     update.assignments.iter().map(item).collect()
 }
@@ -112,17 +113,6 @@ pub fn set_items(outline: &Outline<'_>) -> Option<Vec<SetItem>> {
 fn column(name: Cursor<'_>) -> Option<String> {
     let last = name.last_name().filter(|_| name.is_dotted_name())?;
     Some(if name.kind(name.len() - 1) == Some(Kind::Word) { last.to_ascii_lowercase() } else { last })
-}
-
-/// Whether an expression has a literal or parameter, and no column, before its first cast.
-fn is_constant(value: Cursor<'_>) -> bool {
-    let begins_type = |at: &usize| value.is_punct(*at, b':') || value.is(*at, "AS USING");
-    let value = value.before(value.indexes().find(begins_type).unwrap_or(value.len()));
-    let is_literal = |at: usize| value.is_value(at) || value.is(at, "NULL TRUE FALSE");
-    // A name before a literal is its type or character set.
-    let is_column =
-        |at: usize| value.is_name(at) && !is_literal(at) && !value.is_call(at) && !is_literal(at + 1);
-    value.indexes().any(is_literal) && !value.indexes().any(is_column)
 }
 
 /// Reads `column ± amount`, where the column may stand in COALESCE or IFNULL. `parameters` are the statement's.

@@ -30,11 +30,31 @@ pub use block::{
 };
 pub(crate) use clauses::is_locking_clause;
 pub(crate) use conjuncts::conjuncts;
+pub(crate) use queries::is_subquery;
 pub use statement::{Statement, StatementKind, statement_options};
 
 use crate::token::{Cursor, Dialect, Kind, Span, TokenList};
 use queries::BlockReader;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+/// See [`blind_queries`].
+static IS_BLIND: AtomicBool = AtomicBool::new(false);
+
+/// Makes each later query that names a table [`Unknown`]. Tests show with it that a part which cannot be read costs only a wait or
+/// an error. It has no effect in a release build.
+#[doc(hidden)]
+pub fn blind_queries() {
+    IS_BLIND.store(true, Relaxed);
+}
+
+/// A common table expression.
+pub(crate) struct CommonTable {
+    /// The token of its name.
+    pub name: usize,
+    /// Its statement, without the parentheses.
+    pub body: Span,
+}
 
 /// A part of a text that the outline cannot read. It may concern any row of every table that the text can reach.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -71,7 +91,15 @@ impl<'a> Outline<'a> {
     /// Reads a client's text.
     pub fn new(tokens: TokenList<'a>) -> Self {
         let statements = statement::statements(tokens.cursor());
-        let (blocks, common_tables) = BlockReader::of_statements(&tokens, &statements);
+        let (mut blocks, common_tables) = BlockReader::of_statements(&tokens, &statements);
+        if cfg!(debug_assertions)
+            && IS_BLIND.load(Relaxed)
+            && let Ok(all) = &blocks
+            && all.iter().all(|block| !block.verb.writes())
+            && all.iter().flat_map(|block| &block.sources).any(|source| source.table().is_some())
+        {
+            blocks = Err(Unknown::at(tokens.cursor(), "a query under a blind outline"));
+        }
         Self { tokens, statements, blocks, common_tables }
     }
 
@@ -203,6 +231,31 @@ impl<'a> Outline<'a> {
         let all = self.cursor();
         let is_same = |defined: &usize| all.lower_name(*defined) == all.lower_name(name.start);
         name.len() == 1 && self.common_tables.iter().any(is_same)
+    }
+
+    /// Each common table expression of the text, in order.
+    pub(crate) fn common_tables(&self) -> impl Iterator<Item = CommonTable> {
+        let all = self.cursor();
+        self.common_tables.iter().filter_map(move |name| {
+            let rest = all.skip(*name);
+            let open = rest
+                .top_level()
+                .find(|at| rest.follows(*at, "AS MATERIALIZED") && rest.is_punct(*at, b'('))?;
+            Some(CommonTable { name: *name, body: rest.inside(open)?.span() })
+        })
+    }
+
+    /// The common table expression that a table's name means: the nearest one that is complete before it, and still in scope.
+    pub(crate) fn common_table(&self, name: &Span) -> Option<CommonTable> {
+        let all = self.cursor();
+        let wanted = all.name(name.start).filter(|_| name.len() == 1)?;
+        let is_meant = |table: &CommonTable| {
+            let rest = all.skip(table.name);
+            let scope_end = rest.top_level().find(|at| rest.is_any_punct(*at, b");")).unwrap_or(rest.len());
+            all.name(table.name).is_some_and(|own| all.dialect().is_same_name(&own, &wanted))
+                && (table.body.end..table.name + scope_end).contains(&name.start)
+        };
+        self.common_tables().filter(is_meant).last()
     }
 
     /// The names that a WITH clause defines itself, and not within its queries.

@@ -338,7 +338,7 @@ impl Table {
     }
 
     /// The row key, unless the whole row serves as one, and the other unique keys.
-    pub(crate) fn unique_keys(&self) -> impl Iterator<Item = &Key> {
+    pub fn unique_keys(&self) -> impl Iterator<Item = &Key> {
         Some(&self.key).filter(|_| !self.is_keyless()).into_iter().chain(&self.uniques)
     }
 

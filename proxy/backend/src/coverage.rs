@@ -153,7 +153,8 @@ impl ConditionalTable {
         }
         let reason = format!(
             "{} may depend on the time zone. A write is refused if its old row comes from another zone, or if it has a time in the \
-             hour that occurs twice and no fixed offset fits",
+             hour that occurs twice and no fixed offset fits. On MariaDB, an indexed virtual column must be written in the zone of \
+             the server's operating system",
             names.join(", ")
         );
         Self { table, reason, fix: "Write the table in one time zone, or compute from DATETIME columns" }

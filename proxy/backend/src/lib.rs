@@ -42,6 +42,7 @@ mod shared_query;
 mod table_rights;
 
 pub use accounts::examine_accounts;
+pub use atone_undo_log::outline::blind_queries;
 pub use catalog::column_limits::ColumnLimits;
 pub use catalog::counters::DeclaredCounters;
 pub use catalog::entry::{

@@ -7,6 +7,10 @@ use super::{
 };
 use atone_proxy_backend::Reach;
 use atone_proxy_io::wire::mysql::scan::{same_in_any_mode, starts_with};
+use atone_undo_log::{
+    mysql::sql::tokens,
+    token::{Cursor, Kind},
+};
 use bytes::Bytes;
 
 /// Records the statement if it is a PREPARE.
@@ -21,6 +25,50 @@ pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End>
         }
         None => link.statements.forget_names(),
     }
+    Ok(())
+}
+
+/// Reads the variables of an `EXECUTE … USING`, so that the checks know its values. That costs a query, so it is done only while the
+/// database has undecided rows. Without the values, the checks assume more rows.
+pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), End> {
+    link.statements.with_values = None;
+    let Some((epoch, text)) = named_text(link, plan).cloned() else { return Ok(()) };
+    let (Ok(execute), Ok(prepared)) = (plan.outline(), tokens(&text, plan.mode())) else { return Ok(()) };
+    let arguments = execute.cursor().without_semicolons().skip(3).items();
+    let parameters = Vec::from_iter(prepared.iter().filter(|token| token.kind == Kind::Param));
+    let is_variable = |argument: &Cursor<'_>| {
+        argument.len() == 1 && argument.kind(0) == Some(Kind::Variable) && argument.spelling(0).is_ascii()
+    };
+    let has_branches =
+        link.resource.undecided.view().peek(|view| view.has_other_branches(None)) == Some(true);
+    if !has_branches
+        || link.state.is_tracked()
+        || arguments.len() != parameters.len()
+        || !arguments.iter().all(is_variable)
+    {
+        return Ok(());
+    }
+    let columns = arguments
+        .iter()
+        .map(|name| format!("CAST({0} AS BINARY), CAST(CHARSET({0}) AS BINARY)", name.text()));
+    let query = format!("SELECT {} LIMIT 1", Vec::from_iter(columns).join(", "));
+    let result = Box::pin(link.server.query_one(&query)).await?;
+
+    // A number has the character set `binary`. Only integers and plain strings are certain to mean the same as literals.
+    let mut filled = text.to_vec();
+    for (index, parameter) in parameters.iter().enumerate().rev() {
+        let (Some(value), Some(charset)) = (result.text(2 * index), result.text(2 * index + 1)) else {
+            return Ok(());
+        };
+        let is_plain = value.bytes().all(|byte| (b' '..=b'~').contains(&byte) && !b"'\"\\".contains(&byte));
+        let literal = match charset.as_str() {
+            "binary" if value.parse::<i64>().is_ok() => format!(" {value} "),
+            "utf8" | "utf8mb3" | "utf8mb4" | "latin1" | "ascii" if is_plain => format!(" '{value}' "),
+            _ => return Ok(()),
+        };
+        filled.splice(parameter.span(), literal.bytes());
+    }
+    link.statements.with_values = Some((epoch, filled.into()));
     Ok(())
 }
 
@@ -58,7 +106,8 @@ pub(crate) fn named_or_own(link: &Link, sql: &Sql) -> Sql {
 
 /// The context epoch and text of the statement that an EXECUTE names.
 fn named_text<'a>(link: &'a Link, plan: &Plan) -> Option<&'a (u64, Bytes)> {
-    link.statements.named(&plan.executes()?)
+    let name = plan.executes()?;
+    link.statements.with_values.as_ref().or_else(|| link.statements.named(&name))
 }
 
 /// Whether this is one read or write, or the EXECUTE of one. Its functions and triggers can neither

@@ -3,8 +3,8 @@
 //! `mysql/error.rs` and `postgres/error.rs` map each [`ErrorKind`] to that protocol's codes.
 
 use crate::CommitError;
-use crate::isolation::missed_rows::MissError;
-use crate::isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT};
+use crate::isolation::writer_wait::MissError;
+use crate::isolation::{BUFFER_LIMIT, lock_check::CheckError};
 use atone_protocol::{CallError, LockKey, Refusal, TxStatus, Xid};
 use atone_proxy_backend::BackendError;
 use atone_undo_log::Unsupported;

@@ -2,7 +2,7 @@
 //! has freed its rows, so it can then wait for that key as a reservation does.
 
 use crate::CommitError;
-use crate::isolation::{lock_check::CheckError, locks::Locks, missed_rows::MissError};
+use crate::isolation::{lock_check::CheckError, locks::Locks, writer_wait::MissError};
 use atone_protocol::{CallError, Refusal, TxStatus};
 use std::time::{Duration, Instant};
 

@@ -11,9 +11,9 @@ mod moment;
 mod tests;
 
 use crate::feed::{Event, EventKind, LEASE, Position};
-pub use database::{
-    ANY_TABLE, BranchState, Changes, Database, KeyHolders, KeyWatch, ReadState, Seen, SeenBranch, TableRows,
-};
+pub use database::{ANY_TABLE, BranchState, Changes, Database, KeyTest, RowKeys, RowSet, Seen, SeenBranch};
+#[expect(deprecated)]
+pub use database::{KeyHolders, KeyWatch, ReadState, TableRows};
 pub use moment::{Moment, Window};
 use std::collections::BTreeMap;
 use std::sync::Arc;

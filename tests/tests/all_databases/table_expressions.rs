@@ -266,3 +266,20 @@ async fn a_history_whose_values_the_proxy_cannot_read_is_refused() {
         assert!(refusal.contains("atone check --sql"), "{refusal}");
     }
 }
+
+/// MariaDB's purge threads compute an indexed virtual column in the system's zone. Even without a proxy, they corrupt the index if a
+/// session in another zone deletes rows and inserts them again, as an undo does.
+#[tokio::test]
+async fn an_indexed_virtual_column_is_written_only_in_the_systems_zone_on_mariadb() {
+    let shop = Shop::start(Kind::Maria).await;
+    let index = "ALTER TABLE payment ADD hour INT AS (HOUR(paid)) VIRTUAL, ADD KEY (hour)";
+    run(&mut shop.direct().await, &format!("{PAYMENTS}; SET time_zone = SYSTEM; {index}")).await;
+    let app = &mut pooled(&shop).await;
+    for write in ["DELETE FROM payment", "INSERT INTO payment (id, paid) VALUES (2, NOW())"] {
+        run(app, "SET time_zone = '+05:13'").await;
+        let refusal = try_and_undo(app, write).await.unwrap_err();
+        assert!(refusal.contains("Make the column STORED"), "{write}: {refusal}");
+        run(app, "SET time_zone = SYSTEM").await;
+        try_and_undo(app, write).await.unwrap();
+    }
+}

@@ -11,12 +11,9 @@ const MAX_BLOCKS: usize = 64;
 
 /// Whether each row that the statement uses meets the conjuncts of [`TableUse::conjuncts`].
 pub(super) fn is_described(outline: &Outline<'_>, blocks: &[Block]) -> bool {
-    let is_plain = |block: &Block| {
-        let renames_columns =
-            block.sources.iter().any(|source| source.table().is_some() && source.renames_columns);
-        !matches!(block.verb, Verb::Table | Verb::Merge) && !block.has_nested_joins && !renames_columns
-    };
-    blocks.len() <= MAX_BLOCKS && !outline.has_version_comment() && blocks.iter().all(is_plain)
+    let mut sources = blocks.iter().flat_map(|block| &block.sources);
+    let renames_columns = sources.any(|source| source.table().is_some() && source.renames_columns);
+    blocks.len() <= MAX_BLOCKS && !outline.has_version_comment() && !renames_columns
 }
 
 impl<'a> TableUse<'a> {
@@ -28,7 +25,7 @@ impl<'a> TableUse<'a> {
         let Self { conditions, block, source } = *self;
         let of_join = |source: &'a crate::outline::Source| match &source.condition {
             JoinCondition::On(_, conjuncts) => &conjuncts[..],
-            JoinCondition::None | JoinCondition::CommonColumns => &[],
+            JoinCondition::None | JoinCondition::Using(_) | JoinCondition::Natural => &[],
         };
         // With USING, an unqualified name may stand for the other table's column.
         let rejects_nulls = |conjunct: &&Conjunct| {
@@ -36,7 +33,9 @@ impl<'a> TableUse<'a> {
             compared.is_some_and(|(names, _)| names.iter().all(|name| name.len() > 1))
         };
         let equalities = block.conjuncts.iter().filter(rejects_nulls);
-        if block.sources.iter().any(|other| matches!(other.join, Join::Right | Join::Full)) {
+        let has_optional_left_side =
+            block.sources.iter().any(|other| matches!(other.join, Join::Right | Join::Full));
+        if has_optional_left_side || block.has_nested_joins || block.verb == Verb::Merge {
             equalities.collect()
         } else if source.join == Join::Left {
             of_join(source).iter().chain(equalities).collect()

@@ -26,24 +26,28 @@ impl Conditions {
     /// For a conjunct that compares columns by `=` or IN with values that are the same for all rows: the name of each column, and
     /// how many values it has.
     pub(super) fn compared_columns<'c>(&self, conjunct: &'c Conjunct) -> Option<(&'c [Span], Naming)> {
-        let all = self.outline.cursor();
         let comparison = conjunct.comparison.as_ref()?;
         let naming = match comparison.operator {
             Operator::Equal => Naming::OneRow,
             Operator::In | Operator::EqualsAny => Naming::Rows,
             Operator::Other => return None,
         };
+        (!self.depends_on_rows(&comparison.value)).then_some((&comparison.columns[..], naming))
+    }
+
+    /// Whether an expression has a column or a subquery.
+    pub(super) fn depends_on_rows(&self, expression: &Span) -> bool {
+        let all = self.outline.cursor();
         let is_column = |at: usize| {
             let is_type = all.follows_punct(at, b':') || all.follows(at, "AS COLLATE");
             all.is_name(at) && !is_type && !all.is_call(all.end_of_name(at)) && !is_keyword(all, at)
         };
-        let depends_on_rows = comparison.value.clone().any(|at| all.is(at, "SELECT") || is_column(at));
-        (!depends_on_rows).then_some((&comparison.columns[..], naming))
+        expression.clone().any(|at| all.is(at, "SELECT") || is_column(at))
     }
 
-    /// Whether the statement begins with SELECT.
+    /// Whether the statement writes no table.
     pub fn is_query(&self) -> bool {
-        self.outline.cursor().is(0, "SELECT")
+        !self.blocks().iter().any(|block| block.verb.writes())
     }
 }
 
@@ -63,6 +67,12 @@ impl TableUse<'_> {
         let names_it = |name: &Span| self.conditions.outline.part(name).last_name() == self.reference();
         let applies = |clause: &LockClause| clause.tables.is_empty() || clause.tables.iter().any(names_it);
         self.block.locking.iter().any(applies)
+    }
+
+    /// Whether the statement reads these rows without the wait of a write or a lock. A write waits for the rows of its locking
+    /// subqueries only as it does for its other sources, unless those have SKIP LOCKED.
+    pub fn is_plain_read(&self) -> bool {
+        !(self.is_target() || self.is_locked() && (self.skips_locked() || self.conditions.is_query()))
     }
 
     fn fixed_by(&self, conjuncts: &[&Conjunct], table: &Table) -> Vec<(usize, Naming)> {

@@ -3,9 +3,9 @@
 //! Their conditions use variables, so they cannot be evaluated as they stand. Two things are known: the columns that they
 //! depend on, and the columns that they equate with a literal, or with a parameter to which the caller gives a literal.
 
-use super::{Conditions, Restriction};
+use super::{Conditions, Restriction, results::named_item};
 use crate::{
-    outline::{Conjunct, conjuncts},
+    outline::{Conjunct, Outline, conjuncts},
     table::Table,
     token::{Cursor, Kind, parameter_index},
 };
@@ -28,9 +28,36 @@ pub struct Routine {
 pub struct Search {
     /// The tables that it writes or joins, as written.
     pub tables: Vec<String>,
-    /// The names in its conditions and its order, in lower case.
-    names: BTreeSet<String>,
+    /// The names in its conditions and its order, in lower case. `None` if it may depend on any column.
+    names: Option<BTreeSet<String>>,
     equalities: Vec<Equality>,
+}
+
+/// What a view means for a search on it.
+#[derive(Debug, Clone)]
+pub struct View {
+    /// The names that may be its tables.
+    tables: Vec<String>,
+    /// The names after its select list, in lower case. `None` unless it shows columns of one table under their own names.
+    names: Option<BTreeSet<String>>,
+}
+
+impl View {
+    /// `outline` is that of the view's query, and `names` are all names in it.
+    pub fn of(outline: Option<&Outline<'_>>, names: &[String]) -> Self {
+        let plain = outline.and_then(|outline| {
+            let [block] = outline.blocks().ok()? else { return None };
+            let [source] = &block.sources[..] else { return None };
+            let keeps_name =
+                |(value, name): (Cursor<'_>, _)| value.is_dotted_name() && value.last_name() == name;
+            let rest = outline.part(&(block.tables.end..block.span.end));
+            block.results.iter().all(|item| keeps_name(named_item(outline.part(item)))).then_some(Self {
+                tables: vec![outline.part(source.table()?).last_name()?],
+                names: Some(rest.indexes().filter_map(|at| rest.lower_name(at)).collect()),
+            })
+        });
+        plain.unwrap_or_else(|| Self { tables: names.to_vec(), names: None })
+    }
 }
 
 /// A conjunct `column = value` of a search on one table.
@@ -231,7 +258,7 @@ impl Scope<'_> {
             ([at], [_], false) => self.equalities(statement.skip(at + 1)),
             _ => Vec::new(),
         };
-        Search { tables, names, equalities }
+        Search { tables, names: Some(names), equalities }
     }
 
     /// Those of the condition with which these tokens start.
@@ -262,6 +289,21 @@ impl Scope<'_> {
 }
 
 impl Search {
+    /// The search of a statement that cannot be read. It may choose any row of the tables with these names.
+    pub fn anywhere(tables: Vec<String>) -> Self {
+        Self { tables, names: None, equalities: Vec::new() }
+    }
+
+    /// The search on a view's tables that this one on the view amounts to.
+    pub fn through(&self, view: &View) -> Self {
+        match self.names.as_ref().zip(view.names.as_ref()) {
+            Some((own, more)) => {
+                Self { tables: view.tables.clone(), names: Some(own | more), ..self.clone() }
+            }
+            None => Self::anywhere(view.tables.clone()),
+        }
+    }
+
     /// Whether it uses a table of this name, in any schema.
     pub fn uses(&self, name: &str) -> bool {
         self.tables.iter().any(|table| last_name(table) == name.to_lowercase())
@@ -269,7 +311,8 @@ impl Search {
 
     /// What it says of the rows of one of its tables. `conditions` reads a query in the session's dialect.
     pub fn restriction(&self, table: &Table, conditions: impl Fn(&str) -> Option<Conditions>) -> Restriction {
-        let is_named = |name: &&String| self.names.contains(&name.to_lowercase());
+        let Some(names) = &self.names else { return Restriction::default() };
+        let is_named = |name: &&String| names.contains(&name.to_lowercase());
         let columns: Vec<_> =
             table.columns.iter().map(|column| &column.name).filter(is_named).cloned().collect();
         // A generated column may follow from any other.

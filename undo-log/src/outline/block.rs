@@ -20,8 +20,7 @@ pub struct Block {
     pub sources: Vec<Source>,
     /// The sources with their joins, as written. On PostgreSQL, a write's further tables after FROM or USING are not included.
     pub tables: Span,
-    /// A join is in parentheses, or two join conditions follow each other. A condition may then belong to another join than that of
-    /// the source before it.
+    /// A join is in parentheses, or two join conditions follow each other. The right side of a join may then have several sources.
     pub has_nested_joins: bool,
     /// Its clauses, in order.
     pub clauses: Vec<Clause>,
@@ -153,9 +152,26 @@ pub struct Source {
     pub join: Join,
     /// The condition of that join.
     pub condition: JoinCondition,
+    /// The index in [`Block::sources`] after the right side of that join. In `a LEFT JOIN (b JOIN c ON …) ON …`, it is 3 for `b`.
+    pub joined_end: usize,
 }
 
 impl Source {
+    /// The table of an INSERT.
+    pub(crate) fn of_insert(insert: &Insert) -> Self {
+        Self {
+            kind: SourceKind::Table(insert.table.clone()),
+            alias: None,
+            renames_columns: false,
+            is_lateral: false,
+            is_partial: false,
+            hints: 0..0,
+            join: Join::Inner,
+            condition: JoinCondition::None,
+            joined_end: 0,
+        }
+    }
+
     /// Its dotted name, if it is a table, a view or a common table expression.
     pub fn table(&self) -> Option<&Span> {
         if let SourceKind::Table(name) = &self.kind { Some(name) } else { None }
@@ -203,8 +219,17 @@ pub enum JoinCondition {
     None,
     /// ON, with the condition and its conjuncts.
     On(Span, Vec<Conjunct>),
-    /// USING or NATURAL, which merge the columns that both sides have.
-    CommonColumns,
+    /// USING, with its list of columns.
+    Using(Span),
+    /// NATURAL.
+    Natural,
+}
+
+impl JoinCondition {
+    /// Whether it makes one column of two that have the same name.
+    pub fn merges_columns(&self) -> bool {
+        matches!(self, Self::Using(_) | Self::Natural)
+    }
 }
 
 /// One operand of the AND operators of a condition.
@@ -318,6 +343,22 @@ pub struct Insert {
     pub rows: InsertedRows,
     /// ON DUPLICATE KEY UPDATE or ON CONFLICT.
     pub on_conflict: Option<OnConflict>,
+}
+
+impl Insert {
+    /// Its query, if its rows come from one.
+    pub(crate) fn query(&self) -> Option<&Span> {
+        if let InsertedRows::Query(query) = &self.rows { Some(query) } else { None }
+    }
+
+    /// The expressions of its rows, if it lists them.
+    pub(crate) fn listed_values(&self) -> Vec<Span> {
+        match &self.rows {
+            InsertedRows::Values(rows) => vec![rows.clone()],
+            InsertedRows::Assigned(list) => list.iter().map(|one| one.value.clone()).collect(),
+            InsertedRows::Query(_) | InsertedRows::Defaults => Vec::new(),
+        }
+    }
 }
 
 /// Where the rows of an INSERT come from.

@@ -229,7 +229,7 @@ fn continues_query(rest: Cursor<'_>) -> bool {
 }
 
 /// Whether the inside of a parenthesis in an expression must be read as a query.
-fn is_subquery(inner: Cursor<'_>) -> bool {
+pub(crate) fn is_subquery(inner: Cursor<'_>) -> bool {
     // `string_agg((a) ORDER BY b)` continues like a query. MySQL also has a function VALUES.
     inner.is(0, "SELECT WITH TABLE")
         || inner.is(0, "VALUES") && inner.find(SET_OPERATORS).is_some()

@@ -25,7 +25,12 @@ pub(super) fn read<'a>(
         return Ok(());
     }
     let mut operator = JoinOperator { join: Join::Inner, is_natural: false, end: 0 };
+    // The sources whose join still lacks its condition, and the first source in each open parenthesis.
+    let mut open_joins = Vec::new();
+    let mut groups = Vec::new();
     loop {
+        let index = block.sources.len();
+
         // Enter the parentheses around a join. Those around a query belong to the source.
         let mut at = operator.end;
         while let Some(inner) = list.inside(at) {
@@ -34,13 +39,18 @@ pub(super) fn read<'a>(
                 break;
             }
             block.has_nested_joins = true;
-            at = content.span().start - list.span().start;
+            let start = content.span().start - list.span().start;
+            groups.extend((at..start).map(|_| index));
+            at = start;
         }
-        let mut source = source(reader, list, &operator, &mut at)?;
+        block.sources.push(Source { joined_end: index + 1, ..source(reader, list, &operator, &mut at)? });
+        open_joins.extend((!operator.is_natural).then_some(index));
 
         // Read the conditions that follow it. A second one, or one after a parenthesis, belongs to an enclosing join.
         loop {
             let condition = if list.is_punct(at, b')') {
+                let first = groups.pop().unwrap_or(index);
+                open_joins.retain(|open| *open <= first);
                 at += 1;
                 continue;
             } else if list.is(at, "ON") {
@@ -53,17 +63,17 @@ pub(super) fn read<'a>(
                 at += 1 + condition.len();
                 JoinCondition::On(condition.span(), conjuncts(condition))
             } else if list.is(at, "USING") && list.is_punct(at + 1, b'(') {
+                let columns = list.part(at + 2..list.next(at + 1) - 1).span();
                 at = list.next(at + 1);
-                JoinCondition::CommonColumns
+                JoinCondition::Using(columns)
             } else {
                 break;
             };
-            block.has_nested_joins |= source.condition != JoinCondition::None;
-            if source.condition != JoinCondition::CommonColumns {
-                source.condition = condition;
-            }
+            let joined = open_joins.pop().unwrap_or(index);
+            block.has_nested_joins |= joined != index;
+            block.sources[joined].condition = condition;
+            block.sources[joined].joined_end = index + 1;
         }
-        block.sources.push(source);
 
         if at >= list.len() {
             return Ok(());
@@ -142,8 +152,18 @@ fn source<'a>(
         *at = list.next(open);
     }
     let hints = list.part(first_hint..*at).span();
-    let condition = if operator.is_natural { JoinCondition::CommonColumns } else { JoinCondition::None };
-    Ok(Source { kind, alias, renames_columns, is_lateral, is_partial, hints, join: operator.join, condition })
+    let condition = if operator.is_natural { JoinCondition::Natural } else { JoinCondition::None };
+    Ok(Source {
+        kind,
+        alias,
+        renames_columns,
+        is_lateral,
+        is_partial,
+        hints,
+        join: operator.join,
+        condition,
+        joined_end: 0,
+    })
 }
 
 /// Reads a table's name, a query in parentheses or a call, and moves `at` behind it.

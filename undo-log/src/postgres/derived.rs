@@ -2,7 +2,7 @@
 //! spelled out.
 
 use crate::{
-    outline::{Block, ClauseKind, JoinCondition, Outline, Source},
+    outline::{Block, ClauseKind, Outline, Source},
     token::Cursor,
 };
 use std::ops::Range;
@@ -42,7 +42,7 @@ pub(super) fn derived(
         if !(is_bare || is_qualified_star(result) && result.name(0) == alias.name(0)) {
             continue;
         }
-        if is_bare && outer.sources.iter().any(|other| other.condition == JoinCondition::CommonColumns) {
+        if is_bare && outer.sources.iter().any(|other| other.condition.merges_columns()) {
             return None;
         }
         let (own, whole_row) = columns(outline, inner, alias.text())?;

@@ -24,6 +24,10 @@ pub const EVALUATED: &str = "-2";
 struct Postgres;
 
 impl Syntax for Postgres {
+    fn quote(&self, name: &str) -> String {
+        super::quote(name)
+    }
+
     fn may_run_twice(&self, expression: Cursor<'_>) -> bool {
         may_run_twice(expression)
     }

@@ -45,11 +45,45 @@ impl ColumnKind {
         if stored == constant {
             return Some(true);
         }
-        if !matches!(self, Self::Char(_) | Self::Text(_)) {
+        if !self.is_mysql_text() {
             return Some(false);
         }
         // A collation may ignore case and dashes, but none takes one hexadecimal digit for another.
         (uuid_bytes(stored)? != uuid_bytes(constant)?).then_some(false)
+    }
+
+    /// Whether it is one of these built-in types of PostgreSQL.
+    pub fn is_postgres_type(&self, types: &[&str]) -> bool {
+        matches!(self, Self::Postgres(name) if name.strip_prefix("pg_catalog.").is_some_and(|name| types.contains(&name)))
+    }
+
+    /// Whether it is a string of MySQL that has a collation.
+    pub fn is_mysql_text(&self) -> bool {
+        matches!(self, Self::Char(_) | Self::Text(_))
+    }
+
+    /// The text that JSON, an array or a row has for a value in an image. `None` unless it is an integer, a UUID or printable ASCII,
+    /// which they show as they are.
+    pub fn text_of_key(&self, stored: &[u8]) -> Option<String> {
+        let is_printable = stored.iter().all(|byte| (b' '..=b'~').contains(byte));
+        let is_string = match self {
+            Self::Number => !stored.contains(&b'.'),
+            Self::Char(charset) | Self::Text(charset) => {
+                ["utf8", "latin", "ascii"].iter().any(|family| charset.starts_with(family))
+            }
+            _ => *self == Self::Name || self.is_postgres_type(&["text", "varchar", "bpchar"]),
+        };
+        if is_string && is_printable {
+            String::from_utf8(stored.to_vec()).ok()
+        } else if self.is_postgres_type(&["int2", "int4", "int8"]) {
+            let sign = i64::from(stored.first()?.cast_signed() >> 7);
+            Some(stored.iter().fold(sign, |number, byte| number << 8 | i64::from(*byte)).to_string())
+        } else if self.is_postgres_type(&["uuid"]) {
+            let digits = format!("{:032x}", u128::from_be_bytes(stored.try_into().ok()?));
+            Some([0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-"))
+        } else {
+            None
+        }
     }
 
     /// Whether it is a date or a time.

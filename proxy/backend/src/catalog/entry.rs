@@ -107,6 +107,8 @@ pub struct MySqlEntry {
     pub zoned: Vec<ZonedExpression>,
     /// By the column's name in lower case.
     pub limits: BTreeMap<String, ColumnLimits>,
+    /// The collation of each column that has one, by the column's name.
+    pub collations: BTreeMap<String, String>,
 }
 
 /// What is known only of a PostgreSQL table.
@@ -120,8 +122,10 @@ pub struct PostgresEntry {
     pub bytes: Option<u64>,
     /// Set if row-level security is enabled.
     pub row_security: Option<RowSecurity>,
-    /// The columns under whose collation different strings may be equal.
-    pub nondeterministic_columns: Vec<String>,
+    /// The collations under which different strings may be equal, by the name of their column.
+    pub nondeterministic_collations: BTreeMap<String, String>,
+    /// The tables that inherit from it, directly or not, as lock keys name them. A statement on it also uses their rows.
+    pub(crate) heirs: Vec<String>,
     /// What its triggers' functions search for.
     pub trigger_bodies: Vec<TriggerBody>,
     /// A write to it has no side effects. It has no triggers, no cascading foreign keys, and no user functions in its

@@ -6,6 +6,7 @@ use super::{
     expressions::ZonedExpression,
     triggers::Trigger,
 };
+use atone_undo_log::condition::TableDefinition;
 use atone_undo_log::{
     mysql::capture::key_without_weights,
     postgres::TriggerBody,
@@ -124,6 +125,23 @@ impl Entry {
                 self.suppressible_foreign_keys.is_some() && postgres.layout.is_some()
             }
         }
+    }
+
+    /// The tables that inherit from it, as lock keys name them.
+    pub fn heirs(&self) -> &[String] {
+        match &self.specific {
+            DialectEntry::MySql(_) => &[],
+            DialectEntry::Postgres(postgres) => &postgres.heirs,
+        }
+    }
+
+    /// What the analysis of loads needs to know of it. `None` if it cannot be captured.
+    pub fn definition(&self) -> Option<TableDefinition<'_>> {
+        let collations = match &self.specific {
+            DialectEntry::MySql(mysql) => &mysql.collations,
+            DialectEntry::Postgres(postgres) => &postgres.nondeterministic_collations,
+        };
+        Some(TableDefinition { table: self.table.as_ref().ok()?, collations })
     }
 
     /// Whether a table with another name may hold the same rows, as its partition or its parent.

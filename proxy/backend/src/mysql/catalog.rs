@@ -27,6 +27,7 @@ use atone_undo_log::{
     },
 };
 use mysql_async::{Conn, prelude::Queryable};
+use std::collections::BTreeMap;
 use std::{
     sync::{
         Arc,
@@ -177,14 +178,20 @@ pub(super) async fn read(
         Some("InnoDB") => created(conn, named).await?,
         Some(_) | None => String::new(),
     };
-    let columns: Vec<ColumnRow> = conn
+    let described: Vec<(_, _, _, _, _, _, _, _, Option<String>)> = conn
         .query(with_values(
             "SELECT COLUMN_NAME, DATA_TYPE, CHARACTER_SET_NAME, EXTRA, IS_NULLABLE, COLUMN_DEFAULT, COLUMN_TYPE, \
-             GENERATION_EXPRESSION FROM information_schema.COLUMNS \
+             GENERATION_EXPRESSION, COLLATION_NAME FROM information_schema.COLUMNS \
              WHERE TABLE_SCHEMA = ? AND TABLE_NAME = ? ORDER BY ORDINAL_POSITION",
             named,
         ))
         .await?;
+    let mut columns: Vec<ColumnRow> = Vec::new();
+    let mut collations = BTreeMap::new();
+    for (name, data_type, charset, extra, nullable, default, full_type, generation, collation) in described {
+        collations.extend(collation.map(|collation| (String::clone(&name), collation)));
+        columns.push((name, data_type, charset, extra, nullable, default, full_type, generation));
+    }
     let expression = if mariadb { "NULL" } else { "EXPRESSION" };
     let keys: Vec<KeyRow> = conn
         .query(with_values(
@@ -254,6 +261,7 @@ pub(super) async fn read(
             triggers: analyzed_triggers,
             zoned,
             limits: columns.iter().map(limits).collect(),
+            collations,
         }),
     };
     let zoned_triggers = entry.zoned_triggers();

@@ -24,6 +24,12 @@ const ROWS_PER_QUERY: usize = 500;
 const NO_OFFSET: &str = "it has expressions that depend on the time zone, a TIMESTAMP is in the hour that occurs twice, and no fixed \
     offset fits all the times that are written. Write those rows in separate local transactions, or set mode = \"auto\"";
 
+const PURGED_IN_OTHER_ZONE: &str = "it has an index on a virtual column that depends on the time zone, and the session's zone is not \
+    that of the server's operating system. MariaDB can corrupt such an index when a row comes back after its deletion. Make the column \
+    STORED, write the table in the system's zone, or set mode = \"auto\"";
+/// Half a year in seconds, which leads from winter to summer.
+const HALF_A_YEAR: i64 = 182 * 86_400;
+
 /// The rows that a branch has written in one table.
 pub struct WrittenTable<'a> {
     pub entry: &'a Entry,
@@ -58,7 +64,7 @@ impl MySql {
     ) -> Result<Result<Environment, (String, String)>, BackendError> {
         let (mut conn, _) = self.connection().await?;
         conn.reset_connection(true);
-        find_environment(&mut conn, tables, writer_zone).await.map_err(|e| self.wrap(e))
+        find_environment(&mut conn, tables, writer_zone, self.mariadb).await.map_err(|e| self.wrap(e))
     }
 }
 
@@ -66,9 +72,15 @@ async fn find_environment(
     conn: &mut Conn,
     tables: &[WrittenTable<'_>],
     writer_zone: &str,
+    mariadb: bool,
 ) -> Result<Result<Environment, (String, String)>, Error> {
     // DDL may be queued, and wait for the caller. So the queries must not wait long for that DDL.
     conn.query_drop(time_zone::setting(Some(writer_zone)) + ", lock_wait_timeout = 1").await?;
+    for table in tables.iter().filter(|_| mariadb && writer_zone != "SYSTEM") {
+        if !is_indexed_as_by_purge(conn, table).await? {
+            return Ok(Err((table.entry.name.clone(), PURGED_IN_OTHER_ZONE.to_owned())));
+        }
+    }
     let zone = switch_to_zone_of_undo(conn, tables, writer_zone).await?;
     let mut environment = Environment::default();
     for WrittenTable { entry, old, .. } in tables.iter().filter(|table| table.entry.depends_on_session()) {
@@ -86,6 +98,33 @@ async fn find_environment(
         }
     }
     Ok(Ok(environment))
+}
+
+/// Whether the session's zone gives a table's indexed virtual columns the values that MariaDB's purge threads compute for them.
+///
+/// Those threads work in the zone of the operating system. When they find another value for a row that has been put back, they take
+/// its index entry for obsolete, and flag the index as corrupt. MySQL's threads read the values from InnoDB's undo log instead.
+async fn is_indexed_as_by_purge(conn: &mut Conn, table: &WrittenTable<'_>) -> Result<bool, Error> {
+    let mut instants = BTreeSet::new();
+    for expression in
+        table.entry.as_mysql().zoned.iter().filter(|expression| expression.role == Role::Indexed)
+    {
+        instants.extend(table.instants(|name| expression.inputs.contains(name)));
+        if expression.converts == Converts::AnyTime {
+            instants.extend([now(), now() + HALF_A_YEAR]);
+        }
+    }
+    let is_same = |instant| {
+        format!(
+            "FROM_UNIXTIME({instant}) <=> CONVERT_TZ('1970-01-01' + INTERVAL {instant} SECOND, '+00:00', 'SYSTEM')"
+        )
+    };
+    Ok(!results_for(conn, instants, is_same).await?.contains(&0))
+}
+
+/// The present instant, in whole seconds.
+fn now() -> i64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed()
 }
 
 /// Takes a session from the writer's zone to that of the undo, and returns that zone. `None` if none fits.
@@ -109,7 +148,7 @@ async fn switch_to_zone_of_undo(
         }
         let has_trigger = table.entry.as_mysql().triggers.iter().any(|trigger| !trigger.skips_undo());
         if has_trigger {
-            converted.insert(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed());
+            converted.insert(now());
         }
         converted
             .extend(table.instants(|name| has_trigger || zoned.iter().any(|one| one.inputs.contains(name))));

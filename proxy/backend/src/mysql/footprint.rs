@@ -8,11 +8,11 @@ use super::{
 };
 use crate::{Reach, Tables};
 use atone_undo_log::{
-    condition::{Routine, Search},
+    condition::{Routine, Search, View},
     mysql::{
         analyze::{Names, may_commit, names_in, variables_in},
         capture::routine,
-        sql::SqlMode,
+        sql::{SqlMode, outline},
     },
 };
 use mysql_async::{Conn, prelude::Queryable};
@@ -32,6 +32,7 @@ pub(crate) struct Footprint {
     bodies: BTreeMap<Named, Vec<Body>>,
     /// The same bodies with their searches. Each says whether it runs without a call, as a view or trigger does.
     routines: BTreeMap<Named, Vec<(Routine, bool)>>,
+    views: BTreeMap<Named, View>,
     /// The children of each table with cascading foreign keys.
     children: BTreeMap<Named, Vec<Named>>,
     /// The tables that each table references.
@@ -89,6 +90,7 @@ impl Footprint {
         names: &Names,
         schema: Option<&str>,
         calls: &Routine,
+        more: Option<Search>,
     ) -> BTreeSet<Search> {
         let reached = self.bodies_reached(names, schema).unwrap_or_default();
         let all = |name: Option<&str>| {
@@ -98,7 +100,22 @@ impl Footprint {
                 bodies.filter(|(_, is_implied)| *is_implied == name.is_none()).map(|(body, _)| body),
             )
         };
-        Routine::searches(all(None).into_iter().chain([calls]), |name| all(Some(name)))
+        let mut searches = Routine::searches(all(None).into_iter().chain([calls]), |name| all(Some(name)));
+        searches.extend(more);
+
+        // A search on a view is also one on its tables, which may be views again.
+        let mut open = Vec::from_iter(searches.iter().cloned());
+        while let Some(search) = open.pop() {
+            for view in
+                reached.iter().filter(|named| search.uses(&named.1)).filter_map(|named| self.views.get(named))
+            {
+                let inner = search.through(view);
+                if searches.insert(inner.clone()) {
+                    open.push(inner);
+                }
+            }
+        }
+        searches
     }
 
     fn bodies_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<Named>> {
@@ -230,6 +247,10 @@ pub(super) async fn read(
             Some(_) | None => drop(all.committing.insert(named.1.clone())),
         }
         readers.extend(body.clone().filter(|_| kind != "TRIGGER").map(|names| (named.1.clone(), names)));
+        if let Some(names) = body.as_ref().filter(|_| kind == "VIEW") {
+            all.views
+                .insert(named.clone(), View::of(outline(text.as_bytes(), mode).ok().as_ref(), &names.all));
+        }
         let is_implied = kind == "TRIGGER" || kind == "VIEW";
         let parameters = parameters.remove(&(named.clone(), kind)).unwrap_or_default();
         all.routines.entry(named.clone()).or_default().push((routine(&text, mode, &parameters), is_implied));

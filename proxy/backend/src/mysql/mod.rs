@@ -325,16 +325,17 @@ impl MySql {
         self.footprint(names, schema).await.ok()?.words_reached(names, schema)
     }
 
-    /// The searches in the routines and triggers that it may reach.
+    /// The searches of a statement, of which one may be given apart as `more`, and of the routines and triggers that it may reach.
     pub async fn searches_reached(
         &self,
         names: &Names,
         schema: Option<&str>,
         calls: &Routine,
+        more: Option<Search>,
     ) -> BTreeSet<Search> {
         self.footprint(names, schema)
             .await
-            .map(|known| known.searches_reached(names, schema, calls))
+            .map(|known| known.searches_reached(names, schema, calls, more))
             .unwrap_or_default()
     }
 

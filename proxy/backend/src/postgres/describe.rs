@@ -71,8 +71,12 @@ const TABLE: &str = "SELECT n.nspname, c.relname, c.relkind::text, c.relpersiste
     AND r.polcmd IN ('r', '*') AND r.polpermissive AND (r.polroles = '{0}' OR r.polroles @> w.polroles) \
     AND pg_get_expr(r.polqual, c.oid) IN ('true', pg_get_expr(w.polqual, c.oid))) ELSE false END), \
     current_user::text, \
-    ARRAY(SELECT a.attname::text FROM pg_attribute a JOIN pg_collation l ON l.oid = a.attcollation \
-        WHERE a.attrelid = c.oid AND NOT l.collisdeterministic) \
+    ARRAY(SELECT l.oid || ' ' || a.attname FROM pg_attribute a JOIN pg_collation l ON l.oid = a.attcollation \
+        WHERE a.attrelid = c.oid AND NOT l.collisdeterministic), \
+    ARRAY(WITH RECURSIVE heirs (oid) AS (SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid AND c.relkind = 'r' \
+            UNION SELECT i.inhrelid FROM heirs h JOIN pg_inherits i ON i.inhparent = h.oid) \
+        SELECT (SELECT s.nspname || '.' || h.relname FROM pg_class h JOIN pg_namespace s ON s.oid = h.relnamespace \
+            WHERE h.oid = heirs.oid) FROM heirs) \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     JOIN pg_class rc ON rc.oid = coalesce(pg_partition_root(c.oid), c.oid) \
     JOIN pg_namespace rn ON rn.oid = rc.relnamespace WHERE c.oid = $1";
@@ -175,6 +179,10 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
     let has_code_only_in_triggers = row.try_get(12)? && row_security.is_none();
     let has_triggers: bool = row.try_get(16)?;
     let trigger_bodies: Vec<&str> = row.try_get(17)?;
+    let collations: Vec<&str> = row.try_get(23)?;
+    let by_column = |text: &str| {
+        text.split_once(' ').map(|(collation, column)| (column.to_owned(), collation.to_owned()))
+    };
     let mut entry = Entry {
         name: locked_as.clone(),
         table: Err(String::new()),
@@ -193,7 +201,8 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
             trigger_remedy,
             bytes: None,
             row_security,
-            nondeterministic_columns: row.try_get(23)?,
+            nondeterministic_collations: collations.into_iter().filter_map(by_column).collect(),
+            heirs: row.try_get(24)?,
             self_contained: has_code_only_in_triggers && !has_triggers && !across.cascades,
             has_code_only_in_triggers,
             trigger_bodies: trigger_bodies.into_iter().filter_map(trigger_body).collect(),

@@ -1,4 +1,5 @@
-//! Tells whether a statement's names may mean a partition, whose rows are locked under the name of its root.
+//! Tells whether a statement's names may mean a partition, whose rows are locked under the name of its root. A table from
+//! which others inherit counts as one too, since it shows rows that are locked under their names.
 //!
 //! The list of partitions is read in the background, so it lacks the newest. A table exists by the time a statement has used it.
 //! So the list holds for a name once it has been checked after that name's first use.

@@ -59,7 +59,9 @@ const OBJECTS: &str = "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
     UNION ALL SELECT oid, typname, 'domain', false, '', class, part FROM checked JOIN pg_type USING (oid) \
     ) o (oid, name, role, flag, body, class, part) WHERE o.oid >= 16384";
 
-const PARTITIONS: &str = "SELECT relname::text FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid WHERE relispartition AND relkind IN ('r', 'p')";
+/// The tables whose rows may be locked under another name: partitions, and tables from which others inherit.
+const PARTITIONS: &str = "SELECT relname::text FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid WHERE relispartition AND relkind IN ('r', 'p') \
+    UNION SELECT relname::text FROM pg_inherits JOIN pg_class c ON c.oid = inhparent WHERE relkind = 'r'";
 
 /// The result of the last load.
 #[derive(Default)]

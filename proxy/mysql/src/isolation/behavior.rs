@@ -9,7 +9,7 @@ use crate::{
     transaction::Trace,
 };
 use atone_proxy_io::wire::mysql::{params::Param, reply::OkPacket};
-use atone_undo_log::{condition::Search, mysql::capture::calls};
+use atone_undo_log::{condition::Search, mysql::capture::searches_and_calls};
 use std::collections::BTreeSet;
 
 /// A rollback does not take these back.
@@ -17,6 +17,14 @@ const LASTING: &str =
     "nextval setval get_lock release_lock release_all_locks outfile dumpfile load temporary";
 /// In the statement itself, these would see the proxy's queries.
 const DIAGNOSTICS: &str = "row_count found_rows";
+
+/// Whether a statement's plan has waited for the rows that its own conditions choose.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OwnRows {
+    Awaited,
+    /// It has no such plan, as a write through a view or an EXECUTE has none.
+    Unplanned,
+}
 
 /// The default is that of an unknown statement.
 #[derive(Default)]
@@ -34,7 +42,7 @@ pub(crate) struct Behavior {
     pub writes_what_it_locks: bool,
     /// The statement takes some of the rows that match, as a worker takes a job: by SKIP LOCKED, or by a write with LIMIT.
     pub is_claim: bool,
-    /// How its routines and triggers choose rows.
+    /// How its routines and triggers choose rows, and how it does itself unless its plan has waited for those.
     pub searches: BTreeSet<Search>,
     /// The user variables and calls whose values a first run may change. `None` if it cannot run again.
     session_state: Option<Vec<String>>,
@@ -42,7 +50,13 @@ pub(crate) struct Behavior {
 
 impl Behavior {
     /// `params` are those of a prepared statement's execution.
-    pub(crate) async fn of(link: &Link, settings: Option<&Settings>, sql: &Sql, params: Vec<Param>) -> Self {
+    pub(crate) async fn of(
+        link: &Link,
+        settings: Option<&Settings>,
+        sql: &Sql,
+        params: Vec<Param>,
+        own_rows: OwnRows,
+    ) -> Self {
         let known = async {
             let settings = settings?;
             let mysql = &link.mysql;
@@ -53,13 +67,23 @@ impl Behavior {
             let objects = plan.objects()?;
             let inner = mysql.words_reached(objects, schema.as_deref()).await?;
             let mut behavior = Self::of_plan(plan, &inner)?;
-            if !inner.is_empty() {
+            let searches_itself = own_rows == OwnRows::Unplanned
+                && (plan.says(b"UPDATE") || plan.says(b"DELETE") || plan.may_lock());
+            if !inner.is_empty() || searches_itself {
                 // The routines that it calls may search by its values. Without those, any row of their tables may match.
                 let sql = link.frontend.plans.in_utf8(&sql, settings);
                 let values = Values::of(&sql, params, 0..0, settings);
                 let literals = values.as_ref().map_or(&[][..], |values| values.literals());
-                let calls = calls(&String::from_utf8_lossy(sql.plan.text()), settings.mode, literals);
-                behavior.searches = mysql.searches_reached(objects, schema.as_deref(), &calls).await;
+                let mut own =
+                    searches_and_calls(&String::from_utf8_lossy(sql.plan.text()), settings.mode, literals);
+                let is_unknown = searches_itself
+                    && behavior.skips.is_none()
+                    && !plan.outline().is_ok_and(|outline| outline.blocks().is_ok());
+                if is_unknown || !searches_itself {
+                    own = own.only_calls();
+                }
+                let anywhere = is_unknown.then(|| Search::anywhere(objects.all.clone()));
+                behavior.searches = mysql.searches_reached(objects, schema.as_deref(), &own, anywhere).await;
             }
             // MySQL ignores SKIP LOCKED in a function.
             let is_call = plan.starts_with(&["CALL"]);

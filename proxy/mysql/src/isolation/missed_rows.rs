@@ -12,7 +12,7 @@ use atone_proxy_txn::{
     ServerError,
     isolation::{
         duplicates::Duplicate,
-        missed_rows::{Finding, MissCheck, MissError},
+        writer_wait::{Finding, MissError},
     },
 };
 use atone_undo_log::{
@@ -41,7 +41,7 @@ pub(crate) async fn check_missed_rows(
     let pending = tx.miss_check.take().filter(|(check, _)| !check.has_found_all(Some(found)));
     let Some((check, mut images)) = pending else { return Ok(AfterRun::Stands) };
     let Ok(finding) = check.find(&link.resource.undecided, &mut images).await;
-    settle(link, tx, &check, finding, wait, rerun).await
+    await_suspects(link, tx, finding, wait, rerun).await
 }
 
 /// Checks a write that has failed. If it has met a duplicate in this table, this waits for that row's holder.
@@ -61,7 +61,7 @@ pub(crate) async fn check_duplicate(
     let names_index =
         |index: &str| named.strip_suffix(index).is_some_and(|table| table.is_empty() || table.ends_with('.'));
     let duplicate = Duplicate::new(entry, names_index, Some(&message), tx.reservations.expected());
-    settle_duplicate(link, tx, duplicate, rerun).await
+    await_duplicate(link, tx, duplicate, rerun).await
 }
 
 /// Checks a captured write with IGNORE that has warned, and so may have skipped a duplicate. The capture itself finds and locks the
@@ -83,7 +83,7 @@ pub(crate) async fn check_skipped_duplicates(
     let indexes = Vec::from_iter(computed.map(|index| &index.name).chain(plain.map(|key| &key.name)));
     for index in indexes {
         let duplicate = Duplicate::new(entry, |name| name == index, None, tx.reservations.expected());
-        match settle_duplicate(link, tx, duplicate, rerun).await? {
+        match await_duplicate(link, tx, duplicate, rerun).await? {
             AfterRun::Stands => {}
             undone => return Ok(undone),
         }
@@ -92,31 +92,29 @@ pub(crate) async fn check_skipped_duplicates(
 }
 
 /// Waits for the holders of the row that a write may have met.
-async fn settle_duplicate(
+async fn await_duplicate(
     link: &mut Link,
     tx: &mut Transaction,
     duplicate: Option<Duplicate>,
     rerun: &mut Rerun,
 ) -> Result<AfterRun, End> {
     let Some(duplicate) = duplicate else { return Ok(AfterRun::Stands) };
-    let check = MissCheck::of_duplicate(duplicate, tx.xid(), tx.write_mark);
-    let finding = check.find_by_keys(&link.resource.undecided).await;
-    settle(link, tx, &check, finding, link.lock_wait(), rerun).await
+    let finding = duplicate.find(&link.resource.undecided, tx.xid(), tx.write_mark).await;
+    await_suspects(link, tx, finding, link.lock_wait(), rerun).await
 }
 
 /// Waits for the suspects of a finding, and takes the run back if its result does not stand.
-async fn settle(
+async fn await_suspects(
     link: &mut Link,
     tx: &mut Transaction,
-    check: &MissCheck,
     finding: Finding,
     wait: Duration,
     rerun: &mut Rerun,
 ) -> Result<AfterRun, End> {
-    if matches!(finding, Finding::Clear) {
+    if finding.is_clear() {
         return Ok(AfterRun::Stands);
     }
-    let Err(error) = Box::pin(link.lock_check(tx.xid()).settle(check, finding, wait)).await else {
+    let Err(error) = Box::pin(link.lock_check(tx.xid()).await_writers(finding, wait)).await else {
         return Ok(AfterRun::Stands);
     };
     let runs_again = match &error {

@@ -13,7 +13,7 @@ mod row_locks;
 mod skip_locked;
 mod skipping;
 
-pub(crate) use behavior::{Behavior, trace_of_update};
+pub(crate) use behavior::{Behavior, OwnRows, trace_of_update};
 pub(crate) use locked_rows::{
     Locked, OtherRows, SentRows, found_others, lock_and_wait, reserve_read, send_locked_rows,
 };

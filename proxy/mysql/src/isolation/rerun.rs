@@ -24,7 +24,7 @@ use atone_proxy_io::wire::mysql::capability::{AUTOCOMMIT, IN_TRANS};
 use atone_proxy_txn::{
     CommitError, Retry,
     isolation::{
-        lock_check::CheckError, missed_rows::MissError, repeats::Repeats, skip_locked::SkipAttempts,
+        lock_check::CheckError, repeats::Repeats, skip_locked::SkipAttempts, writer_wait::MissError,
     },
 };
 use std::time::{Duration, Instant};

@@ -53,6 +53,8 @@ pub(crate) struct Statements {
     has_oversized: bool,
     /// Statements prepared with the SQL command PREPARE, by name: the context epoch at that time, and the text.
     by_name: BTreeMap<String, (u64, Bytes)>,
+    /// The one that the running EXECUTE names, with the values of its variables in place of its parameters, if those were read.
+    pub with_values: Option<(u64, Bytes)>,
 }
 
 struct Prepared {

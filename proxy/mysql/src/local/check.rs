@@ -16,7 +16,7 @@ use atone_proxy_txn::{
     isolation::{
         lock_check::{CheckError, LockRequest},
         locks::{CHECK_LIMIT, Locks},
-        missed_rows::MissError,
+        writer_wait::MissError,
     },
 };
 use atone_undo_log::{mysql::capture, table::Captured};
@@ -119,7 +119,7 @@ async fn check_searches(link: &mut Link, entries: &[WriteEntry], wait: Duration)
     for entry in entries {
         let WriteEntry::Searched(check, images) = entry else { continue };
         let Ok(finding) = check.find(&resource.undecided, &mut images.clone()).await;
-        match link.lock_check(None).settle(check, finding, wait).await {
+        match link.lock_check(None).await_writers(finding, wait).await {
             Ok(()) => {}
             Err(MissError::Undone) => return Err(CheckFailure::Missed),
             Err(MissError::Lock(error)) => return Err(CheckFailure::Lock(error)),

@@ -11,15 +11,21 @@ use crate::{
     error,
     isolation::Rerun,
     link::{BEGIN, Check, Command, End, HeldReply, Link, QueryResult, Relayed},
-    reach::reach_of,
+    reach::{SideEffect, reach_of, side_effect},
     settings::SETTING,
+    sql_prepare::executed_sql,
     statement::Statement,
     transaction::{ReadVerdict, Reading, RowsRead, Transaction, WriteEntry, check_read, is_being_undone},
 };
 use atone_proxy_io::net::Packet;
 use atone_proxy_txn::{
     ClientError,
-    isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT, read_set::Writers},
+    isolation::{
+        BUFFER_LIMIT,
+        lock_check::CheckError,
+        table_uses::TableUses,
+        writer_wait::{Finding, MissError},
+    },
 };
 
 /// Runs a local locking read whose rows cannot be identified. It waits for every current lock holder in
@@ -55,18 +61,19 @@ async fn read_and_await_holders(
     reading: &Reading,
     command: &Command,
 ) -> Result<(), End> {
-    let since = link.resource.undecided.mark();
     let Some(HeldReply { relayed, frames: held, end }) = relay_buffered(link, tx, command, false).await?
     else {
         return Ok(());
     };
     if !relayed.failed() {
-        let reach = reading.rows.reach();
+        let holders =
+            Finding::of_holders(&link.resource.undecided, &TableUses::whole(reading.rows.reach()), None)
+                .await;
         let wait = reading.lock_wait(link);
-        match link.lock_check(None).await_holders(reach, Writers::Any, since, wait).await {
+        match link.lock_check(None).await_writers(holders, wait).await {
             Ok(()) => {}
-            Err(CheckError::ClientGone) => return Err(End::Done),
-            Err(error) => return stop_checked(link, tx, ClientError::lock_check(None, &error), false).await,
+            Err(MissError::Lock(CheckError::ClientGone)) => return Err(End::Done),
+            Err(error) => return stop_checked(link, tx, ClientError::miss(None, &error), false).await,
         }
     }
     link.client.write(&held).await?;
@@ -178,8 +185,15 @@ pub(crate) async fn run_unanalysed(
     statement: &Statement,
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
-    match is_locking_read(link, &statement.sql).await? {
-        true => lock_by_table(link, tx, statement, rerun).await,
-        false => run_unparsed(link, tx, statement, false, rerun).await,
+    if is_locking_read(link, &statement.sql).await? {
+        return lock_by_table(link, tx, statement, rerun).await;
     }
+    // The EXECUTE of a plain read writes nothing, so its transaction has nothing to check at its commit.
+    if let Some(executed) =
+        executed_sql(link, statement.plan()).filter(|executed| executed.plan.is_plain_read())
+        && side_effect(link, &executed).await? == SideEffect::Nothing
+    {
+        return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered);
+    }
+    run_unparsed(link, tx, statement, false, rerun).await
 }

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     capture::Attempt,
     error::DEADLOCK,
-    isolation::{Behavior, Rerun, Skipped},
+    isolation::{Behavior, OwnRows, Rerun, Skipped},
     link::{Check, Command, End, Link, NO_ROWS, PendingDiagnostics, RunInTransaction, run_in_transaction},
     plan::Sql,
     reach::{SideEffect, reach_by, reach_of, reach_unless, side_effect},
@@ -31,7 +31,7 @@ use atone_proxy_io::wire::{
 };
 use atone_proxy_txn::{
     ClientError,
-    isolation::{lock_check::LockRequest, locks::Locks, read_committed::BUFFER_LIMIT},
+    isolation::{BUFFER_LIMIT, lock_check::LockRequest, locks::Locks},
 };
 use std::sync::Arc;
 
@@ -90,7 +90,7 @@ pub(crate) async fn is_locking_read(link: &mut Link, sql: &Sql) -> Result<bool, 
 
 /// Whether a statement has SKIP LOCKED, itself or in what it reaches.
 pub(crate) async fn skips_locked(link: &Link, sql: &Sql) -> bool {
-    Box::pin(Behavior::of(link, link.settings.current().map(Arc::as_ref), sql, Vec::new()))
+    Box::pin(Behavior::of(link, link.settings.current().map(Arc::as_ref), sql, Vec::new(), OwnRows::Awaited))
         .await
         .skips
         .is_some()
@@ -140,7 +140,8 @@ async fn run_reaching(
     let current = link.settings.current().cloned();
     let settings = predicted.or(current.as_deref()).filter(|_| reach != Reach::Everything);
     let arguments = link.params_of(command).unwrap_or_default();
-    let behavior = Box::pin(Behavior::of(link, settings, &statement.sql, arguments)).await;
+    let own_rows = if tx.miss_check.is_some() { OwnRows::Awaited } else { OwnRows::Unplanned };
+    let behavior = Box::pin(Behavior::of(link, settings, &statement.sql, arguments, own_rows)).await;
     // LOAD DATA requests a file midway, so its reply cannot be buffered.
     let is_checked_at_once = (behavior.is_claim || Box::pin(returns_locked_rows(link, &statement.sql)).await)
         && !may_load(plan.text());

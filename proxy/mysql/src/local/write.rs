@@ -19,7 +19,7 @@ use crate::{
 use atone_proxy_backend::Reach;
 use atone_proxy_txn::{
     ClientError,
-    isolation::{locks::Locks, missed_rows::MissError},
+    isolation::{locks::Locks, writer_wait::MissError},
 };
 
 /// One run of a write. If its keys cannot be read in the round trip that runs it, it is checked by table.

@@ -7,9 +7,8 @@ use super::{
     values::{Guarded, Values},
 };
 use crate::settings::IsolationLevel;
-use atone_proxy_txn::isolation::{cascades::Cascading, hidden_rows::Chosen, reservations::MAX_KEYS};
+use atone_proxy_txn::isolation::{cascades::Cascading, reservations::MAX_KEYS, table_uses::TableUses};
 use atone_undo_log::{
-    condition::Restriction,
     mysql::{
         analyze::{Selection, Source, TableName, Write, names_in},
         capture::{
@@ -54,7 +53,7 @@ pub(crate) struct QueryNames {
 /// A statement's conditions, with holes for its values.
 struct ConditionPlan {
     /// The condition's texts have numbered markers.
-    chosen: Chosen,
+    uses: TableUses,
     /// The texts of its restrictions, in the order of [`Restriction::texts_mut`].
     clauses: Vec<Fragments>,
 }
@@ -79,15 +78,15 @@ impl Reservation {
     }
 
     /// The conditions of one run. `sql` is the text that this reservation was planned from.
-    pub(crate) fn conditions(&self, sql: &str, mode: SqlMode, values: &Values) -> Chosen {
+    pub(crate) fn conditions(&self, sql: &str, mode: SqlMode, values: &Values) -> TableUses {
         let build = |classes: &[ValueClass]| Arc::new(self.plan_conditions(sql, mode, classes));
         let plan = self.conditions.get_or_build(values.classes(mode), build);
-        let mut chosen = plan.chosen.clone();
-        let texts = chosen.restrictions_mut().flat_map(Restriction::texts_mut);
+        let mut uses = plan.uses.clone();
+        let texts = uses.restricted_mut().flat_map(|rows| rows.by.texts_mut());
         for (text, fragments) in texts.zip(&plan.clauses) {
             *text = fragments.fill(values.literals());
         }
-        chosen
+        uses
     }
 
     fn plan_conditions(&self, sql: &str, mode: SqlMode, classes: &[ValueClass]) -> ConditionPlan {
@@ -95,10 +94,10 @@ impl Reservation {
             path.last().is_some_and(|name| name.eq_ignore_ascii_case(&table.name))
         };
         let locked = self.tables.iter().map(|(entry, _)| entry);
-        let mut chosen = Chosen::new(conditions(sql, mode, classes).as_ref(), locked, is_use_of);
-        let texts = chosen.restrictions_mut().flat_map(Restriction::texts_mut);
+        let mut uses = TableUses::locked(conditions(sql, mode, classes).as_ref(), locked, is_use_of);
+        let texts = uses.restricted_mut().flat_map(|rows| rows.by.texts_mut());
         let clauses = texts.map(|text| Fragments::of(std::mem::take(text), mode)).collect();
-        ConditionPlan { chosen, clauses }
+        ConditionPlan { uses, clauses }
     }
 }
 

@@ -9,7 +9,6 @@ use super::{
     values::{Guarded, NOT_UTF8, Values},
 };
 use crate::settings::Settings;
-use atone_proxy_backend::Entry;
 use atone_proxy_io::{
     activity::shown_statement,
     plan_cache::PlanMetrics,
@@ -20,7 +19,8 @@ use atone_proxy_io::{
 };
 use atone_proxy_txn::{
     HasShape,
-    read_dependencies::{TableUses, UsesCache, possible_table_names},
+    isolation::table_uses::{Entries, TableUses, UsesCache, possible_table_names},
+    read_dependencies::{Exemption, Reading},
 };
 use atone_undo_log::{
     Unsupported, carrier,
@@ -92,7 +92,7 @@ struct LazyParts {
     has_skip_locked: OnceLock<bool>,
     reads_nothing: OnceLock<bool>,
     reads_more: OnceLock<bool>,
-    has_sources: OnceLock<bool>,
+    reading: OnceLock<Reading>,
     conditions: Guarded<Option<Arc<Conditions>>>,
     table_names: OnceLock<Vec<String>>,
     table_uses: UsesCache<Vec<ValueClass>>,
@@ -394,18 +394,46 @@ impl Plan {
             .get_or_init(|| self.outline().ok().is_none_or(Outline::may_read_unlocked_tables))
     }
 
-    /// Whether a write reads other rows than it writes.
-    pub(crate) fn has_sources(&self) -> bool {
-        *self.lazy.has_sources.get_or_init(|| {
-            // A bulk insert has no template, and is not worth another pass of the lexer.
-            if self.starts_with(&["INSERT", "REPLACE"]) && !self.says(b"SELECT") {
-                return false;
+    /// What it does with the rows that it reads without a lock. A plain read needs no outline for that.
+    pub(crate) fn reading(&self) -> Reading {
+        *self.lazy.reading.get_or_init(|| {
+            let may_query = || self.says(b"SELECT") || self.says(b"TABLE");
+            let runs_query = match self.role() {
+                Role::Neutral | Role::Begin | Role::Commit | Role::Rollback => false,
+                Role::Read => {
+                    !self.starts_with(&["SHOW", "EXPLAIN", "DESC", "DESCRIBE"])
+                        && (self.may_read_table() || self.says(b"TABLE"))
+                }
+                // A bulk insert has no template, and is not worth another pass of the lexer.
+                Role::Write | Role::Excluded => {
+                    may_query() || !self.starts_with(&["INSERT", "REPLACE", "LOAD"])
+                }
+                Role::Other => {
+                    self.may_be_multi_statement() && !self.defines_routine() && self.may_read_table()
+                }
+            };
+            if !runs_query || self.starts_with(&["PREPARE"]) && !self.may_be_multi_statement() {
+                return Reading::Exempt(Exemption::ReadsNoTable);
+            } else if self.role() == Role::Read && !self.may_lock() {
+                return Reading::Returns;
             }
-            match self.conditions_for(&[]) {
-                Some(all) => all.uses().any(|one| one.is_only_read()),
-                None => self.says(b"SELECT") || self.says(b"JOIN"),
+            let conditions = self.conditions_for(&[]);
+            let writes = self.role() != Role::Read;
+            if conditions.is_none() && writes && !may_query() && !self.says(b"JOIN") {
+                return Reading::Exempt(Exemption::OnlyLockedRows);
             }
+            Reading::beside_locks(conditions.as_ref(), writes)
         })
+    }
+
+    /// Whether the statement is a write that reads other rows than it writes.
+    pub(crate) fn has_sources(&self) -> bool {
+        self.reading() == Reading::Copies
+    }
+
+    /// Whether the statement may assign columns of existing rows.
+    pub(crate) fn may_assign(&self) -> bool {
+        self.role() == Role::Write && (self.says(b"UPDATE") || self.says(b"REPLACE"))
     }
 
     /// Whether the statement may read or write one of Hibernate's sequence tables.
@@ -433,20 +461,24 @@ impl Plan {
         })
     }
 
-    /// What the statement reads and saves of these tables, one for each use in its `conditions`.
+    /// What the statement reads and saves of these tables. `classes` are those of the values in its `conditions`.
     pub(crate) fn table_uses(
         &self,
-        values: &Values,
+        classes: Vec<ValueClass>,
         conditions: &Conditions,
-        entries: Vec<Option<Arc<Entry>>>,
+        entries: Entries,
     ) -> Arc<TableUses> {
-        self.lazy.table_uses.get_or_build(values.classes(self.mode), conditions, entries, self.set_list())
+        self.lazy.table_uses.get_or_build(classes, conditions, entries)
     }
 
     /// The conditions by which it chooses the rows of each table, with numbered markers in place of these values.
     pub(crate) fn conditions(&self, values: &Values) -> Option<Arc<Conditions>> {
-        let build = |classes: &[ValueClass]| self.conditions_for(classes).map(Arc::new);
-        self.lazy.conditions.get_or_build(values.classes(self.mode), build)
+        self.conditions_by(values.classes(self.mode))
+    }
+
+    /// The same for values of these classes. Without any, no condition with a value can be evaluated.
+    pub(crate) fn conditions_by(&self, classes: Vec<ValueClass>) -> Option<Arc<Conditions>> {
+        self.lazy.conditions.get_or_build(classes, |classes| self.conditions_for(classes).map(Arc::new))
     }
 
     fn conditions_for(&self, classes: &[ValueClass]) -> Option<Conditions> {

@@ -126,7 +126,7 @@ impl Values {
     }
 
     /// The class of each value, which decides whether a condition with it can be evaluated on row images.
-    pub(super) fn classes(&self, mode: SqlMode) -> Vec<ValueClass> {
+    pub(crate) fn classes(&self, mode: SqlMode) -> Vec<ValueClass> {
         self.literals.iter().map(|literal| ValueClass::of(literal, mode)).collect()
     }
 }

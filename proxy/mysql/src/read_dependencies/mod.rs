@@ -6,4 +6,6 @@ mod reader;
 mod returned;
 mod steps;
 
-pub(crate) use steps::{after_statement, await_children, before_commit, before_statement, before_write};
+pub(crate) use steps::{
+    after_statement, await_children, before_commit, before_parts, before_statement, before_write,
+};

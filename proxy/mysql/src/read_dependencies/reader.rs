@@ -8,21 +8,20 @@ use crate::{
     reserve::{WaitError, timeouts},
     service_reads::ImageReads,
     settings::Settings,
+    sql_prepare::executed_sql,
     statement::Statement,
     transaction::{LoggedStatement, PreparedStatement, SessionVariables, Transaction},
 };
 use atone_protocol::{dependencies::NextStep, view::Moment};
-use atone_proxy_backend::Entry;
 use atone_proxy_io::{net::Recorded, wire::mysql::result_rows::RowFormat};
-use atone_proxy_txn::read_dependencies::{
-    Access, KnownUses, ReadLog, ReadSession, Resolved, SnapshotRule, TableUses,
-};
+use atone_proxy_txn::read_dependencies::{Access, ReadLog, ReadSession, Resolved, SnapshotRule};
 use atone_proxy_txn::{
     Binding,
     isolation::{
         lock_check::LockCheck,
         matching::{Evaluator, Restricted},
-        returned::Returned,
+        returned::{ReturnedKeys, WantedKeys},
+        table_uses::TableUses,
     },
     resource::Resource,
 };
@@ -49,10 +48,10 @@ pub(crate) struct SessionReader<'a> {
     may_query: bool,
 }
 
-/// A copy of a statement for the log.
+/// A copy of a statement for the log. For an EXECUTE, it has the prepared text if that is known.
 pub(crate) fn logged(link: &mut Link, statement: &Statement) -> LoggedStatement {
     LoggedStatement {
-        sql: statement.sql.clone(),
+        sql: executed_sql(link, statement.plan()).unwrap_or_else(|| statement.sql.clone()),
         params: link.params_of(&statement.command),
         format: if statement.command.is_query() { RowFormat::Text } else { RowFormat::Binary },
         described: None,
@@ -88,6 +87,29 @@ impl<'a> SessionReader<'a> {
             // The name may belong to a common table expression or a temporary table.
             Ok(_) | Err(_) => Resolved::NoTable,
         }
+    }
+
+    /// Whether a write may store its values through a view, in a table that it does not name.
+    pub(crate) async fn may_write_view(&self, write: &Plan) -> bool {
+        let (Some(settings), Some(conditions)) =
+            (self.link.likely_settings(), write.conditions_by(Vec::new()))
+        else {
+            return true;
+        };
+        for mut path in Vec::from_iter(conditions.uses_with_upserts().map(|place| place.path())) {
+            let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
+            if self
+                .link
+                .frontend
+                .planner(&settings, Scope::Global)
+                .entry(&name)
+                .await
+                .is_ok_and(|entry| entry.is_view())
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// The session's variables. `None` if they are not known, and cannot be queried now.
@@ -216,17 +238,12 @@ impl ReadSession for SessionReader<'_> {
         &mut self,
         statement: &LoggedStatement,
         reply: Recorded<'_>,
-        _: &KnownUses,
-        entry: &Entry,
-    ) -> Result<Returned, WaitError> {
-        // The missing part of a procedure's reply may have further results.
-        let has_all_descriptions = reply.is_whole() || statement.described.is_none();
-        Ok(match &entry.table {
-            Ok(table) if has_all_descriptions => {
-                returned(reply, self.link.server.capabilities(), statement.format, table)
-            }
-            Ok(_) | Err(_) => Returned::Unknown,
-        })
+        wanted: WantedKeys<'_>,
+    ) -> Result<Option<ReturnedKeys>, WaitError> {
+        // The missing part of a reply may have further results.
+        let has_one_result = statement.described.is_none() && !statement.sql.plan.may_be_multi_statement();
+        let keys = returned(reply, self.link.server.capabilities(), statement.format, wanted);
+        Ok(keys.filter(|_| reply.is_whole() || has_one_result))
     }
 
     async fn uses(
@@ -234,41 +251,39 @@ impl ReadSession for SessionReader<'_> {
         statement: &LoggedStatement,
         _: &[u8],
         _: Moment,
-    ) -> Result<Arc<TableUses>, WaitError> {
-        let (Some(params), None) = (&statement.params, &statement.described) else {
-            return Ok(TableUses::opaque());
-        };
+    ) -> Result<Option<Arc<TableUses>>, WaitError> {
+        let settings = self.settings_of(statement).await?;
         let Some(settings) =
-            self.settings_of(statement).await?.filter(|settings| settings.unreadable.is_none())
+            settings.filter(|settings| settings.unreadable.is_none() && statement.described.is_none())
         else {
-            return Ok(TableUses::opaque());
+            return Ok(None);
         };
         let sql = self.link.frontend.plans.in_utf8(&statement.sql, &settings);
-        if sql.plan.has_garbled_names() {
-            return Ok(TableUses::opaque());
-        }
-        if statement.prepared.get().is_none() {
-            let Ok(values) = Values::of(&sql, params.clone(), 0..0, &settings) else {
-                return Ok(TableUses::opaque());
-            };
+        if statement.prepared.get().is_none()
+            && let Some(Ok(values)) =
+                statement.params.clone().map(|params| Values::of(&sql, params, 0..0, &settings))
+        {
             statement.prepared.get_or_init(|| PreparedStatement { settings: settings.clone(), values });
         }
-        let Some(PreparedStatement { values, .. }) = statement.prepared.get() else {
-            return Ok(TableUses::opaque());
+        // Without the values, as after EXECUTE … USING, the keys in the result are the only evidence.
+        let classes =
+            statement.prepared.get().map(|known| known.values.classes(sql.plan.mode())).unwrap_or_default();
+        let Some(conditions) =
+            sql.plan.conditions_by(classes.clone()).filter(|_| !sql.plan.has_garbled_names())
+        else {
+            return Ok(None);
         };
-        let Some(conditions) = sql.plan.conditions(values) else { return Ok(TableUses::opaque()) };
 
         let mut entries = Vec::new();
-        for place in conditions.uses() {
-            let mut path = place.path();
+        for mut path in Vec::from_iter(conditions.uses_with_upserts().map(|place| place.path())) {
             let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
             entries.push(match self.table(&settings, &name).await {
                 Resolved::Table(entry) => Some(entry),
                 Resolved::NoTable => None,
-                Resolved::Unknown => return Ok(TableUses::opaque()),
+                Resolved::Unknown => return Ok(None),
             });
         }
-        Ok(sql.plan.table_uses(values, &conditions, entries))
+        Ok(Some(sql.plan.table_uses(classes, &conditions, entries)))
     }
 
     fn image_value(

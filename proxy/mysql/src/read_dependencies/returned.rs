@@ -1,18 +1,18 @@
 //! Finds a table's keys in the reply to a read.
 
 use crate::transaction::Described;
+use atone_proxy_backend::Entry;
 use atone_proxy_io::{
     net::Recorded,
     wire::mysql::result_rows::{BINARY_COLLATION, ResultColumn, ResultSet, RowFormat, result_sets},
 };
-use atone_proxy_txn::isolation::returned::{KeyColumn, Returned};
-use atone_proxy_txn::read_dependencies::any_table;
-use atone_undo_log::table::{ColumnKind, Datum, Table};
+use atone_proxy_txn::isolation::returned::{self, ColumnValues, ReturnedKeys, WantedKeys};
+use atone_undo_log::table::{ColumnKind, Datum};
 
 /// The tables from which a reply has columns.
 pub(crate) fn described(reply: Recorded<'_>, capabilities: u32) -> Described {
     let Some(sets) = result_sets(reply.bytes(), capabilities).filter(|_| reply.is_whole()) else {
-        return Described { schemas: Vec::new(), tables: any_table().to_vec() };
+        return Described::any_table();
     };
     let mut described = Described::default();
     for column in sets.iter().flat_map(|set| &set.columns).filter(|column| !column.table.is_empty()) {
@@ -25,33 +25,55 @@ pub(crate) fn described(reply: Recorded<'_>, capabilities: u32) -> Described {
 }
 
 /// The values that a reply has of a table's row key.
-pub(crate) fn returned(reply: Recorded<'_>, capabilities: u32, format: RowFormat, table: &Table) -> Returned {
-    let Some(sets) = result_sets(reply.bytes(), capabilities) else { return Returned::Unknown };
-    let key_columns = |set: &ResultSet<'_>| {
-        let mut columns = Vec::new();
-        for (at, origin) in set.columns.iter().enumerate() {
-            // A result that the server has sorted in a temporary table may lack the schema.
-            let is_of_table = may_be(origin.table, &table.name)
-                && (origin.schema.is_empty() || may_be(origin.schema, &table.schema));
-            for part in table
-                .key
-                .parts
-                .iter()
-                .filter(|part| is_of_table && may_be(origin.name, &table.columns[part.column].name))
-            {
-                let value = |row: &&[u8]| match set.values(row, format)?.swap_remove(at) {
-                    Some(value) => as_in_image(&value, origin, &table.columns[part.column].kind).map(Some),
-                    None => Some(None),
-                };
-                columns.push(KeyColumn {
-                    column: part.column,
-                    values: set.rows.as_ref().and_then(|rows| rows.iter().map(value).collect()),
-                });
-            }
-        }
-        columns
-    };
-    Returned::Results(sets.iter().map(key_columns).collect())
+pub(crate) fn returned(
+    reply: Recorded<'_>,
+    capabilities: u32,
+    format: RowFormat,
+    wanted: WantedKeys<'_>,
+) -> Option<ReturnedKeys> {
+    let sets = result_sets(reply.bytes(), capabilities)?;
+    wanted.among(&Vec::from_iter(sets.into_iter().map(|set| Rows { set, format })))
+}
+
+struct Rows<'a> {
+    set: ResultSet<'a>,
+    format: RowFormat,
+}
+
+impl Rows<'_> {
+    fn values(&self, position: usize, convert: impl Fn(&[u8]) -> Option<Datum>) -> Option<ColumnValues> {
+        let value = |row: &&[u8]| match self.set.values(row, self.format)?.swap_remove(position) {
+            Some(value) => convert(&value).map(Some),
+            None => Some(None),
+        };
+        self.set.rows.as_ref()?.iter().map(value).collect()
+    }
+}
+
+impl returned::ResultSet for Rows<'_> {
+    fn width(&self) -> usize {
+        self.set.columns.len()
+    }
+
+    fn is_from(&self, position: usize, entry: &Entry, column: usize) -> bool {
+        let origin = &self.set.columns[position];
+        // A result that the server has sorted in a temporary table may lack the schema.
+        entry.table.as_ref().is_ok_and(|table| {
+            may_be(origin.table, &table.name)
+                && (origin.schema.is_empty() || may_be(origin.schema, &table.schema))
+                && may_be(origin.name, &table.columns[column].name)
+        })
+    }
+
+    fn stored_values(&self, position: usize, kind: &ColumnKind) -> Option<ColumnValues> {
+        self.values(position, |value| as_in_image(value, &self.set.columns[position], kind))
+    }
+
+    /// A zero byte shows a character set such as UTF-16, or a binary string.
+    fn texts(&self, position: usize) -> Option<ColumnValues> {
+        let is_text = self.format == RowFormat::Text || self.set.columns[position].is_text_in_binary_row();
+        self.values(position, |value| (is_text && !value.contains(&0)).then(|| value.into()))
+    }
 }
 
 /// Whether a name in a description may be this name of the catalog. The session's character set may have garbled it.

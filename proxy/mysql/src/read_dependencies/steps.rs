@@ -6,16 +6,18 @@ use super::{
 };
 use crate::{
     link::{Check, End, Link},
-    plan::{Keyed, Kind, Plan, Role},
+    plan::{Keyed, Kind, Plan, Role, Sql},
     reserve::{WaitError, fail_wait, may_reserve},
+    sql_prepare::{executed_sql, stays_within},
     statement::Statement,
-    transaction::{LoggedStatement, SpeculativeReads, Transaction},
+    transaction::{Described, LoggedStatement, SpeculativeReads, Transaction},
 };
 use atone_proxy_io::{config::Isolation, net::Recording, wire::mysql::packet::HEADER};
 use atone_proxy_txn::{
     ClientError, HasShape,
+    isolation::table_uses::any_table,
     read_dependencies::{
-        Access, Coverage, ReadOutput, StartedRead, child_writers,
+        Access, Coverage, Exemption, ReadOutput, Reading, StartedRead, child_writers,
         steps::{self, CommitCheck, Halt},
     },
 };
@@ -27,15 +29,30 @@ pub(crate) struct RunningRead {
     is_autocommit: bool,
 }
 
-/// Whether a statement reads tables without locking their rows.
+/// Whether a statement is a query, or a SET with one, that locks no rows.
 fn is_plain_read(plan: &Plan) -> bool {
-    let is_locking = || plan.may_lock() && plan.facts().locks_rows;
-    plan.may_read_table() && !plan.is_write() && plan.role() == Role::Read && !is_locking()
+    plan.role() == Role::Read
+        && !(plan.may_lock() && plan.facts().locks_rows)
+        && plan.reading() == Reading::Returns
 }
 
-/// Whether a statement returns rows of queries that are not in its text.
-fn runs_other_text(plan: &Plan) -> bool {
-    plan.role() == Role::Write && !plan.is_write() && plan.starts_with(&["CALL", "EXECUTE"])
+/// Whether a statement returns rows of queries whose text the proxy does not have.
+fn runs_other_text(link: &Link, plan: &Plan) -> bool {
+    plan.role() == Role::Write
+        && !plan.is_write()
+        && plan.starts_with(&["CALL", "EXECUTE"])
+        && executed_sql(link, plan).is_none()
+}
+
+/// What a statement does with the rows that it reads without a lock. For an EXECUTE, the prepared text decides.
+fn reading(link: &Link, tx: &Transaction, plan: &Plan) -> Reading {
+    if !logs_reads(link, tx) {
+        Reading::Exempt(Exemption::Unprotected)
+    } else if runs_other_text(link, plan) {
+        Reading::Returns
+    } else {
+        executed_sql(link, plan).map_or_else(|| plan.reading(), |executed| executed.plan.reading())
+    }
 }
 
 /// Whether a statement other than a plain read may take InnoDB's snapshot. Writes and locking reads see the latest rows instead.
@@ -48,6 +65,17 @@ fn may_take_snapshot(plan: &Plan) -> bool {
         Role::Other => true,
         Role::Neutral | Role::Excluded | Role::Commit | Role::Rollback => false,
     }
+}
+
+/// Whether a statement may commit its transaction. The parts of a text with a write come here again, one by one.
+fn may_commit(link: &Link, statement: &Statement) -> bool {
+    let plan = statement.plan();
+    if plan.may_be_multi_statement() && statement.sql.parts().is_some_and(|parts| parts.ranges.len() > 1) {
+        return plan.role() != Role::Read && (plan.role() != Role::Write || !statement.sql.is_readable());
+    }
+    let is_one_write = plan.is_write() || stays_within(link, plan) && !plan.may_be_multi_statement();
+    !is_one_write
+        && matches!(plan.facts().kind, Kind::Commits(_) | Kind::Ddl(_) | Kind::Unparsed | Kind::XaEnd)
 }
 
 /// Whether the session's plain reads are logged now.
@@ -72,19 +100,19 @@ pub(crate) async fn before_statement(
         tx.reads.first_read = None;
     }
     if is_plain_read(plan) {
-        return if logs_reads(link, tx) {
-            begin_read(link, tx, statement).await
-        } else {
-            Ok(ControlFlow::Continue(None))
+        return match reading(link, tx, plan) {
+            Reading::Returns | Reading::Copies => begin_read(link, tx, statement).await,
+            Reading::Exempt(_) => Ok(ControlFlow::Continue(None)),
         };
     }
 
     // A procedure may write first, and then commit.
     let role = plan.role();
-    tx.reads.may_have_written |= role == Role::Write;
-    if tx.reads.log.concerns_commit()
-        && !plan.is_write()
-        && matches!(plan.facts().kind, Kind::Commits(_) | Kind::Ddl(_) | Kind::Unparsed | Kind::XaEnd)
+    let only_reads =
+        |executed: Sql| executed.plan.role() == Role::Read && executed.plan.calls_only_built_ins();
+    tx.reads.may_have_written |= role == Role::Write && !executed_sql(link, plan).is_some_and(only_reads);
+    if tx.reads.log.concerns_commit(tx.xid())
+        && may_commit(link, statement)
         && (tx.reads.may_have_written || tx.recorded() > 0)
         && link.state.aborted().is_none()
         && let Check::Failed(failure) =
@@ -103,13 +131,15 @@ pub(crate) async fn before_statement(
         tx.reads.log.snapshot_begins(link.resource.undecided.view());
     }
 
-    // A locking read may also return rows of tables that it does not lock.
-    let is_locking_read = role == Role::Read && plan.may_read_table() && !plan.is_write();
+    // A locking read may also return rows of tables that it does not lock. So may a text that begins with a write.
+    let is_locking_read = role == Role::Read && plan.may_read_table() && plan.may_lock();
+    let may_return = match reading(link, tx, plan) {
+        Reading::Returns => true,
+        Reading::Copies => plan.may_be_multi_statement(),
+        Reading::Exempt(_) => false,
+    };
     let mut read = None;
-    if (is_locking_read && plan.reads_more() || runs_other_text(plan))
-        && logs_reads(link, tx)
-        && !has_parts(statement)
-    {
+    if may_return {
         if tx.binding.joined().is_some() && link.settings.current().is_none() {
             Box::pin(link.settings()).await?;
         }
@@ -121,10 +151,12 @@ pub(crate) async fn before_statement(
     Ok(ControlFlow::Continue(read))
 }
 
-/// Whether a query has several statements.
-fn has_parts(statement: &Statement) -> bool {
-    statement.plan().may_be_multi_statement()
-        && statement.sql.parts().is_some_and(|parts| parts.ranges.len() > 1)
+/// A multi-statement is about to be split. Each of its parts is then checked by itself.
+pub(crate) fn before_parts(link: &mut Link, tx: &mut Transaction) {
+    tx.reads.running_write = None;
+    if let Some(recording) = link.client.take_recording() {
+        tx.reads.recording = recording;
+    }
 }
 
 async fn begin_read(
@@ -283,18 +315,20 @@ fn log_read(
     read: &RunningRead,
     recording: &Recording,
 ) {
-    let plan = statement.plan();
+    let executed = executed_sql(link, statement.plan());
+    let plan = executed.as_ref().map_or(statement.plan(), |executed| &executed.plan);
     let reply = recording.recorded();
     // After an error, the client may have had no right to the rows that it names.
-    if reply.bytes().get(HEADER).is_none_or(|first| *first == 0xff) {
+    if reply.bytes().get(HEADER) == Some(&0xff) {
         return;
     }
     if !read.is_autocommit && tx.reads.first_read.is_none() {
-        tx.reads.first_read = Some(statement.sql.plan.clone());
+        tx.reads.first_read = Some(executed.as_ref().unwrap_or(&statement.sql).plan.clone());
     }
     let resource = link.resource.clone();
     let capabilities = link.server.capabilities();
-    let described = LazyCell::new(|| runs_other_text(plan).then(|| described(reply, capabilities)));
+    let is_described = runs_other_text(link, statement.plan());
+    let described = LazyCell::new(|| is_described.then(|| described(reply, capabilities)));
     let names = || described.as_ref().map_or_else(|| plan.table_names(), |described| &described.tables);
     let keep = || Some(LoggedStatement { described: described.clone(), ..logged(link, statement) });
     tx.reads.log.read_ended(
@@ -329,19 +363,36 @@ pub(crate) async fn before_write(
     tx: &mut Transaction,
     statement: &Statement,
 ) -> Result<ControlFlow<()>, End> {
-    let plan = statement.plan();
-    let has_sources = plan.has_sources() && logs_reads(link, tx);
-    let may_save = tx.reads.log.has_recent_reads()
-        && plan.starts_with(&["UPDATE"])
-        && tx.reads.log.may_be_saved(plan.table_names());
-    if !has_sources && !may_save && !tx.reads.log.concerns_commit() {
+    let has_sources = reading(link, tx, statement.plan()) == Reading::Copies;
+    let update = if tx.reads.log.has_recent_reads() {
+        Box::pin(possible_save(link, tx, statement)).await
+    } else {
+        None
+    };
+    if !has_sources && update.is_none() && !tx.reads.log.concerns_commit(tx.xid()) {
         return Ok(ControlFlow::Continue(()));
     }
-    let update = may_save.then(|| logged(link, statement));
     match Box::pin(prepare_write(link, tx, statement, update, has_sources)).await {
         Ok(()) => Ok(ControlFlow::Continue(())),
         Err(halt) => Box::pin(halt_statement(link, tx, halt)).await.map(ControlFlow::Break),
     }
+}
+
+/// A copy of a write, if it may save what one of the session's reads has returned.
+async fn possible_save(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Option<LoggedStatement> {
+    let plan = executed_sql(link, statement.plan())
+        .map_or_else(|| statement.sql.plan.clone(), |executed| executed.plan);
+    if !plan.may_assign() || !tx.reads.log.may_be_saved(any_table()) {
+        return None;
+    }
+    let described =
+        SessionReader::before_statement(link, tx).may_write_view(&plan).await.then(Described::any_table);
+    (described.is_some() || tx.reads.log.may_be_saved(plan.table_names()))
+        .then(|| LoggedStatement { described, ..logged(link, statement) })
 }
 
 async fn prepare_write(
@@ -369,7 +420,7 @@ async fn prepare_write(
 /// Checks an autocommit write that has run. If the check fails, it must be rolled back.
 pub(crate) async fn before_commit(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
     log_running_write(link, tx);
-    if !tx.reads.log.concerns_commit() {
+    if !tx.reads.log.concerns_commit(tx.xid()) {
         return Ok(Check::Passed);
     }
     Box::pin(check_commit(SessionReader::after_statement(link, tx))).await

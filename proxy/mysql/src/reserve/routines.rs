@@ -10,28 +10,30 @@ use crate::{
 use atone_proxy_backend::Reach;
 use atone_proxy_txn::{
     ClientError,
-    isolation::{hidden_rows::Chosen, matching::Restricted, missed_rows::MissCheck, row_wait::Wait},
+    isolation::{matching::Restricted, missed_rows::MissCheck, row_wait::Wait, table_uses::TableUses},
 };
 use atone_undo_log::{condition::Search, mysql::capture::conditions};
 use std::{collections::BTreeSet, time::Instant};
 
-/// Waits for the rows of the searches of the routines and triggers that a local statement runs. `reach` has their tables.
+/// Waits for the rows of the searches of a local statement that is not planned, and of the routines and triggers that it runs. `reach` has their tables.
 /// Returns what must be checked before the commit, or `None` if the client has its error.
-pub(crate) async fn reserve_for_routines(
+pub(crate) async fn reserve_for_routines<'t>(
     link: &mut Link,
     tx: &mut Transaction,
     searches: &BTreeSet<Search>,
     settings: &Settings,
-    reach: &Reach,
+    reach: &'t Reach,
 ) -> Result<Option<Vec<WriteEntry>>, End> {
     let Reach::Tables(tables) = reach else { return Ok(Some(Vec::new())) };
     if !may_reserve(link, tx) {
         return Ok(Some(Vec::new()));
     }
     let begun = Instant::now();
-    let mut chosen = Chosen::default();
+    let mut uses = TableUses::default();
     let mut images = ImageReads::new(link, settings);
-    for (schema, name) in tables.written.iter().filter_map(|table| table.split_once('.')) {
+    // A schema or a table may have a dot in its name.
+    let splits = |table: &'t String| table.match_indices('.').map(|(at, _)| (&table[..at], &table[at + 1..]));
+    for (schema, name) in Vec::from_iter(tables.written.iter().flat_map(splits)) {
         for search in searches.iter().filter(|search| search.uses(name)) {
             let entry = match link.mysql.table(schema, name).await {
                 Ok(Some(entry)) => entry,
@@ -48,11 +50,11 @@ pub(crate) async fn reserve_for_routines(
             {
                 by.filter = None;
             }
-            chosen.add(entry, |_| by);
+            uses.add_locked(&entry, |_| by);
         }
     }
     let resource = link.resource.clone();
-    let mut check = MissCheck::of_conditions(chosen, None);
+    let mut check = MissCheck::of_conditions(uses, None);
     let Ok(locks) = check.hidden_now(&resource.undecided, &mut images).await;
     if !locks.is_empty() {
         tx.reservations.request_again(&locks);

@@ -16,13 +16,13 @@ use atone_proxy_io::boxed::boxed;
 use atone_proxy_txn::{
     ClientError,
     isolation::{
-        hidden_rows::Chosen,
         lock_check::LockRequest,
         locks::Locks,
         matching::{Evaluator, Restricted},
         missed_rows::{MissCheck, named_rows},
         reservations::Reservations,
         row_wait::{LockMode, RowWait, Wait, Waiter},
+        table_uses::TableUses,
     },
 };
 use atone_undo_log::table::{Datum, Intent, Row};
@@ -120,7 +120,7 @@ pub(crate) async fn reserve_expected(
         let mut images = ImageReads::new(link, expected.settings);
         if let Some(conditions) = check.conditions_to_evaluate() {
             let mut are_admitted = true;
-            for table in conditions.restricted() {
+            for table in Vec::from_iter(conditions.restricted()) {
                 are_admitted &= Box::pin(images.admit(link, expected.settings, table)).await?;
             }
             conditions.evaluate_only(|_| are_admitted);
@@ -168,7 +168,7 @@ impl Waiting<'_> {
 
         // An undecided change cannot hide a row from a statement that has reserved a unique key of it.
         let conditions = if is_insert || !is_nowait && (is_complete || self.names_rows) {
-            Chosen::default()
+            TableUses::default()
         } else {
             reservation.conditions(sql, settings.mode, values)
         };

@@ -14,7 +14,7 @@ use crate::{
     transaction::{ReadVerdict, Reading, Sources, Transaction, check_read, check_sources, renew_sources},
 };
 use atone_proxy_io::wire::mysql::packet;
-use atone_proxy_txn::{ClientError, isolation::read_committed::BUFFER_LIMIT};
+use atone_proxy_txn::{ClientError, isolation::BUFFER_LIMIT};
 
 /// A statement whose reply is checked.
 pub(crate) struct CheckedStatement {

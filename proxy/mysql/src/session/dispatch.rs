@@ -15,6 +15,7 @@ use crate::{
     plan::{Role, Scope, Sql},
     read_dependencies,
     reserve::await_ddl,
+    sql_prepare::read_arguments,
     statement::{Body, Statement},
     transaction::{Reading, SpeculativeReads},
 };
@@ -63,6 +64,8 @@ impl Session {
             return Ok(());
         }
         pin_row_counts(&mut self.link, &mut command, &mut sql).await?;
+
+        read_arguments(&mut self.link, &sql.plan).await?;
 
         let execution = self.link.begin_execution(&mut command);
         let mut statement = Statement { command, body, sql };

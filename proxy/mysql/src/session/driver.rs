@@ -28,6 +28,7 @@ use crate::{
     },
     plan::{Role, Scope},
     reach::{SideEffect, side_effect},
+    read_dependencies::before_write,
     statement::{Route, Statement},
     transaction::Reading,
     write::run_write,
@@ -158,6 +159,12 @@ impl Session {
             && let Some(session) = killed_connection(&statement.sql)
         {
             return Box::pin(relay_kill(link, tx, command, session)).await.map(|()| Attempt::Answered);
+        }
+        if route.runs_unplanned_write()
+            && statement.plan().role() == Role::Write
+            && Box::pin(before_write(link, tx, statement)).await?.is_break()
+        {
+            return Ok(Attempt::Answered);
         }
         match route {
             // These stages may ask for another run.

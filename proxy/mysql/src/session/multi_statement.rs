@@ -6,6 +6,7 @@ use crate::{
     error::SYNTAX,
     link::{End, Link, edit_statuses, syntax_error},
     plan::Parts,
+    read_dependencies,
     statement::Statement,
 };
 use atone_proxy_io::wire::mysql::{
@@ -26,6 +27,7 @@ impl Session {
             // The server rejects it with its own error.
             return self.link.relay(command).await.map(drop);
         }
+        read_dependencies::before_parts(&mut self.link, &mut self.tx);
         // Without multi-statements the comment is part of the one statement.
         let empty = parts.empty && self.link.server.multi_statements();
         let mut sequence = self.link.state.reply_sequence();

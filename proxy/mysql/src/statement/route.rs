@@ -101,6 +101,22 @@ pub(crate) enum Route {
     BySideEffect(Box<[Self; 2]>),
 }
 
+impl Route {
+    /// Whether a write on this route must have its sources and its transaction's reads checked before its stage begins. That holds
+    /// unless the stage does it after its wait for rows, another route follows, or the statement does not run.
+    pub(crate) fn runs_unplanned_write(&self) -> bool {
+        !matches!(
+            self,
+            Self::Write
+                | Self::Split(_)
+                | Self::EndsAborted(_)
+                | Self::BySideEffect(_)
+                | Self::Refuse(_)
+                | Self::Unknown(_)
+        )
+    }
+}
+
 const RELAY: Route = Route::Relay(Effect::None);
 
 pub(crate) fn route(statement: &Statement, state: RouteState<'_>) -> Route {

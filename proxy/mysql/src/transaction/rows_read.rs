@@ -15,24 +15,27 @@ use atone_proxy_backend::Reach;
 use atone_proxy_txn::{
     ClientError,
     isolation::{
-        lock_check::{CheckError, ReadCheck},
-        read_set::{ReadSet, Writers},
+        lock_check::CheckError,
+        matching::Unevaluated,
+        table_uses::TableUses,
+        writer_wait::{Finding, MissError, RowLocks},
     },
 };
 use atone_undo_log::mysql::{analyze::TableName, capture::Fragments};
 use std::time::Duration;
 
-/// A read set whose conditions the service account may evaluate.
+/// The tables of a read, whose conditions the service account may evaluate.
 #[derive(Clone)]
 pub(crate) struct RowsRead {
-    rows: ReadSet,
+    rows: TableUses,
+    reach: Reach,
     images: Option<ImageReads>,
 }
 
 impl RowsRead {
     /// Any row of these tables.
     pub(crate) fn whole(reach: Reach) -> Self {
-        Self { rows: ReadSet::whole(reach), images: None }
+        Self { rows: TableUses::whole(&reach), reach, images: None }
     }
 
     /// What a statement reads besides the rows that it writes. `None` if it may use a view or a stored function.
@@ -69,9 +72,10 @@ impl RowsRead {
                 Ok(_) | Err(_) => return Ok(None),
             }
         }
-        let mut rows = ReadSet::of(uses);
+        let reach = Reach::only(uses.iter().map(|(_, entry)| entry.name.clone()).collect());
+        let mut rows = TableUses::read(uses);
         let mut images = ImageReads::new(link, settings);
-        for table in rows.filtered() {
+        for table in Vec::from_iter(rows.restricted_mut().filter(|table| table.by.filter.is_some())) {
             for text in table.by.texts_mut() {
                 *text = Fragments::of(std::mem::take(text), settings.mode).fill(values.literals());
             }
@@ -79,11 +83,11 @@ impl RowsRead {
                 table.by.filter = None;
             }
         }
-        Ok(Some(Self { rows, images: Some(images) }))
+        Ok(Some(Self { rows, reach, images: Some(images) }))
     }
 
     pub(crate) fn reach(&self) -> &Reach {
-        self.rows.reach()
+        &self.reach
     }
 
     /// Waits until the writers of these rows are decided, and reports whether one was undone after the mark `since`.
@@ -96,18 +100,23 @@ impl RowsRead {
         holds_rows: bool,
         wait: Duration,
     ) -> Result<ReadVerdict, End> {
-        let Ok(writers) = match self.images.clone() {
+        let undecided = &link.resource.undecided;
+        let locks = RowLocks::held_if(holds_rows);
+        let Ok(finding) = match self.images.clone() {
             Some(mut images) => {
-                Box::pin(self.rows.writers(&link.resource.undecided, xid, since, &mut images)).await
+                Box::pin(Finding::of_read(undecided, &self.rows, &mut images, xid, since, locks)).await
             }
-            None => Ok(Writers::Any),
+            None => {
+                Box::pin(Finding::of_read(undecided, &self.rows, &mut Unevaluated, xid, since, locks)).await
+            }
         };
-        let check = ReadCheck { reach: self.reach(), since, holds_rows, writers };
-        match link.lock_check(xid).read(check, wait).await {
-            Ok(None) => Ok(ReadVerdict::Stands),
-            Ok(Some(mark)) => Ok(ReadVerdict::Undone(mark)),
-            Err(CheckError::Call(error) | CheckError::Unskippable(error)) => Ok(ReadVerdict::Failed(*error)),
-            Err(CheckError::ClientGone) => Err(End::Done),
+        match link.lock_check(xid).await_writers(finding, wait).await {
+            Ok(()) => Ok(ReadVerdict::Stands),
+            Err(MissError::Undone) => Ok(ReadVerdict::Undone(link.resource.undecided.mark())),
+            Err(MissError::Lock(CheckError::Call(error) | CheckError::Unskippable(error))) => {
+                Ok(ReadVerdict::Failed(*error))
+            }
+            Err(MissError::Lock(CheckError::ClientGone)) => Err(End::Done),
         }
     }
 }

@@ -12,6 +12,7 @@ use atone_proxy_io::{
 };
 use atone_proxy_txn::{
     HasShape,
+    isolation::table_uses::any_table,
     read_dependencies::{ReadLog, ReadStatement, StartedRead},
 };
 use std::sync::{Arc, OnceLock};
@@ -48,7 +49,7 @@ pub(crate) struct LoggedStatement {
     /// `None` if they cannot be decoded.
     pub params: Option<Vec<Param>>,
     pub format: RowFormat,
-    /// For a CALL or EXECUTE, whose text names no table: the tables in the description of its results.
+    /// For a CALL, or an EXECUTE of an unknown text: the tables in the description of its results.
     pub described: Option<Described>,
     /// The session's settings at that time, if they were known.
     pub settings: Option<Arc<Settings>>,
@@ -61,6 +62,12 @@ pub(crate) struct LoggedStatement {
 pub(crate) struct Described {
     pub schemas: Vec<String>,
     pub tables: Vec<String>,
+}
+
+impl Described {
+    pub(crate) fn any_table() -> Self {
+        Self { schemas: Vec::new(), tables: any_table().to_vec() }
+    }
 }
 
 /// A logged statement as the session's settings read it.
@@ -76,9 +83,13 @@ impl ReadStatement for LoggedStatement {
 
     fn may_say(&self, word: &str) -> bool {
         match &self.described {
-            Some(described) => word == "WHERE" || described.schemas.contains(&word.to_lowercase()),
+            Some(described) => described.schemas.contains(&word.to_lowercase()),
             None => self.sql.plan.says(word.as_bytes()),
         }
+    }
+
+    fn is_known_by_results(&self) -> bool {
+        self.described.is_some()
     }
 
     fn shown(&self) -> String {

@@ -134,7 +134,7 @@ async fn check_tables(link: &mut Link, txn: &Transaction, named: &[String]) -> R
         let oids: Vec<u32> = of_kind.filter_map(|row| text_at(row, 0)?.parse().ok()).collect();
         backend_of(&resource).locked_as(&oids).await.map_err(CommitError::Backend)
     };
-    txn.await_holders(link, names("named").await?, wait).await?;
+    txn.await_tables(link, names("named").await?, wait).await?;
     let written: BTreeSet<String> = names("exclusive").await?.into_iter().collect();
     if !written.is_empty() {
         resource.ddl.tables_changed();

@@ -81,7 +81,7 @@ pub(crate) fn open_write(link: &mut Link, execution: &Execution, tables: Vec<Ver
     let Execution { statement, bind, .. } = execution;
     let Class::Write(write) = statement.class() else { return };
     let has_one_plan = || match write.verb {
-        Verb::Insert => write.values && !statement.plan.traits.may_have_sources,
+        Verb::Insert => write.values && !statement.plan.traits.may_run_query,
         Verb::Update | Verb::Delete => statement.plan.is_by_key(backend_of(&link.resource)),
     };
     let is_candidate = link.can_run() && link.portals.is_withheld(&bind.portal) && !write.returning;

@@ -152,7 +152,7 @@ impl CheckedRead {
                 .map_err(|error| txn.retryable_lock_error(&error))?;
         }
         Ok(txn
-            .await_holders(link, touched.locked, wait)
+            .await_tables(link, touched.locked, wait)
             .await
             .map_err(|error| txn.retryable_lock_error(&error))?)
     }
@@ -193,8 +193,8 @@ impl CheckedRead {
         } else if is_cursor && touched.has_holdable_cursor {
             return Err(error::unchecked_read("a cursor while a cursor WITH HOLD exists").into());
         }
-        let rows = touched.read_set(link, execution.map(|execution| &*execution.statement)).await;
-        if rows.reach().is_nothing() && !is_cursor {
+        let rows = touched.table_uses(link, execution.map(|execution| &*execution.statement)).await;
+        if rows.is_empty() && !is_cursor {
             return Ok(None);
         }
         let is_fresh = text_at(settings, 2).is_some_and(has_snapshot_per_statement);

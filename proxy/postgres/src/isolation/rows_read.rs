@@ -10,14 +10,16 @@ use atone_protocol::view::Moment;
 use atone_proxy_txn::{
     ClientError,
     isolation::{
-        lock_check::{CheckError, ReadCheck},
-        read_set::{ReadSet, Writers},
+        lock_check::CheckError,
+        matching::Unevaluated,
+        table_uses::TableUses,
+        writer_wait::{Finding, MissError, RowLocks},
     },
 };
 
 /// The check of the rows that a statement reads.
 pub(crate) struct RowsRead<'a> {
-    pub rows: &'a ReadSet,
+    pub rows: &'a TableUses,
     /// The statement, if its conditions may be evaluated.
     pub execution: Option<&'a Execution>,
     pub place: Place,
@@ -38,24 +40,34 @@ impl RowsRead<'_> {
         let resource = link.resource.clone();
         let xid = txn.binding.xid();
         let wait = link.lock_wait();
-        let writers = match execution {
+        let undecided = &resource.undecided;
+        let locks = RowLocks::held_if(holds_rows);
+        let finding = match execution {
             Some(execution) => {
-                rows.writers(&resource.undecided, xid, since, &mut InSession { link, txn, execution, place })
-                    .await?
+                Finding::of_read(
+                    undecided,
+                    rows,
+                    &mut InSession { link, txn, execution, place },
+                    xid,
+                    since,
+                    locks,
+                )
+                .await?
             }
-            None => Writers::Any,
+            None => {
+                let Ok(finding) =
+                    Finding::of_read(undecided, rows, &mut Unevaluated, xid, since, locks).await;
+                finding
+            }
         };
-        match txn
-            .lock_check(link)
-            .read(ReadCheck { reach: rows.reach(), since, holds_rows, writers }, wait)
-            .await
-        {
-            Ok(undone) => Ok(undone),
-            Err(CheckError::Call(error) | CheckError::Unskippable(error)) => {
+        match txn.lock_check(link).await_writers(finding, wait).await {
+            Ok(()) => Ok(None),
+            Err(MissError::Undone) => Ok(Some(undecided.mark())),
+            Err(MissError::Lock(CheckError::Call(error) | CheckError::Unskippable(error))) => {
                 txn.binding.retry.note_call(&error);
                 Err(ClientError::read(ISOLATION, xid, &error).into())
             }
-            Err(CheckError::ClientGone) => Err(End::Done.into()),
+            Err(MissError::Lock(CheckError::ClientGone)) => Err(End::Done.into()),
         }
     }
 }

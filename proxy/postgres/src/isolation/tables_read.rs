@@ -8,7 +8,7 @@ use crate::{
 };
 use atone_proxy_backend::Reach;
 use atone_proxy_io::wire::postgres::{Row, text_at};
-use atone_proxy_txn::isolation::read_set::ReadSet;
+use atone_proxy_txn::isolation::table_uses::TableUses;
 use atone_undo_log::{condition::TableUse, postgres::Class};
 
 /// Returns whether the transaction has an id, whether a cursor WITH HOLD exists, and each accessed table or view: its kind,
@@ -79,8 +79,8 @@ impl Touched {
     }
 
     /// What the statement has read. The locks also show the tables of earlier statements, and those that it writes.
-    pub(crate) async fn read_set(&self, link: &Link, statement: Option<&Statement>) -> ReadSet {
-        let whole = || ReadSet::whole(Reach::only(self.tables.iter().cloned().collect()));
+    pub(crate) async fn table_uses(&self, link: &Link, statement: Option<&Statement>) -> TableUses {
+        let whole = || TableUses::whole(&Reach::only(self.tables.iter().cloned().collect()));
         let Some(statement) = statement.filter(|statement| statement.is_utf8()) else { return whole() };
         let is_plain_read = is_plain_read(link, statement).await;
         let reads_only_named_tables = match statement.class() {
@@ -105,7 +105,7 @@ impl Touched {
         // Without another explanation, a further table was read by an operator or a cast.
         let is_alone = is_plain_read && !link.block.is_explicit();
         let is_named = |table: &String| uses.iter().any(|(_, entry)| entry.name == *table);
-        if is_alone && !self.tables.iter().all(is_named) { whole() } else { ReadSet::of(uses) }
+        if is_alone && !self.tables.iter().all(is_named) { whole() } else { TableUses::read(uses) }
     }
 
     /// The relations that a name may mean.

@@ -18,7 +18,7 @@ use crate::{
 };
 use atone_protocol::view::Moment;
 use atone_proxy_io::{config::Isolation, wire::postgres::text_at};
-use atone_proxy_txn::{ClientError, isolation::read_set::ReadSet};
+use atone_proxy_txn::{ClientError, isolation::table_uses::TableUses};
 use atone_undo_log::postgres::{Class, Counted};
 
 /// A write whose sources must be checked once it has run.
@@ -58,13 +58,13 @@ pub(crate) async fn await_sources(
     for one in places {
         uses.extend(table_named(link, txn, one.text()).await?.map(|entry| (one, entry)));
     }
-    let rows = ReadSet::of(uses);
+    let rows = TableUses::read(uses);
     let execution = (place != Place::Implicit).then_some(execution);
     let mut check =
         RowsRead { rows: &rows, execution, place, since: link.resource.undecided.mark(), holds_rows: false };
     // A check that reports an earlier undo has not waited for anybody.
     for _ in 0..2 {
-        if rows.reach().is_nothing() {
+        if rows.is_empty() {
             break;
         }
         let Some(mark) = check.await_writers(link, txn).await? else { break };
@@ -88,10 +88,10 @@ impl Sources {
         link.proceed()?;
         let touched = Touched::read(&touched)
             .ok_or_else(|| error::unchecked_read("a write whose table locks cannot be read"))?;
-        let rows = touched.read_set(link, Some(&execution.statement)).await;
+        let rows = touched.table_uses(link, Some(&execution.statement)).await;
         let check =
             RowsRead { rows: &rows, execution: Some(execution), place, since: self.since, holds_rows: true };
-        match !rows.reach().is_nothing() && check.await_writers(link, txn).await?.is_some() {
+        match !rows.is_empty() && check.await_writers(link, txn).await?.is_some() {
             true => Err(ClientError::undone(ISOLATION, false).into()),
             false => Ok(()),
         }

@@ -12,6 +12,7 @@ mod columns;
 mod connector;
 mod copy;
 mod end;
+mod executed;
 mod notifications;
 mod own_statements;
 mod pipeline;

@@ -1,7 +1,7 @@
 //! What the server's replies to a pipeline contained.
 
 use atone_proxy_io::wire::postgres::{Message, Rows};
-use atone_proxy_txn::isolation::read_committed::BUFFER_LIMIT;
+use atone_proxy_txn::isolation::BUFFER_LIMIT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A reply that the client may get later.

@@ -34,8 +34,8 @@ pub(crate) struct Statements {
     names_version: u64,
     /// Names prepared with SQL's PREPARE, and whether each was always a read.
     by_sql: BTreeMap<String, bool>,
-    /// The PREPARE statements of those reads.
-    reads_by_sql: BTreeMap<String, Arc<Statement>>,
+    /// The latest PREPARE statement of each of those names.
+    prepares: BTreeMap<String, Arc<Statement>>,
     /// The names prepared with SQL's PREPARE that may be locking reads.
     lockers: BTreeSet<String>,
     /// For each Parse and Close that awaits its reply, what it has replaced.
@@ -110,9 +110,18 @@ impl Statements {
         self.handles.stop_sharing();
     }
 
+    /// The PREPARE that has defined this name, unless a Parse has done so since.
+    pub(crate) fn prepare_of(&self, name: &str) -> Option<&Arc<Statement>> {
+        self.prepares.get(name).filter(|_| !self.parsed.contains_key(name.as_bytes()))
+    }
+
     /// The statement with this name or, for a read that was prepared in SQL, its PREPARE.
     pub(crate) fn find(&self, name: &[u8]) -> Option<&Arc<Statement>> {
-        let by_sql = || self.reads_by_sql.get(std::str::from_utf8(name).ok()?);
+        let by_sql = || {
+            let prepare = self.prepares.get(std::str::from_utf8(name).ok()?)?;
+            matches!(prepare.plan.session.prepares, Prepares::Named { only_reads: true, .. })
+                .then_some(prepare)
+        };
         self.parsed.get(self.on_server(name)).or_else(by_sql)
     }
 
@@ -201,9 +210,11 @@ impl Statements {
         }
         let Prepares::Named { names, only_reads } = &changes.prepares else { return self.forget_all() };
         for name in names {
-            let reads = *only_reads && self.reads_by_sql.len() < CAPACITY;
-            if reads {
-                self.reads_by_sql.insert(name.clone(), statement.clone());
+            self.prepares.remove(name);
+            let has_room = self.prepares.len() < CAPACITY;
+            let reads = *only_reads && has_room;
+            if has_room {
+                self.prepares.insert(name.clone(), statement.clone());
             }
             // If the name was already in use, the server keeps the old statement.
             let known = self.by_sql.entry(name.clone()).or_insert(reads);
@@ -221,7 +232,7 @@ impl Statements {
         self.incomplete = true;
         self.parsed.clear();
         self.by_sql.clear();
-        self.reads_by_sql.clear();
+        self.prepares.clear();
         self.handles.stop_sharing();
         self.own.forget_all();
     }

@@ -10,5 +10,5 @@ mod steps;
 
 pub(crate) use guards::{advisory_locks, await_advisory_locks};
 pub(crate) use steps::{
-    before_commit, before_statement, executed_read, logs_reads, needs_interception, report_reads,
+    before_commit, before_statement, logs_reads, needs_interception, reading, report_reads,
 };

@@ -1,12 +1,12 @@
 //! A PostgreSQL session as the shared steps for reads use it. Side queries in that session evaluate its conditions.
 
-use super::returned::key_columns;
+use super::returned::Rows;
 use crate::{
     catalog::entry_of,
     link::{End, Link, Stop},
     reserve::{compares_unreadable_column, renew_snapshot, timeouts},
     round_trip::{InSession, Place, describe, read_settings, side_query},
-    statement::{Execution, Param, equated_value},
+    statement::{Execution, Param, Statement, equated_value},
     transaction::{LoggedStatement, Transaction, may_be_plain},
 };
 use atone_protocol::{dependencies::NextStep, view::Moment};
@@ -18,20 +18,19 @@ use atone_proxy_io::{
         text_at,
     },
 };
-use atone_proxy_txn::read_dependencies::{
-    Access, KnownUses, ReadLog, ReadSession, Resolved, SnapshotRule, TableUses, steps::Halt,
-};
+use atone_proxy_txn::read_dependencies::{Access, ReadLog, ReadSession, Resolved, SnapshotRule, steps::Halt};
 use atone_proxy_txn::{
     Binding, ClientError,
     isolation::{
         lock_check::LockCheck,
         matching::{Evaluator, Restricted},
-        returned::Returned,
+        returned::{ReturnedKeys, WantedKeys},
+        table_uses::TableUses,
     },
     resource::Resource,
 };
 use atone_undo_log::{
-    condition::{Conditions, Equality},
+    condition::{Conditions, Equality, TableUse},
     postgres::quote,
     table::{Datum, Row},
 };
@@ -74,7 +73,21 @@ pub(crate) fn stop_of(halt: Halt<Stop>) -> Stop {
 
 /// Whether the log has the statement that SQL's EXECUTE has run, and so lacks its values.
 fn lacks_values(Execution { statement, bind, .. }: &Execution) -> bool {
-    statement.starts_with(&["PREPARE"]) || bind.values.is_empty() && statement.text.contains("$1")
+    bind.values.is_empty() && statement.text.contains("$1")
+}
+
+/// Whether a statement may have a value such as `'now'`, which means another time when it is evaluated again.
+fn may_name_the_time(Execution { statement, bind, .. }: &Execution) -> bool {
+    let texts = || {
+        bind.values
+            .iter()
+            .flatten()
+            .map(|value| &value[..])
+            .chain(statement.text.as_bytes().split(|byte| *byte == b'\''))
+    };
+    ["now", "today", "tomorrow", "yesterday"]
+        .iter()
+        .any(|word| texts().any(|text| text.trim_ascii().eq_ignore_ascii_case(word.as_bytes())))
 }
 
 /// The tables and views from which the described columns of a reply come.
@@ -98,6 +111,19 @@ impl<'a> SessionReader<'a> {
         self.has_queried = true;
         let rows = read_settings(self.link, self.txn, self.place, LEVEL).await?;
         Ok(rows.first().and_then(|row| text_at(row, 0)).map(str::to_owned))
+    }
+
+    /// Whether a write may store its values through a view, in a table that it does not name.
+    pub(crate) async fn may_write_view(&mut self, write: &Statement) -> Result<bool, Stop> {
+        let Some(conditions) = write.plan.conditions() else { return Ok(true) };
+        for name in Vec::from_iter(
+            conditions.uses_with_upserts().filter(TableUse::is_target).map(|place| place.text()),
+        ) {
+            if !matches!(self.table(name).await?, Resolved::Table(_)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Whether names still mean what they did when a statement ran.
@@ -183,7 +209,7 @@ impl<'a> SessionReader<'a> {
     async fn description(
         &mut self,
         logged: &LoggedStatement,
-        uses: &KnownUses,
+        uses: &TableUses,
     ) -> Result<Option<Vec<ResultColumn>>, Stop> {
         let Execution { statement, bind, .. } = &logged.execution;
         if uses.description.get().is_none() && self.has_names_of(logged) && statement.is_utf8() {
@@ -286,31 +312,29 @@ impl ReadSession for SessionReader<'_> {
         &mut self,
         logged: &LoggedStatement,
         reply: Recorded<'_>,
-        uses: &KnownUses,
-        entry: &Entry,
-    ) -> Result<Returned, Stop> {
-        if logged.execution.statement.starts_with(&["DECLARE", "COPY"]) {
-            return Ok(Returned::Unknown);
-        }
+        wanted: WantedKeys<'_>,
+    ) -> Result<Option<ReturnedKeys>, Stop> {
         let sets = result_sets(reply.bytes());
-        // The client may have bound the statement, and execute it in a later batch.
-        let may_lack_result = !reply.is_whole() || sets.is_empty();
+        // The client may have bound the statement, and execute it in a later batch. Only a query has its own rows as its result.
+        let statement = &logged.execution.statement;
+        if !reply.is_whole()
+            || sets.is_empty()
+            || statement.starts_with(&["DECLARE", "COPY", "CREATE", "EXPLAIN"])
+        {
+            return Ok(None);
+        }
         let mut own = Vec::new();
-        if may_lack_result || sets.iter().any(|set| set.columns.is_none()) {
-            let Some(columns) = self.description(logged, uses).await? else { return Ok(Returned::Unknown) };
+        if sets.iter().any(|set| set.columns.is_none()) {
+            let Some(columns) = self.description(logged, wanted.uses()).await? else { return Ok(None) };
             own = columns;
         }
         let is_utf8 = self.link.uses_utf8();
-        if may_lack_result {
-            return Ok(Returned::Results(vec![key_columns(&own, None, entry, is_utf8)]));
-        }
-        Ok(Returned::Results(
-            sets.iter()
-                .map(|set| {
-                    key_columns(set.columns.as_ref().unwrap_or(&own), set.rows.as_deref(), entry, is_utf8)
-                })
-                .collect(),
-        ))
+        let results = sets.iter().map(|set| Rows {
+            columns: set.columns.as_ref().unwrap_or(&own),
+            bodies: set.rows.as_deref(),
+            is_utf8,
+        });
+        Ok(wanted.among(&Vec::from_iter(results)))
     }
 
     async fn narrow_names(&mut self, logged: &LoggedStatement) -> bool {
@@ -322,14 +346,15 @@ impl ReadSession for SessionReader<'_> {
         logged: &LoggedStatement,
         reply: &[u8],
         since: Moment,
-    ) -> Result<Arc<TableUses>, Stop> {
+    ) -> Result<Option<Arc<TableUses>>, Stop> {
         let statement = &logged.execution.statement;
-        let places = Vec::from_iter(statement.plan.conditions().into_iter().flat_map(Conditions::uses));
+        let places =
+            Vec::from_iter(statement.plan.conditions().into_iter().flat_map(Conditions::uses_with_upserts));
         if logged.may_have_failed()
             || !statement.is_utf8()
             || !places.iter().all(|place| may_be_plain(self.link, place.text()))
         {
-            return Ok(TableUses::opaque());
+            return Ok(None);
         }
         let mut entries = Vec::new();
         for place in &places {
@@ -341,7 +366,7 @@ impl ReadSession for SessionReader<'_> {
             entries.push(match resolved {
                 Resolved::Table(entry) => Some(entry),
                 Resolved::NoTable => None,
-                Resolved::Unknown => return Ok(TableUses::opaque()),
+                Resolved::Unknown => return Ok(None),
             });
         }
 
@@ -353,7 +378,7 @@ impl ReadSession for SessionReader<'_> {
         if has_namesake != Some(false) && self.has_names_of(logged) {
             for (place, entry) in places.iter().zip(&entries).filter(|(place, _)| place.path().len() == 1) {
                 if !Box::pin(self.confirms(place.text(), entry.as_deref(), reply)).await? {
-                    return Ok(TableUses::opaque());
+                    return Ok(None);
                 }
             }
         }
@@ -376,7 +401,7 @@ impl ReadSession for SessionReader<'_> {
         images: &[Row],
     ) -> Result<Option<Vec<usize>>, Stop> {
         let execution = &logged.execution;
-        if lacks_values(execution) {
+        if lacks_values(execution) || may_name_the_time(execution) {
             return Ok(None);
         }
         self.has_queried = true;

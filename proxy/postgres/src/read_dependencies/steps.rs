@@ -8,14 +8,14 @@ use crate::{
     link::{End, Link, Stop},
     round_trip::{Place, send_statements},
     statement::{Execution, Statement},
-    transaction::{LoggedStatement, Transaction, lock_names},
+    transaction::{Transaction, lock_names},
 };
+use atone_proxy_txn::isolation::table_uses::any_table;
 use atone_proxy_txn::read_dependencies::{
-    Coverage,
+    Coverage, Exemption, Reading,
     steps::{self, CommitCheck},
 };
-use atone_undo_log::postgres::{Class, Counted};
-use std::sync::Arc;
+use atone_undo_log::postgres::Class;
 
 /// Whether the session's plain reads are logged, if its isolation makes dependencies.
 pub(crate) fn logs_reads(link: &Link, txn: &Transaction) -> bool {
@@ -32,10 +32,12 @@ fn may_meet_undecided(link: &Link, txn: &Transaction, statement: &Statement) -> 
         == Some(true)
 }
 
-/// The read that a statement runs, if it is SQL's EXECUTE of one.
-pub(crate) fn executed_read<'l>(link: &'l Link, statement: &Statement) -> Option<&'l Arc<Statement>> {
-    let Class::Counted(Counted::Execute(name)) = statement.class() else { return None };
-    link.statements.find(name.as_bytes()).filter(|_| link.statements.reads(name))
+/// What a statement does with the rows that it reads without a lock.
+pub(crate) fn reading(link: &Link, txn: &Transaction, statement: &Statement) -> Reading {
+    if !txn.reads.isolation().makes_dependencies() || !logs_reads(link, txn) {
+        return Reading::Exempt(Exemption::Unprotected);
+    }
+    statement.plan.reading()
 }
 
 /// Whether a statement that could otherwise be relayed needs one of the steps here.
@@ -48,11 +50,12 @@ pub(crate) fn needs_interception(link: &Link, txn: &Transaction, statement: &Sta
         return may_wait || txn.reads.log.is_full() || traits.takes_transaction_locks;
     }
     let commits = || matches!(statement.class(), Class::Commit { .. }) || statement.prepares_transaction();
-    traits.takes_transaction_locks || txn.reads.concerns_commit() && txn.unchecked.any() && commits()
+    traits.takes_transaction_locks
+        || txn.reads.concerns_commit(txn.binding.xid()) && txn.unchecked.any() && commits()
 }
 
-/// Call it when a statement has reserved its rows, and is about to be queued. A guarded statement waits here. A write fails if one of
-/// its transaction's reads has been undone by now. `may_have_set`: the session has mentioned `atone.isolation`.
+/// Every intercepted statement comes here when it has reserved its rows, and is about to be queued. A guarded statement waits here. A
+/// write fails if one of its transaction's reads has been undone by now. `may_have_set`: the session has mentioned `atone.isolation`.
 pub(crate) async fn before_statement(
     link: &mut Link,
     txn: &mut Transaction,
@@ -63,18 +66,24 @@ pub(crate) async fn before_statement(
     if !link.can_run() || !logs_reads(link, txn) {
         return Ok(());
     }
-    // A session that may have set the isolation reads it with each read, and before each write that has sources.
-    let is_speculative = txn.reads.isolation().makes_dependencies();
+    let executed = link.executed_by(statement);
+    let text = executed.as_ref().unwrap_or(execution);
+    let is_plain_read = statement.plan.traits.is_plain_read;
+    let reading = match statement.class() {
+        _ if link.portals.unfetched(&execution.bind.portal).is_some() => {
+            Reading::Exempt(Exemption::Continues)
+        }
+        // A session that may have set the isolation reads it with each read, and before each write that has sources.
+        _ if is_plain_read && may_have_set => Reading::Returns,
+        _ => reading(link, txn, &text.statement),
+    };
+
+    let mut coverage = if reading == Reading::Copies { Coverage::AllTables } else { Coverage::Loads };
     match statement.class() {
-        _ if statement.plan.traits.is_plain_read => {
-            if !is_speculative && !may_have_set {
-                return link.proceed();
-            }
-            let mut coverage = Coverage::Loads;
-            if txn.reads.may_be_serializable() || txn.reads.log.is_full() {
+        _ if is_plain_read => {
+            if reading == Reading::Returns && (txn.reads.may_be_serializable() || txn.reads.log.is_full()) {
                 coverage = Box::pin(prepare_read(link, txn, execution, may_have_set)).await?;
             }
-            txn.reads.read_queued(link, txn.read_context(), execution, coverage);
         }
         Class::Locking(locking) => {
             let locks_parents = locking
@@ -86,36 +95,24 @@ pub(crate) async fn before_statement(
             {
                 Box::pin(await_children(link, txn, execution, may_have_set)).await?;
             }
-            if is_speculative
-                && statement.plan.traits.reads_unlocked_tables
-                && statement.starts_with(&["SELECT"])
-            {
-                txn.reads.read_queued(link, txn.read_context(), execution, Coverage::Loads);
-            }
-            txn.reads.log.guard_taken();
         }
-        Class::Write(_) | Class::Counted(_) => {
-            if let Some(read) = executed_read(link, statement) {
-                if is_speculative {
-                    txn.reads.read_queued(
-                        link,
-                        txn.read_context(),
-                        &Execution::simple(read.clone()),
-                        Coverage::Loads,
-                    );
-                }
-                return link.proceed();
-            }
-            let has_sources = is_speculative && statement.plan.has_sources();
-            let may_save = txn.reads.log.has_recent_reads()
-                && statement.starts_with(&["UPDATE"])
-                && txn.reads.log.may_be_saved(lock_names(link, statement));
-            if has_sources || may_save || txn.reads.log.concerns_commit() {
-                let update = may_save.then(|| logged(link, txn, execution));
-                Box::pin(prepare_write(link, txn, execution, update, has_sources)).await?;
+        Class::Write(_) | Class::Counted(_)
+            if !text.statement.plan.traits.returns_table_rows && reading != Reading::Returns =>
+        {
+            let may_save = txn.reads.log.has_recent_reads() && text.statement.plan.traits.may_assign;
+            if reading == Reading::Copies || may_save || txn.reads.log.concerns_commit(txn.binding.xid()) {
+                Box::pin(prepare_write(link, txn, text, reading)).await?;
             }
         }
+        _ if matches!(reading, Reading::Exempt(_)) => return Ok(()),
         _ => {}
+    }
+    match reading {
+        Reading::Returns | Reading::Copies => txn.reads.read_queued(link, txn.read_context(), text, coverage),
+        Reading::Exempt(_) => {}
+    }
+    if let Class::Locking(_) = statement.class() {
+        txn.reads.log.guard_taken();
     }
     link.proceed()
 }
@@ -148,23 +145,27 @@ async fn prepare_write(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
-    update: Option<LoggedStatement>,
-    has_sources: bool,
+    reading: Reading,
 ) -> Result<(), Stop> {
-    if has_sources && may_meet_undecided(link, txn, &execution.statement) {
+    let statement = &execution.statement;
+    if reading == Reading::Copies && may_meet_undecided(link, txn, statement) {
         await_writers(link, txn, execution).await?;
     }
     let place = Place::before_statement(link);
-    steps::prepare_write(&mut SessionReader::new(link, txn, place), update).await.map_err(stop_of)?;
-    if has_sources {
-        txn.reads.read_queued(link, txn.read_context(), execution, Coverage::AllTables);
+    let mut update = None;
+    if statement.plan.traits.may_assign && txn.reads.log.may_be_saved(any_table()) {
+        if SessionReader::new(link, txn, place).may_write_view(statement).await? {
+            update = Some(logged(link, txn, execution).on_any_table());
+        } else if txn.reads.log.may_be_saved(lock_names(link, statement)) {
+            update = Some(logged(link, txn, execution));
+        }
     }
-    Ok(())
+    steps::prepare_write(&mut SessionReader::new(link, txn, place), update).await.map_err(stop_of)
 }
 
 /// Checks a transaction that is about to commit. After an error it must be rolled back.
 pub(crate) async fn before_commit(link: &mut Link, txn: &mut Transaction) -> Result<(), Stop> {
-    if !txn.reads.concerns_commit()
+    if !txn.reads.concerns_commit(txn.binding.xid())
         || !link.can_run()
         || !(txn.writes.may_have_changed_rows() || txn.unchecked.any())
     {

@@ -23,13 +23,13 @@ use atone_proxy_io::{boxed::boxed, config::Mode};
 use atone_proxy_txn::{
     ClientError,
     isolation::{
-        hidden_rows::Chosen,
         lock_check::{CheckError, LockRequest},
         locks::Locks,
         matching::{Evaluator, Restricted},
         missed_rows::{MissCheck, named_rows},
         reservations::{MAX_KEYS, Reservations},
         row_wait::{LockMode, RowWait, Wait, Waiter},
+        table_uses::TableUses,
     },
 };
 use atone_undo_log::{
@@ -105,14 +105,20 @@ pub(crate) async fn reserve(
     if waits && let Some(rows) = statement.plan.expected_rows() {
         reserved = boxed(|| find_and_wait(link, txn, execution, rows)).await?;
     }
-    if waits && let Some(unplanned) = Unplanned::of(link, statement, reserved.triggers.as_deref()) {
-        reserved.unplanned_rows = Some(Box::new(Box::pin(unplanned.wait(link, txn, execution)).await?));
+    let executed =
+        link.executed_by(statement).filter(|executed| executed.statement.plan.skipped_tables().is_empty());
+    let text = executed.as_ref().unwrap_or(execution);
+    if waits
+        && let Some(unplanned) =
+            Unplanned::of(link, txn, &text.statement, executed.is_some(), reserved.triggers.as_deref())
+    {
+        reserved.unplanned_rows = Some(Box::new(Box::pin(unplanned.wait(link, txn, text)).await?));
     }
     for check in reserved.own_rows.iter_mut().chain(reserved.unplanned_rows.as_deref_mut()) {
         if link.block.is_explicit()
             && check.may_concern_undo_since(&link.resource.undecided, txn.snapshot_mark)
         {
-            Box::pin(check_old_snapshot(link, txn, execution, check)).await?;
+            Box::pin(check_old_snapshot(link, txn, text, check)).await?;
         }
     }
     link.proceed().map(|()| reserved)
@@ -177,9 +183,9 @@ async fn find_and_wait(
 
     // Otherwise read the other keys, and look for hidden rows. A reserved unique key needs no such search.
     let conditions = if named == Named::Nothing || is_nowait {
-        expected.tables.chosen().clone()
+        expected.tables.locked_rows().clone()
     } else {
-        Chosen::default()
+        TableUses::default()
     };
     waiting.has_limit = conditions.has_limit();
     let resource = waiting.link.resource.clone();

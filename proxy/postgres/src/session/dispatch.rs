@@ -44,12 +44,23 @@ impl Session {
         let statement = &execution.statement;
         let resumed = self.link.portals.unfetched(&execution.bind.portal).is_some();
         let route = route(statement, Situation { resumed, ..self.situation(statement) });
-        let Self { link, txn, .. } = self;
+        let Self { link, txn, reads, .. } = self;
         link.replay.statement_received(statement, &link.resource);
+
+        // Wait for its rows. Then every statement has the same step for the rows that it reads, whatever its route.
+        let reserved = match route {
+            // Such a write reads no other rows.
+            Route::Write if pass_unenlisted(link, txn, reads, execution) => return Ok(Check::None),
+            Route::Write | Route::LockingRead(_) | Route::Unchanged(_) => {
+                reserve(link, txn, execution).await?
+            }
+            Route::Control(_) | Route::Resume | Route::Command(_) | Route::Refuse(_) => Reserved::default(),
+        };
+        read_dependencies::before_statement(link, txn, execution, reads.is_enabled()).await?;
         match route {
-            Route::Write => return self.write(execution).await,
-            Route::LockingRead(otherwise) => return self.locking_read(otherwise, execution).await,
-            Route::Unchanged(how) => return self.query(how, execution).await,
+            Route::Write => return self.write(execution, reserved).await,
+            Route::LockingRead(otherwise) => return self.locking_read(otherwise, execution, reserved).await,
+            Route::Unchanged(how) => return self.run_unchanged(how, execution, reserved).await,
             Route::Control(control) => run_control(link, txn, control, execution).await?,
             Route::Resume => resume(link, txn, execution).await?,
             Route::Command(command) => run_command(link, txn, command, execution).await?,
@@ -79,13 +90,8 @@ impl Session {
     }
 
     /// An INSERT, UPDATE or DELETE, global or local.
-    async fn write<'a>(&mut self, execution: &'a Execution) -> Result<Check<'a>, Stop> {
-        let Self { link, txn, reads, .. } = self;
-        if pass_unenlisted(link, txn, reads, execution) {
-            return Ok(Check::None);
-        }
-        let reserved = reserve(link, txn, execution).await?;
-        read_dependencies::before_statement(link, txn, execution, reads.is_enabled()).await?;
+    async fn write<'a>(&mut self, execution: &'a Execution, reserved: Reserved) -> Result<Check<'a>, Stop> {
+        let Self { link, txn, .. } = self;
         if link.resource.backend.mode() == Mode::Xa
             && let Some(tables) = Box::pin(note_plain_statement(link, txn, execution)).await?
         {
@@ -106,11 +112,10 @@ impl Session {
         &mut self,
         otherwise: Unchanged<'_>,
         execution: &'a Execution,
+        reserved: Reserved,
     ) -> Result<Check<'a>, Stop> {
         let Self { link, txn, reads, .. } = self;
         let statement = &execution.statement;
-        let reserved = reserve(link, txn, execution).await?;
-        read_dependencies::before_statement(link, txn, execution, reads.is_enabled()).await?;
         if link.resource.backend.mode() == Mode::Xa
             && Box::pin(note_plain_statement(link, txn, execution)).await?.is_some()
         {
@@ -123,14 +128,6 @@ impl Session {
             return self.capture(execution, reserved).await;
         }
         self.run_unchanged(otherwise, execution, reserved).await
-    }
-
-    /// Any other statement that may read or write rows.
-    async fn query<'a>(&mut self, how: Unchanged<'_>, execution: &'a Execution) -> Result<Check<'a>, Stop> {
-        let Self { link, txn, reads, .. } = self;
-        let reserved = reserve(link, txn, execution).await?;
-        read_dependencies::before_statement(link, txn, execution, reads.is_enabled()).await?;
-        self.run_unchanged(how, execution, reserved).await
     }
 
     /// Queues the statement with the extra columns that return its rows.

@@ -6,7 +6,7 @@ use crate::{
     execute::stand_in::begins_read_by_key,
     isolation::{Passage, Reads, may_have_side_effects, passage_of},
     link::{Block, End, IDLE, Link, Relay, Statements, invalid},
-    read_dependencies::{executed_read, logs_reads, needs_interception, report_reads},
+    read_dependencies::{logs_reads, needs_interception, reading, report_reads},
     round_trip::send,
     statement::Subject,
     transaction::Transaction,
@@ -15,6 +15,7 @@ use atone_proxy_io::{
     net::{Event, duplex},
     wire::postgres::{Bind, HEADER, Message, header, parameter},
 };
+use atone_proxy_txn::read_dependencies::Reading;
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
 
@@ -342,7 +343,7 @@ fn follow_names(link: &Link, txn: &mut Transaction, about: &Subject, tag: u8, bo
     }
 }
 
-/// Begins the windows of the plain reads in a relayed Query or Bind. `batches_ahead` earlier batches are not answered yet.
+/// Begins the windows of the reads in a relayed Query or Bind. `batches_ahead` earlier batches are not answered yet.
 fn note_relayed_reads(
     link: &Link,
     txn: &mut Transaction,
@@ -357,16 +358,14 @@ fn note_relayed_reads(
     let bind = (tag == b'B').then_some(body);
     for statement in about.statements() {
         txn.reads.statement_sent(statement, bind.unwrap_or_default());
-        let read = if statement.plan.traits.is_plain_read {
-            Some(statement)
-        } else {
-            executed_read(link, statement)
-        };
-        if let Some(read) = read
-            && txn.reads.isolation().makes_dependencies()
-            && logs_reads(link, txn)
-        {
-            txn.reads.read_relayed(link, txn.read_context(), read, bind, batches_ahead);
+        let executed = link.executed_by(statement);
+        let text = executed.as_ref().map_or(statement, |executed| &executed.statement);
+        match reading(link, txn, text) {
+            Reading::Returns | Reading::Copies => {
+                let arguments = executed.as_ref().map(|executed| executed.bind.clone());
+                txn.reads.read_relayed(link, txn.read_context(), text, bind, arguments, batches_ahead);
+            }
+            Reading::Exempt(_) => {}
         }
     }
 }

@@ -36,7 +36,12 @@ pub(crate) fn matching_query(
 /// This also serves under row security, where the server evaluates no condition on images.
 pub(crate) fn equated_value(table: &Restricted, equality: &Equality, execution: &Execution) -> Option<Datum> {
     let described = table.table()?;
-    if table.entry.as_postgres().nondeterministic_columns.contains(&described.columns[equality.column].name) {
+    if table
+        .entry
+        .as_postgres()
+        .nondeterministic_collations
+        .contains_key(&described.columns[equality.column].name)
+    {
         return None;
     }
     image_value(equality, described, &|marker| execution.argument(marker))

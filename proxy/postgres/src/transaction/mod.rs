@@ -30,8 +30,9 @@ use atone_proxy_txn::{
     Binding, ClientError,
     isolation::{
         lock_check::{CheckError, LockCheck},
-        read_set::Writers,
         reservations::Reservations,
+        table_uses::TableUses,
+        writer_wait::{Finding, MissError},
     },
     resource::Resource,
 };
@@ -174,15 +175,19 @@ impl Transaction {
     ///
     /// Waiting for the tables to be free could starve: FOR UPDATE and foreign keys do not conflict with the table locks of CREATE
     /// TRIGGER and CREATE INDEX. Rows that this session has locked cannot gain a new holder.
-    pub(crate) async fn await_holders(
+    pub(crate) async fn await_tables(
         &self,
         link: &mut Link,
         tables: Vec<String>,
         wait: Duration,
     ) -> Result<(), CheckError> {
-        let reach = Reach::only(tables.into_iter().collect());
-        let since = link.resource.undecided.mark();
-        self.lock_check(link).await_holders(&reach, Writers::Any, since, wait).await
+        let uses = TableUses::whole(&Reach::only(tables.into_iter().collect()));
+        let holders = Finding::of_holders(&link.resource.undecided, &uses, self.binding.xid()).await;
+        match self.lock_check(link).await_writers(holders, wait).await {
+            Err(MissError::Lock(error)) => Err(error),
+            // An undo ends a holder's locks as a commit does.
+            Ok(()) | Err(MissError::Undone) => Ok(()),
+        }
     }
 
     /// Sends the queued messages and reads their replies, without recording them.

@@ -19,7 +19,8 @@ use atone_proxy_io::{
 };
 use atone_proxy_txn::{
     ClientError, HasShape,
-    read_dependencies::{Coverage, ReadLog, ReadOutput, ReadStatement, StartedRead, any_table},
+    isolation::table_uses::any_table,
+    read_dependencies::{Coverage, ReadLog, ReadOutput, ReadStatement, StartedRead},
     resource::Resource,
 };
 use std::{
@@ -74,7 +75,7 @@ impl Running {
 
 /// A statement that has run, with all that its examination needs.
 pub(crate) struct LoggedStatement {
-    /// For SQL's EXECUTE, this has the prepared statement, without its values.
+    /// For SQL's EXECUTE, this has the prepared statement, and its values if those are known.
     pub execution: Execution,
     /// See [`super::Targets::name_context`].
     pub name_context: u64,
@@ -92,6 +93,11 @@ impl LoggedStatement {
             name_context,
             may_have_failed: false,
         }
+    }
+
+    /// The same statement, as one that may use any table.
+    pub(crate) fn on_any_table(self) -> Self {
+        Self { names_partition: true.into(), ..self }
     }
 
     /// Whether its batch has failed. Its client may then have had no right to the rows that it names.
@@ -219,23 +225,29 @@ impl SpeculativeReads {
     }
 
     /// Whether a commit must check the transaction's reads.
-    pub(crate) fn concerns_commit(&self) -> bool {
-        !self.running.is_empty() || self.log.concerns_commit()
+    pub(crate) fn concerns_commit(&self, xid: Option<Xid>) -> bool {
+        !self.running.is_empty() || self.log.concerns_commit(xid)
     }
 
-    /// The relay forwards a read. `bind` is the body of its Bind message, unless it came in a simple Query.
+    /// The relay forwards a read. `bind` is the body of its Bind message, unless it came in a simple Query. For an EXECUTE, its
+    /// `arguments` count instead.
     pub(crate) fn read_relayed(
         &mut self,
         link: &Link,
         ReadContext { xid, name_context }: ReadContext,
         statement: &Arc<Statement>,
         bind: Option<&[u8]>,
+        arguments: Option<Arc<Bind>>,
         batches_ahead: usize,
     ) {
-        let values = bind.map_or(BoundValues::None, |body| {
-            self.binds.extend_from_slice(body);
-            BoundValues::Relayed(self.binds.len() - body.len()..self.binds.len())
-        });
+        let values = match (arguments, bind) {
+            (Some(arguments), _) => BoundValues::Intercepted(arguments),
+            (None, Some(body)) => {
+                self.binds.extend_from_slice(body);
+                BoundValues::Relayed(self.binds.len() - body.len()..self.binds.len())
+            }
+            (None, None) => BoundValues::None,
+        };
         let coverage = if self.may_be_serializable { Coverage::AllTables } else { Coverage::Loads };
         let started =
             self.log.read_begins(link.resource.undecided.view(), xid, coverage, self.may_keep_snapshot);
@@ -343,7 +355,7 @@ impl SpeculativeReads {
                 Some(LoggedStatement { execution, name_context, names_partition, may_have_failed })
             };
             let output = match reply {
-                _ if statement.plan.traits.may_have_sources => ReadOutput::Write,
+                _ if statement.plan.has_sources() => ReadOutput::Write,
                 ReplyPlace::Relayed { .. } => ReadOutput::Reply(self.relayed.recorded()),
                 ReplyPlace::Buffered { writes } if writes == link.client.writes() => {
                     ReadOutput::Reply(Recorded::Whole(&link.reply.bytes))

@@ -1,15 +1,22 @@
 //! Finds the global locks that a duplicate-key error may depend on.
 //!
 //! If the existing row belongs to an undecided transaction, that may be undone, and the write should then succeed. So the error is
-//! checked like any other result (`missed_rows`). The server names the index and shows the value, but gives no lock key. Three things
+//! checked like any other result (`writer_wait`). The server names the index and shows the value, but gives no lock key. Three things
 //! narrow the search: the index's name, the keys that the statement has reserved, and the words of the value.
 
 use super::{
+    examine::{Depth, Met, Part, PartKeys, Question, examine},
     key_set::KeySet,
     locks::Locks,
-    undecided::{Images, UndecidedRows},
+    matching::Unevaluated,
+    undecided::UndecidedRows,
+    writer_wait::{Finding, Purpose},
 };
-use atone_protocol::{EXISTENCE, LockKey, Xid, undecided::Scope};
+use atone_protocol::{
+    EXISTENCE, LockKey, Xid,
+    planted::{Bug, planted},
+    view::{Changes, KeyTest, Moment, Window},
+};
 use atone_proxy_backend::Entry;
 use atone_undo_log::table::{ColumnKind, Derived, Key, Storage, Table};
 use std::{collections::BTreeSet, sync::Arc};
@@ -41,13 +48,7 @@ fn words_of(text: &str) -> Option<BTreeSet<String>> {
 }
 
 fn is_shown_alike(kind: &ColumnKind) -> bool {
-    match kind {
-        ColumnKind::Number | ColumnKind::Char(_) | ColumnKind::Text(_) => true,
-        ColumnKind::Postgres(name) => {
-            name.strip_prefix("pg_catalog.").is_some_and(|name| SHOWN_ALIKE.contains(&name))
-        }
-        _ => false,
-    }
+    *kind == ColumnKind::Number || kind.is_mysql_text() || kind.is_postgres_type(&SHOWN_ALIKE)
 }
 
 /// The names of a table's unique indexes, each with whether a lock key shows its values as the server does.
@@ -99,41 +100,34 @@ impl Duplicate {
         })
     }
 
-    /// The table, as lock keys name it.
-    pub fn table(&self) -> &str {
-        &self.entry.name
+    /// Asks the view for the branches that may have stored the value. `since` is a mark from before the write ran.
+    ///
+    /// A branch that has only changed columns outside the index does not count. The row had its value before that branch, so the
+    /// error stands whatever becomes of it.
+    pub async fn find(&self, undecided: &UndecidedRows, xid: Option<Xid>, since: Moment) -> Finding {
+        let columns = self.entry.table.iter().find_map(|table| {
+            let key = table.unique_keys().find(|key| Some(&key.name) == self.index.as_ref())?;
+            Some(Vec::from_iter(key.parts.iter().map(|part| table.columns[part.column].name.clone())))
+        });
+        let parts = [Part {
+            keys: PartKeys::Matching(self),
+            columns: columns.as_deref(),
+            ..Part::whole(&self.entry.name)
+        }];
+        // The rows of a partition have its own name in an undo record.
+        let depth =
+            if columns.is_some() && !self.entry.may_share_rows() { Depth::Images } else { Depth::Keys };
+        let question =
+            Question { xid, window: Window::since(since), changes: Changes::Storable, depth, parts: &parts };
+        let Ok(met) = Box::pin(examine(undecided, &mut Unevaluated, &question, &mut BTreeSet::new())).await;
+        let met = if planted(Bug::IgnoreHiddenRows) { Met::Nobody } else { met };
+        Finding::new(met, Purpose::Keys(since, Changes::Storable), &parts)
     }
+}
 
-    /// Whether the transactions other than `xid` that hold these keys have only changed columns outside the index. The existing
-    /// row then had its value before them, so the error stands whatever becomes of them.
-    pub(crate) async fn outlasts_any_undo(
-        &self,
-        undecided: &UndecidedRows,
-        xid: Option<Xid>,
-        held: &Locks,
-    ) -> bool {
-        let Ok(table) = &self.entry.table else { return false };
-        let mut keys = std::iter::once(&table.key).chain(&table.uniques);
-        let Some(key) = keys.find(|key| Some(&key.name) == self.index.as_ref()) else { return false };
-        let columns = Vec::from_iter(key.parts.iter().map(|part| table.columns[part.column].name.clone()));
-
-        // Without the list, the caller waits for the holders.
-        let scope = Scope::Keys(held.shared.iter().cloned().collect());
-        let Ok(listed) = undecided.list(xid, scope, 1).await else { return false };
-        let keeps_values = |images: &Images| {
-            let Images::Known(record) = images else { return false };
-            record.effects().all(|effect| {
-                let shape = &record.tables[effect.row.table as usize];
-                !self.entry.is(shape) || !effect.changes(shape, Some(&columns))
-            })
-        };
-        // If one has ended meanwhile, the caller finds out how.
-        let has_all = held.shared.len() == 1 && !listed.is_empty();
-        has_all && undecided.images(&listed).await.iter().all(keeps_values)
-    }
-
+impl KeyTest for Duplicate {
     /// Whether this key of the table may be the duplicate.
-    pub(crate) fn may_be(&self, key: &LockKey) -> bool {
+    fn may_be(&self, key: &LockKey) -> bool {
         let is_in_index = match &self.index {
             Some(index) => key.index() == index,
             None => !key.index().starts_with(EXISTENCE),

@@ -4,15 +4,15 @@
 //! its before image matches. [`examine`] finds such rows in three steps:
 //!
 //! 1. The proxy's view lists the branches that were undecided in the window of the statement's snapshot. Usually there are none.
-//! 2. Their undo records give the rows' images.
+//! 2. Their undo records give the rows' images. A question by keys alone ends before this step.
 //! 3. The statement's conditions, or the keys that it has returned, are compared with the images.
 //!
 //! Three policies act on the answer:
 //!
 //! | policy | [`Met::Writers`] | [`Met::Undone`] | [`Unknown::Gap`] |
 //! |---|---|---|---|
-//! | `hidden_rows`, for writes and locking reads | Waits. | Runs again. | Runs again. |
-//! | `read_set`, for `read_committed` | Waits. | Reads again. | Reads again. |
+//! | `missed_rows` and `duplicates`, for writes and locking reads | Waits. | Runs again. | Runs again. |
+//! | `writer_wait`, for `read_committed` | Waits. | Reads again. | Reads again. |
 //! | `read_dependencies`, for dependencies | The commit waits. | The commit fails. | The commit fails. |
 
 #[cfg(test)]
@@ -27,7 +27,9 @@ use super::{
 use atone_protocol::{
     BranchId, CallError, LockKey, TxStatus, Xid,
     undecided::UndecidedBranch,
-    view::{BranchState, Changes, Database, Moment, Seen, SeenBranch, TableRows, Window},
+    view::{
+        ANY_TABLE, BranchState, Changes, Database, KeyTest, Moment, RowKeys, RowSet, Seen, SeenBranch, Window,
+    },
 };
 use atone_undo_log::{
     record::{Effect, Shape, UndoRecord},
@@ -45,7 +47,37 @@ pub(crate) struct Question<'a> {
     pub xid: Option<Xid>,
     pub window: Window,
     pub changes: Changes,
+    pub depth: Depth,
     pub parts: &'a [Part<'a>],
+}
+
+/// How closely the branches are looked at.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Depth {
+    /// By their lock keys and changed columns, which the view has.
+    Keys,
+    /// Also by the images in their undo records.
+    Images,
+}
+
+/// The keys that the rows of a [`Part`] may have.
+#[derive(Clone)]
+pub(crate) enum PartKeys<'a> {
+    All,
+    One(LockKey),
+    Listed(&'a [LockKey]),
+    Matching(&'a (dyn KeyTest + Sync)),
+}
+
+impl PartKeys<'_> {
+    /// The key of the only row that can meet these conditions, or else all keys.
+    pub(crate) fn only_row(rows: &Restricted, evaluator: &impl Evaluator) -> Self {
+        rows.only_row(evaluator).map_or(Self::All, Self::One)
+    }
+
+    pub(crate) fn one(&self) -> Option<&LockKey> {
+        if let Self::One(key) = self { Some(key) } else { None }
+    }
 }
 
 /// One use of a table in a statement.
@@ -56,10 +88,9 @@ pub(crate) struct Part<'a> {
     pub conditions: Option<&'a Restricted>,
     /// The columns whose changes matter. `None` stands for all.
     pub columns: Option<&'a [String]>,
-    /// The key of the only row that can match.
-    pub row: Option<LockKey>,
+    pub keys: PartKeys<'a>,
     /// If this is set, it decides which rows count, as far as it can.
-    pub returned: Option<ReturnedKeys>,
+    pub returned: Option<Arc<ReturnedKeys>>,
 }
 
 /// Which undecided rows a statement has met.
@@ -72,6 +103,26 @@ pub(crate) enum Met {
     /// These rows. At least one has been undone since, or belongs to a split commit.
     Undone(Vec<MetRow>),
     Unknown(Unknown),
+}
+
+impl Met {
+    fn of(rows: Vec<MetRow>) -> Self {
+        if rows.is_empty() {
+            Self::Nobody
+        } else if rows.iter().all(|row| row.state == BranchState::Undecided) {
+            Self::Writers(rows)
+        } else {
+            Self::Undone(rows)
+        }
+    }
+
+    /// The answer for only those of its rows that pass this test.
+    pub(crate) fn retain(self, test: impl Fn(&MetRow) -> bool) -> Self {
+        match self {
+            Self::Writers(rows) | Self::Undone(rows) => Self::of(rows.into_iter().filter(test).collect()),
+            Self::Nobody | Self::Unknown(_) => self,
+        }
+    }
 }
 
 /// Why the proxy cannot tell which rows a statement has met.
@@ -124,19 +175,24 @@ pub(crate) trait Branches: Sync {
 
 impl Branches for UndecidedRows {
     async fn seen(&self, question: &Question<'_>, freshness: Freshness) -> Result<Seen, CallError> {
-        let Question { xid, window, changes, parts } = *question;
-        let look = |view: &Database| view.seen_in(window, xid, changes, &parts.iter().map(Part::table_rows));
-        let tables = || Vec::from_iter(parts.iter().map(|part| part.table.to_owned()));
+        let Question { xid, window, changes, parts, .. } = *question;
+        let look = |view: &Database| view.seen_in(window, xid, changes, &parts.iter().map(Part::row_set));
+        let tables = || {
+            parts
+                .iter()
+                .map(|part| (part.table != ANY_TABLE).then(|| part.table.to_owned()))
+                .collect::<Option<Vec<_>>>()
+        };
         let seen = if freshness == Freshness::Decisions {
             Box::pin(self.view().read_confirmed(look)).await?
         } else if window.until == Moment::FUTURE {
-            self.look(|| Some(tables()), look).await?.unwrap_or(Seen::Branches(Vec::new()))
+            self.look(tables, look).await?.unwrap_or(Seen::Branches(Vec::new()))
         } else {
             // The view was current at the end of the window.
             self.view().peek(look).unwrap_or(Seen::Incomplete)
         };
         // Nothing can have been undone in tables that have never had a global lock.
-        if matches!(seen, Seen::Incomplete) && Box::pin(self.are_unenlisted(Some(&tables()))).await {
+        if matches!(seen, Seen::Incomplete) && Box::pin(self.are_unenlisted(tables().as_deref())).await {
             return Ok(Seen::Branches(Vec::new()));
         }
         Ok(seen)
@@ -162,8 +218,10 @@ pub(crate) async fn examine<E: Evaluator>(
         Err(unknown) => return Ok(Met::Unknown(unknown)),
     };
     branches.retain(|seen| !harmless.contains(&seen.branch.id));
-    if branches.is_empty() {
-        return Ok(Met::Nobody);
+    if branches.is_empty() || question.depth == Depth::Keys {
+        return Ok(Met::of(
+            branches.into_iter().map(|seen| Suspect { seen, record: None }.any_row()).collect(),
+        ));
     }
 
     let suspects = match Box::pin(with_records(source, question, branches)).await {
@@ -182,13 +240,7 @@ pub(crate) async fn examine<E: Evaluator>(
 
     let met = BTreeSet::from_iter(rows.iter().map(|row| row.branch));
     harmless.extend(suspects.iter().map(|suspect| suspect.seen.branch.id).filter(|id| !met.contains(id)));
-    Ok(if rows.is_empty() {
-        Met::Nobody
-    } else if rows.iter().all(|row| row.state == BranchState::Undecided) {
-        Met::Writers(rows)
-    } else {
-        Met::Undone(rows)
-    })
+    Ok(Met::of(rows))
 }
 
 async fn list(
@@ -274,11 +326,22 @@ impl<'a> Part<'a> {
 
     /// Any row of a table.
     pub(crate) fn whole(table: &'a str) -> Self {
-        Self { table, conditions: None, columns: None, row: None, returned: None }
+        Self { table, conditions: None, columns: None, keys: PartKeys::All, returned: None }
     }
 
-    fn table_rows(&self) -> TableRows<'_> {
-        TableRows { table: self.table, row: self.row.as_ref(), columns: self.columns }
+    /// The rows with these keys, which are all of one table.
+    pub(crate) fn of_keys(keys: &'a [LockKey]) -> Self {
+        Self { keys: PartKeys::Listed(keys), ..Self::whole(keys[0].table()) }
+    }
+
+    pub(crate) fn row_set(&self) -> RowSet<'_> {
+        let keys = match &self.keys {
+            PartKeys::All => RowKeys::All,
+            PartKeys::One(key) => RowKeys::Listed(std::slice::from_ref(key)),
+            PartKeys::Listed(keys) => RowKeys::Listed(keys),
+            PartKeys::Matching(test) => RowKeys::Matching(*test),
+        };
+        RowSet { table: self.table, keys, columns: self.columns }
     }
 
     /// Whether a table of an undo record may be this one. A record has the name that its statement gave, so on PostgreSQL any table
@@ -293,7 +356,9 @@ impl<'a> Part<'a> {
             return true;
         }
 
-        self.table.strip_prefix(&shape.schema).and_then(|rest| rest.strip_prefix('.')) == Some(&shape.name)
+        self.table == ANY_TABLE
+            || self.table.strip_prefix(&shape.schema).and_then(|rest| rest.strip_prefix('.'))
+                == Some(&shape.name)
     }
 
     fn test<'r>(&self, changes: Changes, shape: &Shape, effect: Effect<'r>) -> Test<'r> {
@@ -362,7 +427,8 @@ impl<'a> Part<'a> {
         let matching = owners.into_iter().zip(results).filter(|(_, found)| *found != Match::No);
         matches.extend(matching.map(|((place, row), found)| (place, (row, found))));
 
-        let table = self.conditions.and_then(Restricted::table);
+        // A table that inherits from the statement's has a key of its own.
+        let table = self.conditions.filter(|rows| rows.entry.name == self.table).and_then(Restricted::table);
         let rows = matches.into_iter().map(|((number, _), (row, found))| {
             let Some(table) = table else { return suspects[number].any_row() };
             let key = Canonical {

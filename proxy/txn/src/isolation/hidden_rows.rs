@@ -2,23 +2,20 @@
 //! changed or deleted them. One database would still show those rows, and make the statement wait for them.
 
 use super::{
-    examine::{Evidence, Met, MetRow, Part, Question, examine},
+    examine::{Depth, Evidence, Met, MetRow, Part, PartKeys, Question, examine},
     key_set::KeySet,
     matching::{Evaluator, Match, Restricted},
+    table_uses::{Role, TableUses},
     undecided::{Images, UndecidedRows},
 };
 use atone_protocol::{
     BranchId, TxStatus, Xid,
     planted::{Bug, planted},
-    undecided::{Scope, TableColumns},
-    view::{BranchState, Changes, Moment, Window},
+    undecided::Scope,
+    view::{BranchState, Changes, Moment, Seen, Window},
 };
-use atone_proxy_backend::Entry;
-use atone_undo_log::{
-    condition::{Conditions, Restriction},
-    table::Table,
-};
-use std::{collections::BTreeSet, sync::Arc};
+use atone_undo_log::condition::Restriction;
+use std::collections::BTreeSet;
 
 /// The hidden rows that a statement must wait for.
 #[derive(Default)]
@@ -26,9 +23,6 @@ pub(crate) struct Hidden {
     pub keys: KeySet,
     /// The transactions that hide rows which certainly match.
     pub holders: BTreeSet<Xid>,
-
-    /// The branches that hide the rows in `keys`.
-    pub hiders: BTreeSet<BranchId>,
     /// The branches that have just been undone.
     pub undone: Vec<BranchId>,
 }
@@ -43,7 +37,6 @@ impl Hidden {
                 hidden.undone.push(row.branch);
             } else if is_certain || least == Match::Perhaps {
                 hidden.keys.insert(row.key);
-                hidden.hiders.insert(row.branch);
                 hidden.holders.extend(is_certain.then_some(row.writer));
             }
         }
@@ -51,83 +44,12 @@ impl Hidden {
     }
 }
 
-/// How a statement chooses its rows.
-#[derive(Debug, Clone, Default)]
-pub struct Chosen {
-    tables: Vec<Restricted>,
-    /// For each of `tables`, the columns on which the choice of rows depends. They are moved here from its restriction, so
-    /// that all runs of a plan, and their requests to the coordinator, share one list.
-    depends_on: Arc<[TableColumns]>,
-    has_limit: bool,
-}
-
-fn take_dependencies(table: &mut Restricted) -> TableColumns {
-    TableColumns { table: table.entry.name.clone(), columns: table.by.depends_on.take() }
-}
-
-impl Chosen {
-    /// `locked` are the tables whose rows it locks, and `is_use_of` tells which of them a name means. Without
-    /// `conditions`, any of their rows may match.
-    pub fn new<'e>(
-        conditions: Option<&Conditions>,
-        locked: impl Iterator<Item = &'e Arc<Entry>>,
-        is_use_of: impl Fn(&[String], &Table) -> bool,
-    ) -> Self {
-        // A hidden row is locked, so it would be skipped anyway.
-        let locked = locked.filter(|_| !conditions.is_some_and(Conditions::skips_locked));
-        let mut tables = Vec::new();
-        for (entry, table) in locked.filter_map(|entry| Some((entry, entry.table.as_ref().ok()?))) {
-            let uses =
-                conditions.into_iter().flat_map(Conditions::uses).filter(|one| is_use_of(&one.path(), table));
-            let mut restrictions: Vec<_> = uses.map(|one| one.restriction(table)).collect();
-            if restrictions.is_empty() {
-                restrictions.push(Restriction::default());
-            }
-            tables.extend(restrictions.into_iter().map(|by| Restricted { entry: entry.clone(), by }));
-        }
-        let depends_on = tables.iter_mut().map(take_dependencies).collect();
-        Self { tables, depends_on, has_limit: conditions.is_some_and(Conditions::has_limit) }
-    }
-
-    /// Adds a use of a table, by a statement whose matching rows cannot be read beforehand.
-    pub fn add(&mut self, entry: Arc<Entry>, restriction: impl FnOnce(&Table) -> Restriction) {
-        if let Ok(by) = entry.table.as_ref().map(restriction) {
-            let mut table = Restricted { entry, by };
-            self.depends_on =
-                self.depends_on.iter().cloned().chain([take_dependencies(&mut table)]).collect();
-            self.tables.push(table);
-        }
-    }
-
-    /// Each use of a table, with what it says of it.
-    pub fn restricted(&self) -> &[Restricted] {
-        &self.tables
-    }
-
-    /// What the statement says of each use of a table.
-    pub fn restrictions_mut(&mut self) -> impl Iterator<Item = &mut Restriction> {
-        self.tables.iter_mut().map(|table| &mut table.by)
-    }
-
-    pub fn has_limit(&self) -> bool {
-        self.has_limit
-    }
-
+impl TableUses {
     /// Stops evaluating the conditions that fail this test. Every change of their columns then counts.
     pub fn evaluate_only(&mut self, may_evaluate: impl Fn(&Restricted) -> bool) {
-        for table in self.tables.iter_mut().filter(|table| !may_evaluate(table)) {
-            table.by = Restriction::default();
+        for rows in self.restricted_mut().filter(|rows| !may_evaluate(rows)) {
+            rows.by = Restriction::default();
         }
-    }
-
-    /// Whether the statement has no table in which a row could be hidden.
-    pub fn is_empty(&self) -> bool {
-        self.tables.is_empty()
-    }
-
-    /// The columns on which its choice of rows depends.
-    pub fn columns(&self) -> &[TableColumns] {
-        &self.depends_on
     }
 
     /// Whether an undecided row of its tables may meet its conditions as that row is now. `None` if there is no such row.
@@ -136,12 +58,12 @@ impl Chosen {
         undecided: &UndecidedRows,
         evaluator: &mut E,
     ) -> Result<Option<bool>, E::Stop> {
-        let tables = self.tables.iter().map(|table| table.entry.name.clone()).collect();
+        let tables = self.restricted().map(|table| table.entry.name.clone()).collect();
         // The answer only decides whether a large write closes its tables first.
         let Ok(listed) = undecided.list(None, Scope::Tables(tables), 1).await else { return Ok(None) };
         let records = undecided.images(&listed).await;
         let mut matches = Vec::new();
-        for table in &self.tables {
+        for table in self.restricted() {
             let mut images = Vec::new();
             for images_of_branch in &records {
                 let Images::Known(record) = images_of_branch else { continue };
@@ -168,21 +90,39 @@ impl Chosen {
         if planted(Bug::IgnoreHiddenRows) {
             return Ok(Met::Nobody);
         }
-        let parts = Vec::from_iter(
-            self.tables
-                .iter()
-                .zip(self.columns())
-                .map(|(table, wanted)| Part::matching(table, wanted.columns.as_deref())),
-        );
-        let question =
-            Question { xid, window: Window::since(since), changes: Changes::Hiding, parts: &parts };
+        let parts = self.parts(Role::Locked, |_| PartKeys::All);
+        let question = Question {
+            xid,
+            window: Window::since(since),
+            changes: Changes::Hiding,
+            depth: Depth::Images,
+            parts: &parts,
+        };
         examine(undecided, evaluator, &question, harmless).await
     }
 
-    /// Whether a transaction other than `xid` seems to be undoing a change to a column of the conditions.
+    /// The branches that seem to have changed a column of the conditions since a moment. `None` if there is no view.
+    fn changers(&self, undecided: &UndecidedRows, xid: Option<Xid>, since: Moment) -> Option<Seen> {
+        let parts = self.parts(Role::Locked, |_| PartKeys::All);
+        undecided.view().peek(|view| {
+            view.seen_in(Window::since(since), xid, Changes::Hiding, &parts.iter().map(Part::row_set))
+        })
+    }
+
+    /// Whether such a change seems to have been undone after a moment.
+    pub(crate) fn was_undone(&self, undecided: &UndecidedRows, since: Moment) -> Option<bool> {
+        // Without any event since then, there is nothing to list.
+        if self.is_empty() || undecided.mark() == since {
+            return Some(false);
+        }
+        Some(self.changers(undecided, None, since)?.may_be_undone())
+    }
+
+    /// Whether a transaction other than `xid` seems to be undoing such a change.
     pub(crate) fn is_being_undone(&self, undecided: &UndecidedRows, xid: Option<Xid>) -> bool {
-        let listed =
-            undecided.view().peek(|view| view.list(xid, &Scope::Changed(self.depends_on.clone()), 1));
-        listed.iter().flatten().any(|branch| branch.status == TxStatus::RollingBack)
+        let Some(Seen::Branches(branches)) = self.changers(undecided, xid, undecided.mark()) else {
+            return false;
+        };
+        branches.iter().any(|seen| seen.branch.status == TxStatus::RollingBack)
     }
 }

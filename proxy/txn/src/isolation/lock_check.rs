@@ -5,15 +5,12 @@
 
 use super::{
     locks::{CHECK_LIMIT, Locks},
-    read_set::Writers,
     undecided::UndecidedRows,
 };
 use atone_protocol::{
-    CallError, Check, CheckRead, Client, LockKey, Refusal, Xid,
+    CallError, Check, Client, LockKey, Refusal, Xid,
     dependencies::{AwaitDecisions, Decisions, NextStep},
-    failpoint,
     undecided::{MAX_LISTED_KEYS, Scope, UndecidedBranch},
-    view::{Database, Moment, ReadState},
 };
 use atone_proxy_backend::{Backend, Reach, Tables};
 use atone_proxy_io::net::Packets;
@@ -105,17 +102,6 @@ impl LockRequest {
             session,
         }
     }
-}
-
-/// A read whose rows must be globally committed.
-pub struct ReadCheck<'a> {
-    /// The tables that it may have read.
-    pub reach: &'a Reach,
-    /// The moment before the read's snapshot.
-    pub since: Moment,
-    /// The session holds row locks, so it must not wait for an undo.
-    pub holds_rows: bool,
-    pub writers: Writers,
 }
 
 /// Rows of a SKIP LOCKED read that global transactions hold.
@@ -211,38 +197,6 @@ impl LockCheck<'_> {
         Ok(())
     }
 
-    /// Waits until the current writers of a read's tables are decided. `Some`: rows were undone, so read again with this mark.
-    pub async fn read(&mut self, read: ReadCheck<'_>, wait: Duration) -> Result<Option<Moment>, CheckError> {
-        let only = match read.writers {
-            Writers::Nobody => return Ok(None),
-            Writers::Undone(mark) => return Ok(Some(mark)),
-            Writers::Undecided(only) => only,
-            Writers::Any => Vec::new(),
-        };
-        let (tables, everything) = match read.reach {
-            Reach::Tables(tables) => (tables.written.iter().cloned().collect(), false),
-            Reach::Everything => (Vec::new(), true),
-        };
-        self.refuse_on_replica()?;
-        let request = CheckRead {
-            xid: self.xid,
-            resource: self.backend.name().to_owned(),
-            tables,
-            everything,
-            since: None,
-            wait,
-            session: self.connection,
-            holds_rows: read.holds_rows,
-            only,
-        };
-        failpoint::reach("proxy.before_check_read").await;
-        Box::pin(unless_gone(
-            self.client,
-            await_writers(self.coordinator, self.undecided, request, read.since),
-        ))
-        .await
-    }
-
     /// Waits up to `wait` for the decisions of these transactions. A cycle or the end of the wait is no error.
     pub async fn await_decisions(
         &mut self,
@@ -264,30 +218,8 @@ impl LockCheck<'_> {
     }
 
     /// A replica's name has no locks, so every check would pass.
-    fn refuse_on_replica(&self) -> Result<(), CheckError> {
+    pub(super) fn refuse_on_replica(&self) -> Result<(), CheckError> {
         if self.backend.is_read_only() { Err(read_only(self.backend).into()) } else { Ok(()) }
-    }
-
-    /// Waits until those of `writers` that hold rows of these tables now are decided. Later ones are not waited for.
-    ///
-    /// This suits a session that already holds the row locks that matter. `since` is a mark from before it took them.
-    pub async fn await_holders(
-        &mut self,
-        reach: &Reach,
-        writers: Writers,
-        mut since: Moment,
-        wait: Duration,
-    ) -> Result<(), CheckError> {
-        if reach.is_nothing() {
-            return Ok(());
-        }
-        // An earlier undo is harmless here, but the reply that reports one has not waited for anybody.
-        while let Some(mark) =
-            self.read(ReadCheck { reach, since, holds_rows: true, writers: writers.clone() }, wait).await?
-        {
-            since = mark;
-        }
-        Ok(())
     }
 
     /// Finds up to `limit` globally locked rows among `rows`, whose keys are in `wanted`. It does not wait.
@@ -327,50 +259,12 @@ fn tables_of(check: &Check) -> Option<Vec<String>> {
     (!check.everything).then(|| names.into_iter().map(str::to_owned).collect())
 }
 
-/// Waits until the writers that a read may have seen are decided. `Some`: the read is void, and the next needs this mark.
-async fn await_writers(
-    coordinator: &Client,
-    undecided: &UndecidedRows,
-    mut read: CheckRead,
-    since: Moment,
-) -> Result<Option<Moment>, CallError> {
-    let deadline = Instant::now() + read.wait;
-    let tables = (!read.everything).then(|| read.tables.clone());
-    loop {
-        let look = |view: &Database| {
-            (view.read_state(&read, since), read.xid.filter(|own| view.is_rolled_back(*own)))
-        };
-        let Some((state, rolled_back)) = undecided.look(|| tables.clone(), look).await? else {
-            return Ok(None);
-        };
-        read.only = match (state, rolled_back) {
-            // The reader's own changes may have been undone. The leader refuses its check with the reason.
-            (_, Some(own)) => vec![own],
-            (ReadState::Committed, None) => return Ok(None),
-            (ReadState::Void, None) => return Ok(Some(undecided.mark())),
-            // Later writers cannot have changed what it has read.
-            (ReadState::Undecided(writers), None) => writers,
-        };
-
-        // The leader answers when one of them is decided, or all. The view has those events by then.
-        read.wait = deadline.saturating_duration_since(Instant::now());
-        let waited =
-            undecided.unless_unenlisted(tables.as_deref(), coordinator.check_read(read.clone())).await?;
-        if waited.is_none() {
-            return Ok(None);
-        }
-        if rolled_back.is_some() {
-            return Ok(Some(undecided.mark()));
-        }
-    }
-}
-
 /// The error of a check on a replica.
 pub(super) fn read_only(backend: &Backend) -> CallError {
     CallError::Refused(Refusal::Invalid(backend.read_only_error().to_string()))
 }
 
-async fn unless_gone<T>(
+pub(super) async fn unless_gone<T>(
     client: &mut Packets,
     request: impl Future<Output = Result<T, CallError>>,
 ) -> Result<T, CheckError> {

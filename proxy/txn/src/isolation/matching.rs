@@ -40,6 +40,21 @@ pub trait Evaluator {
     ) -> impl Future<Output = Result<Option<Vec<usize>>, Self::Stop>> + Send;
 }
 
+/// The evaluator for a question that needs none. Every condition counts as true.
+pub struct Unevaluated;
+
+impl Evaluator for Unevaluated {
+    type Stop = std::convert::Infallible;
+
+    fn image_value(&self, _: &Restricted, _: &Equality) -> Option<Datum> {
+        None
+    }
+
+    async fn choose(&mut self, _: &Restricted, _: &[Row]) -> Result<Option<Vec<usize>>, Self::Stop> {
+        Ok(None)
+    }
+}
+
 /// Whether the statement would choose an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Match {

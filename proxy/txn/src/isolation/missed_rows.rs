@@ -10,31 +10,24 @@
 //! * If there is none, the result stands. That is the usual case, and costs no query.
 //! * If such a branch is still undecided, the statement waits for it. After a commit, the result stands.
 //! * After an undo, or if the view cannot tell, the statement runs again where it can, and otherwise fails with a retryable error.
-//!
-//! A duplicate-key error is checked in the same way, since the existing row may be undone.
 
 use super::{
-    duplicates::Duplicate,
-    examine::{Met, Unknown},
-    hidden_rows::{Chosen, Hidden},
-    key_set::KeySet,
-    lock_check::{CheckError, LockCheck, LockRequest},
+    examine::{Depth, Met, Part, PartKeys, Question, examine},
+    hidden_rows::Hidden,
     locks::Locks,
     matching::{Evaluator, Match},
     reservations::MAX_KEYS,
+    table_uses::{Role, TableUses},
     undecided::UndecidedRows,
+    writer_wait::{Finding, Purpose},
 };
 use atone_protocol::{
-    BranchId, CallError, EXISTENCE, LockKey, Xid,
+    BranchId, EXISTENCE, LockKey, Xid,
     planted::{Bug, planted},
-    view::{BranchState, Changes, Database, KeyHolders, KeyWatch, Moment, Seen, TableRows, Window},
+    view::{Changes, Moment, Window},
 };
 use atone_undo_log::table::Table;
-use std::{collections::BTreeSet, time::Duration};
-
-/// How often the suspects are waited for. The leader's answer can precede the view's event by a moment.
-const MAX_WAITS: u32 = 5;
-const EVENT_DELAY: Duration = Duration::from_millis(1);
+use std::collections::BTreeSet;
 
 /// What must be checked once a statement has run.
 #[derive(Debug, Clone)]
@@ -44,7 +37,7 @@ pub struct MissCheck {
     since: Moment,
     rows: Rows,
     /// The statement's conditions. They are empty if it names its rows.
-    chosen: Chosen,
+    uses: TableUses,
     /// The branches whose undo would not matter.
     harmless: BTreeSet<BranchId>,
 }
@@ -58,36 +51,6 @@ enum Rows {
     Read(Vec<LockKey>),
     /// The keys cannot be read beforehand, as for a routine. The statement's conditions are evaluated on the images of other branches.
     Unknown,
-    /// The write has failed, because a row with one of its unique values exists.
-    Duplicate(Box<Duplicate>),
-}
-
-/// What the view says about a statement that has run.
-pub enum Finding {
-    /// The statement has missed no row.
-    Clear,
-    /// The statement has missed no row, unless one of these is undone.
-    Suspects(Suspects),
-    /// The statement may have missed a row.
-    Missed,
-    /// No leader has confirmed the view.
-    Unchecked(CallError),
-}
-
-/// Undecided branches that may have hidden rows from a statement.
-pub struct Suspects {
-    /// The keys to wait for.
-    locks: Locks,
-    /// For [`Rows::Unknown`]: the branches that hold those keys.
-    hiders: BTreeSet<BranchId>,
-}
-
-/// Why a statement's result does not stand.
-pub enum MissError {
-    /// A row that it may have missed has come back.
-    Undone,
-    /// The wait for a suspect has failed, or there is no leader.
-    Lock(CheckError),
 }
 
 /// The keys of rows and unique values. A lock on a row's existence hides nothing.
@@ -102,17 +65,19 @@ pub fn named_rows(given: &Locks, table: &Table) -> Vec<LockKey> {
     keys.filter(|key| key.identity().1 == table.key.name.as_bytes()).cloned().collect()
 }
 
-/// The keys do not show their values, because a routine's caller may have no right to read those.
-fn without_values(keys: KeySet) -> Locks {
-    let keys = keys.into_iter().map(|key| LockKey::new(key.table(), key.index(), key.value(), "hidden row"));
-    Locks { shared: keys.take(MAX_KEYS).collect(), ..Locks::default() }
+/// The key does not show its value, because a routine's caller may have no right to read that.
+fn without_value(key: &LockKey) -> LockKey {
+    LockKey::new(key.table(), key.index(), key.value(), "hidden row")
 }
 
 impl MissCheck {
     /// The check for a statement that gives the keys of all its rows, and is about to run.
     pub fn of_named_rows(undecided: &UndecidedRows, xid: Option<Xid>, keys: Vec<LockKey>) -> Self {
-        let since = undecided.mark();
-        Self { xid, since, rows: Rows::Named(keys), chosen: Chosen::default(), harmless: BTreeSet::new() }
+        Self {
+            since: undecided.mark(),
+            rows: Rows::Named(keys),
+            ..Self::of_conditions(TableUses::default(), xid)
+        }
     }
 
     /// The check for a statement that has waited for its rows, and is about to run. `keys` is `None` if they could not all be read.
@@ -120,31 +85,20 @@ impl MissCheck {
         undecided: &UndecidedRows,
         xid: Option<Xid>,
         keys: Option<Vec<LockKey>>,
-        chosen: Chosen,
+        uses: TableUses,
         harmless: BTreeSet<BranchId>,
     ) -> Self {
-        Self { xid, since: undecided.mark(), rows: keys.map_or(Rows::Unknown, Rows::Read), chosen, harmless }
+        Self { xid, since: undecided.mark(), rows: keys.map_or(Rows::Unknown, Rows::Read), uses, harmless }
     }
 
     /// The check for a statement whose rows cannot be read beforehand. Call [`Self::hidden_now`] before it runs.
-    pub fn of_conditions(chosen: Chosen, xid: Option<Xid>) -> Self {
-        Self { xid, since: Moment::default(), rows: Rows::Unknown, chosen, harmless: BTreeSet::new() }
-    }
-
-    /// The check for a write that has failed with a duplicate-key error. `since` is a mark from before it ran.
-    pub fn of_duplicate(duplicate: Duplicate, xid: Option<Xid>, since: Moment) -> Self {
-        Self {
-            xid,
-            since,
-            rows: Rows::Duplicate(Box::new(duplicate)),
-            chosen: Chosen::default(),
-            harmless: BTreeSet::new(),
-        }
+    pub fn of_conditions(uses: TableUses, xid: Option<Xid>) -> Self {
+        Self { xid, since: Moment::default(), rows: Rows::Unknown, uses, harmless: BTreeSet::new() }
     }
 
     /// The conditions that the check may have evaluated after the statement.
-    pub fn conditions_to_evaluate(&mut self) -> Option<&mut Chosen> {
-        matches!(self.rows, Rows::Unknown).then_some(&mut self.chosen)
+    pub fn conditions_to_evaluate(&mut self) -> Option<&mut TableUses> {
+        matches!(self.rows, Rows::Unknown).then_some(&mut self.uses)
     }
 
     /// The keys of the rows that may be hidden now, which the statement should wait for. Call [`Self::restart`] after that wait.
@@ -155,7 +109,7 @@ impl MissCheck {
     ) -> Result<Locks, E::Stop> {
         self.since = undecided.mark();
         let hidden =
-            match self.chosen.hidden(undecided, evaluator, self.xid, self.since, &mut self.harmless).await? {
+            match self.uses.hidden(undecided, evaluator, self.xid, self.since, &mut self.harmless).await? {
                 Met::Nobody => Hidden::default(),
                 Met::Writers(rows) | Met::Undone(rows) => Hidden::among(rows, Match::Perhaps),
                 // This wait is only advice, and the check afterwards decides. A gap that has ended does not concern that check.
@@ -165,7 +119,10 @@ impl MissCheck {
                 }
             };
         self.harmless.extend(hidden.undone);
-        Ok(without_values(hidden.keys))
+        Ok(Locks {
+            shared: hidden.keys.iter().take(MAX_KEYS).map(without_value).collect(),
+            ..Locks::default()
+        })
     }
 
     /// Starts the check anew after a wait for hidden rows, so that the undo which has ended the wait does not fail the statement.
@@ -182,9 +139,9 @@ impl MissCheck {
     /// Whether an undo since this older mark may concern the statement. The view is not confirmed, since the check afterwards
     /// covers every undo that it does not have yet.
     pub fn may_concern_undo_since(&self, undecided: &UndecidedRows, mark: Moment) -> bool {
-        let view = undecided.view();
         mark != self.since
-            && view.peek(|view| view.has_undone(mark, self.keys(), self.chosen.columns())).unwrap_or(true)
+            && (undecided.has_undone_key(self.keys(), mark) != Some(false)
+                || self.uses.was_undone(undecided, mark) != Some(false))
     }
 
     /// The statement's snapshot is as old as this mark. Returns whether a row that it should find may be hidden there. If it names
@@ -195,11 +152,11 @@ impl MissCheck {
         evaluator: &mut E,
         mark: Moment,
     ) -> Result<bool, E::Stop> {
-        if self.chosen.is_empty() {
+        if self.uses.is_empty() {
             self.since = mark;
             return Ok(false);
         }
-        Ok(match self.chosen.hidden(undecided, evaluator, self.xid, mark, &mut BTreeSet::new()).await? {
+        Ok(match self.uses.hidden(undecided, evaluator, self.xid, mark, &mut BTreeSet::new()).await? {
             Met::Nobody | Met::Writers(_) => false,
             Met::Undone(_) | Met::Unknown(_) => true,
         })
@@ -210,164 +167,44 @@ impl MissCheck {
         match &self.rows {
             Rows::Named(keys) => found.unwrap_or(0) >= keys.len() as u64,
             Rows::Read(keys) => keys.is_empty(),
-            Rows::Unknown => self.chosen.is_empty(),
-            Rows::Duplicate(_) => false,
+            Rows::Unknown => self.uses.is_empty(),
         }
     }
 
     fn keys(&self) -> &[LockKey] {
         match &self.rows {
             Rows::Named(keys) | Rows::Read(keys) => keys,
-            Rows::Unknown | Rows::Duplicate(_) => &[],
+            Rows::Unknown => &[],
         }
     }
 
-    fn tables(&self) -> Vec<String> {
-        if let Rows::Duplicate(duplicate) = &self.rows {
-            return vec![duplicate.table().to_owned()];
-        }
-        let of_conditions = self.chosen.columns().iter().map(|one| one.table.as_str());
-        let tables: BTreeSet<_> = self.keys().iter().map(LockKey::table).chain(of_conditions).collect();
-        tables.into_iter().map(str::to_owned).collect()
-    }
-
-    /// Asks the view, after the statement has run. Pass the result to [`LockCheck::settle`].
+    /// Asks the view, after the statement has run. A check by key reads no undo record.
     pub async fn find<E: Evaluator>(
         &self,
         undecided: &UndecidedRows,
         evaluator: &mut E,
     ) -> Result<Finding, E::Stop> {
-        match self.rows {
-            Rows::Unknown if !planted(Bug::IgnoreHiddenRows) => {
-                Box::pin(self.find_by_conditions(undecided, evaluator)).await
+        let (depth, parts) = match &self.rows {
+            _ if planted(Bug::IgnoreHiddenRows) => (Depth::Keys, Vec::new()),
+            Rows::Unknown => (Depth::Images, self.uses.parts(Role::Locked, |_| PartKeys::All)),
+            Rows::Named(keys) | Rows::Read(keys) if self.uses.is_empty() => {
+                let of_table = |keys| Part::of_keys(keys);
+                (Depth::Keys, keys.chunk_by(|one, next| one.table() == next.table()).map(of_table).collect())
             }
-            _ => Ok(self.find_by_keys(undecided).await),
-        }
-    }
-
-    /// Like [`Self::find`], for a check that has no conditions to evaluate.
-    pub async fn find_by_keys(&self, undecided: &UndecidedRows) -> Finding {
-        let finding = self.find_among(undecided, None).await;
-        if let (Rows::Duplicate(duplicate), Finding::Suspects(suspects)) = (&self.rows, &finding)
-            && Box::pin(duplicate.outlasts_any_undo(undecided, self.xid, &suspects.locks)).await
-        {
-            return Finding::Clear;
-        }
-        finding
-    }
-
-    /// `awaited` are the keys that the check has waited for. A duplicate can be no other key then, so later holders do not count.
-    async fn find_among(&self, undecided: &UndecidedRows, awaited: Option<&Locks>) -> Finding {
-        if planted(Bug::IgnoreHiddenRows) {
-            return Finding::Clear;
-        }
-        let xid = self.xid;
-        let since = self.since;
-        let holders = |view: &Database| match &self.rows {
-            Rows::Duplicate(duplicate) => {
-                let is_meant = |key: &LockKey| {
-                    awaited.map_or_else(|| duplicate.may_be(key), |locks| locks.shared.contains(key))
-                };
-                view.holders_of_any(duplicate.table(), is_meant, xid, since)
-            }
-            Rows::Named(_) | Rows::Read(_) | Rows::Unknown => {
-                let keys = self.keys();
-                let columns = self.chosen.columns();
-                view.holders_of(&KeyWatch { xid, since, keys, columns, harmless: &self.harmless })
+            Rows::Named(keys) | Rows::Read(keys) => {
+                // The keys of a table that inherits from another are not read.
+                let mut parts = self.uses.parts(Role::Locked, |_| PartKeys::Listed(keys));
+                parts.retain(|part| matches!(part.keys, PartKeys::Listed(_)));
+                (Depth::Keys, parts)
             }
         };
-        match undecided.look(|| Some(self.tables()), holders).await {
-            Ok(None | Some(KeyHolders::Nobody)) => Finding::Clear,
-            Ok(Some(KeyHolders::Undecided(keys))) => {
-                let locks = Locks { shared: keys.into_iter().collect(), ..Locks::default() };
-                Finding::Suspects(Suspects { locks, hiders: BTreeSet::new() })
-            }
-            Ok(Some(KeyHolders::Undone)) => Finding::Missed,
-            Ok(Some(KeyHolders::Unknown)) => Box::pin(self.beyond_the_view(undecided)).await,
-            Err(error) => Finding::Unchecked(error),
+        let changes = Changes::Hiding;
+        let question =
+            Question { xid: self.xid, window: Window::since(self.since), changes, depth, parts: &parts };
+        let mut met = examine(undecided, evaluator, &question, &mut self.harmless.clone()).await?;
+        if let (Met::Writers(rows), Rows::Unknown) = (&mut met, &self.rows) {
+            rows.iter_mut().for_each(|row| row.key = without_value(&row.key));
         }
-    }
-
-    async fn find_by_conditions<E: Evaluator>(
-        &self,
-        undecided: &UndecidedRows,
-        evaluator: &mut E,
-    ) -> Result<Finding, E::Stop> {
-        Ok(
-            match self
-                .chosen
-                .hidden(undecided, evaluator, self.xid, self.since, &mut self.harmless.clone())
-                .await?
-            {
-                Met::Nobody => Finding::Clear,
-                Met::Writers(rows) => {
-                    let hidden = Hidden::among(rows, Match::Perhaps);
-                    Finding::Suspects(Suspects { locks: without_values(hidden.keys), hiders: hidden.hiders })
-                }
-                Met::Undone(_) | Met::Unknown(Unknown::Gap) => Finding::Missed,
-                Met::Unknown(Unknown::NoLeader(error)) => Finding::Unchecked(error),
-            },
-        )
-    }
-
-    /// The view does not reach back to the statement's snapshot, as after an election. Anything may have been undone, but only in
-    /// tables that have had global locks.
-    async fn beyond_the_view(&self, undecided: &UndecidedRows) -> Finding {
-        if undecided.are_unenlisted(Some(&self.tables())).await { Finding::Clear } else { Finding::Missed }
-    }
-
-    /// Asks the view again, after the suspects' keys were free.
-    async fn find_again(&self, undecided: &UndecidedRows, suspects: Suspects) -> Finding {
-        if !matches!(self.rows, Rows::Unknown) {
-            return self.find_among(undecided, Some(&suspects.locks)).await;
-        }
-        let rows = Vec::from_iter(self.chosen.columns().iter().map(|one| TableRows {
-            table: &one.table,
-            row: None,
-            columns: one.columns.as_deref(),
-        }));
-        let look = |view: &Database| {
-            view.seen_in(Window::since(self.since), self.xid, Changes::Hiding, &rows.iter().copied())
-        };
-        let mut hiders = match undecided.look(|| Some(self.tables()), look).await {
-            Ok(Some(Seen::Branches(branches))) => branches,
-            Ok(Some(Seen::Incomplete)) => return Finding::Missed,
-            Ok(None) => return Finding::Clear,
-            Err(error) => return Finding::Unchecked(error),
-        };
-        hiders.retain(|seen| suspects.hiders.contains(&seen.branch.id));
-        if hiders.iter().any(|seen| seen.state == BranchState::Undone) {
-            Finding::Missed
-        } else if hiders.is_empty() {
-            Finding::Clear
-        } else {
-            Finding::Suspects(suspects)
-        }
-    }
-}
-
-impl LockCheck<'_> {
-    /// Waits up to `wait` for the suspects of a finding. `Ok`: the statement's result stands.
-    pub async fn settle(
-        &mut self,
-        check: &MissCheck,
-        mut finding: Finding,
-        wait: Duration,
-    ) -> Result<(), MissError> {
-        for waits in 0..MAX_WAITS {
-            let suspects = match finding {
-                Finding::Clear => return Ok(()),
-                Finding::Missed => break,
-                Finding::Unchecked(error) => return Err(MissError::Lock(error.into())),
-                Finding::Suspects(suspects) => suspects,
-            };
-            if waits > 0 {
-                tokio::time::sleep(EVENT_DELAY * waits).await;
-            }
-            let wanted = LockRequest { locks: suspects.locks.clone(), ..LockRequest::default() };
-            Box::pin(self.await_free(wanted, wait)).await.map_err(MissError::Lock)?;
-            finding = Box::pin(check.find_again(self.undecided, suspects)).await;
-        }
-        Err(MissError::Undone)
+        Ok(Finding::new(met, Purpose::Keys(self.since, changes), &parts))
     }
 }

@@ -17,12 +17,15 @@ pub mod lock_wait;
 pub mod locks;
 pub mod matching;
 pub mod missed_rows;
-pub mod read_committed;
-pub mod read_set;
 mod record_cache;
 pub mod repeats;
 pub mod reservations;
 pub mod returned;
 pub mod row_wait;
 pub mod skip_locked;
+pub mod table_uses;
 pub mod undecided;
+pub mod writer_wait;
+
+/// The largest result that is buffered until its check.
+pub const BUFFER_LIMIT: usize = 64 << 20;

@@ -15,11 +15,12 @@
 
 use super::{
     examine::{Met, Unknown},
-    hidden_rows::{Chosen, Hidden},
+    hidden_rows::Hidden,
     locks::Locks,
     matching::{Evaluator, Match},
     missed_rows::{MissCheck, row_keys},
     reservations::{MAX_KEYS, Reservations},
+    table_uses::TableUses,
     undecided::UndecidedRows,
 };
 use atone_protocol::{CallError, Xid, failpoint, undecided::Scope, view::Moment};
@@ -90,7 +91,7 @@ pub struct RowWait<'a> {
     /// The statement can match no rows besides those of the given keys.
     pub names_all_rows: bool,
     /// The statement's conditions on the tables whose rows it locks. Empty if no row can be hidden from it.
-    pub conditions: Chosen,
+    pub conditions: TableUses,
     pub intent: Intent,
     pub mode: LockMode,
     /// With NOWAIT it reserves nothing, and fails if a matching row is hidden.
@@ -238,9 +239,8 @@ impl RowWait<'_> {
             let is_undoing = self.conditions.has_limit()
                 && restarts == 0
                 && self.conditions.is_being_undone(self.undecided, self.xid);
-            let was_undone = !hidden.undone.is_empty()
-                || self.undecided.view().peek(|view| view.has_undone(since, &[], self.conditions.columns()))
-                    == Some(true);
+            let was_undone =
+                !hidden.undone.is_empty() || self.conditions.was_undone(self.undecided, since) == Some(true);
             // The view may learn of these undos only after the statement has begun, although they are complete.
             harmless.extend(hidden.undone);
             if hidden.keys.is_empty() && !is_undoing && !was_undone {

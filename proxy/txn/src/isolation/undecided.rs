@@ -9,7 +9,7 @@ use atone_protocol::{
     BranchId, CallError, Client, LockKey, Xid,
     client::DatabaseView,
     undecided::{Scope, UndecidedBranch},
-    view::{Database, Moment},
+    view::{Changes, Database, Moment, RowSet, Window},
 };
 use atone_proxy_backend::{
     Backend, BackendError, Entry, Stored,
@@ -96,7 +96,7 @@ impl UndecidedRows {
     }
 
     /// Whether a coordinator is connected that knows this database.
-    pub(super) fn can_list(&self) -> bool {
+    fn can_list(&self) -> bool {
         self.coordinator.connected() && !self.backend.is_read_only()
     }
 
@@ -113,8 +113,29 @@ impl UndecidedRows {
     /// Whether rows may have been undone after a mark in a table with this name, of any schema.
     pub async fn may_have_undone_table(&self, name: &str, since: Moment) -> bool {
         self.catch_up().await;
-        let is_meant = |table: &str| table.strip_suffix(name).is_some_and(|schema| schema.ends_with('.'));
-        self.view.peek(|view| view.has_undone_in(since, is_meant)).unwrap_or(true)
+        let window = Window::since(since);
+        let look = |view: &Database| {
+            let tables = view.written_tables_named(window, &[name.to_lowercase()])?;
+            Some(
+                view.seen_in(
+                    window,
+                    None,
+                    Changes::Storable,
+                    &tables.iter().map(|table| RowSet::whole(table)),
+                )
+                .may_be_undone(),
+            )
+        };
+        self.view.peek(look).flatten().unwrap_or(true)
+    }
+
+    /// Whether a write of one of these keys seems to have been undone after a mark. `None` if there is no view.
+    pub(super) fn has_undone_key(&self, keys: &[LockKey], since: Moment) -> Option<bool> {
+        let rows = RowSet::of_keys(keys);
+        self.view.peek(|view| {
+            !keys.is_empty()
+                && view.seen_in(Window::since(since), None, Changes::Storable, &rows).may_be_undone()
+        })
     }
 
     /// Like [`Self::mark`], but a proxy that has just started waits for its first leader.
@@ -144,7 +165,7 @@ impl UndecidedRows {
         if self.can_list() && self.view.peek(|view| view.has_writers(keys, xid)) == Some(true) {
             self.catch_up().await;
         }
-        self.view.peek(|view| view.has_undone(since, keys, &[])).unwrap_or(false)
+        self.has_undone_key(keys, since).unwrap_or(false)
     }
 
     /// Whether the database itself shows that none of these tables can have a global lock. `None` stands for all tables.

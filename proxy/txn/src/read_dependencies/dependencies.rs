@@ -39,6 +39,12 @@ impl DependencySet {
         }
     }
 
+    pub(crate) fn append(&mut self, others: Self) {
+        for (writer, Cause { statement, strength, since }) in others.0 {
+            self.add(writer, strength, since, || statement);
+        }
+    }
+
     pub(crate) fn remove(&mut self, writers: &[Xid]) {
         for writer in writers {
             self.0.remove(&Writer::Known(*writer));

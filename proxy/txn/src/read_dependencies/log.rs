@@ -34,7 +34,12 @@ pub struct ReadLog<S> {
     unexamined: Vec<Arc<Read<S>>>,
     /// The reads of global transactions that the coordinator has not heard of.
     unreported: Vec<Arc<Read<S>>>,
+    /// How many of the first of those belong to local transactions that have ended.
+    unreported_of_ended: usize,
     pub(super) dependencies: DependencySet,
+    /// The dependencies that the open local transaction has reported for the xid of its tag. They stay its own until a global
+    /// transaction takes its writes. None does if the tag is the trace of a request that has committed.
+    tagged: DependencySet,
     /// The writers that the coordinator knows as dependencies of the last global transaction.
     reported: Option<(Xid, BTreeSet<(Writer, Strength)>)>,
     recent: RecentReads<S>,
@@ -84,7 +89,9 @@ impl<S> Default for ReadLog<S> {
         Self {
             unexamined: Vec::new(),
             unreported: Vec::new(),
+            unreported_of_ended: 0,
             dependencies: DependencySet::default(),
+            tagged: DependencySet::default(),
             coverage: Coverage::Loads,
             long_replies: VecDeque::new(),
             reported: None,
@@ -97,9 +104,12 @@ impl<S> Default for ReadLog<S> {
 
 /// Following the session's statements. None of this waits.
 impl<S: ReadStatement> ReadLog<S> {
-    /// Whether a write or commit must call [`super::steps::check`].
-    pub fn concerns_commit(&self) -> bool {
-        !self.unexamined.is_empty() || !self.unreported.is_empty() || !self.dependencies.is_empty()
+    /// Whether a write or commit must call [`super::steps::check`]. `xid` is the global transaction that takes its writes.
+    pub fn concerns_commit(&self, xid: Option<Xid>) -> bool {
+        !self.unexamined.is_empty()
+            || !self.unreported.is_empty()
+            || !self.dependencies.is_empty()
+            || xid.is_none() && !self.tagged.is_empty()
     }
 
     /// If this is false, so is [`Self::may_be_saved`] for all tables.
@@ -143,6 +153,8 @@ impl<S: ReadStatement> ReadLog<S> {
     pub fn transaction_ended(&mut self) {
         self.unexamined.clear();
         self.dependencies = DependencySet::default();
+        self.tagged = DependencySet::default();
+        self.unreported_of_ended = self.unreported.len();
         self.recent.transaction_ended();
         self.snapshot = None;
         self.coverage = Coverage::Loads;
@@ -247,6 +259,11 @@ impl<S: ReadStatement> ReadLog<S> {
         }
     }
 
+    /// The transaction's writes are local ones, so it must wait for the dependencies of its tagged reads itself.
+    pub(super) fn keep_tagged_dependencies(&mut self) {
+        self.dependencies.append(std::mem::take(&mut self.tagged));
+    }
+
     /// This writer's rollback has failed one of the session's statements.
     pub(super) fn failed_by(&mut self, writer: Xid) {
         self.recent.failed_by(writer);
@@ -266,6 +283,7 @@ impl<S: ReadStatement> ReadLog<S> {
         reader: &mut R,
     ) -> Result<(), Unexamined<R::Stop>> {
         self.unexamined.append(&mut self.unreported);
+        self.unreported_of_ended = 0;
         while let Some(read) = self.unexamined.last().cloned() {
             let writers = writers_met(reader, &read).await?;
             // An unknown writer fails this transaction, and no later one.
@@ -302,7 +320,8 @@ impl<S: ReadStatement> ReadLog<S> {
         reader: &mut R,
     ) -> Result<(), Unexamined<R::Stop>> {
         let mut outcome = Ok(());
-        for read in std::mem::take(&mut self.unreported) {
+        let ended = std::mem::take(&mut self.unreported_of_ended);
+        for (index, read) in std::mem::take(&mut self.unreported).into_iter().enumerate() {
             let Some(xid) = read.xid else { continue };
             let mut writers = None;
             if outcome.is_ok() {
@@ -322,6 +341,9 @@ impl<S: ReadStatement> ReadLog<S> {
             let (_, reported) = self.reported.get_or_insert_with(|| (xid, BTreeSet::new()));
             let mut new = DependencySet::default();
             for (writer, strength) in writers {
+                if index >= ended {
+                    add(&mut self.tagged, &read, writer, strength);
+                }
                 if reported.insert((writer, strength)) {
                     add(&mut new, &read, writer, strength);
                 }

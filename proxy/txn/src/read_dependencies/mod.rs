@@ -6,6 +6,9 @@
 //! A read *loads* a row if it names the row by a key, or returns its primary key. Anything else is a *search*, such as a count. At
 //! `read_checked` only loads make dependencies, and those never give way. At `read_speculative` searches do too, but all give way.
 //!
+//! Every statement is checked in this way, unless it has an [`Exemption`]. A table counts as loaded unless the outline shows that it
+//! is only searched, and each of its undecided rows counts until evidence rules it out.
+//!
 //! 1. **After a read**, the proxy's view says whether its tables have had any undecided branch meanwhile. Usually they have not.
 //!    Otherwise the session's [`ReadLog`] keeps the statement, its result and the window of its snapshot.
 //! 2. **Before the next write or commit**, the log *examines* those reads: it evaluates their conditions on the images of the
@@ -14,7 +17,7 @@
 //! 3. **At the commit**, the transaction waits for the writers that it depends on, and fails if one has rolled back.
 //!
 //! An ORM often loads a row in one transaction, and saves it in a later one. So the log also keeps the session's recent
-//! reads, and compares them with each UPDATE (`saves`).
+//! reads, and compares them with each UPDATE and upsert (`saves`).
 //!
 //! Where the application has asked the database for protection, the session waits for the writers before it reads (`guards`).
 
@@ -23,13 +26,13 @@ mod guards;
 mod log;
 mod read;
 mod reader;
+mod reading;
 mod saves;
 pub mod steps;
-mod table_uses;
 mod writers;
 
 pub use guards::{AdvisoryLock, child_writers};
 pub use log::{ReadLog, ReadOutput, StartedRead};
 pub use read::Coverage;
 pub use reader::{Access, ReadSession, ReadStatement, Resolved, SnapshotRule};
-pub use table_uses::{KnownUses, TableUses, UsesCache, any_table, possible_table_names};
+pub use reading::{Exemption, Reading};

@@ -1,15 +1,13 @@
 //! [`ReadSession`]: all that the [steps](super::steps) need from a protocol's session.
 
-use super::{
-    log::ReadLog,
-    table_uses::{KnownUses, TableUses},
-};
+use super::log::ReadLog;
 use crate::{
     Binding,
     isolation::{
         lock_check::LockCheck,
         matching::{Evaluator, Restricted},
-        returned::Returned,
+        returned::{ReturnedKeys, WantedKeys},
+        table_uses::TableUses,
     },
     resource::Resource,
 };
@@ -32,6 +30,11 @@ pub trait ReadStatement: Send + Sync {
 
     /// Whether this word may be in the text that the server has run, in any case.
     fn may_say(&self, word: &str) -> bool;
+
+    /// Whether its tables are those that the server has named in the description of its results, as for a procedure.
+    fn is_known_by_results(&self) -> bool {
+        false
+    }
 }
 
 /// A session that can evaluate the conditions of its earlier statements.
@@ -73,14 +76,13 @@ pub trait ReadSession: Send {
         name: &str,
     ) -> impl Future<Output = Result<Resolved, Self::Stop>> + Send;
 
-    /// The values that a statement's reply has of a table's row key.
+    /// The values that a statement's reply has of a table's row key. `None` if they cannot be told.
     fn returned(
         &mut self,
         statement: &Self::Statement,
         reply: Recorded<'_>,
-        uses: &KnownUses,
-        entry: &Entry,
-    ) -> impl Future<Output = Result<Returned, Self::Stop>> + Send;
+        wanted: WantedKeys<'_>,
+    ) -> impl Future<Output = Result<Option<ReturnedKeys>, Self::Stop>> + Send;
 
     /// Narrows a statement's [names](ReadStatement::table_names), if that needs the catalog. Returns whether they may have changed.
     fn narrow_names(&mut self, _statement: &Self::Statement) -> impl Future<Output = bool> + Send {
@@ -88,13 +90,13 @@ pub trait ReadSession: Send {
     }
 
     /// The tables of a statement whose snapshot is from after `since`.
-    /// They are [opaque](TableUses::opaque) if the proxy cannot read its conditions or resolve a name.
+    /// `None` if the proxy cannot read its conditions or resolve a name.
     fn uses(
         &mut self,
         statement: &Self::Statement,
         reply: &[u8],
         since: Moment,
-    ) -> impl Future<Output = Result<Arc<TableUses>, Self::Stop>> + Send;
+    ) -> impl Future<Output = Result<Option<Arc<TableUses>>, Self::Stop>> + Send;
 
     /// See [`Evaluator::image_value`]. It is called only after [`Self::uses`].
     fn image_value(

@@ -1,18 +1,20 @@
-//! A session's recent reads, and the UPDATEs that may save what they have returned.
+//! A session's recent reads, and the UPDATEs and upserts that may save what they have returned.
 //!
 //! Django and Rails load a row in one transaction, and save it in a later one that has read nothing itself. So an UPDATE also depends
 //! on another transaction if all of this holds for one row:
 //!
-//! * The other transaction has changed a column that the UPDATE sets to a literal or parameter.
+//! * The other transaction has changed a column to which the UPDATE may give a value of its client.
 //! * The session's latest read of that row was within the last minute, and has met that change.
 
 use super::{
     read::Read,
-    reader::{ReadSession, ReadStatement, SnapshotRule},
-    table_uses::{TableUses, any_table},
-    writers::{Unexamined, Writer, ask, matching, may_have_met, parts_of, uses_of},
+    reader::{ReadSession, ReadStatement, SnapshotRule, StatementEvaluator},
+    writers::{Unexamined, Writer, ask, may_have_met, parts_of, uses_by_words, uses_of},
 };
-use crate::isolation::examine::{Evidence, Met, MetRow, Part, Unknown};
+use crate::isolation::{
+    examine::{Evidence, Met, MetRow, Part, PartKeys, Unknown},
+    table_uses::{Role, any_table},
+};
 use atone_protocol::{Xid, view::Window};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -112,13 +114,19 @@ impl<S: ReadStatement> RecentReads<S> {
         let Some(span) = span.filter(|span| may_have_met(reader, update, xid, *span)) else {
             return Ok(Vec::new());
         };
-        let uses = uses_of(reader, update, None, span).await?;
+        let mut uses = uses_of(reader, update, None, span).await?;
+        // A write through a view may save a row of any table.
+        if update.table_names() == any_table()
+            && uses.as_ref().is_some_and(|uses| uses.entries.iter().any(Option::is_none))
+        {
+            uses = Box::pin(uses_by_words(reader, update, span)).await?;
+        }
         let mut save = Save { parts: Vec::new() };
         let mut harmless = BTreeSet::new();
         let mut in_span = Changed::Unknown;
-        if let TableUses::Known(uses) = &*uses {
-            save.parts.extend(uses.saved.iter().map(|part| matching(reader, update, part)));
-            save.parts.extend(uses.unresolved.iter().map(|table| Part::whole(table)));
+        if let Some(uses) = &uses {
+            let evaluator = StatementEvaluator { reader, statement: update };
+            save.parts = uses.parts(Role::Saved, |rows| PartKeys::only_row(rows, &evaluator));
             in_span = Changed::of(ask(reader, update, xid, span, &save.parts, &mut harmless).await?)?;
         }
         if in_span.is_empty() {
@@ -191,13 +199,13 @@ impl Save<'_> {
         window: Window,
     ) -> Result<(Changed, Overlap), Unexamined<R::Stop>> {
         let uses = uses_of(reader, &read.statement, read.reply(), window).await?;
-        let TableUses::Known(uses) = &*uses else { return Ok((Changed::Unknown, Overlap::Unread)) };
+        let Some(uses) = &uses else { return Ok((Changed::Unknown, Overlap::Unread)) };
         let mut parts = parts_of(reader, read, uses, read.coverage).await?;
         parts.retain(|part| self.parts.is_empty() || self.parts.iter().any(|saved| may_overlap(saved, part)));
-        let overlap = if matches!(&self.parts[..], [saved] if saved.row.is_some() && parts.iter().any(|part| part.row == saved.row))
-        {
+        let is_named = |key| parts.iter().any(|part| part.keys.one() == Some(key));
+        let overlap = if matches!(&self.parts[..], [saved] if saved.keys.one().is_some_and(is_named)) {
             Overlap::SameRow
-        } else if !uses.unresolved.is_empty() || uses.read.iter().any(|part| part.naming.is_none()) {
+        } else if !uses.unresolved.is_empty() || uses.is_by_words {
             Overlap::Unread
         } else {
             Overlap::Possible
@@ -209,7 +217,7 @@ impl Save<'_> {
 
 fn may_overlap(one: &Part<'_>, other: &Part<'_>) -> bool {
     one.table == other.table
-        && one.row.as_ref().zip(other.row.as_ref()).is_none_or(|(one, other)| one == other)
+        && one.keys.one().zip(other.keys.one()).is_none_or(|(one, other)| one == other)
         && one
             .columns
             .zip(other.columns)

@@ -178,6 +178,9 @@ pub async fn prepare_write<R: ReadSession>(
 /// Examines the transaction's reads, and then checks the writers that they depend on.
 pub async fn check<R: ReadSession>(session: &mut R, when: CommitCheck) -> Result<(), Halt<R::Stop>> {
     examine_logged_reads(session).await.map_err(Halt::unexamined)?;
+    if session.binding().xid().is_none() {
+        session.log().keep_tagged_dependencies();
+    }
     if session.log().dependencies.is_empty() {
         return Ok(());
     }

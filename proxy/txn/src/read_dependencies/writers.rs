@@ -3,11 +3,11 @@
 use super::{
     read::{Coverage, KeptReply, Read},
     reader::{ReadSession, ReadStatement, Resolved, SnapshotRule, StatementEvaluator},
-    table_uses::{KnownUses, TablePart, TableUses, any_table},
 };
 use crate::isolation::{
-    examine::{Met, Part, Question, Unknown, examine},
-    returned::{Returned, ReturnedKeys},
+    examine::{Depth, Met, Part, PartKeys, Question, Unknown, examine},
+    returned::{ReturnedKeys, WantedKeys},
+    table_uses::{LoadedRows, Role, TableUses, UsedTable, any_table},
 };
 use atone_protocol::{
     CallError, Xid,
@@ -15,7 +15,7 @@ use atone_protocol::{
     planted::{Bug, planted},
     view::{Changes, Database, Moment, Window},
 };
-use atone_undo_log::condition::Naming;
+use atone_undo_log::condition::{Form, Load, Naming, Place, Restriction, ReturnedColumn};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -66,7 +66,7 @@ pub(super) async fn writers_met<R: ReadSession>(
         return Ok(writers);
     }
     let uses = uses_of(reader, &read.statement, read.reply(), window).await?;
-    let TableUses::Known(uses) = &*uses else { return Ok([(Writer::Unknown, read.loads)].into()) };
+    let Some(uses) = &uses else { return Ok([(Writer::Unknown, read.loads)].into()) };
 
     // If loads and searches are equally strong, one question covers both.
     let mut questions = vec![(read.coverage, Strength::Yielding), (Coverage::Loads, Strength::Firm)];
@@ -116,117 +116,122 @@ pub(super) async fn ask<R: ReadSession>(
     harmless: &mut BTreeSet<atone_protocol::BranchId>,
 ) -> Result<Met, R::Stop> {
     let resource = reader.resource();
-    let question = Question { xid, window, changes: Changes::Storable, parts };
+    let question = Question { xid, window, changes: Changes::Storable, depth: Depth::Images, parts };
     examine(&resource.undecided, &mut StatementEvaluator { reader, statement }, &question, harmless).await
 }
 
-/// The tables of a statement. For an opaque one, they are those with changes in this window that its words may name. They stay
-/// opaque only if the view has a gap there.
+/// The tables of a statement. If its outline does not tell, they are those with changes in this window that its words may name.
+/// `None` if the view has a gap there.
 pub(super) async fn uses_of<R: ReadSession>(
     reader: &mut R,
     statement: &R::Statement,
     reply: Option<KeptReply>,
     window: Window,
-) -> Result<Arc<TableUses>, Unexamined<R::Stop>> {
+) -> Result<Option<Arc<TableUses>>, Unexamined<R::Stop>> {
     reader.narrow_names(statement).await;
     let reply = reply.as_ref().map_or(&[][..], |reply| reply.recorded().bytes());
-    let uses = reader.uses(statement, reply, window.since).await?;
-    match &*uses {
-        TableUses::Known(_) => Ok(uses),
-        TableUses::Opaque => Box::pin(uses_by_words(reader, statement, window)).await,
+    match reader.uses(statement, reply, window.since).await? {
+        Some(uses) => Ok(Some(uses)),
+        None => Box::pin(uses_by_words(reader, statement, window)).await,
     }
 }
 
-async fn uses_by_words<R: ReadSession>(
+/// The statement loads and saves any row of these tables.
+pub(super) async fn uses_by_words<R: ReadSession>(
     reader: &mut R,
     statement: &R::Statement,
     window: Window,
-) -> Result<Arc<TableUses>, Unexamined<R::Stop>> {
+) -> Result<Option<Arc<TableUses>>, Unexamined<R::Stop>> {
     let resource = reader.resource();
     let names = statement.table_names();
     let listed = resource.undecided.look(|| None, |view| view.written_tables_named(window, names)).await;
-    let tables = match listed.map_err(Unexamined::NoLeader)? {
-        Some(Some(tables)) => tables,
-        Some(None) => return Ok(TableUses::opaque()),
-        // The database has no enlisted table.
-        None => BTreeSet::new(),
+    // Without a view, the database has no enlisted table.
+    let Some(tables) = listed.map_err(Unexamined::NoLeader)?.unwrap_or_else(|| Some(BTreeSet::new())) else {
+        return Ok(None);
     };
 
-    let has_condition = statement.may_say("WHERE") || statement.may_say("JOIN");
-    let naming = (!has_condition).then_some(Naming::Search);
-    let mut uses = KnownUses::default();
+    let mut uses = TableUses { is_by_words: true, ..TableUses::default() };
     for table in tables {
-        let (schema, name) = table.split_once('.').unwrap_or(("", &table));
-        let may_be_qualified = !schema.is_ascii() || statement.may_say(schema) || names == any_table();
-        match reader.resolve(statement, may_be_qualified.then_some(schema), name).await? {
+        // With a further dot, the name does not show where its schema ends. Any table may stand for a partition or a parent.
+        let parts = table.split_once('.').filter(|(_, name)| !name.contains('.') && names != any_table());
+        let resolved = match parts {
+            Some((schema, name)) => {
+                let may_be_qualified = !schema.is_ascii() || statement.may_say(schema);
+                reader.resolve(statement, may_be_qualified.then_some(schema), name).await?
+            }
+            None => Resolved::Unknown,
+        };
+        match resolved {
             Resolved::Table(entry) if entry.name == table => {
-                uses.read.push(TablePart::whole(entry.clone(), naming));
-                uses.saved.push(TablePart::whole(entry, naming));
+                let described = |column| {
+                    let place = Place::Described { table: uses.entries.len(), column };
+                    ReturnedColumn { column, places: vec![(Form::Same, place)] }
+                };
+                let key =
+                    entry.table.iter().filter(|table| statement.is_known_by_results() && !table.is_keyless());
+                let returned =
+                    key.flat_map(|table| &table.key.parts).map(|part| described(part.column)).collect();
+                let whole = |role| UsedTable::new(role, &entry, Restriction::default(), None);
+                uses.tables.push(whole(Role::Read).with_loads(vec![Load {
+                    naming: Naming::Rows,
+                    returned,
+                    ..Load::default()
+                }]));
+                uses.tables.push(whole(Role::Saved));
+                uses.entries.push(Some(entry));
             }
             // The changes are those of a namesake in another schema.
             Resolved::Table(_) | Resolved::NoTable => {}
             Resolved::Unknown => uses.unresolved.push(table),
         }
     }
-    Ok(Arc::new(TableUses::Known(Box::new(uses))))
-}
-
-/// The rows of a table that meet a statement's condition.
-pub(super) fn matching<'u, R: ReadSession>(
-    reader: &mut R,
-    statement: &R::Statement,
-    part: &'u TablePart,
-) -> Part<'u> {
-    let row = part.rows.only_row(&StatementEvaluator { reader, statement });
-    Part { row, ..Part::matching(&part.rows, part.columns.as_deref()) }
+    Ok(Some(Arc::new(uses)))
 }
 
 /// The rows of a read that count under this coverage.
 pub(super) async fn parts_of<'u, R: ReadSession>(
     reader: &mut R,
     read: &Read<R::Statement>,
-    uses: &'u KnownUses,
+    uses: &'u TableUses,
     coverage: Coverage,
 ) -> Result<Vec<Part<'u>>, R::Stop> {
-    let mut parts = Vec::from_iter(uses.unresolved.iter().map(|table| Part::whole(table)));
-    for table in &uses.read {
-        let part = matching(reader, &read.statement, table);
-        let is_by_key = matches!(table.naming, Some(Naming::OneRow | Naming::Rows));
-        let counts_search = coverage == Coverage::AllTables
-            || coverage == Coverage::RestrictedTables && table.is_restricted();
-        if part.row.is_some() || counts_search && !is_by_key {
-            parts.push(part);
+    let statement = &read.statement;
+    let mut parts = Vec::from_iter(uses.unresolved_parts());
+    for table in uses.with_role(Role::Read) {
+        let is_by_key =
+            !table.loads.is_empty() && table.loads.iter().all(|load| load.naming != Naming::Search);
+        let is_restricted = table.rows.by.filter.is_some() && !table.rows.by.columns.is_empty();
+        if !is_by_key
+            && (coverage == Coverage::AllTables || coverage == Coverage::RestrictedTables && is_restricted)
+        {
+            parts.extend(table.parts(&table.rows, PartKeys::All));
             continue;
         }
-        let returned = match read.reply() {
-            Some(reply) => {
-                reader.returned(&read.statement, reply.recorded(), uses, &table.rows.entry).await?
+        for load in &table.loads {
+            let keys = PartKeys::only_row(&load.rows, &StatementEvaluator { reader, statement });
+            let mut returned = None;
+            if let Some(reply) = read.reply().filter(|_| keys.one().is_none() && !load.returned.is_empty()) {
+                returned = reader.returned(statement, reply.recorded(), WantedKeys { uses, load }).await?;
             }
-            None => Returned::Results(Vec::new()),
-        };
-        parts.extend(loaded(part, table, uses, returned));
+            let returned = returned.and_then(|keys| as_evidence(keys, load, uses)).map(Arc::new);
+            parts.extend(
+                table.parts(&load.rows, keys).map(|part| Part { returned: returned.clone(), ..part }),
+            );
+        }
     }
     Ok(parts)
 }
 
-/// Narrows the matching rows of a table to those that a read has loaded. `None` if it has loaded none.
-fn loaded<'u>(
-    matching: Part<'u>,
-    table: &TablePart,
-    uses: &KnownUses,
-    returned: Returned,
-) -> Option<Part<'u>> {
-    let Returned::Results(results) = returned else { return Some(matching) };
-    let keys = ReturnedKeys::of(&table.rows.entry, &table.fixed, &results);
-    // A row that is named by its key is loaded even if another statement of the batch, or another alias, has returned the keys.
-    let are_its_own = results.len() == 1
-        && uses.read.iter().filter(|other| other.rows.entry.name == matching.table).count() == 1;
-    let returned = match table.naming {
-        Some(Naming::Search) => Some(keys?),
-        _ if !are_its_own => None,
-        Some(Naming::OneRow) if keys.as_ref().is_some_and(ReturnedKeys::has_row) => keys,
-        Some(Naming::OneRow | Naming::Rows) => keys.map(ReturnedKeys::with_missed_rows),
-        None => keys,
-    };
-    Some(Part { returned, ..matching })
+/// What the returned keys say of a load's rows. A row that is named by its key is loaded even if the result lacks it.
+fn as_evidence(keys: ReturnedKeys, load: &LoadedRows, uses: &TableUses) -> Option<ReturnedKeys> {
+    let is_same_table = |other: &&UsedTable| other.rows.entry.name == load.rows.entry.name;
+    match load.naming {
+        Naming::Search => Some(keys),
+        // Another statement of the batch may have returned them.
+        _ if keys.is_one_of_several() => None,
+        Naming::OneRow if keys.has_row() && uses.with_role(Role::Read).filter(is_same_table).count() == 1 => {
+            Some(keys)
+        }
+        Naming::OneRow | Naming::Rows => Some(keys.with_missed_rows()),
+    }
 }

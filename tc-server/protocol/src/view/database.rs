@@ -1,8 +1,11 @@
 //! The global locks of one database, indexed so that a question costs only as much as the branches that concern it.
 
+mod deprecated;
 mod reads;
 
-pub use reads::{ANY_TABLE, BranchState, Changes, Seen, SeenBranch, TableRows};
+#[expect(deprecated)]
+pub use deprecated::{KeyHolders, KeyWatch, ReadState, TableRows};
+pub use reads::{ANY_TABLE, BranchState, Changes, KeyTest, RowKeys, RowSet, Seen, SeenBranch};
 
 use super::history::History;
 use super::key_index::{KeyIndex, Mode, with_modes};
@@ -10,7 +13,7 @@ use super::{Moment, Window};
 use crate::feed::{Change, Outcome, Releases, Reservation};
 use crate::reservations::Reserve;
 use crate::undecided::{MAX_LISTED_KEYS, Scope, TableColumns, UndecidedBranch};
-use crate::{BranchId, Check, CheckRead, EXISTENCE, LockKey, TxStatus, UndoKey, Xid};
+use crate::{BranchId, Check, EXISTENCE, LockKey, TxStatus, UndoKey, Xid};
 use foldhash::fast::RandomState;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -46,7 +49,7 @@ pub struct Database {
     forgotten_gap: Moment,
     /// The end of the newest gap in which any branch may have ended unseen, if only by a commit.
     unseen_end: Moment,
-    /// The keys of `tables`, by their name in lower case and without its schema.
+    /// The keys of `tables`, by each name that they may have without their schema, in lower case.
     table_names: HashMap<String, Vec<String>, RandomState>,
 }
 
@@ -74,44 +77,6 @@ struct TableIndex {
     /// Those that may have overwritten rows, grouped by the changed columns. `None` stands for whole rows. An application has few
     /// different statements, so there are few groups.
     by_columns: Vec<(Option<Vec<String>>, BTreeSet<BranchKey>)>,
-}
-
-/// The rows that a statement expects to find. See [`Database::holders_of`].
-pub struct KeyWatch<'a> {
-    /// The statement's own transaction.
-    pub xid: Option<Xid>,
-    /// A moment before the statement's snapshot.
-    pub since: Moment,
-    /// The keys of the rows.
-    pub keys: &'a [LockKey],
-    /// The columns of its conditions. If the list is empty, any column counts.
-    pub columns: &'a [TableColumns],
-    /// The branches that are known to hide nothing from it.
-    pub harmless: &'a BTreeSet<BranchId>,
-}
-
-/// Whether other transactions may have hidden the rows of a [`KeyWatch`].
-#[derive(Debug, PartialEq, Eq)]
-pub enum KeyHolders {
-    /// No, or they have committed.
-    Nobody,
-    /// Undecided branches hold these keys.
-    Undecided(Vec<LockKey>),
-    /// Such a branch was undone during the watch.
-    Undone,
-    /// The view does not reach back to the start of the watch.
-    Unknown,
-}
-
-/// What a read at `read_committed` must do next.
-#[derive(Debug, PartialEq, Eq)]
-pub enum ReadState {
-    /// All that it has seen is committed.
-    Committed,
-    /// It must wait for the decision of these transactions.
-    Undecided(Vec<Xid>),
-    /// It may have seen rows that were undone, or only some branches of a transaction. It must run again.
-    Void,
 }
 
 /// The keys of one table, out of sorted ones.
@@ -150,31 +115,6 @@ impl Branch {
     /// Whether it holds this key in either mode. A counter update has only a shared lock on its row.
     fn holds(&self, key: &LockKey) -> bool {
         self.keys.binary_search(key).is_ok() || self.shared.binary_search(key).is_ok()
-    }
-
-    /// Whether it has an exclusive key in one of these tables. `None` stands for all.
-    fn writes(&self, tables: Option<&[&str]>) -> bool {
-        match tables {
-            Some(tables) => tables.iter().any(|table| !keys_in(&self.keys, table).is_empty()),
-            None => !self.keys.is_empty(),
-        }
-    }
-
-    /// Whether it may have deleted rows of these tables, or changed one of these columns.
-    fn may_overlap(&self, wanted: &[TableColumns]) -> bool {
-        let overlaps = |changed: &TableColumns| wanted.iter().any(|other| changed.overlaps(other));
-        self.changes.as_ref().is_none_or(|changes| changes.iter().any(overlaps))
-    }
-
-    /// Whether it may have overwritten the row with this key in a way that the watching statement would notice.
-    fn may_hide(&self, key: &LockKey, watch: &KeyWatch<'_>) -> bool {
-        let is_noticed = |changed: &TableColumns| {
-            changed.table == key.table()
-                && (watch.columns.is_empty() || watch.columns.iter().any(|other| changed.overlaps(other)))
-        };
-        Some(self.xid) != watch.xid
-            && !watch.harmless.contains(&self.id)
-            && self.changes.as_ref().is_none_or(|changes| changes.iter().any(is_noticed))
     }
 }
 
@@ -298,10 +238,9 @@ impl Database {
                 let table = match self.tables.get_mut(name) {
                     Some(table) => table,
                     None => {
-                        self.table_names
-                            .entry(reads::plain_name(name).to_lowercase())
-                            .or_default()
-                            .push(name.to_owned());
+                        for plain in reads::plain_names(name) {
+                            self.table_names.entry(plain.to_lowercase()).or_default().push(name.to_owned());
+                        }
                         self.tables.entry(name.to_owned()).or_default()
                     }
                 };
@@ -391,26 +330,6 @@ impl Database {
         self.holders_in(table, xid).next().is_some()
     }
 
-    /// Like [`Self::holders_of`], for any branch of another transaction that holds a key of this table for which `is_meant` holds.
-    pub fn holders_of_any(
-        &self,
-        table: &str,
-        is_meant: impl Fn(&LockKey) -> bool,
-        xid: Option<Xid>,
-        since: Moment,
-    ) -> KeyHolders {
-        let Some(undone) = self.undone_since(since, Some(&[table])) else { return KeyHolders::Unknown };
-        if undone
-            .iter()
-            .any(|branch| Some(branch.xid) != xid && keys_in(&branch.keys, table).iter().any(&is_meant))
-        {
-            return KeyHolders::Undone;
-        }
-        let keys = self.holders_in(table, xid).flat_map(|branch| keys_in(&branch.keys, table));
-        let held: Vec<_> = keys.filter(|key| is_meant(key)).cloned().collect();
-        if held.is_empty() { KeyHolders::Nobody } else { KeyHolders::Undecided(held) }
-    }
-
     /// The descriptions of what the XA branches of an undecided transaction have written.
     pub fn xa_writes(&self, xid: Xid) -> impl Iterator<Item = &Vec<u8>> {
         self.xa_writes.get(&xid).into_iter().flat_map(BTreeMap::values)
@@ -454,60 +373,6 @@ impl Database {
             || request.xid.is_some_and(|xid| self.is_rolled_back(xid))
     }
 
-    /// Whether a branch that was undecided at any moment of the watch may have hidden one of its rows.
-    pub fn holders_of(&self, watch: &KeyWatch<'_>) -> KeyHolders {
-        let has_table = |table: &str| watch.keys.iter().any(|key| key.table() == table);
-        if !self.has_undos_of(Window::since(watch.since), has_table) {
-            return KeyHolders::Unknown;
-        }
-        for branch in self.undone.ended_after(watch.since) {
-            let has_hidden =
-                |key: &LockKey| branch.keys.binary_search(key).is_ok() && branch.may_hide(key, watch);
-            if watch.keys.iter().any(has_hidden) {
-                return KeyHolders::Undone;
-            }
-        }
-        let is_hidden = |key: &&LockKey| {
-            let mut writers =
-                self.locks.conflicting(key, Mode::Shared).filter_map(|id| self.branches.get(&id));
-            writers.any(|branch| branch.may_hide(key, watch))
-        };
-        let held: Vec<_> = watch.keys.iter().filter(is_hidden).cloned().collect();
-        if held.is_empty() { KeyHolders::Nobody } else { KeyHolders::Undecided(held) }
-    }
-
-    /// Whether a branch may have been undone after a moment that has held one of these keys, or changed one of these columns.
-    pub fn has_undone(&self, since: Moment, keys: &[LockKey], columns: &[TableColumns]) -> bool {
-        if self.undone.ended_after(since).next().is_none()
-            && self.has_undos_of(Window::since(since), |_| true)
-        {
-            return false;
-        }
-        let of_columns = columns.iter().map(|one| one.table.as_str());
-        let tables: Vec<_> = keys.iter().map(LockKey::table).chain(of_columns).collect();
-        let concerns = |branch: &&Branch| {
-            !columns.is_empty() && branch.may_overlap(columns)
-                || keys.iter().any(|key| branch.keys.binary_search(key).is_ok())
-        };
-        self.undone_since(since, Some(&tables)).is_none_or(|undone| undone.iter().any(concerns))
-    }
-
-    /// Whether a branch may have been undone after a moment that has written a table for which `is_meant` holds.
-    pub fn has_undone_in(&self, since: Moment, is_meant: impl Fn(&str) -> bool) -> bool {
-        !self.has_undos_of(Window::since(since), &is_meant)
-            || self
-                .undone
-                .ended_after(since)
-                .any(|branch| branch.keys.iter().any(|key| is_meant(key.table())))
-    }
-
-    /// The branches that have written these tables and were undone after a moment. `None` if some may have been forgotten.
-    fn undone_since(&self, since: Moment, tables: Option<&[&str]>) -> Option<Vec<&Branch>> {
-        let is_meant = |table: &str| tables.is_none_or(|tables| tables.contains(&table));
-        self.has_undos_of(Window::since(since), is_meant)
-            .then(|| self.undone.ended_after(since).filter(|branch| branch.writes(tables)).collect())
-    }
-
     /// Whether the view has every undone branch that a snapshot from this window may include, in the tables for which `is_meant` holds.
     fn has_undos_of(&self, window: Window, is_meant: impl Fn(&str) -> bool) -> bool {
         let mut later_gaps = self.gaps.iter().take_while(|gap| **gap > window.since);
@@ -522,32 +387,6 @@ impl Database {
         // One log entry releases all branches of a transaction, so they are neighbors.
         let transactions = writers.chunk_by(|one, next| one.xid == next.xid);
         transactions.filter(|branches| branches.len() > 1).flatten().copied().collect()
-    }
-
-    /// What a read of the check's tables must do next. `since` is a moment before its snapshot.
-    pub fn read_state(&self, check: &CheckRead, since: Moment) -> ReadState {
-        let names = Vec::from_iter(check.tables.iter().map(String::as_str));
-        let tables = (!check.everything).then_some(&names[..]);
-        let concerns =
-            |xid: Xid| Some(xid) != check.xid && (check.only.is_empty() || check.only.contains(&xid));
-
-        let Some(mut ended) = self.undone_since(since, tables).filter(|_| self.unseen_end <= since) else {
-            return ReadState::Void;
-        };
-        ended.extend(self.split_commits_since(since, |branch| branch.writes(tables)));
-        if ended.iter().any(|branch| concerns(branch.xid)) {
-            return ReadState::Void;
-        }
-
-        let candidates: Vec<&Branch> = match tables {
-            _ if !check.only.is_empty() => check.only.iter().flat_map(|xid| self.branches_of(*xid)).collect(),
-            Some(tables) => tables.iter().flat_map(|table| self.holders_in(table, check.xid)).collect(),
-            None => self.branches.values().collect(),
-        };
-        let writers =
-            candidates.into_iter().filter(|branch| Some(branch.xid) != check.xid && branch.writes(tables));
-        let writers: BTreeSet<Xid> = writers.map(|branch| branch.xid).collect();
-        if writers.is_empty() { ReadState::Committed } else { ReadState::Undecided(Vec::from_iter(writers)) }
     }
 
     /// Lists the undecided branches of transactions other than `xid`, each with at most `max_keys` of its keys.

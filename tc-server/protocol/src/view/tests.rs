@@ -1,5 +1,7 @@
 //! The view's answers, and when it counts as current.
 
+#![expect(deprecated, reason = "the adapters show both their own answers and those of `seen_in`")]
+
 use super::*;
 use crate::feed::{Change, Outcome, Reservation};
 use crate::reservations::{Reserve, Ticket};

@@ -8,7 +8,7 @@ use crate::database::Value;
 use atone_protocol::Xid;
 use atone_protocol::dependencies::{Dependencies, Dependency};
 use atone_protocol::messages::{Answer, Request};
-use atone_protocol::view::{BranchState, Changes, Seen, TableRows, Window};
+use atone_protocol::view::{BranchState, Changes, RowSet, Seen, Window};
 use tokio::time::sleep;
 
 /// How long a commit waits for the writers of its loads.
@@ -27,10 +27,12 @@ impl Proxy {
         sleep(self.env.ms(0..200)).await;
 
         let key = key(row);
-        let rows = std::iter::once(TableRows { table: key.table(), row: Some(&key), columns: None });
+        let rows = [key.clone()];
         let writers = match self
             .client
-            .look(&resource, |view| view.seen_in(window, Some(xid), Changes::Storable, &rows))
+            .look(&resource, |view| {
+                view.seen_in(window, Some(xid), Changes::Storable, &RowSet::of_keys(&rows))
+            })
             .await?
         {
             Seen::Branches(mut seen) => {

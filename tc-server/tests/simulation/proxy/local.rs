@@ -6,7 +6,7 @@ use crate::checker::key;
 use crate::client::BUDGET;
 use crate::database::{ROWS, Refused, Writer, table};
 use atone_protocol::messages::{Answer, Request};
-use atone_protocol::view::ReadState;
+use atone_protocol::view::{ANY_TABLE, Changes, Database, RowSet, Seen, Window};
 use atone_protocol::{Check, CheckRead, UndoMark, Xid};
 use std::sync::PoisonError;
 use tokio::time::sleep;
@@ -150,13 +150,20 @@ impl Proxy {
                 since = self.client.view.now();
             }
             loop {
-                match self.client.look(&resource, |view| view.read_state(&check, since)).await {
-                    Some(ReadState::Committed) => {
-                        return rows.iter().for_each(|value| self.checker.read("a checked read", value));
-                    }
-                    Some(ReadState::Undecided(writers)) => check.only = writers,
-                    Some(ReadState::Void) => break,
-                    None => return,
+                let look = |view: &Database| {
+                    let tables =
+                        check.tables.iter().map(String::as_str).chain(check.everything.then_some(ANY_TABLE));
+                    view.seen_in(Window::since(since), check.xid, Changes::All, &tables.map(RowSet::whole))
+                };
+                let Some(seen) = self.client.look(&resource, look).await else { return };
+                let Seen::Branches(mut branches) = seen else { break };
+                branches.retain(|seen| check.only.is_empty() || check.only.contains(&seen.branch.xid));
+                check.only = branches.iter().map(|seen| seen.branch.xid).collect();
+                check.only.dedup();
+                if Seen::Branches(branches).may_be_undone() {
+                    break;
+                } else if check.only.is_empty() {
+                    return rows.iter().for_each(|value| self.checker.read("a checked read", value));
                 }
                 let waited = self.call(Request::CheckRead(check.clone()), BUDGET).await;
                 if !matches!(waited, Some(Answer::ReadChecked { .. })) {

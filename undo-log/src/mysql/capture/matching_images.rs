@@ -51,6 +51,10 @@ struct MySql {
 }
 
 impl Syntax for MySql {
+    fn quote(&self, name: &str) -> String {
+        crate::mysql::sql::identifier(name)
+    }
+
     fn may_evaluate(&self, expression: &str, table: &Table, columns: &[usize], is_order: bool) -> bool {
         // In the union an ENUM or SET is a string, and no longer compares or sorts by its number.
         let has_labels =
@@ -109,6 +113,11 @@ pub fn conditions(sql: &str, mode: SqlMode, classes: &[ValueClass]) -> Option<Co
 
 /// The calls in a statement. `params` are its parameters as literals.
 pub fn calls(sql: &str, mode: SqlMode, params: &[Literal]) -> Routine {
+    searches_and_calls(sql, mode, params).only_calls()
+}
+
+/// Like [`calls`], with the statement's own searches.
+pub fn searches_and_calls(sql: &str, mode: SqlMode, params: &[Literal]) -> Routine {
     let Ok(all) = tokens(sql.as_bytes(), mode) else { return Routine::default() };
     let places =
         Vec::from_iter(all.iter().filter(|token| token.kind == Kind::Param).map(|token| token.start));
@@ -117,7 +126,7 @@ pub fn calls(sql: &str, mode: SqlMode, params: &[Literal]) -> Routine {
     } else {
         token_list(splice_at(sql, 0..sql.len(), &places, params), mode)
     };
-    list.map(|list| Routine::read(list.cursor(), None).only_calls()).unwrap_or_default()
+    list.map(|list| Routine::read(list.cursor(), None)).unwrap_or_default()
 }
 
 /// The body of a routine or trigger with parameters of these names.

@@ -37,7 +37,9 @@ pub use key::{
 };
 pub use key_change::{Computed, KeyChange, NewPart};
 pub use locking_read::{LockingRead, added_columns, widths_of_keys};
-pub use matching_images::{MatchingImages, ValueClass, calls, conditions, conditions_of, routine};
+pub use matching_images::{
+    MatchingImages, ValueClass, calls, conditions, conditions_of, routine, searches_and_calls,
+};
 pub use proposed::ProposedKeys;
 pub(crate) use query::where_key;
 pub use query::{

@@ -95,6 +95,11 @@ impl<'a> ResultColumn<'a> {
         self.flags & ZEROFILL != 0
     }
 
+    /// Whether [`ResultSet::values`] gives text for it also in a binary row: it is an integer, a decimal, JSON or a string.
+    pub fn is_text_in_binary_row(&self) -> bool {
+        self.integer_size().is_some() || matches!(self.kind, 0x0f | 0xf5..=0xfe)
+    }
+
     /// The size of its values in a binary row, if they are integers.
     pub fn integer_size(&self) -> Option<usize> {
         match self.kind {

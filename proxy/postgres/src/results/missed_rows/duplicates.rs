@@ -3,10 +3,7 @@
 use crate::{catalog::backend_of, link::Link, transaction::Transaction};
 use atone_protocol::view::Moment;
 use atone_proxy_io::wire::postgres::Fault;
-use atone_proxy_txn::{
-    ClientError,
-    isolation::{duplicates::Duplicate, missed_rows::MissCheck},
-};
+use atone_proxy_txn::{ClientError, isolation::duplicates::Duplicate};
 
 /// unique_violation and exclusion_violation
 const DUPLICATES: [&str; 2] = ["23505", "23P01"];
@@ -33,10 +30,9 @@ pub(crate) async fn check_duplicate(
     let Some(duplicate) = duplicate else { return Ok(()) };
 
     let xid = txn.binding.xid();
-    let check = MissCheck::of_duplicate(duplicate, xid, since);
-    let finding = check.find_by_keys(&resource.undecided).await;
+    let finding = duplicate.find(&resource.undecided, xid, since).await;
     let wait = link.lock_wait();
-    let Err(error) = txn.lock_check(link).settle(&check, finding, wait).await else { return Ok(()) };
+    let Err(error) = txn.lock_check(link).await_writers(finding, wait).await else { return Ok(()) };
     if !wait.is_zero() {
         txn.binding.retry.note_miss(&error);
     }

@@ -10,7 +10,7 @@ use atone_proxy_txn::{
     ClientError,
     isolation::{
         matching::{Evaluator, Restricted},
-        missed_rows::{Finding, MissCheck},
+        missed_rows::MissCheck,
     },
 };
 use atone_undo_log::condition::Equality;
@@ -25,12 +25,14 @@ pub(crate) async fn check(
     check: &MissCheck,
 ) -> Result<(), Stop> {
     let resource = link.resource.clone();
+    let executed = link.executed_by(&execution.statement);
+    let execution = executed.as_ref().unwrap_or(execution);
     let finding = check.find(&resource.undecided, &mut AfterRun { link, execution }).await?;
-    if matches!(finding, Finding::Clear) {
+    if finding.is_clear() {
         return Ok(());
     }
     let wait = if execution.statement.plan.traits.is_nowait { Duration::ZERO } else { link.lock_wait() };
-    let Err(error) = Box::pin(txn.lock_check(link).settle(check, finding, wait)).await else { return Ok(()) };
+    let Err(error) = Box::pin(txn.lock_check(link).await_writers(finding, wait)).await else { return Ok(()) };
     // An autocommit statement runs again, unless it must not wait.
     if !wait.is_zero() {
         txn.binding.retry.note_miss(&error);

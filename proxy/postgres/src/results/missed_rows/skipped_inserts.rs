@@ -19,10 +19,12 @@ use atone_proxy_io::wire::postgres::{Row, text_at};
 use atone_proxy_txn::{
     ClientError, ErrorKind,
     isolation::{
-        lock_check::{CheckError, LockRequest, ReadCheck},
+        lock_check::{CheckError, LockRequest},
         locks::lock_key,
-        read_set::Writers,
+        matching::Unevaluated,
         repeats::MAX_REPEATS,
+        table_uses::TableUses,
+        writer_wait::{Finding, MissError, RowLocks},
     },
 };
 use atone_undo_log::postgres::{ProposedRows, SkippingInsert};
@@ -67,8 +69,8 @@ pub(crate) async fn check(
         let Some(entry) = entry.filter(|entry| !link.resource.rules.excludes(&entry.name)) else {
             continue;
         };
-        let reach = Reach::only([entry.name.clone()].into());
-        let mut check = Check { link, txn, insert, entry: &entry, reach };
+        let table = TableUses::whole(&Reach::only([entry.name.clone()].into()));
+        let mut check = Check { link, txn, insert, entry: &entry, table };
         let state = check.table_state(mark).await?;
         if state == TableState::Free {
             continue;
@@ -124,21 +126,31 @@ struct Check<'a> {
     txn: &'a mut Transaction,
     insert: &'a SkippingInsert,
     entry: &'a Entry,
-    reach: Reach,
+    table: TableUses,
 }
 
 impl Check<'_> {
     async fn table_state(&mut self, since: Moment) -> Result<TableState, Stop> {
-        let read = ReadCheck { reach: &self.reach, since, holds_rows: true, writers: Writers::Any };
-        match self.txn.lock_check(self.link).read(read, Duration::ZERO).await {
-            Ok(again) => Ok(again.map_or(TableState::Free, TableState::Undone)),
-            Err(CheckError::Call(error))
+        let writers = self.writers_since(since).await;
+        match self.txn.lock_check(self.link).await_writers(writers, Duration::ZERO).await {
+            Ok(()) => Ok(TableState::Free),
+            Err(MissError::Undone) => Ok(TableState::Undone(self.link.resource.undecided.mark())),
+            Err(MissError::Lock(CheckError::Call(error)))
                 if matches!(*error, CallError::Refused(Refusal::Conflict { .. })) =>
             {
                 Ok(TableState::Held)
             }
-            Err(error) => Err(self.txn.retryable_lock_error(&error).into()),
+            Err(MissError::Lock(error)) => Err(self.txn.retryable_lock_error(&error).into()),
         }
+    }
+
+    /// The transactions that have had undecided rows in the table since a mark.
+    async fn writers_since(&mut self, since: Moment) -> Finding {
+        let undecided = &self.link.resource.undecided;
+        let xid = self.txn.binding.xid();
+        let Ok(writers) =
+            Finding::of_read(undecided, &self.table, &mut Unevaluated, xid, since, RowLocks::Held).await;
+        writers
     }
 
     /// Returns false if the conflicting rows cannot be found, or cannot be shown to have outlasted an undo.
@@ -185,15 +197,16 @@ impl Check<'_> {
     }
 
     /// The transactions with an undecided row in the table that another session cannot lock.
-    async fn holders_of_locked_rows(&mut self) -> Writers {
+    async fn holders_of_locked_rows(&mut self) -> Finding {
         let resource = &self.link.resource;
+        let all = Finding::of_holders(&resource.undecided, &self.table, self.txn.binding.xid()).await;
         let scope = Scope::Tables(vec![self.entry.name.clone()]);
         // After any failure here, the check waits for every writer of the table.
         let Ok(listed) = resource.undecided.list(self.txn.binding.xid(), scope, 1).await else {
-            return Writers::Any;
+            return all;
         };
         let images = resource.undecided.images(&listed).await;
-        let Ok(mut hold) = Hold::begin(&resource.backend).await else { return Writers::Any };
+        let Ok(mut hold) = Hold::begin(&resource.backend).await else { return all };
         let mut holders = BTreeSet::new();
         for (branch, images) in listed.iter().zip(images) {
             match images.present_keys(self.entry) {
@@ -202,20 +215,20 @@ impl Check<'_> {
             }
         }
         hold.end().await;
-        if holders.is_empty() { Writers::Nobody } else { Writers::Undecided(holders.into_iter().collect()) }
+        all.only_of(&holders)
     }
 
     async fn by_table(&mut self, since: Moment) -> Result<(), Stop> {
-        let writers = if self.insert.locks { self.holders_of_locked_rows().await } else { Writers::Any };
-        let wait = self.link.lock_wait();
-        let reach = &self.reach;
-        let mut locks = self.txn.lock_check(self.link);
-        let undone = match self.insert.locks {
-            true => locks.await_holders(reach, writers, since, wait).await.map(|()| None),
-            false => locks.read(ReadCheck { reach, since, holds_rows: true, writers }, wait).await,
+        let writers = if self.insert.locks {
+            self.holders_of_locked_rows().await
+        } else {
+            self.writers_since(since).await
         };
-        if undone.map_err(|error| self.txn.retryable_lock_error(&error))?.is_none() {
-            return Ok(());
+        let wait = self.link.lock_wait();
+        match self.txn.lock_check(self.link).await_writers(writers, wait).await {
+            Ok(()) => return Ok(()),
+            Err(MissError::Lock(error)) => return Err(self.txn.retryable_lock_error(&error).into()),
+            Err(MissError::Undone) => {}
         }
         let message = format!(
             "the insert into {} may have been skipped because of a row that was undone meanwhile; retry the transaction",

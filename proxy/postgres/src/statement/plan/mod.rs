@@ -24,14 +24,15 @@ mod traits;
 
 use super::first_word::first_word;
 use atone_protocol::activity::MAX_TEXT;
-use atone_proxy_backend::{Entry, Postgres};
+use atone_proxy_backend::Postgres;
 use atone_proxy_io::{
     plan_cache::{PlanCache, PlanMetrics},
     wire::text::{mentions, mentions_atone},
 };
 use atone_proxy_txn::{
     HasShape,
-    read_dependencies::{TableUses, UsesCache, possible_table_names},
+    isolation::table_uses::{Entries, TableUses, UsesCache, possible_table_names},
+    read_dependencies::{Exemption, Reading},
 };
 use atone_undo_log::{
     Unsupported,
@@ -147,6 +148,7 @@ struct OnDemand {
     listed_columns: OnceLock<Option<usize>>,
     table_names: OnceLock<Vec<String>>,
     table_uses: UsesCache<()>,
+    reading: OnceLock<Reading>,
     comparisons: OnceLock<Comparisons>,
     set_list: OnceLock<Option<Vec<SetItem>>>,
     skipping_inserts: OnceLock<Option<Vec<SkippingInsert>>>,
@@ -264,16 +266,26 @@ impl Plan {
     }
 
     /// What the statement reads and saves of these tables, one for each use in its conditions.
-    pub(crate) fn table_uses(&self, entries: Vec<Option<Arc<Entry>>>) -> Arc<TableUses> {
-        let build =
-            |conditions| self.on_demand.table_uses.get_or_build((), conditions, entries, self.set_list());
-        self.conditions().map_or_else(TableUses::opaque, build)
+    pub(crate) fn table_uses(&self, entries: Entries) -> Option<Arc<TableUses>> {
+        Some(self.on_demand.table_uses.get_or_build((), self.conditions()?, entries))
+    }
+
+    /// What it does with the rows that it reads without a lock.
+    pub(crate) fn reading(&self) -> Reading {
+        *self.on_demand.reading.get_or_init(|| {
+            if self.traits.is_plain_read {
+                Reading::Returns
+            } else if self.traits.may_run_query {
+                Reading::beside_locks(self.conditions(), !self.traits.returns_table_rows)
+            } else {
+                Reading::Exempt(Exemption::ReadsNoTable)
+            }
+        })
     }
 
     /// Whether the statement is a write that reads other rows than it writes.
     pub(crate) fn has_sources(&self) -> bool {
-        self.traits.may_have_sources
-            && self.conditions().is_some_and(|all| all.uses().any(|one| one.is_only_read()))
+        self.reading() == Reading::Copies
     }
 
     /// The comparisons with constants in the WHERE clause of a write.

@@ -5,7 +5,7 @@
 
 use super::{Plan, Plans};
 use atone_proxy_backend::Entry;
-use atone_proxy_txn::isolation::hidden_rows::Chosen;
+use atone_proxy_txn::isolation::table_uses::TableUses;
 use atone_undo_log::{
     postgres::{Class, Columns, Fragment, KeyParts, KeySources, ProposedRows, Rewrite, Verb, Write},
     table::Table,
@@ -36,7 +36,7 @@ pub(super) struct Parts {
     key_query: OnceLock<Option<Fragment>>,
     proposed_rows: OnceLock<Option<Arc<ProposedRows>>>,
     matching_rows: OnceLock<Option<Fragment>>,
-    chosen: OnceLock<Chosen>,
+    locked_rows: OnceLock<TableUses>,
     returns_all_changes: OnceLock<bool>,
     /// By [`Columns::old_rows`].
     key_rewrites: [OnceLock<Option<Arc<Rewrite>>>; 2],
@@ -117,10 +117,10 @@ impl TablePlan<'_> {
     }
 
     /// The conditions by which the statement chooses the rows of these tables.
-    pub(crate) fn chosen(&self) -> &Chosen {
-        self.parts.chosen.get_or_init(|| {
+    pub(crate) fn locked_rows(&self) -> &TableUses {
+        self.parts.locked_rows.get_or_init(|| {
             let is_use_of = |path: &[String], table: &Table| path.last() == Some(&table.name);
-            Chosen::new(self.plan.conditions(), self.entries().iter().flatten(), is_use_of)
+            TableUses::locked(self.plan.conditions(), self.entries().iter().flatten(), is_use_of)
         })
     }
 

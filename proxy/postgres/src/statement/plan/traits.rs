@@ -46,8 +46,10 @@ pub(crate) struct Traits {
     pub(crate) returns_table_rows: bool,
     /// The statement reads tables without locking or writing rows, as a query or through a cursor.
     pub(crate) is_plain_read: bool,
-    /// The statement is a write that may read other rows, in a subquery or a join.
-    pub(crate) may_have_sources: bool,
+    /// The statement may run a query, a subquery or a join. DDL does so only to fill a table.
+    pub(crate) may_run_query: bool,
+    /// The statement may assign columns of existing rows.
+    pub(crate) may_assign: bool,
     /// The statement may set the isolation level of the session or of a transaction.
     pub(crate) may_set_level: bool,
     /// The statement is a locking read that also returns rows of tables which it does not lock.
@@ -125,13 +127,17 @@ impl Traits {
         // What the statement reads.
         let returns_table_rows = !is_write && returns_table_rows(text, outline);
         let is_query = matches!(class, Class::Read | Class::Counted(Counted::Plain));
-        let is_plain_read = is_query && (returns_table_rows || starts_with(text, "DECLARE")) && says("FROM");
-        let has_second_table = says("SELECT USING") || starts_with(text, "UPDATE") && says("FROM");
+        let names_table = says("FROM TABLE") || starts_with(text, "COPY");
+        let is_plain_read = is_query && (returns_table_rows || starts_with(text, "DECLARE")) && names_table;
+        let is_only_planned = starts_with(text, "EXPLAIN") && !says("ANALY");
+        let is_counted = is_counted(sql);
+        let runs =
+            is_counted || starts_with(text, "TABLE") || starts_with(text, "COPY") && says("SELECT RETURNING");
+        let has_second_table = says("SELECT USING TABLE") || says("UPDATE") && says("FROM");
         Self {
             is_plain_read,
-            may_have_sources: (is_write
-                || *class == Class::Counted(Counted::Plain) && !returns_table_rows && !is_plain_read)
-                && has_second_table,
+            may_run_query: runs && !is_only_planned && has_second_table,
+            may_assign: (is_write || is_unparsed) && runs && !is_only_planned && says("UPDATE"),
             may_set_level: says("isolation set_config") && (is_several || !is_write),
             may_write,
             may_lock,
@@ -144,7 +150,7 @@ impl Traits {
             may_select_all: text.contains(&b'*'),
             calls,
             has_second_parenthesis: places(text, b"(").nth(1).is_some(),
-            is_counted: is_counted(sql),
+            is_counted,
             may_change_existing_rows: !is_write && may_change_existing_rows(sql),
             names_write: says("INSERT UPDATE DELETE MERGE"),
             locks_beside_write: (is_write || is_unparsed) && says_lock(sql),

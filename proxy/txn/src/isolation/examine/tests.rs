@@ -1,7 +1,12 @@
 //! The engine's answers for `WHERE state = 1` on a table `s.t (id, state, note)`, without a server.
 
 use super::*;
-use crate::isolation::returned::KeyColumn;
+use crate::isolation::{
+    returned::{ColumnValues, ResultSet, WantedKeys},
+    table_uses::{LoadedRows, TableUses},
+};
+use atone_undo_log::condition::{Form, Naming, Place, ReturnedColumn};
+
 use atone_proxy_backend::Entry;
 use atone_undo_log::{
     condition::{Equality, Naming, Restriction},
@@ -152,7 +157,13 @@ impl Evaluator for StateIsOne {
 
 /// The name of the answer. It is "harmless" if the images have proved that the statement has met nobody.
 fn answer(source: &OneBranch, changes: Changes, part: Part<'_>) -> &'static str {
-    let question = Question { xid: None, window: Window::since(Moment::default()), changes, parts: &[part] };
+    let question = Question {
+        xid: None,
+        window: Window::since(Moment::default()),
+        changes,
+        depth: Depth::Images,
+        parts: &[part],
+    };
     let mut harmless = BTreeSet::new();
     let Ok(met) = examine(source, &mut StateIsOne, &question, &mut harmless).now_or_never().unwrap();
     match met {
@@ -224,29 +235,48 @@ fn a_table_without_a_definition_counts_whole_but_its_namesake_does_not() {
     assert_eq!(answer(&active("720", "730"), Changes::Storable, Part::whole("other.t")), "harmless");
 }
 
+/// A result of one number or text, if that is known.
+struct OneValue(Option<&'static str>);
+
+impl ResultSet for OneValue {
+    fn width(&self) -> usize {
+        1
+    }
+
+    fn is_from(&self, _: usize, _: &Entry, _: usize) -> bool {
+        false
+    }
+
+    fn stored_values(&self, position: usize, _: &ColumnKind) -> Option<ColumnValues> {
+        self.0?.parse::<u32>().ok().and(self.texts(position))
+    }
+
+    fn texts(&self, _: usize) -> Option<ColumnValues> {
+        Some(vec![Some(self.0?.into())])
+    }
+}
+
 #[test]
 fn returned_keys_decide_which_rows_are_loaded() {
     let rows = in_state_one();
-    let keys = |id: Option<&str>| {
-        ReturnedKeys::of(
-            &rows.entry,
-            &[],
-            &[vec![KeyColumn { column: 0, values: id.map(|id| vec![Some(id.into())]) }]],
-        )
-        .unwrap()
-    };
+    let uses = TableUses::default();
+    let returned =
+        vec![ReturnedColumn { column: 0, places: vec![(Form::Same, Place::At { position: 0, width: 1 })] }];
+    let load = LoadedRows { rows: rows.clone(), naming: Naming::Search, returned };
+    let keys = |id| WantedKeys { uses: &uses, load: &load }.among(&[OneValue(id)]).unwrap();
     for (what, returned, before, after, expected) in [
         ("returned, whatever the condition says now", keys(Some("7")), "720", "730", "writers"),
         ("beyond the limit", keys(Some("8")), "720", "710", "harmless"),
         ("missing from a list", keys(Some("8")), "710", "", "harmless"),
         ("named but missing", keys(Some("8")).with_missed_rows(), "710", "", "writers"),
+        ("within JSON", keys(Some("[7, 1]")), "720", "710", "writers"),
+        ("not within JSON", keys(Some("[77, 17]")), "720", "710", "harmless"),
         ("unknown rows, and a match", keys(None), "720", "710", "writers"),
         ("unknown rows, and no match", keys(None), "720", "730", "harmless"),
     ] {
-        let part = Part { returned: Some(returned), ..Part::matching(&rows, None) };
+        let part = Part { returned: Some(returned.into()), ..Part::matching(&rows, None) };
         assert_eq!(answer(&active(before, after), Changes::Storable, part), expected, "{what}");
     }
-    assert!(ReturnedKeys::of(&rows.entry, &[], &[Vec::new()]).is_none(), "a count loads nothing");
 }
 
 #[test]

@@ -22,14 +22,50 @@ pub enum Changes {
 }
 
 /// The rows of one table that a statement may have met.
-#[derive(Debug, Clone, Copy)]
-pub struct TableRows<'a> {
-    /// The table, as lock keys name it.
+#[derive(Clone, Copy)]
+pub struct RowSet<'a> {
+    /// The table, as lock keys name it, or [`ANY_TABLE`].
     pub table: &'a str,
-    /// The key of the only row, if the statement names one.
-    pub row: Option<&'a LockKey>,
+    /// Which of its rows.
+    pub keys: RowKeys<'a>,
     /// The columns that matter. `None` stands for all.
     pub columns: Option<&'a [String]>,
+}
+
+/// The keys of some rows or unique values of one table.
+#[derive(Clone, Copy)]
+pub enum RowKeys<'a> {
+    /// Any key.
+    All,
+    /// These. Those of other tables do not count.
+    Listed(&'a [LockKey]),
+    /// Those that pass this test.
+    Matching(&'a dyn KeyTest),
+}
+
+/// A test for the keys of a table.
+pub trait KeyTest {
+    /// Whether this key may be meant.
+    fn may_be(&self, key: &LockKey) -> bool;
+}
+
+impl<F: Fn(&LockKey) -> bool> KeyTest for F {
+    fn may_be(&self, key: &LockKey) -> bool {
+        self(key)
+    }
+}
+
+impl<'a> RowSet<'a> {
+    /// Any row and column of a table.
+    pub fn whole(table: &'a str) -> Self {
+        Self { table, keys: RowKeys::All, columns: None }
+    }
+
+    /// The rows with these keys.
+    pub fn of_keys(keys: &'a [LockKey]) -> impl Iterator<Item = Self> + Clone {
+        keys.iter()
+            .map(|key| Self { keys: RowKeys::Listed(std::slice::from_ref(key)), ..Self::whole(key.table()) })
+    }
 }
 
 /// The branches that a statement may have seen.
@@ -39,6 +75,16 @@ pub enum Seen {
     Branches(Vec<SeenBranch>),
     /// The view has forgotten a branch that may matter, or has never had it.
     Incomplete,
+}
+
+impl Seen {
+    /// Whether one of the branches has been undone or has made a split commit, or may have.
+    pub fn may_be_undone(&self) -> bool {
+        match self {
+            Self::Branches(branches) => branches.iter().any(|seen| seen.state != BranchState::Undecided),
+            Self::Incomplete => true,
+        }
+    }
 }
 
 /// One of those branches.
@@ -61,27 +107,30 @@ pub enum BranchState {
     SplitCommit,
 }
 
-/// The name of `schema.table` without its schema.
-pub(super) fn plain_name(table: &str) -> &str {
-    table.split_once('.').map_or(table, |(_, name)| name)
+/// The names that `schema.table` may have without its schema. There are several if either part has a dot.
+pub(super) fn plain_names(table: &str) -> impl Iterator<Item = &str> {
+    let after_dots = table.match_indices('.').map(|(at, _)| &table[at + 1..]);
+    after_dots.chain((!table.contains('.')).then_some(table))
 }
 
 impl Branch {
     /// One of its keys among these rows, if it may have changed them in a way that matters.
-    fn key_among<'k>(&'k self, rows: TableRows<'k>, changes: Changes) -> Option<&'k LockKey> {
-        let first = keys_in(&self.keys, rows.table).first()?;
+    fn key_among<'k>(&'k self, rows: RowSet<'k>, changes: Changes) -> Option<&'k LockKey> {
+        let written = if rows.table == ANY_TABLE { &self.keys[..] } else { keys_in(&self.keys, rows.table) };
+        let first = written.first()?;
         let overlaps = |changed: &TableColumns| {
             let both = changed.columns.as_ref().zip(rows.columns);
-            changed.table == rows.table
+            (changed.table == rows.table || rows.table == ANY_TABLE)
                 && both.is_none_or(|(changed, wanted)| changed.iter().any(|one| wanted.contains(one)))
         };
         if changes == Changes::Hiding && self.changes.as_ref().is_some_and(|all| !all.iter().any(overlaps)) {
             return None;
         }
-        match rows.row {
-            Some(row) if changes == Changes::All => self.holds(row).then_some(row),
-            Some(row) => self.keys.binary_search(row).is_ok().then_some(row),
-            None => Some(first),
+        match rows.keys {
+            RowKeys::All => Some(first),
+            RowKeys::Listed(keys) if changes == Changes::All => keys.iter().find(|key| self.holds(key)),
+            RowKeys::Listed(keys) => keys.iter().find(|key| written.binary_search(key).is_ok()),
+            RowKeys::Matching(test) => written.iter().find(|key| test.may_be(key)),
         }
     }
 
@@ -107,8 +156,12 @@ fn is_garbled(name: &str) -> bool {
 
 /// Whether one of a statement's `names`, which are in lower case and have no schema, may mean this table.
 fn may_name(names: &[String], table: &str) -> bool {
-    let table = plain_name(table).to_lowercase();
-    names.iter().any(|name| *name == table || name == ANY_TABLE || !table.is_ascii() && is_garbled(name))
+    // This runs for most examined reads, so it allocates only for names that are not ASCII.
+    let is_same = |plain: &str, name: &str| match plain.is_ascii() {
+        true => name.eq_ignore_ascii_case(plain),
+        false => *name == plain.to_lowercase() || is_garbled(name),
+    };
+    names.iter().any(|name| name == ANY_TABLE || plain_names(table).any(|plain| is_same(plain, name)))
 }
 
 impl Database {
@@ -152,12 +205,7 @@ impl Database {
         names: &[String],
         known: impl Fn(&str) -> bool,
     ) -> bool {
-        // This runs for most examined reads, so it allocates only for names that are not ASCII.
-        let has_name = |table: &str| match plain_name(table) {
-            plain if plain.is_ascii() => names.iter().any(|name| name.eq_ignore_ascii_case(plain)),
-            _ => may_name(names, table),
-        };
-        let is_namesake = |table: &str| !known(table) && has_name(table);
+        let is_namesake = |table: &str| !known(table) && may_name(names, table);
         let mut tables = names.iter().filter_map(|name| self.table_names.get(name)).flatten();
         tables.any(|table| !known(table) && self.has_holders(table, None))
             || self.undone.ended_after(since).flat_map(Branch::written_tables).any(is_namesake)
@@ -166,15 +214,19 @@ impl Database {
 
     /// The branches of transactions other than `xid` that may have made such changes to these rows, and that a snapshot from this
     /// window may include.
-    pub fn seen_in<'r>(
+    ///
+    /// This is the only question about what has been undone.
+    pub fn seen_in<'r, R: Into<RowSet<'r>>>(
         &self,
         window: Window,
         xid: Option<Xid>,
         changes: Changes,
-        rows: &(impl Iterator<Item = TableRows<'r>> + Clone),
+        rows: &(impl Iterator<Item = R> + Clone),
     ) -> Seen {
+        let rows = rows.clone().map(R::into);
+        let is_meant = |table: &str| rows.clone().any(|one| one.table == table || one.table == ANY_TABLE);
         let may_lack_commit = changes == Changes::All && self.unseen_end > window.since;
-        if may_lack_commit || !self.has_undos_of(window, |table| rows.clone().any(|one| one.table == table)) {
+        if may_lack_commit || !self.has_undos_of(window, is_meant) {
             return Seen::Incomplete;
         }
 
@@ -182,11 +234,16 @@ impl Database {
         let mode = if changes == Changes::All { Mode::Exclusive } else { Mode::Shared };
         let mut undecided = BTreeSet::new();
         for one in rows.clone() {
-            let Some(table) = self.tables.get(one.table) else { continue };
-            match one.row {
-                Some(row) => undecided.extend(self.locks.conflicting(row, mode)),
-                None if changes == Changes::Hiding => undecided.extend(table.changers(one.columns)),
-                None => undecided.extend(&table.holders),
+            match (self.tables.get(one.table), one.keys) {
+                (None, _) if one.table == ANY_TABLE => undecided.extend(self.branches.keys()),
+                (None, _) => {}
+                (_, RowKeys::Listed(keys)) => {
+                    undecided.extend(keys.iter().flat_map(|key| self.locks.conflicting(key, mode)))
+                }
+                (Some(table), _) if changes == Changes::Hiding => {
+                    undecided.extend(table.changers(one.columns))
+                }
+                (Some(table), _) => undecided.extend(&table.holders),
             }
         }
 

@@ -92,7 +92,9 @@ pub(crate) async fn a_later_save_depends_on_the_load_of_its_row(database: Databa
 fn cases(kind: Kind) -> Vec<Case> {
     let saves = SAVES.iter().filter(|(servers, _)| servers.include(kind)).map(|(_, save)| save);
     let mut writes = Vec::from_iter(saves.clone().map(|save| (save.replace("<id>", "1"), Expected::Fails)));
-    writes.extend(saves.map(|save| (save.replace("<id>", "2"), Expected::Passes)));
+    // By the manual, a save whose keys come from a derived table may concern any row.
+    let of_other_row = |save: &&str| if save.contains("= v.id") { Expected::Fails } else { Expected::Passes };
+    writes.extend(saves.map(|save| (save.replace("<id>", "2"), of_other_row(save))));
     writes.extend(HARMLESS_WRITES.map(|write| (write.to_owned(), Expected::Passes)));
 
     let mut cases = Vec::new();

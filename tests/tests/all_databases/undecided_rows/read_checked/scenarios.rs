@@ -131,6 +131,14 @@ pub(crate) fn cases(kind: Kind) -> Vec<(Scenario, Form)> {
         for form in selection::variants(number + number / forms.len(), &forms) {
             let form =
                 if scenario.is_global { form.in_global_transaction(kind, scenario.statement) } else { form };
+            // By the manual, a locking read by EXECUTE waits for all holders of its table.
+            let locks_by_table =
+                form.wrapping == Wrapping::Executed && scenario.statement.ends_with("FOR UPDATE");
+            let form = if locks_by_table && matches!(scenario.course, Passes) {
+                Form { wrapping: Wrapping::Bare, ..form }
+            } else {
+                form
+            };
             if selection::includes(&scenario.describe(form)) {
                 cases.push((scenario, form));
             }

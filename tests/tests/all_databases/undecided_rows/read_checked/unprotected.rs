@@ -91,10 +91,11 @@ const ROWS: &[(&str, &[Read])] = &[
     ),
     (
         "Fills a new table with `CREATE TABLE … AS SELECT`",
-        &[Read::of(
-            "CREATE TABLE copied AS SELECT id, price FROM product WHERE id = 1 | SELECT price FROM copied",
-        )
-        .with_remedy(Remedy::Untested)],
+        &[Read {
+            servers: Servers::MySqlAndMaria,
+            ..Read::of("CREATE TABLE copied AS SELECT id, price FROM product WHERE id = 1 | SELECT price FROM copied")
+                .with_remedy(Remedy::Untested)
+        }],
     ),
 ];
 

@@ -108,6 +108,10 @@ const LOADS: &[Load] = &[
     MERGE,
     MERGE.with_slow_writer(),
     Load::by(
+        Servers::All,
+        "CREATE TEMPORARY TABLE kept AS SELECT id, label FROM product | SELECT label FROM kept",
+    ),
+    Load::by(
         Servers::AllButMaria,
         "SELECT job.id, product.id, product.label FROM job JOIN product ON job.product = product.id \
          ORDER BY job.id LIMIT 1 FOR UPDATE OF job SKIP LOCKED",

@@ -27,6 +27,8 @@ pub(crate) struct Table {
     cascades: bool,
     times: Times,
     has_one_zone: bool,
+    /// The writer's zone.
+    zone: &'static str,
     /// The statements that create and fill it.
     pub definition: Vec<String>,
     /// The statement that gives a session the writer's settings.
@@ -71,6 +73,7 @@ impl Table {
             cascades: rng.random_bool(0.3),
             times: if author.contains("Berlin") { *all_times.choose(rng).unwrap() } else { Times::Ordinary },
             has_one_zone: author == writer,
+            zone: writer,
             definition: Vec::new(),
             settings: set_zone(kind, own_zone.unwrap_or("DEFAULT")),
         };
@@ -174,6 +177,8 @@ impl Table {
         let is_ordinary = self.has_one_zone && self.times == Times::Ordinary;
         self.features.iter().all(|feature| match feature.support {
             Support::Always => true,
+            // The tests' servers have UTC as their system's zone.
+            Support::IndexInOneZone if self.kind == Kind::Maria => self.zone == "'+00:00'",
             Support::InOneZone | Support::IndexInOneZone => self.has_one_zone && offset_fits,
             Support::OutsideRepeatedHour => is_ordinary,
             Support::WithoutCascade => is_ordinary && !self.cascades,

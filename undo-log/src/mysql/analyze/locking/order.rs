@@ -2,7 +2,7 @@
 
 use super::has_aggregate;
 use crate::{
-    outline::{Block, ClauseKind, JoinCondition, Outline},
+    outline::{Block, ClauseKind, Outline},
     token::{Cursor, Kind},
 };
 use std::ops::Range;
@@ -18,7 +18,7 @@ pub(super) fn positions(
     let aliases = Vec::from_iter(results.iter().filter_map(|result| possible_alias(*result)).map(comparable));
     // In an outer join with NATURAL or USING, a common column's side depends on the select list.
     let has_common_columns =
-        has_outer_join && block.sources.iter().any(|source| source.condition == JoinCondition::CommonColumns);
+        has_outer_join && block.sources.iter().any(|source| source.condition.merges_columns());
     let may_mean_result = |name: Cursor<'_>| {
         let name = comparable(name);
         has_common_columns || aliases.iter().any(|alias| alias.is_none() || name.is_none() || *alias == name)

@@ -1,0 +1,39 @@
+//! Reads `PREPARE name [(types)] AS statement` together with `EXECUTE name [(arguments)]`.
+
+use super::token_list;
+use crate::token::{Cursor, Kind};
+
+/// A literal means the same as a parameter of one of these types as it does untyped.
+const PLAIN_TYPES: &str = "SMALLINT INT INTEGER BIGINT INT2 INT4 INT8 UUID TEXT VARCHAR";
+
+/// The values of a statement's parameters in text format.
+pub type Parameters = Vec<Option<Vec<u8>>>;
+
+/// The text of the prepared statement, and its parameters if all arguments are integers or plain strings.
+pub fn executed_text<'a>(
+    prepare: &'a str,
+    execute: &str,
+    standard: bool,
+) -> Option<(&'a str, Option<Parameters>)> {
+    let prepared = token_list(prepare, standard).ok()?;
+    let prepared = prepared.cursor().without_semicolons();
+    let text = &prepare[prepared.skip(prepared.find("AS")? + 1).bytes()];
+    let types = prepared.inside(2).map(Cursor::items).unwrap_or_default();
+    let executed = token_list(execute, standard).ok()?;
+    let arguments = executed.cursor().inside(2).map(Cursor::items).unwrap_or_default();
+    let value = |argument: Cursor<'_>| {
+        let text = argument.text();
+        let string = text
+            .strip_prefix('\'')
+            .and_then(|rest| rest.strip_suffix('\''))
+            .filter(|rest| !rest.contains(['\'', '\\']));
+        let plain = if argument.kind(0) == Some(Kind::String) {
+            string
+        } else {
+            text.parse::<i64>().ok().map(|_| text)
+        };
+        plain.map(|plain| Some(plain.as_bytes().to_vec()))
+    };
+    let has_plain_types = types.iter().all(|name| name.len() == 1 && name.is(0, PLAIN_TYPES));
+    Some((text, arguments.into_iter().map(value).collect::<Option<_>>().filter(|_| has_plain_types)))
+}
