@@ -7,6 +7,7 @@ import (
 	"os"
 	"time"
 
+	"atone.test/gorm/loads"
 	"gorm.io/driver/mysql"
 	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
@@ -121,6 +122,10 @@ func run(db *gorm.DB) {
 
 func main() {
 	mode, family, port, user, password := os.Args[1], os.Args[2], os.Args[3], os.Args[4], os.Args[5]
+	if mode == "loads" {
+		must(loads.Serve(family, port, user, password, os.Args[6]))
+		return
+	}
 	dialect := mysql.Open(fmt.Sprintf("%s:%s@tcp(127.0.0.1:%s)/shop?parseTime=true", user, password, port))
 	if family == "postgres" {
 		dialect = postgres.Open(fmt.Sprintf("postgres://%s:%s@127.0.0.1:%s/shop", user, password, port))

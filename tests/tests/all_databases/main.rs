@@ -15,6 +15,7 @@ mod lock_waits;
 mod migrations;
 mod named_rows;
 mod ordinary_schemas;
+mod orm_loads;
 mod orms;
 mod requests;
 mod rights;

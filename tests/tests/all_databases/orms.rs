@@ -7,6 +7,7 @@ use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Database, Kind, Proxy};
 use atone_tests::session::Session;
 use atone_tests::{Result, postgres, sql, wait};
+use std::path::Path;
 use std::process::Command;
 
 const KINDS: [Kind; 4] = [Kind::MySql, Kind::Maria, Kind::Pg15, Kind::Pg18];
@@ -143,5 +144,6 @@ async fn gorm() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn sequelize() {
-    check("sequelize", |folder| examples::node(folder.as_ref(), "app.js")).await;
+    check("node/sequelize", |folder| examples::node(Path::new(folder).parent().unwrap(), "sequelize/app.js"))
+        .await;
 }

@@ -25,6 +25,10 @@ public final class App {
   private App() {}
 
   public static void main(String[] args) {
+    if (args[0].equals("loads")) {
+      Loads.serve(args[1], args[2], args[3], args[4], args[5]);
+      return;
+    }
     boolean setup = args[0].equals("setup");
     try (var pool = new HikariDataSource()) {
       pool.setJdbcUrl(

@@ -1,4 +1,4 @@
-// Ordinary operations of Sequelize. See ../README.md for the arguments.
+// Ordinary operations of Sequelize. See ../../README.md for the arguments.
 
 import { DataTypes, Op, Sequelize, Transaction } from "sequelize";
 
