@@ -15,7 +15,7 @@ use crate::isolation::{
     examine::{Evidence, Met, MetRow, Part, PartKeys, Unknown},
     table_uses::{Role, any_table},
 };
-use atone_protocol::{Xid, view::Window};
+use atone_protocol::{LockKey, Xid, view::Window};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
@@ -32,8 +32,11 @@ pub(super) struct RecentReads<S> {
     oldest_first: VecDeque<(Instant, Arc<Read<S>>)>,
     /// How many of the newest reads belong to the open transaction, which examines them anyway.
     open: usize,
-    /// The writers whose rollback has failed one of the session's statements, and when. Each fails it only once.
-    have_failed: BTreeMap<Xid, Instant>,
+    /// The changed rows that the open transaction's UPDATEs depend on, each with its writer.
+    saved: Vec<(Xid, LockKey)>,
+    /// Those whose rollback has failed a save, and when. Each does so only once, since the client may have its value from elsewhere.
+    /// Another row still fails its own save, which an ORM may have sent before it has seen the first error.
+    have_failed: BTreeMap<(Xid, LockKey), Instant>,
 }
 
 /// A writer that an UPDATE depends on, and the read by which it does.
@@ -44,7 +47,7 @@ pub(super) struct SavedRead<S> {
 
 impl<S> Default for RecentReads<S> {
     fn default() -> Self {
-        Self { oldest_first: VecDeque::new(), open: 0, have_failed: BTreeMap::new() }
+        Self { oldest_first: VecDeque::new(), open: 0, saved: Vec::new(), have_failed: BTreeMap::new() }
     }
 }
 
@@ -77,13 +80,15 @@ impl<S: ReadStatement> RecentReads<S> {
 
     pub(crate) fn transaction_ended(&mut self) {
         self.open = 0;
+        self.saved.clear();
     }
 
     /// This writer's rollback has failed one of the session's statements.
     pub(crate) fn failed_by(&mut self, writer: Xid) {
         // The reads that can have seen an older writer's change are forgotten by now.
         self.have_failed.retain(|_, at| at.elapsed() <= MEMORY);
-        self.have_failed.insert(writer, Instant::now());
+        let rows = self.saved.extract_if(.., |(xid, _)| *xid == writer);
+        self.have_failed.extend(rows.map(|row| (row, Instant::now())));
     }
 
     /// The reads of an UPDATE's tables, oldest first, each with whether the UPDATE may depend on it.
@@ -99,7 +104,7 @@ impl<S: ReadStatement> RecentReads<S> {
 
     /// The writers that an UPDATE depends on.
     pub(crate) async fn saved_by<R: ReadSession<Statement = S>>(
-        &self,
+        &mut self,
         reader: &mut R,
         update: &S,
     ) -> Result<Vec<SavedRead<S>>, Unexamined<R::Stop>> {
@@ -134,6 +139,7 @@ impl<S: ReadStatement> RecentReads<S> {
         }
 
         let mut found = Vec::new();
+        let mut saved_rows = Vec::new();
         for (at, (read, is_source)) in reads.iter().enumerate() {
             if !is_source {
                 continue;
@@ -162,16 +168,15 @@ impl<S: ReadStatement> RecentReads<S> {
                     (_, Overlap::Unread) => {}
                 }
             }
-            let is_new =
-                |writer: &Writer| writer.xid().is_none_or(|xid| !self.have_failed.contains_key(&xid));
+            if let Changed::Rows(rows) = &mut saved {
+                rows.retain(|row| !self.have_failed.contains_key(&(row.writer, row.key.clone())));
+                saved_rows.extend(rows.iter().map(|row| (row.writer, row.key.clone())));
+            }
             found.extend(
-                saved
-                    .writers()
-                    .into_iter()
-                    .filter(is_new)
-                    .map(|writer| SavedRead { writer, read: Arc::clone(read) }),
+                saved.writers().into_iter().map(|writer| SavedRead { writer, read: Arc::clone(read) }),
             );
         }
+        self.saved.append(&mut saved_rows);
         Ok(found)
     }
 }

@@ -9,7 +9,7 @@ use atone_undo_log::condition::{Form, Naming, Place, ReturnedColumn};
 
 use atone_proxy_backend::Entry;
 use atone_undo_log::{
-    condition::{Equality, Naming, Restriction},
+    condition::{Equality, Restriction},
     postgres::conditions,
     record::{Change, RowEntry},
     table::{Column, ColumnKind, Datum, Key, KeyPart, Table},
