@@ -9,6 +9,7 @@
 //! | `verdict` | Reads success or failure from a response |
 //! | `success_rule` | Checks a rule against a JSON body |
 //! | `replay` | Keeps a request for a retry |
+//! | `precedence` | Lets a request that keeps losing conflicts run alone |
 //! | `carriers` | The headers that carry an xid |
 //! | `upstream` | Forwards a request to the application |
 
@@ -17,6 +18,7 @@
 mod carriers;
 mod grpc_web;
 mod listener;
+mod precedence;
 mod replay;
 mod routing;
 mod success_rule;
@@ -39,6 +41,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use hyper::{Request, StatusCode, header::HeaderValue};
+use precedence::Precedence;
 use serde_json::json;
 use std::{net::SocketAddr, sync::Arc};
 use tokio::sync::Semaphore;
@@ -54,6 +57,7 @@ pub struct Gateway {
     unrouted: Arc<UnroutedRequests>,
     /// `max_concurrency`.
     turns: Arc<Semaphore>,
+    precedence: Precedence,
     /// Its connections and undecided transactions, which a shutdown waits for.
     work: TaskTracker,
 }
@@ -68,7 +72,17 @@ impl Gateway {
     ) -> Self {
         let turns = config.max_concurrency.map_or(Semaphore::MAX_PERMITS, |limit| limit as usize);
         let turns = Arc::new(Semaphore::new(turns));
-        Self { upstream: Upstream::new(&config), turns, config, coordinator, metrics, unrouted, work }
+        let upstream = Upstream::new(&config);
+        Self {
+            upstream,
+            turns,
+            precedence: Precedence::default(),
+            config,
+            coordinator,
+            metrics,
+            unrouted,
+            work,
+        }
     }
 
     async fn handle(self: Arc<Self>, client: SocketAddr, mut request: Request<Body>) -> Response {

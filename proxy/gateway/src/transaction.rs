@@ -94,20 +94,24 @@ async fn serve(
             ));
         }
     };
-    let (first, mut retries) = (Instant::now(), config.retries);
+    let first = Instant::now();
+    let mut losses = 0;
     loop {
-        let age = first.elapsed().min(MAX_SENIORITY);
-        let xid = gateway.coordinator.new_xid(age, false).with_strict_option(Some(config.strict));
-        let attempt = Attempt { xid, name, client, is_retry: retries < config.retries };
-        let (outcome, response) = transact(gateway, attempt, request.request(), &rules).await;
+        let attempt = async {
+            let age = first.elapsed().min(MAX_SENIORITY);
+            let xid = gateway.coordinator.new_xid(age, false).with_strict_option(Some(config.strict));
+            let attempt = Attempt { xid, name, client, is_retry: losses > 0 };
+            (xid, transact(gateway, attempt, request.request(), &rules).await)
+        };
+        let (xid, (outcome, response)) = gateway.precedence.run(losses, first.elapsed(), attempt).await;
         let may_retry = matches!(outcome, Outcome::RolledBack | Outcome::CommitRefused)
-            && retries > 0
+            && losses < config.retries
             && request.is_repeatable()
             && !done.is_closed();
         if !may_retry || gateway.coordinator.is_retryable(xid).await != Ok(true) {
             return Some((outcome, response));
         }
-        retries -= 1;
+        losses += 1;
         gateway.metrics.retries.inc();
     }
 }

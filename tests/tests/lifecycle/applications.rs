@@ -194,6 +194,6 @@ async fn wordpress_on_mariadb() {
         ("SELECT COUNT(*) FROM wp_comments WHERE comment_content LIKE '%doomed%'", 0),
         ("SELECT COUNT(*) FROM wp_term_relationships WHERE object_id NOT IN (SELECT ID FROM wp_posts)", 0),
     ];
-    let gateway = "routes = ['POST /wp-json/*', 'DELETE /wp-json/*']\nretries = 6";
+    let gateway = "routes = ['POST /wp-json/*', 'DELETE /wp-json/*']\nretries = 3";
     Application { command: &command, gateway, books, writes_late: false }.check(Kind::Maria).await;
 }
