@@ -226,6 +226,11 @@ impl<'a> Outline<'a> {
         self.blocks().err().filter(|_| !has_command)
     }
 
+    /// Whether an UPDATE may assign the columns of any of its tables, as on MySQL, and not only those of the first.
+    pub(crate) fn may_assign_joined_tables(&self) -> bool {
+        self.cursor().dialect() == Dialect::MySql
+    }
+
     /// Whether a table's name may mean a common table expression of the text.
     pub fn may_be_common_table(&self, name: &Span) -> bool {
         let all = self.cursor();

@@ -189,6 +189,7 @@ fn no_code_is_unfinished() {
 #[test]
 fn planted_bugs_are_in_the_named_places_only() {
     let places = [
+        "proxy/txn/src/isolation/duplicates.rs",
         "proxy/txn/src/isolation/hidden_rows.rs",
         "proxy/txn/src/isolation/missed_rows.rs",
         "proxy/txn/src/read_dependencies/writers.rs",

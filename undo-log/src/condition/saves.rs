@@ -4,7 +4,7 @@ use super::{CLOCKS, Restriction, TableUse};
 use crate::{
     outline::{Assignment, Insert, SourceKind, Verb},
     table::{Key, Table},
-    token::{Cursor, Dialect, Kind, LISTED},
+    token::{Cursor, Kind, LISTED},
 };
 
 /// The deepest nesting of functions around an addition.
@@ -57,10 +57,12 @@ impl TableUse<'_> {
                 SourceKind::Table(name) => outline.may_be_common_table(name),
                 SourceKind::Derived(_) | SourceKind::Function => true,
             });
-        // On MySQL, an UPDATE may assign the columns of any of its tables.
-        let is_own = |assignment: &&Assignment| match outline.cursor().dialect() {
-            Dialect::MySql => self.may_own(&assignment.target),
-            Dialect::Postgres => self.is_target(),
+        let is_own = |assignment: &&Assignment| {
+            if outline.may_assign_joined_tables() {
+                self.may_own(&assignment.target)
+            } else {
+                self.is_target()
+            }
         };
         let saved = block.assignments.iter().filter(is_own).flat_map(|assignment| {
             let columns = assignment.columns.iter().filter_map(|at| conditions.column(*at, table));

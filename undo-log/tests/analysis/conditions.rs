@@ -93,14 +93,22 @@ fn a_table_gets_the_conjuncts_that_concern_it_alone() {
 #[test]
 fn a_statement_that_may_hide_a_table_has_no_conditions() {
     for sql in [
-        "SELECT 1 FROM (t JOIN u ON true)",
-        "SELECT 1 FROM ((SELECT 1) d JOIN t ON true)",
-        "SELECT 1 FROM u JOIN v JOIN t ON true ON true",
         "SELECT 1 FROM t x (b, a, id)",
-        "SELECT 1 FROM u WHERE a IN (TABLE t)",
         "SELECT 1 FROM t FOR SYSTEM_TIME ALL, u",
     ] {
         assert!(both(sql).iter().all(Option::is_none), "{sql}");
+    }
+}
+
+#[test]
+fn nested_joins_and_the_keyword_table_hide_no_table() {
+    for (sql, tables) in [
+        ("SELECT 1 FROM (t JOIN u ON true)", 2),
+        ("SELECT 1 FROM ((SELECT 1) d JOIN t ON true)", 1),
+        ("SELECT 1 FROM u JOIN v JOIN t ON true ON true", 3),
+        ("SELECT 1 FROM u WHERE a IN (TABLE t)", 2),
+    ] {
+        assert_eq!(both(sql).map(|conditions| Some(conditions?.uses().count())), [Some(tables); 2], "{sql}");
     }
 }
 

@@ -12,7 +12,7 @@
 //! 8. `batch`: several statements in one round trip.
 //! 9. `pool`, `surroundings`: the connection pools; poolers and publications.
 //! 10. `connect`, `identity`, `requirements`, `schema`: a new connection, and what the start checks or creates on it.
-//! 11. `fold_cache`, `index_value_cache`, `partition_names`, `prepared_statements`, `simple_tables`: caches that run no query on a pool.
+//! 11. `fold_cache`, `index_value_cache`, `owner_function`, `partition_names`, `prepared_statements`, `simple_tables`: caches that run no query on a pool.
 //! 12. `columns`, `forms`, `partition_tree`, `raw_values`: plain types and SQL fragments.
 
 mod account_rights;

@@ -1,3 +1,5 @@
+//! Which tables a statement loads, and what identifies their rows.
+
 use super::*;
 use crate::{
     postgres::conditions,
