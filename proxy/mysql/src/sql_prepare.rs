@@ -21,6 +21,10 @@ pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End>
     let sql = Box::pin(link.certain_sql(sql)).await?;
     match sql.plan.prepares().filter(|_| sql.is_readable()) {
         Some((name, what)) => {
+            // A pool sends USE or SET before each use. The text counts as known only under the settings that it has now.
+            if what.is_some() && link.settings.current().is_none() && !link.state.is_tracked() {
+                Box::pin(link.settings()).await?;
+            }
             link.statements.name_defined(name, what.map(|what| (link.settings.epochs().context, what.into())))
         }
         None => link.statements.forget_names(),
@@ -28,7 +32,7 @@ pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End>
     Ok(())
 }
 
-/// Reads the variables of an `EXECUTE … USING`, so that the checks know its values. That costs a query, so it is done only while the
+/// Reads the settings and the variables of an `EXECUTE`, so that the checks know its text and values. That costs a query, so it is done only while the
 /// database has undecided rows. Without the values, the checks assume more rows.
 pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), End> {
     link.statements.with_values = None;
@@ -41,8 +45,13 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
     };
     let has_branches =
         link.resource.undecided.view().peek(|view| view.has_other_branches(None)) == Some(true);
-    if !has_branches
-        || link.state.is_tracked()
+    if !has_branches || link.state.is_tracked() {
+        return Ok(());
+    }
+    if !link.settings.is_current(epoch) && link.settings.current().is_none() {
+        Box::pin(link.settings()).await?;
+    }
+    if arguments.is_empty()
         || arguments.len() != parameters.len()
         || !arguments.iter().all(is_variable)
     {

@@ -109,7 +109,7 @@ const LOADS: &[Load] = &[
     MERGE.with_slow_writer(),
     Load::by(
         Servers::All,
-        "CREATE TEMPORARY TABLE kept AS SELECT id, label FROM product | SELECT label FROM kept",
+        "CREATE TEMPORARY TABLE kept AS SELECT id, label FROM product \n Q SELECT label FROM kept",
     ),
     Load::by(
         Servers::AllButMaria,
