@@ -1,6 +1,6 @@
 //! The [owners](atone_protocol::owners) that one session has announced with `atone_own`.
 
-use atone_protocol::{Client, owners::Presence};
+use atone_protocol::{CallError, Client, owners::Presence};
 use atone_proxy_io::net::Packets;
 use std::collections::VecDeque;
 
@@ -19,7 +19,19 @@ impl AnnouncedOwners {
         Self { coordinator, ids: VecDeque::new() }
     }
 
-    pub(crate) fn announce(&mut self, id: &str) {
+    /// Succeeds once the leader knows of the owner. Otherwise the session no longer stands for it, and its end says nothing of the owner.
+    pub(crate) async fn announce(&mut self, id: &str) -> Result<(), CallError> {
+        self.add(id);
+        let confirmed = self.coordinator.confirm_owner(id).await;
+        if confirmed.is_err()
+            && let Some(id) = self.ids.pop_back()
+        {
+            self.coordinator.withdraw_owner(id, Presence::Unknown);
+        }
+        confirmed
+    }
+
+    fn add(&mut self, id: &str) {
         match self.ids.iter().position(|known| known == id) {
             Some(at) => drop(self.ids.remove(at)),
             None => self.coordinator.announce_owner(id),

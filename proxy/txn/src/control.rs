@@ -120,7 +120,11 @@ pub async fn execute<S: ControlSession>(
         }
         Function::Own => {
             let id = check_id(argument(0).unwrap_or_default()).map_err(ClientError::misuse)?;
-            session.binding().owners.announce(id);
+            Box::pin(session.binding().owners.announce(id)).await.map_err(|error| {
+                let message =
+                    format!("the owner {id} is not announced: {error}. Try again, or on another proxy");
+                ClientError::new(ErrorKind::Unavailable, message)
+            })?;
             session.binding().activity().note_announcement();
             return Ok(Some(id.to_owned()));
         }

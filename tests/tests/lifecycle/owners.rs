@@ -5,6 +5,7 @@ use crate::modes::until_value;
 use atone_tests::api::atone;
 use atone_tests::servers::forwarder::Forwarder;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy, binaries::Profile};
+use atone_tests::wait;
 
 async fn a_transaction_ends_only_if_its_owners_client_is_gone(kind: Kind) {
     let database = Database::lease(kind).unwrap();
@@ -66,4 +67,24 @@ async fn on_mariadb() {
 #[tokio::test]
 async fn on_postgresql() {
     a_transaction_ends_only_if_its_owners_client_is_gone(Kind::Pg15).await;
+}
+
+/// After a success, the owner would try no other proxy, and lose its transactions.
+#[tokio::test]
+async fn a_proxy_without_a_leader_refuses_an_announcement() {
+    let kind = Kind::Pg15;
+    let database = Database::lease(kind).unwrap();
+    create_shop(&database).await;
+    let mut coordinator = Coordinator::start(Profile::Debug).unwrap();
+    let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+    let mut own = app(kind, proxy.port(kind)).await;
+    assert_eq!(run(&mut own, "SELECT atone_own('app')").await, "app");
+
+    coordinator.kill9();
+    for id in ["app", "other"] {
+        let (_, message) = own.query(&format!("SELECT atone_own('{id}')")).await.unwrap_err();
+        assert!(message.contains("is not announced"), "{message}");
+    }
+    coordinator.restart().unwrap();
+    wait::until("the proxy has a leader again", async || own.query("SELECT atone_own('app')").await).await;
 }

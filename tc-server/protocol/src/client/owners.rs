@@ -1,14 +1,18 @@
 //! The [owners](crate::owners) that this proxy's sessions have announced, and their reports to the leader.
 
 use super::Client;
+use crate::CallError;
 use crate::messages::FromProxy;
 use crate::owners::{Presence, gateway_id};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// The most ends that wait for a stream. The transactions of further owners are left to their timeout.
 const MAX_UNREPORTED: usize = 100_000;
+/// Outlasts most elections, and leaves an owner time to try another proxy within its [grace](crate::owners::GRACE).
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Owners {
     proxy: String,
@@ -69,6 +73,19 @@ impl Client {
             state.unreported.insert(id.to_owned(), Presence::Announced);
             owners.changed.notify_one();
         }
+    }
+
+    /// Returns once the leader knows of an owner that a session has announced.
+    pub async fn confirm_owner(&self, id: &str) -> Result<(), CallError> {
+        // The leader reads a stream in order, so its answer to any later request shows that it has the report.
+        let confirm = async {
+            if let Some(unsent) = self.try_send(FromProxy::Owner(id.to_owned(), Presence::Announced)) {
+                let _ = self.queue.send(unsent).await;
+            }
+            self.status(self.new_xid(Duration::ZERO, false)).await.map(drop)
+        };
+        let timed_out = |_| Err(CallError::Unavailable("the coordinator's leader does not answer".into()));
+        tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await.unwrap_or_else(timed_out)
     }
 
     /// A session that has announced this owner has ended. `then` is reported if it was the last one.
