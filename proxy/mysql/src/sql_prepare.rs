@@ -51,10 +51,7 @@ pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), E
     if !link.settings.is_current(epoch) && link.settings.current().is_none() {
         Box::pin(link.settings()).await?;
     }
-    if arguments.is_empty()
-        || arguments.len() != parameters.len()
-        || !arguments.iter().all(is_variable)
-    {
+    if arguments.is_empty() || arguments.len() != parameters.len() || !arguments.iter().all(is_variable) {
         return Ok(());
     }
     let columns = arguments

@@ -64,13 +64,18 @@ pub struct ClientError {
     message: String,
     /// The locked row that has caused it.
     key: Option<Box<LockKey>>,
+    /// The kind under which the metrics count it. A repeated error has none.
+    counted_as: Option<ErrorKind>,
 }
 
 const RETRY: &str = "the local transaction was rolled back; retry it";
+/// A global transaction keeps the locks of its earlier branches, so a retry of the local transaction would meet the same cycle.
+const RETRY_GLOBAL: &str =
+    "the local transaction was rolled back; roll back the global transaction too, and retry all of it";
 
 impl ClientError {
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), key: None }
+        Self { kind, message: message.into(), key: None, counted_as: Some(kind) }
     }
 
     pub fn kind(&self) -> ErrorKind {
@@ -79,6 +84,15 @@ impl ClientError {
 
     pub fn key(&self) -> Option<&LockKey> {
         self.key.as_deref()
+    }
+
+    pub(crate) fn counted_as(&self) -> Option<ErrorKind> {
+        self.counted_as
+    }
+
+    /// The same error, for the later statements of a transaction that it has aborted.
+    pub fn repeated(self) -> Self {
+        Self { counted_as: None, ..self }
     }
 
     /// Appends a sentence that says why the proxy could not avoid the error.
@@ -183,7 +197,7 @@ impl ClientError {
     pub fn deadlock(cycle: &[String]) -> Self {
         let waits: Vec<&str> = cycle.iter().chain(cycle.first()).map(String::as_str).collect();
         let message = format!(
-            "deadlock: {}; the statement was waiting for a row lock and was interrupted; {RETRY}",
+            "deadlock: {}; the statement was waiting for a row lock and was interrupted; {RETRY_GLOBAL}",
             waits.join(" waits for ")
         );
         Self::new(ErrorKind::Deadlock, message)
@@ -419,7 +433,9 @@ impl ClientError {
             let advice = "this global transaction can commit no write; retry its work in a new one";
             return Self::new(ErrorKind::Retry, format!("{reason}; {advice}"));
         }
-        Self::conflict(refusal, RETRY).unwrap_or_else(|| {
+        let is_deadlock = matches!(refusal, Refusal::Conflict { deadlock, .. } if !deadlock.is_empty());
+        let advice = if is_deadlock && xid.is_some() { RETRY_GLOBAL } else { RETRY };
+        Self::conflict(refusal, advice).unwrap_or_else(|| {
             let kind = match refusal {
                 Refusal::Invalid(_) => ErrorKind::Internal,
                 Refusal::NotCreator => ErrorKind::AccessDenied,

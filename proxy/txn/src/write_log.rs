@@ -223,6 +223,9 @@ impl WriteLog {
 
     /// The client is to get this error. It gets nothing more before the coordinator knows.
     pub fn failed(&self, error: &ClientError) {
+        let metrics = self.resource.backend.metrics();
+        metrics.deadlocks.inc_by(u64::from(error.counted_as() == Some(ErrorKind::Deadlock)));
+        metrics.lock_timeouts.inc_by(u64::from(error.counted_as() == Some(ErrorKind::LockTimeout)));
         let (Some(cause), mut state) = (cause_of(error.kind()), self.state()) else { return };
         state.has_failed = true;
         if let Read::Running(xid, id) = state.read

@@ -245,18 +245,23 @@ async fn resolved(fixture: &Fixture, kinds: [Kind; 2], proxies: [usize; 4], alon
     let place = format!("{kinds:?} through {proxies:?}, alone {alone}");
     let facing = Facing::new(fixture, kinds, proxies, alone).await;
     let (xids, [first, second]) = (facing.xids.clone(), facing.kinds);
+    let series = format!("atone_proxy_deadlocks_total{{database=\"{}\"}}", first.resource());
+    let counted = || fixture.proxies.iter().map(|proxy| proxy.http().counter(&series).unwrap()).sum::<u64>();
+    let counted_before = counted();
     let (answer, took, waits, [mut one, mut other]) = facing.meet(alone).await;
     println!("{place}: {took:?}");
     let Err((code, message)) = answer else { panic!("{place}: the other transaction got {:?}", waits.await) };
     assert!(is_deadlock(first, &code), "{place}: {code} {message}");
     let cycle = format!("deadlock: {0:.14} waits for {1:.14} waits for {0:.14};", xids[1], xids[0]);
     assert!(message.contains(&cycle), "{place}: {message}");
+    assert!(message.contains("roll back the global transaction"), "{place}: {message}");
     if !alone {
         // The transaction stays aborted until the client ends it.
         let (code, message) = other.run("UPDATE t SET v = 0 WHERE id = 4").await.expect_err(&place);
         assert!(["1213", "25P02"].contains(&code.as_str()), "{place}: {code} {message}");
         other.all(&["ROLLBACK"]).await;
     }
+    assert_eq!(counted(), counted_before + 1, "{place}");
     one.all(&["ROLLBACK"]).await;
     let status = wait::until("the loser is undone", async || {
         match one.run(&format!("SELECT atone_rollback('{}')", xids[1])).await {

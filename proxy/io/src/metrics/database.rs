@@ -112,6 +112,10 @@ pub struct DatabaseMetrics {
     /// Writes outside global transactions to enlisted tables.
     pub untagged_writes: Counter,
     pub refused_statements: Counter,
+    /// Errors that clients have got because a wait for a global lock was part of a cycle.
+    pub deadlocks: Counter,
+    /// The same for a wait that lasted too long.
+    pub lock_timeouts: Counter,
     /// The plan cache updates these.
     pub plans: Arc<PlanMetrics>,
     ended: [Counter; OUTCOMES.len()],
@@ -205,6 +209,16 @@ parts.map(|(part, latency)| (of(database, "part", part), latency)) }));
         "atone_proxy_untagged_writes_total",
         "Writes outside global transactions to tables that global transactions use",
         per_database(|metrics| Some(metrics.untagged_writes.get())),
+    );
+    scrape.counters(
+        "atone_proxy_deadlocks_total",
+        "Statements and commits that failed as the victim of a deadlock that Atone has found",
+        per_database(|metrics| Some(metrics.deadlocks.get())),
+    );
+    scrape.counters(
+        "atone_proxy_lock_timeouts_total",
+        "Statements and commits that failed because their wait for a global lock timed out",
+        per_database(|metrics| Some(metrics.lock_timeouts.get())),
     );
     scrape.counters(
         "atone_proxy_refused_statements_total",

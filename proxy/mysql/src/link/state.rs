@@ -128,7 +128,7 @@ impl ProtocolState {
 
     /// The transaction was rolled back without a request from the client.
     pub(crate) fn transaction_aborted(&mut self, failure: ClientError) {
-        self.aborted = Some(failure);
+        self.aborted = Some(failure.repeated());
     }
 
     /// The client has ended its aborted transaction.

@@ -212,26 +212,29 @@ impl Waiters {
                 continue;
             }
             let Some((victim, cycle)) = self.choose_victim(cycle, held) else { return };
-            if self.reservations.spare_migration(&cycle, held)
-                || self.reservations.overtake(&cycle, held)
-                || self.reservations.fail_victim(&cycle, held)
-                || self.graph.fail_readers(&victim, &cycle)
-            {
+            if self.reservations.spare_migration(&cycle, held) || self.reservations.overtake(&cycle, held) {
                 continue;
             }
-            match victim {
-                Party::Global(xid) if self.is_blocked(xid, held) => self.fail_all_of(xid, &cycle, held),
-                Party::Global(xid) => {
-                    if !self.graph.interrupt(xid, &cycle) {
-                        return;
-                    }
-                }
-                Party::Local(connection) => {
-                    if !self.graph.fail_local(&connection, &cycle, held) {
-                        return;
-                    }
-                }
+            if !self.fail_victim(&victim, &cycle, held) {
+                return;
             }
+            let waits = Vec::from_iter(cycle.iter().chain(cycle.first()).map(Party::to_string));
+            tracing::info!("deadlock: {}; the victim is {victim}", waits.join(" waits for "));
+        }
+    }
+
+    /// Fails the wait by which `victim` takes part in a cycle. Returns false if it has none that can fail.
+    fn fail_victim(&mut self, victim: &Party, cycle: &[Party], held: Held<'_>) -> bool {
+        if self.reservations.fail_victim(cycle, held) || self.graph.fail_readers(victim, cycle) {
+            return true;
+        }
+        match victim {
+            Party::Global(xid) if self.is_blocked(*xid, held) => {
+                self.fail_all_of(*xid, cycle, held);
+                true
+            }
+            Party::Global(xid) => self.graph.interrupt(*xid, cycle),
+            Party::Local(connection) => self.graph.fail_local(connection, cycle, held),
         }
     }
 
