@@ -239,6 +239,12 @@ pub(super) async fn rollback(
     Ok(Json(page))
 }
 
+/// Whether an operator's text means a key that is shown as `shown`. The quotes around a text value may be left out.
+fn is_key(wanted: &str, shown: &str) -> bool {
+    let unquoted = |key: &str| key.replace(['\'', '\\'], "").replace(", ", ",");
+    wanted == shown || shown.contains('\'') && unquoted(wanted) == unquoted(shown)
+}
+
 pub(super) const LOCKS_QUERY: &[&str] = &["database", "table", "key", "xid", "limit"];
 
 pub(super) async fn locks(
@@ -256,7 +262,9 @@ pub(super) async fn locks(
     };
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let wanted = |resource: &str, key: &Key| {
-        is("database", resource) && in_table(key.table()) && is("key", key.shown())
+        is("database", resource)
+            && in_table(key.table())
+            && parameters.get("key").is_none_or(|wanted| is_key(wanted, key.shown()))
     };
     let mut waiters: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for wait in leader.waits() {
@@ -309,4 +317,19 @@ pub(super) async fn decide(
         }
     };
     Ok(Json(audited(&admin.audit, event, act, |page| page.status.clone()).await?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_key;
+
+    #[test]
+    fn a_text_key_is_found_with_or_without_its_quotes() {
+        for (wanted, shown) in
+            [("lamp", "'lamp'"), ("'lamp'", "'lamp'"), ("7,lamp", "7, 'lamp'"), ("it's", "'it''s'")]
+        {
+            assert!(is_key(wanted, shown), "{wanted}");
+        }
+        assert!(!is_key("lam", "'lamp'") && !is_key("7", "7, 'lamp'") && !is_key("'7'", "7"));
+    }
 }
