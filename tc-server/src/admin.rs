@@ -15,6 +15,7 @@ mod losses;
 mod metrics;
 mod openapi;
 mod primaries;
+mod readiness;
 mod show;
 mod transactions;
 

@@ -24,7 +24,7 @@ pub(super) enum Cluster {
     /// Add a node that was started with `join = true` and an empty data directory.
     ///
     /// It joins as a learner and becomes a voter when it has caught up. A node that lost its data rejoins
-    /// this way under a new id; remove the old id too.
+    /// this way under a new id, which replaces the old one.
     Add {
         /// The node's gRPC address (`listen`).
         #[arg(value_name = "HOST:PORT")]
@@ -96,7 +96,8 @@ fn begun(answer: &api::ClusterCreated) -> String {
 }
 
 fn added(answer: &api::NodeAdded) -> String {
-    format!("{} added as node {}\n", cell(&answer.address), cell(&answer.node))
+    let replaced = answer.replaced.map(|old| format!(", in place of node {old}")).unwrap_or_default();
+    format!("{} added as node {}{replaced}\n", cell(&answer.address), cell(&answer.node))
 }
 
 fn removed(answer: &api::NodeRemoved) -> String {

@@ -64,6 +64,9 @@ pub enum CallError {
     /// The coordinator is temporarily unavailable.
     #[error("{0}")]
     Unavailable(String),
+    /// The health check has failed. There is one line for each node that has said why.
+    #[error("{0}")]
+    NotReady(String),
     /// The node cannot reach a leader, and did not attempt the request.
     #[error("{0}")]
     Untried(String),
@@ -175,6 +178,12 @@ impl Server {
                 // Read-only, and another node may be able to answer.
                 Err(error @ CallError::Unavailable(_)) if body.is_none() => silent = Some(error),
                 Err(error @ CallError::Untried(_)) => silent = Some(error),
+                Err(CallError::NotReady(why)) => {
+                    silent = Some(CallError::NotReady(match silent {
+                        Some(CallError::NotReady(earlier)) => format!("{earlier}\n{why}"),
+                        _ => why,
+                    }));
+                }
                 answer => return answer,
             }
         }
@@ -262,7 +271,10 @@ fn read<T: DeserializeOwned>(
         (Some(error), _) if status.as_u16() == 503 => Err(CallError::Unavailable(error)),
         (Some(error), _) if status.as_u16() == 404 => Err(CallError::NotFound(error)),
         (Some(error), _) => Err(CallError::Refused(error)),
-        (None, Some(state)) => Err(CallError::Refused(format!("the coordinator at {url} is {state}"))),
+        (None, Some(state)) => Err(CallError::NotReady(match json["reason"].as_str() {
+            Some(reason) => format!("the coordinator at {url} is not ready: {reason}"),
+            None => format!("the coordinator at {url} is {state}"),
+        })),
         (None, None) => Err(unexpected()),
     }
 }

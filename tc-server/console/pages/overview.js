@@ -1,5 +1,5 @@
 // Rates, blocked rollbacks, other problems, the oldest transactions and the hottest rows.
-import { get } from "../api.js";
+import { ApiError, get } from "../api.js";
 import { series } from "../charts.js";
 import { duration, el, section, table, xidLink } from "../dom.js";
 
@@ -9,6 +9,7 @@ const CHARTS = [
   ["Rollbacks per second", "rollbacks_per_s"],
   ["Active transactions", "active"],
   ["Global locks", "locks"],
+  ["Waiting sessions", "waiters"],
   ["Lock waits per second", "waits_per_s"],
 ];
 
@@ -61,10 +62,25 @@ const ALARM = [
   ["Details", (problem) => problem.message, "text"],
 ];
 
+/** @type {import("../dom.js").Column[]} */
+const NODE = [
+  ["Node", (node) => node.node, "number"],
+  ["Address", (node) => node.address],
+  ["State", (node) => node.state],
+];
+
+/** Only a leader has an overview. Without one, the health page says why. @param {unknown} error @returns {Promise<never>} */
+async function explainOutage(error) {
+  const reason = error instanceof ApiError && error.status === 503 && (await get("health")).reason;
+  throw reason ? new ApiError(503, `No transaction can begin: ${reason}.`) : error;
+}
+
 /** @returns {import("../dom.js").Page} */
 export default function overview() {
   async function load() {
-    const { now, history, blocked, oldest, hot_rows, delivery_problems = [], problems = [] } = await get("overview");
+    const [page, cluster] = await Promise.all([get("overview").catch(explainOutage), get("cluster")]);
+    const { now, history, blocked, oldest, hot_rows, delivery_problems = [], problems = [] } = page;
+    const missing = [...cluster.nodes].filter((node) => node.state !== "up");
     const charts = CHARTS.map(([title, field]) =>
       series(
         title,
@@ -75,6 +91,7 @@ export default function overview() {
     const stuck = table(blocked, [...TRANSACTION, ["Reason", (tx) => tx.reason, "text"]], "");
     return [
       el("div", { class: "charts" }, charts),
+      missing.length > 0 && el("section", { class: "alarm" }, el("h2", {}, "Missing nodes"), table(missing, NODE, "")),
       now.blocked > 0 && el("section", { class: "alarm" }, el("h2", {}, `Blocked rollbacks: ${now.blocked}`), stuck),
       problems.length > 0 && el("section", { class: "alarm" }, el("h2", {}, "Problems"), table(problems, ALARM, "")),
       delivery_problems.length > 0 &&

@@ -26,6 +26,8 @@ mod segments;
 mod snapshot;
 mod snapshot_transfer;
 mod startup;
+#[cfg(test)]
+mod storage_suite;
 mod writer;
 
 pub use acknowledged::Acknowledged;

@@ -31,6 +31,7 @@ impl From<ChangeError> for ApiError {
         let code = match &error {
             ChangeError::Unknown(_) => StatusCode::NOT_FOUND,
             ChangeError::Already { .. }
+            | ChangeError::AddressTaken { .. }
             | ChangeError::OtherCluster(_)
             | ChangeError::Release(..)
             | ChangeError::Last(_)
@@ -149,9 +150,12 @@ pub(super) async fn add(
     let event = event("cluster add", String::new(), (&by, address), &principal)?;
     // A client that disconnects must not leave the node half added.
     let (adding, at) = (Arc::clone(&leader), address.to_owned());
+    let before = leader.node().members();
     let act = admin.run_detached(async move { add_node(&adding, &at).await });
     let node = audited(&admin.audit, event, act, |node| format!("node {node}")).await?;
-    Ok(Json(api::NodeAdded { node, address: address.to_owned() }))
+    let after = leader.node().members();
+    let replaced = before.iter().map(|old| old.node).find(|old| after.iter().all(|new| new.node != *old));
+    Ok(Json(api::NodeAdded { node, address: address.to_owned(), replaced }))
 }
 
 pub(super) async fn remove(

@@ -42,6 +42,20 @@ impl Caller<'_> {
         }
     }
 
+    /// The health page of a node, also of one that is not ready.
+    pub(crate) async fn health(
+        &self,
+        admin: &AdminState,
+        node: (u64, &str),
+        limit: Duration,
+    ) -> Result<api::Health, String> {
+        let own = admin.cluster.node().ok_or("this node is starting")?;
+        let response = own.forward(node, self.request("GET", "/v1/health", Vec::new()), limit).await;
+        let ApiResponse { status, body } = response.map_err(|error| error.to_string())?;
+        let page = serde_json::from_slice::<api::Health>(&body).ok().filter(|page| !page.status.is_empty());
+        page.ok_or_else(|| format!("it answers with HTTP {status}"))
+    }
+
     /// GETs a page from a node, given by its id and gRPC address.
     pub(crate) async fn get<T: DeserializeOwned>(
         &self,

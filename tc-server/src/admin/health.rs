@@ -3,16 +3,14 @@
 use super::SharedAdmin;
 use super::access::Principal;
 use super::forward::{Caller, Forwarded};
+use super::readiness::Readiness;
 use atone_tc_server_management::api;
 use atone_tc_server_node::leader::ProxyInfo;
 use axum::extract::State as Shared;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use std::time::Duration;
 
-/// Below the second that load balancers allow for a health check.
-const LEADER_TIMEOUT: Duration = Duration::from_millis(700);
 /// The most blocked rollbacks that are named.
 const MAX_BLOCKED: usize = 20;
 
@@ -21,7 +19,7 @@ pub(super) async fn alive() -> Json<api::Alive> {
     Json(api::Alive { status: "alive".to_owned() })
 }
 
-/// Readiness: this node is the leader or knows it. A blocked rollback is reported, but must not make a load balancer
+/// Readiness: a transaction could begin, and this node has caught up. A blocked rollback is reported, but must not make a load balancer
 /// drop every node.
 pub(super) async fn health(
     Shared(admin): Shared<SharedAdmin>,
@@ -30,18 +28,15 @@ pub(super) async fn health(
     headers: HeaderMap,
 ) -> Response {
     let (me, node) = (admin.cluster.identity().map(|me| me.node), admin.cluster.node());
-    let leads = node.as_ref().and_then(|node| node.leader());
-    // A node that has lost the majority may still consider itself the leader.
-    let leads = leads.filter(|(node, _)| Some(*node) != me || admin.cluster.leader().is_some());
-    let (code, status) = match (me, &leads) {
-        (None, _) => (StatusCode::SERVICE_UNAVAILABLE, "waiting for a cluster"),
-        (Some(_), None) => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
-        (Some(_), Some(_)) => (StatusCode::OK, "ready"),
-    };
+    let caller = forwarded.is_none().then_some(Caller(&principal, &headers));
+    let Readiness { leader, leaders_page, obstacle } = Readiness::of(&admin, caller).await;
+    let code = if obstacle.is_some() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+    let (status, reason) = obstacle.unzip();
     let mut body = api::Health {
-        status: status.to_owned(),
+        status: status.unwrap_or("ready").to_owned(),
+        reason,
         node_id: me,
-        leader: leads.as_ref().map(|(node, _)| *node),
+        leader,
         blocked: node.as_ref().map(|node| node.read(|state| state.blocked_rollbacks().count())),
         ..Default::default()
     };
@@ -64,29 +59,20 @@ pub(super) async fn health(
         });
     }
     body.proxies = Some(Vec::new());
-    match (admin.cluster.leader(), leads.filter(|_| forwarded.is_none())) {
+    match (admin.cluster.leader(), leaders_page) {
         (Some(leader), _) => {
             body.proxies = Some(leader.proxies().into_iter().map(proxy).collect());
             body.refused_servers = Some(leader.refused_servers());
             body.delivery_problems = Some(leader.delivery_problems());
             body.problems = Some(admin.problems(&leader));
         }
-        (None, Some((id, address))) => {
-            match Caller(&principal, &headers)
-                .get::<api::Health>(&admin, (id, &address), "/v1/health", LEADER_TIMEOUT)
-                .await
-            {
-                Ok(page) if page.leader == Some(id) => {
-                    body.proxies = page.proxies;
-                    body.refused_servers = page.refused_servers;
-                    body.delivery_problems = page.delivery_problems;
-                    body.problems = page.problems;
-                }
-                Ok(_) => body.proxies_unknown = Some("the leader has just changed".to_owned()),
-                Err(why) => body.proxies_unknown = Some(format!("cannot ask the leader: {why}")),
-            }
+        (None, Ok(page)) => {
+            body.proxies = page.proxies;
+            body.refused_servers = page.refused_servers;
+            body.delivery_problems = page.delivery_problems;
+            body.problems = page.problems;
         }
-        (None, None) => body.proxies_unknown = Some("the cluster has no leader".to_owned()),
+        (None, Err(why)) => body.proxies_unknown = Some(why),
     }
     (code, Json(body)).into_response()
 }

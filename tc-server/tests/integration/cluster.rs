@@ -63,6 +63,11 @@ impl Nodes {
         until("a leader", look).await
     }
 
+    fn ids(&self) -> Vec<u64> {
+        let status = self.status().unwrap();
+        status["nodes"].as_array().unwrap().iter().map(|node| node["node"].as_u64().unwrap()).collect()
+    }
+
     async fn term(&self, index: usize) -> u64 {
         term_of(&self.directories[index].path().join("data"), &self.grpc[index]).await
     }
@@ -226,7 +231,7 @@ async fn nodes_come_and_go_and_one_from_a_backup_is_refused() {
     std::fs::remove_dir_all(&data).unwrap();
     copy(&backup.path().join("data"), &data);
     let error = refused(nodes.directories[2].path(), &nodes.grpc[2]);
-    assert!(error.contains("restored from a backup") && error.contains("atone cluster remove 3"), "{error}");
+    assert!(error.contains("restored from a backup") && error.contains("atone cluster add"), "{error}");
 
     // With an empty directory, it rejoins under a new id.
     std::fs::remove_dir_all(&data).unwrap();
@@ -235,13 +240,11 @@ async fn nodes_come_and_go_and_one_from_a_backup_is_refused() {
     assert_eq!(lost["nodes"][2]["state"], "lost its data", "{lost}");
     // It knows no leader, so the CLI goes on to the next server.
     let emptied_first = format!("{},{}", nodes.running[2].as_ref().unwrap().http, nodes.http());
-    assert_eq!(
-        printed(&atone(&emptied_first, &["cluster", "remove", "3"])).split(';').next(),
-        Some("node 3 removed")
-    );
+    assert!(printed(&atone(&emptied_first, &["health"])).starts_with("ready"));
     let added = printed(&atone(&emptied_first, &["cluster", "add", &nodes.grpc[2]]));
-    assert_eq!(added, format!("{} added as node 4\n", nodes.grpc[2]));
+    assert_eq!(added, format!("{} added as node 4, in place of node 3\n", nodes.grpc[2]));
     nodes.whole().await;
+    assert_eq!(nodes.ids(), [1, 2, 4]);
     let again = atone(&nodes.http(), &["cluster", "add", &nodes.grpc[2]]);
     assert!(
         String::from_utf8_lossy(&again.stderr).contains("is already node 4 of this cluster"),
@@ -263,6 +266,58 @@ async fn nodes_come_and_go_and_one_from_a_backup_is_refused() {
     assert_eq!(nodes.status().unwrap()["nodes"].as_array().unwrap().len(), 2);
     let audit = printed(&atone(&nodes.http(), &["audit"]));
     assert!(audit.contains("cluster remove"), "{audit}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_lost_its_data_replaces_its_old_id_under_another_spelling_of_its_address() {
+    let mut nodes = Nodes::called("localhost", 3);
+    let numeric = nodes.grpc[2].replace("localhost", "127.0.0.1");
+    nodes.kill(2);
+    std::fs::remove_dir_all(nodes.directories[2].path().join("data")).unwrap();
+    nodes.grpc[2].clone_from(&numeric);
+    nodes.start(2);
+    printed(&atone(&nodes.http(), &["cluster", "add", &numeric]));
+    nodes.whole().await;
+    assert_eq!(nodes.ids(), [1, 2, 4]);
+}
+
+/// The leader goes on sending heartbeats to the follower that is left.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_node_is_healthy_without_a_quorum_and_each_says_why() {
+    let mut nodes = Nodes::begin(4);
+    let leader = nodes.leader().await;
+    nodes.kill((leader + 1) % 4);
+    nodes.kill((leader + 2) % 4);
+    let health =
+        async |node: &Coordinator| http("GET", format!("http://{}/v1/health", node.http), None).await;
+    let former_leader = nodes.running[leader].as_ref().unwrap();
+    until("the leader misses its quorum", || async { (health(former_leader).await.0 == 503).then_some(()) })
+        .await;
+    for node in nodes.running.iter().flatten() {
+        let said = atone(&node.http, &["health"]);
+        assert_eq!(said.status.code(), Some(1), "{said:?}");
+        assert!(String::from_utf8_lossy(&said.stderr).contains("no quorum: 2 of 4 voters"), "{said:?}");
+    }
+}
+
+/// A rolling restart stops the next node as soon as this one is ready.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_node_is_ready_only_with_the_entries_that_it_has_missed() {
+    let mut nodes = Nodes::begin(3);
+    let leader = nodes.leader().await;
+    let follower = (leader + 1) % 3;
+    nodes.kill(follower);
+    let load = Load::begin(&nodes.grpc);
+    load.until(500).await;
+    load.end();
+    let applied = |status: Value, node: usize| status["nodes"][node]["applied"].as_u64().unwrap();
+    let committed = applied(nodes.status().unwrap(), leader);
+
+    nodes.start(follower);
+    let address = &nodes.running[follower].as_ref().unwrap().http;
+    let health = || http("GET", format!("http://{address}/v1/health"), None);
+    until("it is ready", || async { (health().await.0 == 200).then_some(()) }).await;
+    assert!(applied(get_from(address, "/v1/cluster").await, follower) >= committed);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -452,7 +452,7 @@ fn damage_in_the_middle_stops_the_node_and_names_the_file() {
     fs::write(&file, &bytes).unwrap();
     let error = Segments::open(directory.path()).unwrap_err();
     assert!(matches!(error, LogError::Damaged { .. }), "{error}");
-    for word in [".log", "atone cluster remove", "never use a copy of another node's"] {
+    for word in [".log", "atone cluster add", "never use a copy of another node's"] {
         assert!(error.to_string().contains(word), "{error}");
     }
 }

@@ -21,6 +21,8 @@ pub(crate) enum Faults {
     Any,
     /// Only leader crashes, each of which must be followed by a prompt election.
     Successions,
+    /// Only followers that are cut off and return, none of which may cause an election.
+    Returns,
 }
 
 /// Injects faults forever.
@@ -28,6 +30,7 @@ pub(crate) async fn inject(scenario: &Arc<Scenario>, fault_mode: Faults) {
     match fault_mode {
         Faults::Any => all_faults(scenario).await,
         Faults::Successions => successions(scenario).await,
+        Faults::Returns => returns(scenario).await,
     }
 }
 
@@ -53,6 +56,25 @@ async fn successions(scenario: &Arc<Scenario>) {
         env.log(|| format!("the first commit comes after {:?}", died.elapsed()));
         sleep(env.ms(0..2_000)).await;
         coordinators.start(leader);
+    }
+}
+
+async fn returns(scenario: &Arc<Scenario>) {
+    let (env, coordinators) = (&scenario.env, &scenario.coordinators);
+    env.stop_faults();
+    // Let the messages arrive that were delayed before.
+    sleep(Duration::from_secs(3)).await;
+    loop {
+        let Some((node, leader)) = coordinators.leaders().next() else {
+            return env.violate(|| "there is no leader, although no fault has begun".to_owned());
+        };
+        let follower = (node + env.random(1..NODES)) % NODES;
+        partition(scenario, follower).await;
+        sleep(env.ms(1_000..3_000)).await;
+        if !coordinators.leaders().any(|(_, now)| Arc::ptr_eq(&now, &leader)) {
+            return env
+                .violate(|| format!("the return of node {} has deposed a healthy leader", follower + 1));
+        }
     }
 }
 

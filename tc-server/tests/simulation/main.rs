@@ -3,7 +3,8 @@
 //!
 //! `cargo test --test simulation` runs a few seeds. The full tier runs more, and checks that the planted bugs are
 //! found. After `--`: `--seeds 10000` sets the number of seeds, `--seed 7 --trace` prints one run, `--planted NAME`
-//! enables a bug, and `--successions` injects only leader crashes. The same seed always gives the same trace.
+//! enables a bug, `--successions` injects only leader crashes, and `--returns` only cuts followers off.
+//! The same seed always gives the same trace.
 
 mod begins;
 mod bugs;
@@ -72,6 +73,7 @@ fn options(arguments: &[String]) -> Option<Options> {
             "--seed" => (options.one, options.plain) = (Some(number()), false),
             "--trace" => options.trace = true,
             "--successions" => (options.fault_mode, options.plain) = (Faults::Successions, false),
+            "--returns" => (options.fault_mode, options.plain) = (Faults::Returns, false),
             "--planted" => {
                 let name = rest.next().expect("the name of a bug");
                 let bug = BUGS.iter().find(|(known, _)| known == name);
@@ -123,6 +125,8 @@ fn main() {
         }
         let slow = many(0..if is_full_tier() { SUCCESSIONS } else { 2 }, Faults::Successions, None).violation;
         assert!(slow.is_none(), "`-- --successions --seed N`: {slow:?}");
+        let deposed = many(0..if is_full_tier() { SUCCESSIONS } else { 2 }, Faults::Returns, None).violation;
+        assert!(deposed.is_none(), "`-- --returns --seed N`: {deposed:?}");
         if is_full_tier() {
             BUGS.iter().for_each(|(name, bug)| find(name, *bug));
         }

@@ -169,7 +169,7 @@ impl Scenario {
         let workload = async {
             let long = match fault_mode {
                 Faults::Any => self.env.ms(FAULT_PERIOD),
-                Faults::Successions => SUCCESSIONS,
+                Faults::Successions | Faults::Returns => SUCCESSIONS,
             };
             let _ = timeout(long, faults::inject(&self, fault_mode)).await;
             self.env.log(|| "faults stop".to_owned());

@@ -92,10 +92,7 @@ fn a_table_gets_the_conjuncts_that_concern_it_alone() {
 
 #[test]
 fn a_statement_that_may_hide_a_table_has_no_conditions() {
-    for sql in [
-        "SELECT 1 FROM t x (b, a, id)",
-        "SELECT 1 FROM t FOR SYSTEM_TIME ALL, u",
-    ] {
+    for sql in ["SELECT 1 FROM t x (b, a, id)", "SELECT 1 FROM t FOR SYSTEM_TIME ALL, u"] {
         assert!(both(sql).iter().all(Option::is_none), "{sql}");
     }
 }

@@ -42,7 +42,7 @@ spec:
   serviceName: {{ $name }}
   replicas: {{ $values.replicas }}
   podManagementPolicy: Parallel
-  # A restarted node catches up before the next one stops.
+  # A restarted node is ready only when it has caught up, so the next one stops no earlier. This adds a margin from Kubernetes 1.34 on.
   minReadySeconds: 30
   selector: { matchLabels: {{ include "atone.labels" $this }} }
   template:

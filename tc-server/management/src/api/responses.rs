@@ -587,6 +587,9 @@ pub struct ClusterCreated {
 pub struct NodeAdded {
     pub node: u64,
     pub address: String,
+    /// The member that had this address, and was removed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced: Option<u64>,
 }
 
 /// A former member.
@@ -616,8 +619,11 @@ pub struct Primary {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Health {
-    /// `ready`, `starting` or `waiting for a cluster`.
+    /// `ready`, `starting`, `catching up`, `no quorum` or `waiting for a cluster`.
     pub status: String,
+    /// Why the node is not ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
     pub node_id: Option<u64>,
     pub leader: Option<u64>,
     pub blocked: Option<usize>,

@@ -6,7 +6,7 @@
 use super::{Cluster, PEER_TIMEOUT};
 use crate::leader::LeaderRef;
 use atone_protocol::dyn_future;
-use atone_tc_server_raft::raft::{ClusterId, PeerMessage, PeerReply, PeerRequest, Role};
+use atone_tc_server_raft::raft::{ChangeError, ClusterId, PeerMessage, PeerReply, PeerRequest, Role};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 impl Cluster {
-    /// Brings the nodes at these addresses into one cluster, and keeps doing so. It never removes a node.
+    /// Brings the nodes at these addresses into one cluster, and keeps doing so. It never removes a voter whose address is listed.
     #[dyn_future]
     pub async fn form(self: Arc<Self>, listed: watch::Receiver<Vec<String>>) {
         let mut logged = Vec::new();
@@ -46,7 +46,8 @@ impl Cluster {
             let reply = reply.map_err(|error| error.to_string())?;
             if !matches!(reply, PeerReply::Node(node) if node.member_of.is_none()) {
                 return Err(format!(
-                    "{address} belongs to a cluster. If this node has lost its data, remove its old id there with atone cluster remove"
+                    "{address} belongs to a cluster. If this node has lost its data, replace its old id with atone cluster add {}",
+                    self.addresses.grpc
                 ));
             }
         }
@@ -61,6 +62,8 @@ async fn add_missing(leader: &LeaderRef, members: &[String]) -> Vec<String> {
         let current = leader.node().members();
         if !current.iter().any(|member| member.address == *address && member.role == Role::Voter)
             && let Err(error) = leader.node().add(leader.proposer(), address).await
+            // An operator has added it meanwhile.
+            && !matches!(error, ChangeError::Already { .. })
         {
             obstacles.push(error.to_string());
         }

@@ -34,6 +34,7 @@ impl Cluster {
             }
             request @ (PeerRequest::Append(_)
             | PeerRequest::Vote(_)
+            | PeerRequest::PreVote(_)
             | PeerRequest::Snapshot(_)
             | PeerRequest::Heartbeat(_)
             | PeerRequest::Transfer(_)

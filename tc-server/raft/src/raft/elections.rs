@@ -4,7 +4,8 @@
 //! `heartbeats`. It lets a node that has applied its log stand before one that has not, because only the first can serve at once.
 //!
 //! openraft's heartbeats go out every 0.2 s, a follower's lease lasts 0.7 s, and an election starts after 0.9 to 1.25 s
-//! of silence.
+//! of silence. It begins with a pre-vote, which changes no term. So a node that was cut off cannot depose a healthy leader
+//! when it returns.
 
 use super::Vote;
 use super::message::{PeerReply, VoteReply, VoteRequest};
@@ -43,14 +44,23 @@ pub(super) struct Signals {
     leader: AtomicBool,
     /// From a candidate that we rejected because its log is shorter.
     shorter_log: AtomicBool,
+    /// Set by the timer: this node has heard from no leader for so long that it seeks votes.
+    is_seeking_votes: AtomicBool,
 }
 
 impl Signals {
     /// Records this node's reply to a vote request.
     fn record_vote(&self, candidate: &VoteRequest, reply: &VoteReply) {
-        let heard = if reply.vote_granted { &self.leader } else { &self.shorter_log };
-        if reply.vote_granted || reply.last_log_id > candidate.last_log_id {
-            heard.store(true, Ordering::Relaxed);
+        if reply.vote_granted {
+            self.leader.store(true, Ordering::Relaxed);
+        }
+        self.record_pre_vote(candidate, reply);
+    }
+
+    /// A granted pre-vote does not reset the timer, because that election may never begin.
+    fn record_pre_vote(&self, candidate: &VoteRequest, reply: &VoteReply) {
+        if !reply.vote_granted && reply.last_log_id > candidate.last_log_id {
+            self.shorter_log.store(true, Ordering::Relaxed);
         }
     }
 }
@@ -104,9 +114,11 @@ impl Node {
             if take(&self.signals.shorter_log) && silent > LEASE_STEPS && !has_longer_log {
                 (due, has_longer_log) = (silent, true);
             }
+            self.signals.is_seeking_votes.store(lost > 0 || silent >= due, Ordering::Relaxed);
             if silent >= due {
+                let pre_vote = has_others(&self.metrics().borrow_watched());
                 // An error means that Raft has stopped, which is reported elsewhere.
-                let _ = self.raft.trigger().elect(false).await;
+                let _ = self.raft.trigger().elect(pre_vote).await;
                 due = silent
                     + (random(if has_longer_log { QUICK_RETRY_TIMEOUT } else { RETRY_TIMEOUT }) << lost);
                 lost = (lost + 1).min(MAX_DOUBLINGS);
@@ -142,12 +154,32 @@ impl Node {
         }
     }
 
-    /// Resets the timer, for a request of the leader with this vote.
-    pub(super) fn observe_leader(&self, vote: Vote) {
-        // Ignore a leader of an earlier term.
-        if vote >= self.metrics().borrow_watched().vote {
-            self.signals.leader.store(true, Ordering::Relaxed);
+    /// Says whether this node would vote for a candidate.
+    pub(super) async fn answer_pre_vote(&self, candidate: VoteRequest) -> PeerReply {
+        let request = openraft::raft::VoteRequest::new(candidate.vote, candidate.last_log_id);
+        match self.raft.pre_vote(request).await {
+            Ok(openraft::raft::VoteResponse { vote, vote_granted, last_log_id }) => {
+                let reply = VoteReply { vote, vote_granted, last_log_id };
+                self.signals.record_pre_vote(&candidate, &reply);
+                PeerReply::Vote(Ok(reply))
+            }
+            Err(stopped) => PeerReply::Refused(stopped.to_string()),
         }
+    }
+
+    /// Whether this node takes its leader for dead. It goes on naming that leader until a majority agrees to an election.
+    pub(super) fn is_seeking_votes(&self) -> bool {
+        self.signals.is_seeking_votes.load(Ordering::Relaxed)
+    }
+
+    /// Resets the timer, for a request of the leader with this vote. Returns false for a leader of an earlier term.
+    pub(super) fn observe_leader(&self, vote: Vote) -> bool {
+        let is_current = vote >= self.metrics().borrow_watched().vote;
+        if is_current {
+            self.signals.leader.store(true, Ordering::Relaxed);
+            self.signals.is_seeking_votes.store(false, Ordering::Relaxed);
+        }
+        is_current
     }
 }
 

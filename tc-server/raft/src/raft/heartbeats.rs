@@ -107,8 +107,7 @@ impl Node {
 
     /// Accepts the heartbeat of a leader, unless this node knows of a later election.
     pub(super) fn answer_heartbeat(&self, vote: Vote) -> PeerReply {
-        self.observe_leader(vote);
-        if vote >= self.metrics().borrow_watched().vote {
+        if self.observe_leader(vote) {
             PeerReply::Done
         } else {
             PeerReply::Refused("the sender's term has ended".to_owned())

@@ -1,13 +1,13 @@
 //! Answers the Raft requests of other nodes.
 
-use super::message::{AppendRequest, PeerReply, PeerRequest, SnapshotChunk};
+use super::message::{AppendRequest, PeerReply, PeerRequest, SnapshotChunk, TransferRejection};
 use super::node::Node;
 use super::replication::append_reply;
 use super::snapshot_transfer::Received;
 use atone_protocol::dyn_future;
 use futures_util::stream::{BoxStream, StreamExt};
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::TransferLeaderRequest;
+use openraft::raft::{TransferLeaderError, TransferLeaderRequest};
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -21,18 +21,28 @@ impl Node {
     pub async fn answer(&self, request: PeerRequest) -> PeerReply {
         match request {
             PeerRequest::Append(request) => {
-                self.observe_leader(request.vote);
+                self.observe_append(&request);
                 append_reply(self.raft.append_entries(request.into()).await)
             }
             PeerRequest::Vote(candidate) => self.answer_vote(candidate, None).await,
             PeerRequest::TransferVote(candidate, leader) => self.answer_vote(candidate, Some(leader)).await,
+            PeerRequest::PreVote(candidate) => self.answer_pre_vote(candidate).await,
             PeerRequest::Snapshot(chunk) => self.answer_chunk(chunk).await,
             PeerRequest::Heartbeat(vote) => self.answer_heartbeat(vote),
             PeerRequest::Transfer(transfer) => {
                 let request =
                     TransferLeaderRequest::new(transfer.leader, transfer.successor, transfer.last_log_id);
                 // The leader watches for the next term. If this node cannot take over, an ordinary election follows.
-                self.raft.handle_transfer_leader(request).await.map_or_else(refused, |_| PeerReply::Done)
+                match self.raft.handle_transfer_leader(request).await {
+                    Ok(Ok(())) => PeerReply::Done,
+                    Ok(Err(TransferLeaderError::VoteChanged { expected, actual })) => {
+                        PeerReply::TransferRejected(TransferRejection::VoteChanged { expected, actual })
+                    }
+                    Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual })) => {
+                        PeerReply::TransferRejected(TransferRejection::LogNotFlushed { expected, actual })
+                    }
+                    Err(stopped) => refused(stopped),
+                }
             }
             PeerRequest::TimeoutNow => {
                 self.raft.trigger().elect(false).await.map_or_else(refused, |()| PeerReply::Done)
@@ -53,8 +63,16 @@ impl Node {
         requests: BoxStream<'static, AppendRequest>,
     ) -> BoxStream<'static, PeerReply> {
         let node = Arc::clone(self);
-        let requests = requests.inspect(move |request| node.observe_leader(request.vote));
+        let requests = requests.inspect(move |request| node.observe_append(request));
         self.raft.stream_append(requests.map(Into::into)).map(append_reply).boxed()
+    }
+
+    fn observe_append(&self, request: &AppendRequest) {
+        if self.observe_leader(request.vote)
+            && let Some(committed) = request.leader_commit
+        {
+            self.first_commit.get_or_init(|| committed.index);
+        }
     }
 
     async fn answer_chunk(&self, chunk: SnapshotChunk) -> PeerReply {

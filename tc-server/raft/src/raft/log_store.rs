@@ -150,8 +150,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 Some((first, _)) if *first == start => {
                     memory.entries.range(start..end).take_while(fits).count() as u64
                 }
-                // Purged meanwhile. Return nothing rather than a later entry; openraft retries.
-                _ => 0,
+                None if start >= end => 0,
+                // openraft keeps the entries that a reader may want, and forbids an empty result.
+                _ => return Err(io::Error::other(format!("the log lacks entry {start}"))),
             }
         };
         self.try_get_log_entries(start..start + fitting).await
@@ -228,7 +229,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
         let from = last_kept.next_index();
         // Raft never truncates committed entries. If it tries, one of the two nodes has lost its log.
-        if from <= self.applied.load(Ordering::Relaxed) {
+        // The index is 0 also before the first entry is applied.
+        if (1..=self.applied.load(Ordering::Relaxed)).contains(&from.max(1)) {
             let why = format!(
                 "the leader's log does not have entry {from}, which this node has applied: one of the two data directories was \
                  restored from an old backup"

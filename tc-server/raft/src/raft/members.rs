@@ -13,6 +13,7 @@ use super::peers::PeerError;
 use super::{LogId, TypeConfig};
 use crate::state::{Entry, Reply};
 use atone_protocol::dyn_future;
+use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::{BasicNode, ChangeMembers};
@@ -67,6 +68,11 @@ pub enum ChangeError {
          data_dir, set join = true in its configuration, and start it again"
     )]
     OtherCluster(String),
+    #[error(
+        "node {node} has moved to {address}, where the cluster expects node {other}. First add node {other} at its new \
+         address, or remove it"
+    )]
+    AddressTaken { address: String, node: u64, other: u64 },
     #[error("the node at {0} runs release {1}, this one {2}: install the same release first")]
     Release(String, String, &'static str),
     #[error(
@@ -124,7 +130,11 @@ fn members(metrics: &Metrics) -> Vec<Member> {
 impl Node {
     /// All members, ordered by id.
     pub fn members(&self) -> Vec<Member> {
-        members(&self.metrics().borrow_watched())
+        let mut members = members(&self.metrics().borrow_watched());
+        if self.is_seeking_votes() {
+            members.iter_mut().for_each(|member| member.leads &= member.node == self.identity.node);
+        }
+        members
     }
 
     fn member(&self, node: u64) -> Option<Member> {
@@ -213,9 +223,10 @@ impl Node {
         Ok(())
     }
 
-    /// Adds the node at `address` and returns its id.
+    /// Adds the node at `address` and returns its id. It replaces a member that had this address, and has lost its data.
     #[dyn_future]
     pub async fn add(&self, proposer: &Proposer, address: &str) -> Result<u64, ChangeError> {
+        let _adding = self.adding.lock().await;
         let there = self.describe(address).await?;
         let release = env!("CARGO_PKG_VERSION");
         if there.release != release {
@@ -226,9 +237,21 @@ impl Node {
             Some((cluster, node)) if cluster == self.identity.cluster => node,
             Some(_) => return Err(ChangeError::OtherCluster(address.to_owned())),
         };
+
+        // Two voters at one address would fail together, so the former one goes first.
+        let former = self.displaced_by(node, address).await;
+        let has_moved = self.member(node).is_some_and(|member| member.address != address);
+        if let Some(other) = former.first().filter(|_| has_moved) {
+            return Err(ChangeError::AddressTaken { address: address.to_owned(), node, other: other.node });
+        }
+        for member in &former {
+            self.remove_member(member).await?;
+        }
+
         match self.member(node) {
             Some(member) if member.address == address && member.role == Role::Voter => {
-                return Err(ChangeError::Already { address: address.to_owned(), node });
+                let already = ChangeError::Already { address: address.to_owned(), node };
+                return if former.is_empty() { Err(already) } else { Ok(node) };
             }
             // The node has a new address. Its data directory identifies it.
             Some(member) if member.address != address => {
@@ -248,6 +271,18 @@ impl Node {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([node])), true).await?;
         tracing::info!(node, address, "node added to the cluster");
         Ok(node)
+    }
+
+    /// The other members at whose addresses `node` answers. An address may be spelled in several ways, so each one is asked.
+    async fn displaced_by(&self, node: u64, address: &str) -> Vec<Member> {
+        let is_other = |member: &Member| ![node, self.identity.node].contains(&member.node);
+        let if_displaced = async |member: Member| {
+            let is_there = |there: Description| there.member_of == Some((self.identity.cluster, node));
+            (member.address == address || self.describe(&member.address).await.is_ok_and(is_there))
+                .then_some(member)
+        };
+        let others = self.members().into_iter().filter(is_other);
+        join_all(others.map(if_displaced)).await.into_iter().flatten().collect()
     }
 
     /// Waits until a learner keeps up with the log, as section 4.2.1 of the Raft dissertation describes. In each round it gets all
@@ -291,14 +326,7 @@ impl Node {
     #[dyn_future]
     pub async fn remove(&self, node: u64) -> Result<(), ChangeError> {
         let gone = self.member(node).ok_or(ChangeError::Unknown(node))?;
-        let one = BTreeSet::from([node]);
-        if gone.role == Role::Voter {
-            self.majority_without(node).await?;
-            self.change(ChangeMembers::RemoveVoters(one), false).await?;
-        } else {
-            self.change(ChangeMembers::RemoveNodes(one), false).await?;
-        }
-        tracing::info!(node, address = gone.address, "node removed from the cluster");
+        self.remove_member(&gone).await?;
         if node != self.identity.node
             && let Err(error) = self.ask(&gone.address, node, PeerRequest::Leave).await
         {
@@ -307,23 +335,33 @@ impl Node {
         Ok(())
     }
 
-    async fn majority_without(&self, node: u64) -> Result<(), ChangeError> {
-        let voters = self.members().into_iter().filter(|m| m.role == Role::Voter && m.node != node);
-        let voters: Vec<Member> = voters.collect();
-        let mut there = 0;
-        for voter in &voters {
-            let member_of = Some((self.identity.cluster, voter.node));
-            let here = voter.node == self.identity.node;
-            if here
-                || self
-                    .describe(&voter.address)
-                    .await
-                    .is_ok_and(|description| description.member_of == member_of)
-            {
-                there += 1;
-            }
+    async fn remove_member(&self, gone: &Member) -> Result<(), ChangeError> {
+        let one = BTreeSet::from([gone.node]);
+        if gone.role == Role::Voter {
+            self.majority_without(gone.node).await?;
+            self.change(ChangeMembers::RemoveVoters(one), false).await?;
+        } else {
+            self.change(ChangeMembers::RemoveNodes(one), false).await?;
         }
-        match voters.len() {
+        tracing::info!(node = gone.node, address = gone.address, "node removed from the cluster");
+        Ok(())
+    }
+
+    /// How many voters answer under their own id, and how many there are. The node `without` counts for neither.
+    #[dyn_future]
+    pub async fn count_voters(&self, without: Option<u64>) -> (usize, usize) {
+        let counts = |member: &Member| member.role == Role::Voter && Some(member.node) != without;
+        let answers = async |voter: Member| {
+            let is_there = |there: Description| there.member_of == Some((self.identity.cluster, voter.node));
+            voter.node == self.identity.node || self.describe(&voter.address).await.is_ok_and(is_there)
+        };
+        let all = join_all(self.members().into_iter().filter(counts).map(answers)).await;
+        (all.iter().filter(|answers| **answers).count(), all.len())
+    }
+
+    async fn majority_without(&self, node: u64) -> Result<(), ChangeError> {
+        let (there, all) = self.count_voters(Some(node)).await;
+        match all {
             0 => Err(ChangeError::Last(node)),
             all if there <= all / 2 => Err(ChangeError::NoMajority(node, there, all)),
             _ => Ok(()),

@@ -58,6 +58,8 @@ pub enum PeerRequest {
     Transfer(TransferRequest),
     /// The RequestVote of such a successor, with the vote of the leader that has named it.
     TransferVote(VoteRequest, Vote),
+    /// Asks whether the node would grant this vote. Nothing changes on it.
+    PreVote(VoteRequest),
 }
 
 /// Raft's AppendEntries.
@@ -108,6 +110,15 @@ pub struct TransferRequest {
     pub successor: u64,
     /// The successor starts its election once it has this entry.
     pub last_log_id: Option<LogId>,
+}
+
+/// Why a successor starts no election.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum TransferRejection {
+    /// It knows of a later election.
+    VoteChanged { expected: Vote, actual: Vote },
+    /// It has not flushed the leader's last entry in time.
+    LogNotFlushed { expected: Option<LogId>, actual: Option<LogId> },
 }
 
 /// A part of a snapshot's file.
@@ -164,7 +175,7 @@ pub struct ApiResponse {
 pub enum PeerReply {
     /// To `Append`.
     Append(Result<AppendReply, RaftFailure>),
-    /// To `Vote`.
+    /// To `Vote` and `PreVote`.
     Vote(Result<VoteReply, RaftFailure>),
     /// To `Snapshot`: the follower's vote.
     Snapshot(Result<Vote, RaftFailure>),
@@ -178,6 +189,8 @@ pub enum PeerReply {
     Api(ApiResponse),
     /// To `Seata`.
     Seata(Vec<u8>),
+    /// To `Transfer`, in place of `Done`.
+    TransferRejected(TransferRejection),
 }
 
 /// A node as it describes itself.

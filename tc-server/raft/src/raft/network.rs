@@ -3,12 +3,16 @@
 use super::TypeConfig;
 use super::elections::LEASE;
 use super::identity::Identity;
-use super::message::{PeerMessage, PeerReply, PeerRequest, TransferRequest, VoteRequest};
+use super::message::{
+    DecodeError, PeerMessage, PeerReply, PeerRequest, TransferRejection, TransferRequest, VoteRequest,
+};
 use super::peers::{PeerError, Peers};
 use openraft::BasicNode;
 use openraft::errors::{RPCError, Unreachable};
 use openraft::network::{Backoff, NetBackoff, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory};
-use openraft::raft::{self, TransferLeaderRequest, TransferLeaderResponse, VoteResponse};
+use openraft::raft::{
+    self, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
+};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,6 +52,11 @@ impl Peer {
         reply.map_err(|error| Unreachable::new(&error))
     }
 
+    fn vote_in(&self, reply: PeerReply) -> Result<VoteResponse<TypeConfig>, NoReply> {
+        let PeerReply::Vote(Ok(reply)) = reply else { return Err(self.unexpected_reply()) };
+        Ok(VoteResponse::new(reply.vote, reply.last_log_id, reply.vote_granted))
+    }
+
     pub(crate) fn unexpected_reply(&self) -> NoReply {
         Unreachable::from_string(format!("unexpected reply from node {}", self.node))
     }
@@ -78,11 +87,22 @@ impl NetVote<TypeConfig> for Peer {
             Some(leader) => PeerRequest::TransferVote(candidate, leader),
             None => PeerRequest::Vote(candidate),
         };
-        match self.ask(request, option.hard_ttl()).await? {
-            PeerReply::Vote(Ok(reply)) => {
-                Ok(VoteResponse::new(reply.vote, reply.last_log_id, reply.vote_granted))
+        Ok(self.vote_in(self.ask(request, option.hard_ttl()).await?)?)
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: raft::VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let candidate = VoteRequest { vote: rpc.vote, last_log_id: rpc.last_log_id };
+        let message = self.message(PeerRequest::PreVote(candidate));
+        match self.peers.ask(&self.address, &message, option.hard_ttl()).await {
+            // A node of release 0.6 does not know the request. It counts as willing, and the real vote decides.
+            Err(PeerError::Refused(why)) if why == DecodeError::Damaged.to_string() => {
+                Ok(VoteResponse::new(rpc.vote, None, true))
             }
-            _ => Err(self.unexpected_reply().into()),
+            reply => Ok(self.vote_in(self.check_reachable(reply)?)?),
         }
     }
 }
@@ -100,15 +120,24 @@ impl NetTransferLeader<TypeConfig> for Peer {
             last_log_id: rpc.last_log_id().copied(),
         };
         let message = self.message(PeerRequest::Transfer(transfer));
-        match self.peers.ask(&self.address, &message, option.hard_ttl()).await {
+        let reply = match self.peers.ask(&self.address, &message, option.hard_ttl()).await {
             // A node of release 0.5 does not know the request. It can win an ordinary election once the voters' leases have ended.
             Err(PeerError::Refused(_)) if successor == self.node => {
                 tokio::time::sleep(LEASE + LEASE_MARGIN).await;
-                self.ask(PeerRequest::TimeoutNow, option.hard_ttl()).await?;
+                self.ask(PeerRequest::TimeoutNow, option.hard_ttl()).await?
             }
-            Err(PeerError::Refused(_)) => {}
-            reply => drop(self.check_reachable(reply)?),
+            Err(refused @ PeerError::Refused(_)) => return Err(Unreachable::new(&refused).into()),
+            reply => self.check_reachable(reply)?,
+        };
+        match reply {
+            PeerReply::Done => Ok(Ok(())),
+            PeerReply::TransferRejected(TransferRejection::VoteChanged { expected, actual }) => {
+                Ok(Err(TransferLeaderError::VoteChanged { expected, actual }))
+            }
+            PeerReply::TransferRejected(TransferRejection::LogNotFlushed { expected, actual }) => {
+                Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual }))
+            }
+            _ => Err(self.unexpected_reply().into()),
         }
-        Ok(Ok(()))
     }
 }

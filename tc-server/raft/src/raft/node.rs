@@ -32,7 +32,7 @@ use openraft::{BasicNode, Instant as _, ReadPolicy, ServerState, SnapshotPolicy}
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio::time::Instant;
@@ -74,7 +74,7 @@ pub enum NodeError {
     #[error(
         "stale data directory: its log ends at entry {here}, but node {node} had acknowledged entry \
          {reached}. It was restored from a backup, or its disk lost writes. It must not rejoin as node \
-         {node}: run atone cluster remove {node}, empty the data directory, and add it as a new node"
+         {node}: empty the data directory, start it with join = true, and run atone cluster add, which replaces that id"
     )]
     Restored { node: u64, here: u64, reached: u64 },
     #[error("{}: this node was removed from its cluster; empty the directory to use it as a new node", .0.display())]
@@ -97,6 +97,10 @@ pub struct Node {
     /// Each command in flight holds a permit, and a leadership transfer holds all.
     pub(super) proposal_gate: Arc<Semaphore>,
     pub(super) signals: Signals,
+    /// The first commit index that this node has learnt since its start.
+    pub(super) first_commit: OnceLock<u64>,
+    /// Held while a node is added, which takes several membership changes.
+    pub(super) adding: Mutex<()>,
     pub(super) heartbeats: Heartbeats,
     pub(super) write_deadline: Arc<WriteDeadline>,
     proposals: mpsc::Sender<Proposal>,
@@ -179,6 +183,8 @@ impl Node {
             peers,
             proposal_gate,
             signals,
+            first_commit: OnceLock::new(),
+            adding: Mutex::default(),
             heartbeats: Heartbeats::default(),
             write_deadline,
             proposals,
@@ -246,11 +252,17 @@ impl Node {
         self.raft.metrics()
     }
 
+    /// Whether this node has applied all that was committed when it started. Until then, a rolling restart must not stop the next node.
+    pub fn has_caught_up(&self) -> bool {
+        self.first_commit.get().is_some_and(|index| self.applied() >= *index)
+    }
+
     /// The leader's id and address, as far as this node knows.
     pub fn leader(&self) -> Option<(u64, String)> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let leader = metrics.current_leader?;
+        let leader =
+            metrics.current_leader.filter(|leader| *leader == metrics.id || !self.is_seeking_votes())?;
         let node = metrics.membership_config.membership().get_node(&leader)?;
         Some((leader, node.addr.clone()))
     }
@@ -273,6 +285,7 @@ impl Node {
                 && self.leads(term)
                 && self.has_applied_all()
             {
+                self.first_commit.get_or_init(|| self.applied());
                 return term;
             }
             // A failed linearizable read itself changes the metrics. Without a pause this would spin while

@@ -19,8 +19,8 @@ const HEAD: usize = 20;
 
 /// Advice for a damaged data directory. A copy of another node's directory would make two processes vote as
 /// one node.
-pub(super) const REPLACE_NODE: &str = "Remove this node from its cluster (atone cluster remove), empty the data directory, and add it as a \
-     new node (atone cluster add); never use a copy of another node's directory. A single-node \
+pub(super) const REPLACE_NODE: &str = "Empty the data directory, start the node with join = true, and run atone cluster add, which \
+     replaces its old id; never use a copy of another node's directory. A single-node \
      coordinator needs its newest data";
 
 /// Why the log cannot be opened.

@@ -7,6 +7,7 @@
 //! The follower must handle the requests in order. Otherwise it would deny an entry that it has acknowledged, and the leader would
 //! take that for a lost log.
 
+use super::elections::LEASE;
 use super::message::{AppendReply, AppendRequest, PeerReply, PeerRequest, encode};
 use super::network::{NoReply, Peer};
 use super::peers::{PeerError, TIMED_OUT, read_reply};
@@ -65,6 +66,8 @@ struct Pipeline<'p> {
     requests: mpsc::Sender<Vec<u8>>,
     replies: BoxStream<'p, Result<Vec<u8>, String>>,
     requests_sent: u64,
+    /// The timeout of a first request without entries. openraft sends no further heartbeat until the last has ended.
+    heartbeat_timeout: Duration,
     in_flight: VecDeque<Sent>,
     /// When the first of `in_flight` became the first.
     waiting_since: Instant,
@@ -73,7 +76,7 @@ struct Pipeline<'p> {
 }
 
 impl<'p> Pipeline<'p> {
-    fn new(peer: &'p Peer, input: BoxStream<'static, Request>) -> Self {
+    fn new(peer: &'p Peer, input: BoxStream<'static, Request>, option: &RPCOption) -> Self {
         let (requests, queued) = mpsc::channel(1);
         let replies = ReceiverStream::new(queued).then(|body| peer.peers.transport.ask(&peer.address, body));
         Self {
@@ -82,6 +85,8 @@ impl<'p> Pipeline<'p> {
             requests,
             replies: replies.boxed(),
             requests_sent: 0,
+            // A probe for the end of the log looks the same. With openraft's 150 ms, a slow follower would never get entries.
+            heartbeat_timeout: option.soft_ttl().max(LEASE),
             in_flight: VecDeque::new(),
             waiting_since: Instant::now(),
             notice: None,
@@ -127,6 +132,7 @@ impl<'p> Pipeline<'p> {
             self.open_stream().await?;
         }
         let last = request.last_log_id();
+        let is_heartbeat = self.requests_sent == 0 && request.entries.is_empty();
         let Request { vote, prev_log_id, entries, leader_commit } = request;
         let request = PeerRequest::Append(AppendRequest { vote, prev_log_id, entries, leader_commit });
         let body = encode(&self.peer.message(request));
@@ -134,7 +140,11 @@ impl<'p> Pipeline<'p> {
         if self.in_flight.is_empty() {
             self.waiting_since = Instant::now();
         }
-        let timeout = APPEND_TIMEOUT * (1 + (body.len() >> 20) as u32);
+        let timeout = if is_heartbeat {
+            self.heartbeat_timeout
+        } else {
+            APPEND_TIMEOUT * (1 + (body.len() >> 20) as u32)
+        };
         self.in_flight.push_back(Sent { previous: prev_log_id, last, timeout });
         self.requests_sent += 1;
         self.requests.try_send(body).map_err(|closed| NoReply::new(&closed))
@@ -183,18 +193,19 @@ impl NetStreamAppend<TypeConfig> for Peer {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _: RPCOption,
+        option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<Outcome, RPCError<TypeConfig>>>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = Request> + Send + Unpin + 'static,
     {
-        let outcomes = stream::unfold(Some(Pipeline::new(self, input.boxed())), |pipeline| async move {
-            let mut pipeline = pipeline?;
-            let outcome = pipeline.next_outcome().await.transpose()?;
-            // The requests after a failed one cannot succeed.
-            let goes_on = matches!(outcome, Ok(Ok(_)));
-            Some((outcome.map_err(RPCError::from), goes_on.then_some(pipeline)))
-        });
+        let outcomes =
+            stream::unfold(Some(Pipeline::new(self, input.boxed(), &option)), |pipeline| async move {
+                let mut pipeline = pipeline?;
+                let outcome = pipeline.next_outcome().await.transpose()?;
+                // The requests after a failed one cannot succeed.
+                let goes_on = matches!(outcome, Ok(Ok(_)));
+                Some((outcome.map_err(RPCError::from), goes_on.then_some(pipeline)))
+            });
         Box::pin(std::future::ready(Ok(outcomes.boxed())))
     }
 }

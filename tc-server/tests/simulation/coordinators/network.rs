@@ -3,7 +3,7 @@
 use super::Coordinators;
 use crate::environment::{Env, Place, while_alive};
 use atone_tc_server::parts::{PeerTransport, Replies};
-use atone_tc_server_raft::raft::{decode, encode};
+use atone_tc_server_raft::raft::{PeerMessage, PeerReply, PeerRequest, decode, encode};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use std::sync::{Arc, Weak};
@@ -40,7 +40,15 @@ fn carry(env: &Arc<Env>, from: usize, to: usize, messages: Messages) -> Messages
 
 async fn deliver(all: &Coordinators, to: usize, bytes: Vec<u8>) -> Option<Vec<u8>> {
     let there = all.running(to)?;
-    while_alive(&there.alive, there.cluster.answer(decode(&bytes).ok()?)).await.map(|reply| encode(&reply))
+    let message: PeerMessage = decode(&bytes).ok()?;
+    // Now and then the node behaves like release 0.6, which cannot decode a pre-vote.
+    if matches!(message.request, PeerRequest::PreVote(_))
+        && !all.env.faults_stopped()
+        && all.env.with_percent(20)
+    {
+        return Some(encode(&PeerReply::Refused("malformed peer message".to_owned())));
+    }
+    while_alive(&there.alive, there.cluster.answer(message)).await.map(|reply| encode(&reply))
 }
 
 /// Now and then delivers a late duplicate, as after a reconnect and retry.
