@@ -186,17 +186,21 @@ pub struct Suggestion {
 }
 
 impl Suggestion {
-    fn of(table: &str) -> Option<Self> {
-        let reason = match table.rsplit('.').next()?.to_ascii_lowercase().as_str() {
-            "act_ge_property" | "hibernate_sequence" | "hibernate_sequences" => {
-                "it hands out blocks of ids, and after an undo it would hand them out again"
-            }
+    fn of(entry: &Entry) -> Option<Self> {
+        const ID_BLOCKS: &str = "it hands out blocks of ids, and after an undo it would hand them out again";
+        let reason = match entry.name.rsplit('.').next()?.to_ascii_lowercase().as_str() {
+            "act_ge_property"
+            | "hibernate_sequence"
+            | "hibernate_sequences"
+            | "leaf_alloc"
+            | "tiny_id_info" => ID_BLOCKS,
             "qrtz_locks" | "qrtz_scheduler_state" | "shedlock" | "int_lock" => {
                 "it holds a scheduler's locks, and a global lock would keep the scheduler waiting"
             }
+            _ if entry.looks_like_id_segments() => ID_BLOCKS,
             _ => return None,
         };
-        Some(Self { table: table.to_owned(), reason })
+        Some(Self { table: entry.name.clone(), reason })
     }
 }
 
@@ -261,7 +265,7 @@ pub async fn report(
             .by_name
             .values()
             .filter(|entry| account.dialect == Dialect::Postgres && entry.looks_like_sequence_table())
-            .filter(|entry| !rules.excludes(&entry.name) && Suggestion::of(&entry.name).is_none())
+            .filter(|entry| !rules.excludes(&entry.name) && Suggestion::of(entry).is_none())
             .map(|entry| entry.name.clone())
             .collect(),
         invalid_version_columns: catalog.invalid_version_columns(),
@@ -286,7 +290,7 @@ pub async fn report(
         excluded: names().filter(|name| is_listed(name)).map(|name| (*name).to_owned()).collect(),
         suggested_excluded: names()
             .filter(|name| !rules.excludes(name) && !is_sequence_table(name))
-            .filter_map(|name| Suggestion::of(name))
+            .filter_map(|name| Suggestion::of(catalog.by_name[name]))
             .collect(),
         unknown_excluded: rules
             .excluded()

@@ -73,3 +73,38 @@ async fn on_postgres() {
     let unlogged = "ALTER TABLE child SET UNLOGGED";
     check(Kind::Pg15, &[CHILD, unlogged, NO_KEY, "CREATE UNLOGGED TABLE log (a INT)"]).await;
 }
+
+async fn id_tables_are_suggested(kind: Kind) {
+    let mut shop = Shop::start(kind).await;
+    let mut owner = if kind.is_postgres() { shop.direct().await } else { shop.admin().await };
+    for (name, columns) in [
+        ("leaf_alloc", "biz_tag VARCHAR(128) PRIMARY KEY, max_id BIGINT, step INT"),
+        ("tiny_id_info", "id BIGINT PRIMARY KEY, biz_type VARCHAR(63), max_id BIGINT, step INT, delta INT"),
+        ("renamed", "biz_tag VARCHAR(128) PRIMARY KEY, MAX_ID BIGINT, STEP INT, random_step INT"),
+        ("workflow", "id INT PRIMARY KEY, step INT"),
+    ] {
+        owner.query(&format!("CREATE TABLE shop.{name} ({columns})")).await.expect(name);
+    }
+    let suggested = |shop: &Shop| {
+        let config = shop.proxy.config().display().to_string();
+        let (_, report, _) = atone("http://127.0.0.1:1", &["check", "--json", "--config", &config]).unwrap();
+        let report: Value = serde_json::from_str(&report).unwrap();
+        let suggestions = report["databases"][0]["suggested_excluded"].as_array().unwrap();
+        Vec::from_iter(suggestions.iter().map(|suggestion| suggestion["table"].clone()))
+    };
+    assert_eq!(suggested(&shop), ["shop.leaf_alloc", "shop.renamed", "shop.tiny_id_info"]);
+    shop.restart_with("exclude_tables = [\"leaf_alloc\", \"renamed\"]");
+    assert_eq!(suggested(&shop), ["shop.tiny_id_info"]);
+}
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn id_tables_on_mysql() {
+    id_tables_are_suggested(Kind::MySql).await;
+}
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn id_tables_on_postgres() {
+    id_tables_are_suggested(Kind::Pg15).await;
+}

@@ -272,6 +272,13 @@ impl Entry {
             && table.insert_order.iter().all(is_named)
     }
 
+    /// Whether it has the columns by which Leaf and Tinyid hand out blocks of ids. Applications often rename that table.
+    pub(crate) fn looks_like_id_segments(&self) -> bool {
+        let Ok(table) = &self.table else { return false };
+        let has = |name: &str| table.insert_order.iter().any(|column| column.eq_ignore_ascii_case(name));
+        has("max_id") && has("step")
+    }
+
     /// MySQL: whether `exclude_sequence_tables` covers it.
     pub(crate) fn is_sequence_table(&self) -> bool {
         self.looks_like_sequence_table()
