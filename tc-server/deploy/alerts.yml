@@ -15,6 +15,12 @@ groups:
         annotations:
           summary: "A database went back in time, and committed transactions are half-done."
           description: "Run atone lost list and atone lost show, reconcile, and then run atone lost ack."
+      - alert: AtoneTableHasTwoWriters
+        expr: max by (database, table) (atone_tables_with_two_writers) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Seata's client and the proxy both write {{ $labels.table }} in {{ $labels.database }}, so a rollback can lose a write."
+          description: "Run atone health for the application. Move all writers of that table behind the proxy, or none."
       - alert: AtoneTransactionsStalled
         expr: sum(atone_transactions_stalled) > 0
         for: 1m

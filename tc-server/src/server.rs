@@ -113,6 +113,7 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     let (drain, spawner) = drain();
     let seata = Seata::new(&cluster);
     spawner.spawn("seata purge", Arc::clone(&seata).purge_daily());
+    spawner.spawn("seata table writers", Arc::clone(&seata).watch_table_writers());
     let admin = Arc::new(AdminState {
         seata: Arc::clone(&seata),
         cluster: Arc::clone(&cluster),

@@ -49,6 +49,7 @@ const PROBLEM = [
 /** @type {Record<string, string>} */
 const ALARM_NAMES = {
   lost_commits: "Lost commits",
+  two_writers: "Two writers",
   stalled: "Stalled",
   unhealthy_proxy: "Unhealthy proxy",
   clock_skew: "Clock skew",

@@ -10,7 +10,7 @@
 //! 3. `mod`: [`Leader`], which owns the parts below.
 //! 4. `memory`, `observations`: the parts behind the two large locks.
 //! 5. `locks`: the wait queues and the wait-for graph.
-//! 6. `accepted`, `failing_calls`, `leases`, `origins`, `proxies`, `seata_tasks`: parts that know no other.
+//! 6. `accepted`, `failing_calls`, `leases`, `origins`, `proxies`, `seata_tables`, `seata_tasks`: parts that know no other.
 
 mod accepted;
 mod driver;
@@ -26,6 +26,7 @@ mod origins;
 mod primaries;
 mod proxies;
 mod requests;
+mod seata_tables;
 mod seata_tasks;
 mod streams;
 mod upgrade;
@@ -40,6 +41,7 @@ pub use operators::{
 pub use origins::{Finished, Record};
 pub use proxies::{SessionId, TaskTarget};
 pub use requests::{LeaderRef, resolve::Resolved, sagas::Saga, seata::SeataCall};
+pub(crate) use seata_tables::SEATA_PREFIX;
 pub use seata_tasks::{SeataOutcome, SeataTask, SeataTransport};
 pub use streams::Response;
 
@@ -180,6 +182,7 @@ impl Leader {
             for (xid, _) in state.unfinished() {
                 memory.refresh(state, xid);
             }
+            memory.table_writers.inherit(state, tokio::time::Instant::now());
         });
         leader
     }

@@ -123,4 +123,16 @@ fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
         "1 for each proxy that the leader passes over, by cause",
         unhealthy,
     );
+
+    let mut shared = BTreeMap::from([(labels(&[("database", ""), ("table", "")]), 0)]);
+    for (database, table) in
+        problems.iter().filter_map(|problem| problem.resource.as_ref().zip(problem.table.as_ref()))
+    {
+        shared.insert(labels(&[("database", database), ("table", table)]), 1);
+    }
+    scrape.gauges(
+        "atone_tables_with_two_writers",
+        "1 for each table that both Seata's client and a proxy write",
+        shared,
+    );
 }

@@ -32,4 +32,5 @@ mod state;
 mod stored_forms;
 mod tenants;
 mod topology;
+mod two_writers;
 mod undo_keys;

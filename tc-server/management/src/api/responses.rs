@@ -442,7 +442,7 @@ pub struct Overview {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Problem {
-    /// `lost_commits`, `stalled`, `unhealthy_proxy`, `clock_skew` or `audit_log`.
+    /// `lost_commits`, `two_writers`, `stalled`, `unhealthy_proxy`, `clock_skew` or `audit_log`.
     pub kind: String,
     /// Why a proxy is unhealthy: `silent`, `slow` or `no database`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -450,6 +450,9 @@ pub struct Problem {
     /// The name of that proxy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy: Option<String>,
+    /// The table that both Seata's client and a proxy write, as `schema.table`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub table: Option<String>,
     pub resource: Option<String>,
     pub xid: Option<String>,
     /// What is wrong, and what to do.

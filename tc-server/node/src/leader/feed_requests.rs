@@ -57,6 +57,7 @@ impl Leader {
                 memory.proxies.record_registrant(stream, xid, branch);
             }
             memory.feed.registered(state, &memory.changes, xid, branch, session);
+            memory.table_writers.proxy_registered(state, &memory.proxies, xid, branch);
             memory.view_leases.request_acknowledgements(&mut memory.feed, stream, resource, Instant::now())
         });
         if awaited.is_empty() {

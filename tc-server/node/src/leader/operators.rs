@@ -7,3 +7,4 @@ pub(super) mod inspect;
 pub(super) mod outboxes;
 pub(super) mod problems;
 pub(super) mod sessions;
+pub(super) mod two_writers;

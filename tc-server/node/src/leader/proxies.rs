@@ -165,6 +165,12 @@ pub(crate) struct ProxyIdentity {
 }
 
 impl Proxies {
+    /// The address of a database, if a connected proxy serves it.
+    pub(crate) fn address_of(&self, resource: &str) -> Option<&str> {
+        let served = self.sessions.values().find_map(|session| session.resources.get(resource))?;
+        Some(&served.address)
+    }
+
     /// Adds a proxy. Fails, with advice for the operator, if a connected proxy serves a different database
     /// under the same name.
     pub(crate) fn connect(

@@ -1,5 +1,6 @@
 //! Turns Seata's resource ids, lock keys and labels into Atone's.
 
+use crate::leader::SEATA_PREFIX;
 use atone_protocol::LockKey;
 use sha2::{Digest, Sha256};
 
@@ -17,8 +18,8 @@ pub(crate) fn label(text: &str) -> String {
 pub(crate) fn resource(id: &str) -> String {
     let id = without_secrets(id);
     match label(&id) {
-        short if short == id => format!("seata:{id}"),
-        short => format!("seata:{short}#{:.16x}", Sha256::digest(id)),
+        short if short == id => format!("{SEATA_PREFIX}{id}"),
+        short => format!("{SEATA_PREFIX}{short}#{:.16x}", Sha256::digest(id)),
     }
 }
 

@@ -24,6 +24,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The limit for all attempts. A transaction manager gives up after 30 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(28);
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+const WRITERS_INTERVAL: Duration = Duration::from_millis(500);
 const DAY_MS: u64 = 86_400_000;
 /// These two are as in Seata's server.
 const FIRST_PURGE: Duration = Duration::from_secs(180);
@@ -213,6 +214,18 @@ impl Seata {
                 .await;
             }
             sleep(Duration::from_millis(DAY_MS)).await;
+        }
+    }
+
+    /// Tells the leader which applications are still connected, whenever a proxy has written one of their tables. Runs forever.
+    #[dyn_future]
+    pub async fn watch_table_writers(self: Arc<Self>) {
+        loop {
+            sleep(WRITERS_INTERVAL).await;
+            if let Some(leader) = self.cluster.leader().filter(|leader| leader.suspects_two_writers()) {
+                let asked_at = Instant::now();
+                leader.resolve_suspected_writers(&self.list().await, asked_at);
+            }
         }
     }
 

@@ -206,6 +206,13 @@ impl Keys {
         &rest[..rest.partition_point(|key| key.table() == table)]
     }
 
+    /// The tables of the keys, each once.
+    pub fn tables(&self) -> impl Iterator<Item = &str> {
+        let next =
+            |table: &&str| self.0.get(self.0.partition_point(|key| key.table() <= *table)).map(Key::table);
+        std::iter::successors(self.0.first().map(Key::table), next)
+    }
+
     /// The first key in a table.
     pub fn first_of(&self, table: &str) -> Option<&Key> {
         self.of(table).first()

@@ -14,7 +14,7 @@ const MAX_STALLED: usize = 20;
 const MAX_LOGGED: usize = 1000;
 const LOST_COMMITS: &str = "lost_commits";
 
-/// The kind, database and transaction, loss or proxy of each problem that is in the log.
+/// The kind, database and transaction, loss, proxy or table of each problem that is in the log.
 pub(in crate::leader) type Logged = BTreeSet<(String, Option<String>, Option<String>)>;
 
 impl Leader {
@@ -22,6 +22,7 @@ impl Leader {
     pub fn problems(&self) -> Vec<Problem> {
         self.losses()
             .into_iter()
+            .chain(self.tables_with_two_writers())
             .chain(self.stalled())
             .chain(self.unhealthy_proxies())
             .chain(self.clock_problem())
@@ -31,9 +32,10 @@ impl Leader {
     /// Logs the problems that have begun since the last call.
     pub(in crate::leader) fn log_problems(&self, logged: &mut Logged) {
         let before = std::mem::take(logged);
-        for Problem { kind, resource, xid, proxy, message, .. } in self.problems() {
+        for Problem { kind, resource, xid, proxy, table, message, .. } in self.problems() {
             // A database may have several losses.
-            let which = if kind == LOST_COMMITS { Some(message.clone()) } else { xid.clone().or(proxy) };
+            let which =
+                if kind == LOST_COMMITS { Some(message.clone()) } else { xid.clone().or(proxy).or(table) };
             let key = (kind, resource, which);
             if !before.contains(&key) {
                 tracing::warn!(kind = key.0, resource = key.1, xid, "{message}");
@@ -60,7 +62,10 @@ impl Leader {
             let problems = state.open_losses().map(|(number, loss)| Problem {
                 kind: LOST_COMMITS.to_owned(),
                 resource: Some(loss.resource.clone()),
-                xid: None,proxy: None, cause: None,
+                xid: None,
+                proxy: None,
+                cause: None,
+                table: None,
                 message: format!(
                     "'{}' went back in time: {}{} committed transactions have lost a branch, and {} rolled-back ones came \
                      back; run: atone lost show {number}",
@@ -129,6 +134,7 @@ impl Leader {
                     xid: named,
                     proxy: None,
                     cause: None,
+                    table: None,
                     message,
                 });
             }
@@ -143,6 +149,7 @@ impl Leader {
                 kind: "unhealthy_proxy".to_owned(),
                 resource: resource.map(str::to_owned),
                 xid: None,
+                table: None,
                 proxy: Some(proxy.to_owned()),
                 cause: Some(cause.as_str().to_owned()),
                 message: format!("proxy {proxy} is unhealthy{place}: {}", cause.describe()),

@@ -100,7 +100,10 @@ impl Leader {
         let new = SeataRegister { resource: check.resource, keys: check.keys, branch: new.branch };
         let answer = self.propose_in(SEATA_FORMAT, Entry::SeataRegister(xid, id, new)).await;
         // These rows are not written through a proxy, so the answer waits for no acknowledgement.
-        self.with(|state, memory| memory.feed.registered(state, &memory.changes, xid, id, 0));
+        self.with(|state, memory| {
+            memory.feed.registered(state, &memory.changes, xid, id, 0);
+            memory.table_writers.seata_registered(state, &memory.proxies, xid, id);
+        });
         answer
     }
 

@@ -1,0 +1,38 @@
+//! Reports the tables that both Seata's client and a proxy write.
+
+use crate::leader::Leader;
+use crate::leader::memory::table_writers::{Evidence, ProxyTable};
+use atone_tc_server_management::api::{Problem, SeataClients};
+use tokio::time::Instant;
+
+impl Leader {
+    /// Whether a proxy has written a table of an application that may still use Seata's client for it.
+    pub(crate) fn suspects_two_writers(&self) -> bool {
+        self.memory().table_writers.has_suspects()
+    }
+
+    /// Decides about those tables, by the clients that all nodes have listed after `asked_at`.
+    pub(crate) fn resolve_suspected_writers(&self, connected: &SeataClients, asked_at: Instant) {
+        self.memory().table_writers.resolve_suspects(connected, asked_at);
+    }
+
+    /// One problem for each table that has both kinds of writer.
+    pub(in crate::leader) fn tables_with_two_writers(&self) -> Vec<Problem> {
+        let now = Instant::now();
+        let problem = |(ProxyTable { resource, table }, Evidence { writer, seen_at }): (&_, &_)| Problem {
+            kind: "two_writers".to_owned(),
+            resource: Some(resource.clone()),
+            table: Some(table.clone()),
+            message: format!(
+                "{table} in '{resource}' is written through the proxy, and by Seata's client in the application {} ({}), \
+                 last seen {} s ago. Their global locks are separate, so a rollback can overwrite the other's write. Move all \
+                 writers of this table behind the proxy, or none",
+                writer.application,
+                writer.table.url(),
+                now.duration_since(*seen_at).as_secs()
+            ),
+            ..Problem::default()
+        };
+        self.memory().table_writers.current(now).iter().map(problem).collect()
+    }
+}
