@@ -56,5 +56,6 @@ mod service_pools;
 mod sessions;
 mod takeover;
 mod tenants;
+mod two_writers;
 mod waiting_undo;
 mod xa;
