@@ -56,6 +56,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.node }} is {{ $value }} log entries behind."
           description: "Check that it runs, and check its disk."
+      - alert: AtoneNacosFailing
+        expr: atone_seata_nacos_failing == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Coordinator {{ $labels.instance }} cannot register in Nacos, or Nacos lists another coordinator."
+          description: "Run atone health against that node, and atone doctor with its configuration."
       - alert: AtoneProxyWithoutCoordinator
         expr: atone_proxy_coordinator_connected == 0
         for: 1m

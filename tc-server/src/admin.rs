@@ -55,13 +55,15 @@ pub(crate) struct AdminState {
     pub(crate) requests: Arc<Audit>,
     pub(crate) begun: Begun,
     pub(crate) seata: Arc<Seata>,
+    /// `None` without `[seata.nacos]`.
+    pub(crate) nacos: Option<crate::nacos::Status>,
     pub(crate) spawner: Spawner,
 }
 
 type SharedAdmin = Arc<AdminState>;
 
 impl AdminState {
-    /// The leader's problems, with those of its audit logs.
+    /// The leader's problems, with those of its audit logs and its registration in Nacos.
     fn problems(&self, leader: &LeaderRef) -> Vec<api::Problem> {
         let failures = [&self.audit, &self.requests].into_iter().filter_map(|log| log.failure());
         let problem = |why| api::Problem {
@@ -69,7 +71,12 @@ impl AdminState {
             message: format!("{why}; requests that must be audited are refused"),
             ..api::Problem::default()
         };
-        leader.problems().into_iter().chain(failures.map(problem)).collect()
+        leader.problems().into_iter().chain(failures.map(problem)).chain(self.nacos_problem()).collect()
+    }
+
+    /// What is wrong with this node's registration in Nacos.
+    fn nacos_problem(&self) -> Option<api::Problem> {
+        self.nacos.as_ref()?.problem()
     }
 }
 

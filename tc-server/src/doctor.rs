@@ -1,6 +1,7 @@
 //! `atone-tc --check`: checks a configuration against this machine. It changes nothing, and may run while the
 //! coordinator does. For the other nodes, use `atone cluster status`.
 
+use crate::nacos;
 use crate::traces::Exporter;
 use atone_protocol::dyn_future;
 use atone_tc_server_management::config::Config;
@@ -50,6 +51,7 @@ pub fn diagnose_config(config: &Config) -> Vec<Finding> {
     if let Some(seata) = &config.seata {
         let listener = seata.check().and_then(|()| port("[seata] listen", &seata.listen.to_string(), in_use));
         found.push(listener.map(|(_, text)| text));
+        found.extend(nacos::Settings::of(config, seata.listen).err().map(Err));
     }
     found.extend(config.check_members().err().map(Err));
     found.extend(crate::configured_targets::open(&config.targets).err().map(Err));
@@ -71,6 +73,23 @@ pub fn missing_tokens(config: &Config) -> Option<String> {
 #[dyn_future]
 pub async fn probe_targets(config: &Config) -> Vec<Finding> {
     crate::configured_targets::open(&config.targets).unwrap_or_default().probe().await
+}
+
+/// Checks that Nacos answers and lists no other coordinator. Without a list, the node would not register, so that fails too.
+#[dyn_future]
+pub async fn probe_nacos(config: &Config) -> Vec<Finding> {
+    // `diagnose_config` reports invalid settings and an unreadable directory.
+    let Some(seata) = &config.seata else { return Vec::new() };
+    let Ok(Some(settings)) = nacos::Settings::of(config, seata.listen) else { return Vec::new() };
+    let is_running = matches!(Directory::is_used(&config.data_dir), Ok(true));
+    let identity = Directory::read_identity(&config.data_dir).ok().flatten();
+    let cluster_id = identity.map(|me| me.cluster.to_string());
+    let node = match &cluster_id {
+        Some(cluster_id) => nacos::Node::Member { cluster_id, is_running },
+        None if !config.join && config.members.is_empty() => nacos::Node::Founder,
+        None => nacos::Node::Joining,
+    };
+    nacos::diagnose(&settings, node).await
 }
 
 /// The result of the check for blocked rollbacks.

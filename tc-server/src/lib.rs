@@ -15,6 +15,7 @@
 mod admin;
 mod configured_targets;
 pub mod doctor;
+mod nacos;
 mod program;
 mod server;
 mod traces;
@@ -33,7 +34,7 @@ pub mod parts {
 }
 
 pub use atone_tc_server_cli as cli;
-pub use atone_tc_server_management::config::{Config, ConfigError, Otlp, SeataConfig};
+pub use atone_tc_server_management::config::{Config, ConfigError, NacosConfig, Otlp, SeataConfig};
 pub use atone_tc_server_management::security::SecurityError;
 pub use atone_tc_server_management::tokens::OperatorToken;
 pub use atone_tc_server_raft::{raft, state};

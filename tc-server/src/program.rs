@@ -43,7 +43,9 @@ pub async fn main() -> ExitCode {
     log::init(arguments.log, "info,openraft=off");
     socket::raise_open_file_limit();
     if let Some(file) = arguments.config.as_ref().filter(|_| arguments.check) {
-        let found = doctor::check(file);
+        let mut found = doctor::check(file);
+        // `check` has reported a file that cannot be loaded.
+        found.extend(doctor::probe_nacos(&Config::load(file).unwrap_or_default()).await);
         for found in &found {
             match found {
                 Ok(text) => println!("ok    {text}"),

@@ -2,6 +2,7 @@
 //! proxy's embedded coordinator.
 
 use crate::admin::{self, AdminState, Begun};
+use crate::nacos::{self, Registration};
 use crate::traces::Exporter;
 use atone_protocol::client::Embedded;
 use atone_protocol::dyn_future;
@@ -69,6 +70,7 @@ pub struct Running {
     pub http: SocketAddr,
     /// The address for Seata's clients, if it is on.
     pub seata: Option<SocketAddr>,
+    nacos: Option<Registration>,
     members: watch::Sender<Vec<String>>,
     cluster: Arc<Cluster>,
     service: Arc<Service>,
@@ -99,6 +101,10 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
         }
         None => None,
     };
+    let nacos_settings = match &seata_listener {
+        Some(((_, address), _)) => nacos::Settings::of(&config, *address).map_err(StartError::Seata)?,
+        None => None,
+    };
     let security = Security::new(&config, grpc, http)?;
     let exporter = config.otlp.as_ref().map(Exporter::new).transpose();
     let exporter = exporter.map_err(|why| StartError::Traces(format!("[{}otlp] {why}", config.prefix())))?;
@@ -114,7 +120,10 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     let seata = Seata::new(&cluster);
     spawner.spawn("seata purge", Arc::clone(&seata).purge_daily());
     spawner.spawn("seata table writers", Arc::clone(&seata).watch_table_writers());
+    let (nacos, nacos_task) =
+        nacos_settings.map(|settings| Registration::new(settings, Arc::clone(&seata))).unzip();
     let admin = Arc::new(AdminState {
+        nacos: nacos.as_ref().map(Registration::status),
         seata: Arc::clone(&seata),
         cluster: Arc::clone(&cluster),
         audit: Audit::new(&config.data_dir, FORCED),
@@ -162,9 +171,12 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
         spawner.spawn("seata listener", seata::accept(seata, listener, section, spawner.clone()));
         address
     });
+    if let Some(task) = nacos_task {
+        spawner.spawn("nacos", task);
+    }
     tracing::info!(%grpc, %http, "coordinator ready");
     let service = Arc::new(Service::new(Arc::clone(&cluster), spawner.clone()));
-    Ok(Running { grpc, http, seata, members, cluster, service, drain, spawner, _network: network })
+    Ok(Running { grpc, http, seata, nacos, members, cluster, service, drain, spawner, _network: network })
 }
 
 /// The addresses at which others reach these listeners.
@@ -248,10 +260,13 @@ impl Running {
         self.service.embedded()
     }
 
-    /// Shuts down: transfers leadership, closes the listeners and streams, syncs the log and unlocks the data
-    /// directory.
+    /// Shuts down: leaves Nacos, transfers leadership, closes the listeners and streams, syncs the log and unlocks
+    /// the data directory.
     #[dyn_future]
     pub async fn stop(self) {
+        if let Some(nacos) = self.nacos {
+            nacos.stop().await;
+        }
         if let Some(leader) = self.cluster.leader() {
             let flush = async {
                 tokio::join!(leader.flush_begins(), leader.flush_progress(), leader.retire_reporters())

@@ -35,6 +35,9 @@ import org.springframework.context.support.GenericApplicationContext;
  * tables {@code seata_check} and {@code undo_log} are created there. Exits with 1 if anything
  * fails, and with 2 for wrong arguments.
  *
+ * <p>With {@code -Dregistry.type=nacos} and the settings of that registry, the first argument is
+ * not used.
+ *
  * <p>Clients 1.x need {@code --add-opens=java.base/java.lang=ALL-UNNAMED}.
  */
 public class SeataCheck {
@@ -358,7 +361,7 @@ public class SeataCheck {
 
   static void connect(String coordinator, String url) throws Exception {
     System.getProperties().putIfAbsent("org.slf4j.simpleLogger.defaultLogLevel", "error");
-    System.setProperty("registry.type", "file");
+    System.getProperties().putIfAbsent("registry.type", "file");
     System.setProperty("config.type", "file");
     System.setProperty("config.file.name", "file.conf");
     System.setProperty("service.vgroupMapping.default_tx_group", "default");

@@ -11,6 +11,7 @@ pub mod defaults;
 pub mod forwarder;
 mod logs;
 mod mysql;
+pub mod nacos;
 pub mod network;
 pub mod patroni;
 pub mod pgbouncer;

@@ -147,6 +147,8 @@ async fn coordinators(config: &Config) -> Vec<Finding> {
         let mut found =
             vec![Finding::Pass("the coordinator is embedded, because coordinators is not set".into())];
         found.extend(examined.into_iter().map(|one| one.map_or_else(Finding::Fail, Finding::Pass)));
+        let nacos = embedded::probe_nacos(config).await;
+        found.extend(nacos.into_iter().map(|one| one.map_or_else(Finding::Fail, Finding::Pass)));
         let probed = embedded::probe_targets(config).await;
         found.extend(probed.into_iter().map(|one| one.map_or_else(Finding::Note, Finding::Pass)));
         return found;

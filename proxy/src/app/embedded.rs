@@ -64,6 +64,12 @@ pub(crate) async fn probe_targets(config: &Config) -> Vec<Result<String, String>
     atone_tc_server::doctor::probe_targets(&translate(config).unwrap_or_default()).await
 }
 
+/// Checks the Nacos in which it registers.
+pub(crate) async fn probe_nacos(config: &Config) -> Vec<Result<String, String>> {
+    // `diagnose` reports invalid settings.
+    atone_tc_server::doctor::probe_nacos(&translate(config).unwrap_or_default()).await
+}
+
 /// The command line of `atone`, some of whose commands run in this program.
 pub(crate) use atone_tc_server::cli::recovery as command_line;
 /// The result of the `doctor` check for blocked rollbacks.

@@ -54,6 +54,7 @@ const ALARM_NAMES = {
   unhealthy_proxy: "Unhealthy proxy",
   clock_skew: "Clock skew",
   audit_log: "Audit log",
+  nacos: "Nacos",
 };
 /** @type {import("../dom.js").Column[]} */
 const ALARM = [

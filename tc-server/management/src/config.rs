@@ -1,6 +1,10 @@
 //! The coordinator's configuration file. Unknown keys are errors, so that a misspelled key is not silently
 //! ignored.
 
+mod nacos;
+
+pub use nacos::NacosConfig;
+
 use atone_protocol::address::{self, Networks};
 use atone_protocol::tls::Files;
 use atone_tc_server_targets::TargetConfig;
@@ -79,6 +83,8 @@ pub struct SeataConfig {
     pub tenant: String,
     /// The most connections to this node.
     pub max_connections: NonZeroU32,
+    /// The registration in Nacos. It is off without this section.
+    pub nacos: Option<NacosConfig>,
 }
 
 impl Default for SeataConfig {
@@ -88,6 +94,7 @@ impl Default for SeataConfig {
             allow_from: None,
             tenant: String::new(),
             max_connections: const { NonZeroU32::new(2048).unwrap() },
+            nacos: None,
         }
     }
 }

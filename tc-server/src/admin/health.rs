@@ -64,12 +64,13 @@ pub(super) async fn health(
         });
     }
     body.proxies = Some(Vec::new());
-    match (admin.cluster.leader(), leads.filter(|_| forwarded.is_none())) {
+    let leader = admin.cluster.leader();
+    match (&leader, leads.filter(|_| forwarded.is_none())) {
         (Some(leader), _) => {
             body.proxies = Some(leader.proxies().into_iter().map(proxy).collect());
             body.refused_servers = Some(leader.refused_servers());
             body.delivery_problems = Some(leader.delivery_problems());
-            body.problems = Some(admin.problems(&leader));
+            body.problems = Some(admin.problems(leader));
         }
         (None, Some((id, address))) => {
             match Caller(&principal, &headers)
@@ -87,6 +88,12 @@ pub(super) async fn health(
             }
         }
         (None, None) => body.proxies_unknown = Some("the cluster has no leader".to_owned()),
+    }
+    // The leader does not know about the registration of another node.
+    if leader.is_none()
+        && let Some(problem) = admin.nacos_problem()
+    {
+        body.problems.get_or_insert_default().push(problem);
     }
     (code, Json(body)).into_response()
 }

@@ -23,6 +23,11 @@ pub(super) async fn render(
     }
     let mut scrape = Scrape::default();
     admin.seata.collect(&mut scrape);
+    scrape.gauge(
+        "atone_seata_nacos_failing",
+        "1 if this node should register in Nacos, and cannot or must not",
+        u64::from(admin.nacos_problem().is_some()),
+    );
     if let Some(node) = admin.cluster.node() {
         raft(&mut scrape, &node, admin.cluster.leader().is_some());
         totals(&mut scrape, &node);

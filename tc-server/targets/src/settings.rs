@@ -2,6 +2,7 @@
 
 use crate::config::TargetConfig;
 use atone_protocol::targets::{Headers, Policy};
+use std::path::Path;
 use std::time::Duration;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
@@ -118,19 +119,38 @@ pub fn uses_tls(config: &TargetConfig) -> bool {
 
 /// The TLS settings of an HTTP or Kafka target.
 pub fn tls(config: &TargetConfig) -> Result<ClientConfig, String> {
+    client_tls(&TlsFiles {
+        is_used: uses_tls(config),
+        ca_file: config.ca_file.as_deref(),
+        certificate_and_key: config.certificate_file.as_deref().zip(config.key_file.as_deref()),
+    })
+}
+
+/// The keys `ca_file`, `certificate_file` and `key_file` of a section.
+pub struct TlsFiles<'a> {
+    /// Whether the connection has TLS. Otherwise the system's CA certificates are not loaded.
+    pub is_used: bool,
+    /// The CA certificates to trust in place of the system's.
+    pub ca_file: Option<&'a Path>,
+    /// The client certificate and its private key.
+    pub certificate_and_key: Option<(&'a Path, &'a Path)>,
+}
+
+/// Loads the TLS settings of a client.
+pub fn client_tls(files: &TlsFiles<'_>) -> Result<ClientConfig, String> {
     let mut roots = RootCertStore::empty();
-    if let Some(file) = &config.ca_file {
+    if let Some(file) = files.ca_file {
         let certificates = CertificateDer::pem_file_iter(file)
             .map_err(|error| format!("ca_file {}: {error}", file.display()))?;
         if roots.add_parsable_certificates(certificates.map_while(Result::ok)).0 == 0 {
             return Err(format!("ca_file {}: it has no certificate", file.display()));
         }
-    } else if uses_tls(config) {
+    } else if files.is_used {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
     atone_protocol::tls::install_provider();
     let builder = ClientConfig::builder().with_root_certificates(roots);
-    let Some((certificate, key)) = config.certificate_file.as_ref().zip(config.key_file.as_ref()) else {
+    let Some((certificate, key)) = files.certificate_and_key else {
         return Ok(builder.with_no_client_auth());
     };
     let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);

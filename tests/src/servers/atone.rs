@@ -92,6 +92,11 @@ impl Service {
 macro_rules! common {
     ($type:ty) => {
         impl $type {
+            /// Its configuration file.
+            pub fn config(&self) -> PathBuf {
+                self.0.dir.join("config.toml")
+            }
+
             /// Kills it with SIGKILL. It keeps its directory and ports.
             pub fn kill9(&mut self) {
                 self.0.kill9();
@@ -480,11 +485,6 @@ impl Proxy {
     pub fn reset_peak_memory(&mut self) -> Result<usize> {
         std::fs::write(format!("/proc/{}/clear_refs", self.pid()?), "5").or_fail("clear_refs")?;
         self.peak_memory()
-    }
-
-    /// Its configuration file.
-    pub fn config(&self) -> PathBuf {
-        self.0.dir.join("config.toml")
     }
 
     /// Its own HTTP port: health and metrics.

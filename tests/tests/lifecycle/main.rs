@@ -37,6 +37,7 @@ mod manual;
 mod many_databases;
 mod modes;
 mod mysql_servers;
+mod nacos;
 mod observability;
 mod open_branches;
 mod operations;

@@ -1,10 +1,11 @@
 //! Seata's stock Java clients against Atone's coordinator.
 
-use crate::deployment::{admin, doctor, run};
+use crate::deployment::{admin, doctor, run, section};
 use crate::examples::create_tables;
 use atone_tests::api::{Api, atone};
 use atone_tests::install::{self, examples};
 use atone_tests::servers::binaries::{Profile, workspace};
+use atone_tests::servers::nacos::{self, Nacos};
 use atone_tests::servers::process::Process;
 use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy, ports};
@@ -23,15 +24,24 @@ const WORKERS: usize = 8;
 /// A JVM starts slowly on a busy machine.
 const START_ATTEMPTS: usize = 5;
 
+/// A release of Nacos's client that uses HTTP. Later ones use gRPC, which the mock does not have.
+const NACOS_CLIENT: &str = "<dependency><groupId>com.alibaba.nacos</groupId><artifactId>nacos-client</artifactId>\
+    <version>1.4.6</version></dependency>";
+
 async fn check_client(group: &str, version: &str) {
+    check_client_with(group, version, None).await;
+}
+
+/// With `nacos`, the client is given only that registry's address, and the registry fails from the first transaction on.
+async fn check_client_with(group: &str, version: &str, nacos: Option<&Nacos>) {
     let _alone = load::run_alone();
     let dir = TempDir::new("seata").unwrap();
     let source = |name| fs::read_to_string(workspace().join("tests/seata").join(name)).unwrap();
-    fs::write(
-        dir.join("pom.xml"),
-        source("pom.xml").replace("${seata.group}", group).replace("${seata.version}", version),
-    )
-    .unwrap();
+    let mut pom = source("pom.xml").replace("${seata.group}", group).replace("${seata.version}", version);
+    if nacos.is_some() {
+        pom = pom.replace("</dependencies>", &format!("{NACOS_CLIENT}</dependencies>"));
+    }
+    fs::write(dir.join("pom.xml"), pom).unwrap();
     fs::write(dir.join("SeataCheck.java"), source("SeataCheck.java").replace("io.seata", group)).unwrap();
     install::class_path(&dir.join("pom.xml"), &dir.join("jars")).unwrap();
     let jdk = |name| {
@@ -46,19 +56,40 @@ async fn check_client(group: &str, version: &str) {
 
     let (database, port) = (Database::lease(Kind::MySql).unwrap(), ports::free());
     run(&mut admin(&database).await, "CREATE DATABASE shop").await;
-    let proxy =
-        Proxy::start_with(Profile::Debug, None, &[&database], &format!("[seata]\nlisten = {port}")).unwrap();
+    let mut sections = format!("[seata]\nlisten = {port}\n");
+    if let Some(nacos) = nacos {
+        sections += &format!("[seata.nacos]\nservers = '127.0.0.1:{}'", nacos.port());
+    }
+    let proxy = Proxy::start_with(Profile::Debug, None, &[&database], &sections).unwrap();
     let url = |port| {
         format!(
             "jdbc:mysql://127.0.0.1:{port}/shop?user=app&password=app-password&allowPublicKeyRetrieval=true"
         )
     };
     let mut java = jdk("java");
+    let mut coordinators = format!("127.0.0.1:{port}");
+    if let Some(nacos) = nacos {
+        wait::until("the coordinator has registered", async || {
+            nacos.state().instances.keys().next().cloned().ok_or(())
+        })
+        .await;
+        coordinators.clear();
+        java.args(["-Dregistry.type=nacos", "-Dregistry.nacos.group=SEATA_GROUP"]);
+        java.arg(format!("-Dregistry.nacos.serverAddr=127.0.0.1:{}", nacos.port()));
+        // Nacos's client keeps its log and its cache there.
+        java.arg(format!("-Duser.home={}", dir.path().display()));
+    }
     java.args(["-XX:TieredStopAtLevel=1", "--add-opens=java.base/java.lang=ALL-UNNAMED", "SeataCheck"]);
-    let output = java
-        .args([format!("127.0.0.1:{port}"), url(database.port()), url(proxy.port(Kind::MySql))])
-        .output()
-        .unwrap();
+    java.args([coordinators, url(database.port()), url(proxy.port(Kind::MySql))]);
+    let client = std::thread::spawn(move || java.output().unwrap());
+    if let Some(nacos) = nacos {
+        let api = proxy.coordinator_api();
+        while !client.is_finished() && api.counter("atone_transactions_begun_total").unwrap() == 0 {
+            tokio::time::sleep(wait::POLL_INTERVAL).await;
+        }
+        nacos.state().failing = ["list", "register", "heartbeat", "remove"].into();
+    }
+    let output = client.join().unwrap();
     let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
     assert!(text.contains("13 passed, 0 failed"), "{text}");
     assert!(proxy.coordinator_api().locks("").unwrap().is_empty());
@@ -86,6 +117,29 @@ async fn client_2_0_0() {
 #[ignore = "full tier"]
 async fn client_2_6_0() {
     check_client("org.apache.seata", "2.6.0").await;
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn clients_find_their_coordinator_in_nacos() {
+    for (group, version) in [("io.seata", "1.4.2"), ("org.apache.seata", "2.6.0")] {
+        let nacos = Nacos::start(nacos::Version::Two, None).unwrap();
+        check_client_with(group, version, Some(&nacos)).await;
+    }
+}
+
+#[test]
+fn the_doctor_checks_the_nacos_of_the_embedded_coordinator() {
+    let nacos = Nacos::start(nacos::Version::Three, None).unwrap();
+    let file = format!(
+        "[seata]\nlisten = {}\n[seata.nacos]\nservers = '127.0.0.1:{}'\n{}",
+        ports::free(),
+        nacos.port(),
+        section(&format!("mysql://atone@127.0.0.1:{}", ports::free()))
+    );
+    doctor(&file).has("ok", "Nacos lists no coordinator");
+    nacos.state().failing.insert("list");
+    doctor(&file).has("FAIL", "cannot list the instances in Nacos");
 }
 
 #[test]

@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 /// The top-level modules of each crate, from the top layer down. Modules in one string share a layer and do not import each other.
 /// Those joined by `+` count as one module.
 const LAYERS: [(&str, &[&str]); 7] = [
-    ("tc-server/src", &["bin", "lib", "program", "server", "doctor", "admin configured_targets traces"]),
+    (
+        "tc-server/src",
+        &["bin", "lib", "program", "server", "doctor", "admin configured_targets traces", "nacos"],
+    ),
     ("tc-server/node/src", &["network", "service", "seata", "cluster", "leader", "listener drain"]),
     ("tc-server/management/src", &["security audit", "api tokens config"]),
     ("tc-server/raft/src", &["raft", "metrics", "state clock"]),

@@ -442,7 +442,7 @@ pub struct Overview {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Problem {
-    /// `lost_commits`, `two_writers`, `stalled`, `unhealthy_proxy`, `clock_skew` or `audit_log`.
+    /// `lost_commits`, `two_writers`, `stalled`, `unhealthy_proxy`, `clock_skew`, `audit_log` or `nacos`.
     pub kind: String,
     /// Why a proxy is unhealthy: `silent`, `slow` or `no database`.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -6,17 +6,17 @@ use crate::leader::{SeataCall, SeataOutcome, SeataTask};
 use atone_protocol::dyn_future;
 use atone_protocol::messages::Answer;
 use atone_protocol::metrics::{Counter, Scrape, labels};
-use atone_protocol::{Refusal, TxStatus};
+use atone_protocol::{Refusal, TxStatus, Xid};
 use atone_tc_server_management::api;
 use atone_tc_server_raft::{
-    raft::{decode, encode},
+    raft::{ClusterId, decode, encode},
     state::SeataMode,
 };
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// How long a request is sent again. A resource manager gives up after 15 s.
 const RETRY_FOR: Duration = Duration::from_secs(10);
@@ -24,6 +24,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The limit for all attempts. A transaction manager gives up after 30 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(28);
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a node may lack a leader before it counts as unable to serve. An election takes less.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 const WRITERS_INTERVAL: Duration = Duration::from_millis(500);
 const DAY_MS: u64 = 86_400_000;
 /// These two are as in Seata's server.
@@ -139,6 +141,21 @@ impl Seata {
             Err(CallError::Unavailable(_)) => unavailable.inc(),
         };
         result
+    }
+
+    /// Checks that a client's request would reach a leader that has a majority. Returns the id of this node's cluster.
+    #[dyn_future]
+    pub async fn check_leader(&self) -> Result<ClusterId, String> {
+        let me = self.cluster.identity().ok_or("it belongs to no cluster yet")?;
+        // The leader confirms its majority before it calls an xid unknown.
+        let call = SeataCall::Status(Xid::new(self.now(), rand::random()));
+        let answered = async {
+            while let Err(CallError::Unavailable(_)) = Box::pin(self.call_once("", call.clone())).await {
+                sleep(RETRY_PAUSE).await;
+            }
+            me.cluster
+        };
+        timeout(LEADER_TIMEOUT, answered).await.map_err(|_| "it reaches no leader with a majority".to_owned())
     }
 
     async fn call_once(&self, tenant: &str, call: SeataCall) -> CallResult {

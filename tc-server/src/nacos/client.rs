@@ -1,0 +1,164 @@
+//! Runs an operation on any server of a Nacos cluster. It detects the version and logs in as needed.
+
+use super::api::{self, Instance, Operation, Reply, Version};
+use super::http::{Http, Response};
+use super::settings::{Login, Settings};
+use hyper::StatusCode;
+
+/// The most characters of a response that an error shows.
+const MAX_EXCERPT: usize = 200;
+
+/// Why an attempt with one version's API has failed.
+enum Failure {
+    /// The server does not have that API.
+    NoSuchApi,
+    /// The server does not accept the token, or wants one.
+    Denied(String),
+    Other(String),
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Self {
+        Self::Other(why)
+    }
+}
+
+pub(super) struct Client {
+    settings: Settings,
+    http: Http,
+    /// The index of the server that has answered last.
+    server: usize,
+    /// The version whose API has answered last.
+    detected: Option<Version>,
+    token: Option<String>,
+}
+
+impl Client {
+    pub(super) fn new(settings: Settings) -> Self {
+        Self { http: Http::new(settings.tls.clone()), settings, server: 0, detected: None, token: None }
+    }
+
+    pub(super) fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// The version of the server that has answered last.
+    pub(super) fn version(&self) -> Option<Version> {
+        self.detected
+    }
+
+    /// The instances that clients may use.
+    pub(super) async fn list(&mut self) -> Result<Vec<Instance>, String> {
+        match self.run(Operation::List).await? {
+            Reply::Listed(instances) => Ok(instances),
+            Reply::Done | Reply::NotRegistered => Err("the reply has no list".to_owned()),
+        }
+    }
+
+    /// Tries each server once. The error has the reason of each.
+    pub(super) async fn run(&mut self, operation: Operation<'_>) -> Result<Reply, String> {
+        let mut reasons = Vec::new();
+        for _ in 0..self.settings.servers.len() {
+            let server = self.settings.servers[self.server].clone();
+            match self.run_on(&server, operation).await {
+                Ok(reply) => return Ok(reply),
+                Err(why) => reasons.push(format!("{server}: {why}")),
+            }
+            self.server = (self.server + 1) % self.settings.servers.len();
+        }
+        Err(reasons.join("; "))
+    }
+
+    async fn run_on(&mut self, server: &str, operation: Operation<'_>) -> Result<Reply, String> {
+        // After any failure the version is detected again, because the server may have been upgraded. Version 3 comes first:
+        // Nacos 2 answers it with a plain 404, while the releases of Nacos 3 differ in how they refuse the older API.
+        let versions: &[Version] = match (self.settings.version, self.detected.take()) {
+            (Some(Version::Two), _) => &[Version::Two],
+            (Some(Version::Three), _) => &[Version::Three],
+            (None, Some(Version::Two)) => &[Version::Two, Version::Three],
+            (None, Some(Version::Three) | None) => &[Version::Three, Version::Two],
+        };
+        for &version in versions {
+            let had_token = self.token.is_some();
+            let mut result = self.attempt(server, version, operation).await;
+            if had_token && matches!(result, Err(Failure::Denied(_))) {
+                // The token has expired.
+                self.token = None;
+                result = self.attempt(server, version, operation).await;
+            }
+            match result {
+                Ok(reply) => {
+                    self.detected = Some(version);
+                    return Ok(reply);
+                }
+                Err(Failure::NoSuchApi) => {}
+                Err(Failure::Denied(why) | Failure::Other(why)) => return Err(why),
+            }
+        }
+        Err(match self.settings.version {
+            Some(version) => {
+                format!("it has no API of Nacos {}; check version and context_path", version as u8)
+            }
+            None => "it has no API of Nacos 2 or 3; check the port and context_path".to_owned(),
+        })
+    }
+
+    async fn attempt(
+        &mut self,
+        server: &str,
+        version: Version,
+        operation: Operation<'_>,
+    ) -> Result<Reply, Failure> {
+        if let Some(login) = self.settings.login.as_ref().filter(|_| self.token.is_none()) {
+            self.token = Some(self.log_in(server, version, login).await?);
+        }
+        let request = operation.request(version, &self.settings.service, &self.settings.address);
+        let response = self.http.send(server, request, self.token.as_deref()).await?;
+        if response.status == StatusCode::OK
+            && let Some(reply) = operation.reply(version, &response.body)
+        {
+            return Ok(reply);
+        }
+        if lacks_api(&response) {
+            return Err(Failure::NoSuchApi);
+        }
+        let status = response.status.as_u16();
+        if !matches!(response.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+            return Err(
+                format!("unexpected response, HTTP {status}: {}", self.excerpt(&response.body)).into()
+            );
+        }
+        Err(Failure::Denied(match &self.settings.login {
+            Some(Login { username, .. }) => {
+                format!("HTTP {status}; let the user {username} read and write this namespace")
+            }
+            None => format!("HTTP {status}; set username and password_file"),
+        }))
+    }
+
+    /// Returns the token. No error shows the response, which may repeat the password.
+    async fn log_in(&self, server: &str, version: Version, login: &Login) -> Result<String, Failure> {
+        let request = api::login_request(version, &login.username, &login.password()?);
+        let response = self.http.send(server, request, None).await?;
+        if lacks_api(&response) {
+            return Err(Failure::NoSuchApi);
+        }
+        api::access_token(&response.body).ok_or_else(|| {
+            Failure::Other(format!(
+                "cannot log in as {} (HTTP {}); check username and password_file",
+                login.username,
+                response.status.as_u16()
+            ))
+        })
+    }
+
+    /// The start of a response, for display. A server may repeat the token that it has got.
+    fn excerpt(&self, body: &str) -> String {
+        let text = self.token.as_ref().map_or_else(|| body.to_owned(), |token| body.replace(token, "***"));
+        text.chars().filter(|c| !c.is_control()).take(MAX_EXCERPT).collect()
+    }
+}
+
+fn lacks_api(response: &Response) -> bool {
+    matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE | StatusCode::NOT_IMPLEMENTED)
+}

@@ -1,0 +1,84 @@
+//! `atone doctor`'s checks of Nacos. They log in and list the instances, and change nothing.
+
+use super::api::{Instance, describe_foreign};
+use super::client::Client;
+use super::settings::Settings;
+use futures_util::future::join_all;
+
+/// The message of a check that passed or failed.
+type Finding = Result<String, String>;
+
+/// The node whose configuration is checked.
+#[derive(Clone, Copy)]
+pub(crate) enum Node<'a> {
+    Member {
+        cluster_id: &'a str,
+        is_running: bool,
+    },
+    /// It will create a cluster of its own.
+    Founder,
+    /// It will join a cluster, which may be the one that Nacos lists.
+    Joining,
+}
+
+/// Checks each server, and what they list.
+pub(crate) async fn diagnose(settings: &Settings, node: Node<'_>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut listed: Option<Vec<Instance>> = None;
+    for result in join_all(settings.servers.iter().map(|server| list_at(settings, server))).await {
+        match result {
+            Ok((message, instances)) => {
+                findings.push(Ok(message));
+                // A server may lag behind the others.
+                let all = listed.get_or_insert_default();
+                for instance in instances {
+                    if !all.contains(&instance) {
+                        all.push(instance);
+                    }
+                }
+            }
+            Err(why) => findings.push(Err(format!("cannot list the instances in Nacos: {why}"))),
+        }
+    }
+    if let Some(listed) = listed {
+        findings.push(check_instances(settings, &listed, node));
+    }
+    findings
+}
+
+async fn list_at(settings: &Settings, server: &str) -> Result<(String, Vec<Instance>), String> {
+    let mut client = Client::new(Settings { servers: vec![server.to_owned()], ..settings.clone() });
+    let instances = client.list().await?;
+    let api = client.version().map(|version| format!(" with the API of Nacos {}", version as u8));
+    let user = settings.login.as_ref().map(|login| format!(", and accepts the user {}", login.username));
+    Ok((format!("{server} answers{}{}", api.unwrap_or_default(), user.unwrap_or_default()), instances))
+}
+
+fn check_instances(settings: &Settings, listed: &[Instance], node: Node<'_>) -> Finding {
+    let Settings { service, address, .. } = settings;
+    let cluster_id = match node {
+        Node::Member { cluster_id, .. } => Some(cluster_id),
+        Node::Founder => None,
+        Node::Joining => listed.iter().find_map(|one| one.cluster_id.as_deref()),
+    };
+    let is_foreign = |one: &&Instance| one.cluster_id.is_none() || one.cluster_id.as_deref() != cluster_id;
+    let foreign = Vec::from_iter(listed.iter().filter(is_foreign));
+    if !foreign.is_empty() {
+        return Err(describe_foreign(service, &foreign));
+    }
+    if listed.iter().any(|one| one.address == *address) {
+        return Ok(format!("Nacos lists this node as {address}, and no other coordinator, for {service}"));
+    }
+    if matches!(node, Node::Member { is_running: true, .. }) {
+        return Err(format!(
+            "Nacos does not list the running node as {address} for {service}; see atone health, or restart the node if \
+             [seata.nacos] has changed"
+        ));
+    }
+    Ok(match cluster_id.filter(|_| !listed.is_empty()) {
+        Some(id) => format!(
+            "Nacos lists only Atone cluster {id} for {service}; a node of it will register as {address}"
+        ),
+        None => format!("Nacos lists no coordinator for {service}; this node will register as {address}"),
+    })
+}
