@@ -15,6 +15,12 @@ groups:
         annotations:
           summary: "A database went back in time, and committed transactions are half-done."
           description: "Run atone lost list and atone lost show, reconcile, and then run atone lost ack."
+      - alert: AtoneTableHasTwoWriters
+        expr: max by (database, table) (atone_tables_with_two_writers) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Seata's client and the proxy both write {{ $labels.table }} in {{ $labels.database }}, so a rollback can lose a write."
+          description: "Run atone health for the application. Move all writers of that table behind the proxy, or none."
       - alert: AtoneTransactionsStalled
         expr: sum(atone_transactions_stalled) > 0
         for: 1m
@@ -50,6 +56,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.node }} is {{ $value }} log entries behind."
           description: "Check that it runs, and check its disk."
+      - alert: AtoneNacosFailing
+        expr: atone_seata_nacos_failing == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Coordinator {{ $labels.instance }} cannot register in Nacos, or Nacos lists another coordinator."
+          description: "Run atone health against that node, and atone doctor with its configuration."
       - alert: AtoneProxyWithoutCoordinator
         expr: atone_proxy_coordinator_connected == 0
         for: 1m

@@ -50,10 +50,12 @@ const PROBLEM = [
 /** @type {Record<string, string>} */
 const ALARM_NAMES = {
   lost_commits: "Lost commits",
+  two_writers: "Two writers",
   stalled: "Stalled",
   unhealthy_proxy: "Unhealthy proxy",
   clock_skew: "Clock skew",
   audit_log: "Audit log",
+  nacos: "Nacos",
 };
 /** @type {import("../dom.js").Column[]} */
 const ALARM = [

@@ -59,12 +59,13 @@ pub(super) async fn health(
         });
     }
     body.proxies = Some(Vec::new());
-    match (admin.cluster.leader(), leaders_page) {
+    let leader = admin.cluster.leader();
+    match (&leader, leaders_page) {
         (Some(leader), _) => {
             body.proxies = Some(leader.proxies().into_iter().map(proxy).collect());
             body.refused_servers = Some(leader.refused_servers());
             body.delivery_problems = Some(leader.delivery_problems());
-            body.problems = Some(admin.problems(&leader));
+            body.problems = Some(admin.problems(leader));
         }
         (None, Ok(page)) => {
             body.proxies = page.proxies;
@@ -73,6 +74,12 @@ pub(super) async fn health(
             body.problems = page.problems;
         }
         (None, Err(why)) => body.proxies_unknown = Some(why),
+    }
+    // The leader does not know about the registration of another node.
+    if leader.is_none()
+        && let Some(problem) = admin.nacos_problem()
+    {
+        body.problems.get_or_insert_default().push(problem);
     }
     (code, Json(body)).into_response()
 }

@@ -23,6 +23,11 @@ pub(super) async fn render(
     }
     let mut scrape = Scrape::default();
     admin.seata.collect(&mut scrape);
+    scrape.gauge(
+        "atone_seata_nacos_failing",
+        "1 if this node should register in Nacos, and cannot or must not",
+        u64::from(admin.nacos_problem().is_some()),
+    );
     if let Some(node) = admin.cluster.node() {
         raft(&mut scrape, &node, admin.cluster.leader().is_some());
         totals(&mut scrape, &node);
@@ -122,5 +127,17 @@ fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
         "atone_proxies_unhealthy",
         "1 for each proxy that the leader passes over, by cause",
         unhealthy,
+    );
+
+    let mut shared = BTreeMap::from([(labels(&[("database", ""), ("table", "")]), 0)]);
+    for (database, table) in
+        problems.iter().filter_map(|problem| problem.resource.as_ref().zip(problem.table.as_ref()))
+    {
+        shared.insert(labels(&[("database", database), ("table", table)]), 1);
+    }
+    scrape.gauges(
+        "atone_tables_with_two_writers",
+        "1 for each table that both Seata's client and a proxy write",
+        shared,
     );
 }

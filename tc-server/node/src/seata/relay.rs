@@ -6,17 +6,17 @@ use crate::leader::{SeataCall, SeataOutcome, SeataTask};
 use atone_protocol::dyn_future;
 use atone_protocol::messages::Answer;
 use atone_protocol::metrics::{Counter, Scrape, labels};
-use atone_protocol::{Refusal, TxStatus};
+use atone_protocol::{Refusal, TxStatus, Xid};
 use atone_tc_server_management::api;
 use atone_tc_server_raft::{
-    raft::{decode, encode},
+    raft::{ClusterId, decode, encode},
     state::SeataMode,
 };
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// How long a request is sent again. A resource manager gives up after 15 s.
 const RETRY_FOR: Duration = Duration::from_secs(10);
@@ -24,6 +24,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The limit for all attempts. A transaction manager gives up after 30 s.
 const CALL_TIMEOUT: Duration = Duration::from_secs(28);
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a node may lack a leader before it counts as unable to serve. An election takes less.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
+const WRITERS_INTERVAL: Duration = Duration::from_millis(500);
 const DAY_MS: u64 = 86_400_000;
 /// These two are as in Seata's server.
 const FIRST_PURGE: Duration = Duration::from_secs(180);
@@ -140,6 +143,21 @@ impl Seata {
         result
     }
 
+    /// Checks that a client's request would reach a leader that has a majority. Returns the id of this node's cluster.
+    #[dyn_future]
+    pub async fn check_leader(&self) -> Result<ClusterId, String> {
+        let me = self.cluster.identity().ok_or("it belongs to no cluster yet")?;
+        // The leader confirms its majority before it calls an xid unknown.
+        let call = SeataCall::Status(Xid::new(self.now(), rand::random()));
+        let answered = async {
+            while let Err(CallError::Unavailable(_)) = Box::pin(self.call_once("", call.clone())).await {
+                sleep(RETRY_PAUSE).await;
+            }
+            me.cluster
+        };
+        timeout(LEADER_TIMEOUT, answered).await.map_err(|_| "it reaches no leader with a majority".to_owned())
+    }
+
     async fn call_once(&self, tenant: &str, call: SeataCall) -> CallResult {
         match self.cluster.node().and_then(|node| node.leader()).filter(|(id, _)| Some(*id) != self.node()) {
             Some(leader) => self
@@ -213,6 +231,18 @@ impl Seata {
                 .await;
             }
             sleep(Duration::from_millis(DAY_MS)).await;
+        }
+    }
+
+    /// Tells the leader which applications are still connected, whenever a proxy has written one of their tables. Runs forever.
+    #[dyn_future]
+    pub async fn watch_table_writers(self: Arc<Self>) {
+        loop {
+            sleep(WRITERS_INTERVAL).await;
+            if let Some(leader) = self.cluster.leader().filter(|leader| leader.suspects_two_writers()) {
+                let asked_at = Instant::now();
+                leader.resolve_suspected_writers(&self.list().await, asked_at);
+            }
         }
     }
 
