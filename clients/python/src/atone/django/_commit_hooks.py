@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import _restore_context, sync_to_async
 from django.apps import apps
 from django.db import connections, router
 
@@ -68,6 +68,9 @@ class _Hook:
         return self._variables.run(self._run)
 
     def _run(self) -> None:
+        # Django keeps the time zone and the language in asgiref's `Local`, whose variable is valid for only one thread.
+        # This is how asgiref itself hands it to another. It has no public function for that.
+        _restore_context(contextvars.copy_context())
         try:
             with contextlib.ExitStack() as restored:
                 restored.enter_context(self._in_schema(connections[self._alias]))
