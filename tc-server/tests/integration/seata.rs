@@ -193,6 +193,8 @@ async fn bad_input_closes_only_its_own_connection() {
     }
     let xid = good.begin().await;
     assert!(String::from_utf8_lossy(&good.ask(&branch(11, &xid, 2, "")).await).contains("saga modes"));
+    let begin_saga = [vec![0, 1, 0, 0, 0x17, 0x70], text("$Saga_order")].concat();
+    assert!(String::from_utf8_lossy(&good.ask(&begin_saga).await).contains("saga modes"));
     good.0.write_all(&frame(3, b"ping", &[])).await.unwrap();
     assert_eq!(good.read().await, Some((b"ping".to_vec(), Vec::new())));
 }

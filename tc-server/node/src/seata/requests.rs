@@ -38,6 +38,8 @@ mod code {
 const PHASE_ONE_FAILED: u8 = 3;
 const READ_ONLY: u8 = 13;
 
+/// Seata's state machine starts the names of its transactions with this.
+const SAGA_NAME_PREFIX: &str = "$Saga_";
 const NO_SAGAS: &str =
     "Atone does not serve Seata's saga modes; keep this service on seata-server, or use POST /v1/sagas";
 
@@ -99,6 +101,10 @@ impl Handler<'_> {
     }
 
     async fn begin(&self, timeout_ms: i32, name: &str) -> Result<String, CallError> {
+        // By default a state machine registers no branch, and its report comes only after its writes.
+        if name.starts_with(SAGA_NAME_PREFIX) {
+            return Err(NO_SAGAS.to_owned().into());
+        }
         let timeout =
             u64::try_from(timeout_ms).map_err(|_| format!("the timeout of {timeout_ms} ms is negative"))?;
         let xid = Xid::new(self.seata.now(), rand::random()).with_strict_option(None);
