@@ -1,5 +1,8 @@
 package atone;
 
+import java.nio.ByteBuffer;
+import java.nio.CharBuffer;
+import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.Semaphore;
@@ -8,6 +11,9 @@ import java.util.concurrent.atomic.AtomicBoolean;
 
 /** Begins global transactions. Each has a turn under max-concurrency, and the process's owner. */
 final class Admission {
+  /** The coordinator's limit for a name, in UTF-8. */
+  private static final int MAX_NAME_BYTES = 256;
+
   private final Control control;
   private final Ownership ownership;
   private final Semaphore turns;
@@ -37,17 +43,33 @@ final class Admission {
   }
 
   Admitted begin(String name, Duration timeout) {
+    if (SeataContext.isInTry()) {
+      throw new AtoneException(
+          "a global transaction cannot begin within a TCC try, whose writes Atone does not undo",
+          null);
+    }
     takeTurn(timeout);
     Admitted admitted = new Admitted();
     try {
       admitted.owner = ownership.acquire();
-      String xid = control.create(name, timeout, admitted.owner);
+      String xid = control.create(shorten(name), timeout, admitted.owner);
       admitted.scope = new Scope(xid, new ConcurrentLinkedQueue<>());
       return admitted;
     } catch (RuntimeException | Error error) {
       admitted.close();
       throw error;
     }
+  }
+
+  /** Seata names a transaction after its method, with the full class of each parameter. */
+  static String shorten(String name) {
+    if (name == null) {
+      return null;
+    }
+    // The encoder stops before the first character that does not fit.
+    CharBuffer rest = CharBuffer.wrap(name);
+    StandardCharsets.UTF_8.newEncoder().encode(rest, ByteBuffer.allocate(MAX_NAME_BYTES), true);
+    return name.substring(0, rest.position());
   }
 
   private void takeTurn(Duration timeout) {

@@ -77,9 +77,22 @@ public final class Atone {
   /**
    * Applies this package's rules to the transactions that Seata's client begins in this process,
    * until the result is closed. It does nothing without that client. The starter calls it.
+   *
+   * @throws IllegalStateException as {@link #checkSeataDataSources} does
    */
   public Entered superviseSeata() {
+    checkSeataDataSources();
     return SeataTransactions.install(control, admission);
+  }
+
+  /**
+   * Checks each DataSourceProxy that Seata's client has so far, in AT and XA mode. The starter
+   * calls it.
+   *
+   * @throws IllegalStateException if one leads to Atone's proxy
+   */
+  public static void checkSeataDataSources() {
+    SeataDataSources.check();
   }
 
   /**
@@ -186,8 +199,7 @@ public final class Atone {
    * closed.
    */
   public static Supplier<Entered> capture() {
-    Scope scope = Scope.current();
-    return () -> Scope.enter(scope);
+    return Scope.capture();
   }
 
   /** Whether this thread is in a global transaction. */
@@ -232,9 +244,9 @@ public final class Atone {
 
   /** Makes a task run in the current transaction on any thread, as long as this block lasts. */
   public static Runnable carry(Runnable task) {
-    Scope scope = Scope.current();
+    Supplier<Entered> captured = Scope.capture();
     return () -> {
-      try (Entered entered = Scope.enter(scope)) {
+      try (Entered entered = captured.get()) {
         task.run();
       }
     };

@@ -32,8 +32,11 @@ final class Block<T, E extends Throwable> {
   /** Runs it in a transaction that an outer block or another service decides. */
   T runNested(Scope scope) throws E {
     int before = scope.writes.get();
+    boolean isOutermost = scope.awaitsOutermostBlock.getAndSet(false);
     Throwable failure = runWork();
-    if (failure != null && scope.writes.get() > before) {
+    // Seata's client commits whenever its method returns, even with a future that has failed.
+    boolean isHiddenFromSeata = isOutermost && result != null;
+    if (failure != null && (isHiddenFromSeata || scope.writes.get() > before)) {
       scope.failure = failure;
     }
     return outcome();

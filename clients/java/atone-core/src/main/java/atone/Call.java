@@ -18,6 +18,10 @@ final class Call {
     return method.getName();
   }
 
+  Class<?> resultType() {
+    return method.getReturnType();
+  }
+
   /** The first argument, if it has this type. Otherwise null. */
   <T> T first(Class<T> type) {
     return arguments != null && type.isInstance(arguments[0]) ? type.cast(arguments[0]) : null;

@@ -7,6 +7,7 @@ import java.sql.Connection;
 import java.sql.DatabaseMetaData;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
+import java.sql.SQLNonTransientException;
 import java.sql.Statement;
 import java.util.Collections;
 import java.util.Set;
@@ -16,11 +17,18 @@ import java.util.WeakHashMap;
  * A borrowed connection. A local transaction joins before its first statement, so that texts stay
  * the same and drivers' caches keep working. An autocommit statement gets a tag instead. If it
  * cannot have one, it runs in a local transaction of its own.
+ *
+ * <p>A statement that Seata's client takes back neither joins nor gets a tag, or it would be undone
+ * twice. See {@link #isLeftToSeata()}.
  */
 final class ConnectionHandler implements InvocationHandler {
   /** The physical connections that are known to lead to Atone. */
   private static final Set<Connection> VERIFIED =
       Collections.synchronizedSet(Collections.newSetFromMap(new WeakHashMap<>()));
+
+  private static final String TRY_HAS_JOINED =
+      "a TCC try cannot write in a local transaction that has written for the global transaction,"
+          + " because both its cancel and Atone would undo it; call it outside @Transactional";
 
   final Connection target;
   final Connection wrapper = (Connection) proxy(Connection.class, this);
@@ -29,6 +37,9 @@ final class ConnectionHandler implements InvocationHandler {
   private Scope joined;
 
   private int uncommitted;
+
+  /** A tag may have joined a local transaction that is still open. */
+  private boolean hasJoinedByTag;
 
   /** The server may have ended the local transaction, so the next statement joins again. */
   private boolean mayHaveEnded;
@@ -45,11 +56,29 @@ final class ConnectionHandler implements InvocationHandler {
   /** An autocommit statement is running in a local transaction of its own. */
   boolean isInOwnTransaction;
 
+  /** Whether the connection comes from Seata's DataSourceProxy, which undoes its writes. */
+  private final boolean isSeatas;
+
   private final ConnectionObserver observer;
 
   ConnectionHandler(Connection target, ConnectionObserver observer) {
     this.target = target;
     this.observer = observer;
+    isSeatas = isSeatas(target);
+  }
+
+  /** A routing source returns the wrapped connections of its targets. */
+  private static boolean isSeatas(Connection connection) {
+    if (connection != null && Proxy.isProxyClass(connection.getClass())) {
+      InvocationHandler below = Proxy.getInvocationHandler(connection);
+      return below instanceof ConnectionHandler && ((ConnectionHandler) below).isSeatas;
+    }
+    return SeataDataSources.isProxied(connection);
+  }
+
+  /** Whether Seata's client takes this thread's writes back: by its own undo, or by a cancel. */
+  boolean isLeftToSeata() {
+    return isSeatas || SeataContext.isInTry();
   }
 
   static Object proxy(Class<?> type, InvocationHandler handler) {
@@ -97,19 +126,13 @@ final class ConnectionHandler implements InvocationHandler {
 
   /** The text to send. It has a tag if it needs one and can have one. */
   String textFor(Scope scope, Sql kind, String text) throws SQLException {
-    if (!needsTag(scope, kind)) {
+    if (!needsTag(scope, kind) || isLeftToSeata()) {
       return text;
     }
     if (hasWall == null) {
       hasWall = !isSharded() && DruidWall.rejectsComments(target);
     }
-    if (!hasWall || kind == Sql.MIXED) {
-      return Sql.tag(text, scope.xid);
-    }
-    // The wall can be set to rewrite statements, so a write does not rely on a comment.
-    boolean takesTag =
-        kind == Sql.READ && !"PostgreSQL".equals(target.getMetaData().getDatabaseProductName());
-    return takesTag ? Sql.tagAfterSelect(text, scope.xid) : text;
+    return hasWall && kind != Sql.MIXED ? text : Sql.tag(text, scope.xid);
   }
 
   /**
@@ -128,6 +151,40 @@ final class ConnectionHandler implements InvocationHandler {
   /** Runs a statement, whose text is that of {@link #textFor} if it has one. */
   Object execute(Scope scope, Sql kind, boolean hasTag, Atone.Work<Object, Throwable> statement)
       throws Throwable {
+    if (scope == null) {
+      return executeIn(null, kind, hasTag, statement);
+    }
+    boolean mayWrite = kind == Sql.WRITE || kind == Sql.MIXED;
+    if (mayWrite && SeataContext.isInSaga()) {
+      throw refuse(scope, SeataContext.NO_SAGAS, "0A000");
+    }
+    if (!isLeftToSeata()) {
+      return executeIn(scope, kind, hasTag, statement);
+    }
+    if (mayWrite) {
+      if (hasJoinedByTag || uncommitted > 0) {
+        throw refuse(scope, TRY_HAS_JOINED, "55000");
+      }
+      if (joined != null) {
+        leave();
+      }
+      // A failure after this write must prevent the commit, so that Seata takes the write back.
+      scope.writes.incrementAndGet();
+    }
+    return executeIn(null, kind, false, statement);
+  }
+
+  /** A refused write prevents the commit, as one does that the proxy refuses. */
+  private static SQLException refuse(Scope scope, String message, String sqlState) {
+    SQLException refusal = new SQLNonTransientException(message, sqlState);
+    scope.failure = refusal;
+    return refusal;
+  }
+
+  /** Runs a statement as a part of this scope's transaction, or with null as local work. */
+  private Object executeIn(
+      Scope scope, Sql kind, boolean hasTag, Atone.Work<Object, Throwable> statement)
+      throws Throwable {
     // The join and the probe must pass a wrapper below unchanged.
     try (Atone.Entered outside = Scope.hide()) {
       boolean isData = kind == Sql.READ || kind == Sql.WRITE;
@@ -138,7 +195,7 @@ final class ConnectionHandler implements InvocationHandler {
         observer.beforeWrite(target);
       }
       if (isData) {
-        leave();
+        leaveIfCommitted();
       } else if (kind != Sql.SETTING) {
         end(kind == Sql.ROLLBACK ? uncommitted : 0);
         hasBegunByText = kind == Sql.BEGIN;
@@ -146,6 +203,7 @@ final class ConnectionHandler implements InvocationHandler {
       if (hasTag && needsTag(scope, kind)) {
         verify();
         scope.writes.addAndGet(kind == Sql.READ ? 0 : 1);
+        hasJoinedByTag |= kind == Sql.MIXED || !target.getAutoCommit() || hasBegunByText;
       } else if (scope != null && isData) {
         join(scope);
         uncommitted += kind == Sql.WRITE ? 1 : 0;
@@ -171,7 +229,7 @@ final class ConnectionHandler implements InvocationHandler {
     // This commits after an error too, since autocommit would keep the earlier rows of a batch.
     try (AutoCloseable mode = () -> target.setAutoCommit(true);
         AutoCloseable transaction = target::commit) {
-      return execute(scope, kind, false, statement);
+      return executeIn(scope, kind, false, statement);
     } finally {
       isInOwnTransaction = false;
       end(0);
@@ -185,16 +243,22 @@ final class ConnectionHandler implements InvocationHandler {
     }
     joined = null;
     uncommitted = 0;
+    hasJoinedByTag = false;
   }
 
   /** Frees a local transaction that has only read in a block that has committed. */
-  private void leave() throws SQLException {
+  private void leaveIfCommitted() throws SQLException {
     if (joined != null && joined.isCommitted && uncommitted == 0) {
-      try (Statement statement = target.createStatement()) {
-        statement.execute("SELECT atone_leave()");
-      }
-      end(0);
+      leave();
     }
+  }
+
+  private void leave() throws SQLException {
+    try (Atone.Entered outside = Scope.hide();
+        Statement statement = target.createStatement()) {
+      statement.execute("SELECT atone_leave()");
+    }
+    end(0);
   }
 
   private void join(Scope scope) throws SQLException {

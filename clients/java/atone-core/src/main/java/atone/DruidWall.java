@@ -7,8 +7,8 @@ import java.sql.Connection;
 import java.sql.SQLException;
 
 /**
- * Druid's filter against SQL injection. By default it rejects a comment such as the tag. Only on
- * MySQL it accepts one directly after the statement's keyword.
+ * Druid's filter against SQL injection. By default it rejects a comment such as the tag. The few
+ * places where it overlooks one differ between its releases, so none of them is used.
  */
 final class DruidWall {
   private static final boolean HAS_DRUID = hasDruid();

@@ -8,8 +8,10 @@ import java.util.Objects;
 import java.util.Queue;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Supplier;
 import java.util.regex.Pattern;
 
 /**
@@ -70,6 +72,9 @@ final class Scope {
   /** Only Seata's client has joined the transaction, so nobody looks at this scope's end. */
   volatile boolean isUnmanaged;
 
+  /** Seata's client has begun the transaction, and the annotated method has not started yet. */
+  final AtomicBoolean awaitsOutermostBlock = new AtomicBoolean();
+
   volatile boolean hasEnded;
   volatile boolean isRolledBack;
   volatile boolean isCommitted;
@@ -98,12 +103,26 @@ final class Scope {
 
   /** Runs this thread in a scope, or with null outside all, until the result is closed. */
   static Atone.Entered enter(Scope scope) {
-    String seataXid = SeataContext.xid();
+    return enter(scope, SeataContext.branchType());
+  }
+
+  /** Captures this thread's scope for other threads. What a TCC try starts belongs to the try. */
+  static Supplier<Atone.Entered> capture() {
+    Scope scope = current();
+    Object branchType = SeataContext.branchType();
+    return () -> enter(scope, branchType);
+  }
+
+  private static Atone.Entered enter(Scope scope, Object branchType) {
+    String xidBefore = SeataContext.xid();
+    Object branchTypeBefore = SeataContext.branchType();
     SeataContext.set(ifLive(scope) == null ? null : scope.xid);
+    SeataContext.setBranchType(branchType);
     Atone.Entered entered = push(scope);
     return () -> {
       entered.close();
-      SeataContext.set(seataXid);
+      SeataContext.set(xidBefore);
+      SeataContext.setBranchType(branchTypeBefore);
     };
   }
 

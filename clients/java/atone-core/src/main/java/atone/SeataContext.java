@@ -1,14 +1,22 @@
 package atone;
 
 import java.lang.reflect.Method;
+import java.util.Map;
 import java.util.Objects;
 
-/** The thread's xid in Seata's client. Without that client, there is none. */
+/** The thread's xid and branch type in Seata's client. Without that client, there are none. */
 final class SeataContext {
+  static final String NO_SAGAS =
+      "Atone does not serve Seata's saga modes; keep this service on seata-server, or use POST"
+          + " /v1/sagas";
+
+  private static final String BRANCH_TYPE_KEY = "TX_BRANCH_TYPE";
+
   private static final Class<?> ROOT = find("core.context.RootContext");
   private static final Method GET = method("getXID");
   private static final Method BIND = method("bind", String.class);
   private static final Method UNBIND = method("unbind");
+  private static final Method ENTRIES = method("entries");
 
   private SeataContext() {}
 
@@ -36,6 +44,36 @@ final class SeataContext {
       call(UNBIND);
     } else {
       call(BIND, xid);
+    }
+  }
+
+  /** Whether the thread runs the try of a TCC action. */
+  static boolean isInTry() {
+    return "TCC".equals(String.valueOf(branchType()));
+  }
+
+  /** Whether the thread runs a state machine or an annotated saga action. */
+  static boolean isInSaga() {
+    return String.valueOf(branchType()).startsWith("SAGA");
+  }
+
+  /**
+   * The type that Seata has bound to the thread, or null. Seata's own getter would hide it while
+   * the xid is suspended.
+   */
+  static Object branchType() {
+    return ROOT == null ? null : ((Map<?, ?>) call(ENTRIES)).get(BRANCH_TYPE_KEY);
+  }
+
+  /** Binds a result of {@link #branchType}. */
+  static void setBranchType(Object type) {
+    if (Objects.equals(type, branchType())) {
+      return;
+    }
+    if (type == null) {
+      call(method("unbindBranchType"));
+    } else {
+      call(method("bindBranchType", find("core.model.BranchType")), type);
     }
   }
 

@@ -14,13 +14,18 @@ import java.util.concurrent.Future;
  * Applies this package's rules to the transactions that Seata's client begins.
  *
  * <p>Seata's annotation and its API both use one {@code TransactionManager}, which this class
- * wraps. A begin goes through the proxy, so that the transaction is strict and has an owner. The
- * decisions still go through Seata, so its hooks, statuses and exceptions stay the same.
+ * wraps. A begin goes through the proxy, so that the transaction is strict and has an owner. So
+ * does its commit, because only the account that began a transaction may commit it. A rollback
+ * still goes through Seata. Its hooks run as before, and it wraps the exceptions of this class in
+ * its own.
  */
 final class SeataTransactions implements InvocationHandler {
   /** The statuses with which a commit is final. */
   private static final List<String> COMMITTED =
       Arrays.asList("Committed", "Committing", "AsyncCommitting", "CommitRetrying");
+
+  /** Seata's state machine starts the names of its transactions with this. */
+  private static final String SAGA_NAME_PREFIX = "$Saga_";
 
   /** How long after its timeout a transaction is forgotten. It cannot commit by then. */
   private static final Duration GRACE = Duration.ofSeconds(30);
@@ -39,12 +44,24 @@ final class SeataTransactions implements InvocationHandler {
     final String name;
     final Scope scope;
     final Runnable release;
+    final boolean isThroughProxy;
     Future<?> expiry;
 
-    Begun(String name, Scope scope, Runnable release) {
+    /** Why the commit through the proxy has failed, or null. */
+    volatile AtoneException commitError;
+
+    Begun(String name, Admission.Admitted admitted) {
       this.name = name;
-      this.scope = scope;
-      this.release = release;
+      scope = admitted.scope;
+      release = admitted::close;
+      isThroughProxy = true;
+    }
+
+    Begun(String name, String xidOfSeata) {
+      this.name = name;
+      scope = new Scope(xidOfSeata, new ConcurrentLinkedQueue<>());
+      release = () -> {};
+      isThroughProxy = false;
     }
   }
 
@@ -104,21 +121,20 @@ final class SeataTransactions implements InvocationHandler {
     Begun begun = BEGUN.get(String.valueOf(call.first(String.class)));
     if (begun != null && call.name().equals("commit")) {
       return commit(call, begun);
-    } else if (begun != null && call.name().equals("rollback")) {
+    } else if (begun != null && begun.commitError == null && call.name().equals("rollback")) {
       return rollBack(call, begun);
     }
     return call.through(proxy, manager);
   }
 
   private String begin(Call call, String name, Duration timeout) throws Throwable {
+    if (name != null && name.startsWith(SAGA_NAME_PREFIX)) {
+      throw new AtoneException(SeataContext.NO_SAGAS, null);
+    }
     Admission.Admitted admitted = hasProxy ? beginThroughProxy(name, timeout) : null;
     Begun begun =
-        admitted != null
-            ? new Begun(name, admitted.scope, admitted::close)
-            : new Begun(
-                name,
-                new Scope((String) call.on(manager), new ConcurrentLinkedQueue<>()),
-                () -> {});
+        admitted != null ? new Begun(name, admitted) : new Begun(name, (String) call.on(manager));
+    begun.scope.awaitsOutermostBlock.set(true);
     // Code that uses Seata's API may never decide.
     begun.expiry = Control.schedule(() -> forget(begun), timeout.plus(GRACE).toMillis());
     BEGUN.put(begun.scope.xid, begun);
@@ -141,10 +157,13 @@ final class SeataTransactions implements InvocationHandler {
   }
 
   private Object commit(Call call, Begun begun) throws Throwable {
+    // Seata repeats a commit that throws. So the transaction stays known, and keeps its error.
+    if (begun.commitError != null) {
+      throw begun.commitError;
+    }
     Scope scope = begun.scope;
     Throwable obstacle = scope.obstacleToOwnCommit();
     if (obstacle != null) {
-      // Seata repeats a commit that throws. So the transaction stays known, and keeps its obstacle.
       scope.failure = obstacle;
       if (!scope.isRolledBack) {
         Method rollback = manager.getClass().getMethod("rollback", String.class);
@@ -163,11 +182,14 @@ final class SeataTransactions implements InvocationHandler {
           });
     }
     try {
-      Object status = call.on(manager);
+      Object status = begun.isThroughProxy ? commitThroughProxy(call, begun) : call.on(manager);
       scope.isCommitted = COMMITTED.contains(((Enum<?>) status).name());
       return status;
     } finally {
-      forget(begun);
+      begun.release.run();
+      if (begun.commitError == null) {
+        forget(begun);
+      }
       if (scope.isCommitted) {
         Coverage.warnIfEmpty(scope, begun.name);
         scope.outcome.complete(true);
@@ -176,6 +198,20 @@ final class SeataTransactions implements InvocationHandler {
         control.askForOutcome(scope);
       }
     }
+  }
+
+  /**
+   * Returns Seata's status for a commit. A failure is thrown, since Seata ignores most statuses.
+   */
+  private Object commitThroughProxy(Call call, Begun begun) throws ReflectiveOperationException {
+    Object committed = call.resultType().getField("Committed").get(null);
+    try {
+      control.commit(begun.scope);
+    } catch (AtoneException error) {
+      begun.commitError = error;
+      throw error;
+    }
+    return committed;
   }
 
   private Object rollBack(Call call, Begun begun) throws Throwable {

@@ -29,9 +29,6 @@ enum Sql {
   private static final Pattern LEADING_CALL =
       pattern("\\G\\s*(?:\\*\\s+FROM\\s+)?([\\w.\"]+)\\s*\\(");
 
-  /** MySQL reads an optimizer hint only directly after the keyword. */
-  private static final Pattern PLAIN_SELECT = pattern("\\s*SELECT\\s++(?!/\\*)");
-
   /** The built-in functions and keywords that write nothing. All packages have the same list. */
   private static final String READ_FUNCTION_NAMES =
       "ABS ADDDATE AGE ALL ANY_VALUE ARRAY ARRAY_AGG ARRAY_LENGTH ARRAY_TO_JSON"
@@ -110,17 +107,6 @@ enum Sql {
       }
     }
     return false;
-  }
-
-  /**
-   * Puts the tag directly after a leading SELECT. Returns the same text if it has no place there.
-   */
-  static String tagAfterSelect(String text, String xid) {
-    Matcher select = PLAIN_SELECT.matcher(text);
-    if (!select.lookingAt()) {
-      return text;
-    }
-    return select.group() + "/*atone_xid='" + xid + "'*/ " + text.substring(select.end());
   }
 
   /** Puts the tag last, because some code reads a statement's first word. */

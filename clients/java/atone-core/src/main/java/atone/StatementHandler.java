@@ -140,7 +140,7 @@ final class StatementHandler implements InvocationHandler {
   }
 
   private void retag(Scope scope) throws Throwable {
-    if (scope != null && scope.xid.equals(tag)) {
+    if (scope != null && scope.xid.equals(tag) && !connection.isLeftToSeata()) {
       return;
     }
     String text = creation.first(String.class);

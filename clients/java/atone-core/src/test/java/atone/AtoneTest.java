@@ -18,6 +18,7 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.FutureTask;
 import java.util.concurrent.SubmissionPublisher;
 import java.util.concurrent.TimeUnit;
 import javax.sql.DataSource;
@@ -26,6 +27,7 @@ import org.apache.dubbo.rpc.Invocation;
 import org.apache.dubbo.rpc.Invoker;
 import org.apache.dubbo.rpc.RpcException;
 import org.apache.seata.core.context.RootContext;
+import org.apache.seata.core.model.BranchType;
 import org.junit.jupiter.api.Test;
 
 class AtoneTest {
@@ -185,6 +187,75 @@ class AtoneTest {
         });
     assertEquals(null, RootContext.getXID());
     assertEquals(List.of("create", "A", "xid", "B @", "commit"), sent);
+  }
+
+  /** Runs the work as Seata's interceptor runs a TCC try or a saga's action. */
+  private static <T> T inBranch(BranchType type, Atone.Work<T, Exception> work) throws Exception {
+    RootContext.bindBranchType(type);
+    try {
+      return work.run();
+    } finally {
+      RootContext.unbindBranchType();
+    }
+  }
+
+  @Test
+  void aTryIsLeftToItsCancelAlsoWithAReusedStatementOrOnAnotherThread() throws Exception {
+    try (var entered = atone.join(XID).enter()) {
+      var reused = source.getConnection().prepareStatement("A");
+      reused.execute();
+      inBranch(BranchType.TCC, reused::execute);
+      var write = new FutureTask<>(() -> run("B"));
+      var thread = new Thread(inBranch(BranchType.TCC, () -> Atone.carry(write)));
+      thread.start();
+      write.get();
+      reused.execute();
+    }
+    assertEquals(List.of("xid", "A @", "A", "B", "xid", "A @"), sent);
+  }
+
+  @Test
+  void aTryLeavesALocalTransactionThatHasReadAndIsRefusedInOneThatHasWritten() throws Exception {
+    var connection = source.getConnection();
+    connection.setAutoCommit(false);
+    var statement = connection.createStatement();
+    try (var participant = atone.join(XID);
+        var entered = participant.enter()) {
+      statement.execute("SELECT 1");
+      inBranch(BranchType.TCC, () -> statement.execute("A"));
+      connection.commit();
+      statement.execute("B");
+      assertThrows(
+          SQLException.class, () -> inBranch(BranchType.TCC, () -> statement.execute("C")));
+    }
+    assertEquals(
+        List.of("join_local", "SELECT 1", "leave", "A", "join_local", "B", "rollback"), sent);
+  }
+
+  @Test
+  void noGlobalTransactionBeginsInATry() {
+    assertThrows(
+        AtoneException.class,
+        () -> inBranch(BranchType.TCC, () -> atone.transaction("test", () -> run("A"))));
+    assertEquals(List.of(), sent);
+  }
+
+  @Test
+  void aSagasWriteIsRefusedAndPreventsTheCommit() {
+    for (var type : List.of(BranchType.SAGA, BranchType.SAGA_ANNOTATION)) {
+      Atone.Work<Object, RuntimeException> swallowing =
+          () -> assertThrows(SQLException.class, () -> inBranch(type, () -> run("A")));
+      assertThrows(AtoneException.RolledBack.class, () -> atone.transaction("test", swallowing));
+    }
+    assertEquals(List.of("create", "rollback", "create", "rollback"), sent);
+  }
+
+  @Test
+  void aLongNameIsShortenedBetweenCharacters() {
+    assertEquals("a".repeat(256), Admission.shorten("a".repeat(300)));
+    assertEquals("订".repeat(85), Admission.shorten("订".repeat(100)));
+    assertEquals("a".repeat(253), Admission.shorten("a".repeat(253) + "𠮷"));
+    assertEquals("checkout", Admission.shorten("checkout"));
   }
 
   @Test

@@ -19,6 +19,7 @@ import javax.sql.DataSource;
 import org.aopalliance.aop.Advice;
 import org.springframework.aop.Advisor;
 import org.springframework.aop.ClassFilter;
+import org.springframework.aop.config.AopConfigUtils;
 import org.springframework.aop.support.ComposablePointcut;
 import org.springframework.aop.support.DefaultPointcutAdvisor;
 import org.springframework.aop.support.annotation.AnnotationMatchingPointcut;
@@ -27,7 +28,7 @@ import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.config.BeanFactoryPostProcessor;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
-import org.springframework.boot.autoconfigure.AutoConfiguration;
+import org.springframework.beans.factory.support.BeanDefinitionRegistry;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingClass;
@@ -44,14 +45,15 @@ import org.springframework.util.ClassUtils;
 import org.springframework.util.function.SingletonSupplier;
 
 /** Connects Atone to the application's data sources, requests and HTTP clients. */
-@AutoConfiguration
+// @AutoConfiguration came only with Spring Boot 2.7.
+@Configuration(proxyBeanMethods = false)
 @ConditionalOnProperty(name = "atone.enabled", matchIfMissing = true)
 @EnableConfigurationProperties(AtoneProperties.class)
 public class AtoneAutoConfiguration {
   /** Outside {@code @Transactional}, whose default order is the last. */
   private static final int ADVICE_ORDER = -100;
 
-  /** Inside Seata's own advice, whose order is 0, and outside {@code @Transactional}. */
+  /** Outside {@code @Transactional}. {@link SeataAdviceOrder} keeps it inside Seata's advice. */
   private static final int SEATA_ADVICE_ORDER = 100;
 
   private static final String SPRING_MVC = "org.springframework.web.servlet.DispatcherServlet";
@@ -123,6 +125,8 @@ public class AtoneAutoConfiguration {
       if (properties.participant() && !has.test(SPRING_MVC) && !has.test(DUBBO)) {
         throw new IllegalStateException("atone.participant needs Spring MVC or Dubbo");
       }
+      // With spring.aop.auto=false, nothing else may apply the advisors.
+      AopConfigUtils.registerAutoProxyCreatorIfNecessary((BeanDefinitionRegistry) beans);
       if (properties.deferCommitHooks()
           && has.test("org.springframework.transaction.TransactionExecutionListener")) {
         beans.addBeanPostProcessor(hooks.new OfOtherManagers());
@@ -164,6 +168,11 @@ public class AtoneAutoConfiguration {
   static Advisor atoneSeataAdvisor(ObjectProvider<Atone> atone) {
     SeataAdvice advice = new SeataAdvice(SingletonSupplier.of(atone::getObject));
     return advisor(advice.annotations, advice, SEATA_ADVICE_ORDER);
+  }
+
+  @Bean
+  static SeataAdviceOrder atoneSeataAdviceOrder() {
+    return new SeataAdviceOrder();
   }
 
   /** Advises the methods that have one of these annotations, or whose class has. */

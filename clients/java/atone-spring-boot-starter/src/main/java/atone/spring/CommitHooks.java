@@ -14,6 +14,7 @@ import java.util.function.Supplier;
 import javax.sql.DataSource;
 import org.slf4j.MDC;
 import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.core.Ordered;
 import org.springframework.transaction.ConfigurableTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionExecution;
@@ -28,8 +29,8 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
  * <p>Spring reads its list of hooks again after the local commit. So they are replaced during that.
  */
 final class CommitHooks {
-  private static final String EVENT_LISTENER =
-      "org.springframework.transaction.event.TransactionalApplicationListenerSynchronization";
+  /** The package of the listeners' hooks. Spring 5.3 has renamed their class. */
+  private static final String EVENT_LISTENER = "org.springframework.transaction.event.";
 
   /** These libraries release resources in their hooks, which cannot wait. */
   private static final List<String> INFRASTRUCTURE =
@@ -121,7 +122,7 @@ final class CommitHooks {
    * there, so that runs at once. The earlier callbacks are passed on, because the commit that has
    * replaced the hook may have been another connection's.
    */
-  private final class Waiting implements TransactionSynchronization {
+  private final class Waiting implements TransactionSynchronization, Ordered {
     final HookRoutes routes = new HookRoutes(sources);
     private final TransactionSynchronization hook;
     private final boolean isListener;
@@ -135,7 +136,9 @@ final class CommitHooks {
 
     @Override
     public int getOrder() {
-      return hook.getOrder();
+      // Before Spring 5.3, a hook need not have an order.
+      Object any = hook;
+      return any instanceof Ordered ? ((Ordered) any).getOrder() : LOWEST_PRECEDENCE;
     }
 
     @Override

@@ -1,5 +1,6 @@
 package atone.spring;
 
+import atone.Atone;
 import atone.AtoneDataSource;
 import atone.ConnectionObserver;
 import java.lang.reflect.Method;
@@ -26,7 +27,15 @@ final class DataSources implements BeanPostProcessor {
 
   @Override
   public Object postProcessAfterInitialization(Object bean, String name) {
-    if (!(bean instanceof DataSource) || excluded.contains(name)) {
+    if (!(bean instanceof DataSource)) {
+      return bean;
+    }
+    // The check at the end of the start misses a lazy bean. It also comes after the error of an
+    // injection by the class DataSourceProxy, which does not name the fix.
+    if (isProxyOfSeata(bean)) {
+      Atone.checkSeataDataSources();
+    }
+    if (excluded.contains(name)) {
       return bean;
     }
     ConnectionObserver observer = observers.apply((DataSource) bean);
@@ -48,5 +57,12 @@ final class DataSources implements BeanPostProcessor {
                     ? AtoneDataSource.wrap((Connection) call.proceed(), observer)
                     : call.proceed());
     return factory.getProxy(bean.getClass().getClassLoader());
+  }
+
+  /** Seata's automatic proxy gives a bean the interface SeataProxy. */
+  private static boolean isProxyOfSeata(Object bean) {
+    return ClassUtils.getAllInterfacesAsSet(bean).stream()
+        .map(Class::getName)
+        .anyMatch(name -> name.endsWith(".SeataDataSourceProxy") || name.endsWith(".SeataProxy"));
   }
 }

@@ -2,6 +2,7 @@ package atone.spring;
 
 import com.zaxxer.hikari.HikariDataSource;
 import java.lang.reflect.Method;
+import java.util.Map;
 import java.util.function.Supplier;
 import javax.sql.DataSource;
 import org.springframework.aop.framework.AopProxyUtils;
@@ -9,6 +10,7 @@ import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.jdbc.DataSourceBuilder;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
+import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 
 /**
@@ -54,9 +56,10 @@ final class DecisionPool implements Supplier<DataSource>, AutoCloseable {
     if (target != null) {
       return like(target);
     } else if (source instanceof AbstractRoutingDataSource) {
-      AbstractRoutingDataSource routing = (AbstractRoutingDataSource) source;
-      DataSource any = routing.getResolvedDataSources().values().stream().findFirst().orElse(null);
-      DataSource standard = routing.getResolvedDefaultDataSource();
+      // The getters of these fields came with Spring 5.2.9.
+      Map<?, ?> targets = (Map<?, ?>) Reflection.field(source, "resolvedDataSources");
+      Object any = targets.values().stream().findFirst().orElse(null);
+      Object standard = Reflection.field(source, "resolvedDefaultDataSource");
       return like(standard == null ? any : standard);
     } else if (source instanceof DelegatingDataSource) {
       return like(((DelegatingDataSource) source).getTargetDataSource());
@@ -68,6 +71,9 @@ final class DecisionPool implements Supplier<DataSource>, AutoCloseable {
       return copy;
     }
     try {
+      if (!ClassUtils.hasMethod(DataSourceBuilder.class, "derivedFrom", DataSource.class)) {
+        return fromGetters(source);
+      }
       return DataSourceBuilder.derivedFrom((DataSource) source)
           .type(HikariDataSource.class)
           .build();
@@ -76,6 +82,18 @@ final class DecisionPool implements Supplier<DataSource>, AutoCloseable {
           "cannot read the proxy's URL from the primary DataSource; set atone.datasource.url",
           error);
     }
+  }
+
+  /**
+   * Spring Boot before 2.5 cannot derive a pool. Druid, DBCP and the drivers have these getters.
+   */
+  private static HikariDataSource fromGetters(Object source) {
+    HikariDataSource copy = new HikariDataSource();
+    copy.setJdbcUrl((String) Reflection.call(source, "getUrl"));
+    boolean hasUsername = ClassUtils.hasMethod(source.getClass(), "getUsername");
+    copy.setUsername((String) Reflection.call(source, hasUsername ? "getUsername" : "getUser"));
+    copy.setPassword((String) Reflection.call(source, "getPassword"));
+    return copy;
   }
 
   /** The primary source of dynamic-datasource's routing source, or the pool of that. */

@@ -71,6 +71,17 @@ class AtoneAutoConfigurationTest {
   }
 
   @Test
+  void theAnnotationWorksWithoutBootsAopConfiguration() {
+    runner
+        .withPropertyValues("spring.aop.auto=false")
+        .withBean(Orders.class)
+        .run(
+            context ->
+                assertThatThrownBy(context.getBean(Orders.class)::mandatory)
+                    .isInstanceOf(IllegalTransactionStateException.class));
+  }
+
+  @Test
   void wrongPropertiesStopTheStart() {
     for (String wrong : new String[] {"atone.partisipant=true", "atone.forward-to=http://stock"}) {
       runner.withPropertyValues(wrong).run(context -> assertThat(context).hasFailed());
