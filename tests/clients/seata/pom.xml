@@ -87,9 +87,9 @@
   </dependencies>
   <profiles>
     <profile>
-      <id>boot-2.7</id>
+      <id>boot-2.6</id>
       <properties>
-        <boot>2.7.18</boot>
+        <boot>2.6.15</boot>
         <cloud>2021.0.9</cloud>
         <alibaba>2021.0.6.2</alibaba>
       </properties>

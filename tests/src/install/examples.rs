@@ -171,13 +171,17 @@ fn maven_project(example: &str, profile: &str) -> Result<PathBuf> {
     })
 }
 
-/// The Maven profile of the examples that run on Java 8.
+/// The Maven profile for the last release of Spring Boot 2.
 pub const BOOT_2: &str = "boot-2.7";
 
-/// A JVM in the directory of a Maven example that is built with this profile.
+/// A JVM in the directory of a Maven example that is built with this profile. Spring Boot 2 runs on Java 8.
 pub fn jvm(example: &str, profile: &str) -> Result<Command> {
     let dir = maven_project(example, profile)?;
-    let java = if profile == BOOT_2 { super::java_8()? } else { program("java", &["default-jdk-headless"])? };
+    let java = if profile.starts_with("boot-2.") {
+        super::java_8()?
+    } else {
+        program("java", &["default-jdk-headless"])?
+    };
     let mut command = Command::new(java);
     // A short run gains nothing from the optimising compiler.
     command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]).current_dir(dir);

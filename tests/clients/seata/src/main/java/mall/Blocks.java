@@ -3,6 +3,8 @@ package mall;
 import atone.spring.AtoneTransactional;
 import io.seata.spring.annotation.GlobalTransactional;
 import io.seata.tm.api.transaction.Propagation;
+import java.util.concurrent.CompletableFuture;
+import org.springframework.boot.autoconfigure.jdbc.DataSourceProperties;
 import org.springframework.context.annotation.Profile;
 import org.springframework.stereotype.Component;
 
@@ -13,6 +15,17 @@ public interface Blocks {
   void requiresNew(Runnable work);
 
   void notSupported(Runnable work);
+
+  /** Runs the work, and returns the result that it is given. */
+  CompletableFuture<?> returning(Runnable work, CompletableFuture<?> result);
+
+  /** Seata names the transaction after this method's signature, which exceeds 256 bytes. */
+  void withLongSignature(
+      Runnable work,
+      DataSourceProperties first,
+      DataSourceProperties second,
+      DataSourceProperties third,
+      DataSourceProperties fourth);
 
   @Component
   @Profile({"step1", "step3", "step5"})
@@ -32,6 +45,24 @@ public interface Blocks {
     @Override
     @GlobalTransactional(propagation = Propagation.NOT_SUPPORTED)
     public void notSupported(Runnable work) {
+      work.run();
+    }
+
+    @Override
+    @GlobalTransactional
+    public CompletableFuture<?> returning(Runnable work, CompletableFuture<?> result) {
+      work.run();
+      return result;
+    }
+
+    @Override
+    @GlobalTransactional
+    public void withLongSignature(
+        Runnable work,
+        DataSourceProperties first,
+        DataSourceProperties second,
+        DataSourceProperties third,
+        DataSourceProperties fourth) {
       work.run();
     }
   }
@@ -54,6 +85,24 @@ public interface Blocks {
     @Override
     @AtoneTransactional(propagation = atone.spring.Propagation.NOT_SUPPORTED)
     public void notSupported(Runnable work) {
+      work.run();
+    }
+
+    @Override
+    @AtoneTransactional
+    public CompletableFuture<?> returning(Runnable work, CompletableFuture<?> result) {
+      work.run();
+      return result;
+    }
+
+    @Override
+    @AtoneTransactional
+    public void withLongSignature(
+        Runnable work,
+        DataSourceProperties first,
+        DataSourceProperties second,
+        DataSourceProperties third,
+        DataSourceProperties fourth) {
       work.run();
     }
   }

@@ -4,6 +4,7 @@ import com.baomidou.dynamic.datasource.toolkit.DynamicDataSourceContextHolder;
 import com.baomidou.mybatisplus.core.mapper.BaseMapper;
 import java.io.Serializable;
 import java.util.List;
+import java.util.concurrent.CompletableFuture;
 import java.util.function.Supplier;
 import org.apache.ibatis.annotations.Mapper;
 import org.springframework.beans.factory.annotation.Autowired;
@@ -35,6 +36,10 @@ public class Script {
   public interface Entries extends BaseMapper<Entry> {}
 
   @Autowired Blocks blocks;
+
+  @Autowired(required = false)
+  Tcc tcc;
+
   @Autowired Entries entries;
   @Autowired JdbcTemplate jdbc;
   @Autowired TransactionTemplate local;
@@ -70,6 +75,20 @@ public class Script {
         break;
       case "not_supported":
         blocks.notSupported(rest);
+        break;
+      case "long_signature":
+        blocks.withLongSignature(rest, null, null, null, null);
+        break;
+      case "failed_future":
+        CompletableFuture<?> failed = new CompletableFuture<>();
+        failed.completeExceptionally(new IllegalStateException("planned"));
+        blocks.returning(rest, failed).join();
+        break;
+      case "tcc":
+        tcc.reserve(step.number);
+        break;
+      case "fenced_tcc":
+        tcc.reserveWithFence(step.number);
         break;
       case "local":
         local.executeWithoutResult(status -> rest.run());
