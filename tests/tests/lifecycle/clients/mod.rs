@@ -6,6 +6,7 @@ mod one_transaction;
 mod owners;
 mod peers;
 mod rules;
+mod seata_setups;
 mod service;
 mod stacks;
 
