@@ -1,10 +1,12 @@
 package atone;
 
 import java.lang.reflect.Field;
+import java.lang.reflect.InvocationTargetException;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.Arrays;
+import java.util.Collections;
 import java.util.List;
 import java.util.Map;
 import javax.sql.DataSource;
@@ -48,9 +50,7 @@ final class SeataDataSources {
       return;
     }
     try (Atone.Entered outside = Scope.enter(null)) {
-      Object manager = managers.getMethod("get").invoke(null);
-      Map<?, ?> resources = (Map<?, ?>) managers.getMethod("getManagedResources").invoke(manager);
-      for (Map.Entry<?, ?> entry : resources.entrySet()) {
+      for (Map.Entry<?, ?> entry : resources(managers).entrySet()) {
         Object resource = entry.getValue();
         if (resource instanceof DataSource && wrapsAtone(resource)) {
           String kind = resource.getClass().getSimpleName();
@@ -63,6 +63,21 @@ final class SeataDataSources {
       throw new IllegalStateException(
           "cannot find out whether a DataSourceProxy of Seata leads to Atone's proxy", error);
     }
+  }
+
+  private static Map<?, ?> resources(Class<?> managers) throws ReflectiveOperationException {
+    Object manager;
+    try {
+      manager = managers.getMethod("get").invoke(null);
+    } catch (InvocationTargetException error) {
+      if (!(error.getCause() instanceof LinkageError)) {
+        throw error;
+      }
+      // Without Seata's configuration, the manager's class cannot be initialized. Then there is no
+      // DataSourceProxy either, since its constructor makes the same call.
+      return Collections.emptyMap();
+    }
+    return (Map<?, ?>) managers.getMethod("getManagedResources").invoke(manager);
   }
 
   private static boolean wrapsAtone(Object proxy)

@@ -1,5 +1,6 @@
 package atone;
 
+import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
@@ -248,6 +249,11 @@ class AtoneTest {
       assertThrows(AtoneException.RolledBack.class, () -> atone.transaction("test", swallowing));
     }
     assertEquals(List.of("create", "rollback", "create", "rollback"), sent);
+  }
+
+  @Test
+  void seatasJarWithoutItsConfigurationDoesNotStopTheStart() {
+    assertDoesNotThrow(Atone::checkSeataDataSources);
   }
 
   @Test
