@@ -79,12 +79,12 @@ pub(crate) async fn before_statement(
     };
 
     let mut coverage = if reading == Reading::Copies { Coverage::AllTables } else { Coverage::Loads };
+    let needs_preparation = txn.reads.may_be_serializable() || txn.reads.log.is_full();
     match statement.class() {
-        _ if is_plain_read => {
-            if reading == Reading::Returns && (txn.reads.may_be_serializable() || txn.reads.log.is_full()) {
-                coverage = Box::pin(prepare_read(link, txn, execution, may_have_set)).await?;
-            }
+        _ if is_plain_read && reading == Reading::Returns && needs_preparation => {
+            coverage = Box::pin(prepare_read(link, txn, execution, may_have_set)).await?;
         }
+        _ if is_plain_read => {}
         Class::Locking(locking) => {
             let locks_parents = locking
                 .as_ref()

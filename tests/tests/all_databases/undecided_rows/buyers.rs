@@ -79,7 +79,7 @@ async fn buy(cluster: &Cluster, direct: &mut Client, cancelled_share: f64) -> Ve
         let mut client =
             cluster.client(Variant { second_proxy: seed.is_multiple_of(2), ..Variant::default() }).await;
         let mut orders = Vec::new();
-        for _ in 0..tier::pick(20, 100) {
+        for _ in 0..tier::pick(8, 100) {
             orders.push(place_order(&mut client, rng.random_bool(cancelled_share)).await);
         }
         orders

@@ -127,7 +127,7 @@ fn cover_pairs(sizes: &[usize]) -> Vec<Vec<usize>> {
     let mut combinations = Vec::new();
     while let Some(first_pair) = missing.last() {
         let mut chosen = first_pair.to_vec();
-        for field in 0..sizes.len() {
+        for (field, size) in sizes.iter().enumerate() {
             if chosen.iter().any(|(chosen_field, _)| *chosen_field == field) {
                 continue;
             }
@@ -136,7 +136,7 @@ fn cover_pairs(sizes: &[usize]) -> Vec<Vec<usize>> {
             };
             // Ties go to each value in turn, so that no value fills most of the combinations.
             let mut candidates = Vec::from_iter(choices_of(field));
-            candidates.rotate_left(combinations.len() % sizes[field]);
+            candidates.rotate_left(combinations.len() % size);
             let best = candidates.into_iter().max_by_key(gain).expect("a field has values");
             chosen.push(best);
         }
