@@ -22,7 +22,7 @@ pub(crate) const LOCAL: &[(&str, &str)] = &[
         "Q CREATE TEMP TABLE tmp (id int PRIMARY KEY, v int)\nQ INSERT INTO tmp VALUES (1, 1), (2, 2)\nQ UPDATE tmp SET v = 2 RETURNING v\nQ BEGIN
          Q CREATE TABLE fresh (id int PRIMARY KEY, v int)\nQ INSERT INTO fresh VALUES (1, 1)\nQ UPDATE fresh SET id = 2, v = v + 1\nQ UPDATE t SET v = 1 WHERE id = 1\nQ ALTER TABLE fresh ADD x int
          Q UPDATE fresh SET x = 1 RETURNING *\nQ DROP TABLE fresh\nQ COMMIT\nQ CREATE TEMP VIEW t AS SELECT 1 AS id, 2 AS v\nQ UPDATE t SET v = 1\nQ DROP VIEW t\nQ UPDATE t SET v = 9 WHERE id = 1 RETURNING v
-         Q INSERT INTO t (id) SELECT g FROM generate_series(10, 20) g\nQ SELECT count(*) INTO made FROM t\nQ DELETE FROM made\nQ TRUNCATE made",
+         Q INSERT INTO t (id) SELECT g FROM generate_series(10, 20) g\nQ SELECT count(*) INTO made FROM tmp\nQ DELETE FROM made\nQ TRUNCATE made",
     ),
     (
         "columns and tables of odd kinds",

@@ -13,6 +13,7 @@ fn tables() -> String {
         CREATE TABLE part1 PARTITION OF part FOR VALUES IN (1); CREATE TABLE part2 PARTITION OF part FOR VALUES IN (2);
         INSERT INTO part VALUES (1, 1, 0), (2, 2, 0);
         CREATE TYPE mood AS ENUM ('sad'); CREATE TABLE m (id int PRIMARY KEY, m mood, v int); INSERT INTO m VALUES (1, 'sad', 0);
+        CREATE TABLE ddl_source (id int PRIMARY KEY, v int); INSERT INTO ddl_source VALUES (1, 0);
         CREATE TABLE other (id int PRIMARY KEY, v int); INSERT INTO other VALUES (1, 0)"
     )
 }
@@ -71,7 +72,12 @@ async fn a_table_with_a_locked_row_is_not_emptied_dropped_or_reshaped() {
             (HELD, "CREATE UNIQUE INDEX CONCURRENTLY ON t (v)", "t"),
             (HELD, "CREATE RULE a AS ON UPDATE TO t DO INSTEAD NOTHING", "t"),
             (HELD, "ALTER INDEX t_pkey RENAME TO t_key", "t"),
-            (HELD, "CREATE TABLE old AS WITH a AS (UPDATE t SET v = 0 RETURNING id) SELECT * FROM a", "t"),
+            // After DDL, a read counts for the tables of its names in all schemas. No other test has this name.
+            (
+                "UPDATE ddl_source SET v = 1",
+                "CREATE TABLE old AS WITH a AS (UPDATE ddl_source SET v = 0 RETURNING id) SELECT * FROM a",
+                "ddl_source",
+            ),
             (
                 HELD,
                 "ALTER SCHEMA shop_local_tables RENAME TO moved; ALTER SCHEMA moved RENAME TO shop_local_tables",

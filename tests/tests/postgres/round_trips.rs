@@ -2,7 +2,7 @@
 
 use crate::case::schema;
 use atone_tests::postgres::script::play;
-use atone_tests::postgres::{PgSchema, Raw};
+use atone_tests::postgres::{PgFixture, PgSchema, Raw};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
@@ -24,7 +24,6 @@ const TABLES: &str = "CREATE TABLE t (id int PRIMARY KEY, v int, w int); INSERT 
     CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN UPDATE log SET n = n + 1 WHERE id = 1; RETURN NULL; END$$;
     CREATE TRIGGER noted AFTER UPDATE ON g FOR EACH ROW EXECUTE FUNCTION note();
     CREATE FUNCTION bump(at int) RETURNS int LANGUAGE sql AS 'UPDATE t SET v = v + 1 WHERE id = at RETURNING v';
-    CREATE VIEW tv AS SELECT id, v FROM t;
     CREATE PROCEDURE bumps(at int) LANGUAGE sql AS 'UPDATE t SET v = v + 1 WHERE id = at'";
 
 /// Statements that are prepared first.
@@ -92,7 +91,6 @@ const SHAPES: &[(&str, usize)] = &[
     ("Q SET search_path = shop_round_trips\nQ UPDATE t SET v = 5 WHERE id = #", 1),
     ("Q SET search_path = shop_round_trips\nB - ut #\nE -\nS", 1),
     ("Q SET search_path = shop_round_trips\nP - UPDATE t SET v = 5 WHERE w = #\nB - -\nD P -\nE -\nS", 2),
-    ("Q SET search_path = shop_round_trips\nQ UPDATE tv SET v = 5 WHERE id = #", 1),
     ("Q SET ROLE NONE\nQ UPDATE g SET v = 5 WHERE id = #", 1),
     ("Q RESET ALL\nQ UPDATE t SET v = 5 WHERE id = #", 1),
     ("Q DISCARD ALL\nQ UPDATE t SET v = 5 WHERE id = #", 1),
@@ -185,6 +183,37 @@ async fn a_source_is_looked_up_while_a_table_of_its_name_is_undecided() {
     let mut holder = Session::open(kind, port, &other.name).await.unwrap();
     holder.query("SELECT atone_begin()").await.unwrap();
     holder.query("UPDATE twin_source SET v = 1 WHERE id = 1").await.unwrap();
+    assert_eq!(RoundTripCounter::in_a_round(4, &trips).await, 4);
+    holder.query("SELECT atone_commit()").await.unwrap();
+}
+
+/// The view's table may have a hidden row. No other test may leave rows undecided, so this one has its own server.
+#[tokio::test]
+async fn a_view_is_looked_up_only_while_the_database_has_undecided_rows() {
+    let kind = Kind::Pg15;
+    let fixture = PgFixture::private(kind);
+    let tables = "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 0), (2, 0);
+        CREATE VIEW tv AS SELECT id, v FROM t";
+    let schema = fixture.schema(kind, "round_trips_view", tables).await;
+    let round_trips = RoundTripCounter::to(fixture.database(kind).port()).unwrap();
+    let databases = [(kind, round_trips.port())];
+    let proxy = Proxy::start_at(Profile::Debug, Some(&fixture.coordinator.grpc()), &databases, "").unwrap();
+    let port = proxy.port(kind);
+    Session::open(kind, port, &schema.name).await.unwrap().enlist(&["t"]).await.unwrap();
+    let trips = async |rounds: usize| {
+        let (connection, mut app) =
+            round_trips.open_session(async || connect(&schema, port).await.unwrap()).await;
+        for _ in 0..rounds {
+            app.query("SET search_path = shop_round_trips_view").await.unwrap();
+            assert_eq!(app.one("UPDATE tv SET v = 5 WHERE id = 1 RETURNING v").await.unwrap(), "5");
+        }
+        round_trips.of_connection(connection)
+    };
+    assert_eq!(RoundTripCounter::in_a_round(3, &trips).await, 3);
+
+    let mut holder = Session::open(kind, port, &schema.name).await.unwrap();
+    holder.query("SELECT atone_begin()").await.unwrap();
+    holder.query("INSERT INTO t VALUES (3, 0)").await.unwrap();
     assert_eq!(RoundTripCounter::in_a_round(4, &trips).await, 4);
     holder.query("SELECT atone_commit()").await.unwrap();
 }
