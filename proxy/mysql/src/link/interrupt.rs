@@ -61,8 +61,9 @@ impl Interrupts {
             && let Some((gate, write_log)) = &self.gate
             && let Some(cycle) = gate.cycle().await
         {
-            let failure = self.deadlock.insert(PreparedWait::error(self.prepared_wait.as_ref(), &cycle));
-            write_log.failed(failure);
+            let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
+            write_log.failed(&failure);
+            let failure = self.deadlock.insert(failure.repeated());
             return ServerError { code: error::code(failure), payload: error::payload(failure).into() };
         }
         let error = ServerError { code, payload };
