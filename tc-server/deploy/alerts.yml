@@ -125,6 +125,13 @@ groups:
         annotations:
           summary: "A {{ $labels.task }} task of proxy {{ $labels.instance }} has panicked."
           description: "This is a bug. Report it with the proxy's log."
+      - alert: AtoneProxyCertificateExpires
+        expr: atone_proxy_certificate_expires_seconds - time() < 14 * 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate that proxy {{ $labels.instance }} shows to {{ $labels.peer }} expires within two weeks."
+          description: "Renew it. The proxy reloads the one for coordinators by itself, and the one for clients on SIGHUP."
       - alert: AtoneCertificateExpires
         expr: atone_certificate_expires_seconds - time() < 14 * 86400
         for: 1h

@@ -6,6 +6,7 @@ use atone_protocol::{
     metrics::{self, Scrape, labels},
     primaries::Standing,
     socket,
+    tls::Tls,
 };
 use atone_proxy_backend::Backend;
 use atone_proxy_io::{
@@ -14,6 +15,7 @@ use atone_proxy_io::{
         gateway::{self, GatewayMetrics},
         sessions::SessionCounter,
     },
+    net::client_tls::ClientTls,
     tasks,
 };
 use axum::{
@@ -48,6 +50,10 @@ pub(crate) struct Status {
 pub(crate) struct HttpState {
     pub status_view: watch::Receiver<Status>,
     pub metrics: Arc<SessionCounter>,
+    /// The certificate for clients.
+    pub client_tls: Option<Arc<ClientTls>>,
+    /// The certificate for the coordinators.
+    pub coordinator_tls: Option<Arc<Tls>>,
     /// They are set as the last step of the start.
     pub gateways: Arc<OnceLock<Vec<RunningGateway>>>,
     /// Cancelled when shutdown begins.
@@ -247,6 +253,17 @@ async fn scrape(State(page): State<HttpState>) -> impl IntoResponse {
         "atone_proxy_coordinator_retries_total",
         "Retried requests to the coordinators, by reason",
         retries,
+    );
+    let expiries = [
+        ("clients", page.client_tls.as_ref().map(|tls| tls.expires())),
+        ("coordinators", page.coordinator_tls.as_ref().map(|tls| tls.expires())),
+    ];
+    scrape.gauges(
+        "atone_proxy_certificate_expires_seconds",
+        "Unix time at which the proxy's certificate for clients, or for the coordinators, expires",
+        expiries.into_iter().filter_map(|(peer, expires)| {
+            Some((labels(&[("peer", peer)]), u64::try_from(expires?).unwrap_or_default()))
+        }),
     );
     let mut panics = tasks::panics();
     // One series always exists, so that a dashboard shows 0.

@@ -34,7 +34,7 @@ const NEW_DATABASE_WAIT: Duration = Duration::from_secs(10);
 
 /// What the listeners of all databases share.
 pub(crate) struct Listeners {
-    tls: Option<Arc<ClientTls>>,
+    pub tls: Option<Arc<ClientTls>>,
     password_key: Arc<PasswordKey>,
     /// Counts the sessions of the whole proxy.
     all_sessions: Arc<SessionCounter>,

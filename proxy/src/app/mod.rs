@@ -73,6 +73,8 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     let page = http::HttpState {
         status_view: page,
         metrics: metrics.clone(),
+        client_tls: listeners.tls.clone(),
+        coordinator_tls: certificate.clone(),
         gateways: Arc::default(),
         shutdown: ending.clone(),
     };

@@ -5,6 +5,9 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// Keys that only a proxy's file has.
+const PROXY_KEYS: [&str; 4] = ["database", "gateway", "defaults", "coordinators"];
+
 /// Why the check did not pass.
 #[derive(Debug, thiserror::Error)]
 pub enum DoctorError {
@@ -33,15 +36,18 @@ pub enum DoctorError {
 pub(super) fn run(file: &Path) -> Result<String, DoctorError> {
     let failed = |why: String| DoctorError::File { file: file.to_owned(), why };
     let text = std::fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;
-    // Only a proxy's file has databases or gateways. Report just the parser's message: the quoted line could hold a
-    // password.
-    let table: toml::Table = text.parse().map_err(|e: toml::de::Error| failed(e.message().to_owned()))?;
-    let name = if table.contains_key("database") || table.contains_key("gateway") {
-        "atone-proxy"
-    } else {
-        "atone-tc"
-    };
+    let table: toml::Table = text.parse().map_err(|error| failed(syntax_error(&text, &error)))?;
+    // A coordinator's file may be empty, so only its name shows that such a file is meant for a proxy.
+    let is_for_proxy = PROXY_KEYS.iter().any(|key| table.contains_key(*key))
+        || file.file_name().is_some_and(|name| name.to_string_lossy().contains("proxy"));
+    let name = if is_for_proxy { "atone-proxy" } else { "atone-tc" };
     run_program(name, &["--check"], file)
+}
+
+/// The parser's message, with the number of its line. The line itself could hold a password.
+fn syntax_error(text: &str, error: &toml::de::Error) -> String {
+    let line = error.span().and_then(|span| text.get(..span.start)).map(|before| before.split('\n').count());
+    line.map(|line| format!("line {line}: ")).unwrap_or_default() + error.message()
 }
 
 /// Runs the proxy's check of the tables.

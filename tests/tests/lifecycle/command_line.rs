@@ -117,6 +117,47 @@ async fn init_writes_a_file_and_prints_the_grants_that_make_it_work() {
     }
 }
 
+/// On RDS, the members of `rds_iam` cannot log in with a password.
+#[tokio::test]
+async fn init_prints_no_grant_that_locks_its_account_out() {
+    let (database, dir) = (Database::lease(Kind::Pg15).unwrap(), TempDir::new("init").unwrap());
+    let mut admin = admin(&database).await;
+    for statement in [
+        "CREATE USER bare PASSWORD 'secret'",
+        "CREATE ROLE rds_iam",
+        "CREATE ROLE with_token IN ROLE rds_iam",
+        "CREATE ROLE indirect IN ROLE with_token",
+        "CREATE ROLE with_password",
+    ] {
+        admin.query(statement).await.unwrap();
+    }
+    for owner in ["with_token", "indirect", "with_password"] {
+        admin.query(&format!("CREATE TABLE of_{owner} (id int PRIMARY KEY)")).await.unwrap();
+        admin.query(&format!("ALTER TABLE of_{owner} OWNER TO {owner}")).await.unwrap();
+    }
+    let printed = atone(&dir, &["init", &url_as(&database, "bare")]).unwrap();
+    for grant in printed.lines().filter(|line| line.starts_with("  ")) {
+        admin.query(grant).await.expect(grant);
+    }
+    let roles = "SELECT pg_has_role('bare', 'rds_iam', 'MEMBER')::text, pg_has_role('bare', 'with_password', 'MEMBER')::text";
+    assert_eq!(admin.query(roles).await.unwrap(), [["false", "true"]], "{printed}");
+    assert!(printed.contains("that role has rds_iam"), "{printed}");
+}
+
+#[test]
+fn doctor_fails_a_file_without_a_database_and_names_the_line_of_a_syntax_error() {
+    let dir = TempDir::new("doctor").unwrap();
+    for (name, text, said) in [
+        ("proxy.toml", "", "no [[database]]"),
+        ("shop.toml", "defaults = \"0.7\"", "no [[database]]"),
+        ("shop.toml", "# é\r\n[[database]]\r\nurl = \"mysql://u:hidden@localhost\r\n", "line 3: "),
+    ] {
+        std::fs::write(dir.join(name), text).unwrap();
+        let error = atone(&dir, &["doctor", "--config", name]).unwrap_err().to_string();
+        assert!(error.contains(said) && !error.contains("hidden"), "{text}: {error}");
+    }
+}
+
 #[test]
 fn init_keeps_the_file_of_a_database_that_it_cannot_reach() {
     let dir = TempDir::new("init").unwrap();

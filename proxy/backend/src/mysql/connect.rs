@@ -58,7 +58,7 @@ impl Connector {
         let encrypted = plain
             .clone()
             .ssl_opts(ssl_options(&account.tls))
-            .enable_cleartext_plugin(mode == SslMode::VerifyFull);
+            .enable_cleartext_plugin(account.tls.authenticates_server);
         let uses_tls = Arc::new(AtomicBool::new(mode != SslMode::Disable));
         Self {
             name: name.to_owned(),

@@ -52,7 +52,7 @@ impl MySql {
         let identified = server::identify(&mut conn, settings.is_mariadb()).await.map(drop).map_err(wrap);
         let is = format!("connected as '{}', version {}", account.user, settings.get("version"));
         let mut found = vec![
-            Finding::of(name, Ok(()), &is),
+            Finding::of(name, settings.check_release(name), &is),
             Finding::of(
                 name,
                 privileges::check(&mut conn, name, &account.schemas.0).await,

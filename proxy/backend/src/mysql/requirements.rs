@@ -51,6 +51,16 @@ impl ServerSettings {
         }
     }
 
+    /// Fails for a release that is older than the supported ones.
+    pub(crate) fn check_release(&self, name: &str) -> Result<(), BackendError> {
+        let version = self.get("version");
+        if is_supported(version) {
+            return Ok(());
+        }
+        let what = format!("its version is {version}; MySQL 8.0 or MariaDB 10.11 or newer is needed");
+        Err(BackendError::misconfigured(name, what))
+    }
+
     /// MariaDB shows its lock waits without the performance schema.
     pub(crate) fn examine_lock_waits(&self, name: &str) -> Finding {
         Finding::unless(
@@ -66,4 +76,31 @@ impl ServerSettings {
 /// A switch reads as a number or as a word, and `read_only` has several words for "on" in MariaDB 12.
 pub(super) fn is_on(value: &str) -> bool {
     !["", "0", "OFF"].iter().any(|off| value.eq_ignore_ascii_case(off))
+}
+
+fn is_supported(version: &str) -> bool {
+    let mut numbers = version.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
+    let oldest = if version.contains("MariaDB") { (10, 11) } else { (8, 0) };
+    numbers.next().zip(numbers.next()).is_some_and(|release| release >= oldest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_supported;
+
+    #[test]
+    fn an_old_or_unreadable_release_is_not_supported() {
+        for version in [
+            "8.0.31-google",
+            "8.0.mysql_aurora.3.05.2",
+            "9.6.0",
+            "10.11.19-MariaDB-0+deb12u1",
+            "11.4.2-MariaDB",
+        ] {
+            assert!(is_supported(version), "{version}");
+        }
+        for version in ["5.7.44-log", "10.6.18-MariaDB", "10.2.44-MariaDB-log", "8", ""] {
+            assert!(!is_supported(version), "{version}");
+        }
+    }
 }

@@ -76,8 +76,10 @@ pub(super) async fn can_suppress_triggers(client: &Client) -> Result<bool, Error
 const UNWRITABLE_SCHEMAS: &str = "SELECT DISTINCT n.nspname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE n.nspname::text = ANY ($1) AND c.relkind IN ('r', 'p') AND NOT (has_table_privilege(c.oid, 'INSERT') \
     AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE')) ORDER BY 1";
-/// The owners of tables in the schemas `$1`, or in any if that is empty, as whom an undo cannot run yet.
-const UNREACHABLE_OWNERS: &str = "SELECT DISTINCT r.rolname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+/// The owners of tables in the schemas `$1`, or in any if that is empty, as whom an undo cannot run yet. The second column says that
+/// the grant would make the service account a member of `rds_iam`. On RDS it could then no longer log in with a password.
+const UNREACHABLE_OWNERS: &str = "SELECT DISTINCT r.rolname::text, coalesce(pg_has_role(r.oid, to_regrole('rds_iam'), 'MEMBER') \
+    AND NOT pg_has_role(to_regrole('rds_iam'), 'MEMBER'), false) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     JOIN pg_roles r ON r.oid = c.relowner WHERE (cardinality($1) = 0 OR n.nspname::text = ANY ($1)) AND c.relkind IN ('r', 'p') \
     AND c.relpersistence = 'p' AND NOT r.rolsuper AND NOT pg_has_role(r.oid, current_user, 'MEMBER') AND NOT pg_has_role(r.oid, \
     CASE WHEN current_setting('server_version_num')::int4 < 160000 THEN 'MEMBER' ELSE 'SET' END) ORDER BY 1";
@@ -103,11 +105,19 @@ pub(super) async fn missing_grants(client: &Client, account: &Account) -> Result
     }
 
     // Without one of the following, the proxy refuses only the tables concerned.
+    for row in client.query_typed(UNREACHABLE_OWNERS, &[(schemas, Type::TEXT_ARRAY)]).await? {
+        let grant = format!("GRANT {} TO {user}", quote(row.try_get(0)?));
+        found.push(if row.try_get(1)? {
+            let purpose = "to undo writes as the owner of that role's tables. Do not run it while the service account logs in \
+                with a password: that role has rds_iam, whose members can log in only with IAM tokens";
+            // A line break in a role's name must not end the comment.
+            Grant::optional(format!("-- {}", grant.replace(['\r', '\n'], " ")), purpose)
+        } else {
+            Grant::optional(grant, "to undo writes as the owner of that role's tables")
+        });
+    }
     let mut optional =
         |right: &str, purpose| found.push(Grant::optional(format!("GRANT {right} TO {user}"), purpose));
-    for owner in client.query_typed(UNREACHABLE_OWNERS, &[(schemas, Type::TEXT_ARRAY)]).await? {
-        optional(&quote(owner.try_get(0)?), "to undo writes as the owner of that role's tables");
-    }
     let other_tables = "to undo writes to the tables of other owners";
     if schemas.is_empty() && !holds("writes_all")? {
         optional("pg_write_all_data", other_tables);

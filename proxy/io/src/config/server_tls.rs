@@ -33,6 +33,9 @@ pub struct ServerTls {
     pub mode: SslMode,
     /// The trusted certificates. Empty unless the mode verifies.
     pub roots: Vec<CertificateDer<'static>>,
+    /// Only the intended server can pass the handshake, so it may get a token in clear text. Anybody can get a certificate from one
+    /// of the system's CAs, so without the host's name that takes a CA file.
+    pub authenticates_server: bool,
     pub identity: Option<Identity>,
     /// PostgreSQL: the service account requires SCRAM channel binding.
     pub requires_channel_binding: bool,
@@ -76,7 +79,9 @@ impl ServerTls {
             Some("require") => return Err("channel_binding=require needs PostgreSQL and TLS".into()),
             Some(_) => return Err("channel_binding must be disable, prefer or require".into()),
         };
-        Ok(Self { mode, roots, identity, requires_channel_binding })
+        let has_ca_file = url.get(Key::Authority).is_some_and(|file| file != "system");
+        let authenticates_server = mode == SslMode::VerifyFull || mode == SslMode::VerifyCa && has_ca_file;
+        Ok(Self { mode, roots, authenticates_server, identity, requires_channel_binding })
     }
 }
 

@@ -157,7 +157,10 @@ fn tls_parameters_choose_the_mode() {
             (mode, usize::from(mode >= SslMode::VerifyCa)),
             "{parameters}"
         );
+        assert_eq!(tls.authenticates_server, mode >= SslMode::VerifyCa, "{parameters}");
     }
+    let any_public_certificate = account("mysql://u@h?ssl-mode=VERIFY_CA");
+    assert!(!any_public_certificate.is_ok_and(|account| account.tls.authenticates_server));
 }
 
 #[test]

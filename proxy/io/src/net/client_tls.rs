@@ -77,6 +77,13 @@ impl ClientTls {
         self.current().certificate.clone()
     }
 
+    /// The Unix time at which the certificate expires, or 0 if that cannot be read.
+    pub fn expires(&self) -> i64 {
+        let certificate = self.certificate();
+        x509_parser::parse_x509_certificate(&certificate)
+            .map_or(0, |(_, read)| read.validity().not_after.timestamp())
+    }
+
     #[dyn_future]
     pub async fn accept_mysql(&self, client: TcpStream) -> io::Result<Packets> {
         Ok(Packets::new(Stream::Client(Box::new(self.current().mysql.accept(client).await?))))
