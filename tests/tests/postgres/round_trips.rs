@@ -193,13 +193,13 @@ async fn a_view_is_looked_up_only_while_the_database_has_undecided_rows() {
     let kind = Kind::Pg15;
     let fixture = PgFixture::private(kind);
     let tables = "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 0), (2, 0);
-        CREATE VIEW tv AS SELECT id, v FROM t";
+        CREATE VIEW tv AS SELECT id, v FROM t; CREATE TABLE other (id int PRIMARY KEY)";
     let schema = fixture.schema(kind, "round_trips_view", tables).await;
     let round_trips = RoundTripCounter::to(fixture.database(kind).port()).unwrap();
     let databases = [(kind, round_trips.port())];
     let proxy = Proxy::start_at(Profile::Debug, Some(&fixture.coordinator.grpc()), &databases, "").unwrap();
     let port = proxy.port(kind);
-    Session::open(kind, port, &schema.name).await.unwrap().enlist(&["t"]).await.unwrap();
+    Session::open(kind, port, &schema.name).await.unwrap().enlist(&["t", "other"]).await.unwrap();
     let trips = async |rounds: usize| {
         let (connection, mut app) =
             round_trips.open_session(async || connect(&schema, port).await.unwrap()).await;
@@ -213,7 +213,7 @@ async fn a_view_is_looked_up_only_while_the_database_has_undecided_rows() {
 
     let mut holder = Session::open(kind, port, &schema.name).await.unwrap();
     holder.query("SELECT atone_begin()").await.unwrap();
-    holder.query("INSERT INTO t VALUES (3, 0)").await.unwrap();
+    holder.query("INSERT INTO other VALUES (1)").await.unwrap();
     assert_eq!(RoundTripCounter::in_a_round(4, &trips).await, 4);
     holder.query("SELECT atone_commit()").await.unwrap();
 }
