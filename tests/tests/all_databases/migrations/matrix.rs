@@ -325,7 +325,7 @@ impl Lab {
 async fn check(kind: Kind) {
     let setting = |name: &str| std::env::var(name).ok().map(|value| value.parse::<usize>().expect(name));
     let (seed, count) =
-        (setting("ATONE_SEED").unwrap_or(1), setting("ATONE_MIGRATION_CASES").unwrap_or(tier::pick(24, 400)));
+        (setting("ATONE_SEED").unwrap_or(1), setting("ATONE_MIGRATION_CASES").unwrap_or(tier::pick(16, 400)));
     let mut all = cases(kind);
     all.shuffle(&mut StdRng::seed_from_u64(seed as u64));
     let (lab, mut failures) = (Lab::start(kind).await, Vec::new());

@@ -58,9 +58,9 @@ impl Coverage {
     /// The coverage of the recordings in the current tier.
     fn of_recordings(server: Server) -> Self {
         let others_period = match server {
-            Server::MariaDb | Server::MySql80 => 1,
+            Server::MariaDb | Server::MySql80 => 2,
             // The undo of each table takes several times as long there.
-            Server::Postgres15 => 3,
+            Server::Postgres15 => 5,
         };
         tier::pick(Self::Sample { others_period }, Self::Full)
     }

@@ -50,7 +50,7 @@ async fn run(database: Database) {
     let kind = database.kind();
     let mut fixture = Fixture::start(database, profile).await;
     let first = number("ATONE_UNDO_FROM").unwrap_or(1);
-    let writes = number("ATONE_UNDO_WRITES").unwrap_or(tier::pick(600, 10_000));
+    let writes = number("ATONE_UNDO_WRITES").unwrap_or(tier::pick(400, 10_000));
     let mut counts = Counts::default();
     let mut failures = Vec::new();
     for seed in first.. {

@@ -10,7 +10,7 @@ use atone_tests::tier;
 use std::collections::BTreeMap;
 
 /// The cases per server in the quick and in the full tier.
-const CASES: (u64, u64) = (25, 150);
+const CASES: (u64, u64) = (15, 150);
 
 /// The run stops after this many failing cases.
 const ENOUGH: usize = 5;

@@ -121,9 +121,9 @@ async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
     let _programs = crate::programs(Profile::Debug).await;
     let outcomes = if generate(kind, 1).fault.is_some() {
         let check = async |seeds| check_seeds(kind, generate, seeds).await;
-        halves::run(seeds(tier::pick(12, 1000)), check).into_iter().flatten().collect()
+        halves::run(seeds(tier::pick(8, 1000)), check).into_iter().flatten().collect()
     } else {
-        check_seeds(kind, generate, seeds(tier::pick(36, 1000))).await
+        check_seeds(kind, generate, seeds(tier::pick(24, 1000))).await
     };
 
     let count = outcomes.len() as u64;

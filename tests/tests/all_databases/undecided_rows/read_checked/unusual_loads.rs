@@ -221,6 +221,10 @@ impl Case<'_> {
             Err(error) => Err(error),
         };
         reader.play("Q ROLLBACK", None).await?;
+        // On MySQL, a temporary table outlives the rollback.
+        if self.load.statement.starts_with("CREATE TEMPORARY TABLE kept") {
+            reader.play("Q DROP TABLE IF EXISTS kept", None).await?;
+        }
         initiator.decide(false).await?;
         result
     }

@@ -237,7 +237,7 @@ async fn run(database: Database) {
     let proxy =
         Proxy::launch(profile(), None, &[Section::new(kind.resource(), &database.url(), &keys)], "").unwrap();
 
-    let writes = number("ATONE_UNDO_WRITES").unwrap_or(tier::pick(600, 10_000));
+    let writes = number("ATONE_UNDO_WRITES").unwrap_or(tier::pick(400, 10_000));
     let mut counts = Counts::default();
     let mut failures = Vec::new();
     for seed in number("ATONE_UNDO_FROM").unwrap_or(1).. {

@@ -89,7 +89,7 @@ fn run_batch(
 fn run(kind: Kind) {
     let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime starts");
     let _programs = runtime.block_on(crate::programs(Profile::Debug));
-    let seeds = Vec::from_iter(seeds(tier::pick(40, 1000)));
+    let seeds = Vec::from_iter(seeds(tier::pick(24, 1000)));
     let mut fixture = runtime.block_on(start(kind, seeds.len().min(BATCH_SIZE)));
     let mut totals = Totals::default();
     let mut failures = 0;

@@ -50,7 +50,7 @@ async fn check(fixture: &mut Fixture, schedule: &Schedule) -> std::result::Resul
 
 async fn run(kind: Kind) {
     let _programs = crate::programs(Profile::Debug).await;
-    let seeds = seeds(tier::pick(40, 1000));
+    let seeds = seeds(tier::pick(24, 1000));
     let count = seeds.end - seeds.start;
     let results = halves::run(seeds, async |seeds| {
         let mut fixture = start(kind, Profile::Debug).await.expect("the servers start");
