@@ -340,8 +340,13 @@ pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec
         sql.push_str(qualifier);
         push_identifier(sql, &table.columns[part.column].name);
     };
+    // A qualified condition joins those of the client. If one of them is `column = 'text'` too, MySQL compares the two literals with
+    // each other, and fails unless they have the same collation. It does not do that for `<=>`, or for an IN of several values.
+    let needs_null_safe =
+        |part: &KeyPart| !qualifier.is_empty() && table.columns[part.column].kind.is_mysql_text();
     if let [part] = &by.parts[..]
         && table.columns[part.column].kind != ColumnKind::Timestamp
+        && !(keys.len() == 1 && needs_null_safe(part))
     {
         push_name(&mut sql, part);
         for (at, key) in keys.iter().enumerate() {
@@ -356,7 +361,7 @@ pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec
         for (at, (part, literal)) in by.parts.iter().zip(key).enumerate() {
             sql.push_str(if at == 0 { "" } else { " AND " });
             push_name(&mut sql, part);
-            sql.push_str(" = ");
+            sql.push_str(if needs_null_safe(part) { " <=> " } else { " = " });
             if let Some(seconds) = literal.strip_prefix("FROM_UNIXTIME") {
                 // When clocks go back, the session's local time may name another instant.
                 sql.extend([literal, " AND UNIX_TIMESTAMP("]);
