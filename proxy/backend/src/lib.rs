@@ -72,5 +72,6 @@ pub use service::RETRY_PAUSE;
 pub use service::claim::keep;
 pub(crate) use service::outbox::{Due, Messaging, Setback, Settlement};
 pub use service::outbox::{Lane, MAX_SIGNALLED};
+pub use service::wait_locks::{WaitLock, WaitLockId};
 pub use service::xa::{Blocker, XaName};
 pub use service::{Backend, tx::Tx};

@@ -35,6 +35,8 @@ impl PoolLimits {
             limits.finishers = (limits.holds / 2).max(1);
             limits.holds = (limits.holds - limits.finishers).max(1);
         }
+        // The connection for wait locks counts as a hold.
+        limits.holds = (limits.holds - 1).max(1);
         limits
     }
 

@@ -6,6 +6,7 @@ pub mod activity;
 pub mod boxed;
 pub mod config;
 pub mod ids;
+pub mod memory;
 pub mod metrics;
 pub mod net;
 pub mod plan_cache;

@@ -7,6 +7,7 @@
 //! The cache is bounded in bytes. It evicts by S3-FIFO: a new plan is on probation, and displaces an established one only
 //! after it has been used again. So a flood of statements that are each seen once passes through a small part of the cache.
 
+use crate::memory::{self, BUDGET};
 use atone_protocol::metrics::Counter;
 use atone_undo_log::outline::Outline;
 use quick_cache::{
@@ -64,6 +65,18 @@ pub struct PlanCache<S, P> {
     metrics: Arc<PlanMetrics>,
 }
 
+impl<S: Clone + Eq + Hash + Send + Sync, P: Send + Sync> memory::Cache for PlanCache<S, P> {
+    fn bytes(&self) -> usize {
+        self.plans.weight() as usize
+    }
+
+    fn shrink_to(&self, bytes: usize) {
+        self.plans.set_capacity(bytes as u64);
+        self.plans.set_capacity(CAPACITY);
+        self.metrics.bytes.store(self.plans.weight(), Relaxed);
+    }
+}
+
 #[derive(PartialEq, Eq, Hash)]
 struct Key<S> {
     settings: S,
@@ -104,8 +117,9 @@ impl<S, P> Weighter<Key<S>, Cached<P>> for BySize {
     }
 }
 
-impl<S: Clone + Eq + Hash, P> PlanCache<S, P> {
-    pub fn new(metrics: Arc<PlanMetrics>) -> Self {
+impl<S: Clone + Eq + Hash + Send + Sync + 'static, P: Send + Sync + 'static> PlanCache<S, P> {
+    /// An empty cache, which counts towards the memory budget.
+    pub fn new(metrics: Arc<PlanMetrics>) -> Arc<Self> {
         let options = OptionsBuilder::new()
             .shards(SHARDS)
             .weight_capacity(CAPACITY)
@@ -116,7 +130,9 @@ impl<S: Clone + Eq + Hash, P> PlanCache<S, P> {
             .expect("the options are constants");
         let plans =
             Cache::with_options(options, BySize, DefaultHashBuilder::default(), DefaultLifecycle::default());
-        Self { plans, metrics }
+        let cache = Arc::new(Self { plans, metrics });
+        BUDGET.add_cache(Arc::<Self>::downgrade(&cache));
+        cache
     }
 
     /// The plan for a template under these settings. `build` makes it if the cache has none, or the statement has no template.

@@ -49,6 +49,7 @@ fn codes(kind: ErrorKind) -> (u16, &'static str) {
         ErrorKind::Deadlock | ErrorKind::Retry | ErrorKind::TableChanged | ErrorKind::NotPrimary => {
             (1213, "40001")
         }
+        ErrorKind::OutOfMemory => (1041, "HY000"),
         ErrorKind::Cancelled => (1317, "70100"),
         ErrorKind::StatementTimeout(MARIADB_STATEMENT_TIMEOUT) => (MARIADB_STATEMENT_TIMEOUT, "70100"),
         ErrorKind::Finished => (1792, "25006"),

@@ -9,6 +9,7 @@ fn sqlstate(kind: ErrorKind) -> &'static str {
     match kind {
         ErrorKind::Unsupported => "0A000",
         ErrorKind::TransactionTooLarge | ErrorKind::ResultTooLarge => "54000",
+        ErrorKind::OutOfMemory => "53200",
         ErrorKind::AccessDenied => "42501",
         ErrorKind::Authentication => "28000",
         ErrorKind::InvalidState => "55000",

@@ -10,6 +10,7 @@ use atone_protocol::{
 };
 use atone_proxy_backend::Backend;
 use atone_proxy_io::{
+    memory::BUDGET,
     metrics::{
         database,
         gateway::{self, GatewayMetrics},
@@ -264,6 +265,22 @@ async fn scrape(State(page): State<HttpState>) -> impl IntoResponse {
         expiries.into_iter().filter_map(|(peer, expires)| {
             Some((labels(&[("peer", peer)]), u64::try_from(expires?).unwrap_or_default()))
         }),
+    );
+    scrape.gauges(
+        "atone_proxy_memory_bytes",
+        "The part of memory_mib that large statements and undos use, and that caches use",
+        [("statements", BUDGET.charged()), ("caches", BUDGET.cached())]
+            .map(|(user, bytes)| (labels(&[("use", user)]), bytes as u64)),
+    );
+    scrape.gauges(
+        "atone_proxy_memory_limit_bytes",
+        "The setting memory_mib",
+        [(labels(&[]), BUDGET.limit() as u64)],
+    );
+    scrape.counters(
+        "atone_proxy_memory_refusals_total",
+        "Results and row images for which memory_mib had no room",
+        [(labels(&[]), BUDGET.refusals.get())],
     );
     let mut panics = tasks::panics();
     // One series always exists, so that a dashboard shows 0.

@@ -16,7 +16,7 @@ mod signals;
 mod waiting;
 
 use atone_proxy_backend::phase_two::RollbackSignals;
-use atone_proxy_io::{config::Config, metrics::sessions::SessionCounter, tasks};
+use atone_proxy_io::{config::Config, memory::BUDGET, metrics::sessions::SessionCounter, tasks};
 use coordinators::{Coordinators, until};
 use databases::{Databases, SharedState};
 use embedded::Embedded;
@@ -41,11 +41,23 @@ use waiting::Arrival;
 const MAX_ARRIVALS: usize = 64;
 const ARRIVAL_DELAY: Duration = Duration::from_millis(200);
 
+/// How often the caches are compared with the memory budget. They grow by small entries, for which nobody asks it.
+const CACHE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+async fn keep_caches_within_budget() {
+    loop {
+        tokio::time::sleep(CACHE_CHECK_INTERVAL).await;
+        BUDGET.shrink_caches();
+    }
+}
+
 /// Runs the proxy until a signal stops it. Its file is read again on SIGHUP.
 pub async fn run(mut config: Config) -> Result<(), String> {
     let mut signals = Signals::new()?;
     let certificate = config.certificate()?;
     let (accepting, stop) = (CancellationToken::new(), CancellationToken::new());
+    BUDGET.set_limit((config.memory_mib as usize) << 20);
+    tasks::spawn("memory budget", until(stop.clone(), keep_caches_within_budget()));
     let (metrics, rollback_signals) =
         (Arc::new(SessionCounter::default()), Arc::new(RollbackSignals::default()));
     let (status_view, page) = watch::channel(http::Status::default());

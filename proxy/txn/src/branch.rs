@@ -3,6 +3,7 @@
 use crate::isolation::lock_check::LockRequest;
 use atone_protocol::{BranchId, LockKey};
 use atone_proxy_backend::Entry;
+use atone_proxy_io::memory::{Charge, Exhausted, for_images};
 use atone_undo_log::{
     record::UndoRecord,
     table::{Canonical, Captured, Datum, Table},
@@ -88,6 +89,7 @@ pub struct Branch<D> {
     /// The rows that got no other change, by table index and canonical key.
     pub(crate) counter_rows: BTreeSet<(usize, Datum)>,
     savepoints: Vec<(String, usize)>,
+    memory: Charge,
 }
 
 /// A table without a key has only `Deleted` and `Resolved`, for each copy that was removed or added.
@@ -166,7 +168,13 @@ impl<D: DialectBranch> Branch<D> {
             counter_changes: BTreeSet::new(),
             counter_rows: BTreeSet::new(),
             savepoints: Vec::new(),
+            memory: Charge::default(),
         }
+    }
+
+    /// Takes the memory for this many further rows and bytes of images from the budget, until the branch ends.
+    pub fn make_room(&mut self, rows: usize, bytes: usize) -> Result<(), Exhausted> {
+        self.memory.raise_to(for_images(self.changes.len() + rows, self.bytes + bytes))
     }
 
     /// Whether no change is known.

@@ -5,8 +5,10 @@
 use crate::CommitError;
 use crate::isolation::writer_wait::MissError;
 use crate::isolation::{BUFFER_LIMIT, lock_check::CheckError};
+use crate::server_wait::Stopped;
 use atone_protocol::{CallError, LockKey, Refusal, TxStatus, Xid};
 use atone_proxy_backend::BackendError;
+use atone_proxy_io::memory::{BUDGET, Overflow};
 use atone_undo_log::Unsupported;
 
 /// What went wrong. The kind decides the error code, and so whether a driver retries.
@@ -18,6 +20,8 @@ pub enum ErrorKind {
     TransactionTooLarge,
     /// A result is too large to buffer until its lock check.
     ResultTooLarge,
+    /// The proxy's memory budget has no room for a result or for row images.
+    OutOfMemory,
     /// The statement names the schema `atone`, or commits another account's transaction.
     AccessDenied,
     /// Authentication cannot be relayed safely.
@@ -102,9 +106,13 @@ impl ClientError {
 
     /// Marks an error that rolled back the whole local transaction.
     ///
-    /// MySQL clients assume that a lock wait timeout undoes only the statement, and would carry on.
+    /// MySQL clients assume that a timeout or KILL QUERY undoes only the statement, and would carry on.
     pub fn for_whole_transaction(self) -> Self {
-        if self.kind == ErrorKind::LockTimeout { Self { kind: ErrorKind::Retry, ..self } } else { self }
+        let ends_only_a_statement = matches!(
+            self.kind,
+            ErrorKind::LockTimeout | ErrorKind::Cancelled | ErrorKind::StatementTimeout(_)
+        );
+        if ends_only_a_statement { Self { kind: ErrorKind::Retry, ..self } } else { self }
     }
 
     pub fn unsupported(construct: &Unsupported) -> Self {
@@ -224,9 +232,7 @@ impl ClientError {
     /// A lock check failed, in the global transaction `xid` or outside any.
     pub fn lock_check(xid: Option<Xid>, error: &CheckError) -> Self {
         match (error, xid) {
-            (CheckError::ClientGone, _) => {
-                Self::new(ErrorKind::Retry, "the client disconnected during a lock wait")
-            }
+            (CheckError::Stopped(stopped), _) => Self::stopped(stopped),
             (CheckError::Call(error), Some(xid)) => Self::call(xid, error),
             (CheckError::Call(error), None) => Self::local_write_check(error),
             (CheckError::Unskippable(error), _) => Self::lock_check(xid, &CheckError::Call(error.clone()))
@@ -269,6 +275,23 @@ impl ClientError {
 
     pub fn cancelled() -> Self {
         Self::new(ErrorKind::Cancelled, "the statement was cancelled while it waited for a global lock")
+    }
+
+    /// A wait for a global lock has ended early.
+    pub fn stopped(stopped: &Stopped) -> Self {
+        let passed =
+            |timeout| format!("the {timeout} has passed while the statement waited for a global lock");
+        match stopped {
+            Stopped::Disconnected => Self::new(ErrorKind::Retry, "a connection has ended during a lock wait"),
+            Stopped::Cancelled => Self::cancelled(),
+            Stopped::CancelledByServer(message) => {
+                Self::cancelled().because(&format!("The server says: {message}"))
+            }
+            Stopped::StatementTimeout(code) => {
+                Self::new(ErrorKind::StatementTimeout(*code), passed("statement timeout"))
+            }
+            Stopped::LockTimeout => Self::new(ErrorKind::LockTimeout, passed("session's lock_timeout")),
+        }
     }
 
     /// The lock check of a local write failed.
@@ -345,7 +368,10 @@ impl ClientError {
     }
 
     /// A result is too large to buffer. `setting` is given if turning `read_committed` off would help.
-    pub fn result_too_large(setting: Option<&str>) -> Self {
+    pub fn result_too_large(overflow: Overflow, setting: Option<&str>) -> Self {
+        if overflow == Overflow::Budget {
+            return Self::out_of_memory();
+        }
         let alternative =
             setting.map(|name| format!(", or, if it locks no rows, with SET {name} = 'read_uncommitted'"));
         let message = format!(
@@ -354,6 +380,23 @@ impl ClientError {
             alternative.unwrap_or_default()
         );
         Self::new(ErrorKind::ResultTooLarge, message)
+    }
+
+    /// The RETURNING rows of a write are too large to buffer until it is captured.
+    pub fn returned_too_much(overflow: Overflow) -> Self {
+        match overflow {
+            Overflow::Limit => Self::too_large(&format!("the write returns over {} MiB", BUFFER_LIMIT >> 20)),
+            Overflow::Budget => Self::out_of_memory(),
+        }
+    }
+
+    pub fn out_of_memory() -> Self {
+        let message = format!(
+            "the proxy's memory budget (memory_mib = {}) has no room for the rows of this statement, which has had no effect. \
+             Retry later, use fewer rows at a time, or raise memory_mib",
+            BUDGET.limit() >> 20
+        );
+        Self::new(ErrorKind::OutOfMemory, message)
     }
 
     /// A read that `read_committed` cannot check.
@@ -377,6 +420,7 @@ impl ClientError {
                 ),
                 (Some(_), CallError::Refused(refusal)) => Self::refused(xid, refusal),
             },
+            CommitError::Stopped(stopped) => Self::stopped(stopped),
             CommitError::Database(error) => Self::database(error.code, &error.message()),
             CommitError::NotFound(table, inserted, found) => {
                 Self::inserted_rows_not_found(table, *inserted, *found)
@@ -403,6 +447,9 @@ impl ClientError {
             CommitError::Backend(error) => Self::backend(error),
             CommitError::TooLarge => {
                 Self::too_large("the local transaction exceeds the undo size limit and was rolled back")
+            }
+            CommitError::OutOfMemory => {
+                Self::out_of_memory().because("The local transaction was rolled back")
             }
             CommitError::Lost | CommitError::LostUncommitted => {
                 let message =

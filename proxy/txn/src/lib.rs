@@ -9,6 +9,7 @@
 //! | `error` | The errors that clients see |
 //! | [`resource`] | One database as sessions see it |
 //! | [`isolation`] | Lock checks, fences, reservations, undecided rows, the deadlock monitor |
+//! | [`server_wait`] | How a session waits, so that the server's cancellation and timeouts reach it |
 
 #![allow(missing_docs, reason = "only the proxy's own crates use its items")]
 // The compiler follows nested futures to prove that they are `Send`.
@@ -32,6 +33,7 @@ pub mod read_dependencies;
 pub mod resource;
 mod retry;
 mod reusable_timer;
+pub mod server_wait;
 pub mod tag;
 mod undo_record;
 mod untagged;

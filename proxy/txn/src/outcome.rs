@@ -24,9 +24,11 @@ impl From<&CommitError> for BranchOutcome {
                 ) => Self::Decided,
                 CallError::Unavailable(_) => Self::NoCoordinator,
             },
+            CommitError::Stopped(_) => Self::LockWait,
             CommitError::Database(_) | CommitError::Backend(_) => Self::Database,
             CommitError::NotFound(..)
             | CommitError::TooLarge
+            | CommitError::OutOfMemory
             | CommitError::Changed(_)
             | CommitError::Unsupported(..)
             | CommitError::Unsearchable(..)

@@ -7,6 +7,7 @@ use crate::isolation::{
     lock_check::{CheckError, LockRequest},
     locks::Locks,
 };
+use crate::server_wait::{Stopped, Waiter};
 use crate::{AfterImages, WriteLog, branch::Branch, undo_record::record};
 use crate::{branch::DialectBranch, isolation::undecided::UndecidedRows};
 use atone_protocol::{
@@ -54,12 +55,16 @@ pub enum CommitOutcome {
 pub enum CommitError {
     /// The coordinator refused, or was unreachable.
     Call(Box<CallError>),
+    /// The wait for global locks was cancelled, or has timed out on the server.
+    Stopped(Stopped),
     /// The database returned an error.
     Database(ServerError),
     /// Inserted rows were not found by their keys: table, rows inserted, rows found.
     NotFound(String, usize, usize),
     /// The branch, or one reverse statement, would be too large.
     TooLarge,
+    /// The memory budget has no room for the images that the commit reads.
+    OutOfMemory,
     /// The table's definition, triggers or foreign keys changed after the write was planned.
     Changed(String),
     /// Changes to a table cannot be captured: table and reason.
@@ -95,8 +100,14 @@ impl From<CheckError> for CommitError {
     fn from(error: CheckError) -> Self {
         match error {
             CheckError::Call(error) | CheckError::Unskippable(error) => Self::Call(error),
-            CheckError::ClientGone => Self::Lost,
+            CheckError::Stopped(stopped) => stopped.into(),
         }
+    }
+}
+
+impl From<Stopped> for CommitError {
+    fn from(stopped: Stopped) -> Self {
+        if matches!(stopped, Stopped::Disconnected) { Self::Lost } else { Self::Stopped(stopped) }
     }
 }
 
@@ -155,8 +166,8 @@ pub trait Local {
     /// lost.
     fn commit(&mut self, undo: &UndoRows<'_>) -> impl Future<Output = io::Result<CommitAttempt>> + Send;
 
-    /// Waits until the client disconnects.
-    fn client_gone(&mut self) -> impl Future<Output = ()> + Send;
+    /// The session's connections, for a wait at the coordinator.
+    fn waiter(&mut self) -> Waiter<'_>;
 
     /// Rolls back, if the connection is still open.
     fn roll_back_local_transaction(&mut self) -> impl Future<Output = ()> + Send;
@@ -273,9 +284,11 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             self.session,
             self.lock_wait,
         );
-        let error = match self.coordinator.check(check).await {
-            Err(error) => CommitError::Call(Box::new(error)),
-            Ok(()) => match self
+        let checked = self.local.waiter().wait_unless_brief(self.coordinator.check(check)).await;
+        let error = match checked {
+            Err(stopped) => stopped.into(),
+            Ok(Err(error)) => CommitError::Call(Box::new(error)),
+            Ok(Ok(())) => match self
                 .local
                 .commit(&UndoRows { xid: self.xid, branch, parts: Vec::new(), prepare: None })
                 .await
@@ -351,10 +364,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         let answer = match answered {
             Some(answer) => answer,
             // Register is waiting for locks. A client that disconnects leaves the queue.
-            None => tokio::select! {
-                answer = &mut register => answer,
-                () = self.local.client_gone() => return Err(CommitError::Lost),
-            },
+            None => self.local.waiter().wait_unless_brief(register).await?,
         };
         answer.map_err(|e| refused(e, registered))?;
         failpoint::reach("proxy.after_register").await;

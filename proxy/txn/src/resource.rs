@@ -5,6 +5,7 @@ use crate::isolation::{
     ddl_queue::DdlWatch, deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite,
     lock_check::LockCheck, reservations::Reservations, undecided::UndecidedRows,
 };
+use crate::server_wait::{ServerWait, Waiter};
 use atone_protocol::{Client, Xid, dyn_future};
 use atone_proxy_backend::{Backend, Reach, phase_two::RollbackSignals};
 use atone_proxy_io::{config::WriteRules, net::Packets};
@@ -39,14 +40,14 @@ impl Resource {
         xid: Option<Xid>,
         connection: u64,
         client: &'a mut Packets,
+        server: &'a mut dyn ServerWait,
     ) -> LockCheck<'a> {
         LockCheck {
             coordinator: &self.coordinator,
-            backend: &self.backend,
             undecided: &self.undecided,
             xid,
             connection,
-            client,
+            waiter: Waiter { backend: &self.backend, client, server },
         }
     }
 

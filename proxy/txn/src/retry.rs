@@ -41,7 +41,7 @@ impl Retry {
         match error {
             MissError::Undone => self.awaited = Some(Locks::default()),
             MissError::Lock(CheckError::Call(error)) => self.note_call(error),
-            MissError::Lock(CheckError::Unskippable(_) | CheckError::ClientGone) => {}
+            MissError::Lock(CheckError::Unskippable(_) | CheckError::Stopped(_)) => {}
         }
     }
 

@@ -89,6 +89,7 @@ fn cause_of(kind: ErrorKind) -> Option<Cause> {
         ErrorKind::Finished
         | ErrorKind::Unavailable
         | ErrorKind::NotPrimary
+        | ErrorKind::OutOfMemory
         | ErrorKind::Server(_)
         | ErrorKind::Internal => Some(Cause::Error),
         ErrorKind::Cancelled

@@ -77,10 +77,8 @@ impl<L: Local> PhaseOne<'_, L> {
             self.lock_wait,
         );
         if self.undecided.view().read_leased(|view| view.is_free(&check)) != Some(true) {
-            tokio::select! {
-                checked = self.coordinator.check(check) => checked.map_err(|error| CommitError::Call(Box::new(error)))?,
-                () = self.local.client_gone() => return Err(CommitError::Lost),
-            }
+            let checked = self.local.waiter().wait_unless_brief(self.coordinator.check(check)).await?;
+            checked.map_err(|error| CommitError::Call(Box::new(error)))?;
         }
         failpoint::reach("proxy.before_register").await;
         let begun = Instant::now();

@@ -68,6 +68,7 @@ proxy:
   # How long a stopping proxy waits for its clients to leave. Keep it above the maximum lifetime of a connection in their pools.
   clientWaitSeconds: 360
   cpu: 500m
+  # The pod's limit. Half of it is the proxy's memory_mib, unless `config` sets that.
   memoryMiB: 1024
   # Further top-level keys and sections of proxy.toml, and the variables that they name.
   config: ""

@@ -410,13 +410,14 @@ impl Proxy {
 
     /// Restarts it with a short default lock wait, for tests that expect timeouts. A session that must not time out sets its own.
     pub fn shorten_lock_wait(&mut self) -> Result<()> {
-        let text = std::fs::read_to_string(self.config()).or_fail("the configuration")?;
-        std::fs::write(
-            self.config(),
-            format!("lock_wait_timeout_ms = {}\n{text}", crate::wait::SHORT_LOCK_WAIT_MS),
-        )
-        .or_fail("the configuration")?;
+        self.add_top_level_key(&format!("lock_wait_timeout_ms = {}", crate::wait::SHORT_LOCK_WAIT_MS))?;
         self.restart()
+    }
+
+    /// Adds a line to the start of its configuration, for its next start.
+    pub fn add_top_level_key(&mut self, line: &str) -> Result<()> {
+        let text = std::fs::read_to_string(self.config()).or_fail("the configuration")?;
+        std::fs::write(self.config(), format!("{line}\n{text}")).or_fail("the configuration")
     }
 
     /// Restarts it without the key `defaults`, for a test of the behaviour of earlier releases.

@@ -51,7 +51,7 @@ impl Tagged {
         holder
     }
 
-    fn tagged(&self, sql: &str) -> String {
+    pub(crate) fn tagged(&self, sql: &str) -> String {
         if self.xid.is_empty() { sql.to_owned() } else { format!("{sql} /*atone_xid='{}'*/", self.xid) }
     }
 

@@ -49,6 +49,8 @@ pub(crate) struct Cluster {
     /// The last coordinator's disk.
     pub disk: Option<Disk>,
     pub ports: Ports,
+    /// The program `atone`.
+    pub cli: PathBuf,
     /// `None` if the cluster starts with a previous release, which runs only AT branches.
     pub service: Option<Arc<Service>>,
     _server: Option<Server>,
@@ -137,6 +139,7 @@ impl Cluster {
             sick_links,
             disk,
             ports,
+            cli: binaries(profile)?.atone,
             service,
             _server: server,
         })
@@ -189,6 +192,22 @@ impl Cluster {
     /// How often a running leader has been deposed.
     pub(crate) fn leadership_losses(&mut self) -> usize {
         self.coordinators.iter_mut().map(|node| node.log().matches("leadership lost").count()).sum()
+    }
+
+    /// Waits until each coordinator is a voter that is up and ready, and no other member is left.
+    pub(crate) async fn await_all_voters(&self) {
+        wait::until("all coordinators are voters", async || {
+            let (_, status) = self.api().or_fail("there is no leader")?.get("/v1/cluster")?;
+            let nodes = status["nodes"].as_array().or_fail("no nodes")?;
+            let is_up = |node: &serde_json::Value| node["role"] == "voter" && node["state"] == "up";
+            let is_ready =
+                |node: &Coordinator| node.api().get("/v1/health").is_ok_and(|(code, _)| code == 200);
+            let is_whole = nodes.len() == self.coordinators.len()
+                && nodes.iter().all(is_up)
+                && self.coordinators.iter().all(is_ready);
+            is_whole.then_some(()).or_fail(&status)
+        })
+        .await;
     }
 
     pub(crate) async fn await_leader(&self) -> usize {

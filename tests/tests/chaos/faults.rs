@@ -3,6 +3,7 @@
 use crate::cluster::Cluster;
 use crate::ledger::SCHEMA;
 use crate::links::Partition;
+use atone_tests::api::run_cli;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Database, Kind};
 use atone_tests::session::Session;
@@ -11,6 +12,9 @@ use std::fmt;
 use std::process::Command;
 use std::time::Duration;
 
+/// A follower that hears nothing for this long wants an election.
+const BEYOND_ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// One fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
@@ -18,6 +22,10 @@ pub(crate) enum Fault {
     LeaderDies,
     /// kill -9 of a follower.
     FollowerDies,
+    /// A follower is partitioned for longer than an election timeout, and returns.
+    FollowerReturns,
+    /// A follower loses its data, and an operator adds it again.
+    DiskIsReplaced,
     /// kill -9 of all coordinators.
     CoordinatorsDie,
     /// SIGTERM and restart of the leader, as for maintenance.
@@ -50,6 +58,8 @@ impl fmt::Display for Fault {
             Self::Partition(partition) => return partition.fmt(f),
             Self::LeaderDies => "the leader dies",
             Self::FollowerDies => "a follower dies",
+            Self::FollowerReturns => "a follower is cut off and returns",
+            Self::DiskIsReplaced => "a follower's disk is replaced",
             Self::CoordinatorsDie => "all coordinators die",
             Self::LeaderRestarts => "the leader is restarted",
             Self::LeaderHangs => "the leader hangs",
@@ -76,6 +86,8 @@ impl Fault {
         let mut possible = vec![
             Self::LeaderDies,
             Self::FollowerDies,
+            Self::FollowerReturns,
+            Self::DiskIsReplaced,
             Self::CoordinatorsDie,
             Self::LeaderRestarts,
             Self::LeaderHangs,
@@ -94,6 +106,29 @@ impl Fault {
         possible
     }
 
+    /// Whether the leader and a majority stay healthy, so that any election during this fault is needless.
+    pub(crate) fn spares_the_leader(self) -> bool {
+        match self {
+            Self::FollowerDies
+            | Self::FollowerReturns
+            | Self::DiskIsReplaced
+            | Self::ProxyDies
+            | Self::ProxyHangs
+            | Self::DatabaseDies
+            | Self::DatabaseDiesInCommit
+            | Self::DatabaseRestarts => true,
+            // The leader may have the small disk.
+            Self::DiskIsFull
+            | Self::DiskIsSlow
+            | Self::LeaderDies
+            | Self::CoordinatorsDie
+            | Self::LeaderRestarts
+            | Self::LeaderHangs
+            | Self::Partition(_)
+            | Self::PowerCut => false,
+        }
+    }
+
     /// Injects the fault for this long, and then recovers from it.
     pub(crate) async fn inject(self, cluster: &mut Cluster, duration: Duration) -> Result<()> {
         let count = cluster.coordinators.len();
@@ -104,6 +139,16 @@ impl Fault {
         match self {
             Self::LeaderDies => die(cluster, &[leader], duration).await,
             Self::FollowerDies => die(cluster, &[follower], duration).await,
+            Self::FollowerReturns => {
+                let partitions = cluster.links.partitions();
+                let partition = partitions[any % partitions.len()];
+                cluster.links.partition(partition, follower, true)?;
+                tokio::time::sleep(duration + BEYOND_ELECTION_TIMEOUT).await;
+                cluster.links.partition(partition, follower, false)?;
+                cluster.await_all_voters().await;
+                Ok(())
+            }
+            Self::DiskIsReplaced => replace_disk(cluster, leader, follower, duration).await,
             Self::CoordinatorsDie => die(cluster, &(0..count).collect::<Vec<_>>(), duration).await,
             Self::LeaderRestarts => {
                 let coordinator = &mut cluster.coordinators[leader];
@@ -189,6 +234,25 @@ async fn die(cluster: &mut Cluster, who: &[usize], duration: Duration) -> Result
     who.iter().for_each(|index| cluster.coordinators[*index].kill9());
     tokio::time::sleep(duration).await;
     who.iter().try_for_each(|index| cluster.coordinators[*index].restart())
+}
+
+/// Wipes a follower's data, and runs the one command that the manual gives for that.
+async fn replace_disk(
+    cluster: &mut Cluster,
+    leader: usize,
+    follower: usize,
+    duration: Duration,
+) -> Result<()> {
+    cluster.coordinators[follower].kill9();
+    std::fs::remove_dir_all(&cluster.data_directories()[follower]).or_fail("wiping the data")?;
+    tokio::time::sleep(duration).await;
+    cluster.coordinators[follower].restart()?;
+    let address = cluster.coordinators[follower].grpc();
+    let (code, _, error) =
+        run_cli(&cluster.cli, &cluster.coordinators[leader].url(), &["cluster", "add", &address])?;
+    (code == 0).then_some(()).or_fail(error)?;
+    cluster.await_all_voters().await;
+    Ok(())
 }
 
 pub(crate) async fn hang(pid: u32, duration: Duration) -> Result<()> {

@@ -1,5 +1,5 @@
 //! The chaos test: three coordinators, two proxies, MySQL, MariaDB and PostgreSQL run as real processes while clients
-//! transfer money between the databases. Processes are killed, paused and partitioned, and a disk becomes full or slow.
+//! transfer money between the databases. Processes are killed, paused and partitioned, and a disk becomes full or slow or is replaced.
 //! The workload mixes AT and XA branches, and also has counters, TCC branches, sagas and messages.
 //!
 //! Run it with `cargo test --test chaos`, and add `--release` to test the release build. After `--`: `--minutes 60`
@@ -167,7 +167,7 @@ fn main() {
     let (runtime, mut random) = (runtime.expect("a runtime"), StdRng::seed_from_u64(seed));
     if options.planted.is_none() {
         match runtime.block_on(run(&options, &mut random, own_network)) {
-            Ok(report) if report.violations.is_empty() => println!("{report}"),
+            Ok(report) if has_passed(&report, &options) => println!("{report}"),
             Ok(report) => panic!("{report}"),
             Err(error) => panic!("{error}"),
         }
@@ -176,6 +176,11 @@ fn main() {
     if let Some(name) = options.planted.or(in_tier.then(String::new)) {
         runtime.block_on(planted::find(&name, &mut random)).unwrap_or_else(|error| panic!("{error}"));
     }
+}
+
+/// An election follows from timing, and a starved machine causes one too. So it fails only a run that was asked for by its length.
+fn has_passed(report: &Report, options: &Options) -> bool {
+    report.violations.is_empty() && (report.needless_elections.is_empty() || options.minutes.is_none())
 }
 
 async fn run(options: &Options, random: &mut StdRng, own_network: bool) -> Result<Report> {

@@ -35,9 +35,16 @@ pub(crate) struct Report {
     pub growth: Growth,
     pub attempts: Vec<Attempt>,
     pub violations: Vec<Violation>,
+    /// The faults during which a healthy leader was deposed.
+    pub needless_elections: Vec<String>,
 }
 
 impl Report {
+    pub(crate) fn note_needless_election(&mut self, fault: &impl fmt::Display) {
+        println!("{fault}: a needless election");
+        self.needless_elections.push(fault.to_string());
+    }
+
     /// Records the commit gap and recovery time of a fault or upgrade step.
     pub(crate) fn note(&mut self, what: String, gap: Duration, recovered: Duration) {
         let (seconds, after) = (gap.as_secs_f64(), recovered.as_secs_f64());
@@ -76,6 +83,8 @@ impl fmt::Display for Report {
             count(|attempt| matches!(attempt.work, Work::Saga { .. })),
             count(|attempt| attempt.message_key.is_some())
         )?;
+        writeln!(f, "{} needless elections", self.needless_elections.len())?;
+        self.needless_elections.iter().try_for_each(|fault| writeln!(f, "  {fault}"))?;
         writeln!(f, "{} violations", self.violations.len())?;
         self.violations.iter().try_for_each(|violation| writeln!(f, "  {violation}"))
     }

@@ -60,12 +60,20 @@ impl Schedule {
                 Step::Brief(fault) => {
                     let workload = &clients.as_ref().or_fail("a brief fault needs the transfers")?.workload;
                     tokio::time::sleep(QUIET_PERIOD).await;
+                    if fault.spares_the_leader() {
+                        // The previous fault must be over, or this one could take the majority.
+                        cluster.await_all_voters().await;
+                    }
+                    let losses_before = cluster.leadership_losses();
                     workload.longest_gap();
                     let duration = Duration::from_millis(random.random_range(200..3_000));
                     fault.inject(cluster, duration).await.or_fail(fault)?;
                     let recovered = Instant::now();
                     workload.next_commit().await;
                     report.note(fault.to_string(), workload.longest_gap(), recovered.elapsed());
+                    if fault.spares_the_leader() && cluster.leadership_losses() > losses_before {
+                        report.note_needless_election(&fault);
+                    }
                 }
                 Step::Lasting(sickness) => {
                     let orders = orders.as_ref().or_fail("a sickness needs the orders")?;
@@ -73,6 +81,9 @@ impl Schedule {
                         report.healthy.episodes.iter().filter(|episode| episode.sickness == sickness).count();
                     let episode =
                         Box::pin(sickness.run(cluster, orders, earlier, random)).await.or_fail(sickness)?;
+                    if episode.leadership_losses > 0 && sickness != Sickness::ThrottledLeader {
+                        report.note_needless_election(&sickness);
+                    }
                     report.healthy.episodes.push(episode);
                     // The next fault must not be charged with this one's gap between commits.
                     if let Some(clients) = &clients {

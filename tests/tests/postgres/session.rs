@@ -194,7 +194,7 @@ async fn the_proxy_does_not_change_visible_session_state() {
                 "SELECT count(*) FROM pg_cursors WHERE is_holdable",
                 "UPDATE t SET v = v RETURNING v",
                 "SELECT name, setting FROM pg_settings WHERE source = 'session' ORDER BY 1",
-                "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'",
+                "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()",
                 "SHOW search_path",
                 "BEGIN",
                 "SHOW transaction_isolation",

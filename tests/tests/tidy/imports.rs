@@ -26,9 +26,13 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "announced_owners reusable_timer untagged written_rows",
             "resource",
             "failed_reads isolation",
+            "server_wait",
         ],
     ),
-    ("proxy/io/src", &["net metrics activity write_counts", "plan_cache", "wire config ids tasks boxed"]),
+    (
+        "proxy/io/src",
+        &["net metrics activity write_counts", "plan_cache", "wire config ids tasks boxed memory"],
+    ),
     (
         "undo-log/src",
         &[

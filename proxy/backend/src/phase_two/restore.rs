@@ -10,7 +10,10 @@ use super::{
 };
 use crate::{Backend, BackendError, Entry, Tx};
 use atone_protocol::failpoint;
-use atone_proxy_io::boxed::boxed;
+use atone_proxy_io::{
+    boxed::boxed,
+    memory::{Charge, for_images},
+};
 use atone_undo_log::{
     record::{Dropped, Environment, UndoRecord},
     reverse::{Verdict, as_found, force, reverse},
@@ -105,6 +108,9 @@ async fn attempt(
     if mode != Mode::Keep {
         let (record, environment) =
             signer.decode_with_environment(tx.parts(xid, branch).await?).map_err(Stop::Blocked)?;
+        let images = record.changes.iter().filter_map(|change| change.before.as_ref());
+        let mut memory = Charge::default();
+        memory.force_to(for_images(record.rows.len(), images.map(Row::size).sum()));
         if !environment.is_empty() {
             tx.adopt(&environment).await?;
         } else if may_batch && let Some(entries) = batched::entries(backend, &record).await {

@@ -66,6 +66,8 @@ mod undo_log;
 mod version;
 mod xa;
 
+pub(crate) use undo_log::WAIT_LOCK_CLASS;
+
 pub use ddl::Family;
 pub use footprint::Follow;
 pub(crate) use hba::Hba;

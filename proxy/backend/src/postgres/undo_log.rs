@@ -15,6 +15,9 @@ const OLDEST: &str = "(SELECT least(now(), (SELECT min(coalesce(xact_start, \
         WHERE datname = current_database()), \
     (SELECT min(prepared) FROM pg_prepared_xacts WHERE database = current_database())) - interval '1 second')";
 
+/// The first key of all wait locks: the letters `aton`. A session that waits for one really waits for a global lock.
+pub(crate) const WAIT_LOCK_CLASS: u32 = 0x6174_6f6e;
+
 /// The values of `xid` and `branch_id` for these branches.
 fn columns(branches: &[(Xid, BranchId)]) -> (Vec<String>, Vec<i64>) {
     branches.iter().map(|(xid, branch)| (xid.to_string(), signed(*branch))).unzip()
@@ -39,10 +42,11 @@ impl Postgres {
 
     pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
         // `pg_locks` is visible even to roles that cannot see other sessions' activity.
-        const WAITS: &str = "SELECT w.pid, b.pid FROM (SELECT DISTINCT pid FROM pg_locks WHERE NOT granted) w \
+        const WAITS: &str = "SELECT w.pid, b.pid FROM (SELECT DISTINCT pid FROM pg_locks WHERE NOT granted \
+            AND (locktype, classid::int8, objsubid) IS DISTINCT FROM ('advisory', $1, 2)) w \
             CROSS JOIN LATERAL unnest(pg_blocking_pids(w.pid)) AS b(pid) WHERE w.pid IS NOT NULL AND b.pid <> 0";
         let (mut session, _) = self.query_connection().await?;
-        let rows = session.recurring_query(WAITS, &[]).await?;
+        let rows = session.recurring_query(WAITS, &[(&i64::from(WAIT_LOCK_CLASS), Type::INT8)]).await?;
         let pair = |row: &Row| Ok::<_, Error>((row.try_get(0)?, row.try_get(1)?));
         let waits: Result<Vec<(i32, i32)>, _> = rows.iter().map(pair).collect();
         let number = |pid: i32| u64::try_from(pid).ok();

@@ -21,7 +21,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// while.
 const SILENT_RETRIES: u32 = 60;
 
-/// A connection outside the pools. It holds the lock, or sends the heartbeats of a dormant database, or both.
+/// A connection outside the pools. One holds the lock, or sends the heartbeats of a dormant database, or both. Another holds the
+/// wait locks.
 pub enum Dedicated {
     MySql(Box<Conn>),
     Postgres(Client),
@@ -52,6 +53,15 @@ impl Dedicated {
     }
 }
 
+impl Side {
+    pub(super) async fn dedicated_connection(&self) -> Result<Dedicated, BackendError> {
+        Ok(match self {
+            Self::MySql(mysql) => Dedicated::MySql(Box::new(mysql.dedicated_connection().await?)),
+            Self::Postgres(postgres) => Dedicated::Postgres(postgres.dedicated_connection().await?),
+        })
+    }
+}
+
 impl Backend {
     /// Takes the lock for the embedded coordinator. Fails if another proxy holds it.
     #[dyn_future]
@@ -65,13 +75,6 @@ impl Backend {
             }
         }
         Ok(())
-    }
-
-    pub(super) async fn dedicated_connection(&self) -> Result<Dedicated, BackendError> {
-        Ok(match &self.side {
-            Side::MySql(mysql) => Dedicated::MySql(Box::new(mysql.dedicated_connection().await?)),
-            Side::Postgres(postgres) => Dedicated::Postgres(postgres.dedicated_connection().await?),
-        })
     }
 
     async fn try_claim(&self, wait: Duration) -> Result<Option<Dedicated>, BackendError> {

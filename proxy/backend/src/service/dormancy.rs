@@ -86,7 +86,7 @@ impl Backend {
         claims: bool,
     ) -> Result<bool, BackendError> {
         if !claims && own.is_none() {
-            *own = Some(self.dedicated_connection().await?);
+            *own = Some(self.side.dedicated_connection().await?);
         }
         let mut claim = self.claim.lock().await;
         let Some(connection) = claim.as_mut().or(own.as_mut()) else { return Ok(false) };

@@ -10,6 +10,7 @@ pub(crate) mod progress;
 pub(crate) mod recovery;
 pub(crate) mod tx;
 pub(crate) mod usage;
+pub(crate) mod wait_locks;
 pub(crate) mod xa;
 
 use crate::primary::Server;
@@ -71,8 +72,10 @@ pub struct Backend {
     prepared_waits: xa::WaitCache,
     side: Side,
     row_lock_waits: SharedQuery<Vec<(u64, u64)>>,
+    wait_locks: wait_locks::WaitLocks,
 }
 
+#[derive(Clone)]
 enum Side {
     MySql(Arc<MySql>),
     Postgres(Arc<Postgres>),
@@ -114,6 +117,7 @@ impl Backend {
             prepared_waits: xa::WaitCache::default(),
             side,
             row_lock_waits: Default::default(),
+            wait_locks: Default::default(),
         };
         if backend.read_only {
             return Ok(backend);

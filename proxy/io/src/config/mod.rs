@@ -72,12 +72,15 @@ pub struct Config {
     /// The embedded coordinator's `[[target]]` sections, which it reads itself.
     #[serde(default, rename = "target")]
     pub targets: Targets,
-    /// How long a COMMIT waits for global locks, in milliseconds; at most 3000.
+    /// How long a statement waits for global locks, in milliseconds; at most 600000.
     #[serde(default = "default_lock_wait")]
     pub lock_wait_timeout_ms: u64,
     /// The most rows that one branch may change.
     #[serde(default = "default_max_rows")]
     pub max_rows: usize,
+    /// The budget for buffered results, row images and caches, in MiB.
+    #[serde(default = "default_memory")]
+    pub memory_mib: u32,
     /// How long sessions may take to finish their local transactions at shutdown, in seconds.
     #[serde(default = "default_drain")]
     pub drain_timeout_s: u64,
@@ -152,6 +155,10 @@ fn default_lock_wait() -> u64 {
 
 fn default_drain() -> u64 {
     30
+}
+
+fn default_memory() -> u32 {
+    1024
 }
 
 fn default_max_rows() -> usize {
@@ -241,7 +248,7 @@ impl Config {
     pub fn fixed(&self, new: &Self) -> Vec<&'static str> {
         // These are paths, addresses and numbers, so their debug output is complete and holds no secret.
         let differ = |old: &dyn Debug, new: &dyn Debug| format!("{old:?}") != format!("{new:?}");
-        let keys: [(&str, &dyn Debug, &dyn Debug); 18] = [
+        let keys: [(&str, &dyn Debug, &dyn Debug); 19] = [
             ("client_wait_s", &self.client_wait_s, &new.client_wait_s),
             ("commit_by", &self.commit_by(), &new.commit_by()),
             ("coordinator_retention_mib", &self.coordinator_retention_mib, &new.coordinator_retention_mib),
@@ -256,6 +263,7 @@ impl Config {
             ("[seata]", &self.seata, &new.seata),
             ("lock_wait_timeout_ms", &self.lock_wait_timeout_ms, &new.lock_wait_timeout_ms),
             ("max_rows", &self.max_rows, &new.max_rows),
+            ("memory_mib", &self.memory_mib, &new.memory_mib),
             ("drain_timeout_s", &self.drain_timeout_s, &new.drain_timeout_s),
             ("shutdown_delay_s", &self.shutdown_delay_s, &new.shutdown_delay_s),
             ("[tls]", &self.tls, &new.tls),
@@ -271,6 +279,9 @@ impl Config {
         }
         if self.lock_wait_timeout_ms > 600_000 {
             return Err("lock_wait_timeout_ms: at most 600000".into());
+        }
+        if self.memory_mib < 16 {
+            return Err("memory_mib: at least 16".into());
         }
         if self.coordinator_otlp.is_some() && !self.coordinators.is_empty() {
             return Err(

@@ -64,6 +64,7 @@ fn pass(cx: &mut Context<'_>, from: &mut Packets, to: &mut Packets, free: usize)
     if written == 0 {
         return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
     }
+    to.sends += 1;
     to.unflushed = Pin::new(&mut to.stream).poll_flush(cx)?.is_pending();
     drop(from.take(written));
     Poll::Ready(Ok(written))

@@ -1,6 +1,7 @@
 //! A buffered stream, read by frames. Consuming buffered bytes never copies them.
 
 use super::{Stream, transport::Transport};
+use crate::memory::{Charge, Overflow, reserve};
 use crate::wire::{
     mysql::{
         compression::Algorithm,
@@ -54,6 +55,12 @@ pub struct Packets {
     recorder: Option<Recorder>,
     /// Counts the writes that were not held.
     writes: u64,
+    /// Counts all that was sent, in any way.
+    pub(super) sends: u64,
+    /// The read buffer's allocation is larger than [`KEEP_SIZE`]. Its capacity does not show the part that has been consumed.
+    is_buffer_large: bool,
+    /// The charge for what the session buffers of the running command, on its way to or from this peer.
+    pub buffered: Charge,
 }
 
 /// Work that must be done before the peer gets any further bytes.
@@ -73,17 +80,31 @@ struct Recorder {
 struct Held {
     bytes: Vec<u8>,
     limit: usize,
-    /// The limit was not exceeded.
-    whole: bool,
+    /// The bytes are dropped if the memory budget has no room for them.
+    may_be_refused: bool,
+    /// Why the bytes were dropped.
+    overflow: Option<Overflow>,
 }
 
 impl Held {
-    fn add(&mut self, bytes: &[u8]) {
-        self.whole &= self.bytes.len() + bytes.len() <= self.limit;
-        if self.whole {
+    fn add(&mut self, bytes: &[u8], charge: &mut Charge) {
+        if self.overflow.is_some() {
+            return;
+        }
+        let size = self.bytes.len() + bytes.len();
+        if size > self.limit {
+            self.overflow = Some(Overflow::Limit);
+        } else if !self.may_be_refused {
+            charge.force_to(size);
+        } else if charge.raise_to(size).is_err() {
+            self.overflow = Some(Overflow::Budget);
+        }
+        if self.overflow.is_none() {
+            reserve(&mut self.bytes, bytes.len());
             self.bytes.extend_from_slice(bytes);
         } else {
             self.bytes = Vec::new();
+            charge.release();
         }
     }
 }
@@ -109,6 +130,9 @@ impl Packets {
             tail: None,
             recorder: None,
             writes: 0,
+            sends: 0,
+            is_buffer_large: false,
+            buffered: Charge::default(),
         }
     }
 
@@ -172,12 +196,26 @@ impl Packets {
 
     /// Reserves buffer space for a read, and frees the excess left by a large packet.
     pub(super) fn make_room(&mut self) {
-        if self.buffer.is_empty() && self.buffer.capacity() > KEEP_SIZE {
-            self.buffer = BytesMut::with_capacity(READ_SIZE);
-        }
+        self.free_large_buffer();
         // Packets that were taken share the buffer. While one of them lives, more room means a new allocation.
         if !self.buffer.try_reclaim(READ_SIZE) && self.buffer.capacity() - self.buffer.len() < MIN_READ_SIZE {
             self.buffer.reserve(READ_SIZE);
+        }
+    }
+
+    fn free_large_buffer(&mut self) {
+        self.is_buffer_large |= self.buffer.capacity() > KEEP_SIZE;
+        if self.is_buffer_large && self.buffer.is_empty() {
+            self.buffer = BytesMut::with_capacity(READ_SIZE);
+            self.is_buffer_large = false;
+        }
+    }
+
+    /// The client has its reply, and may stay idle for long. This frees a large read buffer, and releases the charge.
+    pub fn reply_sent(&mut self) {
+        self.free_large_buffer();
+        if self.held.is_empty() {
+            self.buffered.release();
         }
     }
 
@@ -284,7 +322,7 @@ impl Packets {
             recording.add(bytes, || *limit);
         }
         if let Some(held) = self.held.last_mut() {
-            held.add(bytes);
+            held.add(bytes, &mut self.buffered);
             return Ok(());
         }
         self.writes += 1;
@@ -327,7 +365,13 @@ impl Packets {
         self.writes
     }
 
+    /// A number that changes whenever the peer is sent something. While it stays the same, the peer has got no new request.
+    pub fn sends(&self) -> u64 {
+        self.sends
+    }
+
     async fn write_now(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.sends += 1;
         if let Some(pending) = self.hook.as_ref().and_then(|hook| hook.take_pending()) {
             pending.await;
         }
@@ -357,14 +401,19 @@ impl Packets {
         Err(io::ErrorKind::ConnectionAborted.into())
     }
 
-    /// Holds back all further writes. Calls can nest.
+    /// Holds back all further writes, whatever their size. Calls can nest.
     pub fn hold(&mut self) {
-        self.hold_up_to(usize::MAX);
+        self.hold_committed_up_to(usize::MAX);
     }
 
-    /// Like [`Self::hold`], with a size limit.
+    /// Like [`Self::hold`], within a size limit and the memory budget.
     pub fn hold_up_to(&mut self, limit: usize) {
-        self.held.push(Held { bytes: Vec::new(), limit, whole: true });
+        self.held.push(Held { bytes: Vec::new(), limit, may_be_refused: true, overflow: None });
+    }
+
+    /// Like [`Self::hold_up_to`], for the reply of a write that has committed by then, and so cannot be refused for the budget.
+    pub fn hold_committed_up_to(&mut self, limit: usize) {
+        self.held.push(Held { bytes: Vec::new(), limit, may_be_refused: false, overflow: None });
     }
 
     /// Returns the writes held since the last [`Self::hold`].
@@ -372,9 +421,9 @@ impl Packets {
         self.held.pop().map_or_else(Vec::new, |held| held.bytes)
     }
 
-    /// Like [`Self::release`], but None if the limit was exceeded.
-    pub fn release_whole(&mut self) -> Option<Vec<u8>> {
-        self.held.pop().filter(|held| held.whole).map(|held| held.bytes)
+    /// Like [`Self::release`], for a hold that may have dropped them.
+    pub fn release_whole(&mut self) -> Result<Vec<u8>, Overflow> {
+        self.held.pop().map_or(Ok(Vec::new()), |held| held.overflow.map_or(Ok(held.bytes), Err))
     }
 
     /// Forwards buffered bytes to the other side.
@@ -448,6 +497,7 @@ impl Packets {
 
     /// Writes while buffering replies, because the peer may stop reading until its replies are consumed.
     pub async fn write_while_reading(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        self.sends += 1;
         poll_fn(|cx| {
             // Write as much as the stream takes. Usually that is everything.
             while !bytes.is_empty()

@@ -45,7 +45,7 @@ fn referenced_values(table: &Table, key: &Reference, rows: &[Captured]) -> Optio
 /// Watches these rows and, to any depth, the children that their change would reach.
 pub(crate) async fn watch_with_children(
     link: &mut Link,
-    branch: &Branch,
+    branch: &mut Branch,
     watch: &mut Watch,
     written: Vec<Written>,
 ) -> Result<(), WriteError> {
@@ -109,7 +109,7 @@ async fn lock_children(
 /// After the statement: finds the children whose own key a cascade has changed, under their parents' new values.
 pub(crate) async fn find_moved_children(
     link: &mut Link,
-    branch: &Branch,
+    branch: &mut Branch,
     watch: &mut Watch,
 ) -> Result<(), WriteError> {
     let mut open: VecDeque<usize> = (0..watch.0.len()).collect();

@@ -15,11 +15,8 @@ use crate::{
     },
 };
 use atone_proxy_io::wire::mysql::reply::{Expect, OkPacket};
-use atone_proxy_txn::{ClientError, ServerError};
+use atone_proxy_txn::{ClientError, ServerError, isolation::BUFFER_LIMIT};
 use std::io;
-
-/// The most bytes of returned rows that are buffered.
-const MAX_BUFFERED: usize = 64 << 20;
 
 /// How often the query is retried after a KILL QUERY that was meant for the INSERT.
 const MAX_RETRIES: usize = 10;
@@ -36,7 +33,7 @@ pub(crate) async fn run_returning(
 ) -> Result<Ran, WriteError> {
     let behind = &[LAST_ID][..usize::from(generated && link.mysql.is_mariadb())];
     send_between(link, &[], false, command, behind).await?;
-    link.client.hold_up_to(MAX_BUFFERED);
+    link.client.hold_up_to(BUFFER_LIMIT);
     let relayed = reply_but_end(&mut link.client, &mut link.server, Expect::Results, autocommit).await;
     let frames = link.client.release_whole();
     let (relayed, end) = relayed?;
@@ -48,8 +45,7 @@ pub(crate) async fn run_returning(
         return Err(WriteError::Failed(ServerError { code, payload: end.payload }));
     }
 
-    let what = format!("the write returns over {} MiB", MAX_BUFFERED >> 20);
-    let frames = frames.ok_or_else(|| WriteError::Aborted(ClientError::too_large(&what)))?;
+    let frames = frames.map_err(|overflow| WriteError::Aborted(ClientError::returned_too_much(overflow)))?;
     let last_insert_id = last_insert_id.ok_or_else(|| aborted("its generated keys are not known"))?;
     let last = end_packet(&end.payload, link.server.deprecates_eof()).ok_or(End::Done)?;
     let ok = OkPacket { affected: relayed.rows, last_insert_id, ..last };

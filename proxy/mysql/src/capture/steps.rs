@@ -70,7 +70,7 @@ pub(crate) async fn send_write(
 /// Refuses to add this many rows and bytes to the branch, if they exceed a limit.
 pub(crate) fn refuse_too_large(
     resource: &Resource,
-    branch: &Branch,
+    branch: &mut Branch,
     rows: usize,
     bytes: usize,
 ) -> Result<(), WriteError> {
@@ -80,7 +80,7 @@ pub(crate) fn refuse_too_large(
     } else if branch.rows() + rows > max_rows {
         format!("{max_rows} rows (max_rows)")
     } else {
-        return Ok(());
+        return branch.make_room(rows, bytes).map_err(|_| WriteError::Refused(ClientError::out_of_memory()));
     };
     Err(WriteError::Refused(ClientError::too_large(&format!(
         "the local transaction would change over {what}"

@@ -85,6 +85,7 @@ impl From<CommitError> for WriteError {
             CommitError::TooLarge => {
                 Self::Refused(ClientError::too_large("the local transaction changed too many rows"))
             }
+            CommitError::OutOfMemory => Self::Aborted(ClientError::out_of_memory()),
             CommitError::Malformed(what) => aborted(what),
             CommitError::Unfinishable(why) => aborted(&why),
             CommitError::NotPrimary => Self::Aborted(ClientError::not_primary()),
@@ -94,6 +95,7 @@ impl From<CommitError> for WriteError {
             | CommitError::Unrestorable(table, why) => Self::Aborted(ClientError::table(&table, &why)),
             CommitError::Changed(_) => aborted("its table changed"),
             CommitError::Call(_)
+            | CommitError::Stopped(_)
             | CommitError::Lost
             | CommitError::LostUncommitted
             | CommitError::InDoubt => Self::End(End::Broken(std::io::ErrorKind::UnexpectedEof.into())),

@@ -153,6 +153,7 @@ pub(crate) async fn commit_branch(
     let session = link.server.id();
     let mut local = LocalTransaction {
         server: &mut link.server,
+        backend: &link.resource.backend,
         mysql: &link.mysql,
         client: &mut link.client,
         commit,

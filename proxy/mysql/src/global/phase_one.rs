@@ -6,9 +6,11 @@ use crate::{
     link::{QueryResult, ServerConnection},
     transaction::{Branch, MySqlBranch},
 };
-use atone_proxy_backend::{BackendError, MySql, UNDO_LOG};
+use atone_proxy_backend::{Backend, BackendError, MySql, UNDO_LOG};
 use atone_proxy_io::net::Packets;
-use atone_proxy_txn::{AfterImages, Change, CommitAttempt, CommitError, Local, UndoRows};
+use atone_proxy_txn::{
+    AfterImages, Change, CommitAttempt, CommitError, Local, UndoRows, server_wait::Waiter,
+};
 use atone_undo_log::mysql::sql::hex;
 use atone_undo_log::table::Datum;
 use std::{collections::BTreeSet, io, time::Instant};
@@ -19,6 +21,7 @@ const UNDO_OVERHEAD: usize = 256 << 10;
 /// An open local transaction and the statement that commits it.
 pub(crate) struct LocalTransaction<'a> {
     pub server: &'a mut ServerConnection,
+    pub backend: &'a Backend,
     pub mysql: &'a MySql,
     pub client: &'a mut Packets,
     /// The statement that commits.
@@ -138,8 +141,8 @@ impl Local for LocalTransaction<'_> {
         })
     }
 
-    async fn client_gone(&mut self) {
-        self.client.gone().await;
+    fn waiter(&mut self) -> Waiter<'_> {
+        Waiter { backend: self.backend, client: self.client, server: self.server }
     }
 
     async fn roll_back_local_transaction(&mut self) {

@@ -22,7 +22,7 @@ use crate::{
 };
 use atone_proxy_backend::{Reach, Tables};
 use atone_proxy_io::{config::Mode, wire::mysql::reply::OkPacket};
-use atone_proxy_txn::{Change, isolation::lock_check::LockRequest};
+use atone_proxy_txn::{Change, ClientError, isolation::lock_check::LockRequest};
 use std::collections::BTreeSet;
 
 const UNCLEAR: &str = "a locking read whose rows cannot be determined (lock them first, by SELECT … FROM one table … FOR UPDATE)";
@@ -155,11 +155,12 @@ async fn return_rows(
         taken.image.take().into_iter().for_each(|image| keep_image(branch, table, image));
     }
     if autocommit {
-        link.client.hold();
+        link.client.hold_up_to(usize::MAX);
     }
     let given = send_locked_rows(link, read, &mut taken, autocommit).await;
-    let held = if autocommit { link.client.release() } else { Vec::new() };
+    let held = if autocommit { link.client.release_whole() } else { Ok(Vec::new()) };
     let SentRows { relayed, end, run } = given?;
+    let Ok(held) = held else { return tx.abort(link, ClientError::out_of_memory(), autocommit).await };
     if relayed.outcome.error.is_none()
         && !matches!(found_others(link, read, &relayed, &taken, run).await?, OtherRows::None)
     {

@@ -57,15 +57,8 @@ pub(crate) async fn reserve_read(
         return Ok(Reserved::AtOnce);
     };
     let values = &read.values;
-    let expected = Expected {
-        reservation,
-        sql,
-        values,
-        settings,
-        is_counter_update: false,
-        is_nowait: !locking.waits,
-        is_select: true,
-    };
+    let expected =
+        Expected { reservation, sql, values, settings, is_counter_update: false, is_nowait: !locking.waits };
     let reserved = Box::pin(reserve_expected(link, tx, expected)).await?;
     if reserved != Reserved::Refused
         && locking.exclusive

@@ -66,7 +66,7 @@ pub(crate) async fn read_with_added_columns(
 
     link.client.hold_up_to(MAX_PAYLOAD);
     let run = link.relay_but_end(&extended, in_own_transaction).await;
-    let frames = link.client.release_whole();
+    let frames = link.client.release_whole().ok();
     let (relayed, mut end) = run?;
     if let Some(code) = relayed.outcome.error {
         return Ok(ExtendedRead::Failed(ServerError { code, payload: end.payload }));

@@ -32,12 +32,13 @@ use atone_proxy_io::{
     },
 };
 use atone_proxy_txn::{
-    ClientError, WriteLog,
+    ClientError, ErrorKind, WriteLog,
     isolation::{
         interrupt::Interrupt,
         lock_check::{LockCheck, LockRequest},
     },
     resource::Resource,
+    server_wait::Waiter,
 };
 use atone_undo_log::{Unsupported, mysql::analyze::Verb};
 use bytes::Bytes;
@@ -63,6 +64,8 @@ pub(crate) struct Link {
     pub write_log: Arc<WriteLog>,
     /// The plan of the client's current command.
     pub(super) running: Arc<Plan>,
+    /// The running statement's own limit for lock waits: MariaDB's `FOR UPDATE WAIT n`.
+    statement_lock_wait: Option<Duration>,
 }
 
 /// A COM_STMT_EXECUTE that may or may not reach the server.
@@ -96,6 +99,7 @@ impl Link {
             diagnostics: DiagnosticsArea::default(),
             transaction_start: TransactionStart::default(),
             has_deferred_begin: false,
+            statement_lock_wait: None,
             write_log,
         }
     }
@@ -179,6 +183,12 @@ impl Link {
     pub(crate) fn command_answered(&mut self) {
         // A plan without a template holds the whole text.
         self.running = self.frontend.plans.empty().plan;
+        self.client.reply_sent();
+        self.server.command_answered();
+        self.statement_lock_wait = None;
+        if let Some(overwritten) = self.server.take_overwritten_diagnostics() {
+            self.diagnostics.overwritten_by_wait(overwritten);
+        }
         self.server.found.saved().into_iter().for_each(|found| self.diagnostics.save_found_rows(found));
     }
 
@@ -361,12 +371,29 @@ impl Link {
 
     /// How long the session waits for global locks.
     pub(crate) fn lock_wait(&self) -> Duration {
-        self.settings.lock_wait.unwrap_or(self.resource.lock_wait)
+        self.limit_lock_wait(self.settings.lock_wait.unwrap_or(self.resource.lock_wait))
     }
 
-    /// Checks for global locks that end when the client disconnects. Those of `xid` do not count.
+    /// The session's lock wait, or the running statement's own if that is shorter.
+    pub(crate) fn limit_lock_wait(&self, of_session: Duration) -> Duration {
+        self.statement_lock_wait.map_or(of_session, |own| own.min(of_session))
+    }
+
+    /// Notes the timeouts that a statement's text gives, before any of its waits.
+    pub(crate) fn statement_begins(&mut self, sql: &Sql) {
+        let may_say_wait = self.mysql.is_mariadb() && sql.plan.is_read();
+        self.statement_lock_wait = if may_say_wait { sql.lock_wait() } else { None };
+        self.server.waits.statement = Some(sql.clone());
+    }
+
+    /// The session's connections, for a wait at the coordinator.
+    pub(crate) fn waiter(&mut self) -> Waiter<'_> {
+        Waiter { backend: &self.resource.backend, client: &mut self.client, server: &mut self.server }
+    }
+
+    /// Checks for global locks. Those of `xid` do not count.
     pub(crate) fn lock_check(&mut self, xid: Option<Xid>) -> LockCheck<'_> {
-        self.resource.lock_check(xid, self.server.id(), &mut self.client)
+        self.resource.lock_check(xid, self.server.id(), &mut self.client, &mut self.server)
     }
 
     /// Waits until no other global transaction holds anything in `wanted`.
@@ -489,6 +516,10 @@ impl Link {
 
     /// The ERR payload of an error that the client gets next. The running write counts as failed.
     pub(crate) fn error_payload(&self, failure: &ClientError) -> Vec<u8> {
+        // A result of the proxy's own query looks the same whether it has exceeded its limit or the memory budget.
+        if failure.kind() == ErrorKind::TransactionTooLarge && self.server.packets.buffered.was_refused() {
+            return self.error_payload(&ClientError::out_of_memory());
+        }
         self.write_log.failed(failure);
         error::payload(failure)
     }

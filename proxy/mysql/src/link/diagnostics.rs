@@ -74,6 +74,14 @@ impl DiagnosticsArea {
         self.saved = self.on_refusal.take();
     }
 
+    /// A wait has overwritten these diagnostics of the client's statement. Those that the statement's stage has saved take precedence.
+    pub(super) fn overwritten_by_wait(&mut self, overwritten: Diagnostics) {
+        if self.saved.as_ref().is_none_or(|saved| saved.rows.is_none()) {
+            self.saved =
+                Some(Diagnostics { found: self.saved.take().and_then(|saved| saved.found), ..overwritten });
+        }
+    }
+
     /// Saves the value of FOUND_ROWS() that the client must see next.
     pub(super) fn save_found_rows(&mut self, found: i64) {
         self.saved.get_or_insert_default().found = Some(found);
@@ -124,6 +132,10 @@ impl PendingDiagnostics {
         queries: &[Q],
     ) -> io::Result<Vec<QueryResult>> {
         let Self::Unfetched(rows) = *self else { return server.query_pipelined(queries).await };
+        if let Some(overwritten) = server.take_overwritten_diagnostics() {
+            *self = Self::Known(Diagnostics { rows: Some(rows), ..overwritten });
+            return server.query_pipelined(queries).await;
+        }
         let mut all = Diagnostics::queries(server);
         all.extend(server.frames_of(queries));
         server.write(&all).await?;
@@ -137,6 +149,9 @@ impl Diagnostics {
     pub(crate) async fn keep(server: &mut ServerConnection, rows: i64, warned: bool) -> io::Result<Self> {
         if !warned {
             return Ok(Self { rows: Some(rows), ..Self::default() });
+        }
+        if let Some(overwritten) = server.take_overwritten_diagnostics() {
+            return Ok(Self { rows: Some(rows), ..overwritten });
         }
         let request = Self::queries(server);
         server.packets.write(&request).await?;

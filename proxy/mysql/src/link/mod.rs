@@ -36,6 +36,7 @@ mod result_set;
 mod row_counts;
 mod server;
 mod server_errors;
+mod server_wait;
 mod session_settings;
 mod settings_query;
 mod state;

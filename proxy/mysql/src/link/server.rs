@@ -7,6 +7,7 @@ use super::{
     interrupt::Interrupts,
     multi_option::MultiOption,
     result_set::{QueryResult, end_packet, text_row},
+    server_wait::Waits,
     tracking::StateTracker,
     xa::OpenXa,
 };
@@ -21,7 +22,7 @@ use atone_proxy_io::{
         scan::may_be_multi_statement,
     },
 };
-use atone_proxy_txn::ServerError;
+use atone_proxy_txn::{ServerError, resource::Resource};
 use atone_undo_log::mysql::sql::identifier;
 use bytes::Bytes;
 use std::{io, sync::Arc, time::Duration};
@@ -30,6 +31,10 @@ use std::{io, sync::Arc, time::Duration};
 const PACKET_LIMIT: usize = 1 << 30;
 /// The size limit for the rows of one result.
 const IMAGE_BYTES: usize = 256 << 20;
+/// A result of at most this size is never refused for the memory budget. The proxy's queries for settings and the like must not fail.
+const SMALL_RESULT: usize = 16 << 10;
+/// The memory of a value in a result, besides its bytes.
+const BYTES_PER_VALUE: usize = 32;
 /// This much fits into the socket buffers. The server does not read while it writes.
 const PIPELINE_LIMIT: usize = 16 << 10;
 
@@ -53,6 +58,7 @@ pub(crate) struct ServerConnection {
     pub found: FoundRows,
     pub tracked: StateTracker,
     pub interrupts: Interrupts,
+    pub(super) waits: Waits,
     /// The capabilities that client and server agreed on.
     capabilities: u32,
     id: u64,
@@ -61,6 +67,8 @@ pub(crate) struct ServerConnection {
     xa: Option<OpenXa>,
     /// The most rows in one result.
     row_limit: usize,
+    /// The size of the results that the proxy has read for the client's running command.
+    result_bytes: usize,
     /// How many of the client's own COM_STMT_EXECUTE commands were sent.
     executions: u64,
     /// The sequence id of the last packet read.
@@ -69,18 +77,20 @@ pub(crate) struct ServerConnection {
 
 impl ServerConnection {
     /// Wraps an authenticated connection.
-    pub(crate) fn new(packets: Packets, capabilities: u32, id: u64, row_limit: usize) -> Self {
+    pub(crate) fn new(packets: Packets, capabilities: u32, id: u64, resource: &Arc<Resource>) -> Self {
         Self {
             packets,
             found: FoundRows::new(None),
             tracked: StateTracker::default(),
             interrupts: Interrupts::default(),
+            waits: Waits::new(resource.clone()),
             capabilities,
             id,
             identity: None,
             multi_option: MultiOption::chosen(capabilities & MULTI_STATEMENTS != 0),
             xa: None,
-            row_limit,
+            row_limit: resource.max_rows,
+            result_bytes: 0,
             executions: 0,
             sequence: 0,
         }
@@ -128,6 +138,13 @@ impl ServerConnection {
     pub(super) fn session_reset(&mut self) {
         self.xa = None;
         self.multi_option.session_reset();
+    }
+
+    /// The client has the reply to its command, so the results that the proxy has read for it are gone.
+    pub(super) fn command_answered(&mut self) {
+        self.result_bytes = 0;
+        self.waits.statement = None;
+        self.packets.reply_sent();
     }
 
     pub(super) fn executions(&self) -> u64 {
@@ -417,6 +434,10 @@ impl ServerConnection {
             }
             bytes += payload.len();
             too_many |= rows.len() >= self.row_limit || bytes > IMAGE_BYTES;
+            // The rows of the command's earlier results may still be in use.
+            self.result_bytes += if too_many { 0 } else { payload.len() + columns * BYTES_PER_VALUE };
+            too_many = too_many
+                || bytes > SMALL_RESULT && self.packets.buffered.raise_to(self.result_bytes).is_err();
             if too_many {
                 rows = Vec::new();
                 continue;

@@ -24,6 +24,8 @@ use atone_proxy_txn::{
         fence::Victim,
         lock_check::LockRequest,
     },
+    resource::Resource,
+    server_wait::{Stopped, WaitKind},
 };
 use atone_undo_log::{
     alter::Extension,
@@ -32,7 +34,10 @@ use atone_undo_log::{
         sql::{identifier, quoted},
     },
 };
-use std::{collections::BTreeSet, time::Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 /// Tables that exist, and their neighbours by foreign keys, as lock keys name them.
 #[derive(Default)]
@@ -66,18 +71,12 @@ impl Affected {
 
     /// An ALTER TABLE that copies its table locks the parents at its end. It would deadlock with a transaction that has written one
     /// and waits for the table. So the parents are closed for as long as that one would wait.
-    async fn close_parents(&self, link: &Link) -> Option<Closure> {
+    async fn close_parents(&self, resource: &Resource, session: u64, wait: Duration) -> Option<Closure> {
         let parents = Vec::from_iter(self.parents.difference(&self.tables).map(String::as_str));
         if parents.is_empty() {
             return None;
         }
-        let wait = link.lock_wait();
-        let closure = Closure::new(
-            &link.resource.coordinator,
-            link.resource.backend.name(),
-            link.server.id(),
-            parents.clone(),
-        );
+        let closure = Closure::new(&resource.coordinator, resource.backend.name(), session, parents.clone());
         closure.reopen_in(wait);
         if let Err(error) = closure.drain(parents, Users::Open, wait.min(OPTIONAL_WAIT)).await {
             tracing::debug!(%error, "DDL runs while local transactions are open on its parents");
@@ -85,8 +84,8 @@ impl Affected {
         Some(closure)
     }
 
-    fn queue(self, link: &Link) -> QueuedDdl {
-        QueuedDdl::new(link.resource.fence_site(Reach::only(self.tables), link.server.id()), self.children)
+    fn queue(self, resource: &Resource, session: u64) -> QueuedDdl {
+        QueuedDdl::new(resource.fence_site(Reach::only(self.tables), session), self.children)
     }
 }
 
@@ -119,43 +118,50 @@ pub(crate) async fn run_ddl(
             Err(failure) => link.fail(&failure).await,
         };
     }
-    let _parents = if is_additive { None } else { affected.close_parents(link).await };
-    let has_children = !affected.children.is_empty();
-    let begun = Instant::now();
-    let mut queued = affected.queue(link);
+
+    // Wait for its turn.
+    let resource = link.resource.clone();
+    let session = link.server.id();
     let interrupt = link.interrupter();
-    // MySQL locks the children after their parent. That deadlocks with a transaction that has written a child and writes another.
-    if is_additive || has_children {
-        tokio::select! {
-            () = queued.await_open_transactions(if is_additive { wait } else { OPTIONAL_WAIT.min(wait / 2) }) => {}
-            () = link.client.gone() => return Err(End::Done),
+    let turn = async {
+        let parents = if is_additive { None } else { affected.close_parents(&resource, session, wait).await };
+        let has_children = !affected.children.is_empty();
+        let begun = Instant::now();
+        let mut queued = affected.queue(&resource, session);
+        if is_additive {
+            queued.await_open_transactions(wait).await;
+            return Ok((queued, parents));
         }
-    }
+        // MySQL locks the children after their parent. That deadlocks with a transaction that has written a child and writes another.
+        if has_children {
+            queued.await_open_transactions(OPTIONAL_WAIT.min(wait / 2)).await;
+        }
+        let fenced = queued.fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Transaction).await;
+        fenced.map(|()| (queued, parents))
+    };
+    let (queued, _parents) = match link.waiter().wait(WaitKind::Optional, Instant::now(), turn).await {
+        Ok(Ok(turn)) => turn,
+        Ok(Err(error)) => return link.fail(&ClientError::ddl(&error)).await,
+        Err(Stopped::Disconnected) => return Err(End::Done),
+        Err(stopped) => return link.fail(&ClientError::stopped(&stopped)).await,
+    };
+
+    // Run it.
     if is_additive {
         let mysql = link.mysql.clone();
-        let session = link.server.id();
         let mut relay = Box::pin(tx.relay(link, command));
         return tokio::select! {
             relayed = &mut relay => relayed.map(drop),
             () = queued.run_online_once_locked(wait, || Box::pin(mysql.waits_for_metadata_lock(session))) => relay.await.map(drop),
         };
     }
-    match queued
-        .fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Transaction, link.client.gone())
-        .await
-    {
-        Ok(true) => {
-            let relayed = tx.relay(link, command).await.map(drop);
-            if relayed.is_err() {
-                // The statement keeps running without its client.
-                link.server.packets.close_and_wait().await;
-            }
-            queued.end().await;
-            relayed
-        }
-        Ok(false) => Err(End::Done),
-        Err(error) => link.fail(&ClientError::ddl(&error)).await,
+    let relayed = tx.relay(link, command).await.map(drop);
+    if relayed.is_err() {
+        // The statement keeps running without its client.
+        link.server.packets.close_and_wait().await;
     }
+    queued.end().await;
+    relayed
 }
 
 /// The error for an account without any privilege on one of these tables. Its DDL must neither hold up their writers, nor learn
@@ -178,7 +184,8 @@ async fn access_denial(link: &mut Link, affected: &Affected) -> Result<Option<Cl
 /// RENAME in another session would wait for one.
 pub(crate) async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, plan: &Plan) -> Result<(), End> {
     let affected = Affected::of(link, write_locked(plan.text(), plan.mode())).await?;
-    tx.table_lock = (!affected.tables.is_empty()).then(|| Box::new(affected.queue(link)));
+    tx.table_lock =
+        (!affected.tables.is_empty()).then(|| Box::new(affected.queue(&link.resource, link.server.id())));
     if let Some(queued) = &tx.table_lock
         && let Err(error) = queued.drain(link.lock_wait().min(OPTIONAL_WAIT)).await
     {

@@ -14,7 +14,9 @@ use atone_proxy_backend::Reach;
 use atone_proxy_txn::{
     ClientError,
     isolation::{ddl_queue, fence::Fence},
+    server_wait::WaitKind,
 };
+use std::time::Instant;
 
 /// Whether the statement may end the transaction that it runs in.
 pub(crate) async fn commits_by_itself(link: &Link, sql: &Sql) -> bool {
@@ -81,12 +83,14 @@ pub(crate) async fn check_and_fence(
 }
 
 /// Raises a fence. `None`: the statement reaches no table.
-pub(crate) async fn raise_fence(link: &Link, reach: Reach) -> Result<Option<Fence>, ClientError> {
+pub(crate) async fn raise_fence(link: &mut Link, reach: Reach) -> Result<Option<Fence>, ClientError> {
     if reach.is_nothing() {
         return Ok(None);
     }
     let site = link.resource.fence_site(reach, link.server.id());
-    let fenced = Box::pin(ddl_queue::raise_fence(site, link.lock_wait(), link.interrupter())).await;
+    let raised = ddl_queue::raise_fence(site, link.lock_wait(), link.interrupter());
+    let waited = Box::pin(link.waiter().wait(WaitKind::Optional, Instant::now(), raised)).await;
+    let fenced = waited.map_err(|stopped| ClientError::stopped(&stopped))?;
     fenced.map(Some).map_err(|error| ClientError::local_write_check(&error))
 }
 

@@ -26,6 +26,7 @@ use atone_proxy_txn::{
         table_uses::TableUses,
         writer_wait::{Finding, MissError},
     },
+    server_wait::Stopped,
 };
 
 /// Runs a local locking read whose rows cannot be identified. It waits for every current lock holder in
@@ -72,7 +73,7 @@ async fn read_and_await_holders(
         let wait = reading.lock_wait(link);
         match link.lock_check(None).await_writers(holders, wait).await {
             Ok(()) => {}
-            Err(MissError::Lock(CheckError::ClientGone)) => return Err(End::Done),
+            Err(MissError::Lock(CheckError::Stopped(Stopped::Disconnected))) => return Err(End::Done),
             Err(error) => return stop_checked(link, tx, ClientError::miss(None, &error), false).await,
         }
     }
@@ -136,10 +137,10 @@ async fn relay_buffered(
     let held = link.client.release_whole();
     let (relayed, end) = run?;
     link.note_counts(command, relayed.failed());
-    if held.is_none() {
-        stop_checked(link, tx, ClientError::result_too_large(Some(SETTING)), false).await?;
+    if let Err(overflow) = held {
+        stop_checked(link, tx, ClientError::result_too_large(overflow, Some(SETTING)), false).await?;
     }
-    Ok(held.map(|frames| HeldReply { frames, relayed, end }))
+    Ok(held.ok().map(|frames| HeldReply { frames, relayed, end }))
 }
 
 /// Fails a statement whose buffered reply is dropped. Unless it was an `autocommit` one, its transaction is rolled back.

@@ -239,16 +239,17 @@ impl Run<'_> {
         }
         let (run, _) =
             Hold::run_while_held(hold, tx.relay_reading_settings(link, sent, reads_settings)).await;
-        let held = if buffers { link.client.release_whole() } else { Some(Vec::new()) };
+        let held = if buffers { link.client.release_whole() } else { Ok(Vec::new()) };
         run?;
-        let first = held.as_ref().and_then(|held| held.get(HEADER..)).unwrap_or_default();
+        let first = held.as_ref().ok().and_then(|held| held.get(HEADER..)).unwrap_or_default();
         // It counts even if it has failed: a procedure may have written before the error.
         let mut entries = self.entries(link, tx, first).await;
         let error = if let [0xff, low, high, ..] = first { u16::from_le_bytes([*low, *high]) } else { 0 };
         if error == DEADLOCK && self.behavior.is_claim && rerun.after_miss(link).await? {
             return Ok(Attempt::Repeat);
         }
-        let mut failure = held.is_none().then(|| ClientError::result_too_large(Some(SETTING)));
+        let mut failure =
+            held.as_ref().err().map(|overflow| ClientError::result_too_large(*overflow, Some(SETTING)));
         if self.is_checked_at_once && !REVEALS_NOTHING.contains(&error) && failure.is_none() {
             let ok = OkPacket::read(first).filter(|_| first.first() == Some(&0));
             let mut left = PendingDiagnostics::Unfetched(ok.map_or(NO_ROWS, |ok| ok.affected.cast_signed()));
@@ -291,11 +292,14 @@ impl Run<'_> {
             link.client.hold_up_to(if more { usize::MAX } else { BUFFER_LIMIT });
         }
         let (run, _) = Hold::run_while_held(hold, run_in_transaction(link, sent, reads_settings)).await;
-        let held = if buffers { link.client.release_whole() } else { Some(Vec::new()) };
+        let held = if buffers { link.client.release_whole() } else { Ok(Vec::new()) };
         let RunInTransaction { relayed, end, has_autocommitted } = run?;
-        let Some(held) = held else {
-            let failure = ClientError::result_too_large(Some(SETTING));
-            return fail_all(link, tx, failure).await.map(|()| Attempt::Answered);
+        let held = match held {
+            Ok(held) => held,
+            Err(overflow) => {
+                let failure = ClientError::result_too_large(overflow, Some(SETTING));
+                return fail_all(link, tx, failure).await.map(|()| Attempt::Answered);
+            }
         };
         if !buffers && (relayed.rows > 0 || end.sequence != link.state.reply_sequence()) {
             rerun.stop();

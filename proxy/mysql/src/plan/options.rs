@@ -1,15 +1,16 @@
-//! Takes MariaDB's `SET STATEMENT … FOR` off a statement, within the one pass of the lexer.
+//! The limits that a statement's text gives. MariaDB's `SET STATEMENT … FOR` comes off it within the one pass of the lexer.
 
 use atone_proxy_io::wire::mysql::scan::starts_with;
 use atone_undo_log::{
     mysql::{
         analyze::split,
-        sql::{SqlMode, is_unconditional, stream},
+        sql::{SqlMode, is_unconditional, stream, tokens},
     },
     outline::statement_options,
     template::{Dialect, Lexed},
     token::Token,
 };
+use std::time::Duration;
 
 /// The timeout and row limit before a statement.
 pub(super) struct StatementOptions {
@@ -52,4 +53,43 @@ pub(super) fn lex(text: &[u8], mode: SqlMode) -> (Lexed, Option<Box<StatementOpt
         select_limit: limit.map(|assignment| word(&assignment[2]).into_owned()),
     };
     (lexed, Some(Box::new(options)))
+}
+
+/// The shortest `WAIT n` among the locking clauses of a text. MariaDB rounds it down to seconds.
+pub(super) fn lock_wait_in(text: &[u8], mode: SqlMode) -> Option<Duration> {
+    let all = tokens(text, mode).ok()?;
+    let is_option = |three: &&[Token]| {
+        ["UPDATE", "SHARE", "MODE"].iter().any(|word| three[0].is_word(text, word))
+            && three[1].is_word(text, "WAIT")
+    };
+    let seconds =
+        |three: &[Token]| std::str::from_utf8(three[2].text(text)).ok()?.split('.').next()?.parse().ok();
+    all.windows(3).filter(is_option).filter_map(seconds).min().map(Duration::from_secs)
+}
+
+/// The argument of `MAX_EXECUTION_TIME` in the first comment with hints. Only the one behind the first SELECT may have it.
+pub(super) fn max_execution_time_in(text: &[u8]) -> Option<u32> {
+    let text = String::from_utf8_lossy(text).to_ascii_uppercase();
+    let (before, rest) = text.split_once("/*+")?;
+    let (hints, _) = rest.split_once("*/").filter(|_| before.trim_end().ends_with("SELECT"))?;
+    let (_, rest) = hints.split_once("MAX_EXECUTION_TIME")?;
+    let (limit, _) = rest.trim_start().strip_prefix('(')?.split_once(')')?;
+    limit.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_clauses_and_hints_give_a_timeout() {
+        let wait = |text: &str| lock_wait_in(text.as_bytes(), SqlMode::default()).map(|wait| wait.as_secs());
+        assert_eq!(wait("SELECT * FROM t for update wait 3"), Some(3));
+        assert_eq!(wait("SELECT * FROM t LOCK IN SHARE MODE WAIT 1.9"), Some(1));
+        assert_eq!(wait("SELECT wait FROM t WHERE s = 'FOR UPDATE WAIT 1' FOR UPDATE"), None);
+
+        let limit = |text: &str| max_execution_time_in(text.as_bytes());
+        assert_eq!(limit("select /*+ BKA(t) max_execution_time ( 250 ) */ * FROM t"), Some(250));
+        assert_eq!(limit("SELECT '/*+ MAX_EXECUTION_TIME(1) */' FROM t"), None);
+    }
 }

@@ -15,7 +15,7 @@
 
 use super::{
     classify::Parts,
-    options::{StatementOptions, lex},
+    options::{StatementOptions, lex, lock_wait_in, max_execution_time_in},
     statement_plan::{Plan, PlanText},
 };
 use crate::settings::Settings;
@@ -34,12 +34,12 @@ use atone_undo_log::{
     template::{self, Lexed},
 };
 use bytes::Bytes;
-use std::{ops::Range, sync::Arc};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 /// The plans of one database.
 pub(crate) struct Plans {
     /// The key is `Settings::plan_context`, or `None` for a session whose settings are not known.
-    cache: PlanCache<Option<Arc<str>>, Plan>,
+    cache: Arc<PlanCache<Option<Arc<str>>, Plan>>,
     /// What a command without SQL has.
     empty: Sql,
     metrics: Arc<PlanMetrics>,
@@ -218,6 +218,19 @@ impl Sql {
     /// The value that it gives to `sql_select_limit` for its own run.
     pub(crate) fn select_limit(&self) -> Option<&str> {
         self.lexed.options.as_ref()?.select_limit.as_deref()
+    }
+
+    /// The limit in MariaDB's `FOR UPDATE WAIT n`, `FOR SHARE WAIT n` or `LOCK IN SHARE MODE WAIT n`.
+    pub(crate) fn lock_wait(&self) -> Option<Duration> {
+        if !self.plan.says(b"WAIT") {
+            return None;
+        }
+        lock_wait_in(self.text(), self.plan.mode())
+    }
+
+    /// The milliseconds in MySQL's hint `MAX_EXECUTION_TIME(n)`.
+    pub(crate) fn max_execution_time(&self) -> Option<u32> {
+        max_execution_time_in(self.text())
     }
 
     /// The bytes of the text that correspond to these of its plan's text.

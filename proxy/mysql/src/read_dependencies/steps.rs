@@ -438,9 +438,8 @@ async fn check_commit(mut session: SessionReader<'_>) -> Result<Check, End> {
 fn wait_error(halt: Halt<WaitError>) -> WaitError {
     match halt {
         Halt::Stop(error) => error,
-        Halt::Cancelled => WaitError::Stopped(ClientError::cancelled()),
+        Halt::Stopped(stopped) => stopped.into(),
         Halt::RollBack(failure) => WaitError::Stopped(failure),
-        Halt::ClientGone => End::Done.into(),
         Halt::Disconnect(error) => End::Broken(error).into(),
     }
 }

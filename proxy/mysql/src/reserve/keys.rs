@@ -33,8 +33,6 @@ pub(crate) struct Expected<'a> {
     pub settings: &'a Settings,
     pub is_counter_update: bool,
     pub is_nowait: bool,
-    /// The statement is a locking read.
-    pub is_select: bool,
 }
 
 /// The keys whose values a statement gives.

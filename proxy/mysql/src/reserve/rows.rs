@@ -66,15 +66,7 @@ pub(crate) async fn reserve_write(
     let reservation = link.frontend.planner(settings, tx.scope()).reservation(plan).await;
     let (Some(reservation), Ok(sql)) = (&reservation, plan.sql()) else { return Ok(Reserved::AtOnce) };
     let is_counter_update = is_counter_update(&link.resource.backend, &reservation.tables[0].0, plan, values);
-    let expected = Expected {
-        reservation,
-        sql,
-        values,
-        settings,
-        is_counter_update,
-        is_nowait: false,
-        is_select: false,
-    };
+    let expected = Expected { reservation, sql, values, settings, is_counter_update, is_nowait: false };
     reserve_expected(link, tx, expected).await
 }
 
@@ -239,7 +231,6 @@ impl Waiter for Waiting<'_> {
             tables: &self.expected.reservation.tables,
             begun: self.begun,
             kind,
-            is_select: self.expected.is_select,
         };
         let waited = wait.run(self.link, self.tx, locks).await?;
         self.has_waited |= waited;

@@ -1,7 +1,7 @@
 //! The wait for reserved keys, how long it may last, and what its failure does to the transaction.
 
 use crate::{
-    error::{INTERRUPTED, MARIADB_STATEMENT_TIMEOUT, MYSQL_STATEMENT_TIMEOUT},
+    error::INTERRUPTED,
     link::{End, Link, QueryResult, show_create},
     plan::{Keyed, Plan, Scope},
     service_reads::may_read_table,
@@ -17,6 +17,7 @@ use atone_proxy_txn::{
         reservations::Progress,
         row_wait::Wait,
     },
+    server_wait::{Stopped, WaitKind},
 };
 use atone_undo_log::mysql::sql::identifier;
 use std::time::{Duration, Instant};
@@ -43,6 +44,16 @@ impl From<End> for WaitError {
     }
 }
 
+impl From<Stopped> for WaitError {
+    fn from(stopped: Stopped) -> Self {
+        if matches!(stopped, Stopped::Disconnected) {
+            End::Done.into()
+        } else {
+            Self::Stopped(ClientError::stopped(&stopped))
+        }
+    }
+}
+
 /// Under LOCK TABLES no undo could finish, and a client that tracks its transaction would see the proxy's queries.
 pub(crate) fn may_reserve(link: &Link, tx: &Transaction) -> bool {
     let is_tracked = link.state.is_tracked() && tx.xid().is_none();
@@ -59,7 +70,6 @@ pub(crate) struct KeyWait<'a> {
     /// When the statement began. Its timeouts count from then.
     pub begun: Instant,
     pub kind: Wait,
-    pub is_select: bool,
 }
 
 /// How long a session waits.
@@ -77,7 +87,7 @@ impl Timeouts {
 
 impl KeyWait<'_> {
     pub(crate) fn new(xid: Option<Xid>, begun: Instant) -> Self {
-        Self { xid, parents: &[], tables: &[], begun, kind: Wait::Visible, is_select: false }
+        Self { xid, parents: &[], tables: &[], begun, kind: Wait::Visible }
     }
 
     /// Reserves keys, and returns whether others had them first.
@@ -97,24 +107,10 @@ impl KeyWait<'_> {
             return Ok(false);
         };
         let queued = queued.map_err(WaitError::Refused)?;
-
-        // The wait ends as one for a row lock would: at a timeout, at KILL QUERY, or with the client's connection.
-        let (statement_timeout, code) = match link.mysql.is_mariadb() {
-            true => (timeouts.statement, MARIADB_STATEMENT_TIMEOUT),
-            false if self.is_select => (timeouts.statement, MYSQL_STATEMENT_TIMEOUT),
-            false => (Duration::MAX, MYSQL_STATEMENT_TIMEOUT),
-        };
-        let cancelled = link.resource.monitor.cancels.cancelled(link.server.id(), self.begun);
-        tokio::select! {
-            biased;
-            () = cancelled => Err(WaitError::Stopped(ClientError::cancelled())),
-            granted = Box::pin(queued.wait(self.begun, self.kind.limit(timeouts.lock_wait))) => granted.map_err(WaitError::Refused),
-            () = tokio::time::sleep(statement_timeout.saturating_sub(self.begun.elapsed())) => {
-                let message = "the statement's timeout has passed while it waited for a global lock";
-                Err(WaitError::Stopped(ClientError::new(ErrorKind::StatementTimeout(code), message)))
-            }
-            () = link.client.gone() => Err(End::Done.into()),
-        }
+        let granted = queued.wait(self.begun, self.kind.limit(timeouts.lock_wait));
+        Box::pin(link.waiter().wait(WaitKind::Reservation, self.begun, granted))
+            .await?
+            .map_err(WaitError::Refused)
     }
 }
 
@@ -142,7 +138,9 @@ pub(crate) async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option
     let are_real =
         results.iter().all(|shown| shown.text(1).is_some_and(|text| text.starts_with("CREATE TABLE")));
     Ok(are_real.then(|| Timeouts {
-        lock_wait: setting(0).unwrap_or(link.resource.lock_wait).min(setting(1).unwrap_or(Duration::MAX)),
+        lock_wait: link.limit_lock_wait(
+            setting(0).unwrap_or(link.resource.lock_wait).min(setting(1).unwrap_or(Duration::MAX)),
+        ),
         statement: setting(2).filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX),
     }))
 }

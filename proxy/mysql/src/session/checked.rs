@@ -66,15 +66,24 @@ impl Session {
 
         // Run it, and hold its reply back.
         let since = if autocommit { self.link.resource.undecided.mark() } else { self.tx.snapshot_mark };
-        self.link.client.hold_up_to(BUFFER_LIMIT);
+        if reading.writes && autocommit {
+            self.link.client.hold_committed_up_to(BUFFER_LIMIT);
+        } else {
+            self.link.client.hold_up_to(BUFFER_LIMIT);
+        }
         let attempt = Box::pin(self.run_once(route, statement, rerun)).await;
         let Self { link, tx, .. } = self;
         let held = link.client.release_whole();
         if attempt? == Attempt::Repeat {
             return Ok(Attempt::Repeat);
         }
-        let Some(held) = held else {
-            return self.fail_checked(ClientError::result_too_large(Some(SETTING)), autocommit).await;
+        let held = match held {
+            Ok(held) => held,
+            Err(overflow) => {
+                return self
+                    .fail_checked(ClientError::result_too_large(overflow, Some(SETTING)), autocommit)
+                    .await;
+            }
         };
 
         // Check what it has read.

@@ -56,6 +56,7 @@ impl Session {
         role: Role,
         reading: Option<Box<Reading>>,
     ) -> Result<(), End> {
+        self.link.statement_begins(&statement.sql);
         let way = match reading {
             None => Way::Plain(self.route(statement, role).await?),
             Some(reading) if needs_own_transaction(&self.link, &reading) => Way::InOwnTransaction(reading),

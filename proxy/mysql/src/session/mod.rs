@@ -69,7 +69,7 @@ impl Session {
         let reads = Reads::new(frontend.resource.rules.isolation);
         // The user name follows the character set.
         tx.binding.activity().set_account(answer.account.get(1..).unwrap_or_default());
-        let server = ServerConnection::new(database, answer.capabilities, number, frontend.resource.max_rows);
+        let server = ServerConnection::new(database, answer.capabilities, number, &frontend.resource);
         Self {
             tags: Tags::new(attributes, server.has_attributes()),
             link: Link::new(frontend, client, server, answer, status, tx.binding.write_log.clone()),

@@ -13,6 +13,7 @@ use atone_proxy_io::wire::mysql::{
     capability::MORE_RESULTS,
     packet::{self, HEADER},
 };
+use atone_proxy_txn::ClientError;
 
 impl Session {
     /// Runs each statement separately, and sends their replies as one.
@@ -32,14 +33,21 @@ impl Session {
         let empty = parts.empty && self.link.server.multi_statements();
         let mut sequence = self.link.state.reply_sequence();
         for (at, part) in parts.ranges.iter().enumerate() {
-            self.link.client.hold();
             // The statement before it may have changed how this one is read.
             self.link.settings.take_effect();
             let query = command.with_text(text, &text[part.clone()]);
             let sql = self.link.sql_of(&query);
+            if sql.as_ref().is_some_and(|sql| sql.plan.is_read()) {
+                self.link.client.hold_up_to(usize::MAX);
+            } else {
+                self.link.client.hold();
+            }
             let done = Box::pin(self.dispatch(query, sql)).await;
-            let reply = self.link.client.release();
+            let reply = self.link.client.release_whole();
             done?;
+            let reply = reply.unwrap_or_else(|_| {
+                packet::frames(&self.link.error_payload(&ClientError::out_of_memory()), 1).0
+            });
             let more = at + 1 < parts.ranges.len() || empty;
             let Some(next) = send_part(&mut self.link, reply, &text[part.start..], sequence, more).await?
             else {

@@ -20,6 +20,7 @@ use atone_proxy_txn::{
         table_uses::TableUses,
         writer_wait::{Finding, MissError, RowLocks},
     },
+    server_wait::Stopped,
 };
 use atone_undo_log::mysql::{analyze::TableName, capture::Fragments};
 use std::time::Duration;
@@ -113,10 +114,8 @@ impl RowsRead {
         match link.lock_check(xid).await_writers(finding, wait).await {
             Ok(()) => Ok(ReadVerdict::Stands),
             Err(MissError::Undone) => Ok(ReadVerdict::Undone(link.resource.undecided.mark())),
-            Err(MissError::Lock(CheckError::Call(error) | CheckError::Unskippable(error))) => {
-                Ok(ReadVerdict::Failed(*error))
-            }
-            Err(MissError::Lock(CheckError::ClientGone)) => Err(End::Done),
+            Err(MissError::Lock(CheckError::Stopped(Stopped::Disconnected))) => Err(End::Done),
+            Err(MissError::Lock(error)) => Ok(ReadVerdict::Failed(error)),
         }
     }
 }
@@ -129,13 +128,21 @@ pub(crate) enum ReadVerdict {
     /// A writer was undone. The check of the statement's next run needs this mark.
     Undone(Moment),
     /// The wait has failed, for example with a timeout.
-    Failed(CallError),
+    Failed(CheckError),
 }
 
 /// Whether the conflict is with a transaction that is rolling back.
-pub(crate) fn is_being_undone(error: &CallError) -> bool {
-    use CallError::Refused;
-    matches!(error, Refused(Refusal::Conflict { holder_status: TxStatus::RollingBack, deadlock, .. }) if deadlock.is_empty())
+pub(crate) fn is_being_undone(error: &CheckError) -> bool {
+    let CheckError::Call(error) = error else { return false };
+    matches!(&**error, CallError::Refused(Refusal::Conflict { holder_status: TxStatus::RollingBack, deadlock, .. }) if deadlock.is_empty())
+}
+
+/// The client's error for a failed check of the rows that a statement has read.
+pub(crate) fn read_failure(xid: Option<Xid>, error: &CheckError) -> ClientError {
+    match error {
+        CheckError::Call(error) | CheckError::Unskippable(error) => ClientError::read(SETTING, xid, error),
+        CheckError::Stopped(stopped) => ClientError::stopped(stopped),
+    }
 }
 
 /// A read to check.
@@ -164,12 +171,8 @@ impl Reading {
         if self.nowait { Duration::ZERO } else { link.lock_wait() }
     }
 
-    pub(crate) fn failure(&self, error: &CallError) -> ClientError {
-        if self.locks {
-            ClientError::local_write_check(error)
-        } else {
-            ClientError::read(SETTING, self.xid, error)
-        }
+    pub(crate) fn failure(&self, error: &CheckError) -> ClientError {
+        if self.locks { ClientError::lock_check(None, error) } else { read_failure(self.xid, error) }
     }
 }
 

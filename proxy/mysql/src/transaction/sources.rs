@@ -1,7 +1,7 @@
 //! The check of the rows that a write reads at `read_committed`, such as those of its subqueries.
 
 use super::{
-    rows_read::{ReadVerdict, Sources, is_being_undone},
+    rows_read::{ReadVerdict, Sources, is_being_undone, read_failure},
     state::Transaction,
 };
 use crate::{
@@ -46,7 +46,7 @@ pub(crate) async fn check_sources(link: &mut Link, tx: &mut Transaction) -> Resu
         }
         ReadVerdict::Failed(error) => {
             tx.sources = is_being_undone(&error).then_some(Sources::Undone);
-            Ok(Check::Failed(ClientError::read(SETTING, xid, &error)))
+            Ok(Check::Failed(read_failure(xid, &error)))
         }
     }
 }

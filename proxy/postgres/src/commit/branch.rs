@@ -17,6 +17,7 @@ use atone_proxy_backend::{BackendError, Entry, may_finish, unfinishable};
 use atone_proxy_io::{boxed::boxed, wire::postgres::build};
 use atone_proxy_txn::{
     AfterImages, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, UndoRows, WriteLog,
+    server_wait::Waiter,
 };
 use std::{io, sync::Arc};
 use std::{sync::LazyLock, time::Instant};
@@ -153,8 +154,8 @@ impl Local for LocalCommit<'_> {
         backend_of(&self.link.resource).changed(&branch.tables, &branch.specific.versions).await
     }
 
-    async fn client_gone(&mut self) {
-        self.link.client.gone().await;
+    fn waiter(&mut self) -> Waiter<'_> {
+        self.link.waiter()
     }
 
     fn part_limit(&self) -> usize {

@@ -171,7 +171,10 @@ pub(crate) async fn follow_cascades(
         return Ok(false);
     }
     add(branch, after, order.iter().filter_map(|name| children.remove(name)));
-    if branch.bytes > BRANCH_BYTES { Err(CommitError::TooLarge) } else { Ok(true) }
+    if branch.bytes > BRANCH_BYTES {
+        return Err(CommitError::TooLarge);
+    }
+    branch.make_room(0, 0).map(|()| true).map_err(|_| CommitError::OutOfMemory)
 }
 
 /// Finds the children of these parents, and returns those that have changed.

@@ -12,6 +12,7 @@ use crate::{
     transaction::{Branch, PostgresBranch, may_need_search},
 };
 use atone_proxy_backend::Postgres;
+use atone_proxy_io::memory::{Charge, for_images};
 use atone_proxy_txn::{AfterImages, BRANCH_BYTES, Change, CommitError};
 use atone_undo_log::table::{Captured, Datum};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -131,6 +132,8 @@ async fn find_before_images(
     }
 
     let mut bytes = 0;
+    // The branch's own charge covers before images of the size of its after images.
+    let mut memory = Charge::default();
     for (table, rows) in wanted {
         let rows: Vec<&Captured> = rows.into_values().collect();
         for rows in rows.chunks(READ_AT_ONCE) {
@@ -140,6 +143,9 @@ async fn find_before_images(
             if bytes > BRANCH_BYTES {
                 return Err(CommitError::TooLarge);
             }
+            memory
+                .raise_to(for_images(0, bytes.saturating_sub(branch.bytes)))
+                .map_err(|_| CommitError::OutOfMemory)?;
             images.fetched.extend(found.into_iter().map(|row| ((table, row.key.bytes.clone()), row)));
         }
     }

@@ -116,7 +116,7 @@ pub(crate) async fn search_tables(
     if needs_images && branch.rows() > resource.max_rows || bytes > BRANCH_BYTES {
         return Err(CommitError::TooLarge);
     }
-    Ok(())
+    branch.make_room(0, bytes.saturating_sub(branch.bytes)).map_err(|_| CommitError::OutOfMemory)
 }
 
 impl Search<'_> {

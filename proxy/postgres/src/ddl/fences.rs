@@ -17,8 +17,9 @@ use atone_proxy_io::wire::postgres::{Message, Rows, text_at};
 use atone_proxy_txn::{
     ClientError,
     isolation::{ddl_queue::raise_fence, fence::Fence},
+    server_wait::WaitKind,
 };
-use std::sync::Arc;
+use std::{sync::Arc, time::Instant};
 
 const PATH: &str = "SHOW search_path";
 
@@ -155,7 +156,8 @@ impl Fences {
         if link.skips() || reach.is_nothing() || self.standing.iter().any(|(around, _)| *around == reach) {
             return Ok(());
         }
-        let failure = |error| Stop::from(ClientError::local_write_check(&error));
+        link.server.waits.next_statement_must_be_first();
+        let wait = link.lock_wait();
         match (need, reach) {
             (Need::Turn | Need::Fence(Follow::Parts | Follow::Schemas), Reach::Tables(tables)) => {
                 let wanted = Wanted {
@@ -165,13 +167,17 @@ impl Fences {
                     reaches_further: false,
                     is_computed: false,
                 };
-                let is_taken = self.turns.take(link, wanted, link.lock_wait()).await.map_err(failure)?;
-                if is_taken { Ok(()) } else { Err(ClientError::cancelled().into()) }
+                Ok(self
+                    .turns
+                    .take(link, wanted, wait)
+                    .await
+                    .map_err(|error| ClientError::lock_check(None, &error))?)
             }
             (_, reach) => {
                 let site = resource.fence_site(reach.clone(), link.server.id);
-                let fence = raise_fence(site, link.lock_wait(), link.server.cancellable.interrupt()).await;
-                self.standing.push((reach, fence.map_err(failure)?));
+                let raised = raise_fence(site, wait, link.server.cancellable.interrupt());
+                let fence = link.waiter().wait(WaitKind::Optional, Instant::now(), raised).await?;
+                self.standing.push((reach, fence.map_err(|error| ClientError::local_write_check(&error))?));
                 Ok(())
             }
         }

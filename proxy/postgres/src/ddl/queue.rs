@@ -15,7 +15,7 @@ use crate::{
     transaction::Transaction,
 };
 use atone_protocol::{CallError, EXISTENCE, Refusal};
-use atone_proxy_txn::ClientError;
+use atone_proxy_txn::{ClientError, isolation::lock_check::CheckError};
 use atone_undo_log::postgres::NestedDdl;
 use std::sync::Arc;
 
@@ -105,17 +105,20 @@ pub(crate) async fn queue_ddl(
     if link.skips() {
         return Ok(());
     }
-    match turns.take(link, wanted, wait).await {
-        Ok(true) => {}
-        Ok(false) => return Err(ClientError::cancelled().into()),
+    let error = match turns.take(link, wanted, wait).await {
+        Ok(()) => return Ok(()),
+        Err(CheckError::Stopped(stopped)) => return Err(stopped.into()),
+        Err(CheckError::Call(error) | CheckError::Unskippable(error)) => *error,
+    };
+    match error {
         // An index or a trigger does not concern the rows that reference its table.
-        Err(CallError::Refused(Refusal::Conflict { key, .. }))
+        CallError::Refused(Refusal::Conflict { key, .. })
             if key.index().starts_with(EXISTENCE) && first.starts_with(&["CREATE"]) => {}
         // The DDL of a routine may not run at all.
-        Err(error) if is_alone && first.plan.definition.on_tables.is_some() => {
+        error if is_alone && first.plan.definition.on_tables.is_some() => {
             return Err(ClientError::ddl(&error).into());
         }
-        Err(error) => tracing::debug!(%error, "DDL runs while rows have global locks"),
+        error => tracing::debug!(%error, "DDL runs while rows have global locks"),
     }
     Ok(())
 }

@@ -15,8 +15,11 @@ use atone_proxy_txn::{
         closure::{BRIEF_CLOSURE, Closure, OPTIONAL_WAIT, Users},
         ddl_queue::QueuedDdl,
         fence::Victim,
+        interrupt::Interrupt,
+        lock_check::CheckError,
     },
     resource::Resource,
+    server_wait::WaitKind,
 };
 use std::time::{Duration, Instant};
 
@@ -47,6 +50,14 @@ pub(crate) struct Wanted {
     pub is_computed: bool,
 }
 
+/// The session that wants a turn.
+#[derive(Clone, Copy)]
+struct DdlSession<'a> {
+    resource: &'a Resource,
+    /// The server's process id.
+    id: u64,
+}
+
 /// The turns of one session.
 #[derive(Default)]
 pub(crate) struct Turns {
@@ -61,20 +72,27 @@ impl Turns {
         !self.taken.is_empty() || self.database.is_some()
     }
 
-    /// Waits for a turn. False if the client has cancelled the statement.
+    /// Waits for a turn.
     pub(crate) async fn take(
         &mut self,
-        link: &Link,
+        link: &mut Link,
         wanted: Wanted,
         wait: Duration,
-    ) -> Result<bool, CallError> {
-        let resource = &link.resource;
-        let session = &link.server.cancellable;
-        let mut cancelled = std::pin::pin!(session.cancelled());
-        tokio::select! {
-            () = self.close_database(link, &wanted, wait) => {}
-            () = &mut cancelled => return Ok(false),
-        }
+    ) -> Result<(), CheckError> {
+        let resource = link.resource.clone();
+        let session = DdlSession { resource: &resource, id: link.server.id };
+        let turn = self.await_turn(session, link.server.cancellable.interrupt(), wanted, wait);
+        Ok(link.waiter().wait(WaitKind::Optional, Instant::now(), turn).await??)
+    }
+
+    async fn await_turn(
+        &mut self,
+        session: DdlSession<'_>,
+        interrupt: Interrupt,
+        wanted: Wanted,
+        wait: Duration,
+    ) -> Result<(), CallError> {
+        self.close_database(session, &wanted, wait).await;
         let Wanted { family: Family { mut tables, children, .. }, kind, is_alone, .. } = wanted;
         for (_, earlier) in &self.taken {
             if let Some(Reach::Tables(fenced)) = earlier.fenced() {
@@ -82,34 +100,25 @@ impl Turns {
             }
         }
         if tables.is_empty() {
-            return Ok(true);
+            return Ok(());
         }
         let mut queued =
-            QueuedDdl::new(resource.fence_site(Reach::only(tables.clone()), link.server.id), children);
+            QueuedDdl::new(session.resource.fence_site(Reach::only(tables.clone()), session.id), children);
         // Additive DDL in a longer transaction has waited for the whole database.
         if kind != Kind::Additive || is_alone {
             let names = Vec::from_iter(tables.iter().map(String::as_str));
-            tokio::select! {
-                () = await_open_transactions(link, &names, wait.min(BRIEF_CLOSURE)) => {}
-                () = &mut cancelled => return Ok(false),
-            }
+            await_open_transactions(session, &names, wait.min(BRIEF_CLOSURE)).await;
         }
-        let interrupt = session.interrupt();
         let taken = match kind {
-            Kind::Additive if is_alone => tokio::select! {
-                () = queued.await_open_transactions(wait) => Ok(true),
-                () = cancelled => Ok(false),
-            },
-            Kind::Online => tokio::select! {
-                drained = queued.drain(wait) => drained.map(|()| true),
-                () = cancelled => Ok(false),
-            },
-            // The database is drained as far as it will be.
-            Kind::Additive => {
-                queued.fence(Duration::ZERO, interrupt, Victim::Transaction, cancelled).await.or(Ok(true))
+            Kind::Additive if is_alone => {
+                queued.await_open_transactions(wait).await;
+                Ok(())
             }
+            Kind::Online => queued.drain(wait).await,
+            // The database is drained as far as it will be.
+            Kind::Additive => queued.fence(Duration::ZERO, interrupt, Victim::Transaction).await.or(Ok(())),
             Kind::LocksTables | Kind::ChangesParts => {
-                queued.fence(wait, interrupt, Victim::Transaction, cancelled).await
+                queued.fence(wait, interrupt, Victim::Transaction).await
             }
         };
         if queued.fenced().is_none() {
@@ -120,20 +129,20 @@ impl Turns {
     }
 
     /// Closes the database for a statement that may be followed by others, or whose tables are not all known.
-    async fn close_database(&mut self, link: &Link, wanted: &Wanted, wait: Duration) {
+    async fn close_database(&mut self, session: DdlSession<'_>, wanted: &Wanted, wait: Duration) {
         let is_due = match &self.database {
             Some(closure) => !closure.is_closed() && wanted.kind != Kind::Additive,
             None => !wanted.is_alone || wanted.reaches_further,
         };
-        let resource = &link.resource;
+        let resource = session.resource;
         if !is_due || !wanted.is_computed && !is_enlisted(resource, &wanted.family).await {
             return;
         }
-        let closure = Closure::new(&resource.coordinator, resource.backend.name(), link.server.id, [FENCE]);
+        let closure = Closure::new(&resource.coordinator, resource.backend.name(), session.id, [FENCE]);
         let closure = self.database.insert(closure);
         let limit = wait.min(if wanted.is_computed { BRIEF_CLOSURE } else { OPTIONAL_WAIT });
         let begun = Instant::now();
-        await_open_transactions(link, &[], limit).await;
+        await_open_transactions(session, &[], limit).await;
         if let Err(error) = closure.drain([FENCE], Users::All, limit.saturating_sub(begun.elapsed())).await {
             tracing::debug!(%error, "a migration starts while rows have global locks");
         }
@@ -167,9 +176,9 @@ impl Turns {
 
 /// Waits for the transactions that have locks on these tables now, or on any if there are none. The coordinator does not know those
 /// that have only read so far. The statement would wait for them behind its fence, where their later writes would deadlock.
-async fn await_open_transactions(link: &Link, tables: &[&str], limit: Duration) {
+async fn await_open_transactions(session: DdlSession<'_>, tables: &[&str], limit: Duration) {
     let users = async || {
-        backend_of(&link.resource).transactions_using(tables, link.server.id).await.unwrap_or_default()
+        backend_of(session.resource).transactions_using(tables, session.id).await.unwrap_or_default()
     };
     let ended = async {
         // The other proxies learn of the closure meanwhile.

@@ -32,7 +32,7 @@ pub(crate) async fn check_syntax(link: &mut Link, query: &Query) -> Result<bool,
     link.pipeline.close(b'S', &name);
     link.pipeline.sync();
     let mut messages = Vec::new();
-    let mut ran = link.pipeline.run(&mut link.server.packets, &mut link.client, &mut messages).await?;
+    let mut ran = link.pipeline.run(&mut link.server, &mut link.client, &mut messages).await?;
     link.observe(&mut ran);
     if ran.error.is_none_or(|(error, _)| Fault::read(error.body()).routine == AFTER_PARSING) {
         link.reply.keep_async(&messages);

@@ -174,8 +174,8 @@ impl CheckedRead {
         let is_isolated = txn.reads.isolation() == Isolation::ReadCommitted;
         link.settings.fit.as_ref().map_err(|why| error::unchecked_read(why))?;
         link.settings.lock_wait_read(text_at(settings, 1))?;
-        if held.overflow {
-            return Err(ClientError::result_too_large(is_isolated.then_some(ISOLATION)).into());
+        if let Some(overflow) = held.overflow {
+            return Err(ClientError::result_too_large(overflow, is_isolated.then_some(ISOLATION)).into());
         }
         let traits = self.execution.as_ref().map(|execution| &execution.statement.plan.traits);
         if !is_isolated {

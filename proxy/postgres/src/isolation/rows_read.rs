@@ -1,7 +1,7 @@
 //! Waits until the writers of the rows that a statement reads are decided.
 
 use crate::{
-    link::{End, Link, Stop},
+    link::{Link, Stop},
     round_trip::{InSession, Place},
     statement::{Execution, ISOLATION},
     transaction::Transaction,
@@ -67,7 +67,7 @@ impl RowsRead<'_> {
                 txn.binding.retry.note_call(&error);
                 Err(ClientError::read(ISOLATION, xid, &error).into())
             }
-            Err(MissError::Lock(CheckError::ClientGone)) => Err(End::Done.into()),
+            Err(MissError::Lock(CheckError::Stopped(stopped))) => Err(stopped.into()),
         }
     }
 }

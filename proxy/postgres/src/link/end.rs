@@ -1,7 +1,7 @@
 //! The two ways in which a stage stops early: the statement fails, or the session ends.
 
 use atone_proxy_backend::BackendError;
-use atone_proxy_txn::ClientError;
+use atone_proxy_txn::{ClientError, server_wait::Stopped};
 use bytes::Bytes;
 use std::io;
 
@@ -61,5 +61,15 @@ impl From<BackendError> for Stop {
 impl From<ClientError> for Stop {
     fn from(error: ClientError) -> Self {
         Self::Refused(error)
+    }
+}
+
+impl From<Stopped> for Stop {
+    fn from(stopped: Stopped) -> Self {
+        if matches!(stopped, Stopped::Disconnected) {
+            End::Done.into()
+        } else {
+            ClientError::stopped(&stopped).into()
+        }
     }
 }

@@ -26,6 +26,7 @@ mod reply_action;
 mod rewind;
 mod run_result;
 mod server;
+mod server_wait;
 mod settings;
 mod shared;
 mod statements;
@@ -37,9 +38,9 @@ use super::{
 use crate::error;
 use atone_proxy_io::{
     net::Packets,
-    wire::postgres::{Bind, HEADER, LIMIT, header, parameter, subject},
+    wire::postgres::{Bind, HEADER, LIMIT, header, messages, parameter, subject},
 };
-use atone_proxy_txn::{ClientError, WriteLog, resource::Resource};
+use atone_proxy_txn::{ClientError, WriteLog, resource::Resource, server_wait::Waiter};
 use batch::Batch;
 pub(crate) use block::{Block, FAILED, IDLE, OPEN};
 use bytes::BytesMut;
@@ -188,6 +189,11 @@ impl Link {
         self.settings.lock_wait.unwrap_or(self.resource.lock_wait)
     }
 
+    /// The session's connections, for a wait at the coordinator.
+    pub(crate) fn waiter(&mut self) -> Waiter<'_> {
+        Waiter { backend: &self.resource.backend, client: &mut self.client, server: &mut self.server }
+    }
+
     /// The Binds that recreate all portals after a rollback. `None` if a portal's statement is gone.
     pub(crate) fn binds(&self) -> Option<Vec<Arc<Bind>>> {
         let bind = |(statement, bind): (&Statement, &Arc<Bind>)| {
@@ -257,6 +263,10 @@ impl Link {
 
     /// Sends the buffered reply to the client.
     pub(crate) async fn flush_reply(&mut self) -> Result<(), End> {
+        let arrived = self.server.waits.take_async_messages();
+        let settings = messages(&arrived).filter(|(tag, _)| *tag == b'S');
+        self.record_parameters(settings.filter_map(|(_, frame)| parameter(&frame[HEADER..])));
+        self.reply.keep_async(&arrived);
         let mut bytes = self.reply.take();
         self.notifications.take_from(&mut bytes);
         if !bytes.is_empty() {
@@ -264,6 +274,9 @@ impl Link {
             self.client.write(&bytes).await?;
         }
         self.reply.sent(bytes);
+        self.client.reply_sent();
+        self.server.packets.reply_sent();
+        self.server.waits.take_failure();
         Ok(())
     }
 
@@ -371,7 +384,7 @@ impl Link {
         pipeline: &mut Pipeline,
         reply: &mut Vec<u8>,
     ) -> io::Result<RunResult> {
-        let mut ran = pipeline.run(&mut self.server.packets, &mut self.client, reply).await?;
+        let mut ran = pipeline.run(&mut self.server, &mut self.client, reply).await?;
         self.observe(&mut ran);
         Ok(ran)
     }
@@ -423,7 +436,10 @@ impl Link {
         loop {
             let message = self.server.packets.message(LIMIT).await?;
             match message.tag {
-                b'Z' => return Ok(()),
+                b'Z' => {
+                    self.server.is_ready(message.body().first().copied().unwrap_or(FAILED));
+                    return Ok(());
+                }
                 b'S' => self.record_parameters(parameter(message.body())),
                 b'E' => self.recovery.failed(),
                 b'N' | b'A' => {}

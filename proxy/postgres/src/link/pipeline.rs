@@ -7,6 +7,7 @@ use super::{
     reply::KEPT_CAPACITY,
     reply_action::{Expected, ReplyAction},
     run_result::RunResult,
+    server::ServerConnection,
 };
 use crate::{
     error,
@@ -276,11 +277,13 @@ impl Pipeline {
     /// only if it cannot need retracting.
     pub(crate) async fn run(
         &mut self,
-        database: &mut Packets,
+        server: &mut ServerConnection,
         client: &mut Packets,
         reply: &mut Vec<u8>,
     ) -> io::Result<RunResult> {
         let Some((last, _)) = self.awaited.back() else { return Ok(RunResult::default()) };
+        let mut failure_of_wait = server.waits.take_failure();
+        let database = &mut server.packets;
         self.unsynced = *last != Expected::Sync;
         if self.unsynced {
             build::flush(&mut self.out);
@@ -302,7 +305,7 @@ impl Pipeline {
         let hold = if self.max_captured.is_some() && !captures(1) { HOLD } else { usize::MAX };
         let mut holds = captures(0);
         let mut copying = false;
-        let mut replies = Replies::new(reply, self.max_captured);
+        let mut replies = Replies::new(reply, self.max_captured, std::mem::take(&mut client.buffered));
         while !self.awaited.is_empty() {
             let arrived = if copying {
                 forward_copy_data(database, client).await?
@@ -333,7 +336,11 @@ impl Pipeline {
                     is_urgent = replies.notice(&message, expected, action) && is_last;
                 }
                 (b'E', _) => {
-                    replies.error(self.translate_error(message).await, expected, action);
+                    let error = match failure_of_wait.take() {
+                        Some(frame) => Message { tag: b'E', frame },
+                        None => self.translate_error(message).await,
+                    };
+                    replies.error(error, expected, action);
                     // The server skips to the next Sync, except after a simple Query.
                     self.awaited.retain(|(later, _)| {
                         *later == Expected::Sync || expected == Expected::Nothing && later.awaits_ready()
@@ -359,7 +366,13 @@ impl Pipeline {
                 replies.flushed();
             }
         }
-        Ok(replies.finish())
+        let (ran, charge) = replies.finish();
+        client.buffered = charge;
+        match ran.ready.filter(|_| !self.unsynced) {
+            Some(status) => server.is_ready(status),
+            None => server.has_flushed(ran.error.is_some()),
+        }
+        Ok(ran)
     }
 
     /// Replaces the error of a cancelled deadlock victim with a deadlock error.

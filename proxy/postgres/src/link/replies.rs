@@ -4,10 +4,11 @@ use super::{
     columns::{split_description, split_row},
     end::invalid,
     reply_action::{Expected, ReplyAction},
-    run_result::{Completion, Ending, RunResult},
+    run_result::{Completion, Ending, RunResult, overflow_of},
 };
 use atone_proxy_io::{
     config::Isolation,
+    memory::{Charge, reserve},
     wire::postgres::{Fault, Message, Rows, build, command_tag, parameter, row, rows_of, text_at},
 };
 use bytes::Bytes;
@@ -31,10 +32,16 @@ pub(crate) struct Replies<'a> {
     parameter_types: Bytes,
     /// The offset at which the result of the running captured statement starts, once it has.
     start: Option<usize>,
+    /// The size of the captured rows.
+    captured_bytes: usize,
+    /// The size of the rows that wait for another Execute.
+    unfetched_bytes: usize,
+    /// The session's charge for what it buffers.
+    charge: Charge,
 }
 
 impl<'a> Replies<'a> {
-    pub(crate) fn new(reply: &'a mut Vec<u8>, max_captured: Option<usize>) -> Self {
+    pub(crate) fn new(reply: &'a mut Vec<u8>, max_captured: Option<usize>, charge: Charge) -> Self {
         Self {
             reply,
             ran: RunResult::default(),
@@ -43,6 +50,9 @@ impl<'a> Replies<'a> {
             withheld: Vec::new(),
             parameter_types: Bytes::new(),
             start: None,
+            captured_bytes: 0,
+            unfetched_bytes: 0,
+            charge,
         }
     }
 
@@ -54,12 +64,13 @@ impl<'a> Replies<'a> {
     /// Records that the client's part of the replies has been sent early.
     pub(crate) fn flushed(&mut self) {
         self.reply.clear();
+        self.start = self.start.map(|_| 0);
         (self.ran.last_complete, self.ran.flushed) = (None, true);
         self.ran.completions.iter_mut().rev().take_while(|one| one.offset > 0).for_each(|one| one.offset = 0);
     }
 
-    pub(crate) fn finish(self) -> RunResult {
-        self.ran
+    pub(crate) fn finish(self) -> (RunResult, Charge) {
+        (self.ran, self.charge)
     }
 
     /// The action that applies, given the result of the last [`ReplyAction::Gate`].
@@ -83,7 +94,7 @@ impl<'a> Replies<'a> {
                 notices.extend(&message.frame);
             }
         } else if action == ReplyAction::Hold {
-            self.ran.held.extend(&message.frame);
+            self.ran.held.extend(&message.frame, &mut self.charge);
         } else if action.forwards_notices() || expected == Expected::Sync {
             self.reply.extend(&message.frame);
             return true;
@@ -117,7 +128,7 @@ impl<'a> Replies<'a> {
             }
             // COPY TO: the response, the data, and its end.
             (b'H' | b'd' | b'c', Expected::Execute) if action == ReplyAction::Hold => {
-                self.ran.held.extend(&message.frame)
+                self.ran.held.extend(&message.frame, &mut self.charge)
             }
             (b'S', _) => {
                 self.ran.parameters.extend(parameter(message.body()));
@@ -140,31 +151,12 @@ impl<'a> Replies<'a> {
                 self.reply.extend(&message.frame);
             }
             ReplyAction::Keep | ReplyAction::Gate | ReplyAction::KeepWithHeld => {
-                let values = row(message.body()).ok_or_else(|| invalid("a malformed row"))?;
-                self.rows.push(values.into_iter().map(|value| value.map(<[u8]>::to_vec)).collect());
+                self.keep(message, usize::MAX)?
             }
+            ReplyAction::KeepLast(columns) => self.keep(message, columns)?,
             ReplyAction::Hold => self.hold(message),
-            ReplyAction::Capture { write, limit, reads } => {
-                self.start();
-                let ran = &mut self.ran;
-                let row_start = self.reply.len();
-                split_row(message, write, reads, self.reply, |row| {
-                    if self.max_captured.is_some_and(|max| ran.captured.len() >= max) {
-                        *ran.overflow.entry(write).or_default().entry(row.found).or_default() += 1;
-                    } else {
-                        ran.captured.push(row);
-                    }
-                })?;
-                // Rows beyond the client's limit wait for its next Execute.
-                if limit > 0 {
-                    let rest = ran.unfetched.entry(write).or_default();
-                    if rest.given >= limit {
-                        rest.frames.push_back(self.reply.split_off(row_start));
-                    } else {
-                        rest.given += usize::from(self.reply.len() > row_start);
-                    }
-                }
-            }
+            ReplyAction::Capture { .. } if self.ran.unbuffered.is_some() => {}
+            ReplyAction::Capture { write, limit, reads } => self.capture(message, write, limit, reads)?,
             ReplyAction::Drop
             | ReplyAction::DropUnlessError
             | ReplyAction::DropExceptDiagnostics
@@ -173,6 +165,54 @@ impl<'a> Replies<'a> {
             | ReplyAction::DescribeRewritten { .. }
             | ReplyAction::KeepDescription
             | ReplyAction::Withhold => {}
+        }
+        Ok(())
+    }
+
+    /// Keeps the last `columns` values of a row for the proxy.
+    fn keep(&mut self, message: &Message, columns: usize) -> io::Result<()> {
+        let values = row(message.body()).ok_or_else(|| invalid("a malformed row"))?;
+        let kept = &values[values.len().saturating_sub(columns)..];
+        self.rows.push(kept.iter().map(|value| value.map(<[u8]>::to_vec)).collect());
+        Ok(())
+    }
+
+    /// Splits a row of a write or locking read into the client's columns and the proxy's, and buffers both.
+    fn capture(&mut self, message: &Message, write: usize, limit: usize, reads: usize) -> io::Result<()> {
+        self.start();
+        let ran = &mut self.ran;
+        let row_start = self.reply.len();
+        reserve(self.reply, message.frame.len());
+        split_row(message, write, reads, self.reply, |row| {
+            if self.max_captured.is_some_and(|max| ran.captured.len() >= max) {
+                *ran.overflow.entry(write).or_default().entry(row.found).or_default() += 1;
+            } else {
+                self.captured_bytes += size_of_val(&row) + row.records().map(<[u8]>::len).sum::<usize>();
+                ran.captured.push(row);
+            }
+        })?;
+
+        // Rows beyond the client's limit wait for its next Execute.
+        if limit > 0 {
+            let rest = ran.unfetched.entry(write).or_default();
+            if rest.given >= limit {
+                self.unfetched_bytes += self.reply.len() - row_start;
+                rest.frames.push_back(self.reply.split_off(row_start));
+            } else {
+                rest.given += usize::from(self.reply.len() > row_start);
+            }
+        }
+
+        // If there is no room for the rows, they are dropped at once. The statement fails when its reply has ended.
+        let start = self.start.unwrap_or_default().min(self.reply.len());
+        let result = self.reply.len() - start + self.unfetched_bytes;
+        if let Some(overflow) = overflow_of(result, start + result + self.captured_bytes, &mut self.charge) {
+            ran.unbuffered = Some((write, overflow));
+            ran.captured.retain(|row| row.write != write);
+            ran.captured.shrink_to_fit();
+            ran.unfetched.remove(&write);
+            self.reply.truncate(start);
+            self.reply.shrink_to_fit();
         }
         Ok(())
     }
@@ -254,7 +294,9 @@ impl<'a> Replies<'a> {
                     _ => self.reply.extend(&message.frame),
                 }
             }
-            ReplyAction::Keep => self.ran.kept.push(std::mem::take(&mut self.rows)),
+            ReplyAction::Keep | ReplyAction::KeepLast(_) => {
+                self.ran.kept.push(std::mem::take(&mut self.rows))
+            }
             ReplyAction::Gate | ReplyAction::KeepWithHeld => {
                 if action == ReplyAction::Gate {
                     let setting = self.rows.first().and_then(|row| text_at(row, 0));
@@ -282,7 +324,7 @@ impl<'a> Replies<'a> {
     }
 
     fn hold(&mut self, message: &Message) {
-        self.ran.held.extend(&std::mem::take(&mut self.withheld));
-        self.ran.held.extend(&message.frame);
+        self.ran.held.extend(&std::mem::take(&mut self.withheld), &mut self.charge);
+        self.ran.held.extend(&message.frame, &mut self.charge);
     }
 }

@@ -69,6 +69,8 @@ pub(crate) enum ReplyAction {
     KeepDescription,
     /// Keep its rows for the proxy.
     Keep,
+    /// Keep only this many of the last values of its rows. The others are the client's own, and may be large.
+    KeepLast(usize),
     /// Keep its rows. The first value decides whether the next reply is buffered or forwarded.
     Gate,
     /// Buffer it until the read is checked.
@@ -99,6 +101,6 @@ impl ReplyAction {
 
     /// Whether the client sees nothing of it, not even an error.
     pub(crate) fn is_ours(self) -> bool {
-        matches!(self, Self::Drop | Self::Keep | Self::Gate | Self::KeepWithHeld)
+        matches!(self, Self::Drop | Self::Keep | Self::KeepLast(_) | Self::Gate | Self::KeepWithHeld)
     }
 }

@@ -1,6 +1,9 @@
 //! What the server's replies to a pipeline contained.
 
-use atone_proxy_io::wire::postgres::{Message, Rows};
+use atone_proxy_io::{
+    memory::{Charge, Overflow, reserve},
+    wire::postgres::{Message, Rows},
+};
 use atone_proxy_txn::isolation::BUFFER_LIMIT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,8 +13,8 @@ pub(crate) struct Held {
     pub frames: Vec<u8>,
     /// The offset of its CommandComplete.
     pub complete: Option<usize>,
-    /// The reply exceeded the buffer limit, and was discarded.
-    pub overflow: bool,
+    /// Why the reply was discarded.
+    pub overflow: Option<Overflow>,
     /// The results of the proxy's queries before and after the read.
     pub query_results: Vec<Rows>,
     /// The reply was not buffered, because the session does not use `read_committed`.
@@ -20,14 +23,29 @@ pub(crate) struct Held {
 
 impl Held {
     /// Appends messages.
-    pub(crate) fn extend(&mut self, frames: &[u8]) {
-        self.overflow |= self.frames.len() + frames.len() > BUFFER_LIMIT;
-        if self.overflow {
+    pub(crate) fn extend(&mut self, frames: &[u8], charge: &mut Charge) {
+        if self.overflow.is_some() {
+            return;
+        }
+        let size = self.frames.len() + frames.len();
+        self.overflow = overflow_of(size, size, charge);
+        if self.overflow.is_some() {
             self.frames = Vec::new();
         } else {
+            reserve(&mut self.frames, frames.len());
             self.frames.extend(frames);
         }
     }
+}
+
+/// Why a `result` of this size cannot be buffered, if it cannot. The charge, which rises to the size of `all` buffers, is then released.
+pub(super) fn overflow_of(result: usize, all: usize, charge: &mut Charge) -> Option<Overflow> {
+    let overflow = match result > BUFFER_LIMIT {
+        true => Overflow::Limit,
+        false => charge.raise_to(all).err().map(|_| Overflow::Budget)?,
+    };
+    charge.release();
+    Some(overflow)
 }
 
 /// A row returned by a write or locking read.
@@ -88,6 +106,8 @@ pub(crate) struct RunResult {
     pub captured: Vec<CapturedRow>,
     /// Per write and table: the number of rows beyond the limit.
     pub overflow: BTreeMap<usize, BTreeMap<u32, u64>>,
+    /// The write or locking read whose rows could not be buffered, and why. Its rows and all later ones are missing.
+    pub unbuffered: Option<(usize, Overflow)>,
     /// Per write: its index, the offset of its result in the reply, and the row count in its tag.
     pub writes: Vec<(usize, usize, u64)>,
     /// Per write: the rows that the client has not requested yet.

@@ -1,6 +1,9 @@
 //! A session's connection to the PostgreSQL server.
 
-use super::cancel::{Cancellable, Cancels};
+use super::{
+    cancel::{Cancellable, Cancels},
+    server_wait::Waits,
+};
 use atone_proxy_io::net::Packets;
 use std::sync::Arc;
 
@@ -14,6 +17,7 @@ pub(crate) struct ServerConnection {
     /// The result of the identity query, from the start of the session.
     pub reported_identity: String,
     pub cancellable: Cancellable,
+    pub waits: Waits,
 }
 
 impl ServerConnection {
@@ -25,6 +29,13 @@ impl ServerConnection {
         reported_identity: String,
     ) -> Self {
         let id = key.first_chunk::<4>().map_or(0, |id| u32::from_be_bytes(*id).into());
-        Self { packets, id, identity: "".into(), reported_identity, cancellable: cancels.enter(key) }
+        Self {
+            packets,
+            id,
+            identity: "".into(),
+            reported_identity,
+            cancellable: cancels.enter(key),
+            waits: Waits::default(),
+        }
     }
 }

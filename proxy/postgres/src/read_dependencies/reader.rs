@@ -20,7 +20,7 @@ use atone_proxy_io::{
 };
 use atone_proxy_txn::read_dependencies::{Access, ReadLog, ReadSession, Resolved, SnapshotRule, steps::Halt};
 use atone_proxy_txn::{
-    Binding, ClientError,
+    Binding,
     isolation::{
         lock_check::LockCheck,
         matching::{Evaluator, Restricted},
@@ -64,9 +64,8 @@ pub(crate) fn logged(link: &Link, txn: &Transaction, execution: &Execution) -> L
 pub(crate) fn stop_of(halt: Halt<Stop>) -> Stop {
     match halt {
         Halt::Stop(stop) => stop,
-        Halt::Cancelled => ClientError::cancelled().into(),
+        Halt::Stopped(stopped) => stopped.into(),
         Halt::RollBack(failure) => failure.into(),
-        Halt::ClientGone => End::Done.into(),
         Halt::Disconnect(error) => End::from(error).into(),
     }
 }
@@ -243,7 +242,8 @@ impl ReadSession for SessionReader<'_> {
     }
 
     fn lock_check(&mut self) -> LockCheck<'_> {
-        self.link.resource.lock_check(self.txn.binding.joined(), self.link.server.id, &mut self.link.client)
+        let Link { resource, client, server, .. } = &mut *self.link;
+        resource.lock_check(self.txn.binding.joined(), server.id, client, server)
     }
 
     fn lock_wait(&self) -> Duration {

@@ -4,7 +4,7 @@ use crate::{
     catalog::{backend_of, entry_of, entry_unless_locked},
     link::{ADDED_COLUMNS, Link, Stop},
     results::keys_of,
-    round_trip::{Place, recurring_query, side_query},
+    round_trip::{Extent, Place, recurring_query, side_query, side_query_keeping},
     statement::{Execution, Param, TablePlan},
     transaction::{NamedRows, Transaction, may_be_plain},
 };
@@ -245,13 +245,14 @@ impl<'a> ExpectedKeys<'a> {
         } else {
             MAX_KEYS
         };
+        let wanted = Extent { rows: limit, columns: self.tables.entries().len() * ADDED_COLUMNS };
         let statement = &self.execution.statement;
         let rows = match self.tables.only_entry() {
             Some(table) if statement.has_reusable_body() => {
                 let version = Some(table.confirmed.version());
-                Box::pin(recurring_query(link, txn, place, &query.sql, &params, limit, version)).await?
+                Box::pin(recurring_query(link, txn, place, &query.sql, &params, wanted, version)).await?
             }
-            Some(_) | None => side_query(link, txn, place, &query.sql, &params, limit).await?,
+            Some(_) | None => side_query_keeping(link, txn, place, &query.sql, &params, wanted).await?,
         };
         for (from_end, entry) in self.tables.entries().iter().rev().enumerate() {
             let Some(entry) = entry else { continue };

@@ -1,7 +1,7 @@
 //! The wait in the coordinator's lock queue. It honours the session's timeouts and cancel requests, as a wait for a row lock would.
 
 use crate::{
-    link::{End, Link, Stop},
+    link::{Link, Stop},
     round_trip::{Place, read_settings},
     transaction::Transaction,
 };
@@ -10,6 +10,7 @@ use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_txn::{
     ClientError,
     isolation::{lock_wait, locks::Locks, reservations::Progress},
+    server_wait::WaitKind,
 };
 use std::time::{Duration, Instant};
 
@@ -35,7 +36,7 @@ pub(crate) async fn await_keys(
     xid: Option<Xid>,
     locks: Locks,
     begun: Instant,
-    limit: impl FnOnce(Duration) -> Duration,
+    limit: impl FnOnce(Duration) -> Duration + Send,
     place: Place,
 ) -> Result<bool, Stop> {
     let cancelled = link.server.cancellable.cancelled();
@@ -44,14 +45,17 @@ pub(crate) async fn await_keys(
         Progress::Refused(refusal) => return Err(ClientError::reservation(xid, &refusal).into()),
         Progress::Queued(queued) => queued,
     };
-    let (timeout, statement_timeout) = Box::pin(timeouts(link, txn, place)).await?;
+    let (timeout, _) = Box::pin(timeouts(link, txn, place)).await?;
     if link.skips() && place != Place::Idle {
         return Ok(false);
     }
-    tokio::select! {
-        granted = queued.wait(begun, limit(timeout)) => granted.map_err(|refusal| ClientError::reservation(xid, &refusal).into()),
-        () = tokio::time::sleep(statement_timeout.saturating_sub(begun.elapsed())) => Err(ClientError::cancelled().into()),
-        () = cancelled => Err(ClientError::cancelled().into()),
-        () = link.client.gone() => Err(End::Done.into()),
-    }
+    // The cancel request may have come before this wait began.
+    let request = async {
+        tokio::select! {
+            biased;
+            () = cancelled => Err(ClientError::cancelled()),
+            granted = queued.wait(begun, limit(timeout)) => granted.map_err(|refusal| ClientError::reservation(xid, &refusal)),
+        }
+    };
+    Ok(Box::pin(link.waiter().wait(WaitKind::Reservation, begun, request)).await??)
 }

@@ -169,6 +169,12 @@ async fn capture_rows(
         let returned =
             Returned { rows, count, overflow: ran.overflow.remove(&number).unwrap_or_default(), requested };
         let reject = |failure| (at, failure);
+        if let Some((_, overflow)) = ran.unbuffered.filter(|(write, _)| *write == number) {
+            return Err(reject(match running.execution.statement.class() {
+                Class::Write(_) => ClientError::returned_too_much(overflow),
+                _ => ClientError::result_too_large(overflow, None),
+            }));
+        }
 
         // Find out which table the statement's name has meant, if that was only predicted.
         let sighting = match running.confirmation {

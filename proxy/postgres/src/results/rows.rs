@@ -108,6 +108,7 @@ pub(crate) async fn record_rows(
     }
     txn.writes.check_row_limit(resource, captured.len())?;
     let Some(branch) = txn.writes.branch.as_mut() else { return Ok(()) };
+    branch.make_room(captured.len(), bytes - branch.bytes).map_err(|_| ClientError::out_of_memory())?;
     let at = branch.table(&entry);
     if table.is_keyless() {
         // Each copy was removed or added. If the old rows are unknown, the scan replaces these changes.

@@ -13,4 +13,6 @@ pub(crate) use counting::{
     expects_counts, lacks_baseline, proves_read, queue_counts, rely_on_counts,
 };
 pub(crate) use sending::{abandon, exchange, query_after_queue, report, send, send_last, send_statements};
-pub(crate) use side_query::{InSession, Place, describe, read_settings, recurring_query, side_query};
+pub(crate) use side_query::{
+    Extent, InSession, Place, describe, read_settings, recurring_query, side_query, side_query_keeping,
+};

@@ -67,9 +67,38 @@ pub(crate) async fn side_query(
     params: &[Param],
     limit: usize,
 ) -> Result<Rows, Stop> {
-    let ran = run_aside(link, txn, place, &|pipeline| pipeline.query(sql, params, limit, ReplyAction::Keep))
-        .await?;
-    Ok(ran.map(|(ran, _)| ran.kept.concat()).unwrap_or_default())
+    side_query_keeping(link, txn, place, sql, params, Extent::rows(limit)).await
+}
+
+/// How much of a query's result the proxy needs.
+#[derive(Clone, Copy)]
+pub(crate) struct Extent {
+    /// The most rows, or 0 for all.
+    pub rows: usize,
+    /// The number of the last columns.
+    pub columns: usize,
+}
+
+impl Extent {
+    fn rows(rows: usize) -> Self {
+        Self { rows, columns: usize::MAX }
+    }
+}
+
+/// Like [`side_query`], for a query that also returns the client's own columns.
+pub(crate) async fn side_query_keeping(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    sql: &str,
+    params: &[Param],
+    wanted: Extent,
+) -> Result<Rows, Stop> {
+    let queue = |pipeline: &mut Pipeline| {
+        pipeline.query(sql, params, wanted.rows, ReplyAction::KeepLast(wanted.columns))
+    };
+    let ran = run_aside(link, txn, place, &queue).await?;
+    Ok(ran.map(|(mut ran, _)| ran.kept.pop().unwrap_or_default()).unwrap_or_default())
 }
 
 /// Like [`side_query`], for a query that stays prepared while its table has this `version`.
@@ -79,7 +108,7 @@ pub(crate) async fn recurring_query(
     place: Place,
     sql: &str,
     params: &[Param],
-    limit: usize,
+    wanted: Extent,
     version: Option<Version>,
 ) -> Result<Rows, Stop> {
     // The client's queued statements may deallocate it.
@@ -94,7 +123,7 @@ pub(crate) async fn recurring_query(
             pipeline.parse(&kept.name, sql.as_bytes(), &types, ReplyAction::Drop);
         }
         pipeline.bind_params(&kept.name, params);
-        pipeline.execute(&kept.name, limit, ReplyAction::Keep);
+        pipeline.execute(&kept.name, wanted.rows, ReplyAction::KeepLast(wanted.columns));
         pipeline.close(b'P', &kept.name);
     };
     match run_aside(link, txn, place, &queue).await {
@@ -106,7 +135,11 @@ pub(crate) async fn recurring_query(
             link.statements.own.close_later(kept.name);
             failed?;
             // An older statement may have failed only because of DDL.
-            if kept.is_new { Ok(Rows::new()) } else { side_query(link, txn, place, sql, params, limit).await }
+            if kept.is_new {
+                Ok(Rows::new())
+            } else {
+                side_query_keeping(link, txn, place, sql, params, wanted).await
+            }
         }
     }
 }
@@ -119,7 +152,7 @@ pub(crate) async fn read_settings(
     sql: &'static str,
 ) -> Result<Rows, Stop> {
     let place = if place == Place::Block { Place::Implicit } else { place };
-    Box::pin(recurring_query(link, txn, place, sql, &[], 1, None)).await
+    Box::pin(recurring_query(link, txn, place, sql, &[], Extent::rows(1), None)).await
 }
 
 /// The columns of a statement's result, without running it. `None` if it has none, or cannot be prepared.

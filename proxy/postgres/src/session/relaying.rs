@@ -162,6 +162,9 @@ impl Session {
                     txn.targets.earlier_transaction_ended();
                 }
             }
+            if tag == b'Z' && relay.pending.is_empty() {
+                link.server.is_ready(link.block.status());
+            }
             let ends_ddl = txn.targets.must_announce_ddl() && relay.pending.is_empty();
             if (txn.reads.log.has_unreported() || ends_ddl) && tag == b'Z' {
                 relay.server.advance(link.server.packets.arrived().len());
@@ -211,6 +214,10 @@ impl Session {
         self.link.block.relay_drained(self.link.batch.survives_query());
         if self.relay.pending.give_up() {
             self.link.recovery.failed();
+        }
+        if self.link.server.has_sent_more() {
+            let has_failed = self.link.skips() || self.link.block.has_failed();
+            self.link.server.has_flushed(has_failed);
         }
         Ok(())
     }

@@ -155,7 +155,7 @@ impl Transaction {
 
     /// Global lock checks for this session.
     pub(crate) fn lock_check<'a>(&self, link: &'a mut Link) -> LockCheck<'a> {
-        link.resource.lock_check(self.binding.xid(), link.server.id, &mut link.client)
+        link.resource.lock_check(self.binding.xid(), link.server.id, &mut link.client, &mut link.server)
     }
 
     /// The client's error for a failed lock check.
@@ -195,7 +195,7 @@ impl Transaction {
         if link.block.is_explicit() {
             self.announce_branch(&mut link.client, false);
         }
-        link.pipeline.run(&mut link.server.packets, &mut link.client, &mut link.reply.bytes).await
+        link.pipeline.run(&mut link.server, &mut link.client, &mut link.reply.bytes).await
     }
 
     /// Replaces the reply from offset `at` on with an error, and makes the server's transaction fail as a server error would.

@@ -1,7 +1,7 @@
 //! Cancel requests for MySQL statements that wait in the proxy.
 //!
-//! A driver cancels a statement by sending KILL QUERY on another connection. While the statement waits for a global lock, the
-//! database has not seen it, and the KILL QUERY does nothing. So the proxy that relays it tells the waiting session, and tells the
+//! A driver cancels a statement by sending KILL QUERY on another connection. Until the statement's wait has moved to the server
+//! ([`crate::server_wait`]), the KILL QUERY does nothing there. So the proxy that relays it tells the waiting session, and tells the
 //! other proxies through the coordinator.
 
 use std::{

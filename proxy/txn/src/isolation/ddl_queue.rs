@@ -92,26 +92,21 @@ impl QueuedDdl {
         }
     }
 
-    /// Drains the tables and raises the fence. False if it is `cancelled` first.
+    /// Drains the tables and raises the fence.
     pub async fn fence(
         &mut self,
         wait: Duration,
         interrupt: Interrupt,
         victim: Victim,
-        cancelled: impl Future<Output = ()>,
-    ) -> Result<bool, CallError> {
+    ) -> Result<(), CallError> {
         let begun = Instant::now();
-        let mut cancelled = std::pin::pin!(cancelled);
         let left = || wait.saturating_sub(begun.elapsed());
         loop {
-            tokio::select! {
-                drained = self.drain(left()) => drained?,
-                () = &mut cancelled => return Ok(false),
-            }
+            self.drain(left()).await?;
             match self.site.try_raise(left()).await {
                 Ok(holder) => {
                     self.fence = Some(self.site.clone().keep_raised(holder, interrupt, victim));
-                    return Ok(true);
+                    return Ok(());
                 }
                 Err(CallError::Refused(Refusal::Conflict { holder_status, .. }))
                     if holder_status != TxStatus::Blocked && !left().is_zero() =>
@@ -154,9 +149,7 @@ pub async fn raise_fence(site: FenceSite, wait: Duration, interrupt: Interrupt) 
         Err(error) => return Err(error),
     };
     let mut queued = QueuedDdl::new(site, BTreeSet::new());
-    queued
-        .fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Statement, std::future::pending())
-        .await?;
+    queued.fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Statement).await?;
     queued.fence.take().ok_or(refusal)
 }
 

@@ -7,6 +7,7 @@ use super::{
     locks::{CHECK_LIMIT, Locks},
     undecided::UndecidedRows,
 };
+use crate::server_wait::{Stopped, WaitKind, Waiter};
 use atone_protocol::{
     CallError, Check, Client, LockKey, Refusal, Xid,
     dependencies::{AwaitDecisions, Decisions, NextStep},
@@ -119,13 +120,19 @@ pub enum CheckError {
     Call(Box<CallError>),
     /// A SKIP LOCKED read conflicts with a lock that is not on one of its rows.
     Unskippable(Box<CallError>),
-    /// The client disconnected while it waited.
-    ClientGone,
+    /// The wait was cancelled, has timed out on the server, or has lost a connection.
+    Stopped(Stopped),
 }
 
 impl From<CallError> for CheckError {
     fn from(error: CallError) -> Self {
         Self::Call(Box::new(error))
+    }
+}
+
+impl From<Stopped> for CheckError {
+    fn from(stopped: Stopped) -> Self {
+        Self::Stopped(stopped)
     }
 }
 
@@ -137,7 +144,7 @@ impl CheckError {
                 CallError::Refused(refusal) => Some(Box::new(refusal)),
                 CallError::Unavailable(_) => None,
             },
-            Self::ClientGone => None,
+            Self::Stopped(_) => None,
         }
     }
 
@@ -150,14 +157,12 @@ impl CheckError {
 /// Lock checks on behalf of one session.
 pub struct LockCheck<'a> {
     pub coordinator: &'a Client,
-    pub backend: &'a Backend,
     pub undecided: &'a UndecidedRows,
     /// The session's global transaction. Its own locks are no conflict.
     pub xid: Option<Xid>,
     /// The database's id of the session's connection, for deadlock detection.
     pub connection: u64,
-    /// A wait ends when this connection closes.
-    pub client: &'a mut Packets,
+    pub waiter: Waiter<'a>,
 }
 
 impl LockCheck<'_> {
@@ -170,14 +175,14 @@ impl LockCheck<'_> {
             return Ok(());
         }
         self.refuse_on_replica()?;
-        let request = wanted.into_request(self.backend, self.xid, self.connection, wait);
+        let request = wanted.into_request(self.waiter.backend, self.xid, self.connection, wait);
         if self.undecided.view().read_leased(|view| view.is_free(&request)) == Some(true) {
             return Ok(());
         }
         // The leader's own check costs no more than a question, and its answer is never late about a release.
         let tables = tables_of(&request);
         let check = self.undecided.unless_unenlisted(tables.as_deref(), self.coordinator.check(request));
-        Box::pin(unless_gone(self.client, check)).await.map(drop)
+        Box::pin(self.ask_leader(WaitKind::Check, Instant::now(), wait, check)).await.map(drop)
     }
 
     /// Like [`Self::await_free`], for more keys than the coordinator accepts in one check. The session holds the row locks, so
@@ -197,29 +202,46 @@ impl LockCheck<'_> {
         Ok(())
     }
 
-    /// Waits up to `wait` for the decisions of these transactions. A cycle or the end of the wait is no error.
+    /// Waits up to `wait` for the decisions of these transactions. A cycle or the end of the wait is no error. A cancel request
+    /// counts from when the statement has `begun`.
     pub async fn await_decisions(
         &mut self,
         writers: Vec<Xid>,
         before: NextStep,
+        begun: Instant,
         wait: Duration,
     ) -> Result<Decisions, CheckError> {
-        let resource = self.backend.name().to_owned();
+        let resource = self.waiter.backend.name().to_owned();
         let request =
             AwaitDecisions { xid: self.xid, resource, session: self.connection, writers, wait, before };
-        Box::pin(unless_gone(self.client, self.coordinator.await_decisions(request))).await
+        let decisions = self.coordinator.await_decisions(request);
+        Box::pin(self.ask_leader(WaitKind::Optional, begun, wait, decisions)).await
     }
 
     /// The other transactions' undecided branches in the tables of `scope`, with their keys there. It does not wait for them.
     pub async fn undecided(&mut self, scope: &LockRequest) -> Result<Vec<UndecidedBranch>, CheckError> {
         self.refuse_on_replica()?;
         let list = self.undecided.list(self.xid, scope.scope(), MAX_LISTED_KEYS as u32);
-        unless_gone(self.client, list).await
+        unless_gone(self.waiter.client, list).await
+    }
+
+    /// Sends a request for which the leader waits up to `wait`.
+    pub(super) async fn ask_leader<T: Send>(
+        &mut self,
+        kind: WaitKind,
+        begun: Instant,
+        wait: Duration,
+        request: impl Future<Output = Result<T, CallError>> + Send,
+    ) -> Result<T, CheckError> {
+        if wait.is_zero() {
+            return unless_gone(self.waiter.client, request).await;
+        }
+        Ok(self.waiter.wait(kind, begun, request).await??)
     }
 
     /// A replica's name has no locks, so every check would pass.
     pub(super) fn refuse_on_replica(&self) -> Result<(), CheckError> {
-        if self.backend.is_read_only() { Err(read_only(self.backend).into()) } else { Ok(()) }
+        if self.waiter.backend.is_read_only() { Err(read_only(self.waiter.backend).into()) } else { Ok(()) }
     }
 
     /// Finds up to `limit` globally locked rows among `rows`, whose keys are in `wanted`. It does not wait.
@@ -236,7 +258,7 @@ impl LockCheck<'_> {
             let error = match self.await_free(wanted.clone(), Duration::ZERO).await {
                 Ok(()) => break,
                 Err(CheckError::Call(error)) => error,
-                Err(error @ (CheckError::Unskippable(_) | CheckError::ClientGone)) => return Err(error),
+                Err(error @ (CheckError::Unskippable(_) | CheckError::Stopped(_))) => return Err(error),
             };
             let CallError::Refused(Refusal::Conflict { key, .. }) = &*error else {
                 return Err(CheckError::Call(error));
@@ -264,14 +286,14 @@ pub(super) fn read_only(backend: &Backend) -> CallError {
     CallError::Refused(Refusal::Invalid(backend.read_only_error().to_string()))
 }
 
-pub(super) async fn unless_gone<T>(
+async fn unless_gone<T>(
     client: &mut Packets,
     request: impl Future<Output = Result<T, CallError>>,
 ) -> Result<T, CheckError> {
     tokio::select! {
         biased;
         reply = request => Ok(reply?),
-        () = client.gone() => Err(CheckError::ClientGone),
+        () = client.gone() => Err(Stopped::Disconnected.into()),
     }
 }
 

@@ -7,6 +7,7 @@
 //! is also dropped a minute after its branch's end. That is safe: without the record, any row of the branch counts as read.
 
 use atone_protocol::{BranchId, Xid};
+use atone_proxy_io::memory::{self, BUDGET};
 use atone_undo_log::record::UndoRecord;
 use quick_cache::{OptionsBuilder, Weighter, sync::Cache};
 use std::collections::VecDeque;
@@ -65,8 +66,20 @@ pub(super) struct RecordCache {
     queue: Mutex<VecDeque<Cached>>,
 }
 
+impl memory::Cache for RecordCache {
+    fn bytes(&self) -> usize {
+        self.records.weight() as usize
+    }
+
+    fn shrink_to(&self, bytes: usize) {
+        self.records.set_capacity(bytes as u64);
+        self.records.set_capacity(CACHE_BYTES);
+    }
+}
+
 impl RecordCache {
-    pub(crate) fn new() -> Self {
+    /// An empty cache, which counts towards the memory budget.
+    pub(crate) fn new() -> Arc<Self> {
         // A record must fit into its shard.
         let options = OptionsBuilder::new()
             .shards(1)
@@ -74,11 +87,13 @@ impl RecordCache {
             .weight_capacity(CACHE_BYTES)
             .build()
             .expect("both capacities are set");
-        Self {
+        let cache = Arc::new(Self {
             records: Cache::with_options(options, RecordSize, Default::default(), Default::default()),
             oversized: Cache::new(EXPECTED_RECORDS),
             queue: Mutex::default(),
-        }
+        });
+        BUDGET.add_cache(Arc::<Self>::downgrade(&cache));
+        cache
     }
 
     fn queue(&self) -> MutexGuard<'_, VecDeque<Cached>> {
@@ -97,6 +112,9 @@ impl RecordCache {
     pub(crate) fn insert(&self, xid: Xid, branch: BranchId, record: Arc<UndoRecord>) {
         let is_large = record.rows.len().max(record.changes.len()) > LARGE_ROWS;
         self.records.insert(branch, record);
+        if is_large {
+            BUDGET.shrink_caches();
+        }
         self.queue().push_back(Cached { xid, branch, is_large, ended_at: None });
     }
 

@@ -9,6 +9,7 @@ use super::{
     deadlock::DeadlockMonitor,
     locks::Locks,
 };
+use crate::server_wait::BRIEF_WAIT;
 use atone_protocol::{
     CallError, Client, LockKey, Refusal, Xid,
     client::{Call, DatabaseView, Reserving},
@@ -25,8 +26,6 @@ use std::{
 
 /// The most keys that a statement reserves, and the most that a local transaction keeps.
 pub const MAX_KEYS: usize = 10_000;
-/// Most requests are granted within this time. Only a longer wait reads the session's timeouts.
-const BRIEF_WAIT: Duration = Duration::from_millis(100);
 /// A wait ends when the coordinator has been unreachable for this many seconds, which outlasts an election.
 const OUTAGE_SECONDS: u32 = 4;
 

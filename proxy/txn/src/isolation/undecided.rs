@@ -64,7 +64,7 @@ pub struct UndecidedRows {
     backend: Arc<Backend>,
     coordinator: Client,
     view: DatabaseView,
-    records: RecordCache,
+    records: Arc<RecordCache>,
 }
 
 /// The tables of a scope. `None` stands for all.

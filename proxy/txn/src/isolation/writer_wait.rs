@@ -12,6 +12,7 @@ use super::{
     table_uses::{Role, TableUses},
     undecided::UndecidedRows,
 };
+use crate::server_wait::WaitKind;
 use atone_protocol::{
     CheckRead, Xid, failpoint,
     view::{ANY_TABLE, BranchState, Changes, Moment, Window},
@@ -199,7 +200,7 @@ impl LockCheck<'_> {
         let tables = (!everything).then_some(&finding.tables[..]);
         let request = CheckRead {
             xid: self.xid,
-            resource: self.backend.name().to_owned(),
+            resource: self.waiter.backend.name().to_owned(),
             tables: tables.unwrap_or_default().to_vec(),
             everything,
             since: None,
@@ -209,6 +210,6 @@ impl LockCheck<'_> {
             only,
         };
         let check = self.undecided.unless_unenlisted(tables, self.coordinator.check_read(request));
-        super::lock_check::unless_gone(self.client, check).await.map(drop)
+        self.ask_leader(WaitKind::Check, Instant::now(), wait, check).await.map(drop)
     }
 }

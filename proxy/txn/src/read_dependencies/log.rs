@@ -2,6 +2,7 @@
 
 use super::{
     dependencies::DependencySet,
+    long_replies::LongReplies,
     read::{Coverage, KeptReply, Read, Snapshot},
     reader::{ReadSession, ReadStatement, SnapshotRule},
     saves::RecentReads,
@@ -18,13 +19,8 @@ use atone_proxy_io::{
     net::{Recorded, Recording},
     tasks,
 };
-use std::{
-    collections::{BTreeSet, VecDeque},
-    sync::{Arc, Weak},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
-/// The most bytes of long replies that a session keeps. Beyond that, the oldest are cut.
-const MAX_REPLY_BYTES: usize = 2 * Recording::LONG;
 /// A transaction with this many unexamined reads has them examined before its next statement.
 const MAX_UNEXAMINED: usize = 1_000;
 
@@ -48,8 +44,7 @@ pub struct ReadLog<S> {
     snapshots: u64,
     /// The least coverage of the open transaction's reads.
     coverage: Coverage,
-    /// The reads with long replies, oldest first, each with that length.
-    long_replies: VecDeque<(Weak<Read<S>>, usize)>,
+    long_replies: LongReplies,
 }
 
 /// The snapshot of the open local transaction.
@@ -93,7 +88,7 @@ impl<S> Default for ReadLog<S> {
             dependencies: DependencySet::default(),
             tagged: DependencySet::default(),
             coverage: Coverage::Loads,
-            long_replies: VecDeque::new(),
+            long_replies: LongReplies::default(),
             reported: None,
             recent: RecentReads::default(),
             snapshot: None,
@@ -221,9 +216,9 @@ impl<S: ReadStatement> ReadLog<S> {
         }
 
         let read = Arc::new(read);
-        if let ReadOutput::Reply(reply) = output {
+        if let ReadOutput::Reply(_) = output {
             self.recent.add(read.clone());
-            self.limit_replies(&read, reply.bytes().len().min(Recording::LONG));
+            self.long_replies.add(&read);
         }
         if !after.may_be_speculative {
             read.settle();
@@ -231,19 +226,6 @@ impl<S: ReadStatement> ReadLog<S> {
             self.unreported.push(read);
         } else {
             self.unexamined.push(read);
-        }
-    }
-
-    fn limit_replies(&mut self, newest: &Arc<Read<S>>, length: usize) {
-        if length <= Recording::SHORT {
-            return;
-        }
-        self.long_replies.push_back((Arc::downgrade(newest), length));
-        self.long_replies.retain(|(read, _)| read.strong_count() > 0);
-        while self.long_replies.iter().map(|(_, length)| length).sum::<usize>() > MAX_REPLY_BYTES {
-            if let Some(oldest) = self.long_replies.pop_front().and_then(|(read, _)| read.upgrade()) {
-                oldest.cut_reply(Recording::SHORT);
-            }
         }
     }
 

@@ -24,6 +24,7 @@
 mod dependencies;
 mod guards;
 mod log;
+mod long_replies;
 mod read;
 mod reader;
 mod reading;

@@ -21,7 +21,7 @@ use atone_undo_log::{
 use std::{sync::Arc, time::Duration};
 
 /// A statement with its values, as a protocol keeps it for a later examination.
-pub trait ReadStatement: Send + Sync {
+pub trait ReadStatement: Send + Sync + 'static {
     /// The names of its tables, in lower case and without their schemas.
     fn table_names(&self) -> &[String];
 

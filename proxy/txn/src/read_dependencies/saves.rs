@@ -23,7 +23,7 @@ use std::{
 };
 
 /// How long a read is remembered.
-const MEMORY: Duration = Duration::from_secs(60);
+pub(super) const MEMORY: Duration = Duration::from_secs(60);
 /// The most reads that are remembered. Only those of tables with undecided rows count, and the later reads of those tables.
 const MAX_READS: usize = 256;
 

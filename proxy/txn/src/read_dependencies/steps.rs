@@ -5,7 +5,7 @@ use super::{
     reader::{Access, ReadSession},
     writers::{Unexamined, Writer, writers_met},
 };
-use crate::{ClientError, ErrorKind, isolation::lock_check::CheckError};
+use crate::{ClientError, ErrorKind, isolation::lock_check::CheckError, server_wait::Stopped};
 use atone_protocol::{
     CallError, Xid,
     client::ReadEnd,
@@ -22,9 +22,8 @@ use std::{
 pub enum Halt<Stop> {
     /// A method of the session has failed.
     Stop(Stop),
-    /// The client has cancelled a wait.
-    Cancelled,
-    ClientGone,
+    /// A wait has ended early.
+    Stopped(Stopped),
     /// The local transaction must be rolled back.
     RollBack(ClientError),
     /// The client has some of its reply, and must not get the rest. So its connection ends.
@@ -114,16 +113,9 @@ async fn await_decisions<R: ReadSession>(
     begun: Instant,
     limit: Duration,
 ) -> Result<Decisions, Halt<R::Stop>> {
-    let resource = session.resource();
-    let mut locks = session.lock_check();
-    let cancelled = resource.monitor.cancels.cancelled(locks.connection, begun);
-    let decisions = tokio::select! {
-        biased;
-        () = cancelled => return Err(Halt::Cancelled),
-        decisions = locks.await_decisions(writers, before, limit) => decisions,
-    };
+    let decisions = session.lock_check().await_decisions(writers, before, begun, limit).await;
     decisions.map_err(|error| match error {
-        CheckError::ClientGone => Halt::ClientGone,
+        CheckError::Stopped(stopped) => Halt::Stopped(stopped),
         CheckError::Call(error) | CheckError::Unskippable(error) => Halt::unchecked(&error),
     })
 }

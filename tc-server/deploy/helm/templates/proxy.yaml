@@ -16,6 +16,9 @@ data:
     commit_by = {{ quote $values.commitBy }}
     shutdown_delay_s = 5
     client_wait_s = {{ int $values.clientWaitSeconds }}
+    {{- if not (contains "memory_mib" $values.config) }}
+    memory_mib = {{ max 16 (div $values.memoryMiB 2) }}
+    {{- end }}
     {{- $values.config | nindent 4 }}
     [coordinator_tls]
     certificate = "/run/atone/proxy.pem"

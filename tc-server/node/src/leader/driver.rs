@@ -43,6 +43,11 @@ impl Leader {
                 let late = memory.jobs.expire(Instant::now());
                 self.node.metrics.count_retries(RetryReason::NoReport, late.len());
                 for (session, task) in late {
+                    if let Some((xid, branch)) = memory.jobs.find(task)
+                        && let Some(proxy) = memory.proxies.sessions.get(&session)
+                    {
+                        tracing::info!(%xid, %branch, proxy = proxy.name, "a task has no report yet; assigning it again");
+                    }
                     memory.release(session, task);
                 }
                 memory.can_assign()

@@ -81,7 +81,7 @@ pub(crate) enum Strings {
 
 /// The plans that the sessions of one database share.
 pub struct Plans {
-    cache: PlanCache<Strings, Plan>,
+    cache: Arc<PlanCache<Strings, Plan>>,
     metrics: Arc<PlanMetrics>,
 }
 

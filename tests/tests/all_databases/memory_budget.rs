@@ -1,0 +1,156 @@
+//! The proxy stays within `memory_mib` when large statements offer it ten times as much.
+
+use crate::lock_waits::Tagged;
+use crate::shop::{Shop, kinds, pooled, run};
+use atone_tests::servers::Kind;
+use atone_tests::session::ServerError;
+use atone_tests::wait;
+use futures_util::future::join_all;
+use std::cell::Cell;
+
+const BUDGET_MIB: usize = 16;
+/// Each large statement has about this many rows of 100 kB, which is as much as the budget.
+const ROWS: usize = 160;
+/// What the proxy may need beside the budget: the first MiB of each statement, sockets' buffers, and code that it runs for the first time.
+const OTHER_MIB: usize = 48;
+
+/// `#` stands for the first id of the statement's own rows, and `WIDE` for a large value. Those in `narrow` are small.
+fn large_statements(kind: Kind) -> [(bool, String); 5] {
+    let own = format!("WHERE id >= # AND id < # + {ROWS}");
+    let read_committed = if kind.is_postgres() { "SET atone.isolation" } else { "SET @atone_isolation" };
+    [
+        (true, format!("BEGIN | UPDATE wide SET v = 1 {own} | COMMIT")),
+        (true, format!("SELECT id, WIDE FROM narrow {own} FOR UPDATE")),
+        (true, format!("INSERT INTO narrow SELECT -id, 1 FROM wide {own} RETURNING id, WIDE")),
+        (false, format!("{read_committed} = 'read_committed' | SELECT id, WIDE FROM narrow {own}")),
+        (true, format!("DELETE FROM wide {own}")),
+    ]
+}
+
+async fn start(kind: Kind, rows: usize) -> Shop {
+    let mut shop = Shop::start(kind).await;
+    shop.proxy.add_top_level_key(&format!("memory_mib = {BUDGET_MIB}")).unwrap();
+    shop.proxy.restart_to_measure_memory().unwrap();
+    let mut direct = shop.direct().await;
+    let text = if kind.is_postgres() { "TEXT" } else { "MEDIUMTEXT" };
+    let values = Vec::from_iter((1..=rows).map(|id| format!("({id}, 0)"))).join(", ");
+    run(
+        &mut direct,
+        &format!("CREATE TABLE narrow (id INT PRIMARY KEY, v INT); INSERT INTO narrow VALUES {values}"),
+    )
+    .await;
+    run(&mut direct, &format!("CREATE TABLE wide (id INT PRIMARY KEY, v INT, s {text})")).await;
+    shop
+}
+
+fn is_out_of_memory((code, message): &ServerError) -> bool {
+    ["53200", "1041"].contains(&code.as_str()) && message.contains(&format!("memory_mib = {BUDGET_MIB}"))
+}
+
+fn charged_bytes(shop: &Shop) -> u64 {
+    shop.proxy.http().counter("atone_proxy_memory_bytes{use=\"statements\"}").unwrap()
+}
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn large_statements_are_refused_and_small_ones_go_on() {
+    const SESSIONS: usize = 10;
+    for kind in kinds() {
+        let mut shop = start(kind, SESSIONS * ROWS).await;
+        let statements = large_statements(kind);
+        let mut direct = shop.direct().await;
+        let mut scripts = Vec::new();
+        for (number, (is_global, script)) in statements.iter().cycle().take(SESSIONS).enumerate() {
+            let first = (number * ROWS + 1).to_string();
+            let value = if script.contains("WIDE") { "''" } else { "REPEAT('x', 110000)" };
+            let fill = format!(
+                "INSERT INTO wide SELECT id, 0, {value} FROM narrow WHERE id >= # AND id < # + {ROWS}"
+            );
+            run(&mut direct, &fill.replace('#', &first)).await;
+            // MySQL has no RETURNING.
+            if kind != Kind::MySql || !script.contains("RETURNING") {
+                scripts.push((
+                    *is_global,
+                    script.replace('#', &first).replace("WIDE", "REPEAT('x', 110000 + id * 0)"),
+                ));
+            }
+        }
+        let totals = "SELECT (SELECT CONCAT(COUNT(*), ' ', SUM(v)) FROM wide), COUNT(*), SUM(v) FROM narrow";
+        let before = run(&mut direct, totals).await;
+        Tagged::holding(&shop, "UPDATE t SET v = 0 WHERE id = 1").await.decide("rollback").await;
+        let memory_before = shop.proxy.reset_peak_memory().unwrap();
+
+        // All large statements run at once. Each is larger than the budget.
+        let are_over = Cell::new(false);
+        let large = async {
+            let offer = async |(is_global, script): &(bool, String)| {
+                let mut session = Tagged::open(&shop, *is_global).await;
+                let error = session.run(script).await.map(drop).expect_err(script);
+                assert!(is_out_of_memory(&error), "{kind:?}: {script}: {error:?}");
+                run(&mut session.session, "ROLLBACK").await;
+                session.decide("rollback").await;
+            };
+            join_all(scripts.iter().map(offer)).await;
+            are_over.set(true);
+        };
+        let small = async {
+            let mut rollbacks = 0;
+            while !are_over.get() {
+                Tagged::holding(&shop, "UPDATE t SET v = 0 WHERE id = 1").await.decide("rollback").await;
+                rollbacks += 1;
+            }
+            rollbacks
+        };
+        let ((), rollbacks) = tokio::join!(large, small);
+        let grown_mib = (shop.proxy.peak_memory().unwrap() - memory_before) >> 20;
+        eprintln!("{kind:?}: grown by {grown_mib} MiB, beside {rollbacks} rollbacks");
+        assert!(grown_mib <= BUDGET_MIB + OTHER_MIB, "{kind:?}: the proxy has grown by {grown_mib} MiB");
+        assert_eq!(
+            (run(&mut direct, totals).await, shop.totals().await),
+            (before.clone(), "2 30".to_owned()),
+            "{kind:?}"
+        );
+        assert!(
+            shop.proxy.http().counter("atone_proxy_memory_refusals_total").unwrap() >= scripts.len() as u64
+        );
+
+        // The whole budget is free again, and a statement that fits is captured and undone.
+        wait::until("all charges are released", async || {
+            if charged_bytes(&shop) == 0 { Ok(()) } else { Err("some are not") }
+        })
+        .await;
+        let mut fitting = Tagged::holding(&shop, "BEGIN | UPDATE wide SET v = 1 WHERE id <= 20").await;
+        assert!(charged_bytes(&shop) > 0, "{kind:?}");
+        fitting.run("COMMIT").await.unwrap();
+        fitting.decide("rollback").await;
+        assert_eq!(run(&mut direct, totals).await, before, "{kind:?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn an_idle_session_gives_its_large_buffers_back() {
+    const SESSIONS: usize = 20;
+    for kind in kinds() {
+        let mut shop = start(kind, 1).await;
+        let read_committed = if kind.is_postgres() { "SET atone.isolation" } else { "SET @atone_isolation" };
+        let long_text = "y".repeat(900_000);
+        let script = format!(
+            "SELECT REPEAT('x', 3000000) FROM narrow; {read_committed} = 'read_committed'; \
+             SELECT REPEAT('x', 3000000) FROM narrow WHERE '{long_text}' <> ''"
+        );
+        let mut sessions = Vec::new();
+        let mut before = 0;
+        for number in 0..=SESSIONS {
+            let mut session = pooled(&shop).await;
+            assert_eq!(run(&mut session, &script).await.len(), 3_000_000);
+            sessions.push(session);
+            if number == 0 {
+                before = shop.proxy.reset_peak_memory().unwrap();
+            }
+        }
+        let each_kib = (shop.proxy.reset_peak_memory().unwrap().saturating_sub(before) / SESSIONS) >> 10;
+        eprintln!("{kind:?}: {each_kib} KiB for each idle session");
+        assert!(each_kib < 512, "{kind:?}: each idle session keeps {each_kib} KiB");
+    }
+}
