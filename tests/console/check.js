@@ -49,6 +49,7 @@ try {
   await signIn(VIEW_TOKEN);
   await sees("Blocked rollbacks: 1");
   await sees(`order ${MARKUP}`);
+  await sees("Waiting sessions");
   await screenshot("overview");
   await page.locator(".alarm").getByRole("link", { name: XID }).click();
   await sees("need a token with the role operate");
@@ -68,6 +69,13 @@ try {
   const waiter = page.getByRole("row").filter({ hasText: "waiting" }).filter({ hasText: "UPDATE t SET v = ?" });
   await waiter.getByRole("cell").nth(6).getByRole("link").waitFor();
   assert(await button("Kill").first().isDisabled());
+  for (const width of [900, 1280]) {
+    await page.setViewportSize({ width, height: 720 });
+    const overhang = await waiter
+      .getByRole("button")
+      .evaluate((one) => one.getBoundingClientRect().right - one.closest(".scroll").getBoundingClientRect().right);
+    assert(overhang <= 0, `the Kill button is clipped by ${overhang} of ${width} pixels`);
+  }
   await screenshot("sessions");
   await open("Coverage");
   await sees("tables have untagged writes");

@@ -34,7 +34,7 @@ const LOSSES = [
   ["Noticed", (loss) => time(loss.noticed_at)],
   ["Lost", (loss) => `${loss.lost_count}${loss.incomplete ? " or more" : ""}`, "number"],
   ["Came back", (loss) => loss.returned_count, "number"],
-  ["Action", acknowledgement],
+  ["Action", acknowledgement, "action"],
 ];
 
 /** @type {import("../dom.js").Column[]} */

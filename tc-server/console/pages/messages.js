@@ -20,7 +20,7 @@ const COLUMNS = [
   ["Age", (message) => duration(message.age_ms), "number"],
   ["Attempts", (message) => message.attempts, "number"],
   ["Last error", (message) => message.error, "text"],
-  ["Action", retry],
+  ["Action", retry, "action"],
 ];
 
 /** @param {URLSearchParams} parameters @returns {import("../dom.js").Page} */

@@ -26,7 +26,7 @@ const COLUMNS = [
   ["Transaction", (session) => xidLink(session.xid)],
   ["Statement", (session) => session.statement ?? session.statements.at(-1), "code text"],
   ["Blocked by", (session) => session.wait?.blocked_by.map(blocker)],
-  ["Action", kill],
+  ["Action", kill, "action"],
 ];
 
 /** @param {URLSearchParams} parameters @returns {import("../dom.js").Page} */
