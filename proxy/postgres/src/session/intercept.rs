@@ -44,7 +44,7 @@ impl Session {
                 replayed => replayed,
             };
             let Some(message) = message else { continue };
-            self.handle(&message).await?;
+            Box::pin(self.handle(&message)).await?;
             let Self { link, txn, fences, .. } = self;
             if matches!(message.tag, b'S' | b'Q' | b'F') {
                 fences.lift(link).await;
