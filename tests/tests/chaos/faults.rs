@@ -243,14 +243,22 @@ async fn replace_disk(
     follower: usize,
     duration: Duration,
 ) -> Result<()> {
+    const CATCH_UP_MINUTES: usize = 5;
     cluster.coordinators[follower].kill9();
     std::fs::remove_dir_all(&cluster.data_directories()[follower]).or_fail("wiping the data")?;
     tokio::time::sleep(duration).await;
     cluster.coordinators[follower].restart()?;
     let address = cluster.coordinators[follower].grpc();
-    let (code, _, error) =
-        run_cli(&cluster.cli, &cluster.coordinators[leader].url(), &["cluster", "add", &address])?;
-    (code == 0).then_some(()).or_fail(error)?;
+    let add = || run_cli(&cluster.cli, &cluster.coordinators[leader].url(), &["cluster", "add", &address]);
+    // The command waits for a minute, and then says to repeat it. A debug build may need longer for the log of a long run.
+    let mut result = add()?;
+    for _ in 1..CATCH_UP_MINUTES {
+        if result.2.contains("is still catching up") {
+            println!("{}", result.2.trim());
+            result = add()?;
+        }
+    }
+    (result.0 == 0).then_some(()).or_fail(result.2)?;
     cluster.await_all_voters().await;
     Ok(())
 }
