@@ -1,6 +1,7 @@
 //! Background probes of a database: which server is the primary, DDL that bypassed the proxy, restores, and whether it is unused.
 
-use atone_protocol::{Client, primaries::Standing};
+use atone_protocol::Client;
+use atone_protocol::primaries::{Maintainer, Standing};
 use atone_proxy_backend::{Backend, RETRY_PAUSE};
 use atone_proxy_txn::isolation::deadlock::DeadlockMonitor;
 use std::{
@@ -10,7 +11,7 @@ use std::{
 
 /// A failover that breaks no connection is noticed within this time.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The same, while no global transaction uses the database.
+/// The time between probes while no global transaction uses the database, or another proxy is its maintainer.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// The bounds of the work that follows probes.
 const MAX_RUNNING: usize = 4;
@@ -42,7 +43,7 @@ pub(crate) async fn watch_catalog(backend: Arc<Backend>) {
 pub(crate) async fn watch_progress(backend: Arc<Backend>, coordinator: Client) {
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
-        backend.await_wake().await;
+        backend.await_upkeep().await;
         // The next round repeats a check that has failed. No undo record is deleted without a check of its own.
         let check = tokio::time::timeout(AFTER_PROBE_TIMEOUT, backend.check_progress(&coordinator));
         if let Some(Ok(Err(error))) = Box::pin(backend.on_this_primary(check)).await {
@@ -71,12 +72,14 @@ async fn stay_dormant(backend: &Backend, coordinator: &Client, round: u64, claim
     if !is_in_order().await || !backend.fall_dormant().await {
         return;
     }
+    let address = backend.address();
     loop {
         tokio::select! {
             () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
             () = backend.await_wake() => break,
             () = backend.probe_requested() => break,
             () = coordinator.next_probe_round(backend.name(), round) => break,
+            () = coordinator.next_maintainer(backend.name(), &address, Maintainer::Unassigned) => break,
         }
         if !is_in_order().await {
             break;
@@ -88,64 +91,99 @@ async fn stay_dormant(backend: &Backend, coordinator: &Client, round: u64, claim
     backend.request_probe();
 }
 
-/// Probes the primary every second, after a broken connection and at the coordinator's request. A probe
-/// opens a connection, so most are skipped while the database is idle. `claims`: the proxy holds the embedded coordinator's lock there.
+/// Probes the primary every second, after a broken connection and at the coordinator's request. A probe opens a connection, so most
+/// are skipped while the database is idle or another proxy maintains it. `claims`: the proxy holds the embedded coordinator's lock there.
 pub(crate) async fn watch(
     backend: Arc<Backend>,
     coordinator: Client,
     sessions: Arc<DeadlockMonitor>,
     claims: bool,
 ) {
-    let mut last_activity = Instant::now();
+    let (name, address) = (backend.name(), backend.address());
+    let (mut last_activity, mut maintainer) = (Instant::now(), Maintainer::Unassigned);
     let (mut last, mut round, mut running) = (Instant::now(), 0, tokio::task::JoinSet::new());
     loop {
         backend.close_idle();
-        if backend.take_activity() || backend.is_used() {
+        if backend.take_activity() || backend.is_used() || maintainer != Maintainer::Unassigned {
             last_activity = Instant::now();
         }
+
+        // Wait for the next check.
         let requested = async {
             tokio::select! {
                 () = backend.probe_requested() => {}
-                () = coordinator.next_probe_round(backend.name(), round) => {}
+                () = coordinator.next_probe_round(name, round) => {}
+                () = coordinator.next_maintainer(name, &address, maintainer) => {}
             }
         };
         let is_requested = tokio::time::timeout(PROBE_INTERVAL, requested).await.is_ok();
-        coordinator.probe_begins(backend.name(), &backend.address());
+        coordinator.probe_begins(name, &address);
         if is_requested {
             tokio::time::sleep(DEBOUNCE).await;
-        } else if last.elapsed() < IDLE_PROBE_INTERVAL
-            && !matches!(coordinator.standing(backend.name()), Some(Standing::Undecided(_)))
-            && !sessions.has_bound_sessions()
-            && backend.probe_failure().is_none()
-            && backend.skip_probe().await
-        {
+        }
+        let before = std::mem::replace(&mut maintainer, coordinator.maintainer(name, &address));
+        if maintainer == Maintainer::This {
+            backend.note_use();
+        }
+
+        // A check on a pooled connection is often enough.
+        let has_reason = is_requested
+            || maintainer.calls_for_probe(before)
+            || matches!(coordinator.standing(name), Some(Standing::Undecided(_)))
+            || backend.probe_failure().is_some();
+        let is_in_order = !has_reason
+            && match maintainer {
+                Maintainer::Other(_) => backend.rely_on_maintainer().await,
+                Maintainer::This | Maintainer::Unassigned => {
+                    !sessions.has_bound_sessions() && backend.skip_probe(&coordinator).await
+                }
+            };
+        if !is_in_order {
+            backend.take_upkeep();
+        }
+
+        if is_in_order && last.elapsed() < IDLE_PROBE_INTERVAL {
             backend.metrics().reached(true);
-            coordinator.probe_answered(backend.name());
-            if last_activity.elapsed() >= backend.account().idle_timeout {
+            coordinator.probe_answered(name);
+            if last_activity.elapsed() >= backend.account().idle_timeout
+                && maintainer == Maintainer::Unassigned
+            {
                 Box::pin(stay_dormant(&backend, &coordinator, round, claims)).await;
                 last_activity = Instant::now();
+                continue;
             }
-            continue;
+        } else {
+            (last, round) = (Instant::now(), coordinator.probe_round(name));
+            if !probe(&backend, &coordinator).await {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                continue;
+            }
         }
-        (last, round) = (Instant::now(), coordinator.probe_round(backend.name()));
-        let failure = backend.probe().await.err();
-        if let Some(error) = failure.as_ref().filter(|_| backend.probe_failure().is_none()) {
-            tracing::warn!(resource = backend.name(), %error, "the service account cannot connect");
-        }
-        if failure.is_none() {
-            coordinator.probe_answered(backend.name());
-        }
-        backend.set_probe_failure(failure);
-        if backend.probe_failure().is_some() {
-            tokio::time::sleep(RETRY_PAUSE).await;
-        } else if !backend.is_read_only() && backend.primary_info().refused.is_none() {
-            let is_needed = backend.is_used() || sessions.has_bound_sessions();
+
+        let is_needed = backend.is_used() || sessions.has_bound_sessions();
+        if (is_needed || !is_in_order) && !backend.is_read_only() && backend.primary_info().refused.is_none()
+        {
             while running.try_join_next().is_some() {}
             if running.len() < MAX_RUNNING {
                 running.spawn(after_probe(backend.clone(), coordinator.clone(), is_needed));
             }
         }
     }
+}
+
+/// Logs in to find the primary, and reports the result. Returns whether that has succeeded.
+async fn probe(backend: &Backend, coordinator: &Client) -> bool {
+    let failure = backend.probe().await.err();
+    if let Some(error) = failure.as_ref().filter(|_| backend.probe_failure().is_none()) {
+        tracing::warn!(resource = backend.name(), %error, "the service account cannot connect");
+    }
+    match &failure {
+        None => coordinator.probe_answered(backend.name()),
+        Some(_) if backend.check_login().is_err() => coordinator.probe_refused(backend.name()),
+        Some(_) => {}
+    }
+    backend.set_probe_failure(failure);
+    backend.probe_failure().is_none()
 }
 
 /// It runs beside the probes, because pooled connections may hang with their server.

@@ -261,7 +261,7 @@ impl Session {
 
     /// Sends the feed's events so far, then these answers, and then the pushed messages. The answers were given after those events.
     async fn send_after_events(&mut self, mut messages: Vec<CoordinatorMessage>) -> Result<(), ()> {
-        let (mut events, pushed) = self.outgoing.take();
+        let (mut events, pushed) = self.outgoing.take(!messages.is_empty());
         messages.extend(pushed.into_iter().map(convert::push_to_wire));
         for _ in 0..self.events.len() {
             events.extend(self.events.try_recv());

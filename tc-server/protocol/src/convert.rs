@@ -526,6 +526,9 @@ pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
             coordinator_message::Body::DdlNotice(wire::DdlNotice { resource, tables })
         }
         ToProxy::Ping(number) => coordinator_message::Body::Ping(number),
+        ToProxy::Maintainer(resource, maintainer) => {
+            coordinator_message::Body::Maintainer(wire::Maintainer { resource, proxy: maintainer.into() })
+        }
         ToProxy::Coverage(request) => coordinator_message::Body::CoverageRequest(request),
         ToProxy::Verdict(verdict) => coordinator_message::Body::Verdict(verdict.into()),
         ToProxy::Outbox(request) => coordinator_message::Body::OutboxRequest(request.into()),
@@ -586,6 +589,7 @@ pub fn coordinator_from_wire(message: wire::CoordinatorMessage) -> Result<FromCo
         Body::Interrupt(victim) => ToProxy::DeadlockRequest(interrupt_from_wire(victim)?),
         Body::SessionRequest(request) => ToProxy::Sessions(request.into()),
         Body::Ping(number) => ToProxy::Ping(number),
+        Body::Maintainer(wire::Maintainer { resource, proxy }) => ToProxy::Maintainer(resource, proxy.into()),
         Body::CoverageRequest(request) => ToProxy::Coverage(request),
         Body::OutboxRequest(request) => ToProxy::Outbox(request.into()),
         Body::DdlNotice(notice) => ToProxy::DdlNotice(notice.resource, notice.tables),

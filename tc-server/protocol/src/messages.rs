@@ -200,6 +200,8 @@ pub enum ToProxy {
     DdlNotice(String, Vec<String>),
     /// Asks for a [`Pong`] with this number, by which the leader judges the proxy's health.
     Ping(u64),
+    /// A resource, and which proxy maintains it. That holds until the next such message, or the end of the stream.
+    Maintainer(String, crate::primaries::Maintainer),
 }
 
 impl From<Task> for ToProxy {

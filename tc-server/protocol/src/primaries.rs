@@ -72,3 +72,24 @@ pub enum Standing {
     /// It is not, for this reason.
     Refused(String),
 }
+
+/// Which proxy does the work that concerns a whole database: it probes the primary, sweeps and counts the undo table, and records
+/// the log's position. All of that may safely be done twice, so the choice only saves work.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Maintainer {
+    /// The leader has named none, so each proxy does what its own use of the database needs.
+    #[default]
+    Unassigned,
+    /// The proxy that is told so.
+    This,
+    /// Another proxy. The number changes when a third one takes over.
+    Other(u64),
+}
+
+impl Maintainer {
+    /// Whether a proxy must probe at once after this change. The last maintainer may have been replaced because it could not log
+    /// in, and every proxy must then find out whether it can.
+    pub fn calls_for_probe(self, before: Self) -> bool {
+        self != before && matches!((before, self), (_, Self::This) | (Self::Other(_), Self::Other(_)))
+    }
+}

@@ -6,6 +6,7 @@
 mod database;
 mod history;
 pub(crate) mod key_index;
+mod lease_policy;
 mod moment;
 #[cfg(test)]
 mod tests;
@@ -14,6 +15,7 @@ use crate::feed::{Event, EventKind, LEASE, Position};
 pub use database::{ANY_TABLE, BranchState, Changes, Database, KeyTest, RowKeys, RowSet, Seen, SeenBranch};
 #[expect(deprecated)]
 pub use database::{KeyHolders, KeyWatch, ReadState, TableRows};
+pub use lease_policy::LeasePolicy;
 pub use moment::{Moment, Window};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -206,7 +206,7 @@ impl CoordinatorClient {
                             self.send(move |leader, id| leader.report_pong(id, Pong { number, unreached: Vec::new() }));
                         }
                     }
-                    Some(ToProxy::DeadlockRequest(_) | ToProxy::Sessions(_) | ToProxy::Coverage(_) | ToProxy::Outbox(_) | ToProxy::DdlNotice(..)) => {}
+                    Some(ToProxy::DeadlockRequest(_) | ToProxy::Sessions(_) | ToProxy::Coverage(_) | ToProxy::Outbox(_) | ToProxy::DdlNotice(..) | ToProxy::Maintainer(..)) => {}
                     None => break,
                 },
                 _ = keep_alive.tick() => {

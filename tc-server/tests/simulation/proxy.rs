@@ -115,6 +115,7 @@ impl Proxy {
                     ToProxy::DeadlockRequest(_)
                     | ToProxy::Sessions(_)
                     | ToProxy::Ping(_)
+                    | ToProxy::Maintainer(..)
                     | ToProxy::Coverage(_)
                     | ToProxy::Outbox(_)
                     | ToProxy::DdlNotice(..) => {}

@@ -5,6 +5,7 @@ mod crash_mysql;
 mod crash_postgres;
 mod failover_mysql;
 mod failover_postgres;
+mod fleet;
 mod lost_commits;
 mod quorum_loss;
 mod replication;

@@ -129,7 +129,7 @@ async fn count_loop(backend: &Backend) {
     loop {
         backend.metrics().undo(backend.undo_rows().await.ok());
         tokio::time::sleep(COUNT_EVERY).await;
-        backend.await_wake().await;
+        backend.await_upkeep().await;
     }
 }
 
@@ -137,15 +137,18 @@ async fn record_position_loop(backend: &Backend, coordinator: &Client) {
     loop {
         tokio::time::sleep(NOTE_EVERY).await;
         backend.await_wake().await;
-        let Some(log) = coordinator.log_position() else { continue };
-        match backend.record_position(&log).await {
-            Ok(true) => {}
-            // The reason is reported when the next stream to the coordinator checks the database.
-            Ok(false) => coordinator.reverify(),
-            Err(error) => {
-                tracing::debug!(resource = backend.name(), %error, "cannot record the coordinator's log position");
+        if let Some(log) = coordinator.log_position() {
+            match backend.record_position(&log).await {
+                Ok(true) => {}
+                // The reason is reported when the next stream to the coordinator checks the database.
+                Ok(false) => coordinator.reverify(),
+                Err(error) => {
+                    tracing::debug!(resource = backend.name(), %error, "cannot record the coordinator's log position");
+                }
             }
         }
+        // This wait follows the update, so that the position after the database's last use is recorded.
+        backend.await_upkeep().await;
     }
 }
 
@@ -154,7 +157,7 @@ async fn sweep_loop(backend: &Backend, coordinator: &Client) {
     loop {
         if !std::mem::take(&mut is_behind) {
             tokio::time::sleep(SWEEP_EVERY).await;
-            backend.await_wake().await;
+            backend.await_upkeep().await;
         }
         match tokio::time::timeout(LIMIT, sweep(backend, coordinator, &mut cursor)).await {
             Ok(Ok(more)) => is_behind = more,

@@ -110,7 +110,7 @@ pub(super) async fn sweep_loop(backend: &Backend, coordinator: &Client) {
     let mut recorded = BTreeSet::new();
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        backend.await_wake().await;
+        backend.await_turn().await;
         let round = async {
             sweep(backend, coordinator, &mut seen, &mut reported).await?;
             delete_leftover_rows(backend, coordinator, &mut recorded).await

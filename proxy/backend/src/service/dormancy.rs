@@ -21,6 +21,8 @@ const QUIET: u8 = 1;
 const DORMANT: u8 = 2;
 /// A heartbeat dates `atone.coordinators` this many seconds ahead, so that the row does not expire before the next one.
 const LEAD_S: u64 = 2;
+/// The start of a heartbeat.
+const RENEW: &str = "UPDATE atone.coordinators SET seen = CURRENT_TIMESTAMP(6)";
 
 #[derive(Default)]
 pub(super) struct Dormancy {
@@ -97,30 +99,34 @@ impl Backend {
         let Some(log) = coordinator.log_position().filter(|_| coordinator.connected()) else {
             return Ok(false);
         };
-        let statement = self.heartbeat_statement(&log.cluster, coordinator.known_progress(&self.name));
+        let mut conditions = self.signs_of_order(&log.cluster, coordinator.known_progress(&self.name));
+        if self.messaging.outbox {
+            conditions += " AND NOT EXISTS (SELECT 1 FROM atone.outbox)";
+        }
+        let statement = format!("{RENEW} + INTERVAL '{LEAD_S}' SECOND WHERE {conditions}");
         Ok(connection.change(&self.name, &statement).await? == 1)
     }
 
-    /// An UPDATE that changes its row only if all is in order, and nothing waits in the proxy's tables.
-    fn heartbeat_statement(&self, cluster: &str, known_progress: u64) -> String {
+    /// The heartbeat of a database that only local transactions use. It changes its row only if all is in order.
+    pub(super) fn quiet_heartbeat(&self, cluster: &str, known_progress: u64) -> String {
+        format!("{RENEW} WHERE {}", self.signs_of_order(cluster, known_progress))
+    }
+
+    /// A condition on `atone.coordinators`: the database belongs to this cluster, has no undo rows, has not gone back in time, and
+    /// is writable.
+    fn signs_of_order(&self, cluster: &str, known_progress: u64) -> String {
         let mut conditions = vec![
-            format!("cluster = {}", self.literal(cluster)),
+            format!("one = 1 AND cluster = {}", self.literal(cluster)),
             format!("NOT EXISTS (SELECT 1 FROM {UNDO_LOG})"),
         ];
         if known_progress > 0 {
             conditions
                 .push(format!("EXISTS (SELECT 1 FROM atone.progress WHERE time_ms >= {known_progress})"));
         }
-        if self.messaging.outbox {
-            conditions.push("NOT EXISTS (SELECT 1 FROM atone.outbox)".to_owned());
-        }
         if let Side::MySql(_) = &self.side {
             // The service account may be able to write on a server that has become a replica.
             conditions.push("CONCAT(@@global.read_only) IN ('0', 'OFF')".to_owned());
         }
-        format!(
-            "UPDATE atone.coordinators SET seen = CURRENT_TIMESTAMP(6) + INTERVAL '{LEAD_S}' SECOND WHERE one = 1 AND {}",
-            conditions.join(" AND ")
-        )
+        conditions.join(" AND ")
     }
 }

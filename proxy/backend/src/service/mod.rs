@@ -9,6 +9,7 @@ pub(crate) mod portable;
 pub(crate) mod progress;
 pub(crate) mod recovery;
 pub(crate) mod tx;
+pub(crate) mod upkeep;
 pub(crate) mod usage;
 pub(crate) mod wait_locks;
 pub(crate) mod xa;
@@ -36,9 +37,6 @@ use std::{
 use tokio::sync::Notify;
 use usage::Usage;
 
-/// If the check of an idle database takes longer, its primary is probed after all.
-const IDLE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// How long shutdown waits for connections that are in use.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -58,6 +56,7 @@ pub struct Backend {
     /// Signals that the primary should be probed.
     probe_requested: Notify,
     usage: Usage,
+    upkeep: upkeep::Upkeep,
     dormancy: dormancy::Dormancy,
     /// The connection that holds the embedded coordinator's lock.
     claim: tokio::sync::Mutex<Option<claim::Dedicated>>,
@@ -105,6 +104,7 @@ impl Backend {
             progress: Default::default(),
             probe_requested: Notify::new(),
             usage: Usage::default(),
+            upkeep: Default::default(),
             dormancy: Default::default(),
             claim: Default::default(),
             metrics: DatabaseMetrics::default(),
@@ -265,7 +265,9 @@ impl Backend {
             }
         };
         let snapshot = tokio::time::timeout(CONNECT_TIMEOUT, learn).await;
-        if let Err(error) = snapshot.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone()))) {
+        let snapshot = snapshot.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())));
+        self.upkeep.note_catalog_read(snapshot.is_ok());
+        if let Err(error) = snapshot {
             tracing::debug!(resource = self.name, %error, "cannot read view and routine definitions");
         }
     }
@@ -330,31 +332,6 @@ impl Backend {
         probed
     }
 
-    /// Whether the next probe can be skipped: no global transaction of any proxy uses the database, and a
-    /// pooled connection finds it in order. If so, the next session that enters one probes first.
-    #[dyn_future]
-    pub async fn skip_probe(&self) -> bool {
-        if self.usage.is_used() {
-            return false;
-        }
-        let unused = async {
-            if self.read_only {
-                return self.select::<1>("SELECT 1").await.map(|_| true);
-            }
-            if let Side::MySql(mysql) = &self.side {
-                mysql.check_writable().await?;
-            }
-            self.undo_rows().await.map(|undo| undo.rows == 0)
-        };
-        let unused = matches!(tokio::time::timeout(IDLE_CHECK_TIMEOUT, unused).await, Ok(Ok(true)));
-        if unused {
-            self.usage.set_stale(true);
-        } else {
-            self.usage.note_use();
-        }
-        unused
-    }
-
     /// The name of the server that gave this answer to [`Self::identity`]. It is the answer itself, unless
     /// PostgreSQL's statistics were reset.
     pub async fn name_of_server(&self, answer: &str) -> Arc<str> {
@@ -394,6 +371,11 @@ impl Backend {
     /// Whether global transactions have used the database in the last seconds, or have undo records there.
     pub fn is_used(&self) -> bool {
         self.usage.is_used()
+    }
+
+    /// Notes that another proxy's global transactions use the database.
+    pub fn note_use(&self) {
+        self.usage.note_use();
     }
 
     /// Requests a probe, because a broken connection may mean a failover.

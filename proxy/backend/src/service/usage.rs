@@ -8,7 +8,7 @@ use std::{
 
 /// A database counts as used for this long. It covers the time between a session's check of the primary and
 /// its binding, and spares steady traffic the probe that follows a pause.
-const USED_FOR: Duration = Duration::from_secs(10);
+const USED_FOR: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
 pub(super) struct Usage(Mutex<State>);

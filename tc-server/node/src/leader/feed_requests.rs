@@ -56,6 +56,7 @@ impl Leader {
             if state.transaction(xid).is_some_and(|tx| tx.decision.is_none()) {
                 memory.proxies.record_registrant(stream, xid, branch);
             }
+            memory.proxies.note_use(resource, Instant::now());
             memory.feed.registered(state, &memory.changes, xid, branch, session);
             memory.table_writers.proxy_registered(state, &memory.proxies, xid, branch);
             memory.view_leases.request_acknowledgements(&mut memory.feed, stream, resource, Instant::now())

@@ -35,12 +35,16 @@ impl Leader {
     }
 
     async fn watch_proxies(&self) {
-        loop {
+        const CHECKS_PER_SECOND: u128 = 1_000 / PING_INTERVAL.as_millis();
+        for round in 0.. {
             sleep(PING_INTERVAL).await;
-            let memory = &mut *self.memory();
-            memory
-                .proxies
-                .check_health(Instant::now(), |stream| memory.feed.subscriber(stream)?.awaited_since());
+            let (memory, now) = (&mut *self.memory(), Instant::now());
+            memory.proxies.check_health(now, |stream| memory.feed.subscriber(stream)?.awaited_since());
+            // A branch that stays undecided keeps its database in use. Counting once a second is enough for that.
+            if round % CHECKS_PER_SECOND == 0 {
+                memory.feed.resources().for_each(|resource| memory.proxies.note_use(resource, now));
+            }
+            memory.proxies.assign_maintainers(now);
             let recalled = memory.recall_tasks();
             if recalled > 0 {
                 self.node.metrics.count_retries(RetryReason::ProxyUnhealthy, recalled);

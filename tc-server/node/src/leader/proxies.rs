@@ -1,12 +1,13 @@
 //! The connected proxies, the primaries they report, and the branches they report as locally committed.
 
 pub(super) mod health;
+mod maintainers;
 pub(super) mod progress;
 pub(super) mod ranking;
 pub(super) mod succession;
 
 use atone_protocol::messages::ToProxy;
-use atone_protocol::primaries::Verdict;
+use atone_protocol::primaries::{Maintainer, Verdict};
 use atone_protocol::targets::Backlog;
 use atone_protocol::{
     BranchId, CHECKED_UNDO, Lineage, Resource, SIGNED_UNDO, TaskId, TaskKind, UNDO_ENVIRONMENT, VERDICTS,
@@ -87,6 +88,8 @@ pub(super) struct Served {
     pub address: String,
     /// The last one that the proxy was sent.
     verdict: Option<Verdict>,
+    /// The last one that the proxy was sent.
+    maintainer: Maintainer,
     /// When the proxy last measured the outbox, and what it found.
     pub outbox: Option<(Instant, Vec<Backlog>)>,
 }
@@ -199,7 +202,8 @@ impl Proxies {
             });
             database.connect(id, resource, version >= VERDICTS);
             self.databases.insert(name.clone(), database);
-            served.insert(name, Served { lineage, address, verdict: None, outbox: None });
+            let maintainer = Maintainer::Unassigned;
+            served.insert(name, Served { lineage, address, verdict: None, maintainer, outbox: None });
         }
         let outstanding = Outstanding::default();
         let health = self.departed.take(&name);

@@ -3,6 +3,9 @@
 //! An event that a session may be waiting for is sent at once.
 //! The others keep their order, and go with the next frame or after [`MAX_DELAY`]. A view
 //! that lacks such events only sees too many locks. Its session then asks the leader, and the events precede the answer.
+//!
+//! A proxy that only listens, with neither a lease nor requests of its own, has hardly any session that could be waiting. While its
+//! databases are busy, it gets all changes in batches. Its checks ask the leader, so the delay changes no result.
 
 use atone_protocol::TaskKind;
 use atone_protocol::feed::{Change, Event, EventKind, Outcome};
@@ -16,6 +19,14 @@ use tokio::time::Instant;
 const MAX_DELAY: Duration = Duration::from_millis(25);
 /// This many events and messages are worth a frame.
 const MAX_DEFERRED: usize = 256;
+/// The delay for a proxy that only listens.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// A proxy counts as only listening once it has had this many frames with nothing but changes, beyond what it has earned.
+const MAX_UNASKED: u32 = 64;
+/// It earns so many with each frame that has answers for it, or asks it for an acknowledgement.
+const EARNED_BY_WORK: u32 = 2;
+/// It also earns one in this time, so that light traffic is never batched.
+const EARNED_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct Outgoing {
@@ -23,6 +34,9 @@ pub(super) struct Outgoing {
     pushed: Vec<ToProxy>,
     is_awaited: bool,
     due: Option<Instant>,
+    /// The frames with nothing but changes, less those that were earned until `earned_until`.
+    unasked: u32,
+    earned_until: Option<Instant>,
     /// The last verdict for each resource, without its progress.
     verdicts: BTreeMap<String, Verdict>,
 }
@@ -45,6 +59,7 @@ impl Outgoing {
             | ToProxy::Coverage(_)
             | ToProxy::Outbox(_)
             | ToProxy::DdlNotice(..)
+            | ToProxy::Maintainer(..)
             | ToProxy::Ping(_) => true,
         };
         self.note(is_awaited);
@@ -54,6 +69,7 @@ impl Outgoing {
     fn is_awaited_event(&self, event: &EventKind) -> bool {
         let EventKind::Changed(resource, change) = event else { return true };
         match change {
+            _ if self.only_listens() => false,
             Change::Reported(..) | Change::Unreserved(_) => false,
             // A read during which several branches of one database commit is void. Late news would void later reads too.
             Change::Released((xid, _), Outcome::Committed) => self.events.iter().any(|earlier| {
@@ -65,7 +81,26 @@ impl Outgoing {
 
     fn note(&mut self, is_awaited: bool) {
         self.is_awaited |= is_awaited || self.events.len() + self.pushed.len() >= MAX_DEFERRED;
-        self.due.get_or_insert_with(|| Instant::now() + MAX_DELAY);
+        let delay = if self.only_listens() { BATCH_DELAY } else { MAX_DELAY };
+        self.due.get_or_insert_with(|| Instant::now() + delay);
+    }
+
+    fn only_listens(&self) -> bool {
+        self.unasked >= MAX_UNASKED
+    }
+
+    /// Counts the frame that is about to be sent.
+    fn count_frame(&mut self, has_answers: bool) {
+        let now = Instant::now();
+        let since = *self.earned_until.get_or_insert(now);
+        let earned = (now - since).div_duration_f32(EARNED_EVERY) as u32;
+        self.earned_until = Some(since + EARNED_EVERY * earned);
+        self.unasked = self.unasked.saturating_sub(earned);
+        if has_answers || self.events.iter().any(|event| matches!(event.kind, EventKind::AckRequest)) {
+            self.unasked = self.unasked.saturating_sub(EARNED_BY_WORK);
+        } else if self.pushed.is_empty() {
+            self.unasked = MAX_UNASKED.min(self.unasked + 1);
+        }
     }
 
     /// Returns when a frame must be sent.
@@ -78,7 +113,8 @@ impl Outgoing {
     }
 
     /// Removes everything, for the next frame.
-    pub(crate) fn take(&mut self) -> (Vec<Event>, Vec<ToProxy>) {
+    pub(crate) fn take(&mut self, has_answers: bool) -> (Vec<Event>, Vec<ToProxy>) {
+        self.count_frame(has_answers);
         self.is_awaited = false;
         self.due = None;
         (std::mem::take(&mut self.events), std::mem::take(&mut self.pushed))
@@ -111,7 +147,31 @@ mod tests {
                 None => tokio::time::sleep(2 * MAX_DELAY).await,
             }
             assert!(outgoing.ready().now_or_never().is_some(), "{last:?}");
-            assert_eq!(outgoing.take().0, Vec::from_iter(commits.iter().cloned().chain(last)));
+            assert_eq!(outgoing.take(false).0, Vec::from_iter(commits.iter().cloned().chain(last)));
         }
+    }
+
+    /// The frames for an awaited event every `pause_ms` during ten seconds. Each event is followed by `after`.
+    async fn frames(pause_ms: u64, after: Option<EventKind>, has_answers: bool) -> u64 {
+        let (mut outgoing, mut frames) = (Outgoing::default(), 0);
+        for number in 0..10_000 / pause_ms {
+            outgoing.add_event(released(number, 7, "a", Outcome::Undone));
+            after.iter().for_each(|kind| outgoing.add_event(Event { number, kind: kind.clone() }));
+            if outgoing.ready().now_or_never().is_some() {
+                outgoing.take(has_answers && frames % 2 == 0);
+                frames += 1;
+            }
+            tokio::time::advance(Duration::from_millis(pause_ms)).await;
+        }
+        frames
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_proxy_that_just_listens_to_a_busy_database_gets_batches() {
+        let listening = frames(2, None, false).await;
+        assert!((200..400).contains(&listening), "{listening}");
+        assert_eq!(frames(100, None, false).await, 100);
+        assert_eq!(frames(2, Some(EventKind::AckRequest), false).await, 5_000);
+        assert_eq!(frames(2, None, true).await, 5_000);
     }
 }

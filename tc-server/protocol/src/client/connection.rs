@@ -354,6 +354,7 @@ impl Drop for OpenGuard<'_> {
         shared.connected.store(false, Ordering::Release);
         shared.read_embedded_position();
         shared.view.end_stream();
+        shared.primaries.forget_maintainers();
         shared.slot.close();
         shared.closed_tables.clear();
     }

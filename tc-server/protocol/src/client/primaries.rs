@@ -2,7 +2,7 @@
 
 use super::Client;
 use crate::messages::{FromProxy, Resource};
-use crate::primaries::{Evidence, Progress, Standing, Verdict};
+use crate::primaries::{Evidence, Maintainer, Progress, Standing, Verdict};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -30,6 +30,7 @@ struct Served {
     verdict: Option<Verdict>,
     /// The newest time that the primary is known to have in `atone.progress`, or 0.
     progress: u64,
+    maintainer: Maintainer,
 }
 
 impl Served {
@@ -70,6 +71,7 @@ impl Primaries {
                 round: 0,
                 verdict: None,
                 progress: 0,
+                maintainer: Maintainer::Unassigned,
             };
             served.extend_history();
             all.insert(served.resource.name.clone(), served);
@@ -132,6 +134,18 @@ impl Primaries {
         })
     }
 
+    pub(super) fn set_maintainer(&self, resource: &str, maintainer: Maintainer) {
+        if let Some(served) = self.served().get_mut(resource) {
+            served.maintainer = maintainer;
+        }
+        self.judged.notify_waiters();
+    }
+
+    /// The stream has ended, so nobody would tell this proxy of a maintainer's failure.
+    pub(super) fn forget_maintainers(&self) {
+        self.served().values_mut().for_each(|served| served.maintainer = Maintainer::Unassigned);
+    }
+
     pub(super) fn judge(&self, verdict: Verdict) {
         if let Some(served) = self.served().get_mut(&verdict.resource) {
             if let Standing::Undecided(round) = verdict.standing {
@@ -173,6 +187,33 @@ impl Client {
     pub fn probe_answered(&self, resource: &str) {
         if let Some(served) = self.shared.primaries.served().get_mut(resource) {
             served.unanswered_since = None;
+        }
+    }
+
+    /// The server has refused that check's login. The leader need not wait to see whether an answer comes.
+    pub fn probe_refused(&self, resource: &str) {
+        if let Some(served) = self.shared.primaries.served().get_mut(resource)
+            && let Some(since) = &mut served.unanswered_since
+        {
+            *since = since.checked_sub(UNREACHED_AFTER).unwrap_or(*since);
+        }
+    }
+
+    /// Which proxy maintains the database at this address.
+    pub fn maintainer(&self, resource: &str, address: &str) -> Maintainer {
+        let all = self.shared.primaries.served();
+        let served = all.get(resource).filter(|served| served.resource.address == address);
+        served.map_or(Maintainer::Unassigned, |served| served.maintainer)
+    }
+
+    /// Waits for a change of the maintainer that [calls for a probe](Maintainer::calls_for_probe).
+    pub async fn next_maintainer(&self, resource: &str, address: &str, last: Maintainer) {
+        loop {
+            let judged = self.shared.primaries.judged.notified();
+            if self.maintainer(resource, address).calls_for_probe(last) {
+                return;
+            }
+            judged.await;
         }
     }
 

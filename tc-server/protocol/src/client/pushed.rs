@@ -46,6 +46,10 @@ impl Queues {
                 shared.closed_tables.of(&resource).set(tables);
                 None
             }
+            ToProxy::Maintainer(resource, maintainer) => {
+                shared.primaries.set_maintainer(&resource, maintainer);
+                None
+            }
             ToProxy::Verdict(verdict) => {
                 if !shared.primaries.only_advances_progress(&verdict) {
                     shared.view.drop_lease();

@@ -5,7 +5,7 @@ use super::{CallError, Client, ClosedTables, TIMEOUT};
 use crate::feed::{Change, Event, EventKind, FeedRequest, LEASE, Position, Sink, Subscription};
 use crate::messages::{Answer, FromProxy, Request};
 use crate::reservations::Reserve;
-use crate::view::{Database, Moment, Reaction, View};
+use crate::view::{Database, LeasePolicy, Moment, Reaction, View};
 use crate::{BranchId, TxStatus, Xid};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -13,11 +13,6 @@ use std::time::Duration;
 use tokio::sync::{Notify, broadcast};
 use tokio::time::{Instant, sleep};
 
-/// A lease costs two log writes, and makes the other proxies' commits wait for this one. So it is taken only after this many
-/// checks have had to ask the leader.
-const CHECKS_BEFORE_LEASE: u32 = 4;
-/// A lease is not renewed after this long without a check.
-const IDLE: Duration = Duration::from_secs(10);
 /// The pause between renewals. A lease outlasts the loss of one.
 const RENEWAL_PAUSE: Duration = Duration::from_millis(LEASE.as_millis() as u64 / 3);
 /// How long a stopping proxy tries to give its lease back.
@@ -80,8 +75,7 @@ pub struct AfterRead {
 #[derive(Default)]
 struct State {
     view: View,
-    /// The checks since the last renewal of the lease, or since the last lease has ended.
-    checks: u32,
+    policy: LeasePolicy,
     /// The newest event that the leader wants acknowledged.
     ack: Option<Position>,
     leasing: Leasing,
@@ -90,14 +84,12 @@ struct State {
 }
 
 impl State {
-    /// Counts a check, and asks for a lease if there have been enough. Returns whether the view has one.
+    /// Counts a check, which may make a lease worth its cost. Returns whether the view has one.
     fn count_check(&mut self, lease_wanted: &Notify) -> bool {
-        self.checks = self.checks.saturating_add(1);
-        let is_leased = self.view.is_leased(Instant::now());
-        if !is_leased && self.checks == CHECKS_BEFORE_LEASE {
+        if self.policy.count_check() {
             lease_wanted.notify_one();
         }
-        is_leased
+        self.view.is_leased(Instant::now())
     }
 }
 
@@ -143,6 +135,9 @@ impl SharedView {
             _ => None,
         };
         let mut state = self.state();
+        if matches!(event.kind, EventKind::Changed(_, Change::Registered(_))) && state.view.has_peers() {
+            state.policy.count_branch();
+        }
         let reaction = state.view.apply(event);
         self.clock.store(state.view.now().0, Ordering::Release);
         if let Some(rollback) = rollback {
@@ -228,34 +223,28 @@ impl SharedView {
         }
     }
 
-    /// Holds a lease whenever sessions check locks.
+    /// Holds a lease whenever the [`LeasePolicy`] wants one. One that is not renewed runs out.
     async fn keep_lease(&self, client: impl Fn() -> Option<Client>) {
         loop {
-            while self.state().checks < CHECKS_BEFORE_LEASE {
+            while !self.state().policy.wants_lease(Instant::now()) {
                 self.lease_wanted.notified().await;
             }
-            let mut used_at = Instant::now();
-            while used_at.elapsed() < IDLE {
-                let request = {
-                    let mut state = self.state();
-                    if state.leasing == Leasing::Ended {
-                        return;
-                    }
-                    state.leasing = Leasing::Begun;
-                    if std::mem::take(&mut state.checks) > 0 {
-                        used_at = Instant::now();
-                    }
-                    state.view.lease_request(Instant::now())
-                };
-                let Some(client) = client() else { return };
-                match client.ask_feed(FeedRequest::Lease, LEASE).await {
-                    Ok(newest) => self.state().view.lease_granted(request, newest),
-                    // Without a lease, each check asks the leader.
-                    Err(error) => tracing::debug!(%error, "no lease on the view of the global locks"),
+            let request = {
+                let mut state = self.state();
+                if state.leasing == Leasing::Ended {
+                    return;
                 }
-                drop(client);
-                sleep(RENEWAL_PAUSE).await;
+                state.leasing = Leasing::Begun;
+                state.view.lease_request(Instant::now())
+            };
+            let Some(client) = client() else { return };
+            match client.ask_feed(FeedRequest::Lease, LEASE).await {
+                Ok(newest) => self.state().view.lease_granted(request, newest),
+                // Without a lease, each check asks the leader.
+                Err(error) => tracing::debug!(%error, "no lease on the view of the global locks"),
             }
+            drop(client);
+            sleep(RENEWAL_PAUSE).await;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Conversion of the messages about a database's servers.
 
 use super::number;
-use crate::primaries::{Contents, Evidence, Progress, Standing, Verdict};
+use crate::primaries::{Contents, Evidence, Maintainer, Progress, Standing, Verdict};
 use crate::{BranchId, Lineage, Resource, wire};
 
 impl From<Resource> for wire::Resource {
@@ -41,6 +41,26 @@ impl From<wire::Verdict> for Verdict {
             None => Standing::Refused(refusal),
         };
         Self { resource, server, standing, lost_commits, progress }
+    }
+}
+
+impl From<Maintainer> for Option<wire::maintainer::Proxy> {
+    fn from(maintainer: Maintainer) -> Self {
+        match maintainer {
+            Maintainer::Unassigned => None,
+            Maintainer::This => Some(wire::maintainer::Proxy::IsReceiver(true)),
+            Maintainer::Other(number) => Some(wire::maintainer::Proxy::Other(number)),
+        }
+    }
+}
+
+impl From<Option<wire::maintainer::Proxy>> for Maintainer {
+    fn from(proxy: Option<wire::maintainer::Proxy>) -> Self {
+        match proxy {
+            None | Some(wire::maintainer::Proxy::IsReceiver(false)) => Self::Unassigned,
+            Some(wire::maintainer::Proxy::IsReceiver(true)) => Self::This,
+            Some(wire::maintainer::Proxy::Other(number)) => Self::Other(number),
+        }
     }
 }
 

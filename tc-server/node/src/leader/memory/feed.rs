@@ -210,6 +210,11 @@ impl Feed {
         self.subscribers.get(&stream)
     }
 
+    /// The resource of each undecided branch.
+    pub(crate) fn resources(&self) -> impl Iterator<Item = &str> {
+        self.announced.values().map(|announced| &*announced.resource)
+    }
+
     pub(crate) fn subscriber_mut(&mut self, stream: SessionId) -> Option<&mut Subscriber> {
         self.subscribers.get_mut(&stream)
     }

@@ -57,6 +57,8 @@ pub(in crate::leader) struct Succession {
     /// The server that an operator has chosen.
     pub chosen: String,
     pub progress: KnownProgress,
+    /// When the database last got a branch, or had an unfinished one.
+    pub used_at: Option<Instant>,
 }
 
 impl Succession {
@@ -76,6 +78,7 @@ impl Succession {
             reported: false,
             chosen: String::new(),
             progress: KnownProgress::default(),
+            used_at: None,
         }
     }
 

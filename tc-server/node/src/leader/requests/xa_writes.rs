@@ -21,6 +21,7 @@ impl Leader {
             if writes.len() <= MAX_XA_WRITES {
                 memory.xa_writes.insert(xid, branch, writes);
             }
+            memory.proxies.note_use(resource, tokio::time::Instant::now());
             memory.feed.xa_registered(xid, tx, branch, &memory.xa_writes);
             memory.xa_writes.last_lease_end(xid, resource, session)
         });
