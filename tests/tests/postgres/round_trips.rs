@@ -113,8 +113,14 @@ async fn enlist(kind: Kind, port: u16, schema: &PgSchema<'_>) {
 }
 
 /// Counts the round trips of this many rounds in a new session.
-async fn trips(kind: Kind, round_trips: &RoundTripCounter, port: u16, shape: &str, rounds: usize) -> usize {
-    let schema = schema(kind, "round_trips", TABLES).await;
+async fn trips(
+    (fixture, kind): (&PgFixture, Kind),
+    round_trips: &RoundTripCounter,
+    port: u16,
+    shape: &str,
+    rounds: usize,
+) -> usize {
+    let schema = fixture.schema(kind, "round_trips", TABLES).await;
     let mut script = PREPARED.to_owned();
     for round in 10..10 + rounds {
         let _ = writeln!(script, "{}", shape.replace('#', &round.to_string()));
@@ -126,23 +132,21 @@ async fn trips(kind: Kind, round_trips: &RoundTripCounter, port: u16, shape: &st
     round_trips.most_since(before)
 }
 
+/// It has its own servers. On the shared ones, its proxy would get other tests' undos for as long as it runs.
 #[tokio::test]
 async fn guarded_writes_cost_what_is_promised() {
-    let first = schema(Kind::Pg15, "round_trips", TABLES).await;
-    let round_trips = Vec::from_iter(
-        Kind::postgres_versions()
-            .map(|kind| (kind, RoundTripCounter::to(first.fixture.database(kind).port()).unwrap())),
-    );
-    let databases = Vec::from_iter(round_trips.iter().map(|(kind, round_trips)| (*kind, round_trips.port())));
-    let proxy =
-        Proxy::start_at(Profile::Debug, Some(&first.fixture.coordinator.grpc()), &databases, "").unwrap();
     let mut wrong = Vec::new();
-    for (kind, round_trips) in &round_trips {
-        enlist(*kind, proxy.port(*kind), &schema(*kind, "round_trips", TABLES).await).await;
+    for kind in Kind::postgres_versions() {
+        let fixture = PgFixture::private(kind);
+        let round_trips = RoundTripCounter::to(fixture.database(kind).port()).unwrap();
+        let databases = [(kind, round_trips.port())];
+        let proxy =
+            Proxy::start_at(Profile::Debug, Some(&fixture.coordinator.grpc()), &databases, "").unwrap();
+        let port = proxy.port(kind);
+        enlist(kind, port, &fixture.schema(kind, "round_trips", TABLES).await).await;
         for (shape, extra) in SHAPES {
-            let port = proxy.port(*kind);
             let commands = shape.lines().filter(|line| line.starts_with('Q') || *line == "S").count();
-            let trips = async |rounds| trips(*kind, round_trips, port, shape, rounds).await;
+            let trips = async |rounds| trips((&fixture, kind), &round_trips, port, shape, rounds).await;
             let each = RoundTripCounter::in_a_round(commands + extra, trips).await;
             if each != commands + extra {
                 wrong
