@@ -33,14 +33,19 @@ impl Tx {
         let names = Vec::from_iter(wanted.iter().map(|rows| qualified(&rows.table.schema, &rows.table.name)));
         let mut requests =
             vec![Request::command(format!("LOCK TABLE {} IN ROW EXCLUSIVE MODE", names.join(", ")))];
-        let is_simple =
-            |rows: &KeyedRows<'_>| rows.entry.as_postgres().is_simple && !owners.always_run_as_owner;
         let (simple, others): (Vec<_>, Vec<_>) =
-            wanted.iter().zip(&names).partition(|(rows, _)| is_simple(rows));
+            wanted.iter().zip(&names).partition(|(rows, _)| rows.entry.as_postgres().is_simple);
         let simple = Vec::from_iter(simple.into_iter().map(|(_, name)| name));
-        requests.extend(
-            (!simple.is_empty()).then(|| Request::new(version::OF_SIMPLE, vec![(&simple, Type::TEXT_ARRAY)])),
-        );
+        if !simple.is_empty() {
+            requests.push(Request::new(
+                version::OF_SIMPLE,
+                vec![
+                    (&simple, Type::TEXT_ARRAY),
+                    (&owners.always_run_as_owner, Type::BOOL),
+                    (&owners.trusted, Type::TEXT_ARRAY),
+                ],
+            ));
+        }
         for layout in others.iter().flat_map(|(rows, _)| &rows.entry.as_postgres().layout) {
             requests.push(Request::new(version::QUERY, vec![(&layout.oid, Type::OID)]));
         }
