@@ -174,7 +174,11 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     if let Some(task) = nacos_task {
         spawner.spawn("nacos", task);
     }
-    tracing::info!(%grpc, %http, "coordinator ready");
+    if config.embedded {
+        tracing::info!(%http, "coordinator ready");
+    } else {
+        tracing::info!(%grpc, %http, "coordinator ready");
+    }
     let service = Arc::new(Service::new(Arc::clone(&cluster), spawner.clone()));
     Ok(Running { grpc, http, seata, nacos, members, cluster, service, drain, spawner, _network: network })
 }

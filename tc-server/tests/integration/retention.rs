@@ -70,7 +70,7 @@ fn an_archived_transaction_answers_as_before_and_can_be_undone_again() {
     assert!(
         state.retained_before(Xid::from_u128(u128::MAX)).map(|(xid, tx)| (xid, tx.into_owned())).eq(before)
     );
-    assert_eq!(state.archived_bytes() / 1_000, 434, "docs/production.md gives this size");
+    assert_eq!(state.archived_bytes() / 1_000, 434, "docs/sizing.md gives this size");
 
     let mut commit = |number| state.apply(0, Entry::Commit { xid: xid(number), branches: Vec::new() }).0;
     assert_eq!(commit(9), Reply::Status(TxStatus::Committed, String::new()));

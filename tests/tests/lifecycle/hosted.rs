@@ -54,7 +54,7 @@ async fn undo(session: &mut Session, xid: &str) {
 
 #[tokio::test]
 async fn the_printed_grants_suffice_and_the_manual_has_each() {
-    let manual = std::fs::read_to_string(workspace().join("docs/security.md")).unwrap();
+    let manual = std::fs::read_to_string(workspace().join("docs/service-account.md")).unwrap();
     for kind in [Kind::MySql, Kind::Pg18] {
         for options in ["", "--schema shop"] {
             let database = Database::lease(kind).unwrap();
@@ -66,7 +66,7 @@ async fn the_printed_grants_suffice_and_the_manual_has_each() {
                     .replace("@%", "")
                     .replace("hosted", "atone")
                     .replace("DATABASE shop", "DATABASE ledger");
-                assert!(manual.lines().any(|line| line == shown), "security.md lacks: {shown}");
+                assert!(manual.lines().any(|line| line == shown), "service-account.md lacks: {shown}");
             }
             crate::deployment::doctor(&section).passes();
             let proxy = start(&section).unwrap();

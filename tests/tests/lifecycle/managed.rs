@@ -1,5 +1,5 @@
 //! Servers that are set up like a managed service: they require TLS, and their administrator is no superuser. The
-//! service account gets the grants of `docs/security.md`.
+//! service account gets the grants of `docs/service-account.md`.
 
 use crate::deployment::{admin, create_shop, doctor, port, run, section, start, url_as};
 use crate::everyday;
@@ -29,7 +29,7 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
 /// Runs the manual's block of grants that starts with these words. Only optional ones may fail.
 async fn grant_as_documented(administrator: &mut Session, start: &str) {
-    let page = std::fs::read_to_string(workspace().join("docs/security.md")).unwrap();
+    let page = std::fs::read_to_string(workspace().join("docs/service-account.md")).unwrap();
     let block = page.split("```sql\n").find(|block| block.starts_with(start)).unwrap();
     for grant in block.lines().take_while(|line| *line != "```") {
         let granted = administrator.query(&grant.replace("ledger", SHOP)).await;

@@ -9,6 +9,7 @@ use std::process::Command;
 
 const INSTALL: &str = r#"(cd files; sha256sum --check SHA256SUMS)
     tar -xzf files/atone-v$VERSION-linux-*.tar.gz --strip-components 1
+    ls atone-proxy.service atone-tc.service
     python3 -m venv venv
     venv/bin/pip install --quiet files/atone_client-$VERSION-*.whl SQLAlchemy 'psycopg[binary]'
     npm install --silent --prefix . ./files/atone-client-$VERSION.tgz

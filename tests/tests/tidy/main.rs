@@ -1,6 +1,7 @@
 //! Checks the invariants of `docs/contributing/architecture.md` by reading the sources.
 
 mod imports;
+mod links;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -39,6 +40,7 @@ fn sources(place: &str) -> Vec<Source> {
         files.push(start);
     } else {
         collect(&start, &mut files);
+        files.retain(|path| path.extension().is_some_and(|extension| extension == "rs"));
     }
     files.sort();
     let read = |path: PathBuf| Source {
@@ -48,18 +50,15 @@ fn sources(place: &str) -> Vec<Source> {
     files.into_iter().map(read).collect()
 }
 
+/// Adds the files below a folder, apart from those that are built or installed.
 fn collect(dir: &Path, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
-        let name = entry.file_name();
-        if path.is_dir()
-            && name != "target"
-            && name != "node_modules"
-            && !name.to_string_lossy().starts_with('.')
-        {
-            collect(&path, files);
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if !path.is_dir() {
             files.push(path);
+        } else if !["target", "node_modules", "venv"].contains(&&*name) && !name.starts_with('.') {
+            collect(&path, files);
         }
     }
 }

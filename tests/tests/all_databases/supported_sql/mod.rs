@@ -1,14 +1,15 @@
-//! Generates `docs/supported-sql.md`. Every row of that page runs on real servers, and the page in the repository must
+//! Generates `tests/supported-sql.md`. Every row of that page runs on real servers, and the page in the repository must
 //! match the outcomes.
 //!
 //! `rows` lists the statements, `play` runs one row and classifies it, `mysql` and `postgres` connect to the servers,
-//! and `page` renders the result. With `ATONE_WRITE=1` the test rewrites the page.
+//! and `page` renders the result. `refusals` makes the manual's `docs/refused-sql.md` of it. With `ATONE_WRITE=1` the test rewrites both.
 
 mod mysql;
 mod outcome;
 mod page;
 mod play;
 mod postgres;
+mod refusals;
 mod rows;
 mod servers;
 
@@ -18,6 +19,15 @@ use outcome::Outcome;
 use play::play_all;
 use rows::{Form, Section};
 use servers::Servers;
+
+const MATRIX: &str = "tests/supported-sql.md";
+const REFUSALS: &str = "docs/refused-sql.md";
+
+#[test]
+fn the_manual_lists_the_refusals_of_the_matrix() {
+    let matrix = std::fs::read_to_string(workspace().join(MATRIX)).expect("the matrix");
+    compare(REFUSALS, &refusals::render(&matrix));
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "full tier"]
@@ -41,7 +51,8 @@ async fn the_page_matches_the_servers() {
     let wrong: Vec<String> = wrong.chain(rejected_by_both.concat()).collect();
     assert!(wrong.is_empty(), "{} outcomes are wrong:\n\n{}", wrong.len(), wrong.join("\n\n"));
     let page = page::render(&[(&mysql, [mysql_9, maria]), (&postgres, [fifteen, eighteen])]);
-    compare(&page);
+    compare(MATRIX, &page);
+    compare(REFUSALS, &refusals::render(&page));
 }
 
 /// Outcomes that are neither captured, refused nor relayed.
@@ -73,8 +84,8 @@ fn rejected_by_both(sections: &[Section], servers: [&Vec<Vec<Outcome>>; 2]) -> V
 }
 
 /// Compares the page with the one in the repository, or rewrites that with `ATONE_WRITE`.
-fn compare(page: &str) {
-    let path = workspace().join("docs/supported-sql.md");
+fn compare(file: &str, page: &str) {
+    let path = workspace().join(file);
     if std::env::var_os("ATONE_WRITE").is_some() {
         std::fs::write(&path, page).expect("the page can be written");
         return;
@@ -87,7 +98,7 @@ fn compare(page: &str) {
     let differences = [other(&lines, &wanted, "-"), other(&wanted, &lines, "+")].concat();
     assert!(
         written == page,
-        "docs/supported-sql.md (-) differs from the results (+); `ATONE_WRITE=1 cargo test --test all_databases supported_sql -- --include-ignored` rewrites it:\n{}",
+        "{file} (-) differs from the results (+); `ATONE_WRITE=1 cargo test --test all_databases supported_sql -- --include-ignored` rewrites it:\n{}",
         differences.join("\n")
     );
 }
