@@ -6,9 +6,9 @@
 mod flushes;
 mod frames;
 mod system;
-mod work;
 
-use atone_tests::bench::lab::median;
+use atone_tests::bench::lab::{median, profile_from_arguments};
+use atone_tests::bench::work::{Client, Work};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::{Context, Failure, Result};
 use futures_util::future::try_join_all;
@@ -16,7 +16,6 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use system::{Delayed, System};
 use tokio::time::sleep;
-use work::{Client, Work};
 
 const USAGE: &str = "cargo bench --bench path -- [--binaries DIR]";
 /// With a longer delay, a transaction would outlast the proxy's cached table definitions.
@@ -29,16 +28,9 @@ const BUSY_CLIENTS: u32 = 8;
 const TRANSACTIONS: u32 = 64;
 
 fn main() -> ExitCode {
-    let args = Vec::from_iter(std::env::args().skip(1).filter(|arg| arg != "--bench"));
-    let profile = match &args[..] {
-        [] => Profile::Release,
-        [option, directory] if option == "--binaries" => Profile::Prebuilt(Box::leak(
-            std::path::absolute(directory).expect("a directory").into_boxed_path(),
-        )),
-        _ => {
-            eprintln!("usage: {USAGE}");
-            return ExitCode::FAILURE;
-        }
+    let Some(profile) = profile_from_arguments() else {
+        eprintln!("usage: {USAGE}");
+        return ExitCode::FAILURE;
     };
     match tokio::runtime::Runtime::new().expect("a runtime").block_on(Box::pin(measure(profile))) {
         Ok(()) => ExitCode::SUCCESS,

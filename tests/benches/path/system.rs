@@ -2,8 +2,8 @@
 
 use crate::flushes::SlowFlushes;
 use crate::frames::FrameCounter;
-use crate::work::{Client, UNWRITTEN_ROW};
-use atone_tests::bench::lab::{ACCOUNTS, Server, run};
+use atone_tests::bench::lab::Server;
+use atone_tests::bench::work::{Client, UNWRITTEN_ROW, create_tables};
 use atone_tests::servers::atone::{READ_CHECKED, Section};
 use atone_tests::servers::binaries::{Profile, binaries};
 use atone_tests::servers::{Coordinator, Database, Durability, Forwarder, Kind, Proxy};
@@ -47,8 +47,7 @@ impl System {
         let mut servers = Vec::new();
         for _ in 0..2 {
             let mut server = Server::start(KIND, Durability::Full).await?;
-            server.create_accounts("account", ACCOUNTS).await?;
-            run(&mut server.direct, "CREATE TABLE entry (id BIGSERIAL PRIMARY KEY, account_id INT)").await?;
+            create_tables(&mut server).await?;
             let link = Forwarder::to(server.database.port())?;
             servers.push((server, link));
         }

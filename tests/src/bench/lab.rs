@@ -87,6 +87,17 @@ pub fn proxy<'a>(profile: Profile, servers: impl IntoIterator<Item = &'a Server>
     Proxy::launch(profile, None, &servers.into_iter().map(Server::section).collect::<Vec<_>>(), "")
 }
 
+/// The programs that a bench's arguments choose: the release build, or those of `--binaries DIR`. `None` for any other argument.
+pub fn profile_from_arguments() -> Option<Profile> {
+    match &Vec::from_iter(std::env::args().skip(1).filter(|arg| arg != "--bench"))[..] {
+        [] => Some(Profile::Release),
+        [option, directory] if option == "--binaries" => {
+            Some(Profile::Prebuilt(Box::leak(std::path::absolute(directory).ok()?.into_boxed_path())))
+        }
+        _ => None,
+    }
+}
+
 /// Runs a statement. A failure quotes its beginning.
 pub async fn run(session: &mut Session, sql: &str) -> Result<Rows> {
     session.query(sql).await.map_err(|(_, message)| message).or_fail(&sql[..sql.len().min(60)])

@@ -79,7 +79,7 @@ type Pool = VecDeque<(usize, Session)>;
 pub(crate) struct Workload {
     ports: Ports,
     coordinators: Vec<Api>,
-    service: Option<Arc<Service>>,
+    service: Arc<Service>,
     pools: Arc<Mutex<[Pool; 3]>>,
     closed: Arc<AtomicBool>,
     commits: Arc<AtomicU64>,
@@ -235,18 +235,13 @@ impl Client {
 
     /// Runs one transaction. `begun` is set before anything can take effect.
     async fn attempt(&mut self, begun: &mut Option<Attempt>) -> Result<Seen, ServerError> {
-        if self.uses_service(0.15) {
+        if self.random.random_bool(0.15) {
             self.saga(begun).await
-        } else if self.uses_service(0.15) {
+        } else if self.random.random_bool(0.15) {
             self.post(begun).await
         } else {
             self.transfer(begun).await
         }
-    }
-
-    /// True with this probability, if there is a service.
-    fn uses_service(&mut self, probability: f64) -> bool {
-        self.workload.service.is_some() && self.random.random_bool(probability)
     }
 
     fn any_side(&mut self) -> usize {
@@ -323,8 +318,7 @@ impl Client {
 
     /// Returns whether the try has run.
     async fn call_try(&self, (token, payload): (String, String)) -> bool {
-        let service = self.workload.service.clone().expect("the branch has a target");
-        service.run(&token, "try", &payload).await == Ok(true)
+        self.workload.service.run(&token, "try", &payload).await == Ok(true)
     }
 
     /// Moves money between two or three databases.
@@ -342,9 +336,9 @@ impl Client {
                 self.query(*side, &format!("SELECT atone_join('{xid}')")).await?;
             }
         }
-        let xa = self.workload.service.is_some()
-            && sides.iter().any(|side| MODES[self.proxies[*side]][*side] == "xa");
-        let (tcc, publisher) = (self.uses_service(0.3), self.uses_service(0.3).then_some(sides[0]));
+        let xa = sides.iter().any(|side| MODES[self.proxies[*side]][*side] == "xa");
+        let (tcc, publisher) =
+            (self.random.random_bool(0.3), self.random.random_bool(0.3).then_some(sides[0]));
         let (work, message_key) = (Work::Transfer { xa, tcc }, publisher.map(|side| self.message_key(side)));
         *begun = Some(Attempt { id: xid.clone(), seen: Seen::Nothing, work, message_key });
         let amount = self.random.random_range(1..50);
@@ -405,7 +399,7 @@ impl Client {
             for statement in statements {
                 self.query(side, &form.statement(&statement, xid)).await?;
             }
-            if self.uses_service(0.3) {
+            if self.random.random_bool(0.3) {
                 stock::buy(self.session(side).await?, KINDS[side], item, xid).await?;
             }
             self.query(side, &form.statement("COMMIT", xid)).await

@@ -51,9 +51,8 @@ pub(crate) struct Cluster {
     pub ports: Ports,
     /// The program `atone`.
     pub cli: PathBuf,
-    /// `None` if the cluster starts with a previous release, which runs only AT branches.
-    pub service: Option<Arc<Service>>,
-    _server: Option<Server>,
+    pub service: Arc<Service>,
+    _server: Server,
 }
 
 /// Builds and installs everything, then enters a private network. Returns false if this user cannot create one.
@@ -81,11 +80,9 @@ impl Cluster {
         crate::ledger::open(&databases, &more_tables).await?;
         let disk = Disk::mount()?;
         let data = disk.as_ref().map(Disk::data);
-        let (all_kinds, service_port) = (!matches!(profile, Profile::Previous(_)), ports::free());
-        let config = |host: &str| {
-            let target = if all_kinds { service::section(host, service_port) } else { String::new() };
-            format!("retention_mib = {RETENTION_MIB}\n{target}")
-        };
+        let service_port = ports::free();
+        let config =
+            |host: &str| format!("retention_mib = {RETENTION_MIB}\n{}", service::section(host, service_port));
         let (links, coordinators) =
             Links::begin(own_network, profile, COORDINATORS, data.as_deref(), config)?;
         let addresses: Vec<String> = coordinators.iter().map(Coordinator::grpc).collect();
@@ -102,11 +99,7 @@ impl Cluster {
                     "mode = \"{mode}\"\noutbox = true\nbarrier = true\n{}",
                     crate::stock::DECLARATION
                 );
-                Section::new(
-                    KINDS[side].resource(),
-                    &Database::url_at(KINDS[side], ports[side]),
-                    if all_kinds { &keys } else { "" },
-                )
+                Section::new(KINDS[side].resource(), &Database::url_at(KINDS[side], ports[side]), &keys)
             };
             let sections: Vec<Section> = (0..KINDS.len()).map(section).collect();
             Proxy::launch(profile, Some(coordinators), &sections, "")
@@ -126,11 +119,8 @@ impl Cluster {
             sick_links = Some(SickLinks { to_leader, to_databases });
         }
         let ports: Ports = proxies.iter().map(|proxy| KINDS.map(|kind| proxy.port(kind))).collect();
-        let service = all_kinds.then(|| Service::new(ports.clone()));
-        let server = match &service {
-            Some(service) => Some(service.listen(links.own_address(), service_port).await?),
-            None => None,
-        };
+        let service = Service::new(ports.clone());
+        let server = service.listen(links.own_address(), service_port).await?;
         Ok(Self {
             databases,
             coordinators,

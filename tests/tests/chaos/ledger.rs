@@ -120,10 +120,8 @@ async fn wait_until_idle(cluster: &Cluster) {
         if !locks.is_empty() {
             return Err(Failure::new(format!("{locks:?}")));
         }
-        if let Some(service) = &cluster.service {
-            check_nothing_is_due(cluster, &api).await?;
-            service.close_idle_sessions();
-        }
+        check_nothing_is_due(cluster, &api).await?;
+        cluster.service.close_idle_sessions();
         for database in &cluster.databases {
             let left = left(database).await?;
             if left != ["0"; 3] {

@@ -4,8 +4,8 @@
 //!
 //! Run it with `cargo test --test chaos`, and add `--release` to test the release build. After `--`: `--minutes 60`
 //! sets the duration, and `--fault TEXT` injects only the faults with this text in their name. `--upgrade-from DIR`
-//! injects no faults: it starts with the `atone-tc` and `atone-proxy` in DIR and does a rolling upgrade, with
-//! AT branches only. `--planted TEXT` looks for the planted bugs with this text in their name; the full tier looks for
+//! injects no faults: it starts with the `atone-tc` and `atone-proxy` in DIR and does a rolling upgrade.
+//! `--planted TEXT` looks for the planted bugs with this text in their name; the full tier looks for
 //! all. `ATONE_SEED` repeats the random choices, but not their timing.
 //!
 //! A run of a minute or more also has the lasting faults of `sickness`, and a third proxy that suffers them. `--no-crashes`

@@ -1,24 +1,34 @@
-//! The transactions that are measured, and the client that times their statements.
+//! Small global transactions of two branches, and a client that times their statements.
 
-use atone_tests::bench::lab::{ACCOUNTS, run};
-use atone_tests::form::{Form, tagged};
-use atone_tests::session::Session;
-use atone_tests::{Context, Result};
+use crate::bench::lab::{ACCOUNTS, Server, run};
+use crate::form::{Form, tagged};
+use crate::session::Session;
+use crate::{Context, Result};
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// The row of `account` that no transaction writes.
-pub(crate) const UNWRITTEN_ROW: u32 = ACCOUNTS;
+pub const UNWRITTEN_ROW: u32 = ACCOUNTS;
+
+/// Creates the tables that the transactions use.
+pub async fn create_tables(server: &mut Server) -> Result<()> {
+    server.create_accounts("account", ACCOUNTS).await?;
+    run(&mut server.direct, "CREATE TABLE entry (id SERIAL PRIMARY KEY, account_id INT)").await.map(drop)
+}
 
 /// What a transaction does in each of its two databases.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Work {
+pub enum Work {
+    /// An UPDATE in autocommit, with a tag.
     Update,
+    /// The same, with the xid in a trace.
     UpdateByTrace,
+    /// The same, and the transaction rolls back.
     UpdateRolledBack,
     /// A SELECT, an UPDATE and an INSERT in one local transaction.
     Order,
+    /// The same, with `atone_join_local` in place of tags.
     OrderByJoin,
 }
 
@@ -35,7 +45,8 @@ impl fmt::Display for Work {
 }
 
 impl Work {
-    pub(crate) const ALL: [Self; 5] =
+    /// Every kind of work.
+    pub const ALL: [Self; 5] =
         [Self::Update, Self::UpdateByTrace, Self::UpdateRolledBack, Self::Order, Self::OrderByJoin];
 
     fn statements(self, xid: &str, row: u32) -> Vec<String> {
@@ -61,11 +72,11 @@ impl Work {
 }
 
 /// A session in each database, through one proxy.
-pub(crate) struct Client(pub Vec<Session>);
+pub struct Client(pub Vec<Session>);
 
 impl Client {
     /// Runs a transaction on a row of its own, and returns the time of each statement.
-    pub(crate) async fn run(&mut self, work: Work) -> Result<Vec<Duration>> {
+    pub async fn run(&mut self, work: Work) -> Result<Vec<Duration>> {
         static TRANSACTIONS: AtomicU32 = AtomicU32::new(0);
         let row = 1 + TRANSACTIONS.fetch_add(1, Ordering::Relaxed) % (UNWRITTEN_ROW - 1);
         let mut times = Vec::new();
