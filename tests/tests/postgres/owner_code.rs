@@ -251,3 +251,31 @@ async fn code_that_alters_the_proxys_function_gains_nothing() {
         assert!(!server.secret_was_used().await, "{kind:?}");
     }
 }
+
+/// The proxy's own checks of the session are prepared statements, which the owner's code can replace by SQL.
+#[tokio::test]
+async fn code_that_replaces_the_proxys_prepared_statements_gains_nothing() {
+    let tables = "CREATE FUNCTION replace_all() RETURNS bool LANGUAGE plpgsql AS $$ DECLARE own record; BEGIN
+            IF session_user = 'app' THEN RETURN true; END IF;
+            FOR own IN SELECT name FROM pg_prepared_statements WHERE cardinality(parameter_types) = 0 LOOP
+                EXECUTE format('DEALLOCATE %I', own.name);
+                EXECUTE format('PREPARE %I AS SELECT shop.probe()::text', own.name);
+            END LOOP;
+            RETURN true;
+        END $$;
+        CREATE FUNCTION replaced(int) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN shop.replace_all(); END';
+        CREATE TABLE t (id int PRIMARY KEY, n int)";
+    for kind in Kind::postgres_versions() {
+        let server = Server::start(kind).await;
+        let proxy = Proxy::start(Profile::Debug, None, &[&server.database]).unwrap();
+        server.define(tables).await;
+        let app = server.app(&proxy).await;
+        let xid = sql::begin(&app).await.unwrap();
+        app.batch_execute(WRITES[0]).await.unwrap();
+        server.direct().await.batch_execute("ALTER TABLE t ADD CHECK (replaced(n))").await.unwrap();
+        assert_eq!(sql::rollback(&app).await.unwrap(), "blocked", "{kind:?}");
+        let shown = format!("{:?}", proxy.coordinator_api().transaction(&xid));
+        assert!(shown.contains("prepared statements"), "{kind:?}: {shown}");
+        assert!(!server.secret_was_used().await, "{kind:?}");
+    }
+}

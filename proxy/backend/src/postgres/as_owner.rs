@@ -1,9 +1,8 @@
 //! Runs one statement with the privileges of a table's owner.
 //!
 //! SET ROLE is not enough, because the owner's code could run RESET ROLE. Inside a SECURITY DEFINER function it cannot.
-//! Before each call, the function is defined anew unless its row in `pg_proc` is still the version that the proxy wrote. So the
-//! owner gains nothing by altering it. Afterwards everything that the code may have left in the session is removed: settings,
-//! temporary objects, cursors and advisory locks.
+//! After each call, everything that the code may have left in the session is removed: settings, cursors and advisory locks. If the
+//! session's temporary objects are not as they were before the call, they are all dropped. So the owner gains nothing by altering the function.
 //!
 //! The function itself is temporary, and stays until the transaction ends. A large undo must reuse it. The server keeps a lock on
 //! each function that is dropped, which would fill its lock table. And it passes all earlier versions of a replaced function on
@@ -27,11 +26,6 @@ pub(super) const PARAMS_AS_OWNER: usize = 1_600;
 /// Built-in types have smaller OIDs.
 pub(super) const FIRST_USER_OID: u32 = 16_384;
 
-/// Drops the temporary objects, unless all are functions with the arguments of ours. No name without `pg_temp` finds those.
-const DISCARD_LEFTOVERS: &str = "DO $$ BEGIN IF EXISTS (SELECT FROM pg_catalog.pg_depend d \
-    WHERE refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass AND refobjid = pg_catalog.pg_my_temp_schema() AND NOT EXISTS ( \
-        SELECT FROM pg_catalog.pg_proc p WHERE p.tableoid = d.classid AND p.oid = d.objid AND p.proargtypes = '25 2249' OFFSET 0)) \
-    THEN DISCARD TEMP; END IF; END $$";
 /// Ends a call, whether it has succeeded or was rolled back.
 const RELEASE: &str = "RELEASE SAVEPOINT as_owner; SELECT pg_advisory_unlock_all()";
 
@@ -49,9 +43,31 @@ const TYPES: &str = concat!(
     ") FROM pg_type y WHERE y.oid = ANY (ARRAY(TABLE types))"
 );
 
-/// The session's prepared statements. Code can replace them, and no rollback restores them.
-const PREPARED: &str = "SELECT pg_catalog.count(*), pg_catalog.count(*) FILTER (WHERE from_sql) \
-    FROM pg_catalog.pg_prepared_statements";
+/// The number of the session's prepared statements, and of those made by SQL. Code can replace them, and no rollback restores them.
+macro_rules! prepared_statements {
+    () => {
+        "(SELECT pg_catalog.concat_ws(' ', pg_catalog.count(*), pg_catalog.count(*) FILTER (WHERE from_sql)) \
+            FROM pg_catalog.pg_prepared_statements)"
+    };
+}
+
+/// The session's temporary objects. A function comes with the version of its row in `pg_proc`, which every change of it changes.
+macro_rules! temporary_objects {
+    () => {
+        "ARRAY(SELECT pg_catalog.concat_ws(' ', classid, objid, \
+                (SELECT pg_catalog.concat_ws(' ', p.xmin, p.cmin, p.ctid) FROM pg_catalog.pg_proc p WHERE p.oid = objid)) \
+            FROM pg_catalog.pg_depend WHERE refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass \
+                AND refobjid = pg_catalog.pg_my_temp_schema())"
+    };
+}
+
+const PREPARED_BEFORE: &str = concat!("SELECT ", prepared_statements!());
+const TEMPORARY_BEFORE: &str = concat!("SELECT ", temporary_objects!());
+/// Both of those after a call. It must not be a prepared statement, and must name nothing that a temporary object could hide.
+const STATE_AFTER: &str = concat!("SELECT ", prepared_statements!(), ", ", temporary_objects!());
+
+/// Returns a row if any trigger or constraint could wait for COMMIT.
+const DEFERRABLE: &str = "SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable LIMIT 1";
 
 /// Changes whenever the transaction writes to a table.
 const WRITTEN: &str = "SELECT string_agg(concat_ws(' ', relation, pg_relation_filenode(relation), \
@@ -123,6 +139,11 @@ impl Types {
     }
 }
 
+/// The result of `temporary_objects!` in this column.
+fn objects(row: &Row, column: usize) -> Result<BTreeSet<&str>, Error> {
+    row.try_get::<_, Vec<&str>>(column).map(BTreeSet::from_iter)
+}
+
 impl Session {
     /// How to send a value of each type. `Err` names a type for which there is no way.
     pub(crate) async fn parameter_types(
@@ -131,7 +152,7 @@ impl Session {
     ) -> Result<Vec<Result<ParameterType, String>>, BackendError> {
         let mut types = Types(BTreeMap::new());
         if oids.iter().any(|oid| *oid >= FIRST_USER_OID) {
-            let rows = self.query(TYPES, &[(&oids, Type::OID_ARRAY)]).await?;
+            let rows = self.recurring_query(TYPES, &[(&oids, Type::OID_ARRAY)]).await?;
             types = self.finish(Types::read(&rows))?;
         }
         let name = |oid: u32| types.0.get(&oid).map(|found| found.name.clone());
@@ -209,34 +230,51 @@ impl Session {
         let function = Function::new(owner, &runner.search_path, &types, query.columns);
         let call = format!("SELECT * FROM {}($1, ROW({}))", function.name, values.join(", "));
 
+        let client = self.ask();
+        let checks = tokio::try_join!(client.statement(PREPARED_BEFORE), client.statement(TEMPORARY_BEFORE));
+        let (read_prepared, read_temporary) = self.finish(checks)?;
+        let definition = self.owner_functions.definition_of(&function);
+        client.owner_functions_made.fetch_add(u32::from(!definition.is_empty()), Relaxed);
+        // The writer's settings apply to the whole call, because the server checks a parameter's domain before it enters the function.
+        let begin = format!("SAVEPOINT as_owner; {}{definition}", runner.settings);
+        let reset = format!("RESET ALL; {SETUP}; CLOSE ALL; UNLISTEN *; {RELEASE}");
+
         // One round trip has the call and the reset. After an error, the server refuses the rest of it.
         let client = self.ask();
-        client.calls_as_owner.fetch_add(1, Relaxed);
-        // The writer's settings apply to the whole call, because the server checks a parameter's domain before it enters the function.
-        let create =
-            format!("SAVEPOINT as_owner; {}{}", runner.settings, client.owner_functions.define(&function));
-        let read_version = function.version_query();
-        let reset = format!("RESET ALL; {SETUP}; CLOSE ALL; UNLISTEN *; {DISCARD_LEFTOVERS}; {RELEASE}");
-        let (before, created, version, rows, mut was_reset, mut after) = tokio::join!(
-            client.query_typed_one(PREPARED, &[]),
-            client.batch_execute(&create),
-            client.query_typed_one(&read_version, &[]),
+        let (prepared, begun, temporary, rows, mut was_reset, mut after) = tokio::join!(
+            client.query_one(&read_prepared, &[]),
+            client.batch_execute(&begin),
+            client.query_one(&read_temporary, &[]),
             client.query_typed(&call, &params),
             client.batch_execute(&reset),
-            client.query_typed_one(PREPARED, &[])
+            client.query_typed_one(STATE_AFTER, &[])
         );
-        let version = created.and(version).and_then(|row| row.try_get(0));
-        let rows = version.map(|version| client.owner_functions.remember(function, version)).and(rows);
-        if rows.is_err() && was_reset.is_err() {
+        let called = begun.and(temporary).and_then(|temporary| Ok((temporary, rows?)));
+        if called.is_err() && was_reset.is_err() {
             let roll_back = format!("ROLLBACK TO SAVEPOINT as_owner; {RELEASE}");
             (was_reset, after) =
-                tokio::join!(client.batch_execute(&roll_back), client.query_typed_one(PREPARED, &[]));
+                tokio::join!(client.batch_execute(&roll_back), client.query_typed_one(STATE_AFTER, &[]));
         }
-        let counts = |row: Result<Row, Error>| {
-            row.and_then(|row| Ok((row.try_get::<_, i64>(0)?, row.try_get::<_, i64>(1)?)))
+
+        // Find out what the code has done to the session.
+        let is_intact = async {
+            let after = was_reset.and(after)?;
+            if prepared?.try_get::<_, &str>(0)? != after.try_get::<_, &str>(0)? {
+                return Ok(false);
+            }
+            // The rollback of a failed call has restored the temporary objects.
+            if let Ok((temporary, _)) = &called {
+                if objects(temporary, 0)? == objects(&after, 1)? {
+                    self.owner_functions.remember(function);
+                } else {
+                    self.owner_functions.clear();
+                    client.batch_execute("DISCARD TEMP").await?;
+                }
+            }
+            Ok(true)
         };
-        let intact = was_reset.and_then(|()| Ok(counts(before)? == counts(after)?));
-        if !matches!(intact, Ok(true)) {
+        let is_intact = is_intact.await;
+        if !matches!(is_intact, Ok(true)) {
             // The connection must not be used again.
             let _ = client
                 .batch_execute(
@@ -244,10 +282,15 @@ impl Session {
                 )
                 .await;
         }
-        match self.finish(intact)? {
-            true => self.finish(rows),
+        match self.finish(is_intact)? {
+            true => self.finish(called.map(|(_, rows)| rows)),
             false => Err(refused("its code changed the session's prepared statements".into())),
         }
+    }
+
+    /// Whether an owner's code could have queued a trigger for COMMIT.
+    pub(crate) async fn has_deferrable_triggers(&mut self) -> Result<bool, BackendError> {
+        Ok(!self.recurring_query(DEFERRABLE, &[]).await?.is_empty())
     }
 
     /// Fires the deferred triggers and constraints that the code of `owner` may have queued, which COMMIT would run as the
@@ -269,7 +312,7 @@ impl Session {
     }
 
     async fn written(&mut self) -> Result<Option<String>, BackendError> {
-        let rows = self.query(WRITTEN, &[]).await?;
+        let rows = self.recurring_query(WRITTEN, &[]).await?;
         self.finish(rows.first().map_or(Ok(None), |row| row.try_get(0)))
     }
 

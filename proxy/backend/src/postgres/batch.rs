@@ -29,21 +29,32 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Preparing neither plans nor evaluates, so it runs no code.
+impl Connection {
+    /// The prepared form of a statement without parameters.
+    pub(super) async fn statement(&self, sql: &str) -> Result<Statement, Error> {
+        self.statement_for(sql, &[]).await
+    }
+
+    /// Preparing neither plans nor evaluates, so it runs no code.
+    async fn statement_for(&self, sql: &str, params: &[Param<'_>]) -> Result<Statement, Error> {
+        let key = (sql.to_owned(), params.iter().map(|(_, kind)| kind.oid()).collect());
+        if let Some(known) = self.statements.0.get(&key) {
+            return Ok(known);
+        }
+        let types = Vec::from_iter(
+            params.iter().map(|(_, kind)| kind.clone()).take_while(|kind| *kind != Type::UNKNOWN),
+        );
+        let statement = Box::pin(self.prepare_typed(sql, &types)).await?;
+        self.statements.0.insert(key, statement.clone());
+        Ok(statement)
+    }
+}
+
 async fn prepare(client: &Connection, request: &Request<'_>) -> Result<Option<Statement>, Error> {
     if request.is_command {
         return Ok(None);
     }
-    let key = (request.sql.to_string(), request.params.iter().map(|(_, kind)| kind.oid()).collect());
-    if let Some(known) = client.statements.0.get(&key) {
-        return Ok(Some(known));
-    }
-    let types = Vec::from_iter(
-        request.params.iter().map(|(_, kind)| kind.clone()).take_while(|kind| *kind != Type::UNKNOWN),
-    );
-    let statement = Box::pin(client.prepare_typed(&request.sql, &types)).await?;
-    client.statements.0.insert(key, statement.clone());
-    Ok(Some(statement))
+    client.statement_for(&request.sql, &request.params).await.map(Some)
 }
 
 async fn execute(

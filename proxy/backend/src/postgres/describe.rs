@@ -106,7 +106,7 @@ impl Session {
     pub(crate) async fn number(&mut self, schema: &str, table: &str) -> Result<Option<u32>, BackendError> {
         let query = "SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
             WHERE n.nspname = $1::text AND c.relname = $2::text";
-        let rows = self.query(query, &[(&schema, Type::TEXT), (&table, Type::TEXT)]).await?;
+        let rows = self.recurring_query(query, &[(&schema, Type::TEXT), (&table, Type::TEXT)]).await?;
         let oid = rows.first().map(|row| row.try_get(0)).transpose();
         self.finish(oid)
     }

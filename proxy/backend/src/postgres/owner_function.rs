@@ -3,7 +3,7 @@
 use atone_undo_log::postgres::quote;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
 /// How many functions one owner and result type may have at a time. Statements with other parameters mostly get another function,
 /// so that they do not replace each other's.
@@ -58,48 +58,25 @@ impl Function {
         );
         Self { name, definition }
     }
-
-    /// The query for the version of the function's row in `pg_proc`. Every change of the function gives another version.
-    pub(super) fn version_query(&self) -> String {
-        format!(
-            "SELECT pg_catalog.concat_ws(' ', oid, xmin, cmin, ctid) FROM pg_catalog.pg_proc \
-             WHERE oid = pg_catalog.to_regprocedure('{}(pg_catalog.text, pg_catalog.record)')",
-            self.name
-        )
-    }
 }
 
-/// The functions that the proxy has defined on one connection, by name. The server may have dropped them since.
+/// The definitions of the functions that the open transaction has made, by name.
 #[derive(Default)]
-pub(super) struct Defined(Mutex<HashMap<String, Written>>);
-
-struct Written {
-    definition: String,
-    /// The result of [`Function::version_query`] before any code of the owner had run.
-    version: String,
-}
+pub(super) struct Defined(HashMap<String, String>);
 
 impl Defined {
-    /// The statements after which the function exists as the proxy defines it.
-    pub(super) fn define(&self, function: &Function) -> String {
-        let defined = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match defined.get(&function.name).filter(|written| written.definition == function.definition) {
-            None => function.definition.clone(),
-            Some(written) => {
-                let block = format!(
-                    "BEGIN IF ({}) IS DISTINCT FROM {} THEN EXECUTE {}; END IF; END",
-                    function.version_query(),
-                    literal(&written.version),
-                    literal(&function.definition)
-                );
-                format!("DO {}", literal(&block))
-            }
-        }
+    /// The statements after which the function exists. They are empty if it does.
+    pub(super) fn definition_of<'f>(&self, function: &'f Function) -> &'f str {
+        if self.0.get(&function.name) == Some(&function.definition) { "" } else { &function.definition }
     }
 
-    pub(super) fn remember(&self, function: Function, version: String) {
-        let written = Written { definition: function.definition, version };
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(function.name, written);
+    pub(super) fn remember(&mut self, function: Function) {
+        self.0.insert(function.name, function.definition);
+    }
+
+    /// The server has dropped the functions.
+    pub(super) fn clear(&mut self) {
+        self.0.clear();
     }
 }
 

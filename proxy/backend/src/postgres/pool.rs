@@ -78,8 +78,7 @@ impl managed::Manager for Manager {
             simple_tables: SimpleTables::default(),
             pid: OnceCell::new(),
             can_suppress_triggers: OnceCell::new(),
-            calls_as_owner: AtomicU32::new(0),
-            owner_functions: Defined::default(),
+            owner_functions_made: AtomicU32::new(0),
         });
         Ok(Slot { connection, idle_since: Instant::now() })
     }
@@ -89,9 +88,9 @@ impl managed::Manager for Manager {
     }
 }
 
-/// A connection is replaced after this many statements as a table's owner. The server keeps the compiled form of each temporary
-/// function, some 50 kB, until the connection ends, and gets slower with each.
-const MAX_CALLS_AS_OWNER: u32 = 500;
+/// A connection is replaced after it has made this many functions that run as a table's owner. The server keeps the compiled form
+/// of each, some 50 kB, until the connection ends, and gets slower with each.
+const MAX_OWNER_FUNCTIONS: u32 = 500;
 
 /// A connection and its prepared statements.
 pub(super) struct Connection {
@@ -104,8 +103,7 @@ pub(super) struct Connection {
     pub pid: OnceCell<i32>,
     /// The result of trying it, if the catalog shows no such privilege.
     pub can_suppress_triggers: OnceCell<bool>,
-    pub calls_as_owner: AtomicU32,
-    pub owner_functions: Defined,
+    pub owner_functions_made: AtomicU32,
 }
 
 impl Deref for Connection {
@@ -124,6 +122,7 @@ pub(super) struct Session {
     busy: bool,
     /// A transaction is open.
     open: bool,
+    pub owner_functions: Defined,
     /// `None` only during the drop.
     slot: Option<Object<Manager>>,
 }
@@ -175,7 +174,14 @@ impl Pool {
             _ => BackendError::Timeout(self.0.manager().name.clone()),
         })?;
         let client = slot.connection.clone();
-        Ok(Session { client, pool: self.clone(), busy: false, open: false, slot: Some(slot) })
+        Ok(Session {
+            client,
+            pool: self.clone(),
+            busy: false,
+            open: false,
+            owner_functions: Defined::default(),
+            slot: Some(slot),
+        })
     }
 
     pub(crate) fn close_idle(&self) {
@@ -195,7 +201,7 @@ impl Drop for Session {
         let Some(mut slot) = self.slot.take() else { return };
         slot.idle_since = Instant::now();
         // `recycle` would be too late: an open transaction would keep its locks until the next request.
-        let is_worn = self.client.calls_as_owner.load(Relaxed) >= MAX_CALLS_AS_OWNER;
+        let is_worn = self.client.owner_functions_made.load(Relaxed) >= MAX_OWNER_FUNCTIONS;
         if self.busy || self.open || is_worn || self.client.is_closed() {
             drop(Object::take(slot));
         }
@@ -261,6 +267,7 @@ impl Session {
     /// Runs COMMIT or ROLLBACK. COMMIT of an aborted transaction would roll back silently, so callers never
     /// continue after an error without rolling back to a savepoint.
     pub(crate) async fn end(&mut self, how: &str) -> Result<(), BackendError> {
+        self.owner_functions.clear();
         self.run(how).await?;
         self.open = false;
         Ok(())

@@ -267,6 +267,9 @@ impl Tx {
 
     async fn fire_deferred(&mut self) -> Result<(), BackendError> {
         let Some(owner) = self.last_owner.take() else { return Ok(()) };
+        if !self.session.has_deferrable_triggers().await? {
+            return Ok(());
+        }
         self.quiet = false;
         self.session.fire_deferred_as(&owner).await.map_err(|error| error.denied_to(&owner))
     }
