@@ -15,6 +15,8 @@ use tokio_postgres::Client;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks that the lock is still held.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How much later than that a quiet database's heartbeat may come, and still take the place of the check.
+const HEARTBEAT_LATENESS: Duration = Duration::from_millis(500);
 /// Interval between attempts while the lock is not held.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Failed attempts that are not logged. After a reload, this proxy's old connection may hold the lock for a
@@ -77,6 +79,19 @@ impl Backend {
         Ok(())
     }
 
+    /// Sends a heartbeat on the connection that holds the lock, which spares that connection its own check. Otherwise a pooled
+    /// connection sends it. So it does on MySQL, where the caller's timeout would end the connection, and with it the lock.
+    pub(super) async fn send_heartbeat(&self, sql: &str) -> Result<u64, BackendError> {
+        if let Ok(mut claim) = self.claim.try_lock()
+            && let Some(connection @ Dedicated::Postgres(_)) = &mut *claim
+        {
+            let changed = connection.change(&self.name, sql).await?;
+            self.claim_answered.notify_waiters();
+            return Ok(changed);
+        }
+        self.change(sql).await
+    }
+
     async fn try_claim(&self, wait: Duration) -> Result<Option<Dedicated>, BackendError> {
         Ok(match &self.side {
             Side::MySql(mysql) => mysql.claim(wait).await?.map(|conn| Dedicated::MySql(Box::new(conn))),
@@ -96,14 +111,15 @@ pub async fn keep(backend: Arc<Backend>) {
     let mut refused = 0;
     loop {
         let is_held = backend.claim.lock().await.is_some();
-        tokio::time::sleep(if is_held { CHECK_INTERVAL } else { RETRY_INTERVAL }).await;
+        let pause = if is_held { CHECK_INTERVAL + HEARTBEAT_LATENESS } else { RETRY_INTERVAL };
+        let has_answered = tokio::time::timeout(pause, backend.claim_answered.notified()).await.is_ok();
         // While the database is dormant, its heartbeats check the connection.
         backend.await_wake().await;
         let mut claim = backend.claim.lock().await;
         let primary = backend.primary_info().primary;
         if let Some(held) = &mut *claim
             && primary == on
-            && held.is_alive().await
+            && (has_answered || held.is_alive().await)
         {
             continue;
         }

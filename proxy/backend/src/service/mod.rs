@@ -60,6 +60,8 @@ pub struct Backend {
     dormancy: dormancy::Dormancy,
     /// The connection that holds the embedded coordinator's lock.
     claim: tokio::sync::Mutex<Option<claim::Dedicated>>,
+    /// Notified when the connection in `claim` has answered a heartbeat.
+    claim_answered: tokio::sync::Notify,
     metrics: DatabaseMetrics,
     write_counts: WriteCounts,
     /// `atone.coordinators` has not been read successfully yet.
@@ -107,6 +109,7 @@ impl Backend {
             upkeep: Default::default(),
             dormancy: Default::default(),
             claim: Default::default(),
+            claim_answered: tokio::sync::Notify::new(),
             metrics: DatabaseMetrics::default(),
             write_counts: WriteCounts::default(),
             unverified: AtomicBool::new(false),

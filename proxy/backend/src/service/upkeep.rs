@@ -115,7 +115,7 @@ impl Backend {
             return self.check_pooled().await.map(|()| true);
         }
         let heartbeat = self.quiet_heartbeat(&log.cluster, coordinator.known_progress(&self.name));
-        let is_quiet = self.change(&heartbeat).await? == 1;
+        let is_quiet = self.send_heartbeat(&heartbeat).await? == 1;
         if is_quiet {
             self.upkeep.set(Work::Quiet(Instant::now()));
             self.metrics.undo(Some(UndoTableStats::default()));
