@@ -11,8 +11,8 @@ use crate::drain::Spawner;
 use crate::leader::{Delivery, LeaderRef};
 use crate::seata::Seata;
 use atone_protocol::client::Hello;
-use atone_protocol::feed::Event;
-use atone_protocol::messages::{Answer, FromProxy, ToProxy};
+use atone_protocol::feed::{Event, FeedRequest};
+use atone_protocol::messages::{self, Answer, FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
 use atone_protocol::wire::coordinator_server::Coordinator;
 use atone_protocol::wire::{self, CoordinatorMessage};
@@ -239,7 +239,7 @@ impl Session {
                     self.outgoing.add_pushed(message);
                     continue;
                 }
-                event = self.events.recv() => {
+                event = self.events.recv(), if !self.outgoing.is_batching() => {
                     // The leader drops its end when the backlog is too long.
                     let Some(event) = event else { return };
                     self.outgoing.add_event(event);
@@ -261,16 +261,15 @@ impl Session {
 
     /// Sends the feed's events so far, then these answers, and then the pushed messages. The answers were given after those events.
     async fn send_after_events(&mut self, mut messages: Vec<CoordinatorMessage>) -> Result<(), ()> {
-        let (mut events, pushed) = self.outgoing.take(!messages.is_empty());
+        let queued = (0..self.events.len()).map_while(|_| self.events.try_recv().ok());
+        self.outgoing.add_to_next_frame(queued);
+        let (events, pushed) = self.outgoing.take(!messages.is_empty());
         messages.extend(pushed.into_iter().map(convert::push_to_wire));
-        for _ in 0..self.events.len() {
-            events.extend(self.events.try_recv());
-        }
         // An answer must not follow an event that was dropped.
         if self.events.is_closed() {
             return Err(());
         }
-        let mut frame = Vec::new();
+        let mut frame = Vec::with_capacity(events.len().min(FRAME) + messages.len());
         let mut bytes = 0;
         for event in events {
             if bytes >= FRAME_EVENT_BYTES {
@@ -308,6 +307,9 @@ impl Session {
         match convert::proxy_from_wire(message) {
             Ok(FromProxy::Request(0, _)) => return Err(Status::invalid_argument("a request without an id")),
             Ok(FromProxy::Request(id, request)) => {
+                if matches!(request, messages::Request::Feed(FeedRequest::Lease)) {
+                    self.outgoing.note_lease_request();
+                }
                 if let Some(logged) = leader.accept_begin(&self.stream.tenant, &request) {
                     let accepted = std::future::ready(convert::answer_to_wire(id, Answer::Accepted));
                     let logged = logged.map(move |answer| convert::answer_to_wire(id, answer));

@@ -20,13 +20,17 @@ const MAX_DELAY: Duration = Duration::from_millis(25);
 /// This many events and messages are worth a frame.
 const MAX_DEFERRED: usize = 256;
 /// The delay for a proxy that only listens.
-const BATCH_DELAY: Duration = Duration::from_millis(50);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// A proxy counts as only listening once it has had this many frames with nothing but changes, beyond what it has earned.
 const MAX_UNASKED: u32 = 64;
+/// The count goes this much higher, so that one request of its own does not end the batches.
+const SPARE_UNASKED: u32 = 8;
 /// It earns so many with each frame that has answers for it, or asks it for an acknowledgement.
 const EARNED_BY_WORK: u32 = 2;
 /// It also earns one in this time, so that light traffic is never batched.
 const EARNED_EVERY: Duration = Duration::from_millis(100);
+/// A proxy may hold a lease for less than this long after it has asked for one.
+const LEASE_BOUND: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct Outgoing {
@@ -37,6 +41,8 @@ pub(super) struct Outgoing {
     /// The frames with nothing but changes, less those that were earned until `earned_until`.
     unasked: u32,
     earned_until: Option<Instant>,
+    /// When the proxy last asked for a lease, unless that is over. Registrations wait for a proxy with a lease.
+    lease_asked_at: Option<Instant>,
     /// The last verdict for each resource, without its progress.
     verdicts: BTreeMap<String, Verdict>,
 }
@@ -45,6 +51,11 @@ impl Outgoing {
     pub(crate) fn add_event(&mut self, event: Event) {
         self.note(self.is_awaited || self.is_awaited_event(&event.kind));
         self.events.push(event);
+    }
+
+    /// Adds events to a frame that is sent now.
+    pub(crate) fn add_to_next_frame(&mut self, events: impl Iterator<Item = Event>) {
+        self.events.extend(events);
     }
 
     pub(crate) fn add_pushed(&mut self, message: ToProxy) {
@@ -86,12 +97,24 @@ impl Outgoing {
     }
 
     fn only_listens(&self) -> bool {
-        self.unasked >= MAX_UNASKED
+        self.unasked >= MAX_UNASKED && self.lease_asked_at.is_none()
+    }
+
+    pub(crate) fn note_lease_request(&mut self) {
+        self.lease_asked_at = Some(Instant::now());
+    }
+
+    /// Whether a batch is due anyway, so that further events can stay in their queue until then.
+    pub(crate) fn is_batching(&self) -> bool {
+        self.only_listens() && self.due.is_some()
     }
 
     /// Counts the frame that is about to be sent.
     fn count_frame(&mut self, has_answers: bool) {
         let now = Instant::now();
+        // A batch counts as the frames that it has replaced.
+        let frames = if self.only_listens() { self.events.len().min(MAX_DEFERRED) as u32 } else { 1 };
+        self.lease_asked_at = self.lease_asked_at.filter(|at| now - *at < LEASE_BOUND);
         let since = *self.earned_until.get_or_insert(now);
         let earned = (now - since).div_duration_f32(EARNED_EVERY) as u32;
         self.earned_until = Some(since + EARNED_EVERY * earned);
@@ -99,7 +122,7 @@ impl Outgoing {
         if has_answers || self.events.iter().any(|event| matches!(event.kind, EventKind::AckRequest)) {
             self.unasked = self.unasked.saturating_sub(EARNED_BY_WORK);
         } else if self.pushed.is_empty() {
-            self.unasked = MAX_UNASKED.min(self.unasked + 1);
+            self.unasked = (MAX_UNASKED + SPARE_UNASKED).min(self.unasked + frames);
         }
     }
 
@@ -169,9 +192,24 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_proxy_that_just_listens_to_a_busy_database_gets_batches() {
         let listening = frames(2, None, false).await;
-        assert!((200..400).contains(&listening), "{listening}");
+        assert!((150..200).contains(&listening), "{listening}");
         assert_eq!(frames(100, None, false).await, 100);
         assert_eq!(frames(2, Some(EventKind::AckRequest), false).await, 5_000);
         assert_eq!(frames(2, None, true).await, 5_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_for_a_lease_ends_the_batches() {
+        let mut outgoing = Outgoing::default();
+        for number in 0..u64::from(MAX_UNASKED) {
+            outgoing.add_event(released(number, 7, "a", Outcome::Undone));
+            outgoing.take(false);
+        }
+        outgoing.add_event(released(100, 7, "a", Outcome::Undone));
+        assert!(outgoing.is_batching() && outgoing.ready().now_or_never().is_none());
+
+        outgoing.note_lease_request();
+        outgoing.add_event(released(101, 7, "a", Outcome::Undone));
+        assert!(!outgoing.is_batching() && outgoing.ready().now_or_never().is_some());
     }
 }
