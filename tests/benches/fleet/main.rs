@@ -6,31 +6,20 @@ mod quiet;
 mod system;
 
 use atone_tests::Result;
-use atone_tests::bench::lab::{median, profile_from_arguments};
+use atone_tests::bench::lab::{median, run_bench};
 use atone_tests::bench::work::Work;
 use atone_tests::servers::binaries::Profile;
 use std::process::ExitCode;
 use std::time::Duration;
 use system::{Cost, System};
 
-const USAGE: &str = "cargo bench --bench fleet -- [--binaries DIR]";
 const ROUNDS: usize = 3;
 const ROUND: Duration = Duration::from_secs(4);
 
 const AS_SERVICE: &str = "always_run_as_owner = false";
 
 fn main() -> ExitCode {
-    let Some(profile) = profile_from_arguments() else {
-        eprintln!("usage: {USAGE}");
-        return ExitCode::FAILURE;
-    };
-    match tokio::runtime::Runtime::new().expect("a runtime").block_on(Box::pin(measure(profile))) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("{failure}");
-            ExitCode::FAILURE
-        }
-    }
+    run_bench("fleet", measure)
 }
 
 async fn measure(profile: Profile) -> Result<()> {

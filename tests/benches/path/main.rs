@@ -7,7 +7,7 @@ mod flushes;
 mod frames;
 mod system;
 
-use atone_tests::bench::lab::{median, profile_from_arguments};
+use atone_tests::bench::lab::{median, run_bench};
 use atone_tests::bench::work::{Client, Work};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::{Context, Failure, Result};
@@ -17,7 +17,6 @@ use std::time::{Duration, Instant};
 use system::{Delayed, System};
 use tokio::time::sleep;
 
-const USAGE: &str = "cargo bench --bench path -- [--binaries DIR]";
 /// With a longer delay, a transaction would outlast the proxy's cached table definitions.
 const DELAY: Duration = Duration::from_millis(30);
 /// The proxy keeps a table's definition for this long.
@@ -28,17 +27,7 @@ const BUSY_CLIENTS: u32 = 8;
 const TRANSACTIONS: u32 = 64;
 
 fn main() -> ExitCode {
-    let Some(profile) = profile_from_arguments() else {
-        eprintln!("usage: {USAGE}");
-        return ExitCode::FAILURE;
-    };
-    match tokio::runtime::Runtime::new().expect("a runtime").block_on(Box::pin(measure(profile))) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("{failure}");
-            ExitCode::FAILURE
-        }
-    }
+    run_bench("path", measure)
 }
 
 async fn measure(profile: Profile) -> Result<()> {

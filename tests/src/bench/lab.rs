@@ -6,6 +6,7 @@ use crate::servers::database::{Durability, SERVICE};
 use crate::servers::{Database, Kind, Proxy};
 use crate::session::{Rows, Session};
 use crate::{Context, Result};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 /// The rows of `account`. `Bench.java` has the same number.
@@ -87,14 +88,24 @@ pub fn proxy<'a>(profile: Profile, servers: impl IntoIterator<Item = &'a Server>
     Proxy::launch(profile, None, &servers.into_iter().map(Server::section).collect::<Vec<_>>(), "")
 }
 
-/// The programs that a bench's arguments choose: the release build, or those of `--binaries DIR`. `None` for any other argument.
-pub fn profile_from_arguments() -> Option<Profile> {
-    match &Vec::from_iter(std::env::args().skip(1).filter(|arg| arg != "--bench"))[..] {
-        [] => Some(Profile::Release),
-        [option, directory] if option == "--binaries" => {
-            Some(Profile::Prebuilt(Box::leak(std::path::absolute(directory).ok()?.into_boxed_path())))
+/// The `main` of the bench with this name. It measures the release build, or the programs of `--binaries DIR`.
+pub fn run_bench(name: &str, measure: impl AsyncFnOnce(Profile) -> Result<()>) -> ExitCode {
+    let profile = match &Vec::from_iter(std::env::args().skip(1).filter(|arg| arg != "--bench"))[..] {
+        [] => Profile::Release,
+        [option, directory] if option == "--binaries" => Profile::Prebuilt(Box::leak(
+            std::path::absolute(directory).expect("a directory").into_boxed_path(),
+        )),
+        _ => {
+            eprintln!("usage: cargo bench --bench {name} -- [--binaries DIR]");
+            return ExitCode::FAILURE;
         }
-        _ => None,
+    };
+    match tokio::runtime::Runtime::new().expect("a runtime").block_on(Box::pin(measure(profile))) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            eprintln!("{failure}");
+            ExitCode::FAILURE
+        }
     }
 }
 
