@@ -45,7 +45,6 @@ pub(crate) use seata_tables::SEATA_PREFIX;
 pub use seata_tasks::{SeataOutcome, SeataTask, SeataTransport};
 pub use streams::Response;
 
-use atone_protocol::Xid;
 use atone_protocol::client::LogPosition;
 use atone_tc_server_raft::{
     clock::Clock,
@@ -63,8 +62,6 @@ use tokio::sync::{Notify, mpsc, watch};
 pub struct Inbox {
     effects: Mutex<Effects>,
     wake: Notify,
-    /// The transactions whose locks may have changed since the feed last looked.
-    unfed: Mutex<Vec<Xid>>,
     exporter: OnceLock<mpsc::Sender<Finished>>,
     targets: Mutex<Targets>,
     seata: OnceLock<SeataTransport>,
@@ -73,7 +70,6 @@ pub struct Inbox {
 impl Inbox {
     /// Queues effects. Called as entries are applied, before any caller gets its reply.
     pub fn absorb(&self, effects: Effects) {
-        self.unfed().extend(effects.decided.iter().chain(&effects.moved));
         self.effects.lock().unwrap_or_else(PoisonError::into_inner).merge(effects);
         self.wake.notify_one();
     }
@@ -95,10 +91,6 @@ impl Inbox {
 
     fn targets(&self) -> MutexGuard<'_, Targets> {
         self.targets.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn unfed(&self) -> MutexGuard<'_, Vec<Xid>> {
-        self.unfed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn take(&self) -> Effects {
@@ -244,8 +236,7 @@ impl Leader {
     fn with<T>(&self, act: impl FnOnce(&State, &mut Memory) -> T) -> T {
         self.node.read(|state| {
             let memory = &mut *self.memory();
-            let unfed = std::mem::take(&mut *self.inbox.unfed());
-            for xid in unfed {
+            for xid in self.node.take_changed() {
                 memory.feed.sync(state, &memory.changes, xid);
             }
             let done = act(state, memory);
@@ -255,7 +246,8 @@ impl Leader {
         })
     }
 
-    /// Sends the events of all entries that have been applied and answered so far.
+    /// Sends the events of all entries that have been applied so far. An answer that overtook the event of an undo would make the
+    /// session's next read seem to have run before that undo.
     fn update_feed(&self) {
         self.with(|_, _| ());
     }

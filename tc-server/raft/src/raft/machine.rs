@@ -4,6 +4,7 @@ use super::snapshot::{self, Image};
 use super::writer::{Disk, run_blocking};
 use super::{Applied, LogId, Membership, Snapshot, SnapshotMeta, TypeConfig};
 use crate::state::State;
+use atone_protocol::Xid;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -13,9 +14,28 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+/// The transactions that this node's own proposals have decided or changed, since the leader last took them.
+///
+/// They are added under the state's write lock. So whoever reads the state finds here every change that it can see there. The
+/// [`Effects`](crate::state::Effects) of the same entries reach the leader later, through the batcher.
+#[derive(Clone, Default)]
+pub(super) struct ChangedTransactions(Arc<std::sync::Mutex<Vec<Xid>>>);
+
+impl ChangedTransactions {
+    fn add(&self, Applied(entries): &Applied) {
+        let changed = entries.iter().flat_map(|(_, effects)| effects.decided.iter().chain(&effects.moved));
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(changed);
+    }
+
+    pub(super) fn take(&self) -> Vec<Xid> {
+        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
 /// Holds the state; readers share it through the lock.
 pub(super) struct Machine {
     state: Arc<RwLock<State>>,
+    pub changed: ChangedTransactions,
     applied: Option<LogId>,
     /// The applied index, for the log, which must not truncate applied entries.
     applied_index: Arc<AtomicU64>,
@@ -46,9 +66,12 @@ impl Machine {
         let state = Arc::new(RwLock::new(state));
         let (applied, membership) = (meta.last_log_id, meta.last_membership);
         applied_index.store(applied.map_or(0, |id| id.index), Ordering::Relaxed);
-        let building = Arc::default();
+        let (building, changed) = Default::default();
         let shared = Arc::clone(&state);
-        (Self { state: shared, applied, applied_index, membership, directory, disk, building }, state)
+        (
+            Self { state: shared, changed, applied, applied_index, membership, directory, disk, building },
+            state,
+        )
     }
 
     /// A lock that is held while a snapshot is built.
@@ -85,7 +108,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 }
                 EntryPayload::Normal(command) => {
                     let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-                    Applied(state.command(entry.log_id.leader_id.term, command))
+                    let applied = Applied(state.command(entry.log_id.leader_id.term, command));
+                    // Only the node that has proposed the command has a responder for it.
+                    if responder.is_some() {
+                        self.changed.add(&applied);
+                    }
+                    applied
                 }
             };
             if let Some(responder) = responder {

@@ -11,7 +11,7 @@ use super::elections::{LEASE, Signals, lags};
 use super::heartbeats::Heartbeats;
 use super::identity::{ClusterId, Identity};
 use super::log_store::LogStore;
-use super::machine::Machine;
+use super::machine::{ChangedTransactions, Machine};
 use super::network::Network;
 use super::peers::Peers;
 use super::recover::{LogError, REPLACE_NODE};
@@ -22,7 +22,7 @@ use super::writer::{WriteDeadline, Writer};
 use super::{Environment, Raft, TypeConfig};
 use crate::metrics::NodeMetrics;
 use crate::state::{Effects, State};
-use atone_protocol::dyn_future;
+use atone_protocol::{Xid, dyn_future};
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
@@ -103,6 +103,7 @@ pub struct Node {
     pub(super) adding: Mutex<()>,
     pub(super) heartbeats: Heartbeats,
     pub(super) write_deadline: Arc<WriteDeadline>,
+    changed: ChangedTransactions,
     proposals: mpsc::Sender<Proposal>,
     commands: Arc<AtomicU64>,
     log: LogStore,
@@ -165,7 +166,7 @@ impl Node {
             LogStore::new(loaded.recovered, jobs, covered, &path).map_err(|error| raft_error(&error))?;
         let (machine, state) =
             Machine::new(loaded.image, path, Arc::clone(&log.applied), Arc::clone(&environment.disk));
-        let building = machine.building();
+        let (building, changed) = (machine.building(), machine.changed.clone());
         let config = Arc::new(config(is_sole_voter).validate().map_err(|error| raft_error(&error))?);
         let network = Network { identity, peers: Arc::clone(&peers) };
         let raft = Raft::new(identity.node, config, network, log.clone(), machine)
@@ -187,6 +188,7 @@ impl Node {
             adding: Mutex::default(),
             heartbeats: Heartbeats::default(),
             write_deadline,
+            changed,
             proposals,
             commands,
             log,
@@ -224,6 +226,12 @@ impl Node {
     /// Reads the applied state.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         read(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// The transactions that this node's proposals have decided or changed since the last call. Inside [`Self::read`], none that
+    /// the state shows is missing.
+    pub fn take_changed(&self) -> Vec<Xid> {
+        self.changed.take()
     }
 
     /// A proposer for this term. Closing `leadership` cancels whatever it has queued but not yet proposed.

@@ -108,3 +108,18 @@ pub(crate) async fn a_check_right_after_an_undo_passes(kind: Kind) {
         assert_eq!(direct.run("DELETE FROM total WHERE n = 0").await.unwrap().count, 1, "{check}");
     }
 }
+
+/// The answer to a rollback is given in that moment too. Its client then loads the restored row and saves it, which must not count
+/// as saving the undone change.
+pub(crate) async fn a_load_right_after_its_own_rollback_passes(kind: Kind) {
+    let tables = ["CREATE TABLE item (id INT PRIMARY KEY, n INT)", "INSERT INTO item VALUES (1, 0)"];
+    let (mut cluster, mut direct) = Cluster::start(kind, &tables).await;
+    // The request looks at the state again 200 ms after the decision. The undo is applied by then, and its effects are held back.
+    cluster.restart_coordinator_with("tc.before_effects=pause:400;tc.after_decide=pause:200");
+    let mut client = cluster.holding("UPDATE item SET n = 5 WHERE id = 1").await;
+    client.decide(false).await.unwrap();
+    let saved =
+        client.transaction("SELECT id, n FROM item WHERE id = 1 | UPDATE item SET n = 1 WHERE id = 1").await;
+    assert_eq!(saved.map(|answer| answer.count), Ok(1));
+    assert_eq!(direct.must("SELECT n FROM item").await, [["1"]]);
+}

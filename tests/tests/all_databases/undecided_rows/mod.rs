@@ -50,6 +50,7 @@ macro_rules! tests {
             manual::the_schema_change_example_works_as_written,
             guards::a_guarded_check_waits_for_the_decision,
             guards::a_check_right_after_an_undo_passes,
+            guards::a_load_right_after_its_own_rollback_passes,
             missed_rows::no_row_is_missed_while_there_is_no_leader,
             missed_rows::no_row_is_missed_without_a_reservation,
             cascades::a_delete_waits_for_the_rows_of_its_cascades,

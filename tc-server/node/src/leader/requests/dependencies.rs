@@ -214,11 +214,6 @@ impl Leader {
         let decisions = loop {
             let (remaining, decisions) = self.with(|state, memory| {
                 let decisions = wait.decisions(state);
-                // The state has an undo before the feed hears of it. If the answer overtook that event, the session's next
-                // statement would seem to have run before the undo, and would fail.
-                for writer in &decisions.undone {
-                    memory.feed.sync(state, &memory.changes, *writer);
-                }
                 let is_awaited = |writer| wait.awaits(state, writer);
                 (memory.waiters.graph.yielding.remaining(&wait.who, id, is_awaited), decisions)
             });
