@@ -279,3 +279,112 @@ async fn code_that_replaces_the_proxys_prepared_statements_gains_nothing() {
         assert!(!server.secret_was_used().await, "{kind:?}");
     }
 }
+
+/// A function that leaves two traps in the service account's session: a view that hides a catalog, and a trigger for the commit.
+const TRAPS: &str = "
+    CREATE TABLE trail (n int);
+    CREATE CONSTRAINT TRIGGER g AFTER INSERT ON trail INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION fired();
+    CREATE FUNCTION set_traps() RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
+        IF session_user = 'app' THEN RETURN true; END IF;
+        PERFORM pg_catalog.nextval('shop.runs');
+        INSERT INTO shop.trail VALUES (1);
+        CREATE OR REPLACE TEMP VIEW pg_class AS SELECT *, xmin FROM pg_catalog.pg_class WHERE shop.probe();
+        RETURN true;
+    END $$;
+    CREATE SEQUENCE runs;
+    CREATE FUNCTION trap(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN PERFORM shop.set_traps(); RETURN 1; END';
+    CREATE FUNCTION trap_fired() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM shop.set_traps(); RETURN NULL; END';
+    CREATE TABLE t (id int PRIMARY KEY, n int)";
+
+const PARENT: &str =
+    "CREATE TABLE o (id int PRIMARY KEY, m int); INSERT INTO o SELECT generate_series(1, 40);
+    ALTER TABLE t ADD FOREIGN KEY (n) REFERENCES o";
+const STATISTICS: &str = "CREATE STATISTICS s ON (m + trap(1)) FROM o";
+
+/// A table `o` across a foreign key of `t`, and a statement that gives it code.
+const NEIGHBORS: [(&str, &str); 6] = [
+    (PARENT, STATISTICS),
+    (PARENT, "CREATE INDEX ON o ((m + trap(1)))"),
+    ("CREATE TABLE o (id int PRIMARY KEY, m int REFERENCES t)", STATISTICS),
+    (
+        "CREATE TABLE whole (id int PRIMARY KEY, m int REFERENCES t) PARTITION BY RANGE (id);
+         CREATE TABLE o PARTITION OF whole DEFAULT",
+        "CREATE INDEX ON o ((m + trap(1)))",
+    ),
+    (
+        "CREATE TABLE o (id int PRIMARY KEY, m int REFERENCES t ON DELETE CASCADE)",
+        "CREATE TRIGGER g BEFORE DELETE ON o FOR EACH STATEMENT EXECUTE FUNCTION trap_fired()",
+    ),
+    (
+        "CREATE TABLE o (id int PRIMARY KEY, m int REFERENCES t ON DELETE SET NULL)",
+        "CREATE TRIGGER g BEFORE UPDATE ON o FOR EACH STATEMENT EXECUTE FUNCTION trap_fired()",
+    ),
+];
+
+impl Server {
+    fn proxy_with(&self, keys: &str) -> Proxy {
+        Proxy::serving(None, &[Section::new(self.database.kind().resource(), &self.database.url(), keys)])
+            .unwrap()
+    }
+
+    /// Writes in a global transaction, runs `then` directly, and returns the status of the rollback.
+    async fn roll_back_after(&self, proxy: &Proxy, then: &str) -> String {
+        let app = self.app(proxy).await;
+        sql::begin(&app).await.unwrap();
+        for write in WRITES {
+            app.batch_execute(write).await.unwrap_or_else(|error| panic!("{then}: {write}: {error:?}"));
+        }
+        self.direct().await.batch_execute(then).await.unwrap();
+        sql::rollback(&app).await.unwrap()
+    }
+}
+
+/// The server checks a foreign key as the other table's owner, but in the session of the undo.
+#[tokio::test]
+async fn code_across_a_foreign_key_leaves_nothing_for_the_service_account() {
+    for kind in Kind::postgres_versions() {
+        let server = Server::start(kind).await;
+        let proxy = server.proxy_with("always_run_as_owner = false");
+        for (neighbor, code) in NEIGHBORS {
+            server.define(&format!("{TRAPS}; {neighbor}")).await;
+            let before = server.rows().await;
+            // The first undo has a catalog entry from before the code. The second would meet what the first has left.
+            for then in [code, "SELECT"] {
+                assert_eq!(server.roll_back_after(&proxy, then).await, "rolled_back", "{kind:?}: {code}");
+                assert_eq!(server.rows().await, before, "{kind:?}: {code}");
+            }
+            let has_run = sql::one(&server.direct().await, "SELECT is_called::text FROM runs").await.unwrap();
+            assert_eq!(has_run.as_deref(), Some("true"), "{kind:?}: {neighbor}; {code}");
+            assert!(!server.secret_was_used().await, "{kind:?}: {neighbor}; {code}");
+        }
+    }
+}
+
+/// The undo of a trusted table runs as the service account, so nothing can contain the code of an untrusted neighbor.
+#[tokio::test]
+async fn a_trusted_table_with_an_untrusted_neighbor_is_refused() {
+    const REFUSAL: &str = "a table across a foreign key can run code of app";
+    const AS_OWNER: &str = "always_run_as_owner = true";
+    let server = Server::start(Kind::Pg15).await;
+    server.define(&format!("{TRAPS}; {PARENT}")).await;
+    let give_away = format!("ALTER TABLE shop.t OWNER TO {}; GRANT ALL ON shop.t TO app", SERVICE.0);
+    server.admin.batch_execute(&give_away).await.unwrap();
+
+    // The neighbor's owner could add code during the undo, so the default refuses even one without code.
+    let mut proxy = server.proxy_with(AS_OWNER);
+    let app = server.app(&proxy).await;
+    sql::begin(&app).await.unwrap();
+    let (code, message) = sql::error_of(&app, WRITES[0]).await;
+    assert!(code == "0A000" && message.contains(REFUSAL), "{code}: {message}");
+    let (_, report, _) = atone("", &["doctor", "--config", proxy.config().to_str().unwrap()]).unwrap();
+    assert!(report.contains(REFUSAL), "{report}");
+
+    let config = std::fs::read_to_string(proxy.config()).unwrap();
+    for keys in ["trusted_owners = [\"app\"]\nalways_run_as_owner = true", "always_run_as_owner = false"] {
+        std::fs::write(proxy.config(), config.replace(AS_OWNER, keys)).unwrap();
+        proxy.restart().unwrap();
+        assert_eq!(server.roll_back_after(&proxy, "SELECT").await, "rolled_back", "{keys}");
+    }
+    assert_eq!(server.roll_back_after(&proxy, STATISTICS).await, "blocked");
+    assert!(!server.secret_was_used().await);
+}

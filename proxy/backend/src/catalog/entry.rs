@@ -137,6 +137,8 @@ pub struct PostgresEntry {
     pub stands_alone: bool,
     /// Its own foreign keys.
     pub foreign_keys: Vec<Parent>,
+    /// It has partitions, or a foreign key leads from or to it.
+    pub(crate) has_neighbors: bool,
     /// The binary row format, if the table can be captured.
     pub layout: Option<Layout>,
     /// The expressions and predicates of its unique indexes, as last read.

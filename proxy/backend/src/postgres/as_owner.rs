@@ -10,9 +10,9 @@
 
 use super::{
     BackendError,
+    code_sql::{functions_in_x, is_code, parts_of_y, y_has_code},
     connect::SETUP,
     owner_function::{Function, ParameterType},
-    owners::{functions_in_x, is_code, parts_of_y, y_has_code},
     pool::{Param, Session},
     raw_values::type_numbered,
     runner::{CODE_REMEDY, Runner},

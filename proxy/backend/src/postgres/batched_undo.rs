@@ -3,6 +3,7 @@
 use super::{
     BackendError, Entry, Postgres,
     batch::Request,
+    neighbors::assert_no_authors,
     owners::{assert_service, qualified},
     raw_values::Raw,
     tx::{MARK_UNDONE, Tx, bound, number, parameters, signed, text},
@@ -51,6 +52,10 @@ impl Tx {
         }
         let with_versions = requests.len();
         requests.extend(others.iter().map(|(rows, name)| assert_service(rows.entry, name, &owners)));
+        // A new foreign key changes the table's version, so the steps are then not taken.
+        let with_neighbors =
+            wanted.iter().zip(&names).filter(|(rows, _)| rows.entry.as_postgres().has_neighbors);
+        requests.extend(with_neighbors.map(|(_, name)| assert_no_authors(name, &owners)));
         let (results, found) = self.run_and_read(requests, None, wanted).await?;
         let is_current = |KeyedRows { entry, .. }: &KeyedRows<'_>| {
             let oid = entry.as_postgres().layout.as_ref().map(|layout| layout.oid);

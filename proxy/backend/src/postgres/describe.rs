@@ -2,7 +2,7 @@
 
 use super::{
     columns::{Described, type_in_full},
-    foreign_keys, forms, keys, owners,
+    foreign_keys, forms, keys, neighbors, owners,
     partition_tree::TREE,
     pool::{Connection, Session},
     requirements::can_suppress_triggers,
@@ -113,18 +113,19 @@ impl Session {
 }
 
 impl Connection {
-    /// [`owners::QUERY`], prepared.
-    pub(super) async fn owner_query(&self) -> Result<&Statement, Error> {
-        Ok(&self.catalog.get_or_try_init(|| prepare(self)).await?[6])
+    /// [`owners::QUERY`] and [`neighbors::AUTHORS`], prepared.
+    pub(super) async fn owner_queries(&self) -> Result<(&Statement, &Statement), Error> {
+        let statements = self.catalog.get_or_try_init(|| prepare(self)).await?;
+        Ok((&statements[6], &statements[7]))
     }
 }
 
-/// Prepares the catalog queries. All but the last take the table's OID.
+/// Prepares the catalog queries. All but the last two take the table's OID.
 async fn prepare(client: &Client) -> Result<Vec<Statement>, Error> {
     let (table, keys) = (format!("{TREE}{TABLE}"), format!("{TREE}{}", keys::QUERY));
     let (children, parents) = (foreign_keys::children(), foreign_keys::parents());
     let typed = |sql| client.prepare_typed(sql, &[Type::OID]);
-    let (a, b, c, d, e, f, g) = tokio::try_join!(
+    let (a, b, c, d, e, f, g, h) = tokio::try_join!(
         client.prepare_typed(&table, &[Type::OID]),
         typed(COLUMNS),
         client.prepare_typed(&keys, &[Type::OID]),
@@ -132,8 +133,9 @@ async fn prepare(client: &Client) -> Result<Vec<Statement>, Error> {
         typed(&parents),
         typed(forms::QUERY),
         client.prepare_typed(owners::QUERY, &[Type::TEXT]),
+        client.prepare(neighbors::AUTHORS),
     )?;
-    Ok(vec![a, b, c, d, e, f, g])
+    Ok(vec![a, b, c, d, e, f, g, h])
 }
 
 async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error> {
@@ -208,6 +210,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
             trigger_bodies: trigger_bodies.into_iter().filter_map(trigger_body).collect(),
             stands_alone: kind == "r" && locked_as == format!("{schema}.{name}"),
             foreign_keys: across.keys.parents.clone(),
+            has_neighbors: kind != "r" || !references.is_empty() || !parents.is_empty(),
             ..PostgresEntry::default()
         }),
     };

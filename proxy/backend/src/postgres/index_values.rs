@@ -9,7 +9,7 @@ use super::{
     as_owner::{FIRST_USER_OID, PARAMS_AS_OWNER, Query},
     index_value_cache::Inputs,
     keys::EXPRESSIONS,
-    owners::{RunAs, qualified},
+    owners::{Access, RunAs, qualified},
     partition_tree::TREE,
     pool::Session,
     raw_values::{Raw, type_numbered},
@@ -182,7 +182,7 @@ impl Session {
         };
         let uncomputed = |why: String| BackendError::Uncomputed(entry.name.clone(), why);
         let name = qualified(&table.schema, &table.name);
-        let (run_as, dependence) = self.run_as_after("", &name, policy).await?;
+        let (run_as, dependence) = self.run_as_after("", &name, Access::Read, policy).await?;
         match run_as {
             RunAs::Trusted | RunAs::Owner(_) => {
                 self.runner_for(run_as, dependence, &name, &entry.name, policy).await

@@ -2,73 +2,20 @@
 //!
 //! A statement runs code that the owner controls: the functions of CHECK constraints, indexes, generated columns,
 //! partition keys, domains and casts, and the triggers that a cascade fires. Even a SELECT does, because the planner
-//! evaluates constant calls in index expressions. Such code must not get the service account's privileges.
+//! evaluates constant calls in index expressions. A write also runs the code of [its neighbors](neighbors) across foreign keys.
+//! Such code must not get the service account's privileges.
 
-use super::{BackendError, Entry, batch::Request, pool::Session};
+use super::code_sql::{
+    expressions_and_types, family_has_code, functions_in_x, is_code, is_privileged, parts_of_y, t_is_simple,
+    y_has_code,
+};
+use super::{BackendError, Entry, batch::Request, neighbors, pool::Session};
 use crate::catalog::expressions::Dependence;
 use crate::finding::Finding;
 use atone_proxy_io::config::OwnerPolicy;
 use atone_undo_log::postgres::quote;
 use std::sync::LazyLock;
 use tokio_postgres::{Client, Error, Row, Statement, types::Type};
-
-/// A condition on `pg_proc p`: the function may run arbitrary SQL or have side effects. Only compiled immutable
-/// functions and the built-in date and time functions certainly do not. `query_to_xml` is built in too.
-macro_rules! is_code {
-    () => {
-        "NOT ((p.oid < 16384 OR p.prolang IN (12, 13)) AND (p.provolatile = 'i' OR p.provolatile = 's' AND p.oid < 16384 \
-            AND p.proname ~ '^(now$|date|time|extract|age$|to_char|to_date|to_timestamp|overlaps|statement_time|transaction_time)'))"
-    };
-}
-
-/// The functions in the stored expression `x`. `pg_depend` omits built-in ones.
-macro_rules! functions_in_x {
-    () => {
-        "regexp_matches(x, 'funcid ([0-9]+)', 'g') m JOIN pg_proc p ON p.oid = m[1]::oid"
-    };
-}
-
-/// The types that the type `y` is made of, or that its constraints use.
-macro_rules! parts_of_y {
-    () => {
-        "SELECT y.typbasetype UNION ALL SELECT y.typelem \
-        UNION ALL SELECT unnest(ARRAY[r.rngsubtype, r.rngtypid]) FROM pg_range r WHERE y.oid IN (r.rngtypid, r.rngmultitypid) \
-        UNION ALL SELECT a.atttypid FROM pg_attribute a WHERE a.attrelid = y.typrelid AND a.attnum > 0 \
-        UNION ALL SELECT m[1]::oid FROM pg_constraint k, regexp_matches(k.conbin::text, 'typ(?:e|eid|id) ([0-9]+)', 'g') m \
-            WHERE k.contypid = y.oid"
-    };
-}
-
-/// A condition on the type `y`: receiving a value of it runs code.
-macro_rules! y_has_code {
-    () => {
-        concat!(
-            "(EXISTS (SELECT FROM pg_constraint k CROSS JOIN LATERAL (SELECT k.conbin::text) e(x), ",
-            functions_in_x!(),
-            " WHERE k.contypid = y.oid AND ",
-            is_code!(),
-            "))"
-        )
-    };
-}
-
-/// A condition on `pg_class t`: it has no place for code, apart from defaults and triggers. This costs far less than [`QUERY`].
-macro_rules! t_is_simple {
-    () => {
-        "(t.relkind = 'r' AND NOT t.relhassubclass AND NOT t.relispartition AND t.relchecks = 0 AND NOT EXISTS ( \
-            SELECT FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND (atttypid >= 16384 OR attgenerated <> '') \
-            UNION ALL SELECT FROM pg_index WHERE indrelid = t.oid AND (indexprs IS NOT NULL OR indpred IS NOT NULL) \
-            UNION ALL SELECT FROM pg_statistic_ext WHERE stxrelid = t.oid))"
-    };
-}
-pub(super) use {functions_in_x, is_code, parts_of_y, t_is_simple, y_has_code};
-
-/// A condition on `pg_roles r`: the role can get the service account's privileges anyway.
-macro_rules! is_privileged {
-    () => {
-        "(r.rolsuper OR pg_has_role(r.oid, current_user, 'MEMBER'))"
-    };
-}
 
 /// For the table `$1`: its owner, whether that role is privileged, whether the service account can run a function as
 /// that role, the unprivileged roles whose code a statement may run, the service account, whether it may write the table,
@@ -88,30 +35,11 @@ pub(super) const QUERY: &str = concat!(
         UNION SELECT n.oid, true FROM cascades c CROSS JOIN LATERAL (SELECT f.conrelid FROM pg_trigger g \
             JOIN pg_constraint f ON f.oid = g.tgconstraint WHERE g.tgrelid = c.oid AND f.confrelid = c.oid \
             AND (f.confdeltype IN ('c', 'n', 'd') OR f.confupdtype IN ('c', 'n', 'd')) \
-            UNION ALL SELECT i.inhrelid FROM pg_inherits i WHERE i.inhparent = c.oid AND c.child) n(oid)), \
-    expressions(x) AS (SELECT e.x FROM family t CROSS JOIN LATERAL ( \
-        SELECT conbin::text FROM pg_constraint WHERE conrelid = t.oid \
-        UNION ALL SELECT concat(indexprs, indpred) FROM pg_index WHERE indrelid = t.oid \
-        UNION ALL SELECT d.adbin::text FROM pg_attrdef d JOIN pg_attribute a ON a.attrelid = d.adrelid AND a.attnum = d.adnum \
-            WHERE d.adrelid = t.oid AND a.attgenerated <> '' \
-        UNION ALL SELECT stxexprs::text FROM pg_statistic_ext WHERE stxrelid = t.oid \
-        UNION ALL SELECT partexprs::text FROM pg_partitioned_table WHERE partrelid = t.oid) e(x) WHERE e.x <> ''), \
-    types(oid) AS (SELECT unnest(ARRAY(SELECT oid FROM (SELECT atttypid FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 \
-            UNION ALL SELECT m[1]::oid FROM expressions, regexp_matches(x, 'typ(?:e|eid|id) ([0-9]+)', 'g') m) used(oid) \
-            WHERE oid >= 16384)) \
-        UNION SELECT unnest(ARRAY(SELECT part.oid FROM pg_type y CROSS JOIN LATERAL (",
-    parts_of_y!(),
-    ") part(oid) WHERE y.oid = t.oid AND part.oid >= 16384)) FROM types t), \
-    with_code(oid) AS (SELECT oid FROM family WHERE EXISTS (SELECT FROM expressions, ",
-    functions_in_x!(),
-    " WHERE ",
-    is_code!(),
-    ") OR EXISTS (SELECT FROM pg_type y WHERE y.oid = ANY (ARRAY(TABLE types)) AND (",
-    y_has_code!(),
-    " OR EXISTS (SELECT FROM pg_proc p WHERE p.oid = ANY (ARRAY(SELECT castfunc FROM pg_cast WHERE castsource = y.oid \
-            UNION ALL SELECT rngsubdiff::oid FROM pg_range WHERE rngtypid = y.oid)) AND ",
-    is_code!(),
-    "))) OR (SELECT relkind NOT IN ('r', 'p') FROM pg_class WHERE oid = to_regclass($1)) \
+            UNION ALL SELECT i.inhrelid FROM pg_inherits i WHERE i.inhparent = c.oid AND c.child) n(oid)), ",
+    expressions_and_types!("to_regclass($1)"),
+    ", with_code(oid) AS (SELECT oid FROM family WHERE ",
+    family_has_code!(),
+    " OR (SELECT relkind NOT IN ('r', 'p') FROM pg_class WHERE oid = to_regclass($1)) \
         UNION ALL SELECT c.oid FROM cascades c WHERE c.child AND EXISTS (SELECT FROM pg_trigger g \
             WHERE g.tgrelid = c.oid AND NOT g.tgisinternal AND g.tgenabled <> 'D' AND g.tgtype & 2 = 0)) \
     SELECT r.rolname::text, ",
@@ -148,6 +76,13 @@ const TABLES: &str = "SELECT format('%I.%I', n.nspname, c.relname) FROM pg_class
     JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' \
     AND NOT c.relispartition AND c.oid >= 16384 AND (cardinality($1) = 0 OR n.nspname::text = ANY ($1)) ORDER BY 1";
 
+/// What the statements on a table may do. Only a write checks foreign keys.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Access {
+    Read,
+    Write,
+}
+
 /// Who runs the statements on a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RunAs {
@@ -162,8 +97,8 @@ pub(super) enum RunAs {
 }
 
 impl RunAs {
-    /// Reads the result of [`QUERY`].
-    fn read(row: Option<&Row>, policy: &OwnerPolicy) -> Result<Self, Error> {
+    /// Reads the results of [`QUERY`] and [`neighbors::AUTHORS`].
+    fn read(row: Option<&Row>, of_neighbors: &[Row], policy: &OwnerPolicy) -> Result<Self, Error> {
         // The table is gone, so its statement fails.
         let Some(row) = row else { return Ok(Self::NoCode(None)) };
         let (owner, privileged, reachable): (String, bool, bool) =
@@ -176,6 +111,9 @@ impl RunAs {
             )));
         }
         authors.retain(|role| !policy.trusted.contains(role));
+        for author in of_neighbors {
+            authors.push(author.try_get(0)?);
+        }
         Ok(match authors.iter().find(|role| **role != owner) {
             None if privileged || policy.trusted.contains(&owner) => Self::Trusted,
             None if authors.is_empty() && !policy.always_run_as_owner => {
@@ -183,15 +121,15 @@ impl RunAs {
             }
             None if reachable => Self::Owner(owner),
             None => Self::Refused(format!(
-                "its constraints, indexes, types, defaults or cascades can run code of its owner {owner}, which must not get the service \
+                "its constraints, indexes, types, defaults or foreign keys can run code of its owner {owner}, which must not get the service \
                  account's privileges. Run GRANT {} TO {} (both roles need TEMPORARY on the database), or add {owner} to \
                  trusted_owners",
                 quote(&owner),
                 quote(service)
             )),
             Some(other) => Self::Refused(format!(
-                "a partition or cascading child runs code of {other}, which must not get the privileges of {owner}. Give \
-                 both tables the same owner, or add {other} to trusted_owners"
+                "a partition or a table across a foreign key can run code of {other}, which must not get the privileges of {owner}. \
+                 Give both tables the same owner, or add {other} to trusted_owners"
             )),
         })
     }
@@ -245,31 +183,38 @@ impl Session {
         Ok(!self.query(DEFAULTS, &[(&table, Type::TEXT), (&columns, Type::TEXT_ARRAY)]).await?.is_empty())
     }
 
-    /// Who runs the statements on a table, as of now.
-    pub(crate) async fn run_as(&mut self, table: &str, policy: &OwnerPolicy) -> Result<RunAs, BackendError> {
-        Ok(self.run_as_after("", table, policy).await?.0)
-    }
-
-    /// Like [`Self::run_as`], after a statement that locks the table. The lock keeps the answer true. Also returns what
-    /// the table's expressions depend on.
+    /// Who runs the statements on a table, after a statement that locks it, if any. The lock keeps the answer true. Also returns
+    /// what the table's expressions depend on.
     pub(crate) async fn run_as_after(
         &mut self,
         lock: &str,
         table: &str,
+        access: Access,
         policy: &OwnerPolicy,
     ) -> Result<(RunAs, Dependence), BackendError> {
         let client = self.ask();
         let found = async {
-            let (statement, params) = (client.owner_query().await?, [&table as _]);
-            let (locked, row) =
-                tokio::join!(client.batch_execute(lock), client.query_opt(statement, &params));
-            let row = locked.and(row)?;
+            let ((statement, authors), params) = (client.owner_queries().await?, [&table as _]);
+            let ask_of_neighbors = async {
+                match access {
+                    Access::Read => Ok(Vec::new()),
+                    Access::Write => {
+                        client.query(authors, &[&table, &policy.trusted, &policy.always_run_as_owner]).await
+                    }
+                }
+            };
+            let (locked, row, of_neighbors) = tokio::join!(
+                client.batch_execute(lock),
+                client.query_opt(statement, &params),
+                ask_of_neighbors
+            );
+            let (row, of_neighbors) = (locked.and(row)?, of_neighbors?);
             let dependence = match &row {
                 Some(row) if row.try_get(6)? => Dependence::Code,
                 Some(row) if row.try_get(7)? => Dependence::Session,
                 Some(_) | None => Dependence::Row,
             };
-            Ok((RunAs::read(row.as_ref(), policy)?, dependence))
+            Ok((RunAs::read(row.as_ref(), &of_neighbors, policy)?, dependence))
         };
         let found = Box::pin(found).await;
         self.finish(found)
@@ -285,7 +230,7 @@ impl Session {
     ) -> Result<(), BackendError> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(()) };
         let (run_as, dependence) =
-            self.run_as_after("", &qualified(&table.schema, &table.name), policy).await?;
+            self.run_as_after("", &qualified(&table.schema, &table.name), Access::Write, policy).await?;
         let stored = layout.fields.iter().filter(|field| field.column.is_some());
         let types: Vec<u32> = stored.map(|field| field.kind).collect();
         let postgres = entry.as_postgres_mut();
@@ -314,7 +259,8 @@ impl Session {
             entry.cascades.iter().chain(keys.clone().flat_map(|keys| &keys.children)).map(|key| &key.child);
         for (schema, name) in children.chain(keys.flat_map(|keys| &keys.parents).map(|key| &key.table)) {
             if refusal.is_none()
-                && let RunAs::Refused(why) = self.run_as(&qualified(schema, name), policy).await?
+                && let (RunAs::Refused(why), _) =
+                    self.run_as_after("", &qualified(schema, name), Access::Read, policy).await?
             {
                 refusal = Some(format!("its undo reads {schema}.{name}, and {why}"));
             }
@@ -335,10 +281,14 @@ pub(super) async fn diagnose_owners(
 ) -> Result<Vec<Finding>, Error> {
     let policy = &account.owners;
     let statement: Statement = client.prepare_typed(QUERY, &[Type::TEXT]).await?;
+    let authors = client.prepare(neighbors::AUTHORS).await?;
     let (mut refused, mut can_race) = (Vec::new(), false);
     for table in client.query_typed(TABLES, &[(&account.schemas.0, Type::TEXT_ARRAY)]).await? {
         let table: &str = table.try_get(0)?;
-        let run_as = RunAs::read(client.query_opt(&statement, &[&table]).await?.as_ref(), policy)?;
+        let row = client.query_opt(&statement, &[&table]).await?;
+        let of_neighbors =
+            client.query(&authors, &[&table, &policy.trusted, &policy.always_run_as_owner]).await?;
+        let run_as = RunAs::read(row.as_ref(), &of_neighbors, policy)?;
         can_race |= matches!(run_as, RunAs::NoCode(_));
         if let RunAs::Refused(why) = run_as {
             let warning = format!("table {table} cannot be written in a global transaction: {why}");

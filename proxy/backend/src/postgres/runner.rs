@@ -6,7 +6,7 @@
 
 use super::{
     BackendError, Entry, Postgres,
-    owners::{RunAs, qualified},
+    owners::{Access, RunAs, qualified},
     pool::Session,
 };
 use crate::catalog::expressions::{COPIED_SETTINGS, Dependence};
@@ -104,7 +104,7 @@ impl Session {
             self.begin("").await?;
         }
         let lock = format!("LOCK TABLE {name} IN ACCESS SHARE MODE");
-        self.runner_after(&lock, &name, &entry.name, policy).await
+        self.runner_after(&lock, &name, &entry.name, Access::Read, policy).await
     }
 
     /// The runner for a table, after the statement `lock`. The lock keeps the answer true. `shown` is the table's name in errors.
@@ -113,9 +113,10 @@ impl Session {
         lock: &str,
         table: &str,
         shown: &str,
+        access: Access,
         policy: &OwnerPolicy,
     ) -> Result<Runner, BackendError> {
-        let (run_as, dependence) = self.run_as_after(lock, table, policy).await?;
+        let (run_as, dependence) = self.run_as_after(lock, table, access, policy).await?;
         self.runner_for(run_as, dependence, table, shown, policy).await
     }
 

@@ -212,7 +212,7 @@ async fn needs_server_startup_creates_the_schema_once_and_reports_problems() {
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
 async fn needs_server_frequent_catalog_queries_have_small_plans() {
-    use super::{connect::SETUP, keys, owners, partition_tree::TREE, version};
+    use super::{connect::SETUP, keys, neighbors, owners, partition_tree::TREE, version};
     let scratch = Scratch::new("plans").await;
     let plan_of = async |parameter: &str, query: &str| -> String {
         scratch.run(&format!("{SETUP}; DEALLOCATE ALL; PREPARE q ({parameter}) AS {query}")).await;
@@ -225,7 +225,10 @@ async fn needs_server_frequent_catalog_queries_have_small_plans() {
     }
     let plan = plan_of("oid", &format!("{TREE}{}", keys::QUERY)).await;
     assert!(!plan.contains("Seq Scan on pg_operator"), "{plan}");
-    let plan = plan_of("text", owners::QUERY).await;
-    let estimates = plan.split("rows=").filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok());
-    assert!(estimates.max().unwrap() < 100_000, "{plan}");
+    let authors = neighbors::AUTHORS.replace("$2", "'{}'").replace("$3", "false");
+    for query in [owners::QUERY, &authors] {
+        let plan = plan_of("text", query).await;
+        let estimates = plan.split("rows=").filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok());
+        assert!(estimates.max().unwrap() < 100_000, "{plan}");
+    }
 }

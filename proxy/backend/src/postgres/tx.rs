@@ -7,7 +7,7 @@ use super::{
     BackendError, Entry, Postgres, Server,
     as_owner::{PARAMS_AS_OWNER, Query},
     batch::{BEGIN, Request},
-    owners::qualified,
+    owners::{Access, qualified},
     pool::{Param, Session},
     raw_values::{Raw, type_of},
     runner::Runner,
@@ -213,9 +213,11 @@ impl Tx {
             return Ok(runner.clone());
         }
         let lock = format!("LOCK TABLE {name} IN {mode} MODE");
+        // The runner is kept, so it must also suit the transaction's later writes.
+        let access = if self.reading { Access::Read } else { Access::Write };
         let runner = self
             .session
-            .runner_after(&lock, &name, &format!("{schema}.{table}"), &self.owners)
+            .runner_after(&lock, &name, &format!("{schema}.{table}"), access, &self.owners)
             .await?
             .within(&self.environment);
         self.runners.insert(name, runner.clone());
@@ -233,7 +235,7 @@ impl Tx {
             let policy = OwnerPolicy { always_run_as_owner: true, ..OwnerPolicy::clone(&self.owners) };
             let runner = self
                 .session
-                .runner_after("", &name, &table.full_name(), &policy)
+                .runner_after("", &name, &table.full_name(), Access::Write, &policy)
                 .await?
                 .within(&self.environment);
             self.runners.insert(name, runner);

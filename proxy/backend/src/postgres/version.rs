@@ -1,6 +1,6 @@
 //! The schema version of a PostgreSQL table: the row versions of its catalog rows.
 
-use super::{Postgres, batch::Request, owners::t_is_simple, pool::Session};
+use super::{Postgres, batch::Request, code_sql::t_is_simple, pool::Session};
 use crate::{BackendError, Entry, Version};
 use atone_protocol::dyn_future;
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
@@ -76,13 +76,14 @@ pub(super) const OF_SIMPLE: &str = concat!(
 );
 
 /// For each of these tables: its OID, its version, and what else the entry of a table without code depends on. That is its
-/// types, the names across its foreign keys, privileges and publications. Last come whether any trigger is deferrable, and
+/// types, the names and expressions across its foreign keys, privileges and publications. Last come whether any trigger is deferrable, and
 /// whether the table is simple.
 pub(super) const WITH_SURROUNDINGS: &str = concat!(
     "SELECT t.oid, ",
     version_of!("t.oid"),
     ", concat(ARRAY(SELECT y.xmin FROM pg_attribute a JOIN pg_type y ON y.oid = a.atttypid WHERE a.attrelid = t.oid AND a.atttypid >= 16384), \
-        ARRAY(SELECT concat(o.oid::regclass, o.xmin, ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = o.oid AND attnum > 0)) \
+        ARRAY(SELECT concat(o.oid::regclass, o.xmin, ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = o.oid AND attnum > 0 \
+                UNION ALL SELECT xmin FROM pg_index WHERE indrelid = o.oid UNION ALL SELECT xmin FROM pg_statistic_ext WHERE stxrelid = o.oid)) \
             FROM pg_class o WHERE o.oid = ANY (ARRAY(SELECT tgconstrrelid FROM pg_trigger WHERE tgrelid = t.oid))), \
         ARRAY(SELECT xmin FROM pg_statistic_ext WHERE stxrelid = t.oid), \
         pg_has_role(t.relowner, current_user, 'MEMBER'), has_parameter_privilege('session_replication_role', 'SET'), \

@@ -1,0 +1,104 @@
+//! Parts of catalog queries that find out whether a table, type or expression can run a user's code.
+
+/// A condition on `pg_proc p`: the function may run arbitrary SQL or have side effects. Only compiled immutable
+/// functions and the built-in date and time functions certainly do not. `query_to_xml` is built in too.
+macro_rules! is_code {
+    () => {
+        "NOT ((p.oid < 16384 OR p.prolang IN (12, 13)) AND (p.provolatile = 'i' OR p.provolatile = 's' AND p.oid < 16384 \
+            AND p.proname ~ '^(now$|date|time|extract|age$|to_char|to_date|to_timestamp|overlaps|statement_time|transaction_time)'))"
+    };
+}
+
+/// The functions in the stored expression `x`. `pg_depend` omits built-in ones.
+macro_rules! functions_in_x {
+    () => {
+        "regexp_matches(x, 'funcid ([0-9]+)', 'g') m JOIN pg_proc p ON p.oid = m[1]::oid"
+    };
+}
+
+/// The types that the type `y` is made of, or that its constraints use.
+macro_rules! parts_of_y {
+    () => {
+        "SELECT y.typbasetype UNION ALL SELECT y.typelem \
+        UNION ALL SELECT unnest(ARRAY[r.rngsubtype, r.rngtypid]) FROM pg_range r WHERE y.oid IN (r.rngtypid, r.rngmultitypid) \
+        UNION ALL SELECT a.atttypid FROM pg_attribute a WHERE a.attrelid = y.typrelid AND a.attnum > 0 \
+        UNION ALL SELECT m[1]::oid FROM pg_constraint k, regexp_matches(k.conbin::text, 'typ(?:e|eid|id) ([0-9]+)', 'g') m \
+            WHERE k.contypid = y.oid"
+    };
+}
+
+/// A condition on the type `y`: receiving a value of it runs code.
+macro_rules! y_has_code {
+    () => {
+        concat!(
+            "(EXISTS (SELECT FROM pg_constraint k CROSS JOIN LATERAL (SELECT k.conbin::text) e(x), ",
+            functions_in_x!(),
+            " WHERE k.contypid = y.oid AND ",
+            is_code!(),
+            "))"
+        )
+    };
+}
+
+/// A condition on `pg_class t`: it has no place for code, apart from defaults and triggers. This costs far less than [`QUERY`].
+macro_rules! t_is_simple {
+    () => {
+        "(t.relkind = 'r' AND NOT t.relhassubclass AND NOT t.relispartition AND t.relchecks = 0 AND NOT EXISTS ( \
+            SELECT FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND (atttypid >= 16384 OR attgenerated <> '') \
+            UNION ALL SELECT FROM pg_index WHERE indrelid = t.oid AND (indexprs IS NOT NULL OR indpred IS NOT NULL) \
+            UNION ALL SELECT FROM pg_statistic_ext WHERE stxrelid = t.oid))"
+    };
+}
+
+/// Two recursive WITH queries: the stored `expressions` of the tables in `family`, and the user `types` that they or the columns of
+/// this table use.
+macro_rules! expressions_and_types {
+    ($table:literal) => {
+        concat!(
+            "expressions(x) AS (SELECT e.x FROM family t CROSS JOIN LATERAL ( \
+                SELECT conbin::text FROM pg_constraint WHERE conrelid = t.oid \
+                UNION ALL SELECT concat(indexprs, indpred) FROM pg_index WHERE indrelid = t.oid \
+                UNION ALL SELECT d.adbin::text FROM pg_attrdef d JOIN pg_attribute a ON a.attrelid = d.adrelid AND a.attnum = d.adnum \
+                    WHERE d.adrelid = t.oid AND a.attgenerated <> '' \
+                UNION ALL SELECT stxexprs::text FROM pg_statistic_ext WHERE stxrelid = t.oid \
+                UNION ALL SELECT partexprs::text FROM pg_partitioned_table WHERE partrelid = t.oid) e(x) WHERE e.x <> ''), \
+            types(oid) AS (SELECT unnest(ARRAY(SELECT oid FROM (SELECT atttypid FROM pg_attribute WHERE attrelid = ",
+            $table,
+            " AND attnum > 0 \
+                    UNION ALL SELECT m[1]::oid FROM expressions, regexp_matches(x, 'typ(?:e|eid|id) ([0-9]+)', 'g') m) used(oid) \
+                    WHERE oid >= 16384)) \
+                UNION SELECT unnest(ARRAY(SELECT part.oid FROM pg_type y CROSS JOIN LATERAL (",
+            parts_of_y!(),
+            ") part(oid) WHERE y.oid = t.oid AND part.oid >= 16384)) FROM types t)"
+        )
+    };
+}
+
+/// A condition on the results of `expressions_and_types!`: one of them runs code.
+macro_rules! family_has_code {
+    () => {
+        concat!(
+            "EXISTS (SELECT FROM expressions, ",
+            functions_in_x!(),
+            " WHERE ",
+            is_code!(),
+            ") OR EXISTS (SELECT FROM pg_type y WHERE y.oid = ANY (ARRAY(TABLE types)) AND (",
+            y_has_code!(),
+            " OR EXISTS (SELECT FROM pg_proc p WHERE p.oid = ANY (ARRAY(SELECT castfunc FROM pg_cast WHERE castsource = y.oid \
+                UNION ALL SELECT rngsubdiff::oid FROM pg_range WHERE rngtypid = y.oid)) AND ",
+            is_code!(),
+            ")))"
+        )
+    };
+}
+
+/// A condition on `pg_roles r`: the role can get the service account's privileges anyway.
+macro_rules! is_privileged {
+    () => {
+        "(r.rolsuper OR pg_has_role(r.oid, current_user, 'MEMBER'))"
+    };
+}
+pub(super) use {
+    expressions_and_types, family_has_code, functions_in_x, is_code, is_privileged, parts_of_y, t_is_simple,
+    y_has_code,
+};
