@@ -26,7 +26,7 @@ pub mod parts {
     pub use crate::admin::openapi_document;
     pub use atone_tc_server_node::cluster::{Addresses, Cluster};
     pub use atone_tc_server_node::drain::{Drain, Spawner, drain};
-    pub use atone_tc_server_node::leader::{Delivery, LeaderRef, Saga, SessionId};
+    pub use atone_tc_server_node::leader::{Delivery, LeaderRef, Saga, SessionId, SharedEvent};
     pub use atone_tc_server_raft::clock::Clock;
     pub use atone_tc_server_raft::raft::Environment;
     pub use atone_tc_server_raft::raft::{Disk, Peers, Replies, Transport as PeerTransport, Writer};

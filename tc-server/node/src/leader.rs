@@ -28,6 +28,7 @@ mod proxies;
 mod requests;
 mod seata_tables;
 mod seata_tasks;
+mod shared_event;
 mod streams;
 mod upgrade;
 
@@ -43,6 +44,7 @@ pub use proxies::{SessionId, TaskTarget};
 pub use requests::{LeaderRef, resolve::Resolved, sagas::Saga, seata::SeataCall};
 pub(crate) use seata_tables::SEATA_PREFIX;
 pub use seata_tasks::{SeataOutcome, SeataTask, SeataTransport};
+pub use shared_event::{SharedEvent, SharedSink};
 pub use streams::Response;
 
 use atone_protocol::client::LogPosition;

@@ -3,15 +3,16 @@
 //! in the same process.
 
 mod embedded;
+mod event_frames;
 mod outgoing;
 mod stream;
 
 use crate::cluster::Cluster;
 use crate::drain::Spawner;
-use crate::leader::{Delivery, LeaderRef};
+use crate::leader::{Delivery, LeaderRef, SharedEvent};
 use crate::seata::Seata;
 use atone_protocol::client::Hello;
-use atone_protocol::feed::{Event, FeedRequest};
+use atone_protocol::feed::FeedRequest;
 use atone_protocol::messages::{self, Answer, FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
 use atone_protocol::wire::coordinator_server::Coordinator;
@@ -24,7 +25,6 @@ use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt, TryStreamExt};
 use outgoing::Outgoing;
-use prost::Message;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,8 +37,6 @@ use tonic::{Request, Response, Status, Streaming};
 const MAX_PENDING: usize = 16_384;
 /// Maximum messages in one frame.
 const FRAME: usize = 512;
-/// The approximate maximum of the events in one frame, in bytes.
-const FRAME_EVENT_BYTES: usize = 1 << 20;
 /// A stream ends when its proxy has not read this many events. Its next stream starts with a snapshot.
 const EVENT_BACKLOG: usize = 1 << 20;
 /// Frames handed to the transport and not yet written.
@@ -169,6 +167,7 @@ impl Service {
             outgoing: Outgoing::default(),
             members: Vec::new(),
             stream,
+            version,
             pending: FuturesUnordered::new(),
             handles: HashMap::new(),
             ready: messages.collect(),
@@ -188,6 +187,8 @@ impl Service {
 
 struct Session {
     stream: ProxyStream,
+    /// The proxy's version of the protocol.
+    version: u32,
     /// The nodes' addresses, as the proxy knows them.
     members: Vec<String>,
     pending: FuturesUnordered<Abortable<BoxFuture<'static, CoordinatorMessage>>>,
@@ -197,8 +198,8 @@ struct Session {
     ready: Vec<wire::ProxyMessage>,
     pushed: mpsc::Receiver<ToProxy>,
     /// The other end of `events`, until the proxy subscribes to the feed.
-    event_queue: Option<mpsc::Sender<Event>>,
-    events: mpsc::Receiver<Event>,
+    event_queue: Option<mpsc::Sender<SharedEvent>>,
+    events: mpsc::Receiver<SharedEvent>,
     outgoing: Outgoing,
     frames: mpsc::Sender<Result<wire::ToProxy, Status>>,
 }
@@ -269,19 +270,15 @@ impl Session {
         if self.events.is_closed() {
             return Err(());
         }
-        let mut frame = Vec::with_capacity(events.len().min(FRAME) + messages.len());
-        let mut bytes = 0;
-        for event in events {
-            if bytes >= FRAME_EVENT_BYTES {
-                self.frames.send(Ok(self.frame(std::mem::take(&mut frame)))).await.map_err(drop)?;
-                bytes = 0;
+        let mut events = events.into_iter();
+        loop {
+            let mut frame = event_frames::next(&mut events, self.version);
+            if events.len() == 0 {
+                frame.append(&mut messages);
+                return self.frames.send(Ok(self.frame(frame))).await.map_err(drop);
             }
-            let message = convert::event_to_wire(event);
-            bytes += message.encoded_len();
-            frame.push(message);
+            self.frames.send(Ok(self.frame(frame))).await.map_err(drop)?;
         }
-        frame.append(&mut messages);
-        self.frames.send(Ok(self.frame(frame))).await.map_err(drop)
     }
 
     /// Tells the proxy of changed members, so that it still finds the cluster when all configured nodes are gone.

@@ -567,6 +567,8 @@ pub enum FromCoordinator {
     Pushed(ToProxy),
     /// An event of the feed.
     Event(Event),
+    /// Consecutive events of the feed.
+    Events(Vec<Event>),
     /// A message of a later protocol version, which is ignored.
     Unknown,
 }
@@ -577,6 +579,7 @@ pub fn coordinator_from_wire(message: wire::CoordinatorMessage) -> Result<FromCo
     let Some(body) = message.body else { return Ok(FromCoordinator::Unknown) };
     Ok(FromCoordinator::Pushed(match body {
         Body::Answer(answer) => return Ok(FromCoordinator::Answer(message.id, answer_from_wire(answer)?)),
+        Body::PackedEvents(packed) => return Ok(FromCoordinator::Events(feed::unpack_events(&packed)?)),
         Body::FeedEvent(event) => return Ok(FromCoordinator::Event(feed::event(event)?)),
         Body::Cancel(wire::CancelledSession { resource, session }) => {
             ToProxy::DeadlockRequest(DeadlockRequest::Cancel(CancelledSession { resource, session }))
@@ -675,3 +678,5 @@ mod targets;
 #[cfg(test)]
 mod tests;
 mod undecided;
+
+pub use feed::pack_event;

@@ -71,6 +71,9 @@ pub const VERSION: u32 = 15;
 /// The first protocol version whose proxies are told which of them maintains a database.
 pub const MAINTAINERS: u32 = 15;
 
+/// The first version in which the events of the feed come packed.
+pub const PACKED_EVENTS: u32 = 15;
+
 /// The first protocol version whose proxies read undo record 10, and evaluate a table's expressions in the writer's time zone.
 pub const UNDO_ENVIRONMENT: u32 = 15;
 

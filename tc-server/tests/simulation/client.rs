@@ -11,7 +11,7 @@ use atone_protocol::messages::{Answer, Pong, Request, Resource, ToProxy};
 use atone_protocol::open_branches::{BranchEnd, OpenBranch, OpenBranches, OpenKey};
 use atone_protocol::owners::Presence;
 use atone_protocol::view::Database;
-use atone_tc_server::parts::{Delivery, LeaderRef, SessionId};
+use atone_tc_server::parts::{Delivery, LeaderRef, SessionId, SharedEvent};
 use atone_tc_server::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -174,7 +174,7 @@ impl CoordinatorClient {
         leader.report_open_branches(id, self.list());
         if self.env.mix.views {
             let subscription = Subscription { proxy: self.reporter, stream: self.listed().streams };
-            leader.subscribe(id, subscription, stream.events.sink(), Delivery::Queued);
+            leader.subscribe(id, subscription, SharedEvent::copy_to(stream.events.sink()), Delivery::Queued);
             tokio::spawn(carry_events(Arc::clone(&self.env), self.proxy, Arc::clone(&stream)));
         }
         for (begin, _) in self.unlogged.lock().values() {

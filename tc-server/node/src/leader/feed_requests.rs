@@ -1,8 +1,8 @@
 //! Handles subscriptions to the feed, the questions and leases that make a view current, and the wait for acknowledgements.
 
 use super::memory::feed::{Delivery, Sources};
-use super::{Leader, SessionId};
-use atone_protocol::feed::{FeedRequest, Position, Sink, Subscription};
+use super::{Leader, SessionId, SharedSink};
+use atone_protocol::feed::{FeedRequest, Position, Subscription};
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Refusal, Xid};
 use atone_tc_server_raft::state::{Entry, State, VIEW_LEASES_FORMAT};
@@ -18,7 +18,13 @@ fn refused(why: &str) -> Answer {
 
 impl Leader {
     /// Starts the feed of a connected proxy. Its transport must deliver each event before any answer that is given later.
-    pub fn subscribe(&self, stream: SessionId, subscription: Subscription, sink: Sink, delivery: Delivery) {
+    pub fn subscribe(
+        &self,
+        stream: SessionId,
+        subscription: Subscription,
+        sink: SharedSink,
+        delivery: Delivery,
+    ) {
         // The id differs for each stream of each leader.
         let feed = self.run.wrapping_add(stream.0);
         self.with(|state, memory| {

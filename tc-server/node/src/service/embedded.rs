@@ -3,6 +3,7 @@
 use super::Service;
 use super::stream::{Accepted, ProxyStream, accept};
 use crate::drain::Spawner;
+use crate::leader::SharedEvent;
 use crate::leader::{Delivery, Response};
 use atone_protocol::client::{Embedded, EmbeddedLeader, Hello, OpenedStream, Started};
 use atone_protocol::feed::{Sink, Subscription};
@@ -55,7 +56,12 @@ impl EmbeddedLeader for Session {
     }
 
     fn subscribe(&self, subscription: Subscription, sink: Sink) {
-        self.stream.leader.subscribe(self.stream.id, subscription, sink, Delivery::Direct);
+        self.stream.leader.subscribe(
+            self.stream.id,
+            subscription,
+            SharedEvent::copy_to(sink),
+            Delivery::Direct,
+        );
     }
 
     fn start(&self, request: &Request) -> Started {

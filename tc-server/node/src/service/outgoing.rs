@@ -7,8 +7,9 @@
 //! A proxy that only listens, with neither a lease nor requests of its own, has hardly any session that could be waiting. While its
 //! databases are busy, it gets all changes in batches. Its checks ask the leader, so the delay changes no result.
 
+use crate::leader::SharedEvent;
 use atone_protocol::TaskKind;
-use atone_protocol::feed::{Change, Event, EventKind, Outcome};
+use atone_protocol::feed::{Change, EventKind, Outcome};
 use atone_protocol::messages::ToProxy;
 use atone_protocol::primaries::Verdict;
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ const LEASE_BOUND: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct Outgoing {
-    events: Vec<Event>,
+    events: Vec<SharedEvent>,
     pushed: Vec<ToProxy>,
     is_awaited: bool,
     due: Option<Instant>,
@@ -48,13 +49,13 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(crate) fn add_event(&mut self, event: Event) {
-        self.note(self.is_awaited || self.is_awaited_event(&event.kind));
+    pub(crate) fn add_event(&mut self, event: SharedEvent) {
+        self.note(self.is_awaited || self.is_awaited_event(event.kind()));
         self.events.push(event);
     }
 
     /// Adds events to a frame that is sent now.
-    pub(crate) fn add_to_next_frame(&mut self, events: impl Iterator<Item = Event>) {
+    pub(crate) fn add_to_next_frame(&mut self, events: impl Iterator<Item = SharedEvent>) {
         self.events.extend(events);
     }
 
@@ -84,7 +85,7 @@ impl Outgoing {
             Change::Reported(..) | Change::Unreserved(_) => false,
             // A read during which several branches of one database commit is void. Late news would void later reads too.
             Change::Released((xid, _), Outcome::Committed) => self.events.iter().any(|earlier| {
-                matches!(&earlier.kind, EventKind::Changed(at, Change::Released((of, _), _)) if of == xid && at == resource)
+                matches!(earlier.kind(), EventKind::Changed(at, Change::Released((of, _), _)) if of == xid && at == resource)
             }),
             Change::Released(_, Outcome::Undone | Outcome::Failed) | Change::Registered(_) | Change::Status(..) | Change::Reserved(_) | Change::Counted(_) | Change::XaRegistered(..) | Change::XaDecided(_) => true,
         }
@@ -119,7 +120,7 @@ impl Outgoing {
         let earned = (now - since).div_duration_f32(EARNED_EVERY) as u32;
         self.earned_until = Some(since + EARNED_EVERY * earned);
         self.unasked = self.unasked.saturating_sub(earned);
-        if has_answers || self.events.iter().any(|event| matches!(event.kind, EventKind::AckRequest)) {
+        if has_answers || self.events.iter().any(|event| matches!(event.kind(), EventKind::AckRequest)) {
             self.unasked = self.unasked.saturating_sub(EARNED_BY_WORK);
         } else if self.pushed.is_empty() {
             self.unasked = (MAX_UNASKED + SPARE_UNASKED).min(self.unasked + frames);
@@ -136,7 +137,7 @@ impl Outgoing {
     }
 
     /// Removes everything, for the next frame.
-    pub(crate) fn take(&mut self, has_answers: bool) -> (Vec<Event>, Vec<ToProxy>) {
+    pub(crate) fn take(&mut self, has_answers: bool) -> (Vec<SharedEvent>, Vec<ToProxy>) {
         self.count_frame(has_answers);
         self.is_awaited = false;
         self.due = None;
@@ -147,7 +148,7 @@ impl Outgoing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use atone_protocol::{BranchId, Xid};
+    use atone_protocol::{BranchId, Xid, feed::Event};
     use futures_util::FutureExt;
 
     fn released(number: u64, xid: u128, resource: &str, outcome: Outcome) -> Event {
@@ -163,14 +164,15 @@ mod tests {
         for last in
             [Some(released(4, 9, "a", Outcome::Undone)), Some(released(4, 7, "a", Outcome::Committed)), None]
         {
-            commits.iter().for_each(|commit| outgoing.add_event(commit.clone()));
+            commits.iter().for_each(|commit| outgoing.add_event(commit.clone().into()));
             assert!(outgoing.ready().now_or_never().is_none());
             match &last {
-                Some(awaited) => outgoing.add_event(awaited.clone()),
+                Some(awaited) => outgoing.add_event(awaited.clone().into()),
                 None => tokio::time::sleep(2 * MAX_DELAY).await,
             }
             assert!(outgoing.ready().now_or_never().is_some(), "{last:?}");
-            assert_eq!(outgoing.take(false).0, Vec::from_iter(commits.iter().cloned().chain(last)));
+            let taken = Vec::from_iter(outgoing.take(false).0.into_iter().map(Event::from));
+            assert_eq!(taken, Vec::from_iter(commits.iter().cloned().chain(last)));
         }
     }
 
@@ -178,8 +180,8 @@ mod tests {
     async fn frames(pause_ms: u64, after: Option<EventKind>, has_answers: bool) -> u64 {
         let (mut outgoing, mut frames) = (Outgoing::default(), 0);
         for number in 0..10_000 / pause_ms {
-            outgoing.add_event(released(number, 7, "a", Outcome::Undone));
-            after.iter().for_each(|kind| outgoing.add_event(Event { number, kind: kind.clone() }));
+            outgoing.add_event(released(number, 7, "a", Outcome::Undone).into());
+            after.iter().for_each(|kind| outgoing.add_event(Event { number, kind: kind.clone() }.into()));
             if outgoing.ready().now_or_never().is_some() {
                 outgoing.take(has_answers && frames % 2 == 0);
                 frames += 1;
@@ -202,14 +204,14 @@ mod tests {
     async fn a_request_for_a_lease_ends_the_batches() {
         let mut outgoing = Outgoing::default();
         for number in 0..u64::from(MAX_UNASKED) {
-            outgoing.add_event(released(number, 7, "a", Outcome::Undone));
+            outgoing.add_event(released(number, 7, "a", Outcome::Undone).into());
             outgoing.take(false);
         }
-        outgoing.add_event(released(100, 7, "a", Outcome::Undone));
+        outgoing.add_event(released(100, 7, "a", Outcome::Undone).into());
         assert!(outgoing.is_batching() && outgoing.ready().now_or_never().is_none());
 
         outgoing.note_lease_request();
-        outgoing.add_event(released(101, 7, "a", Outcome::Undone));
+        outgoing.add_event(released(101, 7, "a", Outcome::Undone).into());
         assert!(!outgoing.is_batching() && outgoing.ready().now_or_never().is_some());
     }
 }

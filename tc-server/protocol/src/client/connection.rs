@@ -525,6 +525,9 @@ async fn read(
                     }
                 }
                 Ok(FromCoordinator::Event(event)) => shared.view.apply(event),
+                Ok(FromCoordinator::Events(events)) => {
+                    events.into_iter().for_each(|event| shared.view.apply(event))
+                }
                 Ok(FromCoordinator::Unknown) => {}
                 Err(error) => return End::Broken(error.to_string()),
             }

@@ -5,6 +5,7 @@ use super::{WireError, missing, open_branches, shown, some_xid, status, wire_sta
 use crate::feed::{Change, Event, EventKind, FeedRequest, Outcome, Position, Releases, Reservation};
 use crate::undecided::BranchChanges;
 use crate::wire::{self, Done, feed_event::Body, feed_request};
+use prost::Message;
 
 impl From<Position> for wire::FeedPosition {
     fn from(Position { feed, number }: Position) -> Self {
@@ -76,6 +77,23 @@ fn change_to_wire(change: Change) -> Body {
         Change::Unreserved(id) => Body::Unreserved(id),
         Change::Counted(Releases { all, undone }) => Body::Counted(wire::Releases { all, undone }),
     }
+}
+
+/// Appends an event to the bytes of [`wire::PackedEvents`].
+pub fn pack_event(kind: EventKind, packed: &mut Vec<u8>) {
+    let event = wire::FeedEvent::from(Event { number: 0, kind });
+    event.encode_length_delimited(packed).expect("a vector grows as needed");
+}
+
+pub(super) fn unpack_events(packed: &wire::PackedEvents) -> Result<Vec<Event>, WireError> {
+    let (mut rest, mut events) = (&packed.events[..], Vec::new());
+    while !rest.is_empty() {
+        let next =
+            wire::FeedEvent::decode_length_delimited(&mut rest).map_err(|_| missing("a whole event"))?;
+        let number = packed.first_number.saturating_add(events.len() as u64);
+        events.push(event(wire::FeedEvent { number, ..next })?);
+    }
+    Ok(events)
 }
 
 /// An event of an unknown kind is an error, because a view that skipped it would be wrong.

@@ -7,7 +7,8 @@ use super::changes::Changes;
 use super::xa_writes::XaWrites;
 use crate::leader::locks::reservations::{Reservation, Reservations};
 use crate::leader::proxies::{Proxies, SessionId};
-use atone_protocol::feed::{self, Change, Event, EventKind, Outcome, Position, Sink, Subscription};
+use crate::leader::shared_event::{EventBody, SharedEvent, SharedSink};
+use atone_protocol::feed::{self, Change, EventKind, Outcome, Position, Subscription};
 use atone_protocol::undecided::{TableColumns, UndecidedBranch};
 use atone_protocol::{BranchId, FED_XA, LockKey, TxStatus, Xid};
 use atone_tc_server_raft::state::{Branch, Decision, Key, Keys, Kind, State, Transaction};
@@ -47,7 +48,7 @@ pub(in crate::leader) struct Subscriber {
     /// The resources in which it knows of XA branches, by transaction.
     xa_resources: BTreeMap<Xid, BTreeSet<Arc<str>>>,
     /// `None` once it has refused an event. Its stream is then about to end.
-    sink: Option<Sink>,
+    sink: Option<SharedSink>,
     newest: Position,
     has_peers: bool,
     /// The number of the newest event that has announced a branch.
@@ -61,11 +62,15 @@ pub(in crate::leader) struct Subscriber {
 
 impl Subscriber {
     fn send(&mut self, kind: EventKind) {
+        self.send_shared(EventBody::new(kind));
+    }
+
+    fn send_shared(&mut self, body: Arc<EventBody>) {
         self.newest.number += 1;
-        if matches!(kind, EventKind::Changed(_, Change::Registered(_) | Change::XaRegistered(..))) {
+        if matches!(body.kind, EventKind::Changed(_, Change::Registered(_) | Change::XaRegistered(..))) {
             self.last_registered = self.newest.number;
         }
-        let event = Event { number: self.newest.number, kind };
+        let event = SharedEvent { number: self.newest.number, body };
         self.sink.take_if(|sink| !sink(event));
     }
 
@@ -106,33 +111,6 @@ impl Subscriber {
         self.awaited_since
     }
 
-    /// Announces a branch, and what it has changed if that is known.
-    fn send_branch(
-        &mut self,
-        Announced { resource, session, .. }: &Announced,
-        xid: Xid,
-        tx: &Transaction,
-        id: BranchId,
-        changes: Option<&Vec<TableColumns>>,
-    ) {
-        let Some(branch) = tx.branch(id) else { return };
-        let registered = UndecidedBranch {
-            xid,
-            id,
-            status: tx.status(),
-            // The key could forge a record. It goes only to proxies that may also get the branch's tasks.
-            undo_key: branch.undo_key.filter(|_| tx.tenant.is_empty() || *tx.tenant == *self.tenant),
-            keys: row_keys(&branch.keys),
-            shared: row_keys(&branch.shared),
-            has_more_keys: false,
-            session: *session,
-        };
-        self.send(EventKind::Changed(Arc::clone(resource), Change::Registered(registered)));
-        if let Some(tables) = changes {
-            self.send(EventKind::Changed(Arc::clone(resource), Change::Reported((xid, id), tables.clone())));
-        }
-    }
-
     /// Announces a branch of an undecided transaction, if it is an XA branch. The description quotes values, so no other tenant gets it.
     fn send_xa_branch(&mut self, xid: Xid, tx: &Transaction, id: BranchId, writes: &XaWrites) {
         let Some(branch) = tx.branch(id).filter(|branch| branch.kind == Kind::Xa) else { return };
@@ -151,18 +129,15 @@ impl Subscriber {
             self.send(EventKind::Changed(resource, Change::XaDecided(xid)));
         }
     }
+}
 
-    fn send_reservation(&mut self, id: u64, reservation: &Reservation) {
-        let keys = |shared: bool| {
-            let wants = reservation.wants.iter().filter(|want| want.shared == shared);
-            wants.map(|want| want.lock.key.clone()).collect()
-        };
-        let reserved = feed::Reservation { id, xid: reservation.xid, keys: keys(false), shared: keys(true) };
-        self.send(EventKind::Changed(
-            Arc::clone(&reservation.connection.resource),
-            Change::Reserved(reserved),
-        ));
-    }
+/// The change that announces a reservation.
+fn reserved(id: u64, reservation: &Reservation) -> Change {
+    let keys = |shared: bool| {
+        let wants = reservation.wants.iter().filter(|want| want.shared == shared);
+        wants.map(|want| want.lock.key.clone()).collect()
+    };
+    Change::Reserved(feed::Reservation { id, xid: reservation.xid, keys: keys(false), shared: keys(true) })
 }
 
 /// Fences are left out. They stop Registers, and no lock check looks at them.
@@ -186,14 +161,53 @@ fn outcome(tx: Option<&Transaction>) -> Outcome {
     }
 }
 
-/// Sends a change to the subscribers of its resource.
-fn broadcast<'s>(subscribers: impl Iterator<Item = &'s mut Subscriber>, resource: &Arc<str>, change: Change) {
-    let mut subscribers = subscribers.filter(|subscriber| subscriber.serves(resource));
+/// Sends a change to those of these subscribers that serve its resource. It is made only if there are any.
+fn broadcast<'s>(
+    subscribers: impl IntoIterator<Item = &'s mut Subscriber>,
+    resource: &Arc<str>,
+    change: impl FnOnce() -> Change,
+) {
+    let mut subscribers = subscribers.into_iter().filter(|subscriber| subscriber.serves(resource));
     let Some(first) = subscribers.next() else { return };
-    for other in subscribers {
-        other.send(EventKind::Changed(Arc::clone(resource), change.clone()));
+    let body = EventBody::new(EventKind::Changed(Arc::clone(resource), change()));
+    subscribers.for_each(|other| other.send_shared(Arc::clone(&body)));
+    first.send_shared(body);
+}
+
+/// Announces a branch, and what it has changed if that is known.
+fn broadcast_branch(
+    subscribers: &mut [&mut Subscriber],
+    Announced { resource, session, .. }: &Announced,
+    (xid, id): (Xid, BranchId),
+    tx: &Transaction,
+    changes: &Changes,
+) {
+    let Some(branch) = tx.branch(id) else { return };
+    // The undo key could forge a record. It goes only to proxies that may also get the branch's tasks.
+    let may_get_key = |subscriber: &Subscriber| tx.tenant.is_empty() || *tx.tenant == *subscriber.tenant;
+    for has_key in [true, false] {
+        let recipients = subscribers
+            .iter_mut()
+            .map(|one| &mut **one)
+            .filter(|subscriber| may_get_key(subscriber) == has_key);
+        broadcast(recipients, resource, || {
+            Change::Registered(UndecidedBranch {
+                xid,
+                id,
+                status: tx.status(),
+                undo_key: branch.undo_key.filter(|_| has_key),
+                keys: row_keys(&branch.keys),
+                shared: row_keys(&branch.shared),
+                has_more_keys: false,
+                session: *session,
+            })
+        });
     }
-    first.send(EventKind::Changed(Arc::clone(resource), change));
+    if let Some(tables) = changes.of(xid, id) {
+        broadcast(subscribers.iter_mut().map(|one| &mut **one), resource, || {
+            Change::Reported((xid, id), tables.clone())
+        });
+    }
 }
 
 /// What a new subscriber's snapshot is made of.
@@ -225,7 +239,7 @@ impl Feed {
         stream: SessionId,
         subscription: Subscription,
         feed: u64,
-        sink: Sink,
+        sink: SharedSink,
         delivery: Delivery,
         sources: &Sources<'_>,
     ) {
@@ -261,18 +275,16 @@ impl Feed {
                 new.send(EventKind::Changed(resource.as_str().into(), counted));
             }
         }
-        for ((xid, id), announced) in &self.announced {
-            if let Some(tx) = state.transaction(*xid).filter(|_| new.serves(&announced.resource)) {
-                new.send_branch(announced, *xid, tx, *id, changes.of(*xid, *id));
+        for (branch, announced) in &self.announced {
+            if let Some(tx) = state.transaction(branch.0) {
+                broadcast_branch(&mut [&mut new], announced, *branch, tx, changes);
             }
         }
         for (xid, tx) in state.active() {
             tx.branches.keys().for_each(|id| new.send_xa_branch(xid, tx, *id, xa_writes));
         }
-        for (id, reservation) in reservations.iter() {
-            if reservation.stream != stream && new.serves(&reservation.connection.resource) {
-                new.send_reservation(id, reservation);
-            }
+        for (id, reservation) in reservations.iter().filter(|(_, reservation)| reservation.stream != stream) {
+            broadcast([&mut new], &reservation.connection.resource, || reserved(id, reservation));
         }
         new.send(EventKind::Synced);
         self.subscribers.insert(stream, new);
@@ -316,7 +328,7 @@ impl Feed {
                     Change::Released(*key, outcome(tx))
                 }
             };
-            broadcast(self.subscribers.values_mut(), &announced.resource, change);
+            broadcast(self.subscribers.values_mut(), &announced.resource, || change);
         }
         for key in released {
             self.announced.remove(&key);
@@ -356,18 +368,20 @@ impl Feed {
     fn announce(&mut self, changes: &Changes, xid: Xid, tx: &Transaction, id: BranchId, session: u64) {
         let Some(branch) = tx.branch(id) else { return };
         let announced = Announced { resource: branch.resource.as_str().into(), status: tx.status(), session };
-        for subscriber in
-            self.subscribers.values_mut().filter(|subscriber| subscriber.serves(&announced.resource))
-        {
-            subscriber.send_branch(&announced, xid, tx, id, changes.of(xid, id));
-        }
+        broadcast_branch(
+            &mut Vec::from_iter(self.subscribers.values_mut()),
+            &announced,
+            (xid, id),
+            tx,
+            changes,
+        );
         self.announced.insert((xid, id), announced);
     }
 
     /// A branch has said which columns it has changed.
     pub(crate) fn reported(&mut self, branch: (Xid, BranchId), tables: &[TableColumns]) {
         if let Some(Announced { resource, .. }) = self.announced.get(&branch) {
-            broadcast(self.subscribers.values_mut(), resource, Change::Reported(branch, tables.to_vec()));
+            broadcast(self.subscribers.values_mut(), resource, || Change::Reported(branch, tables.to_vec()));
         }
     }
 
@@ -375,15 +389,10 @@ impl Feed {
     pub(crate) fn send_reservations(&mut self, reservations: &mut Reservations) {
         for change in reservations.take_changes() {
             let others = self.subscribers.iter_mut().filter(|(stream, _)| **stream != change.stream);
-            for (_, subscriber) in others.filter(|(_, subscriber)| subscriber.serves(&change.resource)) {
-                match reservations.get(change.position) {
-                    Some(reservation) => subscriber.send_reservation(change.position, reservation),
-                    None => {
-                        let ended = Change::Unreserved(change.position);
-                        subscriber.send(EventKind::Changed(Arc::clone(&change.resource), ended));
-                    }
-                }
-            }
+            broadcast(others.map(|(_, subscriber)| subscriber), &change.resource, || {
+                let id = change.position;
+                reservations.get(id).map_or(Change::Unreserved(id), |reservation| reserved(id, reservation))
+            });
         }
     }
 }
