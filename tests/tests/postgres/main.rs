@@ -36,6 +36,7 @@ mod names;
 mod old_rows;
 mod orm_statements;
 mod owner_code;
+mod owner_functions;
 mod pipelines;
 mod plans;
 mod prepared;

@@ -22,7 +22,7 @@ const FUNCTIONS: &str = "
     CREATE DOMAIN checked AS int CHECK (f(VALUE) > 0)";
 
 const ROWS: &str = "INSERT INTO t (id, n) VALUES (1, 10), (2, 20)";
-const WRITES: [&str; 3] = [
+pub(crate) const WRITES: [&str; 3] = [
     "UPDATE t SET n = 11 WHERE id = 1",
     "DELETE FROM t WHERE id = 2",
     "INSERT INTO t (id, n) VALUES (3, 30)",
@@ -72,44 +72,44 @@ const TABLES: [(&str, &str); 13] = [
     ),
 ];
 
-struct Server {
+pub(crate) struct Server {
     database: Database,
-    admin: Client,
+    pub(crate) admin: Client,
 }
 
 impl Server {
-    async fn start(kind: Kind) -> Self {
+    pub(crate) async fn start(kind: Kind) -> Self {
         let database = Database::start(kind).unwrap();
         let admin = sql::connect(database.port(), SERVICE, None).await.unwrap();
         admin.batch_execute("CREATE SEQUENCE public.secret").await.unwrap();
         Self { database, admin }
     }
 
-    async fn direct(&self) -> Client {
+    pub(crate) async fn direct(&self) -> Client {
         sql::connect(self.database.port(), APP, Some("shop")).await.unwrap()
     }
 
     /// Replaces the schema `shop` with these tables of the application.
-    async fn define(&self, tables: &str) {
+    pub(crate) async fn define(&self, tables: &str) {
         let schema = "DROP SCHEMA IF EXISTS shop CASCADE; CREATE SCHEMA shop AUTHORIZATION app";
         self.admin.batch_execute(schema).await.unwrap();
         self.direct().await.batch_execute(&format!("{FUNCTIONS}; {tables}; {ROWS}")).await.unwrap();
     }
 
-    async fn app(&self, proxy: &Proxy) -> Client {
+    pub(crate) async fn app(&self, proxy: &Proxy) -> Client {
         sql::connect(proxy.port(self.database.kind()), APP, Some("shop")).await.unwrap()
     }
 
-    async fn rows(&self) -> Option<String> {
+    pub(crate) async fn rows(&self) -> Option<String> {
         sql::one(&self.direct().await, "SELECT string_agg(t::text, ' ' ORDER BY id) FROM t").await.unwrap()
     }
 
-    async fn secret_was_used(&self) -> bool {
+    pub(crate) async fn secret_was_used(&self) -> bool {
         self.admin.query_one("SELECT is_called FROM public.secret", &[]).await.unwrap().get(0)
     }
 
     /// Writes in a global transaction, rolls it back, and writes outside one.
-    async fn write_and_roll_back(&self, proxy: &Proxy, name: &str) {
+    pub(crate) async fn write_and_roll_back(&self, proxy: &Proxy, name: &str) {
         let (app, before) = (self.app(proxy).await, self.rows().await);
         let xid = sql::begin(&app).await.unwrap();
         for write in WRITES {
@@ -322,13 +322,13 @@ const NEIGHBORS: [(&str, &str); 6] = [
 ];
 
 impl Server {
-    fn proxy_with(&self, keys: &str) -> Proxy {
+    pub(crate) fn proxy_with(&self, keys: &str) -> Proxy {
         Proxy::serving(None, &[Section::new(self.database.kind().resource(), &self.database.url(), keys)])
             .unwrap()
     }
 
     /// Writes in a global transaction, runs `then` directly, and returns the status of the rollback.
-    async fn roll_back_after(&self, proxy: &Proxy, then: &str) -> String {
+    pub(crate) async fn roll_back_after(&self, proxy: &Proxy, then: &str) -> String {
         let app = self.app(proxy).await;
         sql::begin(&app).await.unwrap();
         for write in WRITES {

@@ -151,12 +151,19 @@ pub struct PostgresEntry {
     pub(crate) trusted: bool,
     /// It is trusted, or has no such code.
     pub(crate) runs_as_service: bool,
+    /// Its owner, if its statements run as that role.
+    pub(crate) runs_as_owner: Option<String>,
     /// It has no partitions, user types or stored expressions other than defaults.
     pub(crate) is_simple: bool,
     pub(crate) dependence: Dependence,
 }
 
 impl PostgresEntry {
+    /// Whether its statements run as its owner, although it has no code itself.
+    pub(crate) fn is_read_as_owner(&self) -> bool {
+        self.runs_as_owner.is_some() && self.dependence < Dependence::Code
+    }
+
     /// Whether the service account can read the table with its usual settings, without asking who may.
     pub(crate) fn needs_no_runner(&self) -> bool {
         self.trusted && self.dependence == Dependence::Row

@@ -2,9 +2,9 @@
 //!
 //! SET ROLE is not enough, because the owner's code could run RESET ROLE. Inside a SECURITY DEFINER function it cannot.
 //! After each call, everything that the code may have left in the session is removed: settings, cursors and advisory locks. If the
-//! session's temporary objects are not as they were before the call, they are all dropped. So the owner gains nothing by altering the function.
+//! session's temporary objects are not as they were before the call, they are all dropped. So the code gains nothing by altering the function.
 //!
-//! The function itself is temporary, and stays until the transaction ends. A large undo must reuse it. The server keeps a lock on
+//! The [function](super::owner_function) is temporary, and stays with its connection. A large undo must reuse it. The server keeps a lock on
 //! each function that is dropped, which would fill its lock table. And it passes all earlier versions of a replaced function on
 //! each look-up, which would make the undo's time quadratic.
 
@@ -12,13 +12,12 @@ use super::{
     BackendError,
     code_sql::{functions_in_x, is_code, parts_of_y, y_has_code},
     connect::SETUP,
-    owner_function::{Function, ParameterType},
+    owner_function::{DROP_ALL, Function, ParameterType, call, may_be_outdated},
     pool::{Param, Session},
     raw_values::type_numbered,
     runner::{CODE_REMEDY, Runner},
 };
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering::Relaxed;
 use tokio_postgres::{Error, Row, types::Type};
 
 /// The most parameters of a statement. They travel as one row value.
@@ -121,10 +120,11 @@ impl Types {
         false
     }
 
-    /// Strips the domains that run code. That is impossible inside a composite or range type.
+    /// Strips the domains that run code. That is impossible inside a composite or range type. The type itself is stripped if it is any
+    /// domain, because no lock keeps its owner from adding a constraint.
     fn without_code(&self, mut oid: u32) -> Option<u32> {
         let mut is_array = false;
-        while self.runs_code(oid) {
+        while self.runs_code(oid) || !is_array && self.0.get(&oid).is_some_and(|found| found.base != 0) {
             match self.0.get(&oid)? {
                 Described { base: base @ 1.., .. } => oid = *base,
                 Described { element: element @ 1.., .. } if !is_array => (oid, is_array) = (*element, true),
@@ -226,15 +226,40 @@ impl Session {
         let sent =
             query.params.iter().zip(&types).map(|((value, _), kind)| (*value, type_numbered(kind.sent_as)));
         let params: Vec<Param<'_>> = [(&query.sql as _, Type::TEXT)].into_iter().chain(sent).collect();
-        let values: Vec<String> = (2..=params.len()).map(|number| format!("${number}")).collect();
-        let function = Function::new(owner, &runner.search_path, &types, query.columns);
-        let call = format!("SELECT * FROM {}($1, ROW({}))", function.name, values.join(", "));
+        let function = || Function::new(owner, &runner.search_path, &types, query.columns);
 
+        let has_earlier_functions = !self.owner_functions().is_empty();
+        let mut called = self.call_function(function(), runner, &params).await?;
+        if has_earlier_functions && called.as_ref().is_err_and(may_be_outdated) {
+            self.owner_functions().clear();
+            self.run(DROP_ALL).await?;
+            called = self.call_function(function(), runner, &params).await?;
+        }
+        self.finish(called)
+    }
+
+    /// Calls a function, which is created if necessary, and cleans the session. The inner error is that of the call.
+    async fn call_function(
+        &mut self,
+        function: Function,
+        runner: &Runner,
+        params: &[Param<'_>],
+    ) -> Result<Result<Vec<Row>, Error>, BackendError> {
         let client = self.ask();
-        let checks = tokio::try_join!(client.statement(PREPARED_BEFORE), client.statement(TEMPORARY_BEFORE));
-        let (read_prepared, read_temporary) = self.finish(checks)?;
-        let definition = self.owner_functions.definition_of(&function);
-        client.owner_functions_made.fetch_add(u32::from(!definition.is_empty()), Relaxed);
+        let known = tokio::try_join!(
+            client.statement(PREPARED_BEFORE),
+            client.statement(TEMPORARY_BEFORE),
+            client.role.get_or_try_init(|| async {
+                client.query_typed_one("SELECT current_user", &[]).await?.try_get(0)
+            })
+        );
+        let (read_prepared, read_temporary, service) = self.finish(known)?;
+        let kept = self.owner_functions().name(&function);
+        let (name, definition) = match kept {
+            Some(name) => (name, String::new()),
+            None => self.owner_functions().define(&function, service),
+        };
+        let call = call(&name, params.len() - 1);
         // The writer's settings apply to the whole call, because the server checks a parameter's domain before it enters the function.
         let begin = format!("SAVEPOINT as_owner; {}{definition}", runner.settings);
         let reset = format!("RESET ALL; {SETUP}; CLOSE ALL; UNLISTEN *; {RELEASE}");
@@ -245,7 +270,7 @@ impl Session {
             client.query_one(&read_prepared, &[]),
             client.batch_execute(&begin),
             client.query_one(&read_temporary, &[]),
-            client.query_typed(&call, &params),
+            client.query_typed(&call, params),
             client.batch_execute(&reset),
             client.query_typed_one(STATE_AFTER, &[])
         );
@@ -264,11 +289,11 @@ impl Session {
             }
             // The rollback of a failed call has restored the temporary objects.
             if let Ok((temporary, _)) = &called {
-                if objects(temporary, 0)? == objects(&after, 1)? {
-                    self.owner_functions.remember(function);
-                } else {
-                    self.owner_functions.clear();
-                    client.batch_execute("DISCARD TEMP").await?;
+                if objects(temporary, 0)? != objects(&after, 1)? {
+                    client.owner_functions().clear();
+                    client.batch_execute(DROP_ALL).await?;
+                } else if !definition.is_empty() {
+                    client.owner_functions().add(function, definition);
                 }
             }
             Ok(true)
@@ -276,6 +301,7 @@ impl Session {
         let is_intact = is_intact.await;
         if !matches!(is_intact, Ok(true)) {
             // The connection must not be used again.
+            self.is_spoiled = true;
             let _ = client
                 .batch_execute(
                     "ROLLBACK; SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid())",
@@ -283,8 +309,11 @@ impl Session {
                 .await;
         }
         match self.finish(is_intact)? {
-            true => self.finish(called.map(|(_, rows)| rows)),
-            false => Err(refused("its code changed the session's prepared statements".into())),
+            true => Ok(called.map(|(_, rows)| rows)),
+            false => Err(BackendError::OwnerCode(
+                format!("of {}", runner.owner.as_deref().unwrap_or_default()),
+                "its code changed the session's prepared statements".into(),
+            )),
         }
     }
 
@@ -318,6 +347,6 @@ impl Session {
 
     /// Ends a read that may have begun a transaction. The rollback also discards what the owner's code wrote.
     pub(crate) async fn end_reading(&mut self) -> Result<(), BackendError> {
-        if self.in_transaction() { self.end("ROLLBACK").await } else { Ok(()) }
+        if self.in_transaction() { self.roll_back().await } else { Ok(()) }
     }
 }

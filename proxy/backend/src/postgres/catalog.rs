@@ -81,7 +81,9 @@ impl Catalog {
     fn renewable(&self, oid: u32) -> Option<Duration> {
         let is_plain = |entry: &Arc<Entry>| {
             entry.as_postgres().self_contained
-                && (entry.as_postgres().runs_as_service || entry.as_postgres().is_simple)
+                && (entry.as_postgres().runs_as_service
+                    || entry.as_postgres().is_simple
+                    || entry.as_postgres().is_read_as_owner())
                 && entry.restorable().is_ok_and(|table| table.derived.is_empty())
         };
         let ((entry, _), age) = self.tables.renewable(&oid)?;

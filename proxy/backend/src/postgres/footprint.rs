@@ -4,6 +4,7 @@
 //! language, so nothing is parsed, and strings and comments count too. The result over-approximates.
 
 use super::Postgres;
+use super::owner_function::others_functions;
 use crate::{BackendError, Reach, Tables};
 use atone_protocol::dyn_future;
 use std::collections::BTreeSet;
@@ -12,14 +13,18 @@ use tokio_postgres::{Error, Row, types::Type};
 /// `rel`: user relations, with their lock names. `named`: relations and routines, as SQL would name them.
 /// `routine`: routines with their bodies. A compiled procedure has no readable body, and may write and commit
 /// anything.
-const WITH: &str = "WITH rel AS (SELECT c.oid, c.relnamespace AS space, c.relname AS name, \
+const WITH: &str = concat!(
+    "WITH rel AS (SELECT c.oid, c.relnamespace AS space, c.relname AS name, \
         CASE WHEN c.relkind IN ('r', 'p') THEN n.nspname || '.' || r.relname END AS locked \
         FROM pg_class c JOIN pg_class r ON r.oid = coalesce(pg_partition_root(c.oid), c.oid) \
         JOIN pg_namespace n ON n.oid = r.relnamespace \
         WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p', 'v') AND c.relpersistence <> 't'), \
     named AS (SELECT oid, space, name FROM rel UNION ALL SELECT oid, pronamespace, proname FROM pg_proc WHERE oid >= 16384), \
     routine AS (SELECT p.*, CASE WHEN p.prokind = 'p' AND l.lanname IN ('c', 'internal') THEN 'EXECUTE COMMIT' ELSE p.prosrc END AS body \
-        FROM pg_proc p JOIN pg_language l ON l.oid = p.prolang)";
+        FROM ",
+    others_functions!(),
+    " p JOIN pg_language l ON l.oid = p.prolang)"
+);
 
 /// Each of these queries returns objects: schema, name, written table, referenced table, and text to follow.
 const PROCEDURES: &str = "SELECT pronamespace, proname, NULL, NULL, body FROM routine WHERE prokind = 'p'";

@@ -1,16 +1,36 @@
-//! The temporary SECURITY DEFINER function through which a statement runs as a table's owner.
+//! The temporary SECURITY DEFINER functions through which statements run as a table's owner.
+//!
+//! Creating one takes the server several milliseconds, so a connection keeps its functions. They are then committed, and belong to
+//! the owner. Three rules keep that safe:
+//!
+//! * Only the owner and the service account may execute a function. So the code of another owner cannot call it.
+//! * Another session of the owner cannot replace its body, because nobody may create in a foreign temporary schema. With
+//!   `pg_read_all_data` it can alter the function, for example to SECURITY INVOKER. So the body first checks that it runs as the
+//!   owner, and in a context that cannot change its role.
+//! * Code in the proxy's own session can replace it. [`super::as_owner`] notices that after the call.
 
 use atone_undo_log::postgres::quote;
-use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
-use std::sync::LazyLock;
+use tokio_postgres::{Error, error::SqlState};
 
-/// How many functions one owner and result type may have at a time. Statements with other parameters mostly get another function,
-/// so that they do not replace each other's.
-const FUNCTIONS_PER_RESULT: u64 = 16;
+/// How many functions one owner and result type may have at a time. A further one replaces the oldest.
+const FUNCTIONS_PER_RESULT: usize = 32;
+/// The most changes of functions that are repeated after a rollback. Beyond that, all functions are dropped.
+const MAX_REPEATED: usize = 8;
+/// The SQLSTATE with which a function refuses to run after it has been altered.
+const ALTERED: &str = "39A01";
+/// Drops all functions, whoever owns them by now.
+pub(super) const DROP_ALL: &str = "DISCARD TEMP";
+
+/// `pg_proc` without the functions of any proxy's connections. No application can call those.
+macro_rules! others_functions {
+    () => {
+        "(SELECT *, xmin, tableoid FROM pg_proc WHERE NOT starts_with(proname, 'atone_as_owner_') \
+            OR NOT starts_with(pronamespace::regnamespace::text, 'pg_temp_'))"
+    };
+}
+pub(super) use others_functions;
 
 /// How to send a value without running code, which would happen outside the function.
-#[derive(Hash)]
 pub(super) struct ParameterType {
     /// A type with the same binary form.
     pub sent_as: u32,
@@ -18,11 +38,18 @@ pub(super) struct ParameterType {
     pub cast: Option<String>,
 }
 
+/// What no replacement of a function can change.
+#[derive(Clone, PartialEq, Eq)]
+struct Family {
+    owner: String,
+    returns: String,
+}
+
 /// A function whose arguments are a statement and a row of its parameters.
 pub(super) struct Function {
-    pub name: String,
-    /// The statements that create or replace it.
-    definition: String,
+    family: Family,
+    /// The end of its CREATE statement.
+    body: String,
 }
 
 impl Function {
@@ -30,11 +57,6 @@ impl Function {
     ///
     /// `search_path` is a SET clause. It applies only inside the function, where the service account's rights do not.
     pub(super) fn new(owner: &str, search_path: &str, types: &[ParameterType], columns: &[&str]) -> Self {
-        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        // Replacing a function changes neither its owner nor its result type, so each pair of them has its own names.
-        let variant = HASHER.hash_one((search_path, types)) % FUNCTIONS_PER_RESULT;
-        let name = format!("pg_temp.atone_as_owner_{:x}_{variant}", HASHER.hash_one((owner, columns)));
-
         let value = |(at, kind): (usize, &ParameterType)| match &kind.cast {
             Some(name) => format!("params.f{}::{name}", at + 1),
             None => format!("params.f{}", at + 1),
@@ -47,39 +69,125 @@ impl Function {
             true => ("void".to_owned(), "EXECUTE"),
             false => (format!("TABLE ({})", columns.join(", ")), "RETURN QUERY EXECUTE"),
         };
+
+        // Only SECURITY DEFINER gives a current user that is neither the session's user nor its role. The owner can choose the
+        // function's settings, so the check must mean the same under any of them.
+        let is_owner = format!("OPERATOR(pg_catalog.=) {}", literal(owner));
+        let check = format!(
+            "IF NOT current_user {is_owner} OR session_user {is_owner} OR pg_catalog.current_setting('role') {is_owner} \
+             THEN RAISE 'the function of the proxy has been altered' USING ERRCODE = '{ALTERED}'; END IF"
+        );
         // The server keeps the types of a function's first call, so other types need another definition.
         let sent_types = Vec::from_iter(types.iter().map(|kind| kind.sent_as));
-        let definition = format!(
-            "SET ROLE {}; CREATE OR REPLACE FUNCTION {name}(statement text, params record) RETURNS {returns} \
-             LANGUAGE plpgsql SECURITY DEFINER {search_path} AS {}; \
-             GRANT EXECUTE ON FUNCTION {name}(text, record) TO PUBLIC; RESET ROLE",
-            quote(owner),
-            literal(&format!("BEGIN {verb} statement{using}; END /* {sent_types:?} */"))
-        );
-        Self { name, definition }
+        let source = format!("BEGIN {check}; {verb} statement{using}; END /* {sent_types:?} */");
+        let body = format!("LANGUAGE plpgsql SECURITY DEFINER {search_path} AS {}", literal(&source));
+        Self { family: Family { owner: owner.to_owned(), returns }, body }
     }
 }
 
-/// The definitions of the functions that the open transaction has made, by name.
+/// The query that calls a function with a statement as `$1`, and this many parameters for it.
+pub(super) fn call(name: &str, parameters: usize) -> String {
+    let values = Vec::from_iter((0..parameters).map(|at| format!("${}", at + 2)));
+    format!("SELECT * FROM {name}($1, ROW({}))", values.join(", "))
+}
+
+/// Whether a call may have failed because its function was dropped, altered or given away, as by `DROP OWNED` or `REASSIGN OWNED`.
+pub(super) fn may_be_outdated(error: &Error) -> bool {
+    error.code().is_some_and(|state| {
+        [SqlState::UNDEFINED_FUNCTION, SqlState::INSUFFICIENT_PRIVILEGE].contains(state)
+            || state.code() == ALTERED
+    })
+}
+
+/// The functions of one connection.
 #[derive(Default)]
-pub(super) struct Defined(HashMap<String, String>);
+pub(super) struct OwnerFunctions {
+    families: Vec<Members>,
+    /// The statements by which the open transaction has changed them.
+    changes: Vec<String>,
+    /// How many have been made, including those that are gone.
+    pub made: u32,
+}
 
-impl Defined {
-    /// The statements after which the function exists. They are empty if it does.
-    pub(super) fn definition_of<'f>(&self, function: &'f Function) -> &'f str {
-        if self.0.get(&function.name) == Some(&function.definition) { "" } else { &function.definition }
+/// The functions of one family.
+struct Members {
+    family: Family,
+    bodies: Vec<String>,
+    /// The index in `bodies` for the next new one.
+    next: usize,
+}
+
+fn name_of(family: usize, member: usize) -> String {
+    format!("pg_temp.atone_as_owner_{family}_{member}")
+}
+
+impl OwnerFunctions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.families.is_empty()
     }
 
-    pub(super) fn remember(&mut self, function: Function) {
-        self.0.insert(function.name, function.definition);
+    fn position(&self, function: &Function) -> Option<usize> {
+        self.families.iter().position(|members| members.family == function.family)
     }
 
-    /// The server has dropped the functions.
+    /// The name of a function, if the connection has it.
+    pub(super) fn name(&self, function: &Function) -> Option<String> {
+        let family = self.position(function)?;
+        let member = self.families[family].bodies.iter().position(|body| *body == function.body)?;
+        Some(name_of(family, member))
+    }
+
+    /// The name for a new function, and the statements that create it for the role `service`. Call [`Self::add`] once they have run.
+    pub(super) fn define(&mut self, function: &Function, service: &str) -> (String, String) {
+        self.made += 1;
+        let name = match self.position(function) {
+            Some(family) => name_of(family, self.families[family].next),
+            None => name_of(self.families.len(), 0),
+        };
+        let Function { family: Family { owner, returns }, body } = function;
+        let definition = format!(
+            "SET ROLE {}; CREATE OR REPLACE FUNCTION {name}(statement text, params record) RETURNS {returns} {body}; \
+             REVOKE ALL ON FUNCTION {name}(text, record) FROM PUBLIC; GRANT EXECUTE ON FUNCTION {name}(text, record) TO {}; RESET ROLE",
+            quote(owner),
+            quote(service)
+        );
+        (name, definition)
+    }
+
+    pub(super) fn add(&mut self, function: Function, definition: String) {
+        let family = self.position(&function).unwrap_or_else(|| {
+            self.families.push(Members { family: function.family.clone(), bodies: Vec::new(), next: 0 });
+            self.families.len() - 1
+        });
+        let Members { bodies, next, .. } = &mut self.families[family];
+        match bodies.get_mut(*next) {
+            Some(oldest) => *oldest = function.body,
+            None => bodies.push(function.body),
+        }
+        *next = (*next + 1) % FUNCTIONS_PER_RESULT;
+        self.changes.push(definition);
+    }
+
+    /// The open transaction runs [`DROP_ALL`].
     pub(super) fn clear(&mut self) {
-        self.0.clear();
+        self.families.clear();
+        self.changes = vec![DROP_ALL.to_owned()];
+    }
+
+    pub(super) fn committed(&mut self) {
+        self.changes = Vec::new();
+    }
+
+    /// The transaction is rolled back, as that of every read is. Returns the statements that repeat its changes of functions.
+    pub(super) fn rolled_back(&mut self) -> String {
+        if self.changes.len() > MAX_REPEATED {
+            self.clear();
+        }
+        std::mem::take(&mut self.changes).join("; ")
     }
 }
 
+/// A string that means the same whatever `standard_conforming_strings` is.
 fn literal(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
+    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }

@@ -9,7 +9,12 @@ use super::code_sql::{
     expressions_and_types, family_has_code, functions_in_x, is_code, is_privileged, parts_of_y, t_is_simple,
     y_has_code,
 };
-use super::{BackendError, Entry, batch::Request, neighbors, pool::Session};
+use super::{
+    BackendError, Entry,
+    batch::Request,
+    neighbors,
+    pool::{Param, Session},
+};
 use crate::catalog::expressions::Dependence;
 use crate::finding::Finding;
 use atone_proxy_io::config::OwnerPolicy;
@@ -168,6 +173,28 @@ pub(super) fn assert_service<'a>(entry: &Entry, table: &'a String, policy: &'a O
     )
 }
 
+/// A statement that aborts the transaction unless a read of this locked table can run only the code of `owner`.
+pub(super) fn assert_owner<'a>(
+    entry: &Entry,
+    table: &'a String,
+    owner: &'a String,
+    policy: &'a OwnerPolicy,
+) -> Request<'a> {
+    const ALONE: &str = "SELECT 1 / (relkind = 'r' AND NOT relispartition AND pg_get_userbyid(relowner)::text = $2)::int4 \
+        FROM pg_class WHERE oid = to_regclass($1)";
+    static WITH_PARTITIONS: LazyLock<String> = LazyLock::new(|| {
+        format!(
+            "SELECT 1 / (owner = $2 AND authors <@ array_append($3, $2))::int4 FROM ({QUERY}) q (owner, privileged, reachable, authors)"
+        )
+    });
+    let mut params: Vec<Param<'a>> = vec![(table, Type::TEXT), (owner, Type::TEXT)];
+    if entry.as_postgres().stands_alone {
+        return Request::new(ALONE, params);
+    }
+    params.push((&policy.trusted, Type::TEXT_ARRAY));
+    Request::new(&*WITH_PARTITIONS, params)
+}
+
 /// A table's name in SQL.
 pub(super) fn qualified(schema: &str, name: &str) -> String {
     format!("{}.{}", quote(schema), quote(name))
@@ -237,6 +264,9 @@ impl Session {
         postgres.dependence = dependence;
         postgres.trusted = run_as == RunAs::Trusted;
         postgres.runs_as_service = matches!(run_as, RunAs::Trusted | RunAs::NoCode(_));
+        if let RunAs::Owner(owner) = &run_as {
+            postgres.runs_as_owner = Some(owner.clone());
+        }
         let mut refusal = match run_as {
             RunAs::Trusted | RunAs::NoCode(_) => None,
             RunAs::Owner(owner)

@@ -5,8 +5,8 @@
 
 use super::{
     BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits, fold_cache::FoldCache,
-    index_value_cache::IndexValueCache, owner_function::Defined, prepared_statements::PreparedStatements,
-    simple_tables::SimpleTables,
+    index_value_cache::IndexValueCache, owner_function::OwnerFunctions,
+    prepared_statements::PreparedStatements, simple_tables::SimpleTables,
 };
 use atone_protocol::dyn_future;
 use deadpool::{
@@ -15,15 +15,13 @@ use deadpool::{
 };
 use std::{
     ops::Deref,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 use tokio::sync::OnceCell;
 use tokio_postgres::{
     Client, Row, Statement,
+    error::SqlState,
     types::{ToSql, Type},
 };
 
@@ -78,7 +76,8 @@ impl managed::Manager for Manager {
             simple_tables: SimpleTables::default(),
             pid: OnceCell::new(),
             can_suppress_triggers: OnceCell::new(),
-            owner_functions_made: AtomicU32::new(0),
+            role: OnceCell::new(),
+            owner_functions: Mutex::default(),
         });
         Ok(Slot { connection, idle_since: Instant::now() })
     }
@@ -103,7 +102,15 @@ pub(super) struct Connection {
     pub pid: OnceCell<i32>,
     /// The result of trying it, if the catalog shows no such privilege.
     pub can_suppress_triggers: OnceCell<bool>,
-    pub owner_functions_made: AtomicU32,
+    /// The service account's role.
+    pub role: OnceCell<String>,
+    owner_functions: Mutex<OwnerFunctions>,
+}
+
+impl Connection {
+    pub(super) fn owner_functions(&self) -> MutexGuard<'_, OwnerFunctions> {
+        self.owner_functions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Deref for Connection {
@@ -122,7 +129,8 @@ pub(super) struct Session {
     busy: bool,
     /// A transaction is open.
     open: bool,
-    pub owner_functions: Defined,
+    /// The connection is not as the proxy expects it, and is closed after this use.
+    pub is_spoiled: bool,
     /// `None` only during the drop.
     slot: Option<Object<Manager>>,
 }
@@ -179,7 +187,7 @@ impl Pool {
             pool: self.clone(),
             busy: false,
             open: false,
-            owner_functions: Defined::default(),
+            is_spoiled: false,
             slot: Some(slot),
         })
     }
@@ -201,8 +209,8 @@ impl Drop for Session {
         let Some(mut slot) = self.slot.take() else { return };
         slot.idle_since = Instant::now();
         // `recycle` would be too late: an open transaction would keep its locks until the next request.
-        let is_worn = self.client.owner_functions_made.load(Relaxed) >= MAX_OWNER_FUNCTIONS;
-        if self.busy || self.open || is_worn || self.client.is_closed() {
+        let is_worn = self.client.owner_functions().made >= MAX_OWNER_FUNCTIONS;
+        if self.busy || self.open || self.is_spoiled || is_worn || self.client.is_closed() {
             drop(Object::take(slot));
         }
     }
@@ -219,6 +227,10 @@ impl Session {
         &self.client.simple_tables
     }
 
+    pub(crate) fn owner_functions(&self) -> MutexGuard<'_, OwnerFunctions> {
+        self.client.owner_functions()
+    }
+
     pub(crate) fn fold_cache(&self) -> FoldCache {
         self.pool.0.manager().fold_cache.clone()
     }
@@ -230,6 +242,9 @@ impl Session {
     /// Marks the connection idle.
     pub(crate) fn finish<T>(&mut self, answer: Result<T, tokio_postgres::Error>) -> Result<T, BackendError> {
         self.busy = false;
+        // An owner's code can deallocate the prepared statements.
+        self.is_spoiled |=
+            answer.as_ref().is_err_and(|error| error.code() == Some(&SqlState::INVALID_SQL_STATEMENT_NAME));
         answer.map_err(|error| BackendError::database(&self.pool.0.manager().name, error))
     }
 
@@ -264,11 +279,27 @@ impl Session {
         self.run(&format!("BEGIN {how}")).await
     }
 
-    /// Runs COMMIT or ROLLBACK. COMMIT of an aborted transaction would roll back silently, so callers never
-    /// continue after an error without rolling back to a savepoint.
-    pub(crate) async fn end(&mut self, how: &str) -> Result<(), BackendError> {
-        self.owner_functions.clear();
-        self.run(how).await?;
+    /// COMMIT of an aborted transaction would roll back silently, so callers never continue after an error without rolling back
+    /// to a savepoint.
+    pub(crate) async fn commit(&mut self) -> Result<(), BackendError> {
+        self.run("COMMIT").await?;
+        self.owner_functions().committed();
+        self.open = false;
+        Ok(())
+    }
+
+    /// The connection keeps the functions that the transaction has made for tables' owners.
+    pub(crate) async fn roll_back(&mut self) -> Result<(), BackendError> {
+        let repeated = self.owner_functions().rolled_back();
+        if repeated.is_empty() {
+            self.run("ROLLBACK").await?;
+        } else {
+            let client = self.ask();
+            let (ended, defined) =
+                tokio::join!(client.batch_execute("ROLLBACK"), client.batch_execute(&repeated));
+            self.is_spoiled |= defined.is_err();
+            self.finish(ended)?;
+        }
         self.open = false;
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Loads the database's [`SideEffects`] and the names of its partitions in the background, so that no application read waits for them.
 
-use super::{Postgres, partition_names::PartitionNames};
+use super::{Postgres, owner_function::others_functions, partition_names::PartitionNames};
 use crate::BackendError;
 use atone_protocol::dyn_future;
 use atone_undo_log::postgres::{Object, Role, SideEffects};
@@ -21,7 +21,8 @@ const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
 
 /// A fingerprint of [`OBJECTS`] and [`PARTITIONS`] that is much cheaper to compute. A second one covers what may hide another object:
 /// operators, and the types and functions that share their name. Each table and view has a type of its name. Temporary objects are left out.
-const VERSION: &str = "SELECT concat(count(*), ' ', sum(made::text::int8)), \
+const VERSION: &str = concat!(
+    "SELECT concat(count(*), ' ', sum(made::text::int8)), \
     (SELECT coalesce(bit_xor(hashnameextended(name, id::int8 << 32 | schema::int8)), 0) FROM ( \
         SELECT oid, typnamespace, typname FROM pg_type t WHERE oid >= 16384 AND typarray <> 0 \
             AND EXISTS (SELECT FROM pg_type WHERE typname = t.typname AND oid <> t.oid OFFSET 0) \
@@ -29,17 +30,21 @@ const VERSION: &str = "SELECT concat(count(*), ' ', sum(made::text::int8)), \
             AND EXISTS (SELECT FROM pg_proc WHERE proname = p.proname AND oid <> p.oid OFFSET 0) \
         UNION ALL SELECT oid, oprnamespace, oprname FROM pg_operator WHERE oid >= 16384) names (id, schema, name) \
         WHERE schema NOT IN (SELECT oid FROM pg_namespace WHERE starts_with(nspname, 'pg_temp_'))) FROM ( \
-    SELECT xmin FROM pg_proc WHERE oid >= 16384 UNION ALL SELECT xmin FROM pg_operator WHERE oid >= 16384 \
+    SELECT xmin FROM ",
+    others_functions!(),
+    " p WHERE oid >= 16384 UNION ALL SELECT xmin FROM pg_operator WHERE oid >= 16384 \
     UNION ALL SELECT xmin FROM pg_cast WHERE oid >= 16384 \
     UNION ALL SELECT unnest(ARRAY[w.xmin, c.xmin]) FROM pg_rewrite w JOIN pg_class c ON c.oid = w.ev_class WHERE w.oid >= 16384 \
     UNION ALL SELECT unnest(ARRAY[p.xmin, c.xmin]) FROM pg_policy p JOIN pg_class c ON c.oid = p.polrelid \
     UNION ALL SELECT unnest(ARRAY[i.xmin, c.xmin]) FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid \
     UNION ALL SELECT xmin FROM pg_constraint WHERE contypid >= 16384 \
-    UNION ALL SELECT (SELECT xmin FROM pg_type WHERE oid = checked.oid) FROM checked) things (made)";
+    UNION ALL SELECT (SELECT xmin FROM pg_type WHERE oid = checked.oid) FROM checked) things (made)"
+);
 
 /// OID, name, role, the role's flag, body, dependencies, parameter names, and whether it only computes. Parse trees are searched in their stored form,
 /// because deparsing them would wait for table locks.
-const OBJECTS: &str = "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
+const OBJECTS: &str = concat!(
+    "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
         ARRAY(SELECT refobjid FROM pg_depend WHERE classid = o.class AND objid = o.part AND refobjid >= 16384), \
         coalesce((SELECT proargnames[1 : coalesce(array_position(proargmodes, 'o') - 1, pronargs)] FROM pg_proc \
             WHERE oid = o.oid AND o.role = 'routine' AND provariadic = 0), '{}'), \
@@ -50,14 +55,17 @@ const OBJECTS: &str = "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
     SELECT p.oid, proname, 'routine', pronargs - pronargdefaults <= 1 AND coalesce(y.typtype IN ('c', 'p'), false), \
         concat(prosrc, CASE WHEN prosqlbody::text ~ ':commandType [245]' THEN 'update _;' WHEN prosqlbody::text ~ ':commandType 3' THEN 'insert;' END, \
             CASE WHEN prosqlbody::text ~ ':hasForUpdate true' THEN 'from _ for share' END), p.tableoid, p.oid \
-        FROM pg_proc p LEFT JOIN pg_type y ON y.oid = p.proargtypes[0] WHERE prorettype <> 'trigger'::regtype \
+        FROM ",
+    others_functions!(),
+    " p LEFT JOIN pg_type y ON y.oid = p.proargtypes[0] WHERE prorettype <> 'trigger'::regtype \
     UNION ALL SELECT c.oid, relname, 'relation', strpos(ev_action::text, ':hasForUpdate true') > 0, '', w.tableoid, w.oid \
         FROM pg_rewrite w JOIN pg_class c ON c.oid = ev_class AND relkind = 'v' WHERE ev_type = '1' \
     UNION ALL SELECT c.oid, relname, 'relation', false, '', p.tableoid, p.oid FROM pg_policy p JOIN pg_class c ON c.oid = polrelid \
     UNION ALL SELECT oid, oprname, 'operator', false, '', tableoid, oid FROM pg_operator \
     UNION ALL SELECT oid, '', 'cast', castcontext <> 'e', '', tableoid, oid FROM pg_cast \
     UNION ALL SELECT oid, typname, 'domain', false, '', class, part FROM checked JOIN pg_type USING (oid) \
-    ) o (oid, name, role, flag, body, class, part) WHERE o.oid >= 16384";
+    ) o (oid, name, role, flag, body, class, part) WHERE o.oid >= 16384"
+);
 
 /// The tables whose rows may be locked under another name: partitions, and tables from which others inherit.
 const PARTITIONS: &str = "SELECT relname::text FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid WHERE relispartition AND relkind IN ('r', 'p') \

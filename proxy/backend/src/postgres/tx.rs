@@ -467,13 +467,11 @@ impl Tx {
 
     pub async fn commit(mut self) -> Result<(), BackendError> {
         self.fire_deferred().await?;
-        // No other session may ever see the functions through which statements have run as their owners.
-        let has_functions = self.runners.values().any(|runner| runner.owner.is_some());
-        self.session.end(if has_functions { "DISCARD TEMP; COMMIT" } else { "COMMIT" }).await
+        self.session.commit().await
     }
 
     pub async fn rollback(mut self) -> Result<(), BackendError> {
-        self.session.end("ROLLBACK").await
+        self.session.roll_back().await
     }
 }
 

@@ -1,0 +1,146 @@
+//! A connection of the service account keeps the functions through which statements run as a table's owner. The owner gains nothing
+//! from that. The tests use PostgreSQL 15, where those functions also read the before images.
+
+use crate::owner_code::Server;
+use atone_tests::postgres::sql;
+use atone_tests::servers::{Kind, Proxy};
+use atone_tests::wait;
+
+const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, n int)";
+const STATISTICS: &str = "CREATE STATISTICS s ON (n + f(1)) FROM t";
+
+/// A server with these tables, and a proxy whose connections have their functions.
+async fn warm(tables: &str) -> (Server, Proxy) {
+    let server = Server::start(Kind::Pg15).await;
+    let proxy = server.proxy_with("always_run_as_owner = true");
+    server.define(tables).await;
+    for _ in 0..3 {
+        assert_eq!(server.roll_back_after(&proxy, "SELECT").await, "rolled_back");
+    }
+    (server, proxy)
+}
+
+/// Updates a row in a global transaction, and runs `then` directly before the before image is read.
+async fn update_and_roll_back(server: &Server, proxy: &Proxy, then: &str) {
+    let (app, before) = (server.app(proxy).await, server.rows().await);
+    sql::begin(&app).await.unwrap();
+    app.batch_execute("BEGIN; UPDATE t SET n = n + 1 WHERE id = 1").await.unwrap();
+    server.direct().await.batch_execute(then).await.unwrap();
+    app.batch_execute("COMMIT").await.unwrap_or_else(|error| panic!("{then}: {error:?}"));
+    assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back", "{then}");
+    assert_eq!(server.rows().await, before, "{then}");
+}
+
+#[tokio::test]
+async fn writes_and_undos_do_not_make_a_function_each() {
+    const ROUNDS: i64 = 60;
+    let (server, proxy) = warm(TABLE).await;
+    let count = "CREATE SEQUENCE public.made; GRANT ALL ON public.made TO PUBLIC;
+        CREATE FUNCTION public.count_it() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM nextval('public.made'); END $$;
+        CREATE EVENT TRIGGER made ON ddl_command_end WHEN TAG IN ('CREATE FUNCTION') EXECUTE FUNCTION public.count_it()";
+    server.admin.batch_execute(count).await.unwrap();
+    for _ in 0..ROUNDS {
+        update_and_roll_back(&server, &proxy, "SELECT").await;
+    }
+    // A further connection of a pool makes its own.
+    let made: i64 = server.admin.query_one("SELECT last_value FROM public.made", &[]).await.unwrap().get(0);
+    assert!(made < ROUNDS / 3, "{made}");
+}
+
+/// With `pg_read_all_data`, a role can name the temporary functions of other sessions.
+#[tokio::test]
+async fn an_owner_that_alters_them_from_another_session_gains_nothing() {
+    for change in [
+        "SECURITY INVOKER",
+        "SECURITY INVOKER SET role = app",
+        "SECURITY INVOKER SET session_authorization = app",
+    ] {
+        let (server, proxy) = warm(TABLE).await;
+        server.admin.batch_execute("GRANT pg_read_all_data TO app").await.unwrap();
+        let alter = format!(
+            "DO $$ DECLARE own regprocedure; BEGIN
+                FOR own IN SELECT oid FROM pg_proc WHERE proname LIKE 'atone%' AND proowner = 'app'::regrole LOOP
+                    EXECUTE 'ALTER FUNCTION ' || own || ' {change}';
+                END LOOP;
+                ASSERT FOUND;
+            END $$; {STATISTICS}"
+        );
+        update_and_roll_back(&server, &proxy, &alter).await;
+        assert!(!server.secret_was_used().await, "{change}");
+    }
+}
+
+#[tokio::test]
+async fn they_are_made_again_after_drop_owned_or_reassign_owned() {
+    let (server, proxy) = warm(TABLE).await;
+    for command in ["DROP OWNED BY app", "CREATE ROLE heir; REASSIGN OWNED BY app TO heir"] {
+        server.admin.batch_execute(command).await.unwrap();
+        server.define(TABLE).await;
+        update_and_roll_back(&server, &proxy, "SELECT").await;
+    }
+}
+
+/// The statistics make the planner run the code during the read of a before image.
+#[tokio::test]
+async fn code_that_replaces_prepared_statements_during_a_read_gains_nothing() {
+    let tables = "CREATE SEQUENCE runs;
+        CREATE FUNCTION replace_once() RETURNS int LANGUAGE plpgsql AS $$ DECLARE own record; BEGIN
+            IF session_user = 'app' OR nextval('shop.runs') > 1 THEN RETURN 1; END IF;
+            FOR own IN SELECT name, parameter_types::text AS types FROM pg_prepared_statements WHERE statement LIKE '%relowner%' LOOP
+                EXECUTE format('DEALLOCATE %I', own.name);
+                EXECUTE format('PREPARE %I %s AS SELECT shop.probe()::int4', own.name, nullif(translate(own.types, '{}', '()'), '()'));
+            END LOOP;
+            RETURN 1;
+        END $$;
+        CREATE FUNCTION replaced(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN shop.replace_once(); END'";
+    let (server, proxy) = warm(&format!("{tables}; {TABLE}")).await;
+    let (app, direct) = (server.app(&proxy).await, server.direct().await);
+    // If the proxy has noticed the statistics by the commit, it reads by single steps and refuses the write. That is not the case to test.
+    wait::until("a read in one round trip meets the code", async || {
+        direct.batch_execute("DROP STATISTICS IF EXISTS s; ALTER SEQUENCE runs RESTART").await.unwrap();
+        update_and_roll_back(&server, &proxy, "SELECT").await;
+        sql::begin(&app).await.unwrap();
+        app.batch_execute("BEGIN; UPDATE t SET n = n + 1 WHERE id = 1").await.unwrap();
+        direct.batch_execute("CREATE STATISTICS s ON (n + replaced(1)) FROM t").await.unwrap();
+        let committed = app.batch_execute("COMMIT").await;
+        assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back");
+        committed
+    })
+    .await;
+    assert_eq!(sql::one(&direct, "SELECT is_called::text FROM runs").await.unwrap().as_deref(), Some("true"));
+    for _ in 0..3 {
+        update_and_roll_back(&server, &proxy, "SELECT").await;
+    }
+    assert!(!server.secret_was_used().await);
+}
+
+#[tokio::test]
+async fn the_code_of_another_owner_cannot_call_them() {
+    let (server, proxy) = warm(&format!("{TABLE}; CREATE SEQUENCE of_app")).await;
+    let tables = "CREATE ROLE other; CREATE SCHEMA theirs AUTHORIZATION other; GRANT USAGE ON SCHEMA theirs TO app; SET ROLE other;
+        CREATE SEQUENCE theirs.tries;
+        CREATE FUNCTION theirs.try() RETURNS bool LANGUAGE plpgsql AS $$ DECLARE own record; BEGIN
+            FOR own IN SELECT proname FROM pg_proc WHERE pronamespace = pg_my_temp_schema() AND proowner = 'app'::regrole LOOP
+                PERFORM nextval('theirs.tries');
+                BEGIN
+                    EXECUTE format('SELECT pg_temp.%I($1, ROW(1))', own.proname) USING 'SELECT nextval(''shop.of_app'')::oid, NULL::bytea';
+                EXCEPTION WHEN OTHERS THEN NULL; END;
+            END LOOP;
+            RETURN true;
+        END $$;
+        CREATE FUNCTION theirs.tried(int) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN theirs.try(); END';
+        CREATE TABLE theirs.u (id int PRIMARY KEY, n int CHECK (theirs.tried(n))); INSERT INTO theirs.u VALUES (1, 1);
+        GRANT ALL ON theirs.u TO app; RESET ROLE";
+    server.admin.batch_execute(tables).await.unwrap();
+    let app = server.app(&proxy).await;
+    sql::begin(&app).await.unwrap();
+    app.batch_execute(
+        "BEGIN; UPDATE theirs.u SET n = 2 WHERE id = 1; UPDATE t SET n = 0 WHERE id = 1; COMMIT",
+    )
+    .await
+    .unwrap();
+    assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back");
+    let used = "SELECT (SELECT is_called FROM theirs.tries), (SELECT is_called FROM shop.of_app)";
+    let used = server.admin.query_one(used, &[]).await.unwrap();
+    assert_eq!((used.get(0), used.get(1)), (true, false));
+}
