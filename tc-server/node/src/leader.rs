@@ -10,7 +10,7 @@
 //! 3. `mod`: [`Leader`], which owns the parts below.
 //! 4. `memory`, `observations`: the parts behind the two large locks.
 //! 5. `locks`: the wait queues and the wait-for graph.
-//! 6. `accepted`, `failing_calls`, `leases`, `origins`, `proxies`, `seata_tables`, `seata_tasks`: parts that know no other.
+//! 6. `accepted`, `failing_calls`, `leases`, `origins`, `proxies`, `seata_tables`, `seata_tasks`, `shared_event`: parts that know no other.
 
 mod accepted;
 mod driver;

@@ -9,11 +9,12 @@
 //! 5. `coordinators`, `ddl`, `hba`, `outbox`, `server`, `xa`: queries that need no table's entry.
 //! 6. `mod+catalog+footprint+knock_on+neighborhoods+side_effects`: [`Postgres`], and the caches that it holds and that load through it.
 //! 7. `owners`, `keys`, `foreign_keys`: who may run a table's code; its keys.
-//! 8. `batch`: several statements in one round trip.
-//! 9. `pool`, `surroundings`: the connection pools; poolers and publications.
-//! 10. `connect`, `identity`, `requirements`, `schema`: a new connection, and what the start checks or creates on it.
-//! 11. `fold_cache`, `index_value_cache`, `owner_function`, `partition_names`, `prepared_statements`, `simple_tables`: caches that run no query on a pool.
-//! 12. `columns`, `forms`, `partition_tree`, `raw_values`: plain types and SQL fragments.
+//! 8. `neighbors`: the code that a write runs across its foreign keys.
+//! 9. `batch`: several statements in one round trip.
+//! 10. `pool`, `surroundings`: the connection pools; poolers and publications.
+//! 11. `connect`, `identity`, `requirements`, `schema`: a new connection, and what the start checks or creates on it.
+//! 12. `fold_cache`, `index_value_cache`, `owner_function`, `partition_names`, `prepared_statements`, `simple_tables`: caches that run no query on a pool.
+//! 13. `code_sql`, `columns`, `forms`, `partition_tree`, `raw_values`: plain types and SQL fragments.
 
 mod account_rights;
 mod as_owner;
