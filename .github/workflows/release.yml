@@ -30,10 +30,15 @@ jobs:
         shell: bash
     steps:
       - uses: actions/checkout@v4
+      # The training run installs its database servers with it.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - name: Build with the oldest supported Rust
         run: |
           oldest=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-          curl --proto '=https' -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain "$oldest"
+          curl --proto '=https' -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --component llvm-tools --default-toolchain "$oldest"
           PATH=~/.cargo/bin:$PATH .ci/release programs files
       - uses: actions/upload-artifact@v4
         with:
@@ -66,14 +71,21 @@ jobs:
       packages: write
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with:
+          name: ${{ matrix.runner }}
+          path: files
       - name: Build and push
         env:
           TOKEN: ${{ github.token }}
         run: |
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          # The archive's programs replace the Dockerfiles' stage `build`, which has no profile-guided optimisation.
+          mkdir -p built/atone/target/dist
+          tar -xzf files/atone-v*.tar.gz -C built/atone/target/dist --strip-components 1
           for program in proxy:proxy tc:tc-server; do
             image="ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/atone-${program%:*}:${GITHUB_REF_NAME#v}-$(uname -m)"
-            docker build --file "${program#*:}/deploy/Dockerfile" --tag "$image" .
+            docker build --build-context build=built --file "${program#*:}/deploy/Dockerfile" --tag "$image" .
             docker push "$image"
           done
 

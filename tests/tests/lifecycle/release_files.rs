@@ -48,10 +48,12 @@ async fn an_application_rolls_back_with_the_released_files_and_the_printed_grant
     };
     let script = workspace().join(".ci/release");
     run(command(&script).args(["versions", "v0.0.1"])).unwrap_err();
-    let programs = binaries(Profile::Debug).unwrap().proxy;
+    // Before a release, `ATONE_PROGRAMS` names the programs that are to be published.
+    let programs = std::env::var_os("ATONE_PROGRAMS")
+        .unwrap_or_else(|| binaries(Profile::Debug).unwrap().proxy.with_file_name("").into());
     run(command(&script)
         .args(["all", "files"])
-        .env("ATONE_PROGRAMS", programs.parent().unwrap())
+        .env("ATONE_PROGRAMS", programs)
         .env("ATONE_REGISTRY", "registry.example"))
     .unwrap();
     run(command("sh".as_ref()).args(["-ec", INSTALL])).unwrap();
