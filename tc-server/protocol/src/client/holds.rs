@@ -61,6 +61,8 @@ struct Registry {
 struct Entry {
     request: Reserve,
     known_to: KnownTo,
+    /// It has met a rival, while other proxies served the database.
+    is_hot: bool,
 }
 
 /// Who knows of a reservation.
@@ -122,10 +124,25 @@ impl Registry {
         self.hot.extend(request.keys.iter().take(MAX_HOT_REQUEST).map(|key| (key.clone(), now)));
     }
 
-    fn insert(&mut self, request: Reserve, known_to: KnownTo) {
+    fn insert(&mut self, request: Reserve, known_to: KnownTo, is_hot: bool) {
+        if is_hot {
+            self.note_hot(&request);
+        }
         self.by_key.insert(request.ticket, keys_of(&request));
         self.unsent += usize::from(known_to == KnownTo::ThisProxy);
-        self.all.insert(request.ticket, Entry { request, known_to });
+        self.all.insert(request.ticket, Entry { request, known_to, is_hot });
+    }
+
+    /// Returns who knew of the reservation.
+    fn remove(&mut self, ticket: Ticket) -> Option<KnownTo> {
+        let Entry { request, known_to, is_hot } = self.all.remove(&ticket)?;
+        self.by_key.remove(ticket, keys_of(&request));
+        self.unsent -= usize::from(known_to == KnownTo::ThisProxy);
+        // A key with a long queue would otherwise go cold while its last users wait.
+        if is_hot {
+            self.note_hot(&request);
+        }
+        Some(known_to)
     }
 
     /// Sends those of these reservations that the leader does not know, oldest first. The registry stays locked meanwhile, so
@@ -162,17 +179,14 @@ impl Client {
     pub(super) fn note_hold(&self, request: Reserve, rivalry: Rivalry) -> Option<Reserve> {
         let mut holds = self.holds();
         let has_rival = rivalry.may_be_wanted_elsewhere || holds.is_contended(&request);
-        if has_rival && rivalry.has_peers {
-            holds.note_hot(&request);
-        }
         // A hot key is free for a moment whenever its queue is empty, and the next two users may then come at once.
         let prefers_leader = rivalry.prefers_leader || rivalry.has_peers && holds.is_hot(&request);
         if has_rival || prefers_leader && self.connected() {
             holds.send_users_of(self, &request);
-            holds.insert(request.clone(), KnownTo::Queue);
+            holds.insert(request.clone(), KnownTo::Queue, has_rival && rivalry.has_peers);
             return Some(request);
         }
-        holds.insert(request, KnownTo::ThisProxy);
+        holds.insert(request, KnownTo::ThisProxy, false);
         None
     }
 
@@ -199,11 +213,36 @@ impl Client {
     /// Removes reservations from the registry, and leaves in `tickets` those that the leader must end.
     pub(super) fn forget_holds(&self, tickets: &mut Vec<Ticket>) {
         let mut holds = self.holds();
-        tickets.retain(|ticket| {
-            let Some(Entry { request, known_to }) = holds.all.remove(ticket) else { return true };
-            holds.by_key.remove(*ticket, keys_of(&request));
-            holds.unsent -= usize::from(known_to == KnownTo::ThisProxy);
-            known_to != KnownTo::ThisProxy
-        });
+        tickets.retain(|ticket| holds.remove(*ticket) != Some(KnownTo::ThisProxy));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_key_stays_hot_after_a_long_wait_for_it() {
+        let request = Reserve {
+            ticket: Ticket(1),
+            xid: None,
+            resource: "shop".into(),
+            session: 1,
+            keys: vec![LockKey::new("shop.product", "PRIMARY", b"1", "1")],
+            shared: Vec::new(),
+            parents: Vec::new(),
+            wait: Duration::ZERO,
+        };
+        let mut registry = Registry::default();
+        registry.insert(request.clone(), KnownTo::Queue, true);
+        tokio::time::advance(2 * HOT_FOR).await;
+        registry.remove(request.ticket);
+        assert!(registry.is_hot(&request));
+
+        // A user without a rival does not keep it hot.
+        registry.insert(request.clone(), KnownTo::Queue, false);
+        tokio::time::advance(HOT_FOR).await;
+        registry.remove(request.ticket);
+        assert!(!registry.is_hot(&request));
     }
 }
