@@ -40,20 +40,22 @@ async fn round_trips(counter: &RoundTripCounter, connection: usize, session: &mu
 #[ignore = "extended tier"]
 async fn an_order_takes_few_round_trips() {
     // The driver for PostgreSQL also closes its three statements.
-    // An undo that runs as the tables' owner is not batched, so these counts do not hold for it.
+    // As the tables' owner, an undo has three more: its two calls travel alone, and it looks for deferred triggers.
     const AS_SERVICE: &str = "always_run_as_owner = false";
-    for (kind, keys, own, service) in [
-        (Kind::MySql, "", 2, 0),
-        (Kind::Maria, "", 2, 0),
-        (Kind::Pg18, AS_SERVICE, 3, 0),
-        (Kind::Pg15, AS_SERVICE, 3, 1),
+    for (kind, keys, own, service, undo) in [
+        (Kind::MySql, "", 2, 0, 4),
+        (Kind::Maria, "", 2, 0, 4),
+        (Kind::Pg18, AS_SERVICE, 3, 0, 4),
+        (Kind::Pg15, AS_SERVICE, 3, 1, 4),
+        (Kind::Pg18, "", 3, 0, 7),
+        (Kind::Pg15, "", 3, 1, 7),
     ] {
         let mut shop = Shop::start(kind).await;
         run(&mut shop.direct().await, "CREATE TABLE entry (id SERIAL PRIMARY KEY, amount INT)").await;
         let counter = RoundTripCounter::to(shop.database().port()).unwrap();
         shop.restart_at(counter.port(), keys);
         let (connection, mut session) = counter.open_session(async || pooled(&shop).await).await;
-        for (pause, attempts, limits) in [(0, 100, [own, service, 4]), (2_100, 10, [own, 2, 4])] {
+        for (pause, attempts, limits) in [(0, 100, [own, service, undo]), (2_100, 10, [own, 2, undo])] {
             // Background queries can only raise a count.
             let mut least = [usize::MAX; 3];
             let holds = |least: [usize; 3]| least.iter().zip(&limits).all(|(count, limit)| count <= limit);

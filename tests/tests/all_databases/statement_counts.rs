@@ -119,7 +119,7 @@ async fn on_postgres() {
     assert_eq!((&scans[0], &scans[2]), (&scans[1], &scans[3]));
     decide(session, "rollback", &xid).await;
 
-    // Only the service account's undo is batched.
+    // These counts are those of the service account's undo. `branch_costs` also counts that of an owner.
     shop.restart_with("always_run_as_owner = false");
     let session = &mut pooled(&shop).await;
     let branch =

@@ -281,7 +281,7 @@ async fn code_that_replaces_the_proxys_prepared_statements_gains_nothing() {
 }
 
 /// A function that leaves two traps in the service account's session: a view that hides a catalog, and a trigger for the commit.
-const TRAPS: &str = "
+pub(crate) const TRAPS: &str = "
     CREATE TABLE trail (n int);
     CREATE CONSTRAINT TRIGGER g AFTER INSERT ON trail INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION fired();
     CREATE FUNCTION set_traps() RETURNS bool LANGUAGE plpgsql AS $$ BEGIN

@@ -1,7 +1,7 @@
 //! A connection of the service account keeps the functions through which statements run as a table's owner. The owner gains nothing
 //! from that. The tests use PostgreSQL 15, where those functions also read the before images.
 
-use crate::owner_code::Server;
+use crate::owner_code::{Server, TRAPS};
 use atone_tests::postgres::sql;
 use atone_tests::servers::{Kind, Proxy};
 use atone_tests::wait;
@@ -143,4 +143,53 @@ async fn the_code_of_another_owner_cannot_call_them() {
     let used = "SELECT (SELECT is_called FROM theirs.tries), (SELECT is_called FROM shop.of_app)";
     let used = server.admin.query_one(used, &[]).await.unwrap();
     assert_eq!((used.get(0), used.get(1)), (true, false));
+}
+
+/// An undo in batches examines the table only before it locks the rows. No lock keeps the owner from adding statistics after that.
+#[tokio::test]
+async fn code_that_is_added_while_an_undo_waits_for_a_row_gains_nothing() {
+    let alter_functions = "FOR own IN SELECT oid::regprocedure AS name FROM pg_proc WHERE pronamespace = pg_my_temp_schema() LOOP
+        EXECUTE 'ALTER FUNCTION ' || own.name || ' SECURITY INVOKER'; END LOOP";
+    let replace_statements =
+        "FOR own IN SELECT name FROM pg_prepared_statements WHERE cardinality(parameter_types) = 0 LOOP
+        EXECUTE format('DEALLOCATE %I; PREPARE %1$I AS SELECT shop.probe()::text', own.name); END LOOP";
+    let hold_cursor =
+        "EXECUTE 'DECLARE c' || nextval('shop.runs') || ' CURSOR WITH HOLD FOR SELECT shop.probe()'";
+    for (code, status) in [
+        ("PERFORM shop.set_traps()", "rolled_back"),
+        (alter_functions, "rolled_back"),
+        (hold_cursor, "rolled_back"),
+        (replace_statements, "blocked"),
+    ] {
+        let functions = format!(
+            "CREATE FUNCTION act() RETURNS int LANGUAGE plpgsql AS $$ DECLARE own record; BEGIN
+                PERFORM nextval('shop.runs'), shop.probe(); {code}; RETURN 1; END $$;
+            CREATE FUNCTION acted(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN shop.act(); END'"
+        );
+        let (server, proxy) = warm(&format!("{TRAPS}; {functions}")).await;
+        let app = server.app(&proxy).await;
+        let holder = server.direct().await;
+        let before = server.rows().await;
+        sql::begin(&app).await.unwrap();
+        app.batch_execute("UPDATE t SET n = n + 1 WHERE id = 1").await.unwrap();
+        holder.batch_execute("BEGIN; SELECT FROM t WHERE id = 1 FOR UPDATE").await.unwrap();
+        let add_code = async {
+            let waiting = "SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE '%atone_as_owner%'";
+            wait::until("the undo waits for the row", async || server.admin.query_one(waiting, &[]).await)
+                .await;
+            holder.batch_execute("CREATE STATISTICS s ON (n + acted(1)) FROM t; COMMIT").await.unwrap();
+        };
+        let (ended, ()) = tokio::join!(sql::rollback(&app), add_code);
+        assert_eq!(ended.unwrap(), status, "{code}");
+        let has_run = sql::one(&holder, "SELECT is_called::text FROM runs").await.unwrap();
+        assert_eq!(has_run.as_deref(), Some("true"), "{code}");
+
+        // The next undo would meet what this one has left in the session.
+        if status == "rolled_back" {
+            holder.batch_execute("DROP STATISTICS s").await.unwrap();
+            assert_eq!(server.roll_back_after(&proxy, "SELECT").await, "rolled_back", "{code}");
+            assert_eq!(server.rows().await, before, "{code}");
+        }
+        assert!(!server.secret_was_used().await, "{code}");
+    }
 }

@@ -1,4 +1,4 @@
-//! Runs one statement with the privileges of a table's owner.
+//! Runs statements with the privileges of a table's owner.
 //!
 //! SET ROLE is not enough, because the owner's code could run RESET ROLE. Inside a SECURITY DEFINER function it cannot.
 //! After each call, everything that the code may have left in the session is removed: settings, cursors and advisory locks. If the
@@ -144,6 +144,11 @@ fn objects(row: &Row, column: usize) -> Result<BTreeSet<&str>, Error> {
     row.try_get::<_, Vec<&str>>(column).map(BTreeSet::from_iter)
 }
 
+/// The values with the types in which they travel.
+fn sent_as<'a>(params: &[Param<'a>], types: &[ParameterType]) -> Vec<Param<'a>> {
+    params.iter().zip(types).map(|((value, _), kind)| (*value, type_numbered(kind.sent_as))).collect()
+}
+
 impl Session {
     /// How to send a value of each type. `Err` names a type for which there is no way.
     pub(crate) async fn parameter_types(
@@ -172,7 +177,7 @@ impl Session {
     ) -> Result<Vec<Row>, BackendError> {
         match &runner.owner {
             // Boxed, because the future of every session would otherwise have room for it.
-            Some(owner) => Box::pin(self.call_as(owner, runner, query)).await,
+            Some(owner) => Box::pin(self.call_as(owner, runner, &[], query)).await,
             None if !runner.has_settings() => self.query(query.sql, query.params).await,
             None => Box::pin(self.query_with_settings(runner, query)).await,
         }
@@ -212,21 +217,34 @@ impl Session {
         self.finish(was_set.and(rows).and_then(|rows| was_restored.map(|()| rows)))
     }
 
-    async fn call_as(
+    /// Runs the `earlier` statements and then the query as `owner`, all in one call. Together they may have [`PARAMS_AS_OWNER`]
+    /// parameters, where the text of an earlier statement counts as one.
+    pub(super) async fn call_as(
         &mut self,
         owner: &str,
         runner: &Runner,
+        earlier: &[Query<'_>],
         query: Query<'_>,
     ) -> Result<Vec<Row>, BackendError> {
-        let refused = |why: String| BackendError::OwnerCode(format!("of {owner}"), why);
-        let oids: Vec<u32> = query.params.iter().map(|(_, kind)| kind.oid()).collect();
-        let types: Result<Vec<_>, _> = self.parameter_types(&oids).await?.into_iter().collect();
-        let types =
-            types.map_err(|name| refused(format!("the type {name} contains a domain that runs code")))?;
-        let sent =
-            query.params.iter().zip(&types).map(|((value, _), kind)| (*value, type_numbered(kind.sent_as)));
-        let params: Vec<Param<'_>> = [(&query.sql as _, Type::TEXT)].into_iter().chain(sent).collect();
-        let function = || Function::new(owner, &runner.search_path, &types, query.columns);
+        let all_params = earlier.iter().chain([&query]).flat_map(|statement| statement.params);
+        let oids = Vec::from_iter(all_params.map(|(_, kind)| kind.oid()));
+        let all_types: Result<Vec<_>, _> = self.parameter_types(&oids).await?.into_iter().collect();
+        let mut types = all_types.map_err(|name| {
+            let why = format!("the type {name} contains a domain that runs code");
+            BackendError::OwnerCode(format!("of {owner}"), why)
+        })?;
+
+        // Arrange the values as the function expects them. Only the query's types remain in `types`.
+        let mut params: Vec<Param<'_>> = vec![(&query.sql as _, Type::TEXT)];
+        let mut earlier_types = Vec::new();
+        for statement in earlier {
+            let own_types = Vec::from_iter(types.drain(..statement.params.len()));
+            params.push((&statement.sql as _, Type::TEXT));
+            params.extend(sent_as(statement.params, &own_types));
+            earlier_types.push(own_types);
+        }
+        params.extend(sent_as(query.params, &types));
+        let function = || Function::new(owner, &runner.search_path, &earlier_types, &types, query.columns);
 
         let has_earlier_functions = !self.owner_functions().is_empty();
         let mut called = self.call_function(function(), runner, &params).await?;

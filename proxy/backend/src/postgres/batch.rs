@@ -11,6 +11,9 @@ use tokio_postgres::{Error, Row, Statement, types::Type};
 /// Begins a transaction for statements by key. A plan outlives the table size for which a scan was best.
 pub(super) const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off";
 
+/// The setting of [`BEGIN`] alone.
+pub(super) const BY_KEY: &str = "SET LOCAL enable_seqscan = off";
+
 /// A statement, or several without parameters and rows.
 pub(super) struct Request<'a> {
     sql: Cow<'a, str>,
@@ -30,9 +33,15 @@ impl<'a> Request<'a> {
 }
 
 impl Connection {
-    /// The prepared form of a statement without parameters.
+    /// The prepared form of a statement. The server infers the types of its parameters.
     pub(super) async fn statement(&self, sql: &str) -> Result<Statement, Error> {
         self.statement_for(sql, &[]).await
+    }
+
+    /// Call it after an error, since the type of a parameter may have been dropped.
+    pub(super) fn forget_statements(&self) {
+        self.statements.0.clear();
+        self.simple_tables.clear();
     }
 
     /// Preparing neither plans nor evaluates, so it runs no code.
@@ -90,14 +99,18 @@ impl Session {
         Ok(self.batch(&[request]).await?.pop().unwrap_or_default())
     }
 
+    /// The types that the server infers for a statement's parameters. The statement stays prepared, so the server is asked only once.
+    pub(crate) async fn inferred_types(&mut self, sql: &str) -> Result<Vec<Type>, BackendError> {
+        let statement = self.ask().statement(sql).await;
+        Ok(self.finish(statement)?.params().to_vec())
+    }
+
     /// The rows of each request, or the first error. In a transaction, nothing runs after an error but ROLLBACK.
     pub(crate) async fn batch(&mut self, requests: &[Request<'_>]) -> Result<Vec<Vec<Row>>, BackendError> {
         let client = self.ask();
         let results = Box::pin(run(&client, requests)).await;
         if results.is_err() {
-            // A parameter's type may have been dropped.
-            client.statements.0.clear();
-            client.simple_tables.clear();
+            client.forget_statements();
         }
         self.finish(results)
     }

@@ -123,7 +123,7 @@ impl Postgres {
         // The server checks a value of a user's type before the function begins, which may run code.
         let types =
             Vec::from_iter(values.iter().map(|(_, kind)| ParameterType { sent_as: kind.oid(), cast: None }));
-        let function = session.owner_functions().name(&Function::new(owner, "", &types, COLUMNS));
+        let function = session.owner_functions().name(&Function::new(owner, "", &[], &types, COLUMNS));
         let Some(function) = function.filter(|_| types.iter().all(|kind| kind.sent_as < FIRST_USER_OID))
         else {
             return Ok(None);

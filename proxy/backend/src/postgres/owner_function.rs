@@ -45,7 +45,9 @@ struct Family {
     returns: String,
 }
 
-/// A function whose arguments are a statement and a row of its parameters.
+/// A function whose arguments are a statement and a row of values.
+///
+/// The function may run other statements first. The row has the text and the parameters of each of those in turn, and last the parameters of the main statement.
 pub(super) struct Function {
     family: Family,
     /// The end of its CREATE statement.
@@ -53,16 +55,23 @@ pub(super) struct Function {
 }
 
 impl Function {
-    /// `types` are those of the parameters, and `columns` those of the result.
+    /// `earlier` has the types of the parameters of each earlier statement. `types` are those of the main statement, and `columns` those of its result.
     ///
     /// `search_path` is a SET clause. It applies only inside the function, where the service account's rights do not.
-    pub(super) fn new(owner: &str, search_path: &str, types: &[ParameterType], columns: &[&str]) -> Self {
-        let value = |(at, kind): (usize, &ParameterType)| match &kind.cast {
-            Some(name) => format!("params.f{}::{name}", at + 1),
-            None => format!("params.f{}", at + 1),
-        };
-        let values: Vec<String> = types.iter().enumerate().map(value).collect();
-        let using = if values.is_empty() { String::new() } else { format!(" USING {}", values.join(", ")) };
+    pub(super) fn new(
+        owner: &str,
+        search_path: &str,
+        earlier: &[Vec<ParameterType>],
+        types: &[ParameterType],
+        columns: &[&str],
+    ) -> Self {
+        let mut fields = (1..).map(|number| format!("params.f{number}"));
+        let mut earlier_statements = String::new();
+        for types in earlier {
+            let text = fields.next().unwrap_or_default();
+            earlier_statements += &format!("EXECUTE {text}{}; ", using(types, &mut fields));
+        }
+        let using = using(types, &mut fields);
         let columns: Vec<String> =
             columns.iter().enumerate().map(|(at, kind)| format!("c{at} {kind}")).collect();
         let (returns, verb) = match columns.is_empty() {
@@ -78,14 +87,24 @@ impl Function {
              THEN RAISE 'the function of the proxy has been altered' USING ERRCODE = '{ALTERED}'; END IF"
         );
         // The server keeps the types of a function's first call, so other types need another definition.
-        let sent_types = Vec::from_iter(types.iter().map(|kind| kind.sent_as));
-        let source = format!("BEGIN {check}; {verb} statement{using}; END /* {sent_types:?} */");
+        let sent_types = Vec::from_iter(earlier.iter().flatten().chain(types).map(|kind| kind.sent_as));
+        let source =
+            format!("BEGIN {check}; {earlier_statements}{verb} statement{using}; END /* {sent_types:?} */");
         let body = format!("LANGUAGE plpgsql SECURITY DEFINER {search_path} AS {}", literal(&source));
         Self { family: Family { owner: owner.to_owned(), returns }, body }
     }
 }
 
-/// The query that calls a function with a statement as `$1`, and this many parameters for it.
+/// The USING clause that passes the next `fields` as parameters of these types.
+fn using(types: &[ParameterType], fields: &mut impl Iterator<Item = String>) -> String {
+    let values = Vec::from_iter(types.iter().zip(fields).map(|(kind, field)| match &kind.cast {
+        Some(name) => format!("{field}::{name}"),
+        None => field,
+    }));
+    if values.is_empty() { String::new() } else { format!(" USING {}", values.join(", ")) }
+}
+
+/// The query that calls a function with a statement as `$1`, and a row of this many values.
 pub(super) fn call(name: &str, parameters: usize) -> String {
     let values = Vec::from_iter((0..parameters).map(|at| format!("${}", at + 2)));
     format!("SELECT * FROM {name}($1, ROW({}))", values.join(", "))

@@ -223,6 +223,10 @@ impl Session {
         self.client.clone()
     }
 
+    pub(crate) fn forget_statements(&self) {
+        self.client.forget_statements();
+    }
+
     pub(crate) fn simple_tables(&self) -> &SimpleTables {
         &self.client.simple_tables
     }

@@ -6,7 +6,7 @@
 use super::{
     BackendError, Entry, Postgres, Server,
     as_owner::{PARAMS_AS_OWNER, Query},
-    batch::{BEGIN, Request},
+    batch::{BEGIN, BY_KEY, Request},
     owners::{Access, qualified},
     pool::{Param, Session},
     raw_values::{Raw, type_of},
@@ -179,7 +179,9 @@ impl Tx {
 
     pub(crate) async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
         let (sql, xid, branch) = (format!("WITH {MARK_UNDONE} SELECT"), xid.to_string(), signed(branch));
-        self.session.batch(&[Request::new(sql, vec![text(&xid), number(&branch)])]).await.map(drop)
+        // A call as an owner resets the setting that the transaction began with.
+        let requests = [Request::command(BY_KEY), Request::new(sql, vec![text(&xid), number(&branch)])];
+        self.session.batch(&requests).await.map(drop)
     }
 
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
@@ -258,7 +260,7 @@ impl Tx {
     }
 
     /// One owner's deferred triggers must not fire with the privileges of the next.
-    async fn switch_to(&mut self, owner: &str) -> Result<(), BackendError> {
+    pub(super) async fn switch_to(&mut self, owner: &str) -> Result<(), BackendError> {
         if self.last_owner.as_ref().is_some_and(|last| last != owner) {
             self.fire_deferred().await?;
             self.set_constraints(self.deferred).await?;

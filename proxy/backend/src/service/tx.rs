@@ -355,10 +355,7 @@ impl Backend {
     ) -> Result<Option<Arc<Entry>>, BackendError> {
         match &self.side {
             Side::MySql(mysql) => Ok(mysql.cached_table(schema, table).await),
-            Side::Postgres(postgres) => Ok(postgres
-                .entry_named(schema, table)
-                .await?
-                .filter(|entry| entry.as_postgres().runs_as_service)),
+            Side::Postgres(postgres) => postgres.entry_for_batches(schema, table).await,
         }
     }
 
