@@ -183,11 +183,7 @@ impl Options {
                 "--warm" => options.warm = positive(value()?)?,
                 "--tables" => options.tables = positive(value()?)?,
                 "--rows" => options.rows = positive(value()?)?,
-                "--binaries" => {
-                    let dir = value()?;
-                    let dir = std::fs::canonicalize(dir).or_fail(dir)?;
-                    options.profile = Profile::Prebuilt(Box::leak(dir.into_boxed_path()));
-                }
+                "--binaries" => options.profile = Profile::prebuilt(value()?),
                 _ if arg.starts_with('-') => {
                     return Err(Failure::new(format!("unknown option {arg}\n\n{USAGE}")));
                 }

@@ -24,13 +24,13 @@ mod statement_size;
 use atone_tests::bench::relay;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::{Context, Result};
-use std::{path::PathBuf, process::ExitCode, sync::OnceLock};
+use std::{process::ExitCode, sync::OnceLock};
 
-static BINARIES: OnceLock<PathBuf> = OnceLock::new();
+static BINARIES: OnceLock<Profile> = OnceLock::new();
 
 /// The programs that are measured.
 fn profile() -> Profile {
-    BINARIES.get().map_or(Profile::Release, |dir| Profile::Prebuilt(dir))
+    BINARIES.get().copied().unwrap_or(Profile::Release)
 }
 
 /// The size of a run.
@@ -79,8 +79,7 @@ async fn measure(args: &[&str]) -> Result<()> {
     }
     if let Some(at) = binaries {
         let dir = args.get(at + 1).or_fail("--binaries needs a directory")?;
-        let dir = std::fs::canonicalize(dir).or_fail(dir)?;
-        BINARIES.get_or_init(|| dir);
+        BINARIES.get_or_init(|| Profile::prebuilt(dir));
     }
     if args.contains(&"size") {
         return statement_size::measure().await;

@@ -92,9 +92,7 @@ pub fn proxy<'a>(profile: Profile, servers: impl IntoIterator<Item = &'a Server>
 pub fn run_bench(name: &str, measure: impl AsyncFnOnce(Profile) -> Result<()>) -> ExitCode {
     let profile = match &Vec::from_iter(std::env::args().skip(1).filter(|arg| arg != "--bench"))[..] {
         [] => Profile::Release,
-        [option, directory] if option == "--binaries" => Profile::Prebuilt(Box::leak(
-            std::path::absolute(directory).expect("a directory").into_boxed_path(),
-        )),
+        [option, directory] if option == "--binaries" => Profile::prebuilt(directory),
         _ => {
             eprintln!("usage: cargo bench --bench {name} -- [--binaries DIR]");
             return ExitCode::FAILURE;

@@ -29,6 +29,11 @@ impl Profile {
     /// The profile of the running test: `Release` under `cargo test --release`.
     pub const OWN: Self = if cfg!(debug_assertions) { Self::Debug } else { Self::Release };
 
+    /// The programs in this directory. A relative path starts at the workspace, although cargo runs a bench in its package.
+    pub fn prebuilt(dir: &str) -> Self {
+        Self::Prebuilt(Box::leak(workspace().join(dir).into_boxed_path()))
+    }
+
     /// The profile for the running demo. It takes the tests' programs if those have been built.
     pub fn for_demo() -> Self {
         let has_marker =
