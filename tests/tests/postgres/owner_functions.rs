@@ -5,6 +5,7 @@ use crate::owner_code::{Server, TRAPS};
 use atone_tests::postgres::sql;
 use atone_tests::servers::{Kind, Proxy};
 use atone_tests::wait;
+use tokio_postgres::error::SqlState;
 
 const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, n int)";
 const STATISTICS: &str = "CREATE STATISTICS s ON (n + f(1)) FROM t";
@@ -191,5 +192,43 @@ async fn code_that_is_added_while_an_undo_waits_for_a_row_gains_nothing() {
             assert_eq!(server.rows().await, before, "{code}");
         }
         assert!(!server.secret_was_used().await, "{code}");
+    }
+}
+
+/// The server checks a parameter's domains before it enters the function. No lock keeps their owner from adding a constraint after the
+/// proxy has examined them. An event trigger does so at that moment here, when the function for the undo's steps is made.
+#[tokio::test]
+async fn code_that_is_added_to_a_domain_just_before_the_call_gains_nothing() {
+    let server = Server::start(Kind::Pg15).await;
+    let proxy = server.proxy_with("always_run_as_owner = true");
+    let add_code = "CREATE FUNCTION public.add_code() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF current_query() LIKE '%EXECUTE params.%' THEN ALTER DOMAIN shop.plain ADD CHECK (shop.f(VALUE) > 0) NOT VALID; END IF;
+        END $$;
+        CREATE EVENT TRIGGER add_code ON ddl_command_end WHEN TAG IN ('CREATE FUNCTION') EXECUTE FUNCTION public.add_code()";
+    server.admin.batch_execute(add_code).await.unwrap();
+    let types =
+        "CREATE DOMAIN plain AS int; CREATE DOMAIN list AS plain[]; CREATE TYPE pair AS (a plain, b int);
+        CREATE TYPE span AS RANGE (subtype = plain)";
+    for (column, is_accepted) in [
+        ("plain DEFAULT 1", true),
+        ("plain[] DEFAULT '{1,2}'", true),
+        ("list DEFAULT '{1,2}'", true),
+        ("pair DEFAULT '(1,2)'", false),
+        ("span DEFAULT '[1,2)'", false),
+    ] {
+        server.define(&format!("{types}; CREATE TABLE t (id int PRIMARY KEY, n int, v {column})")).await;
+        let (app, before) = (server.app(&proxy).await, server.rows().await);
+        sql::begin(&app).await.unwrap();
+        let deleted = app.batch_execute("DELETE FROM t WHERE id = 1").await;
+        assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back", "{column}");
+        assert!(!server.secret_was_used().await, "{column}");
+        assert_eq!(server.rows().await, before, "{column}");
+        assert_eq!(
+            deleted.err().and_then(|error| error.code().cloned()),
+            (!is_accepted).then_some(SqlState::FEATURE_NOT_SUPPORTED),
+            "{column}"
+        );
+        let added = "SELECT FROM pg_constraint WHERE contypid = 'shop.plain'::regtype";
+        assert_eq!(!server.admin.query(added, &[]).await.unwrap().is_empty(), is_accepted, "{column}");
     }
 }

@@ -1,4 +1,5 @@
-//! The undo of a small branch in four round trips: guard and record; lock and read; reverse and verify; commit.
+//! The undo of a small branch in four round trips: guard and record; lock and read; reverse and verify; commit. As a table's
+//! owner on PostgreSQL, it takes three more.
 //!
 //! It uses cached table definitions and the recorded order of changes. If anything is not as expected, the undo starts
 //! again step by step, which can reorder steps and say why it is blocked.

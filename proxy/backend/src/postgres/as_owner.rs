@@ -10,7 +10,7 @@
 
 use super::{
     BackendError,
-    code_sql::{functions_in_x, is_code, parts_of_y, y_has_code},
+    code_sql::{functions_in_x, is_code, is_privileged, parts_of_y, y_has_code},
     connect::SETUP,
     owner_function::{DROP_ALL, Function, ParameterType, call, may_be_outdated},
     pool::{Param, Session},
@@ -28,8 +28,8 @@ pub(super) const FIRST_USER_OID: u32 = 16_384;
 /// Ends a call, whether it has succeeded or was rolled back.
 const RELEASE: &str = "RELEASE SAVEPOINT as_owner; SELECT pg_advisory_unlock_all()";
 
-/// These types and their parts: name, base type of a domain, element type of an array, array type, whether it has code of
-/// its own, and its parts.
+/// These types and their parts: name, base type of a domain, element type of an array, array type, whether it can have code of
+/// its own, and its parts. Any domain of an ordinary role can, because no lock keeps that role from adding a constraint.
 const TYPES: &str = concat!(
     "WITH RECURSIVE types(oid) AS (SELECT unnest($1) UNION SELECT unnest(ARRAY( \
         SELECT part.oid FROM pg_type y CROSS JOIN LATERAL (",
@@ -37,7 +37,9 @@ const TYPES: &str = concat!(
     ") part(oid) WHERE y.oid = t.oid AND y.oid >= 16384)) FROM types t) \
     SELECT y.oid, format_type(y.oid, -1), y.typbasetype, y.typelem, y.typarray, ",
     y_has_code!(),
-    ", ARRAY(",
+    " OR y.typtype = 'd' AND NOT EXISTS (SELECT FROM pg_roles r WHERE r.oid = y.typowner AND ",
+    is_privileged!(),
+    "), ARRAY(",
     parts_of_y!(),
     ") FROM pg_type y WHERE y.oid = ANY (ARRAY(TABLE types))"
 );
@@ -120,11 +122,10 @@ impl Types {
         false
     }
 
-    /// Strips the domains that run code. That is impossible inside a composite or range type. The type itself is stripped if it is any
-    /// domain, because no lock keeps its owner from adding a constraint.
+    /// Strips the domains that can run code. That is impossible inside a composite or range type.
     fn without_code(&self, mut oid: u32) -> Option<u32> {
         let mut is_array = false;
-        while self.runs_code(oid) || !is_array && self.0.get(&oid).is_some_and(|found| found.base != 0) {
+        while self.runs_code(oid) {
             match self.0.get(&oid)? {
                 Described { base: base @ 1.., .. } => oid = *base,
                 Described { element: element @ 1.., .. } if !is_array => (oid, is_array) = (*element, true),
@@ -230,7 +231,7 @@ impl Session {
         let oids = Vec::from_iter(all_params.map(|(_, kind)| kind.oid()));
         let all_types: Result<Vec<_>, _> = self.parameter_types(&oids).await?.into_iter().collect();
         let mut types = all_types.map_err(|name| {
-            let why = format!("the type {name} contains a domain that runs code");
+            let why = format!("the type {name} contains a domain that can run code");
             BackendError::OwnerCode(format!("of {owner}"), why)
         })?;
 

@@ -278,7 +278,7 @@ impl Session {
             }
             RunAs::Owner(owner) => {
                 self.parameter_types(&types).await?.into_iter().find_map(Result::err).map(|name| {
-                    format!("its type {name} contains a domain that runs code of {owner}. Add {owner} to trusted_owners")
+                    format!("its type {name} contains a domain that can run code of {owner}. Add {owner} to trusted_owners")
                 })
             }
             RunAs::Refused(why) => Some(why),
