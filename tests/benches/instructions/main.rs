@@ -99,7 +99,7 @@ async fn measure(options: &Options, target: Target, program: &Path) -> Result<()
     Ok(())
 }
 
-/// The proxy probes each database once a second on a new connection. Callgrind stretches the run to many more seconds, so
+/// The proxy's probe logs in to each database on a timer. Callgrind stretches the run to many more seconds, so
 /// SCRAM's key derivation would count many times as much as it does at full speed.
 async fn make_authentication_cheap(server: &mut Server) -> Result<()> {
     if server.database.kind().is_postgres() {
