@@ -92,7 +92,12 @@ async fn await_tables(
     // The server would make it wait for the table's lock without a limit, unless the session has set one.
     let default = link.resource.lock_wait;
     let limit = |timeout| if timeout < default { timeout } else { MAX_WAIT };
-    await_keys(link, txn, Some(xid), keys.clone(), Instant::now(), limit, place).await?;
+    let has_waited = await_keys(link, txn, Some(xid), keys.clone(), Instant::now(), limit, place).await?;
+    // A waiter goes first if the DDL waits for it on the server, as `CREATE INDEX CONCURRENTLY` does for every older snapshot.
+    // That DDL has already changed the catalog, but its tables have not reopened, which is what normally clears the cache.
+    if has_waited && !link.resource.ddl.closed.is_empty() {
+        backend_of(&link.resource).forget_tables();
+    }
     txn.reservations.enter_tables(xid, keys);
     Ok(())
 }

@@ -5,6 +5,7 @@ use crate::shop::{Shop, kinds, pooled, run};
 use atone_tests::servers::Kind;
 use atone_tests::session::Session;
 use atone_tests::tier;
+use atone_tests::wait::until;
 use std::time::Duration;
 
 /// Runs the statements in a new global transaction, and returns its xid.
@@ -210,6 +211,39 @@ async fn postgres_migrations_of_several_statements_pass_steady_orders() {
         let committed = traffic.beside(migrate).await;
         let sums = run(migrator, "SELECT (SELECT count(*) FROM sale), sum(v) - 30 FROM t").await;
         assert_eq!(sums, format!("{committed} {committed}"), "{kind:?}");
+    }
+}
+
+/// A write that waits on the server has a snapshot, and the index build waits for all older snapshots. So the write must go first,
+/// while its table is still closed and already has the new index.
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn a_write_that_has_waited_for_a_concurrent_index_knows_that_index() {
+    const WAITERS: &str = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
+    let shop = Shop::start(Kind::Pg15).await;
+    let (holder, writer, admin) =
+        (&mut pooled(&shop).await, &mut pooled(&shop).await, &mut shop.admin().await);
+    for (column, write) in [
+        ("v", "UPDATE t SET v = 21 WHERE id = 2"),
+        ("s", "BEGIN; INSERT INTO t (id, v, s) VALUES (3, 30, 'x'); COMMIT"),
+    ] {
+        let xid = undecided(holder, "UPDATE t SET v = v + 1 WHERE id = 1").await;
+        let commit = async {
+            until("the index and the write wait on the server", async || {
+                Some(run(admin, WAITERS).await).filter(|count| count == "2").ok_or("not yet")
+            })
+            .await;
+            // This renews the proxy's description of the table, which lacks the index.
+            tagged(holder, &xid, "UPDATE t SET v = v - 1 WHERE id = 1").await;
+            run(holder, &format!("SELECT atone_commit('{xid}')")).await;
+        };
+        let write_and_undo = async {
+            let xid = undecided(writer, write).await;
+            assert_eq!(run(writer, &format!("SELECT atone_rollback('{xid}')")).await, "rolled_back");
+        };
+        let ddl = format!("CREATE UNIQUE INDEX CONCURRENTLY ON t ({column})");
+        behind(&shop, &xid, &ddl, async { tokio::join!(commit, write_and_undo).0 }).await;
+        assert_eq!(shop.totals().await, "2 30", "{write}");
     }
 }
 
