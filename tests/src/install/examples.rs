@@ -113,7 +113,12 @@ pub fn rails(example: &str) -> Result<Command> {
 
 /// The command that runs a PHP example in PHP's own server, on the port in `PORT`.
 pub fn php(example: &str) -> Result<Command> {
-    let php = program("php", &["php-cli", "php-pgsql", "php-mysql"])?;
+    let php = program("php", &["php-cli"])?;
+    // PHP may be installed already without these drivers, for example for WordPress.
+    let modules = run(Command::new(&php).arg("-m"))?;
+    if !["pdo_pgsql", "pdo_mysql"].iter().all(|driver| modules.contains(driver)) {
+        apt::install(&["php-pgsql", "php-mysql"])?;
+    }
     let mut command = Command::new("sh");
     command.args(["-c", "exec \"$0\" -q -S \"127.0.0.1:$PORT\" index.php"]).arg(php);
     command.current_dir(folder(example));
