@@ -201,7 +201,9 @@ async fn a_branch_that_never_ends_fails_the_commit() {
 async fn a_write_is_not_acknowledged_without_a_coordinator() {
     for kind in [Kind::Maria, Kind::Pg15] {
         let mut shop = Shop::open(Database::lease(kind).unwrap(), "at").await;
-        let (xid, mut sale) = shop.order(SELL).await;
+        // A strict transaction would get its error only after ten minutes, or when a coordinator has logged it.
+        let create = "SELECT atone_create('order', 60000, 'strict=false')";
+        let (xid, mut sale) = shop.order_begun_by(create, SELL).await;
         run(&mut sale, "COMMIT; BEGIN").await;
         shop.coordinator.kill9();
         let (_, message) = sale.query(&format!("{SELL} /*atone_xid='{xid}'*/")).await.unwrap_err();
