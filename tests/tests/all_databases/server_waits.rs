@@ -6,6 +6,7 @@
 use crate::lock_waits::Tagged;
 use crate::shop::{Shop, run};
 use atone_tests::servers::Kind;
+use atone_tests::servers::database::SERVICE;
 use atone_tests::session::{ServerError, Session};
 use atone_tests::{tier, wait};
 use futures_util::future::join_all;
@@ -122,11 +123,13 @@ async fn attempt(shop: &Shop, case: &Case, setting: Option<&str>) -> Result<(), 
 /// Waits until a session waits on the server that is not among the `known` ones, and returns its id.
 async fn await_waiting_session(direct: &mut Session, kind: Kind, known: &[String]) -> String {
     let waiting = match kind.is_postgres() {
-        true => "SELECT pid FROM pg_stat_activity WHERE wait_event = 'advisory'",
-        false => "SELECT id FROM information_schema.processlist WHERE state = 'User lock'",
+        true => "SELECT pid FROM pg_stat_activity WHERE wait_event = 'advisory' AND usename",
+        false => "SELECT id FROM information_schema.processlist WHERE state = 'User lock' AND user",
     };
+    // The service account takes such locks too.
+    let waiting = format!("{waiting} <> '{}'", SERVICE.0);
     wait::until("a further session waits on the server", async || {
-        let ids = direct.query(waiting).await.unwrap().concat();
+        let ids = direct.query(&waiting).await.unwrap().concat();
         ids.into_iter().find(|id| !known.contains(id)).ok_or(known.len())
     })
     .await
@@ -218,7 +221,8 @@ async fn end_waits_in_each_way(has_reservations: bool) {
             exceed_the_statement_timeout(&shop).await;
             outlast_the_idle_timeouts(&shop).await;
         };
-        tokio::time::timeout(3 * wait::TIMEOUT, steps).await.expect("each wait ends");
+        let ended = tokio::time::timeout(3 * wait::TIMEOUT, steps).await;
+        ended.unwrap_or_else(|_| panic!("{kind:?}: a wait has not ended"));
     }
 }
 
