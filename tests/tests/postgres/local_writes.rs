@@ -328,6 +328,73 @@ async fn whatever_ends_a_pipeline_is_checked() {
     }
 }
 
+/// Sends the parts of a pipeline, and reads the reply to each Query before it goes on. Returns the SQLSTATE of the first error.
+async fn first_error(raw: &mut Raw, pipeline: &[Vec<u8>]) -> String {
+    for part in pipeline {
+        raw.send(part).await.unwrap();
+        if !matches!(part.first(), Some(b'Q' | b'S')) {
+            continue;
+        }
+        loop {
+            let message = raw.receive().await.unwrap();
+            match message.kind {
+                b'E' => return error_in(&[message]).0,
+                b'Z' => break,
+                _ => {}
+            }
+        }
+    }
+    String::new()
+}
+
+/// PostgreSQL 18 answers a Query within a pipeline with ReadyForQuery, and keeps the implicit transaction open. A session that then
+/// waits for a global lock must not send a Sync, which would commit that transaction unchecked.
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn a_wait_after_a_query_in_a_pipeline_commits_nothing() {
+    let execute = |text| {
+        [message::parse("", text, &[]), message::bind("", "", &[], &[]), message::execute("", 0)].concat()
+    };
+    let query = |text| message::message(b'Q', &message::texts(&[text]));
+    let locked_write = "UPDATE t SET v = v + 1 WHERE id = 1";
+
+    // Each pipeline writes a free row and a locked one. A Query may come before and after the second write.
+    let mut pipelines = Vec::new();
+    for before in [Vec::new(), query("SELECT 1")] {
+        for write in [execute(locked_write), query(locked_write)] {
+            for after in [Vec::new(), query("SELECT 1")] {
+                let free_write = execute("UPDATE t SET v = v + 1 WHERE id = 2");
+                let sync = message::message(b'S', b"");
+                pipelines.push([free_write, before.clone(), write.clone(), after, sync]);
+            }
+        }
+    }
+
+    for has_reservations in [true, false] {
+        let mut fixture = PgFixture::private(Kind::Pg18);
+        if has_reservations {
+            fixture.proxy.shorten_lock_wait().unwrap();
+        } else {
+            fixture.proxy.lose_reservations().unwrap();
+        }
+        let schema = fixture.schema(Kind::Pg18, "wait_in_pipeline", TABLE).await;
+        let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
+        let rows = schema.dump().await;
+        for is_global in [false, true] {
+            for pipeline in &pipelines {
+                let text = String::from_utf8_lossy(&pipeline.concat()).into_owned();
+                let case = format!("reservations: {has_reservations}, global: {is_global}, {text:?}");
+                let mut writer = schema.raw(true).await.unwrap();
+                if is_global {
+                    writer.one("SELECT atone_begin('writer')").await.unwrap();
+                }
+                assert_eq!(first_error(&mut writer, pipeline).await, "55P03", "{case}");
+                assert_eq!(schema.dump().await, rows, "{case}");
+            }
+        }
+    }
+}
+
 #[tokio::test]
 async fn one_prepared_statement_serves_outside_and_inside() {
     for kind in Kind::postgres_versions() {

@@ -437,7 +437,7 @@ impl Link {
             let message = self.server.packets.message(LIMIT).await?;
             match message.tag {
                 b'Z' => {
-                    self.server.is_ready(message.body().first().copied().unwrap_or(FAILED));
+                    self.server.is_ready_in(&self.batch, message.body().first().copied().unwrap_or(FAILED));
                     return Ok(());
                 }
                 b'S' => self.record_parameters(parameter(message.body())),

@@ -369,7 +369,7 @@ impl Pipeline {
         let (ran, charge) = replies.finish();
         client.buffered = charge;
         match ran.ready.filter(|_| !self.unsynced) {
-            Some(status) => server.is_ready(status),
+            Some(status) => server.has_synced(status),
             None => server.has_flushed(ran.error.is_some()),
         }
         Ok(ran)

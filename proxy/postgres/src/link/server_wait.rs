@@ -3,7 +3,12 @@
 //! It must leave the server as it has found it. So it ends with a Sync only if the session's last message was one: otherwise the Sync
 //! would commit an implicit transaction. Its error fails the transaction, as the error of the client's statement is about to do.
 
-use super::{block::FAILED, pipeline::own_name, server::ServerConnection};
+use super::{
+    batch::Batch,
+    block::{FAILED, OPEN},
+    pipeline::own_name,
+    server::ServerConnection,
+};
 use crate::error;
 use atone_proxy_backend::WaitLockId;
 use atone_proxy_io::{
@@ -41,9 +46,19 @@ enum Ending {
 }
 
 impl ServerConnection {
-    /// A ReadyForQuery with this status has answered all that was sent.
-    pub(crate) fn is_ready(&mut self, status: u8) {
+    /// All messages have been answered, and the last was a Sync that has left this status.
+    pub(super) fn has_synced(&mut self, status: u8) {
         self.round_trip_ended((status != FAILED).then_some(Ending::Sync));
+    }
+
+    /// A ReadyForQuery with this status has answered all that was sent, which may have ended with a simple Query. PostgreSQL 18
+    /// keeps the batch's implicit transaction open after a Query, so that reply does not count as a Sync's.
+    pub(crate) fn is_ready_in(&mut self, batch: &Batch, status: u8) {
+        if status == OPEN && batch.survives_query() {
+            self.has_flushed(false);
+        } else {
+            self.has_synced(status);
+        }
     }
 
     /// All messages have been answered, and the last was no Sync.
@@ -51,7 +66,7 @@ impl ServerConnection {
         self.round_trip_ended((!has_failed).then_some(Ending::Flush));
     }
 
-    /// Whether something was sent since the last call of [`Self::is_ready`] or [`Self::has_flushed`].
+    /// Whether something was sent since the last call of [`Self::has_synced`] or [`Self::has_flushed`].
     pub(crate) fn has_sent_more(&self) -> bool {
         self.waits.sends != self.packets.sends()
     }

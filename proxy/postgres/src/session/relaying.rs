@@ -163,7 +163,7 @@ impl Session {
                 }
             }
             if tag == b'Z' && relay.pending.is_empty() {
-                link.server.is_ready(link.block.status());
+                link.server.is_ready_in(&link.batch, link.block.status());
             }
             let ends_ddl = txn.targets.must_announce_ddl() && relay.pending.is_empty();
             if (txn.reads.log.has_unreported() || ends_ddl) && tag == b'Z' {
