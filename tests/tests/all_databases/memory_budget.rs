@@ -119,7 +119,8 @@ async fn large_statements_are_refused_and_small_ones_go_on() {
             if charged_bytes(&shop) == 0 { Ok(()) } else { Err("some are not") }
         })
         .await;
-        let mut fitting = Tagged::holding(&shop, "BEGIN | UPDATE wide SET v = 1 WHERE id <= 20").await;
+        // PostgreSQL 18 returns both images of each row. Ten rows are then a reply of 2.2 MB, and their images count three times that.
+        let mut fitting = Tagged::holding(&shop, "BEGIN | UPDATE wide SET v = 1 WHERE id <= 10").await;
         assert!(charged_bytes(&shop) > 0, "{kind:?}");
         fitting.run("COMMIT").await.unwrap();
         fitting.decide("rollback").await;
