@@ -2,7 +2,7 @@
 
 use crate::shop::{Shop, pooled, run};
 use atone_tests::mysql::raw::Capabilities;
-use atone_tests::servers::{database::APP, postgres::SHOP};
+use atone_tests::servers::{Kind, database::APP, postgres::SHOP};
 use atone_tests::{mysql, postgres};
 
 const REQUESTS: usize = 30;
@@ -66,13 +66,15 @@ async fn on_mysql(shop: &Shop, xids: &[String]) {
     let connect = async || mysql::Raw::connect(port, APP, "shop", Capabilities::Old).await;
     let log = mysql::script::play(&script, connect).await.unwrap();
     assert!(!log.iter().any(|line| line.contains("atone:") || line.contains("Unknown prepared")), "{log:#?}");
-    // The server has prepared it once, and again after its last handle was closed.
+    // The server has prepared it once, and again after its last handle was closed. On MySQL the proxy also prepares it again whenever
+    // the second parameter changes between a string and a number: three times before the first count, and once for the long data.
+    let expected = if shop.kind == Kind::Maria { [1, 2] } else { [4, 6] };
     let values = |name: &'static str| {
         // The name is followed by the value's length, as `\x01`.
         log.iter().filter_map(move |line| line.split_once(name)?.1.get(4..)?.parse::<usize>().ok())
     };
     let requested = values("Com_stmt_prepare").zip(values("Com_stmt_reprepare")).map(|(all, own)| all - own);
-    assert_eq!(Vec::from_iter(requested), [1, 2], "{log:#?}");
+    assert_eq!(Vec::from_iter(requested), expected, "{log:#?}");
 }
 
 async fn on_postgres(shop: &Shop, xids: &[String]) {
