@@ -2,7 +2,7 @@
 
 use super::{
     link::{End, Link},
-    plan::{Plan, Sql},
+    plan::{Kind, Plan, Sql},
     settings::Settings,
     sql_prepare::{executed_in, executed_sql},
     statement::Statement,
@@ -84,7 +84,10 @@ pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &State
         return Reach::Everything;
     }
     let plan = &sql.plan;
-    let reads = executes && plan.is_plain_read() && !plan.may_lock();
+    let reads = executes
+        && plan.facts().kind == Kind::Read
+        && plan.calls_no_stored_function(link.mysql.is_mariadb())
+        && !plan.may_lock();
     if reads && !link.mysql.catalog.had_writing_views() {
         return Reach::only([].into());
     }

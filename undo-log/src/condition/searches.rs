@@ -7,7 +7,7 @@ use super::{Conditions, Restriction, results::named_item};
 use crate::{
     outline::{Conjunct, Outline, conjuncts},
     table::Table,
-    token::{Cursor, Kind, parameter_index},
+    token::{Cursor, Dialect, Kind, parameter_index},
 };
 use std::collections::BTreeSet;
 
@@ -157,6 +157,15 @@ fn word(tokens: Cursor<'_>, at: usize) -> String {
     unquoted(tokens.one(at).text())
 }
 
+/// Whether an operand converts literals to a binary key on MySQL, as `UUID_TO_BIN('…', 1)` does. A server without that function
+/// evaluates no condition with it.
+fn is_binary_key(operand: Cursor<'_>) -> bool {
+    let is_literal =
+        |one: &Cursor<'_>| one.len() == 1 && matches!(one.kind(0), Some(Kind::Number | Kind::String));
+    operand.dialect() == Dialect::MySql
+        && operand.arguments_of("UNHEX UUID_TO_BIN").is_some_and(|arguments| arguments.iter().all(is_literal))
+}
+
 fn is_search(statement: Cursor<'_>) -> bool {
     statement.indexes().any(|at| {
         statement.is(at, "UPDATE DELETE")
@@ -200,6 +209,9 @@ impl Scope<'_> {
     }
 
     fn value(&self, operand: Cursor<'_>) -> Value {
+        if is_binary_key(operand) {
+            return Value::Known(operand.text().into());
+        }
         let unsigned = operand.skip(usize::from(operand.is_punct(0, b'-')));
         let is_cast = unsigned.len() == 4 && unsigned.is_punct(1, b':') && unsigned.is_name(3);
         if unsigned.len() != 1 && !is_cast {

@@ -169,6 +169,8 @@ fn a_search_gets_the_arguments_that_stay_constant() {
         ("CALL p(1, 2)", "DELETE FROM t WHERE id = x OR a = y", ""),
         ("CALL p(1, 2)", "DELETE FROM t WHERE id <= x AND a = y + 1 AND NOT b = y", ""),
         ("CALL p(1, 2)", "UPDATE t, u SET a = 1 WHERE u.id = x", ""),
+        ("CALL p(UNHEX('ab'), 2)", "DELETE FROM t WHERE id = x AND a = UNHEX(y)", "(id = UNHEX('ab'))"),
+        ("CALL p(1, 2)", "DELETE FROM t WHERE id = UNHEX('ab') + 1 AND a = shop.UNHEX('ab')", ""),
     ] {
         let routine = mysql::capture::routine(body, mode, &["x".into(), "y".into()]);
         let named = |name: &str| {

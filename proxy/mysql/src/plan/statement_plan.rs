@@ -316,6 +316,15 @@ impl Plan {
         self.names().is_some_and(|names| names.called.is_empty())
     }
 
+    /// Like [`Self::calls_only_built_ins`], for one kind of server. MySQL has `UUID_TO_BIN` built in, and on MariaDB it would be a
+    /// stored function.
+    pub(crate) fn calls_no_stored_function(&self, is_mariadb: bool) -> bool {
+        let is_built_in = |name: &String| name.eq_ignore_ascii_case("UUID_TO_BIN") && !is_mariadb;
+        self.names().is_some_and(|names| names.called.iter().all(is_built_in))
+            && !self.says(b".UUID_TO_BIN")
+            && !self.says(b"`UUID_TO_BIN")
+    }
+
     /// The table of a write that names only one target.
     pub(crate) fn sole_target(&self) -> Option<&TableName> {
         self.lazy.sole_target.get_or_init(|| sole_target_of(self.outline().ok()?)).as_ref()

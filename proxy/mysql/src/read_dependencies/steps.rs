@@ -108,8 +108,9 @@ pub(crate) async fn before_statement(
 
     // A procedure may write first, and then commit.
     let role = plan.role();
-    let only_reads =
-        |executed: Sql| executed.plan.role() == Role::Read && executed.plan.calls_only_built_ins();
+    let only_reads = |executed: Sql| {
+        executed.plan.role() == Role::Read && executed.plan.calls_no_stored_function(link.mysql.is_mariadb())
+    };
     tx.reads.may_have_written |= role == Role::Write && !executed_sql(link, plan).is_some_and(only_reads);
     if tx.reads.log.concerns_commit(tx.xid())
         && may_commit(link, statement)

@@ -48,13 +48,7 @@ impl RowsRead {
         let command = &statement.command;
         let sql = link.sql_under(&statement.sql, settings);
         let params = if link.reads_as(command, settings) { link.params_of(command) } else { None };
-        // MySQL has this function built in. On MariaDB it would be a stored one.
-        let is_built_in =
-            |name: &String| name.eq_ignore_ascii_case("UUID_TO_BIN") && !link.mysql.is_mariadb();
-        let calls_only_built_ins = sql.plan.names().is_some_and(|names| names.called.iter().all(is_built_in))
-            && !sql.plan.says(b".UUID_TO_BIN")
-            && !sql.plan.says(b"`UUID_TO_BIN");
-        if settings.unreadable.is_some() || !calls_only_built_ins {
+        if settings.unreadable.is_some() || !sql.plan.calls_no_stored_function(link.mysql.is_mariadb()) {
             return Ok(None);
         }
         // Without its values or conditions, the caller waits for the writers of any row.
