@@ -3,7 +3,7 @@
 //! The full tier runs each scenario in all of [`Form::pairwise`], and the others in one.
 
 use super::case::{Case, ReadingClient, prepare_server};
-use super::fixture::{Fixture, ReaderError, is_retryable, roll_back};
+use super::fixture::{EVENT_TABLE, Fixture, ReaderError, is_retryable, roll_back};
 use super::forms::{Form, WriteTarget};
 use super::selection;
 use super::wrapping::Wrapping;
@@ -98,8 +98,11 @@ pub(crate) struct Scenario {
 }
 
 pub(crate) async fn each_scenario_ends_alike_in_all_forms(database: Database) {
-    let (fixture, mut direct) = Fixture::on(database, &[], "").await;
+    let (fixture, mut direct) = Fixture::on(database, &[EVENT_TABLE], "").await;
     prepare_server(&fixture, &mut direct).await;
+    // A write through a view or by EXECUTE takes a shortcut while the database has no undecided row. It then waits for any that
+    // appears, also for another case's (`rare-cases.md`). One unrelated row keeps that timing from deciding the result.
+    let mut bystander = fixture.writer("INSERT INTO event_marker VALUES (1)").await;
     let run = async |(number, (scenario, form)): (usize, (Scenario, Form))| {
         let mut case = Box::pin(Case::create(&fixture, number, form)).await;
         let played = Box::pin(scenario.play(&fixture, &mut case, form)).await;
@@ -115,6 +118,7 @@ pub(crate) async fn each_scenario_ends_alike_in_all_forms(database: Database) {
         failures.record(case, result);
     }
     failures.assert_none();
+    roll_back(&mut bystander).await.unwrap();
 }
 
 /// The scenarios of this run, each with a form.
