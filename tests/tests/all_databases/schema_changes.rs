@@ -132,14 +132,17 @@ async fn a_mysql_branch_sends_no_catalog_query_and_no_control_statement() {
 #[tokio::test]
 #[ignore = "extended tier"]
 async fn a_tagged_read_and_insert_send_no_catalog_query() {
-    let shop = Shop::start(Kind::MySql).await;
-    let (mut first, mut app, mut admin) = (shop.app().await, shop.app().await, shop.admin().await);
+    let mut shop = Shop::start(Kind::MySql).await;
+    let mut admin = shop.admin().await;
     for setup in
         ["TRUNCATE mysql.general_log", "SET GLOBAL log_output = 'TABLE'", "SET GLOBAL general_log = ON"]
     {
         admin.query(setup).await.unwrap();
     }
+    // A proxy reads the routines in the background when it starts. The log must have that query, to show that the pattern fits.
     let begun = Instant::now();
+    shop.proxy.restart().unwrap();
+    let (mut first, mut app) = (shop.app().await, shop.app().await);
     for id in 100..200 {
         let xid = first.query("SELECT atone_begin()").await.unwrap().remove(0).remove(0);
         let insert = format!("INSERT INTO t (id, v) VALUES ({id}, 1)");
