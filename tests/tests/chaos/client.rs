@@ -71,6 +71,16 @@ pub(crate) struct Attempt {
     pub message_key: Option<String>,
 }
 
+/// Whether the clients avoid waits that only a timeout ends. There are few accounts, so soon all clients wait behind one such wait.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Conduct {
+    /// Transfers write the databases in any order, and so can deadlock through prepared XA branches. A transfer that loses its
+    /// connection keeps its locks.
+    Careless,
+    /// Transfers write the databases in one order, and roll back after a lost connection. A pause in the commits is then Atone's.
+    Careful,
+}
+
 /// The idle sessions of one database, each with its proxy.
 type Pool = VecDeque<(usize, Session)>;
 
@@ -84,12 +94,13 @@ pub(crate) struct Workload {
     closed: Arc<AtomicBool>,
     commits: Arc<AtomicU64>,
     first_item: u64,
+    conduct: Conduct,
     /// The time of the last commit, and the longest gap between commits.
     gap: Arc<Mutex<(Instant, Duration)>>,
 }
 
 impl Workload {
-    pub(crate) fn open(cluster: &Cluster) -> Self {
+    fn open(cluster: &Cluster, conduct: Conduct) -> Self {
         let (ports, service) = (cluster.ports.clone(), cluster.service.clone());
         let coordinators = cluster.coordinators.iter().map(Coordinator::api).collect();
         let gap = Arc::new(Mutex::new((Instant::now(), Duration::ZERO)));
@@ -101,6 +112,7 @@ impl Workload {
             closed: Arc::default(),
             commits: Arc::default(),
             first_item: rand::random_range(0..stock::ITEMS),
+            conduct,
             gap,
         }
     }
@@ -163,6 +175,11 @@ impl Workload {
             if let (Seen::Committed, Work::Transfer { .. }) = (seen, attempt.work) {
                 client.workload.committed();
             }
+            if let (Seen::Nothing, Work::Transfer { .. }) = (seen, attempt.work)
+                && client.workload.conduct == Conduct::Careful
+            {
+                client.request_rollback(attempt.id.clone()).await;
+            }
             attempts.push(Attempt { seen, ..attempt });
         }
         attempts
@@ -177,8 +194,8 @@ pub(crate) struct Clients {
 
 impl Clients {
     /// Starts the clients.
-    pub(crate) fn enter(cluster: &Cluster, random: &mut StdRng) -> Self {
-        let workload = Workload::open(cluster);
+    pub(crate) fn enter(cluster: &Cluster, random: &mut StdRng, conduct: Conduct) -> Self {
+        let workload = Workload::open(cluster, conduct);
         let working = (0..CLIENTS).map(|_| tokio::spawn(workload.clone().work(random.random()))).collect();
         Self { workload, working }
     }
@@ -242,6 +259,15 @@ impl Client {
         } else {
             self.transfer(begun).await
         }
+    }
+
+    /// Has the leader roll a transfer back, unless it has committed. If there is no leader, the timeout does the same.
+    async fn request_rollback(&mut self, xid: String) {
+        let nodes = self.workload.coordinators.clone();
+        // A follower only redirects the request.
+        tokio::task::spawn_blocking(move || nodes.iter().any(|node| node.rollback(&xid).is_ok()))
+            .await
+            .unwrap();
     }
 
     fn any_side(&mut self) -> usize {
@@ -326,6 +352,9 @@ impl Client {
         let mut sides = vec![0, 1, 2];
         sides.shuffle(&mut self.random);
         sides.truncate(self.random.random_range(2..=3));
+        if self.workload.conduct == Conduct::Careful {
+            sides.sort_unstable();
+        }
         let form = Form::nth(self.random.random());
         let xid = self.query(sides[0], &form.begin("chaos", TIMEOUT_MS)).await?;
         for side in &sides {

@@ -1,6 +1,6 @@
 //! Which faults a run injects, in which order, and under which load.
 
-use crate::client::Clients;
+use crate::client::{Clients, Conduct};
 use crate::cluster::Cluster;
 use crate::faults::Fault;
 use crate::orders::Orders;
@@ -52,7 +52,7 @@ impl Schedule {
         end: Instant,
         report: &mut Report,
     ) -> Result<()> {
-        let clients = self.has_transfers.then(|| Clients::enter(cluster, random));
+        let clients = self.has_transfers.then(|| Clients::enter(cluster, random, Conduct::Careless));
         let orders = cluster.has_sick_proxy().then(|| Orders::start(cluster));
         report.growth.restart_count();
         while Instant::now() < end {

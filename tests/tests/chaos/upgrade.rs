@@ -1,7 +1,7 @@
 //! A rolling upgrade from a previous release under load, in the documented order: followers, leader, then proxies. Each
 //! step waits until the previous process is up.
 
-use crate::client::{Clients, Workload};
+use crate::client::{Clients, Conduct, Workload};
 use crate::cluster::Cluster;
 use crate::report::Report;
 use atone_tests::api::atone;
@@ -22,7 +22,7 @@ pub(crate) async fn upgrade(
     report: &mut Report,
 ) -> Result<()> {
     let new = binaries(Profile::OWN)?;
-    let clients = Clients::enter(cluster, random);
+    let clients = Clients::enter(cluster, random, Conduct::Careful);
     note(report, "the previous release".to_owned(), &clients.workload).await;
     let mut old: Vec<usize> = (0..cluster.coordinators.len()).collect();
     while !old.is_empty() {
