@@ -91,6 +91,8 @@ async fn the_younger_of_two_coordinator_waiters_is_the_victim() {
         let schema = schema(kind, "deadlock_global", TABLE).await;
         let (mut one, mut two) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         let first = one.one("SELECT atone_begin()").await.unwrap();
+        // An xid has the millisecond of its begin. Within one millisecond, its random bits would decide which is younger.
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
         let second = two.one("SELECT atone_begin()").await.unwrap();
         for (session, id) in [(&mut one, 1), (&mut two, 2)] {
             assert_eq!(error_of(session, "SET atone.lock_wait = '3s'").await, Default::default());
