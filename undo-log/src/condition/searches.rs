@@ -157,8 +157,8 @@ fn word(tokens: Cursor<'_>, at: usize) -> String {
     unquoted(tokens.one(at).text())
 }
 
-/// Whether an operand converts literals to a binary key on MySQL, as `UUID_TO_BIN('…', 1)` does. A server without that function
-/// evaluates no condition with it.
+/// Whether an operand converts literals to a binary key on MySQL, as `UUID_TO_BIN('…', 1)` does. On MariaDB that name would be
+/// a stored function. The proxy never evaluates such a condition there, and assumes that the row matches.
 fn is_binary_key(operand: Cursor<'_>) -> bool {
     let is_literal =
         |one: &Cursor<'_>| one.len() == 1 && matches!(one.kind(0), Some(Kind::Number | Kind::String));

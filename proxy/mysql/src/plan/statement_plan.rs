@@ -319,10 +319,18 @@ impl Plan {
     /// Like [`Self::calls_only_built_ins`], for one kind of server. MySQL has `UUID_TO_BIN` built in, and on MariaDB it would be a
     /// stored function.
     pub(crate) fn calls_no_stored_function(&self, is_mariadb: bool) -> bool {
-        let is_built_in = |name: &String| name.eq_ignore_ascii_case("UUID_TO_BIN") && !is_mariadb;
-        self.names().is_some_and(|names| names.called.iter().all(is_built_in))
-            && !self.says(b".UUID_TO_BIN")
-            && !self.says(b"`UUID_TO_BIN")
+        const FUNCTION: &str = "uuid_to_bin";
+        if self.calls_only_built_ins() {
+            return true;
+        }
+        if is_mariadb || !self.names().is_some_and(|names| names.called.iter().all(|name| name == FUNCTION)) {
+            return false;
+        }
+        // With quotes or a schema, that name may mean a stored function on MySQL too.
+        let Ok(outline) = self.outline() else { return false };
+        let tokens = outline.cursor();
+        let has_name = |at: &usize| tokens.lower_name(*at).as_deref() == Some(FUNCTION);
+        tokens.indexes().filter(has_name).all(|at| tokens.is(at, FUNCTION))
     }
 
     /// The table of a write that names only one target.

@@ -303,3 +303,21 @@ async fn a_cached_plan_decides_as_a_fresh_one_does() {
     }
     assert!(differences.is_empty(), "with and without a template:\n{}", differences.join("\n"));
 }
+
+#[test]
+fn only_a_plain_call_of_uuid_to_bin_on_mysql_is_built_in() {
+    let plans = Plans::new(Arc::default());
+    for (call, is_built_in) in [
+        ("UUID_TO_BIN(?)", true),
+        ("uuid_to_bin(?, 1)", true),
+        ("shop.UUID_TO_BIN(?)", false),
+        ("shop . UUID_TO_BIN(?)", false),
+        ("shop./* a comment */UUID_TO_BIN(?)", false),
+        ("`UUID_TO_BIN`(?)", false),
+        ("UUID_TO_BIN(f(?))", false),
+    ] {
+        let plan = plans.read(format!("SELECT n FROM stock WHERE id = {call}").into(), None).plan;
+        assert_eq!(plan.calls_no_stored_function(false), is_built_in, "{call}");
+        assert!(!plan.calls_no_stored_function(true), "{call}");
+    }
+}
