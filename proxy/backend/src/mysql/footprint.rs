@@ -198,12 +198,14 @@ pub(super) async fn read(
     mariadb: bool,
 ) -> Result<Footprint, mysql_async::Error> {
     let mut all = Footprint::default();
-    let tables: Vec<(String, String)> = conn
+    let objects: Vec<(bool, String, String)> = conn
         .query(format!(
-            "SELECT TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA {OURS}"
+            "SELECT FALSE, ROUTINE_SCHEMA, ROUTINE_NAME FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA {OURS} \
+             UNION ALL SELECT TRUE, TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA {OURS}"
         ))
         .await?;
-    for (schema, table) in tables {
+    let listed = BTreeSet::from_iter(objects.iter().map(|(_, schema, name)| lower(schema, name)));
+    for (_, schema, table) in objects.into_iter().filter(|(is_table, ..)| *is_table) {
         let full = format!("{schema}.{table}");
         all.tables.entry(lower(&schema, &table)).or_default().insert(full);
     }
@@ -254,7 +256,10 @@ pub(super) async fn read(
         let is_implied = kind == "TRIGGER" || kind == "VIEW";
         let parameters = parameters.remove(&(named.clone(), kind)).unwrap_or_default();
         all.routines.entry(named.clone()).or_default().push((routine(&text, mode, &parameters), is_implied));
-        all.bodies.entry(named).or_default().push(body);
+        // An object that is newer than the list may use tables that are not on it. It stays unknown, so its name causes another read.
+        if listed.contains(&named) {
+            all.bodies.entry(named).or_default().push(body);
+        }
     }
     while let Some(at) = procedures.iter().position(|(_, names)| all.commits(names)) {
         all.committing.insert(procedures.swap_remove(at).0);

@@ -316,13 +316,17 @@ impl MySql {
 
     /// Whether a statement with these names may reach a SELECT or UPDATE in a view, routine or trigger.
     pub async fn runs_queries(&self, names: &Names, schema: Option<&str>) -> Result<bool, BackendError> {
-        let words = self.footprint(names, schema).await?.words_reached(names, schema);
+        let words = self.words_reached(names, schema).await?;
         Ok(words.is_none_or(|words| words.contains("select") || words.contains("update")))
     }
 
     /// The words and user variables of the views, routines and triggers that it may reach. None if they are unknown.
-    pub async fn words_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<String>> {
-        self.footprint(names, schema).await.ok()?.words_reached(names, schema)
+    pub async fn words_reached(
+        &self,
+        names: &Names,
+        schema: Option<&str>,
+    ) -> Result<Option<BTreeSet<String>>, BackendError> {
+        Ok(self.footprint(names, schema).await?.words_reached(names, schema))
     }
 
     /// The searches of a statement, of which one may be given apart as `more`, and of the routines and triggers that it may reach.
@@ -332,11 +336,8 @@ impl MySql {
         schema: Option<&str>,
         calls: &Routine,
         more: Option<Search>,
-    ) -> BTreeSet<Search> {
-        self.footprint(names, schema)
-            .await
-            .map(|known| known.searches_reached(names, schema, calls, more))
-            .unwrap_or_default()
+    ) -> Result<BTreeSet<Search>, BackendError> {
+        Ok(self.footprint(names, schema).await?.searches_reached(names, schema, calls, more))
     }
 
     /// Whether a statement with these names may call a procedure that commits. True if the catalog cannot be

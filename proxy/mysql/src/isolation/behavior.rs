@@ -8,6 +8,7 @@ use crate::{
     sql_prepare::executed_in,
     transaction::Trace,
 };
+use atone_proxy_backend::BackendError;
 use atone_proxy_io::wire::mysql::{params::Param, reply::OkPacket};
 use atone_undo_log::{condition::Search, mysql::capture::searches_and_calls};
 use std::collections::BTreeSet;
@@ -56,43 +57,42 @@ impl Behavior {
         sql: &Sql,
         params: Vec<Param>,
         own_rows: OwnRows,
-    ) -> Self {
-        let known = async {
-            let settings = settings?;
-            let mysql = &link.mysql;
-            let own = link.sql_under(sql, settings);
-            let (sql, schema) = executed_in(link, &own.plan, settings).unwrap_or((own, &settings.schema));
-            let schema = schema.as_ref().map(|schema| schema.to_lowercase());
-            let plan = &sql.plan;
-            let objects = plan.objects()?;
-            let inner = mysql.words_reached(objects, schema.as_deref()).await?;
-            let mut behavior = Self::of_plan(plan, &inner)?;
-            let searches_itself = own_rows == OwnRows::Unplanned
-                && (plan.says(b"UPDATE") || plan.says(b"DELETE") || plan.may_lock());
-            if !inner.is_empty() || searches_itself {
-                // The routines that it calls may search by its values. Without those, any row of their tables may match.
-                let sql = link.frontend.plans.in_utf8(&sql, settings);
-                let values = Values::of(&sql, params, 0..0, settings);
-                let literals = values.as_ref().map_or(&[][..], |values| values.literals());
-                let mut own =
-                    searches_and_calls(&String::from_utf8_lossy(sql.plan.text()), settings.mode, literals);
-                let is_unknown = searches_itself
-                    && behavior.skips.is_none()
-                    && !plan.outline().is_ok_and(|outline| outline.blocks().is_ok());
-                if is_unknown || !searches_itself {
-                    own = own.only_calls();
-                }
-                let anywhere = is_unknown.then(|| Search::anywhere(objects.all.clone()));
-                behavior.searches = mysql.searches_reached(objects, schema.as_deref(), &own, anywhere).await;
-            }
-            // MySQL ignores SKIP LOCKED in a function.
-            let is_call = plan.starts_with(&["CALL"]);
-            if !(mysql.is_mariadb() || is_call || objects.called.is_empty() || plan.has_skip_locked()) {
-                behavior.skips = None;
-            }
-            Some(behavior)
+    ) -> Result<Self, BackendError> {
+        let Some(settings) = settings else { return Ok(Self::default()) };
+        let mysql = &link.mysql;
+        let own = link.sql_under(sql, settings);
+        let (sql, schema) = executed_in(link, &own.plan, settings).unwrap_or((own, &settings.schema));
+        let schema = schema.as_ref().map(|schema| schema.to_lowercase());
+        let plan = &sql.plan;
+        let Some(objects) = plan.objects() else { return Ok(Self::default()) };
+        let Some(inner) = mysql.words_reached(objects, schema.as_deref()).await? else {
+            return Ok(Self::default());
         };
-        known.await.unwrap_or_default()
+        let Some(mut behavior) = Self::of_plan(plan, &inner) else { return Ok(Self::default()) };
+        let searches_itself = own_rows == OwnRows::Unplanned
+            && (plan.says(b"UPDATE") || plan.says(b"DELETE") || plan.may_lock());
+        if !inner.is_empty() || searches_itself {
+            // The routines that it calls may search by its values. Without those, any row of their tables may match.
+            let sql = link.frontend.plans.in_utf8(&sql, settings);
+            let values = Values::of(&sql, params, 0..0, settings);
+            let literals = values.as_ref().map_or(&[][..], |values| values.literals());
+            let mut own =
+                searches_and_calls(&String::from_utf8_lossy(sql.plan.text()), settings.mode, literals);
+            let is_unknown = searches_itself
+                && behavior.skips.is_none()
+                && !plan.outline().is_ok_and(|outline| outline.blocks().is_ok());
+            if is_unknown || !searches_itself {
+                own = own.only_calls();
+            }
+            let anywhere = is_unknown.then(|| Search::anywhere(objects.all.clone()));
+            behavior.searches = mysql.searches_reached(objects, schema.as_deref(), &own, anywhere).await?;
+        }
+        // MySQL ignores SKIP LOCKED in a function.
+        let is_call = plan.starts_with(&["CALL"]);
+        if !(mysql.is_mariadb() || is_call || objects.called.is_empty() || plan.has_skip_locked()) {
+            behavior.skips = None;
+        }
+        Ok(behavior)
     }
 
     /// `inner`: the words of what it reaches. None if the text cannot be read.

@@ -92,8 +92,7 @@ pub(crate) async fn is_locking_read(link: &mut Link, sql: &Sql) -> Result<bool, 
 pub(crate) async fn skips_locked(link: &Link, sql: &Sql) -> bool {
     Box::pin(Behavior::of(link, link.settings.current().map(Arc::as_ref), sql, Vec::new(), OwnRows::Awaited))
         .await
-        .skips
-        .is_some()
+        .is_ok_and(|behavior| behavior.skips.is_some())
 }
 
 /// One run of a statement whose `reach` was computed from settings that may be only `predicted`.
@@ -141,7 +140,11 @@ async fn run_reaching(
     let settings = predicted.or(current.as_deref()).filter(|_| reach != Reach::Everything);
     let arguments = link.params_of(command).unwrap_or_default();
     let own_rows = if tx.miss_check.is_some() { OwnRows::Awaited } else { OwnRows::Unplanned };
-    let behavior = Box::pin(Behavior::of(link, settings, &statement.sql, arguments, own_rows)).await;
+    let behavior = match Box::pin(Behavior::of(link, settings, &statement.sql, arguments, own_rows)).await {
+        Ok(behavior) => behavior,
+        // Without its searches, no later check would notice a row that it misses.
+        Err(error) => return link.fail(&ClientError::backend(&error)).await.map(answered),
+    };
     // LOAD DATA requests a file midway, so its reply cannot be buffered.
     let is_checked_at_once = (behavior.is_claim || Box::pin(returns_locked_rows(link, &statement.sql)).await)
         && !may_load(plan.text());

@@ -10,6 +10,7 @@
 //! | `time_conditions` | Loads whose condition no longer holds at the commit. |
 //! | `later_saves` | Writes that follow a load in a later transaction. |
 //! | `indirect_writes` | Local writes that must find a hidden row, although they do not name its table plainly. |
+//! | `new_objects` | The same, through an object that was created while a proxy read the catalog. |
 //! | `unprotected` | The manual's list of reads that make no dependency. |
 //! | `faults` | A lost leader, and a blocked rollback. |
 //! | `batches` | Loads beside thousands of undecided rows. |
@@ -26,6 +27,7 @@ mod forms;
 mod indirect_writes;
 mod later_saves;
 mod names;
+mod new_objects;
 mod results;
 mod scenarios;
 mod selection;
