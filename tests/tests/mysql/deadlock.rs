@@ -70,6 +70,8 @@ async fn a_locking_read_can_be_the_deadlock_victim() {
         for reader_is_younger in [true, false] {
             let (mut one, mut two) = (schema.app(kind).await, schema.app(kind).await);
             let first = sql::begin(&mut one).await.unwrap();
+            // An xid has the millisecond of its begin. Within one millisecond, its random bits would decide which is younger.
+            tokio::time::sleep(std::time::Duration::from_millis(2)).await;
             two.query_drop(atone_tests::form::BEGIN_NOT_STRICT).await.unwrap();
             for conn in [&mut one, &mut two] {
                 conn.query_drop("SET @atone_lock_wait_ms = 3000").await.unwrap();
