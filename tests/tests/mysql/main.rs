@@ -34,6 +34,7 @@ mod isolation;
 mod joined_writes;
 mod keyless;
 mod keys;
+mod killed_commands;
 mod local_ddl;
 mod local_edge_cases;
 mod local_sessions;

@@ -10,7 +10,7 @@ use super::{
     trailing::{keys_after, trailing_queries, trailing_results},
 };
 use crate::{
-    error::{INTERRUPTED, TOO_LARGE},
+    error::{INTERRUPTED, STOPPED, TOO_LARGE},
     link::{End, Link, QueryResult, log_unchecked_commit, raise_again, settings_query, store_settings},
     statement::Statement,
 };
@@ -53,7 +53,9 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     if reads_settings {
         store_settings(link, &results.remove(usize::from(autocommit)));
     }
-    let failed = results.iter().find_map(QueryResult::error).cloned();
+    // A kill ends only one query. A later error, such as a deadlock, may have ended the transaction, so it is the one to report.
+    let errors = results.iter().filter_map(QueryResult::error);
+    let failed = errors.min_by_key(|error| STOPPED.contains(&error.code)).cloned();
     // The write would wait for the same row a second time.
     let interrupted =
         failed.as_ref().is_some_and(|error| error.code == TIMED_OUT) && stop_waiting(link).await;
@@ -87,14 +89,15 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
             KeyedOutcome::of(plan, queries, QueryResult::Ok(ok, payload), behind)
         }
         // The transaction had already ended.
-        (QueryResult::Error(error), None) if barred && error.code == READ_ONLY => {
+        (QueryResult::Error(error), None) if barred => {
             link.roll_back().await?;
-            Ok(KeyedOutcome::Unreadable)
+            match error.code {
+                READ_ONLY => Ok(KeyedOutcome::Unreadable),
+                _ => KeyedOutcome::of(plan, Vec::new(), QueryResult::Error(error), behind),
+            }
         }
         // The proxy's query failed, and the client's statement would have hit the same error.
-        (QueryResult::Error(error), Some(first))
-            if barred && error.code == READ_ONLY || interrupted && error.code == INTERRUPTED =>
-        {
+        (QueryResult::Error(error), Some(first)) if barred || interrupted && error.code == INTERRUPTED => {
             if barred && !autocommit {
                 // The latch would also apply to the client's next statement.
                 link.server.roll_back().await?;

@@ -252,8 +252,10 @@ impl ServerConnection {
         Ok(())
     }
 
-    /// Rolls the transaction back. On MariaDB a killed ROLLBACK may leave it open, and the next BEGIN would
-    /// commit it. So it is retried, and finally the connection is closed.
+    /// Rolls the transaction back, and clears the characteristics that were set for it, such as READ ONLY.
+    ///
+    /// On MariaDB a killed ROLLBACK may have done neither, so it is retried. If the transaction is still open at the end, the
+    /// connection is closed, because the next BEGIN would commit it.
     pub(crate) async fn roll_back(&mut self) -> io::Result<QueryResult> {
         for _ in 0..MAX_ROLLBACKS {
             if let Some(OpenXa { name, .. }) = &self.xa {
@@ -268,10 +270,10 @@ impl ServerConnection {
             if !result.was_stopped() {
                 return Ok(result);
             }
-            let result = self.ping().await?;
-            if matches!(&result, QueryResult::Ok(ok, _) if ok.status & IN_TRANS == 0) {
-                return Ok(result);
-            }
+        }
+        let result = self.ping().await?;
+        if self.xa.is_none() && matches!(&result, QueryResult::Ok(ok, _) if ok.status & IN_TRANS == 0) {
+            return Ok(result);
         }
         self.packets.close().await;
         Err(io::Error::new(io::ErrorKind::ConnectionAborted, "every ROLLBACK was killed"))
