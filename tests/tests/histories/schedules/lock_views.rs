@@ -42,7 +42,11 @@ impl LockViews {
 
     pub(crate) async fn in_database(&mut self) -> Vec<u64> {
         let sql = match self.kind {
-            Kind::Pg15 | Kind::Pg18 => "SELECT pid FROM pg_locks WHERE NOT granted",
+            // The proxy makes a session wait for an advisory lock with two keys whenever it waits for the coordinator, even for its
+            // election. Only the coordinator's list tells whether that is a wait for a global lock.
+            Kind::Pg15 | Kind::Pg18 => {
+                "SELECT pid FROM pg_locks WHERE NOT granted AND NOT (locktype = 'advisory' AND objsubid = 2)"
+            }
             Kind::MySql => {
                 "SELECT processlist_id FROM performance_schema.data_lock_waits \
                  JOIN performance_schema.threads ON thread_id = requesting_thread_id"

@@ -338,15 +338,11 @@ fn follows_statement(trace: &Trace, event: &Event) -> bool {
     trace.of(event.number()).any(|earlier| earlier.start < event.start && earlier.step.statement().is_some())
 }
 
-/// Whether its transaction was waiting during the election. A new leader has no queues. The waiter keeps its place only if the
+/// Whether its transaction was waiting when the election began. A new leader has no queues. The waiter keeps its place only if the
 /// holder's proxy reaches that leader before its own does.
 fn has_waited_through_election(trace: &Trace, refusal: &Event) -> bool {
-    let Some((begun, _)) = trace.election else { return false };
-    // A `BEGIN` needs no leader, so the election is still going on when the step after it starts.
-    let first = trace.events.iter().find(|event| event.start >= begun && event.step.action != Action::Begin);
-    let is_during =
-        |event: &Event| event.runs_at(begun) || first.is_some_and(|first| event.runs_at(first.start));
-    trace.of(refusal.number()).any(|event| event.waited() && is_during(event))
+    let Some((tick, _)) = trace.election else { return false };
+    trace.of(refusal.number()).any(|event| event.waited() && event.runs_at(tick))
 }
 
 /// Whether two steps waited at once. They can wake together, and the server may then serve either first.
