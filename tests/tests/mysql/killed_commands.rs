@@ -5,6 +5,7 @@
 
 use crate::local_writes::{TABLES, holding, value};
 use atone_tests::fixture::{Fixture, Schema};
+use atone_tests::mysql::packet::framed;
 use atone_tests::servers::atone::Section;
 use atone_tests::servers::{Database, Forwarder, Kind, Proxy};
 use atone_tests::sql;
@@ -68,7 +69,7 @@ impl Writer {
                 return frame;
             }
             match shared.lock().unwrap().replacement(&text) {
-                Some(sql) => [&(sql.len() + 1).to_le_bytes()[..3], &[0, COM_QUERY], sql.as_bytes()].concat(),
+                Some(sql) => framed(0, &[&[COM_QUERY], sql.as_bytes()].concat()),
                 None => frame,
             }
         };
