@@ -26,6 +26,9 @@ jobs:
       options: --init --privileged --shm-size 8g
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The test of the rolling upgrade builds the previous release from its commit.
+          fetch-depth: 0
       - uses: actions/setup-go@v5
         with:
           go-version: stable

@@ -139,6 +139,39 @@ func TestACommitThatFailsForAnUndoneReadIsRetried(t *testing.T) {
 	}
 }
 
+func TestACallWithoutAnAcknowledgementFailsUnlessStrictModeIsTurnedOff(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+	defer server.Close()
+	forwarding, err := Transport(server.Client().Transport, "127.0.0.1")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var callError error
+	ignoreCallError := func(ctx context.Context) error {
+		request, err := http.NewRequestWithContext(ctx, "POST", server.URL, nil)
+		if err != nil {
+			return err
+		}
+		var response *http.Response
+		if response, callError = forwarding.RoundTrip(request); callError == nil {
+			return response.Body.Close()
+		}
+		return nil
+	}
+	client := withoutOwner(&recorder{})
+
+	err = client.Transaction(context.Background(), Options{}, ignoreCallError)
+	if !errors.Is(err, ErrRolledBack) || callError == nil || !strings.Contains(callError.Error(), "make it a participant") {
+		t.Errorf("by default: the block got %v, and the call %v", err, callError)
+	}
+
+	defer SetStrict(true)
+	SetStrict(false)
+	if err := client.Transaction(context.Background(), Options{}, ignoreCallError); err != nil || callError != nil {
+		t.Errorf("without strict mode: the block got %v, and the call %v", err, callError)
+	}
+}
+
 func TestAPanicRollsBack(t *testing.T) {
 	base := &recorder{}
 	defer func() {

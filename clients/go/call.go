@@ -99,7 +99,7 @@ func (c *Call) Answered(answer Answer) error {
 	if answer.HasJoined {
 		return nil
 	}
-	const advice = "did not confirm that it joined the global transaction; make it a participant"
+	const advice = "did not confirm that it joined the global transaction; make it a participant, or stop forwarding the xid to it"
 	return c.scope.notCovered(fmt.Errorf("atone: %s %s", c.host, advice))
 }
 

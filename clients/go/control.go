@@ -27,21 +27,14 @@ type control struct {
 	owner   owner
 }
 
-// create begins a transaction. It has no owner if the id is empty, or if the proxy knows no owners.
+// create begins a transaction. It has no owner if the id is empty.
 func (c *control) create(ctx context.Context, name string, timeout time.Duration, ownerID string) (string, error) {
 	milliseconds := strconv.FormatInt(timeout.Milliseconds(), 10)
+	options := "strict"
 	if ownerID != "" {
-		xid, err := c.call(ctx, "atone_create", name, milliseconds, "strict,owner="+ownerID)
-		if !hasCode(err, invalidCall) {
-			return xid, err
-		}
+		options += ",owner=" + ownerID
 	}
-	xid, err := c.call(ctx, "atone_create", name, milliseconds, "strict")
-	// A wrong timeout has the same code. Only this success shows that the option was the cause.
-	if ownerID != "" && err == nil {
-		c.owner.suspend()
-	}
-	return xid, err
+	return c.call(ctx, "atone_create", name, milliseconds, options)
 }
 
 func (c *control) commit(s *scope) error {

@@ -7,13 +7,13 @@ import (
 )
 
 var (
-	isStrict atomic.Bool
-	warned   sync.Map
+	isStrictOff atomic.Bool
+	warned      sync.Map
 )
 
-// SetStrict chooses what happens to work that a global transaction may not cover. In strict mode it makes its
-// transaction fail. Otherwise it gives one warning.
-func SetStrict(strict bool) { isStrict.Store(strict) }
+// SetStrict chooses what happens to work that a global transaction may not cover. In strict mode, which is the
+// default, it makes its transaction fail. Otherwise it gives one warning.
+func SetStrict(strict bool) { isStrictOff.Store(!strict) }
 
 func warnOnce(message string) {
 	if _, seen := warned.LoadOrStore(message, true); !seen {
@@ -21,9 +21,9 @@ func warnOnce(message string) {
 	}
 }
 
-// notCovered warns once and returns nil. In strict mode, it prevents the commit and returns the error instead.
+// notCovered prevents the commit and returns the error. If strict mode is turned off, it warns once and returns nil.
 func (s *scope) notCovered(err error) error {
-	if !isStrict.Load() {
+	if isStrictOff.Load() {
 		warnOnce(err.Error())
 		return nil
 	}

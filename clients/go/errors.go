@@ -44,8 +44,6 @@ var (
 	// A commit is refused with these codes if the transaction has read a change that was then rolled back.
 	readUndone = []string{"1213", "40001"}
 	refused    = slices.Concat(finished, readUndone)
-	// A proxy refuses an option that it does not know with these codes.
-	invalidCall = []string{"1568", "55000"}
 	// MySQL looks for a stored function: 1046 without a schema, and 1370 without the right.
 	unknownFunction = []string{"1305", "1046", "1370", "42883"}
 )

@@ -25,12 +25,9 @@ const (
 	// An older announcement does not show that the connection is still open.
 	announcementValidity = 4 * time.Second
 	announcementTimeout  = 10 * time.Second
-	// How long transactions get no owner after a proxy has shown that it knows none.
-	oldProxyPause = 30 * time.Second
 	// An owner ends after this long without a transaction.
 	ownerIdleTimeout = 60 * time.Second
 	maxHostLength    = 63
-	oldProxy         = "the proxy does not support owners"
 )
 
 var (
@@ -55,11 +52,10 @@ type owner struct {
 	// cancel ends the goroutine.
 	cancel context.CancelFunc
 	// Why the last announcement has failed.
-	failure        string
-	transactions   int
-	lastUsed       time.Time
-	validUntil     time.Time
-	suspendedUntil time.Time
+	failure      string
+	transactions int
+	lastUsed     time.Time
+	validUntil   time.Time
 }
 
 // acquire returns the id that a new transaction may name, or "". After an id, release must follow the decision.
@@ -75,7 +71,7 @@ func (o *owner) acquire(ctx context.Context) string {
 	}
 	o.mutex.Lock()
 	defer o.mutex.Unlock()
-	if now := time.Now(); now.Before(o.suspendedUntil) || now.After(o.validUntil) {
+	if time.Now().After(o.validUntil) {
 		warnOfNoOwner(cmp.Or(o.failure, "the announcement is late"))
 		return ""
 	}
@@ -88,14 +84,6 @@ func (o *owner) release() {
 	defer o.mutex.Unlock()
 	o.transactions--
 	o.lastUsed = time.Now()
-}
-
-// suspend records that a proxy has refused the option "owner", so that not every begin is sent twice.
-func (o *owner) suspend() {
-	warnOfNoOwner(oldProxy)
-	o.mutex.Lock()
-	defer o.mutex.Unlock()
-	o.suspendedUntil = time.Now().Add(oldProxyPause)
 }
 
 func (o *owner) close() error {
@@ -157,21 +145,16 @@ func (o *owner) record(err error) time.Duration {
 		return announcementPause
 	}
 	o.validUntil = time.Time{}
-	pause := announcementPause
-	switch {
-	case hasCode(err, unknownFunction):
-		o.failure = oldProxy
-		pause = oldProxyPause
-	case errors.Is(err, errNoFreeSlot):
+	if errors.Is(err, errNoFreeSlot) {
 		o.failure = err.Error()
-	default:
+	} else {
 		// A driver's message may contain the data source.
 		o.failure = "the announcement failed with " + cmp.Or(code(err), fmt.Sprintf("%T", err))
 	}
 	if o.transactions > 0 {
 		return reopenPause
 	}
-	return pause
+	return announcementPause
 }
 
 // endIfIdle reports whether the owner has ended. The next transaction then starts one with a new id.

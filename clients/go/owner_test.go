@@ -21,7 +21,7 @@ type ownerProxy struct {
 	options           []string
 	announcementError error
 	isSilent          bool
-	refusesOption     bool
+	refusesBegin      bool
 }
 
 var wellFormedID = regexp.MustCompile(`\d+@[\w.-]+:[0-9a-f]{16}$`)
@@ -42,7 +42,7 @@ func (p *ownerProxy) QueryContext(_ context.Context, text string, args []driver.
 	if strings.Contains(text, "atone_create") {
 		options := args[2].Value.(string)
 		p.options = append(p.options, wellFormedID.ReplaceAllString(options, "ID"))
-		if p.refusesOption && options != "strict" {
+		if p.refusesBegin {
 			return nil, sqlState("55000")
 		}
 	}
@@ -66,7 +66,7 @@ func TestTheOwnerLeavesAPoolOfOneUsable(t *testing.T) {
 	proxy := &ownerProxy{}
 	decisions := sql.OpenDB(proxy)
 	decisions.SetMaxOpenConns(1)
-	client := New(&ownerProxy{announcementError: sqlState("42883")})
+	client := New(&ownerProxy{announcementError: sqlState("08006")})
 	if err := client.DecideWith(decisions); err != nil {
 		t.Fatal(err)
 	}
@@ -74,14 +74,19 @@ func TestTheOwnerLeavesAPoolOfOneUsable(t *testing.T) {
 }
 
 func TestABlockRunsWithoutAnOwnerIfNoneCanBeAnnounced(t *testing.T) {
-	for _, proxy := range []*ownerProxy{{announcementError: sqlState("42883")}, {isSilent: true}} {
+	for _, proxy := range []*ownerProxy{{announcementError: sqlState("08006")}, {isSilent: true}} {
 		proxy.expectOptions(t, New(proxy), "strict", "strict")
 	}
 }
 
-func TestARefusedOptionIsLeftOut(t *testing.T) {
-	proxy := &ownerProxy{refusesOption: true}
-	proxy.expectOptions(t, New(proxy), "strict,owner=ID", "strict", "strict")
+func TestARefusedBeginIsNotRepeatedWithoutItsOwner(t *testing.T) {
+	proxy := &ownerProxy{refusesBegin: true}
+	client := New(proxy)
+	defer client.Close()
+	err := client.Transaction(context.Background(), Options{}, func(context.Context) error { return nil })
+	if code(err) != "55000" || !slices.Equal(proxy.options, []string{"strict,owner=ID"}) {
+		t.Errorf("%v: got %q", err, proxy.options)
+	}
 }
 
 func TestOwnershipCanBeTurnedOff(t *testing.T) {

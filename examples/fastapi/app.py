@@ -14,7 +14,6 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 port = os.environ.get("POSTGRES_PORT", "15432")
 engine = create_engine(f"postgresql+psycopg://app:app-password@127.0.0.1:{port}/shop", pool_size=4, max_overflow=0)
 atone.sqlalchemy.instrument(engine)
-atone.configure(strict=True)
 app = FastAPI()
 app.add_middleware(atone.asgi.ParticipantMiddleware)
 

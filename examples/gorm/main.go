@@ -79,7 +79,6 @@ func handler(db *gorm.DB, act func(*gorm.DB, int, string) error) http.HandlerFun
 
 func main() {
 	dsn := "app:app-password@tcp(127.0.0.1:" + cmp.Or(os.Getenv("MYSQL_PORT"), "13306") + ")/shop"
-	atone.SetStrict(true)
 	client, err := atone.Open("mysql", dsn)
 	if err != nil {
 		log.Fatal(err)

@@ -1,12 +1,11 @@
 // A ticket shop in node-postgres.
 import { createServer } from "node:http";
-import { Atone, configure, instrumentPg } from "atone-client";
+import { Atone, instrumentPg } from "atone-client";
 import pg from "pg";
 
 const connectionString = `postgres://app:app-password@127.0.0.1:${process.env.POSTGRES_PORT ?? 15432}/shop`;
 const createPool = () => new pg.Pool({ connectionString, max: 4 }).on("error", console.error);
 instrumentPg(pg);
-configure({ strict: true });
 const atone = new Atone(createPool());
 const pool = createPool();
 

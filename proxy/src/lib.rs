@@ -7,10 +7,11 @@
 #![recursion_limit = "256"]
 
 mod app;
+mod checks;
 mod program;
 
 pub use app::{
     check::run as check_tables, doctor::run as doctor, init::run as init, recovery::run as recover, run,
 };
-pub use atone_proxy_io::config::{Config, Flags};
+pub use atone_proxy_config::{Config, Flags};
 pub use program::main;

@@ -16,7 +16,7 @@ struct Arguments {
     #[arg(long, value_name = "FILE", required_unless_present_any = ["database", "for_cli"], conflicts_with = "Flags")]
     config: Option<PathBuf>,
     #[command(flatten)]
-    flags: atone_proxy_io::config::Flags,
+    flags: atone_proxy_config::Flags,
     /// Check the configuration, databases, coordinators and ports, then exit (1 if a check fails). Changes
     /// nothing, and may run beside a running proxy.
     #[arg(long)]
@@ -54,7 +54,7 @@ const THREAD_STACK: usize = 8 << 20;
 /// Runs `atone-proxy` with the arguments of this process.
 pub fn main() -> ExitCode {
     if cfg!(debug_assertions) && std::env::var_os("ATONE_BLIND_OUTLINE").is_some() {
-        atone_proxy_backend::blind_queries();
+        atone_proxy_database::blind_queries();
     }
     match tokio::runtime::Builder::new_multi_thread().thread_stack_size(THREAD_STACK).enable_all().build() {
         Ok(runtime) => runtime.block_on(run()),
@@ -87,7 +87,7 @@ async fn run() -> ExitCode {
     let config = arguments
         .config
         .as_deref()
-        .map_or_else(|| arguments.flags.config(), atone_proxy_io::config::Config::load);
+        .map_or_else(|| arguments.flags.config(), atone_proxy_config::Config::load);
     if arguments.check {
         return if crate::app::doctor::run(config).await { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }

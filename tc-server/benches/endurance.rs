@@ -5,9 +5,8 @@
 //! Each transaction begins, registers a branch with one lock, commits and has its undo record deleted. The
 //! printed rates depend on the machine and its load.
 
-use atone_protocol::{
-    BranchId, Client, ClientOptions, Lineage, LockKey, Register, Resource, TaskOutcome, Xid,
-};
+use atone_protocol::{BranchId, Lineage, LockKey, Register, Resource, TaskOutcome, Xid};
+use atone_proxy_coordinator_client::{Client, ClientOptions};
 use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;

@@ -4,7 +4,8 @@
 //! The keys model a BIGINT primary key: twelve bytes plus the decimal digits. The coordinator runs in this
 //! process, so the client's memory counts too.
 
-use atone_protocol::{BranchId, Client, ClientOptions, Lineage, LockKey, Register, Xid};
+use atone_protocol::{BranchId, Lineage, LockKey, Register, Xid};
+use atone_proxy_coordinator_client::{Client, ClientOptions};
 use std::error::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

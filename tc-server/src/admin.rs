@@ -161,7 +161,7 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
         ),
         answer @ (Answer::Done
         | Answer::Registered(_)
-        | Answer::ReadChecked { .. }
+        | Answer::ReadChecked
         | Answer::Policy(_)
         | Answer::Undelivered(_)
         | Answer::Accepted
@@ -171,8 +171,6 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
         | Answer::Retryable(_)
         | Answer::HasBranches(_)
         | Answer::Decisions(_)
-        | Answer::XaWrites(_)
-        | Answer::Undecided(_)
         | Answer::Status(..)) => {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("unexpected answer {answer:?}"))
         }

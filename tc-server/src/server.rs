@@ -4,8 +4,8 @@
 use crate::admin::{self, AdminState, Begun};
 use crate::nacos::{self, Registration};
 use crate::traces::Exporter;
-use atone_protocol::client::Embedded;
 use atone_protocol::dyn_future;
+use atone_protocol::embedded::Embedded;
 use atone_tc_server_management::audit::{Audit, FORCED, REQUESTS};
 use atone_tc_server_management::config::Config;
 use atone_tc_server_management::security::{Security, SecurityError};

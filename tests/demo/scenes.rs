@@ -20,6 +20,7 @@ pub(crate) async fn run(keep: bool) -> Result<()> {
     step("the gateway", gateway(&servers, &shop).await)?;
     step("the kinds of branch", kinds::show(&servers, &shop).await)?;
     step("the flash sale", flash_sale::show(&servers).await)?;
+    step("the report", report(&servers, &shop).await)?;
     step("the consistency check", check_consistency(&servers, &shop).await)?;
     if keep {
         keep_running(&servers).await?;
@@ -117,6 +118,31 @@ async fn gateway(servers: &Servers, shop: &Shop) -> Result<()> {
     output::passed(&shop.check_customers("voucher", "customer-1, customer-3").await?);
     output::passed(&shop.check_customers("visit", "customer-1, customer-2, customer-3, customer-4").await?);
     Ok(())
+}
+
+async fn report(servers: &Servers, shop: &Shop) -> Result<()> {
+    output::section("8. Report: a read shows an order only after its commit");
+    let before = shop::report(servers, "before").await?;
+    let order = Order { customer: "customer-1", item: "teapot", count: 1 };
+    let mut checkout = Checkout::start(servers, &order)?;
+    let xid = checkout.until_paused()?;
+    output::note("The order is in the database, but undecided. The report reads through the proxy.");
+    shop.show("during").await?;
+    let during = shop::report(servers, "during").await?;
+    output::passed(&shop::verify((
+        "the report lists only the committed orders",
+        during.to_string(),
+        before.to_string(),
+    ))?);
+    checkout.resume()?;
+    checkout.expect_status("committed")?;
+    let after = shop::report(servers, "after").await?;
+    output::passed(&shop::verify((
+        "the report now has one more",
+        after.to_string(),
+        (before + 1).to_string(),
+    ))?);
+    wait_for_status(servers, &xid, "committed").await
 }
 
 async fn check_consistency(servers: &Servers, shop: &Shop) -> Result<()> {

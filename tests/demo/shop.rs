@@ -1,4 +1,4 @@
-//! Creates, prints and checks the shop's tables. It connects to the databases directly, not through the proxy.
+//! Creates, prints and checks the shop's tables. Only the report reads through the proxy.
 
 use super::output;
 use super::servers::Servers;
@@ -113,6 +113,16 @@ impl Shop {
         ];
         checks.into_iter().map(verify).collect()
     }
+}
+
+/// Prints how many orders an application sees, and returns that number.
+pub(super) async fn report(servers: &Servers, when: &str) -> Result<u32> {
+    let mut conn = sql::connect(servers.proxy_ports()[0], APP, Some(SCHEMA)).await?;
+    let query = "SELECT COUNT(*), SUM(amount) FROM orders";
+    let (count, amount): (u32, String) =
+        conn.query_first(query).await?.ok_or_else(|| Failure::new("no report"))?;
+    output::event(&format!("{when:<8}report"), &format!("{count} orders, for {amount}"));
+    Ok(count)
 }
 
 pub(super) fn verify((check, actual, expected): (&str, String, String)) -> Result<String> {

@@ -10,7 +10,7 @@
 //! incompatible order, internal).
 //!
 //! The checked guarantee: writes and locking reads are serializable with each other, inside and outside global
-//! transactions. A plain read may see the local commits of an undecided global transaction (read uncommitted), so it is
+//! transactions. A plain read sees no aborted or intermediate value. At `read_uncommitted` it is
 //! reported only if it returns something impossible.
 
 mod anomaly;

@@ -8,8 +8,10 @@ mod debian;
 pub mod drivers;
 pub mod examples;
 mod missing;
+mod previous_release;
 mod servers;
 
+pub use previous_release::previous_release;
 pub use servers::{Installation, helm, java_8, patroni, pgbouncer, release, server};
 
 use crate::{Context, Failure, Result};

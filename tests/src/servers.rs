@@ -7,7 +7,6 @@ pub mod atone;
 pub mod binaries;
 pub mod certificates;
 pub mod database;
-pub mod defaults;
 pub mod forwarder;
 mod logs;
 mod mysql;

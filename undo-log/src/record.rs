@@ -1,15 +1,17 @@
 //! The undo record: a branch's changes, row by row, in a versioned stored format.
 //!
-//! Format: a version byte (1, 2 if keys changed, 3 if a column has labels, 5 or 6 with orphans, 7 with counters, 8 with large objects,
-//! 9 with a time zone, 10 with an environment), a flag byte (1 = LZ4), the body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and counts have 32 bits.
+//! Format: a version byte, a flag byte (1 = LZ4), the body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and
+//! counts have 32 bits.
 //! Decoding never panics.
 
 mod adapt;
 mod codec;
 mod counters;
-mod decimal;
+pub(crate) mod decimal;
 mod effects;
 mod environment;
+mod migrate;
+mod reader;
 #[cfg(test)]
 mod tests;
 mod version;
@@ -19,7 +21,7 @@ pub use counters::{CounterTable, DeclaredColumns};
 pub use effects::Effect;
 pub use environment::Environment;
 
-use crate::table::{Column, Datum, Row, Table};
+use atone_sql::table::{Column, Datum, Row, Table};
 use compact_str::CompactString;
 use std::sync::Arc;
 

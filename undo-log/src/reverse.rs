@@ -6,16 +6,15 @@
 //! A moved row is moved back by `UPDATE`, so that references by another key survive.
 
 mod merged;
+mod mysql;
+mod postgres;
 #[cfg(test)]
 mod tests;
 
 pub use merged::merged;
 
-use crate::{
-    mysql, postgres,
-    record::{RowEntry, UndoRecord},
-    table::{Datum, Row, Table},
-};
+use crate::record::{RowEntry, UndoRecord};
+use atone_sql::table::{Datum, Row, Table};
 use std::collections::BTreeSet;
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -227,10 +226,11 @@ fn step<'r>(
     from: Option<Cow<'r, Row>>,
     to: Option<Cow<'r, Row>>,
 ) -> Result<Option<Step<'r>>, String> {
-    let statement = match postgres::reverse::is_postgres(table) {
-        true => postgres::reverse::statement(table, row_entry, from.as_deref(), to.as_deref())?,
-        false => mysql::reverse::statement(table, row_entry, from.as_deref(), to.as_deref())?
-            .map(|sql| (sql, Vec::new())),
+    let statement = match postgres::is_postgres(table) {
+        true => postgres::statement(table, row_entry, from.as_deref(), to.as_deref())?,
+        false => {
+            mysql::statement(table, row_entry, from.as_deref(), to.as_deref())?.map(|sql| (sql, Vec::new()))
+        }
     };
     Ok(statement.map(|(sql, params)| Step { rows, sql, params, from, to }))
 }
@@ -246,7 +246,7 @@ pub fn rewrite_columns<'r>(
     if columns.is_empty() {
         return None;
     }
-    let sql = mysql::reverse::rewrite(table, &record.rows[row], &image, columns)?;
+    let sql = mysql::rewrite(table, &record.rows[row], &image, columns)?;
     Some(Step { rows: vec![row], sql, params: Vec::new(), from: Some(image.clone()), to: Some(image) })
 }
 

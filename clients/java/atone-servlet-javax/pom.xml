@@ -3,7 +3,7 @@
   <parent>
     <groupId>atone</groupId>
     <artifactId>atone-parent</artifactId>
-    <version>0.7.0</version>
+    <version>0.8.0</version>
   </parent>
   <artifactId>atone-servlet-javax</artifactId>
   <description>The starter's servlet filter, compiled from the same source for Spring Boot 2</description>

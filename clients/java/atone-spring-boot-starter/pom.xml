@@ -3,7 +3,7 @@
   <parent>
     <groupId>atone</groupId>
     <artifactId>atone-parent</artifactId>
-    <version>0.7.0</version>
+    <version>0.8.0</version>
   </parent>
   <artifactId>atone-spring-boot-starter</artifactId>
   <description>Global transactions for Spring Boot, through the Atone proxy</description>

@@ -45,7 +45,8 @@ class Call {
     for (const call of [this, ...repeated]) scope.unanswered.delete(call);
     // An error may come from a load balancer, or from a handler outside the participant.
     if (hasJoined || status >= 400) return;
-    notCovered(scope, `${this.#host} did not confirm that it joined the global transaction; make it a participant`);
+    const advice = "make it a participant, or remove it from the hosts of instrumentHttp";
+    notCovered(scope, `${this.#host} did not confirm that it joined the global transaction; ${advice}`);
   }
 
   /** @param {any} error */

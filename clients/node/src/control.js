@@ -2,7 +2,6 @@
 const { setTimeout: sleep } = require("node:timers/promises");
 const {
   FINISHED,
-  INVALID_CALL,
   NotAtoneError,
   OutcomeUnknownError,
   READ_UNDONE,
@@ -36,17 +35,8 @@ class Control {
    * @param {import("./owner.js").Owner | undefined} owner
    */
   async create(name, timeoutMs, owner) {
-    if (owner) {
-      try {
-        return await this.#call("atone_create", name, String(timeoutMs), `strict,owner=${owner.id}`);
-      } catch (error) {
-        if (!hasCode(error, INVALID_CALL)) throw error;
-      }
-    }
-    const xid = await this.#call("atone_create", name, String(timeoutMs), "strict");
-    // A wrong timeout has the same code. Only this success shows that the option was the cause.
-    owner?.suspend();
-    return xid;
+    const options = owner ? `strict,owner=${owner.id}` : "strict";
+    return await this.#call("atone_create", name, String(timeoutMs), options);
   }
 
   /** @param {import("./scope.js").Scope} scope */

@@ -13,7 +13,7 @@ function warnOnce(message) {
 }
 
 /**
- * Warns once. In strict mode, prevents the commit instead, and returns the error for the caller to raise.
+ * Prevents the commit, and returns the error for the caller to raise. If strict mode is turned off, it only warns once.
  * @param {import("./scope.js").Scope} scope
  * @param {string} message
  */

@@ -5,12 +5,11 @@ const CONFLICT = [1205, 1213, "40001", "40P01", "55P03"];
 // A commit is refused with these codes if the transaction has read a change that was then rolled back.
 const READ_UNDONE = [1213, "40001"];
 const FINISHED = [1792, "25006"];
-/** A proxy refuses an option that it does not know with these codes. */
-const INVALID_CALL = [1568, "55000"];
 /** MySQL looks for a stored function: 1046 without a schema, and 1370 without the right. */
 const UNKNOWN_FUNCTION = [1305, 1046, 1370, "42883"];
 const NOT_ATONE =
-  "this connection does not lead to the Atone proxy, so its writes could not be undone; point its URL at the proxy";
+  "this connection does not lead to the Atone proxy, so its writes could not be undone; " +
+  "point its URL at the proxy, or use it within detached()";
 
 class AtoneError extends Error {
   name = this.constructor.name;
@@ -60,7 +59,6 @@ module.exports = {
   AtoneError,
   CONFLICT,
   FINISHED,
-  INVALID_CALL,
   NOT_ATONE,
   NotAtoneError,
   OutcomeUnknownError,

@@ -99,7 +99,11 @@ function forward(scope, request, { port }) {
   const url = listed(isProxied ? request.path : `${request.protocol}//${host}:${port}${request.path}`);
   if (!url) return;
   if (request.headersSent) {
-    const error = notCovered(scope, `a request to ${url.host} with Expect or raw headers cannot carry the xid`);
+    const advice = "leave out Expect, and give the headers as an object";
+    const error = notCovered(
+      scope,
+      `a request to ${url.host} with Expect or raw headers cannot carry the xid; ${advice}`,
+    );
     if (error) throw error;
     return;
   }

@@ -78,7 +78,7 @@ export function instrumentHttp(forwardTo: readonly string[]): void;
 export function instrumentFetch(forwardTo: readonly string[]): void;
 
 export interface Settings {
-  /** Whether work that may not be covered makes its transaction fail. By default it gives one warning. */
+  /** Whether work that may not be covered makes its transaction fail. The default is true. False only warns. */
   strict?: boolean;
   /** Whether Sequelize's `afterCommit` waits for the global commit. The default is true. */
   deferCommitHooks?: boolean;

@@ -5,7 +5,7 @@
 const { randomBytes } = require("node:crypto");
 const { hostname } = require("node:os");
 const { setTimeout: sleep } = require("node:timers/promises");
-const { AtoneError, NotAtoneError, explain } = require("./errors.js");
+const { AtoneError } = require("./errors.js");
 const { detached } = require("./scope.js");
 const { connectLike, hasEnded } = require("./unpooled.js");
 
@@ -17,12 +17,9 @@ const REOPEN_MS = 500;
 /** An older announcement does not show that the connection is still open. */
 const VALID_MS = 4000;
 const ANSWER_MS = 10_000;
-/** How long transactions get no owner after a proxy has shown that it knows none. */
-const OLD_PROXY_MS = 30_000;
 /** An owner ends after this long without a transaction. */
 const IDLE_MS = 60_000;
 const MAX_HOST_LENGTH = 63;
-const OLD_PROXY = "the proxy does not support owners";
 
 /** @type {WeakMap<object, Owner>} By pool, because two pools may lead to different clusters. */
 const owners = new WeakMap();
@@ -42,7 +39,6 @@ class Owner {
   #transactions = 0;
   #lastUsed = 0;
   #validUntil = 0;
-  #suspendedUntil = 0;
 
   /**
    * Resolves to the owner that a new transaction may name, if there is one. `release` must follow the decision.
@@ -57,8 +53,7 @@ class Owner {
     }
     owner.#lastUsed = performance.now();
     await owner.#started;
-    const now = performance.now();
-    if (now < owner.#suspendedUntil || now >= owner.#validUntil) {
+    if (performance.now() >= owner.#validUntil) {
       warn(owner.#failure ?? "the announcement is late");
       return undefined;
     }
@@ -88,12 +83,6 @@ class Owner {
     this.#lastUsed = performance.now();
   }
 
-  /** Records that a proxy has refused the option `owner`, so that not every begin is sent twice. */
-  suspend() {
-    this.#suspendedUntil = performance.now() + OLD_PROXY_MS;
-    warn(OLD_PROXY);
-  }
-
   /** @param {number} firstPause */
   async #repeat(firstPause) {
     await sleep(firstPause, undefined, { ref: false });
@@ -113,11 +102,10 @@ class Owner {
       this.#connection ??= connectLike(this.#pool);
       await withTimeout(this.#connection.query(`SELECT atone_own('${this.id}')`));
     } catch (error) {
-      const isOld = explain(error) instanceof NotAtoneError;
-      this.#failure = isOld ? OLD_PROXY : describe(error);
+      this.#failure = describe(error);
       this.#close();
       if (this.#transactions > 0) return REOPEN_MS;
-      return isOld ? OLD_PROXY_MS : REPEAT_MS;
+      return REPEAT_MS;
     }
     this.#failure = undefined;
     this.#validUntil = performance.now() + VALID_MS;

@@ -47,7 +47,8 @@ function patchQuery(Query) {
   if (!run) {
     Query.prototype.handle = function () {
       const scope = this.executed ? undefined : current();
-      const error = scope && notCovered(scope, "postgres.js before version 4 is not covered by global transactions");
+      const message = "postgres.js before version 4 is not covered by global transactions; upgrade it";
+      const error = scope && notCovered(scope, message);
       if (!error) return handle.call(this);
       this.executed = true;
       this.reject(error);
@@ -72,7 +73,9 @@ function patchQuery(Query) {
 async function prepare(Query, query, scope) {
   // This comes first, because a file's handler would run the file in place of the probe.
   if (query.strings.length === 0) {
-    const error = notCovered(scope, "the files and batches of postgres.js are not covered by global transactions");
+    const message =
+      "the files and batches of postgres.js are not covered by global transactions; send each statement as a query";
+    const error = notCovered(scope, message);
     if (error) throw error;
     return;
   }

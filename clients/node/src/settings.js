@@ -1,6 +1,6 @@
 // The settings of the whole process.
 
-const settings = { strict: false, deferCommitHooks: true };
+const settings = { strict: true, deferCommitHooks: true };
 
 /** @param {Partial<typeof settings>} options */
 function configure({ strict = settings.strict, deferCommitHooks = settings.deferCommitHooks, ...unknown }) {

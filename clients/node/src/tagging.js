@@ -12,7 +12,7 @@ const PROBE = "SELECT atone_xid()";
 const probes = new WeakMap();
 
 /**
- * Resolves to whether `owner` leads to Atone. If not, it warns, or rejects in strict mode.
+ * Resolves to whether `owner` leads to Atone. If not, it rejects, or only warns if strict mode is turned off.
  * @param {Scope} scope
  * @param {object} owner
  * @param {(text: string) => PromiseLike<unknown>} send

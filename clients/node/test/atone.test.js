@@ -4,7 +4,15 @@ const { readFileSync } = require("node:fs");
 const { createServer } = require("node:http");
 const { test } = require("node:test");
 const { setImmediate: tick, setTimeout: sleep } = require("node:timers/promises");
-const { Atone, NotAtoneError, RolledBackError, instrumentFetch, instrumentPg, onCommit } = require("atone-client");
+const {
+  Atone,
+  NotAtoneError,
+  RolledBackError,
+  configure,
+  instrumentHttp,
+  instrumentPg,
+  onCommit,
+} = require("atone-client");
 const { READ_FUNCTIONS, kindOf, tagged } = require("../src/sql.js");
 
 const XID = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
@@ -82,7 +90,7 @@ test("a commit is repeated until it has an answer", async () => {
 test("a call that is still under way prevents the commit", async () => {
   const server = createServer(() => {}).listen(0, "127.0.0.1");
   await once(server, "listening");
-  instrumentFetch(["127.0.0.1"]);
+  instrumentHttp(["127.0.0.1"]);
   const { sent, atone } = setUp();
   const work = async () => {
     fetch(`http://127.0.0.1:${server.address().port}`, { method: "POST" }).catch(() => {});
@@ -91,6 +99,21 @@ test("a call that is still under way prevents the commit", async () => {
   await assert.rejects(atone.transaction("test", work), /got no answer/);
   server.close().closeAllConnections();
   assert.deepEqual(sent, ["create", "rollback"]);
+});
+
+test("a call without an acknowledgement prevents the commit, unless strict mode is turned off", async (context) => {
+  const server = createServer((_, response) => response.end()).listen(0, "127.0.0.1");
+  context.after(() => server.close().closeAllConnections());
+  await once(server, "listening");
+  instrumentHttp(["127.0.0.1"]);
+  const { sent, atone } = setUp();
+  const work = () => fetch(`http://127.0.0.1:${server.address().port}`, { method: "POST" });
+  await assert.rejects(atone.transaction("test", work), /make it a participant/);
+
+  context.after(() => configure({ strict: true }));
+  configure({ strict: false });
+  await atone.transaction("test", work);
+  assert.deepEqual(sent, ["create", "rollback", "create", "commit"]);
 });
 
 test("a transaction waits for its turn, but not beyond its timeout", async () => {
@@ -107,7 +130,7 @@ test("wrong options are errors", async () => {
     setUp().atone.transaction({ timeout: 30 }, () => {}),
     /unknown option: timeout/,
   );
-  assert.throws(() => instrumentFetch(["http://stock"]), TypeError);
+  assert.throws(() => instrumentHttp(["http://stock"]), TypeError);
 });
 
 test("import and require give the same module", async () => {
@@ -131,7 +154,7 @@ test("uploads are compared without their boundary", async (context) => {
   );
   context.after(() => server.close().closeAllConnections());
   await once(server, "listening");
-  instrumentFetch(["127.0.0.1"]);
+  instrumentHttp(["127.0.0.1"]);
   const upload = (...texts) =>
     setUp().atone.transaction("test", async () => {
       for (const text of texts) {

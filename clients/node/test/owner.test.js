@@ -13,7 +13,7 @@ function createPool(faults = {}) {
   const pool = { options: {}, begins: [], announced: [], closed: 0, ...faults };
   pool.query = async (text, values) => {
     if (text.includes("atone_create")) pool.begins.push(values[2]);
-    if (pool.refusesOption && values[2]?.includes("owner")) throw failure("55000");
+    if (pool.refusesBegin) throw failure("55000");
     return { rows: [[XID]] };
   };
   pool.Client = class extends EventEmitter {
@@ -58,18 +58,17 @@ test("a pool's owner is named while it has a connection, and ends with the pool"
 });
 
 test("a block runs without an owner if none can be announced", async () => {
-  for (const fault of [{ announcementError: "42883" }, { isSilent: true }, { options: undefined }]) {
+  for (const fault of [{ announcementError: "ECONNRESET" }, { isSilent: true }, { options: undefined }]) {
     const pool = createPool(fault);
     await block(pool);
     assert.deepEqual(pool.begins, ["strict"]);
   }
 });
 
-test("a refused option is left out", async () => {
-  const pool = createPool({ refusesOption: true });
-  await block(pool);
-  await block(pool);
-  assert.deepEqual(pool.begins, [`strict,owner=${pool.announced[0]}`, "strict", "strict"]);
+test("a refused begin is not repeated without its owner", async () => {
+  const pool = createPool({ refusesBegin: true });
+  await assert.rejects(block(pool), { code: "55000" });
+  assert.deepEqual(pool.begins, [`strict,owner=${pool.announced[0]}`]);
 });
 
 test("ownership can be turned off", async () => {

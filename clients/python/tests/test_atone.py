@@ -131,25 +131,45 @@ def test_the_switch_for_test_suites_needs_no_proxy(database, monkeypatch):
     assert database.calls == ["action"]
 
 
-def test_an_unregistered_connection_to_a_plain_database_warns_or_fails(database, monkeypatch, caplog):
-    def call(function):
-        raise ValueError(1305)
+def unknown_function(_function):
+    raise ValueError(1305)
 
+
+def test_a_write_to_an_unregistered_plain_database_fails_by_default(database):
+    session, sent = _session.Session(), []
+    with pytest.raises(atone.RolledBack), atone.transaction(), pytest.raises(atone.NotAtone, match="detached"):
+        session.prepare("DELETE FROM t", False, unknown_function, sent.append)
+    assert database.calls == ["create", "rollback"]
+
+
+def test_such_a_write_only_warns_without_strict_mode(database, monkeypatch, caplog):
+    # This restores the setting after the test.
+    monkeypatch.setattr(_settings, "is_strict", _settings.is_strict)
+    atone.configure(strict=False)
     session, sent = _session.Session(), []
     with atone.transaction():
-        assert session.prepare("DELETE FROM t", False, call, sent.append) == "DELETE FROM t"
+        assert session.prepare("DELETE FROM t", False, unknown_function, sent.append) == "DELETE FROM t"
     assert [text.split()[0] for text in sent] == ["SAVEPOINT", "ROLLBACK", "RELEASE"]
     assert "does not lead to the Atone proxy" in caplog.text
-    monkeypatch.setattr(_settings, "is_strict", True)
-    with pytest.raises(atone.RolledBack), atone.transaction(), pytest.raises(atone.NotAtone):
-        session.prepare("DELETE FROM t", False, call, sent.append)
+    assert database.calls == ["create", "commit"]
 
 
-def test_a_call_by_urllib_is_noticed(database, monkeypatch):
+def test_a_call_by_urllib_fails_by_default(database, monkeypatch):
     monkeypatch.setattr(_calls, "_lists", {"test": _calls.Hosts(["127.0.0.1"])})
-    monkeypatch.setattr(_settings, "is_strict", True)
     with pytest.raises(atone.AtoneError, match="has no xid"), atone.transaction():
         http.client.HTTPConnection("127.0.0.1", 9).putrequest("POST", "/")
+
+
+def test_a_call_without_an_acknowledgement_fails_by_default(database, monkeypatch):
+    monkeypatch.setattr(_calls, "_lists", {"test": _calls.Hosts(["stock"])})
+    with (
+        pytest.raises(atone.RolledBack),
+        atone.transaction(),
+        pytest.raises(atone.AtoneError, match="make it a participant"),
+        _calls.calling("POST", "http://stock", {}, lambda: b"") as call,
+    ):
+        call.answered(200, {})
+    assert database.calls == ["create", "rollback"]
 
 
 def test_the_read_functions_are_those_of_all_packages():

@@ -18,13 +18,12 @@ class Proxy(_control.Database):
         self.options = []
         self.announced = []
         self.announcement_error = None
-        self.refuses_option = False
         self.closed = 0
 
     def call(self, function, *arguments):
         if function == "atone_create":
             self.options.append(arguments[2])
-            if arguments[1].startswith("-") or (self.refuses_option and "owner" in arguments[2]):
+            if arguments[1].startswith("-"):
                 raise ValueError(1568)
         return XID
 
@@ -83,9 +82,8 @@ def test_no_owner_is_named_until_a_broken_connection_is_reopened(proxy):
     assert proxy.options[1:] == ["strict", proxy.options[0]]
 
 
-def test_an_old_proxy_gives_one_warning_even_in_strict_mode(proxy, monkeypatch, caplog):
-    monkeypatch.setattr(_settings, "is_strict", True)
-    proxy.announcement_error = ValueError(1305)
+def test_a_failed_announcement_gives_one_warning_even_in_strict_mode(proxy, caplog):
+    proxy.announcement_error = OSError()
     block()
     block()
     assert proxy.options == ["strict", "strict"]
@@ -101,18 +99,10 @@ def test_an_announcement_without_an_answer_does_not_hold_up_blocks(proxy, monkey
     assert proxy.options == ["strict"]
 
 
-def test_a_refused_option_is_left_out(proxy):
-    proxy.refuses_option = True
-    block()
-    block()
-    assert proxy.options == [f"strict,owner={proxy.announced[0]}", "strict", "strict"]
-
-
-def test_a_wrong_timeout_does_not_suspend_the_owner(proxy):
-    with pytest.raises(ValueError), atone.transaction(timeout=-1):
+def test_a_refused_begin_is_not_repeated_without_its_owner(proxy):
+    with pytest.raises(ValueError, match="1568"), atone.transaction(timeout=-1):
         pass
-    block()
-    assert "owner" in proxy.options[-1]
+    assert proxy.options == [f"strict,owner={proxy.announced[0]}"]
 
 
 def test_an_owner_ends_only_without_open_transactions(proxy, monkeypatch):

@@ -5,7 +5,6 @@ import os
 ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
 ROOT_URLCONF = "shop.views"
 INSTALLED_APPS = ["atone.django", "shop"]
-ATONE = {"STRICT": True}
 MIDDLEWARE = ["atone.django.ParticipantMiddleware"]
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 DATABASES = {

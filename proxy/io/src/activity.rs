@@ -7,7 +7,7 @@ use atone_protocol::{
         truncate,
     },
 };
-use atone_undo_log::{
+use atone_sql::{
     redact::redact,
     token::{LexError, Token},
 };

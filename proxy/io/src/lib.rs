@@ -1,10 +1,9 @@
-//! What enters and leaves the proxy: its configuration, sockets, protocol codecs and metrics. Nothing here knows a transaction's rules.
+//! What enters and leaves the proxy: its sockets, protocol codecs and metrics. Nothing here knows a transaction's rules.
 
 #![allow(missing_docs, reason = "only the proxy's own crates use its items")]
 
 pub mod activity;
 pub mod boxed;
-pub mod config;
 pub mod ids;
 pub mod memory;
 pub mod metrics;

@@ -9,7 +9,7 @@
 
 use crate::memory::{self, BUDGET};
 use atone_protocol::metrics::Counter;
-use atone_undo_log::outline::Outline;
+use atone_sql::outline::Outline;
 use quick_cache::{
     DefaultHashBuilder, Equivalent, OptionsBuilder, Weighter,
     sync::{Cache, DefaultLifecycle},
@@ -192,7 +192,7 @@ mod tests {
         let cache = PlanCache::new(Arc::default());
         let hot = Vec::from_iter((0..300).map(|number| format!("UPDATE t{number} SET n = ? WHERE id = ?")));
         let plans = Vec::from_iter(hot.iter().map(|template| look_up(&cache, template)));
-        let longest = "x".repeat(atone_undo_log::template::MAX_LENGTH);
+        let longest = "x".repeat(atone_sql::template::MAX_LENGTH);
         for number in 0..1_000_000 {
             let padding = if number % 1_000 == 0 { longest.as_str() } else { "" };
             look_up(&cache, &format!("SAVEPOINT s{number}{padding}"));

@@ -4,7 +4,7 @@ use atone_protocol::{
     activity::truncate,
     coverage::{CoverageEntry, MAX_ENTRIES},
 };
-use atone_undo_log::shape::Shape;
+use atone_sql::shape::Shape;
 use dashmap::DashMap;
 use foldhash::quality::RandomState;
 use std::{

@@ -1,10 +1,10 @@
 //! `atone-proxy --check-tables`: lists the writes that global transactions would refuse, table by table.
 
-use atone_proxy_backend::coverage::{
+use crate::checks::coverage::{
     self, AccountCoverage, ConditionalTable, ConditionalTrigger, Coverage, InvalidCounter, Scan,
-    SuggestedColumn, Suggestion,
+    SuggestedColumn, Suggestion, TableVerdict, Verdict,
 };
-use atone_proxy_io::config::{Config, Database};
+use atone_proxy_config::{Config, Database};
 use serde_json::json;
 use std::io::Write;
 
@@ -63,14 +63,14 @@ pub async fn run(config: Result<Config, String>, as_json: bool, account: Option<
     passed
 }
 
-/// Prints the statements that make refused triggers skip the undo. It prints nothing unless it can read every database.
+/// Prints the statements that convert refused triggers, and the way out for the others. It prints nothing unless it can read every database.
 pub(crate) async fn print_sql(config: Result<Config, String>) -> Result<(), String> {
     let mut output = Vec::new();
     for database in super::discovery::all_sections(&config?).await? {
         let script =
             coverage::trigger_script(&database.name, &database.account()?, &database.write_rules()).await;
         let script = script.map_err(|error| error.to_string())?;
-        let advice = if script.is_empty() {
+        let advice = if script.statements.is_empty() {
             "no trigger to convert"
         } else {
             "run this with the mysql client, directly on its server"
@@ -78,7 +78,10 @@ pub(crate) async fn print_sql(config: Result<Config, String>) -> Result<(), Stri
         output.extend(
             format!("-- database {}: {advice}\n", database.name.replace(char::is_control, " ")).bytes(),
         );
-        output.extend(script);
+        for advice in &script.advice {
+            output.extend(format!("-- {}\n", advice.replace(char::is_control, " ")).bytes());
+        }
+        output.extend(script.statements);
     }
     std::io::stdout().write_all(&output).map_err(|error| format!("cannot print the statements: {error}"))
 }
@@ -95,6 +98,17 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
         Err(error) => return vec![format!("FAIL  {error}")],
     };
     let mut lines = Vec::new();
+    for TableVerdict { table, verdict, reasons } in &coverage.verdicts {
+        let verdict = match verdict {
+            Verdict::Plain => "plain",
+            Verdict::Proven => "proven at each write",
+            Verdict::Refused => "refused",
+            Verdict::Xa => "written in XA branches",
+            Verdict::Excluded => "excluded",
+        };
+        let because = if reasons.is_empty() { "" } else { ", because " };
+        lines.push(format!("table database '{name}': {table} is {verdict}{because}{}", reasons.join("; ")));
+    }
     for gap in &coverage.gaps {
         lines.push(format!("FAIL  database '{name}': {}: {}", gap.table, gap.statements.join(", ")));
         lines.extend([format!("      why: {}", gap.reason), format!("      fix: {}", gap.fix)]);

@@ -2,18 +2,15 @@
 //! Databases are added to and removed from a connection while it is open.
 
 use atone_protocol::{
-    Client, ClientOptions, Resource as Announced,
-    client::{Embedded, LogVerifier, accepts},
-    primaries::Evidence,
-    tls::Tls,
+    Resource as Announced, embedded::Embedded, log_position::LogVerifier, primaries::Evidence, tls::Tls,
 };
-use atone_proxy_backend::{
-    Backend,
-    phase_two::{Backends, RollbackSignals, Runner},
-};
+use atone_proxy_config::CommitBy;
+use atone_proxy_coordinator_client::{Client, ClientOptions, client::accepts};
+use atone_proxy_database::Backend;
 use atone_proxy_gateway::UnroutedRequests;
-use atone_proxy_io::{activity::Registry, config::CommitBy, tasks};
-use atone_proxy_txn::isolation::deadlock::{DeadlockMonitor, MonitoredDatabases, serve_requests};
+use atone_proxy_io::{activity::Registry, tasks};
+use atone_proxy_isolation::deadlock::{DeadlockMonitor, MonitoredDatabases, serve_requests};
+use atone_proxy_phase_two::{Backends, RollbackSignals, Runner};
 use futures_util::future::try_join_all;
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::watch;
@@ -77,7 +74,7 @@ impl Coordinators {
             if let Some(coordinator) = coordinator() {
                 tasks::spawn(
                     "outbox request",
-                    atone_proxy_backend::outbox::answer(own.borrow().clone(), coordinator, request),
+                    atone_proxy_phase_two::outbox::answer(own.borrow().clone(), coordinator, request),
                 );
             }
         }));
@@ -182,11 +179,7 @@ fn announced(backends: &Backends) -> Vec<Announced> {
         primary: backend.primary_info().primary.to_string(),
         lineage: Some(backend.lineage()),
         address: backend.address(),
-        evidence: Evidence {
-            unusable: backend.primary_info().refused.is_some(),
-            reads_contents: true,
-            ..Evidence::default()
-        },
+        evidence: Evidence { unusable: backend.primary_info().refused.is_some(), ..Evidence::default() },
     };
     backends.values().map(announced).collect()
 }

@@ -14,19 +14,12 @@ use super::{
     waiting::{self, Arrival, WaitingDatabase},
 };
 use atone_protocol::tls::Tls;
-use atone_proxy_backend::{
-    Backend, keep,
-    phase_two::{Backends, RollbackSignals, await_deletions},
-};
-use atone_proxy_io::{
-    config::{Account, Database, same_server},
-    metrics::sessions::SessionCounter,
-    tasks,
-};
-use atone_proxy_txn::{
-    isolation::{ddl_queue::DdlWatch, deadlock::DeadlockMonitor, undecided::UndecidedRows},
-    resource::Resource,
-};
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_config::{Account, Database, same_server};
+use atone_proxy_database::{Backend, keep};
+use atone_proxy_io::{metrics::sessions::SessionCounter, tasks};
+use atone_proxy_isolation::{ddl_queue::DdlWatch, deadlock::DeadlockMonitor, undecided::UndecidedRows};
+use atone_proxy_phase_two::{Backends, RollbackSignals, await_deletions};
 use futures_util::future::join_all;
 use std::{
     collections::BTreeMap,
@@ -497,7 +490,7 @@ impl Databases {
             let (served, client) = (served.clone(), client.clone());
             async move {
                 served
-                    .on_each_primary(|| atone_proxy_backend::outbox::run(served.clone(), client.clone()))
+                    .on_each_primary(|| atone_proxy_phase_two::outbox::run(served.clone(), client.clone()))
                     .await
             }
         });

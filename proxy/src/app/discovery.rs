@@ -1,7 +1,8 @@
 //! Finds the databases that a section's `also_serve` matches, as they are created and dropped.
 
-use atone_proxy_backend::{Backend, databases_of_server};
-use atone_proxy_io::config::{Config, Database};
+use crate::checks::databases_of_server;
+use atone_proxy_config::{Config, Database};
+use atone_proxy_database::Backend;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
     sync::{Notify, watch},

@@ -2,9 +2,10 @@
 //! changes nothing, and may run beside a proxy that uses the same file.
 
 use super::{discovery, embedded, listener::Listeners};
-use atone_protocol::client::{Probed, probe};
-use atone_proxy_backend::{Finding, diagnose_database, examine_accounts};
-use atone_proxy_io::config::{CommitBy, Config, Gateway, Isolation};
+use crate::checks::{diagnose_database, examine_accounts};
+use atone_proxy_config::{CommitBy, Config, Gateway, Isolation};
+use atone_proxy_coordinator_client::client::{Probed, probe};
+use atone_proxy_database::Finding;
 use std::{net::SocketAddr, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -59,11 +60,10 @@ pub async fn run(config: Result<Config, String>) -> bool {
     failures == 0
 }
 
-/// A note for each safe setting that `atone init` writes and this configuration lacks.
+/// A note for each setting that is weaker than in a file from `atone init`.
 fn weak_settings(config: &Config) -> Vec<Finding> {
     let mut notes = Vec::from_iter(embedded::missing_tokens(config));
-    notes.extend(config.older_defaults());
-    if config.commit_by() != CommitBy::Creator {
+    if config.commit_by != CommitBy::Creator {
         notes.push(
             "any account that learns an xid can commit its transaction; set commit_by = \"creator\""
                 .to_owned(),
@@ -71,12 +71,21 @@ fn weak_settings(config: &Config) -> Vec<Finding> {
     }
     for database in &config.databases {
         // The check of the database reports an invalid account.
-        let weak = database.account().map(|account| account.weak_settings()).unwrap_or_default();
-        notes.extend(weak.iter().map(|note| format!("database '{}': {note}", database.name)));
-        if database.write_rules().isolation == Isolation::ReadSpeculative {
+        if let Ok(account) = database.account()
+            && let Some(note) = account.note_on_unverified_server()
+        {
+            notes.push(format!("database '{}': {note}", database.name));
+        }
+        if !database.write_rules().is_strict_by_default {
             notes.push(format!(
-                "database '{}': at read_speculative, a transaction can commit a value that is rolled back later, \
-                 and a rollback fails those that have only counted its rows; set isolation = \"read_checked\"",
+                "database '{}': a transaction can commit although one of its writes has failed; remove strict = false",
+                database.name
+            ));
+        }
+        if database.write_rules().isolation == Isolation::ReadUncommitted {
+            notes.push(format!(
+                "database '{}': at read_uncommitted, a transaction can commit a value that is rolled back later; \
+                 remove the key isolation",
                 database.name
             ));
         }

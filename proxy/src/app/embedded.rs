@@ -1,7 +1,7 @@
 //! The embedded coordinator, which runs when `coordinators` is not set.
 
-use atone_protocol::client;
-use atone_proxy_io::config::Config;
+use atone_protocol::embedded;
+use atone_proxy_config::Config;
 use atone_tc_server::Running;
 
 /// The embedded coordinator, if there is one.
@@ -18,7 +18,7 @@ impl Embedded {
     }
 
     /// The way to call it without a socket.
-    pub(crate) fn in_process(&self) -> Option<client::Embedded> {
+    pub(crate) fn in_process(&self) -> Option<embedded::Embedded> {
         self.0.as_ref().map(Running::embedded)
     }
 

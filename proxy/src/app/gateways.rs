@@ -4,9 +4,10 @@ use super::{
     address, bind,
     coordinators::{Coordinators, keep_running},
 };
+use atone_proxy_config::Config;
 use atone_proxy_gateway as gateway;
 use atone_proxy_gateway::Gateway;
-use atone_proxy_io::{config::Config, metrics::gateway::GatewayMetrics};
+use atone_proxy_io::metrics::gateway::GatewayMetrics;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 

@@ -2,13 +2,13 @@
 
 use super::waiting::WaitingDatabase;
 use atone_protocol::{
-    Client,
     metrics::{self, Scrape, labels},
     primaries::Standing,
     socket,
     tls::Tls,
 };
-use atone_proxy_backend::Backend;
+use atone_proxy_coordinator_client::Client;
+use atone_proxy_database::Backend;
 use atone_proxy_io::{
     memory::BUDGET,
     metrics::{

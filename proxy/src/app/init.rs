@@ -1,8 +1,8 @@
 //! `atone init`: writes a first configuration file, and prints the grants that its service accounts lack.
 
 use super::embedded::OperatorToken;
-use atone_proxy_backend::missing_grants;
-use atone_proxy_io::config::{Config, Database, FirstFile, Flags};
+use crate::checks::missing_grants;
+use atone_proxy_config::{Config, Database, FirstFile, Flags};
 use std::{
     fs::OpenOptions,
     io::{self, Write},
@@ -30,7 +30,7 @@ pub async fn run(flags: &Flags, schemas: &[String], file: &Path) -> Result<(), S
     let mut is_complete = true;
     for database in &config.databases {
         let about = format!("database '{}', for applications at {}", database.name, database.listen);
-        for note in database.account()?.weak_settings() {
+        if let Some(note) = database.account()?.note_on_unverified_server() {
             println!("note: database '{}': {note}", database.name);
         }
         match grants(database).await {

@@ -2,10 +2,11 @@
 
 use super::discovery::Discovery;
 use atone_protocol::socket;
-use atone_proxy_backend::Finding;
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_config::{Account, Config, Database};
+use atone_proxy_database::Finding;
 use atone_proxy_io::{
     activity::{Activity, Registry},
-    config::{Account, Config, Database},
     metrics::sessions::SessionCounter,
     net::{
         client_tls::ClientTls,
@@ -17,7 +18,6 @@ use atone_proxy_io::{
 use atone_proxy_mysql as mysql;
 use atone_proxy_postgres as postgres;
 use atone_proxy_postgres::Request;
-use atone_proxy_txn::resource::Resource;
 use std::{
     net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},

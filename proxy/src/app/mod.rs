@@ -15,8 +15,9 @@ pub(crate) mod recovery;
 mod signals;
 mod waiting;
 
-use atone_proxy_backend::phase_two::RollbackSignals;
-use atone_proxy_io::{config::Config, memory::BUDGET, metrics::sessions::SessionCounter, tasks};
+use atone_proxy_config::Config;
+use atone_proxy_io::{memory::BUDGET, metrics::sessions::SessionCounter, tasks};
+use atone_proxy_phase_two::RollbackSignals;
 use coordinators::{Coordinators, until};
 use databases::{Databases, SharedState};
 use embedded::Embedded;
@@ -98,17 +99,11 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         () = signals.end() => return Ok(()),
     };
     let (embedded, addresses) = Embedded::start(&config).await?;
-    // An operator who has chosen the older defaults needs no warning.
-    if config.defaults.is_none()
-        && let Some(warning) = config.older_defaults()
-    {
-        tracing::warn!("{warning}");
-    }
     let open = BTreeMap::new();
     let mut coordinators = Coordinators {
         addresses,
         embedded: embedded.in_process(),
-        commit_by: config.commit_by(),
+        commit_by: config.commit_by,
         tls: certificate,
         rollback_signals,
         sessions: listeners.registry.clone(),

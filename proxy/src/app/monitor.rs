@@ -1,9 +1,9 @@
 //! Background probes of a database: which server is the primary, DDL that bypassed the proxy, restores, and whether it is unused.
 
-use atone_protocol::Client;
 use atone_protocol::primaries::{Maintainer, Standing};
-use atone_proxy_backend::{Backend, RETRY_PAUSE};
-use atone_proxy_txn::isolation::deadlock::DeadlockMonitor;
+use atone_proxy_coordinator_client::Client;
+use atone_proxy_database::{Backend, RETRY_PAUSE};
+use atone_proxy_isolation::deadlock::DeadlockMonitor;
 use std::{
     sync::Arc,
     time::{Duration, Instant},

@@ -4,8 +4,9 @@ use super::embedded::command_line::{
     Confirmation, Invocation, OrphanAction, Recovery, rows_as_json, rows_as_text,
 };
 use atone_protocol::{TxStatus, Xid};
-use atone_proxy_backend::{Backend, phase_two::orphans::StoredBranch};
-use atone_proxy_io::config::{Account, Config, Database};
+use atone_proxy_config::{Account, Config, Database};
+use atone_proxy_database::Backend;
+use atone_proxy_phase_two::orphans::StoredBranch;
 use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},

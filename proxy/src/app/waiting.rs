@@ -2,12 +2,9 @@
 //! and refuses clients, until the database can be served.
 
 use super::coordinators::keep_running;
-use atone_proxy_backend::{Backend, BackendError};
-use atone_proxy_io::{
-    config::{Account, Database, Dialect},
-    metrics::database::DatabaseMetrics,
-    tasks,
-};
+use atone_proxy_config::{Account, Database, Dialect};
+use atone_proxy_database::{Backend, BackendError};
+use atone_proxy_io::{metrics::database::DatabaseMetrics, tasks};
 use atone_proxy_mysql as mysql;
 use atone_proxy_postgres as postgres;
 use std::{

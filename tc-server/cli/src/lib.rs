@@ -210,7 +210,7 @@ enum Tx {
     /// Begin a global transaction and print its xid.
     Begin {
         /// Let a write that fails because of Atone prevent the commit, unless it is repeated. Without this
-        /// flag, the proxies' `defaults` decide.
+        /// flag, each database's key `strict` decides, which is true by default.
         #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         strict: Option<bool>,
         /// A label for the transaction.

@@ -23,8 +23,7 @@ pub(super) fn fetch(
     let mut fetched = Fetched::new();
     for (at, api::Branch { branch, status, kind, .. }) in details.body.branches.iter().enumerate() {
         let wanted = if rows.is_some() { open.contains(&status.as_str()) } else { status == "blocked" };
-        // Release 0.1.0 sends no kind.
-        if !wanted || !matches!(kind.as_str(), "at" | "") {
+        if !wanted || kind != "at" {
             continue;
         }
         let path = format!("/v1/transactions/{xid}/branches/{}/rows", segment(branch));

@@ -334,7 +334,7 @@ pub(super) fn delivery_problems(problems: &[api::DeliveryProblem]) -> String {
 
 /// A line for each proxy that a list lacks.
 pub(super) fn missing_proxies(names: &[String]) -> String {
-    let line = |proxy| format!("incomplete: proxy {} did not reply, or runs an older release\n", cell(proxy));
+    let line = |proxy| format!("incomplete: proxy {} did not reply\n", cell(proxy));
     names.iter().map(line).collect()
 }
 
@@ -345,7 +345,7 @@ mod tests {
 
     #[test]
     fn replies_of_other_releases_are_read() {
-        // 0.2.0 has no `refused_servers` and no `open_branches`.
+        // Another release may lack fields, or have further ones.
         let old = json!({ "status": "ready", "node_id": 1, "leader": 1, "blocked": 0, "proxies": [] });
         let text = health(&serde_json::from_value(old).unwrap(), None);
         assert_eq!(text, "ready (node 1, leader 1)\n\nproxies\nnone\n");

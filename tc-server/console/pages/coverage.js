@@ -40,9 +40,7 @@ export default function coverage(parameters) {
   ]);
   async function load() {
     const page = await get("coverage", Object.fromEntries(parameters));
-    const missing = [...page.missing_proxies].map((name) =>
-      warning(`${name} did not reply, or runs an older release.`),
-    );
+    const missing = [...page.missing_proxies].map((name) => warning(`${name} did not reply.`));
     const tables = [...page.tables].map((one) =>
       section(`${one.resource}: ${one.table || "no table"}`, table(one.statements, COLUMNS, "")),
     );

@@ -37,9 +37,7 @@ export default function sessions(parameters) {
   ]);
   async function load() {
     const page = await get("sessions", { ...Object.fromEntries(parameters), limit: `${LIMIT}` });
-    const missing = [...page.missing_proxies].map((name) =>
-      warning(`${name} did not reply, or runs an older release.`),
-    );
+    const missing = [...page.missing_proxies].map((name) => warning(`${name} did not reply.`));
     const more = page.sessions.length === LIMIT && note(`These are the first ${LIMIT}. Filter to find others.`);
     return [missing, el("section", {}, table(page.sessions, COLUMNS, "No session matches."), more)];
   }

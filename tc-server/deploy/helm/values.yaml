@@ -41,9 +41,6 @@ coordinator:
   extraVolumeMounts: []
 
 proxy:
-  # The key `defaults` of proxy.toml. It is empty here so that an upgrade changes no behaviour. Set it in a new installation:
-  #   defaults: "0.7"
-  defaults: ""
   replicas: 2
   # An existing secret with authority.pem, proxy.pem and proxy.key. It is mounted at /run/atone.
   secret: atone-proxy

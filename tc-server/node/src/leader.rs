@@ -47,7 +47,7 @@ pub use seata_tasks::{SeataOutcome, SeataTask, SeataTransport};
 pub use shared_event::{SharedEvent, SharedSink};
 pub use streams::Response;
 
-use atone_protocol::client::LogPosition;
+use atone_protocol::log_position::LogPosition;
 use atone_tc_server_raft::{
     clock::Clock,
     raft::{Environment, Node, Proposer},

@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::drain::Spawner;
 use crate::leader::{Delivery, LeaderRef, SharedEvent};
 use crate::seata::Seata;
-use atone_protocol::client::Hello;
+use atone_protocol::embedded::Hello;
 use atone_protocol::feed::FeedRequest;
 use atone_protocol::messages::{self, Answer, FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
@@ -167,7 +167,6 @@ impl Service {
             outgoing: Outgoing::default(),
             members: Vec::new(),
             stream,
-            version,
             pending: FuturesUnordered::new(),
             handles: HashMap::new(),
             ready: messages.collect(),
@@ -187,8 +186,6 @@ impl Service {
 
 struct Session {
     stream: ProxyStream,
-    /// The proxy's version of the protocol.
-    version: u32,
     /// The nodes' addresses, as the proxy knows them.
     members: Vec<String>,
     pending: FuturesUnordered<Abortable<BoxFuture<'static, CoordinatorMessage>>>,
@@ -272,7 +269,7 @@ impl Session {
         }
         let mut events = events.into_iter();
         loop {
-            let mut frame = event_frames::next(&mut events, self.version);
+            let mut frame = event_frames::next(&mut events);
             if events.len() == 0 {
                 frame.append(&mut messages);
                 return self.frames.send(Ok(self.frame(frame))).await.map_err(drop);

@@ -4,7 +4,7 @@
 use crate::feed::{Event, Subscription};
 use crate::messages::{
     Answer, Bound, CancelledSession, Check, CheckRead, DeadlockRequest, FromProxy, Interrupt, Register,
-    Request, RowLockWait, Task, TaskId, TaskKind, TaskOutcome, ToProxy, UndoMark,
+    Request, RowLockWait, Task, TaskId, TaskKind, TaskOutcome, ToProxy,
 };
 use crate::owners::Presence;
 use crate::reservations::Ticket;
@@ -57,18 +57,6 @@ impl From<LockKey> for wire::LockKey {
 impl From<wire::LockKey> for LockKey {
     fn from(k: wire::LockKey) -> Self {
         Self::new(&k.table, &k.index, &k.key, &k.shown)
-    }
-}
-
-impl From<UndoMark> for wire::UndoMark {
-    fn from(mark: UndoMark) -> Self {
-        Self { run: mark.run, count: mark.count }
-    }
-}
-
-impl From<wire::UndoMark> for UndoMark {
-    fn from(mark: wire::UndoMark) -> Self {
-        Self { run: mark.run, count: mark.count }
     }
 }
 
@@ -148,13 +136,11 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
             resource: c.resource,
             tables: c.tables,
             everything: c.everything,
-            since: c.since.map(Into::into),
             wait_ms: ms(c.wait),
             session: c.session,
             holds_rows: c.holds_rows,
-            only: c.only.iter().map(Xid::to_string).collect(),
+            writers: c.writers.iter().map(Xid::to_string).collect(),
         }),
-        Request::ListUndecided(request) => Body::ListUndecided(request.into()),
         Request::Feed(request) => Body::FeedRequest(request.into()),
         Request::Failed { xid, branch } => {
             Body::Failed(wire::Failed { xid: xid.to_string(), branch: branch.as_u64() })
@@ -381,13 +367,11 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             resource: c.resource,
             tables: c.tables,
             everything: c.everything,
-            since: c.since.map(Into::into),
             wait: Duration::from_millis(c.wait_ms),
             session: c.session,
             holds_rows: c.holds_rows,
-            only: c.only.iter().map(|text| xid(text)).collect::<Result<_, _>>()?,
+            writers: c.writers.iter().map(|text| xid(text)).collect::<Result<_, _>>()?,
         }),
-        Body::ListUndecided(request) => Request::ListUndecided(undecided::request(request)?),
         Body::FeedRequest(request) => Request::Feed(feed::request(request)?),
         Body::Failed(f) => Request::Failed { xid: xid(&f.xid)?, branch: BranchId::new(f.branch) },
         Body::WritesFailed(failed) => Request::WritesFailed(failed_writes::failed(failed)?),
@@ -422,17 +406,13 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         Answer::Refused(refusal) => refused(refusal_to_wire(refusal)),
         Answer::Done => answer::Body::Done(wire::Done {}),
         Answer::Reserved { waited } => answer::Body::ReservedAfterWait(waited),
-        Answer::Undecided(undecided) => answer::Body::Undecided(undecided.into()),
         Answer::Decisions(decisions) => answer::Body::Decisions(decisions.into()),
         Answer::Retryable(is_retryable) => answer::Body::Retryable(is_retryable),
         Answer::HasBranches(found) => answer::Body::HasBranches(found),
         Answer::Accepted => answer::Body::Accepted(wire::Done {}),
         Answer::Lease(lease) => answer::Body::Lease(lease.into()),
         Answer::Newest(position) => answer::Body::Newest(position.into()),
-        Answer::ReadChecked { mark, again } => {
-            answer::Body::ReadChecked(wire::ReadChecked { mark: Some(mark.into()), again })
-        }
-        Answer::XaWrites(branches) => answer::Body::XaWrites(wire::XaWrites { branches }),
+        Answer::ReadChecked => answer::Body::ReadChecked(wire::ReadChecked { mark: Some(wire::Done {}) }),
         Answer::Policy(policy) => answer::Body::Policy(policy.into()),
         Answer::Undelivered(failure) => answer::Body::Undelivered(failure.into()),
         Answer::Unavailable(why) => refused(refusal::Body::Unavailable(why)),
@@ -464,7 +444,6 @@ fn refusal_to_wire(refusal: Refusal) -> refusal::Body {
         Refusal::RollbackOnly { reason } => {
             refusal::Body::RollbackOnly(wire::RollbackOnly { reason, read_undone: false })
         }
-        // A proxy before version 13 takes it for the refusal above.
         Refusal::ReadUndone { reason } => {
             refusal::Body::RollbackOnly(wire::RollbackOnly { reason, read_undone: true })
         }
@@ -480,18 +459,13 @@ pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
         answer::Body::Status(s) => Answer::Status(status(s.status)?, s.reason),
         answer::Body::Done(_) => Answer::Done,
         answer::Body::ReservedAfterWait(waited) => Answer::Reserved { waited },
-        answer::Body::Undecided(list) => Answer::Undecided(undecided::answer(list)?),
         answer::Body::Decisions(decisions) => Answer::Decisions(dependencies::decisions(&decisions)?),
         answer::Body::Retryable(is_retryable) => Answer::Retryable(is_retryable),
         answer::Body::HasBranches(found) => Answer::HasBranches(found),
         answer::Body::Accepted(_) => Answer::Accepted,
         answer::Body::Lease(lease) => Answer::Lease(lease.into()),
         answer::Body::Newest(position) => Answer::Newest(position.into()),
-        answer::Body::ReadChecked(r) => {
-            let mark = r.mark.ok_or_else(|| missing("a mark"))?.into();
-            Answer::ReadChecked { mark, again: r.again }
-        }
-        answer::Body::XaWrites(writes) => Answer::XaWrites(writes.branches),
+        answer::Body::ReadChecked(_) => Answer::ReadChecked,
         answer::Body::Policy(policy) => Answer::Policy(policy.into()),
         answer::Body::Undelivered(failure) => Answer::Undelivered(failure.into()),
         answer::Body::Refusal(r) => refusal_from_wire(r)?,
@@ -554,19 +528,12 @@ pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
     wire::CoordinatorMessage { id: 0, body: Some(body) }
 }
 
-/// Encodes an event of the feed.
-pub fn event_to_wire(event: Event) -> wire::CoordinatorMessage {
-    wire::CoordinatorMessage { id: 0, body: Some(coordinator_message::Body::FeedEvent(event.into())) }
-}
-
 /// A message from the coordinator.
 pub enum FromCoordinator {
     /// The answer to the request with this id.
     Answer(u64, Answer),
     /// A message that the coordinator has initiated.
     Pushed(ToProxy),
-    /// An event of the feed.
-    Event(Event),
     /// Consecutive events of the feed.
     Events(Vec<Event>),
     /// A message of a later protocol version, which is ignored.
@@ -580,7 +547,6 @@ pub fn coordinator_from_wire(message: wire::CoordinatorMessage) -> Result<FromCo
     Ok(FromCoordinator::Pushed(match body {
         Body::Answer(answer) => return Ok(FromCoordinator::Answer(message.id, answer_from_wire(answer)?)),
         Body::PackedEvents(packed) => return Ok(FromCoordinator::Events(feed::unpack_events(&packed)?)),
-        Body::FeedEvent(event) => return Ok(FromCoordinator::Event(feed::event(event)?)),
         Body::Cancel(wire::CancelledSession { resource, session }) => {
             ToProxy::DeadlockRequest(DeadlockRequest::Cancel(CancelledSession { resource, session }))
         }

@@ -4,8 +4,8 @@
 //! If X then rolls back, T's copy would keep a payment that never happened. So T *depends* on X. T's commit waits for X's decision,
 //! and fails if X rolls back. Hekaton, the in-memory engine of SQL Server, treats speculative reads in the same way.
 //!
-//! The proxy finds the dependencies, since only it knows rows. Those of a global transaction are logged at the coordinator. Those of
-//! a local one stay in its session, which waits for the decisions with [`AwaitDecisions`].
+//! Only the proxies of 0.7.0 make dependencies. The coordinator honours theirs during a rolling upgrade, and replays those in stored logs.
+//! Today's proxies return committed data instead, and use only [`AwaitDecisions`].
 
 use crate::Xid;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ pub const MAX_FIRM_COMMIT_WAIT: Duration = Duration::from_secs(10);
 pub enum Strength {
     /// The reader commits without the decision.
     Yielding,
-    /// The reader fails. A load at `read_checked` makes such a dependency.
+    /// The reader fails.
     Firm,
 }
 

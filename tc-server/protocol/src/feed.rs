@@ -1,6 +1,6 @@
 //! The feed: the leader tells each proxy of every change to the global locks of its databases.
 //!
-//! A proxy applies the events to its [`crate::view::View`], and answers lock checks from memory. That is safe only while the view
+//! A proxy applies the events to its lock view, and answers lock checks from memory. That is safe only while the view
 //! is *current*: it has every branch whose Register has been answered. A proxy knows that in one of two ways.
 //!
 //! * **It asks.** The leader confirms its leadership, and answers with the number of the stream's newest event.

@@ -79,12 +79,6 @@ impl Xid {
         }
     }
 
-    /// The same xid for a transaction that is strict, or that leaves the choice to the proxies.
-    #[deprecated(note = "use `with_strict_option`")]
-    pub fn with_strictness(self, is_strict: bool) -> Self {
-        self.with_strict_option(is_strict.then_some(true))
-    }
-
     /// Whether the transaction is strict on every proxy, whatever its defaults.
     pub fn is_strict(self) -> bool {
         self.strict_option() == Some(true)

@@ -1,15 +1,14 @@
-//! The protocol between Atone's proxy and coordinator: ids, lock keys, statuses, refusals, messages and the
-//! client.
+//! The protocol between Atone's proxy and coordinator: ids, lock keys, statuses, refusals and messages.
 //!
 //! Row images are deliberately absent: the coordinator never sees them. For operators, it forwards formatted
 //! rows ([`Inspection`]) without storing them, and keeps statements without their literals ([`activity`]).
 
 pub mod activity;
 pub mod address;
-pub mod client;
 pub mod convert;
 pub mod coverage;
 pub mod dependencies;
+pub mod embedded;
 pub mod enlistment;
 pub mod failed_writes;
 pub mod failpoint;
@@ -18,6 +17,7 @@ mod ids;
 mod inspection;
 mod lock_key;
 pub mod log;
+pub mod log_position;
 pub mod messages;
 pub mod metrics;
 pub mod open_branches;
@@ -30,18 +30,16 @@ mod status;
 pub mod targets;
 pub mod tls;
 pub mod undecided;
-pub mod view;
 pub mod wall_clock;
 mod when_woken;
 
 pub use atone_dyn_future::dyn_future;
-pub use client::{CallError, Client, ClientOptions, DeadlockRequests, Tasks};
 pub use ids::{BranchId, Lineage, ParseIdError, UndoKey, Xid, XidPrefix};
 pub use inspection::{InspectedColumn, InspectedRow, Inspection};
 pub use lock_key::{EXISTENCE, FENCE, LockKey, is_fence};
 pub use messages::{
     Bound, CancelledSession, Check, CheckRead, DeadlockRequest, Interrupt, Register, Resource, RowLockWait,
-    Task, TaskId, TaskKind, TaskOutcome, UndoMark,
+    Task, TaskId, TaskKind, TaskOutcome,
 };
 pub use status::{Refusal, TxStatus};
 pub use when_woken::WhenWoken;
@@ -66,44 +64,11 @@ pub const BLOCKED: &str = "atone-blocked";
 pub const CLOCK: &str = "atone-clock";
 
 /// The protocol version, which a proxy sends in its hello.
-pub const VERSION: u32 = 15;
-
-/// The first protocol version whose proxies are told which of them maintains a database.
-pub const MAINTAINERS: u32 = 15;
-
-/// The first version in which the events of the feed come packed.
-pub const PACKED_EVENTS: u32 = 15;
-
-/// The first protocol version whose proxies read undo record 10, and evaluate a table's expressions in the writer's time zone.
-pub const UNDO_ENVIRONMENT: u32 = 15;
-
-/// The first protocol version whose proxies read undo record 9, and compare the columns that triggers set after an undo.
-pub const CHECKED_UNDO: u32 = 14;
-
-/// The first protocol version whose proxies get the XA branches of their tenant in the [`feed`].
-pub const FED_XA: u32 = 14;
-
-/// The first protocol version whose proxies answer pings.
-pub const PINGS: u32 = 14;
-
-/// The first protocol version whose proxies subscribe to the [`feed`].
-pub const FEED: u32 = 13;
-
-/// The first protocol version whose proxies report failed writes, coverage, and the end of each local commit.
-pub const WRITE_REPORTS: u32 = 12;
-
-/// The first protocol version whose proxies report open branches and take verdicts on their servers.
-pub const VERDICTS: u32 = 11;
-
-/// The first protocol version whose proxies sign and verify undo records.
-pub const SIGNED_UNDO: u32 = 10;
-
-/// The first protocol version whose proxies answer requests for their sessions and messages.
-pub const SESSION_REQUESTS: u32 = 10;
+pub const VERSION: u32 = 16;
 
 /// The oldest protocol version that coordinators accept. It covers the previous release, so that coordinators
 /// can be upgraded before proxies.
-pub const OLDEST: u32 = 8;
+pub const OLDEST: u32 = 15;
 
 /// A coordinator's memory for older finished transactions, unless its configuration gives another.
 pub const DEFAULT_RETENTION_MIB: u32 = 128;

@@ -11,7 +11,7 @@ use crate::owners::Presence;
 use crate::primaries::{Evidence, Verdict};
 use crate::reservations::{Reserve, Ticket};
 use crate::targets::{Failure, OutboxList, OutboxRequest, Policy, TargetRequest};
-use crate::undecided::{BranchChanges, ListUndecided, Undecided};
+use crate::undecided::BranchChanges;
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ pub struct Register {
     pub resource: String,
     /// The identity of the database.
     pub lineage: Option<Lineage>,
-    /// The key of its undo record. None if it has no record, or an unsigned one.
+    /// The key of its undo record. None if it has no record.
     pub undo_key: Option<UndoKey>,
     /// Keys to lock exclusively: all that the branch wrote.
     pub keys: Vec<LockKey>,
@@ -79,8 +79,8 @@ pub struct Check {
     pub session: u64,
 }
 
-/// Checks that a read saw only globally committed data. Waits until the current holders of keys in the tables
-/// are decided. The read must be repeated if one of the tables was undone after `since`.
+/// Waits for the writers whose undecided rows a read has seen. The wait ends when all have committed, or when one has voided
+/// the read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckRead {
     /// The reader's own transaction, whose locks are ignored.
@@ -91,26 +91,14 @@ pub struct CheckRead {
     pub tables: Vec<String>,
     /// Any table of the resource may have been read.
     pub everything: bool,
-    /// The mark known before the read began, if any.
-    pub since: Option<UndoMark>,
     /// How long to wait for undecided transactions. The coordinator caps it.
     pub wait: Duration,
     /// The database's id of the waiting connection; 0 if unknown.
     pub session: u64,
     /// The reader holds row locks that an undo may need, so it must not wait for an undo.
     pub holds_rows: bool,
-    /// The only transactions whose changes can have affected the result. If there are any, the check waits for these
-    /// alone, and ignores `since`.
-    pub only: Vec<Xid>,
-}
-
-/// A point in the sequence of undos, as a proxy's view or a leader has seen it. Marks of different runs cannot be compared.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UndoMark {
-    /// The id of the view's feed, or of the leader's run.
-    pub run: u64,
-    /// Completed undos.
-    pub count: u64,
+    /// The transactions whose changes can have affected the result.
+    pub writers: Vec<Xid>,
 }
 
 /// A statement waits in its database for row locks of other connections.
@@ -148,14 +136,13 @@ pub enum DeadlockRequest {
         sessions: Vec<u64>,
     },
     /// Asks for all row-lock waits in a database during the next moments, and not only those of global transactions.
-    /// Proxies before version 13 ignore it: they report all waits whenever a session waits long for a reservation.
     WatchRowWaits {
         /// The resource name.
         resource: String,
     },
     /// Interrupts a statement if it still waits.
     Interrupt(Interrupt),
-    /// Ends a session's wait for global locks. Proxies before version 13 ignore it.
+    /// Ends a session's wait for global locks.
     Cancel(CancelledSession),
 }
 
@@ -252,10 +239,8 @@ pub enum Request {
     Register(Register),
     /// Checks that keys are free.
     Check(Check),
-    /// Checks that a read saw only globally committed data.
+    /// Waits for the writers of a read.
     CheckRead(CheckRead),
-    /// Lists undecided branches. Only proxies before version 13 send it; later ones have the feed.
-    ListUndecided(ListUndecided),
     /// Concerns the stream's feed.
     Feed(FeedRequest),
     /// A registered branch did not commit locally, and never will.
@@ -424,13 +409,8 @@ pub enum Answer {
     Refused(Refusal),
     /// The request succeeded.
     Done,
-    /// The result of a [`CheckRead`].
-    ReadChecked {
-        /// The mark for the next read.
-        mark: UndoMark,
-        /// The rows may have been undone, so the read must be repeated.
-        again: bool,
-    },
+    /// The wait of a [`CheckRead`] has ended.
+    ReadChecked,
     /// This leader knows the transaction, and will answer again when its begin is logged. Without that answer, send the
     /// request to the next leader.
     Accepted,
@@ -445,16 +425,12 @@ pub enum Answer {
     HasBranches(bool),
     /// The answer to [`Request::AwaitDecisions`].
     Decisions(Decisions),
-    /// The undecided branches.
-    Undecided(Undecided),
     /// A lease on the enlisted tables.
     Lease(Lease),
     /// The newest event of the stream's feed.
     Newest(Position),
     /// How a target is called.
     Policy(Policy),
-    /// What each XA branch has written. A description is empty if it is not known.
-    XaWrites(Vec<Vec<u8>>),
     /// Why a message was not delivered.
     Undelivered(Failure),
     /// The outcome is unknown. Send the request again with the same ids.

@@ -34,7 +34,7 @@ pub fn check_id(id: &str) -> Result<&str, String> {
 }
 
 /// The id of the gateways in one run of a proxy.
-pub(crate) fn gateway_id(proxy: &str) -> String {
+pub fn gateway_id(proxy: &str) -> String {
     format!("{GATEWAY}{proxy}:{:08x}", rand::random::<u32>())
 }
 

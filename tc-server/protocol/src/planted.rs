@@ -33,8 +33,16 @@ pub enum Bug {
     CounterRestoresImage,
     /// A write or locking read does not wait for the rows that an undecided change hides.
     IgnoreHiddenRows,
-    /// A read depends only on the changes that are still undecided when it is checked, and not on those that were undone before.
+    /// A read passes if the changes that it may have seen have been undone by the time of its check.
     ForgetUndoneReads,
+    /// A read uses the before images that it has found, although its rows may have changed again until its snapshot.
+    UnconfirmedImages,
+    /// A snapshot shows a transaction once that has committed, although an earlier read in it has hidden that transaction.
+    ForgetHiddenTransactions,
+    /// A write may save the values that its session has read from before images.
+    AllowStaleSaves,
+    /// Without a coordinator, reads ignore undecided changes.
+    UncheckedOutage,
 }
 
 /// Whether this bug is active.
@@ -59,6 +67,10 @@ pub fn planted(bug: Bug) -> bool {
         "counter_restores_image" => Some(Bug::CounterRestoresImage),
         "ignore_hidden_rows" => Some(Bug::IgnoreHiddenRows),
         "forget_undone_reads" => Some(Bug::ForgetUndoneReads),
+        "unconfirmed_images" => Some(Bug::UnconfirmedImages),
+        "forget_hidden_transactions" => Some(Bug::ForgetHiddenTransactions),
+        "allow_stale_saves" => Some(Bug::AllowStaleSaves),
+        "unchecked_outage" => Some(Bug::UncheckedOutage),
         other => panic!("ATONE_PLANTED_BUG: there is no bug '{other}'"),
     }) == Some(bug)
 }

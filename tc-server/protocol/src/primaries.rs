@@ -12,8 +12,6 @@ pub struct Evidence {
     pub unusable: bool,
     /// The last [`Standing::Undecided`] received before the probe began.
     pub round: u64,
-    /// The proxy reports the [`Contents`] of a server that may become the primary. Sent only in a hello.
-    pub reads_contents: bool,
 }
 
 /// What a server has kept, before any task has run on it.

@@ -32,6 +32,9 @@ pub struct Reserve {
     pub shared: Vec<LockKey>,
     /// The rows that only the database will lock, to check foreign keys. They delay the request, but never fail it.
     pub parents: Vec<LockKey>,
+    /// The statement takes the first rows in some order, and has waited for rows that another then took. It precedes the requests
+    /// that have not waited yet. Otherwise it could be last in the queue of each next row.
+    pub keeps_turn: bool,
     /// After this time it is refused if a global lock is in its way, and otherwise granted.
     pub wait: Duration,
 }

@@ -26,8 +26,6 @@ pub const MAX_QUEUE_WAIT: Duration = Duration::from_secs(1);
 
 /// The most bytes in the description of an XA branch's writes.
 pub const MAX_XA_WRITES: usize = 32 << 10;
-/// For this long after [`TargetRequest::XaWrites`], the registration of a new XA branch by another session is not answered.
-pub const XA_WRITES_LEASE: std::time::Duration = std::time::Duration::from_millis(5);
 
 /// A proxy's request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,16 +56,6 @@ pub enum TargetRequest {
         /// Which rows it has written, in a form that only proxies read. At most [`MAX_XA_WRITES`] bytes, and empty if not known.
         writes: Vec<u8>,
     },
-    /// Asks what the XA branches of a transaction have written in one resource. The answer holds for [`XA_WRITES_LEASE`].
-    /// Only proxies before [`crate::FED_XA`] send it.
-    XaWrites {
-        /// The transaction.
-        xid: Xid,
-        /// The resource name.
-        resource: String,
-        /// The database's id of the asking connection.
-        session: u64,
-    },
     /// Asks for the [`Policy`] of the target with this name.
     Policy(String),
     /// Makes one attempt to deliver a message.
@@ -78,10 +66,7 @@ impl TargetRequest {
     /// The transaction that it concerns.
     pub fn xid(&self) -> Option<Xid> {
         match self {
-            Self::Tcc(Tcc { xid, .. })
-            | Self::Messages { xid, .. }
-            | Self::Xa { xid, .. }
-            | Self::XaWrites { xid, .. } => Some(*xid),
+            Self::Tcc(Tcc { xid, .. }) | Self::Messages { xid, .. } | Self::Xa { xid, .. } => Some(*xid),
             Self::Policy(_) | Self::Deliver(_) => None,
         }
     }
@@ -119,8 +104,8 @@ pub struct Message {
     pub payload: String,
     /// The trace in which it was published, or empty.
     pub traceparent: String,
-    /// Whether an earlier attempt has failed. A proxy of 0.2.0 does not say, and cannot read a [`Failure`].
-    pub is_retry: Option<bool>,
+    /// Whether an earlier attempt has failed.
+    pub is_retry: bool,
 }
 
 /// An operator's request for the undelivered messages of a proxy's databases.

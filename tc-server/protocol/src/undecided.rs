@@ -1,12 +1,12 @@
 //! The undecided branches of a table: those that hold global locks there and may still be undone.
 //!
 //! The leader knows their keys and which columns they have changed, but no values. A proxy reads those from the
-//! branches' undo records. It lists the branches from its own [`crate::view`]; proxies before version 13 ask the leader.
+//! branches' undo records. It lists the branches from its own lock view.
 
-use crate::{BranchId, LockKey, TxStatus, UndoKey, UndoMark, Xid};
+use crate::{BranchId, LockKey, TxStatus, UndoKey, Xid};
 use std::sync::Arc;
 
-/// The most keys in one answer.
+/// The most keys in one list.
 pub const MAX_LISTED_KEYS: usize = 20_000;
 
 /// Some columns of one table.
@@ -32,50 +32,14 @@ impl TableColumns {
 /// Which branches to list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
-    /// Those with keys in these tables, by a linearizable read.
+    /// Those with keys in these tables.
     Tables(Vec<String>),
-    /// Those with keys in any table, by a linearizable read.
+    /// Those with keys in any table.
     Everything,
-    /// Those that hold one of these keys. Only a view can list them; the leader takes all branches of their tables.
+    /// Those that hold one of these keys.
     Keys(Vec<LockKey>),
-    /// Those that may have deleted rows or changed these columns. Like a reservation, the answer is advice: the leader
-    /// does not confirm its leadership.
+    /// Those that may have deleted rows or changed these columns.
     Changed(Arc<[TableColumns]>),
-}
-
-/// A request for the undecided branches of other transactions.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListUndecided {
-    /// The caller's own transaction.
-    pub xid: Option<Xid>,
-    /// The resource name.
-    pub resource: String,
-    /// Which branches to list.
-    pub scope: Scope,
-    /// See [`Undecided::undone`].
-    pub since: Option<UndoMark>,
-    /// The most keys to list for each branch. Its first key is always listed.
-    pub max_keys: u32,
-}
-
-impl ListUndecided {
-    /// Whether the leader answers without confirming its leadership.
-    pub fn is_advice(&self) -> bool {
-        matches!(self.scope, Scope::Changed(_))
-    }
-}
-
-/// The answer to [`ListUndecided`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Undecided {
-    /// The branches.
-    pub branches: Vec<UndecidedBranch>,
-    /// The mark for the next request.
-    pub mark: UndoMark,
-    /// The branches that were undone in those tables after the request's mark, or committed together with another one
-    /// of the same database. [`Scope::Changed`] leaves out those that do not concern its columns. `None` if the leader does
-    /// not remember them.
-    pub undone: Option<Vec<BranchId>>,
 }
 
 /// A branch that may still be undone.

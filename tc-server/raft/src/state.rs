@@ -16,6 +16,7 @@ mod in_doubt;
 mod key;
 mod locks;
 mod losses;
+mod migrate;
 mod outcomes;
 mod phase_one;
 mod phase_two;
@@ -27,32 +28,27 @@ mod seata;
 mod stored;
 mod topology;
 mod transaction;
-mod undo_counts;
 mod view;
 mod view_leases;
 
-pub use callbacks::{Callback, CallbackData, Kind, NewSaga, SagaId, Step, StoredKinds};
-pub use dependencies::{
-    AllDependencies, DEPENDENCIES_FORMAT, FIRM_DEPENDENCIES_FORMAT, FirmDependencies, WriterState,
-};
+pub use callbacks::{Callback, Kind, NewSaga, SagaId, Step};
+pub use dependencies::{AllDependencies, FirmDependencies, WriterState};
 pub use enlistment::{EnlistedTable, Enlistment, EnlistmentChange, Enlistments};
 pub use entry::{Command, Effects, Entry, Reply, Resolution};
-pub use failed_writes::{FAILED_WRITES_FORMAT, FailedWrites};
+pub use failed_writes::FailedWrites;
 pub use in_doubt::IN_DOUBT;
 pub use key::{Key, Keys};
 pub use locks::{Hold, Lock, Locks};
-pub use losses::{BranchCopy, LOSSES_FORMAT, Loss, Losses, LostTransaction, RESTORES_FORMAT};
-pub use retention::ARCHIVE_FORMAT;
-pub use seata::{SEATA_FORMAT, SeataBranch, SeataClient, SeataMode, SeataRegister, SeataReport};
-pub use stored::{Additions, AdditionsV8, LoggedOrigins, StateV1, StateV2, StateV3};
-pub use topology::{Primary, Reporter, TOPOLOGY_FORMAT, Topology, TopologyChange};
+pub use losses::{BranchCopy, Loss, Losses, LostTransaction};
+pub(crate) use migrate::checksum_covers_version;
+pub use seata::{SeataBranch, SeataClient, SeataMode, SeataRegister, SeataReport};
+pub use topology::{Primary, Reporter, Topology, TopologyChange};
 pub use transaction::{Branch, BranchStatus, Decision, Event, EventKind, Transaction};
-pub use undo_counts::UndoCounts;
 pub use view::{LockRow, Totals};
-pub use view_leases::{ReleaseCounts, VIEW_LEASES_FORMAT, ViewLeases};
+pub use view_leases::{ReleaseCounts, ViewLeases};
 
 use atone_protocol::{BranchId, UndoKey, Xid, XidPrefix};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -61,24 +57,18 @@ pub type Millis = u64;
 
 /// The newest format of log and snapshot.
 pub const FORMAT: u8 = 9;
-/// The first format that is switched on by [`Entry::Upgrade`].
-pub const FIRST_UPGRADE: u8 = 5;
 
 /// The maximum timeout of a transaction.
 pub const MAX_TIMEOUT_MS: u64 = 600_000;
 /// The maximum timeout of a saga.
 pub const MAX_SAGA_TIMEOUT_MS: u64 = 30 * 86_400_000;
-/// The first format with long sagas, the ids of forgotten ones, and headers.
-pub const CALLBACK_FORMAT: u8 = 6;
-/// The first format in which a begin names an owner.
-pub const OWNERS_FORMAT: u8 = 9;
 /// The default timeout of a transaction.
 pub const DEFAULT_TIMEOUT_MS: u64 = 60_000;
 /// An xid older than this can have no live branch, so it may be forgotten.
 pub const HORIZON_MS: u64 = 15 * 60_000;
 /// How long a finished transaction is retained.
 pub const KEEP_MS: u64 = 60 * 60_000;
-/// Maximum finished transactions retained in full before [`ARCHIVE_FORMAT`].
+/// Maximum finished transactions retained in full while the log has no archive.
 pub const MAX_FINISHED: usize = 200_000;
 /// How far a caller's clock may be ahead. An xid from the future would outlive its horizon.
 pub const AHEAD_MS: u64 = 5 * 60_000;
@@ -87,18 +77,17 @@ pub const MAX_BRANCHES: usize = 10_000;
 /// Maximum events in a timeline. Later events are dropped.
 pub const MAX_EVENTS: usize = 1_000;
 
-/// The replicated state.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(from = "stored::StateV4")]
+/// The replicated state. The fields that it does not serialize are derived, or are among the [`stored::Sections`].
+#[derive(Debug, Clone, Default, Serialize)]
 pub struct State {
-    /// The format of the last [`Entry::Upgrade`], or 0. Snapshots store it in [`Additions`].
-    #[serde(skip_serializing)]
+    /// The format of the last [`Entry::Upgrade`], or 0.
+    #[serde(skip)]
     format: u8,
     clock: Millis,
     /// Behind `Arc`, so that copying for a snapshot is cheap. A transaction is copied on write.
     transactions: BTreeMap<Xid, Arc<Transaction>>,
     /// Derived from the branches, and so not stored.
-    #[serde(skip_serializing)]
+    #[serde(skip)]
     locks: Locks,
     totals: Totals,
     /// Undecided transactions by deadline.
@@ -113,38 +102,30 @@ pub struct State {
     /// The highest node id ever assigned.
     nodes: u64,
     /// Sagas by tenant and id. Derived from the transactions.
-    #[serde(skip_serializing)]
+    #[serde(skip)]
     sagas: BTreeMap<(String, String), Xid>,
-    /// Snapshots store them after the [`StoredKinds`].
-    #[serde(skip_serializing)]
+    #[serde(skip)]
     enlistments: Enlistments,
-    /// Snapshots store it after the enlisted tables.
-    #[serde(skip_serializing)]
+    #[serde(skip)]
     topology: Topology,
-    /// Snapshots store it after the topology.
-    #[serde(skip_serializing)]
-    callback_data: CallbackData,
-    /// Snapshots store them after the callback data.
-    #[serde(skip_serializing)]
+    #[serde(skip)]
+    callback_data: callbacks::CallbackData,
+    #[serde(skip)]
     failed_writes: FailedWrites,
-    /// Snapshots store them after the failed writes.
-    #[serde(skip_serializing)]
+    #[serde(skip)]
     losses: Losses,
-    /// Snapshots store them after the losses.
-    #[serde(skip_serializing)]
+    #[serde(skip)]
     view_leases: ViewLeases,
-    /// Snapshots store them after the view leases.
-    #[serde(skip_serializing)]
+    #[serde(skip)]
     dependencies: AllDependencies,
     #[serde(skip)]
     firm_dependencies: BTreeMap<Xid, FirmDependencies>,
-    /// Snapshots store this field and the following ones in [`AdditionsV8`].
-    #[serde(skip_serializing)]
+    #[serde(skip)]
     retention: retention::Retention,
-    #[serde(skip_serializing)]
+    #[serde(skip)]
     restores: losses::Restores,
     /// The undecided transactions that only one account may commit, each with that account.
-    #[serde(skip_serializing)]
+    #[serde(skip)]
     creators: BTreeMap<Xid, String>,
 }
 
@@ -152,11 +133,6 @@ impl State {
     /// The latest timestamp of any applied entry.
     pub fn clock(&self) -> Millis {
         self.clock
-    }
-
-    /// Whether every node can read [`FIRST_UPGRADE`].
-    pub fn is_upgraded(&self) -> bool {
-        self.format >= FIRST_UPGRADE
     }
 
     /// The newest format that every node can read, or 0 before the first upgrade.
@@ -232,38 +208,6 @@ impl State {
 
     /// A checksum that is equal on all nodes that have applied the same entries.
     pub fn hash(&self) -> u32 {
-        let all = (
-            self,
-            self.additions(),
-            self.origins(),
-            self.kinds(),
-            &self.enlistments,
-            &self.topology,
-            &self.callback_data,
-        );
-        let mut bytes = postcard::to_stdvec(&all).unwrap_or_default();
-        // Nodes of an older release must compute the same checksum.
-        if !self.failed_writes.is_empty() {
-            bytes = postcard::to_extend(&self.failed_writes, bytes).unwrap_or_default();
-        }
-        if self.losses != Losses::default() {
-            bytes = postcard::to_extend(&self.losses, bytes).unwrap_or_default();
-        }
-        if !self.view_leases.is_empty() {
-            bytes = postcard::to_extend(&self.view_leases, bytes).unwrap_or_default();
-        }
-        if let Some(releases) = self.releases().filter(|all| !all.is_empty()) {
-            bytes = postcard::to_extend(releases, bytes).unwrap_or_default();
-        }
-        if !self.dependencies.is_empty() {
-            bytes = postcard::to_extend(&self.dependencies, bytes).unwrap_or_default();
-        }
-        if let Some(additions) = self.additions_v8() {
-            bytes = postcard::to_extend(&additions, bytes).unwrap_or_default();
-        }
-        if !self.firm_dependencies.is_empty() {
-            bytes = postcard::to_extend(&self.firm_dependencies, bytes).unwrap_or_default();
-        }
-        crc32fast::hash(&bytes)
+        crc32fast::hash(&postcard::to_stdvec(&self.stored()).unwrap_or_default())
     }
 }

@@ -10,9 +10,7 @@ use atone_protocol::tls::Peer;
 use atone_protocol::{BranchId, TxStatus, Xid};
 use atone_tc_server_management::api::{self, BranchBody, RetryBody, SagaBody, StepBody};
 use atone_tc_server_node::leader::{LeaderRef, Saga};
-use atone_tc_server_raft::state::{
-    CALLBACK_FORMAT, Callback, DEFAULT_TIMEOUT_MS, MAX_SAGA_TIMEOUT_MS, State,
-};
+use atone_tc_server_raft::state::{Callback, DEFAULT_TIMEOUT_MS, MAX_SAGA_TIMEOUT_MS, State};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
@@ -30,11 +28,9 @@ fn payload(value: Option<Box<RawValue>>) -> String {
     })
 }
 
-/// Adds the request's `traceparent`. During a rolling upgrade the log has no place for it.
-fn traced(leader: &LeaderRef, request: &HeaderMap, mut headers: Headers) -> Headers {
-    if let Some(parent) =
-        request.get("traceparent").filter(|_| leader.node().read(State::format) >= CALLBACK_FORMAT)
-    {
+/// Adds the request's `traceparent`.
+fn traced(request: &HeaderMap, mut headers: Headers) -> Headers {
+    if let Some(parent) = request.get("traceparent") {
         headers.add_trace(parent.to_str().unwrap_or_default());
     }
     headers
@@ -49,7 +45,7 @@ pub(super) async fn tcc(
     let leader = admin.leader()?;
     let (xid, branch) = (xid(&admin, &text)?, BranchId::new(rand::random()));
     let BranchBody { target, confirm, cancel, headers, payload: value } = body(&bytes)?;
-    let headers = traced(&leader, &request, headers);
+    let headers = traced(&request, headers);
     let tenant = leader.node().read(|state| state.transaction(xid).map(|tx| tx.tenant.clone()));
     let request =
         TargetRequest::Tcc(Tcc { xid, branch, target, confirm, cancel, payload: payload(value), headers });
@@ -71,7 +67,7 @@ pub(super) async fn saga(
 ) -> Result<(StatusCode, Json<api::Outcome>), ApiError> {
     let leader = admin.leader()?;
     let SagaBody { steps, id, name, timeout_ms, wait, headers, tenant } = body(&bytes)?;
-    let headers = traced(&leader, &request, headers);
+    let headers = traced(&request, headers);
     let timeout_ms = timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS);
     if !(1..=MAX_SAGA_TIMEOUT_MS).contains(&timeout_ms) {
         return Err(ApiError::bad(format!(

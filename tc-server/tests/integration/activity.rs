@@ -3,7 +3,8 @@
 use crate::common::process::{atone, printed};
 use crate::common::*;
 use atone_protocol::activity::{Details, Origin, SessionInfo};
-use atone_protocol::{BranchId, CallError, Check, Client, Register, TaskKind, TaskOutcome, TxStatus, Xid};
+use atone_protocol::{BranchId, Check, Register, TaskKind, TaskOutcome, TxStatus, Xid};
+use atone_proxy_coordinator_client::{CallError, Client};
 use atone_tc_server::{Config, Otlp, Running};
 use serde_json::{Value, json};
 use std::process::Output;
@@ -244,8 +245,14 @@ async fn a_blocked_rollback_shows_everywhere_with_its_reason() {
         assert_has(&printed(&cli(&running, command).await), &[&xid.to_string(), reason]);
     }
     assert_has(&doctor().await, &["blocked rollbacks"]);
-    assert_eq!(atone_protocol::client::probe(&own.listen, None, "").await.unwrap().blocked, 1);
-    assert_eq!(atone_protocol::client::probe(&own.listen, None, "acme").await.unwrap().blocked, 0);
+    assert_eq!(
+        atone_proxy_coordinator_client::client::probe(&own.listen, None, "").await.unwrap().blocked,
+        1
+    );
+    assert_eq!(
+        atone_proxy_coordinator_client::client::probe(&own.listen, None, "acme").await.unwrap().blocked,
+        0
+    );
 
     let refused = client.register(register(begin(&client).await, branch(), &[1], WAIT)).await;
     let Err(error @ CallError::Refused(_)) = refused else { panic!("{refused:?}") };

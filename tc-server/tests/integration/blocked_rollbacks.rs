@@ -4,8 +4,9 @@
 use crate::common;
 use crate::common::*;
 use atone_protocol::{
-    BranchId, Client, InspectedColumn, InspectedRow, Inspection, Task, TaskKind, TaskOutcome, TxStatus, Xid,
+    BranchId, InspectedColumn, InspectedRow, Inspection, Task, TaskKind, TaskOutcome, TxStatus, Xid,
 };
+use atone_proxy_coordinator_client::Client;
 use atone_tc_server::Running;
 use serde_json::{Value, json};
 use std::path::Path;

@@ -333,7 +333,7 @@ async fn decisions_need_a_quorum_and_resume_with_one() {
     }
     others.iter().for_each(|index| nodes.kill(*index));
     let error = proxy.client.commit(xid).await.unwrap_err();
-    assert!(matches!(error, atone_protocol::CallError::Unavailable(_)), "{error}");
+    assert!(matches!(error, atone_proxy_coordinator_client::CallError::Unavailable(_)), "{error}");
     let refused = atone(&nodes.http(), &["tx", "list"]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("has no leader"), "{refused:?}");
     assert!(

@@ -1,10 +1,11 @@
 //! A client that calls a coordinator in its own process, without gRPC.
 
 use crate::common::{LONG, begin, branch, key, register, start, until, xid};
-use atone_protocol::client::Call;
 use atone_protocol::open_branches::OpenBranch;
 use atone_protocol::reservations::Reserve;
-use atone_protocol::{Client, ClientOptions, Lineage, Resource, TaskKind, Tasks, TxStatus, Xid};
+use atone_protocol::{Lineage, Resource, TaskKind, TxStatus, Xid};
+use atone_proxy_coordinator_client::client::Call;
+use atone_proxy_coordinator_client::{Client, ClientOptions, Tasks};
 use atone_tc_server::Running;
 use std::time::Duration;
 
@@ -37,6 +38,7 @@ fn reservation(client: &Client, xid: Xid, session: u64) -> Reserve {
         keys: vec![key(1)],
         shared: Vec::new(),
         parents: Vec::new(),
+        keeps_turn: false,
         wait: LONG,
     }
 }
@@ -54,6 +56,29 @@ async fn a_free_key_is_reserved_without_a_wait_and_a_taken_one_after_its_release
     assert!(tokio::time::timeout(Duration::from_millis(50), &mut waiting).await.is_err());
     client.release(vec![first.ticket]);
     assert_eq!(waiting.await, Ok(true));
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_request_that_keeps_its_turn_precedes_an_earlier_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = start(dir.path()).await;
+    let (client, _tasks) = connect(&running).await;
+    let holder = reservation(&client, begin(&client).await, 1);
+    let newcomer = reservation(&client, begin(&client).await, 2);
+    let senior = Reserve { keeps_turn: true, ..reservation(&client, begin(&client).await, 3) };
+
+    client.reserve(holder.clone()).await.unwrap();
+    let Call::Waiting(mut later) = client.start_reserve(newcomer) else { panic!("the key is taken") };
+    let Call::Waiting(sooner) = client.start_reserve(senior.clone()) else { panic!("the key is taken") };
+    client.release(vec![holder.ticket]);
+    tokio::select! {
+        biased;
+        _ = &mut later => panic!("the newcomer has got the key first"),
+        answer = sooner => assert!(answer.is_ok(), "{answer:?}"),
+    }
+    client.release(vec![senior.ticket]);
+    assert_eq!(later.await, Ok(true));
     running.stop().await;
 }
 

@@ -3,7 +3,8 @@
 use crate::common::*;
 use crate::stored_forms::{T0, golden, image, is_read, signed};
 use atone_protocol::enlistment::{LeaseRequest, enlisted_name};
-use atone_protocol::{CallError, Refusal, TxStatus};
+use atone_protocol::{Refusal, TxStatus};
+use atone_proxy_coordinator_client::CallError;
 use atone_tc_server::raft::Image;
 use atone_tc_server::state::{Command, EnlistmentChange, Entry};
 use std::time::Duration;

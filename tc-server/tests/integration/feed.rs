@@ -1,14 +1,15 @@
 //! The feed of the global locks, the proxies' leases on their views, and reservations that stay in the proxy.
 
 use crate::common::*;
-use crate::stored_forms::{T0, golden, image, is_read};
-use atone_protocol::client::{DatabaseView, Reserving};
+use crate::stored_forms::{T0, golden, image};
+use atone_protocol::Xid;
 use atone_protocol::feed::{Releases, Subscription};
 use atone_protocol::primaries::Progress;
 use atone_protocol::reservations::Reserve;
 use atone_protocol::targets::TargetRequest;
-use atone_protocol::view::Database;
-use atone_protocol::{Client, Xid};
+use atone_proxy_coordinator_client::Client;
+use atone_proxy_coordinator_client::client::{DatabaseView, Reserving};
+use atone_proxy_coordinator_client::view::Database;
 use atone_tc_server::raft::Image;
 use atone_tc_server::state::{Command, Entry};
 use std::time::Duration;
@@ -29,6 +30,7 @@ fn reservation(client: &Client, xid: Xid, session: u64, row: u64) -> Reserve {
         keys: vec![key(row)],
         shared: Vec::new(),
         parents: Vec::new(),
+        keeps_turn: false,
         wait: LONG,
     }
 }
@@ -79,11 +81,10 @@ async fn the_views_of_its_tenant_have_an_xa_branch_from_its_registration_to_the_
     assert_eq!(view.read_confirmed(known).await, Ok(30));
     assert_eq!(strangers_view.read_confirmed(known).await, Ok(0));
 
-    // A new stream has them in its snapshot, and a proxy of release 0.5 asks for them.
+    // A new stream has them in its snapshot.
     let newcomer = proxy("acme").client.view("orders");
     assert_eq!(newcomer.read_confirmed(known).await, Ok(30));
     assert_eq!(proxy("rival").client.view("orders").read_confirmed(known).await, Ok(0));
-    assert_eq!(reader.client.xa_writes(xid, "orders".into(), 2).await.unwrap().len(), 30);
 
     writer.client.rollback(xid, "", Duration::ZERO).await.unwrap();
     for view in [view, newcomer] {
@@ -167,12 +168,10 @@ fn view_leases_in_version_8_are_read_for_ever() {
     entries.extend(changes.map(|(holder, is_held)| Entry::ViewLease { holder, is_held }));
     let sample = golden("entries-v8-view-leases.hex", &postcard::to_stdvec(&entries).unwrap());
     assert_eq!(postcard::from_bytes::<Vec<Entry>>(&sample).unwrap(), entries);
-    let mut image = image(&[Command { at: T0, entries }]);
-    let releases = [("shop".to_owned(), Releases { all: 3, undone: 1 })];
-    image.state.add_releases(releases.clone().into());
-    let sample = golden("snapshot-v8-view-leases.hex", &image.encode().unwrap());
-    is_read(&sample, &image);
-    let state = Image::decode(&sample).unwrap().state;
+    // Besides the effect of those entries, the sample has the counts of one database.
+    let state = Image::decode(&golden("snapshot-v8-view-leases.hex", &[])).unwrap().state;
     assert_eq!(*state.view_leases(), [kept].into());
-    assert_eq!(state.releases(), Some(&releases.into()));
+    assert_eq!(state.view_leases(), image(&[Command { at: T0, entries }]).state.view_leases());
+    assert_eq!(*state.releases(), [("shop".to_owned(), Releases { all: 3, undone: 1 })].into());
+    assert_eq!(state.format(), 8);
 }

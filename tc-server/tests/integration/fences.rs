@@ -1,7 +1,8 @@
 //! A fence keeps new transactions out of a table, and blocks nothing else.
 
 use crate::common::*;
-use atone_protocol::{CallError, Check, Client, EXISTENCE, FENCE, LockKey, Refusal, Register, Xid};
+use atone_protocol::{Check, EXISTENCE, FENCE, LockKey, Refusal, Register, Xid};
+use atone_proxy_coordinator_client::{CallError, Client};
 use std::time::Duration;
 
 /// The transaction that blocks these keys, if any.

@@ -1,7 +1,8 @@
 //! Two databases under one name: a branch's tasks go only to proxies of the database it ran on.
 
 use crate::common::*;
-use atone_protocol::{CallError, Client, Lineage, Register, Task, TaskKind, TaskOutcome, TxStatus, Xid};
+use atone_protocol::{Lineage, Register, Task, TaskKind, TaskOutcome, TxStatus, Xid};
+use atone_proxy_coordinator_client::{CallError, Client};
 use serde_json::json;
 use std::time::Duration;
 

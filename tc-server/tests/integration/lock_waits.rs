@@ -2,9 +2,10 @@
 
 use crate::common::*;
 use atone_protocol::{
-    Bound, CallError, Check, Client, DeadlockRequest, EXISTENCE, Interrupt, LockKey, Refusal, Register,
-    RowLockWait, TaskOutcome, TxStatus, Xid,
+    Bound, Check, DeadlockRequest, EXISTENCE, Interrupt, LockKey, Refusal, Register, RowLockWait,
+    TaskOutcome, TxStatus, Xid,
 };
+use atone_proxy_coordinator_client::{CallError, Client};
 use atone_tc_server::Running;
 use std::time::Duration;
 use tokio::task::JoinHandle;

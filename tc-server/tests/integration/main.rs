@@ -17,6 +17,7 @@ mod lineages;
 mod lock_waits;
 mod long_sagas;
 mod losses;
+mod old_logs;
 mod owners;
 mod phases;
 mod process;

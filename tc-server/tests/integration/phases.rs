@@ -1,7 +1,8 @@
 //! A coordinator and fake proxies over real gRPC: phase one and phase two.
 
 use crate::common::*;
-use atone_protocol::{CallError, Refusal, TaskKind, TaskOutcome, TxStatus};
+use atone_protocol::{Refusal, TaskKind, TaskOutcome, TxStatus};
+use atone_proxy_coordinator_client::CallError;
 use std::time::Duration;
 
 const NOW: Duration = Duration::ZERO;
@@ -242,7 +243,7 @@ async fn a_new_primary_invalidates_branch_reports() {
     proxy.kill();
     let mut other = Proxy::new(&address, &["orders"], "p1");
     until("a connection", || async { other.client.connected().then_some(()) }).await;
-    other.client.report_primary(crate::common::probed("p2"));
+    other.fail_over("p2");
     let client = other.client.clone();
     let ended = tokio::spawn(async move { client.commit(xid).await });
     let task = other.task().await;
@@ -265,10 +266,10 @@ async fn a_failback_revives_no_branch_report() {
     let (xid, b) = (begin(&client).await, branch());
     client.register(register(xid, b, &[1], NOW)).await.unwrap();
     client.report_committed(xid, b, "orders", "p1");
-    client.report_primary(crate::common::probed("p2"));
+    proxy.fail_over("p2");
     // A late report.
     client.report_committed(xid, b, "orders", "p1");
-    client.report_primary(crate::common::probed("p1"));
+    proxy.fail_over("p1");
     let ended = tokio::spawn({
         let client = client.clone();
         async move { client.commit(xid).await }
@@ -296,7 +297,7 @@ async fn a_task_on_a_former_primary_is_repeated() {
     for (place, outcome) in [("p1", TaskOutcome::Committed), ("p2", TaskOutcome::Guarded)] {
         let task = proxy.task().await;
         assert_eq!((task.branch, task.kind), (b, TaskKind::Resolve));
-        client.report_primary(crate::common::probed("p2"));
+        proxy.fail_over("p2");
         client.report(task.id, outcome, place);
     }
     for (place, outcome) in [

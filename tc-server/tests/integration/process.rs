@@ -3,7 +3,8 @@
 use crate::common::load::Load;
 use crate::common::process::{Coordinator, atone, printed};
 use crate::common::*;
-use atone_protocol::{CallError, TaskOutcome, TxStatus};
+use atone_protocol::{TaskOutcome, TxStatus};
+use atone_proxy_coordinator_client::CallError;
 use std::process::Command;
 use std::time::Duration;
 

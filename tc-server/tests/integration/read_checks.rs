@@ -1,9 +1,8 @@
 //! Read-committed checks over real gRPC.
 
 use crate::common::*;
-use atone_protocol::{
-    CallError, CheckRead, Client, LockKey, Refusal, Task, TaskKind, TaskOutcome, TxStatus, UndoMark, Xid,
-};
+use atone_protocol::{CheckRead, LockKey, Refusal, Task, TaskKind, TaskOutcome, TxStatus, Xid};
+use atone_proxy_coordinator_client::{CallError, Client};
 use atone_tc_server::Running;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -11,24 +10,19 @@ use tokio::task::JoinHandle;
 const WAIT: Duration = Duration::from_secs(3);
 const ITEM: &str = "shop.item";
 
-type Checked = Result<(UndoMark, bool), CallError>;
+type Checked = Result<(), CallError>;
 
-fn read(tables: &[&str], since: Option<UndoMark>) -> CheckRead {
+fn read(tables: &[&str], writers: &[Xid]) -> CheckRead {
     CheckRead {
         xid: None,
         resource: "orders".into(),
         tables: tables.iter().map(|t| (*t).to_owned()).collect(),
         everything: false,
-        since,
         wait: WAIT,
         session: 0,
         holds_rows: false,
-        only: Vec::new(),
+        writers: writers.to_vec(),
     }
-}
-
-async fn mark(client: &Client) -> UndoMark {
-    client.check_read(read(&[], None)).await.unwrap().0
 }
 
 fn ask(client: &Client, check: CheckRead) -> JoinHandle<Checked> {
@@ -72,90 +66,56 @@ fn conflict(checked: Checked) -> (LockKey, Xid, TxStatus, Vec<String>) {
 }
 
 #[tokio::test]
-async fn a_read_passes_with_a_known_mark_and_repeats_after_a_restart() {
-    let directory = tempfile::tempdir().unwrap();
-    let running = start(directory.path()).await;
-    let client = proxy(&running).client;
-    let (mark, again) = client.check_read(read(&[ITEM], None)).await.unwrap();
-    assert!(again);
-    assert_eq!(client.check_read(read(&[ITEM], Some(mark))).await, Ok((mark, false)));
-    running.stop().await;
-    let running = start(directory.path()).await;
-    let client = proxy(&running).client;
-    let (other, again) = client.check_read(read(&[ITEM], Some(mark))).await.unwrap();
-    assert!(again && other.run != mark.run);
-    running.stop().await;
-}
-
-#[tokio::test]
-async fn a_read_waits_for_current_writers_but_not_later_ones() {
+async fn a_read_waits_for_its_writers_but_not_for_others() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = proxy(&running).answering(done).0;
-    let mark = mark(&client).await;
     let first = write(&client, &[1]).await;
-    let (one, all) = (ask(&client, read(&[ITEM], Some(mark))), {
-        let check = CheckRead { everything: true, ..read(&[], Some(mark)) };
-        ask(&client, check)
-    });
+    let one = ask(&client, read(&[ITEM], &[first]));
+    let all = ask(&client, CheckRead { everything: true, ..read(&[], &[first]) });
     waiting(&running, 2).await;
     let later = write(&client, &[2]).await;
-    // A read does not wait for other tables, other databases or its own transaction.
-    assert_eq!(client.check_read(read(&["shop.other"], Some(mark))).await, Ok((mark, false)));
-    let elsewhere = CheckRead { resource: "accounts".into(), ..read(&[ITEM], Some(mark)) };
-    assert_eq!(client.check_read(elsewhere).await, Ok((mark, false)));
+    // A read does not wait for other tables or other databases.
+    assert_eq!(client.check_read(read(&["shop.other"], &[first])).await, Ok(()));
+    let elsewhere = CheckRead { resource: "accounts".into(), ..read(&[ITEM], &[first]) };
+    assert_eq!(client.check_read(elsewhere).await, Ok(()));
     assert_eq!(client.commit(first).await, Ok(TxStatus::Committed));
-    assert_eq!(one.await.unwrap(), Ok((mark, false)));
-    assert_eq!(all.await.unwrap(), Ok((mark, false)));
-    let own = CheckRead { xid: Some(later), ..read(&[ITEM], Some(mark)) };
-    assert_eq!(client.check_read(own.clone()).await, Ok((mark, false)));
+    assert_eq!(one.await.unwrap(), Ok(()));
+    assert_eq!(all.await.unwrap(), Ok(()));
+    // A read may keep the trace of a transaction that has committed, but not of one that has rolled back.
+    let own = CheckRead { xid: Some(later), ..read(&[ITEM], &[first]) };
+    assert_eq!(client.check_read(own.clone()).await, Ok(()));
     assert_eq!(client.commit(later).await, Ok(TxStatus::Committed));
-    let over = client.check_read(own).await;
+    assert_eq!(client.check_read(own.clone()).await, Ok(()));
+    let undone = write(&client, &[3]).await;
+    assert_eq!(client.rollback(undone, "asked", WAIT).await, Ok(TxStatus::RolledBack));
+    let over = client.check_read(CheckRead { xid: Some(undone), ..own }).await;
     assert!(matches!(over, Err(CallError::Refused(Refusal::Finished { .. }))), "{over:?}");
     running.stop().await;
 }
 
 #[tokio::test]
-async fn a_read_repeats_after_a_concurrent_or_recent_undo() {
+async fn a_void_read_does_not_wait_for_its_other_writers() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = proxy(&running).answering(done).0;
-    let before = mark(&client).await;
-    let writer = write(&client, &[1]).await;
-    let reader = ask(&client, read(&[ITEM], Some(before)));
+    let undone = write(&client, &[1]).await;
+    let reader = ask(&client, read(&[ITEM], &[undone]));
     waiting(&running, 1).await;
-    assert_eq!(client.rollback(writer, "asked", WAIT).await, Ok(TxStatus::RolledBack));
-    let (after, again) = reader.await.unwrap().unwrap();
-    assert!(again && after.count > before.count);
-    // A check that arrives only now, for an earlier read.
-    assert_eq!(client.check_read(read(&[ITEM], Some(before))).await, Ok((after, true)));
-    assert_eq!(client.check_read(read(&["shop.other"], Some(before))).await, Ok((after, false)));
-    assert_eq!(client.check_read(read(&[ITEM], Some(after))).await, Ok((after, false)));
-    // A branch that never committed changed nothing.
-    let (failing, attempt) = (begin(&client).await, branch());
-    client.register(register(failing, attempt, &[3], WAIT)).await.unwrap();
-    client.failed(failing, attempt).await.unwrap();
-    assert_eq!(client.check_read(read(&[ITEM], Some(after))).await, Ok((after, false)));
-    running.stop().await;
-}
+    assert_eq!(client.rollback(undone, "asked", WAIT).await, Ok(TxStatus::RolledBack));
+    assert_eq!(reader.await.unwrap(), Ok(()));
+    let whole = write(&client, &[1]).await;
+    assert_eq!(client.commit(whole).await, Ok(TxStatus::Committed));
+    let split = write(&client, &[1]).await;
+    client.register(register(split, branch(), &[2], WAIT)).await.unwrap();
+    assert_eq!(client.commit(split).await, Ok(TxStatus::Committed));
 
-#[tokio::test]
-async fn a_read_between_two_branches_of_a_commit_repeats() {
-    let directory = tempfile::tempdir().unwrap();
-    let running = start(directory.path()).await;
-    let client = proxy(&running).answering(done).0;
-    let before = mark(&client).await;
-    let one = write(&client, &[1]).await;
-    assert_eq!(client.commit(one).await, Ok(TxStatus::Committed));
-    assert_eq!(client.check_read(read(&[ITEM], Some(before))).await, Ok((before, false)));
-    let several = write(&client, &[1]).await;
-    let reader = ask(&client, read(&[ITEM], Some(before)));
-    waiting(&running, 1).await;
-    client.register(register(several, branch(), &[2], WAIT)).await.unwrap();
-    assert_eq!(client.commit(several).await, Ok(TxStatus::Committed));
-    let (after, again) = reader.await.unwrap().unwrap();
-    assert!(again);
-    assert_eq!(client.check_read(read(&[ITEM], Some(after))).await, Ok((after, false)));
+    let undecided = write(&client, &[3]).await;
+    let check =
+        |ended| client.check_read(CheckRead { wait: Duration::ZERO, ..read(&[ITEM], &[ended, undecided]) });
+    assert_eq!(check(undone).await, Ok(()));
+    assert_eq!(check(split).await, Ok(()));
+    assert_eq!(conflict(check(whole).await).1, undecided);
     running.stop().await;
 }
 
@@ -165,9 +125,8 @@ async fn a_read_waits_for_an_undo_unless_it_holds_rows_or_the_undo_is_blocked() 
     let running = start(directory.path()).await;
     let mut proxy = proxy(&running);
     let client = proxy.client.clone();
-    let mark = mark(&client).await;
     let writer = write(&client, &[1]).await;
-    let mut holding = CheckRead { holds_rows: true, ..read(&[ITEM], Some(mark)) };
+    let mut holding = CheckRead { holds_rows: true, ..read(&[ITEM], &[writer]) };
     let held = ask(&client, holding.clone());
     waiting(&running, 1).await;
     assert_eq!(client.rollback(writer, "asked", Duration::ZERO).await, Ok(TxStatus::RollingBack));
@@ -192,15 +151,14 @@ async fn a_read_timeout_names_the_holder_and_a_cancelled_read_leaves() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = proxy(&running).client;
-    let mark = mark(&client).await;
     let writer = write(&client, &[7]).await;
     for wait in [Duration::ZERO, Duration::from_millis(50)] {
-        let checked = client.check_read(CheckRead { wait, ..read(&[ITEM], Some(mark)) }).await;
+        let checked = client.check_read(CheckRead { wait, ..read(&[ITEM], &[writer]) }).await;
         let (key, holder, status, deadlock) = conflict(checked);
         assert_eq!((key.shown(), holder, status), ("7", writer, TxStatus::Active));
         assert!(deadlock.is_empty());
     }
-    let gone = ask(&client, read(&[ITEM], Some(mark)));
+    let gone = ask(&client, read(&[ITEM], &[writer]));
     waiting(&running, 1).await;
     gone.abort();
     waiting(&running, 0).await;
@@ -212,7 +170,6 @@ async fn the_reader_is_the_deadlock_victim() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = proxy(&running).answering(done).0;
-    let mark = mark(&client).await;
     let mut both = [begin(&client).await, begin(&client).await];
     both.sort();
     // The reader is older, so it would otherwise win.
@@ -222,7 +179,7 @@ async fn the_reader_is_the_deadlock_victim() {
     let row = &other.keys[0];
     other.keys[0] = LockKey::new("shop.other", row.index(), row.value(), row.shown());
     client.register(other.clone()).await.unwrap();
-    let reading = ask(&client, CheckRead { xid: Some(reader), ..read(&[ITEM], Some(mark)) });
+    let reading = ask(&client, CheckRead { xid: Some(reader), ..read(&[ITEM], &[writer]) });
     waiting(&running, 1).await;
     (other.xid, other.branch) = (writer, branch());
     let waiter = {

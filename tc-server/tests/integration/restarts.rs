@@ -1,7 +1,8 @@
 //! What a data directory retains across restarts, and which node it belongs to.
 
 use crate::common::*;
-use atone_protocol::{BranchId, CallError, Refusal, TaskKind, TaskOutcome, TxStatus};
+use atone_protocol::{BranchId, Refusal, TaskKind, TaskOutcome, TxStatus};
+use atone_proxy_coordinator_client::CallError;
 use std::time::Duration;
 
 const NOW: Duration = Duration::ZERO;

@@ -1,9 +1,10 @@
 //! The archive of finished transactions, and its budget.
 
-use crate::stored_forms::{T0, golden, image, is_read};
+use crate::stored_forms::{T0, golden};
 use atone_protocol::primaries::Contents;
 use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
-use atone_tc_server::state::{ARCHIVE_FORMAT, Entry, KEEP_MS, Reply, State};
+use atone_tc_server::raft::Image;
+use atone_tc_server::state::{Entry, KEEP_MS, Reply, State};
 
 /// The finished transactions that are not archived.
 const RECENT: u64 = 5_000;
@@ -21,7 +22,7 @@ fn xid(number: u64) -> Xid {
 /// One order in each millisecond, with one row in each of two databases. Every tenth is rolled back.
 fn after_orders(count: u64) -> State {
     let mut state = State::default();
-    state.apply(T0, Entry::Upgrade { format: ARCHIVE_FORMAT });
+    state.apply(T0, Entry::Upgrade { format: 8 });
     for number in 1..=count {
         let xid = xid(number);
         let register = |branch, resource: &str| Entry::RegisterSigned {
@@ -127,9 +128,19 @@ fn the_archive_in_version_8_is_read_for_ever() {
     for entry in entries {
         state.apply(0, entry);
     }
-    let mut image = image(&[]);
-    image.state.apply(T0, Entry::Upgrade { format: ARCHIVE_FORMAT });
-    image.state.add_v8(state.additions_v8().unwrap());
-    assert_eq!(image.state.retained(xid(2)).unwrap().name, "order");
-    is_read(&golden("snapshot-v8-archive.hex", &image.encode().unwrap()), &image);
+
+    // The sample has the archive, the restores and the creators of that state, and none of its transactions.
+    let read = Image::decode(&golden("snapshot-v8-archive.hex", &[])).unwrap().state;
+    assert_eq!(read.check(), Ok(()));
+    assert_eq!(read.retained(xid(2)).unwrap().name, "order");
+    for xid in [xid(1), xid(2)] {
+        assert_eq!(read.retained(xid), state.retained(xid));
+        assert!(read.lost_rows(1, xid, ORDERS).eq(state.lost_rows(1, xid, ORDERS)));
+    }
+    assert_eq!(read.lost_rows(1, xid(2), ORDERS).count(), 1);
+    assert_eq!(read.archived_bytes(), state.archived_bytes());
+    assert_eq!(read.retention_mib(), 64);
+    assert_eq!(read.progress(&("stock".into(), lineage())), T0);
+    assert_eq!(read.progress(&("orders".into(), lineage())), T0 + 1);
+    assert_eq!(read.creator(xid(9_000)), Some("app on orders"));
 }

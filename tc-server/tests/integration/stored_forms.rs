@@ -349,9 +349,7 @@ fn snapshot_version_3_is_read_for_ever() {
 #[test]
 fn snapshot_version_4_is_read_for_ever() {
     let image = image(&[command(), resolving(), on_a_database(), of_a_tenant()]);
-    let bytes = image.encode().unwrap();
-    let sample = golden("snapshot-v4.hex", &bytes);
-    assert_eq!(hex(&bytes), hex(&sample), "the format has changed without a new version");
+    let sample = golden("snapshot-v4.hex", &[]);
     is_read(&sample, &image);
     let read = Image::decode(&sample).unwrap().state;
     assert_eq!(read.transaction(Xid::new(T0, 11)).unwrap().tenant, "acme");
@@ -361,14 +359,22 @@ fn snapshot_version_4_is_read_for_ever() {
 #[test]
 fn snapshot_version_5_is_read_for_ever() {
     let image = image(&[command(), resolving(), on_a_database(), of_a_tenant(), signed()]);
-    let bytes = image.encode().unwrap();
-    let sample = golden("snapshot-v5.hex", &bytes);
-    assert_eq!(hex(&bytes), hex(&sample), "the format has changed without a new version");
+    let sample = golden("snapshot-v5.hex", &[]);
     is_read(&sample, &image);
     let read = Image::decode(&sample).unwrap().state;
-    assert!(read.is_upgraded());
+    assert_eq!(read.format(), 5);
     assert_eq!(read.undo_key((Xid::new(T0, 12), BranchId::new(41))), Some(UndoKey([7; 16])));
     assert_eq!(read.undo_key((holder(), BranchId::new(21))), None);
+}
+
+#[test]
+fn a_snapshot_is_written_in_version_9_with_all_sections() {
+    let upgrade = Command { at: T0, entries: vec![Entry::Upgrade { format: 9 }] };
+    let image = image(&[upgrade, command(), resolving(), on_a_database(), of_a_tenant(), signed()]);
+    let bytes = image.encode().unwrap();
+    let sample = golden("snapshot-v9.hex", &bytes);
+    assert_eq!(hex(&bytes), hex(&sample), "the format has changed without a new version");
+    is_read(&sample, &image);
 }
 
 #[test]

@@ -2,7 +2,8 @@
 
 use crate::common;
 use crate::common::*;
-use atone_protocol::{CallError, Refusal, TxStatus};
+use atone_protocol::{Refusal, TxStatus};
+use atone_proxy_coordinator_client::CallError;
 use std::time::Duration;
 
 #[tokio::test]

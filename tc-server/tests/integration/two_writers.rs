@@ -13,12 +13,12 @@ async fn start(directory: &Path) -> Running {
     atone_tc_server::start(Config { seata, ..config(directory) }).await.unwrap()
 }
 
-fn connect_proxy(node: &Running) -> atone_protocol::Client {
+fn connect_proxy(node: &Running) -> atone_proxy_coordinator_client::Client {
     Proxy::new(&node.grpc.to_string(), &["orders"], "p1").answering(|_| TaskOutcome::Done).0
 }
 
 /// Leaves an undecided branch of the proxy on a table.
-async fn proxy_writes(proxy: &atone_protocol::Client, table: &str) -> Xid {
+async fn proxy_writes(proxy: &atone_proxy_coordinator_client::Client, table: &str) -> Xid {
     let xid = begin(proxy).await;
     let keys = vec![LockKey::new(table, "PRIMARY", xid.to_string().as_bytes(), "1")];
     proxy.register(Register { keys, ..register(xid, branch(), &[], Duration::ZERO) }).await.unwrap();

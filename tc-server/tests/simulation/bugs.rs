@@ -103,7 +103,7 @@ pub(crate) struct Mix {
     pub targets: bool,
     /// Leases on the enlisted tables, and tables that are enlisted late.
     pub leases: bool,
-    /// Proxies check locks in their views. Otherwise they ask the leader, as those of release 0.4.0 do.
+    /// Proxies take leases on their views, and check locks there. Otherwise each check asks the leader.
     pub views: bool,
     counters: bool,
 }

@@ -10,7 +10,7 @@ use atone_protocol::feed::{FeedRequest, LEASE, Position, Subscription};
 use atone_protocol::messages::{Answer, Pong, Request, Resource, ToProxy};
 use atone_protocol::open_branches::{BranchEnd, OpenBranch, OpenBranches, OpenKey};
 use atone_protocol::owners::Presence;
-use atone_protocol::view::Database;
+use atone_proxy_coordinator_client::view::Database;
 use atone_tc_server::parts::{Delivery, LeaderRef, SessionId, SharedEvent};
 use atone_tc_server::state::State;
 use std::collections::{BTreeMap, BTreeSet};
@@ -172,11 +172,9 @@ impl CoordinatorClient {
         });
         self.unlogged.lock().retain(|_, (_, accepted)| accepted.elapsed() < RESEND_ACCEPTED);
         leader.report_open_branches(id, self.list());
-        if self.env.mix.views {
-            let subscription = Subscription { proxy: self.reporter, stream: self.listed().streams };
-            leader.subscribe(id, subscription, SharedEvent::copy_to(stream.events.sink()), Delivery::Queued);
-            tokio::spawn(carry_events(Arc::clone(&self.env), self.proxy, Arc::clone(&stream)));
-        }
+        let subscription = Subscription { proxy: self.reporter, stream: self.listed().streams };
+        leader.subscribe(id, subscription, SharedEvent::copy_to(stream.events.sink()), Delivery::Queued);
+        tokio::spawn(carry_events(Arc::clone(&self.env), self.proxy, Arc::clone(&stream)));
         for (begin, _) in self.unlogged.lock().values() {
             drop(self.request(&stream, begin.clone()));
         }

@@ -4,7 +4,7 @@ use crate::bugs::Bug;
 use crate::client::CoordinatorClient;
 use crate::scenario::Scenario;
 use atone_protocol::messages::ToProxy;
-use atone_protocol::primaries::Evidence;
+use atone_protocol::primaries::{Contents, Evidence};
 use atone_protocol::{Lineage, Resource, TaskKind, TaskOutcome};
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -39,6 +39,14 @@ pub(crate) async fn run(scenario: Arc<Scenario>, proxy: usize) {
         let (pushed, mut received) = mpsc::channel(512);
         let answer = async {
             while let Some(message) = received.recv().await {
+                if let ToProxy::Verdict(verdict) = &message {
+                    let contents = Contents {
+                        resource: verdict.resource.clone(),
+                        server: server.clone(),
+                        ..Contents::default()
+                    };
+                    client.send(move |leader, id| leader.report_contents(id, contents));
+                }
                 let ToProxy::Task(task) = message else { continue };
                 let resolves = matches!(task.kind, TaskKind::Resolve | TaskKind::ResolveXa);
                 let (outcome, server) =

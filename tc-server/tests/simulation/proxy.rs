@@ -20,7 +20,7 @@ use crate::database::{Branch, Connection, Database, Image, Refused, Undo, Writer
 use crate::environment::{Env, while_alive};
 use atone_protocol::messages::{Answer, Request, ToProxy};
 use atone_protocol::owners::Presence;
-use atone_protocol::{BranchId, Lineage, LockKey, Register, TxStatus, UndoMark, Xid};
+use atone_protocol::{BranchId, Lineage, LockKey, Register, TxStatus, Xid};
 use enlistment::Enlistment;
 use primaries::Seen;
 use reservations::Reservations;
@@ -66,8 +66,6 @@ pub(crate) struct Proxy {
     client: CoordinatorClient,
     /// By database.
     enlistments: Vec<Enlistment>,
-    /// The mark from the last read check.
-    mark: Mutex<Option<UndoMark>>,
 }
 
 impl Proxy {
@@ -94,7 +92,6 @@ impl Proxy {
             overtook: databases.iter().map(|_| AtomicU64::new(0)).collect(),
             client: CoordinatorClient::new((env, checker), coordinators, number),
             enlistments: databases.iter().map(|db| Enlistment::new(env, db.name())).collect(),
-            mark: Mutex::default(),
         });
         let (tasks, mut given) = mpsc::channel(512);
         let connector = Arc::clone(&me);

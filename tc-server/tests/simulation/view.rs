@@ -3,7 +3,7 @@
 use crate::bugs::Bug;
 use crate::environment::Env;
 use atone_protocol::feed::{Event, EventKind, LEASE, Position, Sink};
-use atone_protocol::view::{Database, LeaseRequest, Reaction, View};
+use atone_proxy_coordinator_client::view::{Database, LeaseRequest, Reaction, View};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::Notify;
@@ -101,7 +101,7 @@ impl ProxyView {
     }
 
     /// A moment before any read that starts after this call.
-    pub(crate) fn now(&self) -> atone_protocol::view::Moment {
+    pub(crate) fn now(&self) -> atone_proxy_coordinator_client::view::Moment {
         self.view().now()
     }
 

@@ -8,10 +8,7 @@ use crate::setup::{AtoneClient, SeataStore, Setup, System};
 use atone_tests::bench::lab::{ACCOUNTS, Server, cpu_seconds, median, number, run};
 use atone_tests::bench::tpcc::{self, Books, History};
 use atone_tests::servers::database::{APP, Durability};
-use atone_tests::servers::{
-    Coordinator, Database, Kind, Proxy,
-    atone::{READ_CHECKED, Section},
-};
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy, atone::Section};
 use atone_tests::{Context, Failure, Result};
 use std::cmp::Reverse;
 
@@ -49,7 +46,7 @@ pub(crate) async fn measure(options: &Options, java: &Java) -> Result<()> {
     };
     let section = |server: &Server| {
         let url = Database::url_at(server.database.kind(), options.delay.before(server.database.port()));
-        Section::new(&server.name(), &url, &format!("{READ_CHECKED}\n{keys}"))
+        Section::new(&server.name(), &url, keys)
     };
     let mut coordinators = options.delay.coordinators(options.profile)?;
     let cluster_pids = coordinators.iter_mut().map(Coordinator::pid).collect::<Result<Vec<_>>>()?;

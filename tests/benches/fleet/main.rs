@@ -16,7 +16,8 @@ use system::{Cost, System};
 const ROUNDS: usize = 3;
 const ROUND: Duration = Duration::from_secs(4);
 
-const AS_SERVICE: &str = "always_run_as_owner = false";
+/// With this key, the undos run as the service account.
+const AS_SERVICE: &str = "trusted_owners = ['app']";
 
 fn main() -> ExitCode {
     run_bench("fleet", measure)
@@ -33,12 +34,6 @@ async fn measure(profile: Profile) -> Result<()> {
             "a rollback as the owner, against one as the service account",
             Work::UpdateRolledBack,
             (1, ""),
-            (1, AS_SERVICE),
-        ),
-        (
-            "the same, if the owner is trusted",
-            Work::UpdateRolledBack,
-            (1, "trusted_owners = ['app']"),
             (1, AS_SERVICE),
         ),
     ];

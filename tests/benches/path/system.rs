@@ -4,7 +4,7 @@ use crate::flushes::SlowFlushes;
 use crate::frames::FrameCounter;
 use atone_tests::bench::lab::Server;
 use atone_tests::bench::work::{Client, UNWRITTEN_ROW, create_tables};
-use atone_tests::servers::atone::{READ_CHECKED, Section};
+use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::{Profile, binaries};
 use atone_tests::servers::{Coordinator, Database, Durability, Forwarder, Kind, Proxy};
 use atone_tests::session::Session;
@@ -79,7 +79,7 @@ impl System {
 
     /// Starts proxies until there are this many. Each has ordinary reads, and so wants a current view of the locks.
     pub(crate) async fn grow_to(&mut self, proxies: usize) -> Result<()> {
-        let keys = format!("{READ_CHECKED}\nmode = '{}'", self.mode);
+        let keys = format!("mode = '{}'", self.mode);
         let sections =
             Vec::from_iter(self.servers.iter().map(|(server, link)| {
                 Section::new(&server.name(), &Database::url_at(KIND, link.port()), &keys)

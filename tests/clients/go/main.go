@@ -228,7 +228,9 @@ func withAccessLog(next http.Handler) http.HandlerFunc {
 }
 
 func main() {
-	atone.SetStrict(true)
+	if os.Getenv("ATONE_STRICT") == "0" {
+		atone.SetStrict(false)
+	}
 	dialect := mysql.New(mysql.Config{Conn: proxy.DB})
 	if isPostgres {
 		dialect = postgres.New(postgres.Config{Conn: proxy.DB})

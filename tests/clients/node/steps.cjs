@@ -10,7 +10,8 @@ const pg = require("pg");
 atone.instrumentPg(pg);
 atone.instrumentMysql2(mysql);
 atone.instrumentHttp(["127.0.0.1"]);
-atone.configure({ strict: true, deferCommitHooks: process.env.DEFER_HOOKS !== "0" });
+atone.configure({ deferCommitHooks: process.env.DEFER_HOOKS !== "0" });
+if (process.env.ATONE_STRICT === "0") atone.configure({ strict: false });
 
 const isPostgres = process.env.FAMILY === "postgres";
 const query = isPostgres ? "" : "?allowPublicKeyRetrieval=true";

@@ -19,7 +19,9 @@ IS_POSTGRES = os.environ["FAMILY"] == "postgres"
 KINDS = {atone.RolledBack: "rolled_back", atone.OutcomeUnknown: "unknown", atone.NotAtone: "not_atone"}
 
 atone.requests.instrument(["127.0.0.1"])
-atone.configure(strict=True, max_concurrency=int(os.environ["MAX_CONCURRENCY"]))
+atone.configure(max_concurrency=int(os.environ["MAX_CONCURRENCY"]))
+if os.environ.get("ATONE_STRICT") == "0":
+    atone.configure(strict=False)
 if os.environ.get("OWNERSHIP") == "0":
     atone.configure(ownership=False)
 clients = {"requests": requests, "httpx": httpx.Client(follow_redirects=True)}

@@ -23,7 +23,7 @@
     <dependency>
       <groupId>atone</groupId>
       <artifactId>atone-spring-boot-starter</artifactId>
-      <version>0.7.0</version>
+      <version>0.8.0</version>
     </dependency>
     <dependency>
       <groupId>org.springframework.boot</groupId>

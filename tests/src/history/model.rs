@@ -14,10 +14,10 @@ pub type Value = u64;
 pub enum Reading {
     /// SELECT … FOR UPDATE or FOR SHARE.
     Locking,
-    /// A plain read at `read_committed` isolation.
-    Checked,
     /// A plain read.
-    Plain,
+    Checked,
+    /// A plain read at `read_uncommitted`.
+    Uncommitted,
 }
 
 impl Reading {
@@ -25,7 +25,7 @@ impl Reading {
     pub fn is_locking(self) -> bool {
         match self {
             Self::Locking => true,
-            Self::Checked | Self::Plain => false,
+            Self::Checked | Self::Uncommitted => false,
         }
     }
 
@@ -33,7 +33,7 @@ impl Reading {
     pub fn sees_only_committed(self) -> bool {
         match self {
             Self::Locking | Self::Checked => true,
-            Self::Plain => false,
+            Self::Uncommitted => false,
         }
     }
 }

@@ -4,9 +4,9 @@ use super::binaries::{Profile, binaries};
 use super::database::{Database, Kind};
 use super::forwarder::Forwarder;
 use super::network::{Host, Inside};
+use super::ports;
 use super::process::Process;
 use super::temp_dir::TempDir;
-use super::{defaults, ports};
 use crate::api::Api;
 use crate::{Context, Result};
 use std::collections::BTreeMap;
@@ -299,11 +299,6 @@ impl Listeners {
     }
 }
 
-/// The line of a `[[database]]` section for the default isolation. Earlier releases need it.
-pub const READ_CHECKED: &str = "isolation = \"read_checked\"";
-/// The line for the isolation of the older defaults.
-pub const READ_SPECULATIVE: &str = "isolation = \"read_speculative\"";
-
 /// What a debug proxy knows of a query's text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outline {
@@ -336,8 +331,7 @@ impl Section {
 pub fn doctor(databases: &[Section]) -> std::result::Result<String, String> {
     let dir = TempDir::new("doctor").expect("a directory");
     let file = dir.join("config.toml");
-    std::fs::write(&file, toml(defaults::line(), &dir, None, databases, &Listeners::new(databases)))
-        .expect("a writable file");
+    std::fs::write(&file, toml(&dir, None, databases, &Listeners::new(databases))).expect("a writable file");
     let program = binaries(Profile::Debug).expect("the proxy builds").proxy;
     let output =
         Command::new(program).arg("--check").arg("--config").arg(file).output().expect("the proxy runs");
@@ -390,9 +384,9 @@ impl Proxy {
         let listeners = Listeners::new(databases);
         let program = binaries(profile)?.proxy;
         let is_foreign = matches!(profile, Profile::Previous(_) | Profile::Prebuilt(_));
-        let defaults = if is_foreign { defaults::line_for(&program)? } else { defaults::line() };
+        let defaults = if is_foreign { safe_defaults_for(&program)? } else { "" };
         let service = Service::start("atone-proxy", profile, program, &|dir| {
-            toml(defaults, dir, coordinator, databases, &listeners) + "\n" + more
+            defaults.to_owned() + &toml(dir, coordinator, databases, &listeners) + "\n" + more
         })?;
         Ok(Self(service, listeners))
     }
@@ -400,10 +394,10 @@ impl Proxy {
     /// Starts a proxy with an embedded coordinator by a script, which gets the arguments of `atone-proxy` and runs
     /// `program` under a tool.
     pub fn launch_by(script: PathBuf, program: &Path, databases: &[Section], more: &str) -> Result<Self> {
-        let defaults = defaults::line_for(program)?;
+        let defaults = safe_defaults_for(program)?;
         let listeners = Listeners::new(databases);
         let service = Service::start("atone-proxy", Profile::Release, script, &|dir| {
-            toml(defaults, dir, None, databases, &listeners) + "\n" + more
+            defaults.to_owned() + &toml(dir, None, databases, &listeners) + "\n" + more
         })?;
         Ok(Self(service, listeners))
     }
@@ -418,13 +412,6 @@ impl Proxy {
     pub fn add_top_level_key(&mut self, line: &str) -> Result<()> {
         let text = std::fs::read_to_string(self.config()).or_fail("the configuration")?;
         std::fs::write(self.config(), format!("{line}\n{text}")).or_fail("the configuration")
-    }
-
-    /// Restarts it without the key `defaults`, for a test of the behaviour of earlier releases.
-    pub fn use_older_defaults(&mut self) -> Result<()> {
-        let text = std::fs::read_to_string(self.config()).or_fail("the configuration")?;
-        std::fs::write(self.config(), text.replace(defaults::LATEST, "")).or_fail("the configuration")?;
-        self.restart()
     }
 
     /// Like [`Self::shorten_lock_wait`], and without reservations. Statements then meet global locks at their commit, as after a failover.
@@ -453,7 +440,7 @@ impl Proxy {
     /// Restarts a proxy that embeds its coordinator, with other sections for the same databases.
     pub fn reconfigure(&mut self, databases: &[Section]) -> Result<()> {
         let config = self.config();
-        let text = toml(defaults::line(), &self.0.dir, None, databases, &self.1);
+        let text = toml(&self.0.dir, None, databases, &self.1);
         std::fs::write(&config, text).or_fail(config.display())?;
         self.restart()
     }
@@ -499,14 +486,14 @@ impl Proxy {
     }
 }
 
-fn toml(
-    defaults: &str,
-    dir: &TempDir,
-    coordinator: Option<&str>,
-    databases: &[Section],
-    listeners: &Listeners,
-) -> String {
-    let mut text = format!("{defaults}data_dir = \"{}\"\n", dir.join("data").display());
+/// The line that gives a proxy of 0.7.0 today's defaults. Only that release lists the flag in its help.
+fn safe_defaults_for(proxy: &Path) -> Result<&'static str> {
+    let help = crate::install::run(Command::new(proxy).arg("--help"))?;
+    Ok(if help.contains("--defaults") { "defaults = \"0.7\"\n" } else { "" })
+}
+
+fn toml(dir: &TempDir, coordinator: Option<&str>, databases: &[Section], listeners: &Listeners) -> String {
+    let mut text = format!("data_dir = \"{}\"\n", dir.join("data").display());
     text += &format!("http = \"127.0.0.1:{}\"\n", listeners.http);
     text += &match coordinator {
         Some(addresses) => format!("coordinators = [\"{}\"]\n", addresses.replace(',', "\", \"")),

@@ -41,7 +41,7 @@ async fn round_trips(counter: &RoundTripCounter, connection: usize, session: &mu
 async fn an_order_takes_few_round_trips() {
     // The driver for PostgreSQL also closes its three statements.
     // As the tables' owner, an undo has three more: its two calls travel alone, and it looks for deferred triggers.
-    const AS_SERVICE: &str = "always_run_as_owner = false";
+    const AS_SERVICE: &str = "trusted_owners = ['app']";
     for (kind, keys, own, service, undo) in [
         (Kind::MySql, "", 2, 0, 4),
         (Kind::Maria, "", 2, 0, 4),
@@ -50,7 +50,15 @@ async fn an_order_takes_few_round_trips() {
         (Kind::Pg18, "", 3, 0, 7),
         (Kind::Pg15, "", 3, 1, 7),
     ] {
-        let mut shop = Shop::start(kind).await;
+        // MySQL spreads connections over 16 table caches. While the proxy's new connections still fill those, the count of opened
+        // tables keeps changing, and each change costs a query.
+        let mut shop = match kind {
+            Kind::MySql => {
+                Shop::on(Database::start_with_options(kind, &["--table-open-cache-instances=1"]).unwrap())
+                    .await
+            }
+            _ => Shop::start(kind).await,
+        };
         run(&mut shop.direct().await, "CREATE TABLE entry (id SERIAL PRIMARY KEY, amount INT)").await;
         let counter = RoundTripCounter::to(shop.database().port()).unwrap();
         shop.restart_at(counter.port(), keys);

@@ -118,17 +118,9 @@ async fn other_writes_and_locking_reads_conflict_with_counter_updates() {
                 assert_eq!(decide(app, "rollback", &holder).await, "rolled_back");
             }
         }
+        // A plain read does not wait for a counter.
         undecided(app, TAKE).await;
-        run(
-            app,
-            if kind.is_postgres() {
-                "SET atone.isolation = 'read_committed'"
-            } else {
-                "SET @atone_isolation = 'read_committed'"
-            },
-        )
-        .await;
-        assert!(is_locked(app.query(LEFT).await), "{kind:?}");
+        assert_eq!(app.query(LEFT).await.map(|rows| rows.len()), Ok(1), "{kind:?}");
     }
 }
 

@@ -172,6 +172,8 @@ impl Place {
         let (port, mut reported) = (self.proxy.port(self.kind), Vec::new());
         if self.postgres {
             let mut raw = Raw::connect(port, APP, SHOP, &[("options", "-c search_path=shop")]).await.unwrap();
+            // At `read_committed`, a fast-path call of a user's function is refused.
+            raw.query("SET atone.isolation = 'read_uncommitted'").await.unwrap();
             let oid: u32 = raw.one("SELECT 'adds'::regproc::oid").await.unwrap().parse().unwrap();
             let call = message::message(b'F', &[&oid.to_be_bytes()[..], &[0; 6]].concat());
             let large = format!("UPDATE t SET v = v + 1 -- {}\0", "x".repeat(64 << 20));

@@ -173,8 +173,7 @@ impl Place {
         app.query("CREATE TABLE o (id INT PRIMARY KEY, v INT)").await.unwrap();
         let copies = "INSERT INTO o VALUES (1, (SELECT v FROM t WHERE id = 1 FOR UPDATE))";
         let (_, message) = app.query(copies).await.unwrap_err();
-        // On MySQL and MariaDB, the check of the write's source comes before that of its locks.
-        assert!(message.contains(if postgres { LOCKED } else { "which is still undecided" }), "{message}");
+        assert!(message.contains(LOCKED), "{message}");
         assert_unsupported(&holder.query(copies).await.unwrap_err());
         holder
             .query("UPDATE o SET v = 1 WHERE id = (SELECT id FROM (SELECT id FROM o LIMIT 1 FOR UPDATE) a)")
@@ -239,7 +238,13 @@ impl Place {
         dba.query("SELECT 'they are known'").await.unwrap();
         for script in WRITES {
             let run = async |row, through| {
-                play(&script.replace('#', row), async || self.raw(through).await).await.unwrap()
+                // At `read_committed`, some of these reads would wait for the held row too.
+                let connect = async || {
+                    let mut raw = self.raw(through).await?;
+                    raw.query("SET atone.isolation = 'read_uncommitted'").await?;
+                    Ok(raw)
+                };
+                play(&script.replace('#', row), connect).await.unwrap()
             };
             let held = run("1", true).await.join("\n");
             assert!(held.contains("55P03") && self.value(1).await == "5", "{held}");

@@ -23,6 +23,7 @@ async fn a_parameter_keeps_its_type_after_every_other_type() {
     for kind in [Kind::Maria, Kind::MySql] {
         let shop = Shop::start(kind).await;
         let control = &mut pooled(&shop).await;
+        let direct = &mut shop.direct().await;
         let mut results = Vec::new();
         for session in [shop.direct().await, pooled(&shop).await] {
             let Session::MySql(mut conn) = session else { unreachable!() };
@@ -39,7 +40,7 @@ async fn a_parameter_keeps_its_type_after_every_other_type() {
                     conn.exec_drop(tagged("UPDATE t SET s = ? WHERE id = ?", &xids[at]), (value, at + 1))
                         .await
                         .unwrap();
-                    stored.push(run(control, &format!("SELECT MAX(s) FROM t WHERE id = {at} + 1")).await);
+                    stored.push(run(direct, &format!("SELECT MAX(s) FROM t WHERE id = {at} + 1")).await);
                 }
                 for xid in xids {
                     run(control, &format!("SELECT atone_commit('{xid}')")).await;

@@ -15,15 +15,13 @@ const ROWS: usize = 160;
 const OTHER_MIB: usize = 48;
 
 /// `#` stands for the first id of the statement's own rows, and `WIDE` for a large value. Those in `narrow` are small.
-fn large_statements(kind: Kind) -> [(bool, String); 5] {
+fn large_statements() -> [String; 4] {
     let own = format!("WHERE id >= # AND id < # + {ROWS}");
-    let read_committed = if kind.is_postgres() { "SET atone.isolation" } else { "SET @atone_isolation" };
     [
-        (true, format!("BEGIN | UPDATE wide SET v = 1 {own} | COMMIT")),
-        (true, format!("SELECT id, WIDE FROM narrow {own} FOR UPDATE")),
-        (true, format!("INSERT INTO narrow SELECT -id, 1 FROM wide {own} RETURNING id, WIDE")),
-        (false, format!("{read_committed} = 'read_committed' | SELECT id, WIDE FROM narrow {own}")),
-        (true, format!("DELETE FROM wide {own}")),
+        format!("BEGIN | UPDATE wide SET v = 1 {own} | COMMIT"),
+        format!("SELECT id, WIDE FROM narrow {own} FOR UPDATE"),
+        format!("INSERT INTO narrow SELECT -id, 1 FROM wide {own} RETURNING id, WIDE"),
+        format!("DELETE FROM wide {own}"),
     ]
 }
 
@@ -57,10 +55,10 @@ async fn large_statements_are_refused_and_small_ones_go_on() {
     const SESSIONS: usize = 10;
     for kind in kinds() {
         let mut shop = start(kind, SESSIONS * ROWS).await;
-        let statements = large_statements(kind);
+        let statements = large_statements();
         let mut direct = shop.direct().await;
         let mut scripts = Vec::new();
-        for (number, (is_global, script)) in statements.iter().cycle().take(SESSIONS).enumerate() {
+        for (number, script) in statements.iter().cycle().take(SESSIONS).enumerate() {
             let first = (number * ROWS + 1).to_string();
             let value = if script.contains("WIDE") { "''" } else { "REPEAT('x', 110000)" };
             let fill = format!(
@@ -69,10 +67,7 @@ async fn large_statements_are_refused_and_small_ones_go_on() {
             run(&mut direct, &fill.replace('#', &first)).await;
             // MySQL has no RETURNING.
             if kind != Kind::MySql || !script.contains("RETURNING") {
-                scripts.push((
-                    *is_global,
-                    script.replace('#', &first).replace("WIDE", "REPEAT('x', 110000 + id * 0)"),
-                ));
+                scripts.push(script.replace('#', &first).replace("WIDE", "REPEAT('x', 110000 + id * 0)"));
             }
         }
         let totals = "SELECT (SELECT CONCAT(COUNT(*), ' ', SUM(v)) FROM wide), COUNT(*), SUM(v) FROM narrow";
@@ -83,8 +78,8 @@ async fn large_statements_are_refused_and_small_ones_go_on() {
         // All large statements run at once. Each is larger than the budget.
         let are_over = Cell::new(false);
         let large = async {
-            let offer = async |(is_global, script): &(bool, String)| {
-                let mut session = Tagged::open(&shop, *is_global).await;
+            let offer = async |script: &String| {
+                let mut session = Tagged::open(&shop, true).await;
                 let error = session.run(script).await.map(drop).expect_err(script);
                 assert!(is_out_of_memory(&error), "{kind:?}: {script}: {error:?}");
                 run(&mut session.session, "ROLLBACK").await;

@@ -124,11 +124,9 @@ async fn postgres_excludes_only_hibernates_own_table() {
 async fn the_configuration_chooses_the_default_isolation() {
     for kind in kinds() {
         let mut shop = Shop::start(kind).await;
-        for (isolation, expected) in [
-            ("read_uncommitted", None),
-            ("read_speculative", Some("which has rolled back")),
-            ("read_committed", Some("is locked by global transaction")),
-        ] {
+        for (isolation, expected) in
+            [("read_uncommitted", "11"), ("read_speculative", "10"), ("read_committed", "10")]
+        {
             shop.restart_with(&format!("isolation = \"{isolation}\""));
             let writer = &mut pooled(&shop).await;
             let xid = undecided(writer, "UPDATE t SET v = 11 WHERE id = 1").await;
@@ -136,13 +134,9 @@ async fn the_configuration_chooses_the_default_isolation() {
             run(&mut reader, "BEGIN").await;
             let read = reader.query("SELECT v FROM t WHERE id = 1").await;
             roll_back(writer, &xid).await;
-            let error = read.and(reader.query("UPDATE t SET v = 21 WHERE id = 2").await).err();
-            run(&mut reader, "ROLLBACK").await;
-            match (expected, &error) {
-                (None, None) => {}
-                (Some(text), Some((_, message))) if message.contains(text) => {}
-                _ => panic!("{kind:?}, {isolation}: {error:?}"),
-            }
+            assert_eq!(read.unwrap(), [[expected]], "{kind:?}, {isolation}");
+            run(&mut reader, "UPDATE t SET v = 21 WHERE id = 2").await;
+            run(&mut reader, "COMMIT").await;
         }
     }
 }

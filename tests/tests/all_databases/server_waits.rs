@@ -17,7 +17,8 @@ const STATEMENTS: [(Purpose, &str); 6] = [
     (Purpose::Writes, "UPDATE # SET v = 7 WHERE v >= 0"),
     (Purpose::Writes, "DELETE FROM # WHERE id = 1"),
     (Purpose::Locks, "SELECT v FROM # WHERE id = 1 FOR UPDATE"),
-    (Purpose::ReadsCommitted, "SELECT v FROM # WHERE id = 1"),
+    // No before image can give a generated column.
+    (Purpose::ReadsCommitted, "SELECT twice FROM # WHERE id = 1"),
     (Purpose::Defines, "ALTER TABLE # DROP COLUMN spare"),
 ];
 
@@ -76,7 +77,8 @@ async fn start(kind: Kind, has_reservations: bool) -> Shop {
     let mut direct = shop.direct().await;
     for Case { table, .. } in cases() {
         let create = format!(
-            "CREATE TABLE {table} (id INT PRIMARY KEY, v INT, spare INT); INSERT INTO {table} VALUES (1, 0, 0)"
+            "CREATE TABLE {table} (id INT PRIMARY KEY, v INT, spare INT, twice INT GENERATED ALWAYS AS (2 * v) STORED); \
+             INSERT INTO {table} (id, v, spare) VALUES (1, 0, 0)"
         );
         run(&mut direct, &create).await;
     }

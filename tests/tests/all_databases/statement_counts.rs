@@ -120,7 +120,7 @@ async fn on_postgres() {
     decide(session, "rollback", &xid).await;
 
     // These counts are those of the service account's undo. `branch_costs` also counts that of an owner.
-    shop.restart_with("always_run_as_owner = false");
+    shop.restart_with("trusted_owners = ['app']");
     let session = &mut pooled(&shop).await;
     let branch =
         ["UPDATE t SET v = v + 1 WHERE id = 1", "INSERT INTO line VALUES (2, 2, 2, 2)"].map(str::to_owned);

@@ -74,7 +74,7 @@ async fn a_row_that_could_not_be_restored_is_refused_or_written_by_xa() {
     }
 }
 
-/// The record of a table without expressions has the form that 0.6.0 wrote for every table.
+/// The record of a table without expressions does not have the writer's zone.
 #[tokio::test]
 async fn a_record_without_the_zone_is_blocked_until_an_operator_chooses_the_servers() {
     for kind in Kind::mysql_servers() {

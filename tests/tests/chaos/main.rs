@@ -3,8 +3,9 @@
 //! The workload mixes AT and XA branches, and also has counters, TCC branches, sagas and messages.
 //!
 //! Run it with `cargo test --test chaos`, and add `--release` to test the release build. After `--`: `--minutes 60`
-//! sets the duration, and `--fault TEXT` injects only the faults with this text in their name. `--upgrade-from DIR`
-//! injects no faults: it starts with the `atone-tc` and `atone-proxy` in DIR and does a rolling upgrade.
+//! sets the duration, and `--fault TEXT` injects only the faults with this text in their name. `--upgrade`
+//! injects no faults: it builds the previous release from git, starts with that, and does a rolling upgrade. `--upgrade-from DIR`
+//! starts with the `atone-tc` and `atone-proxy` in DIR.
 //! `--planted TEXT` looks for the planted bugs with this text in their name; the full tier looks for
 //! all. `ATONE_SEED` repeats the random choices, but not their timing.
 //!
@@ -39,7 +40,7 @@ mod stock;
 mod upgrade;
 
 use atone_tests::servers::binaries::Profile;
-use atone_tests::{Context, Result, tier};
+use atone_tests::{Context, Result, install, tier};
 use cluster::{Cluster, Proxies};
 use faults::Fault;
 use rand::SeedableRng;
@@ -101,7 +102,7 @@ impl Options {
     }
 }
 
-fn directory(argument: &str) -> &'static Path {
+fn directory(argument: impl AsRef<Path>) -> &'static Path {
     Box::leak(absolute(argument).expect("a directory").into_boxed_path())
 }
 
@@ -116,8 +117,8 @@ fn options(arguments: &[String]) -> Option<Options> {
     };
     let has = |option: &str| arguments.iter().any(|argument| argument == option);
     assert!(
-        !(has("--upgrade-from") && has("--binaries")),
-        "--upgrade-from upgrades to the programs of this checkout, so it cannot be used with --binaries"
+        !(has("--binaries") && (has("--upgrade") || has("--upgrade-from"))),
+        "an upgrade goes to the programs of this checkout, so it cannot be used with --binaries"
     );
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
@@ -129,6 +130,10 @@ fn options(arguments: &[String]) -> Option<Options> {
             "--fault" => options.fault = rest.next().expect("--fault takes a part of a fault's name").clone(),
             "--planted" => {
                 options.planted = Some(rest.next().expect("--planted takes a part of a bug's name").clone());
+            }
+            "--upgrade" => {
+                let built = install::previous_release().unwrap_or_else(|error| panic!("{error}"));
+                options.profile = Profile::Previous(directory(built));
             }
             "--upgrade-from" => {
                 let folder =

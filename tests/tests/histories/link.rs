@@ -20,8 +20,8 @@ const CRASH_ERRORS: [&str; 3] = ["1105", "08006", "08007"];
 struct Isolation {
     /// Uses a non-default isolation level.
     other: bool,
-    /// Plain reads see only decided data.
-    strict: bool,
+    /// Plain reads see undecided changes.
+    reads_uncommitted: bool,
 }
 
 /// A session.
@@ -58,19 +58,19 @@ impl Link {
     /// Row lock timeouts are short, so that a deadlock across databases ends quickly.
     async fn open(kind: Kind, port: u16, schema: &str, how: Isolation, may_crash: bool) -> Made<Self> {
         let mut session = Session::open_like_driver(kind, port, schema).await?;
-        let (patience, strict, other) = match session {
+        let (patience, uncommitted, other) = match session {
             Session::MySql(_) => (
                 "SET innodb_lock_wait_timeout = 1",
-                "SET @atone_isolation = 'read_committed'",
+                "SET @atone_isolation = 'read_uncommitted'",
                 "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
             ),
             Session::Postgres(_) => (
                 "SET lock_timeout = '1s'",
-                "SET atone.isolation = 'read_committed'",
+                "SET atone.isolation = 'read_uncommitted'",
                 "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL REPEATABLE READ",
             ),
         };
-        for (set, wanted) in [(patience, true), (strict, how.strict), (other, how.other)] {
+        for (set, wanted) in [(patience, true), (uncommitted, how.reads_uncommitted), (other, how.other)] {
             if wanted {
                 session.query(set).await.map_err(|(_, message)| message).or_fail(set)?;
             }
@@ -124,8 +124,8 @@ pub(crate) struct Pair {
     pub links: [Link; 2],
     /// Uses non-default isolation levels.
     pub other_isolation: bool,
-    /// Its plain reads see only decided data.
-    pub strict: bool,
+    /// Its plain reads see undecided changes.
+    pub reads_uncommitted: bool,
     /// The timeout of its global transactions, in milliseconds.
     timeout: u32,
     /// How many it has begun. Its connections serve both forms and local transactions in turn, as those of a pool do.
@@ -137,7 +137,7 @@ pub(crate) struct Pair {
 impl Pair {
     /// Every second client uses non-default isolation levels.
     pub(crate) async fn through(schema: &Schema, client: u64) -> Self {
-        let how = Isolation { other: client % 2 == 1, strict: !client.is_multiple_of(3) };
+        let how = Isolation { other: client % 2 == 1, reads_uncommitted: client % 6 == 5 };
         Self::open(schema.through, schema, how, schema.may_crash).await
     }
 
@@ -153,7 +153,7 @@ impl Pair {
         Self {
             links,
             other_isolation: how.other,
-            strict: how.strict,
+            reads_uncommitted: how.reads_uncommitted,
             begun: 0,
             creator: 0,
             timeout: if may_crash { 4_000 } else { 30_000 },

@@ -1,12 +1,15 @@
 //! Randomised tests. Histories of global and local transactions on both protocols are checked for isolation anomalies
 //! (see `atone_tests::history`). `planted` shows that the checker finds real bugs. `property` tests random SQL.
 //! `schedules` compares interleaved sessions with direct connections. `exact_undo` tests converted values and triggers.
+//! `ledger` checks plain reads through three proxies, with faults.
+//! `undecided` compares a write beside an undecided change with one database on which that transaction is still open.
 //!
 //! `ATONE_HISTORY_SEED` repeats a history's random choices, but not their timing.
 
 mod bank;
 mod exact_undo;
 mod fixture;
+mod ledger;
 mod link;
 mod lists;
 mod outcomes;
@@ -15,6 +18,7 @@ mod property;
 mod schedules;
 mod stats;
 mod steps;
+mod undecided;
 
 use atone_tests::history::{Anomaly, History, Outcome, check};
 use atone_tests::servers::Kind;

@@ -198,7 +198,7 @@ impl Steps {
 
     async fn look(&mut self, side: usize) -> Ended {
         let id = self.list();
-        let reading = if self.pair.strict { Reading::Checked } else { Reading::Plain };
+        let reading = if self.pair.reads_uncommitted { Reading::Uncommitted } else { Reading::Checked };
         self.select(side, id, "", reading).await.map(drop)
     }
 

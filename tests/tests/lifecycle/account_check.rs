@@ -20,23 +20,19 @@ async fn the_report_agrees_with_the_proxy_and_its_grants_help() {
     for kind in [Kind::Maria, Kind::MySql, Kind::Pg15] {
         let database = Database::lease(kind).unwrap();
         let mut admin = create_shop(&database).await;
-        let (account, rest, keys) = match kind {
+        let (account, rest) = match kind {
             Kind::Maria => {
-                ("USE shop; CREATE USER clerk IDENTIFIED BY 'pw'", "SET DEFAULT ROLE staff FOR clerk", "")
+                ("USE shop; CREATE USER clerk IDENTIFIED BY 'pw'", "SET DEFAULT ROLE staff FOR clerk")
             }
             Kind::MySql => {
-                ("USE shop; CREATE USER clerk IDENTIFIED BY 'pw'", "SET DEFAULT ROLE staff TO clerk", "")
+                ("USE shop; CREATE USER clerk IDENTIFIED BY 'pw'", "SET DEFAULT ROLE staff TO clerk")
             }
-            Kind::Pg15 | Kind::Pg18 => (
-                "SET search_path = shop; CREATE USER clerk PASSWORD 'pw'",
-                POSTGRES,
-                "always_run_as_owner = true",
-            ),
+            Kind::Pg15 | Kind::Pg18 => ("SET search_path = shop; CREATE USER clerk PASSWORD 'pw'", POSTGRES),
         };
         let tables =
             TABLES.map(|table| format!("CREATE TABLE {table} (id INT PRIMARY KEY, v INT)")).join("; ");
         run(&mut admin, &format!("{account}; {tables}; {GRANTS}; {rest}")).await;
-        let section = section(&database.url()) + keys;
+        let section = section(&database.url());
         let dir = TempDir::new("check").unwrap();
         let file = dir.join("proxy.toml");
         std::fs::write(&file, &section).unwrap();

@@ -1,4 +1,4 @@
-//! Real applications, unchanged, behind the gateway at `read_checked`. See `tests/applications/README.md`.
+//! Real applications, unchanged, behind the gateway. See `tests/applications/README.md`.
 
 use crate::deployment::{admin, run};
 use atone_tests::install::examples;
@@ -169,7 +169,7 @@ async fn flowable_on_mysql() {
     flowable(Kind::MySql).await;
 }
 
-/// WordPress stores counts of posts and comments. Those are searches, which `read_checked` does not cover, so the books omit them.
+/// WordPress stores counts of posts and comments. Concurrent requests can miscount them on one database too, so the books omit them.
 #[tokio::test]
 #[ignore = "full tier"]
 async fn wordpress_on_mariadb() {

@@ -2,7 +2,6 @@
 
 use crate::deployment::{self, admin, url_as};
 use atone_tests::install::run;
-use atone_tests::servers::atone::READ_CHECKED;
 use atone_tests::servers::binaries::{Profile, binaries};
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::process::Process;
@@ -35,7 +34,7 @@ async fn urls_on_the_command_line_are_enough() {
         &format!("mariadb://odd:{PASSWORD}@localhost:{}?charset=utf8mb4", maria.port()),
     ]);
     command.args(["--database", "ledger=${LEDGER}", "--listen", "localhost:0", "--listen", "0"]);
-    command.args(["--http", "0", "--coordinator-http", "0", "--defaults", "0.7"]);
+    command.args(["--http", "0", "--coordinator-http", "0"]);
     command.env("LEDGER", pg.url().replace(":secret", "")).env("PGPASSWORD", SERVICE.1);
     let mut process = Process::start("atone-proxy", &mut command, &dir.join("log")).unwrap();
     let ready =
@@ -70,6 +69,7 @@ fn mistakes_on_the_command_line_are_named() {
         ("", "--config"),
         ("--config f --database mysql://u:hidden@localhost", "cannot be used with"),
         ("--database mysql://u:hidden@localhost --defaults 0.9", "unknown defaults '0.9'"),
+        ("--database mysql://u:hidden@localhost --defaults 0.6", "strict = false"),
         ("--config f --defaults 0.7", "cannot be used with"),
         ("--database u:hidden@localhost", "must be mysql://"),
         ("--database mysql://u:hidden@localhost?ssl-mod=x", "unknown parameter 'ssl-mod'"),
@@ -196,20 +196,17 @@ async fn init_limits_the_service_account_to_the_schema_of_an_applications_url() 
             .replace(":15432", ":0");
         std::fs::write(dir.join("free.toml"), format!("http = 0\ncoordinator_http = 0\n{text}")).unwrap();
         let report = atone(&dir, &["doctor", "--config", "free.toml"]).unwrap();
-        for word in [
-            "GRANT",
-            "pg_hba_file_rules",
-            "defaults",
-            "commit_by",
-            "tokens_file",
-            "always_run_as_owner",
-            "isolation",
-        ] {
+        for word in
+            ["GRANT", "pg_hba_file_rules", "defaults", "commit_by", "tokens_file", "strict", "isolation"]
+        {
             assert!(!report.contains(word), "{report}");
         }
         let section = &text[text.find("[[database]]").unwrap()..];
-        let report = deployment::doctor_without_defaults(section);
-        for words in ["defaults = \"0.7\"", "commit_by", "coordinator_tokens_file", READ_CHECKED] {
+        assert!(!text.contains("defaults"), "{text}");
+        let weakened =
+            format!("commit_by = 'anyone'\n{section}strict = false\nisolation = 'read_uncommitted'\n");
+        let report = deployment::doctor(&weakened);
+        for words in ["strict = false", "commit_by", "coordinator_tokens_file", "read_uncommitted"] {
             report.has("note", words);
         }
 

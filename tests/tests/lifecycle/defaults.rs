@@ -1,31 +1,30 @@
-//! The key `defaults`, and a configuration without it.
+//! A configuration with nothing but addresses is the safe one, and each weaker setting has its own key.
 
 use crate::deployment::{app, create_shop, run, write_undecided};
 use atone_tests::api::atone;
 use atone_tests::servers::binaries::Profile;
-use atone_tests::servers::{Coordinator, Database, Kind, Proxy, defaults};
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use atone_tests::session::Session;
 
-const WARNING: &str = "the defaults of 0.6 apply";
-
-/// Two proxies of one database: one with the latest defaults, and one without the key.
+/// Two proxies of one database: one with nothing but addresses, and one with `strict = false` and `commit_by = "anyone"`.
 struct Site {
-    latest: Proxy,
-    older: Proxy,
+    bare: Proxy,
+    lenient: Proxy,
     coordinator: Coordinator,
     database: Database,
 }
 
 impl Site {
     async fn start(kind: Kind) -> Self {
-        assert!(!defaults::are_older(), "this test chooses the defaults itself");
         let database = Database::lease(kind).unwrap();
         create_shop(&database).await;
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
-        let proxy = || Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
-        let mut older = proxy();
-        older.use_older_defaults().unwrap();
-        Self { latest: proxy(), older, coordinator, database }
+        let address = coordinator.grpc();
+        let proxy = |keys| Proxy::start_with(Profile::Debug, Some(&address), &[&database], keys).unwrap();
+        let mut lenient = proxy("strict = false");
+        lenient.add_top_level_key("commit_by = 'anyone'").unwrap();
+        lenient.restart().unwrap();
+        Self { bare: proxy(""), lenient, coordinator, database }
     }
 
     /// A session that does not wait for global locks.
@@ -53,22 +52,22 @@ async fn a_transaction_is_strict_however_it_begins_unless_it_opts_out() {
     const HELD: &str = "UPDATE t SET v = v + 1 WHERE id = 1";
     for kind in [Kind::Maria, Kind::Pg15] {
         let site = Site::start(kind).await;
-        let Site { latest, older, .. } = &site;
-        write_undecided(&mut site.session(latest).await, HELD).await;
+        let Site { bare, lenient, .. } = &site;
+        write_undecided(&mut site.session(bare).await, HELD).await;
         // How and where it begins, where its write fails, and whether it is strict.
         let cases = [
-            ("SELECT atone_create()", latest, latest, true),
-            ("SELECT atone_begin(); SELECT atone_leave()", latest, latest, true),
-            ("SELECT atone_create()", latest, older, true),
-            ("SELECT atone_create()", older, latest, true),
-            ("SELECT atone_create()", older, older, false),
-            ("SELECT atone_create('', 60000, 'strict')", older, older, true),
-            ("SELECT atone_create('', 60000, 'strict=false')", latest, latest, false),
-            ("SELECT atone_create('', 60000, 'strict=false')", older, latest, false),
-            ("tx begin", latest, latest, true),
-            ("tx begin", older, older, false),
-            ("tx begin --strict", older, older, true),
-            ("tx begin --strict=false", latest, latest, false),
+            ("SELECT atone_create()", bare, bare, true),
+            ("SELECT atone_begin(); SELECT atone_leave()", bare, bare, true),
+            ("SELECT atone_create()", bare, lenient, true),
+            ("SELECT atone_create()", lenient, bare, true),
+            ("SELECT atone_create()", lenient, lenient, false),
+            ("SELECT atone_create('', 60000, 'strict')", lenient, lenient, true),
+            ("SELECT atone_create('', 60000, 'strict=false')", bare, bare, false),
+            ("SELECT atone_create('', 60000, 'strict=false')", lenient, bare, false),
+            ("tx begin", bare, bare, true),
+            ("tx begin", lenient, lenient, false),
+            ("tx begin --strict", lenient, lenient, true),
+            ("tx begin --strict=false", bare, bare, false),
         ];
         for (number, (how, beginner, writer, is_strict)) in cases.into_iter().enumerate() {
             let xid = site.begin(beginner, how).await;
@@ -83,11 +82,9 @@ async fn a_transaction_is_strict_however_it_begins_unless_it_opts_out() {
 }
 
 #[tokio::test]
-async fn without_the_key_anyone_commits_and_the_proxy_warns_once() {
-    let mut site = Site::start(Kind::Pg15).await;
-    let commit = format!("SELECT atone_commit('{}')", site.begin(&site.latest, "tx begin").await);
-    assert_eq!(site.session(&site.latest).await.query(&commit).await.unwrap_err().0, "42501");
-    assert_eq!(run(&mut site.session(&site.older).await, &commit).await, "committed");
-    assert_eq!(site.latest.log().matches(WARNING).count(), 0);
-    assert_eq!(site.older.log().matches(WARNING).count(), 1);
+async fn only_the_creator_commits_unless_the_proxy_lets_anyone() {
+    let site = Site::start(Kind::Pg15).await;
+    let commit = format!("SELECT atone_commit('{}')", site.begin(&site.bare, "tx begin").await);
+    assert_eq!(site.session(&site.bare).await.query(&commit).await.unwrap_err().0, "42501");
+    assert_eq!(run(&mut site.session(&site.lenient).await, &commit).await, "committed");
 }

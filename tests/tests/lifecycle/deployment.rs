@@ -4,7 +4,7 @@ use atone_tests::api::atone;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::temp_dir::TempDir;
-use atone_tests::servers::{Database, Kind, Proxy, defaults};
+use atone_tests::servers::{Database, Kind, Proxy};
 use atone_tests::session::Session;
 use atone_tests::{Result, sql, wait};
 use serde_json::Value;
@@ -53,12 +53,6 @@ pub(crate) async fn until_health(proxy: &Proxy, pointer: &str, value: impl Into<
 pub(crate) struct Report(String);
 
 pub(crate) fn doctor(section: &str) -> Report {
-    let line = if section.contains(defaults::LATEST) { "" } else { defaults::line() };
-    doctor_without_defaults(&format!("{line}{section}"))
-}
-
-/// The report for a file without the key `defaults`.
-pub(crate) fn doctor_without_defaults(section: &str) -> Report {
     let dir = TempDir::new("doctor").unwrap();
     let (file, data) = (dir.join("proxy.toml"), dir.join("data"));
     let ports = "http = \"127.0.0.1:0\"\ncoordinator_http = \"127.0.0.1:0\"";

@@ -141,6 +141,10 @@ impl Pod {
 async fn the_chart_forms_a_cluster_whose_probes_answer() {
     helm("lint --strict", "serviceMonitor.enabled=true").unwrap();
     assert!(helm("template atone", "proxy.replica=3").is_err(), "an unknown value is refused");
+    let with_value = helm("template atone", "proxy.defaults=0.7").unwrap();
+    assert!(with_value.contains("proxy.toml: |") && !with_value.contains("defaults"), "{with_value}");
+    let refusal = helm("template atone", "proxy.defaults=0.6").unwrap_err().to_string();
+    assert!(refusal.contains("proxy.commitBy") && refusal.contains("strict = false"), "{refusal}");
     let mut site = Site {
         dir: TempDir::new("kubernetes").unwrap(),
         ports: [15432, 7091, 7092, 8091, 18080].map(|port| (port, ports::free())),

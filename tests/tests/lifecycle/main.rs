@@ -55,6 +55,7 @@ mod seata;
 mod server_identity;
 mod service_pools;
 mod sessions;
+mod stored_data;
 mod takeover;
 mod tenants;
 mod two_writers;

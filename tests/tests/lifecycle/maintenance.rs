@@ -1,7 +1,7 @@
 //! What applications see of a coordinator outage, a shutdown, a new password, a switchover and a replica.
 
 use crate::deployment::{
-    admin, app, create_shop, doctor, health, port, rollback_works, run, section, start, until_health, url_as,
+    admin, app, create_shop, health, port, rollback_works, run, section, start, until_health, url_as,
 };
 use crate::manual::shell;
 use atone_tests::servers::atone::Section;
@@ -228,10 +228,9 @@ async fn no_undo_is_written_to_a_demoted_primary_and_health_shows_its_end() {
 }
 
 #[tokio::test]
-async fn with_always_run_as_owner_code_that_is_added_during_an_undo_gains_no_rights() {
+async fn code_that_is_added_during_an_undo_gains_no_rights() {
     let database = Database::lease(Kind::Pg15).unwrap();
     let mut admin = create_shop(&database).await;
-    doctor(&(section(&database.url()) + "always_run_as_owner = false")).has("note", "always_run_as_owner");
     let proxy = start(&section(&database.url())).unwrap();
     let (mut session, mut owner) =
         (app(Kind::Pg15, port(&proxy)).await, app(Kind::Pg15, database.port()).await);

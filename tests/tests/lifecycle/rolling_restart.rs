@@ -14,7 +14,7 @@ use std::process::Command;
 const KINDS: [Kind; 2] = [Kind::Maria, Kind::Pg15];
 /// The shortest maximum lifetime that HikariCP accepts.
 const LIFETIME_S: &str = "30";
-const PROXY_KEYS: &str = "shutdown_delay_s = 5\nclient_wait_s = 40\ncommit_by = 'creator'\n";
+const PROXY_KEYS: &str = "shutdown_delay_s = 5\nclient_wait_s = 40\n";
 
 fn start_proxy(coordinators: &[Coordinator], databases: &[Database; 2]) -> Proxy {
     let addresses = Vec::from_iter(coordinators.iter().map(Coordinator::grpc)).join(",");

@@ -3,7 +3,7 @@
 use crate::case::schema;
 use atone_tests::mysql::{Raw, raw::Capabilities, response::Response};
 use atone_tests::{
-    fixture::Schema,
+    fixture::{Fixture, Schema},
     servers::{Kind, database::APP},
     sql,
 };
@@ -275,29 +275,36 @@ async fn change_user_brings_back_autocommit() {
 
 #[tokio::test]
 async fn a_trigger_that_comes_between_plan_and_commit_is_seen() {
-    let schema = schema(
-        "late_trigger",
-        "CREATE TABLE t (id INT PRIMARY KEY, v INT);
+    const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT);
 INSERT INTO t VALUES (1, 10);
 CREATE TABLE log (id INT AUTO_INCREMENT PRIMARY KEY, v INT);
-",
-    )
-    .await;
-    for kind in Kind::mysql_servers() {
+";
+    const TRIGGER: &str =
+        "CREATE TRIGGER late AFTER UPDATE ON t FOR EACH ROW INSERT INTO log (v) VALUES (NEW.v)";
+    let mut fixture = Fixture::private();
+    fixture.proxy.restart_with_hold_at("proxy.after_read_keys").unwrap();
+    for (earlier_holds, kind) in fixture.kinds().into_iter().enumerate() {
+        let schema = Schema::new(&fixture, "shop_late_trigger");
+        schema.prepare(kind, TABLES).await.unwrap();
         let mut other = schema.service(kind).await.unwrap();
         other.query_drop(format!("USE {}", schema.name)).await.unwrap();
         let mut app = schema.tagging(kind).await;
         let xid = app.begin_global().await.unwrap();
-        // This caches the catalog entry, which is then stale once the trigger exists.
         app.query_drop("UPDATE t SET v = 11").await.unwrap();
-        other
-            .query_drop(
-                "CREATE TRIGGER late AFTER UPDATE ON t FOR EACH ROW INSERT INTO log (v) VALUES (NEW.v)",
-            )
-            .await
-            .unwrap();
+
+        // The proxy has planned the write when it is held.
+        fixture.proxy.hold();
+        let add_trigger = async {
+            fixture.proxy.await_held(earlier_holds + 1).await;
+            other.query_drop(TRIGGER).await.unwrap();
+            fixture.proxy.release();
+        };
+        let ((code, message), ()) = tokio::join!(app.error_of("UPDATE t SET v = 12"), add_trigger);
+        assert_eq!(code, 1213, "{kind:?}: {message}");
+
+        // The repeat is planned with the trigger.
         let (code, message) = app.error_of("UPDATE t SET v = 12").await;
-        assert!([1213, 1235].contains(&code), "{kind:?}: {code} {message}");
+        assert_eq!(code, 1235, "{kind:?}: {message}");
         let logged: Option<i64> = other.query_first("SELECT COUNT(*) FROM log").await.unwrap();
         assert_eq!(logged, Some(0), "{kind:?}");
         // Undoing the first write would fire the trigger, so the rollback blocks.

@@ -1,4 +1,4 @@
-//! With `@atone_isolation = 'read_committed'`, plain reads never see undecided writes, or writes that were
+//! Plain reads never see undecided writes, or writes that were
 //! undone during the read.
 
 use crate::case::impatient_schema;
@@ -44,9 +44,21 @@ async fn run(conn: &mut Conn, sql: &str) {
     assert_eq!(code, 0, "{sql}: {message}");
 }
 
+/// A proxy whose reads use no before images until their lock wait has ended.
+fn patient(schema: &Schema<'_>, kind: Kind) -> Proxy {
+    let coordinator = schema.fixture.coordinator.grpc();
+    Proxy::start_with(
+        Profile::Debug,
+        Some(&coordinator),
+        &[schema.fixture.database(kind)],
+        "read_wait_ms = 600000",
+    )
+    .unwrap()
+}
+
 /// A read_committed session that waits for decisions.
-async fn strict(schema: &Schema<'_>, kind: Kind) -> Conn {
-    let mut conn = schema.app(kind).await;
+async fn strict(proxy: &Proxy, schema: &Schema<'_>, kind: Kind) -> Conn {
+    let mut conn = sql::connect_app(proxy.port(kind), &schema.name).await.unwrap();
     run(&mut conn, "SET @atone_isolation = 'read_committed'").await;
     run(&mut conn, "SET @atone_lock_wait_ms = 3000").await;
     conn
@@ -73,7 +85,7 @@ async fn every_way_to_set_the_level_and_to_read() {
         }
         let (mut writer, _) = writer(&schema, kind, &["UPDATE t SET v = 11 WHERE id = 1"]).await;
         for read in [
-            "SELECT v FROM t WHERE id = 1",
+            "WITH one AS (SELECT 1) SELECT w FROM seen WHERE id = 1",
             "SELECT v FROM t WHERE id IN (SELECT t_id FROM other) FOR UPDATE",
         ] {
             let mut conn = schema.app(kind).await;
@@ -133,6 +145,7 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
     for kind in Kind::mysql_servers() {
         for ended in ["committed", "rolled_back"] {
             let schema = impatient_schema("isolation_waits", TABLES).await;
+            let proxy = patient(&schema, kind);
             let mut loose = schema.direct(kind).await;
             let mut before = Vec::new();
             for sql in READS {
@@ -140,14 +153,15 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
             }
             let (mut writer, xid) = writer(&schema, kind, &WRITES).await;
             let mut usual = schema.app(kind).await;
+            run(&mut usual, "SET @atone_isolation = 'read_uncommitted'").await;
             for (sql, before) in READS.iter().zip(&before).filter(|(sql, _)| !sql.contains("says")) {
-                // By default undecided writes are visible, and reads do not wait.
+                // At that level undecided writes are visible, and reads do not wait.
                 assert_ne!(&read(&mut usual, sql, How::Text).await, before, "{kind:?}: {sql}");
             }
             let mut readers = Vec::new();
             for sql in READS {
                 for how in [How::Text, How::Prepared, How::Block] {
-                    readers.push((sql, how, strict(&schema, kind).await));
+                    readers.push((sql, how, strict(&proxy, &schema, kind).await));
                 }
             }
             // Started only now, because no read waits longer than three seconds.
@@ -160,7 +174,7 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
                 assert!(!reader.is_finished(), "{kind:?}, {how:?}: {sql}");
             }
             // Reads of unlocked tables and of the transaction's own writes do not wait.
-            let mut other = strict(&schema, kind).await;
+            let mut other = strict(&proxy, &schema, kind).await;
             run(&mut other, "SELECT * FROM other").await;
             run(&mut writer, "SET @atone_isolation = 'read_committed'").await;
             assert_eq!(read(&mut writer, "SELECT SUM(v) FROM t", How::Text).await, "81; ");
@@ -169,11 +183,6 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
             for (sql, how, reader) in readers {
                 let right = read(&mut loose, sql, How::Text).await;
                 let got = reader.await.unwrap();
-                if how == How::Block {
-                    // The read takes its snapshot, possibly between two branches.
-                    assert!(got.contains("1213") && got.contains("40001"), "{kind:?}: {sql}: {got}");
-                    continue;
-                }
                 assert_eq!(got, right, "{kind:?}, {ended}, {how:?}: {sql}");
             }
         }
@@ -211,9 +220,8 @@ async fn a_read_repeats_after_an_undo_just_before_its_check() {
         for reader in readers {
             reported.push(reader.await.unwrap());
         }
-        let [(again, _), (fixed, conn), (says, _)] = reported.as_mut_slice() else { panic!("three") };
-        assert_eq!((again.as_str(), says.as_str()), ("60; ", "60; "), "{kind:?}");
-        assert!(fixed.contains("1213") && fixed.contains("atone_isolation"), "{kind:?}: {fixed}");
+        let [(again, _), (in_block, conn), (says, _)] = reported.as_mut_slice() else { panic!("three") };
+        assert_eq!([again.as_str(), in_block, says], ["60; "; 3], "{kind:?}");
         assert_eq!(read(conn, "SELECT SUM(v) FROM t", How::Text).await, "60; ", "{kind:?}");
         // A function's writes in the discarded read are rolled back.
         let mut direct = schema.direct(kind).await;
@@ -222,7 +230,7 @@ async fn a_read_repeats_after_an_undo_just_before_its_check() {
 }
 
 #[tokio::test]
-async fn the_variable_has_two_values_and_what_cannot_be_checked_is_refused() {
+async fn the_variable_has_two_values_and_what_images_cannot_answer_waits() {
     for kind in Kind::mysql_servers() {
         let schema = impatient_schema("isolation_setting", TABLES).await;
         let (mut writer, _) = writer(&schema, kind, &WRITES[..1]).await;
@@ -231,15 +239,18 @@ async fn the_variable_has_two_values_and_what_cannot_be_checked_is_refused() {
         let sum = "SELECT SUM(v) FROM t";
         let (code, message) = sql::error_of(&mut conn, "SET @atone_isolation = 'serializable'").await;
         assert!(code == 1231 && message.contains("'read_committed' or 'read_uncommitted'"), "{message}");
-        assert_eq!(read(&mut conn, sum, How::Text).await, "61; ");
+        assert_eq!(read(&mut conn, sum, How::Text).await, "60; ");
         let (code, message) = sql::error_of(&mut conn, "SET @x = 1, @atone_isolation = 'nonsense'").await;
         assert_eq!(code, 0, "{message}");
         let (code, message) = sql::error_of(&mut conn, sum).await;
         assert!(code == 1231 && message.contains("nonsense"), "{kind:?}: {message}");
-        for off in ["SET @atone_isolation = NULL", "SET @atone_isolation = \"read_uncommitted\""] {
-            run(&mut conn, "SET @atone_isolation = \"read_committed\"").await;
+        let off = "SET @atone_isolation = \"read_uncommitted\"";
+        for on in ["SET @atone_isolation = NULL", "SET @atone_isolation = \"read_committed\""] {
+            run(&mut conn, on).await;
             for how in [How::Text, How::Prepared] {
-                let reported = read(&mut conn, sum, how).await;
+                assert_eq!(read(&mut conn, sum, how).await, "60; ", "{kind:?}");
+                assert_eq!(read(&mut conn, "SELECT * FROM further", how).await, "120; ", "{kind:?}");
+                let reported = read(&mut conn, "SELECT total()", how).await;
                 assert!(
                     reported.contains("1205") && reported.contains("isolation_setting.t"),
                     "{kind:?}: {reported}"
@@ -249,25 +260,22 @@ async fn the_variable_has_two_values_and_what_cannot_be_checked_is_refused() {
             assert_eq!(read(&mut conn, sum, How::Text).await, "61; ", "{kind:?}: {off}");
         }
         conn.exec_drop("SET @atone_isolation = ?", ("read_committed",)).await.unwrap();
-        assert_eq!(sql::error_of(&mut conn, sum).await.0, 1205, "{kind:?}");
-        assert_eq!(
-            sql::error_of(&mut conn, "SELECT * FROM other; SELECT v FROM t").await.0,
-            1205,
-            "{kind:?}"
-        );
-        for sql in ["HANDLER t OPEN", "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED", "EXECUTE nothing"] {
-            let (code, message) = sql::error_of(&mut conn, sql).await;
-            assert!(
-                code == 1235 && message.contains("@atone_isolation"),
-                "{kind:?}: {sql}: {code} {message}"
-            );
+        assert_eq!(read(&mut conn, sum, How::Text).await, "60; ", "{kind:?}");
+        assert_eq!(sql::error_of(&mut conn, "SELECT * FROM other; SELECT total()").await.0, 1205, "{kind:?}");
+        // As in one database, READ UNCOMMITTED shows the change.
+        run(&mut conn, "SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED").await;
+        assert_eq!(read(&mut conn, sum, How::Text).await, "61; ", "{kind:?}");
+        run(&mut conn, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ").await;
+        run(&mut conn, "HANDLER t OPEN").await;
+        for sql in ["HANDLER t READ FIRST", "SELECT SUM(v) INTO @sum FROM t", "EXECUTE nothing"] {
+            assert_eq!(sql::error_of(&mut conn, sql).await.0, 1205, "{kind:?}: {sql}");
         }
+        run(&mut conn, "HANDLER t CLOSE").await;
         assert_eq!(sql::error_of(&mut conn, "/*!50000 SELECT * FROM t */").await.0, 1205, "{kind:?}");
         run(&mut conn, "PREPARE s FROM 'SELECT SUM(v) FROM t'").await;
         assert_eq!(sql::error_of(&mut conn, "EXECUTE s").await.0, 1205, "{kind:?}");
         let large = "SELECT REPEAT('x', 1000000) FROM other a, other b, other c, other d";
-        let (code, message) = sql::error_of(&mut conn, large).await;
-        assert!(code == 1105 && message.contains("64 MiB"), "{kind:?}: {code} {message}");
+        run(&mut conn, large).await;
         // Server errors, and diagnostics after a read.
         assert_eq!(sql::error_of(&mut conn, "SELECT nothing FROM other").await.0, 1054, "{kind:?}");
         run(&mut conn, "SELECT * FROM other").await;
@@ -279,7 +287,7 @@ async fn the_variable_has_two_values_and_what_cannot_be_checked_is_refused() {
         // In a global transaction, statements that may write are refused as usual.
         sql::begin(&mut conn).await.unwrap();
         assert_eq!(sql::error_of(&mut conn, "SELECT says()").await.0, 1235, "{kind:?}");
-        assert_eq!(sql::error_of(&mut conn, sum).await.0, 1205, "{kind:?}");
+        assert_eq!(read(&mut conn, sum, How::Text).await, "60; ", "{kind:?}");
         run(&mut conn, "SELECT atone_rollback()").await;
         end(&mut writer, "rolled_back").await;
         // A function may have prepared another statement under the same name.
@@ -302,8 +310,8 @@ async fn it_does_not_need_local_writes_to_be_guarded() {
         for sql in ["SELECT SUM(v) FROM t", "SELECT total()"] {
             for how in [How::Text, How::Prepared, How::Block] {
                 let reported = read(&mut conn, sql, how).await;
-                let code = if how == How::Block { "1213" } else { "1205" };
-                assert!(reported.contains(code), "{kind:?}, {how:?}: {sql}: {reported}");
+                let expected = if sql.contains("total") { "lock wait timeout" } else { "60; " };
+                assert!(reported.contains(expected), "{kind:?}, {how:?}: {sql}: {reported}");
             }
         }
         run(&mut conn, "INSERT INTO other VALUES (7, 7)").await;
@@ -315,34 +323,38 @@ async fn it_does_not_need_local_writes_to_be_guarded() {
 }
 
 #[tokio::test]
-async fn a_writer_fails_on_rollback_and_a_disconnected_reader_stops_waiting() {
+async fn a_writer_outlasts_a_rollback_and_a_disconnected_reader_stops_waiting() {
     for kind in Kind::mysql_servers() {
         let schema = impatient_schema("isolation_wrote", TABLES).await;
-        let mut conn = strict(&schema, kind).await;
-        let mut gone = strict(&schema, kind).await;
+        let proxy = patient(&schema, kind);
+        let mut conn = strict(&proxy, &schema, kind).await;
+        let mut gone = strict(&proxy, &schema, kind).await;
         let (mut writer, xid) = writer(&schema, kind, &WRITES).await;
         run(&mut conn, "BEGIN").await;
         run(&mut conn, "UPDATE other SET t_id = 9 WHERE id = 4").await;
         let waiting =
-            tokio::spawn(async move { (read(&mut conn, "SELECT v FROM t", How::Text).await, conn) });
+            tokio::spawn(
+                async move { (read(&mut conn, "SELECT v FROM t ORDER BY id", How::Text).await, conn) },
+            );
         let leaving = tokio::spawn(async move { read(&mut gone, "SELECT v FROM t", How::Text).await });
         schema.fixture.api().await_waiters(&xid, 2).await;
         leaving.abort();
         end(&mut writer, "rolled_back").await;
         let (reported, mut conn) = waiting.await.unwrap();
-        assert!(reported.contains("1213"), "{kind:?}: {reported}");
+        assert_eq!(reported, "10; 20; 30; ", "{kind:?}");
         schema.wait_until_idle(&xid).await;
         // A branch is visible entirely or not at all. This proxy knows about the rollback.
         assert_eq!(read(&mut conn, "SELECT SUM(v) FROM t", How::Text).await, "60; ", "{kind:?}");
         let (mut writer, xid) = self::writer(&schema, kind, &WRITES[..1]).await;
-        let mut block = strict(&schema, kind).await;
+        let mut block = strict(&proxy, &schema, kind).await;
         let waiting = tokio::spawn(async move { read(&mut block, "SELECT SUM(v) FROM t", How::Block).await });
         schema.fixture.api().await_waiters(&xid, 1).await;
         end(&mut writer, "committed").await;
         assert_eq!(waiting.await.unwrap(), "61; ", "{kind:?}");
         schema.wait_until_idle(&xid).await;
         let other = read(&mut conn, "SELECT t_id FROM other WHERE id = 4", How::Text).await;
-        assert_eq!(other, "4; ", "{kind:?}: the local transaction is rolled back");
+        assert_eq!(other, "9; ", "{kind:?}: the local transaction goes on");
+        run(&mut conn, "COMMIT").await;
         assert_eq!(read(&mut conn, "SELECT SUM(v) FROM t", How::Text).await, "61; ", "{kind:?}");
     }
 }

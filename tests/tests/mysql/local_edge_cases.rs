@@ -41,7 +41,10 @@ async fn no_protocol_command_bypasses_a_lock() {
             let reported =
                 play(&script, async || connect(&schema, port, Capabilities::New).await).await.unwrap();
             let reported = reported.join("\n");
-            assert!(reported.contains("is locked by global transaction"), "{kind:?}: {reported}");
+            // A transcript has only the start of a long message.
+            let has_waited = ["is locked by global transaction", "atone: lock wait timeout"]
+                .map(|text| reported.contains(text));
+            assert!(has_waited.contains(&true), "{kind:?}: {reported}");
         }
         assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
         let rows = value(&mut holder, "SELECT GROUP_CONCAT(v ORDER BY id) FROM t").await;

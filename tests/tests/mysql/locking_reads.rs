@@ -1,15 +1,15 @@
 //! Locking reads take global locks in a global transaction, and wait for them outside one. The rows that they
 //! return are never undone later.
 
-use crate::case::{error_of, impatient_schema, inside};
+use crate::case::{error_of, impatient_schema, inside, schema};
 use crate::differential::connect;
 use atone_tests::fixture::Fixture;
 use atone_tests::mysql::raw::Capabilities;
 use atone_tests::mysql::script::play;
 use atone_tests::servers::Kind;
 use atone_tests::sql;
-use mysql_async::Row;
 use mysql_async::prelude::Queryable;
+use mysql_async::{Conn, Row, Value};
 
 const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT, s VARCHAR(20) UNIQUE);
 INSERT INTO t VALUES (1, 10, 'one'), (2, 20, 'two'), (3, 30, 'three');
@@ -110,53 +110,53 @@ async fn for_share_takes_a_shared_lock() {
     }
 }
 
+async fn rows_of(conn: &mut Conn, read: &str, prepared: bool) -> mysql_async::Result<Vec<Vec<Value>>> {
+    let rows: Vec<Row> = if prepared { conn.exec(read, ()).await? } else { conn.query(read).await? };
+    Ok(rows.into_iter().map(Row::unwrap).collect())
+}
+
 #[tokio::test]
 async fn what_is_returned_is_never_undone() {
+    let schema = schema("read_restored", TABLES).await;
     for kind in Kind::mysql_servers() {
-        let schema = impatient_schema("read_restored", TABLES).await;
+        let mut direct = schema.direct(kind).await;
         let mut all = reads(kind);
         all.extend([
             "SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE",
             "SELECT v FROM t ORDER BY id LIMIT 1 FOR UPDATE",
         ]);
-        for (round, read) in all.into_iter().filter(|read| !read.contains(" | ")).enumerate() {
-            for prepared in [false, true] {
+        for read in all.into_iter().filter(|read| !read.contains(" | ")) {
+            for (prepared, bound) in [(false, false), (false, true), (true, false), (true, true)] {
+                let case = format!("{kind:?}, prepared: {prepared}, bound: {bound}: {read}");
+                let restored = rows_of(&mut direct, read, prepared).await.unwrap();
+                assert_eq!(restored.len(), 1, "{case}");
                 let mut holder = inside(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
-                let mut readers = Vec::new();
-                for bound in [false, true] {
-                    let mut reader = schema.app(kind).await;
-                    if bound {
-                        sql::begin(&mut reader).await.unwrap();
-                    }
-                    readers.push(tokio::spawn(async move {
-                        let rows: Result<Vec<Row>, _> = match prepared {
-                            true => reader.exec(read, ()).await,
-                            false => reader.query(read).await,
-                        };
-                        (reader, rows)
-                    }));
+                let mut reader = schema.app(kind).await;
+                if bound {
+                    sql::begin(&mut reader).await.unwrap();
                 }
-                if round % 2 == 0 {
-                    tokio::task::yield_now().await;
-                }
-                assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{kind:?}: {read}");
-                for reader in readers {
-                    let (mut reader, rows) = reader.await.unwrap();
-                    match &rows {
-                        Ok(rows) => {
-                            let reported = format!("{rows:?}");
-                            assert!(
-                                !reported.contains("Int(5)") && !reported.contains("\"5\""),
-                                "{kind:?}: {read}: {reported}"
-                            );
-                        }
-                        Err(_) => {
-                            let code = sql::errno(&rows.map(drop));
-                            assert!([1205, 1213, 3572].contains(&code), "{kind:?}: {read}: {code}");
-                        }
-                    }
-                    reader.query_drop("ROLLBACK").await.unwrap();
-                    let _ = sql::rollback(&mut reader).await;
+
+                let rows = if read.ends_with("NOWAIT") {
+                    let refused = rows_of(&mut reader, read, prepared).await;
+                    assert_eq!(sql::errno(&refused.map(drop)), 1205, "{case}");
+                    assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{case}");
+                    rows_of(&mut reader, read, prepared).await
+                } else if read.ends_with("SKIP LOCKED") {
+                    let next_row =
+                        rows_of(&mut direct, "SELECT id FROM t WHERE id = 2", prepared).await.unwrap();
+                    assert_eq!(rows_of(&mut reader, read, prepared).await.unwrap(), next_row, "{case}");
+                    assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{case}");
+                    rows_of(&mut reader, read, prepared).await
+                } else {
+                    let undo = async {
+                        schema.fixture.api().await_waiters(&holder.xid().unwrap(), 1).await;
+                        assert_eq!(holder.roll_back_global().await.unwrap(), "rolled_back", "{case}");
+                    };
+                    tokio::join!(rows_of(&mut reader, read, prepared), undo).0
+                };
+                assert_eq!(rows.unwrap_or_else(|error| panic!("{case}: {error}")), restored, "{case}");
+                if bound {
+                    assert_eq!(sql::rollback(&mut reader).await.unwrap(), "rolled_back", "{case}");
                 }
             }
         }

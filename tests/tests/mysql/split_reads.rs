@@ -13,8 +13,6 @@ INSERT INTO product VALUES (1, 10), (2, 20);
 CREATE TABLE cart (id INT PRIMARY KEY, price INT);
 ";
 
-const DEADLOCK: u16 = 1213;
-
 /// A SET may change how the rest of the text is read, so each of these is split.
 const TEXTS: [&str; 6] = [
     "SET @n = 0; SELECT @n := @n + 1, price FROM product",
@@ -61,7 +59,7 @@ async fn a_split_text_with_an_xid_gets_the_packets_of_a_direct_connection() {
 }
 
 #[tokio::test]
-async fn a_load_in_a_split_text_depends_on_an_undecided_row() {
+async fn a_load_in_a_split_text_returns_the_committed_row() {
     let schema = impatient_schema("split_load", TABLES).await;
     for kind in Kind::mysql_servers() {
         for is_tagged in [true, false] {
@@ -73,21 +71,22 @@ async fn a_load_in_a_split_text_depends_on_an_undecided_row() {
             writer.query_drop("UPDATE product SET price = 1 WHERE id = 1").await.unwrap();
 
             reader.query_drop("BEGIN").await.unwrap();
-            reader
-                .query_drop(format!("SET @n = 0; SELECT id, price FROM product WHERE id = 1 {tag}"))
-                .await
-                .unwrap();
+            let text = format!("SET @n = 0; SELECT price FROM product WHERE id = 1 {tag}");
+            let mut results = reader.query_iter(text).await.unwrap();
+            results.collect::<mysql_async::Row>().await.unwrap();
+            assert_eq!(
+                results.collect_and_drop::<u32>().await.unwrap(),
+                [10],
+                "{kind:?}, tagged: {is_tagged}"
+            );
             assert_eq!(sql::rollback(&mut writer).await.unwrap(), "rolled_back");
 
-            let save = format!("INSERT INTO cart VALUES (1, 1) {tag}");
-            let (code, message) = if is_tagged {
-                // The coordinator has the dependency, and refuses the branch.
-                reader.query_drop(save).await.unwrap();
-                error_of(&mut reader, "COMMIT").await
-            } else {
-                error_of(&mut reader, &save).await
-            };
-            assert_eq!(code, DEADLOCK, "{kind:?}, tagged: {is_tagged}: {message}");
+            let save = format!("INSERT INTO cart VALUES (1, 1) {tag} | ROLLBACK");
+            assert_eq!(
+                error_of(&mut reader, &save).await,
+                Default::default(),
+                "{kind:?}, tagged: {is_tagged}"
+            );
             schema.fixture.api().rollback(&own).unwrap();
         }
     }

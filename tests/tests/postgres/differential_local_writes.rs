@@ -82,7 +82,7 @@ pub(crate) const LOCAL: &[(&str, &str)] = &[
         "P - SELECT 1/0\nB - -\nE -\nP - UPDATE t SET v = 1\nB - -\nE -\nS\nQ SELECT sum(v) FROM t
          P s UPDATE t SET v = v + 1\nS\nP - SELECT nope\nP s SELECT 1\nC S s\nS\nB - s\nE -\nS\nP - UPDATE nope SET v = 1\nC S s\nS\nB - s\nE -\nS\nQ SELECT sum(v) FROM t
          Q BEGIN\nQ UPDATE t SET v = 0 WHERE id = 1\nP - COMMIT\nB - -\nE -\nS\nC S s\nS\nP s SELECT 1\nS\nP - SELECT nope\nS\nB - s\nE -\nS\nC S s\nP s SELECT 2\nB - s\nE -\nS\nC S s\nP s UPDATE t SET v = 7\nB - s\nE -\nS
-         Q DISCARD ALL\nQ SET atone.lock_wait = 0\nP s INSERT INTO t VALUES (1)\nB - s\nE -\nS\nB - s\nE -\nS\nQ SELECT sum(v) FROM t",
+         Q DISCARD ALL\nQ SET atone.lock_wait = 0\nQ SET atone.isolation = read_uncommitted\nP s INSERT INTO t VALUES (1)\nB - s\nE -\nS\nB - s\nE -\nS\nQ SELECT sum(v) FROM t",
     ),
     (
         "two phases of a writer",

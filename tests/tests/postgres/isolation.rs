@@ -54,9 +54,24 @@ async fn run(raw: &mut Raw, sql: &str) {
     assert_eq!(error_of(raw, sql).await, Default::default(), "{sql}");
 }
 
+/// A proxy whose reads use no before images until their lock wait has ended.
+fn patient(schema: &PgSchema<'_>) -> Proxy {
+    let coordinator = schema.fixture.coordinator.grpc();
+    Proxy::start_with(
+        Profile::Debug,
+        Some(&coordinator),
+        &[schema.fixture.database(schema.kind)],
+        "read_wait_ms = 600000",
+    )
+    .unwrap()
+}
+
 /// A read_committed session that waits for decisions.
 async fn strict(schema: &PgSchema<'_>) -> Raw {
-    let mut raw = schema.raw(true).await.unwrap();
+    with_level(schema.raw(true).await.unwrap()).await
+}
+
+async fn with_level(mut raw: Raw) -> Raw {
     run(&mut raw, "SET atone.isolation = 'read_committed'").await;
     run(&mut raw, "SET atone.lock_wait = '3s'").await;
     raw
@@ -78,7 +93,7 @@ async fn every_way_to_set_the_level_and_to_read() {
         let schema = impatient_schema(kind, "wanted", TABLES).await;
         let (mut writer, _) = writer(&schema, &["UPDATE t SET v = 11 WHERE id = 1"]).await;
         for read in [
-            "SELECT v FROM t WHERE id = 1",
+            "SELECT slow()",
             "SELECT w FROM seen FOR UPDATE",
             "SELECT v FROM t WHERE id = (SELECT 1) FOR SHARE",
         ] {
@@ -127,14 +142,16 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
     for kind in Kind::postgres_versions() {
         for end in ["committed", "rolled_back"] {
             let schema = impatient_schema(kind, "isolation_waits", TABLES).await;
+            let proxy = patient(&schema);
             let mut loose = schema.raw(true).await.unwrap();
+            run(&mut loose, "SET atone.isolation = 'read_uncommitted'").await;
             let mut before = Vec::new();
             for sql in READS {
                 before.push(read(&mut loose, sql, How::Query).await);
             }
             let (mut writer, xid) = writer(&schema, &WRITES).await;
             for (sql, before) in READS.iter().zip(&before) {
-                // By default undecided writes are visible, and reads do not wait.
+                // At that level undecided writes are visible, and reads do not wait.
                 assert_ne!(&read(&mut loose, sql, How::Query).await, before, "{kind:?}: {sql}");
             }
             let mut readers = Vec::new();
@@ -143,7 +160,7 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
                     if how == How::Prepared && sql.starts_with("COPY") {
                         continue;
                     }
-                    readers.push((sql, how, strict(&schema).await));
+                    readers.push((sql, how, with_level(through(&proxy, &schema, "").await).await));
                 }
             }
             // Started only now, because no read waits longer than three seconds.
@@ -205,24 +222,23 @@ async fn a_read_repeats_after_an_undo_just_before_its_check() {
         let mut cursor = through(&proxy, &schema, option).await;
         run(&mut cursor, "BEGIN").await;
         let (mut writer, xid) = writer(&schema, &WRITES).await;
-        run(&mut cursor, "DECLARE c CURSOR FOR SELECT v FROM t").await;
         let query = |mut raw: Raw, sql: &'static str| {
             tokio::spawn(async move { raw.query(sql).await.map(|answer| (rows(&answer), raw)).unwrap() })
         };
         proxy.hold();
         let again = query(again, "SELECT sum(v) FROM t");
         let fixed = query(fixed, "SELECT sum(v) FROM t");
-        let wrote = query(wrote, "SELECT sum(v) FROM t");
-        let cursor = query(cursor, "FETCH 1 FROM c");
+        let wrote = query(wrote, "TABLE further");
+        let cursor = query(cursor, "DECLARE c CURSOR FOR SELECT v FROM t ORDER BY id; FETCH 1 FROM c");
         proxy.await_held(4).await;
         assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
         schema.wait_until_idle(&xid).await;
         proxy.release();
         let (answer, mut again) = again.await.unwrap();
         assert!(answer.contains("60") && !answer.contains("81"), "{kind:?}: {answer}");
-        // If the read cannot be repeated, the local transaction must be retried.
-        for answer in [fixed.await.unwrap().0, wrote.await.unwrap().0, cursor.await.unwrap().0] {
-            assert!(answer.contains("40001") && answer.contains("atone.isolation"), "{kind:?}: {answer}");
+        for (read, expected) in [(wrote, "120"), (cursor, "10"), (fixed, "60")] {
+            let answer = read.await.unwrap().0;
+            assert!(answer.contains(expected) && !answer.contains("40001"), "{kind:?}: {answer}");
         }
         assert_eq!(again.one("SELECT sum(v) FROM t").await.unwrap(), "60", "{kind:?}");
     }
@@ -245,7 +261,7 @@ async fn the_setting_is_the_servers_and_has_two_values() {
             let answer = raw.prepared(wrong, 0).await.unwrap();
             assert_eq!(error_in(&answer).0, "22023");
         }
-        assert_eq!(raw.one(sum).await.unwrap(), "61");
+        assert_eq!(raw.one(sum).await.unwrap(), "60");
         run(&mut raw, "SELECT set_config('atone.isolation', 'nonsense', false)").await;
         let (state, message) = error_of(&mut raw, sum).await;
         assert!(state == "22023" && message.contains("nonsense"), "{kind:?}: {message}");
@@ -254,7 +270,8 @@ async fn the_setting_is_the_servers_and_has_two_values() {
         assert_eq!(raw.one(sum).await.unwrap(), "61");
         run(&mut raw, "BEGIN; SET LOCAL atone.isolation = 'read_committed'").await;
         assert_eq!(raw.one("SHOW atone.isolation").await.unwrap(), "read_committed");
-        let (state, message) = error_of(&mut raw, sum).await;
+        assert_eq!(raw.one(sum).await.unwrap(), "60");
+        let (state, message) = error_of(&mut raw, "TABLE further").await;
         assert_eq!(state, "55P03", "{kind:?}: {message}");
         assert!(
             message.contains("isolation_setting.t") && message.contains("global transaction"),
@@ -263,30 +280,31 @@ async fn the_setting_is_the_servers_and_has_two_values() {
         run(&mut raw, "ROLLBACK").await;
         assert_eq!(raw.one(sum).await.unwrap(), "61");
         run(&mut raw, "SET atone.isolation = 'read_committed'").await;
-        for answer in [raw.query(sum).await.unwrap(), raw.prepared(sum, 1).await.unwrap()] {
+        for answer in
+            [raw.query("TABLE further").await.unwrap(), raw.prepared("TABLE further", 1).await.unwrap()]
+        {
             assert_eq!(error_in(&answer).0, "55P03", "{kind:?}: {}", line(&answer));
             assert!(!answer.iter().any(|m| m.kind == b'D'), "{kind:?}: {}", line(&answer));
         }
-        run(&mut raw, "RESET atone.isolation").await;
-        assert_eq!(raw.one(sum).await.unwrap(), "61");
-        run(&mut raw, "SET atone.isolation = 'read_committed'; SET atone.isolation TO DEFAULT").await;
-        assert_eq!(raw.one(sum).await.unwrap(), "61");
+        for reset in ["RESET atone.isolation", "SET atone.isolation TO DEFAULT"] {
+            run(&mut raw, &format!("SET atone.isolation = 'read_uncommitted'; {reset}")).await;
+            assert_eq!(raw.one(sum).await.unwrap(), "60");
+        }
         assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
     }
 }
 
 #[tokio::test]
-async fn what_cannot_be_checked_is_refused_and_a_transaction_that_wrote_fails_with_the_rollback() {
+async fn no_read_is_refused_and_a_transaction_that_wrote_fails_with_the_rollback() {
     for kind in Kind::postgres_versions() {
         let schema = impatient_schema(kind, "isolation_refused", TABLES).await;
         let mut raw = strict(&schema).await;
-        let (state, message) = error_of(&mut raw, "SELECT * FROM kept").await;
-        assert!(state == "0A000" && message.contains("isolation_refused.kept"), "{kind:?}: {message}");
-        let large = "SELECT repeat('x', 1000000) FROM t, generate_series(1, 30)";
-        let (state, message) = error_of(&mut raw, large).await;
-        assert!(state == "54000" && message.contains("64 MiB"), "{kind:?}: {message}");
-        run(&mut raw, "BEGIN; DECLARE c CURSOR WITH HOLD FOR SELECT v FROM t; COMMIT").await;
-        assert_eq!(error_of(&mut raw, "FETCH 1 FROM c").await.0, "0A000", "{kind:?}");
+        assert_eq!(raw.one("SELECT * FROM kept").await.unwrap(), "1", "{kind:?}");
+        let streamed =
+            raw.query("SELECT repeat('x', 1000000) FROM seen, generate_series(1, 30)").await.unwrap();
+        assert_eq!(streamed.iter().filter(|message| message.kind == b'D').count(), 90, "{kind:?}");
+        run(&mut raw, "BEGIN; DECLARE c CURSOR WITH HOLD FOR SELECT v FROM t ORDER BY id; COMMIT").await;
+        assert_eq!(raw.one("FETCH 1 FROM c").await.unwrap(), "10", "{kind:?}");
         run(&mut raw, "CLOSE c").await;
         run(&mut raw, "BEGIN; DECLARE c CURSOR FOR SELECT v FROM t ORDER BY id").await;
         assert_eq!(raw.one("FETCH 1 FROM c").await.unwrap(), "10", "{kind:?}");
@@ -300,7 +318,7 @@ async fn what_cannot_be_checked_is_refused_and_a_transaction_that_wrote_fails_wi
         run(&mut raw, "BEGIN").await;
         run(&mut raw, "UPDATE other SET t_id = 9 WHERE id = 4").await;
         let waiting = tokio::spawn(async move {
-            let reported = error_of(&mut raw, "SELECT sum(v) FROM t").await;
+            let reported = error_of(&mut raw, "TABLE further").await;
             (reported, raw)
         });
         schema.fixture.api().await_waiters(&xid, 1).await;
@@ -326,10 +344,10 @@ async fn it_does_not_need_local_writes_to_be_guarded() {
         run(&mut raw, "SET atone.lock_wait = 0").await;
         for how in [How::Query, How::Prepared] {
             let reported = read(&mut raw, "SELECT sum(v) FROM t", how).await;
-            assert!(reported.contains("55P03"), "{kind:?}, {how:?}: {reported}");
+            assert_eq!(reported, "D 60; ", "{kind:?}, {how:?}");
         }
         let (state, _) = error_of(&mut raw, "SELECT 1; SELECT sum(v) FROM t").await;
-        assert_eq!(state, "0A000", "{kind:?}");
+        assert_eq!(state, "55P03", "{kind:?}");
         run(&mut raw, "INSERT INTO other VALUES (7, 7)").await;
         run(&mut raw, "BEGIN").await;
         run(&mut raw, "UPDATE other SET t_id = 8 WHERE id = 7").await;
@@ -411,7 +429,7 @@ async fn a_reader_can_be_a_deadlock_victim_and_stops_waiting_on_disconnect() {
         reader.one("SELECT atone_begin('reader', 60000, 'strict=false')").await.unwrap();
         run(&mut reader, "UPDATE other SET t_id = 9 WHERE id = 4").await;
         let reading = tokio::spawn(async move {
-            let reported = error_of(&mut reader, "SELECT v FROM t").await;
+            let reported = error_of(&mut reader, "SELECT slow()").await;
             (reported, reader)
         });
         schema.fixture.api().await_waiters(&xid, 1).await;

@@ -1,10 +1,7 @@
 //! A local write to a table with triggers or cascades is checked by the row counters of the tables that those can reach. Its cost
 //! does not depend on the number of other tables.
 
-use crate::{
-    case::{error_of, impatient_schema},
-    local_writes::holding,
-};
+use crate::{case::error_of, local_writes::holding};
 use atone_tests::postgres::{PgFixture, Raw};
 use atone_tests::servers::Kind;
 
@@ -72,7 +69,9 @@ async fn a_local_write_does_not_read_the_list_of_all_tables() {
 #[tokio::test]
 async fn knock_on_writes_still_wait_for_global_locks() {
     for kind in Kind::postgres_versions() {
-        let schema = impatient_schema(kind, "knock_on_locks", TABLES).await;
+        // Dynamic SQL reaches all tables, so it would meet the rollbacks of other tests on a shared server.
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "knock_on_locks", TABLES).await.impatient();
         let mut holder =
             holding(&schema, "UPDATE total SET n = 7 WHERE id = 1; UPDATE line SET n = 7 WHERE id = 1").await;
         let mut session = schema.raw(true).await.unwrap();

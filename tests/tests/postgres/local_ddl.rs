@@ -95,17 +95,12 @@ async fn a_table_with_a_locked_row_is_not_emptied_dropped_or_reshaped() {
             let mut app = schema.raw(true).await.unwrap();
             let (state, sentence) = error_of(&mut app, change).await;
             assert_eq!(state, "55P03", "{kind:?}: {change}: {sentence}");
-            // A statement that copies the locked row fails first for that read.
-            let subject = if change.starts_with("CREATE TABLE old AS") {
-                format!("The read was: CREATE TABLE old AS WITH a AS (UPDATE {table} ")
-            } else {
-                format!("shop_local_tables.{table}.")
-            };
+            let subject = format!("shop_local_tables.{table}.");
             for word in [subject, xid[..14].to_owned()] {
                 assert!(sentence.contains(&word), "{kind:?}: {change}: no '{word}' in: {sentence}");
             }
             assert!(
-                sentence.contains("rolled back") || sentence.contains("not executed"),
+                ["rolled back", "not executed", "the rows read"].iter().any(|words| sentence.contains(words)),
                 "{kind:?}: {change}: {sentence}"
             );
             assert_eq!(schema.dump().await, left, "{kind:?}: {change}: nothing was done");

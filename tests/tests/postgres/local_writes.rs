@@ -126,7 +126,7 @@ async fn a_locked_row_is_never_overwritten() {
             (
                 "UPDATE t SET v = 5 WHERE id = 1",
                 "SELECT bump(1) FROM u WHERE id IN (SELECT 2) FOR UPDATE",
-                "SELECT bump(2) FROM u WHERE id IN (SELECT 2) FOR UPDATE",
+                "SELECT bump(2) FROM u WHERE id IN (2) FOR UPDATE",
             ),
             (
                 "UPDATE t SET v = 5 WHERE id = 1",
@@ -304,12 +304,12 @@ async fn whatever_ends_a_pipeline_is_checked() {
             [message::parse("", "COMMIT", &[]), message::bind("", "", &[], &[]), message::execute("", 0)]
                 .concat();
         let sync = message::message(b'S', b"");
-        for end in [
-            sync.clone(),
-            query("SELECT 1"),
-            query("COMMIT"),
-            query("VACUUM t"),
-            [commit, sync.clone()].concat(),
+        for (end, expected) in [
+            (sync.clone(), "55P03"),
+            (query("SELECT 1"), "55P03"),
+            (query("COMMIT"), "55P03"),
+            (query("VACUUM t"), "25001"),
+            ([commit, sync.clone()].concat(), "55P03"),
         ] {
             let mut writer = schema.raw(true).await.unwrap();
             writer.send(&[update(2), update(1), end.clone()].concat()).await.unwrap();
@@ -320,7 +320,7 @@ async fn whatever_ends_a_pipeline_is_checked() {
                 answer.extend(writer.until(b'Z').await.unwrap());
             }
             let (state, message) = error_in(&answer);
-            assert!(["55P03", "25001"].contains(&state.as_str()), "{kind:?}: {end:?}: {state} {message}");
+            assert_eq!(state, expected, "{kind:?}: {end:?}: {message}");
             drop(writer);
             let after = schema.raw(false).await.unwrap().one("SELECT v FROM t WHERE id = 2").await.unwrap();
             assert_eq!(after, before, "{kind:?}: {end:?}");

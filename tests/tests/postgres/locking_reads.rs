@@ -1,7 +1,7 @@
 //! Locking reads take global locks in a global transaction, and wait for them outside one. The rows that they
 //! return are never undone later.
 
-use crate::case::{TABLE, error_in, error_of, impatient_schema};
+use crate::case::{TABLE, error_in, error_of, impatient_schema, schema};
 use atone_tests::postgres::{PgSchema, Raw, message, script::play};
 use atone_tests::servers::Kind;
 
@@ -134,48 +134,52 @@ async fn for_share_takes_a_shared_lock() {
     }
 }
 
+/// The rows of a read that must succeed.
+async fn rows_of(raw: &mut Raw, read: &str) -> Vec<Vec<String>> {
+    let answer = raw.query(read).await.unwrap();
+    assert_eq!(error_in(&answer), Default::default(), "{read}");
+    answer.iter().filter(|message| message.kind == b'D').map(message::Message::texts).collect()
+}
+
 #[tokio::test]
 async fn what_is_returned_is_never_undone() {
     for kind in Kind::postgres_versions() {
-        let schema = impatient_schema(kind, "read_restored", TABLE).await;
-        for (round, read) in READS.iter().chain(&["SELECT * FROM t WHERE id = 1 FOR SHARE"]).enumerate() {
-            let mut holder = inside(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
-            let mut readers = Vec::new();
+        let schema = schema(kind, "read_restored", TABLE).await;
+        let mut direct = schema.raw(false).await.unwrap();
+        for read in READS.into_iter().chain(["SELECT * FROM t WHERE id = 1 FOR SHARE"]) {
             for bound in [false, true] {
+                let case = format!("{kind:?}, bound: {bound}: {read}");
+                let restored = rows_of(&mut direct, read).await;
+                assert_eq!(restored.len(), 1, "{case}");
+                let mut holder = inside(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
+                let xid = holder.one("SELECT atone_xid()").await.unwrap();
+                let mut roll_back = async || {
+                    assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{case}");
+                };
                 let mut reader = schema.raw(true).await.unwrap();
                 if bound {
                     reader.one("SELECT atone_begin()").await.unwrap();
                 }
-                let read = read.replace("WHERE v = 10", "WHERE id = 1");
-                readers.push(tokio::spawn(async move {
-                    let answer = reader.query(&read).await.unwrap();
-                    (reader, answer)
-                }));
-            }
-            if round % 2 == 0 {
-                tokio::task::yield_now().await;
-            }
-            assert_eq!(
-                holder.one("SELECT atone_rollback()").await.unwrap(),
-                "rolled_back",
-                "{kind:?}: {read}"
-            );
-            for reader in readers {
-                let (mut reader, answer) = reader.await.unwrap();
-                let (state, reported) = error_in(&answer);
-                let rows: Vec<_> =
-                    answer.iter().filter(|m| m.kind == b'D').flat_map(message::Message::texts).collect();
-                if state.is_empty() {
-                    assert!(!rows.contains(&"5".to_owned()), "{kind:?}: {read}: {rows:?}");
+
+                let rows = if read.ends_with("NOWAIT") {
+                    assert_eq!(error_of(&mut reader, read).await.0, "55P03", "{case}");
+                    roll_back().await;
+                    rows_of(&mut reader, read).await
+                } else if read.ends_with("SKIP LOCKED") {
+                    assert_eq!(rows_of(&mut reader, read).await, [["2"]], "{case}");
+                    roll_back().await;
+                    rows_of(&mut reader, read).await
                 } else {
-                    assert!(["55P03", "40001"].contains(&state.as_str()), "{kind:?}: {read}: {reported}");
-                    assert!(
-                        !rows.contains(&"5".to_owned()),
-                        "{kind:?}: {read}: rows before the error: {rows:?}"
-                    );
+                    let undo = async {
+                        schema.fixture.api().await_waiters(&xid, 1).await;
+                        roll_back().await;
+                    };
+                    tokio::join!(rows_of(&mut reader, read), undo).0
+                };
+                assert_eq!(rows, restored, "{case}");
+                if bound {
+                    assert_eq!(reader.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{case}");
                 }
-                reader.query("ROLLBACK").await.unwrap();
-                let _ = reader.query("SELECT atone_rollback()").await.unwrap();
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Names: quoted, mixed case, keywords, aliases, other schemas, and search paths of every kind.
 
-use crate::case::{Mode, check, check_modes, error_of, schema};
+use crate::case::{Mode, check, check_modes, error_of};
+use atone_tests::postgres::PgFixture;
 use atone_tests::servers::Kind;
 
 #[tokio::test]
@@ -79,7 +80,9 @@ async fn a_path_with_names_of_the_servers() {
 #[tokio::test]
 async fn the_proxys_own_schema_is_out_of_bounds() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "own_schema", "CREATE TABLE q (id int PRIMARY KEY)").await;
+        // Dynamic SQL would wait for the undecided rows of other tests.
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "own_schema", "CREATE TABLE q (id int PRIMARY KEY)").await;
         let mut raw = schema.raw(true).await.unwrap();
         raw.begin_global().await.unwrap();
         raw.query("INSERT INTO q VALUES (1)").await.unwrap();

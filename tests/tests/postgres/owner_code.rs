@@ -344,7 +344,7 @@ impl Server {
 async fn code_across_a_foreign_key_leaves_nothing_for_the_service_account() {
     for kind in Kind::postgres_versions() {
         let server = Server::start(kind).await;
-        let proxy = server.proxy_with("always_run_as_owner = false");
+        let proxy = server.proxy_with("");
         for (neighbor, code) in NEIGHBORS {
             server.define(&format!("{TRAPS}; {neighbor}")).await;
             let before = server.rows().await;
@@ -364,14 +364,13 @@ async fn code_across_a_foreign_key_leaves_nothing_for_the_service_account() {
 #[tokio::test]
 async fn a_trusted_table_with_an_untrusted_neighbor_is_refused() {
     const REFUSAL: &str = "a table across a foreign key can run code of app";
-    const AS_OWNER: &str = "always_run_as_owner = true";
     let server = Server::start(Kind::Pg15).await;
     server.define(&format!("{TRAPS}; {PARENT}")).await;
     let give_away = format!("ALTER TABLE shop.t OWNER TO {}; GRANT ALL ON shop.t TO app", SERVICE.0);
     server.admin.batch_execute(&give_away).await.unwrap();
 
-    // The neighbor's owner could add code during the undo, so the default refuses even one without code.
-    let mut proxy = server.proxy_with(AS_OWNER);
+    // The neighbor's owner could add code during the undo, so even a neighbor without code is refused.
+    let mut proxy = server.proxy_with("");
     let app = server.app(&proxy).await;
     sql::begin(&app).await.unwrap();
     let (code, message) = sql::error_of(&app, WRITES[0]).await;
@@ -379,12 +378,22 @@ async fn a_trusted_table_with_an_untrusted_neighbor_is_refused() {
     let (_, report, _) = atone("", &["doctor", "--config", proxy.config().to_str().unwrap()]).unwrap();
     assert!(report.contains(REFUSAL), "{report}");
 
-    let config = std::fs::read_to_string(proxy.config()).unwrap();
-    for keys in ["trusted_owners = [\"app\"]\nalways_run_as_owner = true", "always_run_as_owner = false"] {
-        std::fs::write(proxy.config(), config.replace(AS_OWNER, keys)).unwrap();
-        proxy.restart().unwrap();
-        assert_eq!(server.roll_back_after(&proxy, "SELECT").await, "rolled_back", "{keys}");
+    let section = |keys| [Section::new(Kind::Pg15.resource(), &server.database.url(), keys)];
+    proxy.reconfigure(&section("trusted_owners = ['app']")).unwrap();
+    assert_eq!(server.roll_back_after(&proxy, "SELECT").await, "rolled_back");
+
+    // The neighbor gets its untrusted owner, and code, between the write and the undo.
+    let give_neighbor =
+        |role: &str| format!("ALTER TABLE shop.o OWNER TO {role}; GRANT ALL ON shop.o TO app");
+    server.admin.batch_execute(&give_neighbor(SERVICE.0)).await.unwrap();
+    proxy.reconfigure(&section("")).unwrap();
+    let app = server.app(&proxy).await;
+    sql::begin(&app).await.unwrap();
+    for write in WRITES {
+        app.batch_execute(write).await.unwrap();
     }
-    assert_eq!(server.roll_back_after(&proxy, STATISTICS).await, "blocked");
+    server.admin.batch_execute(&give_neighbor("app")).await.unwrap();
+    server.direct().await.batch_execute(STATISTICS).await.unwrap();
+    assert_eq!(sql::rollback(&app).await.unwrap(), "blocked");
     assert!(!server.secret_was_used().await);
 }

@@ -13,7 +13,7 @@ const STATISTICS: &str = "CREATE STATISTICS s ON (n + f(1)) FROM t";
 /// A server with these tables, and a proxy whose connections have their functions.
 async fn warm(tables: &str) -> (Server, Proxy) {
     let server = Server::start(Kind::Pg15).await;
-    let proxy = server.proxy_with("always_run_as_owner = true");
+    let proxy = server.proxy_with("");
     server.define(tables).await;
     for _ in 0..3 {
         assert_eq!(server.roll_back_after(&proxy, "SELECT").await, "rolled_back");
@@ -200,7 +200,7 @@ async fn code_that_is_added_while_an_undo_waits_for_a_row_gains_nothing() {
 #[tokio::test]
 async fn code_that_is_added_to_a_domain_just_before_the_call_gains_nothing() {
     let server = Server::start(Kind::Pg15).await;
-    let proxy = server.proxy_with("always_run_as_owner = true");
+    let proxy = server.proxy_with("");
     let add_code = "CREATE FUNCTION public.add_code() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
             IF current_query() LIKE '%EXECUTE params.%' THEN ALTER DOMAIN shop.plain ADD CHECK (shop.f(VALUE) > 0) NOT VALID; END IF;
         END $$;

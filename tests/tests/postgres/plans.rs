@@ -193,7 +193,7 @@ async fn a_text_under_a_new_tag_is_prepared_as_it_would_be_directly() {
              !1
              Q ALTER TABLE payment ALTER amount TYPE numeric(12, 2)
              P b UPDATE payment SET amount = $1 WHERE id = $2 @2\nD S b\nS\nB - b 1234567.89 | 2\nE -\nS
-             Q SELECT amount FROM payment ORDER BY id",
+             Q SELECT amount FROM payment ORDER BY id @2",
         ),
         (
             "DROP SCHEMA IF EXISTS plans_tenant CASCADE; CREATE SCHEMA plans_tenant;
@@ -204,7 +204,7 @@ async fn a_text_under_a_new_tag_is_prepared_as_it_would_be_directly() {
              !1
              Q SET search_path = plans_tenant
              P b INSERT INTO ticket VALUES ($1, $2) @2\nD S b\nS\nB - b 1 | new\nE -\nS
-             Q SELECT state FROM ticket",
+             Q SELECT state FROM ticket @2",
         ),
         (
             "CREATE TABLE person (id int PRIMARY KEY); INSERT INTO person VALUES (1)",

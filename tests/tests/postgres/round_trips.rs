@@ -187,13 +187,13 @@ async fn a_source_is_looked_up_while_a_table_of_its_name_is_undecided() {
     let mut holder = Session::open(kind, port, &other.name).await.unwrap();
     holder.query("SELECT atone_begin()").await.unwrap();
     holder.query("UPDATE twin_source SET v = 1 WHERE id = 1").await.unwrap();
-    assert_eq!(RoundTripCounter::in_a_round(4, &trips).await, 4);
+    assert_eq!(RoundTripCounter::in_a_round(3, &trips).await, 3);
     holder.query("SELECT atone_commit()").await.unwrap();
 }
 
 /// The view's table may have a hidden row. No other test may leave rows undecided, so this one has its own server.
 #[tokio::test]
-async fn a_view_is_looked_up_only_while_the_database_has_undecided_rows() {
+async fn a_write_through_a_known_view_needs_no_lookup() {
     let kind = Kind::Pg15;
     let fixture = PgFixture::private(kind);
     let tables = "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 0), (2, 0);
@@ -218,7 +218,7 @@ async fn a_view_is_looked_up_only_while_the_database_has_undecided_rows() {
     let mut holder = Session::open(kind, port, &schema.name).await.unwrap();
     holder.query("SELECT atone_begin()").await.unwrap();
     holder.query("INSERT INTO other VALUES (1)").await.unwrap();
-    assert_eq!(RoundTripCounter::in_a_round(4, &trips).await, 4);
+    assert_eq!(RoundTripCounter::in_a_round(3, &trips).await, 3);
     holder.query("SELECT atone_commit()").await.unwrap();
 }
 

@@ -34,7 +34,8 @@ impl Sessions {
     /// How often statements with this text have run without being planned.
     async fn unplanned_runs(&mut self, text: &str) -> u32 {
         let count = format!(
-            "SELECT coalesce(sum(generic_plans), 0) FROM pg_prepared_statements WHERE strpos(statement, '{text}') > 0"
+            "SELECT coalesce(sum(generic_plans), 0) FROM pg_prepared_statements WHERE strpos(statement, '{text}') > 0 \
+             AND strpos(statement, 'generic_plans') = 0"
         );
         self.app.one(&count).await.unwrap().parse().unwrap()
     }

@@ -1,12 +1,11 @@
 //! Imports go downward: between the top-level modules of each crate, and between the modules of each large folder. Cargo holds
 //! the order of the crates themselves.
 
-use super::{Source, none, sources};
-use std::collections::BTreeMap;
+use super::{Source, none, packages, sources};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The top-level modules of each crate, from the top layer down. Modules in one string share a layer and do not import each other.
-/// Those joined by `+` count as one module.
-const LAYERS: [(&str, &[&str]); 7] = [
+const LAYERS: [(&str, &[&str]); 8] = [
     (
         "tc-server/src",
         &["bin", "lib", "program", "server", "doctor", "admin configured_targets traces", "nacos"],
@@ -15,47 +14,70 @@ const LAYERS: [(&str, &[&str]); 7] = [
     ("tc-server/management/src", &["security audit", "api tokens config"]),
     ("tc-server/raft/src", &["raft", "metrics", "state clock"]),
     (
-        "proxy/txn/src",
+        "proxy/branch/src",
         &[
-            "read_dependencies",
-            "binding+control+messaging+tag",
+            "guards stale_saves",
+            "control",
+            "messaging",
+            "tag",
+            "control_session",
+            "binding",
             "open_branch outcome prepared_writes retry xa",
-            "error+phase_one+undo_record+write_log locks",
-            "counter_updates",
+            "phase_one",
+            "changed_rows undo_record write_log",
+            "error locks",
+            "commit_error counter_updates",
             "branch",
             "announced_owners reusable_timer untagged written_rows",
             "resource",
-            "failed_reads isolation",
-            "server_wait",
+            "failed_reads",
         ],
     ),
+    ("proxy/io/src", &["net metrics activity write_counts", "plan_cache", "wire ids tasks boxed memory"]),
+    ("undo-log/src", &["reverse", "images", "record"]),
     (
-        "proxy/io/src",
-        &["net metrics activity write_counts", "plan_cache", "wire config ids tasks boxed memory"],
-    ),
-    (
-        "undo-log/src",
+        "undo-log/sql/src",
         &[
-            "lib",
-            "reverse",
-            "carrier counter display existence redact shape",
+            "carrier counter redact shape",
             "mysql postgres",
+            "stored_code",
             "alter condition record template",
             "control outline",
             "table",
-            "token unsupported",
+            "text token unsupported",
         ],
     ),
 ];
 
 /// The folders whose module comment has a numbered list under `# Floors`, from the top down. Each line starts with the modules of
 /// one floor, which do not import each other. `mod` stands for the folder's own items, and is above all others unless it is listed.
+/// Modules joined by `+` count as one.
 const WITH_FLOORS: [&str; 5] = [
-    "proxy/mysql/src",
-    "proxy/postgres/src",
-    "proxy/backend/src",
-    "proxy/backend/src/postgres",
+    "proxy/intercept/mysql/src",
+    "proxy/intercept/postgres/src",
+    "proxy/database/src",
+    "proxy/database/src/postgres",
     "tc-server/node/src/leader",
+];
+
+/// The folders in which modules still import each other. Do not add one: move the shared item to a file of its own.
+const WITH_CYCLES: [&str; 16] = [
+    "proxy/intercept/mysql/src/isolation",
+    "proxy/intercept/mysql/src/link",
+    "proxy/intercept/mysql/src/plan",
+    "proxy/intercept/postgres/src/link",
+    "proxy/intercept/postgres/src/results",
+    "proxy/io/src/net",
+    "proxy/io/src/wire/mysql",
+    "proxy/isolation/src",
+    "tc-server/cli/src",
+    "tc-server/node/src/leader/locks",
+    "tc-server/raft/src/raft",
+    "tc-server/raft/src/state",
+    "tc-server/src/admin",
+    "undo-log/sql/src/condition",
+    "undo-log/sql/src/mysql/analyze",
+    "undo-log/sql/src/outline",
 ];
 
 type Path = Vec<String>;
@@ -173,6 +195,29 @@ impl Crate {
         found.dedup();
         found
     }
+
+    /// The modules that import themselves by way of their siblings. A folder's imports are those of all its files.
+    fn in_cycles(&self) -> Vec<Path> {
+        let mut siblings: BTreeMap<Path, BTreeSet<Path>> = BTreeMap::new();
+        for (own, module) in self.0.iter().filter(|(own, _)| own[0] != "lib") {
+            for other in module.imports.iter().filter_map(|path| self.definer(path)) {
+                if let Some(depth) = own.iter().zip(&other).position(|(one, other)| one != other) {
+                    siblings.entry(own[..=depth].to_vec()).or_default().insert(other[..=depth].to_vec());
+                }
+            }
+        }
+        let reaches_itself = |start: &&Path| {
+            let mut reached = BTreeSet::new();
+            let mut next = vec![*start];
+            while let Some(module) = next.pop() {
+                next.extend(
+                    siblings.get(module).into_iter().flatten().filter(|other| reached.insert(*other)),
+                );
+            }
+            reached.contains(start)
+        };
+        siblings.keys().filter(reaches_itself).cloned().collect()
+    }
 }
 
 #[test]
@@ -214,4 +259,16 @@ fn imports_within_the_large_folders_go_downward() {
         found.extend(Crate::read(&format!("{src}/src")).upward(&path, &Vec::from_iter(floors)));
     }
     none(found, "imports that go up or sideways");
+}
+
+#[test]
+fn modules_import_each_other_only_in_the_listed_folders() {
+    let mut found = Vec::new();
+    for package in packages(&["proxy", "tc-server", "undo-log"]) {
+        let src = format!("{package}/src");
+        let modules = Crate::read(&src).in_cycles();
+        found.extend(modules.iter().map(|module| format!("{src}/{}", module.join("/"))));
+    }
+    found.retain(|module| !module.rsplit_once('/').is_some_and(|(folder, _)| WITH_CYCLES.contains(&folder)));
+    none(found, "modules in a cycle of imports");
 }

@@ -6,7 +6,7 @@ mod links;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const DIALECTS: &[&str] = &["proxy/mysql/src", "proxy/postgres/src"];
+const DIALECTS: &[&str] = &["proxy/intercept/mysql/src", "proxy/intercept/postgres/src"];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package lies in the workspace")
@@ -67,6 +67,11 @@ fn manifest(package: &str) -> String {
     fs::read_to_string(root().join(package).join("Cargo.toml")).expect("a manifest")
 }
 
+/// A package's manifest without the dependencies of its tests.
+fn dependencies(package: &str) -> String {
+    manifest(package).split("[dev-dependencies]").next().expect("a first part").to_owned()
+}
+
 /// The folders of the crates in these top-level folders.
 fn packages(folders: &[&str]) -> Vec<String> {
     let files = folders.iter().flat_map(|folder| sources(folder));
@@ -98,11 +103,12 @@ fn impurities(paths: &[&str]) -> Vec<String> {
 
 #[test]
 fn undo_log_has_no_io_clock_randomness_or_async() {
-    none(impurities(&["undo-log/src"]), "undo-log is pure");
-    let manifest = manifest("undo-log");
-    let dependencies = manifest.split("[dev-dependencies]").next().expect("a first part");
-    for name in ["tokio", "rand", "mysql_async", "atone-protocol", "atone-tc-server"] {
-        assert!(!dependencies.lines().any(|line| line.starts_with(name)), "undo-log depends on {name}");
+    none(impurities(&["undo-log/src", "undo-log/sql/src"]), "undo-log is pure");
+    for package in packages(&["undo-log"]) {
+        let dependencies = dependencies(&package);
+        for name in ["tokio", "rand", "mysql_async", "atone-protocol", "atone-tc-server"] {
+            assert!(!dependencies.lines().any(|line| line.starts_with(name)), "{package} depends on {name}");
+        }
     }
 }
 
@@ -120,7 +126,7 @@ fn the_proxys_wire_and_the_coordinators_state_are_pure() {
 #[test]
 fn tests_link_no_product_code() {
     let manifest = manifest("tests");
-    let products = ["atone-proxy", "atone-tc-server", "atone-protocol", "atone-undo-log"];
+    let products = ["atone-proxy", "atone-tc-server", "atone-protocol", "atone-sql", "atone-undo-log"];
     none(
         products.iter().filter(|name| manifest.contains(*name)).map(ToString::to_string).collect(),
         "tests/Cargo.toml names product packages",
@@ -130,8 +136,8 @@ fn tests_link_no_product_code() {
 #[test]
 fn the_coordinator_knows_no_rows_and_no_proxy() {
     for package in &packages(&["tc-server"]) {
-        for name in ["atone-undo-log", "atone-proxy", "mysql_async", "sqlparser"] {
-            assert!(!manifest(package).contains(name), "{package} names {name}");
+        for name in ["atone-sql", "atone-undo-log", "atone-proxy", "mysql_async", "sqlparser"] {
+            assert!(!dependencies(package).contains(name), "{package} names {name}");
         }
     }
 }
@@ -188,13 +194,15 @@ fn no_code_is_unfinished() {
 #[test]
 fn planted_bugs_are_in_the_named_places_only() {
     let places = [
-        "proxy/txn/src/isolation/duplicates.rs",
-        "proxy/txn/src/isolation/hidden_rows.rs",
-        "proxy/txn/src/isolation/missed_rows.rs",
-        "proxy/txn/src/read_dependencies/writers.rs",
-        "proxy/backend/src/phase_two/batched.rs",
-        "proxy/backend/src/phase_two/xa.rs",
-        "proxy/txn/src/messaging.rs",
+        "proxy/isolation/src/duplicates.rs",
+        "proxy/isolation/src/hidden_rows.rs",
+        "proxy/isolation/src/missed_rows.rs",
+        "proxy/isolation/src/writer_wait.rs",
+        "proxy/isolation/src/before_images.rs",
+        "proxy/isolation/src/outage.rs",
+        "proxy/phase-two/src/batched.rs",
+        "proxy/phase-two/src/xa.rs",
+        "proxy/branch/src/messaging.rs",
         "tc-server/node/src/leader/requests/callbacks.rs",
         "tc-server/node/src/leader/requests.rs",
         "tc-server/node/src/leader/requests/stale.rs",
@@ -202,6 +210,7 @@ fn planted_bugs_are_in_the_named_places_only() {
         "tc-server/raft/src/state/phase_two.rs",
     ];
     let products = [
+        "undo-log/sql",
         "undo-log/src",
         "proxy",
         "tc-server/src",
@@ -231,25 +240,30 @@ fn planted_bugs_are_in_the_named_places_only() {
 }
 
 #[test]
-fn only_the_configuration_the_backend_and_the_outline_match_on_the_dialect() {
-    let allowed = ["proxy/io/src/config", "proxy/backend/src", "undo-log/src/outline", "undo-log/src/token"];
-    // These reach the database only through `Backend`, which hides the dialect.
-    let except = ["proxy/backend/src/outbox", "proxy/backend/src/phase_two"];
+fn only_the_configuration_the_database_and_the_outline_match_on_the_dialect() {
+    let allowed = [
+        "proxy/config/src",
+        "proxy/database/src",
+        "proxy/src/checks",
+        "undo-log/sql/src/outline",
+        "undo-log/sql/src/token",
+    ];
     let is_under = |source: &Source, paths: &[&str]| paths.iter().any(|path| source.path.starts_with(path));
-    let products = ["undo-log/src", "proxy", "tc-server"].iter().flat_map(|place| sources(place));
-    let outside = products.filter(|source| !is_under(source, &allowed) || is_under(source, &except));
+    let products =
+        ["undo-log/sql", "undo-log/src", "proxy", "tc-server"].iter().flat_map(|place| sources(place));
+    let outside = products.filter(|source| !is_under(source, &allowed));
     let found = outside.flat_map(|source| {
         let arms = source.places("Dialect::").into_iter().filter(|place| place.contains("=>"));
         let matches = source.places("match ").into_iter().filter(|place| place.contains("dialect"));
         arms.chain(matches).collect::<Vec<_>>()
     });
-    none(found.collect(), &format!("match on the dialect outside {allowed:?}, or in {except:?}"));
+    none(found.collect(), &format!("match on the dialect outside {allowed:?}"));
 }
 
 /// `Entry::as_mysql` and `Entry::as_postgres` panic on the other dialect's entry.
 #[test]
 fn only_a_dialects_own_code_reads_its_part_of_an_entry() {
-    let for_both = ["proxy/backend/src/catalog/entry.rs", "proxy/backend/src/service/tx.rs"];
+    let for_both = ["proxy/database/src/catalog/entry.rs", "proxy/database/src/service/tx.rs"];
     for dialect in ["mysql", "postgres"] {
         let is_allowed = |path: &str| {
             path.contains(&format!("/{dialect}/")) || for_both.contains(&path) || path.ends_with("/tests.rs")
@@ -262,9 +276,10 @@ fn only_a_dialects_own_code_reads_its_part_of_an_entry() {
 
 #[test]
 fn one_file_per_protocol_encodes_client_errors() {
-    for (call, file) in
-        [("packet::error(", "proxy/mysql/src/error.rs"), ("build::error(", "proxy/postgres/src/error.rs")]
-    {
+    for (call, file) in [
+        ("packet::error(", "proxy/intercept/mysql/src/error.rs"),
+        ("build::error(", "proxy/intercept/postgres/src/error.rs"),
+    ] {
         let others = sources("proxy")
             .into_iter()
             .filter(|source| source.path != file && !source.path.starts_with("proxy/io/src/wire"));

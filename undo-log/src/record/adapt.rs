@@ -1,7 +1,7 @@
 //! Adapts a record to a table that was altered after it was written.
 
 use super::{RowEntry, Shape, UndoRecord};
-use crate::table::{Conversion, Row, Table};
+use atone_sql::table::{Conversion, Row, Table};
 
 /// What to do about a recorded column that the table no longer has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

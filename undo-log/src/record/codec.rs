@@ -1,28 +1,13 @@
-//! The stored format of an undo record. The meaning of a released version never changes.
-//!
-//! Version 2 adds each change's new key. Version 3 adds columns with labels, and version 5 the orphans. The proxy uses
-//! 4 for a signed record. A record is written in the lowest version that can express it, so that older proxies can
-//! read it.
+//! The stored format of an undo record. Every record is written in today's version, and [`migrate`] reads the earlier ones.
 
-use super::{Change, CounterTable, DecodeError, Environment, RowEntry, Shape, UndoRecord};
-use crate::table::{Column, ColumnKind, Datum, Row};
+use super::reader::Reader;
+use super::{Change, CounterTable, DecodeError, Environment, Shape, UndoRecord, migrate};
+use atone_sql::table::Row;
 use lz4_flex::block::get_maximum_output_size;
-use std::{cell::RefCell, sync::Arc};
+use std::cell::RefCell;
 
-const PLACES: u8 = 1;
-const MOVES: u8 = 2;
-const LABELS: u8 = 3;
-const ORPHANS: u8 = 5;
-/// The layout of version 5, with new rows among the orphans.
-const ADOPTERS: u8 = 6;
-/// Adds the counters.
-const COUNTERS: u8 = 7;
-/// Adds the large objects.
-const LARGE_OBJECTS: u8 = 8;
-/// Adds the writer's time zone.
-const TIME_ZONE: u8 = 9;
-/// Adds the environment. An empty time zone now stands for none.
-const ENVIRONMENT: u8 = 10;
+/// The meaning of a released version never changes, so a change of the layout takes the next number.
+const VERSION: u8 = 10;
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 const HEADER: usize = 1 + 1 + 4 + 4;
@@ -30,14 +15,10 @@ const HEADER: usize = 1 + 1 + 4 + 4;
 const COMPRESS_FROM: usize = 512;
 /// The bodies of most branches fit into this many bytes.
 const USUAL_BODY: usize = 32 << 10;
-/// Room for this many items of a list is allocated before they are read. Its count alone does not justify more.
-const USUAL_LIST: usize = 64;
 /// No branch is larger, so a greater length is corruption and must not be allocated.
 const BODY_LIMIT: usize = 1 << 30;
 
 pub(super) fn encode(record: &UndoRecord, environment: &Environment) -> Vec<u8> {
-    let version = if environment.is_empty() { version(record) } else { ENVIRONMENT };
-    let moves = version >= MOVES;
     let mut body = Writer(Vec::with_capacity(USUAL_BODY));
     body.list(&record.tables, |w, shape| {
         w.text(&shape.schema);
@@ -60,42 +41,31 @@ pub(super) fn encode(record: &UndoRecord, environment: &Environment) -> Vec<u8> 
     body.list(&record.changes, |w, change| {
         w.number(change.row);
         w.row(change.before.as_ref());
-        if moves {
-            w.0.push(u8::from(change.moved_to.is_some()));
-            change.moved_to.iter().for_each(|to| w.number(*to));
-        }
+        w.0.push(u8::from(change.moved_to.is_some()));
+        change.moved_to.iter().for_each(|to| w.number(*to));
     });
-    if version >= ORPHANS {
-        body.list(&record.orphans, |w, row| w.number(*row));
-    }
-    if version >= COUNTERS {
-        body.list(&record.counters, |w, counters| {
-            w.number(counters.table);
-            w.list(&counters.columns, |w, name| w.text(name));
-            w.list(&counters.ignored, |w, name| w.text(name));
-            w.list(&Vec::from_iter(&counters.rows), |w, row| w.number(**row));
-        });
-    }
-    if version >= LARGE_OBJECTS {
-        body.list(&record.large_objects, |w, oid| w.number(*oid));
-    }
-    if version >= TIME_ZONE {
-        body.text(record.time_zone.as_deref().unwrap_or_default());
-    }
-    if version >= ENVIRONMENT {
-        body.list(&Vec::from_iter(&environment.settings), |w, (name, value)| {
-            w.text(name);
-            w.text(value);
-        });
-        body.list(&Vec::from_iter(&environment.computed), |w, (inputs, results)| {
-            w.0.extend(inputs.to_le_bytes());
-            w.0.extend(results.to_le_bytes());
-        });
-    }
+    body.list(&record.orphans, |w, row| w.number(*row));
+    body.list(&record.counters, |w, counters| {
+        w.number(counters.table);
+        w.list(&counters.columns, |w, name| w.text(name));
+        w.list(&counters.ignored, |w, name| w.text(name));
+        w.list(&Vec::from_iter(&counters.rows), |w, row| w.number(**row));
+    });
+    body.list(&record.large_objects, |w, oid| w.number(*oid));
+    // An empty text stands for no time zone.
+    body.text(record.time_zone.as_deref().unwrap_or_default());
+    body.list(&Vec::from_iter(&environment.settings), |w, (name, value)| {
+        w.text(name);
+        w.text(value);
+    });
+    body.list(&Vec::from_iter(&environment.computed), |w, (inputs, results)| {
+        w.0.extend(inputs.to_le_bytes());
+        w.0.extend(results.to_le_bytes());
+    });
     let body = body.0;
     let stored_form = |flag: u8, stored: &[u8]| {
         let mut bytes = Vec::with_capacity(HEADER + stored.len());
-        bytes.extend([version, flag]);
+        bytes.extend([VERSION, flag]);
         bytes.extend((body.len() as u32).to_le_bytes());
         bytes.extend(crc32fast::hash(&body).to_le_bytes());
         bytes.extend_from_slice(stored);
@@ -124,37 +94,10 @@ fn with_compressed<T>(body: &[u8], read: impl FnOnce(&[u8]) -> T) -> T {
     })
 }
 
-/// The lowest version that can express the record.
-fn version(record: &UndoRecord) -> u8 {
-    if record.time_zone.is_some() {
-        return TIME_ZONE;
-    }
-    if !record.large_objects.is_empty() {
-        return LARGE_OBJECTS;
-    }
-    if !record.counters.is_empty() {
-        return COUNTERS;
-    }
-    if !record.orphans.is_empty() {
-        let mut is_new = vec![false; record.rows.len()];
-        for change in record.changes.iter().rev() {
-            is_new[change.row as usize] = change.before.is_none();
-            change.moved_to.iter().for_each(|to| is_new[*to as usize] = true);
-        }
-        let adopts = record.orphans.iter().any(|row| is_new.get(*row as usize) == Some(&true));
-        return if adopts { ADOPTERS } else { ORPHANS };
-    }
-    let mut columns = record.tables.iter().flat_map(|shape| &shape.columns);
-    if columns.any(|column| matches!(column.kind, ColumnKind::Labels(_))) {
-        return LABELS;
-    }
-    if record.changes.iter().any(|c| c.moved_to.is_some()) { MOVES } else { PLACES }
-}
-
 pub(super) fn decode(bytes: &[u8]) -> Result<(UndoRecord, Environment), DecodeError> {
     let damaged = DecodeError::Damaged;
     let version = *bytes.first().ok_or(damaged("it is empty"))?;
-    if !matches!(version, PLACES..=LABELS | ORPHANS..=ENVIRONMENT) {
+    if version != VERSION && !migrate::reads(version) {
         return Err(DecodeError::Version(version));
     }
     let header = bytes.get(..HEADER).ok_or(damaged("it is truncated"))?;
@@ -171,7 +114,12 @@ pub(super) fn decode(bytes: &[u8]) -> Result<(UndoRecord, Environment), DecodeEr
     if body.len() != length || crc32fast::hash(&body) != checksum {
         return Err(damaged("checksum mismatch"));
     }
-    let (record, environment) = Reader(&body).record(version).ok_or(damaged("malformed body"))?;
+    let mut reader = Reader(&body);
+    let read = match version {
+        VERSION => reader.record(),
+        _ => migrate::record(&mut reader, version).map(|record| (record, Environment::default())),
+    };
+    let (record, environment) = read.filter(|_| reader.0.is_empty()).ok_or(damaged("malformed body"))?;
     consistent(&record).then_some((record, environment)).ok_or(damaged("inconsistent body"))
 }
 
@@ -234,122 +182,5 @@ impl Writer {
                 }
             });
         }
-    }
-}
-
-struct Reader<'a>(&'a [u8]);
-
-impl<'a> Reader<'a> {
-    fn record(mut self, version: u8) -> Option<(UndoRecord, Environment)> {
-        let moves = version >= MOVES;
-        let tables = self.list(|r| {
-            Some(Arc::new(Shape {
-                schema: r.text()?,
-                name: r.text()?,
-                columns: r.list(Self::column)?,
-                key: r.list(Self::number)?,
-            }))
-        })?;
-        let rows = self.list(|r| {
-            Some(RowEntry {
-                table: r.number()?,
-                key: r.list(Self::datum)?,
-                canonical: r.datum()?,
-                shown: std::str::from_utf8(r.bytes()?).ok()?.into(),
-                after: r.row()?,
-            })
-        })?;
-        let changes = self.list(|r| {
-            let (row, before) = (r.number()?, r.row()?);
-            let moved_to = if moves && r.flag()? { Some(r.number()?) } else { None };
-            Some(Change { row, before, moved_to })
-        })?;
-        let orphans = if version >= ORPHANS { self.list(Self::number)? } else { Vec::new() };
-        let counters = if version >= COUNTERS { self.list(Self::counters)? } else { Vec::new() };
-        let large_objects = if version >= LARGE_OBJECTS { self.list(Self::number)? } else { Vec::new() };
-        let time_zone = if version >= TIME_ZONE { Some(self.text()?) } else { None };
-        let time_zone = time_zone.filter(|zone| version == TIME_ZONE || !zone.is_empty());
-        let environment = if version >= ENVIRONMENT { self.environment()? } else { Environment::default() };
-        let record = UndoRecord { tables, rows, changes, orphans, counters, large_objects, time_zone };
-        self.0.is_empty().then_some((record, environment))
-    }
-
-    fn environment(&mut self) -> Option<Environment> {
-        let settings = self.list(|r| Some((r.text()?, r.text()?)))?.into_iter().collect();
-        let computed = self.list(|r| Some((r.digest()?, r.digest()?)))?.into_iter().collect();
-        Some(Environment { settings, computed })
-    }
-
-    fn digest(&mut self) -> Option<u64> {
-        let (digest, rest) = self.0.split_first_chunk::<8>()?;
-        self.0 = rest;
-        Some(u64::from_le_bytes(*digest))
-    }
-
-    fn counters(&mut self) -> Option<CounterTable> {
-        let (table, columns, ignored) = (self.number()?, self.list(Self::text)?, self.list(Self::text)?);
-        Some(CounterTable { table, columns, ignored, rows: self.list(Self::number)?.into_iter().collect() })
-    }
-
-    fn column(&mut self) -> Option<Column> {
-        let name = self.text()?;
-        let code = self.byte()?;
-        Some(Column { name, kind: ColumnKind::from_code(code, self.text()?)? })
-    }
-
-    fn byte(&mut self) -> Option<u8> {
-        let (first, rest) = self.0.split_first()?;
-        self.0 = rest;
-        Some(*first)
-    }
-
-    fn flag(&mut self) -> Option<bool> {
-        match self.byte()? {
-            0 => Some(false),
-            1 => Some(true),
-            _ => None,
-        }
-    }
-
-    fn number(&mut self) -> Option<u32> {
-        let (number, rest) = self.0.split_first_chunk::<4>()?;
-        self.0 = rest;
-        Some(u32::from_le_bytes(*number))
-    }
-
-    fn bytes(&mut self) -> Option<&'a [u8]> {
-        let length = self.number()? as usize;
-        let (bytes, rest) = self.0.split_at_checked(length)?;
-        self.0 = rest;
-        Some(bytes)
-    }
-
-    fn datum(&mut self) -> Option<Datum> {
-        self.bytes().map(Datum::from)
-    }
-
-    fn text(&mut self) -> Option<String> {
-        String::from_utf8(self.bytes()?.to_vec()).ok()
-    }
-
-    fn list<T>(&mut self, mut read: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
-        let count = self.number()? as usize;
-        // Every item takes at least one byte, so a larger count is corruption.
-        if count > self.0.len() {
-            return None;
-        }
-        let mut items = Vec::with_capacity(count.min(USUAL_LIST));
-        for _ in 0..count {
-            items.push(read(self)?);
-        }
-        Some(items)
-    }
-
-    fn row(&mut self) -> Option<Option<Row>> {
-        if !self.flag()? {
-            return Some(None);
-        }
-        let values = self.list(|r| if r.flag()? { r.datum().map(Some) } else { Some(None) })?;
-        Some(Some(Row(values)))
     }
 }

@@ -1,7 +1,7 @@
 //! The undo of counter updates, which other transactions may have followed with their own.
 
 use super::{Shape, UndoRecord, decimal::without_change, version::next_version};
-use crate::table::{Datum, Row};
+use atone_sql::table::{Datum, Row};
 use std::collections::BTreeSet;
 
 /// The declared counters of one of a record's tables.

@@ -1,6 +1,6 @@
 //! Exact arithmetic on the numbers in row images.
 
-use crate::table::ColumnKind;
+use atone_sql::table::ColumnKind;
 use bigdecimal::{
     BigDecimal,
     num_bigint::{BigInt, Sign},
@@ -37,11 +37,11 @@ pub(super) fn without_change(
 }
 
 /// An exponent marks a floating-point value, whose sums are not exact.
-fn from_text(text: &[u8]) -> Option<BigDecimal> {
+pub(crate) fn from_text(text: &[u8]) -> Option<BigDecimal> {
     std::str::from_utf8(text).ok().filter(|text| !text.contains(['e', 'E']))?.parse().ok()
 }
 
-fn from_numeric(bytes: &[u8]) -> Option<BigDecimal> {
+pub(crate) fn from_numeric(bytes: &[u8]) -> Option<BigDecimal> {
     let words = Vec::from_iter(bytes.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])));
     let (&[count, weight, sign @ (0 | NEGATIVE), scale], digits) = words.split_first_chunk()? else {
         return None;
@@ -54,7 +54,7 @@ fn from_numeric(bytes: &[u8]) -> Option<BigDecimal> {
     )
 }
 
-fn to_numeric(number: &BigDecimal) -> Option<Vec<u8>> {
+pub(crate) fn to_numeric(number: &BigDecimal) -> Option<Vec<u8>> {
     let scale = u16::try_from(number.fractional_digit_count()).ok()?;
     let fractional = scale.div_ceil(4);
     let (sign, mut rest) =

@@ -1,7 +1,7 @@
 //! The net effect of a branch on each row: its image before the first change and after the last.
 
 use super::{RowEntry, Shape, UndoRecord};
-use crate::table::{Column, Row, Table};
+use atone_sql::table::{Column, Row, Table};
 
 /// What a branch did to one row.
 #[derive(Debug, Clone, Copy)]

@@ -1,7 +1,7 @@
 //! The stored form: round trips, damage, and the golden samples.
 
-use super::{Change, CounterTable, DecodeError, RowEntry, Shape, UndoRecord};
-use crate::table::{Column, ColumnKind, Datum, Row};
+use super::{Change, CounterTable, DecodeError, Environment, RowEntry, Shape, UndoRecord};
+use atone_sql::table::{Column, ColumnKind, Datum, Row};
 use proptest::prelude::*;
 use std::sync::Arc;
 
@@ -111,15 +111,19 @@ fn golden() -> UndoRecord {
     }
 }
 
+/// Asserts that a stored sample holds this record, and that today's version can express it.
+#[track_caller]
+fn assert_migrates(sample: &str, record: UndoRecord) {
+    let read = UndoRecord::decode_with_environment(&const_hex::decode(sample).unwrap());
+    assert_eq!(read, Ok((record.clone(), Environment::default())));
+    let stored = record.encode();
+    assert_eq!(stored[0], 10);
+    assert_eq!(UndoRecord::decode(&stored), Ok(record));
+}
+
 #[test]
 fn the_golden_sample_of_version_1_is_still_read() {
-    let text: String = golden().encode().iter().map(|b| format!("{b:02x}")).collect();
-    assert_eq!(text, GOLDEN_V1);
-    let bytes: Vec<u8> = (0..GOLDEN_V1.len())
-        .step_by(2)
-        .map(|at| u8::from_str_radix(&GOLDEN_V1[at..at + 2], 16).unwrap())
-        .collect();
-    assert_eq!(UndoRecord::decode(&bytes), Ok(golden()));
+    assert_migrates(GOLDEN_V1, golden());
 }
 
 #[test]
@@ -150,9 +154,7 @@ fn golden_move() -> UndoRecord {
 
 #[test]
 fn the_golden_sample_of_version_2_is_still_read() {
-    let text: String = golden_move().encode().iter().map(|b| format!("{b:02x}")).collect();
-    assert_eq!(text, GOLDEN_V2);
-    assert_eq!(UndoRecord::decode(&golden_move().encode()), Ok(golden_move()));
+    assert_migrates(GOLDEN_V2, golden_move());
 }
 
 /// Stored in databases since version 3, for tables with ENUM or SET columns; this constant never changes either.
@@ -167,9 +169,7 @@ fn golden_labels() -> UndoRecord {
 
 #[test]
 fn the_golden_sample_of_version_3_is_still_read() {
-    let text: String = golden_labels().encode().iter().map(|b| format!("{b:02x}")).collect();
-    assert_eq!(text, GOLDEN_V3);
-    assert_eq!(UndoRecord::decode(&golden_labels().encode()), Ok(golden_labels()));
+    assert_migrates(GOLDEN_V3, golden_labels());
 }
 
 /// Stored in databases since version 5, for records with orphans.
@@ -178,9 +178,7 @@ const GOLDEN_V5: &str = "05008b000000694a8972010000000400000073686f7004000000697
 #[test]
 fn the_golden_sample_of_version_5_is_still_read() {
     let record = UndoRecord { orphans: vec![0], ..golden() };
-    let text: String = record.encode().iter().map(|b| format!("{b:02x}")).collect();
-    assert_eq!(text, GOLDEN_V5);
-    assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
+    assert_migrates(GOLDEN_V5, record);
     assert!(UndoRecord::decode(&UndoRecord { orphans: vec![1], ..golden() }.encode()).is_err());
 }
 
@@ -191,8 +189,7 @@ const GOLDEN_V6: &str = "060080000000bb34e9d1010000000400000073686f7004000000697
 fn the_golden_sample_of_version_6_is_still_read() {
     let changes = vec![Change { row: 0, before: None, moved_to: None }];
     let record = UndoRecord { orphans: vec![0], changes, ..golden() };
-    assert_eq!(const_hex::encode(record.encode()), GOLDEN_V6);
-    assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
+    assert_migrates(GOLDEN_V6, record);
 }
 
 /// Stored in databases since version 7, for records with counters.
@@ -209,8 +206,7 @@ fn the_golden_sample_of_version_7_is_still_read() {
         }];
         UndoRecord { counters, ..golden() }
     };
-    assert_eq!(const_hex::encode(with_row(0).encode()), GOLDEN_V7);
-    assert_eq!(UndoRecord::decode(&with_row(0).encode()), Ok(with_row(0)));
+    assert_migrates(GOLDEN_V7, with_row(0));
     assert!(UndoRecord::decode(&with_row(1).encode()).is_err());
 }
 
@@ -220,8 +216,7 @@ const GOLDEN_V8: &str = "08009300000075935506010000000400000073686f7004000000697
 #[test]
 fn the_golden_sample_of_version_8_is_still_read() {
     let record = UndoRecord { large_objects: vec![16_500], ..golden() };
-    assert_eq!(const_hex::encode(record.encode()), GOLDEN_V8);
-    assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
+    assert_migrates(GOLDEN_V8, record);
 }
 
 /// Stored in databases since version 9, for records with the writer's time zone.
@@ -230,8 +225,7 @@ const GOLDEN_V9: &str = "090099000000c3af421c010000000400000073686f7004000000697
 #[test]
 fn the_golden_sample_of_version_9_is_still_read() {
     let record = UndoRecord { time_zone: Some("+08:00".into()), ..golden() };
-    assert_eq!(const_hex::encode(record.encode()), GOLDEN_V9);
-    assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
+    assert_migrates(GOLDEN_V9, record);
 }
 
 /// Stored in databases since version 10, for records with an environment.
@@ -239,7 +233,7 @@ const GOLDEN_V10: &str = "0a00c90000002d7fc70b010000000400000073686f700400000069
 
 #[test]
 fn the_golden_sample_of_version_10_is_still_read() {
-    let environment = super::Environment {
+    let environment = Environment {
         settings: [("time_zone".into(), "Europe/Berlin".into())].into(),
         computed: [(7, 9)].into(),
     };

@@ -1,6 +1,6 @@
 //! Advances a value that optimistic locks compare: a version number, or the time of a row's last change.
 
-use crate::table::ColumnKind;
+use atone_sql::table::ColumnKind;
 use bigdecimal::BigDecimal;
 use jiff::{SignedDuration, civil::DateTime};
 

@@ -1,10 +1,8 @@
 //! One reverse statement for many rows of a table.
 
-use super::{Step, unique_columns};
-use crate::{
-    mysql, postgres,
-    table::{Many, Row, Table},
-};
+use super::{Step, mysql, postgres, unique_columns};
+use atone_sql::table::ColumnKind;
+use atone_sql::table::{Many, Row, Table};
 
 impl Step<'_> {
     /// Whether both insert, both delete or both update.
@@ -18,7 +16,7 @@ impl Step<'_> {
 pub fn merged<'r>(table: &Table, steps: &[&Step<'_>]) -> Option<Step<'r>> {
     let from: Vec<&Row> = steps.iter().filter_map(|step| step.from.as_deref()).collect();
     let to: Vec<&Row> = steps.iter().filter_map(|step| step.to.as_deref()).collect();
-    let is_postgres = postgres::reverse::is_postgres(table);
+    let is_postgres = postgres::is_postgres(table);
     let many = if from.is_empty() {
         Many::Insert(to)
     } else if to.is_empty() {
@@ -30,15 +28,22 @@ pub fn merged<'r>(table: &Table, steps: &[&Step<'_>]) -> Option<Step<'r>> {
         // MySQL updates by an upsert, which must conflict with no row but its own.
         let may_conflict =
             || table.derived.iter().any(|index| !index.links()) || unique_columns(table).any(changes);
-        if table.key.parts.iter().any(|part| changes(part.column)) || !is_postgres && may_conflict() {
+        // A JSON value that the branch has left alone may have types that its image lacks, so it must not be written.
+        let keeps = |column: usize| from.iter().zip(&to).any(|(from, to)| from.0[column] == to.0[column]);
+        let rewrites_json = (0..table.columns.len())
+            .any(|at| table.columns[at].kind == ColumnKind::Json && changes(at) && keeps(at));
+        if rewrites_json
+            || table.key.parts.iter().any(|part| changes(part.column))
+            || !is_postgres && may_conflict()
+        {
             return None;
         }
         let changed = (0..table.columns.len()).filter(|column| changes(*column)).collect();
         Many::Update(to, changed)
     };
     let (sql, params) = match is_postgres {
-        true => postgres::reverse::statement_for_many(table, &many)?,
-        false => (mysql::reverse::statement_for_many(table, &many)?, Vec::new()),
+        true => postgres::statement_for_many(table, &many)?,
+        false => (mysql::statement_for_many(table, &many)?, Vec::new()),
     };
     let rows = steps.iter().flat_map(|step| &step.rows).copied().collect();
     Some(Step { rows, sql, params, from: None, to: None })

@@ -1,10 +1,8 @@
 //! Tests of undo plans, including key changes and forced undos.
 
 use super::{Verdict, as_found, force, reverse};
-use crate::{
-    record::{Change, RowEntry, Shape, UndoRecord},
-    table::{Column, ColumnKind, Key, KeyPart, Row, Table},
-};
+use crate::record::{Change, RowEntry, Shape, UndoRecord};
+use atone_sql::table::{Column, ColumnKind, Key, KeyPart, Row, Table};
 
 fn table() -> Table {
     let column = |name: &str| Column { name: name.into(), kind: ColumnKind::Number };

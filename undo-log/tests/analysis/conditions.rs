@@ -1,13 +1,15 @@
-//! What statements and routines say of their rows, in both dialects.
+//! What statements say of their rows, in both dialects.
 
-use atone_undo_log::{
-    condition::{Conditions, Routine},
-    mysql::{self, sql::SqlMode},
+use atone_sql::condition::PLAIN_COLLATIONS;
+use atone_sql::{
+    condition::Conditions,
+    mysql::sql::SqlMode,
     postgres,
     table::{Column, ColumnKind, Key, Table},
 };
+use atone_undo_log::images;
 
-fn table() -> Table {
+pub(crate) fn table() -> Table {
     let column = |name: &str| Column { name: name.into(), kind: ColumnKind::Number };
     Table {
         schema: "s".into(),
@@ -28,65 +30,87 @@ fn table() -> Table {
 }
 
 fn both(sql: &str) -> [Option<Conditions>; 2] {
-    [mysql::capture::conditions(sql, SqlMode::default(), &[]), postgres::conditions(sql, true)]
+    [images::mysql::conditions(sql, SqlMode::default()), postgres::conditions(sql, true)]
 }
 
-/// The restriction of each use of `t`. A `~` marks one that is not exact.
+/// The predicate of each use of `t`.
 fn of_t(conditions: &Conditions) -> String {
     let uses = conditions.uses().filter(|one| one.path().last().is_some_and(|name| name == "t"));
-    let shown = uses.map(|one| {
-        let found = one.restriction(&table());
-        let parts = [found.filter, found.first, (!found.is_exact).then(|| "~".to_owned())];
-        Vec::from_iter(parts.into_iter().flatten()).join(" ")
-    });
-    Vec::from_iter(shown).join("; ")
+    Vec::from_iter(uses.map(|one| one.restriction().predicate.to_string())).join("; ")
 }
 
 #[test]
-fn a_table_gets_the_conjuncts_that_concern_it_alone() {
+fn a_table_gets_the_comparisons_that_its_rows_must_pass() {
     for (sql, expected) in [
+        ("UPDATE s.t SET a = 1 WHERE a = 2 AND (b IS NULL AND s.t.id > 3)", "a = 2 AND b IS NULL AND id > 3"),
+        ("DELETE FROM t WHERE a BETWEEN 1 AND 2 AND 1 <= b", "a BETWEEN 1 AND 2 AND b >= 1"),
         (
-            "UPDATE t SET a = 1 WHERE a = 2 AND (b IS NULL AND s.t.id > 3)",
-            "(a = 2) AND (b IS NULL) AND (id > 3)",
+            "DELETE FROM t WHERE (a = 1 AND f(b) OR id IN (2, 3)) AND NOT b",
+            "(a = 1 AND ? OR id IN (2, 3)) AND b = FALSE",
         ),
-        ("DELETE FROM t WHERE a BETWEEN 1 AND 2 AND b = 1", "(a BETWEEN 1 AND 2) AND (b = 1)"),
-        ("DELETE FROM t WHERE a = 1 AND b = 1 OR f(id)", "~"),
+        ("DELETE FROM t WHERE a = 1 AND b = 1 OR f(id)", "?"),
+        ("DELETE FROM t WHERE NOT (a = 1) AND NOT a = 1 AND a NOT IN (1) AND a = b AND a = 1 IS NULL", "?"),
+        ("DELETE FROM t WHERE CASE WHEN a = 1 AND b = 1 OR a = 2 THEN 1 END = 1", "?"),
+        ("DELETE FROM t WHERE (a, b) IN ((1, 2), (3, 4))", "a IN (1, 3) AND b IN (2, 4)"),
+        ("DELETE FROM t", "TRUE"),
+        ("SELECT id FROM t x WHERE x.a = 1 ORDER BY x.b DESC LIMIT 2 FOR UPDATE", "a = 1 AND ?"),
         (
-            "DELETE FROM t WHERE CASE WHEN a = 1 AND b = 1 THEN 1 END = 1",
-            "(CASE WHEN a = 1 AND b = 1 THEN 1 END = 1)",
+            "SELECT 1 FROM t JOIN u ON u.a = t.a AND t.b = 1 WHERE t.id = 2 AND u.b = 3",
+            "id = 2 AND ? AND b = 1",
         ),
-        ("DELETE FROM t", ""),
-        (
-            "SELECT 1 FROM t, u WHERE day = 1 AND a < now() - INTERVAL '1' DAY",
-            "(a < now() - INTERVAL '1' DAY) ~",
-        ),
-        ("DELETE FROM t WHERE a = 1 AND f(b) AND generated = 1 AND RAND() < 1 AND random() < 1", "(a = 1) ~"),
-        (
-            "SELECT id FROM t x WHERE x.a = 1 ORDER BY x.b DESC LIMIT 2 FOR UPDATE",
-            "(a = 1) ORDER BY b DESC LIMIT 2",
-        ),
-        ("SELECT id FROM t WHERE a = 1 ORDER BY b LIMIT 2 OFFSET 1", "(a = 1) ~"),
-        ("SELECT id FROM t WHERE a = 1 ORDER BY 1 LIMIT 2", "(a = 1) ~"),
-        ("SELECT MAX(id) FROM t WHERE a = 1 LIMIT 1", "(a = 1) ~"),
-        (
-            "SELECT 1 FROM t JOIN u ON u.a = t.a AND t.b = 1 WHERE t.id = 2 AND u.b = 3 AND c = 4",
-            "(b = 1) AND (id = 2) ~",
-        ),
-        ("SELECT 1 FROM u LEFT JOIN t ON t.a = 1 AND t.b = u.b WHERE t.id IS NULL", "(a = 1) ~"),
-        ("SELECT 1 FROM t LEFT JOIN u ON t.a = 1 WHERE t.b = 2", "(b = 2) ~"),
-        ("SELECT 1 FROM t RIGHT JOIN u ON t.a = 1 WHERE t.b = 2", "(b = 2) ~"),
-        ("SELECT 1 FROM t x, t y WHERE x.a = 1 AND y.b = 2", "(a = 1) ~; (b = 2) ~"),
+        // In the first ON, `a` is a column of `u` or `v`.
+        ("SELECT 1 FROM u JOIN v ON a = 1 JOIN t ON b = 2", "b = 2 AND ?"),
+        ("SELECT 1 FROM u JOIN t USING (a) WHERE a = 1 AND t.b = 2", "? AND b = 2"),
+        ("SELECT 1 FROM u LEFT JOIN t ON t.a = 1 WHERE t.id IS NULL", "? AND a = 1"),
+        ("SELECT 1 FROM u LEFT JOIN t ON true WHERE t.a = 1 OR t.a IS NULL", "?"),
+        ("SELECT 1 FROM t LEFT JOIN u ON t.a = 1 WHERE t.b IS NULL", "b IS NULL AND ?"),
+        ("SELECT 1 FROM t RIGHT JOIN u ON t.a = 1 WHERE t.b = 2 AND t.id IS NULL", "b = 2 AND ?"),
+        ("SELECT 1 FROM u RIGHT JOIN t ON t.a = 1", "?"),
+        ("SELECT 1 FROM t x, t y WHERE x.a = 1 AND y.b = 2", "a = 1 AND ?; ? AND b = 2"),
         (
             "DELETE FROM t WHERE b = 1 AND id IN (SELECT id FROM t WHERE a = 1 LIMIT 5)",
-            "(b = 1) ~; (a = 1) LIMIT 5",
+            "b = 1 AND ?; a = 1 AND ?",
         ),
-        ("INSERT INTO u SELECT * FROM (SELECT id FROM t WHERE a = 1) d WHERE id = 2", "(a = 1)"),
-        ("SELECT a FROM t WHERE a = 1 UNION SELECT b FROM t WHERE b = 1 LIMIT 1", "(a = 1); (b = 1) ~"),
-        ("WITH t AS (SELECT 1 AS a FROM t) SELECT 1 FROM t WHERE a = 1", "; "),
+        ("INSERT INTO u SELECT * FROM (SELECT id FROM t WHERE a = 1) d WHERE id = 2", "a = 1"),
+        ("WITH t AS (SELECT 1 AS a FROM t) SELECT 1 FROM t WHERE a = 1", "?; ?"),
     ] {
         for conditions in both(sql) {
             assert_eq!(of_t(&conditions.expect(sql)), expected, "{sql}");
         }
+    }
+}
+
+#[test]
+fn the_forms_of_postgres_have_comparisons_too() {
+    for (sql, expected) in [
+        ("DELETE FROM t WHERE a = ANY ($1) AND b = ANY (ARRAY[1, 2])", "a = ANY ($1) AND b IN (1, 2)"),
+        ("SELECT 1 FROM u FULL JOIN t ON t.a = 1", "?"),
+        ("MERGE INTO t USING (SELECT $1 AS k) s ON t.a = s.k WHEN MATCHED THEN DELETE", "a = $1"),
+        (
+            "MERGE INTO t USING (VALUES (1, 2), (3, 4)) s (j, k) ON t.a = s.k WHEN MATCHED THEN DELETE",
+            "a IN (2, 4)",
+        ),
+        ("MERGE INTO t USING u ON t.a = 1 WHEN NOT MATCHED BY SOURCE THEN DELETE", "?"),
+        ("MERGE INTO u USING t ON t.a = 1 WHEN NOT MATCHED THEN INSERT DEFAULT VALUES", "?"),
+    ] {
+        assert_eq!(of_t(&postgres::conditions(sql, true).expect(sql)), expected, "{sql}");
+    }
+}
+
+#[test]
+fn a_table_of_a_join_counts_as_read_unless_the_write_names_it() {
+    for (sql, expected) in [
+        ("UPDATE u y RIGHT JOIN t x ON y.id = x.a SET x.b = 1", vec!["t"]),
+        ("UPDATE u, t SET b = 1", vec![]),
+        ("DELETE x FROM u, t x", vec!["t"]),
+        ("UPDATE t, (SELECT 1) d SET b = 1", vec!["t"]),
+    ] {
+        let conditions = images::mysql::conditions(sql, SqlMode::default()).unwrap();
+        assert_eq!(
+            Vec::from_iter(conditions.uses().filter(|one| one.is_target()).map(|one| one.text())),
+            expected,
+            "{sql}"
+        );
     }
 }
 
@@ -117,79 +141,24 @@ fn the_choice_of_rows_depends_on_the_columns_of_all_conditions() {
         ("DELETE FROM t ORDER BY b LIMIT 1", Some("b")),
         ("SELECT b FROM t JOIN u USING (id)", Some("id")),
         ("DELETE FROM t WHERE generated = 1", None),
+        ("DELETE FROM t WHERE invisible = 1", None),
+        ("DELETE FROM t WHERE t.is_open", None),
+        ("SELECT * FROM t ORDER BY 2 LIMIT 1", None),
+        ("SELECT id FROM t NATURAL JOIN u", None),
+        ("SELECT 1 FROM (SELECT id, b AS c FROM t WHERE a = 1) d WHERE c = 1", Some("id a b")),
+        ("SELECT 1 FROM (SELECT * FROM t) d WHERE a = 1", None),
     ] {
         for conditions in both(sql) {
-            let columns = conditions.unwrap().uses().next().unwrap().restriction(&table()).depends_on;
+            let columns = conditions
+                .unwrap()
+                .uses()
+                .next()
+                .unwrap()
+                .restriction()
+                .mentions
+                .columns(&table(), &["invisible"]);
             assert_eq!(columns.map(|columns| columns.join(" ")).as_deref(), expected, "{sql}");
         }
-    }
-}
-
-#[test]
-fn a_routine_depends_on_the_columns_of_its_searches() {
-    for (body, expected) in [
-        (
-            "BEGIN IF x THEN UPDATE s.`T` SET b = ';' WHERE a = x; END IF; DELETE FROM t ORDER BY id; END",
-            &["a", "id"][..],
-        ),
-        ("SELECT b INTO x FROM u JOIN t ON t.id = u.x FOR UPDATE", &["id"]),
-        ("SELECT a FROM t WHERE b = 1; UPDATE u SET a = 1", &[]),
-        ("INSERT INTO t VALUES (1) ON DUPLICATE KEY UPDATE a = 1", &[]),
-        ("SELECT id FROM t WHERE a = 1 FOR UPDATE SKIP LOCKED", &[]),
-    ] {
-        let searches =
-            Routine::searches([&mysql::capture::routine(body, SqlMode::default(), &[])], |_| Vec::new());
-        let of_t = searches.iter().filter(|search| search.uses("t"));
-        let columns = of_t.map(|search| search.restriction(&table(), |_| None).depends_on.unwrap().join(" "));
-        let mut columns = Vec::from_iter(columns);
-        columns.sort();
-        assert_eq!(columns, expected, "{body}");
-    }
-}
-
-#[test]
-fn a_search_gets_the_arguments_that_stay_constant() {
-    let mode = SqlMode::default();
-    let outer = mysql::capture::routine("CALL p(x + 1, x)", mode, &["x".into()]);
-    for (call, body, expected) in [
-        (
-            "CALL p(1, 'x')",
-            "UPDATE t SET b = 1 WHERE t.id = x AND y = a AND b >= x",
-            "(id = 1) AND (a = 'x')",
-        ),
-        (
-            "SELECT p(-1, @v)",
-            "DELETE FROM t WHERE id = x AND a = y AND b = 2 LIMIT 1",
-            "(id = -1) AND (b = 2)",
-        ),
-        ("CALL outer_p(?)", "SELECT 1 FROM t WHERE id = x AND a = y FOR UPDATE", "(a = 7)"),
-        ("CALL p(1, 2)", "SET x = 5; DELETE FROM t WHERE id = x AND a = y", "(a = 2)"),
-        ("CALL p(1, 2)", "SELECT 1, 2 INTO z, y; DELETE FROM t WHERE id = x AND a = y", "(id = 1)"),
-        ("CALL p(1, 2)", "DECLARE a INT; DELETE FROM t WHERE a = x AND NEW.b = y", ""),
-        ("CALL p(1, 2)", "DELETE FROM t WHERE id = x OR a = y", ""),
-        ("CALL p(1, 2)", "DELETE FROM t WHERE id <= x AND a = y + 1 AND NOT b = y", ""),
-        ("CALL p(1, 2)", "UPDATE t, u SET a = 1 WHERE u.id = x", ""),
-        ("CALL p(UNHEX('ab'), 2)", "DELETE FROM t WHERE id = x AND a = UNHEX(y)", "(id = UNHEX('ab'))"),
-        ("CALL p(1, 2)", "DELETE FROM t WHERE id = UNHEX('ab') + 1 AND a = shop.UNHEX('ab')", ""),
-    ] {
-        let routine = mysql::capture::routine(body, mode, &["x".into(), "y".into()]);
-        let named = |name: &str| {
-            Vec::from_iter(
-                [("p", &routine), ("outer_p", &outer)]
-                    .into_iter()
-                    .filter(|(own, _)| *own == name)
-                    .map(|(_, found)| found),
-            )
-        };
-        let calls = mysql::capture::calls(call, mode, &["7".into()]);
-        let searches = Routine::searches([&calls], named);
-        let filters = searches.iter().map(|search| {
-            search
-                .restriction(&table(), |sql| mysql::capture::conditions(sql, mode, &[]))
-                .filter
-                .unwrap_or_default()
-        });
-        assert_eq!(Vec::from_iter(filters), [expected], "{call}: {body}");
     }
 }
 
@@ -200,7 +169,15 @@ fn no_prefix_of_a_statement_panics() {
     for end in 0..=sql.len() {
         for text in [&sql[..end], &sql[end..]] {
             both(text).iter().flatten().for_each(|conditions| drop(of_t(conditions)));
-            drop(mysql::capture::routine(text, SqlMode::default(), &["a".into()]));
+            drop(postgres::code_of_body(text, &["a".into()]));
         }
     }
+}
+
+/// The test of the servers' collations reads the manual's list.
+#[test]
+fn the_manual_lists_the_plain_collations() {
+    let manual = include_str!("../../../docs/isolation-rules.md");
+    let is_collation = |word: &&str| ["_ci", "_cs", "_bin"].iter().any(|end| word.ends_with(end));
+    assert_eq!(Vec::from_iter(manual.split('`').filter(is_collation)), PLAIN_COLLATIONS);
 }

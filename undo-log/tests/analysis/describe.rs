@@ -1,17 +1,17 @@
 //! What the analysis says of one statement, as text: its class, tables, keys, conditions and refusal.
 
-use super::atone_undo_log::{
+use atone_sql::{
     condition::Conditions,
     mysql::{
-        self,
         analyze::{self, Locking, Locks, Selection},
         sql::SqlMode,
     },
-    postgres::{self, Comparisons, ExpectedRows, Values},
+    postgres::{self, Comparisons, Values},
     table::{Column, ColumnKind, Key, KeyPart, Table},
     template::Lexed,
     token::{Kind, Token},
 };
+use atone_undo_log::images::{self, postgres::ExpectedRows};
 use std::{fmt::Display, ops::Range};
 
 /// The words of the scripts that are no columns.
@@ -74,7 +74,7 @@ fn table_for(sql: &str, tokens: &[Token]) -> Table {
     }
 }
 
-fn conditions(page: &mut Page<'_>, conditions: Option<Conditions>, table: &Table) {
+fn conditions(page: &mut Page<'_>, conditions: Option<Conditions>) {
     let Some(conditions) = conditions else {
         return page.line("uses", "any row of the tables that it names");
     };
@@ -84,11 +84,7 @@ fn conditions(page: &mut Page<'_>, conditions: Option<Conditions>, table: &Table
             () if one.is_locked() => "locks",
             () => "reads",
         };
-        let rows = one.restriction(table);
-        let mut said = format!("{}, by {:?}", one.text(), one.naming(table));
-        said.extend(rows.filter.map(|filter| format!(", where {filter}")));
-        said.extend(rows.first.map(|first| format!(", {first}")));
-        said += if rows.is_exact { ", exactly" } else { "" };
+        let said = format!("{}, where {}", one.text(), one.restriction().predicate);
         page.line(role, said);
         page.list(
             "  given",
@@ -163,12 +159,7 @@ pub(crate) fn mysql(sql: &str) -> String {
         Some(tables) => page.list("queries", tables),
         None => page.line("queries", "unknown tables"),
     }
-    let tokens = mysql::sql::tokens(sql.as_bytes(), mode).unwrap_or_default();
-    let values = vec![
-        mysql::capture::ValueClass::Text;
-        tokens.iter().filter(|token| token.kind == Kind::Param).count()
-    ];
-    conditions(&mut page, mysql::capture::conditions(sql, mode, &values), &table_for(sql, &tokens));
+    conditions(&mut page, images::mysql::conditions(sql, mode));
     page.text
 }
 
@@ -218,6 +209,6 @@ pub(crate) fn postgres(sql: &str) -> String {
         postgres::Class::Unsupported(what) => page.line("refused", what),
         other => page.line("is", format!("{other:?}")),
     }
-    conditions(&mut page, postgres::conditions(sql, true), &table);
+    conditions(&mut page, postgres::conditions(sql, true));
     page.text
 }

@@ -3,18 +3,20 @@
 //! Each `golden/*.sql` has one statement per line, and the `.golden` file beside it has the expected output.
 //! `ATONE_GOLDEN=write cargo test -p atone-undo-log` regenerates the files. Review the diff afterwards.
 
-use atone_undo_log::{
+use atone_sql::{
     mysql::{
         analyze::{
             Class, Value, ValueKind, Verb, Write, analyze_write, assigns_itself, check_insert_key,
             check_update_key, classify,
         },
-        capture,
         sql::SqlMode,
     },
+    table::{Captured, Column, ColumnKind, Key, KeyPart, Row, Table},
+};
+use atone_undo_log::{
+    images::mysql as mysql_images,
     record::{Change, RowEntry, Shape, UndoRecord},
     reverse::{Verdict, reverse},
-    table::{Captured, Column, ColumnKind, Key, KeyPart, Row, Table},
 };
 use std::{fmt::Write as _, fs, path::Path};
 
@@ -105,7 +107,7 @@ fn captured(table: &Table, row: &Row) -> Captured {
             values.push(row.0[part.column].as_ref().map(|v| v.to_ascii_uppercase().into()));
         }
     }
-    capture::decode(table, values).expect("a row of this table")
+    mysql_images::decode(table, values).expect("a row of this table")
 }
 
 fn life(sql: &str) -> String {
@@ -147,7 +149,7 @@ fn asked_keys(
     sql: &str,
     write: &Write,
     table: &Table,
-    params: &[capture::Literal],
+    params: &[mysql_images::Literal],
 ) -> Result<Vec<String>, String> {
     let mode = SqlMode::default();
     let column_of =
@@ -170,14 +172,15 @@ fn asked_keys(
     }
     let query = |(column, value): (usize, Value)| {
         let kind = &table.columns[column].kind;
-        capture::computed(kind, sql, value.span.clone(), write, params).unwrap_or_else(|| "as given".into())
+        mysql_images::computed(kind, sql, value.span.clone(), write, params)
+            .unwrap_or_else(|| "as given".into())
     };
     Ok(asked.into_iter().map(query).collect())
 }
 
 fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> String {
     let mut page = String::new();
-    let params: Vec<capture::Literal> =
+    let params: Vec<mysql_images::Literal> =
         (0..write.params.len()).map(|n| format!("_utf8mb4 x'3{n}'").into()).collect();
     let row = captured(&table, &before);
     let asked = match asked_keys(sql, write, &table, &params) {
@@ -200,18 +203,24 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
                 .iter(sql.as_bytes(), SqlMode::default())
                 .map(|r| table.key.parts.iter().filter_map(|p| r.get(p.column).map(literal)).collect())
                 .collect();
-            for query in capture::image_of_inserts(&table, &keys) {
+            for query in mysql_images::image_of_inserts(&table, &keys) {
                 let _ = writeln!(page, "  after    {query}");
             }
         }
         Verb::Update | Verb::Delete => {
-            let image =
-                capture::image_of_write(&table, sql, write, &params, if moves { &asked } else { &[] }, None)
-                    .replace('\n', " ");
+            let image = mysql_images::image_of_write(
+                &table,
+                sql,
+                write,
+                &params,
+                if moves { &asked } else { &[] },
+                None,
+            )
+            .replace('\n', " ");
             let _ = writeln!(page, "  image    {image}");
             if !write.stable {
                 let again =
-                    capture::on_captured_rows(&table, sql, write, &params, std::slice::from_ref(&row));
+                    mysql_images::on_captured_rows(&table, sql, write, &params, std::slice::from_ref(&row));
                 let _ = writeln!(page, "  runs as  {}", again.unwrap_or_else(|| "itself".into()));
             }
         }

@@ -6,5 +6,4 @@ mod describe;
 mod fuzz;
 mod golden;
 mod outline;
-
-use ::atone_undo_log;
+mod stored_code;

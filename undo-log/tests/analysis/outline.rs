@@ -1,7 +1,7 @@
 //! The outline finds every table of a statement, wherever it stands, or says that it cannot.
 
 use super::describe;
-use atone_undo_log::{
+use atone_sql::{
     mysql::{self, sql::SqlMode},
     outline::Outline,
     postgres,

@@ -2,18 +2,15 @@
 
 #![allow(unreachable_pub, reason = "the fuzz targets are another crate")]
 
-use atone_undo_log::{
+use atone_sql::stored_code::{Code, View};
+use atone_sql::{
     counter::set_items,
-    mysql::{
-        analyze,
-        capture::{self, ValueClass},
-        sql,
-    },
-    outline::Outline,
+    mysql::{analyze, sql},
     postgres,
-    record::UndoRecord,
     token::Token,
 };
+use atone_undo_log::images;
+use atone_undo_log::{images::mysql as mysql_images, record::UndoRecord};
 use std::ops::Range;
 
 /// Parts must lie within the text, in order and without overlap.
@@ -78,9 +75,14 @@ pub fn postgres_sql(input: &[u8]) {
         (postgres::classify_either_way(text), postgres::prepares_read(text), postgres::prepared_names(text));
     let (class, Ok(utf8)) = (postgres::classify(text, standard), str::from_utf8(text)) else { return };
     let _ = (postgres::locks_beside_write(utf8), postgres::skipped_tables(utf8, standard));
-    let _ = postgres::ExpectedRows::of(utf8, standard, &class).map(|rows| rows.query(utf8, &[None]));
+    let _ = images::postgres::ExpectedRows::of(utf8, standard, &class).map(|rows| rows.query(utf8, &[None]));
     if let postgres::Class::Write(write) = class {
-        let rewrite = write.rewrite(utf8, postgres::Columns { old_rows: true, stamp: true }, None);
+        let rewrite = images::postgres::rewrite_write(
+            &write,
+            utf8,
+            images::postgres::Columns { old_rows: true, stamp: true },
+            None,
+        );
         assert!(rewrite.apply_to_template(utf8).starts_with(&utf8[..write.end]));
     }
 }
@@ -93,13 +95,14 @@ pub fn outline(input: &[u8]) {
     };
     let mode = sql::SqlMode::default();
     let (outline, conditions) = if flags & 1 == 0 {
-        (sql::outline(text, mode), capture::conditions(text, mode, &[ValueClass::Text; 4]))
+        (sql::outline(text, mode), mysql_images::conditions(text, mode))
     } else {
         (postgres::outline(text, true), postgres::conditions(text, true))
     };
     let Ok(outline) = outline else { return };
     let all = outline.cursor();
-    all.statements().into_iter().for_each(|part| drop(Outline::in_routine(part)));
+    let _ =
+        (Code::of_statement(&outline), Code::of_body(all, ["p"].into_iter(), &|_| None), View::of(&outline));
     assert_ordered(text.as_bytes(), outline.statements().iter().map(|statement| statement.span.clone()));
     let _ = (
         set_items(&outline),
@@ -108,7 +111,9 @@ pub fn outline(input: &[u8]) {
     );
     if let Some(conditions) = &conditions {
         let _ = (conditions.inserted_constants(), conditions.table_names());
-        conditions.uses().for_each(|one| drop((one.constants(), one.is_only_read(), one.is_locked())));
+        conditions
+            .uses()
+            .for_each(|one| drop((one.constants(), one.restriction(), one.is_only_read(), one.is_locked())));
     }
     let Ok(blocks) = outline.blocks() else { return };
     for block in blocks {

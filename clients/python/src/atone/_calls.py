@@ -93,7 +93,10 @@ class Call:
             if content is not None and content == call._failed_content:
                 scope.unanswered.pop(call, None)
         if not has_joined:
-            message = f"{self._host} did not confirm that it joined the global transaction; make it a participant"
+            message = (
+                f"{self._host} did not confirm that it joined the global transaction; "
+                "make it a participant, or remove it from forward_to"
+            )
             not_covered(scope, AtoneError(message))
 
     def _content(self) -> object:

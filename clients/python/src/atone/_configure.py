@@ -20,7 +20,7 @@ def configure(
 ) -> None:
     """Changes the settings that are given.
 
-    `strict`: work that may not be covered makes its transaction fail. Otherwise it gives one warning.
+    `strict`: work that may not be covered makes its transaction fail. It is on by default. False only warns.
     `forward_to`: the hosts that get the xid, as `host`, `host:port` or `*.domain`.
     `max_concurrency`: the most global transactions that this process runs at once.
     `testing`: blocks run without a global transaction, so that a test suite needs no proxy.

@@ -14,7 +14,6 @@ from typing import Any, TypeVar, cast
 from . import _owner, _settings
 from ._errors import (
     FINISHED,
-    INVALID_CALL,
     READ_UNDONE,
     UNKNOWN_FUNCTION,
     AtoneError,
@@ -91,17 +90,8 @@ class Control:
 
     async def create(self, name: str, timeout: float, owner: Owner | None) -> str:
         timeout_ms = str(round(timeout * 1000))
-        if owner:
-            try:
-                return await self._call("atone_create", name, timeout_ms, f"strict,owner={owner.id}")
-            except Exception as error:
-                if not has_code(error, INVALID_CALL):
-                    raise
-        xid = await self._call("atone_create", name, timeout_ms, "strict")
-        # A wrong timeout has the same code. Only this success shows that the option was the cause.
-        if owner:
-            owner.suspend()
-        return xid
+        options = f"strict,owner={owner.id}" if owner else "strict"
+        return await self._call("atone_create", name, timeout_ms, options)
 
     async def commit(self, scope: Scope) -> None:
         try:

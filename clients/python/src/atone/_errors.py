@@ -7,8 +7,6 @@ CONFLICT = frozenset({1205, 1213, "40001", "40P01", "55P03"})
 READ_UNDONE = frozenset({1213, "40001"})
 """A commit is refused with these codes if the transaction has read a change that was then rolled back."""
 FINISHED = frozenset({1792, "25006"})
-INVALID_CALL = frozenset({1568, "55000"})
-"""A proxy refuses an option that it does not know with these codes."""
 # MySQL looks for a stored function: 1046 without a schema, and 1370 without the right.
 UNKNOWN_FUNCTION = frozenset({1305, 1046, 1370, "42883"})
 
@@ -36,7 +34,7 @@ class NotAtone(AtoneError):
     def __init__(self) -> None:
         super().__init__(
             "this connection does not lead to the Atone proxy, so its writes could not be undone; "
-            "point its URL at the proxy"
+            "point its URL at the proxy, or use it within atone.detached()"
         )
 
 

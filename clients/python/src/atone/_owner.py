@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from ._errors import UNKNOWN_FUNCTION, AtoneError, codes, has_code
+from ._errors import AtoneError, codes
 from ._scope import detached
 from ._sockets import DriverSocket
 
@@ -27,12 +27,9 @@ REOPEN_SECONDS = 0.5
 VALID_SECONDS = 4.0
 """An older announcement does not show that the connection is still open."""
 ANSWER_SECONDS = 10.0
-OLD_PROXY_SECONDS = 30.0
-"""How long transactions get no owner after a proxy has shown that it knows none."""
 IDLE_SECONDS = 60.0
 """An owner ends after this long without a transaction."""
 _MAX_HOST_LENGTH = 63
-_OLD_PROXY = "the proxy does not support owners"
 
 
 @dataclasses.dataclass
@@ -61,7 +58,6 @@ class Owner:
         self._transactions = 0
         self._wait_until = self.last_used + wait_seconds
         self._valid_until = 0.0
-        self._suspended_until = 0.0
 
     def start(self) -> None:
         try:
@@ -77,7 +73,7 @@ class Owner:
     def acquire(self) -> bool:
         """Returns whether a new transaction may name this owner. If so, `release` must follow its decision."""
         with _lock:
-            if not self.has_ended and self._suspended_until <= time.monotonic() < self._valid_until:
+            if not self.has_ended and time.monotonic() < self._valid_until:
                 self._transactions += 1
                 return True
         _warn(self.failure or "the announcement is late")
@@ -87,11 +83,6 @@ class Owner:
         with _lock:
             self._transactions -= 1
             self.last_used = time.monotonic()
-
-    def suspend(self) -> None:
-        """Records that a proxy has refused the option `owner`, so that not every begin is sent twice."""
-        self._suspended_until = time.monotonic() + OLD_PROXY_SECONDS
-        _warn(_OLD_PROXY)
 
     def end_if_idle(self, seconds: float) -> None:
         with _lock:
@@ -125,12 +116,11 @@ class Owner:
         except Exception as error:
             with _lock:
                 self._valid_until = 0.0
-            is_old = has_code(error, UNKNOWN_FUNCTION)
-            self.failure = _OLD_PROXY if is_old else _describe(error)
+            self.failure = _describe(error)
             self._close()
             if self._transactions > 0:
                 return REOPEN_SECONDS
-            return OLD_PROXY_SECONDS if is_old else REPEAT_SECONDS
+            return REPEAT_SECONDS
         self.failure = None
         self._valid_until = time.monotonic() + VALID_SECONDS
         return REPEAT_SECONDS

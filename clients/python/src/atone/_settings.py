@@ -13,7 +13,7 @@ HookContext = Callable[[], AbstractContextManager[object]]
 
 hook_contexts: list[HookContext] = []
 defers_commit_hooks = True
-is_strict = False
+is_strict = True
 is_testing = False
 has_ownership = True
 turns: threading.Semaphore | None = None
@@ -29,7 +29,7 @@ def warn_once(message: str) -> None:
 
 
 def not_covered(scope: Scope, error: AtoneError) -> None:
-    """Warns once. In strict mode, prevents the commit and raises the error instead."""
+    """Prevents the commit and raises the error. If strict mode is turned off, it only warns once."""
     if not is_strict:
         return warn_once(str(error))
     scope.failure = scope.failure or error

@@ -112,6 +112,12 @@ pub struct DatabaseMetrics {
     /// Writes outside global transactions to enlisted tables.
     pub untagged_writes: Counter,
     pub refused_statements: Counter,
+    /// Reads at `read_committed` that no undecided change has concerned.
+    pub relayed_reads: Counter,
+    /// Those whose result has stood after a wait for a commit.
+    pub waited_reads: Counter,
+    /// Those that have run again with the undecided rows replaced by their before images.
+    pub reads_from_images: Counter,
     /// Errors that clients have got because a wait for a global lock was part of a cycle.
     pub deadlocks: Counter,
     /// The same for a wait that lasted too long.
@@ -206,6 +212,18 @@ parts.map(|(part, latency)| (of(database, "part", part), latency)) }));
         per_database(|metrics| Some(metrics.late_writes.get())),
     );
     scrape.counters(
+        "atone_proxy_committed_reads_total",
+        "Reads at read_committed, by the way in which they were answered",
+        all.iter().flat_map(|(database, metrics)| {
+            [
+                ("relayed", &metrics.relayed_reads),
+                ("waited", &metrics.waited_reads),
+                ("images", &metrics.reads_from_images),
+            ]
+            .map(|(way, counter)| (of(database, "way", way), counter.get()))
+        }),
+    );
+    scrape.counters(
         "atone_proxy_untagged_writes_total",
         "Writes outside global transactions to tables that global transactions use",
         per_database(|metrics| Some(metrics.untagged_writes.get())),
@@ -276,7 +294,7 @@ fn render_plans(scrape: &mut Scrape, all: &[(&str, &DatabaseMetrics)]) {
     scrape.counter(
         "atone_proxy_lexer_passes_total",
         "Passes of a lexer over any SQL text; a statement whose plan is cached adds one",
-        atone_undo_log::token::lexer_passes(),
+        atone_sql::token::lexer_passes(),
     );
 }
 

@@ -1,8 +1,8 @@
 //! TLS towards clients, with a configured certificate or a generated one.
 
 use super::{Packets, Stream};
-use crate::config::Config;
 use atone_protocol::dyn_future;
+use atone_proxy_config::Config;
 use std::{
     fs,
     io::{self, Write},

@@ -6,15 +6,13 @@ mod duplex;
 mod packets;
 pub mod password_key;
 pub(crate) mod proxy_protocol;
-mod recording;
 pub mod route;
 pub mod server_tls;
 mod stream;
 mod transport;
 
 pub use duplex::{Event, duplex};
-pub use packets::{Packet, Packets, WriteHook};
-pub use recording::{Recorded, Recording};
+pub use packets::{Filter, Packet, Packets, WriteHook};
 pub use stream::Stream;
 
 /// How long a client may take to authenticate.

@@ -11,6 +11,7 @@ use crate::wire::{
 };
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
+use std::any::Any;
 use std::{
     collections::VecDeque,
     future::poll_fn,
@@ -49,12 +50,6 @@ pub struct Packets {
     /// The next write waits for these.
     gates: VecDeque<oneshot::Receiver<Result<(), Vec<u8>>>>,
     hook: Option<Arc<dyn WriteHook>>,
-    /// If it is set, each write is kept here until the next one.
-    tail: Option<Vec<u8>>,
-    /// If it is set, writes are copied there.
-    recorder: Option<Recorder>,
-    /// Counts the writes that were not held.
-    writes: u64,
     /// Counts all that was sent, in any way.
     pub(super) sends: u64,
     /// The read buffer's allocation is larger than [`KEEP_SIZE`]. Its capacity does not show the part that has been consumed.
@@ -68,12 +63,13 @@ pub trait WriteHook: Send + Sync {
     fn take_pending(&self) -> Option<BoxFuture<'static, ()>>;
 }
 
-/// A recording that is under way.
-struct Recorder {
-    recording: super::Recording,
-    limit: usize,
-    /// The number of holds at its start. What a later hold captures is recorded only if it is written after the release.
-    holds: usize,
+/// Decides which held writes the peer gets before their hold ends.
+pub trait Filter: Any + Send + Sync {
+    /// Whether [`Self::release`] should be asked about this many held bytes.
+    fn is_due(&self, held: usize) -> bool;
+
+    /// Takes some bytes from the start of `held`, and returns what the peer gets for them.
+    fn release<'a>(&'a mut self, held: &'a mut Vec<u8>) -> BoxFuture<'a, Vec<u8>>;
 }
 
 /// Writes that are held back.
@@ -84,6 +80,7 @@ struct Held {
     may_be_refused: bool,
     /// Why the bytes were dropped.
     overflow: Option<Overflow>,
+    filter: Option<Box<dyn Filter>>,
 }
 
 impl Held {
@@ -127,9 +124,6 @@ impl Packets {
             held: Vec::new(),
             gates: VecDeque::new(),
             hook: None,
-            tail: None,
-            recorder: None,
-            writes: 0,
             sends: 0,
             is_buffer_large: false,
             buffered: Charge::default(),
@@ -316,53 +310,29 @@ impl Packets {
 
     /// Writes bytes that are already framed.
     pub async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if let Some(Recorder { recording, limit, holds }) = &mut self.recorder
-            && *holds == self.held.len()
-        {
-            recording.add(bytes, || *limit);
-        }
         if let Some(held) = self.held.last_mut() {
             held.add(bytes, &mut self.buffered);
-            return Ok(());
-        }
-        self.writes += 1;
-        let earlier = self.tail.as_mut().map(|tail| std::mem::replace(tail, bytes.to_vec()));
-        if earlier.as_ref().is_some_and(Vec::is_empty) {
-            return Ok(());
+            let is_due = held.filter.as_ref().is_some_and(|filter| filter.is_due(held.bytes.len()));
+            return if is_due { self.write_filtered().await } else { Ok(()) };
         }
         while !self.gates.is_empty() {
             Box::pin(self.pass_gate()).await?;
         }
-        self.write_now(earlier.as_deref().unwrap_or(bytes)).await
+        self.write_now(bytes).await
     }
 
-    /// From now on, keeps the latest write back. So a reply of any size streams through, but the peer does not get its end.
-    ///
-    /// Within a [hold](Self::hold) this does nothing, because the peer gets no write anyway. A tail from before the hold stays.
-    pub fn keep_tail(&mut self) {
-        if self.held.is_empty() {
-            self.tail = Some(Vec::new());
-        }
-    }
-
-    /// Ends [`Self::keep_tail`], and returns the bytes that the peer has not got.
-    pub fn take_tail(&mut self) -> Vec<u8> {
-        if self.held.is_empty() { self.tail.take().unwrap_or_default() } else { Vec::new() }
-    }
-
-    /// Copies the next writes to a recording, up to `limit` bytes. That works within a hold too.
-    pub fn record(&mut self, recording: super::Recording, limit: usize) {
-        self.recorder = Some(Recorder { recording, limit, holds: self.held.len() });
-    }
-
-    /// Ends [`Self::record`].
-    pub fn take_recording(&mut self) -> Option<super::Recording> {
-        self.recorder.take().map(|recorder| recorder.recording)
-    }
-
-    /// A number that changes with each [`Self::write`] that is not held.
-    pub fn writes(&self) -> u64 {
-        self.writes
+    /// Writes what the filter of the innermost hold releases.
+    fn write_filtered(&mut self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let Some(mut held) = self.held.pop() else { return Ok(()) };
+            let released = match &mut held.filter {
+                Some(filter) => filter.release(&mut held.bytes).await,
+                None => Vec::new(),
+            };
+            let written = if released.is_empty() { Ok(()) } else { self.write(&released).await };
+            self.held.push(held);
+            written
+        })
     }
 
     /// A number that changes whenever the peer is sent something. While it stays the same, the peer has got no new request.
@@ -408,12 +378,35 @@ impl Packets {
 
     /// Like [`Self::hold`], within a size limit and the memory budget.
     pub fn hold_up_to(&mut self, limit: usize) {
-        self.held.push(Held { bytes: Vec::new(), limit, may_be_refused: true, overflow: None });
+        self.held.push(Held { bytes: Vec::new(), limit, may_be_refused: true, overflow: None, filter: None });
     }
 
     /// Like [`Self::hold_up_to`], for the reply of a write that has committed by then, and so cannot be refused for the budget.
     pub fn hold_committed_up_to(&mut self, limit: usize) {
-        self.held.push(Held { bytes: Vec::new(), limit, may_be_refused: false, overflow: None });
+        self.held.push(Held {
+            bytes: Vec::new(),
+            limit,
+            may_be_refused: false,
+            overflow: None,
+            filter: None,
+        });
+    }
+
+    /// Like [`Self::hold_up_to`], but the filter may let some writes pass earlier.
+    pub fn hold_filtered(&mut self, limit: usize, filter: impl Filter) {
+        self.held.push(Held {
+            bytes: Vec::new(),
+            limit,
+            may_be_refused: true,
+            overflow: None,
+            filter: Some(Box::new(filter)),
+        });
+    }
+
+    /// Like [`Self::release_whole`]. Also returns the hold's filter, if it has one of this type.
+    pub fn release_filtered<F: Filter>(&mut self) -> (Result<Vec<u8>, Overflow>, Option<Box<F>>) {
+        let filter = self.held.last_mut().and_then(|held| held.filter.take());
+        (self.release_whole(), filter.and_then(|filter| (filter as Box<dyn Any>).downcast().ok()))
     }
 
     /// Returns the writes held since the last [`Self::hold`].

@@ -6,9 +6,9 @@ use super::{
     client_tls::ClientTls,
     proxy_protocol, server_tls,
 };
-use crate::config::{Access, Account, Database, SslMode};
 use atone_protocol::dyn_future;
 use atone_protocol::socket;
+use atone_proxy_config::{Access, Account, Database, SslMode};
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},

@@ -3,7 +3,7 @@
 //! The service account's TLS on PostgreSQL does not use `tokio-postgres-rustls`. That crate has no channel binding for
 //! certificates signed with ECDSA and SHA-512.
 
-use crate::config::{ServerTls, SslMode};
+use atone_proxy_config::{ServerTls, SslMode};
 use aws_lc_rs::digest;
 use std::{io, sync::Arc};
 use tokio_rustls::{

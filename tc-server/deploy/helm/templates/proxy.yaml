@@ -1,15 +1,15 @@
 {{- if or .Values.proxy.databases .Values.proxy.gateways }}
 {{- $name := printf "%s-proxy" .Release.Name }}
 {{- $values := .Values.proxy }}
+{{- if eq (toString $values.defaults) "0.6" }}
+{{- fail "proxy.defaults: the defaults of 0.6 are no longer supported; remove this value. If an application needs one of them, set proxy.commitBy to anyone, or put strict = false or trusted_owners into its database's config" }}
+{{- end }}
 {{- $this := dict "root" . "part" "proxy" "values" $values "memoryMiB" $values.memoryMiB }}
 apiVersion: v1
 kind: ConfigMap
 metadata: { name: {{ $name }} }
 data:
   proxy.toml: |
-    {{- with $values.defaults }}
-    defaults = {{ quote . }}
-    {{- end }}
     coordinators = {{ include "atone.members" . }}
     http = "0.0.0.0:7092"
     data_dir = "/var/lib/atone/data"

@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 pub struct BeginBody {
     pub name: String,
     pub timeout_ms: Option<u64>,
-    /// A write that fails because of Atone prevents the commit, unless it is repeated. Without it, the proxies' `defaults` decide.
+    /// A write that fails because of Atone prevents the commit, unless it is repeated. Without it, each database's key `strict` decides, which is true by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub strict: Option<bool>,
     pub tenant: String,

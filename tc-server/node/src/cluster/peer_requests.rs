@@ -28,6 +28,7 @@ impl Cluster {
                 PeerReply::Refused("this node serves no clients".to_owned())
             }
             PeerRequest::Leave => self.leave(),
+            PeerRequest::Unused => PeerReply::Refused("unknown request".to_owned()),
             PeerRequest::Acknowledged(reached) => {
                 self.reached.hear(&reached);
                 PeerReply::Done
@@ -38,8 +39,7 @@ impl Cluster {
             | PeerRequest::Snapshot(_)
             | PeerRequest::Heartbeat(_)
             | PeerRequest::Transfer(_)
-            | PeerRequest::TransferVote(..)
-            | PeerRequest::TimeoutNow) => match self.node() {
+            | PeerRequest::TransferVote(..)) => match self.node() {
                 Some(node) => node.answer(request).await,
                 None => PeerReply::Refused("the node is starting".to_owned()),
             },

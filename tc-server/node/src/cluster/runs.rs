@@ -6,7 +6,7 @@
 //! list must have no gaps: a run is stored before any proxy sees it, and the file is deleted once other nodes
 //! may lead.
 
-use atone_protocol::client::LogPosition;
+use atone_protocol::log_position::LogPosition;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Write};

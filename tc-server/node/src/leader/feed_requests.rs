@@ -5,7 +5,7 @@ use super::{Leader, SessionId, SharedSink};
 use atone_protocol::feed::{FeedRequest, Position, Subscription};
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Refusal, Xid};
-use atone_tc_server_raft::state::{Entry, State, VIEW_LEASES_FORMAT};
+use atone_tc_server_raft::state::{Entry, State};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -44,7 +44,7 @@ impl Leader {
     /// A proxy's view has this event.
     pub fn acknowledge(&self, stream: SessionId, position: Position) {
         if let Some(subscriber) = self.memory().feed.subscriber_mut(stream) {
-            subscriber.acknowledge(position, Instant::now());
+            subscriber.acknowledge(position);
         }
         self.acknowledged.send_replace(());
     }
@@ -127,9 +127,6 @@ impl Leader {
                 return Err("a database has gone back in time, and is being repaired");
             }
             if subscriber.delivery == Delivery::Queued {
-                if state.format() < VIEW_LEASES_FORMAT {
-                    return Err("the log has no place for leases yet");
-                }
                 if !memory.proxies.may_lease(stream) {
                     return Err("the proxy is unhealthy, and would delay the commits of the others");
                 }

@@ -39,7 +39,7 @@ impl Leader {
         for round in 0.. {
             sleep(PING_INTERVAL).await;
             let (memory, now) = (&mut *self.memory(), Instant::now());
-            memory.proxies.check_health(now, |stream| memory.feed.subscriber(stream)?.awaited_since());
+            memory.proxies.check_health(now);
             // A branch that stays undecided keeps its database in use. Counting once a second is enough for that.
             if round % CHECKS_PER_SECOND == 0 {
                 memory.feed.resources().for_each(|resource| memory.proxies.note_use(resource, now));

@@ -232,13 +232,7 @@ impl Memory {
         now: Instant,
     ) -> bool {
         // A signed branch without its key has just finished, and its job is about to be removed.
-        let keyless = |kind| {
-            use TaskKind::{CommitXa, Discard, Release, ResolveXa, RollBackXa};
-            matches!(kind, Release | Discard | ResolveXa | CommitXa | RollBackXa)
-        };
-        let Some(job) =
-            self.jobs.table.get(&key).filter(|job| keyless(job.kind) || target.signed == undo_key.is_some())
-        else {
+        let Some(job) = self.jobs.table.get(&key).filter(|_| target.signed == undo_key.is_some()) else {
             return false;
         };
         let preference = job.last.map_or_else(|| self.proxies.first_choice(key), Preference::After);
@@ -298,7 +292,7 @@ impl Memory {
         let mut recalled = Vec::new();
         for (key, job) in &self.jobs.table {
             if let Phase::Sent(proxy) = job.phase
-                && self.proxies.should_give_up(proxy, &job.target, job.kind)
+                && self.proxies.should_give_up(proxy, &job.target)
             {
                 recalled.push((*key, proxy, job.id));
             }

@@ -155,7 +155,7 @@ impl Origins {
 
     /// The entries that copy the origins of blocked and slow transactions to the log.
     pub(super) fn to_log(&self, state: &State, now: Millis) -> Vec<Entry> {
-        let open = state.unfinished().chain(state.active()).filter(|_| state.is_upgraded());
+        let open = state.unfinished().chain(state.active());
         let slow = open.filter(|(_, tx)| tx.begun_at + SLOW_MS <= now || tx.status() == TxStatus::Blocked);
         let entries = slow.flat_map(|(xid, tx)| {
             let unlogged = |run: &&BranchRun| tx.branches.get(&run.id).is_some_and(|b| b.origin.is_none());

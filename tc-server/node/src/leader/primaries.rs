@@ -8,9 +8,7 @@ use atone_protocol::messages::Answer;
 use atone_protocol::primaries::{Contents, Progress, Standing};
 use atone_protocol::{Refusal, Resource};
 use atone_tc_server_management::api;
-use atone_tc_server_raft::state::{
-    Entry, LOSSES_FORMAT, RESTORES_FORMAT, State, TOPOLOGY_FORMAT, TopologyChange,
-};
+use atone_tc_server_raft::state::{Entry, State, TopologyChange};
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -23,18 +21,15 @@ const ROUND_WAIT: Duration = ROUND.saturating_add(Duration::from_secs(1));
 fn changes_to_log(state: &State, database: &mut Succession) -> Vec<Entry> {
     let mut entries = Vec::new();
     let old = &database.logged.server;
-    if !old.is_empty() && *old != database.primary.server && state.format() >= LOSSES_FORMAT {
-        match database.contents() {
-            Err(()) => return entries,
-            Ok(Some(kept))
-                if kept.server != database.chosen && state.is_stale_primary(database.lineage, kept) =>
-            {
-                database.refuse_successor();
-            }
-            Ok(kept) => entries.extend(kept.map(|kept| Entry::Succession(database.lineage, kept.clone()))),
+    if !old.is_empty() && *old != database.primary.server {
+        let Some(kept) = database.contents() else { return entries };
+        if kept.server != database.chosen && state.is_stale_primary(database.lineage, kept) {
+            database.refuse_successor();
+        } else {
+            entries.push(Entry::Succession(database.lineage, kept.clone()));
         }
     } else if database.progress.check == RestoreCheck::AwaitsContents
-        && let Ok(Some(kept)) = database.contents()
+        && let Some(kept) = database.contents()
     {
         entries.push(Entry::Restore(database.lineage, kept.clone()));
     }
@@ -74,8 +69,7 @@ impl Leader {
     pub async fn flush_progress(&self) {
         let entries = self.with(|state, memory| {
             let newer = memory.proxies.databases.values().filter(|database| {
-                state.format() >= RESTORES_FORMAT
-                    && database.progress.check == RestoreCheck::None
+                database.progress.check == RestoreCheck::None
                     && database.progress.newest() > state.progress(&(database.name.clone(), database.lineage))
             });
             Vec::from_iter(newer.map(|database| Entry::Progress {
@@ -119,17 +113,11 @@ impl Leader {
                 for database in memory.proxies.databases.values_mut() {
                     database.decide();
                     let key = (database.name.clone(), database.lineage);
-                    // During a rolling upgrade the log has no place for it.
-                    database.logged = match state.format() >= TOPOLOGY_FORMAT {
-                        true => state.topology().primaries.get(&key).cloned().unwrap_or_default(),
-                        false => database.primary.clone(),
-                    };
+                    database.logged = state.topology().primaries.get(&key).cloned().unwrap_or_default();
                     let logged = state.progress(&key);
                     database.progress.follow_log(logged);
                     entries.extend(changes_to_log(state, database));
-                    if state.format() >= RESTORES_FORMAT
-                        && let Some(time) = database.progress.take_due(logged)
-                    {
+                    if let Some(time) = database.progress.take_due(logged) {
                         entries.push(Entry::Progress { resource: key.0, lineage: key.1, time });
                     }
                 }

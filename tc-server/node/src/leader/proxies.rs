@@ -9,10 +9,7 @@ pub(super) mod succession;
 use atone_protocol::messages::ToProxy;
 use atone_protocol::primaries::{Maintainer, Verdict};
 use atone_protocol::targets::Backlog;
-use atone_protocol::{
-    BranchId, CHECKED_UNDO, Lineage, Resource, SIGNED_UNDO, TaskId, TaskKind, UNDO_ENVIRONMENT, VERDICTS,
-    WRITE_REPORTS, Xid,
-};
+use atone_protocol::{BranchId, Lineage, Resource, TaskId, TaskKind, Xid};
 use atone_tc_server_raft::state::{Branch, Topology, Transaction};
 use health::{Fitness, Health};
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,7 +100,7 @@ pub struct TaskTarget {
     pub lineage: Option<Lineage>,
     /// The transaction's tenant. Task reports are trusted, so another tenant's proxy must not get the task.
     pub tenant: String,
-    /// The undo record is signed, or the branch is not AT. An older proxy can handle neither.
+    /// The branch has a signed undo record, so its tasks need the key.
     pub signed: bool,
 }
 
@@ -112,12 +109,7 @@ impl TaskTarget {
     pub fn of(tx: &Transaction, branch: &Branch) -> Self {
         let resource = branch.resource.clone();
         let tenant = tx.tenant.clone();
-        Self {
-            resource,
-            lineage: branch.lineage,
-            tenant,
-            signed: branch.undo_key.is_some() || branch.kind != atone_tc_server_raft::state::Kind::At,
-        }
+        Self { resource, lineage: branch.lineage, tenant, signed: branch.undo_key.is_some() }
     }
 }
 
@@ -128,7 +120,6 @@ impl Session {
         let served = self.resources.get(&target.resource);
         served.is_some_and(|served| target.lineage.is_none() || served.lineage == target.lineage)
             && (target.tenant.is_empty() || *self.tenant == *target.tenant)
-            && (!target.signed || self.version >= SIGNED_UNDO)
     }
 }
 
@@ -163,7 +154,7 @@ pub(super) enum Preference {
 pub(crate) struct ProxyIdentity {
     pub name: String,
     pub tenant: Arc<str>,
-    /// The version of the contract that the proxy speaks.
+    /// The proxy's protocol version.
     pub version: u32,
 }
 
@@ -200,7 +191,7 @@ impl Proxies {
                 let logged = topology.primaries.get(&(name.clone(), lineage)).cloned();
                 Succession::new(&resource, logged.unwrap_or_default(), run.wrapping_add(id.0 << 32))
             });
-            database.connect(id, resource, version >= VERDICTS);
+            database.connect(id, resource);
             self.databases.insert(name.clone(), database);
             let maintainer = Maintainer::Unassigned;
             served.insert(name, Served { lineage, address, verdict: None, maintainer, outbox: None });
@@ -256,8 +247,7 @@ impl Proxies {
                     progress: database.progress.newest(),
                 };
                 if served.verdict.as_ref() != Some(&verdict)
-                    && (session.version < VERDICTS
-                        || session.outbox.try_send(ToProxy::Verdict(verdict.clone())).is_ok())
+                    && session.outbox.try_send(ToProxy::Verdict(verdict.clone())).is_ok()
                 {
                     // No request waits for a change of the progress alone.
                     let previous =
@@ -302,9 +292,9 @@ impl Proxies {
         self.databases.get(resource).is_some_and(|database| report == Some(&database.round))
     }
 
-    /// A session registers this branch. An older proxy may never say what has become of it.
+    /// A session registers this branch.
     pub(crate) fn begin_phase_one(&mut self, stream: SessionId, branch: (Xid, BranchId)) {
-        if self.sessions.get(&stream).is_some_and(|session| session.version >= WRITE_REPORTS) {
+        if self.sessions.contains_key(&stream) {
             self.in_phase_one.insert(branch, stream);
         }
     }
@@ -354,30 +344,20 @@ impl Proxies {
     }
 
     /// The healthiest of the proxies that can run a task.
-    fn candidates(
-        &self,
-        target: &TaskTarget,
-        kind: TaskKind,
-    ) -> impl Iterator<Item = (&SessionId, &Session)> {
-        let serving = self
+    fn candidates(&self, target: &TaskTarget) -> impl Iterator<Item = (&SessionId, &Session)> {
+        let able = self
             .sessions
             .iter()
             .filter(|(id, session)| session.serves(target) && self.is_at_primary(**id, &target.resource));
-        // During an upgrade, the older proxies cannot read every undo record.
-        let reads_record = matches!(kind, TaskKind::RollBack | TaskKind::Restore | TaskKind::Inspect { .. });
-        let is_served =
-            |version: &u32| reads_record && serving.clone().any(|(_, session)| session.version >= *version);
-        let needed = [UNDO_ENVIRONMENT, CHECKED_UNDO].into_iter().find(is_served).unwrap_or(0);
-        let able = serving.filter(move |(_, session)| session.version >= needed);
         let best = able.clone().map(|(_, session)| session.health.fitness(&target.resource)).min();
         able.filter(move |(_, session)| Some(session.health.fitness(&target.resource)) == best)
     }
 
     /// Whether a task that this proxy runs should go to a healthier one.
-    pub(crate) fn should_give_up(&self, id: SessionId, target: &TaskTarget, kind: TaskKind) -> bool {
+    pub(crate) fn should_give_up(&self, id: SessionId, target: &TaskTarget) -> bool {
         let fitness = |session: &Session| session.health.fitness(&target.resource);
         let Some(own) = self.sessions.get(&id).map(fitness) else { return false };
-        own >= Fitness::Slow && self.candidates(target, kind).any(|(_, other)| fitness(other) < own)
+        own >= Fitness::Slow && self.candidates(target).any(|(_, other)| fitness(other) < own)
     }
 
     /// Chooses the proxy for a task among the healthiest: the preferred one, or else the least busy.
@@ -391,7 +371,7 @@ impl Proxies {
         if self.databases.get(&target.resource).is_some_and(|database| !database.is_settled()) {
             return None;
         }
-        self.candidates(target, kind)
+        self.candidates(target)
             .filter(|(_, session)| session.outstanding.has_room_for(kind) && !session.outbox.is_closed())
             .min_by_key(|(id, session)| {
                 let load = session.outstanding.len();
@@ -416,17 +396,12 @@ impl Proxies {
         if self.reach(target) {
             return None;
         }
-        let TaskTarget { resource, lineage, tenant, signed } = target;
+        let TaskTarget { resource, lineage, tenant, .. } = target;
         if let Some((id, _)) = self.sessions.iter().find(|(_, session)| session.serves(target)) {
             let database = self.databases.get(resource)?;
             return Some(format!(
                 "no proxy reaches the primary: {}",
                 database.refusal(database.views.get(id)?)
-            ));
-        }
-        if *signed && self.reach(&TaskTarget { signed: false, ..target.clone() }) {
-            return Some(format!(
-                "it is not AT or its undo record is signed, and only older proxies serve '{resource}': upgrade one"
             ));
         }
         let of_tenant =

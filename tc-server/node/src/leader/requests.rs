@@ -2,6 +2,7 @@
 
 pub(super) mod begin;
 pub(super) mod callbacks;
+mod changes;
 pub(super) mod commit;
 pub(super) mod dependencies;
 pub(super) mod enlistment;
@@ -16,7 +17,6 @@ pub(super) mod seata;
 #[cfg(feature = "planted-bugs")]
 pub(super) mod stale;
 pub(super) mod tenants;
-pub(super) mod undecided;
 mod xa_writes;
 
 use super::{
@@ -43,6 +43,8 @@ use tokio::time::Instant;
 
 /// Maximum keys in one branch.
 const MAX_KEYS: usize = 100_000;
+/// Maximum characters in the logged name of who decides.
+const MAX_DECIDER: usize = 256;
 
 /// A shared handle on the leader.
 pub type LeaderRef = Arc<Leader>;
@@ -68,6 +70,14 @@ pub(super) fn plain(reply: Reply) -> Answer {
         }
         Reply::Deposed => Answer::NotLeader(String::new()),
     }
+}
+
+/// The name to log with a decision, if it has one.
+fn decider(by: &str) -> Option<String> {
+    if by.is_empty() {
+        return None;
+    }
+    Some(by.chars().take(MAX_DECIDER).collect())
 }
 
 /// A subscription to the changes of a transaction. Dropping it unsubscribes.
@@ -165,7 +175,6 @@ impl Leader {
             Request::Reserve(_) => Answer::Reserved { waited: false },
             Request::Check(check) => self.check(check).await,
             Request::CheckRead(check) => self.check_read(check).await,
-            Request::ListUndecided(request) => self.list_undecided("", request).await,
             Request::Feed(_) => Answer::Refused(Refusal::Invalid("only a stream has a feed".to_owned())),
             Request::Failed { xid, branch } => {
                 let answer = self.propose(Entry::Failed { xid, branch }).await;
@@ -231,11 +240,6 @@ impl Leader {
 
     async fn register(self: &Arc<Self>, register: Register) -> Answer {
         let Register { xid, branch, resource, lineage, undo_key, keys, shared, wait, session } = register;
-        if undo_key.is_some()
-            && let Err(why) = self.upgrade().await
-        {
-            return Answer::Unavailable(why);
-        }
         let count = keys.len() + shared.len();
         if count > MAX_KEYS {
             let why = format!("{count} locks in one branch exceed the limit of {MAX_KEYS}");

@@ -57,9 +57,6 @@ impl Leader {
                     leader.explain_conflict(leader.await_reservation(stream, position, wait).await)
                 }));
             }
-            Request::ListUndecided(list) if list.is_advice() && !self.is_foreign(tenant, list.xid) => {
-                return Response::Now(self.read_undecided(tenant, list));
-            }
             // All other requests may need the log.
             _ => {}
         }
@@ -136,10 +133,7 @@ fn registration(request: &Request) -> Option<Registration> {
         TargetRequest::Messages { xid, resource, .. } => {
             Some(Registration { xid: *xid, resource: resource.clone(), session: None })
         }
-        TargetRequest::Tcc(_)
-        | TargetRequest::XaWrites { .. }
-        | TargetRequest::Policy(_)
-        | TargetRequest::Deliver(_) => None,
+        TargetRequest::Tcc(_) | TargetRequest::Policy(_) | TargetRequest::Deliver(_) => None,
     }
 }
 

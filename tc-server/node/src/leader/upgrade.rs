@@ -1,11 +1,16 @@
 //! The switch to a new log format. A node stops at an entry that it cannot decode, so new kinds of entries are
 //! proposed only after every node has reported the leader's release.
+//!
+//! A new log, or one that an old release has left, starts below [`WORKING_FORMAT`]. Until it is upgraded, no proxy connects and no
+//! transaction begins, so the handlers need no check of their own. An entry of a later format needs [`Leader::require_format`].
 
 use super::Leader;
-use atone_tc_server_raft::state::{Entry, FIRST_UPGRADE, FORMAT, State};
+use atone_tc_server_raft::state::{Entry, FORMAT, State};
 use futures_util::future::try_join_all;
 use std::time::Duration;
 
+/// The format that every proxy and transaction needs.
+const WORKING_FORMAT: u8 = 9;
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// The pause between attempts during a rolling upgrade.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -27,9 +32,9 @@ impl Leader {
         }
     }
 
-    /// Requires the format that signed undo records and the other kinds of branch need.
-    pub async fn upgrade(&self) -> Result<(), String> {
-        self.require_format(FIRST_UPGRADE).await
+    /// Fails unless the log has the format for new work, or can get it now.
+    pub(crate) async fn require_working_format(&self) -> Result<(), String> {
+        self.require_format(WORKING_FORMAT).await
     }
 
     /// Upgrades the format if it is older than `needed`. The error names the node that prevents it.
@@ -46,7 +51,7 @@ impl Leader {
                 Err(error) => format!("cannot be reached ({error})"),
             };
             Err(format!(
-                "every coordinator must have run release {RELEASE} before its proxies connect, but node {} {problem}: \
+                "every coordinator must have run release {RELEASE} before the cluster takes new work, but node {} {problem}: \
                  upgrade, start or remove it",
                 member.node
             ))
@@ -55,10 +60,5 @@ impl Leader {
         self.proposer.propose(Entry::Upgrade { format: FORMAT }).await.map_err(|error| error.to_string())?;
         tracing::info!(format = FORMAT, "all nodes run this release; log format upgraded");
         Ok(())
-    }
-
-    /// The name to log with a decision. None if there is none, or if the log format has no place for it yet.
-    pub(super) fn decider(&self, by: &str) -> Option<String> {
-        (!by.is_empty() && self.node.read(State::is_upgraded)).then(|| by.chars().take(256).collect())
     }
 }

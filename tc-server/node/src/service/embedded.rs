@@ -5,7 +5,7 @@ use super::stream::{Accepted, ProxyStream, accept};
 use crate::drain::Spawner;
 use crate::leader::SharedEvent;
 use crate::leader::{Delivery, Response};
-use atone_protocol::client::{Embedded, EmbeddedLeader, Hello, OpenedStream, Started};
+use atone_protocol::embedded::{Embedded, EmbeddedLeader, Hello, OpenedStream, Started};
 use atone_protocol::feed::{Sink, Subscription};
 use atone_protocol::messages::{Answer, FromProxy, Request};
 use atone_protocol::tls::Peer;

@@ -2,11 +2,10 @@
 
 use crate::cluster::Cluster;
 use crate::leader::{LeaderRef, SessionId};
-use atone_protocol::client::{Hello, LogPosition};
 use atone_protocol::messages::{FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
-use atone_protocol::{FEED, OLDEST, SIGNED_UNDO, VERDICTS, VERSION, WRITE_REPORTS};
-use atone_tc_server_raft::state::{FAILED_WRITES_FORMAT, FIRST_UPGRADE, TOPOLOGY_FORMAT, VIEW_LEASES_FORMAT};
+use atone_protocol::{OLDEST, VERSION};
+use atone_protocol::{embedded::Hello, log_position::LogPosition};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -46,15 +45,7 @@ pub(super) async fn accept(
         tracing::error!(proxy, "proxy refused: {why}");
         return Err(Status::failed_precondition(why));
     }
-    let format = match version {
-        FEED.. => VIEW_LEASES_FORMAT,
-        WRITE_REPORTS.. => FAILED_WRITES_FORMAT,
-        VERDICTS.. => TOPOLOGY_FORMAT,
-        _ => FIRST_UPGRADE,
-    };
-    if version >= SIGNED_UNDO
-        && let Err(why) = leader.require_format(format).await
-    {
+    if let Err(why) = leader.require_working_format().await {
         tracing::warn!(proxy, "proxy refused: {why}");
         return Err(Status::unavailable(why));
     }

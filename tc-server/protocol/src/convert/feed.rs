@@ -97,7 +97,7 @@ pub(super) fn unpack_events(packed: &wire::PackedEvents) -> Result<Vec<Event>, W
 }
 
 /// An event of an unknown kind is an error, because a view that skipped it would be wrong.
-pub(super) fn event(event: wire::FeedEvent) -> Result<Event, WireError> {
+fn event(event: wire::FeedEvent) -> Result<Event, WireError> {
     let wire::FeedEvent { number, resource, body } = event;
     let changed = |change| EventKind::Changed(resource.as_str().into(), change);
     let branch_key = |key| open_branches::key(Some(key));

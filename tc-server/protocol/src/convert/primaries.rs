@@ -6,16 +6,15 @@ use crate::{BranchId, Lineage, Resource, wire};
 
 impl From<Resource> for wire::Resource {
     fn from(Resource { name, primary, lineage, address, evidence }: Resource) -> Self {
-        let Evidence { history, unusable, round, reads_contents } = evidence;
-        Self { name, primary, lineage: number(lineage), address, history, unusable, round, reads_contents }
+        let Evidence { history, unusable, round } = evidence;
+        Self { name, primary, lineage: number(lineage), address, history, unusable, round }
     }
 }
 
 impl From<wire::Resource> for Resource {
     fn from(resource: wire::Resource) -> Self {
-        let wire::Resource { name, primary, lineage, address, history, unusable, round, reads_contents } =
-            resource;
-        let evidence = Evidence { history, unusable, round, reads_contents };
+        let wire::Resource { name, primary, lineage, address, history, unusable, round } = resource;
+        let evidence = Evidence { history, unusable, round };
         Self { name, primary, lineage: Lineage::new(lineage), address, evidence }
     }
 }

@@ -6,7 +6,9 @@ use crate::wire;
 use std::time::Duration;
 
 impl From<Reserve> for wire::Reserve {
-    fn from(Reserve { ticket, xid, resource, session, keys, shared, parents, wait }: Reserve) -> Self {
+    fn from(
+        Reserve { ticket, xid, resource, session, keys, shared, parents, keeps_turn, wait }: Reserve,
+    ) -> Self {
         let [keys, shared, parents] =
             [keys, shared, parents].map(|all| all.into_iter().map(Into::into).collect());
         let xid = xid.map(|xid| xid.to_string()).unwrap_or_default();
@@ -18,6 +20,7 @@ impl From<Reserve> for wire::Reserve {
             keys,
             shared,
             parents,
+            keeps_turn,
             wait_ms: wait.as_millis() as u64,
         }
     }
@@ -34,6 +37,7 @@ pub(super) fn reserve(reserve: wire::Reserve) -> Result<Reserve, WireError> {
         keys,
         shared,
         parents,
+        keeps_turn: reserve.keeps_turn,
         wait: Duration::from_millis(reserve.wait_ms),
     })
 }

@@ -22,9 +22,6 @@ impl From<TargetRequest> for wire::TargetRequest {
                 let (xid, branch) = (xid.to_string(), branch.as_u64());
                 Body::Xa(wire::Xa { xid, branch, resource, lineage: number(lineage), session, writes })
             }
-            TargetRequest::XaWrites { xid, resource, session } => {
-                Body::XaWrites(wire::ListXaWrites { xid: xid.to_string(), resource, session })
-            }
             TargetRequest::Policy(target) => Body::Policy(target),
             TargetRequest::Deliver(Message { id, target, key, payload, traceparent, is_retry }) => {
                 Body::Deliver(wire::Deliver { id, target, key, payload, traceparent, is_retry })
@@ -54,9 +51,6 @@ pub(super) fn request(request: wire::TargetRequest) -> Result<TargetRequest, Wir
             session: xa.session,
             writes: xa.writes,
         },
-        Body::XaWrites(ask) => {
-            TargetRequest::XaWrites { xid: xid(&ask.xid)?, resource: ask.resource, session: ask.session }
-        }
         Body::Policy(target) => TargetRequest::Policy(target),
         Body::Deliver(wire::Deliver { id, target, key, payload, traceparent, is_retry }) => {
             TargetRequest::Deliver(Message { id, target, key, payload, traceparent, is_retry })

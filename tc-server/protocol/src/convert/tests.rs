@@ -3,7 +3,7 @@
 use super::*;
 use crate::Resource;
 use crate::dependencies::{AwaitDecisions, Decisions, Dependencies, Dependency, NextStep};
-use crate::undecided::{BranchChanges, ListUndecided, Scope, TableColumns, Undecided, UndecidedBranch};
+use crate::undecided::{BranchChanges, TableColumns, UndecidedBranch};
 use crate::{InspectedColumn, InspectedRow};
 use proptest::prelude::*;
 
@@ -23,7 +23,6 @@ fn keys() -> impl Strategy<Value = Vec<LockKey>> {
 fn resource() -> impl Strategy<Value = Resource> {
     (".*", ".*", any::<u64>(), ".*").prop_map(|(name, primary, lineage, address)| Resource {
         evidence: crate::primaries::Evidence {
-            reads_contents: true,
             history: vec![primary.clone()],
             unusable: lineage % 2 == 0,
             round: lineage,
@@ -35,34 +34,13 @@ fn resource() -> impl Strategy<Value = Resource> {
     })
 }
 
-fn mark() -> impl Strategy<Value = UndoMark> {
-    any::<(u64, u64)>().prop_map(|(run, count)| UndoMark { run, count })
-}
-
 fn columns() -> impl Strategy<Value = Vec<TableColumns>> {
     let table = (".{0,9}", prop::option::of(prop::collection::vec(".{0,9}", 0..3)));
     prop::collection::vec(table.prop_map(|(table, columns)| TableColumns { table, columns }), 1..3)
 }
 
-fn list_undecided() -> impl Strategy<Value = ListUndecided> {
-    let scope = prop_oneof![
-        prop::collection::vec(".{0,9}", 1..3).prop_map(Scope::Tables),
-        Just(Scope::Everything),
-        columns().prop_map(|tables| Scope::Changed(tables.into())),
-    ];
-    (prop::option::of(ids()), ".*", scope, prop::option::of(mark()), any::<u32>()).prop_map(
-        |(ids, resource, scope, since, max_keys)| ListUndecided {
-            xid: ids.map(|(xid, _)| xid),
-            resource,
-            scope,
-            since,
-            max_keys,
-        },
-    )
-}
-
-fn undecided() -> impl Strategy<Value = Undecided> {
-    let branch = (ids(), any::<Option<[u8; 16]>>(), keys(), keys(), any::<bool>()).prop_map(
+fn undecided_branch() -> impl Strategy<Value = UndecidedBranch> {
+    (ids(), any::<Option<[u8; 16]>>(), keys(), keys(), any::<bool>()).prop_map(
         |((xid, id), undo_key, keys, shared, has_more_keys)| UndecidedBranch {
             session: keys.len() as u64,
             xid,
@@ -73,13 +51,7 @@ fn undecided() -> impl Strategy<Value = Undecided> {
             shared,
             has_more_keys,
         },
-    );
-    let undone = prop::option::of(prop::collection::vec(ids().prop_map(|(_, id)| id), 0..3));
-    (prop::collection::vec(branch, 0..3), mark(), undone).prop_map(|(branches, mark, undone)| Undecided {
-        branches,
-        mark,
-        undone,
-    })
+    )
 }
 
 fn xids() -> impl Strategy<Value = Vec<Xid>> {
@@ -175,21 +147,19 @@ fn message() -> impl Strategy<Value = FromProxy> {
             ".*",
             prop::collection::vec(".*", 0..3),
             any::<(bool, bool, u64)>(),
-            prop::option::of(mark()),
             time()
         )
-            .prop_map(|(ids, resource, tables, (everything, holds_rows, session), since, wait)| {
+            .prop_map(|(ids, resource, tables, (everything, holds_rows, session), wait)| {
                 let xid = ids.map(|(xid, _)| xid);
                 Request::CheckRead(CheckRead {
                     xid,
                     resource,
                     tables,
                     everything,
-                    since,
                     wait,
                     session,
                     holds_rows,
-                    only: Vec::from_iter(xid),
+                    writers: Vec::from_iter(xid),
                 })
             }),
         ids().prop_map(|(xid, branch)| Request::Failed { xid, branch }),
@@ -206,7 +176,6 @@ fn message() -> impl Strategy<Value = FromProxy> {
         }),
         ids().prop_map(|(xid, _)| Request::StatusOf { xid }),
         ids().prop_map(|(xid, _)| Request::StatusForJoin { xid }),
-        list_undecided().prop_map(Request::ListUndecided),
         dependencies().prop_map(Request::Depend),
         (dependencies(), any::<u64>()).prop_map(|(reads, wait_ms)| Request::DependFirmly(reads, wait_ms)),
         await_decisions().prop_map(Request::AwaitDecisions),
@@ -274,7 +243,7 @@ fn answer() -> impl Strategy<Value = Answer> {
         (status, ".*").prop_map(|(status, reason)| Answer::Status(status, reason)),
         refusal.prop_map(Answer::Refused),
         Just(Answer::Done),
-        undecided().prop_map(Answer::Undecided),
+        Just(Answer::ReadChecked),
         (xids(), xids(), xids()).prop_map(|(undone, rolling_back, undecided)| {
             Answer::Decisions(Decisions { undone, rolling_back, undecided })
         }),
@@ -284,6 +253,11 @@ fn answer() -> impl Strategy<Value = Answer> {
 }
 
 proptest! {
+    #[test]
+    fn a_branch_of_the_feed_survives(branch in undecided_branch()) {
+        prop_assert_eq!(undecided::branch(branch.clone().into()), Ok(branch));
+    }
+
     #[test]
     fn proxy_messages_round_trip(message in message()) {
         prop_assert_eq!(proxy_from_wire(proxy_to_wire(message.clone())), Ok(message));

@@ -1,11 +1,10 @@
 //! The payload of a message, and the text that stands for it in an outbox and on the way to the coordinator.
 //!
-//! A text stands for itself. Since version 3 of the outbox, any other payload is in an **envelope**: `atone:ID:3:null`, or
+//! A text stands for itself. Any other payload is in an **envelope**: `atone:ID:3:null`, or
 //! `atone:ID:3:base64:DATA`. `ID` is the id of the message. No text can be taken for an envelope, because the id is chosen after
 //! the payload.
 //!
-//! Only the coordinator opens an envelope, and all coordinators are upgraded before the first proxy. So an older proxy that
-//! shares the outbox delivers it correctly. It would ignore a new column, and deliver something else.
+//! Only the coordinator opens an envelope. A proxy passes the text on as it is.
 
 use super::{MAX_PAYLOAD, check_payload};
 use base64::prelude::{BASE64_STANDARD, Engine};

@@ -12,7 +12,7 @@
 //! Safety depends on neither. Commits, votes and linearizable reads use only Raft's own messages.
 //!
 //! A leader that cannot work must still be replaced. So it sends none while a write of its log is overdue, or when Raft itself
-//! has not reached a majority for [`BUSY_LIMIT`]. A node of release 0.5 refuses them, and only Raft's messages count for it.
+//! has not reached a majority for [`BUSY_LIMIT`].
 
 use super::Vote;
 use super::message::{PeerMessage, PeerReply, PeerRequest};

@@ -44,12 +44,10 @@ impl Node {
                     Err(stopped) => refused(stopped),
                 }
             }
-            PeerRequest::TimeoutNow => {
-                self.raft.trigger().elect(false).await.map_or_else(refused, |()| PeerReply::Done)
-            }
             PeerRequest::Describe
             | PeerRequest::Join
             | PeerRequest::Leave
+            | PeerRequest::Unused
             | PeerRequest::Acknowledged(_)
             | PeerRequest::Seata(_)
             | PeerRequest::Api(_) => refused("not a Raft request"),

@@ -142,10 +142,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         drop(building);
         (self.applied, self.membership) = (meta.last_log_id, meta.last_membership.clone());
         self.applied_index.store(meta.last_log_id.map_or(0, |id| id.index), Ordering::Relaxed);
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        let mut next = image.state;
-        next.continue_undo_counts(&state);
-        *state = next;
+        *self.state.write().unwrap_or_else(PoisonError::into_inner) = image.state;
         Ok(())
     }
 

@@ -163,11 +163,6 @@ impl Node {
         request: super::ApiRequest,
         limit: Duration,
     ) -> Result<super::ApiResponse, PeerError> {
-        if !self.read(crate::state::State::is_upgraded) {
-            return Err(PeerError::Refused(
-                "not every node runs this release yet; ask that node itself".to_owned(),
-            ));
-        }
         let request = PeerRequest::Api(request);
         let message = PeerMessage { cluster: self.identity.cluster, from: self.identity.node, to, request };
         match self.peers.ask(address, &message, limit).await? {

@@ -44,8 +44,8 @@ pub enum PeerRequest {
     Join,
     /// Tells a node that it was removed.
     Leave,
-    /// Tells a node to start an election now. That is how leadership is transferred from or to release 0.5.
-    TimeoutNow,
+    /// No node sends this. It keeps the numbers of the later variants.
+    Unused,
     /// The last committed index that each node has acknowledged.
     Acknowledged(BTreeMap<u64, u64>),
     /// A client's request to the HTTP API.
@@ -80,7 +80,7 @@ pub struct AppendRequest {
 pub enum AppendReply {
     /// All entries are durable.
     Success,
-    /// No release sends this. It keeps the numbers of the later variants.
+    /// No node sends this. It keeps the numbers of the later variants.
     Unused,
     /// The follower lacks the previous entry.
     Conflict,
@@ -134,10 +134,10 @@ pub struct SnapshotChunk {
     pub is_last: bool,
 }
 
-/// An error of Raft on a node of release 0.5 or earlier. Its details follow in the message, and are not read. Later releases reply
-/// with [`PeerReply::Refused`].
+/// The error type of the replies to Raft. It has no value, because a failure is a [`PeerReply::Refused`]. The `Result` around those
+/// replies is part of their encoding.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct RaftFailure;
+pub enum NoError {}
 
 /// A request to the HTTP API that a node passes on.
 #[derive(Serialize, Deserialize)]
@@ -174,11 +174,11 @@ pub struct ApiResponse {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PeerReply {
     /// To `Append`.
-    Append(Result<AppendReply, RaftFailure>),
+    Append(Result<AppendReply, NoError>),
     /// To `Vote` and `PreVote`.
-    Vote(Result<VoteReply, RaftFailure>),
+    Vote(Result<VoteReply, NoError>),
     /// To `Snapshot`: the follower's vote.
-    Snapshot(Result<Vote, RaftFailure>),
+    Snapshot(Result<Vote, NoError>),
     /// To `Describe`.
     Node(Description),
     /// The request succeeded.
@@ -270,12 +270,7 @@ mod tests {
         let message = |request| encode(&PeerMessage { cluster, from: u64::MAX, to: u64::MAX, request });
         let vote = Vote::new_committed(u64::MAX, u64::MAX);
         assert!(is_heartbeat(&message(PeerRequest::Heartbeat(vote))));
-        assert!(!is_heartbeat(&message(PeerRequest::TimeoutNow)));
-    }
-
-    #[test]
-    fn a_raft_error_of_release_0_5_is_read_as_a_failure() {
-        assert!(matches!(decode(&[VERSION, 0, 1, 1, 2]), Ok(PeerReply::Append(Err(RaftFailure)))));
+        assert!(!is_heartbeat(&message(PeerRequest::Leave)));
     }
 
     /// During a rolling upgrade, nodes of two releases exchange these bytes.
@@ -315,7 +310,7 @@ mod tests {
             message(PeerRequest::Describe),
             message(PeerRequest::Join),
             message(PeerRequest::Leave),
-            message(PeerRequest::TimeoutNow),
+            message(PeerRequest::Unused),
             message(PeerRequest::Acknowledged(BTreeMap::from([(1, 70)]))),
             encode(&PeerReply::Node(node)),
             encode(&PeerReply::Done),

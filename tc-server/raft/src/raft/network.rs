@@ -1,11 +1,8 @@
 //! openraft's view of another node, and the requests of elections. `replication` sends entries, and `snapshot_transfer` snapshots.
 
 use super::TypeConfig;
-use super::elections::LEASE;
 use super::identity::Identity;
-use super::message::{
-    DecodeError, PeerMessage, PeerReply, PeerRequest, TransferRejection, TransferRequest, VoteRequest,
-};
+use super::message::{PeerMessage, PeerReply, PeerRequest, TransferRejection, TransferRequest, VoteRequest};
 use super::peers::{PeerError, Peers};
 use openraft::BasicNode;
 use openraft::errors::{RPCError, Unreachable};
@@ -18,8 +15,6 @@ use std::time::Duration;
 
 /// The pause before an unreachable node is tried again. It is short, so that a node catches up quickly after a brief outage.
 const BACKOFF: Duration = Duration::from_millis(150);
-/// Allows for a heartbeat that has arrived after the start of a transfer.
-const LEASE_MARGIN: Duration = Duration::from_millis(50);
 
 /// Why a request has no usable reply.
 pub(super) type NoReply = Unreachable<TypeConfig>;
@@ -96,14 +91,7 @@ impl NetVote<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let candidate = VoteRequest { vote: rpc.vote, last_log_id: rpc.last_log_id };
-        let message = self.message(PeerRequest::PreVote(candidate));
-        match self.peers.ask(&self.address, &message, option.hard_ttl()).await {
-            // A node of release 0.6 does not know the request. It counts as willing, and the real vote decides.
-            Err(PeerError::Refused(why)) if why == DecodeError::Damaged.to_string() => {
-                Ok(VoteResponse::new(rpc.vote, None, true))
-            }
-            reply => Ok(self.vote_in(self.check_reachable(reply)?)?),
-        }
+        Ok(self.vote_in(self.ask(PeerRequest::PreVote(candidate), option.hard_ttl()).await?)?)
     }
 }
 
@@ -113,23 +101,12 @@ impl NetTransferLeader<TypeConfig> for Peer {
         rpc: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let successor = *rpc.to_node_id();
         let transfer = TransferRequest {
             leader: *rpc.from_leader(),
-            successor,
+            successor: *rpc.to_node_id(),
             last_log_id: rpc.last_log_id().copied(),
         };
-        let message = self.message(PeerRequest::Transfer(transfer));
-        let reply = match self.peers.ask(&self.address, &message, option.hard_ttl()).await {
-            // A node of release 0.5 does not know the request. It can win an ordinary election once the voters' leases have ended.
-            Err(PeerError::Refused(_)) if successor == self.node => {
-                tokio::time::sleep(LEASE + LEASE_MARGIN).await;
-                self.ask(PeerRequest::TimeoutNow, option.hard_ttl()).await?
-            }
-            Err(refused @ PeerError::Refused(_)) => return Err(Unreachable::new(&refused).into()),
-            reply => self.check_reachable(reply)?,
-        };
-        match reply {
+        match self.ask(PeerRequest::Transfer(transfer), option.hard_ttl()).await? {
             PeerReply::Done => Ok(Ok(())),
             PeerReply::TransferRejected(TransferRejection::VoteChanged { expected, actual }) => {
                 Ok(Err(TransferLeaderError::VoteChanged { expected, actual }))

@@ -46,13 +46,12 @@ pub trait Transport: Send + Sync {
     /// Sends one request, and returns its reply.
     fn ask<'a>(&'a self, address: &'a str, body: Vec<u8>) -> BoxFuture<'a, Result<Vec<u8>, String>>;
 
-    /// Opens a stream that delivers AppendEntries requests, and their replies, in order. `None`: the node runs a release without
-    /// such streams.
+    /// Opens a stream that delivers AppendEntries requests, and their replies, in order.
     fn replicate<'a>(
         &'a self,
         address: &'a str,
         requests: mpsc::Receiver<Vec<u8>>,
-    ) -> BoxFuture<'a, Result<Option<Replies>, String>>;
+    ) -> BoxFuture<'a, Result<Replies, String>>;
 }
 
 /// The other nodes, by address.
@@ -91,14 +90,12 @@ impl Transport for Grpc {
         &'a self,
         address: &'a str,
         requests: mpsc::Receiver<Vec<u8>>,
-    ) -> BoxFuture<'a, Result<Option<Replies>, String>> {
+    ) -> BoxFuture<'a, Result<Replies, String>> {
         let requests = ReceiverStream::new(requests).map(|body| wire::PeerMessage { body });
         Box::pin(async move {
-            match self.for_requests.client(address)?.replicate(requests).await {
-                Ok(replies) => Ok(Some(replies.into_inner().map(body_of).boxed())),
-                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
-                Err(status) => Err(tls::reason(&status)),
-            }
+            let opened = self.for_requests.client(address)?.replicate(requests).await;
+            let replies = opened.map_err(|status| tls::reason(&status))?;
+            Ok(replies.into_inner().map(body_of).boxed())
         })
     }
 }

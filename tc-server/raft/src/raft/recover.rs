@@ -10,9 +10,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-/// The log format. Version 2 added resolutions, version 3 the lineage of branches, version 4 tenants and
-/// `Entry::Led`, version 5 the entries from `Entry::Upgrade` on, version 6 those from `Entry::Declined` on, version 7 those
-/// from `Entry::WritesFailed` on, and version 8 `Entry::ViewLease`.
+/// The version of new segments. An older one has a subset of the same records.
 const VERSION: u8 = crate::state::FORMAT;
 const MAGIC: &[u8; 7] = b"ATONELG";
 const HEAD: usize = 20;

@@ -1,8 +1,7 @@
 //! Pipelined replication: the leader sends entries to a follower without waiting for the replies to earlier ones.
 //!
 //! openraft hands over a stream of AppendEntries requests. For a heartbeat, or a probe for the end of the follower's log, that has
-//! only one. So the first request is an ordinary call, and a second one opens a gRPC stream. A node of release 0.5 has no such
-//! stream, and gets one call after another.
+//! only one. So the first request is an ordinary call, and a second one opens a gRPC stream.
 //!
 //! The follower must handle the requests in order. Otherwise it would deny an entry that it has acknowledged, and the leader would
 //! take that for a lost log.
@@ -150,7 +149,7 @@ impl<'p> Pipeline<'p> {
         self.requests.try_send(body).map_err(|closed| NoReply::new(&closed))
     }
 
-    /// Changes from single calls to a stream, if the follower has streams. No request may be in flight.
+    /// Changes from single calls to a stream. No request may be in flight.
     async fn open_stream(&mut self) -> Result<(), NoReply> {
         let address = &self.peer.address;
         let (requests, queued) = mpsc::channel(WINDOW);
@@ -158,10 +157,8 @@ impl<'p> Pipeline<'p> {
             .await
             .unwrap_or_else(|_| Err(TIMED_OUT.to_owned()))
             .map_err(|why| PeerError::Unreachable { address: address.clone(), why });
-        if let Some(replies) = self.peer.check_reachable(opened)? {
-            self.requests = requests;
-            self.replies = replies;
-        }
+        self.replies = self.peer.check_reachable(opened)?;
+        self.requests = requests;
         Ok(())
     }
 

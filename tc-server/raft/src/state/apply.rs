@@ -58,7 +58,10 @@ impl State {
                 reply
             }
             Entry::Led { .. } => Reply::Done,
-            Entry::Upgrade { format } => self.upgrade(format),
+            Entry::Upgrade { format } => {
+                self.format = self.format.max(format);
+                Reply::Done
+            }
             Entry::Number { above } => {
                 self.nodes = self.nodes.max(above) + 1;
                 Reply::Registered(self.nodes)
@@ -152,6 +155,7 @@ impl State {
                 self.resolve(xid, branch, how, &by, &reason, &mut effects)
             }
         };
+        self.discard_data_of_later_formats(&effects);
         (reply, effects)
     }
 

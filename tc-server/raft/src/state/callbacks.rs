@@ -3,8 +3,8 @@
 use super::apply::invalid;
 use super::saga_ids::EndedSagas;
 use super::{
-    Branch, BranchStatus, CALLBACK_FORMAT, Decision, Effects, EventKind, MAX_SAGA_TIMEOUT_MS, Reply,
-    SeataBranch, SeataMode, State, Transaction,
+    Branch, BranchStatus, Decision, Effects, EventKind, MAX_SAGA_TIMEOUT_MS, Reply, SeataBranch, SeataMode,
+    State, Transaction,
 };
 use atone_protocol::planted::{Bug, planted};
 use atone_protocol::targets::{Headers, MAX_PAYLOAD, Operation};
@@ -80,9 +80,9 @@ pub struct NewSaga {
     pub steps: Vec<Callback>,
 }
 
-/// What version 6 adds for sagas and TCC branches.
+/// What sagas and TCC branches need besides their transactions.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct CallbackData {
+pub(super) struct CallbackData {
     /// The headers of unfinished transactions: by TCC branch, and under `None` for all steps of a saga.
     pub(super) headers: BTreeMap<Xid, BTreeMap<Option<BranchId>, Arc<Headers>>>,
     pub(super) ended_sagas: EndedSagas,
@@ -219,25 +219,13 @@ impl State {
     pub(super) fn forget_saga(&mut self, xid: Xid, tx: &Transaction) {
         let Some(saga) = &tx.saga else { return };
         self.sagas.remove(&(tx.tenant.clone(), saga.id.clone()));
-        if self.format >= CALLBACK_FORMAT {
-            self.callback_data.ended_sagas.insert(xid, tx);
-        }
+        self.callback_data.ended_sagas.insert(xid, tx);
     }
 
     /// The headers that a client gave for the calls of a branch.
     pub fn headers(&self, xid: Xid, branch: BranchId) -> Option<&Headers> {
         let is_tcc = matches!(self.transaction(xid)?.branch(branch)?.kind, Kind::Tcc(_));
         Some(self.callback_data.headers.get(&xid)?.get(&is_tcc.then_some(branch))?)
-    }
-
-    /// What version 6 stores after the topology.
-    pub fn callback_data(&self) -> &CallbackData {
-        &self.callback_data
-    }
-
-    /// Completes a state that was read from a snapshot.
-    pub fn add_callback_data(&mut self, data: CallbackData) {
-        self.callback_data = data;
     }
 
     pub(super) fn add_tcc(&mut self, xid: Xid, id: BranchId, callback: Callback, headers: Headers) -> Reply {
@@ -313,8 +301,8 @@ impl State {
         Reply::Done
     }
 
-    /// What version 5 stores after the origins.
-    pub fn kinds(&self) -> StoredKinds {
+    /// The kinds and saga ids, for a snapshot.
+    pub(super) fn kinds(&self) -> StoredKinds {
         let mut stored = StoredKinds::default();
         for (xid, tx) in &self.transactions {
             let others = tx.branches.iter().filter(|(_, branch)| branch.kind != Kind::At);
@@ -325,7 +313,7 @@ impl State {
     }
 
     /// Completes a state that was read from a snapshot.
-    pub fn add_kinds(&mut self, stored: StoredKinds) {
+    pub(super) fn add_kinds(&mut self, stored: StoredKinds) {
         for (xid, id, kind) in stored.branches {
             if let Some(branch) = self.branch_mut(xid, id) {
                 branch.kind = kind;
@@ -348,8 +336,8 @@ impl Callback {
 }
 
 /// The kinds of the branches that are not AT, and the ids of sagas.
-#[derive(Default, PartialEq, Serialize, Deserialize)]
-pub struct StoredKinds {
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct StoredKinds {
     branches: Vec<(Xid, BranchId, Kind)>,
     sagas: Vec<(Xid, Arc<SagaId>)>,
 }

@@ -8,11 +8,6 @@ use atone_protocol::{Refusal, Xid};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The first format with dependencies.
-pub const DEPENDENCIES_FORMAT: u8 = 8;
-/// The first format with firm dependencies.
-pub const FIRM_DEPENDENCIES_FORMAT: u8 = 9;
-
 /// Which dependencies of an undecided transaction are firm. Snapshots store it, so the order of the fields must not change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FirmDependencies {
@@ -45,16 +40,6 @@ impl WriterState {
 }
 
 impl State {
-    /// All dependencies, for a snapshot.
-    pub fn all_dependencies(&self) -> &AllDependencies {
-        &self.dependencies
-    }
-
-    /// Completes a state that was read from a snapshot.
-    pub fn add_dependencies(&mut self, all: AllDependencies) {
-        self.dependencies = all;
-    }
-
     /// What has become of a writer. `None` stands for the unknown writer of a read that could not be checked.
     pub fn writer_state(&self, writer: Option<Xid>) -> WriterState {
         let Some(writer) = writer else { return WriterState::Undone };
@@ -78,8 +63,7 @@ impl State {
             self.dependencies(xid).iter().find(|read| self.writer_state(read.writer).fails_readers())?;
         let is_blocked =
             failed.writer.and_then(|writer| self.transaction(writer)).is_some_and(|tx| tx.is_blocked());
-        // The reason becomes part of the state, so it must not differ from that of a node with an older format.
-        let names_blocked = is_blocked && self.format >= FIRM_DEPENDENCIES_FORMAT;
+        let names_blocked = is_blocked && self.names_blocked_writers();
         Some(Refusal::ReadUndone {
             reason: if names_blocked { failed.blocked_failure() } else { failed.failure() },
         })
@@ -88,11 +72,6 @@ impl State {
     /// The firm dependencies, by reader.
     pub fn firm_dependencies(&self) -> &BTreeMap<Xid, FirmDependencies> {
         &self.firm_dependencies
-    }
-
-    /// Completes a state that was read from a snapshot.
-    pub fn add_firm_dependencies(&mut self, all: BTreeMap<Xid, FirmDependencies>) {
-        self.firm_dependencies = all;
     }
 
     /// The dependencies that keep a transaction from committing a write now.

@@ -97,11 +97,6 @@ impl State {
         &self.enlistments
     }
 
-    /// Completes a state that was read from a snapshot.
-    pub fn add_enlistments(&mut self, stored: Enlistments) {
-        self.enlistments = stored;
-    }
-
     pub(super) fn change_enlistment(&mut self, resource: String, change: EnlistmentChange) -> Reply {
         let (now, locks) = (self.clock, &self.locks);
         let set = self.enlistments.entry(resource.clone()).or_insert_with(|| {

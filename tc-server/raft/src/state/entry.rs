@@ -152,8 +152,7 @@ pub enum Entry {
         /// The highest id in use.
         above: u64,
     },
-    /// Raises the format of log and snapshot. Proposed once every node can read the new one, and before any of the
-    /// entries below.
+    /// Raises the format of the log. Proposed once every node can read the new one, and before any entry that needs it.
     Upgrade {
         /// The new format version.
         format: u8,

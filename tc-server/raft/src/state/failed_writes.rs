@@ -6,9 +6,6 @@ use atone_protocol::{TxStatus, Xid};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The first format with failed writes.
-pub const FAILED_WRITES_FORMAT: u8 = 7;
-
 /// By transaction, each with the sequence number of the first branch that can repeat it. No list is empty.
 pub type FailedWrites = BTreeMap<Xid, Vec<(FailedWrite, u64)>>;
 
@@ -17,16 +14,6 @@ fn describe(FailedWrite { resource, statement, cause, .. }: &FailedWrite) -> Str
 }
 
 impl State {
-    /// All failed writes, for a snapshot.
-    pub fn all_failed_writes(&self) -> &FailedWrites {
-        &self.failed_writes
-    }
-
-    /// Completes a state that was read from a snapshot.
-    pub fn add_failed_writes(&mut self, all: FailedWrites) {
-        self.failed_writes = all;
-    }
-
     /// The writes that have not been repeated. After a rollback, only one of each cause is retained.
     pub fn failed_writes(&self, xid: Xid) -> impl Iterator<Item = &FailedWrite> + Clone {
         self.failed_writes.get(&xid).into_iter().flatten().map(|(write, _)| write)

@@ -1,10 +1,9 @@
 //! The global lock table. A key is held exclusively by one transaction or shared by several. Waiters are not
 //! replicated.
 
-use super::UndoCounts;
 use super::key::{Identity, Key, Keys, Space};
 use atone_protocol::feed::Outcome;
-use atone_protocol::{BranchId, EXISTENCE, LockKey, Xid};
+use atone_protocol::{EXISTENCE, LockKey, Xid};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use std::ops::Bound;
@@ -82,8 +81,7 @@ pub struct Locks {
     existence: BTreeMap<String, BTreeSet<Key>>,
     /// Interned table and index names.
     spaces: BTreeSet<Arc<Space>>,
-    undone: UndoCounts,
-    /// These alone are stored, after the leases on views.
+    /// These alone are stored.
     pub(super) releases: super::ReleaseCounts,
 }
 
@@ -102,19 +100,6 @@ impl Locks {
             Some(releases) => releases.count(outcome),
             None => self.releases.entry(branch.resource.clone()).or_default().count(outcome),
         }
-    }
-
-    pub(super) fn undo_counts(&self) -> &UndoCounts {
-        &self.undone
-    }
-
-    pub(super) fn set_undo_counts(&mut self, undone: UndoCounts) {
-        self.undone = undone;
-    }
-
-    /// Counts a completed undo in the tables of these keys.
-    pub(super) fn count_undo(&mut self, resource: &str, branch: BranchId, keys: &Keys) {
-        self.undone.record(resource, branch, keys.iter().map(Key::table));
     }
 
     /// The holders of a key.

@@ -15,16 +15,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The first format with losses.
-pub const LOSSES_FORMAT: u8 = 7;
 /// The most former primaries of a database, and the most acknowledged losses, that are kept.
 const MAX_KEPT: usize = 16;
-/// The first format with the progress of databases.
-pub const RESTORES_FORMAT: u8 = 8;
 /// The most transactions of one loss whose rows are kept with it.
 const MAX_WITH_ROWS: usize = 10_000;
 
-/// What format 8 adds to [`Losses`].
+/// What is needed to notice a restore, and to name the rows that a loss concerns.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Restores {
     /// The newest time that each database is known to have in `atone.progress`.
@@ -127,11 +123,6 @@ impl State {
     /// The losses.
     pub fn losses(&self) -> &Losses {
         &self.losses
-    }
-
-    /// Completes a state that was read from a snapshot.
-    pub fn add_losses(&mut self, losses: Losses) {
-        self.losses = losses;
     }
 
     /// The losses that no operator has acknowledged, with their numbers.
@@ -242,11 +233,9 @@ impl State {
                 self.losses.repairs.extend(is_reopened.then_some(*xid));
             }
         }
-        if self.format >= RESTORES_FORMAT {
-            self.restores
-                .progress
-                .insert((contents.resource.clone(), lineage), contents.progress.unwrap_or_default());
-        }
+        self.restores
+            .progress
+            .insert((contents.resource.clone(), lineage), contents.progress.unwrap_or_default());
         if loss.is_incomplete || !loss.transactions.is_empty() || !loss.returned.is_empty() {
             let number = self.losses.all.keys().next_back().map_or(1, |last| last + 1);
             self.keep_lost_rows(number, &loss);
@@ -302,7 +291,7 @@ impl State {
     /// Called when a transaction's retention ends.
     pub(super) fn forget_commit(&mut self, xid: Xid, tx: &Transaction) {
         self.losses.repairs.remove(&xid);
-        let Some(at) = tx.committed_at().filter(|_| self.format >= LOSSES_FORMAT) else { return };
+        let Some(at) = tx.committed_at() else { return };
         let has_record = |branch: &&super::Branch| {
             matches!(branch.kind, Kind::At | Kind::Xa) && branch.status == BranchStatus::Done
         };

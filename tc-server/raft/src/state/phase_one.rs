@@ -189,9 +189,6 @@ pub(super) fn release(
     let resource = gone.resource.clone();
     let (keys, shared) = (std::mem::take(&mut gone.keys), std::mem::take(&mut gone.shared));
     let others: Vec<_> = tx.branches.values().filter(|other| other.resource == resource).collect();
-    if is_undone {
-        locks.count_undo(&resource, branch, &keys);
-    }
     let mut freed = Vec::new();
     for key in keys {
         let moved = if others.iter().any(|other| other.keys.has(&key)) {

@@ -55,17 +55,7 @@ impl State {
         self.dependencies.remove(&xid);
         self.firm_dependencies.remove(&xid);
         self.creators.remove(&xid);
-        if self.format >= super::ARCHIVE_FORMAT {
-            self.retention.keep_rows(xid, tx);
-        }
-        // With several branches in one database, a reader may have seen some and not others. Count that like
-        // an undo.
-        for (id, branch) in &tx.branches {
-            let beside = tx.branches.values().filter(|b| b.resource == branch.resource && !b.keys.is_empty());
-            if beside.take(2).count() > 1 {
-                self.locks.count_undo(&branch.resource, *id, &branch.keys);
-            }
-        }
+        self.retention.keep_rows(xid, tx);
         // Locks are released in the same entry as the decision.
         for branch in tx.branches.values_mut() {
             self.locks.count_release(branch, Outcome::Committed);
@@ -112,7 +102,7 @@ impl State {
                 }
                 tx.record_event(self.clock, EventKind::BranchDone, Some(*id), "");
                 // The record may come back with a failover, and must then be undone again.
-                let keeps_key = self.format >= super::LOSSES_FORMAT && tx.decision != Some(Decision::Commit);
+                let keeps_key = tx.decision != Some(Decision::Commit);
                 let key = tx.branch(*id).and_then(|branch| branch.undo_key).filter(|_| keeps_key);
                 release(&mut self.locks, xid, tx, *id, effects);
                 tx.branches.entry(*id).and_modify(|branch| branch.undo_key = key);

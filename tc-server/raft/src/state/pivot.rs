@@ -7,9 +7,6 @@ use super::{Effects, Reply, State, Transaction};
 use atone_protocol::{BranchId, Xid};
 use std::sync::Arc;
 
-/// Entries of older formats are applied as their release applied them, without this rule.
-const PIVOT_FORMAT: u8 = 6;
-
 impl Transaction {
     fn pivot(&self) -> Option<BranchId> {
         let last = self
@@ -29,7 +26,7 @@ impl State {
     pub fn is_forward_only(&self, xid: Xid) -> bool {
         let may_commit = |tx: &&Transaction| tx.decision.is_none() && tx.rollback_only.is_none();
         let Some(tx) = self.transaction(xid).filter(may_commit) else { return false };
-        self.format >= PIVOT_FORMAT
+        self.sagas_have_pivots()
             && tx.pivot().is_some_and(|pivot| tx.next_action().is_none_or(|next| next >= pivot))
     }
 

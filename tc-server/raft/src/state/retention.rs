@@ -11,8 +11,6 @@ use atone_protocol::{DEFAULT_RETENTION_MIB, EXISTENCE, Xid};
 use serde::{Deserialize, Serialize};
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
-/// The first format with the archive and with the rows of commits.
-pub const ARCHIVE_FORMAT: u8 = 8;
 /// The finished transactions that are not archived.
 const RECENT: usize = 5_000;
 /// A tick is due only once this many more have finished, so that one log write archives many.
@@ -95,7 +93,7 @@ impl State {
     /// Whether [`Self::apply_retention`] has enough to do at `now`.
     pub(super) fn is_retention_due(&self, now: Millis) -> bool {
         self.next_to_forget(now).is_some()
-            || self.format >= ARCHIVE_FORMAT && self.expiries.len() > RECENT + ARCHIVE_BATCH
+            || self.has_archive() && self.expiries.len() > RECENT + ARCHIVE_BATCH
             || self.next_archived_to_forget(now).is_some()
             || self.next_outcome_to_forget(now).is_some()
     }
@@ -103,7 +101,7 @@ impl State {
     /// Moves finished transactions on to their next form.
     pub(super) fn apply_retention(&mut self, effects: &mut Effects) {
         // Archive all but the newest.
-        while self.format >= ARCHIVE_FORMAT
+        while self.has_archive()
             && self.expiries.len() > RECENT
             && let Some((forget_at, xid)) = self.expiries.first().copied()
         {

@@ -8,8 +8,6 @@ use atone_protocol::{BranchId, LockKey, Xid};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The first format with Seata's branches.
-pub const SEATA_FORMAT: u8 = 6;
 /// With this many finished transactions, further commits of Seata's clients are retained only briefly.
 const MANY_FINISHED: usize = 5_000;
 pub(super) const BRIEF_RETENTION_MS: u64 = 5_000;

@@ -5,9 +5,6 @@ use atone_protocol::Lineage;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The first log format with a [`Topology`].
-pub const TOPOLOGY_FORMAT: u8 = 6;
-
 /// The proxies that may have open branches, and the primary of each database.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Topology {
@@ -52,11 +49,6 @@ impl State {
     /// The reporters and primaries.
     pub fn topology(&self) -> &Topology {
         &self.topology
-    }
-
-    /// Completes a state that was read from a snapshot.
-    pub fn add_topology(&mut self, topology: Topology) {
-        self.topology = topology;
     }
 
     pub(super) fn change_topology(&mut self, change: TopologyChange) -> Reply {

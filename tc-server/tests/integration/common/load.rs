@@ -1,7 +1,8 @@
 //! Clients that keep beginning, registering and deciding, and record the answers.
 
 use super::{LONG, Proxy, branch, http, register, until, xid};
-use atone_protocol::{Client, TaskKind, TaskOutcome, TxStatus, Xid};
+use atone_protocol::{TaskKind, TaskOutcome, TxStatus, Xid};
+use atone_proxy_coordinator_client::Client;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -6,11 +6,10 @@ pub(crate) mod openapi;
 pub(crate) mod process;
 pub(crate) mod seata;
 
+use atone_protocol::primaries::{Contents, Standing};
 use atone_protocol::tls::Tls;
-use atone_protocol::{
-    BranchId, Client, ClientOptions, DeadlockRequests, Lineage, LockKey, Register, Resource, Task,
-    TaskOutcome, Tasks, Xid,
-};
+use atone_protocol::{BranchId, Lineage, LockKey, Register, Resource, Task, TaskOutcome, Xid};
+use atone_proxy_coordinator_client::{Client, ClientOptions, DeadlockRequests, Tasks};
 use atone_tc_server::{Config, Running};
 use std::path::Path;
 use std::sync::Arc;
@@ -146,8 +145,29 @@ impl Proxy {
             }
             if !self.client.connected() {
                 self.resources.iter().for_each(|resource| self.client.report_primary(resource.clone()));
+            } else if let Some(Standing::Undecided(_)) = self.client.standing("orders") {
+                self.report_contents();
             }
         }
+    }
+
+    /// Finds another server of the database `orders` at the address of `p1`.
+    pub(crate) fn fail_over(&mut self, server: &str) {
+        server.clone_into(&mut self.primary);
+        self.client.report_primary(probed(server));
+        self.report_contents();
+    }
+
+    /// Lets the leader log the server as a successor. It has no record of its progress, so nothing counts as lost.
+    fn report_contents(&self) {
+        let round = self.client.probe_round("orders");
+        let contents = Contents {
+            resource: "orders".into(),
+            server: self.primary.clone(),
+            round,
+            ..Contents::default()
+        };
+        self.client.report_contents(contents);
     }
 
     /// The stream breaks, as when the proxy dies.

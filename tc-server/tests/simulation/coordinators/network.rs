@@ -3,7 +3,7 @@
 use super::Coordinators;
 use crate::environment::{Env, Place, while_alive};
 use atone_tc_server::parts::{PeerTransport, Replies};
-use atone_tc_server_raft::raft::{PeerMessage, PeerReply, PeerRequest, decode, encode};
+use atone_tc_server_raft::raft::{PeerMessage, decode, encode};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use std::sync::{Arc, Weak};
@@ -41,13 +41,6 @@ fn carry(env: &Arc<Env>, from: usize, to: usize, messages: Messages) -> Messages
 async fn deliver(all: &Coordinators, to: usize, bytes: Vec<u8>) -> Option<Vec<u8>> {
     let there = all.running(to)?;
     let message: PeerMessage = decode(&bytes).ok()?;
-    // Now and then the node behaves like release 0.6, which cannot decode a pre-vote.
-    if matches!(message.request, PeerRequest::PreVote(_))
-        && !all.env.faults_stopped()
-        && all.env.with_percent(20)
-    {
-        return Some(encode(&PeerReply::Refused("malformed peer message".to_owned())));
-    }
     while_alive(&there.alive, there.cluster.answer(message)).await.map(|reply| encode(&reply))
 }
 
@@ -102,10 +95,8 @@ impl PeerTransport for Network {
         &'a self,
         address: &'a str,
         requests: mpsc::Receiver<Vec<u8>>,
-    ) -> BoxFuture<'a, Result<Option<Replies>, String>> {
-        // Now and then the follower behaves like a release without streams.
-        let has_no_streams = self.all.upgrade().is_some_and(|all| all.env.with_percent(10));
-        let opened = if has_no_streams { Some(None) } else { self.open(address, requests).map(Some) };
+    ) -> BoxFuture<'a, Result<Replies, String>> {
+        let opened = self.open(address, requests);
         Box::pin(std::future::ready(opened.ok_or_else(|| "nobody answers".to_owned())))
     }
 }

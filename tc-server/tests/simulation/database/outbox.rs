@@ -1,4 +1,4 @@
-//! The outbox table, and the statements of `proxy/backend/src/service/outbox.rs`. Each is its own local transaction.
+//! The outbox table, and the statements of `proxy/database/src/service/outbox.rs`. Each is its own local transaction.
 
 use super::{Database, Refused};
 use atone_protocol::Xid;

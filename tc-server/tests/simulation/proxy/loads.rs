@@ -1,4 +1,4 @@
-//! Loads at `read_checked` in a global transaction. It follows the proxy's `read_dependencies` module.
+//! Loads in a global transaction, as a proxy of 0.7.0 reports them during a rolling upgrade.
 
 use super::Proxy;
 use crate::bugs::Bug;
@@ -8,7 +8,7 @@ use crate::database::Value;
 use atone_protocol::Xid;
 use atone_protocol::dependencies::{Dependencies, Dependency};
 use atone_protocol::messages::{Answer, Request};
-use atone_protocol::view::{BranchState, Changes, RowSet, Seen, Window};
+use atone_proxy_coordinator_client::view::{BranchState, Changes, RowSet, Seen, Window};
 use tokio::time::sleep;
 
 /// How long a commit waits for the writers of its loads.

@@ -6,10 +6,19 @@ use crate::checker::key;
 use crate::client::BUDGET;
 use crate::database::{ROWS, Refused, Writer, table};
 use atone_protocol::messages::{Answer, Request};
-use atone_protocol::view::{ANY_TABLE, Changes, Database, RowSet, Seen, Window};
-use atone_protocol::{Check, CheckRead, UndoMark, Xid};
-use std::sync::PoisonError;
+use atone_protocol::{Check, CheckRead, Xid};
+use atone_proxy_coordinator_client::view::{Changes, Database, Moment, RowSet, Seen, Window};
 use tokio::time::sleep;
+
+/// What the check of a read has found.
+enum ReadOutcome {
+    /// The read has seen only committed rows.
+    Committed,
+    /// The read may have seen rows that were undone.
+    Repeat,
+    /// No leader has answered, or the wait has failed.
+    Failed,
+}
 
 impl Proxy {
     pub(super) fn check(&self, xid: Option<Xid>, database: usize, rows: &[usize]) -> Request {
@@ -119,27 +128,51 @@ impl Proxy {
         }
     }
 
-    /// The check of a read of all rows.
-    fn check_of_read(&self, database: usize, since: Option<UndoMark>) -> CheckRead {
-        CheckRead {
+    /// Waits for the writers whose rows a read of all tables may have seen since a moment.
+    async fn await_writers(&self, database: usize, since: Moment) -> ReadOutcome {
+        let mut check = CheckRead {
             xid: None,
             resource: self.databases[database].name(),
             tables: (0..ROWS).map(table).collect(),
             everything: false,
-            since,
             wait: LOCK_WAIT,
             session: 0,
             holds_rows: false,
-            only: Vec::new(),
+            writers: Vec::new(),
+        };
+        loop {
+            let look = |view: &Database| {
+                let tables = check.tables.iter().map(|table| RowSet::whole(table));
+                view.seen_in(Window::since(since), None, Changes::Visible, &tables)
+            };
+            let Some(seen) = self.client.look(&check.resource, look).await else {
+                return ReadOutcome::Failed;
+            };
+            let Seen::Branches(mut branches) = seen else { return ReadOutcome::Repeat };
+            // Writers that have begun during the wait do not count.
+            branches.retain(|seen| check.writers.is_empty() || check.writers.contains(&seen.branch.xid));
+            check.writers = branches.iter().map(|seen| seen.branch.xid).collect();
+            check.writers.dedup();
+            if Seen::Branches(branches).may_be_undone() {
+                return ReadOutcome::Repeat;
+            }
+            if check.writers.is_empty() {
+                return ReadOutcome::Committed;
+            }
+            if self.call(Request::CheckRead(check.clone()), BUDGET).await != Some(Answer::ReadChecked) {
+                return ReadOutcome::Failed;
+            }
         }
     }
 
-    /// Like [`Self::read`], with the view's clock. Only the wait for undecided writers involves the leader.
-    async fn read_with_view(&self, database: usize) {
-        let resource = self.databases[database].name();
+    /// A read at `read_committed` isolation: it reads first, and checks afterwards.
+    pub(crate) async fn read(&self, database: usize) {
         for _ in 0..READ_ATTEMPTS {
-            let mut check = self.check_of_read(database, None);
             let mut since = self.client.view.now();
+            let mut early = None;
+            if self.env.has(Bug::CheckBeforeRead) {
+                early = Some(self.await_writers(database, since).await);
+            }
             let Ok(connection) = self.databases[database].begin(self.number).await else { return };
             let read = connection.read().await;
             connection.roll_back().await;
@@ -149,49 +182,16 @@ impl Proxy {
             if self.env.has(Bug::ViewMarkAfterRead) {
                 since = self.client.view.now();
             }
-            loop {
-                let look = |view: &Database| {
-                    let tables =
-                        check.tables.iter().map(String::as_str).chain(check.everything.then_some(ANY_TABLE));
-                    view.seen_in(Window::since(since), check.xid, Changes::All, &tables.map(RowSet::whole))
-                };
-                let Some(seen) = self.client.look(&resource, look).await else { return };
-                let Seen::Branches(mut branches) = seen else { break };
-                branches.retain(|seen| check.only.is_empty() || check.only.contains(&seen.branch.xid));
-                check.only = branches.iter().map(|seen| seen.branch.xid).collect();
-                check.only.dedup();
-                if Seen::Branches(branches).may_be_undone() {
-                    break;
-                } else if check.only.is_empty() {
+            let outcome = match early {
+                Some(outcome) => outcome,
+                None => self.await_writers(database, since).await,
+            };
+            match outcome {
+                ReadOutcome::Committed => {
                     return rows.iter().for_each(|value| self.checker.read("a checked read", value));
                 }
-                let waited = self.call(Request::CheckRead(check.clone()), BUDGET).await;
-                if !matches!(waited, Some(Answer::ReadChecked { .. })) {
-                    return;
-                }
-            }
-        }
-    }
-
-    /// A read at `read_committed` isolation: it reads first, and checks afterwards.
-    pub(crate) async fn read(&self, database: usize) {
-        if self.env.mix.views {
-            return self.read_with_view(database).await;
-        }
-        for _ in 0..READ_ATTEMPTS {
-            let since = *self.mark.lock().unwrap_or_else(PoisonError::into_inner);
-            let check = Request::CheckRead(self.check_of_read(database, since));
-            let early = self.env.has(Bug::CheckBeforeRead);
-            let before = if early { self.call(check.clone(), BUDGET).await } else { None };
-            let Ok(connection) = self.databases[database].begin(self.number).await else { return };
-            let read = connection.read().await;
-            connection.roll_back().await;
-            let Ok(rows) = read else { return };
-            let answer = if early { before } else { self.call(check, BUDGET).await };
-            let Some(Answer::ReadChecked { mark, again }) = answer else { return };
-            *self.mark.lock().unwrap_or_else(PoisonError::into_inner) = Some(mark);
-            if !again {
-                return rows.iter().for_each(|value| self.checker.read("a checked read", value));
+                ReadOutcome::Repeat => {}
+                ReadOutcome::Failed => return,
             }
         }
     }

@@ -80,7 +80,7 @@ impl Proxy {
             return Ok(());
         }
         for due in run {
-            let (id, key, is_retry) = (due.id.to_string(), due.key.to_string(), Some(due.attempts > 0));
+            let (id, key, is_retry) = (due.id.to_string(), due.key.to_string(), due.attempts > 0);
             let message = Message { id, target: PATIENT.to_owned(), key, is_retry, ..Message::default() };
             let answer = self.call(Request::Target(TargetRequest::Deliver(message)), budget).await;
             if !answer.map_or(self.env.has(Bug::UnansweredIsDelivered), |answer| answer == Answer::Done) {

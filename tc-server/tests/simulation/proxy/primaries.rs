@@ -2,7 +2,7 @@
 
 use super::Proxy;
 use crate::bugs::Bug;
-use atone_protocol::primaries::{Evidence, Standing, Verdict};
+use atone_protocol::primaries::{Contents, Evidence, Standing, Verdict};
 use atone_protocol::{Lineage, Resource};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
@@ -72,7 +72,15 @@ impl Proxy {
             let epoch = connection.epoch;
             connection.roll_back().await;
             self.observe_primary(database, epoch, Some(round));
+            self.report_contents(database, epoch, round);
         }
+    }
+
+    /// Lets the leader log a successor. A simulated failover loses no commit, so there is no time or branch to compare.
+    fn report_contents(&self, database: usize, epoch: u64, round: u64) {
+        let resource = self.databases[database].name();
+        let contents = Contents { resource, server: self.primary(epoch), round, ..Contents::default() };
+        self.client.send(move |leader, id| leader.report_contents(id, contents));
     }
 
     pub(super) async fn take_verdict(&self, verdict: Verdict) {

@@ -45,6 +45,7 @@ impl<'a> Reservations<'a> {
         let [keys, shared] = self.proxy.keys(writer, &[row]);
         Reserve {
             parents: Vec::new(),
+            keeps_turn: false,
             ticket,
             xid: self.xid,
             resource: databases[database].name().into(),

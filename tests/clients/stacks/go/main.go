@@ -114,7 +114,6 @@ func run(ctx context.Context, steps []step) (err error) {
 }
 
 func main() {
-	atone.SetStrict(true)
 	gin.SetMode(gin.ReleaseMode)
 	router := gin.New()
 	router.Use(gin.CustomRecoveryWithWriter(nil, func(c *gin.Context, _ any) { c.JSON(http.StatusOK, "failed") }))

@@ -34,7 +34,6 @@ const INSERT = `INSERT INTO entry (id) VALUES (${isPostgres ? "$1" : "?"})`;
 packaged.instrumentPg(pg);
 packaged.instrumentMysql2(mysql2);
 packaged.instrumentHttp(["127.0.0.1"]);
-packaged.configure({ strict: true });
 const createPool = () => (isPostgres ? new pg.Pool(account) : mysql2.createPool(account).promise());
 const [atone, pool] = [new packaged.Atone(createPool()), createPool()];
 

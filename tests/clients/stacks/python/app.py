@@ -37,7 +37,7 @@ settings.configure(
     SECRET_KEY="only for tests",
     INSTALLED_APPS=["atone.django"],
     MIDDLEWARE=["atone.django.ParticipantMiddleware"],
-    ATONE={"STRICT": True, "FORWARD_TO": ["127.0.0.1"]},
+    ATONE={"FORWARD_TO": ["127.0.0.1"]},
     REST_FRAMEWORK={"UNAUTHENTICATED_USER": None, "DEFAULT_AUTHENTICATION_CLASSES": []},
     DATABASES={
         "default": {

@@ -3,7 +3,8 @@
 use crate::lock_waits::Tagged;
 use crate::shop::{Shop, kinds, run};
 
-const HELD: &str = "SELECT v FROM t WHERE id = 1";
+/// Before images cannot answer a read of a view, so it waits.
+const HELD: &str = "WITH one AS (SELECT 1) SELECT v FROM seen WHERE id = 1";
 
 async fn reader(shop: &Shop) -> Tagged {
     let mut reader = Tagged::open(shop, false).await;
@@ -18,9 +19,10 @@ async fn reader(shop: &Shop) -> Tagged {
 
 #[tokio::test]
 async fn a_failed_read_prevents_a_strict_commit_until_it_is_repeated() {
-    const REFUSED: &str = "not repeated: SELECT v FROM t WHERE id = ?";
+    const REFUSED: &str = "not repeated: WITH one AS (SELECT ?) SELECT v FROM seen WHERE id = ?";
     for kind in kinds() {
         let shop = Shop::start(kind).await;
+        run(&mut shop.direct().await, "CREATE VIEW seen AS SELECT * FROM t").await;
         // The option of `atone_create`, how often the read fails, what another connection runs then, and the commit's answer.
         for (option, failures, next, answer) in [
             (", 'strict'", 1, "UPDATE t SET v = 0 WHERE id = 2", REFUSED),

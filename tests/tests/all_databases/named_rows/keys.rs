@@ -43,8 +43,8 @@ fn converted_forms(kind: Kind) -> Vec<Form> {
     forms
 }
 
-/// The forms that only the server can compare.
-fn evaluated_forms(kind: Kind) -> Vec<Form> {
+/// The forms that only the server can compare. The write waits for any hidden row.
+fn inexact_forms(kind: Kind) -> Vec<Form> {
     let mut forms = Vec::new();
     if kind != Kind::MySql {
         forms.push(["char(32)", "MD5('#')", "MD5('#')"]);
@@ -60,6 +60,19 @@ fn evaluated_forms(kind: Kind) -> Vec<Form> {
         ]);
     }
     forms
+}
+
+/// Constants of the key's own kind that are spelled in another way than the stored value.
+fn own_forms(kind: Kind) -> Vec<Form> {
+    if kind.is_postgres() {
+        return vec![
+            ["numeric", "#.5", "#.50"],
+            ["numeric(19, 0)", "#0000", "#0000"],
+            ["timestamp", "'2024-01-0# 10:00:00.25'", "'2024-01-0#T10:00:00.250'::timestamp"],
+            ["timestamptz", "'2024-01-0# 10:00+02'", "'2024-01-0# 08:00Z'"],
+        ];
+    }
+    vec![["varchar(9)", "'é#'", "'É#'"]]
 }
 
 fn key(form: &str, row: u8) -> String {
@@ -80,11 +93,17 @@ async fn a_write_waits_for_the_row_of_its_key_and_for_no_other() {
     for kind in KINDS {
         let shop = Shop::start(kind).await;
         let app = &mut pooled(&shop).await;
-        for (at, form) in converted_forms(kind).into_iter().chain(evaluated_forms(kind)).enumerate() {
+        let exact = [converted_forms(kind), own_forms(kind)].concat();
+        for (at, form) in exact.iter().copied().chain(inexact_forms(kind)).enumerate() {
             let holder = hide_first_row(&shop, &format!("k{at}"), form).await;
             let update = |row| format!("UPDATE k{at} SET n = n + 10 WHERE id = {}", key(form[2], row));
-            run(app, &update(2)).await;
+            if at < exact.len() {
+                run(app, &update(2)).await;
+            }
             after_rollback(&shop, holder, &update(1), app.query(&update(1))).await;
+            if at >= exact.len() {
+                run(app, &update(2)).await;
+            }
             let rows = run(&mut shop.direct().await, &format!("SELECT n FROM k{at} ORDER BY n")).await;
             assert_eq!(rows, "11 12", "{kind:?}, {form:?}");
         }
@@ -98,7 +117,7 @@ async fn a_read_rules_out_other_keys_without_a_query() {
     for kind in KINDS {
         let mut shop = Shop::start(kind).await;
         let counter = RoundTripCounter::to(shop.database().port()).unwrap();
-        shop.restart_at(counter.port(), "isolation = \"read_committed\"");
+        shop.restart_at(counter.port(), "isolation = \"read_committed\"\nread_wait_ms = 600000");
         let app = &mut pooled(&shop).await;
         let other = &mut pooled(&shop).await;
         for (at, form) in converted_forms(kind).into_iter().enumerate() {

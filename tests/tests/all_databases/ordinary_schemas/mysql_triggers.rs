@@ -97,6 +97,33 @@ async fn a_trigger_that_would_spoil_the_undo_is_refused_until_it_is_converted() 
     }
 }
 
+/// A BEFORE INSERT trigger also fires for the rows of an upsert that become updates.
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn a_total_that_is_kept_before_the_write_is_refused_until_it_is_kept_after() {
+    const TOTAL: &str = "SELECT v FROM total";
+    const UPSERT: &str = "INSERT INTO parcel (id, n) VALUES (1, 3), (2, 4) ON DUPLICATE KEY UPDATE n = n + 1";
+    let mut shop = with_parcels(Shop::start(Kind::Maria).await).await;
+    run(
+        &mut shop.direct().await,
+        "CREATE TABLE total (id INT PRIMARY KEY, v BIGINT); INSERT INTO total VALUES (1, 5)",
+    )
+    .await;
+    shop.restart_with("exclude_tables = ['total']");
+    for (at, (event, terms)) in
+        [("INSERT", "+ NEW.n"), ("UPDATE", "+ NEW.n - OLD.n"), ("DELETE", "- OLD.n")].iter().enumerate()
+    {
+        let create = format!(
+            "CREATE TRIGGER sums_{at} BEFORE {event} ON parcel FOR EACH ROW UPDATE total SET v = v {terms} WHERE id = 1"
+        );
+        define(&mut shop.admin().await, &["USE shop", &create]).await;
+    }
+    forget_definitions(&shop).await;
+    assert_refused(&shop, UPSERT, "atone check --sql").await;
+    convert(&shop).await;
+    assert_undone(&shop, UPSERT, TOTAL).await;
+}
+
 #[tokio::test]
 #[ignore = "extended tier"]
 async fn a_conversion_keeps_what_the_triggers_do_for_everyone_but_the_undo() {

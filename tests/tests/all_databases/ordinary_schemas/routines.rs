@@ -174,17 +174,17 @@ async fn a_called_procedure_does_not_hide_a_new_function_of_its_name() {
 
 #[tokio::test]
 #[ignore = "extended tier"]
-async fn a_call_is_refused_at_read_committed() {
+async fn a_call_at_read_committed_waits_for_the_rows_that_it_reads() {
     for kind in KINDS {
         let mut shop = start(kind).await;
-        let app = &mut pooled(&shop).await;
-        let xid = run(app, "SET @atone_isolation = 'read_committed'; SELECT atone_create()").await;
-        let (code, _) = app.query(&format!("/*atone_xid='{xid}'*/ CALL report()")).await.unwrap_err();
-        assert_eq!(code, "1235", "{kind:?}");
-        run(app, "SET @atone_isolation = 'read_speculative'").await;
+        shop.restart_with("isolation = \"read_committed\"");
+        let (app, writer) = (&mut pooled(&shop).await, &mut pooled(&shop).await);
         assert_eq!(undecided(app, "CALL report()").await.1, "10 20", "{kind:?}");
 
-        shop.restart_with("isolation = \"read_committed\"");
-        assert_refused(&shop, "CALL report()", "CALL at read_committed").await;
+        let (held, _) = undecided(writer, "UPDATE t SET v = 11 WHERE id = 1").await;
+        let xid = run(app, "SET @atone_lock_wait_ms = 0; SELECT atone_create()").await;
+        let (code, message) = app.query(&format!("/*atone_xid='{xid}'*/ CALL report()")).await.unwrap_err();
+        assert!(code == "1205" && message.contains("is locked by"), "{kind:?}: {code} {message}");
+        roll_back(writer, &held).await;
     }
 }

@@ -137,16 +137,11 @@ impl Case<'_> {
         if let Some(error) = attempt.error.as_ref().filter(|error| !error.is_retryable()) {
             return Outcome::Failed(format!("error {} is not retryable: {}", error.code, error.message));
         }
-        // The remaining checks show that the case has tested something.
-        let has_seen_marker = attempt.loaded.contains(MARKER);
-        if has_seen_marker && attempt.error.is_none() {
-            return Outcome::Failed("the reader has loaded the undone value, and got no error".to_owned());
+        if attempt.loaded.contains(MARKER) {
+            return Outcome::Failed("the reader has loaded the undone value".to_owned());
         }
-        if !has_seen_marker && attempt.waiting_step != Some(0) && !self.skips(row) {
-            return Outcome::Failed(format!(
-                "the load has neither shown the marker nor waited: {:?}",
-                attempt.error
-            ));
+        if !attempt.loaded.contains(&row.note) && !self.skips(row) && attempt.error.is_none() {
+            return Outcome::Failed("the reader has not loaded the committed value".to_owned());
         }
         Outcome::Passed
     }
@@ -160,7 +155,9 @@ impl Case<'_> {
 
     /// Judges an attempt that no undecided change concerns.
     fn judge_undisturbed(&self, attempt: &Attempt) -> Outcome {
-        if let Some(index) = attempt.waiting_step {
+        // Before images cannot answer a read that locks some of its tables, so that one waits for the others' undecided rows.
+        let locks_some_tables = self.script.load_sql().concat().to_uppercase().contains(" UPDATE OF ");
+        if let Some(index) = attempt.waiting_step.filter(|index| *index > 0 || !locks_some_tables) {
             return Outcome::Failed(format!("the step '{}' has waited", self.script.steps[index].command));
         }
         if let Some(error) = &attempt.error {

@@ -1,4 +1,4 @@
-//! What an ORM loads is protected at `read_checked`: it cannot store a value whose change is rolled back. A change to
+//! An ORM loads only committed values, and so cannot store one whose change is rolled back. A change to
 //! another object neither delays nor fails it. `tests/orms/README.md` describes the programs and the variables.
 //!
 //! Each `orm` has a `program`, which loads and saves objects in the `tables`. A `recorder` writes its statements down as

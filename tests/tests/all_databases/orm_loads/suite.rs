@@ -132,7 +132,8 @@ struct Suite {
 impl Suite {
     fn start(server: Server) -> Result<Self> {
         let database = server.start()?;
-        let proxy = Proxy::start(Profile::Debug, None, &[&database])?;
+        // So a read waits only if before images cannot answer it.
+        let proxy = Proxy::start_with(Profile::Debug, None, &[&database], "read_wait_ms = 0")?;
         Ok(Self { server, proxy, database })
     }
 

@@ -98,7 +98,9 @@ async fn on_postgres(shop: &Shop, xids: &[String]) {
     script.extend((0..REQUESTS).map(|at| format!("C S r{at}\n")));
     script += &format!("S\n{}", count("SELECT v"));
     let port = shop.proxy.port(shop.kind);
-    let connect = async || postgres::Raw::connect(port, APP, SHOP, &[("search_path", "shop")]).await;
+    // At `read_committed`, the untagged EXECUTE would wait for the undecided inserts.
+    let settings = [("search_path", "shop"), ("atone.isolation", "read_uncommitted")];
+    let connect = async || postgres::Raw::connect(port, APP, SHOP, &settings).await;
     let log = postgres::script::play(&script, connect).await.unwrap();
     assert!(!log.iter().any(|line| line.starts_with("  E")), "{log:#?}");
     let counts = Vec::from_iter(log.iter().filter(|line| line.starts_with("  D") && line.contains("count ")));

@@ -1,24 +1,19 @@
 //! Many buyers each load one product and then decrement its stock, while some of their orders are cancelled.
 //!
-//! A rollback fails the orders that have loaded its version of the row. How many those are depends on how long the undo takes. So the
-//! test does not count them, but checks the cause of each. A failed order must not store a version, which would fail further readers.
+//! No order may load the version of a cancelled one, and so none fails because of a rollback.
 
 use super::client::{Client, Variant};
 use super::cluster::Cluster;
-use super::dependencies::UNDONE;
 use atone_tests::servers::Kind;
 use atone_tests::tier;
 use futures_util::future::join_all;
 use rand::prelude::*;
-use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// `last_order` is the xid that has written this version of the row.
 const TABLE: &str = "CREATE TABLE product (id INT PRIMARY KEY, stock INT, last_order VARCHAR(26))";
 const BUYERS: u64 = 16;
 const STOCK: usize = 100_000;
-/// How much of another transaction's xid an error shows.
-const XID_PREFIX: usize = 14;
 
 #[derive(Debug, PartialEq)]
 enum Outcome {
@@ -34,23 +29,17 @@ struct Order {
     xid: String,
     /// The writer of the version that it has loaded.
     loaded_from: String,
-    loading: Range<Instant>,
-    /// From before its local commit until after its decision or undo.
-    undecided: Range<Instant>,
     outcome: Outcome,
 }
 
 async fn place_order(client: &mut Client, cancels: bool) -> Order {
     client.begin_global().await;
     let xid = client.xid.clone().expect("it is global");
-    let begun = Instant::now();
     client.must("BEGIN").await;
     let loaded = client.run("SELECT last_order, stock FROM product WHERE id = 1").await.unwrap();
-    let loading = begun..Instant::now();
 
     let mut stored =
         client.run(&format!("UPDATE product SET stock = stock - 1, last_order = '{xid}' WHERE id = 1")).await;
-    let before_commit = Instant::now();
     if stored.is_ok() {
         stored = client.run("COMMIT").await;
         // The call to another service.
@@ -61,15 +50,8 @@ async fn place_order(client: &mut Client, cancels: bool) -> Order {
         Ok(_) => Outcome::Committed,
         Err(why) => Outcome::Failed(why),
     };
-    // A refused commit would be a cascade, because others may have loaded this version.
     client.decide(outcome == Outcome::Committed).await.unwrap();
-    Order {
-        xid,
-        loaded_from: loaded.rows[0][0].clone(),
-        loading,
-        undecided: before_commit..Instant::now(),
-        outcome,
-    }
+    Order { xid, loaded_from: loaded.rows[0][0].clone(), outcome }
 }
 
 async fn buy(cluster: &Cluster, direct: &mut Client, cancelled_share: f64) -> Vec<Order> {
@@ -90,39 +72,17 @@ async fn buy(cluster: &Cluster, direct: &mut Client, cancelled_share: f64) -> Ve
     orders
 }
 
-pub(crate) async fn rollbacks_do_not_cascade_among_buyers(kind: Kind) {
-    let (cluster, mut direct) = Cluster::start(kind, &[TABLE]).await;
-    for order in buy(&cluster, &mut direct, 0.0).await {
-        assert_eq!(order.outcome, Outcome::Committed, "an order fails without any rollback");
-    }
-
-    let orders = buy(&cluster, &mut direct, 0.1).await;
-    let cancelled = Vec::from_iter(orders.iter().filter(|order| order.outcome == Outcome::Cancelled));
-    let mut failed = 0;
-    let mut have_loaded_undone = 0;
-    for order in &orders {
-        // Only a cancelled order's version is undone, and each of its readers fails.
-        let writer = orders.iter().find(|writer| writer.xid == order.loaded_from);
-        if let Some(writer) = writer.filter(|writer| writer.outcome != Outcome::Committed) {
-            assert_eq!(writer.outcome, Outcome::Cancelled, "a failed order has stored a version");
+pub(crate) async fn rollbacks_fail_no_other_buyer(kind: Kind) {
+    let (cluster, mut direct) = Cluster::start_with(kind, &[TABLE], "").await;
+    for cancelled_share in [0.0, 0.1] {
+        let orders = buy(&cluster, &mut direct, cancelled_share).await;
+        for order in &orders {
+            assert!(!matches!(order.outcome, Outcome::Failed(_)), "{order:?}");
+            let writer = orders.iter().find(|writer| writer.xid == order.loaded_from);
             assert!(
-                matches!(order.outcome, Outcome::Failed(_)),
-                "it has loaded an undone version: {order:?}"
+                writer.is_none_or(|writer| writer.outcome == Outcome::Committed),
+                "{order:?} has loaded {writer:?}"
             );
-            have_loaded_undone += 1;
         }
-
-        // Each error names a cancelled order that was undecided during the load. The proxy cannot know which version such a load got.
-        let Outcome::Failed(why) = &order.outcome else { continue };
-        assert!(why.contains(UNDONE), "{why}");
-        let cause = cancelled.iter().find(|cause| why.contains(&cause.xid[..XID_PREFIX])).expect(why);
-        let overlaps = cause.undecided.start < order.loading.end && order.loading.start < cause.undecided.end;
-        assert!(overlaps, "{order:?}\ncannot have loaded the version of\n{cause:?}");
-        failed += 1;
     }
-    println!(
-        "{kind:?}: of {} orders, {} are cancelled, {failed} fail, and {have_loaded_undone} have loaded an undone version",
-        orders.len(),
-        cancelled.len()
-    );
 }

@@ -16,6 +16,9 @@ pub(crate) struct Cluster {
     database: Database,
 }
 
+/// With this key, a read at `read_committed` still waits when a slow test comes to its decision.
+pub(crate) const PATIENT_READS: &str = "read_wait_ms = 600000";
+
 /// Creates the schema, and runs these statements in it. Returns the connection, which bypasses the proxy.
 pub(crate) async fn create_schema(database: &Database, definitions: &[&str]) -> Client {
     let (kind, port) = (database.kind(), database.port());
@@ -32,7 +35,7 @@ pub(crate) async fn create_schema(database: &Database, definitions: &[&str]) -> 
 impl Cluster {
     /// Also returns a direct connection.
     pub(crate) async fn start(kind: Kind, definitions: &[&str]) -> (Self, Client) {
-        Self::start_with(kind, definitions, "").await
+        Self::start_with(kind, definitions, PATIENT_READS).await
     }
 
     /// The same, with these further keys in the proxies' `[[database]]` section.
@@ -67,11 +70,6 @@ impl Cluster {
         holder
     }
 
-    pub(crate) fn restart_coordinator(&mut self) {
-        self.coordinator.kill9();
-        self.coordinator.restart().unwrap();
-    }
-
     pub(crate) fn restart_coordinator_with(&mut self, failpoints: &str) {
         self.coordinator.restart_with(failpoints).unwrap();
     }
@@ -83,18 +81,6 @@ impl Cluster {
             if status == "rolled_back" { Ok(()) } else { Err(status) }
         })
         .await;
-    }
-
-    /// The output of the command `atone` with these arguments.
-    pub(crate) fn command(&self, arguments: &[&str]) -> String {
-        let (code, output, error) = atone_tests::api::atone(&self.coordinator.url(), arguments).unwrap();
-        assert_eq!(code, 0, "{error}");
-        output
-    }
-
-    /// The value of one of the coordinator's counters.
-    pub(crate) fn metric(&self, name: &str) -> u64 {
-        self.coordinator.api().counter(name).unwrap()
     }
 
     /// Kills the coordinator, starts the work, and starts the coordinator again a moment later. Then it rolls the holder back.

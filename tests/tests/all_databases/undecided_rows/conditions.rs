@@ -1,4 +1,4 @@
-//! A statement waits for an undecided change if the row meets its condition before or after that change, and not otherwise.
+//! A statement waits for an undecided change unless the proxy can prove that the row fails its condition before and after it.
 //! Its answer and the tables must then be as on a direct connection that ran only the committed statements.
 
 use super::client::{Client, Variant};
@@ -115,7 +115,12 @@ const IN_ROUTINES: &[Case] = &[
     (MOVE, "CALL pay('A1')", NoWait),
     (INSERT, "CALL pay('A1')", NoWait),
 ];
-const IN_TRIGGERS_ON_MYSQL: &[Case] = &[(CANCEL, "INSERT INTO payment VALUES ('A1')", WaitsForUndo)];
+const IN_TRIGGERS: &[Case] = &[
+    (CANCEL, "INSERT INTO payment VALUES ('A1')", WaitsForUndo),
+    (CANCEL, "INSERT INTO payment VALUES ('A2'), ({'A1'})", WaitsForUndo),
+    (CANCEL, "INSERT INTO payment (nr) VALUES ({'A2'})", NoWait),
+    (DELETE, "INSERT INTO payment VALUES ('A1'), ('A3')", NoWait),
+];
 const UNPARSED_ON_POSTGRES: &[Case] = &[
     (
         CANCEL,
@@ -146,15 +151,16 @@ const UNPARSED_ON_POSTGRES: &[Case] = &[
 ];
 
 const WITHDRAW: &str = "DELETE FROM offer WHERE id = 1";
-/// The statements run in another time zone than the change.
+/// The proxy compares none of these types itself, so only a key rules the row out. The statements run in another time zone than the change.
 const TYPES: &[Case] = &[
     (WITHDRAW, "UPDATE offer SET n = 1 WHERE size = 'small'", WaitsForUndo),
-    (WITHDRAW, "UPDATE offer SET n = 1 WHERE size = 'big'", NoWait),
+    (WITHDRAW, "UPDATE offer SET n = 1 WHERE size = 'big'", WaitsForUndo),
     (WITHDRAW, "UPDATE offer SET n = 1 WHERE due = '2020-01-01 15:00:00'", WaitsForUndo),
-    (WITHDRAW, "UPDATE offer SET n = 1 WHERE due < '2020-01-01 14:00:00'", NoWait),
+    (WITHDRAW, "UPDATE offer SET n = 1 WHERE due < '2020-01-01 14:00:00'", WaitsForUndo),
     (WITHDRAW, "UPDATE offer SET n = 1 WHERE due < NOW()", WaitsForUndo),
     (WITHDRAW, "UPDATE offer SET n = 1 WHERE price = 1.5 AND rate = 0.1", WaitsForUndo),
-    (WITHDRAW, "UPDATE offer SET n = 1 WHERE price > 1.5", NoWait),
+    (WITHDRAW, "UPDATE offer SET n = 1 WHERE price > 1.5", WaitsForUndo),
+    (WITHDRAW, "UPDATE offer SET n = 1 WHERE price = 1.5 AND id > 1", NoWait),
 ];
 
 const READ_COMMITTED: &[Case] = &[
@@ -250,18 +256,23 @@ pub(crate) async fn routines_wait_for_hidden_rows(kind: Kind) {
     let procedures = [("pay", PAY_BILL), ("settle", "CALL pay(which)"), ("pay_job", &claim)]
         .map(|(name, body)| procedure(kind, name, body));
     let mut definitions = Vec::from_iter(procedures.iter().map(String::as_str));
-    if !kind.is_postgres() {
-        definitions.push("CREATE TABLE payment (nr VARCHAR(20))");
+    definitions.push("CREATE TABLE payment (nr VARCHAR(20))");
+    if kind.is_postgres() {
+        definitions.push("CREATE FUNCTION paid() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN CALL pay(NEW.nr); RETURN NULL; END $$");
+        definitions.push("CREATE TRIGGER paid AFTER INSERT ON payment FOR EACH ROW EXECUTE FUNCTION paid()");
+    } else {
         definitions.push("CREATE TRIGGER paid AFTER INSERT ON payment FOR EACH ROW CALL pay(NEW.nr)");
     }
     let (cluster, mut direct) = start(kind, &definitions).await;
-    let own = if kind.is_postgres() { UNPARSED_ON_POSTGRES } else { IN_TRIGGERS_ON_MYSQL };
+    let own = if kind.is_postgres() { UNPARSED_ON_POSTGRES } else { &[] };
     // In a global transaction, only PostgreSQL runs procedures, and only inside BEGIN … COMMIT.
     let adjust = |variant: Variant| Variant {
         global: variant.global && variant.block && kind.is_postgres(),
         ..variant
     };
-    check_variants(&cluster, &mut direct, &[IN_ROUTINES, own].concat(), None, adjust).await.assert_none();
+    check_variants(&cluster, &mut direct, &[IN_ROUTINES, IN_TRIGGERS, own].concat(), None, adjust)
+        .await
+        .assert_none();
 }
 
 pub(crate) async fn conditions_compare_as_in_the_session(kind: Kind) {

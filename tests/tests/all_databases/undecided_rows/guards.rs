@@ -3,6 +3,7 @@
 
 use super::client::Variant;
 use super::cluster::Cluster;
+use super::loads::fixture::IMPATIENT_READS;
 use super::{Failures, same};
 use atone_tests::servers::Kind;
 
@@ -18,7 +19,6 @@ const TABLES: [&str; 7] = [
 ];
 const ADD_ENTRY: &str = "INSERT INTO entry VALUES (1, 1, 'a')";
 const STORE_OTHER: &str = "INSERT INTO other VALUES (1)";
-/// A read of a whole table without its key makes no dependency, so only the guard protects it.
 const READ_ALL: &str = "SELECT account FROM entry";
 
 struct Case {
@@ -58,7 +58,7 @@ fn cases(kind: Kind) -> Vec<Case> {
 }
 
 pub(crate) async fn a_guarded_check_waits_for_the_decision(kind: Kind) {
-    let (cluster, mut direct) = Cluster::start(kind, &TABLES).await;
+    let (cluster, mut direct) = Cluster::start_with(kind, &TABLES, IMPATIENT_READS).await;
     let mut failures = Failures::default();
     for (number, Case { holder_guard, level, guard, waits }) in cases(kind).into_iter().enumerate() {
         for variant in Variant::of_case(number) {
@@ -74,7 +74,7 @@ pub(crate) async fn a_guarded_check_waits_for_the_decision(kind: Kind) {
             let case = async {
                 let (entries, waited) = cluster.beside(holder, false, check).await?;
                 same("it waited", waited, waits)?;
-                same("the entries that it saw", entries, u64::from(!waits))
+                same("the entries that it saw", entries, 0)
             };
             let checked = case.await;
             failures.record(
@@ -84,6 +84,38 @@ pub(crate) async fn a_guarded_check_waits_for_the_decision(kind: Kind) {
         }
     }
     failures.assert_none();
+}
+
+/// If the check went on, it would not see the holder's entry, which may still commit.
+pub(crate) async fn a_guard_that_stays_held_fails_its_check(kind: Kind) {
+    let (cluster, _) = Cluster::start_with(kind, &TABLES, IMPATIENT_READS).await;
+    let (timeout, deadlock) =
+        if kind.is_postgres() { ("error 55P03", "error 40P01") } else { ("error 1205", "error 1213") };
+    let lock_parent = ("SELECT 1", "SELECT id FROM account WHERE id = 1 FOR UPDATE");
+    let advisory = "SELECT pg_advisory_xact_lock(7)";
+    for (holder_guard, guard) in
+        [lock_parent].into_iter().chain(kind.is_postgres().then_some((advisory, advisory)))
+    {
+        let mut holder = cluster.holding(&format!("BEGIN | {holder_guard} | {ADD_ENTRY} | COMMIT")).await;
+        let mut impatient = cluster.client(Variant::default()).await;
+        impatient.set_lock_wait(100).await;
+        let error = impatient.transaction(guard).await.unwrap_err();
+        assert!(error.starts_with(timeout) && error.contains("is held by global transaction"), "{error}");
+
+        // The holder waits for a row of the checker, whose wait then closes a cycle.
+        let mut checker = cluster.holding(STORE_OTHER).await;
+        let check = async {
+            cluster.any_wait().await;
+            let checked = checker.transaction(guard).await;
+            checker.decide(false).await.unwrap();
+            checked
+        };
+        let (stored, checked) = tokio::join!(holder.run(STORE_OTHER), check);
+        stored.unwrap();
+        let error = checked.unwrap_err();
+        assert!(error.starts_with(deadlock), "{error}");
+        holder.decide(false).await.unwrap();
+    }
 }
 
 /// The coordinator's state has an undo a moment before the proxies hear of it. A check in that moment does not see the undone row.

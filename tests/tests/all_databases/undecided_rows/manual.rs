@@ -97,7 +97,7 @@ async fn run_page(kind: Kind, name: &str) -> usize {
 }
 
 pub(crate) async fn the_isolation_examples_work_as_written(kind: Kind) {
-    assert_eq!(run_page(kind, "isolation.md").await, 11);
+    assert_eq!(run_page(kind, "isolation.md").await, 10);
 }
 
 pub(crate) async fn the_schema_change_example_works_as_written(kind: Kind) {

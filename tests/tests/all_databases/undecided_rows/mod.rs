@@ -1,25 +1,28 @@
 //! A transaction that is rolled back leaves no trace in what others write, and nobody waits for rows that it does not need.
 //! The sessions use tags and the default lock wait. A test runs all its cases, and then lists those that failed.
 
+mod before_images;
 mod buyers;
 mod cascades;
 mod client;
 mod cluster;
+mod committed_reads;
 mod conditions;
 mod coordinator_waits;
-mod dependencies;
 mod failures;
 mod guards;
 mod jobs;
 mod leftovers;
+mod loads;
 mod manual;
 mod missed_rows;
 mod opaque_reads;
+mod plain_reads;
 mod queues;
 mod races;
-mod read_checked;
 mod round_trips;
 mod row_locks;
+mod schemas;
 mod traffic;
 mod unique_values;
 mod view;
@@ -30,22 +33,33 @@ use failures::{Checked, Failures, same};
 macro_rules! tests {
     ($(#[$tier:meta])* $server:ident: $kind:ident) => {
         tests!([$(#[$tier])*] $server: $kind,
+            before_images::a_read_sees_a_commit_that_comes_within_its_wait,
+            before_images::two_writers_read_each_others_rows_without_a_deadlock,
+            before_images::a_stale_read_does_not_overwrite_a_commit,
+            before_images::a_stale_read_fails_a_save_on_another_connection_of_its_transaction,
+            before_images::a_failed_wait_says_why_images_did_not_serve,
+            before_images::a_view_is_expanded_for_an_account_that_may_read_its_tables,
+            before_images::a_read_with_a_function_of_its_server_uses_images,
+            before_images::a_temporary_table_gets_no_image_of_its_namesake,
+            committed_reads::stored_code_reads_only_committed_rows,
+            committed_reads::a_transaction_that_has_written_reads_from_images,
+            committed_reads::a_result_of_any_size_is_returned,
+            committed_reads::a_cleared_read_streams,
+            committed_reads::a_cleared_read_takes_one_round_trip,
+            committed_reads::reads_go_on_without_a_coordinator,
             conditions::statements_wait_for_hidden_rows,
             conditions::conditions_compare_as_in_the_session,
             conditions::routines_wait_for_hidden_rows,
             conditions::a_routine_does_not_miss_a_row_that_is_hidden_while_it_runs,
             conditions::read_committed_waits_by_row,
-            dependencies::a_commit_follows_the_decision_of_the_rows_that_it_has_read,
-            dependencies::other_rows_and_columns_make_no_dependency,
-            dependencies::a_reader_of_an_undone_row_commits_no_local_transaction,
-            dependencies::a_later_read_of_an_old_snapshot_depends_too,
-            dependencies::a_save_depends_on_the_load_of_its_row,
-            dependencies::read_uncommitted_makes_no_dependency,
-            dependencies::a_dependency_is_shown_and_outlasts_a_restart,
-            dependencies::commits_in_a_cycle_go_on_and_are_counted,
-            buyers::rollbacks_do_not_cascade_among_buyers,
-            opaque_reads::a_save_depends_on_an_opaque_autocommit_read,
-            opaque_reads::an_opaque_read_depends_on_the_writers_of_its_tables,
+            plain_reads::a_read_follows_the_decision_of_its_rows,
+            plain_reads::other_rows_and_columns_cause_no_wait,
+            plain_reads::an_old_snapshot_does_not_show_an_undone_change,
+            plain_reads::a_session_chooses_its_level,
+            plain_reads::a_tagged_read_sees_its_own_branches_and_joins_nothing,
+            buyers::rollbacks_fail_no_other_buyer,
+            opaque_reads::an_opaque_read_waits_for_the_writers_of_its_tables,
+            guards::a_guard_that_stays_held_fails_its_check,
             manual::the_isolation_examples_work_as_written,
             manual::the_schema_change_example_works_as_written,
             guards::a_guarded_check_waits_for_the_decision,
@@ -62,7 +76,7 @@ macro_rules! tests {
             jobs::cleaners_pass_steady_orders,
             jobs::deliveries_stay_in_turn,
             jobs::sorted_upserts_wait_for_each_other,
-            round_trips::only_a_change_of_the_conditions_columns_costs_a_round_trip,
+            round_trips::a_proof_costs_no_round_trip,
             row_locks::a_commit_locks_no_other_rows,
             row_locks::a_row_that_the_server_leaves_free_can_be_written
         );

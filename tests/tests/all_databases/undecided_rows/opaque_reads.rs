@@ -1,4 +1,4 @@
-//! A read whose condition the proxy cannot evaluate depends on every undecided writer of the tables that it names.
+//! A read whose condition the proxy cannot evaluate waits for every undecided writer of the tables that it names.
 
 use super::cluster::Cluster;
 use super::{Failures, same};
@@ -55,9 +55,8 @@ async fn first_error(cluster: &Cluster, statements: &[&[u8]]) -> Option<String> 
     None
 }
 
-pub(crate) async fn an_opaque_read_depends_on_the_writers_of_its_tables(kind: Kind) {
+pub(crate) async fn an_opaque_read_waits_for_the_writers_of_its_tables(kind: Kind) {
     let (cluster, _direct) = Cluster::start(kind, &TABLES).await;
-    let undone_read = if kind.is_postgres() { "40001" } else { "1213" };
     let mut failures = Failures::default();
     for (table, charset, read) in reads(kind) {
         let set_names = format!("SET NAMES '{charset}'");
@@ -67,45 +66,16 @@ pub(crate) async fn an_opaque_read_depends_on_the_writers_of_its_tables(kind: Ki
             let reader = async { Ok(first_error(&cluster, &script).await) };
             let ended = cluster.beside(holder, commits, reader).await.unwrap();
 
-            let waits = written == table;
-            let error = (waits && !commits).then(|| undone_read.to_owned());
+            // With other than ASCII in another encoding, a read may concern any table, and cannot be repeated in its snapshot.
+            let (error, waited) = ended;
+            let is_legible = read.is_ascii();
+            let may_fail = !is_legible && !commits && waited && !kind.is_postgres();
             let case = format!("{}; {written}; commits: {commits}", read.escape_ascii());
-            failures.record(case, same("the error, and whether it waited", ended, (error, waits)));
+            let is_right = (waited == (written == table) || waited && !is_legible)
+                && error.as_deref().is_none_or(|code| may_fail && code == "1213");
+            failures
+                .record(format!("{case}: {error:?}, waited: {waited}"), same("it is right", is_right, true));
         }
-    }
-    failures.assert_none();
-}
-
-/// An ORM loads a row in autocommit, and saves the value that it has read.
-pub(crate) async fn a_save_depends_on_an_opaque_autocommit_read(kind: Kind) {
-    let (cluster, _direct) = Cluster::start(kind, &TABLES).await;
-    let undone_read = if kind.is_postgres() { "40001" } else { "1213" };
-    let mut failures = Failures::default();
-    for (_, charset, read) in reads(kind).into_iter().filter(|(table, ..)| *table == "sale") {
-        let set_names = format!("SET NAMES '{charset}'");
-        let script = [set_names.as_bytes(), read, b"UPDATE sale SET paid = 1 WHERE id = 1"];
-        for (written, commits) in [("sale", false), ("sale", true), ("other", false)] {
-            let holder = cluster.holding(&format!("UPDATE {written} SET paid = paid + 1 WHERE id = 1")).await;
-            let saver = async { Ok(first_error(&cluster, &script).await) };
-            let ended = cluster.beside(holder, commits, saver).await.unwrap();
-
-            let waits = written == "sale";
-            let error = (waits && !commits).then(|| undone_read.to_owned());
-            let case = format!("{}; {written}; commits: {commits}", read.escape_ascii());
-            failures.record(case, same("the error, and whether it waited", ended, (error, waits)));
-        }
-    }
-
-    // Only the UPDATE is opaque, and the read is known to have met no undecided row.
-    let script: [&[u8]; 2] = [
-        b"SELECT paid FROM sale WHERE id = 2",
-        b"UPDATE /*!40001 LOW_PRIORITY */ sale SET paid = 1 WHERE id = 2",
-    ];
-    if !kind.is_postgres() {
-        let holder = cluster.holding("UPDATE sale SET paid = paid + 1 WHERE id = 1").await;
-        let saver = async { Ok(first_error(&cluster, &script).await) };
-        let (error, _) = cluster.beside(holder, false, saver).await.unwrap();
-        failures.record("another row", same("the error", error, None));
     }
     failures.assert_none();
 }

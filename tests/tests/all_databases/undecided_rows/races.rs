@@ -113,8 +113,9 @@ async fn a_pooled_connection_does_not_inherit_the_waits_for_its_last_transaction
             tokio::time::sleep(Duration::from_millis(500)).await;
             run(&mut other, "COMMIT").await
         };
-        let payment = "UPDATE t SET v = v + 1 WHERE id = 1; COMMIT; SELECT v FROM t WHERE id = 1";
-        tokio::join!(run(&mut reused, payment), release).0
+        let payment = "UPDATE t SET v = v + 1 WHERE id = 1; COMMIT";
+        tokio::join!(run(&mut reused, payment), release);
+        run(&mut shop.direct().await, "SELECT v FROM t WHERE id = 1").await
     };
     let (status, value) = tokio::join!(run(&mut inserter, &rollback), pay);
     assert_eq!((&*status, &*value), ("rolled_back", "11"));

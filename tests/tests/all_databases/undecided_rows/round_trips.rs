@@ -16,17 +16,16 @@ const WRITES: [&str; 4] = [
     "UPDATE t SET n = n + 1 WHERE state = 1",
     "UPDATE t SET n = n + 1 WHERE state < 2",
 ];
-/// Undecided changes of other rows, and how many queries each adds to each of the writes. The proxy tests an equality of
-/// integers itself.
-const CHANGES: [(&str, [usize; 4]); 3] = [
-    ("UPDATE t SET n = 7 WHERE id = 3", [0, 0, 0, 0]),
-    ("INSERT INTO t VALUES (4, 4, 4, 0)", [0, 0, 0, 0]),
-    ("UPDATE t SET state = 7 WHERE id = 3", [0, 0, 0, 1]),
+/// Undecided changes of other rows. The proxy itself proves that they do not concern the writes.
+const CHANGES: [&str; 3] = [
+    "UPDATE t SET n = 7 WHERE id = 3",
+    "INSERT INTO t VALUES (4, 4, 4, 0)",
+    "UPDATE t SET state = 7 WHERE id = 3",
 ];
 /// Background queries can only raise a count, so the lowest of several is exact.
 const RUNS: usize = 15;
 
-pub(crate) async fn only_a_change_of_the_conditions_columns_costs_a_round_trip(kind: Kind) {
+pub(crate) async fn a_proof_costs_no_round_trip(kind: Kind) {
     let database = Database::lease(kind).unwrap();
     create_schema(&database, &TABLE).await;
     let (counter, coordinator) =
@@ -51,10 +50,10 @@ pub(crate) async fn only_a_change_of_the_conditions_columns_costs_a_round_trip(k
     // The second write needs one query more than the first, for its primary key.
     let per_query = alone[1] - alone[0];
     assert!((1..=2).contains(&per_query), "{alone:?}");
-    for (change, added) in CHANGES {
+    for change in CHANGES {
         holder.begin_global().await;
         holder.run(change).await.unwrap();
-        assert_eq!(measure().await, [0, 1, 2, 3].map(|at| alone[at] + added[at] * per_query), "{change}");
+        assert_eq!(measure().await, alone, "{change}");
         holder.decide(false).await.unwrap();
     }
 }

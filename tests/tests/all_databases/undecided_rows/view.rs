@@ -56,7 +56,7 @@ async fn a_claim_skips_all_undecided_jobs_at_once_on_mariadb() {
         async || -> u64 { direct.must("SHOW GLOBAL STATUS LIKE 'Questions'").await[0][1].parse().unwrap() };
     let claim = "SELECT id FROM stock ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED";
     // After another statement, the claim cannot give its row locks back.
-    for script in [claim.to_owned(), format!("SELECT 1 FROM stock LIMIT 1 | {claim}")] {
+    for script in [claim.to_owned(), format!("SELECT 1 FROM stock WHERE id = 9000 | {claim}")] {
         let mut worker = cluster.client(Variant::default()).await;
         let before = statements().await;
         assert_eq!(worker.transaction(&script).await.unwrap().rows, [["9000"]]);

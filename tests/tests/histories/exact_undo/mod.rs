@@ -3,11 +3,13 @@
 //! Each write runs directly and in a global transaction. It is refused with nothing changed, or it stores the same values and is
 //! then undone exactly. `atone check` must have named each trigger that causes a refusal, and supported forms must be accepted.
 //!
-//! `expressions` does the same for a table's own expressions, cascades and copying triggers, and on PostgreSQL too.
+//! `expressions` does the same for a table's own expressions, cascades and copying triggers, and on PostgreSQL too. `catalog`
+//! takes its types and options from the server, and so also finds what no list here has.
 //!
 //! One seed gives one batch of tables. `ATONE_UNDO_WRITES` sets the number of writes per server, and `ATONE_UNDO_FROM` the first
 //! seed. `ATONE_UNDO_RELEASE` names a directory with other programs to test.
 
+mod catalog;
 mod check;
 mod expressions;
 mod fixture;

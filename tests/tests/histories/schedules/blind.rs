@@ -3,24 +3,31 @@
 
 use super::executor::Route;
 use super::fixture::Fixture;
-use super::schedule::{Reads, Schedule, Step};
+use super::schedule::{Scope, Step};
+use super::trace::{Answer, Event, Trace};
 use super::{generate, oracle, seeds};
 use atone_tests::servers::atone::Outline;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::{Database, Kind, Proxy};
 use atone_tests::{tier, wait};
 
+/// Refusals change no row, so the comparison alone would pass if all writes were refused.
+const MIN_COMMITTED_PERCENT: usize = 50;
+
 async fn committed_transactions_equal_those_of_one_database(database: Database) {
     let _programs = crate::programs(Profile::Debug).await;
     let mut fixture =
         Fixture::on(database, Profile::Debug, 1, Outline::Blind).await.expect("the servers start");
-    fixture.set_lock_wait(wait::SHORT_LOCK_WAIT_MS).await;
+    fixture.lock_wait_ms = wait::SHORT_LOCK_WAIT_MS;
     let kind = fixture.kind;
     let mut failed = Vec::new();
+    let mut planned = 0;
+    let mut committed = 0;
     for seed in seeds(tier::pick(5, 100)) {
-        for schedule in [generate::mixed(kind, seed), generate::undecided(kind, seed)].map(with_waiting_reads)
-        {
+        for schedule in [generate::mixed(kind, seed), generate::undecided(kind, seed)] {
             let trace = fixture.run(Route::Proxy, &schedule, schedule.steps.clone()).await;
+            planned += schedule.steps.iter().filter(|step| is_write_to_commit(step)).count();
+            committed += committed_writes(&trace);
             if let Err(detail) = oracle::judge_rows(&mut fixture, &schedule, &trace).await {
                 let preamble = schedule.preamble();
                 println!(
@@ -31,16 +38,28 @@ async fn committed_transactions_equal_those_of_one_database(database: Database) 
         }
     }
     assert!(failed.is_empty(), "{kind:?}: the seeds {failed:?} fail");
+    println!("{kind:?}: {committed} of {planned} writes have committed");
+    assert!(
+        committed * 100 >= planned * MIN_COMMITTED_PERCENT,
+        "{kind:?}: only {committed} of {planned} writes have committed"
+    );
     assert_blind(&fixture.proxies, kind);
 }
 
-/// Runs a schedule with plain reads at `read_committed`. At `read_checked`, its global commits would wait for dependencies, and the
-/// executor starts no step beside such a wait. The schedules of `stored_reads` cover that level.
-fn with_waiting_reads(schedule: Schedule) -> Schedule {
-    let is_plain_read =
-        |step: &Step| step.statement().is_some_and(|statement| statement.reads == Reads::Plain);
-    let read_committed = schedule.read_committed || schedule.steps.iter().any(is_plain_read);
-    Schedule { read_committed, ..schedule }
+/// Whether the step is a write in a transaction that the schedule does not roll back globally.
+fn is_write_to_commit(step: &Step) -> bool {
+    let writes = step.statement().is_some_and(|statement| !statement.template.starts_with("SELECT"));
+    writes && step.transaction.scope != Scope::GlobalRollback
+}
+
+/// How many writes have succeeded in transactions that have committed.
+fn committed_writes(trace: &Trace) -> usize {
+    let has_committed = |event: &&Event| {
+        is_write_to_commit(&event.step)
+            && matches!(event.answer, Answer::Done { .. })
+            && !trace.is_undone(event.number())
+    };
+    trace.events.iter().filter(has_committed).count()
 }
 
 /// A proxy that is not blind can read all statements of the schedules, and so counts none.

@@ -18,8 +18,6 @@ pub(crate) struct Client {
     /// The server's id of the connection.
     pub id: u64,
     level: &'static str,
-    /// `None` while the session has the proxy's default.
-    read_committed: Option<bool>,
     lock_wait_ms: u32,
 }
 
@@ -30,7 +28,7 @@ impl Client {
             2 => Session::open(kind, port, schema).await?,
             _ => Session::open_like_driver(kind, port, schema).await?,
         };
-        let mut client = Self { session, id: 0, level: "", read_committed: None, lock_wait_ms: 0 };
+        let mut client = Self { session, id: 0, level: "", lock_wait_ms: 0 };
         let id = if kind.is_postgres() { "SELECT pg_backend_pid()" } else { "SELECT CONNECTION_ID()" };
         client.id = client.must(id).await[0][0].parse().expect("an id is a number");
         client.set_lock_wait(LONG_LOCK_WAIT_MS).await;
@@ -57,16 +55,13 @@ impl Client {
         }
     }
 
-    /// Sets Atone's isolation of reads, to `read_committed` or `read_uncommitted`. At the default, `read_checked`, a write would
-    /// depend on the loads of an earlier schedule on the same connection.
-    pub(crate) async fn set_read_committed(&mut self, on: bool) {
-        if self.read_committed.replace(on) != Some(on) {
-            let setting = match self.session {
-                Session::MySql(_) => "@atone_isolation",
-                Session::Postgres(_) => "atone.isolation",
-            };
-            self.must(&format!("SET {setting} = 'read_{}committed'", if on { "" } else { "un" })).await;
-        }
+    /// Sets Atone's isolation of plain reads.
+    pub(crate) async fn set_isolation(&mut self, isolation: &str) {
+        let setting = match self.session {
+            Session::MySql(_) => "@atone_isolation",
+            Session::Postgres(_) => "atone.isolation",
+        };
+        self.must(&format!("SET {setting} = '{isolation}'")).await;
     }
 
     /// Runs a statement that may not fail.

@@ -2,6 +2,7 @@
 
 use super::client::Client;
 use super::coordinators::Coordinators;
+use super::holds::Holds;
 use super::lock_views::LockViews;
 use super::schedule::{Action, Fault, Schedule, Scope, Statement, Step};
 use super::trace::{Answer, Claim, Event, Trace};
@@ -31,6 +32,7 @@ pub(crate) struct Executor<'a> {
     views: &'a mut LockViews,
     coordinators: &'a mut Coordinators,
     fault: Option<Fault>,
+    holds: Holds<'a>,
     /// The table from which claims take rows.
     jobs: &'static str,
     queue: Vec<Step>,
@@ -49,13 +51,28 @@ impl<'a> Executor<'a> {
         clients: &'a mut [Option<Client>],
         views: &'a mut LockViews,
         coordinators: &'a mut Coordinators,
+        holds: Holds<'a>,
         schedule: &Schedule,
         queue: Vec<Step>,
     ) -> Self {
         let (tasks, running, xids, trace) = Default::default();
         let jobs = schedule.tables[0];
         let fault = schedule.fault.filter(|_| route == Route::Proxy);
-        Self { route, clients, views, coordinators, fault, jobs, queue, tasks, running, xids, tick: 0, trace }
+        Self {
+            route,
+            clients,
+            views,
+            coordinators,
+            fault,
+            holds,
+            jobs,
+            queue,
+            tasks,
+            running,
+            xids,
+            tick: 0,
+            trace,
+        }
     }
 
     pub(crate) async fn run(mut self) -> Result<Trace> {
@@ -103,6 +120,7 @@ impl<'a> Executor<'a> {
         });
         let meets_only_holds = claim.as_ref().is_some_and(|claim| claim.held.is_some());
         self.tick += 1;
+        self.holds.begin(step.id);
         if let Some(fault) = self.fault.take_if(|fault| fault.step == step.id) {
             self.coordinators.elect(fault.election);
             self.trace.election = Some((self.tick, fault.election));
@@ -158,6 +176,10 @@ impl<'a> Executor<'a> {
     async fn settle(&mut self, earliest: Instant) -> Result<()> {
         let (deadline, mut pause) = (Deadline::new(), POLL_INTERVALS.0);
         while !deadline.is_over() {
+            if self.holds.are_active() {
+                let stopped = self.stopped_steps().await;
+                self.holds.release_due(&stopped);
+            }
             match tokio::time::timeout(pause, self.tasks.join_next()).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(ended)) => {
@@ -169,6 +191,7 @@ impl<'a> Executor<'a> {
                     }
                     self.finish(client, event);
                 }
+                Err(_) if self.holds.are_active() => {}
                 Err(_) if Instant::now() >= earliest && self.next().is_some() && self.all_wait().await => {
                     return Ok(());
                 }
@@ -177,6 +200,14 @@ impl<'a> Executor<'a> {
         }
         let running: Vec<_> = self.running.values().map(|step| self.statement(step).text()).collect();
         Err(Failure::new(format!("{}these steps do not end: {running:?}", self.trace)))
+    }
+
+    /// The ids of the steps that have ended, or wait for a lock in the database.
+    async fn stopped_steps(&mut self) -> Vec<usize> {
+        let waiting = self.views.in_database().await;
+        let waiters = waiting.iter().filter_map(|connection| self.running.get(connection));
+        let ended = self.trace.events.iter().map(|event| &event.step);
+        waiters.chain(ended).map(|step| step.id).collect()
     }
 
     fn finish(&mut self, client: Client, event: Event) {
@@ -198,7 +229,12 @@ impl<'a> Executor<'a> {
         let mut global = None;
         self.running.iter().all(|(id, step)| {
             if step.action == Action::Decide {
-                return undo_waits && step.transaction.scope == Scope::GlobalRollback;
+                return match step.transaction.scope {
+                    Scope::GlobalRollback => undo_waits,
+                    Scope::GlobalCommit | Scope::Local => {
+                        LockViews::commit_waits(self.coordinators, &self.xids[&step.transaction.number])
+                    }
+                };
             }
             waiting.contains(id)
                 || self.route == Route::Proxy

@@ -1,8 +1,9 @@
-//! One database with its own coordinators and two proxies. All schedules reuse its tables and connections.
+//! One database with its own coordinators and two proxies. All schedules reuse its tables and its direct connections.
 
-use super::client::Client;
+use super::client::{Client, LONG_LOCK_WAIT_MS};
 use super::coordinators::Coordinators;
 use super::executor::{Executor, Route};
+use super::holds::{Hold, Holds};
 use super::lock_views::LockViews;
 use super::schedule::{MAX_SESSIONS, Schedule, Step, TABLES, definition};
 use super::trace::Trace;
@@ -18,12 +19,17 @@ pub(crate) const SCHEMA: &str = "shop_schedules";
 
 pub(crate) struct Fixture {
     pub kind: Kind,
-    proxied: Vec<Option<Client>>,
+    /// The lock wait of the sessions that use a proxy.
+    pub lock_wait_ms: u32,
+    /// Atone's isolation level for those sessions, if it is not the default.
+    pub isolation: Option<&'static str>,
     direct: Vec<Option<Client>>,
     /// Fills and reads the tables, directly.
     owner: Client,
     views: LockViews,
     pub proxies: [Proxy; 2],
+    /// What orders the races in each run through the proxies.
+    holds: Vec<Hold>,
     coordinators: Coordinators,
     _database: Database,
 }
@@ -58,22 +64,52 @@ impl Fixture {
             .enlist(&TABLES)
             .await
             .expect("the tables are enlisted");
-        let (mut proxied, mut direct) = (Vec::new(), Vec::new());
+        let mut direct = Vec::new();
         for number in 0..MAX_SESSIONS {
-            // Only the last session uses the second proxy.
-            let proxy = &proxies[usize::from(number == MAX_SESSIONS - 1)];
-            proxied.push(Some(Client::open(kind, proxy.port(kind), SCHEMA, number).await?));
             direct.push(Some(Client::open(kind, port, SCHEMA, number).await?));
         }
         let views = LockViews::open(kind, port, SCHEMA).await?;
-        Ok(Self { kind, proxied, direct, owner, views, proxies, coordinators, _database: database })
+        let lock_wait_ms = LONG_LOCK_WAIT_MS;
+        Ok(Self {
+            kind,
+            lock_wait_ms,
+            isolation: None,
+            direct,
+            owner,
+            views,
+            proxies,
+            holds: Vec::new(),
+            coordinators,
+            _database: database,
+        })
     }
 
-    /// Sets the lock wait of the sessions that use a proxy.
-    pub(crate) async fn set_lock_wait(&mut self, milliseconds: u32) {
-        for client in self.proxied.iter_mut().flatten() {
-            client.set_lock_wait(milliseconds).await;
+    /// Gives the next runs these holds, and restarts their proxies with the failpoints.
+    pub(crate) fn set_holds(&mut self, holds: Vec<Hold>) -> Result<()> {
+        for hold in &holds {
+            // After a kill, the first global write would wait for the old leases.
+            self.proxies[hold.proxy].stop()?;
+            self.proxies[hold.proxy].restart_with_hold_at(hold.failpoint)?;
         }
+        self.holds = holds;
+        Ok(())
+    }
+
+    /// Opens new sessions through the proxies. On a connection of an earlier run, a write would depend on the rows loaded
+    /// in that run.
+    async fn open_proxied(&self, count: usize) -> Vec<Option<Client>> {
+        let mut clients = Vec::new();
+        for number in 0..count {
+            // Only the last session uses the second proxy.
+            let port = self.proxies[usize::from(number == MAX_SESSIONS - 1)].port(self.kind);
+            let mut client = Client::open(self.kind, port, SCHEMA, number).await.expect("the proxy accepts");
+            client.set_lock_wait(self.lock_wait_ms).await;
+            if let Some(isolation) = self.isolation {
+                client.set_isolation(isolation).await;
+            }
+            clients.push(Some(client));
+        }
+        clients
     }
 
     /// Resets the tables and sessions as the schedule says, and runs these steps.
@@ -81,17 +117,23 @@ impl Fixture {
         for sql in schedule.tables.map(|table| format!("DELETE FROM {table}")).iter().chain(&schedule.setup) {
             self.owner.must(sql).await;
         }
+        let mut proxied;
         let clients = match route {
-            Route::Proxy => &mut self.proxied,
+            Route::Proxy => {
+                proxied = self.open_proxied(schedule.levels.len()).await;
+                &mut proxied
+            }
             Route::Direct => &mut self.direct,
         };
         for (client, level) in clients.iter_mut().flatten().zip(&schedule.levels) {
             client.set_level(level).await;
-            client.set_read_committed(route == Route::Proxy && schedule.read_committed).await;
         }
-        let run = Executor::new(route, clients, &mut self.views, &mut self.coordinators, schedule, steps)
-            .run()
-            .await;
+        let planned = if route == Route::Proxy { self.holds.clone() } else { Vec::new() };
+        let holds = Holds::new(&mut self.proxies, planned);
+        let run =
+            Executor::new(route, clients, &mut self.views, &mut self.coordinators, holds, schedule, steps)
+                .run()
+                .await;
         self.coordinators.recover();
         let mut trace = run.unwrap_or_else(|error| panic!("{}\n{error}", schedule.preamble()));
         for table in schedule.tables {

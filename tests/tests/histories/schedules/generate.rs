@@ -37,17 +37,7 @@ pub(crate) fn mixed(kind: Kind, seed: u64) -> Schedule {
         steps.push(Step { id: steps.len(), transaction, action });
         scripts.retain(|script| !script.is_empty());
     }
-    finish(Schedule {
-        kind,
-        seed,
-        fault: None,
-        strict,
-        read_committed: false,
-        tables: generator.tables,
-        setup,
-        levels,
-        steps,
-    })
+    Schedule { kind, seed, fault: None, strict, tables: generator.tables, setup, levels, steps }
 }
 
 /// Two to four transactions, each in its own session, that stay undecided across each other's steps. The first is global,
@@ -114,30 +104,7 @@ fn interleave(generator: &mut Generator, seed: u64, setup: Vec<String>) -> Sched
     let steps =
         order.into_iter().enumerate().map(|(id, (transaction, action))| Step { id, transaction, action });
     let (tables, steps) = (generator.tables, steps.collect());
-    finish(Schedule {
-        kind,
-        seed,
-        fault: None,
-        strict: true,
-        read_committed: false,
-        tables,
-        setup,
-        levels,
-        steps,
-    })
-}
-
-/// What a write only reads is exact only at `read_committed`, so that is set where a branch may be undone. The plain reads
-/// are then left out, because they fail at that level if they cannot be repeated.
-fn finish(mut schedule: Schedule) -> Schedule {
-    let reads = |step: &Step, reads| step.statement().is_some_and(|statement| statement.reads == reads);
-    let undoes =
-        schedule.strict || schedule.steps.iter().any(|step| step.transaction.scope == Scope::GlobalRollback);
-    if undoes && schedule.steps.iter().any(|step| reads(step, Reads::Source)) {
-        schedule.read_committed = true;
-        schedule.steps.retain(|step| !reads(step, Reads::Plain));
-    }
-    schedule
+    Schedule { kind, seed, fault: None, strict: true, tables, setup, levels, steps }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -342,13 +309,7 @@ impl Generator {
         let form = self.pick(forms);
         let usual = self.theme == Theme::Undecided || self.rng.random_bool(0.85);
         let target = usize::from(form.contains("{o}") == usual);
-        let reads = if READS.contains(&form) {
-            Reads::Plain
-        } else if statements::has_source(form) {
-            Reads::Source
-        } else {
-            Reads::Locked
-        };
+        let reads = if READS.contains(&form) { Reads::Plain } else { Reads::Locked };
         Action::Run(Statement {
             template: self.expand(form, target),
             prepared: self.rng.random_ratio(2, 5),

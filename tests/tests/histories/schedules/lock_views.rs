@@ -65,6 +65,13 @@ impl LockViews {
         waiting.filter_map(|text| text.split_once(" thread id ")?.1.split_once(',')?.0.parse().ok()).collect()
     }
 
+    /// Whether the commit of this global transaction waits for the writers of rows that it has read.
+    pub(crate) fn commit_waits(coordinators: &Coordinators, xid: &str) -> bool {
+        let Some(body) = coordinators.get("/v1/waits") else { return false };
+        let waits = body["waits"].as_array().expect("the waits are a list");
+        waits.iter().any(|wait| wait["kind"] == "commit" && wait["xid"] == xid)
+    }
+
     /// During an election there are none, so the next step starts only once there is a leader, or no step needs one.
     pub(crate) fn at_coordinator(coordinators: &Coordinators) -> Vec<u64> {
         let Some(body) = coordinators.get("/v1/waits") else { return Vec::new() };

@@ -18,6 +18,7 @@ mod executor;
 mod fixture;
 mod generate;
 mod halves;
+mod holds;
 mod lock_views;
 mod oracle;
 mod replay;
@@ -42,8 +43,10 @@ const MAX_SHRUNK: u64 = 3;
 const MAX_REFUSED_PERCENT: u64 = 5;
 const MAX_RACED_PERCENT: u64 = 1;
 const MAX_UNRESERVED_PERCENT: u64 = 1;
-/// A shorter run is too small a sample for a percentage. It gets the allowance of this many schedules.
-const MIN_SAMPLE: u64 = 100;
+/// The seeds of the extended tier end here. Up to this seed, exactly the schedules in [`REFUSED_SEEDS`] are refused.
+const LAST_LISTED_SEED: u64 = 24;
+/// For a generator and a server: the seeds with a refusal. All others have none.
+const REFUSED_SEEDS: &[(&str, Kind, &[u64])] = &[];
 
 fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -96,6 +99,7 @@ async fn check_seeds(
         match verdict {
             ReplayVerdict::Equal | ReplayVerdict::EqualSerially | ReplayVerdict::Conflict => {}
             ReplayVerdict::Cycle
+            | ReplayVerdict::UndoneRead
             | ReplayVerdict::OldSnapshot
             | ReplayVerdict::UnreservedValue
             | ReplayVerdict::Raced => {
@@ -117,13 +121,13 @@ async fn check_seeds(
     outcomes
 }
 
-async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
+async fn run(kind: Kind, generator: &str, generate: fn(Kind, u64) -> Schedule) {
     let _programs = crate::programs(Profile::Debug).await;
     let outcomes = if generate(kind, 1).fault.is_some() {
         let check = async |seeds| check_seeds(kind, generate, seeds).await;
         halves::run(seeds(tier::pick(8, 1000)), check).into_iter().flatten().collect()
     } else {
-        check_seeds(kind, generate, seeds(tier::pick(24, 1000))).await
+        check_seeds(kind, generate, seeds(tier::pick(LAST_LISTED_SEED, 1000))).await
     };
 
     let count = outcomes.len() as u64;
@@ -136,15 +140,37 @@ async fn run(kind: Kind, generate: fn(Kind, u64) -> Schedule) {
     }
     println!("{kind:?}: {count} schedules, {waited} with a lock wait: {totals:?}");
     assert!(failed.is_empty(), "{kind:?}: {} of {count} schedules fail: seeds {failed:?}", failed.len());
-    for (name, percent) in [
-        ("refused", MAX_REFUSED_PERCENT),
-        ("raced", MAX_RACED_PERCENT),
-        ("unreserved value", MAX_UNRESERVED_PERCENT),
-    ] {
+    check_refusals(kind, generator, &outcomes);
+    for (name, percent) in [("raced", MAX_RACED_PERCENT), ("unreserved value", MAX_UNRESERVED_PERCENT)] {
         let total = totals.get(name).copied().unwrap_or(0);
-        assert!(total * 100 <= percent * count.max(MIN_SAMPLE), "{kind:?}: {total} of {count} {name}");
+        assert!(total <= (count * percent).div_ceil(100), "{kind:?}: {total} of {count} {name}");
     }
     assert!(waited >= count / 10, "{kind:?}: too few lock waits for a meaningful check");
+}
+
+/// Compares the first seeds with their list. Of the later ones, only a small share may be refused.
+fn check_refusals(kind: Kind, generator: &str, outcomes: &[Outcome]) {
+    let (first, later): (Vec<_>, Vec<_>) =
+        outcomes.iter().partition(|outcome| outcome.seed <= LAST_LISTED_SEED);
+    let refused_among = |outcomes: &[&Outcome]| -> Vec<u64> {
+        outcomes.iter().filter(|outcome| outcome.verdict == "refused").map(|outcome| outcome.seed).collect()
+    };
+
+    let is_listed = |seed: &u64| {
+        REFUSED_SEEDS
+            .iter()
+            .any(|(name, server, seeds)| *name == generator && *server == kind && seeds.contains(seed))
+    };
+    let listed = Vec::from_iter(first.iter().map(|outcome| outcome.seed).filter(is_listed));
+    assert_eq!(refused_among(&first), listed, "{kind:?}: the refused seeds of {generator}");
+
+    let refused = refused_among(&later);
+    let allowed = (later.len() as u64 * MAX_REFUSED_PERCENT).div_ceil(100);
+    assert!(
+        refused.len() as u64 <= allowed,
+        "{kind:?}: of {} later seeds, {refused:?} are refused",
+        later.len()
+    );
 }
 
 /// One test per server, for the generator of this name.
@@ -155,24 +181,24 @@ macro_rules! tests {
 
             #[tokio::test]
             async fn mysql_9() {
-                run(Kind::MySql, generate::$generator).await;
+                run(Kind::MySql, stringify!($generator), generate::$generator).await;
             }
 
             #[tokio::test]
             #[ignore = "full tier"]
             async fn mariadb() {
-                run(Kind::Maria, generate::$generator).await;
+                run(Kind::Maria, stringify!($generator), generate::$generator).await;
             }
 
             #[tokio::test]
             async fn postgresql_15() {
-                run(Kind::Pg15, generate::$generator).await;
+                run(Kind::Pg15, stringify!($generator), generate::$generator).await;
             }
 
             #[tokio::test]
             #[ignore = "full tier"]
             async fn postgresql_18() {
-                run(Kind::Pg18, generate::$generator).await;
+                run(Kind::Pg18, stringify!($generator), generate::$generator).await;
             }
         }
     };
@@ -243,6 +269,28 @@ step: 7 t2 s1 Local | COMMIT";
     trace.tables.get_mut("c").expect("the table")[0][1] = "7".to_owned();
     let judged = oracle::judge(&mut fixture, &schedule, &trace).await;
     assert!(judged.is_err_and(|finding| finding.failure == Failure::Different));
+}
+
+/// The sessions run at the default level. A load waits briefly for the writer of its row, and returns what the undo has restored.
+#[tokio::test]
+async fn a_schedule_does_not_read_an_undone_change() {
+    const SCHEDULE: &str = "seed: 0
+table: c
+table: b
+setup: INSERT INTO c VALUES (1, 0, 0, NULL), (2, 0, 0, NULL)
+session: READ COMMITTED
+session: READ COMMITTED
+step: 0 t1 s0 GlobalRollback autocommit held Locked | UPDATE c SET n = 1, w = 1 WHERE id = 1
+step: 1 t2 s1 GlobalCommit autocommit Plain | SELECT id, n FROM c WHERE id = 1
+step: 2 t2 s1 GlobalCommit autocommit Locked | UPDATE c SET n = 1, w = 2 WHERE id = 2
+step: 3 t2 s1 GlobalCommit autocommit | decide
+step: 4 t1 s0 GlobalRollback autocommit held | decide";
+    let _programs = crate::programs(Profile::Debug).await;
+    let mut fixture = Fixture::start(Kind::Pg15, Profile::Debug, 1).await.expect("the servers start");
+    let (trace, verdict) = oracle::check(&mut fixture, &written::read(Kind::Pg15, SCHEDULE)).await;
+    let commit = trace.of(2).last().expect("the reader has steps");
+    assert!(commit.answer.is_value("committed") && trace.to_string().contains("; (1, 0)\n"), "{trace}");
+    assert!(matches!(verdict, ReplayVerdict::Equal), "{}:\n{trace}", verdict.name());
 }
 
 /// With this bug, statements do not wait for the rows that an undecided change hides. A replay must differ.

@@ -25,6 +25,8 @@ pub(crate) enum ReplayVerdict {
     Conflict,
     /// Equal but for the victim of a cycle that only global locks or an undo close.
     Cycle,
+    /// Equal but for a transaction that failed because its session had read a change that was then undone.
+    UndoneRead,
     /// Equal but for a serialization failure on PostgreSQL, whose snapshot had fixed undecided rows.
     OldSnapshot,
     /// Equal but for a lock error on a value of an index with an expression or a condition, which nobody had reserved.
@@ -44,6 +46,7 @@ impl ReplayVerdict {
             Self::EqualSerially => "equal serially",
             Self::Conflict => "conflict as directly",
             Self::Cycle => "true cycle",
+            Self::UndoneRead => "undone read",
             Self::OldSnapshot => "old snapshot",
             Self::UnreservedValue => "unreserved value",
             Self::Refused(_) => "refused",
@@ -70,7 +73,7 @@ pub(crate) enum Failure {
 
 pub(crate) struct Finding {
     pub failure: Failure,
-    detail: String,
+    pub detail: String,
     racy: bool,
 }
 
@@ -112,6 +115,8 @@ pub(crate) async fn judge(
         let error = format!("{}: {}", refusal.sql, refusal.answer);
         verdict = if !refusal.answer.is_lock_error() {
             ReplayVerdict::Refused(error)
+        } else if follows_undone_read(trace, refusal) {
+            ReplayVerdict::UndoneRead
         } else if conflict {
             ReplayVerdict::Conflict
         } else if is_in_cycle(fixture.kind, trace, refusal) {
@@ -142,12 +147,19 @@ pub(crate) async fn judge_rows(
     find_replay(fixture, schedule, trace).await.map(drop).map_err(|finding| finding.detail)
 }
 
-/// Every decision succeeds, and takes effect.
+/// Every decision succeeds and takes effect, unless one of the documented causes refuses a commit.
 fn check_decisions(trace: &Trace) -> Result<(), String> {
-    for Event { step, answer, .. } in &trace.events {
+    for event in &trace.events {
+        let Event { step, answer, .. } = event;
         let number = step.transaction.number;
         let is_decided = answer.is_value("committed") || answer.is_value("rolled_back");
-        if step.action == Action::Decide && !is_decided && !is_refused_after_election(trace, step, answer) {
+        if step.action != Action::Decide || is_decided {
+            continue;
+        }
+        let has_cause = is_refused_after_election(trace, step, answer)
+            || follows_undone_read(trace, event)
+            || is_reader_in_cycle(trace, event);
+        if !has_cause {
             return Err(format!("-- The decision of transaction {number} failed.\n"));
         }
     }
@@ -316,7 +328,34 @@ fn has_met_unreserved_value(schedule: &Schedule, trace: &Trace, refusal: &Event)
         && overlaps_undone_branch(trace, refusal)
 }
 
-/// Whether it is a plain read that may show rows which were undone later, as the default isolation allows.
+/// The plain reads that the event's session has run before it. A save also depends on the reads of an earlier transaction.
+fn earlier_plain_reads<'a>(trace: &'a Trace, event: &'a Event) -> impl Iterator<Item = &'a Event> {
+    trace.events.iter().filter(|read| {
+        read.step.transaction.session == event.step.transaction.session
+            && read.start < event.start
+            && read.step.statement().is_some_and(|statement| statement.reads == Reads::Plain)
+    })
+}
+
+/// Whether it has the error of a reader whose writer has rolled back, and its session has read during such a change.
+fn follows_undone_read(trace: &Trace, event: &Event) -> bool {
+    event.answer.has_code(&["1213", "40001"])
+        && earlier_plain_reads(trace, event).any(|read| overlaps_undone_branch(trace, read))
+}
+
+/// Whether a reader's commit was the deadlock victim, while another global transaction was waiting.
+fn is_reader_in_cycle(trace: &Trace, commit: &Event) -> bool {
+    let is_waiting_writer = |other: &Event| {
+        other.number() != commit.number()
+            && other.step.transaction.scope != Scope::Local
+            && other.runs_at(commit.end)
+    };
+    commit.answer.has_code(&["1213", "40001", "40P01"])
+        && earlier_plain_reads(trace, commit).next().is_some()
+        && trace.events.iter().any(is_waiting_writer)
+}
+
+/// Whether it is a plain read beside rows that were undone later. A replay cannot place it, so `undecided::reads` and `ledger` check those.
 fn is_dirty_read(trace: &Trace, event: &Event) -> bool {
     event.step.statement().is_some_and(|statement| statement.reads == Reads::Plain)
         && overlaps_undone_branch(trace, event)

@@ -56,8 +56,6 @@ pub(crate) struct Schedule {
     pub fault: Option<Fault>,
     /// A lock error needs a cause: the same error in one database, or a true cycle.
     pub strict: bool,
-    /// Its sessions set Atone's isolation to `read_committed`, which covers what a statement only reads.
-    pub read_committed: bool,
     /// Most writes change the first table, and so do all queue claims.
     pub tables: [&'static str; 2],
     /// The statements that fill the tables.
@@ -73,8 +71,7 @@ impl Schedule {
     pub(crate) fn preamble(&self) -> String {
         let tables = self.tables.map(|table| definition(self.kind, table).join(";\n")).join(";\n");
         let (levels, rows) = (self.levels.join(", "), self.setup.join(";\n"));
-        let isolation = if self.read_committed { "; all at Atone's read_committed" } else { "" };
-        format!("-- seed {}; sessions from s0: {levels}{isolation}\n{tables};\n{rows};", self.seed)
+        format!("-- seed {}; sessions from s0: {levels}\n{tables};\n{rows};", self.seed)
     }
 }
 
@@ -138,10 +135,8 @@ pub(crate) struct Statement {
 /// How a statement reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reads {
-    /// It writes or locks all the rows that decide its result.
+    /// It writes or locks rows.
     Locked,
-    /// It writes or locks rows, and has a subquery, join or source that it may only read.
-    Source,
     /// It neither writes nor locks.
     Plain,
 }

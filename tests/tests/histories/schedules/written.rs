@@ -1,10 +1,13 @@
 //! Schedules in which Atone can give a lock error or a wait that one database does not have. `docs/rare-cases.md` lists their causes.
 //!
-//! Each file in `written` has one schedule, as `ATONE_SCHEDULE_SEED` prints it, and its outcome after `expect:`. A race has
-//! one such line for each of its outcomes. The answers and rows must still be those of one database.
+//! Each file in `written` has one schedule, as `ATONE_SCHEDULE_SEED` prints it, and its outcome after `expect:`. Lines with
+//! `hold:` order its race, as `holds` describes. A line with `isolation:` names a level other than the default.
+//! The answers and rows must still be those of one database.
 
+use super::executor::Route;
 use super::fixture::Fixture;
-use super::oracle::{self, Failure, ReplayVerdict};
+use super::holds::Hold;
+use super::oracle::{self, Failure};
 use super::schedule::{Action, Election, Fault, Reads, Schedule, Scope, Statement, Step, Transaction};
 use super::trace::Answer;
 use atone_tests::servers::Kind;
@@ -21,10 +24,10 @@ static FILES: LazyLock<Vec<String>> = LazyLock::new(|| {
         .collect()
 });
 
-/// Whether a file has this very schedule, so that its own test asserts the outcome.
+/// Whether a file has this very schedule at the default level, so that its own test asserts the outcome.
 pub(crate) fn has(schedule: &Schedule) -> bool {
     let text = text_of(schedule);
-    FILES.iter().any(|file| file.ends_with(&text))
+    FILES.iter().any(|file| file.ends_with(&text) && values(file, "isolation").is_empty())
 }
 
 /// Both releases of PostgreSQL get the same schedules.
@@ -34,11 +37,7 @@ fn server(kind: Kind) -> String {
 
 /// A schedule in the form of the files. A step has its id, transaction and session, their options, and after a bar its action.
 pub(crate) fn text_of(schedule: &Schedule) -> String {
-    let mut lines = vec![
-        format!("server: {}", server(schedule.kind)),
-        format!("seed: {}", schedule.seed),
-        format!("read_committed: {}", schedule.read_committed),
-    ];
+    let mut lines = vec![format!("server: {}", server(schedule.kind)), format!("seed: {}", schedule.seed)];
     lines.extend(schedule.fault.map(|fault| format!("election: {} {:?}", fault.step, fault.election)));
     lines.extend(schedule.tables.map(|table| format!("table: {table}")));
     lines.extend(schedule.setup.iter().map(|sql| format!("setup: {sql}")));
@@ -85,7 +84,7 @@ fn read_step(line: &str) -> Step {
         _ => Action::Run(Statement {
             template: sql.to_owned(),
             prepared: words.contains(&"prepared"),
-            reads: variant(&words, &[Reads::Locked, Reads::Source, Reads::Plain]),
+            reads: variant(&words, &[Reads::Locked, Reads::Plain]),
         }),
     };
     let transaction = Transaction {
@@ -108,7 +107,6 @@ pub(crate) fn read(kind: Kind, file: &'static str) -> Schedule {
         seed: values(file, "seed")[0].parse().expect("a number"),
         fault: values(file, "election").pop().and_then(|line| line.split_once(' ')).map(fault),
         strict: true,
-        read_committed: values(file, "read_committed") == ["true"],
         tables: values(file, "table").try_into().expect("two tables"),
         setup: values(file, "setup").into_iter().map(str::to_owned).collect(),
         levels: values(file, "session"),
@@ -116,39 +114,64 @@ pub(crate) fn read(kind: Kind, file: &'static str) -> Schedule {
     }
 }
 
-async fn outcome(fixture: &mut Fixture, schedule: &Schedule, expected: &[&str]) -> String {
-    let (trace, verdict) = oracle::check(fixture, schedule).await;
-    println!("=== {:?}, seed {}: {}\n{trace}", schedule.kind, schedule.seed, verdict.name());
+/// Runs the schedule once, and describes its lock errors or its wait.
+async fn outcome(fixture: &mut Fixture, schedule: &Schedule) -> String {
+    let trace = fixture.run(Route::Proxy, schedule, schedule.steps.clone()).await;
+    let judged = oracle::judge(fixture, schedule, &trace).await;
+    println!("=== {:?}, seed {}\n{trace}", schedule.kind, schedule.seed);
     let errors = trace.refusals().filter_map(|event| match &event.answer {
         Answer::Error { code, .. } => Some(format!("step {} fails with {code}", event.step.id)),
         Answer::Done { .. } => None,
     });
     let errors = Vec::from_iter(errors).join(", ");
-    match verdict {
-        ReplayVerdict::Failed(Failure::Different | Failure::Decision, report) => panic!("{report}"),
-        ReplayVerdict::Failed(Failure::Wait, _) => "a claim waits".to_owned(),
-        ReplayVerdict::Failed(Failure::LockError, _) => errors,
+    let Err(finding) = judged else {
         // Waiters that wake together can get a lock error in the direct replay too, by chance. Atone's error is still the documented one.
-        ReplayVerdict::Conflict | ReplayVerdict::Raced if expected.contains(&errors.as_str()) => errors,
-        _ => "no needless error".to_owned(),
+        return if errors.is_empty() { "no needless error".to_owned() } else { errors };
+    };
+    match finding.failure {
+        Failure::Different | Failure::Decision => {
+            panic!("{}\n{trace}{}", schedule.preamble(), finding.detail)
+        }
+        Failure::Wait => "a claim waits".to_owned(),
+        Failure::LockError => errors,
     }
 }
 
-#[tokio::test]
-async fn each_has_its_documented_outcome() {
+async fn each_has_its_documented_outcome(kind: Kind) {
     let _programs = crate::programs(Profile::Debug).await;
+    let mut fixture = Fixture::start(kind, Profile::Debug, 3).await.expect("the servers start");
     let mut wrong = Vec::new();
-    for kind in [Kind::Maria, Kind::MySql, Kind::Pg15, Kind::Pg18] {
-        let mut fixture = Fixture::start(kind, Profile::Debug, 3).await.expect("the servers start");
-        for file in FILES.iter().filter(|file| values(file, "server") == [server(kind)]) {
-            let schedule = read(kind, file);
-            assert!(has(&schedule), "this file does not read back:\n{file}");
-            let expected = values(file, "expect");
-            let outcome = outcome(&mut fixture, &schedule, &expected).await;
-            if !expected.contains(&outcome.as_str()) {
-                wrong.push(format!("{kind:?}, seed {}: {outcome}", schedule.seed));
-            }
+    for file in FILES.iter().filter(|file| values(file, "server") == [server(kind)]) {
+        let schedule = read(kind, file);
+        assert!(file.ends_with(&text_of(&schedule)), "this file does not read back:\n{file}");
+        let [expected] = values(file, "expect")[..] else { panic!("a file has one outcome:\n{file}") };
+        let holds = values(file, "hold").into_iter().map(Hold::read).collect();
+        fixture.set_holds(holds).expect("the proxies restart");
+        fixture.isolation = values(file, "isolation").pop();
+        let outcome = outcome(&mut fixture, &schedule).await;
+        if outcome != expected {
+            wrong.push(format!("{kind:?}, seed {}: got {outcome:?}, and not {expected:?}", schedule.seed));
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test]
+async fn mariadb() {
+    each_has_its_documented_outcome(Kind::Maria).await;
+}
+
+#[tokio::test]
+async fn mysql_9() {
+    each_has_its_documented_outcome(Kind::MySql).await;
+}
+
+#[tokio::test]
+async fn postgresql_15() {
+    each_has_its_documented_outcome(Kind::Pg15).await;
+}
+
+#[tokio::test]
+async fn postgresql_18() {
+    each_has_its_documented_outcome(Kind::Pg18).await;
 }

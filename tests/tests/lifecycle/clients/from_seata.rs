@@ -113,14 +113,16 @@ impl System {
     fn deploy(&mut self, at: usize, step: u16, coordinator_port: u16, is_strict: bool) {
         println!("service {at} takes step {step}");
         self.services[at] = None;
-        let variables = [
+        let mut variables = vec![
             ("PORT", self.ports[at]),
             ("PEER_PORT", self.ports[1 - at]),
             ("NEW_PORT", self.ports[2]),
             ("STEP", step),
             ("SEATA_PORT", coordinator_port),
-            ("STRICT", is_strict.into()),
         ];
+        if !is_strict {
+            variables.push(("ATONE_STRICT", 0));
+        }
         let program = &PROGRAMS[at][usize::from(step.clamp(4, 6) - 4)];
         self.services[at] = Some(self.stack.serve_with(program, KIND, &variables));
     }
@@ -305,7 +307,7 @@ async fn two_services_move_to_atone_and_back() {
     system.check(1, vec![write(1), add(), throw()], "planned", &[], &[]).await;
     assert_eq!(system.stack.take_books(KIND).await.total, 1);
 
-    // Steps 5 and 6, one service at a time. A service is strict once the other has the starter.
+    // Steps 5 and 6, one service at a time. A service turns strict mode off until the other has the starter.
     for step in [5, 6] {
         for at in 0..2 {
             system.deploy(at, step, atone, step == 6 || at == 1);

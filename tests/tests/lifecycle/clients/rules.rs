@@ -20,6 +20,7 @@ pub(crate) async fn check(stack: &mut Stack, service: Service) {
     suite.a_failure_cannot_be_swallowed().await;
     suite.a_bypass_is_an_error().await;
     suite.the_xid_goes_only_to_listed_hosts().await;
+    suite.strict_mode_is_the_default().await;
     suite.a_call_needs_an_acknowledgement_and_an_answer().await;
     suite.only_the_same_operation_repeats_a_call().await;
     suite.a_block_without_a_write_is_logged_once();
@@ -241,7 +242,25 @@ impl Suite<'_> {
         }
     }
 
-    /// The services are strict, so a missing acknowledgement is an error.
+    /// The services do not set the mode. The listed host answers with 200, but does not say that it has joined.
+    async fn strict_mode_is_the_default(&mut self) {
+        const ADVICE: &str = "did not confirm that it joined the global transaction; make it a participant";
+        let order = [block(0, vec![write(1), self.call_peer("/silent")])];
+        let (status, text) = self.run(&order);
+        assert!(status == 500 && text.contains(ADVICE), "{status} {text}");
+        self.expect("a call without an acknowledgement", [], 0).await;
+
+        // The setting does not depend on the family, and needs a further process.
+        if self.service.kind.is_postgres() {
+            return;
+        }
+        let lenient = self.stack.serve_with(self.service.package, self.service.kind, &[("ATONE_STRICT", 0)]);
+        assert_ok(&[lenient.send(None, &order)]);
+        let log = lenient.process.log();
+        assert!(log.contains(ADVICE), "{log}");
+        self.expect("the same call without strict mode", [1], 0).await;
+    }
+
     async fn a_call_needs_an_acknowledgement_and_an_answer(&mut self) {
         for client in self.service.package.clients {
             let to =

@@ -45,7 +45,9 @@ pub(crate) async fn check(setup: &mut Setup) {
         session.query(statement).await.unwrap();
     }
     let (_, report, _) = atone("", &["check", "--config", proxy.config().to_str().unwrap()]).unwrap();
-    assert!(report.contains("shop.unsafe") && !report.contains("shop.special"), "{report}");
+    let failed = Vec::from_iter(report.lines().filter(|line| line.starts_with("FAIL")));
+    assert!(matches!(failed[..], [line] if line.contains("shop.unsafe")), "{report}");
+    assert!(report.contains("shop.special is written in XA branches"), "{report}");
     let many = (3..=60).map(|id| format!("({id}, 0)")).collect::<Vec<_>>().join(", ");
     let too_many = format!("BEGIN; INSERT INTO t VALUES {many}; DELETE FROM t WHERE id > 1; COMMIT");
     let mut cases = vec![

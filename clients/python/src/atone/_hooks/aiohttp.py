@@ -44,7 +44,7 @@ async def _request_with_xid(session: ClientSession, method: str, url: Any, **opt
         given = options.get("middlewares")
         options["middlewares"] = (*(session._middlewares if given is None else given), _with_xid)
     elif scope and is_listed(str(session._build_url(url))):
-        not_covered(scope, AtoneError("aiohttp before 3.12 cannot forward the xid"))
+        not_covered(scope, AtoneError("aiohttp before 3.12 cannot forward the xid; upgrade aiohttp"))
     return await _request(session, method, url, **options)
 
 

@@ -10,6 +10,11 @@ from .._session import followed
 from .._settings import not_covered
 from .._sql import Kind, kind_of
 
+_NOT_COVERED = (
+    "a write by plain PyMySQL is not covered by global transactions; "
+    "use Django or SQLAlchemy, or run it within atone.detached() if a rollback must not undo it"
+)
+
 _query = Connection.query
 
 
@@ -19,7 +24,7 @@ def _check(connection: Any, sql: str | bytes, *args: Any, **kwargs: Any) -> int:
         text = sql if isinstance(sql, str) else sql.decode(errors="replace")
         # An application may tag its statements by hand.
         if kind_of(text) in (Kind.WRITE, Kind.MIXED) and scope.xid not in text:
-            not_covered(scope, AtoneError("a write by plain PyMySQL is not covered; use Django or SQLAlchemy"))
+            not_covered(scope, AtoneError(_NOT_COVERED))
     return _query(connection, sql, *args, **kwargs)
 
 

@@ -1,7 +1,7 @@
 //! Takes the last columns out of a result set, so that the rest is what the server would have sent without them.
 
 use super::packet::{HEADER, MAX_PAYLOAD, PayloadReader, header, put_lenenc};
-use atone_undo_log::table::Datum;
+use atone_sql::table::Datum;
 
 /// A text row has this byte for NULL.
 const NULL: u8 = 0xfb;

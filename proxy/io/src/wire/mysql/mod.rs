@@ -15,6 +15,7 @@ pub mod params;
 
 pub mod reply;
 pub mod result_rows;
+pub mod retyped;
 pub mod scan;
 
 #[cfg(test)]

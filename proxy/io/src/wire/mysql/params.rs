@@ -1,7 +1,8 @@
 //! Converts binary statement parameters and query attributes to SQL literals with the same value and type.
 
 use super::{command::STMT_EXECUTE, packet::PayloadReader};
-use atone_undo_log::mysql::{capture::KeyValue, sql::hex};
+use atone_sql::mysql::sql::hex;
+use atone_undo_log::images::mysql::KeyValue;
 
 /// A parameter's value.
 #[derive(Debug, Clone, PartialEq)]
@@ -18,6 +19,8 @@ pub enum Param {
     Blob(Vec<u8>),
     /// A date or time, as a literal's text with its keyword.
     Temporal(&'static str, String),
+    /// A parameter of the type DATE that has a time too. Some servers ignore that time.
+    DateWithTime(String),
 }
 
 /// Type and flags of a parameter, as sent when they are bound.
@@ -27,6 +30,18 @@ impl Param {
     /// Whether it is a string whose bytes depend on the character set.
     pub fn is_foreign_text(&self) -> bool {
         matches!(self, Self::Text(bytes) if !bytes.is_ascii())
+    }
+
+    /// Whether every column compares it as it compares its literal. A server may round a fraction or drop a time in a parameter, to
+    /// fit the column's type, although it does not do that to a literal.
+    pub fn compares_as_its_literal(&self) -> bool {
+        match self {
+            Self::Null => true,
+            Self::Number(digits) => !digits.contains(['.', 'e', 'E']),
+            Self::Double(number) => number.fract() == 0.0 && number.abs() < 9e15,
+            Self::Text(bytes) | Self::Blob(bytes) => !bytes.iter().any(|byte| b".:".contains(byte)),
+            Self::Temporal(..) | Self::DateWithTime(_) => false,
+        }
     }
 
     /// The SQL literal; `charset` is the client's character set.
@@ -50,6 +65,7 @@ impl Param {
             },
             Self::Blob(bytes) => format!("_binary {}", hex(bytes)),
             Self::Temporal(keyword, text) => format!("{keyword}'{text}'"),
+            Self::DateWithTime(text) => format!("TIMESTAMP'{text}'"),
         }
     }
 
@@ -82,7 +98,9 @@ impl Param {
                 text: String::from_utf8(bytes.clone()).ok(),
             }),
             Self::Blob(_) => Some(KeyValue::String { literal: self.literal(charset), text: None }),
-            Self::Temporal(_, text) => Some(KeyValue::String { literal: format!("'{text}'"), text: None }),
+            Self::Temporal(_, text) | Self::DateWithTime(text) => {
+                Some(KeyValue::String { literal: format!("'{text}'"), text: None })
+            }
         }
     }
 }
@@ -306,6 +324,7 @@ fn date(reader: &mut PayloadReader<'_>, only_date: bool) -> Option<Param> {
     let keyword = match (month == 0 || day == 0, text.len() == 10) {
         (true, _) => "",
         (false, true) => "DATE",
+        (false, false) if only_date => return Some(Param::DateWithTime(text)),
         (false, false) => "TIMESTAMP",
     };
     Some(Param::Temporal(keyword, text))

@@ -10,8 +10,6 @@ use std::borrow::Cow;
 /// The flag of an unsigned column.
 const UNSIGNED: u64 = 0x20;
 const ZEROFILL: u64 = 0x40;
-/// The collation of binary strings and numbers.
-pub const BINARY_COLLATION: u64 = 63;
 
 /// How a command's rows are encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +26,10 @@ pub struct ResultColumn<'a> {
     pub table: &'a [u8],
     pub name: &'a [u8],
     pub collation: u64,
-    kind: u8,
+    pub(super) length: u64,
+    pub(super) kind: u8,
     flags: u64,
+    pub(super) decimals: u8,
 }
 
 /// One result set.
@@ -38,6 +38,37 @@ pub struct ResultSet<'a> {
     pub columns: Vec<ResultColumn<'a>>,
     /// The payload of each row. `None` if the bytes end early, or a cursor has the rows.
     pub rows: Option<Vec<&'a [u8]>>,
+}
+
+/// The frames at the start of these bytes that have arrived completely.
+pub fn whole_frames(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || bytes.split_off(..HEADER + header(bytes)?.0))
+}
+
+/// The frames before the first row of a reply. `None` if it does not begin with a result set, or if they are incomplete.
+pub fn head_of(reply: &[u8], capabilities: u32) -> Option<&[u8]> {
+    let first = &whole_frames(reply).next()?[HEADER..];
+    let columns =
+        PayloadReader(first).lenenc().filter(|_| !matches!(first.first(), Some(0x00 | 0xfb | 0xff)))?;
+    let frames = usize::try_from(columns).ok()? + 1 + usize::from(capabilities & DEPRECATE_EOF == 0);
+    let lengths = Vec::from_iter(whole_frames(reply).take(frames).map(<[u8]>::len));
+    (lengths.len() == frames).then(|| &reply[..lengths.iter().sum()])
+}
+
+/// The tables whose columns have values in the first row of a reply, each by its schema and name.
+pub fn tables_of_first_row(
+    reply: &[u8],
+    capabilities: u32,
+    format: RowFormat,
+) -> Option<Vec<(&[u8], &[u8])>> {
+    let head = head_of(reply, capabilities)?;
+    let set = result_sets(head, capabilities)?.pop()?;
+    let row = &whole_frames(&reply[head.len()..]).next()?[HEADER..];
+    if matches!(row.first()?, 0xfe | 0xff) {
+        return None;
+    }
+    let filled = set.columns.iter().zip(set.values(row, format)?).filter(|(_, value)| value.is_some());
+    Some(filled.map(|(column, _)| (column.schema, column.table)).collect())
 }
 
 /// The result sets in a reply, or in its start. `None` if a description is incomplete or malformed.
@@ -80,24 +111,21 @@ impl<'a> ResultColumn<'a> {
         // The fields of fixed length come last.
         let mut fixed = PayloadReader(reader.0.last_chunk::<12>()?);
         let collation = fixed.number(2)?;
-        let _length = fixed.take(4)?;
+
         Some(Self {
             schema: schema?,
             table: table?,
             name: name?,
             collation,
+            length: fixed.number(4)?,
             kind: fixed.byte()?,
             flags: fixed.number(2)?,
+            decimals: fixed.byte()?,
         })
     }
 
     pub fn is_zero_filled(&self) -> bool {
         self.flags & ZEROFILL != 0
-    }
-
-    /// Whether [`ResultSet::values`] gives text for it also in a binary row: it is an integer, a decimal, JSON or a string.
-    pub fn is_text_in_binary_row(&self) -> bool {
-        self.integer_size().is_some() || matches!(self.kind, 0x0f | 0xf5..=0xfe)
     }
 
     /// The size of its values in a binary row, if they are integers.

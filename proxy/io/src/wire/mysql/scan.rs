@@ -5,7 +5,7 @@ use crate::wire::text::{mentions, places};
 /// Whether a text that mentions `atone` may name that schema, if the server may execute its strings or may end them elsewhere.
 /// Inside a string the word counts only together with the undo table, or in dynamic SQL, so `SET @a = 'atone'` passes.
 pub fn names_schema(text: &[u8]) -> bool {
-    use atone_undo_log::{
+    use atone_sql::{
         mysql::sql::{SqlMode, stream},
         token::Kind,
     };

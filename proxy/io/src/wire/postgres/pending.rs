@@ -104,7 +104,10 @@ impl Pending {
     /// After an error in the extended protocol everything up to the Sync is skipped.
     fn skip_to_sync(&mut self) {
         self.copying = false;
-        while self.sent.front().is_some_and(|t| !matches!(t, b'Q' | b'F' | b'S')) {
+        // That includes a Query. An error of the Query itself skips nothing.
+        let is_extended = self.sent.front().is_some_and(|tag| b"PBDEC".contains(tag));
+        let ends_skip: &[u8] = if is_extended { b"S" } else { b"QFS" };
+        while self.sent.front().is_some_and(|tag| !ends_skip.contains(tag)) {
             self.sent.pop_front();
         }
     }
@@ -146,6 +149,12 @@ mod tests {
             if who == ">" { pending.sent(tag) } else { pending.answered(tag) }
         }
         pending
+    }
+
+    #[test]
+    fn a_query_behind_a_failed_message_expects_no_reply() {
+        assert!(after(">B >E >Q >S <2 <E <Z").is_empty() && after(">P >F >Q <E").skipping());
+        assert_eq!(after(">Q >Q <E <Z").readies(), 1);
     }
 
     /// COPY messages sent after its error get no reply.

@@ -114,6 +114,11 @@ impl Reservation {
         self.wants.push(want);
     }
 
+    /// Lets it pass the reservations that wait, unless they have that right too.
+    pub(crate) fn go_first(&mut self) {
+        self.stage = Stage::First;
+    }
+
     pub(crate) fn is_ddl(&self) -> bool {
         self.xid.is_none() && self.wants.first().is_some_and(|want| want.lock.key.is_fence())
     }

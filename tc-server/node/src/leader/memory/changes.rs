@@ -40,10 +40,4 @@ impl Changes {
     pub(crate) fn of(&self, xid: Xid, branch: BranchId) -> Option<&Vec<TableColumns>> {
         self.active.get(&xid).and_then(|branches| branches.get(&branch)).or_else(|| self.decided.get(&branch))
     }
-
-    pub(crate) fn may_overlap(&self, xid: Option<Xid>, branch: BranchId, wanted: &[TableColumns]) -> bool {
-        let active = xid.and_then(|xid| self.active.get(&xid)?.get(&branch));
-        let changed = active.or_else(|| self.decided.get(&branch));
-        changed.is_none_or(|changed| changed.iter().any(|one| wanted.iter().any(|other| one.overlaps(other))))
-    }
 }

@@ -10,11 +10,10 @@ use crate::leader::proxies::{Proxies, SessionId};
 use crate::leader::shared_event::{EventBody, SharedEvent, SharedSink};
 use atone_protocol::feed::{self, Change, EventKind, Outcome, Position, Subscription};
 use atone_protocol::undecided::{TableColumns, UndecidedBranch};
-use atone_protocol::{BranchId, FED_XA, LockKey, TxStatus, Xid};
+use atone_protocol::{BranchId, LockKey, TxStatus, Xid};
 use atone_tc_server_raft::state::{Branch, Decision, Key, Keys, Kind, State, Transaction};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tokio::time::Instant;
 
 #[derive(Default)]
 pub(in crate::leader) struct Feed {
@@ -44,7 +43,6 @@ pub(in crate::leader) struct Subscriber {
     pub delivery: Delivery,
     pub resources: BTreeSet<String>,
     tenant: Arc<str>,
-    version: u32,
     /// The resources in which it knows of XA branches, by transaction.
     xa_resources: BTreeMap<Xid, BTreeSet<Arc<str>>>,
     /// `None` once it has refused an event. Its stream is then about to end.
@@ -56,8 +54,6 @@ pub(in crate::leader) struct Subscriber {
     /// The number of the newest request for an acknowledgement.
     last_requested: u64,
     acknowledged: u64,
-    /// Since when an acknowledgement has been outstanding.
-    awaited_since: Option<Instant>,
 }
 
 impl Subscriber {
@@ -84,22 +80,20 @@ impl Subscriber {
     }
 
     /// Asks the proxy to acknowledge all branches so far, unless it has. Returns the number to wait for.
-    pub(crate) fn request_acknowledgement(&mut self, now: Instant) -> Option<u64> {
+    pub(crate) fn request_acknowledgement(&mut self) -> Option<u64> {
         if self.acknowledged >= self.last_registered {
             return None;
         }
         if self.last_requested < self.last_registered {
             self.send(EventKind::AckRequest);
             self.last_requested = self.newest.number;
-            self.awaited_since.get_or_insert(now);
         }
         Some(self.last_registered)
     }
 
-    pub(crate) fn acknowledge(&mut self, position: Position, now: Instant) {
+    pub(crate) fn acknowledge(&mut self, position: Position) {
         if position.feed == self.newest.feed && position.number > self.acknowledged {
             self.acknowledged = position.number;
-            self.awaited_since = (self.acknowledged < self.last_requested).then_some(now);
         }
     }
 
@@ -107,14 +101,10 @@ impl Subscriber {
         self.acknowledged
     }
 
-    pub(crate) fn awaited_since(&self) -> Option<Instant> {
-        self.awaited_since
-    }
-
     /// Announces a branch of an undecided transaction, if it is an XA branch. The description quotes values, so no other tenant gets it.
     fn send_xa_branch(&mut self, xid: Xid, tx: &Transaction, id: BranchId, writes: &XaWrites) {
         let Some(branch) = tx.branch(id).filter(|branch| branch.kind == Kind::Xa) else { return };
-        if self.version >= FED_XA && *tx.tenant == *self.tenant && self.serves(&branch.resource) {
+        if *tx.tenant == *self.tenant && self.serves(&branch.resource) {
             let resource = Arc::<str>::from(branch.resource.as_str());
             self.xa_resources.entry(xid).or_default().insert(Arc::clone(&resource));
             self.send(EventKind::Changed(
@@ -250,7 +240,6 @@ impl Feed {
             delivery,
             resources: session.resources.keys().cloned().collect(),
             tenant: Arc::clone(&session.tenant),
-            version: session.version,
             xa_resources: BTreeMap::new(),
             sink: Some(sink),
             newest: Position { feed, number: 0 },
@@ -258,7 +247,6 @@ impl Feed {
             last_registered: 0,
             last_requested: 0,
             acknowledged: 0,
-            awaited_since: None,
         };
 
         // Bring the announcements up to date first, so that the snapshot and the later events fit together.
@@ -269,11 +257,9 @@ impl Feed {
         }
 
         new.send(EventKind::Started(feed));
-        if let Some(releases) = state.releases() {
-            for resource in session.resources.keys() {
-                let counted = Change::Counted(releases.get(resource).copied().unwrap_or_default());
-                new.send(EventKind::Changed(resource.as_str().into(), counted));
-            }
+        for resource in session.resources.keys() {
+            let counted = Change::Counted(state.releases().get(resource).copied().unwrap_or_default());
+            new.send(EventKind::Changed(resource.as_str().into(), counted));
         }
         for (branch, announced) in &self.announced {
             if let Some(tx) = state.transaction(branch.0) {

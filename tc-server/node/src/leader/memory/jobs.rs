@@ -287,12 +287,10 @@ impl Jobs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::leader::proxies::{Preference, Proxies};
-    use atone_protocol::{CHECKED_UNDO, Resource, SIGNED_UNDO, UNDO_ENVIRONMENT};
     use atone_tc_server_raft::state::{Entry, State};
 
     #[test]
-    fn an_xa_branch_is_rolled_back_first_and_never_by_an_older_proxy() {
+    fn an_xa_branch_is_rolled_back_first() {
         let now = 1_800_000_000_000;
         let mut state = State::default();
         let (xid, resource, [xa, at]) = (Xid::new(now, 1), || "db".to_owned(), [1, 2].map(BranchId::new));
@@ -307,44 +305,8 @@ mod tests {
         let tasks = |state: &State| {
             Vec::from_iter(wanted(state.transaction(xid).unwrap(), false, |_, _| false).into_values())
         };
-        let [(TaskKind::RollBackXa, target)] = &tasks(&state)[..] else { panic!("{:?}", tasks(&state)) };
-
-        let (mut proxies, (outbox, _tasks)) = (Proxies::default(), tokio::sync::mpsc::channel(1));
-        for version in [SIGNED_UNDO - 1, SIGNED_UNDO] {
-            let served = Resource { name: resource(), ..Resource::default() };
-            let id = proxies
-                .connect(
-                    crate::leader::proxies::ProxyIdentity { name: String::new(), tenant: "".into(), version },
-                    vec![served],
-                    outbox.clone(),
-                    state.topology(),
-                    0,
-                )
-                .unwrap();
-            assert_eq!(
-                proxies.choose(target, TaskKind::RollBackXa, Preference::None),
-                (version == SIGNED_UNDO).then_some(id)
-            );
-        }
+        assert!(matches!(tasks(&state)[..], [(TaskKind::RollBackXa, _)]));
         state.apply(now, Entry::Done { xid, branches: vec![xa] });
         assert!(matches!(tasks(&state)[..], [(TaskKind::RollBack, _)]));
-    }
-
-    #[test]
-    fn an_undo_goes_to_an_upgraded_proxy_once_there_is_one() {
-        let target = TaskTarget { resource: "db".into(), lineage: None, tenant: "".into(), signed: true };
-        let state = State::default();
-        let mut proxies = Proxies::default();
-        let (outbox, _tasks) = tokio::sync::mpsc::channel(1);
-        for version in [CHECKED_UNDO - 1, CHECKED_UNDO, UNDO_ENVIRONMENT] {
-            let identity =
-                crate::leader::proxies::ProxyIdentity { name: String::new(), tenant: "".into(), version };
-            let served = Resource { name: "db".into(), ..Resource::default() };
-            let id = proxies.connect(identity, vec![served], outbox.clone(), state.topology(), 0).unwrap();
-            for preference in [Preference::None, Preference::After(id), Preference::Registrant(SessionId(0))]
-            {
-                assert_eq!(proxies.choose(&target, TaskKind::RollBack, preference), Some(id));
-            }
-        }
     }
 }

@@ -107,7 +107,7 @@ impl ViewLeases {
                     continue;
                 }
                 if let Some(subscriber) = feed.subscriber_mut(*stream) {
-                    let Some(number) = subscriber.request_acknowledgement(now) else { continue };
+                    let Some(number) = subscriber.request_acknowledgement() else { continue };
                     acknowledgement = Some((*stream, number));
                 }
             }

@@ -1,7 +1,6 @@
 //! Asks the proxies for the undelivered messages of their databases. The leader keeps only their counts.
 
 use crate::leader::{Leader, proxies::SessionId};
-use atone_protocol::SESSION_REQUESTS;
 use atone_protocol::dyn_future;
 use atone_protocol::messages::ToProxy;
 use atone_protocol::targets::{OutboxList, OutboxRequest};
@@ -22,9 +21,7 @@ impl Leader {
             let requests = &mut memory.outbox_requests;
             request.id = requests.begin();
             let proxies = memory.proxies.sessions.iter();
-            for (id, proxy) in
-                proxies.filter(|(_, p)| p.version >= SESSION_REQUESTS && !p.resources.is_empty())
-            {
+            for (id, proxy) in proxies.filter(|(_, p)| !p.resources.is_empty()) {
                 let replied =
                     requests.expect(*id, proxy.outbox.try_send(ToProxy::Outbox(request.clone())).is_ok());
                 let name = proxy.name.clone();

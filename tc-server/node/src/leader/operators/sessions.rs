@@ -9,7 +9,6 @@ use atone_protocol::activity::{SessionInfo, SessionRequest};
 use atone_protocol::coverage::{CoverageEntry, CoverageList};
 use atone_protocol::dyn_future;
 use atone_protocol::messages::ToProxy;
-use atone_protocol::{SESSION_REQUESTS, WRITE_REPORTS};
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,15 +19,13 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// The replies of all proxies.
 pub struct FromProxies<T> {
     pub found: Vec<T>,
-    /// The proxies that did not reply, or whose release cannot.
+    /// The proxies that did not reply.
     pub missing: Vec<String>,
 }
 
-/// Sends a request to the proxies for which `request` returns one. Those older than `version` count as missing. `name`
-/// gets each item with the name of its proxy.
+/// Sends a request to the proxies for which `request` returns one. `name` gets each item with the name of its proxy.
 fn query<T, R: Fn(u64, &Session) -> Option<ToProxy>>(
     (proxies, requests): (&BTreeMap<SessionId, Session>, &mut Replies<Vec<T>>),
-    version: u32,
     request: R,
     name: fn(&mut T, &str),
 ) -> impl Future<Output = FromProxies<T>> + use<T, R> {
@@ -36,8 +33,7 @@ fn query<T, R: Fn(u64, &Session) -> Option<ToProxy>>(
     let mut replies = Vec::new();
     for (id, proxy) in proxies {
         let Some(request) = request(number, proxy) else { continue };
-        let replied =
-            requests.expect(*id, proxy.version >= version && proxy.outbox.try_send(request).is_ok());
+        let replied = requests.expect(*id, proxy.outbox.try_send(request).is_ok());
         let name = proxy.name.clone();
         replies.push(async move { (name, tokio::time::timeout(TIMEOUT, replied).await) });
     }
@@ -69,7 +65,7 @@ impl Leader {
         let replies = {
             let Memory { proxies, session_requests, .. } = &mut *self.memory();
             let name = |session: &mut SessionInfo, proxy: &str| proxy.clone_into(&mut session.origin.proxy);
-            query((&proxies.sessions, session_requests), SESSION_REQUESTS, request, name)
+            query((&proxies.sessions, session_requests), request, name)
         };
         replies.await
     }
@@ -80,7 +76,7 @@ impl Leader {
         let replies = {
             let Memory { proxies, coverage_requests, .. } = &mut *self.memory();
             let request = |id, _: &Session| Some(ToProxy::Coverage(id));
-            query((&proxies.sessions, coverage_requests), WRITE_REPORTS, request, |_, _| {})
+            query((&proxies.sessions, coverage_requests), request, |_, _| {})
         };
         replies.await
     }

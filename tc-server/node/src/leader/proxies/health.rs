@@ -170,13 +170,11 @@ impl Health {
         samples.get(SAMPLES / 2).copied()
     }
 
-    /// Notes the present symptoms. `usual` is the delay of its peers. `owes_acknowledgement` is all that shows of an older proxy.
-    pub(crate) fn judge(&mut self, usual: Option<Duration>, owes_acknowledgement: bool, now: Instant) {
+    /// Notes the present symptoms. `usual` is the delay of its peers.
+    pub(crate) fn judge(&mut self, usual: Option<Duration>, now: Instant) {
         self.judged_at = now;
         let symptom = match self.delay(now).zip(usual) {
-            _ if owes_acknowledgement || self.measured.unanswered.len() >= SILENT_PINGS => {
-                Some(Symptom::Silent)
-            }
+            _ if self.measured.unanswered.len() >= SILENT_PINGS => Some(Symptom::Silent),
             Some((delay, usual)) if delay > usual * SLOW_FACTOR + SLOW_MARGIN => {
                 Some(Symptom::Slow { delay, usual })
             }
@@ -225,7 +223,7 @@ mod tests {
                     now + delay,
                 );
             }
-            health.judge(Some(Duration::from_millis(1)), false, now + PING_INTERVAL);
+            health.judge(Some(Duration::from_millis(1)), now + PING_INTERVAL);
         }
         health.fitness("orders")
     }

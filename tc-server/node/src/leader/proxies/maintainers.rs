@@ -5,7 +5,7 @@
 
 use super::health::Fitness;
 use super::{Proxies, SessionId};
-use atone_protocol::{MAINTAINERS, messages::ToProxy, primaries::Maintainer};
+use atone_protocol::{messages::ToProxy, primaries::Maintainer};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -28,7 +28,7 @@ impl Proxies {
     pub(crate) fn assign_maintainers(&mut self, now: Instant) {
         // Group the proxies that could stand in for each other.
         let mut groups: BTreeMap<(&str, &str, &str), Vec<Rank>> = BTreeMap::new();
-        for (id, session) in self.sessions.iter().filter(|(_, session)| session.version >= MAINTAINERS) {
+        for (id, session) in &self.sessions {
             for (name, served) in &session.resources {
                 let Some(database) = self.databases.get(name) else { continue };
                 let is_used = database.used_at.is_some_and(|at| now - at < KEPT_FOR);
@@ -81,7 +81,7 @@ mod tests {
     }
 
     impl Fleet {
-        fn join(&mut self, tenant: &str, address: &str, version: u32) {
+        fn join(&mut self, tenant: &str, address: &str) {
             let (outbox, inbox) = mpsc::channel(64);
             let name = format!("proxy-{}", self.inboxes.len());
             let resource = Resource {
@@ -91,7 +91,7 @@ mod tests {
                 address: address.into(),
                 evidence: Default::default(),
             };
-            let identity = ProxyIdentity { name, tenant: tenant.into(), version };
+            let identity = ProxyIdentity { name, tenant: tenant.into(), version: atone_protocol::VERSION };
             self.proxies.connect(identity, vec![resource], outbox, &Topology::default(), 0).unwrap();
             self.inboxes.push((inbox, Maintainer::Unassigned));
         }
@@ -102,7 +102,7 @@ mod tests {
                 let unreached = Vec::from_iter(cut_off.contains(&id.0).then(|| "orders".to_owned()));
                 session.health.pong(Pong { number: u64::MAX, unreached }, now);
             }
-            self.proxies.check_health(now, |_| None);
+            self.proxies.check_health(now);
             self.proxies.assign_maintainers(now);
             for (inbox, last) in &mut self.inboxes {
                 while let Ok(message) = inbox.try_recv() {
@@ -121,7 +121,7 @@ mod tests {
     fn a_healthy_proxy_takes_over_and_keeps_the_work_while_the_database_is_used() {
         let (mut fleet, start) = (Fleet::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
-        (0..3).for_each(|_| fleet.join("", "db", MAINTAINERS));
+        (0..3).for_each(|_| fleet.join("", "db"));
         assert_eq!(fleet.check(at(0), &[]), [Unassigned; 3]);
         fleet.proxies.note_use("orders", at(0));
         assert_eq!(fleet.check(at(0), &[]), [This, Other(0), Other(0)]);
@@ -135,13 +135,12 @@ mod tests {
     #[test]
     fn only_proxies_of_one_tenant_and_address_stand_in_for_each_other() {
         let (mut fleet, now) = (Fleet::default(), Instant::now());
-        fleet.join("", "db", MAINTAINERS - 1);
         for (tenant, address) in [("", "db"), ("", "other"), ("shop", "db"), ("", "db")] {
-            fleet.join(tenant, address, MAINTAINERS);
+            fleet.join(tenant, address);
         }
         fleet.proxies.note_use("orders", now);
-        assert_eq!(fleet.check(now, &[]), [Unassigned, This, This, This, Other(1)]);
-        fleet.proxies.disconnect(SessionId(1));
-        assert_eq!(fleet.check(now, &[])[4], This);
+        assert_eq!(fleet.check(now, &[]), [This, This, This, Other(0)]);
+        fleet.proxies.disconnect(SessionId(0));
+        assert_eq!(fleet.check(now, &[])[3], This);
     }
 }

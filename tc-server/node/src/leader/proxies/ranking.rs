@@ -2,9 +2,8 @@
 
 use super::health::{Fitness, Health, MAX_RECOVERY, Symptom};
 use super::{Proxies, Session, SessionId};
-use atone_protocol::{PINGS, messages::ToProxy};
+use atone_protocol::messages::ToProxy;
 use std::collections::BTreeMap;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// The health of the proxies whose streams have just ended, by name. A frozen proxy loses its stream again and again.
@@ -37,15 +36,8 @@ impl Session {
 }
 
 impl Proxies {
-    /// Judges each proxy, and sends its next ping. `awaited_since` tells since when a stream has owed an acknowledgement.
-    pub(crate) fn check_health(
-        &mut self,
-        now: Instant,
-        awaited_since: impl Fn(SessionId) -> Option<Instant>,
-    ) {
-        /// An older proxy counts as silent once an acknowledgement is this late.
-        const OVERDUE: Duration = Duration::from_millis(500);
-
+    /// Judges each proxy, and sends its next ping.
+    pub(crate) fn check_health(&mut self, now: Instant) {
         self.departed.0.retain(|_, health| now - health.judged_at() < MAX_RECOVERY);
         let delays =
             Vec::from_iter(self.sessions.values().map(|session| (session, session.health.delay(now))));
@@ -53,7 +45,7 @@ impl Proxies {
             let group = delays.iter().filter(|(other, _)| session.shares_a_database_with(other));
             Vec::from_iter(group.map(|(_, delay)| *delay))
         }));
-        for ((id, session), group) in self.sessions.iter_mut().zip(groups) {
+        for (session, group) in self.sessions.values_mut().zip(groups) {
             if group.len() < 2 {
                 // Nobody could take its place.
                 session.health = Health::new(now);
@@ -63,15 +55,7 @@ impl Proxies {
             let mut known = Vec::from_iter(group.into_iter().flatten());
             known.sort_unstable();
             let usual = known.get(known.len().saturating_sub(1) / 2).copied();
-            if session.version < PINGS {
-                session.health.judge(
-                    usual,
-                    awaited_since(*id).is_some_and(|since| now - since >= OVERDUE),
-                    now,
-                );
-                continue;
-            }
-            session.health.judge(usual, false, now);
+            session.health.judge(usual, now);
             // A ping that finds no room counts as unanswered.
             let _ = session.outbox.try_send(ToProxy::Ping(session.health.ping(now)));
         }

@@ -15,8 +15,6 @@ use tokio::time::Instant;
 
 /// How long a round waits for the proxies that last reported the primary.
 pub(in crate::leader) const ROUND: Duration = Duration::from_secs(3);
-/// An older proxy does not know rounds. Its report counts if it arrives this long after the start.
-const UNNUMBERED_AFTER: Duration = Duration::from_secs(1);
 /// The most addresses, and the most copies, that are kept.
 const MAX_KEPT: usize = 64;
 
@@ -24,10 +22,9 @@ const MAX_KEPT: usize = 64;
 #[derive(Default)]
 pub(in crate::leader) struct View {
     pub address: String,
-    /// Empty if an older proxy has not said.
+    /// Empty if the proxy has not found one yet.
     pub server: String,
     unusable: bool,
-    knows_rounds: bool,
     /// The server was probed recently at the hello, or has been reported since the last succession.
     fresh: bool,
     /// The server was probed during the current round.
@@ -36,7 +33,6 @@ pub(in crate::leader) struct View {
     follows_primary: bool,
     /// The address led to a copy before, which may only have restarted.
     follows_copy: bool,
-    reads_contents: bool,
     /// What the server had during the current round.
     contents: Option<Contents>,
 }
@@ -82,7 +78,7 @@ impl Succession {
         }
     }
 
-    pub(crate) fn connect(&mut self, id: SessionId, resource: Resource, knows_rounds: bool) {
+    pub(crate) fn connect(&mut self, id: SessionId, resource: Resource) {
         let Resource { primary, address, evidence, .. } = resource;
         let history = &evidence.history;
         let fresh = !primary.is_empty();
@@ -96,12 +92,10 @@ impl Succession {
             address,
             server,
             unusable,
-            knows_rounds,
             fresh,
             answered: false,
             follows_primary,
             follows_copy,
-            reads_contents: evidence.reads_contents,
             contents: None,
         };
         if follows_primary || self.is_candidate(&view) {
@@ -116,11 +110,8 @@ impl Succession {
         let Some(view) = self.views.get_mut(&id).filter(|_| !server.is_empty()) else { return };
         let was_primary = view.server == self.primary.server;
         let is_primary = server == self.primary.server;
-        let in_round = |start: Instant| match view.knows_rounds {
-            true => evidence.round == self.round,
-            false => start.elapsed() >= UNNUMBERED_AFTER,
-        };
-        view.answered = self.contested.is_some_and(in_round) || is_primary && view.follows_primary;
+        let is_in_round = self.contested.is_some() && evidence.round == self.round;
+        view.answered = is_in_round || is_primary && view.follows_primary;
         view.follows_primary = !is_primary && (view.follows_primary || was_primary);
         let is_copy = evidence.round == self.round && self.primary.copies.contains(&server);
         view.follows_copy = !is_primary && (view.follows_copy || is_copy);
@@ -184,14 +175,11 @@ impl Succession {
         }
     }
 
-    /// What the successor has kept. `Err`: a proxy has yet to read it. `Ok(None)`: only older proxies reach it.
-    pub(crate) fn contents(&self) -> Result<Option<&Contents>, ()> {
-        let views = || self.views.values().filter(|view| view.server == self.primary.server);
-        let mut reports = views().filter_map(|view| view.contents.as_ref());
-        match reports.find(|contents| contents.server == self.primary.server) {
-            None if views().all(|view| view.reads_contents) => Err(()),
-            contents => Ok(contents),
-        }
+    /// What the successor has kept. `None` until a proxy has read it.
+    pub(crate) fn contents(&self) -> Option<&Contents> {
+        let views = self.views.values().filter(|view| view.server == self.primary.server);
+        let mut reports = views.filter_map(|view| view.contents.as_ref());
+        reports.find(|contents| contents.server == self.primary.server)
     }
 
     /// Takes a succession back before it is logged. The successor counts as a copy.

@@ -14,7 +14,7 @@ use atone_protocol::messages::{Answer, Request};
 use atone_protocol::{Refusal, Xid};
 use atone_tc_server_raft::{
     raft::ChangeError,
-    state::{DEFAULT_TIMEOUT_MS, Entry, MAX_TIMEOUT_MS, OWNERS_FORMAT, State},
+    state::{DEFAULT_TIMEOUT_MS, Entry, MAX_TIMEOUT_MS},
 };
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const MAX_NAME: usize = 256;
 /// How long a transfer of the leadership waits for the accepted begins to be logged.
 const FLUSH_WAIT: Duration = Duration::from_secs(1);
 
-fn entry(xid: Xid, name: &str, timeout: Duration, initiator: Initiator, format: u8) -> Result<Entry, String> {
+fn entry(xid: Xid, name: &str, timeout: Duration, initiator: Initiator) -> Result<Entry, String> {
     let timeout_ms = match u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) {
         0 => DEFAULT_TIMEOUT_MS,
         ms if ms > MAX_TIMEOUT_MS => {
@@ -35,8 +35,7 @@ fn entry(xid: Xid, name: &str, timeout: Duration, initiator: Initiator, format: 
     }
     let name = name.to_owned();
     let Initiator { tenant, creator, owner } = initiator;
-    // While an older node is in the cluster, the transaction is left to its timeout.
-    if !owner.is_empty() && format >= OWNERS_FORMAT {
+    if !owner.is_empty() {
         return Ok(Entry::BeginOwned { xid, name, timeout_ms, tenant, creator, owner });
     }
     if creator.is_empty() {
@@ -54,7 +53,10 @@ impl Leader {
         timeout: Duration,
         initiator: Initiator,
     ) -> Answer {
-        match entry(xid, &name, timeout, initiator, self.node.read(State::format)) {
+        if let Err(why) = self.require_working_format().await {
+            return Answer::Unavailable(why);
+        }
+        match entry(xid, &name, timeout, initiator) {
             Ok(entry) => self.propose(entry).await,
             Err(why) => Answer::Refused(Refusal::Invalid(why)),
         }
@@ -71,9 +73,7 @@ impl Leader {
         let initiator =
             Initiator { tenant: tenant.to_owned(), creator: creator.clone(), owner: owner.clone() };
         let usual = xid.begun_ms().abs_diff(self.now()) < MAX_SKEW_MS;
-        let entry = entry(*xid, name, *timeout, initiator.clone(), self.node.read(State::format))
-            .ok()
-            .filter(|_| usual)?;
+        let entry = entry(*xid, name, *timeout, initiator.clone()).ok().filter(|_| usual)?;
         let logged = self.node.read(|state| {
             let mut accepted = self.accepted.unlogged(state);
             if self.is_handing_over() || state.status(*xid).is_some() || accepted.contains_key(xid) {

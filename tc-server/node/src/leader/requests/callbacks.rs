@@ -14,7 +14,7 @@ use atone_protocol::targets::{
 use atone_protocol::{BranchId, Refusal, Xid};
 use atone_tc_server_raft::{
     metrics::CallOutcome,
-    state::{CALLBACK_FORMAT, Callback, Entry, FIRST_UPGRADE, Kind, Step, Transaction},
+    state::{Callback, Entry, Kind, Step, Transaction},
 };
 use atone_tc_server_targets::{Call, Failure, Receipt, Target, check_path};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -62,12 +62,9 @@ impl Leader {
                     .map_or_else(invalid, |target| Answer::Policy(target.policy));
             }
             TargetRequest::Deliver(message) => {
-                let reads_failures = message.is_retry.is_some();
                 return match self.deliver(tenant, message).await {
                     Ok(()) => Answer::Done,
-                    Err(failure) if reads_failures => Answer::Undelivered(failure),
-                    Err(Failure { why, kind: FailureKind::Busy, .. }) => Answer::Unavailable(why),
-                    Err(failure) => invalid(failure.why),
+                    Err(failure) => Answer::Undelivered(failure),
                 };
             }
             TargetRequest::Tcc(Tcc { xid, branch, target, confirm, cancel, payload, headers }) => {
@@ -81,9 +78,7 @@ impl Leader {
                     return invalid(why);
                 }
                 if !headers.is_empty() {
-                    return self
-                        .propose_in(CALLBACK_FORMAT, Entry::TccWithHeaders(xid, branch, callback, headers))
-                        .await;
+                    return self.propose(Entry::TccWithHeaders(xid, branch, callback, headers)).await;
                 }
                 let resource = callback.resource();
                 Entry::AddBranch { xid, branch, resource, lineage: None, kind: Kind::Tcc(Box::new(callback)) }
@@ -93,26 +88,15 @@ impl Leader {
                 let branch = BranchId::new(u64::from_le_bytes(digest(&resource)));
                 Entry::AddBranch { xid, branch, resource, lineage, kind: Kind::Messages }
             }
-            TargetRequest::Xa { xid, branch, resource, lineage, session, writes } => {
+            TargetRequest::Xa { xid, branch, resource, lineage, writes, .. } => {
                 let entry =
                     Entry::AddBranch { xid, branch, resource: resource.clone(), lineage, kind: Kind::Xa };
-                let answer = self.propose_in(FIRST_UPGRADE, entry).await;
-                self.publish_xa_writes(xid, branch, &resource, session, writes).await;
+                let answer = self.propose(entry).await;
+                self.publish_xa_writes(xid, branch, &resource, writes);
                 return answer;
             }
-            TargetRequest::XaWrites { xid, resource, session } => {
-                return self.list_xa_writes(xid, resource, session).await;
-            }
         };
-        self.propose_in(FIRST_UPGRADE, entry).await
-    }
-
-    /// Proposes an entry that needs this log format.
-    pub(in crate::leader) async fn propose_in(&self, format: u8, entry: Entry) -> Answer {
-        match self.require_format(format).await {
-            Ok(()) => self.propose(entry).await,
-            Err(why) => Answer::Unavailable(why),
-        }
+        self.propose(entry).await
     }
 
     async fn deliver(
@@ -130,8 +114,7 @@ impl Leader {
             |why| Failure { why, kind: FailureKind::InProgress, retry_after: Some(UNKNOWN_TARGET_PAUSE) };
         let target = self.target(tenant, &target).map_err(unknown)?;
         // The proxy's claim on the message must outlast the wait and the call.
-        let slot =
-            tokio::time::timeout(MAX_QUEUE_WAIT, target.capacity.for_message(is_retry == Some(true))).await;
+        let slot = tokio::time::timeout(MAX_QUEUE_WAIT, target.capacity.for_message(is_retry)).await;
         let _slot =
             slot.map_err(|_| Failure::new(FailureKind::Busy, "the target is at its max_concurrency"))?;
         let mut headers = Headers::default();

@@ -156,7 +156,7 @@ impl Leader {
                 }
                 Known::All(branches) => {
                     failpoint::reach("tc.before_decide").await;
-                    let entry = match self.decider(by) {
+                    let entry = match super::decider(by) {
                         Some(by) => Entry::CommitBy { xid, branches, by },
                         None => Entry::Commit { xid, branches },
                     };

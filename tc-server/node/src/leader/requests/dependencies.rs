@@ -12,7 +12,7 @@ use atone_protocol::reservations::MAX_WAIT;
 use atone_protocol::{Refusal, TxStatus, Xid};
 use atone_tc_server_raft::{
     metrics::CommitWaitOutcome,
-    state::{DEPENDENCIES_FORMAT, Entry, FIRM_DEPENDENCIES_FORMAT, Lock, State, WriterState},
+    state::{Entry, Lock, State, WriterState},
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -110,10 +110,8 @@ impl Leader {
             None => return Answer::Done,
         }
         match firm_wait_ms {
-            Some(wait_ms) => {
-                self.propose_in(FIRM_DEPENDENCIES_FORMAT, Entry::DependFirmly(dependencies, wait_ms)).await
-            }
-            None => self.propose_in(DEPENDENCIES_FORMAT, Entry::Depend(dependencies)).await,
+            Some(wait_ms) => self.propose(Entry::DependFirmly(dependencies, wait_ms)).await,
+            None => self.propose(Entry::Depend(dependencies)).await,
         }
     }
 

@@ -23,9 +23,6 @@ const MAX_NAME: usize = 256;
 
 impl Leader {
     pub(in crate::leader) async fn answer_enlistment(&self, request: EnlistmentRequest) -> Answer {
-        if let Err(why) = self.upgrade().await {
-            return Answer::Unavailable(why);
-        }
         match request {
             EnlistmentRequest::Lease(request) => self.lease(request).await,
             EnlistmentRequest::Enlist { resource, tables } => self.enlist_tables(resource, tables).await,

@@ -4,7 +4,7 @@ use crate::leader::{Leader, memory::open_branches::LATE_BEGIN};
 use atone_protocol::failed_writes::{WritesCommitted, WritesFailed};
 use atone_protocol::messages::Answer;
 use atone_protocol::{Refusal, TxStatus};
-use atone_tc_server_raft::state::{Entry, FAILED_WRITES_FORMAT};
+use atone_tc_server_raft::state::Entry;
 
 impl Leader {
     pub(super) async fn writes_failed(&self, failed: WritesFailed) -> Answer {
@@ -21,7 +21,7 @@ impl Leader {
             }
             None => {}
         }
-        self.propose_in(FAILED_WRITES_FORMAT, Entry::WritesFailed(failed)).await
+        self.propose(Entry::WritesFailed(failed)).await
     }
 
     /// Logs a repetition ahead of any later commit.

@@ -6,7 +6,7 @@ use atone_protocol::messages::Answer;
 use atone_protocol::open_branches::{OpenBranch, OpenBranches, OpenKey};
 use atone_protocol::{BranchId, Refusal, Xid};
 use atone_tc_server_management::api;
-use atone_tc_server_raft::state::{Entry, Reporter, TOPOLOGY_FORMAT, TopologyChange};
+use atone_tc_server_raft::state::{Entry, Reporter, TopologyChange};
 use futures_util::future::join_all;
 use std::time::Duration;
 
@@ -75,9 +75,6 @@ impl Leader {
             }
         };
         if let Some(change) = unlogged {
-            if let Err(why) = self.require_format(TOPOLOGY_FORMAT).await {
-                return Answer::Unavailable(why);
-            }
             let answer = self.propose(Entry::Topology(change)).await;
             if let (Answer::Done, Some((.., logged))) = (&answer, self.memory().open.reporter_of(key)) {
                 *logged = true;
@@ -117,9 +114,6 @@ impl Leader {
             // A commit may be waiting at a later leader, which must then learn of this end.
             return self.confirm_leadership().await;
         };
-        if let Err(why) = self.require_format(TOPOLOGY_FORMAT).await {
-            return Answer::Unavailable(why);
-        }
         let is_known =
             self.node.read(|state| state.status(xid).is_some() || self.accepted.tenant_of(xid).is_some());
         if !is_known && since.elapsed() < LATE_BEGIN {

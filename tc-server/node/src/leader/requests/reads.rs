@@ -1,11 +1,7 @@
-//! Read-committed checks. A proxy buffers a result until no transaction that wrote those tables is undecided.
+//! The wait of a read at `read_committed`. A proxy buffers a result until the writers of its undecided rows are decided.
 //!
-//! Locks are taken before a local commit. They are released by the commit decision, or when the undo is done.
-//! So any undecided row that a read saw was locked at that time, and at the check one of three cases holds:
-//!
-//! * The lock is still held. The check waits for the holders of that moment, and not for later ones.
-//! * A commit released it, so the row is committed.
-//! * An undo released it. `UndoCounts` has counted that, and the read must be repeated.
+//! The proxy finds those writers in its lock view, and learns their outcomes from it too. It waits here because the leader has the
+//! wait-for graph. The wait ends when all writers have committed, or as soon as one has ended so that the read must be repeated.
 
 use crate::leader::{
     Leader,
@@ -17,7 +13,7 @@ use crate::leader::{
 };
 use atone_protocol::messages::Answer;
 use atone_protocol::reservations::{MAX_WAIT, MAX_WAIT_WITH_ROW_LOCKS};
-use atone_protocol::{CheckRead, Refusal, TxStatus, UndoMark, Xid, failpoint};
+use atone_protocol::{CheckRead, Refusal, TxStatus, Xid, failpoint};
 use atone_tc_server_raft::state::{Branch, Decision, Key, Lock, State, Transaction};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -63,16 +59,6 @@ fn obstacle<'t>(tx: &'t Transaction, check: &CheckRead) -> Option<&'t Key> {
     })
 }
 
-/// The other transactions that hold keys in the tables that were read.
-fn undecided(state: &State, check: &CheckRead) -> BTreeSet<Xid> {
-    if !check.only.is_empty() {
-        return check.only.iter().copied().collect();
-    }
-    let open = state.active().chain(state.unfinished());
-    let others = open.filter(|(xid, _)| Some(*xid) != check.xid);
-    others.filter(|(_, tx)| obstacle(tx, check).is_some()).map(|(xid, _)| xid).collect()
-}
-
 /// Whether a transaction has ended so that a read of its changes is void: it was undone, or it has committed further
 /// branches that the read may have missed.
 fn has_invalidated(state: &State, xid: Xid, check: &CheckRead) -> bool {
@@ -91,6 +77,10 @@ fn has_invalidated(state: &State, xid: Xid, check: &CheckRead) -> bool {
 fn over(state: &State, check: &CheckRead) -> Option<Answer> {
     let own = state.transaction(check.xid?).filter(|own| own.decision.is_some())?;
     let status = own.status();
+    // Background work may still read with the trace of a request that has committed.
+    if status == TxStatus::Committed {
+        return None;
+    }
     let reason = own.reason().to_owned();
     Some(Answer::Refused(Refusal::Finished { status, reason }))
 }
@@ -125,25 +115,7 @@ fn remaining(
 }
 
 impl Leader {
-    pub(in crate::leader) fn mark(&self, state: &State) -> UndoMark {
-        UndoMark { run: self.run, count: state.undo_counts().count() }
-    }
-
-    /// Whether the rows may have been undone since they were read.
-    fn undone_since(&self, state: &State, check: &CheckRead) -> bool {
-        if !check.only.is_empty() {
-            return check.only.iter().any(|xid| has_invalidated(state, *xid, check));
-        }
-        let tables = (!check.everything).then_some(check.tables.as_slice());
-        let known = check.since.filter(|since| since.run == self.run);
-        known.is_none_or(|since| state.undo_counts().since(since.count, &check.resource, tables))
-    }
-
-    fn checked(&self, state: &State, check: &CheckRead) -> Answer {
-        Answer::ReadChecked { mark: self.mark(state), again: self.undone_since(state, check) }
-    }
-
-    /// Checks a read, by a linearizable read of the state.
+    /// Waits for the writers of a read, after a linearizable read of the state.
     pub(in crate::leader) async fn check_read(self: &Arc<Self>, check: CheckRead) -> Answer {
         if check.tables.len() > MAX_TABLES {
             let why = format!("{} tables in one check exceed the limit of {MAX_TABLES}", check.tables.len());
@@ -175,8 +147,8 @@ impl Leader {
             }
             let answer = self.node.read(|state| {
                 let left = remaining(state, &check, &standing.behind, woken.is_ok());
-                over(state, &check).or_else(|| match left {
-                    Ok(left) if left.is_empty() => Some(self.checked(state, &check)),
+                over(state, &check).or(match left {
+                    Ok(left) if left.is_empty() => Some(Answer::ReadChecked),
                     Ok(_) => None,
                     Err(refusal) => Some(Answer::Refused(*refusal)),
                 })
@@ -193,18 +165,17 @@ impl Leader {
             if let Some(over) = over(state, check) {
                 return Err(Box::new(over));
             }
-            let answer = self.checked(state, check);
-            // The read must be repeated anyway, and the undecided transactions may be decided by then.
-            if matches!(answer, Answer::ReadChecked { again: true, .. }) {
-                return Err(Box::new(answer));
+            // The read must be repeated anyway, and the other writers may be decided by then.
+            if check.writers.iter().any(|xid| has_invalidated(state, *xid, check)) {
+                return Err(Box::new(Answer::ReadChecked));
             }
-            let behind = undecided(state, check);
+            let behind = check.writers.iter().copied().collect();
             let in_time = !check.wait.is_zero() && memory.readers.len() < MAX_WAITERS;
             let left = remaining(state, check, &behind, in_time);
             let behind = left.map_err(|refusal| Box::new(Answer::Refused(*refusal)))?;
             let first =
                 behind.first().and_then(|xid| Some((*xid, obstacle(state.transaction(*xid)?, check)?)));
-            let Some((holder, key)) = first else { return Err(Box::new(answer)) };
+            let Some((holder, key)) = first else { return Err(Box::new(Answer::ReadChecked)) };
             let refusal = refusal(key, check, holder, TxStatus::Active);
             let wakeup = Arc::new(Wakeup::default());
             let watched: BTreeSet<Xid> = behind.iter().copied().chain(check.xid).collect();

@@ -142,6 +142,9 @@ fn reservation_for(
     for parent in wants(Arc::clone(&reserve.resource), &[], &reserve.parents) {
         reservation.add_parent(parent, state);
     }
+    if reserve.keeps_turn {
+        reservation.go_first();
+    }
     if reservation.is_ddl() {
         reservation.newest_before = state.active().chain(state.unfinished()).map(|(xid, _)| xid).max();
     }

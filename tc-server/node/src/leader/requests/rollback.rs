@@ -19,7 +19,7 @@ impl Leader {
         let reason = if reason.is_empty() { "rolled back by the application".to_owned() } else { reason };
         failpoint::reach("tc.before_decide").await;
         let reason = truncate_reason(reason);
-        let entry = match self.decider(by) {
+        let entry = match super::decider(by) {
             Some(by) => Entry::RollbackBy { xid, reason, by },
             None => Entry::Rollback { xid, reason },
         };

@@ -9,9 +9,7 @@ use atone_protocol::dyn_future;
 use atone_protocol::messages::Answer;
 use atone_protocol::targets::{Headers, check_payload};
 use atone_protocol::{TxStatus, Xid};
-use atone_tc_server_raft::state::{
-    CALLBACK_FORMAT, Callback, Entry, FIRST_UPGRADE, MAX_TIMEOUT_MS, NewSaga, SagaId, State, Transaction,
-};
+use atone_tc_server_raft::state::{Callback, Entry, NewSaga, SagaId, Transaction};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,20 +54,16 @@ impl Leader {
         check_payload(steps.iter().map(|step| step.payload.len()).sum()).map_err(invalid)?;
         steps.iter().try_for_each(|step| self.check_callback(&tenant, step)).map_err(invalid)?;
         headers.check().map_err(invalid)?;
-        let format =
-            if timeout_ms > MAX_TIMEOUT_MS || !headers.is_empty() { CALLBACK_FORMAT } else { FIRST_UPGRADE };
-        // Release 0.2.0 hashes the payloads as they are written.
+        self.require_working_format().await.map_err(Answer::Unavailable)?;
+        // A stored saga may have the digest of its payloads as they were written. A new one gets that of their canonical form.
         let normalize =
             |step: &Callback| Callback { payload: canonical(&step.payload, 0).into(), ..step.clone() };
         let id = id.map(|id| (id, [digest(&steps), digest(&Vec::from_iter(steps.iter().map(normalize)))]));
-        let is_upgraded = self.node.read(State::format) >= CALLBACK_FORMAT;
-        let stored = id
-            .clone()
-            .map(|(id, [written, normal])| SagaId { id, digest: if is_upgraded { normal } else { written } });
+        let stored = id.clone().map(|(id, [_, digest])| SagaId { id, digest });
         let saga = NewSaga { xid, name, timeout_ms, tenant: tenant.clone(), id: stored, steps };
         let entry =
             if headers.is_empty() { Entry::Saga(saga) } else { Entry::SagaWithHeaders(saga, headers) };
-        match (self.propose_in(format, entry).await, id) {
+        match (self.propose(entry).await, id) {
             (Answer::Done, None) => Ok(Some(xid)),
             (Answer::Done, Some((id, digests))) => Ok(self.node.read(|state| {
                 state.saga(&tenant, &id).filter(|(_, known)| digests.contains(known)).map(|(xid, _)| xid)

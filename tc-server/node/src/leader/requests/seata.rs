@@ -9,9 +9,7 @@ use crate::leader::{
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::targets::Operation;
 use atone_protocol::{BranchId, Check, LockKey, Refusal, Xid};
-use atone_tc_server_raft::state::{
-    Decision, Entry, SEATA_FORMAT, SeataMode, SeataRegister, SeataReport, Step,
-};
+use atone_tc_server_raft::state::{Decision, Entry, SeataMode, SeataRegister, SeataReport, Step};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +62,7 @@ impl Leader {
             }
             SeataCall::Register(xid, id, new) => return self.register_seata(xid, id, new).await,
             SeataCall::Report(xid, id, report) => {
-                return self.propose_in(SEATA_FORMAT, Entry::SeataReport(xid, id, report)).await;
+                return self.propose(Entry::SeataReport(xid, id, report)).await;
             }
             SeataCall::Begin { xid, name, timeout } => {
                 Request::PipelinedBegin { xid, name, timeout, creator: String::new(), owner: String::new() }
@@ -98,7 +96,7 @@ impl Leader {
             return Answer::Refused(refusal);
         }
         let new = SeataRegister { resource: check.resource, keys: check.keys, branch: new.branch };
-        let answer = self.propose_in(SEATA_FORMAT, Entry::SeataRegister(xid, id, new)).await;
+        let answer = self.propose(Entry::SeataRegister(xid, id, new)).await;
         // These rows are not written through a proxy, so the answer waits for no acknowledgement.
         self.with(|state, memory| {
             memory.feed.registered(state, &memory.changes, xid, id, 0);

@@ -32,7 +32,6 @@ impl Leader {
                 Answer::Refused(Refusal::NotCreator)
             }
             Request::Target(request) => self.answer_target(tenant, request).await,
-            Request::ListUndecided(request) => self.list_undecided(tenant, request).await,
             request => self.explain_conflict(self.answer(request).await),
         }
     }
@@ -131,7 +130,6 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
         Request::Reserve(reserve) => reserve.xid,
         Request::Check(check) => check.xid,
         Request::CheckRead(check) => check.xid,
-        Request::ListUndecided(request) => request.xid,
         Request::WritesFailed(failed) => Some(failed.xid),
         Request::Depend(dependencies) | Request::DependFirmly(dependencies, _) => Some(dependencies.xid),
         Request::AwaitDecisions(request) => request.xid,

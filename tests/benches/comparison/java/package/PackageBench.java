@@ -60,7 +60,6 @@ public final class PackageBench implements Bench.Mode {
   }
 
   public static void main(String[] args) {
-    Atone.setStrict(true);
     Bench.serveAndExit(args, (name, pools, postgres) -> new PackageBench(pools));
   }
 }

@@ -1,8 +1,8 @@
-//! The schedules at `read_checked`, through proxies that take the outline of every query for `Unknown`. A transaction may then fail
-//! for a change that it has not read. Nothing excuses a commit that rests on an undone load.
+//! The schedules through proxies that take the outline of every query for `Unknown`. A transaction may then fail
+//! for a change that it has not read. Nothing excuses a read of an undone change.
 
 use super::fixture::Fixture;
-use super::generate::{Isolation, Schedule};
+use super::generate::Schedule;
 use super::oracle;
 use crate::schedules::blind::assert_blind;
 use crate::schedules::seeds;
@@ -18,8 +18,7 @@ const BATCH_SIZE: usize = 6;
 pub(crate) async fn no_undone_value_is_stored(database: Database) {
     let _programs = crate::programs(Profile::Debug).await;
     let kind = database.kind();
-    let mut fixture = Fixture::on(database, Profile::Debug, Isolation::Checked, 1, Outline::Blind)
-        .expect("the servers start");
+    let mut fixture = Fixture::on(database, Profile::Debug, 1, Outline::Blind).expect("the servers start");
     let schedules = Vec::from_iter(seeds(tier::pick(12, 300)).map(Schedule::blind));
     fixture.add_lanes(schedules.len().min(BATCH_SIZE)).await.expect("the tables are created");
 
@@ -29,7 +28,7 @@ pub(crate) async fn no_undone_value_is_stored(database: Database) {
         let runs = fixture.lanes.iter_mut().zip(batch).map(|(lane, schedule)| lane.run(schedule));
         for run in join_all(runs).await {
             readers_of_changes += run.outcomes.iter().filter(|outcome| !outcome.seen.is_empty()).count();
-            if let Err(why) = oracle::check_nothing_came_back(&run.outcomes, &run.stored, 0) {
+            if let Err(why) = oracle::check_nothing_came_back(&run.outcomes, &run.stored) {
                 failures += 1;
                 println!("=== {kind:?}, {}", run.report(&why));
             }

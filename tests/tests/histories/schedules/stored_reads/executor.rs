@@ -5,7 +5,7 @@
 use super::super::client::{Client, LONG_LOCK_WAIT_MS};
 use super::super::schedule::Statement;
 use super::super::trace::Answer;
-use super::generate::{Action, Isolation, Read, Schedule, Step, Transaction, Write};
+use super::generate::{Action, Read, Schedule, Step, Transaction};
 use atone_tests::servers::atone::Outline;
 use atone_tests::wait::{Deadline, SHORT_LOCK_WAIT_MS};
 use futures_util::future::join_all;
@@ -13,32 +13,27 @@ use std::cell::RefCell;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
-/// How long the next turn waits for the end of a step at `read_checked`, whose steps take longer because many run at once.
+/// How long the next turn waits for the end of a step. Steps are slow, because many run at once.
 const BATCHED_STEP_WAIT: Duration = Duration::from_millis(300);
-/// How long a slow writer keeps others waiting. At `read_speculative`, they would commit after 3 s.
-const SLOW_WRITER_DELAY: Duration = Duration::from_millis(3500);
+/// How long a slow writer keeps others waiting.
+const SLOW_WRITER_DELAY: Duration = Duration::from_millis(1500);
 /// The errors of a decision that has reached no leader, or has got no reply. The client repeats it.
 const NO_DECISION: [&str; 3] = ["1105", "08006", "08007"];
 /// The errors for a transaction that is over, or whose begin a crash of the leader has lost.
 const NOT_ACTIVE: [&str; 2] = ["1792", "25006"];
 
-/// What a transaction has done. Times are line numbers of the log.
+/// What a transaction has done.
 #[derive(Default)]
 pub(crate) struct Outcome {
     pub number: i32,
     pub xid: Option<String>,
-    pub is_impatient: bool,
     pub committed: bool,
-    pub reads: Vec<Read>,
-    pub writes: Vec<Write>,
     /// The other transactions whose changes its reads have shown.
     pub seen: Vec<i32>,
     /// The message of the error that has ended it.
     pub error: Option<String>,
     /// Whether it got an error that only the loss of a leader explains.
     pub met_outage: bool,
-    pub began_at: usize,
-    pub ended_at: usize,
 }
 
 /// The turns of one transaction.
@@ -61,11 +56,7 @@ pub(crate) async fn run(schedule: &Schedule, connections: &mut [[Client; 2]]) ->
     let turns = Vec::from_iter(schedule.transactions.iter().map(new_turns));
     let sessions =
         schedule.transactions.iter().zip(connections).zip(&turns).map(|((transaction, clients), turns)| {
-            let outcome = Outcome {
-                number: transaction.number,
-                is_impatient: transaction.is_impatient,
-                ..Outcome::default()
-            };
+            let outcome = Outcome { number: transaction.number, ..Outcome::default() };
             let value = 1 << transaction.number;
             Session { transaction, schedule, clients, log: &log, value, outcome }.run(turns)
         });
@@ -79,10 +70,10 @@ pub(crate) async fn run(schedule: &Schedule, connections: &mut [[Client; 2]]) ->
             }
             given[index] += 1;
             turns[index].given.add_permits(1);
-            let wait = match schedule.isolation {
-                _ if position < schedule.ordered_turns => Duration::MAX,
-                Isolation::Checked if *turns[index].taken.borrow() >= given[index] - 1 => BATCHED_STEP_WAIT,
-                Isolation::Checked | Isolation::Speculative => schedule.step_wait,
+            let wait = match *turns[index].taken.borrow() >= given[index] - 1 {
+                _ if position + 1 < schedule.ordered_turns => Duration::MAX,
+                true => BATCHED_STEP_WAIT,
+                false => schedule.step_wait,
             };
             // After the timeout, the step goes on beside the next ones.
             let _ = tokio::time::timeout(wait, turns[index].await_steps(given[index])).await;
@@ -121,9 +112,6 @@ impl Session<'_> {
         self.outcome.committed = true;
         for (index, step) in self.transaction.steps.iter().enumerate() {
             turns.given.acquire().await.expect("the semaphore stays open").forget();
-            if index == 0 {
-                self.outcome.began_at = self.log.borrow().len();
-            }
             if let Err(message) = self.step(*step).await {
                 self.outcome.error = Some(message);
                 self.clients[step.proxy].must("ROLLBACK").await;
@@ -132,7 +120,6 @@ impl Session<'_> {
             }
             turns.taken.send_replace(index + 1);
         }
-        self.outcome.ended_at = self.log.borrow().len();
         turns.taken.send_replace(usize::MAX);
         self.outcome
     }
@@ -144,7 +131,6 @@ impl Session<'_> {
             Action::Commit => self.send(proxy, Statement::plain("COMMIT")).await.map(drop),
             Action::Read(read) => self.read(proxy, read).await,
             Action::Write(write) => {
-                self.outcome.writes.push(write);
                 let template = write.template(self.schedule.offset, self.transaction.number, self.value);
                 self.send(proxy, self.tagged(&template)).await.map(drop)
             }
@@ -161,7 +147,6 @@ impl Session<'_> {
     }
 
     async fn read(&mut self, proxy: usize, read: Read) -> Result<(), String> {
-        self.outcome.reads.push(read);
         let rows = self.send(proxy, self.tagged(&read.template(self.schedule.offset))).await?;
         let column =
             |at: usize| Vec::from_iter(rows.iter().map(|row| row[at].parse::<i32>().expect("a number")));
@@ -169,10 +154,7 @@ impl Session<'_> {
         for value in column(1) {
             self.value |= value;
         }
-        // That a list lacks a row is the result of a search.
-        let covers_missing_rows = read.names_key() || self.schedule.isolation == Isolation::Speculative;
-        let removers = if covers_missing_rows { read.removers(&found) } else { Vec::new() };
-        for writer in column(2).into_iter().chain(removers) {
+        for writer in column(2).into_iter().chain(read.removers(&found)) {
             if writer != 0 && writer != self.transaction.number {
                 self.outcome.seen.push(writer);
                 self.value |= 1 << writer;
@@ -247,6 +229,6 @@ impl Session<'_> {
 
 fn shows_outage(answer: &Answer) -> bool {
     let is_unchecked_read =
-        matches!(answer, Answer::Error { message, .. } if message.contains("could not be checked"));
+        matches!(answer, Answer::Error { message, .. } if message.contains("cannot check whether"));
     is_unchecked_read || answer.has_code(&NO_DECISION) || answer.has_code(&NOT_ACTIVE)
 }

@@ -1,15 +1,18 @@
 //! One database, its coordinators and two proxies. Schedules that run at once share these, and each has a lane to itself.
 
 use super::executor::{self, Outcome};
-use super::generate::{Isolation, MAX_TRANSACTIONS, Schedule, TABLES};
+use super::generate::{MAX_TRANSACTIONS, Schedule, TABLES};
 use crate::schedules::client::Client;
 use crate::schedules::coordinators::Coordinators;
 use crate::schedules::fixture::{SCHEMA, create_schema};
 use crate::schedules::number;
 use atone_tests::Result;
-use atone_tests::servers::atone::{Outline, READ_CHECKED, READ_SPECULATIVE};
+use atone_tests::servers::atone::Outline;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::{Database, Kind, Proxy};
+
+/// A writer often stays undecided for longer, so that reads both wait for decisions and use before images.
+const READ_WAIT: &str = "read_wait_ms = 400";
 
 pub(crate) struct Fixture {
     pub lanes: Vec<Lane>,
@@ -19,23 +22,13 @@ pub(crate) struct Fixture {
 }
 
 impl Fixture {
-    pub(crate) fn start(kind: Kind, profile: Profile, isolation: Isolation, nodes: usize) -> Result<Self> {
-        Self::on(Database::lease(kind)?, profile, isolation, nodes, Outline::Parsed)
+    pub(crate) fn start(kind: Kind, profile: Profile, nodes: usize) -> Result<Self> {
+        Self::on(Database::lease(kind)?, profile, nodes, Outline::Parsed)
     }
 
-    pub(crate) fn on(
-        database: Database,
-        profile: Profile,
-        isolation: Isolation,
-        nodes: usize,
-        outline: Outline,
-    ) -> Result<Self> {
+    pub(crate) fn on(database: Database, profile: Profile, nodes: usize, outline: Outline) -> Result<Self> {
         let coordinators = Coordinators::start(profile, nodes)?;
-        let keys = match isolation {
-            Isolation::Speculative => READ_SPECULATIVE,
-            Isolation::Checked => READ_CHECKED,
-        };
-        let proxy = || Proxy::start_with(profile, Some(&coordinators.addresses()), &[&database], keys);
+        let proxy = || Proxy::start_with(profile, Some(&coordinators.addresses()), &[&database], READ_WAIT);
         let mut proxies = [proxy()?, proxy()?];
         for proxy in &mut proxies {
             proxy.set_outline(outline)?;

@@ -20,16 +20,8 @@ const OTHER_GROUP: i32 = 4;
 const FIRST_REMOVABLE: i32 = 10;
 const FIRST_INSERTED: i32 = 20;
 
-/// Atone's isolation of plain reads.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Isolation {
-    Speculative,
-    Checked,
-}
-
 pub(crate) struct Schedule {
     pub seed: u64,
-    pub isolation: Isolation,
     /// The outline of the proxies. A blind one may refuse a statement.
     pub outline: Outline,
     /// Whether the last turn comes late. It is then the decision of the first transaction.
@@ -39,7 +31,7 @@ pub(crate) struct Schedule {
     pub transactions: Vec<Transaction>,
     /// Whose turn it is, as indexes of `transactions`.
     pub turns: Vec<usize>,
-    /// How many of the first turns cannot wait for a lock, and so keep their order on a busy machine too.
+    /// How many of the first turns keep their order on a busy machine too. Only the last of them can wait for a lock.
     pub ordered_turns: usize,
     /// How long each later turn waits for the end of the step before it.
     pub step_wait: Duration,
@@ -114,15 +106,11 @@ enum Shape {
 }
 
 impl Schedule {
-    pub(crate) fn speculative(seed: u64) -> Self {
-        Self::generate(&mut StdRng::seed_from_u64(seed), seed, Isolation::Speculative)
-    }
-
     /// Most of these start with a load of an undecided row. In a third the first transaction is slow, and in another third it may
     /// close a cycle.
-    pub(crate) fn checked(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
-        let mut schedule = Self::generate(rng, seed, Isolation::Checked);
+        let mut schedule = Self::generate(rng, seed);
         if rng.random_bool(0.8) {
             schedule.start_with_load(rng);
         }
@@ -134,9 +122,9 @@ impl Schedule {
         schedule
     }
 
-    /// Like [`Self::checked`], for proxies with a blind outline. Those wait more often, so all lock waits are short.
+    /// Like [`Self::new`], for proxies with a blind outline. Those wait more often, so all lock waits are short.
     pub(crate) fn blind(seed: u64) -> Self {
-        let mut schedule = Self { outline: Outline::Blind, ..Self::checked(seed) };
+        let mut schedule = Self { outline: Outline::Blind, ..Self::new(seed) };
         for transaction in &mut schedule.transactions {
             transaction.is_impatient = true;
         }
@@ -145,10 +133,8 @@ impl Schedule {
 
     /// The first transaction writes, and then another loads one of those rows, before any other step.
     fn start_with_load(&mut self, rng: &mut StdRng) {
-        // At SERIALIZABLE the read would wait. A save in a later transaction must keep the row of its load.
-        let can_load = |one: &Transaction| {
-            one.level != "SERIALIZABLE" && (one.is_global || matches!(one.steps[0].action, Action::Begin))
-        };
+        // A save in a later transaction must keep the row of its load.
+        let can_load = |one: &Transaction| one.is_global || matches!(one.steps[0].action, Action::Begin);
         let first_read =
             |one: &Transaction| one.steps.iter().position(|step| matches!(step.action, Action::Read(_)));
         let mut candidates = self.transactions.iter().enumerate().filter(|(_, one)| can_load(one));
@@ -179,7 +165,7 @@ impl Schedule {
         }
     }
 
-    /// Once the others wait at their commits, the first transaction writes or loads a row that one of them has written.
+    /// While the others wait for it, the first transaction writes or loads a row that one of them has written.
     fn add_late_step(&mut self, rng: &mut StdRng) {
         self.postpone_first_decision();
         let reader = self.turns[..self.ordered_turns].last().copied().unwrap_or(1);
@@ -202,7 +188,7 @@ impl Schedule {
         self.turns[decision..].rotate_left(1);
     }
 
-    fn generate(rng: &mut StdRng, seed: u64, isolation: Isolation) -> Self {
+    fn generate(rng: &mut StdRng, seed: u64) -> Self {
         let count = rng.random_range(3..=MAX_TRANSACTIONS);
         let transactions = Vec::from_iter((1..=count as i32).map(|number| transaction(rng, number)));
         let mut turns = Vec::new();
@@ -217,7 +203,6 @@ impl Schedule {
         }
         Self {
             seed,
-            isolation,
             outline: Outline::Parsed,
             has_slow_writer: false,
             offset: (seed % 1_000_000) as i32 * 100,
@@ -330,21 +315,6 @@ impl Read {
         };
         let is_missing = |number: &i32| !found.contains(&(FIRST_REMOVABLE + number));
         (1..=MAX_TRANSACTIONS as i32).filter(expects).filter(is_missing).collect()
-    }
-
-    /// Whether it loads a row even if it does not return it.
-    pub(crate) fn names_key(self) -> bool {
-        matches!(self.rows, Rows::ByKey(_))
-    }
-
-    /// Whether this write of the transaction `writer` changes the read's result.
-    pub(crate) fn meets(self, write: Write, writer: i32) -> bool {
-        let (id, group) = write.row(writer);
-        let meets_row = match self.rows {
-            Rows::ByKey(read) => read == id,
-            Rows::ByGroup(read) => read == group,
-        };
-        self.table == write.table && meets_row
     }
 }
 

@@ -11,7 +11,7 @@ fn found(server: &str, address: &str, round: u64) -> Resource {
 /// Proxies 0 and 1 find the server `first` at the address `db`.
 fn two_proxies() -> Succession {
     let mut db = Succession::new(&Resource::default(), Primary::default(), 100);
-    (0..2).for_each(|id| db.connect(SessionId(id), found("first", "db", 0), true));
+    (0..2).for_each(|id| db.connect(SessionId(id), found("first", "db", 0)));
     db
 }
 
@@ -48,7 +48,7 @@ async fn a_stale_report_does_not_restore_a_former_primary() {
 async fn a_copy_does_not_succeed_while_the_primarys_proxies_restart() {
     for address in ["db", "elsewhere"] {
         let mut db = two_proxies();
-        db.connect(SessionId(2), found("copy", address, 0), true);
+        db.connect(SessionId(2), found("copy", address, 0));
         probe(&mut db, 2, "copy");
         probe(&mut db, 0, "first");
         db.views.retain(|id, _| id.0 == 2);
@@ -75,7 +75,7 @@ fn an_address_may_move_for_one_proxy_after_the_other() {
 #[test]
 fn a_server_may_restart_together_with_its_proxies() {
     let mut db = Succession::new(&Resource::default(), two_proxies().primary, 200);
-    db.connect(SessionId(0), found("second", "db", 0), true);
+    db.connect(SessionId(0), found("second", "db", 0));
     probe(&mut db, 0, "second");
     assert_eq!(acting(&mut db), Some("second"));
 }

@@ -96,8 +96,8 @@ public final class Atone {
   }
 
   /**
-   * In strict mode, work that may not be covered makes its transaction fail. Otherwise it gives one
-   * warning.
+   * In strict mode, which is the default, work that may not be covered makes its transaction fail.
+   * Otherwise it gives one warning.
    */
   public static void setStrict(boolean isStrict) {
     Coverage.isStrict = isStrict;

@@ -5,9 +5,7 @@ import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.time.Duration;
-import java.util.Arrays;
 import java.util.Collections;
-import java.util.List;
 import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
@@ -39,9 +37,6 @@ final class Control {
   /** A commit's error if the transaction has read a change that was then rolled back. */
   private static final String READ_UNDONE = "40001";
 
-  /** A proxy refuses an option that it does not know with these SQLSTATEs. */
-  private static final List<String> INVALID_CALL = Arrays.asList("25001", "55000");
-
   static {
     POLLER.setRemoveOnCancelPolicy(true);
   }
@@ -59,28 +54,12 @@ final class Control {
   /** Begins a transaction. The owner may be null. */
   String create(String name, Duration timeout, Owner owner) {
     String milliseconds = String.valueOf(timeout.toMillis());
+    String options = owner == null ? "strict" : "strict,owner=" + owner.id;
     try {
-      if (owner != null) {
-        return createOwned(name, milliseconds, owner);
-      }
-      return call("atone_create", name, milliseconds, "strict");
+      return call("atone_create", name, milliseconds, options);
     } catch (SQLException error) {
       throw new AtoneException("cannot begin a global transaction: " + error.getMessage(), error);
     }
-  }
-
-  private String createOwned(String name, String milliseconds, Owner owner) throws SQLException {
-    try {
-      return call("atone_create", name, milliseconds, "strict,owner=" + owner.id);
-    } catch (SQLException error) {
-      if (error.getSQLState() == null || !INVALID_CALL.contains(error.getSQLState())) {
-        throw error;
-      }
-    }
-    String xid = call("atone_create", name, milliseconds, "strict");
-    // A wrong timeout has the same code. Only this success shows that the option was the cause.
-    owner.suspend();
-    return xid;
   }
 
   void commit(Scope scope) {

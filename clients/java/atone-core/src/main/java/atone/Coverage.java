@@ -9,7 +9,7 @@ import java.util.logging.Logger;
 final class Coverage {
   private static final Set<String> WARNED = ConcurrentHashMap.newKeySet();
 
-  static volatile boolean isStrict;
+  static volatile boolean isStrict = true;
 
   private Coverage() {}
 
@@ -25,7 +25,7 @@ final class Coverage {
     }
   }
 
-  /** Warns once. In strict mode, prevents the commit and throws instead. */
+  /** Prevents the commit and throws. If strict mode is turned off, it only warns once. */
   static void notCovered(Scope scope, String message) {
     if (!isStrict) {
       warnOnce(message);

@@ -38,17 +38,17 @@ public final class Hosts {
    * The same hosts, with a rule for the services that are called by name and are not among them.
    *
    * @param includesAll whether those services get the xid
-   * @param excluded the services that do not get it, and whose calls give no warning
+   * @param excluded the services that do not get it, and may be called all the same
    */
   public Hosts withServices(boolean includesAll, Collection<String> excluded) {
     return new Hosts(entries, includesAll, new Hosts(excluded));
   }
 
   /**
-   * Whether a call by service name gets the xid. If the service is left out without being excluded,
-   * a call within a global transaction gives a warning.
+   * Whether a call by service name gets the xid.
    *
-   * @throws AtoneException instead of the warning in strict mode, if the call may write
+   * @throws AtoneException in a global transaction, if the service is left out without being
+   *     excluded. A call that cannot write only gives a warning, as does any without strict mode.
    */
   public boolean admitsService(URI url, boolean mayWrite) {
     if (contains(url)) {

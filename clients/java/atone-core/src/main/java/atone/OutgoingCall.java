@@ -145,7 +145,9 @@ public final class OutgoingCall {
     if (!hasHeader.test(Atone.JOINED_HEADER)) {
       Coverage.notCovered(
           scope,
-          host + " did not confirm that it joined the global transaction; make it a participant");
+          host
+              + " did not confirm that it joined the global transaction; make it a participant, or"
+              + " stop forwarding the xid to it with atone.forward-to or atone.excluded-services");
     }
   }
 

@@ -39,15 +39,11 @@ final class Owner {
   /** An older announcement does not show that the connection is still open. */
   private static final Duration VALID_FOR = Duration.ofSeconds(4);
 
-  /** How long transactions get no owner after a proxy has shown that it knows none. */
-  private static final Duration OLD_PROXY_PAUSE = Duration.ofSeconds(30);
-
   /** An owner ends after this long without a transaction. */
   private static final Duration IDLE_TIMEOUT = Duration.ofSeconds(60);
 
   private static final int ANSWER_TIMEOUT_MS = 10_000;
   private static final int MAX_HOST_LENGTH = 63;
-  private static final String OLD_PROXY = "the proxy does not support owners";
   private static final AtomicBoolean HAS_WARNED = new AtomicBoolean();
 
   /** The running owners by their source, because two sources may lead to different clusters. */
@@ -68,7 +64,6 @@ final class Owner {
   private int transactions;
   private long lastUsed = startTime;
   private long validUntil = startTime;
-  private long suspendedUntil = startTime;
 
   private Owner(OwnerSource source, boolean shouldWait) {
     this.source = source;
@@ -109,7 +104,7 @@ final class Owner {
     }
     synchronized (this) {
       long now = System.nanoTime();
-      if (hasEnded || now - suspendedUntil < 0 || now - validUntil >= 0) {
+      if (hasEnded || now - validUntil >= 0) {
         warn(failure == null ? "the announcement is late" : failure);
         return false;
       }
@@ -121,12 +116,6 @@ final class Owner {
   synchronized void release() {
     transactions--;
     lastUsed = System.nanoTime();
-  }
-
-  /** Records that a proxy has refused the option "owner", so that not every begin is sent twice. */
-  synchronized void suspend() {
-    suspendedUntil = System.nanoTime() + OLD_PROXY_PAUSE.toNanos();
-    warn(OLD_PROXY);
   }
 
   private void run() {
@@ -180,15 +169,12 @@ final class Owner {
   }
 
   private synchronized Duration recordFailure(Exception error) {
-    boolean isOld =
-        error instanceof SQLException
-            && NotAtoneException.explain((SQLException) error) instanceof NotAtoneException;
-    failure = isOld ? OLD_PROXY : describe(error);
+    failure = describe(error);
     validUntil = startTime;
     if (transactions > 0) {
       return REOPEN_PAUSE;
     }
-    return isOld ? OLD_PROXY_PAUSE : REPEAT_PAUSE;
+    return REPEAT_PAUSE;
   }
 
   private void close() {

@@ -130,6 +130,26 @@ class AtoneTest {
   }
 
   @Test
+  void aCallWithoutAnAcknowledgementFailsUnlessStrictModeIsTurnedOff() {
+    Atone.Work<Object, RuntimeException> call =
+        () -> {
+          OutgoingCall.begin("stock", "POST /", false).orElseThrow().answered(200, header -> false);
+          return null;
+        };
+    Atone.Work<Object, RuntimeException> swallowing =
+        () -> assertThrows(AtoneException.class, call::run);
+    assertThrows(AtoneException.RolledBack.class, () -> atone.transaction("test", swallowing));
+
+    Atone.setStrict(false);
+    try {
+      atone.transaction("test", call);
+    } finally {
+      Atone.setStrict(true);
+    }
+    assertEquals(List.of("create", "rollback", "create", "commit"), sent);
+  }
+
+  @Test
   void aBlockWaitsForAFutureAndRefusesAPublisher() {
     var failed = CompletableFuture.failedFuture(new IllegalStateException());
     assertEquals(failed, atone.transaction("test", () -> failed));

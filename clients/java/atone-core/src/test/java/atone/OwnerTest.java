@@ -1,6 +1,7 @@
 package atone;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import java.sql.SQLException;
 import java.util.ArrayList;
@@ -14,7 +15,7 @@ class OwnerTest {
 
   private final List<String> options = new ArrayList<>();
   private boolean refusesAnnouncement;
-  private boolean refusesOption;
+  private boolean refusesBegin;
   private final DataSource driver = (DataSource) recorder(DataSource.class);
   private final Atone atone = new Atone(() -> driver);
 
@@ -25,11 +26,11 @@ class OwnerTest {
         (proxy, method, arguments) -> {
           String name = method.getName();
           if (name.equals("execute") && refusesAnnouncement) {
-            throw new SQLException("unknown function", "42883");
+            throw new SQLException("connection lost", "08006");
           } else if (name.equals("setString") && arguments[0].equals(3)) {
             options.add(arguments[1].toString().replaceAll("\\d+@[\\w.-]+:[0-9a-f]{16}$", "ID"));
-            if (refusesOption && !arguments[1].equals("strict")) {
-              throw new SQLException("unknown option", "55000");
+            if (refusesBegin) {
+              throw new SQLException("invalid timeout", "55000");
             }
           } else if (name.equals("getString")) {
             return XID;
@@ -60,17 +61,18 @@ class OwnerTest {
   }
 
   @Test
-  void anOldProxyGetsNoOwner() {
+  void aBlockRunsWithoutAnOwnerIfNoneCanBeAnnounced() {
     refusesAnnouncement = true;
     atone.setOwnerSource(driver);
     assertOptionsOfTwoBlocks("strict", "strict");
   }
 
   @Test
-  void aRefusedOptionIsLeftOut() {
-    refusesOption = true;
+  void aRefusedBeginIsNotRepeatedWithoutItsOwner() {
+    refusesBegin = true;
     atone.setOwnerSource(driver);
-    assertOptionsOfTwoBlocks(OWNED, "strict", "strict");
+    assertThrows(AtoneException.class, () -> atone.transaction("test", () -> null));
+    assertEquals(List.of(OWNED), options);
   }
 
   @Test

@@ -20,7 +20,7 @@ public final class AtoneProperties {
    * Whether work that may not be covered makes its transaction fail. Otherwise it gives one
    * warning.
    */
-  private boolean strict;
+  private boolean strict = true;
 
   /** Whether Atone rolls back the open transactions of this process when it ends. */
   private boolean ownership = true;
@@ -48,26 +48,6 @@ public final class AtoneProperties {
 
   /** Where transactions are begun and decided. */
   private Datasource datasource = new Datasource();
-
-  public AtoneProperties() {}
-
-  /** For programs that make the settings themselves. */
-  public AtoneProperties(
-      boolean enabled,
-      boolean participant,
-      boolean strict,
-      int maxConcurrency,
-      List<String> forwardTo,
-      List<String> excludedDataSources,
-      Datasource datasource) {
-    this.enabled = enabled;
-    this.participant = participant;
-    this.strict = strict;
-    this.maxConcurrency = maxConcurrency;
-    this.forwardTo = forwardTo;
-    this.excludedDataSources = excludedDataSources;
-    this.datasource = datasource;
-  }
 
   public boolean enabled() {
     return enabled;
@@ -175,15 +155,6 @@ public final class AtoneProperties {
 
     /** Its password. */
     private String password;
-
-    public Datasource() {}
-
-    /** For programs that make the settings themselves. */
-    public Datasource(String url, String username, String password) {
-      this.url = url;
-      this.username = username;
-      this.password = password;
-    }
 
     public String url() {
       return url;

@@ -1,9 +1,12 @@
 package atone.spring;
 
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatCode;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import atone.Atone;
+import atone.AtoneException;
+import atone.OutgoingCall;
 import atone.spring.jakarta.ParticipantFilter;
 import com.zaxxer.hikari.HikariDataSource;
 import org.junit.jupiter.api.Test;
@@ -47,6 +50,27 @@ class AtoneAutoConfigurationTest {
     runner
         .withPropertyValues("atone.participant=true")
         .run(context -> assertThat(context).hasSingleBean(ParticipantFilter.class));
+  }
+
+  private static void callWithoutAcknowledgement(Atone atone) {
+    try (var entered = atone.join("01ARZ3NDEKTSV4RRFFQ69G5FAV").enter()) {
+      OutgoingCall.begin("stock", "POST /", false).orElseThrow().answered(200, header -> false);
+    }
+  }
+
+  @Test
+  void aServiceIsStrictUnlessItSaysOtherwise() {
+    runner
+        .withPropertyValues("atone.strict=false")
+        .run(
+            context ->
+                assertThatCode(() -> callWithoutAcknowledgement(context.getBean(Atone.class)))
+                    .doesNotThrowAnyException());
+    runner.run(
+        context ->
+            assertThatThrownBy(() -> callWithoutAcknowledgement(context.getBean(Atone.class)))
+                .isInstanceOf(AtoneException.class)
+                .hasMessageContaining("make it a participant"));
   }
 
   @Test

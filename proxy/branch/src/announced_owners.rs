@@ -1,0 +1,71 @@
+//! The [owners](atone_protocol::owners) that one session has announced with `atone_own`.
+
+use atone_protocol::owners::Presence;
+use atone_proxy_coordinator_client::{CallError, Client};
+use atone_proxy_io::net::Packets;
+use std::collections::VecDeque;
+
+/// Behind a pooler, many processes announce themselves on one session. Beyond this many, it forgets the one that was silent longest.
+const MAX_OWNERS: usize = 1_024;
+
+/// Dropping it withdraws the owners without saying that they are gone.
+pub struct AnnouncedOwners {
+    coordinator: Client,
+    /// The most recently announced one is last.
+    ids: VecDeque<String>,
+}
+
+impl AnnouncedOwners {
+    pub(crate) fn new(coordinator: Client) -> Self {
+        Self { coordinator, ids: VecDeque::new() }
+    }
+
+    /// Succeeds once the leader knows of the owner. Otherwise the session no longer stands for it, and its end says nothing of the owner.
+    pub(crate) async fn announce(&mut self, id: &str) -> Result<(), CallError> {
+        self.add(id);
+        let confirmed = self.coordinator.confirm_owner(id).await;
+        if confirmed.is_err()
+            && let Some(id) = self.ids.pop_back()
+        {
+            self.coordinator.withdraw_owner(id, Presence::Unknown);
+        }
+        confirmed
+    }
+
+    fn add(&mut self, id: &str) {
+        match self.ids.iter().position(|known| known == id) {
+            Some(at) => drop(self.ids.remove(at)),
+            None => self.coordinator.announce_owner(id),
+        }
+        self.ids.push_back(id.to_owned());
+        if self.ids.len() > MAX_OWNERS
+            && let Some(oldest) = self.ids.pop_front()
+        {
+            self.coordinator.withdraw_owner(oldest, Presence::Unknown);
+        }
+    }
+
+    /// The client has said that it ends the session.
+    pub fn client_quit(&mut self) {
+        self.withdraw(Presence::ClientEnded);
+    }
+
+    /// Call it when the session is over, before its connections are closed. A client that has followed the server is not gone.
+    pub async fn session_ended(&mut self, client: &mut Packets, server: &mut Packets) {
+        if !self.ids.is_empty() && client.is_closed_by_peer().await && !server.is_closed_by_peer().await {
+            self.withdraw(Presence::ClientEnded);
+        }
+    }
+
+    fn withdraw(&mut self, then: Presence) {
+        for id in self.ids.drain(..) {
+            self.coordinator.withdraw_owner(id, then);
+        }
+    }
+}
+
+impl Drop for AnnouncedOwners {
+    fn drop(&mut self) {
+        self.withdraw(Presence::Unknown);
+    }
+}

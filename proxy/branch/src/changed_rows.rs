@@ -1,0 +1,30 @@
+//! Proves that an UPDATE or DELETE has changed no rows but the captured ones.
+//!
+//! The server says how many rows a statement has changed. The captured rows were locked, so each difference among them is that
+//! statement's. If as many of them differ, there are no others. For example, a query may capture the row of 10:00:03 while the write
+//! rounds its parameters and changes that of 10:00:04. Both have matched one row, but the captured one is as it was.
+
+use crate::{
+    branch::{AfterImages, Branch, Change, DialectBranch},
+    commit_error::CommitError,
+};
+
+/// Fails if a statement has changed a row that the branch does not have.
+pub(crate) fn confirm(branch: &Branch<impl DialectBranch>, after: &AfterImages) -> Result<(), CommitError> {
+    if branch.counted.is_empty() {
+        return Ok(());
+    }
+    let results = branch.results_of_changes(after);
+    let differs = |at: &usize| match (&branch.changes[*at], results[*at]) {
+        (Change::Updated(_, old) | Change::Moved(_, old, _), Some(new)) => old.row != new.row,
+        (Change::Deleted(..), None) => true,
+        _ => false,
+    };
+    for write in &branch.counted {
+        if (write.changes.clone().filter(differs).count() as u64) < write.changed_rows {
+            let table = branch.changes[write.changes.start].table();
+            return Err(CommitError::OtherRows(branch.tables[table].name.clone()));
+        }
+    }
+    Ok(())
+}

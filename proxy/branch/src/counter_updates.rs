@@ -1,0 +1,58 @@
+//! Finds the rows of a branch that got only counter updates. They take counter locks, and their undo subtracts.
+
+use crate::branch::{Branch, Change, DialectBranch};
+use atone_protocol::{BranchId, LockKey};
+use atone_proxy_isolation::locks::Locks;
+use atone_sql::table::Captured;
+use std::collections::BTreeSet;
+
+/// The index name of the key that marks a table with counter locks.
+pub(crate) const COUNTER_MARK: &str = "counter update";
+
+impl Change {
+    /// The change's row, if it may be an update that keeps the key.
+    pub(crate) fn updated_row(&self) -> Option<&Captured> {
+        match self {
+            Self::Updated(_, row) | Self::Left { row, gone: false, new: false, .. } => Some(row),
+            _ => None,
+        }
+    }
+}
+
+impl<D: DialectBranch> Branch<D> {
+    /// Marks the changes from this index on as those of a counter update.
+    pub fn note_counter_update(&mut self, first: usize) {
+        self.counter_changes.extend(first..self.changes.len());
+    }
+
+    /// Sets [`Self::counter_rows`]. Call it after the last statement, before the changes are rearranged.
+    pub fn find_counter_rows(&mut self) {
+        let marked = std::mem::take(&mut self.counter_changes);
+        let id = |change: &Change| Some((change.table(), change.updated_row()?.key.bytes.clone()));
+        let mut rows: BTreeSet<_> = marked.iter().filter_map(|at| id(self.changes.get(*at)?)).collect();
+        if rows.is_empty() {
+            return;
+        }
+        let mut exclusive: BTreeSet<&String> = self.specific.uncertain_tables().collect();
+        for (_, change) in self.changes.iter().enumerate().filter(|(at, _)| !marked.contains(at)) {
+            match id(change) {
+                Some(row) => rows.remove(&row),
+                None => exclusive.insert(&self.tables[change.table()].name),
+            };
+        }
+        rows.retain(|(table, _)| !exclusive.contains(&self.tables[*table].name));
+        self.counter_rows = rows;
+    }
+
+    pub(crate) fn is_counter_row(&self, table: usize, row: &Captured) -> bool {
+        !self.counter_rows.is_empty() && self.counter_rows.contains(&(table, row.key.bytes.clone()))
+    }
+}
+
+/// Adds a key of the branch's own to each table with counter locks. The coordinator, and so a `read_committed` read,
+/// knows a table's writers by their exclusive keys.
+pub(crate) fn mark_counter_tables(locks: &mut Locks, branch: BranchId) {
+    let value = branch.as_u64().to_be_bytes();
+    let mark = |key: &LockKey| LockKey::new(key.table(), COUNTER_MARK, &value, &format!("branch {branch}"));
+    locks.exclusive.extend(locks.counter.iter().map(mark));
+}

@@ -1,0 +1,162 @@
+//! `atone_tcc`, `atone_barrier` and `atone_publish`, for both protocols.
+
+use crate::{
+    ClientError, ErrorKind,
+    control_session::{ControlError, ControlSession},
+};
+use atone_protocol::{
+    Refusal, Xid,
+    planted::{Bug, planted},
+    targets::{
+        Headers, MAX_KEY, MAX_TOKEN, Message, Operation, Payload, TargetRequest, Tcc, check_payload,
+        reversed_token,
+    },
+};
+use atone_proxy_coordinator_client::CallError;
+use atone_proxy_database::Lane;
+use atone_proxy_io::ids;
+use std::time::Duration;
+
+/// The longest delay of a message: 365 days.
+const MAX_DELAY_MS: u64 = 365 * 86_400_000;
+
+fn invalid(why: impl Into<String>) -> ClientError {
+    ClientError::new(ErrorKind::InvalidValue, why)
+}
+
+fn required<'a>(argument: Option<&'a str>, name: &str) -> Result<&'a str, ClientError> {
+    argument.ok_or_else(|| invalid(format!("the {name} is NULL")))
+}
+
+fn failed(xid: Option<Xid>, error: &CallError) -> ClientError {
+    match (error, xid) {
+        (CallError::Refused(Refusal::Invalid(why)), _) => invalid(why),
+        (_, Some(xid)) => ClientError::call(xid, error),
+        (_, None) => ClientError::new(ErrorKind::Unavailable, error.to_string()),
+    }
+}
+
+/// Registers a TCC branch, and returns the barrier token for its try.
+pub(crate) async fn tcc(
+    session: &mut impl ControlSession,
+    [target, confirm, cancel, payload, headers]: [Option<&str>; 5],
+) -> Result<String, ClientError> {
+    let binding = session.binding();
+    let xid = binding.joined().ok_or_else(|| {
+        ClientError::misuse("atone_tcc needs a global transaction; begin or join one first")
+    })?;
+    let branch = ids::branch();
+    let payload = payload.unwrap_or_default().to_owned();
+    check_payload(payload.len()).map_err(invalid)?;
+    let mut headers: Headers = serde_json::from_str(headers.unwrap_or("{}"))
+        .map_err(|_| invalid("the headers must be a JSON object of strings"))?;
+    headers.add_trace(&binding.activity().traceparent());
+    let tcc = Tcc {
+        xid,
+        branch,
+        target: required(target, "target")?.to_owned(),
+        confirm: required(confirm, "confirm path")?.to_owned(),
+        cancel: required(cancel, "cancel path")?.to_owned(),
+        payload,
+        headers,
+    };
+    let added = binding.resource().coordinator.add_branch(TargetRequest::Tcc(tcc)).await;
+    added.map_err(|error| failed(Some(xid), &error))?;
+    Ok(Operation::Try.token(xid, branch))
+}
+
+/// Answers `run` if the local transaction is the first to pass with this token, and otherwise `skip`.
+pub(crate) async fn barrier<S: ControlSession>(
+    session: &mut S,
+    token: Option<&str>,
+) -> Result<String, ControlError<S::End>> {
+    let backend = session.binding().resource().backend.clone();
+    let token = token.filter(|token| (1..=MAX_TOKEN).contains(&token.len()));
+    let token = token.ok_or_else(|| invalid(format!("a barrier token has 1 to {MAX_TOKEN} bytes")))?;
+    let misuse = if backend.messaging().barrier.is_none() {
+        Some("atone_barrier needs barrier = true in this database's configuration")
+    } else if !session.in_local_transaction() {
+        Some("atone_barrier must be in the local transaction that does the work; send BEGIN first")
+    } else {
+        // A global rollback would undo the work and leave the barrier row.
+        session.binding().joined().map(|_| "atone_barrier cannot be used in a global transaction")
+    };
+    if let Some(why) = misuse {
+        return Err(ClientError::misuse(why).into());
+    }
+    // If the try or action has not run, this takes its place: there is nothing to reverse, and it is skipped later.
+    let nothing_to_reverse = match reversed_token(token) {
+        Some(reversed) => session.insert("atone.barrier", &backend.barrier_insert(&reversed)).await?,
+        None => false,
+    };
+    let first = session.insert("atone.barrier", &backend.barrier_insert(token)).await?;
+    Ok(if first && !nothing_to_reverse { "run" } else { "skip" }.to_owned())
+}
+
+/// Inserts a message into the outbox, and returns its id.
+pub(crate) async fn publish<S: ControlSession>(
+    session: &mut S,
+    [target, key, delay]: [Option<&str>; 3],
+    payload: Payload,
+) -> Result<String, ControlError<S::End>> {
+    let resource = session.binding().resource().clone();
+    let xid = session.binding().joined();
+    let backend = &resource.backend;
+    let coordinator = &resource.coordinator;
+    if !backend.messaging().outbox {
+        return Err(ClientError::misuse(
+            "atone_publish needs outbox = true in this database's configuration",
+        )
+        .into());
+    }
+    let target = required(target, "target")?;
+    let key = key.unwrap_or_default();
+    let id = ids::message().to_string();
+    let is_null = payload == Payload::Null;
+    let payload = payload.encode(&id).map_err(invalid)?;
+    if key.len() > MAX_KEY {
+        return Err(invalid(format!("the key of a message has at most {MAX_KEY} bytes")).into());
+    }
+    let delay = delay.unwrap_or("0").parse().ok().filter(|ms| *ms <= MAX_DELAY_MS).map(Duration::from_millis);
+    let delay =
+        delay.ok_or_else(|| invalid(format!("the delay must be 0 to {MAX_DELAY_MS} milliseconds")))?;
+    if !delay.is_zero() && !backend.messaging().is_migrated() {
+        let why = "cannot delay a message until atone.outbox is migrated; see the proxy's log";
+        return Err(ClientError::new(ErrorKind::Unavailable, why).into());
+    }
+    let policy =
+        backend.messaging().policy(coordinator, target).await.map_err(|error| failed(xid, &error))?;
+    if is_null && !policy.takes_null {
+        return Err(invalid("the payload is NULL, which only a Kafka target takes").into());
+    }
+    let xid = crate::tag::unless_late(session.binding()).await;
+    if let Some(xid) = xid {
+        if session.in_local_transaction() {
+            // Like any write, it makes the local transaction an open branch.
+            crate::tag::follow(session, None, crate::tag::Access::Enters, false).await?;
+        }
+        // The branch keeps the outcome at the coordinator until the outbox has learned it.
+        let branch = TargetRequest::Messages {
+            xid,
+            resource: backend.name().to_owned(),
+            lineage: Some(backend.lineage()),
+        };
+        coordinator.add_branch(branch).await.map_err(|error| failed(Some(xid), &error))?;
+    }
+    let message = Message {
+        id,
+        target: target.to_owned(),
+        key: key.to_owned(),
+        payload,
+        traceparent: session.binding().activity().traceparent(),
+        is_retry: false,
+    };
+    let awaited = xid.filter(|_| !planted(Bug::DeliverBeforeDecision));
+    session.insert("atone.outbox", &backend.outbox_insert(&message, awaited, delay)).await?;
+    if xid.is_some() {
+        session.binding().open_branch.has_published = session.in_local_transaction();
+    } else if delay.is_zero() {
+        session.binding().note_published(message.target, Lane::of(&message.id, key));
+    }
+    Ok(message.id)
+}

@@ -1,0 +1,461 @@
+//! Phase one: the local commit of a branch.
+//!
+//! The order must hold: after images, Register applied, undo record in the same local transaction, COMMIT,
+//! branch report. The first two steps run concurrently if all lock keys are known in advance.
+
+use crate::branch::DialectBranch;
+use crate::changed_rows;
+use crate::commit_error::{CommitError, DUPLICATE_KEY, ServerError};
+use crate::counter_updates::mark_counter_tables;
+use crate::locks::locks_of;
+use crate::undo_record::overwritten_tables;
+use crate::{AfterImages, WriteLog, branch::Branch, undo_record::record};
+use atone_protocol::{
+    BranchId, Refusal, Register, TxStatus, UndoKey, Xid, failpoint, undecided::BranchChanges,
+};
+use atone_proxy_config::WriteRules;
+use atone_proxy_coordinator_client::{CallError, Client};
+use atone_proxy_database::{Backend, BackendError, Signer, SigningKey, XaName};
+use atone_proxy_io::{activity::Activity, metrics::database::BranchOutcome};
+use atone_proxy_isolation::server_wait::Waiter;
+use atone_proxy_isolation::undecided::UndecidedRows;
+use atone_proxy_isolation::{lock_check::LockRequest, locks::Locks};
+use atone_proxy_phase_two::{Probe, resolve, xa};
+use atone_sql::table::Row;
+use atone_undo_log::record::UndoRecord;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::{
+    io,
+    pin::pin,
+    time::{Duration, Instant},
+};
+
+/// How long to resolve a lost COMMIT before telling the client that it is in doubt.
+const IN_DOUBT_LIMIT: Duration = Duration::from_secs(10);
+/// The maximum size of one part of an undo record.
+const PART_LIMIT: usize = 4 << 20;
+/// The maximum number of parts.
+const PARTS_LIMIT: usize = u16::MAX as usize;
+
+/// A successful local commit.
+#[derive(Debug)]
+pub enum CommitOutcome {
+    /// Holds the server's reply to COMMIT.
+    Committed(Bytes),
+    /// The connection was lost before the reply arrived.
+    CommittedWithoutReply,
+}
+
+/// The dialect-specific steps of phase one.
+pub trait Local {
+    /// The dialect's part of a branch.
+    type Specific: DialectBranch;
+
+    /// Whether the lock keys are known without reading any image.
+    fn keys_are_known(&self, branch: &Branch<Self::Specific>) -> bool;
+
+    /// Reads the missing images. Afterwards the branch holds every before image, and the result every after
+    /// image.
+    fn images(
+        &mut self,
+        branch: &mut Branch<Self::Specific>,
+    ) -> impl Future<Output = Result<AfterImages, CommitError>> + Send;
+
+    /// The name of a table whose columns, triggers or foreign keys have changed since it was first written, if any. The
+    /// transaction has held the locks of its tables since `locked`, if not longer.
+    fn changed_table(
+        &mut self,
+        branch: &Branch<Self::Specific>,
+        locked: Instant,
+    ) -> impl Future<Output = Result<Option<String>, BackendError>> + Send;
+
+    /// Like [`Self::images`], after it has turned out that a table was altered just before its first write. `None` if the
+    /// captured rows cannot be converted.
+    fn recapture(
+        &mut self,
+        _: &mut Branch<Self::Specific>,
+    ) -> impl Future<Output = Result<Option<AfterImages>, CommitError>> + Send {
+        async { Ok(None) }
+    }
+    /// The largest row that one reverse statement can write back.
+    fn row_limit(&self) -> usize;
+
+    /// The largest part of an undo record that fits into one row of the undo table.
+    fn part_limit(&self) -> usize;
+
+    /// Whether the transaction can still become an XA branch.
+    fn can_prepare(&self) -> bool;
+
+    /// Fails if the service account could not finish the transaction once it is prepared.
+    fn check_finishable(&mut self) -> impl Future<Output = Result<(), CommitError>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Inserts the undo record and commits, or prepares. If an insert fails, neither is run. `Err`: the connection was
+    /// lost.
+    fn commit(&mut self, undo: &UndoRows<'_>) -> impl Future<Output = io::Result<CommitAttempt>> + Send;
+
+    /// The session's connections, for a wait at the coordinator.
+    fn waiter(&mut self) -> Waiter<'_>;
+
+    /// Rolls back, if the connection is still open.
+    fn roll_back_local_transaction(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+/// An undo record to insert. A guard insert competes for part 0, so that part is inserted last, together with
+/// COMMIT.
+pub struct UndoRows<'a> {
+    pub xid: Xid,
+    pub branch: BranchId,
+    pub parts: Vec<&'a [u8]>,
+    /// For an XA branch: the transaction is prepared under this name, and not committed.
+    pub prepare: Option<XaName>,
+}
+
+/// The result of inserting the undo record and committing.
+#[derive(Debug)]
+pub enum CommitAttempt {
+    /// Committed, with the server's reply.
+    Done(Bytes),
+    /// Committed, but the wait for a synchronous replica was cancelled, so a failover may lose it.
+    Unconfirmed(Bytes),
+    /// Definitely not committed.
+    Refused(ServerError),
+    /// The connection was lost before COMMIT was sent.
+    LostBefore,
+    /// Only the undo table can tell.
+    InDoubt,
+}
+
+/// Runs phase one for one branch.
+pub struct PhaseOne<'a, L> {
+    pub local: &'a mut L,
+    pub backend: &'a Backend,
+    pub coordinator: &'a Client,
+    pub undecided: &'a UndecidedRows,
+    pub rules: &'a WriteRules,
+    /// The identity of the server that the session is connected to.
+    pub primary: &'a str,
+    pub xid: Xid,
+    /// The xid came only with a trace.
+    pub inherited: bool,
+    pub lock_wait: Duration,
+    /// The database's id of the session's connection.
+    pub session: u64,
+    pub activity: &'a Activity,
+    pub write_log: &'a WriteLog,
+}
+
+impl<'a, L: Local> PhaseOne<'a, L> {
+    /// Commits the branch. After an error the local transaction is rolled back, unless the connection was
+    /// lost.
+    pub async fn commit_branch(&mut self, branch: Branch<L::Specific>) -> Result<CommitOutcome, CommitError> {
+        let begun = Instant::now();
+        let settled = self.attempt(branch).await;
+        self.backend
+            .metrics()
+            .ended(settled.as_ref().map_or_else(BranchOutcome::from, |_| BranchOutcome::Committed), begun);
+        settled
+    }
+
+    async fn attempt(&mut self, mut branch: Branch<L::Specific>) -> Result<CommitOutcome, CommitError> {
+        if *self.backend.primary_info().primary != *self.primary {
+            self.local.roll_back_local_transaction().await;
+            return Err(CommitError::NotPrimary);
+        }
+        if let Err(error) = self.backend.check_login() {
+            self.local.roll_back_local_transaction().await;
+            return Err(CommitError::Backend(error));
+        }
+        branch.find_counter_rows();
+        branch.exclude(|table| self.rules.excludes(table));
+        if branch.xa.is_some() {
+            return Box::pin(self.prepare_xa(branch, true)).await;
+        }
+        let id = branch.id;
+        let key = atone_proxy_io::ids::undo_key();
+        let mut registered = false;
+        let mut locks = Locks::default();
+        match self.prepare(&mut branch, key, &mut registered, &mut locks).await {
+            Ok(record) => {
+                let record = Arc::new(record);
+                self.undecided.remember(self.xid, id, record.clone());
+                self.commit(&branch, key, &record).await
+            }
+            Err(CommitError::Call(error))
+                if self.inherited
+                    && !locks.tables().into_iter().any(|table| self.rules.may_require_xid_in(table))
+                    && matches!(
+                        *error,
+                        CallError::Refused(Refusal::Finished { status: TxStatus::Committed, .. })
+                    ) =>
+            {
+                Box::pin(self.commit_late(branch.id, locks)).await
+            }
+            Err(error) if !registered && error.is_uncapturable() && self.local.can_prepare() => {
+                Box::pin(self.prepare_xa(branch, false)).await
+            }
+            Err(error) => {
+                self.local.roll_back_local_transaction().await;
+                if registered {
+                    self.report_failed(id).await;
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Commits as a local write, without an undo record. The transaction has committed since the session entered it.
+    async fn commit_late(&mut self, branch: BranchId, locks: Locks) -> Result<CommitOutcome, CommitError> {
+        let check = LockRequest { locks, ..LockRequest::default() }.into_request(
+            self.backend,
+            None,
+            self.session,
+            self.lock_wait,
+        );
+        let checked = self.local.waiter().wait_unless_brief(self.coordinator.check(check)).await;
+        let error = match checked {
+            Err(stopped) => stopped.into(),
+            Ok(Err(error)) => CommitError::Call(Box::new(error)),
+            Ok(Ok(())) => match self
+                .local
+                .commit(&UndoRows { xid: self.xid, branch, parts: Vec::new(), prepare: None })
+                .await
+            {
+                Ok(CommitAttempt::Done(reply) | CommitAttempt::Unconfirmed(reply)) => {
+                    self.backend.metrics().late_writes.inc();
+                    return Ok(CommitOutcome::Committed(reply));
+                }
+                Ok(CommitAttempt::Refused(error)) => CommitError::Database(error),
+                Ok(CommitAttempt::LostBefore) => CommitError::Lost,
+                Ok(CommitAttempt::InDoubt) | Err(_) => CommitError::InDoubt,
+            },
+        };
+        self.local.roll_back_local_transaction().await;
+        Err(error)
+    }
+
+    pub(crate) fn report_failed(&self, id: BranchId) -> impl Future<Output = ()> + Send + use<'a, L> {
+        Box::pin(self.write_log.branch_failed(self.xid, id))
+    }
+
+    /// Reads the images and registers the branch, concurrently if the keys are known. `late` gets the keys for
+    /// [`Self::commit_late`].
+    async fn prepare(
+        &mut self,
+        branch: &mut Branch<L::Specific>,
+        key: UndoKey,
+        registered: &mut bool,
+        late: &mut Locks,
+    ) -> Result<UndoRecord, CommitError> {
+        // Find the lock keys. If only the after images give them, those are read first.
+        // So they are if a table's expressions may cause a refusal, because a registered branch can no longer become an XA branch.
+        let early = self.local.keys_are_known(branch) && branch.session_dependent_table().is_none();
+        let read = if early { None } else { Some(self.local.images(branch).await?) };
+        let locks = locks_of(branch, read.as_ref());
+        if self.inherited {
+            late.clone_from(&locks);
+        }
+        for table in locks.tables() {
+            self.backend.record_enlisted(table, self.primary).await.map_err(CommitError::Backend)?;
+        }
+
+        // Register the branch. Meanwhile read the after images, and check that the tables' definitions have not changed.
+        failpoint::reach("proxy.before_register").await;
+        *registered = true;
+        let request = self.request(branch.id, key, locks);
+        let coordinator = self.coordinator;
+        let metrics = self.backend.metrics();
+        let mut register = pin!(async {
+            let begun = Instant::now();
+            let answer = coordinator.register(request).await;
+            metrics.register.observe(begun.elapsed());
+            answer
+        });
+        let looks = async {
+            let locked = Instant::now();
+            let after = match read {
+                Some(read) => Ok(read),
+                None => self.local.images(branch).await,
+            };
+            (after, self.local.changed_table(branch, locked).await)
+        };
+        let mut answered = None;
+        let (after, same) = {
+            let mut looks = pin!(looks);
+            loop {
+                tokio::select! {
+                    answer = &mut register, if answered.is_none() => answered = Some(answer),
+                    looks = &mut looks => break looks,
+                }
+            }
+        };
+        let answer = match answered {
+            Some(answer) => answer,
+            // Register is waiting for locks. A client that disconnects leaves the queue.
+            None => self.local.waiter().wait_unless_brief(register).await?,
+        };
+        answer.map_err(|e| refused(e, registered))?;
+        failpoint::reach("proxy.after_register").await;
+
+        // Build the undo record. If a table was altered, its images must first be read again.
+        let after = match same.map_err(CommitError::Backend)? {
+            None => after?,
+            Some(table) if after.is_err() => return Err(CommitError::Changed(table)),
+            Some(table) => {
+                Box::pin(self.local.recapture(branch)).await?.ok_or(CommitError::Changed(table))?
+            }
+        };
+        changed_rows::confirm(branch, &after)?;
+        record(branch, after, self.backend.counters())
+    }
+
+    fn request(&self, branch: BranchId, key: UndoKey, mut locks: Locks) -> Register {
+        mark_counter_tables(&mut locks, branch);
+        let [keys, shared] = locks.into_keys(self.backend.counters());
+        Register {
+            xid: self.xid,
+            branch,
+            resource: self.backend.name().to_owned(),
+            lineage: Some(self.backend.lineage()),
+            undo_key: Some(key),
+            keys,
+            shared,
+            wait: self.lock_wait,
+            session: self.session,
+        }
+    }
+
+    async fn commit(
+        &mut self,
+        branch: &Branch<L::Specific>,
+        key: UndoKey,
+        record: &UndoRecord,
+    ) -> Result<CommitOutcome, CommitError> {
+        let Branch { id, environment, .. } = branch;
+        let id = *id;
+        let largest =
+            record.changes.iter().filter_map(|c| c.before.as_ref()).map(Row::size).max().unwrap_or(0);
+        let signer =
+            Signer { xid: self.xid, branch: id, resource: self.backend.name(), key: SigningKey::Known(key) };
+        let bytes = signer.sign(record.encode_with(environment));
+        let parts: Vec<&[u8]> = bytes.chunks(self.local.part_limit().clamp(1024, PART_LIMIT)).collect();
+        if largest > self.local.row_limit() || parts.len() > PARTS_LIMIT {
+            self.local.roll_back_local_transaction().await;
+            self.report_failed(id).await;
+            return Err(CommitError::TooLarge);
+        }
+        let outcome = self.end(UndoRows { xid: self.xid, branch: id, parts, prepare: None }).await?;
+        // This travels in the frame of the branch report.
+        let tables = overwritten_tables(record, &branch.tables);
+        self.coordinator.report_changes(BranchChanges { xid: self.xid, branch: id, tables });
+        Ok(outcome)
+    }
+
+    /// Commits or prepares a registered branch, and reports the outcome.
+    pub(crate) async fn end(&mut self, undo: UndoRows<'_>) -> Result<CommitOutcome, CommitError> {
+        let id = undo.branch;
+        failpoint::reach("proxy.before_local_commit").await;
+        let begun = Instant::now();
+        let committing = self.local.commit(&undo).await;
+        self.backend.metrics().commit.observe(begun.elapsed());
+        failpoint::reach("proxy.after_local_commit").await;
+        // This travels in the frame of the branch report, and nothing waits for it.
+        self.coordinator.report_details(self.activity.describe_branch(self.xid, id));
+        match committing {
+            Ok(CommitAttempt::Done(answer)) => {
+                self.report_committed(id, self.primary);
+                Ok(CommitOutcome::Committed(answer))
+            }
+            Ok(CommitAttempt::Unconfirmed(answer)) => {
+                self.write_log.committed(Some(id));
+                self.coordinator.report_unconfirmed(self.xid, id);
+                Ok(CommitOutcome::Committed(answer))
+            }
+            Ok(CommitAttempt::Refused(error)) => {
+                self.local.roll_back_local_transaction().await;
+                self.report_failed(id).await;
+                Err(Box::pin(self.explain(error)).await)
+            }
+            Ok(CommitAttempt::LostBefore) => {
+                self.report_failed(id).await;
+                Err(CommitError::Lost)
+            }
+            Ok(CommitAttempt::InDoubt) | Err(_) => {
+                self.coordinator.report_unconfirmed(self.xid, id);
+                self.resolve_in_doubt(id, undo.prepare.is_some()).await
+            }
+        }
+    }
+
+    /// A duplicate key in the undo log means that a global rollback has placed the guard row first.
+    async fn explain(&mut self, error: ServerError) -> CommitError {
+        if (error.code == DUPLICATE_KEY || error.message().contains("undo_log_pkey"))
+            && let Ok(Some((status, reason))) = self.coordinator.status(self.xid).await
+            && status != TxStatus::Active
+        {
+            return CommitError::Call(Box::new(CallError::Refused(Refusal::Finished { status, reason })));
+        }
+        CommitError::Database(error)
+    }
+
+    /// The report is valid only for the server that acknowledged the COMMIT.
+    fn report_committed(&self, id: BranchId, primary: &str) {
+        self.write_log.committed(Some(id));
+        self.coordinator.report_committed(self.xid, id, self.backend.name(), primary);
+    }
+
+    /// The reply to COMMIT was lost. The guard insert reveals the outcome, or decides it.
+    async fn resolve_in_doubt(&mut self, id: BranchId, is_xa: bool) -> Result<CommitOutcome, CommitError> {
+        let xid = self.xid;
+        let asked = Instant::now();
+        tracing::warn!(%xid, branch = %id, resource = self.backend.name(), "the reply to a local COMMIT was lost; resolving the in-doubt branch");
+        while asked.elapsed() < IN_DOUBT_LIMIT {
+            // After a failover the old server must not be asked, even if it still replies.
+            let resolved = async {
+                self.backend.probe().await?;
+                match is_xa {
+                    true => Box::pin(xa::resolve(self.backend, xid, id)).await,
+                    false => resolve(self.backend, xid, id).await,
+                }
+            };
+            match tokio::time::timeout(IN_DOUBT_LIMIT, resolved).await {
+                Ok(Ok((Probe::Committed, primary))) => {
+                    self.report_committed(id, &primary);
+                    return Ok(CommitOutcome::CommittedWithoutReply);
+                }
+                Ok(Ok((Probe::Guarded | Probe::Undone, primary))) => {
+                    // The global transaction may have committed meanwhile, which deletes the undo record.
+                    match self.coordinator.status(xid).await {
+                        Ok(Some((TxStatus::Committed, _))) => {
+                            return Ok(CommitOutcome::CommittedWithoutReply);
+                        }
+                        Ok(_) => {}
+                        Err(_) => {
+                            tokio::time::sleep(atone_proxy_database::RETRY_PAUSE).await;
+                            continue;
+                        }
+                    }
+                    // If the primary has changed, the coordinator resolves the branch there itself.
+                    if *primary == *self.primary {
+                        self.report_failed(id).await;
+                    }
+                    return Err(CommitError::LostUncommitted);
+                }
+                Ok(Err(error)) => {
+                    tracing::debug!(%xid, branch = %id, %error, "the branch is still in doubt");
+                    tokio::time::sleep(atone_proxy_database::RETRY_PAUSE).await;
+                }
+                Err(_) => break,
+            }
+        }
+        Err(CommitError::InDoubt)
+    }
+}
+
+/// After a refusal nothing is registered. Without a reply the branch may be.
+pub(crate) fn refused(error: CallError, registered: &mut bool) -> CommitError {
+    *registered = matches!(error, CallError::Unavailable(_));
+    CommitError::Call(Box::new(error))
+}

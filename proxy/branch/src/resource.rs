@@ -1,0 +1,96 @@
+//! One database as client sessions see it.
+
+use crate::FailedReads;
+use atone_protocol::{Xid, dyn_future};
+use atone_proxy_config::WriteRules;
+use atone_proxy_coordinator_client::Client;
+use atone_proxy_database::{Backend, Reach};
+use atone_proxy_io::net::Packets;
+use atone_proxy_isolation::server_wait::{ServerWait, Waiter};
+use atone_proxy_isolation::{
+    ddl_queue::DdlWatch, deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite,
+    lock_check::LockCheck, reservations::Reservations, undecided::UndecidedRows,
+};
+use atone_proxy_phase_two::RollbackSignals;
+use std::{sync::Arc, time::Duration};
+
+/// What all sessions of one database share, whatever their protocol.
+pub struct Resource {
+    /// The service account's access to the database.
+    pub backend: Arc<Backend>,
+    pub coordinator: Client,
+
+    pub rollback_signals: Arc<RollbackSignals>,
+
+    /// The most rows that one branch may change.
+    pub max_rows: usize,
+    /// Writes outside global transactions are checked for global locks.
+    pub checks_writes: bool,
+    pub rules: WriteRules,
+    /// The default wait for global locks.
+    pub lock_wait: Duration,
+    pub undecided: UndecidedRows,
+    pub enlistment: Arc<Enlistment>,
+    pub failed_reads: FailedReads,
+    pub ddl: DdlWatch,
+    pub monitor: Arc<DeadlockMonitor>,
+}
+
+impl Resource {
+    /// Lock checks for the session on `connection`, in the global transaction `xid` if any.
+    pub fn lock_check<'a>(
+        &'a self,
+        xid: Option<Xid>,
+        connection: u64,
+        client: &'a mut Packets,
+        server: &'a mut dyn ServerWait,
+    ) -> LockCheck<'a> {
+        LockCheck {
+            coordinator: &self.coordinator,
+            undecided: &self.undecided,
+            xid,
+            connection,
+            waiter: Waiter { backend: &self.backend, client, server },
+        }
+    }
+
+    /// The reservations of the session on `connection`.
+    pub fn reservations(&self, connection: u64) -> Reservations {
+        Reservations::new(self.coordinator.clone(), self.monitor.clone(), &self.backend, connection)
+    }
+
+    /// Where a fence around `reach` would stand, for the session on `connection`.
+    pub fn fence_site(&self, reach: Reach, connection: u64) -> FenceSite {
+        FenceSite {
+            backend: self.backend.clone(),
+            coordinator: self.coordinator.clone(),
+            monitor: self.monitor.clone(),
+            reach,
+            session: connection,
+        }
+    }
+
+    /// Enlists a table before a global transaction locks rows in it.
+    pub async fn enlist(&self, table: &str) {
+        self.enlistment.enlist(&self.coordinator, self.backend.name(), table).await;
+    }
+
+    /// See [`UndecidedRows::maintain_records`].
+    #[dyn_future]
+    pub async fn keep_records(self: Arc<Self>) {
+        self.undecided.maintain_records().await;
+    }
+
+    /// Whether statements are compared with the prepared XA branches of their own global transaction.
+    pub(crate) fn checks_own_writes(&self) -> bool {
+        self.backend.mode().may_prepare() && self.rules.checks_own_writes && !self.backend.is_read_only()
+    }
+
+    /// Holds a lease on the enlisted tables whenever there are local writes, forever.
+    #[dyn_future]
+    pub async fn keep_lease(self: Arc<Self>) {
+        if !self.backend.is_read_only() {
+            self.enlistment.keep_lease(&self.coordinator, self.backend.name()).await;
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! Fails a write that may overwrite a commit which an earlier read has not seen. [`atone_proxy_isolation::stale_rows`] has an example.
+
+use crate::ClientError;
+use atone_protocol::dependencies::NextStep;
+use atone_proxy_isolation::{
+    lock_check::{CheckError, LockCheck},
+    restricted::Constants,
+    stale_rows::Reader,
+    table_uses::TableUses,
+};
+use std::time::{Duration, Instant};
+
+/// Waits up to `limit` for the transactions whose hidden changes a write may overwrite. Returns the client's error unless all have rolled
+/// back. Without its `saved` rows, the write may save any row.
+pub async fn check_save(
+    check: &mut LockCheck<'_>,
+    saved: Option<&TableUses>,
+    constants: &dyn Constants,
+    limit: Duration,
+) -> Result<Option<ClientError>, CheckError> {
+    let reader = Reader { connection: check.connection, xid: check.xid };
+    let stale_rows = check.undecided.stale_rows();
+    let writers = Vec::from_iter(stale_rows.overwritten_by(reader, saved, constants));
+    if writers.is_empty() {
+        return Ok(None);
+    }
+
+    let decisions =
+        check.await_decisions(writers.clone(), NextStep::ReadWithRowLocks, Instant::now(), limit).await?;
+    let decided = writers.iter().copied().filter(|writer| !decisions.undecided.contains(writer));
+    stale_rows.forget_writers(reader, &Vec::from_iter(decided));
+
+    // After a rollback, the before images are the committed rows for good.
+    let rolled_back = [decisions.undone, decisions.rolling_back].concat();
+    Ok(writers.into_iter().find(|writer| !rolled_back.contains(writer)).map(ClientError::stale_save))
+}

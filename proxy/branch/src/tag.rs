@@ -1,0 +1,168 @@
+//! Joins a local transaction to the global transaction that its statements are tagged with.
+//!
+//! A plain read only records the tag, so it is relayed like any other. The session enters the global transaction at
+//! the first statement that may write or lock. Register refuses a finished xid.
+//!
+//! Background work may inherit the trace of a request, and outlast it. The coordinator is therefore asked about an xid
+//! that comes only with a trace. If it has committed, the statement is a local one. A write that can run again unnoticed
+//! leaves that question to its Register.
+
+use crate::binding::Tag;
+use crate::{
+    Binding, ClientError, Scope,
+    control_session::{ControlError, ControlSession},
+};
+use atone_protocol::{Xid, activity::TraceParent};
+use atone_sql::carrier::{self, Carried};
+
+/// What remains of a prepared statement's comments when it shares the server's statement with others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Comments {
+    pub tag: Tag,
+    trace: Option<TraceParent>,
+}
+
+impl Comments {
+    /// `None` unless the text has a valid tag, and concerns Atone in no other way.
+    pub fn of(text: &[u8], carried: &Carried) -> Option<Self> {
+        let tag = read(carried, &[])
+            .ok()
+            .flatten()
+            .filter(|_| !carried.names_atone && carried.settings.is_empty())?;
+        let trace =
+            carrier::traceparent(text).and_then(|trace| TraceParent::parse(std::str::from_utf8(trace).ok()?));
+        Some(Self { tag, trace })
+    }
+
+    /// What the whole text has carried.
+    pub fn carried(self) -> Carried {
+        let traceparent = self.trace.map(|trace| trace.to_string().into_bytes());
+        Carried {
+            tags: [self.tag.xid.to_string()].into(),
+            explicit: !self.tag.inherited,
+            traceparent,
+            ..Carried::default()
+        }
+    }
+}
+
+/// The tag of a statement. `assigned`: its values for `atone.xid`.
+pub fn read(carried: &Carried, assigned: &[String]) -> Result<Option<Tag>, ClientError> {
+    let inherited = !carried.explicit && assigned.is_empty();
+    Ok(resolve(carried.tags.iter().chain(assigned))?.map(|xid| Tag { xid, inherited }))
+}
+
+/// The xid that all tags of one statement agree on.
+fn resolve<'a>(tags: impl IntoIterator<Item = &'a String>) -> Result<Option<Xid>, ClientError> {
+    let mut found = None;
+    for tag in tags {
+        let malformed = |error| ClientError::misuse(format!("the statement's xid is malformed: {error}"));
+        let xid: Xid = tag.parse().map_err(malformed)?;
+        if let Some(other) = found.replace(xid).filter(|other| *other != xid) {
+            return Err(ClientError::misuse(format!("the statement carries two xids, {other} and {xid}")));
+        }
+    }
+    Ok(found)
+}
+
+/// What a statement does, as far as its tag is concerned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// The statement need not enter the global transaction.
+    Reads,
+    /// The statement may write or lock rows.
+    Enters,
+    /// An autocommit write that its session runs again after [`Binding::has_refused_late_write`].
+    RepeatableWrite,
+}
+
+/// Applies a statement's tag, or that of an earlier statement of its local transaction.
+/// `requires_xid`: the account may not write outside a global transaction.
+pub async fn follow<S: ControlSession>(
+    session: &mut S,
+    tag: Option<Tag>,
+    access: Access,
+    requires_xid: bool,
+) -> Result<(), ControlError<S::End>> {
+    let enters = access != Access::Reads;
+    let binding = session.binding();
+    let joined = binding.joined();
+    let recorded = binding.recorded_tag();
+    let Some(mut tag) = tag.or(recorded) else { return Ok(()) };
+    let same = binding.check_same(tag.xid);
+    if binding.is_bound() && same.is_ok() {
+        binding.inherited &= tag.inherited;
+        return Ok(());
+    }
+    tag.inherited &= !requires_xid
+        && !binding.resource().rules.refuses_late_writes
+        && recorded.is_none_or(|recorded| recorded.inherited || recorded.xid != tag.xid);
+    if tag.inherited
+        && access == Access::RepeatableWrite
+        && joined.is_none()
+        && !binding.knows_commit_of(tag.xid)
+    {
+        match Box::pin(session.prepare_to_enter()).await {
+            Ok(()) => {
+                let binding = session.binding();
+                binding.bind(tag.xid, Scope::LocalTransaction);
+                binding.inherited = true;
+                binding.is_presumed_active = true;
+                return Ok(());
+            }
+            // The steps below repeat the refusal, unless the write is a late one.
+            Err(ControlError::Refused(_)) => {}
+            Err(end @ ControlError::End(_)) => return Err(end),
+        }
+    }
+    let checked = match same {
+        Ok(()) if !enters && joined.is_none() => session.check_unwritten().await,
+        same => same.map_err(ControlError::from),
+    };
+    let is_decisive =
+        checked.as_ref().map_or_else(|error| matches!(error, ControlError::Refused(_)), |()| enters);
+    if tag.inherited && is_decisive && session.binding().has_committed(tag.xid).await {
+        if joined.is_some_and(|joined| joined != tag.xid) {
+            return Box::pin(follow(session, None, access, requires_xid)).await;
+        }
+        session.binding().forget_tag();
+        session.binding().resource().backend.metrics().late_writes.inc_by(enters.into());
+        return Ok(());
+    }
+    checked?;
+    if enters {
+        session.prepare_to_enter().await?;
+        session.binding().bind(tag.xid, Scope::LocalTransaction);
+        session.binding().inherited = tag.inherited;
+    } else {
+        session.binding().record_tag(tag);
+    }
+    Ok(())
+}
+
+/// The xid that the session has joined, unless it is inherited and has committed.
+pub(crate) async fn unless_late(binding: &mut Binding) -> Option<Xid> {
+    let xid = binding.joined()?;
+    let tag = binding.recorded_tag();
+    let inherited = tag.map_or(binding.inherited, |tag| tag.inherited);
+    if !inherited || !binding.has_committed(xid).await {
+        return Some(xid);
+    }
+    binding.resource().backend.metrics().late_writes.inc();
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tags_must_be_well_formed_and_agree() {
+        let one = Xid::from_u128(1);
+        let two = Xid::from_u128(2);
+        assert_eq!(resolve(&[]), Ok(None));
+        assert_eq!(resolve(&[one.to_string(), one.to_string().to_lowercase()]), Ok(Some(one)));
+        assert!(resolve(&[one.to_string(), two.to_string()]).is_err());
+        assert!(resolve(&[one.to_string(), String::new()]).is_err());
+    }
+}

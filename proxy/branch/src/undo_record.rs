@@ -1,0 +1,217 @@
+//! Builds the undo record from a branch's changes and after images.
+
+use crate::{
+    AfterImages,
+    branch::{Branch, Change, DialectBranch},
+    commit_error::CommitError,
+};
+use atone_protocol::undecided::TableColumns;
+use atone_proxy_database::DeclaredCounters;
+use atone_proxy_database::Entry;
+use atone_sql::table::{Canonical, Captured, Datum, Row, Table};
+use atone_undo_log::record::{Change as Undo, CounterTable, RowEntry, Shape, UndoRecord};
+use foldhash::fast::RandomState;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+/// Moves the branch's images into its undo record, which leaves the branch without changes. Fails if a row exists although
+/// its last change deleted it, or the reverse. That indicates an uncaptured change.
+pub(crate) fn record(
+    branch: &mut Branch<impl DialectBranch>,
+    after: AfterImages,
+    counters: &DeclaredCounters,
+) -> Result<UndoRecord, CommitError> {
+    let mut surplus = surplus(branch);
+    let changes = std::mem::take(&mut branch.changes);
+    let mut record = UndoRecord {
+        rows: Vec::with_capacity(after.len()),
+        changes: Vec::with_capacity(changes.len()),
+        ..UndoRecord::default()
+    };
+    branch.specific.complete_record(&mut record);
+    let rows = HashMap::with_capacity_and_hasher(changes.len(), RandomState::default());
+    let mut builder = Builder { branch, after, record, rows, tables: BTreeMap::new() };
+
+    // Give each changed row one place in the record, and each change the before image that undoes it.
+    for change in changes {
+        if branch.description(change.table()).is_some_and(Table::is_keyless) {
+            builder.copies(&change, &mut surplus)?;
+            continue;
+        }
+        match change {
+            Change::Updated(table, Captured { key, row, .. }) => {
+                let place = builder.place(table, key, &row, true)?;
+                builder.record.changes.push(Undo { row: place, before: Some(row), moved_to: None });
+            }
+            Change::Deleted(table, Captured { key, row, .. }) => {
+                let place = builder.place(table, key, &row, false)?;
+                builder.record.changes.push(Undo { row: place, before: Some(row), moved_to: None });
+            }
+            Change::Moved(table, from, to) => {
+                let to_place = builder.place(table, to.key, &to.row, true)?;
+                let from_place = builder.place(table, from.key, &from.row, false)?;
+                builder.record.changes.push(Undo {
+                    row: from_place,
+                    before: Some(from.row),
+                    moved_to: Some(to_place),
+                });
+            }
+            Change::Resolved(table, rows) => {
+                for Captured { key, row, .. } in rows {
+                    let place = builder.place(table, key, &row, true)?;
+                    builder.record.changes.push(Undo { row: place, before: None, moved_to: None });
+                }
+            }
+            Change::Locked { .. } => {}
+            Change::Inserted(..) | Change::Left { .. } => {
+                return Err(CommitError::Malformed("inserted rows were not read"));
+            }
+        }
+    }
+    builder.describe_counters(counters)?;
+
+    // A row must have an after image exactly if its last change has left it in the table.
+    let fits =
+        builder.rows.values().all(|(at, stays)| builder.record.rows[*at as usize].after.is_some() == *stays);
+    if fits {
+        Ok(builder.record)
+    } else {
+        Err(CommitError::Malformed("a row's after image contradicts its captured changes"))
+    }
+}
+
+/// For each row of a table without a key: the copies that the branch added, less those that it removed.
+type Surplus = BTreeMap<(usize, Datum), i64>;
+
+/// The copies that a change adds (1) or removes (-1).
+fn copies(change: &Change) -> (&[Captured], i64) {
+    match change {
+        Change::Resolved(_, rows) => (rows, 1),
+        Change::Deleted(_, row) => (std::slice::from_ref(row), -1),
+        Change::Updated(..)
+        | Change::Moved(..)
+        | Change::Inserted(..)
+        | Change::Left { .. }
+        | Change::Locked { .. } => (&[], 0),
+    }
+}
+
+fn surplus(branch: &Branch<impl DialectBranch>) -> Surplus {
+    let mut surplus = Surplus::new();
+    for change in
+        branch.changes.iter().filter(|c| branch.description(c.table()).is_some_and(Table::is_keyless))
+    {
+        let (rows, sign) = copies(change);
+        rows.iter()
+            .for_each(|row| *surplus.entry((change.table(), row.key.bytes.clone())).or_default() += sign);
+    }
+    surplus
+}
+
+struct Builder<'a, D> {
+    branch: &'a Branch<D>,
+    /// The after images that are not in the record yet.
+    after: AfterImages,
+    record: UndoRecord,
+    /// Each row's index in the record, and whether it exists after its last change.
+    rows: HashMap<(usize, Datum), (u32, bool), RandomState>,
+    tables: BTreeMap<usize, u32>,
+}
+
+impl<D: DialectBranch> Builder<'_, D> {
+    fn describe_counters(&mut self, declared: &DeclaredCounters) -> Result<(), CommitError> {
+        for (&at, &table) in &self.tables {
+            let entry = &self.branch.tables[at];
+            let rows = self.branch.counter_rows.iter().filter(|row| row.0 == at);
+            let rows: BTreeSet<u32> = rows.filter_map(|id| Some(self.rows.get(id)?.0)).collect();
+            match declared.of(entry) {
+                Some(found) => {
+                    let columns = found.counters.into_iter().map(|(name, _)| name).collect();
+                    self.record.counters.push(CounterTable { table, columns, ignored: found.ignored, rows });
+                }
+                None if rows.is_empty() => {}
+                None => return Err(CommitError::Changed(entry.name.clone())),
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds an entry for each copy that no other change cancels.
+    fn copies(&mut self, change: &Change, surplus: &mut Surplus) -> Result<(), CommitError> {
+        let (table, (rows, sign)) = (change.table(), copies(change));
+        if sign == 0 && !matches!(change, Change::Locked { .. }) {
+            return Err(CommitError::Malformed("a row without a key was captured by key"));
+        }
+        for row in rows {
+            let left = surplus.entry((table, row.key.bytes.clone())).or_default();
+            if left.signum() == sign {
+                *left -= sign;
+                let image = Some(row.row.clone());
+                let (before, after) = if sign > 0 { (None, image) } else { (image, None) };
+                let row = self.new_entry(table, row.key.clone(), &row.row, after)?;
+                self.record.changes.push(Undo { row, before, moved_to: None });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the row's index in the record. `stays`: the row exists after this change.
+    fn place(&mut self, table: usize, key: Canonical, image: &Row, stays: bool) -> Result<u32, CommitError> {
+        let id = (table, key.bytes);
+        if let Some((place, exists)) = self.rows.get_mut(&id) {
+            *exists = stays;
+            return Ok(*place);
+        }
+        let (canonical, after) = match self.after.remove_entry(&id) {
+            Some(((_, canonical), after)) => (canonical, Some(after.row)),
+            None => (id.1.clone(), None),
+        };
+        let place = self.new_entry(table, Canonical { bytes: canonical, ..key }, image, after)?;
+        self.rows.insert(id, (place, stays));
+        Ok(place)
+    }
+
+    /// Adds a row to the record. The values of its key are taken from `image`.
+    fn new_entry(
+        &mut self,
+        table: usize,
+        key: Canonical,
+        image: &Row,
+        after: Option<Row>,
+    ) -> Result<u32, CommitError> {
+        let description = self.branch.description(table).ok_or(CommitError::Malformed("an unknown table"))?;
+        let tables = &mut self.record.tables;
+        let shape = *self.tables.entry(table).or_insert_with(|| {
+            tables
+                .push(self.branch.tables[table].shape.get_or_init(|| Shape::of(description).into()).clone());
+            tables.len() as u32 - 1
+        });
+        let place = self.record.rows.len() as u32;
+        if !self.branch.orphans.is_empty() && self.branch.orphans.contains(&(table, key.bytes.clone())) {
+            self.record.orphans.push(place);
+        }
+        self.record.rows.push(RowEntry {
+            table: shape,
+            key: description.key_of(image),
+            canonical: key.bytes,
+            shown: key.shown,
+            after,
+        });
+        Ok(place)
+    }
+}
+
+/// The tables in which a record hides rows, as lock keys name them. A record names a partition, and a lock key its root.
+pub(crate) fn overwritten_tables(record: &UndoRecord, entries: &[Arc<Entry>]) -> Vec<TableColumns> {
+    let mut tables = BTreeMap::<String, Option<Vec<String>>>::new();
+    for (name, columns) in record.overwritten() {
+        let entry =
+            entries.iter().find(|entry| entry.table.as_ref().is_ok_and(|table| table.full_name() == name));
+        let known = tables.entry(entry.map_or(name, |entry| entry.name.clone())).or_insert(Some(Vec::new()));
+        *known = known
+            .take()
+            .zip(columns)
+            .map(|(some, more)| BTreeSet::from_iter(some.into_iter().chain(more)).into_iter().collect());
+    }
+    tables.into_iter().map(|(table, columns)| TableColumns { table, columns }).collect()
+}

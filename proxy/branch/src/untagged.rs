@@ -1,0 +1,43 @@
+//! Counts a write without an xid for `atone coverage`, if global transactions use its table at that time.
+//!
+//! An installer fills tables before any global transaction has used them. Those writes have lost no tag, and must not
+//! appear later, when the tables are in use.
+
+use crate::resource::Resource;
+use atone_protocol::enlistment::enlisted_name;
+use atone_proxy_io::{activity::Activity, tasks, write_counts::Counted};
+use atone_sql::shape::Shape;
+use std::sync::Arc;
+
+pub(crate) fn count_untagged(resource: &Arc<Resource>, activity: &Activity, shape: &Arc<Shape>) {
+    let counts = resource.backend.write_counts();
+    match resource.enlistment.has(&shape.table).or_else(|| counts.was_enlisted(&shape.table)) {
+        Some(true) => count(resource, &activity.account(), shape),
+        Some(false) => {}
+        None => {
+            // A proxy without a lease does not know the enlisted tables. The write does not wait for the answer.
+            let asking = count_if_recorded(resource.clone(), activity.account().to_string(), shape.clone());
+            tasks::spawn("count an untagged write", asking);
+        }
+    }
+}
+
+/// Looks the table up in the database's own record of the enlisted tables.
+async fn count_if_recorded(resource: Arc<Resource>, account: String, shape: Arc<Shape>) {
+    let counts = resource.backend.write_counts();
+    match resource.backend.enlisted_tables().await {
+        Ok(tables) => {
+            counts.enlisted_tables_read(tables.iter().map(|table| enlisted_name(table)).collect());
+            if counts.was_enlisted(&shape.table) != Some(false) {
+                count(&resource, &account, &shape);
+            }
+        }
+        // The write may have lost its tag. The coordinator lists it if the table is enlisted when an operator asks.
+        Err(_) => counts.count(&account, &shape, Counted::Untagged),
+    }
+}
+
+fn count(resource: &Resource, account: &str, shape: &Shape) {
+    resource.backend.metrics().untagged_writes.inc();
+    resource.backend.write_counts().count(account, shape, Counted::Untagged);
+}

@@ -1,0 +1,307 @@
+//! The writes of a session's local transaction, by their shapes. It reports those that fail because of Atone, so that an
+//! application which swallows the error cannot commit without them, and those that commit, which may be repetitions.
+//!
+//! An error may cost the local transaction its earlier writes too, so they are reported with it. If they survive, their
+//! commit withdraws them again.
+//!
+//! A plain read with a lock error is reported too, because an application may take that error for an empty result.
+
+use crate::resource::Resource;
+use crate::{ClientError, ErrorKind, counter_updates::COUNTER_MARK, untagged::count_untagged};
+use atone_protocol::{
+    BranchId, LockKey, Xid,
+    activity::truncate,
+    enlistment::enlisted_name,
+    failed_writes::{Cause, FailedWrite, MAX_WRITES, WriteId, WritesCommitted, WritesFailed},
+};
+use atone_proxy_io::{activity::Activity, net::WriteHook, tasks, write_counts::Counted};
+use atone_sql::shape::Shape;
+use futures_util::future::BoxFuture;
+use std::{
+    hash::Hash,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+use tokio::sync::oneshot;
+
+/// How long the error of a failed branch waits for the coordinator, so that a repetition does not overtake the report.
+const REPORT_WAIT: Duration = Duration::from_secs(1);
+
+/// A client's statement, as far as the log needs it. Each protocol's plan keeps its shape, so that it is worked out once.
+pub trait HasShape: Send + Sync {
+    fn shape(&self) -> &Arc<Shape>;
+}
+
+/// Shared by the parts of one session.
+pub struct WriteLog {
+    resource: Arc<Resource>,
+    activity: Arc<Activity>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    xid: Option<Xid>,
+    /// The client's current statement.
+    running: Option<Arc<dyn HasShape>>,
+    /// The statement's shape, if it has begun to write in a global transaction.
+    writing: Option<Arc<Shape>>,
+    read: Read,
+    /// Atone has failed the current statement.
+    has_failed: bool,
+    /// What the coordinator must know before the client gets its error.
+    unreported: Option<WritesFailed>,
+    /// The distinct writes and locking reads of the local transaction.
+    writes: Vec<Arc<Shape>>,
+    /// The local transaction was rolled back. The proxy may still run its current statement again.
+    is_rolled_back: bool,
+}
+
+/// Whether the current statement is a plain read of a strict transaction.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Read {
+    #[default]
+    None,
+    Running(Xid, WriteId),
+    Failed(Xid, WriteId),
+}
+
+impl State {
+    fn add_running(&mut self) {
+        let is_new = |write: &&Arc<Shape>| self.writes.iter().all(|known| known.id != write.id);
+        let new = self.writing.as_ref().filter(is_new).filter(|_| self.writes.len() < MAX_WRITES);
+        self.writes.extend(new.cloned());
+    }
+}
+
+/// What a failed write is recorded with. `None`: the client has caused the error, or the coordinator resolves the branch.
+fn cause_of(kind: ErrorKind) -> Option<Cause> {
+    match kind {
+        ErrorKind::Deadlock => Some(Cause::Deadlock),
+        ErrorKind::LockTimeout => Some(Cause::LockTimeout),
+        ErrorKind::Retry | ErrorKind::TableChanged => Some(Cause::Conflict),
+        ErrorKind::Unsupported
+        | ErrorKind::TransactionTooLarge
+        | ErrorKind::ResultTooLarge
+        | ErrorKind::AccessDenied
+        | ErrorKind::InvalidState
+        | ErrorKind::InvalidValue => Some(Cause::Refused),
+        ErrorKind::Finished
+        | ErrorKind::Unavailable
+        | ErrorKind::NotPrimary
+        | ErrorKind::OutOfMemory
+        | ErrorKind::Server(_)
+        | ErrorKind::Internal => Some(Cause::Error),
+        ErrorKind::Cancelled
+        | ErrorKind::StatementTimeout(_)
+        | ErrorKind::InDoubt
+        | ErrorKind::Authentication
+        | ErrorKind::Shutdown
+        | ErrorKind::Protocol => None,
+    }
+}
+
+/// Whether a repetition of the write will lock this key, unless it writes other rows.
+fn is_own_row(key: &LockKey, shape: &Shape) -> bool {
+    !key.is_fence() && key.index() != COUNTER_MARK && enlisted_name(key.table()) == shape.table
+}
+
+impl WriteLog {
+    pub(crate) fn new(resource: Arc<Resource>, activity: Arc<Activity>) -> Arc<Self> {
+        Arc::new(Self { resource, activity, state: Mutex::default() })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A transaction that began elsewhere, such as over the HTTP API, may have left the choice to this proxy.
+    fn is_strict(&self, xid: Xid) -> bool {
+        xid.strict_option().unwrap_or(self.resource.rules.is_strict_by_default)
+    }
+
+    /// A statement has arrived, with this xid in its tag or its session.
+    pub fn statement_begun(&self, xid: Option<Xid>, statement: Arc<dyn HasShape>) {
+        let mut state = self.state();
+        if std::mem::take(&mut state.is_rolled_back) || state.xid != xid {
+            state.writes.clear();
+        }
+        state.xid = xid;
+        state.running = Some(statement);
+        state.writing = None;
+        state.read = Read::None;
+        state.has_failed = false;
+    }
+
+    /// The current statement is about to run. If it repeats a failed read with the same `values`, that failure is withdrawn. A second
+    /// failure is reported anew.
+    pub fn before_run<V: Hash>(&self, values: impl FnOnce() -> V) {
+        let mut state = self.state();
+        let (Some(xid), Some(running)) = (state.xid.filter(|xid| self.is_strict(*xid)), &state.running)
+        else {
+            return;
+        };
+        let shape = running.shape();
+        if shape.writes || !shape.reads {
+            return;
+        }
+        let id = shape.id;
+        state.read = Read::Running(xid, id);
+        if self.resource.failed_reads.repeat(xid, id, values) {
+            let resource = self.resource.backend.name().to_owned();
+            self.resource.coordinator.report_writes(WritesCommitted {
+                xid,
+                branch: None,
+                resource,
+                writes: vec![id],
+            });
+        }
+    }
+
+    /// The current statement has run. If it is a read that has failed, its `values` are kept for [`Self::before_run`].
+    pub fn after_run<V: Hash>(&self, values: impl FnOnce() -> V) {
+        let read = std::mem::take(&mut self.state().read);
+        if let Read::Failed(xid, id) = read {
+            self.resource.failed_reads.add(xid, id, values());
+        }
+    }
+
+    /// The current statement has been read again, now that the session's settings are known.
+    pub fn statement_read_again(&self, statement: Arc<dyn HasShape>) {
+        self.state().running = Some(statement);
+    }
+
+    /// The client has its reply, so the text is no longer needed.
+    pub fn statement_ended(&self) {
+        let mut state = self.state();
+        (state.running, state.writing) = (None, None);
+    }
+
+    /// The statement is about to write or lock rows, in a global transaction or not. Returns false if the branch has
+    /// had a statement of the same shape.
+    pub fn writes(&self, is_global: bool) -> bool {
+        let mut state = self.state();
+        let Some(running) = state.running.as_ref().filter(|_| state.writing.is_none()) else { return true };
+        let shape = running.shape().clone();
+        if !shape.table.is_empty() {
+            if is_global {
+                self.resource.backend.write_counts().count(&self.activity.account(), &shape, Counted::Tagged);
+            } else {
+                count_untagged(&self.resource, &self.activity, &shape);
+            }
+        }
+        let is_new = state.writes.iter().all(|known| known.id != shape.id);
+        if is_global {
+            state.writing = Some(shape);
+            state.add_running();
+        }
+        is_new
+    }
+
+    /// The local transaction has committed, as this branch if it has one.
+    pub fn committed(&self, branch: Option<BranchId>) {
+        let mut state = self.state();
+        let mut writes = Vec::<WriteId>::from_iter(state.writes.drain(..).map(|write| write.id));
+        if std::mem::take(&mut state.is_rolled_back) {
+            writes.retain(|id| state.writing.as_ref().is_some_and(|running| running.id == *id));
+        }
+        if let Some(xid) = state.xid.filter(|_| !writes.is_empty()) {
+            let resource = self.resource.backend.name().to_owned();
+            self.resource.coordinator.report_writes(WritesCommitted { xid, branch, resource, writes });
+        }
+    }
+
+    /// The local transaction has rolled back, or is about to.
+    pub fn rolled_back(&self) {
+        self.state().is_rolled_back = true;
+    }
+
+    /// The commit has failed, but the client is told that it succeeded. A later write of the same shape is then no repetition.
+    /// A branch that fails without writes makes its transaction rollback-only.
+    pub fn lost_unnoticed(&self) {
+        self.state().writes.clear();
+    }
+
+    /// The client is to get this error. It gets nothing more before the coordinator knows.
+    pub fn failed(&self, error: &ClientError) {
+        let metrics = self.resource.backend.metrics();
+        metrics.deadlocks.inc_by(u64::from(error.counted_as() == Some(ErrorKind::Deadlock)));
+        metrics.lock_timeouts.inc_by(u64::from(error.counted_as() == Some(ErrorKind::LockTimeout)));
+        let (Some(cause), mut state) = (cause_of(error.kind()), self.state()) else { return };
+        state.has_failed = true;
+        if let Read::Running(xid, id) = state.read
+            && (cause.is_contention() || error.kind() == ErrorKind::Unavailable)
+        {
+            state.read = Read::Failed(xid, id);
+        }
+        let is_failed_read = matches!(state.read, Read::Failed(..));
+        // A read is refused as unsupported if it may write.
+        let counts =
+            |shape: &Arc<Shape>| shape.writes || is_failed_read || error.kind() == ErrorKind::Unsupported;
+        let shape = state.running.as_ref().map(|running| running.shape().clone()).filter(counts);
+        if let Some(shape) = &shape {
+            state.writes.retain(|write| write.id != shape.id);
+            if cause == Cause::Refused {
+                self.resource.backend.metrics().refused_statements.inc();
+                self.resource.backend.write_counts().count(&self.activity.account(), shape, Counted::Refused);
+            }
+        }
+        let is_exempt = cause != Cause::Refused && shape.as_ref().is_some_and(|shape| shape.is_nowait);
+        let Some(xid) = state.xid.filter(|xid| self.is_strict(*xid) && !is_exempt) else { return };
+        let own = shape.map(|shape| FailedWrite {
+            key: error.key().filter(|key| is_own_row(key, &shape)).cloned(),
+            ..self.failed_write(&shape, cause)
+        });
+        let earlier = state.writes.iter().map(|write| self.failed_write(write, cause));
+        let writes = Vec::from_iter(own.into_iter().chain(earlier));
+        if !writes.is_empty() {
+            state.unreported.get_or_insert(WritesFailed { xid, branch: None, writes });
+        }
+    }
+
+    /// Whether the current statement has an error that neither the client nor the server has caused.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.state().has_failed
+    }
+
+    /// The proxy runs the statement again, and the client does not get its error.
+    pub fn retrying(&self) {
+        let mut state = self.state();
+        state.unreported = None;
+        if let Read::Failed(xid, id) = state.read {
+            state.read = Read::Running(xid, id);
+        }
+        state.add_running();
+    }
+
+    /// Reports a registered branch that will never commit. If the report is lost, the guard insert resolves the branch.
+    pub(crate) async fn branch_failed(&self, xid: Xid, branch: BranchId) {
+        let writes = {
+            let mut state = self.state();
+            state.is_rolled_back = true;
+            state.writes.iter().map(|write| self.failed_write(write, Cause::CommitFailed)).collect()
+        };
+        let (coordinator, (done, reported)) = (self.resource.coordinator.clone(), oneshot::channel());
+        tasks::spawn("report a failed branch", async move {
+            coordinator.writes_failed(WritesFailed { xid, branch: Some(branch), writes }).await;
+            // Nobody listens after the wait.
+            let _ = done.send(());
+        });
+        if self.resource.coordinator.connected() {
+            let _ = tokio::time::timeout(REPORT_WAIT, reported).await;
+        }
+    }
+
+    fn failed_write(&self, shape: &Shape, cause: Cause) -> FailedWrite {
+        let resource = self.resource.backend.name().to_owned();
+        FailedWrite { resource, id: shape.id, statement: truncate(shape.text.clone()), key: None, cause }
+    }
+}
+
+impl WriteHook for WriteLog {
+    fn take_pending(&self) -> Option<BoxFuture<'static, ()>> {
+        let failed = self.state().unreported.take()?;
+        let coordinator = self.resource.coordinator.clone();
+        Some(Box::pin(async move { coordinator.writes_failed(failed).await }))
+    }
+}

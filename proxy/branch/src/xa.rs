@@ -1,0 +1,200 @@
+//! Phase one of an XA branch, and waits for the row locks of prepared branches.
+//!
+//! The order must hold: lock check, Register applied, a row in the undo table, prepare, branch report. The branch takes
+//! no global locks, because it keeps its row locks until the decision.
+
+use crate::DialectBranch;
+use crate::locks::locks_of;
+use crate::{
+    Branch, ClientError, CommitError, CommitOutcome, ErrorKind, Local, PhaseOne, UndoRows, phase_one::refused,
+};
+use atone_protocol::{Xid, failpoint, targets::TargetRequest};
+use atone_proxy_database::{Backend, Blocker};
+use atone_proxy_isolation::{interrupt::InterruptGate, lock_check::LockRequest};
+use std::{
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
+
+/// How often a running statement is checked for a wait.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl CommitError {
+    /// Whether the writes cannot be captured, although the local transaction is still usable.
+    pub(crate) fn is_uncapturable(&self) -> bool {
+        matches!(
+            self,
+            Self::NotFound(..)
+                | Self::TooLarge
+                | Self::Unsearchable(..)
+                | Self::Unrestorable(..)
+                | Self::Backend(atone_proxy_database::BackendError::OwnerCode(..))
+        )
+    }
+}
+
+impl<L: Local> PhaseOne<'_, L> {
+    /// Prepares the branch. `by_key`: the images of its captured writes have not failed.
+    pub(crate) async fn prepare_xa(
+        &mut self,
+        mut branch: Branch<L::Specific>,
+        by_key: bool,
+    ) -> Result<CommitOutcome, CommitError> {
+        let xid = self.xid;
+        let id = branch.id;
+        let mut registered = false;
+        // Its row locks last until the decision, and would hold up the undo of the others that add to the same counters.
+        branch.counter_rows.clear();
+        if let Err(error) = self.register_xa(&mut branch, by_key, &mut registered).await {
+            self.local.roll_back_local_transaction().await;
+            if registered {
+                self.report_failed(id).await;
+            }
+            return Err(error);
+        }
+        let prepare = Some(self.backend.xa_name(xid, id));
+        self.end(UndoRows { xid, branch: id, parts: vec![&[]], prepare }).await
+    }
+
+    /// The check comes first, so that a lock conflict leaves the global transaction usable.
+    async fn register_xa(
+        &mut self,
+        branch: &mut Branch<L::Specific>,
+        by_key: bool,
+        registered: &mut bool,
+    ) -> Result<(), CommitError> {
+        self.local.check_finishable().await?;
+        let xid = self.xid;
+        let resource = self.backend.name();
+        let mut written = std::mem::take(&mut branch.written_rows);
+        let captured = branch.tables.iter().map(|entry| &entry.name);
+        captured.chain(branch.specific.written_tables()).for_each(|table| written.add_table(table));
+        let check = self.wanted(branch, by_key).await?.into_request(
+            self.backend,
+            Some(xid),
+            self.session,
+            self.lock_wait,
+        );
+        if self.undecided.view().read_leased(|view| view.is_free(&check)) != Some(true) {
+            let checked = self.local.waiter().wait_unless_brief(self.coordinator.check(check)).await?;
+            checked.map_err(|error| CommitError::Call(Box::new(error)))?;
+        }
+        failpoint::reach("proxy.before_register").await;
+        let begun = Instant::now();
+        let lineage = Some(self.backend.lineage());
+        let request = TargetRequest::Xa {
+            xid,
+            branch: branch.id,
+            resource: resource.to_owned(),
+            lineage,
+            session: self.session,
+            writes: written.encode(),
+        };
+        let answer = self.coordinator.add_branch(request).await;
+        self.backend.metrics().register.observe(begun.elapsed());
+        answer.map_err(|error| refused(error, registered))?;
+        failpoint::reach("proxy.after_register").await;
+        Ok(())
+    }
+
+    /// What must be free of global locks: captured rows by key if possible, and all others by table.
+    async fn wanted(
+        &mut self,
+        branch: &mut Branch<L::Specific>,
+        by_key: bool,
+    ) -> Result<LockRequest, CommitError> {
+        let mut wanted = branch.xa.take().unwrap_or_default();
+        if by_key && self.local.keys_are_known(branch) {
+            return Ok(LockRequest { locks: locks_of(branch, None), ..wanted });
+        }
+        if by_key {
+            match self.local.images(branch).await {
+                Ok(after) => return Ok(LockRequest { locks: locks_of(branch, Some(&after)), ..wanted }),
+                // Uncaptured writes may contradict the captured ones.
+                Err(CommitError::Malformed(_)) => {}
+                Err(error) if error.is_uncapturable() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        branch.tables.iter().for_each(|entry| wanted.tables.whole(entry));
+        wanted.tables.written.extend(branch.specific.written_tables().cloned());
+        wanted.tables.referred.extend(branch.specific.referred_tables().cloned());
+        Ok(wanted)
+    }
+}
+
+/// Ends a statement that waits for a row lock of a prepared branch. The database cannot tell when that wait is a
+/// deadlock, and the coordinator does not see it.
+pub struct PreparedWait {
+    gate: Arc<InterruptGate>,
+    error: OnceLock<ClientError>,
+}
+
+impl PreparedWait {
+    /// `None` if the database has no XA branches.
+    pub fn new(backend: &Backend, gate: &Arc<InterruptGate>) -> Option<Arc<Self>> {
+        backend.mode().may_prepare().then(|| Arc::new(Self { gate: gate.clone(), error: OnceLock::new() }))
+    }
+
+    /// The client's error for a statement that was interrupted, here or else as the victim of this cycle.
+    pub fn error(wait: Option<&Arc<Self>>, cycle: &[String]) -> ClientError {
+        wait.and_then(|wait| wait.error.get().cloned()).unwrap_or_else(|| ClientError::deadlock(cycle))
+    }
+
+    /// Watches the statement of `connection`, forever. The caller must close the gate before it drops this.
+    pub async fn watch<T>(
+        wait: Option<Arc<Self>>,
+        backend: &Backend,
+        connection: u64,
+        xid: Xid,
+        limit: Duration,
+    ) -> T {
+        if let Some(wait) = wait {
+            let began = Instant::now();
+            tokio::time::sleep(POLL_INTERVAL).await;
+            Box::pin(wait.interrupt_when_blocked(backend, connection, xid, began, limit)).await;
+        }
+        std::future::pending().await
+    }
+
+    async fn interrupt_when_blocked(
+        &self,
+        backend: &Backend,
+        connection: u64,
+        xid: Xid,
+        began: Instant,
+        limit: Duration,
+    ) {
+        let mut since = None;
+        let error = loop {
+            match backend.prepared_blocker(connection, xid, began).await {
+                Ok(Some(Blocker::Own)) => {
+                    break ClientError::misuse(format!(
+                        "the statement needs a row that an earlier local transaction of global transaction {xid} has \
+                         locked. That XA branch is prepared, and keeps its row locks until the decision. Write the row in \
+                         one local transaction. This one was rolled back"
+                    ));
+                }
+                Ok(Some(Blocker::Other)) if since.get_or_insert_with(Instant::now).elapsed() >= limit => {
+                    let message = "lock wait timeout: a row is locked by a prepared XA branch; retry. If that is an earlier \
+                        branch of the same global transaction, write the row in one local transaction instead";
+                    let kind = if backend.lock_timeout_keeps_transaction() {
+                        ErrorKind::Retry
+                    } else {
+                        ErrorKind::LockTimeout
+                    };
+                    break ClientError::new(kind, message);
+                }
+                Ok(Some(Blocker::Other)) => {}
+                Ok(None) => since = None,
+                Err(error) => {
+                    tracing::debug!(resource = backend.name(), %error, "cannot query row lock waits")
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        let outcome =
+            self.gate.interrupt_if_waiting(Vec::new(), async || self.error.set(error).is_ok()).await;
+        tracing::debug!(%xid, connection, ?outcome, "a statement waited for a prepared branch");
+    }
+}

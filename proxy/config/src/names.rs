@@ -1,0 +1,15 @@
+//! The names of tables and columns that a file lists.
+
+pub(crate) fn is_name(name: &str) -> bool {
+    !name.is_empty() && name.trim() == name && !name.contains(['*', '%', '`', '"'])
+}
+
+/// Whether a listed table means `schema.table`.
+pub(crate) fn names_table(listed: &str, table: &str) -> bool {
+    listed == table || table.split_once('.').is_some_and(|(_, name)| name == listed)
+}
+
+/// Whether two listed tables may be the same one.
+pub(crate) fn may_be_same_table(one: &str, other: &str) -> bool {
+    names_table(one, other) || names_table(other, one)
+}

@@ -1,0 +1,175 @@
+//! Which writes need a global transaction, and which tables stay outside all of them.
+
+use super::counter::{self, Counter};
+use crate::names::is_name;
+use crate::names::names_table;
+use serde::Deserialize;
+
+/// The rules of one database.
+#[derive(Debug, Clone, Default)]
+pub struct WriteRules {
+    /// `local_writes = "refuse"`.
+    pub(crate) refuse_all: bool,
+    /// `late_writes = "refuse"`.
+    pub refuses_late_writes: bool,
+    /// `after_lost_commits = "refuse"`.
+    pub refuses_after_loss: bool,
+    /// `require_xid`.
+    pub(crate) required: Vec<Required>,
+    /// `exclude_tables`.
+    pub(crate) excluded: Vec<String>,
+    /// `exclude_sequence_tables`.
+    pub excludes_sequence_tables: bool,
+    /// Whether the database is PostgreSQL, where `exclude_sequence_tables` goes by a table's name.
+    pub(crate) is_postgres: bool,
+    /// `check_own_writes`.
+    pub checks_own_writes: bool,
+    /// The default isolation of plain reads.
+    pub isolation: super::Isolation,
+    /// `read_wait_ms`.
+    pub read_wait: std::time::Duration,
+    /// `strict`: whether a global transaction that has not chosen for itself is strict.
+    pub is_strict_by_default: bool,
+    pub counters: Vec<Counter>,
+    pub version_columns: Vec<super::VersionColumn>,
+}
+
+/// An entry of `require_xid`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(untagged, expecting = "expected an account, or { table = \"name\" } with an optional account")]
+pub(crate) enum Required {
+    /// All writes of an account.
+    Account(String),
+    Table(RequiredTable),
+}
+
+/// The writes to a table, by one account or by all.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RequiredTable {
+    table: String,
+    account: Option<String>,
+}
+
+impl Required {
+    fn account(&self) -> Option<&str> {
+        match self {
+            Self::Account(account) => Some(account),
+            Self::Table(table) => table.account.as_deref(),
+        }
+    }
+
+    fn table(&self) -> Option<&str> {
+        match self {
+            Self::Account(_) => None,
+            Self::Table(table) => Some(&table.table),
+        }
+    }
+}
+
+impl WriteRules {
+    pub(crate) fn check(&self) -> Result<(), String> {
+        counter::check(&self.counters)?;
+        super::version_column::check(&self.version_columns, &self.counters)?;
+        let excluded = self.excluded.iter().map(|table| ("exclude_tables", table.as_str()));
+        let mut tables = excluded.chain(self.required_tables().map(|table| ("require_xid", table)));
+        if let Some((key, table)) = tables.find(|(_, table)| !table.splitn(2, '.').all(is_name)) {
+            return Err(format!(
+                "{key}: {table:?} is not a name; write table or schema.table, without quotes or wildcards"
+            ));
+        }
+        let is_account = |account: &&str| {
+            is_name(account.rsplit_once('@').map_or(account, |(user, _)| user)) && !account.contains('\'')
+        };
+        match self.required.iter().filter_map(Required::account).find(|account| !is_account(account)) {
+            Some(account) => Err(format!(
+                "require_xid: {account:?} is not an account name; for all accounts, set local_writes = \"refuse\""
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether any account needs an xid for any write.
+    pub fn may_require_xid(&self) -> bool {
+        self.refuse_all || !self.required.is_empty()
+    }
+
+    /// Whether this account needs an xid for all its writes.
+    pub fn requires_xid(&self, account: &str) -> bool {
+        self.refuse_all
+            || self.required.iter().any(|one| one.table().is_none() && one.account() == Some(account))
+    }
+
+    /// The tables that `require_xid` names, as it lists them.
+    pub fn required_tables(&self) -> impl Iterator<Item = &str> {
+        self.required.iter().filter_map(Required::table)
+    }
+
+    /// Those that concern this account.
+    pub fn tables_required_of<'a>(&'a self, account: &'a str) -> impl Iterator<Item = &'a str> {
+        let own =
+            self.required.iter().filter(move |one| one.account().is_none_or(|listed| listed == account));
+        own.filter_map(Required::table)
+    }
+
+    /// Whether `require_xid` names `schema.table`, for any account.
+    pub fn may_require_xid_in(&self, table: &str) -> bool {
+        self.required_tables().any(|listed| Self::names(listed, table))
+    }
+
+    /// The tables as the configuration lists them.
+    pub fn excluded(&self) -> &[String] {
+        &self.excluded
+    }
+
+    /// Whether `schema.table` is never locked or undone.
+    pub fn excludes(&self, table: &str) -> bool {
+        matches!(table, "atone.outbox" | "atone.barrier")
+            || !table.starts_with("atone.") && self.excluded.iter().any(|listed| Self::names(listed, table))
+            || self.excludes_as_sequence_table(table)
+    }
+
+    /// PostgreSQL: whether `exclude_sequence_tables` covers `schema.table`. Hibernate has real sequences there, so another table of
+    /// the same form may well hold numbers that must have no gaps.
+    pub fn excludes_as_sequence_table(&self, table: &str) -> bool {
+        self.is_postgres && self.excludes_sequence_tables && Self::names("hibernate_sequences", table)
+    }
+
+    /// Whether a listed table means `schema.table`.
+    pub fn names(listed: &str, table: &str) -> bool {
+        names_table(listed, table)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rules(accounts: &[&str], excluded: &[&str]) -> WriteRules {
+        let owned = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
+        let required = accounts.iter().map(|account| Required::Account((*account).to_owned())).collect();
+        WriteRules { required, excluded: owned(excluded), ..WriteRules::default() }
+    }
+
+    #[test]
+    fn a_table_without_a_schema_is_excluded_in_all_but_the_proxys() {
+        let rules = rules(&[], &["undo_log", "shop.audit"]);
+        assert!(rules.excludes("shop.undo_log") && rules.excludes("shop.audit"));
+        assert!(
+            !rules.excludes("atone.undo_log")
+                && !rules.excludes("bank.audit")
+                && !rules.excludes("shop.Audit")
+        );
+    }
+
+    #[test]
+    fn patterns_and_empty_names_are_errors() {
+        assert_eq!(rules(&["app", "app@%", "me@example.com"], &["a", "a.b"]).check(), Ok(()));
+        for name in ["", "audit_*", "shop.", "`a`", " a"] {
+            assert!(rules(&[], &[name]).check().is_err(), "{name}");
+        }
+        for name in ["", "*", "'app'@'%'"] {
+            assert!(rules(&[name], &[]).check().is_err(), "{name}");
+        }
+    }
+}

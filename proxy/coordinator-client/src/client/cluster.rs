@@ -1,0 +1,63 @@
+//! What a proxy learns about its cluster from the leader: the time, and the members' addresses.
+//!
+//! Xids carry the cluster's time, and not that of the proxy's host. So no wrong wall clock can make them too old or too new.
+
+use super::Client;
+use atone_protocol::Xid;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::time::Instant;
+
+#[derive(Default)]
+pub(super) struct Learned(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The leader's clock in Unix milliseconds, and when it arrived.
+    clock: Option<(u64, Instant)>,
+    members: Vec<String>,
+}
+
+impl Learned {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// 0 and an empty list mean no news.
+    pub(super) fn update(&self, clock_ms: u64, members: Vec<String>) {
+        let mut state = self.state();
+        if clock_ms != 0 {
+            state.clock = Some((clock_ms, Instant::now()));
+        }
+        if !members.is_empty() {
+            state.members = members;
+        }
+    }
+
+    /// The configured addresses, and then the other members.
+    pub(super) fn addresses(&self, configured: &[String]) -> Vec<String> {
+        let state = self.state();
+        configured
+            .iter()
+            .chain(state.members.iter().filter(|one| !configured.contains(one)))
+            .cloned()
+            .collect()
+    }
+}
+
+impl Client {
+    /// The cluster's time in Unix milliseconds. It is never ahead of the leader's. `None` before the first connection.
+    pub fn cluster_time(&self) -> Option<u64> {
+        if let Some(leader) = self.shared.slot.leader().as_ref() {
+            return Some(leader.clock_ms());
+        }
+        self.shared.learned.state().clock.map(|(ms, at)| ms + at.elapsed().as_millis() as u64)
+    }
+
+    /// A new xid that ranks like one which began this long ago. The youngest transaction of a deadlock is its victim.
+    pub fn new_xid(&self, age: Duration, is_strict: bool) -> Xid {
+        let wall = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+        let begun = self.cluster_time().unwrap_or_else(wall).saturating_sub(age.as_millis() as u64);
+        Xid::new(begun, rand::random()).with_strict_option(is_strict.then_some(true))
+    }
+}

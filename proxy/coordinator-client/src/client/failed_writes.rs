@@ -1,0 +1,37 @@
+//! The client's calls for failed writes and their repetitions.
+
+use super::{CallError, Client, TIMEOUT, open_branches::CLOSE_TIMEOUT};
+use atone_protocol::Xid;
+use atone_protocol::failed_writes::{WritesCommitted, WritesFailed};
+use atone_protocol::messages::{Answer, FromProxy, Request};
+
+impl Client {
+    /// Returns once these writes can no longer be left out of a commit. During an outage that may take minutes.
+    pub async fn writes_failed(&self, failed: WritesFailed) {
+        let xid = failed.xid;
+        if let Err(error) = self.call(Request::WritesFailed(failed), CLOSE_TIMEOUT).await {
+            tracing::debug!(%xid, %error, "failed writes were not recorded");
+        }
+    }
+
+    /// Reports writes that may be repetitions. It is not awaited.
+    pub fn report_writes(&self, committed: WritesCommitted) {
+        self.send_or_drop(FromProxy::WritesCommitted(committed));
+    }
+
+    /// Whether a transaction has a branch, be it registered or still open.
+    pub async fn has_branches(&self, xid: Xid) -> Result<bool, CallError> {
+        match self.call(Request::HasBranches { xid }, TIMEOUT).await? {
+            Answer::HasBranches(found) => Ok(found),
+            answer => Err(self.unexpected(&answer)),
+        }
+    }
+
+    /// Whether a transaction is wholly undone, and had writes that failed only because of other transactions.
+    pub async fn is_retryable(&self, xid: Xid) -> Result<bool, CallError> {
+        match self.call(Request::IsRetryable { xid }, TIMEOUT).await? {
+            Answer::Retryable(is_retryable) => Ok(is_retryable),
+            answer => Err(self.unexpected(&answer)),
+        }
+    }
+}

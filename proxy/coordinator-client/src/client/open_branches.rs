@@ -1,0 +1,71 @@
+//! The client's calls for open branches, and the list of them that each new stream gets.
+
+use super::{Call, CallError, Client, TIMEOUT};
+use atone_protocol::Xid;
+use atone_protocol::messages::{FromProxy, Request};
+use atone_protocol::open_branches::{BranchEnd, OpenBranch, OpenBranches, OpenKey};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// How long the end of a branch is sent again. No transaction stays undecided for longer.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(600);
+
+pub(super) struct Registry {
+    reporter: u64,
+    streams: AtomicU64,
+    branches: Mutex<BTreeMap<OpenKey, OpenBranch>>,
+}
+
+impl Registry {
+    pub(super) fn new() -> Self {
+        Self { reporter: rand::random(), streams: AtomicU64::new(1), branches: Mutex::default() }
+    }
+
+    fn branches(&self) -> MutexGuard<'_, BTreeMap<OpenKey, OpenBranch>> {
+        self.branches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The list for a new stream, which will repeat these unanswered `begins`.
+    pub(super) fn list(&self, begins: Vec<Xid>) -> FromProxy {
+        FromProxy::OpenBranches(OpenBranches {
+            reporter: self.reporter,
+            stream: self.streams.fetch_add(1, Ordering::Relaxed),
+            branches: self.branches().values().cloned().collect(),
+            begins,
+        })
+    }
+}
+
+impl Client {
+    /// Makes a commit wait for this branch. [`Self::close_branch`] or [`Self::complete_branch`] must follow, even after
+    /// an error.
+    pub async fn open_branch(&self, branch: OpenBranch) -> Result<(), CallError> {
+        self.start_open_branch(branch).result().await
+    }
+
+    /// Like [`Self::open_branch`], but returns without waiting.
+    pub fn start_open_branch(&self, branch: OpenBranch) -> Call<()> {
+        self.shared.open_branches.branches().insert(branch.key, branch.clone());
+        self.start_call(Request::Open(branch), TIMEOUT, |_, _| Ok(()))
+    }
+
+    /// Ends an open branch. Unless it has completed, this waits for the leader.
+    pub async fn close_branch(&self, key: OpenKey, end: BranchEnd) {
+        if end != BranchEnd::Completed
+            && let Err(error) =
+                self.call(Request::Close { key, lost: end == BranchEnd::Lost }, CLOSE_TIMEOUT).await
+        {
+            tracing::debug!(xid = %key.0, %error, "cannot report the end of an open branch");
+        }
+        self.complete_branch(key);
+    }
+
+    /// Ends an open branch that has committed, or has written nothing.
+    pub fn complete_branch(&self, key: OpenKey) {
+        self.shared.open_branches.branches().remove(&key);
+        // A new stream may just have listed it. If this report is lost, the next list replaces it.
+        self.send(FromProxy::Completed(key));
+    }
+}

@@ -1,0 +1,65 @@
+//! Handles the messages that the coordinator initiates.
+
+use super::Shared;
+use atone_protocol::coverage::CoverageList;
+use atone_protocol::{
+    DeadlockRequest, Task, TaskOutcome,
+    messages::{FromProxy, Pong, ToProxy},
+};
+use tokio::sync::mpsc;
+
+/// The queues to the proxy's own tasks.
+pub(super) struct Queues {
+    pub tasks: mpsc::Sender<Task>,
+    pub deadlock_requests: mpsc::Sender<DeadlockRequest>,
+}
+
+impl Queues {
+    /// Handles a message, and returns the reply if it has one. It never waits, so it delays no answer that follows.
+    pub(super) fn handle(&self, message: ToProxy, shared: &Shared) -> Option<FromProxy> {
+        match message {
+            ToProxy::Task(task) => {
+                let refused = self.tasks.try_send(task).err()?.into_inner();
+                let busy = TaskOutcome::Retry("the proxy's task queue is full".to_owned());
+                Some(FromProxy::Report { task: refused.id, outcome: busy, primary: String::new() })
+            }
+            ToProxy::DeadlockRequest(request) => {
+                // Dropped when the queue is full: the coordinator repeats the requests it still needs.
+                let _ = self.deadlock_requests.try_send(request);
+                None
+            }
+            ToProxy::Sessions(request) => {
+                let sessions = shared.sessions.get().map(|handler| handler(&request)).unwrap_or_default();
+                Some(FromProxy::Sessions(request.id, sessions))
+            }
+            ToProxy::Coverage(request) => {
+                let entries = shared.coverage.get().map(|handler| handler()).unwrap_or_default();
+                Some(FromProxy::Coverage(CoverageList { request, entries }))
+            }
+            ToProxy::Ping(number) => {
+                Some(FromProxy::Pong(Pong { number, unreached: shared.primaries.unreached() }))
+            }
+            ToProxy::Outbox(request) => {
+                if let Some(handler) = shared.outbox.get() {
+                    handler(request);
+                }
+                None
+            }
+            ToProxy::DdlNotice(resource, tables) => {
+                shared.closed_tables.of(&resource).set(tables);
+                None
+            }
+            ToProxy::Maintainer(resource, maintainer) => {
+                shared.primaries.set_maintainer(&resource, maintainer);
+                None
+            }
+            ToProxy::Verdict(verdict) => {
+                if !shared.primaries.only_advances_progress(&verdict) {
+                    shared.view.drop_lease();
+                }
+                shared.primaries.judge(verdict);
+                None
+            }
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The client's calls for reservations.
+
+use super::{Call, CallError, Client, TIMEOUT};
+use atone_protocol::LockKey;
+use atone_protocol::messages::{Answer, FromProxy, Request};
+use atone_protocol::reservations::{Reserve, Ticket};
+use std::sync::atomic::Ordering;
+
+impl Client {
+    /// The id for a new reservation.
+    pub fn ticket(&self) -> Ticket {
+        Ticket(self.shared.ids.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// Waits for keys, and returns whether others had them first. [`Self::release`] must follow, even after an error.
+    pub async fn reserve(&self, reserve: Reserve) -> Result<bool, CallError> {
+        self.start_reserve(reserve).result().await
+    }
+
+    /// Like [`Self::reserve`], but returns without waiting.
+    pub fn start_reserve(&self, reserve: Reserve) -> Call<bool> {
+        let budget = TIMEOUT + reserve.wait;
+        self.announce_users_if_ddl(&reserve);
+        self.start_call(Request::Reserve(reserve), budget, |client, answer| match answer {
+            Answer::Reserved { waited } => Ok(waited),
+            answer => Err(client.unexpected(&answer)),
+        })
+    }
+
+    /// Reserves keys at the leader without queueing. It is not awaited, and may be lost.
+    pub fn hold(&self, reserve: Reserve) {
+        self.announce_users_if_ddl(&reserve);
+        if self.connected() {
+            self.send_or_drop(FromProxy::Hold(reserve));
+        }
+    }
+
+    /// DDL waits for all that have reserved keys in its tables, so the leader must know of them first.
+    fn announce_users_if_ddl(&self, reserve: &Reserve) {
+        if reserve.keys.iter().chain(&reserve.shared).any(LockKey::is_fence) {
+            self.send_all_holds();
+        }
+    }
+
+    /// Ends reservations. Those of a broken stream have ended with it.
+    pub fn release(&self, mut tickets: Vec<Ticket>) {
+        if tickets.is_empty() {
+            return;
+        }
+        self.forget_holds(&mut tickets);
+        if !tickets.is_empty() && self.connected() {
+            self.send(FromProxy::Release(tickets));
+        }
+    }
+}

@@ -1,0 +1,441 @@
+//! Keeps the proxy's view of the global locks current, and gives sessions access to it.
+
+use super::holds::{Rivalry, SEND_AFTER};
+use super::{CallError, Client, ClosedTables, TIMEOUT};
+use crate::view::{Database, LeasePolicy, Moment, Reaction, View};
+use atone_protocol::feed::{Change, Event, EventKind, FeedRequest, LEASE, Position, Sink, Subscription};
+use atone_protocol::messages::{Answer, FromProxy, Request};
+use atone_protocol::reservations::Reserve;
+use atone_protocol::{BranchId, TxStatus, Xid};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Notify, broadcast};
+use tokio::time::{Instant, sleep};
+
+/// The pause between renewals. A lease outlasts the loss of one.
+const RENEWAL_PAUSE: Duration = Duration::from_millis(LEASE.as_millis() as u64 / 3);
+/// How long a stopping proxy tries to give its lease back.
+const RETURN_WAIT: Duration = Duration::from_millis(500);
+/// How often a question is asked if the stream keeps being replaced before its answer is used.
+const MAX_QUESTIONS: usize = 5;
+/// The most starts of rollbacks that wait for a slow subscriber.
+const MAX_QUEUED_ROLLBACKS: usize = 1_024;
+
+/// The view, and the signals for the task that maintains it.
+pub(super) struct SharedView {
+    state: Mutex<State>,
+    proxy: u64,
+    streams: AtomicU64,
+    lease_wanted: Notify,
+    ack_due: Notify,
+    holds_due: Notify,
+    question_due: Notify,
+    /// The view's clock, for sessions that do not take the lock.
+    clock: AtomicU64,
+    rollbacks: broadcast::Sender<RollbackBegun>,
+}
+
+/// A branch whose transaction has begun to roll back.
+#[derive(Clone)]
+pub struct RollbackBegun {
+    /// The resource name.
+    pub resource: Arc<str>,
+    /// The transaction and the branch.
+    pub branch: (Xid, BranchId),
+}
+
+/// The first moment after a read at which the view was current.
+#[derive(Debug, Clone)]
+pub enum ReadEnd {
+    /// The view had a lease.
+    At(Moment),
+    /// The leader is asked in the background, so that the read need not wait.
+    Asked(Arc<OnceLock<Moment>>),
+}
+
+impl ReadEnd {
+    /// The moment. While the leader has not answered, any branch may precede it.
+    pub fn moment(&self) -> Moment {
+        match self {
+            Self::At(moment) => *moment,
+            Self::Asked(answer) => answer.get().copied().unwrap_or(Moment::FUTURE),
+        }
+    }
+}
+
+/// What the view knows when a read has ended.
+pub struct AfterRead {
+    /// The end of the read's window.
+    pub end: ReadEnd,
+    /// Otherwise the read has certainly seen only committed rows.
+    pub may_be_speculative: bool,
+}
+
+#[derive(Default)]
+struct State {
+    view: View,
+    policy: LeasePolicy,
+    /// The newest event that the leader wants acknowledged.
+    ack: Option<Position>,
+    leasing: Leasing,
+    /// For each resource, the question that has not been sent yet. All reads that end meanwhile share it.
+    questions: Vec<(Arc<str>, Arc<OnceLock<Moment>>)>,
+}
+
+impl State {
+    /// Counts a check, which may make a lease worth its cost. Returns whether the view has one.
+    fn count_check(&mut self, lease_wanted: &Notify) -> bool {
+        if self.policy.count_check() {
+            lease_wanted.notify_one();
+        }
+        self.view.is_leased(Instant::now())
+    }
+}
+
+/// Whether this proxy takes leases.
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+enum Leasing {
+    #[default]
+    NotYet,
+    Begun,
+    /// The proxy is about to stop.
+    Ended,
+}
+
+impl SharedView {
+    pub(super) fn new() -> Self {
+        Self {
+            state: Mutex::default(),
+            proxy: rand::random(),
+            streams: AtomicU64::new(1),
+            lease_wanted: Notify::new(),
+            ack_due: Notify::new(),
+            holds_due: Notify::new(),
+            question_due: Notify::new(),
+            clock: AtomicU64::new(0),
+            rollbacks: broadcast::Sender::new(MAX_QUEUED_ROLLBACKS),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The subscription for a new stream. The previous stream must have ended.
+    pub(super) fn next_subscription(&self) -> Subscription {
+        Subscription { proxy: self.proxy, stream: self.streams.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    pub(super) fn apply(&self, event: Event) {
+        let rollback = match &event.kind {
+            EventKind::Changed(resource, Change::Status(branch, TxStatus::RollingBack)) => {
+                Some(RollbackBegun { resource: Arc::clone(resource), branch: *branch })
+            }
+            _ => None,
+        };
+        let mut state = self.state();
+        if matches!(event.kind, EventKind::Changed(_, Change::Registered(_))) && state.view.has_peers() {
+            state.policy.count_branch();
+        }
+        let reaction = state.view.apply(event);
+        self.clock.store(state.view.now().0, Ordering::Release);
+        if let Some(rollback) = rollback {
+            // An error means that nobody has subscribed.
+            let _ = self.rollbacks.send(rollback);
+        }
+        match reaction {
+            Reaction::Nothing => {}
+            Reaction::Acknowledge(position) => {
+                state.ack = Some(position);
+                self.ack_due.notify_one();
+            }
+            Reaction::SendReservations => self.holds_due.notify_one(),
+        }
+    }
+
+    /// Lets an embedded leader apply its events directly, until the next call of [`Self::end_stream`].
+    pub(super) fn sink(self: &Arc<Self>) -> Sink {
+        let shared = Arc::clone(self);
+        let next_stream = self.streams.load(Ordering::Relaxed);
+        Box::new(move |event| {
+            // The leader forgets a stream only when its last request has ended, which may be after the next has opened.
+            let is_open = shared.streams.load(Ordering::Relaxed) == next_stream;
+            if is_open {
+                shared.apply(event);
+            }
+            is_open
+        })
+    }
+
+    pub(super) fn end_stream(&self) {
+        self.streams.fetch_add(1, Ordering::Relaxed);
+        self.state().view.end_stream();
+    }
+
+    /// A database has a new primary, on which undone changes may have come back. The leader grants no lease until they are
+    /// undone again.
+    pub(super) fn drop_lease(&self) {
+        self.state().view.drop_lease();
+    }
+
+    /// Renews the lease, acknowledges events and sends holds, until the future is dropped with its stream. `client` gives the
+    /// client without keeping its connection open.
+    pub(super) async fn maintain(&self, client: impl Fn() -> Option<Client>) {
+        let acknowledge = async {
+            loop {
+                self.ack_due.notified().await;
+                let position = self.state().ack.take();
+                if let Some((position, client)) = position.zip(client()) {
+                    client.send(FromProxy::Acknowledged(position));
+                }
+            }
+        };
+        let send_holds = async {
+            loop {
+                self.holds_due.notified().await;
+                sleep(SEND_AFTER).await;
+                client().inspect(Client::send_all_holds);
+            }
+        };
+        tokio::join!(self.keep_lease(&client), acknowledge, send_holds, self.ask_for_reads(&client));
+    }
+
+    /// Asks the leader on behalf of the reads that have ended without a lease.
+    async fn ask_for_reads(&self, client: impl Fn() -> Option<Client>) {
+        loop {
+            let questions = std::mem::take(&mut self.state().questions);
+            if questions.is_empty() {
+                self.question_due.notified().await;
+            }
+            for (resource, answer) in questions {
+                let Some(client) = client() else { return };
+                // Without an answer, those reads count as having ended when they are checked.
+                if let Ok(newest) =
+                    client.ask_feed(FeedRequest::Position(resource.to_string()), TIMEOUT).await
+                {
+                    let state = self.state();
+                    if state.view.has(newest) {
+                        answer.get_or_init(|| state.view.now());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Holds a lease whenever the [`LeasePolicy`] wants one. One that is not renewed runs out.
+    async fn keep_lease(&self, client: impl Fn() -> Option<Client>) {
+        loop {
+            while !self.state().policy.wants_lease(Instant::now()) {
+                self.lease_wanted.notified().await;
+            }
+            let request = {
+                let mut state = self.state();
+                if state.leasing == Leasing::Ended {
+                    return;
+                }
+                state.leasing = Leasing::Begun;
+                state.view.lease_request(Instant::now())
+            };
+            let Some(client) = client() else { return };
+            match client.ask_feed(FeedRequest::Lease, LEASE).await {
+                Ok(newest) => self.state().view.lease_granted(request, newest),
+                // Without a lease, each check asks the leader.
+                Err(error) => tracing::debug!(%error, "no lease on the view of the global locks"),
+            }
+            drop(client);
+            sleep(RENEWAL_PAUSE).await;
+        }
+    }
+}
+
+impl Client {
+    /// The sessions' access to the global locks of one database.
+    pub fn view(&self, resource: &str) -> DatabaseView {
+        DatabaseView { client: self.clone(), resource: resource.into(), closed: self.closed_tables(resource) }
+    }
+
+    /// Gives the lease back for good, so that the other proxies' commits do not wait for its end. Call it before the proxy stops.
+    pub async fn return_lease(&self) {
+        let was = {
+            let mut state = self.shared.view.state();
+            state.view.drop_lease();
+            std::mem::replace(&mut state.leasing, Leasing::Ended)
+        };
+        if was == Leasing::Begun
+            && self.connected()
+            && let Err(error) = self.call(Request::Feed(FeedRequest::ReturnLease), RETURN_WAIT).await
+        {
+            tracing::debug!(%error, "cannot give the lease back; it runs out by itself");
+        }
+    }
+
+    async fn ask_feed(&self, request: FeedRequest, budget: Duration) -> Result<Position, CallError> {
+        match self.call(Request::Feed(request), budget).await? {
+            Answer::Newest(position) => Ok(position),
+            answer => Err(self.unexpected(&answer)),
+        }
+    }
+}
+
+/// One database's part of the view.
+#[derive(Clone)]
+pub struct DatabaseView {
+    client: Client,
+    resource: Arc<str>,
+    closed: Arc<ClosedTables>,
+}
+
+/// The result of [`DatabaseView::reserve`].
+#[must_use]
+pub enum Reserving {
+    /// Nobody else is known to want the keys, so the statement may run at once.
+    Held,
+    /// The session must take its place in the leader's queue, with this request.
+    Contended(Reserve),
+}
+
+/// The sessions of other proxies that may want a request's keys, although the view does not show them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UnseenRivals {
+    Unlikely,
+    /// The workers of a queue, which all choose the same first rows.
+    OtherWorkers,
+    /// The sessions of a proxy that has reached the new leader first.
+    AtNewLeader,
+}
+
+impl DatabaseView {
+    /// A moment before any statement that starts after this call.
+    pub fn now(&self) -> Moment {
+        Moment(self.client.shared.view.clock.load(Ordering::Acquire))
+    }
+
+    /// Call it when the server has answered a read. `may_have_shown` tells from a current view whether the read may have seen a
+    /// change that has not committed. This never waits.
+    pub fn after_read(&self, may_have_shown: impl FnOnce(&Database) -> bool) -> AfterRead {
+        let shared = &self.client.shared.view;
+        let mut state = shared.state();
+        if state.count_check(&shared.lease_wanted) {
+            let end = ReadEnd::At(state.view.now());
+            return AfterRead {
+                end,
+                may_be_speculative: state.view.database(&self.resource).is_none_or(may_have_shown),
+            };
+        }
+        AfterRead { end: self.ask_in_background(&mut state), may_be_speculative: true }
+    }
+
+    /// A moment at which the view has every release up to this call. The leader is asked in the background.
+    pub fn confirm_later(&self) -> ReadEnd {
+        self.ask_in_background(&mut self.client.shared.view.state())
+    }
+
+    fn ask_in_background(&self, state: &mut State) -> ReadEnd {
+        if let Some((_, answer)) = state.questions.iter().find(|(resource, _)| *resource == self.resource) {
+            return ReadEnd::Asked(Arc::clone(answer));
+        }
+        let answer = Arc::default();
+        state.questions.push((Arc::clone(&self.resource), Arc::clone(&answer)));
+        self.client.shared.view.question_due.notify_one();
+        ReadEnd::Asked(answer)
+    }
+
+    /// A new moment, for something that the proxy has learned from the database itself.
+    pub fn tick(&self) -> Moment {
+        let shared = &self.client.shared.view;
+        let mut state = shared.state();
+        let now = state.view.tick();
+        shared.clock.store(now.0, Ordering::Release);
+        now
+    }
+
+    /// The branches of all databases that begin to roll back from now on.
+    pub fn rollbacks(&self) -> broadcast::Receiver<RollbackBegun> {
+        self.client.shared.view.rollbacks.subscribe()
+    }
+
+    /// Looks at the view as it is. That is only advice: it may lack the newest locks. `None` before the first stream.
+    pub fn peek<T>(&self, look: impl FnOnce(&Database) -> T) -> Option<T> {
+        self.client.shared.view.state().view.last_known(&self.resource).map(look)
+    }
+
+    /// Looks at the view, if a lease shows that it is current.
+    pub fn read_leased<T>(&self, look: impl FnOnce(&Database) -> T) -> Option<T> {
+        let shared = &self.client.shared.view;
+        let mut state = shared.state();
+        if !state.count_check(&shared.lease_wanted) {
+            return None;
+        }
+        state.view.database(&self.resource).map(look)
+    }
+
+    /// Looks at the view after the leader has confirmed it. The view then also has every release up to this call, which a lease
+    /// does not promise. Without a leader this waits for one, and then fails.
+    pub async fn read_confirmed<T>(&self, look: impl FnOnce(&Database) -> T) -> Result<T, CallError> {
+        for _ in 0..MAX_QUESTIONS {
+            let question = FeedRequest::Position(self.resource.to_string());
+            let newest = self.client.ask_feed(question, TIMEOUT).await?;
+            let mut state = self.client.shared.view.state();
+            // The events precede the answer, so they are missing only if that stream has ended since.
+            if state.view.has(newest)
+                && let Some(database) = state.view.database(&self.resource)
+            {
+                return Ok(look(database));
+            }
+        }
+        Err(CallError::Unavailable("the connection to the coordinator keeps breaking".to_owned()))
+    }
+
+    /// Reserves keys before their row locks are taken. [`Client::release`] must follow.
+    pub fn reserve(&self, request: Reserve) -> Reserving {
+        self.reserve_despite(request, UnseenRivals::Unlikely)
+    }
+
+    /// Like [`Self::reserve`], for the first rows of a queue. All workers choose those at the same moment, before a hold of
+    /// one could reach the other proxies. So they count as contended if there are other proxies.
+    pub fn reserve_first_rows(&self, request: Reserve) -> Reserving {
+        self.reserve_despite(request, UnseenRivals::OtherWorkers)
+    }
+
+    /// Whether other proxies may be locking keys at a new leader that this proxy has not reached yet.
+    pub fn may_lag_behind_peers(&self) -> bool {
+        self.client.has_just_lost_leader() && self.client.shared.view.state().view.had_peers()
+    }
+
+    /// Like [`Self::reserve`], but the keys count as contended, so the session waits for the new leader. See
+    /// [`Self::may_lag_behind_peers`].
+    pub fn reserve_at_new_leader(&self, request: Reserve) -> Reserving {
+        self.reserve_despite(request, UnseenRivals::AtNewLeader)
+    }
+
+    fn reserve_despite(&self, request: Reserve, unseen: UnseenRivals) -> Reserving {
+        let mut state = self.client.shared.view.state();
+        let has_peers = state.view.has_peers();
+        let has_snapshot = state.view.database(&self.resource).is_some();
+        let may_be_wanted_elsewhere = unseen == UnseenRivals::AtNewLeader
+            || state.view.last_known(&self.resource).is_some_and(|known| known.is_contended(&request));
+        drop(state);
+
+        // Without a snapshot, only the leader knows. While DDL waits or runs, it must see every user of the tables.
+        let prefers_leader =
+            !has_snapshot || has_peers && unseen == UnseenRivals::OtherWorkers || !self.closed.is_empty();
+        match self.client.note_hold(request, Rivalry { may_be_wanted_elsewhere, prefers_leader, has_peers }) {
+            Some(request) => Reserving::Contended(request),
+            None => {
+                if has_peers {
+                    self.client.shared.view.holds_due.notify_one();
+                }
+                Reserving::Held
+            }
+        }
+    }
+
+    /// Reserves keys whose row locks the session has already, so it never waits. [`Client::release`] must follow.
+    pub fn hold(&self, request: Reserve) {
+        if let Reserving::Contended(request) = self.reserve(request) {
+            self.client.note_granted(&[request.ticket]);
+            self.client.hold(request);
+        }
+    }
+}

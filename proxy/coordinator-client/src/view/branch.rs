@@ -1,0 +1,47 @@
+//! A branch as the view keeps it.
+
+use super::Moment;
+use atone_protocol::{BranchId, LockKey, TxStatus, UndoKey, Xid, undecided::TableColumns};
+use std::time::Instant;
+
+/// A branch with locks. Its keys are sorted, so those of one table are neighbors.
+pub(super) struct Branch {
+    pub xid: Xid,
+    pub(super) id: BranchId,
+    pub(super) status: TxStatus,
+    pub(super) undo_key: Option<UndoKey>,
+    pub(super) keys: Vec<LockKey>,
+    pub(super) shared: Vec<LockKey>,
+    /// The columns that it has overwritten. `None` until it has reported them.
+    pub(super) changes: Option<Vec<TableColumns>>,
+    /// The connection that has written it, or 0.
+    pub(super) session: u64,
+    pub(super) registered_at: Moment,
+    /// When this proxy first heard of it.
+    pub(super) known_since: Instant,
+    /// [`Moment::FUTURE`] while it is undecided.
+    pub ended_at: Moment,
+}
+
+impl Branch {
+    pub(crate) fn written_tables(&self) -> impl Iterator<Item = &str> {
+        tables_of(&self.keys)
+    }
+
+    pub(crate) fn key_count(&self) -> usize {
+        self.keys.len() + self.shared.len()
+    }
+}
+
+/// The keys of one table, out of sorted ones.
+pub(super) fn keys_in<'k>(keys: &'k [LockKey], table: &str) -> &'k [LockKey] {
+    let table = table.as_bytes();
+    let start = keys.partition_point(|key| key.identity().0 < table);
+    let length = keys[start..].partition_point(|key| key.identity().0 == table);
+    &keys[start..start + length]
+}
+
+/// The tables of sorted keys, each once.
+pub(super) fn tables_of(keys: &[LockKey]) -> impl Iterator<Item = &str> {
+    keys.chunk_by(|one, next| one.identity().0 == next.identity().0).map(|keys| keys[0].table())
+}

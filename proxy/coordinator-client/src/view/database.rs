@@ -1,0 +1,410 @@
+//! The global locks of one database, indexed so that a question costs only as much as the branches that concern it.
+
+mod reads;
+
+pub use reads::{ANY_TABLE, BranchState, Changes, KeyTest, RowKeys, RowSet, Seen, SeenBranch};
+
+use super::branch::Branch;
+use super::branch::{keys_in, tables_of};
+use super::history::History;
+use super::key_index::{KeyIndex, Mode, with_modes};
+use super::{Moment, Window};
+use atone_protocol::feed::{Change, Outcome, Releases, Reservation};
+use atone_protocol::reservations::Reserve;
+use atone_protocol::undecided::{MAX_LISTED_KEYS, Scope, TableColumns, UndecidedBranch};
+use atone_protocol::{BranchId, Check, EXISTENCE, LockKey, TxStatus, Xid};
+use foldhash::fast::RandomState;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::time::Instant;
+
+type BranchKey = (Xid, BranchId);
+
+/// The entries of idle tables are kept for their next branch, until there are this many.
+const MAX_IDLE_TABLES: usize = 1_000;
+/// The same for a table's sets of changed columns.
+const MAX_IDLE_COLUMN_SETS: usize = 16;
+
+/// The most gaps between streams that are remembered.
+const MAX_GAPS: usize = 64;
+
+/// The undecided branches of one database, and the keys that other proxies have reserved there.
+#[derive(Default)]
+pub struct Database {
+    /// The leader's counts as of the last event. `None` if the leader keeps none yet.
+    releases: Option<Releases>,
+    branches: BTreeMap<BranchKey, Branch>,
+    locks: KeyIndex<BranchKey>,
+    tables: HashMap<String, TableIndex, RandomState>,
+    reservations: BTreeMap<u64, Reservation>,
+    reserved: KeyIndex<(u64, Option<Xid>)>,
+    /// What the XA branches of undecided transactions have written.
+    xa_writes: BTreeMap<Xid, BTreeMap<BranchId, Vec<u8>>>,
+
+    undone: History,
+    /// The committed branches of transactions that had several here. A read may have seen only some of them.
+    committed: History,
+    /// The ends of the gaps between streams in which a branch may have been registered and undone unseen, newest first.
+    gaps: VecDeque<Moment>,
+    /// The end of the newest gap that `gaps` has had no room for.
+    forgotten_gap: Moment,
+    /// The end of the newest gap in which any branch may have ended unseen, if only by a commit.
+    unseen_end: Moment,
+    /// The keys of `tables`, by each name that they may have without their schema, in lower case.
+    table_names: HashMap<String, Vec<String>, RandomState>,
+}
+
+/// The branches that have keys in one table.
+#[derive(Default)]
+struct TableIndex {
+    holders: BTreeSet<BranchKey>,
+    /// Those that may have overwritten rows, grouped by the changed columns. `None` stands for whole rows. An application has few
+    /// different statements, so there are few groups.
+    by_columns: Vec<(Option<Vec<String>>, BTreeSet<BranchKey>)>,
+}
+
+/// Up to `limit` of the sorted keys that are in these tables, and whether there are more. `None` stands for all tables.
+fn first_keys(keys: &[LockKey], tables: Option<&[&str]>, limit: usize) -> (Vec<LockKey>, bool) {
+    let slices = match tables {
+        Some(tables) => tables.iter().map(|table| keys_in(keys, table)).collect(),
+        None => vec![keys],
+    };
+    let mut keys = slices.into_iter().flatten();
+    let first = keys.by_ref().take(limit).cloned().collect();
+    (first, keys.next().is_some())
+}
+
+impl TableIndex {
+    fn add_changes(&mut self, branch: BranchKey, columns: Option<&Vec<String>>) {
+        if let Some((_, group)) = self.by_columns.iter_mut().find(|(known, _)| known.as_ref() == columns) {
+            group.insert(branch);
+            return;
+        }
+        if self.by_columns.len() >= MAX_IDLE_COLUMN_SETS {
+            self.by_columns.retain(|(_, group)| !group.is_empty());
+        }
+        self.by_columns.push((columns.cloned(), BTreeSet::from([branch])));
+    }
+
+    fn remove_changes(&mut self, branch: BranchKey) {
+        for (_, group) in &mut self.by_columns {
+            group.remove(&branch);
+        }
+    }
+
+    /// The branches that may have deleted rows or changed one of these columns. `None` stands for all columns.
+    fn changers<'s>(&'s self, wanted: Option<&'s [String]>) -> impl Iterator<Item = BranchKey> + 's {
+        let groups = self.by_columns.iter().filter(move |(changed, _)| match (changed, wanted) {
+            (Some(changed), Some(wanted)) => changed.iter().any(|column| wanted.contains(column)),
+            (None, _) | (_, None) => true,
+        });
+        groups.flat_map(|(_, group)| group).copied()
+    }
+}
+
+/// Following the feed.
+impl Database {
+    pub(super) fn apply(&mut self, change: Change, now: Moment) {
+        match change {
+            Change::Registered(branch) => self.register(branch, now),
+            Change::Reported(branch, changes) => self.report(branch, changes),
+            Change::Status(branch, status) => {
+                self.branches.entry(branch).and_modify(|branch| branch.status = status);
+            }
+            Change::Released(branch, outcome) => self.release(branch, outcome, now),
+            Change::Counted(releases) => self.releases = Some(releases),
+            Change::XaRegistered((xid, id), writes) => {
+                drop(self.xa_writes.entry(xid).or_default().insert(id, writes))
+            }
+            Change::XaDecided(xid) => drop(self.xa_writes.remove(&xid)),
+            Change::Reserved(new) => {
+                self.reserved.insert((new.id, new.xid), with_modes(&new.keys, &new.shared));
+                self.reservations.insert(new.id, new);
+            }
+            Change::Unreserved(id) => {
+                if let Some(ended) = self.reservations.remove(&id) {
+                    self.reserved.remove((id, ended.xid), with_modes(&ended.keys, &ended.shared));
+                }
+            }
+        }
+    }
+
+    /// Takes over the history of the previous stream. If the counts prove that it lacks no branch, running statements and
+    /// transactions can still be checked, so an election alone fails none of them. Call it when the snapshot is complete.
+    pub(super) fn continue_from(&mut self, previous: Option<Self>, now: Moment) {
+        // A snapshot does not list the branches in the order of their registration, so none of them counts as older than another.
+        let start = self.branches.values().map(|branch| branch.registered_at).min().unwrap_or(now);
+        self.branches.values_mut().for_each(|branch| branch.registered_at = start);
+
+        let Some(mut previous) = previous else {
+            self.unseen_end = now;
+            if self.releases.is_none_or(|releases| releases.undone > 0) {
+                self.gaps.push_back(now);
+            }
+            return;
+        };
+        let counts = previous.releases.zip(self.releases);
+        let has_undos = counts.is_none_or(|(before, after)| after.undone != before.undone);
+
+        // The branches that the snapshot lacks have ended. If any was undone, it is not known which.
+        let mut ended = Vec::new();
+        for (id, branch) in &previous.branches {
+            match self.branches.get_mut(id) {
+                Some(same) => {
+                    same.registered_at = branch.registered_at;
+                    same.known_since = branch.known_since;
+                    same.session = same.session.max(branch.session);
+                }
+                None => ended.push(*id),
+            }
+        }
+        for id in &ended {
+            previous.release(*id, if has_undos { Outcome::Undone } else { Outcome::Committed }, now);
+        }
+
+        self.undone = previous.undone;
+        self.committed = previous.committed;
+        self.gaps = previous.gaps;
+        self.forgotten_gap = previous.forgotten_gap;
+        self.unseen_end = previous.unseen_end;
+
+        // A branch may also have come and gone between the two streams.
+        let released = counts.and_then(|(before, after)| after.all.checked_sub(before.all));
+        if released == Some(ended.len() as u64) {
+            return;
+        }
+        self.unseen_end = now;
+        if has_undos {
+            self.gaps.push_front(now);
+        }
+        if self.gaps.len() > MAX_GAPS {
+            self.forgotten_gap = self.gaps.pop_back().unwrap_or(now);
+        }
+    }
+
+    fn register(&mut self, new: UndecidedBranch, now: Moment) {
+        let UndecidedBranch { xid, id, status, undo_key, mut keys, mut shared, session, .. } = new;
+        keys.sort_unstable();
+        shared.sort_unstable();
+        self.locks.insert((xid, id), with_modes(&keys, &shared));
+        if self.tables.len() > MAX_IDLE_TABLES + self.branches.len() {
+            self.tables.retain(|_, table| !table.holders.is_empty());
+            self.table_names.retain(|_, names| {
+                names.retain(|name| self.tables.contains_key(name));
+                !names.is_empty()
+            });
+        }
+        for (keys, mode) in [(&keys, Mode::Exclusive), (&shared, Mode::Shared)] {
+            for name in tables_of(keys) {
+                let table = match self.tables.get_mut(name) {
+                    Some(table) => table,
+                    None => {
+                        for plain in reads::plain_names(name) {
+                            self.table_names.entry(plain.to_lowercase()).or_default().push(name.to_owned());
+                        }
+                        self.tables.entry(name.to_owned()).or_default()
+                    }
+                };
+                table.holders.insert((xid, id));
+                if mode == Mode::Exclusive {
+                    table.add_changes((xid, id), None);
+                }
+            }
+        }
+        let branch = Branch {
+            xid,
+            id,
+            status,
+            undo_key,
+            keys,
+            shared,
+            changes: None,
+            session,
+            registered_at: now,
+            known_since: Instant::now(),
+            ended_at: Moment::FUTURE,
+        };
+        self.branches.insert((xid, id), branch);
+    }
+
+    fn report(&mut self, id: BranchKey, changes: Vec<TableColumns>) {
+        let Some(branch) = self.branches.get_mut(&id) else { return };
+        for name in branch.written_tables() {
+            let Some(table) = self.tables.get_mut(name) else { continue };
+            table.remove_changes(id);
+            for changed in changes.iter().filter(|changed| changed.table == name) {
+                table.add_changes(id, changed.columns.as_ref());
+            }
+        }
+        branch.changes = Some(changes);
+    }
+
+    fn release(&mut self, id: BranchKey, outcome: Outcome, now: Moment) {
+        let Some(mut branch) = self.branches.remove(&id) else { return };
+        branch.ended_at = now;
+        if let Some(releases) = &mut self.releases {
+            releases.count(outcome);
+        }
+        self.locks.remove(id, with_modes(&branch.keys, &branch.shared));
+        for name in tables_of(&branch.keys).chain(tables_of(&branch.shared)) {
+            if let Some(table) = self.tables.get_mut(name) {
+                table.holders.remove(&id);
+                table.remove_changes(id);
+            }
+        }
+
+        // Remember the branch if a running statement may have to react to its end.
+        let has_siblings = || self.branches_of(branch.xid).next().is_some() || self.committed.has(branch.xid);
+        let history = match outcome {
+            _ if branch.keys.is_empty() => return,
+            Outcome::Undone => &mut self.undone,
+            Outcome::Committed if has_siblings() => &mut self.committed,
+            Outcome::Committed | Outcome::Failed => return,
+        };
+        history.push(branch);
+    }
+}
+
+/// Answering questions. Only the answers of a current view may decide anything.
+impl Database {
+    fn branches_of(&self, xid: Xid) -> impl Iterator<Item = &Branch> {
+        let all = (xid, BranchId::new(0))..=(xid, BranchId::new(u64::MAX));
+        self.branches.range(all).map(|(_, branch)| branch)
+    }
+
+    /// The branches of transactions other than `xid` with any key in this table.
+    fn holders_in(&self, table: &str, xid: Option<Xid>) -> impl Iterator<Item = &Branch> + use<'_> {
+        let holders = self.tables.get(table).into_iter().flat_map(|table| &table.holders);
+        holders.filter(move |(holder, _)| Some(*holder) != xid).filter_map(|id| self.branches.get(id))
+    }
+
+    fn is_locked(&self, key: &LockKey, mode: Mode, xid: Option<Xid>) -> bool {
+        self.locks.conflicting(key, mode).any(|(holder, _)| Some(holder) != xid)
+    }
+
+    /// Whether a transaction other than `xid` holds one of these keys exclusively.
+    pub fn has_writers(&self, keys: &[LockKey], xid: Option<Xid>) -> bool {
+        keys.iter().any(|key| self.is_locked(key, Mode::Shared, xid))
+    }
+
+    /// Whether a transaction other than `xid` has any key in this table.
+    pub fn has_holders(&self, table: &str, xid: Option<Xid>) -> bool {
+        self.holders_in(table, xid).next().is_some()
+    }
+
+    /// The descriptions of what the XA branches of an undecided transaction have written.
+    pub fn xa_writes(&self, xid: Xid) -> impl Iterator<Item = &Vec<u8>> {
+        self.xa_writes.get(&xid).into_iter().flat_map(BTreeMap::values)
+    }
+
+    /// Whether this branch is undecided.
+    pub fn has_branch(&self, xid: Xid, id: BranchId) -> bool {
+        self.branches.contains_key(&(xid, id))
+    }
+
+    /// Whether a branch of this transaction has ended in a way that a running statement may still have to react to.
+    pub fn has_ended_lately(&self, xid: Xid) -> bool {
+        self.undone.has(xid) || self.committed.has(xid)
+    }
+
+    /// Whether this transaction's branches show that it is rolling back, or was rolled back lately.
+    pub fn is_rolled_back(&self, xid: Xid) -> bool {
+        self.undone.has(xid) || self.branches_of(xid).next().is_some_and(|one| one.status != TxStatus::Active)
+    }
+
+    /// Whether a check would pass without waiting.
+    pub fn is_free(&self, check: &Check) -> bool {
+        let may_remove_parent = |table: &String| {
+            let mut keys = self.holders_in(table, check.xid).flat_map(|branch| keys_in(&branch.keys, table));
+            keys.any(|key| key.index().starts_with(EXISTENCE))
+        };
+        let is_held = with_modes(&check.keys, &check.shared)
+            .any(|(key, mode)| self.is_locked(key, mode, check.xid))
+            || check.tables.iter().any(|table| self.holders_in(table, check.xid).next().is_some())
+            || check.referred.iter().any(may_remove_parent)
+            || check.everything && self.branches.keys().any(|(holder, _)| Some(*holder) != check.xid);
+        !is_held
+    }
+
+    /// Whether the leader might make a reservation wait, or refuse it. The proxy's own other reservations are not known here.
+    pub fn is_contended(&self, request: &Reserve) -> bool {
+        let mut wanted = with_modes(&request.keys, &request.shared).chain(with_modes(&[], &request.parents));
+        // The leader never makes one local transaction wait for another.
+        let is_reserved = |key, mode| self.reserved.conflicting(key, mode).any(|(_, xid)| xid != request.xid);
+        wanted.any(|(key, mode)| self.is_locked(key, mode, request.xid) || is_reserved(key, mode))
+            || request.xid.is_some_and(|xid| self.is_rolled_back(xid))
+    }
+
+    /// Whether the view has every undone branch that a snapshot from this window may include, in the tables for which `is_meant` holds.
+    fn has_undos_of(&self, window: Window, is_meant: impl Fn(&str) -> bool) -> bool {
+        let mut later_gaps = self.gaps.iter().take_while(|gap| **gap > window.since);
+        let has_gap = self.forgotten_gap > window.since || later_gaps.any(|gap| *gap <= window.until);
+        !has_gap && self.undone.has_all_after(window.since, is_meant)
+    }
+
+    /// The branches of the transactions that have committed after a moment, and have several branches that
+    /// `concern` a read. That read may have seen the first branch, and missed the second.
+    fn split_commits_since(&self, since: Moment, concern: impl Fn(&Branch) -> bool) -> Vec<&Branch> {
+        let writers: Vec<_> = self.committed.ended_after(since).filter(|branch| concern(branch)).collect();
+        // One log entry releases all branches of a transaction, so they are neighbors.
+        let transactions = writers.chunk_by(|one, next| one.xid == next.xid);
+        transactions.filter(|branches| branches.len() > 1).flatten().copied().collect()
+    }
+
+    /// Lists the undecided branches of transactions other than `xid`, each with at most `max_keys` of its keys.
+    pub fn list(&self, xid: Option<Xid>, scope: &Scope, max_keys: u32) -> Vec<UndecidedBranch> {
+        // Find the branches in the indexes.
+        let mut found = BTreeSet::new();
+        let mut names: Vec<&str> = Vec::new();
+        match scope {
+            Scope::Everything => found.extend(self.branches.keys()),
+            Scope::Tables(tables) => {
+                names.extend(tables.iter().map(String::as_str));
+                found.extend(
+                    tables.iter().filter_map(|name| self.tables.get(name)).flat_map(|table| &table.holders),
+                );
+            }
+            Scope::Keys(keys) => {
+                names.extend(keys.iter().map(LockKey::table));
+                found.extend(keys.iter().flat_map(|key| self.locks.conflicting(key, Mode::Exclusive)));
+            }
+            Scope::Changed(wanted) => {
+                for TableColumns { table, columns } in wanted.iter() {
+                    names.push(table);
+                    found.extend(
+                        self.tables.get(table).into_iter().flat_map(|one| one.changers(columns.as_deref())),
+                    );
+                }
+            }
+        }
+        names.sort_unstable();
+        names.dedup();
+        let tables = (*scope != Scope::Everything).then_some(&names[..]);
+
+        // Copy them, with as many keys as were asked for.
+        let mut branches = Vec::new();
+        let mut budget = MAX_LISTED_KEYS;
+        for branch in
+            found.iter().filter(|(holder, _)| Some(*holder) != xid).filter_map(|id| self.branches.get(id))
+        {
+            let limit = budget.min(max_keys as usize).max(1);
+            let (keys, has_more_exclusive) = first_keys(&branch.keys, tables, limit);
+            let shared_keys = if matches!(scope, Scope::Changed(_)) { &[][..] } else { &branch.shared };
+            let (shared, has_more_shared) = first_keys(shared_keys, tables, limit - keys.len());
+            budget = budget.saturating_sub(keys.len() + shared.len());
+            let Branch { xid, id, status, undo_key, session, .. } = *branch;
+            let has_more_keys = has_more_exclusive || has_more_shared;
+            branches.push(UndecidedBranch {
+                xid,
+                id,
+                status,
+                undo_key,
+                keys,
+                shared,
+                has_more_keys,
+                session,
+            });
+        }
+
+        branches
+    }
+}

@@ -1,0 +1,74 @@
+//! The branches that have left a view lately. A statement that began while they were undecided must still learn of them.
+
+use super::Moment;
+use super::branch::Branch;
+use atone_protocol::Xid;
+use std::collections::{BTreeMap, VecDeque};
+
+/// The most branches that are remembered, and the most keys in them.
+const MAX_BRANCHES: usize = 4_096;
+const MAX_KEYS: usize = 200_000;
+/// The most tables whose last forgotten branch is remembered.
+const MAX_TABLES: usize = 10_000;
+
+/// The latest branches with one outcome.
+#[derive(Default)]
+pub(super) struct History {
+    oldest_first: VecDeque<Branch>,
+    keys: usize,
+    /// How many of those branches each transaction has.
+    transactions: BTreeMap<Xid, usize>,
+    /// For each table, the end of the last branch that wrote it and was then forgotten.
+    forgotten: BTreeMap<String, Moment>,
+    /// A branch that ended then or earlier may be missing from `forgotten` too.
+    floor: Moment,
+    /// The end of the last branch that was forgotten.
+    last_forgotten: Moment,
+}
+
+impl History {
+    pub(crate) fn push(&mut self, branch: Branch) {
+        self.keys += branch.key_count();
+        *self.transactions.entry(branch.xid).or_default() += 1;
+        self.oldest_first.push_back(branch);
+        while self.oldest_first.len() > MAX_BRANCHES || self.keys > MAX_KEYS {
+            self.forget_oldest();
+        }
+    }
+
+    fn forget_oldest(&mut self) {
+        let Some(branch) = self.oldest_first.pop_front() else { return };
+        let end = branch.ended_at;
+        self.last_forgotten = end;
+        self.keys -= branch.key_count();
+        if let Some(branches) = self.transactions.remove(&branch.xid).filter(|branches| *branches > 1) {
+            self.transactions.insert(branch.xid, branches - 1);
+        }
+        if self.forgotten.len() > MAX_TABLES {
+            self.forgotten.clear();
+            self.floor = end;
+        }
+        for table in branch.written_tables() {
+            match self.forgotten.get_mut(table) {
+                Some(last) => *last = end,
+                None => drop(self.forgotten.insert(table.to_owned(), end)),
+            }
+        }
+    }
+
+    pub(crate) fn has(&self, xid: Xid) -> bool {
+        self.transactions.contains_key(&xid)
+    }
+
+    /// The remembered branches that have ended after this moment, newest first.
+    pub(crate) fn ended_after(&self, since: Moment) -> impl Iterator<Item = &Branch> {
+        self.oldest_first.iter().rev().take_while(move |branch| branch.ended_at > since)
+    }
+
+    /// Whether [`Self::ended_after`] has every branch that wrote a table for which `is_meant` holds.
+    pub(crate) fn has_all_after(&self, since: Moment, is_meant: impl Fn(&str) -> bool) -> bool {
+        self.last_forgotten <= since
+            || self.floor <= since
+                && !self.forgotten.iter().any(|(table, last)| *last > since && is_meant(table))
+    }
+}

@@ -1,0 +1,207 @@
+//! The values that a MySQL column can hold. The server cuts or rejects others, depending on `sql_mode`.
+
+/// More characters than the text of any number, date or time has.
+const SCALAR_LENGTH: u64 = 70;
+
+/// The SRID, byte order and type with which every spatial value begins.
+const GEOMETRY_HEADER: usize = 9;
+
+/// The limits of one column.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ColumnLimits {
+    is_nullable: bool,
+    range: Range,
+    /// The catalog's `COLUMN_TYPE`.
+    full_type: String,
+    charset: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Range {
+    /// Strings of at most this many characters, or bytes.
+    Length(u32),
+    /// The smallest and the largest integer.
+    Integers(i128, i128),
+    /// A DECIMAL with this many digits before its point.
+    Decimal(u32),
+    /// FLOAT(M, D) or DOUBLE(M, D).
+    Rounded {
+        digits: i32,
+        scale: i32,
+        is_single: bool,
+    },
+    /// A date, a time, or another floating-point number.
+    Scalar,
+    Json,
+    Geometry,
+    /// ENUM, SET, BIT, UUID and the addresses.
+    Other,
+}
+
+impl ColumnLimits {
+    /// From the catalog's `DATA_TYPE`, `COLUMN_TYPE` and `CHARACTER_SET_NAME`.
+    pub(crate) fn of(data_type: &str, full_type: &str, charset: Option<&str>, is_nullable: bool) -> Self {
+        let integers = |bits: u32| match full_type.contains("unsigned") {
+            true => Range::Integers(0, (1 << bits) - 1),
+            false => Range::Integers(-(1 << (bits - 1)), (1 << (bits - 1)) - 1),
+        };
+        let arguments = full_type.split(['(', ')']).nth(1).unwrap_or_default().split(',');
+        let arguments = Vec::from_iter(arguments.map_while(|number| number.parse::<u16>().ok()));
+        let range = match (data_type, &arguments[..]) {
+            ("char" | "varchar" | "binary" | "varbinary", [length]) => Range::Length((*length).into()),
+            ("tinytext" | "tinyblob", _) => Range::Length(u8::MAX.into()),
+            ("text" | "blob", _) => Range::Length(u16::MAX.into()),
+            ("mediumtext" | "mediumblob", _) => Range::Length((1 << 24) - 1),
+            ("longtext" | "longblob", _) => Range::Length(u32::MAX),
+            ("tinyint", _) => integers(8),
+            ("smallint", _) => integers(16),
+            ("mediumint", _) => integers(24),
+            ("int", _) => integers(32),
+            ("bigint", _) => integers(64),
+            ("decimal", [digits, scale]) => Range::Decimal((digits - scale).into()),
+            ("float" | "double", [digits, scale]) => Range::Rounded {
+                digits: (*digits).into(),
+                scale: (*scale).into(),
+                is_single: data_type == "float",
+            },
+            ("float" | "double" | "date" | "time" | "datetime" | "timestamp" | "year", _) => Range::Scalar,
+            ("json", _) => Range::Json,
+            _ if ["geom", "point", "linestring", "polygon"].iter().any(|part| data_type.contains(part)) => {
+                Range::Geometry
+            }
+            _ => Range::Other,
+        };
+        Self { is_nullable, range, full_type: full_type.to_owned(), charset: charset.map(str::to_owned) }
+    }
+
+    /// The value that the column stores for this literal outside strict mode, as SQL. A string's literal is in hexadecimal.
+    pub fn cut(&self, literal: String) -> String {
+        let bytes = literal.split('\'').nth(1).map_or(0, |digits| digits.len() / 2);
+        match (self.range, literal.parse::<i128>()) {
+            (Range::Length(length), _) if bytes > length as usize => format!("LEFT({literal}, {length})"),
+            (Range::Integers(least, most), Ok(number)) => number.clamp(least, most).to_string(),
+            _ => literal,
+        }
+    }
+
+    pub(crate) fn is_nullable(&self) -> bool {
+        self.is_nullable
+    }
+
+    pub fn full_type(&self) -> &str {
+        &self.full_type
+    }
+
+    /// Whether an ALTER TABLE can leave a value in the column that no statement could store there.
+    pub(crate) fn may_hold_unstorable(&self) -> bool {
+        matches!(self.range, Range::Rounded { .. } | Range::Geometry)
+    }
+
+    /// Whether a statement that gives the column this image stores it unchanged.
+    pub(crate) fn stores_exactly(&self, image: &[u8]) -> bool {
+        match self.range {
+            // The rows that are older than a NOT NULL column have an empty value in it.
+            Range::Geometry => image.len() >= GEOMETRY_HEADER,
+            // The server rounds the fraction, and then limits the number. `Field_real::truncate` has the formula.
+            Range::Rounded { digits, scale, is_single } => {
+                let Some(value) = std::str::from_utf8(image).ok().and_then(|text| text.parse::<f64>().ok())
+                else {
+                    return false;
+                };
+                let power = |exponent: i32| format!("1e{exponent}").parse().unwrap_or(f64::INFINITY);
+                let rounded =
+                    value.floor() + ((value - value.floor()) * power(scale)).round_ties_even() / power(scale);
+                let largest = power(digits - scale) - 1.0 / power(scale);
+                let stored = rounded.clamp(-largest, largest);
+                let stored = if is_single { f64::from(stored as f32) } else { stored };
+                stored.to_bits() == value.to_bits()
+            }
+            _ => true,
+        }
+    }
+
+    /// The most characters that the text of one of its values has, if that is known.
+    pub(crate) fn text_length(&self) -> Option<u64> {
+        match self.range {
+            Range::Length(length) => Some(length.into()),
+            Range::Integers(least, most) => Some(least.to_string().len().max(most.to_string().len()) as u64),
+            Range::Decimal(_) | Range::Rounded { .. } | Range::Scalar => Some(SCALAR_LENGTH),
+            Range::Json => Some(u32::MAX.into()),
+            // The definition of an ENUM or SET has all of its labels.
+            Range::Other => Some(SCALAR_LENGTH.max(self.full_type.len() as u64)),
+            Range::Geometry => None,
+        }
+    }
+
+    /// Whether it holds any text of this length that is made of the values of these columns.
+    pub(crate) fn holds_text<'c>(&self, length: u64, mut sources: impl Iterator<Item = &'c Self>) -> bool {
+        let Range::Length(own) = self.range else { return false };
+        // TEXT and binary strings count bytes, of which a character has up to four.
+        let counts_bytes = !self.full_type.contains("char");
+        let is_long_enough = own == u32::MAX || length * if counts_bytes { 4 } else { 1 } <= own.into();
+        is_long_enough && sources.all(|source| self.has_characters_of(source))
+    }
+
+    /// Whether it has every character, or every byte, that the other column may have.
+    fn has_characters_of(&self, other: &Self) -> bool {
+        let is_bytes = other.charset.is_none() && matches!(other.range, Range::Length(_));
+        match (self.charset.as_deref(), other.charset.as_deref()) {
+            (None, _) => true,
+            (Some(own), Some(other)) => {
+                own == other || own == "utf8mb4" || own == "utf8mb3" && other == "latin1"
+            }
+            (Some(own), None) => !is_bytes && (other.range != Range::Json || own == "utf8mb4"),
+        }
+    }
+
+    /// Whether it holds every value of the other column but NULL.
+    pub(crate) fn holds_values_of(&self, other: &Self) -> bool {
+        let is_signed = !self.full_type.contains("unsigned") || other.full_type.contains("unsigned");
+        match (self.range, other.range) {
+            _ if self.full_type == other.full_type && self.charset == other.charset => true,
+            (Range::Integers(least, most), Range::Integers(low, high)) => least <= low && high <= most,
+            (Range::Decimal(digits), Range::Integers(_, high)) => {
+                is_signed && high.to_string().len() <= digits as usize
+            }
+            // With fewer decimals, rounding may carry into a further digit.
+            (Range::Decimal(digits), Range::Decimal(other)) => is_signed && other < digits,
+            (Range::Length(own), Range::Length(length))
+                if self.charset == other.charset
+                    && self.full_type.contains("char") == other.full_type.contains("char") =>
+            {
+                length <= own
+            }
+            (Range::Length(_), _) => {
+                other.text_length().is_some_and(|length| self.holds_text(length, [other].into_iter()))
+            }
+            (Range::Scalar, Range::Scalar) if self.full_type.starts_with("datetime") => {
+                ["date", "timestamp"].iter().any(|name| other.full_type.starts_with(name))
+            }
+            (Range::Scalar, _) => {
+                self.full_type == "double"
+                    && (other.is_exact_number() || other.full_type.starts_with("float"))
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether it holds the negative of every difference between two values of the other column, if it holds that difference.
+    pub(crate) fn holds_differences_of(&self, other: &Self) -> bool {
+        // The smallest integer of a type has no negative.
+        let is_symmetric = match (self.range, other.range) {
+            (Range::Integers(least, _), Range::Integers(low, high)) => least < low - high,
+            (Range::Decimal(_), Range::Integers(low, _)) => low > i64::MIN.into(),
+            (Range::Decimal(_), Range::Decimal(_)) => true,
+            _ => false,
+        };
+        is_symmetric && ![self, other].iter().any(|column| column.full_type.contains("unsigned"))
+    }
+
+    fn is_exact_number(&self) -> bool {
+        matches!(self.range, Range::Integers(..) | Range::Decimal(_))
+    }
+
+    pub(crate) fn is_json(&self) -> bool {
+        self.range == Range::Json
+    }
+}

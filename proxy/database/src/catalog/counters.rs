@@ -1,0 +1,197 @@
+//! Matches the declared counters and version columns with the catalog.
+
+use crate::Entry;
+use atone_proxy_config::{Counter, Direction, VersionColumn, WriteRules};
+use atone_sql::{
+    counter::Assignment,
+    mysql::sql::identifier,
+    table::{ColumnKind, Table},
+};
+use atone_undo_log::record::DeclaredColumns;
+use std::sync::Arc;
+
+/// Names of types, on MySQL and on PostgreSQL.
+type Types = [&'static str; 2];
+
+const COUNTER_TYPES: Types = ["tinyint smallint mediumint int bigint decimal", "int2 int4 int8 numeric"];
+const VERSION_TYPES: Types =
+    ["tinyint smallint mediumint int bigint datetime timestamp", "int2 int4 int8 timestamp timestamptz"];
+
+/// The declarations of one database.
+#[derive(Debug, Clone, Default)]
+pub struct DeclaredCounters {
+    counters: Arc<[Counter]>,
+    version_columns: Arc<[VersionColumn]>,
+}
+
+/// The usable declarations of one table, with the catalog's spelling of names.
+#[derive(Debug, Default)]
+pub struct CounterColumns {
+    pub counters: Vec<(String, Direction)>,
+    pub ignored: Vec<String>,
+    /// Those of the ignored columns that an undo advances.
+    versions: Vec<String>,
+}
+
+impl DeclaredCounters {
+    pub fn new(rules: WriteRules) -> Self {
+        Self { counters: rules.counters.into(), version_columns: rules.version_columns.into() }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.counters.is_empty()
+    }
+
+    /// Whether `schema.table` has any.
+    pub fn covers(&self, table: &str) -> bool {
+        self.counters.iter().any(|counter| WriteRules::names(&counter.table, table))
+    }
+
+    /// `None` if the table has none that it can use.
+    pub fn of(&self, entry: &Entry) -> Option<CounterColumns> {
+        let declared = self.counters.iter().filter(|counter| WriteRules::names(&counter.table, &entry.name));
+        declared.filter_map(|counter| CounterColumns::resolve(counter, entry).ok()).reduce(|mut all, more| {
+            all.counters.extend(more.counters);
+            all.ignored.extend(more.ignored);
+            all.versions.extend(more.versions);
+            all
+        })
+    }
+
+    /// What an undo in this table must know of them.
+    pub fn for_undo(&self, entry: &Entry) -> DeclaredColumns {
+        let CounterColumns { counters, mut ignored, mut versions } = self.of(entry).unwrap_or_default();
+        let declared =
+            self.version_columns.iter().filter(|version| WriteRules::names(&version.table, &entry.name));
+        // `atone check` reports a declaration that cannot be used.
+        let row_versions =
+            Vec::from_iter(declared.filter_map(|version| version_column(entry, &version.column).ok()));
+        ignored.extend(row_versions.iter().cloned());
+        versions.extend(row_versions.iter().cloned());
+        // The undo of a later branch fires a MySQL table's triggers, which advance these.
+        if let Ok(table) = &entry.table {
+            ignored.extend(
+                entry.columns_advanced_by_triggers().into_iter().map(|at| table.columns[at].name.clone()),
+            );
+        }
+        DeclaredColumns {
+            shared: counters.into_iter().map(|(name, _)| name).chain(ignored.iter().cloned()).collect(),
+            ignored,
+            versions,
+            row_versions,
+        }
+    }
+
+    /// Whether an UPDATE with this SET list takes counter locks. So does one that sets only ignored columns, as an ORM's touch does.
+    pub fn is_counter_update(
+        &self,
+        entry: &Entry,
+        assignments: impl FnOnce() -> Option<Vec<Assignment>>,
+    ) -> bool {
+        let (Some(columns), Ok(table)) = (self.of(entry), &entry.table) else { return false };
+        // A column that is added to may be a version. An optimistic lock would not notice an undo that leaves it alone.
+        let is_ignored = |one: &Assignment| {
+            let allowed = if one.direction.is_some() { &columns.versions } else { &columns.ignored };
+            spelled(table, &one.column).is_ok_and(|name| allowed.contains(&name))
+        };
+        let adds = |one: &Assignment| {
+            let (Ok(name), Some(change)) = (spelled(table, &one.column), one.direction) else { return false };
+            columns.counters.iter().any(|(counter, shared)| *counter == name && shared.covers(change))
+        };
+        assignments().is_some_and(|all| all.iter().all(|one| adds(one) || is_ignored(one)))
+    }
+}
+
+impl CounterColumns {
+    /// An error says why the column cannot be a counter.
+    pub fn resolve(counter: &Counter, entry: &Entry) -> Result<Self, String> {
+        let table = entry.table.as_ref().map_err(Clone::clone)?;
+        if entry.has_triggers() {
+            return Err("the table has triggers".into());
+        }
+        if table.is_keyless() {
+            return Err("the table has no primary key".into());
+        }
+        let name = spelled(table, &counter.column)?;
+        let mut ignored: Vec<String> =
+            counter.ignored().map(|name| spelled(table, name)).collect::<Result<_, _>>()?;
+        let timestamps = table.columns.iter().filter(|column| {
+            column.kind.is_temporal() && definition(entry, &column.name).contains(" ON UPDATE ")
+        });
+        let mut versions = Vec::from_iter(timestamps.map(|column| column.name.clone()));
+        if let Some(name) = &counter.version_column {
+            let name = spelled(table, name)?;
+            if !has_type(entry, table, &name, &VERSION_TYPES) {
+                return Err(format!("its version column {name} is neither an integer nor a timestamp"));
+            }
+            versions.push(name);
+        }
+        ignored.extend(versions.iter().cloned());
+        if !entry.knows_index_inputs()
+            && table.derived.iter().flat_map(|index| index.names()).any(|part| table.column(part).is_none())
+        {
+            return Err("the table has a unique index with an expression or a condition".into());
+        }
+        let is_key = |name: &&String| {
+            table.is_in_a_key(name)
+                || table.derived.iter().flat_map(|index| index.names()).any(|part| part == *name)
+        };
+        if let Some(name) = [&name].into_iter().chain(&ignored).find(is_key) {
+            return Err(format!("{name} is part of a primary, unique or foreign key"));
+        }
+        // An undo moves the counter alone, whatever has happened to the other column since.
+        if entry.related_by_check.contains(&name) {
+            return Err(format!("a CHECK constraint relates {name} to another column"));
+        }
+        if !has_type(entry, table, &name, &COUNTER_TYPES) {
+            return Err(format!("{name} is not a plain integer or decimal column"));
+        }
+        Ok(Self { counters: vec![(name, counter.shared)], ignored, versions })
+    }
+}
+
+/// The catalog's spelling of a version column. An error says why the column cannot be one.
+pub fn version_column(entry: &Entry, column: &str) -> Result<String, String> {
+    let table = entry.table.as_ref().map_err(Clone::clone)?;
+    if table.is_keyless() {
+        return Err("the table has no primary key".into());
+    }
+    let name = spelled(table, column)?;
+    if table.is_in_a_key(&name)
+        || table.derived.iter().flat_map(|index| index.names()).any(|part| part == name)
+    {
+        return Err(format!("{name} is part of a primary, unique or foreign key"));
+    }
+    if !has_type(entry, table, &name, &VERSION_TYPES) {
+        return Err(format!("{name} is neither an integer nor a timestamp"));
+    }
+    Ok(name)
+}
+
+fn has_type(entry: &Entry, table: &Table, column: &str, [mysql, postgres]: &Types) -> bool {
+    match table.column(column).map(|at| &table.columns[at].kind) {
+        Some(ColumnKind::Postgres(kind)) => {
+            let kind = kind.strip_prefix("pg_catalog.").unwrap_or_default().trim_matches('"');
+            postgres.split(' ').any(|listed| listed == kind)
+        }
+        _ => {
+            let definition = definition(entry, column);
+            mysql.split(' ').any(|listed| definition.starts_with(listed)) && !definition.contains(" zerofill")
+        }
+    }
+}
+
+fn spelled(table: &Table, name: &str) -> Result<String, String> {
+    let at = table.column(name).ok_or_else(|| format!("the table has no stored column {name}"))?;
+    Ok(table.columns[at].name.clone())
+}
+
+/// MySQL: a column's type and options in SHOW CREATE TABLE.
+fn definition<'e>(entry: &'e Entry, column: &str) -> &'e str {
+    let start = format!("  {} ", identifier(column));
+    entry
+        .create_statement()
+        .lines()
+        .find_map(|line| line.strip_prefix(&start)?.split(" COMMENT ").next())
+        .unwrap_or_default()
+}

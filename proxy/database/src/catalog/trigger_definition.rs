@@ -1,0 +1,77 @@
+//! A trigger of a MySQL or MariaDB table, as the catalog describes it.
+
+use atone_sql::mysql::{
+    analyze::{
+        CodeEffects, Verb,
+        trigger::{NewAssignment, RowChange, TriggerForm, TriggerSource, TriggerWrite},
+    },
+    sql::SqlMode,
+};
+use std::collections::BTreeSet;
+
+/// A trigger of a MySQL or MariaDB table.
+#[derive(Debug, Clone)]
+pub struct Trigger {
+    pub name: String,
+    pub event: Verb,
+    /// The error says why they are not known.
+    pub effects: Result<CodeEffects, &'static str>,
+    /// `None` if the definition cannot be read.
+    pub source: Option<TriggerSource>,
+    pub settings: TriggerSettings,
+}
+
+/// The session variables at a trigger's creation. It always runs under them.
+#[derive(Debug, Clone, Default)]
+pub struct TriggerSettings {
+    pub sql_mode: String,
+    pub(crate) character_set_client: String,
+    pub(crate) collation_connection: String,
+}
+
+impl TriggerSettings {
+    /// The lexer mode for the definition in UTF-8.
+    pub fn mode(&self) -> SqlMode {
+        SqlMode {
+            ansi_quotes: self.sql_mode.contains("ANSI_QUOTES"),
+            no_backslash_escapes: self.sql_mode.contains("NO_BACKSLASH_ESCAPES"),
+            double_byte: None,
+        }
+    }
+}
+
+impl Trigger {
+    pub(super) fn form(&self) -> Option<&TriggerForm> {
+        self.source.as_ref()?.form.as_ref()
+    }
+
+    pub(super) fn assignments(&self) -> &[NewAssignment] {
+        self.form().map_or(&[], |form| &form.assignments)
+    }
+
+    pub(super) fn writes(&self) -> &[TriggerWrite] {
+        self.form().map_or(&[], |form| &form.writes)
+    }
+
+    pub(super) fn row_changes(&self) -> &[RowChange] {
+        self.source.as_ref().map_or(&[], |source| &source.row_changes)
+    }
+
+    /// The columns that it may set, in lower case.
+    pub(super) fn set_columns(&self) -> BTreeSet<&String> {
+        match self.form() {
+            Some(form) => form.assignments.iter().map(|assignment| &assignment.column).collect(),
+            None => self.effects.iter().flat_map(|effects| &effects.new_columns).collect(),
+        }
+    }
+
+    pub(crate) fn skips_undo(&self) -> bool {
+        self.form().is_some_and(|form| form.skips_undo)
+    }
+
+    /// The schema and name of each table that it writes. `schema` is that of its own table.
+    pub fn written<'a>(&'a self, schema: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let tables = self.effects.iter().flat_map(|effects| &effects.written);
+        tables.map(move |table| (table.schema.as_deref().unwrap_or(schema), table.name.as_str()))
+    }
+}

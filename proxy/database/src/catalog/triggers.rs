@@ -1,0 +1,284 @@
+//! Which writes to a MySQL table can be protected in spite of its triggers.
+//!
+//! MySQL cannot switch triggers off, so an undo fires them too. A trigger is accepted only in a form whose undo is known to be right:
+//!
+//! * `own_row` has the rules for the columns that it sets.
+//! * `other_tables` has those for the tables that it writes, which must be in `exclude_tables`.
+//! * `histories` and `copies` have those for the rows that it appends to such a table, and for a copy or a sum there.
+//! * A trigger that *skips the undo* tests for the undo and then does nothing. Fewer rules apply to it.
+//!
+//! These rules keep rollbacks from being blocked. What keeps them exact is that the undo compares its result with the before images.
+
+mod copies;
+mod histories;
+mod other_tables;
+mod own_row;
+
+pub(crate) use own_row::RowCheck;
+
+use super::entry::Entry;
+use super::trigger_definition::Trigger;
+use atone_proxy_config::WriteRules;
+use atone_sql::{mysql::analyze::Verb, table::Table};
+use std::collections::BTreeMap;
+
+const ALL_EVENTS: [Verb; 3] = [Verb::Insert, Verb::Update, Verb::Delete];
+
+/// The way out for a trigger that would be accepted if it skipped the undo.
+pub const CONVERT: &str = "Run the statements of atone check --sql, which make the trigger skip the undo";
+
+/// How `atone check --sql` changes a trigger.
+#[derive(Debug, Clone, Copy)]
+pub enum Conversion {
+    SkipUndo,
+    /// A BEFORE trigger becomes an AFTER trigger.
+    FireAfter,
+}
+
+/// A stored function that a trigger calls, or a view through which it does.
+#[derive(Debug)]
+pub struct UsedFunction {
+    pub name: String,
+    pub may_write: bool,
+}
+
+/// What the rules must know besides the table itself.
+pub struct TriggerContext<'a> {
+    pub rules: &'a WriteRules,
+    /// At least the tables that the triggers write, by `schema.table`.
+    pub tables: &'a BTreeMap<&'a str, &'a Entry>,
+    pub functions: &'a UsedFunctions,
+}
+
+/// By the schema and name of the trigger. One that may write takes precedence.
+pub type UsedFunctions = BTreeMap<(String, String), UsedFunction>;
+
+/// The events that a write and its undo fire.
+#[derive(Debug, Clone, Default)]
+pub struct Firing {
+    pub by_write: Vec<Verb>,
+    /// Empty for a local write.
+    pub by_undo: Vec<Verb>,
+    /// The write's unique values are taken from its text, so a trigger must not change them.
+    pub relies_on_unique_values: bool,
+    /// The write may insert a row without giving its key.
+    pub may_omit_key: bool,
+    /// The write deletes rows without firing their triggers.
+    pub deletes_by_cascade: bool,
+}
+
+impl Firing {
+    /// For a write in a global transaction that only inserts, only deletes, or only updates rows in place.
+    pub fn of(verb: Verb, entry: &Entry) -> Self {
+        let by_undo = match verb {
+            Verb::Insert => vec![Verb::Delete],
+            // An UPDATE corrects what a trigger sets in a row that the undo inserts again.
+            Verb::Delete if !entry.columns_set_in_undo(Verb::Insert).is_empty() => {
+                vec![Verb::Insert, Verb::Update]
+            }
+            Verb::Delete => vec![Verb::Insert],
+            Verb::Update => vec![Verb::Update],
+        };
+        Self { by_write: vec![verb], by_undo, ..Self::default() }
+    }
+
+    /// For a write whose undo may need any statement.
+    pub fn of_any_write() -> Self {
+        Self { by_write: ALL_EVENTS.into(), by_undo: ALL_EVENTS.into(), ..Self::default() }
+    }
+
+    /// For the rows that a foreign key updates or `deletes`. A cascade fires no trigger, but its undo does.
+    pub fn of_cascade(deletes: bool) -> Self {
+        Self { by_undo: ALL_EVENTS.into(), deletes_by_cascade: deletes, ..Self::default() }
+    }
+}
+
+/// One trigger, as one write fires it. Each obstacle is a text that can follow "it".
+struct Fired<'a> {
+    trigger: &'a Trigger,
+    entry: &'a Entry,
+    table: &'a Table,
+    firing: &'a Firing,
+    context: &'a TriggerContext<'a>,
+}
+
+impl Fired<'_> {
+    /// What the trigger does that cannot be protected, and the way out.
+    fn obstacle(&self) -> Option<String> {
+        let is_local = self.firing.by_undo.is_empty();
+        if let Some(obstacle) = self.obstacle_to_capture() {
+            Some(obstacle)
+        } else if self.trigger.skips_undo() && !is_local {
+            self.obstacle_to_skipping()
+        } else if self.firing.by_undo.contains(&self.trigger.event)
+            && let Some(obstacle) = self.obstacle_to_undo()
+        {
+            let way_out = if self.can_be_converted() { CONVERT } else { "Do its work in the application" };
+            Some(format!("{obstacle}. {way_out}, or set mode = \"xa\""))
+        } else if is_local {
+            None
+        } else {
+            copies::unrestored_copy(self)
+        }
+    }
+
+    fn used_function(&self) -> Option<&UsedFunction> {
+        self.context.functions.get(&(self.table.schema.clone(), self.trigger.name.clone()))
+    }
+
+    /// What forbids the trigger even if the undo does not fire it.
+    fn obstacle_to_capture(&self) -> Option<String> {
+        if let Some(UsedFunction { name, may_write: true }) = self.used_function() {
+            return Some(format!(
+                "uses {name}, which is or calls a stored function that may write rows. Set mode = \"xa\""
+            ));
+        }
+        other_tables::uncaptured_write(self.trigger, self.table, self.context.rules)
+            .or_else(|| other_tables::unsuitable_table(self))
+            .or_else(|| own_row::changed_key(self.trigger, self.table, self.firing))
+    }
+
+    /// Why the undo must not leave the trigger out.
+    fn obstacle_to_skipping(&self) -> Option<String> {
+        let copy = other_tables::maintained_copies(self.entry, self.table, self.trigger).next()?;
+        Some(format!(
+            "skips the undo, so the rows that it maintains in {copy} would keep undone values. \
+             Write that table in a trigger that the undo fires, or set mode = \"xa\""
+        ))
+    }
+
+    /// Why the undo must not fire the trigger.
+    fn obstacle_to_undo(&self) -> Option<String> {
+        let (Ok(effects), Some(_)) = (&self.trigger.effects, self.trigger.form()) else {
+            return Some("has statements whose effect on an undo is not known".to_owned());
+        };
+        if effects.may_signal {
+            Some("may refuse the undo by SIGNAL".to_owned())
+        } else if effects.has_state {
+            Some(
+                "uses a variable, lock or sequence of the writer's session, which the undo does not have"
+                    .to_owned(),
+            )
+        } else if let Some(UsedFunction { name, .. }) = self.used_function() {
+            Some(format!(
+                "uses {name}, which is or calls a stored function whose effect on an undo is not known"
+            ))
+        } else {
+            own_row::unrestorable_column(self)
+                .or_else(|| other_tables::possible_duplicate(self))
+                .or_else(|| histories::rejected_value(self))
+        }
+    }
+
+    /// Whether the trigger would be accepted if it skipped the undo.
+    fn can_be_converted(&self) -> bool {
+        self.trigger.form().is_some_and(|form| !form.skips_undo)
+            && self.obstacle_to_capture().is_none()
+            && self.obstacle_to_skipping().is_none()
+    }
+}
+
+impl Entry {
+    /// The triggers that fire and do their work.
+    pub(crate) fn fired<'a>(&'a self, firing: &'a Firing) -> impl Iterator<Item = &'a Trigger> {
+        self.analyzed_triggers().iter().filter(|trigger| {
+            firing.by_write.contains(&trigger.event)
+                || firing.by_undo.contains(&trigger.event) && !trigger.skips_undo()
+        })
+    }
+
+    /// The triggers that do their work when an undo runs this statement.
+    pub fn fired_by_undo(&self, event: Verb) -> impl Iterator<Item = &Trigger> {
+        self.analyzed_triggers().iter().filter(move |trigger| trigger.event == event && !trigger.skips_undo())
+    }
+
+    /// Why its triggers forbid a write: one reason for each that does.
+    pub fn trigger_refusals(&self, firing: &Firing, context: &TriggerContext<'_>) -> Vec<String> {
+        self.refused_triggers(firing, context).into_iter().map(|(_, why)| why).collect()
+    }
+
+    /// Like [`Self::trigger_refusals`], with the name of each trigger.
+    pub fn refused_triggers(&self, firing: &Firing, context: &TriggerContext<'_>) -> Vec<(String, String)> {
+        let Ok(table) = &self.table else { return Vec::new() };
+        // The rows of an excluded table are not undone.
+        let without_undo = Firing { by_undo: Vec::new(), ..firing.clone() };
+        let firing = if context.rules.excludes(&self.name) { &without_undo } else { firing };
+        let refusal = |trigger: &Trigger| {
+            let obstacle = Fired { trigger, entry: self, table, firing, context }.obstacle()?;
+            let fired_by =
+                if firing.by_write.contains(&trigger.event) { "" } else { ", which the undo would fire," };
+            Some((trigger.name.clone(), format!("its trigger {}{fired_by} {obstacle}", trigger.name)))
+        };
+        self.fired(firing).filter_map(refusal).collect()
+    }
+
+    /// Why an undo must not run this statement: a trigger would make changes that the check of the result cannot see.
+    pub fn unverifiable_trigger(&self, event: Verb, rules: &WriteRules) -> Option<String> {
+        let table = self.table.as_ref().ok()?;
+        self.fired_by_undo(event).find_map(|trigger| {
+            let obstacle = other_tables::uncaptured_write(trigger, table, rules)
+                .or_else(|| own_row::changed_key(trigger, table, &Firing::default()))?;
+            Some(format!("its trigger {} {obstacle}", trigger.name))
+        })
+    }
+
+    /// The triggers that accept plain writes but refuse some others, each with a description of those.
+    pub fn conditional_triggers(&self, context: &TriggerContext<'_>) -> Vec<(&Trigger, &'static str)> {
+        let Ok(table) = &self.table else { return Vec::new() };
+        let plain = Firing::of_any_write();
+        let upsert = Firing { relies_on_unique_values: true, ..Firing::of_any_write() };
+        let mut found = Vec::new();
+        for trigger in self.analyzed_triggers() {
+            let refuses =
+                |firing| Fired { trigger, entry: self, table, firing, context }.obstacle().is_some();
+            if refuses(&plain) {
+                continue;
+            }
+            if self.needs_confirmation(trigger) && !context.rules.excludes(&self.name) {
+                found.push((
+                    trigger,
+                    "a write to a row whose old values it would change. atone check --sql lifts that limit",
+                ));
+            }
+            if self.locating_columns().iter().any(|(name, _)| *name == trigger.name)
+                && !context.rules.excludes(&self.name)
+            {
+                found.push((trigger, "a change of a column by which it finds its row of another table. Let it handle both OLD and NEW"));
+            }
+            if self.has_key_filled_by(trigger) {
+                found.push((trigger, "an INSERT that does not give the key, an upsert and INSERT IGNORE"));
+            } else if refuses(&upsert) {
+                found.push((trigger, "an upsert and INSERT IGNORE, because it sets a unique column"));
+            }
+        }
+        found
+    }
+
+    /// The triggers that refuse all or some writes, each with the conversion after which it would not.
+    pub fn convertible_triggers(&self, context: &TriggerContext<'_>) -> Vec<(&Trigger, Conversion)> {
+        let Ok(table) = &self.table else { return Vec::new() };
+        let firing = &Firing::of_any_write();
+        let mut triggers = Vec::new();
+        for trigger in self.analyzed_triggers() {
+            let fired = Fired { trigger, entry: self, table, firing, context };
+            let maintains_copy = fired.obstacle_to_skipping().is_some();
+            if fired.can_be_converted()
+                && (fired.obstacle_to_undo().is_some() || self.needs_confirmation(trigger))
+            {
+                triggers.push((trigger, Conversion::SkipUndo));
+            } else if maintains_copy
+                && copies::fires_too_early(trigger, firing)
+                && trigger.set_columns().is_empty()
+            {
+                triggers.push((trigger, Conversion::FireAfter));
+            }
+        }
+        triggers.dedup_by_key(|(trigger, _)| &trigger.name);
+        triggers
+    }
+
+    /// MySQL: whether a write to it changes no other table.
+    pub fn writes_only_itself(&self) -> bool {
+        self.triggers.is_empty() && self.cascades.is_empty() && !self.is_view()
+    }
+}

@@ -1,0 +1,338 @@
+//! The rules for a copy or a sum that triggers keep in an excluded table.
+//!
+//! Nothing restores such a table but the triggers that the undo fires. So they must take back what those of the write have done:
+//!
+//! | The write's trigger | The undo's trigger |
+//! |---|---|
+//! | Adds terms to a column | Subtracts the same terms in the same rows |
+//! | Computes a column by a query | Computes it by the same query |
+//! | Inserts the copy of a row, or deletes it by the row's key | Deletes it, or inserts it |
+//! | Gives the copy the values of `NEW` | Is the same trigger, for which `NEW` has the old values |
+
+use super::Firing;
+use super::{Fired, other_tables};
+use crate::catalog::entry::Entry;
+use crate::catalog::expressions::{Converts, Role, ZonedExpression};
+use crate::catalog::trigger_definition::Trigger;
+use atone_sql::{
+    mysql::{
+        analyze::{
+            Verb,
+            trigger::{Action, Assigned, RowChange, RowVersion, Term},
+        },
+        sql::identifier,
+    },
+    table::{ColumnDefault, ColumnKind, Table},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The obstacle, with its way out, if a rollback would not leave a copy of this trigger as it was.
+pub(super) fn unrestored_copy(fired: &Fired<'_>) -> Option<String> {
+    let Fired { trigger, entry, table, firing, .. } = fired;
+    other_tables::maintained_copies(entry, table, trigger).find_map(|name| {
+        if firing.by_write.is_empty() {
+            return Some(format!(
+                "maintains {name}, and a cascade fires no trigger. Write these rows before their parent, or set mode = \"xa\""
+            ));
+        }
+        if fires_too_early(trigger, firing) {
+            let way_out = if trigger.set_columns().is_empty() {
+                "Run the statements of atone check --sql, which make it an AFTER trigger"
+            } else {
+                "Move that write to an AFTER trigger"
+            };
+            return Some(format!(
+                "maintains {name} before its row is written, and so also for a row that is then skipped or changed. {way_out}, \
+                 or set mode = \"xa\""
+            ));
+        }
+        let copy = KeptTable { entry, table, name: &name };
+        let why = firing.by_write.iter().find_map(|event| {
+            copy.fixed_columns(*event).err().or_else(|| (*event == Verb::Delete).then(|| copy.lost_default(fired))?)
+        })?;
+        Some(format!(
+            "maintains {name}, which the undo would not leave as it was: {why}. Keep {name} in the application, or set mode = \"xa\""
+        ))
+    })
+}
+
+/// Whether the trigger may see a row that is not stored so. A row that is about to be deleted is final, unless the write has IGNORE.
+pub(super) fn fires_too_early(trigger: &Trigger, firing: &Firing) -> bool {
+    let may_skip_delete = firing.relies_on_unique_values && firing.by_write == [Verb::Delete];
+    trigger.source.as_ref().is_some_and(|source| source.fires_before())
+        && (trigger.event != Verb::Delete || may_skip_delete)
+}
+
+impl Entry {
+    /// The triggers that may convert a time to the session's zone for a copy, as in `SET day = DATE(NEW.paid)`.
+    pub(crate) fn zoned_triggers(&self) -> Vec<ZonedExpression> {
+        let Ok(table) = &self.table else { return Vec::new() };
+        let zoned = |trigger: &Trigger| {
+            other_tables::maintained_copies(self, table, trigger).next()?;
+            let body = trigger.source.as_ref()?.body.to_lowercase();
+            let instants = table.columns.iter().filter(|column| column.kind == ColumnKind::Timestamp);
+            let inputs = BTreeSet::from_iter(
+                instants.map(|column| column.name.clone()).filter(|name| body.contains(&name.to_lowercase())),
+            );
+            let converts =
+                if ["from_unixtime", "unix_timestamp"].iter().any(|function| body.contains(function)) {
+                    Converts::AnyTime
+                } else if inputs.is_empty() {
+                    return None;
+                } else {
+                    Converts::TimestampColumns
+                };
+            Some(ZonedExpression {
+                name: identifier(&trigger.name),
+                role: Role::Copied,
+                sql: "(NULL)".to_owned(),
+                inputs,
+                converts,
+            })
+        };
+        self.analyzed_triggers().iter().filter_map(zoned).collect()
+    }
+
+    /// The columns that an UPDATE must leave as they are, each with a trigger that finds its row of a copy by only one of their versions.
+    pub fn locating_columns(&self) -> Vec<(&str, String)> {
+        let Ok(table) = &self.table else { return Vec::new() };
+        let mut found = Vec::new();
+        for trigger in self.fired_by_undo(Verb::Update) {
+            for name in other_tables::maintained_copies(self, table, trigger) {
+                // After an error, every UPDATE is refused before it runs.
+                let columns = KeptTable { entry: self, table, name: &name }
+                    .fixed_columns(Verb::Update)
+                    .unwrap_or_default();
+                found.extend(columns.into_iter().map(|column| (trigger.name.as_str(), column)));
+            }
+        }
+        found
+    }
+}
+
+/// One table that the triggers of `entry` maintain.
+struct KeptTable<'a> {
+    entry: &'a Entry,
+    table: &'a Table,
+    name: &'a str,
+}
+
+/// An expression of the undo's trigger, in terms of the write's row.
+fn exchanged(term: &Term) -> Term {
+    term.with_versions(|version| if version == RowVersion::Old { RowVersion::New } else { RowVersion::Old })
+}
+
+/// An expression for a row whose two versions agree in its columns.
+fn unified(term: &Term) -> Term {
+    term.with_versions(|_| RowVersion::New)
+}
+
+fn names(term: &Term) -> impl Iterator<Item = String> {
+    term.columns().map(|(_, name)| name.clone())
+}
+
+impl KeptTable<'_> {
+    fn changes(&self, event: Verb) -> Vec<&RowChange> {
+        let all = self
+            .entry
+            .analyzed_triggers()
+            .iter()
+            .filter(|trigger| trigger.event == event)
+            .flat_map(Trigger::row_changes);
+        all.filter(|change| other_tables::target(self.table, &change.table) == self.name).collect()
+    }
+
+    /// The columns that a write of this kind must not change for its undo to restore the table, or why no undo would.
+    fn fixed_columns(&self, event: Verb) -> Result<BTreeSet<String>, String> {
+        let done = self.changes(event);
+        let undone = self.changes(match event {
+            Verb::Insert => Verb::Delete,
+            Verb::Update => Verb::Update,
+            Verb::Delete => Verb::Insert,
+        });
+        let mut fixed = BTreeSet::new();
+        for change in done.iter().chain(&undone) {
+            self.check_form(change, event, &mut fixed)?;
+        }
+        // The undo computes a copy from its row again. That gives what it was only if the triggers have always kept it up to date.
+        if event != Verb::Insert && self.copied_columns(Verb::Insert) != self.copied_columns(Verb::Update) {
+            return Err("the triggers for INSERT and UPDATE do not copy the same columns".to_owned());
+        }
+        if !cancel(&done, &undone, event, Term::clone) {
+            // `SET n = n - OLD.qty + NEW.qty WHERE id = NEW.parent` is taken back as long as the row keeps its parent.
+            if event != Verb::Update || !cancel(&done, &undone, event, unified) {
+                return Err(
+                    "the triggers of the write and of its undo do not make opposite changes".to_owned()
+                );
+            }
+            fixed.extend(done.iter().flat_map(|change| names(&change.condition).chain(names(&change.guard))));
+        }
+        Ok(fixed)
+    }
+
+    /// Fails unless a write has a form that another can take back. Adds the columns that must not change for that.
+    fn check_form(
+        &self,
+        change: &RowChange,
+        event: Verb,
+        fixed: &mut BTreeSet<String>,
+    ) -> Result<(), String> {
+        if change.is_variable() || change.action == Action::Unknown {
+            return Err(
+                "a write to it depends on more than the row, such as the time, a variable or a query"
+                    .to_owned(),
+            );
+        }
+        let mut copied = Vec::from_iter(change.values.iter().map(|(_, value)| value));
+        for (column, assigned) in &change.assignments {
+            match assigned {
+                Assigned::Sum(_) | Assigned::Query(_) if change.action == Action::Update => {}
+                Assigned::Value(value)
+                    if event == Verb::Update && value.columns().next().is_some()
+                        || change.action == Action::Overwrite =>
+                {
+                    copied.push(value)
+                }
+                Assigned::Sum(_) => {
+                    return Err("an upsert leaves the row that it has made for a sum".to_owned());
+                }
+                Assigned::Value(_) | Assigned::Query(_) | Assigned::Unknown => {
+                    return Err(format!("its {column} loses its old value"));
+                }
+            }
+        }
+        if copied.is_empty() && change.action == Action::Update {
+            return Ok(());
+        }
+
+        // A copy must belong to one row, and follow from that row's present values.
+        let located_by = Vec::from_iter(
+            change.values.iter().flat_map(|(_, value)| names(value)).chain(names(&change.condition)),
+        );
+        let key =
+            self.key_among(&located_by).ok_or("its rows are not found by the key of the written row")?;
+        let read = || copied.iter().flat_map(|value| value.columns());
+        if read().any(|(version, name)| version == RowVersion::Old && !key.contains(name)) {
+            return Err("it gets values of OLD".to_owned());
+        }
+        // A copy follows a new key only if it is found by the old one, and is given the new one.
+        let follows_key = |column: &String| {
+            change.condition.columns().any(|found| found == (RowVersion::Old, column))
+                && read().any(|set| set == (RowVersion::New, column))
+        };
+        if event == Verb::Update && matches!(change.action, Action::Update | Action::Overwrite) {
+            fixed.extend(
+                key.iter().filter(|column| !follows_key(column)).cloned().chain(names(&change.guard)),
+            );
+        }
+        Ok(())
+    }
+
+    /// The columns of the row, apart from its key, whose values the triggers of this event copy.
+    fn copied_columns(&self, event: Verb) -> BTreeSet<String> {
+        let mut columns = BTreeSet::new();
+        for change in self.changes(event) {
+            columns.extend(change.values.iter().flat_map(|(_, value)| names(value)));
+            for (_, assigned) in &change.assignments {
+                if let Assigned::Value(value) = assigned {
+                    columns.extend(names(value));
+                }
+            }
+        }
+        columns.retain(|name| {
+            self.table.key.parts.iter().all(|part| self.table.column(name) != Some(part.column))
+        });
+        columns
+    }
+
+    /// The columns of a unique key of the triggers' table that are all among these.
+    fn key_among(&self, columns: &[String]) -> Option<Vec<String>> {
+        let keys =
+            [&self.table.key].into_iter().chain(&self.table.uniques).filter(|key| !key.parts.is_empty());
+        keys.map(|key| {
+            Vec::from_iter(key.parts.iter().map(|part| self.table.columns[part.column].name.to_lowercase()))
+        })
+        .find(|key| key.iter().all(|column| columns.contains(column)))
+    }
+
+    /// Why the table would get another value when the undo of a DELETE inserts the row again.
+    fn lost_default(&self, fired: &Fired<'_>) -> Option<String> {
+        let defaults = self.entry.columns_with_trigger_default();
+        for change in self.changes(Verb::Insert) {
+            let assigned = change.assignments.iter().flat_map(|(_, assigned)| match assigned {
+                Assigned::Sum(terms) => terms.iter().map(|(_, term)| term).collect(),
+                Assigned::Query(term) | Assigned::Value(term) => vec![term],
+                Assigned::Unknown => Vec::new(),
+            });
+            let terms = change
+                .values
+                .iter()
+                .map(|(_, value)| value)
+                .chain(assigned)
+                .chain([&change.condition, &change.guard]);
+            if let Some(column) = terms.flat_map(names).find(|column| defaults.contains(column)) {
+                return Some(format!("it would get the {column} that another trigger sets during the undo"));
+            }
+            let Some(Ok(copy)) = fired.context.tables.get(self.name).map(|entry| &entry.table) else {
+                continue;
+            };
+            let is_given = |at| {
+                other_tables::inserted_values(copy, change)
+                    .any(|(name, value)| copy.column(name) == Some(at) && !value.calls(&["null", "default"]))
+            };
+            let is_made_anew = |at: &usize| {
+                let is_computed = |sql: &String| sql.contains('(');
+                copy.auto_increment == Some(*at)
+                    || matches!(copy.defaults.get(*at), Some(Some(ColumnDefault::Expression(sql))) if is_computed(sql))
+            };
+            if let Some(at) = (0..copy.columns.len())
+                .filter(is_made_anew)
+                .find(|at| !change.values.is_empty() && !is_given(*at))
+            {
+                return Some(format!("its {} would get a new default", copy.columns[at].name));
+            }
+        }
+        None
+    }
+}
+
+/// Whether the undo's changes cancel those of the write. `locate` is applied to the expressions that say which rows they reach.
+fn cancel(done: &[&RowChange], undone: &[&RowChange], event: Verb, locate: fn(&Term) -> Term) -> bool {
+    let mut balance = BTreeMap::new();
+    for (changes, of_write, direction) in
+        [(done, Term::clone as fn(&Term) -> Term, 1), (undone, exchanged, -1)]
+    {
+        for change in changes {
+            let mut add = |rows: &Term, column: &str, term: Term, count: i32| {
+                *balance
+                    .entry((
+                        locate(&of_write(&change.guard)),
+                        locate(&of_write(rows)),
+                        column.to_owned(),
+                        term,
+                    ))
+                    .or_insert(0) += count;
+            };
+            // The copy of the row counts as one more sum. An UPDATE's REPLACE finds it there already.
+            let copies = match change.action {
+                Action::Overwrite if event == Verb::Update => 0,
+                Action::Insert | Action::Overwrite => 1,
+                Action::Delete => -1,
+                Action::Update | Action::Unknown => 0,
+            };
+            add(&Term::default(), "", Term::default(), copies);
+            for (column, assigned) in &change.assignments {
+                match assigned {
+                    Assigned::Sum(terms) => terms
+                        .iter()
+                        .for_each(|(sign, term)| add(&change.condition, column, of_write(term), *sign)),
+                    Assigned::Query(query) => {
+                        add(&change.condition, column, locate(&of_write(query)), direction)
+                    }
+                    Assigned::Value(_) | Assigned::Unknown => {}
+                }
+            }
+        }
+    }
+    balance.values().all(|count| *count == 0)
+}

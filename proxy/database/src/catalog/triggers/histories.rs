@@ -1,0 +1,92 @@
+//! The rules for the row that a trigger appends to a history.
+//!
+//! The write shows only that the history accepts the row for the write. The undo fires the trigger with other values, and is blocked if
+//! the history rejects those. So each value must have a listed form, and its column must hold every result of that form.
+
+use super::{Fired, other_tables};
+use crate::Entry;
+use atone_sql::mysql::{
+    analyze::trigger::{Action, Computation, Term},
+    sql::identifier,
+};
+
+/// The functions that give a value although an argument is NULL.
+const NEVER_NULL: [&str; 6] = ["ifnull", "coalesce", "json_object", "json_array", "concat_ws", "quote"];
+
+/// The most characters that JSON or QUOTE writes for one.
+const ESCAPED: u64 = 6;
+
+/// The obstacle, if a history may reject the row that the undo appends.
+pub(super) fn rejected_value(fired: &Fired<'_>) -> Option<String> {
+    let Fired { trigger, entry, table, context, .. } = fired;
+    trigger.row_changes().iter().find_map(|insert| {
+        let name = other_tables::target(table, &insert.table);
+        // A copy has held the old value already.
+        if other_tables::maintained_copies(entry, table, trigger).any(|copy| copy == name) {
+            return None;
+        }
+        let history = context.tables.get(&*name)?;
+        if insert.action == Action::Unknown {
+            return Some(format!(
+                "inserts a query's result or several rows into {name}, which may reject them in the undo"
+            ));
+        }
+        if !matches!(insert.guard.computation(), Computation::Chosen(_) | Computation::Joined(..)) {
+            return Some(format!("inserts into {name} under a condition that may fail in the undo"));
+        }
+        let Ok(described) = &history.table else {
+            return Some(format!("inserts into {name}, whose columns are not known"));
+        };
+        let mut values = other_tables::inserted_values(described, insert);
+        let (column, _) =
+            values.find(|(column, value)| !accepts(history, &column.to_lowercase(), value, entry))?;
+        Some(format!("inserts into {name}, whose column {column} may reject its value in the undo"))
+    })
+}
+
+/// Whether a column of the history accepts this value for every row of `source`.
+fn accepts(history: &Entry, column: &str, value: &Term, source: &Entry) -> bool {
+    let limits_of =
+        |names: &[&String]| names.iter().map(|name| source.column_limits(name)).collect::<Option<Vec<_>>>();
+    let Some(target) = history.column_limits(column) else { return false };
+    let computation = value.computation();
+    let names = match &computation {
+        Computation::Unlisted => return false,
+        Computation::Chosen(names) | Computation::Joined(names, _) => &names[..],
+        Computation::Difference(name) => std::slice::from_ref(name),
+    };
+    if value.columns().next().is_none() {
+        return true;
+    }
+    let Some(sources) = limits_of(names) else { return false };
+    let rejects_null =
+        !target.is_nullable() && !value.calls(&NEVER_NULL) && sources.iter().any(|one| one.is_nullable());
+    let holds = match computation {
+        Computation::Chosen(_) => sources.iter().all(|one| target.holds_values_of(one)),
+        Computation::Difference(_) => sources.iter().all(|one| target.holds_differences_of(one)),
+        Computation::Joined(..) if target.is_json() => value.calls(&["json_object", "json_array"]),
+        Computation::Joined(_, others) => {
+            let values: u64 = sources.iter().map(|one| one.text_length().unwrap_or(u32::MAX.into())).sum();
+            let growth = if value.uses(&["quote", "json_object", "json_array"]) { ESCAPED } else { 1 };
+            target.holds_text(others as u64 + values * growth, sources.iter().copied())
+        }
+        Computation::Unlisted => false,
+    };
+    holds && !rejects_null && !is_constrained(history, column, value)
+}
+
+/// Whether a CHECK, a generated column, a foreign key or the partitions of the history read this column.
+fn is_constrained(history: &Entry, column: &str, value: &Term) -> bool {
+    // MariaDB's JSON is a text with this CHECK, which a document passes.
+    let is_document =
+        value.calls(&["json_object", "json_array"]) || matches!(value.computation(), Computation::Chosen(_));
+    let definition = history.create_statement().to_lowercase();
+    [" check (", " as (", "foreign key (", "partition by "].iter().any(|start| {
+        let rules =
+            definition.split(start).skip(1).filter(|rule| !(is_document && rule.starts_with("json_valid(")));
+        rules.flat_map(|rule| rule.lines().next()).any(|rule| {
+            // The columns of partitions may have no quotes.
+            rule.contains(&identifier(column)) || start.starts_with("partition") && rule.contains(column)
+        })
+    })
+}

@@ -1,0 +1,127 @@
+//! The rules for the tables that a trigger writes. Each function returns an obstacle, as a text that can follow "it".
+//!
+//! Such a table is a *history*, to which triggers only append, or a *copy*, whose rows they also update or delete.
+
+use super::Fired;
+use crate::catalog::entry::Entry;
+use crate::catalog::trigger_definition::Trigger;
+use atone_proxy_config::WriteRules;
+use atone_sql::{
+    mysql::analyze::{
+        TableName, Verb,
+        trigger::{InsertedValue, RowChange, Term, TriggerWriteKind},
+    },
+    table::{ColumnDefault, Table},
+};
+
+/// The `schema.table` of a write in a trigger of `own`.
+pub(super) fn target(own: &Table, written: &TableName) -> String {
+    format!("{}.{}", written.schema.as_ref().unwrap_or(&own.schema), written.name)
+}
+
+fn written<'a>(trigger: &'a Trigger, own: &'a Table) -> impl Iterator<Item = String> {
+    trigger.written(&own.schema).map(|(schema, name)| format!("{schema}.{name}"))
+}
+
+/// A write that would need an undo of its own.
+pub(super) fn uncaptured_write(trigger: &Trigger, own: &Table, rules: &WriteRules) -> Option<String> {
+    if let Err(why) = &trigger.effects {
+        return Some(format!(
+            "{why}, so its writes are not known. Set mode = \"xa\", or do its work in the application"
+        ));
+    }
+    let name = written(trigger, own).find(|name| !rules.excludes(name))?;
+    Some(format!(
+        "writes {name}, and those writes are not captured. Add {name} to exclude_tables if its changes need no undo, \
+         or set mode = \"xa\""
+    ))
+}
+
+/// An excluded table through which the write reaches protected ones.
+pub(super) fn unsuitable_table(fired: &Fired<'_>) -> Option<String> {
+    written(fired.trigger, fired.table).find_map(|name| {
+        let Some(entry) = fired.context.tables.get(&*name).filter(|entry| entry.writes_only_itself()) else {
+            return Some(format!(
+                "writes {name}, which is a view or has triggers or cascades of its own. Set mode = \"xa\""
+            ));
+        };
+        if fired.firing.by_undo.is_empty() {
+            return None;
+        }
+        // The row stays after a rollback, which may have to delete its parent.
+        let parent = entry.parents.iter().find(|parent| !fired.context.rules.excludes(parent))?;
+        Some(format!(
+            "writes {name}, whose foreign key to {parent} can block the undo. Drop that foreign key, or set mode = \"xa\""
+        ))
+    })
+}
+
+/// The names of the copies that a trigger writes. A copy is right after a rollback only if the undo fires all of its triggers.
+pub(super) fn maintained_copies<'a>(
+    entry: &'a Entry,
+    own: &'a Table,
+    trigger: &'a Trigger,
+) -> impl Iterator<Item = String> {
+    let changes =
+        || entry.analyzed_triggers().iter().flat_map(Trigger::writes).filter(|write| !write.appends());
+    written(trigger, own).filter(move |name| changes().any(|write| target(own, &write.table) == *name))
+}
+
+/// The values that a trigger inserts into a table, each with its column.
+pub(super) fn inserted_values<'a>(
+    table: &'a Table,
+    insert: &'a RowChange,
+) -> impl Iterator<Item = (&'a String, &'a Term)> {
+    let named = insert.values.iter().enumerate();
+    named.filter_map(|(at, (column, value))| Some((column.as_ref().or(table.insert_order.get(at))?, value)))
+}
+
+/// An INSERT that may meet the row of an earlier firing, when the undo fires it.
+pub(super) fn possible_duplicate(fired: &Fired<'_>) -> Option<String> {
+    let Fired { trigger, entry, table, firing, context } = fired;
+    trigger.writes().iter().find_map(|write| {
+        let TriggerWriteKind::Insert { columns, values } = &write.kind else { return None };
+        let name = target(table, &write.table);
+
+        // A copy has lost that row again: by this trigger, or by the one of the DELETE that is being undone.
+        let deletes = |other: &Trigger| {
+            other
+                .writes()
+                .iter()
+                .any(|write| write.kind == TriggerWriteKind::Delete && target(table, &write.table) == name)
+        };
+        let follows_delete = trigger.event == Verb::Insert && !firing.deletes_by_cascade;
+        if deletes(trigger) || follows_delete && entry.fired_by_undo(Verb::Delete).any(deletes) {
+            return None;
+        }
+
+        // The keys of a table that cannot be described are not known. A duplicate there blocks the undo, and changes nothing.
+        let history = context.tables.get(&*name)?.table.as_ref().ok()?;
+        let columns = columns.as_ref().unwrap_or(&history.insert_order);
+        let mut keys = history.uniques.iter().chain([&history.key]).filter(|key| !key.parts.is_empty());
+        let key = keys
+            .find(|key| !key.parts.iter().any(|part| is_always_new(history, part.column, columns, values)))?;
+        Some(format!(
+            "inserts into {name}, whose key {} may refuse the row for the undo as a duplicate",
+            key.name
+        ))
+    })
+}
+
+/// Whether an INSERT with these columns and values gives a column another value each time.
+fn is_always_new(table: &Table, column: usize, columns: &[String], values: &[InsertedValue]) -> bool {
+    let value = match columns.iter().position(|name| table.column(name) == Some(column)) {
+        Some(at) => values.get(at).copied().unwrap_or(InsertedValue::Given),
+        None => InsertedValue::Omitted,
+    };
+    match (value, table.defaults.get(column)) {
+        (InsertedValue::Uuid, _) => true,
+        (InsertedValue::Given, _) => false,
+        (InsertedValue::Omitted, Some(Some(ColumnDefault::Expression(default))))
+            if default.contains("uuid(") =>
+        {
+            true
+        }
+        (InsertedValue::Omitted, _) => table.auto_increment == Some(column),
+    }
+}

@@ -1,0 +1,231 @@
+//! The rules for the columns of `NEW` that a trigger sets.
+
+use super::{Fired, Firing};
+use crate::catalog::entry::Entry;
+use crate::catalog::trigger_definition::Trigger;
+use atone_proxy_config::WriteRules;
+use atone_sql::{
+    mysql::analyze::{
+        Verb,
+        trigger::{AssignmentEffect, Inputs, NewAssignment},
+    },
+    table::{Key, Table},
+};
+use atone_undo_log::images::mysql::trigger_check::changes_column;
+use std::collections::BTreeSet;
+
+/// What becomes of an assignment when an undo fires it.
+#[derive(PartialEq, Eq)]
+enum InUndo {
+    /// The column is meant to move on with every UPDATE, as the time of the last change is.
+    Advances,
+    /// It is a default on INSERT. An UPDATE afterwards gives the column its old value.
+    IsCorrected,
+    /// It is a deterministic expression of `NEW`. Before the write commits, the server confirms that it leaves the before image as it is.
+    NeedsConfirmation,
+    /// The column may end up with another value than its before image.
+    Unknown,
+}
+
+/// A condition that no written row may have met before the branch.
+pub struct RowCheck<'e> {
+    pub trigger: &'e Trigger,
+    /// The column that the trigger would then change.
+    pub column: &'e str,
+    /// SQL over the columns of `NEW`.
+    pub(crate) condition: String,
+}
+
+fn has_column(table: &Table, key: &Key, column: &str) -> bool {
+    key.parts.iter().any(|part| Some(part.column) == table.column(column))
+}
+
+fn is_unique(table: &Table, column: &String) -> bool {
+    table.uniques.iter().any(|key| has_column(table, key, column))
+        || table.derived.iter().any(|index| index.from.contains(column))
+}
+
+fn fills(assignment: &NewAssignment) -> bool {
+    matches!(assignment.effect, AssignmentEffect::FillsNull | AssignmentEffect::FillsEmpty)
+}
+
+impl Trigger {
+    /// Whether it sets this part of the row's key only if an INSERT has left it out.
+    fn only_fills_key(&self, table: &Table, column: &str) -> bool {
+        self.event == Verb::Insert
+            && self.form().is_some()
+            && has_column(table, &table.key, column)
+            && self.assignments().iter().filter(|assignment| assignment.column == column).all(fills)
+    }
+}
+
+/// The obstacle, if the trigger sets a column by which the write's rows are found or locked.
+pub(super) fn changed_key(trigger: &Trigger, table: &Table, firing: &Firing) -> Option<String> {
+    trigger.set_columns().into_iter().find_map(|column| {
+        let links = table.referenced.iter().chain(table.parents.iter().map(|parent| &parent.key));
+        let is_needed = table.is_keyless()
+            || links.chain([&table.key]).any(|key| has_column(table, key, column))
+            || firing.relies_on_unique_values && is_unique(table, column);
+        let only_fills = trigger.only_fills_key(table, column);
+        if !is_needed || only_fills && !firing.may_omit_key {
+            return None;
+        }
+        let way_out = if only_fills {
+            "Let a plain INSERT give that value"
+        } else {
+            "Set it in the application instead"
+        };
+        Some(format!("sets {column}, by which this write's rows are found. {way_out}, or set mode = \"xa\""))
+    })
+}
+
+/// The obstacle, if the trigger may keep the undo from restoring a column.
+pub(super) fn unrestorable_column(fired: &Fired<'_>) -> Option<String> {
+    let Fired { trigger, entry, table, context, .. } = fired;
+    // The undo advances a declared version, so the server cannot confirm an expression that reads one.
+    let reads_version = |assignment: &NewAssignment| {
+        context.rules.version_columns.iter().any(|version| {
+            WriteRules::names(&version.table, &entry.name)
+                && assignment.reads.contains(&version.column.to_lowercase())
+        })
+    };
+    let assignment =
+        trigger.assignments().iter().find(|assignment| match entry.in_undo(table, trigger, assignment) {
+            InUndo::Advances | InUndo::IsCorrected => false,
+            InUndo::NeedsConfirmation => reads_version(assignment),
+            InUndo::Unknown => true,
+        })?;
+    Some(format!("may set {} to another value than the one that the undo restores", assignment.column))
+}
+
+impl Entry {
+    /// Whether an undo's UPDATE advances this column, and no trigger does anything else to it.
+    fn advances(&self, table: &Table, column: &String) -> bool {
+        let sets =
+            |trigger: &&Trigger| trigger.event == Verb::Update && trigger.set_columns().contains(column);
+        let only_advances = |trigger: &Trigger| {
+            let mut own = trigger.assignments().iter().filter(|assignment| assignment.column == *column);
+            trigger.form().is_some()
+                && own
+                    .all(|one| matches!(one.effect, AssignmentEffect::Stamps | AssignmentEffect::Increments))
+        };
+        let setters = || self.analyzed_triggers().iter().filter(sets);
+        // The next value of a unique column may be taken.
+        setters().any(|trigger| !trigger.skips_undo())
+            && setters().all(only_advances)
+            && !is_unique(table, column)
+    }
+
+    fn in_undo(&self, table: &Table, trigger: &Trigger, assignment: &NewAssignment) -> InUndo {
+        let NewAssignment { column, inputs, reads, .. } = assignment;
+        // A BEFORE trigger does not see the final value of a generated column.
+        let is_as_stored = |read: &String| {
+            table.column(read).is_some() && (trigger.event == Verb::Insert || !self.advances(table, read))
+        };
+        if trigger.event == Verb::Update && self.advances(table, column) {
+            InUndo::Advances
+        } else if trigger.event == Verb::Insert && self.is_default(table, trigger, assignment) {
+            InUndo::IsCorrected
+        } else if *inputs == Inputs::NewRow && reads.iter().chain([column]).all(is_as_stored) {
+            InUndo::NeedsConfirmation
+        } else {
+            InUndo::Unknown
+        }
+    }
+
+    /// Whether an assignment on INSERT gives a first value, which the row can hold until an UPDATE replaces it.
+    fn is_default(&self, table: &Table, trigger: &Trigger, assignment: &NewAssignment) -> bool {
+        let NewAssignment { column, inputs, effect, .. } = assignment;
+        if trigger.only_fills_key(table, column) {
+            return true;
+        }
+        // The UPDATE would count on from the first value, so that the count would go back.
+        let restarts_count = self
+            .fired_by_undo(Verb::Update)
+            .flat_map(Trigger::assignments)
+            .any(|other| other.column == *column && other.effect == AssignmentEffect::Increments);
+        let may_violate_check = self.related_by_check.iter().any(|name| name.to_lowercase() == *column);
+        *inputs <= Inputs::Environment
+            && *effect != AssignmentEffect::Transforms
+            && (fills(assignment) || !restarts_count && !may_violate_check)
+    }
+
+    /// The names of the columns that any trigger may set.
+    pub fn columns_set_by_triggers(&self) -> impl Iterator<Item = &String> {
+        self.analyzed_triggers().iter().flat_map(Trigger::set_columns)
+    }
+
+    /// The stored columns that an undo leaves with a newer value. They are exempt from its comparisons.
+    pub fn columns_advanced_by_triggers(&self) -> BTreeSet<usize> {
+        let Ok(table) = &self.table else { return BTreeSet::new() };
+        let names = self.fired_by_undo(Verb::Update).flat_map(Trigger::set_columns);
+        names.filter(|name| self.advances(table, name)).filter_map(|name| table.column(name)).collect()
+    }
+
+    /// The stored columns that triggers may set when an undo runs this statement. A restored row has its key, so none fills that in.
+    pub fn columns_set_in_undo(&self, event: Verb) -> BTreeSet<usize> {
+        let Ok(table) = &self.table else { return BTreeSet::new() };
+        let names = self.fired_by_undo(event).flat_map(|trigger| {
+            trigger.set_columns().into_iter().filter(|column| !trigger.only_fills_key(table, column))
+        });
+        names.filter_map(|name| table.column(name)).collect()
+    }
+
+    /// The columns that a trigger may give a default when an undo inserts a row again. An UPDATE corrects them only afterwards.
+    pub(super) fn columns_with_trigger_default(&self) -> BTreeSet<String> {
+        let Ok(table) = &self.table else { return BTreeSet::new() };
+        let mut columns = BTreeSet::new();
+        for trigger in self.fired_by_undo(Verb::Insert) {
+            let defaults = trigger.assignments().iter().filter(|assignment| {
+                self.is_default(table, trigger, assignment)
+                    && !trigger.only_fills_key(table, &assignment.column)
+            });
+            columns.extend(defaults.map(|assignment| assignment.column.clone()));
+        }
+        columns
+    }
+
+    /// Whether the trigger refuses the write of a row that it would change.
+    pub(crate) fn needs_confirmation(&self, trigger: &Trigger) -> bool {
+        self.confirmations(trigger).next().is_some()
+    }
+
+    /// Whether the trigger refuses an INSERT that leaves the key to it.
+    pub fn has_key_filled_by(&self, trigger: &Trigger) -> bool {
+        let Ok(table) = &self.table else { return false };
+        trigger.set_columns().into_iter().any(|column| trigger.only_fills_key(table, column))
+    }
+
+    fn confirmations<'e>(&'e self, trigger: &'e Trigger) -> impl Iterator<Item = RowCheck<'e>> {
+        trigger.assignments().iter().filter_map(move |assignment| {
+            let table = self.table.as_ref().ok()?;
+            if trigger.skips_undo() || self.in_undo(table, trigger, assignment) != InUndo::NeedsConfirmation {
+                return None;
+            }
+            let condition = changes_column(table, table.column(&assignment.column)?, assignment);
+            Some(RowCheck { trigger, column: &assignment.column, condition })
+        })
+    }
+
+    /// What the server must confirm about the rows that a branch has written by this statement.
+    ///
+    /// Each assignment is checked alone. If none changes the before image, then all of them in sequence do not either.
+    pub fn row_checks(&self, verb: Verb) -> Vec<RowCheck<'_>> {
+        let Ok(table) = &self.table else { return Vec::new() };
+        let fired = Firing::of(verb, self).by_undo.into_iter().flat_map(|event| self.fired_by_undo(event));
+        let mut checks = Vec::from_iter(fired.flat_map(|trigger| self.confirmations(trigger)));
+
+        // A trigger may take an empty key for a missing one. A stored row with that key could not be inserted again, and would be
+        // mistaken for the row of an INSERT that has given that key.
+        for trigger in self.analyzed_triggers() {
+            let inserts = verb == Verb::Insert || verb == Verb::Delete && !trigger.skips_undo();
+            for NewAssignment { column, condition, effect, .. } in trigger.assignments() {
+                if inserts && *effect == AssignmentEffect::FillsEmpty && trigger.only_fills_key(table, column)
+                {
+                    checks.push(RowCheck { trigger, column, condition: condition.clone() });
+                }
+            }
+        }
+        checks
+    }
+}

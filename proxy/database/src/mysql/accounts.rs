@@ -1,0 +1,91 @@
+//! The host and TLS rules of MySQL and MariaDB accounts, from the grant tables.
+
+use super::{BackendError, Connector, MySql, close_quietly};
+use atone_protocol::dyn_future;
+use atone_proxy_config::Account;
+use mysql_async::{Conn, prelude::Queryable};
+
+/// Each row: user, host, needs TLS, needs a certificate, authenticates by socket, password hash, and whether the
+/// server accepts only secure connections.
+const MYSQL: &str = "SELECT User, Host, ssl_type <> '', ssl_type IN ('X509', 'SPECIFIED'), \
+    plugin IN ('auth_socket', 'unix_socket'), COALESCE(authentication_string, ''), \
+    @@global.require_secure_transport + 0 FROM mysql.user WHERE User NOT IN ('mysql.sys', 'mysql.session', 'mysql.infoschema')";
+/// MariaDB's view `mysql.user` shows only one of an account's authentication methods. Roles have no host.
+const MARIADB: &str = "SELECT User, Host, COALESCE(JSON_VALUE(Priv, '$.ssl_type'), 0) > 0, \
+    COALESCE(JSON_VALUE(Priv, '$.ssl_type'), 0) > 1, \
+    JSON_SEARCH(Priv, 'one', 'unix_socket') IS NOT NULL OR JSON_SEARCH(Priv, 'one', 'auth_socket') IS NOT NULL, \
+    COALESCE(JSON_VALUE(Priv, '$.authentication_string'), ''), @@global.require_secure_transport + 0 \
+    FROM mysql.global_priv WHERE Host <> '' AND User <> 'mariadb.sys'";
+
+type Row = (Vec<u8>, Vec<u8>, bool, bool, bool, Vec<u8>, bool);
+
+/// An account, other than the locked ones that the server makes for itself.
+pub struct Login {
+    /// Empty for an anonymous account.
+    pub user: String,
+    /// The host pattern.
+    pub host: String,
+    /// REQUIRE SSL, or more.
+    pub requires_tls: bool,
+    /// REQUIRE X509, ISSUER or SUBJECT.
+    pub requires_certificate: bool,
+    /// The operating system user of a socket is enough.
+    pub by_socket: bool,
+    /// The stored form of its password. Empty if it has none.
+    pub password_hash: Vec<u8>,
+    /// The server has `require_secure_transport`.
+    pub secure_transport: bool,
+}
+
+impl MySql {
+    /// The accounts that the server may choose for this user name. They are not cached, so that a changed rule holds
+    /// at once.
+    #[dyn_future]
+    pub async fn logins(&self, user: &str) -> Result<Vec<Login>, BackendError> {
+        if let Ok((mut conn, _)) = self.query_connection().await
+            && let Ok(found) = read(&mut conn, self.mariadb, Some(user)).await
+        {
+            return Ok(found);
+        }
+        // The pools may lead to a former primary, and are closed to a read-only server. Clients can still log in.
+        let connector = self.connector.get();
+        let _turn = connector.unpooled_lookups.acquire().await;
+        let mut conn = self.connector.get().connect().await?;
+        let found = read(&mut conn, self.mariadb, Some(user)).await;
+        close_quietly(conn).await;
+        found.map_err(|error| self.wrap(error))
+    }
+
+    /// All accounts, for `doctor`. None if the server cannot be reached.
+    pub async fn all_logins(name: &str, account: &Account) -> Option<Result<Vec<Login>, BackendError>> {
+        let mut conn = Connector::new(name, account).connect().await.ok()?;
+        let version: String = conn.query_first("SELECT VERSION()").await.ok()??;
+        let found = read(&mut conn, version.contains("MariaDB"), None).await;
+        close_quietly(conn).await;
+        Some(found.map_err(|error| BackendError::database(name, error)))
+    }
+}
+
+async fn read(conn: &mut Conn, mariadb: bool, user: Option<&str>) -> Result<Vec<Login>, mysql_async::Error> {
+    let hex = |user: &str| user.bytes().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let named = user.map(|user| format!(" AND User IN (_utf8mb4 x'{}', '')", hex(user))).unwrap_or_default();
+    let rows: Vec<mysql_async::Row> =
+        conn.query(format!("{}{named}", if mariadb { MARIADB } else { MYSQL })).await?;
+    let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
+    let login = |row| {
+        let (user, host, requires_tls, requires_certificate, by_socket, password_hash, secure_transport) =
+            mysql_async::from_row_opt::<Row>(row)
+                .map_err(|_| mysql_async::Error::Other("unexpected grant table".into()))?;
+        let (user, host) = (text(user), text(host));
+        Ok(Login {
+            user,
+            host,
+            requires_tls,
+            requires_certificate,
+            by_socket,
+            password_hash,
+            secure_transport,
+        })
+    };
+    rows.into_iter().map(login).collect()
+}

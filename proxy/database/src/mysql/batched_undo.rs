@@ -1,0 +1,56 @@
+//! The two round trips of a batched undo on MySQL and MariaDB.
+
+use super::{reads::bytes, tx::Tx, version};
+use crate::{BackendError, KeyedRows, catalog::entry::Found};
+use atone_protocol::{BranchId, Xid};
+use atone_undo_log::{images::mysql as mysql_images, reverse::Step};
+use mysql_async::Row;
+
+impl Tx {
+    pub(crate) async fn lock_rows(&mut self, wanted: &[KeyedRows<'_>]) -> Result<Found, BackendError> {
+        let Some(mut statements) = queries(wanted) else { return Ok(None) };
+        statements.push(version::query(self.mysql.mariadb).into());
+        let mut results = self.batch(&statements).await?;
+        let version = version::of(results.pop());
+        for KeyedRows { entry, .. } in wanted.iter().filter(|rows| !rows.entry.confirmed.is_at(version)) {
+            if !self.mysql.catalog.unchanged(&mut self.conn, entry).await.map_err(|e| self.wrap(e))? {
+                return Ok(None);
+            }
+            entry.confirmed.set(version);
+        }
+        Ok(decode(wanted, results))
+    }
+
+    pub(crate) async fn take_all(
+        &mut self,
+        steps: &[Step<'_>],
+        (xid, branch): (Xid, BranchId),
+        wanted: &[KeyedRows<'_>],
+    ) -> Result<Found, BackendError> {
+        let Some(queries) = queries(wanted) else { return Ok(None) };
+        let statements = Vec::from_iter(
+            steps.iter().map(|step| step.sql.clone()).chain(self.marking_undone(xid, branch)).chain(queries),
+        );
+        Ok(decode(wanted, self.batch(&statements).await?.split_off(statements.len() - wanted.len())))
+    }
+}
+
+/// One query for each table.
+fn queries(wanted: &[KeyedRows<'_>]) -> Option<Vec<String>> {
+    wanted
+        .iter()
+        .map(|rows| {
+            mysql_images::image_of_rows(rows.table, &rows.keys).filter(|queries| queries.len() == 1)?.pop()
+        })
+        .collect()
+}
+
+fn decode(wanted: &[KeyedRows<'_>], results: Vec<Vec<Row>>) -> Found {
+    let of_table = |(rows, result): (&KeyedRows<'_>, Vec<Row>)| {
+        result
+            .into_iter()
+            .map(|row| mysql_images::decode(rows.table, row.unwrap().into_iter().map(bytes).collect()))
+            .collect()
+    };
+    wanted.iter().zip(results).map(of_table).collect()
+}

@@ -1,0 +1,532 @@
+//! Table descriptions from `information_schema`, cached for a second.
+
+use super::catalog_rows::{ColumnRow, KeyRow, locked_as};
+use super::text_query::with_values;
+use super::triggers::Definition;
+use super::{
+    derived, expressions::Expressions, footprint::Footprint, foreign_keys::of_table, version,
+    writers::Writers,
+};
+use crate::{
+    DialectEntry, Entry, ForeignKeys, Reference,
+    catalog::{
+        column_limits::ColumnLimits,
+        entry::MySqlEntry,
+        load_turns::LoadTurns,
+        schema_version::{SharedVersion, Version},
+        table_cache::{TTL, TableCache},
+        ttl_cache::TtlCache,
+        undo_entries::UndoEntries,
+    },
+};
+use atone_protocol::dyn_future;
+use atone_proxy_config::WritableSchemas;
+use atone_sql::{
+    mysql::sql::{hex, identifier, without_escapes},
+    table::{
+        Builtins, Column, ColumnDefault, ColumnKind, Key, KeyPart, Moment, Parent, Storage, Table,
+        referenced_key,
+    },
+};
+use atone_undo_log::images::mysql::MySqlColumn;
+use mysql_async::{Conn, prelude::Queryable};
+use std::collections::BTreeMap;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Instant,
+};
+
+pub struct Catalog {
+    pub(super) schemas: WritableSchemas,
+    mariadb: bool,
+    tables: TableCache<(String, String), Arc<Entry>>,
+    pub(super) turns: LoadTurns,
+    pub(super) version: SharedVersion,
+    pub(super) for_undo: UndoEntries<(String, String)>,
+    /// Names through which a read may write.
+    pub(super) writers: TtlCache<Writers>,
+    /// The dependencies between tables, views and routines.
+    pub(super) footprint: TtlCache<Footprint>,
+    /// How many schema changes have cleared the cache.
+    generation: AtomicU64,
+}
+
+/// The key of a table in the cache, without a copy of its schema and name. It hashes as the pair of strings does.
+#[derive(Hash)]
+struct NameRef<'a>(&'a str, &'a str);
+
+impl quick_cache::Equivalent<(String, String)> for NameRef<'_> {
+    fn equivalent(&self, (schema, name): &(String, String)) -> bool {
+        self.0 == schema && self.1 == name
+    }
+}
+
+impl Catalog {
+    pub(super) fn new(mariadb: bool, schemas: WritableSchemas) -> Self {
+        Self {
+            schemas,
+            mariadb,
+            tables: TableCache::new(),
+            turns: LoadTurns::default(),
+            version: SharedVersion::default(),
+            for_undo: UndoEntries::default(),
+            writers: TtlCache::new(TTL),
+            footprint: TtlCache::new(TTL),
+            generation: AtomicU64::new(0),
+        }
+    }
+
+    /// Whether the entry is still accurate. Call it while the local transaction holds the table's metadata
+    /// lock, so that the result stays true until the transaction ends. Before it got that lock, perhaps after
+    /// waiting for an ALTER TABLE, anything may have changed.
+    #[dyn_future]
+    pub(super) async fn unchanged(&self, conn: &mut Conn, entry: &Entry) -> Result<bool, mysql_async::Error> {
+        let Ok(table) = &entry.table else { return Ok(false) };
+        let named = (table.schema.as_str(), table.name.as_str());
+        if created(conn, named).await? != entry.as_mysql().created
+            || !Definition::all_of(conn, named)
+                .await?
+                .iter()
+                .map(Definition::fingerprint)
+                .eq(entry.triggers.iter().cloned())
+        {
+            return Ok(false);
+        }
+        let keys = of_table(conn, self.mariadb, named).await?;
+        let mut now = table.clone();
+        link(&mut now, &keys);
+        Ok(now == *table && derived::has_links(table, &keys) && cascades(&keys) == entry.cascades)
+    }
+
+    pub(super) fn recent(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
+        self.tables.recent(&NameRef(schema, table))
+    }
+
+    /// The entry of a refused table is read again, because a grant may be the fix.
+    pub(super) fn is_renewable(&self, schema: &str, table: &str) -> bool {
+        let known = self.tables.renewable(&(schema.to_owned(), table.to_owned()));
+        known.is_some_and(|(entry, _)| entry.protectable().is_ok())
+    }
+
+    pub(super) fn renew(
+        &self,
+        (schema, table): (&str, &str),
+        asked: Instant,
+        version: Option<Version>,
+    ) -> Option<Arc<Entry>> {
+        self.tables
+            .renew((schema.to_owned(), table.to_owned()), asked, |entry| entry.confirmed.is_at(version))
+    }
+
+    /// Clears the cache after a schema change.
+    pub fn forget(&self) {
+        self.tables.clear();
+        self.writers.forget();
+        self.footprint.forget();
+        self.generation.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// A number that changes with each schema change that this proxy learns of.
+    pub fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Relaxed)
+    }
+
+    /// Whether the last load found views that write or lock. True if there was no load yet.
+    pub fn had_writing_views(&self) -> bool {
+        self.writers.last().is_none_or(|known| known.has_views())
+    }
+
+    pub async fn load(
+        &self,
+        conn: &mut Conn,
+        schema: &str,
+        table: &str,
+    ) -> Result<Option<Arc<Entry>>, mysql_async::Error> {
+        let asked = Instant::now();
+        let version = version::read(conn, self.mariadb).await;
+        let entry = read(conn, self.mariadb, schema, table).await?.map(|mut entry| {
+            entry.limit_to(&self.schemas);
+            Arc::new(entry)
+        });
+        // A missing table is not cached: it may be created and written at any moment.
+        if let Some(entry) = &entry {
+            entry.confirmed.set(version);
+            self.tables.insert((schema.to_owned(), table.to_owned()), entry.clone(), asked);
+        }
+        Ok(entry)
+    }
+}
+
+pub(super) async fn read(
+    conn: &mut Conn,
+    mariadb: bool,
+    schema: &str,
+    table: &str,
+) -> Result<Option<Entry>, mysql_async::Error> {
+    let named = (schema, table);
+    let found: Option<(String, String, String, Option<String>)> = conn
+        .query_first(with_values(
+            "SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE, ENGINE FROM information_schema.TABLES \
+             WHERE TABLE_SCHEMA = ? AND TABLE_NAME = ?",
+            named,
+        ))
+        .await?;
+    let Some((schema, table, kind, engine)) = found else { return Ok(None) };
+    let named = (schema.as_str(), table.as_str());
+    // Read this first, so that a change during the other queries is detected later.
+    let created = match engine.as_deref() {
+        Some("InnoDB") => created(conn, named).await?,
+        Some(_) | None => String::new(),
+    };
+    let described: Vec<(_, _, _, _, _, _, _, _, Option<String>)> = conn
+        .query(with_values(
+            "SELECT COLUMN_NAME, DATA_TYPE, CHARACTER_SET_NAME, EXTRA, IS_NULLABLE, COLUMN_DEFAULT, COLUMN_TYPE, \
+             GENERATION_EXPRESSION, COLLATION_NAME FROM information_schema.COLUMNS \
+             WHERE TABLE_SCHEMA = ? AND TABLE_NAME = ? ORDER BY ORDINAL_POSITION",
+            named,
+        ))
+        .await?;
+    let mut columns: Vec<ColumnRow> = Vec::new();
+    let mut collations = BTreeMap::new();
+    for (name, data_type, charset, extra, nullable, default, full_type, generation, collation) in described {
+        collations.extend(collation.map(|collation| (String::clone(&name), collation)));
+        columns.push((name, data_type, charset, extra, nullable, default, full_type, generation));
+    }
+    let expression = if mariadb { "NULL" } else { "EXPRESSION" };
+    let keys: Vec<KeyRow> = conn
+        .query(with_values(
+            format!(
+                "SELECT INDEX_NAME, COLUMN_NAME, SUB_PART, {expression} FROM information_schema.STATISTICS WHERE TABLE_SCHEMA = ? \
+                 AND TABLE_NAME = ? AND NON_UNIQUE = 0 ORDER BY INDEX_NAME = 'PRIMARY' DESC, INDEX_NAME, SEQ_IN_INDEX"
+            ),
+            named,
+        ))
+        .await?;
+    let triggers = Definition::all_of(conn, named).await?;
+    let mut analyzed_triggers = Vec::new();
+    for trigger in &triggers {
+        analyzed_triggers.extend(trigger.analyze(conn, &schema).await?);
+    }
+    let keys_across = of_table(conn, mariadb, named).await?;
+    let cascades = cascades(&keys_across);
+    let name = format!("{schema}.{table}");
+    let non_transactional = kind == "BASE TABLE" && engine.as_deref() != Some("InnoDB");
+    let mut table = match (kind.as_str(), engine.as_deref()) {
+        ("BASE TABLE", Some("InnoDB")) => describe(&schema, &table, &columns, &keys, mariadb)
+            .map(|table| Table { builtins: builtins_of(conn, mariadb), ..table }),
+        ("BASE TABLE", engine) => {
+            Err(format!("its engine {} is not transactional (use ENGINE=InnoDB)", engine.unwrap_or("(none)")))
+        }
+        ("SYSTEM VERSIONED", _) => {
+            Err("it is system-versioned: its history would keep rolled-back rows".into())
+        }
+        (other, _) => Err(format!("it is a {}, not a base table", other.to_lowercase())),
+    };
+    if let Ok(described) = &mut table {
+        link(described, &keys_across);
+        described.derived.extend(derived::links(described, &keys_across, &columns));
+        if let Some(why) = cascades.iter().find_map(|reference| reference.unseen(described)) {
+            table = Err(why);
+        }
+    }
+    let mut related_by_check = Vec::new();
+    let mut zoned = Vec::new();
+    let table = table.and_then(|table| {
+        let expressions = Expressions::read(&table, &created)?;
+        related_by_check = expressions.related_by_check();
+        zoned = expressions.zoned(mariadb);
+        Ok(table)
+    });
+    let limits = |(name, data_type, charset, _, is_nullable, _, full_type, _): &ColumnRow| {
+        (
+            name.to_lowercase(),
+            ColumnLimits::of(data_type, full_type, charset.as_deref(), is_nullable == "YES"),
+        )
+    };
+    let limits: BTreeMap<String, ColumnLimits> = columns.iter().map(limits).collect();
+    let parents = keys_across.parents.iter().map(locked_as).collect();
+    // An undo can check only those foreign keys itself whose columns are in its images.
+    let checkable =
+        table.as_ref().is_ok_and(|table| derived::links(table, &keys_across, &columns).is_empty());
+    let mut entry = Entry {
+        non_transactional,
+        name,
+        related_by_check,
+        table,
+        triggers: triggers.iter().map(Definition::fingerprint).collect(),
+        cascades,
+        parents,
+        suppressible_foreign_keys: checkable.then_some(keys_across),
+        confirmed: Default::default(),
+        shape: Default::default(),
+        specific: DialectEntry::MySql(MySqlEntry {
+            unlisted: super::plain::unlisted_property(&created)
+                .or_else(|| super::plain::recomputed_long_column(&created).filter(|_| mariadb)),
+            may_hold_unstorable: limits.values().any(ColumnLimits::may_hold_unstorable),
+            created,
+            generated: generated_columns(&columns, &collations, mariadb),
+            triggers: analyzed_triggers,
+            zoned,
+            limits,
+            collations,
+        }),
+    };
+    let zoned_triggers = entry.zoned_triggers();
+    entry.as_mysql_mut().zoned.extend(zoned_triggers);
+    Ok(Some(entry))
+}
+
+/// The foreign keys that cascade to other tables.
+fn cascades(keys: &ForeignKeys) -> Vec<Reference> {
+    keys.children.iter().filter(|r| r.on_delete || r.on_update).cloned().collect()
+}
+
+/// Adds the table's referencing and referenced keys. [`derived::links`] handles those on generated columns.
+fn link(table: &mut Table, keys: &ForeignKeys) {
+    let place = |own: &String| table.columns.iter().position(|c| c.name.to_lowercase() == own.to_lowercase());
+    let key = |pairs: &mut dyn Iterator<Item = (&String, &String)>| {
+        let columns = pairs.map(|(referenced, own)| Some((referenced.clone(), place(own)?)));
+        Some(referenced_key(columns.collect::<Option<_>>()?, true))
+    };
+    let here = keys.children.iter().filter_map(|r| key(&mut r.columns.iter().map(|(_, own)| (own, own))));
+    let mut referenced: Vec<Key> = here.collect();
+    let parent = |p: &crate::Parent| {
+        let key = key(&mut p.columns.iter().map(|(own, referenced)| (referenced, own)))?;
+        Some(Parent { table: locked_as(p).into(), key })
+    };
+    let parents = keys.parents.iter().filter_map(parent).collect();
+    referenced.sort_by(|a, b| a.name.cmp(&b.name));
+    referenced.dedup();
+    (table.referenced, table.parents) = (referenced, parents);
+}
+
+/// SHOW CREATE TABLE without the AUTO_INCREMENT counter. It gives columns, keys and options in one cheap
+/// query that does not wait for an ALTER TABLE.
+async fn created(conn: &mut Conn, (schema, table): (&str, &str)) -> Result<String, mysql_async::Error> {
+    let query = format!("SHOW CREATE TABLE {}.{}", identifier(schema), identifier(table));
+    // MariaDB shows the default of a binary column as raw bytes.
+    let (_, text): (String, Vec<u8>) = conn.query_first(query).await?.unwrap_or_default();
+    Ok(without_next(String::from_utf8_lossy(&text).into_owned()))
+}
+
+fn without_next(mut text: String) -> String {
+    const NEXT: &str = " AUTO_INCREMENT=";
+    // Columns are on their own lines, and the table comment follows the counter.
+    let options = text.find("\n) ").unwrap_or(text.len());
+    if let Some(at) = text[options..].find(NEXT).map(|at| options + at) {
+        let digits = text[at + NEXT.len()..].bytes().take_while(u8::is_ascii_digit).count();
+        text.replace_range(at..at + NEXT.len() + digits, "");
+    }
+    text
+}
+
+fn describe(
+    schema: &str,
+    name: &str,
+    rows: &[ColumnRow],
+    keys: &[KeyRow],
+    mariadb: bool,
+) -> Result<Table, String> {
+    let mut columns = Vec::new();
+    let mut auto_increment = None;
+    let (mut nullable, mut defaults, mut storage) = (Vec::new(), Vec::new(), Vec::new());
+    for (column, data_type, charset, extra, is_nullable, default, full_type, _) in
+        rows.iter().filter(|r| !generated(&r.3))
+    {
+        let kind = ColumnKind::of_mysql_type(data_type, charset.as_deref(), full_type).ok_or_else(|| {
+            format!("its column {column} has type {full_type}, which cannot be captured exactly")
+        })?;
+        if extra.to_lowercase().contains("auto_increment") {
+            auto_increment = Some(columns.len());
+        }
+        storage.push(stored(data_type, full_type));
+        nullable.push(is_nullable == "YES");
+        let implicit =
+            || implicit_default(&kind, full_type).filter(|_| is_nullable == "NO" && extra.is_empty());
+        defaults.push(
+            default.as_deref().and_then(|text| default_of(&kind, text, extra, mariadb)).or_else(implicit),
+        );
+        columns.push(Column { name: column.clone(), kind });
+    }
+    let mut uniques: Vec<Key> = Vec::new();
+    let mut unusable = Vec::new();
+    for (index, column, prefix, _) in keys {
+        // A generated column or an expression has no stored value to search by.
+        let Some(at) = column.as_ref().and_then(|c| columns.iter().position(|k| k.name == *c)) else {
+            unusable.push(index);
+            continue;
+        };
+        let part = KeyPart { column: at, prefix: *prefix };
+        match uniques.iter_mut().find(|k| k.name == *index) {
+            Some(key) => key.parts.push(part),
+            None => uniques.push(Key { name: index.clone(), parts: vec![part] }),
+        }
+    }
+    uniques.retain(|k| !unusable.contains(&&k.name));
+    unusable.dedup();
+    let derived = unusable.into_iter().map(|index| derived::index(index, keys, rows)).collect();
+    let names_rows = |key: &Key, zoned: bool| {
+        key.parts.iter().all(|p| {
+            let kind = &columns[p.column].kind;
+            let comparable = !matches!(kind, ColumnKind::Json | ColumnKind::Geometry);
+            !nullable[p.column] && comparable && (zoned || *kind != ColumnKind::Timestamp)
+        })
+    };
+    // A session cannot name every instant in its local time, so a key with a TIMESTAMP is the last choice.
+    let chosen =
+        [false, true].into_iter().find_map(|zoned| uniques.iter().position(|key| names_rows(key, zoned)));
+    let key = chosen.map_or_else(Key::whole_row, |at| uniques.remove(at));
+    let visible = |extra: &str| !extra.to_uppercase().contains("INVISIBLE");
+    let insert_order = rows.iter().filter(|r| visible(&r.3)).map(|r| r.0.clone()).collect();
+    Ok(Table {
+        schema: schema.to_owned(),
+        name: name.to_owned(),
+        columns,
+        key,
+        uniques,
+        derived,
+        referenced: Vec::new(),
+        parents: Vec::new(),
+        auto_increment,
+        insert_order,
+        defaults,
+        storage,
+        only: false,
+        builtins: Default::default(),
+    })
+}
+
+fn builtins_of(conn: &Conn, mariadb: bool) -> Builtins {
+    match conn.server_version() {
+        _ if mariadb => Builtins::MariaDb,
+        version if version >= (9, 6, 0) => Builtins::MySql96,
+        version if version >= (8, 0, 0) => Builtins::MySql8,
+        _ => Builtins::Common,
+    }
+}
+
+/// The generated columns, each with its expression as SQL that is valid in any `sql_mode`. A string has its column's collation.
+fn generated_columns(
+    rows: &[ColumnRow],
+    collations: &BTreeMap<String, String>,
+    mariadb: bool,
+) -> Vec<(String, String)> {
+    let column = |row: &ColumnRow| {
+        let text = row.7.as_deref()?;
+        let mut expression = if mariadb { without_escapes(text)? } else { derived::expression_of(text)? };
+        if let Some((charset, collation)) = row.2.as_ref().zip(collations.get(&row.0)) {
+            expression = format!("(CONVERT({expression} USING {charset}) COLLATE {collation})");
+        }
+        Some((row.0.clone(), expression))
+    };
+    rows.iter().filter(|row| generated(&row.3)).filter_map(column).collect()
+}
+
+fn generated(extra: &str) -> bool {
+    let extra = extra.to_uppercase();
+    ["VIRTUAL GENERATED", "STORED GENERATED", "PERSISTENT"].iter().any(|g| extra.contains(g))
+}
+
+fn stored(data_type: &str, full_type: &str) -> Storage {
+    let full_type = full_type.to_lowercase();
+    // The type's arguments: a width, precision and scale, or fractional seconds.
+    let inside =
+        full_type.split_once('(').and_then(|(_, rest)| rest.split_once(')')).map_or("", |(inside, _)| inside);
+    let numbers: Vec<u32> = inside.split(',').map_while(|number| number.trim().parse().ok()).collect();
+    let small = |at: usize| numbers.get(at).and_then(|number| u8::try_from(*number).ok());
+    match data_type.to_ascii_lowercase().as_str() {
+        "year" => Storage::Year,
+        _ if full_type.contains("zerofill") => Storage::Padded,
+        "binary" => numbers.first().copied().map_or(Storage::Plain, Storage::Filled),
+        "decimal" => Storage::Scaled(small(0).unwrap_or(10), small(1).unwrap_or_default()),
+        "date" => Storage::Moment(Moment::Day, 0),
+        "time" => Storage::Moment(Moment::Time, small(0).unwrap_or_default()),
+        "datetime" | "timestamp" => Storage::Moment(Moment::Both, small(0).unwrap_or_default()),
+        _ => Storage::Plain,
+    }
+}
+
+/// A column's default as SQL.
+fn default_of(kind: &ColumnKind, text: &str, extra: &str, mariadb: bool) -> Option<ColumnDefault> {
+    if let Some(literal) = default_literal(kind, text, extra, mariadb) {
+        return Some(ColumnDefault::Literal(literal));
+    }
+    let expression = match kind {
+        _ if mariadb => without_escapes(text).filter(|text| text != "NULL")?,
+        _ if extra.to_uppercase().contains("DEFAULT_GENERATED") => derived::expression_of(text)?,
+        // MySQL reports these as `b'01'` and `0x0A`.
+        ColumnKind::Ordinal | ColumnKind::Binary if text.starts_with("b'") || text.starts_with("0x") => {
+            text.to_owned()
+        }
+        _ => format!("_utf8mb4 {}", hex(text.as_bytes())),
+    };
+    Some(ColumnDefault::Expression(expression))
+}
+
+/// What IGNORE, or a mode that is not strict, stores in a NOT NULL column without a default.
+fn implicit_default(kind: &ColumnKind, full_type: &str) -> Option<ColumnDefault> {
+    let value = match kind {
+        ColumnKind::Number | ColumnKind::Ordinal => "0",
+        ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Binary => "''",
+        ColumnKind::Labels(_) if full_type.starts_with("enum") => "1",
+        _ => return None,
+    };
+    Some(ColumnDefault::Expression(value.into()))
+}
+
+/// The literal of a default. MariaDB reports SQL. MySQL reports a string without quotes, and marks
+/// expressions in `extra`. None if it is ambiguous.
+fn default_literal(kind: &ColumnKind, text: &str, extra: &str, mariadb: bool) -> Option<String> {
+    if extra.to_uppercase().contains("DEFAULT_GENERATED") {
+        return None;
+    }
+    let bare = text.strip_prefix('\'').and_then(|t| t.strip_suffix('\'')).unwrap_or(text);
+    match kind {
+        ColumnKind::Number | ColumnKind::Float => kind.literal(bare.as_bytes()),
+        ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Temporal => {
+            let plain = |b: u8| b.is_ascii_alphanumeric() || b" _-.:/+".contains(&b);
+            (mariadb == (text.len() > bare.len()) && bare.bytes().all(plain)).then(|| format!("'{bare}'"))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Moment, Storage, stored, without_next};
+
+    #[test]
+    fn auto_increment_value_is_ignored() {
+        let table = |next: &str| {
+            let column = "  `id` int NOT NULL AUTO_INCREMENT COMMENT ' AUTO_INCREMENT=1'";
+            format!("CREATE TABLE `t` (\n{column}\n) ENGINE=InnoDB{next} COMMENT=' AUTO_INCREMENT=2'")
+        };
+        assert_eq!(without_next(table(" AUTO_INCREMENT=12345")), table(""));
+        // Nothing else is removed.
+        assert_ne!(without_next(table(" AUTO_INCREMENT=7")), without_next(table(" ROW_FORMAT=COMPRESSED")));
+    }
+
+    #[test]
+    fn storage_follows_from_the_type() {
+        let both = |digits| Storage::Moment(Moment::Both, digits);
+        for (data_type, full_type, storage) in [
+            ("int", "int(11)", Storage::Plain),
+            ("int", "int(5) unsigned zerofill", Storage::Padded),
+            ("decimal", "decimal(8,2)", Storage::Scaled(8, 2)),
+            ("decimal", "decimal(10,0) unsigned", Storage::Scaled(10, 0)),
+            ("binary", "binary(16)", Storage::Filled(16)),
+            ("varbinary", "varbinary(16)", Storage::Plain),
+            ("datetime", "datetime", both(0)),
+            ("timestamp", "timestamp(3)", both(3)),
+            ("time", "time(6)", Storage::Moment(Moment::Time, 6)),
+            ("date", "date", Storage::Moment(Moment::Day, 0)),
+            ("year", "year(4)", Storage::Year),
+            ("enum", "enum('a(1)','b')", Storage::Plain),
+        ] {
+            assert_eq!(stored(data_type, full_type), storage, "{full_type}");
+        }
+    }
+}

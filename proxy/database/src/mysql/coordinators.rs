@@ -1,0 +1,67 @@
+//! Reads and updates `atone.coordinators` on MySQL and MariaDB.
+
+use super::MySql;
+use super::text_query::with_values;
+use crate::{
+    BackendError,
+    own_tables::{EXPIRY, Known, LEADERLESS_LAG_S, UNDO_LOG, expiry},
+};
+use atone_protocol::log_position::LogPosition;
+use mysql_async::prelude::Queryable;
+
+impl MySql {
+    pub(crate) async fn coordinators(&self, asker: &str) -> Result<Option<Known>, BackendError> {
+        let query = format!(
+            "SELECT cluster, run, entry, UNIX_TIMESTAMP() - UNIX_TIMESTAMP(seen) < {}, \
+             cluster <> ? AND EXISTS (SELECT 1 FROM {UNDO_LOG} WHERE status = 'NORMAL') FROM atone.coordinators WHERE one = 1",
+            EXPIRY.as_secs()
+        );
+        let (mut conn, _) = self.query_connection().await?;
+        let found: Option<(String, String, u64, bool, bool)> =
+            conn.query_first(with_values(query, (asker,))).await.map_err(|e| self.wrap(e))?;
+        Ok(found.map(|(cluster, run, entry, alive, open)| Known { cluster, run, entry, alive, open }))
+    }
+
+    /// Records the owner, unless the row has changed from `before` or was refreshed meanwhile.
+    pub async fn trust(&self, now: &LogPosition, before: Option<&str>) -> Result<bool, BackendError> {
+        let LogPosition { cluster, entry, run, .. } = now;
+        let (mut conn, _) = self.write_connection().await?;
+        let done = match before {
+            None => {
+                let insert = "INSERT IGNORE INTO atone.coordinators (one, cluster, run, entry, seen) VALUES (1, ?, ?, ?, NOW(6))";
+                conn.query_drop(with_values(insert, (cluster, run, entry))).await
+            }
+            Some(before) => {
+                let update = format!(
+                    "UPDATE atone.coordinators SET cluster = ?, run = ?, entry = ?, seen = NOW(6) \
+                     WHERE one = 1 AND cluster = ? AND UNIX_TIMESTAMP() - UNIX_TIMESTAMP(seen) >= {}",
+                    expiry(now, before).as_secs()
+                );
+                conn.query_drop(with_values(update, (cluster, run, entry, before))).await
+            }
+        };
+        done.map_err(|e| self.wrap(e))?;
+        Ok(conn.affected_rows() > 0)
+    }
+
+    pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
+        let LogPosition { cluster, entry, run, since, .. } = now;
+        // The row must change in either case, or the server would report no match.
+        let seen = match self.primary.has_leader() {
+            true => "NOW(6)".to_owned(),
+            false => format!(
+                "GREATEST(seen + INTERVAL 1 MICROSECOND, NOW(6) - INTERVAL {LEADERLESS_LAG_S} SECOND)"
+            ),
+        };
+        // Each assignment sees the earlier ones. An old leader's position never overwrites a newer leader's.
+        let update = format!(
+            "UPDATE atone.coordinators SET run = IF(entry <= ?, ?, run), entry = IF(run = ?, GREATEST(entry, ?), entry), \
+            seen = {seen} WHERE one = 1 AND cluster = ?"
+        );
+        let (mut conn, _) = self.write_connection().await?;
+        conn.query_drop(with_values(update, (since, run, run, entry, cluster)))
+            .await
+            .map_err(|e| self.wrap(e))?;
+        Ok(conn.affected_rows() > 0)
+    }
+}

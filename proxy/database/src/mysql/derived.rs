@@ -1,0 +1,115 @@
+//! Unique indexes and foreign keys on generated columns or expressions.
+
+use super::catalog_rows::{ColumnRow, KeyRow, locked_as};
+use crate::ForeignKeys;
+use atone_sql::{
+    mysql::sql::{identifier, without_escapes},
+    table::{ANY_VALUE, ColumnKind, Derived, DerivedPart, Locked, Table, referenced_key},
+};
+use atone_undo_log::images::mysql::MySqlColumn;
+
+/// Describes such an index. A multi-valued index has many values per row, so all its values share one lock.
+pub(super) fn index(name: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Derived {
+    let keys = || keys.iter().filter(|key| key.0 == name);
+    let part = |(_, name, prefix, expression): &KeyRow| match expression {
+        Some(text) => Some(DerivedPart { value: expression_of(text)?, kind: None, prefix: None }),
+        None => Some(DerivedPart { prefix: *prefix, ..column(name.as_ref()?, rows)? }),
+    };
+    if let Some(parts) = keys().map(part).collect() {
+        return of_parts(name.to_owned(), Locked::WithRow, parts, rows);
+    }
+    let texts = keys().filter_map(|key| key.3.clone().or(key.1.as_deref().map(identifier)));
+    let hash = |row: &ColumnRow| DerivedPart {
+        value: format!("IFNULL(SHA2(CAST({} AS BINARY), 256), '-')", identifier(&row.0)),
+        kind: Some(ColumnKind::Binary),
+        prefix: None,
+    };
+    let parts = mentioned(&texts.collect::<String>(), rows).map(hash).collect();
+    of_parts(format!("{name}{ANY_VALUE}"), Locked::WhenChanged, parts, rows)
+}
+
+/// The foreign keys with a generated column on this table's side.
+pub(super) fn links(table: &Table, keys: &ForeignKeys, rows: &[ColumnRow]) -> Vec<Derived> {
+    let link = |(name, locked, columns): End<'_>| {
+        let parts = columns.into_iter().map(|name| column(name, rows)).collect::<Option<_>>()?;
+        Some(of_parts(name, locked, parts, rows))
+    };
+    ends(table, keys).filter_map(link).collect()
+}
+
+/// Whether the table's description has all such foreign keys.
+pub(super) fn has_links(table: &Table, keys: &ForeignKeys) -> bool {
+    ends(table, keys)
+        .all(|(name, locked, _)| table.derived.iter().any(|key| key.name == name && key.locked == locked))
+}
+
+/// A foreign key's lock name, its lock mode, and the table's columns in key order.
+type End<'k> = (String, Locked, Vec<&'k String>);
+
+fn ends<'k>(table: &Table, keys: &'k ForeignKeys) -> impl Iterator<Item = End<'k>> {
+    let here = keys.children.iter().map(|key| (Locked::WhenChanged, &key.columns));
+    let own = keys.parents.iter().map(|key| (Locked::InParent(locked_as(key).into()), &key.columns));
+    here.chain(own).filter_map(|(locked, pairs)| {
+        let key = referenced_key(pairs.iter().map(|pair| pair.1.clone()).zip(0..).collect(), true);
+        let own = |at: usize| if locked == Locked::WhenChanged { &pairs[at].1 } else { &pairs[at].0 };
+        let columns: Vec<_> = key.parts.iter().map(|part| own(part.column)).collect();
+        columns.iter().any(|name| table.column(name).is_none()).then_some((key.name, locked, columns))
+    })
+}
+
+fn column(name: &str, rows: &[ColumnRow]) -> Option<DerivedPart> {
+    let row = rows.iter().find(|row| row.0.to_lowercase() == name.to_lowercase())?;
+    let kind = ColumnKind::of_mysql_type(&row.1, row.2.as_deref(), &row.6)?;
+    Some(DerivedPart { value: identifier(&row.0), kind: Some(kind), prefix: None })
+}
+
+/// The columns that a text may mention. Over-approximates.
+fn mentioned<'r>(text: &str, rows: &'r [ColumnRow]) -> impl Iterator<Item = &'r ColumnRow> + use<'r> {
+    let text = text.to_lowercase();
+    let within = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    rows.iter().filter(move |row| {
+        let whole = |(at, name): (usize, &str)| {
+            !text[..at].ends_with(within) && !text[at + name.len()..].starts_with(within)
+        };
+        // The catalog may spell other names differently.
+        !row.0.chars().all(within) || text.match_indices(&row.0.to_lowercase()).any(whole)
+    })
+}
+
+fn of_parts(name: String, locked: Locked, parts: Vec<DerivedPart>, rows: &[ColumnRow]) -> Derived {
+    // Follow generated columns to their inputs, transitively.
+    let mut open: Vec<_> = parts.iter().flat_map(|part| mentioned(&part.value, rows)).collect();
+    let mut seen = Vec::new();
+    while let Some(row) = open.pop() {
+        if !seen.contains(&row) {
+            seen.push(row);
+            open.extend(mentioned(row.7.as_deref().unwrap_or_default(), rows));
+        }
+    }
+    let from = seen.iter().map(|row| row.0.to_lowercase()).collect();
+    let timed = seen.iter().any(|row| row.3.to_lowercase().contains("on update"));
+    Derived { name, locked, parts, condition: None, from, timed }
+}
+
+/// An index or default expression as SQL that is valid in any `sql_mode`. The catalog escapes each quote and backslash
+/// in it.
+pub(super) fn expression_of(text: &str) -> Option<String> {
+    let (mut sql, mut rest) = (String::with_capacity(text.len()), text.chars());
+    while let Some(char) = rest.next() {
+        sql.push(if char == '\\' { rest.next()? } else { char });
+    }
+    let elements = sql.to_lowercase().trim_end_matches(')').ends_with(" array");
+    without_escapes(&sql).filter(|_| !elements).map(|sql| format!("({sql})"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn catalog_expressions_are_unescaped() {
+        let asked = expression_of(r"concat(`a`,_utf8mb4\'\\\'\')");
+        assert_eq!(asked.as_deref(), Some("(concat(`a`,_utf8mb4 x'27'))"));
+        assert_eq!(expression_of("cast(json_extract(`a`,_utf8mb4\\'$.b\\') as unsigned array)"), None);
+    }
+}

@@ -1,0 +1,104 @@
+//! The checks of `doctor` and `check` for MySQL and MariaDB.
+
+use super::{
+    BackendError, Connector, MySql, PoolLimits, ServerSettings, catalog, close_quietly, privileges, schema,
+    server, triggers, writers,
+};
+use crate::{Entry, Grant, catalog::triggers::UsedFunctions, finding::Finding};
+use atone_proxy_config::Account;
+use mysql_async::prelude::Queryable;
+
+/// The tables of applications.
+const TABLES: &str = "SELECT TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES \
+    WHERE TABLE_TYPE IN ('BASE TABLE', 'SYSTEM VERSIONED') \
+    AND TABLE_SCHEMA NOT IN ('atone', 'mysql', 'sys', 'information_schema', 'performance_schema')";
+
+impl MySql {
+    /// Describes every table and the functions of its triggers, without serving the database.
+    pub async fn all_tables(
+        name: &str,
+        account: &Account,
+    ) -> Result<(Vec<Entry>, UsedFunctions), BackendError> {
+        let wrap = |source| BackendError::database(name, source);
+        let mut conn = Connector::new(name, account).connect().await?;
+        let (mariadb, mut entries) = (ServerSettings::read(&mut conn, name).await?.is_mariadb(), Vec::new());
+        for (schema, table) in conn.query::<(String, String), _>(TABLES).await.map_err(wrap)? {
+            entries.extend(catalog::read(&mut conn, mariadb, &schema, &table).await.map_err(wrap)?);
+        }
+        let writers = writers::read(&mut conn, &Default::default(), true).await.map_err(wrap)?;
+        close_quietly(conn).await;
+        let mut functions = UsedFunctions::new();
+        for entry in &entries {
+            let Ok(table) = &entry.table else { continue };
+            for trigger in &entry.as_mysql().triggers {
+                triggers::note_function(&mut functions, &writers, table, trigger);
+            }
+        }
+        entries.iter_mut().for_each(|entry| entry.limit_to(&account.schemas));
+        Ok((entries, functions))
+    }
+
+    pub async fn missing_grants(name: &str, account: &Account) -> Result<Vec<Grant>, BackendError> {
+        let mut conn = Connector::new(name, account).connect().await?;
+        let grants = privileges::missing_grants(&mut conn, name, &account.schemas.0).await;
+        close_quietly(conn).await;
+        grants
+    }
+
+    pub async fn diagnose_server(name: &str, account: &Account) -> Result<Vec<Finding>, BackendError> {
+        let wrap = |source| BackendError::database(name, source);
+        let mut conn = Connector::new(name, account).connect().await?;
+        let settings = ServerSettings::read(&mut conn, name).await?;
+        let identified = server::identify(&mut conn, settings.is_mariadb()).await.map(drop).map_err(wrap);
+        let is = format!("connected as '{}', version {}", account.user, settings.get("version"));
+        let mut found = vec![
+            Finding::of(name, settings.check_release(name), &is),
+            Finding::of(
+                name,
+                privileges::check(&mut conn, name, &account.schemas.0).await,
+                "the service account has the required privileges",
+            ),
+            Finding::of(name, server::writable(&mut conn, name).await, "it is writable"),
+            Finding::of(name, settings.check(name), "its settings allow the proxy's writes"),
+            Finding::of(name, identified, "its restarts and failovers can be detected"),
+            settings.examine_lock_waits(name),
+            Finding::of(
+                name,
+                schema::verify(&mut conn, name).await,
+                "the schema atone is valid, or will be created at startup",
+            ),
+            Finding::unless(
+                name,
+                settings.get("innodb_flush_log_at_trx_commit") == "1",
+                "commits are durable",
+                "innodb_flush_log_at_trx_commit is not 1: a host crash can lose commits, including \
+                     those of global transactions",
+            ),
+            Finding::unless(
+                name,
+                // Only MariaDB and older MySQL have this variable. Newer MySQL always has a certificate.
+                matches!(settings.get("have_ssl"), "" | "YES"),
+                "it offers TLS, which sessions use",
+                "it offers no TLS: session traffic to it is not encrypted",
+            ),
+        ];
+        let replicas =
+            "SELECT COUNT(*) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%'";
+        let replicas: Option<u64> = conn.query_first(replicas).await.unwrap_or_default();
+        let waits = conn
+            .query("SHOW GLOBAL STATUS WHERE variable_name REGEXP '^Rpl_semi_sync_(master|source)_status$'")
+            .await;
+        let is_synchronous =
+            waits.unwrap_or_default().iter().any(|(_, value): &(String, String)| value == "ON");
+        found.extend(Finding::of_standbys(name, replicas.unwrap_or_default(), is_synchronous));
+        found.extend(privileges::diagnose_privileges(&mut conn, name, &account.schemas.0).await?);
+        if account.mode.may_prepare() {
+            let checked = super::xa::check(&mut conn, name, settings.is_mariadb()).await;
+            found.push(Finding::of(name, checked, "the service account can finish XA branches"));
+            found.extend(super::xa::diagnose_xa(name, &settings));
+        }
+        found.extend(PoolLimits::diagnose_connection_limit(name, account, settings.connection_limit));
+        close_quietly(conn).await;
+        Ok(found)
+    }
+}

@@ -1,0 +1,278 @@
+//! Finds the time zone in which an undo evaluates a table's own expressions as the write did, and has the server confirm it.
+//!
+//! That is the writer's zone, with one exception. When clocks go back, an hour occurs twice, and a session in that zone can name only
+//! one of its two instants. To restore the other, the undo needs a fixed offset. That offset must be the one that the writer's zone
+//! has at every time which the expressions read.
+
+use super::index_values::{cast_type, digest};
+use super::{MySql, time_zone, tx::Tx};
+use crate::{
+    BackendError, Entry,
+    catalog::expressions::{Converts, Role, TIME_ZONE, ZonedExpression},
+};
+use atone_protocol::dyn_future;
+use atone_sql::{
+    mysql::sql::{hex, identifier},
+    table::{ColumnKind, Row},
+};
+use atone_undo_log::images::mysql::MySqlColumn;
+use atone_undo_log::{images::mysql::rows_condition, record::Environment};
+use mysql_async::{Conn, Error, prelude::Queryable};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::UNIX_EPOCH;
+
+const ROWS_PER_QUERY: usize = 500;
+
+const NO_OFFSET: &str = "it has expressions that depend on the time zone, a TIMESTAMP is in the hour that occurs twice, and no fixed \
+    offset fits all the times that are written. Write those rows in separate local transactions, or set mode = \"auto\"";
+
+const PURGED_IN_OTHER_ZONE: &str = "it has an index on a virtual column that depends on the time zone, and the session's zone is not \
+    that of the server's operating system. MariaDB can corrupt such an index when a row comes back after its deletion. Make the column \
+    STORED, write the table in the system's zone, or set mode = \"auto\"";
+const OTHER_INDEX_VALUE: &str = "an index on an expression has another value under the session's settings, such as its sql_mode, than it \
+    would have in the undo. Make the indexed column independent of those settings, or set mode = \"auto\"";
+
+/// Half a year in seconds, which leads from winter to summer.
+const HALF_A_YEAR: i64 = 182 * 86_400;
+
+/// The rows that a branch has written in one table.
+pub struct WrittenTable<'a> {
+    pub entry: &'a Entry,
+    /// The before images.
+    pub old: Vec<&'a Row>,
+    /// The after images, and those of inserted rows.
+    pub new: Vec<&'a Row>,
+    /// The queries of [`super::index_value_queries`] for those images, each with its result in the writer's session.
+    pub index_values: Vec<(String, Option<String>)>,
+}
+
+impl WrittenTable<'_> {
+    /// The values of some TIMESTAMP columns in all images, in whole seconds. The zero value is no instant.
+    fn instants(&self, is_wanted: impl Fn(&String) -> bool) -> Vec<i64> {
+        let columns = self.entry.table.iter().flat_map(|table| table.columns.iter().enumerate());
+        let wanted =
+            columns.filter(|(_, column)| column.kind == ColumnKind::Timestamp && is_wanted(&column.name));
+        let values = wanted
+            .flat_map(|(at, _)| self.old.iter().chain(&self.new).filter_map(move |row| row.0[at].as_deref()));
+        let seconds = |value| std::str::from_utf8(value).ok()?.split('.').next()?.parse().ok();
+        values.filter_map(seconds).filter(|seconds| *seconds > 0).collect()
+    }
+}
+
+impl MySql {
+    /// The environment for the undo of these writes, or a table's name and the reason why there is none.
+    ///
+    /// The caller has written the rows and has not committed, so their committed versions are the rows that the undo must restore.
+    #[dyn_future]
+    pub async fn environment_for(
+        &self,
+        tables: &[WrittenTable<'_>],
+        writer_zone: &str,
+    ) -> Result<Result<Environment, (String, String)>, BackendError> {
+        let (mut conn, _) = self.connection().await?;
+        conn.reset_connection(true);
+        let found = find_environment(&mut conn, tables, writer_zone, self.mariadb).await;
+        found.or_else(|error| {
+            let error = self.wrap(error);
+            let names = Vec::from_iter(tables.iter().map(|table| &*table.entry.name)).join(", ");
+            let refusal = error.refusal().ok_or(error)?;
+            Ok(Err((names, format!("its expressions cannot be evaluated for the old rows: {refusal}"))))
+        })
+    }
+}
+
+async fn find_environment(
+    conn: &mut Conn,
+    tables: &[WrittenTable<'_>],
+    writer_zone: &str,
+    mariadb: bool,
+) -> Result<Result<Environment, (String, String)>, Error> {
+    // DDL may be queued, and wait for the caller. So the queries must not wait long for that DDL.
+    conn.query_drop(time_zone::setting(Some(writer_zone)) + ", lock_wait_timeout = 1").await?;
+    for table in tables.iter().filter(|_| mariadb && writer_zone != "SYSTEM") {
+        if !is_indexed_as_by_purge(conn, table).await? {
+            return Ok(Err((table.entry.name.clone(), PURGED_IN_OTHER_ZONE.to_owned())));
+        }
+    }
+    let zone = switch_to_zone_of_undo(conn, tables, writer_zone).await?;
+    let mut environment = Environment::default();
+    for WrittenTable { entry, old, index_values, .. } in
+        tables.iter().filter(|table| table.entry.depends_on_session())
+    {
+        let Some(zone) = &zone else { return Ok(Err((entry.name.clone(), NO_OFFSET.to_owned()))) };
+        environment.settings.insert(TIME_ZONE.to_owned(), zone.clone());
+        for (query, of_writer) in index_values {
+            if of_writer.is_none()
+                || conn.query_first::<Option<String>, _>(query).await?.flatten() != *of_writer
+            {
+                return Ok(Err((entry.name.clone(), OTHER_INDEX_VALUE.to_owned())));
+            }
+        }
+        for (inputs, results, failed) in evaluate(conn, entry, old).await? {
+            if let Some(ZonedExpression { name, .. }) = failed.and_then(|at| entry.as_mysql().zoned.get(at)) {
+                let why = format!(
+                    "its {name} would have another result for an old row in the undo, which has the time zone {writer_zone} and none of \
+                     the session's other settings. Write the table in one time zone, with expressions that sql_mode does not change, or set mode = \"auto\""
+                );
+                return Ok(Err((entry.name.clone(), why)));
+            }
+            environment.computed.insert(inputs, results);
+        }
+    }
+    Ok(Ok(environment))
+}
+
+/// Whether the session's zone gives a table's indexed virtual columns the values that MariaDB's purge threads compute for them.
+///
+/// Those threads work in the zone of the operating system. When they find another value for a row that has been put back, they take
+/// its index entry for obsolete, and flag the index as corrupt. MySQL's threads read the values from InnoDB's undo log instead.
+async fn is_indexed_as_by_purge(conn: &mut Conn, table: &WrittenTable<'_>) -> Result<bool, Error> {
+    let mut instants = BTreeSet::new();
+    for expression in
+        table.entry.as_mysql().zoned.iter().filter(|expression| expression.role == Role::Indexed)
+    {
+        instants.extend(table.instants(|name| expression.inputs.contains(name)));
+        if expression.converts == Converts::AnyTime {
+            instants.extend([now(), now() + HALF_A_YEAR]);
+        }
+    }
+    let is_same = |instant| {
+        format!(
+            "FROM_UNIXTIME({instant}) <=> CONVERT_TZ('1970-01-01' + INTERVAL {instant} SECOND, '+00:00', 'SYSTEM')"
+        )
+    };
+    Ok(!results_for(conn, instants, is_same).await?.contains(&0))
+}
+
+/// The present instant, in whole seconds.
+fn now() -> i64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed()
+}
+
+/// Takes a session from the writer's zone to that of the undo, and returns that zone. `None` if none fits.
+async fn switch_to_zone_of_undo(
+    conn: &mut Conn,
+    tables: &[WrittenTable<'_>],
+    writer_zone: &str,
+) -> Result<Option<String>, Error> {
+    let restored = BTreeSet::from_iter(tables.iter().flat_map(|table| table.instants(|_| true)));
+    let can_be_named = |instant| format!("UNIX_TIMESTAMP(FROM_UNIXTIME({instant})) <=> {instant}");
+    if writer_zone.starts_with(['+', '-']) || !results_for(conn, restored, can_be_named).await?.contains(&0) {
+        return Ok(Some(writer_zone.to_owned()));
+    }
+
+    // Collect the times that must keep their local value. A trigger may read the clock and every column.
+    let mut converted = BTreeSet::new();
+    for table in tables {
+        let zoned = &table.entry.as_mysql().zoned;
+        if zoned.iter().any(|expression| expression.converts == Converts::AnyTime) {
+            return Ok(None);
+        }
+        let has_trigger = table.entry.as_mysql().triggers.iter().any(|trigger| !trigger.skips_undo());
+        if has_trigger {
+            converted.insert(now());
+        }
+        converted
+            .extend(table.instants(|name| has_trigger || zoned.iter().any(|one| one.inputs.contains(name))));
+    }
+    let offset_at =
+        |instant| format!("TIMESTAMPDIFF(SECOND, '1970-01-01', FROM_UNIXTIME({instant})) - {instant}");
+    let minutes = match Vec::from_iter(results_for(conn, converted, offset_at).await?)[..] {
+        [] => 0,
+        [seconds] if seconds % 60 == 0 => seconds / 60,
+        _ => return Ok(None),
+    };
+    let sign = if minutes < 0 { '-' } else { '+' };
+    let offset = format!("{sign}{:02}:{:02}", minutes.abs() / 60, minutes.abs() % 60);
+    match conn.query_drop(time_zone::setting(Some(&offset))).await {
+        Err(Error::Server(error)) if error.code == time_zone::UNKNOWN_TIME_ZONE => Ok(None),
+        result => result.map(|()| Some(offset)),
+    }
+}
+
+/// The distinct results of an integer expression for these instants.
+async fn results_for(
+    conn: &mut Conn,
+    instants: BTreeSet<i64>,
+    expression: impl Fn(i64) -> String,
+) -> Result<BTreeSet<i64>, Error> {
+    let mut results = BTreeSet::new();
+    for expressions in Vec::from_iter(instants.into_iter().map(expression)).chunks(ROWS_PER_QUERY) {
+        let row: Option<mysql_async::Row> =
+            conn.query_first(format!("SELECT {}", expressions.join(", "))).await?;
+        for value in row.into_iter().flat_map(mysql_async::Row::unwrap) {
+            results
+                .insert(mysql_async::from_value_opt(value).map_err(|error| Error::Other(Box::new(error)))?);
+        }
+    }
+    Ok(results)
+}
+
+/// For each stored row with the key of one of `rows`: the digests of [`Environment::computed`], and the index of the first expression
+/// that does not fit the row in this session.
+async fn evaluate(
+    conn: &mut Conn,
+    entry: &Entry,
+    rows: &[&Row],
+) -> Result<Vec<(u64, u64, Option<usize>)>, Error> {
+    let damaged = || Error::Other(format!("an image of {} does not match its table", entry.name).into());
+    let table = entry.table.as_ref().map_err(|_| damaged())?;
+    let mut inputs = Vec::new();
+    let mut results = Vec::new();
+    let mut failures = String::new();
+    for (at, ZonedExpression { name, role, sql, inputs: columns, .. }) in
+        entry.as_mysql().zoned.iter().enumerate()
+    {
+        // The definition is an input too, so that results from before an ALTER TABLE are not compared.
+        inputs.push(hex(format!("{} {sql}", entry.name).as_bytes()));
+        let read = table.columns.iter().filter(|column| columns.contains(&column.name));
+        inputs.extend(read.map(|column| column.kind.expression(&column.name)));
+        let (result, fails) = match role {
+            Role::Stored(column_type) => {
+                (name, format!("NOT ({})", is_stored_result(name, column_type, sql)))
+            }
+            Role::Indexed | Role::Copied => (sql, "FALSE".to_owned()),
+            Role::Check => (sql, format!("{sql} IS FALSE")),
+        };
+        results.push(result.clone());
+        failures += &format!(" WHEN {fails} THEN {at}");
+    }
+
+    // In an index that covers a generated column, the server would find the stored result in place of the expression.
+    let index = if table.is_keyless() {
+        String::new()
+    } else {
+        format!("FORCE INDEX ({})", identifier(&table.key.name))
+    };
+    let name = format!("{}.{}", identifier(&table.schema), identifier(&table.name));
+    let select =
+        format!("SELECT {}, {}, CASE{failures} END FROM {name} {index}", digest(&inputs), digest(&results));
+    let mut found = Vec::new();
+    for rows in rows.chunks(ROWS_PER_QUERY) {
+        let keys = rows_condition(table, "", rows.iter().copied()).ok_or_else(damaged)?;
+        found.append(&mut conn.query(format!("{select} WHERE {keys}")).await?);
+    }
+    Ok(found)
+}
+
+/// The condition that a generated column has the value which the server would store now.
+fn is_stored_result(column: &str, column_type: &str, expression: &str) -> String {
+    let cast_type = cast_type(column_type);
+    format!("CAST({column} AS {cast_type}) <=> CAST({expression} AS {cast_type})")
+}
+
+impl Tx {
+    /// Whether the expressions give for these restored rows what they gave before the branch.
+    pub(crate) async fn has_computed_values(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+        recorded: &BTreeMap<u64, u64>,
+    ) -> Result<bool, BackendError> {
+        let found = evaluate(&mut self.conn, entry, rows).await.map_err(|e| self.wrap(e))?;
+        // A row has other inputs if the undo has advanced one of them, such as a version.
+        Ok(found
+            .iter()
+            .all(|(inputs, results, _)| recorded.get(inputs).is_none_or(|before| before == results)))
+    }
+}

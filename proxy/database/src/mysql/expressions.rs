@@ -1,0 +1,250 @@
+//! Reads a table's own expressions: those of its generated columns, indexes and CHECK constraints.
+//!
+//! It reads SHOW CREATE TABLE, where the server puts each definition on its own line, each expression in parentheses, and each
+//! column in back quotes.
+
+use crate::catalog::expressions::{Converts, Role, ZonedExpression};
+use atone_sql::{
+    mysql::sql::{SqlMode, identifier, tokens},
+    table::{Column, ColumnKind, Table},
+    token::{Kind, Token},
+};
+use std::collections::BTreeSet;
+
+/// The functions and the type that convert between the session's zone and UTC.
+const CONVERSIONS: &str = "FROM_UNIXTIME UNIX_TIMESTAMP TIMESTAMP";
+/// These may read a time from a string. One that ends in an offset is converted to the session's zone.
+const TIMES: &str = "DATE DATETIME TIME YEAR MONTH DAYOFMONTH HOUR TO_DAYS EXTRACT";
+/// The words that only compare and combine values.
+const LOGIC: &str = "AND OR XOR NOT IS NULL IN BETWEEN LIKE TRUE FALSE CASE WHEN THEN ELSE END";
+
+/// The functions and types whose results no setting changes, if their arguments are numbers, strings of varying length or JSON.
+const PURE: &str = "IF IFNULL COALESCE NULLIF GREATEST LEAST ABS CONCAT CONCAT_WS LOWER UPPER LCASE UCASE TRIM LEFT RIGHT SUBSTR \
+    LENGTH OCTET_LENGTH CHAR_LENGTH JSON_VALID JSON_EXTRACT JSON_UNQUOTE GENERATED ALWAYS AS CHARACTER UNSIGNED \
+    TINYINT SMALLINT MEDIUMINT INT BIGINT DECIMAL VARCHAR TEXT";
+
+/// The expressions of one table.
+pub(super) struct Expressions<'a> {
+    table: &'a Table,
+    created: &'a str,
+    all: Vec<Expression>,
+    /// The quoted names in the definitions of indexes, in lower case.
+    indexed: BTreeSet<String>,
+}
+
+struct Expression {
+    name: String,
+    place: Place,
+    /// With the parentheses around it.
+    tokens: Vec<Token>,
+    /// The type of a generated column.
+    column_type: Vec<Token>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    StoredColumn,
+    VirtualColumn,
+    Index,
+    Check,
+    UnenforcedCheck,
+}
+
+impl<'a> Expressions<'a> {
+    /// Fails with the reason for refusing the table.
+    pub(super) fn read(table: &'a Table, created: &'a str) -> Result<Self, String> {
+        let mut found = Self { table, created, all: Vec::new(), indexed: BTreeSet::new() };
+        let may_have_expression = |line: &&str| {
+            line.starts_with("  ") && [" AS (", "CHECK (", "KEY "].iter().any(|mark| line.contains(mark))
+        };
+        for line in created.lines().filter(may_have_expression) {
+            // Options such as INVISIBLE follow in version comments, which the lexer refuses.
+            let ends = line.match_indices(" /*").map(|(at, _)| at).chain([line.len()]);
+            let lexed =
+                ends.into_iter().find_map(|end| tokens(&line.as_bytes()[..end], SqlMode::default()).ok());
+            let mut all =
+                lexed.ok_or_else(|| format!("the proxy cannot read its definition {}", line.trim()))?;
+            let offset = line.as_ptr().addr() - created.as_ptr().addr();
+            for token in &mut all {
+                token.start += offset;
+                token.end += offset;
+            }
+            found.add_line(line, &all);
+        }
+        Ok(found)
+    }
+
+    fn add_line(&mut self, line: &str, all: &[Token]) {
+        let sql = self.created.as_bytes();
+        let name =
+            all.iter().find(|token| token.kind == Kind::Quoted).map_or("", |name| &self.created[name.span()]);
+        let is_index = self.has_word(&all[..all.len().min(2)], "KEY");
+        if is_index {
+            self.indexed.extend(self.names(all));
+        }
+        let mut at = all.iter().position(|token| is_index && token.is_punct(sql, b'(')).unwrap_or(0) + 1;
+        while at < all.len() {
+            if !all[at].is_punct(sql, b'(') {
+                at += 1;
+                continue;
+            }
+            let end = at + self.group_length(&all[at..]);
+            let before = &all[at - 1];
+            let place = if before.is_word(sql, "AS") {
+                Some(if self.has_word(&all[end..], "VIRTUAL") {
+                    Place::VirtualColumn
+                } else {
+                    Place::StoredColumn
+                })
+            } else if before.is_word(sql, "CHECK") {
+                let is_enforced = !line.trim_end_matches(',').ends_with("NOT ENFORCED */");
+                Some(if is_enforced { Place::Check } else { Place::UnenforcedCheck })
+            } else {
+                // The length of a prefix follows a name.
+                (is_index && before.kind == Kind::Punct).then_some(Place::Index)
+            };
+            if let Some(place) = place {
+                let column_type = if before.is_word(sql, "AS") { all[1..at].to_vec() } else { Vec::new() };
+                self.all.push(Expression {
+                    name: name.to_owned(),
+                    place,
+                    tokens: all[at..end].to_vec(),
+                    column_type,
+                });
+            }
+            at = end;
+        }
+    }
+
+    /// The number of tokens from an opening parenthesis to the closing one.
+    fn group_length(&self, tokens: &[Token]) -> usize {
+        let sql = self.created.as_bytes();
+        let mut depth = 0;
+        let closing = tokens.iter().position(|token| {
+            depth += i32::from(token.is_punct(sql, b'(')) - i32::from(token.is_punct(sql, b')'));
+            depth == 0
+        });
+        closing.map_or(tokens.len(), |at| at + 1)
+    }
+
+    fn has_word(&self, tokens: &[Token], words: &str) -> bool {
+        tokens.iter().any(|token| words.split(' ').any(|word| token.is_word(self.created.as_bytes(), word)))
+    }
+
+    fn names(&self, tokens: &[Token]) -> BTreeSet<String> {
+        let quoted = tokens.iter().filter(|token| token.kind == Kind::Quoted);
+        quoted.map(|name| self.created[name.span()].to_lowercase()).collect()
+    }
+
+    fn text(&self, tokens: &[Token]) -> &str {
+        tokens.first().zip(tokens.last()).map_or("", |(first, last)| &self.created[first.start..last.end])
+    }
+
+    /// The tokens of an expression, and of all generated columns that it reads, with their types.
+    fn expanded(&self, expression: &Expression) -> Vec<Token> {
+        let mut all = [&expression.column_type[..], &expression.tokens].concat();
+        // A generated column reads only earlier generated columns.
+        for column in self.all.iter().rev().filter(|other| !other.column_type.is_empty()) {
+            if self.names(&all).contains(&column.name.to_lowercase()) {
+                all.extend_from_slice(&column.column_type);
+                all.extend_from_slice(&column.tokens);
+            }
+        }
+        all
+    }
+
+    /// The stored columns among these tokens.
+    fn inputs(&self, tokens: &[Token]) -> Vec<&'a Column> {
+        let names = self.names(tokens);
+        self.table
+            .columns
+            .iter()
+            .filter(|column| names.contains(&identifier(&column.name).to_lowercase()))
+            .collect()
+    }
+
+    /// The stored columns that a CHECK reads together with another one, directly or through generated columns.
+    pub(super) fn related_by_check(&self) -> Vec<String> {
+        let checks = self.all.iter().filter(|one| matches!(one.place, Place::Check | Place::UnenforcedCheck));
+        let inputs = checks.map(|check| self.inputs(&self.expanded(check)));
+        inputs.filter(|columns| columns.len() > 1).flatten().map(|column| column.name.clone()).collect()
+    }
+
+    /// Whether an expression is on the list of those that give the same result in every session.
+    fn is_pure(&self, tokens: &[Token], inputs: &[&Column]) -> bool {
+        let sql = self.created.as_bytes();
+        let has_only = |words: &[&str], signs: &[u8]| {
+            (0..tokens.len()).all(|at| {
+                let token = &tokens[at..=at];
+                let follows = |words| at > 0 && self.has_word(&tokens[at - 1..at], words);
+                match tokens[at].kind {
+                    Kind::Word => {
+                        let names_charset = tokens[at].text(sql).starts_with(b"_") || follows("SET COLLATE");
+                        names_charset
+                            || self.has_word(token, "SET COLLATE")
+                            || words.iter().any(|words| self.has_word(token, words))
+                    }
+                    Kind::Punct => signs.iter().any(|sign| tokens[at].is_punct(sql, *sign)),
+                    Kind::Quoted | Kind::String | Kind::Number => true,
+                    Kind::Variable | Kind::Param => false,
+                }
+            })
+        };
+        // `PAD_CHAR_TO_FULL_LENGTH` changes a CHAR, and `TIME_TRUNCATE_FRACTIONAL` a time that is converted.
+        let is_stable = |column: &&Column| {
+            matches!(
+                column.kind,
+                ColumnKind::Number | ColumnKind::Text(_) | ColumnKind::Json | ColumnKind::Binary
+            )
+        };
+        has_only(&[LOGIC], b"(),<=>!")
+            || inputs.iter().all(is_stable) && has_only(&[LOGIC, PURE], b"(),<=>!+*")
+    }
+
+    /// The expressions whose results in an undo matter, and may depend on the session.
+    pub(super) fn zoned(&self, mariadb: bool) -> Vec<ZonedExpression> {
+        let zoned = |expression: &Expression| {
+            let role = match expression.place {
+                Place::StoredColumn => {
+                    Role::Stored(self.text(&expression.column_type).split(' ').next()?.to_owned())
+                }
+                Place::VirtualColumn if !self.indexed.contains(&expression.name.to_lowercase()) => {
+                    return None;
+                }
+                Place::VirtualColumn | Place::Index => Role::Indexed,
+                // On MariaDB the undo switches CHECKs off.
+                Place::Check if !mariadb => Role::Check,
+                Place::Check | Place::UnenforcedCheck => return None,
+            };
+            let all = self.expanded(expression);
+            let inputs = self.inputs(&all);
+            let reads_text = inputs.iter().any(|column| {
+                matches!(column.kind, ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Json)
+            });
+            let converts = if self.has_word(&all, CONVERSIONS) || reads_text && self.has_word(&all, TIMES) {
+                Converts::AnyTime
+            } else if inputs.iter().any(|column| column.kind == ColumnKind::Timestamp) {
+                Converts::TimestampColumns
+            } else if self.is_pure(&all, &inputs) {
+                return None;
+            } else {
+                Converts::Nothing
+            };
+            // No query can evaluate the expression of a multi-valued index.
+            let sql = if self.has_word(&expression.tokens, "ARRAY") {
+                "(NULL)"
+            } else {
+                self.text(&expression.tokens)
+            };
+            let inputs = inputs.into_iter().map(|column| column.name.clone()).collect();
+            Some(ZonedExpression {
+                name: expression.name.clone(),
+                role,
+                sql: sql.to_owned(),
+                inputs,
+                converts,
+            })
+        };
+        self.all.iter().filter_map(zoned).collect()
+    }
+}

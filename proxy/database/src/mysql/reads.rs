@@ -1,0 +1,129 @@
+//! Reads of applications' rows before a write and during phase one.
+//!
+//! They take no locks. On the session's own connection a locking read of a missing row would lock a gap, and make
+//! concurrent inserts deadlock. A plain read there would fix the session's snapshot too early.
+
+use super::MySql;
+use crate::BackendError;
+use atone_protocol::dyn_future;
+use atone_sql::mysql::sql::{hex, identifier};
+use atone_sql::table::Datum;
+use mysql_async::Value;
+use mysql_async::prelude::Queryable;
+
+/// In seconds. An ALTER TABLE that waits for the session also blocks these reads, and the server cannot see that cycle.
+const METADATA_LOCK_WAIT: u8 = 3;
+
+/// Which version of each row a read returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Visibility {
+    /// The last committed one.
+    Committed,
+    /// The latest, including every session's uncommitted changes.
+    Latest,
+}
+
+impl Visibility {
+    fn level(self) -> &'static str {
+        match self {
+            Self::Committed => "READ COMMITTED",
+            Self::Latest => "READ UNCOMMITTED",
+        }
+    }
+}
+
+impl MySql {
+    /// Up to `max_rows` rows of a SELECT in `schema` for each visibility, in one round trip. Each run stops after a second. Text
+    /// from a client must have been written anew by `atone_undo_log`, and the client must be allowed to run it.
+    #[dyn_future]
+    pub async fn read_expected(
+        &self,
+        (schema, time_zone): (&str, Option<&str>),
+        query: &str,
+        visibilities: &[Visibility],
+        max_rows: usize,
+    ) -> Result<Vec<Vec<Option<Datum>>>, BackendError> {
+        let query = match self.mariadb {
+            true => format!(
+                "SET STATEMENT max_statement_time = 1, lock_wait_timeout = 1, sql_select_limit = {max_rows} FOR {query}"
+            ),
+            false => query.replacen(
+                "SELECT",
+                &format!("SELECT /*+ MAX_EXECUTION_TIME(1000) SET_VAR(sql_select_limit = {max_rows}) */"),
+                1,
+            ),
+        };
+        let run = |visibility: &Visibility| {
+            format!(
+                "SET TRANSACTION ISOLATION LEVEL {}, READ ONLY; {query}; COMMIT AND NO CHAIN NO RELEASE",
+                visibility.level()
+            )
+        };
+        let mut statements = Vec::from_iter(visibilities.iter().map(run));
+        if let Some(zone) = time_zone {
+            statements.insert(0, format!("SET SESSION time_zone = _utf8mb4 {}", hex(zone.as_bytes())));
+            statements.push("SET SESSION time_zone = '+00:00'".to_owned());
+        }
+        let (statements, max_rows) =
+            (format!("USE {}; {}", identifier(schema), statements.join("; ")), max_rows * visibilities.len());
+        let (mut conn, _) = self.query_connection().await?;
+        // After an error, the isolation level would apply to the next user of the connection.
+        conn.reset_connection(true);
+        let read = async {
+            let mut result = conn.query_iter(statements).await?;
+            let mut rows = Vec::new();
+            while !result.is_empty() {
+                result
+                    .for_each(|row| {
+                        if rows.len() < max_rows {
+                            rows.push(row.unwrap().into_iter().map(bytes).collect());
+                        }
+                    })
+                    .await?;
+            }
+            result.drop_result().await.map(|()| rows)
+        };
+        let rows = read.await;
+        conn.reset_connection(rows.is_err());
+        rows.map_err(|error| self.wrap(error))
+    }
+
+    /// Runs SELECTs, and returns the rows of each. They must contain no SQL from a client.
+    #[dyn_future]
+    pub async fn read_rows(
+        &self,
+        visibility: Visibility,
+        queries: &[String],
+    ) -> Result<Vec<Vec<Vec<Option<Datum>>>>, BackendError> {
+        if queries.is_empty() {
+            return Ok(Vec::new());
+        }
+        let level = visibility.level();
+        let (mut conn, _) = self.query_connection().await?;
+        let mut results = Vec::with_capacity(queries.len());
+        for query in queries {
+            let wait = format!("lock_wait_timeout = {METADATA_LOCK_WAIT}");
+            let query = match self.mariadb {
+                true => format!("SET STATEMENT {wait} FOR {query}"),
+                false => query.replacen("SELECT", &format!("SELECT /*+ SET_VAR({wait}) */"), 1),
+            };
+            let read = async {
+                let mut result =
+                    conn.query_iter(format!("SET TRANSACTION ISOLATION LEVEL {level}; {query}")).await?;
+                result.collect::<mysql_async::Row>().await?;
+                let rows = result.collect::<mysql_async::Row>().await?;
+                result.drop_result().await.map(|()| rows)
+            };
+            let rows = read.await.map_err(|error| self.wrap(error))?;
+            results.push(rows.into_iter().map(|row| row.unwrap().into_iter().map(bytes).collect()).collect());
+        }
+        Ok(results)
+    }
+}
+
+pub(super) fn bytes(value: Value) -> Option<Datum> {
+    match value {
+        Value::Bytes(bytes) => Some(bytes.into()),
+        _ => None,
+    }
+}

@@ -1,0 +1,126 @@
+//! Reads views, routines and triggers as [`Definition`]s, with the types of their parameters and rows.
+
+use atone_sql::{
+    condition::ValueType,
+    mysql::sql::{SqlMode, outline, token_list},
+    stored_code::{Code, Definition, Event, Origin, Parameter, Routine, Timing, Trigger, View},
+};
+use mysql_async::{Conn, prelude::Queryable};
+use std::collections::HashMap;
+
+/// The schema, the owner, its kind, and for each parameter its name, type, collation and mode. The owner of a trigger's columns is
+/// its table, and their `EXTRA` stands in place of the mode.
+const PARAMETERS: &str = "SELECT SPECIFIC_SCHEMA, SPECIFIC_NAME, CONCAT(ROUTINE_TYPE), PARAMETER_NAME, DTD_IDENTIFIER, COLLATION_NAME, \
+    PARAMETER_MODE FROM information_schema.PARAMETERS WHERE SPECIFIC_SCHEMA NOT IN ('sys', 'mysql') AND PARAMETER_NAME IS NOT NULL \
+    ORDER BY ORDINAL_POSITION";
+const COLUMNS: &str = "SELECT TABLE_SCHEMA, TABLE_NAME, 'TRIGGER', COLUMN_NAME, COLUMN_TYPE, COLLATION_NAME, EXTRA \
+    FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = ? AND TABLE_NAME = ? ORDER BY ORDINAL_POSITION";
+const TABLES_WITH_TRIGGERS: &str = "SELECT DISTINCT TRIGGER_SCHEMA, EVENT_OBJECT_TABLE FROM information_schema.TRIGGERS \
+    WHERE TRIGGER_SCHEMA NOT IN ('sys', 'mysql')";
+
+type Declaration = (String, String, String, String, String, Option<String>, Option<String>);
+
+/// The parameters of each routine, and the columns of each table with triggers. The key is the schema, the name and the kind.
+#[derive(Default)]
+pub(super) struct Declarations(HashMap<(String, String, String), Declared>);
+
+#[derive(Default)]
+struct Declared {
+    parameters: Vec<Parameter>,
+    has_outputs: bool,
+}
+
+impl Declarations {
+    pub(super) async fn read(conn: &mut Conn) -> Result<Self, mysql_async::Error> {
+        let mut rows: Vec<Declaration> = conn.query(PARAMETERS).await?;
+        for table in conn.query::<(String, String), _>(TABLES_WITH_TRIGGERS).await? {
+            rows.extend(conn.exec::<Declaration, _, _>(COLUMNS, table).await?);
+        }
+        let mut all = Self::default();
+        for (schema, owner, kind, name, declared_type, collation, mode) in rows {
+            let mode = mode.unwrap_or_default().to_lowercase();
+            // An INSERT without a column list leaves it out.
+            if mode.contains("invisible") {
+                continue;
+            }
+            let value_type = match (ValueType::of_mysql(&declared_type, collation.as_deref()), mode.as_str())
+            {
+                (value_type, "" | "in" | "null") => value_type,
+                // The server replaces a 0.
+                (Some(ValueType::Integer(_, greatest)), "auto_increment") => {
+                    Some(ValueType::Integer(1, greatest))
+                }
+                _ => None,
+            };
+            let declared = all.0.entry((schema, owner, kind)).or_default();
+            declared.parameters.push(Parameter { name: name.to_lowercase(), value_type });
+            declared.has_outputs |= mode.ends_with("out");
+        }
+        Ok(all)
+    }
+
+    /// `kind` is FUNCTION or PROCEDURE. An empty body is one that cannot be read.
+    pub(super) fn routine(
+        &self,
+        schema: &str,
+        name: &str,
+        kind: &str,
+        body: &str,
+        mode: SqlMode,
+    ) -> Definition {
+        let declared = self.0.get(&(schema.to_owned(), name.to_owned(), kind.to_owned()));
+        let parameters = declared.map(|declared| declared.parameters.clone()).unwrap_or_default();
+        let code = code_of(body, mode, &parameters);
+        Definition::Routine(Routine {
+            code,
+            parameters,
+            has_outputs: declared.is_some_and(|one| one.has_outputs),
+            origin: Origin::Code,
+        })
+    }
+
+    /// `fired` is its timing and its event, as in `BEFORE INSERT`.
+    pub(super) fn trigger(
+        &self,
+        schema: &str,
+        table: &str,
+        fired: &str,
+        body: &str,
+        mode: SqlMode,
+    ) -> Definition {
+        let columns = self.0.get(&(schema.to_owned(), table.to_owned(), "TRIGGER".to_owned()));
+        let parameters = columns.map(|columns| columns.parameters.clone()).unwrap_or_default();
+        let events = match fired.split_once(' ').map(|(_, event)| event) {
+            Some("INSERT") => vec![Event::Insert],
+            Some("UPDATE") => vec![Event::Update],
+            Some("DELETE") => vec![Event::Delete],
+            _ => Event::ALL.to_vec(),
+        };
+        Definition::Trigger(Trigger {
+            routine: Routine {
+                code: code_of(body, mode, &[]),
+                parameters,
+                has_outputs: false,
+                origin: Origin::Code,
+            },
+            events,
+            timing: if fired.starts_with("AFTER") { Timing::After } else { Timing::Before },
+        })
+    }
+}
+
+/// A view whose query the server has printed.
+pub(super) fn view(query: &str) -> Definition {
+    let view = outline(query.as_bytes(), SqlMode::default()).map(|query| View::of(&query));
+    // The statements that reach a view without a readable text reach all tables anyway.
+    Definition::View(view.unwrap_or_else(|_| View::using(&[], &[])))
+}
+
+fn code_of(body: &str, mode: SqlMode, parameters: &[Parameter]) -> Code {
+    match token_list(body, mode) {
+        Ok(list) if !body.is_empty() => {
+            Code::of_body(list.cursor(), parameters.iter().map(|one| one.name.as_str()), &|_| None)
+        }
+        Ok(_) | Err(_) => Code::unreadable(),
+    }
+}

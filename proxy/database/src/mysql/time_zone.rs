@@ -1,0 +1,33 @@
+//! The time zone that triggers see during an undo.
+//!
+//! A trigger's `NOW()` must give the time that it would give the writer. But in a zone with daylight saving time, one hour in autumn
+//! occurs twice, and a TIMESTAMP in that hour could not be restored. So the undo uses the zone's current offset, which has no such hour.
+
+use atone_sql::mysql::sql::hex;
+use mysql_async::{Conn, Error, prelude::Queryable};
+
+pub(super) const UNKNOWN_TIME_ZONE: u16 = 1298;
+
+/// A select list with a session's time zone. It is NULL if that is the server's default, or if both are names of UTC.
+pub const OWN_TIME_ZONE: &str = "CAST(IF(@@session.time_zone = @@global.time_zone OR @@session.time_zone IN ('+00:00', 'UTC') \
+    AND IF(@@global.time_zone = 'SYSTEM', @@system_time_zone, @@global.time_zone) IN ('+00:00', 'UTC'), NULL, @@session.time_zone) AS BINARY)";
+
+const SET_CURRENT_OFFSET: &str = "SET SESSION time_zone = CONCAT(IF(NOW() < UTC_TIMESTAMP(), '-', '+'), \
+    TIME_FORMAT(SEC_TO_TIME(ABS(TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), NOW()))), '%H:%i'))";
+
+/// The statement that gives a session this zone, or the server's default zone.
+pub(super) fn setting(zone: Option<&str>) -> String {
+    let zone =
+        zone.map_or("DEFAULT".to_owned(), |zone| format!("CONVERT({} USING utf8mb4)", hex(zone.as_bytes())));
+    format!("SET SESSION time_zone = {zone}")
+}
+
+/// Gives a service connection the current offset of this zone, or of the server's default zone. The caller must have it reset.
+pub(super) async fn adopt(conn: &mut Conn, zone: Option<&str>) -> Result<(), Error> {
+    conn.query_drop(setting(zone)).await?;
+    match conn.query_drop(SET_CURRENT_OFFSET).await {
+        // MariaDB accepts no offset beyond +13:00. The zone itself then stays, and the undo's check of its result covers the repeated hour.
+        Err(Error::Server(error)) if error.code == UNKNOWN_TIME_ZONE => Ok(()),
+        result => result,
+    }
+}

@@ -1,0 +1,171 @@
+//! Reads the triggers of a table, looks up what they use, and asks the server what they would do to a row.
+
+use super::text_query::with_values;
+use super::{MySql, time_zone, writers::Writers};
+use crate::catalog::{
+    trigger_definition::TriggerSettings,
+    triggers::{RowCheck, TriggerContext, UsedFunction, UsedFunctions},
+};
+use crate::{BackendError, Entry, Firing, Trigger};
+use atone_protocol::dyn_future;
+use atone_proxy_config::WriteRules;
+use atone_sql::{
+    mysql::{
+        analyze::{CodeEffects, Verb, trigger::TriggerSource},
+        sql::identifier,
+    },
+    table::{Row, Table},
+};
+use atone_undo_log::images::mysql::trigger_check::any_row_meets;
+use mysql_async::{Conn, prelude::Queryable};
+
+/// The trigger has just been dropped, or the service account may not read it.
+const UNREADABLE: [u16; 3] = [1142, 1227, 1360];
+
+/// A trigger as `information_schema` lists it.
+pub(super) struct Definition {
+    name: String,
+    events: String,
+    /// A text that differs whenever the trigger's effect does.
+    fingerprint: String,
+    /// The user name of the connection, which a trigger that skips the undo must test for.
+    service_user: String,
+}
+
+impl Definition {
+    pub(crate) async fn all_of(
+        conn: &mut Conn,
+        table: (&str, &str),
+    ) -> Result<Vec<Self>, mysql_async::Error> {
+        let query = "SELECT TRIGGER_NAME, EVENT_MANIPULATION, ACTION_STATEMENT, SQL_MODE, USER() \
+            FROM information_schema.TRIGGERS WHERE TRIGGER_SCHEMA = ? AND EVENT_OBJECT_TABLE = ? ORDER BY TRIGGER_NAME";
+        let definition =
+            |(name, events, body, sql_mode, login): (String, String, Option<Vec<u8>>, String, String)| {
+                let service_user = login.rsplit_once('@').map_or(&*login, |(user, _)| user).to_owned();
+                let body = body.unwrap_or_default();
+                let fingerprint =
+                    format!("{name} {events} {sql_mode} {service_user} {}", body.escape_ascii());
+                Self { name, events, fingerprint, service_user }
+            };
+        conn.query_map(with_values(query, table), definition).await
+    }
+
+    pub(crate) fn fingerprint(&self) -> String {
+        self.fingerprint.clone()
+    }
+
+    /// One trigger for each of its events. MariaDB allows several.
+    pub(crate) async fn analyze(
+        &self,
+        conn: &mut Conn,
+        schema: &str,
+    ) -> Result<Vec<Trigger>, mysql_async::Error> {
+        // Only SHOW CREATE has the original text. In `information_schema`, strings have lost their escapes.
+        let query = format!("SHOW CREATE TRIGGER {}.{}", identifier(schema), identifier(&self.name));
+        let shown: Option<mysql_async::Row> = match conn.query_first(query).await {
+            // The body is then empty, so the trigger's effects are unknown, and it refuses every write.
+            Err(mysql_async::Error::Server(error)) if UNREADABLE.contains(&error.code) => None,
+            shown => shown?,
+        };
+        let text = |column: &str| -> String {
+            shown.as_ref().and_then(|row| row.get_opt(column)?.ok()).unwrap_or_default()
+        };
+        let settings = TriggerSettings {
+            sql_mode: text("sql_mode"),
+            character_set_client: text("character_set_client"),
+            collation_connection: text("collation_connection"),
+        };
+        let mut source =
+            TriggerSource::read(&text("SQL Original Statement"), settings.mode(), &self.service_user);
+        if let Some(source) = &mut source
+            && settings.sql_mode.contains("ORACLE")
+        {
+            // MariaDB has another grammar of statements in this mode.
+            source.form = None;
+        }
+        let effects = CodeEffects::under(source.as_ref().map_or("", |source| &source.body), settings.mode());
+        let trigger = Trigger { name: self.name.clone(), event: Verb::Insert, effects, source, settings };
+        let all = [("INSERT", Verb::Insert), ("UPDATE", Verb::Update), ("DELETE", Verb::Delete)];
+        let own = all.into_iter().filter(|(word, _)| self.events.contains(word));
+        Ok(own.map(|(_, event)| Trigger { event, ..trigger.clone() }).collect())
+    }
+}
+
+/// Adds the stored function that a trigger of this table uses, if there is one.
+pub(super) fn note_function(
+    functions: &mut UsedFunctions,
+    writers: &Writers,
+    table: &Table,
+    trigger: &Trigger,
+) {
+    let Ok(CodeEffects { names, .. }) = &trigger.effects else { return };
+    let schema = table.schema.to_lowercase();
+    let used = match (writers.writing(names, Some(&schema)), writers.mentioned(names, Some(&schema))) {
+        (Some(name), _) => UsedFunction { name, may_write: true },
+        (None, Some(name)) => UsedFunction { name: name.to_owned(), may_write: false },
+        (None, None) => return,
+    };
+    functions.insert((table.schema.clone(), trigger.name.clone()), used);
+}
+
+impl MySql {
+    /// Why the triggers of a table forbid a write, if they do.
+    #[dyn_future]
+    pub async fn trigger_refusal(
+        &self,
+        entry: &Entry,
+        firing: &Firing,
+        rules: &WriteRules,
+    ) -> Result<Option<String>, BackendError> {
+        let Ok(table) = &entry.table else { return Ok(None) };
+        let mut written = Vec::new();
+        let mut functions = UsedFunctions::new();
+        for trigger in entry.fired(firing) {
+            for (schema, name) in trigger.written(&table.schema) {
+                written
+                    .extend(self.table(schema, name).await?.map(|entry| (format!("{schema}.{name}"), entry)));
+            }
+            if let Ok(CodeEffects { names, .. }) = &trigger.effects {
+                let writers = self.writers(names, Some(&table.schema.to_lowercase()), false).await?;
+                note_function(&mut functions, &writers, table, trigger);
+            }
+        }
+        let tables = written.iter().map(|(name, entry)| (name.as_str(), &**entry)).collect();
+        let context = TriggerContext { rules, tables: &tables, functions: &functions };
+        Ok(entry.trigger_refusals(firing, &context).into_iter().next())
+    }
+
+    /// The first check that the committed version of one of these rows fails. `writer_zone` is as in the undo record.
+    ///
+    /// The caller has written the rows and has not committed, so their committed versions are its before images.
+    #[dyn_future]
+    pub async fn failed_row_check<'c, 'e>(
+        &self,
+        table: &Table,
+        rows: &[&Row],
+        checks: &'c [RowCheck<'e>],
+        writer_zone: Option<&str>,
+    ) -> Result<Option<&'c RowCheck<'e>>, BackendError> {
+        let (mut conn, _) = self.connection().await?;
+        conn.reset_connection(true);
+        time_zone::adopt(&mut conn, writer_zone).await.map_err(|e| self.wrap(e))?;
+        for check in checks {
+            let settings = &check.trigger.settings;
+            let Some(queries) = any_row_meets(table, rows, &check.condition, settings.mode()) else {
+                return Ok(Some(check));
+            };
+            // DDL may be queued, and wait for the caller. So the query must not wait long for that DDL.
+            let set = format!(
+                "SET SESSION lock_wait_timeout = 1, sql_mode = '{}', collation_connection = '{}'",
+                settings.sql_mode, settings.collation_connection
+            );
+            for query in queries {
+                let results = super::batch::batch(&mut conn, &[set.clone(), query]).await;
+                if results.map_err(|e| self.wrap(e))?.iter().any(|rows| !rows.is_empty()) {
+                    return Ok(Some(check));
+                }
+            }
+        }
+        Ok(None)
+    }
+}

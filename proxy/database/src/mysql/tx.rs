@@ -1,0 +1,369 @@
+//! A transaction of the service account on MySQL or MariaDB.
+
+use super::reads::bytes;
+use super::text_query::with_values;
+use super::{
+    MySql,
+    batch::batch,
+    connect::connected,
+    orphans::{parent_query, same_value_query},
+    server::{ASSERT_WRITABLE, OUT_OF_RANGE, read_only},
+};
+use crate::{BackendError, Entry, Reference, own_tables::UNDO_LOG, primary::Server};
+use atone_protocol::{BranchId, Xid};
+use atone_sql::{
+    mysql::{analyze::trigger::UNDO_VARIABLE, sql::identifier},
+    table::{Captured, Datum, Row, Table},
+};
+use atone_undo_log::images::mysql::MySqlColumn;
+use atone_undo_log::{
+    images::{mysql as mysql_images, mysql::Scope},
+    reverse::Step,
+};
+use mysql_async::{Conn, prelude::Queryable};
+use std::{sync::Arc, time::Instant};
+
+/// The schema or table is missing, or hidden from the service account. The catalog then tells what is there.
+const UNOPENABLE: [u16; 5] = [1044, 1049, 1142, 1146, 1356];
+
+/// An open transaction; the pool rolls back one that is not ended.
+pub struct Tx {
+    pub(super) mysql: Arc<MySql>,
+    /// The record that was read with its status, if it has only one part.
+    record: Option<Vec<u8>>,
+    has_one_part: bool,
+    checks_foreign_keys: bool,
+    /// The session has the time zone for the undo, and perhaps the variable for triggers.
+    has_time_zone: bool,
+    /// It neither writes nor locks.
+    reading: bool,
+    pub(super) conn: Conn,
+}
+
+impl MySql {
+    /// Begins a transaction, and returns the primary's identity.
+    pub async fn begin(self: &Arc<Self>, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
+        if !reading {
+            // It is not pinged, because its callers have timeouts.
+            let (conn, primary) =
+                self.connect(|pools| connected(move || pools.transactions.get_conn(), &self.name)).await?;
+            return Ok((self.tx(conn), primary));
+        }
+        let (mut conn, primary) = self.connection().await?;
+        for statement in [
+            "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
+            "START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY",
+        ] {
+            conn.query_drop(statement).await.map_err(|e| self.wrap(e))?;
+        }
+        Ok((Tx { reading, ..self.tx(conn) }, primary))
+    }
+
+    fn tx(self: &Arc<Self>, conn: Conn) -> Tx {
+        Tx {
+            mysql: self.clone(),
+            record: None,
+            has_one_part: false,
+            checks_foreign_keys: true,
+            has_time_zone: false,
+            reading: false,
+            conn,
+        }
+    }
+
+    /// Begins a transaction for a hold.
+    pub(crate) async fn begin_holding(self: &Arc<Self>) -> Result<(Tx, Arc<str>), BackendError> {
+        let (mut conn, primary) = self.connect(|pools| self.get(pools.holds)).await?;
+        conn.query_drop("START TRANSACTION").await.map_err(|e| self.wrap(e))?;
+        Ok((self.tx(conn), primary))
+    }
+}
+
+impl Tx {
+    pub fn session(&self) -> u64 {
+        self.conn.id().into()
+    }
+
+    pub(super) fn wrap(&self, source: mysql_async::Error) -> BackendError {
+        BackendError::database(&self.mysql.name, source)
+    }
+
+    pub(super) async fn batch(
+        &mut self,
+        statements: &[String],
+    ) -> Result<Vec<Vec<mysql_async::Row>>, BackendError> {
+        batch(&mut self.conn, statements).await.map_err(|e| self.wrap(e))
+    }
+
+    pub(crate) async fn place_guard(
+        &mut self,
+        xid: Xid,
+        branch: BranchId,
+    ) -> Result<Option<String>, BackendError> {
+        let branch = branch.as_u64();
+        let insert = format!(
+            "INSERT IGNORE INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ('{xid}', {branch}, 0, 0, 'GUARD', '')"
+        );
+        let read = format!(
+            "SELECT status, parts, record FROM {UNDO_LOG} WHERE xid = '{xid}' AND branch_id = {branch} AND part = 0 FOR UPDATE"
+        );
+        let Some(row) =
+            self.batch(&["START TRANSACTION".into(), insert, read]).await?.into_iter().flatten().next()
+        else {
+            return Ok(None);
+        };
+        let (status, parts, record): (_, u16, _) =
+            mysql_async::from_row_opt(row).map_err(|e| self.wrap(mysql_async::Error::Other(Box::new(e))))?;
+        (self.has_one_part, self.record) = (parts == 1, (parts == 1).then_some(record));
+        Ok(Some(status))
+    }
+
+    pub async fn parts(&mut self, xid: Xid, branch: BranchId) -> Result<Vec<(u16, Vec<u8>)>, BackendError> {
+        if let Some(record) = self.record.take() {
+            return Ok(vec![(1, record)]);
+        }
+        let query = format!(
+            "SELECT parts, record FROM {UNDO_LOG} WHERE xid = ? AND branch_id = ? ORDER BY part FOR UPDATE"
+        );
+        let parts = self.conn.query(with_values(query, (xid.to_string(), branch.as_u64()))).await;
+        parts.map_err(|e| self.wrap(e))
+    }
+
+    pub(crate) async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
+        self.batch(&self.marking_undone(xid, branch)).await.map(drop)
+    }
+
+    pub(super) fn marking_undone(&self, xid: Xid, branch: BranchId) -> Vec<String> {
+        let parts = format!("xid = '{xid}' AND branch_id = {} AND part", branch.as_u64());
+        let mark = format!(
+            "UPDATE {UNDO_LOG} SET status = 'UNDONE', record = IF(parts = 1, record, '') WHERE {parts} = 0"
+        );
+        [mark]
+            .into_iter()
+            .chain((!self.has_one_part).then(|| format!("DELETE FROM {UNDO_LOG} WHERE {parts} > 0")))
+            .collect()
+    }
+
+    pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
+        // This takes the metadata lock.
+        let open = format!("SELECT 1 FROM {}.{} LIMIT 0", identifier(schema), identifier(table));
+        let locked = !self.reading
+            && match self.conn.query_drop(open).await {
+                Ok(()) => true,
+                Err(mysql_async::Error::Server(error)) if UNOPENABLE.contains(&error.code) => false,
+                Err(error) => return Err(self.wrap(error)),
+            };
+        let version = if locked { self.mysql.schema_version(Instant::now()).await } else { None };
+        let read = Box::pin(super::catalog::read(&mut self.conn, self.mysql.mariadb, schema, table));
+        let entry =
+            self.mysql.catalog.for_undo.get(((schema.to_owned(), table.to_owned()), version), read).await;
+        entry.map_err(|e| self.wrap(e))
+    }
+
+    pub async fn rows(
+        &mut self,
+        entry: &Entry,
+        keys: &[Vec<Datum>],
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        let Ok(table) = &entry.table else { return Ok(None) };
+        let queries = match self.reading {
+            false => mysql_images::image_of_rows(table, keys),
+            true => mysql_images::image_without_lock(table, keys),
+        };
+        let Some(queries) = queries else { return Ok(None) };
+        self.images(table, queries).await
+    }
+
+    pub async fn copies(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        let Ok(table) = &entry.table else { return Ok(None) };
+        let Some(scope) = Scope::around(table, rows.iter().copied(), |_| false) else { return Ok(None) };
+        let query = scope.query(table) + if self.reading { "" } else { " FOR UPDATE" };
+        self.images(table, vec![query]).await
+    }
+
+    async fn images(
+        &mut self,
+        table: &Table,
+        queries: Vec<String>,
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        let mut found = Vec::new();
+        for query in queries {
+            let read: Vec<mysql_async::Row> = self.conn.query(query).await.map_err(|e| self.wrap(e))?;
+            for row in read {
+                let values = row.unwrap().into_iter().map(bytes).collect();
+                let Some(captured) = mysql_images::decode(table, values) else { return Ok(None) };
+                found.push(captured);
+            }
+        }
+        Ok(Some(found))
+    }
+
+    /// Shared locks let the holds of several sessions overlap. An exclusive hold would skip a row that another is about to release.
+    pub async fn hold(
+        &mut self,
+        (entry, table): (&Entry, &Table),
+        keys: &[Vec<Datum>],
+        exclusive: bool,
+    ) -> Result<Vec<(String, usize)>, BackendError> {
+        let mut shared = Vec::new();
+        for query in
+            mysql_images::hold_rows(table, &entry.as_mysql().created, keys, exclusive).unwrap_or_default()
+        {
+            let rows: Vec<u8> = self.conn.query(&query).await.map_err(|e| self.wrap(e))?;
+            shared.extend((!exclusive).then_some((query, rows.len())));
+        }
+        Ok(shared)
+    }
+
+    /// Gives the session this zone, or the server's default zone.
+    pub(crate) async fn set_time_zone(&mut self, zone: Option<&str>) -> Result<(), BackendError> {
+        self.has_time_zone = true;
+        self.conn.reset_connection(true);
+        self.conn.query_drop(super::time_zone::setting(zone)).await.map_err(|e| self.wrap(e))
+    }
+
+    pub(crate) async fn announce_undo(&mut self, writer_zone: Option<&str>) -> Result<(), BackendError> {
+        self.conn.reset_connection(true);
+        self.conn.query_drop(format!("SET {UNDO_VARIABLE} = 1")).await.map_err(|e| self.wrap(e))?;
+        if std::mem::replace(&mut self.has_time_zone, true) {
+            return Ok(());
+        }
+        super::time_zone::adopt(&mut self.conn, writer_zone).await.map_err(|e| self.wrap(e))
+    }
+
+    /// Runs a step. With `unchecked`, foreign keys are neither checked nor cascaded.
+    pub async fn take(&mut self, step: &Step<'_>, unchecked: bool) -> Result<(), BackendError> {
+        if unchecked {
+            self.set_foreign_key_checks(false).await?;
+        }
+        let done = self.conn.query_drop(&step.sql).await.map_err(|e| self.wrap(e));
+        if unchecked {
+            self.set_foreign_key_checks(true).await?;
+        }
+        done
+    }
+
+    pub(crate) async fn missing_parent(
+        &mut self,
+        entry: &Entry,
+        row: &Row,
+    ) -> Result<Option<String>, BackendError> {
+        let (Ok(table), Some(keys)) = (&entry.table, &entry.suppressible_foreign_keys) else {
+            return Ok(None);
+        };
+        for parent in &keys.parents {
+            let Some(query) = parent_query(table, parent, row) else { continue };
+            let found = self.conn.query_first::<u8, _>(query + " LIMIT 1 LOCK IN SHARE MODE").await;
+            if found.map_err(|e| self.wrap(e))?.is_none() {
+                return Ok(Some(super::catalog_rows::locked_as(parent)));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) async fn has_referenced_value(
+        &mut self,
+        entry: &Entry,
+        reference: &Reference,
+        row: &Row,
+    ) -> Result<bool, BackendError> {
+        let query = entry.table.as_ref().ok().and_then(|table| same_value_query(table, reference, row));
+        let Some(query) = query else { return Ok(false) };
+        let found = self.conn.query_first::<u8, _>(query + " LIMIT 1 LOCK IN SHARE MODE").await;
+        Ok(found.map_err(|e| self.wrap(e))?.is_some())
+    }
+
+    pub(crate) async fn has_child(
+        &mut self,
+        entry: &Entry,
+        reference: &Reference,
+        row: &Row,
+    ) -> Result<bool, BackendError> {
+        let query = entry.table.as_ref().ok().and_then(|table| children(table, reference, row));
+        let Some(query) = query else { return Ok(false) };
+        let found: Option<u8> = self.conn.query_first(query).await.map_err(|e| self.wrap(e))?;
+        Ok(found.is_some())
+    }
+
+    pub(crate) async fn delete_self_referencing(
+        &mut self,
+        entry: &Entry,
+        step: &Step<'_>,
+    ) -> Result<bool, BackendError> {
+        let (Ok(table), Some(row), None) = (&entry.table, step.from.as_deref(), step.to.as_deref()) else {
+            return Ok(false);
+        };
+        let named = (table.schema.as_str(), table.name.as_str());
+        let all = super::foreign_keys::of_table(&mut self.conn, self.mysql.mariadb, named).await;
+        let all = all.map_err(|e| self.wrap(e))?.children;
+        if !all.iter().any(|reference| is_own(table, reference)) {
+            return Ok(false);
+        }
+        for reference in &all {
+            if self.has_child(entry, reference, row).await? {
+                return Ok(false);
+            }
+        }
+        // No other row references it, and none can start to: the row is locked.
+        self.take(step, true).await.map(|()| true)
+    }
+
+    async fn set_foreign_key_checks(&mut self, on: bool) -> Result<(), BackendError> {
+        let set = format!("SET foreign_key_checks = {}", u8::from(on));
+        self.checks_foreign_keys = false;
+        self.conn.query_drop(set).await.map_err(|e| self.wrap(e))?;
+        self.checks_foreign_keys = on;
+        Ok(())
+    }
+
+    /// Fails if the server has become read-only. The service account may still be able to write there, which would leave an
+    /// errant transaction. If that happens during the COMMIT, it may be too late to reach the new primary.
+    pub async fn commit(mut self) -> Result<(), BackendError> {
+        match batch(&mut self.conn, &[ASSERT_WRITABLE, "COMMIT", ASSERT_WRITABLE].map(String::from)).await {
+            Err(mysql_async::Error::Server(error)) if error.code == OUT_OF_RANGE => {
+                return Err(read_only(&self.mysql.name));
+            }
+            committed => committed.map_err(|e| self.wrap(e))?,
+        };
+        // Nothing is left of the transaction, and a reset would drop the prepared statements.
+        self.conn.reset_connection(!self.checks_foreign_keys || self.has_time_zone);
+        Ok(())
+    }
+
+    pub async fn rollback(mut self) -> Result<(), BackendError> {
+        self.conn.query_drop("ROLLBACK").await.map_err(|e| self.wrap(e))
+    }
+}
+
+/// Whether the foreign key is a self-reference.
+fn is_own(table: &Table, reference: &Reference) -> bool {
+    (&reference.child.0, &reference.child.1) == (&table.schema, &table.name)
+}
+
+/// The query that finds and locks another row that references this one. None if the key contains a NULL.
+fn children(table: &Table, reference: &Reference, row: &Row) -> Option<String> {
+    let is = |name: &str, at: usize| {
+        let literal = table.columns[at].kind.literal(row.0[at].as_deref()?)?;
+        Some(format!("{} = {literal}", identifier(name)))
+    };
+    let mut conditions = Vec::new();
+    for (child, parent) in &reference.columns {
+        conditions.push(is(child, table.column(parent)?)?);
+    }
+    if is_own(table, reference) && !table.is_keyless() {
+        let own = table.key.parts.iter().map(|part| is(&table.columns[part.column].name, part.column));
+        let key: Option<Vec<String>> = own.collect();
+        conditions.push(format!("NOT ({})", key?.join(" AND ")));
+    }
+    let (schema, name) = &reference.child;
+    Some(format!(
+        "SELECT 1 FROM {}.{} WHERE {} LIMIT 1 FOR UPDATE",
+        identifier(schema),
+        identifier(name),
+        conditions.join(" AND ")
+    ))
+}

@@ -1,0 +1,210 @@
+//! Undo table maintenance and lock wait queries on MySQL and MariaDB.
+
+use super::MySql;
+use super::text_query::with_values;
+use crate::{
+    BackendError,
+    own_tables::{BRANCHES_PER_DELETE, MAX_PEEKED_PARTS, RecordPart, UNDO_LOG, Writability},
+};
+use atone_protocol::{BranchId, Xid, dyn_future};
+use atone_proxy_io::metrics::database::UndoTableStats;
+use mysql_async::prelude::Queryable;
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// The server refreshes `innodb_trx` and MariaDB's lock wait tables only after this long without a query (CACHE_MIN_IDLE_TIME_NS).
+/// Until then it returns the previous result.
+const SERVER_CACHE_IDLE: Duration = Duration::from_millis(102);
+
+/// The condition for the rows of these branches.
+fn any_of(branches: &[(Xid, BranchId)]) -> String {
+    let of = |(xid, branch): &(Xid, BranchId)| format!("(xid = '{xid}' AND branch_id = {})", branch.as_u64());
+    Vec::from_iter(branches.iter().map(of)).join(" OR ")
+}
+
+impl MySql {
+    pub(crate) async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
+        // Spare the service account's sessions, which are about to finish this branch, unless their proxy
+        // hangs or is gone.
+        const MYSQL: &str = "SELECT b.trx_mysql_thread_id FROM performance_schema.data_lock_waits w \
+            JOIN information_schema.innodb_trx b ON b.trx_id = w.BLOCKING_ENGINE_TRANSACTION_ID \
+            JOIN information_schema.innodb_trx r ON r.trx_id = w.REQUESTING_ENGINE_TRANSACTION_ID \
+            JOIN performance_schema.processlist p ON p.ID = b.trx_mysql_thread_id \
+            WHERE r.trx_mysql_thread_id = ? AND (p.USER <> ? OR p.COMMAND = 'Sleep' AND p.TIME >= 10)";
+        const MARIADB: &str = "SELECT b.trx_mysql_thread_id FROM information_schema.innodb_lock_waits w \
+            JOIN information_schema.innodb_trx b ON b.trx_id = w.blocking_trx_id \
+            JOIN information_schema.innodb_trx r ON r.trx_id = w.requesting_trx_id \
+            JOIN information_schema.PROCESSLIST p ON p.ID = b.trx_mysql_thread_id \
+            WHERE r.trx_mysql_thread_id = ? AND (p.USER <> ? OR p.COMMAND = 'Sleep' AND p.TIME >= 10)";
+        // The transactions that wait may hold all connections of their own pool.
+        let (mut conn, here) = self.query_connection().await?;
+        // On a different server the connection id belongs to another session.
+        if *here != *primary {
+            return Ok(Vec::new());
+        }
+        let mut holders: Result<Vec<u64>, _> =
+            conn.query(with_values(MYSQL, (waiter, &*self.user.get()))).await;
+        if holders.is_err() {
+            holders = conn.query(with_values(MARIADB, (waiter, &*self.user.get()))).await;
+        }
+        let holders = holders.map_err(|e| self.wrap(e))?;
+        for session in &holders {
+            // The session may have just ended.
+            let _ = conn.query_drop(format!("KILL {session}")).await;
+        }
+        Ok(holders)
+    }
+
+    /// False if that is unknown.
+    #[dyn_future]
+    pub async fn waits_for_metadata_lock(&self, session: u64) -> bool {
+        let list =
+            if self.mariadb { "information_schema.PROCESSLIST" } else { "performance_schema.processlist" };
+        let query = format!("SELECT 1 FROM {list} WHERE ID = {session} AND STATE LIKE '%metadata lock'");
+        let Ok((mut conn, _)) = self.query_connection().await else { return false };
+        matches!(conn.query_first::<u8, _>(query).await, Ok(Some(_)))
+    }
+
+    pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
+        const MYSQL: &str = "SELECT DISTINCT r.PROCESSLIST_ID, b.PROCESSLIST_ID FROM performance_schema.data_lock_waits w \
+            JOIN performance_schema.threads r ON r.THREAD_ID = w.REQUESTING_THREAD_ID \
+            JOIN performance_schema.threads b ON b.THREAD_ID = w.BLOCKING_THREAD_ID \
+            WHERE r.PROCESSLIST_ID IS NOT NULL AND b.PROCESSLIST_ID IS NOT NULL";
+        const MYSQL_BY_TRANSACTION: &str = "SELECT DISTINCT r.trx_mysql_thread_id, b.trx_mysql_thread_id \
+            FROM performance_schema.data_lock_waits w \
+            JOIN information_schema.innodb_trx r ON r.trx_id = w.REQUESTING_ENGINE_TRANSACTION_ID \
+            JOIN information_schema.innodb_trx b ON b.trx_id = w.BLOCKING_ENGINE_TRANSACTION_ID \
+            WHERE b.trx_mysql_thread_id <> 0";
+        const MARIADB: &str = "SELECT DISTINCT r.trx_mysql_thread_id, b.trx_mysql_thread_id \
+            FROM information_schema.innodb_lock_waits w \
+            JOIN information_schema.innodb_trx r ON r.trx_id = w.requesting_trx_id \
+            JOIN information_schema.innodb_trx b ON b.trx_id = w.blocking_trx_id";
+        if !self.mariadb {
+            let (mut conn, _) = self.query_connection().await?;
+            let waits: Vec<(u64, u64)> = conn.query(MYSQL).await.map_err(|e| self.wrap(e))?;
+            // The lock of a new row is implicit. The waiter that makes it explicit is named as its thread, and only the
+            // transaction id leads to the holder. That needs the slower, cached table.
+            if waits.iter().all(|(waiter, holder)| waiter != holder) {
+                return Ok(waits);
+            }
+        }
+        let mut last = self.waits_read.lock().await;
+        if let Some(last) = *last {
+            tokio::time::sleep_until(last + SERVER_CACHE_IDLE).await;
+        }
+        let (mut conn, _) = self.query_connection().await?;
+        let query = if self.mariadb { MARIADB } else { MYSQL_BY_TRANSACTION };
+        let waits: Vec<(u64, u64)> = conn.query(query).await.map_err(|e| self.wrap(e))?;
+        *last = Some(Instant::now());
+        Ok(waits)
+    }
+
+    /// The connections that wait for a row lock of a prepared transaction, which has no connection.
+    pub(crate) async fn waiting_for_prepared(&self) -> Result<Vec<u64>, BackendError> {
+        const MYSQL: &str = "SELECT DISTINCT r.trx_mysql_thread_id FROM performance_schema.data_lock_waits w \
+            JOIN information_schema.innodb_trx b ON b.trx_id = w.BLOCKING_ENGINE_TRANSACTION_ID \
+            JOIN information_schema.innodb_trx r ON r.trx_id = w.REQUESTING_ENGINE_TRANSACTION_ID \
+            WHERE b.trx_mysql_thread_id = 0";
+        if self.mariadb {
+            let waits = self.row_lock_waits().await?.into_iter();
+            return Ok(waits.filter(|(_, holder)| *holder == 0).map(|(waiter, _)| waiter).collect());
+        }
+        self.query_connection().await?.0.query(MYSQL).await.map_err(|e| self.wrap(e))
+    }
+
+    /// Runs KILL QUERY on a connection of this primary.
+    #[dyn_future]
+    pub async fn interrupt(&self, connection: u64, primary: &str) -> Result<(), String> {
+        let (mut conn, here) = self.query_connection().await.map_err(|error| error.to_string())?;
+        // On a different server the connection id belongs to another session.
+        if *here != *primary {
+            return Err("its server is no longer the primary".to_owned());
+        }
+        conn.query_drop(format!("KILL QUERY {connection}")).await.map_err(|error| {
+            let right = if self.mariadb { "CONNECTION ADMIN" } else { "CONNECTION_ADMIN" };
+            format!("{error}; the service account '{}' needs {right} for it", self.user.get())
+        })
+    }
+
+    pub async fn peek_records(&self, branches: &[(Xid, BranchId)]) -> Result<Vec<RecordPart>, BackendError> {
+        let query = format!(
+            "SELECT xid, branch_id, status, parts, IF(parts <= {MAX_PEEKED_PARTS}, record, '') FROM {UNDO_LOG} \
+             WHERE part < {MAX_PEEKED_PARTS} AND ({}) ORDER BY xid, branch_id, part",
+            any_of(branches)
+        );
+        self.query_connection().await?.0.query(query).await.map_err(|e| self.wrap(e))
+    }
+
+    pub(crate) async fn list_records(
+        &self,
+        limit: usize,
+    ) -> Result<Vec<(String, u64, String)>, BackendError> {
+        let query = format!(
+            "SELECT xid, branch_id, status FROM {UNDO_LOG} WHERE part = 0 AND status <> 'GUARD' LIMIT {limit}"
+        );
+        self.query_connection().await?.0.query(query).await.map_err(|e| self.wrap(e))
+    }
+
+    pub(crate) async fn delete_records(
+        &self,
+        branches: &[(Xid, BranchId)],
+        writability: Writability,
+    ) -> Result<Arc<str>, BackendError> {
+        let (mut conn, primary) = match writability {
+            Writability::JustChecked => self.query_connection().await?,
+            Writability::Unknown => self.write_connection().await?,
+        };
+        for branches in branches.chunks(BRANCHES_PER_DELETE) {
+            let delete = format!("DELETE FROM {UNDO_LOG} WHERE status = 'NORMAL' AND ({})", any_of(branches));
+            conn.query_drop(delete).await.map_err(|e| self.wrap(e))?;
+        }
+        Ok(primary)
+    }
+
+    pub(crate) async fn with_leftovers(
+        &self,
+        cursor: &str,
+        max_rows: usize,
+    ) -> Result<Vec<String>, BackendError> {
+        let (mut conn, _) = self.query_connection().await?;
+        let query = format!(
+            "SELECT DISTINCT xid FROM {UNDO_LOG} WHERE part = 0 AND status <> 'NORMAL' AND xid > ? ORDER BY xid LIMIT {max_rows}"
+        );
+        conn.query(with_values(query, (cursor,))).await.map_err(|e| self.wrap(e))
+    }
+
+    pub(crate) async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
+        // Key order is age order: an xid starts with its begin time.
+        let query = format!(
+            "SELECT COUNT(*), CAST(COALESCE(GREATEST(TIMESTAMPDIFF(SECOND, MIN(created_at), NOW()), 0), 0) AS UNSIGNED) \
+             FROM (SELECT created_at FROM {UNDO_LOG} ORDER BY xid, branch_id, part LIMIT {}) AS oldest",
+            UndoTableStats::MAX_COUNTED
+        );
+        let (mut conn, _) = self.query_connection().await?;
+        let found: Option<(u64, u64)> = conn.query_first(query).await.map_err(|e| self.wrap(e))?;
+        let (rows, age) = found.unwrap_or_default();
+        Ok(UndoTableStats { rows, age: Duration::from_secs(age) })
+    }
+
+    pub(crate) async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
+        let wrap = |e| self.wrap(e);
+        let (mut conn, _) = self.connection().await?;
+        // `innodb_trx` reports times in the server's time zone, in whole seconds.
+        conn.query_drop("SET SESSION time_zone = 'SYSTEM'").await.map_err(wrap)?;
+        let oldest: Option<Option<String>> = conn
+            .query_first(
+                "SELECT CAST(MIN(trx_started) - INTERVAL 1 SECOND AS CHAR) FROM information_schema.innodb_trx",
+            )
+            .await
+            .map_err(wrap)?;
+        let before = oldest.flatten().map_or("NOW() - INTERVAL 1 SECOND".to_owned(), |t| format!("'{t}'"));
+        let xids: Vec<String> = finished.iter().map(|xid| format!("'{xid}'")).collect();
+        let delete = format!(
+            "DELETE FROM {UNDO_LOG} WHERE xid IN ({}) AND (status = 'UNDONE' OR (status = 'GUARD' AND created_at < {before}))",
+            xids.join(", ")
+        );
+        super::server::writable(&mut conn, &self.name).await?;
+        conn.query_drop(delete).await.map_err(wrap)?;
+        conn.query_drop("SET SESSION time_zone = '+00:00'").await.map_err(wrap)
+    }
+}

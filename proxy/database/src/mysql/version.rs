@@ -1,0 +1,81 @@
+//! The schema version of MySQL and MariaDB: how many table definitions the server has loaded.
+//!
+//! DDL evicts a table's definition, and those of its parents on MySQL. The next statement on the table loads it again,
+//! so the count has changed by the time a branch holds the table's metadata lock. It also changes for other tables,
+//! which only costs a comparison of the whole definition.
+//!
+//! MySQL's version query is costly, so branches share it, and skip it while `COM_STATISTICS` shows no newly opened
+//! table.
+
+use super::{MySql, batch::batch, connect::connected};
+use crate::{Entry, catalog::schema_version::Version, pool_limits::CONNECT_TIMEOUT, primary::Server};
+use atone_protocol::dyn_future;
+use atone_sql::mysql::sql::identifier;
+use mysql_async::{Conn, Row, prelude::Queryable};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// After this long the definition is read instead, which reports any error.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// This table needs no privilege, and works with `performance_schema=OFF`.
+const ON_MYSQL: &str = "SELECT VARIABLE_VALUE FROM performance_schema.global_status \
+    WHERE VARIABLE_NAME = 'Opened_table_definitions'";
+
+/// A new foreign key does not evict its parent here, so the foreign keys are part of the version.
+const ON_MARIADB: &str = "SELECT CONCAT_WS(' ', VARIABLE_VALUE, (SELECT SUM(CRC32(CONCAT_WS(' ', ID, FOR_NAME, REF_NAME, TYPE))) \
+    FROM information_schema.INNODB_SYS_FOREIGN)) FROM information_schema.GLOBAL_STATUS \
+    WHERE VARIABLE_NAME = 'OPENED_TABLE_DEFINITIONS'";
+
+pub(super) fn query(mariadb: bool) -> &'static str {
+    if mariadb { ON_MARIADB } else { ON_MYSQL }
+}
+
+/// The version in that query's result.
+pub(super) fn of(rows: Option<Vec<Row>>) -> Option<Version> {
+    Some(Version::of(rows?.pop()?.take_opt::<Vec<u8>, _>(0)?.ok()?))
+}
+
+/// None if the server does not tell.
+pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Option<Version> {
+    // Branches ask often, so the query stays prepared where the server has room for it.
+    let answer: Option<Vec<u8>> = match conn.exec_first(query(mariadb), ()).await {
+        Err(mysql_async::Error::Server(_)) => conn.query_first(query(mariadb)).await.ok()?,
+        answer => answer.ok()?,
+    };
+    answer.map(Version::of)
+}
+
+impl MySql {
+    /// Extends the life of an expired entry, if its table is unchanged.
+    #[dyn_future]
+    pub(super) async fn renew(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
+        let asked = self.catalog.is_renewable(schema, table).then(Instant::now)?;
+        // This loads the definition, and does not queue behind DDL.
+        let statements = [
+            format!("SHOW CREATE TABLE {}.{}", identifier(schema), identifier(table)),
+            query(self.mariadb).into(),
+        ];
+        let read = async {
+            let (mut conn, _) =
+                self.connect(|pools| connected(move || pools.queries.get_conn(), &self.name)).await.ok()?;
+            of(batch(&mut conn, &statements).await.ok()?.pop())
+        };
+        let version = tokio::time::timeout(RENEWAL_TIMEOUT, read).await.ok()?;
+        self.catalog.renew((schema, table), asked, version)
+    }
+
+    /// The version at some time after `since`. None if it cannot be read.
+    #[dyn_future]
+    pub(super) async fn schema_version(&self, since: Instant) -> Option<Version> {
+        let query = async {
+            // The timeout below replaces the usual ping.
+            let (mut conn, _) =
+                self.connect(|pools| connected(move || pools.queries.get_conn(), &self.name)).await.ok()?;
+            read(&mut conn, self.mariadb).await
+        };
+        tokio::time::timeout(CONNECT_TIMEOUT, self.catalog.version.get(since, query)).await.ok()?
+    }
+}

@@ -1,0 +1,241 @@
+//! Names through which a read may write or lock rows: stored functions, packages, views that call them, and
+//! views with a locking clause.
+
+use super::definitions::{Body, Definitions, Listed};
+use atone_sql::mysql::analyze::CodeEffects;
+use atone_sql::mysql::{
+    analyze::{Names, names_in},
+    sql::SqlMode,
+};
+use mysql_async::{Conn, prelude::Queryable};
+use std::collections::BTreeSet;
+
+/// The names, in lower case, from all user schemas.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Writers {
+    functions: BTreeSet<String>,
+    /// The same after their schemas, which keep their case.
+    qualified: BTreeSet<(String, String)>,
+    /// With their schemas.
+    views: Views,
+    locking: Views,
+    /// The names of those functions and views that only compute or read.
+    harmless: BTreeSet<String>,
+    /// A routine looks for others by the `path` that it was created with, as from MariaDB 12.3 on.
+    pub(super) has_paths: bool,
+}
+
+type Views = BTreeSet<(String, String)>;
+
+/// A row of [`ROUTINES`]: the schema, the name, the time of creation, the definition, and whether it has a path.
+type RoutineRow = (String, String, Option<String>, Option<String>, bool);
+
+const ROUTINES: &str = "SELECT ROUTINE_SCHEMA, LOWER(ROUTINE_NAME), CAST(CREATED AS CHAR), IF(ROUTINE_TYPE = 'FUNCTION', ROUTINE_DEFINITION, NULL), \
+    0 /*M!120301 + 1 */ AS has_path FROM information_schema.ROUTINES \
+    WHERE ROUTINE_TYPE <> 'PROCEDURE' AND ROUTINE_SCHEMA NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
+const VIEWS: &str = "SELECT LOWER(TABLE_SCHEMA), LOWER(TABLE_NAME), VIEW_DEFINITION FROM information_schema.VIEWS \
+    WHERE TABLE_SCHEMA NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
+
+impl Writers {
+    /// Like [`Self::mentioned`], without the functions and views that only compute or read.
+    pub fn writing(&self, names: &Names, schema: Option<&str>) -> Option<String> {
+        self.mentioned(names, schema)?;
+        let others =
+            |all: &[String]| all.iter().filter(|name| !self.harmless.contains(*name)).cloned().collect();
+        let rest = Names {
+            called: others(&names.called),
+            qualifiers: names.qualifiers.clone(),
+            all: others(&names.all),
+        };
+        self.mentioned(&rest, schema).map(str::to_owned)
+    }
+
+    /// Like [`Self::writing`], for views and packages only.
+    pub fn writing_indirectly(&self, names: &Names, schema: Option<&str>) -> Option<String> {
+        self.writing(&Names { called: Vec::new(), ..names.clone() }, schema)
+    }
+
+    /// The schema and name of each stored function that these names may call. `schema` is the default, in lower case.
+    pub(super) fn functions_called(&self, names: &Names, schema: &str) -> Vec<(String, String)> {
+        let reaches = |of: String| self.has_paths || of == schema || names.qualifiers.contains(&of);
+        let called = self
+            .qualified
+            .iter()
+            .filter(|(of, name)| names.called.contains(name) && reaches(of.to_lowercase()));
+        called.cloned().collect()
+    }
+
+    /// The first name in a statement that is or calls a stored function; `schema` is the session's default, in lower case.
+    pub fn mentioned<'n>(&self, names: &'n Names, schema: Option<&str>) -> Option<&'n str> {
+        let mut called = names.called.iter().chain(&names.qualifiers);
+        let function = called.find(|n| self.functions.contains(*n));
+        function.map(String::as_str).or_else(|| view_among(&self.views, names, schema))
+    }
+
+    /// The first name that is a view with FOR UPDATE or LOCK IN SHARE MODE.
+    pub fn locking<'n>(&self, names: &'n Names, schema: Option<&str>) -> Option<&'n str> {
+        view_among(&self.locking, names, schema)
+    }
+
+    fn all_views(&self) -> impl Iterator<Item = &(String, String)> {
+        self.views.iter().chain(&self.locking)
+    }
+
+    /// The unknown names: unlisted native functions, tables, columns, keywords, or objects created since the
+    /// last load. If no view calls a function, only calls are considered.
+    pub(crate) fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
+        let called = names.called.iter().filter(|name| !self.functions.contains(*name)).cloned();
+        let read = names.all.iter().filter(|name| self.has_views() && !is_number(name));
+        let read = read.filter_map(|name| {
+            let mut known = self.all_views().filter(|(_, view)| view == name).map(|(of, _)| of).peekable();
+            match (known.peek(), schema) {
+                (None, _) => Some(format!(".{name}")),
+                (Some(_), None) => None,
+                (Some(_), Some(schema)) => {
+                    let reached = known.any(|of| of == schema || names.qualifiers.contains(of));
+                    (!reached).then(|| format!("{schema}.{name}"))
+                }
+            }
+        });
+        called.chain(read).collect()
+    }
+
+    /// Whether the statement may mention such a view, under any default schema.
+    pub fn named(&self, names: &Names) -> bool {
+        self.all_views().any(|(_, view)| names.all.contains(view))
+    }
+
+    /// Whether any view calls a function or locks rows.
+    pub(crate) fn has_views(&self) -> bool {
+        !self.views.is_empty() || !self.locking.is_empty()
+    }
+
+    /// Adds views that use a known writer, transitively.
+    fn add_views(&mut self, views: &[((String, String), Option<Names>)]) {
+        loop {
+            let before = self.all_views().count();
+            for (view, names) in views {
+                // A hidden or unreadable definition may call anything.
+                let calls = names.as_ref().is_none_or(|n| self.mentioned(n, Some(&view.0)).is_some());
+                if calls && !self.functions.is_empty() {
+                    self.views.insert(view.clone());
+                }
+                if names.as_ref().is_some_and(|n| locks(n) || self.locking(n, Some(&view.0)).is_some()) {
+                    self.locking.insert(view.clone());
+                }
+            }
+            if self.all_views().count() == before {
+                return;
+            }
+        }
+    }
+}
+
+fn view_among<'n>(views: &Views, names: &'n Names, schema: Option<&str>) -> Option<&'n str> {
+    if views.is_empty() {
+        return None;
+    }
+    let reaches = |s: &String| schema == Some(s) || names.qualifiers.contains(s);
+    names.all.iter().find(|n| views.iter().any(|(s, v)| v == *n && reaches(s))).map(String::as_str)
+}
+
+/// Whether the names include FOR UPDATE, FOR SHARE or LOCK IN SHARE MODE.
+pub(super) fn locks(names: &Names) -> bool {
+    let mut pairs = names.all.windows(2).map(|pair| (pair[0].as_str(), pair[1].as_str()));
+    pairs.any(|pair| matches!(pair, ("for", "update" | "share") | ("share", "mode")))
+}
+
+/// Loads the names. Reading views can be slow, so it is skipped unless there are functions or `may_lock` is
+/// set.
+pub(super) async fn read(
+    conn: &mut Conn,
+    definitions: &Definitions,
+    may_lock: bool,
+) -> Result<Writers, mysql_async::Error> {
+    let functions: Vec<RoutineRow> = conn.query(ROUTINES).await?;
+    let mut writers = Writers {
+        has_paths: functions.iter().any(|(.., has_path)| *has_path),
+        functions: functions.iter().map(|(_, name, ..)| name.clone()).collect(),
+        qualified: functions.iter().map(|(schema, name, ..)| (schema.clone(), name.clone())).collect(),
+        ..Writers::default()
+    };
+    let without_effects = |body: Body| {
+        let effects = CodeEffects::under(&body.text, body.mode).ok()?;
+        (effects.written.is_empty() && !effects.has_state).then_some(effects.names)
+    };
+    let mut objects = Vec::new();
+    for (schema, name, created, shown, _) in functions {
+        let listed = Listed { kind: "FUNCTION".to_owned(), schema, name: name.clone(), created, shown };
+        objects.push((name, definitions.body(conn, listed).await?.and_then(without_effects)));
+    }
+    if may_lock || !writers.functions.is_empty() {
+        let views: Vec<(String, String, Option<String>)> = conn.query(VIEWS).await?;
+        let read = |text: Option<String>| {
+            text.filter(|t| !t.is_empty()).and_then(|t| names_in(t.as_bytes(), SqlMode::default()))
+        };
+        let views: Vec<_> =
+            views.into_iter().map(|(schema, name, text)| ((schema, name), read(text))).collect();
+        writers.add_views(&views);
+        let used = views
+            .into_iter()
+            .filter(|(view, _)| writers.views.contains(view) || writers.locking.contains(view));
+        objects.extend(used.map(|((_, name), names)| (name, names.filter(|names| !locks(names)))));
+    }
+    writers.harmless = harmless(objects);
+    Ok(writers)
+}
+
+/// The names of the functions and views that have no effects, and use none that has. An object with effects of its own has no names.
+fn harmless(mut objects: Vec<(String, Option<Names>)>) -> BTreeSet<String> {
+    let mut harmful = BTreeSet::new();
+    loop {
+        let is_harmful = |(name, names): &mut (String, Option<Names>)| {
+            harmful.contains(name)
+                || names.as_ref().is_none_or(|names| names.all.iter().any(|used| harmful.contains(used)))
+        };
+        let found = Vec::from_iter(objects.extract_if(.., is_harmful).map(|(name, _)| name));
+        if found.is_empty() {
+            return objects.into_iter().map(|(name, _)| name).collect();
+        }
+        harmful.extend(found);
+    }
+}
+
+/// Numbers are listed among the names, because in some positions the server reads them as names.
+pub(super) fn is_number(name: &str) -> bool {
+    let number = name.starts_with("0x") || name.starts_with("0b") || name.parse::<f64>().is_ok();
+    number && name.starts_with(|c: char| c.is_ascii_digit())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(sql: &str) -> Names {
+        names_in(sql.as_bytes(), SqlMode::default()).unwrap()
+    }
+
+    #[test]
+    fn views_of_views_are_followed() {
+        let mut writers = Writers { functions: ["f".to_owned()].into(), ..Writers::default() };
+        let named = |name: &str| ("shop".to_owned(), name.to_owned());
+        let view = |name: &str, text: &str| (named(name), Some(names(text)));
+        writers.add_views(&[
+            view("c", "select * from `b`"),
+            view("b", "select `shop`.`f`(1) AS x"),
+            view("plain", "select f from t"),
+            (named("hidden"), None),
+        ]);
+        for (sql, found) in [
+            ("SELECT F (1)", Some("f")),
+            ("SELECT `f`.g()", Some("f")),
+            ("SELECT * FROM shop.C", Some("c")),
+            ("SELECT * FROM hidden", Some("hidden")),
+            ("SELECT c FROM other.plain", None),
+            ("SELECT f FROM plain", None),
+        ] {
+            let schema = if sql.contains("other") { None } else { Some("shop") };
+            assert_eq!(writers.mentioned(&names(sql), schema), found, "{sql}");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The tables of the schema `atone`: their rows, and the SQL for them that differs between the dialects.
+
+use atone_protocol::log_position::LogPosition;
+use std::time::Duration;
+
+/// The undo table, in every database.
+pub const UNDO_LOG: &str = "atone.undo_log";
+
+/// The most branches whose undo records one statement deletes.
+pub(crate) const BRANCHES_PER_DELETE: usize = 200;
+
+/// Whether the primary is known to accept writes. MySQL's service account could write to a read-only replica too, so it checks
+/// before it writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Writability {
+    /// The previous step of the same operation has checked it.
+    JustChecked,
+    /// The next write must check it.
+    Unknown,
+}
+
+/// An undo record's status and its parts, each with the expected part count and its bytes.
+pub type Stored = (String, Vec<(u16, Vec<u8>)>);
+
+/// One part of an undo record: xid, branch id, status, part count and bytes.
+pub(crate) type RecordPart = (String, u64, String, u16, Vec<u8>);
+
+/// A statement reads the undo record of another transaction only if that has at most this many parts.
+pub(crate) const MAX_PEEKED_PARTS: u16 = 8;
+
+/// The row of `atone.coordinators` expires after this long without an update. Proxies update it every few seconds.
+pub(crate) const EXPIRY: Duration = Duration::from_secs(10);
+/// A proxy without a leader dates that row this many seconds back. So a newer date shows that another proxy has one.
+pub(crate) const LEADERLESS_LAG_S: u64 = 2;
+
+/// The row of `atone.coordinators`.
+pub(crate) struct Known {
+    /// The cluster that owns the database.
+    pub cluster: String,
+    /// The leader that reported `entry`.
+    pub run: String,
+    /// The log position that it had reached.
+    pub entry: u64,
+    /// A proxy updated the row recently.
+    pub alive: bool,
+    /// Undo records exist, and the requesting cluster is not the owner.
+    pub open: bool,
+}
+
+/// How long the owner must have been silent before this cluster replaces it.
+pub(crate) fn expiry(now: &LogPosition, owner: &str) -> Duration {
+    if now.succeeds(owner) { Duration::ZERO } else { EXPIRY }
+}
+
+/// The SQL that differs between the dialects.
+pub(crate) struct Syntax {
+    /// The server's time in microseconds. All proxies use this one clock.
+    pub now: &'static str,
+    /// What stands before and after a text in hexadecimal.
+    pub hex: (&'static str, &'static str),
+    /// What stands before and after an INSERT that skips an existing key and reports whether it inserted.
+    pub insert: (&'static str, &'static str),
+    /// A DELETE from the barrier table that uses its primary key.
+    pub delete_barriers: &'static str,
+    /// What starts a statement that must use indexes. The planner's statistics lag behind a growing backlog.
+    pub by_index: &'static str,
+    /// The outbox, to be searched by the index with this name.
+    pub outbox_by: fn(&str) -> String,
+    /// What precedes that in a DELETE.
+    pub delete_from: &'static str,
+    /// Repeats a query with `{key}` and `{limit}` for each key and limit.
+    pub for_each_key: fn(&str, &[(String, usize)]) -> String,
+    pub create_outbox: &'static str,
+    pub create_barrier: &'static str,
+    pub create_enlisted: &'static str,
+    /// What follows an INSERT into `atone.enlisted`, so that it updates an existing row.
+    pub renew_enlisted: &'static str,
+    pub create_progress: &'static str,
+    /// What follows an INSERT into `atone.progress`, so that it advances an existing row to `{time}`.
+    pub advance_progress: &'static str,
+}

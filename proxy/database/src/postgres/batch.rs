@@ -1,0 +1,116 @@
+//! Runs several statements in one round trip. They stay prepared on their connection.
+
+use super::{
+    BackendError,
+    pool::{Connection, Param, Session},
+};
+use futures_util::future::join_all;
+use std::borrow::Cow;
+use tokio_postgres::{Error, Row, Statement, types::Type};
+
+/// Begins a transaction for statements by key. A plan outlives the table size for which a scan was best.
+pub(super) const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off";
+
+/// The setting of [`BEGIN`] alone.
+pub(super) const BY_KEY: &str = "SET LOCAL enable_seqscan = off";
+
+/// A statement, or several without parameters and rows.
+pub(super) struct Request<'a> {
+    sql: Cow<'a, str>,
+    params: Vec<Param<'a>>,
+    is_command: bool,
+}
+
+impl<'a> Request<'a> {
+    /// The server infers the parameters of type `UNKNOWN`.
+    pub(crate) fn new(sql: impl Into<Cow<'a, str>>, params: Vec<Param<'a>>) -> Self {
+        Self { sql: sql.into(), is_command: params.is_empty(), params }
+    }
+
+    pub(crate) fn command(sql: impl Into<Cow<'a, str>>) -> Self {
+        Self::new(sql, Vec::new())
+    }
+}
+
+impl Connection {
+    /// The prepared form of a statement. The server infers the types of its parameters.
+    pub(super) async fn statement(&self, sql: &str) -> Result<Statement, Error> {
+        self.statement_for(sql, &[]).await
+    }
+
+    /// Call it after an error, since the type of a parameter may have been dropped.
+    pub(super) fn forget_statements(&self) {
+        self.statements.0.clear();
+    }
+
+    /// Preparing neither plans nor evaluates, so it runs no code.
+    async fn statement_for(&self, sql: &str, params: &[Param<'_>]) -> Result<Statement, Error> {
+        let key = (sql.to_owned(), params.iter().map(|(_, kind)| kind.oid()).collect());
+        if let Some(known) = self.statements.0.get(&key) {
+            return Ok(known);
+        }
+        let types = Vec::from_iter(
+            params.iter().map(|(_, kind)| kind.clone()).take_while(|kind| *kind != Type::UNKNOWN),
+        );
+        let statement = Box::pin(self.prepare_typed(sql, &types)).await?;
+        self.statements.0.insert(key, statement.clone());
+        Ok(statement)
+    }
+}
+
+async fn prepare(client: &Connection, request: &Request<'_>) -> Result<Option<Statement>, Error> {
+    if request.is_command {
+        return Ok(None);
+    }
+    client.statement_for(&request.sql, &request.params).await.map(Some)
+}
+
+async fn execute(
+    client: &Connection,
+    request: &Request<'_>,
+    statement: Option<Statement>,
+) -> Result<Vec<Row>, Error> {
+    match statement {
+        Some(statement) => {
+            client.query(&statement, &Vec::from_iter(request.params.iter().map(|(value, _)| *value))).await
+        }
+        None => client.batch_execute(&request.sql).await.map(|()| Vec::new()),
+    }
+}
+
+async fn run(client: &Connection, requests: &[Request<'_>]) -> Result<Vec<Vec<Row>>, Error> {
+    let mut running = Vec::with_capacity(requests.len());
+    for request in requests {
+        running.push(execute(client, request, prepare(client, request).await?));
+    }
+    // Each is sent when it is first polled, which happens in order.
+    join_all(running).await.into_iter().collect()
+}
+
+impl Session {
+    /// Like [`Self::query`], for a query that stays prepared.
+    pub(crate) async fn recurring_query(
+        &mut self,
+        sql: &str,
+        params: &[Param<'_>],
+    ) -> Result<Vec<Row>, BackendError> {
+        let request = Request { sql: sql.into(), params: params.to_vec(), is_command: false };
+        Ok(self.batch(&[request]).await?.pop().unwrap_or_default())
+    }
+
+    /// The types that the server infers for a statement's parameters. The statement stays prepared, so the server is asked only once.
+    pub(crate) async fn inferred_types(&mut self, sql: &str) -> Result<Vec<Type>, BackendError> {
+        let statement = self.ask().statement(sql).await;
+        Ok(self.finish(statement)?.params().to_vec())
+    }
+
+    /// The rows of each request, or the first error. In a transaction, nothing runs after an error but ROLLBACK.
+    pub(crate) async fn batch(&mut self, requests: &[Request<'_>]) -> Result<Vec<Vec<Row>>, BackendError> {
+        let client = self.ask();
+        let results = Box::pin(run(&client, requests)).await;
+        if results.is_err() {
+            client.forget_statements();
+        }
+        self.finish(results)
+    }
+}

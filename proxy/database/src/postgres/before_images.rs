@@ -1,0 +1,160 @@
+//! Reads the last committed versions of rows. While a local transaction holds their row locks, these are its before images.
+
+use super::{
+    BackendError, Entry, Postgres,
+    as_owner::{FIRST_USER_OID, Query},
+    batch::{BEGIN, Request},
+    owner_function::{Function, ParameterType, call},
+    owners::{assert_owner, qualified},
+    pool::Session,
+    tx,
+};
+use crate::catalog::expressions::Dependence;
+use atone_protocol::dyn_future;
+use atone_sql::table::{Captured, Datum, Table};
+use atone_undo_log::images::postgres::before_images;
+use tokio_postgres::Row;
+
+/// Each number of keys has its own prepared statement.
+const BATCHED_KEYS: usize = 32;
+/// The types of the columns that the query for the images returns.
+const COLUMNS: &[&str] = &["oid", "bytea"];
+/// Ends a read as the table's owner. The rollback takes back all that the owner's code may have done to the session, except for advisory
+/// locks and prepared statements. The query fails if there is a statement that SQL has prepared, which may have replaced one of the proxy's.
+const END_AS_OWNER: &str = "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all(), \
+    1 / (NOT EXISTS (SELECT FROM pg_catalog.pg_prepared_statement() WHERE from_sql))::pg_catalog.int4";
+
+/// A connection that holds an advisory lock until its read has ended.
+pub struct AwaitedReader {
+    session: Session,
+    /// The key of the lock.
+    pub key: i64,
+}
+
+impl Postgres {
+    /// Takes no row locks. Missing rows are omitted.
+    #[dyn_future]
+    pub async fn before_images(
+        &self,
+        entry: &Entry,
+        rows: &[&Captured],
+    ) -> Result<Vec<Captured>, BackendError> {
+        self.read_committed_rows(self.query_connection().await?.0, entry, rows).await
+    }
+
+    #[dyn_future]
+    pub async fn awaited_reader(&self) -> Result<AwaitedReader, BackendError> {
+        let (mut session, key) = (self.query_connection().await?.0, rand::random::<i64>().saturating_abs());
+        let lock = format!(
+            "; SELECT pg_advisory_xact_lock({key}); \
+             SELECT set_config('deadlock_timeout', '50ms', true) WHERE has_parameter_privilege('deadlock_timeout', 'SET')"
+        );
+        session.begin(&lock).await?;
+        Ok(AwaitedReader { session, key })
+    }
+
+    /// Like [`Self::before_images`].
+    #[dyn_future]
+    pub async fn before_images_by(
+        &self,
+        reader: AwaitedReader,
+        entry: &Entry,
+        rows: &[&Captured],
+    ) -> Result<Vec<Captured>, BackendError> {
+        self.read_committed_rows(reader.session, entry, rows).await
+    }
+
+    async fn read_committed_rows(
+        &self,
+        mut session: Session,
+        entry: &Entry,
+        rows: &[&Captured],
+    ) -> Result<Vec<Captured>, BackendError> {
+        let (Ok(table), false) = (&entry.table, rows.is_empty()) else { return Ok(Vec::new()) };
+        let key = |row: &&Captured| table.key_of(&row.row);
+        let wanted: Vec<Vec<Datum>> = rows.iter().map(key).collect();
+        if entry.as_postgres().dependence < Dependence::Code
+            && wanted.len() <= BATCHED_KEYS
+            && !session.in_transaction()
+        {
+            let read = match &entry.as_postgres().runs_as_owner {
+                Some(owner) => self.read_as_owner(&mut session, entry, table, &wanted, owner).await,
+                None if entry.as_postgres().trusted => {
+                    read_as_service(&mut session, entry, table, &wanted).await.map(Some)
+                }
+                None => Ok(None),
+            };
+            match read {
+                Ok(Some(found)) => return self.decode(&mut session, entry, &found).await,
+                Ok(None) => {}
+                // The table or the owner's function has changed.
+                Err(error) if error.refusal().is_some() || session.is_spoiled && error.is_permanent() => {}
+                Err(error) => return Err(error),
+            }
+            if session.is_spoiled {
+                drop(session);
+                session = self.query_connection().await?.0;
+            }
+        }
+        let runner = session.begin_reading(entry, (&table.schema, &table.name), &self.trusted_owners).await?;
+        let mut found = Vec::with_capacity(wanted.len());
+        for keys in wanted.chunks(tx::keys_per_query(table, runner.owner.is_some())) {
+            let (sql, params) = (before_images(table, keys.len()), tx::parameters(entry, keys));
+            let query = Query { sql: &sql, params: &tx::bound(&params), columns: COLUMNS };
+            found.extend(session.read_as(&runner, query).await?);
+        }
+        session.end_reading().await?;
+        self.decode(&mut session, entry, &found).await
+    }
+
+    /// Reads the rows with these keys as the table's owner, in one round trip. `None` if the connection lacks the function for
+    /// that. It has it after the read by single steps, which the caller then makes.
+    async fn read_as_owner(
+        &self,
+        session: &mut Session,
+        entry: &Entry,
+        table: &Table,
+        keys: &[Vec<Datum>],
+        owner: &String,
+    ) -> Result<Option<Vec<Row>>, BackendError> {
+        let (name, values) = (qualified(&table.schema, &table.name), tx::parameters(entry, keys));
+        // The server checks a value of a user's type before the function begins, which may run code.
+        let types =
+            Vec::from_iter(values.iter().map(|(_, kind)| ParameterType { sent_as: kind.oid(), cast: None }));
+        let function = session.owner_functions().name(&Function::new(owner, "", &[], &types, COLUMNS));
+        let Some(function) = function.filter(|_| types.iter().all(|kind| kind.sent_as < FIRST_USER_OID))
+        else {
+            return Ok(None);
+        };
+
+        let sql = before_images(table, keys.len());
+        let params = [tx::text(&sql)].into_iter().chain(tx::bound(&values)).collect();
+        let requests = [
+            Request::command(format!("{BEGIN}; LOCK TABLE {name} IN ACCESS SHARE MODE")),
+            assert_owner(entry, &name, owner, &self.trusted_owners),
+            Request::new(call(&function, values.len()), params),
+            Request::command(END_AS_OWNER),
+        ];
+        let results = session.batch(&requests).await;
+        // An error may have come from the last check, or may hide that check's own.
+        session.is_spoiled |= results.is_err();
+        Ok(Some(results?.swap_remove(2)))
+    }
+}
+
+/// Reads the rows with these keys of a trusted owner's table as the service account, in one round trip.
+async fn read_as_service(
+    session: &mut Session,
+    entry: &Entry,
+    table: &Table,
+    keys: &[Vec<Datum>],
+) -> Result<Vec<Row>, BackendError> {
+    let name = qualified(&table.schema, &table.name);
+    let params = tx::parameters(entry, keys);
+    let requests = [
+        Request::command(format!("{BEGIN}; LOCK TABLE {name} IN ACCESS SHARE MODE")),
+        Request::new(before_images(table, keys.len()), tx::bound(&params)),
+        Request::command("ROLLBACK"),
+    ];
+    Ok(session.batch(&requests).await?.swap_remove(1))
+}

@@ -1,0 +1,135 @@
+//! Table descriptions, cached for a second.
+
+use super::{footprint::CatalogObject, knock_on::KnockOn, neighborhoods::Neighborhoods};
+use crate::{
+    Entry,
+    catalog::{
+        load_turns::LoadTurns,
+        schema_version::Version,
+        table_cache::{CAPACITY, TTL, TableCache},
+        ttl_cache::TtlCache,
+        undo_entries::UndoEntries,
+    },
+};
+use atone_undo_log::images::postgres::IndexValues;
+use quick_cache::sync::Cache;
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+/// How many tables one query renews.
+const IN_USE: usize = 16;
+
+/// The version of a table, and that of its surroundings.
+type Versions = [Option<Version>; 2];
+
+pub(super) struct Catalog {
+    tables: TableCache<u32, (Option<Arc<Entry>>, Versions)>,
+    /// The OID that each schema and name had last.
+    oids: Cache<(String, String), u32>,
+    /// The tables that were last found expired.
+    in_use: Mutex<VecDeque<u32>>,
+    pub turns: LoadTurns,
+    expressions: Cache<u32, IndexValues>,
+    /// Whether any trigger is deferrable.
+    deferrable: Mutex<Option<(Instant, bool)>>,
+    pub neighborhoods: Neighborhoods,
+    pub knock_on: TableCache<u32, KnockOn>,
+    pub for_undo: Arc<UndoEntries<u32>>,
+    pub procedures: TtlCache<Vec<CatalogObject>>,
+}
+
+impl Catalog {
+    pub(crate) fn new() -> Self {
+        let (tables, expressions, deferrable) = (TableCache::new(), Cache::new(CAPACITY), Mutex::default());
+        let (turns, neighborhoods, for_undo) = Default::default();
+        Self {
+            tables,
+            oids: Cache::new(CAPACITY),
+            in_use: Mutex::default(),
+            turns,
+            expressions,
+            deferrable,
+            neighborhoods,
+            knock_on: TableCache::new(),
+            for_undo,
+            procedures: TtlCache::new(TTL),
+        }
+    }
+
+    pub(crate) fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {
+        self.tables.recent(&oid).map(|(entry, _)| entry)
+    }
+
+    pub(crate) fn oid_of(&self, schema: &str, table: &str) -> Option<u32> {
+        self.oids.get(&(schema.to_owned(), table.to_owned()))
+    }
+
+    /// This table, and those that are likely to be needed next.
+    pub(crate) fn in_use_with(&self, oid: u32) -> Vec<u32> {
+        let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
+        in_use.retain(|other| *other != oid && self.renewable(*other).is_some());
+        in_use.truncate(IN_USE - 1);
+        let expiring = |other: &u32| self.renewable(*other).is_some_and(|age| age > TTL / 2);
+        let oids = in_use.iter().copied().filter(expiring).chain([oid]).collect();
+        in_use.push_front(oid);
+        oids
+    }
+
+    /// Only the entry of a table without code or index expressions follows from its versions. Returns the time since its renewal.
+    fn renewable(&self, oid: u32) -> Option<Duration> {
+        let is_plain = |entry: &Arc<Entry>| {
+            entry.as_postgres().self_contained
+                && (entry.as_postgres().trusted
+                    || entry.as_postgres().is_simple
+                    || entry.as_postgres().is_read_as_owner())
+                && entry.restorable().is_ok_and(|table| table.derived.is_empty())
+        };
+        let ((entry, _), age) = self.tables.renewable(&oid)?;
+        entry.as_ref().is_some_and(is_plain).then_some(age)
+    }
+
+    pub(crate) fn renew(&self, oid: u32, asked: Instant, versions: Versions) {
+        if self.renewable(oid).is_some() {
+            self.tables.renew(oid, asked, |(_, known)| *known == versions);
+        }
+    }
+
+    /// The last known index expressions of a table, however old.
+    pub(crate) fn expressions(&self, oid: u32) -> IndexValues {
+        self.expressions.get(&oid).unwrap_or_default()
+    }
+
+    pub(crate) fn remember_expressions(&self, oid: u32, fetched: &IndexValues) {
+        self.expressions.insert(oid, fetched.clone());
+    }
+
+    pub(crate) fn remember(&self, oid: u32, asked: Instant, entry: Option<Arc<Entry>>, versions: Versions) {
+        if let Some(Ok(table)) = entry.as_ref().map(|entry| &entry.table) {
+            self.oids.insert((table.schema.clone(), table.name.clone()), oid);
+        }
+        self.tables.insert(oid, (entry, versions), asked);
+    }
+
+    pub(crate) fn forget(&self) {
+        self.tables.clear();
+        self.procedures.forget();
+        self.neighborhoods.forget();
+        self.knock_on.clear();
+        *self.deferrable() = None;
+    }
+
+    pub(crate) fn recently_deferrable(&self) -> Option<bool> {
+        self.deferrable().filter(|(asked, _)| asked.elapsed() < TTL).map(|(_, some)| some)
+    }
+
+    pub(crate) fn remember_deferrable(&self, asked: Instant, some: bool) {
+        *self.deferrable() = Some((asked, some));
+    }
+
+    fn deferrable(&self) -> MutexGuard<'_, Option<(Instant, bool)>> {
+        self.deferrable.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

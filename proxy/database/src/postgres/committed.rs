@@ -1,0 +1,165 @@
+//! Queries on the last committed rows, while a local transaction is changing them: the children of a cascade, and
+//! whether old rows satisfy their constraints.
+
+use super::{
+    BackendError, Entry, Postgres,
+    as_owner::Query,
+    owners::qualified,
+    partition_tree::TREE,
+    raw_values::{Raw, type_of},
+    tx::{bound, rows_per_query, values},
+};
+use crate::{Parent, Reference};
+use atone_protocol::dyn_future;
+use atone_sql::{
+    postgres::quote,
+    table::{Captured, ColumnKind, Row, Table},
+};
+use atone_undo_log::{
+    images::postgres::{Matching, equals},
+    record::Environment,
+};
+use tokio_postgres::types::Type;
+
+/// The constraints that were added with NOT VALID: name, a condition that holds for a violating row or else fails, and
+/// the column if the constraint is a domain's.
+const UNVALIDATED: &str = "SELECT k.conname::text, format('t.tableoid = %s AND %s', k.conrelid, CASE k.contype \
+        WHEN 'c' THEN 'NOT (' || pg_get_expr(k.conbin, k.conrelid) || ')' ELSE (SELECT format('num_nulls(t.%I) = 1', a.attname) \
+        FROM pg_attribute a WHERE a.attrelid = k.conrelid AND a.attnum = k.conkey[1]) END), NULL \
+    FROM tree JOIN pg_constraint k ON k.conrelid = tree.oid WHERE k.contype IN ('c', 'n') AND NOT k.convalidated \
+        AND to_jsonb(k) ->> 'conenforced' IS DISTINCT FROM 'false' \
+    UNION ALL SELECT k.conname::text, format('pg_column_size(t.%I::%s::%s) < 0', a.attname, \
+        format_type(y.typbasetype, y.typtypmod), format_type(y.oid, -1)), a.attname::text \
+    FROM pg_attribute a JOIN pg_type y ON y.oid = a.atttypid JOIN pg_constraint k ON k.contypid = y.oid \
+    WHERE a.attrelid = $1 AND NOT a.attisdropped AND a.attgenerated = '' AND NOT k.convalidated";
+
+impl Postgres {
+    /// The rows of `child` that reference one of `rows` of `parent`. An index on the foreign key serves the query.
+    #[dyn_future]
+    pub async fn referencing(
+        &self,
+        (parent, rows): (&Entry, &[&Row]),
+        reference: &Reference,
+        child: &Entry,
+    ) -> Result<Vec<Captured>, BackendError> {
+        let (Ok(source), Ok(table), false) = (&parent.table, &child.table, rows.is_empty()) else {
+            return Ok(Vec::new());
+        };
+        let column = |(_, referenced): &(String, String)| source.column(referenced);
+        let columns: Vec<(&str, usize)> =
+            reference.columns.iter().filter_map(|pair| Some((pair.0.as_str(), column(pair)?))).collect();
+        if columns.len() < reference.columns.len() {
+            return Err(self.changed_meanwhile(parent));
+        }
+        let (mut session, runner) = self.reader(child, (&table.schema, &table.name)).await?;
+        let mut found = Vec::new();
+        for rows in rows.chunks(rows_per_query(columns.len())) {
+            let matching = Matching::columns(source, &columns, rows);
+            let (sql, params) =
+                (matching.select("pg_catalog.record_send(t.*)", table), values(parent, &matching));
+            let query = Query { sql: &sql, params: &bound(&params), columns: &["bytea"] };
+            found.extend(session.read_as(&runner, query).await?);
+        }
+        session.end_reading().await?;
+        self.decode(&mut session, child, &found).await
+    }
+
+    /// The name of a NOT VALID constraint that would reject one of these before images. Each comes with its after image.
+    #[dyn_future]
+    pub async fn violated(
+        &self,
+        entry: &Entry,
+        rows: &[(&Row, Option<&Row>)],
+        environment: &Environment,
+    ) -> Result<Option<String>, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(None) };
+        let (mut session, runner) = self.reader(entry, (&table.schema, &table.name)).await?;
+        let runner = runner.within(environment);
+        for constraint in session.query(&format!("{TREE}{UNVALIDATED}"), &[(&layout.oid, Type::OID)]).await? {
+            let read = || Ok((constraint.try_get(0)?, constraint.try_get(1)?, constraint.try_get(2)?));
+            let (name, violates, column): (String, String, Option<&str>) = session.finish(read())?;
+            // A domain is checked only where the undo assigns its column.
+            let column = column.and_then(|column| table.column(column));
+            let assigned = |(before, after): &&(&Row, Option<&Row>)| {
+                column.zip(*after).is_none_or(|(at, after)| before.0[at] != after.0[at])
+            };
+            let rows: Vec<&Row> = rows.iter().filter(assigned).map(|(before, _)| *before).collect();
+            for rows in rows.chunks(rows_per_query(table.columns.len())) {
+                let matching = Matching::rows(table, rows);
+                // In the select list it is evaluated only for these rows.
+                let sql = matching.select(&format!("({violates}) IS TRUE"), table);
+                let params = values(entry, &matching);
+                let query = Query { sql: &sql, params: &bound(&params), columns: &["bool"] };
+                let violated = match session.query_as(&runner, query).await {
+                    Ok(found) => found.iter().any(|row| row.try_get(0).unwrap_or(true)),
+                    Err(error) if error.refusal().is_some() => return Ok(Some(name)),
+                    Err(error) => return Err(error),
+                };
+                if violated {
+                    session.end_reading().await?;
+                    return Ok(Some(name));
+                }
+            }
+        }
+        session.end_reading().await.map(|()| None)
+    }
+
+    /// The indexes of those `rows` whose foreign key `key` references no row.
+    #[dyn_future]
+    pub async fn orphans(
+        &self,
+        entry: &Entry,
+        key: &Parent,
+        rows: &[&Row],
+    ) -> Result<Vec<usize>, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
+            return Ok(Vec::new());
+        };
+        let columns: Option<Vec<usize>> = key.columns.iter().map(|(own, _)| table.column(own)).collect();
+        let (Some(columns), Some(parent)) = (columns, self.entry(key.oid).await?) else {
+            return Ok(Vec::new());
+        };
+        // A foreign key with a NULL references nothing.
+        let mut asked: Vec<usize> = (0..rows.len()).collect();
+        asked.retain(|at| columns.iter().all(|column| rows[*at].0[*column].is_some()));
+        if asked.is_empty() {
+            return Ok(asked);
+        }
+        let (mut session, runner) = self.reader(&parent, (&key.table.0, &key.table.1)).await?;
+        let mut orphans = Vec::new();
+        for asked in asked.chunks(rows_per_query(columns.len())) {
+            let value =
+                |at: usize, column: usize| (Raw(rows[at].0[column].as_deref()), type_of(layout, column));
+            let params: Vec<_> =
+                asked.iter().flat_map(|at| columns.iter().map(|column| value(*at, *column))).collect();
+            let sql = without_parent(table, key, &columns, asked.len());
+            let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
+            let found = session.read_as(&runner, query).await?;
+            let found: Vec<i32> = session.finish(found.iter().map(|row| row.try_get(0)).collect())?;
+            orphans.extend(found.into_iter().filter_map(|at| asked.get(usize::try_from(at).ok()?)));
+        }
+        session.end_reading().await.map(|()| orphans)
+    }
+}
+
+/// The query that returns the numbers of those among `count` foreign key values that have no parent.
+fn without_parent(table: &Table, key: &Parent, columns: &[usize], count: usize) -> String {
+    let kind = |at: usize| match &table.columns[columns[at]].kind {
+        ColumnKind::Postgres(kind) => kind.as_str(),
+        _ => "pg_catalog.bytea",
+    };
+    let row = |row: usize| {
+        let values =
+            (0..columns.len()).map(|at| format!(", ${}::{}", row * columns.len() + at + 1, kind(at)));
+        format!("({row}{})", values.collect::<String>())
+    };
+    let same = |(at, (_, theirs)): (usize, &(String, String))| {
+        format!("p.{} {} v.column{}", quote(theirs), equals(kind(at)), at + 2)
+    };
+    format!(
+        "SELECT v.column1 FROM (VALUES {}) v WHERE NOT EXISTS (SELECT FROM {} p WHERE {})",
+        (0..count).map(row).collect::<Vec<_>>().join(", "),
+        qualified(&key.table.0, &key.table.1),
+        key.columns.iter().enumerate().map(same).collect::<Vec<_>>().join(" AND ")
+    )
+}

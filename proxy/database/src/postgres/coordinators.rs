@@ -1,0 +1,71 @@
+//! Reads and updates `atone.coordinators` on PostgreSQL.
+
+use super::Postgres;
+use crate::{
+    BackendError,
+    own_tables::{EXPIRY, Known, LEADERLESS_LAG_S, UNDO_LOG, expiry},
+};
+use atone_protocol::log_position::LogPosition;
+use tokio_postgres::{Error, Row, types::Type};
+
+impl Postgres {
+    pub(crate) async fn coordinators(&self, asker: &str) -> Result<Option<Known>, BackendError> {
+        let query = format!(
+            "SELECT cluster, run, entry, seen > now() - interval '{} s', CASE WHEN cluster <> $1 \
+             THEN EXISTS (SELECT FROM {UNDO_LOG} WHERE status = 'NORMAL') ELSE false END FROM atone.coordinators",
+            EXPIRY.as_secs()
+        );
+        let (mut session, _) = self.query_connection().await?;
+        let rows = session.query(&query, &[(&asker, Type::TEXT)]).await?;
+        let known = |row: &Row| {
+            let entry = row.try_get::<_, i64>(2)?.try_into().unwrap_or_default();
+            let (cluster, run) = (row.try_get(0)?, row.try_get(1)?);
+            Ok::<_, Error>(Known { cluster, run, entry, alive: row.try_get(3)?, open: row.try_get(4)? })
+        };
+        session.finish(rows.first().map(known).transpose())
+    }
+
+    /// Records the owner, unless the row has changed from `before` or was refreshed meanwhile.
+    pub async fn trust(&self, now: &LogPosition, before: Option<&str>) -> Result<bool, BackendError> {
+        let insert = format!(
+            "INSERT INTO atone.coordinators (one, cluster, run, entry, seen) VALUES (1, $1, $2, $3, now()) \
+             ON CONFLICT (one) DO UPDATE SET cluster = excluded.cluster, run = excluded.run, entry = excluded.entry, \
+             seen = excluded.seen WHERE coordinators.cluster = $4 AND coordinators.seen <= now() - interval '{} s'",
+            expiry(now, before.unwrap_or_default()).as_secs()
+        );
+        let (entry, before) = (entry(now), before.unwrap_or_default());
+        let (mut session, _) = self.query_connection().await?;
+        let params = [
+            (&now.cluster as _, Type::TEXT),
+            (&now.run as _, Type::TEXT),
+            (&entry as _, Type::INT8),
+            (&before as _, Type::TEXT),
+        ];
+        Ok(session.execute(&insert, &params).await? > 0)
+    }
+
+    pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
+        let seen = match self.primary.has_leader() {
+            true => "now()".to_owned(),
+            false => format!("greatest(seen, now() - interval '{LEADERLESS_LAG_S} s')"),
+        };
+        // An old leader's position never overwrites a newer leader's.
+        let update = format!(
+            "UPDATE atone.coordinators SET run = CASE WHEN entry <= $2 THEN $3 ELSE run END, \
+            entry = CASE WHEN entry <= $2 OR run = $3 THEN greatest(entry, $4) ELSE entry END, seen = {seen} WHERE cluster = $1"
+        );
+        let (entry, since) = (entry(now), i64::try_from(now.since).unwrap_or(i64::MAX));
+        let (mut session, _) = self.query_connection().await?;
+        let params = [
+            (&now.cluster as _, Type::TEXT),
+            (&since as _, Type::INT8),
+            (&now.run as _, Type::TEXT),
+            (&entry as _, Type::INT8),
+        ];
+        Ok(session.execute(&update, &params).await? > 0)
+    }
+}
+
+fn entry(log: &LogPosition) -> i64 {
+    i64::try_from(log.entry).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,172 @@
+//! What the catalog says about the tables of a DDL statement.
+
+use super::plain::is_plain_type;
+use super::{BackendError, Postgres};
+use atone_protocol::dyn_future;
+use atone_sql::{alter::Extension, postgres::tokens};
+use std::collections::BTreeSet;
+use tokio_postgres::{Error, Row, types::Type};
+
+/// For each table named `$1` in any schema: whether it has a primary key and no other table stores its rows as values, and the type of its column `$2` unless a key uses that.
+const COLUMN: &str = "SELECT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary) \
+    AND (c.relkind = 'p' OR NOT c.relhassubclass) AND NOT EXISTS (SELECT FROM pg_type y JOIN pg_depend d \
+      ON d.refclassid = 'pg_type'::regclass AND d.refobjid IN (y.oid, y.typarray) AND d.deptype = 'n' \
+      AND d.classid IN ('pg_class'::regclass, 'pg_type'::regclass) WHERE y.oid = c.reltype), \
+    (SELECT format_type(atttypid, atttypmod) FROM pg_attribute a WHERE attrelid = c.oid AND attname = $2::name \
+    AND NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND contype IN ('f', 'x') AND a.attnum = ANY (conkey)) \
+    AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisunique \
+    AND (a.attnum = ANY (indkey) OR indexprs IS NOT NULL))) \
+    FROM pg_class c WHERE relname = $1::name AND relkind IN ('r', 'p') AND relpersistence = 'p'";
+
+/// Returns a row if a table named `$1` may have old rows that a B-tree on the columns `$2` rejects. An entry has at most 2,704 bytes.
+const TOO_WIDE: &str = "SELECT FROM pg_class c, LATERAL (SELECT count(*), sum(CASE WHEN attlen > 0 THEN attlen \
+    WHEN atttypmod < 0 THEN 9999 WHEN atttypid IN ('varchar'::regtype, 'bpchar'::regtype) THEN 4 * atttypmod \
+    WHEN atttypid = 'numeric'::regtype THEN 1000 ELSE 9999 END + 8) FROM unnest($2) name \
+    JOIN pg_attribute ON attrelid = c.oid AND attname::text = name) found (columns, bytes) \
+    WHERE relname = $1::name AND relkind IN ('r', 'p') AND relpersistence = 'p' AND (columns < cardinality($2) OR bytes > 2600)";
+
+/// Returns a row if a table named `$1` has a default partition, whose old rows may belong to a new one.
+const HAS_DEFAULT_PARTITION: &str = "SELECT FROM pg_class c JOIN pg_partitioned_table p ON p.partrelid = c.oid \
+    WHERE c.relname = $1::name AND p.partdefid <> 0";
+
+/// The kind and the send function of each type that a definition may mean by the word `$1`.
+const TYPES_NAMED: &str = "SELECT y.typtype IN ('b', 'e'), coalesce((SELECT prosrc FROM pg_proc WHERE oid = y.typsend), '') \
+    FROM pg_type y WHERE y.typname = $1::name";
+
+/// The catalog's names of the types that SQL spells otherwise.
+const TYPE_KEYWORDS: [(&str, &str); 11] = [
+    ("int", "int4"),
+    ("integer", "int4"),
+    ("smallint", "int2"),
+    ("bigint", "int8"),
+    ("boolean", "bool"),
+    ("decimal", "numeric"),
+    ("real", "float4"),
+    ("float", "float8"),
+    ("double", "float8"),
+    ("character", "varchar"),
+    ("dec", "numeric"),
+];
+
+/// The tables among these relations or under these indexes, with those that store their rows as values. Then the tables that reference those, and the tables that they reference.
+const RELATED: &str = "WITH RECURSIVE named AS (SELECT c.oid, c.reltype FROM unnest($1) r LEFT JOIN pg_index i ON i.indexrelid = r \
+    JOIN pg_class c ON c.oid = coalesce(i.indrelid, r) WHERE c.relpersistence = 'p'), \
+    types (oid) AS (SELECT reltype FROM named UNION SELECT coalesce(c.reltype, d.objid) FROM types y \
+      JOIN pg_depend d ON d.refclassid = 'pg_type'::regclass AND d.refobjid = y.oid \
+      AND d.classid IN ('pg_class'::regclass, 'pg_type'::regclass) \
+      LEFT JOIN pg_class c ON d.classid = 'pg_class'::regclass AND c.oid = d.objid), \
+    t AS (SELECT oid FROM named UNION SELECT c.oid FROM pg_type y JOIN pg_class c ON c.oid = y.typrelid \
+      WHERE y.oid = ANY (ARRAY(TABLE types)) AND c.relkind IN ('r', 'p') AND c.relpersistence = 'p') \
+    SELECT ARRAY(TABLE t), ARRAY(SELECT conrelid FROM pg_constraint WHERE confrelid IN (TABLE t)), \
+    ARRAY(SELECT confrelid FROM pg_constraint WHERE conrelid IN (TABLE t) AND contype = 'f')";
+
+/// The tables that lock keys name so.
+const NAMED: &str = "SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+    WHERE c.relkind IN ('r', 'p') AND n.nspname || '.' || c.relname = ANY ($1)";
+
+/// The transactions that have read or written one of the tables `$1`, or any table if there are none. Those that wait for the
+/// session `$2` are left out.
+const USERS: &str = "SELECT DISTINCT l.virtualtransaction FROM pg_locks l JOIN pg_class c ON c.oid = l.relation \
+    JOIN pg_namespace n ON n.oid = c.relnamespace \
+    WHERE l.granted AND l.mode IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock') AND l.pid <> $2 \
+    AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+    AND c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence = 'p' \
+    AND (cardinality($1) = 0 OR n.nspname || '.' || c.relname = ANY ($1)) AND $2 <> ALL (pg_blocking_pids(l.pid))";
+
+/// Tables and their neighbours by foreign keys, as lock keys name them.
+#[derive(Debug, Default)]
+pub struct Family {
+    pub tables: BTreeSet<String>,
+    pub children: BTreeSet<String>,
+    pub parents: BTreeSet<String>,
+}
+
+impl Postgres {
+    /// Whether the tables with this name keep their lock keys and values, and take every old row back, if they are extended so.
+    #[dyn_future]
+    pub async fn may_extend(&self, table: &str, extension: &Extension) -> Result<bool, BackendError> {
+        let (mut session, _) = self.query_connection().await?;
+        let Extension { changes_columns, redefined, added_types, indexed, index_method, adds_partition } =
+            extension;
+        if *adds_partition {
+            return Ok(session.query(HAS_DEFAULT_PARTITION, &[(&table, Type::TEXT)]).await?.is_empty());
+        } else if !changes_columns {
+            // A hash index stores only a hash of the value.
+            return Ok(match index_method.as_deref() {
+                Some("hash") => true,
+                None | Some("btree") => session
+                    .query(TOO_WIDE, &[(&table, Type::TEXT), (indexed, Type::TEXT_ARRAY)])
+                    .await?
+                    .is_empty(),
+                Some(_) => false,
+            });
+        }
+        for word in added_types {
+            let name = TYPE_KEYWORDS
+                .iter()
+                .find(|(keyword, _)| keyword == word)
+                .map_or(word.as_str(), |(_, name)| name);
+            let types = session.query(TYPES_NAMED, &[(&name, Type::TEXT)]).await?;
+            let is_plain = |row: &Row| Ok::<_, Error>(row.try_get(0)? && is_plain_type(row.try_get(1)?));
+            let plain: Vec<bool> = session.finish(types.iter().map(is_plain).collect())?;
+            if plain.is_empty() || plain.contains(&false) {
+                return Ok(false);
+            }
+        }
+        for new in redefined.iter().map(Some).chain([None]) {
+            let column = new.map_or("", |new| &new.column);
+            for row in session.query(COLUMN, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await? {
+                let has_key: bool = session.finish(row.try_get(0))?;
+                let old = session.finish(row.try_get::<_, Option<&str>>(1))?.unwrap_or_default().as_bytes();
+                if !has_key
+                    || new.is_some_and(|new| !tokens(old, true).is_ok_and(|all| new.widens(old, &all, true)))
+                {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// The ids of the open transactions that use these tables, or any if there are none, and could end before that of `session`.
+    #[dyn_future]
+    pub async fn transactions_using(
+        &self,
+        tables: &[&str],
+        session: u64,
+    ) -> Result<BTreeSet<String>, BackendError> {
+        let ((mut connection, _), session) =
+            (self.query_connection().await?, i32::try_from(session).unwrap_or_default());
+        let rows = connection.query(USERS, &[(&tables, Type::TEXT_ARRAY), (&session, Type::INT4)]).await?;
+        connection.finish(rows.iter().map(|row| row.try_get(0)).collect())
+    }
+
+    /// These tables, as lock keys name them, with their neighbours.
+    #[dyn_future]
+    pub async fn family_named(&self, tables: &BTreeSet<String>) -> Result<Family, BackendError> {
+        let oids: Vec<u32> = {
+            let ((mut session, _), tables) = (self.query_connection().await?, Vec::from_iter(tables));
+            let rows = session.query(NAMED, &[(&tables, Type::TEXT_ARRAY)]).await?;
+            session.finish(rows.iter().map(|row| row.try_get(0)).collect())?
+        };
+        self.family_of(&oids).await
+    }
+
+    /// The tables of these relations, with their neighbours.
+    #[dyn_future]
+    pub async fn family_of(&self, relations: &[u32]) -> Result<Family, BackendError> {
+        let [tables, children, parents]: [Vec<u32>; 3] = {
+            let (mut session, _) = self.query_connection().await?;
+            let rows = session.query(RELATED, &[(&relations, Type::OID_ARRAY)]).await?;
+            let all = |row: &Row| Ok::<_, Error>([row.try_get(0)?, row.try_get(1)?, row.try_get(2)?]);
+            session.finish(rows.first().map(all).transpose())?.unwrap_or_default()
+        };
+        let names =
+            async |oids: &[u32]| Ok::<_, BackendError>(self.locked_as(oids).await?.into_iter().collect());
+        Ok(Family {
+            tables: names(&tables).await?,
+            children: names(&children).await?,
+            parents: names(&parents).await?,
+        })
+    }
+}

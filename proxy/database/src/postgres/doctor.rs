@@ -1,0 +1,133 @@
+//! The checks of `doctor` and `check` for PostgreSQL.
+
+use super::{
+    BackendError, Connector, IdentityQuery, PoolLimits, Pools, Postgres, Publications, owners, requirements,
+    schema, surroundings,
+};
+use crate::{Entry, Grant, finding::Finding};
+use atone_proxy_config::Account;
+
+const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
+    pg_catalog.current_setting('fsync')::bool AND (SELECT reset_val <> 'off' FROM pg_catalog.pg_settings \
+        WHERE name = 'synchronous_commit'), \
+    pg_catalog.current_setting('ssl')::bool";
+
+/// Whether the database's owner can read the proxy's tables.
+const OWNER_READS: &str = "SELECT pg_has_role(datdba, current_user, 'USAGE') OR pg_has_role(datdba, 'pg_read_all_data', 'USAGE') \
+    FROM pg_database WHERE datname = current_database()";
+
+/// The tables of applications. Those that belong to an extension are left out.
+pub(super) const TABLES: &str = "SELECT c.oid, \
+    coalesce((SELECT sum(pg_relation_size(relid))::int8 FROM pg_partition_tree(c.oid)), pg_relation_size(c.oid)) \
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+    WHERE c.relkind IN ('r', 'p', 'f') AND c.relpersistence <> 't' AND NOT c.relispartition AND c.oid >= 16384 \
+    AND n.nspname <> 'atone' AND NOT EXISTS (SELECT FROM pg_depend d \
+        WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')";
+
+/// The number of physical standbys, and whether a commit waits for one.
+const STANDBYS: &str = "SELECT count(*), current_setting('synchronous_standby_names') <> '' \
+    AND current_setting('synchronous_commit') NOT IN ('off', 'local') FROM pg_stat_replication r \
+    WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = r.pid AND slot_type = 'logical')";
+
+impl Postgres {
+    /// Describes every table, without serving the database.
+    pub async fn all_tables(name: &str, account: &Account) -> Result<Vec<Entry>, BackendError> {
+        let database = |error| BackendError::database(name, error);
+        let connector = Connector::new(name, account);
+        let client = connector.connect().await?;
+        let identity_query = IdentityQuery::choose(&client).await.map_err(database)?;
+        let identity = identity_query.identify(&client).await.map_err(database)?;
+        let pools =
+            Pools::new(name, &connector, PoolLimits::new(account, None), (identity_query, &identity.name));
+        let (mut session, mut entries) = (pools.queries.get().await?, Vec::new());
+        for table in session.query(TABLES, &[]).await? {
+            if let Some(mut entry) = session.describe(table.try_get(0).map_err(database)?).await? {
+                entry.limit_to(&account.schemas);
+                session.check_owner(&mut entry, &account.trusted_owners).await?;
+                session.check_code(&mut entry, &account.trusted_owners).await?;
+                entry.as_postgres_mut().bytes =
+                    table.try_get::<_, Option<i64>>(1).map_err(database)?.map(i64::cast_unsigned);
+                entries.push(entry);
+            }
+        }
+        Ok(entries)
+    }
+
+    pub async fn all_databases(name: &str, account: &Account) -> Result<Vec<String>, BackendError> {
+        let database = |error| BackendError::database(name, error);
+        let client = Connector::new(name, account).connect().await?;
+        let rows = client.query_typed(super::DATABASES, &[]).await.map_err(database)?;
+        rows.iter().map(|row| row.try_get(0).map_err(database)).collect()
+    }
+
+    pub async fn missing_grants(name: &str, account: &Account) -> Result<Vec<Grant>, BackendError> {
+        let client = Connector::new(name, account).connect().await?;
+        requirements::missing_grants(&client, account)
+            .await
+            .map_err(|error| BackendError::database(name, error))
+    }
+
+    pub async fn diagnose_server(name: &str, account: &Account) -> Result<Vec<Finding>, BackendError> {
+        let database = |error| BackendError::database(name, error);
+        let connector = Connector::new(name, account);
+        let client = connector.connect().await?;
+        // Behind a pooler, the other checks would run without their session settings.
+        surroundings::check_pooler(&client, &connector, name).await?;
+        let row = client.query_typed_one(ABOUT, &[]).await.map_err(database)?;
+        let version: String = row.try_get(0).map_err(database)?;
+        let (flushed, tls): (bool, bool) =
+            (row.try_get(1).map_err(database)?, row.try_get(2).map_err(database)?);
+        let is = format!("connected as '{}', version {version}", account.user);
+        let mut found = vec![
+            Finding::of(name, Ok(()), &is),
+            Finding::of(
+                name,
+                requirements::check(&client, name).await,
+                "the server and the service account meet the requirements",
+            ),
+            Finding::of(
+                name,
+                schema::verify(&client, name).await,
+                "the schema atone is valid, or can be created at startup",
+            ),
+            Finding::unless(
+                name,
+                flushed,
+                "commits are durable",
+                "fsync or synchronous_commit is off: a crash can lose commits (with fsync off, \
+                     including those of global transactions)",
+            ),
+            Finding::unless(
+                name,
+                tls,
+                "it offers TLS, which sessions use",
+                "it offers no TLS: session traffic to it is not encrypted",
+            ),
+        ];
+        if let Ok(row) = client.query_typed_one(STANDBYS, &[]).await {
+            let (standbys, is_synchronous): (i64, bool) =
+                (row.try_get(0).map_err(database)?, row.try_get(1).map_err(database)?);
+            found.extend(Finding::of_standbys(name, standbys.unsigned_abs(), is_synchronous));
+        }
+        found.push(IdentityQuery::choose(&client).await.map_err(database)?.finding(name));
+        found.push(match Publications::read(&client, name).await {
+            Ok(publications) => publications.finding(name, account.allow_publication),
+            Err(error) => Finding::Fail(error.to_string()),
+        });
+        let dumps = client
+            .query_typed_one(OWNER_READS, &[])
+            .await
+            .and_then(|row| row.try_get(0))
+            .map_err(database)?;
+        found.push(Finding::unless(name, dumps, "its owner can dump all of it", "its owner cannot read the row images in the schema atone, and so must run pg_dump with --exclude-schema=atone"));
+        let allowed = requirements::connection_limit(&client).await.map_err(database)?;
+        found.extend(PoolLimits::diagnose_connection_limit(name, account, allowed));
+        found.extend(owners::diagnose_owners(&client, name, account).await.map_err(database)?);
+        let missing = requirements::missing_grants(&client, account).await.map_err(database)?;
+        found.extend(missing.iter().filter_map(|grant| grant.note(name)));
+        if account.mode.may_prepare() {
+            found.extend(super::xa::diagnose_xa(&client, name, &account.user).await?);
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,138 @@
+//! Has the server evaluate a table's own expressions for old rows, with the role and the settings that their undo would have.
+
+use super::{
+    BackendError, Entry, Postgres,
+    as_owner::Query,
+    owners::qualified,
+    partition_tree::TREE,
+    pool::Session,
+    runner::{CODE_REMEDY, Runner},
+    tx::{bound, image_values, images, rows_per_query, values},
+};
+use atone_protocol::dyn_future;
+use atone_proxy_config::TrustedOwners;
+use atone_sql::table::{Row, Table};
+use atone_undo_log::{
+    images::postgres::{Layout, Matching},
+    record::Environment,
+};
+use tokio_postgres::types::Type;
+
+/// For each CHECK, index and stored generated column: what it is, a condition that holds or fails if it would not restore a row,
+/// and whether that needs the stored row. An image has neither generated columns nor a partition.
+const CONDITIONS: &str = "SELECT e.name, CASE WHEN tree.oid = $1 THEN e.fails \
+        ELSE format('CASE WHEN tableoid = %s THEN %s END', tree.oid, e.fails) END, tree.oid <> $1 OR e.needs_row \
+    FROM tree CROSS JOIN LATERAL ( \
+        SELECT 'constraint ' || conname, format('(%s) IS FALSE', pg_get_expr(conbin, conrelid)), EXISTS (SELECT FROM pg_attribute \
+            WHERE attrelid = conrelid AND attnum = ANY (conkey) AND (attgenerated <> '' OR attnum < 0)) \
+        FROM pg_constraint k WHERE conrelid = tree.oid AND contype = 'c' AND (tree.oid = $1 OR coninhcount = 0) \
+            AND to_jsonb(k) ->> 'conenforced' IS DISTINCT FROM 'false' \
+        UNION ALL SELECT 'index ' || indexrelid::regclass, format('CASE WHEN %s THEN num_nulls(%s) < 0 END', \
+            coalesce(pg_get_expr(indpred, indrelid), 'true'), coalesce(pg_get_expr(indexprs, indrelid), '0')), false \
+        FROM pg_index WHERE indrelid = tree.oid AND indisready AND (indexprs IS NOT NULL OR indpred IS NOT NULL) \
+            AND (tree.oid = $1 OR NOT EXISTS (SELECT FROM pg_inherits WHERE inhrelid = indexrelid)) \
+        UNION ALL SELECT 'generated column ' || attname, format(g.form, pg_get_expr(adbin, adrelid), \
+            format_type(atttypid, atttypmod), attname), g.needs_row \
+        FROM pg_attribute JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum, (VALUES ('num_nulls((%s)::%s) < 0', false), \
+            ('record_send(ROW((%s)::%s)) <> record_send(ROW(%I))', true)) g (form, needs_row) \
+        WHERE attrelid = $1 AND tree.oid = $1 AND attgenerated = 's') e (name, fails, needs_row)";
+
+const ROW_REMEDY: &str =
+    "Correct or delete the row outside a global transaction, or write it in the time zone of its author";
+
+impl Postgres {
+    /// Why the undo could not restore one of these before images in this environment, if it could not.
+    #[dyn_future]
+    pub async fn unrestorable(
+        &self,
+        entry: &Entry,
+        rows: &[&Row],
+        environment: &Environment,
+    ) -> Result<Option<String>, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(None) };
+        let (mut session, runner) = self.reader(entry, (&table.schema, &table.name)).await?;
+        let runner = runner.within(environment);
+        let why = match session.failing_expression(&runner, entry, table, layout, rows).await {
+            Ok(name) => name.map(|name| format!("its {name} no longer holds for an old row, so the undo could not restore it. {ROW_REMEDY}")),
+            Err(error) if error.is_permanent() => {
+                let cause = error.refusal().unwrap_or_else(|| error.to_string());
+                let remedy = if error.is_check_violation() { ROW_REMEDY } else { CODE_REMEDY };
+                Some(format!("its expressions would fail in the undo: {cause}. {remedy}"))
+            }
+            Err(error) => return Err(error),
+        };
+        session.end_reading().await.map(|()| why)
+    }
+}
+
+impl Session {
+    /// Names the first expression that would reject or change one of these rows.
+    async fn failing_expression(
+        &mut self,
+        runner: &Runner,
+        entry: &Entry,
+        table: &Table,
+        layout: &Layout,
+        rows: &[&Row],
+    ) -> Result<Option<String>, BackendError> {
+        // Even the undo of an INSERT plans a query. For a table with a key, the read of the before images has shown that to work.
+        if table.is_keyless() {
+            self.query_as(runner, Query { sql: &only_planned(table), params: &[], columns: &[] }).await?;
+        }
+        let found = self.recurring_query(&format!("{TREE}{CONDITIONS}"), &[(&layout.oid, Type::OID)]).await?;
+        let conditions: Vec<(String, String, bool)> = self.finish(
+            found.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?))).collect(),
+        )?;
+        let first_failing = |of_stored_row: bool| {
+            let own =
+                conditions.iter().enumerate().filter(|(_, (_, _, needs_row))| *needs_row == of_stored_row);
+            let cases = String::from_iter(own.map(|(at, (_, fails, _))| format!(" WHEN {fails} THEN {at}")));
+            format!("CASE WHEN false THEN 0{cases} END")
+        };
+
+        for rows in rows.chunks(rows_per_query(table.columns.len())) {
+            // The server checks the domains when it receives the images.
+            let params = image_values(layout, rows);
+            let mut queries = vec![(
+                format!("SELECT {} FROM {}", first_failing(false), images(table, layout, rows.len())),
+                params,
+            )];
+            if conditions.iter().any(|(_, _, needs_row)| *needs_row) {
+                let stored = Matching::rows(table, rows);
+                queries.push((stored.select(&first_failing(true), table), values(entry, &stored)));
+            }
+            for (sql, params) in queries {
+                for row in self
+                    .query_as(runner, Query { sql: &sql, params: &bound(&params), columns: &["int4"] })
+                    .await?
+                {
+                    if let Some(at) = self.finish(row.try_get::<_, Option<i32>>(0))? {
+                        return Ok(Some(conditions[at as usize].0.clone()));
+                    }
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// For `atone check`: marks a table as one that cannot be captured if the server cannot even plan a query of it.
+    pub(super) async fn check_code(
+        &mut self,
+        entry: &mut Entry,
+        trusted: &TrustedOwners,
+    ) -> Result<(), BackendError> {
+        let (Ok(table), true) = (&entry.table, entry.depends_on_session()) else { return Ok(()) };
+        let runner = self.begin_reading(entry, (&table.schema, &table.name), trusted).await?;
+        let sql = only_planned(table);
+        match self.read_as(&runner, Query { sql: &sql, params: &[], columns: &[] }).await {
+            Err(BackendError::OwnerCode(_, why)) => entry.table = Err(why),
+            planned => drop(planned?),
+        }
+        self.end_reading().await
+    }
+}
+
+/// A query without rows. To plan it, the server looks up the functions of the table's indexes.
+fn only_planned(table: &Table) -> String {
+    format!("SELECT FROM {} LIMIT 0", qualified(&table.schema, &table.name))
+}

@@ -1,0 +1,63 @@
+//! Case folding of citext keys. Only the server knows its own rules, so it is queried. Results are cached for
+//! the life of the connection pools.
+
+use super::{BackendError, Entry, Postgres, pool::Session};
+use atone_undo_log::images::postgres::{FOLD, Folds};
+use std::collections::BTreeSet;
+use tokio_postgres::types::Type;
+
+impl Session {
+    /// The folded values needed to decode these rows.
+    pub(crate) async fn folds(&mut self, entry: &Entry, records: &[&[u8]]) -> Result<Folds, BackendError> {
+        let mut folds = Folds::default();
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(folds) };
+        let mut values: BTreeSet<&[u8]> = BTreeSet::new();
+        values.extend(records.iter().flat_map(|record| layout.to_fold(table, record)));
+        if values.is_empty() {
+            return Ok(folds);
+        }
+        let fold_cache = self.fold_cache();
+        fold_cache.take(&mut values, &mut folds);
+        // Invalid UTF-8 fails to decode later anyway.
+        let texts: Vec<&str> = values.into_iter().filter_map(|v| std::str::from_utf8(v).ok()).collect();
+        if texts.is_empty() {
+            return Ok(folds);
+        }
+        let rows = self.query(FOLD, &[(&texts, Type::TEXT_ARRAY)]).await?;
+        for (text, row) in texts.iter().zip(rows) {
+            let folded: &str = self.finish(row.try_get(0))?;
+            fold_cache.remember(text.as_bytes(), folded.as_bytes());
+            folds.insert(text.as_bytes().to_vec(), folded.as_bytes().to_vec());
+        }
+        Ok(folds)
+    }
+}
+
+impl Postgres {
+    /// The folded values needed to decode these rows. Runs no query if they are cached or not needed.
+    pub async fn folds(&self, entry: &Entry, records: &[&[u8]]) -> Result<Folds, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
+            return Ok(Folds::default());
+        };
+        if records.iter().all(|record| layout.to_fold(table, record).is_empty()) {
+            return Ok(Folds::default());
+        }
+        let (mut session, _) = self.query_connection().await?;
+        session.folds(entry, records).await
+    }
+
+    /// Like [`Self::folds`], plus the rows' unique index values. The rows must be complete.
+    pub async fn folds_and_index_values(
+        &self,
+        entry: &Entry,
+        records: &[&[u8]],
+    ) -> Result<Folds, BackendError> {
+        if entry.as_postgres().index_values.is_empty() {
+            return self.folds(entry, records).await;
+        }
+        let (mut session, _) = self.query_connection().await?;
+        let mut folds = session.folds(entry, records).await?;
+        session.load_index_values(entry, &self.trusted_owners, records, &mut folds).await?;
+        Ok(folds)
+    }
+}

@@ -1,0 +1,49 @@
+//! Cache of the values of expression and partial unique indexes, shared by the connection pools of one server.
+
+use atone_undo_log::images::postgres::IndexValues;
+use quick_cache::sync::Cache;
+use std::sync::Arc;
+
+/// Maximum cached results per table, and the maximum size of their inputs.
+const CAPACITY: usize = 1000;
+const LONGEST: usize = 256;
+/// Maximum number of cached tables.
+const TABLES: usize = 1000;
+
+/// The column values that the expressions use.
+pub(super) type Inputs = Vec<(u32, Option<Vec<u8>>)>;
+
+/// Cached results, by table OID.
+#[derive(Clone)]
+pub(super) struct IndexValueCache(Arc<Cache<u32, Arc<TableCache>>>);
+
+impl Default for IndexValueCache {
+    fn default() -> Self {
+        Self(Arc::new(Cache::new(TABLES)))
+    }
+}
+
+struct TableCache {
+    asked: IndexValues,
+    answers: Cache<Inputs, Vec<u8>>,
+}
+
+impl IndexValueCache {
+    /// Sets the table's expressions, and clears its results if they have changed.
+    pub(crate) fn start(&self, oid: u32, asked: &IndexValues) {
+        if self.0.get(&oid).is_none_or(|known| known.asked != *asked) {
+            self.0.insert(oid, Arc::new(TableCache { asked: asked.clone(), answers: Cache::new(CAPACITY) }));
+        }
+    }
+
+    pub(crate) fn get(&self, oid: u32, inputs: &Inputs) -> Option<Vec<u8>> {
+        self.0.get(&oid)?.answers.get(inputs)
+    }
+
+    pub(crate) fn remember(&self, oid: u32, asked: &IndexValues, inputs: Inputs, answer: &[u8]) {
+        let length: usize = inputs.iter().map(|(_, value)| value.as_ref().map_or(0, Vec::len)).sum();
+        if let Some(table) = self.0.get(&oid).filter(|table| table.asked == *asked && length <= LONGEST) {
+            table.answers.insert(inputs, answer.to_vec());
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Computes the values of expression and partial unique indexes for complete rows. The server evaluates them
+//! from the row's values, without reading the table.
+//!
+//! If the service account cannot evaluate an index, it could not restore the row either. So such a write is refused in
+//! a global transaction.
+
+use super::{
+    BackendError, Entry, Postgres,
+    as_owner::{FIRST_USER_OID, PARAMS_AS_OWNER, Query},
+    index_value_cache::Inputs,
+    keys::EXPRESSIONS,
+    owners::{Access, RunAs, qualified},
+    partition_tree::TREE,
+    pool::Session,
+    raw_values::{Raw, type_numbered},
+    runner::Runner,
+};
+use atone_protocol::dyn_future;
+use atone_proxy_config::TrustedOwners;
+use atone_sql::table::Table;
+use atone_undo_log::images::postgres::{Folds, IndexNames, IndexValues, Layout, index_value, is_index_value};
+use std::collections::BTreeMap;
+use tokio_postgres::types::Type;
+
+const ROWS_PER_QUERY: usize = 200;
+
+/// A row of [`EXPRESSIONS`].
+type Expression = (String, Option<i32>, Option<String>, bool, Option<String>);
+
+type Value<'r> = (u32, Option<&'r [u8]>);
+
+impl Postgres {
+    /// The expressions to evaluate for a table's rows. Falls back to the last known ones if the server
+    /// returns an error.
+    pub(super) async fn index_values(
+        &self,
+        session: &mut Session,
+        entry: &Entry,
+    ) -> Result<IndexValues, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
+            return Ok(IndexValues::default());
+        };
+        if wanted(table).is_empty() {
+            return Ok(IndexValues::default());
+        }
+        match session.expressions(table, layout).await {
+            Err(error) if error.is_server_error() => {
+                tracing::debug!(table = %entry.name, %error, "cannot read the expressions of the table's unique indexes");
+                Ok(self.catalog.expressions(layout.oid).moved(&names(table, layout)))
+            }
+            fetched => {
+                let fetched = fetched?;
+                self.catalog.remember_expressions(layout.oid, &fetched);
+                Ok(fetched)
+            }
+        }
+    }
+}
+
+/// The names of the index values that the table's lock keys use.
+fn wanted(table: &Table) -> Vec<&str> {
+    table.derived.iter().flat_map(|index| index.names()).filter(|name| is_index_value(name)).collect()
+}
+
+/// The column names in row order.
+fn names(table: &Table, layout: &Layout) -> Vec<String> {
+    let name = |(column, generated): (Option<usize>, &Option<String>)| match column {
+        Some(column) => table.columns[column].name.clone(),
+        None => generated.clone().unwrap_or_default(),
+    };
+    layout.fields.iter().map(|field| name((field.column, &field.generated))).collect()
+}
+
+impl Session {
+    async fn expressions(&mut self, table: &Table, layout: &Layout) -> Result<IndexValues, BackendError> {
+        let wanted = wanted(table);
+        let rows = self.query(&format!("{TREE}{EXPRESSIONS}"), &[(&layout.oid, Type::OID)]).await?;
+        let read = |row: &tokio_postgres::Row| {
+            Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?, row.try_get(3)?, row.try_get(4)?))
+        };
+        let fetched: Vec<Expression> = self.finish(rows.iter().map(read).collect())?;
+        let found = |name: &String, at: Option<i32>| {
+            fetched
+                .iter()
+                .find(|fetched| fetched.0 == *name && fetched.1 == at)
+                .and_then(|fetched| fetched.2.clone())
+        };
+        let columns = names(table, layout).into_iter().map(|name| {
+            let collation = found(&name, Some(-1));
+            (name, collation)
+        });
+        let columns: Vec<_> = columns.collect();
+        let asked = fetched.iter().filter(|fetched| fetched.1 != Some(-1)).filter_map(
+            |(index, at, text, _, partition)| {
+                let name = index_value(index, at.and_then(|at| usize::try_from(at).ok()));
+                let text = text.as_ref().filter(|_| wanted.contains(&name.as_str()))?;
+                // A partial index's expressions may fail for rows outside the index.
+                let sql = match (at, found(index, None)) {
+                    (None, _) => format!("CASE WHEN {text} THEN true END"),
+                    (Some(_), Some(condition)) => format!("CASE WHEN {condition} THEN {text} END"),
+                    (Some(_), None) => text.clone(),
+                };
+                Some((
+                    name,
+                    partition.iter().fold(sql, |sql, within| format!("CASE WHEN {within} THEN {sql} END")),
+                ))
+            },
+        );
+        let indexed = fetched
+            .iter()
+            .filter(|fetched| fetched.1 != Some(-1) && fetched.4.is_none())
+            .filter_map(|(index, at, text, ..)| {
+                Some((index_value(index, at.and_then(|at| usize::try_from(at).ok())), text.clone()?))
+            });
+        let values = IndexValues::new(&table.schema, &columns, asked).with_indexed(indexed);
+        Ok(if fetched.iter().any(|fetched| fetched.3) { values.apart_from_writes() } else { values })
+    }
+
+    /// Adds the unique index values of these rows to `folds`.
+    #[dyn_future]
+    pub(crate) async fn load_index_values(
+        &mut self,
+        entry: &Entry,
+        trusted: &TrustedOwners,
+        records: &[&[u8]],
+        folds: &mut Folds,
+    ) -> Result<(), BackendError> {
+        let (asked, Some(layout)) = (&entry.as_postgres().index_values, &entry.as_postgres().layout) else {
+            return Ok(());
+        };
+        if asked.is_empty() {
+            return Ok(());
+        }
+        let answers = self.answers();
+        answers.start(layout.oid, asked);
+        let mut open: BTreeMap<_, Vec<&[u8]>> = BTreeMap::new();
+        for record in records {
+            // A row of another table fails to decode later anyway.
+            let Some(inputs) = asked.inputs(record) else { continue };
+            open.entry(inputs).or_default().push(record);
+        }
+        let names: IndexNames = asked.names().map(str::to_owned).collect();
+        let owned = |inputs: &[Value<'_>]| -> Inputs {
+            inputs.iter().map(|(kind, value)| (*kind, value.map(<[u8]>::to_vec))).collect()
+        };
+        open.retain(|inputs, rows| match answers.get(layout.oid, &owned(inputs)) {
+            Some(held) => {
+                rows.iter().for_each(|row| folds.insert_row(row, &names, held.clone()));
+                false
+            }
+            None => true,
+        });
+        let open: Vec<_> = open.into_iter().collect();
+        let Some((first, _)) = open.first() else { return Ok(()) };
+        let built_in = asked.is_built_in() && first.iter().all(|(kind, _)| *kind < FIRST_USER_OID);
+        let runner = if built_in || entry.as_postgres().needs_no_runner() {
+            Runner::default()
+        } else {
+            self.evaluator(entry, trusted).await?
+        };
+        for rows in open.chunks(ROWS_PER_QUERY.min(PARAMS_AS_OWNER / first.len().max(1))) {
+            let inputs: Vec<_> = rows.iter().map(|(inputs, _)| inputs.as_slice()).collect();
+            let fetched =
+                self.compute(&runner, asked, &inputs).await.map_err(|error| match error.is_permanent() {
+                    true => BackendError::Uncomputed(entry.name.clone(), error.to_string()),
+                    false => error,
+                })?;
+            for ((inputs, rows), held) in rows.iter().zip(fetched) {
+                answers.remember(layout.oid, asked, owned(inputs), &held);
+                rows.iter().for_each(|row| folds.insert_row(row, &names, held.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Who evaluates expressions with user-defined names or types.
+    async fn evaluator(&mut self, entry: &Entry, trusted: &TrustedOwners) -> Result<Runner, BackendError> {
+        let (Ok(table), Some(_)) = (&entry.table, &entry.as_postgres().layout) else {
+            return Ok(Runner::default());
+        };
+        let uncomputed = |why: String| BackendError::Uncomputed(entry.name.clone(), why);
+        let name = qualified(&table.schema, &table.name);
+        let (run_as, dependence) = self.run_as_after("", &name, Access::Read, trusted).await?;
+        match run_as {
+            RunAs::Trusted | RunAs::Owner(_) => {
+                self.runner_for(run_as, dependence, &name, &entry.name, trusted).await
+            }
+            RunAs::Refused(why) => Err(uncomputed(why)),
+            RunAs::TableGone => Err(uncomputed("the table has been dropped or renamed".into())),
+        }
+    }
+
+    /// Returns one record per set of inputs.
+    async fn compute(
+        &mut self,
+        runner: &Runner,
+        asked: &IndexValues,
+        rows: &[&[Value<'_>]],
+    ) -> Result<Vec<Vec<u8>>, BackendError> {
+        let values: Vec<_> =
+            rows.iter().flat_map(|inputs| inputs.iter()).map(|(kind, value)| (Raw(*value), *kind)).collect();
+        let params: Vec<_> = values.iter().map(|(raw, kind)| (raw as _, type_numbered(*kind))).collect();
+        if runner.owner.is_some() {
+            self.begin("").await?;
+        }
+        let answers = self
+            .query_as(runner, Query { sql: &asked.query(rows.len()), params: &params, columns: &["bytea"] })
+            .await;
+        self.end_reading().await?;
+        let answers = answers?;
+        self.finish(answers.iter().map(|row| row.try_get(0)).collect())
+    }
+}

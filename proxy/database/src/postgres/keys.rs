@@ -1,0 +1,356 @@
+//! Chooses the unique index that identifies a table's rows, and the other indexes to lock.
+//!
+//! Where equality is not bytewise, the lock is coarser than necessary. Text (with a nondeterministic
+//! collation, or citext in arrays and domains) is locked by the server's hash. Any other such column is left
+//! out of the lock key, as are columns that an exclusion constraint does not compare with `=`.
+
+use super::columns::{Described, type_in_full};
+use atone_sql::table::{ColumnKind, Derived, DerivedPart, Key, KeyPart, Locked, Table};
+use atone_undo_log::images::postgres::{Form, index_value};
+use tokio_postgres::{Error, Row};
+
+/// Every column of every unique index and exclusion constraint, of the table and of single partitions. A
+/// partition's index takes the name of its parent index, so that both routes to a row take the same lock.
+///
+/// The planner expects 1,000 rows from a bare `generate_series`, and would scan whole catalogs for them.
+pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.relname), \
+    i.indrelid = $1 AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL, a.attname, \
+    coalesce(p.amproc = 'btequalimage'::regproc OR ((p.amproc = 'btvarstrequalimage'::regproc \
+        OR i.indisexclusion AND a.atttypid = ANY ('{bool,int2,int4,int8,text,varchar,date,uuid}'::regtype[])) \
+        AND coalesce(l.collisdeterministic, true)), false), \
+    coalesce(l.collisdeterministic, true), \
+    coalesce(o.oprnamespace = 'pg_catalog'::regnamespace AND o.oprname = '=' AND NOT EXISTS (SELECT FROM pg_type y \
+        WHERE y.oid = a.atttypid AND y.typname IN ('citext', 'hstore', 'ltree')), false), \
+    coalesce(o.oprname = '=' AND o.oprleft = a.atttypid AND o.oprright = a.atttypid \
+        AND o.oprnamespace = (SELECT y.typnamespace FROM pg_type y WHERE y.oid = a.atttypid), false), \
+    coalesce(to_jsonb(i) ->> 'indnullsnotdistinct' = 'true', false), i.indpred IS NOT NULL, \
+    CASE WHEN y.typsend <> 0 THEN y.oid ELSE 0 END, yn.nspname, y.typname, i.indisexclusion, l.oid IS NOT NULL, \
+    NOT i.indimmediate \
+    FROM tree t JOIN pg_index i ON i.indrelid = t.oid AND (i.indisunique OR i.indisexclusion) AND i.indislive \
+    JOIN pg_class x ON x.oid = i.indexrelid LEFT JOIN pg_class root ON root.oid = pg_partition_root(x.oid) \
+    CROSS JOIN LATERAL unnest(ARRAY(SELECT generate_series(0, i.indnkeyatts - 1))) AS k(at) \
+    LEFT JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[k.at] AND a.attnum > 0 \
+    JOIN pg_attribute v ON v.attrelid = i.indexrelid AND v.attnum = k.at + 1 \
+    JOIN pg_type y ON y.oid = v.atttypid JOIN pg_namespace yn ON yn.oid = y.typnamespace \
+    LEFT JOIN pg_opclass c ON c.oid = i.indclass[k.at] \
+    LEFT JOIN pg_amproc p ON p.amprocfamily = c.opcfamily AND p.amproclefttype = c.opcintype \
+        AND p.amprocrighttype = c.opcintype AND p.amprocnum = 4 \
+    LEFT JOIN pg_amop e ON e.amopfamily = c.opcfamily AND e.amoplefttype = c.opcintype \
+        AND e.amoprighttype = c.opcintype AND e.amopstrategy = 3 \
+    LEFT JOIN pg_constraint z ON z.conrelid = i.indrelid AND z.conindid = i.indexrelid AND z.contype <> 'f' \
+    LEFT JOIN pg_operator o ON o.oid = coalesce(z.conexclop[k.at + 1], e.amopopr) \
+    LEFT JOIN pg_collation l ON l.oid = i.indcollation[k.at] \
+    WHERE (i.indrelid = $1 OR NOT x.relispartition) AND (i.indisready OR i.indexprs IS NULL) \
+    ORDER BY i.indrelid = $1 DESC, i.indisprimary DESC, 2, i.indexrelid, k.at";
+
+/// The non-column parts of these indexes: one row per expression with its position, one without a position
+/// for a partial index's predicate, and one per column with a non-default collation.
+///
+/// Deparsing an expression locks the table, which the client's own session may have locked. The query then
+/// times out. The fourth column marks expressions that may fail, for rows of child tables or rows that an
+/// invalid index has not seen. The last column is the partition constraint.
+pub(super) const EXPRESSIONS: &str = "SELECT coalesce(root.relname, x.relname), k.at, \
+    CASE WHEN set_config('lock_timeout', '100ms', true) IS NOT NULL THEN CASE WHEN k.at IS NULL \
+        THEN pg_get_expr(i.indpred, i.indrelid) WHEN k.at < 100 THEN pg_get_indexdef(i.indexrelid, k.at + 1, false) \
+        ELSE format('CASE WHEN (%1$s) IS NOT NULL THEN pg_catalog.hash_array_extended(ARRAY[(%1$s) COLLATE %2$s], 0) END', \
+            pg_get_indexdef(i.indexrelid, k.at - 99, false), i.indcollation[k.at - 100]::regcollation) END END, \
+    t.relkind = 'r' AND t.relhassubclass OR NOT i.indisvalid, \
+    CASE WHEN t.oid <> $1 AND set_config('lock_timeout', '100ms', true) IS NOT NULL THEN pg_get_partition_constraintdef(t.oid) END \
+    FROM tree JOIN pg_index i ON i.indrelid = tree.oid JOIN pg_class t ON t.oid = i.indrelid \
+    JOIN pg_class x ON x.oid = i.indexrelid LEFT JOIN pg_class root ON root.oid = pg_partition_root(x.oid) \
+    CROSS JOIN LATERAL (SELECT NULL::int4 WHERE i.indpred IS NOT NULL UNION ALL \
+        SELECT at FROM generate_series(0, i.indnkeyatts - 1) AS s(at) WHERE i.indkey[at] = 0 UNION ALL \
+        SELECT at + 100 FROM generate_series(0, i.indnkeyatts - 1) AS s(at) WHERE i.indcollation[at] <> 0) k(at) \
+    WHERE (i.indrelid = $1 OR NOT x.relispartition) AND (i.indisunique OR i.indisexclusion) AND i.indislive \
+    UNION ALL SELECT a.attname, -1, quote_ident(n.nspname) || '.' || quote_ident(l.collname), false, NULL \
+    FROM pg_attribute a JOIN pg_type y ON y.oid = a.atttypid JOIN pg_collation l ON l.oid = a.attcollation \
+    JOIN pg_namespace n ON n.oid = l.collnamespace \
+    WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped AND a.attcollation <> y.typcollation";
+
+/// In [`EXPRESSIONS`], the hash of a position is listed at that position plus this offset. No index has so
+/// many columns.
+const HASH: usize = 100;
+
+/// A unique index.
+pub(super) struct Index {
+    oid: u32,
+    name: String,
+    /// It covers every row at all times: valid, not partial and not deferrable.
+    whole: bool,
+    /// NULLS NOT DISTINCT.
+    nulls_equal: bool,
+    partial: bool,
+    deferrable: bool,
+    /// It backs an exclusion constraint.
+    excludes: bool,
+    parts: Vec<Part>,
+}
+
+struct Part {
+    /// None for an expression.
+    column: Option<String>,
+    /// Equality is bytewise.
+    image: bool,
+    deterministic: bool,
+    /// It is text, or contains text.
+    collated: bool,
+    /// Its `=` is built in, so it needs no search path.
+    native: bool,
+    /// Its `=` is in the schema of the column's type.
+    own: bool,
+    /// The type's OID (0 if it has no binary format) and its name for a cast.
+    kind: (u32, String),
+}
+
+pub(super) fn read(rows: &[Row]) -> Result<Vec<Index>, Error> {
+    let mut indexes: Vec<Index> = Vec::new();
+    for row in rows {
+        let oid = row.try_get(0)?;
+        if indexes.last().is_none_or(|last| last.oid != oid) {
+            let (name, whole, nulls_equal) = (row.try_get(1)?, row.try_get(2)?, row.try_get(8)?);
+            let (partial, excludes, deferrable) = (row.try_get(9)?, row.try_get(13)?, row.try_get(15)?);
+            indexes.push(Index {
+                oid,
+                name,
+                whole,
+                nulls_equal,
+                partial,
+                deferrable,
+                excludes,
+                parts: Vec::new(),
+            });
+        }
+        let part = Part {
+            column: row.try_get(3)?,
+            image: row.try_get(4)?,
+            deterministic: row.try_get(5)?,
+            collated: row.try_get(14)?,
+            native: row.try_get(6)?,
+            own: row.try_get(7)?,
+            kind: (row.try_get(10)?, type_in_full(row.try_get(11)?, row.try_get(12)?)),
+        };
+        if let Some(last) = indexes.last_mut() {
+            last.parts.push(part);
+        }
+    }
+    Ok(indexes)
+}
+
+/// The names of the NULLS NOT DISTINCT indexes.
+pub(super) fn nulls_equal(indexes: &[Index]) -> Vec<String> {
+    indexes.iter().filter(|index| index.nulls_equal).map(|index| index.name.clone()).collect()
+}
+
+/// The names of the DEFERRABLE indexes.
+pub(super) fn deferrable(indexes: &[Index]) -> Vec<String> {
+    indexes.iter().filter(|index| index.deferrable).map(|index| index.name.clone()).collect()
+}
+
+/// The indexes that are partial, contain more than stored columns, or are not locked by their plain values.
+pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> Vec<Derived> {
+    let derived = |index: &Index| {
+        let mut stored = !index.partial && !index.excludes;
+        let part = |(at, part): (usize, &Part)| {
+            let found = match &part.column {
+                Some(name) => Some(described.iter().find(|d| d.name == *name)?),
+                None => None,
+            };
+            let column = found.and_then(|found| found.stored);
+            stored &= column.is_some();
+            let other = || Form::of_base(part.kind.0, part.image && part.kind.0 != 0);
+            let form = column.map_or_else(other, |column| forms[column].clone());
+            if !compares(part, form.as_ref()) || column.is_none() && (form.is_none() || index.excludes) {
+                stored = false;
+                let kind = Some(ColumnKind::Postgres("pg_catalog.int8".into()));
+                let hash =
+                    DerivedPart { value: index_value(&index.name, Some(HASH + at)), kind, prefix: None };
+                return (part.collated && !index.excludes).then_some(hash);
+            }
+            let (value, kind) = match found {
+                Some(found) => (found.name.clone(), found.kind.clone()),
+                None => (index_value(&index.name, Some(at)), part.kind.1.clone()),
+            };
+            Some(DerivedPart { value, kind: Some(ColumnKind::Postgres(kind)), prefix: None })
+        };
+        let parts = index.parts.iter().enumerate().filter_map(part).collect();
+        let condition = index.partial.then(|| index_value(&index.name, None));
+        let index = Derived {
+            name: index.name.clone(),
+            locked: Locked::WithRow,
+            parts,
+            condition,
+            from: Vec::new(),
+            timed: true,
+        };
+        (!stored).then_some(index)
+    };
+    indexes.iter().filter_map(derived).collect()
+}
+
+/// The names of those of the table's derived keys that have every part of their index, and no hash in place of one.
+pub(super) fn exact(indexes: &[Index], table: &Table) -> Vec<String> {
+    let is_exact = |key: &&Derived| {
+        let index = indexes.iter().find(|index| index.name == key.name && !index.excludes);
+        let is_hash =
+            |(at, part): (usize, &DerivedPart)| part.value == index_value(&key.name, Some(HASH + at));
+        index.is_some_and(|index| index.parts.len() == key.parts.len())
+            && !key.parts.iter().enumerate().any(is_hash)
+    };
+    table.derived.iter().filter(is_exact).map(|key| key.name.clone()).collect()
+}
+
+/// Whether an index may have equal values with different bytes. If so, the catalog may say how they compare.
+pub(super) fn unclear(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> bool {
+    indexes.iter().flat_map(|index| &index.parts).any(|part| {
+        let found = described.iter().find(|d| Some(&d.name) == part.column.as_ref());
+        let form = found.and_then(|found| forms.get(found.stored?));
+        form.is_some_and(|form| (part.native || part.own) && !compares(part, form.as_ref()))
+    })
+}
+
+/// The key that identifies rows, and the other unique keys. Without such a key, the whole row identifies them.
+pub(super) fn choose(
+    indexes: &[Index],
+    forms: &[Option<Form>],
+    described: &[Described],
+) -> Result<(Key, Vec<Key>), String> {
+    let mut reasons = Vec::new();
+    let mut chosen = None;
+    let mut uniques = Vec::new();
+    for index in indexes {
+        match key(index, forms, described) {
+            // [`derived`] covers it.
+            Ok(_) if index.partial || index.excludes => {}
+            Ok((key, not_null)) if chosen.is_none() && index.whole && not_null => chosen = Some(key),
+            Ok((key, _)) => uniques.push(key),
+            // [`derived`] covers it too.
+            Err(_) if !index.whole || index.parts.iter().any(|part| part.column.is_none()) => {}
+            Err(why) => reasons.push(format!("{}: {why}", index.name)),
+        }
+    }
+    match chosen {
+        Some(key) => Ok((key, uniques)),
+        None if forms.is_empty() => Err("it has no stored column. Add a primary key".into()),
+        None if reasons.is_empty() => Ok((Key::whole_row(), uniques)),
+        None => Err(format!(
+            "it has no key that identifies rows exactly ({}). Add a unique NOT NULL column of another type",
+            reasons.join("; ")
+        )),
+    }
+}
+
+/// The index as a key, and whether none of its columns can be NULL.
+fn key(index: &Index, forms: &[Option<Form>], described: &[Described]) -> Result<(Key, bool), String> {
+    let (mut parts, mut not_null) = (Vec::new(), true);
+    for part in &index.parts {
+        let name = part.column.as_ref().ok_or("an expression")?;
+        let found = described.iter().find(|d| d.name == *name);
+        let found = found.ok_or_else(|| format!("column {name} does not exist"))?;
+        let column = found.stored.ok_or_else(|| format!("column {name} is generated"))?;
+        not_null &= found.not_null;
+        if !compares(part, forms[column].as_ref()) {
+            return Err(format!("values of column {name} can be equal without being identical"));
+        }
+        parts.push(KeyPart { column, prefix: None });
+    }
+    Ok((Key { name: index.name.clone(), parts }, not_null))
+}
+
+/// Whether values are equal exactly when their canonical bytes are.
+fn compares(part: &Part, form: Option<&Form>) -> bool {
+    match form {
+        None | Some(Form::Plain) => part.native && part.image,
+        Some(Form::Numeric | Form::Float | Form::Interval | Form::Json) => part.native,
+        Some(Form::Padded | Form::Array(_) | Form::Range(_) | Form::Multirange(_) | Form::Record(_)) => {
+            part.native && part.deterministic
+        }
+        Some(Form::Sent | Form::Folded) => part.own && part.deterministic,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn index(name: &str, whole: bool, parts: &[(Option<&str>, bool)]) -> Index {
+        let part = |(column, image): &(Option<&str>, bool)| Part {
+            column: column.map(str::to_owned),
+            image: *image,
+            deterministic: true,
+            collated: true,
+            native: true,
+            own: false,
+            kind: (25, "pg_catalog.text".into()),
+        };
+        let parts = parts.iter().map(part).collect();
+        Index {
+            oid: 1,
+            name: name.into(),
+            whole,
+            nulls_equal: false,
+            partial: name == "partial",
+            deferrable: false,
+            excludes: false,
+            parts,
+        }
+    }
+
+    fn check(indexes: &[Index]) -> Result<(String, Vec<String>), String> {
+        let columns = ["id", "code", "place", "maybe"];
+        let forms = [Some(Form::Plain), Some(Form::Padded), None, Some(Form::Plain)];
+        let described = |(at, column): (usize, &&str)| Described {
+            name: (*column).to_owned(),
+            stored: Some(at),
+            not_null: *column != "maybe",
+            default: None,
+            kind: String::new(),
+        };
+        let mut described: Vec<Described> = columns.iter().enumerate().map(described).collect();
+        described.push(Described {
+            name: "sum".into(),
+            stored: None,
+            not_null: true,
+            default: None,
+            kind: String::new(),
+        });
+        choose(indexes, &forms, &described)
+            .map(|(key, uniques)| (key.name, uniques.into_iter().map(|k| k.name).collect()))
+    }
+
+    #[test]
+    fn the_first_key_that_names_rows_is_chosen_and_the_others_are_locked() {
+        let all = [
+            index("lower", true, &[(None, true)]),
+            index("partial", false, &[(Some("id"), true)]),
+            index("nulls", true, &[(Some("maybe"), true)]),
+            index("generated", true, &[(Some("sum"), true)]),
+            index("code", true, &[(Some("code"), false)]),
+            index("id", true, &[(Some("id"), true)]),
+        ];
+        let names = |list: &[&str]| list.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>();
+        assert_eq!(check(&all), Ok(("code".into(), names(&["nulls", "id"]))));
+        let described = |name: &str, stored| Described {
+            name: name.into(),
+            stored,
+            not_null: true,
+            default: None,
+            kind: "pg_catalog.text".into(),
+        };
+        let forms = [Some(Form::Plain)];
+        let derived = derived(&all, &forms, &[described("id", Some(0)), described("sum", None)]);
+        let summary = derived.iter().map(|index| (index.name.as_str(), index.condition.is_some()));
+        assert_eq!(summary.collect::<Vec<_>>(), [("lower", false), ("partial", true), ("generated", false)]);
+    }
+
+    #[test]
+    fn unusable_keys_are_explained() {
+        let why = check(&[index("place", true, &[(Some("place"), false)])]).unwrap_err();
+        assert!(why.contains("place: values of column place can be equal"), "{why}");
+    }
+
+    #[test]
+    fn without_a_key_of_columns_the_whole_row_is_the_key() {
+        assert_eq!(check(&[]).unwrap().0, "whole row");
+        assert_eq!(check(&[index("lower", true, &[(None, true)])]).unwrap().0, "whole row");
+    }
+}

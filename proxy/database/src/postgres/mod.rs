@@ -1,0 +1,347 @@
+//! The service account on PostgreSQL.
+//!
+//! # Floors
+//!
+//! 1. `account_rights`, `batched_undo`, `before_images`, `committed`, `expressions`, `inspect`, `references`, `rehearsal`, `search`, `undo_log`: the reads and writes that callers request.
+//! 2. `tx`, `index_values`, `doctor`: a transaction of the service account; the values of expression indexes; the checks of an installation.
+//! 3. `as_owner`: a statement with the rights of a table's owner.
+//! 4. `runner`, `describe`, `version`, `folding`: a statement's role and settings; a table's entry and its version; case folding.
+//! 5. `coordinators`, `ddl`, `hba`, `outbox`, `server`, `xa`: queries that need no table's entry.
+//! 6. `mod+catalog+footprint+knock_on+neighborhoods+side_effects`: [`Postgres`], and the caches that it holds and that load through it.
+//! 7. `owners`, `keys`, `foreign_keys`, `stored_code`: who may run a table's code; its keys; the views, routines and triggers.
+//! 8. `neighbors`: the code that a write runs across its foreign keys.
+//! 9. `batch`: several statements in one round trip.
+//! 10. `pool`, `surroundings`: the connection pools; poolers and publications.
+//! 11. `connect`, `identity`, `requirements`, `schema`: a new connection, and what the start checks or creates on it.
+//! 12. `fold_cache`, `index_value_cache`, `owner_function`, `partition_names`, `prepared_statements`: caches that run no query on a pool.
+//! 13. `code_sql`, `columns`, `forms`, `partition_tree`, `plain`, `raw_values`, `scratch`: plain types, SQL fragments, and the unit tests' database.
+
+mod account_rights;
+mod as_owner;
+mod batch;
+mod batched_undo;
+mod before_images;
+mod catalog;
+mod code_sql;
+mod columns;
+mod committed;
+mod connect;
+mod coordinators;
+mod ddl;
+mod describe;
+mod doctor;
+mod expressions;
+mod fold_cache;
+mod folding;
+mod footprint;
+mod foreign_keys;
+mod forms;
+mod hba;
+mod identity;
+mod index_value_cache;
+mod index_values;
+mod inspect;
+mod keys;
+mod knock_on;
+mod neighborhoods;
+mod neighbors;
+mod outbox;
+mod owner_function;
+mod owners;
+mod partition_names;
+mod partition_tree;
+mod plain;
+mod pool;
+mod prepared_statements;
+mod raw_values;
+mod references;
+mod rehearsal;
+mod requirements;
+mod runner;
+mod schema;
+#[cfg(test)]
+mod scratch;
+mod search;
+mod server;
+mod side_effects;
+mod stored_code;
+mod surroundings;
+#[cfg(test)]
+mod tests;
+mod tx;
+mod undo_log;
+mod version;
+mod xa;
+
+pub(crate) use undo_log::WAIT_LOCK_CLASS;
+
+pub use ddl::Family;
+pub use footprint::Follow;
+pub use hba::Hba;
+pub use hba::{Attempt, HbaVerdict};
+pub use knock_on::KnockOn;
+pub(crate) use outbox::SYNTAX;
+pub use rehearsal::{ImageQuery, UndoStatement};
+pub use search::{HELD_LIMIT, Places};
+pub(crate) use tx::Tx;
+pub use tx::rows_per_query;
+pub use xa::{may_finish, unfinishable};
+
+use crate::{
+    BackendError, Cause, Entry, PrimaryInfo,
+    pool_limits::{CONNECT_TIMEOUT, IDLE_TIMEOUT, PoolLimits},
+    primary::{Primary, Server},
+    reloadable::Reloadable,
+};
+use atone_protocol::dyn_future;
+use atone_proxy_config::{Account, TrustedOwners, WritableSchemas};
+use batch::Request;
+use catalog::Catalog;
+use connect::Connector;
+use identity::IdentityQuery;
+use pool::{Pools, Session};
+use surroundings::Publications;
+
+use atone_protocol::Lineage;
+
+use std::{
+    sync::{Arc, RwLock},
+    time::Duration,
+};
+use tokio_postgres::{Client, types::Type};
+
+/// One database of a PostgreSQL server.
+pub struct Postgres {
+    name: String,
+    connector: Reloadable<Connector>,
+    limits: Reloadable<PoolLimits>,
+    /// Any server is accepted, and nothing is written to it.
+    read_only: bool,
+    identity_query: IdentityQuery,
+    catalog: Catalog,
+    side_effects: RwLock<side_effects::Snapshot>,
+    partition_names: partition_names::PartitionNames,
+    primary: Primary<Pools>,
+    lineage: Lineage,
+
+    trusted_owners: Arc<TrustedOwners>,
+    schemas: WritableSchemas,
+}
+
+/// The databases that clients can use.
+pub(crate) const DATABASES: &str =
+    "SELECT datname::text, oid::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1";
+
+/// The embedded coordinator's advisory lock: `atone` in ASCII.
+const CLAIM: i64 = 0x61_746f_6e65;
+
+impl Postgres {
+    /// Connects, and creates or checks the schema `atone`.
+    pub async fn open(name: &str, account: &Account) -> Result<Self, BackendError> {
+        let connector = Connector::new(name, account);
+        let client = connector.connect().await?;
+        let database = |error| BackendError::database(name, error);
+        surroundings::check_pooler(&client, &connector, name).await?;
+        if !account.read_only {
+            requirements::check(&client, name).await?;
+            let publications = Publications::read(&client, name).await?;
+            publications.check(name, account.allow_publication)?;
+            publications.finding(name, account.allow_publication).log(name);
+        }
+        let identity_query = IdentityQuery::choose(&client).await.map_err(database)?;
+        identity_query.finding(name).log(name);
+        let allowed = requirements::connection_limit(&client).await.map_err(database)?;
+        if let Some(finding) = PoolLimits::diagnose_connection_limit(name, account, allowed) {
+            finding.log(name);
+        }
+        let lineage = if account.read_only {
+            atone_proxy_io::ids::lineage()
+        } else {
+            let lineage = schema::prepare(&client, name).await?;
+            identity::create_table(&client, name).await;
+            lineage
+        };
+        let identity = identity_query.identify(&client).await.map_err(database)?;
+        if !account.read_only {
+            identity.pin(&client, name).await;
+        }
+        let limits = PoolLimits::new(account, allowed);
+        let pools = Pools::new(name, &connector, limits, (identity_query, &identity.name));
+        let primary_info =
+            PrimaryInfo { primary: identity.name, alias: Some(identity.current), refused: None };
+        let opened = Self {
+            name: name.to_owned(),
+            connector: Reloadable::new(connector),
+            limits: Reloadable::new(limits),
+            read_only: account.read_only,
+            identity_query,
+            catalog: Catalog::new(),
+            side_effects: RwLock::default(),
+            partition_names: Default::default(),
+            primary: Primary::new(primary_info, pools),
+            trusted_owners: account.trusted_owners.clone().into(),
+            schemas: account.schemas.clone(),
+            lineage,
+        };
+        opened.refresh_side_effects().await?;
+        Ok(opened)
+    }
+
+    pub(crate) fn reconnect_like(&self, other: &Self) {
+        self.connector.copy_from(&other.connector);
+        self.limits.copy_from(&other.limits);
+        self.renew_pools();
+    }
+
+    pub fn lineage(&self) -> Lineage {
+        self.lineage
+    }
+
+    /// The query that identifies a connection's server.
+    pub fn identity(&self) -> &'static str {
+        self.identity_query.sql()
+    }
+
+    /// A connection outside the pools, which the server ends if the proxy falls silent.
+    pub(crate) async fn dedicated_connection(&self) -> Result<Client, BackendError> {
+        let client = self.connector.get().connect().await?;
+        let forgets = format!("SET idle_session_timeout = '{}s'", IDLE_TIMEOUT.as_secs());
+        client.batch_execute(&forgets).await.map_err(|error| BackendError::database(&self.name, error))?;
+        Ok(client)
+    }
+
+    /// Takes the embedded coordinator's lock, or returns None if another proxy holds it. Closing the
+    /// connection releases it.
+    pub(crate) async fn claim(&self, wait: Duration) -> Result<Option<Client>, BackendError> {
+        let client = self.dedicated_connection().await?;
+        let until = tokio::time::Instant::now() + wait;
+        loop {
+            let asked = client
+                .query_typed_one("SELECT pg_catalog.pg_try_advisory_lock($1)", &[(&CLAIM, Type::INT8)])
+                .await;
+            let got = asked.and_then(|row| row.try_get(0));
+            if got.map_err(|error| BackendError::database(&self.name, error))? {
+                return Ok(Some(client));
+            }
+            if tokio::time::Instant::now() >= until {
+                return Ok(None);
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    /// A connection for a transaction, and the primary's identity.
+    #[dyn_future]
+    async fn connection(&self) -> Result<(Session, Arc<str>), BackendError> {
+        self.connect(|pools| async move { pools.transactions.get().await }).await
+    }
+
+    /// A connection for single queries, from a pool that transactions cannot exhaust.
+    #[dyn_future]
+    async fn query_connection(&self) -> Result<(Session, Arc<str>), BackendError> {
+        self.connect(|pools| async move { pools.queries.get().await }).await
+    }
+
+    /// A connection for COMMIT PREPARED and ROLLBACK PREPARED. It may have any role.
+    async fn finishing_connection(&self) -> Result<(Session, Arc<str>), BackendError> {
+        self.connect(|pools| async move { pools.finishers.get().await }).await
+    }
+
+    /// The table with this OID, at most a second old. None if it does not exist or is temporary.
+    pub async fn entry(&self, oid: u32) -> Result<Option<Arc<Entry>>, BackendError> {
+        if let Some(known) = self.catalog.recent(oid) {
+            return Ok(known);
+        }
+        let _turn = self.catalog.turns.take(oid).await;
+        if let Some(known) = self.catalog.recent(oid) {
+            return Ok(known);
+        }
+        self.load_entry(oid).await
+    }
+
+    /// Renews the entry, and those of other tables in use, if they are unchanged. Otherwise reads it.
+    #[dyn_future]
+    async fn load_entry(&self, oid: u32) -> Result<Option<Arc<Entry>>, BackendError> {
+        let (mut session, _) = self.query_connection().await?;
+        let (asked, oids) = (std::time::Instant::now(), self.catalog.in_use_with(oid));
+        let [mut version, mut surroundings] = [None; 2];
+        let mut is_simple = false;
+        for row in session
+            .batch(&[Request::new(version::WITH_SURROUNDINGS, vec![(&oids, Type::OID_ARRAY)])])
+            .await?
+            .concat()
+        {
+            let read =
+                || Ok((row.try_get(0)?, [version::read(&row, 1)?, version::read(&row, 2)?], row.try_get(3)?));
+            let (table, versions, defers) = session.finish(read())?;
+            self.catalog.remember_deferrable(asked, defers);
+            self.catalog.renew(table, asked, versions);
+            if table == oid {
+                [version, surroundings] = versions;
+                is_simple = session.finish(row.try_get(4))?;
+            }
+        }
+        if let Some(renewed) = self.catalog.recent(oid) {
+            return Ok(renewed);
+        }
+        let mut entry = session.describe(oid).await?;
+        if let Some(entry) = &mut entry {
+            entry.confirmed.set(version);
+            entry.as_postgres_mut().is_simple = is_simple;
+            entry.limit_to(&self.schemas);
+            Box::pin(session.check_owner(entry, &self.trusted_owners)).await?;
+            entry.as_postgres_mut().index_values = self.index_values(&mut session, entry).await?;
+        }
+        let entry = entry.map(Arc::new);
+        self.catalog.remember(oid, asked, entry.clone(), [version, surroundings]);
+        Ok(entry)
+    }
+
+    /// Like [`Self::entry`], but read again unless it fits a row that a write has returned. That may have waited for DDL.
+    pub async fn entry_fitting(&self, oid: u32, row: &[u8]) -> Result<Option<Arc<Entry>>, BackendError> {
+        let entry = self.entry(oid).await?;
+        if entry
+            .as_ref()
+            .and_then(|entry| entry.as_postgres().layout.as_ref())
+            .is_none_or(|layout| layout.fits(row))
+        {
+            return Ok(entry);
+        }
+        self.catalog.forget();
+        Box::pin(self.entry(oid)).await
+    }
+
+    /// Whether the database has deferrable triggers or constraints. At most a second old.
+    pub async fn defers(&self) -> Result<bool, BackendError> {
+        if let Some(known) = self.catalog.recently_deferrable() {
+            return Ok(known);
+        }
+        let (mut session, _) = self.query_connection().await?;
+        let asked = std::time::Instant::now();
+        let some = "SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable LIMIT 1";
+        let some = !session.query(some, &[]).await?.is_empty();
+        self.catalog.remember_deferrable(asked, some);
+        Ok(some)
+    }
+
+    /// Clears the catalog cache after DDL through this proxy.
+    pub fn forget_tables(&self) {
+        self.catalog.forget();
+    }
+
+    /// Opens a connection for transactions, or renews an idle one.
+    pub(crate) async fn keep_connection(&self) -> Result<(), BackendError> {
+        self.connection().await.map(drop)
+    }
+
+    pub(crate) fn close_idle(&self) {
+        let pools = self.primary.connections();
+        [pools.transactions, pools.queries, pools.holds, pools.finishers]
+            .iter()
+            .for_each(pool::Pool::close_idle);
+    }
+
+    pub async fn close(&self) {
+        Self::disconnect(self.primary.connections()).await;
+    }
+}

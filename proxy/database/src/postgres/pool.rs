@@ -1,0 +1,304 @@
+//! Connection pools of the service account for one PostgreSQL server.
+//!
+//! Only idle connections are reused. One that is dropped during a query or transaction is closed, and the
+//! server rolls back. `deadpool` limits the size and queues the requests.
+
+use super::{
+    BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits, fold_cache::FoldCache,
+    index_value_cache::IndexValueCache, owner_function::OwnerFunctions,
+    prepared_statements::PreparedStatements,
+};
+use atone_protocol::dyn_future;
+use deadpool::{
+    Runtime,
+    managed::{self, Metrics, Object, PoolError, QueueMode, RecycleError, RecycleResult},
+};
+use std::{
+    ops::Deref,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+use tokio::sync::OnceCell;
+use tokio_postgres::{
+    Client, Row, Statement,
+    error::SqlState,
+    types::{ToSql, Type},
+};
+
+/// The connections to one server.
+#[derive(Clone)]
+pub(crate) struct Pools {
+    /// For transactions, which may wait for locks.
+    pub transactions: Pool,
+    /// For single queries, mostly on the catalog.
+    pub queries: Pool,
+    /// For holds, so that they never make a transaction wait for a connection.
+    pub holds: Pool,
+    /// For finishing XA branches. These connections keep the role that they have set last, and run nothing else.
+    pub finishers: Pool,
+}
+
+#[derive(Clone)]
+pub(crate) struct Pool(managed::Pool<Manager>);
+
+struct Manager {
+    name: String,
+    connector: Connector,
+    /// Each new connection checks its server's identity against this.
+    primary: Arc<str>,
+    identity_query: IdentityQuery,
+    idle_timeout: Duration,
+    fold_cache: FoldCache,
+    answers: IndexValueCache,
+}
+
+/// What the pool stores.
+struct Slot {
+    connection: Arc<Connection>,
+    /// `deadpool` records when a connection was last taken, but not when it was returned.
+    idle_since: Instant,
+}
+
+impl managed::Manager for Manager {
+    type Type = Slot;
+    type Error = BackendError;
+
+    async fn create(&self) -> Result<Slot, BackendError> {
+        let client = self.connector.connect().await?;
+        let here = self.identity_query.identify(&client).await;
+        if here.map_err(|error| BackendError::database(&self.name, error))?.name != self.primary {
+            return Err(BackendError::ServerChanged(self.name.clone()));
+        }
+        let connection = Arc::new(Connection {
+            client,
+            catalog: OnceCell::new(),
+            statements: Default::default(),
+            pid: OnceCell::new(),
+            can_suppress_triggers: OnceCell::new(),
+            role: OnceCell::new(),
+            owner_functions: Mutex::default(),
+        });
+        Ok(Slot { connection, idle_since: Instant::now() })
+    }
+
+    async fn recycle(&self, slot: &mut Slot, _: &Metrics) -> RecycleResult<BackendError> {
+        if slot.connection.is_closed() { Err(RecycleError::message("closed")) } else { Ok(()) }
+    }
+}
+
+/// A connection is replaced after it has made this many functions that run as a table's owner. The server keeps the compiled form
+/// of each, some 50 kB, until the connection ends, and gets slower with each.
+const MAX_OWNER_FUNCTIONS: u32 = 500;
+
+/// A connection and its prepared statements.
+pub(super) struct Connection {
+    client: Client,
+    /// The catalog queries, which take longer to plan than to run.
+    pub catalog: OnceCell<Vec<Statement>>,
+    pub statements: PreparedStatements,
+    /// The server's process id.
+    pub pid: OnceCell<i32>,
+    /// The result of trying it, if the catalog shows no such privilege.
+    pub can_suppress_triggers: OnceCell<bool>,
+    /// The service account's role.
+    pub role: OnceCell<String>,
+    owner_functions: Mutex<OwnerFunctions>,
+}
+
+impl Connection {
+    pub(super) fn owner_functions(&self) -> MutexGuard<'_, OwnerFunctions> {
+        self.owner_functions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Deref for Connection {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.client
+    }
+}
+
+/// A connection in use.
+pub(super) struct Session {
+    client: Arc<Connection>,
+    pool: Pool,
+    /// A query is in flight.
+    busy: bool,
+    /// A transaction is open.
+    open: bool,
+    /// The connection is not as the proxy expects it, and is closed after this use.
+    pub is_spoiled: bool,
+    /// `None` only during the drop.
+    slot: Option<Object<Manager>>,
+}
+
+/// A parameter and its type.
+pub(super) type Param<'a> = (&'a (dyn ToSql + Sync), Type);
+
+impl Pools {
+    pub(crate) fn new(
+        name: &str,
+        connector: &Connector,
+        limits: PoolLimits,
+        (identity_query, primary): (IdentityQuery, &Arc<str>),
+    ) -> Self {
+        let (fold_cache, answers) = (FoldCache::default(), IndexValueCache::default());
+        let pool = |size: usize| {
+            let manager = Manager {
+                fold_cache: fold_cache.clone(),
+                answers: answers.clone(),
+                name: name.to_owned(),
+                connector: connector.clone(),
+                primary: primary.clone(),
+                identity_query,
+                idle_timeout: limits.idle,
+            };
+            let builder = managed::Pool::builder(manager)
+                .max_size(size)
+                // The last connection is reused first, so that the others can expire.
+                .queue_mode(QueueMode::Lifo)
+                .wait_timeout(Some(CONNECT_TIMEOUT))
+                .runtime(Runtime::Tokio1);
+            Pool(builder.build().expect("the timeout has a runtime"))
+        };
+        Self {
+            transactions: pool(limits.transactions),
+            queries: pool(limits.queries),
+            holds: pool(limits.holds),
+            finishers: pool(limits.finishers),
+        }
+    }
+}
+
+impl Pool {
+    /// Gets a connection, with a timeout.
+    pub(super) async fn get(&self) -> Result<Session, BackendError> {
+        let slot = self.0.get().await.map_err(|error| match error {
+            PoolError::Backend(error) => error,
+            // The wait timed out, or the pool was closed.
+            _ => BackendError::Timeout(self.0.manager().name.clone()),
+        })?;
+        let client = slot.connection.clone();
+        Ok(Session {
+            client,
+            pool: self.clone(),
+            busy: false,
+            open: false,
+            is_spoiled: false,
+            slot: Some(slot),
+        })
+    }
+
+    pub(crate) fn close_idle(&self) {
+        self.0.retain(|slot, _| slot.idle_since.elapsed() < self.0.manager().idle_timeout);
+    }
+
+    /// Closes the idle connections and refuses new requests.
+    pub(crate) fn close(&self) {
+        self.0.close();
+        // `close` keeps a connection that was just returned for a waiting request.
+        self.0.retain(|_, _| false);
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let Some(mut slot) = self.slot.take() else { return };
+        slot.idle_since = Instant::now();
+        // `recycle` would be too late: an open transaction would keep its locks until the next request.
+        let is_worn = self.client.owner_functions().made >= MAX_OWNER_FUNCTIONS;
+        if self.busy || self.open || self.is_spoiled || is_worn || self.client.is_closed() {
+            drop(Object::take(slot));
+        }
+    }
+}
+
+impl Session {
+    /// Marks the connection busy until [`Session::finish`].
+    pub(crate) fn ask(&mut self) -> Arc<Connection> {
+        self.busy = true;
+        self.client.clone()
+    }
+
+    pub(crate) fn forget_statements(&self) {
+        self.client.forget_statements();
+    }
+
+    pub(crate) fn owner_functions(&self) -> MutexGuard<'_, OwnerFunctions> {
+        self.client.owner_functions()
+    }
+
+    pub(crate) fn fold_cache(&self) -> FoldCache {
+        self.pool.0.manager().fold_cache.clone()
+    }
+
+    pub(crate) fn answers(&self) -> IndexValueCache {
+        self.pool.0.manager().answers.clone()
+    }
+
+    /// Marks the connection idle.
+    pub(crate) fn finish<T>(&mut self, answer: Result<T, tokio_postgres::Error>) -> Result<T, BackendError> {
+        self.busy = false;
+        // An owner's code can deallocate the prepared statements.
+        self.is_spoiled |=
+            answer.as_ref().is_err_and(|error| error.code() == Some(&SqlState::INVALID_SQL_STATEMENT_NAME));
+        answer.map_err(|error| BackendError::database(&self.pool.0.manager().name, error))
+    }
+
+    /// Whether a transaction is open, which an error would abort.
+    pub(crate) fn in_transaction(&self) -> bool {
+        self.open
+    }
+
+    #[dyn_future]
+    pub(crate) async fn query(&mut self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, BackendError> {
+        let answer = self.ask().query_typed(sql, params).await;
+        self.finish(answer)
+    }
+
+    pub(crate) async fn execute(&mut self, sql: &str, params: &[Param<'_>]) -> Result<u64, BackendError> {
+        let answer = self.ask().execute_typed(sql, params).await;
+        self.finish(answer)
+    }
+
+    pub(crate) async fn run(&mut self, sql: &str) -> Result<(), BackendError> {
+        let answer = self.ask().batch_execute(sql).await;
+        self.finish(answer)
+    }
+
+    /// The next batch begins a transaction.
+    pub(crate) fn expect_transaction(&mut self) {
+        self.open = true;
+    }
+
+    pub(crate) async fn begin(&mut self, how: &str) -> Result<(), BackendError> {
+        self.open = true;
+        self.run(&format!("BEGIN {how}")).await
+    }
+
+    /// COMMIT of an aborted transaction would roll back silently, so callers never continue after an error without rolling back
+    /// to a savepoint.
+    pub(crate) async fn commit(&mut self) -> Result<(), BackendError> {
+        self.run("COMMIT").await?;
+        self.owner_functions().committed();
+        self.open = false;
+        Ok(())
+    }
+
+    /// The connection keeps the functions that the transaction has made for tables' owners.
+    pub(crate) async fn roll_back(&mut self) -> Result<(), BackendError> {
+        let repeated = self.owner_functions().rolled_back();
+        if repeated.is_empty() {
+            self.run("ROLLBACK").await?;
+        } else {
+            let client = self.ask();
+            let (ended, defined) =
+                tokio::join!(client.batch_execute("ROLLBACK"), client.batch_execute(&repeated));
+            self.is_spoiled |= defined.is_err();
+            self.finish(ended)?;
+        }
+        self.open = false;
+        Ok(())
+    }
+}

@@ -1,0 +1,36 @@
+//! Values in their binary form as the parameters of a statement, and their types.
+
+use atone_undo_log::images::postgres::Layout;
+use std::error::Error;
+use tokio_postgres::types::{IsNull, Kind, ToSql, Type, private::BytesMut, to_sql_checked};
+
+/// A value in its type's binary form, as an image holds it.
+#[derive(Debug)]
+pub(super) struct Raw<'a>(pub(super) Option<&'a [u8]>);
+
+impl ToSql for Raw<'_> {
+    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
+        Ok(match self.0 {
+            Some(bytes) => {
+                out.extend_from_slice(bytes);
+                IsNull::No
+            }
+            None => IsNull::Yes,
+        })
+    }
+
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    to_sql_checked!();
+}
+
+/// A column's type for a parameter. Only the OID matters.
+pub(super) fn type_of(layout: &Layout, column: usize) -> Type {
+    type_numbered(layout.type_of(column))
+}
+
+pub(super) fn type_numbered(oid: u32) -> Type {
+    Type::from_oid(oid).unwrap_or_else(|| Type::new(String::new(), oid, Kind::Simple, String::new()))
+}

@@ -1,0 +1,127 @@
+//! Reads the rows on the other side of a foreign key, during an undo.
+
+use super::{
+    BackendError, Entry,
+    as_owner::Query,
+    owners::qualified,
+    raw_values::{Raw, type_of},
+    tx::{Tx, bound},
+};
+use crate::{Parent, Reference};
+use atone_sql::{
+    postgres::quote,
+    table::{Captured, ColumnKind, Row, Table},
+};
+use atone_undo_log::images::postgres::equals;
+
+impl Tx {
+    pub(crate) async fn missing_parent(
+        &mut self,
+        entry: &Entry,
+        row: &Row,
+    ) -> Result<Option<String>, BackendError> {
+        let (Some(keys), Ok(table), Some(layout)) =
+            (&entry.suppressible_foreign_keys, &entry.table, &entry.as_postgres().layout)
+        else {
+            return Ok(None);
+        };
+        for Parent { table: (schema, name), columns, .. } in &keys.parents {
+            let (mut conditions, mut params) = (Vec::new(), Vec::new());
+            for (mine, theirs) in columns {
+                let Some(at) = table.column(mine) else { continue };
+                let (Some(value), ColumnKind::Postgres(kind)) =
+                    (row.0.get(at).and_then(Option::as_deref), &table.columns[at].kind)
+                else {
+                    continue;
+                };
+                params.push((Raw(Some(value)), type_of(layout, at)));
+                conditions.push(format!("{} {} ${}::{kind}", quote(theirs), equals(kind), params.len()));
+            }
+            // A foreign key with a NULL references nothing.
+            if conditions.len() < columns.len() {
+                continue;
+            }
+            let sql = format!(
+                "SELECT 1 FROM {} WHERE {} FOR KEY SHARE",
+                qualified(schema, name),
+                conditions.join(" AND ")
+            );
+            let runner = self.runner((schema, name), "ROW SHARE").await?;
+            let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
+            if self.query_as(&runner, query).await?.is_empty() {
+                return Ok(Some(format!("{schema}.{name}")));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) async fn has_child(
+        &mut self,
+        entry: &Entry,
+        reference: &Reference,
+        row: &Row,
+    ) -> Result<bool, BackendError> {
+        Ok(!self.pointing(("1", "int4"), "LIMIT 1", entry, reference, row).await?.is_empty())
+    }
+
+    pub async fn children(
+        &mut self,
+        entry: &Entry,
+        reference: &Reference,
+        row: &Row,
+        child: &Entry,
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        let rows =
+            self.pointing(("pg_catalog.record_send(child.*)", "bytea"), "", entry, reference, row).await?;
+        self.decode(child, &rows).await
+    }
+
+    /// Selects an expression of this type from the rows that reference a row, and locks them.
+    async fn pointing(
+        &mut self,
+        (what, kind): (&str, &str),
+        limit: &str,
+        entry: &Entry,
+        reference: &Reference,
+        row: &Row,
+    ) -> Result<Vec<tokio_postgres::Row>, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
+            return Ok(Vec::new());
+        };
+        let Some((condition, columns)) = pointing(table, reference) else { return Ok(Vec::new()) };
+        let mut params = Vec::new();
+        for column in columns {
+            // A foreign key with a NULL references nothing.
+            let Some(value) = row.0.get(column).and_then(Option::as_deref) else { return Ok(Vec::new()) };
+            params.push((Raw(Some(value)), type_of(layout, column)));
+        }
+        let (schema, name) = &reference.child;
+        let sql = format!(
+            "SELECT {what} FROM {} child WHERE {condition} {limit} FOR UPDATE",
+            qualified(schema, name)
+        );
+        let runner = self.runner((schema, name), "ROW SHARE").await?;
+        self.query_as(&runner, Query { sql: &sql, params: &bound(&params), columns: &[kind] }).await
+    }
+}
+
+/// The condition that a child row, other than the row itself, references a row. Also the columns that supply
+/// its parameters.
+fn pointing(table: &Table, reference: &Reference) -> Option<(String, Vec<usize>)> {
+    let mut columns = Vec::new();
+    let mut is = |name: &str, at: usize| {
+        let ColumnKind::Postgres(kind) = &table.columns[at].kind else { return None };
+        columns.push(at);
+        Some(format!("child.{} {} ${}::{kind}", quote(name), equals(kind), columns.len()))
+    };
+    let mut conditions = Vec::new();
+    for (child, parent) in &reference.columns {
+        conditions.push(is(child, table.column(parent)?)?);
+    }
+    if (&reference.child.0, &reference.child.1) == (&table.schema, &table.name) {
+        let own = table.key.parts.iter().map(|part| is(&table.columns[part.column].name, part.column));
+        let key: Option<Vec<String>> = own.collect();
+        conditions.push(format!("NOT ({})", key?.join(" AND ")));
+    }
+    Some((conditions.join(" AND "), columns))
+}

@@ -1,0 +1,122 @@
+//! The service account's part of the search for uncaptured changes. It still sees the old row versions.
+
+use super::{
+    BackendError, Entry, Postgres,
+    as_owner::Query,
+    pool::{Param, Session},
+    tx::records,
+};
+use atone_protocol::dyn_future;
+use atone_sql::table::{Captured, Table};
+use atone_undo_log::images::postgres::search::{held, rows_at};
+use tokio_postgres::{Row, types::Type};
+
+/// Maximum number of rows with a non-zero `xmax` in a searched table.
+pub const HELD_LIMIT: usize = 1_000_000;
+
+/// Row positions and their inserting transactions, as array literals.
+#[derive(Debug, Clone)]
+pub struct Places {
+    /// A `tid[]`.
+    pub at: String,
+    /// An `xid[]`.
+    pub by: String,
+}
+
+/// The lock names of these tables, as visible to other sessions. Takes no table locks.
+const LOCKED_AS: &str = "SELECT DISTINCT n.nspname || '.' || r.relname FROM pg_class c \
+    JOIN pg_class r ON r.oid = coalesce(pg_partition_root(c.oid), c.oid) JOIN pg_namespace n ON n.oid = r.relnamespace \
+    WHERE c.oid = ANY ($1) AND c.relkind IN ('r', 'p') AND c.relpersistence = 'p' ORDER BY 1";
+
+impl Postgres {
+    /// The lock names of these tables.
+    #[dyn_future]
+    pub async fn locked_as(&self, tables: &[u32]) -> Result<Vec<String>, BackendError> {
+        if tables.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (mut session, _) = self.query_connection().await?;
+        let rows = session.query(LOCKED_AS, &[(&tables, Type::OID_ARRAY)]).await?;
+        session.finish(rows.iter().map(|row| row.try_get(0)).collect())
+    }
+
+    /// The id of a transaction that begins now.
+    #[dyn_future]
+    pub async fn newest_transaction(&self) -> Result<u64, BackendError> {
+        let (mut session, _) = self.query_connection().await?;
+        let rows = session.query("SELECT pg_current_xact_id()::text::int8", &[]).await?;
+        let number = rows.first().map(|row| row.try_get::<_, i64>(0)).transpose();
+        Ok(session.finish(number)?.map_or(0, i64::cast_unsigned))
+    }
+
+    /// The ids of the open or aborted transactions that have deleted or updated rows of system catalogs, as an array literal. Each
+    /// source has the form `catalog t WHERE condition`.
+    pub async fn removers(&self, sources: &[String]) -> Result<String, BackendError> {
+        let queries = sources
+            .iter()
+            .map(|source| format!("SELECT DISTINCT t.xmax::text FROM {source} AND t.xmax <> 0"));
+        let sql = format!("SELECT ARRAY({})::text", Vec::from_iter(queries).join(" UNION "));
+        let (mut session, _) = self.query_connection().await?;
+        let rows = session.query(&sql, &[]).await?;
+        session.finish(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())
+    }
+
+    /// The positions of the rows that meet a condition, and are or were locked, deleted or updated. None if there are too many.
+    #[dyn_future]
+    pub async fn held(
+        &self,
+        entry: &Entry,
+        table: &Table,
+        condition: &str,
+    ) -> Result<Option<Places>, BackendError> {
+        let (mut session, runner) = self.reader(entry, (&table.schema, &table.name)).await?;
+        let query = Query {
+            sql: &held(table, condition, HELD_LIMIT + 1),
+            params: &[],
+            columns: &["text", "text", "int8"],
+        };
+        let rows = session.read_as(&runner, query).await?;
+        session.end_reading().await?;
+        let read = |row: &Row| {
+            let none = || "{}".to_owned();
+            let (at, by): (Option<String>, Option<String>) = (row.try_get(0)?, row.try_get(1)?);
+            let places = Places { at: at.unwrap_or_else(none), by: by.unwrap_or_else(none) };
+            Ok((row.try_get::<_, i64>(2)? <= HELD_LIMIT as i64).then_some(places))
+        };
+        Ok(session.finish(rows.first().map(read).transpose())?.flatten())
+    }
+
+    /// The rows at these positions.
+    #[dyn_future]
+    pub async fn rows_at(&self, entry: &Entry, places: &Places) -> Result<Vec<Captured>, BackendError> {
+        let Ok(table) = &entry.table else { return Ok(Vec::new()) };
+        let (mut session, runner) = self.reader(entry, (&table.schema, &table.name)).await?;
+        let params: [Param<'_>; 2] = [(&places.at, Type::TEXT), (&places.by, Type::TEXT)];
+        let query = Query { sql: &rows_at(table), params: &params, columns: &["bytea"] };
+        let rows = session.read_as(&runner, query).await?;
+        session.end_reading().await?;
+        self.decode(&mut session, entry, &rows).await
+    }
+
+    /// Decodes the last column of these rows, with the values of their unique indexes.
+    pub(super) async fn decode(
+        &self,
+        session: &mut Session,
+        entry: &Entry,
+        rows: &[Row],
+    ) -> Result<Vec<Captured>, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
+            return Ok(Vec::new());
+        };
+        let records = session.finish(records(rows))?;
+        let mut folds = session.folds(entry, &records).await?;
+        session.load_index_values(entry, &self.trusted_owners, &records, &mut folds).await?;
+        let decode =
+            |record| layout.decode(table, record, &folds).ok_or_else(|| self.changed_meanwhile(entry));
+        records.iter().copied().map(decode).collect()
+    }
+
+    pub(super) fn changed_meanwhile(&self, entry: &Entry) -> BackendError {
+        BackendError::misconfigured(&self.name, format!("table {} was altered concurrently", entry.name))
+    }
+}

@@ -1,0 +1,153 @@
+//! Loads the database's [`SideEffects`] and the names of its partitions in the background, so that no application read waits for them.
+
+use super::stored_code::{self, stored_code_versions};
+use super::{Postgres, owner_function::others_functions, partition_names::PartitionNames};
+use crate::BackendError;
+use atone_protocol::dyn_future;
+use atone_sql::postgres::{Object, Role, SideEffects};
+use std::{
+    sync::{Arc, PoisonError},
+    time::Instant,
+};
+use tokio_postgres::{Error, Row};
+
+/// Domains whose CHECK uses user-defined objects, and all types built from them: arrays, ranges, domains and
+/// composites. Each comes with its `pg_depend` identity. Usually there are none.
+const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
+    SELECT contypid, k.tableoid, k.oid FROM pg_constraint k WHERE contypid >= 16384 AND \
+        (SELECT true FROM pg_depend WHERE classid = k.tableoid AND objid = k.oid AND refobjid <> contypid LIMIT 1) \
+    UNION SELECT CASE classid WHEN 'pg_class'::regclass THEN (SELECT reltype FROM pg_class WHERE oid = objid) ELSE objid END, classid, objid \
+        FROM checked, LATERAL (SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND refobjid = checked.oid \
+            AND classid IN ('pg_type'::regclass, 'pg_class'::regclass) OFFSET 0) users)";
+
+/// A fingerprint of [`OBJECTS`], [`PARTITIONS`] and the stored code that is much cheaper to compute. A second one covers what may hide another object:
+/// operators, and the types and functions that share their name. Each table and view has a type of its name. Temporary objects are left out.
+const VERSION: &str = concat!(
+    "SELECT concat(count(*), ' ', sum(made::text::int8)), \
+    (SELECT coalesce(bit_xor(hashnameextended(name, id::int8 << 32 | schema::int8)), 0) FROM ( \
+        SELECT oid, typnamespace, typname FROM pg_type t WHERE oid >= 16384 AND typarray <> 0 \
+            AND EXISTS (SELECT FROM pg_type WHERE typname = t.typname AND oid <> t.oid OFFSET 0) \
+        UNION ALL SELECT oid, pronamespace, proname FROM pg_proc p WHERE oid >= 16384 \
+            AND EXISTS (SELECT FROM pg_proc WHERE proname = p.proname AND oid <> p.oid OFFSET 0) \
+        UNION ALL SELECT oid, oprnamespace, oprname FROM pg_operator WHERE oid >= 16384) names (id, schema, name) \
+        WHERE schema NOT IN (SELECT oid FROM pg_namespace WHERE starts_with(nspname, 'pg_temp_'))) FROM ( \
+    SELECT xmin FROM ",
+    others_functions!(),
+    " p WHERE oid >= 16384 UNION ALL SELECT xmin FROM pg_operator WHERE oid >= 16384 \
+    UNION ALL SELECT xmin FROM pg_cast WHERE oid >= 16384 \
+    UNION ALL SELECT unnest(ARRAY[w.xmin, c.xmin]) FROM pg_rewrite w JOIN pg_class c ON c.oid = w.ev_class WHERE w.oid >= 16384 \
+    UNION ALL SELECT unnest(ARRAY[p.xmin, c.xmin]) FROM pg_policy p JOIN pg_class c ON c.oid = p.polrelid \
+    UNION ALL SELECT unnest(ARRAY[i.xmin, c.xmin]) FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid \
+    UNION ALL SELECT xmin FROM pg_constraint WHERE contypid >= 16384 ",
+    stored_code_versions!(),
+    " \
+    UNION ALL SELECT (SELECT xmin FROM pg_type WHERE oid = checked.oid) FROM checked) things (made)"
+);
+
+/// OID, name, role, the role's flag, body, dependencies, and whether it only computes. Parse trees are searched in their stored form,
+/// because deparsing them would wait for table locks.
+const OBJECTS: &str = concat!(
+    "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
+        ARRAY(SELECT refobjid FROM pg_depend WHERE classid = o.class AND objid = o.part AND refobjid >= 16384), \
+        EXISTS (SELECT FROM pg_proc p JOIN pg_language l ON l.oid = p.prolang \
+            WHERE p.oid = o.oid AND o.role = 'routine' AND provolatile = 'i' AND prokind = 'f' \
+            AND (lanname IN ('sql', 'plpgsql') AND prosqlbody IS NULL AND prosrc !~* '[[:<:]](from|table|execute)[[:>:]]|[(]' \
+                OR EXISTS (SELECT FROM pg_depend WHERE classid = p.tableoid AND objid = p.oid AND deptype = 'e'))) FROM ( \
+    SELECT p.oid, proname, 'routine', pronargs - pronargdefaults <= 1 AND coalesce(y.typtype IN ('c', 'p'), false), \
+        concat(prosrc, CASE WHEN prosqlbody::text ~ ':commandType [245]' THEN 'update _;' WHEN prosqlbody::text ~ ':commandType 3' THEN 'insert;' END, \
+            CASE WHEN prosqlbody::text ~ ':hasForUpdate true' THEN 'from _ for share' END), p.tableoid, p.oid \
+        FROM ",
+    others_functions!(),
+    " p LEFT JOIN pg_type y ON y.oid = p.proargtypes[0] WHERE prorettype <> 'trigger'::regtype \
+    UNION ALL SELECT c.oid, relname, 'relation', strpos(ev_action::text, ':hasForUpdate true') > 0, '', w.tableoid, w.oid \
+        FROM pg_rewrite w JOIN pg_class c ON c.oid = ev_class AND relkind = 'v' WHERE ev_type = '1' \
+    UNION ALL SELECT c.oid, relname, 'relation', false, '', p.tableoid, p.oid FROM pg_policy p JOIN pg_class c ON c.oid = polrelid \
+    UNION ALL SELECT oid, oprname, 'operator', false, '', tableoid, oid FROM pg_operator \
+    UNION ALL SELECT oid, '', 'cast', castcontext <> 'e', '', tableoid, oid FROM pg_cast \
+    UNION ALL SELECT oid, typname, 'domain', false, '', class, part FROM checked JOIN pg_type USING (oid) \
+    ) o (oid, name, role, flag, body, class, part) WHERE o.oid >= 16384"
+);
+
+/// The tables whose rows may be locked under another name: partitions, and tables from which others inherit.
+const PARTITIONS: &str = "SELECT relname::text FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid WHERE relispartition AND relkind IN ('r', 'p') \
+    UNION SELECT relname::text FROM pg_inherits JOIN pg_class c ON c.oid = inhparent WHERE relkind = 'r'";
+
+/// The result of the last load.
+#[derive(Default)]
+pub(super) struct Snapshot {
+    asked: Option<Instant>,
+    version: String,
+    all: Arc<SideEffects>,
+    /// When the fingerprint of the names was last asked for, and its value.
+    names: Option<(Instant, u64)>,
+}
+
+impl Postgres {
+    pub fn side_effects(&self) -> Arc<SideEffects> {
+        self.side_effects.read().unwrap_or_else(PoisonError::into_inner).all.clone()
+    }
+
+    /// A number that changes when a name may have come to mean another object. While the catalog is not read in time, it changes
+    /// every second.
+    pub fn names_version(&self) -> u64 {
+        let names = self.side_effects.read().unwrap_or_else(PoisonError::into_inner).names;
+        names.map_or(0, |(asked, fingerprint)| {
+            fingerprint.wrapping_add(asked.elapsed().as_secs().saturating_sub(1))
+        })
+    }
+
+    pub fn partition_names(&self) -> &PartitionNames {
+        &self.partition_names
+    }
+
+    /// Reloads them if anything has changed.
+    #[dyn_future]
+    pub async fn refresh_side_effects(&self) -> Result<(), BackendError> {
+        let begun = Instant::now();
+        let (mut session, _) = self.query_connection().await?;
+        let rows = session.recurring_query(&format!("{CHECKED} {VERSION}"), &[]).await?;
+        let version: String = session.finish(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())?;
+        for row in &rows {
+            let names = Some((begun, session.finish(row.try_get::<_, i64>(1))?.cast_unsigned()));
+            let mut snapshot = self.side_effects.write().unwrap_or_else(PoisonError::into_inner);
+            snapshot.names = snapshot.names.max(names);
+        }
+        if self.side_effects.read().unwrap_or_else(PoisonError::into_inner).version == version {
+            return Ok(());
+        }
+        let asked = Some(Instant::now());
+        let rows = session.query(&format!("{CHECKED} {OBJECTS}"), &[]).await?;
+        let objects: Vec<Object> = session.finish(rows.iter().map(object).collect())?;
+        let mut all = SideEffects::among(&objects);
+        let texts = stored_code::texts(&mut session).await;
+        // Until DDL lets go of its tables, the next load tries again.
+        let version =
+            if texts.as_ref().is_err_and(BackendError::is_lock_wait) { String::new() } else { version };
+        // Without its text, a view or function may use any row of the tables that it depends on.
+        all.stored_code = stored_code::read(&mut session, &texts.unwrap_or_default()).await?;
+        let all = Arc::new(all);
+        let rows = session.query(PARTITIONS, &[]).await?;
+        let partitions = session
+            .finish(rows.iter().map(|row| row.try_get::<_, &str>(0).map(str::to_lowercase)).collect())?;
+        let mut snapshot = self.side_effects.write().unwrap_or_else(PoisonError::into_inner);
+        if snapshot.asked < asked {
+            *snapshot = Snapshot { asked, version, all, names: snapshot.names };
+            self.partition_names.replace(partitions);
+        }
+        Ok(())
+    }
+}
+
+fn object(row: &Row) -> Result<Object, Error> {
+    let flag = row.try_get(3)?;
+    let role = match row.try_get(2)? {
+        "routine" => {
+            Role::Routine { body: row.try_get(4)?, like_column: flag, only_computes: row.try_get(6)? }
+        }
+        "relation" => Role::Relation { locks: flag },
+        "operator" => Role::Operator,
+        "cast" => Role::Cast { implicit: flag },
+        _ => Role::Domain,
+    };
+    Ok(Object { oid: row.try_get(0)?, name: row.try_get(1)?, role, uses: row.try_get(5)? })
+}

@@ -1,0 +1,503 @@
+//! A transaction of the service account on PostgreSQL, and reading rows.
+//!
+//! The undo fires no triggers. It runs with `session_replication_role = replica`. That disables foreign keys, so it
+//! checks them itself, under row locks. Deferrable unique constraints depend on triggers too, so it also checks those.
+
+use super::{
+    BackendError, Entry, Postgres, Server,
+    as_owner::{PARAMS_AS_OWNER, Query},
+    batch::{BEGIN, BY_KEY, Request},
+    owners::{Access, qualified},
+    pool::{Param, Session},
+    raw_values::{Raw, type_of},
+    runner::Runner,
+};
+use crate::{catalog::undo_entries::UndoEntries, own_tables::UNDO_LOG};
+use atone_protocol::{BranchId, Xid};
+use atone_proxy_config::TrustedOwners;
+use atone_sql::{
+    postgres::quote,
+    table::{Captured, Datum, Row, Table},
+};
+use atone_undo_log::images::postgres::Layout;
+use atone_undo_log::{
+    images::postgres::{Matching, before_images, hold_rows},
+    record::Environment,
+    reverse::Step,
+};
+use std::{collections::HashMap, sync::Arc};
+use tokio_postgres::{
+    Statement,
+    types::{ToSql, Type},
+};
+
+/// Maximum rows and parameters per query.
+const ROWS_PER_QUERY: usize = 500;
+const PARAMS_PER_QUERY: usize = 65_535;
+/// Maximum prepared statements per transaction.
+const PREPARED_LIMIT: usize = 256;
+
+/// How many keys of this table one query can name.
+pub(super) fn keys_per_query(table: &Table, as_owner: bool) -> usize {
+    let params = if as_owner { PARAMS_AS_OWNER } else { PARAMS_PER_QUERY };
+    ROWS_PER_QUERY.min(params / table.key.parts.len().max(1))
+}
+
+/// How many rows one query can name, with this many values each.
+pub fn rows_per_query(values: usize) -> usize {
+    ROWS_PER_QUERY.min(PARAMS_AS_OWNER / values.max(1)).max(1)
+}
+
+/// The values of a condition on rows of this table, with their types.
+pub(super) fn values<'r>(entry: &Entry, matching: &Matching<'r>) -> Vec<(Raw<'r>, Type)> {
+    let Some(layout) = &entry.as_postgres().layout else { return Vec::new() };
+    matching.params.iter().map(|(column, value)| (Raw(*value), type_of(layout, *column))).collect()
+}
+
+/// The key values, flattened.
+pub(super) fn parameters<'k>(entry: &Entry, keys: &'k [Vec<Datum>]) -> Vec<(Raw<'k>, Type)> {
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Vec::new() };
+    keys.iter()
+        .flat_map(|key| key.iter().zip(&table.key.parts))
+        .map(|(value, part)| (Raw(Some(value)), type_of(layout, part.column)))
+        .collect()
+}
+
+/// The parameters of [`images`] for these rows.
+pub(super) fn image_values<'r>(layout: &Layout, rows: &[&'r Row]) -> Vec<(Raw<'r>, Type)> {
+    let cells = rows.iter().flat_map(|row| row.0.iter().enumerate());
+    cells.map(|(at, value)| (Raw(value.as_deref()), type_of(layout, at))).collect()
+}
+
+/// A source with the table's name and row type, whose `count` rows come from parameters.
+pub(super) fn images(table: &Table, layout: &Layout, count: usize) -> String {
+    let image = |row: usize| {
+        let value = |column: Option<usize>| {
+            column.map_or("NULL".to_owned(), |at| format!("${}", row * table.columns.len() + at + 1))
+        };
+        let fields = Vec::from_iter(layout.fields.iter().map(|field| value(field.column)));
+        format!("ROW({})::{}", fields.join(", "), qualified(&table.schema, &table.name))
+    };
+    format!(
+        "pg_catalog.unnest(ARRAY[{}]) AS {}",
+        Vec::from_iter((0..count).map(image)).join(", "),
+        quote(&table.name)
+    )
+}
+
+/// Values as the driver takes them.
+pub(super) fn bound<'v>(values: &'v [(Raw<'_>, Type)]) -> Vec<Param<'v>> {
+    values.iter().map(|(raw, kind)| (raw as _, kind.clone())).collect()
+}
+
+/// The last column of each row: a table row in binary form.
+pub(super) fn records(rows: &[tokio_postgres::Row]) -> Result<Vec<&[u8]>, tokio_postgres::Error> {
+    rows.iter().map(|row| row.try_get(row.len() - 1)).collect()
+}
+
+/// An open transaction; the server rolls back one that is not ended.
+pub struct Tx {
+    pub(super) session: Session,
+    pid: u64,
+    /// The record that was read with its status, if it has only one part.
+    record: Option<Vec<u8>>,
+    /// It neither writes nor locks rows.
+    reading: bool,
+    /// `session_replication_role` is `replica`, which suppresses triggers.
+    quiet: bool,
+    /// Steps with the same SQL are prepared once.
+    prepared: HashMap<String, Statement>,
+    pub(super) trusted_owners: Arc<TrustedOwners>,
+    entries: Arc<UndoEntries<u32>>,
+    /// For each table that it has locked: how its statements run.
+    runners: HashMap<String, Runner>,
+    environment: Environment,
+    /// The role whose code may have queued deferred triggers.
+    last_owner: Option<String>,
+    /// Constraints are deferred.
+    deferred: bool,
+}
+
+impl Postgres {
+    /// Begins a transaction, and returns the primary's identity.
+    pub async fn begin(&self, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
+        let (mut session, primary) = self.connection().await?;
+        if reading {
+            // Even a read needs the current catalog, and may have to create the function that runs it as the owner.
+            session.begin("").await?;
+        }
+        let client = session.ask();
+        let pid = client
+            .pid
+            .get_or_try_init(|| async {
+                client.query_typed_one("SELECT pg_backend_pid()", &[]).await?.try_get(0)
+            })
+            .await;
+        let pid = session.finish(pid)?.unsigned_abs().into();
+        Ok((Tx { pid, reading, ..self.tx(session) }, primary))
+    }
+
+    /// Begins a transaction for a hold.
+    pub(crate) async fn begin_holding(&self) -> Result<(Tx, Arc<str>), BackendError> {
+        let (mut session, primary) = self.connect(|pools| async move { pools.holds.get().await }).await?;
+        session.begin("").await?;
+        Ok((self.tx(session), primary))
+    }
+
+    fn tx(&self, session: Session) -> Tx {
+        Tx {
+            session,
+            pid: 0,
+            record: None,
+            reading: false,
+            quiet: false,
+            prepared: HashMap::new(),
+            trusted_owners: self.trusted_owners.clone(),
+            entries: self.catalog.for_undo.clone(),
+            runners: HashMap::new(),
+            environment: Environment::default(),
+            last_owner: None,
+            deferred: false,
+        }
+    }
+}
+
+impl Tx {
+    pub fn session(&self) -> u64 {
+        self.pid
+    }
+
+    pub(crate) async fn place_guard(
+        &mut self,
+        xid: Xid,
+        branch: BranchId,
+    ) -> Result<Option<String>, BackendError> {
+        let (xid, branch) = (xid.to_string(), signed(branch));
+        let named = |sql: String| Request::new(sql, vec![text(&xid), number(&branch)]);
+        let insert = named(format!(
+            "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) \
+             VALUES ($1, $2, 0, 0, 'GUARD', '') ON CONFLICT DO NOTHING"
+        ));
+        let read = named(format!(
+            "SELECT status, CASE parts WHEN 1 THEN record END FROM {UNDO_LOG} \
+             WHERE xid = $1 AND branch_id = $2 AND part = 0 FOR UPDATE"
+        ));
+        self.session.expect_transaction();
+        let Some(row) = self.session.batch(&[Request::command(BEGIN), insert, read]).await?.concat().pop()
+        else {
+            return Ok(None);
+        };
+        self.record = self.session.finish(row.try_get(1))?;
+        self.session.finish(row.try_get(0))
+    }
+
+    pub async fn parts(&mut self, xid: Xid, branch: BranchId) -> Result<Vec<(u16, Vec<u8>)>, BackendError> {
+        if let Some(record) = self.record.take() {
+            return Ok(vec![(1, record)]);
+        }
+        let query = format!(
+            "SELECT parts, record FROM {UNDO_LOG} WHERE xid = $1 AND branch_id = $2 ORDER BY part FOR UPDATE"
+        );
+        let rows = self.session.query(&query, &[text(&xid.to_string()), number(&signed(branch))]).await?;
+        let part = |row: &tokio_postgres::Row| Ok((row.try_get::<_, i16>(0)? as u16, row.try_get(1)?));
+        self.session.finish(rows.iter().map(part).collect())
+    }
+
+    pub(crate) async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
+        let (sql, xid, branch) = (format!("WITH {MARK_UNDONE} SELECT"), xid.to_string(), signed(branch));
+        // A call as an owner resets the setting that the transaction began with.
+        let requests = [Request::command(BY_KEY), Request::new(sql, vec![text(&xid), number(&branch)])];
+        self.session.batch(&requests).await.map(drop)
+    }
+
+    pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
+        if self.session.number(schema, table).await?.is_none() {
+            return Ok(None);
+        }
+        // The lock comes first, so that no trigger or index is added after the description.
+        self.runner((schema, table), if self.reading { "ACCESS SHARE" } else { "ROW EXCLUSIVE" }).await?;
+        match self.session.number(schema, table).await? {
+            Some(oid) => {
+                let version = if self.reading { None } else { self.session.schema_version(oid).await? };
+                self.entries.get((oid, version), Box::pin(self.session.describe(oid))).await
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Gives all statements on tables the writer's settings. It must precede the first.
+    pub(crate) fn adopt(&mut self, environment: &Environment) {
+        self.environment.clone_from(environment);
+    }
+
+    /// How the statements on a table run. On first use the table is locked in this mode.
+    pub(super) async fn runner(
+        &mut self,
+        (schema, table): (&str, &str),
+        mode: &str,
+    ) -> Result<Runner, BackendError> {
+        let name = qualified(schema, table);
+        if let Some(runner) = self.runners.get(&name) {
+            return Ok(runner.clone());
+        }
+        let lock = format!("LOCK TABLE {name} IN {mode} MODE");
+        // The runner is kept, so it must also suit the transaction's later writes.
+        let access = if self.reading { Access::Read } else { Access::Write };
+        let runner = self
+            .session
+            .runner_after(&lock, &name, &format!("{schema}.{table}"), access, &self.trusted_owners)
+            .await?
+            .within(&self.environment);
+        self.runners.insert(name, runner.clone());
+        Ok(runner)
+    }
+
+    /// Runs a query as the table's owner, or as the service account.
+    pub(super) async fn query_as(
+        &mut self,
+        runner: &Runner,
+        query: Query<'_>,
+    ) -> Result<Vec<tokio_postgres::Row>, BackendError> {
+        let Some(owner) = &runner.owner else { return self.session.query_as(runner, query).await };
+        self.switch_to(owner).await?;
+        let rows = self.session.query_as(runner, query).await;
+        // A call that succeeds ends with RESET ALL.
+        self.quiet &= rows.is_err();
+        rows.map_err(|error| error.denied_to(owner))
+    }
+
+    /// One owner's deferred triggers must not fire with the privileges of the next.
+    pub(super) async fn switch_to(&mut self, owner: &str) -> Result<(), BackendError> {
+        if self.last_owner.as_ref().is_some_and(|last| last != owner) {
+            self.fire_deferred().await?;
+            self.set_constraints(self.deferred).await?;
+        }
+        self.last_owner = Some(owner.to_owned());
+        Ok(())
+    }
+
+    async fn fire_deferred(&mut self) -> Result<(), BackendError> {
+        let Some(owner) = self.last_owner.take() else { return Ok(()) };
+        if !self.session.has_deferrable_triggers().await? {
+            return Ok(());
+        }
+        self.quiet = false;
+        self.session.fire_deferred_as(&owner).await.map_err(|error| error.denied_to(&owner))
+    }
+
+    /// None if the rows no longer match the entry's layout.
+    pub async fn rows(
+        &mut self,
+        entry: &Entry,
+        keys: &[Vec<Datum>],
+        keeps_keys: bool,
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        let lock = match (self.reading, keeps_keys) {
+            (true, _) => "",
+            (false, true) => " FOR NO KEY UPDATE",
+            (false, false) => " FOR UPDATE",
+        };
+        let Ok(table) = &entry.table else { return Ok(None) };
+        let (runner, mut found) = (self.runner((&table.schema, &table.name), "ROW SHARE").await?, Vec::new());
+        for keys in keys.chunks(keys_per_query(table, runner.owner.is_some())) {
+            let (sql, params) = (before_images(table, keys.len()) + lock, parameters(entry, keys));
+            let query = Query { sql: &sql, params: &bound(&params), columns: &["oid", "bytea"] };
+            let rows = self.query_as(&runner, query).await?;
+            let Some(rows) = self.decode(entry, &rows).await? else { return Ok(None) };
+            found.extend(rows);
+        }
+        Ok(Some(found))
+    }
+
+    /// Every copy of these rows of a table without a key.
+    pub async fn copies(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        let Ok(table) = &entry.table else { return Ok(None) };
+        let (runner, mut found) = (self.runner((&table.schema, &table.name), "ROW SHARE").await?, Vec::new());
+        for rows in rows.chunks(rows_per_query(table.columns.len())) {
+            let matching = Matching::rows(table, rows);
+            let lock = if self.reading { "" } else { " FOR UPDATE" };
+            let (sql, params) =
+                (matching.select("pg_catalog.record_send(t.*)", table) + lock, values(entry, &matching));
+            let query = Query { sql: &sql, params: &bound(&params), columns: &["bytea"] };
+            let copies = self.query_as(&runner, query).await?;
+            let Some(copies) = self.decode(entry, &copies).await? else { return Ok(None) };
+            // Values may differ although their text forms are equal, and would then be counted twice.
+            found.extend(copies.into_iter().filter(|copy| rows.contains(&&copy.row)));
+        }
+        Ok(Some(found))
+    }
+
+    /// Decodes the last column of these rows. None if they do not match the entry's layout.
+    pub(super) async fn decode(
+        &mut self,
+        entry: &Entry,
+        rows: &[tokio_postgres::Row],
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(None) };
+        let records = self.session.finish(records(rows))?;
+        let folds = self.session.folds(entry, &records).await?;
+        Ok(records.iter().map(|record| layout.decode(table, record, &folds)).collect())
+    }
+
+    pub async fn hold(&mut self, entry: &Entry, keys: &[Vec<Datum>], weak: bool) -> Result<(), BackendError> {
+        self.lock_free_rows(entry, keys, if weak { "UPDATE" } else { "NO KEY UPDATE" }).await.map(drop)
+    }
+
+    /// Returns how many rows it has locked.
+    pub(crate) async fn lock_free_rows(
+        &mut self,
+        entry: &Entry,
+        keys: &[Vec<Datum>],
+        strength: &str,
+    ) -> Result<usize, BackendError> {
+        let Ok(table) = &entry.table else { return Ok(0) };
+        let runner = if entry.as_postgres().needs_no_runner() {
+            Runner::default()
+        } else {
+            self.runner((&table.schema, &table.name), "ROW SHARE").await?
+        };
+        let mut locked = 0;
+        for keys in keys.chunks(keys_per_query(table, runner.owner.is_some())) {
+            // A query without columns returns no rows to count if it runs as the owner.
+            let sql = format!("SELECT 1 FROM ({}) held", hold_rows(table, keys.len(), strength));
+            let params = parameters(entry, keys);
+            let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
+            locked += self.query_as(&runner, query).await?.len();
+        }
+        Ok(locked)
+    }
+
+    pub(crate) async fn set_constraints(&mut self, deferred: bool) -> Result<(), BackendError> {
+        if !deferred {
+            self.fire_deferred().await?;
+        }
+        self.deferred = deferred;
+        self.session
+            .run(if deferred { "SET CONSTRAINTS ALL DEFERRED" } else { "SET CONSTRAINTS ALL IMMEDIATE" })
+            .await
+    }
+
+    /// Runs a step in a savepoint, because an error would abort the transaction. A `quiet` step fires no
+    /// triggers.
+    pub async fn take(&mut self, entry: &Entry, step: &Step<'_>, quiet: bool) -> Result<(), BackendError> {
+        let Ok(table) = &entry.table else { return Ok(()) };
+        let runner = self.runner((&table.schema, &table.name), "ROW EXCLUSIVE").await?;
+        if let Some(owner) = &runner.owner {
+            self.switch_to(owner).await?;
+        }
+        if quiet != self.quiet {
+            let value = if quiet { "replica" } else { "origin" };
+            self.session.run(&format!("SET LOCAL session_replication_role = {value}")).await?;
+            self.quiet = quiet;
+        }
+        let statement = self.prepare(&step.sql).await?;
+        let values =
+            step.params.iter().map(|value| Raw(value.as_deref())).zip(statement.params().iter().cloned());
+        let values: Vec<_> = values.collect();
+        if runner.owner.is_some() {
+            let query = Query { sql: &step.sql, params: &bound(&values), columns: &[] };
+            return self.query_as(&runner, query).await.map(drop);
+        }
+        let params: Vec<&(dyn ToSql + Sync)> = values.iter().map(|(value, _)| value as _).collect();
+        let client = self.session.ask();
+        let (set, restore) = runner.around();
+        let before = format!("SAVEPOINT step; {set}");
+        let after = format!("RELEASE SAVEPOINT step; {restore}");
+        // Pipelined in one round trip.
+        let (saved, taken, released) = tokio::join!(
+            client.batch_execute(&before),
+            client.execute(&statement, &params),
+            client.batch_execute(&after)
+        );
+        let done = self.session.finish(saved.and(taken).and(released));
+        if done.as_ref().is_err_and(BackendError::is_order_dependent) {
+            self.session.run("ROLLBACK TO SAVEPOINT step; RELEASE SAVEPOINT step").await?;
+        }
+        done
+    }
+
+    /// Preparing neither plans nor evaluates, so it runs no code.
+    async fn prepare(&mut self, sql: &str) -> Result<Statement, BackendError> {
+        if let Some(statement) = self.prepared.get(sql) {
+            return Ok(statement.clone());
+        }
+        let prepared = self.session.ask().prepare(sql).await;
+        let statement = self.session.finish(prepared)?;
+        if self.prepared.len() < PREPARED_LIMIT {
+            self.prepared.insert(sql.to_owned(), statement.clone());
+        }
+        Ok(statement)
+    }
+
+    pub(crate) async fn violated_deferrable_key(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+    ) -> Result<Option<String>, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(None) };
+        let runner = self.runner((&table.schema, &table.name), "ROW SHARE").await?;
+        for key in
+            [&table.key].into_iter().chain(&table.uniques).filter(|key| layout.deferrable.contains(&key.name))
+        {
+            let columns =
+                Vec::from_iter(key.parts.iter().map(|part| (&*table.columns[part.column].name, part.column)));
+            let list =
+                Vec::from_iter(columns.iter().map(|(name, _)| format!("t.{}", quote(name)))).join(", ");
+            for rows in rows.chunks(rows_per_query(columns.len())) {
+                let matching = Matching::columns(table, &columns, rows);
+                let sql = format!("{} GROUP BY {list} HAVING count(*) > 1", matching.select("1", table));
+                let params = values(entry, &matching);
+                let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
+                if !self.query_as(&runner, query).await?.is_empty() {
+                    return Ok(Some(key.name.clone()));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) async fn delete_large_objects(&mut self, oids: &[u32]) -> Result<(), BackendError> {
+        let sql = "SELECT lo_unlink(oid) FROM pg_largeobject_metadata WHERE oid = ANY ($1)";
+        self.session.query(sql, &[(&oids, Type::OID_ARRAY)]).await.map(drop)
+    }
+
+    pub(crate) async fn delete_self_referencing(
+        &mut self,
+        _: &Entry,
+        _: &Step<'_>,
+    ) -> Result<bool, BackendError> {
+        // PostgreSQL deletes a self-referencing row like any other.
+        Ok(false)
+    }
+
+    pub async fn commit(mut self) -> Result<(), BackendError> {
+        self.fire_deferred().await?;
+        self.session.commit().await
+    }
+
+    pub async fn rollback(mut self) -> Result<(), BackendError> {
+        self.session.roll_back().await
+    }
+}
+
+/// The parts of a WITH clause that mark the record of the xid `$1` and the branch `$2` as undone.
+pub(super) const MARK_UNDONE: &str = "rest AS (DELETE FROM atone.undo_log WHERE xid = $1 AND branch_id = $2 AND part > 0), \
+    marked AS (UPDATE atone.undo_log SET status = 'UNDONE', record = CASE WHEN parts = 1 THEN record ELSE '' END \
+    WHERE xid = $1 AND branch_id = $2 AND part = 0)";
+
+pub(super) fn text(value: &String) -> (&(dyn ToSql + Sync), Type) {
+    (value, Type::TEXT)
+}
+
+pub(super) fn number(value: &i64) -> (&(dyn ToSql + Sync), Type) {
+    (value, Type::INT8)
+}
+
+/// The id's bits as a bigint.
+pub(super) fn signed(branch: BranchId) -> i64 {
+    branch.as_u64().cast_signed()
+}

@@ -1,0 +1,161 @@
+//! The schema version of a PostgreSQL table: the row versions of its catalog rows.
+
+use super::{Postgres, batch::Request, code_sql::t_is_simple, pool::Session};
+use crate::{BackendError, Entry, Version};
+use atone_protocol::dyn_future;
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use tokio_postgres::{Error, Row, types::Type};
+
+/// The row versions of the rows of a small catalog that belong to `pg_class c`. The last condition is never evaluated. It makes
+/// the planner expect each row to be costly, so that it uses the index and does not scan the catalog.
+macro_rules! xmins {
+    ($catalog:literal, $column:literal) => {
+        concat!(
+            "ARRAY(SELECT xmin FROM pg_catalog.",
+            $catalog,
+            " WHERE ",
+            $column,
+            " = c.oid AND (",
+            $column,
+            " <> 0 OR pg_catalog.to_tsvector(",
+            $column,
+            "::pg_catalog.text) IS NULL))"
+        )
+    };
+}
+
+/// The version of `pg_class c` alone. A foreign key of another table shows as triggers.
+macro_rules! version_of_c {
+    () => {
+        concat!(
+            "pg_catalog.concat(c.xmin, c.relhassubclass, c.relhastriggers, c.relhasrules, \
+                c.relnamespace::pg_catalog.regnamespace, \
+                (SELECT pg_catalog.concat(pg_catalog.array_agg(xmin), CASE WHEN pg_catalog.bool_or(atthasdef) THEN ",
+            xmins!("pg_attrdef", "adrelid"),
+            " END) FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attnum > 0), ",
+            xmins!("pg_constraint", "conrelid"),
+            ", CASE WHEN c.relhasindex THEN ", xmins!("pg_index", "indrelid"),
+            " END, CASE WHEN c.relhastriggers THEN ", xmins!("pg_trigger", "tgrelid"),
+            " END, CASE WHEN c.relhasrules THEN ", xmins!("pg_rewrite", "ev_class"),
+            " END, CASE WHEN c.relrowsecurity THEN ", xmins!("pg_policy", "polrelid"),
+            " END)"
+        )
+    };
+}
+
+/// The version of the table with this OID, which depends on its partitions and its ancestors.
+macro_rules! version_of {
+    ($oid:literal) => {
+        concat!(
+            "(WITH RECURSIVE tree(oid) AS (SELECT ",
+            $oid,
+            " UNION ALL SELECT unnest(ARRAY( \
+                SELECT inhrelid FROM pg_inherits WHERE inhparent = tree.oid)) FROM tree) \
+            SELECT string_agg(",
+            version_of_c!(),
+            ", ' ') FROM pg_class c WHERE c.relkind IN ('r', 'p') \
+            AND c.oid = ANY (ARRAY(TABLE tree UNION ALL SELECT pg_partition_ancestors(",
+            $oid,
+            ")::oid)))"
+        )
+    };
+}
+
+pub(super) const QUERY: &str = concat!("SELECT $1, ", version_of!("$1"));
+/// The OID and version of each of the tables named in `$1`. It aborts the transaction unless all are simple.
+///
+/// If `$2` is true, it also aborts unless each owner is one of the roles `$3`, or has the service account's privileges anyway.
+pub(super) const OF_SIMPLE: &str = concat!(
+    "SELECT c.oid, ",
+    version_of_c!(),
+    ", 1 / (",
+    t_is_simple!(),
+    " AND (NOT $2 OR pg_has_role(t.relowner, current_user, 'MEMBER') OR pg_get_userbyid(t.relowner)::text = ANY ($3)))::int4 \
+        FROM unnest($1) n (name), \
+        LATERAL (SELECT *, xmin FROM pg_class WHERE oid = to_regclass(n.name) OFFSET 0) c, LATERAL (SELECT c.*) t"
+);
+
+/// For each of these tables: its OID, its version, and what else the entry of a table without code depends on. That is its
+/// types, the names and expressions across its foreign keys, privileges and publications. Last come whether any trigger is deferrable, and
+/// whether the table is simple.
+pub(super) const WITH_SURROUNDINGS: &str = concat!(
+    "SELECT t.oid, ",
+    version_of!("t.oid"),
+    ", concat(ARRAY(SELECT y.xmin FROM pg_attribute a JOIN pg_type y ON y.oid = a.atttypid WHERE a.attrelid = t.oid AND a.atttypid >= 16384), \
+        ARRAY(SELECT concat(o.oid::regclass, o.xmin, ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = o.oid AND attnum > 0 \
+                UNION ALL SELECT xmin FROM pg_index WHERE indrelid = o.oid UNION ALL SELECT xmin FROM pg_statistic_ext WHERE stxrelid = o.oid)) \
+            FROM pg_class o WHERE o.oid = ANY (ARRAY(SELECT tgconstrrelid FROM pg_trigger WHERE tgrelid = t.oid))), \
+        ARRAY(SELECT xmin FROM pg_statistic_ext WHERE stxrelid = t.oid), \
+        pg_has_role(t.relowner, current_user, 'MEMBER'), has_parameter_privilege('session_replication_role', 'SET'), \
+        ARRAY(SELECT xmin FROM pg_publication UNION ALL SELECT xmin FROM pg_publication_namespace \
+            UNION ALL SELECT xmin FROM pg_publication_rel WHERE prrelid = t.oid)), \
+        EXISTS (SELECT FROM pg_trigger WHERE tgdeferrable), ",
+    t_is_simple!(),
+    " FROM pg_class t WHERE t.oid = ANY ($1)"
+);
+
+/// The version in this column. None if the relation has none.
+pub(super) fn read(row: &Row, column: usize) -> Result<Option<Version>, Error> {
+    Ok(row.try_get::<_, Option<&str>>(column)?.map(Version::of_words))
+}
+
+impl Session {
+    pub(super) async fn schema_version(&mut self, oid: u32) -> Result<Option<Version>, BackendError> {
+        let rows = self.batch(&[Request::new(QUERY, vec![(&oid, Type::OID)])]).await?.concat();
+        self.finish(rows.first().map_or(Ok(None), |row| read(row, 1)))
+    }
+}
+
+impl Postgres {
+    /// The version of a table, from a query that begins after this call. `None` if it has none, or the query has failed.
+    pub async fn current_version(&self, entry: &Entry) -> Option<Version> {
+        self.version_since(entry, Instant::now()).await
+    }
+
+    #[dyn_future]
+    async fn version_since(&self, entry: &Entry, since: Instant) -> Option<Version> {
+        let oid = entry.as_postgres().layout.as_ref()?.oid;
+        let read = async { self.query_connection().await.ok()?.0.schema_version(oid).await.ok()? };
+        entry.confirmed.query.get(since, read).await
+    }
+
+    /// The name of a table whose triggers, foreign keys, columns or keys have changed since it was first
+    /// written, if any. The local transaction's table locks prevent later changes. The `versions` are known to hold under them.
+    pub async fn changed(
+        &self,
+        tables: &[Arc<Entry>],
+        versions: &BTreeMap<u32, Version>,
+    ) -> Result<Option<String>, BackendError> {
+        let locked = Instant::now();
+        for entry in tables {
+            let Some(oid) = entry.as_postgres().layout.as_ref().map(|l| l.oid) else {
+                return Ok(Some(entry.name.clone()));
+            };
+            // After a failure the whole definition is compared, which reports the error.
+            let version = match versions.get(&oid) {
+                Some(version) => Some(*version),
+                None => self.version_since(entry, locked).await,
+            };
+            let same = |now: &Entry| {
+                (&now.name, &now.as_postgres().layout) == (&entry.name, &entry.as_postgres().layout)
+                    && now.acts_like(entry)
+                    && now.as_postgres().unlisted == entry.as_postgres().unlisted
+                    && now.as_postgres().self_contained >= entry.as_postgres().self_contained
+            };
+            // The version does not cover types, privileges and other tables' names. Only a recent entry has those right.
+            if self
+                .entry(oid)
+                .await?
+                .is_some_and(|now| now.confirmed.is_at(version) && (Arc::ptr_eq(&now, entry) || same(&now)))
+            {
+                continue;
+            }
+            if !Box::pin(self.query_connection().await?.0.describe(oid)).await?.as_ref().is_some_and(same) {
+                self.catalog.forget();
+                return Ok(Some(entry.name.clone()));
+            }
+            entry.confirmed.set(version);
+        }
+        Ok(None)
+    }
+}

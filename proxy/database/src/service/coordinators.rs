@@ -1,0 +1,212 @@
+//! Ties a database to one coordinator cluster and its log position.
+//!
+//! Both are stored in the database (`atone.coordinators`), because a proxy keeps no state across restarts.
+//! Without them it would trust a coordinator that was restored from an old backup, was started empty, or
+//! differs from the one that the database's other proxies use.
+//!
+//! The row also shows a proxy that has lost the leader whether the database's other proxies still reach one.
+
+use super::{Backend, Side};
+use crate::{
+    BackendError,
+    own_tables::{EXPIRY, Known, LEADERLESS_LAG_S},
+};
+use atone_protocol::dyn_future;
+use atone_protocol::log_position::LogPosition;
+use atone_proxy_coordinator_client::client::Client;
+use std::{
+    sync::{Mutex, PoisonError, atomic::Ordering},
+    time::{Duration, Instant},
+};
+
+/// Short, because clients wait for the new leader meanwhile. A slow database is checked again later.
+const TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout of a background update, which no client waits for.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
+/// Attempts to claim the row, when proxies with different coordinators race for it.
+const MAX_ATTEMPTS: usize = 3;
+
+/// By this time after the leader's failure, all proxies have noticed it, and the dates of their earlier updates have passed.
+const OUTAGE_IS_COMMON: Duration = Duration::from_secs(7);
+/// A proxy with a leader updates the row within this time, even if the database is unused.
+const PEER_SILENCE: Duration = Duration::from_secs(12);
+
+/// When this proxy last found, during its present outage, that another one had a leader.
+#[derive(Default)]
+pub(super) struct Peers(Mutex<Option<Instant>>);
+
+impl Backend {
+    /// During an outage, looks whether another proxy reaches a leader. Call it every second.
+    #[dyn_future]
+    pub async fn look_for_peers(&self, coordinator: &Client) {
+        let note = |seen| *self.peers.0.lock().unwrap_or_else(PoisonError::into_inner) = seen;
+        if self.read_only || coordinator.outage().is_none_or(|outage| outage < OUTAGE_IS_COMMON) {
+            return note(None);
+        }
+        // The margin keeps out the date of a leaderless update that commits while this query starts.
+        let age = LEADERLESS_LAG_S as f64 - 0.5;
+        let query = format!(
+            "SELECT cluster FROM atone.coordinators WHERE seen > CURRENT_TIMESTAMP(6) - INTERVAL '{age}' SECOND"
+        );
+        // If the database does not answer, its probe takes the proxy out of the load balancer.
+        if let Ok(Ok((rows, _))) = tokio::time::timeout(RECORD_TIMEOUT, self.select::<1>(&query)).await
+            && !rows.is_empty()
+        {
+            note(Some(Instant::now()));
+        }
+    }
+
+    /// Whether this proxy has lost the leader, while another proxy of this database has one.
+    pub fn has_lost_leader_alone(&self) -> bool {
+        self.peers
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_some_and(|seen| seen.elapsed() < PEER_SILENCE)
+    }
+
+    /// Checks that a cluster with this log may serve the database. An unreachable database does not object.
+    #[dyn_future]
+    pub async fn check_coordinators(&self, now: &LogPosition) -> Result<(), String> {
+        self.known(now, TIMEOUT).await.map(drop)
+    }
+
+    /// Reads the row, and fails on a conflict. None if the database did not reply.
+    async fn known(&self, now: &LogPosition, wait: Duration) -> Result<Option<Option<Known>>, String> {
+        let known = async {
+            match &self.side {
+                Side::MySql(mysql) => mysql.coordinators(&now.cluster).await,
+                Side::Postgres(postgres) => postgres.coordinators(&now.cluster).await,
+            }
+        };
+        let why = match tokio::time::timeout(wait, known).await {
+            Ok(Ok(known)) => {
+                self.unverified.store(false, Ordering::Relaxed);
+                let conflict = known.as_ref().and_then(|known| conflict(&self.name, now, known));
+                return conflict.map_or(Ok(Some(known)), Err);
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "timed out".to_owned(),
+        };
+        self.unverified.store(true, Ordering::Relaxed);
+        tracing::debug!(resource = self.name, why, "cannot read atone.coordinators; will retry");
+        Ok(None)
+    }
+
+    /// Records this cluster as the owner, or explains why it cannot be.
+    #[dyn_future]
+    pub async fn trust(&self, now: &LogPosition) -> Result<(), String> {
+        // A database that has just timed out is retried by the next background update.
+        if self.unverified.load(Ordering::Relaxed) { Ok(()) } else { self.take(now, TIMEOUT).await }
+    }
+
+    async fn take(&self, now: &LogPosition, wait: Duration) -> Result<(), String> {
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(known) = self.known(now, wait).await? else { return Ok(()) };
+            let before = known.map(|known| known.cluster);
+            let noted = async {
+                match (&self.side, &before) {
+                    (Side::MySql(mysql), Some(before)) if *before == now.cluster => {
+                        mysql.record_position(now).await
+                    }
+                    (Side::MySql(mysql), before) => mysql.trust(now, before.as_deref()).await,
+                    (Side::Postgres(postgres), Some(before)) if *before == now.cluster => {
+                        postgres.record_position(now).await
+                    }
+                    (Side::Postgres(postgres), before) => postgres.trust(now, before.as_deref()).await,
+                }
+            };
+            match tokio::time::timeout(wait, noted).await {
+                // Another proxy won the race. Check whether it uses the same cluster.
+                Ok(Ok(false)) => {}
+                Ok(Ok(true)) | Err(_) => return Ok(()),
+                Ok(Err(error)) => {
+                    tracing::warn!(resource = self.name, %error, "cannot update atone.coordinators");
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the log position. False if this cluster must not serve the database.
+    pub async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
+        if self.unverified.load(Ordering::Relaxed) {
+            return Ok(self.take(now, RECORD_TIMEOUT).await.is_ok());
+        }
+        let noted = async {
+            match &self.side {
+                Side::MySql(mysql) => mysql.record_position(now).await,
+                Side::Postgres(postgres) => postgres.record_position(now).await,
+            }
+        };
+        let noted = tokio::time::timeout(RECORD_TIMEOUT, noted).await;
+        let noted = noted.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())))?;
+        Ok(noted || self.take(now, RECORD_TIMEOUT).await.is_ok())
+    }
+}
+
+fn conflict(name: &str, now: &LogPosition, known: &Known) -> Option<String> {
+    let Known { cluster, run, entry, alive, open } = known;
+    if now.cluster == *cluster {
+        return now.lacks(*entry, run).then(|| {
+            format!(
+                "its log lacks entry {entry}, which it had reached when database '{name}' was last \
+                     used: it was restored from an old backup, and would treat committed transactions as \
+                     undecided. Start it with its newest data. If that is lost, stop it and run \
+                 atone-tc --force-new-cluster"
+            )
+        });
+    }
+    if now.succeeds(cluster) {
+        return None;
+    }
+    if *alive {
+        return Some(format!(
+            "it belongs to cluster {}, but other proxies of database '{name}' use cluster {cluster}, \
+                 so they would not share global locks. Set the same coordinators in the configuration of \
+                 all its proxies; if the others have stopped, the database is released after {} s",
+            now.cluster,
+            EXPIRY.as_secs()
+        ));
+    }
+    open.then(|| {
+        format!(
+            "it belongs to cluster {}, but database '{name}' has undo records of cluster {cluster}: \
+                 this coordinator was probably started on an empty data_dir. Start the coordinators of \
+                 {cluster} again. If their data is lost, resolve the records with atone orphans. If the database is a \
+             restored copy, run atone adopt",
+            now.cluster
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conflicting_coordinators_are_rejected() {
+        let log = |cluster: &str, run: &str, since| LogPosition {
+            cluster: cluster.into(),
+            entry: since + 100,
+            run: run.into(),
+            since,
+            former: Vec::new(),
+            predecessors: Vec::new(),
+        };
+        for (now, (alive, open), why) in [
+            (log("a", "x", 5), (true, true), None),
+            (log("a", "y", 9), (false, true), None),
+            (log("a", "y", 6), (false, false), Some("restored from an old backup")),
+            (log("b", "y", 9), (true, false), Some("would not share global locks")),
+            (log("b", "y", 9), (false, true), Some("probably started on an empty data_dir")),
+            (log("b", "y", 1), (false, false), None),
+        ] {
+            let known = Known { cluster: "a".into(), run: "x".into(), entry: 7, alive, open };
+            let refusal = conflict("orders", &now, &known);
+            assert_eq!(refusal.is_some(), why.is_some(), "{now}: {refusal:?}");
+            assert!(refusal.unwrap_or_default().contains(why.unwrap_or_default()), "{now}");
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! The tables `atone.outbox` and `atone.barrier`. They are created only when the configuration asks for them.
+//!
+//! Applications insert into both in their own local transactions, so whatever is read back is treated as their input.
+//! Rows are changed by primary key only, which never waits for an application's uncommitted insert.
+
+mod claims;
+
+pub use claims::Lane;
+pub use claims::{Due, Setback};
+
+use super::{Backend, Side};
+use crate::{BackendError, own_tables::Syntax};
+use atone_protocol::{
+    Xid, dyn_future,
+    targets::{Backlog, MAX_LISTED, Message, OutboxEntry, OutboxRequest, Policy},
+};
+use atone_proxy_config::Database;
+use atone_proxy_coordinator_client::{CallError, Client};
+use dashmap::DashMap;
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+use tokio::sync::Notify;
+
+/// How long a target's policy is cached.
+const POLICY_TTL: Duration = Duration::from_secs(5);
+/// The most rows that one statement of the background work reads.
+const CHUNK: usize = 500;
+/// The most signalled lanes that wait for the outbox task. It finds further ones by itself.
+pub const MAX_SIGNALLED: usize = 10_000;
+
+/// What a database has enabled, and the state that its sessions share with its outbox task.
+pub struct Messaging {
+    pub outbox: bool,
+    /// How long barrier rows are kept. `None`: there is no barrier table.
+    pub barrier: Option<Duration>,
+    /// The outbox has version 2, which stores traces and lets applications delay a message.
+    migrated: AtomicBool,
+    /// The targets and lanes in which messages may have become ready.
+    signalled: Mutex<Vec<(String, Lane)>>,
+    changed: Notify,
+    policies: DashMap<String, (Policy, Instant)>,
+}
+
+impl Messaging {
+    pub(super) fn new(config: &Database) -> Self {
+        let retention = Duration::from_secs(u64::from(config.barrier_retention_days.get()) * 86_400);
+        let barrier = config.barrier.then_some(retention);
+        Self {
+            outbox: config.outbox,
+            barrier,
+            migrated: AtomicBool::new(false),
+            signalled: Mutex::default(),
+            changed: Notify::new(),
+            policies: DashMap::new(),
+        }
+    }
+
+    pub fn is_migrated(&self) -> bool {
+        self.migrated.load(Relaxed)
+    }
+
+    /// Tells the outbox task that messages may have become ready in these targets and lanes.
+    pub fn signal(&self, lanes: impl IntoIterator<Item = (String, Lane)>) {
+        let mut signalled = self.signalled.lock().unwrap_or_else(PoisonError::into_inner);
+        signalled.extend(lanes);
+        signalled.truncate(MAX_SIGNALLED);
+        self.changed.notify_one();
+    }
+
+    /// Waits for such signals.
+    pub async fn signals(&self) -> Vec<(String, Lane)> {
+        self.changed.notified().await;
+        std::mem::take(&mut self.signalled.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// A target's policy. A known one is used while no coordinator answers, so that publishing continues.
+    #[dyn_future]
+    pub async fn policy(&self, coordinator: &Client, target: &str) -> Result<Policy, CallError> {
+        let known = self.policies.get(target).map(|known| *known);
+        let policy = match known {
+            Some((policy, since)) if since.elapsed() < POLICY_TTL || !coordinator.connected() => {
+                return Ok(policy);
+            }
+            _ => match (coordinator.policy(target).await, known) {
+                (Ok(policy), _) | (Err(CallError::Unavailable(_)), Some((policy, _))) => policy,
+                (Err(error), _) => return Err(error),
+            },
+        };
+        self.policies.insert(target.to_owned(), (policy, Instant::now()));
+        Ok(policy)
+    }
+}
+
+/// What happens to the messages of a global transaction.
+#[derive(Clone, Copy)]
+pub enum Settlement {
+    Deliver,
+    Discard,
+    /// The coordinator no longer knows the outcome, so an operator must decide.
+    Unknown,
+}
+
+impl Backend {
+    /// Updates the messages with these ids that meet a condition, and returns their number.
+    async fn update_messages(&self, set: &str, condition: &str, ids: &[&str]) -> Result<u64, BackendError> {
+        let table = (self.syntax().outbox_by)("PRIMARY");
+        // `IS TRUE` keeps the planner off the condition's index.
+        self.change_by_id(&format!("UPDATE {table} SET {set} WHERE ({condition}) IS TRUE AND"), ids).await
+    }
+
+    pub async fn delete_messages(&self, ids: &[&str]) -> Result<u64, BackendError> {
+        let Syntax { delete_from, outbox_by, .. } = self.syntax();
+        self.change_by_id(&format!("{delete_from} {} WHERE", outbox_by("PRIMARY")), ids).await
+    }
+
+    async fn change_by_id(&self, start: &str, ids: &[&str]) -> Result<u64, BackendError> {
+        let mut changed = 0;
+        for ids in ids.chunks(CHUNK) {
+            changed += self
+                .change(&format!("{}{start} id IN ({})", self.syntax().by_index, self.literals(ids)))
+                .await?;
+        }
+        Ok(changed)
+    }
+
+    /// Creates the enabled tables that are missing.
+    pub(super) async fn create_messaging_tables(&self) -> Result<(), BackendError> {
+        let (syntax, enabled) = (self.syntax(), &self.messaging);
+        let tables = [
+            (enabled.outbox, "atone.outbox", syntax.create_outbox),
+            (enabled.barrier.is_some(), "atone.barrier", syntax.create_barrier),
+        ];
+        for (_, table, create) in tables.into_iter().filter(|(enabled, ..)| *enabled) {
+            self.create_table(table, create).await?;
+        }
+        // A prepared branch may lock the table until this proxy finishes it. The outbox task tries again, and logs why.
+        let _ = self.migrate_outbox().await;
+        Ok(())
+    }
+
+    /// Brings the outbox to version 2.
+    pub async fn migrate_outbox(&self) -> Result<(), BackendError> {
+        if !self.messaging.outbox || self.messaging.is_migrated() {
+            return Ok(());
+        }
+        let probe = || self.select::<1>("SELECT traceparent FROM atone.outbox LIMIT 0");
+        if probe().await.is_err() {
+            let migrated = match &self.side {
+                Side::MySql(mysql) => mysql.migrate_outbox().await,
+                Side::Postgres(postgres) => postgres.migrate_outbox(self.account().allow_publication).await,
+            };
+            if migrated.is_err() && probe().await.is_err() {
+                return migrated;
+            }
+        }
+        self.messaging.migrated.store(true, Relaxed);
+        Ok(())
+    }
+
+    /// The statement with which a session passes a barrier.
+    pub fn barrier_insert(&self, token: &str) -> String {
+        let Syntax { now, insert: (before, after), .. } = self.syntax();
+        format!("{before} atone.barrier (token, created_at) VALUES ({}, {now}){after}", self.text(token))
+    }
+
+    /// The statement with which a session publishes a message. A delayed one counts as created when it is due, so it holds up
+    /// no other until then.
+    pub fn outbox_insert(&self, message: &Message, xid: Option<Xid>, delay: Duration) -> String {
+        let Message { id, target, key, payload, traceparent, .. } = message;
+        let Syntax { now, insert: (before, after), .. } = self.syntax();
+        let (xid, state) = xid.map_or((String::new(), "ready"), |xid| (xid.to_string(), "waiting"));
+        let texts = [id, &xid, target, key, payload].map(|text| self.text(text)).join(", ");
+        let (mut columns, mut values) = match delay.as_micros() {
+            0 => ("created_at".to_owned(), (*now).to_owned()),
+            delay => ("created_at, next_at".to_owned(), format!("{now} + {delay}, {now} + {delay}")),
+        };
+        if !traceparent.is_empty() && self.messaging.is_migrated() {
+            columns += ", traceparent";
+            values += &format!(", {}", self.text(traceparent));
+        }
+        format!(
+            "{before} atone.outbox (id, xid, target, message_key, payload, state, {columns}) \
+             VALUES ({texts}, '{state}', {values}){after}"
+        )
+    }
+
+    /// Applies the outcome of a global transaction to its messages. Returns the primary that it ran on.
+    pub async fn settle_messages(&self, xid: &str, settlement: Settlement) -> Result<Arc<str>, BackendError> {
+        const WAITING: &str = "state = 'waiting'";
+        const UNKNOWN: &str = "state = 'gave_up', last_error = 'the outcome of its transaction is unknown'";
+        let (Syntax { by_index, outbox_by, .. }, xid) = (self.syntax(), self.literal(xid));
+        let sql = format!(
+            "{by_index}SELECT id, target, message_key FROM {} WHERE xid = {xid} AND {WAITING}",
+            outbox_by("of_xid")
+        );
+        let (rows, primary) = self.select::<3>(&sql).await?;
+        let ids = Vec::from_iter(rows.iter().map(|[id, ..]| id.as_str()));
+        match settlement {
+            Settlement::Deliver => self.update_messages("state = 'ready'", WAITING, &ids).await?,
+            Settlement::Discard => self.delete_messages(&ids).await?,
+            Settlement::Unknown => self.update_messages(UNKNOWN, WAITING, &ids).await?,
+        };
+        self.messaging.signal(rows.into_iter().map(|[id, target, key]| (target, Lane::of(&id, &key))));
+        Ok(primary)
+    }
+
+    /// Some of the transactions that messages wait for.
+    pub async fn awaited_xids(&self) -> Result<BTreeSet<String>, BackendError> {
+        let (by_index, table) = (self.syntax().by_index, (self.syntax().outbox_by)("due"));
+        let sql = format!(
+            "{by_index}SELECT xid FROM {table} WHERE state = 'waiting' ORDER BY target, created_at LIMIT {CHUNK}"
+        );
+        Ok(self.select(&sql).await?.0.into_iter().map(|[xid]| xid).collect())
+    }
+
+    /// The SQL for a message's state, as operators see it.
+    fn shown_state(&self) -> String {
+        format!(
+            "CASE WHEN state = 'ready' AND created_at > (SELECT {}) THEN 'delayed' ELSE state END",
+            self.syntax().now
+        )
+    }
+
+    /// Counts the messages, and updates the metrics. It reads every row.
+    pub async fn measure_outbox(&self) -> Result<Vec<Backlog>, BackendError> {
+        let (now, state) = (self.syntax().now, self.shown_state());
+        let sql = format!(
+            "SELECT target, {state}, count(*), {now} - min(created_at) FROM atone.outbox GROUP BY 1, 2 LIMIT {CHUNK}"
+        );
+        let backlog = |[target, state, count, age]: [String; 4]| Backlog {
+            target,
+            state,
+            messages: count.parse().unwrap_or_default(),
+            age_ms: age.parse().unwrap_or(0) / 1000,
+        };
+        let backlogs: Vec<_> = self.select(&sql).await?.0.into_iter().map(backlog).collect();
+        self.metrics.set_backlog(backlogs.clone());
+        Ok(backlogs)
+    }
+
+    /// The oldest undelivered messages that an operator asks for. If they are retried, their attempts start again.
+    pub async fn list_messages(&self, request: &OutboxRequest) -> Result<Vec<OutboxEntry>, BackendError> {
+        let filters = [("target", &request.target), ("id", &request.message)];
+        let filters = filters.iter().filter(|(_, value)| !value.is_empty());
+        let filter: String =
+            filters.map(|(column, value)| format!(" AND {column} = {}", self.text(value))).collect();
+        let state = self.shown_state();
+        let (now, states) = (self.syntax().now, if request.retry { "= 'gave_up'" } else { "<> ''" });
+        let sql = format!(
+            "SELECT id, xid, target, message_key, {state}, attempts, {now} - created_at, last_error FROM atone.outbox \
+             WHERE state {states}{filter} ORDER BY created_at LIMIT {MAX_LISTED}"
+        );
+        let entry = |[id, xid, target, key, state, attempts, age, error]: [String; 8]| {
+            let (attempts, age_ms) = (attempts.parse().unwrap_or_default(), age.parse().unwrap_or(0) / 1000);
+            OutboxEntry { resource: self.name.clone(), id, xid, target, key, state, attempts, age_ms, error }
+        };
+        let entries: Vec<_> = self.select(&sql).await?.0.into_iter().map(entry).collect();
+        if request.retry {
+            let ids = Vec::from_iter(entries.iter().map(|entry| entry.id.as_str()));
+            self.update_messages("state = 'ready', attempts = 0, next_at = 0", "state = 'gave_up'", &ids)
+                .await?;
+            self.messaging
+                .signal(entries.iter().map(|entry| (entry.target.clone(), Lane::of(&entry.id, &entry.key))));
+        }
+        Ok(entries)
+    }
+
+    /// Deletes the barrier rows that are older than `retention`.
+    pub async fn purge_barriers(&self, retention: Duration) -> Result<(), BackendError> {
+        let (now, age) = (self.syntax().now, retention.as_micros());
+        let sql = format!("SELECT token FROM atone.barrier WHERE created_at < {now} - {age} LIMIT {CHUNK}");
+        loop {
+            let (tokens, _) = self.select::<1>(&sql).await?;
+            let values: Vec<_> = tokens.iter().map(|[token]| self.text(token)).collect();
+            let delete = format!("{} WHERE token IN ({})", self.syntax().delete_barriers, values.join(", "));
+            if values.is_empty() || self.change(&delete).await? == 0 {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! The statements that find, claim and postpone messages. Each reads a bounded range of an index.
+
+use super::Syntax;
+use crate::{BackendError, service::Backend};
+use atone_protocol::targets::{Failure, FailureKind, Message};
+use std::{
+    collections::{HashMap, HashSet},
+    time::Duration,
+};
+
+/// A larger payload is read only when its turn comes.
+const MAX_PREFETCHED: usize = 4 << 10;
+
+/// The messages of a target that must be delivered one after the other.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Lane {
+    Key(String),
+    /// One message without a key, by its id.
+    Single(String),
+}
+
+impl Lane {
+    pub fn of(id: &str, key: &str) -> Self {
+        if key.is_empty() { Self::Single(id.to_owned()) } else { Self::Key(key.to_owned()) }
+    }
+}
+
+/// A message that was found in the order of publication. Times are the server's, in microseconds.
+pub struct Listed {
+    pub lane: Lane,
+    pub created_at: i64,
+    pub is_due: bool,
+    pub is_retry: bool,
+}
+
+/// A message that is due.
+pub struct Due {
+    pub message: Message,
+    pub has_payload: bool,
+    /// Its failed attempts.
+    pub attempts: u32,
+    /// When it was read.
+    pub read_at: i64,
+}
+
+/// A call that did not deliver its message.
+pub struct Setback {
+    pub id: String,
+    pub failure: Failure,
+    /// The failed attempts so far.
+    pub attempts: u32,
+    /// `None`: the message is given up.
+    pub pause: Option<Duration>,
+    /// The end of the claim under which the call was made.
+    pub claimed_until: i64,
+}
+
+fn is_true(value: &str) -> bool {
+    matches!(value, "1" | "t")
+}
+
+impl Backend {
+    /// A target's ready messages that were created at `from` or later, oldest first.
+    pub async fn ready_messages(
+        &self,
+        target: &str,
+        from: i64,
+        limit: usize,
+    ) -> Result<Vec<Listed>, BackendError> {
+        let Syntax { now, by_index, outbox_by, .. } = self.syntax();
+        let (table, target) = (outbox_by("due"), self.literal(target));
+        let sql = format!(
+            "{by_index}SELECT id, message_key, created_at, next_at <= (SELECT {now}), last_error <> '' FROM {table} \
+             WHERE state = 'ready' AND target = {target} AND created_at >= {from} AND created_at <= {now} \
+             ORDER BY created_at LIMIT {limit}"
+        );
+        let listed = |[id, key, created_at, due, retry]: [String; 5]| Listed {
+            lane: Lane::of(&id, &key),
+            created_at: created_at.parse().unwrap_or_default(),
+            is_due: is_true(&due),
+            is_retry: is_true(&retry),
+        };
+        Ok(self.select(&sql).await?.0.into_iter().map(listed).collect())
+    }
+
+    /// The first messages of each lane, up to its limit or to one that is undecided, claimed, paused or delayed. Lanes without
+    /// such messages are left out.
+    pub async fn due_messages(
+        &self,
+        target: &str,
+        lanes: &[(Lane, usize)],
+    ) -> Result<HashMap<Lane, Vec<Due>>, BackendError> {
+        let (mut rows, _) = self.select::<10>(&self.lanes_query(target, lanes)).await?;
+        rows.sort_by_cached_key(|[created_at, id, ..]| (created_at.parse::<i64>().ok(), id.clone()));
+        let (mut found, mut ended) = (HashMap::<_, Vec<_>>::new(), HashSet::new());
+        for [_, id, key, due, small, payload, traceparent, attempts, retry, now] in rows {
+            let lane = Lane::of(&id, &key);
+            if !is_true(&due) || ended.contains(&lane) {
+                ended.insert(lane);
+                continue;
+            }
+            let (target, is_retry) = (target.to_owned(), is_true(&retry));
+            found.entry(lane).or_default().push(Due {
+                message: Message { id, target, key, payload, traceparent, is_retry },
+                has_payload: is_true(&small),
+                attempts: attempts.parse().unwrap_or_default(),
+                read_at: now.parse().unwrap_or_default(),
+            });
+        }
+        Ok(found)
+    }
+
+    fn lanes_query(&self, target: &str, lanes: &[(Lane, usize)]) -> String {
+        let Syntax { now, by_index, outbox_by, for_each_key, .. } = self.syntax();
+        let (mut keys, mut ids, mut parts) = (Vec::new(), Vec::new(), Vec::new());
+        for (lane, limit) in lanes {
+            match lane {
+                Lane::Key(key) => keys.push((self.literal(key), *limit)),
+                Lane::Single(id) => ids.push(id.as_str()),
+            }
+        }
+        let trace = if self.messaging.is_migrated() { "traceparent" } else { "''" };
+        let small = format!("octet_length(payload) <= {MAX_PREFETCHED}");
+        let select = format!(
+            "SELECT created_at, id, message_key, state = 'ready' AND next_at <= {now}, {small}, \
+             CASE WHEN {small} THEN payload END, {trace}, attempts, last_error <> '', {now} FROM"
+        );
+        if !keys.is_empty() {
+            let (table, target) = (outbox_by("in_order"), self.literal(target));
+            let query = format!(
+                "{select} {table} WHERE target = {target} AND message_key = {{key}} AND state <> 'gave_up' \
+                 ORDER BY created_at, id LIMIT {{limit}}"
+            );
+            parts.push(for_each_key(&query, &keys));
+        }
+        if !ids.is_empty() {
+            parts.push(format!("({select} {} WHERE id IN ({}))", outbox_by("PRIMARY"), self.literals(&ids)));
+        }
+        format!("{by_index}{}", parts.join(" UNION ALL "))
+    }
+
+    /// `None` if the message has been deleted.
+    pub async fn message_payload(&self, id: &str) -> Result<Option<String>, BackendError> {
+        let sql = format!(
+            "{}SELECT payload FROM atone.outbox WHERE id = {}",
+            self.syntax().by_index,
+            self.literal(id)
+        );
+        Ok(self.select(&sql).await?.0.pop().map(|[payload]| payload))
+    }
+
+    /// Keeps other proxies off these messages until a time, which also identifies the claim. Returns those that no other proxy
+    /// has claimed or postponed since they were read.
+    pub async fn claim_messages(
+        &self,
+        ids: &[&str],
+        read_at: i64,
+        until: i64,
+    ) -> Result<HashSet<String>, BackendError> {
+        let (claim, unchanged) =
+            (format!("next_at = {until}"), format!("state = 'ready' AND next_at <= {read_at}"));
+        if self.update_messages(&claim, &unchanged, ids).await? == ids.len() as u64 {
+            return Ok(ids.iter().map(ToString::to_string).collect());
+        }
+        let (by_index, ids) = (self.syntax().by_index, self.literals(ids));
+        let sql = format!("{by_index}SELECT id FROM atone.outbox WHERE id IN ({ids}) AND {claim}");
+        Ok(self.select(&sql).await?.0.into_iter().flat_map(|row: [_; 1]| row).collect())
+    }
+
+    /// Records setbacks, except for messages that another proxy has claimed meanwhile.
+    pub async fn postpone_messages(&self, setbacks: &[&Setback]) -> Result<u64, BackendError> {
+        let case = |value: &(dyn Fn(&Setback) -> String + Sync)| {
+            let arms =
+                setbacks.iter().map(|one| format!(" WHEN {} THEN {}", self.literal(&one.id), value(one)));
+            format!("CASE id{} END", String::from_iter(arms))
+        };
+        let error = |Setback { failure, .. }: &Setback| {
+            // Any database encoding can store ASCII.
+            let why = failure.why.chars().map(|c| if c.is_ascii_graphic() { c } else { ' ' });
+            if failure.kind == FailureKind::Busy {
+                "last_error".to_owned()
+            } else {
+                self.literal(&String::from_iter(why.take(255)))
+            }
+        };
+        let set = format!(
+            "state = {}, attempts = {}, last_error = {}, next_at = {} + {}",
+            case(&|one| self.literal(if one.pause.is_some() { "ready" } else { "gave_up" })),
+            case(&|one| one.attempts.min(i32::MAX as u32).to_string()),
+            case(&error),
+            self.syntax().now,
+            case(&|one| one.pause.unwrap_or_default().as_micros().to_string())
+        );
+        let is_ours =
+            format!("state = 'ready' AND next_at <= {}", case(&|one| one.claimed_until.to_string()));
+        let ids = Vec::from_iter(setbacks.iter().map(|one| one.id.as_str()));
+        self.update_messages(&set, &is_ours, &ids).await
+    }
+}

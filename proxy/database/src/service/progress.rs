@@ -1,0 +1,178 @@
+//! `atone.progress`: the cluster's time at the last deletion of undo records.
+//!
+//! A server has every branch whose transaction had committed by that time, and the undo record of every later one that it has.
+//! So the coordinator can tell exactly which branches a new primary has lost.
+//!
+//! The time never decreases. If the table holds an older one than it is known to have had, the database was restored. Nothing is
+//! written or deleted then until the coordinator has made that comparison.
+
+use super::{Backend, Side};
+use crate::{BackendError, Writability};
+use atone_protocol::primaries::{self, Contents, Standing};
+use atone_protocol::{dyn_future, failpoint};
+use atone_proxy_coordinator_client::Client;
+use std::sync::{OnceLock, atomic::AtomicU64, atomic::Ordering::Relaxed};
+use std::time::Duration;
+use tokio::sync::Mutex;
+
+/// While global transactions use the database, the time advances at least this often. So a restore is noticed even if it has lost only
+/// undecided branches or undos.
+const ADVANCE_INTERVAL_MS: u64 = 2_000;
+/// An old time must stay for this long before it is reported. A restore first creates the table, and then fills it.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// Finds a row unless a restore is still loading the undo records. pg_restore creates the keys after all data.
+const HAS_UNDO_KEY: &str = "SELECT 1 FROM information_schema.table_constraints \
+    WHERE table_schema = 'atone' AND table_name = 'undo_log' AND constraint_type = 'PRIMARY KEY'";
+
+const TABLE: &str = "atone.progress";
+
+#[derive(Default)]
+pub(super) struct Progress {
+    /// It is not set if the table could not be created.
+    exists: OnceLock<()>,
+    pub coordinator: OnceLock<Client>,
+    /// The number of writes that have begun.
+    begun: AtomicU64,
+    /// The number of the last write that has succeeded. Its lock makes concurrent callers share one.
+    written: Mutex<u64>,
+}
+
+impl Backend {
+    /// The proxy works without the table, so an upgrade needs no new privilege.
+    pub(super) async fn create_progress_table(&self) {
+        match self.create_table(TABLE, self.syntax().create_progress).await {
+            Ok(()) => drop(self.progress.exists.set(())),
+            Err(error) => {
+                tracing::warn!(resource = self.name, %error, "cannot create {TABLE}: lost commits will not be noticed");
+            }
+        }
+    }
+
+    /// Records the time. It must precede each deletion of a committed branch's undo record.
+    pub async fn advance_progress(&self) -> Result<Writability, BackendError> {
+        let Progress { exists, coordinator, begun, written } = &self.progress;
+        let Some(coordinator) = coordinator.get().filter(|_| exists.get().is_some()) else {
+            return Ok(Writability::Unknown);
+        };
+        let before = begun.load(Relaxed);
+        let mut written = written.lock().await;
+        // A new primary must keep its own time and its records until the coordinator has compared them.
+        let server = self.primary_info().primary;
+        if coordinator.standing(&self.name) != Some(Standing::Primary) {
+            return Err(BackendError::ServerChanged(self.name.clone()));
+        } else if *written > before {
+            return Ok(Writability::JustChecked);
+        }
+        failpoint::reach("proxy.before_progress").await;
+        let number = begun.fetch_add(1, Relaxed) + 1;
+        let Some(time) = coordinator.cluster_time() else { return Ok(Writability::Unknown) };
+        if !self.write_progress(coordinator, &server, time).await? {
+            let what = "it has gone back in time, and the coordinator has yet to check what it has lost";
+            return Err(BackendError::misconfigured(&self.name, what));
+        }
+        *written = number;
+        Ok(Writability::JustChecked)
+    }
+
+    /// Advances the time. False if the database has gone back, in which case it keeps its time.
+    async fn write_progress(
+        &self,
+        coordinator: &Client,
+        server: &str,
+        time: u64,
+    ) -> Result<bool, BackendError> {
+        // The order matters: a round that begins meanwhile resets the known time.
+        let known = coordinator.known_progress(&self.name);
+        if coordinator.standing(&self.name) != Some(Standing::Primary) {
+            return Err(BackendError::ServerChanged(self.name.clone()));
+        }
+        let statement = if known == 0 {
+            let advance = self.syntax().advance_progress.replace("{time}", &time.to_string());
+            format!("INSERT INTO {TABLE} VALUES (1, {time}) {advance}")
+        } else {
+            format!(
+                "UPDATE {TABLE} SET time_ms = GREATEST(time_ms, {time}) WHERE one = 1 AND time_ms >= {known}"
+            )
+        };
+        // MySQL also counts no row if another proxy has written a later time.
+        if self.change_on(Some(server), &statement).await? == 0
+            && self.stored_progress().await? < time.max(known)
+        {
+            return Ok(false);
+        }
+        coordinator.report_progress(self.progress_report(server, time, false));
+        Ok(true)
+    }
+
+    fn progress_report(&self, server: &str, time: u64, is_lost: bool) -> primaries::Progress {
+        primaries::Progress { resource: self.name.clone(), server: server.to_owned(), time, is_lost }
+    }
+
+    /// The time in the table, or 0 if it is empty.
+    async fn stored_progress(&self) -> Result<u64, BackendError> {
+        let (mut rows, _) = self.select(&format!("SELECT time_ms FROM {TABLE}")).await?;
+        Ok(rows.pop().and_then(|[time]| time.parse().ok()).unwrap_or_default())
+    }
+
+    /// Tells the coordinator if the primary has gone back in time. It costs nothing while deletions keep advancing the time.
+    #[dyn_future]
+    pub async fn check_progress(&self, coordinator: &Client) -> Result<(), BackendError> {
+        let server = self.primary_info().primary;
+        let known = coordinator.known_progress(&self.name);
+        let now = coordinator.cluster_time().unwrap_or_default();
+        if self.progress.exists.get().is_none()
+            || !coordinator.connected()
+            || coordinator.standing(&self.name) != Some(Standing::Primary)
+            || now < known + ADVANCE_INTERVAL_MS
+        {
+            return Ok(());
+        }
+        if self.is_used() && self.write_progress(coordinator, &server, now).await? || known == 0 {
+            return Ok(());
+        }
+        let stored = self.stored_progress().await?;
+        if stored < known {
+            tokio::time::sleep(SETTLE_TIME).await;
+            // Another proxy may have reported it meanwhile, which resets the known time.
+            if self.stored_progress().await? == stored && coordinator.known_progress(&self.name) >= known {
+                coordinator.report_progress(self.progress_report(&server, known, true));
+            }
+        }
+        Ok(())
+    }
+
+    /// What the server at the address has kept. `round` is the coordinator's latest.
+    #[dyn_future]
+    pub async fn contents(&self, round: u64) -> Result<Contents, BackendError> {
+        if self.select::<1>(HAS_UNDO_KEY).await?.0.is_empty() {
+            return Err(BackendError::misconfigured(
+                &self.name,
+                "atone.undo_log or its primary key is missing; a restore may be running",
+            ));
+        }
+        // The records come first. One that is deleted meanwhile is then covered by the time.
+        let mut branches = self.recorded_branches().await?;
+        if self.mode.may_prepare() {
+            branches.extend(self.prepared().await?.0);
+        }
+        let query = match self.has_table(TABLE).await? {
+            true => format!("SELECT time_ms FROM {TABLE}"),
+            false => "SELECT 'none'".to_owned(),
+        };
+        let (mut rows, server) = self.select(&query).await?;
+        // The other parts of an identity change with a restart.
+        let parts = server.split_inclusive(':');
+        let lasting = match &self.side {
+            Side::MySql(_) => parts.clone().count().saturating_sub(1),
+            Side::Postgres(_) => 2,
+        };
+        Ok(Contents {
+            resource: self.name.clone(),
+            machine: parts.take(lasting.max(1)).collect(),
+            server: server.to_string(),
+            progress: rows.pop().and_then(|[time]| time.parse().ok()),
+            branches,
+            round,
+        })
+    }
+}

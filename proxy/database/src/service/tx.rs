@@ -1,0 +1,433 @@
+//! A transaction of the service account, with the operations that phase two needs. The logic is in
+//! `atone-proxy-phase-two`.
+
+use super::{Backend, Side};
+use crate::{
+    BackendError, Entry, Reference, TIME_ZONE,
+    catalog::entry::{Found, KeyedRows},
+    mysql,
+    own_tables::{Stored, Writability},
+    postgres,
+};
+use atone_protocol::{BranchId, Xid, dyn_future};
+use atone_proxy_io::metrics::database::UndoTableStats;
+use atone_sql::table::{Captured, ColumnKind, Datum, Row, Table};
+use atone_undo_log::{record::Environment, reverse::Step};
+use std::{collections::HashMap, sync::Arc};
+
+/// An open transaction on the primary, at READ COMMITTED unless it is read-only. Dropping it rolls back.
+pub struct Tx {
+    primary: Arc<str>,
+    side: Open,
+}
+
+enum Open {
+    MySql(mysql::Tx),
+    Postgres(Box<postgres::Tx>),
+}
+
+/// Dispatches on the dialect.
+macro_rules! on {
+    ($side:expr, $tx:ident => $what:expr) => {
+        match $side {
+            Open::MySql($tx) => $what,
+            Open::Postgres($tx) => $what,
+        }
+    };
+}
+
+impl Tx {
+    /// The identity of its server.
+    pub fn primary(&self) -> &Arc<str> {
+        &self.primary
+    }
+
+    /// The server's id of this session, for [`Backend::end_blockers`].
+    pub fn session(&self) -> u64 {
+        on!(&self.side, tx => tx.session())
+    }
+
+    /// Inserts a guard row unless the branch has a row, locks the row and returns its status. Waits for the outcome of an
+    /// uncommitted row.
+    pub async fn place_guard(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
+        on!(&mut self.side, tx => tx.place_guard(xid, branch).await)
+    }
+
+    /// Locks and reads rows in one round trip, and confirms their tables' entries.
+    pub async fn lock_rows(&mut self, wanted: &[KeyedRows<'_>]) -> Result<Found, BackendError> {
+        on!(&mut self.side, tx => tx.lock_rows(wanted).await)
+    }
+
+    /// Runs the steps, marks the branch undone and reads the rows again, in one round trip.
+    pub async fn take_all(
+        &mut self,
+        steps: &[Step<'_>],
+        branch: (Xid, BranchId),
+        wanted: &[KeyedRows<'_>],
+    ) -> Result<Found, BackendError> {
+        on!(&mut self.side, tx => tx.take_all(steps, branch, wanted).await)
+    }
+
+    /// Locks the parts of the undo record and returns them in order, each with the expected part count.
+    pub async fn parts(&mut self, xid: Xid, branch: BranchId) -> Result<Vec<(u16, Vec<u8>)>, BackendError> {
+        on!(&mut self.side, tx => tx.parts(xid, branch).await)
+    }
+
+    /// Reads the undo record and its status without locking.
+    #[dyn_future]
+    pub async fn read_record(&mut self, xid: Xid, branch: BranchId) -> Result<Option<Stored>, BackendError> {
+        on!(&mut self.side, tx => tx.read_record(xid, branch).await)
+    }
+
+    /// Formats values for an operator.
+    pub async fn display_values(
+        &mut self,
+        values: &[(&ColumnKind, &[u8])],
+    ) -> Result<Vec<String>, BackendError> {
+        on!(&mut self.side, tx => tx.display_values(values).await)
+    }
+
+    /// Deletes the record except for its first row, which marks the branch as undone.
+    pub async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
+        on!(&mut self.side, tx => tx.mark_undone(xid, branch).await)
+    }
+
+    /// The table's current entry. None if it does not exist.
+    pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
+        on!(&mut self.side, tx => tx.entry(schema, table).await)
+    }
+
+    /// Reads rows by key, in any order, and locks them unless the transaction is read-only. Missing rows are
+    /// omitted. None if a key does not match its type. With `keeps_keys`, others may go on adding children to them.
+    pub async fn rows(
+        &mut self,
+        entry: &Entry,
+        keys: &[Vec<Datum>],
+        keeps_keys: bool,
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => tx.rows(entry, keys).await,
+            Open::Postgres(tx) => tx.rows(entry, keys, keeps_keys).await,
+        }
+    }
+
+    /// Like [`Self::rows`] for a table without a key: every copy of these rows, and perhaps other rows too.
+    pub async fn copies(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        on!(&mut self.side, tx => tx.copies(entry, rows).await)
+    }
+
+    /// Like [`Self::hold`], with locks that conflict only with exclusive ones. Returns whether it certainly has every row.
+    pub(crate) async fn share(&mut self, entry: &Entry, keys: &[Vec<Datum>]) -> Result<bool, BackendError> {
+        match (&mut self.side, &entry.table) {
+            (Open::Postgres(tx), _) => Ok(tx.lock_free_rows(entry, keys, "SHARE").await? == keys.len()),
+            (Open::MySql(_), Ok(table)) => self.hold((entry, table), keys, false).await.map(|_| false),
+            (Open::MySql(_), Err(_)) => Ok(false),
+        }
+    }
+
+    /// Whether a step that is taken `quiet` cannot cascade either.
+    pub fn quiet_steps_never_cascade(&self) -> bool {
+        matches!(self.side, Open::MySql(_))
+    }
+
+    /// Locks these rows with SKIP LOCKED. `table` must describe at least their keys. `weak` means that the
+    /// lock must conflict with the weakest row lock too: FOR KEY SHARE, or on MySQL FOR SHARE.
+    ///
+    /// Returns the queries that have taken shared locks on MySQL, each with the number of its rows.
+    pub(crate) async fn hold(
+        &mut self,
+        (entry, table): (&Entry, &Table),
+        keys: &[Vec<Datum>],
+        weak: bool,
+    ) -> Result<Vec<(String, usize)>, BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => tx.hold((entry, table), keys, weak).await,
+            Open::Postgres(tx) => tx.hold(entry, keys, weak).await.map(|()| Vec::new()),
+        }
+    }
+
+    /// Has the tables' own expressions evaluated in this environment from now on. On MySQL, an empty one means the server's defaults.
+    pub async fn adopt(&mut self, environment: &Environment) -> Result<(), BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => {
+                tx.set_time_zone(environment.settings.get(TIME_ZONE).map(String::as_str)).await
+            }
+            Open::Postgres(tx) => {
+                tx.adopt(environment);
+                Ok(())
+            }
+        }
+    }
+
+    /// Whether these restored rows have the computed values that the environment has recorded.
+    pub async fn has_computed_values(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+        environment: &Environment,
+    ) -> Result<bool, BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => tx.has_computed_values(entry, rows, &environment.computed).await,
+            // It has recorded none.
+            Open::Postgres(_) => Ok(true),
+        }
+    }
+
+    /// Lets triggers see that an undo fires them, and gives them the writer's time zone. `None` is the server's default.
+    pub async fn announce_undo(&mut self, writer_zone: Option<&str>) -> Result<(), BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => tx.announce_undo(writer_zone).await,
+            // The undo switches triggers off.
+            Open::Postgres(_) => Ok(()),
+        }
+    }
+
+    /// Defers deferrable constraints, so that the order of the undo's steps does not matter to them.
+    pub async fn defer_constraints(&mut self) -> Result<(), BackendError> {
+        match &mut self.side {
+            // MySQL has no deferrable constraints.
+            Open::MySql(_) => Ok(()),
+            Open::Postgres(tx) => tx.set_constraints(true).await,
+        }
+    }
+
+    /// Checks the deferred constraints.
+    pub async fn check_constraints(&mut self) -> Result<(), BackendError> {
+        match &mut self.side {
+            Open::MySql(_) => Ok(()),
+            Open::Postgres(tx) => tx.set_constraints(false).await,
+        }
+    }
+
+    /// Runs one step of an undo. After an error for which [`BackendError::is_order_dependent`] holds, the
+    /// transaction is as it was before the step.
+    pub async fn take(&mut self, entry: &Entry, step: &Step<'_>, quiet: bool) -> Result<(), BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => tx.take(step, quiet).await,
+            Open::Postgres(tx) => tx.take(entry, step, quiet).await,
+        }
+    }
+
+    /// A parent table that lacks the row which this row references. Parents that exist are locked.
+    pub async fn missing_parent(&mut self, entry: &Entry, row: &Row) -> Result<Option<String>, BackendError> {
+        on!(&mut self.side, tx => tx.missing_parent(entry, row).await)
+    }
+
+    /// PostgreSQL: the name of a deferrable unique constraint in which one of these rows has a duplicate.
+    pub async fn violated_deferrable_key(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+    ) -> Result<Option<String>, BackendError> {
+        match &mut self.side {
+            Open::MySql(_) => Ok(None),
+            Open::Postgres(tx) => tx.violated_deferrable_key(entry, rows).await,
+        }
+    }
+
+    /// PostgreSQL: deletes those of these large objects that still exist.
+    pub async fn delete_large_objects(&mut self, oids: &[u32]) -> Result<(), BackendError> {
+        match &mut self.side {
+            Open::Postgres(tx) if !oids.is_empty() => tx.delete_large_objects(oids).await,
+            Open::Postgres(_) | Open::MySql(_) => Ok(()),
+        }
+    }
+
+    /// Retries a DELETE that a foreign key refused, if the row is referenced only by itself. Returns whether
+    /// it was deleted.
+    pub async fn delete_self_referencing(
+        &mut self,
+        entry: &Entry,
+        step: &Step<'_>,
+    ) -> Result<bool, BackendError> {
+        on!(&mut self.side, tx => tx.delete_self_referencing(entry, step).await)
+    }
+
+    /// Whether another row references this one. If so, one such row is locked.
+    pub async fn has_child(
+        &mut self,
+        entry: &Entry,
+        reference: &Reference,
+        row: &Row,
+    ) -> Result<bool, BackendError> {
+        on!(&mut self.side, tx => tx.has_child(entry, reference, row).await)
+    }
+
+    /// MySQL: whether the table has this row's referenced value, perhaps in another spelling that its collation equates.
+    pub async fn has_referenced_value(
+        &mut self,
+        entry: &Entry,
+        reference: &Reference,
+        row: &Row,
+    ) -> Result<bool, BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => tx.has_referenced_value(entry, reference, row).await,
+            Open::Postgres(_) => Ok(false),
+        }
+    }
+
+    /// The rows of `child` that reference this row. None if they cannot be determined.
+    pub async fn children(
+        &mut self,
+        entry: &Entry,
+        reference: &Reference,
+        row: &Row,
+        child: &Entry,
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        match &mut self.side {
+            Open::MySql(_) => Ok(None),
+            Open::Postgres(tx) => tx.children(entry, reference, row, child).await,
+        }
+    }
+
+    pub async fn commit(self) -> Result<(), BackendError> {
+        on!(self.side, tx => tx.commit().await)
+    }
+
+    #[dyn_future]
+    pub async fn rollback(self) -> Result<(), BackendError> {
+        on!(self.side, tx => tx.rollback().await)
+    }
+}
+
+impl Backend {
+    /// Reads the undo records of these branches without locking them. Of a record with many parts, only the status is read.
+    #[dyn_future]
+    pub async fn peek_records(
+        &self,
+        branches: &[(Xid, BranchId)],
+    ) -> Result<HashMap<(Xid, BranchId), Stored>, BackendError> {
+        let parts = match &self.side {
+            _ if branches.is_empty() => Vec::new(),
+            Side::MySql(mysql) => mysql.peek_records(branches).await?,
+            Side::Postgres(postgres) => postgres.peek_records(branches).await?,
+        };
+        let mut records: HashMap<_, Stored> = HashMap::new();
+        for (xid, branch, status, count, bytes) in parts {
+            // The query returns only the xids that it was given.
+            let Ok(xid) = xid.parse() else { continue };
+            records
+                .entry((xid, BranchId::new(branch)))
+                .or_insert((status, Vec::new()))
+                .1
+                .push((count, bytes));
+        }
+        Ok(records)
+    }
+
+    /// Up to `limit` branches that have an undo record, each with whether it has been undone.
+    #[dyn_future]
+    pub async fn list_records(&self, limit: usize) -> Result<Vec<((Xid, BranchId), bool)>, BackendError> {
+        let heads = match &self.side {
+            Side::MySql(mysql) => mysql.list_records(limit).await?,
+            Side::Postgres(postgres) => postgres.list_records(limit).await?,
+        };
+        // A row with a malformed xid belongs to no branch.
+        let branch = |(xid, id, status): (String, u64, String)| {
+            Some(((xid.parse().ok()?, BranchId::new(id)), status == "UNDONE"))
+        };
+        Ok(heads.into_iter().filter_map(branch).collect())
+    }
+
+    /// A table's entry from the cache that phase one uses. `None` also if its undo must run as its owner.
+    pub async fn entry_for_batched_undo(
+        &self,
+        schema: &str,
+        table: &str,
+    ) -> Result<Option<Arc<Entry>>, BackendError> {
+        match &self.side {
+            Side::MySql(mysql) => Ok(mysql.cached_table(schema, table).await),
+            Side::Postgres(postgres) => postgres.entry_for_batches(schema, table).await,
+        }
+    }
+
+    /// Takes a connection for a transaction, which begins with [`Tx::place_guard`].
+    pub async fn begin(&self) -> Result<Tx, BackendError> {
+        self.begin_as(false).await
+    }
+
+    /// Begins a transaction that locks no rows, and must be rolled back.
+    #[dyn_future]
+    pub async fn begin_reading(&self) -> Result<Tx, BackendError> {
+        self.begin_as(true).await
+    }
+
+    async fn begin_as(&self, reading: bool) -> Result<Tx, BackendError> {
+        let (side, primary) = match &self.side {
+            Side::MySql(mysql) => {
+                let (tx, primary) = mysql.begin(reading).await?;
+                (Open::MySql(tx), primary)
+            }
+            Side::Postgres(postgres) => {
+                let (tx, primary) = postgres.begin(reading).await?;
+                (Open::Postgres(Box::new(tx)), primary)
+            }
+        };
+        Ok(Tx { primary, side })
+    }
+
+    /// Begins a transaction for a hold.
+    pub(crate) async fn begin_holding(&self) -> Result<Tx, BackendError> {
+        let (side, primary) = match &self.side {
+            Side::MySql(mysql) => {
+                let (tx, primary) = mysql.begin_holding().await?;
+                (Open::MySql(tx), primary)
+            }
+            Side::Postgres(postgres) => {
+                let (tx, primary) = postgres.begin_holding().await?;
+                (Open::Postgres(Box::new(tx)), primary)
+            }
+        };
+        Ok(Tx { primary, side })
+    }
+
+    /// Terminates the sessions that block `waiter` on that primary, except the service account's. Returns
+    /// their ids.
+    pub async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
+        match &self.side {
+            Side::MySql(mysql) => mysql.end_blockers(waiter, primary).await,
+            Side::Postgres(postgres) => postgres.end_blockers(waiter, primary).await,
+        }
+    }
+
+    /// Deletes the undo records of committed branches. Returns the row count and the primary's identity.
+    pub async fn delete_records(
+        &self,
+        branches: &[(Xid, BranchId)],
+        writability: Writability,
+    ) -> Result<Arc<str>, BackendError> {
+        match &self.side {
+            Side::MySql(mysql) => mysql.delete_records(branches, writability).await,
+            Side::Postgres(postgres) => postgres.delete_records(branches).await,
+        }
+    }
+
+    /// Statistics of the undo table. The cost is bounded, whatever its size.
+    pub async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
+        match &self.side {
+            Side::MySql(mysql) => mysql.undo_rows().await,
+            Side::Postgres(postgres) => postgres.undo_rows().await,
+        }
+    }
+
+    /// The next xids after `cursor` that have guards or undone records.
+    pub async fn with_leftovers(&self, cursor: &str, max_rows: usize) -> Result<Vec<String>, BackendError> {
+        match &self.side {
+            Side::MySql(mysql) => mysql.with_leftovers(cursor, max_rows).await,
+            Side::Postgres(postgres) => postgres.with_leftovers(cursor, max_rows).await,
+        }
+    }
+
+    /// Deletes the undone records of these finished transactions. Deletes a guard once every database
+    /// transaction older than it has ended.
+    pub async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
+        match &self.side {
+            Side::MySql(mysql) => mysql.sweep(finished).await,
+            Side::Postgres(postgres) => postgres.sweep(finished).await,
+        }
+    }
+}

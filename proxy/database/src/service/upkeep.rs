@@ -1,0 +1,136 @@
+//! Decides which background work a database needs from this proxy, and whether a probe of its primary can be skipped.
+//!
+//! A probe is a new login, which costs a server far more than a query. One proxy probes each second while global transactions use
+//! the database. The others, and all proxies of a database that none uses, only check that a pooled connection gets an answer.
+
+use super::{Backend, Side};
+use crate::BackendError;
+use atone_protocol::dyn_future;
+use atone_proxy_coordinator_client::Client;
+use atone_proxy_io::metrics::database::UndoTableStats;
+use std::sync::{Mutex, PoisonError, atomic::Ordering::Relaxed};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+/// If a check on a pooled connection takes longer, the primary is probed after all.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause between the heartbeats of a quiet database. Checks are a second apart, so one is sent every five seconds.
+const HEARTBEAT_PAUSE: Duration = Duration::from_millis(4_500);
+/// The catalog is read every second. An answer that is this recent shows that the server is there.
+const RECENT_ANSWER: Duration = Duration::from_millis(1_500);
+
+/// The state of the work that concerns the whole database: sweeping and counting the undo table, looking for a restore, and
+/// recording the log's position.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Work {
+    /// This proxy does it.
+    #[default]
+    Here,
+    /// A heartbeat has found at this time that there is none.
+    Quiet(Instant),
+    /// Another proxy is the database's maintainer.
+    Elsewhere,
+}
+
+#[derive(Default)]
+pub(super) struct Upkeep {
+    work: watch::Sender<Work>,
+    /// When the server has answered the last read of its catalog, unless that has failed.
+    answered_at: Mutex<Option<Instant>>,
+}
+
+impl Upkeep {
+    pub(super) fn note_catalog_read(&self, is_answered: bool) {
+        *self.answered_at.lock().unwrap_or_else(PoisonError::into_inner) = is_answered.then(Instant::now);
+    }
+
+    fn has_recent_answer(&self) -> bool {
+        let answered_at = *self.answered_at.lock().unwrap_or_else(PoisonError::into_inner);
+        answered_at.is_some_and(|at| at.elapsed() < RECENT_ANSWER)
+    }
+
+    fn set(&self, work: Work) {
+        self.work.send_if_modified(|now| std::mem::replace(now, work) != work);
+    }
+}
+
+impl Backend {
+    /// Waits until this proxy has work that concerns the whole database. Such a task calls it before each round.
+    pub async fn await_upkeep(&self) {
+        // The sender is a field of `self`, so it cannot be gone.
+        let _ = self.upkeep.work.subscribe().wait_for(|work| *work == Work::Here).await;
+        self.await_wake().await;
+    }
+
+    /// Like [`Self::await_upkeep`], for work that a heartbeat cannot find.
+    pub async fn await_turn(&self) {
+        let _ = self.upkeep.work.subscribe().wait_for(|work| *work != Work::Elsewhere).await;
+        self.await_wake().await;
+    }
+
+    /// Makes this proxy do all work, until a check finds that it need not.
+    pub fn take_upkeep(&self) {
+        self.upkeep.set(Work::Here);
+    }
+
+    /// Leaves the work to the database's maintainer. Returns whether the next probe can be skipped.
+    #[dyn_future]
+    pub async fn rely_on_maintainer(&self) -> bool {
+        // Each proxy checks the coordinator's log against the database itself.
+        if self.unverified.load(Relaxed) {
+            return false;
+        }
+        self.upkeep.set(Work::Elsewhere);
+        self.metrics.undo(None);
+        matches!(tokio::time::timeout(CHECK_TIMEOUT, self.check_pooled()).await, Ok(Ok(())))
+    }
+
+    /// Whether the next probe can be skipped: no global transaction of any proxy uses the database, and a
+    /// pooled connection finds it in order. If so, the next session that enters one probes first.
+    #[dyn_future]
+    pub async fn skip_probe(&self, coordinator: &Client) -> bool {
+        if self.usage.is_used() || self.unverified.load(Relaxed) {
+            return false;
+        }
+        let unused = tokio::time::timeout(CHECK_TIMEOUT, self.is_unused(coordinator)).await;
+        let unused = matches!(unused, Ok(Ok(true)));
+        if unused {
+            self.usage.set_stale(true);
+        } else {
+            self.usage.note_use();
+        }
+        unused
+    }
+
+    async fn is_unused(&self, coordinator: &Client) -> Result<bool, BackendError> {
+        if self.read_only {
+            return self.select::<1>("SELECT 1").await.map(|_| true);
+        }
+        // Without a leader all tasks run, so that the proxies can tell each other which of them still has one.
+        let Some(log) = coordinator.log_position().filter(|_| coordinator.connected()) else {
+            self.take_upkeep();
+            self.check_pooled().await?;
+            return self.undo_rows().await.map(|undo| undo.rows == 0);
+        };
+        if matches!(*self.upkeep.work.borrow(), Work::Quiet(since) if since.elapsed() < HEARTBEAT_PAUSE) {
+            return self.check_pooled().await.map(|()| true);
+        }
+        let heartbeat = self.quiet_heartbeat(&log.cluster, coordinator.known_progress(&self.name));
+        let is_quiet = self.send_heartbeat(&heartbeat).await? == 1;
+        if is_quiet {
+            self.upkeep.set(Work::Quiet(Instant::now()));
+            self.metrics.undo(Some(UndoTableStats::default()));
+        }
+        Ok(is_quiet)
+    }
+
+    /// Checks that a pooled connection gets an answer from a writable server.
+    async fn check_pooled(&self) -> Result<(), BackendError> {
+        match &self.side {
+            Side::MySql(mysql) => mysql.check_writable().await,
+            // A server cannot become a standby without a restart, which would end the connection.
+            Side::Postgres(_) if self.upkeep.has_recent_answer() && !self.usage.is_used() => Ok(()),
+            Side::Postgres(_) => self.select::<1>("SELECT 1").await.map(drop),
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Prepared transactions, as the service account lists and finishes them.
+
+use super::{Backend, Side};
+use crate::BackendError;
+use atone_protocol::{BranchId, Lineage, Xid, dyn_future};
+use aws_lc_rs::hmac;
+use std::{
+    fmt,
+    ops::Range,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// How long a result of the query for lock waits is reused. InnoDB refreshes its lock tables only after a pause of
+/// 100 ms between queries.
+const WAITS_FRESH: Duration = Duration::from_millis(120);
+
+/// The name of a prepared branch in its database: `atone-BRANCH-XID-TAG`, in 64 characters.
+///
+/// Every account can list prepared transactions, and whoever has an xid may decide it. So the xid is encrypted with the
+/// lineage, which only the service account can read. The tag tells our names from those of other databases and
+/// applications.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct XaName(String);
+
+impl XaName {
+    fn new(lineage: Lineage, xid: Xid, branch: BranchId) -> Self {
+        let hidden = xid.as_u128() ^ hash(lineage, branch, &[]);
+        let tag = hash(lineage, branch, &hidden.to_be_bytes()) as u32;
+        Self(format!("atone-{branch}-{hidden:032x}-{tag:08x}"))
+    }
+
+    /// The branch with this name, if it is one of ours.
+    fn parse(lineage: Lineage, name: &str) -> Option<(Xid, BranchId)> {
+        let mut parts = name.strip_prefix("atone-")?.split('-');
+        let (branch, hidden) = (parts.next()?.parse().ok()?, u128::from_str_radix(parts.next()?, 16).ok()?);
+        let xid = Xid::from_u128(hidden ^ hash(lineage, branch, &[]));
+        (Self::new(lineage, xid, branch).0 == name).then_some((xid, branch))
+    }
+}
+
+/// As an SQL literal.
+impl fmt::Display for XaName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "'{}'", self.0)
+    }
+}
+
+fn hash(lineage: Lineage, branch: BranchId, more: &[u8]) -> u128 {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &lineage.as_u64().to_be_bytes());
+    let tag = hmac::sign(&key, &[&branch.as_u64().to_be_bytes(), more].concat());
+    u128::from_be_bytes(std::array::from_fn(|at| tag.as_ref()[at]))
+}
+
+/// The prepared transaction that a statement of a global transaction waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Blocker {
+    /// A branch of the same global transaction.
+    Own,
+    /// Another one, or the server does not tell which.
+    Other,
+}
+
+/// Each connection that waits for a prepared transaction, with the xids that this may belong to. `None` stands for a
+/// transaction that is not ours.
+type Waits = Vec<(u64, Vec<Option<Xid>>)>;
+
+/// The last result of the query for lock waits, and when that query ran.
+#[derive(Default)]
+pub(super) struct WaitCache(tokio::sync::Mutex<Option<(Range<Instant>, Waits)>>);
+
+impl Backend {
+    pub fn xa_name(&self, xid: Xid, branch: BranchId) -> XaName {
+        XaName::new(self.lineage(), xid, branch)
+    }
+
+    /// Fails if the mode needs prepared transactions, and the server cannot run them.
+    pub(super) async fn check_xa(&self) -> Result<(), BackendError> {
+        match &self.side {
+            _ if !self.mode().may_prepare() => Ok(()),
+            Side::MySql(mysql) => mysql.check_xa().await,
+            Side::Postgres(postgres) => postgres.check_xa().await,
+        }
+    }
+
+    /// Our prepared branches, and the primary's identity.
+    #[dyn_future]
+    pub async fn prepared(&self) -> Result<(Vec<(Xid, BranchId)>, Arc<str>), BackendError> {
+        let (names, primary) = match &self.side {
+            Side::MySql(mysql) => mysql.prepared().await?,
+            Side::Postgres(postgres) => postgres.prepared().await?,
+        };
+        Ok((names.iter().filter_map(|name| XaName::parse(self.lineage(), name)).collect(), primary))
+    }
+
+    /// Commits or rolls back a branch, if it is prepared. Returns the primary's identity.
+    pub async fn finish_prepared(
+        &self,
+        xid: Xid,
+        branch: BranchId,
+        commit: bool,
+    ) -> Result<Arc<str>, BackendError> {
+        let (name, verb) = (self.xa_name(xid, branch), if commit { "COMMIT" } else { "ROLLBACK" });
+        match &self.side {
+            Side::MySql(mysql) => mysql.finish_prepared(&name.0, verb).await,
+            Side::Postgres(postgres) => postgres.finish_prepared(&name.0, verb).await,
+        }
+    }
+
+    /// What a connection in the global transaction `xid` waits for, if that is a prepared transaction. A result from
+    /// before its statement `began` is ignored, because it may show the wait of the previous one.
+    #[dyn_future]
+    pub async fn prepared_blocker(
+        &self,
+        connection: u64,
+        xid: Xid,
+        began: Instant,
+    ) -> Result<Option<Blocker>, BackendError> {
+        let mut cache = self.prepared_waits.0.lock().await;
+        if cache.as_ref().is_none_or(|(ran, _)| ran.end.elapsed() >= WAITS_FRESH) {
+            let start = Instant::now();
+            let waits = self.waits_for_prepared().await?;
+            *cache = Some((start..Instant::now(), waits));
+        }
+        let current = cache.iter().filter(|(ran, _)| ran.start >= began);
+        let found = current.flat_map(|(_, waits)| waits).filter(|(waiter, _)| *waiter == connection);
+        let own = |xids: &[Option<Xid>]| !xids.is_empty() && xids.iter().all(|other| *other == Some(xid));
+        let own = found.map(|(_, xids)| own(xids)).max();
+        Ok(own.map(|own| if own { Blocker::Own } else { Blocker::Other }))
+    }
+
+    async fn waits_for_prepared(&self) -> Result<Waits, BackendError> {
+        let xid = |name: &String| XaName::parse(self.lineage(), name).map(|(xid, _)| xid);
+        Ok(match &self.side {
+            // InnoDB does not show which of them holds a lock.
+            Side::MySql(mysql) => {
+                let xids: Vec<_> = mysql.prepared().await?.0.iter().map(xid).collect();
+                let waiters = if xids.is_empty() { Vec::new() } else { mysql.waiting_for_prepared().await? };
+                waiters.into_iter().map(|waiter| (waiter, xids.clone())).collect()
+            }
+            Side::Postgres(postgres) => {
+                let waits = postgres.waiting_for_prepared().await?;
+                waits.into_iter().map(|(waiter, name)| (waiter, vec![xid(&name)])).collect()
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_hides_its_xid_and_belongs_to_one_database() {
+        let [ours, other] = [1, 2].map(|number| Lineage::new(number).unwrap());
+        let (xid, branch) = (Xid::from_u128(0xabcd_ef01_2345), BranchId::new(7));
+        let name = XaName::new(ours, xid, branch).0;
+        // A later release must recognize it.
+        assert_eq!(name, "atone-0000000000000007-9849131717493700ce3ba149cca8badd-fec1d1e7");
+        assert_eq!(XaName::parse(ours, &name), Some((xid, branch)));
+        assert_eq!(XaName::parse(other, &name), None);
+        for foreign in ["", "atone-", "atone-0000000000000007-zz", &name.replace("07-", "08-"), &name[..63]] {
+            assert_eq!(XaName::parse(ours, foreign), None, "{foreign}");
+        }
+    }
+}

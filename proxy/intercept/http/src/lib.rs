@@ -1,0 +1,148 @@
+//! The HTTP gateway: a reverse proxy that runs matching requests in global transactions.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `listener` | Accepts HTTP/1.1 and HTTP/2 connections |
+//! | `routing` | Finds a request's route |
+//! | `unrouted` | Counts the writing requests that have none |
+//! | `transaction` | Begins, forwards and decides |
+//! | `verdict` | Reads success or failure from a response |
+//! | `success_rule` | Checks a rule against a JSON body |
+//! | `replay` | Keeps a request for a retry |
+//! | `precedence` | Lets a request that keeps losing conflicts run alone |
+//! | `carriers` | The headers that carry an xid |
+//! | `upstream` | Forwards a request to the application |
+
+#![allow(missing_docs, reason = "only the proxy's own crates use its items")]
+
+mod carriers;
+mod grpc_web;
+mod listener;
+mod precedence;
+mod replay;
+mod routing;
+mod success_rule;
+mod transaction;
+mod unrouted;
+mod upstream;
+mod verdict;
+
+pub use listener::serve;
+pub use unrouted::UnroutedRequests;
+
+use atone_protocol::Xid;
+use atone_proxy_config as config;
+use atone_proxy_coordinator_client::Client;
+use atone_proxy_io::metrics::gateway::{GatewayMetrics, Outcome};
+use axum::{
+    Json,
+    body::Body,
+    response::{IntoResponse, Response},
+};
+use hyper::{Request, StatusCode, header::HeaderValue};
+use precedence::Precedence;
+use serde_json::json;
+use std::{net::SocketAddr, sync::Arc};
+use tokio::sync::Semaphore;
+use tokio_util::task::TaskTracker;
+use upstream::{Failure, Upstream};
+
+/// One `[[gateway]]`.
+pub struct Gateway {
+    config: config::Gateway,
+    upstream: Upstream,
+    coordinator: Client,
+    metrics: Arc<GatewayMetrics>,
+    unrouted: Arc<UnroutedRequests>,
+    /// `max_concurrency`.
+    turns: Arc<Semaphore>,
+    precedence: Precedence,
+    /// Its connections and undecided transactions, which a shutdown waits for.
+    work: TaskTracker,
+}
+
+impl Gateway {
+    pub fn new(
+        config: config::Gateway,
+        coordinator: Client,
+        metrics: Arc<GatewayMetrics>,
+        unrouted: Arc<UnroutedRequests>,
+        work: TaskTracker,
+    ) -> Self {
+        let turns = config.max_concurrency.map_or(Semaphore::MAX_PERMITS, |limit| limit as usize);
+        let turns = Arc::new(Semaphore::new(turns));
+        let upstream = Upstream::new(&config);
+        Self {
+            upstream,
+            turns,
+            precedence: Precedence::default(),
+            config,
+            coordinator,
+            metrics,
+            unrouted,
+            work,
+        }
+    }
+
+    async fn handle(self: Arc<Self>, client: SocketAddr, mut request: Request<Body>) -> Response {
+        // This comes first, so that `Connection: atone-xid` cannot remove the headers that are added below.
+        if let Err(why) = self.upstream.address(&mut request, client) {
+            return error(StatusCode::BAD_REQUEST, why);
+        }
+        let trusted = self.config.trust_xid_from.contains(client.ip());
+        let sent = carriers::take_xids(request.headers_mut());
+        let joined = match trusted.then(|| carriers::single_xid(&sent)).transpose() {
+            Ok(xid) => xid.flatten(),
+            Err(why) => return error(StatusCode::BAD_REQUEST, &why),
+        };
+        if let Some(xid) = joined {
+            return self.join(xid, request).await;
+        }
+        match routing::find(&self.config.routes, &request).map(ToString::to_string) {
+            Some(name) => transaction::run(self, name, client, request).await,
+            None => self.forward(request).await,
+        }
+    }
+
+    /// Forwards a request in its caller's transaction, which the caller decides.
+    async fn join(&self, xid: Xid, mut request: Request<Body>) -> Response {
+        self.metrics.count(Outcome::Joined);
+        carriers::put_xid(request.headers_mut(), xid);
+        let is_writing = !request.method().is_safe();
+        match self.upstream.relay(request).await {
+            // The application may have failed halfway. Only its own acknowledgement shows that it has rolled back.
+            Ok(response) if response.status().is_server_error() => response,
+            Ok(mut response) => {
+                response.headers_mut().insert(carriers::JOINED, HeaderValue::from_static("true"));
+                response
+            }
+            Err(failure) => {
+                // The application may have done half of its work, and the caller sees only an answer that it may ignore.
+                if is_writing && !matches!(failure, Failure::Unreachable) {
+                    transaction::roll_back(self, xid, &failure.to_string()).await;
+                }
+                error(failure.status(), &failure.to_string())
+            }
+        }
+    }
+
+    /// Forwards a request without a transaction.
+    async fn forward(&self, request: Request<Body>) -> Response {
+        self.metrics.count(Outcome::Forwarded);
+        let is_writing = !request.method().is_safe();
+        let pattern = is_writing.then(|| unrouted::pattern(request.method(), request.uri().path()));
+        let response = match self.upstream.relay(request).await {
+            Ok(response) => response,
+            Err(failure) => return error(failure.status(), &failure.to_string()),
+        };
+        // Failures are left out, because scanners would fill the list with paths that do not exist.
+        if let Some(pattern) = pattern.filter(|_| response.status().as_u16() < 400) {
+            self.unrouted.count(self.config.listen, pattern);
+        }
+        response
+    }
+}
+
+fn error(status: StatusCode, text: &str) -> Response {
+    (status, Json(json!({ "error": text }))).into_response()
+}

@@ -1,0 +1,120 @@
+//! Completes the images of writes that were planned just before their table was extended.
+//!
+//! The branch holds the row locks and has not committed, so the service account still sees the new columns' old values.
+
+use super::images::read_after_images;
+use crate::{link::ServerConnection, transaction::Branch};
+use atone_proxy_branch::{AfterImages, Change, CommitError};
+use atone_proxy_database::{Entry, MySql};
+use atone_sql::table::{Captured, Row, Table};
+use std::collections::HashMap;
+
+/// A before image that lacks the values of new columns.
+struct Incomplete {
+    /// The index of its change.
+    change: usize,
+    new_columns: Vec<usize>,
+    /// `None`: the branch has inserted or moved the row.
+    committed: Option<Row>,
+}
+
+/// Converts the branch to the current definitions of its tables, and returns its after images. `None` if its writes may have had
+/// other rows, keys or side effects than were captured.
+pub(crate) async fn recapture(
+    server: &mut ServerConnection,
+    mysql: &MySql,
+    branch: &mut Branch,
+) -> Result<Option<AfterImages>, CommitError> {
+    let mut incomplete = Vec::new();
+    let mut current = Vec::new();
+    for (at, old) in branch.tables.clone().iter().enumerate() {
+        let Ok(before) = &old.table else { return Ok(None) };
+        let new = mysql.read_table(&before.schema, &before.name).await.map_err(CommitError::Backend)?;
+        let Some(new) = new.filter(|new| extends(new, old)) else { return Ok(None) };
+        if let Ok(table) = &new.table
+            && (&table.columns, &table.insert_order) != (&before.columns, &before.insert_order)
+        {
+            if branch.specific.assumed_columns.contains(&at) || table.is_keyless() {
+                return Ok(None);
+            }
+            incomplete.extend(add_columns(mysql, branch, at, before, table).await?);
+        }
+        current.push(new);
+    }
+    current.into_iter().enumerate().for_each(|(at, entry)| branch.redefine(at, entry));
+    let after = read_after_images(server, branch, false).await?;
+    Ok(incomplete.into_iter().try_for_each(|image| complete(branch, image, &after)).map(|()| after))
+}
+
+fn extends(new: &Entry, old: &Entry) -> bool {
+    let (Ok(table), Ok(before)) = (&new.table, &old.table) else { return false };
+    (&new.triggers, &new.cascades) == (&old.triggers, &old.cascades)
+        && new.as_mysql().zoned == old.as_mysql().zoned
+        && table.has_the_keys_of(before)
+        && before.columns.iter().all(|column| table.columns.contains(column))
+}
+
+/// Gives the images of one table the new columns, still without values.
+async fn add_columns(
+    mysql: &MySql,
+    branch: &mut Branch,
+    at: usize,
+    before: &Table,
+    table: &Table,
+) -> Result<Vec<Incomplete>, CommitError> {
+    let places: Vec<Option<usize>> = table.columns.iter().map(|column| before.column(&column.name)).collect();
+    let widen =
+        |image: &mut Captured| image.row = Row(places.iter().map(|at| image.row.0[(*at)?].take()).collect());
+    let mut images = Vec::new();
+    for (change, own) in branch.changes.iter_mut().enumerate().filter(|(_, change)| change.table() == at) {
+        // Of the others, only the keys are used.
+        match own {
+            Change::Moved(_, _, to) => widen(to),
+            Change::Resolved(_, rows) => rows.iter_mut().for_each(widen),
+            Change::Updated(..)
+            | Change::Deleted(..)
+            | Change::Inserted(..)
+            | Change::Left { .. }
+            | Change::Locked { .. } => {}
+        }
+        if let Some(image) = before_image(own) {
+            widen(image);
+            images.push((change, &*image));
+        }
+    }
+    let rows = Vec::from_iter(images.iter().map(|(_, image)| *image));
+    let committed = mysql.committed_rows(table, &rows).await.map_err(CommitError::Backend)?;
+    let committed: HashMap<_, _> = committed.into_iter().map(|found| (found.key.bytes, found.row)).collect();
+    let new_columns = Vec::from_iter((0..places.len()).filter(|at| places[*at].is_none()));
+    let incomplete = |(change, image): (usize, &Captured)| Incomplete {
+        change,
+        new_columns: new_columns.clone(),
+        committed: committed.get(&image.key.bytes).cloned(),
+    };
+    Ok(images.into_iter().map(incomplete).collect())
+}
+
+/// Fills in the new columns. The undo only passes through the image of a row that had none committed, so its present values do.
+fn complete(branch: &mut Branch, incomplete: Incomplete, after: &AfterImages) -> Option<()> {
+    let change = &mut branch.changes[incomplete.change];
+    let at = change.table();
+    let table = branch.tables[at].table.as_ref().ok()?;
+    let image = before_image(change)?;
+    let present = || Some(&after.get(&(at, image.key.bytes.clone()))?.row);
+    let Row(values) = incomplete.committed.as_ref().or_else(present)?;
+    for column in incomplete.new_columns {
+        // The statement may have overwritten it, and was not checked for that.
+        if values[column].as_ref().is_some_and(|value| table.columns[column].kind.needs_confirmation(value)) {
+            return None;
+        }
+        image.row.0[column].clone_from(&values[column]);
+    }
+    Some(())
+}
+
+fn before_image(change: &mut Change) -> Option<&mut Captured> {
+    match change {
+        Change::Updated(_, image) | Change::Deleted(_, image) | Change::Moved(_, image, _) => Some(image),
+        Change::Inserted(..) | Change::Resolved(..) | Change::Left { .. } | Change::Locked { .. } => None,
+    }
+}

@@ -1,0 +1,117 @@
+//! Joins a write and the queries that lock and read its rows into one multi-statement, to save round trips.
+
+use super::{job::Job, trailing::Trailing};
+use crate::plan::auto_increment::STEP_QUERY;
+use crate::{
+    link::{
+        BEGIN, DiagnosticsReplies, End, FOUND_ROWS_QUERY, Link, QueryResult, settings_query, store_settings,
+    },
+    plan::RunPlan,
+};
+use atone_proxy_branch::ServerError;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
+use bytes::Bytes;
+
+/// The queries that precede a write.
+pub(crate) fn leading_queries(job: Job<'_>, settings_query: Option<String>) -> Vec<String> {
+    let begin = job.autocommit.then(|| BEGIN.to_owned());
+    begin
+        .into_iter()
+        .chain(settings_query)
+        .chain(job.plan.key_queries())
+        .chain(job.plan.needs_step().then(|| STEP_QUERY.to_owned()))
+        .chain(job.plan.image.clone())
+        .collect()
+}
+
+/// A write and its leading queries as one multi-statement, which stops at its first error.
+pub(crate) struct Batch {
+    pub payload: Vec<u8>,
+    /// The number of leading queries.
+    leading: usize,
+    begins: bool,
+    reads_found_rows: bool,
+    reads_settings: bool,
+}
+
+impl Batch {
+    /// `None`: the write is prepared, needs no query, or does not fit into one packet with its queries.
+    pub(crate) fn new(link: &Link, job: Job<'_>) -> Option<Self> {
+        let command = Some(&job.statement.command).filter(|command| command.is_query())?;
+        let (head, text) = command.payload.split_at(link.text_at(command)?);
+        let begins = job.autocommit;
+        let reads_settings = link.settings.current().is_none();
+        let mut queries =
+            leading_queries(job, reads_settings.then(|| settings_query(link, Some(job.settings))));
+        let length = command.payload.len() + queries.iter().map(|query| query.len() + 2).sum::<usize>();
+        if queries.is_empty() || length + 1024 > job.settings.max_allowed_packet {
+            return None;
+        }
+        let reads_found_rows = queries.len() > usize::from(begins) && link.server.found.saved().is_none();
+        if reads_found_rows {
+            queries.insert(usize::from(begins), FOUND_ROWS_QUERY.to_owned());
+        }
+        let payload = [head, queries.join("; ").as_bytes(), b"; ", text].concat();
+        Some(Self { payload, leading: queries.len(), begins, reads_found_rows, reads_settings })
+    }
+
+    /// Returns the results from the write's own onward. Those of BEGIN and of the plan's queries stay in `results`.
+    pub(crate) fn split(&self, link: &mut Link, results: &mut Vec<QueryResult>) -> Vec<QueryResult> {
+        let rest = results.split_off(self.leading.min(results.len()));
+        let at = usize::from(self.begins);
+        if self.reads_found_rows && matches!(results.get(at), Some(QueryResult::Rows(_))) {
+            // A trailing FOUND_ROWS() query has counted the rows of the proxy's own queries.
+            link.server.found.queried_first(&results.remove(at));
+        }
+        if self.reads_settings && matches!(results.get(at), Some(QueryResult::Rows(_))) {
+            store_settings(link, &results.remove(at));
+        }
+        rest
+    }
+}
+
+/// The results of the queries around a write.
+pub(crate) struct Seen {
+    /// The values of its key expressions.
+    pub key_queries: Vec<QueryResult>,
+    /// The distance between its generated keys, if it has been read.
+    pub step: Option<u64>,
+    /// The rows that matched before it ran.
+    pub image: Option<QueryResult>,
+    /// The results of the queries after it.
+    pub behind: Option<Trailing>,
+}
+
+/// The result of a write of which only the keys are captured.
+pub(crate) enum KeyedOutcome {
+    Done {
+        ok: OkPacket,
+        payload: Bytes,
+        seen: Seen,
+    },
+    /// The write autocommitted without a check, with this reply.
+    Committed(Bytes),
+    /// The write failed, with its diagnostics if they were fetched.
+    Failed(ServerError, Option<DiagnosticsReplies>),
+    /// The write did not run, because its keys could not be read.
+    Unreadable,
+}
+
+impl KeyedOutcome {
+    pub(crate) fn of(
+        plan: &RunPlan,
+        mut before: Vec<QueryResult>,
+        own: QueryResult,
+        behind: Option<Trailing>,
+    ) -> Result<Self, End> {
+        match own {
+            QueryResult::Ok(ok, payload) => {
+                let image = before.pop_if(|_| plan.image.is_some());
+                let step = before.pop_if(|_| plan.needs_step()).and_then(|result| result.number());
+                Ok(Self::Done { ok, payload, seen: Seen { key_queries: before, step, image, behind } })
+            }
+            QueryResult::Error(error) => Ok(Self::Failed(error, behind.and_then(|behind| behind.reply))),
+            QueryResult::Rows(_) | QueryResult::TooMany => Err(End::Done),
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Follows foreign keys with CASCADE or SET NULL to the rows that they may change.
+//!
+//! InnoDB reports these changes nowhere. But a new child needs a lock on its parent, so once the parents are locked,
+//! a locking read finds all children.
+
+use super::{
+    compare::add_late_rows,
+    images,
+    steps::{first_queries, refuse_too_large},
+    watch::Watch,
+    write_error::{WriteError, altered, refused, table_of},
+};
+use crate::{
+    link::{Link, ServerConnection},
+    plan::RowEffect,
+    transaction::Branch,
+};
+use atone_proxy_database::{Entry, Firing, Reference};
+use atone_sql::table::{Captured, Table};
+use atone_undo_log::images::mysql::MySqlColumn;
+use atone_undo_log::images::mysql::probe;
+use std::{
+    collections::{BTreeSet, HashMap, VecDeque},
+    sync::Arc,
+};
+
+const PARENTS_PER_QUERY: usize = 500;
+
+/// Rows that a statement writes directly.
+pub(crate) struct Written {
+    pub entry: Arc<Entry>,
+    pub rows: Vec<Captured>,
+    pub effect: RowEffect,
+}
+
+/// The values that these rows have for a foreign key to them, as literals. One with a NULL has no children.
+fn referenced_values(table: &Table, key: &Reference, rows: &[Captured]) -> Option<BTreeSet<Vec<String>>> {
+    let columns: Vec<usize> = key.columns.iter().map(|(_, own)| table.column(own)).collect::<Option<_>>()?;
+    let complete = rows.iter().filter(|row| columns.iter().all(|at| row.row.0[*at].is_some()));
+    let literal = |row: &Captured, at: usize| table.columns[at].kind.literal(row.row.0[at].as_deref()?);
+    complete.map(|row| columns.iter().map(|at| literal(row, *at)).collect()).collect()
+}
+
+/// Watches these rows and, to any depth, the children that their change would reach.
+pub(crate) async fn watch_with_children(
+    link: &mut Link,
+    branch: &mut Branch,
+    watch: &mut Watch,
+    written: Vec<Written>,
+) -> Result<(), WriteError> {
+    for Written { entry, rows, effect } in &written {
+        let at = watch.table(entry);
+        watch.0[at].add(rows, effect, false);
+    }
+    // The values whose children are known, by parent table, foreign key and effect.
+    let mut followed: HashMap<_, BTreeSet<Vec<String>>> = HashMap::new();
+    let mut open = VecDeque::from(written);
+    while let Some(Written { entry, rows, effect }) = open.pop_front() {
+        let (count, bytes) = watch.size();
+        refuse_too_large(&link.resource, branch, count, bytes)?;
+        let table = table_of(&entry)?;
+        for (key, passed_on) in effect.cascades(&entry) {
+            let id = (entry.name.clone(), key.child.clone(), key.columns.clone(), effect.clone());
+            let known = followed.entry(id).or_default();
+            let values = referenced_values(table, key, &rows).ok_or_else(altered)?;
+            let values: Vec<_> = values.into_iter().filter(|value| known.insert(value.clone())).collect();
+            if values.is_empty() {
+                continue;
+            }
+            let child = link.mysql.table(&key.child.0, &key.child.1).await?;
+            if let Some(why) = key.unfollowable(table, child.as_deref()) {
+                return Err(refused(&entry.name, &why));
+            }
+            let child = child.ok_or_else(altered)?;
+            first_queries(link, &[&child], false, &[]).await?;
+            let rows = lock_children(&mut link.server, &child, key, &values).await?;
+            if !rows.is_empty()
+                && let Some(why) = link
+                    .mysql
+                    .trigger_refusal(&child, &Firing::of_cascade(passed_on.deletes), &link.resource.rules)
+                    .await?
+            {
+                return Err(refused(&entry.name, &key.unprotected(&why)));
+            }
+            let at = watch.table(&child);
+            watch.0[at].add(&rows, &passed_on, effect.columns.is_empty());
+            watch.0[at].cascaded.extend(rows.iter().map(|row| row.key.bytes.clone()));
+            open.push_back(Written { entry: child, rows, effect: passed_on });
+        }
+    }
+    Ok(())
+}
+
+async fn lock_children(
+    server: &mut ServerConnection,
+    child: &Entry,
+    key: &Reference,
+    values: &[Vec<String>],
+) -> Result<Vec<Captured>, WriteError> {
+    let table = table_of(child)?;
+    let columns: Vec<&str> = key.columns.iter().map(|(column, _)| column.as_str()).collect();
+    let index = probe::index_on(&child.as_mysql().created, &columns);
+    let query = |values| probe::children(table, index, &columns, values);
+    let queries: Vec<String> = values.chunks(PARENTS_PER_QUERY).map(query).collect();
+    Ok(images::read(server, table, &queries).await?)
+}
+
+/// After the statement: finds the children whose own key a cascade has changed, under their parents' new values.
+pub(crate) async fn find_moved_children(
+    link: &mut Link,
+    branch: &mut Branch,
+    watch: &mut Watch,
+) -> Result<(), WriteError> {
+    let mut open: VecDeque<usize> = (0..watch.0.len()).collect();
+    while let Some(parent) = open.pop_front() {
+        let entry = watch.0[parent].entry.clone();
+        let effect = watch.0[parent].effect.clone();
+        let table = table_of(&entry)?;
+        for (key, passed_on) in effect.cascades(&entry).filter(|_| !effect.columns.is_empty()) {
+            let moves = |child: &Table| {
+                (&child.schema, &child.name) == (&key.child.0, &key.child.1)
+                    && passed_on.assigns(child, &child.key)
+            };
+            let Some(child) = watch.0.iter().position(|w| w.entry.table.as_ref().is_ok_and(moves)) else {
+                continue;
+            };
+            let values = |rows| referenced_values(table, key, rows).ok_or_else(altered);
+            let before = values(&watch.0[parent].before)?;
+            let after = values(&watch.0[parent].after)?;
+            if before == after && watch.0[child].after.len() == watch.0[child].before.len() {
+                continue;
+            }
+            let child_entry = watch.0[child].entry.clone();
+            let known = watch.0[child].after.len();
+            let rows = lock_children(&mut link.server, &child_entry, key, &Vec::from_iter(after)).await?;
+            add_late_rows(link, branch, &mut watch.0[child], rows).await?;
+            if watch.0[child].after.len() > known {
+                open.push_back(child);
+            }
+        }
+    }
+    Ok(())
+}

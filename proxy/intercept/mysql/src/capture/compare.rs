@@ -1,0 +1,142 @@
+//! Reads the watched rows around a statement, and adds their difference to the branch.
+
+use super::{
+    images,
+    steps::{refuse_inexact, refuse_too_large},
+    watch::{Difference, Watch, Watched},
+    write_error::{WriteError, aborted, altered, table_of, too_many},
+};
+use crate::{link::Link, plan::RowEffect, transaction::Branch};
+use atone_proxy_branch::{ClientError, ErrorKind, resource::Resource};
+use atone_proxy_database::Visibility;
+use atone_sql::table::{Captured, Datum, Table};
+use atone_undo_log::images::mysql as mysql_images;
+use std::collections::HashSet;
+
+/// The error for a statement whose rows were not all found. `hint` says what else than a race may be the cause.
+pub(crate) fn unverified(table: &str, hint: &str) -> WriteError {
+    let message = format!(
+        "the rows of {table} that the statement wrote could not all be identified: another session changed such rows \
+         at the same time, or {hint}. The local transaction was rolled back; retry it"
+    );
+    WriteError::Aborted(ClientError::new(ErrorKind::Retry, message))
+}
+
+/// Reads images through the service account.
+pub(crate) async fn read_as_service(
+    link: &Link,
+    table: &Table,
+    visibility: Visibility,
+    queries: &[String],
+) -> Result<Vec<Captured>, WriteError> {
+    let max_rows = link.resource.max_rows;
+    let queries: Vec<String> =
+        queries.iter().map(|query| format!("{query} LIMIT {}", max_rows + 1)).collect();
+    let rows: Vec<_> = link.mysql.read_rows(visibility, &queries).await?.into_iter().flatten().collect();
+    if rows.len() > max_rows {
+        return Err(too_many());
+    }
+    rows.into_iter().map(|row| mysql_images::decode(table, row).ok_or_else(altered)).collect()
+}
+
+/// The last step before the statement: refuses what could not be undone, and counts the rows without a key.
+pub(crate) async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
+    for watched in watch.0.iter_mut().filter(|watched| !watched.before.is_empty()) {
+        let table = table_of(&watched.entry)?;
+        let effect = &watched.effect;
+        let reinserted = effect.deletes || table.is_keyless() || effect.assigns(table, &table.key);
+        refuse_inexact(&mut link.server, table, &watched.before, |column| {
+            let is_set = |name: &String| table.column(name) == Some(column);
+            reinserted || effect.changes(table, column) || watched.entry.columns_set_by_triggers().any(is_set)
+        })
+        .await?;
+        if table.is_keyless() {
+            let query = watched.scope_of_rows(table).ok_or_else(altered)?.query(table);
+            let copies =
+                read_as_service(link, table, Visibility::Latest, std::slice::from_ref(&query)).await?;
+            watched.scope = Some((query, copies));
+        }
+    }
+    Ok(())
+}
+
+/// Reads the watched rows again after the statement.
+pub(crate) async fn read_after(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
+    for watched in &mut watch.0 {
+        let table = table_of(&watched.entry)?;
+        watched.after = match &watched.scope {
+            Some((query, _)) => {
+                read_as_service(link, table, Visibility::Latest, std::slice::from_ref(query)).await?
+            }
+            None => {
+                let queries =
+                    mysql_images::image_of_rows(table, &mysql_images::keys_of(table, &watched.before));
+                images::read_own(&mut link.server, table, &queries.ok_or_else(altered)?).await?
+            }
+        };
+    }
+    Ok(())
+}
+
+/// Adds rows that were found and locked only after the statement. Such a row is new unless it existed before:
+/// by an earlier change of this branch, or else in the committed data, which the lock keeps as it was.
+pub(crate) async fn add_late_rows(
+    link: &Link,
+    branch: &Branch,
+    watched: &mut Watched,
+    mut rows: Vec<Captured>,
+) -> Result<(), WriteError> {
+    let entry = watched.entry.clone();
+    let table = table_of(&entry)?;
+    let mut known: HashSet<Datum> = watched.after.iter().map(|row| row.key.bytes.clone()).collect();
+    rows.retain(|row| known.insert(row.key.bytes.clone()));
+    let existed = branch.existence(&entry.name);
+    let unwatched = |state: Option<&'static bool>| {
+        let existed = &existed;
+        let watched = &*watched;
+        rows.iter().filter(move |row| !watched.has(row) && existed.get(&*row.key.bytes) == state)
+    };
+    // If the statement has changed one of these, the count of written rows shows it.
+    let own: Vec<Captured> = unwatched(Some(&true)).cloned().collect();
+    let queries = mysql_images::image_without_lock(table, &mysql_images::keys_of(table, unwatched(None)));
+    let committed =
+        read_as_service(link, table, Visibility::Committed, &queries.ok_or_else(altered)?).await?;
+    // Another session wrote it just before the statement. Its children and its JSON were not examined.
+    let same: HashSet<_> = rows.iter().map(|row| &row.row).collect();
+    let inexact = |row: &Captured| {
+        table
+            .columns
+            .iter()
+            .zip(&row.row.0)
+            .any(|(c, value)| value.as_ref().is_some_and(|v| c.kind.needs_confirmation(v)))
+    };
+    let effect = &watched.effect;
+    let changed = |row: &Captured| !same.contains(&row.row);
+    let cascades = effect.cascades(&entry).next().is_some();
+    if committed
+        .iter()
+        .any(|row| cascades && (effect.deletes || changed(row)) || changed(row) && inexact(row))
+    {
+        return Err(aborted(&format!(
+            "another session wrote the same row of {} at the same time",
+            entry.name
+        )));
+    }
+    watched.add(&[own, committed].concat(), &RowEffect::default(), false);
+    watched.after.extend(rows);
+    Ok(())
+}
+
+/// Adds the differences to the branch, children first. `relied_on`: see [`Difference::add_to`], for the first table.
+pub(crate) fn record_differences(
+    resource: &Resource,
+    branch: &mut Branch,
+    differences: Vec<Difference>,
+    relied_on: bool,
+) -> Result<(), WriteError> {
+    refuse_too_large(resource, branch, differences.iter().map(Difference::len).sum(), 0)?;
+    for (at, difference) in differences.into_iter().enumerate().rev() {
+        difference.add_to(branch, relied_on && at == 0);
+    }
+    Ok(())
+}

@@ -1,0 +1,222 @@
+//! Writes whose keys are not literals: an UPDATE of key columns, or an INSERT that computes its keys or mixes
+//! given and generated ones. The rows are read right after the statement. Any mismatch rolls the local
+//! transaction back.
+//!
+//! Computed keys are verified, not trusted. No row has them before the statement, and afterwards exactly as many as
+//! were written. This holds under any `sql_mode` or conversion.
+//!
+//! Generated keys of a mixed `INSERT` are the numbers from the first generated one that were not given explicitly. If
+//! another session's row falls among them, the statement fails. With MariaDB's `RETURNING`, `SELECT LAST_INSERT_ID()`
+//! goes in the same message.
+
+use super::{
+    images,
+    job::Ran,
+    write_error::{WriteError, aborted, refused},
+};
+use crate::{
+    error,
+    link::{Diagnostics, NO_ROWS, QueryResult, ServerConnection},
+    plan::{Key, RunPlan, auto_increment},
+};
+use atone_proxy_branch::ClientError;
+use atone_sql::table::{Captured, Table};
+use atone_undo_log::images::mysql::MySqlColumn;
+use atone_undo_log::images::{
+    mysql as mysql_images,
+    mysql::{Computed, KeyChange},
+};
+use std::{collections::BTreeSet, io};
+
+/// A planned UPDATE of key columns.
+pub(crate) struct Moving {
+    change: KeyChange,
+    /// The new keys.
+    wanted: Vec<Vec<String>>,
+    /// Other rows already have some of these keys, so the statement should fail.
+    occupied: bool,
+}
+
+/// Computes the new keys. `None` if every row keeps its key.
+pub(crate) async fn plan_move(
+    server: &mut ServerConnection,
+    table: &Table,
+    plan: &RunPlan,
+    captured: &[Captured],
+    computed: &[Computed],
+) -> Result<Option<Moving>, WriteError> {
+    let Some(change) = &plan.key_change else { return Ok(None) };
+    let mut rows = captured.iter().zip(computed);
+    if rows.clone().all(|(row, computed)| change.keeps(table, &row.row, computed)) {
+        return Ok(None);
+    }
+    let wanted: Option<Vec<_>> = rows.try_fold(Vec::new(), |mut all, (row, computed)| {
+        all.push(change.wanted(table, &row.row, computed)?);
+        Some(all)
+    });
+    let Some(wanted) = wanted.map(distinct) else {
+        let why = "the statement assigns its key a NULL or a value that is not of the column's type";
+        return Err(refused(&plan.entry.name, why));
+    };
+    let mut occupied = false;
+    if !change.plain {
+        let there = images::read_keys(server, table, &wanted).await;
+        let ours: BTreeSet<&[u8]> = captured.iter().map(|c| c.key.bytes.as_slice()).collect();
+        occupied = there?.iter().any(|row| !ours.contains(row.key.bytes.as_slice()));
+    }
+    // Old and new rows are paired by the columns that keep their values, and a trigger may change some.
+    let mut change = change.clone();
+    let set_by_triggers = plan
+        .entry
+        .as_mysql()
+        .triggers
+        .iter()
+        .flat_map(|trigger| &trigger.effects)
+        .flat_map(|effects| &effects.new_columns);
+    change.assigned.extend(set_by_triggers.filter_map(|name| table.column(name)));
+    Ok(Some(Moving { change, wanted, occupied }))
+}
+
+/// Whether rows already exist at the keys that an INSERT computes. The INSERT should then fail.
+pub(crate) async fn keys_are_taken(
+    server: &mut ServerConnection,
+    table: &Table,
+    plan: &RunPlan,
+    keys: &[Key],
+) -> Result<bool, WriteError> {
+    if plan.key_expressions.is_empty() {
+        return Ok(false);
+    }
+    let known: Vec<Vec<String>> = keys.iter().filter_map(|key| key.iter().cloned().collect()).collect();
+    let there = images::read_keys(server, table, &distinct(known)).await;
+    Ok(!there?.is_empty())
+}
+
+/// Reads the rows at their new keys and pairs them with their before images. Any mismatch aborts the
+/// local transaction.
+pub(crate) async fn read_moved(
+    server: &mut ServerConnection,
+    table: &Table,
+    moving: Moving,
+    captured: Vec<Captured>,
+    computed: &[Computed],
+) -> Result<Vec<(Captured, Captured)>, WriteError> {
+    let name = table.full_name();
+    let expected = captured.len();
+    let found = read_at_keys(server, table, &moving.wanted).await?;
+    let unverified_error =
+        error::moved_rows_not_found(&name, expected, if moving.occupied { 0 } else { found.len() });
+    if moving.occupied || found.len() != expected {
+        return Err(WriteError::Aborted(unverified_error));
+    }
+    let pairs = moving.change.pair(table, captured, computed, found);
+    pairs.ok_or(WriteError::Aborted(unverified_error))
+}
+
+/// Reads the distinct rows at these keys, after the statement that wrote them.
+async fn read_at_keys(
+    server: &mut ServerConnection,
+    table: &Table,
+    keys: &[Vec<String>],
+) -> Result<Vec<Captured>, WriteError> {
+    let found =
+        images::read_keys(server, table, keys).await.map_err(|error| abort_after_write(error.into()))?;
+    let mut seen = BTreeSet::new();
+    Ok(found.into_iter().filter(|row| seen.insert(row.key.bytes.clone())).collect())
+}
+
+/// Reads the rows of an INSERT with computed keys at once, before a later statement can hide a wrong
+/// computation.
+pub(crate) async fn read_inserted(
+    server: &mut ServerConnection,
+    table: &Table,
+    keys: &[Vec<String>],
+    occupied: bool,
+) -> Result<Vec<Captured>, WriteError> {
+    let found = read_at_keys(server, table, keys).await?;
+    if occupied || found.len() != keys.len() {
+        let found = if occupied { 0 } else { found.len() };
+        let failure = ClientError::inserted_rows_not_found(&table.full_name(), keys.len(), found);
+        return Err(WriteError::Aborted(failure));
+    }
+    Ok(found)
+}
+
+/// Completes the keys of a write with the numbers that it has generated.
+pub(crate) async fn with_generated_keys(
+    server: &mut ServerConnection,
+    table: &Table,
+    keys: Vec<Key>,
+    ran: &Ran,
+) -> Result<Vec<Vec<String>>, WriteError> {
+    let first = ran.ok.last_insert_id;
+    let count = auto_increment::generated(&keys);
+    let unverified_error = || WriteError::Aborted(error::ambiguous_generated_keys(&table.full_name()));
+    if !auto_increment::mixes(&keys) {
+        let step = match ran.step {
+            None if count > 1 => return Err(aborted("its generated keys are not known")),
+            step => step.unwrap_or_default(),
+        };
+        let number = |at: u64| first.saturating_add(step.saturating_mul(at)).to_string();
+        return auto_increment::numbered(keys, (0..).map(number)).ok_or_else(unverified_error);
+    }
+    // Generated numbers ascend from the first. They are identified if exactly that many other keys follow
+    // it.
+    let column = table.auto_increment.ok_or_else(unverified_error)?;
+    let given: Vec<String> = keys.iter().flatten().flatten().cloned().collect();
+    let query = mysql_images::generated_keys(table, column, first, &given, count);
+    let numbers: Option<Vec<String>> = match server.query_one(&query).await? {
+        QueryResult::Rows(rows) if rows.len() == count && first > 0 => {
+            rows.into_iter().map(|row| table.columns[column].kind.literal(row.first()?.as_deref()?)).collect()
+        }
+        QueryResult::Rows(_) | QueryResult::Ok(..) | QueryResult::Error(_) | QueryResult::TooMany => None,
+    };
+    let keys = auto_increment::numbered(keys, numbers.ok_or_else(unverified_error)?.into_iter());
+    keys.ok_or_else(unverified_error)
+}
+
+/// Saves a statement's diagnostics before the proxy's next query clears them.
+pub(crate) async fn save_diagnostics(server: &mut ServerConnection, ran: &Ran) -> io::Result<Diagnostics> {
+    let rows = if ran.returned.is_some() { NO_ROWS } else { ran.ok.affected.cast_signed() };
+    Diagnostics::keep(server, rows, ran.ok.warnings > 0).await
+}
+
+fn distinct(keys: Vec<Vec<String>>) -> Vec<Vec<String>> {
+    keys.into_iter().collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// The keys of an INSERT's rows, given the results of its key queries.
+pub(crate) fn resolved_keys(
+    plan: &RunPlan,
+    table: &Table,
+    reply: Vec<QueryResult>,
+) -> Result<Vec<Key>, WriteError> {
+    let refuse = |why: &str| refused(&plan.entry.name, why);
+    let mut values = Vec::new();
+    for result in reply {
+        match result {
+            QueryResult::Rows(rows) => values.extend(rows.into_iter().next().unwrap_or_default()),
+            QueryResult::Error(error) => {
+                let why = format!(
+                    "the INSERT computes its key with an expression that cannot be evaluated in \
+                         advance ({}); give a plain value",
+                    error.message()
+                );
+                return Err(refuse(&why));
+            }
+            QueryResult::Ok(..) | QueryResult::TooMany => {
+                return Err(refuse("its key's value is too large"));
+            }
+        }
+    }
+    auto_increment::resolve(plan, table, &values).map_err(|why| refuse(&why))
+}
+
+/// The statement has run, so an error must abort the transaction. Its rows would otherwise stay uncaptured.
+pub(crate) fn abort_after_write(error: WriteError) -> WriteError {
+    match error {
+        WriteError::Server(error) => aborted(&error.message()),
+        WriteError::Refused(failure) => WriteError::Aborted(failure),
+        other => other,
+    }
+}

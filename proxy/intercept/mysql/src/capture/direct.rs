@@ -1,0 +1,136 @@
+//! Captures a write to one table whose rows are known in advance: reads the before images, runs the statement, and
+//! compares the row counts.
+//!
+//! Equal counts do not prove equal rows, because the server may compare a parameter in another way than its literal. So the branch
+//! notes how many rows the server has changed, and the commit confirms that as many of the captured rows differ. A statement that could
+//! pick other rows a second time (`LIMIT`, subqueries, variables) runs on the captured keys instead.
+
+use super::{
+    by_key::{capture_by_key, capture_locked_row, captures_by_key},
+    computed_keys::{
+        keys_are_taken, plan_move, read_inserted, read_moved, resolved_keys, save_diagnostics,
+        with_generated_keys,
+    },
+    images,
+    job::{Job, Ran},
+    steps::{before_images, first_queries, refuse_inexact, refuse_too_large, send_write, verify_count},
+    write_error::{WriteError, rows_of, table_of},
+};
+use crate::{
+    error,
+    link::{Link, QueryResult},
+    plan::auto_increment,
+    transaction::Branch,
+};
+use atone_sql::mysql::analyze::Verb;
+use atone_sql::table::ColumnKind;
+use atone_undo_log::images::mysql as mysql_images;
+use std::time::Instant;
+
+/// A condition's value is invalid for its column, such as a zero date. MySQL raises this for a SELECT, but a
+/// write with the same condition may succeed or raise another error.
+const WRONG_VALUE: u16 = 1525;
+
+/// Runs the write, and adds its rows to `branch`.
+pub(crate) async fn capture_directly(
+    link: &mut Link,
+    branch: &mut Branch,
+    job: Job<'_>,
+) -> Result<Ran, WriteError> {
+    let plan = job.plan;
+    let write = &job.plan.write;
+    let table = branch.table(&plan.entry);
+    let description = table_of(&plan.entry)?;
+    if plan.image.is_some() {
+        // This write may change rows that were inserted earlier.
+        images::read_inserts(&mut link.server, branch, Some(table)).await?;
+    }
+
+    // Two shorter paths: a locking read has taken the row's image already, or the write names its row by key.
+    if let Some(ran) = capture_locked_row(link, branch, table, job).await? {
+        return Ok(ran);
+    }
+    if captures_by_key(link, branch, description, job)
+        && let Some(ran) = capture_by_key(link, branch, job).await?
+    {
+        return Ok(ran);
+    }
+
+    // Read the before images, or for an INSERT resolve its keys.
+    let queries = Vec::from_iter(plan.key_queries().into_iter().chain(plan.image.clone()));
+    let mut results = first_queries(link, &[&plan.entry], job.autocommit, &queries).await?;
+    let mut captured = Vec::new();
+    let mut computed = Vec::new();
+    let mut keys = Vec::new();
+    let mut image_error = None;
+    match results.pop_if(|_| plan.image.is_some()) {
+        None => keys = resolved_keys(plan, description, results)?,
+        Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => image_error = Some(error.message()),
+        Some(result) => (captured, computed) = before_images(plan, description, rows_of(result)?)?,
+    }
+    branch.specific.last_statement.locked =
+        (plan.image.is_some() && image_error.is_none()).then(Instant::now);
+
+    // Refuse what could not be undone, while nothing has changed yet.
+    let written = |column: usize| {
+        let mut assigned = write.assigned.iter().chain(plan.entry.columns_set_by_triggers());
+        write.verb == Verb::Delete || assigned.any(|name| description.column(name) == Some(column))
+    };
+    refuse_inexact(&mut link.server, description, &captured, written).await?;
+    let bytes = captured.iter().map(|row| row.row.size()).sum();
+    refuse_too_large(&link.resource, branch, captured.len() + plan.inserted.len(), bytes)?;
+    let moving = plan_move(&mut link.server, description, plan, &captured, &computed).await?;
+    let occupied = keys_are_taken(&mut link.server, description, plan, &keys).await?;
+
+    // Run the write. If its condition may choose other rows this time, restrict it to the captured ones.
+    let unstable = !write.stable && plan.image.is_some() && image_error.is_none();
+    let rewritten = unstable
+        .then(|| mysql_images::on_captured_rows(description, job.sql(), write, &plan.params, &captured));
+    let mut ran = send_write(link, job, rewritten.flatten(), auto_increment::generated(&keys) > 0).await?;
+    if let (Some(why), 1..) = (image_error, ran.ok.affected) {
+        return Err(WriteError::Aborted(error::no_before_image(&plan.entry.name, &why)));
+    }
+    verify_count(&link.server, plan, captured.len() + plan.inserted.len(), &ran.ok)?;
+    if moving.is_some() || !plan.key_expressions.is_empty() || auto_increment::mixes(&keys) {
+        ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
+    }
+
+    // Add its rows to the branch.
+    let first = branch.changes.len();
+    branch.may_change_references |=
+        write.verb == Verb::Update && description.assigns_references(&write.assigned);
+    match (write.verb, moving) {
+        (Verb::Insert, _) => {
+            let keys = with_generated_keys(&mut link.server, description, keys, &ran).await?;
+            // After a warning a string may have been cut, and its literal may then equal another row's key.
+            let is_numeric = || {
+                description
+                    .key
+                    .parts
+                    .iter()
+                    .all(|part| description.columns[part.column].kind == ColumnKind::Number)
+            };
+            if !plan.has_proven_values || ran.ok.warnings > 0 && !is_numeric() {
+                branch.specific.has_unproven_keys = true;
+            }
+            branch.specific.steps.extend(ran.step);
+            let there = match plan.key_expressions.is_empty() {
+                true => None,
+                false => Some(read_inserted(&mut link.server, description, &keys, occupied).await?),
+            };
+            branch.inserted(table, keys, there);
+        }
+        (Verb::Update, Some(moving)) => {
+            branch
+                .moved(table, read_moved(&mut link.server, description, moving, captured, &computed).await?);
+        }
+        (Verb::Update, None) => branch.captured(table, captured, false),
+        (Verb::Delete, _) => branch.captured(table, captured, true),
+    }
+    match write.verb {
+        Verb::Update => branch.note_changed_rows(first, ran.ok.info_number(1).unwrap_or(ran.ok.affected)),
+        Verb::Delete => branch.note_changed_rows(first, ran.ok.affected),
+        Verb::Insert => {}
+    }
+    Ok(ran)
+}

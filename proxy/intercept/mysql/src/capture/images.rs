@@ -1,0 +1,245 @@
+//! Reads row images on the session's own connection.
+
+use crate::plan::auto_increment::STEP_QUERY;
+use crate::{
+    link::{QueryResult, ServerConnection},
+    transaction::Branch,
+};
+use atone_proxy_branch::{AfterImages, BRANCH_BYTES, Change, CommitError};
+use atone_sql::table::{Captured, Datum, Table};
+use atone_undo_log::images::mysql as mysql_images;
+use std::collections::BTreeMap;
+
+const LOOKUPS_AT_ONCE: usize = 8;
+
+/// Reads the inserted rows that have no image yet. These images stay current until the rows are written
+/// again.
+pub(crate) async fn read_inserts(
+    server: &mut ServerConnection,
+    branch: &mut Branch,
+    table: Option<usize>,
+) -> Result<AfterImages, CommitError> {
+    let lookups = inserted_rows(branch, table)?;
+    read_and_resolve(server, branch, lookups, false, false).await
+}
+
+/// The queries for some rows of one table.
+struct Lookup {
+    table: usize,
+    queries: Vec<String>,
+    /// The INSERTs whose rows they read, each with the index of its change and its row count.
+    inserts: Vec<(usize, usize)>,
+}
+
+fn description(branch: &Branch, table: usize) -> Result<&Table, CommitError> {
+    branch.description(table).ok_or(CommitError::Malformed("an unknown table"))
+}
+
+/// One lookup for each table, unless it has very many new rows.
+fn inserted_rows(branch: &Branch, table: Option<usize>) -> Result<Vec<Lookup>, CommitError> {
+    let mut unread = Vec::from_iter(branch.unread(table));
+    let mut lookups = Vec::new();
+    unread.sort_by_key(|(_, table, _)| *table);
+    for mut rest in unread.chunk_by(|one, next| one.1 == next.1) {
+        let table = rest[0].1;
+        let description = description(branch, rest[0].1)?;
+        while !rest.is_empty() {
+            let count = mysql_images::inserts_at_once(description, rest.iter().map(|(.., keys)| *keys));
+            let now;
+            (now, rest) = rest.split_at(count.max(1));
+            let queries = match &Vec::from_iter(now.iter().map(|(.., keys)| *keys))[..] {
+                [keys] => mysql_images::image_of_inserts(description, keys),
+                several => vec![mysql_images::image_of_several(description, several)],
+            };
+            let inserts = now.iter().map(|(at, _, keys)| (*at, keys.len())).collect();
+            lookups.push(Lookup { table, queries, inserts });
+        }
+    }
+    Ok(lookups)
+}
+
+/// Divides the rows of a lookup among its INSERTs. If it has several, each row ends with the position of its own.
+fn by_insert(
+    table: &Table,
+    results: Vec<QueryResult>,
+    inserts: usize,
+) -> Result<Vec<Vec<Captured>>, CommitError> {
+    let mut results = results;
+    let mut positions = Vec::new();
+    if inserts < 2 {
+        return Ok(vec![decode(table, results)?]);
+    } else if let [QueryResult::Rows(rows)] = &mut results[..] {
+        let position = |value: Datum| std::str::from_utf8(&value).ok()?.parse::<usize>().ok();
+        positions.extend(rows.iter_mut().map(|row| row.pop().flatten().and_then(position)));
+    }
+    let mut divided = vec![Vec::new(); inserts];
+    for (row, position) in decode(table, results)?.into_iter().zip(positions) {
+        let own = position.and_then(|at| divided.get_mut(at));
+        own.ok_or(CommitError::Malformed("an inserted row belongs to no INSERT"))?.push(row);
+    }
+    Ok(divided)
+}
+
+/// Runs the lookups, several in one round trip, and gives the inserts their images. With `checks_step`, the first
+/// round trip also reads the distance between generated keys, which may have changed just before an INSERT began.
+async fn read_and_resolve(
+    server: &mut ServerConnection,
+    branch: &mut Branch,
+    lookups: Vec<Lookup>,
+    mut counts_opens: bool,
+    mut checks_step: bool,
+) -> Result<AfterImages, CommitError> {
+    let mut after = AfterImages::default();
+    let mut bytes = 0;
+    for lookups in lookups.chunks(LOOKUPS_AT_ONCE) {
+        let step_query = checks_step.then_some(STEP_QUERY);
+        let images = lookups.iter().flat_map(|lookup| &lookup.queries).map(String::as_str);
+        let queries = Vec::from_iter(step_query.into_iter().chain(images));
+        let (results, opened) = server.query_counting_opens(&queries, counts_opens).await?;
+        if opened.is_some() {
+            (branch.specific.last_statement.opened, counts_opens) = (opened, false);
+        }
+        let mut results = results.into_iter();
+        if std::mem::take(&mut checks_step) {
+            let step = results.next().and_then(|result| result.number());
+            branch.specific.has_unproven_keys |= branch.specific.steps.iter().any(|used| Some(*used) != step);
+        }
+        for Lookup { table, queries, inserts } in lookups {
+            let description = description(branch, *table)?;
+            let own = results.by_ref().take(queries.len()).collect();
+            let divided = match by_insert(description, own, inserts.len()) {
+                Err(CommitError::Database(error)) if error.code == DENIED => {
+                    by_insert(description, server.query(&without_update_lock(queries)).await?, inserts.len())?
+                }
+                divided => divided?,
+            };
+            let mut counts = inserts.iter().zip(&divided).map(|((_, count), rows)| (*count, rows.len()));
+            if let Some((count, found)) = counts.find(|(count, found)| count != found) {
+                return Err(CommitError::NotFound(description.full_name(), count, found));
+            }
+            bytes += divided.iter().map(|rows| size(rows)).sum::<usize>();
+            fits(bytes)?;
+            inserts.iter().zip(&divided).for_each(|((at, _), rows)| branch.resolve(*at, rows.clone()));
+            after.reserve(divided.iter().map(Vec::len).sum());
+            after.extend(divided.into_iter().flatten().map(|row| ((*table, row.key.bytes.clone()), row)));
+        }
+    }
+    Ok(after)
+}
+
+/// Locks and reads the rows that exist at these keys.
+pub(crate) async fn read_keys(
+    server: &mut ServerConnection,
+    table: &Table,
+    keys: &[Vec<String>],
+) -> Result<Vec<Captured>, CommitError> {
+    read(server, table, &mysql_images::image_of_inserts(table, keys)).await
+}
+
+/// Reads the after image of every written row. With `counts_opens`, the branch also gets the server's count of opened tables.
+pub(crate) async fn read_after_images(
+    server: &mut ServerConnection,
+    branch: &mut Branch,
+    counts_opens: bool,
+) -> Result<AfterImages, CommitError> {
+    let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
+    let mut want = |table: usize, row| {
+        wanted.entry(table).or_default().insert(key_of(row), row);
+    };
+    let keyed = |change: &&Change| !branch.description(change.table()).is_some_and(Table::is_keyless);
+    for change in branch.changes.iter().filter(keyed) {
+        match change {
+            Change::Updated(table, row) | Change::Deleted(table, row) => want(*table, row),
+            Change::Moved(table, from, to) => {
+                want(*table, from);
+                want(*table, to);
+            }
+            Change::Resolved(table, rows) => rows.iter().for_each(|row| want(*table, row)),
+            Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => {}
+        }
+    }
+    let mut lookups = inserted_rows(branch, None)?;
+    for (table, rows) in wanted {
+        let description = description(branch, table)?;
+        let damaged = CommitError::Malformed("a key that does not match the column's type");
+        let queries =
+            mysql_images::image_of_rows(description, &mysql_images::keys_of(description, rows.into_values()))
+                .ok_or(damaged)?;
+        lookups.push(Lookup { table, queries, inserts: Vec::new() });
+    }
+    let checks_step = !branch.specific.steps.is_empty();
+    read_and_resolve(server, branch, lookups, counts_opens, checks_step).await
+}
+
+fn size(rows: &[Captured]) -> usize {
+    rows.iter().map(|row| row.row.size()).sum()
+}
+
+/// A larger undo record could be written but not decoded.
+fn fits(bytes: usize) -> Result<(), CommitError> {
+    if bytes > BRANCH_BYTES { Err(CommitError::TooLarge) } else { Ok(()) }
+}
+
+fn key_of(row: &Captured) -> &[u8] {
+    &row.key.bytes
+}
+
+/// Access denied for SELECT … FOR UPDATE. MySQL returns it to an account that has only INSERT and SELECT.
+const DENIED: u16 = 1142;
+
+/// MariaDB does not return that error, and spells this differently.
+const SHARED_SKIPPING: &str = "FOR SHARE SKIP LOCKED";
+
+/// Reads rows that this transaction has written, and therefore already locks.
+pub(crate) async fn read_own(
+    server: &mut ServerConnection,
+    table: &Table,
+    queries: &[String],
+) -> Result<Vec<Captured>, CommitError> {
+    match read(server, table, queries).await {
+        Err(CommitError::Database(error)) if error.code == DENIED => {
+            read(server, table, &without_update_lock(queries)).await
+        }
+        read => read,
+    }
+}
+
+fn without_update_lock(queries: &[String]) -> Vec<String> {
+    let plain = |query: &String| match query.strip_suffix(" FOR UPDATE SKIP LOCKED") {
+        Some(query) => format!("{query} {SHARED_SKIPPING}"),
+        None => query.trim_end_matches(" FOR UPDATE").to_owned(),
+    };
+    queries.iter().map(plain).collect()
+}
+
+/// Runs image queries and decodes their rows.
+pub(crate) async fn read(
+    server: &mut ServerConnection,
+    table: &Table,
+    queries: &[String],
+) -> Result<Vec<Captured>, CommitError> {
+    decode(table, server.query(queries).await?)
+}
+
+fn decode(table: &Table, results: Vec<QueryResult>) -> Result<Vec<Captured>, CommitError> {
+    let mut found = Vec::new();
+    for result in results {
+        match result {
+            QueryResult::Rows(rows) => {
+                found.reserve(rows.len());
+                for row in rows {
+                    found.push(
+                        mysql_images::decode(table, row)
+                            .ok_or(CommitError::Malformed("a row image does not match its table"))?,
+                    );
+                }
+            }
+            QueryResult::Error(error) => return Err(CommitError::Database(error)),
+            QueryResult::TooMany => return Err(CommitError::TooLarge),
+            QueryResult::Ok(..) => {
+                return Err(CommitError::Malformed("the server returned no result set for an image query"));
+            }
+        }
+    }
+    Ok(found)
+}

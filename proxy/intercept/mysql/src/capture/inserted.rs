@@ -1,0 +1,277 @@
+//! Captures an INSERT by comparison: an upsert, an INSERT … SELECT, one whose keys the server makes, or one into a
+//! table without a key.
+//!
+//! The rows that it may overwrite are locked first. Afterwards its rows are found by their unique values or by their
+//! generated numbers. The server's count of written rows shows that there are no others.
+//!
+//! An upsert locks only the values that exist. At REPEATABLE READ, a locking read of a missing value locks a gap, and
+//! two upserts of new keys would deadlock. So the service account looks first, at READ UNCOMMITTED and without locks.
+//!
+//! A row that turns up only after the statement is new unless it is in the committed data. The session has locked it,
+//! so the committed version is its exact before image. That covers a concurrent insert of the same key, and other
+//! sessions' numbers among generated ones.
+
+use super::{
+    cascades::{Written, find_moved_children, watch_with_children},
+    compare::{add_late_rows, read_after, read_before, record_differences, unverified},
+    computed_keys::save_diagnostics,
+    images,
+    job::{Compared, Job, Ran},
+    keyless::{Baseline, images_of},
+    probes::{Hit, ProbeConnection, Probes, find_by_values},
+    steps::{first_queries, refuse_too_large, send_write},
+    tally::{Tally, writes_despite_ignore},
+    watch::{Difference, Watch, Watched},
+    write_error::{WriteError, refused, rows_of, table_of},
+};
+use crate::{
+    error::LOCKED,
+    link::{Link, QueryResult, TextRow},
+    plan::{GivenValues, Prediction},
+    transaction::Branch,
+};
+use atone_proxy_database::Visibility;
+use atone_sql::mysql::analyze::Conflict;
+use atone_sql::table::Datum;
+use atone_undo_log::images::mysql::probe;
+use std::collections::{BTreeSet, HashSet};
+
+const HINT: &str =
+    "it stores other key values than it seems to give (give them exactly as the column stores them)";
+
+/// Runs the write, and adds its rows to `branch`.
+pub(crate) async fn capture_inserted(
+    link: &mut Link,
+    branch: &mut Branch,
+    job: Job<'_>,
+    given: &GivenValues,
+) -> Result<Compared, WriteError> {
+    let plan = job.plan;
+    let write = &job.plan.write;
+    let table = table_of(&plan.entry)?;
+    images::read_inserts(&mut link.server, branch, None).await?;
+    let evaluated = evaluate(link, job, given).await?;
+    let whole_rows = if given.has_whole_rows { images_of(table, &evaluated) } else { None };
+    let generated = &plan.entry.as_mysql().generated;
+    let limits = &plan.entry.as_mysql().limits;
+    let probes = Probes { table, generated, limits, given, rows: given.values(plan, table, evaluated) };
+    refuse_too_large(&link.resource, branch, probes.rows.len(), 0)?;
+    let mut watch = Watch::default();
+    let mut hits = Vec::new();
+    watch.table(&plan.entry);
+    let mut baseline = None;
+    if table.is_keyless() {
+        baseline = Some(Baseline::read(link, &probes, whole_rows).await?);
+    } else if write.conflict != Conflict::Keep {
+        // Only values that exist are locked, because the lock for a missing one would cover a gap.
+        let existing =
+            find_by_values(link, &probes, &probes.all(), ProbeConnection::Service(Visibility::Latest))
+                .await?;
+        let existing: BTreeSet<_> = existing.into_iter().flat_map(|hit| hit.lookups).collect();
+        hits =
+            find_by_values(link, &probes, &Vec::from_iter(existing), ProbeConnection::Session("FOR UPDATE"))
+                .await?;
+        let effect = given.effect.clone();
+        let written = Written {
+            entry: plan.entry.clone(),
+            rows: hits.iter().map(|hit| hit.row.clone()).collect(),
+            effect,
+        };
+        watch_with_children(link, branch, &mut watch, vec![written]).await?;
+        read_before(link, &mut watch).await?;
+    }
+    let mut rewritten =
+        given.locked_statement.clone().or_else(|| given.rewritten(plan, job.sql(), &probes.rows));
+    // MySQL may convert a parameter to the type that it had in an earlier run, so the proof holds only for the literals.
+    let is_proved = matches!(baseline, Some(Baseline::Proved(_)));
+    if is_proved && rewritten.is_none() && !job.statement.command.is_query() && !link.mysql.is_mariadb() {
+        rewritten = Some(probe::text_of(job.sql(), 0..job.sql().len(), write, &plan.params));
+    }
+    let mut ran = send_write(link, job, rewritten, table.auto_increment.is_some()).await?;
+    ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
+    if let Some(baseline) = baseline {
+        let recorded = baseline.new_rows(link, branch, &probes, &ran.ok).await.and_then(|new| {
+            let entry = plan.entry.clone();
+            let added = Difference { entry, gone: Vec::new(), changed: Vec::new(), kept: Vec::new(), new };
+            record_differences(&link.resource, branch, vec![added], false)
+        });
+        return Ok((ran, recorded));
+    }
+    let compared = compare_inserted(link, branch, job, &probes, watch, hits, &ran).await;
+    Ok((ran, compared))
+}
+
+async fn evaluate(link: &mut Link, job: Job<'_>, given: &GivenValues) -> Result<Vec<TextRow>, WriteError> {
+    let mut rows = Vec::new();
+    for result in first_queries(link, &[&job.plan.entry], job.autocommit, &given.queries).await? {
+        match result {
+            // The INSERT itself would fail in the same way, unless a value refers to another column.
+            QueryResult::Error(error)
+                if job.plan.write.rows.query.is_none() && !LOCKED.contains(&error.code) =>
+            {
+                let why = format!(
+                    "the INSERT has a key value that cannot be evaluated in advance ({}); give a plain value",
+                    error.message()
+                );
+                return Err(refused(&job.plan.entry.name, &why));
+            }
+            result => rows.extend(rows_of(result)?),
+        }
+    }
+    Ok(rows)
+}
+
+async fn compare_inserted(
+    link: &mut Link,
+    branch: &mut Branch,
+    job: Job<'_>,
+    probes: &Probes<'_>,
+    mut watch: Watch,
+    mut hits: Vec<Hit>,
+    ran: &Ran,
+) -> Result<(), WriteError> {
+    let write = &job.plan.write;
+    let ok = &ran.ok;
+    let name = &job.plan.entry.name;
+    let not_found = || unverified(name, HINT);
+    read_after(link, &mut watch).await?;
+    // A stronger lock than INSERT IGNORE has taken would deadlock with another one.
+    let found =
+        find_by_values(link, probes, &probes.all(), ProbeConnection::Session("LOCK IN SHARE MODE")).await?;
+    let mut in_order: Vec<&Hit> = found.iter().collect();
+    in_order.sort_by_key(|hit| hit.lookups.first().map(|(_, row)| *row));
+    add_late_rows(link, branch, &mut watch.0[0], in_order.into_iter().map(|hit| hit.row.clone()).collect())
+        .await?;
+    hits.extend(found);
+    let moved: BTreeSet<_> =
+        watch.0[0].gone().filter_map(|row| probes.given.new_key(probes.table, row)).collect();
+    if !moved.is_empty() {
+        let moved = images::read_keys(&mut link.server, probes.table, &Vec::from_iter(moved)).await;
+        add_late_rows(link, branch, &mut watch.0[0], moved?).await?;
+    }
+    // IGNORE may skip any row, but then the reply has the exact number of writes.
+    let writes = writes_despite_ignore(ok).filter(|_| write.ignore && !write.returning);
+    // Without a unique key nothing conflicts.
+    let overwrites = write.conflict != Conflict::Keep && !probes.given.keys.is_empty();
+    let tally = Tally::of(probes, write.conflict, &hits, &watch.0[0]);
+    let new = watch.0[0].after.iter().filter(|row| !watch.0[0].has(row)).count() as u64;
+    let missing = if overwrites { tally.missing } else { ok.affected.saturating_sub(new) };
+    let missing = writes.map_or(missing, |writes| missing.min(writes.saturating_sub(new)));
+    find_numbered(link, branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
+    find_moved_children(link, branch, &mut watch).await?;
+    let watched: HashSet<Datum> = watch.0[0].before.iter().map(|row| row.key.bytes.clone()).collect();
+    // A trigger would advance the replacing row's counter if an UPDATE undid a REPLACE, and the old count would be lost.
+    let must_reinsert =
+        write.conflict == Conflict::Replace && !job.plan.entry.columns_advanced_by_triggers().is_empty();
+    let replacements = if must_reinsert { watch.0[0].after.clone() } else { Vec::new() };
+    let differences = watch.0.into_iter().enumerate().map(|(at, table)| table.difference(at == 0));
+    let mut differences: Vec<Difference> = differences.collect::<Option<_>>().ok_or_else(not_found)?;
+    let own = &differences[0];
+    if !overwrites {
+        let complete = own.new.len() as u64 == ok.affected && own.len() == own.new.len();
+        return if complete {
+            record_differences(&link.resource, branch, differences, write.ignore)
+        } else {
+            Err(not_found())
+        };
+    }
+    let seen = (own.new.len() + own.changed.len()) as u64;
+    if writes == Some(seen) {
+        return record_differences(&link.resource, branch, differences, true);
+    }
+    let affected = ran.returned.is_none().then_some(ok.affected);
+    // The first number of the info is the number of rows, if there are several.
+    let count = if write.returning { Some(ok.affected) } else { ok.matched() };
+    let same_rows = write.rows.query.is_none() || count.is_none_or(|count| count == tally.rows);
+    let found_rows = link.server.counts_matched();
+    let unexplained = tally.unexplained(write.conflict, affected, found_rows, own).filter(|_| same_rows);
+    let unexplained = unexplained.ok_or_else(not_found)?;
+    // The count cannot tell a row that was written unchanged from one that was written elsewhere.
+    let counts_unchanged = found_rows || write.conflict == Conflict::Replace;
+    let all_seen = unexplained == 0 && (seen == tally.rows || !counts_unchanged);
+    // A later row may have moved a new row away from its values, and a third may have taken them.
+    let may_have_moved_new_row = unexplained > 0 && tally.repeated > 0 && probes.given.reassigns_keys;
+    if may_have_moved_new_row || !all_seen && may_have_converted_key(link, probes, ran) {
+        return Err(not_found());
+    }
+    if !all_seen && !gave_predicted_rows(link, job, probes).await? {
+        let hint = if job.plan.has_proven_values {
+            "its query gives other keys each time (select them first)"
+        } else {
+            HINT
+        };
+        return Err(unverified(name, hint));
+    }
+    if unexplained > 0 {
+        // They may be repeated writes. But they may also hide a row that another session inserted at the last moment.
+        let committed =
+            find_by_values(link, probes, &probes.all(), ProbeConnection::Service(Visibility::Committed))
+                .await?;
+        let written = branch.existence(name);
+        if committed
+            .iter()
+            .map(|hit| &hit.row.key.bytes)
+            .any(|key| !watched.contains(key) && !written.contains_key(&**key))
+        {
+            return Err(not_found());
+        }
+    }
+    if must_reinsert {
+        differences[0].split_changed(replacements);
+    }
+    record_differences(&link.resource, branch, differences, true)
+}
+
+/// Whether the server may have warned that it has stored another value in a key column than it was given.
+fn may_have_converted_key(link: &Link, probes: &Probes<'_>, ran: &Ran) -> bool {
+    let mut names = probes.given.columns.iter().map(|at| &probes.table.columns[*at].name);
+    ran.ok.warnings > 0
+        && names.any(|name| {
+            ran.diagnostics.as_ref().is_none_or(|saved| saved.may_name_column(&link.server, name))
+        })
+}
+
+/// Whether the statement's queries gave the values that were evaluated before it.
+async fn gave_predicted_rows(link: &mut Link, job: Job<'_>, probes: &Probes<'_>) -> Result<bool, WriteError> {
+    let given = probes.given;
+    match given.prediction {
+        _ if !job.plan.has_proven_values => Ok(false),
+        Prediction::Locked => Ok(true),
+        Prediction::Current => {
+            let again = evaluate(link, Job { autocommit: false, ..job }, given).await?;
+            Ok(given.agree(probes.rows.clone(), given.values(job.plan, probes.table, again)))
+        }
+        Prediction::Random | Prediction::Stale => Ok(false),
+    }
+}
+
+/// Finds `missing` new rows by their generated numbers, which ascend from `first`. Other sessions' numbers may lie
+/// between them.
+async fn find_numbered(
+    link: &mut Link,
+    branch: &Branch,
+    watched: &mut Watched,
+    first: u64,
+    mut missing: usize,
+) -> Result<(), WriteError> {
+    let entry = watched.entry.clone();
+    let table = table_of(&entry)?;
+    let Some(column) = table.auto_increment.filter(|_| first > 0) else { return Ok(()) };
+    let index = probe::index_on(&entry.as_mysql().created, &[&table.columns[column].name]);
+    let mut next = u128::from(first);
+    let new = |watched: &Watched| watched.after.iter().filter(|row| !watched.has(row)).count();
+    while missing > 0 {
+        let query = probe::numbered_from(table, column, index, next, missing);
+        let rows = images::read_own(&mut link.server, table, &[query]).await?;
+        let last = rows
+            .last()
+            .and_then(|row| std::str::from_utf8(row.row.0[column].as_deref()?).ok()?.parse::<u128>().ok());
+        let Some(last) = last else { break };
+        let known = new(watched);
+        let before = watched.before.len();
+        add_late_rows(link, branch, watched, rows).await?;
+        watched.forget_since(before);
+        (missing, next) = (missing - (new(watched) - known), last + 1);
+    }
+    Ok(())
+}

@@ -1,0 +1,78 @@
+//! A planned write that is about to run, and the result of its run.
+
+use super::write_error::WriteError;
+use crate::{
+    error::DUPLICATE_KEY,
+    link::Diagnostics,
+    plan::{Plan, RunPlan},
+    settings::Settings,
+    statement::Statement,
+};
+use atone_proxy_io::wire::mysql::reply::OkPacket;
+use bytes::Bytes;
+
+/// A planned write, and how the client sent it.
+#[derive(Clone, Copy)]
+pub(crate) struct Job<'a> {
+    pub plan: &'a RunPlan,
+    pub statement: &'a Statement,
+    /// The plan for all of its runs. The offsets in `plan.write` refer to the text of this one.
+    pub shared: &'a Plan,
+    pub settings: &'a Settings,
+    /// The write is a local transaction of its own.
+    pub autocommit: bool,
+}
+
+impl Job<'_> {
+    /// Whether the write can run again after a rollback, without the client noticing the first run.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        !self.plan.write.assigns_variable && !self.shared.may_be_stateful()
+    }
+
+    /// The text from which the proxy's own versions of the write are built.
+    pub(crate) fn sql(&self) -> &str {
+        // A write that is not UTF-8 has no plan.
+        self.shared.sql().unwrap_or_default()
+    }
+}
+
+/// The result of a write.
+pub(crate) struct Ran {
+    /// The write's OK packet, or the packet that ends its rows.
+    pub payload: Bytes,
+    pub ok: OkPacket,
+    /// The rows of RETURNING.
+    pub returned: Option<ReturnedRows>,
+    /// The write's saved diagnostics, if the proxy has run queries since.
+    pub diagnostics: Option<Diagnostics>,
+    /// The distance between generated keys just before the write, if it was read.
+    pub step: Option<u64>,
+}
+
+/// A write that has run, and whether all its rows were found.
+pub(crate) type Compared = (Ran, Result<(), WriteError>);
+
+/// How one run of a write ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Attempt {
+    /// The client has its reply.
+    Answered,
+    /// The client has the server's error for a duplicate key.
+    Duplicate,
+    /// The write was rolled back, and must run again.
+    Repeat,
+}
+
+impl Attempt {
+    /// The client has this error of the server.
+    pub(crate) fn failed_with(code: u16) -> Self {
+        if code == DUPLICATE_KEY { Self::Duplicate } else { Self::Answered }
+    }
+}
+
+/// Buffered result frames, without the final packet.
+pub(crate) struct ReturnedRows {
+    pub frames: Vec<u8>,
+    /// The sequence id of the final packet.
+    pub end: u8,
+}

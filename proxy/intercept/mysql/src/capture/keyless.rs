@@ -1,0 +1,135 @@
+//! Finds the rows that an INSERT adds to a table without a key.
+//!
+//! The undo deletes a row that equals the image, so a wrong image would delete another row. The evaluated values are the images
+//! only if the form of each literal proves it, and the server gives no warning. Otherwise they only say where to look: the
+//! service account reads that part of the table before and after the statement. If rows are missing there, the server has stored
+//! other values, and larger parts are searched for uncommitted rows.
+
+use super::{
+    compare::{read_as_service, unverified},
+    probes::Probes,
+    write_error::WriteError,
+};
+use crate::{
+    link::{Link, TextRow},
+    transaction::Branch,
+};
+use atone_proxy_branch::Change;
+use atone_proxy_database::Visibility;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
+use atone_sql::table::{Captured, ColumnKind, Datum, Table};
+use atone_undo_log::images::{mysql as mysql_images, mysql::proof};
+
+const HINT: &str =
+    "it stores other values than it seems to give (give them exactly as the columns store them)";
+
+/// What is known before the INSERT runs.
+pub(crate) enum Baseline {
+    /// The images of the new rows, unless the server warns.
+    Proved(Vec<Captured>),
+    /// The rows that already have the evaluated values, including uncommitted ones.
+    Existing(Vec<Captured>),
+    /// The INSERT's query has returned no rows.
+    NoRows,
+}
+
+impl Baseline {
+    /// Reads the table, unless the images are `proved`.
+    pub(crate) async fn read(
+        link: &Link,
+        probes: &Probes<'_>,
+        proved: Option<Vec<Captured>>,
+    ) -> Result<Self, WriteError> {
+        if let Some(images) = proved {
+            return Ok(Self::Proved(images));
+        }
+        if probes.rows.is_empty() && !probes.given.columns.is_empty() {
+            return Ok(Self::NoRows);
+        }
+        let query = query_by(probes, |_| true);
+        Ok(Self::Existing(read_as_service(link, probes.table, Visibility::Latest, &[query]).await?))
+    }
+
+    /// The rows that the INSERT with this reply has added.
+    pub(crate) async fn new_rows(
+        self,
+        link: &Link,
+        branch: &Branch,
+        probes: &Probes<'_>,
+        ok: &OkPacket,
+    ) -> Result<Vec<Captured>, WriteError> {
+        let table = probes.table;
+        let inserted = ok.affected as usize;
+        if inserted == 0 {
+            return Ok(Vec::new());
+        }
+        let mut existing = match self {
+            Self::Proved(images) if ok.warnings == 0 && images.len() == inserted => return Ok(images),
+            Self::Proved(_) | Self::NoRows => None,
+            Self::Existing(rows) => Some(rows),
+        };
+
+        // Search by all values, then without the strings, which may have been cut off, and then in the whole table.
+        let mut queries = vec![
+            query_by(probes, |_| true),
+            query_by(probes, |kind| *kind == ColumnKind::Number),
+            query_by(probes, |_| false),
+        ];
+        queries.dedup();
+        for query in queries.chunks(1) {
+            let before = match existing.take() {
+                Some(rows) => rows,
+                None => {
+                    let committed = read_as_service(link, table, Visibility::Committed, query).await?;
+                    with_own_changes(committed, branch, table)
+                }
+            };
+            let after = read_as_service(link, table, Visibility::Latest, query).await?;
+            let new = Captured::surplus(&after, &before);
+            if new.len() == inserted {
+                return Ok(new);
+            }
+            // Another session's rows are among them, and a larger part of the table would have them too.
+            if new.len() > inserted {
+                break;
+            }
+        }
+        Err(unverified(&table.full_name(), HINT))
+    }
+}
+
+/// The images of the new rows, from the evaluated values of all columns. `None` if one may be stored differently.
+pub(crate) fn images_of(table: &Table, evaluated: &[TextRow]) -> Option<Vec<Captured>> {
+    let image = |row: &[Option<Datum>]| {
+        let mut values = table.columns.iter().zip(row);
+        if !values.all(|(column, value)| proof::is_stored_unchanged(&column.kind, value.as_deref())) {
+            return None;
+        }
+        mysql_images::decode(table, row.to_vec())
+    };
+    evaluated.concat().chunks(table.columns.len()).map(image).collect()
+}
+
+/// The query for the rows that have the evaluated values in the columns of the chosen kinds.
+fn query_by(probes: &Probes<'_>, is_chosen: fn(&ColumnKind) -> bool) -> String {
+    probes.given.scope(probes.table, &probes.rows, is_chosen).query(probes.table)
+}
+
+/// Applies the branch's earlier changes to committed rows of the table.
+fn with_own_changes(mut rows: Vec<Captured>, branch: &Branch, table: &Table) -> Vec<Captured> {
+    let name = table.full_name();
+    let mut deleted = Vec::new();
+    for change in branch.changes.iter().filter(|change| branch.tables[change.table()].name == name) {
+        match change {
+            Change::Resolved(_, added) => rows.extend_from_slice(added),
+            Change::Deleted(_, row) => deleted.push(row.clone()),
+            // Without a key, every write is recorded as deleted and added rows.
+            Change::Updated(..)
+            | Change::Moved(..)
+            | Change::Inserted(..)
+            | Change::Left { .. }
+            | Change::Locked { .. } => {}
+        }
+    }
+    Captured::surplus(&rows, &deleted)
+}

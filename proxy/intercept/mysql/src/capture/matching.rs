@@ -1,0 +1,195 @@
+//! Captures an UPDATE or DELETE by comparison: one with a join, a view, a cascade or IGNORE, or on a table without a key.
+//!
+//! The watched rows are locked, so every difference is the statement's. The server's count of written rows then shows
+//! that there are no others.
+
+use super::{
+    cascades::{Written, find_moved_children, watch_with_children},
+    compare::{add_late_rows, read_after, read_before, record_differences, unverified},
+    computed_keys::save_diagnostics,
+    images,
+    job::{Compared, Job},
+    steps::{before_images, first_queries, rows_matched, send_write},
+    watch::{Difference, Watch},
+    write_error::{WriteError, altered, refused, rows_of, table_of},
+};
+use crate::{
+    link::{Link, QueryResult, ServerConnection, TextRow},
+    plan::{Prediction, Target},
+    transaction::Branch,
+};
+use atone_proxy_io::wire::mysql::reply::OkPacket;
+use atone_sql::{
+    mysql::analyze::Verb,
+    table::{Canonical, Captured, Datum, References, Row},
+};
+use atone_undo_log::images::mysql as mysql_images;
+use std::collections::{BTreeSet, HashSet};
+
+const HINT: &str = "its condition matches other rows each time (select their keys first)";
+
+/// What is known about a statement's own rows before it runs.
+struct Matched {
+    /// The rows of each target.
+    rows: Vec<Vec<Captured>>,
+    /// The keys that an UPDATE gives them.
+    new_keys: Vec<Vec<String>>,
+    /// The statement runs restricted to these rows.
+    restricted: bool,
+}
+
+/// Runs the write, and adds its rows to `branch`.
+pub(crate) async fn capture_matching(
+    link: &mut Link,
+    branch: &mut Branch,
+    job: Job<'_>,
+    targets: &[Target],
+) -> Result<Compared, WriteError> {
+    images::read_inserts(&mut link.server, branch, None).await?;
+    let mut matched = lock_matching(link, job, targets).await?;
+    let written = targets.iter().zip(&matched.rows).map(|(target, rows)| Written {
+        entry: target.entry.clone(),
+        rows: rows.clone(),
+        effect: target.effect.clone(),
+    });
+    let mut watch = Watch::default();
+    watch_with_children(link, branch, &mut watch, written.collect()).await?;
+    read_before(link, &mut watch).await?;
+    let rewritten = restricted(job, targets, &matched.rows, &mut watch);
+    matched.restricted = rewritten.is_some();
+    if matched.restricted && job.plan.prediction == Prediction::Stale {
+        let why = "the statement chooses its rows through a view, and cascades to some of them (select their keys first)";
+        return Err(refused(&job.plan.entry.name, why));
+    }
+    let mut ran = send_write(link, job, rewritten, false).await?;
+    ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
+    let compared = compare_matching(link, branch, job, targets, watch, matched, &ran.ok).await;
+    Ok((ran, compared))
+}
+
+async fn lock_matching(link: &mut Link, job: Job<'_>, targets: &[Target]) -> Result<Matched, WriteError> {
+    let plan = job.plan;
+    let entries: Vec<_> = targets.iter().map(|target| &*target.entry).collect();
+    let mut queries = Vec::from_iter(plan.keep_variables.iter().flatten().cloned());
+    queries.insert(queries.len() / 2, plan.image.clone().ok_or_else(altered)?);
+    let mut found = Vec::new();
+    for result in first_queries(link, &entries, job.autocommit, &queries).await? {
+        if !matches!(result, QueryResult::Ok(..)) {
+            found = rows_of(result)?;
+        }
+    }
+    if plan.write.join.is_some() {
+        return Ok(Matched {
+            rows: rows_of_join(&mut link.server, targets, found).await?,
+            new_keys: Vec::new(),
+            restricted: false,
+        });
+    }
+    let table = table_of(&plan.entry)?;
+    let (rows, computed) = before_images(plan, table, found)?;
+    // The server rejects a key that is NULL or of another type, or else the count shows a missing row.
+    let wanted =
+        |(row, computed): (&Captured, _)| plan.key_change.as_ref()?.wanted(table, &row.row, computed);
+    let new_keys = rows.iter().zip(&computed).filter_map(wanted).collect();
+    Ok(Matched { rows: vec![rows], new_keys, restricted: false })
+}
+
+/// The images of each target's rows, given their identifying columns in each row of the join.
+async fn rows_of_join(
+    server: &mut ServerConnection,
+    targets: &[Target],
+    found: Vec<TextRow>,
+) -> Result<Vec<Vec<Captured>>, WriteError> {
+    let mut all = Vec::new();
+    let mut from = 0;
+    for target in targets {
+        let table = table_of(&target.entry)?;
+        let columns = from..from + mysql_images::identifying(table).len();
+        from = columns.end;
+        let values: BTreeSet<&[Option<Datum>]> =
+            found.iter().filter_map(|row| row.get(columns.clone())).collect();
+        all.push(if table.is_keyless() {
+            // The watch reads their other keys itself.
+            let identified = |values: &[Option<Datum>]| {
+                let row = Row(values.to_vec());
+                let key = Canonical::of_whole_row(&row, Default::default());
+                Captured { row, key, uniques: Vec::new(), references: References::default() }
+            };
+            values.into_iter().map(identified).collect()
+        } else {
+            // An outer join gives NULLs where it found no row.
+            let keys: Vec<Vec<Datum>> =
+                values.into_iter().filter_map(|key| key.iter().cloned().collect()).collect();
+            let queries = mysql_images::image_of_rows(table, &keys).ok_or_else(altered)?;
+            images::read(server, table, &queries).await?
+        });
+    }
+    Ok(all)
+}
+
+async fn compare_matching(
+    link: &mut Link,
+    branch: &mut Branch,
+    job: Job<'_>,
+    targets: &[Target],
+    mut watch: Watch,
+    matched: Matched,
+    ok: &OkPacket,
+) -> Result<(), WriteError> {
+    let write = &job.plan.write;
+    let not_found = || unverified(&job.plan.entry.name, HINT);
+    read_after(link, &mut watch).await?;
+    let moved = images::read_keys(&mut link.server, table_of(&watch.0[0].entry)?, &matched.new_keys).await;
+    add_late_rows(link, branch, &mut watch.0[0], moved?).await?;
+    find_moved_children(link, branch, &mut watch).await?;
+    let differences: Option<Vec<Difference>> =
+        watch.0.into_iter().map(|table| table.difference(false)).collect();
+    let differences = differences.ok_or_else(not_found)?;
+    let mut own = HashSet::new();
+    for (target, rows) in targets.iter().zip(&matched.rows) {
+        own.extend(rows.iter().map(|row| (&target.entry.name, &row.key.bytes)));
+    }
+    let count = |found: &Difference| {
+        let written = found.gone.iter().chain(found.changed.iter().filter(|_| write.verb == Verb::Update));
+        written.filter(|row| own.contains(&(&found.entry.name, &row.key.bytes))).count() as u64
+    };
+    let differing: u64 = differences.iter().map(count).sum();
+    let complete = match write.verb {
+        // The server does not count a row that a cascade has deleted first.
+        Verb::Delete => ok.affected == differing || matched.restricted && ok.affected < differing,
+        Verb::Update | Verb::Insert => {
+            // Rows may have taken each other's values. Then it must be certain that no other row was matched.
+            let captured = if write.join.is_some() { own.len() } else { matched.rows[0].len() };
+            let is_same_query =
+                write.stable && job.plan.prediction == Prediction::Locked && job.plan.has_proven_values;
+            let all_matched = (is_same_query || matched.restricted)
+                && rows_matched(&link.server, write.verb, ok) == captured as u64;
+            let changed = ok.info_number(1).unwrap_or(ok.affected);
+            changed == differing || changed > differing && all_matched
+        }
+    };
+    if complete { record_differences(&link.resource, branch, differences, false) } else { Err(not_found()) }
+}
+
+/// The statement restricted to the matched rows, where its count could not prove that it wrote no others.
+fn restricted(job: Job<'_>, targets: &[Target], rows: &[Vec<Captured>], watch: &mut Watch) -> Option<String> {
+    let write = &job.plan.write;
+    let params = &job.plan.params;
+    let mut tables = Vec::new();
+    let mut overlaps = false;
+    for (target, rows) in targets.iter().zip(rows) {
+        let at = watch.table(&target.entry);
+        overlaps |= rows.iter().any(|row| watch.0[at].cascaded.contains(&row.key.bytes));
+        tables.push((target, target.entry.table.as_ref().ok().filter(|table| !table.is_keyless())?, rows));
+    }
+    if write.join.is_none() {
+        return (overlaps || !write.stable && job.plan.prediction != Prediction::Stale)
+            .then(|| mysql_images::on_captured_rows(tables[0].1, job.sql(), write, params, &rows[0]))?;
+    }
+    let joined = tables
+        .into_iter()
+        .map(|(target, table, rows)| Some((target.source.as_ref()?, table, rows.as_slice())));
+    // SKIP LOCKED may skip other rows the second time.
+    (overlaps || job.shared.has_skip_locked())
+        .then(|| mysql_images::join_on_rows(job.sql(), write, params, &joined.collect::<Option<Vec<_>>>()?))?
+}

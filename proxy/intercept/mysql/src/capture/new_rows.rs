@@ -1,0 +1,52 @@
+//! Confirms that the rows which were read by the keys of an INSERT are that INSERT's own.
+//!
+//! A key that the server has converted, or a generated one, may have been guessed wrongly. The guess may then find a row that another
+//! writer has committed, and the undo would delete that row.
+
+use crate::transaction::Branch;
+use atone_proxy_branch::{Change, CommitError};
+use atone_proxy_database::MySql;
+use atone_sql::table::Captured;
+use std::collections::{BTreeMap, HashMap};
+
+/// Fails unless each inserted row of the branch was missing before its INSERT. All of them must have been read.
+pub(crate) async fn confirm_new_rows(mysql: &MySql, branch: &Branch) -> Result<(), CommitError> {
+    // Where the branch has written a key before, its own changes say whether the row existed.
+    let mut exists = HashMap::new();
+    let mut unseen = BTreeMap::<usize, Vec<&Captured>>::new();
+    let not_found = |table: usize, inserted: usize, old: usize| {
+        CommitError::NotFound(branch.tables[table].name.clone(), inserted, inserted - old)
+    };
+    for change in &branch.changes {
+        let table = change.table();
+        match change {
+            Change::Updated(_, row) => exists.extend([((table, &row.key.bytes), true)]),
+            Change::Deleted(_, row) => exists.extend([((table, &row.key.bytes), false)]),
+            Change::Moved(_, from, to) => {
+                exists.extend([((table, &from.key.bytes), false), ((table, &to.key.bytes), true)]);
+            }
+            // Rows without a key are counted when they are inserted.
+            Change::Resolved(..) if branch.description(table).is_some_and(|table| table.is_keyless()) => {}
+            Change::Resolved(_, rows) => {
+                for row in rows {
+                    match exists.insert((table, &row.key.bytes), true) {
+                        None => unseen.entry(table).or_default().push(row),
+                        Some(false) => {}
+                        Some(true) => return Err(not_found(table, rows.len(), 1)),
+                    }
+                }
+            }
+            Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => {}
+        }
+    }
+
+    // The session has locked the others, so a row that is in the committed data was there before.
+    for (at, rows) in unseen {
+        let table = branch.description(at).ok_or(CommitError::Malformed("an unknown table"))?;
+        let old = mysql.committed_rows(table, &rows).await.map_err(CommitError::Backend)?;
+        if !old.is_empty() {
+            return Err(not_found(at, rows.len(), old.len().min(rows.len())));
+        }
+    }
+    Ok(())
+}

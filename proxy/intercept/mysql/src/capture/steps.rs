@@ -1,0 +1,187 @@
+//! The steps that all capture methods share: the first queries, the limits, and the write itself.
+
+use super::{
+    job::{Job, Ran},
+    returning::{run_returning, run_returning_instead},
+    write_error::{WriteError, aborted, altered, refused, rows_of},
+};
+use crate::{
+    error,
+    link::{Link, QueryResult, ServerConnection, TextRow, show_create},
+    plan::RunPlan,
+    transaction::Branch,
+};
+use crate::{link::send_between, plan::auto_increment::STEP_QUERY};
+use atone_proxy_branch::{BRANCH_BYTES, ClientError, resource::Resource};
+use atone_proxy_database::Entry;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
+use atone_sql::table::{ColumnKind, Row};
+use atone_sql::{
+    mysql::analyze::Verb,
+    table::{Captured, Table},
+};
+use atone_undo_log::images::{mysql as mysql_images, mysql::Computed};
+
+/// Runs the first queries of a write. In the same round trip it checks that no temporary table shadows one of
+/// these tables and, with `begin`, begins the transaction.
+pub(crate) async fn first_queries(
+    link: &mut Link,
+    entries: &[&Entry],
+    begin: bool,
+    queries: &[String],
+) -> Result<Vec<QueryResult>, WriteError> {
+    let unchecked = entries.iter().filter(|entry| !link.settings.is_real_table(&entry.name));
+    let unchecked: Vec<&Table> = unchecked.filter_map(|entry| entry.table.as_ref().ok()).collect();
+    let show = |table: &&Table| show_create(&table.schema, &table.name);
+    let shows: Vec<String> = unchecked.iter().map(show).chain(begin.then(|| "BEGIN".into())).collect();
+    let mut results = link.server.query(&Vec::from_iter(shows.iter().chain(queries))).await?.into_iter();
+    for (table, shown) in unchecked.iter().zip(results.by_ref()) {
+        refuse_temporary(&table.full_name(), shown)?;
+        link.settings.table_confirmed(table.full_name());
+    }
+    if let Some(Some(QueryResult::Error(error))) = begin.then(|| results.next()) {
+        return Err(WriteError::Server(error));
+    }
+    Ok(results.collect())
+}
+
+/// Runs the write itself, or the `rewritten` text in its place. `generated`: the server may generate keys.
+pub(crate) async fn send_write(
+    link: &mut Link,
+    job: Job<'_>,
+    rewritten: Option<String>,
+    generated: bool,
+) -> Result<Ran, WriteError> {
+    let rewritten = rewritten.map(|sql| job.statement.sql.with_options(sql));
+    let ran = match (rewritten, job.plan.write.returning) {
+        (None, false) if job.plan.needs_step() => {
+            let before = send_between(link, &[STEP_QUERY], false, &job.statement.command, &[]).await?;
+            Ran { step: before[0].number(), ..reply(link.server.single_result().await?)? }
+        }
+        (None, false) => reply(link.server.run(&job.statement.command).await?)?,
+        (Some(sql), false) => reply(link.server.query_one(&sql).await?)?,
+        (None, true) => run_returning(link, &job.statement.command, generated, job).await?,
+        (Some(sql), true) => run_returning_instead(link, job, &sql, generated).await?,
+    };
+    link.note_matched(job.plan.write.verb, &ran.ok);
+    link.server.tracked.wrote();
+    if ran.returned.is_some() {
+        link.server.tracked.read();
+    }
+    Ok(ran)
+}
+
+/// Refuses to add this many rows and bytes to the branch, if they exceed a limit.
+pub(crate) fn refuse_too_large(
+    resource: &Resource,
+    branch: &mut Branch,
+    rows: usize,
+    bytes: usize,
+) -> Result<(), WriteError> {
+    let max_rows = resource.max_rows;
+    let what = if branch.bytes + bytes > BRANCH_BYTES {
+        "256 MiB of rows".to_owned()
+    } else if branch.rows() + rows > max_rows {
+        format!("{max_rows} rows (max_rows)")
+    } else {
+        return branch.make_room(rows, bytes).map_err(|_| WriteError::Refused(ClientError::out_of_memory()));
+    };
+    Err(WriteError::Refused(ClientError::too_large(&format!(
+        "the local transaction would change over {what}"
+    ))))
+}
+
+/// Refuses to overwrite a value that the undo could not restore exactly. `written` selects the columns.
+pub(crate) async fn refuse_inexact(
+    server: &mut ServerConnection,
+    table: &Table,
+    rows: &[Captured],
+    written: impl Fn(usize) -> bool,
+) -> Result<(), WriteError> {
+    for (at, column) in table.columns.iter().enumerate() {
+        if column.kind != ColumnKind::Json || !written(at) {
+            continue;
+        }
+        let is_doubtful =
+            |row: &&Row| row.0[at].as_ref().is_some_and(|value| column.kind.needs_confirmation(value));
+        let doubtful = Vec::from_iter(rows.iter().map(|row| &row.row).filter(is_doubtful));
+        let refusal = || {
+            let why = format!(
+                "a row holds JSON in {} that its text does not restore exactly: a decimal, a date, binary data, or an integer \
+                 that was signed or unsigned in SQL (build the document as text, and CAST that AS JSON)",
+                column.name
+            );
+            refused(&table.full_name(), &why)
+        };
+        for query in mysql_images::restorable(table, &doubtful, at).ok_or_else(refusal)? {
+            if rows_of(server.query_one(&query).await?)? != [[Some("1".into())]] {
+                return Err(refusal());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Reads a write's own result.
+fn reply(result: QueryResult) -> Result<Ran, WriteError> {
+    match result {
+        QueryResult::Ok(ok, payload) => {
+            Ok(Ran { payload, ok, returned: None, diagnostics: None, step: None })
+        }
+        QueryResult::Error(error) => Err(WriteError::Failed(error)),
+        QueryResult::Rows(_) | QueryResult::TooMany => Err(aborted("the server returned rows for a write")),
+    }
+}
+
+/// Refuses a temporary table that shadows the real one, since it cannot be undone.
+fn refuse_temporary(table: &str, shown: QueryResult) -> Result<(), WriteError> {
+    match shown {
+        QueryResult::Rows(rows) => {
+            let text = rows.first().and_then(|r| r.get(1)).cloned().flatten().unwrap_or_default();
+            if text.starts_with(b"CREATE TABLE") {
+                Ok(())
+            } else {
+                Err(WriteError::Refused(error::no_table(table)))
+            }
+        }
+        QueryResult::Error(error) => Err(WriteError::Server(error)),
+        QueryResult::Ok(..) | QueryResult::TooMany => Err(WriteError::Refused(error::no_table(table))),
+    }
+}
+
+/// The number of rows that a statement matched, whether or not it changed them.
+pub(crate) fn rows_matched(server: &ServerConnection, verb: Verb, ok: &OkPacket) -> u64 {
+    match verb {
+        Verb::Update if server.counts_matched() => ok.affected,
+        // MariaDB omits the matched count if it knows in advance that no row matches, as with LIMIT 0.
+        Verb::Update => ok.matched().unwrap_or(if ok.affected == 0 { 0 } else { u64::MAX }),
+        Verb::Insert | Verb::Delete => ok.affected,
+    }
+}
+
+/// Splits the rows of the image query into before images and the new key values computed for each.
+pub(crate) fn before_images(
+    plan: &RunPlan,
+    table: &Table,
+    rows: Vec<TextRow>,
+) -> Result<(Vec<Captured>, Vec<Computed>), WriteError> {
+    let more = plan.key_change.as_ref().map_or(0, |change| change.expressions.len());
+    let split = |mut row: TextRow| {
+        let computed = row.split_off(row.len().saturating_sub(more));
+        Ok((mysql_images::decode(table, row).ok_or_else(altered)?, computed))
+    };
+    rows.into_iter().map(split).collect()
+}
+
+/// Fails unless the write has matched as many rows as were captured.
+pub(crate) fn verify_count(
+    server: &ServerConnection,
+    plan: &RunPlan,
+    captured: usize,
+    ok: &OkPacket,
+) -> Result<(), WriteError> {
+    match rows_matched(server, plan.write.verb, ok) {
+        written if written == captured as u64 => Ok(()),
+        written => Err(WriteError::Aborted(error::rows_changed(&plan.entry.name, captured as u64, written))),
+    }
+}

@@ -1,0 +1,175 @@
+//! The rows that a statement may change, and how they differ after it. The undo follows from that difference.
+
+use crate::{plan::RowEffect, transaction::Branch};
+use atone_proxy_branch::Change;
+use atone_proxy_database::Entry;
+use atone_sql::table::{Captured, Datum, Table};
+use atone_undo_log::images::mysql::Scope;
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    sync::Arc,
+};
+
+/// The watched rows of one table.
+pub(crate) struct Watched {
+    pub entry: Arc<Entry>,
+    /// The rows' before images, in the order in which they were found.
+    pub before: Vec<Captured>,
+    keys: HashSet<Datum>,
+    /// Everything that may happen to any of them.
+    pub effect: RowEffect,
+    /// Columns that may get another value than NULL.
+    open: BTreeSet<String>,
+    /// The keys of the rows that a cascade reaches.
+    pub cascaded: HashSet<Datum>,
+    /// Without a key: the query for a part of the table that holds these rows before and after, and its result before.
+    pub scope: Option<(String, Vec<Captured>)>,
+    /// The rows after the statement. Those with keys that are not watched are new.
+    pub after: Vec<Captured>,
+}
+
+/// What a statement did to one table. Without a key, a changed row is one that is gone and one that is new.
+pub(crate) struct Difference {
+    pub entry: Arc<Entry>,
+    pub gone: Vec<Captured>,
+    /// Before images.
+    pub changed: Vec<Captured>,
+    pub kept: Vec<Captured>,
+    pub new: Vec<Captured>,
+}
+
+/// The watched tables, parents before their children.
+#[derive(Default)]
+pub(crate) struct Watch(pub Vec<Watched>);
+
+impl Watch {
+    /// The index of a table, which is added if it is new. It must be one that can be protected.
+    pub(crate) fn table(&mut self, entry: &Arc<Entry>) -> usize {
+        self.0.iter().position(|watched| watched.entry.name == entry.name).unwrap_or_else(|| {
+            self.0.push(Watched {
+                entry: entry.clone(),
+                before: Vec::new(),
+                keys: HashSet::new(),
+                effect: RowEffect::default(),
+                open: BTreeSet::new(),
+                cascaded: HashSet::new(),
+                scope: None,
+                after: Vec::new(),
+            });
+            self.0.len() - 1
+        })
+    }
+
+    /// The number of watched rows, and their size.
+    pub(crate) fn size(&self) -> (usize, usize) {
+        let rows = || self.0.iter().flat_map(|watched| &watched.before);
+        (rows().count(), rows().map(|row| row.row.size()).sum())
+    }
+}
+
+impl Watched {
+    pub(crate) fn has(&self, row: &Captured) -> bool {
+        self.keys.contains(&row.key.bytes)
+    }
+
+    /// The watched rows that were not found at their keys after the statement.
+    pub(crate) fn gone(&self) -> impl Iterator<Item = &Captured> {
+        let now: HashSet<&[u8]> = self.after.iter().map(|row| &*row.key.bytes).collect();
+        self.before.iter().filter(move |row| !now.contains(&*row.key.bytes))
+    }
+
+    /// Adds rows. `only_null`: the columns that change can only become NULL.
+    pub(crate) fn add(&mut self, rows: &[Captured], effect: &RowEffect, only_null: bool) {
+        self.before.extend(rows.iter().filter(|row| self.keys.insert(row.key.bytes.clone())).cloned());
+        self.effect.deletes |= effect.deletes;
+        self.effect.columns.extend(effect.columns.iter().cloned());
+        self.open.extend(effect.columns.iter().filter(|_| !only_null).cloned());
+    }
+
+    /// Drops all but the first `count` watched rows, which turned out to be unrelated.
+    pub(crate) fn forget_since(&mut self, count: usize) {
+        let unrelated: HashSet<Datum> = self.before.drain(count..).map(|row| row.key.bytes).collect();
+        self.keys.retain(|key| !unrelated.contains(key));
+        self.after.retain(|row| !unrelated.contains(&row.key.bytes));
+    }
+
+    /// Without a key: a scope that holds the watched rows whatever happens to them. None if a value is damaged.
+    pub(crate) fn scope_of_rows(&self, table: &Table) -> Option<Scope> {
+        let updates = !self.effect.columns.is_empty();
+        // Any temporal column may have ON UPDATE CURRENT_TIMESTAMP.
+        let open = |at: usize| {
+            updates && table.columns[at].kind.is_temporal()
+                || self.open.contains(&table.columns[at].name.to_lowercase())
+        };
+        let mut scope = Scope::around(table, self.before.iter().map(|row| &row.row), open)?;
+        (0..table.columns.len())
+            .filter(|at| self.effect.changes(table, *at))
+            .for_each(|at| scope.allow_null(at));
+        Some(scope)
+    }
+
+    /// Compares the rows. `inserts`: the statement inserts into this table. None if the result cannot be all that the
+    /// statement did, or includes another session's changes.
+    pub(crate) fn difference(self, inserts: bool) -> Option<Difference> {
+        let Self { entry, before, keys, effect, scope, after, .. } = self;
+        let mut found =
+            Difference { entry, gone: Vec::new(), changed: Vec::new(), kept: Vec::new(), new: Vec::new() };
+        let updates = !effect.columns.is_empty();
+        if let Some((_, copies)) = scope {
+            (found.gone, found.new) =
+                (Captured::surplus(&copies, &after), Captured::surplus(&after, &copies));
+            let all = found.gone.len();
+            found.gone.retain(|row| keys.contains(&row.key.bytes));
+            // The scope also shows other sessions' changes. Only an UPDATE's cannot be told from ours.
+            if updates && found.gone.len() != all {
+                return None;
+            }
+            found.new.retain(|_| updates || inserts);
+        } else {
+            let now: HashMap<&[u8], &Captured> = after.iter().map(|row| (&*row.key.bytes, row)).collect();
+            for row in before {
+                match now.get(&*row.key.bytes) {
+                    None => found.gone.push(row),
+                    Some(now) if now.row != row.row => found.changed.push(row),
+                    Some(_) => found.kept.push(row),
+                }
+            }
+            found.new = after.into_iter().filter(|row| !keys.contains(&row.key.bytes)).collect();
+        }
+        let gone = found.gone.len();
+        let new = found.new.len();
+        ((effect.deletes || gone <= new) && (inserts || new <= gone)).then_some(found)
+    }
+}
+
+impl Difference {
+    /// The number of changes that it adds to a branch.
+    pub(crate) fn len(&self) -> usize {
+        self.gone.len() + self.changed.len() + self.new.len()
+    }
+
+    /// Turns each changed row into one that is gone and one that is new. `after` includes their after images.
+    pub(crate) fn split_changed(&mut self, after: Vec<Captured>) {
+        let keys: HashSet<&Datum> = self.changed.iter().map(|row| &row.key.bytes).collect();
+        self.new.extend(after.into_iter().filter(|row| keys.contains(&row.key.bytes)));
+        self.gone.append(&mut self.changed);
+    }
+
+    /// Adds the changes to a branch. With `relied_on`, the unchanged rows get shared locks: the statement would have
+    /// had another effect without them.
+    pub(crate) fn add_to(self, branch: &mut Branch, relied_on: bool) {
+        let Self { entry, mut gone, changed, kept, new } = self;
+        let table = branch.table(&entry);
+        branch.may_change_references |= !changed.is_empty();
+        // Within one table too, children are found after their parents and must be restored after them.
+        gone.reverse();
+        branch.captured(table, changed, false);
+        branch.captured(table, gone, true);
+        if !new.is_empty() {
+            branch.bytes += new.iter().map(|row| row.row.size()).sum::<usize>();
+            branch.changes.push(Change::Resolved(table, new));
+        }
+        let locked = |row: Captured| Change::Locked { table, key: row.key, shared: true };
+        branch.changes.extend(kept.into_iter().filter(|_| relied_on).map(locked));
+    }
+}

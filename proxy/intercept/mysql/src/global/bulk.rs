@@ -1,0 +1,154 @@
+//! MariaDB's COM_STMT_BULK_EXECUTE in a global transaction. Each row of parameters is executed and captured by
+//! itself. Together they succeed or fail as one statement, and get one reply.
+
+use super::{
+    uncaptured::run_uncaptured,
+    write::{finish_write, refuse_unplanned},
+};
+use crate::{
+    capture::{Job, Ran, WriteError, aborted, capture_and_run, save_diagnostics},
+    link::{Command, End, Link, QueryResult},
+    plan::Scope,
+    statement::{PREPARED_BEFORE, Statement, WriteInput, is_never_captured},
+    transaction::{Branch, Transaction},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_io::wire::mysql::{changes::STATE_CHANGED, packet, reply::OkPacket};
+use atone_sql::mysql::analyze::{Class, Conflict, Verb, Write};
+
+const SAVEPOINT: &str = "atone_bulk";
+
+/// Runs a bulk execution, in an XA branch if the database's mode calls for that.
+pub(crate) async fn run_bulk(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
+    let command = &statement.command;
+    let plan = statement.plan();
+    tx.open_branch(link);
+    if link.state.aborted().is_none() && is_never_captured(link.resource.backend.mode(), plan) {
+        link.statements.note_types(&command.payload, false);
+        return run_uncaptured(link, tx, statement).await;
+    }
+
+    // Split the execution into its rows, and refuse the forms that cannot be captured.
+    let rows = link.statements.bulk_rows(&command.payload);
+    // If it is refused, the server has not seen its parameter types.
+    link.statements.executed(&command.payload, false);
+    if let Some(why) = link.state.aborted().cloned() {
+        return link.fail(&why).await;
+    }
+    let Some(rows) = rows else {
+        let what = "a bulk execution with long data or with the indicator DEFAULT or IGNORE (execute its rows one by one)";
+        return link.unsupported(what).await;
+    };
+    let settings = link.settings().await?;
+    if !link.reads_as(command, &settings) {
+        return link.unsupported(PREPARED_BEFORE).await;
+    }
+    let sql = link.sql_under(&statement.sql, &settings);
+    match &sql.plan.facts().class {
+        Class::Write => tx.show_statement(&sql.plan),
+        Class::Unsupported(what) => return link.fail(&ClientError::unsupported(what)).await,
+        _ => return link.unsupported("a bulk execution of a statement that is not a write").await,
+    }
+    if rows.len() > link.resource.max_rows {
+        let what = format!("the bulk execution has over {} rows (max_rows)", link.resource.max_rows);
+        return link.fail(&ClientError::too_large(&what)).await;
+    }
+
+    // Plan every row before any of them runs.
+    let mut planned = Vec::with_capacity(rows.len());
+    for payload in rows {
+        let row = Statement::derived(Command::new(payload), sql.clone());
+        let input = WriteInput::new(link, &row, settings.clone());
+        match input.plan(link, Scope::Global).await {
+            Ok(plan) if plan.write.returning => {
+                let what = "a bulk execution with RETURNING (execute its rows one by one)";
+                return link.unsupported(what).await;
+            }
+            Ok(plan) => planned.push((plan, row, input.sql.plan)),
+            Err(no) => return refuse_unplanned(link, tx, statement, no).await,
+        }
+    }
+
+    // Run them as one statement, which takes effect wholly or not at all.
+    let autocommit = link.state.autocommits();
+    let opened_before = tx.branch.is_some();
+    let mut branch = tx.take_branch();
+    let settings = &*settings;
+    let jobs: Vec<Job> = planned
+        .iter()
+        .map(|(plan, statement, shared)| Job { plan, statement, shared, settings, autocommit: false })
+        .collect();
+    let ran = run_atomically(link, &mut branch, &jobs, autocommit).await;
+    finish_write(link, tx, branch, ran, opened_before, autocommit, None).await.map(drop)
+}
+
+async fn run_atomically(
+    link: &mut Link,
+    branch: &mut Branch,
+    rows: &[Job<'_>],
+    autocommit: bool,
+) -> Result<Ran, WriteError> {
+    let begin = if autocommit { "BEGIN".to_owned() } else { format!("SAVEPOINT {SAVEPOINT}") };
+    if let QueryResult::Error(error) = link.server.query_one(&begin).await? {
+        return Err(WriteError::Server(error));
+    }
+    let changes = branch.changes.len();
+    let mut replies = Vec::with_capacity(rows.len());
+    let mut last = None;
+    for job in rows {
+        match capture_and_run(link, branch, *job).await {
+            Ok(ran) => {
+                replies.push(ran.ok.clone());
+                last = Some((ran, &job.plan.write));
+            }
+            Err(error) if !matches!(error, WriteError::End(_)) && !autocommit && last.is_some() => {
+                // After a deadlock the savepoint is gone, with the whole transaction.
+                let undone = link.server.query_one(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}")).await?;
+                return Err(match (undone, error) {
+                    (QueryResult::Ok(..), error) => {
+                        branch.truncate(changes);
+                        error
+                    }
+                    (_, WriteError::Server(error) | WriteError::Failed(error)) => aborted(&error.message()),
+                    _ => aborted("a part of the bulk execution could not be undone"),
+                });
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    let (mut ran, write) = last.ok_or_else(|| aborted("the bulk execution has no rows"))?;
+    let mut ids = rows.iter().zip(&replies).filter(|(job, ok)| job.plan.generates_keys() && ok.affected > 0);
+    let generated = ids.find(|(job, ok)| job.plan.write.conflict != Conflict::Update || ok.affected == 1);
+    let generated = generated.map(|(_, ok)| ok.last_insert_id);
+    let payload = summed(write, &replies, generated.unwrap_or(ran.ok.last_insert_id));
+    ran.ok = OkPacket::read(&payload).ok_or_else(|| aborted("the replies cannot be added up"))?;
+    ran.payload = payload.into();
+    ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
+    if let Some(first) = generated.filter(|first| *first > 0) {
+        // It is the first generated number of a statement.
+        link.server.query_one(&format!("DO LAST_INSERT_ID({first})")).await?;
+    }
+    Ok(ran)
+}
+
+/// The OK payload for all rows together.
+fn summed(write: &Write, replies: &[OkPacket], insert_id: u64) -> Vec<u8> {
+    // Session state changes are not passed on.
+    let affected = replies.iter().map(|ok| ok.affected).sum();
+    let status = replies.last().map_or(0, |ok| ok.status) & !STATE_CHANGED;
+    let warnings = replies.iter().fold(0, |sum: u16, ok| sum.saturating_add(ok.warnings));
+    let mut payload = packet::ok(affected, insert_id, status);
+    payload.splice(payload.len() - 2.., warnings.to_le_bytes());
+    if write.verb == Verb::Insert && replies.len() * write.rows.count > 1 {
+        let duplicates = replies.iter().filter(|ok| write.rows.count == 1 && ok.affected != 1).count();
+        let records = replies.len() * write.rows.count;
+        let info = format!("Records: {records}  Duplicates: {duplicates}  Warnings: {warnings}");
+        packet::put_lenenc(&mut payload, info.len() as u64);
+        payload.extend(info.as_bytes());
+    }
+    payload
+}

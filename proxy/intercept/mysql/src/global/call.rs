@@ -1,0 +1,60 @@
+//! Calls of stored routines in a global transaction. Those that write only excluded tables need no branch, and are relayed.
+
+use super::{
+    uncaptured::{run_in_xa, runs_uncaptured},
+    xa::start_xa,
+};
+use crate::{
+    link::{End, Link},
+    plan::{NoPlan, Scope, no_plan_error},
+    settings::Settings,
+    statement::{PREPARED_BEFORE, Statement},
+    transaction::Transaction,
+};
+use atone_sql::{Unsupported, mysql::analyze::RoutineEffects};
+
+/// Runs a CALL.
+pub(crate) async fn run_call(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
+    let settings = link.settings().await?;
+    match check_call(link, statement, &settings).await.map_err(no_plan_error) {
+        Ok(()) => relay_call(link, tx, statement).await,
+        Err(why) if runs_uncaptured(&link.resource, &why) => run_in_xa(link, tx, statement).await,
+        Err(why) => link.fail(&why).await,
+    }
+}
+
+async fn check_call(link: &Link, statement: &Statement, settings: &Settings) -> Result<(), NoPlan> {
+    if let Some(what) = &settings.unreadable {
+        return Err(what.clone().into());
+    } else if !link.reads_as(&statement.command, settings) {
+        return Err(Unsupported::new(PREPARED_BEFORE).into());
+    }
+    let refused = |why: &str| Unsupported::new(format!("a CALL that {why}"));
+    let call = RoutineEffects::of(statement.plan().text(), settings.mode).map_err(refused)?;
+    if !call.locked.is_empty() {
+        return Err(refused("has a locking read in an argument").into());
+    }
+    let mut planner = link.frontend.planner(settings, Scope::Global);
+    planner.accept_routines(&link.resource.rules);
+    planner.check_calls(Some(&call.names), &call.procedures).await.map(drop)
+}
+
+/// Relays a statement whose routines may write excluded tables.
+pub(crate) async fn relay_call(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
+    // A later start of the XA transaction would roll those writes back.
+    if link.resource.backend.mode().may_prepare() && !link.state.autocommits() {
+        if let Err(stop) = start_xa(link, tx, false).await {
+            return link.stop(stop).await;
+        }
+        tx.beginning.pinned = true;
+    }
+    tx.relay(link, &statement.command).await.map(drop)
+}

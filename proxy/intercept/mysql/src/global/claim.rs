@@ -1,0 +1,97 @@
+//! A write by which a worker takes jobs in a global transaction: one with SKIP LOCKED or LIMIT.
+//!
+//! Its rows cannot be reserved exactly, and the worker may act on them before Register. So they are checked before the
+//! reply, and the write runs again if another transaction holds one.
+
+use crate::{
+    capture::{Job, Ran, WriteError, capture_and_run},
+    error::DEADLOCK,
+    isolation::{Behavior, Rerun, Skipped},
+    link::{End, Link},
+    plan::Scope,
+    statement::WriteInput,
+    transaction::{Branch, Transaction},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_branch::locks_since;
+use atone_proxy_database::{Hold, Reach};
+use atone_proxy_isolation::lock_check::LockRequest;
+use atone_sql::mysql::analyze::Verb;
+use std::collections::BTreeSet;
+
+/// Whether a write's rows are checked before its reply. That holds for a claim, unless it autocommits and may wait, since
+/// Register then suffices. It also holds for any other write that can run again.
+pub(crate) async fn is_checked_at_once(
+    link: &mut Link,
+    job: Job<'_>,
+    has_written: bool,
+    rerun: &mut Rerun,
+) -> Result<bool, End> {
+    if job.plan.write.verb != Verb::Insert
+        && job.shared.may_claim()
+        && let Some(behavior) = Behavior::of_plan(job.shared, &BTreeSet::new())
+        && (behavior.skips.is_some() || behavior.is_claim && !job.autocommit)
+    {
+        Box::pin(behavior.set_up(rerun, link, &job.statement.command, has_written)).await?;
+        return Ok(true);
+    }
+    Ok(rerun.is_possible() && job.is_repeatable())
+}
+
+/// Like [`capture_and_run`], with the check. `None`: the local transaction has been begun again, without the write.
+pub(crate) async fn run_and_check(
+    link: &mut Link,
+    tx: &mut Transaction,
+    branch: &mut Branch,
+    job: Job<'_>,
+    input: &WriteInput,
+    rerun: &mut Rerun,
+) -> Result<Option<Ran>, WriteError> {
+    let xid = tx.xid();
+    let first = branch.changes.len();
+
+    // With SKIP LOCKED, find the undecided rows, and exclude them from the text if that is possible.
+    let tables = job.plan.targets().iter().map(|target| &target.entry).chain([&job.plan.entry]);
+    let reach = Reach::only(tables.map(|entry| entry.name.clone()).collect());
+    let skipped = Skipped::of(link, xid, &reach, rerun).await;
+    let rewritten = skipped.exclude(link, &job.statement.command, input);
+    let mut planned = None;
+    if let Some(statement) = &rewritten {
+        // If the new text has no plan, the hold below keeps the client's own text from those rows.
+        planned =
+            WriteInput::new(link, statement, input.settings.clone()).plan(link, Scope::Global).await.ok();
+    }
+    let job = match (&planned, &rewritten) {
+        (Some(plan), Some(statement)) => Job { plan, statement, shared: statement.plan(), ..job },
+        _ => job,
+    };
+
+    // Run it while the service account holds those rows.
+    let hold = if planned.is_some() && job.autocommit { None } else { skipped.hold(link).await };
+    let (ran, was_held) = Hold::run_while_held(hold, capture_and_run(link, branch, job)).await;
+    let has_missed = match &ran {
+        // Without the hold, the write selects other rows than its image query did, and is kept from changing them.
+        // A text that excludes the rows selects the same ones either way.
+        Ok(_) => !was_held && planned.is_none() && branch.changes.len() == first,
+        Err(WriteError::Server(error) | WriteError::Failed(error)) => {
+            error.code == DEADLOCK && !link.server.interrupts.is_victim()
+        }
+        Err(WriteError::Refused(_) | WriteError::Aborted(_) | WriteError::End(_)) => false,
+    };
+    if has_missed && rerun.after_miss(link).await? {
+        return Ok(None);
+    }
+    let ran = ran?;
+
+    // Check the rows that it has written.
+    let wanted = LockRequest { locks: locks_since(branch, first), ..LockRequest::default() };
+    let wait = rerun.lock_wait(link);
+    match link.lock_check(xid).await_free(wanted, wait).await {
+        Ok(()) => Ok(Some(ran)),
+        Err(error) if rerun.after_conflict(link, tx, &error, wait).await? => Ok(None),
+        Err(error) => {
+            let failure = ClientError::lock_check(xid, &error);
+            Err(WriteError::Aborted(if job.autocommit { failure } else { failure.for_whole_transaction() }))
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Commits a branch through phase one, for the client's COMMIT or for a statement that autocommits.
+
+use super::phase_one::LocalTransaction;
+use crate::{
+    capture::recapture,
+    link::{COMMIT, Diagnostics, End, Link, Relayed, ended_outside},
+    statement::Statement,
+    transaction::{Branch, Transaction},
+};
+use atone_proxy_branch::{Binding, ClientError, CommitError, CommitOutcome, PhaseOne};
+use atone_proxy_io::{
+    boxed::boxed,
+    net::Packet,
+    wire::mysql::{capability, packet, reply::OkPacket},
+};
+use bytes::Bytes;
+use std::time::Instant;
+
+/// How phase one has ended.
+pub(crate) struct Committed {
+    /// The server's reply to COMMIT, unless it was lost.
+    pub reply: Result<Option<Bytes>, ClientError>,
+    /// Why it has failed, if it has.
+    pub error: Option<CommitError>,
+    is_unanswered: bool,
+}
+
+impl Committed {
+    /// Ends the session if its connection is lost. The client must have its reply first.
+    pub(crate) fn check_connection(&self) -> Result<(), End> {
+        // Without a reply to its COMMIT, the branch was found committed on another connection.
+        if self.is_unanswered || self.error.as_ref().is_some_and(CommitError::ends_session) {
+            Err(End::Done)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Runs a statement that commits the open transaction.
+pub(crate) async fn run_commit(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
+    let command = &statement.command;
+    if let Some(branch) = tx.branch.take_if(|branch| branch.is_empty())
+        && let Err(failure) = check_empty(link, tx, branch).await
+    {
+        tx.roll_back(link).await?;
+        link.state.transaction_ended();
+        return link.fail(&failure).await;
+    }
+    let Some(branch) = tx.branch.take() else {
+        if tx.relay(link, command).await? {
+            tx.binding.write_log.committed(None);
+            tx.binding.open_branch.complete();
+        }
+        return Ok(());
+    };
+    let Ok(commit) = std::str::from_utf8(&statement.sql.text()[statement.sql.body()]) else {
+        return link.unsupported("a COMMIT that is not UTF-8").await;
+    };
+    let committed = commit_branch(link, &mut tx.binding, branch, commit).await?;
+    match &committed.reply {
+        Ok(Some(payload)) => {
+            OkPacket::read(payload).into_iter().for_each(|ok| link.state.server_replied(ok.status));
+            link.send_reply(payload).await?;
+        }
+        Ok(None) => link.send_reply(&packet::ok(0, 0, capability::AUTOCOMMIT)).await?,
+        Err(failure) => {
+            link.state.transaction_ended();
+            link.fail(failure).await?;
+        }
+    }
+    committed.check_connection()
+}
+
+/// Fails if a branch without changes may have written rows after all, because its plans had outdated table definitions.
+pub(crate) async fn check_empty(
+    link: &mut Link,
+    tx: &Transaction,
+    mut branch: Branch,
+) -> Result<(), ClientError> {
+    if branch.tables.is_empty() {
+        return Ok(());
+    }
+    let last = &branch.specific.last_statement;
+    let locked = last.locked.unwrap_or_else(Instant::now);
+    let checked = match link.mysql.changed(&branch.tables, locked, last.opened).await {
+        Ok(None) => Ok(()),
+        Ok(Some(table)) => Box::pin(recapture(&mut link.server, &link.mysql, &mut branch))
+            .await
+            .and_then(|after| after.map(drop).ok_or(CommitError::Changed(table))),
+        Err(error) => Err(CommitError::Backend(error)),
+    };
+    checked.map_err(|error| ClientError::commit_failed(tx.xid(), &error))
+}
+
+/// Commits an autocommit statement whose reply was relayed or `held` except for its `end`, and completes that reply.
+/// Without a branch, it rolls back.
+pub(crate) async fn commit_relayed(
+    link: &mut Link,
+    tx: &mut Transaction,
+    branch: Option<Branch>,
+    diagnostics: Diagnostics,
+    relayed: &Relayed,
+    held: Option<Vec<u8>>,
+    end: Packet,
+) -> Result<(), End> {
+    link.state.transaction_ended();
+    let committed = match branch.filter(|_| !relayed.failed()) {
+        Some(branch) => commit_branch(link, &mut tx.binding, branch, COMMIT).await?,
+        None => tx.roll_back(link).await.map(|()| Committed {
+            reply: Ok(None),
+            error: None,
+            is_unanswered: false,
+        })?,
+    };
+    match (&committed.reply, held) {
+        (Ok(_), held) => {
+            link.autocommit_left(diagnostics);
+            link.client.write(&held.unwrap_or_default()).await?;
+            let reply = ended_outside(&end.payload, relayed.failed(), link.server.deprecates_eof());
+            link.send_last_packet(&reply, end.sequence).await?;
+        }
+        // The error either replaces the buffered reply or ends the rows already sent.
+        (Err(failure), Some(_)) => link.fail(failure).await?,
+        (Err(failure), None) => link.send_last_packet(&link.error_payload(failure), end.sequence).await?,
+    }
+    committed.check_connection()
+}
+
+/// Runs phase one, which ends with the statement `commit`.
+pub(crate) async fn commit_branch(
+    link: &mut Link,
+    binding: &mut Binding,
+    mut branch: Branch,
+    commit: &str,
+) -> Result<Committed, End> {
+    let Some(xid) = binding.xid() else { return Err(End::Done) };
+    // The name of the XA transaction holds the branch's id.
+    branch.id = link.server.xa().map_or(branch.id, |xa| xa.branch);
+    binding.set_paused(true);
+    link.server.close_gate().await?;
+
+    // Gather what phase one needs from the session.
+    let settings = link.settings().await?;
+    let max_allowed_packet = settings.max_allowed_packet;
+    let primary = link.server.identity().cloned().unwrap_or_default();
+    let resource = link.resource.clone();
+    let lock_wait = link.lock_wait();
+    let session = link.server.id();
+    let mut local = LocalTransaction {
+        server: &mut link.server,
+        backend: &link.resource.backend,
+        mysql: &link.mysql,
+        client: &mut link.client,
+        commit,
+        only_commits: commit == COMMIT || settings.commits_plainly && commit.eq_ignore_ascii_case("COMMIT"),
+        max_allowed_packet,
+        skipped_foreign_keys: link.settings.skipped_foreign_keys(),
+    };
+    let mut phase_one = PhaseOne {
+        activity: binding.activity(),
+        write_log: &binding.write_log,
+        inherited: binding.inherited,
+        local: &mut local,
+        backend: &resource.backend,
+        coordinator: &resource.coordinator,
+        undecided: &resource.undecided,
+        rules: &resource.rules,
+        primary: &primary,
+        xid,
+        lock_wait,
+        session,
+    };
+
+    // Register the branch, store its undo record and commit. Then turn the outcome into the client's reply.
+    let settled = boxed(|| phase_one.commit_branch(branch)).await;
+    binding.open_branch.after_phase_one(&settled, &mut link.client);
+    binding.set_paused(false);
+    Ok(match settled {
+        Ok(CommitOutcome::Committed(payload)) => {
+            Committed { reply: Ok(Some(payload)), error: None, is_unanswered: false }
+        }
+        Ok(CommitOutcome::CommittedWithoutReply) => {
+            Committed { reply: Ok(None), error: None, is_unanswered: true }
+        }
+        Err(error) => Committed {
+            reply: Err(ClientError::commit_failed(Some(xid), &error)),
+            error: Some(error),
+            is_unanswered: false,
+        },
+    })
+}

@@ -1,0 +1,180 @@
+//! Tells the client that its statement has failed or is refused, with the server's own error where there is one.
+
+use crate::{
+    capture::{Attempt, WriteError},
+    error::{self, SYNTAX},
+    link::{Diagnostics, End, Link, NO_ROWS, QueryResult, code_of, show_create, syntax_error},
+    plan::{NoPlan, Scope, no_plan_error},
+    statement::Statement,
+    transaction::Transaction,
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_io::wire::mysql::packet::HEADER;
+use atone_sql::{
+    Unsupported,
+    mysql::analyze::{TableName, may_be_syntax_error},
+};
+
+/// A syntax error in an expression shows first in an image query. This replaces it by the error for the client's own text.
+pub(crate) async fn restate_syntax_error(
+    link: &mut Link,
+    statement: &Statement,
+    stopped: &mut WriteError,
+) -> Result<(), End> {
+    if let WriteError::Server(error) = stopped
+        && error.code == SYNTAX
+        && statement.command.is_query()
+        && let Some(own) = syntax_error(&mut link.server, statement.sql.text()).await?
+        && code_of(&own) == Some(SYNTAX)
+    {
+        error.payload = own[HEADER..].to_vec().into();
+    }
+    Ok(())
+}
+
+/// Reports a failed write, and rolls the local transaction back if necessary.
+pub(crate) async fn stop_write(
+    link: &mut Link,
+    tx: &mut Transaction,
+    stopped: WriteError,
+    autocommit: bool,
+) -> Result<Attempt, End> {
+    let (payload, failed) = match (stopped, link.server.interrupts.deadlock_handled()) {
+        (WriteError::End(end), _) => return Err(end),
+        (WriteError::Refused(failure), _) => (link.error_payload(&failure), None),
+        (WriteError::Aborted(failure), _)
+        | (WriteError::Server(_) | WriteError::Failed(_), Some(failure)) => {
+            if !autocommit {
+                link.state.transaction_aborted(failure.clone());
+            }
+            (link.error_payload(&failure), None)
+        }
+        (WriteError::Server(error) | WriteError::Failed(error), None) => {
+            (error.payload.to_vec(), Some(error.code))
+        }
+    };
+    if autocommit || link.state.aborted().is_some() {
+        if failed.is_some() {
+            let diagnostics = Diagnostics::keep(&mut link.server, NO_ROWS, true).await?;
+            link.autocommit_left(diagnostics);
+        }
+        tx.roll_back(link).await?;
+    } else if let Some(code) = failed {
+        tx.check_after_error(link, code).await?;
+    }
+    link.send_reply(&payload).await?;
+    Ok(failed.map_or(Attempt::Answered, Attempt::failed_with))
+}
+
+/// Answers a write to a table that the catalog does not have. The client gets the server's own error, unless it is a temporary table.
+/// The write to such a table is relayed, and is never undone.
+pub(crate) async fn no_table(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    table: &TableName,
+) -> Result<(), End> {
+    let schema = table.schema.as_deref().unwrap_or_default();
+    let shown = link.server.query_one(&show_create(schema, &table.name)).await?;
+    if let QueryResult::Error(error) = shown {
+        return link.send_reply(&error.payload).await;
+    }
+    let plan = statement.plan();
+    if !is_temporary(&shown) || plan.may_lock() || !plan.write().is_ok_and(|write| write.join.is_none()) {
+        return link.fail(&error::no_table(&table.to_string())).await;
+    }
+    relay_temporary_write(link, tx, statement).await
+}
+
+pub(crate) fn is_temporary(shown: &QueryResult) -> bool {
+    shown.text(1).is_some_and(|definition| definition.starts_with("CREATE TEMPORARY"))
+}
+
+/// Whether a statement is a multi-table write that changes only temporary tables, and only reads the others.
+pub(crate) async fn is_temporary_join(link: &mut Link, statement: &Statement) -> Result<bool, End> {
+    let plan = statement.plan();
+    let Ok(write) = plan.write() else { return Ok(false) };
+    let Some(join) = &write.join else { return Ok(false) };
+    let settings = link.settings().await?;
+    // The server compares other names by its own collation.
+    let is_ascii = plan.names().is_some_and(|names| names.all.iter().all(|name| name.is_ascii()));
+    if plan.may_lock() || settings.unreadable.is_some() || !is_ascii {
+        return Ok(false);
+    }
+
+    // Most joins end here, without a query.
+    let mut has_unknown_table = false;
+    for source in &join.sources {
+        let entry = link.frontend.planner(&settings, Scope::Global).entry(&source.name).await;
+        has_unknown_table |= matches!(entry, Err(NoPlan::NoTable(_)));
+    }
+    if !has_unknown_table {
+        return Ok(false);
+    }
+
+    let mut has_target = false;
+    for source in &join.sources {
+        let Some(schema) = source.name.schema.as_ref().or(settings.schema.as_ref()) else { return Ok(false) };
+        // A cached entry could lack a new column. If the catalog fails, the caller refuses the write.
+        let Ok(entry) = link.mysql.read_table(schema, &source.name.name).await else { return Ok(false) };
+        let table = entry.as_ref().and_then(|entry| entry.table.as_ref().ok());
+        let is_named = |name: &String| name.eq_ignore_ascii_case(&source.alias);
+        // An unqualified column belongs to whichever table has it.
+        let may_have = |column: &String| {
+            table.is_none_or(|table| {
+                table.column(column).is_some()
+                    || table.insert_order.iter().any(|name| name.eq_ignore_ascii_case(column))
+            })
+        };
+        let mut assigned = write.assigned.iter().zip(&write.qualifiers);
+        let is_target = join.deleted.iter().any(is_named)
+            || assigned
+                .any(|(column, qualifier)| qualifier.as_ref().map_or_else(|| may_have(column), is_named));
+        if !is_target {
+            continue;
+        }
+        if entry.is_some()
+            || !is_temporary(&link.server.query_one(&show_create(schema, &source.name.name)).await?)
+        {
+            return Ok(false);
+        }
+        has_target = true;
+    }
+    Ok(has_target)
+}
+
+/// Relays a write to temporary tables, unless it calls a function that may write.
+pub(crate) async fn relay_temporary_write(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
+    let settings = link.settings().await?;
+    let allowed =
+        link.frontend.planner(&settings, Scope::Global).refuse_writers(statement.plan().names()).await;
+    match allowed {
+        Ok(()) => tx.relay(link, &statement.command).await.map(drop),
+        Err(no) => link.fail(&no_plan_error(no)).await,
+    }
+}
+
+/// Refuses a statement. If the server cannot parse it either, the client gets the server's syntax error.
+pub(crate) async fn refuse_unknown(
+    link: &mut Link,
+    statement: &Statement,
+    what: &Unsupported,
+) -> Result<(), End> {
+    let command = &statement.command;
+    let text = statement.sql.text();
+    let mode = statement.plan().mode();
+    let is_multi_statement = statement.plan().may_be_multi_statement();
+    if command.is_query()
+        && (is_multi_statement && !link.server.multi_statements()
+            || !is_multi_statement && may_be_syntax_error(text, mode))
+        && let Some(error) = syntax_error(&mut link.server, text).await?
+        && code_of(&error) == Some(SYNTAX)
+    {
+        return Ok(link.client.write(&error).await?);
+    }
+    link.fail(&ClientError::unsupported(what)).await
+}

@@ -1,0 +1,119 @@
+//! Describes what an XA branch writes, and fails a read that may miss a prepared branch of its own global transaction.
+
+use crate::{
+    link::{End, Link, Stop},
+    plan::{Plan, Role, Scope, Values},
+    reach::reach_by,
+    settings::Settings,
+    statement::{Statement, WriteInput},
+    transaction::Transaction,
+};
+use atone_proxy_branch::{ClientError, Constant, WrittenRows};
+use atone_proxy_database::Reach;
+use atone_sql::mysql::analyze::{TableName, Value, ValueKind};
+use atone_undo_log::images::mysql::KeyValue;
+use std::sync::Arc;
+
+/// Adds a statement that runs without capture. `reach` are the tables that it may change.
+pub(crate) async fn describe_write(
+    link: &mut Link,
+    statement: &Statement,
+    settings: &Arc<Settings>,
+    reach: &Reach,
+    written: &mut WrittenRows,
+) {
+    let input = WriteInput::new(link, statement, settings.clone());
+    let plan = &*input.sql.plan;
+    if plan.is_read() && plan.calls_only_built_ins() {
+        return;
+    }
+    if let (Some(target), Ok(write), Ok(values)) = (plan.sole_target(), plan.write(), &input.values)
+        && plan.calls_only_built_ins()
+        && let Ok(entry) = link.frontend.planner(settings, Scope::Global).entry(target).await
+        && entry.writes_only_itself()
+    {
+        let conditions = plan.conditions();
+        return written.add_write(&entry.name, conditions, &write.assigned, &|operand| {
+            constant(values, settings, operand)
+        });
+    }
+    match reach {
+        Reach::Tables(tables) => tables.written.iter().for_each(|table| written.add_table(table)),
+        Reach::Everything => written.add_anything(),
+    }
+}
+
+/// Whether a statement may read rows without waiting for their locks. A write waits, or is refused by `prepared_rows`.
+fn may_read(plan: &Plan) -> bool {
+    plan.role() == Role::Read && (plan.may_read_table() || plan.may_call() && !plan.calls_only_built_ins())
+        || plan.starts_with(&["CALL"])
+}
+
+/// Fails a read that may concern rows which a prepared branch of its own global transaction has written.
+pub(crate) async fn check_read(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), Stop> {
+    if !may_read(statement.plan())
+        || statement.plan().starts_with(&["SHOW", "DESC", "DESCRIBE", "EXPLAIN"])
+        || link.state.aborted().is_some()
+    {
+        return Ok(());
+    }
+    let Some(written) = tx.binding.prepared_writes().await? else { return Ok(()) };
+    let settings = link.settings().await?;
+    let Reach::Tables(reached) = reach_by(link, &settings, statement).await else {
+        return Err(ClientError::missed_own_write(None).into());
+    };
+    let Some(table) = reached.written.iter().find(|table| written.has_table(table)) else { return Ok(()) };
+    match concerns_other_rows(link, statement, &settings, &written).await? {
+        true => Ok(()),
+        false => Err(ClientError::missed_own_write(Some(table)).into()),
+    }
+}
+
+/// Whether a read names only base tables, and its conditions exclude their written rows.
+async fn concerns_other_rows(
+    link: &mut Link,
+    statement: &Statement,
+    settings: &Arc<Settings>,
+    written: &WrittenRows,
+) -> Result<bool, End> {
+    let sql = link.frontend.plans.in_utf8(&statement.sql, settings);
+    let plan = &*sql.plan;
+    let params = link.params_of(&statement.command).filter(|_| settings.unreadable.is_none());
+    let values = params.map(|params| Values::of(&sql, params, 0..0, settings));
+    let (Some(Ok(values)), Some(_)) = (&values, plan.tables_read()) else { return Ok(false) };
+    let Some(conditions) = plan.conditions() else { return Ok(false) };
+    for place in conditions.uses() {
+        let mut path = place.path();
+        let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
+        // A table that cannot be looked up counts as one with written rows, so the read fails.
+        let Ok(entry) = link.frontend.planner(settings, Scope::Global).entry(&name).await else {
+            return Ok(false);
+        };
+        let may_match = match &entry.table {
+            Ok(table) => {
+                written.may_match(table, place.constants(), &|operand| constant(values, settings, operand))
+            }
+            Err(_) => entry.is_view() || written.has_table(&entry.name),
+        };
+        if may_match {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// The value of a numbered marker or of a number.
+fn constant(values: &Values, settings: &Settings, operand: &str) -> Constant {
+    let Some(index) = operand.strip_prefix('?').and_then(|index| index.parse().ok()) else {
+        return Constant::of_integer(operand.parse().ok());
+    };
+    match values.key_value("", &Value { kind: ValueKind::Param(index), span: 0..0 }, &settings.charset) {
+        Some(KeyValue::Number(digits)) => Constant::of_integer(digits.parse().ok()),
+        Some(KeyValue::String { text: Some(text), .. }) => Constant::of_text(text.as_bytes()),
+        Some(KeyValue::String { text: None, .. }) | None => Constant::default(),
+    }
+}

@@ -1,0 +1,180 @@
+//! The MySQL steps of phase one: read the after images, then insert the undo record and commit or prepare.
+
+use super::restorable::{check_restorable, may_be_refused};
+use crate::capture::confirm_new_rows;
+use crate::{
+    capture::{read_after_images, recapture},
+    link::{QueryResult, ServerConnection},
+    transaction::{Branch, MySqlBranch},
+};
+use atone_proxy_branch::{AfterImages, Change, CommitAttempt, CommitError, Local, UndoRows};
+use atone_proxy_database::{Backend, BackendError, MySql, UNDO_LOG};
+use atone_proxy_io::net::Packets;
+use atone_proxy_isolation::server_wait::Waiter;
+use atone_sql::mysql::sql::hex;
+use atone_sql::table::Datum;
+use std::{collections::BTreeSet, io, time::Instant};
+
+/// An upper bound for the size of a reverse statement without its values.
+const UNDO_OVERHEAD: usize = 256 << 10;
+
+/// An open local transaction and the statement that commits it.
+pub(crate) struct LocalTransaction<'a> {
+    pub server: &'a mut ServerConnection,
+    pub backend: &'a Backend,
+    pub mysql: &'a MySql,
+    pub client: &'a mut Packets,
+    /// The statement that commits.
+    pub commit: &'a str,
+    /// The committing statement does nothing else, so XA PREPARE can replace it.
+    pub only_commits: bool,
+    pub max_allowed_packet: usize,
+    /// The session has had foreign key checks off.
+    pub skipped_foreign_keys: bool,
+}
+
+impl Local for LocalTransaction<'_> {
+    type Specific = MySqlBranch;
+
+    fn keys_are_known(&self, branch: &Branch) -> bool {
+        branch.unread(None).next().is_none()
+            && !branch.may_change_references
+            // Only a branch that is not registered yet can become an XA branch after a refusal.
+            && !may_be_refused(branch)
+            && (0..branch.tables.len())
+                .all(|t| branch.description(t).is_some_and(|t| t.has_no_other_unique()))
+    }
+
+    async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
+        let after = match branch.specific.last_statement.after.take() {
+            Some(after) => after,
+            None => read_after_images(self.server, branch, true).await?,
+        };
+        if branch.specific.has_unproven_keys {
+            Box::pin(confirm_new_rows(self.mysql, branch)).await?;
+        }
+        check_restorable(self.server, self.mysql, branch, &after).await?;
+        let relinked = branch.relinked_rows(&after);
+        let rows: Vec<_> = relinked.iter().map(|(table, row)| (&*branch.tables[*table], &row.row)).collect();
+        let orphans = self.mysql.orphans(&rows).await.map_err(CommitError::Backend)?;
+        branch.orphans =
+            orphans.into_iter().map(|at| (relinked[at].0, relinked[at].1.key.bytes.clone())).collect();
+        if self.skipped_foreign_keys {
+            branch.tables.iter().for_each(|entry| self.mysql.note_unchecked_write(entry));
+        }
+        let adopters = adopters(self.mysql, branch, &after).await?;
+        branch.orphans.extend(adopters);
+        Ok(after)
+    }
+
+    async fn changed_table(
+        &mut self,
+        branch: &Branch,
+        locked: Instant,
+    ) -> Result<Option<String>, BackendError> {
+        let last = &branch.specific.last_statement;
+        self.mysql.changed(&branch.tables, last.locked.unwrap_or(locked), last.opened).await
+    }
+
+    async fn recapture(&mut self, branch: &mut Branch) -> Result<Option<AfterImages>, CommitError> {
+        recapture(self.server, self.mysql, branch).await
+    }
+
+    /// A reverse statement carries a whole row in hexadecimal.
+    fn row_limit(&self) -> usize {
+        self.max_allowed_packet.saturating_sub(UNDO_OVERHEAD) / 2
+    }
+
+    fn part_limit(&self) -> usize {
+        self.max_allowed_packet.saturating_sub(4096) / 2
+    }
+
+    fn can_prepare(&self) -> bool {
+        self.server.xa().is_some()
+    }
+
+    async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
+        let insert = |(at, part): (usize, &&[u8])| {
+            let start = format!(
+                "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ('{}', {}, {at}, {}, 'NORMAL', ",
+                undo.xid,
+                undo.branch.as_u64(),
+                undo.parts.len(),
+            );
+            [&start, &hex(part), ")"].concat()
+        };
+        let mut inserts: Vec<String> = undo.parts.iter().enumerate().map(insert).collect();
+        // A late write has no record.
+        let first = if inserts.is_empty() { "DO 0".to_owned() } else { inserts.remove(0) };
+        for rest in inserts {
+            match self.server.query_one(&rest).await {
+                Ok(QueryResult::Ok(..)) => {}
+                Ok(QueryResult::Error(error)) => return Ok(CommitAttempt::Refused(error)),
+                Ok(QueryResult::Rows(_) | QueryResult::TooMany) | Err(_) => {
+                    return Ok(CommitAttempt::LostBefore);
+                }
+            }
+        }
+        let end_xa = self.server.xa().map(|xa| xa.end(undo.prepare.is_some(), self.mysql.is_mariadb()));
+        let mut sql = [&first, "; ", &end_xa.unwrap_or_default()].concat();
+        if undo.prepare.is_some() && self.only_commits && !self.mysql.is_mariadb() {
+            sql.truncate(sql.len() - "; ".len());
+        } else {
+            sql += self.commit;
+        }
+        let results = self.server.run_payload(&self.server.query_payload(&sql), &[]).await?;
+        Ok(match results.as_slice() {
+            // The insert failed, so COMMIT did not run.
+            [QueryResult::Error(error)] => CommitAttempt::Refused(error.clone()),
+            [QueryResult::Ok(..), .., QueryResult::Ok(_, payload)] => {
+                self.server.xa_ended();
+                CommitAttempt::Done(payload.clone())
+            }
+            // It may be prepared, and then only the coordinator may roll it back.
+            _ if undo.prepare.is_some() => {
+                self.server.packets.close().await;
+                CommitAttempt::InDoubt
+            }
+            // An error from COMMIT does not prove the outcome, so the guard insert resolves it.
+            [QueryResult::Ok(..), .., QueryResult::Error(_)] => {
+                self.roll_back_local_transaction().await;
+                CommitAttempt::InDoubt
+            }
+            _ => CommitAttempt::InDoubt,
+        })
+    }
+
+    fn waiter(&mut self) -> Waiter<'_> {
+        Waiter { backend: self.backend, client: self.client, server: self.server }
+    }
+
+    async fn roll_back_local_transaction(&mut self) {
+        // If the connection is lost, the server rolls back by itself.
+        let _ = self.server.roll_back().await;
+    }
+}
+
+/// The branch's new rows whose children existed before them, by table index and canonical key.
+async fn adopters(
+    mysql: &MySql,
+    branch: &Branch,
+    after: &AfterImages,
+) -> Result<Vec<(usize, Datum)>, CommitError> {
+    let wanted: Vec<bool> = branch.tables.iter().map(|entry| mysql.may_adopt(entry)).collect();
+    let mut seen = BTreeSet::new();
+    let mut new = Vec::new();
+    for change in branch.changes.iter().filter(|change| wanted[change.table()]) {
+        let (old, added) = match change {
+            Change::Updated(_, row) | Change::Deleted(_, row) => (Some(row), &[][..]),
+            Change::Moved(_, from, to) => (Some(from), std::slice::from_ref(to)),
+            Change::Resolved(_, rows) => (None, &rows[..]),
+            Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => continue,
+        };
+        seen.extend(old.map(|row| (change.table(), &row.key.bytes)));
+        let added = added.iter().filter(|row| seen.insert((change.table(), &row.key.bytes)));
+        new.extend(added.filter_map(|row| after.get_key_value(&(change.table(), row.key.bytes.clone()))));
+    }
+    let rows: Vec<_> = new.iter().map(|((table, _), row)| (&*branch.tables[*table], &row.row)).collect();
+    let found = mysql.adopters(&rows).await.map_err(CommitError::Backend)?;
+    Ok(found.into_iter().map(|at| new[at].0.clone()).collect())
+}

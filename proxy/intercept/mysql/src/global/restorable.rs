@@ -1,0 +1,124 @@
+//! The checks before the local commit that the undo will be exact, in spite of the tables' own expressions, triggers and old values.
+
+use super::triggers;
+use crate::{
+    link::{QueryResult, ServerConnection},
+    transaction::Branch,
+};
+use atone_proxy_branch::{AfterImages, Change, CommitError};
+use atone_proxy_database::{MySql, WrittenTable, index_value_queries};
+
+const TIME_ZONE: &str = "SELECT CAST(@@session.time_zone AS BINARY) LIMIT 1";
+
+/// Whether [`check_restorable`] may refuse the branch.
+pub(crate) fn may_be_refused(branch: &Branch) -> bool {
+    let has_unstorable = |change: &Change| {
+        let entry = &branch.tables[change.table()];
+        let image = change.before_image().filter(|_| entry.as_mysql().may_hold_unstorable);
+        image.is_some_and(|image| entry.unstorable_column(&image.row, None).is_some())
+    };
+    triggers::has_row_checks(branch)
+        || branch.session_dependent_table().is_some()
+        || branch.changes.iter().any(has_unstorable)
+        || table_with_unread_value(branch).is_some()
+}
+
+/// The name of a table with a before image whose JSON was too large for the session to read.
+fn table_with_unread_value(branch: &Branch) -> Option<&String> {
+    branch.changes.iter().find_map(|change| {
+        let entry = &branch.tables[change.table()];
+        let mut values = entry.table.as_ref().ok()?.columns.iter().zip(&change.before_image()?.row.0);
+        values
+            .any(|(column, value)| value.as_ref().is_some_and(|value| column.kind.is_unread(value)))
+            .then_some(&entry.name)
+    })
+}
+
+/// Fails with `Unrestorable` if the undo would have to write a value that no statement can store.
+fn check_storable(branch: &Branch, after: &AfterImages) -> Result<(), CommitError> {
+    if let Some(table) = table_with_unread_value(branch) {
+        let why = "an old row has a JSON value whose text exceeds max_allowed_packet. Raise that setting";
+        return Err(CommitError::Unrestorable(table.clone(), why.to_owned()));
+    }
+    if !branch.tables.iter().any(|entry| entry.as_mysql().may_hold_unstorable) {
+        return Ok(());
+    }
+    for (change, result) in branch.changes.iter().zip(branch.results_of_changes(after)) {
+        let entry = &branch.tables[change.table()];
+        let Some(before) = change.before_image() else { continue };
+        let result = result.filter(|_| matches!(change, Change::Updated(..))).map(|image| &image.row);
+        if let Some(column) = entry.unstorable_column(&before.row, result) {
+            let why = format!(
+                "the row {} has a value in {column} that an ALTER TABLE has left there, and that no statement can store. \
+                 Update that value outside a global transaction",
+                before.key.shown
+            );
+            return Err(CommitError::Unrestorable(entry.name.clone(), why));
+        }
+    }
+    Ok(())
+}
+
+/// Gives the branch what its undo needs of the session. Fails with `Unrestorable` if that would not be enough.
+pub(crate) async fn check_restorable(
+    server: &mut ServerConnection,
+    mysql: &MySql,
+    branch: &mut Branch,
+    after: &AfterImages,
+) -> Result<(), CommitError> {
+    check_storable(branch, after)?;
+    if triggers::with_triggers(branch).next().is_some() {
+        Box::pin(triggers::prepare_undo(server, mysql, branch, after)).await?;
+    }
+    let Some(entry) = branch.session_dependent_table() else { return Ok(()) };
+    let refused = |why: &str| Err(CommitError::Unrestorable(entry.name.clone(), why.to_owned()));
+
+    // The server is asked again, because a trigger or function may have set another zone than the known one.
+    let session = match Box::pin(server.query_one(TIME_ZONE)).await? {
+        QueryResult::Error(error) => return Err(CommitError::Database(error)),
+        result => result,
+    };
+    let zone = session.text(0).ok_or(CommitError::Malformed("the session has no time zone"))?;
+    let reads_zone =
+        branch.tables.iter().flat_map(|entry| entry.zoned_expressions()).any(|one| one.reads_zone());
+    if reads_zone && branch.specific.write_zones.iter().any(|earlier| **earlier != *zone) {
+        return refused(
+            "it has expressions that depend on the time zone, and the session has changed its zone after a write. \
+             Set time_zone before the local transaction",
+        );
+    }
+    let mut tables = written_tables(branch, after);
+    for table in &mut tables {
+        let queries = index_value_queries(table.entry, &[&table.old[..], &table.new].concat());
+        let why = "an index on an expression reads a JSON value whose types its text does not show";
+        let queries =
+            queries.ok_or_else(|| CommitError::Unrestorable(table.entry.name.clone(), why.to_owned()))?;
+        // After an error there is no value, which equals none of the undo's.
+        let results = Box::pin(server.query(&queries)).await?;
+        table.index_values.extend(queries.into_iter().zip(results.iter().map(|result| result.text(0))));
+    }
+    let found = mysql.environment_for(&tables, &zone).await.map_err(CommitError::Backend)?;
+    branch.environment = found.map_err(|(table, why)| CommitError::Unrestorable(table, why))?;
+    Ok(())
+}
+
+fn written_tables<'b>(branch: &'b Branch, after: &'b AfterImages) -> Vec<WrittenTable<'b>> {
+    let mut tables = Vec::from_iter(branch.tables.iter().map(|entry| WrittenTable {
+        entry,
+        old: Vec::new(),
+        new: Vec::new(),
+        index_values: Vec::new(),
+    }));
+    for change in &branch.changes {
+        let table = &mut tables[change.table()];
+        table.old.extend(change.before_image().map(|image| &image.row));
+        if let Change::Resolved(_, rows) = change {
+            table.new.extend(rows.iter().map(|image| &image.row));
+        }
+    }
+    for ((at, _), image) in after {
+        tables[*at].new.push(&image.row);
+    }
+    tables.retain(|table| !table.old.is_empty() || !table.new.is_empty());
+    tables
+}

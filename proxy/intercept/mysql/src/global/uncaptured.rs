@@ -1,0 +1,101 @@
+//! Writes in an XA branch that are relayed without capture. The tables that they may reach are checked for global locks
+//! before the branch is prepared.
+//!
+//! In an XA transaction the server refuses whatever would commit, so a procedure needs no fence.
+
+use super::own_writes::describe_write;
+use super::{commit::commit_relayed, failure::stop_write, prepared_rows::lock_ahead, xa::start_xa};
+use crate::{
+    capture::read_inserts,
+    link::{Diagnostics, End, Link, NO_ROWS},
+    plan::{Plan, no_plan_error},
+    reach::reach_by,
+    sql_prepare::stays_within,
+    statement::Statement,
+    transaction::Transaction,
+};
+use atone_proxy_branch::{ClientError, CommitError, ErrorKind, resource::Resource};
+use atone_proxy_io::wire::mysql::reply::OkPacket;
+use atone_sql::mysql::analyze::TableName;
+
+const NOT_XA: &str = "the statement needs an XA branch, but this local transaction cannot become one: it is read-only, or \
+    it has written, locked or protected rows without the xid. Give the xid with its first statement";
+
+/// Whether a statement that capture has refused with this error runs in an XA branch instead.
+pub(crate) fn runs_uncaptured(resource: &Resource, refusal: &ClientError) -> bool {
+    resource.backend.mode().may_prepare()
+        && matches!(refusal.kind(), ErrorKind::Unsupported | ErrorKind::TransactionTooLarge)
+}
+
+/// Like [`run_uncaptured`], for a statement for which the branch has not been opened yet.
+pub(crate) async fn run_in_xa(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
+    tx.open_branch(link);
+    Box::pin(run_uncaptured(link, tx, statement)).await
+}
+
+/// Runs a statement in an XA branch. In autocommit, phase one follows at once.
+pub(crate) async fn run_uncaptured(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
+    let command = &statement.command;
+    let settings = link.settings().await?;
+    let autocommit = link.state.autocommits();
+    let sql = link.sql_under(&statement.sql, &settings);
+    let plan = &*sql.plan;
+    if let Some(TableName { schema, name }) = target(plan)
+        && let Some(schema) = schema.as_ref().or(settings.schema.as_ref())
+    {
+        match link.mysql.table(schema, &name).await {
+            Ok(Some(entry)) if entry.non_transactional => {
+                let why = entry.protectable().err().unwrap_or_default();
+                return link.fail(&ClientError::table(&entry.name, &why)).await;
+            }
+            Ok(_) => {}
+            Err(error) => return link.fail(&no_plan_error(error.into())).await,
+        }
+    }
+    match start_xa(link, tx, false).await {
+        Ok(()) if link.server.xa().is_some() => {}
+        Ok(()) => return link.fail(&ClientError::misuse(NOT_XA)).await,
+        Err(stop) => return link.stop(stop).await,
+    }
+    tx.show_statement(plan);
+    if let Err(stopped) = Box::pin(lock_ahead(link, tx, statement, &settings)).await {
+        return stop_write(link, tx, stopped, autocommit).await.map(drop);
+    }
+    let reach = reach_by(link, &settings, statement).await;
+    if !stays_within(link, plan) {
+        link.settings.note_effect(plan.effect(), Some(sql.text()));
+    }
+    link.settings.note_unchecked(Some(plan), || link.mysql.catalog.had_writing_views());
+    let mut branch = tx.take_branch();
+    // It counts even if it fails: a procedure may have written before its error.
+    branch.xa.get_or_insert_default().reach(&reach);
+    describe_write(link, statement, &settings, &reach, &mut branch.written_rows).await;
+    // It may change the rows that were inserted earlier. If some are not found, phase one checks their table.
+    if let Err(CommitError::Database(error)) = read_inserts(&mut link.server, &mut branch, None).await {
+        tx.branch = Some(branch);
+        return tx.report_server_error(link, error, false).await;
+    }
+    if !autocommit {
+        tx.branch = Some(branch);
+        return tx.relay(link, command).await.map(drop);
+    }
+    let (relayed, end) = link.relay_but_end(command, true).await?;
+    link.note_counts(command, relayed.failed());
+    let ok = OkPacket::read(&end.payload).filter(|_| end.payload.first() == Some(&0));
+    let (rows, warned) = ok.map_or((NO_ROWS, true), |ok| (ok.affected.cast_signed(), ok.warnings > 0));
+    let diagnostics = Diagnostics::keep(&mut link.server, rows, warned).await?;
+    commit_relayed(link, tx, Some(branch), diagnostics, &relayed, None, end).await
+}
+
+/// The table of a LOAD, or of a write that names only one.
+fn target(plan: &Plan) -> Option<TableName> {
+    if plan.starts_with(&["LOAD"]) { plan.loaded_table() } else { plan.sole_target().cloned() }
+}

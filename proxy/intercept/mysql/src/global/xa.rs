@@ -1,0 +1,91 @@
+//! Turns the open local transaction into an XA transaction, which the server can prepare.
+//!
+//! The server prepares only what began with XA START, and the name of that holds the xid. So the proxy rolls the transaction
+//! back and begins it again, which it may do only while the client would lose nothing.
+
+use crate::{
+    link::{End, Link, OpenXa, QueryResult, ROLLBACK, ServerConnection, Stop},
+    transaction::Transaction,
+};
+use atone_proxy_branch::{ClientError, control::ALREADY_WRITTEN};
+use atone_sql::mysql::sql::identifier;
+
+const ISOLATION: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation', \
+    'innodb_snapshot_isolation')";
+
+/// Makes the local transaction an XA transaction of its xid. If it cannot become one, it stays as it is.
+pub(crate) async fn start_xa(
+    link: &mut Link,
+    tx: &mut Transaction,
+    has_local_writes: bool,
+) -> Result<(), Stop> {
+    let Some(xid) = tx.binding.joined() else { return Ok(()) };
+    let state = &link.state;
+    let autocommit = link.state.autocommits();
+    if link.server.xa().is_some_and(|xa| xa.xid == xid)
+        || state.aborted().is_some()
+        || state.read_only()
+        || state.tables_locked()
+    {
+        return Ok(());
+    }
+    let written = tx.branch.is_some() || has_local_writes;
+    if !autocommit && (written || tx.beginning.pinned || reads_are_protected(&mut link.server, tx).await?) {
+        // The name of an open one belongs to another xid.
+        return link.server.xa().map_or(Ok(()), |_| Err(ClientError::misuse(ALREADY_WRITTEN).into()));
+    }
+    if link.server.xa().is_some() {
+        tx.roll_back(link).await?;
+    }
+    let branch = atone_proxy_io::ids::branch();
+    let name = link.resource.backend.xa_name(xid, branch);
+    let mut statements = Vec::new();
+    if !link.take_deferred_begin() && !autocommit {
+        statements.push(ROLLBACK.to_owned());
+        statements.extend(tx.beginning.level.map(|level| format!("SET TRANSACTION ISOLATION LEVEL {level}")));
+    }
+    statements.push(format!("XA START {name}"));
+    let savepoints = tx.beginning.savepoints.iter().filter(|_| !autocommit);
+    statements.extend(savepoints.map(|name| format!("SAVEPOINT {}", identifier(name))));
+    link.server.xa_started(OpenXa { xid, branch, name });
+    // SKIP LOCKED must not release its row locks with ROLLBACK.
+    link.transaction_start.forget();
+    let results = link.server.query_pipelined(&statements).await.map_err(End::Broken)?;
+    let started = own_results(link, tx, results).await;
+    if !autocommit && let Err(Stop::Refused(failure)) = &started {
+        link.state.transaction_aborted(failure.clone());
+    }
+    started
+}
+
+/// Whether the server guards the transaction's earlier reads against other writers.
+async fn reads_are_protected(server: &mut ServerConnection, tx: &Transaction) -> Result<bool, End> {
+    if !tx.beginning.has_read {
+        return Ok(false);
+    }
+    let QueryResult::Rows(rows) = server.query_one(ISOLATION).await? else { return Ok(true) };
+    let has =
+        |value: &str| rows.iter().any(|row| row.get(1).and_then(Option::as_deref) == Some(value.as_bytes()));
+    let is =
+        |level: &str| tx.beginning.level.map_or_else(|| has(&level.replace(' ', "-")), |own| own == level);
+    Ok(is("SERIALIZABLE") || is("REPEATABLE READ") && has("ON"))
+}
+
+/// Follows the results of the proxy's statements. After an error the local transaction is rolled back.
+pub(crate) async fn own_results(
+    link: &mut Link,
+    tx: &mut Transaction,
+    results: Vec<QueryResult>,
+) -> Result<(), Stop> {
+    for result in results {
+        match result {
+            QueryResult::Ok(ok, _) => link.state.server_replied(ok.status),
+            QueryResult::Error(error) => {
+                tx.roll_back(link).await?;
+                return Err(ClientError::database(error.code, &error.message()).into());
+            }
+            QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done.into()),
+        }
+    }
+    Ok(())
+}

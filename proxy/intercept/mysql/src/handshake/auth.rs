@@ -1,0 +1,206 @@
+//! Relays authentication packets until the server accepts or rejects the client. If only one of the two
+//! connections is secure, a full password is re-encoded in between (`wire::mysql::auth`).
+
+use super::access::{AccountCheck, Precheck, current_user};
+use crate::{
+    error::{self, malformed},
+    shared::Frontend,
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_database::Login;
+use atone_proxy_io::{
+    net::{Packets, password_key::encrypt, route::Origin},
+    wire::mysql::{
+        auth::{FAST_SUCCESS, FromClient, FromDatabase, Legs, Method, mixed, with_info},
+        command, packet,
+        reply::OkPacket,
+    },
+};
+use bytes::Bytes;
+use std::io;
+
+/// The size limit for a handshake packet.
+pub(crate) const HANDSHAKE_LIMIT: usize = 1 << 20;
+
+/// One authentication exchange, at connect or for COM_CHANGE_USER.
+pub(crate) struct AuthExchange<'a> {
+    pub frontend: &'a Frontend,
+    pub origin: Origin,
+    pub client: &'a mut Packets,
+    /// The next sequence id towards the client.
+    pub to_client: u8,
+    pub database: &'a mut Packets,
+    /// The sequence id that follows the request towards the server.
+    pub to_database: u8,
+    /// The capabilities that client and server agreed on.
+    pub capabilities: u32,
+    pub method: &'a mut Method,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AuthOutcome {
+    /// The server sent OK with these status flags.
+    Accepted(u16),
+    /// The server rejected the client, which has received the error. The server decides whether to
+    /// disconnect.
+    Refused,
+    /// The proxy refused, so the server connection is unusable.
+    Failed,
+}
+
+/// How the relayed part ended. The client has not been told yet.
+enum Ending {
+    Ok(Bytes),
+    Error(Bytes),
+    Failure(ClientError),
+}
+
+/// Which of the two connections are secure. The server counts a Unix socket as secure.
+pub(crate) fn legs(frontend: &Frontend, client: &Packets, database: &Packets) -> Legs {
+    match (client.is_tls(), database.is_tls() || database.is_socket()) {
+        (false, true) => Legs::PlaintextClient,
+        (true, false) => Legs::PlaintextDatabase { cleartext: frontend.route.may_expose_password() },
+        _ => Legs::Alike,
+    }
+}
+
+impl AuthExchange<'_> {
+    /// Sends the frames in `request`, and runs until the server or the proxy ends the exchange. `user` starts with
+    /// the zero-terminated user name.
+    pub(crate) async fn run(mut self, request: &[u8], user: &[u8]) -> io::Result<AuthOutcome> {
+        let frontend = self.frontend;
+        let check = AccountCheck {
+            mysql: &frontend.mysql,
+            resource: frontend.resource.backend.name(),
+            masking: frontend.route.masking(self.origin, self.client, self.database),
+            user: user.split(|byte| *byte == 0).next().unwrap_or_default(),
+        };
+        let must_check = check.masking.any();
+        let proves = self.client.is_tls() && frontend.mysql.is_mariadb();
+        let known = match if must_check || proves { check.before().await } else { Precheck::Undecided } {
+            Precheck::Admit(logins) => Some(logins),
+            Precheck::Refuse(error) if must_check => return self.fail(&error).await,
+            Precheck::Refuse(_) | Precheck::Undecided => None,
+        };
+        let checks_later = must_check && known.is_none();
+        self.database.write(request).await?;
+        let ok = match self.relay(checks_later).await? {
+            Ending::Ok(ok) => ok,
+            Ending::Error(error) => return self.send_to_client(&error).await.map(|()| AuthOutcome::Refused),
+            Ending::Failure(error) => return self.fail(&error).await,
+        };
+        let mut logins = known.unwrap_or_default();
+        let ambiguous =
+            logins.is_empty() || logins.iter().any(|login| login.password_hash != logins[0].password_hash);
+        if checks_later || proves && ambiguous {
+            match check.after(&current_user(self.database, self.capabilities).await?).await {
+                Ok(login) => logins = vec![login],
+                Err(error) if checks_later => {
+                    self.database.send(&[command::QUIT], 0).await?;
+                    return self.fail(&error).await;
+                }
+                // The account is unknown, so no password hash is assumed for it.
+                Err(_) => logins.clear(),
+            }
+        }
+        let parsed = OkPacket::read(&ok).ok_or_else(|| malformed("a short OK packet"))?;
+        let proof = logins.first().filter(|_| proves).and_then(|login| self.certificate_proof(login));
+        let ok = proof.map_or_else(|| ok.to_vec(), |proof| with_info(&ok, parsed.status_at, &proof));
+        self.send_to_client(&ok).await?;
+        Ok(AuthOutcome::Accepted(parsed.status))
+    }
+
+    fn certificate_proof(&self, login: &Login) -> Option<Vec<u8>> {
+        let certificate = self.frontend.route.client_tls.as_ref()?.certificate();
+        self.method.certificate_proof(&login.password_hash, &certificate)
+    }
+
+    /// With `in_turns`, the client gets one packet through for each request of the server. Otherwise it could send a
+    /// command ahead, which the server would run before the proxy has checked the account.
+    async fn relay(&mut self, in_turns: bool) -> io::Result<Ending> {
+        let legs = legs(self.frontend, self.client, self.database);
+        let mut clients_turn = false;
+        loop {
+            while (clients_turn || !in_turns) && whole(self.client.arrived()) {
+                let packet = self.client.packet(HANDSHAKE_LIMIT).await?;
+                self.to_client = packet.sequence.wrapping_add(1);
+                let action = self.method.on_client(&packet.payload, legs);
+                clients_turn = action == FromClient::GiveKey;
+                if let Some(failure) = self.on_client(&packet.payload, action).await? {
+                    return Ok(Ending::Failure(failure));
+                }
+            }
+            if self.client.arrived().len().max(self.database.arrived().len()) > HANDSHAKE_LIMIT {
+                return Err(malformed("authentication packet exceeds 1 MiB"));
+            }
+            tokio::select! {
+                more = self.client.fill() => if !more? { return Err(io::ErrorKind::UnexpectedEof.into()) },
+                more = self.database.fill() => if !more? { return Err(io::ErrorKind::UnexpectedEof.into()) },
+            }
+            while whole(self.database.arrived()) {
+                let packet = self.database.packet(HANDSHAKE_LIMIT).await?;
+                self.to_database = packet.sequence.wrapping_add(1);
+                match (self.method.on_database(&packet.payload, legs), packet.payload.first()) {
+                    (FromDatabase::Pass, Some(0x00)) => return Ok(Ending::Ok(packet.payload)),
+                    (FromDatabase::Pass, Some(0xff)) => return Ok(Ending::Error(packet.payload)),
+                    (FromDatabase::Pass, _) => {
+                        clients_turn = *packet.payload != FAST_SUCCESS;
+                        self.send_to_client(&packet.payload).await?;
+                    }
+                    (FromDatabase::Encrypt(password), _) => {
+                        let hidden = encrypt(&packet.payload[1..], &mixed(&password, self.method.nonce()));
+                        let hidden =
+                            hidden.ok_or_else(|| malformed("the database's public key cannot be read"))?;
+                        self.send_to_database(&hidden).await?;
+                    }
+                    (FromDatabase::Refuse, _) => {
+                        return Ok(Ending::Failure(error::cleartext_password_refused()));
+                    }
+                }
+            }
+        }
+    }
+
+    async fn on_client(&mut self, packet: &[u8], action: FromClient) -> io::Result<Option<ClientError>> {
+        match action {
+            FromClient::Pass => self.send_to_database(packet).await?,
+            FromClient::GiveKey => {
+                let mut result = vec![1];
+                result.extend(self.frontend.password_key.pem()?.as_bytes());
+                self.send_to_client(&result).await?;
+            }
+            FromClient::Decrypt => match self.frontend.password_key.decrypt(packet)? {
+                Some(hidden) => {
+                    let password = mixed(&hidden, self.method.nonce());
+                    self.send_to_database(&password).await?;
+                }
+                None => return Ok(Some(error::wrong_public_key())),
+            },
+            FromClient::AskKey(word) => self.send_to_database(&[word]).await?,
+            FromClient::Refuse => return Ok(Some(error::cleartext_password_refused())),
+        }
+        Ok(None)
+    }
+
+    async fn send_to_client(&mut self, payload: &[u8]) -> io::Result<()> {
+        self.client.send(payload, self.to_client).await?;
+        self.to_client = self.to_client.wrapping_add(1);
+        Ok(())
+    }
+
+    async fn send_to_database(&mut self, payload: &[u8]) -> io::Result<()> {
+        self.database.send(payload, self.to_database).await?;
+        self.to_database = self.to_database.wrapping_add(1);
+        Ok(())
+    }
+
+    async fn fail(&mut self, failure: &ClientError) -> io::Result<AuthOutcome> {
+        self.send_to_client(&error::payload(failure)).await?;
+        Ok(AuthOutcome::Failed)
+    }
+}
+
+/// Whether a complete frame is buffered.
+fn whole(bytes: &[u8]) -> bool {
+    packet::header(bytes).is_some_and(|(length, _)| bytes.len() >= packet::HEADER + length)
+}

@@ -1,0 +1,202 @@
+//! What a statement with unknown keys may do, judged by its words and those of the views, routines and triggers that it reaches.
+
+use super::rerun::{Rerun, Restart, Skips};
+use crate::plan::Literals;
+use crate::{
+    link::{Command, End, Link},
+    plan::{Plan, Sql, Values},
+    settings::Settings,
+    sql_prepare::executed_in,
+    transaction::Trace,
+};
+use atone_proxy_database::BackendError;
+use atone_proxy_io::wire::mysql::{params::Param, reply::OkPacket};
+use atone_sql::stored_code::{OwnSearches, Searches};
+use std::collections::BTreeSet;
+
+/// A rollback does not take these back.
+const LASTING: &str =
+    "nextval setval get_lock release_lock release_all_locks outfile dumpfile load temporary";
+/// In the statement itself, these would see the proxy's queries.
+const DIAGNOSTICS: &str = "row_count found_rows";
+
+/// Whether a read without stored code changes its session or a sequence, so that a second run would do that again.
+pub(crate) fn has_lasting_effect(read: &Plan) -> bool {
+    read.outline().map_or(true, |outline| {
+        let all = outline.cursor();
+        all.has_phrase("NEXT VALUE") || all.indexes().any(|at| all.is_call(at) && all.is(at, LASTING))
+    })
+}
+
+/// The default is that of an unknown statement.
+#[derive(Default)]
+pub(crate) struct Behavior {
+    trace: Trace,
+    /// The statement is an UPDATE whose reply shows whether it has left a row as it was.
+    pub counts_changes: bool,
+    /// The statement may skip a row whose unique value exists already.
+    skips_duplicates: bool,
+    /// The statement's reply is an OK packet that has a warning for each such row.
+    pub counts_duplicates: bool,
+    /// The statement may store a row, and so meet a duplicate or miss a parent.
+    stores_rows: bool,
+    /// The statement has SKIP LOCKED, in this mode.
+    pub skips: Option<Skips>,
+    /// Locks that it takes with a subquery are on rows that it then changes.
+    pub writes_what_it_locks: bool,
+    /// The statement takes some of the rows that match, as a worker takes a job: by SKIP LOCKED, or by a write with LIMIT.
+    pub is_claim: bool,
+    /// How its routines and triggers choose rows, and how it does itself unless its plan has waited for those.
+    pub searches: Searches,
+    /// The values for the markers in those searches.
+    pub literals: Literals,
+    /// The user variables and calls whose values a first run may change. `None` if it cannot run again.
+    session_state: Option<Vec<String>>,
+}
+
+impl Behavior {
+    /// `params` are those of a prepared statement's execution.
+    pub(crate) async fn of(
+        link: &Link,
+        settings: Option<&Settings>,
+        sql: &Sql,
+        params: Vec<Param>,
+        own: OwnSearches,
+    ) -> Result<Self, BackendError> {
+        let Some(settings) = settings else { return Ok(Self::default()) };
+        let mysql = &link.mysql;
+        let sent = link.sql_under(sql, settings);
+        let (sql, schema) = executed_in(link, &sent.plan, settings).unwrap_or((sent, &settings.schema));
+        let schema = schema.as_ref().map(|schema| schema.to_lowercase());
+        let plan = &sql.plan;
+        let Some(objects) = plan.objects() else { return Ok(Self::default()) };
+        let Some(inner) = mysql.words_reached(objects, schema.as_deref()).await? else {
+            return Ok(Self::default());
+        };
+        let Some(mut behavior) = Self::of_plan(plan, &inner) else { return Ok(Self::default()) };
+        let may_search = plan.says(b"UPDATE") || plan.says(b"DELETE") || plan.may_lock();
+        let own = if may_search { own } else { OwnSearches::Awaited };
+        if !inner.is_empty() || own == OwnSearches::Wanted {
+            // The routines that it calls may search by its values. Without those, any row of their tables may match.
+            let sql = link.frontend.plans.in_utf8(&sql, settings);
+            behavior.literals = Values::of(&sql, params, 0..0, settings)
+                .map(|values| values.constants().clone())
+                .unwrap_or_default();
+            behavior.searches =
+                mysql.searches_reached(objects, schema.as_deref(), sql.plan.code(), own).await?;
+        }
+        // MySQL ignores SKIP LOCKED in a function.
+        let is_call = plan.starts_with(&["CALL"]);
+        if !(mysql.is_mariadb() || is_call || objects.called.is_empty() || plan.has_skip_locked()) {
+            behavior.skips = None;
+        }
+        Ok(behavior)
+    }
+
+    /// `inner`: the words of what it reaches. None if the text cannot be read.
+    pub(crate) fn of_plan(plan: &Plan, inner: &BTreeSet<String>) -> Option<Self> {
+        let own = plan.vocabulary()?;
+        let says = |words: &BTreeSet<String>, any: &str| any.split(' ').any(|word| words.contains(word));
+        let has = |any: &str| says(own, any) || says(inner, any);
+        let is_single = !plan.may_be_multi_statement();
+        let is = |verb| is_single && plan.starts_with(&[verb]);
+        // An UPDATE or DELETE that reads only its own table writes the rows that it selects with a lock.
+        let has_one_table = || {
+            plan.objects().is_some_and(|names| {
+                names
+                    .all
+                    .iter()
+                    .filter(|name| !names.qualifiers.contains(name))
+                    .collect::<BTreeSet<_>>()
+                    .len()
+                    == 1
+            })
+        };
+        let only_locks = plan.may_lock() && !((is("UPDATE") || is("DELETE")) && has_one_table());
+        let leaves_rows = only_locks || says(inner, "update") || has("replace duplicate");
+        // LOAD DATA LOCAL skips duplicates, and so may a routine's error handler.
+        let skips_duplicates = has("ignore local handler");
+        let trace = match () {
+            () if skips_duplicates || has("share") => Trace::AnyLocks,
+            () if leaves_rows || has("update") && !is("DELETE") => Trace::ExclusiveLocks,
+            () => Trace::Changes,
+        };
+        let skips = (has("skip") && has("locked"))
+            .then(|| if has("share") { Skips::Sharing } else { Skips::Exclusively });
+        let variables: Vec<String> = own.union(inner).filter(|word| word.starts_with('@')).cloned().collect();
+        // A routine's text may have been read in another mode than the session would read it.
+        let are_plain = variables
+            .iter()
+            .all(|name| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"@_$.".contains(&b)));
+        let lasts = has(LASTING) || has("next") && has("value") || says(own, DIAGNOSTICS);
+        let state = variables.into_iter().chain(has("last_insert_id").then(|| "LAST_INSERT_ID()".into()));
+        Some(Self {
+            trace,
+            counts_changes: is("UPDATE") && trace == Trace::ExclusiveLocks && !leaves_rows,
+            skips_duplicates,
+            counts_duplicates: skips_duplicates
+                && (is("INSERT") || is("UPDATE"))
+                && !has("returning")
+                && !says(inner, "ignore handler"),
+            stores_rows: has("insert replace update"),
+            skips,
+            writes_what_it_locks: !leaves_rows && trace < Trace::AnyLocks,
+            is_claim: skips.is_some() || has("limit") && has("update delete"),
+            searches: Searches::Listed(BTreeSet::new()),
+            literals: Literals::default(),
+            session_state: (is_single && are_plain && !lasts).then(|| state.collect()),
+        })
+    }
+
+    /// Prepares for a second run. Only a claim is worth the round trip that saves session state, and in a transaction only a
+    /// claim is checked in time.
+    pub(crate) async fn set_up(
+        &self,
+        rerun: &mut Rerun,
+        link: &mut Link,
+        command: &Command,
+        has_written: bool,
+    ) -> Result<(), End> {
+        if rerun.is_tailored() {
+            return Ok(());
+        }
+        let mut restart = None;
+        if let Some(state) = self.session_state.as_ref().filter(|_| !link.has_long_data(command))
+            && (self.is_claim || state.is_empty() && link.state.autocommits())
+            && let Some(plain) = Restart::of(link, has_written).await?
+        {
+            restart = plain.keeping(link, state).await?;
+        }
+        rerun.tailor(restart, self.skips);
+        Ok(())
+    }
+
+    /// Whether the statement may fail with an error about a key, which must be checked before the client has it.
+    pub(crate) fn may_fail_on_key(&self) -> bool {
+        self.stores_rows
+    }
+
+    /// The statement's trace, given the packet that has ended its reply.
+    pub(crate) fn trace(&self, end: &[u8]) -> Trace {
+        match OkPacket::read(end).filter(|_| self.counts_changes && end.first() == Some(&0)) {
+            Some(ok) => trace_of_update(&ok),
+            None => self.trace,
+        }
+    }
+
+    /// Whether the statement may have skipped a duplicate, given the last packet of its reply.
+    pub(crate) fn may_have_skipped(&self, end: &[u8]) -> bool {
+        match OkPacket::read(end).filter(|_| self.counts_duplicates && end.first() == Some(&0)) {
+            Some(ok) => ok.warnings > 0,
+            None => self.skips_duplicates,
+        }
+    }
+}
+
+/// The trace of an UPDATE, from "Rows matched: 2  Changed: 1".
+pub(crate) fn trace_of_update(ok: &OkPacket) -> Trace {
+    match (ok.matched(), ok.info_number(1)) {
+        (Some(matched), Some(changed)) if matched == changed => Trace::Changes,
+        _ => Trace::ExclusiveLocks,
+    }
+}

@@ -1,0 +1,41 @@
+//! The wait of FOR UPDATE for the undecided children of its rows. [`atone_proxy_branch::guards`] says why.
+
+use crate::{
+    link::Link,
+    plan::Keyed,
+    reserve::{WaitError, timeouts},
+    transaction::Transaction,
+};
+use atone_proxy_branch::guards::{CHILD_ROW, await_holders, child_writers};
+use atone_proxy_config::Isolation;
+use atone_proxy_isolation::writer_wait::RowLocks;
+use std::collections::BTreeSet;
+
+/// Waits for the undecided children of the rows that a read has reserved, and is about to lock FOR UPDATE.
+pub(super) async fn await_children(
+    link: &mut Link,
+    tx: &mut Transaction,
+    tables: &[Keyed],
+) -> Result<(), WaitError> {
+    let xid = tx.xid();
+    let mut writers = BTreeSet::new();
+    for (entry, _) in tables.iter().filter(|_| tx.isolation == Isolation::ReadCommitted) {
+        let rows = tx.reservations.expected().exclusive.iter();
+        writers.append(&mut child_writers(&link.resource.undecided, entry, rows, xid));
+    }
+    if writers.is_empty() {
+        return Ok(());
+    }
+
+    // An account without a right on the tables gets the server's error, and no wait.
+    let Some(timeouts) = Box::pin(timeouts(link, tables)).await? else { return Ok(()) };
+    let is_at_start = link.transaction_start.is_first(link.state.in_transaction());
+    let locks = RowLocks::held_if(!is_at_start);
+    let waited =
+        Box::pin(await_holders(&mut link.lock_check(xid), CHILD_ROW, writers, locks, timeouts.shortest()))
+            .await;
+    if is_at_start {
+        tx.snapshot_mark = link.resource.undecided.mark();
+    }
+    WaitError::of_check(xid, waited)
+}

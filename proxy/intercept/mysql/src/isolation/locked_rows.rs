@@ -1,0 +1,236 @@
+//! The steps of a locking read in either scope: reserve its rows, lock and check them, run the read, and verify that it has
+//! returned no others.
+
+use super::guards::await_children;
+use super::{
+    locking_reads::{LockedRows, Read},
+    missed_rows::{AfterRun, check_missed_rows},
+    rerun::{Rerun, Restart},
+    row_locks::{LockFailure, LockOptions, lock_rows, try_lock_rows, wanted},
+    skip_locked::skip_locked,
+};
+use crate::{
+    link::{End, HeldReply, Link, Relayed, prepare_once},
+    plan::ReadPlan,
+    reserve::{Expected, Reserved, fail_wait, may_reserve, reserve_expected},
+    settings::Settings,
+    transaction::Transaction,
+};
+use atone_proxy_branch::{ClientError, ServerError};
+use atone_proxy_database::Entry;
+use atone_proxy_io::net::Packet;
+use atone_sql::table::Captured;
+use std::{collections::BTreeSet, sync::Arc};
+
+/// How one attempt to lock a read's rows has ended.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the large variant is the usual one, and a box would cost an allocation"
+)]
+pub(crate) enum Locked {
+    /// The rows are locked, and no other global transaction holds one.
+    Rows(LockedRows),
+    /// The read has taken no row lock, or has given them back. The statement must run again.
+    RunAgain,
+}
+
+/// How the read was run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadRun {
+    /// Unchanged. It finds the locked rows, and any inserted since.
+    AsItCame,
+    /// Restricted to the locked rows.
+    OnItsRows,
+    /// Unchanged, although it may have found any rows.
+    Unverified,
+}
+
+/// Waits for the rows of a locking read.
+pub(crate) async fn reserve_read(
+    link: &mut Link,
+    tx: &mut Transaction,
+    read: &Read<'_>,
+    settings: &Settings,
+) -> Result<Reserved, End> {
+    let ReadPlan { sql, locking, reservation, .. } = &*read.plan;
+    let Some(reservation) = reservation.as_ref().filter(|_| !locking.skips && may_reserve(link, tx)) else {
+        return Ok(Reserved::AtOnce);
+    };
+    let values = &read.values;
+    let expected =
+        Expected { reservation, sql, values, settings, is_counter_update: false, is_nowait: !locking.waits };
+    let reserved = Box::pin(reserve_expected(link, tx, expected)).await?;
+    if reserved != Reserved::Refused
+        && locking.exclusive
+        && locking.waits
+        && let Err(error) = await_children(link, tx, &reservation.tables).await
+    {
+        return Box::pin(fail_wait(link, tx, error)).await.map(|()| Reserved::Refused);
+    }
+    Ok(reserved)
+}
+
+/// Whether [`try_lock_rows`] suits the read, and another row may have come first since it reserved its rows, as in a queue.
+fn may_meet_new_rows(link: &Link, tx: &Transaction, read: &Read<'_>) -> bool {
+    let locking = &read.plan.locking;
+    locking.limit.is_some()
+        && read.added_at.is_none()
+        && locking.waits
+        && locking.exclusive
+        && locking.nested.is_none()
+        && link.state.in_transaction()
+        && !link.mysql.is_mariadb()
+        && may_reserve(link, tx)
+}
+
+/// Locks the rows, and waits until no other global transaction holds them. `reserved` is how this run's reservation has ended.
+///
+/// If the read is the first statement of its transaction, it frees its row locks for a holder's undo, and runs again. A later
+/// one cannot, so it reserves again before it waits for a row lock.
+pub(crate) async fn lock_and_wait(
+    link: &mut Link,
+    tx: &mut Transaction,
+    read: &Read<'_>,
+    reserved: Reserved,
+    max_rows: Option<usize>,
+    rerun: &mut Rerun,
+) -> Result<Locked, LockFailure> {
+    let locking = &read.plan.locking;
+    let autocommit = link.state.autocommits();
+    if !rerun.is_set_up() {
+        // Otherwise it takes a round trip to learn whether a transaction is open.
+        let is_known =
+            link.state.autocommit() || link.state.in_transaction() || reserved == Reserved::AfterWait;
+        let may_restart = locking.skips || locking.waits && is_known;
+        rerun.set_up(if may_restart { Restart::of(link, tx.has_written()).await? } else { None });
+    }
+    if locking.skips {
+        let locked = Box::pin(skip_locked(link, read, LockOptions { autocommit, max_rows }, rerun)).await?;
+        if let Locked::Rows(taken) = &locked {
+            tx.reservations.keep(read.xid, wanted(read, taken).locks);
+        }
+        return Ok(locked);
+    }
+
+    // Take the row locks.
+    let taken = if !rerun.is_possible() && may_meet_new_rows(link, tx, read) && rerun.may_probe(reserved) {
+        let Some(taken) = try_lock_rows(link, read, max_rows).await? else {
+            rerun.met_row_lock();
+            return Ok(Locked::RunAgain);
+        };
+        taken
+    } else {
+        lock_rows(link, read, LockOptions { autocommit, max_rows }, &[]).await?
+    };
+
+    // Check the rows for global locks.
+    let request = wanted(read, &taken);
+    let locks = request.locks.clone();
+    let wait = read.wait_limit(link.lock_wait());
+    match link.lock_check(read.xid).await_free(request, wait).await {
+        Ok(()) => {}
+        Err(error) if Box::pin(rerun.after_conflict(link, tx, &error, wait)).await? => {
+            return Ok(Locked::RunAgain);
+        }
+        Err(error) => return Err(LockFailure::Refused(ClientError::lock_check(read.xid, &error))),
+    }
+
+    // Check that no row was hidden from it.
+    match check_missed_rows(link, tx, taken.count, wait, rerun).await? {
+        AfterRun::Stands => {
+            tx.reservations.keep(read.xid, locks);
+            Ok(Locked::Rows(taken))
+        }
+        AfterRun::RunAgain => Ok(Locked::RunAgain),
+        AfterRun::Failed(error) => Err(LockFailure::Refused(ClientError::miss(read.xid, &error))),
+    }
+}
+
+/// Whether a locking read has returned other rows than the proxy locked and checked.
+pub(crate) enum OtherRows {
+    None,
+    /// The read has returned others, or the proxy cannot rule that out.
+    Possible,
+    /// The query for the keys has failed, which may have ended the transaction.
+    QueryFailed(ServerError),
+}
+
+/// Compares the read's rows with those that were locked. At READ COMMITTED, rows may have appeared during the lock wait,
+/// so the keys are read again if the count is no proof.
+pub(crate) async fn found_others(
+    link: &mut Link,
+    read: &Read<'_>,
+    relayed: &Relayed,
+    taken: &LockedRows,
+    run: ReadRun,
+) -> Result<OtherRows, End> {
+    // The replacement of a read opens no cursor, and clients then read its rows at once.
+    let counted =
+        read.plan.locking.plain && (run == ReadRun::OnItsRows || !read.statement.command.opens_cursor());
+    let restricted = run == ReadRun::OnItsRows
+        && read
+            .plan
+            .locking
+            .nested
+            .as_ref()
+            .is_none_or(|nested| nested.tables == read.plan.locking.tables.len());
+    if run == ReadRun::Unverified || counted && relayed.rows != taken.count {
+        return Ok(OtherRows::Possible);
+    }
+    // With too many rows the whole table was checked.
+    if restricted || counted && !read.plan.locking.outer || taken.count == u64::MAX {
+        return Ok(OtherRows::None);
+    }
+    let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
+    let now = lock_rows(link, read, LockOptions { autocommit: false, max_rows: None }, &[]).await;
+    link.server.found.client_found(relayed.rows);
+    Ok(match now {
+        Ok(now) => {
+            let new = |(entry, row): &(Arc<Entry>, Captured)| !known.contains(&(&entry.name, &row.key));
+            if now.whole != taken.whole || now.rows.iter().any(new) {
+                OtherRows::Possible
+            } else {
+                OtherRows::None
+            }
+        }
+        Err(LockFailure::Server(error)) => OtherRows::QueryFailed(error),
+        Err(LockFailure::End(end)) => return Err(end),
+        Err(LockFailure::Refused(_) | LockFailure::Unreadable(_)) => OtherRows::Possible,
+    })
+}
+
+/// The reply to a locking read, whose rows the client has got.
+pub(crate) struct SentRows {
+    pub relayed: Relayed,
+    /// The last packet, which is still to be sent.
+    pub end: Packet,
+    pub run: ReadRun,
+}
+
+/// Sends the reply of a read that has run already. Any other read runs now, restricted to the locked rows if it might find others.
+pub(crate) async fn send_locked_rows(
+    link: &mut Link,
+    read: &Read<'_>,
+    taken: &mut LockedRows,
+    autocommit: bool,
+) -> Result<SentRows, End> {
+    link.server.found.replaced_by_client();
+    if let Some(HeldReply { frames, relayed, end }) = taken.reply.take() {
+        link.client.write(&frames).await?;
+        return Ok(SentRows { relayed, end, run: ReadRun::OnItsRows });
+    }
+    let mut command = read.statement.command.clone();
+    let mut run = ReadRun::AsItCame;
+    if read.may_find_others(taken) {
+        let restricted = match read.on_rows(taken).map(|sql| read.statement.sql.with_options(sql)) {
+            Some(sql) if command.is_query() => {
+                Some(command.with_text(read.statement.sql.text(), sql.as_bytes()))
+            }
+            Some(sql) => prepare_once(&mut link.server, &sql).await?,
+            None => None,
+        };
+        run = if restricted.is_some() { ReadRun::OnItsRows } else { ReadRun::Unverified };
+        command = restricted.unwrap_or(command);
+    }
+    link.relay_but_end(&command, autocommit).await.map(|(relayed, end)| SentRows { relayed, end, run })
+}

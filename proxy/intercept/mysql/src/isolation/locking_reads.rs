@@ -1,0 +1,211 @@
+//! Locking reads: SELECT … FOR UPDATE and FOR SHARE.
+//!
+//! In a global transaction they take global locks. Outside one they wait until their rows have none. Only
+//! then does the client get the rows, so what it reads under a lock is never undone.
+//!
+//! A read that names its row by key runs once, with added columns that identify the row, and its reply is held back. For any
+//! other read a key query takes the same row locks first. The rows that the read then returns are counted against it.
+//!
+//! A read that could find other rows a moment later is restricted to the keys of its key query. It uses their index, so
+//! that the server does not lock every row.
+
+use crate::{
+    link::{Command, HeldReply, Link},
+    plan::{Keyed, NoReadPlan, ReadPlan, Reservation, Scope, Sql, Values},
+    settings::Settings,
+    statement::Statement,
+};
+use atone_protocol::Xid;
+use atone_proxy_database::Entry;
+use atone_sql::{mysql::analyze::Locks, table::Captured};
+use atone_undo_log::images::mysql::LockingRead;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+/// One run of a locking read.
+pub(crate) struct Read<'a> {
+    /// `None` outside a global transaction.
+    pub xid: Option<Xid>,
+    pub statement: &'a Statement,
+    pub plan: Arc<ReadPlan>,
+    pub values: Values,
+    /// Where the client's text has its FROM, if the read runs once, with added columns.
+    pub added_at: Option<usize>,
+    /// The columns that the proxy adds to the read are the whole image of its row, which is likely to be written next.
+    pub takes_image: bool,
+}
+
+/// Why a locking read cannot lock its rows one by one.
+pub(crate) enum NoRead {
+    /// The read reads no known table.
+    NoTable,
+    /// The read's locks cannot be determined.
+    Unclear,
+}
+
+/// Whether the text reliably shows what the read locks.
+fn can_tell_locks(link: &Link, command: &Command, sql: &Sql, settings: &Settings) -> bool {
+    settings.unreadable.is_none() && sql.is_readable() && link.reads_as(command, settings)
+}
+
+/// Whether a locking read returns only rows that it is known to lock. `sql` is the read under these settings.
+pub(crate) fn only_locks(link: &Link, command: &Command, sql: &Sql, settings: &Settings) -> bool {
+    !link.state.tables_locked()
+        && !link.state.is_tracked()
+        && settings.select_limit().is_none()
+        && sql.select_limit().is_none()
+        && !command.opens_cursor()
+        && can_tell_locks(link, command, sql, settings)
+        && matches!(sql.plan.locks(), Locks::Of(_))
+        && !sql.plan.reads_more()
+}
+
+/// Finds the plan of a locking read, and its values.
+pub(crate) async fn analyze_read<'a>(
+    link: &mut Link,
+    xid: Option<Xid>,
+    statement: &'a Statement,
+    settings: &Settings,
+) -> Result<Read<'a>, NoRead> {
+    let command = &statement.command;
+    let scope = if xid.is_some() { Scope::Global } else { Scope::Local };
+    // Outside a global transaction, a cursor is checked by table.
+    let own = link.sql_under(&statement.sql, settings);
+    if !can_tell_locks(link, command, &own, settings) || scope == Scope::Local && command.opens_cursor() {
+        return Err(NoRead::Unclear);
+    }
+    // The statement's own row limit counts as the session's does, so that only the rows which it returns are locked.
+    let limited = own.select_limit().map(|limit| settings.with_select_limit(limit));
+    let settings = limited.as_ref().unwrap_or(settings);
+    let sql = link.frontend.plans.in_utf8(&own, settings);
+    let plan = match link.frontend.planner(settings, scope).locking_read(&sql.plan).await {
+        Ok(plan) => plan,
+        Err(NoReadPlan::NoTable) => return Err(NoRead::NoTable),
+        Err(NoReadPlan::Unclear) => return Err(NoRead::Unclear),
+    };
+    let values =
+        link.params_of(command).map(|params| Values::of(&sql, params, plan.counts.clone(), settings));
+    let values = match values {
+        Some(Ok(values)) if values.literals().len() == plan.locking.params.len() => values,
+        Some(_) | None => return Err(NoRead::Unclear),
+    };
+    let mut read = Read { xid, statement, plan, values, added_at: None, takes_image: false };
+
+    // The reply to a read with added columns is held back and edited, so it must be one plain result of one row.
+    let is_own_text = sql.text().as_ptr() == statement.sql.text().as_ptr();
+    let has_plain_reply = !command.opens_cursor() && !link.has_long_data(command) && !link.state.is_tracked();
+    if let (Some(added), [(entry, _)]) = (&read.plan.added, read.tables())
+        && is_own_text
+        && has_plain_reply
+        && read.names_its_row()
+    {
+        let from = read.plan.locking.from;
+        let may_be_written = scope == Scope::Global && !link.state.autocommits();
+        read.takes_image =
+            may_be_written && added.image.is_some() && link.settings.is_real_table(&entry.name);
+        read.added_at = Some(sql.source_of(from..from).start);
+    }
+    Ok(read)
+}
+
+impl Read<'_> {
+    /// The read's tables with their keys. Empty if one of them cannot be protected.
+    pub(crate) fn tables(&self) -> &[Keyed] {
+        self.plan.reservation.as_ref().map_or(&[], |reservation| &reservation.tables)
+    }
+
+    /// Whether its condition gives the key of its only table.
+    fn names_its_row(&self) -> bool {
+        let Some(Reservation { tables, rows, .. }) = &self.plan.reservation else { return false };
+        let table = &tables[0].1;
+        rows.is_complete(table, &rows.given(table, self.values.literals()))
+    }
+
+    pub(crate) fn names(&self) -> BTreeSet<String> {
+        self.tables().iter().map(|(entry, _)| entry.name.clone()).collect()
+    }
+
+    pub(crate) fn first(&self) -> String {
+        self.names().into_iter().next().unwrap_or_default()
+    }
+
+    pub(crate) fn wait_limit(&self, wait: Duration) -> Duration {
+        if self.plan.locking.waits { wait } else { Duration::ZERO }
+    }
+
+    /// Whether only the clock or a subquery makes its rows unstable. Restricting it could then list very many
+    /// rows and change their order.
+    pub(crate) fn only_drifts(&self) -> bool {
+        let locking = &self.plan.locking;
+        locking.drifts && !locking.skips && locking.limit.is_none()
+    }
+
+    /// Whether the read is an unordered join with LIMIT. The key query may have chosen other rows than the read
+    /// would.
+    pub(crate) fn is_left_to_the_server(&self, taken: &LockedRows) -> bool {
+        let locking = &self.plan.locking;
+        !locking.single && !locking.skips && locking.order.is_none() && self.may_find_others(taken)
+    }
+
+    /// Whether the unchanged read may return the same number of rows, but different ones.
+    pub(crate) fn may_find_others(&self, taken: &LockedRows) -> bool {
+        let locking = &self.plan.locking;
+        let all_fit = !locking.single
+            && locking.nested.is_none()
+            && self.row_limit().is_some_and(|limit| taken.count < limit);
+        locking.skips || locking.drifts || locking.limit.is_some() && !all_fit
+    }
+
+    /// The LIMIT, if it is a single number.
+    fn row_limit(&self) -> Option<u64> {
+        let limit = self.plan.locking.limit.as_ref()?;
+        let number = self.plan.sql.get(limit.clone())?.get("LIMIT".len()..)?.trim();
+        let param = self.plan.locking.params.iter().position(|at| limit.contains(at));
+        let number = if number == "?" { self.values.literals().get(param?)? } else { number };
+        number.trim().parse().ok()
+    }
+
+    /// The read restricted to the locked rows. `None`: not all of them are known.
+    pub(crate) fn on_rows(&self, taken: &LockedRows) -> Option<String> {
+        let row = |place: &Option<usize>| place.map(|at| &taken.rows[at].1);
+        let found: Vec<_> = taken.matches.iter().map(|places| places.iter().map(row).collect()).collect();
+        self.queries().filter(|_| taken.whole.is_empty())?.on_rows(&found)
+    }
+
+    /// The query for the read's keys, excluding the rows in `passed`.
+    pub(crate) fn keys(&self, passed: &[(Arc<Entry>, Captured)]) -> Option<String> {
+        if passed.is_empty() {
+            return Some(self.plan.key_query.as_ref()?.fill(self.values.literals()));
+        }
+        let rows_of = |entry: &Entry| {
+            passed.iter().filter(|(of, _)| of.name == entry.name).map(|(_, row)| row).collect()
+        };
+        let passed: Vec<_> = self.tables().iter().map(|(entry, _)| rows_of(entry)).collect();
+        self.queries()?.keys(&passed)
+    }
+
+    fn queries(&self) -> Option<LockingRead<'_>> {
+        let tables = self.plan.reservation.as_ref()?.tables.iter().map(|(_, table)| table).collect();
+        Some(LockingRead {
+            sql: &self.plan.sql,
+            locking: &self.plan.locking,
+            params: self.values.literals(),
+            tables,
+        })
+    }
+}
+
+/// The rows that a read has locked.
+#[derive(Default)]
+pub(crate) struct LockedRows {
+    pub rows: Vec<(Arc<Entry>, Captured)>,
+    /// For each result row and each table, an index into `rows`.
+    pub matches: Vec<Vec<Option<usize>>>,
+    /// The number of result rows.
+    pub count: u64,
+    /// Tables whose rows are too many or cannot be identified.
+    pub whole: BTreeSet<String>,
+    /// The whole image of the only row, if the read takes it.
+    pub image: Option<Captured>,
+    /// The client's reply, if the read itself has locked the rows.
+    pub reply: Option<HeldReply>,
+}

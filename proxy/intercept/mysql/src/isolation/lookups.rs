@@ -1,0 +1,184 @@
+//! Where a local write can have met the undecided branches: which rows to look at, table by table.
+//!
+//! | the branch has | rows to look at |
+//! |---|---|
+//! | written or locked a row | that row |
+//! | freed a unique value | the rows with that value |
+//! | created or removed a referenced value | its children |
+//! | added or removed a reference | its parent |
+
+use atone_protocol::{EXISTENCE, undecided::UndecidedBranch};
+use atone_proxy_database::{Entry, MySql};
+use atone_proxy_isolation::{
+    locks::{Locks, lock_key},
+    undecided::{Images, UndecidedRows},
+};
+use atone_sql::table::{Canonical, Datum, Key, Row, Table};
+use atone_undo_log::{
+    images::mysql::{
+        Scope,
+        touched::{History, key_values, rows_with},
+    },
+    record::UndoRecord,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// The values of a row key.
+pub(crate) type RowKey = Vec<Datum>;
+
+/// The rows to look at in one table.
+pub(crate) struct Lookup {
+    pub entry: Arc<Entry>,
+    /// The undecided rows themselves.
+    pub rows: BTreeSet<RowKey>,
+    /// In a table without a key, their images.
+    copies: Vec<Row>,
+    /// The values to look for, by columns.
+    values: BTreeMap<Vec<String>, BTreeSet<Vec<String>>>,
+}
+
+impl Lookup {
+    /// The queries for all rows but [`Self::rows`]. None if a value is damaged.
+    pub(crate) fn queries(&self, table: &Table) -> Option<Vec<String>> {
+        let mut queries = Vec::new();
+        for (columns, values) in &self.values {
+            let columns: Vec<&str> = columns.iter().map(String::as_str).collect();
+            queries.extend(rows_with(table, &columns, &Vec::from_iter(values.iter().cloned())));
+        }
+        if !self.copies.is_empty() {
+            queries.push(Scope::around(table, &self.copies, |_| false)?.query(table));
+        }
+        Some(queries)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Lookups {
+    pub tables: BTreeMap<String, Lookup>,
+    /// One key of each branch whose rows cannot all be looked up.
+    pub unclear: Locks,
+}
+
+/// Whether the write may have reached a table.
+pub(crate) type IsWritten<'a> = &'a (dyn Fn(&str) -> bool + Sync);
+
+impl Lookups {
+    pub(crate) async fn of(
+        mysql: &MySql,
+        undecided: &UndecidedRows,
+        branches: &[UndecidedBranch],
+        is_written: IsWritten<'_>,
+    ) -> Self {
+        let mut lookups = Self::default();
+        for (branch, images) in branches.iter().zip(undecided.images(branches).await) {
+            let added = match images {
+                // A branch without a record has not released its row locks yet, or has finished.
+                Images::Absent | Images::NeverCommitted | Images::Undone(_) => Some(()),
+                Images::Known(record) => lookups.add_branch(mysql, branch, &record, is_written).await,
+                Images::Unreadable => None,
+            };
+            if added.is_none() {
+                lookups.add_unclear(branch);
+            }
+        }
+        lookups
+    }
+
+    /// A branch keeps all its keys until it ends, so one stands for all.
+    pub(crate) fn add_unclear(&mut self, branch: &UndecidedBranch) {
+        self.unclear.exclusive.extend(branch.keys.iter().chain(&branch.shared).next().cloned());
+    }
+
+    async fn add_branch(
+        &mut self,
+        mysql: &MySql,
+        branch: &UndecidedBranch,
+        record: &UndoRecord,
+        is_written: IsWritten<'_>,
+    ) -> Option<()> {
+        let mut with_image = BTreeSet::new();
+        for row in History::all(record).filter(|_| !branch.has_more_keys)? {
+            // If the catalog fails, the caller treats the whole branch as touched.
+            let entry = mysql.table(&row.shape.schema, &row.shape.name).await.ok()??;
+            let table = entry.table.as_ref().ok()?;
+            if is_written(&entry.name) {
+                self.lookup(mysql, &entry.name).await?.add_row(table, &row)?;
+                let index = table.key.name.as_str().into();
+                let bytes = row.entry.canonical.clone();
+                with_image
+                    .insert(lock_key(&entry.name, &Canonical { index, bytes, shown: Default::default() }));
+            }
+            // They are unknown if one is on a generated column.
+            let foreign_keys = entry.suppressible_foreign_keys.as_ref()?;
+            let up = foreign_keys.parents.iter().map(|key| (&key.table, &key.columns, false));
+            let down = foreign_keys.children.iter().map(|key| (&key.child, &key.columns, true));
+            for ((schema, name), columns, is_child) in up.chain(down) {
+                let sides = columns.iter().map(|(child, parent)| match is_child {
+                    true => (parent.as_str(), child.clone()),
+                    false => (child.as_str(), parent.clone()),
+                });
+                let ((own, theirs), other): ((Vec<_>, _), _) = (sides.unzip(), format!("{schema}.{name}"));
+                let values = if is_written(&other) { row.changed_values(&own)? } else { Vec::new() };
+                if !values.is_empty() {
+                    self.lookup(mysql, &other).await?.values.entry(theirs).or_default().extend(values);
+                }
+            }
+        }
+        // A row that was only locked has no image.
+        for key in branch.keys.iter().chain(&branch.shared) {
+            if is_written(key.table()) && !key.index().starts_with(EXISTENCE) && !with_image.contains(key) {
+                let lookup = self.lookup(mysql, key.table()).await?;
+                let table = lookup.entry.table.as_ref().ok()?;
+                if key.index() == table.key.name {
+                    lookup.rows.insert(key_values(table, key.value(), key.shown())?);
+                }
+            }
+        }
+        Some(())
+    }
+
+    /// None if the table's rows cannot be read.
+    async fn lookup(&mut self, mysql: &MySql, table: &str) -> Option<&mut Lookup> {
+        if !self.tables.contains_key(table) {
+            let (schema, name) = table.split_once('.')?;
+            let entry = mysql.table(schema, name).await.ok()?.filter(|entry| entry.table.is_ok())?;
+            let lookup = Lookup { entry, rows: BTreeSet::new(), copies: Vec::new(), values: BTreeMap::new() };
+            self.tables.insert(table.to_owned(), lookup);
+        }
+        self.tables.get_mut(table)
+    }
+}
+
+impl Lookup {
+    /// None if the undo needs a value by which rows cannot be looked up: a prefix, or one of an expression.
+    fn add_row(&mut self, table: &Table, row: &History<'_>) -> Option<()> {
+        let names =
+            |key: &Key| Vec::from_iter(key.parts.iter().map(|part| &*table.columns[part.column].name));
+        let recorded = row.shape.key.iter().map(|at| row.shape.columns.get(*at as usize).map(|c| &*c.name));
+        if !recorded.eq(names(&table.key).into_iter().map(Some)) {
+            return None;
+        }
+        if table.is_keyless() {
+            if row.shape.columns != table.columns {
+                return None;
+            }
+            self.copies.extend(row.states.iter().flatten().copied().cloned());
+        } else {
+            self.rows.insert(row.entry.key.clone());
+        }
+        let prefixes = table.uniques.iter().chain([&table.key]);
+        let prefixes = prefixes.filter(|key| key.parts.iter().any(|part| part.prefix.is_some())).map(names);
+        let expressions = table.derived.iter().map(|key| key.from.iter().map(String::as_str).collect());
+        if prefixes.chain(expressions).any(|columns| row.frees(&columns)) {
+            return None;
+        }
+        for columns in table.uniques.iter().map(names).filter(|columns| row.frees(columns)) {
+            let values = row.changed_values(&columns)?;
+            self.values.entry(columns.into_iter().map(str::to_owned).collect()).or_default().extend(values);
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,231 @@
+//! Checks whether an undecided branch has hidden a row from the statement that has just run. See
+//! [`atone_proxy_isolation::missed_rows`].
+
+use super::rerun::Rerun;
+use crate::capture::Job;
+use crate::{
+    error::DUPLICATE_KEY,
+    link::{End, Link},
+    transaction::Transaction,
+};
+use atone_proxy_branch::ServerError;
+use atone_proxy_coordinator_client::view::Window;
+use atone_proxy_database::Entry;
+use atone_proxy_database::Reach;
+use atone_proxy_isolation::missing_parents::MissingParent;
+use atone_proxy_isolation::{
+    duplicates::Duplicate,
+    writer_wait::{Finding, MissError},
+};
+use atone_proxy_isolation::{restricted::NoConstants, table_uses::TableUses, writer_wait::RowLocks};
+use atone_sql::{
+    mysql::analyze::{Value, ValueKind},
+    table::Column,
+};
+use atone_sql::{
+    mysql::analyze::{Verb, Write},
+    table::{KeyPart, Locked},
+};
+use bytes::Bytes;
+use std::{sync::Arc, time::Duration};
+
+/// The errors for a row whose parent does not exist.
+const NO_PARENT: [u16; 2] = [1216, 1452];
+
+/// What becomes of a run after the check.
+pub(crate) enum AfterRun {
+    Stands,
+    /// The local transaction has been begun again, without the statement.
+    RunAgain,
+    /// The caller must roll back.
+    Failed(MissError),
+}
+
+/// Checks a statement that has `found` so many rows, and waits up to `wait` for the branches that may have hidden others.
+pub(crate) async fn check_missed_rows(
+    link: &mut Link,
+    tx: &mut Transaction,
+    found: u64,
+    wait: Duration,
+    rerun: &mut Rerun,
+) -> Result<AfterRun, End> {
+    let pending = tx.miss_check.take().filter(|(check, _)| !check.has_found_all(Some(found)));
+    let Some((check, literals)) = pending else { return Ok(AfterRun::Stands) };
+    let finding = check.find(&link.resource.undecided, &literals).await;
+    await_suspects(link, tx, finding, wait, rerun).await
+}
+
+/// Checks a write that has failed. If it has met a duplicate or missed a parent, this waits for that row's holder.
+pub(crate) async fn check_key_error(
+    link: &mut Link,
+    tx: &mut Transaction,
+    job: Job<'_>,
+    error: &ServerError,
+    rerun: &mut Rerun,
+) -> Result<AfterRun, End> {
+    let entry = &job.plan.entry;
+    if NO_PARENT.contains(&error.code) && !gives_its_parents(job) {
+        let finding =
+            MissingParent::new(entry, None).find(&link.resource.undecided, tx.xid(), tx.write_mark).await;
+        return await_suspects(link, tx, finding, link.lock_wait(), rerun).await;
+    }
+    if error.code != DUPLICATE_KEY || link.resource.rules.excludes(&entry.name) {
+        return Ok(AfterRun::Stands);
+    }
+    let duplicate = duplicate_in(entry, &error.message(), tx);
+    await_duplicate(link, tx, duplicate, rerun).await
+}
+
+/// Like [`check_key_error`], for a statement of which only the tables that it may write are known. `end` is its reply's last packet.
+pub(crate) async fn check_key_error_within(
+    link: &mut Link,
+    tx: &mut Transaction,
+    reach: &Reach,
+    end: &[u8],
+    rerun: &mut Rerun,
+) -> Result<AfterRun, End> {
+    // A statement of unknown reach is checked against the undecided rows of all tables anyway.
+    let ([0xff, low, high, ..], Reach::Tables(tables)) = (end, reach) else { return Ok(AfterRun::Stands) };
+    let code = u16::from_le_bytes([*low, *high]);
+    if code != DUPLICATE_KEY && !NO_PARENT.contains(&code) {
+        return Ok(AfterRun::Stands);
+    }
+    let resource = link.resource.clone();
+    let message = ServerError { code, payload: Bytes::copy_from_slice(end) }.message();
+    for name in tables.written.iter().filter(|name| !resource.rules.excludes(name)) {
+        let (schema, table) = name.split_once('.').unwrap_or_default();
+        let finding = match link.mysql.table(schema, table).await {
+            Ok(Some(entry)) if code != DUPLICATE_KEY => {
+                MissingParent::new(&entry, None).find(&resource.undecided, tx.xid(), tx.write_mark).await
+            }
+            Ok(Some(entry)) => {
+                match duplicate_in(&entry, &message, tx).filter(Duplicate::is_in_known_index) {
+                    Some(duplicate) => duplicate.find(&resource.undecided, tx.xid(), tx.write_mark).await,
+                    None => continue,
+                }
+            }
+            // Without its definition, any of its rows may be the cause.
+            Ok(None) | Err(_) => {
+                let rows = TableUses::whole(&Reach::only([name.clone()].into()));
+                Finding::of_read(
+                    &resource.undecided,
+                    &rows,
+                    &NoConstants,
+                    tx.xid(),
+                    Window::since(tx.write_mark),
+                    RowLocks::Held,
+                )
+                .await
+            }
+        };
+        match await_suspects(link, tx, finding, link.lock_wait(), rerun).await? {
+            AfterRun::Stands => {}
+            undone => return Ok(undone),
+        }
+    }
+    Ok(AfterRun::Stands)
+}
+
+/// The duplicate that an error's message shows, if it is in this table.
+fn duplicate_in(entry: &Arc<Entry>, message: &str, tx: &Transaction) -> Option<Duplicate> {
+    // The message is "Duplicate entry 'a-1' for key 'table.index'". MariaDB leaves the table out.
+    let named = message.rsplit('\'').nth(1).unwrap_or_default();
+    let names_index =
+        |index: &str| named.strip_suffix(index).is_some_and(|table| table.is_empty() || table.ends_with('.'));
+    Duplicate::new(entry, names_index, Some(message), tx.reservations.expected())
+}
+
+/// Whether the write has a plain value for each foreign key column that it sets. It has then reserved those parents.
+fn gives_its_parents(job: Job<'_>) -> bool {
+    let write = &job.plan.write;
+    let Some(table) = job.plan.table() else { return false };
+    if !job.plan.entry.triggers.is_empty()
+        || !table.derived.is_empty()
+        || write.rows.query.is_some()
+        || write.join.is_some()
+    {
+        return false;
+    }
+    let is_parent = |name: &String| {
+        let mut parts = table.parents.iter().flat_map(|parent| &parent.key.parts);
+        parts.any(|part| table.column(name) == Some(part.column))
+    };
+    let is_computed = |(name, value): (&String, &Value)| {
+        is_parent(name) && matches!(value.kind, ValueKind::Expression | ValueKind::Default)
+    };
+    if write.assigned.iter().zip(&write.values).any(is_computed) {
+        return false;
+    }
+    let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
+    let omits_default = |(column, default): (&Column, &Option<_>)| {
+        is_parent(&column.name)
+            && default.is_some()
+            && !names.iter().any(|name| name.eq_ignore_ascii_case(&column.name))
+    };
+    write.verb != Verb::Insert
+        || !table.columns.iter().zip(&table.defaults).any(omits_default)
+            && !write
+                .rows
+                .iter(job.sql().as_bytes(), job.settings.mode)
+                .any(|row| names.iter().zip(row.iter()).any(is_computed))
+}
+
+/// Checks a captured write with IGNORE that has warned, and so may have skipped a duplicate. The capture itself finds and locks the
+/// rows that an INSERT has met in an index on columns.
+pub(crate) async fn check_skipped_duplicates(
+    link: &mut Link,
+    tx: &mut Transaction,
+    entry: &Arc<Entry>,
+    write: &Write,
+    rerun: &mut Rerun,
+) -> Result<AfterRun, End> {
+    let Ok(table) = &entry.table else { return Ok(AfterRun::Stands) };
+    let computed = table.derived.iter().filter(|index| index.locked == Locked::WithRow);
+    let computed = computed.filter(|index| write.verb == Verb::Insert || index.follows(&write.assigned));
+    let is_assigned =
+        |part: &KeyPart| write.assigned.iter().any(|name| table.column(name) == Some(part.column));
+    let plain =
+        table.uniques.iter().filter(|key| write.verb == Verb::Update && key.parts.iter().any(is_assigned));
+    let indexes = Vec::from_iter(computed.map(|index| &index.name).chain(plain.map(|key| &key.name)));
+    for index in indexes {
+        let duplicate = Duplicate::new(entry, |name| name == index, None, tx.reservations.expected());
+        match await_duplicate(link, tx, duplicate, rerun).await? {
+            AfterRun::Stands => {}
+            undone => return Ok(undone),
+        }
+    }
+    Ok(AfterRun::Stands)
+}
+
+/// Waits for the holders of the row that a write may have met.
+async fn await_duplicate(
+    link: &mut Link,
+    tx: &mut Transaction,
+    duplicate: Option<Duplicate>,
+    rerun: &mut Rerun,
+) -> Result<AfterRun, End> {
+    let Some(duplicate) = duplicate else { return Ok(AfterRun::Stands) };
+    let finding = duplicate.find(&link.resource.undecided, tx.xid(), tx.write_mark).await;
+    await_suspects(link, tx, finding, link.lock_wait(), rerun).await
+}
+
+/// Waits for the suspects of a finding, and takes the run back if its result does not stand.
+async fn await_suspects(
+    link: &mut Link,
+    tx: &mut Transaction,
+    finding: Finding,
+    wait: Duration,
+    rerun: &mut Rerun,
+) -> Result<AfterRun, End> {
+    if finding.is_clear() {
+        return Ok(AfterRun::Stands);
+    }
+    let Err(error) = Box::pin(link.lock_check(tx.xid()).await_writers(finding, wait)).await else {
+        return Ok(AfterRun::Stands);
+    };
+    let runs_again = match &error {
+        MissError::Undone => Box::pin(rerun.after_miss(link)).await?,
+        MissError::Lock(error) => Box::pin(rerun.after_conflict(link, tx, error, wait)).await?,
+    };
+    Ok(if runs_again { AfterRun::RunAgain } else { AfterRun::Failed(error) })
+}

@@ -1,0 +1,295 @@
+//! [`Rerun`]: whether a statement may run again, and the one budget for all reasons to do so.
+//!
+//! The session's driver runs a statement until a stage answers the client. A stage that has met a reason for another run asks
+//! here. If the answer is yes, it takes the run back and returns `Attempt::Repeat`. The reasons are:
+//!
+//! | Reason | Limit |
+//! |---|---|
+//! | The run has met a global lock that it had not reserved | The session's lock wait timeout, since the next run waits for the key |
+//! | A claim has taken a row that a global transaction holds, or a read of a queue has met a row lock | Half of its [`Repeats`]. Then it waits, as other statements do |
+//! | The run has missed rows, or has read rows that were undone | Its [`Repeats`] |
+//!
+//! InnoDB keeps row locks after ROLLBACK TO SAVEPOINT, so the statement must be the whole of its transaction: it
+//! autocommits, or is the first one. The proxy rolls back before the client has seen anything, waits for the key without
+//! row locks, and begins the transaction again. A statement with SKIP LOCKED does not wait: its next run skips the row.
+
+use crate::{
+    link::{End, Link, QueryResult, ROLLBACK},
+    reserve::{Reserved, await_keys},
+    transaction::Transaction,
+};
+use atone_protocol::Refusal;
+use atone_proxy_branch::{CommitError, Retry};
+use atone_proxy_coordinator_client::CallError;
+use atone_proxy_database::Hold;
+use atone_proxy_io::wire::mysql::capability::{AUTOCOMMIT, IN_TRANS};
+use atone_proxy_isolation::{
+    lock_check::CheckError, repeats::Repeats, skip_locked::SkipAttempts, writer_wait::MissError,
+};
+use std::time::{Duration, Instant};
+
+/// For how long after its start a statement with SKIP LOCKED runs again at once. Then it waits, as others do.
+const SKIPPING: Duration = Duration::from_secs(2);
+
+/// How a statement with SKIP LOCKED locks the rows that it takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Skips {
+    Exclusively,
+    Sharing,
+}
+
+/// The statements that bring the session back to where it was before a statement, after a ROLLBACK.
+#[derive(Clone, Default)]
+pub(crate) struct Restart(Vec<String>);
+
+impl Restart {
+    /// Call it before the statement. `None`: the transaction has done more, or cannot be begun identically.
+    pub(crate) async fn of(link: &mut Link, has_written: bool) -> Result<Option<Self>, End> {
+        let Some(opening) = link.transaction_start.opening(link.state.in_transaction()) else {
+            return Ok(None);
+        };
+        let mut is_first = !has_written
+            && link.state.aborted().is_none()
+            && !link.state.is_tracked()
+            && link.server.xa().is_none();
+        if is_first && !link.state.autocommit() && !link.state.in_transaction() {
+            // An earlier error would have hidden an open transaction.
+            let QueryResult::Ok(ok, _) = link.server.ping().await? else { return Err(End::Done) };
+            is_first =
+                ok.status & (IN_TRANS | AUTOCOMMIT) == 0 && !link.transaction_start.may_have_savepoint();
+        }
+        Ok(is_first.then(|| Self(opening.into_iter().map(str::to_owned).collect())))
+    }
+
+    /// Like [`Self::of`], without a round trip.
+    pub(crate) fn if_certain(link: &Link, has_written: bool) -> Option<Self> {
+        let state = &link.state;
+        let is_first = !has_written
+            && state.aborted().is_none()
+            && state.unverified_error().is_none()
+            && !state.is_tracked()
+            && !link.transaction_start.may_have_savepoint();
+        let opening = link.transaction_start.opening(state.in_transaction()).filter(|_| is_first)?;
+        Some(Self(opening.into_iter().map(str::to_owned).collect()))
+    }
+
+    /// Saves these user variables, or `LAST_INSERT_ID()`, so that the restart restores them.
+    pub(crate) async fn keeping(mut self, link: &mut Link, values: &[String]) -> Result<Option<Self>, End> {
+        let mut save = Vec::new();
+        let mut restore = Vec::new();
+        for (at, value) in values.iter().enumerate() {
+            let copy = format!("@`atone kept {at}`");
+            save.push(format!("{copy} = {value}"));
+            restore.push(match value.starts_with('@') {
+                true => format!("{value} = {copy}"),
+                false => format!("{copy} = LAST_INSERT_ID({copy})"),
+            });
+        }
+        if values.is_empty() {
+            return Ok(Some(self));
+        }
+        self.0.insert(0, format!("SET {}", restore.join(", ")));
+        let saved = link.server.query_one(&format!("SET {}", save.join(", "))).await?;
+        Ok(matches!(saved, QueryResult::Ok(..)).then_some(self))
+    }
+
+    /// Rolls back and begins again. False if that has failed, or if a table without transactions keeps its changes.
+    pub(crate) async fn run(&self, link: &mut Link) -> Result<bool, End> {
+        let statements: Vec<&str> = [ROLLBACK].into_iter().chain(self.0.iter().map(String::as_str)).collect();
+        for result in link.server.query(&statements).await? {
+            match result {
+                QueryResult::Ok(ok, _) if ok.warnings == 0 => {
+                    link.state.server_replied(ok.status);
+                    link.state.error_handled();
+                }
+                QueryResult::Ok(..) | QueryResult::Error(_) => return Ok(false),
+                QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done),
+            }
+        }
+        link.write_log.retrying();
+        Ok(true)
+    }
+}
+
+/// The runs of one statement.
+#[derive(Default)]
+pub(crate) struct Rerun {
+    progress: Progress,
+    /// How to take a run back. `None`: that is not possible.
+    restart: Option<Restart>,
+    retry: Retry,
+    /// How the statement skips locked rows, and when it began to.
+    skips: Option<(Skips, Instant)>,
+    repeats: Repeats,
+    /// The statement's last run has stopped at a row lock, without waiting.
+    has_met_row_lock: bool,
+    /// The rows that the service account holds, so that the next run of a read with SKIP LOCKED passes them.
+    pub(super) held_rows: Option<Box<HeldRows>>,
+}
+
+/// The steps that happen once for a statement, in their order.
+#[derive(Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Progress {
+    #[default]
+    New,
+    /// A stage has announced the statement.
+    Begun,
+    /// The way to take a run back has been chosen.
+    SetUp,
+    /// The way to take a run back was chosen again, from all that the statement may do to its session.
+    Tailored,
+}
+
+/// What the runs of a read with SKIP LOCKED have found so far.
+#[derive(Default)]
+pub(super) struct HeldRows {
+    pub hold: Option<Hold>,
+    /// The runs of a SKIP LOCKED read. Their progress bounds them, since each passes further rows.
+    pub attempts: SkipAttempts,
+}
+
+impl Rerun {
+    /// A stage begins a run. Returns whether it is the statement's first.
+    pub(crate) fn begin(&mut self) -> bool {
+        let is_first = self.progress == Progress::New;
+        self.progress = self.progress.max(Progress::Begun);
+        is_first
+    }
+
+    pub(crate) fn is_set_up(&self) -> bool {
+        self.progress >= Progress::SetUp
+    }
+
+    /// Says how a run is taken back. The statement's lock wait timeout counts from now.
+    pub(crate) fn set_up(&mut self, restart: Option<Restart>) {
+        self.progress = Progress::SetUp;
+        self.restart = restart;
+        self.retry = Retry::new(true);
+    }
+
+    pub(super) fn is_tailored(&self) -> bool {
+        self.progress == Progress::Tailored
+    }
+
+    /// Like [`Self::set_up`], for a statement whose behavior is known.
+    pub(super) fn tailor(&mut self, restart: Option<Restart>, skips: Option<Skips>) {
+        self.set_up(restart);
+        self.progress = Progress::Tailored;
+        self.skips = skips.map(|skips| (skips, Instant::now()));
+    }
+
+    /// The local transaction has begun anew, so the next run takes all steps of a first one. The budget stays as it is.
+    pub(crate) fn start_over(&mut self) {
+        *self = Self { repeats: self.repeats, ..Self::default() };
+    }
+
+    pub(crate) fn is_possible(&self) -> bool {
+        self.restart.is_some()
+    }
+
+    pub(super) fn restart(&self) -> Option<&Restart> {
+        self.restart.as_ref()
+    }
+
+    /// The last run cannot be taken back.
+    pub(crate) fn stop(&mut self) {
+        self.restart = None;
+    }
+
+    /// Takes one run from the budget. Returns false if none is left.
+    pub(crate) fn spend(&mut self) -> bool {
+        self.repeats.spend()
+    }
+
+    /// Whether a run may still try to avoid a wait.
+    fn may_avoid_waits(&self) -> bool {
+        self.repeats.may_avoid_waits()
+    }
+
+    /// Whether a read should stop at a row lock, to reserve that row before it waits for it. After one such stop, a
+    /// reservation that has not waited shows that the row lock is no global transaction's.
+    pub(super) fn may_probe(&self, reserved: Reserved) -> bool {
+        self.may_avoid_waits() && !(self.has_met_row_lock && reserved == Reserved::AtOnce)
+    }
+
+    /// A read has stopped at a row lock, and runs again.
+    pub(super) fn met_row_lock(&mut self) {
+        self.has_met_row_lock = true;
+        self.repeats.spend();
+    }
+
+    /// How the next run skips undecided rows, if it does.
+    pub(crate) fn skips(&self) -> Option<Skips> {
+        let (skips, begun) = self.skips?;
+        (self.may_avoid_waits() && begun.elapsed() < SKIPPING).then_some(skips)
+    }
+
+    /// How long a run's lock check waits with its row locks.
+    pub(crate) fn lock_wait(&self, link: &Link) -> Duration {
+        if self.skips().is_some() && self.restart.is_some() { Duration::ZERO } else { link.lock_wait() }
+    }
+
+    /// A lock check has failed, after waiting for at most `waited`. If the statement may run again, this rolls back, waits for
+    /// the key, and returns true. If not, the caller must roll back.
+    pub(crate) async fn after_conflict(
+        &mut self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        error: &CheckError,
+        waited: Duration,
+    ) -> Result<bool, End> {
+        let (Some(restart), CheckError::Call(error)) = (&self.restart, error) else { return Ok(false) };
+        self.retry.note_call(error);
+        let due = self.retry.due(link.lock_wait());
+        let is_conflict = matches!(**error, CallError::Refused(Refusal::Conflict { .. }));
+        if is_conflict && (self.skips().is_some() || waited < link.lock_wait()) {
+            self.repeats.spend();
+            return restart.run(link).await;
+        }
+        let Some((key, begun)) = due else { return Ok(false) };
+        Ok(restart.run(link).await? && Box::pin(await_keys(link, tx, key, begun)).await?)
+    }
+
+    /// Phase one of an autocommit write has failed, and has rolled it back. If the cause was a global lock, this waits for the
+    /// key, and returns whether the write runs again.
+    pub(crate) async fn after_failed_commit(
+        &mut self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        error: &CommitError,
+    ) -> Result<bool, End> {
+        self.retry.note(error);
+        let Some((key, begun)) = self.retry.due(link.lock_wait()) else { return Ok(false) };
+        Box::pin(await_keys(link, tx, key, begun)).await
+    }
+
+    /// An autocommit write of a global transaction has failed its check for missed rows. If it may run again, this rolls back,
+    /// waits for the hidden row, and returns true.
+    pub(crate) async fn after_autocommit_miss(
+        &mut self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        error: &MissError,
+    ) -> Result<bool, End> {
+        self.retry.note_miss(error);
+        let Some((keys, begun)) = self.retry.due(link.lock_wait()).filter(|_| self.spend()) else {
+            return Ok(false);
+        };
+        link.roll_back().await?;
+        link.write_log.retrying();
+        Box::pin(await_keys(link, tx, keys, begun)).await
+    }
+
+    /// Takes back a statement that has missed rows through no fault of its own: they were hidden, it was the victim of a
+    /// deadlock, perhaps with an undo, or it has lost its hold. Returns whether it runs again.
+    pub(crate) async fn after_miss(&mut self, link: &mut Link) -> Result<bool, End> {
+        if !self.is_possible() || !self.spend() {
+            return Ok(false);
+        }
+        match &self.restart {
+            Some(restart) if restart.run(link).await? => Ok(true),
+            // The caller could not report the first run any more.
+            Some(_) | None => Err(End::Done),
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Takes the row locks of a locking read and identifies its rows, by a key query or by the read itself.
+
+use super::locking_reads::{LockedRows, Read};
+use crate::{
+    error::{LOCK_NOWAIT, LOCKED},
+    link::{BEGIN, End, ExtendedRead, Link, QueryResult, read_with_added_columns},
+    statement::Statement,
+};
+use atone_proxy_branch::{ClientError, ServerError};
+use atone_proxy_database::{Entry, Tables};
+use atone_proxy_isolation::{lock_check::LockRequest, locks::lock_key};
+use atone_sql::table::{Captured, References, Row};
+use atone_undo_log::images::mysql as mysql_images;
+use std::sync::Arc;
+
+/// Why the rows could not be locked.
+pub(crate) enum LockFailure {
+    Server(ServerError),
+    Unreadable(String),
+    /// The rows were locked, but the read must fail.
+    Refused(ClientError),
+    End(End),
+}
+
+impl From<End> for LockFailure {
+    fn from(end: End) -> Self {
+        Self::End(end)
+    }
+}
+
+pub(crate) fn wanted(read: &Read<'_>, taken: &LockedRows) -> LockRequest {
+    let keys = taken.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
+    let mut wanted = LockRequest::tables(Tables::only(taken.whole.clone()));
+    *(match read.plan.locking.exclusive {
+        true => &mut wanted.locks.exclusive,
+        false => &mut wanted.locks.shared,
+    }) = keys;
+    wanted
+}
+
+/// How [`lock_rows`] takes its locks.
+#[derive(Clone, Copy)]
+pub(crate) struct LockOptions {
+    /// The session is in autocommit, so a transaction must begin first.
+    pub autocommit: bool,
+    /// The read fails above this many rows. It is set if each row needs its own global lock.
+    pub max_rows: Option<usize>,
+}
+
+/// Locks the rows except those in `passed`, and reads their keys.
+pub(crate) async fn lock_rows(
+    link: &mut Link,
+    read: &Read<'_>,
+    LockOptions { autocommit, max_rows }: LockOptions,
+    passed: &[(Arc<Entry>, Captured)],
+) -> Result<LockedRows, LockFailure> {
+    link.server.found.will_be_replaced();
+    let mut begins = autocommit;
+    if let Some(at) = read.added_at {
+        if std::mem::take(&mut begins) {
+            let result = link.server.query_one(BEGIN).await.map_err(End::Broken)?;
+            note_begin(link, result)?;
+        }
+        if let Some(taken) = read_once(link, read, at, autocommit, max_rows).await? {
+            return Ok(taken);
+        }
+    }
+    let keys = query_keys(link, read.keys(passed), begins).await?;
+    identify(link, read, keys, LockedRows::default(), max_rows)
+}
+
+/// Runs the read itself, with the columns that identify its row added at the offset `at`. `None`: that has not worked, and a key
+/// query must lock the row.
+async fn read_once(
+    link: &mut Link,
+    read: &Read<'_>,
+    at: usize,
+    autocommit: bool,
+    max_rows: Option<usize>,
+) -> Result<Option<LockedRows>, LockFailure> {
+    let (Some(added), [(entry, keys)]) = (&read.plan.added, read.tables()) else { return Ok(None) };
+    let (columns, table) = match (&added.image, &entry.table) {
+        (Some(image), Ok(whole)) if read.takes_image => (image, whole),
+        _ => (&added.key, keys),
+    };
+    let Statement { command, sql, .. } = read.statement;
+    let count = mysql_images::widths_of_keys(table);
+    let (reply, rows) =
+        match read_with_added_columns(link, command, sql.text(), at, columns, count, autocommit).await? {
+            ExtendedRead::Rows(reply, rows) => (reply, rows),
+            ExtendedRead::Failed(error) if LOCKED.contains(&error.code) => {
+                return Err(LockFailure::Server(error));
+            }
+            // If the error is the read's own, the client gets it when the read runs unchanged.
+            ExtendedRead::Failed(_) | ExtendedRead::Impossible => return Ok(None),
+        };
+
+    let mut taken = LockedRows { count: rows.len() as u64, reply: Some(reply), ..LockedRows::default() };
+    for row in rows {
+        let Some(row) = mysql_images::decode(table, row) else { return Ok(None) };
+        // Of a locked row only the key is used.
+        let key = Captured {
+            key: row.key.clone(),
+            row: Row(Vec::new()),
+            uniques: Vec::new(),
+            references: References::default(),
+        };
+        taken.rows.push((entry.clone(), key));
+        taken.image = read.takes_image.then_some(row);
+    }
+    refuse_too_many(link, taken, max_rows).map(Some)
+}
+
+/// Like [`lock_rows`] in an open transaction, but returns `None` instead of waiting for a row lock. It needs MySQL's
+/// `FOR UPDATE NOWAIT`, which fails only the statement. On MariaDB that is a timeout, which may end the transaction.
+pub(crate) async fn try_lock_rows(
+    link: &mut Link,
+    read: &Read<'_>,
+    max_rows: Option<usize>,
+) -> Result<Option<LockedRows>, LockFailure> {
+    link.server.found.will_be_replaced();
+    match query_keys(link, read.keys(&[]).map(|query| query + "\nNOWAIT"), false).await? {
+        Some(QueryResult::Error(error)) if error.code == LOCK_NOWAIT => Ok(None),
+        keys => identify(link, read, keys, LockedRows::default(), max_rows).map(Some),
+    }
+}
+
+/// Adds the rows in the result of a key query.
+fn identify(
+    link: &Link,
+    read: &Read<'_>,
+    keys: Option<QueryResult>,
+    mut taken: LockedRows,
+    max_rows: Option<usize>,
+) -> Result<LockedRows, LockFailure> {
+    let tables = read.tables();
+    let rows = match keys {
+        Some(QueryResult::Rows(rows)) => rows,
+        Some(QueryResult::Error(error)) if LOCKED.contains(&error.code) => {
+            return Err(LockFailure::Server(error));
+        }
+        Some(QueryResult::Error(error)) => return Err(LockFailure::Unreadable(error.message())),
+        Some(QueryResult::TooMany) => {
+            (taken.whole, taken.count) = (read.names(), u64::MAX);
+            Vec::new()
+        }
+        Some(QueryResult::Ok(..)) | None => return Err(End::Done.into()),
+    };
+    taken.count += rows.len() as u64;
+    for mut row in rows {
+        let mut places = vec![None; tables.len()];
+        for ((entry, table), place) in tables.iter().zip(&mut places) {
+            let behind = row.split_off(mysql_images::widths_of_keys(table).min(row.len()));
+            let own = std::mem::replace(&mut row, behind);
+            // An outer join found no row in this table.
+            if own.iter().all(Option::is_none) {
+                continue;
+            }
+            match mysql_images::decode(table, own) {
+                Some(captured) => {
+                    *place = Some(taken.rows.len());
+                    taken.rows.push((entry.clone(), captured));
+                }
+                None => drop(taken.whole.insert(entry.name.clone())),
+            }
+        }
+        taken.matches.push(places);
+    }
+    refuse_too_many(link, taken, max_rows)
+}
+
+fn refuse_too_many(
+    link: &Link,
+    taken: LockedRows,
+    max_rows: Option<usize>,
+) -> Result<LockedRows, LockFailure> {
+    if max_rows.is_some_and(|max_rows| !taken.whole.is_empty() || taken.rows.len() > max_rows) {
+        let what = format!("the read would lock over {} rows (max_rows)", link.resource.max_rows);
+        return Err(LockFailure::Refused(ClientError::too_large(&what)));
+    }
+    Ok(taken)
+}
+
+async fn query_keys(
+    link: &mut Link,
+    query: Option<String>,
+    autocommit: bool,
+) -> Result<Option<QueryResult>, LockFailure> {
+    let Some(query) = query else {
+        return Err(LockFailure::Unreadable("it is not UTF-8, or a key is damaged".into()));
+    };
+    let queries = Vec::from_iter(autocommit.then(|| "BEGIN".into()).into_iter().chain([query]));
+    let mut results = link.server.query(&queries).await.map_err(End::Broken)?;
+    let keys = results.pop();
+    if let Some(result) = results.pop() {
+        note_begin(link, result)?;
+    }
+    Ok(keys)
+}
+
+/// Follows the result of the BEGIN before an autocommit read.
+fn note_begin(link: &mut Link, result: QueryResult) -> Result<(), LockFailure> {
+    match result {
+        QueryResult::Error(error) => return Err(LockFailure::Server(error)),
+        QueryResult::Ok(ok, _) => link.state.server_replied(ok.status),
+        QueryResult::Rows(_) | QueryResult::TooMany => {}
+    }
+    Ok(())
+}

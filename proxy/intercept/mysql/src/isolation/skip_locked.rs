@@ -1,0 +1,151 @@
+//! Makes SKIP LOCKED also skip rows that have only a global lock, which the database does not know.
+//!
+//! The session releases the row locks that it just took. The service account briefly locks all undecided
+//! rows of the read's tables, and the key query runs again. The database itself then skips them, so LIMIT and ORDER BY keep
+//! their meaning.
+//!
+//! The locks can be released only if the read is the whole transaction (see [`super::rerun`]). Otherwise the rows stay
+//! locked and are excluded by key. Their holder's undo must then wait for this transaction to end.
+
+use super::{
+    locked_rows::Locked,
+    locking_reads::{LockedRows, Read},
+    rerun::{HeldRows, Rerun, Skips},
+    row_locks::{LockFailure, LockOptions, lock_rows, wanted},
+    skipping::Skipped,
+};
+use crate::link::Link;
+use atone_proxy_branch::{ClientError, resource::Resource};
+use atone_proxy_database::{Entry, Hold, Reach};
+use atone_proxy_isolation::{
+    lock_check::{CheckError, HELD_ROWS_PER_ATTEMPT},
+    locks::lock_key,
+};
+use atone_sql::table::Captured;
+use atone_undo_log::images::mysql as mysql_images;
+use std::sync::Arc;
+
+/// Rows that other global transactions hold.
+struct HeldLocks {
+    rows: Vec<usize>,
+    /// The client's error if they cannot be skipped.
+    failure: ClientError,
+}
+
+/// One run: locks the read's rows that have neither a row lock nor a global lock.
+pub(crate) async fn skip_locked(
+    link: &mut Link,
+    read: &Read<'_>,
+    options: LockOptions,
+    rerun: &mut Rerun,
+) -> Result<Locked, LockFailure> {
+    let mut held = rerun.held_rows.take().unwrap_or_default();
+    let locked = lock_free_rows(link, read, options, rerun, &mut held).await;
+    if matches!(locked, Ok(Locked::RunAgain)) {
+        rerun.held_rows = Some(held);
+    } else if let Some(hold) = held.hold {
+        hold.end().await;
+    }
+    locked
+}
+
+async fn lock_free_rows(
+    link: &mut Link,
+    read: &Read<'_>,
+    options: LockOptions,
+    rerun: &mut Rerun,
+    HeldRows { hold, attempts }: &mut HeldRows,
+) -> Result<Locked, LockFailure> {
+    let (mut taken, met) = Hold::during(hold, lock_and_check(link, read, options, &[])).await?;
+    let Some(mut met) = met else { return Ok(Locked::Rows(taken)) };
+
+    // If the row locks can be given back, the service account holds these rows, and the next run passes them.
+    let key = |at: &usize| lock_key(&taken.rows[*at].0.name, &taken.rows[*at].1.key);
+    if let Some(restart) = rerun.restart().filter(|_| attempts.with(met.rows.iter().map(key)).is_ok()) {
+        if !Hold::during(hold, restart.run(link)).await? {
+            return Err(LockFailure::Refused(met.failure.because("Its row lock could not be released")));
+        }
+        if !hold_rows(&link.resource, read, &taken, &met, hold).await {
+            rerun.stop();
+        }
+        hold_undecided(link, read, hold).await;
+        return Ok(Locked::RunAgain);
+    }
+
+    // Otherwise this run keeps their row locks, and searches on without them.
+    let mut passed = Vec::new();
+    loop {
+        passed.extend(met.rows.iter().map(|at| taken.rows[*at].clone()));
+        if passed.len() > link.resource.max_rows {
+            let why =
+                format!("SKIP LOCKED found over {} globally locked rows (max_rows)", link.resource.max_rows);
+            return Err(LockFailure::Refused(met.failure.because(&why)));
+        }
+        hold_undecided(link, read, hold).await;
+        (taken, met) = match Hold::during(
+            hold,
+            lock_and_check(link, read, LockOptions { autocommit: false, ..options }, &passed),
+        )
+        .await?
+        {
+            (taken, Some(met)) => (taken, met),
+            (taken, None) => return Ok(Locked::Rows(taken)),
+        };
+    }
+}
+
+/// Locks the rows, and finds those that global transactions hold.
+async fn lock_and_check(
+    link: &mut Link,
+    read: &Read<'_>,
+    options: LockOptions,
+    passed: &[(Arc<Entry>, Captured)],
+) -> Result<(LockedRows, Option<HeldLocks>), LockFailure> {
+    let taken = lock_rows(link, read, options, passed).await?;
+    let keys = taken.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
+    let held = link.lock_check(read.xid).held_rows(wanted(read, &taken), keys, HELD_ROWS_PER_ATTEMPT).await;
+    let failure = |error: &CheckError| ClientError::lock_check(read.xid, error);
+    let held = held.map_err(|error| LockFailure::Refused(failure(&error)))?;
+    Ok((taken, held.map(|held| HeldLocks { failure: failure(&held.conflict), rows: held.rows })))
+}
+
+/// The read has met an undecided row, and more are likely to follow it. This has the service account lock all undecided rows of the
+/// read's tables, so that the next run skips them at once.
+async fn hold_undecided(link: &mut Link, read: &Read<'_>, hold: &mut Option<Hold>) {
+    let tables = Reach::only(read.names());
+    let skips = if read.plan.locking.exclusive { Skips::Exclusively } else { Skips::Sharing };
+    let skipped = Box::pin(Skipped::in_tables(link, read.xid, &tables, skips)).await;
+    if hold.is_none() && !skipped.is_empty() {
+        // Without a hold, each further run finds the next undecided row.
+        *hold = Hold::begin(&link.resource.backend).await.ok();
+    }
+    if let Some(hold) = hold {
+        skipped.add_to(hold).await;
+    }
+}
+
+/// Has the service account lock those of the rows that are unlocked. Returns false if it cannot, or has
+/// held them too long.
+async fn hold_rows(
+    resource: &Resource,
+    read: &Read<'_>,
+    taken: &LockedRows,
+    met: &HeldLocks,
+    hold: &mut Option<Hold>,
+) -> bool {
+    if hold.is_none() {
+        *hold = Hold::begin(&resource.backend).await.ok();
+    }
+    let Some(held) = hold else { return false };
+    for (entry, table) in read.tables() {
+        let own = met.rows.iter().map(|at| &taken.rows[*at]).filter(|(of, _)| of.name == entry.name);
+        let rows: Vec<&Captured> = own.map(|(_, row)| row).collect();
+        let keys = mysql_images::keys_of(table, rows);
+        if !keys.is_empty()
+            && !held.take((entry, table), &keys, !read.plan.locking.exclusive).await.unwrap_or(false)
+        {
+            return false;
+        }
+    }
+    true
+}

@@ -1,0 +1,109 @@
+//! Makes a SKIP LOCKED inside a write or routine pass the undecided rows, which the database does not see as locked.
+//!
+//! The service account holds them while the statement runs, so the statement leaves no lock on them. A write may also scan
+//! its table before it runs its subquery, and would wait for that hold. So its text excludes the rows by key as well.
+//!
+//! The service account releases the rows when any session waits for them.
+
+use super::{
+    lookups::{Lookup, Lookups},
+    rerun::{Rerun, Skips},
+};
+use crate::{
+    link::{Command, Link},
+    statement::{Statement, WriteInput},
+};
+use atone_protocol::{Xid, undecided::MAX_LISTED_KEYS};
+use atone_proxy_database::{Hold, Reach};
+use atone_proxy_isolation::lock_check::LockRequest;
+use atone_undo_log::images::mysql::touched::excluding;
+
+/// The most keys that are written into a statement.
+const MAX_EXCLUDED: usize = 5_000;
+
+/// The rows that one run must pass. This is advice: the run is checked afterwards.
+#[derive(Default)]
+pub(crate) struct Skipped {
+    tables: Vec<Lookup>,
+    shares: bool,
+}
+
+impl Skipped {
+    pub(crate) async fn of(link: &mut Link, xid: Option<Xid>, reach: &Reach, rerun: &Rerun) -> Self {
+        let Some(skips) = rerun.skips() else { return Self::default() };
+        Self::in_tables(link, xid, reach, skips).await
+    }
+
+    /// The undecided rows of other transactions in these tables.
+    pub(super) async fn in_tables(link: &mut Link, xid: Option<Xid>, reach: &Reach, skips: Skips) -> Self {
+        let resource = link.resource.clone();
+        let mut scope = LockRequest::default();
+        scope.reach(reach);
+        // Without the list, the check after the run finds the undecided rows.
+        let branches = resource
+            .undecided
+            .list_to_skip(xid, scope.scope(), MAX_LISTED_KEYS as u32)
+            .await
+            .unwrap_or_default();
+        let lookups =
+            Lookups::of(&link.mysql, &resource.undecided, &branches, &|table| reach.writes(table)).await;
+        let tables = lookups.tables.into_values().filter(|lookup| !lookup.rows.is_empty()).collect();
+        Self { tables, shares: skips == Skips::Sharing }
+    }
+
+    pub(crate) async fn hold(&self, link: &Link) -> Option<Hold> {
+        if self.tables.is_empty() {
+            return None;
+        }
+        // Without a hold the statement skips nothing, and its lock check finds the undecided rows.
+        let mut hold = Hold::begin(&link.resource.backend).await.ok()?;
+        self.add_to(&mut hold).await.then_some(hold)
+    }
+
+    /// Has the service account lock the rows. Returns false if that has failed, which releases them all.
+    pub(super) async fn add_to(&self, hold: &mut Hold) -> bool {
+        for Lookup { entry, rows, .. } in &self.tables {
+            let Ok(table) = &entry.table else { continue };
+            let keys = Vec::from_iter(rows.iter().cloned());
+            if hold.take((entry, table), &keys, self.shares).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.tables.is_empty()
+    }
+
+    /// The write with the rows excluded, as a query. `None` if there are none, or it must stay as it is.
+    pub(crate) fn exclude(&self, link: &Link, command: &Command, write: &WriteInput) -> Option<Statement> {
+        let WriteInput { sql, settings, values } = write;
+        if self.tables.is_empty() || link.state.is_tracked() || link.has_long_data(command) {
+            return None;
+        }
+        if settings.unreadable.is_some() || !settings.is_utf8() || settings.converts() {
+            return None;
+        }
+        let analysis = sql.plan.write().ok()?;
+        // The rewritten write is sent as text, and a prepared RETURNING must give binary rows.
+        if !command.is_query() && analysis.returning {
+            return None;
+        }
+        let text = sql.plan.sql().ok()?;
+        let literals = values.as_ref().ok()?.literals();
+        let exclude_from = |lookup: &Lookup| {
+            let keys = Vec::from_iter(lookup.rows.iter().cloned());
+            let table = lookup.entry.table.as_ref().ok()?;
+            excluding(text, settings.mode, (analysis, literals), settings.schema.as_deref(), (table, &keys))
+        };
+        let rewritten =
+            self.tables.iter().filter(|lookup| lookup.rows.len() <= MAX_EXCLUDED).find_map(exclude_from)?;
+        let rewritten = sql.with_options(rewritten);
+        if rewritten.len() + 1024 > settings.max_allowed_packet {
+            return None;
+        }
+        let query = Command::new(link.server.query_payload(&rewritten));
+        Some(Statement::derived(query, link.frontend.plans.read(rewritten.into(), Some(settings))))
+    }
+}

@@ -1,0 +1,110 @@
+//! Wraps any autocommit statement in a transaction, in the same round trip, and makes its reply look as if it had not been.
+//!
+//! The server runs a pipelined statement even if the BEGIN before it failed. On MariaDB a KILL QUERY can hit
+//! the BEGIN. A killed BEGIN does not end an earlier one's transaction, so it is sent several times and all
+//! would have to be hit.
+
+use super::{
+    command::{Command, End},
+    connection::Link,
+    relay::{LARGE, Relayed, pass_frames, reply_but_end},
+    result_set::{QueryResult, end_packet},
+    settings_query::send_between,
+    state::outside,
+};
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_io::{
+    net::Packet,
+    wire::mysql::{
+        capability::{IN_TRANS, MORE_RESULTS},
+        changes::{self, COMMIT_NAME},
+        reply::{Expect, OkPacket},
+    },
+};
+
+/// At 10,000 kills a second, one BEGIN let 70 of 6,000 writes through, two let 4, and three none.
+pub(crate) const BEGINS: [&str; 3] = [BEGIN; 3];
+/// Not `BEGIN`, which starts a block under MariaDB's `sql_mode=ORACLE`.
+pub(crate) const BEGIN: &str = "START TRANSACTION";
+
+/// Commits an autocommit statement's transaction, whatever `completion_type` says.
+pub(crate) const COMMIT: &str = "COMMIT AND NO CHAIN NO RELEASE";
+
+/// The reply to an autocommit command that the proxy has wrapped in a transaction.
+pub(crate) struct RunInTransaction {
+    pub relayed: Relayed,
+    /// The last packet, which the client has not got yet.
+    pub end: Packet,
+    /// The proxy's BEGIN was killed, so the command has committed by itself.
+    pub has_autocommitted: bool,
+}
+
+/// Runs a command in a transaction and relays its reply except for the last packet. With `reads_settings`, the settings are
+/// queried in the same round trip.
+pub(crate) async fn run_in_transaction(
+    link: &mut Link,
+    command: &Command,
+    reads_settings: bool,
+) -> Result<RunInTransaction, End> {
+    let begun = send_between(link, &BEGINS, reads_settings, command, &[]).await?;
+    relay_in_transaction(link, &begun).await
+}
+
+/// Like [`run_in_transaction`], for a large command whose first frame has not been read yet.
+pub(crate) async fn run_large_in_transaction(link: &mut Link, first: usize) -> Result<RunInTransaction, End> {
+    link.server.restore_multi_statements(LARGE).await?;
+    link.server.packets.write(&link.server.frames_of(&BEGINS)).await?;
+    pass_frames(&mut link.client, &mut link.server, first).await?;
+    let begun = link.server.results(BEGINS.len()).await?;
+    relay_in_transaction(link, &begun).await
+}
+
+async fn relay_in_transaction(link: &mut Link, begun: &[QueryResult]) -> Result<RunInTransaction, End> {
+    let begun = begun.iter().any(|result| matches!(result, QueryResult::Ok(..)));
+    let (relayed, end) = reply_but_end(&mut link.client, &mut link.server, Expect::Results, true).await?;
+    // A killed BEGIN may still have opened a transaction.
+    let last = end_packet(&end.payload, link.server.deprecates_eof());
+    let has_autocommitted = !begun && last.is_some_and(|last| last.status & IN_TRANS == 0);
+    if has_autocommitted {
+        log_unchecked_commit(&link.resource);
+    }
+    Ok(RunInTransaction { relayed, end, has_autocommitted })
+}
+
+/// Logs that a write autocommitted before its lock check.
+pub(crate) fn log_unchecked_commit(resource: &Resource) {
+    tracing::error!(
+        resource = resource.backend.name(),
+        "a local write autocommitted without a lock check: KILL QUERY interrupted every \
+             statement that prevents this"
+    );
+}
+
+/// A statement's OK packet as if it had autocommitted: its own session state changes plus the GTID of the
+/// COMMIT.
+pub(crate) fn combined(ok: &OkPacket, own: &[u8], commit: Option<&[u8]>) -> Vec<u8> {
+    let reply =
+        |payload: &[u8]| OkPacket::read(payload).map(|ok| changes::of(payload, &ok)).unwrap_or_default();
+    let mut all = changes::of(own, ok);
+    // Keep variables, schema and the state-changed flag. Drop what the proxy's BEGIN caused.
+    all.retain(|(kind, _)| *kind < COMMIT_NAME);
+    all.extend(commit.map(reply).unwrap_or_default().into_iter().filter(|(kind, _)| *kind == COMMIT_NAME));
+    changes::replaced(own, &OkPacket { status: outside(ok.status), ..ok.clone() }, &all)
+}
+
+/// The final packet of a result set, as it would be after an autocommit.
+pub(crate) fn ended_outside(end: &[u8], failed: bool, deprecate_eof: bool) -> Vec<u8> {
+    let mut reply = end.to_vec();
+    if failed {
+        return reply;
+    }
+    let final_status = |status: u16| outside(status) & !MORE_RESULTS;
+    if let Some(ok) = OkPacket::read(end).filter(|_| deprecate_eof) {
+        return combined(&OkPacket { status: final_status(ok.status), ..ok }, end, None);
+    }
+    if let Some(status) = reply.get_mut(3..5) {
+        let now = final_status(u16::from_le_bytes([status[0], status[1]]));
+        status.copy_from_slice(&now.to_le_bytes());
+    }
+    reply
+}

@@ -1,0 +1,123 @@
+//! The one-row result of a control statement.
+//!
+//! The server renders the first, so that it has the client's character set, flags and format. Later results of the same
+//! shape reuse those packets, and cost no round trip.
+
+use super::{
+    command::{Command, End},
+    connection::Link,
+    result_set::end_packet,
+    server::one_row,
+};
+use crate::settings::Settings;
+use atone_proxy_io::wire::mysql::{changes::STATE_CHANGED, packet};
+use atone_sql::mysql::sql::identifier;
+use std::sync::Arc;
+
+/// The most shapes that a session remembers.
+const SHAPES: usize = 8;
+const ERROR: u8 = 0xff;
+const NULL: u8 = 0xfb;
+
+/// Everything that the packets around the row depend on.
+#[derive(PartialEq)]
+struct Shape {
+    column: String,
+    /// The value's length. None for NULL.
+    length: Option<usize>,
+    /// The session's status flags before the query.
+    status: u16,
+}
+
+/// The server's reply, as payloads: column count, column definition, optional EOF, row, end.
+struct Rendered {
+    shape: Shape,
+    settings: Arc<Settings>,
+    packets: Vec<Vec<u8>>,
+}
+
+/// The replies that a session has seen.
+#[derive(Default)]
+pub(crate) struct ControlResults(Vec<Rendered>);
+
+/// Sends one value as a result set, in text or binary format.
+///
+/// `has_joined`: the reply says that a local transaction is open, even if the server has none yet. A driver that trusts the flag
+/// would otherwise skip its ROLLBACK after an error, and leave an aborted transaction in its pool.
+pub(crate) async fn send_control_result(
+    link: &mut Link,
+    control_results: &mut ControlResults,
+    value: Option<&str>,
+    column: &str,
+    binary: bool,
+    has_joined: bool,
+) -> Result<(), End> {
+    let query = || {
+        let value = value.map_or("NULL".to_owned(), |value| format!("'{value}'"));
+        one_row(&format!("SELECT {value} AS {}", identifier(column)))
+    };
+    // With state tracking or a failed statement before it, the reply may tell the client something new.
+    let is_plain = link.server.tracked.leaves_replies_unchanged()
+        && !link.state.is_tracked()
+        && link.state.unverified_error().is_none();
+    let settings = link.settings.current().cloned().filter(|known| is_plain && known.unreadable.is_none());
+    if settings.is_none() && !binary && !has_joined {
+        return link.relay(&Command::new(link.server.query_payload(&query()))).await.map(drop);
+    }
+    let shape =
+        Shape { column: column.to_owned(), length: value.map(str::len), status: link.state.lasting_status() };
+    let known = &mut control_results.0;
+    known.retain(|known| settings.as_ref().is_some_and(|now| Arc::ptr_eq(now, &known.settings)));
+    let mut packets = match known.iter().find(|known| known.shape == shape) {
+        Some(known) => {
+            let mut packets = known.packets.clone();
+            let row = packets.len() - 2;
+            packets[row] = packet::text_row(&[value.map(|value| value.as_bytes().to_vec())]);
+            packets
+        }
+        None => render(link, control_results, &query(), shape, settings).await?,
+    };
+    // The flags have the same place in an EOF packet and in the OK packet that replaces it.
+    if has_joined && let Some([0xfe, _, _, flags, ..]) = packets.last_mut().map(Vec::as_mut_slice) {
+        *flags |= atone_proxy_io::wire::mysql::capability::IN_TRANS as u8;
+    }
+    if binary
+        && let [.., row, end] = &mut packets[..]
+        && end.first() != Some(&ERROR)
+    {
+        // Header, NULL bitmap with two unused bits, value.
+        *row = if row.first() == Some(&NULL) { vec![0, 0b100] } else { [&[0, 0], &row[..]].concat() };
+    }
+    let frames = packets.iter().zip(1..).flat_map(|(payload, sequence)| packet::frames(payload, sequence).0);
+    Ok(link.client.write(&Vec::from_iter(frames)).await?)
+}
+
+/// Runs the query. With `settings`, its reply is remembered unless it says more than the value.
+async fn render(
+    link: &mut Link,
+    control_results: &mut ControlResults,
+    query: &str,
+    shape: Shape,
+    settings: Option<Arc<Settings>>,
+) -> Result<Vec<Vec<u8>>, End> {
+    link.server.packets.send(&link.server.query_payload(query), 0).await?;
+    let deprecate_eof = link.server.deprecates_eof();
+    let mut packets = Vec::new();
+    while packets.len() < if deprecate_eof { 4 } else { 5 } {
+        packets.push(link.server.packets.packet(1 << 20).await?.payload.to_vec());
+        if packets.last().is_some_and(|payload| payload.first() == Some(&ERROR)) {
+            return Ok(packets);
+        }
+    }
+    let Some(end) = packets.last().and_then(|end| end_packet(end, deprecate_eof)) else { return Ok(packets) };
+    link.state.server_replied(end.status);
+    let is_bare =
+        end.warnings == 0 && end.status & STATE_CHANGED == 0 && link.state.lasting_status() == shape.status;
+    if is_bare
+        && control_results.0.len() < SHAPES
+        && let Some(settings) = settings
+    {
+        control_results.0.push(Rendered { shape, settings, packets: packets.clone() });
+    }
+    Ok(packets)
+}

@@ -1,0 +1,235 @@
+//! Preserves a statement's diagnostics (warnings, ROW_COUNT() and FOUND_ROWS()) for the client's next
+//! statement. The proxy's own queries, COMMIT and ROLLBACK overwrite them on the server.
+
+use super::{
+    relay::buffer_reply,
+    result_set::{QueryResult, count_in, edit_statuses, rows_in, with_values},
+    server::ServerConnection,
+};
+use atone_proxy_io::wire::mysql::{
+    capability::{IN_TRANS, IN_TRANS_READONLY},
+    reply::Expect,
+};
+use std::io;
+
+/// The value of ROW_COUNT() after an error or a result set.
+pub(crate) const NO_ROWS: i64 = -1;
+
+/// The queries that return a statement's warnings and errors.
+const DIAGNOSTICS: [&str; 4] =
+    ["SHOW WARNINGS", "SHOW ERRORS", "SHOW COUNT(*) WARNINGS", "SHOW COUNT(*) ERRORS"];
+
+/// Returns FOUND_ROWS() without resetting the warning counts. MariaDB keeps them if the SELECT reads one.
+const COUNTED: &str = "SELECT FOUND_ROWS(), @@warning_count LIMIT 1";
+
+/// The saved diagnostics of one statement.
+#[derive(Default)]
+pub(crate) struct Diagnostics {
+    /// ROW_COUNT(). `None`: the server's value is right.
+    pub(super) rows: Option<i64>,
+    /// FOUND_ROWS(). `None`: the server's value is right.
+    pub(super) found: Option<i64>,
+    /// The raw replies to [`DIAGNOSTICS`]. `None` if there were no warnings.
+    pub(super) reply: Option<[Vec<u8>; 4]>,
+}
+
+impl Diagnostics {
+    /// Whether a warning may be about this column. The server puts the column's name in quotes when it converts a value with a loss.
+    pub(crate) fn may_name_column(&self, server: &ServerConnection, name: &str) -> bool {
+        let Some([warnings, _, count, _]) = &self.reply else { return false };
+        let is_complete =
+            rows_in(warnings, server.deprecates_eof()) >= count_in(count, server.deprecates_eof());
+        let text = String::from_utf8_lossy(warnings);
+        !is_complete
+            || !name.is_ascii()
+            || text.contains(&format!("'{name}'"))
+            || text.contains(&format!("`{name}`"))
+    }
+}
+
+/// The session's diagnostics area, where the proxy's own statements have overwritten the server's.
+#[derive(Default)]
+pub(crate) struct DiagnosticsArea {
+    /// What the client's last statement left. `None`: the server still has it.
+    saved: Option<Diagnostics>,
+    /// What remains if the proxy refuses the current command.
+    on_refusal: Option<Diagnostics>,
+}
+
+impl DiagnosticsArea {
+    /// Starts a command, and takes what the previous one left.
+    pub(super) fn begin_command(&mut self) -> Option<Diagnostics> {
+        self.on_refusal = None;
+        self.saved.take()
+    }
+
+    /// The client's statement has left these. `None`: the server still has them.
+    pub(crate) fn statement_left(&mut self, diagnostics: Option<Diagnostics>) {
+        self.saved = diagnostics;
+    }
+
+    /// The statement's reply is dropped, and its diagnostics with it.
+    pub(crate) fn statement_discarded(&mut self) {
+        self.saved = None;
+    }
+
+    /// Keeps the previous diagnostics in case the current command never reaches the server.
+    pub(super) fn keep_for_refusal(&mut self, previous: Diagnostics) {
+        self.on_refusal = Some(previous);
+    }
+
+    /// The saved ROW_COUNT() of the statement before the current command.
+    pub(super) fn previous_rows(&self) -> Option<i64> {
+        self.on_refusal.as_ref()?.rows
+    }
+
+    /// The proxy refused the current command, which leaves the previous diagnostics in place.
+    pub(super) fn command_refused(&mut self) {
+        self.saved = self.on_refusal.take();
+    }
+
+    /// A wait has overwritten these diagnostics of the client's statement. Those that the statement's stage has saved take precedence.
+    pub(super) fn overwritten_by_wait(&mut self, overwritten: Diagnostics) {
+        if self.saved.as_ref().is_none_or(|saved| saved.rows.is_none()) {
+            self.saved =
+                Some(Diagnostics { found: self.saved.take().and_then(|saved| saved.found), ..overwritten });
+        }
+    }
+
+    /// Saves the value of FOUND_ROWS() that the client must see next.
+    pub(super) fn save_found_rows(&mut self, found: i64) {
+        self.saved.get_or_insert_default().found = Some(found);
+    }
+}
+
+/// The raw replies to [`DIAGNOSTICS`].
+pub(crate) struct DiagnosticsReplies([Vec<u8>; 4]);
+
+impl DiagnosticsReplies {
+    /// The statement's diagnostics. The replies are kept only if it `warned`.
+    pub(crate) fn left(self, rows: i64, warned: bool) -> Diagnostics {
+        Diagnostics { rows: Some(rows), found: None, reply: warned.then_some(self.0) }
+    }
+}
+
+/// The diagnostics of a statement that the proxy commits. They must be fetched before any other query.
+pub(crate) enum PendingDiagnostics {
+    Known(Diagnostics),
+    /// Not fetched yet. Holds the value of ROW_COUNT().
+    Unfetched(i64),
+}
+
+impl PendingDiagnostics {
+    pub(crate) fn of(rows: i64, warned: bool) -> Self {
+        match warned {
+            true => Self::Unfetched(rows),
+            false => Self::Known(Diagnostics { rows: Some(rows), ..Diagnostics::default() }),
+        }
+    }
+
+    /// No diagnostics to preserve.
+    pub(crate) fn none() -> Self {
+        Self::Known(Diagnostics::default())
+    }
+
+    pub(crate) fn known(self) -> Option<Diagnostics> {
+        match self {
+            Self::Known(diagnostics) => Some(diagnostics),
+            Self::Unfetched(_) => None,
+        }
+    }
+
+    /// Pipelines `queries`, preceded by the diagnostics queries if these are still needed.
+    pub(crate) async fn query<Q: AsRef<str>>(
+        &mut self,
+        server: &mut ServerConnection,
+        queries: &[Q],
+    ) -> io::Result<Vec<QueryResult>> {
+        let Self::Unfetched(rows) = *self else { return server.query_pipelined(queries).await };
+        if let Some(overwritten) = server.take_overwritten_diagnostics() {
+            *self = Self::Known(Diagnostics { rows: Some(rows), ..overwritten });
+            return server.query_pipelined(queries).await;
+        }
+        let mut all = Diagnostics::queries(server);
+        all.extend(server.frames_of(queries));
+        server.write(&all).await?;
+        *self = Self::Known(Diagnostics::results(server).await?.left(rows, true));
+        server.results(queries.len()).await
+    }
+}
+
+impl Diagnostics {
+    /// Fetches the diagnostics that COMMIT would clear.
+    pub(crate) async fn keep(server: &mut ServerConnection, rows: i64, warned: bool) -> io::Result<Self> {
+        if !warned {
+            return Ok(Self { rows: Some(rows), ..Self::default() });
+        }
+        if let Some(overwritten) = server.take_overwritten_diagnostics() {
+            return Ok(Self { rows: Some(rows), ..overwritten });
+        }
+        let request = Self::queries(server);
+        server.packets.write(&request).await?;
+        Ok(Self::results(server).await?.left(rows, true))
+    }
+
+    /// The frames of the diagnostics queries, to pipeline after a statement.
+    pub(crate) fn queries(server: &ServerConnection) -> Vec<u8> {
+        let [warnings, errors, counts @ ..] = DIAGNOSTICS;
+        let found = server.found.saved().is_none().then_some(COUNTED);
+        let all: Vec<&str> = [warnings, errors].into_iter().chain(found).chain(counts).collect();
+        server.frames_of(&all)
+    }
+
+    /// Reads the replies to [`Self::queries`]. `server.found` must not have changed in between.
+    pub(crate) async fn results(server: &mut ServerConnection) -> io::Result<DiagnosticsReplies> {
+        let found = server.found.saved().is_none();
+        let mut results = [const { Vec::new() }; 4];
+        for (at, result) in results.iter_mut().enumerate() {
+            if found && at == 2 {
+                let counted = server.single_result().await?;
+                server.found.queried(&counted);
+            }
+            *result = buffer_reply(server, Expect::Results).await?;
+        }
+        // By now MySQL has reset the counts: it counts only its deprecation warning for FOUND_ROWS().
+        let deprecate_eof = server.deprecates_eof();
+        for at in 0..if found { 2 } else { 0 } {
+            let listed = rows_in(&results[at], deprecate_eof);
+            let count = count_in(&results[at + 2], deprecate_eof);
+            let more = listed.filter(|listed| count.is_some_and(|count| count < *listed));
+            let reply = more.and_then(|n| with_values(&results[at + 2], &[(0, n)], false, deprecate_eof));
+            if let Some(reply) = reply {
+                results[at + 2] = reply;
+            }
+        }
+        Ok(DiagnosticsReplies(results))
+    }
+
+    /// Clears the in-transaction flags in the saved replies, which the client gets after the COMMIT.
+    pub(super) fn outside(mut self, capabilities: u32) -> Self {
+        for reply in self.reply.iter_mut().flatten() {
+            edit_statuses(reply, capabilities, |status| status & !(IN_TRANS | IN_TRANS_READONLY));
+        }
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn diagnostics_survive_a_refused_command_but_not_an_executed_one() {
+        let mut area = DiagnosticsArea::default();
+        area.save_found_rows(3);
+        let previous = area.begin_command().unwrap();
+        area.keep_for_refusal(previous);
+        area.command_refused();
+        let previous = area.begin_command().unwrap();
+        assert_eq!(previous.found, Some(3));
+        area.keep_for_refusal(previous);
+        assert!(area.begin_command().is_none());
+        area.command_refused();
+        assert!(area.saved.is_none());
+    }
+}

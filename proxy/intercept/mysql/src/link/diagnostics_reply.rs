@@ -1,0 +1,173 @@
+//! Answers SHOW WARNINGS, ROW_COUNT() and the like from the saved diagnostics, where the server's own would be wrong.
+
+use super::{
+    command::{Command, End},
+    connection::Link,
+    diagnostics::{Diagnostics, NO_ROWS},
+    found_rows::FoundRows,
+    relay::buffer_reply,
+    result_set::{QueryResult, count_in, first_rows, with_values},
+};
+use crate::plan::Sql;
+use atone_proxy_io::wire::mysql::{command, reply::Expect};
+use atone_sql::{
+    mysql::sql::{SqlMode, tokens},
+    token::Token,
+};
+
+/// What a client's query wants from the saved diagnostics.
+enum DiagnosticsQuery {
+    /// An index into the saved replies, and a LIMIT.
+    Show(usize, Option<usize>),
+    /// Values for these columns, and whether one is a warning or error count. MariaDB keeps the diagnostics
+    /// after such a query.
+    Values(Vec<(usize, i64)>, bool),
+}
+
+/// A diagnostic value in a select list.
+enum Item {
+    Rows,
+    Found,
+    LastId,
+    Warnings,
+    Errors,
+}
+
+fn number(text: &[u8]) -> Option<usize> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// Parses one select item. `None`: it is something else, which may have any effect.
+fn select_item(text: &[u8], item: &[Token]) -> Option<Item> {
+    let (found, alias) = match item {
+        [function, open, close, alias @ ..] if open.is_punct(text, b'(') && close.is_punct(text, b')') => {
+            let known =
+                [("ROW_COUNT", Item::Rows), ("FOUND_ROWS", Item::Found), ("LAST_INSERT_ID", Item::LastId)];
+            (known.into_iter().find(|(name, _)| function.is_word(text, name))?.1, alias)
+        }
+        [variable, alias @ ..] => {
+            let name = variable.text(text).to_ascii_lowercase();
+            match name.as_slice() {
+                b"@@warning_count" | b"@@session.warning_count" => (Item::Warnings, alias),
+                b"@@error_count" | b"@@session.error_count" => (Item::Errors, alias),
+                _ => return None,
+            }
+        }
+        [] => return None,
+    };
+    let named = match alias {
+        [] | [_] => true,
+        [word, _] => word.is_word(text, "AS"),
+        _ => false,
+    };
+    named.then_some(found)
+}
+
+/// Whether a text selects nothing but diagnostic values.
+pub(super) fn asks_only_diagnostics(text: &[u8]) -> bool {
+    let any = Diagnostics { rows: Some(0), found: Some(0), reply: None };
+    any.parse_query(text, false).is_some()
+}
+
+/// Starts a command. Returns true if it has asked for the previous statement's diagnostics, and has its reply.
+pub(crate) async fn reply_from_diagnostics(
+    link: &mut Link,
+    command: &Command,
+    sql: &Sql,
+) -> Result<bool, End> {
+    let saved = link.diagnostics.begin_command();
+    link.server.found = FoundRows::new(saved.as_ref().and_then(|diagnostics| diagnostics.found));
+    let Some(diagnostics) = saved else { return Ok(false) };
+    if command.code() == command::PING {
+        return ping(link, diagnostics, command).await.map(|()| true);
+    }
+    let prepared = command.code() == command::STMT_EXECUTE;
+    let deprecate_eof = link.server.deprecates_eof();
+    let may_ask =
+        sql.plan.may_ask_diagnostics() && (command.is_query() || prepared && !command.opens_cursor());
+    let text = may_ask.then(|| sql.text());
+    match (text.and_then(|text| diagnostics.parse_query(text, deprecate_eof)), &diagnostics.reply) {
+        (Some(DiagnosticsQuery::Show(which, limit)), Some(reply)) if !prepared => {
+            let cut = limit.and_then(|limit| first_rows(&reply[which], limit, deprecate_eof));
+            link.client.write(cut.as_ref().unwrap_or(&reply[which])).await?;
+            // The client may ask again.
+            link.diagnostics.statement_left(Some(Diagnostics { rows: Some(NO_ROWS), ..diagnostics }));
+        }
+        (Some(DiagnosticsQuery::Values(values, counts)), _) => {
+            link.server.send(command).await?;
+            let result = buffer_reply(&mut link.server, Expect::Results).await?;
+            let reply = with_values(&result, &values, prepared, deprecate_eof).unwrap_or(result);
+            link.client.write(&reply).await?;
+            if counts && link.mysql.is_mariadb() {
+                let kept = Diagnostics { rows: Some(NO_ROWS), found: None, ..diagnostics };
+                link.diagnostics.statement_left(Some(kept));
+            }
+        }
+        (Some(DiagnosticsQuery::Show(..)) | None, _) => {
+            link.diagnostics.keep_for_refusal(diagnostics);
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// A ping preserves the warnings, and MySQL's reply counts them.
+async fn ping(link: &mut Link, diagnostics: Diagnostics, command: &Command) -> Result<(), End> {
+    let QueryResult::Ok(ok, payload) = link.server.run(command).await? else {
+        return Err(End::Done);
+    };
+    let deprecate_eof = link.server.deprecates_eof();
+    let reply = diagnostics.reply.as_ref().filter(|_| !link.mysql.is_mariadb());
+    let warnings = reply.and_then(|reply| count_in(&reply[2], deprecate_eof));
+    let mut payload = payload.to_vec();
+    if let Some(warnings) = warnings.and_then(|count| u16::try_from(count).ok()) {
+        payload[ok.status_at + 2..ok.status_at + 4].copy_from_slice(&warnings.to_le_bytes());
+    }
+    link.state.server_replied(ok.status);
+    link.diagnostics.statement_left(Some(diagnostics));
+    link.send_reply(&payload).await
+}
+
+impl Diagnostics {
+    /// Parses a client's query for the saved values that it wants.
+    fn parse_query(&self, text: &[u8], deprecate_eof: bool) -> Option<DiagnosticsQuery> {
+        let mut tokens = tokens(text, SqlMode::default()).ok()?;
+        while tokens.last().is_some_and(|token| token.is_punct(text, b';')) {
+            tokens.pop();
+        }
+        let [first, rest @ ..] = tokens.as_slice() else { return None };
+        if first.is_word(text, "SHOW") {
+            self.reply.as_ref()?;
+            let words: Vec<Vec<u8>> = rest.iter().map(|t| t.text(text).to_ascii_uppercase()).collect();
+            let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+            return match words.as_slice() {
+                [b"WARNINGS"] => Some(DiagnosticsQuery::Show(0, None)),
+                [b"ERRORS"] => Some(DiagnosticsQuery::Show(1, None)),
+                [b"WARNINGS", b"LIMIT", limit] => Some(DiagnosticsQuery::Show(0, Some(number(limit)?))),
+                [b"ERRORS", b"LIMIT", limit] => Some(DiagnosticsQuery::Show(1, Some(number(limit)?))),
+                [b"COUNT", b"(", b"*", b")", b"WARNINGS"] => Some(DiagnosticsQuery::Show(2, None)),
+                [b"COUNT", b"(", b"*", b")", b"ERRORS"] => Some(DiagnosticsQuery::Show(3, None)),
+                _ => None,
+            };
+        }
+        if !first.is_word(text, "SELECT") {
+            return None;
+        }
+        let items = rest.split(|token| token.is_punct(text, b','));
+        let items: Vec<Item> = items.map(|item| select_item(text, item)).collect::<Option<_>>()?;
+        let value = |(at, item): (usize, &Item)| {
+            let count = |which: usize| count_in(self.reply.as_ref()?.get(which)?, deprecate_eof);
+            let value = match item {
+                Item::Rows => self.rows,
+                Item::Found => self.found,
+                Item::Warnings => count(2),
+                Item::Errors => count(3),
+                Item::LastId => None,
+            };
+            Some((at, value?))
+        };
+        let values: Vec<(usize, i64)> = items.iter().enumerate().filter_map(value).collect();
+        let counts = items.iter().any(|item| matches!(item, Item::Warnings | Item::Errors));
+        (!values.is_empty()).then_some(DiagnosticsQuery::Values(values, counts))
+    }
+}

@@ -1,0 +1,88 @@
+//! Interrupts of a statement that waits for a row lock in a global transaction.
+//!
+//! The database cannot see a deadlock that runs through a global lock. The proxy's monitor can, and ends it with KILL QUERY.
+//! The victim's client must then get a deadlock error, and a late KILL QUERY must not hit its next statement.
+//!
+//! A statement that MariaDB fails because of another transaction's undo gets the same error, which applications retry.
+
+use crate::error::{self, CHANGED_SINCE_SNAPSHOT, INTERRUPTED};
+use atone_proxy_branch::{ClientError, ServerError, WriteLog, resource::Resource, xa::PreparedWait};
+use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_isolation::interrupt::InterruptGate;
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// The period in which the running statement may be interrupted.
+#[derive(Default)]
+pub(crate) struct Interrupts {
+    gate: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
+    /// Watches the running statement for a wait on a prepared branch.
+    prepared_wait: Option<Arc<PreparedWait>>,
+    /// The client's error, if the statement was interrupted as a deadlock victim.
+    deadlock: Option<ClientError>,
+    /// The session's database, and a moment before the snapshot of its transaction.
+    snapshot: Option<(Arc<Resource>, Moment)>,
+}
+
+impl Interrupts {
+    /// A statement begins that the monitor may interrupt through this gate.
+    pub(crate) fn gate_opened(
+        &mut self,
+        gate: (Arc<InterruptGate>, Arc<WriteLog>),
+        prepared_wait: Option<Arc<PreparedWait>>,
+    ) {
+        (self.gate, self.prepared_wait) = (Some(gate), prepared_wait);
+    }
+
+    /// The snapshot of the next statement is from after this moment.
+    pub(crate) fn snapshot_follows(&mut self, resource: &Arc<Resource>, mark: Moment) {
+        self.snapshot.get_or_insert_with(|| (resource.clone(), mark)).1 = mark;
+    }
+
+    /// Whether [`Self::translate_error`] may replace an error with this number.
+    pub(super) fn may_translate(&self, code: u16) -> bool {
+        code == INTERRUPTED && self.gate.is_some() || code == CHANGED_SINCE_SNAPSHOT
+    }
+
+    pub(crate) fn is_victim(&self) -> bool {
+        self.deadlock.is_some()
+    }
+
+    /// The caller rolls back if the statement was a deadlock victim. Returns the client's error in that case.
+    pub(crate) fn deadlock_handled(&mut self) -> Option<ClientError> {
+        self.deadlock.take()
+    }
+
+    /// Replaces the error of an interrupted deadlock victim with a deadlock error.
+    pub(super) async fn translate_error(&mut self, code: u16, payload: Bytes) -> ServerError {
+        if code == INTERRUPTED
+            && let Some((gate, write_log)) = &self.gate
+            && let Some(cycle) = gate.cycle().await
+        {
+            let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
+            write_log.failed(&failure);
+            let failure = self.deadlock.insert(failure.repeated());
+            return ServerError { code: error::code(failure), payload: error::payload(failure).into() };
+        }
+        let error = ServerError { code, payload };
+        if code == CHANGED_SINCE_SNAPSHOT
+            && let Some((resource, since)) = &self.snapshot
+            && let Some(table) = error.message().split('\'').nth(1)
+            && Box::pin(resource.undecided.may_have_undone_table(table, *since)).await
+        {
+            let failure = error::rolled_back(&format!("rows of {table} were undone after its snapshot"));
+            if let Some((_, write_log)) = &self.gate {
+                write_log.failed(&failure);
+            }
+            return ServerError { code: error::code(&failure), payload: error::payload(&failure).into() };
+        }
+        error
+    }
+
+    /// Ends the period. Returns whether an interrupt may have missed the statement.
+    pub(super) async fn close_gate(&mut self) -> bool {
+        let Some((gate, _)) = self.gate.take() else { return false };
+        let has_hit = self.deadlock.take().is_some();
+        gate.close().await && !has_hit
+    }
+}

@@ -1,0 +1,234 @@
+//! The isolation level of a session's local transaction, which decides what the queries in a write read and lock.
+//!
+//! The server shows only the session's default. A transaction keeps the level that it began with, and may have been
+//! given one of its own. The level then counts as unknown.
+
+use super::QueryResult;
+use super::server::ServerConnection;
+use crate::settings::{IsolationLevel, Settings};
+use atone_proxy_io::wire::{
+    mysql::scan::{Effect, effect, starts_with},
+    text::mentions,
+};
+use atone_sql::{
+    mysql::sql::{SqlMode, token_list},
+    token::Kind,
+};
+use std::{io, sync::Arc};
+
+/// Follows the statements that may set the level.
+#[derive(Default)]
+pub(crate) struct LevelTracker {
+    /// The session's default, valid as long as these settings are.
+    default: Option<(Arc<Settings>, NamedLevel)>,
+    /// The open or next transaction may have another level.
+    overridden: bool,
+    /// A SET may have given it a level below REPEATABLE READ.
+    lowered: bool,
+    /// The last such SET has given it the level SERIALIZABLE.
+    is_serializable: bool,
+    /// The level that it has, if one SET has spelled that out.
+    given: Option<NamedLevel>,
+    /// A statement has followed that SET, and may have used the level up.
+    is_given_level_used: bool,
+    /// The transaction with the other level was seen open, so its end restores the default.
+    begun: bool,
+}
+
+impl LevelTracker {
+    /// Records a statement that is about to run.
+    pub(crate) fn note(&mut self, sql: &[u8], in_transaction: bool) {
+        self.overridden &= in_transaction || !self.begun;
+        self.lowered &= self.overridden;
+        self.is_serializable &= self.overridden;
+        self.begun = in_transaction;
+
+        let begins_another =
+            if in_transaction { starts_with(sql, &["BEGIN", "START"]) } else { self.is_given_level_used };
+        self.given.take_if(|_| begins_another);
+        self.is_given_level_used = true;
+
+        let names_level =
+            mentions(sql, b"TX_ISOLATION") || mentions(sql, b"TRANSACTION") && mentions(sql, b"ISOLATION");
+        let sets = names_level && effect(sql) != Effect::None;
+        if starts_with(sql, &["CALL", "EXECUTE"]) || sets && (in_transaction || !sets_only_default(sql)) {
+            (self.overridden, self.begun) = (true, false);
+            let is_plain = second_word(sql).is_some_and(|word| word.eq_ignore_ascii_case(b"TRANSACTION"))
+                && effect(sql) == Effect::Settings;
+            self.given = (sets && is_plain && !in_transaction).then(|| named_level(sql));
+            self.is_given_level_used = false;
+            if sets {
+                let level = named_level(sql);
+                self.is_serializable = level == NamedLevel::Serializable;
+                self.lowered |=
+                    in_transaction || !matches!(level, NamedLevel::RepeatableRead | NamedLevel::Serializable);
+            }
+        }
+    }
+
+    /// Whether the open or next transaction may have a level of its own.
+    pub(crate) fn is_overridden(&self) -> bool {
+        self.overridden
+    }
+
+    /// The level of the open or next transaction, if it may have one of its own.
+    pub(crate) fn own_level(&self) -> Option<NamedLevel> {
+        self.overridden.then(|| self.given.unwrap_or(NamedLevel::Other))
+    }
+
+    /// Whether that level may be below REPEATABLE READ.
+    pub(crate) fn is_lowered(&self) -> bool {
+        self.lowered
+    }
+
+    /// The level of a transaction that has none of its own. The server is asked once after each change of the settings.
+    pub(crate) async fn session_default(
+        &mut self,
+        server: &mut ServerConnection,
+        settings: &Arc<Settings>,
+        mariadb: bool,
+    ) -> io::Result<NamedLevel> {
+        let known = |levels: &Self| {
+            levels.default.as_ref().filter(|(of, _)| Arc::ptr_eq(of, settings)).map(|(_, level)| *level)
+        };
+        if known(self).is_none() {
+            self.default_read(settings, &server.query_one(level_query(mariadb)).await?);
+        }
+        Ok(known(self).unwrap_or(NamedLevel::Other))
+    }
+
+    /// Keeps the result of a [`level_query`] under these settings.
+    pub(super) fn default_read(&mut self, settings: &Arc<Settings>, result: &QueryResult) {
+        self.default =
+            result.text(0).map(|level| (settings.clone(), NamedLevel::of_variable(level.as_bytes())));
+    }
+}
+
+/// Returns the session's default level.
+pub(super) fn level_query(mariadb: bool) -> &'static str {
+    match mariadb {
+        true => "SELECT CAST(@@tx_isolation AS BINARY) LIMIT 1",
+        false => "SELECT CAST(@@transaction_isolation AS BINARY) LIMIT 1",
+    }
+}
+
+/// One of the server's isolation levels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NamedLevel {
+    ReadUncommitted,
+    ReadCommitted,
+    RepeatableRead,
+    Serializable,
+    /// One that is not known.
+    Other,
+}
+
+impl NamedLevel {
+    /// How a write's queries read at this level.
+    pub(super) fn for_writes(self) -> IsolationLevel {
+        match self {
+            Self::ReadUncommitted | Self::ReadCommitted => IsolationLevel::ReadCommitted,
+            Self::RepeatableRead | Self::Serializable => IsolationLevel::RepeatableRead,
+            Self::Other => IsolationLevel::Unknown,
+        }
+    }
+
+    /// From a value of `transaction_isolation`, in upper case.
+    pub(crate) fn of_variable(value: &[u8]) -> Self {
+        match value {
+            b"READ-UNCOMMITTED" => Self::ReadUncommitted,
+            b"READ-COMMITTED" => Self::ReadCommitted,
+            b"REPEATABLE-READ" => Self::RepeatableRead,
+            b"SERIALIZABLE" => Self::Serializable,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Reads `ISOLATION LEVEL …` or `transaction_isolation = '…'`. With several, the level is not known.
+fn named_level(sql: &[u8]) -> NamedLevel {
+    let Ok(list) = token_list(sql, SqlMode::default()) else { return NamedLevel::Other };
+    let all = list.cursor();
+    let is_setting = |at: &usize| {
+        all.kind(*at) != Some(Kind::String) && all.spelling(*at).to_ascii_uppercase().ends_with(b"ISOLATION")
+    };
+    let [at] = Vec::from_iter(all.indexes().filter(is_setting))[..] else { return NamedLevel::Other };
+    let value = all.spelling(at + 2).to_ascii_uppercase();
+    match &value[..] {
+        b"READ" if all.is(at + 3, "UNCOMMITTED") => NamedLevel::ReadUncommitted,
+        b"READ" if all.is(at + 3, "COMMITTED") => NamedLevel::ReadCommitted,
+        b"REPEATABLE" => NamedLevel::RepeatableRead,
+        [b'\'', name @ .., b'\''] | name @ b"SERIALIZABLE" => NamedLevel::of_variable(name),
+        _ => NamedLevel::Other,
+    }
+}
+
+fn second_word(sql: &[u8]) -> Option<&[u8]> {
+    sql.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).nth(1)
+}
+
+/// Whether the statement is one SET SESSION. `@@transaction_isolation` would mean the next transaction only.
+fn sets_only_default(sql: &[u8]) -> bool {
+    second_word(sql).is_some_and(|word| word.eq_ignore_ascii_case(b"SESSION"))
+        && effect(sql) == Effect::Settings
+        && !sql.contains(&b'@')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_level_is_named_only_as_the_value_of_the_setting() {
+        for (sql, expected) in [
+            ("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE, READ ONLY", NamedLevel::Serializable),
+            ("SET @@transaction_isolation = 'repeatable-read'", NamedLevel::RepeatableRead),
+            (
+                "SET TRANSACTION ISOLATION LEVEL READ COMMITTED /* was SERIALIZABLE */",
+                NamedLevel::ReadCommitted,
+            ),
+            ("SET @@tx_isolation = @repeatable", NamedLevel::Other),
+        ] {
+            assert_eq!(named_level(sql.as_bytes()), expected, "{sql}");
+        }
+    }
+
+    #[test]
+    fn a_given_level_is_known_only_in_the_transaction_that_directly_follows() {
+        const SET: (&str, bool) = ("SET TRANSACTION ISOLATION LEVEL READ COMMITTED", false);
+        const BEGIN: (&str, bool) = ("BEGIN", false);
+        for (statements, expected) in [
+            (&[SET, BEGIN][..], NamedLevel::ReadCommitted),
+            (&[SET, ("SELECT v FROM t", false), BEGIN], NamedLevel::Other),
+            (&[SET, BEGIN, ("BEGIN", true)], NamedLevel::Other),
+            (&[SET, BEGIN, ("COMMIT", true), BEGIN], NamedLevel::RepeatableRead),
+            (&[("SET GLOBAL TRANSACTION ISOLATION LEVEL READ COMMITTED", false), BEGIN], NamedLevel::Other),
+            (&[("SET @atone_isolation = 'read_committed'", false), BEGIN], NamedLevel::RepeatableRead),
+        ] {
+            let mut tracker = LevelTracker::default();
+            for (sql, in_transaction) in statements.iter().chain(&[("SELECT v FROM t", true)]) {
+                tracker.note(sql.as_bytes(), *in_transaction);
+            }
+            assert_eq!(tracker.own_level().unwrap_or(NamedLevel::RepeatableRead), expected, "{statements:?}");
+        }
+    }
+
+    #[test]
+    fn the_default_is_trusted_only_for_transactions_that_began_with_it() {
+        let mut tracker = LevelTracker::default();
+        for (sql, in_transaction, overridden) in [
+            ("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED", false, false),
+            ("SELECT @@tx_isolation", false, false),
+            ("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", false, true),
+            ("BEGIN", false, true),
+            ("COMMIT", true, true),
+            ("BEGIN", false, false),
+            ("SET SESSION transaction_isolation = 'READ-COMMITTED'", true, true),
+            ("COMMIT; SET @@transaction_isolation = 'SERIALIZABLE'", true, true),
+            ("BEGIN", false, true),
+        ] {
+            tracker.note(sql.as_bytes(), in_transaction);
+            assert_eq!(tracker.overridden, overridden, "{sql}");
+        }
+    }
+}

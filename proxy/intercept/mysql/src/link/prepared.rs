@@ -1,0 +1,470 @@
+//! The session's prepared statements: their text, parameter types and long data.
+//!
+//! An execution names its statement only by an id, may omit the types that an earlier one sent, and may have had parameters
+//! sent ahead as long data. The proxy keeps all three, because it needs the values to capture a write.
+//!
+//! A prepared write is refused if the schema or `sql_mode` may have changed, because the server would run its old
+//! meaning.
+
+use super::{
+    command::Command,
+    handles::{ColumnSource, Handles, Resolved},
+    session_settings::Epochs,
+};
+use crate::plan::Sql;
+use atone_proxy_branch::tag::Comments;
+use atone_proxy_io::wire::mysql::{
+    command,
+    packet::HEADER,
+    params::{self, Param, ParamType},
+};
+use atone_sql::{carrier::Carried, control::Control};
+use bytes::Bytes;
+use std::collections::{BTreeMap, HashMap};
+
+/// The long data kept per session. A statement that exceeds it is refused in a global transaction.
+const LONG_DATA_LIMIT: usize = 64 << 20;
+
+/// The most statements that are remembered by name.
+const MAX_NAMES: usize = 1000;
+
+/// An id that no statement has.
+const NO_STATEMENT: u32 = u32::MAX - 1;
+
+/// The commands that name a statement.
+const NAMING: [u8; 6] = [
+    command::STMT_EXECUTE,
+    command::STMT_BULK_EXECUTE,
+    command::STMT_SEND_LONG_DATA,
+    command::STMT_RESET,
+    command::STMT_FETCH,
+    command::STMT_CLOSE,
+];
+
+#[derive(Default)]
+pub(crate) struct Statements {
+    /// By the server's id. A shared one has the tag and the types of the handle that has used it last.
+    known: HashMap<u32, Prepared>,
+    handles: Handles,
+    long_data: usize,
+    /// The last statement prepared, unless that failed.
+    last: Option<u32>,
+    /// A statement was prepared whose text was too large to keep.
+    has_oversized: bool,
+    /// Statements prepared with the SQL command PREPARE, by name: the context epoch at that time, and the text.
+    by_name: BTreeMap<String, (u64, Bytes)>,
+    /// The one that the running EXECUTE names, with the values of its variables in place of its parameters, if those were read.
+    pub with_values: Option<(u64, Bytes)>,
+}
+
+struct Prepared {
+    /// The statement's text, lexed once for all executions.
+    sql: Sql,
+    /// The same statement with columns of the proxy, if that has been prepared too.
+    extended: Option<Extended>,
+    params: u16,
+    control: Option<Control>,
+    carried: Carried,
+    types: Vec<ParamType>,
+    /// The server has not seen `types`, because the execution that sent them was refused.
+    types_unsent: bool,
+    /// The handle that has made all its executions, if one has. That handle may change its types as it could without the proxy.
+    typed_by: Option<u32>,
+    long: Vec<Option<Vec<u8>>>,
+    too_long: bool,
+    reading: Epochs,
+}
+
+/// A prepared locking read with added columns (`super::added_columns`).
+struct Extended {
+    columns: String,
+    id: u32,
+}
+
+impl Statements {
+    /// Records a prepared statement, with the settings epochs that decide its meaning.
+    pub(crate) fn prepared(
+        &mut self,
+        id: u32,
+        params: u16,
+        sql: Sql,
+        control: Option<Control>,
+        carried: Carried,
+        reading: Epochs,
+    ) {
+        let prepared = Prepared {
+            sql,
+            extended: None,
+            params,
+            control,
+            carried,
+            types: Vec::new(),
+            types_unsent: false,
+            typed_by: None,
+            long: vec![None; usize::from(params)],
+            too_long: false,
+            reading,
+        };
+        self.last = Some(id);
+        self.known.insert(id, prepared);
+    }
+
+    /// The id of the statement that a command names, with these columns added, if that has been prepared.
+    pub(super) fn extended(&self, payload: &[u8], columns: &str) -> Option<u32> {
+        self.get(payload)?
+            .extended
+            .as_ref()
+            .filter(|extended| extended.columns == columns)
+            .map(|extended| extended.id)
+    }
+
+    /// The server has prepared that statement.
+    pub(super) fn extended_prepared(&mut self, payload: &[u8], columns: &str, id: u32) {
+        if let Some(prepared) = self.get_mut(payload) {
+            prepared.extended = Some(Extended { columns: columns.to_owned(), id });
+        }
+    }
+
+    /// Forgets that statement, and returns its id for the caller to close.
+    pub(super) fn take_extended(&mut self, payload: &[u8]) -> Option<u32> {
+        Some(self.get_mut(payload)?.extended.take()?.id)
+    }
+
+    /// An execution with its parameter types, so that another statement can take it. `None` if they are not known.
+    pub(super) fn with_types(&self, payload: &[u8], attributes: bool) -> Option<Vec<u8>> {
+        let prepared = self.get(payload)?;
+        let count = usize::from(prepared.params);
+        if params::has_types(payload, count, attributes) {
+            return Some(payload.to_vec());
+        }
+        params::with_types(payload, count, attributes, &prepared.types)
+    }
+
+    pub(super) fn has_handles(&self) -> bool {
+        !self.handles.is_empty()
+    }
+
+    /// Whether this id is one of the proxy's.
+    pub(crate) fn is_handle(&self, id: u32) -> bool {
+        self.handles.get(id).is_some()
+    }
+
+    pub(crate) fn has_room_for_handle(&self) -> bool {
+        !self.handles.is_full()
+    }
+
+    /// The statement that a tagged text can share, and the epochs at which it was prepared. `now` is what its columns follow from.
+    pub(crate) fn find_shared(
+        &self,
+        text: &[u8],
+        comments: Comments,
+        now: &ColumnSource,
+    ) -> Option<(u32, Epochs)> {
+        let id = self.handles.find(text, comments, now)?;
+        Some((id, self.known.get(&id)?.reading))
+    }
+
+    /// Lets later texts share a statement that has just been prepared, with this reply.
+    pub(crate) fn share(
+        &mut self,
+        id: u32,
+        text: &[u8],
+        reply: Vec<u8>,
+        comments: Comments,
+        source: ColumnSource,
+    ) {
+        self.handles.share(id, Bytes::copy_from_slice(text), reply, comments, source);
+    }
+
+    /// Gives a shared statement a new handle. Returns the reply to the client's COM_STMT_PREPARE.
+    pub(crate) fn add_handle(&mut self, id: u32, comments: Comments) -> Option<Vec<u8>> {
+        let (handle, reply) = self.handles.add(id, comments)?;
+        let mut reply = reply.to_vec();
+        reply.get_mut(HEADER + 1..HEADER + 5)?.copy_from_slice(&handle.to_le_bytes());
+        self.last = Some(handle);
+        Some(reply)
+    }
+
+    /// The statement of the handle that an execution or long data names, and the types that it will run with. They are empty if
+    /// the start of the command, `head`, does not give them.
+    fn coming_types(&self, head: &[u8], attributes: bool) -> Option<(u32, Vec<ParamType>)> {
+        let handle = params::statement_id(head)?;
+        let own = self.handles.get(handle)?;
+        let prepared = self.known.get(&own.statement)?;
+        let is_user = self.handles.user(own.statement) == Some(handle);
+        let mut types = if is_user { prepared.types.clone() } else { own.types.to_vec() };
+        if head[0] != command::STMT_EXECUTE
+            || params::note_types(head, prepared.params.into(), attributes, &mut types).is_none()
+        {
+            types.clear();
+        }
+        types.truncate(prepared.params.into());
+        Some((own.statement, types))
+    }
+
+    /// The shared statement that must be prepared again before this command, because other handles have run it with other types.
+    pub(super) fn outdated_by(&self, head: &[u8], attributes: bool) -> Option<u32> {
+        let (id, types) = self.coming_types(head, attributes)?;
+        let is_inherited = self.known.get(&id)?.typed_by != params::statement_id(head);
+        (is_inherited && self.handles.has_seen_other_types(id, &types)).then_some(id)
+    }
+
+    /// Follows an execution or long data that names a handle.
+    pub(super) fn note_handle_types(&mut self, head: &[u8], attributes: bool) {
+        let Some((id, types)) = self.coming_types(head, attributes) else { return };
+        let is_fresh = !self.handles.has_seen_other_types(id, &[]);
+        self.handles.note_types(id, &types);
+        self.known.entry(id).and_modify(|prepared| {
+            prepared.typed_by =
+                params::statement_id(head).filter(|handle| is_fresh || prepared.typed_by == Some(*handle));
+        });
+    }
+
+    /// The server has prepared the text of a shared statement again.
+    pub(super) fn replace_shared(&mut self, old: u32, new: u32) {
+        if let Some(prepared) = self.known.remove(&old) {
+            self.known.insert(new, Prepared { types_unsent: true, ..prepared });
+        }
+        self.handles.replace(old, new);
+    }
+
+    /// Hands a shared statement to the handle that a command names. `None`: it names none.
+    pub(super) fn resolve(&mut self, head: &[u8], is_mariadb: bool) -> Option<Resolved> {
+        let named = params::statement_id(head).filter(|_| NAMING.contains(&head[0]))?;
+        let handle = if named == u32::MAX && is_mariadb { self.last? } else { named };
+        let id = self.handles.get(handle)?.statement;
+        let user = self.handles.user(id)?;
+        let unknown = Resolved { id: NO_STATEMENT, needs_reset: None };
+        match head[0] {
+            command::STMT_CLOSE => {
+                return Some(if self.handles.remove(handle) { Resolved { id, ..unknown } } else { unknown });
+            }
+            _ if user == handle => return Some(Resolved { id, ..unknown }),
+            // Another handle has closed its cursor.
+            command::STMT_FETCH => return Some(unknown),
+            _ => {}
+        }
+        let statement = [&head[..1], &id.to_le_bytes()].concat();
+        let needs_reset = self.sent_ahead(&statement).then_some(id);
+        if needs_reset.is_some() {
+            // It cannot be executed without its long data.
+            self.handles.remove(user);
+            self.forget_long_data(&statement);
+        }
+        let prepared = self.known.get_mut(&id)?;
+        if let Some(user) = self.handles.get_mut(user) {
+            user.types = std::mem::take(&mut prepared.types).into();
+        }
+        let own = self.handles.get_mut(handle)?;
+        (prepared.types, prepared.types_unsent) = (std::mem::take(&mut own.types).into(), true);
+        prepared.carried = own.comments.carried();
+        self.handles.set_user(id, handle);
+        Some(Resolved { id, needs_reset })
+    }
+
+    /// The client has prepared a statement whose text is too large to keep.
+    pub(crate) fn prepared_oversized(&mut self) {
+        self.has_oversized = true;
+    }
+
+    pub(crate) fn has_oversized(&self) -> bool {
+        self.has_oversized
+    }
+
+    /// The SQL command PREPARE has defined this name, with the context epoch and text if they are known.
+    pub(crate) fn name_defined(&mut self, name: String, statement: Option<(u64, Bytes)>) {
+        match statement.filter(|_| self.by_name.len() < MAX_NAMES) {
+            Some(statement) => self.by_name.insert(name, statement),
+            None => self.by_name.remove(&name),
+        };
+    }
+
+    /// A statement may have redefined any name.
+    pub(crate) fn forget_names(&mut self) {
+        self.by_name.clear();
+    }
+
+    pub(crate) fn named(&self, name: &str) -> Option<&(u64, Bytes)> {
+        self.by_name.get(name)
+    }
+
+    fn get(&self, payload: &[u8]) -> Option<&Prepared> {
+        self.known.get(&params::statement_id(payload)?)
+    }
+
+    fn get_mut(&mut self, payload: &[u8]) -> Option<&mut Prepared> {
+        self.known.get_mut(&params::statement_id(payload)?)
+    }
+
+    /// What the text of an executed statement carries.
+    pub(crate) fn carried(&self, payload: &[u8]) -> Carried {
+        self.get(payload).map(|prepared| prepared.carried.clone()).unwrap_or_default()
+    }
+
+    /// For each parameter of an execution, whether it was sent as long data.
+    pub(crate) fn long_parameters(&self, payload: &[u8]) -> Option<Vec<bool>> {
+        Some(self.get(payload)?.long.iter().map(Option::is_some).collect())
+    }
+
+    /// The proxy refused a COM_STMT_PREPARE, so there is no last statement.
+    pub(crate) fn refused(&mut self) {
+        self.last = Some(NO_STATEMENT);
+    }
+
+    /// Resolves the id -1, which on MariaDB means the last prepared statement.
+    pub(crate) fn numbered(&self, command: Command) -> Command {
+        match (params::statement_id(&command.payload), self.last) {
+            (Some(u32::MAX), Some(last)) if NAMING.contains(&command.code()) => {
+                let payload = [&command.payload[..1], &last.to_le_bytes(), &command.payload[5..]].concat();
+                Command::new(payload)
+            }
+            _ => command,
+        }
+    }
+
+    /// Follows the commands that affect prepared statements.
+    pub(crate) fn note(&mut self, payload: &[u8]) {
+        match payload.first() {
+            Some(&command::STMT_PREPARE) => self.last = None,
+            Some(&command::STMT_CLOSE) => {
+                self.last = self.last.filter(|last| Some(*last) != params::statement_id(payload));
+                if let Some(gone) = params::statement_id(payload).and_then(|id| self.known.remove(&id)) {
+                    self.long_data -= gone.long.iter().flatten().map(Vec::len).sum::<usize>();
+                }
+            }
+            Some(&command::STMT_RESET) => self.forget_long_data(payload),
+            Some(&command::STMT_SEND_LONG_DATA) => self.long_data(payload),
+            _ => {}
+        }
+    }
+
+    /// Records long data that was too large to keep.
+    pub(crate) fn too_long(&mut self, payload: &[u8]) {
+        let id = params::statement_id(payload);
+        let id = if id == Some(u32::MAX) { self.last } else { id };
+        if let Some(prepared) = id.and_then(|id| self.known.get_mut(&id)) {
+            prepared.too_long = true;
+            let at = payload.get(5..7).map(|at| usize::from(u16::from_le_bytes([at[0], at[1]])));
+            if let Some(slot) = at.and_then(|at| prepared.long.get_mut(at)) {
+                slot.get_or_insert_default();
+            }
+        }
+    }
+
+    fn long_data(&mut self, payload: &[u8]) {
+        let total = self.long_data;
+        let Some(prepared) = self.get_mut(payload) else {
+            return;
+        };
+        let (Some(at), Some(data)) = (payload.get(5..7), payload.get(7..)) else { return };
+        let Some(slot) = prepared.long.get_mut(usize::from(u16::from_le_bytes([at[0], at[1]]))) else {
+            return;
+        };
+        let kept = slot.get_or_insert_default();
+        if total + data.len() > LONG_DATA_LIMIT {
+            prepared.too_long = true;
+        } else {
+            kept.extend_from_slice(data);
+            self.long_data += data.len();
+        }
+    }
+
+    /// The server discards long data after an execution or a reset.
+    pub(crate) fn forget_long_data(&mut self, payload: &[u8]) {
+        let Some(prepared) = self.get_mut(payload) else {
+            return;
+        };
+        prepared.too_long = false;
+        self.long_data -= prepared.long.iter_mut().filter_map(Option::take).map(|d| d.len()).sum::<usize>();
+    }
+
+    /// Whether the next execution has long data. Such an execution cannot be repeated.
+    pub(crate) fn sent_ahead(&self, payload: &[u8]) -> bool {
+        self.get(payload).is_some_and(|p| p.too_long || p.long.iter().any(Option::is_some))
+    }
+
+    pub(crate) fn sql(&self, payload: &[u8]) -> Option<&Sql> {
+        self.get(payload).map(|prepared| &prepared.sql)
+    }
+
+    pub(crate) fn control(&self, payload: &[u8]) -> Option<Control> {
+        self.get(payload)?.control.clone()
+    }
+
+    /// The settings epochs at which it was prepared.
+    pub(crate) fn reading(&self, payload: &[u8]) -> Option<Epochs> {
+        self.get(payload).map(|p| p.reading)
+    }
+
+    /// Records the parameter types of a relayed execution. Later ones may omit them.
+    pub(crate) fn note_types(&mut self, payload: &[u8], attributes: bool) {
+        let Some(prepared) = self.get_mut(payload) else {
+            return;
+        };
+        if params::note_types(payload, usize::from(prepared.params), attributes, &mut prepared.types)
+            .is_none()
+        {
+            prepared.types.clear();
+        }
+    }
+
+    /// Records whether an execution reached the server. If not, the next one must carry its types.
+    pub(crate) fn executed(&mut self, payload: &[u8], sent: bool) {
+        if let Some(prepared) = self.get_mut(payload) {
+            prepared.types_unsent = !sent;
+        }
+    }
+
+    /// The execution with the types added, if the server has not seen them.
+    pub(crate) fn with_unseen_types(&self, payload: &[u8], attributes: bool) -> Option<Vec<u8>> {
+        let prepared = self.get(payload).filter(|prepared| prepared.types_unsent)?;
+        params::with_types(payload, usize::from(prepared.params), attributes, &prepared.types)
+    }
+
+    /// An execution was too large to inspect, so any types may have changed.
+    pub(super) fn forget_types(&mut self) {
+        self.known.values_mut().for_each(|p| p.types.clear());
+    }
+
+    /// The executions that a bulk execution stands for. `None`: it cannot be split.
+    pub(crate) fn bulk_rows(&mut self, payload: &[u8]) -> Option<Vec<Vec<u8>>> {
+        let ahead = self.sent_ahead(payload);
+        let prepared = self.get_mut(payload).filter(|_| !ahead)?;
+        params::bulk_rows(payload, usize::from(prepared.params), &mut prepared.types)
+    }
+
+    /// Decodes an execution's parameters, and remembers their types. `None`: they cannot be decoded.
+    pub(crate) fn params(&mut self, payload: &[u8], attributes: bool) -> Option<Vec<Param>> {
+        let prepared = self.get_mut(payload)?;
+        if prepared.too_long {
+            return None;
+        }
+        let count = usize::from(prepared.params);
+        params::execute(payload, count, attributes, &mut prepared.types, &prepared.long)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn command(code: u8, id: u32, rest: &[u8]) -> Vec<u8> {
+        [&[code][..], &id.to_le_bytes(), rest].concat()
+    }
+
+    #[test]
+    fn long_data_lasts_for_one_execution_and_close_frees_it() {
+        let mut statements = Statements::default();
+        let sql = crate::plan::Plans::new(Default::default()).read("SELECT ?".into(), None);
+        statements.prepared(7, 1, sql, None, Carried::default(), Epochs::default());
+        let execute = command(command::STMT_EXECUTE, 7, b"");
+        let data = command(command::STMT_SEND_LONG_DATA, 7, b"\0\0abc");
+        statements.note(&data);
+        assert!(statements.sent_ahead(&execute));
+        statements.forget_long_data(&execute);
+        assert!(!statements.sent_ahead(&execute));
+        statements.note(&data);
+        statements.note(&command(command::STMT_CLOSE, 7, b""));
+        assert_eq!((statements.long_data, statements.sql(&execute).is_some()), (0, false));
+    }
+}

@@ -1,0 +1,192 @@
+//! Keeps ROW_COUNT() and FOUND_ROWS() right anywhere in a statement, although the proxy's own queries overwrite them.
+//!
+//! Each call is rewritten to read a user variable, which is set just before the statement. A query for nothing but such
+//! values is left to `diagnostics_reply`, which also keeps the warnings.
+
+use super::{
+    command::{Command, End},
+    connection::Link,
+    diagnostics_reply::asks_only_diagnostics,
+};
+use crate::plan::Sql;
+use atone_proxy_io::wire::text::mentions;
+use atone_sql::{
+    mysql::sql::{SqlMode, tokens},
+    token::{Kind, Token},
+};
+
+/// Each function with its variable.
+const COUNTS: [(&str, &str); 2] =
+    [("ROW_COUNT", "@`proxy row count`"), ("FOUND_ROWS", "@`proxy found rows`")];
+/// The first words of statements that evaluate their expressions at once, unlike a definition.
+const EVALUATING: [&str; 9] =
+    ["SELECT", "WITH", "INSERT", "REPLACE", "UPDATE", "DELETE", "SET", "DO", "CALL"];
+const BEFORE_LIST: [&str; 10] = [
+    "SELECT",
+    "ALL",
+    "DISTINCT",
+    "HIGH_PRIORITY",
+    "STRAIGHT_JOIN",
+    "SQL_SMALL_RESULT",
+    "SQL_BIG_RESULT",
+    "SQL_BUFFER_RESULT",
+    "SQL_NO_CACHE",
+    "SQL_CALC_FOUND_ROWS",
+];
+const AFTER_LIST: [&str; 12] = [
+    "FROM",
+    "INTO",
+    "WHERE",
+    "GROUP",
+    "HAVING",
+    "ORDER",
+    "LIMIT",
+    "FOR",
+    "LOCK",
+    "UNION",
+    "EXCEPT",
+    "INTERSECT",
+];
+/// The longest name of a column.
+const MAX_ALIAS: usize = 255;
+
+/// The text with the calls of its first statement rewritten. `None` if there are none.
+pub(crate) fn with_pinned_counts(sql: &Sql) -> Option<Vec<u8>> {
+    if !sql.plan.may_read_counts() {
+        return None;
+    }
+    pin_counts(sql.text(), sql.plan.mode())
+}
+
+fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
+    let all = tokens(text, mode).ok().filter(|_| !asks_only_diagnostics(text))?;
+    let all = all.split(|token| token.is_punct(text, b';')).next()?;
+    let is_any = |token: &Token, words: &[&str]| words.iter().any(|word| token.is_word(text, word));
+    let first =
+        all.iter().find(|token| !token.is_punct(text, b'(')).filter(|first| is_any(first, &EVALUATING))?;
+    let mut edits = Vec::new();
+    for (at, call) in all.windows(3).enumerate() {
+        let is_call = call[1].is_punct(text, b'(') && call[2].is_punct(text, b')');
+        let is_qualified = at > 0 && all[at - 1].is_punct(text, b'.');
+        let Some((function, variable)) = COUNTS.iter().find(|(function, _)| call[0].is_word(text, function))
+        else {
+            continue;
+        };
+        // MariaDB takes a cast's width from its argument, and an unset variable has no limit.
+        let count = format!("CAST(CAST({variable} AS CHAR(19)) AS SIGNED)");
+        // In a result the call stays, for its type and its warning. It is never evaluated.
+        let new = match first.is_word(text, "SELECT") {
+            true => format!("IFNULL({count}, {function}())"),
+            false => count,
+        };
+        let is_pinned = mentions(text, variable.as_bytes());
+        edits.extend(
+            (is_call && !is_qualified && !is_pinned).then(|| (call[0].start..call[2].end, new.into_bytes())),
+        );
+    }
+    // A column without an alias is named after its text.
+    for item in select_list(text, all).into_iter().filter(|item| !has_alias(text, item)) {
+        let start = item.first()?.start;
+        let end = item.last()?.end;
+        if edits.iter().any(|(call, _)| (start..end).contains(&call.start) && !call.is_empty()) {
+            let name = text[start..end.min(start + MAX_ALIAS)]
+                .split(|byte| *byte == b'`')
+                .collect::<Vec<_>>()
+                .join(&b"``"[..]);
+            edits.push((end..end, [b" AS `", name.trim_ascii_end(), b"`"].concat()));
+        }
+    }
+    edits.sort_by_key(|(range, _)| range.start);
+    let mut pinned = (!edits.is_empty()).then(|| text.to_vec())?;
+    edits.into_iter().rev().for_each(|(range, new)| drop(pinned.splice(range, new)));
+    Some(pinned)
+}
+
+/// The items of the outermost SELECT, if the statement is one.
+fn select_list<'t>(text: &[u8], all: &'t [Token]) -> Vec<&'t [Token]> {
+    let is_any = |token: &Token, words: &[&str]| words.iter().any(|word| token.is_word(text, word));
+    let mut start = all.iter().take_while(|token| is_any(token, &BEFORE_LIST)).count();
+    let mut items = Vec::new();
+    let mut depth = 0;
+    for at in (start..=all.len()).filter(move |_| start > 0) {
+        match all.get(at) {
+            Some(token) if token.is_punct(text, b'(') => depth += 1,
+            Some(token) if token.is_punct(text, b')') => depth -= 1,
+            Some(token) if depth > 0 || !token.is_punct(text, b',') && !is_any(token, &AFTER_LIST) => {}
+            end => {
+                items.push(&all[std::mem::replace(&mut start, at + 1)..at]);
+                if !end.is_some_and(|token| token.is_punct(text, b',')) {
+                    break;
+                }
+            }
+        }
+    }
+    items
+}
+
+fn has_alias(text: &[u8], item: &[Token]) -> bool {
+    let [.., before, last] = item else { return false };
+    matches!(last.kind, Kind::Word | Kind::Quoted | Kind::String)
+        && !["END", "NULL", "TRUE", "FALSE"].iter().any(|word| last.is_word(text, word))
+        && (before.kind != Kind::Punct || before.is_punct(text, b')'))
+}
+
+/// Sets the variables that a statement reads. A query is rewritten here, and a prepared statement was before.
+pub(crate) async fn pin_row_counts(link: &mut Link, command: &mut Command, sql: &mut Sql) -> Result<(), End> {
+    if !command.runs_sql() || !sql.plan.may_read_counts() {
+        return Ok(());
+    }
+    if command.is_query() {
+        let Some(pinned) = with_pinned_counts(sql) else { return Ok(()) };
+        *command = command.with_text(sql.text(), &pinned);
+        *sql = link.read_sql(pinned.into());
+    }
+    let saved = [link.diagnostics.previous_rows(), link.server.found.saved()];
+    let read = COUNTS.iter().zip(saved).filter(|((_, variable), _)| sql.plan.says(variable.as_bytes()));
+    let assignments = Vec::from_iter(read.map(|((function, variable), saved)| {
+        format!("{variable} = {}", saved.map_or_else(|| format!("{function}()"), |count| count.to_string()))
+    }));
+    if !assignments.is_empty() {
+        link.server.query_one(&format!("SET {}", assignments.join(", "))).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pinned(text: &str) -> Option<String> {
+        let pinned = String::from_utf8(pin_counts(text.as_bytes(), SqlMode::default())?).unwrap();
+        Some(
+            pinned
+                .replace("CAST(CAST(@`proxy row count` AS CHAR(19)) AS SIGNED)", "R")
+                .replace("IFNULL(R, ROW_COUNT())", "R"),
+        )
+    }
+
+    #[test]
+    fn calls_read_a_variable_and_columns_keep_their_names() {
+        for (text, expected) in [
+            ("SELECT id FROM t WHERE ROW_COUNT() = 1", "SELECT id FROM t WHERE R = 1"),
+            (
+                "SELECT row_count()+`a`, f(1, ROW_COUNT()) n FROM t",
+                "SELECT R+`a` AS `row_count()+``a```, f(1, R) n FROM t",
+            ),
+            (
+                "SELECT DISTINCT 1, ROW_COUNT(); SELECT ROW_COUNT()",
+                "SELECT DISTINCT 1, R AS `ROW_COUNT()`; SELECT ROW_COUNT()",
+            ),
+            ("INSERT INTO log VALUES (ROW_COUNT())", "INSERT INTO log VALUES (R)"),
+        ] {
+            assert_eq!(pinned(text).as_deref(), Some(expected));
+        }
+        for text in [
+            "SELECT ROW_COUNT()",
+            "SELECT 'ROW_COUNT()', s.row_count()",
+            "CREATE VIEW v AS SELECT ROW_COUNT()",
+        ] {
+            assert_eq!(pinned(text), None, "{text}");
+        }
+    }
+}

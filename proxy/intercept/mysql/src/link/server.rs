@@ -1,0 +1,464 @@
+//! A session's connection to the server, and the proxy's own queries on it. They run between the client's
+//! statements, and the client never sees their results.
+
+use super::{
+    command::Command,
+    found_rows::FoundRows,
+    interrupt::Interrupts,
+    multi_option::MultiOption,
+    result_set::{QueryResult, end_packet, text_row},
+    server_wait::Waits,
+    tracking::StateTracker,
+    xa::OpenXa,
+};
+use crate::error::malformed;
+use atone_proxy_branch::{ServerError, resource::Resource};
+use atone_proxy_io::{
+    net::Packets,
+    wire::mysql::{
+        capability::{DEPRECATE_EOF, FOUND_ROWS, IN_TRANS, MORE_RESULTS, MULTI_STATEMENTS, QUERY_ATTRIBUTES},
+        command,
+        packet::{self, PayloadReader},
+        reply::OkPacket,
+        scan::may_be_multi_statement,
+    },
+};
+use atone_sql::mysql::sql::identifier;
+use bytes::Bytes;
+use std::{io, sync::Arc, time::Duration};
+
+/// A larger packet from the server closes the connection.
+const PACKET_LIMIT: usize = 1 << 30;
+/// The size limit for the rows of one result.
+const IMAGE_BYTES: usize = 256 << 20;
+/// A result of at most this size is never refused for the memory budget. The proxy's queries for settings and the like must not fail.
+const SMALL_RESULT: usize = 16 << 10;
+/// The memory of a value in a result, besides its bytes.
+const BYTES_PER_VALUE: usize = 32;
+/// This much fits into the socket buffers. The server does not read while it writes.
+const PIPELINE_LIMIT: usize = 16 << 10;
+
+/// COM_SET_OPTION payloads that enable and disable multi-statements.
+const ON: [u8; 3] = [command::SET_OPTION, 0, 0];
+const OFF: [u8; 3] = [command::SET_OPTION, 1, 0];
+
+/// After this much silence the proxy probes whether another result will come.
+const SILENCE: Duration = Duration::from_secs(1);
+/// The server's ERR payload for a killed statement (1317).
+const KILLED: &[u8] = b"\xff\x25\x05#70100Query execution was interrupted";
+
+/// How often a killed ROLLBACK is retried.
+const MAX_ROLLBACKS: usize = 50;
+/// Rolls back, whatever `completion_type` says.
+pub(crate) const ROLLBACK: &str = "ROLLBACK AND NO CHAIN NO RELEASE";
+
+/// The session's database connection.
+pub(crate) struct ServerConnection {
+    pub packets: Packets,
+    pub found: FoundRows,
+    pub tracked: StateTracker,
+    pub interrupts: Interrupts,
+    pub(super) waits: Waits,
+    /// The capabilities that client and server agreed on.
+    capabilities: u32,
+    id: u64,
+    identity: Option<Arc<str>>,
+    multi_option: MultiOption,
+    xa: Option<OpenXa>,
+    /// The most rows in one result.
+    row_limit: usize,
+    /// The size of the results that the proxy has read for the client's running command.
+    result_bytes: usize,
+    /// How many of the client's own COM_STMT_EXECUTE commands were sent.
+    executions: u64,
+    /// The sequence id of the last packet read.
+    sequence: u8,
+}
+
+impl ServerConnection {
+    /// Wraps an authenticated connection.
+    pub(crate) fn new(packets: Packets, capabilities: u32, id: u64, resource: &Arc<Resource>) -> Self {
+        Self {
+            packets,
+            found: FoundRows::new(None),
+            tracked: StateTracker::default(),
+            interrupts: Interrupts::default(),
+            waits: Waits::new(resource.clone()),
+            capabilities,
+            id,
+            identity: None,
+            multi_option: MultiOption::chosen(capabilities & MULTI_STATEMENTS != 0),
+            xa: None,
+            row_limit: resource.max_rows,
+            result_bytes: 0,
+            executions: 0,
+            sequence: 0,
+        }
+    }
+
+    /// The server's id of this connection.
+    pub(crate) fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// The server's identity. It is queried together with the first settings.
+    pub(crate) fn identity(&self) -> Option<&Arc<str>> {
+        self.identity.as_ref()
+    }
+
+    pub(super) fn identified(&mut self, identity: &str) {
+        self.identity = Some(identity.into());
+    }
+
+    /// The proxy's XA transaction, if the local transaction is one.
+    pub(crate) fn xa(&self) -> Option<&OpenXa> {
+        self.xa.as_ref()
+    }
+
+    /// The proxy is about to send XA START.
+    pub(crate) fn xa_started(&mut self, xa: OpenXa) {
+        self.xa = Some(xa);
+    }
+
+    /// The XA transaction was prepared or committed.
+    pub(crate) fn xa_ended(&mut self) {
+        self.xa = None;
+    }
+
+    /// Whether the client has enabled multi-statements.
+    pub(crate) fn multi_statements(&self) -> bool {
+        self.multi_option.is_on_for_client()
+    }
+
+    /// The server has accepted the client's COM_SET_OPTION.
+    pub(super) fn option_set(&mut self, payload: &[u8]) {
+        self.multi_option = MultiOption::chosen(payload.starts_with(&ON));
+    }
+
+    pub(super) fn session_reset(&mut self) {
+        self.xa = None;
+        self.multi_option.session_reset();
+    }
+
+    /// The client has the reply to its command, so the results that the proxy has read for it are gone.
+    pub(super) fn command_answered(&mut self) {
+        self.result_bytes = 0;
+        self.waits.statement = None;
+        self.packets.reply_sent();
+    }
+
+    pub(super) fn executions(&self) -> u64 {
+        self.executions
+    }
+
+    pub(crate) fn capabilities(&self) -> u32 {
+        self.capabilities
+    }
+
+    /// Whether an UPDATE reports its matched rows as affected, and not its changed ones.
+    pub(crate) fn counts_matched(&self) -> bool {
+        self.capabilities & FOUND_ROWS != 0
+    }
+
+    /// The number of rows that an UPDATE matched.
+    pub(crate) fn updated_rows(&self, ok: &OkPacket) -> u64 {
+        ok.matched().filter(|_| !self.counts_matched()).unwrap_or(ok.affected)
+    }
+
+    /// Whether commands carry query attributes.
+    pub(crate) fn has_attributes(&self) -> bool {
+        self.capabilities & QUERY_ATTRIBUTES != 0
+    }
+
+    /// Whether a result set ends with an OK packet.
+    pub(crate) fn deprecates_eof(&self) -> bool {
+        self.capabilities & DEPRECATE_EOF != 0
+    }
+
+    /// A COM_QUERY payload.
+    pub(crate) fn query_payload(&self, sql: &str) -> Vec<u8> {
+        let start: &[u8] = if self.has_attributes() { &[command::QUERY, 0, 1] } else { &[command::QUERY] };
+        [start, sql.as_bytes()].concat()
+    }
+
+    /// The frames for a series of queries.
+    pub(crate) fn frames_of<Q: AsRef<str>>(&self, queries: &[Q]) -> Vec<u8> {
+        Vec::from_iter(queries.iter().map(|query| packet::frames(&self.query_payload(query.as_ref()), 0).0))
+            .concat()
+    }
+
+    /// Runs queries with one result each, pipelined if they are small. It preserves FOUND_ROWS() for the client.
+    pub(crate) async fn query<Q: AsRef<str>>(&mut self, queries: &[Q]) -> io::Result<Vec<QueryResult>> {
+        self.query_with(queries, fit_in_pipeline(queries).then_some(&[])).await
+    }
+
+    /// Like [`Self::query`], but always pipelined. The results must be small.
+    pub(crate) async fn query_pipelined<Q: AsRef<str>>(
+        &mut self,
+        queries: &[Q],
+    ) -> io::Result<Vec<QueryResult>> {
+        self.query_with(queries, Some(&[])).await
+    }
+
+    /// With `behind`, the queries and then these frames are pipelined. The replies to the frames stay unread.
+    pub(super) async fn query_with<Q: AsRef<str>>(
+        &mut self,
+        queries: &[Q],
+        behind: Option<&[u8]>,
+    ) -> io::Result<Vec<QueryResult>> {
+        let mut all: Vec<&str> = queries.iter().map(AsRef::as_ref).collect();
+        let found = self.found.add_query(&mut all);
+        let mut results = Vec::new();
+        if let Some(behind) = behind {
+            self.write(&[&self.frames_of(&all)[..], behind].concat()).await?;
+            results = self.results(all.len()).await?;
+        } else {
+            for query in all {
+                self.packets.send(&self.query_payload(query), 0).await?;
+                results.push(self.single_result().await?);
+            }
+        }
+        if let Some(at) = found {
+            self.found.queried(&results.remove(at));
+        }
+        Ok(results)
+    }
+
+    /// Writes pipelined commands, buffering any replies that arrive meanwhile.
+    pub(crate) async fn write(&mut self, all: &[u8]) -> io::Result<()> {
+        match all.len() <= PIPELINE_LIMIT {
+            true => self.packets.write(all).await,
+            false => self.packets.write_while_reading(all).await,
+        }
+    }
+
+    /// Runs one query.
+    pub(crate) async fn query_one(&mut self, sql: &str) -> io::Result<QueryResult> {
+        Ok(self.query(&[sql]).await?.remove(0))
+    }
+
+    /// Sends a ping, which returns the status flags and preserves the diagnostics.
+    pub(crate) async fn ping(&mut self) -> io::Result<QueryResult> {
+        self.run(&Command::new(vec![command::PING])).await
+    }
+
+    /// Ends the period in which the statement may be interrupted.
+    pub(crate) async fn close_gate(&mut self) -> io::Result<()> {
+        if self.interrupts.close_gate().await {
+            // A ping absorbs the interrupt, so that it cannot hit the next statement.
+            self.packets.send(&[command::PING], 0).await?;
+            self.packets.packet(PACKET_LIMIT).await?;
+        }
+        Ok(())
+    }
+
+    /// Rolls the transaction back, and clears the characteristics that were set for it, such as READ ONLY.
+    ///
+    /// On MariaDB a killed ROLLBACK may have done neither, so it is retried. If the transaction is still open at the end, the
+    /// connection is closed, because the next BEGIN would commit it.
+    pub(crate) async fn roll_back(&mut self) -> io::Result<QueryResult> {
+        for _ in 0..MAX_ROLLBACKS {
+            if let Some(OpenXa { name, .. }) = &self.xa {
+                // XA END fails after a deadlock, which leaves the transaction ended already.
+                let statements = [format!("XA END {name}"), format!("XA ROLLBACK {name}")];
+                if self.query_pipelined(&statements).await?.iter().any(QueryResult::was_stopped) {
+                    continue;
+                }
+                self.xa = None;
+            }
+            let result = self.query_one(ROLLBACK).await?;
+            if !result.was_stopped() {
+                return Ok(result);
+            }
+        }
+        let result = self.ping().await?;
+        if self.xa.is_none() && matches!(&result, QueryResult::Ok(ok, _) if ok.status & IN_TRANS == 0) {
+            return Ok(result);
+        }
+        self.packets.close().await;
+        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "every ROLLBACK was killed"))
+    }
+
+    /// Runs a multi-statement, given as a COM_QUERY payload. Returns the results up to the first error. The replies to the
+    /// commands in `behind` stay unread.
+    pub(crate) async fn run_payload(
+        &mut self,
+        payload: &[u8],
+        behind: &[u8],
+    ) -> io::Result<Vec<QueryResult>> {
+        let on = if self.multi_option.needed() { packet::frames(&ON, 0).0 } else { Vec::new() };
+        self.write(&[&on[..], &packet::frames(payload, 0).0, behind].concat()).await?;
+        if !on.is_empty() {
+            self.packets.packet(PACKET_LIMIT).await?;
+        }
+        let mut results = Vec::new();
+        let mut probed = false;
+        loop {
+            let (result, more) = self.result().await?;
+            results.push(result);
+            if !more {
+                break;
+            }
+            // A KILL QUERY between two statements ends the query silently, and the next packet belongs to
+            // another command. If none follows, send one that has no side effects.
+            if behind.is_empty() && !probed && self.is_silent().await {
+                self.packets.write(&packet::frames(&[command::STATISTICS], 0).0).await?;
+                probed = true;
+            }
+            self.packets.fill_to(packet::HEADER).await?;
+            if self.packets.arrived()[packet::HEADER - 1] != self.sequence.wrapping_add(1) {
+                results.push(QueryResult::Error(self.error(Bytes::from_static(KILLED)).await));
+                break;
+            }
+        }
+        if probed {
+            self.next().await?;
+        }
+        Ok(results)
+    }
+
+    /// Whether the server sends nothing for [`SILENCE`].
+    async fn is_silent(&mut self) -> bool {
+        tokio::time::timeout(SILENCE, self.packets.fill_to(packet::HEADER)).await.is_err()
+    }
+
+    async fn next(&mut self) -> io::Result<Bytes> {
+        let packet = self.packets.packet(PACKET_LIMIT).await?;
+        self.sequence = packet.sequence;
+        Ok(packet.payload)
+    }
+
+    /// Restores the client's multi-statement option before a query for which it may matter.
+    pub(super) async fn restore_multi_statements(&mut self, payload: &[u8]) -> io::Result<()> {
+        let is_query = self.multi_option == MultiOption::Borrowed && payload.first() == Some(&command::QUERY);
+        if is_query && may_be_multi_statement(payload) {
+            self.give_back_multi_statements().await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Disables multi-statements if only the proxy enabled them.
+    pub(crate) async fn give_back_multi_statements(&mut self) -> io::Result<()> {
+        if self.multi_option.given_back() {
+            self.packets.send(&OFF, 0).await?;
+            self.packets.packet(PACKET_LIMIT).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends a command unchanged and reads its one result.
+    pub(crate) async fn run(&mut self, command: &Command) -> io::Result<QueryResult> {
+        self.send(command).await?;
+        self.single_result().await
+    }
+
+    /// Sends a command unchanged.
+    pub(crate) async fn send(&mut self, command: &Command) -> io::Result<()> {
+        self.restore_multi_statements(&command.payload).await?;
+        self.executions += u64::from(command.is_clients_execution());
+        self.packets.write(&command.frames).await
+    }
+
+    /// Pipelines a command between these frames.
+    pub(crate) async fn send_between(
+        &mut self,
+        before: &[u8],
+        command: &Command,
+        behind: &[u8],
+    ) -> io::Result<()> {
+        self.executions += u64::from(command.is_clients_execution());
+        self.write(&[before, &command.frames, behind].concat()).await
+    }
+
+    /// Reads a result that must be the last. A further one would be mistaken for the next query's.
+    pub(crate) async fn single_result(&mut self) -> io::Result<QueryResult> {
+        match self.result().await? {
+            (result, false) => Ok(result),
+            (_, true) => Err(malformed("unexpected second result for one query")),
+        }
+    }
+
+    /// Reads the results of `count` queries.
+    pub(crate) async fn results(&mut self, count: usize) -> io::Result<Vec<QueryResult>> {
+        let mut results = Vec::with_capacity(count);
+        for _ in 0..count {
+            results.push(self.single_result().await?);
+        }
+        Ok(results)
+    }
+
+    /// Reads one result, and whether another follows.
+    async fn result(&mut self) -> io::Result<(QueryResult, bool)> {
+        let first = self.next().await?;
+        match first.first() {
+            Some(0x00) => {
+                let ok = OkPacket::read(&first).ok_or_else(|| malformed("a short OK packet"))?;
+                let more = ok.status & MORE_RESULTS != 0;
+                self.tracked.observe_reply(&first, &ok, true);
+                Ok((QueryResult::Ok(ok, first), more))
+            }
+            Some(0xff) => Ok((QueryResult::Error(self.error(first).await), false)),
+            _ => {
+                let columns = PayloadReader(&first).lenenc().filter(|c| (1..=65535).contains(c));
+                self.rows(columns.ok_or_else(|| malformed("a result without columns"))? as usize).await
+            }
+        }
+    }
+
+    async fn error(&mut self, payload: Bytes) -> ServerError {
+        let code = payload.get(1..3).map_or(0, |c| u16::from_le_bytes([c[0], c[1]]));
+        self.interrupts.translate_error(code, payload).await
+    }
+
+    async fn rows(&mut self, columns: usize) -> io::Result<(QueryResult, bool)> {
+        let bad_row = || malformed("a malformed row");
+        let deprecate_eof = self.deprecates_eof();
+        for _ in 0..columns + usize::from(!deprecate_eof) {
+            self.next().await?;
+        }
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        let mut too_many = false;
+        loop {
+            let payload = self.next().await?;
+            match payload.first() {
+                Some(0xff) => return Ok((QueryResult::Error(self.error(payload).await), false)),
+                Some(0xfe) if payload.len() < if deprecate_eof { packet::MAX_PAYLOAD } else { 9 } => {
+                    let end = end_packet(&payload, deprecate_eof).ok_or_else(bad_row)?;
+                    if deprecate_eof {
+                        self.tracked.observe_reply(&payload, &end, true);
+                    }
+                    let more = end.status & MORE_RESULTS != 0;
+                    return Ok((if too_many { QueryResult::TooMany } else { QueryResult::Rows(rows) }, more));
+                }
+                _ => {}
+            }
+            bytes += payload.len();
+            too_many |= rows.len() >= self.row_limit || bytes > IMAGE_BYTES;
+            // The rows of the command's earlier results may still be in use.
+            self.result_bytes += if too_many { 0 } else { payload.len() + columns * BYTES_PER_VALUE };
+            too_many = too_many
+                || bytes > SMALL_RESULT && self.packets.buffered.raise_to(self.result_bytes).is_err();
+            if too_many {
+                rows = Vec::new();
+                continue;
+            }
+            rows.push(text_row(&payload, columns).ok_or_else(bad_row)?);
+        }
+    }
+}
+
+/// Makes a query return its row even if the session has set `sql_select_limit` to 0.
+pub(crate) fn one_row(query: &str) -> String {
+    format!("{query} LIMIT 1")
+}
+
+pub(crate) fn fit_in_pipeline<Q: AsRef<str>>(queries: &[Q]) -> bool {
+    queries.iter().map(|query| query.as_ref().len()).sum::<usize>() <= PIPELINE_LIMIT
+}
+
+/// The query that shows whether a temporary table shadows this one.
+pub(crate) fn show_create(schema: &str, table: &str) -> String {
+    format!("SHOW CREATE TABLE {}.{}", identifier(schema), identifier(table))
+}

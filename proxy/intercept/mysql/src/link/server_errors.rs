@@ -1,0 +1,62 @@
+//! Passes the server's error for a local write on to the client, as if the proxy had run no queries around it.
+
+use super::{
+    command::End,
+    connection::Link,
+    diagnostics::{Diagnostics, DiagnosticsReplies, NO_ROWS},
+    server::ServerConnection,
+};
+use crate::error::{TOO_LARGE, UNDOES_ITSELF};
+use atone_proxy_branch::ServerError;
+use atone_sql::mysql::sql::hex;
+use std::io;
+
+/// The maximum length of a SIGNAL message, in characters.
+const SIGNALLED: usize = 128;
+
+/// Reports a failed statement, and rolls back the transaction that the proxy opened for it. `reply` has its diagnostics, if
+/// they were already fetched.
+pub(crate) async fn report_failure(
+    link: &mut Link,
+    error: ServerError,
+    reply: Option<DiagnosticsReplies>,
+    autocommit: bool,
+) -> Result<(), End> {
+    if error.code == TOO_LARGE {
+        // The server has closed the connection.
+        link.send_reply(&error.payload).await?;
+        return Err(End::Done);
+    }
+    if autocommit {
+        // The trailing queries cleared the error, which MariaDB would keep for more than one statement.
+        let forgotten = reply.is_some() && link.mysql.is_mariadb();
+        let diagnostics = match reply {
+            Some(reply) => reply.left(NO_ROWS, true),
+            None => Diagnostics::keep(&mut link.server, NO_ROWS, true).await?,
+        };
+
+        link.roll_back().await?;
+        if forgotten {
+            raise_again(&mut link.server, &error).await?;
+        }
+        link.state.transaction_ended();
+        link.autocommit_left(diagnostics);
+    } else if !UNDOES_ITSELF.contains(&error.code) {
+        link.state.statement_failed(error.code);
+    }
+    link.send_reply(&error.payload).await
+}
+
+/// Raises `error` on the server again, so that SHOW WARNINGS returns it instead of later errors.
+pub(crate) async fn raise_again(server: &mut ServerConnection, error: &ServerError) -> io::Result<()> {
+    if error.message().chars().count() > SIGNALLED {
+        return Ok(());
+    }
+    let state = error.payload.get(4..9).and_then(|state| std::str::from_utf8(state).ok());
+    let state = state.unwrap_or("HY000");
+    let text = hex(error.message().as_bytes());
+    let code = error.code;
+    let signal = "SIGNAL SQLSTATE";
+    let sql = format!("{signal} '{state}' SET MYSQL_ERRNO = {code}, MESSAGE_TEXT = _utf8mb4 {text}");
+    server.query_one(&sql).await.map(drop)
+}

@@ -1,0 +1,73 @@
+//! Confirms predicted settings in the round trip of a local write, so that they cost no round trip of their own.
+//!
+//! The message starts with a query that fails on a mismatch, so the write never runs under settings that the proxy has
+//! not expected.
+
+use super::{
+    command::{Command, End},
+    connection::Link,
+    found_rows::FOUND_ROWS_QUERY,
+    result_set::QueryResult,
+    server::one_row,
+};
+use crate::settings::{SETTINGS_QUERY, Settings};
+use atone_sql::mysql::sql::hex;
+
+/// Computes [`Settings::fingerprint`] on the server.
+const FINGERPRINT_SQL: &str = concat!(
+    "CAST(CONCAT_WS('|', @@sql_mode, @@character_set_client, @@character_set_connection, \
+    IFNULL(@@character_set_results, ''), ",
+    crate::settings::hidden_code!(),
+    ", @@max_allowed_packet, @@sql_select_limit, CURRENT_USER(), IFNULL(DATABASE(), '')) AS BINARY)"
+);
+
+/// The settings query, with the server's identity if that is unknown. With `predicted`, it fails unless
+/// the prediction is right.
+pub(crate) fn settings_query(link: &Link, predicted: Option<&Settings>) -> String {
+    let mut query = SETTINGS_QUERY.to_owned();
+    if link.server.identity().is_none() {
+        query += &format!(", ({})", link.resource.backend.identity());
+    }
+    if let Some(predicted) = predicted {
+        query += &format!(", {} + ({FINGERPRINT_SQL} <> {})", i64::MAX, hex(&predicted.fingerprint()));
+    }
+    one_row(&query)
+}
+
+/// Stores the result of [`settings_query`]. An error is ignored.
+pub(crate) fn store_settings(link: &mut Link, result: &QueryResult) {
+    if let (None, Some(identity)) = (link.server.identity(), result.text(Settings::COLUMNS)) {
+        link.server.identified(&identity);
+    }
+    if let Ok(settings) = Settings::parse(result.first_row()) {
+        link.settings.confirm(settings, &link.frontend.settings_cache);
+    }
+}
+
+/// Pipelines the queries in `before` and then a command. With `reads_settings`, the settings query goes first.
+/// Returns the results of `before`. Those of the queries `behind` the command stay unread.
+pub(crate) async fn send_between(
+    link: &mut Link,
+    before: &[&str],
+    reads_settings: bool,
+    command: &Command,
+    behind: &[&str],
+) -> Result<Vec<QueryResult>, End> {
+    link.server.restore_multi_statements(&command.payload).await?;
+    let query = reads_settings.then(|| settings_query(link, None));
+    let mut all: Vec<&str> = query.as_deref().into_iter().chain(before.iter().copied()).collect();
+    let mut found = link.server.found.add_query(&mut all);
+    if found.is_none() && link.server.found.saved().is_none() && !behind.is_empty() {
+        found = Some(all.len());
+        all.push(FOUND_ROWS_QUERY);
+    }
+    link.server.send_between(&link.server.frames_of(&all), command, &link.server.frames_of(behind)).await?;
+    let mut results = link.server.results(all.len()).await?;
+    if let Some(at) = found {
+        link.server.found.queried(&results.remove(at));
+    }
+    if reads_settings {
+        store_settings(link, &results.remove(0));
+    }
+    Ok(results)
+}

@@ -1,0 +1,72 @@
+//! Statements that the proxy prepares on the client's connection, to check a text without running it or to get binary rows.
+//!
+//! Text that the proxy cannot parse is prepared but never run, so that a syntax error is the server's own.
+
+use super::Link;
+use super::{
+    command::{Command, End},
+    relay::buffer_reply,
+    server::ServerConnection,
+};
+use atone_proxy_io::wire::mysql::{
+    command,
+    packet::{self, HEADER},
+    reply::Expect,
+};
+
+/// The server's reply to a COM_STMT_PREPARE, and the statement's id if it has succeeded.
+pub(super) async fn prepare(
+    server: &mut ServerConnection,
+    text: &[u8],
+) -> Result<(Vec<u8>, Option<[u8; 4]>), End> {
+    server.packets.send(&[&[command::STMT_PREPARE], text].concat(), 0).await?;
+    let reply = buffer_reply(server, Expect::Prepared).await?;
+    let id = reply.get(HEADER..).and_then(|payload| payload.strip_prefix(&[0])?.first_chunk().copied());
+    Ok((reply, id))
+}
+
+/// The server's error for a text, found by preparing it without running it.
+pub(crate) async fn syntax_error(server: &mut ServerConnection, text: &[u8]) -> Result<Option<Vec<u8>>, End> {
+    let (reply, id) = prepare(server, text).await?;
+    let Some(id) = id else { return Ok(Some(reply)) };
+    server.packets.send(&[&[command::STMT_CLOSE], &id[..]].concat(), 0).await?;
+    Ok(None)
+}
+
+/// The error number, if a reply is an error.
+pub(crate) fn code_of(result: &[u8]) -> Option<u16> {
+    let error = result.get(HEADER..)?.strip_prefix(&[0xff])?;
+    error.first_chunk().map(|code| u16::from_le_bytes(*code))
+}
+
+/// Prepares a replacement for a prepared read, to get binary rows. Returns the command that executes and
+/// closes it. `None`: the server rejects it, as it will usually reject the original.
+pub(crate) async fn prepare_once(server: &mut ServerConnection, sql: &str) -> Result<Option<Command>, End> {
+    Ok(prepare(server, sql.as_bytes())
+        .await?
+        .1
+        .map(|id| execute_and_close([&[command::STMT_EXECUTE], &id[..], &[0, 1, 0, 0, 0]].concat(), id)))
+}
+
+/// Prepares `text` in place of the statement that a `command` executes. Returns the command that executes it with the same
+/// parameters, and then closes it. `None`: the server rejects the text.
+pub(crate) async fn prepare_in_place(
+    link: &mut Link,
+    command: &Command,
+    text: &[u8],
+) -> Result<Option<Command>, End> {
+    // The server knows the types of an earlier execution only for the statement that had it.
+    let Some(mut payload) = link.statements.with_types(&command.payload, link.server.has_attributes()) else {
+        return Ok(None);
+    };
+    Ok(prepare(&mut link.server, text).await?.1.map(|id| {
+        payload[1..5].copy_from_slice(&id);
+        execute_and_close(payload, id)
+    }))
+}
+
+fn execute_and_close(payload: Vec<u8>, id: [u8; 4]) -> Command {
+    let close = [&[command::STMT_CLOSE], &id[..]].concat();
+    let frames = [packet::frames(&payload, 0).0, packet::frames(&close, 0).0].concat();
+    Command { frames: frames.into(), payload: payload.into(), is_substitute: true }
+}

@@ -1,0 +1,253 @@
+//! The lock check of local writes: reads the keys that are still missing, and waits until none has a global lock.
+
+use super::{
+    planted::skips_check,
+    touched::{CheckFailure, Touched, find_touched},
+};
+use crate::{
+    isolation::Rerun,
+    link::{Check, Command, End, Link, PendingDiagnostics, QueryResult, ServerConnection},
+    transaction::{Trace, Transaction, WriteEntry, described},
+};
+use atone_protocol::{Refusal, TxStatus};
+use atone_proxy_branch::ClientError;
+use atone_proxy_coordinator_client::CallError;
+use atone_proxy_database::Reach;
+use atone_proxy_isolation::{
+    lock_check::{CheckError, LockRequest},
+    locks::{CHECK_LIMIT, Locks},
+    writer_wait::MissError,
+};
+use atone_sql::table::Captured;
+use atone_undo_log::images::mysql as mysql_images;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+/// Errors that prevent reading the keys: the account may write but not read or lock, or a comparison rejects a value.
+const UNREADABLE_KEYS: [u16; 7] = [1142, 1143, 1267, 1270, 1271, 1525, 3988];
+
+/// How long a check waits for the undo of a branch that it may not have touched. Its row locks may be in the way.
+const UNDO_WAIT: Duration = Duration::from_secs(2);
+const UNDO_POLL: Duration = Duration::from_millis(10);
+
+/// Waits until the written rows have no global lock. If the check fails, the local transaction must be
+/// rolled back.
+pub(crate) async fn check_writes(link: &mut Link, entries: &[WriteEntry]) -> Result<Check, End> {
+    let checked = check(link, entries, &mut PendingDiagnostics::none(), link.lock_wait()).await;
+    match checked {
+        Ok(()) => Ok(Check::Passed),
+        Err(failure) => failure.for_client().map(Check::Failed),
+    }
+}
+
+/// Checks the writes so far, before a statement that may commit. If the check fails, they have been
+/// rolled back.
+pub(crate) async fn check_so_far(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
+    let Check::Failed(failure) = check_writes(link, tx.writes.entries()).await? else {
+        tx.writes.clear();
+        return Ok(Check::Passed);
+    };
+    tx.abandon_writes(link).await?;
+    Ok(Check::Failed(failure.for_whole_transaction()))
+}
+
+/// The outcome of one statement's lock check.
+pub(crate) enum LockVerdict {
+    Passed,
+    /// The statement was rolled back, and must run again.
+    RunAgain,
+    /// The local transaction must be rolled back, and the client gets this error.
+    RollBack(ClientError),
+}
+
+/// Checks the statement that has just run.
+pub(crate) async fn check_statement(
+    link: &mut Link,
+    tx: &mut Transaction,
+    entries: &[WriteEntry],
+    left: &mut PendingDiagnostics,
+    rerun: &mut Rerun,
+) -> Result<LockVerdict, End> {
+    let wait = rerun.lock_wait(link);
+    Ok(match check(link, entries, left, wait).await {
+        Ok(()) => LockVerdict::Passed,
+        Err(CheckFailure::Lock(error)) if rerun.after_conflict(link, tx, &error, wait).await? => {
+            LockVerdict::RunAgain
+        }
+        Err(CheckFailure::Missed) if rerun.after_miss(link).await? => LockVerdict::RunAgain,
+        Err(failure) => LockVerdict::RollBack(failure.for_client()?),
+    })
+}
+
+async fn check(
+    link: &mut Link,
+    entries: &[WriteEntry],
+    left: &mut PendingDiagnostics,
+    wait: Duration,
+) -> Result<(), CheckFailure> {
+    let Touched { locks, unclear } = keys_to_check(link, entries, left).await?;
+    if skips_check() {
+        return Ok(());
+    }
+    let request = |locks| LockRequest { locks, ..LockRequest::default() };
+    link.lock_check(None).await_free(request(locks), wait).await.map_err(CheckFailure::Lock)?;
+    if entries.iter().any(|entry| matches!(entry, WriteEntry::Searched(..))) {
+        Box::pin(check_searches(link, entries, wait)).await?;
+    }
+    let mut undo_ends = None;
+    loop {
+        // The coordinator refuses a wait for an undo. If this one finishes, it has needed nothing that the session has locked.
+        match link.lock_check(None).await_free(request(unclear.clone()), wait).await {
+            Err(CheckError::Call(error))
+                if matches!(
+                    *error,
+                    CallError::Refused(Refusal::Conflict { holder_status: TxStatus::RollingBack, .. })
+                ) && Instant::now() < *undo_ends.get_or_insert(Instant::now() + wait.min(UNDO_WAIT)) =>
+            {
+                tokio::time::sleep(UNDO_POLL).await;
+            }
+            checked => return checked.map_err(CheckFailure::Lock),
+        }
+    }
+}
+
+/// Waits for the branches that may have hidden rows from routines and triggers, and fails if one is undone.
+async fn check_searches(link: &mut Link, entries: &[WriteEntry], wait: Duration) -> Result<(), CheckFailure> {
+    let resource = link.resource.clone();
+    for entry in entries {
+        let WriteEntry::Searched(check, literals) = entry else { continue };
+        let finding = check.find(&resource.undecided, literals).await;
+        match link.lock_check(None).await_writers(finding, wait).await {
+            Ok(()) => {}
+            Err(MissError::Undone) => return Err(CheckFailure::Missed),
+            Err(MissError::Lock(error)) => return Err(CheckFailure::Lock(error)),
+        }
+    }
+    Ok(())
+}
+
+async fn keys_to_check(
+    link: &mut Link,
+    entries: &[WriteEntry],
+    left: &mut PendingDiagnostics,
+) -> Result<Touched, CheckFailure> {
+    let (mut locks, mut unknown) = known_keys(&mut link.server, entries, left).await?;
+    if locks.len() > CHECK_LIMIT {
+        let tables = std::mem::take(&mut locks).tables().into_iter().map(str::to_owned).collect();
+        unknown.push((Reach::only(tables), Trace::ExclusiveLocks));
+    }
+    match unknown.is_empty() {
+        true => Ok(Touched { locks, ..Touched::default() }),
+        false => Box::pin(find_touched(link, locks, &unknown, left)).await,
+    }
+}
+
+/// The known keys, and the writes with unknown ones.
+type Keys = (Locks, Vec<(Reach, Trace)>);
+
+/// Collects the keys of the entries, reading the new keys of rows that the session has locked.
+async fn known_keys(
+    server: &mut ServerConnection,
+    entries: &[WriteEntry],
+    left: &mut PendingDiagnostics,
+) -> Result<Keys, CheckFailure> {
+    let mut wanted = LockRequest::default();
+    let mut unknown = Vec::new();
+    let mut queries = Vec::new();
+    let mut lookups = Vec::new();
+    for write_entry in entries {
+        let (entry, more, expected) = match write_entry {
+            WriteEntry::Unknown(reach, trace) => {
+                unknown.push((reach.clone(), *trace));
+                continue;
+            }
+            WriteEntry::Searched(..) => continue,
+            WriteEntry::Keys(locks) => {
+                wanted.locks.extend(locks);
+                continue;
+            }
+            WriteEntry::Rows { entry, rows, linked, again } => {
+                // A row that is read again shows its current references itself.
+                rows.iter().for_each(|row| wanted.row(&entry.name, row, *linked && !*again));
+                if !*again {
+                    continue;
+                }
+                let Some(table) = described(entry) else { continue };
+                let before: &[Captured] = if *linked { rows } else { &[] };
+                (
+                    entry,
+                    mysql_images::image_of_rows(table, &mysql_images::keys_of(table, rows)),
+                    (0, *linked, before),
+                )
+            }
+            WriteEntry::Inserted { entry, keys } => {
+                let Some(table) = described(entry) else { continue };
+                (entry, Some(mysql_images::image_of_inserts(table, keys)), (keys.len(), true, &[][..]))
+            }
+        };
+        match more {
+            Some(more) => {
+                lookups.push((entry, more.len(), expected));
+                queries.extend(more);
+            }
+            None => wanted.tables.whole(entry),
+        }
+    }
+    let mut results =
+        if queries.is_empty() { Vec::new() } else { left.query(server, &queries).await? }.into_iter();
+    for (entry, count, (expected, linked, before)) in lookups {
+        let mut before: BTreeMap<&[u8], &Captured> =
+            before.iter().map(|row| (row.key.bytes.as_slice(), row)).collect();
+        let mut found = 0;
+        for result in results.by_ref().take(count) {
+            let rows = match result {
+                QueryResult::Rows(rows) => rows,
+                QueryResult::Error(error) if !UNREADABLE_KEYS.contains(&error.code) => {
+                    return Err(CheckFailure::Query(error));
+                }
+                QueryResult::Error(_) | QueryResult::Ok(..) | QueryResult::TooMany => {
+                    wanted.tables.whole(entry);
+                    continue;
+                }
+            };
+            for row in rows.into_iter().filter_map(|row| mysql_images::decode(described(entry)?, row)) {
+                let was = before.remove(row.key.bytes.as_slice());
+                wanted.row(&entry.name, &row, false);
+                if linked {
+                    wanted.locks.changed(&entry.name, was, Some(&row));
+                }
+                found += 1;
+            }
+        }
+        before.values().for_each(|was| wanted.locks.references(&entry.name, was));
+        // A key was stored differently than given, or its row is gone.
+        if found < expected {
+            wanted.tables.whole(entry);
+        }
+    }
+    if !wanted.tables.is_empty() {
+        unknown.push((Reach::Tables(wanted.tables), Trace::Changes));
+    }
+    Ok((wanted.locks, unknown))
+}
+
+/// Runs XA END, after which no query can read keys. An error may have ended the transaction, so it causes a full rollback.
+pub(crate) async fn run_xa_end(link: &mut Link, tx: &mut Transaction, command: &Command) -> Result<(), End> {
+    match keys_to_check(link, tx.writes.entries(), &mut PendingDiagnostics::none()).await {
+        Ok(_) if tx.writes.is_clear() => {}
+        // The savepoints are gone, so a later ROLLBACK TO keeps everything.
+        Ok(Touched { locks, unclear }) => {
+            let written = std::mem::take(&mut tx.writes);
+            let searches = written.entries().iter().filter(|entry| matches!(entry, WriteEntry::Searched(..)));
+            tx.writes.add(searches.cloned().chain([locks, unclear].map(WriteEntry::Keys)).collect());
+        }
+        Err(failure) => {
+            let failure = failure.for_client()?;
+            tx.abandon_writes(link).await?;
+            return link.fail(&failure).await;
+        }
+    }
+    tx.relay(link, command).await.map(drop)
+}

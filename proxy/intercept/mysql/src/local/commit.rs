@@ -1,0 +1,169 @@
+//! The commit of local writes, after their lock check: by the client's statement, or by the proxy for one that autocommits.
+
+use super::{
+    check::{LockVerdict, check_statement, check_writes},
+    ddl::queue_table_lock,
+};
+use crate::{
+    capture::Attempt,
+    error::{self, TOO_LARGE},
+    isolation::Rerun,
+    link::{
+        COMMIT, Check, End, Link, NO_ROWS, PendingDiagnostics, QueryResult, combined, ended_outside,
+        store_settings,
+    },
+    plan::Commits,
+    settings::SETTINGS_QUERY,
+    statement::Statement,
+    transaction::{Transaction, WriteEntry, check_sources},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_io::{net::Packet, wire::mysql::reply::OkPacket};
+use bytes::Bytes;
+
+/// What follows the check of one statement.
+pub(crate) enum Checked {
+    /// The statement is committed, with this OK payload for the client.
+    Passed(Vec<u8>),
+    /// The statement was rolled back, and runs again.
+    Repeat,
+    /// The transaction was rolled back, and the client gets this ERR payload.
+    Failed(Vec<u8>),
+}
+
+/// Runs a statement that commits or may commit, unless the writes so far fail their check.
+pub(crate) async fn run_committing(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    how: Commits,
+) -> Result<(), End> {
+    let command = &statement.command;
+    if how == Commits::AndLock {
+        Box::pin(queue_table_lock(link, tx, statement.plan())).await?;
+    }
+    let mut succeeded = false;
+    match (check_writes(link, tx.writes.entries()).await?, &how) {
+        (Check::Passed, _) => {
+            succeeded = tx.relay(link, command).await?;
+            // After these, an open transaction is a new one.
+            let chains = succeeded && matches!(how, Commits::AndChain | Commits::AndUnlock);
+            if chains || matches!(how, Commits::Xa(_)) || !link.state.in_transaction() {
+                tx.writes.clear();
+            }
+        }
+        (Check::Failed(failure), Commits::Xa(name)) => {
+            tx.writes.clear();
+            if let QueryResult::Ok(ok, _) = link.server.query_one(&format!("XA ROLLBACK {name}")).await? {
+                link.state.server_replied(ok.status);
+            }
+            link.fail(&failure.for_whole_transaction()).await?;
+        }
+        (Check::Failed(failure), _) => fail_all(link, tx, failure).await?,
+    }
+    match how {
+        Commits::AndLock => link.state.lock_tables_ran(succeeded),
+        Commits::AndUnlock if succeeded => link.state.tables_unlocked(),
+        Commits::AndUnlock | Commits::Perhaps | Commits::AndChain | Commits::Xa(_) => {}
+    }
+    Ok(())
+}
+
+/// Fails the statement and rolls back the local transaction.
+pub(crate) async fn fail_all(link: &mut Link, tx: &mut Transaction, failure: ClientError) -> Result<(), End> {
+    tx.abandon_writes(link).await?;
+    link.fail(&failure.for_whole_transaction()).await
+}
+
+/// Checks and commits an autocommit statement. Returns the client's OK payload, and saves its diagnostics.
+pub(crate) async fn check_and_commit(
+    link: &mut Link,
+    tx: &mut Transaction,
+    entries: &[WriteEntry],
+    reply: Option<(&OkPacket, &Bytes)>,
+    mut left: PendingDiagnostics,
+    rerun: &mut Rerun,
+) -> Result<Checked, End> {
+    if let Check::Failed(failure) = check_sources(link, tx).await? {
+        return link.roll_back().await.map(|()| Checked::Failed(error::payload(&failure)));
+    }
+    match check_statement(link, tx, entries, &mut left, rerun).await? {
+        LockVerdict::Passed => link.transaction_start.autocommitted(),
+        LockVerdict::RunAgain => return Ok(Checked::Repeat),
+        LockVerdict::RollBack(failure) => {
+            return link.roll_back().await.map(|()| Checked::Failed(error::payload(&failure)));
+        }
+    }
+    // The statement may have changed the settings that the next one is parsed with.
+    let unsettled = link.server.identity().is_some() && link.settings.may_have_changed();
+    let queries = [COMMIT, SETTINGS_QUERY];
+    let mut results = left.query(&mut link.server, &queries[..1 + usize::from(unsettled)]).await?;
+    if let Some(result) = results.pop_if(|_| unsettled) {
+        // The settings query may have been killed.
+        link.settings.take_effect();
+        store_settings(link, &result);
+    }
+    Ok(match results.pop() {
+        Some(QueryResult::Ok(commit, payload)) => {
+            link.state.server_replied(commit.status);
+            link.state.transaction_ended();
+            link.diagnostics.statement_discarded();
+            left.known().into_iter().for_each(|diagnostics| link.autocommit_left(diagnostics));
+            Checked::Passed(reply.map_or_else(Vec::new, |(ok, own)| combined(ok, own, Some(&payload))))
+        }
+        Some(QueryResult::Error(error)) => {
+            link.roll_back().await?;
+            Checked::Failed(error.payload.to_vec())
+        }
+        Some(QueryResult::Rows(_) | QueryResult::TooMany) | None => return Err(End::Done),
+    })
+}
+
+/// Checks and commits a statement whose reply was relayed except for the last packet.
+pub(crate) async fn finish_relayed(
+    link: &mut Link,
+    tx: &mut Transaction,
+    entries: &[WriteEntry],
+    held: Vec<u8>,
+    end: &Packet,
+    failed: bool,
+) -> Result<(), End> {
+    finish_or_repeat(link, tx, entries, held, end, failed, &mut Rerun::default()).await.map(drop)
+}
+
+pub(crate) async fn finish_or_repeat(
+    link: &mut Link,
+    tx: &mut Transaction,
+    entries: &[WriteEntry],
+    held: Vec<u8>,
+    &Packet { sequence, payload: ref end }: &Packet,
+    failed: bool,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    if failed && end.get(1..3) == Some(&TOO_LARGE.to_le_bytes()) {
+        link.client.send(end, sequence).await?;
+        return Err(End::Done);
+    }
+    let deprecate_eof = link.server.deprecates_eof();
+    let ok = OkPacket::read(end).filter(|_| end.first() == Some(&0));
+    let last = OkPacket::read(end).filter(|_| deprecate_eof && end.first() == Some(&0xfe)).or(ok.clone());
+    let (rows, warned) = match (&ok, failed) {
+        (_, true) => (NO_ROWS, true),
+        (Some(ok), _) => (ok.affected.cast_signed(), ok.warnings > 0),
+        (None, _) => (NO_ROWS, last.as_ref().is_none_or(|ok| ok.warnings > 0)),
+    };
+    let left = PendingDiagnostics::of(rows, warned);
+    let reply =
+        match check_and_commit(link, tx, entries, ok.as_ref().map(|ok| (ok, end)), left, rerun).await? {
+            Checked::Passed(reply) if ok.is_some() => reply,
+            Checked::Passed(_) => ended_outside(end, failed, deprecate_eof),
+            Checked::Repeat => return Ok(Attempt::Repeat),
+            // The error either replaces the buffered reply or ends the rows already sent.
+            Checked::Failed(failed) if !held.is_empty() => {
+                return link.send_reply(&failed).await.map(|()| Attempt::Answered);
+            }
+            Checked::Failed(failed) => failed,
+        };
+    link.client.write(&held).await?;
+    link.send_last_packet(&reply, sequence).await.map(|()| Attempt::Answered)
+}

@@ -1,0 +1,230 @@
+//! DDL on tables. It commits implicitly, so it cannot be checked afterwards.
+//!
+//! It waits in the lock queue (`atone_proxy_isolation::ddl_queue`). Unless it is additive, an undo might not find its rows after it, so
+//! it runs behind a fence.
+//!
+//! Additive DDL waits in the proxy, not in the database. There it would block the service account's reads, which open
+//! branches need to commit.
+//!
+//! `LOCK TABLES` cannot replace the fence. It would stop readers, and the undos that the DDL waits for.
+
+use super::check::check_so_far;
+use crate::{
+    error::ACCESS_DENIED,
+    link::{Check, Command, End, Link, QueryResult, ServerConnection},
+    plan::Plan,
+    transaction::Transaction,
+};
+use atone_proxy_branch::{ClientError, ErrorKind, resource::Resource};
+use atone_proxy_database::{Reach, Tables};
+use atone_proxy_isolation::{
+    closure::{Closure, OPTIONAL_WAIT, Users},
+    ddl_queue::QueuedDdl,
+    fence::Victim,
+    lock_check::LockRequest,
+    server_wait::{Stopped, WaitKind},
+};
+use atone_sql::table::ColumnKind;
+use atone_sql::{
+    alter::Extension,
+    mysql::{
+        analyze::{TableName, Taken, widens_column, write_locked},
+        sql::{identifier, quoted},
+    },
+};
+use atone_undo_log::images::mysql::MySqlColumn;
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+/// Tables that exist, and their neighbours by foreign keys, as lock keys name them.
+#[derive(Default)]
+struct Affected {
+    /// The schema and name of each table, as the statement gives them.
+    names: Vec<(String, String)>,
+    tables: BTreeSet<String>,
+    children: BTreeSet<String>,
+    parents: BTreeSet<String>,
+}
+
+impl Affected {
+    async fn of(link: &mut Link, names: Vec<TableName>) -> Result<Self, End> {
+        let mut affected = Self::default();
+        for TableName { schema, name } in names {
+            let Some(schema) = schema.or(link.settings().await?.schema.clone()) else { continue };
+            match link.mysql.table(&schema, &name).await {
+                Ok(Some(entry)) => {
+                    affected.names.push((schema, name));
+                    affected.tables.insert(entry.name.clone());
+                    affected.children.extend(entry.children());
+                    affected.parents.extend(entry.parents.iter().cloned());
+                }
+                Ok(None) => {}
+                // The catalog is unreachable. The name as written is usually the canonical one.
+                Err(_) => drop(affected.tables.insert(format!("{schema}.{name}"))),
+            }
+        }
+        Ok(affected)
+    }
+
+    /// An ALTER TABLE that copies its table locks the parents at its end. It would deadlock with a transaction that has written one
+    /// and waits for the table. So the parents are closed for as long as that one would wait.
+    async fn close_parents(&self, resource: &Resource, session: u64, wait: Duration) -> Option<Closure> {
+        let parents = Vec::from_iter(self.parents.difference(&self.tables).map(String::as_str));
+        if parents.is_empty() {
+            return None;
+        }
+        let closure = Closure::new(&resource.coordinator, resource.backend.name(), session, parents.clone());
+        closure.reopen_in(wait);
+        if let Err(error) = closure.drain(parents, Users::Open, wait.min(OPTIONAL_WAIT)).await {
+            tracing::debug!(%error, "DDL runs while local transactions are open on its parents");
+        }
+        Some(closure)
+    }
+
+    fn queue(self, resource: &Resource, session: u64) -> QueuedDdl {
+        QueuedDdl::new(resource.fence_site(Reach::only(self.tables), session), self.children)
+    }
+}
+
+/// Runs a DDL statement that affects `taken`.
+pub(crate) async fn run_ddl(
+    link: &mut Link,
+    tx: &mut Transaction,
+    command: &Command,
+    taken: Taken,
+) -> Result<(), End> {
+    // DDL commits the open transaction.
+    if let Check::Failed(failure) = check_so_far(link, tx).await? {
+        return link.fail(&failure).await;
+    }
+    let (is_additive, names) = match taken {
+        Taken::Extended(table, extension) => (is_additive(link, &table, &extension).await?, vec![table]),
+        Taken::Tables(names) => (false, names),
+        Taken::Schema(schema) => (false, tables_of(&mut link.server, &schema).await?),
+    };
+    let affected = Affected::of(link, names).await?;
+    let wait = link.lock_wait();
+    if let Some(denial) = access_denial(link, &affected).await? {
+        return link.fail(&denial).await;
+    }
+    // Under LOCK TABLES no other transaction can write them.
+    if affected.tables.is_empty() || link.state.tables_locked() {
+        let tables = if is_additive { BTreeSet::new() } else { affected.tables };
+        return match link.await_free(None, LockRequest::tables(Tables::only(tables))).await {
+            Ok(()) => tx.relay(link, command).await.map(drop),
+            Err(failure) => link.fail(&failure).await,
+        };
+    }
+
+    // Wait for its turn.
+    let resource = link.resource.clone();
+    let session = link.server.id();
+    let interrupt = link.interrupter();
+    let turn = async {
+        let parents = if is_additive { None } else { affected.close_parents(&resource, session, wait).await };
+        let has_children = !affected.children.is_empty();
+        let begun = Instant::now();
+        let mut queued = affected.queue(&resource, session);
+        if is_additive {
+            queued.await_open_transactions(wait).await;
+            return Ok((queued, parents));
+        }
+        // MySQL locks the children after their parent. That deadlocks with a transaction that has written a child and writes another.
+        if has_children {
+            queued.await_open_transactions(OPTIONAL_WAIT.min(wait / 2)).await;
+        }
+        let fenced = queued.fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Transaction).await;
+        fenced.map(|()| (queued, parents))
+    };
+    let (queued, _parents) = match link.waiter().wait(WaitKind::Optional, Instant::now(), turn).await {
+        Ok(Ok(turn)) => turn,
+        Ok(Err(error)) => return link.fail(&ClientError::ddl(&error)).await,
+        Err(Stopped::Disconnected) => return Err(End::Done),
+        Err(stopped) => return link.fail(&ClientError::stopped(&stopped)).await,
+    };
+
+    // Run it.
+    if is_additive {
+        let mysql = link.mysql.clone();
+        let mut relay = Box::pin(tx.relay(link, command));
+        return tokio::select! {
+            relayed = &mut relay => relayed.map(drop),
+            () = queued.run_online_once_locked(wait, || Box::pin(mysql.waits_for_metadata_lock(session))) => relay.await.map(drop),
+        };
+    }
+    let relayed = tx.relay(link, command).await.map(drop);
+    if relayed.is_err() {
+        // The statement keeps running without its client.
+        link.server.packets.close_and_wait().await;
+    }
+    queued.end().await;
+    relayed
+}
+
+/// The error for an account without any privilege on one of these tables. Its DDL must neither hold up their writers, nor learn
+/// whether they have global locks.
+async fn access_denial(link: &mut Link, affected: &Affected) -> Result<Option<ClientError>, End> {
+    for (schema, name) in &affected.names {
+        let probe = format!("SHOW INDEX FROM {}.{} WHERE 0", identifier(schema), identifier(name));
+        // Any other error comes again for the statement itself, if it matters there.
+        if let QueryResult::Error(error) = link.server.query_one(&probe).await?
+            && ACCESS_DENIED.contains(&error.code)
+        {
+            let message = format!("command denied: this account has no privilege on table '{name}'");
+            return Ok(Some(ClientError::new(ErrorKind::AccessDenied, message)));
+        }
+    }
+    Ok(None)
+}
+
+/// Gives the holders of the tables of a LOCK TABLES … WRITE time to finish. No undo can run under that lock, and gh-ost's
+/// RENAME in another session would wait for one.
+pub(crate) async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, plan: &Plan) -> Result<(), End> {
+    let affected = Affected::of(link, write_locked(plan.text(), plan.mode())).await?;
+    tx.table_lock =
+        (!affected.tables.is_empty()).then(|| Box::new(affected.queue(&link.resource, link.server.id())));
+    if let Some(queued) = &tx.table_lock
+        && let Err(error) = queued.drain(link.lock_wait().min(OPTIONAL_WAIT)).await
+    {
+        tracing::debug!(%error, "LOCK TABLES runs while rows have global locks");
+    }
+    Ok(())
+}
+
+/// Lock keys must stay the same, and without a key those are whole rows.
+async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -> Result<bool, End> {
+    let Extension { changes_columns: true, redefined, added_types, .. } = extension else { return Ok(true) };
+    // The undo must be able to describe the table afterwards.
+    let is_known = |word: &String| {
+        ColumnKind::of_mysql_type(word, Some(""), "").is_some()
+            || ["integer", "bool", "boolean", "numeric", "dec", "real", "character"].contains(&word.as_str())
+    };
+    if !added_types.iter().all(is_known) {
+        return Ok(false);
+    }
+    let Some(schema) = name.schema.clone().or(link.settings().await?.schema.clone()) else {
+        return Ok(false);
+    };
+    // If the catalog fails, the DDL counts as not additive, and so waits for the global locks.
+    let Ok(Some(entry)) = link.mysql.read_table(&schema, &name.name).await else { return Ok(false) };
+    Ok(entry.table.as_ref().is_ok_and(|table| {
+        !table.is_keyless()
+            && redefined
+                .iter()
+                .all(|new| !table.is_in_a_key(&new.column) && widens_column(&entry.as_mysql().created, new))
+    }))
+}
+
+async fn tables_of(server: &mut ServerConnection, schema: &str) -> Result<Vec<TableName>, End> {
+    let Some(literal) = quoted(schema) else { return Ok(Vec::new()) };
+    // The LIMIT overrides the session's `sql_select_limit`.
+    let query = format!(
+        "SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = {literal} LIMIT {}",
+        u32::MAX
+    );
+    let QueryResult::Rows(rows) = server.query_one(&query).await? else { return Ok(Vec::new()) };
+    let names = rows.into_iter().filter_map(|row| String::from_utf8(row.into_iter().next()??.into()).ok());
+    Ok(names.map(|name| TableName { schema: Some(schema.to_owned()), name }).collect())
+}

@@ -1,0 +1,140 @@
+//! Derives a local write's write-set entries from the queries around it and from its OK packet.
+
+use crate::{
+    capture::{Seen, Trailing, resolved_keys},
+    isolation::trace_of_update,
+    link::{QueryResult, ServerConnection},
+    plan::{MAX_LOCAL_KEYS, RunPlan, auto_increment},
+    transaction::{Trace, WriteEntry},
+};
+use atone_proxy_io::wire::mysql::reply::OkPacket;
+use atone_proxy_isolation::locks::{Locks, lock_key};
+use atone_sql::{
+    mysql::analyze::Verb,
+    table::{Captured, Datum, Table},
+};
+use atone_undo_log::images::mysql as mysql_images;
+use std::collections::BTreeMap;
+
+/// The entries for one write.
+pub(crate) fn write_entries(
+    server: &ServerConnection,
+    plan: &RunPlan,
+    ok: &OkPacket,
+    seen: Seen,
+) -> Vec<WriteEntry> {
+    let entries = match plan.write.verb {
+        _ if !plan.has_proven_values => None,
+        Verb::Insert => inserted(plan, ok, seen),
+        Verb::Delete => matched(plan, ok.affected, seen),
+        Verb::Update => matched(plan, server.updated_rows(ok), seen),
+    };
+    let trace = if plan.write.verb == Verb::Update { trace_of_update(ok) } else { Trace::Changes };
+    entries.unwrap_or_else(|| vec![WriteEntry::table(&plan.entry, trace)])
+}
+
+/// What a statement that names one row by its key writes, if that row exists. `None`: the row must be read first.
+///
+/// If an UPDATE touches no unique column and no foreign key, only the row's key must be free. A holder of one
+/// of its other values also holds the row, unless the value came from a write that was itself checked.
+pub(crate) fn entry_by_key(plan: &RunPlan) -> Option<WriteEntry> {
+    let named = plan.named.as_ref()?;
+    let table = plan.table()?;
+    let mut keys = mysql_images::key_of_numbers(table, named).map(|key| vec![key]);
+    match plan.write.verb {
+        Verb::Update if plan.keeps_links() => {}
+        Verb::Delete => keys.as_mut()?.extend(mysql_images::referenced_by_numbers(table, named)?),
+        Verb::Update | Verb::Insert => return None,
+    }
+    let exclusive = keys?.iter().map(|key| lock_key(&plan.entry.name, key)).collect();
+    Some(WriteEntry::Keys(Locks { exclusive, ..Locks::default() }))
+}
+
+/// The entries for an INSERT. `None`: its rows cannot be identified.
+fn inserted(plan: &RunPlan, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>> {
+    let table = plan.table()?;
+    let entry = plan.entry.clone();
+    let found = seen.behind.and_then(|behind| read_behind(table, behind));
+    if let Some(rows) = found.filter(|rows| rows.len() as u64 == ok.affected) {
+        return Some(vec![WriteEntry::Rows { entry, rows, linked: true, again: false }]);
+    }
+    let keys = resolved_keys(plan, table, seen.key_queries).ok()?;
+    let step = if plan.needs_step() { seen.step? } else { 0 };
+    let number = |at: u64| ok.last_insert_id.saturating_add(step.saturating_mul(at)).to_string();
+    if auto_increment::mixes(&keys) || ok.affected != keys.len() as u64 {
+        return None;
+    }
+    let keys = auto_increment::numbered(keys, (0..).map(number))?;
+    let surely = ok.warnings == 0 && table.has_only_its_key();
+    let lock = |key: &Vec<String>| Some(lock_key(&entry.name, &mysql_images::key_of_numbers(table, key)?));
+    let exclusive = keys.iter().map(lock).collect::<Option<_>>().filter(|_| surely);
+    Some(vec![match exclusive {
+        Some(exclusive) => WriteEntry::Keys(Locks { exclusive, ..Locks::default() }),
+        None => WriteEntry::Inserted { entry, keys },
+    }])
+}
+
+/// The entries for an UPDATE or DELETE of `written` rows. `None`: they cannot be identified.
+fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
+    let table = plan.table()?;
+    let entry = plan.entry.clone();
+    if plan.image.is_none() && written <= 1 {
+        return entry_by_key(plan).map(|entry| Vec::from_iter((written == 1).then_some(entry)));
+    }
+    let Some(QueryResult::Rows(images)) = seen.image else { return None };
+    if written == 0 {
+        return Some(Vec::new());
+    }
+    if written != images.len() as u64 || images.len() > MAX_LOCAL_KEYS {
+        return None;
+    }
+    let width = mysql_images::widths_of_keys(table);
+    let mut rows = Vec::with_capacity(images.len());
+    for mut row in images {
+        let computed = row.split_off(width.min(row.len()));
+        let row = mysql_images::decode(table, row)?;
+        if plan.key_change.as_ref().is_some_and(|change| !change.keeps(table, &row.row, &computed)) {
+            return None;
+        }
+        rows.push(row);
+    }
+    let deletes = plan.write.verb == Verb::Delete;
+    let assigned = &plan.write.assigned;
+    let linked = deletes || table.assigns_references(assigned);
+    let again = !deletes && (linked || table.assigns_unique(assigned));
+    let now = seen.behind.filter(|_| again).and_then(|behind| read_behind(table, behind));
+    Some(vec![match now.and_then(|now| as_left(&rows, now)) {
+        Some(now) => WriteEntry::Keys(changed(&entry.name, &rows, &now)),
+        None => WriteEntry::Rows { entry, rows, linked, again },
+    }])
+}
+
+/// The current state of `rows` in the same order, if all of them are in `found`.
+fn as_left(rows: &[Captured], found: Vec<Captured>) -> Option<Vec<Captured>> {
+    let mut found: BTreeMap<Datum, Captured> =
+        found.into_iter().map(|row| (row.key.bytes.clone(), row)).collect();
+    rows.iter().map(|row| found.remove(&row.key.bytes)).collect()
+}
+
+/// The locks of updated rows, before and after.
+fn changed(table: &str, before: &[Captured], now: &[Captured]) -> Locks {
+    let mut locks = Locks::default();
+    for (was, now) in before.iter().zip(now) {
+        locks.row(table, was);
+        locks.row(table, now);
+        locks.changed(table, Some(was), Some(now));
+    }
+    locks
+}
+
+/// Decodes the rows read after a statement.
+fn read_behind(table: &Table, behind: Trailing) -> Option<Vec<Captured>> {
+    let mut found = Vec::new();
+    for result in behind.results {
+        let QueryResult::Rows(rows) = result else { return None };
+        for row in rows {
+            found.push(mysql_images::decode(table, row)?);
+        }
+    }
+    Some(found)
+}

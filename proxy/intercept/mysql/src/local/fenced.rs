@@ -1,0 +1,108 @@
+//! Statements that may commit internally: procedures, EXECUTE, and multi-statements that cannot be split.
+//! Earlier writes are checked first, and the statement runs behind a fence (`atone_proxy_isolation::fence`).
+
+use super::check::check_so_far;
+use crate::{
+    link::{Check, End, Link, ServerConnection, Stop},
+    plan::Sql,
+    reach::reach_of,
+    sql_prepare::{executed_sql, invalidate_prepared, stays_within},
+    statement::Statement,
+    transaction::Transaction,
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_database::Reach;
+use atone_proxy_isolation::{ddl_queue, fence::Fence, server_wait::WaitKind};
+use std::time::Instant;
+
+/// Whether the statement may end the transaction that it runs in.
+pub(crate) async fn commits_by_itself(link: &Link, sql: &Sql) -> bool {
+    let settings = link.likely_settings();
+    let sql = settings.as_ref().map_or_else(|| sql.clone(), |settings| link.sql_under(sql, settings));
+    if sql.plan.may_be_multi_statement() && !sql.is_readable() {
+        return link.server.multi_statements();
+    }
+    let is_multi_statement = sql.plan.may_be_multi_statement() && !sql.plan.ends_plainly();
+    if !is_multi_statement && stays_within(link, &sql.plan) {
+        return false;
+    }
+    let plan = executed_sql(link, &sql.plan).unwrap_or(sql).plan;
+    let schema = settings.as_ref().and_then(|settings| settings.lowercase_schema());
+    let Some(names) = plan.names() else {
+        return is_multi_statement || plan.starts_with(&["CALL"]);
+    };
+    plan.may_commit() || link.mysql.calls_commit(names, schema).await
+}
+
+/// Runs a statement behind a fence.
+pub(crate) async fn run_fenced(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+) -> Result<(), End> {
+    let command = &statement.command;
+    let reach = reach_of(link, statement).await?;
+    let fence = match check_and_fence(link, tx, reach.clone()).await {
+        Ok(fence) => fence,
+        Err(Stop::Refused(failure)) => return link.fail(&failure).await,
+        Err(Stop::End(end)) => return Err(end),
+    };
+    invalidate_prepared(link, statement.plan(), &reach);
+    // It needs no BEGIN and no later check: anything left uncommitted keeps its row locks, so nobody can
+    // lock those rows globally.
+    let relayed = tx.relay(link, command).await;
+    // It may have committed, and begun another transaction. Rows that stay locked are still checked at the commit.
+    tx.reservations.release();
+    if !lift_fence(&mut link.server, fence, relayed).await? {
+        // An error does not show whether a transaction is still open, which the proxy's next BEGIN would
+        // commit.
+        tx.forget_if_ended(link, 0).await?;
+    }
+    Ok(())
+}
+
+/// Checks the writes so far and raises a fence. If either fails, the local transaction is rolled back.
+pub(crate) async fn check_and_fence(
+    link: &mut Link,
+    tx: &mut Transaction,
+    reach: Reach,
+) -> Result<Option<Fence>, Stop> {
+    if let Check::Failed(failure) = check_so_far(link, tx).await? {
+        return Err(failure.into());
+    }
+    match raise_fence(link, reach).await {
+        Err(failure) if !link.state.autocommits() => {
+            link.roll_back().await?;
+            Err(failure.for_whole_transaction().into())
+        }
+        fenced => Ok(fenced?),
+    }
+}
+
+/// Raises a fence. `None`: the statement reaches no table.
+pub(crate) async fn raise_fence(link: &mut Link, reach: Reach) -> Result<Option<Fence>, ClientError> {
+    if reach.is_nothing() {
+        return Ok(None);
+    }
+    let site = link.resource.fence_site(reach, link.server.id());
+    let raised = ddl_queue::raise_fence(site, link.lock_wait(), link.interrupter());
+    let waited = Box::pin(link.waiter().wait(WaitKind::Optional, Instant::now(), raised)).await;
+    let fenced = waited.map_err(|stopped| ClientError::stopped(&stopped))?;
+    fenced.map(Some).map_err(|error| ClientError::local_write_check(&error))
+}
+
+/// Lifts the fence once the statement has ended, whatever the result of relaying it.
+pub(crate) async fn lift_fence<T>(
+    server: &mut ServerConnection,
+    fence: Option<Fence>,
+    relayed: Result<T, End>,
+) -> Result<T, End> {
+    if let Some(fence) = fence {
+        if relayed.is_err() {
+            // The statement keeps running without its client.
+            server.packets.close_and_wait().await;
+        }
+        fence.lift().await;
+    }
+    relayed
+}

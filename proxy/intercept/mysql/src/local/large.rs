@@ -1,0 +1,123 @@
+//! Large commands outside global transactions, which are buffered only if necessary.
+//!
+//! Large statements are buffered even with `local_writes = "pass"`, because a tag may be at the very end.
+
+use super::{
+    commit::finish_relayed,
+    fenced::{check_and_fence, lift_fence},
+};
+use crate::{
+    link::{End, Link, RunInTransaction, STATEMENT_LIMIT, Stop, await_whole, run_large_in_transaction},
+    plan::Sql,
+    transaction::{Transaction, WriteEntry},
+};
+use atone_proxy_database::Reach;
+use atone_proxy_io::wire::mysql::{
+    command,
+    packet::{HEADER, MAX_PAYLOAD},
+};
+
+/// The offset of the data in COM_STMT_SEND_LONG_DATA.
+const LONG_DATA: usize = 7;
+
+/// How a large command is handled.
+pub(crate) enum Large {
+    /// Streamed.
+    Passed,
+    /// Buffered and analysed like a small one.
+    Held,
+    /// Streamed, and assumed to write any table.
+    Guarded,
+    /// Buffered but not analysed, and assumed to write and commit anything.
+    Fenced,
+}
+
+/// Classifies a large command by its code and length. `checks_reads`: the session may be at `read_committed`.
+pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads: bool) -> Result<Large, End> {
+    link.client.fill_to(HEADER + LONG_DATA).await?;
+    let head = &link.client.arrived()[HEADER..HEADER + LONG_DATA];
+    let code = head[0];
+    let is_plain_write = |sql: &Sql| sql.plan.is_write() && !sql.plan.has_sources();
+    let may_read = checks_reads
+        && match code {
+            command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => {
+                !link.statements.sql(head).is_some_and(is_plain_write)
+            }
+            code => code == command::QUERY || code == command::STMT_PREPARE,
+        };
+    if !link.resource.checks_writes && !may_read {
+        return Ok(Large::Passed);
+    }
+    Ok(match code {
+        command::QUERY | command::STMT_PREPARE | command::STMT_EXECUTE | command::STMT_BULK_EXECUTE
+            if length < MAX_PAYLOAD =>
+        {
+            Large::Held
+        }
+        command::QUERY if await_whole(&mut link.client).await?.0 <= STATEMENT_LIMIT => Large::Held,
+        command::QUERY => Large::Fenced,
+        command::STMT_EXECUTE | command::STMT_BULK_EXECUTE if !may_read => Large::Guarded,
+        command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => {
+            if await_whole(&mut link.client).await?.0 <= STATEMENT_LIMIT {
+                Large::Held
+            } else {
+                Large::Fenced
+            }
+        }
+        command::STMT_PREPARE => {
+            link.statements.prepared_oversized();
+            Large::Passed
+        }
+
+        _ => Large::Passed,
+    })
+}
+
+/// Runs an unanalysed query behind a fence around the whole database.
+pub(crate) async fn fence_large(link: &mut Link, tx: &mut Transaction, length: usize) -> Result<(), End> {
+    match check_and_fence(link, tx, Reach::Everything).await {
+        Ok(fence) => {
+            link.state.tables_unlocked();
+            let relayed = relay_large(link, length).await;
+            lift_fence(&mut link.server, fence, relayed).await?;
+            // It may have failed and left a transaction open.
+            tx.forget_if_ended(link, 0).await
+        }
+        Err(Stop::Refused(failure)) => link.refuse_large(&failure).await,
+        Err(Stop::End(end)) => Err(end),
+    }
+}
+
+/// Streams a command that may write anything.
+pub(crate) async fn run_large_checked(
+    link: &mut Link,
+    tx: &mut Transaction,
+    length: usize,
+) -> Result<(), End> {
+    // A check before the statement would have to buffer it in order to refuse it.
+    link.state.tables_unlocked();
+    if !link.state.autocommits() {
+        tx.writes.add(vec![WriteEntry::anything(Reach::Everything)]);
+        return relay_large(link, length).await;
+    }
+    link.uninspected_command_sent();
+    let RunInTransaction { relayed, end, has_autocommitted } = run_large_in_transaction(link, length).await?;
+    let written = (!has_autocommitted).then_some(WriteEntry::anything(Reach::Everything));
+    let failed = relayed.failed();
+    finish_relayed(link, tx, written.as_slice(), Vec::new(), &end, failed).await
+}
+
+/// Streams a large command outside a global transaction.
+pub(crate) async fn relay_large(link: &mut Link, length: usize) -> Result<(), End> {
+    let beginning = HEADER + LONG_DATA;
+    link.client.fill_to(beginning).await?;
+    let payload = &link.client.arrived()[HEADER..beginning];
+    if payload[0] == command::STMT_SEND_LONG_DATA {
+        link.statements.too_long(payload);
+    } else {
+        // For a large COM_STMT_PREPARE, only the server knows the statement id.
+        link.statements.note(payload);
+        link.uninspected_command_sent();
+    }
+    link.relay_large(length).await
+}

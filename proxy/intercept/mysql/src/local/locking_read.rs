@@ -1,0 +1,146 @@
+//! Reads outside a global transaction that may lock or write. A locking read waits until its rows have no global lock.
+
+use super::{
+    commit::finish_relayed,
+    opaque_read::{end_read, lock_by_table},
+    unparsed::run_unparsed,
+};
+use crate::{
+    capture::Attempt,
+    isolation::{
+        LockFailure, Locked, LockedRows, NoRead, OtherRows, Read, Rerun, SentRows, analyze_read,
+        found_others, lock_and_wait, reserve_read, send_locked_rows,
+    },
+    link::{End, Link, report_failure},
+    reach::{SideEffect, side_effect},
+    reserve::Reserved,
+    statement::Statement,
+    transaction::{Trace, Transaction, WriteEntry},
+};
+use atone_proxy_database::Reach;
+use atone_proxy_io::wire::mysql::reply::OkPacket;
+use atone_sql::mysql::analyze::Locks;
+
+/// Runs a read, by what the functions and views in it may do.
+pub(crate) async fn read_in_local(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    match side_effect(link, &statement.sql).await? {
+        SideEffect::Writes => Box::pin(run_unparsed(link, tx, statement, false, rerun)).await,
+        SideEffect::Locks => Box::pin(lock_by_table(link, tx, statement, rerun)).await,
+        SideEffect::Nothing if statement.plan().may_lock() => {
+            Box::pin(lock_in_local(link, tx, statement, rerun)).await
+        }
+        SideEffect::Nothing => tx.relay(link, &statement.command).await.map(|_| Attempt::Answered),
+    }
+}
+
+/// One run of a locking read. It is only relayed if it reads no known table.
+pub(crate) async fn lock_in_local(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let command = &statement.command;
+    if statement.plan().is_surely_free() {
+        return tx.relay(link, command).await.map(|_| Attempt::Answered);
+    }
+    if link.state.tables_locked() || link.state.is_tracked() {
+        return Box::pin(lock_by_table(link, tx, statement, rerun)).await;
+    }
+
+    // Find the keys that it locks. A read whose keys are unclear is checked by table.
+    let settings = link.settings().await?;
+    if *link.frontend.plans.in_utf8(&statement.sql, &settings).plan.locks() == Locks::None {
+        return tx.relay(link, command).await.map(|_| Attempt::Answered);
+    }
+    let read = match analyze_read(link, None, statement, &settings).await {
+        Ok(read) => read,
+        Err(NoRead::NoTable) => return tx.relay(link, command).await.map(|_| Attempt::Answered),
+        Err(NoRead::Unclear) => return Box::pin(lock_by_table(link, tx, statement, rerun)).await,
+    };
+
+    // Wait for its rows, and lock them.
+    let reserved = reserve_read(link, tx, &read, &settings).await?;
+    if reserved == Reserved::Refused {
+        return Ok(Attempt::Answered);
+    } else if !read.plan.keyless.is_empty() || read.only_drifts() {
+        return Box::pin(lock_by_table(link, tx, statement, rerun)).await;
+    }
+    let autocommit = link.state.autocommits();
+    match lock_and_wait(link, tx, &read, reserved, None, rerun).await {
+        Ok(Locked::Rows(taken)) if !read.is_left_to_the_server(&taken) => {
+            return_rows(link, tx, &read, taken, autocommit).await?;
+        }
+        Ok(Locked::RunAgain) => return Ok(Attempt::Repeat),
+        Err(LockFailure::End(end)) => return Err(end),
+        Err(LockFailure::Server(error)) => report_failure(link, error, None, autocommit).await?,
+        Err(LockFailure::Refused(failure)) => {
+            let failure = if autocommit { failure } else { failure.for_whole_transaction() };
+            tx.fail_local(link, &failure).await?;
+        }
+        Ok(Locked::Rows(_)) | Err(LockFailure::Unreadable(_)) => {
+            if autocommit {
+                link.roll_back().await?;
+            }
+            return Box::pin(lock_by_table(link, tx, statement, rerun)).await;
+        }
+    }
+    Ok(Attempt::Answered)
+}
+
+/// Gives the client its reply. Rows that the read returns beyond the locked ones are checked by table.
+async fn return_rows(
+    link: &mut Link,
+    tx: &mut Transaction,
+    read: &Read<'_>,
+    mut taken: LockedRows,
+    autocommit: bool,
+) -> Result<(), End> {
+    let SentRows { relayed, end, run } = send_locked_rows(link, read, &mut taken, autocommit).await?;
+    let failed = relayed.failed();
+    let warned = has_warnings(&end.payload, link.server.deprecates_eof());
+    let others = if failed {
+        OtherRows::None
+    } else if warned && !read.plan.locking.plain {
+        // Another key query would clear the read's warnings.
+        OtherRows::Possible
+    } else {
+        found_others(link, read, &relayed, &taken, run).await?
+    };
+    let others = match others {
+        OtherRows::None => false,
+        OtherRows::Possible => true,
+        OtherRows::QueryFailed(error) => {
+            // The rows were already sent, so the error ends the result set.
+            link.client.send(&error.payload, end.sequence).await?;
+            if autocommit {
+                link.roll_back().await?;
+            } else {
+                link.state.statement_failed(error.code);
+            }
+            return Ok(());
+        }
+    };
+    let trace = if read.plan.locking.exclusive { Trace::ExclusiveLocks } else { Trace::AnyLocks };
+    let more = others.then(|| WriteEntry::Unknown(Reach::only(read.names()), trace));
+    if autocommit {
+        if !failed {
+            link.server.found.client_found(relayed.rows);
+        }
+        return finish_relayed(link, tx, more.as_slice(), Vec::new(), &end, failed).await;
+    }
+    end_read(link, tx, &relayed, more.as_slice(), &end).await
+}
+
+/// Whether a reply's final packet reports warnings.
+fn has_warnings(end: &[u8], deprecate_eof: bool) -> bool {
+    match deprecate_eof {
+        true => OkPacket::read(end).is_none_or(|ok| ok.warnings > 0),
+        false => end.get(1..3) != Some(&[0, 0]),
+    }
+}

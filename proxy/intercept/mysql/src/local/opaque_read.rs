@@ -1,0 +1,201 @@
+//! Local reads whose rows cannot be identified, and that lock or write. The reply is buffered, and is sent once the
+//! tables that they may reach have no undecided writer.
+
+use super::{
+    check::check_writes,
+    commit::finish_relayed,
+    unparsed::{is_locking_read, run_unparsed, skips_locked},
+};
+use crate::{
+    capture::Attempt,
+    error,
+    isolation::Rerun,
+    link::{BEGIN, Check, Command, End, HeldReply, Link, QueryResult, Relayed},
+    reach::{SideEffect, reach_of, side_effect},
+    settings::SETTING,
+    sql_prepare::executed_sql,
+    statement::Statement,
+    transaction::{ReadVerdict, Reading, RowsRead, Transaction, WriteEntry, check_read, is_being_undone},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_coordinator_client::view::Window;
+use atone_proxy_io::net::Packet;
+use atone_proxy_isolation::{
+    BUFFER_LIMIT,
+    lock_check::CheckError,
+    server_wait::Stopped,
+    table_uses::TableUses,
+    writer_wait::{Finding, MissError},
+};
+use atone_sql::outline::Outline;
+
+/// Runs a local locking read whose rows cannot be identified. It waits for every current lock holder in
+/// the tables that it may reach.
+pub(crate) async fn lock_by_table(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let command = &statement.command;
+    if link.state.tables_locked() {
+        return run_unparsed(link, tx, statement, false, rerun).await;
+    }
+    let reach = reach_of(link, statement).await?;
+    if reach.is_nothing() {
+        return link.relay(command).await.map(|_| Attempt::Answered);
+    } else if skips_locked(link, &statement.sql).await {
+        return run_unparsed(link, tx, statement, false, rerun).await;
+    }
+    let plain = Reading::new(None, RowsRead::whole(reach), false, !link.has_long_data(command));
+    let reading =
+        Reading { locks: true, nowait: statement.plan().outline().is_ok_and(Outline::is_nowait), ..plain };
+    if link.state.autocommits() {
+        return checked_autocommit_read(link, tx, &reading, command, rerun).await;
+    }
+    read_and_await_holders(link, tx, &reading, command).await.map(|()| Attempt::Answered)
+}
+
+/// Runs such a read in the client's transaction.
+async fn read_and_await_holders(
+    link: &mut Link,
+    tx: &mut Transaction,
+    reading: &Reading,
+    command: &Command,
+) -> Result<(), End> {
+    let Some(HeldReply { relayed, frames: held, end }) = relay_buffered(link, tx, command, false).await?
+    else {
+        return Ok(());
+    };
+    if !relayed.failed() {
+        let holders =
+            Finding::of_holders(&link.resource.undecided, &TableUses::whole(reading.rows.reach()), None)
+                .await;
+        let wait = reading.lock_wait(link);
+        match link.lock_check(None).await_writers(holders, wait).await {
+            Ok(()) => {}
+            Err(MissError::Lock(CheckError::Stopped(Stopped::Disconnected))) => return Err(End::Done),
+            Err(error) => return stop_checked(link, tx, ClientError::miss(None, &error), false).await,
+        }
+    }
+    link.client.write(&held).await?;
+    end_read(link, tx, &relayed, &[], &end).await
+}
+
+/// One run of an autocommit read that may write or lock, in a transaction that can be rolled back. If a writer
+/// is being undone, the read releases its row locks first and runs again afterwards.
+pub(crate) async fn checked_autocommit_read(
+    link: &mut Link,
+    tx: &mut Transaction,
+    reading: &Reading,
+    command: &Command,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let answered = |()| Attempt::Answered;
+    let window = Window::since(link.resource.undecided.mark());
+    if let QueryResult::Error(error) = link.server.query_one(BEGIN).await? {
+        return link.send_reply(&error.payload).await.map(answered);
+    }
+    let Some(HeldReply { relayed, frames: held, end }) = relay_buffered(link, tx, command, true).await?
+    else {
+        return Ok(Attempt::Answered);
+    };
+    let failed = relayed.failed();
+    let mut checked = if failed && reading.locks {
+        ReadVerdict::Stands
+    } else {
+        check_read(link, reading, window, true).await?
+    };
+    if let ReadVerdict::Stands = checked {
+        let calls = link.resource.checks_writes && reading.calls;
+        let written = calls.then(|| WriteEntry::anything(reading.rows.reach().clone()));
+        return finish_relayed(link, tx, written.as_slice(), held, &end, failed).await.map(answered);
+    }
+
+    link.roll_back().await?;
+    if matches!(&checked, ReadVerdict::Failed(error) if is_being_undone(error)) {
+        checked = check_read(link, reading, window, false).await?;
+    }
+    let failure = match checked {
+        ReadVerdict::Stands | ReadVerdict::Undone(_) if reading.repeats && rerun.spend() => {
+            return Ok(Attempt::Repeat);
+        }
+        ReadVerdict::Stands | ReadVerdict::Undone(_) => ClientError::undone(SETTING, true),
+        ReadVerdict::Failed(error) => reading.failure(&error),
+    };
+    stop_checked(link, tx, failure, true).await.map(answered)
+}
+
+/// Runs a read, and buffers its reply up to the final packet. `None`: that is too large, and the client has its error.
+async fn relay_buffered(
+    link: &mut Link,
+    tx: &mut Transaction,
+    command: &Command,
+    ours: bool,
+) -> Result<Option<HeldReply>, End> {
+    link.client.hold_up_to(BUFFER_LIMIT);
+    let run = link.relay_but_end(command, ours).await;
+    let held = link.client.release_whole();
+    let (relayed, end) = run?;
+    link.note_counts(command, relayed.failed());
+    if let Err(overflow) = held {
+        stop_checked(link, tx, ClientError::result_too_large(overflow, Some(SETTING)), false).await?;
+    }
+    Ok(held.ok().map(|frames| HeldReply { frames, relayed, end }))
+}
+
+/// Fails a statement whose buffered reply is dropped. Unless it was an `autocommit` one, its transaction is rolled back.
+pub(crate) async fn stop_checked(
+    link: &mut Link,
+    tx: &mut Transaction,
+    failure: ClientError,
+    autocommit: bool,
+) -> Result<(), End> {
+    link.diagnostics.statement_discarded();
+    if autocommit {
+        link.fail(&failure).await
+    } else {
+        tx.fail_local(link, &failure.for_whole_transaction()).await
+    }
+}
+
+/// Finishes a read in a transaction that stays open.
+pub(crate) async fn end_read(
+    link: &mut Link,
+    tx: &mut Transaction,
+    relayed: &Relayed,
+    more: &[WriteEntry],
+    end: &Packet,
+) -> Result<(), End> {
+    if let Some(status) = relayed.outcome.status {
+        link.state.server_replied(status);
+    }
+    if let Check::Failed(failure) = check_writes(link, more).await? {
+        link.roll_back().await?;
+        tx.writes.clear();
+        return Ok(link.client.send(&error::payload(&failure.for_whole_transaction()), end.sequence).await?);
+    }
+    relayed.outcome.error.into_iter().for_each(|code| link.state.statement_failed(code));
+    link.server.tracked.read();
+    link.send_last_packet(&end.payload, end.sequence).await
+}
+
+/// Runs a statement that the proxy does not analyse. It may still be a locking read.
+pub(crate) async fn run_unanalysed(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    if is_locking_read(link, &statement.sql).await? {
+        return lock_by_table(link, tx, statement, rerun).await;
+    }
+    // The EXECUTE of a plain read writes nothing, so its transaction has nothing to check at its commit.
+    if let Some(executed) =
+        executed_sql(link, statement.plan()).filter(|executed| executed.plan.is_plain_read())
+        && side_effect(link, &executed).await? == SideEffect::Nothing
+    {
+        return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered);
+    }
+    run_unparsed(link, tx, statement, false, rerun).await
+}

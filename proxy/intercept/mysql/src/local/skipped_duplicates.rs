@@ -1,0 +1,44 @@
+//! The write-set entries for a statement that may have skipped a duplicate in an index on an expression.
+//!
+//! For example, `INSERT IGNORE` skips the address `Cy` because an undecided row has `cy`, and the index is on `lower(mail)`. If that
+//! row is undone, the insert should have taken place. In an index on columns, `touched` finds the lock that the statement has left
+//! on the existing entry. In an index on an expression it cannot, so the values are checked instead.
+
+use crate::transaction::{Trace, WriteEntry};
+use atone_protocol::LockKey;
+use atone_proxy_database::{Entry, MySql, Reach};
+use atone_proxy_isolation::{key_set::KeySet, locks::Locks};
+use atone_sql::table::Locked;
+
+/// Whether the key is a value of one of this table's unique indexes on an expression or a generated column.
+pub(crate) fn is_computed_value(entry: &Entry, key: &LockKey) -> bool {
+    let Ok(table) = &entry.table else { return false };
+    key.table() == entry.name
+        && table.derived.iter().any(|index| index.locked == Locked::WithRow && index.name == key.index())
+}
+
+/// The entries for a statement that may write the tables of `reach`, and has `reserved` these keys.
+pub(crate) async fn entries_for_skipped(mysql: &MySql, reach: &Reach, reserved: &Locks) -> Vec<WriteEntry> {
+    let Reach::Tables(tables) = reach else {
+        return vec![WriteEntry::Unknown(Reach::Everything, Trace::AnyComputedValue)];
+    };
+    let mut entries = Vec::new();
+    for name in &tables.written {
+        // The values were computed beforehand if the table had undecided rows. If the table cannot be read, none count as known.
+        let mut computed = KeySet::default();
+        if let Some((schema, table)) = name.split_once('.')
+            && let Ok(Some(entry)) = mysql.table(schema, table).await
+        {
+            if entry.table.as_ref().is_ok_and(|table| table.derived.is_empty()) {
+                continue;
+            }
+            computed.extend(reserved.exclusive.iter().filter(|key| is_computed_value(&entry, key)).cloned());
+        }
+        entries.push(if computed.is_empty() {
+            WriteEntry::Unknown(Reach::only([name.clone()].into()), Trace::AnyComputedValue)
+        } else {
+            WriteEntry::Keys(Locks { shared: computed, ..Locks::default() })
+        });
+    }
+    entries
+}

@@ -1,0 +1,211 @@
+//! The check of a write whose keys are unknown: which of the undecided rows has this local transaction touched?
+//!
+//! The session holds its row locks, so no branch can newly register a row that it has touched. It is enough to look at
+//! the branches that are undecided now, and their tables need never be free.
+//!
+//! 1. The service account finds the rows that a session has touched. Usually there are none. A row is changed if it
+//!    differs between READ COMMITTED and READ UNCOMMITTED, and locked if SKIP LOCKED skips it.
+//! 2. The session tries to lock each of them with NOWAIT. That fails if the row is another transaction's.
+//! 3. The service account looks at the rest again, because the other transaction may have ended in between.
+//!
+//! Step 2 uses NOWAIT because a plain read could use an old snapshot, and the servers' own lists of locks are
+//! incomplete.
+
+use super::skipped_duplicates::is_computed_value;
+use crate::{
+    error::LOCKED,
+    isolation::{Lookup, Lookups, RowKey},
+    link::{End, Link, PendingDiagnostics, QueryResult},
+    transaction::Trace,
+};
+use atone_proxy_branch::{ClientError, ServerError};
+use atone_proxy_database::{MySql, Reach, Visibility};
+use atone_proxy_isolation::{
+    lock_check::{CheckError, LockRequest},
+    locks::{Locks, lock_key},
+};
+use atone_sql::table::{Captured, Table};
+use atone_undo_log::images::{mysql as mysql_images, mysql::touched};
+use std::{
+    collections::{BTreeMap, HashSet},
+    io,
+};
+
+/// The errors of NOWAIT on MariaDB and MySQL.
+const LOCKED_BY_ANOTHER: [u16; 2] = [1205, 3572];
+/// The most queries that are pipelined in step 2.
+const TESTS_PER_ROUND_TRIP: usize = 200;
+
+/// Why the writes must be rolled back.
+pub(crate) enum CheckFailure {
+    Lock(CheckError),
+    /// A query has failed, which may have ended the transaction.
+    Query(ServerError),
+    /// A statement has missed a row that an undecided branch hid.
+    Missed,
+    End(End),
+}
+
+impl From<io::Error> for CheckFailure {
+    fn from(error: io::Error) -> Self {
+        Self::End(End::Broken(error))
+    }
+}
+
+impl CheckFailure {
+    pub(crate) fn for_client(self) -> Result<ClientError, End> {
+        match self {
+            Self::Lock(error) => Ok(ClientError::lock_check(None, &error)),
+            Self::Query(error) => Ok(ClientError::database(error.code, &error.message())),
+            Self::Missed => Ok(ClientError::missed_row()),
+            Self::End(end) => Err(end),
+        }
+    }
+}
+
+/// The keys that must be free before a commit.
+#[derive(Default)]
+pub(crate) struct Touched {
+    pub locks: Locks,
+    /// See [`Lookups::unclear`].
+    pub unclear: Locks,
+}
+
+/// Adds the keys that the `unknown` writes have touched to the `known` ones. Both are dropped if no branch is undecided.
+pub(crate) async fn find_touched(
+    link: &mut Link,
+    known: Locks,
+    unknown: &[(Reach, Trace)],
+    left: &mut PendingDiagnostics,
+) -> Result<Touched, CheckFailure> {
+    let resource = link.resource.clone();
+    let mysql = link.mysql.clone();
+    let mut scope = LockRequest { locks: known, ..LockRequest::default() };
+    unknown.iter().for_each(|(reach, _)| scope.reach(reach));
+    let branches = link.lock_check(None).undecided(&scope).await;
+    let mut branches = branches.map_err(CheckFailure::Lock)?;
+    if branches.is_empty() {
+        return Ok(Touched::default());
+    }
+    let trace_in =
+        |table: &str| unknown.iter().filter(|(reach, _)| reach.writes(table)).map(|write| write.1).max();
+    branches.retain(|branch| {
+        let mut tables = branch.keys.iter().chain(&branch.shared).map(|key| key.table());
+        branch.has_more_keys
+            || tables.any(|table| trace_in(table).is_some() || scope.tables.referred.contains(table))
+    });
+    let mut lookups =
+        Lookups::of(&mysql, &resource.undecided, &branches, &|table| trace_in(table).is_some()).await;
+    for (name, lookup) in std::mem::take(&mut lookups.tables) {
+        let trace = trace_in(&name).unwrap_or(Trace::AnyLocks);
+        if trace == Trace::AnyComputedValue {
+            let keys = branches.iter().flat_map(|branch| &branch.keys);
+            scope.locks.shared.extend(keys.filter(|key| is_computed_value(&lookup.entry, key)).cloned());
+        }
+        match touched_in(link, &lookup, trace, left).await? {
+            Some(rows) => rows.values().for_each(|locks| scope.locks.extend(locks)),
+            None => branches.iter().for_each(|branch| lookups.add_unclear(branch)),
+        }
+    }
+    Ok(Touched { locks: scope.locks, unclear: lookups.unclear })
+}
+
+/// The locks that each touched row needs.
+type TouchedRows = BTreeMap<RowKey, Locks>;
+
+/// `None` if the service account cannot read the table.
+async fn touched_in(
+    link: &mut Link,
+    lookup: &Lookup,
+    trace: Trace,
+    left: &mut PendingDiagnostics,
+) -> Result<Option<TouchedRows>, CheckFailure> {
+    let (mysql, Ok(table)) = (link.mysql.clone(), &lookup.entry.table) else { return Ok(None) };
+    let Some(related) = lookup.queries(table) else { return Ok(None) };
+    let look = Look { mysql: &mysql, name: &lookup.entry.name, table, trace };
+    let suspects = match look.at(&Vec::from_iter(lookup.rows.iter().cloned()), &related).await {
+        Some(rows) if !rows.is_empty() => Vec::from_iter(rows.into_keys()),
+        none => return Ok(none),
+    };
+    // Without a key no single row can be locked. A client that tracks its transaction would see the queries.
+    if table.is_keyless() {
+        return Ok(look.at(&[], &related).await);
+    } else if link.state.is_tracked() {
+        return Ok(look.at(&suspects, &[]).await);
+    }
+    let mut own = Vec::new();
+    for keys in suspects.chunks(TESTS_PER_ROUND_TRIP) {
+        let Some(tests) = touched::ownership_tests(table, keys) else { return Ok(None) };
+        for (result, key) in left.query(&mut link.server, &tests).await?.into_iter().zip(keys) {
+            match result {
+                QueryResult::Error(error) if LOCKED_BY_ANOTHER.contains(&error.code) => {}
+                QueryResult::Error(error) if LOCKED.contains(&error.code) => {
+                    return Err(CheckFailure::Query(error));
+                }
+                // After another error, such as a missing privilege, the row may be its own.
+                QueryResult::Error(_) | QueryResult::Rows(_) | QueryResult::Ok(..) | QueryResult::TooMany => {
+                    own.push(key.clone());
+                }
+            }
+        }
+    }
+    Ok(look.at(&own, &[]).await)
+}
+
+/// The service account's look at one table.
+struct Look<'a> {
+    mysql: &'a MySql,
+    name: &'a str,
+    table: &'a Table,
+    trace: Trace,
+}
+
+impl Look<'_> {
+    /// Finds the rows that any open transaction has touched, among `rows` and those of the `related` queries. Of the latter,
+    /// only changed ones matter.
+    async fn at(&self, rows: &[RowKey], related: &[String]) -> Option<TouchedRows> {
+        let Self { name, table, trace, .. } = *self;
+        let queries = [&mysql_images::image_without_lock(table, rows)?, related].concat();
+        let (committed, latest) =
+            tokio::join!(self.read(Visibility::Committed, &queries), self.read(Visibility::Latest, &queries));
+        let mut committed = committed?;
+        let latest = latest?;
+        let key = |row: &Captured| table.key_of(&row.row);
+        let mut versions: BTreeMap<&[u8], [Vec<&Captured>; 2]> = BTreeMap::new();
+        for (side, rows) in [&committed, &latest].into_iter().enumerate() {
+            rows.iter().for_each(|row| versions.entry(&row.key.bytes).or_default()[side].push(row));
+        }
+        let mut found = TouchedRows::new();
+        for [was, is] in versions.values().filter(|[was, is]| was != is) {
+            let locks = found.entry(key(was.iter().chain(is).next()?)).or_default();
+            was.iter().chain(is).for_each(|row| locks.row(name, row));
+            locks.changed(
+                name,
+                was.first().copied(),
+                is.first().copied().filter(|_| was.is_empty() || !table.is_keyless()),
+            );
+        }
+        let undecided: HashSet<&RowKey> = rows.iter().collect();
+        committed.retain(|row| undecided.contains(&key(row)));
+        // A duplicate is locked only in the index where it was found.
+        let by_any_key = table.uniques.iter().chain([&table.key]).map(|key| (Trace::AnyLocks, key));
+        let probes = by_any_key.chain([(Trace::ExclusiveLocks, &table.key)]);
+        for (finds, index) in probes.filter(|(finds, _)| *finds <= trace) {
+            let (queries, tried) = touched::lockable(table, index, &committed, finds == Trace::AnyLocks);
+            let free = self.read(Visibility::Committed, &queries).await?;
+            let free: HashSet<_> = free.iter().map(|row| &row.key.bytes).collect();
+            for row in tried.into_iter().filter(|row| !free.contains(&row.key.bytes)) {
+                let locks = found.entry(key(row)).or_default();
+                let keys = if finds == Trace::AnyLocks { &mut locks.shared } else { &mut locks.exclusive };
+                keys.insert(lock_key(name, &row.key));
+            }
+        }
+        Some(found)
+    }
+
+    async fn read(&self, visibility: Visibility, queries: &[String]) -> Option<Vec<Captured>> {
+        let results = self.mysql.read_rows(visibility, queries).await;
+        let results = results.inspect_err(|error| tracing::debug!(%error, "cannot read the undecided rows"));
+        results.ok()?.into_iter().flatten().map(|row| mysql_images::decode(self.table, row)).collect()
+    }
+}

@@ -1,0 +1,30 @@
+//! Recognizes a local write that reaches no enlisted table, and so needs no lock check.
+
+use crate::{link::Link, plan::Scope, statement::Statement};
+use atone_proxy_isolation::enlistment::Unchecked;
+
+/// Admits a write to one table that has no triggers or cascades, and that calls no stored function.
+pub(crate) async fn admit_unchecked(link: &Link, statement: &Statement) -> Option<Unchecked> {
+    let command = &statement.command;
+    let target = statement.plan().sole_target()?;
+    if !link.resource.enlistment.may_admit(&target.name) {
+        return None;
+    }
+    let settings = link.settings.current().filter(|settings| settings.unreadable.is_none())?;
+    let sql = link.sql_under(&statement.sql, settings);
+    let target = sql.plan.sole_target().filter(|_| sql.is_readable())?;
+    let as_read = command.is_query() || link.reads_as(command, settings);
+    if !as_read || !target.name.is_ascii() || sql.plan.may_lock() {
+        return None;
+    }
+    let schema = target.schema.as_ref().or(settings.schema.as_ref())?;
+    let mysql = &link.mysql;
+    // If the catalog fails, the write is not admitted, and takes the checked path.
+    let entry = mysql.table(schema, &target.name).await.ok()??;
+    if entry.protectable().is_err() || !entry.writes_only_itself() {
+        return None;
+    }
+    // A write that is not admitted is checked.
+    link.frontend.planner(settings, Scope::Local).refuse_writers(sql.plan.names()).await.ok()?;
+    link.resource.enlistment.admit(entry.neighborhood().collect())
+}

@@ -1,0 +1,387 @@
+//! Local statements of which only the names are known. They are relayed, and checked against the undecided rows of the
+//! tables that they may reach, or of the whole database if even those are unknown.
+//!
+//! In a transaction the check comes before the commit. A statement whose reply makes the client act on rows is checked at
+//! once: a claim, or a routine that returns the rows of a locking read.
+
+use super::{
+    check::{LockVerdict, check_so_far, check_statement},
+    commit::{fail_all, finish_or_repeat},
+    fenced::{commits_by_itself, run_fenced},
+    skipped_duplicates::entries_for_skipped,
+};
+use crate::plan::Plan;
+use crate::{
+    capture::Attempt,
+    error::DEADLOCK,
+    isolation::{Behavior, Rerun, Skipped},
+    link::{Check, Command, End, Link, NO_ROWS, PendingDiagnostics, RunInTransaction, run_in_transaction},
+    plan::Sql,
+    reach::{SideEffect, reach_by, reach_of, reach_unless, side_effect},
+    replica::only_reads_on_replica,
+    reserve::reserve_for_routines,
+    settings::{SETTING, Settings},
+    sql_prepare::{executed_sql, invalidate_prepared, named_or_own, stays_within},
+    statement::{Statement, WriteInput},
+    transaction::{Transaction, WriteEntry},
+};
+use crate::{
+    error,
+    isolation::{AfterRun, check_key_error_within},
+    link::last_payload,
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_database::{Hold, Reach};
+use atone_proxy_io::wire::{
+    mysql::{packet::HEADER, reply::OkPacket},
+    text::places,
+};
+use atone_proxy_isolation::{BUFFER_LIMIT, lock_check::LockRequest, locks::Locks};
+use atone_sql::stored_code::OwnSearches;
+use std::sync::Arc;
+
+/// Errors that reveal no data: lock wait timeout, deadlock, KILL QUERY and NOWAIT.
+const REVEALS_NOTHING: [u16; 4] = [1205, 1213, 1317, 3572];
+
+/// One run of a statement, and the check of the tables that it may reach. `is_write`: it is one INSERT, UPDATE or DELETE,
+/// whose text the proxy may rewrite.
+pub(crate) async fn run_unparsed(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    is_write: bool,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    if only_reads_on_replica(link, statement).await? {
+        return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered);
+    }
+    if !link.state.tables_locked() && commits_by_itself(link, &statement.sql).await {
+        return Box::pin(run_fenced(link, tx, statement)).await.map(|()| Attempt::Answered);
+    }
+    let predicted = link.predicted_settings();
+    let mut reach = match &predicted {
+        Some(predicted) => reach_by(link, predicted, statement).await,
+        None => reach_of(link, statement).await?,
+    };
+    if predicted.is_some() && reach.is_nothing() {
+        // With the session's real default schema it may reach some tables.
+        reach = reach_of(link, statement).await?;
+    }
+    run_reaching(link, tx, reach, predicted.as_deref(), statement, is_write, rerun).await
+}
+
+/// Executes a prepared statement that was too large to keep.
+pub(crate) async fn run_oversized(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let attempt = run_reaching(link, tx, Reach::Everything, None, statement, false, rerun).await?;
+    // It may have been DDL.
+    link.mysql.catalog.forget();
+    Ok(attempt)
+}
+
+/// Whether the statement is a read that returns rows which it locks.
+pub(crate) async fn is_locking_read(link: &mut Link, sql: &Sql) -> Result<bool, End> {
+    let sql = executed_sql(link, &sql.plan).unwrap_or_else(|| sql.clone());
+    let plan = &sql.plan;
+    if plan.may_be_multi_statement() || !plan.is_plain_read() {
+        return Ok(false);
+    }
+    Ok(plan.may_lock() && !plan.is_surely_free() || side_effect(link, &sql).await? == SideEffect::Locks)
+}
+
+/// Whether a statement has SKIP LOCKED, itself or in what it reaches.
+pub(crate) async fn skips_locked(link: &Link, sql: &Sql) -> bool {
+    Box::pin(Behavior::of(
+        link,
+        link.settings.current().map(Arc::as_ref),
+        sql,
+        Vec::new(),
+        OwnSearches::Awaited,
+    ))
+    .await
+    .is_ok_and(|behavior| behavior.skips.is_some())
+}
+
+/// One run of a statement whose `reach` was computed from settings that may be only `predicted`.
+async fn run_reaching(
+    link: &mut Link,
+    tx: &mut Transaction,
+    reach: Reach,
+    predicted: Option<&Settings>,
+    statement: &Statement,
+    is_write: bool,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let answered = |()| Attempt::Answered;
+    let command = &statement.command;
+    let plan = statement.plan();
+
+    // Forget what it may invalidate unseen.
+    let executes = plan.starts_with(&["EXECUTE"]);
+    let unclear = plan.may_be_multi_statement() || !stays_within(link, plan);
+    if unclear {
+        tx.writes.forget_savepoints();
+        invalidate_prepared(link, plan, &reach);
+    }
+    if link.state.tables_locked() {
+        // A multi-statement may release the table locks.
+        if plan.may_be_multi_statement()
+            && (plan.says(b"UNLOCK") || plan.says(b"BEGIN") || plan.says(b"START"))
+        {
+            link.state.tables_unlocked();
+        }
+        return run_under_table_locks(link, tx, &reach, command).await.map(answered);
+    }
+    // It may commit the earlier writes with a statement that the proxy does not see.
+    if (plan.may_be_multi_statement() || executes && unclear)
+        && let Check::Failed(failure) = check_so_far(link, tx).await?
+    {
+        return link.fail(&failure).await.map(answered);
+    }
+    if reach.is_nothing() {
+        return tx.relay(link, command).await.map(|_| Attempt::Answered);
+    }
+
+    // Find out what it may do, and wait for the rows that its routines search for.
+    let current = link.settings.current().cloned();
+    let settings = predicted.or(current.as_deref()).filter(|_| reach != Reach::Everything);
+    let arguments = link.params_of(command).unwrap_or_default();
+    let own_rows = if tx.miss_check.is_some() { OwnSearches::Awaited } else { OwnSearches::Wanted };
+    let behavior = match Box::pin(Behavior::of(link, settings, &statement.sql, arguments, own_rows)).await {
+        Ok(behavior) => behavior,
+        // Without its searches, no later check would notice a row that it misses.
+        Err(error) => return link.fail(&ClientError::backend(&error)).await.map(answered),
+    };
+    // LOAD DATA requests a file midway, so its reply cannot be buffered.
+    let is_checked_at_once = (behavior.is_claim || Box::pin(returns_locked_rows(link, &statement.sql)).await)
+        && !may_load(plan.text());
+    behavior.set_up(rerun, link, command, !tx.writes.is_clear()).await?;
+    let mut run = Run { statement, reach, predicted, behavior, is_checked_at_once, searched: Vec::new() };
+    if !run.behavior.searches.is_empty() && (run.reach != Reach::Everything || may_search_anywhere(plan)) {
+        let reserved =
+            reserve_for_routines(link, tx, &run.behavior.searches, &run.behavior.literals, &run.reach);
+        let Some(searched) = Box::pin(reserved).await? else { return Ok(Attempt::Answered) };
+        run.searched = searched;
+    }
+    run.searched.extend(
+        tx.miss_check.take().map(|(check, literals)| WriteEntry::Searched(Box::new(check), literals)),
+    );
+
+    // With SKIP LOCKED, keep it from the undecided rows. Rows are excluded by key only under settings that are certain.
+    let skipped = Box::pin(Skipped::of(link, None, &run.reach, rerun)).await;
+    let mut rewritten = None;
+    if is_write && run.behavior.writes_what_it_locks && !skipped.is_empty() && !link.state.is_tracked() {
+        let settings = link.settings().await?;
+        let input = WriteInput::new(link, statement, settings);
+        rewritten = skipped.exclude(link, command, &input);
+    }
+    // The locks of an autocommit statement delay no undo for long.
+    let hold = if rewritten.is_some() && link.state.autocommits() {
+        None
+    } else {
+        Box::pin(skipped.hold(link)).await
+    };
+
+    let sent = rewritten.as_ref().map_or(command, |query| &query.command);
+    tx.write_mark = link.resource.undecided.mark();
+    if link.state.autocommits() {
+        run.in_autocommit(link, tx, sent, hold, rerun).await
+    } else {
+        run.in_transaction(link, tx, sent, hold, rerun).await
+    }
+}
+
+/// Whether a statement of unknown reach must wait for the undecided rows of all tables. A load does not: under steady rollbacks
+/// it would never finish. Neither does a query of the `sys` schema, by which a DBA looks for the cause of a wait.
+fn may_search_anywhere(plan: &Plan) -> bool {
+    let reads_sys = plan.is_plain_read()
+        && plan.names().is_some_and(|names| names.qualifiers.iter().any(|one| one == "sys"));
+    !(plan.starts_with(&["INSERT", "REPLACE", "LOAD", "BINLOG"]) || reads_sys)
+}
+
+/// Whether the statement may return the result of a locking read, directly or from a routine.
+async fn returns_locked_rows(link: &Link, sql: &Sql) -> bool {
+    let plan = named_or_own(link, sql).plan;
+    if plan.is_write() {
+        return false;
+    }
+    match plan.names() {
+        Some(names) => link.mysql.calls_lock(names).await,
+        None => true,
+    }
+}
+
+/// A statement that writes at most the tables of `reach`, provided the settings are as `predicted`.
+struct Run<'a> {
+    statement: &'a Statement,
+    reach: Reach,
+    predicted: Option<&'a Settings>,
+    behavior: Behavior,
+    is_checked_at_once: bool,
+    /// The entries for the searches of its routines.
+    searched: Vec<WriteEntry>,
+}
+
+impl Run<'_> {
+    fn reads_settings(&self, link: &Link) -> bool {
+        self.predicted.is_some() && link.settings.current().is_none()
+    }
+
+    /// What the statement has written, given the last packet of its reply.
+    async fn entries(&self, link: &Link, tx: &Transaction, end: &[u8]) -> Vec<WriteEntry> {
+        if let Some(predicted) = self.predicted
+            && let Some(other) = reach_unless(link, predicted, self.statement).await
+        {
+            return vec![WriteEntry::anything(other)];
+        }
+        let mut entries = vec![WriteEntry::Unknown(self.reach.clone(), self.behavior.trace(end))];
+        entries.extend_from_slice(&self.searched);
+        if self.behavior.may_have_skipped(end) {
+            entries.extend(
+                Box::pin(entries_for_skipped(&link.mysql, &self.reach, tx.reservations.expected())).await,
+            );
+        }
+        entries
+    }
+
+    async fn in_transaction(
+        &self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        sent: &Command,
+        hold: Option<Hold>,
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        let may_fail_on_key = self.behavior.may_fail_on_key() && !may_load(self.statement.plan().text());
+        let buffers = may_fail_on_key
+            || self.is_checked_at_once
+            || self.behavior.counts_changes
+            || self.behavior.counts_duplicates;
+        let reads_settings = self.reads_settings(link);
+        if buffers {
+            link.client.hold_up_to(BUFFER_LIMIT);
+        }
+        let (run, _) =
+            Hold::run_while_held(hold, tx.relay_reading_settings(link, sent, reads_settings)).await;
+        let held = if buffers { link.client.release_whole() } else { Ok(Vec::new()) };
+        run?;
+        let first = held.as_ref().ok().and_then(|held| held.get(HEADER..)).unwrap_or_default();
+        // It counts even if it has failed: a procedure may have written before the error.
+        let mut entries = self.entries(link, tx, first).await;
+        let error = if let [0xff, low, high, ..] = first { u16::from_le_bytes([*low, *high]) } else { 0 };
+        if error == DEADLOCK && self.behavior.is_claim && rerun.after_miss(link).await? {
+            return Ok(Attempt::Repeat);
+        }
+        let mut failure =
+            held.as_ref().err().map(|overflow| ClientError::result_too_large(*overflow, Some(SETTING)));
+        let last = held.as_ref().map_or(&[][..], |held| last_payload(held));
+        match Box::pin(check_key_error_within(link, tx, &self.reach, last, rerun)).await? {
+            AfterRun::Stands => {}
+            AfterRun::RunAgain => return Ok(Attempt::Repeat),
+            AfterRun::Failed(error) => failure = Some(ClientError::miss(None, &error)),
+        }
+        if self.is_checked_at_once && !REVEALS_NOTHING.contains(&error) && failure.is_none() {
+            let ok = OkPacket::read(first).filter(|_| first.first() == Some(&0));
+            let mut left = PendingDiagnostics::Unfetched(ok.map_or(NO_ROWS, |ok| ok.affected.cast_signed()));
+            match check_statement(link, tx, &entries, &mut left, rerun).await? {
+                LockVerdict::Passed => {
+                    link.diagnostics.statement_left(left.known());
+                    let has_written = !is_locking_read(link, &self.statement.sql).await?;
+                    entries = Vec::from_iter(has_written.then(|| WriteEntry::Keys(Locks::default())));
+                }
+                LockVerdict::RunAgain => return Ok(Attempt::Repeat),
+                LockVerdict::RollBack(refusal) => failure = Some(refusal),
+            }
+        }
+        tx.writes.add(entries);
+        match failure {
+            Some(failure) => fail_all(link, tx, failure).await?,
+            None => link.client.write(&held.unwrap_or_default()).await?,
+        }
+        Ok(Attempt::Answered)
+    }
+
+    async fn in_autocommit(
+        &self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        sent: &Command,
+        hold: Option<Hold>,
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        let command = &self.statement.command;
+        let plan = self.statement.plan();
+        let reads_settings = self.reads_settings(link);
+        // A multi-statement that fails midway has still written.
+        let one = plan.is_write() || plan.starts_with(&["LOAD", "WITH"]);
+        let more = link.server.multi_statements() && plan.may_be_multi_statement();
+        // No result is sent before all statements are committed. LOAD DATA requests a file midway, so the results before it
+        // cannot be buffered.
+        let buffers = (more || self.is_checked_at_once) && !may_load(plan.text());
+        if buffers {
+            link.client.hold_up_to(if more { usize::MAX } else { BUFFER_LIMIT });
+        }
+        let (run, _) = Hold::run_while_held(hold, run_in_transaction(link, sent, reads_settings)).await;
+        let held = if buffers { link.client.release_whole() } else { Ok(Vec::new()) };
+        let RunInTransaction { relayed, end, has_autocommitted } = run?;
+        let held = match held {
+            Ok(held) => held,
+            Err(overflow) => {
+                let failure = ClientError::result_too_large(overflow, Some(SETTING));
+                return fail_all(link, tx, failure).await.map(|()| Attempt::Answered);
+            }
+        };
+        if !buffers && (relayed.rows > 0 || end.sequence != link.state.reply_sequence()) {
+            rerun.stop();
+        }
+        if relayed.outcome.error == Some(DEADLOCK) && self.behavior.is_claim && rerun.after_miss(link).await?
+        {
+            return Ok(Attempt::Repeat);
+        }
+        match Box::pin(check_key_error_within(link, tx, &self.reach, &end.payload, rerun)).await? {
+            AfterRun::Stands => {}
+            AfterRun::RunAgain => return Ok(Attempt::Repeat),
+            AfterRun::Failed(error) => {
+                // The error either replaces the buffered reply or ends the rows already sent.
+                tx.abandon_writes(link).await?;
+                let sequence = if held.is_empty() { end.sequence } else { link.state.reply_sequence() };
+                link.client.send(&error::payload(&ClientError::miss(None, &error)), sequence).await?;
+                return Ok(Attempt::Answered);
+            }
+        }
+        let failed = relayed.failed();
+        link.note_counts(command, failed);
+        let written = if has_autocommitted || failed && one && !more {
+            Vec::new()
+        } else {
+            self.entries(link, tx, &end.payload).await
+        };
+        finish_or_repeat(link, tx, &written, held, &end, failed, rerun).await
+    }
+}
+
+/// Runs a statement under LOCK TABLES, which a BEGIN would release. No other session can write these
+/// tables, so a check before the statement is as good as one after it.
+async fn run_under_table_locks(
+    link: &mut Link,
+    tx: &mut Transaction,
+    reach: &Reach,
+    command: &Command,
+) -> Result<(), End> {
+    let mut wanted = LockRequest::default();
+    wanted.reach(reach);
+    if let Err(failure) = link.await_free(None, wanted).await {
+        return tx.fail_local(link, &failure).await;
+    }
+    tx.relay(link, command).await.map(drop)
+}
+
+/// Whether the statement may be a LOAD statement. A version comment's number may directly precede the word.
+fn may_load(text: &[u8]) -> bool {
+    let within = |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_alphabetic() || *b == b'_');
+    places(text, b"LOAD").any(|at| !within(text[..at].last()) && !within(text.get(at + 4)))
+}

@@ -1,0 +1,195 @@
+//! The local side of a write's path: chooses the scope of its plan, records its keys and, in autocommit, commits.
+
+use super::{
+    check::{LockVerdict, check_statement},
+    commit::{Checked, check_and_commit},
+    entries::{entry_by_key, write_entries},
+    planted::passes_early_check,
+    unparsed::run_unparsed,
+};
+use crate::{
+    capture::{Attempt, Job, KeyedOutcome, Ran, capture_keys},
+    isolation::{AfterRun, Rerun, check_key_error, check_missed_rows},
+    link::{End, Link, PendingDiagnostics, report_failure},
+    plan::{NoPlan, Scope},
+    reach::{calls_writers, reach_of, reach_unless},
+    statement::{Statement, WriteInput},
+    transaction::{Transaction, WriteEntry},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_database::Reach;
+use atone_proxy_isolation::{locks::Locks, writer_wait::MissError};
+
+/// One run of a write. If its keys cannot be read in the round trip that runs it, it is checked by table.
+pub(crate) async fn write_in_local(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    input: &WriteInput,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let WriteInput { sql, settings, .. } = input;
+    let is_readable =
+        link.sql_under(&statement.sql, settings).is_readable() && link.reads_as(&statement.command, settings);
+    if !is_readable || sql.plan.has_skip_locked() || link.state.read_only() {
+        return Box::pin(run_unparsed(link, tx, statement, true, rerun)).await;
+    }
+    let fits = |query: &String| query.len() + 1024 <= settings.max_allowed_packet;
+    let needs_no_check = match input.plan(link, Scope::Local).await {
+        Ok(mut plan) if !plan.write.returning && plan.key_queries().iter().chain(&plan.image).all(fits) => {
+            if entry_by_key(&plan).is_some() {
+                plan.image = None;
+            }
+            let autocommit = link.state.autocommits();
+            let job = Job { plan: &plan, statement, shared: &sql.plan, settings, autocommit };
+            return execute_local(link, tx, job, rerun).await;
+        }
+        // The settings were predicted, and the table may exist in the session's real default schema.
+        Err(NoPlan::NoTable(_) | NoPlan::NeedsNoCheck) if link.settings.current().is_none() => {
+            return link.settings().await.map(|_| Attempt::Repeat);
+        }
+        // A temporary or missing table, and no function that writes.
+        Err(NoPlan::NoTable(_)) => !calls_writers(link, &statement.sql).await?,
+        // Such a table never has global locks, but its triggers may reach other tables.
+        Err(NoPlan::NonTransactional(table, _)) => {
+            let reach = reach_of(link, statement).await?;
+            matches!(reach, Reach::Tables(tables) if tables.written.iter().all(|name| *name == table))
+        }
+        Err(NoPlan::NeedsNoCheck) => true,
+        // A write without a plan is still checked, by table.
+        Ok(_) | Err(_) => false,
+    };
+    if needs_no_check {
+        return tx.relay(link, &statement.command).await.map(|_| Attempt::Answered);
+    }
+    Box::pin(run_unparsed(link, tx, statement, true, rerun)).await
+}
+
+/// Runs a planned write, and reads its keys.
+async fn execute_local(
+    link: &mut Link,
+    tx: &mut Transaction,
+    job: Job<'_>,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let Job { plan, statement, settings, autocommit, .. } = job;
+    if !passes_early_check(link, tx, &plan.entry.name).await? {
+        return Ok(Attempt::Answered);
+    }
+    match capture_keys(link, job).await? {
+        KeyedOutcome::Committed(payload) => link.send_reply(&payload).await?,
+        KeyedOutcome::Failed(error, reply) => {
+            if !job.is_repeatable() {
+                rerun.stop();
+            }
+            match Box::pin(check_key_error(link, tx, job, &error, rerun)).await? {
+                AfterRun::Stands => {}
+                AfterRun::RunAgain => return Ok(Attempt::Repeat),
+                AfterRun::Failed(error) => return fail_check(link, tx, &error, autocommit).await,
+            }
+            let attempt = Attempt::failed_with(error.code);
+            return report_failure(link, error, reply, autocommit).await.map(|()| attempt);
+        }
+        KeyedOutcome::Unreadable => {
+            if autocommit {
+                link.roll_back().await?;
+            }
+            if link.settings.current().is_none() {
+                // The predicted settings were wrong.
+                return link.settings().await.map(|_| Attempt::Repeat);
+            }
+            return Box::pin(run_unparsed(link, tx, statement, false, rerun)).await;
+        }
+        KeyedOutcome::Done { ok, payload, mut seen } => {
+            link.note_matched(plan.write.verb, &ok);
+            let reply = seen.behind.as_mut().and_then(|behind| behind.reply.take());
+            let diagnostics = reply.map(|reply| reply.left(ok.affected.cast_signed(), ok.warnings > 0));
+            let entries = match reach_unless(link, settings, statement).await {
+                Some(reach) => vec![WriteEntry::anything(reach)],
+                None => write_entries(&link.server, plan, &ok, seen),
+            };
+            let ran = Ran { payload, ok, returned: None, diagnostics, step: None };
+            return finish_local(link, tx, job, ran, entries, rerun).await;
+        }
+    }
+    Ok(Attempt::Answered)
+}
+
+/// Rolls back after a write's result has failed its check, and tells the client.
+async fn fail_check(
+    link: &mut Link,
+    tx: &mut Transaction,
+    error: &MissError,
+    autocommit: bool,
+) -> Result<Attempt, End> {
+    tx.abandon_writes(link).await?;
+    let failure = ClientError::miss(None, error);
+    let failure = if autocommit { failure } else { failure.for_whole_transaction() };
+    link.fail(&failure).await.map(|()| Attempt::Answered)
+}
+
+/// Keeps a write's entries or, in autocommit, checks them and commits. Then it replies.
+async fn finish_local(
+    link: &mut Link,
+    tx: &mut Transaction,
+    job: Job<'_>,
+    ran: Ran,
+    mut entries: Vec<WriteEntry>,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    if job.plan.is_counter_update {
+        entries.iter_mut().for_each(WriteEntry::share_counters);
+    }
+    let Ran { ok, payload, diagnostics, .. } = ran;
+    if !job.is_repeatable() {
+        rerun.stop();
+    }
+
+    // Check that no undecided change has hidden a row from the write.
+    match check_missed_rows(link, tx, ok.affected, link.lock_wait(), rerun).await? {
+        AfterRun::Stands => {}
+        AfterRun::RunAgain => return Ok(Attempt::Repeat),
+        AfterRun::Failed(error) => {
+            link.state.server_replied(ok.status);
+            // If the transaction cannot be rolled back, as within XA START, its end checks this write too.
+            tx.writes.add(entries);
+            return fail_check(link, tx, &error, job.autocommit).await;
+        }
+    }
+
+    // A write in a transaction that cannot run again is checked at the commit.
+    if !job.autocommit && !rerun.is_possible() {
+        link.state.server_replied(ok.status);
+        link.diagnostics.statement_left(diagnostics);
+        tx.writes.add(entries);
+        return link.send_reply(&payload).await.map(|()| Attempt::Answered);
+    }
+
+    // Any other write is checked now, while a conflict can still be solved by running it again.
+    let mut pending = match diagnostics {
+        Some(diagnostics) => PendingDiagnostics::Known(diagnostics),
+        None => PendingDiagnostics::of(ok.affected.cast_signed(), ok.warnings > 0),
+    };
+    if !job.autocommit {
+        link.state.server_replied(ok.status);
+        match Box::pin(check_statement(link, tx, &entries, &mut pending, rerun)).await? {
+            LockVerdict::Passed => {
+                link.diagnostics.statement_left(pending.known());
+                tx.writes.add(vec![WriteEntry::Keys(Locks::default())]);
+                link.send_reply(&payload).await?;
+            }
+            LockVerdict::RunAgain => return Ok(Attempt::Repeat),
+            LockVerdict::RollBack(failure) => {
+                link.roll_back().await?;
+                link.fail(&failure.for_whole_transaction()).await?;
+            }
+        }
+        return Ok(Attempt::Answered);
+    }
+    match check_and_commit(link, tx, &entries, Some((&ok, &payload)), pending, rerun).await? {
+        Checked::Passed(reply) | Checked::Failed(reply) => {
+            link.send_reply(&reply).await.map(|()| Attempt::Answered)
+        }
+        Checked::Repeat => Ok(Attempt::Repeat),
+    }
+}

@@ -1,0 +1,68 @@
+//! [`Facts`]: what the tokens of a statement say of its effect on rows and transactions.
+
+use super::{
+    kind::{Kind, kind_of},
+    read_kind::{ReadKind, read_kind_of},
+    words::may_lock,
+};
+use atone_sql::{
+    Unsupported,
+    mysql::{
+        analyze::{Class, KnownFunctions, Locks},
+        sql::{SqlMode, outline},
+    },
+    outline::Outline,
+    token::LexError,
+};
+
+/// The kind of a statement, from three points of view.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Facts {
+    /// What the statement is to a global transaction.
+    pub(crate) class: Class,
+    /// What the statement is to a local transaction.
+    pub(crate) kind: Kind,
+    /// What the statement is to `read_committed`.
+    pub(crate) returns: ReadKind,
+    /// The statement is no write, and has FOR UPDATE or FOR SHARE.
+    pub(crate) locks_rows: bool,
+    /// The statement only creates or drops temporary tables, which commits nothing.
+    pub(crate) defines_temporary_table: bool,
+}
+
+impl Facts {
+    pub(crate) fn of(text: &[u8], mode: SqlMode) -> Self {
+        Self::of_outline(outline(text, mode).as_ref(), mode)
+    }
+
+    pub(crate) fn of_outline(outline: Result<&Outline<'_>, &LexError>, mode: SqlMode) -> Self {
+        let outline = match outline {
+            Ok(outline) => outline,
+            // The server either rejects it too, or lexes it differently.
+            Err(error) => {
+                return Self {
+                    class: Class::Unsupported(Unsupported::new(error.to_string())),
+                    kind: Kind::Unparsed,
+                    returns: ReadKind::Keeps,
+                    locks_rows: false,
+                    defines_temporary_table: false,
+                };
+            }
+        };
+        let tokens = outline.cursor().skip(outline.statement().map_or(0, |statement| statement.span.start));
+        let text = tokens.sql();
+        let class = Class::of(outline, mode);
+        let locks_rows = class != Class::Write
+            && may_lock(text)
+            && Locks::of(outline, KnownFunctions::default()) != Locks::None;
+        let kind = kind_of(text, tokens.tokens(), &class, mode);
+        let returns = read_kind_of(text, tokens.tokens(), &class, locks_rows);
+        let defines_temporary_table = tokens.is(0, "CREATE DROP")
+            && tokens.is(1, "TEMPORARY")
+            && tokens.is(2, "TABLE")
+            && outline.statement().is_some()
+            && !locks_rows
+            && !outline.has_version_comment();
+        Self { class, kind, returns, locks_rows, defines_temporary_table }
+    }
+}

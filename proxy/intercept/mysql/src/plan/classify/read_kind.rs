@@ -1,0 +1,142 @@
+//! Whether and how a statement returns table rows, which decides how `read_committed` checks it.
+
+use atone_proxy_io::wire::{mysql::scan::starts_with, text::mentions};
+use atone_sql::{
+    mysql::{
+        analyze::{Class, names_in},
+        sql::SqlMode,
+    },
+    token::{Kind as TokenKind, Token},
+};
+
+/// Whether and how a statement returns table rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadKind {
+    Other,
+    Read,
+    /// A read that locks rows.
+    Locks,
+    /// EXECUTE.
+    Executes,
+    /// A read that changes its session, as by INTO, so that a second run would not be the same.
+    Keeps,
+    /// Another statement that may store what it reads, such as CALL or CREATE TABLE … AS.
+    Copies,
+}
+
+/// `all` are the tokens of `text`.
+pub(crate) fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows: bool) -> ReadKind {
+    let says = |words: &[&str]| all.iter().any(|t| words.iter().any(|word| t.is_word(text, word)));
+    let Some(first) = all.iter().find(|t| !t.is_punct(text, b'(')) else { return ReadKind::Other };
+    let gives = ["SELECT", "TABLE", "VALUES"];
+    if first.kind != TokenKind::Word {
+        return if says(&gives) { ReadKind::Keeps } else { ReadKind::Other };
+    }
+    let writes = || says(&["INSERT", "UPDATE", "DELETE", "REPLACE"]);
+    match first.text(text).to_ascii_uppercase().as_slice() {
+        b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" => {
+            let with = first.is_word(text, "WITH") && says(&["UPDATE", "DELETE"]);
+            match class {
+                Class::Write | Class::Control(_) => ReadKind::Other,
+                _ if with => ReadKind::Other,
+                _ if locks_rows => ReadKind::Locks,
+                _ if keeps(text, all) => ReadKind::Keeps,
+                _ => ReadKind::Read,
+            }
+        }
+        b"EXPLAIN" | b"DESC" | b"DESCRIBE" if says(&["ANALYZE"]) && !writes() => ReadKind::Read,
+        b"ANALYZE" if says(&gives[..1]) && !writes() => ReadKind::Read,
+        b"EXECUTE" => ReadKind::Executes,
+        b"HANDLER" if says(&["READ"]) => ReadKind::Keeps,
+        b"CHECKSUM" => ReadKind::Keeps,
+        b"SET" | b"DO" if !writes() && (says(&gives) || all.iter().any(|t| t.is_punct(text, b'('))) => {
+            ReadKind::Keeps
+        }
+        b"CALL" => ReadKind::Copies,
+        b"CREATE" if all.iter().take(5).any(|t| t.is_word(text, "TABLE")) && says(&gives[..1]) => {
+            ReadKind::Copies
+        }
+        _ => ReadKind::Other,
+    }
+}
+
+/// Whether a read stores its result in variables or files, which discarding the reply would not undo.
+fn keeps(text: &[u8], all: &[Token]) -> bool {
+    let assigns = |two: &[Token]| {
+        two[0].is_punct(text, b':') && two[1].is_punct(text, b'=') && two[0].end == two[1].start
+    };
+    all.iter().any(|t| t.is_word(text, "INTO"))
+        || all.windows(2).any(assigns)
+        || all.iter().any(|t| t.text(text) == b":=")
+}
+
+/// A quick test that it definitely reads no table.
+pub(crate) fn reads_nothing(text: &[u8]) -> bool {
+    let says = |word: &[u8]| mentions(text, word);
+    let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\' | b';'));
+    let names = || names_in(text, SqlMode::default()).is_some_and(|names| names.called.is_empty());
+    starts_with(text, &["SELECT"]) && plain && !says(b"FROM") && !says(b"TABLE") && names()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::facts::Facts, *};
+
+    #[test]
+    fn reads_are_classified() {
+        let of = |sql: &'static str| match Facts::of(sql.as_bytes(), SqlMode::default()).returns {
+            ReadKind::Other => "other",
+            ReadKind::Read => "read",
+            ReadKind::Locks => "locks",
+            ReadKind::Executes => "executes",
+            ReadKind::Keeps => "keeps",
+            ReadKind::Copies => "copies",
+        };
+        for (sql, expected) in [
+            ("SELECT * FROM t", "read"),
+            ("/* x */ (SELECT v FROM t) UNION SELECT 1", "read"),
+            ("WITH a AS (SELECT 1 FROM t) SELECT * FROM a", "read"),
+            ("TABLE t", "read"),
+            ("EXPLAIN ANALYZE SELECT * FROM t", "read"),
+            ("ANALYZE SELECT * FROM t", "read"),
+            ("EXECUTE s", "executes"),
+            ("HANDLER t READ FIRST", "keeps"),
+            ("SELECT v INTO @x FROM t", "keeps"),
+            ("SELECT @x := v FROM t", "keeps"),
+            ("SET STATEMENT max_statement_time = 1 FOR SELECT * FROM t", "read"),
+            ("SET STATEMENT sql_mode = '' FOR SELECT * FROM t", "keeps"),
+            ("SET @x = (SELECT v FROM t)", "keeps"),
+            ("CREATE TEMPORARY TABLE c SELECT v FROM t", "copies"),
+            ("CREATE VIEW c AS SELECT v FROM t", "other"),
+            ("SELECT * FROM t FOR UPDATE", "locks"),
+            ("WITH a AS (SELECT 1) UPDATE t SET v = 1", "other"),
+            ("ANALYZE TABLE t", "other"),
+            ("SHOW TABLES", "other"),
+            ("CALL p()", "copies"),
+            ("SET NAMES utf8mb4", "other"),
+            ("UPDATE t SET v = (SELECT 1)", "other"),
+        ] {
+            assert_eq!(of(sql), expected, "{sql}");
+        }
+    }
+
+    #[test]
+    fn a_locking_read_may_read_more() {
+        let more = |sql: &str| {
+            atone_sql::mysql::sql::outline(sql, SqlMode::default()).unwrap().may_read_unlocked_tables()
+        };
+        assert!(!more("SELECT t.id, c.v FROM c JOIN t ON t.id = c.t_id FOR UPDATE"));
+        assert!(more("SELECT t.id, c.v FROM c JOIN t ON t.id = c.t_id FOR UPDATE OF t"));
+        assert!(more("SELECT (SELECT 1 FROM c) FROM t FOR UPDATE"));
+    }
+
+    #[test]
+    fn a_read_without_tables_needs_no_check() {
+        for sql in ["SELECT 1", "SELECT FOUND_ROWS()", "select last_insert_id(), @@version"] {
+            assert!(reads_nothing(sql.as_bytes()), "{sql}");
+        }
+        for sql in ["SELECT f(1)", "SELECT v FROM t", "TABLE t", "SELECT (SELECT 1 FROM t)"] {
+            assert!(!reads_nothing(sql.as_bytes()), "{sql}");
+        }
+    }
+}

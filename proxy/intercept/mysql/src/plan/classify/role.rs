@@ -1,0 +1,100 @@
+//! What a statement means for the binding of its local transaction.
+
+use super::{
+    facts::Facts,
+    kind::Kind,
+    words::{defines_routine, has_more_statements, is_read, is_write},
+};
+use atone_proxy_io::wire::{mysql::scan::may_be_multi_statement, text::mentions};
+use atone_sql::mysql::{
+    analyze::{Class, split},
+    sql::{SqlMode, is_unconditional},
+};
+
+/// What a statement means for the binding. A multi-statement has the greatest of its parts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Role {
+    /// The statement touches no protected row.
+    Neutral,
+    /// The statement writes only a table in `exclude_tables`, and is relayed.
+    Excluded,
+    /// A read or SET. It may lock, or call a function that writes.
+    Read,
+    Begin,
+    Commit,
+    Rollback,
+    /// DDL and anything else that a global transaction refuses.
+    Other,
+    Write,
+}
+
+pub(crate) fn role_of(text: &[u8], mode: SqlMode) -> Role {
+    if is_write(text) {
+        return Role::Write;
+    }
+    if may_be_multi_statement(text) {
+        let Ok(parts) = split(text, mode) else { return Role::Write };
+        if parts.len() > 1 && !defines_routine(text, mode) {
+            // The server may skip a version comment together with its semicolons, and so find other statements.
+            if !is_unconditional(text, mode) {
+                return Role::Write;
+            }
+            let strongest = parts.into_iter().map(|part| role_of(&text[part], mode)).max();
+            return strongest
+                .filter(|strongest| *strongest <= Role::Read || *strongest == Role::Write)
+                .unwrap_or(Role::Other);
+        }
+        if parts.len() > 1 {
+            return if has_more_statements(text, mode) { Role::Write } else { Role::Other };
+        }
+    }
+    if is_read(text) {
+        // A global transaction refuses a SELECT that writes a file.
+        let writes_file = (mentions(text, b"OUTFILE") || mentions(text, b"DUMPFILE"))
+            && matches!(Facts::of(text, mode).class, Class::Unsupported(_));
+        return if writes_file { Role::Other } else { Role::Read };
+    }
+    let facts = Facts::of(text, mode);
+    match facts.class {
+        Class::Read | Class::Set => Role::Read,
+        Class::Begin => Role::Begin,
+        Class::Commit(_) => Role::Commit,
+        Class::Rollback(_) => Role::Rollback,
+        Class::Write => Role::Write,
+        Class::Unsupported(_) if facts.defines_temporary_table => Role::Read,
+        Class::Unsupported(_) if facts.kind == Kind::Unparsed => Role::Write,
+        Class::Unsupported(_) => Role::Other,
+        Class::Empty
+        | Class::Savepoint(_)
+        | Class::RollbackTo(_)
+        | Class::Release(_)
+        | Class::Autocommit(_)
+        | Class::Use
+        | Class::Control(_) => Role::Neutral,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_multi_statement_has_the_role_of_its_strongest_part() {
+        for (sql, expected) in [
+            ("SELECT ';'", Role::Read),
+            ("SET @a = 1; SELECT 1", Role::Read),
+            ("SELECT 1; DELETE FROM t", Role::Write),
+            ("/*!99999 SELECT 1; SELECT */ DELETE FROM t", Role::Write),
+            ("SELECT a FROM t INTO DUMPFILE 'f'", Role::Other),
+            ("SELECT outfile_name FROM t", Role::Read),
+            ("COMMIT; BEGIN", Role::Other),
+            ("/*atone_xid='x'*/ COMMIT; /* end */", Role::Commit),
+            ("CALL p()", Role::Write),
+            ("CREATE TABLE t (a INT)", Role::Other),
+            ("CREATE PROCEDURE p() BEGIN DELETE FROM t; DELETE FROM u; END", Role::Other),
+            ("SAVEPOINT a", Role::Neutral),
+        ] {
+            assert_eq!(role_of(sql.as_bytes(), SqlMode::default()), expected, "{sql}");
+        }
+    }
+}

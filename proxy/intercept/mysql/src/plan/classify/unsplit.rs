@@ -1,0 +1,38 @@
+//! Recognizes the multi-statements that need not be split.
+
+use super::{
+    facts::Facts,
+    kind::Kind,
+    words::{Inspection, inspection, may_lock},
+};
+use atone_proxy_io::wire::mysql::scan::{Effect, effect};
+use atone_sql::mysql::{
+    analyze::{Class, classify, split},
+    sql::{SqlMode, is_unconditional},
+};
+use std::ops::Range;
+
+/// Whether no part of a multi-statement writes or ends a transaction, except through what it calls. `has_writes`: the local
+/// transaction has writes or savepoints.
+pub(crate) fn needs_no_split(text: &[u8], mode: SqlMode, has_writes: bool, tables_locked: bool) -> bool {
+    let parts = split(text, mode).unwrap_or_default();
+    let Some((_, before)) = parts.split_last() else { return false };
+    let is_harmless = |part: &Range<usize>| {
+        let part = &text[part.clone()];
+        !may_lock(part)
+            && (matches!(Facts::of(part, mode).kind, Kind::Inert | Kind::Read)
+                || !tables_locked && inspection(part, has_writes) == Inspection::None)
+    };
+    // A SET may change how the rest is lexed. A piece of a version comment means something else on its own.
+    before.iter().all(|part| effect(&text[part.clone()]) == Effect::None)
+        && is_unconditional(text, mode)
+        && parts.iter().all(is_harmless)
+}
+
+/// Whether this is a multi-statement of plain reads.
+pub(crate) fn only_reads(text: &[u8], mode: SqlMode) -> bool {
+    let Ok(parts) = split(text, mode) else { return false };
+    let reads = |part: &[u8]| matches!(classify(part, mode), Class::Read | Class::Empty) && !may_lock(part);
+    // A piece of a version comment means something else on its own.
+    is_unconditional(text, mode) && parts.len() > 1 && parts.into_iter().all(|part| reads(&text[part]))
+}

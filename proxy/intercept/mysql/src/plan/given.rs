@@ -1,0 +1,433 @@
+//! Plans how to find the rows of an INSERT from the values that it gives to unique keys. The server evaluates these
+//! values first. One that would differ the second time, such as `UUID()`, is then written into the statement.
+
+use super::{
+    keys::{Run, Text, VALUES_PER_QUERY, check_width, is_zero},
+    method::RunPlan,
+    planner::{NoPlan, Planner},
+    reads::{Prediction, refuse_unrepeatable},
+    row_effect::RowEffect,
+    table_plans::Catalog,
+};
+use crate::settings::IsolationLevel;
+use atone_sql::{
+    mysql::analyze::{
+        Conflict, Evaluation, Row, Selection, Value, ValueKind, assigned_on_conflict, evaluation,
+    },
+    table::{Captured, ColumnDefault, ColumnKind, Datum, Key, Table},
+};
+use atone_undo_log::images::mysql::MySqlColumn;
+use atone_undo_log::images::mysql::{
+    Fragments, Scope, key_literal,
+    probe::{self, Place},
+    proof,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How to learn what an INSERT gives to some columns.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct GivenValues {
+    /// The unique keys by which its rows are found.
+    pub(crate) keys: Vec<Key>,
+    /// The names of those that are on generated columns or expressions. Their parts are the inputs of those.
+    computed_keys: Vec<String>,
+    /// All columns of a table without keys are evaluated, and the form of each value proves what is stored.
+    pub(crate) has_whole_rows: bool,
+    /// The columns that are evaluated.
+    pub(crate) columns: Vec<usize>,
+    /// The queries' results are the values of those columns, row after row.
+    pub(crate) queries: Vec<String>,
+    /// How reliably the INSERT will store those values.
+    pub(crate) prediction: Prediction,
+    /// What the INSERT may do to a row that conflicts.
+    pub(crate) effect: RowEffect,
+    /// ON DUPLICATE KEY UPDATE may give a row other unique values than the statement's rows have.
+    pub(crate) reassigns_keys: bool,
+    /// The statement with a locking clause in each of its queries, if it must run in that form.
+    pub(crate) locked_statement: Option<String>,
+    /// The literals that ON DUPLICATE KEY UPDATE assigns to key columns.
+    assigned_key: BTreeMap<usize, String>,
+    /// The values that are written into the statement: the row, the index into `columns`, and the place.
+    pinned: Vec<(usize, usize, Place)>,
+    /// The columns that this adds to the column list.
+    added: Vec<String>,
+    /// While the plan is built: the SQL for [`GivenPlan::to_prove`].
+    to_prove: Vec<(usize, String)>,
+}
+
+/// The table plan from which each run gets its [`GivenValues`].
+pub(crate) struct GivenPlan {
+    /// What all runs have in common.
+    common: GivenValues,
+    queries: Vec<Fragments>,
+    locked_statement: Option<Fragments>,
+    /// The key columns that ON DUPLICATE KEY UPDATE assigns, each with its value.
+    assigned_key: Vec<(usize, Value)>,
+    /// The values whose form decides [`GivenValues::has_whole_rows`] in each run, each with its column.
+    to_prove: Vec<(usize, Fragments)>,
+}
+
+impl GivenPlan {
+    /// Fills in the values of one run. It fails if ON DUPLICATE KEY UPDATE gives a key column anything but a plain value.
+    pub(crate) fn fill(&self, table: &Table, run: &Run<'_>) -> Result<GivenValues, NoPlan> {
+        let literals = run.values.literals();
+        let mut given = self.common.clone();
+        given.queries = self.queries.iter().map(|query| query.fill(literals)).collect();
+        given.locked_statement = self.locked_statement.as_ref().map(|statement| statement.fill(literals));
+        given.has_whole_rows &= !run.values.has_date_with_time();
+        given.has_whole_rows &= self.to_prove.iter().all(|(column, value)| {
+            proof::literal_proves(table, *column, &value.fill(literals), run.settings.mode)
+        });
+        for (at, value) in &self.assigned_key {
+            let column = &table.columns[*at];
+            let Some(Ok(literal)) =
+                run.plain(value).map(|value| key_literal(&column.name, &column.kind, &value))
+            else {
+                let name = column.name.to_lowercase();
+                let why =
+                    format!("ON DUPLICATE KEY UPDATE computes its key column {name} (use a separate UPDATE)");
+                return Err(NoPlan::Table(table.full_name(), why));
+            };
+            given.assigned_key.insert(*at, literal);
+        }
+        Ok(given)
+    }
+}
+
+/// The literals of one row, in the order of [`GivenValues::columns`]. None is NULL or a number yet to be generated.
+pub(crate) type RowLiterals = Vec<Option<String>>;
+
+/// What the statement gives to one column.
+#[derive(Default)]
+struct Column {
+    /// For each row, the expression for the stored value.
+    expressions: Vec<String>,
+    /// The rows whose value must be written into the statement.
+    pinned: Vec<(usize, Place)>,
+    /// The column list does not have it.
+    omitted: bool,
+    /// The SQL of the values that the statement gives, except for pinned ones.
+    given: Vec<String>,
+    /// A row gets a default whose form does not prove what is stored.
+    has_unproved_default: bool,
+}
+
+impl<C: Catalog> Planner<'_, C> {
+    /// Plans an INSERT whose keys are not all plain, or that may conflict.
+    pub(super) async fn given(
+        &self,
+        table: &Table,
+        text: &Text<'_>,
+        effect: RowEffect,
+        level: IsolationLevel,
+    ) -> Result<GivenPlan, NoPlan> {
+        let write = text.write;
+        let mode = self.settings.mode;
+        let mut given = self.unique_values(table, text)?;
+        let source = write.rows.query.clone().map(|span| probe::text_of(text.sql, span, write, text.markers));
+        for query in given.queries.iter_mut().filter(|_| write.has_query) {
+            let selection = Selection::of(source.as_ref().unwrap_or(query), mode);
+            if source.is_some() {
+                refuse_unrepeatable(&selection)?;
+            }
+            given.prediction = given.prediction.max(self.prediction(&selection, level).await?);
+            drop(selection);
+            let locked = Selection::of(query, mode).locked(!self.catalog.is_mariadb());
+            *query = locked;
+        }
+        let overwrites = write.conflict != Conflict::Keep && !given.keys.is_empty();
+        if given.prediction == Prediction::Stale && (overwrites || given.pins()) {
+            let why = "the statement takes its keys from a view, whose rows cannot be locked (select from the view's tables)";
+            return Err(NoPlan::Table(table.full_name(), why.into()));
+        }
+
+        let mut locked_statement = None;
+        if given.prediction == Prediction::Current && write.conflict != Conflict::Keep && source.is_some() {
+            // At READ COMMITTED the query would lock nothing, and could not be checked afterwards.
+            let sql = probe::text_of(text.sql, 0..text.sql.len(), write, text.markers);
+            locked_statement =
+                Some(Fragments::of(Selection::of(&sql, mode).locked(!self.catalog.is_mariadb()), mode));
+        }
+        let queries = given.queries.drain(..).map(|query| Fragments::of(query, mode)).collect();
+        let assigned_key = self.assigned_key(table, text);
+        given.reassigns_keys =
+            assigned_on_conflict(text.sql, mode, write).into_iter().any(|(name, is_given)| {
+                let is_in = |key: &Key| key.parts.iter().any(|part| Some(part.column) == table.column(&name));
+                !is_given && given.keys.iter().any(is_in)
+            });
+        let to_prove =
+            given.to_prove.drain(..).map(|(column, sql)| (column, Fragments::of(sql, mode))).collect();
+        Ok(GivenPlan {
+            common: GivenValues { effect, ..given },
+            queries,
+            locked_statement,
+            assigned_key,
+            to_prove,
+        })
+    }
+
+    /// The key columns to which ON DUPLICATE KEY UPDATE assigns something other than the new row's value.
+    fn assigned_key(&self, table: &Table, text: &Text<'_>) -> Vec<(usize, Value)> {
+        let mut assigned = Vec::new();
+        for (name, given) in assigned_on_conflict(text.sql, self.settings.mode, text.write) {
+            let in_key = |column: &usize| table.key.parts.iter().any(|part| part.column == *column);
+            let Some(column) = table.column(&name).filter(|column| !given && in_key(column)) else {
+                continue;
+            };
+            let last = text.write.assigned.iter().rposition(|other| table.column(other) == Some(column));
+            assigned.extend(last.map(|at| (column, text.write.values[at].clone())));
+        }
+        assigned
+    }
+
+    /// Chooses the unique keys by which the rows are found, and plans how to evaluate them.
+    fn unique_values(&self, table: &Table, text: &Text<'_>) -> Result<GivenValues, NoPlan> {
+        let write = text.write;
+        let refused = |why: String| NoPlan::Table(table.full_name(), why);
+        let rows: Vec<_> = write.rows.iter(text.sql.as_bytes(), self.settings.mode).collect();
+        let names =
+            write.rows.columns.as_ref().filter(|names| !names.is_empty()).unwrap_or(&table.insert_order);
+        rows.iter().try_for_each(|row| check_width(row.len(), names.len()))?;
+        let rows: Vec<&Row> = rows.iter().map(|row| &**row).collect();
+        let overwrites = write.conflict != Conflict::Keep;
+        if let Some(why) = table.conflicts_unknown().filter(|_| overwrites) {
+            return Err(refused(why));
+        }
+        let place = |column: usize| names.iter().position(|name| table.column(name) == Some(column));
+        let column = |at: usize, pins: bool| self.column(table, text, &rows, at, place(at), pins);
+        let mut keys = Vec::new();
+        let mut columns = BTreeMap::new();
+        // If every row gets a new number, the rows can be found by it.
+        let numbered = table.auto_increment.filter(|at| place(*at).is_none());
+        let is_plain = !overwrites && !write.ignore && !write.has_query && write.rows.query.is_none();
+        if is_plain && table.takes_any_row() {
+            let provable = |at: usize| {
+                // A column that cannot be evaluated is read from the table.
+                let found = column(at, true).ok()?;
+                (proof::is_provable(table, at) && !found.has_unproved_default).then_some((at, found))
+            };
+            if let Some(mut all) = (0..table.columns.len()).map(provable).collect::<Option<BTreeMap<_, _>>>()
+            {
+                let mut to_prove = Vec::new();
+                for (at, found) in &mut all {
+                    to_prove.extend(found.given.drain(..).map(|sql| (*at, sql)));
+                }
+                let given = self.evaluating(table, text, names.len(), keys, all).map_err(refused)?;
+                return Ok(GivenValues { has_whole_rows: true, to_prove, ..given });
+            }
+        }
+        let computed = Vec::from_iter(table.computed_uniques().filter(|_| overwrites));
+        if table.is_keyless() {
+            let usable = (0..table.columns.len())
+                .filter(|at| Scope::can_use(table, *at) && table.auto_increment != Some(*at));
+            columns.extend(usable.filter_map(|at| Some((at, column(at, false).ok()?))));
+        } else if numbered.is_none() || write.is_upsert() {
+            let mut refusal = None;
+            for key in [&table.key].into_iter().chain(&table.uniques).chain(&computed) {
+                if key.parts.iter().any(|part| Some(part.column) == numbered) {
+                    continue;
+                }
+                let pins = overwrites || *key == table.key && numbered.is_none();
+                let parts = key.parts.iter().map(|part| Ok((part.column, column(part.column, pins)?)));
+                match parts.collect::<Result<Vec<_>, String>>() {
+                    Ok(parts) => {
+                        columns.extend(parts);
+                        keys.push(key.clone());
+                    }
+                    Err(why) => refusal = refusal.or(Some(why)),
+                }
+            }
+            // Another key finds the new rows only if none of its values is NULL, which the count shows.
+            if let Some(why) = refusal.filter(|_| overwrites || keys.is_empty() && numbered.is_none()) {
+                return Err(refused(why));
+            }
+        }
+        let given = self.evaluating(table, text, names.len(), keys, columns).map_err(refused)?;
+        Ok(GivenValues { computed_keys: computed.iter().map(|key| key.name.to_string()).collect(), ..given })
+    }
+
+    /// The plan that evaluates these columns. `width` is the number of values in a row.
+    fn evaluating(
+        &self,
+        table: &Table,
+        text: &Text<'_>,
+        width: usize,
+        keys: Vec<Key>,
+        columns: BTreeMap<usize, Column>,
+    ) -> Result<GivenValues, String> {
+        let mut given =
+            GivenValues { keys, columns: columns.keys().copied().collect(), ..GivenValues::default() };
+        let count = columns.values().next().map_or(0, |column| column.expressions.len());
+        let all =
+            (0..count).flat_map(|row| columns.values().map(move |column| column.expressions[row].clone()));
+        let all: Vec<String> = all.collect();
+        match text.write.rows.query.as_ref().filter(|_| count > 0) {
+            Some(query) => {
+                let sql = probe::text_of(text.sql, query.clone(), text.write, text.markers);
+                if evaluation(&sql, self.settings.mode, text.write) > Evaluation::Volatile {
+                    return Err(
+                        "the query of the INSERT has side effects, so it cannot be run in advance to learn \
+                        the keys (select the rows, then insert them)"
+                            .into(),
+                    );
+                }
+                given.queries.push(probe::over_query(&sql, width, &all));
+            }
+            None => given.queries.extend(
+                all.chunks(VALUES_PER_QUERY).map(|list| format!("SELECT {} LIMIT 1", list.join(", "))),
+            ),
+        }
+        for (at, (index, column)) in columns.into_iter().enumerate() {
+            if column.omitted && !column.pinned.is_empty() {
+                given.added.push(table.columns[index].name.clone());
+            }
+            given.pinned.extend(column.pinned.into_iter().map(|(row, place)| (row, at, place)));
+        }
+        Ok(given)
+    }
+
+    /// What each row gives to a column, which is at `place` in the column list. `Err`: it cannot be known in advance.
+    fn column(
+        &self,
+        table: &Table,
+        text: &Text<'_>,
+        rows: &[&Row],
+        column: usize,
+        place: Option<usize>,
+        pins: bool,
+    ) -> Result<Column, String> {
+        let write = text.write;
+        let name = &table.columns[column].name;
+        let default = match table.defaults.get(column) {
+            Some(Some(ColumnDefault::Literal(sql) | ColumnDefault::Expression(sql))) => sql.as_str(),
+            Some(None) | None => "NULL",
+        };
+        let unknown = || {
+            format!(
+                "the value of its key column {name} cannot be known in advance (give it as a literal or a parameter)"
+            )
+        };
+        let mut found = Column { omitted: place.is_none(), ..Column::default() };
+        let no_values = Row::new();
+        let query_row = write.rows.query.as_ref().map(|_| &no_values);
+        for (at, row) in rows.iter().copied().chain(query_row).enumerate() {
+            let value = place.and_then(|place| row.get(place));
+            let expression = match (value, place) {
+                (None, Some(place)) if query_row.is_some() => probe::query_column(place),
+                (None, _) => default.to_owned(),
+                // With NO_AUTO_VALUE_ON_ZERO, DEFAULT stores 0.
+                (Some(value), _) if value.kind == ValueKind::Default => {
+                    if table.auto_increment == Some(column) { "0" } else { default }.to_owned()
+                }
+                (Some(value), _) => probe::text_of(text.sql, value.span.clone(), write, text.markers),
+            };
+            match evaluation(&expression, self.settings.mode, write) {
+                Evaluation::Repeatable if value.is_none_or(|value| value.kind == ValueKind::Default) => {
+                    found.has_unproved_default |=
+                        !proof::default_proves(table, column, default, self.settings.mode);
+                }
+                Evaluation::Repeatable => found.given.push(expression.clone()),
+                Evaluation::Volatile | Evaluation::Once if pins => {
+                    let place = match value {
+                        Some(value) => Some(Place::Given(value.span.clone())),
+                        None => Place::of_omitted(write, name, row.last().map(|last| last.span.end)),
+                    };
+                    found.pinned.push((at, place.ok_or_else(unknown)?));
+                }
+                Evaluation::Volatile | Evaluation::Once | Evaluation::Impossible => return Err(unknown()),
+            }
+            found.expressions.push(probe::stored_value(table, column, &expression).ok_or_else(unknown)?);
+        }
+        Ok(found)
+    }
+}
+
+impl GivenValues {
+    /// Whether the statement must be rewritten.
+    pub(crate) fn pins(&self) -> bool {
+        !self.pinned.is_empty()
+    }
+
+    /// The key that ON DUPLICATE KEY UPDATE gives to this row, if it assigns literals.
+    pub(crate) fn new_key(&self, table: &Table, row: &Captured) -> Option<Vec<String>> {
+        let kept = |column: usize| table.columns[column].kind.literal(row.row.0[column].as_deref()?);
+        let parts = table
+            .key
+            .parts
+            .iter()
+            .map(|part| self.assigned_key.get(&part.column).cloned().or_else(|| kept(part.column)));
+        (!self.assigned_key.is_empty()).then(|| parts.collect())?
+    }
+
+    /// Whether two evaluations gave the same rows, in any order. Pinned values do not count.
+    pub(crate) fn agree(&self, first: Vec<RowLiterals>, second: Vec<RowLiterals>) -> bool {
+        let comparable = |mut rows: Vec<RowLiterals>| {
+            self.pinned.iter().for_each(|(row, at, _)| rows[*row][*at] = None);
+            rows.sort();
+            rows
+        };
+        first.len() == second.len() && comparable(first) == comparable(second)
+    }
+
+    /// The values of each row, from the rows that the queries returned.
+    pub(crate) fn values(
+        &self,
+        plan: &RunPlan,
+        table: &Table,
+        results: Vec<Vec<Option<Datum>>>,
+    ) -> Vec<RowLiterals> {
+        if self.columns.is_empty() {
+            return vec![Vec::new(); plan.write.rows.count];
+        }
+        let literal = |(column, value): (&usize, &Option<Datum>)| {
+            let value = value.as_deref()?;
+            let generates = table.auto_increment == Some(*column)
+                && !plan.zero_is_zero
+                && is_zero(&String::from_utf8_lossy(value));
+            table.columns[*column].kind.literal(value).filter(|_| !generates)
+        };
+        let all: Vec<_> = results.into_iter().flatten().collect();
+        all.chunks(self.columns.len())
+            .map(|row| self.columns.iter().zip(row).map(literal).collect())
+            .collect()
+    }
+
+    /// The value that a row gives to a key. None if it cannot conflict.
+    pub(crate) fn of_key(&self, key: &Key, row: &RowLiterals) -> Option<Vec<String>> {
+        let null = || self.is_computed(key).then(|| "NULL".to_owned());
+        let value = |column: usize| row.get(self.columns.binary_search(&column).ok()?)?.clone().or_else(null);
+        key.parts.iter().map(|part| value(part.column)).collect()
+    }
+
+    /// Whether one of its keys is on generated columns or expressions.
+    pub(crate) fn is_computed(&self, key: &Key) -> bool {
+        self.computed_keys.iter().any(|name| **name == *key.name)
+    }
+
+    /// The statement with the pinned values written in. None if there are none.
+    pub(crate) fn rewritten(&self, plan: &RunPlan, sql: &str, rows: &[RowLiterals]) -> Option<String> {
+        let values =
+            self.pinned.iter().map(|(row, at, place)| (place, rows[*row][*at].as_deref().unwrap_or("NULL")));
+        (!self.pinned.is_empty())
+            .then(|| probe::with_values(sql, &plan.write, &plan.params, &self.added, values.collect()))
+    }
+
+    /// Without a key: the scope of the evaluated values in the columns of the chosen kinds. A column that is given NULL is left
+    /// open, because it may store something else.
+    pub(crate) fn scope(
+        &self,
+        table: &Table,
+        rows: &[RowLiterals],
+        is_chosen: fn(&ColumnKind) -> bool,
+    ) -> Scope {
+        let mut scope = Scope::default();
+        for (at, column) in self.columns.iter().enumerate() {
+            if !Scope::can_use(table, *column) || !is_chosen(&table.columns[*column].kind) {
+                continue;
+            }
+            let values: Option<BTreeSet<&String>> = rows.iter().map(|row| row[at].as_ref()).collect();
+            values.into_iter().flatten().for_each(|value| scope.allow(*column, Some(value.clone())));
+        }
+        scope
+    }
+}

@@ -1,0 +1,155 @@
+//! [`ReadPlan`]: the table plan of a locking read, SELECT … FOR UPDATE or FOR SHARE.
+
+use super::{
+    planner::{Keyed, NoPlan, Planner, Scope},
+    reservation::Reservation,
+    statement_plan::Plan,
+    table_plans::Catalog,
+};
+use crate::settings::IsolationLevel;
+use atone_sql::{
+    mysql::{
+        analyze::{KnownFunctions, Locking, Locks, nested_locks, with_inner_clause},
+        sql::outline,
+    },
+    table::{Builtins, ColumnKind, Table},
+};
+use atone_undo_log::images::mysql::{ExpectedRows, Fragments, LockingRead, added_columns, numbered_markers};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
+
+/// How a locking read finds and locks its rows.
+pub(crate) struct ReadPlan {
+    /// The text that `locking` describes. It is the plan's own, unless a LIMIT or a locking clause had to be added.
+    pub sql: String,
+    pub(crate) locking: Locking,
+    /// The indexes of the values that belong to its LIMIT.
+    pub(crate) counts: Range<usize>,
+    /// The read's tables that cannot be protected, and whose rows are thus never locked globally.
+    pub(crate) keyless: BTreeSet<String>,
+    /// The read's tables, and how to wait for its rows. `None` if there are `keyless` ones.
+    pub(crate) reservation: Option<Reservation>,
+    /// The query that locks its rows and reads their keys.
+    pub(crate) key_query: Option<Fragments>,
+    /// What to add to the read itself, if one that names its row by key can do without a key query.
+    pub added: Option<AddedColumns>,
+}
+
+/// The columns with which a locking read identifies its own row. Each text goes before its FROM.
+pub(crate) struct AddedColumns {
+    /// The columns for the row's key.
+    pub key: String,
+    /// The columns for the row's whole image, if a write could use that as its before image.
+    pub(crate) image: Option<String>,
+}
+
+/// Why a locking read has no plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NoReadPlan {
+    /// The read reads one table, which the catalog does not have. That is a temporary table, or an error.
+    NoTable,
+    /// The rows that it locks cannot be determined.
+    Unclear,
+}
+
+impl<C: Catalog> Planner<'_, C> {
+    /// How a locking read finds its rows.
+    pub(crate) async fn locking_read(&self, plan: &Plan) -> Result<Arc<ReadPlan>, NoReadPlan> {
+        let slot = &plan.tables.reads[usize::from(self.scope == Scope::Global)];
+        if let Some(current) = slot.current(self.catalog, IsolationLevel::Unknown).await {
+            return current;
+        }
+        let built = Box::pin(self.build_locking_read(plan)).await.map(Arc::new);
+        self.keep(plan, slot, &built, IsolationLevel::Unknown);
+        built
+    }
+
+    async fn build_locking_read(&self, plan: &Plan) -> Result<ReadPlan, NoReadPlan> {
+        let (sql, locking) = match self.analyze_locks(plan, KnownFunctions::default()) {
+            Some(analyzed) => analyzed,
+            None => self.analyze_with_functions(plan).await.ok_or(NoReadPlan::Unclear)?,
+        };
+
+        // Look up the tables.
+        let mut tables = Vec::new();
+        let mut keyless = BTreeSet::new();
+        for locked in &locking.tables {
+            match self.keyed(&locked.name).await {
+                Ok((entry, Some(keys))) => tables.push((entry, keys)),
+                Ok((entry, None)) => drop(keyless.insert(entry.name.clone())),
+                Err(NoPlan::NoTable(_)) if locking.single && locking.nested.is_none() => {
+                    return Err(NoReadPlan::NoTable);
+                }
+                // The caller refuses the read, or waits for every holder in the tables that it may reach.
+                Err(_) => return Err(NoReadPlan::Unclear),
+            }
+        }
+
+        // Values after a derived table are not part of its LIMIT.
+        let index_of = |offset: usize| locking.params.partition_point(|at| *at < offset);
+        let counts =
+            locking.limit.as_ref().map_or(0..0, |limit| index_of(limit.start)..index_of(locking.clause.end));
+        let mut read =
+            ReadPlan { sql, locking, counts, keyless, reservation: None, key_query: None, added: None };
+        if !read.keyless.is_empty() {
+            return Ok(read);
+        }
+
+        // Build the queries.
+        let markers = numbered_markers(read.locking.params.len());
+        let keys = tables.iter().map(|(_, keys)| keys).collect();
+        let queries = LockingRead { sql: &read.sql, locking: &read.locking, params: &markers, tables: keys };
+        read.key_query = queries.keys(&[]).map(|query| Fragments::of(query, plan.mode()));
+        let rows = ExpectedRows::of_read(&queries, plan.mode());
+        read.added = added_to(&read.locking, &tables);
+        read.reservation = Some(Reservation::new(tables, rows, markers.len()));
+        Ok(read)
+    }
+
+    /// Like [`Self::analyze_locks`], for a read with a function that not all servers have, as in `id = UUID_TO_BIN(?)`.
+    async fn analyze_with_functions(&self, plan: &Plan) -> Option<(String, Locking)> {
+        // Before each run in a global transaction, the catalog has shown that no function of the read writes or locks rows.
+        let others = if self.scope == Scope::Global { &plan.names()?.called[..] } else { &[] };
+        let analyze = |builtins| self.analyze_locks(plan, KnownFunctions { builtins, others });
+        // MySQL 8 has all of them. The table's definition says which this server has. Without one, the read stays unclear.
+        let (_, assumed) = analyze(Builtins::MySql8)?;
+        let (_, keys) = self.keyed(&assumed.tables.first()?.name).await.ok()?;
+        analyze(keys?.builtins)
+    }
+
+    /// The text whose rows are to be locked, and its analysis.
+    fn analyze_locks(&self, plan: &Plan, known: KnownFunctions<'_>) -> Option<(String, Locking)> {
+        let sql = plan.sql().ok()?;
+        let select_limit = self.settings.select_limit();
+        match (plan.locks_with(known), select_limit) {
+            // The session's `sql_select_limit` is written into the read, so that only the rows which it returns are locked.
+            (Locks::Of(locking), Some(limit)) if locking.plain && locking.limit.is_none() => {
+                let (read, clause) = sql.split_at(locking.clause.start);
+                let limited = format!("{read} LIMIT {limit} {clause}");
+                let Locks::Of(locking) = Locks::of(&outline(&limited, plan.mode()).ok()?, known) else {
+                    return None;
+                };
+                Some((limited, locking))
+            }
+            (Locks::Of(locking), _) => Some((sql.to_owned(), locking)),
+            // Outside a global transaction, derived tables are checked by table.
+            (Locks::Unclear, None) if self.scope == Scope::Global => {
+                let sql = with_inner_clause(sql.as_bytes(), plan.mode()).unwrap_or_else(|| sql.into());
+                let locking = nested_locks(&sql, plan.mode())?;
+                Some((String::from_utf8(sql).ok()?, locking))
+            }
+            (Locks::Unclear | Locks::None, _) => None,
+        }
+    }
+}
+
+/// The columns that make a read return its own keys. That needs one result row for each row of one table.
+fn added_to(locking: &Locking, tables: &[Keyed]) -> Option<AddedColumns> {
+    let [(entry, keys)] = tables else { return None };
+    if !locking.single || !locking.plain || locking.skips || locking.nested.is_some() {
+        return None;
+    }
+    // JSON needs a check of its own before it is overwritten.
+    let has_no_json = |table: &&Table| table.columns.iter().all(|column| column.kind != ColumnKind::Json);
+    let whole = entry.protectable().ok().filter(|_| locking.exclusive).filter(has_no_json);
+    Some(AddedColumns { key: added_columns(keys), image: whole.map(added_columns) })
+}

@@ -1,0 +1,129 @@
+//! [`RunPlan`]: the queries and keys by which the rows of one write are found.
+
+use super::{
+    given::GivenValues,
+    keys::{Inserted, KeyExpression, KeyGiven, VALUES_PER_QUERY},
+    reads::Prediction,
+    row_effect::RowEffect,
+};
+use atone_proxy_database::Entry;
+use atone_sql::{
+    mysql::analyze::{Conflict, Source, Verb, Write},
+    table::Table,
+};
+use atone_undo_log::images::mysql::{KeyChange, Literal};
+use std::sync::Arc;
+
+/// How to capture one run of a write. It is the write's table plan, with the run's values filled in.
+#[derive(Debug)]
+pub(crate) struct RunPlan {
+    /// The table written. In a join, the first target.
+    pub(crate) entry: Arc<Entry>,
+    pub(crate) write: Arc<Write>,
+    pub(crate) method: Method,
+    /// UPDATE, DELETE: the query that locks and reads the rows.
+    pub(crate) image: Option<String>,
+    /// How reliably the rows of the image query are those that the write will change.
+    pub(crate) prediction: Prediction,
+    /// The statements around the image query that keep the user variables as they are.
+    pub(crate) keep_variables: Option<[String; 2]>,
+    /// UPDATE of key columns: how to find the new keys.
+    pub(crate) key_change: Option<KeyChange>,
+    /// UPDATE, DELETE: the key literals of the only row that can match, if the WHERE clause gives the key.
+    pub(crate) named: Option<Vec<String>>,
+    /// INSERT: the key parts of each row.
+    pub(crate) inserted: Vec<Inserted>,
+    /// INSERT: key expressions that are evaluated before it.
+    pub(crate) key_expressions: Vec<KeyExpression>,
+    /// INSERT: `NO_AUTO_VALUE_ON_ZERO` is set.
+    pub(crate) zero_is_zero: bool,
+    /// The run's values, as literals.
+    pub(crate) params: Arc<[Literal]>,
+    pub(crate) is_counter_update: bool,
+    /// The form of the values proves that their literals find the rows which the write finds or stores.
+    pub(crate) has_proven_values: bool,
+}
+
+/// How the rows of a write are found.
+#[derive(Debug)]
+pub(crate) enum Method {
+    /// The written rows are those of the image query, or those at the inserted keys.
+    Direct,
+    /// The written rows are among those that the condition matches in these tables, and their children.
+    Matching(Arc<[Target]>),
+    /// The written rows are among those that have the values which the INSERT gives, and their children.
+    Given(Box<GivenValues>),
+}
+
+/// A table that an UPDATE or DELETE writes.
+#[derive(Debug)]
+pub(crate) struct Target {
+    pub(crate) entry: Arc<Entry>,
+    /// The table's place in the join, if there is one.
+    pub(crate) source: Option<Source>,
+    pub(crate) effect: RowEffect,
+}
+
+impl RunPlan {
+    /// The table's definition, if it has usable keys.
+    pub(crate) fn table(&self) -> Option<&Table> {
+        self.entry.table.as_ref().ok()
+    }
+
+    /// The tables whose rows are found by comparison, if any.
+    pub(crate) fn targets(&self) -> &[Target] {
+        if let Method::Matching(targets) = &self.method { targets } else { &[] }
+    }
+
+    /// Whether its rows would not all be found if its tables had gained or reordered columns. An INSERT without a column list would
+    /// have other keys, and a comparison would miss a row in which only a new column has changed.
+    pub(crate) fn assumes_columns(&self) -> bool {
+        let tables = || {
+            self.targets().iter().filter_map(|target| target.entry.table.as_ref().ok()).chain(self.table())
+        };
+        let lacks = |column: &String| tables().any(|table| table.column(column).is_none());
+        let Write { verb, rows, conflict, assigned, .. } = &*self.write;
+        *verb == Verb::Insert && rows.columns.is_none()
+            || *conflict == Conflict::Replace
+            || !matches!(self.method, Method::Direct) && assigned.iter().any(lacks)
+    }
+
+    /// Whether an UPDATE assigns no key, unique, referenced or foreign-key column.
+    pub(crate) fn keeps_links(&self) -> bool {
+        let assigned = &self.write.assigned;
+        self.key_change.is_none()
+            && self
+                .table()
+                .is_some_and(|table| !table.assigns_unique(assigned) && !table.assigns_references(assigned))
+    }
+
+    /// Whether the write is an INSERT that leaves a key to AUTO_INCREMENT.
+    pub(crate) fn generates_keys(&self) -> bool {
+        let numbered = self.table().and_then(|table| table.auto_increment);
+        match &self.method {
+            Method::Given(given) => numbered.is_some_and(|column| !given.columns.contains(&column)),
+            Method::Direct | Method::Matching(_) => {
+                self.inserted.iter().flatten().any(|part| *part == KeyGiven::Generated)
+            }
+        }
+    }
+
+    /// Whether the write may generate several keys, which are found by the distance between them.
+    pub(crate) fn needs_step(&self) -> bool {
+        let may_be_generated = |part: &KeyGiven| match part {
+            KeyGiven::Literal(_) => false,
+            KeyGiven::Generated => true,
+            KeyGiven::Computed(at) => self.key_expressions.get(*at).is_some_and(|expression| expression.auto),
+        };
+        self.inserted.len() > 1 && self.inserted.iter().flatten().any(may_be_generated)
+    }
+
+    /// The queries that evaluate an INSERT's key expressions. Each returns one row.
+    pub(crate) fn key_queries(&self) -> Vec<String> {
+        let query = |key_expressions: &[KeyExpression]| {
+            let list: Vec<&str> = key_expressions.iter().map(|a| a.expression.as_str()).collect();
+            format!("SELECT {} LIMIT 1", list.join(", "))
+        };
+        self.key_expressions.chunks(VALUES_PER_QUERY).map(query).collect()
+    }
+}

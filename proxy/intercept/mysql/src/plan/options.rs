@@ -1,0 +1,95 @@
+//! The limits that a statement's text gives. MariaDB's `SET STATEMENT … FOR` comes off it within the one pass of the lexer.
+
+use atone_proxy_io::wire::mysql::scan::starts_with;
+use atone_sql::{
+    mysql::{
+        analyze::split,
+        sql::{SqlMode, is_unconditional, stream, tokens},
+    },
+    outline::statement_options,
+    template::{Dialect, Lexed},
+    token::Token,
+};
+use std::time::Duration;
+
+/// The timeout and row limit before a statement.
+pub(super) struct StatementOptions {
+    /// The offset of their SET.
+    pub(super) start: usize,
+    /// From SET to FOR, without comments.
+    pub(super) text: String,
+    /// The value for `sql_select_limit`.
+    pub(super) select_limit: Option<String>,
+}
+
+/// Lexes a text. If it is one statement with options, the result has those in place of a comment before the statement.
+pub(super) fn lex(text: &[u8], mode: SqlMode) -> (Lexed, Option<Box<StatementOptions>>) {
+    let mut tokens = stream(text, mode);
+    if !starts_with(text, &["SET"]) {
+        return (Lexed::of(text, tokens, Dialect::MySql), None);
+    }
+    let mut read = Vec::new();
+    let count = statement_options(
+        text,
+        tokens.by_ref().inspect(|token| read.push(token.clone())).map_while(Result::ok),
+    );
+    let rest = read.split_off(count.unwrap_or(0));
+    let lexed = Lexed::of(text, rest.into_iter().chain(tokens), Dialect::MySql);
+    if count.is_none() {
+        return (lexed, None);
+    }
+
+    // The options concern only the first of several statements. Those are split, and each is read again.
+    let is_one = || split(text, mode).is_ok_and(|parts| parts.len() == 1) && is_unconditional(text, mode);
+    if lexed.template.is_none() && !is_one() {
+        return (Lexed::of(text, stream(text, mode), Dialect::MySql), None);
+    }
+    let options = Vec::from_iter(read.into_iter().flatten());
+    let word = |token: &Token| String::from_utf8_lossy(token.text(text));
+    let limit = options.windows(3).rfind(|assignment| assignment[0].is_word(text, "sql_select_limit"));
+    let options = StatementOptions {
+        start: options[0].start,
+        text: Vec::from_iter(options.iter().map(word)).join(" "),
+        select_limit: limit.map(|assignment| word(&assignment[2]).into_owned()),
+    };
+    (lexed, Some(Box::new(options)))
+}
+
+/// The shortest `WAIT n` among the locking clauses of a text. MariaDB rounds it down to seconds.
+pub(super) fn lock_wait_in(text: &[u8], mode: SqlMode) -> Option<Duration> {
+    let all = tokens(text, mode).ok()?;
+    let is_option = |three: &&[Token]| {
+        ["UPDATE", "SHARE", "MODE"].iter().any(|word| three[0].is_word(text, word))
+            && three[1].is_word(text, "WAIT")
+    };
+    let seconds =
+        |three: &[Token]| std::str::from_utf8(three[2].text(text)).ok()?.split('.').next()?.parse().ok();
+    all.windows(3).filter(is_option).filter_map(seconds).min().map(Duration::from_secs)
+}
+
+/// The argument of `MAX_EXECUTION_TIME` in the first comment with hints. Only the one behind the first SELECT may have it.
+pub(super) fn max_execution_time_in(text: &[u8]) -> Option<u32> {
+    let text = String::from_utf8_lossy(text).to_ascii_uppercase();
+    let (before, rest) = text.split_once("/*+")?;
+    let (hints, _) = rest.split_once("*/").filter(|_| before.trim_end().ends_with("SELECT"))?;
+    let (_, rest) = hints.split_once("MAX_EXECUTION_TIME")?;
+    let (limit, _) = rest.trim_start().strip_prefix('(')?.split_once(')')?;
+    limit.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_clauses_and_hints_give_a_timeout() {
+        let wait = |text: &str| lock_wait_in(text.as_bytes(), SqlMode::default()).map(|wait| wait.as_secs());
+        assert_eq!(wait("SELECT * FROM t for update wait 3"), Some(3));
+        assert_eq!(wait("SELECT * FROM t LOCK IN SHARE MODE WAIT 1.9"), Some(1));
+        assert_eq!(wait("SELECT wait FROM t WHERE s = 'FOR UPDATE WAIT 1' FOR UPDATE"), None);
+
+        let limit = |text: &str| max_execution_time_in(text.as_bytes());
+        assert_eq!(limit("select /*+ BKA(t) max_execution_time ( 250 ) */ * FROM t"), Some(250));
+        assert_eq!(limit("SELECT '/*+ MAX_EXECUTION_TIME(1) */' FROM t"), None);
+    }
+}

@@ -1,0 +1,147 @@
+//! [`Reservation`]: the table plan by which a write or locking read finds the rows to wait for, before it runs.
+
+use super::{
+    planner::{Keyed, Planner},
+    statement_plan::Plan,
+    table_plans::Catalog,
+};
+use crate::settings::IsolationLevel;
+use atone_proxy_isolation::{cascades::Cascading, reservations::MAX_KEYS, table_uses::TableUses};
+use atone_sql::{
+    mysql::{
+        analyze::{Selection, Source, TableName, Write, names_in},
+        sql::SqlMode,
+    },
+    table::Table,
+};
+use atone_undo_log::images::mysql::{ExpectedRows, ProposedKeys, RestrictedQuery, conditions, matching_rows};
+use std::sync::Arc;
+use std::sync::OnceLock;
+
+/// Where a statement has its keys, and how to find the rows whose keys it does not give.
+pub(crate) struct Reservation {
+    /// The tables whose rows it locks. There is at least one.
+    pub tables: Vec<Keyed>,
+    pub(crate) rows: ExpectedRows,
+    /// What the client must be allowed to read for the query of `rows`. `None`: there is no such query, or it may not run.
+    pub(crate) query_names: Option<QueryNames>,
+    /// For a write: how the server computes the unique keys that its text does not give.
+    pub(crate) proposed: Option<ProposedKeys>,
+    /// For a write that may set off cascades: the query for its own rows.
+    pub(crate) cascading: Option<CascadingRows>,
+    /// The statement's conditions on `tables`, which find the rows that an undecided change hides from it.
+    conditions: OnceLock<TableUses>,
+}
+
+/// What is needed to follow the cascades of an UPDATE or DELETE.
+pub(crate) struct CascadingRows {
+    /// The query for all columns of the rows that it matches.
+    pub(crate) matching: RestrictedQuery,
+    /// The columns that it assigns.
+    pub(crate) assigned: Vec<String>,
+}
+
+/// The names in a query of the service account.
+pub(crate) struct QueryNames {
+    pub tables: Vec<TableName>,
+    /// The tables again, and all other names.
+    pub all: Arc<[String]>,
+}
+
+impl QueryNames {
+    /// `None` if the query may use a table in a way that is not understood. It must lex alike in every mode.
+    pub(crate) fn of(query: &str) -> Option<Self> {
+        let tables: Vec<TableName> = Selection::of(query, SqlMode::default()).tables()?.cloned().collect();
+        let names = names_in(query.as_bytes(), SqlMode::default())?;
+        let all = tables.iter().map(ToString::to_string).chain(names.all).collect();
+        Some(Self { tables, all })
+    }
+}
+
+impl Reservation {
+    /// `value_count` is the number of the statement's values.
+    pub(super) fn new(tables: Vec<Keyed>, rows: ExpectedRows, value_count: usize) -> Self {
+        // Values hold no names, so any will do.
+        let query = rows.query().and_then(|query| query.fill(&vec!["0".into(); value_count]));
+        let query_names = query.and_then(|query| QueryNames::of(&query));
+        Self { tables, rows, query_names, proposed: None, cascading: None, conditions: OnceLock::new() }
+    }
+
+    /// Its conditions, with numbered markers. `sql` is the text that this reservation was planned from.
+    pub(crate) fn conditions(&self, sql: &str, mode: SqlMode) -> &TableUses {
+        let is_use_of = |path: &[String], table: &Table| {
+            path.last().is_some_and(|name| name.eq_ignore_ascii_case(&table.name))
+        };
+        let locked = self.tables.iter().map(|(entry, _)| entry);
+        self.conditions.get_or_init(|| TableUses::locked(conditions(sql, mode).as_ref(), locked, is_use_of))
+    }
+}
+
+impl<C: Catalog> Planner<'_, C> {
+    /// How a write finds the rows to wait for. `None` if it cannot. It then runs at once, and the check at its commit decides.
+    pub(crate) async fn reservation(&self, plan: &Plan) -> Option<Arc<Reservation>> {
+        let slot = &plan.tables.reservation;
+        if let Some(current) = slot.current(self.catalog, IsolationLevel::Unknown).await {
+            return current;
+        }
+        let built = Box::pin(self.build_reservation(plan)).await.map(Arc::new);
+        self.keep(plan, slot, &built, IsolationLevel::Unknown);
+        built
+    }
+
+    async fn build_reservation(&self, plan: &Plan) -> Option<Reservation> {
+        let sql = plan.sql().ok()?;
+        let write = plan.write().ok()?;
+
+        // Find the tables that it changes. Those without a usable key have no global locks.
+        let mut tables = Vec::new();
+        let mut references = Vec::new();
+        let sources = write.join.as_ref().map_or(vec![None], |join| join.sources.iter().map(Some).collect());
+        for source in sources {
+            let name = source.map_or(&write.table, |source| &source.name);
+            // A failed lookup is repeated for the capture, which reports it.
+            let Ok((entry, Some(keys))) = self.keyed(name).await else { continue };
+            if source
+                .zip(entry.table.as_ref().ok())
+                .is_none_or(|(source, whole)| is_target(write, source, whole))
+            {
+                tables.push((entry, keys));
+                references.push(source.map(|source| &sql[source.reference.clone()]));
+            }
+        }
+        if tables.is_empty() {
+            return None;
+        }
+
+        let qualified: Vec<_> = tables.iter().map(|(_, keys)| keys).zip(references).collect();
+        let rows = ExpectedRows::of_write(sql, plan.mode(), write, &qualified, MAX_KEYS);
+        let mut reservation = Reservation::new(tables, rows, write.params.len());
+        let entry = reservation.tables[0].0.clone();
+        if let Ok(table) = &entry.table {
+            reservation.proposed =
+                ProposedKeys::of(sql, plan.mode(), write, table, &entry.as_mysql().generated);
+        }
+        let cascading = Cascading {
+            table: &entry,
+            intent: reservation.rows.intent,
+            assigned: &write.assigned,
+            xid: None,
+        };
+        if cascading.has_cascades() {
+            let matching = matching_rows(sql, plan.mode(), write, reservation.tables[0].1.builtins);
+            reservation.cascading =
+                matching.map(|matching| CascadingRows { matching, assigned: write.assigned.clone() });
+        }
+        Some(reservation)
+    }
+}
+
+/// Whether a multi-table write changes this table of its join.
+fn is_target(write: &Write, source: &Source, table: &Table) -> bool {
+    let is_named = |name: &String| name.eq_ignore_ascii_case(&source.alias);
+    let mut assigned = write.assigned.iter().zip(&write.qualifiers);
+    write.join.iter().flat_map(|join| &join.deleted).any(is_named)
+        || assigned.any(|(column, qualifier)| {
+            qualifier.as_ref().map_or_else(|| table.column(column).is_some(), is_named)
+        })
+}

@@ -1,0 +1,182 @@
+//! [`Values`]: what one statement has in place of its template's markers.
+//!
+//! A value is a literal of the text, or a parameter of a prepared statement. Both kinds of statement share one plan.
+//!
+//! Parameters become typed literals in image queries, so one path serves text and prepared statements. The client's
+//! execute is forwarded unchanged. The server may convert a parameter in another way than its literal, so the rows that a literal
+//! finds are only a guess. The capture confirms them.
+
+use super::sql::Sql;
+use crate::settings::Settings;
+use atone_proxy_io::wire::mysql::params::Param;
+use atone_proxy_isolation::restricted::Constants;
+use atone_sql::table::{Datum, Table};
+use atone_sql::{
+    Unsupported,
+    mysql::analyze::{Value, ValueKind},
+    template,
+};
+use atone_undo_log::images::mysql::{KeyValue, Literal};
+use atone_undo_log::images::mysql::{list_items, operand_values};
+use std::{ops::Range, sync::Arc};
+
+pub(crate) const NOT_UTF8: &str = "a statement with names that are not valid UTF-8";
+
+/// The values of one statement, in the order of its markers.
+pub(crate) struct Values {
+    /// Each as SQL that the proxy's own queries can contain.
+    literals: Literals,
+    origins: Vec<Origin>,
+}
+
+/// The values of one statement as SQL. A clone is cheap. The default has none, so that no operand with a marker is known.
+#[derive(Clone, Default)]
+pub(crate) struct Literals(Arc<[Literal]>);
+
+impl Literals {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Literal> {
+        self.0.iter()
+    }
+}
+
+impl Constants for Literals {
+    fn values(&self, table: &Table, column: usize, operands: &[&str]) -> Option<Vec<Datum>> {
+        operand_values(table, column, operands, &self.0)
+    }
+
+    fn items(&self, list: &str) -> Option<Vec<String>> {
+        list_items(list)
+    }
+}
+
+/// Where a value has come from.
+enum Origin {
+    Number,
+    String,
+    /// The keyword NULL.
+    Null,
+    Parameter(Param),
+}
+
+impl Values {
+    /// `params` are the parameters of a prepared statement's execution. The values at `counts` belong to LIMIT.
+    pub(crate) fn of(
+        sql: &Sql,
+        params: Vec<Param>,
+        counts: Range<usize>,
+        settings: &Settings,
+    ) -> Result<Self, Unsupported> {
+        let unbound = || Unsupported::new("a statement with unbound parameters");
+        let mut params = params.into_iter();
+        let mut origins = Vec::with_capacity(sql.values().map_or(params.len(), <[_]>::len));
+        for value in sql.values().unwrap_or_default() {
+            origins.push(match value.kind {
+                template::ValueKind::Number => Origin::Number,
+                template::ValueKind::String => Origin::String,
+                template::ValueKind::Null => Origin::Null,
+                template::ValueKind::Parameter(_) => Origin::Parameter(params.next().ok_or_else(unbound)?),
+            });
+        }
+        match sql.values() {
+            // Without a template, the only markers are the statement's own.
+            None => origins.extend(params.map(Origin::Parameter)),
+            Some(_) if params.next().is_some() => return Err(unbound()),
+            Some(_) => {}
+        }
+
+        let literal_of = |at: usize, origin: &Origin| match origin {
+            Origin::Parameter(param) if counts.contains(&at) => Ok(param.count(&settings.charset).into()),
+            Origin::Parameter(param) => Ok(param.literal(&settings.charset).into()),
+            Origin::Number | Origin::String | Origin::Null => {
+                let source = sql.values().map_or(0..0, |values| values[at].source.clone());
+                Literal::from_utf8(&sql.text()[source]).map_err(|_| Unsupported::new(NOT_UTF8))
+            }
+        };
+        let mut literals = Vec::with_capacity(origins.len());
+        for (at, origin) in origins.iter().enumerate() {
+            literals.push(literal_of(at, origin)?);
+        }
+        Ok(Self { literals: Literals(literals.into()), origins })
+    }
+
+    /// The values of a write.
+    pub(crate) fn of_write(sql: &Sql, params: Vec<Param>, settings: &Settings) -> Result<Self, Unsupported> {
+        let write = sql.plan.write()?;
+        let first_count =
+            write.limit.map_or(usize::MAX, |limit| write.params.partition_point(|at| *at < limit));
+        let values = Self::of(sql, params, first_count..usize::MAX, settings)?;
+        if values.literals.0.len() != write.params.len() {
+            return Err(Unsupported::new("a statement with unbound parameters"));
+        }
+        Ok(values)
+    }
+
+    pub(crate) fn literals(&self) -> &Arc<[Literal]> {
+        &self.literals.0
+    }
+
+    /// The values for the operands of the statement's conditions.
+    pub(crate) fn constants(&self) -> &Literals {
+        &self.literals
+    }
+
+    /// Whether a parameter is a string whose bytes depend on the character set.
+    pub(super) fn has_foreign_text(&self) -> bool {
+        self.origins
+            .iter()
+            .any(|origin| matches!(origin, Origin::Parameter(param) if param.is_foreign_text()))
+    }
+
+    /// Whether the server compares each value from this index on as it compares the value's literal.
+    pub(super) fn compare_as_literals(&self, first: usize) -> bool {
+        let mut origins = self.origins.iter().skip(first);
+        origins.all(|origin| !matches!(origin, Origin::Parameter(param) if !param.compares_as_its_literal()))
+    }
+
+    /// Whether a parameter from this index on is a string of zeros. MySQL takes that for the year 0000, and its literal for 2000.
+    pub(super) fn has_zero_as_text(&self, first: usize) -> bool {
+        let is_zero = |text: &[u8]| (1..4).contains(&text.len()) && text.iter().all(|digit| *digit == b'0');
+        let mut origins = self.origins.iter().skip(first);
+        origins.any(|origin| matches!(origin, Origin::Parameter(Param::Text(text) | Param::Blob(text)) if is_zero(text)))
+    }
+
+    /// Whether a parameter has a part that its literal keeps, and that the server may ignore.
+    pub(super) fn has_date_with_time(&self) -> bool {
+        self.origins.iter().any(|origin| matches!(origin, Origin::Parameter(Param::DateWithTime(_))))
+    }
+
+    /// Whether the statement has the keyword NULL or DEFAULT here.
+    pub(super) fn is_null_or_default(&self, value: &Value) -> bool {
+        match value.kind {
+            ValueKind::Null | ValueKind::Default => true,
+            ValueKind::Param(at) => matches!(self.origins.get(at), Some(Origin::Null)),
+            ValueKind::Number | ValueKind::Text | ValueKind::Expression => false,
+        }
+    }
+
+    /// The literal or parameter that a write gives to a column. `None` for NULL, DEFAULT and expressions. `sql` is the plan's text.
+    pub(crate) fn key_value(&self, sql: &str, value: &Value, charset: &str) -> Option<KeyValue> {
+        let ValueKind::Param(at) = value.kind else { return constant_key_value(sql, value) };
+        match self.origins.get(at)? {
+            Origin::Number => Some(KeyValue::Number(self.literals.0[at].as_str().to_owned())),
+            Origin::String => Some(string_value(&self.literals.0[at])),
+            Origin::Null => None,
+            Origin::Parameter(param) => param.key_value(charset),
+        }
+    }
+}
+
+/// A literal that is part of the plan's own text, and so is the same in every run.
+pub(super) fn constant_key_value(sql: &str, value: &Value) -> Option<KeyValue> {
+    let literal = &sql[value.span.clone()];
+    match value.kind {
+        ValueKind::Number => Some(KeyValue::Number(literal.split_whitespace().collect())),
+        ValueKind::Text => Some(string_value(literal)),
+        ValueKind::Param(_) | ValueKind::Null | ValueKind::Default | ValueKind::Expression => None,
+    }
+}
+
+fn string_value(literal: &str) -> KeyValue {
+    let content = literal.get(1..literal.len() - 1).filter(|content| !content.contains(['\\', '\'', '"']));
+    KeyValue::String { literal: literal.to_owned(), text: content.map(str::to_owned) }
+}

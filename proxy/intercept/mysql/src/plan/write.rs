@@ -1,0 +1,435 @@
+//! The table plan for the capture of a write: its tables, the method that finds its rows, and its image query.
+
+use super::keys::are_stored_as_given;
+use super::{
+    counter_update::is_counter_update,
+    given::GivenPlan,
+    keys::{AssignedKey, InsertedKeys, NamedKey, Run, Text},
+    method::{Method, RunPlan, Target},
+    planner::{NoPlan, Planner, Scope},
+    reads::{Prediction, keeping_variables, refuse_unrepeatable},
+    row_effect::RowEffect,
+    statement_plan::Plan,
+    table_plans::Catalog,
+    values::Values,
+};
+use crate::settings::IsolationLevel;
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_database::{Entry, Firing};
+use atone_sql::table::Storage;
+use atone_sql::{
+    Unsupported,
+    mysql::analyze::{Conflict, Selection, Verb, Write, assigned_on_conflict, assigns_itself},
+    table::Table,
+};
+use atone_undo_log::images::{
+    mysql as mysql_images,
+    mysql::{Fragments, numbered_markers},
+};
+use std::sync::Arc;
+
+/// The most keys kept for one local write. With more rows its keys count as unknown.
+pub(crate) const MAX_LOCAL_KEYS: usize = 10_000;
+
+/// How a write is captured, in all of its runs. [`WritePlan::fill`] gives the plan for one run.
+pub(crate) struct WritePlan {
+    /// The table written. In a join, the first target.
+    entry: Arc<Entry>,
+    /// The catalog's own entry for that table, which in a local plan has more columns than `entry`.
+    whole_entry: Arc<Entry>,
+    write: Arc<Write>,
+    rows: WrittenRows,
+}
+
+/// How the rows of a write are found.
+enum WrittenRows {
+    /// An INSERT gives their keys.
+    Inserted(InsertedKeys),
+    /// An INSERT gives values by which they are looked up, before and after it.
+    Given(GivenPlan),
+    /// A query with the condition of an UPDATE or DELETE finds them.
+    Matched(MatchedRows),
+}
+
+struct MatchedRows {
+    /// The query that locks and reads the rows.
+    image: Fragments,
+    prediction: Prediction,
+    /// The statements around the image query that keep the user variables as they are.
+    keep_variables: Option<[String; 2]>,
+    /// The tables whose rows are compared before and after the write. `None`: the image query suffices.
+    compared: Option<Arc<[Target]>>,
+    assigned_key: Option<AssignedKey>,
+    named_key: Option<NamedKey>,
+}
+
+/// Which table plan of a write is wanted. The number is its index in `TablePlans::writes`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Variant {
+    Local = 0,
+    Global = 1,
+    /// For a run of an INSERT whose key values fail their guard.
+    Compared = 2,
+}
+
+/// Why a local write has no plan: its keys cannot be read in the round trip that runs it.
+fn unknown_keys() -> NoPlan {
+    Unsupported::new("a write whose keys are not known in advance").into()
+}
+
+impl Planner<'_> {
+    /// How to capture one run of a write. `level` is the transaction's, if [`Plan::needs_isolation_level`].
+    pub(crate) async fn write(
+        &self,
+        plan: &Plan,
+        values: &Values,
+        level: IsolationLevel,
+        resource: &Resource,
+    ) -> Result<RunPlan, NoPlan> {
+        let max_rows = if self.scope == Scope::Local { MAX_LOCAL_KEYS } else { resource.max_rows };
+        if plan.write()?.rows.count > max_rows {
+            return Err(NoPlan::TooManyRows(max_rows));
+        }
+        let planned = self.plan_run(plan, values, level).await;
+        // A stored function is the first reason to give, unless the table itself is the problem.
+        if !matches!(planned, Err(NoPlan::NoTable(_) | NoPlan::NonTransactional(..) | NoPlan::Backend(_))) {
+            self.refuse_writers(plan.names()).await?;
+        }
+        let (mut run, table_plan) = planned?;
+        if !run.entry.triggers.is_empty() || !run.targets().is_empty() {
+            Box::pin(self.refuse_triggers(&run, resource)).await?;
+        }
+        run.is_counter_update = is_counter_update(&resource.backend, &table_plan.whole_entry, plan, values);
+        Ok(run)
+    }
+
+    /// Refuses a write if it, or its undo, would fire a trigger whose effects cannot be protected.
+    async fn refuse_triggers(&self, run: &RunPlan, resource: &Resource) -> Result<(), NoPlan> {
+        let write = &run.write;
+        let joined = run.targets().iter().skip(1).map(|target| &target.entry);
+        for entry in [&run.entry].into_iter().chain(joined).filter(|entry| !entry.triggers.is_empty()) {
+            // The undo of a changed key, or of a change in a table without a key, may delete the row and insert it again.
+            let may_move_rows =
+                write.verb == Verb::Update && (run.key_change.is_some() || protectable(entry)?.is_keyless());
+            let overwrites = write.conflict != Conflict::Keep;
+            // With `mode = "auto"`, all writes to a table are XA branches if any must be. An XA write is checked by table, so it would
+            // wait for every AT write of that table, and fail when one is undone.
+            let may_prepare = self.scope == Scope::Global && resource.backend.mode().may_prepare();
+            let mut firing = if overwrites || may_move_rows || may_prepare {
+                Firing::of_any_write()
+            } else {
+                Firing::of(write.verb, entry)
+            };
+            firing.relies_on_unique_values = overwrites || write.ignore;
+            let gives_keys = matches!(run.method, Method::Direct) && !run.generates_keys();
+            firing.may_omit_key = may_prepare || write.verb == Verb::Insert && !gives_keys;
+            if self.scope == Scope::Local {
+                firing = Firing {
+                    by_undo: Vec::new(),
+                    relies_on_unique_values: true,
+                    may_omit_key: true,
+                    ..firing
+                };
+            }
+            if let Some(why) = self.catalog.trigger_refusal(entry, &firing, &resource.rules).await? {
+                return Err(NoPlan::Table(entry.name.clone(), why));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<C: Catalog> Planner<'_, C> {
+    /// Finds the table plan whose guards these values pass, and fills them in.
+    pub(super) async fn plan_run(
+        &self,
+        plan: &Plan,
+        values: &Values,
+        level: IsolationLevel,
+    ) -> Result<(RunPlan, Arc<WritePlan>), NoPlan> {
+        if self.settings.converts() && values.has_foreign_text() {
+            let what = "a text parameter when character_set_client differs from character_set_connection";
+            return Err(Unsupported::new(what).into());
+        }
+        // The server may ignore that time in the write, but would not in the query that captures its rows.
+        if self.scope == Scope::Global && values.has_date_with_time() && plan.write()?.verb != Verb::Insert {
+            return Err(Unsupported::new("a parameter of the type DATE that has a time").into());
+        }
+        let run = Run { sql: plan.sql()?, values, settings: self.settings };
+        let variant = if self.scope == Scope::Local { Variant::Local } else { Variant::Global };
+        let mut table_plan = self.write_plan(plan, variant, level).await?;
+        let mut filled = table_plan.fill(&run);
+        if filled.is_err()
+            && variant == Variant::Global
+            && matches!(table_plan.rows, WrittenRows::Inserted(_))
+        {
+            table_plan = Box::pin(self.write_plan(plan, Variant::Compared, level)).await?;
+            filled = table_plan.fill(&run);
+        }
+        Ok((filled?, table_plan))
+    }
+
+    async fn write_plan(
+        &self,
+        plan: &Plan,
+        variant: Variant,
+        level: IsolationLevel,
+    ) -> Result<Arc<WritePlan>, NoPlan> {
+        let slot = &plan.tables.writes[variant as usize];
+        if let Some(current) = slot.current(self.catalog, level).await {
+            return current;
+        }
+        let built = Box::pin(self.build_write(plan, variant, level)).await.map(Arc::new);
+        self.keep(plan, slot, &built, level);
+        built
+    }
+
+    async fn build_write(
+        &self,
+        plan: &Plan,
+        variant: Variant,
+        level: IsolationLevel,
+    ) -> Result<WritePlan, NoPlan> {
+        let sql = plan.sql()?;
+        let write = plan.write()?.clone();
+        let is_local = variant == Variant::Local;
+        // A system variable such as `@@warning_count` would see the effect of the proxy's queries.
+        let is_plain =
+            write.join.is_none() && write.rows.query.is_none() && !write.ignore && !write.is_upsert();
+        if is_local && (!is_plain || !write.stable || sql.contains("@@")) {
+            return Err(unknown_keys());
+        }
+
+        // Look up the tables. A write is direct if it changes no rows but those that it names or matches in one table.
+        let markers = numbered_markers(write.params.len());
+        let text = Text { sql, write: &write, markers: &markers, settings: self.settings };
+        let targets = self.targets(&text).await?;
+        let entry = targets[0].entry.clone();
+        let table = protectable(&entry)?;
+        let cascades = targets[0].effect.cascades(&entry).next().is_some();
+        let is_direct = !(table.is_keyless() || cascades || write.ignore || write.join.is_some());
+        if is_local
+            && write.verb == Verb::Insert
+            && !write.has_query
+            && table.takes_any_row()
+            && entry.triggers.is_empty()
+        {
+            return Err(NoPlan::NeedsNoCheck);
+        } else if is_local && !is_direct {
+            return Err(unknown_keys());
+        }
+
+        // Choose how its rows are found.
+        let rows = match write.verb {
+            Verb::Insert if is_local => WrittenRows::Inserted(InsertedKeys::plan(table, &text)?),
+            Verb::Insert => {
+                let may_give_keys = is_direct && is_plain && variant != Variant::Compared;
+                match may_give_keys.then(|| InsertedKeys::plan(table, &text)) {
+                    Some(Ok(keys)) => WrittenRows::Inserted(keys),
+                    Some(Err(_)) | None => {
+                        WrittenRows::Given(self.given(table, &text, targets[0].effect.clone(), level).await?)
+                    }
+                }
+            }
+            Verb::Update | Verb::Delete => {
+                WrittenRows::Matched(self.matched(&text, targets, is_direct, level).await?)
+            }
+        };
+        let is_compared = matches!(
+            &rows,
+            WrittenRows::Given(_) | WrittenRows::Matched(MatchedRows { compared: Some(_), .. })
+        );
+        if is_compared && self.settings.sql_mode.contains("PAD_CHAR_TO_FULL_LENGTH") {
+            // A CHAR value would not find its own row.
+            let what = "an upsert, join or cascade under PAD_CHAR_TO_FULL_LENGTH (remove it from sql_mode)";
+            return Err(Unsupported::new(what).into());
+        }
+        let whole_entry = if is_local { self.entry(&write.table).await? } else { entry.clone() };
+        Ok(WritePlan { entry, whole_entry, write, rows })
+    }
+
+    /// Plans the image query of an UPDATE or DELETE.
+    async fn matched(
+        &self,
+        text: &Text<'_>,
+        targets: Vec<Target>,
+        is_direct: bool,
+        level: IsolationLevel,
+    ) -> Result<MatchedRows, NoPlan> {
+        let Text { sql, write, markers, settings } = *text;
+        let table = protectable(&targets[0].entry)?;
+        let by_table = !self.catalog.is_mariadb();
+
+        // Build the query from the write's own tables and condition.
+        let mut assigned_key = None;
+        let mut image = if write.join.is_some() {
+            let sources = targets
+                .iter()
+                .filter_map(|target| Some((target.source.as_ref()?, target.entry.table.as_ref().ok()?)));
+            mysql_images::keys_of_join(sql, write, markers, &Vec::from_iter(sources), by_table)
+        } else {
+            assigned_key = AssignedKey::plan(table, text)?;
+            let new_keys = assigned_key.as_ref().map_or(&[][..], |key| &key.change.expressions);
+            let max_rows = (self.scope == Scope::Local).then_some(MAX_LOCAL_KEYS + 1);
+            mysql_images::image_of_write(table, sql, write, markers, new_keys, max_rows)
+        };
+
+        // Make it lock all that it reads. At READ COMMITTED the subqueries of an UPDATE read a fresh snapshot, as those of a
+        // SELECT do, so they need no locks.
+        let reads_snapshot = write.verb == Verb::Update && level == IsolationLevel::ReadCommitted;
+        let mut prediction = Prediction::Locked;
+        let mut keep_variables = None;
+        if write.join.is_some() || write.has_query && !write.stable && !reads_snapshot {
+            let query = Selection::of(&image, settings.mode);
+            prediction = self.prediction(&query, level).await?;
+            // Other writes run on the captured keys, without their condition.
+            if write.join.is_some() || prediction == Prediction::Stale || table.is_keyless() {
+                refuse_unrepeatable(&query)?;
+                keep_variables = keeping_variables(&query);
+            }
+            let locked = query.locked(by_table);
+            drop(query);
+            image = locked;
+        }
+
+        let named_key = if is_direct { NamedKey::plan(table, write) } else { None };
+        let compared = (!is_direct || prediction == Prediction::Stale).then(|| targets.into());
+        let image = Fragments::of(image, settings.mode);
+        Ok(MatchedRows { image, prediction, keep_variables, compared, assigned_key, named_key })
+    }
+
+    /// The tables that the statement writes, at least one.
+    async fn targets(&self, text: &Text<'_>) -> Result<Vec<Target>, NoPlan> {
+        let Text { sql, write, .. } = *text;
+        let deletes = write.verb == Verb::Delete || write.conflict == Conflict::Replace;
+        // A write without a join has one target.
+        let Some(join) = &write.join else {
+            let entry = self.written_entry(&write.table).await?;
+            protectable(&entry)?;
+            let columns = match write.verb {
+                Verb::Insert => {
+                    assigned_on_conflict(sql, self.settings.mode, write).into_iter().map(|a| a.0).collect()
+                }
+                Verb::Update | Verb::Delete => {
+                    let assigned = write.assigned.iter().enumerate();
+                    let changed =
+                        assigned.filter(|(at, _)| !assigns_itself(sql, self.settings.mode, write, *at));
+                    changed.map(|(_, column)| column.to_lowercase()).collect()
+                }
+            };
+            return Ok(vec![Target { entry, source: None, effect: RowEffect { deletes, columns } }]);
+        };
+        if write.assigns_variable && !write.stable {
+            return Err(
+                Unsupported::new("a multi-table write that assigns variables in its condition").into()
+            );
+        }
+
+        // In a join, a table is a target if the statement deletes from it or assigns one of its columns.
+        let mut targets = Vec::new();
+        let mut placed = vec![false; write.assigned.len()];
+        for source in &join.sources {
+            let named = |name: &String| name.to_lowercase() == source.alias.to_lowercase();
+            let own = |at: &usize| write.qualifiers[*at].as_ref().is_none_or(named);
+            let mut own: Vec<usize> = (0..write.assigned.len()).filter(own).collect();
+            if own.is_empty() && !join.deleted.iter().any(named) {
+                continue;
+            }
+            let certain = deletes || own.iter().any(|at| write.qualifiers[*at].is_some());
+            let entry = match self.written_entry(&source.name).await {
+                Err(NoPlan::NoTable(_)) if !certain => continue,
+                entry => entry?,
+            };
+            // An unqualified column belongs to whichever table has it.
+            let has = |at: usize| {
+                entry.table.as_ref().is_ok_and(|table| table.column(&write.assigned[at]).is_some())
+            };
+            own.retain(|at| write.qualifiers[*at].is_some() || has(*at));
+            if own.is_empty() && !certain {
+                continue;
+            }
+            own.iter().for_each(|at| placed[*at] = true);
+            let effect = RowEffect {
+                deletes,
+                columns: own.iter().map(|at| write.assigned[*at].to_lowercase()).collect(),
+            };
+            let table = protectable(&entry)?;
+            if effect.assigns(table, &table.key) {
+                let why = "a multi-table UPDATE assigns its key (update the key in a statement of its own)";
+                return Err(NoPlan::Table(entry.name.clone(), why.into()));
+            }
+            targets.push(Target { entry, source: Some(source.clone()), effect });
+        }
+
+        // Refuse a column or deleted table that belongs to no base table, such as that of a derived table.
+        let is_known =
+            |name: &String| join.sources.iter().any(|s| s.alias.to_lowercase() == name.to_lowercase());
+        let column = write.assigned.iter().zip(placed).find(|(_, placed)| !placed).map(|(column, _)| column);
+        match column.or(join.deleted.iter().find(|name| !is_known(name))) {
+            None => Ok(targets),
+            Some(name) => Err(Unsupported::new(format!(
+                "a multi-table write to {name}, which is in none of its base tables,"
+            ))
+            .into()),
+        }
+    }
+}
+
+impl WritePlan {
+    /// The plan for a run with these values. It fails if one of them fails its guard.
+    fn fill(&self, run: &Run<'_>) -> Result<RunPlan, NoPlan> {
+        let table = protectable(&self.entry)?;
+        let mut plan = RunPlan {
+            entry: self.entry.clone(),
+            write: self.write.clone(),
+            method: Method::Direct,
+            image: None,
+            prediction: Prediction::Locked,
+            keep_variables: None,
+            key_change: None,
+            named: None,
+            inserted: Vec::new(),
+            key_expressions: Vec::new(),
+            zero_is_zero: run.settings.no_auto_value_on_zero,
+            params: run.values.literals().clone(),
+            is_counter_update: false,
+            has_proven_values: false,
+        };
+        match &self.rows {
+            WrittenRows::Inserted(keys) => {
+                plan.inserted = keys.keys(table, run)?;
+                plan.key_expressions = keys.expressions(table, run);
+                plan.has_proven_values = are_stored_as_given(table, &plan.inserted, run);
+            }
+            WrittenRows::Given(given) => {
+                plan.method = Method::Given(Box::new(given.fill(table, run)?));
+                plan.has_proven_values = !run.values.has_date_with_time();
+            }
+            WrittenRows::Matched(rows) => {
+                plan.method = rows.compared.clone().map_or(Method::Direct, Method::Matching);
+                plan.image = Some(rows.image.fill(run.values.literals()));
+                plan.prediction = rows.prediction;
+                plan.keep_variables = rows.keep_variables.clone();
+                plan.key_change = rows.assigned_key.as_ref().map(|key| key.change(table, run)).transpose()?;
+                plan.named = rows.named_key.as_ref().and_then(|key| key.literals(table, run));
+                let condition = self.write.tail.as_ref().map_or(usize::MAX, |tail| tail.start);
+                let first = self.write.params.partition_point(|at| *at < condition);
+                let has_year = (0..table.columns.len()).any(|column| table.storage(column) == Storage::Year);
+                if has_year && run.values.has_zero_as_text(first) {
+                    let what = "a condition with the string parameter '0' on a table with a YEAR column (send it as a number)";
+                    return Err(Unsupported::new(what).into());
+                }
+                plan.has_proven_values = plan.named.is_some() || run.values.compare_as_literals(first);
+            }
+        }
+        Ok(plan)
+    }
+}
+
+/// The table's definition, if its rows can be captured and restored.
+fn protectable(entry: &Entry) -> Result<&Table, NoPlan> {
+    entry.protectable().map_err(|why| match entry.non_transactional {
+        true => NoPlan::NonTransactional(entry.name.clone(), why),
+        false => NoPlan::Table(entry.name.clone(), why),
+    })
+}

@@ -1,0 +1,118 @@
+//! The tables that a statement may write or lock, judged by the names in it.
+
+use super::{
+    link::{End, Link},
+    plan::{Kind, Plan, Sql},
+    settings::Settings,
+    sql_prepare::{executed_in, executed_sql},
+    statement::Statement,
+};
+use atone_proxy_database::Reach;
+use atone_proxy_io::wire::mysql::scan::same_in_any_mode;
+
+/// What a read may do through the functions and views that it names.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SideEffect {
+    Nothing,
+    Locks,
+    Writes,
+}
+
+/// Whether a read calls something that may write.
+pub(crate) async fn calls_writers(link: &mut Link, sql: &Sql) -> Result<bool, End> {
+    Ok(side_effect(link, sql).await? == SideEffect::Writes)
+}
+
+pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect, End> {
+    let sql = link.certain_sql(sql).await?;
+    let Some(names) = sql.plan.names() else { return Ok(SideEffect::Writes) };
+    let by_view = names.called.is_empty();
+    if by_view && (names.all.is_empty() || !link.mysql.catalog.had_writing_views()) {
+        return Ok(SideEffect::Nothing);
+    }
+    // Reads continue while the service account is disconnected. Without a call, only a view could hide a
+    // write.
+    let unknown = if by_view { SideEffect::Nothing } else { SideEffect::Writes };
+    let Ok(mut writers) = link.mysql.writers(names, None, false).await else {
+        return Ok(unknown);
+    };
+    // Functions are compared by name first, and by schema only on a match.
+    let mut schema = None;
+    if writers.named(names) {
+        schema = link.settings().await?.lowercase_schema().map(str::to_owned);
+        match link.mysql.writers(names, schema.as_deref(), false).await {
+            Ok(now) => writers = now,
+            Err(_) => return Ok(unknown),
+        }
+    }
+    Ok(match writers.mentioned(names, schema.as_deref()) {
+        Some(_) => SideEffect::Writes,
+        None if writers.locking(names, schema.as_deref()).is_some() => SideEffect::Locks,
+        None => SideEffect::Nothing,
+    })
+}
+
+/// The tables that a statement may write.
+pub(crate) async fn reach_of(link: &mut Link, statement: &Statement) -> Result<Reach, End> {
+    let settings = match link.settings.current() {
+        Some(known) => known.clone(),
+        None if link.state.is_tracked() && !link.state.autocommits() => {
+            return Ok(reach_without_query(link, &statement.sql).await);
+        }
+        None => link.settings().await?,
+    };
+    Ok(reach_by(link, &settings, statement).await)
+}
+
+/// The reach of a statement that has run, if the real settings differ from those it was `planned` with.
+pub(crate) async fn reach_unless(link: &Link, planned: &Settings, statement: &Statement) -> Option<Reach> {
+    match link.settings.current() {
+        Some(now) if std::ptr::eq(&**now, planned) || now.fingerprint() == planned.fingerprint() => None,
+        Some(now) => Some(reach_by(link, now, statement).await),
+        // The settings query was killed.
+        None => Some(Reach::Everything),
+    }
+}
+
+pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &Statement) -> Reach {
+    let own = link.sql_under(&statement.sql, settings);
+    let executes = own.plan.starts_with(&["EXECUTE"]);
+    let prepared = executed_in(link, &own.plan, settings);
+    let dynamic = executes && prepared.is_none() || own.plan.starts_with(&["BINLOG"]);
+    let (sql, schema) = prepared.unwrap_or((own, &settings.schema));
+    if dynamic || !sql.is_readable() || !link.reads_as(&statement.command, settings) {
+        return Reach::Everything;
+    }
+    let plan = &sql.plan;
+    let reads = executes
+        && plan.facts().kind == Kind::Read
+        && plan.calls_no_stored_function(link.mysql.is_mariadb())
+        && !plan.may_lock();
+    if reads && !link.mysql.catalog.had_writing_views() {
+        return Reach::only([].into());
+    }
+    // In Oracle mode a function is called without parentheses.
+    let names = if settings.unreadable.is_none() { plan.objects() } else { plan.names() };
+    let names = names.filter(|names| settings.is_utf8() || names.all.iter().all(|n| n.is_ascii()));
+    let Some(names) = names else { return Reach::Everything };
+    let schema = schema.as_ref().map(|schema| schema.to_lowercase());
+    link.mysql.reach(names, schema.as_deref(), only_deletes(plan)).await
+}
+
+/// Like [`reach_of`] when no query may be sent, using the schema that is already known.
+async fn reach_without_query(link: &Link, sql: &Sql) -> Reach {
+    let executed = executed_sql(link, &sql.plan);
+    let sql = executed.as_ref().unwrap_or(sql);
+    let plan = &sql.plan;
+    let is_plain = sql.text().is_ascii() && same_in_any_mode(sql.text());
+    let known = (plan.is_write() || plan.starts_with(&["SELECT"])) && is_plain;
+    let context = link.settings.context(link.settings.epochs().context).filter(|_| known);
+    let (Some(context), Some(names)) = (context, plan.names()) else { return Reach::Everything };
+    let schema = context.schema.as_ref().map(|schema| schema.to_lowercase());
+    link.mysql.reach(names, schema.as_deref(), only_deletes(plan)).await
+}
+
+/// Whether the statement is a single DELETE.
+fn only_deletes(plan: &Plan) -> bool {
+    plan.starts_with(&["DELETE"]) && !plan.may_be_multi_statement()
+}

@@ -1,0 +1,59 @@
+//! Which reservations outlast their statement: those of the rows that the transaction still has locked.
+
+use crate::{
+    error::DEADLOCK,
+    link::Link,
+    plan::Scope,
+    transaction::{Branch, Transaction},
+};
+use atone_proxy_branch::Change;
+use atone_proxy_branch::locks_since;
+use atone_proxy_isolation::{
+    locks::{Locks, lock_key},
+    reservations::MAX_KEYS,
+    row_wait::LockMode,
+};
+use atone_undo_log::images::mysql::key_of_numbers;
+
+/// Keeps the reservations of a write that has changed rows. `before` is [`Transaction::recorded`] before it.
+pub(crate) fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met_duplicate: bool) {
+    let mut locks = tx.reservations.expected().clone();
+    if tx.recorded() <= before {
+        // InnoDB keeps a shared lock on the row that an insert has met as a duplicate.
+        if met_duplicate && link.state.in_transaction() {
+            if tx.scope() == Scope::Global {
+                tx.branch.get_or_insert_with(|| Branch::new(atone_proxy_io::ids::branch()));
+            }
+            tx.reservations.keep(tx.xid(), LockMode::Shared.applied_to(locks));
+        }
+        return;
+    }
+    if let Some(branch) = &tx.branch {
+        locks.extend(&locks_since(branch, before));
+        for change in &branch.changes[before..] {
+            let (Change::Inserted(at, keys), Some(table)) = (change, branch.description(change.table()))
+            else {
+                continue;
+            };
+            let keys = keys.iter().take(MAX_KEYS).filter_map(|key| key_of_numbers(table, key));
+            locks.exclusive.extend(keys.map(|key| lock_key(&branch.tables[*at].name, &key)));
+        }
+    }
+    tx.reservations.keep(tx.xid(), locks);
+}
+
+/// Releases what the last statement has not kept, and everything if the local transaction has ended.
+pub(crate) fn release_if_ended(link: &Link, tx: &mut Transaction) {
+    tx.miss_check = None;
+    if !link.state.in_transaction() {
+        tx.reservations.leave_tables();
+    }
+    if !link.state.tables_locked() {
+        tx.table_lock = None;
+    }
+    let continues = match tx.binding.is_bound() {
+        true => tx.branch.is_some(),
+        false => link.state.in_transaction() && link.state.unverified_error() != Some(DEADLOCK),
+    };
+    if continues { tx.reservations.keep(None, Locks::default()) } else { tx.reservations.release() }
+}

@@ -1,0 +1,201 @@
+//! Finds the keys that a statement is expected to lock: in its text and parameters, or by a read without locks.
+
+use crate::{
+    link::{End, Link, TextRow},
+    plan::{QueryNames, Reservation, Values},
+    service_reads,
+    settings::Settings,
+    shared::Frontend,
+};
+use atone_protocol::{LockKey, Xid};
+use atone_proxy_database::{Reference, Visibility};
+use atone_proxy_isolation::{
+    cascades::Cascading,
+    locks::{Locks, lock_key},
+};
+use atone_sql::{
+    mysql::sql::identifier,
+    table::{Canonical, ColumnKind, Table},
+};
+use atone_undo_log::images::{mysql as mysql_images, mysql::GivenRow};
+
+/// The most rows of a statement whose string keys the server is asked for.
+const MAX_IMAGES: usize = 200;
+
+/// One run of a statement that is about to wait for its rows.
+pub(crate) struct Expected<'a> {
+    pub reservation: &'a Reservation,
+    /// The text that the reservation was planned from.
+    pub sql: &'a str,
+    pub values: &'a Values,
+    pub settings: &'a Settings,
+    pub is_counter_update: bool,
+    pub is_nowait: bool,
+}
+
+/// The keys whose values a statement gives.
+#[derive(Default)]
+pub(crate) struct Given {
+    pub locks: Locks,
+    /// The rows that its new values reference.
+    pub parents: Vec<LockKey>,
+    /// The statement's condition gives a unique key.
+    pub names_rows: bool,
+}
+
+impl<'a> Expected<'a> {
+    fn schema(&self) -> &str {
+        self.settings.schema.as_ref().unwrap_or(&self.reservation.tables[0].1.schema)
+    }
+
+    /// The values that the statement gives for rows of its first table.
+    pub(crate) fn given_rows(&self) -> Vec<GivenRow<'a>> {
+        self.reservation.rows.given(&self.reservation.tables[0].1, self.values.literals())
+    }
+
+    /// The keys of those rows and, `with_parents`, the keys of the rows that they reference.
+    pub(crate) async fn given(&self, link: &Link, given_rows: &[GivenRow<'_>], with_parents: bool) -> Given {
+        let (entry, table) = &self.reservation.tables[0];
+        let rows = &self.reservation.rows;
+        let mut given = Given::default();
+        let computed = given_rows.iter().filter_map(|row| Some((row, rows.image_query(table, row)?)));
+        let (computed, queries): (Vec<_>, Vec<_>) = computed.take(MAX_IMAGES).unzip();
+        let images = if queries.is_empty() {
+            Vec::new()
+        } else {
+            service_reads::read(
+                &link.frontend,
+                (self.schema(), None),
+                &queries.join(" UNION ALL "),
+                &[Visibility::Latest],
+            )
+            .await
+            .unwrap_or_default()
+        };
+        let computed = computed.into_iter().zip(images.into_iter().map(Some));
+        for (row, image) in given_rows.iter().map(|row| (row, None)).chain(computed) {
+            let keys = rows.keys(table, row, image);
+            given.locks.given(&entry.name, &keys, rows.intent);
+            given.names_rows |= keys.names_rows;
+            if with_parents {
+                for (parent, value) in keys.parent_rows {
+                    given.parents.extend(row_key(&link.frontend, &parent, value).await);
+                }
+            }
+        }
+        given
+    }
+
+    /// The keys of the rows that match now. Unless the statement `names_rows`, it reads both versions of uncommitted changes:
+    /// the statement would wait for their row locks, and either version may be the one that lasts. `None` if they cannot be read.
+    pub(crate) async fn read(&self, link: &mut Link, names_rows: bool) -> Result<Option<Locks>, End> {
+        let mut locks = Locks::default();
+        let Reservation { tables, rows, query_names, .. } = self.reservation;
+        let query = rows.query().and_then(|query| query.fill(self.values.literals()));
+        let (Some(query), Some(names)) = (query, query_names) else { return Ok(None) };
+        if !service_reads::is_allowed(link, self.settings, names, &query).await? {
+            return Ok(None);
+        }
+        let versions: &[_] =
+            if names_rows { &[Visibility::Latest] } else { &[Visibility::Committed, Visibility::Latest] };
+        let selected = rows.selected(&tables[0].1);
+        let Some(found) = self.query(link, &query, versions).await? else { return Ok(None) };
+        for row in found {
+            if let Some(selected) = &selected {
+                let (entry, table) = &tables[0];
+                locks.given(&entry.name, &rows.keys(table, selected, Some(row)), rows.intent);
+                continue;
+            }
+            let mut values = row.into_iter();
+            for (entry, table) in tables {
+                let own = values.by_ref().take(mysql_images::widths_of_keys(table)).collect();
+                if let Some(row) = mysql_images::decode(table, own) {
+                    locks.matched(&entry.name, &row, rows.intent);
+                }
+            }
+        }
+        Ok(Some(locks))
+    }
+
+    /// Whether [`Self::further`] may find any keys.
+    pub(crate) fn may_have_further_keys(&self) -> bool {
+        self.reservation.proposed.is_some() || self.reservation.cascading.is_some()
+    }
+
+    /// The unique keys that only the server can compute, and the keys of the rows that cascades would reach now. Each costs a
+    /// query, so they are read only for the tables in which transactions other than `xid` have undecided rows.
+    pub(crate) async fn further(&self, link: &mut Link, xid: Option<Xid>) -> Result<Locks, End> {
+        let mut locks = Locks::default();
+        let Reservation { tables, rows, proposed, cascading, .. } = self.reservation;
+        let entry = &tables[0].0;
+        let resource = link.resource.clone();
+        if let Some(proposed) = proposed.as_ref().filter(|_| resource.undecided.has_holders(&entry.name, xid))
+            && let Some(values) = proposed.rows.fill(self.values.literals())
+        {
+            for row in self.read_allowed(link, &values, &proposed.query(&values)).await? {
+                locks.exclusive.extend(proposed.keys(row).iter().map(|key| lock_key(&entry.name, key)));
+            }
+        }
+
+        let Some(cascading) = cascading else { return Ok(locks) };
+        let write = Cascading { table: entry, intent: rows.intent, assigned: &cascading.assigned, xid };
+        let mysql = link.mysql.clone();
+        let mysql = &mysql;
+        let child_of =
+            // A child table that cannot be looked up gets no reservation. The check at the commit still finds its global locks.
+            |key: Reference| async move { mysql.table(&key.child.0, &key.child.1).await.ok().flatten() };
+        for cascade in write.contended(&resource.undecided, child_of).await {
+            let Some(matching) = cascading.matching.fill(self.values.literals()) else { break };
+            let Ok(child) = &cascade.child.table else { continue };
+            let keys = Table { derived: Vec::new(), ..child.keys_only() };
+            // The server's own cascade needs no right on the child either.
+            let query = mysql_images::images_of_query(&keys, &cascade.rows(&matching, identifier));
+            for row in self.read_allowed(link, &matching, &query).await? {
+                if let Some(row) = mysql_images::decode(&keys, row) {
+                    locks.matched(&cascade.child.name, &row, cascade.intent);
+                }
+            }
+        }
+        Ok(locks)
+    }
+
+    /// The rows of a query, if the client could run the `part` of it that has the client's text. If not, or if the query fails,
+    /// there are none, and the check at the commit finds their global locks.
+    async fn read_allowed(&self, link: &mut Link, part: &str, query: &str) -> Result<Vec<TextRow>, End> {
+        let Some(names) = QueryNames::of(part) else { return Ok(Vec::new()) };
+        if !service_reads::is_allowed(link, self.settings, &names, part).await? {
+            return Ok(Vec::new());
+        }
+        Ok(self.query(link, query, &[Visibility::Latest]).await?.unwrap_or_default())
+    }
+
+    /// The rows of a query with the client's expressions. `None` if it fails.
+    async fn query(
+        &self,
+        link: &mut Link,
+        query: &str,
+        versions: &[Visibility],
+    ) -> Result<Option<Vec<TextRow>>, End> {
+        // The session's time zone costs a round trip, so it is read only beside undecided rows.
+        let tables = &self.reservation.tables;
+        let mut columns = tables.iter().flat_map(|(_, keys)| &keys.columns);
+        let has_times = mysql_images::reads_local_time(query)
+            || columns.any(|column| column.kind == ColumnKind::Timestamp);
+        let mut time_zone = None;
+        if has_times && tables.iter().any(|(entry, _)| link.resource.undecided.has_holders(&entry.name, None))
+        {
+            let Some(zone) = Box::pin(service_reads::time_zone(link)).await? else { return Ok(None) };
+            time_zone = Some(zone);
+        }
+        Ok(service_reads::read(&link.frontend, (self.schema(), time_zone.as_deref()), query, versions).await)
+    }
+}
+
+/// The lock key of the row that has a referenced value, if that value is its key.
+async fn row_key(frontend: &Frontend, table: &str, value: Canonical) -> Option<LockKey> {
+    let (schema, name) = table.split_once('.')?;
+    let entry = frontend.mysql.table(schema, name).await.ok()??;
+    let Table { key, referenced, .. } = entry.table.as_ref().ok()?;
+    let is_key = referenced.iter().any(|other| other.name == value.index && other.parts == key.parts);
+    is_key.then(|| lock_key(table, &Canonical { index: key.name.as_str().into(), ..value }))
+}

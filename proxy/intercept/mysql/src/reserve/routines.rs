@@ -1,0 +1,90 @@
+//! Reserves the rows that the routines and triggers of a local statement search for.
+
+use super::wait::{KeyWait, WaitError, fail_wait, may_reserve};
+use crate::{
+    link::{End, Link},
+    transaction::{Transaction, WriteEntry},
+};
+use crate::{plan::Literals, service_reads::limit_to_readable};
+use atone_proxy_branch::ClientError;
+use atone_proxy_database::Reach;
+use atone_proxy_isolation::{missed_rows::MissCheck, row_wait::Wait, table_uses::TableUses};
+use atone_proxy_isolation::{restricted::Restricted, table_uses::Namesakes};
+use atone_sql::stored_code::{RowUse, Searches};
+use std::time::Instant;
+
+/// Waits for the rows of the searches of a local statement that is not planned, and of the routines and triggers that it runs. `reach` has their tables.
+/// Returns what must be checked before the commit, or `None` if the client has its error.
+pub(crate) async fn reserve_for_routines(
+    link: &mut Link,
+    tx: &mut Transaction,
+    searches: &Searches,
+    literals: &Literals,
+    reach: &Reach,
+) -> Result<Option<Vec<WriteEntry>>, End> {
+    if !may_reserve(link, tx) {
+        return Ok(Some(Vec::new()));
+    }
+    let begun = Instant::now();
+    let mut uses = TableUses::default();
+    let mut tables = Vec::new();
+    match reach {
+        Reach::Everything => uses.namesakes.push(Namesakes::all(RowUse::Consulted)),
+        // A schema or a table may have a dot in its name.
+        Reach::Tables(reached) => {
+            for table in &reached.written {
+                tables.extend(table.match_indices('.').map(|(at, _)| (&table[..at], &table[at + 1..])));
+            }
+        }
+    }
+    for (schema, name) in tables {
+        let lowercase = name.to_lowercase();
+        let any_row = Namesakes {
+            name: Some(lowercase.clone()),
+            schema: Some(schema.to_lowercase()),
+            except: None,
+            row_use: RowUse::Consulted,
+        };
+        let Searches::Listed(searches) = searches else {
+            uses.namesakes.push(any_row);
+            continue;
+        };
+        let searches = Vec::from_iter(searches.iter().filter(|search| search.name == lowercase));
+        if searches.is_empty() {
+            continue;
+        }
+        let entry = match link.mysql.table(schema, name).await {
+            Ok(Some(entry)) => entry,
+            Ok(None) => continue,
+            // DDL has locked the table. The statement must wait for it in the server rather than fail.
+            Err(error) if error.is_lock_wait() => {
+                uses.namesakes.push(any_row);
+                continue;
+            }
+            // No later check would notice a row that this search misses.
+            Err(error) => return link.fail(&ClientError::backend(&error)).await.map(|()| None),
+        };
+        for search in searches {
+            let Some(restriction) = entry.table.as_ref().ok().and_then(|table| search.on(table)) else {
+                continue;
+            };
+            let mut rows = Restricted::new(&entry, restriction);
+            if link.resource.undecided.has_holders(&entry.name, None) {
+                limit_to_readable(link, &mut rows).await?;
+            }
+            uses.add_search(rows, search.row_use);
+        }
+    }
+    let resource = link.resource.clone();
+    let mut check = MissCheck::of_conditions(uses, None);
+    let locks = check.hidden_now(&resource.undecided, literals).await;
+    if !locks.is_empty() {
+        tx.reservations.request_again(&locks);
+        match (KeyWait { kind: Wait::Hidden, ..KeyWait::new(None, begun) }).run(link, tx, locks).await {
+            Ok(_) => check.restart(&resource.undecided, literals).await,
+            Err(WaitError::End(end)) => return Err(end),
+            Err(error) => return fail_wait(link, tx, error).await.map(|()| None),
+        }
+    }
+    Ok(Some(vec![WriteEntry::Searched(Box::new(check), literals.clone())]))
+}

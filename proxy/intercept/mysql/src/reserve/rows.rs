@@ -1,0 +1,209 @@
+//! Reserves the rows of a write or locking read.
+
+use super::{
+    keys::{Expected, Given},
+    wait::{KeyWait, WaitError, fail_wait, may_reserve, timeouts},
+};
+use crate::{
+    link::{End, Link},
+    plan::{Plan, Reservation, Values, is_counter_update},
+    settings::Settings,
+    transaction::{Transaction, renew_sources},
+};
+use atone_protocol::LockKey;
+use atone_proxy_branch::ClientError;
+use atone_proxy_coordinator_client::CallError;
+use atone_proxy_io::boxed::boxed;
+use atone_proxy_isolation::{
+    lock_check::LockRequest,
+    locks::Locks,
+    missed_rows::{MissCheck, named_rows},
+    reservations::Reservations,
+    row_wait::{LockMode, RowWait, Wait, Waiter},
+    table_uses::TableUses,
+};
+use atone_sql::table::Intent;
+use std::time::{Duration, Instant};
+
+/// How the wait for a statement's rows has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reserved {
+    AtOnce,
+    /// Others may have woken with it, and may change rows so that they match.
+    AfterWait,
+    /// The client has its error.
+    Refused,
+}
+
+/// A statement that waits for its rows.
+struct Waiting<'a> {
+    link: &'a mut Link,
+    tx: &'a mut Transaction,
+    expected: &'a Expected<'a>,
+    /// The rows that its new values reference.
+    parents: Vec<LockKey>,
+    /// The statement's condition gives a unique key.
+    names_rows: bool,
+    begun: Instant,
+    has_waited: bool,
+}
+
+/// Waits for the rows of a write, before each of its runs.
+pub(crate) async fn reserve_write(
+    link: &mut Link,
+    tx: &mut Transaction,
+    plan: &Plan,
+    values: &Values,
+    settings: &Settings,
+) -> Result<Reserved, End> {
+    if plan.has_skip_locked() || !may_reserve(link, tx) || link.state.read_only() {
+        return Ok(Reserved::AtOnce);
+    }
+    let reservation = link.frontend.planner(settings, tx.scope()).reservation(plan).await;
+    let (Some(reservation), Ok(sql)) = (&reservation, plan.sql()) else { return Ok(Reserved::AtOnce) };
+    let is_counter_update = is_counter_update(&link.resource.backend, &reservation.tables[0].0, plan, values);
+    let expected = Expected { reservation, sql, values, settings, is_counter_update, is_nowait: false };
+    reserve_expected(link, tx, expected).await
+}
+
+/// Waits for the rows that a statement is expected to lock.
+pub(crate) async fn reserve_expected(
+    link: &mut Link,
+    tx: &mut Transaction,
+    mut expected: Expected<'_>,
+) -> Result<Reserved, End> {
+    let Reservation { tables, rows, .. } = expected.reservation;
+    let given_rows = expected.given_rows();
+    let is_complete = rows.is_complete(&tables[0].1, &given_rows);
+    let is_excluded = tables.iter().all(|(entry, _)| link.resource.rules.excludes(&entry.name));
+    expected.is_nowait |= expected.settings.lock_wait == Some(Duration::ZERO);
+    if is_excluded || expected.settings.unreadable.is_some() {
+        return Ok(Reserved::AtOnce);
+    }
+    let begun = Instant::now();
+    // InnoDB locks a new row's parents until the local commit. During a later wait, that would hold up their undo.
+    let with_parents = !link.state.autocommits() && !expected.is_nowait;
+    let Given { locks, parents, names_rows } = expected.given(link, &given_rows, with_parents).await;
+    // If the query for a key has failed, the rows are found as if the statement gave none.
+    let is_complete = is_complete && (names_rows || rows.intent == Intent::Insert);
+    let mut further = Locks::default();
+    if expected.may_have_further_keys() && !expected.is_nowait {
+        further = Box::pin(expected.further(link, tx.xid())).await?;
+    }
+    let mut waiting =
+        Waiting { link, tx, expected: &expected, parents, names_rows, begun, has_waited: false };
+    let check = match waiting.run(locks, &further, is_complete).await {
+        Ok(check) => check,
+        Err(error) => return Box::pin(fail_wait(link, tx, error)).await.map(|()| Reserved::Refused),
+    };
+    let has_waited = waiting.has_waited;
+    if link.transaction_start.is_first(link.state.in_transaction()) {
+        // No statement has reached the server yet, so the transaction's snapshot comes after this wait.
+        tx.snapshot_mark = link.resource.undecided.mark();
+    }
+
+    tx.miss_check = check.map(|check| (check, expected.values.constants().clone()));
+    if !has_waited {
+        return Ok(Reserved::AtOnce);
+    }
+    // A failure comes again at the check of those sources after the write.
+    Box::pin(renew_sources(link, tx)).await.map(|_| Reserved::AfterWait)
+}
+
+impl Waiting<'_> {
+    /// `given` are the keys whose values it gives. `is_complete`: it can match no other rows. It needs the `further` keys too, but
+    /// finds no rows by them. Returns what must be checked once it has run.
+    async fn run(
+        &mut self,
+        mut given: Locks,
+        further: &Locks,
+        is_complete: bool,
+    ) -> Result<Option<MissCheck>, WaitError> {
+        let Expected { reservation, sql, values, settings, is_nowait, .. } = *self.expected;
+        let rows = &reservation.rows;
+        let mode = LockMode::of(rows.intent, self.expected.is_counter_update);
+        let xid = self.tx.xid();
+        let is_insert = rows.intent == Intent::Insert;
+
+        // If it gives all its keys, one request suffices.
+        let may_spare_counter =
+            mode.may_spare_counter(rows.intent) && self.tx.reservations.may_be_counter(&given);
+        if is_complete && (is_nowait || !may_spare_counter) {
+            let keys = (!is_insert).then(|| named_rows(&given, &reservation.tables[0].1));
+            if !is_nowait {
+                let mut locks = mode.applied_to(given);
+                locks.extend(further);
+                self.reserve(locks, Wait::Visible).await?;
+            }
+            return Ok(keys.map(|keys| MissCheck::of_named_rows(&self.link.resource.undecided, xid, keys)));
+        }
+        if is_nowait && is_insert {
+            return Ok(None);
+        }
+        given.extend(further);
+
+        // An undecided change cannot hide a row from a statement that has reserved a unique key of it.
+        let conditions = if is_insert || !is_nowait && (is_complete || self.names_rows) {
+            TableUses::default()
+        } else {
+            reservation.conditions(sql, settings.mode).clone()
+        };
+        let resource = self.link.resource.clone();
+        let wait = RowWait {
+            undecided: &resource.undecided,
+            xid,
+            given,
+            names_all_rows: is_complete,
+            conditions,
+            constants: values.constants(),
+            intent: rows.intent,
+            mode,
+            is_nowait,
+        };
+        boxed(|| wait.run(self)).await
+    }
+}
+
+impl Waiter for Waiting<'_> {
+    type Stop = WaitError;
+
+    fn reservations(&mut self) -> &mut Reservations {
+        &mut self.tx.reservations
+    }
+
+    async fn read_keys(&mut self) -> Result<Option<Locks>, WaitError> {
+        Ok(self.expected.read(self.link, self.names_rows).await?)
+    }
+
+    fn unavailable(&self, error: &CallError) -> WaitError {
+        WaitError::Stopped(ClientError::before_statement(self.tx.xid(), error))
+    }
+
+    async fn check(&mut self, locks: Locks) -> Result<(), WaitError> {
+        let wanted = LockRequest { locks, ..LockRequest::default() };
+        match self.link.lock_check(self.tx.xid()).await_free(wanted, Duration::ZERO).await {
+            // Without a right on the table, the client learns nothing of its rows.
+            Err(error) => {
+                match (error.into_refusal(), timeouts(self.link, &self.expected.reservation.tables).await?) {
+                    (Some(refusal), Some(_)) => Err(WaitError::Refused(refusal)),
+                    // Any other failure comes again at the check after the statement.
+                    _ => Ok(()),
+                }
+            }
+            Ok(()) => Ok(()),
+        }
+    }
+
+    async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, WaitError> {
+        let wait = KeyWait {
+            xid: self.tx.xid(),
+            parents: &self.parents,
+            tables: &self.expected.reservation.tables,
+            begun: self.begun,
+            kind,
+        };
+        let waited = wait.run(self.link, self.tx, locks).await?;
+        self.has_waited |= waited;
+        Ok(waited)
+    }
+}

@@ -1,0 +1,257 @@
+//! The wait for reserved keys, how long it may last, and what its failure does to the transaction.
+
+use crate::{
+    error::INTERRUPTED,
+    link::{End, Link, QueryResult, show_create},
+    plan::{Keyed, Plan, Scope},
+    service_reads::may_read_table,
+    transaction::Transaction,
+};
+use atone_protocol::{FENCE, LockKey, Refusal, Xid};
+use atone_proxy_branch::{ClientError, ErrorKind};
+use atone_proxy_isolation::lock_check::CheckError;
+use atone_proxy_isolation::{
+    ddl_queue::{Mentioned, keys_to_await},
+    lock_wait,
+    locks::Locks,
+    reservations::Progress,
+    row_wait::Wait,
+    server_wait::{Stopped, WaitKind},
+};
+use atone_sql::mysql::sql::identifier;
+use std::time::{Duration, Instant};
+
+/// The session's lock wait timeouts in milliseconds. Its statement timeout follows as a third column.
+const TIMEOUTS: &str =
+    "SELECT CAST(@atone_lock_wait_ms AS BINARY), CAST(@@innodb_lock_wait_timeout * 1000 AS BINARY)";
+const MARIADB_TIMEOUT: &str = "CAST(CEIL(@@max_statement_time * 1000) AS BINARY)";
+/// The timeout applies only to a SELECT.
+const MYSQL_TIMEOUT: &str = "CAST(@@max_execution_time AS BINARY)";
+
+/// Why a statement does not run.
+pub(crate) enum WaitError {
+    /// The leader has refused its keys.
+    Refused(Box<Refusal>),
+    /// The statement was cancelled, its timeout has passed, or there is no leader. Its transaction goes on.
+    Stopped(ClientError),
+    /// It must not follow another transaction, or has waited for it in vain.
+    Failed(ClientError),
+    End(End),
+}
+
+impl WaitError {
+    /// The outcome of a check that returns the client's error if it fails.
+    pub(crate) fn of_check(
+        xid: Option<Xid>,
+        checked: Result<Option<ClientError>, CheckError>,
+    ) -> Result<(), Self> {
+        match checked {
+            Ok(failure) => failure.map_or(Ok(()), |failure| Err(Self::Failed(failure))),
+            Err(CheckError::Stopped(stopped)) => Err(stopped.into()),
+            Err(CheckError::Call(error) | CheckError::Unskippable(error)) => {
+                Err(Self::Stopped(ClientError::before_statement(xid, &error)))
+            }
+        }
+    }
+}
+
+impl From<End> for WaitError {
+    fn from(end: End) -> Self {
+        Self::End(end)
+    }
+}
+
+impl From<Stopped> for WaitError {
+    fn from(stopped: Stopped) -> Self {
+        if matches!(stopped, Stopped::Disconnected) {
+            End::Done.into()
+        } else {
+            Self::Stopped(ClientError::stopped(&stopped))
+        }
+    }
+}
+
+/// Under LOCK TABLES no undo could finish, and a client that tracks its transaction would see the proxy's queries.
+pub(crate) fn may_reserve(link: &Link, tx: &Transaction) -> bool {
+    let is_tracked = link.state.is_tracked() && tx.xid().is_none();
+    tx.reservations.are_possible() && !link.state.tables_locked() && !is_tracked
+}
+
+/// One wait of a statement for keys.
+pub(crate) struct KeyWait<'a> {
+    pub xid: Option<Xid>,
+    /// The rows that its new values reference.
+    pub parents: &'a [LockKey],
+    /// The tables that the session must be allowed to read, because a wait tells it something of their rows.
+    pub tables: &'a [Keyed],
+    /// When the statement began. Its timeouts count from then.
+    pub begun: Instant,
+    pub kind: Wait,
+}
+
+/// How long a session waits.
+pub(crate) struct Timeouts {
+    lock_wait: Duration,
+    /// [`Duration::MAX`] if it has none.
+    statement: Duration,
+}
+
+impl Timeouts {
+    pub(crate) fn shortest(&self) -> Duration {
+        self.lock_wait.min(self.statement)
+    }
+}
+
+impl KeyWait<'_> {
+    pub(crate) fn new(xid: Option<Xid>, begun: Instant) -> Self {
+        Self { xid, parents: &[], tables: &[], begun, kind: Wait::Visible }
+    }
+
+    /// Reserves keys, and returns whether others had them first.
+    pub(crate) async fn run(
+        self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        locks: Locks,
+    ) -> Result<bool, WaitError> {
+        let queued = match tx.reservations.reserve(self.xid, locks, self.parents).await {
+            Progress::Granted { waited } => return Ok(waited),
+            Progress::Refused(refusal) => Err(refusal),
+            Progress::Queued(queued) => Ok(queued),
+        };
+        let Some(timeouts) = Box::pin(timeouts(link, self.tables)).await? else {
+            tx.reservations.keep(self.xid, Locks::default());
+            return Ok(false);
+        };
+        let queued = queued.map_err(WaitError::Refused)?;
+        let granted = queued.wait(self.begun, self.kind.limit(timeouts.lock_wait));
+        Box::pin(link.waiter().wait(WaitKind::Reservation, self.begun, granted))
+            .await?
+            .map_err(WaitError::Refused)
+    }
+}
+
+/// The session's timeouts. `None` if it may not read one of these tables, means a temporary table, or is a deadlock's victim.
+pub(crate) async fn timeouts(link: &mut Link, tables: &[Keyed]) -> Result<Option<Timeouts>, WaitError> {
+    for (_, table) in tables {
+        if !Box::pin(may_read_table(link, table)).await? {
+            return Ok(None);
+        }
+    }
+    let unknown = tables.iter().filter(|(entry, _)| !link.settings.is_real_table(&entry.name));
+    let shows = unknown.map(|(_, table)| show_create(&table.schema, &table.name));
+    let statement_timeout = if link.mysql.is_mariadb() { MARIADB_TIMEOUT } else { MYSQL_TIMEOUT };
+    let queries: Vec<String> = shows.chain([format!("{TIMEOUTS}, {statement_timeout} LIMIT 1")]).collect();
+    let mut results = link.server.query(&queries).await.map_err(End::from)?;
+    let is_killed =
+        |result: &QueryResult| matches!(result, QueryResult::Error(error) if error.code == INTERRUPTED);
+    if results.iter().any(is_killed) && !link.server.interrupts.is_victim() {
+        // The client's KILL QUERY has hit one of these queries in place of its statement.
+        return Err(WaitError::Stopped(ClientError::cancelled()));
+    }
+    let Some(settings @ QueryResult::Rows(_)) = results.pop() else { return Ok(None) };
+    // A value beyond the longest lock wait is no limit.
+    let setting = |column| lock_wait::read("", settings.text(column).as_deref()).ok().flatten();
+    let are_real =
+        results.iter().all(|shown| shown.text(1).is_some_and(|text| text.starts_with("CREATE TABLE")));
+    Ok(are_real.then(|| Timeouts {
+        lock_wait: link.limit_lock_wait(
+            setting(0).unwrap_or(link.resource.lock_wait).min(setting(1).unwrap_or(Duration::MAX)),
+        ),
+        statement: setting(2).filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX),
+    }))
+}
+
+/// Tells the client why its statement does not run. As in InnoDB, a deadlock fails the whole transaction, and a timeout does not.
+pub(crate) async fn fail_wait(link: &mut Link, tx: &mut Transaction, error: WaitError) -> Result<(), End> {
+    let failure = match error {
+        WaitError::Refused(refusal) => ClientError::reservation(tx.xid(), &refusal),
+        WaitError::Failed(failure) => failure,
+        WaitError::Stopped(failure) => return link.fail(&failure).await,
+        WaitError::End(end) => return Err(end),
+    };
+    if failure.kind() != ErrorKind::LockTimeout && !link.state.autocommits() {
+        match tx.scope() {
+            Scope::Global => return tx.abort(link, failure, false).await,
+            Scope::Local => tx.abandon_writes(link).await?,
+        }
+    }
+    link.fail(&failure).await
+}
+
+/// Reserves keys between two attempts of an autocommit write. Returns whether it has got them.
+pub(crate) async fn await_keys(
+    link: &mut Link,
+    tx: &mut Transaction,
+    mut locks: Locks,
+    begun: Instant,
+) -> Result<bool, End> {
+    locks.extend(tx.reservations.expected());
+    tx.reservations.release();
+    await_keys_of(link, tx, tx.xid(), locks, begun).await
+}
+
+async fn await_keys_of(
+    link: &mut Link,
+    tx: &mut Transaction,
+    xid: Option<Xid>,
+    locks: Locks,
+    begun: Instant,
+) -> Result<bool, End> {
+    match KeyWait::new(xid, begun).run(link, tx, locks).await {
+        Ok(_) => Ok(true),
+        Err(WaitError::Refused(_) | WaitError::Stopped(_) | WaitError::Failed(_)) => Ok(false),
+        Err(WaitError::End(end)) => Err(end),
+    }
+}
+
+/// In a global transaction, waits for queued DDL on the statement's tables. A read waits too if its local transaction may
+/// write later, because its metadata lock would hold the DDL up.
+pub(crate) async fn await_ddl(
+    link: &mut Link,
+    tx: &mut Transaction,
+    plan: &Plan,
+    writes: bool,
+) -> Result<(), End> {
+    let Some(xid) = tx.binding.joined().filter(|_| writes || !link.state.autocommits()) else {
+        return Ok(());
+    };
+    let mut tables = link.resource.ddl.mentioned_in(plan.text());
+    if tables.is_empty() || link.state.tables_locked() || link.state.read_only() {
+        return Ok(());
+    }
+    let settings = link.settings().await?;
+    tables.retain(|table| table.is_qualified || settings.schema.as_deref() == Some(table.parts().0));
+    let is_ahead =
+        |one: &Mentioned| one.was_closed_during(tx.binding.activity()) && tx.used.may_include(&one.table);
+    let is_uncertain = |one: &&Mentioned| {
+        writes
+            && one.table != FENCE
+            && is_ahead(one)
+            && !tx.used.has_written(&one.table)
+            && !tx.reservations.has_entered(&one.table)
+    };
+    let probes = Vec::from_iter(tables.iter().filter(is_uncertain).map(|one| {
+        let (schema, name) = one.parts();
+        format!("SELECT 1 FROM {}.{} LIMIT 0", identifier(schema), identifier(name))
+    }));
+    let keys = keys_to_await(tables, xid, is_ahead, &mut tx.reservations);
+    // A refusal means that the transaction has ended, which the statement finds out itself.
+    Box::pin(await_keys_of(link, tx, Some(xid), keys.clone(), Instant::now())).await?;
+    tx.reservations.enter_tables(xid, keys);
+    link.resource.ddl.refresh();
+    Box::pin(take_metadata_locks(link, tx, &probes)).await
+}
+
+/// Takes the metadata locks of tables that DDL has closed. If the transaction had none after all, it waits for that DDL here, and
+/// the write is then planned for the new definition.
+async fn take_metadata_locks(link: &mut Link, tx: &mut Transaction, probes: &[String]) -> Result<(), End> {
+    for probe in probes {
+        // Any error that leaves the transaction open comes again for the statement itself.
+        if let QueryResult::Error(error) = link.server.query_one(probe).await? {
+            tx.check_after_error(link, error.code).await?;
+        }
+        link.resource.backend.forget_tables();
+    }
+    Ok(())
+}

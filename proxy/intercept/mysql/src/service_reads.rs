@@ -1,0 +1,106 @@
+//! Reads that the service account makes with a client's condition.
+//!
+//! In the client's session, such a read would fix the snapshot before a wait, or use an old one. The service account runs
+//! only text that was written anew, and only what the client could run itself.
+
+use super::{
+    error::ACCESS_DENIED,
+    link::{End, Link, TextRow, code_of, syntax_error},
+    plan::{QueryNames, Scope},
+    settings::Settings,
+    shared::Frontend,
+};
+use atone_proxy_database::Visibility;
+use atone_proxy_isolation::reservations::MAX_KEYS;
+use atone_proxy_isolation::restricted::Restricted;
+use atone_sql::{mysql::sql::identifier, table::Table};
+use std::time::{Duration, Instant};
+
+/// A statement that waits longer for its read runs without it.
+const READ_QUEUE_WAIT: Duration = Duration::from_secs(1);
+/// How long it is remembered that an account may run a query.
+const RIGHTS_TTL: Duration = Duration::from_secs(60);
+const TIME_ZONE: &str = "SELECT CAST(@@time_zone AS BINARY) LIMIT 1";
+
+/// Whether the query reads only base tables, and the client could run it. A view may depend on who reads it.
+pub(crate) async fn is_allowed(
+    link: &mut Link,
+    settings: &Settings,
+    names: &QueryNames,
+    query: &str,
+) -> Result<bool, End> {
+    let frontend = link.frontend.clone();
+    for table in &names.tables {
+        let entry = frontend.planner(settings, Scope::Global).entry(table).await;
+        if !entry.is_ok_and(|entry| entry.table.is_ok()) {
+            return Ok(false);
+        }
+    }
+    let key = (settings.account.clone(), settings.schema.clone(), names.all.clone());
+    if frontend.service_reads.allowed.get(&key).is_some_and(|checked| checked.elapsed() < RIGHTS_TTL) {
+        return Ok(true);
+    }
+    // The settings may be predicted ones. The server checks privileges when it prepares a statement.
+    let allowed = link.settings().await?.fingerprint() == settings.fingerprint()
+        && syntax_error(&mut link.server, query.as_bytes()).await?.is_none();
+    if allowed {
+        frontend.service_reads.allowed.insert(key, Instant::now());
+    }
+    Ok(allowed)
+}
+
+/// Whether the session may read all columns of a table.
+pub(crate) async fn may_read_table(link: &mut Link, table: &Table) -> Result<bool, End> {
+    may_select(link, table, "*").await
+}
+
+/// Leaves the values out of the proof for these rows, unless the session may read the compared columns. A client can time a wait.
+pub(crate) async fn limit_to_readable(link: &mut Link, rows: &mut Restricted) -> Result<(), End> {
+    let columns = Vec::from_iter(rows.compared_columns().into_iter().map(identifier)).join(", ");
+    if let Some(table) = rows.table().filter(|_| !columns.is_empty())
+        && !may_select(link, table, &columns).await?
+    {
+        rows.forget_predicate();
+    }
+    Ok(())
+}
+
+/// Whether the session may select this list from a table. Like the result of [`is_allowed`], a yes is cached for its account.
+pub(crate) async fn may_select(link: &mut Link, table: &Table, list: &str) -> Result<bool, End> {
+    let query = format!("SELECT {list} FROM {}.{}", identifier(&table.schema), identifier(&table.name));
+    let key = (link.settings().await?.account.clone(), query);
+    let frontend = link.frontend.clone();
+    if frontend.service_reads.readable.get(&key).is_some_and(|checked| checked.elapsed() < RIGHTS_TTL) {
+        return Ok(true);
+    }
+    let error = syntax_error(&mut link.server, key.1.as_bytes()).await?;
+    if error.is_none() {
+        frontend.service_reads.readable.insert(key, Instant::now());
+    }
+    // The server checks privileges before it opens the table, so any other error is no denial.
+    Ok(!error.and_then(|reply| code_of(&reply)).is_some_and(|code| ACCESS_DENIED.contains(&code)))
+}
+
+/// Whether the account lacks a privilege for this statement. The server checks that when it prepares one.
+pub(crate) async fn is_denied(link: &mut Link, statement: &[u8]) -> Result<bool, End> {
+    let error = syntax_error(&mut link.server, statement).await?;
+    Ok(error.and_then(|reply| code_of(&reply)).is_some_and(|code| ACCESS_DENIED.contains(&code)))
+}
+
+/// The session's time zone. `None` if it cannot be read.
+pub(crate) async fn time_zone(link: &mut Link) -> Result<Option<String>, End> {
+    Ok(link.server.query_one(TIME_ZONE).await?.text(0))
+}
+
+/// The rows of a query in a schema and, unless that is UTC, a time zone. `None` if it fails.
+pub(crate) async fn read(
+    frontend: &Frontend,
+    context: (&str, Option<&str>),
+    query: &str,
+    visibilities: &[Visibility],
+) -> Option<Vec<TextRow>> {
+    let _permit =
+        tokio::time::timeout(READ_QUEUE_WAIT, frontend.service_reads.running.acquire()).await.ok()?;
+    let rows = frontend.mysql.read_expected(context, query, visibilities, MAX_KEYS).await;
+    rows.inspect_err(|error| tracing::debug!(%error, "cannot evaluate a statement's condition")).ok()
+}

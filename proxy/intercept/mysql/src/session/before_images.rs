@@ -1,0 +1,393 @@
+//! Answers a read from [before images](atone_proxy_isolation::before_images).
+//!
+//! The read has run once as the client has sent it. That has checked the account's privileges, and has given the column definitions.
+//! It now runs again with its tables replaced, in a way that depends on its [`Snapshot`].
+
+use super::streaming::{RetypedRows, format_of};
+use crate::service_reads::may_select;
+use crate::{
+    error::STOPPED,
+    global::is_temporary,
+    isolation::has_lasting_effect,
+    link::{End, Link, QueryResult, Relayed, prepare_in_place, show_create},
+    local::finish_relayed,
+    plan::Sql,
+    settings::{SETTING, Settings},
+    statement::Statement,
+    transaction::{OwnRows, Reading, Transaction},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_io::net::Packet;
+use atone_proxy_io::wire::mysql::retyped::Retyper;
+use atone_proxy_isolation::{
+    BUFFER_LIMIT,
+    before_images::{CommittedRead, Guess, NoImages, Replacement, pin_deadline},
+    stale_rows::Reader,
+};
+use atone_proxy_isolation::{kept_snapshot::KeptSnapshot, restricted::Restricted};
+use atone_sql::table::Table;
+use atone_sql::{condition::edited, mysql::sql::identifier};
+use atone_undo_log::images::mysql::committed::{ReadColumn, ReadContext, committed_rows, compares_exactly};
+use std::time::Instant;
+
+const PIN: [&str; 2] = [
+    "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
+    "START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT",
+];
+
+/// How often a read at READ COMMITTED runs in the hope that its undecided rows stay the same.
+const MAX_GUESSES: usize = 3;
+
+/// Which snapshot a read has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Snapshot {
+    /// Its own. The proxy pins one by a transaction `WITH CONSISTENT SNAPSHOT`.
+    Autocommit,
+    /// Its own, in a transaction at READ COMMITTED. That cannot be pinned, so the rows are confirmed after the read.
+    PerStatement,
+    /// That of its transaction at REPEATABLE READ.
+    Kept,
+    /// None, because it locks the latest rows at SERIALIZABLE.
+    Locking,
+    /// Any from its transaction's first read on.
+    Unknown,
+}
+
+/// Whether this read may be answered from before images, as far as its text and its session tell.
+pub(super) fn may_use_images(
+    link: &Link,
+    reading: &Reading,
+    statement: &Statement,
+    snapshot: Snapshot,
+) -> Result<(), NoImages> {
+    let plan = statement.plan();
+    if matches!(snapshot, Snapshot::Locking | Snapshot::Unknown) {
+        Err(NoImages(
+            "its transaction is SERIALIZABLE, or has a level or a snapshot that the proxy does not know",
+        ))
+    } else if link.state.tables_locked() || link.state.is_tracked() {
+        Err(NoImages("it has table locks or tracks its transaction's state"))
+    } else if !reading.rows.rows.are_all_named() || reading.calls {
+        Err(NoImages::OTHER_TABLES)
+    } else if !plan.is_plain_read_on(link.mysql.is_mariadb())
+        || !reading.repeats
+        || statement.command.opens_cursor()
+        || has_lasting_effect(plan)
+    {
+        Err(NoImages::FORM)
+    } else {
+        Ok(())
+    }
+}
+
+/// Makes a transaction that has just begun take its snapshot, within a window of one round trip.
+pub(super) async fn pin_new_snapshot(
+    link: &mut Link,
+    tx: &mut Transaction,
+    reading: &Reading,
+) -> Result<(), End> {
+    if link.resource.coordinator.connected() {
+        link.resource.undecided.catch_up().await;
+    }
+    tx.snapshot = KeptSnapshot::unknown_since(link.resource.undecided.mark());
+    take_snapshot(link, tx, reading).await
+}
+
+/// Reads a row of one of a read's tables, so that the transaction certainly has its snapshot.
+async fn take_snapshot(link: &mut Link, tx: &mut Transaction, reading: &Reading) -> Result<(), End> {
+    let mut tables = reading
+        .rows
+        .rows
+        .restricted()
+        .filter(|rows| !rows.entry.non_transactional)
+        .filter_map(Restricted::table);
+    let Some(table) = tables.next().filter(|_| reading.rows.rows.are_all_named()) else { return Ok(()) };
+    let query = format!("SELECT 1 FROM {}.{} LIMIT 1", identifier(&table.schema), identifier(&table.name));
+    if let [definition, QueryResult::Rows(_)] =
+        &link.server.query(&[show_create(&table.schema, &table.name), query]).await?[..]
+        && !is_temporary(definition)
+    {
+        tx.snapshot.was_taken(&link.resource.undecided, reading.xid);
+    }
+    Ok(())
+}
+
+/// A read whose first run has met an undecided change.
+pub(super) struct ImageRead<'a> {
+    pub reading: &'a Reading,
+    pub statement: &'a Statement,
+    /// The column definitions of that run.
+    pub head: &'a [u8],
+    /// The moment before it.
+    pub arrived: Moment,
+    /// Its transaction may have written rows that the proxy has not recorded.
+    pub has_unknown_writes: bool,
+}
+
+/// The reply to a rewritten read.
+struct Answer {
+    /// The frames that the client has not got, without the last packet.
+    frames: Vec<u8>,
+    end: Packet,
+    relayed: Relayed,
+}
+
+/// After [`NoImages`] the client has got nothing, and the first run's warnings are lost.
+type Answered = Result<Result<(), NoImages>, End>;
+
+impl ImageRead<'_> {
+    /// Gives the client the read's result without the undecided changes.
+    pub(super) async fn answer(&self, link: &mut Link, tx: &mut Transaction, snapshot: Snapshot) -> Answered {
+        let resource = link.resource.clone();
+        let rows = &self.reading.rows;
+        let reader = Reader { connection: link.server.id(), xid: self.reading.xid };
+        let read = CommittedRead {
+            undecided: &resource.undecided,
+            uses: &rows.rows,
+            constants: &rows.literals,
+            reader,
+            arrived: self.arrived,
+        };
+        let deadline = pin_deadline(link.lock_wait());
+        match snapshot {
+            Snapshot::Autocommit => self.in_own_transaction(link, tx, &read, deadline).await,
+            Snapshot::PerStatement => self.by_guessing(link, tx, &read, deadline).await,
+            Snapshot::Kept | Snapshot::Locking | Snapshot::Unknown => {
+                self.in_kept_snapshot(link, tx, &read).await
+            }
+        }
+    }
+
+    async fn in_own_transaction(
+        &self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        read: &CommittedRead<'_>,
+        deadline: Instant,
+    ) -> Answered {
+        // Pin a snapshot during which the read's undecided rows stay the same.
+        let (guess, rewritten) = loop {
+            let (guess, rewritten) = match self.prepare(link, tx, read.guess(deadline).await).await? {
+                Ok(prepared) => prepared,
+                Err(why) => return Ok(Err(why)),
+            };
+            let is_pinned =
+                link.server.query(&PIN).await?.iter().all(|result| matches!(result, QueryResult::Ok(..)));
+            if is_pinned && read.confirms(&guess).await {
+                break (guess, rewritten);
+            }
+            link.roll_back().await?;
+            if !is_pinned {
+                return Ok(Err(NoImages::REJECTED));
+            }
+        };
+
+        let Answer { frames, end, .. } = match self.run(link, &rewritten, Snapshot::Autocommit).await? {
+            Ok(answer) => answer,
+            Err(why) => return link.roll_back().await.map(|()| Err(why)),
+        };
+        read.answered(guess);
+        finish_relayed(link, tx, &[], frames, &end, end.payload.first() == Some(&0xff)).await.map(Ok)
+    }
+
+    async fn by_guessing(
+        &self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        read: &CommittedRead<'_>,
+        deadline: Instant,
+    ) -> Answered {
+        for _ in 0..MAX_GUESSES {
+            let (guess, rewritten) = match self.prepare(link, tx, read.guess(deadline).await).await? {
+                Ok(prepared) => prepared,
+                Err(why) => return Ok(Err(why)),
+            };
+            match self.run(link, &rewritten, Snapshot::PerStatement).await? {
+                Ok(answer) if answer.relayed.failed() || read.confirms(&guess).await => {
+                    read.answered(guess);
+                    return answer.send(link, tx).await.map(Ok);
+                }
+                Ok(_) => {}
+                Err(why) => return Ok(Err(why)),
+            }
+        }
+        Ok(Err(NoImages("global transactions kept changing its rows")))
+    }
+
+    async fn in_kept_snapshot(
+        &self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        read: &CommittedRead<'_>,
+    ) -> Answered {
+        if !tx.snapshot.is_taken() {
+            take_snapshot(link, tx, self.reading).await?;
+        }
+        let (guess, hiding) = match read.in_snapshot(&tx.snapshot).await {
+            Ok(found) if tx.snapshot.is_taken() => found,
+            Ok(_) => return Ok(Err(NoImages::OTHER_TABLES)),
+            Err(why) => return Ok(Err(why)),
+        };
+        let (guess, rewritten) = match self.prepare(link, tx, Ok(guess)).await? {
+            Ok(prepared) => prepared,
+            Err(why) => return Ok(Err(why)),
+        };
+        match self.run(link, &rewritten, Snapshot::Kept).await? {
+            Ok(answer) => {
+                tx.snapshot = hiding;
+                read.answered(guess);
+                answer.send(link, tx).await.map(Ok)
+            }
+            Err(why) => Ok(Err(why)),
+        }
+    }
+
+    /// The text of the read with the guessed rows replaced, if the server may get it.
+    async fn prepare(
+        &self,
+        link: &mut Link,
+        tx: &Transaction,
+        guess: Result<Guess, NoImages>,
+    ) -> Result<Result<(Guess, Vec<u8>), NoImages>, End> {
+        let settings = link.settings().await?;
+        let sql = link.sql_under(&self.statement.sql, &settings);
+        let (rewritten, guess) =
+            match guess.and_then(|guess| Ok((rewrite(&guess, self.reading, &sql, &settings)?, guess))) {
+                Ok(rewritten) => rewritten,
+                Err(why) => return Ok(Err(why)),
+            };
+        let own = OwnRows::of(tx, 0);
+        if guess.keys.iter().any(|key| self.has_unknown_writes || own.may_have(key)) {
+            return Ok(Err(NoImages::OWN_WRITE));
+        }
+        for (table, columns) in &rewritten.tables {
+            // The account can see its statements in the process list. An alias with the name of a column must not put that column there.
+            if !may_select(link, table, columns).await? {
+                return Ok(Err(NoImages(
+                    "its account may not read the table's key, or a column whose name it has",
+                )));
+            }
+            if is_temporary(&link.server.query_one(&show_create(&table.schema, &table.name)).await?) {
+                return Ok(Err(NoImages::OTHER_TABLES));
+            }
+        }
+        Ok(Ok((guess, rewritten.text)))
+    }
+
+    /// Runs the rewritten read, and gives its rows the types that the client expects.
+    async fn run(
+        &self,
+        link: &mut Link,
+        text: &[u8],
+        snapshot: Snapshot,
+    ) -> Result<Result<Answer, NoImages>, End> {
+        let Statement { command, sql, .. } = self.statement;
+        let sent = if command.is_query() {
+            Some(command.with_text(sql.text(), text))
+        } else {
+            prepare_in_place(link, command, text).await?
+        };
+        let Some(sent) = sent else { return Ok(Err(NoImages::REJECTED)) };
+        let retyper = Retyper::new(self.head.to_vec(), format_of(self.statement), link.server.capabilities());
+        link.client
+            .hold_filtered(BUFFER_LIMIT, RetypedRows::new(retyper, snapshot != Snapshot::PerStatement));
+        let ran = link.relay_but_end(&sent, snapshot == Snapshot::Autocommit).await;
+        let (held, filter) = link.client.release_filtered::<RetypedRows>();
+        let (relayed, mut end) = ran?;
+        let mut filter = filter.ok_or(End::Done)?;
+
+        // An error may quote an image. But the client may have cancelled its statement, or have given it a timeout.
+        let is_stopped = relayed.outcome.error.is_some_and(|code| STOPPED.contains(&code));
+        let frames = held.ok().filter(|_| !relayed.failed()).and_then(|mut held| filter.convert(&mut held));
+        if frames.is_none() {
+            let why = if relayed.failed() { NoImages::REJECTED } else { NoImages::FORM };
+            if !is_stopped && filter.next_sequence.is_none() {
+                return Ok(Err(why));
+            } else if !is_stopped {
+                end.payload = link
+                    .error_payload(&ClientError::undone(SETTING, false).because(&why.explanation()))
+                    .into();
+            }
+            end.sequence = filter.next_sequence.unwrap_or(link.state.reply_sequence());
+        }
+        link.note_counts(command, frames.is_none());
+        Ok(Ok(Answer { frames: frames.unwrap_or_default(), end, relayed }))
+    }
+}
+
+impl Answer {
+    /// Sends it in a transaction that stays open.
+    async fn send(self, link: &mut Link, tx: &mut Transaction) -> Result<(), End> {
+        self.relayed.outcome.status.into_iter().for_each(|status| link.state.server_replied(status));
+        if let Some(code) = self.relayed.outcome.error {
+            tx.check_after_error(link, code).await?;
+        }
+        link.client.write(&self.frames).await?;
+        link.send_last_packet(&self.end.payload, self.end.sequence).await
+    }
+}
+
+/// A read whose tables are replaced by their committed rows.
+struct Rewritten<'r> {
+    text: Vec<u8>,
+    /// Each replaced table, with the list of the columns whose images the text has.
+    tables: Vec<(&'r Table, String)>,
+}
+
+fn rewrite<'r>(
+    guess: &Guess,
+    reading: &'r Reading,
+    sql: &Sql,
+    settings: &Settings,
+) -> Result<Rewritten<'r>, NoImages> {
+    let conditions = sql.plan.conditions().ok_or(NoImages::FORM)?;
+    let has_exact_values =
+        sql.has_template() && reading.rows.literals.iter().all(|literal| compares_exactly(literal));
+    let pads_char = settings.sql_mode.split(',').any(|mode| mode == "PAD_CHAR_TO_FULL_LENGTH");
+    let mut edits = Vec::new();
+    let mut tables = Vec::new();
+    for Replacement { place, entry, table, columns, rows } in
+        guess.replacements(conditions, &reading.rows.rows)?
+    {
+        let described = entry.as_mysql();
+        let column = |index: usize| {
+            let name = &table.columns[index].name;
+            Some(ReadColumn {
+                index,
+                full_type: described.limits.get(&name.to_lowercase())?.full_type(),
+                used: place.use_of(name),
+                is_json_text: described.created.contains(&format!("json_valid({})", identifier(name))),
+            })
+        };
+        let columns = columns.into_iter().map(column).collect::<Option<Vec<_>>>().ok_or(NoImages::FORM)?;
+        let query = committed_rows(
+            table,
+            &columns,
+            rows,
+            ReadContext { hints: place.hints(), pads_char, has_exact_values },
+        );
+        let query = query
+            .filter(|query| query.is_ascii() || settings.charset.starts_with("utf8"))
+            .ok_or(NoImages::FORM)?;
+        edits.extend(place.replace(&query));
+        let sent =
+            columns.iter().map(|column| column.index).chain(table.key.parts.iter().map(|part| part.column));
+        tables.push((
+            table,
+            Vec::from_iter(sent.map(|column| identifier(&table.columns[column].name))).join(", "),
+        ));
+    }
+
+    // The server ends a connection that sends more.
+    let text = edited(
+        sql.text(),
+        sql.plan.outline().map_err(|_| NoImages::FORM)?,
+        |bytes| sql.source_of(bytes),
+        edits,
+    );
+    if text.len() > settings.max_allowed_packet / 2 {
+        return Err(NoImages("the images exceed half of max_allowed_packet"));
+    }
+    Ok(Rewritten { text, tables })
+}

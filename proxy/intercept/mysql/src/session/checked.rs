@@ -1,0 +1,165 @@
+//! One run of a write that reads other rows, at `read_committed`.
+//!
+//! It waits for the writers of those rows before it runs, and they are checked again before it commits. It is repeated if one was
+//! undone meanwhile.
+
+use super::Session;
+use crate::service_reads::is_denied;
+use crate::{
+    capture::Attempt,
+    isolation::{Rerun, Restart},
+    link::{Check, End, Link},
+    local::stop_checked,
+    settings::SETTING,
+    statement::{Route, Statement},
+    transaction::{ReadVerdict, Reading, Sources, Transaction, check_sources, renew_sources},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_coordinator_client::view::Window;
+use atone_proxy_io::wire::mysql::packet;
+use atone_proxy_isolation::{BUFFER_LIMIT, kept_snapshot::KeptSnapshot};
+
+/// A write whose sources are checked.
+pub(crate) struct CheckedWrite {
+    reading: Reading,
+    /// The statement is a local transaction of its own.
+    autocommit: bool,
+    /// How to begin the client's transaction again, if the statement is the first in it.
+    restart: Option<Restart>,
+}
+
+impl CheckedWrite {
+    pub(crate) async fn of(link: &mut Link, tx: &Transaction, reading: Reading) -> Result<Self, End> {
+        let autocommit = link.state.autocommits();
+        // A write keeps its row locks, so inside a transaction only the first statement can run again.
+        let restart = if autocommit { None } else { Restart::of(link, tx.has_written()).await? };
+        Ok(Self { reading, autocommit, restart })
+    }
+}
+
+/// Whether a read may write through its calls, and would commit that before its check. A BEGIN would release table locks, and in
+/// a global transaction or on a replica such calls are refused anyway.
+pub(crate) fn needs_own_transaction(link: &Link, reading: &Reading) -> bool {
+    !reading.writes
+        && reading.calls
+        && link.state.autocommits()
+        && !link.state.tables_locked()
+        && reading.xid.is_none()
+        && !link.resource.backend.is_read_only()
+}
+
+impl Session {
+    pub(super) async fn run_checked_write(
+        &mut self,
+        write: &CheckedWrite,
+        route: &Route,
+        statement: &Statement,
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        let CheckedWrite { reading, autocommit, restart } = write;
+        let autocommit = *autocommit;
+
+        // Wait for the writers of the rows that it reads.
+        if let ReadVerdict::Failed(error) = self.await_sources(reading, statement).await? {
+            return self.fail_checked(reading.failure(&error), autocommit).await;
+        }
+        // LOAD DATA asks the client for a file, so its reply cannot wait. Its sources are checked when it commits, if that is now.
+        if statement.plan().loads_local_file() {
+            let attempt = Box::pin(self.run_once(route, statement, rerun)).await;
+            self.tx.sources = None;
+            return attempt;
+        }
+
+        // Run it, and hold its reply back.
+        if autocommit {
+            self.link.client.hold_committed_up_to(BUFFER_LIMIT);
+        } else {
+            self.link.client.hold_up_to(BUFFER_LIMIT);
+        }
+        let attempt = Box::pin(self.run_once(route, statement, rerun)).await;
+        let Self { link, tx, .. } = self;
+        let held = link.client.release_whole();
+        if attempt? == Attempt::Repeat {
+            return Ok(Attempt::Repeat);
+        }
+        let held = match held {
+            Ok(held) => held,
+            Err(overflow) => {
+                return self
+                    .fail_checked(ClientError::result_too_large(overflow, Some(SETTING)), autocommit)
+                    .await;
+            }
+        };
+
+        // A write that autocommits has had its sources checked by its commit. A procedure may not have needed one.
+        let has_failed = held.get(packet::HEADER) == Some(&0xff);
+        let is_checked = has_failed
+            || autocommit
+                && (statement.plan().is_write() || !matches!(tx.sources, Some(Sources::Unchecked(..))));
+        let verdict = if is_checked { Check::Passed } else { check_sources(link, tx).await? };
+        let restart = restart.as_ref().filter(|_| link.server.xa().is_none());
+        let was_undone = matches!(tx.sources.take(), Some(Sources::Undone));
+        if !(was_undone && (autocommit || restart.is_some()) && reading.repeats && rerun.spend()) {
+            return match verdict {
+                Check::Passed => {
+                    link.client.write(&held).await.map(|()| Attempt::Answered).map_err(End::from)
+                }
+                Check::Failed(failure) => self.fail_checked(failure, autocommit).await,
+            };
+        }
+
+        // A row that it has read was undone. Take the run back.
+        link.diagnostics.statement_discarded();
+        tx.binding.write_log.retrying();
+        if let Some(restart) = restart {
+            if !restart.run(link).await? {
+                return self.fail_checked(ClientError::undone(SETTING, false), autocommit).await;
+            }
+            tx.branch = None;
+            tx.writes = Default::default();
+            tx.snapshot = KeptSnapshot::unknown_since(link.resource.undecided.mark());
+            tx.reservations.release();
+        }
+        rerun.start_over();
+        Ok(Attempt::Repeat)
+    }
+
+    /// Waits for the writers of the rows that a statement will read. One that the server will deny does not wait, because that would tell
+    /// its client something of those rows.
+    pub(super) async fn await_sources(
+        &mut self,
+        reading: &Reading,
+        statement: &Statement,
+    ) -> Result<ReadVerdict, End> {
+        let Self { link, tx, .. } = self;
+        let now = link.resource.undecided.mark();
+        tx.sources = Some(Sources::Unchecked(reading.rows.clone(), now));
+        let window = Window::since(now);
+        if reading.rows.is_clear(&link.resource.undecided, reading.xid, window).await {
+            return Ok(ReadVerdict::Stands);
+        } else if statement.command.is_query() && is_denied(link, statement.sql.text()).await? {
+            // It reads nothing, so no later stage may wait for its sources either.
+            tx.sources = None;
+            return Ok(ReadVerdict::Stands);
+        }
+        Box::pin(renew_sources(link, tx)).await
+    }
+
+    /// Sends an error in place of the reply that was held back. Unless the statement was in `autocommit`, its transaction ends.
+    pub(super) async fn fail_checked(
+        &mut self,
+        failure: ClientError,
+        autocommit: bool,
+    ) -> Result<Attempt, End> {
+        let Self { link, tx, .. } = self;
+        tx.sources = None;
+        if autocommit || !tx.binding.is_bound() {
+            stop_checked(link, tx, failure, autocommit).await?;
+        } else {
+            link.diagnostics.statement_discarded();
+            let has_ended = link.state.autocommits();
+            tx.abort(link, failure.for_whole_transaction(), has_ended).await?;
+        }
+        Ok(Attempt::Answered)
+    }
+}

@@ -1,0 +1,303 @@
+//! One run of a read at `read_committed`.
+//!
+//! The read runs as the client has sent it, and its reply is held back. If no undecided change concerns it, the reply passes. Otherwise
+//! the read waits briefly, and is then answered from before images. If those cannot serve, it waits for the decision.
+
+use super::{
+    Session,
+    before_images::{ImageRead, Snapshot, may_use_images, pin_new_snapshot},
+    streaming::{CheckedRows, format_of},
+    views::expand_views,
+};
+use crate::{
+    capture::Attempt,
+    isolation::{Rerun, Restart, has_lasting_effect},
+    link::{End, Link, NamedLevel},
+    settings::SETTING,
+    statement::{Route, Statement},
+    transaction::{ReadVerdict, Reading, Transaction, check_read},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_coordinator_client::view::Window;
+use atone_proxy_io::{
+    memory::Overflow,
+    wire::mysql::{packet, result_rows::head_of},
+};
+use atone_proxy_isolation::kept_snapshot::KeptSnapshot;
+use atone_proxy_isolation::{BUFFER_LIMIT, before_images::NoImages, stale_rows::Reader};
+use std::sync::Arc;
+
+/// What lasts from one run of a read to the next.
+pub(crate) struct CheckedRead {
+    reading: Reading,
+    snapshot: Snapshot,
+    /// Its transaction has row locks, which an undo may need.
+    holds_rows: bool,
+    /// How to begin the transaction again with a new snapshot, if the read is the first statement in it.
+    restart: Option<Restart>,
+    /// Set once it is known that before images cannot answer the read.
+    no_images: Option<NoImages>,
+    views: Views,
+    /// No statement of its transaction has run yet, not even the read itself.
+    is_first_statement: bool,
+}
+
+/// What has been done about the views in a read.
+enum Views {
+    NotLookedAt,
+    /// It has none, or they cannot be expanded.
+    Kept,
+    /// This is the read without them. Its [`Reading`] has that one's rows.
+    Expanded(Arc<Statement>),
+}
+
+/// The reply of one run.
+struct Reply {
+    /// The part that the client has not got.
+    held: Result<Vec<u8>, Overflow>,
+    /// The start of a long one.
+    start: Vec<u8>,
+    has_begun: bool,
+}
+
+impl Reply {
+    fn start(&self) -> &[u8] {
+        if self.start.is_empty() { self.held.as_deref().unwrap_or_default() } else { &self.start }
+    }
+}
+
+impl CheckedRead {
+    pub(crate) fn of(link: &Link, tx: &Transaction, reading: Reading, may_have_written: bool) -> Self {
+        let snapshot = match reading.level {
+            _ if link.state.autocommits() => Snapshot::Autocommit,
+            NamedLevel::ReadCommitted | NamedLevel::ReadUncommitted => Snapshot::PerStatement,
+            NamedLevel::RepeatableRead if !tx.snapshot.is_doubtful() => Snapshot::Kept,
+            NamedLevel::Serializable => Snapshot::Locking,
+            NamedLevel::RepeatableRead | NamedLevel::Other => Snapshot::Unknown,
+        };
+        let has_written = tx.has_written() || may_have_written;
+        let holds_rows = snapshot != Snapshot::Autocommit
+            && (has_written || reading.calls || matches!(snapshot, Snapshot::Locking | Snapshot::Unknown));
+        let restart = Restart::if_certain(link, has_written).filter(|_| snapshot == Snapshot::Kept);
+        let is_first_statement =
+            snapshot != Snapshot::Autocommit && link.transaction_start.is_first(link.state.in_transaction());
+        Self {
+            reading,
+            snapshot,
+            holds_rows,
+            restart,
+            no_images: None,
+            views: Views::NotLookedAt,
+            is_first_statement,
+        }
+    }
+
+    /// When the next run takes its snapshot, or when the transaction has taken it.
+    fn window(&self, link: &Link, tx: &Transaction) -> Window {
+        match self.snapshot {
+            Snapshot::Autocommit | Snapshot::PerStatement | Snapshot::Locking => {
+                Window::since(link.resource.undecided.mark())
+            }
+            Snapshot::Kept => tx.snapshot.window(),
+            Snapshot::Unknown => Window::since(tx.snapshot.window().since),
+        }
+    }
+}
+
+impl Session {
+    pub(super) async fn run_checked_read(
+        &mut self,
+        read: &mut CheckedRead,
+        route: &Route,
+        statement: &Statement,
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        let autocommit = read.snapshot == Snapshot::Autocommit;
+        let expanded =
+            if let Views::Expanded(expanded) = &read.views { Some(expanded.clone()) } else { None };
+        let (sent, statement) = (statement, expanded.as_deref().unwrap_or(statement));
+        let reading = &read.reading;
+        if reading.waits_first {
+            if let ReadVerdict::Failed(error) = Box::pin(self.await_sources(reading, sent)).await? {
+                return self.fail_checked(reading.failure(&error), autocommit).await;
+            }
+            self.tx.sources = None;
+            if std::mem::take(&mut read.is_first_statement) {
+                // Its snapshot comes after the wait.
+                self.tx.snapshot = KeptSnapshot::unknown_since(self.link.resource.undecided.mark());
+            }
+        }
+
+        // Run it. An earlier read of its transaction may have hidden a change that the view no longer has.
+        let mut window = read.window(&self.link, &self.tx);
+        let meets_hidden = matches!(read.snapshot, Snapshot::Kept | Snapshot::Unknown)
+            && self.tx.snapshot.hides_from(&reading.rows.rows, &reading.rows.literals);
+        let may_stream = matches!(route, Route::Read(_) | Route::Relay(_))
+            && !statement.plan().may_lock()
+            && !reading.calls
+            && !meets_hidden;
+        let filter = CheckedRows::new(&self.link, reading, statement, Some(window).filter(|_| may_stream));
+        self.link.client.hold_filtered(BUFFER_LIMIT, filter);
+        let attempt = Box::pin(self.run_once(route, sent, rerun)).await;
+        let Self { link, tx, .. } = self;
+        let (held, filter) = link.client.release_filtered::<CheckedRows>();
+        if attempt? == Attempt::Repeat {
+            return Ok(Attempt::Repeat);
+        }
+        let filter = filter.ok_or(End::Done)?;
+        filter.next_sequence.into_iter().for_each(|sequence| link.state.reply_continues_at(sequence));
+        let reply = Reply { held, has_begun: filter.next_sequence.is_some(), start: filter.start };
+        if read.snapshot == Snapshot::Kept
+            && !tx.snapshot.is_taken()
+            && !statement.plan().may_lock()
+            && reading.rows.has_snapshot_in(reply.start(), link.server.capabilities(), format_of(statement))
+        {
+            tx.snapshot.was_taken(&link.resource.undecided, reading.xid);
+            window = tx.snapshot.window();
+        }
+        if filter.is_open || reply.start().get(packet::HEADER) == Some(&0xff) {
+            return self.pass(read, reply).await;
+        }
+
+        let images = match read.no_images {
+            _ if reply.has_begun => Err(NoImages("a change arrived after its first rows had been sent")),
+            Some(why) => Err(why),
+            None => may_use_images(link, reading, statement, read.snapshot),
+        };
+        let Err(no_images) = images else {
+            // It waits only briefly, since before images can answer it.
+            if !meets_hidden {
+                match reading.rows.await_writers_briefly(link, reading.xid, window, read.holds_rows).await? {
+                    ReadVerdict::Stands if reply.held.is_ok() => return self.pass(read, reply).await,
+                    ReadVerdict::Stands | ReadVerdict::Undone(_) => {}
+                    ReadVerdict::Failed(error) => {
+                        return self.fail_checked(reading.failure(&error), autocommit).await;
+                    }
+                }
+            }
+            return Box::pin(self.answer_from_images(read, statement, &reply, window, rerun)).await;
+        };
+
+        // Its views may be all that keeps images from answering it. Looking at them loses its warnings, so it then runs again.
+        if no_images == NoImages::OTHER_TABLES
+            && matches!(read.views, Views::NotLookedAt)
+            && reading.repeats
+            && !reading.calls
+            && statement.plan().is_plain_read_on(link.mysql.is_mariadb())
+            && !has_lasting_effect(statement.plan())
+            && (meets_hidden || !reading.rows.is_clear(&link.resource.undecided, reading.xid, window).await)
+        {
+            link.diagnostics.statement_discarded();
+            read.views = Views::Kept;
+            if let Some((expanded, rows)) = Box::pin(expand_views(link, statement)).await? {
+                (read.views, read.reading.rows) = (Views::Expanded(Arc::new(expanded)), Arc::new(rows));
+            }
+            return Ok(Attempt::Repeat);
+        }
+
+        // Wait for the decision.
+        let verdict = if meets_hidden {
+            ReadVerdict::Undone(window.since)
+        } else {
+            check_read(link, reading, window, read.holds_rows).await?
+        };
+        let failure = match (verdict, &reply.held) {
+            (ReadVerdict::Stands, Ok(_)) => return self.pass(read, reply).await,
+            (ReadVerdict::Stands, Err(overflow)) if !may_stream => {
+                ClientError::result_too_large(*overflow, Some(SETTING))
+            }
+            (ReadVerdict::Stands | ReadVerdict::Undone(_), _) => {
+                let may_repeat = reading.repeats
+                    && !reading.calls
+                    && !reply.has_begun
+                    && !has_lasting_effect(statement.plan());
+                if may_repeat && Box::pin(self.take_back(read, rerun)).await? {
+                    return Ok(Attempt::Repeat);
+                }
+                match reply.held {
+                    Ok(_) => ClientError::undone(SETTING, autocommit && may_repeat)
+                        .because(&no_images.explanation()),
+                    Err(overflow) => ClientError::result_too_large(overflow, Some(SETTING)),
+                }
+            }
+            (ReadVerdict::Failed(error), _) if error.is_refusal() => {
+                reading.failure(&error).because(&no_images.explanation())
+            }
+            (ReadVerdict::Failed(error), _) => reading.failure(&error),
+        };
+        self.fail_checked(failure, autocommit).await
+    }
+
+    async fn answer_from_images(
+        &mut self,
+        read: &mut CheckedRead,
+        statement: &Statement,
+        reply: &Reply,
+        window: Window,
+        rerun: &mut Rerun,
+    ) -> Result<Attempt, End> {
+        let Self { link, tx, .. } = self;
+        link.diagnostics.statement_discarded();
+        let answered = match head_of(reply.start(), link.server.capabilities()) {
+            Some(head) => {
+                let has_unknown_writes =
+                    self.may_have_written && !link.resource.checks_writes && !tx.binding.is_bound();
+                let images = ImageRead {
+                    reading: &read.reading,
+                    statement,
+                    head,
+                    arrived: window.since,
+                    has_unknown_writes,
+                };
+                images.answer(link, tx, read.snapshot).await?
+            }
+            None => Err(NoImages::FORM),
+        };
+        let Err(why) = answered else { return Ok(Attempt::Answered) };
+
+        // A new snapshot has a narrower window.
+        if why != NoImages::UNSURE || read.restart.is_none() || !self.take_back(read, rerun).await? {
+            read.no_images = Some(why);
+        }
+        Ok(Attempt::Repeat)
+    }
+
+    /// Prepares for another run, in a new snapshot. Returns false if there can be none.
+    async fn take_back(&mut self, read: &CheckedRead, rerun: &mut Rerun) -> Result<bool, End> {
+        let Self { link, tx, .. } = self;
+        let restart = read.restart.as_ref().filter(|_| link.server.xa().is_none());
+        let has_new_snapshot =
+            matches!(read.snapshot, Snapshot::Autocommit | Snapshot::PerStatement | Snapshot::Locking);
+        if !(has_new_snapshot || restart.is_some()) || !rerun.spend() {
+            return Ok(false);
+        }
+        link.diagnostics.statement_discarded();
+        tx.binding.write_log.retrying();
+        rerun.start_over();
+        if let Some(restart) = restart {
+            if !restart.run(link).await? {
+                return Err(End::Done);
+            }
+            pin_new_snapshot(link, tx, &read.reading).await?;
+        }
+        Ok(true)
+    }
+
+    /// Sends a reply that was held back, and that has only committed data.
+    async fn pass(&mut self, read: &CheckedRead, reply: Reply) -> Result<Attempt, End> {
+        let Self { link, .. } = self;
+        let Reading { xid, rows, .. } = &read.reading;
+        let held = match reply.held {
+            Ok(held) => held,
+            // A part of a packet may have left.
+            Err(_) => return Err(End::Done),
+        };
+        link.resource.undecided.stale_rows().forget_read(
+            Reader { connection: link.server.id(), xid: *xid },
+            &rows.rows,
+            &rows.literals,
+        );
+        link.client.write(&held).await?;
+        Ok(Attempt::Answered)
+    }
+}

@@ -1,0 +1,145 @@
+//! Executes control statements, which may change the binding and end the local transaction.
+
+use super::Session;
+use crate::link::{Command, End, QueryResult, Stop, send_control_result};
+use atone_proxy_branch::{
+    Binding, ClientError, ErrorKind,
+    control::{ALREADY_WRITTEN, UNBOUND, Value},
+    control_session::ControlSession,
+};
+use atone_proxy_io::wire::mysql::params::Param;
+use atone_sql::control::{Argument, Control, Function};
+
+impl Session {
+    /// Executes a control statement and replies.
+    pub(super) async fn run_control(&mut self, control: &Control, command: &Command) -> Result<(), End> {
+        let Some(params) = self.link.params_of(command) else {
+            return self.link.fail(&ClientError::misuse("the statement's parameters cannot be read")).await;
+        };
+        let values = (0..control.arguments.len()).map(|at| value(control, at, &params));
+        let arguments = match values.collect::<Result<Vec<_>, _>>() {
+            Ok(arguments) => arguments,
+            Err(error) => return self.link.fail(&error).await,
+        };
+        if control.function == Function::Own {
+            self.link.client.shorten_keepalive();
+        }
+        match atone_proxy_branch::control::execute(self, control.function, &arguments).await {
+            Err(stop) => self.link.stop(stop).await,
+            // Set the variable on the server too, so that the client can read it back.
+            Ok(_) if control.function == Function::SetXid => {
+                self.tx.relay(&mut self.link, command).await.map(drop)
+            }
+            Ok(result) => {
+                let value = result.as_deref();
+                let column = control.column_name();
+                let binary = !command.is_query();
+                send_control_result(
+                    &mut self.link,
+                    &mut self.control_results,
+                    value,
+                    column,
+                    binary,
+                    control.function == Function::JoinLocal,
+                )
+                .await
+            }
+        }
+    }
+}
+
+impl ControlSession for Session {
+    type End = End;
+
+    fn binding(&mut self) -> &mut Binding {
+        &mut self.tx.binding
+    }
+
+    async fn account(&mut self) -> Result<String, End> {
+        Ok(self.link.settings().await?.account.clone())
+    }
+
+    fn has_written(&self) -> bool {
+        self.tx.branch.is_some()
+    }
+
+    fn in_local_transaction(&self) -> bool {
+        !self.link.state.autocommits()
+    }
+
+    async fn check_unwritten(&mut self) -> Result<(), Stop> {
+        // An ERR packet has no status flags, and the error may have ended the transaction.
+        if let Some(code) = self.link.state.error_handled() {
+            self.tx.forget_if_ended(&mut self.link, code).await?;
+        }
+        if self.in_local_transaction() && (self.may_have_written || !self.tx.writes.entries().is_empty()) {
+            return Err(ClientError::misuse(ALREADY_WRITTEN).into());
+        }
+        Ok(())
+    }
+
+    async fn prepare_to_enter(&mut self) -> Result<(), Stop> {
+        self.check_unwritten().await?;
+        if self.link.state.tables_locked() {
+            let message = "cannot begin or join under LOCK TABLES, which the proxy's BEGIN would release; UNLOCK TABLES first";
+            return Err(ClientError::misuse(message).into());
+        }
+        self.tx.writes.clear();
+        let account = self.link.settings().await?.account.clone();
+        let identity = self.link.server.identity().cloned().unwrap_or_default();
+        atone_proxy_branch::control::confirm_primary(&mut self.tx.binding, &identity).await?;
+        Ok(self.link.mysql.allow_undo(&account).await.map_err(|error| ClientError::backend(&error))?)
+    }
+
+    async fn insert(&mut self, table: &'static str, sql: &str) -> Result<bool, Stop> {
+        let account = self.account().await?;
+        self.link.mysql.allow_insert(&account, table).await.map_err(|error| ClientError::backend(&error))?;
+        self.link.transaction_start.forget();
+        self.tx.open_branch(&mut self.link);
+        match self.link.server.query_one(sql).await.map_err(End::Broken)? {
+            QueryResult::Ok(ok, _) => {
+                self.link.state.server_replied(ok.status);
+                self.may_have_written |=
+                    self.tx.binding.joined().is_none() && self.link.state.in_transaction();
+                Ok(ok.affected == 1)
+            }
+            QueryResult::Error(error) => {
+                self.tx.check_after_error(&mut self.link, error.code).await?;
+                let kind = match error.code {
+                    1205 => ErrorKind::LockTimeout,
+                    1213 => ErrorKind::Deadlock,
+                    code => ErrorKind::Server(code),
+                };
+                Err(ClientError::new(kind, format!("cannot insert into {table}: {}", error.message())).into())
+            }
+            QueryResult::Rows(_) | QueryResult::TooMany => Err(Stop::End(End::Done)),
+        }
+    }
+
+    async fn discard_writes(&mut self) -> Result<(), End> {
+        self.tx.roll_back(&mut self.link).await
+    }
+}
+
+fn value(control: &Control, at: usize, params: &[Param]) -> Result<Value, ClientError> {
+    let takes_bytes = control.function.takes_bytes(at);
+    let bytes = match &control.arguments[at] {
+        Argument::Text(text) => Some(text.clone().into_bytes()),
+        Argument::Bytes(bytes) => Some(bytes.clone()),
+        Argument::Null => None,
+        Argument::Param(at) | Argument::ByteaParam(at) => match params.get(*at) {
+            None if takes_bytes => return Err(ClientError::misuse(UNBOUND)),
+            None | Some(Param::Null) => None,
+            Some(Param::Number(text) | Param::Temporal(_, text) | Param::DateWithTime(text)) => {
+                Some(text.clone().into_bytes())
+            }
+            Some(Param::Double(number)) => Some(number.to_string().into_bytes()),
+            Some(Param::Text(bytes) | Param::Blob(bytes)) => Some(bytes.clone()),
+        },
+    };
+    match bytes {
+        // Drivers send bytes as strings, and texts as blobs. The outbox stores any UTF-8 exactly.
+        Some(bytes) if takes_bytes && str::from_utf8(&bytes).is_err() => Ok(Value::Bytes(bytes)),
+        bytes => Value::text(control.function, bytes),
+    }
+}

@@ -1,0 +1,231 @@
+//! The way of one command, from its arrival to the driver: the steps that happen once, however often its statement runs.
+
+use super::{
+    Session,
+    halt::Halt,
+    prepare::prepare,
+    read_committed::plan_check,
+    reset::{change_user, reset_connection},
+    snapshot,
+    xa::follow_xa,
+};
+use crate::{
+    error,
+    global::own_writes,
+    link::{Command, End, Link, pin_row_counts, reply_from_diagnostics},
+    plan::{Role, Scope, Sql},
+    reserve::await_ddl,
+    sql_prepare::read_arguments,
+    statement::{Body, Statement},
+    transaction::Reading,
+};
+use atone_proxy_io::wire::mysql::{command, packet, reply::OkPacket, scan::Effect};
+use atone_proxy_isolation::kept_snapshot::KeptSnapshot;
+
+impl Session {
+    /// Runs a command and sends its reply. `sql` is what it runs, if the proxy has that.
+    pub(super) async fn dispatch(&mut self, mut command: Command, sql: Option<Sql>) -> Result<(), End> {
+        if command.code() == command::STMT_CLOSE {
+            // This has no reply, and preserves the diagnostics.
+            return self.link.close_statement(&command).await;
+        }
+        let body = self.body_of(&command, sql.is_some());
+        let mut sql = sql.unwrap_or_else(|| self.link.frontend.plans.empty());
+        self.link.command_received(&command, &sql.plan);
+
+        // Only a statement with an xid can replace a deferred BEGIN.
+        let has_xid = matches!(self.tags.xid, Ok(Some(_))) || self.tx.binding.joined().is_some();
+        if !has_xid || !command.runs_sql() || sql.plan.may_be_multi_statement() {
+            self.link.send_deferred_begin().await?;
+        }
+
+        // Handle the commands that run no statement.
+        match command.code() {
+            command::QUIT => {
+                self.tx.binding.owners.client_quit();
+                self.link.server.send(&command).await?;
+                return Err(End::Done);
+            }
+            command::RESET_CONNECTION | command::CHANGE_USER => return Box::pin(self.reset(&command)).await,
+            command::STMT_PREPARE => {
+                return Box::pin(prepare(&mut self.link, &mut self.tx, &mut self.reads, &command)).await;
+            }
+            command::INIT_DB => {
+                self.link.settings.note_effect(Effect::Reading, Some(&command.payload));
+                if command.payload[1..].eq_ignore_ascii_case(b"atone") {
+                    return self.link.fail(&error::reserved_schema()).await;
+                }
+            }
+            _ => {}
+        }
+
+        // Keep the proxy's own queries from showing in the warnings and counts that the statement may ask for.
+        if reply_from_diagnostics(&mut self.link, &command, &sql).await? {
+            return Ok(());
+        }
+        pin_row_counts(&mut self.link, &mut command, &mut sql).await?;
+
+        read_arguments(&mut self.link, &sql.plan).await?;
+
+        let execution = self.link.begin_execution(&mut command);
+        let mut statement = Statement { command, body, sql };
+        self.tx.binding.activity().set_running(statement.sql.plan.clone());
+        self.announce(&statement);
+        self.tx.binding.write_log.before_run(|| values_of(&mut self.link, &statement));
+        match self.before_statement(&statement).await {
+            Ok(role) => {
+                match self.before_route(&statement).await {
+                    Ok(reading) => self.run_statement(&mut statement, role, reading).await?,
+                    Err(Halt::Split(parts)) => self.run_multi_statement(&statement, &parts).await?,
+                    Err(Halt::Stop(stop)) => self.link.stop(stop).await?,
+                }
+                self.after_statement(role);
+            }
+            Err(stop) => self.link.stop(stop).await?,
+        }
+
+        self.tx.binding.write_log.after_run(|| values_of(&mut self.link, &statement));
+        let command = &statement.command;
+        if let Some(execution) = execution {
+            self.link.end_execution(execution, command).await?;
+        } else if command.code() == command::STMT_BULK_EXECUTE && self.tx.scope() == Scope::Local {
+            self.link.statements.forget_long_data(&command.payload);
+        }
+        self.tx.binding.write_log.statement_ended();
+        self.link.command_answered();
+        Ok(())
+    }
+
+    /// Drives a statement, and follows what it does to the snapshot. `reading` is what `read_committed` must check.
+    async fn run_statement(
+        &mut self,
+        statement: &mut Statement,
+        role: Role,
+        reading: Option<Box<Reading>>,
+    ) -> Result<(), End> {
+        // Only while its snapshot may hold an undecided change does a transaction need to know which rows it has changed.
+        let plan = statement.plan();
+        let counts_changes = self.reads.are_checked()
+            && plan.is_write()
+            && plan.starts_with(&["UPDATE", "DELETE"])
+            && !plan.says(b"RETURNING")
+            && !self.link.state.autocommits()
+            && self.tx.snapshot.may_hide(&self.link.resource.undecided, self.tx.binding.reads_as());
+        if counts_changes {
+            Box::pin(self.drive_counting_changes(statement, role, reading)).await?;
+        } else {
+            self.drive(statement, role, reading).await?;
+        }
+        if self.reads.are_checked() && statement.command.runs_sql() {
+            snapshot::after_statement(&self.link, &mut self.tx, statement.plan());
+        }
+        Ok(())
+    }
+
+    async fn drive_counting_changes(
+        &mut self,
+        statement: &mut Statement,
+        role: Role,
+        reading: Option<Box<Reading>>,
+    ) -> Result<(), End> {
+        let recorded = self.tx.recorded();
+        self.link.client.hold();
+        let driven = self.drive(statement, role, reading).await;
+        let reply = self.link.client.release();
+        driven?;
+        let ok = reply
+            .get(packet::HEADER..)
+            .filter(|payload| payload.first() == Some(&0))
+            .and_then(OkPacket::read);
+        let is_update = statement.plan().starts_with(&["UPDATE"]);
+        // The second number of an UPDATE is that of the changed rows.
+        let changed = ok.and_then(|ok| if is_update { ok.info_number(1) } else { Some(ok.affected) });
+        snapshot::after_write(&mut self.tx, recorded, changed);
+        Ok(self.link.client.write(&reply).await?)
+    }
+
+    /// What the proxy has of a command's SQL.
+    fn body_of(&self, command: &Command, has_sql: bool) -> Body {
+        let prepared = &self.link.statements;
+        let control = if command.is_query() { None } else { prepared.control(&command.payload) };
+        match control {
+            Some(control) => Body::Control(control),
+            None if has_sql => Body::Text,
+            None if prepared.has_oversized() => Body::Oversized,
+            None => Body::Missing,
+        }
+    }
+
+    /// Tells the parts of the session that follow its statements which one has arrived.
+    fn announce(&mut self, statement: &Statement) {
+        let tagged_xid = self.tags.xid.as_ref().ok().and_then(|tag| Some(tag.as_ref()?.xid));
+        self.tx
+            .binding
+            .write_log
+            .statement_begun(self.tx.binding.joined().or(tagged_xid), statement.sql.plan.clone());
+        if statement.command.is_query() {
+            self.reads.note_arrival(statement.plan());
+        }
+        if statement.command.runs_sql() {
+            self.tx.used.statement_begins(statement.plan(), self.link.state.in_transaction());
+        }
+    }
+
+    /// Waits for queued DDL, and begins or ends the XA transaction. Returns what `read_committed` must check.
+    async fn before_route(&mut self, statement: &Statement) -> Result<Option<Box<Reading>>, Halt> {
+        let Self { link, tx, .. } = self;
+        let plan = statement.plan();
+        if tx.binding.joined().is_some()
+            && matches!(statement.command.code(), command::QUERY | command::STMT_EXECUTE)
+        {
+            await_ddl(link, tx, plan, !plan.is_read()).await?;
+        }
+        if link.resource.backend.mode().may_prepare() {
+            let written = self.may_have_written || !tx.writes.entries().is_empty();
+            Box::pin(follow_xa(link, tx, statement, written)).await?;
+            link.send_deferred_begin().await?;
+            if tx.binding.may_miss_own_writes() && statement.command.runs_sql() {
+                Box::pin(own_writes::check_read(link, tx, statement)).await?;
+            }
+        }
+        self.reads.note_mark(link, &mut tx.snapshot_mark).await;
+        link.server.interrupts.snapshot_follows(&link.resource, tx.snapshot_mark);
+        if !self.reads.are_checked() {
+            // The session may still choose `read_committed` within this transaction.
+            tx.snapshot = KeptSnapshot::unknown_since(tx.snapshot_mark);
+            return Ok(None);
+        }
+        let reading = Box::pin(plan_check(link, &mut self.reads, tx.binding.reads_as(), statement)).await?;
+        tx.isolation = self.reads.isolation().unwrap_or(link.resource.rules.isolation);
+        if statement.command.runs_sql() {
+            snapshot::before_statement(link, tx, plan, reading.is_some());
+        }
+        Ok(reading.map(Box::new))
+    }
+
+    /// COM_RESET_CONNECTION and COM_CHANGE_USER.
+    async fn reset(&mut self, command: &Command) -> Result<(), End> {
+        let link = &mut self.link;
+        let tx = &mut self.tx;
+        let was_reset = match command.code() {
+            command::CHANGE_USER => change_user(link, &tx.binding, &mut self.authenticated, command).await?,
+            _ => reset_connection(link, tx, command).await?,
+        };
+        if was_reset {
+            tx.binding.unbind();
+            tx.isolation = link.resource.rules.isolation;
+            (tx.branch, tx.writes, tx.beginning, self.may_have_written) = Default::default();
+            link.session_reset();
+        }
+        Ok(())
+    }
+}
+
+/// What two runs of a statement have in common if their values are the same.
+fn values_of<'s>(link: &mut Link, statement: &'s Statement) -> (&'s [u8], Vec<String>) {
+    let params = link.params_of(&statement.command).unwrap_or_default();
+    (
+        &statement.sql.text()[statement.sql.body()],
+        params.iter().map(|param| param.literal("binary")).collect(),
+    )
+}

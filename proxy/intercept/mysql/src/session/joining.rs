@@ -1,0 +1,167 @@
+//! Starts and ends the binding of one local transaction, and applies the database's write rules, around each
+//! statement.
+
+use super::{
+    Session,
+    required_xid::{missing_xid, sole_table},
+};
+use crate::{
+    link::{End, Link, Stop},
+    plan::{Role, Scope, Sql},
+    reach::calls_writers,
+    replica::only_reads_on_replica,
+    reserve::release_if_ended,
+    statement::{Body, Statement},
+    transaction::Branch,
+};
+use atone_proxy_branch::tag;
+
+impl Session {
+    /// Joins the statement's local transaction if a tag calls for it. After an error the statement must not run.
+    pub(super) async fn before_statement(&mut self, statement: &Statement) -> Result<Role, Stop> {
+        let command = &statement.command;
+        let plan = statement.plan();
+        let rules = &self.link.resource.rules;
+        let concerned = self.tags.xid != Ok(None)
+            || self.tx.binding.is_local()
+            || !rules.excluded().is_empty()
+            || plan.may_use_sequence_table()
+            || !self.tx.binding.is_bound() && (rules.may_require_xid() || !self.link.state.autocommits());
+        if !concerned || !command.runs_sql() {
+            return Ok(Role::Neutral);
+        }
+
+        let role = match statement.body {
+            Body::Text | Body::Control(_) => plan.role(),
+            Body::Oversized => Role::Write,
+            Body::Missing => Role::Neutral,
+        };
+        let is_excluded = role == Role::Write
+            && writes_excluded_table(&mut self.link, &statement.sql).await?
+            || (plan.may_use_sequence_table()
+                || role == Role::Read && plan.may_lock() && names_listed_table(&self.link, &statement.sql))
+                && Box::pin(uses_only_excluded_tables(&mut self.link, &statement.sql)).await?;
+        let role = if is_excluded { Role::Excluded } else { role };
+        let tag = match self.tags.xid.clone() {
+            // Nothing may keep a client from rolling back.
+            _ if role == Role::Rollback => return Ok(role),
+            Err(failure) => return Err(failure.into()),
+            // Its tag belongs to the transaction that it begins.
+            Ok(_) if role == Role::Begin => return Ok(role),
+            Ok(tag) => tag,
+        };
+        let joins = tag.is_some() || self.tx.binding.joined().is_some();
+        let unbound = !self.tx.binding.is_bound();
+        let checks_calls =
+            unbound && role == Role::Read && (joins || self.link.resource.rules.may_require_xid());
+        let may_write =
+            role == Role::Write || checks_calls && read_may_write(&mut self.link, &statement.sql).await?;
+        let writes = may_write && !stays_local_on_replica(&mut self.link, statement).await?;
+        if !joins {
+            if writes && let Some(failure) = missing_xid(&mut self.link, statement).await? {
+                return Err(failure.into());
+            }
+            self.may_have_written |= role >= Role::Other;
+            return Ok(role);
+        }
+        let enters = writes || role == Role::Other || role == Role::Read && plan.may_lock();
+        let requires_xid = unbound && enters && missing_xid(&mut self.link, statement).await?.is_some();
+        let access = if enters { tag::Access::Enters } else { tag::Access::Reads };
+        tag::follow(self, tag, access, requires_xid).await?;
+        self.may_have_written |= role >= Role::Other && !self.tx.binding.is_bound();
+        Ok(role)
+    }
+
+    /// Ends the binding of a local transaction that has ended.
+    pub(super) fn after_statement(&mut self, role: Role) {
+        let ends = matches!(role, Role::Begin | Role::Commit | Role::Rollback);
+        if ends {
+            self.tx.reservations.release();
+        }
+        release_if_ended(&self.link, &mut self.tx);
+        let continues = self.tx.branch.is_some() || self.link.state.in_transaction();
+        if !continues
+            && role != Role::Rollback
+            && self.link.state.autocommits()
+            && self.link.state.aborted().is_none()
+        {
+            // A write that changes no row has no phase one.
+            self.tx.binding.write_log.committed(None);
+        }
+        let writes = self.tx.branch.as_ref().is_some_and(Branch::has_writes);
+        self.tx.binding.open_branch.after_statement(continues, writes, &mut self.link.client);
+        // A killed ROLLBACK leaves the branch open, and an aborted transaction lasts until the client ends it.
+        if self.tx.branch.is_some() || self.link.state.aborted().is_some() {
+            return;
+        }
+        if ends || self.link.state.autocommits() {
+            self.may_have_written = false;
+            self.tx.binding.end_local_transaction();
+        }
+        if !self.link.state.in_transaction() {
+            // Without autocommit, a pool may take this connection back without a COMMIT or ROLLBACK.
+            self.tx.binding.forget_tag();
+            self.may_have_written &= role != Role::Other;
+        } else if ends
+            && self.tx.binding.joined().is_none()
+            && let Ok(Some(xid)) = &self.tags.xid
+        {
+            self.tx.binding.record_tag(*xid);
+        }
+    }
+}
+
+/// Whether the database is a replica, and serves this statement although it looks like a write.
+async fn stays_local_on_replica(link: &mut Link, statement: &Statement) -> Result<bool, End> {
+    if !link.resource.backend.is_read_only() {
+        return Ok(false);
+    }
+    // The statements of a multi-statement come here one by one. If it is not split, the check of local writes refuses it.
+    let has_parts =
+        statement.command.is_query() && statement.sql.parts().is_some_and(|parts| parts.ranges.len() > 1);
+    Ok(has_parts && link.resource.checks_writes || only_reads_on_replica(link, statement).await?)
+}
+
+async fn read_may_write(link: &mut Link, sql: &Sql) -> Result<bool, End> {
+    let may_call = sql.plan.may_call() || link.mysql.catalog.had_writing_views();
+    Ok(may_call && calls_writers(link, sql).await?)
+}
+
+/// Whether the text has the name of a table in `exclude_tables`.
+fn names_listed_table(link: &Link, sql: &Sql) -> bool {
+    link.resource.rules.excluded().iter().any(|listed| {
+        let name = listed.split_once('.').map_or(listed.as_str(), |(_, name)| name);
+        sql.plan.says(name.as_bytes())
+    })
+}
+
+/// Whether a write changes one excluded table, and no other by a trigger, cascade or function.
+async fn writes_excluded_table(link: &mut Link, sql: &Sql) -> Result<bool, End> {
+    if link.state.aborted().is_some() || !names_listed_table(link, sql) {
+        return Ok(false);
+    }
+    Ok(sole_table(link, sql).await?.is_some_and(|table| link.resource.rules.excludes(&table)))
+}
+
+/// Whether a statement writes or locks excluded tables, and uses no other. It must not make its transaction a branch, not even an XA
+/// branch: an id generator keeps its block in memory, so after a rollback the table would hand those ids out again.
+async fn uses_only_excluded_tables(link: &mut Link, sql: &Sql) -> Result<bool, End> {
+    let may_change = sql.plan.sole_target().is_some() || sql.plan.is_read() && sql.plan.may_lock();
+    if !may_change || link.state.aborted().is_some() {
+        return Ok(false);
+    }
+    let settings = link.settings().await?;
+    let sql = link.sql_under(sql, &settings);
+    let is_whole = sql.is_readable() && !sql.plan.may_be_multi_statement();
+    let Some(tables) = sql.plan.tables_read().filter(|tables| is_whole && !tables.is_empty()) else {
+        return Ok(false);
+    };
+    for table in tables {
+        // If the table cannot be looked up, the statement is planned as usual, and that reports the error.
+        let entry = link.frontend.planner(&settings, Scope::Global).entry(table).await;
+        if !entry.is_ok_and(|entry| entry.is_excluded(&link.resource.rules) && entry.writes_only_itself()) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}

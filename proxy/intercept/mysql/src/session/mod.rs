@@ -1,0 +1,222 @@
+//! The session loop: reads each command, and hands it to the stages. Only this module knows them all.
+//!
+//! `tags` lexes a command, once, which gives its tag and its plan. `dispatch` then takes three steps before the statement's route,
+//! because they may change the state that the route depends on: `joining` binds the local transaction to a tag's xid, `xa`
+//! begins or ends an XA transaction, and `read_committed` decides whether the reply is held back. `driver` follows the route, as
+//! often as the statement must run.
+
+mod before_images;
+mod checked;
+mod checked_read;
+mod control_calls;
+mod dispatch;
+mod driver;
+mod halt;
+mod joining;
+mod kill;
+mod multi_statement;
+mod prepare;
+mod read_committed;
+mod required_xid;
+mod reset;
+mod routing;
+mod snapshot;
+mod streaming;
+mod tags;
+mod views;
+mod xa;
+
+use crate::{
+    handshake::Connected,
+    link::{ControlResults, End, Link, STATEMENT_LIMIT, ServerConnection},
+    local::{Large, classify_large, fence_large, relay_large, run_large_checked},
+    reserve::release_if_ended,
+    shared::Frontend,
+    transaction::Transaction,
+};
+use atone_protocol::dyn_future;
+use atone_proxy_io::{
+    activity::{Activity, Phase},
+    net::{Packets, route::Origin},
+    wire::mysql::{command, packet},
+};
+use read_committed::Reads;
+use reset::Authenticated;
+use std::sync::Arc;
+use tags::{LargeCommand, Tags, blank_attributes, inspect_large, read_tags};
+use tokio_util::sync::CancellationToken;
+
+/// Outside a global transaction, larger commands may be streamed.
+const WHOLE_COMMAND: usize = 1 << 20;
+
+/// One client connection and its connection to the database.
+pub struct Session {
+    link: Link,
+    tx: Transaction,
+    /// The open local transaction has run a statement that may have written, so it cannot join any more.
+    may_have_written: bool,
+    tags: Tags,
+    reads: Reads,
+    control_results: ControlResults,
+    authenticated: Authenticated,
+}
+
+/// Whether the arriving command is COM_CHANGE_USER. It is never streamed, because its account must be checked.
+async fn changes_user(client: &mut Packets) -> Result<bool, End> {
+    client.fill_to(packet::HEADER + 1).await?;
+    Ok(client.arrived()[packet::HEADER] == command::CHANGE_USER)
+}
+
+impl Session {
+    pub fn new(frontend: Arc<Frontend>, connected: Connected, origin: Origin) -> Self {
+        let Connected { client, database, answer, attributes, method, status, number } = connected;
+        let tx = Transaction::new(&frontend.resource, number);
+        let reads = Reads::new(frontend.resource.rules.isolation);
+        // The user name follows the character set.
+        tx.binding.activity().set_account(answer.account.get(1..).unwrap_or_default());
+        let server = ServerConnection::new(database, answer.capabilities, number, &frontend.resource);
+        Self {
+            tags: Tags::new(attributes, server.has_attributes()),
+            link: Link::new(frontend, client, server, answer, status, tx.binding.write_log.clone()),
+            tx,
+            may_have_written: false,
+            reads,
+            control_results: ControlResults::default(),
+            authenticated: Authenticated { origin, method },
+        }
+    }
+
+    /// What operators see of it.
+    pub fn activity(&self) -> &Arc<Activity> {
+        self.tx.binding.activity()
+    }
+
+    /// Serves the client until a side disconnects, an operator kills it, or until `stop` between local transactions.
+    #[dyn_future]
+    pub async fn run(mut self, stop: CancellationToken) {
+        let activity = self.tx.binding.activity().clone();
+        let primary = self.link.resource.backend.primary_info().primary;
+        let serve = async {
+            loop {
+                if let Err(end) = self.next(&stop).await {
+                    break end;
+                }
+            }
+        };
+        let Some(end) = activity.until_killed(Box::pin(serve)).await else {
+            // The server would notice the closed connection only after the statement.
+            if activity.phase() == Phase::Active
+                && let Err(error) = self.link.mysql.interrupt(self.link.server.id(), &primary).await
+            {
+                tracing::warn!(error, "cannot interrupt the statement of a killed session");
+            }
+            return;
+        };
+        match end {
+            End::Done => {}
+            End::Broken(error) => {
+                tracing::debug!(resource = self.link.resource.backend.name(), %error, "session ended with an I/O error");
+                self.link.resource.backend.request_probe();
+            }
+        }
+        // A load balancer may cut the connections of a proxy that drains.
+        if !stop.is_cancelled() {
+            Box::pin(
+                self.tx.binding.owners.session_ended(&mut self.link.client, &mut self.link.server.packets),
+            )
+            .await;
+        }
+        // The server rolls back an uncommitted branch when its connection closes.
+        self.link.client.close().await;
+        self.link.server.packets.close().await;
+    }
+
+    async fn next(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        self.tx.binding.show(Phase::idle(self.link.state.in_transaction() || self.tx.branch.is_some()));
+        self.wait_for_command(stop).await?;
+        self.tx.binding.show(Phase::Active);
+        if self.link.resource.backend.note_activity() {
+            Box::pin(self.link.resource.backend.wake()).await;
+        }
+        let Some((length, _)) = packet::header(self.link.client.arrived()) else { return Ok(()) };
+        self.link.settings.take_effect();
+        self.link.resolve_handle(length).await?;
+        let mut limit = STATEMENT_LIMIT;
+        if length >= WHOLE_COMMAND
+            && !self.tx.binding.is_bound()
+            && !changes_user(&mut self.link.client).await?
+        {
+            self.link.send_deferred_begin().await?;
+            self.link.transaction_start.forget();
+            self.tx.used.uses_any();
+            match Box::pin(inspect_large(&mut self.link, &self.tx.binding, &self.tags)).await? {
+                LargeCommand::Refused => return Ok(()),
+                // It is buffered already.
+                LargeCommand::Inspected => limit = usize::MAX,
+                LargeCommand::Untagged => {
+                    if Box::pin(self.stream_large(length)).await? {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+        let command = self.link.read_command(length, limit).await?;
+        let (command, sql) = read_tags(&mut self.link, &self.tx.binding, &mut self.tags, command).await?;
+        self.dispatch(command, sql).await
+    }
+
+    /// Runs a large untagged command without analysing it. Returns false if it must be analysed instead.
+    async fn stream_large(&mut self, length: usize) -> Result<bool, End> {
+        let large = classify_large(&mut self.link, length, self.reads.are_checked()).await?;
+        let is_statement = self.link.client.arrived()[packet::HEADER] != command::STMT_SEND_LONG_DATA;
+        if !matches!(large, Large::Held) {
+            blank_attributes(&mut self.link.client, &self.tags);
+        }
+        if is_statement && !matches!(large, Large::Held) {
+            // The statement may take the snapshot, or end its transaction.
+            self.reads.note_mark(&self.link, &mut self.tx.snapshot_mark).await;
+            self.tx.snapshot.may_begin(&self.link.resource.undecided);
+            self.tx.snapshot.may_have_ended();
+        }
+        match large {
+            Large::Passed => relay_large(&mut self.link, length).await?,
+            Large::Guarded => run_large_checked(&mut self.link, &mut self.tx, length).await?,
+            Large::Fenced => fence_large(&mut self.link, &mut self.tx, length).await?,
+            Large::Held => return Ok(false),
+        }
+        self.may_have_written |= is_statement && !self.link.state.autocommits();
+        Ok(true)
+    }
+
+    /// Waits for the next command. Anything that the server sends meanwhile is a closing error, and goes to
+    /// the client.
+    async fn wait_for_command(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        while self.link.client.arrived().len() < packet::HEADER {
+            release_if_ended(&self.link, &mut self.tx);
+            let idle = !self.link.state.in_transaction() && self.tx.branch.is_none();
+            tokio::select! {
+                // Nearly always the client's command ends the wait, and the other branches then need no further poll.
+                biased;
+                more = self.link.client.fill() => if !more? { return Err(End::Done) },
+                more = self.link.server.packets.fill() => {
+                    let last = !more?;
+                    let arrived = self.link.server.packets.arrived().len();
+                    self.link.server.packets.pass_on(arrived, &mut self.link.client).await?;
+                    if last {
+                        self.link.resource.backend.request_probe();
+                        return Err(End::Done)
+                    }
+                }
+                // Like a server that shuts down, close an idle connection without a message.
+                () = self.tx.binding.may_close(stop), if idle => return Err(End::Done),
+                () = self.tx.binding.rolled_back(), if !idle && self.tx.binding.is_bound() => {
+                    self.tx.roll_back(&mut self.link).await?;
+                    if let Some(failure) = self.tx.binding.acknowledge_rollback() {
+                        self.link.state.transaction_aborted(failure);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}

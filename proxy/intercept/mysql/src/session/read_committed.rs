@@ -1,0 +1,345 @@
+//! Decides what must be checked of a statement's reads, unless its session is at `read_uncommitted`.
+//!
+//! Where a statement uses views or routines, any row counts of the tables that its names can reach. If those are uncertain,
+//! all tables count.
+
+use super::halt::Halt;
+use crate::{
+    isolation::only_locks,
+    link::{End, Link, NamedLevel, QueryResult, Stop},
+    plan::{Plan, ReadKind, Role, Scope},
+    reach::{calls_writers, reach_by, reach_of},
+    settings::{SETTING, Settings},
+    sql_prepare::{executed_in, executed_sql},
+    statement::{Body, Statement},
+    transaction::{Reading, RowsRead},
+};
+use atone_protocol::Xid;
+use atone_proxy_branch::{ClientError, ErrorKind};
+use atone_proxy_config::Isolation;
+use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_database::Reach;
+use atone_proxy_io::wire::mysql::{command, params};
+use atone_sql::mysql::analyze::Class;
+use atone_sql::stored_code::Searches;
+use std::sync::Arc;
+
+/// A session's state for checked reads.
+pub(crate) struct Reads {
+    /// The session has mentioned the variable, or `read_committed` is the default.
+    enabled: bool,
+    /// The session has mentioned the variable.
+    mentioned: bool,
+    /// The running statement may set it.
+    named: bool,
+    /// The variable's value, valid while these settings are current.
+    known: Option<(Arc<Settings>, Result<Isolation, ClientError>)>,
+}
+
+impl Reads {
+    pub(crate) fn new(default: Isolation) -> Self {
+        Self { enabled: default == Isolation::ReadCommitted, mentioned: false, named: false, known: None }
+    }
+
+    /// The variable's last known value, if it is valid.
+    pub(crate) fn isolation(&self) -> Option<Isolation> {
+        self.known.as_ref()?.1.as_ref().ok().copied()
+    }
+
+    /// Whether the session may want `read_committed`.
+    pub(crate) fn are_checked(&self) -> bool {
+        self.enabled
+    }
+
+    /// A query arrives. In a multi-statement, reads may follow the SET.
+    pub(crate) fn note_arrival(&mut self, plan: &Plan) {
+        self.enabled |= plan.may_be_multi_statement() && plan.may_name_isolation();
+    }
+
+    /// A statement is about to run, or to be prepared.
+    pub(crate) fn note_mention(&mut self, plan: &Plan) {
+        if plan.may_name_isolation() {
+            (self.enabled, self.mentioned, self.named) = (true, true, true);
+        }
+    }
+
+    /// If the statement may have set the variable, it is queried again.
+    pub(crate) fn statement_ran(&mut self, link: &mut Link) {
+        if std::mem::take(&mut self.named) {
+            link.settings.own_variable_set();
+        }
+    }
+
+    /// Remembers the moment before a transaction's first statement. Any session may turn `read_committed` on within it.
+    pub(crate) async fn note_mark(&self, link: &Link, mark: &mut Moment) {
+        if !link.state.in_transaction() || link.transaction_start.is_first(true) {
+            let undecided = &link.resource.undecided;
+            *mark = if self.enabled { undecided.await_mark().await } else { undecided.mark() };
+        }
+    }
+}
+
+/// What must be checked before the client gets the statement's reply, if anything.
+pub(crate) async fn plan_check(
+    link: &mut Link,
+    reads: &mut Reads,
+    xid: Option<Xid>,
+    statement: &Statement,
+) -> Result<Option<Reading>, Halt> {
+    let command = &statement.command;
+    // A client that tracks its transaction's state would see the query for the settings in it.
+    if link.state.is_tracked()
+        && link.state.autocommits()
+        && statement.plan().starts_with(&["BEGIN", "START"])
+    {
+        link.settings().await?;
+    }
+    let has_text = match statement.body {
+        Body::Text if command.runs_sql() && !statement.plan().reads_nothing() => true,
+        Body::Missing | Body::Oversized if command.is_query() => false,
+        Body::Missing | Body::Oversized
+            if command.runs_sql() && params::statement_id(&command.payload) == Some(u32::MAX) =>
+        {
+            false
+        }
+        Body::Text | Body::Control(_) | Body::Missing | Body::Oversized => return Ok(None),
+    };
+    if let Some(mentions) = statement.plan().mentions() {
+        // The statement may set the variable without changing any other setting.
+        let names_setting = statement.plan().may_name_isolation();
+        reads.named |= names_setting;
+        reads.mentioned |= names_setting;
+        // Reads may follow the SET in the same query.
+        if names_setting
+            && command.is_query()
+            && link.server.multi_statements()
+            && statement.plan().may_be_multi_statement()
+        {
+            let settings = link.settings().await?;
+            if let Some(parts) =
+                link.sql_under(&statement.sql, &settings).parts().filter(|parts| parts.ranges.len() > 1)
+            {
+                return Err(Halt::Split(parts));
+            }
+        }
+        // The proxy itself executes the first kind and refuses the second.
+        if mentions.control.is_some() || mentions.names_schema {
+            return Ok(None);
+        }
+    }
+    if has_text && (uses_no_rows(statement) || writes_without_reading(link, statement).await?) {
+        return Ok(None);
+    }
+    let invalid_setting = match wanted_isolation(link, reads).await {
+        Ok(Isolation::ReadUncommitted) => return Ok(None),
+        Ok(Isolation::ReadCommitted) => None,
+        Err(Stop::Refused(failure)) if failure.kind() == ErrorKind::Cancelled => return Err(failure.into()),
+        Err(Stop::Refused(failure)) => Some(failure),
+        Err(Stop::End(end)) => return Err(end.into()),
+    };
+
+    if invalid_setting.is_none()
+        && has_text
+        && let Some(reading) = Box::pin(reading_of_call(link, xid, statement)).await?
+    {
+        return Ok(Some(reading));
+    }
+
+    // Find out what the statement returns, under the session's real settings.
+    let settings = link.settings().await?;
+    let level = link.named_level(&settings).await.map_err(End::from)?;
+    // Such a statement may read any table, and cannot be repeated.
+    let unknown = || {
+        Ok::<_, Halt>(Some(Reading {
+            waits_first: true,
+            level,
+            ..Reading::new(xid, RowsRead::whole(Reach::Everything), false, false)
+        }))
+    };
+    if !has_text {
+        return unknown();
+    }
+    let sql = link.sql_under(&statement.sql, &settings);
+    let plan = &*sql.plan;
+    if let Some(failure) = invalid_setting {
+        // With an invalid value the client must still be able to SET it again and to end its transaction.
+        let reads = plan.facts().returns != ReadKind::Other && !plan.starts_with(&["SET"]);
+        return if reads { Err(failure.into()) } else { Ok(None) };
+    }
+    if !sql.is_readable() {
+        return if plan.says(b"SELECT") { unknown() } else { Ok(None) };
+    }
+    if command.is_query() && plan.may_be_multi_statement() {
+        if plan.loads_local_file() && sql.parts().is_none_or(|parts| parts.ranges.len() > 1) {
+            // Its reply cannot be held back, because the server may ask the client for a file.
+            return Ok(unknown()?.map(|reading| Reading { writes: true, ..reading }));
+        }
+        match sql.parts() {
+            Some(parts) if link.server.multi_statements() => return Err(Halt::Split(parts)),
+            // The server will reject the multi-statement.
+            Some(parts) if parts.ranges.len() > 1 => return Ok(None),
+            Some(_) => {}
+            None if plan.defines_routine() => return Ok(None),
+            None if plan.ends_plainly() => {}
+            None => return unknown(),
+        }
+    }
+
+    // For an EXECUTE, the prepared text decides.
+    let executed = executed_sql(link, plan).map(|prepared| Statement::derived(command.clone(), prepared));
+    let statement = executed.as_ref().unwrap_or(statement);
+    let plan = executed.as_ref().map_or(plan, Statement::plan);
+    let kind = plan.facts().returns;
+    let writes = plan.facts().class == Class::Write || kind == ReadKind::Copies;
+    match kind {
+        // It was prepared in another schema, so only the tables that a write can reach are known.
+        ReadKind::Executes
+            if executed_in(link, plan, &settings).is_some_and(|(sql, _)| sql.plan.is_write()) =>
+        {
+            let rows = RowsRead::whole(reach_of(link, statement).await?);
+            return Ok(Some(Reading { writes: true, level, ..Reading::new(xid, rows, false, false) }));
+        }
+        ReadKind::Executes => return unknown(),
+        // A handler may have any name.
+        ReadKind::Keeps if plan.starts_with(&["HANDLER"]) => return unknown(),
+        ReadKind::Other if !writes => return Ok(None),
+        // In a global transaction a locking read takes global locks or is refused.
+        ReadKind::Locks if xid.is_some() || only_locks(link, command, &sql, &settings) => return Ok(None),
+        // The client has asked for uncommitted rows.
+        ReadKind::Read | ReadKind::Keeps if level == NamedLevel::ReadUncommitted => return Ok(None),
+        ReadKind::Other | ReadKind::Read | ReadKind::Locks | ReadKind::Keeps | ReadKind::Copies => {}
+    }
+
+    // Find the rows that it reads. Only a query of plain tables has no stored code to follow.
+    let is_query = matches!(kind, ReadKind::Read | ReadKind::Locks | ReadKind::Keeps);
+    let named = if is_query { Box::pin(RowsRead::of(link, &settings, statement)).await? } else { None };
+    let rows = match named {
+        Some(rows) => rows,
+        None if plan.is_write()
+            && !plan.has_sources()
+            && !Box::pin(runs_stored_code(link, &settings, plan)).await =>
+        {
+            return Ok(None);
+        }
+        None => {
+            let reach = reach_of(link, statement).await?;
+            Box::pin(RowsRead::through_code(link, &settings, statement, reach)).await?
+        }
+    };
+    if rows.rows.is_empty() {
+        return Ok(None);
+    }
+    // A lookup of a procedure's name would be cached as "no such function", and would hide a new function of that name.
+    let calls = plan.starts_with(&["CALL"]) || calls_writers(link, &statement.sql).await?;
+    let assigns = plan.says(b":=");
+    let has_lasting_effect =
+        kind == ReadKind::Copies || kind == ReadKind::Keeps || writes && (calls || assigns);
+    let repeats =
+        !link.has_long_data(command) && command.code() != command::STMT_BULK_EXECUTE && !has_lasting_effect;
+    // A global transaction refuses a query whose functions may write a protected table, and need not wait for that.
+    let is_refused = calls && xid.is_some() && kind == ReadKind::Read && {
+        let mut planner = link.frontend.planner(&settings, Scope::Global);
+        planner.accept_routines(&link.resource.rules);
+        planner.check_calls(plan.names(), &[]).await.is_err()
+    };
+    let waits_first = kind == ReadKind::Keeps
+        || calls && !is_refused
+        || level == NamedLevel::Serializable && !link.state.autocommits();
+    Ok(Some(Reading { writes, waits_first, level, ..Reading::new(xid, rows, calls, repeats) }))
+}
+
+/// What a CALL reads, if that does not depend on the settings which an earlier procedure may have changed. A procedure cannot change
+/// its caller's schema, and a text in ASCII without strings means the same in every mode and character set.
+async fn reading_of_call(
+    link: &mut Link,
+    xid: Option<Xid>,
+    statement: &Statement,
+) -> Result<Option<Reading>, End> {
+    let plan = statement.plan();
+    let is_plain_call = plan.starts_with(&["CALL"])
+        && statement.command.is_query()
+        && !plan.may_be_multi_statement()
+        && !statement.sql.is_guessed()
+        && statement.sql.text().iter().all(|byte| byte.is_ascii() && !b"'\"".contains(byte));
+    let is_wanted = is_plain_call && link.settings.current().is_none();
+    let Some(settings) = link.predicted_settings().filter(|_| is_wanted) else { return Ok(None) };
+    let reach = reach_by(link, &settings, statement).await;
+    let rows = RowsRead::through_code(link, &settings, statement, reach).await?;
+    Ok(Some(Reading { writes: true, ..Reading::new(xid, rows, true, false) }))
+}
+
+/// Whether a statement is certainly neither a read nor a write, as COMMIT is.
+fn uses_no_rows(statement: &Statement) -> bool {
+    let Statement { sql, .. } = statement;
+    let is_certain = !sql.is_guessed() && sql.is_readable() && !sql.plan.may_be_multi_statement();
+    is_certain
+        && sql.plan.role() != Role::Write
+        && sql.plan.facts().returns == ReadKind::Other
+        && sql.plan.facts().class != Class::Write
+}
+
+/// Whether a statement is a write or a CALL that reads no other rows, not even in stored code. That needs no query in the session.
+async fn writes_without_reading(link: &mut Link, statement: &Statement) -> Result<bool, End> {
+    let is_candidate = |plan: &Plan| {
+        (plan.is_write() && !plan.has_sources() || plan.starts_with(&["CALL"]))
+            && !plan.may_be_multi_statement()
+    };
+    if !is_candidate(statement.plan()) {
+        return Ok(false);
+    }
+    let plan = link.certain_sql(&statement.sql).await?.plan;
+    let settings = link.likely_settings().filter(|settings| settings.unreadable.is_none());
+    let (Some(settings), Some(objects)) = (settings, plan.objects().filter(|_| is_candidate(&plan))) else {
+        return Ok(false);
+    };
+    if plan.is_write() && !runs_stored_code(link, &settings, &plan).await {
+        return Ok(true);
+    }
+    let reads = Box::pin(link.mysql.reads_reached(objects, settings.lowercase_schema(), plan.code())).await;
+    Ok(objects.all.iter().all(|name| name.is_ascii())
+        && matches!(reads, Ok(Searches::Listed(searches)) if searches.is_empty()))
+}
+
+/// Whether a write may use a view, a routine or a trigger.
+async fn runs_stored_code(link: &Link, settings: &Settings, write: &Plan) -> bool {
+    let Some(objects) = write.objects() else { return true };
+    // The write needs its table's entry anyway, while the graph of all stored code takes several queries to load. Cascades fire no triggers.
+    if write.calls_only_built_ins()
+        && !write.has_sources()
+        && settings.unreadable.is_none()
+        && let Some(table) = write.sole_target()
+        && let Ok(entry) = link.frontend.planner(settings, Scope::Global).entry(table).await
+        && entry.table.is_ok()
+        && !entry.has_triggers()
+    {
+        return false;
+    }
+    !link
+        .mysql
+        .words_reached(objects, settings.lowercase_schema())
+        .await
+        .is_ok_and(|words| words.is_some_and(|words| words.is_empty()))
+}
+
+/// The session's isolation. Once it has mentioned the variable, that is queried whenever the settings may have changed.
+async fn wanted_isolation(link: &mut Link, reads: &mut Reads) -> Result<Isolation, Stop> {
+    if !reads.mentioned {
+        return Ok(link.resource.rules.isolation);
+    }
+    let settings = link.settings().await?;
+    if let Some((of, known)) = &reads.known
+        && Arc::ptr_eq(of, &settings)
+    {
+        return Ok(known.clone()?);
+    }
+    let query = format!("SELECT CAST(CONVERT({SETTING} USING ascii) AS BINARY) LIMIT 1");
+    let result = link.server.query_one(&query).await.map_err(End::from)?;
+    // The client's KILL QUERY may have hit this query in place of its statement.
+    let QueryResult::Rows(_) = result else { return Err(ClientError::cancelled().into()) };
+    let set = Isolation::parse(SETTING, result.text(0).as_deref());
+    let wants = set
+        .map(|set| set.unwrap_or(link.resource.rules.isolation))
+        .map_err(|why| ClientError::invalid_value(&why));
+    reads.known = Some((settings, wants.clone()));
+    Ok(wants?)
+}

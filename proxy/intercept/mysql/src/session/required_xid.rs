@@ -1,0 +1,69 @@
+//! `require_xid`: whether a write may run outside a global transaction.
+
+use crate::{
+    link::{End, Link},
+    plan::{Scope, Sql},
+    reach::reach_of,
+    statement::Statement,
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_config::WriteRules;
+use atone_proxy_database::Reach;
+
+/// What the session's account may write only with an xid.
+pub(crate) enum Required {
+    Nothing,
+    /// As the configuration lists them.
+    Tables(Vec<String>),
+    Everything,
+}
+
+pub(crate) async fn required(link: &mut Link) -> Result<Required, End> {
+    if !link.resource.rules.may_require_xid() {
+        return Ok(Required::Nothing);
+    }
+    let settings = link.settings().await?;
+    let rules = &link.resource.rules;
+    let names = [settings.account.rsplit_once('@').map_or("", |(user, _)| user), &settings.account];
+    let tables =
+        Vec::from_iter(names.iter().flat_map(|name| rules.tables_required_of(name)).map(str::to_owned));
+    Ok(match names.iter().any(|name| rules.requires_xid(name)) {
+        true => Required::Everything,
+        false if tables.is_empty() => Required::Nothing,
+        false => Required::Tables(tables),
+    })
+}
+
+/// The error for this write, if it needs an xid. Through a join, trigger or routine it may write any table that it reaches.
+pub(crate) async fn missing_xid(link: &mut Link, statement: &Statement) -> Result<Option<ClientError>, End> {
+    let listed = match required(link).await? {
+        Required::Nothing => return Ok(None),
+        Required::Everything => return Ok(Some(ClientError::xid_required(None))),
+        Required::Tables(listed) => listed,
+    };
+    let written = match sole_table(link, &statement.sql).await? {
+        Some(table) => [table].into(),
+        None => match reach_of(link, statement).await? {
+            Reach::Tables(tables) => tables.written,
+            Reach::Everything => return Ok(Some(ClientError::xid_required(None))),
+        },
+    };
+    let table = written.iter().find(|table| listed.iter().any(|listed| WriteRules::names(listed, table)));
+    Ok(table.map(|table| ClientError::xid_required(Some(table))))
+}
+
+/// The table of a write that changes no other by a trigger, cascade or function.
+pub(crate) async fn sole_table(link: &mut Link, sql: &Sql) -> Result<Option<String>, End> {
+    let settings = link.settings().await?;
+    let mysql = link.mysql.clone();
+    let sql = link.sql_under(sql, &settings);
+    let target = sql.plan.sole_target().filter(|_| sql.is_readable());
+    let Some(target) = target else { return Ok(None) };
+    let Some(schema) = target.schema.as_ref().or(settings.schema.as_ref()) else { return Ok(None) };
+    // If the catalog fails, the write counts as one that may change other tables too.
+    let Ok(Some(entry)) = mysql.table(schema, &target.name).await else { return Ok(None) };
+    let is_sole = entry.triggers.is_empty()
+        && entry.cascades.is_empty()
+        && link.frontend.planner(&settings, Scope::Global).refuse_writers(sql.plan.names()).await.is_ok();
+    Ok(is_sole.then(|| entry.name.clone()))
+}

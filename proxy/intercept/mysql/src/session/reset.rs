@@ -1,0 +1,88 @@
+//! COM_RESET_CONNECTION and COM_CHANGE_USER. The proxy resets its session state once the server has reset its
+//! own.
+
+use crate::{
+    error,
+    handshake::{AuthExchange, AuthOutcome, legs},
+    link::{Command, End, Link, QueryResult, ServerConnection},
+    transaction::Transaction,
+};
+use atone_proxy_branch::Binding;
+use atone_proxy_io::{
+    net::route::Origin,
+    wire::mysql::{auth::Method, capability, greeting, scan},
+};
+
+/// What COM_CHANGE_USER needs from the handshake.
+pub(crate) struct Authenticated {
+    pub origin: Origin,
+    pub method: Method,
+}
+
+/// Returns whether the server has reset the session.
+pub(crate) async fn reset_connection(
+    link: &mut Link,
+    tx: &mut Transaction,
+    command: &Command,
+) -> Result<bool, End> {
+    link.server.give_back_multi_statements().await?;
+    tx.binding.open_branch.roll_back(&mut link.client);
+    let was_reset = tx.relay(link, command).await?;
+    if was_reset {
+        link.settings.note_effect(scan::Effect::Everything, Some(&command.payload));
+    }
+    Ok(was_reset)
+}
+
+/// Returns whether the server has reset the session.
+pub(crate) async fn change_user(
+    link: &mut Link,
+    binding: &Binding,
+    last: &mut Authenticated,
+    command: &Command,
+) -> Result<bool, End> {
+    // User, password and schema are separated by NUL bytes.
+    let schema = |w: &[u8]| w.eq_ignore_ascii_case(b"\0atone\0");
+    if command.payload.windows(7).any(schema) {
+        return link.fail(&error::reserved_schema()).await.map(|()| false);
+    }
+    let plugin = greeting::plugin_of_change_user(&command.payload).unwrap_or_default();
+    let method = Method::new(plugin, last.method.nonce());
+    if !method.first_may_pass(legs(&link.frontend, &link.client, &link.server.packets)) {
+        return link.fail(&error::cleartext_password_refused()).await.map(|()| false);
+    }
+    last.method = method;
+    link.server.give_back_multi_statements().await?;
+    let exchange = AuthExchange {
+        frontend: &link.frontend,
+        origin: last.origin,
+        capabilities: link.server.capabilities(),
+        client: &mut link.client,
+        to_client: 1,
+        database: &mut link.server.packets,
+        to_database: 1,
+
+        method: &mut last.method,
+    };
+    match Box::pin(exchange.run(&command.frames, &command.payload[1..])).await? {
+        AuthOutcome::Accepted(status) => {
+            link.state.server_replied(status);
+            binding.activity().set_account(&command.payload[1..]);
+        }
+        AuthOutcome::Refused => link.state.server_replied(status_when_refused(&mut link.server).await?),
+        AuthOutcome::Failed => return Err(End::Done),
+    }
+
+    link.settings.forget();
+    link.settings.note_effect(scan::Effect::Everything, None);
+    Ok(true)
+}
+
+/// After a failed COM_CHANGE_USER, MariaDB keeps the old account with a reset session, and MySQL
+/// disconnects. ERR packets carry no status flags.
+async fn status_when_refused(server: &mut ServerConnection) -> Result<u16, End> {
+    match server.ping().await {
+        Ok(QueryResult::Ok(ok, _)) if ok.status & capability::IN_TRANS == 0 => Ok(ok.status),
+        _ => Err(End::Done),
+    }
+}

@@ -1,0 +1,68 @@
+//! Follows a session's statements for what they do to its transaction's [snapshot](atone_proxy_isolation::kept_snapshot).
+
+use crate::{
+    link::Link,
+    plan::{Plan, Role},
+    transaction::{OwnRows, Transaction},
+};
+use atone_proxy_isolation::kept_snapshot::KeptSnapshot;
+
+/// Whether a statement may take InnoDB's snapshot. Writes and locking reads see the latest rows instead.
+fn may_take_snapshot(plan: &Plan) -> bool {
+    match plan.role() {
+        Role::Read if plan.may_read_table() => {
+            !(plan.may_lock() && plan.facts().locks_rows) || plan.reads_more()
+        }
+        Role::Read => plan.may_call() && !plan.names_atone() && !plan.calls_only_built_ins(),
+        Role::Begin => plan.says(b"SNAPSHOT"),
+        Role::Write => !plan.is_write(),
+        Role::Other => true,
+        Role::Neutral | Role::Excluded | Role::Commit | Role::Rollback => false,
+    }
+}
+
+/// A statement is about to run. `reads`: it, or code that it runs, reads rows without locking them.
+pub(super) fn before_statement(link: &Link, tx: &mut Transaction, plan: &Plan, reads: bool) {
+    // Without autocommit, a first statement that has failed may have opened a transaction that no reply has shown.
+    let has_ended = !link.state.in_transaction() && (link.state.autocommit() || tx.snapshot.is_taken());
+    if has_ended || link.transaction_start.is_first(true) {
+        tx.snapshot = KeptSnapshot::default();
+    } else if link.state.unverified_error().is_some_and(|code| ENDS_TRANSACTION.contains(&code)) {
+        tx.snapshot.may_have_ended();
+    }
+    match plan.role() {
+        // One that is killed may not end the transaction.
+        Role::Begin | Role::Commit | Role::Rollback => tx.snapshot.may_have_ended(),
+        Role::Write if !plan.is_write() => tx.snapshot.may_have_ended(),
+        Role::Neutral | Role::Excluded | Role::Read | Role::Other | Role::Write => {}
+    }
+    if reads || may_take_snapshot(plan) {
+        tx.snapshot.may_begin(&link.resource.undecided);
+    }
+}
+
+/// A statement has run. With AND CHAIN, no reply shows that its transaction has ended.
+pub(super) fn after_statement(link: &Link, tx: &mut Transaction, plan: &Plan) {
+    if matches!(plan.role(), Role::Begin | Role::Commit | Role::Rollback)
+        && link.state.unverified_error().is_none()
+    {
+        tx.snapshot = if may_take_snapshot(plan) {
+            KeptSnapshot::unknown_since(tx.snapshot_mark)
+        } else {
+            KeptSnapshot::default()
+        };
+    }
+}
+
+/// A deadlock, a full lock table, a lock wait timeout with `innodb_rollback_on_timeout`, and a conflict with MariaDB's snapshot.
+const ENDS_TRANSACTION: [u16; 4] = [1213, 1206, 1205, 1020];
+
+/// A write in a transaction has run. Before it, the transaction had `recorded` this many. If the server has changed as many rows as
+/// the write may have, the snapshot now shows the transaction's own version of each.
+pub(super) fn after_write(tx: &mut Transaction, recorded: usize, changed: Option<u64>) {
+    if let Some(keys) = OwnRows::of(tx, recorded).into_keys()
+        && changed == Some(keys.len() as u64)
+    {
+        tx.snapshot.rows_changed(keys);
+    }
+}

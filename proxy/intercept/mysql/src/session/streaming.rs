@@ -1,0 +1,164 @@
+//! Lets a long result of a checked read reach the client before its end.
+//!
+//! The rows so far may leave whenever no undecided change concerns the read. Once a row has shown that the snapshot is taken, no later
+//! change can be in it, and the rest passes without a check.
+
+use crate::{
+    link::Link,
+    statement::Statement,
+    transaction::{Reading, RowsRead},
+};
+use atone_protocol::Xid;
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_coordinator_client::view::Window;
+use atone_proxy_io::{
+    net::Filter,
+    wire::mysql::{
+        packet::{HEADER, MAX_PAYLOAD},
+        result_rows::{RowFormat, head_of, whole_frames},
+        retyped::Retyper,
+    },
+};
+use atone_proxy_isolation::{STREAMED_PART, writer_wait::RowLocks};
+use futures_util::future::BoxFuture;
+use std::sync::Arc;
+
+/// The filter for the reply to a read as the client has sent it.
+pub(super) struct CheckedRows {
+    resource: Arc<Resource>,
+    rows: Arc<RowsRead>,
+    xid: Option<Xid>,
+    /// `None`: the rows must not pass, whatever the view says.
+    window: Option<Window>,
+    format: RowFormat,
+    capabilities: u32,
+    /// The query has one block, so any value of its tables comes from its only snapshot.
+    is_one_block: bool,
+    due_at: usize,
+    /// The start of the reply, if it was long enough to be looked at.
+    pub start: Vec<u8>,
+    /// The sequence id after the packets that the client has got, if it has any.
+    pub next_sequence: Option<u8>,
+    /// The read has passed its check.
+    pub is_open: bool,
+}
+
+pub(super) fn format_of(statement: &Statement) -> RowFormat {
+    if statement.command.is_query() { RowFormat::Text } else { RowFormat::Binary }
+}
+
+impl CheckedRows {
+    pub(super) fn new(link: &Link, reading: &Reading, statement: &Statement, window: Option<Window>) -> Self {
+        Self {
+            resource: link.resource.clone(),
+            rows: reading.rows.clone(),
+            xid: reading.xid,
+            window,
+            format: format_of(statement),
+            capabilities: link.server.capabilities(),
+            is_one_block: reading.rows.rows.are_all_named()
+                && statement.plan().outline().is_ok_and(|outline| outline.sole_block().is_some()),
+            due_at: STREAMED_PART,
+            start: Vec::new(),
+            next_sequence: None,
+            is_open: false,
+        }
+    }
+
+    async fn take_checked(&mut self, held: &mut Vec<u8>) -> Vec<u8> {
+        if self.is_open {
+            return std::mem::take(held);
+        }
+        if self.start.is_empty() {
+            // Keep the column definitions and the first row.
+            let length = head_of(held, self.capabilities)
+                .and_then(|head| Some(head.len() + whole_frames(&held[head.len()..]).next()?.len()));
+            let Some(length) = length else { return Vec::new() };
+            self.start = held[..length].to_vec();
+        }
+        self.due_at = 2 * held.len();
+        let undecided = &self.resource.undecided;
+        let Some(window) = self.window else { return Vec::new() };
+        if !self
+            .rows
+            .finding(undecided, self.xid, window, RowLocks::None)
+            .await
+            .lets_rows_pass(undecided, self.xid)
+        {
+            return Vec::new();
+        }
+        if self.is_one_block && self.rows.has_snapshot_in(&self.start, self.capabilities, self.format) {
+            (self.is_open, self.due_at) = (true, 0);
+            return std::mem::take(held);
+        }
+
+        // An error may still follow. So only whole packets leave, and not one that may end the reply.
+        let (mut length, mut last, mut is_new_packet) = (0, None, true);
+        for frame in whole_frames(held) {
+            if is_new_packet
+                && matches!(frame.get(HEADER), Some(0xfe | 0xff))
+                && length + frame.len() == held.len()
+            {
+                break;
+            }
+            length += frame.len();
+            is_new_packet = frame.len() - HEADER < MAX_PAYLOAD;
+            last = is_new_packet.then_some((length, frame[HEADER - 1])).or(last);
+        }
+        let Some((end, sequence)) = last else { return Vec::new() };
+        self.next_sequence = Some(sequence.wrapping_add(1));
+        self.due_at = held.len() - end + STREAMED_PART;
+        held.drain(..end).collect()
+    }
+}
+
+impl Filter for CheckedRows {
+    fn is_due(&self, held: usize) -> bool {
+        held >= self.due_at
+    }
+
+    fn release<'a>(&'a mut self, held: &'a mut Vec<u8>) -> BoxFuture<'a, Vec<u8>> {
+        Box::pin(self.take_checked(held))
+    }
+}
+
+/// The filter for the reply to a rewritten read, whose rows need the types of the client's.
+pub(super) struct RetypedRows {
+    /// `None` once a row could not be converted.
+    retyper: Option<Retyper>,
+    /// Its snapshot is pinned, so no check follows.
+    streams: bool,
+    /// The sequence id after the packets that the client has got, if it has any.
+    pub next_sequence: Option<u8>,
+}
+
+impl RetypedRows {
+    pub(super) fn new(retyper: Retyper, streams: bool) -> Self {
+        Self { retyper: Some(retyper), streams, next_sequence: None }
+    }
+
+    /// Converts the whole frames among these. `None` if that fails, or has failed before.
+    pub(super) fn convert(&mut self, held: &mut Vec<u8>) -> Option<Vec<u8>> {
+        let converted = self.retyper.as_mut().and_then(|retyper| retyper.convert(held));
+        if converted.is_none() {
+            self.retyper = None;
+            held.clear();
+        }
+        converted
+    }
+}
+
+impl Filter for RetypedRows {
+    fn is_due(&self, held: usize) -> bool {
+        self.streams && held >= STREAMED_PART
+    }
+
+    fn release<'a>(&'a mut self, held: &'a mut Vec<u8>) -> BoxFuture<'a, Vec<u8>> {
+        let converted = self.convert(held).unwrap_or_default();
+        self.next_sequence = whole_frames(&converted)
+            .last()
+            .map(|frame| frame[HEADER - 1].wrapping_add(1))
+            .or(self.next_sequence);
+        Box::pin(std::future::ready(converted))
+    }
+}

@@ -1,0 +1,205 @@
+//! Reads the xid tags of a command: its comments and its query attributes.
+
+use super::required_xid::{Required, required};
+use crate::{
+    link::{Command, End, Link, STATEMENT_LIMIT, await_whole},
+    plan::Sql,
+};
+use atone_proxy_branch::Tag;
+use atone_proxy_branch::{Binding, ClientError, tag};
+use atone_proxy_io::{
+    net::Packets,
+    wire::{
+        mysql::{
+            attributes, command,
+            packet::{self, HEADER, MAX_PAYLOAD},
+        },
+        text::{may_carry_xid, mentions_atone},
+    },
+};
+use atone_sql::{
+    carrier::{self, Carried},
+    mysql::sql::SqlMode,
+};
+
+/// No tag's key is longer, so this much around a frame boundary shows one that is split.
+const SEAM: usize = 16;
+
+/// What the running command carries. The statements of a multi-statement share it.
+pub(crate) struct Tags {
+    /// The client sends query attributes.
+    client_attributes: bool,
+    /// The server has none, so they are removed.
+    removes_attributes: bool,
+    pub xid: Result<Option<Tag>, ClientError>,
+}
+
+/// How a large command is handled.
+pub(crate) enum LargeCommand {
+    /// The command has nothing to do with a global transaction.
+    Untagged,
+    /// The command is buffered and inspected.
+    Inspected,
+    /// The command was consumed, and the client has an error.
+    Refused,
+}
+
+impl Tags {
+    pub(crate) fn new(client_attributes: bool, server_attributes: bool) -> Self {
+        let removes_attributes = client_attributes && !server_attributes;
+        Self { client_attributes, removes_attributes, xid: Ok(None) }
+    }
+}
+
+/// Lexes a new command and reads its tags. Returns the command for the server, and its SQL if the proxy has that.
+pub(crate) async fn read_tags(
+    link: &mut Link,
+    binding: &Binding,
+    tags: &mut Tags,
+    command: Command,
+) -> Result<(Command, Option<Sql>), End> {
+    // Find its query attributes, and remove them if the server has none. `sent` is `None` if they are malformed.
+    let payload = command.payload.clone();
+    let code = command.code();
+    let mut sent = Some(Vec::new());
+    let mut plain = None;
+    match code {
+        command::QUERY if tags.client_attributes => {
+            let found = attributes::of_query(&payload);
+            let at = found.as_ref().map_or(payload.len(), |(_, at)| *at);
+            // The server reports malformed attributes itself, if it knows them.
+            sent = found.map(|(sent, _)| sent).or((!tags.removes_attributes).then(Vec::new));
+            plain = tags.removes_attributes.then(|| attributes::query_without(&payload, at));
+        }
+        command::STMT_EXECUTE
+            if tags.removes_attributes || tags.client_attributes && mentions_atone(&payload) =>
+        {
+            let unknown = || vec![false; attributes::value_count(&payload)];
+            let long = link.statements.long_parameters(&payload).unwrap_or_else(unknown);
+            sent = attributes::of_execution(&payload, &long);
+            if tags.removes_attributes {
+                plain = attributes::execution_without(&payload, &long);
+                // The server would misread a command that cannot be converted.
+                sent = sent.filter(|_| plain.is_some());
+            }
+        }
+        _ => {}
+    }
+    let command = plain.map_or(command, Command::new);
+
+    // Read its comments. Those of a prepared statement were read when it was prepared.
+    let mut sql = link.sql_of(&command);
+    let mut carried = match (code, &mut sql) {
+        (command::QUERY, Some(sql)) => carried_by(link, sql).await?,
+        (command::STMT_EXECUTE | command::STMT_BULK_EXECUTE, _) => link.statements.carried(&payload),
+        _ => Carried::default(),
+    };
+    let concerns_atone = !carried.tags.is_empty() || carried.names_atone || binding.joined().is_some();
+    if let Some(trace) = carried.traceparent.as_ref().filter(|_| concerns_atone) {
+        binding.activity().note_trace(trace);
+    }
+    tags.xid = match sent {
+        Some(sent) => {
+            let traces = sent.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"traceparent"));
+            traces.for_each(|(_, value)| binding.activity().note_trace(value));
+            carried.explicit |= sent.iter().any(|(name, _)| carrier::is_explicit(name));
+            carried
+                .tags
+                .extend(sent.into_iter().flat_map(|(name, value)| carrier::in_attribute(name, value)));
+            tag::read(&carried, &[])
+        }
+        None => Err(ClientError::misuse("the statement's query attributes are malformed")),
+    };
+
+    let is_tagged = command.is_query() && matches!(tags.xid, Ok(Some(_)));
+    match sql.as_ref().filter(|_| is_tagged).and_then(|sql| without_terminator(&command, sql)) {
+        Some(command) => {
+            let sql = link.sql_of(&command);
+            Ok((command, sql))
+        }
+        None => Ok((command, sql)),
+    }
+}
+
+/// What a text carries. If the session's settings decide where a string ends and thus what is a comment, they are queried, and
+/// the text is read again.
+pub(crate) async fn carried_by(link: &mut Link, sql: &mut Sql) -> Result<Carried, End> {
+    let text = sql.text();
+    if sql.is_guessed() && mentions_atone(text) {
+        let other = SqlMode { no_backslash_escapes: true, ..SqlMode::default() };
+        let may_be_double_byte = text.windows(2).any(|pair| !pair[0].is_ascii() && pair[1] == b'\\');
+        let may_differ = text.contains(&b'\\')
+            && (may_be_double_byte
+                || carrier::in_mysql(text, SqlMode::default()) != carrier::in_mysql(text, other));
+        // What seems to name the schema `atone` may be in a string.
+        if may_differ || sql.plan.mentions().is_some_and(|mentions| mentions.names_schema) {
+            *sql = Box::pin(link.settings()).await.map(|settings| link.sql_under(sql, &settings))?;
+        }
+    }
+    Ok(sql.carried())
+}
+
+/// Looks for tags in a large command. A tag may be at its very end, so a statement is buffered first.
+pub(crate) async fn inspect_large(
+    link: &mut Link,
+    binding: &Binding,
+    tags: &Tags,
+) -> Result<LargeCommand, End> {
+    let code = link.client.arrived()[HEADER];
+    let executes = matches!(code, command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
+    if code == command::STMT_SEND_LONG_DATA {
+        // The value of a parameter is kept if its statement will run in a global transaction. This command has no reply, so a
+        // value that is too large is refused only at the execution.
+        link.client.fill_to(HEADER + 1 + size_of::<u32>()).await?;
+        let is_tagged = !link.statements.carried(&link.client.arrived()[HEADER..]).tags.is_empty();
+        if (is_tagged || binding.joined().is_some())
+            && await_whole(&mut link.client).await?.0 <= STATEMENT_LIMIT
+        {
+            return Ok(LargeCommand::Inspected);
+        }
+    }
+    if !executes && !matches!(code, command::QUERY | command::STMT_PREPARE) {
+        return Ok(LargeCommand::Untagged);
+    }
+    let (size, _) = await_whole(&mut link.client).await?;
+    let frames = &link.client.arrived()[..size];
+    let seam =
+        |at: usize| [&frames[at - SEAM..at], &frames[at + HEADER..size.min(at + HEADER + SEAM)]].concat();
+    let mut boundaries = (0..size).step_by(HEADER + MAX_PAYLOAD).skip(1);
+    let tagged = may_carry_xid(frames)
+        || boundaries.any(|at| may_carry_xid(&seam(at)))
+        || executes && !link.statements.carried(&frames[HEADER..]).tags.is_empty();
+    if tagged || binding.joined().is_some() || !matches!(required(link).await?, Required::Nothing) {
+        if size <= STATEMENT_LIMIT {
+            return Ok(LargeCommand::Inspected);
+        }
+        let failure = ClientError::too_large("a statement that has or needs an xid is limited to 64 MiB");
+        return link.refuse_large(&failure).await.map(|()| LargeCommand::Refused);
+    }
+    if tags.removes_attributes && code == command::STMT_EXECUTE {
+        return Ok(LargeCommand::Inspected);
+    }
+    Ok(LargeCommand::Untagged)
+}
+
+/// Overwrites the attributes of a large query that will be streamed, if the server would not understand them.
+pub(crate) fn blank_attributes(client: &mut Packets, tags: &Tags) {
+    let arrived = client.arrived();
+    let length = packet::header(arrived).map_or(0, |(length, _)| length);
+    if tags.removes_attributes
+        && arrived[HEADER] == command::QUERY
+        && let Some((_, at)) = attributes::of_query(&arrived[HEADER..HEADER + length])
+    {
+        client.overwrite(HEADER + 1..HEADER + at, b' ');
+    }
+}
+
+/// The query without the semicolon between its statement and its tag, which would make it a multi-statement.
+fn without_terminator(command: &Command, sql: &Sql) -> Option<Command> {
+    if !sql.plan.may_be_multi_statement() || !sql.plan.is_one_statement() {
+        return None;
+    }
+    let (statement, rest) = sql.text().split_at(sql.body().end);
+    let comments = rest.trim_ascii_start().strip_prefix(b";")?;
+    Some(command.with_text(sql.text(), &[statement, b" ", comments].concat()))
+}

@@ -1,0 +1,101 @@
+//! Replaces the views in a read by their queries, so that before images can take the place of their tables.
+//!
+//! The session itself asks for each definition, so it learns nothing that its account may not see. The expanded read runs with that
+//! account's privileges. If those do not cover the tables, the server rejects it, and the read waits for the decision.
+
+use crate::{
+    global::is_temporary,
+    link::{End, Link, show_create},
+    plan::{Plan, Scope},
+    settings::Settings,
+    statement::Statement,
+    transaction::RowsRead,
+};
+use atone_proxy_isolation::{before_images::MAX_VIEW_DEPTH, restricted::Restricted};
+use atone_sql::{
+    condition::edited,
+    mysql::{analyze::TableName, sql::identifier},
+};
+
+const COLLATION: &str = "SELECT CAST(@@collation_connection AS BINARY) LIMIT 1";
+/// The words that make a query mean something else in a view than in a derived table.
+const VIEW_WORDS: &str = "ORDER WITH CURRENT_USER CURRENT_ROLE";
+/// The words before a parenthesis that make no string of their own.
+const WITHOUT_COLLATION: &str = "SUM COUNT MIN MAX AVG SELECT FROM WHERE AND OR NOT ON JOIN IN HAVING BY";
+
+/// The same read without views, and the rows that it uses. `None` if it has no view, or one that cannot be expanded.
+pub(super) async fn expand_views(
+    link: &mut Link,
+    read: &Statement,
+) -> Result<Option<(Statement, RowsRead)>, End> {
+    let settings = link.settings().await?;
+    let mut read = read.clone();
+    for _ in 0..MAX_VIEW_DEPTH {
+        let Some(text) = expand_once(link, &settings, &read).await? else { break };
+        let command = match read.command.is_query() {
+            true => read.command.with_text(read.sql.text(), &text),
+            false => read.command.clone(),
+        };
+        read = Statement::derived(command, link.read_sql(text.into()));
+        let Some(rows) = RowsRead::of(link, &settings, &read).await? else { continue };
+
+        // A temporary table would take the place of its namesake in the expanded read.
+        let tables = rows.rows.restricted().filter_map(Restricted::table);
+        let shows = Vec::from_iter(tables.map(|table| show_create(&table.schema, &table.name)));
+        let is_shadowed = shows.is_empty() || link.server.query(&shows).await?.iter().any(is_temporary);
+        return Ok((!is_shadowed).then_some((read, rows)));
+    }
+    Ok(None)
+}
+
+async fn expand_once(link: &mut Link, settings: &Settings, read: &Statement) -> Result<Option<Vec<u8>>, End> {
+    let sql = link.sql_under(&read.sql, settings);
+    let (Some(conditions), Ok(outline)) = (sql.plan.conditions(), sql.plan.outline()) else {
+        return Ok(None);
+    };
+    let mut edits = Vec::new();
+    for place in conditions.uses() {
+        let mut path = place.path();
+        let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
+        match link.frontend.planner(settings, Scope::Global).entry(&name).await {
+            Ok(entry) if !entry.is_view() => continue,
+            Ok(_) if place.is_expandable() => {}
+            Ok(_) | Err(_) => return Ok(None),
+        }
+        let Some(query) = query_of_view(link, settings, &name).await? else { return Ok(None) };
+        edits.extend(place.replace(&query));
+    }
+    Ok((!edits.is_empty()).then(|| edited(sql.text(), outline, |bytes| sql.source_of(bytes), edits)))
+}
+
+/// A view's query, if it means the same as a derived table in this session.
+async fn query_of_view(
+    link: &mut Link,
+    settings: &Settings,
+    view: &TableName,
+) -> Result<Option<String>, End> {
+    let Some(schema) = view.schema.as_deref().or(settings.schema.as_deref()) else { return Ok(None) };
+    let results = link.server.query(&[show_create(schema, &view.name), COLLATION.to_owned()]).await?;
+    let [shown, collation] = &results[..] else { return Ok(None) };
+
+    // A list of column names would follow the view's name. The escapes in a string depend on `sql_mode`.
+    let definition = shown.text(1).filter(|text| text.is_ascii() && !text.contains('\\')).unwrap_or_default();
+    let query = definition.split_once(" VIEW ").and_then(|(_, rest)| {
+        let rest = rest.strip_prefix(&format!("{}.", identifier(schema))).unwrap_or(rest);
+        rest.strip_prefix(&format!("{} AS ", identifier(&view.name)))
+    });
+    let Some(query) = query else { return Ok(None) };
+    let has_same_collation = shown.text(3).is_some() && shown.text(3) == collation.text(0);
+    let sql = link.read_sql(query.as_bytes().to_vec().into());
+    let is_same =
+        is_plain_query(&sql.plan, !has_same_collation) && (has_same_collation || !query.contains('\''));
+    Ok(is_same.then(|| query.to_owned()))
+}
+
+/// Whether a view's query works as a derived table. The view may have `another_collation` for the strings that it makes.
+fn is_plain_query(query: &Plan, another_collation: bool) -> bool {
+    let Ok(outline) = query.outline() else { return false };
+    let all = outline.cursor();
+    let may_make_string = |at: usize| all.is_call(at) && !all.is(at, WITHOUT_COLLATION);
+    !(all.has(VIEW_WORDS) || another_collation && all.indexes().any(may_make_string))
+}

@@ -1,0 +1,118 @@
+//! Begins and ends the proxy's XA transaction around the client's statements, where the database's mode may have to prepare it.
+//!
+//! It begins before the transaction's first read or write with an xid. It ends before any statement that commits or rolls back,
+//! because the server would refuse that.
+
+use super::halt::Halt;
+use crate::{
+    global::{own_results, start_xa},
+    link::{Check, End, Link, Stop},
+    local::check_so_far,
+    plan::{Commits, Facts, Kind, Plan},
+    statement::{Body, Statement, is_never_captured},
+    transaction::{Beginning, Transaction},
+};
+use atone_sql::mysql::analyze::{Class, split};
+
+/// Starts or ends the XA transaction before a statement. `written`: the transaction has local writes.
+pub(crate) async fn follow_xa(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    written: bool,
+) -> Result<(), Halt> {
+    let command = &statement.command;
+    let plan = statement.plan();
+    if !command.runs_sql() || matches!(statement.body, Body::Oversized | Body::Missing) {
+        return Ok(());
+    }
+
+    let open = link.state.in_transaction();
+    if !open {
+        (tx.beginning.has_read, tx.beginning.pinned) = (false, false);
+    }
+    // Most statements outside global transactions end here.
+    let plain = !plan.may_be_multi_statement() && (plan.is_read() || plan.is_write());
+    if plain && link.state.autocommits() && tx.beginning.level.is_none() {
+        return Ok(());
+    }
+    if command.is_query() && link.server.multi_statements() && plan.may_be_multi_statement() {
+        let concerned = link.server.xa().is_some() || tx.binding.joined().is_some();
+        if concerned {
+            let settings = link.settings().await?;
+            let sql = link.sql_under(&statement.sql, &settings);
+            if let Some(parts) = sql.parts().filter(|_| sql.is_readable()) {
+                return Err(Halt::Split(parts));
+            }
+        }
+        let text = statement.sql.text();
+        for part in split(text, plan.mode()).unwrap_or_default() {
+            tx.beginning.note(&link.read_sql(text.slice(part)).plan, open);
+        }
+        return Ok(());
+    }
+    let class = &plan.facts().class;
+    start_or_end_xa(link, tx, plan, written).await?;
+    // In autocommit a write takes its level from the server, and uses it up.
+    if link.state.autocommits() && (*class == Class::Write || *class == Class::Read && plan.may_read_table())
+    {
+        tx.beginning = Beginning::default();
+    }
+    tx.beginning.note(plan, open);
+    Ok(())
+}
+
+async fn start_or_end_xa(
+    link: &mut Link,
+    tx: &mut Transaction,
+    plan: &Plan,
+    written: bool,
+) -> Result<(), Stop> {
+    let Facts { class, kind, .. } = plan.facts();
+    let (starts, commits) = match class {
+        Class::Rollback(_) if link.server.xa().is_some() => return Ok(tx.roll_back(link).await?),
+        Class::Begin | Class::Commit(_) => (false, true),
+        Class::Autocommit(on) => (false, *on && !link.state.autocommit()),
+        Class::Write => (true, false),
+        Class::Read | Class::Set => (plan.may_read_table(), false),
+        Class::Control(control) => (control.function.carries_data(), false),
+        // The session has left its global transaction, so DDL is not refused.
+        Class::Unsupported(_) if link.server.xa().is_some() && !tx.binding.is_bound() => {
+            let ends = matches!(kind, Kind::Commits(Commits::Perhaps | Commits::AndLock) | Kind::Ddl(_));
+            (false, ends && plan.may_commit())
+        }
+        Class::Unsupported(_) => (is_never_captured(link.resource.backend.mode(), plan), false),
+        Class::Empty
+        | Class::Rollback(_)
+        | Class::Savepoint(_)
+        | Class::RollbackTo(_)
+        | Class::Release(_)
+        | Class::Use => (false, false),
+    };
+    if starts && !link.state.autocommits() {
+        start_xa(link, tx, written).await
+    } else if commits && tx.branch.as_ref().is_none_or(|branch| branch.is_empty()) {
+        commit_xa(link, tx).await
+    } else {
+        Ok(())
+    }
+}
+
+/// Commits an XA transaction that is no branch.
+async fn commit_xa(link: &mut Link, tx: &mut Transaction) -> Result<(), Stop> {
+    if link.server.xa().is_none() {
+        return Ok(());
+    }
+    if let Check::Failed(failure) = check_so_far(link, tx).await? {
+        return Err(failure.into());
+    }
+    let end = link.server.xa().map(|xa| xa.end(false, false)).unwrap_or_default();
+    let results = link
+        .server
+        .query_pipelined(&Vec::from_iter(end.split_terminator("; ")))
+        .await
+        .map_err(End::Broken)?;
+    own_results(link, tx, results).await?;
+    link.server.xa_ended();
+    Ok(())
+}

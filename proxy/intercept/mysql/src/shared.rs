@@ -1,0 +1,69 @@
+//! What all sessions of one database share: its resource, its service account and a few caches.
+
+use super::{
+    plan::{Planner, Plans, Scope},
+    settings::{Settings, SettingsCache},
+};
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_database::MySql;
+use atone_proxy_io::net::{password_key::PasswordKey, route::Route};
+use quick_cache::sync::Cache;
+use std::{sync::Arc, time::Instant};
+use tokio::sync::Semaphore;
+
+/// State shared by all sessions of one MySQL or MariaDB database.
+pub struct Frontend {
+    pub resource: Arc<Resource>,
+    pub(crate) mysql: Arc<MySql>,
+    pub(crate) plans: Plans,
+    pub(crate) settings_cache: SettingsCache,
+    pub(crate) service_reads: ServiceReads,
+    /// Decrypts the passwords of clients without TLS.
+    pub password_key: Arc<PasswordKey>,
+    pub route: Route,
+}
+
+impl Frontend {
+    pub fn new(
+        resource: Arc<Resource>,
+        mysql: Arc<MySql>,
+        password_key: Arc<PasswordKey>,
+        route: Route,
+    ) -> Self {
+        let plans = Plans::new(resource.backend.metrics().plans.clone());
+        let settings_cache = SettingsCache::default();
+        let service_reads = ServiceReads::default();
+        Self { resource, mysql, plans, settings_cache, service_reads, password_key, route }
+    }
+
+    /// A planner for a session with these settings.
+    pub(crate) fn planner<'a>(&'a self, settings: &'a Settings, scope: Scope) -> Planner<'a> {
+        Planner::new(&self.mysql, &self.plans, settings, scope)
+    }
+}
+
+/// How many reads the service account runs for sessions at once. They share their pool with the catalog queries.
+const CONCURRENT_READS: usize = 4;
+
+const REMEMBERED_RIGHTS: usize = 2000;
+
+/// An account, its default schema and the names in a query.
+type ReadRight = (String, Option<String>, Arc<[String]>);
+
+/// What the sessions of one database share for these reads.
+pub(crate) struct ServiceReads {
+    pub(crate) running: Semaphore,
+    pub(crate) allowed: Cache<ReadRight, Instant>,
+    /// When an account was last found to be allowed the query for a whole table.
+    pub(crate) readable: Cache<(String, String), Instant>,
+}
+
+impl Default for ServiceReads {
+    fn default() -> Self {
+        Self {
+            running: Semaphore::new(CONCURRENT_READS),
+            allowed: Cache::new(REMEMBERED_RIGHTS),
+            readable: Cache::new(REMEMBERED_RIGHTS),
+        }
+    }
+}

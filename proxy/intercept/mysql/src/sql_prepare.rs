@@ -1,0 +1,124 @@
+//! Follows the SQL commands PREPARE and EXECUTE, so that the proxy knows what an EXECUTE runs.
+
+use super::{
+    link::{End, Link},
+    plan::{Plan, Sql},
+    settings::Settings,
+};
+use atone_proxy_database::Reach;
+use atone_proxy_io::wire::mysql::scan::{same_in_any_mode, starts_with};
+use atone_sql::{
+    mysql::sql::tokens,
+    token::{Cursor, Kind},
+};
+use bytes::Bytes;
+
+/// Records the statement if it is a PREPARE.
+pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End> {
+    if !sql.plan.may_prepare() {
+        return Ok(());
+    }
+    let sql = Box::pin(link.certain_sql(sql)).await?;
+    match sql.plan.prepares().filter(|_| sql.is_readable()) {
+        Some((name, what)) => {
+            // A pool sends USE or SET before each use. The text counts as known only under the settings that it has now.
+            if what.is_some() && link.settings.current().is_none() && !link.state.is_tracked() {
+                Box::pin(link.settings()).await?;
+            }
+            link.statements.name_defined(name, what.map(|what| (link.settings.epochs().context, what.into())))
+        }
+        None => link.statements.forget_names(),
+    }
+    Ok(())
+}
+
+/// Reads the settings and the variables of an `EXECUTE`, so that the checks know its text and values. That costs a query, so it is done only while the
+/// database has undecided rows. Without the values, the checks assume more rows.
+pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), End> {
+    link.statements.with_values = None;
+    let Some((epoch, text)) = named_text(link, plan).cloned() else { return Ok(()) };
+    let (Ok(execute), Ok(prepared)) = (plan.outline(), tokens(&text, plan.mode())) else { return Ok(()) };
+    let arguments = execute.cursor().without_semicolons().skip(3).items();
+    let parameters = Vec::from_iter(prepared.iter().filter(|token| token.kind == Kind::Param));
+    let is_variable = |argument: &Cursor<'_>| {
+        argument.len() == 1 && argument.kind(0) == Some(Kind::Variable) && argument.spelling(0).is_ascii()
+    };
+    let has_branches =
+        link.resource.undecided.view().peek(|view| view.has_other_branches(None)) == Some(true);
+    if !has_branches || link.state.is_tracked() {
+        return Ok(());
+    }
+    if !link.settings.is_current(epoch) && link.settings.current().is_none() {
+        Box::pin(link.settings()).await?;
+    }
+    if arguments.is_empty() || arguments.len() != parameters.len() || !arguments.iter().all(is_variable) {
+        return Ok(());
+    }
+    let columns = arguments
+        .iter()
+        .map(|name| format!("CAST({0} AS BINARY), CAST(CHARSET({0}) AS BINARY)", name.text()));
+    let query = format!("SELECT {} LIMIT 1", Vec::from_iter(columns).join(", "));
+    let result = Box::pin(link.server.query_one(&query)).await?;
+
+    // A number has the character set `binary`. Only integers and plain strings are certain to mean the same as literals.
+    let mut filled = text.to_vec();
+    for (index, parameter) in parameters.iter().enumerate().rev() {
+        let (Some(value), Some(charset)) = (result.text(2 * index), result.text(2 * index + 1)) else {
+            return Ok(());
+        };
+        let is_plain = value.bytes().all(|byte| (b' '..=b'~').contains(&byte) && !b"'\"\\".contains(&byte));
+        let literal = match charset.as_str() {
+            "binary" if value.parse::<i64>().is_ok() => format!(" {value} "),
+            "utf8" | "utf8mb3" | "utf8mb4" | "latin1" | "ascii" if is_plain => format!(" '{value}' "),
+            _ => return Ok(()),
+        };
+        filled.splice(parameter.span(), literal.bytes());
+    }
+    link.statements.with_values = Some((epoch, filled.into()));
+    Ok(())
+}
+
+/// Forgets all names before a statement that may call a procedure, which may redefine them. An EXECUTE
+/// can do so only if its reach is unbounded.
+pub(crate) fn invalidate_prepared(link: &mut Link, plan: &Plan, reach: &Reach) {
+    if *reach == Reach::Everything || !plan.starts_with(&["EXECUTE"]) {
+        link.statements.forget_names();
+    }
+}
+
+/// The SQL that an EXECUTE runs, if it was prepared under the current schema and `sql_mode`.
+pub(crate) fn executed_sql(link: &Link, plan: &Plan) -> Option<Sql> {
+    let (then, text) = named_text(link, plan).filter(|(_, text)| same_in_any_mode(text))?;
+    // A statement keeps the schema and `sql_mode` that it was prepared under.
+    link.settings.is_current(*then).then(|| link.read_sql(text.clone()))
+}
+
+/// The SQL that an EXECUTE runs, and the default schema that it was prepared in.
+pub(crate) fn executed_in<'a>(
+    link: &'a Link,
+    plan: &Plan,
+    now: &'a Settings,
+) -> Option<(Sql, &'a Option<String>)> {
+    let (then, text) = named_text(link, plan).filter(|(_, text)| same_in_any_mode(text))?;
+    let schema =
+        if link.settings.is_current(*then) { &now.schema } else { &link.settings.context(*then)?.schema };
+    Some((link.frontend.plans.read(text.clone(), Some(now)), schema))
+}
+
+/// The SQL that an EXECUTE names, whatever it was prepared under. For any other statement, its own.
+pub(crate) fn named_or_own(link: &Link, sql: &Sql) -> Sql {
+    named_text(link, &sql.plan).map_or_else(|| sql.clone(), |(_, text)| link.read_sql(text.clone()))
+}
+
+/// The context epoch and text of the statement that an EXECUTE names.
+fn named_text<'a>(link: &'a Link, plan: &Plan) -> Option<&'a (u64, Bytes)> {
+    let name = plan.executes()?;
+    link.statements.with_values.as_ref().or_else(|| link.statements.named(&name))
+}
+
+/// Whether this is one read or write, or the EXECUTE of one. Its functions and triggers can neither
+/// commit nor prepare.
+pub(crate) fn stays_within(link: &Link, plan: &Plan) -> bool {
+    let verbs = ["SELECT", "WITH", "INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "DO", "SHOW", "EXPLAIN"];
+    starts_with(named_text(link, plan).map_or(plan.text(), |(_, prepared)| prepared), &verbs)
+}

@@ -1,0 +1,425 @@
+//! The one decision: which stage runs a statement.
+//!
+//! In a global transaction a statement is a read, is protected, or is refused. Outside one nothing is refused: what cannot
+//! be analysed is checked by table, or runs behind a fence.
+
+use super::command::{Body, Statement};
+use crate::{
+    error,
+    plan::{Commits, Inspection, Kind, Mentions, Parts, Plan, Savepoint, Scope},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_config::Mode;
+use atone_proxy_io::wire::mysql::{
+    command,
+    scan::{Effect, same_in_any_mode},
+};
+use atone_sql::{
+    Unsupported,
+    control::{Control, Function},
+    mysql::analyze::{Class, Taken},
+};
+
+/// The refusal of a statement that was prepared under other settings. It may no longer mean what the proxy would read in its text.
+pub(crate) const PREPARED_BEFORE: &str =
+    "a statement prepared before the session's schema or sql_mode may have changed (prepare it again)";
+
+/// What the route depends on, besides the statement.
+#[derive(Clone, Copy)]
+pub(crate) struct RouteState<'a> {
+    pub scope: Scope,
+    /// The database's `mode`.
+    pub mode: Mode,
+    pub is_mariadb: bool,
+    /// The database has local writes checked for global locks.
+    pub checks_writes: bool,
+    /// Some view may call a stored function.
+    pub views_call: bool,
+    /// The variable `autocommit` is on.
+    pub autocommit: bool,
+    pub multi_statements: bool,
+    pub tables_locked: bool,
+    /// The local transaction has writes or savepoints.
+    pub has_writes: bool,
+    /// The error of an aborted transaction.
+    pub aborted: Option<&'a ClientError>,
+    /// The session's character set, if that may hide quotes in this text from the lexer.
+    pub unreadable: Option<&'a str>,
+    /// The statement was prepared under settings that may have changed since.
+    pub stale: bool,
+    /// The statement's parameters cannot be decoded.
+    pub lacks_params: bool,
+    /// The statement writes only a table in `exclude_tables`.
+    pub is_excluded: bool,
+}
+
+/// How a statement is run. An [`Effect`] is what it may do to the settings of a session in a global transaction.
+#[derive(Debug)]
+pub(crate) enum Route {
+    /// The statement touches no protected row.
+    Relay(Effect),
+    /// The statement is relayed unless it calls a function that writes or locks.
+    Read(Effect),
+    LockingRead,
+    Write,
+    Rollback,
+    Savepoint(Savepoint),
+    Control(Control),
+    /// Each of its statements is routed separately.
+    Split(Parts),
+    Refuse(ClientError),
+
+    // Only in a global transaction:
+    /// The statement commits the open local transaction, through phase one.
+    Commit(Effect),
+    /// The statement runs in an XA branch, without capture.
+    Uncaptured,
+    /// The statement is a CALL. It is relayed if the procedure needs no undo, and otherwise runs in an XA branch or is refused.
+    Call,
+    /// MariaDB's COM_STMT_BULK_EXECUTE.
+    Bulk,
+    /// The statement ends an aborted transaction, and then takes this route.
+    EndsAborted(Box<Self>),
+    /// The statement is refused, with the server's own error if its syntax is wrong.
+    Unknown(Unsupported),
+
+    // Only outside one:
+    /// The statement may commit the open transaction, which is checked first.
+    CheckAndCommit(Commits),
+    /// The statement may write in ways that the proxy does not analyse.
+    Unparsed,
+    /// The statement executes a statement that was too large to keep, and so may write any table.
+    Oversized,
+    /// The statement may write and commit, so it runs behind a fence.
+    Fenced,
+    Ddl(Taken),
+    /// No query can run after XA END, so keys are read before it.
+    XaEnd,
+    /// The first route if the catalog shows no function or view in it that writes or locks, else the second.
+    BySideEffect(Box<[Self; 2]>),
+}
+
+impl Route {
+    /// Whether a write on this route must have its sources and its transaction's reads checked before its stage begins. That holds
+    /// unless the stage does it after its wait for rows, another route follows, or the statement does not run.
+    pub(crate) fn runs_unplanned_write(&self) -> bool {
+        !matches!(
+            self,
+            Self::Write
+                | Self::Split(_)
+                | Self::EndsAborted(_)
+                | Self::BySideEffect(_)
+                | Self::Refuse(_)
+                | Self::Unknown(_)
+        )
+    }
+}
+
+const RELAY: Route = Route::Relay(Effect::None);
+
+pub(crate) fn route(statement: &Statement, state: RouteState<'_>) -> Route {
+    let plan = statement.plan();
+    let code = statement.command.code();
+    let executes = matches!(code, command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
+    match (state.scope, code, &statement.body) {
+        _ if state.is_excluded => RELAY,
+        // In a global transaction, a command is understood or refused.
+        (Scope::Global, command::QUERY, Body::Missing | Body::Oversized) => {
+            refuse("a query with unreadable attributes")
+        }
+        (Scope::Global, command::STMT_EXECUTE, Body::Control(control)) => match state.aborted {
+            Some(why) => {
+                when_aborted(&Class::Control(control.clone()), why, |control| Route::Control(control.clone()))
+            }
+            None => Route::Control(control.clone()),
+        },
+        (Scope::Global, command::STMT_EXECUTE, _) if state.lacks_params => {
+            refuse("a prepared statement whose text or parameters the proxy has not seen")
+        }
+        (Scope::Global, command::QUERY | command::STMT_EXECUTE, _) => in_global(statement, state),
+        (Scope::Global, command::STMT_BULK_EXECUTE, _) if state.is_mariadb => Route::Bulk,
+        (Scope::Global, ..) if code == command::INIT_DB || command::harmless(code) => RELAY,
+        (Scope::Global, ..) => refuse(&format!("command 0x{code:02x}")),
+
+        // Outside one, a command is relayed unless it addresses the proxy, or may write or lock rows.
+        (Scope::Local, _, Body::Control(control)) if executes => Route::Control(control.clone()),
+        (Scope::Local, _, Body::Text) if statement.is_for_proxy() => match statement.mentions() {
+            Some(Mentions { invalid_value: Some(why), .. }) => Route::Refuse(ClientError::invalid_value(why)),
+            Some(Mentions { control: Some(control), .. }) => {
+                match control.as_ref().map_err(Clone::clone).and_then(|control| statement.sql.call(control)) {
+                    Ok(control) => Route::Control(control),
+                    Err(what) => Route::Refuse(ClientError::misuse(what.to_string())),
+                }
+            }
+            Some(_) | None => Route::Refuse(error::reserved_schema()),
+        },
+        (Scope::Local, ..) if !state.checks_writes => RELAY,
+        (Scope::Local, _, Body::Oversized) if executes => Route::Oversized,
+        (Scope::Local, _, Body::Text) if executes || code == command::QUERY => {
+            match plan.inspection(state.has_writes || state.tables_locked) {
+                Inspection::None if state.views_call && plan.is_read() => Route::Read(Effect::None),
+                Inspection::None if plan.may_lock() => Route::LockingRead,
+                Inspection::None => RELAY,
+                Inspection::Calls => Route::Read(Effect::None),
+                Inspection::Full if executes || !plan.may_be_multi_statement() => {
+                    in_local(statement, state, false)
+                }
+                Inspection::Full if state.unreadable.is_some() => Route::Unparsed,
+                Inspection::Full if plan.needs_no_split(state.has_writes, state.tables_locked) => {
+                    Route::BySideEffect(Box::new([RELAY, in_local(statement, state, true)]))
+                }
+                Inspection::Full => in_local(statement, state, true),
+            }
+        }
+        (Scope::Local, ..) => RELAY,
+    }
+}
+
+fn refuse(what: &str) -> Route {
+    Route::Refuse(ClientError::unsupported(&Unsupported::new(what)))
+}
+
+/// The route of SQL in a global transaction.
+fn in_global(statement: &Statement, state: RouteState<'_>) -> Route {
+    if let Some(charset) = state.unreadable {
+        return refuse(&format!("a non-ASCII name or malformed text in {charset} (use utf8mb4)"));
+    }
+    let plan = statement.plan();
+    let class = &plan.facts().class;
+    let locks_rows = plan.facts().locks_rows;
+    let mentions = statement.mentions();
+
+    // An aborted transaction, a misuse of Atone's names and a multi-statement come before the statement's class.
+    if let Some(why) = state.aborted {
+        return when_aborted(class, why, |control| call(statement, control));
+    } else if let Some(why) = mentions.and_then(|mentions| mentions.invalid_value.as_ref()) {
+        return Route::Refuse(ClientError::invalid_value(why));
+    } else if mentions.is_some_and(|mentions| mentions.names_schema) {
+        return Route::Refuse(error::reserved_schema());
+    } else if statement.command.is_query()
+        && state.multi_statements
+        && plan.may_be_multi_statement()
+        && !plan.only_reads()
+        && let Some(parts) = statement.sql.parts()
+    {
+        return Route::Split(parts);
+    }
+    match class {
+        Class::Unsupported(_) if plan.starts_with(&["CALL"]) && plan.ends_plainly() => Route::Call,
+        _ if is_never_captured(state.mode, plan) => Route::Uncaptured,
+        Class::Write if state.stale => refuse(PREPARED_BEFORE),
+        Class::Read | Class::Set | Class::Autocommit(_)
+            if state.stale && !same_in_any_mode(statement.sql.text()) =>
+        {
+            refuse(PREPARED_BEFORE)
+        }
+        Class::Write => Route::Write,
+        Class::Read if locks_rows => Route::LockingRead,
+        Class::Read => Route::Read(Effect::None),
+        Class::Set if locks_rows => refuse("a SET with a locking read (FOR UPDATE, FOR SHARE)"),
+        Class::Set => Route::Read(plan.effect()),
+        Class::Empty => RELAY,
+        Class::Use => Route::Relay(Effect::Reading),
+        Class::Autocommit(on) => {
+            let others = if plan.text().contains(&b',') { plan.effect() } else { Effect::None };
+            if *on && !state.autocommit { Route::Commit(others) } else { Route::Relay(others) }
+        }
+        Class::Begin | Class::Commit(_) => Route::Commit(Effect::None),
+        Class::Rollback(_) => Route::Rollback,
+        Class::Savepoint(name) => Route::Savepoint(Savepoint::Set(name.clone())),
+        Class::RollbackTo(name) => Route::Savepoint(Savepoint::RollbackTo(name.clone())),
+        Class::Release(name) => Route::Savepoint(Savepoint::Release(name.clone())),
+        Class::Control(control) => call(statement, control),
+        Class::Unsupported(_) if plan.only_reads() => Route::Read(Effect::None),
+        Class::Unsupported(_) if plan.facts().defines_temporary_table => Route::Read(Effect::TemporaryTables),
+        Class::Unsupported(what) => Route::Unknown(what.clone()),
+    }
+}
+
+/// The route of a call of one of Atone's functions, which gets the statement's literals as its arguments.
+fn call(statement: &Statement, control: &Control) -> Route {
+    statement.sql.call(control).map_or_else(Route::Unknown, Route::Control)
+}
+
+/// After a rollback that the client did not request, every statement fails with `why` until the client ends the transaction.
+fn when_aborted(class: &Class, why: &ClientError, call: impl Fn(&Control) -> Route) -> Route {
+    let ends = |route| Route::EndsAborted(Box::new(route));
+    match class {
+        Class::Rollback(_) | Class::Begin => ends(RELAY),
+        Class::Commit(_) => ends(Route::Refuse(why.clone())),
+        Class::Control(control) if matches!(control.function, Function::Rollback | Function::Leave) => {
+            ends(call(control))
+        }
+        Class::Control(control) if control.function == Function::Xid => call(control),
+        Class::Control(_)
+        | Class::Empty
+        | Class::Read
+        | Class::Set
+        | Class::Use
+        | Class::Write
+        | Class::Autocommit(_)
+        | Class::Savepoint(_)
+        | Class::RollbackTo(_)
+        | Class::Release(_)
+        | Class::Unsupported(_) => Route::Refuse(why.clone()),
+    }
+}
+
+/// The route of SQL outside a global transaction, if its first word does not decide. `may_split`: it came as text, and has a
+/// semicolon before its end.
+fn in_local(statement: &Statement, state: RouteState<'_>, may_split: bool) -> Route {
+    let plan = statement.plan();
+    if may_split && let Some(parts) = statement.sql.parts() {
+        return Route::Split(parts);
+    }
+    let defines = may_split && plan.defines_routine();
+    if defines && state.multi_statements && !state.tables_locked && plan.has_more_statements() {
+        return Route::Fenced;
+    } else if may_split && !defines && !plan.ends_plainly() {
+        return Route::Unparsed;
+    }
+    let committing = match plan.facts().kind.clone() {
+        Kind::Ddl(taken) => Route::Ddl(taken),
+        // Of the routines, only a trigger's definition concerns a table.
+        _ if defines => Route::CheckAndCommit(Commits::Perhaps),
+        Kind::Commits(how @ (Commits::Perhaps | Commits::AndChain)) => Route::CheckAndCommit(how),
+        Kind::Commits(how) => return Route::CheckAndCommit(how),
+        Kind::Inert => return RELAY,
+        Kind::Read => return Route::Read(Effect::None),
+        Kind::Write if !state.tables_locked => return Route::Write,
+        Kind::Write | Kind::Unparsed => return Route::Unparsed,
+        Kind::Rollback => return Route::Rollback,
+        Kind::Savepoint(savepoint) => return Route::Savepoint(savepoint),
+        Kind::XaEnd => return Route::XaEnd,
+    };
+    // It commits whatever a query in it locks or writes.
+    let guarded = if state.tables_locked { Route::Unparsed } else { Route::Fenced };
+    match plan.computes() {
+        false => committing,
+        true if plan.may_lock() && !plan.is_surely_free() => guarded,
+        true => Route::BySideEffect(Box::new([committing, guarded])),
+    }
+}
+
+/// Whether the database's mode has this statement run in an XA branch, without an attempt to capture it.
+pub(crate) fn is_never_captured(mode: Mode, plan: &Plan) -> bool {
+    match (mode, &plan.facts().class) {
+        (Mode::Xa, Class::Write) => true,
+        (Mode::Xa | Mode::Auto, Class::Unsupported(_)) => {
+            (plan.starts_with(&["CALL", "LOAD"]) || plan.is_write()) && plan.ends_plainly()
+        }
+        (Mode::At | Mode::Xa | Mode::Auto, _) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn idle(scope: Scope) -> RouteState<'static> {
+        RouteState {
+            scope,
+            mode: Mode::At,
+            is_mariadb: true,
+            checks_writes: true,
+            views_call: false,
+            autocommit: true,
+            multi_statements: true,
+            tables_locked: false,
+            has_writes: false,
+            aborted: None,
+            unreadable: None,
+            stale: false,
+            lacks_params: false,
+            is_excluded: false,
+        }
+    }
+
+    fn route_of(sql: &'static str, state: RouteState<'_>) -> String {
+        let command = crate::link::Command::new([&[command::QUERY], sql.as_bytes()].concat());
+        let sql = crate::plan::Plans::new(Default::default()).read(sql.into(), None);
+        format!("{:?}", route(&Statement::derived(command, sql), state))
+    }
+
+    #[test]
+    fn each_statement_has_one_route_in_a_global_transaction() {
+        let at = idle(Scope::Global);
+        let [auto, xa] = [Mode::Auto, Mode::Xa].map(|mode| RouteState { mode, ..at });
+        let stale = RouteState { multi_statements: false, stale: true, ..at };
+        let manual = RouteState { autocommit: false, ..at };
+        for (sql, state, expected) in [
+            ("UPDATE t SET a = 1 /*atone_xid='X'*/", at, "Write"),
+            ("UPDATE t SET a = 1", auto, "Write"),
+            ("UPDATE t SET a = 1", xa, "Uncaptured"),
+            ("UPDATE t SET a = 1", stale, "Refuse"),
+            ("SELECT 'FOR UPDATE'", stale, "Read(None)"),
+            ("SELECT \"a\"", stale, "Refuse"),
+            ("SELECT a FROM t FOR UPDATE", xa, "LockingRead"),
+            ("SELECT 1; SELECT 2", at, "Read(None)"),
+            ("SELECT 1; DELETE FROM t", at, "Split"),
+            ("SELECT 1; DELETE FROM t", stale, "Unknown"),
+            ("SET NAMES latin1", at, "Read(Settings)"),
+            ("SET @a = (SELECT a FROM t FOR UPDATE)", at, "Refuse"),
+            ("USE shop", at, "Relay(Reading)"),
+            ("SET autocommit = 1", at, "Relay(None)"),
+            ("SET autocommit = 1", manual, "Commit(None)"),
+            ("BEGIN", at, "Commit(None)"),
+            ("ROLLBACK", at, "Rollback"),
+            ("SAVEPOINT a", at, "Savepoint(Set"),
+            ("ROLLBACK TO a", at, "Savepoint(RollbackTo"),
+            ("RELEASE SAVEPOINT a", at, "Savepoint(Release"),
+            ("SELECT atone_xid()", at, "Control"),
+            ("CALL p()", at, "Call"),
+            ("CALL p()", auto, "Call"),
+            ("CALL p() /*atone_xid='X'*/", xa, "Call"),
+            ("CALL p() /*atone_xid='X'*/;", auto, "Call"),
+            ("CALL p() /*!; COMMIT */", xa, "Unknown"),
+            ("DROP TABLE t", xa, "Unknown"),
+        ] {
+            let found = route_of(sql, state);
+            assert!(found == expected || found.starts_with(&format!("{expected}(")), "{sql}: {found}");
+        }
+    }
+
+    #[test]
+    fn a_local_route_follows_the_sessions_state() {
+        let idle = idle(Scope::Local);
+        let locked = RouteState { tables_locked: true, ..idle };
+        for (sql, state, expected) in [
+            ("SELECT 1", idle, "Relay"),
+            ("SELECT f(1)", idle, "Read"),
+            ("SELECT a FROM t FOR UPDATE", idle, "LockingRead"),
+            ("UPDATE t SET a = ';' /* note */", idle, "Write"),
+            ("UPDATE t SET a = 1", locked, "Unparsed"),
+            ("UPDATE t SET a = 1", RouteState { checks_writes: false, ..idle }, "Relay"),
+            ("COMMIT", idle, "Relay"),
+            ("COMMIT", RouteState { has_writes: true, ..idle }, "CheckAndCommit(Perhaps)"),
+            ("SELECT 1; SELECT f(2)", idle, "BySideEffect([Relay(None), Split"),
+            ("SELECT 1; DELETE FROM t", idle, "Split"),
+            ("SELECT 1; DELETE FROM t", RouteState { unreadable: Some("gbk"), ..idle }, "Unparsed"),
+            ("CREATE PROCEDURE p() BEGIN DELETE FROM t; END", idle, "CheckAndCommit(Perhaps)"),
+            ("CREATE PROCEDURE p() BEGIN DELETE FROM t; END; CALL p()", idle, "Fenced"),
+            ("CREATE TABLE u SELECT a FROM t FOR UPDATE", idle, "Fenced"),
+            ("CREATE TABLE u SELECT a FROM t FOR UPDATE", locked, "Unparsed"),
+        ] {
+            let found = route_of(sql, state);
+            assert!(found.starts_with(expected), "{sql}: {found}");
+        }
+    }
+
+    #[test]
+    fn an_aborted_transaction_runs_only_what_ends_or_names_it() {
+        for (sql, expected) in [
+            ("ROLLBACK", (true, true)),
+            ("COMMIT", (false, true)),
+            ("SELECT atone_rollback()", (true, true)),
+            ("SELECT atone_xid()", (true, false)),
+            ("SELECT atone_commit()", (false, false)),
+            ("SELECT 1", (false, false)),
+        ] {
+            let why = error::rolled_back("x");
+            let found = route_of(sql, RouteState { aborted: Some(&why), ..idle(Scope::Global) });
+            assert_eq!((!found.contains("Refuse"), found.starts_with("EndsAborted")), expected, "{sql}");
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! What a local transaction has done so far, as far as that decides whether it can begin again as an XA transaction.
+
+use crate::plan::Plan;
+use atone_sql::mysql::{
+    analyze::{Class, Completion},
+    sql::{SqlMode, tokens},
+};
+
+/// The most savepoints that are set again.
+const MAX_SAVEPOINTS: usize = 1000;
+
+/// What the local transaction has done, as far as it matters for beginning it again.
+#[derive(Default)]
+pub(crate) struct Beginning {
+    /// The isolation level that SET TRANSACTION gave it.
+    pub level: Option<&'static str>,
+    pub savepoints: Vec<String>,
+    pub has_read: bool,
+    /// The transaction has written or locked, which a new beginning would lose.
+    pub pinned: bool,
+}
+
+impl Beginning {
+    /// Records a statement that is about to run. `open`: a transaction is open.
+    pub(crate) fn note(&mut self, plan: &Plan, open: bool) {
+        let class = &plan.facts().class;
+        match class {
+            Class::Begin => {
+                let has_read = plan.says(b"SNAPSHOT");
+                *self = Self { level: self.level.filter(|_| !open), has_read, ..Self::default() };
+            }
+            Class::Commit(next) | Class::Rollback(next) => {
+                *self = Self { level: self.level.filter(|_| *next == Completion::Chain), ..Self::default() };
+            }
+            Class::Set if !open => self.level = level(plan.text(), plan.mode()).or(self.level),
+            Class::Savepoint(name) => {
+                self.savepoints.retain(|earlier| earlier != name);
+                self.pinned |= self.savepoints.len() >= MAX_SAVEPOINTS;
+                self.savepoints.extend((!self.pinned).then(|| name.clone()));
+            }
+            Class::RollbackTo(name) | Class::Release(name) => {
+                if let Some(at) = self.savepoints.iter().position(|earlier| earlier == name) {
+                    self.savepoints.truncate(at + usize::from(matches!(class, Class::RollbackTo(_))));
+                }
+            }
+            Class::Read | Class::Set => {
+                self.has_read |= plan.may_read_table();
+                self.pinned |= plan.may_lock();
+            }
+            Class::Control(control) => self.pinned |= control.function.carries_data(),
+            Class::Write | Class::Unsupported(_) => self.pinned = true,
+            Class::Empty | Class::Autocommit(_) | Class::Use => {}
+        }
+    }
+}
+
+/// The level in `SET TRANSACTION ISOLATION LEVEL …`, which holds for one transaction.
+fn level(text: &[u8], mode: SqlMode) -> Option<&'static str> {
+    let all =
+        tokens(text, mode).ok().filter(|all| all.get(1).is_some_and(|t| t.is_word(text, "TRANSACTION")))?;
+    let has = |level: &&str| level.split(' ').all(|word| all.iter().any(|t| t.is_word(text, word)));
+    ["SERIALIZABLE", "REPEATABLE READ", "READ COMMITTED", "READ UNCOMMITTED"].into_iter().find(has)
+}

@@ -1,0 +1,56 @@
+//! What only a MySQL or MariaDB session knows of its branch.
+
+use atone_proxy_branch::{AfterImages, DialectBranch};
+use atone_sql::table::Captured;
+use atone_undo_log::record::UndoRecord;
+use std::{
+    collections::{BTreeSet, VecDeque},
+    num::NonZeroU64,
+    sync::Arc,
+    time::Instant,
+};
+
+/// The write set of an open local transaction in a global one.
+pub(crate) type Branch = atone_proxy_branch::Branch<MySqlBranch>;
+
+#[derive(Debug, Default)]
+pub(crate) struct MySqlBranch {
+    /// The indexes of the tables with a write whose rows were found by assuming that the table has no other columns.
+    pub assumed_columns: BTreeSet<usize>,
+    /// The time zone for the undo record. The commit fills this in.
+    pub time_zone: Option<String>,
+    /// The session's time zones at its writes.
+    pub write_zones: Vec<Arc<str>>,
+    /// The distances between generated keys that its INSERTs have used.
+    pub steps: BTreeSet<u64>,
+    /// The keys by which an INSERT's rows are read may be those of other rows, so the commit must confirm that the rows are new.
+    pub has_unproven_keys: bool,
+    pub last_statement: LastStatement,
+    /// The latest rows that locking reads have read whole, each with its table's index and the number of changes that preceded it.
+    pub(super) locked_images: VecDeque<(usize, usize, Captured)>,
+}
+
+/// What the last statement has left, which can save the commit its queries. A further write drops it.
+#[derive(Debug, Default)]
+pub(crate) struct LastStatement {
+    /// Since when the transaction has held the metadata locks of all its tables, if that is known.
+    pub locked: Option<Instant>,
+    /// The server's count of opened tables at that time, if it is known.
+    pub opened: Option<NonZeroU64>,
+    /// All after images, if they were read with that statement.
+    pub after: Option<AfterImages>,
+}
+
+impl DialectBranch for MySqlBranch {
+    fn table_used(&mut self) {
+        self.last_statement = LastStatement::default();
+    }
+
+    fn changes_dropped(&mut self) {
+        self.locked_images.clear();
+    }
+
+    fn complete_record(&mut self, record: &mut UndoRecord) {
+        record.time_zone = self.time_zone.take();
+    }
+}

@@ -1,0 +1,31 @@
+//! Rows that a locking read has locked and read whole. A write of such a row needs no query for its before image.
+
+use super::branch::Branch;
+use atone_proxy_branch::Change;
+use atone_sql::table::Captured;
+use atone_undo_log::images::mysql::is_named_by;
+
+const MAX_KEPT: usize = 64;
+
+/// Keeps the image of a row that the transaction has just locked exclusively.
+pub(crate) fn keep_image(branch: &mut Branch, table: usize, row: Captured) {
+    let images = &mut branch.specific.locked_images;
+    images.truncate(MAX_KEPT - 1);
+    images.push_front((table, branch.changes.len(), row));
+}
+
+/// Takes the image of the row with these key literals, unless the transaction may have changed it since.
+pub(crate) fn take_image(branch: &mut Branch, table: usize, key: &[String]) -> Option<Captured> {
+    let description = branch.description(table).filter(|_| branch.xa.is_none())?;
+    let is_wanted =
+        |(of, _, row): &(usize, usize, Captured)| *of == table && is_named_by(description, &row.row, key);
+    let at = branch.specific.locked_images.iter().position(is_wanted)?;
+    let (_, since, row) = branch.specific.locked_images.remove(at)?;
+    let changes_it = |change: &Change| match change {
+        Change::Updated(of, old) | Change::Deleted(of, old) | Change::Moved(of, old, _) => {
+            old.key.bytes == row.key.bytes && branch.tables[*of].name == branch.tables[table].name
+        }
+        Change::Inserted(..) | Change::Resolved(..) | Change::Locked { .. } | Change::Left { .. } => false,
+    };
+    (!branch.changes.get(since..)?.iter().any(changes_it)).then_some(row)
+}

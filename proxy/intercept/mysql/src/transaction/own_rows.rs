@@ -1,0 +1,95 @@
+//! The rows that the open local transaction has written. Its snapshot shows its own version of those, so no image may replace them.
+
+use super::{state::Transaction, write_set::WriteEntry};
+use atone_protocol::LockKey;
+use atone_proxy_branch::Change;
+use atone_proxy_database::{Entry, Reach};
+use atone_proxy_isolation::locks::{Locks, lock_key};
+use atone_sql::table::{ColumnKind, Row, Storage};
+
+/// The rows that some writes may have changed.
+#[derive(Default)]
+pub(crate) struct OwnRows {
+    /// Their row keys.
+    keys: Vec<LockKey>,
+    /// Any row of these tables.
+    tables: Vec<String>,
+    has_any_table: bool,
+}
+
+impl OwnRows {
+    /// Those of the transaction's writes, after the first `skipped` that it has [recorded](Transaction::recorded).
+    pub(crate) fn of(tx: &Transaction, skipped: usize) -> Self {
+        let mut own = Self::default();
+        for entry in tx.writes.entries().iter().skip(skipped) {
+            match entry {
+                WriteEntry::Rows { entry, rows, .. } => {
+                    own.keys.extend(rows.iter().map(|row| lock_key(&entry.name, &row.key)))
+                }
+                WriteEntry::Keys(locks) => own.add_keys(locks),
+                WriteEntry::Inserted { entry, keys } => own.add_inserted(entry, keys),
+                WriteEntry::Unknown(Reach::Tables(tables), _) => {
+                    own.tables.extend(tables.written.iter().cloned())
+                }
+                WriteEntry::Unknown(Reach::Everything, _) => own.has_any_table = true,
+                WriteEntry::Searched(..) => {}
+            }
+        }
+        let Some(branch) = &tx.branch else { return own };
+        for change in branch.changes.iter().skip(skipped) {
+            let table = &branch.tables[change.table()].name;
+            match change {
+                Change::Updated(_, row) | Change::Deleted(_, row) | Change::Left { row, .. } => {
+                    own.keys.push(lock_key(table, &row.key))
+                }
+                Change::Moved(_, old, new) => {
+                    own.keys.extend([old, new].map(|row| lock_key(table, &row.key)))
+                }
+                Change::Resolved(_, rows) => {
+                    own.keys.extend(rows.iter().map(|row| lock_key(table, &row.key)))
+                }
+                Change::Inserted(at, keys) => own.add_inserted(&branch.tables[*at], keys),
+                Change::Locked { .. } => {}
+            }
+        }
+        own
+    }
+
+    /// Adds the rows among these locks. A table that has only unique values there may have any row changed.
+    fn add_keys(&mut self, locks: &Locks) {
+        let all = locks.exclusive.iter().chain(locks.counter.iter());
+        let (rows, values): (Vec<_>, Vec<_>) = all.partition(|key| key.index() == "PRIMARY");
+        let has_row = |value: &&LockKey| rows.iter().any(|row| row.table() == value.table());
+        self.tables
+            .extend(values.into_iter().filter(|value| !has_row(value)).map(|value| value.table().to_owned()));
+        self.keys.extend(rows.into_iter().cloned());
+    }
+
+    /// Adds new rows by the literals of their keys. Only that of a plain integer is known without the server.
+    fn add_inserted(&mut self, entry: &Entry, keys: &[Vec<String>]) {
+        let key_of = |literals: &Vec<String>| {
+            let table = entry.table.as_ref().ok()?;
+            let mut row = Row::of_nulls(table);
+            for (part, literal) in table.key.parts.iter().zip(literals) {
+                let is_integer = table.columns[part.column].kind == ColumnKind::Number
+                    && table.storage(part.column) == Storage::Plain;
+                let number = literal.parse::<i128>().ok().filter(|_| is_integer)?;
+                row.0[part.column] = Some(number.to_string().into_bytes().into());
+            }
+            Some(lock_key(&entry.name, &entry.key_of(table, &row)?))
+        };
+        match keys.iter().map(key_of).collect::<Option<Vec<_>>>() {
+            Some(keys) => self.keys.extend(keys),
+            None => self.tables.push(entry.name.clone()),
+        }
+    }
+
+    /// Their keys, if they are all known.
+    pub(crate) fn into_keys(self) -> Option<Vec<LockKey>> {
+        (self.tables.is_empty() && !self.has_any_table).then_some(self.keys)
+    }
+
+    pub(crate) fn may_have(&self, key: &LockKey) -> bool {
+        self.has_any_table || self.tables.iter().any(|table| table == key.table()) || self.keys.contains(key)
+    }
+}

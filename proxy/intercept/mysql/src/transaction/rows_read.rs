@@ -1,0 +1,309 @@
+//! The rows that a statement reads at `read_committed`, and the wait for their writers.
+//!
+//! A result counts only once every global transaction that has written those rows is decided. A moment from before the
+//! read, shows whether one of them was rolled back in the meantime.
+
+use crate::{
+    link::{End, Link, NamedLevel},
+    plan::{NoPlan, Scope, Values},
+    settings::{SETTING, Settings},
+    statement::Statement,
+};
+use crate::{plan::Literals, service_reads::limit_to_readable};
+use atone_protocol::{Refusal, TxStatus, Xid};
+use atone_proxy_branch::ClientError;
+use atone_proxy_coordinator_client::{
+    CallError,
+    view::{Moment, Window},
+};
+use atone_proxy_database::Reach;
+use atone_proxy_io::wire::mysql::result_rows::{RowFormat, tables_of_first_row};
+use atone_proxy_isolation::restricted::Restricted;
+use atone_proxy_isolation::undecided::UndecidedRows;
+use atone_proxy_isolation::{
+    lock_check::CheckError,
+    server_wait::Stopped,
+    table_uses::TableUses,
+    writer_wait::{Finding, MissError, RowLocks},
+};
+use atone_sql::mysql::analyze::TableName;
+use atone_sql::stored_code::Searches;
+use std::{sync::Arc, time::Duration};
+
+/// The schemas whose tables the server computes, and which no transaction can write.
+const SERVER_SCHEMAS: [&str; 2] = ["information_schema", "performance_schema"];
+
+/// The tables of a read, with its conditions and values.
+pub(crate) struct RowsRead {
+    pub rows: TableUses,
+    reach: Reach,
+    pub literals: Literals,
+}
+
+impl RowsRead {
+    /// Any row of these tables.
+    pub(crate) fn whole(reach: Reach) -> Self {
+        Self { rows: TableUses::whole(&reach), reach, literals: Literals::default() }
+    }
+
+    /// What a statement reads besides the rows that it writes. `None` if it may use a view or a stored function.
+    pub(crate) async fn of(
+        link: &mut Link,
+        settings: &Settings,
+        statement: &Statement,
+    ) -> Result<Option<Self>, End> {
+        let command = &statement.command;
+        let sql = link.sql_under(&statement.sql, settings);
+        let params = if link.reads_as(command, settings) { link.params_of(command) } else { None };
+        if settings.unreadable.is_some() || !sql.plan.calls_no_stored_function(link.mysql.is_mariadb()) {
+            return Ok(None);
+        }
+        // Without its values or conditions, the caller waits for the writers of any row.
+        let Some(Ok(values)) = params.map(|params| Values::of(&sql, params, 0..0, settings)) else {
+            return Ok(None);
+        };
+        let Some(conditions) = sql.plan.conditions() else { return Ok(None) };
+        let mut uses = Vec::new();
+        // SKIP LOCKED skips the undecided rows of the tables that it locks.
+        for place in conditions
+            .uses()
+            .filter(|place| place.is_only_read() && !(place.skips_locked() && place.is_locked()))
+        {
+            let mut path = place.path();
+            let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
+            let is_servers = |schema: &str| SERVER_SCHEMAS.iter().any(|own| schema.eq_ignore_ascii_case(own));
+            if name.schema.as_deref().is_some_and(is_servers) {
+                continue;
+            }
+            match link.frontend.planner(settings, Scope::Global).entry(&name).await {
+                Ok(entry) if !entry.is_view() => uses.push((place, entry)),
+                Err(NoPlan::NoTable(_)) if place.may_be_common_table() => {}
+                // The caller then checks all rows of the tables that the statement can reach.
+                Ok(_) | Err(_) => return Ok(None),
+            }
+        }
+        let reach = Reach::only(uses.iter().map(|(_, entry)| entry.name.clone()).collect());
+        let mut rows = TableUses::read(uses);
+        for table in Vec::from_iter(rows.restricted_mut()) {
+            limit_to_readable(link, table).await?;
+        }
+        Ok(Some(Self { rows, reach, literals: values.constants().clone() }))
+    }
+
+    /// The rows that a statement reads in any way, also through views, routines and triggers. `reach` has all its tables.
+    pub(crate) async fn through_code(
+        link: &mut Link,
+        settings: &Settings,
+        statement: &Statement,
+        reach: Reach,
+    ) -> Result<Self, End> {
+        let sql = link.frontend.plans.in_utf8(&statement.sql, settings);
+        let is_readable = settings.unreadable.is_none() && !sql.plan.has_garbled_names();
+        let (Reach::Tables(reached), Some(objects)) = (&reach, sql.plan.objects().filter(|_| is_readable))
+        else {
+            return Ok(Self::whole(reach));
+        };
+        let Ok(Searches::Listed(searches)) =
+            link.mysql.reads_reached(objects, settings.lowercase_schema(), sql.plan.code()).await
+        else {
+            return Ok(Self::whole(reach));
+        };
+
+        let mut rows = TableUses::default();
+        for table in &reached.written {
+            // A schema or a table may have a dot in its name.
+            for (schema, name) in table.match_indices('.').map(|(at, _)| (&table[..at], &table[at + 1..])) {
+                let lowercase = name.to_lowercase();
+                for search in searches.iter().filter(|search| search.name == lowercase) {
+                    let entry = match link.mysql.table(schema, name).await {
+                        Ok(Some(entry)) => entry,
+                        Ok(None) => continue,
+                        Err(_) => {
+                            rows.unresolved.push(table.clone());
+                            continue;
+                        }
+                    };
+                    let Some(restriction) = entry.table.as_ref().ok().and_then(|table| search.on(table))
+                    else {
+                        continue;
+                    };
+                    let mut restricted = Restricted::new(&entry, restriction);
+                    if link.resource.undecided.has_holders(&entry.name, None) {
+                        limit_to_readable(link, &mut restricted).await?;
+                    }
+                    rows.add_search(restricted, search.row_use);
+                }
+            }
+        }
+        let params =
+            link.params_of(&statement.command).filter(|_| link.reads_as(&statement.command, settings));
+        let values = params.and_then(|params| Values::of(&sql, params, 0..0, settings).ok());
+        let literals = values.map(|values| values.constants().clone()).unwrap_or_default();
+        Ok(Self { rows: rows.into_reads(), reach, literals })
+    }
+
+    pub(crate) fn reach(&self) -> &Reach {
+        &self.reach
+    }
+
+    /// Waits until the writers of these rows are decided, and reports whether one was undone since the `window` of the snapshot began.
+    /// A session that `holds_rows` does not wait for an undo, which may need its row locks.
+    pub(crate) async fn await_writers(
+        &self,
+        link: &mut Link,
+        xid: Option<Xid>,
+        window: Window,
+        holds_rows: bool,
+        wait: Duration,
+    ) -> Result<ReadVerdict, End> {
+        let finding =
+            self.finding(&link.resource.undecided, xid, window, RowLocks::held_if(holds_rows)).await;
+        let waited = link.lock_check(xid).await_writers(finding, wait).await;
+        ReadVerdict::of(link, waited)
+    }
+
+    /// Like [`Self::await_writers`] for a read that before images may answer, which waits only for the writers that have just begun.
+    pub(crate) async fn await_writers_briefly(
+        &self,
+        link: &mut Link,
+        xid: Option<Xid>,
+        window: Window,
+        holds_rows: bool,
+    ) -> Result<ReadVerdict, End> {
+        let finding =
+            self.finding(&link.resource.undecided, xid, window, RowLocks::held_if(holds_rows)).await;
+        let (read_wait, lock_wait) = (link.resource.rules.read_wait, link.lock_wait());
+        let waited = link.lock_check(xid).await_writers_briefly(finding, read_wait, lock_wait).await;
+        ReadVerdict::of(link, waited)
+    }
+
+    /// Whether no undecided change concerns these rows.
+    pub(crate) async fn is_clear(&self, undecided: &UndecidedRows, xid: Option<Xid>, window: Window) -> bool {
+        self.finding(undecided, xid, window, RowLocks::None).await.is_clear()
+    }
+
+    pub(crate) async fn finding(
+        &self,
+        undecided: &UndecidedRows,
+        xid: Option<Xid>,
+        window: Window,
+        locks: RowLocks,
+    ) -> Finding {
+        Box::pin(Finding::of_read(undecided, &self.rows, &self.literals, xid, window, locks)).await
+    }
+
+    /// Whether a reply that begins with these bytes shows that InnoDB has taken the read's snapshot: its first row has a value of one of
+    /// the read's tables.
+    pub(crate) fn has_snapshot_in(&self, reply: &[u8], capabilities: u32, format: RowFormat) -> bool {
+        let is_read = |(schema, name): &(&[u8], &[u8])| {
+            let mut tables = self
+                .rows
+                .restricted()
+                .filter(|rows| !rows.entry.non_transactional)
+                .filter_map(Restricted::table);
+            tables.any(|table| table.schema.as_bytes() == *schema && table.name.as_bytes() == *name)
+        };
+        tables_of_first_row(reply, capabilities, format).is_some_and(|tables| tables.iter().any(is_read))
+    }
+}
+
+impl ReadVerdict {
+    fn of(link: &Link, waited: Result<(), MissError>) -> Result<Self, End> {
+        match waited {
+            Ok(()) => Ok(Self::Stands),
+            Err(MissError::Undone) => Ok(Self::Undone(link.resource.undecided.mark())),
+            Err(MissError::Lock(CheckError::Stopped(Stopped::Disconnected))) => Err(End::Done),
+            Err(MissError::Lock(error)) => Ok(Self::Failed(error)),
+        }
+    }
+}
+
+/// The outcome of the wait for the writers of the rows that a statement has read.
+#[must_use]
+pub(crate) enum ReadVerdict {
+    /// No writer was undone, so the result may be sent.
+    Stands,
+    /// A writer was undone. The check of the statement's next run needs this mark.
+    Undone(Moment),
+    /// The wait has failed, for example with a timeout.
+    Failed(CheckError),
+}
+
+/// Whether the conflict is with a transaction that is rolling back.
+pub(crate) fn is_being_undone(error: &CheckError) -> bool {
+    let CheckError::Call(error) = error else { return false };
+    matches!(&**error, CallError::Refused(Refusal::Conflict { holder_status: TxStatus::RollingBack, deadlock, .. }) if deadlock.is_empty())
+}
+
+/// The client's error for a failed check of the rows that a statement has read.
+pub(crate) fn read_failure(xid: Option<Xid>, error: &CheckError) -> ClientError {
+    match error {
+        CheckError::Call(error) | CheckError::Unskippable(error) => ClientError::read(SETTING, xid, error),
+        CheckError::Stopped(stopped) => ClientError::stopped(stopped),
+    }
+}
+
+/// A read to check.
+pub(crate) struct Reading {
+    pub xid: Option<Xid>,
+    pub rows: Arc<RowsRead>,
+    /// The read locks rows.
+    pub locks: bool,
+    pub nowait: bool,
+    /// The read calls functions, which may write.
+    pub calls: bool,
+    /// The statement is a write, whose own rows do not count.
+    pub writes: bool,
+    /// The read may be repeated.
+    pub repeats: bool,
+    /// It cannot be repeated, or would lock the rows that an undo needs. So it also waits for the writers before it runs.
+    pub waits_first: bool,
+    /// The isolation level of its transaction.
+    pub level: NamedLevel,
+}
+
+impl Reading {
+    /// A plain read of these rows.
+    pub(crate) fn new(xid: Option<Xid>, rows: RowsRead, calls: bool, repeats: bool) -> Self {
+        Self {
+            xid,
+            rows: Arc::new(rows),
+            waits_first: false,
+            level: NamedLevel::Other,
+            locks: false,
+            nowait: false,
+            calls,
+            writes: false,
+            repeats,
+        }
+    }
+
+    /// How long its check waits.
+    pub(crate) fn lock_wait(&self, link: &Link) -> Duration {
+        if self.nowait { Duration::ZERO } else { link.lock_wait() }
+    }
+
+    pub(crate) fn failure(&self, error: &CheckError) -> ClientError {
+        if self.locks { ClientError::lock_check(None, error) } else { read_failure(self.xid, error) }
+    }
+}
+
+/// Waits for the writers of the rows that this read has returned.
+pub(crate) async fn check_read(
+    link: &mut Link,
+    reading: &Reading,
+    window: Window,
+    holds_rows: bool,
+) -> Result<ReadVerdict, End> {
+    let wait = reading.lock_wait(link);
+    reading.rows.await_writers(link, reading.xid, window, holds_rows, wait).await
+}
+
+/// What the running write reads. If it autocommits, that is checked before its commit.
+pub(crate) enum Sources {
+    Unchecked(Arc<RowsRead>, Moment),
+    /// The check has passed, but the write may yet run again.
+    Passed(Arc<RowsRead>, Moment),
+    /// The check has failed, because a writer of the rows that were read was rolled back.
+    Undone,
+}

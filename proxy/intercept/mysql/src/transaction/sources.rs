@@ -1,0 +1,56 @@
+//! The check of the rows that a write reads at `read_committed`, such as those of its subqueries.
+
+use super::{
+    rows_read::{ReadVerdict, Sources, is_being_undone, read_failure},
+    state::Transaction,
+};
+use crate::{
+    link::{Check, End, Link},
+    settings::SETTING,
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_coordinator_client::view::Window;
+
+/// Waits for the writers of the rows that the next write will read, and notes the mark for the check after it.
+pub(crate) async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Result<ReadVerdict, End> {
+    let xid = tx.xid();
+    let Some(Sources::Unchecked(rows, _) | Sources::Passed(rows, _)) = tx.sources.take() else {
+        return Ok(ReadVerdict::Stands);
+    };
+    let mut since = link.resource.undecided.mark();
+    let mut waited = ReadVerdict::Stands;
+    // A check that reports an earlier undo has not waited for anybody.
+    for _ in 0..2 {
+        match rows.await_writers(link, xid, Window::since(since), false, link.lock_wait()).await? {
+            ReadVerdict::Undone(mark) => since = mark,
+            other => {
+                waited = other;
+                break;
+            }
+        }
+    }
+    tx.sources = Some(Sources::Unchecked(rows, link.resource.undecided.mark()));
+    Ok(waited)
+}
+
+/// Checks what the running write has read. If the check fails, the write must be rolled back.
+pub(crate) async fn check_sources(link: &mut Link, tx: &mut Transaction) -> Result<Check, End> {
+    let xid = tx.xid();
+    let Some(Sources::Unchecked(rows, since) | Sources::Passed(rows, since)) = tx.sources.take() else {
+        return Ok(Check::Passed);
+    };
+    match Box::pin(rows.await_writers(link, xid, Window::since(since), true, link.lock_wait())).await? {
+        ReadVerdict::Stands => {
+            tx.sources = Some(Sources::Passed(rows, since));
+            Ok(Check::Passed)
+        }
+        ReadVerdict::Undone(_) => {
+            tx.sources = Some(Sources::Undone);
+            Ok(Check::Failed(ClientError::undone(SETTING, link.state.autocommits())))
+        }
+        ReadVerdict::Failed(error) => {
+            tx.sources = is_being_undone(&error).then_some(Sources::Undone);
+            Ok(Check::Failed(read_failure(xid, &error)))
+        }
+    }
+}

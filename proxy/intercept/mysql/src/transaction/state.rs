@@ -1,0 +1,268 @@
+//! [`Transaction`]: that record, and the steps that keep it in line with the server when the transaction ends or fails.
+
+use super::branch::Branch;
+use super::{beginning::Beginning, rows_read::Sources, used_tables::UsedTables, write_set::WriteSet};
+use crate::plan::Literals;
+use crate::{
+    error::{self, TOO_LARGE, UNDOES_ITSELF},
+    link::{Command, End, Link, report_failure, send_between},
+    plan::{Plan, Savepoint, Scope},
+};
+use atone_protocol::Xid;
+use atone_proxy_branch::{Binding, ClientError, ServerError, resource::Resource};
+use atone_proxy_config::Isolation;
+use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_io::wire::mysql::packet;
+use atone_proxy_isolation::kept_snapshot::KeptSnapshot;
+use atone_proxy_isolation::{ddl_queue::QueuedDdl, missed_rows::MissCheck, reservations::Reservations};
+use std::sync::Arc;
+
+/// The open local transaction of a session, and its part in a global one.
+pub(crate) struct Transaction {
+    pub binding: Binding,
+    /// In a global transaction: what it has written.
+    pub branch: Option<Branch>,
+    /// Outside one: what it has written.
+    pub writes: WriteSet,
+    /// What the transaction has done before it became an XA transaction.
+    pub beginning: Beginning,
+    pub reservations: Reservations,
+    pub used: UsedTables,
+    /// The session's `@atone_isolation` at its last statement.
+    pub isolation: Isolation,
+    /// What the running write reads at `read_committed`.
+    pub sources: Option<Sources>,
+    /// The check for rows that the running statement misses, with the means to evaluate its conditions.
+    pub miss_check: Option<(MissCheck, Literals)>,
+    /// The moment before its snapshot.
+    pub snapshot_mark: Moment,
+    /// Its snapshot, as reads at `read_committed` need to know it.
+    pub snapshot: KeptSnapshot,
+    /// The moment before the running write, for the check of a duplicate-key error.
+    pub write_mark: Moment,
+    /// Keeps global transactions from the tables of its LOCK TABLES … WRITE.
+    pub table_lock: Option<Box<QueuedDdl>>,
+}
+
+impl Transaction {
+    /// `id` is that of the server connection.
+    pub(crate) fn new(resource: &Arc<Resource>, id: u64) -> Self {
+        let binding = Binding::new(resource.clone(), id);
+        let reservations = resource.reservations(id);
+        let (writes, beginning, used) = Default::default();
+        Self {
+            binding,
+            branch: None,
+            writes,
+            beginning,
+            reservations,
+            used,
+            isolation: resource.rules.isolation,
+            sources: None,
+            miss_check: None,
+            snapshot_mark: Default::default(),
+            snapshot: KeptSnapshot::default(),
+            write_mark: Default::default(),
+            table_lock: None,
+        }
+    }
+
+    pub(crate) fn xid(&self) -> Option<Xid> {
+        self.binding.xid()
+    }
+
+    pub(crate) fn scope(&self) -> Scope {
+        if self.binding.is_bound() { Scope::Global } else { Scope::Local }
+    }
+
+    /// Whether a rollback would lose writes or savepoints.
+    pub(crate) fn has_written(&self) -> bool {
+        self.branch.is_some() || !self.writes.is_clear()
+    }
+
+    /// The number of changes or entries that it has recorded.
+    pub(crate) fn recorded(&self) -> usize {
+        self.branch.as_ref().map_or(0, |branch| branch.changes.len()) + self.writes.entries().len()
+    }
+
+    /// Takes the branch out for a write, or makes a new one.
+    pub(crate) fn take_branch(&mut self) -> Branch {
+        self.branch.take().unwrap_or_else(|| Branch::new(atone_proxy_io::ids::branch()))
+    }
+
+    /// Relays a command, and returns whether it has succeeded.
+    pub(crate) async fn relay(&mut self, link: &mut Link, command: &Command) -> Result<bool, End> {
+        self.relay_reading_settings(link, command, false).await
+    }
+
+    /// Like [`Self::relay`]. With `reads_settings`, the settings are queried in the same round trip.
+    pub(crate) async fn relay_reading_settings(
+        &mut self,
+        link: &mut Link,
+        command: &Command,
+        reads_settings: bool,
+    ) -> Result<bool, End> {
+        match reads_settings {
+            true => drop(send_between(link, &[], true, command, &[]).await?),
+            false => link.server.send(command).await?,
+        }
+        let relayed = link.relay_reply(command).await?;
+        if let Some(code) = relayed.outcome.error {
+            self.check_after_error(link, code).await?;
+        }
+        if !self.binding.is_bound() && link.settings.may_change_tables() {
+            // Other sessions must not wait for the catalog cache to expire.
+            link.mysql.catalog.forget();
+        }
+        Ok(!relayed.failed())
+    }
+
+    /// Relays the client's ROLLBACK.
+    pub(crate) async fn relay_rollback(&mut self, link: &mut Link, command: &Command) -> Result<(), End> {
+        if self.binding.is_bound() {
+            self.binding.open_branch.roll_back(&mut link.client);
+        }
+        // A killed ROLLBACK may leave the transaction open.
+        if self.relay(link, command).await? {
+            self.branch = None;
+            self.writes.clear();
+        }
+        Ok(())
+    }
+
+    /// Relays a statement about a savepoint, and applies it to the recorded writes if it succeeds.
+    pub(crate) async fn relay_savepoint(
+        &mut self,
+        link: &mut Link,
+        command: &Command,
+        savepoint: Savepoint,
+    ) -> Result<(), End> {
+        let succeeded = self.relay(link, command).await?;
+        if matches!(savepoint, Savepoint::RollbackTo(_)) {
+            self.snapshot.partly_rolled_back();
+        }
+        if self.scope() == Scope::Local && matches!(savepoint, Savepoint::RollbackTo(_)) {
+            // The server may have freed the rows. Those that stay locked are still checked at the commit.
+            self.reservations.release();
+        }
+        match (savepoint, self.scope(), &mut self.branch) {
+            (Savepoint::SetUnknown, ..) => self.writes.forget_savepoints(),
+            _ if !succeeded => {}
+            (Savepoint::Set(name), Scope::Local, _) => self.writes.savepoint(name),
+            (Savepoint::RollbackTo(name), Scope::Local, _) => self.writes.rollback_to(&name),
+            (Savepoint::Release(name), Scope::Local, _) => self.writes.release(&name),
+            (Savepoint::Set(name), Scope::Global, Some(branch)) => branch.savepoint(name),
+            (Savepoint::RollbackTo(name), Scope::Global, Some(branch)) => branch.rollback_to(&name),
+            (Savepoint::Release(name), Scope::Global, Some(branch)) => branch.release(&name),
+            (_, Scope::Global, None) => {}
+        }
+        Ok(())
+    }
+
+    /// Outside a global transaction: drops the writes if this error has ended their transaction.
+    pub(crate) async fn forget_if_ended(&mut self, link: &mut Link, code: u16) -> Result<(), End> {
+        if !link.is_open_after(code).await? {
+            self.writes.clear();
+        }
+        Ok(())
+    }
+
+    /// Outside a global transaction: rolls back. A client's XA transaction rejects ROLLBACK, so its writes are kept for
+    /// another check at its end.
+    pub(crate) async fn abandon_writes(&mut self, link: &mut Link) -> Result<(), End> {
+        link.roll_back().await?;
+        if !link.state.in_transaction() {
+            self.writes.clear();
+        }
+        Ok(())
+    }
+
+    /// Outside a global transaction: rolls back, and sends the error.
+    pub(crate) async fn fail_local(&mut self, link: &mut Link, failure: &ClientError) -> Result<(), End> {
+        link.roll_back().await?;
+        self.writes.clear();
+        link.fail(failure).await
+    }
+
+    /// Finds out whether an error rolled back the whole local transaction.
+    ///
+    /// A deadlock, a full lock table, or a lock wait with `innodb_rollback_on_timeout` does. The next write
+    /// would then autocommit unprotected. ERR packets carry no status flags, but a ping returns them and
+    /// preserves the diagnostics.
+    pub(crate) async fn check_after_error(&mut self, link: &mut Link, code: u16) -> Result<(), End> {
+        if !self.binding.is_bound() {
+            link.state.statement_failed(code);
+            return Ok(());
+        }
+        link.state.error_handled();
+        let open = link.state.in_transaction();
+        // Without autocommit the first statement opens a transaction, which its error does not show.
+        if let Some(failure) =
+            link.server.interrupts.deadlock_handled().filter(|_| open || !link.state.autocommit())
+        {
+            // KILL QUERY undid only the statement. The server rolls back everything after its own deadlocks.
+            self.roll_back(link).await?;
+            link.state.transaction_aborted(failure);
+        } else if open && !link.is_open_after(code).await? {
+            self.branch = None;
+            link.state
+                .transaction_aborted(error::rolled_back(&format!("by the database, after error {code}")));
+        }
+        Ok(())
+    }
+
+    /// Reports the server's error for one of the proxy's queries as that of the client's statement.
+    pub(crate) async fn report_server_error(
+        &mut self,
+        link: &mut Link,
+        error: ServerError,
+        autocommit: bool,
+    ) -> Result<(), End> {
+        if autocommit || error.code == TOO_LARGE {
+            return report_failure(link, error, None, autocommit).await;
+        }
+        if !UNDOES_ITSELF.contains(&error.code) {
+            self.check_after_error(link, error.code).await?;
+        }
+        link.send_reply(&error.payload).await
+    }
+
+    /// Rolls the local transaction back without a request from the client.
+    pub(crate) async fn roll_back(&mut self, link: &mut Link) -> Result<(), End> {
+        self.branch = None;
+        self.binding.open_branch.roll_back(&mut link.client);
+        link.roll_back().await
+    }
+
+    /// Rolls back and sends the error. Unless it was an `autocommit` statement, later ones get that error too.
+    pub(crate) async fn abort(
+        &mut self,
+        link: &mut Link,
+        failure: ClientError,
+        autocommit: bool,
+    ) -> Result<(), End> {
+        self.roll_back(link).await?;
+        if !autocommit {
+            link.state.transaction_aborted(failure.clone());
+        }
+        link.fail(&failure).await
+    }
+
+    /// Precedes a write. In autocommit, its reply follows Register anyway.
+    pub(crate) fn open_branch(&mut self, link: &mut Link) {
+        if let Some(xid) = self.binding.xid().filter(|_| !link.state.autocommits()) {
+            let sequence = link.state.reply_sequence();
+            self.binding
+                .open_branch
+                .open(xid, &mut link.client, move |error| packet::frames(&error::payload(error), sequence).0);
+        }
+    }
+
+    /// Records a write or locking read of a global transaction.
+    pub(crate) fn show_statement(&self, plan: &Plan) {
+        if let Some(xid) = self.binding.xid() {
+            let is_new = self.binding.write_log.writes(true);
+            self.binding.activity().note_statement(xid, is_new.then(|| plan.shown()));
+        }
+    }
+}

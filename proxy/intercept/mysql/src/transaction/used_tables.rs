@@ -1,0 +1,56 @@
+//! The tables on which a local transaction may hold metadata locks.
+//!
+//! DDL on those waits for the transaction, so the transaction must not queue behind that DDL. The server does not report
+//! them. They are known only while the transaction has run nothing but captured writes of single tables.
+
+use crate::plan::Plan;
+use atone_protocol::FENCE;
+use atone_proxy_database::Entry;
+use atone_proxy_io::wire::mysql::scan::starts_with;
+use std::sync::Arc;
+
+/// The tables of the statements before the running one.
+#[derive(Default)]
+pub(crate) struct UsedTables {
+    written: Vec<Arc<Entry>>,
+    any: bool,
+    /// The running statement uses no table but those in `written`.
+    is_current_known: bool,
+}
+
+impl UsedTables {
+    pub(crate) fn statement_begins(&mut self, plan: &Plan, in_transaction: bool) {
+        self.any = in_transaction && (self.any || !self.is_current_known);
+        self.written.retain(|_| in_transaction);
+        let text = plan.session_text();
+        self.is_current_known = starts_with(text, &["BEGIN", "START", "SAVEPOINT"]) && !text.contains(&b';');
+    }
+
+    /// The running statement uses only this table, or none.
+    pub(crate) fn uses_only(&mut self, table: Option<&Arc<Entry>>) {
+        self.is_current_known = table.is_none_or(|entry| entry.cascades.is_empty());
+        let new = table.filter(|entry| self.written.iter().all(|known| known.name != entry.name));
+        self.written.extend(new.cloned());
+    }
+
+    /// A command runs that is not inspected.
+    pub(crate) fn uses_any(&mut self) {
+        self.any = true;
+    }
+
+    /// Whether the transaction certainly has a metadata lock on this table.
+    pub(crate) fn has_written(&self, table: &str) -> bool {
+        self.written.iter().any(|entry| entry.name == table)
+    }
+
+    /// A write also locks its table's neighbours by foreign keys.
+    pub(crate) fn may_include(&self, table: &str) -> bool {
+        let reaches = |entry: &Arc<Entry>| {
+            table == FENCE
+                || entry.name == table
+                || entry.parents.iter().any(|parent| parent == table)
+                || entry.children().any(|child| child == table)
+        };
+        self.any || self.written.iter().any(reaches)
+    }
+}

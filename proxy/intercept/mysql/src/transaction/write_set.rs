@@ -1,0 +1,145 @@
+//! The write set of a local transaction outside any global transaction: just enough for its lock check.
+
+use crate::plan::Literals;
+use atone_proxy_database::{Entry, Reach, Tables};
+use atone_proxy_isolation::{locks::Locks, missed_rows::MissCheck};
+use atone_sql::table::{Captured, Table};
+use std::sync::Arc;
+
+/// The entries in order, and the savepoints among them.
+#[derive(Default)]
+pub(crate) struct WriteSet {
+    entries: Vec<WriteEntry>,
+    savepoints: Vec<(String, usize)>,
+}
+
+/// What one statement wrote.
+#[derive(Clone)]
+pub(crate) enum WriteEntry {
+    /// Rows by their old keys. `again`: their unique values must be read again. `linked`: their references
+    /// may have changed.
+    Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool },
+    /// Inserted rows, as key literals.
+    Inserted { entry: Arc<Entry>, keys: Vec<Vec<String>> },
+    /// The rows of these tables on which it has left this trace.
+    Unknown(Reach, Trace),
+    /// Exactly these keys.
+    Keys(Locks),
+    /// The statement's routines or triggers have searched for rows, and may have missed hidden ones.
+    Searched(Box<MissCheck>, Literals),
+}
+
+impl WriteEntry {
+    /// Makes it the entry of a counter update, if its rows are known.
+    pub(crate) fn share_counters(&mut self) {
+        if let Self::Rows { entry, rows, .. } = self {
+            let mut locks = Locks::default();
+            rows.iter().for_each(|row| locks.row(&entry.name, row));
+            *self = Self::Keys(locks);
+        }
+        if let Self::Keys(locks) = self {
+            locks.share_counters();
+        }
+    }
+
+    /// An entry for unknown rows of one table.
+    pub(crate) fn table(entry: &Entry, trace: Trace) -> Self {
+        let mut tables = Tables::default();
+        tables.whole(entry);
+        Self::Unknown(Reach::Tables(tables), trace)
+    }
+
+    /// An entry for a statement that may have done anything to these tables.
+    pub(crate) fn anything(reach: Reach) -> Self {
+        Self::Unknown(reach, Trace::AnyLocks)
+    }
+}
+
+/// The table's definition, if it has usable keys.
+pub(crate) fn described(entry: &Entry) -> Option<&Table> {
+    entry.table.as_ref().ok()
+}
+
+impl WriteSet {
+    /// Whether there are no entries and no savepoints.
+    pub(crate) fn is_clear(&self) -> bool {
+        self.entries.is_empty() && self.savepoints.is_empty()
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.entries.clear();
+        self.savepoints.clear();
+    }
+
+    pub(crate) fn add(&mut self, entries: Vec<WriteEntry>) {
+        self.entries.extend(entries);
+    }
+
+    pub(crate) fn entries(&self) -> &[WriteEntry] {
+        &self.entries
+    }
+
+    /// SAVEPOINT. It replaces an earlier one with the same name.
+    pub(crate) fn savepoint(&mut self, name: String) {
+        self.savepoints.retain(|s| s.0 != name);
+        self.savepoints.push((name, self.entries.len()));
+    }
+
+    /// Drops the savepoints, because an uninspected statement may have redefined them.
+    pub(crate) fn forget_savepoints(&mut self) {
+        self.savepoints.clear();
+    }
+
+    /// ROLLBACK TO. For an unknown savepoint all entries are kept.
+    pub(crate) fn rollback_to(&mut self, name: &str) {
+        let Some(at) = self.savepoints.iter().position(|s| s.0 == name) else { return };
+        self.entries.truncate(self.savepoints[at].1);
+        self.savepoints.truncate(at + 1);
+    }
+
+    /// RELEASE SAVEPOINT.
+    pub(crate) fn release(&mut self, name: &str) {
+        if let Some(at) = self.savepoints.iter().position(|s| s.0 == name) {
+            self.savepoints.truncate(at);
+        }
+    }
+}
+
+/// What a statement leaves on the rows that it depends on. Later variants include the earlier ones.
+///
+/// Locks count only where they must, because at REPEATABLE READ a scan also locks the rows that it passes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) enum Trace {
+    Changes,
+    /// The statement may store the value that a row has, or read FOR UPDATE.
+    ExclusiveLocks,
+    /// The statement may skip a duplicate, or read FOR SHARE.
+    #[default]
+    AnyLocks,
+    /// The statement may have skipped a duplicate in an index on an expression, and the value is not known. The server locks only that index's
+    /// entry, which no query is sure to reach. So each undecided value of such an index counts as touched.
+    AnyComputedValue,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rolled_back_entries_are_dropped() {
+        let mut local_writes = WriteSet::default();
+        local_writes.savepoint("a".into());
+        local_writes.add(vec![WriteEntry::anything(Reach::Everything)]);
+        local_writes.savepoint("b".into());
+        local_writes.add(vec![WriteEntry::anything(Reach::Everything)]);
+        local_writes.rollback_to("unseen");
+        assert_eq!(local_writes.entries().len(), 2);
+        local_writes.rollback_to("b");
+        assert_eq!(local_writes.entries().len(), 1);
+        local_writes.release("b");
+        local_writes.rollback_to("a");
+        assert!(local_writes.entries().is_empty() && !local_writes.is_clear());
+        local_writes.clear();
+        assert!(local_writes.is_clear());
+    }
+}

@@ -1,0 +1,132 @@
+//! One run of an INSERT, UPDATE or DELETE, in a global transaction or outside one.
+//!
+//! A run has three stages, which all work from the statement's plan and values:
+//!
+//! 1. **Reserve** (`reserve`): wait at the coordinator for the keys that the write is expected to lock.
+//! 2. **Capture** (`capture`): run it, and find the rows that it has changed.
+//! 3. **Check** (`global`, `local`): in autocommit, register or check those rows' keys, and commit.
+//!
+//! If the third stage meets a global lock that the first has not foreseen, it rolls back, and the driver starts another run.
+
+use super::{
+    capture::Attempt,
+    global::write_in_global,
+    isolation::{Rerun, Restart, refuse_stale_save},
+    link::{End, Link},
+    local::{admit_unchecked, run_unparsed, write_in_local},
+    plan::{Plan, Scope},
+    reserve::{Reserved, await_ddl, fail_wait, keep_written, reserve_write},
+    statement::{Statement, WriteInput},
+    transaction::Transaction,
+};
+use atone_proxy_config::Isolation;
+use atone_proxy_io::boxed::boxed;
+use atone_proxy_isolation::locks::Locks;
+use std::sync::Arc;
+
+/// Runs a write once. Unless the result is [`Attempt::Repeat`], the client has its reply.
+pub(crate) async fn run_write(
+    link: &mut Link,
+    tx: &mut Transaction,
+    statement: &Statement,
+    rerun: &mut Rerun,
+) -> Result<Attempt, End> {
+    let scope = tx.scope();
+    let is_first_run = rerun.begin();
+
+    // Announce the write. Outside a global transaction, one that reaches no enlisted table is only relayed.
+    if is_first_run && scope == Scope::Global {
+        tx.show_statement(statement.plan());
+        tx.open_branch(link);
+    } else if is_first_run {
+        let may_read_undecided = statement.plan().has_sources() && tx.isolation != Isolation::ReadUncommitted;
+        if !may_read_undecided && let Some(_running) = admit_unchecked(link, statement).await {
+            return link.relay(&statement.command).await.map(|_| Attempt::Answered);
+        }
+        tx.binding.write_log.writes(false);
+    }
+    // A client that tracks its transaction's state would see any query of the proxy in it.
+    if scope == Scope::Local && link.state.is_tracked() && !link.state.autocommits() {
+        return Box::pin(run_unparsed(link, tx, statement, false, rerun)).await;
+    }
+    let unterminated = if scope == Scope::Global { statement.unterminated() } else { None };
+    let unterminated = unterminated.map(|command| Statement { command, ..statement.clone() });
+    let statement = unterminated.as_ref().unwrap_or(statement);
+
+    // Read its values. After a SET, predicted settings spare a local write the round trip for the real ones.
+    let settings = match link.predicted_settings() {
+        Some(predicted) if scope == Scope::Local => predicted,
+        Some(_) | None => link.settings().await?,
+    };
+    let mut input = WriteInput::new(link, statement, settings);
+
+    // Wait for its rows.
+    let mut reserved = reserve(link, tx, &input).await?;
+    if is_first_run && reserved == Reserved::AtOnce && has_overtaken_ddl(link, tx, statement.plan()) {
+        // The write has no lock yet, so it gives way.
+        tx.reservations.keep(None, Locks::default());
+        Box::pin(await_ddl(link, tx, statement.plan(), true)).await?;
+        reserved = boxed(|| reserve(link, tx, &input)).await?;
+    }
+    if reserved == Reserved::Refused {
+        return Ok(Attempt::Answered);
+    } else if let Err(error) = refuse_stale_save(link, tx, statement).await {
+        return Box::pin(fail_wait(link, tx, error)).await.map(|()| Attempt::Answered);
+    }
+    if let Some(confirmed) =
+        link.settings.current().filter(|confirmed| !Arc::ptr_eq(confirmed, &input.settings))
+    {
+        // The wait has queried the settings, which may differ from the predicted ones.
+        input = WriteInput::new(link, statement, confirmed.clone());
+    }
+    if !rerun.is_set_up() {
+        rerun.set_up(restart_for(link, tx, statement, reserved).await?);
+    }
+
+    // Run it, and keep the reservations of the rows that it has changed.
+    let recorded_before = tx.recorded();
+    tx.write_mark = link.resource.undecided.mark();
+    let attempt = match scope {
+        Scope::Global => write_in_global(link, tx, statement, &input, rerun).await?,
+        Scope::Local => Box::pin(write_in_local(link, tx, statement, &input, rerun)).await?,
+    };
+    if attempt != Attempt::Repeat {
+        keep_written(link, tx, recorded_before, attempt == Attempt::Duplicate);
+    }
+    Ok(attempt)
+}
+
+/// Waits for the rows that the write is expected to lock. One that cannot be analysed waits for none.
+async fn reserve(link: &mut Link, tx: &mut Transaction, input: &WriteInput) -> Result<Reserved, End> {
+    match &input.values {
+        Ok(values) => reserve_write(link, tx, &input.sql.plan, values, &input.settings).await,
+        // The capture reports the reason, or the write is checked by table.
+        Err(_) => Ok(Reserved::AtOnce),
+    }
+}
+
+/// Whether DDL has queued on the write's tables while it reserved its rows. That DDL may have seen no reservation, and started.
+fn has_overtaken_ddl(link: &Link, tx: &Transaction, plan: &Plan) -> bool {
+    tx.scope() == Scope::Global && link.resource.ddl.is_unawaited(plan.text(), &tx.reservations)
+}
+
+/// How to take a run back, if that is worth preparing.
+async fn restart_for(
+    link: &mut Link,
+    tx: &Transaction,
+    statement: &Statement,
+    reserved: Reserved,
+) -> Result<Option<Restart>, End> {
+    let is_wanted = if link.state.autocommits() {
+        // In a global transaction, a failed phase one has rolled the run back already.
+        tx.scope() == Scope::Local
+    } else {
+        // In a transaction, a second run needs a check right after the first. That pays only after a wait, when others that have
+        // waited too may change rows so that they match.
+        reserved == Reserved::AfterWait
+    };
+    if !is_wanted || link.has_long_data(&statement.command) {
+        return Ok(None);
+    }
+    Restart::of(link, tx.has_written()).await
+}

@@ -1,0 +1,174 @@
+//! Control statements, such as `SELECT atone_begin()`. The proxy executes them itself.
+//!
+//! The result is one `text` column, which is the same in text and binary format. In the extended protocol the server prepares a
+//! placeholder instead, so that it answers Describe and keeps the name.
+
+use super::control_call::ControlCall;
+use crate::{
+    link::{Delivery, Link, OPEN, Stop},
+    round_trip::{check_counters, send},
+    statement::{Execution, Statement},
+    transaction::Transaction,
+};
+use atone_proxy_branch::{
+    ClientError,
+    control::{self, UNBOUND, Value, WRITTEN},
+};
+use atone_proxy_io::wire::postgres::{Bind, build};
+use atone_sql::{
+    carrier,
+    control::{Argument, Control, Function},
+    postgres::{Class, parse_bytea, quote},
+};
+
+/// The OIDs of `text` and `bytea`.
+const TEXT: u32 = 25;
+const BYTEA: u32 = 17;
+
+/// The OIDs with which a client leaves a parameter's type open.
+const UNDECLARED: [u32; 2] = [0, 705];
+
+/// Execute of all rows of the unnamed portal, and Sync.
+const EXECUTE_AND_SYNC: &[u8] = b"E\0\0\0\x09\0\0\0\0\0S\0\0\0\x04";
+
+const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
+
+/// The placeholder that is prepared on the server instead: the same parameters and one `text` column.
+/// Parameters are `text` unless the client declared a type, or cast a payload to `bytea`.
+pub(crate) fn placeholder(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
+    let count = parameter_count(control);
+    let list: String = (1..=count).map(|n| format!(", ${n}::pg_catalog.text")).collect();
+    let text =
+        format!("SELECT pg_catalog.concat(''::pg_catalog.text{list}) AS {}", quote(control.column_name()));
+    (text, (0..count).map(|at| parameter_type(control, types, at)).collect())
+}
+
+fn parameter_count(control: &Control) -> usize {
+    let params = control.arguments.iter().filter_map(|a| match a {
+        Argument::Param(at) | Argument::ByteaParam(at) => Some(at + 1),
+        Argument::Text(_) | Argument::Bytes(_) | Argument::Null => None,
+    });
+    params.max().unwrap_or(0)
+}
+
+fn parameter_type(control: &Control, types: &[u32], at: usize) -> u32 {
+    let implied = if control.arguments.contains(&Argument::ByteaParam(at)) { BYTEA } else { TEXT };
+    types.get(at).copied().filter(|oid| !UNDECLARED.contains(oid)).unwrap_or(implied)
+}
+
+fn read_argument(
+    control: &Control,
+    position: usize,
+    types: &[u32],
+    bind: &Bind,
+) -> Result<Value, ClientError> {
+    let (at, is_cast) = match &control.arguments[position] {
+        Argument::Text(text) => return Ok(Value::Text(text.clone())),
+        Argument::Bytes(bytes) => return Ok(Value::Bytes(bytes.clone())),
+        Argument::Null => return Ok(Value::Null),
+        Argument::Param(at) => (*at, false),
+        Argument::ByteaParam(at) => (*at, true),
+    };
+    let oid = parameter_type(control, types, at);
+    let takes_bytes = control.function.takes_bytes(position);
+    let value = bind.text(at, oid).map_err(|_| {
+        ClientError::misuse(format!("cannot read the binary parameter ${}; pass it as text", at + 1))
+    })?;
+    match value {
+        None if takes_bytes && at >= bind.values.len() => Err(ClientError::misuse(UNBOUND)),
+        Some(bytes) if takes_bytes && oid == BYTEA && bind.is_binary(at) => Ok(Value::Bytes(bytes)),
+        Some(text) if takes_bytes && (oid == BYTEA || is_cast) => parse_bytea(&text)
+            .map(Value::Bytes)
+            .ok_or_else(|| ClientError::misuse(format!("the parameter ${} is not a valid bytea", at + 1))),
+        value => Value::text(control.function, value),
+    }
+}
+
+/// Whether the server need not hear of this control statement, because no transaction is open there, or it is a join that
+/// leaves the open one as it is.
+fn needs_no_server(link: &Link, txn: &Transaction, control: &Control) -> bool {
+    let keeps_status = if link.block.is_explicit() {
+        control.function == Function::JoinLocal && link.block.status() == OPEN
+    } else {
+        link.block.is_idle()
+    };
+    control.function != Function::SetXid
+        && !control.function.carries_data()
+        && keeps_status
+        && !link.batch.has_begun()
+        && !txn.writes.counters.known()
+        && link.pipeline.is_empty()
+}
+
+/// Answers the Bind of a control statement in the proxy, if only its Execute and a Sync follow.
+pub(crate) fn answer_bind(
+    link: &mut Link,
+    txn: &Transaction,
+    statement: &Statement,
+    bind: &Bind,
+) -> Option<Delivery> {
+    let Class::Control(control) = statement.class() else { return None };
+    let is_local = needs_no_server(link, txn, control)
+        && bind.portal.is_empty()
+        && link.client.arrived().starts_with(EXECUTE_AND_SYNC)
+        && bind.values.len() == parameter_count(control);
+    is_local.then(|| {
+        link.reply.bytes.extend(BIND_COMPLETE);
+        Delivery::Answered
+    })
+}
+
+/// Executes a control statement.
+pub(crate) async fn run_control(
+    link: &mut Link,
+    txn: &mut Transaction,
+    control: &Control,
+    execution: &Execution,
+) -> Result<(), Stop> {
+    let statement = &execution.statement;
+    let function = control.function;
+    let is_local = match execution.is_simple() {
+        true => needs_no_server(link, txn, control),
+        false => link.portals.take_delivery(&execution.bind.portal) == Delivery::Answered,
+    };
+    // A function called by a read may have written. That must be known before leaving or deciding.
+    if function == Function::Xid {
+        send(link, txn).await?
+    } else {
+        check_counters(link, txn).await?
+    }
+    link.proceed()?;
+    if function == Function::SetXid && !link.block.is_explicit() && txn.writes.has_changes() {
+        // The SET runs on the server with its own Sync, which would commit the writes.
+        return Err(ClientError::misuse(WRITTEN).into());
+    }
+    let read = |position| read_argument(control, position, &statement.types, &execution.bind);
+    let arguments = (0..control.arguments.len()).map(read).collect::<Result<Vec<_>, _>>()?;
+    carrier::traceparent(statement.text.as_bytes())
+        .into_iter()
+        .for_each(|value| txn.binding.activity().note_trace(value));
+    if function == Function::Own {
+        link.client.shorten_keepalive();
+    }
+    let answer = control::execute(&mut ControlCall { link, txn }, function, &arguments).await?;
+    if function == Function::SetXid {
+        // Set it on the server too, so that the client can read it back.
+        match link.query_with_sync(&statement.text).await?.error {
+            Some((error, _)) => link.fail(&error.frame),
+            None => build::complete(
+                &mut link.reply.bytes,
+                if statement.starts_with(&["RESET"]) { "RESET" } else { "SET" },
+            ),
+        }
+        return Ok(());
+    }
+    if execution.is_simple() {
+        build::one_column(&mut link.reply.bytes, control.column_name());
+    }
+    build::data_row(&mut link.reply.bytes, &[answer.as_deref().map(str::as_bytes)]);
+    build::complete(&mut link.reply.bytes, "SELECT 1");
+    if is_local && link.pipeline.is_empty() {
+        link.batch.sync_answered(Some(link.block.status()));
+    }
+    Ok(())
+}

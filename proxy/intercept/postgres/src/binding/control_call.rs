@@ -1,0 +1,117 @@
+//! What the shared rules for control operations and tags need from a PostgreSQL session.
+
+use crate::{
+    link::{End, Link, Stop},
+    round_trip::{abandon, check_counters, send},
+    transaction::Transaction,
+};
+use atone_proxy_branch::{
+    Binding, ClientError, ErrorKind,
+    control::{self, ALREADY_WRITTEN},
+    control_session::{ControlError, ControlSession},
+};
+use atone_proxy_io::wire::postgres::Fault;
+
+pub(crate) struct ControlCall<'a> {
+    pub link: &'a mut Link,
+    pub txn: &'a mut Transaction,
+}
+
+impl From<ControlError<End>> for Stop {
+    fn from(error: ControlError<End>) -> Self {
+        match error {
+            ControlError::Refused(failure) => Self::Refused(failure),
+            ControlError::End(end) => Self::End(end),
+        }
+    }
+}
+
+impl ControlSession for ControlCall<'_> {
+    type End = End;
+
+    fn binding(&mut self) -> &mut Binding {
+        &mut self.txn.binding
+    }
+
+    async fn account(&mut self) -> Result<String, End> {
+        Ok(self.link.settings.account.clone())
+    }
+
+    fn has_written(&self) -> bool {
+        self.txn.writes.has_changes()
+    }
+
+    fn in_local_transaction(&self) -> bool {
+        self.link.block.is_explicit()
+    }
+
+    async fn check_unwritten(&mut self) -> Result<(), ControlError<End>> {
+        if self.txn.writes.may_have_written() {
+            check_counters(self.link, self.txn).await.map_err(ControlError::End)?;
+        }
+        let open = self.link.block.is_explicit() || self.link.batch.awaits_sync();
+        if self.has_written() || open && (self.txn.targets.has_ddl() || self.txn.unchecked.any()) {
+            return Err(ClientError::misuse(ALREADY_WRITTEN).into());
+        }
+        Ok(())
+    }
+
+    async fn prepare_to_enter(&mut self) -> Result<(), ControlError<End>> {
+        if let Err(why) = &self.link.settings.fit {
+            return Err(ClientError::misuse(format!("{why} cannot enter a global transaction")).into());
+        }
+        if self.link.block.has_failed() {
+            let message = "cannot begin or join: this local transaction has failed; ROLLBACK first";
+            return Err(ClientError::misuse(message).into());
+        }
+        self.check_unwritten().await?;
+        if self.link.server.identity.is_empty() {
+            self.link.server.identity =
+                Box::pin(self.link.resource.backend.name_of_server(&self.link.server.reported_identity))
+                    .await;
+        }
+        Ok(control::confirm_primary(&mut self.txn.binding, &self.link.server.identity).await?)
+    }
+
+    async fn insert(&mut self, table: &'static str, sql: &str) -> Result<bool, ControlError<End>> {
+        if let Err(why) = &self.link.settings.fit {
+            return Err(ClientError::misuse(format!("{why} cannot use {table}")).into());
+        }
+        // The insert has its own Sync, which would commit the earlier statements of an implicit transaction.
+        if !self.link.block.is_explicit() {
+            let why = "cannot publish after a write in an implicit transaction; send BEGIN first";
+            self.check_unwritten().await.map_err(|error| match error {
+                ControlError::Refused(_) => ClientError::misuse(why).into(),
+                ControlError::End(_) => error,
+            })?;
+        }
+        send(self.link, self.txn).await.map_err(ControlError::End)?;
+        if self.link.skips() {
+            return Err(ClientError::misuse("an earlier statement has failed").into());
+        }
+        if self.link.block.is_explicit() {
+            self.txn.announce_branch(&mut self.link.client, true);
+        }
+        let ran = self.link.query_with_sync(sql).await.map_err(|error| ControlError::End(error.into()))?;
+        let Some((error, _)) = ran.error else {
+            if self.link.block.is_explicit() && self.txn.binding.joined().is_none() {
+                self.txn.unchecked.sent(None, 0);
+            }
+            return Ok(ran.kept.first().is_some_and(|rows| !rows.is_empty()));
+        };
+        let Fault { state, message, .. } = Fault::read(error.body());
+        let kind = match state.as_bytes() {
+            b"40001" => ErrorKind::Retry,
+            b"40P01" => ErrorKind::Deadlock,
+            b"55P03" => ErrorKind::LockTimeout,
+            _ => ErrorKind::InvalidState,
+        };
+        Err(ClientError::new(kind, format!("cannot insert into {table}: {message}")).into())
+    }
+
+    async fn discard_writes(&mut self) -> Result<(), End> {
+        abandon(self.link, self.txn).await?;
+        self.link.block.ended(false);
+        Ok(())
+    }
+}

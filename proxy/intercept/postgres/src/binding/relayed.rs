@@ -1,0 +1,94 @@
+//! What the relay may forward as far as tags and control statements go.
+
+use crate::{
+    link::{Link, Relay},
+    statement::{Statement, Subject},
+    transaction::Transaction,
+};
+use atone_proxy_branch::{Tag, tag};
+use atone_proxy_io::wire::text::mentions_atone;
+use atone_sql::postgres::{Class, Hidden};
+use std::sync::Arc;
+
+/// What the relay does with a message.
+pub(crate) enum Relaying {
+    Intercept,
+    /// The message is relayed. Its transaction has this tag from now on.
+    Pass(Option<Tag>),
+}
+
+/// Decides whether a Query, Parse or Bind can be relayed, as far as tags and control statements go.
+pub(crate) fn relaying(
+    link: &Link,
+    txn: &Transaction,
+    relay: &Relay,
+    about: &Subject,
+    body: &[u8],
+) -> Relaying {
+    let xid = match about.carried() {
+        // The message has its own text.
+        Some(carried) => {
+            let is_utf8 = || about.statements().iter().all(|statement| statement.is_utf8());
+            if carried.names_atone || !carried.tags.is_empty() && !is_utf8() {
+                return Relaying::Intercept;
+            }
+            if let Subject::Parse(_) = about {
+                let may_wait = (!carried.tags.is_empty() || txn.binding.is_local())
+                    && !link.resource.ddl.closed.is_empty();
+                return if may_wait { Relaying::Intercept } else { Relaying::Pass(None) };
+            }
+            tag::read(carried, &[])
+        }
+        None => {
+            let bound = about.statements().first();
+            let concerns_proxy = |bound: &Arc<Statement>| {
+                let assigns_xid = bound.carried().names_atone && !bound.carried().settings.is_empty();
+                assigns_xid || matches!(bound.class(), Class::Control(_))
+            };
+            // The name of a setting may be a parameter.
+            if bound.is_some_and(concerns_proxy) || mentions_atone(body) {
+                return Relaying::Intercept;
+            }
+            bound.map_or(Ok(None), |bound| tag::read(bound.carried(), &[]))
+        }
+    };
+    let (Ok(xid), joined) = (xid, txn.binding.joined()) else { return Relaying::Intercept };
+    if xid.is_none() && joined.is_none() {
+        return Relaying::Pass(None);
+    }
+    // `SELECT … INTO` starts like a read and changes no existing row, but a global transaction must refuse it.
+    let hides_nothing = |statement: &Arc<Statement>| {
+        !matches!(statement.class(), Class::Unsupported(_))
+            && link.effects_of(statement).reached.local == Hidden::default()
+    };
+    let reads = !link.statements.may_write(about, body)
+        && !about.moves_block()
+        && link.statements.all_of(about, body).iter().all(hides_nothing);
+    let may_join = joined.is_none() && !txn.unchecked.any() && !txn.targets.has_ddl();
+    // An outstanding ReadyForQuery may end the transaction that the recorded tag belongs to.
+    let fits =
+        xid.is_none() || (xid.map(|tag| tag.xid) == joined || may_join) && relay.pending.readies() == 0;
+    let own = xid.map(|tag| tag.xid).or(joined);
+    let may_miss_own_writes = own.is_some_and(|own| txn.binding.may_miss_writes_of(own));
+    if reads && fits && !may_miss_own_writes && link.resource.ddl.closed.is_empty() {
+        Relaying::Pass(xid)
+    } else {
+        Relaying::Intercept
+    }
+}
+
+/// Whether a message may write unseen, in a transaction that could try to join later.
+pub(crate) fn writes_unchecked(link: &Link, txn: &Transaction, relay: &Relay, about: &Subject) -> bool {
+    match about {
+        _ if txn.captures(link) => false,
+        Subject::Bind(bound) => bound.as_ref().is_none_or(|bound| {
+            matches!(bound.class(), Class::Write(_) | Class::Counted(_) | Class::Unsupported(_))
+        }),
+        Subject::Query(query) => {
+            let open = !link.block.is_idle() || !relay.pending.is_empty() || about.moves_block();
+            let only_locks = matches!(&query.statements[..], [one] if matches!(&one.plan.class, Class::Locking(Some(locking)) if !locking.calls));
+            open && query.may_write() && !only_locks
+        }
+        Subject::Parse(_) | Subject::Nothing => false,
+    }
+}

@@ -1,0 +1,221 @@
+//! Starts and ends the binding of one local transaction, by the xid tags of its intercepted statements.
+
+use super::{control_call::ControlCall, trailing_tag};
+use crate::{
+    error,
+    link::{Link, Stop},
+    statement::{Query, Statement, Subject},
+    transaction::Transaction,
+};
+use atone_proxy_branch::{
+    ClientError, Tag,
+    control::NOT_OPEN,
+    tag::{self, Access, Comments},
+};
+use atone_proxy_io::wire::{
+    postgres::{Bind, Message, subject},
+    text::fields,
+};
+use atone_sql::{
+    carrier::Carried,
+    postgres::{Class, Hidden},
+};
+use std::borrow::Cow;
+
+/// Joins the message's local transaction if a tag calls for it. Returns whether the message commits or rolls that transaction back.
+pub(crate) async fn join_by_tag(
+    link: &mut Link,
+    txn: &mut Transaction,
+    message: &Message,
+    about: &Subject,
+) -> Result<bool, Stop> {
+    let tag = message.tag;
+    let body = message.body();
+    if let Some(why) = link.block.abort_reason().filter(|_| fails_in_failed_block(about)) {
+        return Err(why.clone().into());
+    }
+    match (tag, about) {
+        (_, Subject::Query(query)) => return join_query(link, txn, query).await,
+        (_, Subject::Bind(Some(statement))) => join_bind(link, txn, statement, body).await?,
+        // The statement of the Bind was prepared in SQL, or does not exist.
+        (_, Subject::Bind(None)) | (b'F', _) => follow_tag(link, txn, None, Access::Enters).await?,
+        (_, Subject::Parse(parsed))
+            if !parsed.statement.is_utf8() && !parsed.statement.carried().tags.is_empty() =>
+        {
+            return Err(error::unprotected("a statement that is not UTF-8").into());
+        }
+        (b'E', _) => {
+            return Ok(link
+                .portals
+                .statement(fields(body).next().unwrap_or_default())
+                .is_some_and(Statement::ends_transaction));
+        }
+        _ => {}
+    }
+    Ok(false)
+}
+
+/// Ends the binding of a local transaction that this message has ended. `ends`: it is a COMMIT or ROLLBACK.
+pub(crate) fn release_binding(link: &Link, txn: &mut Transaction, tag: u8, ends: bool) {
+    let failed = link.block.is_explicit() && link.skips() || link.block.has_failed();
+    let idle = matches!(tag, b'S' | b'Q' | b'F') && !link.block.is_explicit() && !link.batch.awaits_sync();
+    if idle || ends && !failed {
+        txn.unchecked.transaction_ended();
+        txn.binding.end_local_transaction();
+    }
+}
+
+/// Records the statement of a message that is refused before it runs, with the xid of its tag.
+pub(crate) fn note_refused(link: &Link, txn: &Transaction, message: &Message, about: &Subject) {
+    let Some(statement) = link.statements.all_of(about, message.body()).first() else {
+        // The statement that ran last is not the one that fails.
+        if let Subject::Bind(None) = about {
+            txn.binding.write_log.statement_ended();
+        }
+        return;
+    };
+    let of_name = || link.statements.carried(subject(b'B', message.body()));
+    let carried = about.carried().map(Cow::Borrowed).or_else(of_name).unwrap_or_default();
+    let tagged = tag::read(&carried, &[]).ok().flatten().map(|tag| tag.xid);
+    txn.statement_begun(statement, tagged);
+}
+
+/// Whether the server would answer a Parse or Bind with 25P02, which does not say why the transaction has ended.
+fn fails_in_failed_block(about: &Subject) -> bool {
+    let is_accepted = |class: &Class| {
+        matches!(class, Class::Empty | Class::Control(_) | Class::Commit { .. } | Class::Rollback { .. })
+    };
+    !matches!(about, Subject::Query(_))
+        && about.statements().iter().any(|statement| !is_accepted(statement.class()))
+}
+
+async fn follow_tag(
+    link: &mut Link,
+    txn: &mut Transaction,
+    tag: Option<Tag>,
+    access: Access,
+) -> Result<(), Stop> {
+    let requires_xid = link.settings.requires_xid;
+    Ok(tag::follow(&mut ControlCall { link, txn }, tag, access, requires_xid).await?)
+}
+
+async fn join_bind(
+    link: &mut Link,
+    txn: &mut Transaction,
+    statement: &Statement,
+    body: &[u8],
+) -> Result<(), Stop> {
+    // The statement of a handle has no tag of its own.
+    let of_handle = link.statements.comments_of_handle(subject(b'B', body)).map(Comments::carried);
+    let own = of_handle.as_ref().unwrap_or(statement.carried());
+    own.traceparent.iter().for_each(|trace| txn.binding.activity().note_trace(trace));
+    let later = match trailing_tag::may_follow(txn, statement, own) {
+        true => trailing_tag::await_next(link).await?,
+        false => None,
+    };
+    let carried = later.as_ref().unwrap_or(own);
+    let untagged = carried.tags.is_empty() && carried.settings.is_empty();
+    // Nothing may keep a client from rolling back.
+    if untagged && !txn.binding.is_local()
+        || link.block.has_failed()
+        || matches!(statement.class(), Class::Rollback { .. })
+    {
+        return Ok(());
+    }
+    let bind = (!carried.settings.is_empty()).then(|| Bind::read(body)).flatten();
+    let assigned = assigned(carried, |at| {
+        Some(String::from_utf8_lossy(bind.as_ref()?.values.get(at)?.as_deref()?).into_owned())
+    })?;
+    if !assigned.is_empty() && !link.block.is_explicit() {
+        return Err(ClientError::misuse(NOT_OPEN).into());
+    }
+    let access = if !carried.explicit
+        && is_repeatable_write(link, txn, statement)
+        && link.replay.will_keep(link.client.arrived())
+    {
+        Access::RepeatableWrite
+    } else if enters(link, statement) {
+        Access::Enters
+    } else {
+        Access::Reads
+    };
+    follow_tag(link, txn, tag::read(carried, &assigned)?, access).await
+}
+
+async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Result<bool, Stop> {
+    let statements = &query.statements;
+    let carried = query.carried();
+    if carried.tags.is_empty() && carried.settings.is_empty() && !txn.binding.is_local() {
+        return Ok(false);
+    }
+    let end = statements.iter().position(|statement| statement.ends_transaction());
+    if statements.len() == 1
+        && (link.block.has_failed() || matches!(statements[0].class(), Class::Rollback { .. }))
+    {
+        return Ok(end.is_some());
+    }
+    let assigned = assigned(carried, |_| None)?;
+    let xid = tag::read(carried, &assigned)?;
+    let entering: Vec<usize> = (0..statements.len()).filter(|at| enters(link, &statements[*at])).collect();
+    if carried.tags.is_empty() && (xid.is_some() || txn.binding.is_local()) {
+        // The session cannot change its mode in the middle of a Query.
+        let first_setting = statements.iter().position(|statement| !statement.carried().settings.is_empty());
+        let first = first_setting.filter(|_| txn.binding.joined().is_none()).unwrap_or(0);
+        let is_outside = |at: &usize| *at < first || end.is_some_and(|end| *at > end);
+        if end.is_some_and(|end| end < first) || entering.iter().any(is_outside) {
+            let message = "this query has statements both inside and outside the local transaction that joins a \
+                 global one; send them separately";
+            return Err(ClientError::misuse(message).into());
+        }
+        if !assigned.is_empty() && statements.len() == 1 && !link.block.is_explicit() {
+            return Err(ClientError::misuse(NOT_OPEN).into());
+        }
+    }
+    let access = match &statements[..] {
+        [only] if !carried.explicit && is_repeatable_write(link, txn, only) => Access::RepeatableWrite,
+        _ if entering.is_empty() => Access::Reads,
+        _ => Access::Enters,
+    };
+    follow_tag(link, txn, xid, access).await?;
+    // A comment tags the whole text, and so any transaction that it begins.
+    Ok(end.is_some() && carried.tags.is_empty())
+}
+
+/// Whether an autocommit write can be tried as a branch, and run again as a local write, without the client noticing.
+///
+/// Returned rows might reach the client before a refusal. The session must have captured the table before, so that the attempt
+/// neither enlists it nor lacks a privilege.
+fn is_repeatable_write(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+    let (Class::Write(write), [table]) = (statement.class(), statement.tables()) else { return false };
+    !write.returning
+        && link.replay.could_repeat(statement, &link.resource)
+        && !link.batch.awaits_sync()
+        && !link.resource.backend.mode().may_prepare()
+        && txn.targets.written.contains_key(table)
+}
+
+/// Whether a statement must enter the global transaction, because it may write, or lock rows or advisory keys.
+fn enters(link: &Link, statement: &Statement) -> bool {
+    let must_enter = statement.plan.traits.takes_transaction_locks;
+    match statement.class() {
+        // Nothing can enter on a replica, so a call runs as a local statement. If the row counters then show a write, its check fails.
+        Class::Read | Class::Counted(_)
+            if link.resource.backend.is_read_only() && link.settings.checks_writes =>
+        {
+            must_enter || link.effects_of(statement).reached.local.locks
+        }
+        Class::Read => must_enter || link.effects_of(statement).reached.local != Hidden::default(),
+        class => {
+            matches!(class, Class::Write(_) | Class::Locking(_) | Class::Counted(_) | Class::Unsupported(_))
+        }
+    }
+}
+
+/// The xids that a statement assigns to `atone.xid`.
+fn assigned(
+    carried: &Carried,
+    parameter: impl Fn(usize) -> Option<String>,
+) -> Result<Vec<String>, ClientError> {
+    let xids = carried.settings.iter().filter_map(|setting| setting.xid(&parameter).transpose());
+    xids.collect::<Result<_, _>>().map_err(ClientError::invalid_value)
+}

@@ -1,0 +1,91 @@
+//! Finds a tag that comes later in its statement's batch. pgJDBC splits a text at its semicolons, and sends the parts before
+//! one Sync. A comment at the end of that text then stands alone, or with only the last statement.
+
+use crate::{
+    link::{End, Link},
+    statement::{Statement, moves_block, starts_with},
+    transaction::Transaction,
+};
+use atone_proxy_io::wire::{
+    postgres::{HEADER, header, subject},
+    text::may_carry_xid,
+};
+use atone_sql::{
+    carrier::Carried,
+    postgres::{Class, Counted},
+};
+use std::borrow::Cow;
+
+/// No more of a batch is looked at. pgJDBC sends a Sync after a few hundred statements.
+const MAX_LOOKAHEAD: usize = 1 << 20;
+
+enum Next {
+    /// The client waits for no reply yet, so more will arrive after this many bytes.
+    Incomplete(usize),
+    Other,
+    Tag(Carried),
+}
+
+/// Whether the statement has no tag, and is the first write of its local transaction, so that a later tag would come too late.
+pub(crate) fn may_follow(txn: &Transaction, statement: &Statement, carried: &Carried) -> bool {
+    let is_first = !txn.binding.is_bound() && !txn.unchecked.any() && !txn.writes.may_have_written();
+    is_first
+        && carried.tags.is_empty()
+        && carried.settings.is_empty()
+        && matches!(
+            statement.class(),
+            Class::Write(_) | Class::Locking(_) | Class::Counted(Counted::Plain | Counted::Procedure)
+        )
+}
+
+/// Whether the Bind of this statement must be intercepted for such a tag. `rest` is what has arrived after it.
+pub(crate) fn is_possible(link: &Link, txn: &Transaction, statement: &Statement, rest: &[u8]) -> bool {
+    may_follow(txn, statement, statement.carried()) && !matches!(next(link, rest, 0), Next::Other)
+}
+
+/// What the first tagged text carries that follows the Bind which has just been read.
+pub(crate) async fn await_next(link: &mut Link) -> Result<Option<Carried>, End> {
+    let mut seen = 0;
+    while !link.replay.is_pending() {
+        match next(link, link.client.arrived(), seen) {
+            Next::Tag(carried) => return Ok(Some(carried)),
+            Next::Incomplete(at) if link.client.fill().await? => seen = at,
+            Next::Incomplete(_) | Next::Other => break,
+        }
+    }
+    Ok(None)
+}
+
+/// Searches the messages from offset `at` on, up to the end of the batch or of the local transaction.
+fn next(link: &Link, arrived: &[u8], mut at: usize) -> Next {
+    loop {
+        let Some(head) = header(&arrived[at..]) else { return Next::Incomplete(at) };
+        let (tag, end) = match head {
+            Ok((tag @ (b'D' | b'E' | b'P' | b'B' | b'C'), length)) if at + length <= MAX_LOOKAHEAD => {
+                (tag, at + length)
+            }
+            Ok(_) | Err(_) => return Next::Other,
+        };
+        let Some(body) = arrived.get(at + HEADER..end) else { return Next::Incomplete(at) };
+        at = end;
+        let subject = subject(tag, body);
+        let (text, carried) = match tag {
+            b'P' => (
+                subject,
+                may_carry_xid(subject).then(|| Cow::Owned(link.settings.reported_syntax().tags_in(subject))),
+            ),
+            // The unnamed statement may just have been replaced.
+            b'B' if !subject.is_empty() => {
+                let text = link.statements.find(subject).map(|statement| statement.text.as_bytes());
+                (text.unwrap_or_default(), link.statements.carried(subject))
+            }
+            _ => continue,
+        };
+        // COPY waits for the server before its Sync.
+        if moves_block(text) || starts_with(text, "COPY") {
+            return Next::Other;
+        } else if let Some(carried) = carried.filter(|carried| !carried.tags.is_empty()) {
+            return Next::Tag(carried.into_owned());
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Runs a write or locking read so that it returns the rows that it touches.
+//!
+//! The statement gets four extra result columns: the named table, each row's table or partition, the row, and its old version if the
+//! server provides it. The client sees none of them. They give the after images; the service account reads missing before images at
+//! the commit, since it still sees the old row versions. The server's row counters prove that no change was missed.
+
+mod lookup;
+mod planning;
+mod repeatable_read;
+mod resume;
+mod rewritten;
+
+use super::{
+    catalog::{entry_of, entry_unless_locked},
+    link::{Link, Stop},
+    reserve::Reserved,
+    results::missed_rows,
+    round_trip::{Place, side_query},
+    statement::{Execution, Param},
+    transaction::{AFTER_ERROR, Transaction},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_config::Mode;
+use atone_proxy_io::wire::postgres::text_at;
+use atone_sql::postgres::Class;
+pub(crate) use lookup::{end_prediction, locks_plain_tables, release_prediction};
+use lookup::{is_plain, is_readable, predict_plain};
+pub(crate) use planning::withhold_bind;
+pub(crate) use repeatable_read::RepeatableRead;
+pub(crate) use resume::resume;
+use rewritten::Rewritten;
+use std::collections::VecDeque;
+
+/// How a write's changes can be learned.
+pub(crate) enum Method {
+    Returning,
+    /// Only from the row counters.
+    Counters,
+    /// From the counters, and it must be sent as a simple Query because its table has rules.
+    CountersWithRules,
+}
+
+/// Chooses the method by the mode and by what the write's table is.
+pub(crate) async fn choose_method(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+) -> Result<Method, Stop> {
+    let name = &execution.statement.tables()[0];
+    let is_global = txn.binding.is_bound();
+    let known = match link.resource.backend.mode() {
+        _ if !is_global => predict_plain(link, txn, name, execution),
+        Mode::At => {
+            if !execution.statement.plan.traits.may_need_read_access {
+                Box::pin(refuse_unreadable_rows(link, txn, name)).await?;
+            }
+            Some(true)
+        }
+        Mode::Xa => Some(false),
+        // Any transaction can be prepared, so a write that cannot be captured makes it an XA branch.
+        Mode::Auto => None,
+    };
+    if known == Some(true) || known.is_none() && is_plain(link, txn, name).await? {
+        return Ok(Method::Returning);
+    }
+    if !is_global && Box::pin(returns_under_policies(link, txn, execution)).await? {
+        return Ok(Method::Returning);
+    }
+    let may_query = !is_global && execution.is_simple() && !link.batch.survives_query();
+    Ok(if may_query && txn.targets.has_rules(name) { Method::CountersWithRules } else { Method::Counters })
+}
+
+/// Whether a local write to a table with policies returns its keys. RETURNING applies the policies for SELECT, so the write must have
+/// a condition on a column, which does that too. The lookup costs a round trip, so it is made only beside undecided rows.
+async fn returns_under_policies(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+) -> Result<bool, Stop> {
+    let statement = &execution.statement;
+    let name = &statement.tables()[0];
+    let oid = txn.targets.guess(name).flatten();
+    let Some(entry) = entry_unless_locked(&link.resource, oid).await? else { return Ok(false) };
+    let (Ok(table), Some(conditions)) = (&entry.table, statement.plan.conditions()) else { return Ok(false) };
+    let is_wanted = entry.as_postgres().row_security.is_some()
+        && link.resource.undecided.has_holders(&entry.name, None)
+        && conditions.uses().any(|place| place.is_target() && place.has_own_condition(table));
+    Ok(is_wanted && is_readable(link, txn, name).await?)
+}
+
+/// Rewrites and queues a write or locking read. Its rows are recorded when the queue runs.
+///
+/// A read that must not wait for the holders of its rows is returned, because it may have to run again.
+pub(crate) async fn capture<'a>(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &'a Execution,
+    reserved: Reserved,
+) -> Result<Option<Box<RepeatableRead<'a>>>, Stop> {
+    let statement = &execution.statement;
+    link.proceed()?;
+    link.portals.captured(&execution.bind.portal, Some(VecDeque::new()));
+    txn.show_statement(statement);
+    let rewritten = Rewritten::new(link, txn, execution).await?;
+    match statement.class() {
+        Class::Locking(Some(locking)) if locking.skips => {
+            Ok(Some(Box::new(RepeatableRead::skipping(link, txn, rewritten))))
+        }
+        Class::Locking(Some(locking))
+            if reserved.polls && locking.waits && execution.limit == 0 && !statement.calls() =>
+        {
+            Ok(Box::pin(RepeatableRead::polling(link, txn, rewritten)).await?.map(Box::new))
+        }
+        _ => {
+            rewritten.queue(link, txn, None, Err(AFTER_ERROR));
+            missed_rows::note(link, txn, execution, reserved.selected.clone(), reserved.into_checks()).await;
+            txn.targets.statement_sent(&link.resource, statement, &execution.bind.values);
+            Ok(None)
+        }
+    }
+}
+
+/// For an UPDATE or DELETE that reads no column. The capture does read the rows, so the table's policies for SELECT would apply too,
+/// and the statement would silently skip the rows that only those hide.
+async fn refuse_unreadable_rows(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<(), Stop> {
+    const APPLIES: &str = "SELECT c.oid FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1) \
+        AND pg_catalog.row_security_active(c.oid)";
+    // A table that the session has written under this name is almost certainly the one that is meant.
+    let known = entry_of(&link.resource, txn.targets.written.get(name).copied()).await?;
+    if known.is_some_and(|entry| entry.as_postgres().row_security.is_none()) {
+        return Ok(());
+    }
+    let place = Place::after_statement(link);
+    let rows = side_query(link, txn, place, APPLIES, &[Param::of_type_text(name)], 1).await?;
+    link.proceed()?;
+    let oid = rows.first().and_then(|row| text_at(row, 0)?.parse().ok());
+    match entry_of(&link.resource, oid).await? {
+        Some(entry)
+            if entry
+                .as_postgres()
+                .row_security
+                .is_some_and(|security| security.may_write_unreadable_rows) =>
+        {
+            let why = "its policies let this role change rows that it may not read, and those cannot be captured. Add a WHERE clause \
+                on a column, which applies the policies for SELECT too";
+            Err(ClientError::table(&entry.name, why).into())
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,59 @@
+//! Keeps the server from planning a captured statement more often than it would without the proxy.
+//!
+//! A Bind plans its statement. If the Execute has arrived already, the client's Bind is withheld, and the client gets the
+//! replies to that of the rewritten statement. That stays prepared, by its text without the tag.
+
+use crate::{
+    link::{Delivery, Link, NextExecute},
+    statement::{Execution, Statement},
+    transaction::Transaction,
+};
+use atone_proxy_database::Entry;
+use atone_proxy_io::wire::postgres::Bind;
+use atone_sql::postgres::Class;
+
+/// Whether the Bind that has just arrived is withheld.
+pub(crate) fn withhold_bind(
+    link: &Link,
+    txn: &Transaction,
+    statement: &Statement,
+    bind: &Bind,
+) -> Option<Delivery> {
+    let is_write = matches!(statement.class(), Class::Write(_));
+    let is_captured = is_write || matches!(statement.class(), Class::Locking(Some(_)));
+    if !is_captured || !txn.binding.is_bound() || link.block.has_failed() {
+        return None;
+    }
+    if !bind.portal.is_empty() || link.replay.is_pending() {
+        return None;
+    }
+    let execute = NextExecute::at_start_of(link.client.arrived())?;
+    // A read with a row limit stays open in a portal of its own.
+    let completes = is_write || !execute.has_limit;
+    let is_withheld = completes && b"SBP".contains(&execute.followed_by) && statement.has_counts_of(bind);
+    is_withheld.then_some(Delivery::Withheld { described: execute.described })
+}
+
+/// Whether a statement on this predicted table may run as one that was prepared earlier for the same text.
+///
+/// It may not if the two could differ. A literal such as `'now'` is evaluated when it is parsed. Inferred parameter types and result
+/// columns stay as they were, although DDL may just have changed the table.
+pub(crate) fn is_reusable(execution: &Execution, table: &Entry) -> bool {
+    let statement = &execution.statement;
+    let parameters = execution.bind.values.len();
+    // The server reads a value in text format as any type, or rejects it. It might misread one in binary format.
+    let is_readable = |at: usize| execution.declared_type(at) != 0 || execution.format(at) == 0;
+    let keeps_columns = match statement.class() {
+        Class::Write(write) => !write.returning || returns_only_key(statement, table),
+        _ => !statement.plan.traits.reads_unlocked_tables && !statement.plan.traits.may_select_all,
+    };
+    keeps_columns && (0..parameters).all(is_readable) && statement.has_reusable_body()
+}
+
+/// Whether the client's RETURNING clause is one key column.
+fn returns_only_key(statement: &Statement, entry: &Entry) -> bool {
+    let (Some(column), Ok(table)) = (&statement.plan.traits.returned_column, &entry.table) else {
+        return false;
+    };
+    table.is_in_a_key(column)
+}

@@ -1,0 +1,174 @@
+//! Makes SKIP LOCKED also skip rows that have only a global lock, which the database does not know.
+//!
+//! The session releases the row locks that it just took. The service account briefly locks the rows in
+//! question, and the statement runs again. The database itself then skips them, so LIMIT, ORDER BY and joins
+//! keep their meaning.
+//!
+//! In a block, the locks are released by rolling back to a savepoint set before the read. Outside one, the
+//! read must be first in its implicit transaction, which is rolled back. Keeping the locks would block their
+//! holders' undo for as long as the client likes.
+//!
+//! A read that polls an empty queue without SKIP LOCKED is repeated in the same way. It has reserved nothing, so it may
+//! lock a job that has just arrived. It then waits for that job without the row lock.
+
+use super::rewritten::Rewritten;
+use crate::{
+    link::{Link, Rewind, Stop},
+    reserve::reserve,
+    results::LockedRows,
+    round_trip::{exchange, send},
+    statement::Statement,
+    transaction::{AFTER_ERROR, Budget, RunVerdict, Transaction},
+};
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_database::{Entry, Hold};
+use atone_proxy_isolation::locks::lock_key;
+use atone_sql::{postgres::Class, table::Captured};
+use atone_undo_log::images::mysql::keys_of;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
+
+const SAVEPOINT: &str = "atone skip locked";
+
+/// A locking read that has been queued, and is taken back if it locks a row with a global lock.
+pub(crate) struct RepeatableRead<'a> {
+    read: Rewritten<'a>,
+    purpose: Purpose,
+    /// How the current run can be taken back. `None`: it cannot.
+    rewind: Option<Rewind>,
+    /// The rows that the service account has locked, so that the database skips them.
+    hold: Option<Hold>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// The read has SKIP LOCKED.
+    Skipping,
+    /// The read polls a queue that was empty a moment ago.
+    Polling,
+}
+
+impl<'a> RepeatableRead<'a> {
+    /// Queues a SKIP LOCKED read.
+    pub(super) fn skipping(link: &mut Link, txn: &mut Transaction, read: Rewritten<'a>) -> Self {
+        let rewind = txn.rewind(link, &read.execution.statement, SAVEPOINT);
+        read.queue(link, txn, rewind.ok(), rewind.map(drop));
+        Self { read, purpose: Purpose::Skipping, rewind: rewind.ok(), hold: None }
+    }
+
+    /// Queues a read that polls an empty queue. `None`: it is not in a block, so it runs once, like any other read.
+    pub(super) async fn polling(
+        link: &mut Link,
+        txn: &mut Transaction,
+        read: Rewritten<'a>,
+    ) -> Result<Option<Self>, Stop> {
+        if !txn.writes.running.is_empty() {
+            // Taking this read back must not affect earlier ones.
+            send(link, txn).await?;
+            link.proceed()?;
+        }
+        let rewind = txn.rewind(link, &read.execution.statement, SAVEPOINT).ok();
+        let rewind = rewind.filter(|rewind| *rewind != Rewind::Transaction);
+        let poll = Self { read, purpose: Purpose::Polling, rewind, hold: None };
+        poll.queue_poll(link, txn);
+        Ok(rewind.map(|_| poll))
+    }
+
+    fn queue_poll(&self, link: &mut Link, txn: &mut Transaction) {
+        self.read.queue(link, txn, self.rewind, self.rewind.map(drop).ok_or(AFTER_ERROR));
+    }
+
+    /// Queues the next run, after [`RunVerdict::RunAgain`].
+    pub(crate) fn queue_again(&self, link: &mut Link, txn: &mut Transaction) {
+        link.portals.captured(&self.read.execution.bind.portal, Some(VecDeque::new()));
+        match self.purpose {
+            // Its savepoint is still there.
+            Purpose::Skipping => self.read.queue(link, txn, None, Ok(())),
+            Purpose::Polling => self.queue_poll(link, txn),
+        }
+    }
+
+    /// Runs the queue. If the read has locked rows that have global locks, it is taken back.
+    pub(crate) async fn check(
+        &mut self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        budget: &mut Budget,
+    ) -> Result<RunVerdict, Stop> {
+        let locked = Hold::during(&mut self.hold, Box::pin(exchange(link, txn))).await?.locked;
+        let Some(rewind) = self.rewind else { return Ok(RunVerdict::Passed) };
+        let Some(LockedRows { rows, failure }) = locked else {
+            link.proceed()?;
+            rewind.release(&mut link.pipeline);
+            return Ok(RunVerdict::Passed);
+        };
+        let allowed =
+            budget.spend_on_held_rows(rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)));
+
+        match self.purpose {
+            Purpose::Skipping => {
+                let impossible = |why: String| failure.clone().because(&why);
+                allowed.map_err(impossible)?;
+                let take_back = async {
+                    txn.take_back(link, rewind).await?;
+                    // The Binds that follow the rollback of an implicit transaction wait for the next run.
+                    if rewind == Rewind::Transaction { Ok(()) } else { send(link, txn).await }
+                };
+                Hold::during(&mut self.hold, Box::pin(take_back)).await?;
+                link.proceed()?;
+                let statement = &self.read.execution.statement;
+                hold_rows(&link.resource, statement, &rows, &mut self.hold).await.map_err(impossible)?;
+            }
+            Purpose::Polling => {
+                txn.take_back(link, rewind).await?;
+                rewind.release(&mut link.pipeline);
+                send(link, txn).await?;
+                // Wait for the job without its row lock. The next run is the last, unless the queue is empty again.
+                let polls = Box::pin(reserve(link, txn, self.read.execution)).await?.polls;
+                if !polls || allowed.is_err() {
+                    self.rewind = None;
+                }
+            }
+        }
+        Ok(RunVerdict::RunAgain)
+    }
+
+    /// Releases the rows that the service account has locked for it.
+    pub(crate) async fn end(self) {
+        if let Some(hold) = self.hold {
+            hold.end().await;
+        }
+    }
+}
+
+/// Has the service account lock those of the rows that are unlocked.
+async fn hold_rows(
+    resource: &Resource,
+    statement: &Statement,
+    rows: &[(Arc<Entry>, Captured)],
+    hold: &mut Option<Hold>,
+) -> Result<(), String> {
+    let failed = |error| format!("SKIP LOCKED could not skip it: {error}");
+    let weak = matches!(statement.class(), Class::Locking(Some(locking)) if locking.weak);
+    let held = match hold {
+        Some(held) => held,
+        None => hold.insert(Hold::begin(&resource.backend).await.map_err(failed)?),
+    };
+    let mut by_table: BTreeMap<&str, (&Entry, Vec<&Captured>)> = BTreeMap::new();
+    for (entry, row) in rows {
+        by_table.entry(&entry.name).or_insert((entry, Vec::new())).1.push(row);
+    }
+    for (entry, rows) in by_table.into_values() {
+        let Ok(table) = &entry.table else { continue };
+        if rows.iter().any(|row| row.row.0.len() != table.columns.len()) {
+            return Err(format!("Table {} was altered concurrently", entry.name));
+        }
+        let keys = keys_of(table, rows);
+        if !held.take((entry, table), &keys, weak).await.map_err(failed)? {
+            return Err("SKIP LOCKED timed out while skipping globally locked rows".to_owned());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,319 @@
+//! The rewritten statement, and the messages that run it in place of the client's.
+//!
+//! PostgreSQL 18 returns old values directly, unless the client has its own `RETURNING`, whose error positions would
+//! shift.
+
+use super::planning::is_reusable;
+use crate::{
+    catalog::{backend_of, entry_of, may_defer},
+    error,
+    link::{
+        ADDED_COLUMNS, Delivery, Form, Link, OwnPortal, Prepared, ReplyAction, Rewind, is_own_name, own_name,
+    },
+    planted,
+    reserve::enlist_targets,
+    results::{only_locks, predicted_table, queue_confirmation},
+    round_trip::begin_counting_in,
+    statement::{Execution, QUERY, Statement},
+    transaction::{CountedTables, Running, Transaction},
+};
+use atone_proxy_branch::{ClientError, resource::Resource};
+use atone_proxy_database::{Entry, KnockOn, Version};
+use atone_sql::postgres::{Class, Rewrite, Verb};
+use atone_undo_log::images::postgres::Columns;
+use std::sync::Arc;
+
+/// The most keys kept of the local writes in one round trip. With more rows the whole table is checked.
+const LOCAL_ROWS: usize = 10_000;
+
+/// One execution of a write or locking read, with the proxy's extra columns.
+pub(crate) struct Rewritten<'a> {
+    pub execution: &'a Execution,
+    rewrite: Arc<Rewrite>,
+    lifetime: Lifetime,
+    /// The tables for which only keys are returned.
+    entries: Vec<Option<Arc<Entry>>>,
+    /// The row limit that applies, or 0 for all rows.
+    limit: usize,
+    /// The number of tables of a locking read, or 0 for a write.
+    reads: usize,
+    /// The statement's predicted table in a global transaction.
+    predicted: Option<Arc<Entry>>,
+    /// The tables whose row counters must reveal what it writes besides the rows that it returns. `None`: it writes nothing else.
+    counted: Option<CountedTables>,
+}
+
+/// How long the rewritten statement stays prepared on the server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lifetime {
+    /// Until the next statement of a simple Query.
+    Query,
+    /// The statement is closed after this execution.
+    Execution,
+    /// As long as the client's named statement.
+    Named,
+    /// The statement serves all statements with the same text, while its table has this version.
+    Reused(Version),
+}
+
+impl<'a> Rewritten<'a> {
+    /// Chooses among the forms that the statement's plan offers.
+    pub(crate) async fn new(
+        link: &mut Link,
+        txn: &Transaction,
+        execution: &'a Execution,
+    ) -> Result<Self, ClientError> {
+        if let Some(why) = link.block.abort_reason() {
+            return Err(why.clone());
+        }
+        let statement = &execution.statement;
+        let (limit, reads) = match statement.class() {
+            Class::Locking(Some(locking)) => (execution.limit, locking.tables.len()),
+            // A write without RETURNING ignores the row limit.
+            Class::Write(write) => (if write.returning { execution.limit } else { 0 }, 0),
+            _ => return Err(no_rows_to_capture()),
+        };
+        let max_rows = link.resource.max_rows;
+        let kept = if reads == 0 { max_rows.min(LOCAL_ROWS) } else { max_rows };
+        link.pipeline.max_captured = txn.checks_local_writes(link).then_some(kept);
+        let old_rows = link.settings.major() >= 18;
+
+        // Outside a global transaction only the keys of the rows are needed.
+        if !txn.binding.is_bound() {
+            let mut entries = Vec::with_capacity(statement.tables().len());
+            for name in statement.tables() {
+                // Without an entry, the statement returns whole rows in place of their keys.
+                let entry = entry_of(&link.resource, txn.targets.number(name)).await.ok().flatten();
+                entries.push(entry.filter(|entry| entry.as_postgres().index_values.for_all()));
+            }
+            if reads == 0 {
+                planted::check_early(link, txn, &entries).await?;
+            }
+            let rewrite = link.plans.on_tables(&statement.plan, &entries).key_rewrite(old_rows).cloned();
+            let rewrite = rewrite.ok_or_else(no_rows_to_capture)?;
+            let counted = counted_for_local(&link.resource, txn, statement, &entries).await;
+            let lifetime = lifetime_of(execution, None);
+            return Ok(Self {
+                execution,
+                rewrite,
+                lifetime,
+                entries,
+                limit,
+                reads,
+                predicted: None,
+                counted,
+            });
+        }
+
+        // In a global transaction the whole rows become images.
+        if !link.uses_utf8() {
+            return Err(error::unprotected("a session whose client_encoding is not UTF8"));
+        }
+        if reads == 0 {
+            link.settings.global_write_queued();
+        }
+        enlist_targets(&link.resource, &txn.targets, statement).await;
+        let predicted = predicted_table(link, txn, statement).await;
+        let writes_nothing_else =
+            if reads == 0 { predicted.is_some() } else { only_locks(link, txn, statement).await };
+        let counted = if writes_nothing_else { None } else { Some(CountedTables::All) };
+        let lifetime = lifetime_of(execution, predicted.as_deref());
+        let stamp = matches!(lifetime, Lifetime::Named | Lifetime::Reused(_));
+        let rewrite =
+            statement.plan.rewrite(Columns { old_rows, stamp }).cloned().ok_or_else(no_rows_to_capture)?;
+        Ok(Self { execution, rewrite, lifetime, entries: Vec::new(), limit, reads, predicted, counted })
+    }
+
+    /// Queues its messages, after the savepoint of `rewind` if there is one. `rerun` is stored in [`Running`].
+    pub(crate) fn queue(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        rewind: Option<Rewind>,
+        rerun: Result<(), &'static str>,
+    ) {
+        let Self { execution, limit, reads, .. } = *self;
+        let statement = &execution.statement;
+
+        // The baseline of the row counters comes first. They cost more than most writes, so many statements do without.
+        if let Some(tables) = &self.counted {
+            begin_counting_in(link, txn, tables);
+        }
+        if reads > 0 && statement.calls() {
+            // Only the counters reveal what its functions write.
+            txn.writes.counters.rely();
+        }
+        rewind.inspect(|rewind| rewind.mark(&mut link.pipeline));
+
+        // Parse, bind and execute it.
+        let prepared = self.parse(link);
+        let portal = self.bind(link, &prepared.name);
+        let capture = ReplyAction::Capture { write: txn.writes.running.len(), limit, reads };
+        if execution.is_simple() {
+            link.pipeline.describe(&portal, capture);
+        }
+        // A write runs to completion, and a read locks only the rows requested. SKIP LOCKED can be repeated only for the whole result
+        // or its first row.
+        let suspends = matches!(statement.class(), Class::Locking(Some(locking)) if limit == 1 || limit > 1 && !locking.skips);
+        link.pipeline.execute(&portal, if suspends { limit } else { 0 }, capture);
+
+        // Close what is no longer needed.
+        if suspends {
+            link.portals
+                .suspended(&execution.bind.portal, OwnPortal { name: portal, entries: self.entries.clone() });
+        } else if !execution.is_simple() {
+            link.pipeline.close(b'P', &portal);
+        }
+        if self.lifetime == Lifetime::Execution {
+            link.pipeline.close(b'S', &prepared.name);
+        }
+
+        let is_reused = !prepared.is_new && matches!(self.lifetime, Lifetime::Reused(_));
+        let confirmation = self.predicted.as_ref().and_then(|predicted| {
+            let stamp_suffices = !prepared.is_new && self.may_lack_probe(link, is_reused);
+            queue_confirmation(link, txn, &statement.tables()[0], predicted, stamp_suffices)
+        });
+        let entries = self.entries.clone();
+        txn.writes.running.push(Running {
+            execution: execution.clone(),
+            entries,
+            confirmation,
+            is_reused,
+            rerun,
+        });
+    }
+
+    /// Whether the statement can do without a probe behind it, although it may return no row, and so no stamp.
+    fn may_lack_probe(&self, link: &Link, is_reused: bool) -> bool {
+        let execution = self.execution;
+        match execution.statement.class() {
+            // The probe can follow later, unless another statement comes first, which may change what the name means.
+            Class::Write(write) => {
+                let skips_no_row = !execution.statement.plan.may_skip_inserts();
+                link.batch.sync_follows() || write.verb == Verb::Insert && write.values && skips_no_row
+            }
+            // An empty result is right, unless the types of its parameters were inferred from an older definition.
+            _ => !is_reused || (0..execution.bind.values.len()).all(|at| execution.declared_type(at) != 0),
+        }
+    }
+
+    /// Queues its Parse, unless it is prepared already.
+    fn parse(&self, link: &mut Link) -> Prepared {
+        let Execution { statement, bind, .. } = self.execution;
+        link.drop_outdated_statements();
+        let own = &mut link.statements.own;
+        let prepared = match self.lifetime {
+            Lifetime::Query => return self.parse_query(link),
+            Lifetime::Execution => Prepared { name: own_name().into(), is_new: true },
+            Lifetime::Named => own.rewritten(&bind.statement, &self.rewrite),
+            Lifetime::Reused(version) => own.reused(statement, Form::Rewritten(version)),
+        };
+        link.close_stale_statements();
+        if prepared.is_new {
+            let sql = match self.lifetime {
+                Lifetime::Reused(_) => self.rewrite.apply_to_body(statement.values()),
+                Lifetime::Query | Lifetime::Execution | Lifetime::Named => {
+                    self.rewrite.apply(statement.values())
+                }
+            };
+            // The client's own Parse has produced the notices.
+            link.pipeline.parse(
+                &prepared.name,
+                sql.as_bytes(),
+                &statement.types,
+                ReplyAction::DropUnlessError,
+            );
+        }
+        prepared
+    }
+
+    /// Like [`Self::parse`], for a statement of a simple Query. The client gets the diagnostics.
+    fn parse_query(&self, link: &mut Link) -> Prepared {
+        let statement = &self.execution.statement;
+        let sql = self.rewrite.apply(statement.values());
+        if self.reads == 0 {
+            link.pipeline.parse_query(sql.as_bytes());
+        } else {
+            // The extra columns of a read shift error positions, so its original text is parsed first.
+            link.pipeline.parse_query(statement.text.as_bytes());
+            link.pipeline.close(b'S', QUERY);
+            link.pipeline.parse(QUERY, sql.as_bytes(), &[], ReplyAction::DropUnlessError);
+        }
+        Prepared { name: QUERY.into(), is_new: true }
+    }
+
+    /// Queues its Bind, with the client's parameters. Returns the name of the portal.
+    fn bind(&self, link: &mut Link, statement: &str) -> String {
+        let delivery = link.portals.take_delivery(&self.execution.bind.portal);
+        let (portal, action) = match delivery {
+            Delivery::Withheld { .. } => (String::new(), ReplyAction::Pass),
+            _ if self.execution.is_simple() => (String::new(), ReplyAction::DropExceptDiagnostics),
+            // The client's own Bind has produced the planner's notices.
+            Delivery::Sent | Delivery::Answered => (own_name(), ReplyAction::DropUnlessError),
+        };
+        let added_columns = ADDED_COLUMNS * self.reads.max(1);
+        link.pipeline.bind_as(&portal, statement, &self.execution.bind, added_columns, action);
+        if delivery == (Delivery::Withheld { described: true }) {
+            link.pipeline.describe(&portal, ReplyAction::DescribeRewritten { reads: self.reads });
+        }
+        portal
+    }
+}
+
+fn no_rows_to_capture() -> ClientError {
+    ClientError::internal("the statement has no rows to capture")
+}
+
+fn lifetime_of(execution: &Execution, predicted: Option<&Entry>) -> Lifetime {
+    let name = &execution.bind.statement;
+    if execution.is_simple() {
+        return Lifetime::Query;
+    }
+    // A shared statement, which has one of the proxy's names, is closed with its last handle.
+    let is_one_off = name.is_empty() || is_own_name(name) || !execution.statement.carried().tags.is_empty();
+    match predicted {
+        Some(table) if is_one_off && is_reusable(execution, table) => {
+            Lifetime::Reused(table.confirmed.version())
+        }
+        Some(_) | None if name.is_empty() => Lifetime::Execution,
+        Some(_) | None => Lifetime::Named,
+    }
+}
+
+/// The tables in which a local statement may change rows that it does not return. `entries` are those of its own tables.
+async fn counted_for_local(
+    resource: &Resource,
+    txn: &Transaction,
+    statement: &Statement,
+    entries: &[Option<Arc<Entry>>],
+) -> Option<CountedTables> {
+    if statement.calls() {
+        return Some(CountedTables::All);
+    }
+    if !matches!(statement.class(), Class::Write(_)) {
+        return None;
+    }
+    let [Some(entry)] = entries else { return Some(CountedTables::All) };
+    let Some(layout) = &entry.as_postgres().layout else { return Some(CountedTables::All) };
+
+    let knock_on = if entry.as_postgres().self_contained {
+        KnockOn::Nothing
+    } else if txn.targets.has_ddl() {
+        // The service account cannot see this transaction's triggers yet.
+        KnockOn::Anything
+    } else {
+        // If the catalog cannot be read, counting all tables is always right.
+        backend_of(resource).knock_on(layout.oid).await.unwrap_or(KnockOn::Anything)
+    };
+    match knock_on {
+        KnockOn::Nothing => {
+            // The queries for the counters also read `atone.lock_wait`. And only a counted transaction has its deferred triggers fired
+            // early, which keeps their notices before the command tag.
+            let is_counted = txn.targets.sets_lock_wait()
+                || !entry.as_postgres().self_contained && may_defer(resource).await;
+            is_counted.then(|| CountedTables::Some([layout.oid].into()))
+        }
+        KnockOn::Tables(oids) => Some(CountedTables::Some(oids.as_ref().clone())),
+        KnockOn::Anything => Some(CountedTables::All),
+    }
+}

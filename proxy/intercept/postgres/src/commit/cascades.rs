@@ -1,0 +1,257 @@
+//! Captures the rows that foreign keys have deleted or updated, without scanning their tables.
+//!
+//! The service account still sees the children of each changed parent, and finds them by the foreign key. The client's
+//! transaction then reads what became of them. It has changed these rows itself, so that is exact at any isolation level.
+//!
+//! Each row that differs from its last known state explains one counted change. If that explains all of them, nothing
+//! else has written. Otherwise the tables are scanned.
+
+use super::queries::{check_readable, decode_rows, query_all};
+use crate::{link::Link, statement::Param, transaction::Branch};
+use atone_proxy_branch::{AfterImages, BRANCH_BYTES, Change, CommitError};
+use atone_proxy_database::{Entry, Postgres, Reference, rows_per_query};
+use atone_sql::table::{Captured, Datum, Row, Table};
+use atone_undo_log::images::postgres::Matching;
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map},
+    sync::Arc,
+};
+
+/// A row that changed, and its state afterwards.
+type Changed = (Captured, Option<Captured>);
+
+/// The changed rows at one depth of a cascade, by table name.
+type Level = BTreeMap<String, (Arc<Entry>, Vec<Changed>)>;
+
+/// A table with uncaptured changes.
+struct Child {
+    entry: Arc<Entry>,
+    /// The rows that the branch's own statements left. `None`: deleted.
+    own: BTreeMap<Datum, Option<Captured>>,
+    /// The keys that were read.
+    read: BTreeSet<Datum>,
+    /// The keys of rows whose parent was deleted under ON DELETE CASCADE.
+    doomed: BTreeSet<Datum>,
+    /// The rows that differ from their last known state, parents first.
+    changed: Vec<Changed>,
+}
+
+impl Child {
+    /// `None` if its rows cannot be followed by key.
+    fn new(entry: &Arc<Entry>, branch: &Branch, after: &AfterImages) -> Option<Self> {
+        entry.table.as_ref().ok().filter(|table| !table.is_keyless())?;
+        let mut own = BTreeMap::new();
+        if let Some(at) = branch.tables.iter().position(|other| other.name == entry.name) {
+            if branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table) {
+                return None;
+            }
+            let state = |key: &[u8]| (key.into(), after.get(&(at, key.into())).cloned());
+            own = branch.existence(&entry.name).into_keys().map(state).collect();
+        }
+        Some(Self {
+            entry: entry.clone(),
+            own,
+            read: BTreeSet::new(),
+            doomed: BTreeSet::new(),
+            changed: Vec::new(),
+        })
+    }
+
+    /// Marks the branch's own rows that reference one of these deleted parents.
+    fn doom_own(&mut self, parent: &str, gone: &[&Captured]) {
+        let gone: BTreeSet<_> =
+            gone.iter().flat_map(|row| &row.references.referenced).map(|key| &key.bytes).collect();
+        let references = |row: &&Captured| {
+            row.references.parents.iter().any(|(to, key)| **to == *parent && gone.contains(&key.bytes))
+        };
+        self.doomed.extend(self.own.values().flatten().filter(references).map(|row| row.key.bytes.clone()));
+    }
+
+    /// A row that is missing for another reason may have moved to another key.
+    fn explains(&self, counted: u64) -> bool {
+        self.changed.len() as u64 == counted
+            && self.changed.iter().all(|(was, now)| now.is_some() || self.doomed.contains(&was.key.bytes))
+    }
+}
+
+/// The rows that the branch's statements updated or deleted, in tables that cascade.
+fn first_level(branch: &Branch, after: &AfterImages) -> Level {
+    let mut level = Level::new();
+    for change in branch.changes.iter().filter(|change| !branch.tables[change.table()].cascades.is_empty()) {
+        let changed = match change {
+            Change::Deleted(_, was) => (was.clone(), None),
+            Change::Updated(at, was) => (was.clone(), after.get(&(*at, was.key.bytes.clone())).cloned()),
+            Change::Moved(_, was, now) => (was.clone(), Some(now.clone())),
+            Change::Inserted(..) | Change::Resolved(..) | Change::Locked { .. } | Change::Left { .. } => {
+                continue;
+            }
+        };
+        let entry = &branch.tables[change.table()];
+        level.entry(entry.name.clone()).or_insert_with(|| (entry.clone(), Vec::new())).1.push(changed);
+    }
+    level
+}
+
+/// The parent rows for which a foreign key has cascaded, as they were before.
+struct ChangedParents<'c> {
+    gone: Vec<&'c Captured>,
+    /// The parents whose referenced values have changed.
+    updated: Vec<&'c Captured>,
+}
+
+/// Selects the rows whose change makes this foreign key cascade.
+fn changed_parents<'c>(table: &Table, reference: &Reference, changed: &'c [Changed]) -> ChangedParents<'c> {
+    let columns: Vec<usize> = reference.columns.iter().filter_map(|(_, own)| table.column(own)).collect();
+    let differs = |was: &Captured, now: &Captured| columns.iter().any(|at| was.row.0[*at] != now.row.0[*at]);
+    let gone = changed.iter().filter(|(_, now)| now.is_none());
+    let updated = changed
+        .iter()
+        .filter(|(was, now)| reference.on_update && now.as_ref().is_some_and(|now| differs(was, now)));
+    ChangedParents {
+        gone: gone.map(|(was, _)| was).collect(),
+        updated: updated.map(|(was, _)| was).collect(),
+    }
+}
+
+/// Adds the cascaded rows to the branch. Returns false, and adds nothing, unless they explain all counted changes.
+pub(crate) async fn follow_cascades(
+    link: &mut Link,
+    backend: &Postgres,
+    branch: &mut Branch,
+    after: &mut AfterImages,
+) -> Result<bool, CommitError> {
+    let mut children = BTreeMap::<String, Child>::new();
+    let mut order = Vec::new();
+
+    // Follow the foreign keys one level at a time. The changed children of one level are the parents of the next.
+    let mut level = first_level(branch, after);
+    while !level.is_empty() {
+        for (parent, changed) in std::mem::take(&mut level).into_values() {
+            let Ok(table) = &parent.table else { continue };
+            for reference in &parent.cascades {
+                let parents = changed_parents(table, reference, &changed);
+                if parents.gone.is_empty() && parents.updated.is_empty() {
+                    continue;
+                }
+                let entry = backend.entry(reference.oid).await.map_err(CommitError::Backend)?;
+                let Some(entry) = entry.filter(|entry| branch.specific.unexplained.contains_key(&entry.name))
+                else {
+                    continue;
+                };
+                let child = match children.entry(entry.name.clone()) {
+                    btree_map::Entry::Occupied(known) if known.get().entry.table == entry.table => {
+                        known.into_mut()
+                    }
+                    btree_map::Entry::Occupied(_) => return Ok(false),
+                    btree_map::Entry::Vacant(place) => {
+                        let Some(child) = Child::new(&entry, branch, after) else { return Ok(false) };
+                        check_readable(link, std::slice::from_ref(&entry)).await?;
+                        order.push(entry.name.clone());
+                        place.insert(child)
+                    }
+                };
+                let found = follow(link, backend, &parent, parents, reference, child).await?;
+                if !found.is_empty() && !entry.cascades.is_empty() {
+                    level
+                        .entry(entry.name.clone())
+                        .or_insert_with(|| (entry.clone(), Vec::new()))
+                        .1
+                        .extend(found);
+                }
+            }
+        }
+    }
+
+    // The rows that were found must add up to the changes that the server has counted.
+    let explained =
+        |(name, counted)| children.get(name).is_some_and(|child| child.explains(u64::clone(counted)));
+    if !branch.specific.unexplained.iter().all(explained) {
+        return Ok(false);
+    }
+    add(branch, after, order.iter().filter_map(|name| children.remove(name)));
+    if branch.bytes > BRANCH_BYTES {
+        return Err(CommitError::TooLarge);
+    }
+    branch.make_room(0, 0).map(|()| true).map_err(|_| CommitError::OutOfMemory)
+}
+
+/// Finds the children of these parents, and returns those that have changed.
+async fn follow(
+    link: &mut Link,
+    backend: &Postgres,
+    parent: &Entry,
+    ChangedParents { gone, updated }: ChangedParents<'_>,
+    reference: &Reference,
+    child: &mut Child,
+) -> Result<Vec<Changed>, CommitError> {
+    let deletes = reference.on_delete && !reference.sets_null;
+    let mut known: Vec<Captured> = child.own.values().flatten().cloned().collect();
+    for (parents, dooms) in [(&gone, deletes), (&updated, false)] {
+        let parents: Vec<&Row> = parents.iter().map(|row| &row.row).collect();
+        let found = backend.referencing((parent, &parents), reference, &child.entry).await;
+        for row in found.map_err(CommitError::Backend)? {
+            if !child.own.contains_key(&row.key.bytes) {
+                child.doomed.extend(dooms.then(|| row.key.bytes.clone()));
+                known.push(row);
+            }
+        }
+    }
+    if deletes {
+        child.doom_own(&parent.name, &gone);
+    }
+    known.retain(|row| child.read.insert(row.key.bytes.clone()));
+    let mut current = current(link, backend, &child.entry, &known).await?;
+    let pairs = known.into_iter().map(|was| {
+        let now = current.remove(&was.key.bytes);
+        (was, now)
+    });
+    let changed: Vec<Changed> =
+        pairs.filter(|(was, now)| now.as_ref().is_none_or(|now| now.row != was.row)).collect();
+    child.changed.extend(changed.iter().cloned());
+    Ok(changed)
+}
+
+/// These rows as the client's transaction sees them, by key.
+async fn current(
+    link: &mut Link,
+    backend: &Postgres,
+    entry: &Arc<Entry>,
+    wanted: &[Captured],
+) -> Result<BTreeMap<Datum, Captured>, CommitError> {
+    if wanted.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
+        return Ok(BTreeMap::new());
+    };
+    let query = |rows: &[Captured]| {
+        let matching = Matching::rows(table, &rows.iter().map(|row| &row.row).collect::<Vec<_>>());
+        let value = |(column, value): &(usize, Option<&[u8]>)| {
+            Param::binary(layout.type_of(*column), value.map(<[u8]>::to_vec))
+        };
+        let sql = matching.select("pg_catalog.encode(pg_catalog.record_send(t.*), 'hex')", table);
+        (sql, matching.params.iter().map(value).collect())
+    };
+    let queries: Vec<_> = wanted.chunks(rows_per_query(table.key.parts.len())).map(query).collect();
+    let rows = query_all(link, &queries, std::slice::from_ref(entry)).await?.concat();
+    let found = decode_rows(backend, entry, table, rows).await?;
+    Ok(found.into_iter().map(|row| (row.key.bytes.clone(), row)).collect())
+}
+
+/// The undo runs backwards, and restores parents first if children come first here. A row that the branch has
+/// already changed must follow that change.
+fn add(branch: &mut Branch, after: &mut AfterImages, children: impl Iterator<Item = Child>) {
+    let mut first = Vec::new();
+    for Child { entry, own, changed, .. } in children {
+        let at = branch.table(&entry);
+        for (was, now) in changed {
+            let id = (at, was.key.bytes.clone());
+            let changes = if own.contains_key(&id.1) { &mut branch.changes } else { &mut first };
+            branch.bytes += was.row.size();
+            changes.push(if now.is_some() { Change::Updated(at, was) } else { Change::Deleted(at, was) });
+            after.remove(&id);
+            after.extend(now.map(|now| (id, now)));
+        }
+    }
+    branch.changes.splice(..0, first.into_iter().rev());
+}

@@ -1,0 +1,100 @@
+//! What a local transaction has shown of its changes: where its other changes probably are, and when all of them have been found.
+//!
+//! Every INSERT and UPDATE of a row creates one row version, and every UPDATE and DELETE removes one. The server counts both. Once
+//! as many versions of each kind have been seen, no other change of that table exists.
+
+use crate::transaction::{Branch, RowVersions};
+use atone_proxy_branch::Change;
+use atone_sql::table::{Captured, Datum, Row};
+use atone_undo_log::images::postgres::likely_rows::MentionedValues;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The evidence of one local transaction. Table names are those of lock keys.
+#[derive(Default)]
+pub(crate) struct Evidence {
+    pub mentioned: MentionedValues,
+    /// For each table, the keys of the rows that were deleted or updated.
+    pub removed: BTreeMap<String, MentionedValues>,
+    /// For each table and key, the versions that the transaction's statements have returned.
+    returned: BTreeMap<String, BTreeMap<Datum, Returned>>,
+    /// For each table, the most versions that the transaction can have created and removed.
+    counted: BTreeMap<String, RowVersions>,
+}
+
+#[derive(Default)]
+struct Returned {
+    versions: u64,
+    /// The last of them, unless a statement has deleted it. It has no values outside a global transaction.
+    last: Option<Row>,
+}
+
+impl Evidence {
+    /// Call it while the branch still has the rows that its statements have returned.
+    pub(crate) fn of(branch: &mut Branch) -> Self {
+        let mut evidence =
+            Self { mentioned: std::mem::take(&mut branch.specific.mentioned), ..Self::default() };
+        for (oid, name) in &branch.specific.written {
+            // A table that was never counted is never proved complete.
+            let versions = branch.specific.row_versions.get(oid).copied().unwrap_or(RowVersions::UNKNOWN);
+            *evidence.counted.entry(name.clone()).or_default() += versions;
+        }
+        for change in &branch.changes {
+            let Change::Left { table, row, gone, new, old, .. } = change else { continue };
+            let entry = &branch.tables[*table];
+            let Ok(description) = &entry.table else { continue };
+            for image in old.iter().flatten().chain([row]) {
+                evidence.mentioned.add_row(description, image);
+            }
+            if !new {
+                evidence.note_removed(&entry.name, old.iter().flatten().chain([row]));
+            }
+            let returned = evidence.returned.entry(entry.name.clone()).or_default();
+            let returned = returned.entry(row.key.bytes.clone()).or_default();
+            returned.versions += u64::from(!gone);
+            returned.last = (!gone).then(|| row.row.clone());
+        }
+        evidence
+    }
+
+    /// Notes rows of this table from which a foreign key may have cascaded.
+    pub(crate) fn note_removed<'r>(&mut self, table: &str, rows: impl Iterator<Item = &'r Captured>) {
+        let values = self.removed.entry(table.to_owned()).or_default();
+        for key in rows.flat_map(|row| &row.references.referenced) {
+            values.add_text(&key.shown);
+        }
+    }
+
+    pub(crate) fn counted(&self, table: &str) -> RowVersions {
+        self.counted.get(table).copied().unwrap_or(RowVersions::UNKNOWN)
+    }
+
+    /// How many versions are known to have been created and removed. `made` are the transaction's own rows that a search has
+    /// found, and `replaced` the committed rows that it no longer sees. `None` if the search has missed a returned row.
+    pub(crate) fn seen(
+        &self,
+        table: &str,
+        made: &[&Captured],
+        replaced: &[&Captured],
+        has_key: bool,
+    ) -> Option<RowVersions> {
+        let mut seen = RowVersions { created: made.len() as u64, removed: replaced.len() as u64 };
+        if !has_key {
+            return Some(seen);
+        }
+        seen.removed = BTreeSet::from_iter(replaced.iter().map(|row| &row.key.bytes)).len() as u64;
+        let current = BTreeMap::from_iter(made.iter().map(|row| (&row.key.bytes, &row.row)));
+        for (key, Returned { versions, last }) in self.returned.get(table).into_iter().flatten() {
+            // The returned versions that are not current have been created and removed again.
+            let is_current = match last {
+                Some(last) => {
+                    let now = current.get(key)?;
+                    last.0.is_empty() || last == *now
+                }
+                None => false,
+            };
+            let outdated = versions - u64::from(is_current);
+            seen += RowVersions { created: outdated, removed: outdated };
+        }
+        Some(seen)
+    }
+}

@@ -1,0 +1,137 @@
+//! The last round trip of a transaction: its COMMIT, the Sync that commits it, or PREPARE TRANSACTION.
+
+use crate::link::{Ending, Expected, IDLE, Link, Pipeline, ReplyAction, RunResult, own_name};
+use atone_protocol::Xid;
+use atone_proxy_branch::{ClientError, CommitAttempt, CommitError, ServerError};
+use atone_proxy_database::XaName;
+use atone_proxy_io::wire::postgres::{Fault, build};
+use std::io;
+
+/// internal_error
+const INTERNAL_ERROR: &str = "XX000";
+
+/// How a commit has ended.
+pub(crate) enum Committed {
+    /// With the messages for the client, and the isolation level if the transaction was prepared instead.
+    Yes {
+        reply: Vec<u8>,
+        prepared_at: Option<String>,
+    },
+    No(FailedCommit),
+}
+
+/// A local commit that failed.
+pub(crate) struct FailedCommit {
+    /// The messages for the client.
+    pub response: Vec<u8>,
+    /// The database connection is lost.
+    pub lost: bool,
+    /// The error is the server's own.
+    pub by_database: bool,
+}
+
+/// The client does not see the result of the COMMIT of an internal block.
+pub(crate) fn commit_action(link: &Link) -> ReplyAction {
+    if link.block.is_internal() { ReplyAction::DropUnlessError } else { ReplyAction::Pass }
+}
+
+/// The ErrorResponse for a failed local commit. The server's own error is passed on unchanged.
+pub(crate) fn commit_error_response(link: &Link, xid: Option<Xid>, error: CommitError) -> Vec<u8> {
+    if let CommitError::Database(error) = error {
+        return error.payload.to_vec();
+    }
+    link.error_response(&ClientError::commit_failed(xid, &error))
+}
+
+/// Runs `pipeline`, followed by the client's COMMIT or the Sync that commits.
+pub(crate) async fn finish(
+    link: &mut Link,
+    mut pipeline: Pipeline,
+    commit: Option<&[u8]>,
+) -> io::Result<CommitAttempt> {
+    let in_block = link.block.is_internal();
+    let syncs_early = commit.is_some() && link.may_sync_early();
+    match commit {
+        Some(frame) => pipeline.pass_with(frame, Expected::Execute, commit_action(link)),
+        None => {
+            if link.batch.ends_in_query() {
+                pipeline.query_nothing();
+            }
+            if in_block {
+                pipeline.command("COMMIT", ReplyAction::DropUnlessError);
+            }
+        }
+    }
+    if syncs_early || commit.is_none() {
+        pipeline.sync();
+    }
+    let mut reply = Vec::new();
+    let ran = link.run_into(&mut pipeline, &mut reply).await?;
+    link.batch.sync_answered(ran.ready.filter(|_| syncs_early));
+    // In a failed transaction COMMIT returns the tag ROLLBACK, without an error.
+    let committed = ran.ending.is_some();
+    let done = if commit.is_some() { committed } else { ran.ready == Some(IDLE) && (committed || !in_block) };
+    Ok(attempt(link, ran, done, reply))
+}
+
+/// Runs `pipeline`, followed by PREPARE TRANSACTION in place of the commit. `by_client`: it has sent a COMMIT.
+pub(crate) async fn prepare_transaction(
+    link: &mut Link,
+    mut pipeline: Pipeline,
+    name: &XaName,
+    by_client: bool,
+) -> io::Result<CommitAttempt> {
+    if !link.block.is_open() {
+        // The block includes what the implicit transaction has done.
+        pipeline.command("BEGIN", ReplyAction::Drop);
+    }
+    pipeline.command(&format!("PREPARE TRANSACTION {name}"), ReplyAction::DropUnlessError);
+    pipeline.sync();
+    let mut reply = Vec::new();
+    let ran = link.run_into(&mut pipeline, &mut reply).await?;
+    if by_client && !link.block.is_internal() {
+        build::complete(&mut reply, "COMMIT");
+    }
+    let done = ran.ending == Some(Ending::Prepared);
+    Ok(attempt(link, ran, done, reply))
+}
+
+fn attempt(link: &mut Link, ran: RunResult, done: bool, reply: Vec<u8>) -> CommitAttempt {
+    match ran.error {
+        // An error up to and including the commit is definite: the server has rolled back.
+        Some((error, _)) => {
+            link.reply.keep_async(&reply);
+            CommitAttempt::Refused(ServerError { code: 0, payload: error.frame })
+        }
+        None if !done => CommitAttempt::InDoubt,
+        // The wait for replication was cancelled.
+        None if ran.doubtful => CommitAttempt::Unconfirmed(reply.into()),
+        None => CommitAttempt::Done(reply.into()),
+    }
+}
+
+/// After a Query in a pipeline, PostgreSQL 18 answers a Sync as if it had committed, but the next message may fail and roll
+/// everything back. So the proxy sends a harmless message. Returns what has become of the commit if that fails.
+pub(crate) async fn probe_commit(link: &mut Link) -> io::Result<Option<CommitAttempt>> {
+    let mut probe = Pipeline::default();
+    let name = own_name();
+    probe.parse(&name, b"", &[], ReplyAction::Drop);
+    probe.close(b'S', &name);
+    probe.sync();
+    let Some((error, _)) = link.run_into(&mut probe, &mut Vec::new()).await?.error else { return Ok(None) };
+    if Fault::read(error.body()).state != INTERNAL_ERROR {
+        return Ok(Some(CommitAttempt::InDoubt));
+    }
+    link.recovery.deferred(error.frame.to_vec(), false);
+    Ok(Some(CommitAttempt::Refused(ServerError { code: 0, payload: error.frame })))
+}
+
+/// Rolls back instead, and leaves the session's queue as it is. If the connection is lost, the server rolls back by itself.
+pub(crate) async fn roll_back(link: &mut Link) {
+    let mut pipeline = Pipeline::default();
+    pipeline.poison();
+    pipeline.sync();
+    if link.run_own(&mut pipeline).await.is_ok_and(|ran| ran.ready.is_some_and(|status| status != IDLE)) {
+        let _ = link.query_with_sync("ROLLBACK").await;
+    }
+}

@@ -1,0 +1,218 @@
+//! Completes a branch's images at its local commit.
+//!
+//! RETURNING has given the after images, and from PostgreSQL 18 on the before images too.
+
+use super::environment::compare_index_values;
+use super::{
+    behind_ddl::before_images, cascades::follow_cascades, environment::read_environment, evidence::Evidence,
+    key_changes, large_objects::created_large_objects, restorable::check_restorable, search::search_tables,
+};
+use crate::{
+    catalog::backend_of,
+    link::Link,
+    transaction::{Branch, PostgresBranch, may_need_search},
+};
+use atone_proxy_branch::{AfterImages, BRANCH_BYTES, Change, CommitError};
+use atone_proxy_database::Postgres;
+use atone_proxy_io::memory::{Charge, for_images};
+use atone_sql::table::{Captured, Datum};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+/// The service account reads the before images that were not returned: it does not see the uncommitted changes, and
+/// the row locks keep the rows stable. Other changes are found by their foreign keys, or else by a search of their tables.
+pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterImages, CommitError> {
+    let resource = link.resource.clone();
+    let backend = backend_of(&resource);
+    let mut after = AfterImages::default();
+    if let Some(writes) = branch.specific.large_object_writes.take() {
+        branch.specific.large_objects = Box::pin(created_large_objects(link, &writes)).await?;
+    }
+    let evidence = if may_need_search(branch) { Evidence::of(branch) } else { Evidence::default() };
+    for name in std::mem::take(&mut branch.specific.moved) {
+        if branch.specific.unexplained.contains_key(&name)
+            || !key_changes::collapse(branch, &name, &mut after)
+        {
+            branch.specific.uncaptured.insert(name);
+        }
+    }
+    // A table whose keys have changed unnoticed is scanned, which may need other before images of the remaining tables.
+    let sources = loop {
+        drop_uncaptured(branch, &mut after);
+        let sources = find_before_images(link, backend, branch).await?;
+        match table_with_changed_key(branch, &sources.fetched) {
+            Some(name) => branch.specific.uncaptured.insert(name),
+            None => break sources,
+        };
+    };
+    let moved = std::mem::replace(&mut after, replay(branch, sources)?);
+    for (id, row) in moved {
+        after.entry(id).or_insert(row);
+    }
+    let explained = branch.specific.unexplained.is_empty()
+        || branch.specific.uncaptured.is_empty()
+            && Box::pin(follow_cascades(link, backend, branch, &mut after)).await?;
+    if !explained {
+        branch.specific.uncaptured.extend(branch.specific.unexplained.keys().cloned());
+        drop_uncaptured(branch, &mut after);
+    }
+    if !branch.specific.uncaptured.is_empty() {
+        Box::pin(search_tables(link, branch, &mut after, evidence, true)).await?;
+    }
+    read_environment(link, branch).await?;
+    check_restorable(backend, branch, &after).await?;
+    if branch.session_dependent_table().is_some() {
+        Box::pin(compare_index_values(link, backend, branch)).await?;
+    }
+    Ok(after)
+}
+
+/// Drops what is known of the tables that will be scanned. The scan finds all their changes.
+fn drop_uncaptured(branch: &mut Branch, after: &mut AfterImages) {
+    let Branch { changes, tables, specific: PostgresBranch { uncaptured, .. }, .. } = branch;
+    let stays = |table: usize| !uncaptured.contains(&tables[table].name);
+    changes.retain(|change| matches!(change, Change::Locked { .. }) || stays(change.table()));
+    after.retain(|(table, _), _| stays(*table));
+}
+
+/// A row as one statement returned it.
+struct Left<'a> {
+    /// The row's index in [`Branch::changes`].
+    place: usize,
+    table: usize,
+    row: &'a Captured,
+    gone: bool,
+    new: bool,
+    /// The server has also returned the row as it was before the statement, or said that it did not exist.
+    has_old: bool,
+}
+
+/// The returned rows in order. A row that was written again appears again.
+fn left(branch: &Branch) -> impl Iterator<Item = Left<'_>> {
+    branch.changes.iter().enumerate().filter_map(|(place, change)| match change {
+        Change::Left { table, row, gone, new, old, .. } => {
+            Some(Left { place, table: *table, row, gone: *gone, new: *new, has_old: *gone || old.is_some() })
+        }
+        Change::Updated(..)
+        | Change::Deleted(..)
+        | Change::Moved(..)
+        | Change::Locked { .. }
+        | Change::Inserted(..)
+        | Change::Resolved(..) => None,
+    })
+}
+
+/// How many before images one query reads.
+const READ_AT_ONCE: usize = 1_000;
+
+/// Before images by table index and canonical key.
+type Before = HashMap<(usize, Datum), Captured, foldhash::fast::RandomState>;
+
+/// Where the before images of the returned rows are.
+#[derive(Default)]
+struct BeforeImages {
+    /// The indexes of the changes that hold their row's before image, because RETURNING gave it.
+    returned: Vec<usize>,
+    /// The others, which the service account has read.
+    fetched: Before,
+}
+
+/// Reads the before images that RETURNING has not given.
+async fn find_before_images(
+    link: &mut Link,
+    backend: &Postgres,
+    branch: &Branch,
+) -> Result<BeforeImages, CommitError> {
+    let mut images = BeforeImages::default();
+    let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
+    let mut seen = BTreeSet::new();
+    // If nothing else has written, the first statement on a row saw its before image.
+    let all_returned = branch.specific.uncaptured.is_empty() && branch.specific.unexplained.is_empty();
+    for left in left(branch).filter(|left| seen.insert((left.table, &left.row.key.bytes))) {
+        if left.has_old && all_returned && branch.tables[left.table].as_postgres().self_contained {
+            images.returned.push(left.place);
+        } else {
+            wanted.entry(left.table).or_default().insert(&left.row.key.bytes, left.row);
+        }
+    }
+
+    let mut bytes = 0;
+    // The branch's own charge covers before images of the size of its after images.
+    let mut memory = Charge::default();
+    for (table, rows) in wanted {
+        let rows: Vec<&Captured> = rows.into_values().collect();
+        for rows in rows.chunks(READ_AT_ONCE) {
+            let found = before_images(link, backend, &branch.tables[table], rows).await?;
+            // A small after image may have a large before image.
+            bytes += found.iter().map(|row| row.row.size()).sum::<usize>();
+            if bytes > BRANCH_BYTES {
+                return Err(CommitError::TooLarge);
+            }
+            memory
+                .raise_to(for_images(0, bytes.saturating_sub(branch.bytes)))
+                .map_err(|_| CommitError::OutOfMemory)?;
+            images.fetched.extend(found.into_iter().map(|row| ((table, row.key.bytes.clone()), row)));
+        }
+    }
+    Ok(images)
+}
+
+/// The first table in which an updated or deleted row has no before image, because a trigger or cascade has changed its
+/// key. All before images of such tables are `fetched`.
+fn table_with_changed_key(branch: &Branch, fetched: &Before) -> Option<String> {
+    let mut exists = BTreeMap::new();
+    for left in left(branch) {
+        let entry = &branch.tables[left.table];
+        let is_unexplained = branch.specific.unexplained.contains_key(&entry.name);
+        if !is_unexplained && !entry.as_postgres().has_triggers {
+            continue;
+        }
+        let key = &left.row.key.bytes;
+        let existed = exists
+            .insert((left.table, key), !left.gone)
+            .unwrap_or_else(|| fetched.contains_key(&(left.table, key.clone())));
+        let must_have_existed = if left.gone { is_unexplained } else { !left.new };
+        if must_have_existed && !existed {
+            return Some(entry.name.clone());
+        }
+    }
+    None
+}
+
+/// Replaces the returned rows in the branch with the updates, deletions and inserts that they stand for. Returns the after
+/// images. The images are moved, because a branch may have many.
+fn replay(branch: &mut Branch, images: BeforeImages) -> Result<AfterImages, CommitError> {
+    // Start from the state before the branch.
+    let mut before = images.fetched;
+    before.reserve(images.returned.len());
+    for place in images.returned {
+        let Change::Left { table, row, gone, old, .. } = &mut branch.changes[place] else { continue };
+        let old = if *gone { Some(row.clone()) } else { old.take().flatten() };
+        before.extend(old.map(|old| ((*table, old.key.bytes.clone()), old)));
+    }
+
+    // Each returned row follows the newest image of its key.
+    let mut after = AfterImages::default();
+    after.reserve(branch.changes.len());
+    let mut changes = Vec::with_capacity(branch.changes.len());
+    let mut other_changes = Vec::new();
+    for change in std::mem::take(&mut branch.changes) {
+        let Change::Left { table, row, gone, new, .. } = change else {
+            other_changes.push(change);
+            continue;
+        };
+        let id = (table, row.key.bytes.clone());
+        changes.push(match (after.remove(&id).or_else(|| before.remove(&id)), gone) {
+            (Some(was), true) => Change::Deleted(table, was),
+            (Some(was), false) => Change::Updated(table, was),
+            (None, false) if new => Change::Resolved(table, vec![row.clone()]),
+            (None, false) => return Err(CommitError::Malformed("an updated row has no before image")),
+            (None, true) => return Err(CommitError::Malformed("a deleted row has no before image")),
+        });
+        if !gone {
+            after.insert(id, row);
+        }
+    }
+    changes.append(&mut other_changes);
+    branch.changes = changes;
+    Ok(after)
+}

@@ -1,0 +1,81 @@
+//! Finds the large objects that a branch has created, and proves that it has changed no other.
+
+use super::queries::query_one;
+use crate::{catalog::backend_of, link::Link, transaction::LargeObjectWrites};
+use atone_proxy_branch::CommitError;
+use atone_proxy_io::wire::postgres::text_at;
+use atone_undo_log::images::postgres::search::{has_own_transaction, is_own_row};
+
+/// New objects usually have the greatest OIDs. Other sessions may have created this many since.
+const NEWEST: u64 = 100;
+const WHAT: &str = "large objects";
+
+/// The OIDs of the new objects. Fails if the undo could not restore all large objects by deleting those.
+pub(crate) async fn created_large_objects(
+    link: &mut Link,
+    writes: &LargeObjectWrites,
+) -> Result<Vec<u32>, CommitError> {
+    let refused = |why: String| Err(CommitError::Unrestorable(WHAT.to_owned(), why));
+    let changes_existing = || {
+        refused(
+            "one that existed before has been changed or deleted; store new content in a new large object"
+                .to_owned(),
+        )
+    };
+    if writes.has_other_change {
+        return changes_existing();
+    }
+    let resource = link.resource.clone();
+    let newest = backend_of(&resource).newest_transaction().await.map_err(CommitError::Backend)?;
+    let service = &resource.backend.account().user;
+
+    // Find the new objects, each with its number of pages if the counters must be compared with that.
+    let pages = match writes.counted_pages {
+        0 => "0",
+        _ => {
+            "pg_catalog.ceil(pg_catalog.lo_lseek64(pg_catalog.lo_open(t.oid, 262144), 0, 2) * 4.0 \
+             / pg_catalog.current_setting('block_size')::pg_catalog.int4)"
+        }
+    };
+    let mut rows = Vec::new();
+    for limit in [(writes.created + NEWEST).to_string(), "ALL".to_owned()] {
+        let sql = format!(
+            "SELECT t.oid, pg_catalog.pg_get_userbyid(t.lomowner), pg_catalog.pg_has_role($1::pg_catalog.name, t.lomowner, 'USAGE'), \
+             {pages} FROM (SELECT xmin, oid, lomowner FROM pg_catalog.pg_largeobject_metadata ORDER BY oid DESC LIMIT {limit}) t \
+             WHERE {}",
+            is_own_row(newest)
+        );
+        rows = query_one(link, &sql, &[service], &[]).await?;
+        if rows.len() as u64 >= writes.created {
+            break;
+        }
+    }
+    if let Some(row) = rows.iter().find(|row| text_at(row, 2) != Some("t")) {
+        let owner = text_at(row, 1).unwrap_or_default();
+        return refused(format!(
+            "the service account may not delete those of {owner}; run GRANT {owner} TO {service}"
+        ));
+    }
+    let numbers =
+        |column: usize| rows.iter().filter_map(move |row| text_at(row, column)?.parse::<u32>().ok());
+    let created = Vec::from_iter(numbers(0));
+
+    // All writes must have gone to those.
+    let has_further_pages = writes.counted_pages > numbers(3).map(u64::from).sum::<u64>();
+    let has_opened_other = writes.opened_for_writing.iter().any(|oid| !created.contains(oid));
+    let may_have_written_other = writes.opened_for_writing.is_empty() || has_opened_other;
+    if has_further_pages || writes.has_written_open_object && may_have_written_other {
+        return changes_existing();
+    }
+
+    // A piece that starts within a page overwrites it. The service account sees only the pages of the objects that existed before.
+    if writes.has_overwritten_page {
+        let pages = ["pg_catalog.pg_largeobject t WHERE true".to_owned()];
+        let removers = backend_of(&resource).removers(&pages).await.map_err(CommitError::Backend)?;
+        let sql = format!("SELECT 1 WHERE NOT {}", has_own_transaction(newest));
+        if query_one(link, &sql, &[&removers], &[]).await?.is_empty() {
+            return changes_existing();
+        }
+    }
+    Ok(created)
+}

@@ -1,0 +1,143 @@
+//! The commit of a local transaction outside any global one: it waits until none of its rows has a global lock.
+//!
+//! Where only a table is known to be written, the table is checked. If some of its rows are locked, it is searched for the rows that
+//! were really written. DDL is checked by the table locks that it holds.
+//!
+//! The tables that DDL has locked ACCESS EXCLUSIVE include those of its cascades and partitions, and the locks keep the
+//! check's answer true.
+
+use super::{
+    evidence::Evidence,
+    finish::{Committed, FailedCommit, commit_error_response, finish, roll_back},
+    queries::query_one,
+    search::search_tables,
+};
+use crate::{
+    catalog::backend_of,
+    link::{End, Link},
+    planted,
+    transaction::{Branch, Transaction},
+};
+use atone_proxy_branch::locks_of;
+use atone_proxy_branch::{AfterImages, Change, CommitAttempt, CommitError};
+use atone_proxy_database::{BackendError, Tables};
+use atone_proxy_io::wire::postgres::text_at;
+use atone_proxy_isolation::lock_check::LockRequest;
+use std::{collections::BTreeSet, time::Duration};
+
+/// The tables that this transaction's DDL affects:
+///
+/// `exclusive`: locked exclusively for any reason, including cascades and partitions. `named`: given triggers,
+/// unique indexes or foreign keys. `referred`: referenced by a new foreign key.
+///
+/// Names are matched without their schema, which the session may no longer be allowed to see. Objects created
+/// by a routine are recognized by the age of their catalog rows.
+const TAKEN: &str = "SELECT l.relation::pg_catalog.text, CASE WHEN l.mode = 'AccessExclusiveLock' THEN 'exclusive' \
+    WHEN n.named THEN 'named' ELSE 'referred' END \
+    FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_class c ON c.oid = l.relation \
+    CROSS JOIN LATERAL (SELECT coalesce(c.relname::pg_catalog.text = ANY (pg_catalog.string_to_array($1, E'\\n')), false) \
+        OR EXISTS (SELECT FROM pg_catalog.pg_trigger g WHERE g.tgrelid = l.relation AND NOT g.tgisinternal AND pg_catalog.age(g.xmin) <= 0) \
+        OR EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = l.relation AND i.indisunique AND pg_catalog.age(i.xmin) <= 0) \
+        OR EXISTS (SELECT FROM pg_catalog.pg_constraint k WHERE k.conrelid = l.relation AND pg_catalog.age(k.xmin) <= 0) AS named) n \
+    WHERE l.locktype = 'relation' AND l.pid = pg_catalog.pg_backend_pid() \
+    AND (l.mode IN ('AccessExclusiveLock', 'ShareRowExclusiveLock') OR l.mode = 'ShareLock' AND n.named) AND l.granted AND l.relation >= 16384";
+
+/// Checks the transaction, and commits it together with the queued messages.
+pub(crate) async fn commit_checked(
+    link: &mut Link,
+    txn: &mut Transaction,
+    mut branch: Branch,
+    commit: Option<&[u8]>,
+) -> Result<Committed, End> {
+    let checked = if planted::skips_commit_check() { Ok(()) } else { check(link, txn, &mut branch).await };
+    let failed = |response, lost, by_database| Committed::No(FailedCommit { response, lost, by_database });
+    let mut queued = link.pipeline.split();
+    if let Err(error) = checked {
+        txn.binding.retry.note(&error);
+        // The COMMIT's Parse and Bind get their replies before the error.
+        let mut response = Vec::new();
+        let lost =
+            link.run_into(&mut queued, &mut response).await.is_err() || matches!(error, CommitError::Lost);
+        roll_back(link).await;
+        response.extend(commit_error_response(link, None, error));
+        return Ok(failed(response, lost, false));
+    }
+    Ok(match finish(link, queued, commit).await? {
+        CommitAttempt::Done(reply) | CommitAttempt::Unconfirmed(reply) => {
+            Committed::Yes { reply: reply.into(), prepared_at: None }
+        }
+        CommitAttempt::Refused(error) => failed(error.payload.into(), false, true),
+        CommitAttempt::LostBefore | CommitAttempt::InDoubt => failed(Vec::new(), true, false),
+    })
+}
+
+/// Waits until no global transaction holds a key of the written rows.
+async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Result<(), CommitError> {
+    branch.find_counter_rows();
+    if branch.specific.takes_tables {
+        check_tables(link, txn, &branch.specific.altered_tables).await?;
+    }
+    let named = txn.writes.named.explain(branch);
+    let tables =
+        Tables { written: branch.specific.uncaptured.clone(), referred: branch.specific.referred.clone() };
+    let tables = LockRequest::tables(tables);
+    let wait = link.lock_wait();
+    let mut after = None;
+    if let Err(error) = txn.lock_check(link).await_free(tables.clone(), Duration::ZERO).await {
+        if !error.is_refusal() {
+            return Err(error.into());
+        }
+        // Some keys of these tables are locked. Find out whether they belong to the written rows.
+        let mut found = AfterImages::default();
+        let evidence = Evidence::of(branch);
+        let only_inserts =
+            branch.specific.uncaptured.iter().all(|table| evidence.counted(table).removed == 0);
+        match search_tables(link, branch, &mut found, evidence, false).await {
+            Ok(()) => {
+                // The search result replaces the returned rows of these tables.
+                let is_searched =
+                    |table: &usize| branch.specific.uncaptured.contains(&branch.tables[*table].name);
+                branch
+                    .changes
+                    .retain(|change| !matches!(change, Change::Left { table, .. } if is_searched(table)));
+                after = Some(found);
+            }
+            Err(
+                CommitError::Unsearchable(..)
+                | CommitError::TooLarge
+                | CommitError::Backend(BackendError::Uncomputed(..) | BackendError::OwnerCode(..)),
+            ) => {
+                let mut tables = tables;
+                // The server itself keeps new rows apart. Only a value that a branch has freed could be needed by an undo.
+                if only_inserts && link.resource.undecided.are_all_inserts(&tables.tables.written).await {
+                    tables.tables.written.clear();
+                }
+                txn.lock_check(link).await_free(tables, wait).await?;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    let mut wanted = LockRequest { locks: locks_of(branch, after.as_ref()), ..LockRequest::default() };
+    wanted.locks.extend(&named);
+    Ok(txn.lock_check(link).await_free(wanted, wait).await?)
+}
+
+/// Waits until no global transaction holds a row of the tables that DDL has affected, or a row that a new foreign key may reference.
+async fn check_tables(link: &mut Link, txn: &Transaction, named: &[String]) -> Result<(), CommitError> {
+    let rows = query_one(link, TAKEN, &[&named.join("\n")], &[]).await?;
+    let resource = link.resource.clone();
+    let wait = link.lock_wait();
+    // These are the old names: the service account does not see uncommitted DDL.
+    let names = async |kind: &str| {
+        let of_kind = rows.iter().filter(|row| text_at(row, 1) == Some(kind));
+        let oids: Vec<u32> = of_kind.filter_map(|row| text_at(row, 0)?.parse().ok()).collect();
+        backend_of(&resource).locked_as(&oids).await.map_err(CommitError::Backend)
+    };
+    txn.await_tables(link, names("named").await?, wait).await?;
+    let written: BTreeSet<String> = names("exclusive").await?.into_iter().collect();
+    if !written.is_empty() {
+        resource.ddl.tables_changed();
+    }
+    let tables = Tables { written, referred: names("referred").await?.into_iter().collect() };
+    Ok(txn.lock_check(link).await_free(LockRequest::tables(tables), wait).await?)
+}

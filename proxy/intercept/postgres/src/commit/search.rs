@@ -1,0 +1,299 @@
+//! Finds uncaptured changes at commit, in the tables that the counters named. It compares the transaction's view with the service
+//! account's.
+//!
+//! A row was written by this transaction if the transaction sees it and its creator is still in progress. A row was deleted by it if
+//! it is visible outside both before and after the query, but not inside. That second test needs READ COMMITTED, and a client from
+//! which no policy hides rows.
+//!
+//! The search first looks only where the rows probably are. If that finds as many row versions as the server has counted, it has
+//! found all. Otherwise it scans the table.
+
+use super::{
+    evidence::Evidence,
+    key_changes,
+    queries::{Visibility, check_readable, decode_rows, oids, query_all, query_one},
+};
+use crate::{
+    catalog::backend_of,
+    link::Link,
+    statement::Param,
+    transaction::{Branch, RowVersions},
+};
+use atone_proxy_branch::{AfterImages, BRANCH_BYTES, CommitError};
+use atone_proxy_database::{Entry, HELD_LIMIT, Places, Postgres};
+use atone_proxy_io::wire::postgres::Rows;
+use atone_sql::table::{Captured, Table};
+use atone_undo_log::images::postgres::{
+    likely_rows::{Newest, has_ascending_key, likely_rows},
+    search::{net, not_seen, own_rows},
+};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// Selects those of the given tables that have over 64 kB.
+const LARGE: &str = "SELECT t FROM pg_catalog.unnest($1::pg_catalog.text::pg_catalog.oid[]) t WHERE pg_catalog.pg_relation_size(t) > 65536";
+/// A table with more changes than this is scanned at once.
+const MAX_GUESSED_VERSIONS: u64 = 2_000;
+/// The ranges of two guesses. Other sessions may have appended that many rows since this transaction has.
+const NEAR: Newest = Newest { rows: 50, pages: 3 };
+const FAR: Newest = Newest { rows: 5_000, pages: 64 };
+/// The condition of a scan.
+const ALL_ROWS: &str = "true";
+
+/// What a search has found in one table or partition.
+struct Found {
+    entry: Arc<Entry>,
+    /// The rows that the transaction has created.
+    made: Vec<Captured>,
+    /// The committed rows with the same keys.
+    before: Vec<Captured>,
+    /// The committed rows that it has deleted or updated, if they were looked for.
+    taken: Vec<Captured>,
+}
+
+struct Search<'a> {
+    link: &'a mut Link,
+    backend: &'a Postgres,
+    /// The id of a transaction that began after the last write.
+    newest: u64,
+    visibility: Visibility,
+}
+
+/// Adds the uncaptured changes to the branch. `needs_images`: it belongs to a global transaction.
+pub(crate) async fn search_tables(
+    link: &mut Link,
+    branch: &mut Branch,
+    after: &mut AfterImages,
+    mut evidence: Evidence,
+    needs_images: bool,
+) -> Result<(), CommitError> {
+    if branch.specific.uncaptured.is_empty() {
+        return Ok(());
+    }
+
+    // List the tables with uncaptured changes, and check that the session can read them.
+    let resource = link.resource.clone();
+    let backend = backend_of(&resource);
+    let mut open = written(backend, branch).await?;
+    let all = Vec::from_iter(open.values().flatten().cloned());
+    let (newest, visibility) = tokio::join!(backend.newest_transaction(), check_readable(link, &all));
+    let mut search =
+        Search { link, backend, newest: newest.map_err(CommitError::Backend)?, visibility: visibility? };
+
+    // The rows of one table may lead to those of another, so the near guess is repeated while it succeeds somewhere.
+    let mut found = Vec::new();
+    let mut range = NEAR;
+    while !open.is_empty() {
+        let unsolved = open.len();
+        for (name, parts) in std::mem::take(&mut open) {
+            match search.guess(&name, &parts, &mut evidence, range).await? {
+                Some(complete) => found.extend(complete),
+                None => drop(open.insert(name, parts)),
+            }
+        }
+        if open.len() == unsolved {
+            if range.rows == FAR.rows {
+                break;
+            }
+            range = FAR;
+        }
+    }
+
+    // Scan the tables whose rows no guess has found.
+    found.extend(search.scan(&Vec::from_iter(open.into_values().flatten()), needs_images).await?);
+
+    // Add the rows to the branch, within its limits.
+    for Found { entry, made, before, taken } in found {
+        let table = table_of(&entry)?;
+        let at = branch.table(&entry);
+        key_changes::record(branch, at, net(table, &made, before, taken));
+        after.extend(
+            made.into_iter().filter(|_| !table.is_keyless()).map(|row| ((at, row.key.bytes.clone()), row)),
+        );
+    }
+    let bytes: usize = after.values().map(|row| row.row.size()).sum();
+    if needs_images && branch.rows() > resource.max_rows || bytes > BRANCH_BYTES {
+        return Err(CommitError::TooLarge);
+    }
+    branch.make_room(0, bytes.saturating_sub(branch.bytes)).map_err(|_| CommitError::OutOfMemory)
+}
+
+impl Search<'_> {
+    /// Looks where the changes of a table probably are. `parts` are its written partitions, or else the table itself.
+    /// Returns them if they are all.
+    async fn guess(
+        &mut self,
+        name: &str,
+        parts: &[Arc<Entry>],
+        evidence: &mut Evidence,
+        range: Newest,
+    ) -> Result<Option<Vec<Found>>, CommitError> {
+        let counted = evidence.counted(name);
+        if counted.created.max(counted.removed) > MAX_GUESSED_VERSIONS {
+            return Ok(None);
+        }
+        let mut conditions = Vec::new();
+        for entry in parts {
+            // Positions are unique only within one partition.
+            let Some(layout) = entry.as_postgres().layout.as_ref().filter(|layout| !layout.partitioned)
+            else {
+                return Ok(None);
+            };
+            let table = table_of(entry)?;
+            let pages = if has_ascending_key(table) && range.rows == NEAR.rows { 0 } else { range.pages };
+            let newest =
+                (counted.created > 0).then_some(Newest { rows: counted.created + range.rows, pages });
+            let removed_parents = |parent: &str| evidence.removed.get(parent);
+            conditions.push(likely_rows((table, layout.oid), &evidence.mentioned, removed_parents, newest));
+        }
+        let has_key = !table_of(&parts[0])?.is_keyless();
+        let seen = |found: &[Found]| {
+            let made = Vec::from_iter(found.iter().flat_map(|part| &part.made));
+            let replaced =
+                Vec::from_iter(found.iter().flat_map(|part| part.before.iter().chain(&part.taken)));
+            evidence.seen(name, &made, &replaced, has_key).unwrap_or_default()
+        };
+
+        // An insert, or an update that keeps its key, is found by its new version.
+        let mut found = self.created_rows(parts, &conditions).await?;
+        if seen(&found).created < counted.created {
+            return Ok(None);
+        }
+        if seen(&found).removed < counted.removed && self.visibility.shows_removed_rows() {
+            self.add_removed_rows(&mut found, &conditions).await?;
+        }
+        let RowVersions { created, removed } = seen(&found);
+        if created < counted.created || removed < counted.removed {
+            return Ok(None);
+        }
+        for Found { entry, made, before, taken } in &found {
+            let table = table_of(entry)?;
+            made.iter().chain(taken).for_each(|row| evidence.mentioned.add_row(table, row));
+            evidence.note_removed(name, before.iter().chain(taken));
+        }
+        Ok(Some(found))
+    }
+
+    /// Finds all changes of these tables by reading them whole.
+    async fn scan(&mut self, entries: &[Arc<Entry>], needs_images: bool) -> Result<Vec<Found>, CommitError> {
+        let Some(first) = entries.first() else { return Ok(Vec::new()) };
+        let refused = |why: String| Err(CommitError::Unsearchable(first.name.clone(), why));
+        if needs_images
+            && self.link.resource.backend.mode().may_prepare()
+            && let Some(name) = texts(query_one(self.link, LARGE, &[&oids(entries)], entries).await?)
+        {
+            return Err(CommitError::Unsearchable(
+                name.concat(),
+                "an XA branch costs less than its scan".into(),
+            ));
+        }
+        if self.visibility.has_row_security {
+            return refused(
+                "row-level security hides rows from this account (write such a table by its own statement)"
+                    .into(),
+            );
+        }
+        // An older snapshot makes further rows look deleted. That only widens a local write's lock check.
+        if needs_images && !self.visibility.shows_removed_rows() {
+            let level = &self.visibility.isolation;
+            return refused(format!(
+                "at isolation level {level} they cannot be distinguished from other transactions' changes (use READ COMMITTED)"
+            ));
+        }
+        let conditions = vec![ALL_ROWS.to_owned(); entries.len()];
+        let mut found = self.created_rows(entries, &conditions).await?;
+        self.add_removed_rows(&mut found, &conditions).await?;
+        Ok(found)
+    }
+
+    /// The transaction's own rows that meet each table's condition, with the committed rows at their keys.
+    async fn created_rows(
+        &mut self,
+        entries: &[Arc<Entry>],
+        conditions: &[String],
+    ) -> Result<Vec<Found>, CommitError> {
+        let mut queries = Vec::new();
+        for (entry, condition) in entries.iter().zip(conditions) {
+            queries.push((own_rows(table_of(entry)?, condition, self.newest), Vec::new()));
+        }
+        let mut found = Vec::new();
+        for (entry, rows) in entries.iter().zip(query_all(self.link, &queries, entries).await?) {
+            let table = table_of(entry)?;
+            let made = decode_rows(self.backend, entry, table, rows).await?;
+            let keys = Vec::from_iter(made.iter().filter(|_| !table.is_keyless()));
+            let before = match self.backend.before_images(entry, &keys).await {
+                Err(error) if error.is_lock_wait() => return Err(table_is_locked(entry)),
+                before => before.map_err(CommitError::Backend)?,
+            };
+            found.push(Found { entry: entry.clone(), made, before, taken: Vec::new() });
+        }
+        Ok(found)
+    }
+
+    /// Adds the committed rows that meet each table's condition, and that the transaction no longer sees.
+    async fn add_removed_rows(
+        &mut self,
+        found: &mut [Found],
+        conditions: &[String],
+    ) -> Result<(), CommitError> {
+        let entries = Vec::from_iter(found.iter().map(|part| part.entry.clone()));
+        let mut queries = Vec::new();
+        for (entry, condition) in entries.iter().zip(conditions) {
+            let table = table_of(entry)?;
+            let held = match self.backend.held(entry, table, condition).await {
+                Err(error) if error.is_lock_wait() => return Err(table_is_locked(entry)),
+                held => held.map_err(CommitError::Backend)?,
+            };
+            let Some(places) = held else {
+                let why = format!("over {HELD_LIMIT} of its rows are, or once were, locked");
+                return Err(CommitError::Unsearchable(entry.name.clone(), why));
+            };
+            queries.push((
+                not_seen(table),
+                vec![Param::of_type_text(&places.at), Param::of_type_text(&places.by)],
+            ));
+        }
+        for (part, gone) in found.iter_mut().zip(query_all(self.link, &queries, &entries).await?) {
+            if let Some([at, by]) = texts(gone).as_deref() {
+                let places = Places { at: at.clone(), by: by.clone() };
+                part.taken =
+                    self.backend.rows_at(&part.entry, &places).await.map_err(CommitError::Backend)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn table_is_locked(entry: &Entry) -> CommitError {
+    CommitError::Unsearchable(
+        entry.name.clone(),
+        "it has a table lock, for example from LOCK TABLE".to_owned(),
+    )
+}
+
+fn table_of(entry: &Entry) -> Result<&Table, CommitError> {
+    entry.restorable().map_err(|why| CommitError::Unsearchable(entry.name.clone(), why))
+}
+
+/// The tables to search by their names, each with its written partitions or else with itself.
+async fn written(
+    backend: &Postgres,
+    branch: &Branch,
+) -> Result<BTreeMap<String, Vec<Arc<Entry>>>, CommitError> {
+    let mut tables: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (oid, name) in
+        branch.specific.written.iter().filter(|(_, name)| branch.specific.uncaptured.contains(*name))
+    {
+        let entry = backend.entry(*oid).await.map_err(CommitError::Backend)?;
+        let entry =
+            entry.ok_or_else(|| CommitError::Unsearchable(name.clone(), "it was dropped".to_owned()))?;
+        table_of(&entry)?;
+        tables.entry(name.clone()).or_default().push(entry);
+    }
+    Ok(tables)
+}
+
+/// The values of a single row. `None` if one is NULL.
+fn texts(rows: Rows) -> Option<Vec<String>> {
+    let values = rows.into_iter().next()?;
+    values.into_iter().map(|value| String::from_utf8(value?).ok()).collect()
+}

@@ -1,0 +1,242 @@
+//! Local statements that cannot be checked at commit, and so run behind a fence (`atone_proxy_isolation::fence`)
+//! until their transaction ends: procedures that commit, FunctionCall messages, cursors WITH HOLD, and DDL.
+
+use super::{
+    queue::{may_have_ddl, queue_ddl},
+    turns::{Kind, Turns, Wanted},
+};
+use crate::catalog::is_additive;
+use crate::{
+    catalog::{FIRST_USER_OID, backend_of},
+    link::{End, FAILED, IDLE, Link, ReplyAction, Stop},
+    round_trip::{check_counters, query_after_queue},
+    statement::{Need, Statement, Subject},
+    transaction::Transaction,
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_database::{Follow, Reach};
+use atone_proxy_io::wire::postgres::{Message, Rows, text_at};
+use atone_proxy_isolation::{ddl_queue::raise_fence, fence::Fence, server_wait::WaitKind};
+use atone_sql::postgres::Ddl;
+use std::{sync::Arc, time::Instant};
+
+const PATH: &str = "SHOW search_path";
+
+/// A session's fences.
+#[derive(Default)]
+pub(crate) struct Fences {
+    standing: Vec<(Reach, Fence)>,
+    /// How many belong to statements that have succeeded.
+    succeeded: usize,
+    turns: Turns,
+    /// How many transactions the client had ended when the latest fence or turn was requested.
+    raised_after: u64,
+    /// The search path, if nothing has run since it was queried.
+    path: Option<String>,
+}
+
+impl Fences {
+    pub(crate) fn any(&self) -> bool {
+        !self.standing.is_empty() || self.turns.any()
+    }
+
+    /// Whether a fence covers all that a procedure or function can reach.
+    pub(crate) fn guard_a_call(&self) -> bool {
+        !self.standing.is_empty()
+    }
+
+    /// Raises the fences for a Query, Bind or FunctionCall. `begins_batch`: it is the first message after a ReadyForQuery.
+    pub(crate) async fn raise(
+        &mut self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        message: &Message,
+        about: &Subject,
+        begins_batch: bool,
+    ) -> Result<(), Stop> {
+        let tag = message.tag;
+        let body = message.body();
+        if matches!(tag, b'E' | b'S' | b'Q') {
+            self.path = None;
+        }
+        let statements = about.statements();
+        let rolls_back_to = || statements.first().is_some_and(|first| first.plan.traits.rolls_back_to);
+        if self.turns.any() && tag != b'P' && rolls_back_to() {
+            self.turns.rolled_back_to_savepoint().await;
+        }
+        if !matches!(tag, b'Q' | b'P' | b'B' | b'F')
+            || !txn.checks_local_writes(link)
+            || link.block.has_failed()
+        {
+            return Ok(());
+        } else if tag == b'F' {
+            // Most calls are to built-in large-object functions.
+            let Some(oid) =
+                body.first_chunk().map(|oid| u32::from_be_bytes(*oid)).filter(|oid| *oid >= FIRST_USER_OID)
+            else {
+                return Ok(());
+            };
+            self.raised_after = link.block.ends();
+            let text = backend_of(&link.resource).call_of(oid).await?;
+            return Box::pin(self.raise_one(link, txn, Need::Call, &text, true, begins_batch)).await;
+        }
+        let needs = fences_needed(link, statements);
+        if !needs.is_empty() || statements.iter().any(|statement| may_have_ddl(link, statement)) {
+            // A Query may end transactions before the statement that needs the fence.
+            let is_fenced =
+                |one: &Arc<Statement>| !one.plan.definition.fences.is_empty() || may_have_ddl(link, one);
+            let earlier = &statements[..statements.iter().rposition(is_fenced).unwrap_or(0)];
+            self.raised_after =
+                link.block.ends() + earlier.iter().filter(|one| one.ends_transaction()).count() as u64;
+        }
+        if !needs.is_empty() {
+            let names =
+                Vec::from_iter(statements.iter().map(|one| one.plan.definition.fenced_names.as_str()))
+                    .join("; ");
+            for need in needs {
+                Box::pin(self.raise_one(link, txn, need, &names, tag != b'P', begins_batch)).await?;
+            }
+        }
+        // The fence of a procedure that commits covers its DDL.
+        let is_covered = self.guard_a_call() && !link.block.is_explicit();
+        if tag != b'P' && !is_covered && statements.iter().any(|statement| may_have_ddl(link, statement)) {
+            Box::pin(queue_ddl(link, txn, &mut self.turns, statements)).await?;
+        }
+        Ok(())
+    }
+
+    /// Raises one fence. For a statement that is only being parsed and does not `run` yet, it just queries the search path.
+    async fn raise_one(
+        &mut self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        need: Need,
+        text: &str,
+        runs: bool,
+        begins_batch: bool,
+    ) -> Result<(), Stop> {
+        let resource = link.resource.clone();
+        let backend = backend_of(&resource);
+        let how = match need {
+            Need::Fence(how) => how,
+            Need::Call | Need::Cursor => Follow::Writes,
+            Need::Turn => Follow::Parts,
+        };
+        // An index that is built CONCURRENTLY, and that takes every old row, blocks nobody and changes nothing that a proxy knows.
+        if need == Need::Turn
+            && let Some(ddl) = Ddl::read(text)
+            && is_additive(&resource, ddl.altered.as_deref(), ddl.extension.as_ref()).await
+        {
+            return Ok(());
+        }
+        let procedure = need == Need::Fence(Follow::Writes);
+        // A procedure that cannot be looked up counts as one that commits, and gets the fence.
+        if procedure && (link.block.is_explicit() || !backend.commits(text).await.unwrap_or(true)) {
+            return Ok(());
+        }
+        // These statements must be first in their pipeline, so the query gets its own Sync. It runs only where that ends nothing.
+        if begins_batch
+            && !link.batch.awaits_sync()
+            && !link.batch.has_unknown_portals()
+            && link.pipeline.is_empty()
+        {
+            self.path = first_value(&link.query_with_sync(PATH).await?.kept);
+        }
+        if !runs {
+            return Ok(());
+        }
+        let path = match self.path.take() {
+            None if need != Need::Turn => path_within(link, txn).await?,
+            path => path,
+        };
+        let mut reach = backend.reach(text, path.as_deref(), how).await?;
+        if procedure && txn.writes.may_have_written() {
+            // The procedure also commits the earlier writes of its pipeline.
+            check_counters(link, txn).await?;
+            if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &txn.writes.branch) {
+                branch.tables.iter().for_each(|entry| tables.whole(entry));
+                tables.written.extend(branch.specific.uncaptured.iter().cloned());
+                tables.referred.extend(branch.specific.referred.iter().cloned());
+            }
+        }
+        if link.skips() || reach.is_nothing() || self.standing.iter().any(|(around, _)| *around == reach) {
+            return Ok(());
+        }
+        link.server.waits.next_statement_must_be_first();
+        let wait = link.lock_wait();
+        match (need, reach) {
+            (Need::Turn | Need::Fence(Follow::Parts | Follow::Schemas), Reach::Tables(tables)) => {
+                let wanted = Wanted {
+                    family: backend.family_named(&tables.written).await?,
+                    kind: if need == Need::Turn { Kind::Online } else { Kind::ChangesParts },
+                    is_alone: !link.block.is_explicit(),
+                    reaches_further: false,
+                    is_computed: false,
+                };
+                Ok(self
+                    .turns
+                    .take(link, wanted, wait)
+                    .await
+                    .map_err(|error| ClientError::lock_check(None, &error))?)
+            }
+            (_, reach) => {
+                let site = resource.fence_site(reach.clone(), link.server.id);
+                let raised = raise_fence(site, wait, link.server.cancellable.interrupt());
+                let fence = link.waiter().wait(WaitKind::Optional, Instant::now(), raised).await?;
+                self.standing.push((reach, fence.map_err(|error| ClientError::local_write_check(&error))?));
+                Ok(())
+            }
+        }
+    }
+
+    /// Lifts fences after ReadyForQuery: all if the transaction is over, and those of its last statements if it has failed.
+    pub(crate) async fn lift(&mut self, link: &Link) {
+        let is_over = match link.block.status() {
+            _ if link.skips() => return,
+            IDLE => true,
+            // After COMMIT AND CHAIN, another block is open.
+            _ if link.block.ends() > self.raised_after => true,
+            FAILED => false,
+            _ => {
+                self.succeeded = self.standing.len();
+                return self.turns.keep();
+            }
+        };
+        if is_over {
+            self.succeeded = 0;
+        }
+        for (_, fence) in self.standing.split_off(self.succeeded) {
+            fence.lift().await;
+        }
+        self.turns.end(is_over).await;
+    }
+}
+
+/// The fences that the statements of one message need.
+fn fences_needed(link: &Link, statements: &[Arc<Statement>]) -> Vec<Need> {
+    let mut needs = Vec::new();
+    for statement in statements {
+        let applies = |need: &&Need| match need {
+            Need::Cursor => link.effects_of(statement).reached.leads_to_write,
+            // A multi-statement query is an implicit block, in which nothing can commit.
+            Need::Fence(Follow::Writes) => statements.len() == 1,
+            Need::Fence(_) | Need::Call | Need::Turn => true,
+        };
+        needs.extend(statement.plan.definition.fences.iter().filter(applies));
+    }
+    needs.dedup();
+    needs
+}
+
+fn first_value(results: &[Rows]) -> Option<String> {
+    text_at(results.first()?.first()?, 0).map(str::to_owned)
+}
+
+/// The search path within a pipeline. From PostgreSQL 18 on, a query would prevent the commit, but the server reports the value at
+/// each Sync.
+async fn path_within(link: &mut Link, txn: &mut Transaction) -> Result<Option<String>, End> {
+    if link.settings.major() >= 18 {
+        return Ok(link.settings.get("search_path").filter(|_| !txn.targets.have_moved()).map(str::to_owned));
+    }
+    Ok(first_value(&query_after_queue(link, txn, PATH, ReplyAction::KeepWithHeld).await?.query_results))
+}

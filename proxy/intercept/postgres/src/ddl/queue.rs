@@ -1,0 +1,126 @@
+//! Finds the tables of the DDL in a Query or Bind, and in the routines that it calls, and takes its turn on them.
+//!
+//! The text cannot show all tables, so those that the transaction has locked are checked again at its commit.
+//!
+//! DDL in a function is predicted from its body. Running the function again after a conflict could repeat effects that
+//! a rollback leaves.
+
+use super::turns::{Kind, Turns, Wanted};
+use crate::{
+    catalog::{backend_of, is_additive},
+    link::{Link, Stop},
+    reserve::{resolve_name, timeouts},
+    round_trip::Place,
+    statement::Statement,
+    transaction::Transaction,
+};
+use atone_protocol::{EXISTENCE, Refusal};
+use atone_proxy_branch::ClientError;
+use atone_proxy_coordinator_client::CallError;
+use atone_proxy_isolation::lock_check::CheckError;
+use atone_sql::postgres::NestedDdl;
+use std::sync::Arc;
+
+/// What the statements of one text do to tables.
+#[derive(Default)]
+struct Found {
+    /// As written.
+    relations: Vec<String>,
+    is_additive: bool,
+    /// The statements may lock neighbours of their tables.
+    reaches_further: bool,
+    /// The statements may lock any table.
+    is_computed: bool,
+}
+
+impl Found {
+    async fn within(link: &Link, statements: &[Arc<Statement>]) -> Self {
+        let mut found = Self { is_additive: true, ..Self::default() };
+        for statement in statements {
+            let definition = &statement.plan.definition;
+            if let Some(ddl) = definition.on_tables.as_ref().filter(|ddl| !ddl.is_concurrent) {
+                found.relations.extend_from_slice(&ddl.relations);
+                found.reaches_further |= ddl.reaches_further;
+                found.is_additive = found.is_additive
+                    && is_additive(&link.resource, ddl.altered.as_deref(), ddl.extension.as_ref()).await;
+            } else if statement.starts_with(&["DO"]) {
+                definition.nested.iter().for_each(|nested| found.add(nested));
+            } else if !definition.may_define {
+                for (routine, nested) in &link.effects_of(statement).reached.nested_ddl {
+                    if link.resource.ddl.routine_queues(*routine) {
+                        found.add(nested);
+                    }
+                }
+            }
+        }
+        found
+    }
+
+    fn add(&mut self, nested: &NestedDdl) {
+        self.relations.extend(nested.relations.iter().cloned());
+        (self.is_additive, self.reaches_further) = (false, true);
+        self.is_computed |= nested.reaches_further;
+    }
+}
+
+/// A quick test for [`queue_ddl`], with false positives.
+pub(crate) fn may_have_ddl(link: &Link, statement: &Statement) -> bool {
+    let definition = &statement.plan.definition;
+    definition.on_tables.is_some()
+        || definition.nested.is_some()
+        || !link.effects_of(statement).reached.nested_ddl.is_empty()
+}
+
+/// Waits for the turn of the DDL in the statements of one message.
+pub(crate) async fn queue_ddl(
+    link: &mut Link,
+    txn: &mut Transaction,
+    turns: &mut Turns,
+    statements: &[Arc<Statement>],
+) -> Result<(), Stop> {
+    let resource = link.resource.clone();
+    let Some(first) = statements.first() else { return Ok(()) };
+    let is_legible = statements.iter().all(|statement| statement.is_utf8());
+    if !is_legible || !resource.coordinator.connected() || resource.backend.is_read_only() {
+        return Ok(());
+    }
+    let found = Found::within(link, statements).await;
+    let mut oids = Vec::new();
+    let place = Place::before_message(link);
+    for name in &found.relations {
+        oids.extend(resolve_name(link, txn, place, name).await?);
+    }
+    if oids.is_empty() && !found.is_computed {
+        return Ok(());
+    }
+    let wait = timeouts(link, txn, place).await.map(|(lock, statement)| lock.min(statement))?;
+    // After a failure here or below, the check at commit decides.
+    let family = backend_of(&resource).family_of(&oids).await.unwrap_or_default();
+    let is_alone = statements.len() == 1 && !link.block.is_explicit();
+    let wanted = Wanted {
+        family,
+        kind: if found.is_additive { Kind::Additive } else { Kind::LocksTables },
+        is_alone,
+        reaches_further: found.reaches_further,
+        is_computed: found.is_computed,
+    };
+    if link.skips() {
+        return Ok(());
+    }
+    let error = match turns.take(link, wanted, wait).await {
+        Ok(()) => return Ok(()),
+        Err(CheckError::Stopped(stopped)) => return Err(stopped.into()),
+        Err(CheckError::Call(error) | CheckError::Unskippable(error)) => *error,
+    };
+    match error {
+        // An index or a trigger does not concern the rows that reference its table.
+        CallError::Refused(Refusal::Conflict { key, .. })
+            if key.index().starts_with(EXISTENCE) && first.starts_with(&["CREATE"]) => {}
+        // The DDL of a routine may not run at all.
+        error if is_alone && first.plan.definition.on_tables.is_some() => {
+            return Err(ClientError::ddl(&error).into());
+        }
+        error => tracing::debug!(%error, "DDL runs while rows have global locks"),
+    }
+    Ok(())
+}

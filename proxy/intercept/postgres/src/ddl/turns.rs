@@ -1,0 +1,202 @@
+//! The turns that a local transaction's DDL has got in the lock queue (`atone_proxy_isolation::ddl_queue`).
+//!
+//! DDL keeps its table locks until the commit, and no undo can run there meanwhile. A later statement of the same migration could
+//! therefore not wait for a global transaction that needs one of those tables. So a migration first closes the whole database: the
+//! present global transactions finish, and new ones wait briefly.
+//!
+//! A smaller closure would not do, because the migration's later statements are not known when it takes its first table
+//! lock. The closure is brief, so that a long migration does not stop unrelated tables.
+
+use crate::{catalog::backend_of, link::Link};
+use atone_protocol::FENCE;
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_coordinator_client::CallError;
+use atone_proxy_database::{Family, Reach};
+use atone_proxy_isolation::{
+    closure::{BRIEF_CLOSURE, Closure, OPTIONAL_WAIT, Users},
+    ddl_queue::QueuedDdl,
+    fence::Victim,
+    interrupt::Interrupt,
+    lock_check::CheckError,
+    server_wait::WaitKind,
+};
+use std::time::{Duration, Instant};
+
+/// How often the server is asked whether the open transactions have ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// What DDL does to its tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Additive,
+    /// The DDL runs CONCURRENTLY.
+    Online,
+    /// The DDL takes locks that keep writers away.
+    LocksTables,
+    /// The DDL changes a type, schema or index, perhaps without locking the tables.
+    ChangesParts,
+}
+
+/// The turn that a statement needs.
+pub(crate) struct Wanted {
+    pub family: Family,
+    pub kind: Kind,
+    /// No other statement shares its transaction.
+    pub is_alone: bool,
+    /// The DDL may lock the neighbours of its tables.
+    pub reaches_further: bool,
+    /// The DDL may lock any table.
+    pub is_computed: bool,
+}
+
+/// The session that wants a turn.
+#[derive(Clone, Copy)]
+struct DdlSession<'a> {
+    resource: &'a Resource,
+    /// The server's process id.
+    id: u64,
+}
+
+/// The turns of one session.
+#[derive(Default)]
+pub(crate) struct Turns {
+    taken: Vec<(Kind, QueuedDdl)>,
+    /// How many belong to statements that have succeeded.
+    succeeded: usize,
+    database: Option<Closure>,
+}
+
+impl Turns {
+    pub(crate) fn any(&self) -> bool {
+        !self.taken.is_empty() || self.database.is_some()
+    }
+
+    /// Waits for a turn.
+    pub(crate) async fn take(
+        &mut self,
+        link: &mut Link,
+        wanted: Wanted,
+        wait: Duration,
+    ) -> Result<(), CheckError> {
+        let resource = link.resource.clone();
+        let session = DdlSession { resource: &resource, id: link.server.id };
+        let turn = self.await_turn(session, link.server.cancellable.interrupt(), wanted, wait);
+        Ok(link.waiter().wait(WaitKind::Optional, Instant::now(), turn).await??)
+    }
+
+    async fn await_turn(
+        &mut self,
+        session: DdlSession<'_>,
+        interrupt: Interrupt,
+        wanted: Wanted,
+        wait: Duration,
+    ) -> Result<(), CallError> {
+        self.close_database(session, &wanted, wait).await;
+        let Wanted { family: Family { mut tables, children, .. }, kind, is_alone, .. } = wanted;
+        for (_, earlier) in &self.taken {
+            if let Some(Reach::Tables(fenced)) = earlier.fenced() {
+                tables.retain(|table| !fenced.written.contains(table));
+            }
+        }
+        if tables.is_empty() {
+            return Ok(());
+        }
+        let mut queued =
+            QueuedDdl::new(session.resource.fence_site(Reach::only(tables.clone()), session.id), children);
+        // Additive DDL in a longer transaction has waited for the whole database.
+        if kind != Kind::Additive || is_alone {
+            let names = Vec::from_iter(tables.iter().map(String::as_str));
+            await_open_transactions(session, &names, wait.min(BRIEF_CLOSURE)).await;
+        }
+        let taken = match kind {
+            Kind::Additive if is_alone => {
+                queued.await_open_transactions(wait).await;
+                Ok(())
+            }
+            Kind::Online => queued.drain(wait).await,
+            // The database is drained as far as it will be.
+            Kind::Additive => queued.fence(Duration::ZERO, interrupt, Victim::Transaction).await.or(Ok(())),
+            Kind::LocksTables | Kind::ChangesParts => {
+                queued.fence(wait, interrupt, Victim::Transaction).await
+            }
+        };
+        if queued.fenced().is_none() {
+            queued.run_online();
+        }
+        self.taken.push((kind, queued));
+        taken
+    }
+
+    /// Closes the database for a statement that may be followed by others, or whose tables are not all known.
+    async fn close_database(&mut self, session: DdlSession<'_>, wanted: &Wanted, wait: Duration) {
+        let is_due = match &self.database {
+            Some(closure) => !closure.is_closed() && wanted.kind != Kind::Additive,
+            None => !wanted.is_alone || wanted.reaches_further,
+        };
+        let resource = session.resource;
+        if !is_due || !wanted.is_computed && !is_enlisted(resource, &wanted.family).await {
+            return;
+        }
+        let closure = Closure::new(&resource.coordinator, resource.backend.name(), session.id, [FENCE]);
+        let closure = self.database.insert(closure);
+        let limit = wait.min(if wanted.is_computed { BRIEF_CLOSURE } else { OPTIONAL_WAIT });
+        let begun = Instant::now();
+        await_open_transactions(session, &[], limit).await;
+        if let Err(error) = closure.drain([FENCE], Users::All, limit.saturating_sub(begun.elapsed())).await {
+            tracing::debug!(%error, "a migration starts while rows have global locks");
+        }
+        closure.reopen_in(BRIEF_CLOSURE);
+    }
+
+    /// After ROLLBACK TO SAVEPOINT. The DDL that remains still has its table locks, and the rest must not hold anybody up.
+    pub(crate) async fn rolled_back_to_savepoint(&mut self) {
+        for (_, queued) in self.taken.iter_mut().filter(|(kind, _)| *kind != Kind::ChangesParts) {
+            queued.reopen().await;
+        }
+        self.database = None;
+    }
+
+    /// The statements so far have succeeded, and the transaction goes on.
+    pub(crate) fn keep(&mut self) {
+        self.succeeded = self.taken.len();
+    }
+
+    /// Ends the turns of the statements that have failed or, if the transaction `is_over`, all.
+    pub(crate) async fn end(&mut self, is_over: bool) {
+        if is_over {
+            self.succeeded = 0;
+        }
+        for (_, queued) in self.taken.split_off(self.succeeded) {
+            queued.end().await;
+        }
+        self.database = None;
+    }
+}
+
+/// Waits for the transactions that have locks on these tables now, or on any if there are none. The coordinator does not know those
+/// that have only read so far. The statement would wait for them behind its fence, where their later writes would deadlock.
+async fn await_open_transactions(session: DdlSession<'_>, tables: &[&str], limit: Duration) {
+    let users = async || {
+        backend_of(session.resource).transactions_using(tables, session.id).await.unwrap_or_default()
+    };
+    let ended = async {
+        // The other proxies learn of the closure meanwhile.
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let mut open = users().await;
+        while !open.is_empty() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            open = &open & &users().await;
+        }
+    };
+    if tokio::time::timeout(limit, ended).await.is_err() {
+        tracing::debug!("DDL starts while transactions that use its tables are open");
+    }
+}
+
+/// Whether global transactions use one of these tables.
+async fn is_enlisted(resource: &Resource, Family { tables, children, parents }: &Family) -> bool {
+    let enlisted = resource.backend.enlisted_tables().await;
+    enlisted.map_or(true, |enlisted| {
+        tables.iter().chain(children).chain(parents).any(|table| enlisted.contains(table))
+    })
+}

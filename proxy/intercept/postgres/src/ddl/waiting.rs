@@ -1,0 +1,101 @@
+//! Makes a global transaction wait before it starts to use a table that DDL has closed (`atone_proxy_isolation::closure`).
+
+use crate::{
+    catalog::backend_of,
+    link::{Link, Stop},
+    reserve::{await_keys, resolve_name},
+    round_trip::{Place, side_query},
+    statement::{Param, Subject},
+    transaction::Transaction,
+};
+use atone_protocol::{FENCE, Xid, reservations::MAX_WAIT};
+use atone_proxy_branch::tag;
+use atone_proxy_io::wire::postgres::Message;
+use atone_proxy_isolation::ddl_queue::{Mentioned, keys_to_await};
+use atone_sql::postgres::quote;
+use std::{collections::BTreeSet, time::Instant};
+
+/// Returns a row if the session has a lock on one of the tables in the lines of `$1`.
+const HAS_LOCK: &str = "SELECT 1 FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_class c ON c.oid = coalesce(pg_catalog.pg_partition_root(l.relation), l.relation) \
+    JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE l.pid = pg_catalog.pg_backend_pid() \
+    AND pg_catalog.concat(n.nspname, '.', c.relname) = ANY (pg_catalog.string_to_array($1, E'\\n'))";
+
+/// In a global transaction, waits for queued DDL on the tables of a Query, Parse or Bind. A read in a block waits too, because its
+/// table lock would hold the DDL up.
+pub(crate) async fn await_ddl(
+    link: &mut Link,
+    txn: &mut Transaction,
+    message: &Message,
+    about: &Subject,
+) -> Result<(), Stop> {
+    link.resource.ddl.refresh();
+    let tag = message.tag;
+    let body = message.body();
+    if link.resource.ddl.closed.is_empty()
+        || !matches!(tag, b'Q' | b'P' | b'B')
+        || !link.can_run()
+        || !(link.block.is_explicit() || link.statements.may_write(about, body))
+    {
+        return Ok(());
+    }
+    // A Parse takes the table's lock, but does not join.
+    let tagged = || Some(tag::read(about.carried()?, &[]).ok()??.xid);
+    let Some(xid) = txn.binding.joined().or_else(tagged) else { return Ok(()) };
+    // During a wait for the whole database, a migration closes further tables.
+    let mut awaited = BTreeSet::new();
+    loop {
+        let text = match about {
+            Subject::Query(query) => query.raw(),
+            _ => link.statements.all_of(about, body).first().map_or(&[][..], |statement| statement.sent()),
+        };
+        let mut tables = link.resource.ddl.mentioned_in(text);
+        tables.retain(|one| awaited.insert(one.table.clone()));
+        if tables.is_empty() {
+            return Ok(());
+        }
+        Box::pin(await_tables(link, txn, xid, tables)).await?;
+    }
+}
+
+async fn await_tables(
+    link: &mut Link,
+    txn: &mut Transaction,
+    xid: Xid,
+    mentioned: Vec<Mentioned>,
+) -> Result<(), Stop> {
+    let mut tables = Vec::new();
+    let place = Place::before_message(link);
+    for one in mentioned {
+        let is_meant = one.is_qualified
+            || match resolve_name(link, txn, place, &quote(one.parts().1)).await? {
+                Some(oid) => backend_of(&link.resource)
+                    .locked_as(&[oid])
+                    .await
+                    .unwrap_or_default()
+                    .contains(&one.table),
+                None => false,
+            };
+        if is_meant {
+            tables.push(one);
+        }
+    }
+    let mut has_lock = false;
+    if tables.iter().any(|table| table.was_closed_during(txn.binding.activity())) {
+        let closed = Vec::from_iter(link.resource.ddl.closed.list().into_keys()).join("\n");
+        has_lock = !side_query(link, txn, place, HAS_LOCK, &[Param::text(&closed)], 1).await?.is_empty();
+    }
+    let is_ahead =
+        |one: &Mentioned| one.was_closed_during(txn.binding.activity()) && (has_lock || one.table == FENCE);
+    let keys = keys_to_await(tables, xid, is_ahead, &mut txn.reservations);
+    // The server would make it wait for the table's lock without a limit, unless the session has set one.
+    let default = link.resource.lock_wait;
+    let limit = |timeout| if timeout < default { timeout } else { MAX_WAIT };
+    let has_waited = await_keys(link, txn, Some(xid), keys.clone(), Instant::now(), limit, place).await?;
+    // A waiter goes first if the DDL waits for it on the server, as `CREATE INDEX CONCURRENTLY` does for every older snapshot.
+    // That DDL has already changed the catalog, but its tables have not reopened, which is what normally clears the cache.
+    if has_waited && !link.resource.ddl.closed.is_empty() {
+        backend_of(&link.resource).forget_tables();
+    }
+    txn.reservations.enter_tables(xid, keys);
+    Ok(())
+}

@@ -1,0 +1,205 @@
+//! The client's BEGIN, COMMIT, ROLLBACK and savepoints, and what they mean for the write set.
+
+use crate::{
+    commit::{Committed, FailedCommit, commit_action, commit_writes, fire_deferred, queue_proof},
+    error,
+    link::{End, Expected, Link, ReplyAction, Stop},
+    round_trip::{
+        check_before, check_counters, count_what_is_deferred, expects_counts, query_after_queue,
+        queue_counts, send, send_last, send_statements,
+    },
+    transaction::{Branch, Transaction},
+};
+
+pub(crate) fn begin_block(link: &mut Link, frame: &[u8]) -> Result<(), Stop> {
+    if link.batch.is_first() {
+        link.batch.implicit_ended();
+    }
+    // In an internal block the server would warn that a transaction is in progress.
+    let action = if link.block.is_internal() { ReplyAction::PassWithoutNotices } else { ReplyAction::Pass };
+    link.pipeline.pass_with(frame, Expected::Execute, action);
+    link.block.begun_by_client();
+    Ok(())
+}
+
+/// Runs a COMMIT, whose Execute message is `frame`.
+pub(crate) async fn run_commit(
+    link: &mut Link,
+    txn: &mut Transaction,
+    frame: &[u8],
+    chain: bool,
+) -> Result<(), Stop> {
+    if let Some(why) = link.block.abort_acknowledged() {
+        send(link, txn).await?;
+        if !link.skips() {
+            link.fail(&error::response(&why));
+        }
+        return end_refused(link, txn).await;
+    }
+    count_what_is_deferred(link, txn).await;
+    if !queue_proof(link, txn) {
+        fire_deferred(link, txn, true).await;
+        match txn.checks_local_writes(link) || !link.resource.backend.mode().may_prepare() {
+            true => check_before(link, txn).await?,
+            // An XA branch does not run the client's COMMIT.
+            false => check_counters(link, txn).await?,
+        }
+    }
+    if !link.skips() {
+        txn.add_large_objects_to_branch();
+        match txn.writes.branch.take().filter(|branch| !branch.is_empty() && !link.block.has_failed()) {
+            Some(branch) => return commit_written(link, txn, branch, frame, chain).await,
+            None => commit_unwritten(link, txn, frame, chain).await?,
+        }
+    }
+    // After an earlier error the COMMIT was skipped. A refusal by the counters must still end the transaction.
+    if link.recovery.commit_skipped() { end_refused(link, txn).await } else { Ok(()) }
+}
+
+/// Nothing was written, or the transaction has failed. The server's COMMIT or ROLLBACK tag is passed on.
+async fn commit_unwritten(
+    link: &mut Link,
+    txn: &mut Transaction,
+    frame: &[u8],
+    chain: bool,
+) -> Result<(), Stop> {
+    link.pipeline.pass_with(frame, Expected::Execute, commit_action(link));
+    send(link, txn).await?;
+    txn.writes.counters.forget();
+    txn.writes.named = Default::default();
+    if !link.skips() {
+        match link.block.has_failed() {
+            true => txn.binding.open_branch.roll_back(&mut link.client),
+            false => {
+                txn.binding.write_log.committed(None);
+                txn.binding.open_branch.complete();
+            }
+        }
+        link.block.ended(chain);
+        link.portals.transaction_ended();
+    }
+    Ok(())
+}
+
+async fn commit_written(
+    link: &mut Link,
+    txn: &mut Transaction,
+    branch: Branch,
+    frame: &[u8],
+    chain: bool,
+) -> Result<(), Stop> {
+    txn.writes.commit_chains = chain;
+    match commit_writes(link, txn, branch, Some(frame)).await? {
+        Committed::Yes { reply, prepared_at } => {
+            link.reply.bytes.extend(reply);
+            if let Some(level) = prepared_at.filter(|_| chain) {
+                link.query_with_sync(&format!("BEGIN ISOLATION LEVEL {level}")).await?;
+            }
+            link.block.ended(chain);
+            // This commit stands even if later statements of the same message fail.
+            if link.batch.sync_follows() { Ok(()) } else { Ok(link.flush_reply().await?) }
+        }
+        Committed::No(FailedCommit { response, lost, .. }) => {
+            link.fail(&response);
+            if lost { Err(End::Done.into()) } else { end_refused(link, txn).await }
+        }
+    }
+}
+
+/// A refused COMMIT ends the local transaction, as a failed one does.
+async fn end_refused(link: &mut Link, txn: &mut Transaction) -> Result<(), Stop> {
+    link.batch.sync_answered(None);
+    link.roll_back_failed().await?;
+    link.block.ended(false);
+    link.portals.transaction_ended();
+    txn.writes.discard();
+    Err(Stop::Skipped)
+}
+
+pub(crate) async fn run_rollback(
+    link: &mut Link,
+    txn: &mut Transaction,
+    frame: &[u8],
+    chain: bool,
+) -> Result<(), Stop> {
+    send_statements(link, txn).await?;
+    if has_only_read(link, txn).await? {
+        txn.binding.open_branch.complete();
+    }
+    link.proceed()?;
+    txn.discard(link);
+    txn.targets.reverted();
+    link.pipeline.pass(frame, Expected::Execute);
+    link.block.abort_acknowledged();
+    link.block.ended(chain);
+    Ok(send_last(link, txn).await?)
+}
+
+/// Whether an open branch has written nothing after all. Its rollback must then not fail a commit that waits for it.
+async fn has_only_read(link: &mut Link, txn: &mut Transaction) -> Result<bool, End> {
+    const UNWRITTEN: &str = "SELECT 1 WHERE pg_catalog.txid_current_if_assigned() IS NULL";
+    let open = &txn.binding.open_branch;
+    let has_rows = txn.writes.branch.as_ref().is_some_and(Branch::has_writes);
+    if !open.has_written || has_rows || !link.can_run() {
+        return Ok(false);
+    }
+    let held = query_after_queue(link, txn, UNWRITTEN, ReplyAction::KeepWithHeld).await?;
+    Ok(held.query_results.first().is_some_and(|rows| !rows.is_empty()))
+}
+
+/// Runs SAVEPOINT or RELEASE, and then `follows` it in the branch. Earlier changes must be counted now, to separate them from later ones.
+pub(crate) async fn run_savepoint(
+    link: &mut Link,
+    txn: &mut Transaction,
+    frame: &[u8],
+    follows: impl FnOnce(&mut Branch),
+) -> Result<(), Stop> {
+    if txn.checks_local_writes(link) && expects_counts(link, txn) {
+        // Local writes are never refused, so the counts can be read after the statement.
+        queue_counts(link, txn);
+        link.pipeline.pass(frame, Expected::Execute);
+        send_last(link, txn).await?;
+    } else {
+        check_before(link, txn).await?;
+        link.proceed()?;
+        link.pipeline.pass(frame, Expected::Execute);
+    }
+    link.proceed()?;
+    if let Some(branch) = &mut txn.writes.branch {
+        follows(branch);
+    }
+    Ok(())
+}
+
+/// With an unknown savepoint name, a later ROLLBACK TO may undo any of the rows so far. Their tables are checked whole.
+pub(crate) async fn run_unnamed_savepoint(
+    link: &mut Link,
+    txn: &mut Transaction,
+    frame: &[u8],
+) -> Result<(), Stop> {
+    run_savepoint(link, txn, frame, |_| {}).await?;
+    send(link, txn).await?;
+    if let Some(branch) = &mut txn.writes.branch {
+        branch.specific.uncaptured.extend(branch.tables.iter().map(|entry| entry.name.clone()));
+    }
+    Ok(())
+}
+
+pub(crate) async fn roll_back_to(
+    link: &mut Link,
+    txn: &mut Transaction,
+    frame: &[u8],
+    name: &str,
+) -> Result<(), Stop> {
+    link.pipeline.pass(frame, Expected::Execute);
+    send_last(link, txn).await?;
+    link.proceed()?;
+    link.block.recovered();
+    txn.targets.expire();
+    txn.writes.row_locks_freed();
+    txn.writes.counters.forget_within();
+    if let Some(branch) = &mut txn.writes.branch {
+        branch.rollback_to(name);
+    }
+    Ok(())
+}

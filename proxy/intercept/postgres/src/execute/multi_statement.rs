@@ -1,0 +1,164 @@
+//! Multi-statement queries outside BEGIN … COMMIT.
+//!
+//! The server treats them as an implicit block: VACUUM is refused, LOCK TABLE and DECLARE CURSOR work, and a
+//! procedure cannot commit. Run one by one in the extended protocol they are no block, so the proxy opens one
+//! where the difference could show.
+
+use super::block::run_commit;
+use crate::{
+    link::{End, Link, ReplyAction, Stop},
+    round_trip::{abandon, send},
+    statement::Statement,
+    transaction::Transaction,
+};
+use atone_sql::postgres::{Class, Counted};
+use bytes::BytesMut;
+use postgres_protocol::message::frontend;
+use std::sync::Arc;
+
+/// A statement with no effect.
+const NOTHING: &str = "SELECT WHERE false";
+
+/// What the session does with the next statement.
+#[derive(PartialEq)]
+pub(crate) enum Step {
+    Run,
+    /// The statement is a PREPARE TRANSACTION that ends the internal block. Run it, then call [`finish_prepare`].
+    Prepare,
+    /// The statement has been handled.
+    Done,
+}
+
+/// The internal blocks of one query.
+#[derive(Default)]
+pub(crate) struct MultiStatement {
+    /// The server's "no transaction in progress" notice, saved for a PREPARE TRANSACTION that ends the internal block.
+    notice: Vec<u8>,
+}
+
+impl MultiStatement {
+    /// Prepares for the first statement in `rest`, at the start and around each transaction control statement.
+    pub(crate) async fn next_step(
+        &mut self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        rest: &[Arc<Statement>],
+    ) -> Result<Step, Stop> {
+        let Some(next) = rest.first().filter(|_| !link.block.is_explicit()) else { return Ok(Step::Run) };
+        let (stretch, end) =
+            rest.split_at(rest.iter().position(|one| one.controls_block()).unwrap_or(rest.len()));
+        // In a global transaction PREPARE TRANSACTION is refused, and the earlier statements are rolled back.
+        let prepares =
+            txn.checks_local_writes(link) && end.first().is_some_and(|end| end.prepares_transaction());
+        if prepares {
+            self.open_for_prepare(link, txn).await?;
+        }
+        match next.class() {
+            // The internal block becomes the client's, unless it has failed.
+            Class::Begin if link.block.is_internal() => send(link, txn).await?,
+            Class::Rollback { chain: false } => roll_back_without_block(link, txn).await?,
+            Class::Commit { chain: false } => {
+                return commit_without_block(link, txn).await.map(|()| Step::Done);
+            }
+            Class::Savepoint(_)
+            | Class::RollbackTo(_)
+            | Class::Release(_)
+            | Class::Rollback { .. }
+            | Class::Commit { .. } => {
+                return out_of_block(link, txn, &next.text).await.map(|()| Step::Done);
+            }
+            _ if prepares && stretch.is_empty() => {
+                send(link, txn).await?;
+                link.proceed()?;
+                link.reply.bytes.append(&mut self.notice);
+                link.block.adopted();
+                return Ok(Step::Prepare);
+            }
+            _ if stretch.iter().any(|one| needs_block(one)) => link.ensure_block(),
+            _ => {}
+        }
+        link.proceed().map(|()| Step::Run)
+    }
+
+    /// Opens a block for statements that end in PREPARE TRANSACTION without a BEGIN. The server prepares those, with a notice that
+    /// there is no block.
+    async fn open_for_prepare(&mut self, link: &mut Link, txn: &mut Transaction) -> Result<(), Stop> {
+        if link.block.is_internal() {
+            return Ok(());
+        }
+        send(link, txn).await?;
+        link.proceed()?;
+        // After other statements of a pipeline, provoking the notice would commit them.
+        if !link.batch.is_implicit() && txn.writes.branch.is_none() {
+            let at = link.reply.bytes.len();
+            provoke_notice(link, false).await?;
+            self.notice = link.reply.bytes.split_off(at);
+        }
+        link.proceed().map(|()| link.ensure_block())
+    }
+}
+
+/// After a failed [`Step::Prepare`] the block is internal again, so that the Sync rolls it back.
+pub(crate) async fn finish_prepare(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+    send(link, txn).await?;
+    if link.skips() {
+        link.block.begun_internally();
+    }
+    Ok(())
+}
+
+/// Rolls an internal block back, so that the client's ROLLBACK gets the server's notice that there is none.
+async fn roll_back_without_block(link: &mut Link, txn: &mut Transaction) -> Result<(), Stop> {
+    send(link, txn).await?;
+    if link.block.is_internal() && !link.skips() {
+        txn.writes.discard();
+        link.pipeline.command("ROLLBACK", ReplyAction::Drop);
+        send(link, txn).await?;
+        link.block.ended(false);
+    }
+    Ok(())
+}
+
+/// A COMMIT without a block: commits the earlier statements, then provokes the server's notice.
+async fn commit_without_block(link: &mut Link, txn: &mut Transaction) -> Result<(), Stop> {
+    // This hides the result of the real COMMIT from the client.
+    link.block.begun_internally();
+    let name = link.pipeline.bind_own("COMMIT", &[]);
+    let mut frame = BytesMut::new();
+    frontend::execute(&name, 0, &mut frame)?;
+    run_commit(link, txn, &frame, false).await?;
+    link.proceed()?;
+    link.pipeline.close(b'S', &name);
+    send(link, txn).await?;
+    link.proceed()?;
+    Ok(provoke_notice(link, true).await?)
+}
+
+/// Sends COMMIT as the second of two statements. The notice must come from a multi-statement query, because it names its source
+/// location. `tagged`: the client also gets the command tag.
+async fn provoke_notice(link: &mut Link, tagged: bool) -> Result<(), End> {
+    let mut is_first = true;
+    link.simple_query(&format!("{NOTHING};COMMIT"), |tag| {
+        tag == b'C' && !std::mem::take(&mut is_first) && tagged
+    })
+    .await
+}
+
+/// Runs a statement that the server refuses outside a block, in the simple protocol so that the error has the same source location.
+/// The earlier statements of the query are rolled back.
+async fn out_of_block(link: &mut Link, txn: &mut Transaction, text: &str) -> Result<(), Stop> {
+    send(link, txn).await?;
+    link.proceed()?;
+    abandon(link, txn).await?;
+    Ok(link
+        .simple_query(&format!("{text}\n;EXECUTE \"atone refused the statement before\""), |_| false)
+        .await?)
+}
+
+/// Whether the statement may behave differently inside a block.
+fn needs_block(statement: &Statement) -> bool {
+    matches!(
+        statement.class(),
+        Class::Unsupported(_) | Class::DiscardAll | Class::Counted(Counted::Procedure)
+    ) || statement.starts_with(&["DECLARE", "LOCK", "SET"])
+}

@@ -1,0 +1,168 @@
+//! Runs a query as the client has sent it. The row counters reveal what it writes, or prove that it writes nothing.
+
+use super::block::run_unnamed_savepoint;
+use crate::{
+    catalog::{backend_of, is_additive},
+    error,
+    link::{Expected, Link, Stop},
+    reserve::{enlist_targets, rows_named_by},
+    round_trip::{begin_counting, proves_read, rely_on_counts, send},
+    statement::{Execution, Statement, Watch},
+    transaction::{MissedRows, PendingCheck, Transaction},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_config::Mode;
+use atone_sql::{
+    Unsupported,
+    postgres::{Class, Counted},
+};
+
+/// Fails if the proxy has aborted the block, unless the statement ends it.
+pub(crate) fn admit_statement(link: &mut Link, statement: &Statement) -> Result<(), Stop> {
+    link.proceed()?;
+    if statement.ends_transaction() {
+        link.block.adopted();
+    } else if let Some(why) = link.block.abort_reason() {
+        return Err(why.clone().into());
+    }
+    link.settings.statement_queued(statement);
+    Ok(())
+}
+
+/// Refuses a statement that cannot be protected. The server's syntax error takes precedence.
+pub(crate) fn refuse_statement(
+    link: &mut Link,
+    execution: &Execution,
+    what: &Unsupported,
+) -> Result<(), Stop> {
+    if execution.is_simple() {
+        link.pipeline.parse_query(execution.statement.sent());
+    }
+    admit_statement(link, &execution.statement).and(Err(ClientError::unsupported(what).into()))
+}
+
+/// Queues the Execute of a statement that the link has opened.
+pub(crate) async fn run_watched(
+    link: &mut Link,
+    txn: &mut Transaction,
+    watch: Watch<'_>,
+    execution: &Execution,
+) -> Result<(), Stop> {
+    let statement = &execution.statement;
+    if !matches!(watch, Watch::Untracked) {
+        admit_statement(link, statement)?;
+        note_session_effects(link, txn, statement, matches!(watch, Watch::LockingRead));
+    }
+    match watch {
+        Watch::Read if proves_read(link, txn, statement) => {
+            txn.binding.open_branch.has_written |= link.effects_of(statement).reached.local.writes;
+            begin_counting(link, txn);
+        }
+        Watch::LockingRead if statement.calls() => rely_on_counts(link, txn, false),
+        Watch::Untracked | Watch::Read | Watch::LockingRead => {}
+        Watch::ByText => txn.show_statement(statement),
+        Watch::Counted(how) => prepare_counted(link, txn, how, statement).await?,
+        // A SAVEPOINT whose name the proxy cannot parse.
+        Watch::Unparsed if statement.starts_with(&["SAVEPOINT"]) => {
+            return run_unnamed_savepoint(link, txn, execution.frame()).await;
+        }
+        Watch::Unparsed => prepare_unparsed(link, txn, statement).await,
+    }
+    let mut named = None;
+    if let (Watch::Counted(_), Class::Write(write)) = (watch, statement.class()) {
+        let rows = Box::pin(rows_named_by(link, txn, execution)).await?;
+        named = rows.map(|rows| MissedRows::Named(Box::new(rows), write.verb));
+    }
+    link.pipeline.pass(execution.frame(), Expected::Execute);
+    if let Some(rows) = named
+        && let Some(position) = link.pipeline.last_statement()
+    {
+        txn.writes.to_check.push(PendingCheck { execution: execution.clone(), position, rows });
+    }
+    txn.targets.statement_sent(&link.resource, statement, &execution.bind.values);
+    // The client sends the rows of a COPY next.
+    if *statement.class() == Class::Counted(Counted::Copy) { Ok(send(link, txn).await?) } else { Ok(()) }
+}
+
+/// Follows the cursor that a query declares, and its changes to name resolution.
+fn note_session_effects(link: &mut Link, txn: &mut Transaction, statement: &Statement, locks: bool) {
+    if statement.starts_with(&["DECLARE"]) {
+        link.portals.declared(statement, locks);
+    }
+    if matches!(statement.class(), Class::Read | Class::Counted(_)) && statement.changes_names() {
+        txn.targets.forget(statement);
+    }
+}
+
+/// Prepares for a statement whose writes only the counters can reveal. Fails if they would reveal them too late.
+async fn prepare_counted(
+    link: &mut Link,
+    txn: &mut Transaction,
+    how: &Counted,
+    statement: &Statement,
+) -> Result<(), Stop> {
+    let is_global = txn.binding.is_bound();
+    if is_global && link.block.is_explicit() && statement.plan.only_computes(backend_of(&link.resource)).await
+    {
+        // It opens no branch. The counters still prove that it has written nothing.
+        begin_counting(link, txn);
+        return Ok(());
+    }
+    if is_global && link.resource.backend.mode() != Mode::Xa {
+        enlist_targets(&link.resource, &txn.targets, statement).await;
+    }
+    txn.show_statement(statement);
+    // In a block the server refuses a procedure's own COMMIT.
+    let may_commit = *how == Counted::Procedure && !link.block.is_open();
+    match how {
+        _ if may_commit && !is_global && link.settings.requires_xid => {
+            return Err(ClientError::xid_required(None).into());
+        }
+        _ if may_commit && is_global && link.resource.backend.mode().may_prepare() => link.ensure_block(),
+        _ if may_commit && is_global => {
+            return Err(error::unprotected(
+                "CALL or DO, which could commit by itself, outside BEGIN … COMMIT",
+            )
+            .into());
+        }
+        Counted::Execute(name) if is_global => check_executed(link, name).map_err(error::unprotected)?,
+        Counted::Execute(name) if link.statements.reads(name) => return Ok(()),
+        // Finish everything earlier before the client is asked for rows.
+        Counted::Copy => send(link, txn).await?,
+        Counted::Plain | Counted::Procedure | Counted::Execute(_) => {}
+    }
+    link.proceed().map(|()| rely_on_counts(link, txn, *how == Counted::Procedure))
+}
+
+/// SQL's EXECUTE can also run a statement prepared by the protocol, which may be of any kind. The error says which is refused.
+fn check_executed(link: &Link, name: &str) -> Result<(), &'static str> {
+    match link.statements.get(name.as_bytes()).as_deref().map(Statement::class) {
+        _ if link.statements.locks(name) => Err("EXECUTE of a read that locks rows (FOR UPDATE, FOR SHARE)"),
+        None if link.statements.is_incomplete() => {
+            Err("EXECUTE of a statement that may have been prepared too long ago")
+        }
+        None | Some(Class::Read | Class::Write(_) | Class::Counted(Counted::Plain)) => Ok(()),
+        Some(_) => Err("EXECUTE of a statement other than a read or a plain write"),
+    }
+}
+
+/// Prepares for local DDL, or a statement that the proxy cannot parse. It is never refused. If it may write, the counters show
+/// which tables to check. Additive DDL is not checked.
+async fn prepare_unparsed(link: &mut Link, txn: &mut Transaction, statement: &Statement) {
+    let definition = &statement.plan.definition;
+    let extension = definition.on_tables.as_ref().and_then(|ddl| ddl.extension.as_ref());
+    let takes_tables = definition.takes_tables
+        && !Box::pin(is_additive(&link.resource, definition.altered_table(), extension)).await;
+    // TRUNCATE triggers, column defaults and checks may write.
+    if takes_tables || statement.plan.traits.is_counted {
+        rely_on_counts(link, txn, statement.starts_with(&["CALL", "DO"]));
+    }
+    if takes_tables || definition.adds_reference {
+        let branch = txn.writes.open_branch();
+        branch.specific.takes_tables |= takes_tables;
+        branch.specific.altered_tables.extend(definition.altered_table().map(str::to_owned));
+        branch.specific.created_foreign_keys |= definition.adds_reference;
+    }
+    txn.targets.note_ddl(statement);
+    txn.targets.forget(statement);
+}

@@ -1,0 +1,123 @@
+//! Applies `pg_hba.conf` to the client. The server can apply it only to the proxy.
+
+use super::startup::{Applicant, MESSAGE_LIMIT, terminate};
+use crate::{catalog::backend_of, error};
+use atone_proxy_branch::{ClientError, ErrorKind, resource::Resource};
+use atone_proxy_database::{Attempt, HbaVerdict};
+use atone_proxy_io::{
+    net::{
+        Packets,
+        route::{Masking, Origin, Route},
+    },
+    wire::postgres::{BodyReader, startup::Startup},
+};
+use std::io;
+
+/// The database that a client has connected to, and the way to its server.
+#[derive(Clone, Copy)]
+pub(crate) struct Endpoint<'a> {
+    pub resource: &'a Resource,
+    pub route: &'a Route,
+}
+
+/// What a client may get.
+pub(crate) enum Access {
+    /// Whatever the server grants.
+    Free,
+    /// A session, if the server asks for credentials.
+    WithCredentials,
+    /// Only this ErrorResponse.
+    Refused(Vec<u8>),
+}
+
+/// Finds out what the server would do if the client connected directly.
+pub(crate) async fn check_access(
+    endpoint: Endpoint<'_>,
+    applicant: &Applicant,
+    database: &Packets,
+    origin: Origin,
+) -> io::Result<Access> {
+    let Applicant { client, startup, .. } = applicant;
+    let masking = endpoint.route.masking(origin, client, database);
+    let backend = &endpoint.resource.backend;
+    if !masking.any() {
+        return Ok(Access::Free);
+    }
+    let attempt = Attempt {
+        address: masking.address.then_some(origin.address),
+        tls: endpoint.route.is_encrypted(origin, client) && (database.is_tls() || database.is_socket()),
+        database: startup.database(),
+        user: startup.user(),
+        replication: startup.is_physical_replication(),
+    };
+    let verdict = match backend_of(endpoint.resource).hba(attempt.user).await {
+        Ok(hba) => hba.map_or(HbaVerdict::Unknown, |hba| hba.verdict(&attempt)),
+        Err(error) => {
+            tracing::warn!(resource = backend.name(), %error, "cannot read pg_hba.conf");
+            let error = ClientError::new(
+                ErrorKind::Unavailable,
+                "cannot read the server's host and TLS rules; see the proxy's log",
+            );
+            return Ok(Access::Refused(error::fatal_response(&error)));
+        }
+    };
+    Ok(match verdict {
+        HbaVerdict::Trusted => Access::Free,
+        HbaVerdict::Refused if masking.address || masking.encryption => {
+            let (what, key) = match (masking.address, masking.encryption) {
+                (true, false) => ("no pg_hba.conf entry admits this address", "treat_as_local"),
+                (true, true) => (
+                    "no pg_hba.conf entry admits this address without TLS",
+                    "treat_as_local with treat_as_encrypted",
+                ),
+                (false, _) => ("no pg_hba.conf entry admits a connection without TLS", "treat_as_encrypted"),
+            };
+            Access::Refused(refusal(endpoint, origin, startup, what, Some(key)))
+        }
+        HbaVerdict::Unknown if masking.encryption && database.is_tls() => {
+            try_plaintext(endpoint, applicant, masking).await?
+        }
+        HbaVerdict::Challenged | HbaVerdict::Refused | HbaVerdict::Unknown => Access::WithCredentials,
+    })
+}
+
+/// Sends the startup packet without TLS to see how the server answers. No credentials follow.
+async fn try_plaintext(
+    endpoint: Endpoint<'_>,
+    applicant: &Applicant,
+    masking: Masking,
+) -> io::Result<Access> {
+    let mut probe = endpoint.route.server.connect().await?;
+    probe.write(&applicant.packet).await?;
+    loop {
+        let message = probe.message(MESSAGE_LIMIT).await?;
+        match message.tag {
+            b'E' => return Ok(Access::Refused(message.frame.into())),
+            b'R' if BodyReader(message.body()).int() == Some(0) => {
+                probe.write(&terminate()).await?;
+                probe.close_and_wait().await;
+                return Ok(if masking.address { Access::WithCredentials } else { Access::Free });
+            }
+            b'R' => return Ok(Access::WithCredentials),
+            _ => {}
+        }
+    }
+}
+
+/// Logs a refusal and returns its ErrorResponse. `key` is the configuration key that could exempt the client.
+pub(crate) fn refusal(
+    endpoint: Endpoint<'_>,
+    origin: Origin,
+    startup: &Startup,
+    what: &str,
+    key: Option<&str>,
+) -> Vec<u8> {
+    let client = origin.address;
+    let user = startup.user();
+    let database = startup.database();
+    let advice = key.map(|key| format!("; {key} can exempt it")).unwrap_or_default();
+    tracing::warn!(resource = endpoint.resource.backend.name(), %client, user, "refused a client: {what}{advice}");
+    let message =
+        format!("access denied for host \"{client}\", user \"{user}\", database \"{database}\": {what}");
+    error::fatal_response(&ClientError::new(ErrorKind::Authentication, message))
+}

@@ -1,0 +1,248 @@
+//! Relays the startup packet and the authentication exchange, up to the first ReadyForQuery.
+
+use super::{
+    access::{Access, Endpoint, check_access, refusal},
+    initial_settings::{self, InitialSettings},
+    scram,
+    startup::{Applicant, MESSAGE_LIMIT, terminate},
+};
+use crate::{
+    error::{self, too_many_connections},
+    link::{connect, fit, invalid},
+};
+use atone_proxy_config::SslMode;
+use atone_proxy_io::{
+    net::{
+        Packets,
+        admission::{Full, Ticket},
+        route::{Origin, Route},
+    },
+    wire::postgres::{
+        BodyReader, Fault, Message,
+        build::framed,
+        parameter,
+        startup::{Startup, without_channel_binding},
+    },
+};
+use std::{collections::BTreeMap, io};
+
+// The kinds of authentication request.
+const OK: i32 = 0;
+
+const CLEARTEXT_PASSWORD: i32 = 3;
+
+const SASL: i32 = 10;
+
+const SASL_FINAL: i32 = 12;
+
+/// invalid_authorization_specification, as for a missing `pg_hba.conf` entry.
+const NO_ENTRY: &str = "28000";
+
+/// Both connections after a successful handshake.
+pub struct Connected {
+    pub client: Packets,
+    pub database: Packets,
+    /// The client's startup packet.
+    pub(crate) startup: Startup,
+    /// The server's ParameterStatus values.
+    pub(crate) parameters: BTreeMap<String, String>,
+    /// The session's cancel key.
+    pub key: Vec<u8>,
+    pub status: u8,
+    /// The `atone` settings from the server's configuration, ALTER ROLE or ALTER DATABASE.
+    pub(crate) given: InitialSettings,
+}
+
+/// Relays the handshake. `None`: there is no session, and the client has received the error.
+pub(crate) async fn authenticate(
+    endpoint: Endpoint<'_>,
+    mut applicant: Applicant,
+    origin: Origin,
+    ticket: &Ticket,
+) -> io::Result<Option<Connected>> {
+    let handshake = Handshake { endpoint, applicant: &mut applicant, origin, ticket };
+    match handshake.log_in().await {
+        Ok(database) => finish(endpoint, applicant, database).await,
+        Err(Failure::Refused(response)) => Ok(applicant.refuse(&response).await),
+        Err(Failure::Broken(error)) => Err(error),
+    }
+}
+
+/// Relays what follows AuthenticationOk, up to the first ReadyForQuery.
+async fn finish(
+    endpoint: Endpoint<'_>,
+    applicant: Applicant,
+    mut database: Packets,
+) -> io::Result<Option<Connected>> {
+    let Applicant { mut client, startup, .. } = applicant;
+    let mut parameters = BTreeMap::new();
+    let mut key = Vec::new();
+    loop {
+        let message = next(&mut database, &mut client).await?;
+        match message.tag {
+            b'E' => return client.write(&message.frame).await.map(|()| None),
+            b'S' => parameters.extend(parameter(message.body())),
+            b'K' => key = message.body().to_vec(),
+            b'Z' => {
+                let status = message.body().first().copied().unwrap_or(b'I');
+                let backend = &endpoint.resource.backend;
+                let given = match fit(backend.database(), &startup) {
+                    Ok(()) => {
+                        initial_settings::request(&mut database, &mut client, backend.identity()).await?
+                    }
+                    Err(_) => InitialSettings::default(),
+                };
+                client.write(&message.frame).await?;
+                return Ok(Some(Connected { client, database, startup, parameters, key, status, given }));
+            }
+            _ => {}
+        }
+        client.write(&message.frame).await?;
+    }
+}
+
+/// The server's next message, unless the client disconnects first.
+async fn next(database: &mut Packets, client: &mut Packets) -> io::Result<Message> {
+    loop {
+        tokio::select! {
+            message = database.message(MESSAGE_LIMIT) => return message,
+            more = client.fill() => {
+                if !more? {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                if client.arrived().len() > MESSAGE_LIMIT {
+                    return Err(invalid("the client sent over 1 MiB before authenticating"));
+                }
+            }
+        }
+    }
+}
+
+/// A handshake up to AuthenticationOk.
+struct Handshake<'a> {
+    endpoint: Endpoint<'a>,
+    applicant: &'a mut Applicant,
+    origin: Origin,
+    ticket: &'a Ticket,
+}
+
+impl Handshake<'_> {
+    async fn log_in(mut self) -> Result<Packets, Failure> {
+        // Connect, and check what the server would demand of a client at this address.
+        let route = self.endpoint.route;
+        let mut database = connect(&route.server).await.map_err(|error| self.unreachable(&error))?;
+        let mut needs_credentials =
+            match check_access(self.endpoint, self.applicant, &database, self.origin).await? {
+                Access::Free => false,
+                Access::WithCredentials => true,
+                Access::Refused(response) => return Err(Failure::Refused(response)),
+            };
+
+        // Send the startup packet, and relay the exchange until the server accepts or refuses the client.
+        database.write(&self.applicant.packet).await?;
+        let mut may_retry =
+            route.server.mode == SslMode::Prefer && database.is_tls() && !self.applicant.client.is_tls();
+        loop {
+            let message = next(&mut database, &mut self.applicant.client).await?;
+            let first = std::mem::take(&mut may_retry);
+            match (message.tag, BodyReader(message.body()).int()) {
+                // A `hostnossl` account, which this client could use directly.
+                (b'E', _) if first && Fault::read(message.body()).state == NO_ENTRY => {
+                    database = route.server.connect().await.map_err(|error| self.unreachable(&error))?;
+                    database.write(&self.applicant.packet).await?;
+                }
+                (b'E', _) => return Err(Failure::Refused(message.frame.into())),
+                (b'R', None) => return Err(invalid("a short authentication request").into()),
+                (b'R', Some(OK)) if needs_credentials => {
+                    database.write(&terminate()).await?;
+                    let what = "the server asks for no password because it trusts the proxy, not the client";
+                    let startup = &self.applicant.startup;
+                    return Err(Failure::Refused(refusal(
+                        self.endpoint,
+                        self.origin,
+                        startup,
+                        what,
+                        Some("treat_as_local"),
+                    )));
+                }
+                (b'R', Some(OK)) => {
+                    self.applicant.client.write(&message.frame).await?;
+                    return Ok(database);
+                }
+                (b'R', Some(kind)) if kind != SASL_FINAL => {
+                    self.challenge(&mut database, &message, kind).await?;
+                    needs_credentials = false;
+                }
+                _ => self.applicant.client.write(&message.frame).await?,
+            }
+        }
+    }
+
+    /// Gets the server an answer to its authentication request.
+    async fn challenge(
+        &mut self,
+        database: &mut Packets,
+        request: &Message,
+        kind: i32,
+    ) -> Result<(), Failure> {
+        let route = self.endpoint.route;
+        let client = &self.applicant.client;
+        let mut frame = request.frame.to_vec();
+        if kind == CLEARTEXT_PASSWORD && exposes_password(route, self.origin, client, database) {
+            return Err(Failure::Refused(error::fatal_response(&error::cleartext_password())));
+        }
+        // Channel binding works end to end if the proxy shows the server's own certificate.
+        let own = route.client_tls.as_ref().filter(|_| client.is_tls()).map(|tls| tls.certificate());
+        if kind == SASL && (own.is_none() || own.as_ref() != database.peer_certificate()) {
+            let offered = without_channel_binding(request.body())
+                .ok_or_else(|| invalid("a malformed list of SASL mechanisms"))?;
+            if client.is_tls() && offered != request.body() {
+                let answer = self.request(&framed(b'R', &CLEARTEXT_PASSWORD.to_be_bytes())).await?;
+                let password = BodyReader(answer.body()).text().filter(|_| answer.tag == b'p');
+                let error =
+                    scram::log_in(database, password.ok_or_else(|| invalid("not a password message"))?)
+                        .await?;
+                return error.map_or(Ok(()), |error| Err(Failure::Refused(error.frame.into())));
+            }
+            frame = framed(b'R', &offered);
+        }
+        let answer = self.request(&frame).await?;
+        Ok(database.write(&answer.frame).await?)
+    }
+
+    async fn request(&mut self, request: &[u8]) -> Result<Message, Failure> {
+        self.applicant.client.write(request).await?;
+        tokio::select! {
+            biased;
+            answer = self.applicant.client.message(MESSAGE_LIMIT) => Ok(answer?),
+            () = self.ticket.displaced() => Err(Failure::Refused(too_many_connections(Full::Unauthenticated))),
+        }
+    }
+
+    fn unreachable(&self, cause: &io::Error) -> Failure {
+        tracing::warn!(resource = self.endpoint.resource.backend.name(), %cause, "database cannot be reached");
+        Failure::Refused(error::fatal_response(&error::unreachable(&cause.to_string())))
+    }
+}
+
+/// Whether a cleartext password would be encrypted on one connection and readable on the other.
+fn exposes_password(route: &Route, origin: Origin, client: &Packets, database: &Packets) -> bool {
+    match (client.is_tls(), database.is_tls()) {
+        (true, false) => !database.is_socket() && !route.may_expose_password(),
+        (false, true) => !origin.address.is_loopback() && !route.is_encrypted(origin, client),
+        _ => false,
+    }
+}
+
+/// Why a handshake ends without a session.
+enum Failure {
+    /// The client gets this ErrorResponse.
+    Refused(Vec<u8>),
+    Broken(io::Error),
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::Broken(error)
+    }
+}

@@ -1,0 +1,164 @@
+//! Answers a read from [before images](atone_proxy_isolation::before_images).
+//!
+//! The read has run once as the client has sent it, which has checked the account's privileges. The proxy then binds the rewritten
+//! statement to a portal of its own. That Bind takes the snapshot, and so is the pin. The portal's rows stream to the client.
+
+use super::rows_read::RowsRead;
+use crate::{
+    link::{Link, Pipeline, ReplyAction, Stop, own_name},
+    reserve::table_named,
+    round_trip::{Place, bind_aside, exchange},
+    statement::Execution,
+    transaction::Transaction,
+};
+use atone_proxy_branch::locks_since;
+use atone_proxy_io::wire::postgres::{Bind, HEADER, messages, result_rows::result_columns};
+use atone_proxy_isolation::reservations::MAX_KEYS;
+use atone_proxy_isolation::{
+    before_images::{CommittedRead, Guess, NoImages, Replacement, pin_deadline},
+    stale_rows::Reader,
+    table_uses::TableUses,
+};
+use atone_sql::{condition::edited, postgres::quote};
+use atone_undo_log::images::postgres::{AddedParameters, committed_rows};
+
+/// The most parameters of a statement.
+const MAX_PARAMETERS: usize = u16::MAX as usize;
+
+/// A read whose tables are replaced by their committed rows.
+struct Rewritten {
+    text: Vec<u8>,
+    bind: Bind,
+    /// Each replaced table, by its name in the statement and in lock keys.
+    tables: Vec<(String, String)>,
+}
+
+/// Gives the client the read's result without the undecided changes. After [`NoImages`] it has got nothing.
+/// `place` is that before the read. `written` has the tables that the local transaction has written.
+pub(super) async fn answer_from_images(
+    link: &mut Link,
+    txn: &mut Transaction,
+    first_run: &RowsRead<'_>,
+    execution: &Execution,
+    place: Place,
+    written: &[String],
+) -> Result<Result<(), NoImages>, Stop> {
+    let resource = link.resource.clone();
+    let reader = Reader { connection: link.server.id, xid: txn.binding.reads_as() };
+    let read = CommittedRead {
+        undecided: &resource.undecided,
+        uses: first_run.rows,
+        constants: execution,
+        reader,
+        arrived: first_run.since,
+    };
+    let deadline = pin_deadline(link.lock_wait());
+    loop {
+        let attempt = read
+            .guess(deadline)
+            .await
+            .and_then(|guess| Ok((rewrite(&guess, first_run.rows, execution)?, guess)));
+        let (rewritten, guess) = match attempt {
+            Ok(attempt) => attempt,
+            Err(why) => return Ok(Err(why)),
+        };
+        for (name, table) in &rewritten.tables {
+            if written.contains(table) && may_have_written(txn, table, &guess) {
+                return Ok(Err(NoImages::OWN_WRITE));
+            }
+            if table_named(link, txn, name).await?.is_some_and(|entry| entry.name != *table) {
+                return Ok(Err(NoImages::OTHER_TABLES));
+            }
+        }
+
+        let Some(portal) = pin(link, execution, &rewritten, place).await? else {
+            return Ok(Err(NoImages::REJECTED));
+        };
+        let is_confirmed = read.confirms(&guess).await;
+        if is_confirmed {
+            link.pipeline.execute(&portal, 0, ReplyAction::Pass);
+        }
+        link.pipeline.close(b'P', &portal);
+        link.pipeline.close(b'S', &portal);
+        exchange(link, txn).await?;
+        if is_confirmed {
+            read.answered(guess);
+            return Ok(Ok(()));
+        }
+    }
+}
+
+/// Whether the local transaction may have written one of the guessed rows of a table. A write with unknown keys is checked only at the
+/// commit. Until then, an image could hide it from its own transaction.
+fn may_have_written(txn: &Transaction, table: &str, guess: &Guess) -> bool {
+    let Some(branch) = &txn.writes.branch else { return true };
+    let has_all_keys = !txn.writes.counters.relied_on()
+        && !txn.unchecked.any()
+        && branch.specific.uncaptured.is_empty()
+        && branch.specific.counted == 0
+        && branch.changes.len() <= MAX_KEYS
+        && branch.tables.iter().any(|entry| entry.name == table && entry.as_postgres().self_contained);
+    let locks = locks_since(branch, 0);
+    !has_all_keys || guess.keys.iter().any(|key| locks.exclusive.contains(key) || locks.counter.contains(key))
+}
+
+fn rewrite(guess: &Guess, uses: &TableUses, execution: &Execution) -> Result<Rewritten, NoImages> {
+    let statement = &execution.statement;
+    let conditions = statement.plan.conditions().ok_or(NoImages::FORM)?;
+    let own_count = execution.bind.values.len();
+    let mut added = AddedParameters { first: own_count, values: Vec::new() };
+    let mut edits = Vec::new();
+    let mut tables = Vec::new();
+    for Replacement { place, entry, table, columns, rows } in guess.replacements(conditions, uses)? {
+        edits
+            .extend(place.replace(&committed_rows(table, &columns, rows, &mut added).ok_or(NoImages::FORM)?));
+        edits.extend(
+            place.group_by_also(
+                table,
+                &Vec::from_iter(columns.iter().map(|at| quote(&table.columns[*at].name))),
+            ),
+        );
+        tables.push((place.text().to_owned(), entry.name.clone()));
+    }
+    if own_count + added.values.len() > MAX_PARAMETERS {
+        return Err(NoImages("the images have more values than a statement may have parameters"));
+    }
+
+    let mut bind = Bind::clone(&execution.bind);
+    bind.formats =
+        (0..own_count).map(|at| execution.format(at)).chain(added.values.iter().map(|_| 1)).collect();
+    bind.values.extend(added.values.into_iter().map(|value| value.map(Vec::from)));
+    let outline = statement.plan.outline().ok_or(NoImages::FORM)?;
+    let text = edited(statement.sent(), outline, |bytes| statement.values().lexed.source_of(bytes), edits);
+    Ok(Rewritten { text, bind, tables })
+}
+
+/// Binds the rewritten read, and returns the name of its statement and portal. `None` if the server rejects it, or if its result
+/// has other types than the client was told.
+async fn pin(
+    link: &mut Link,
+    execution: &Execution,
+    rewritten: &Rewritten,
+    place: Place,
+) -> Result<Option<String>, Stop> {
+    let name = own_name();
+    let queue = |pipeline: &mut Pipeline| {
+        pipeline.describe(&String::from_utf8_lossy(&execution.bind.portal), ReplyAction::DropNoData);
+        pipeline.parse(&name, &rewritten.text, &execution.statement.types, ReplyAction::Drop);
+        pipeline.bind_as(&name, &name, &rewritten.bind, 0, ReplyAction::Drop);
+        pipeline.describe(&name, ReplyAction::DropNoData);
+    };
+    let replies = bind_aside(link, place, &queue).await?.unwrap_or_default();
+    let descriptions = messages(&replies)
+        .filter(|(tag, _)| *tag == b'T')
+        .filter_map(|(_, frame)| result_columns(&frame[HEADER..]));
+    let types =
+        Vec::from_iter(descriptions.map(|columns| Vec::from_iter(columns.iter().map(|column| column.kind))));
+    if matches!(&types[..], [original, own] if original == own) {
+        return Ok(Some(name));
+    }
+
+    link.pipeline.close(b'P', &name);
+    link.pipeline.close(b'S', &name);
+    Ok(None)
+}

@@ -1,0 +1,557 @@
+//! Reads whose reply is buffered until a check has passed.
+//!
+//! Under `read_committed` the coordinator must confirm that none of the rows' writers is undecided, and the read is repeated if one
+//! was undone meanwhile. Local locking reads whose rows cannot be identified (subqueries, views, cursors, EXECUTE, COPY) are buffered
+//! under any setting, until the current lock holders of their tables are decided.
+//!
+//! A read goes to the server with its Sync, and a long result [streams](StreamCheck). Only if an undecided change may concern it does
+//! the proxy ask for its settings, and for the tables that it has accessed.
+
+use super::{before_images::answer_from_images, tables_read::is_plain_read, views::expand_views};
+use super::{
+    read_committed::{Reads, earliest_snapshot, has_snapshot_per_statement, settings_query},
+    read_scope::{
+        confirms_names, may_be_mistaken, may_read_tables, seems_quiet, table_names, uses_of_query, was_quiet,
+    },
+    rows_read::RowsRead,
+    tables_read::{TOUCHED, Touched},
+};
+use crate::round_trip::Place;
+use crate::stand_in::StandIn;
+use crate::{
+    catalog::backend_of,
+    commit::queue_proof,
+    error,
+    link::{Expected, Held, Link, ReplyAction, Stop, StreamCheck},
+    reserve::{renew_snapshot, rows_named_by},
+    results::record_results,
+    round_trip::{begin_counting, exchange, expects_counts, send},
+    statement::{Execution, ISOLATION, ReadCheckKind},
+    transaction::{Budget, RunVerdict, Transaction},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_branch::ErrorKind;
+use atone_proxy_config::Isolation;
+use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_io::wire::postgres::text_at;
+use atone_proxy_isolation::lock_check::LockRequest;
+use atone_proxy_isolation::{
+    before_images::NoImages,
+    stale_rows::Reader,
+    table_uses::{TableUses, any_table},
+};
+use atone_sql::postgres::{Class, Counted};
+use std::{sync::Arc, time::Duration};
+
+/// Like [`READING`], but its first column always makes the pipeline buffer the reply.
+pub(crate) const LOCKING: &str = "SELECT 'read_committed', \
+    pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation'), \
+    pg_catalog.current_setting('atone.isolation', true)";
+
+pub(crate) struct CheckedRead {
+    /// `None`: a portal that only the server knows, such as an SQL cursor.
+    execution: Option<Execution>,
+    kind: ReadCheckKind,
+    /// The moment before its snapshot.
+    since: Moment,
+    /// The read can be bound again.
+    may_repeat: bool,
+    /// The state of the transaction before the read.
+    place: Place,
+    /// A query for the settings precedes the read.
+    has_gate: bool,
+    /// The rows that it reads, if they have been looked up.
+    uses: Option<Arc<TableUses>>,
+    /// The read may go with the Sync that follows it.
+    may_sync: bool,
+    /// The server has confirmed what its names mean.
+    are_names_confirmed: bool,
+    /// Its first run uses this statement in place of the client's.
+    stand_in: Option<StandIn>,
+}
+
+/// What the check of a buffered reply has found.
+enum Checked {
+    /// The reply may be sent.
+    Stands,
+    /// The client has got the result from before images instead.
+    Replaced,
+    /// Its rows may have been undone.
+    Undone {
+        mark: Moment,
+        /// The read may be repeated in the same transaction.
+        repeats: bool,
+    },
+}
+
+impl CheckedRead {
+    /// Queues what precedes the Execute of a read. `None`: it needs no check, and is not opened yet.
+    pub(crate) async fn begin(
+        link: &mut Link,
+        txn: &mut Transaction,
+        reads: &Reads,
+        kind: ReadCheckKind,
+        execution: &Execution,
+    ) -> Result<Option<Self>, Stop> {
+        let statement = &execution.statement;
+        let (since, is_first) =
+            link.portals.read(&execution.bind.portal).unwrap_or((link.resource.undecided.mark(), true));
+        let has_later_snapshots = statement.plan.reads(backend_of(&link.resource)).has_later_snapshots;
+        // The rows of a portal or cursor were checked when it was opened, unless a routine reads them later.
+        let has_unchecked_rows = match statement.starts_with(&["FETCH"]) {
+            true => link.portals.has_late_cursor(),
+            false => {
+                let has_known_reads =
+                    matches!(statement.class(), Class::Read | Class::Counted(Counted::Plain));
+                (is_first || has_later_snapshots) && (may_read_tables(link, statement) || !has_known_reads)
+            }
+        };
+        if kind == ReadCheckKind::Writers && !has_unchecked_rows {
+            return Ok(None);
+        }
+        if has_later_snapshots && link.block.is_open() && !statement.starts_with(&["EXECUTE"]) {
+            link.portals.routine_has_read();
+        }
+
+        let mut uses = None;
+        let mut are_names_confirmed = false;
+        let reader = Reader { connection: link.server.id, xid: txn.binding.reads_as() };
+        if kind == ReadCheckKind::Writers
+            && (link.resource.undecided.stale_rows().has_any(reader)
+                || !seems_quiet(link, txn, statement, earliest_snapshot(link, txn, since)).await)
+        {
+            uses = Box::pin(uses_of_query(link, txn, execution)).await?.map(Arc::new);
+            if let Some(uses) = uses.as_ref().filter(|uses| may_be_mistaken(link, statement, uses, since)) {
+                are_names_confirmed = Box::pin(confirms_names(link, txn, statement, uses)).await?;
+            }
+            link.proceed()?;
+        }
+        let is_current = execution.is_simple() || link.statements.is_current(&execution.bind, statement);
+        let may_repeat = is_first && is_current;
+        let traits = &statement.plan.traits;
+        let has_effects =
+            *statement.class() != Class::Read || traits.takes_advisory_locks || traits.changes_session_state;
+        let may_sync = kind == ReadCheckKind::Writers && may_repeat && !has_effects && !has_later_snapshots;
+
+        let mut execution = execution.clone();
+        if execution.is_simple() && link.portals.fetches_binary(&execution.statement) {
+            Arc::make_mut(&mut execution.bind).results = vec![1];
+        }
+        let may_stand_in = may_sync && !reads.may_have_set();
+        let stand_in = if may_stand_in { StandIn::open(link, txn, &execution) } else { None };
+        link.open(&execution);
+        Ok(Some(Self {
+            execution: Some(execution),
+            since,
+            may_repeat,
+            uses,
+            may_sync,
+            are_names_confirmed,
+            stand_in,
+            ..Self::of_cursor(link, reads, kind)
+        }))
+    }
+
+    /// Like [`Self::begin`], for a portal that only the server knows.
+    pub(crate) fn of_cursor(link: &mut Link, reads: &Reads, kind: ReadCheckKind) -> Self {
+        let read = Self {
+            execution: None,
+            kind,
+            since: Moment::default(),
+            may_repeat: false,
+            place: Place::before_statement(link),
+            has_gate: kind == ReadCheckKind::Holders || reads.may_have_set(),
+            uses: None,
+            may_sync: false,
+            are_names_confirmed: false,
+            stand_in: None,
+        };
+        read.queue_gate(link);
+        read
+    }
+
+    fn queue_gate(&self, link: &mut Link) {
+        if self.has_gate {
+            let query = if self.kind == ReadCheckKind::Holders { LOCKING } else { settings_query(link) };
+            link.queue_prepared(query, Vec::new(), ReplyAction::Gate);
+        }
+    }
+
+    /// Has the reply to the Execute that was queued last buffered. `None`: the read has been answered in another way.
+    pub(crate) fn buffered(self, link: &mut Link) -> Option<Self> {
+        (!link.skips() && link.pipeline.hold_last()).then_some(self)
+    }
+
+    /// Runs the queue, which ends with the read's Execute. If its rows pass the check, the client gets them.
+    pub(crate) async fn check(
+        &mut self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        budget: &mut Budget,
+    ) -> Result<RunVerdict, Stop> {
+        if self.stand_in.is_some() && Box::pin(self.answer_by_stand_in(link, txn)).await? {
+            return Ok(RunVerdict::Passed);
+        }
+        let (mut held, is_synced) = self.run(link, txn).await?;
+        if link.skips() {
+            return Ok(RunVerdict::Passed);
+        }
+        if self.has_gate {
+            // In `LOCKING` the real setting is the last column.
+            let settings = held.query_results.first().and_then(|rows| rows.first());
+            let setting = settings
+                .and_then(|row| text_at(row, if self.kind == ReadCheckKind::Holders { 3 } else { 0 }));
+            txn.reads.isolation_read(link.resource.rules.isolation, setting)?;
+        }
+        if held.passed {
+            return Ok(RunVerdict::Passed);
+        }
+
+        let checked = if held.overflow.is_none() && self.is_clear(link, txn).await {
+            Checked::Stands
+        } else {
+            // The proxy's further queries need another Sync.
+            link.batch.sync_answered(None);
+            let has_ended = is_synced && self.place == Place::Idle;
+            if has_ended && expects_counts(link, txn) {
+                // The server may have reset its counters with that Sync.
+                txn.writes.counters.forget();
+                begin_counting(link, txn);
+            }
+            Box::pin(self.check_reply(link, txn, &mut held, has_ended)).await?
+        };
+        let (mark, repeats) = match checked {
+            Checked::Stands => {
+                link.reply.complete =
+                    held.complete.map(|at| link.reply.bytes.len() + at).or(link.reply.complete);
+                link.reply.bytes.extend(held.frames);
+                return Ok(RunVerdict::Passed);
+            }
+            Checked::Replaced => return Ok(RunVerdict::Passed),
+            Checked::Undone { mark, repeats } => (mark, repeats),
+        };
+        if !(self.may_repeat && repeats && budget.spend_on_undone_read()) {
+            return Err(ClientError::undone(ISOLATION, repeats).into());
+        }
+        (self.since, self.may_sync) = (mark, false);
+        Ok(RunVerdict::RunAgain)
+    }
+
+    /// Runs the stand-in. Returns whether the client has got its rows. Otherwise the client's own statement is queued.
+    async fn answer_by_stand_in(&mut self, link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
+        let (Some(stand_in), Some(execution)) = (self.stand_in.take(), &self.execution) else {
+            return Ok(false);
+        };
+        let (rows, fallback) = stand_in.fetch(link, txn, execution).await?;
+        if let Some(rows) = rows
+            && self.is_clear(link, txn).await
+        {
+            link.reply.bytes.extend(rows);
+            return Ok(true);
+        }
+        fallback.queue(link, execution, ReplyAction::Hold);
+        self.may_sync = false;
+        Ok(false)
+    }
+
+    /// Runs the queue. Returns the reply that is held back, and whether the client's Sync has gone with it.
+    async fn run(&self, link: &mut Link, txn: &mut Transaction) -> Result<(Held, bool), Stop> {
+        if let Some(execution) = self.execution.as_ref().filter(|_| self.kind == ReadCheckKind::Writers) {
+            let since = self.earliest_snapshot(link, txn);
+            let statement = &execution.statement;
+            let is_quiet = link.resource.undecided.seems_quiet(since, txn.binding.reads_as(), any_table());
+            let names = if is_quiet && !statement.plan.is_code_confirmed(backend_of(&link.resource)) {
+                any_table().to_vec()
+            } else {
+                table_names(link, txn, statement).await
+            };
+            link.pipeline.stream_check = Some(Box::new(StreamCheck {
+                resource: link.resource.clone(),
+                execution: execution.clone(),
+                xid: txn.binding.reads_as(),
+                since,
+                names,
+                uses: self.uses.clone(),
+                are_names_confirmed: self.are_names_confirmed,
+                has_one_snapshot: *statement.class() == Class::Read
+                    && !statement.plan.reads(backend_of(&link.resource)).has_later_snapshots,
+            }));
+        } else if self.kind == ReadCheckKind::Holders {
+            link.queue_prepared(TOUCHED, Vec::new(), ReplyAction::KeepWithHeld);
+        }
+
+        let syncs = self.may_sync
+            && match self.place {
+                Place::Block => link.may_sync_early(),
+                Place::Idle => {
+                    link.batch.sync_follows()
+                        && !link.block.is_open()
+                        && (!expects_counts(link, txn) || queue_proof(link, txn))
+                }
+                Place::Implicit => false,
+            };
+        if syncs {
+            link.pipeline.sync();
+        }
+        let ran = txn.run_pipeline(link).await?;
+        if syncs {
+            link.batch.sync_answered(ran.ready);
+        }
+        Ok((record_results(link, txn, ran).await?.held, syncs))
+    }
+
+    /// The moment before the snapshot of its rows, at any isolation level.
+    fn earliest_snapshot(&self, link: &Link, txn: &Transaction) -> Moment {
+        match &self.execution {
+            Some(execution) if !execution.statement.starts_with(&["FETCH"]) => {
+                earliest_snapshot(link, txn, self.since)
+            }
+            Some(_) | None => txn.snapshot_mark,
+        }
+    }
+
+    /// Whether it is known without a query that no undecided change concerns the read, which has run.
+    async fn is_clear(&self, link: &mut Link, txn: &mut Transaction) -> bool {
+        let Some(execution) = self.execution.as_ref().filter(|_| self.kind == ReadCheckKind::Writers) else {
+            return false;
+        };
+        let since = self.earliest_snapshot(link, txn);
+        let statement = &execution.statement;
+        let reader = Reader { connection: link.server.id, xid: txn.binding.reads_as() };
+        // A read of a stale row must be looked at closely, since it ends that.
+        if !link.resource.undecided.stale_rows().has_any(reader)
+            && was_quiet(link, txn, statement, since).await
+        {
+            link.resource.backend.metrics().relayed_reads.inc();
+            return true;
+        }
+        let Some(rows) = &self.uses else { return false };
+        Box::pin(RowsRead { rows, execution: Some(execution), since, holds_rows: false }.is_clear(link, txn))
+            .await
+            && (self.are_names_confirmed || !may_be_mistaken(link, statement, rows, since))
+    }
+
+    /// Queues the next run, after [`RunVerdict::RunAgain`].
+    pub(crate) fn queue_again(&self, link: &mut Link) {
+        // Only a read whose portal the proxy knows gets that verdict.
+        let Some(execution) = &self.execution else { return };
+        link.portals.reread(&execution.bind.portal, self.since);
+        link.pipeline.rebind(&execution.bind);
+        if execution.is_simple() && execution.statement.runs_before_describing() {
+            link.pipeline.describe("", ReplyAction::Withhold);
+        }
+        self.queue_gate(link);
+        link.pipeline.pass_with(execution.frame(), Expected::Execute, ReplyAction::Hold);
+    }
+
+    /// Waits for the holders of the rows that the read names, or else for those of all tables in which rows are locked.
+    async fn await_locked_rows(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        mut touched: Touched,
+        wait: Duration,
+    ) -> Result<(), Stop> {
+        if let Some(execution) = &self.execution
+            && let Some(named) = rows_named_by(link, txn, execution).await?
+            && touched.locked.contains(&named.table.name)
+        {
+            // Earlier statements have locked the other tables, unless those may inherit from this one.
+            touched
+                .locked
+                .retain(|table| *table != named.table.name && !named.table.as_postgres().self_contained);
+            let wanted = LockRequest { locks: named.locks, ..LockRequest::default() };
+            txn.lock_check(link)
+                .await_free(wanted, wait)
+                .await
+                .map_err(|error| txn.retryable_lock_error(&error))?;
+        }
+        Ok(txn
+            .await_tables(link, touched.locked, wait)
+            .await
+            .map_err(|error| txn.retryable_lock_error(&error))?)
+    }
+
+    /// Checks the buffered reply. `has_ended`: its implicit transaction has ended.
+    async fn check_reply(
+        &mut self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        held: &mut Held,
+        has_ended: bool,
+    ) -> Result<Checked, Stop> {
+        // The session's locks no longer show which tables it has read, so it runs again in a transaction that stays open.
+        let since = self.earliest_snapshot(link, txn);
+        let statement = self.execution.as_ref().map(|execution| &execution.statement);
+        let is_mistaken = |rows: &TableUses| {
+            statement.is_none_or(|statement| may_be_mistaken(link, statement, rows, since))
+        };
+        self.uses.take_if(|rows| !self.are_names_confirmed && is_mistaken(rows));
+        if has_ended && !held.has_begun && (self.uses.is_none() || txn.reads.may_keep_snapshot()) {
+            return Ok(Checked::Undone { mark: link.resource.undecided.mark(), repeats: true });
+        }
+        if let Some(execution) = self.execution.as_ref().filter(|_| has_ended) {
+            link.pipeline.rebind(&execution.bind);
+        }
+        if self.kind == ReadCheckKind::Writers {
+            link.queue_prepared(settings_query(link), Vec::new(), ReplyAction::KeepWithHeld);
+            link.queue_prepared(TOUCHED, Vec::new(), ReplyAction::KeepWithHeld);
+            held.query_results = exchange(link, txn).await?.held.query_results;
+            link.proceed()?;
+        }
+        let results = held
+            .query_results
+            .first_chunk()
+            .and_then(|[before, after]| before.first().zip(Touched::read(after)));
+        let (settings, touched) = results
+            .ok_or_else(|| ClientError::internal("an internal query of the proxy returned no result"))?;
+        let is_isolated = txn.reads.isolation() == Isolation::ReadCommitted;
+        // Its tables belong to another database, which has no undecided rows of this resource.
+        if is_isolated
+            && link.settings.fit.is_err()
+            && held.overflow.is_none()
+            && self.kind == ReadCheckKind::Writers
+        {
+            return Ok(Checked::Stands);
+        }
+        link.settings.fit.as_ref().map_err(|why| error::unchecked_read(why))?;
+        link.settings.lock_wait_read(text_at(settings, 1))?;
+        let fits = || match held.overflow {
+            Some(overflow) => Err(ClientError::result_too_large(overflow, is_isolated.then_some(ISOLATION))),
+            None => Ok(Checked::Stands),
+        };
+        let traits = self.execution.as_ref().map(|execution| &execution.statement.plan.traits);
+        if !is_isolated {
+            fits()?;
+            let wait =
+                if traits.is_some_and(|traits| traits.is_nowait) { Duration::ZERO } else { link.lock_wait() };
+            self.await_locked_rows(link, txn, touched, wait).await?;
+            return Ok(Checked::Stands);
+        }
+        // A cursor's snapshot is older than the statement that fetches from it.
+        let execution =
+            self.execution.as_ref().filter(|execution| !execution.statement.starts_with(&["FETCH"]));
+        let is_cursor = execution.is_none();
+        // For an EXECUTE, the prepared text and its arguments say which rows it has read.
+        let executed = execution.and_then(|execution| link.executed_by(&execution.statement));
+        let text = executed.as_ref().or(execution);
+        let rows = match self.uses.as_ref().filter(|_| executed.is_none()) {
+            Some(uses) => uses.clone(),
+            None => Arc::new(touched.table_uses(link, text.map(|text| &*text.statement)).await),
+        };
+        if rows.is_empty() {
+            return Ok(fits()?);
+        }
+        let is_fresh = text_at(settings, 2).is_some_and(has_snapshot_per_statement);
+        let since = if is_fresh && !is_cursor { self.since } else { since };
+        let check = RowsRead { rows: &rows, execution: text, since, holds_rows: touched.has_written };
+        // Some functions have effects although they write no rows.
+        let has_effects =
+            traits.is_some_and(|traits| traits.takes_advisory_locks || traits.changes_session_state);
+        let only_reads = execution.is_some_and(|execution| *execution.statement.class() == Class::Read);
+        let can_run_again =
+            (only_reads || !touched.has_written) && !is_cursor && !has_effects && !held.has_begun;
+
+        // A read waits only briefly, if before images can answer it. That answer streams, so it also serves a result of any size.
+        let no_images = match self.for_images(link, execution, is_fresh, has_effects).await {
+            _ if held.has_begun => NoImages("a change arrived after its first rows had been sent"),
+            Err(why) => why,
+            Ok(execution) => {
+                match Box::pin(self.wait_briefly(link, txn, &check, execution, held, &touched.written))
+                    .await?
+                {
+                    Ok(checked) => return Ok(checked),
+                    Err(why) => why,
+                }
+            }
+        };
+
+        tracing::debug!(reason = no_images.0, "a read cannot use before images");
+        match check.await_writers(link, txn).await {
+            Ok(None) if held.overflow.is_none() || !(is_fresh && can_run_again) => Ok(fits()?),
+            // A result that was too large to buffer streams in the next run.
+            Ok(mark) => {
+                let repeats = can_run_again && (is_fresh || Box::pin(self.renew_snapshot(link, txn)).await?);
+                Ok(Checked::Undone { mark: mark.unwrap_or_else(|| link.resource.undecided.mark()), repeats })
+            }
+            Err(Stop::Refused(failure))
+                if matches!(failure.kind(), ErrorKind::LockTimeout | ErrorKind::Deadlock) =>
+            {
+                Err(failure.because(&no_images.explanation()).into())
+            }
+            Err(stop) => Err(stop),
+        }
+    }
+
+    /// Waits for the writers that have just begun, and then answers the read from before images. `written` has the tables that its
+    /// local transaction has written.
+    async fn wait_briefly(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        first_run: &RowsRead<'_>,
+        execution: &Execution,
+        held: &Held,
+        written: &[String],
+    ) -> Result<Result<Checked, NoImages>, Stop> {
+        let mut expanded = None;
+        if !first_run.rows.are_all_named() {
+            expanded = expand_views(link, txn, execution).await?;
+            link.proceed()?;
+            let Some((read, rows)) = &expanded else { return Ok(Err(NoImages::OTHER_TABLES)) };
+            if may_be_mistaken(link, &read.statement, rows, first_run.since)
+                && !confirms_names(link, txn, &read.statement, rows).await?
+            {
+                return Ok(Err(NoImages::OTHER_TABLES));
+            }
+        }
+        let (execution, rows) =
+            expanded.as_ref().map_or((execution, first_run.rows), |(read, rows)| (read, rows));
+        let check = RowsRead { rows, execution: Some(execution), ..*first_run };
+        if check.await_writers_briefly(link, txn).await?.is_none() && held.overflow.is_none() {
+            return Ok(Ok(Checked::Stands));
+        }
+        Ok(answer_from_images(link, txn, &check, execution, self.place, written)
+            .await?
+            .map(|()| Checked::Replaced))
+    }
+
+    /// Restarts a transaction that has only run the read, so that the next run has a new snapshot. Returns whether it has.
+    async fn renew_snapshot(&self, link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
+        let only_reads =
+            self.execution.as_ref().is_some_and(|execution| *execution.statement.class() == Class::Read);
+        let is_alone =
+            self.place == Place::Idle && only_reads && !link.block.is_open() && !expects_counts(link, txn);
+        if is_alone {
+            link.pipeline.sync();
+            send(link, txn).await?;
+        } else if self.place == Place::Block && only_reads {
+            return renew_snapshot(link, txn).await;
+        }
+        Ok(is_alone)
+    }
+
+    /// The read, if it may be answered from before images as far as its text and its session tell.
+    async fn for_images<'e>(
+        &self,
+        link: &Link,
+        execution: Option<&'e Execution>,
+        is_fresh: bool,
+        has_effects: bool,
+    ) -> Result<&'e Execution, NoImages> {
+        let execution = execution.filter(|execution| execution.limit == 0 && self.may_repeat);
+        let execution = execution.ok_or(NoImages("it uses a cursor, or its driver limits its rows"))?;
+        let statement = &execution.statement;
+        if !is_fresh {
+            Err(NoImages("its transaction is not at READ COMMITTED"))
+        } else if self.place == Place::Implicit {
+            Err(NoImages("it follows another statement in an implicit transaction"))
+        } else if has_effects || !link.uses_utf8() || statement.runs_before_describing() {
+            Err(NoImages::FORM)
+        } else if !is_plain_read(link, statement).await {
+            Err(NoImages::OTHER_TABLES)
+        } else {
+            Ok(execution)
+        }
+    }
+}

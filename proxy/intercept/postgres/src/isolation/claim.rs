@@ -1,0 +1,295 @@
+//! Claims: statements that take jobs from a queue with SKIP LOCKED, in their own text or in a routine.
+//!
+//! In one database a job of an open transaction is invisible or locked, so a claim passes it over. Here its branch has
+//! committed locally. The service account therefore locks the queue's undecided rows while the claim runs, and the
+//! database skips them itself.
+//!
+//! A branch may commit in between, so the rows that the claim has written are checked before the client gets its reply.
+//! If one is undecided, the claim is rolled back, which frees its row locks, and runs again.
+
+use crate::{
+    commit::{Evidence, commit_error_response, search_tables},
+    link::{End, Link, Rewind, Stop},
+    reserve::{renew_snapshot, table_named},
+    round_trip::{check_counters, send},
+    statement::{Execution, Statement},
+    transaction::{Branch, Budget, RunVerdict, Transaction},
+};
+use atone_protocol::undecided::MAX_LISTED_KEYS;
+use atone_protocol::{
+    LockKey, Refusal, TxStatus, Xid,
+    undecided::{Scope, UndecidedBranch},
+};
+use atone_proxy_branch::locks_of;
+use atone_proxy_branch::locks_since;
+use atone_proxy_branch::{AfterImages, CommitError, resource::Resource};
+use atone_proxy_config::Mode;
+use atone_proxy_database::{Entry, Hold, Tables};
+use atone_proxy_isolation::{lock_check::LockRequest, locks::Locks};
+use atone_sql::postgres::{Class, Counted};
+use atone_sql::table::Datum;
+use std::{sync::Arc, time::Duration};
+
+const SAVEPOINT: &str = "atone claim";
+
+/// The most rows of a table that are locked before a run.
+const MAX_HELD_ROWS: usize = MAX_LISTED_KEYS;
+
+/// Rows that are being undone are not locked, because the locks of many workers could starve the undo. A claim waits this
+/// often and this long for them. At REPEATABLE READ, an undo after its snapshot would fail it.
+const UNDO_POLLS: usize = 20;
+
+const UNDO_POLL: Duration = Duration::from_millis(10);
+
+/// The runs of one claim.
+pub(crate) struct Claim {
+    tables: Vec<Arc<Entry>>,
+    /// `None`: it runs once. A plain locking read repeats itself.
+    rewind: Option<Rewind>,
+    /// The undecided rows that the service account has locked for the current run.
+    pub hold: Option<Hold>,
+    before: Checkpoint,
+}
+
+/// The session's state before the current run.
+#[derive(Default)]
+struct Checkpoint {
+    /// The length of the reply.
+    reply_length: usize,
+    /// The offset of the last CommandComplete in it.
+    reply_complete: Option<usize>,
+    /// How often a reply has been sent before its end.
+    reply_overflows: u64,
+    /// The number of changes in the branch, if there is one.
+    changes: Option<usize>,
+}
+
+/// The tables that a statement reads with SKIP LOCKED, as written.
+pub(crate) fn claimed_tables(link: &Link, statement: &Statement) -> Vec<String> {
+    let mut names = match statement.class() {
+        // Shared locks would not make it skip anything.
+        Class::Locking(Some(locking)) if !locking.exclusive => return Vec::new(),
+        Class::Write(_) | Class::Locking(_) | Class::Counted(Counted::Plain) => {
+            statement.plan.skipped_tables().to_vec()
+        }
+        _ => return Vec::new(),
+    };
+    names.extend_from_slice(&link.effects_of(statement).reached.claimed_tables);
+    names
+}
+
+impl Claim {
+    /// `None` if the statement is no claim.
+    pub(crate) async fn of(
+        link: &mut Link,
+        txn: &mut Transaction,
+        execution: &Execution,
+    ) -> Result<Option<Self>, Stop> {
+        let statement = &execution.statement;
+        if !link.can_run()
+            || !txn.captures(link)
+            || link.resource.backend.mode() == Mode::Xa
+            || link.resource.backend.is_read_only()
+        {
+            return Ok(None);
+        }
+        // A second run needs the statement that the portal was bound to.
+        let is_current = execution.is_simple() || link.statements.is_current(&execution.bind, statement);
+        let repeats = is_current && !matches!(statement.class(), Class::Locking(_));
+        let rewind = txn.rewind(link, statement, SAVEPOINT).ok().filter(|_| repeats);
+        let mut tables = Vec::new();
+        for name in claimed_tables(link, statement) {
+            tables.extend(Box::pin(table_named(link, txn, &name)).await?);
+        }
+        Ok((!tables.is_empty()).then(|| Self { tables, rewind, hold: None, before: Checkpoint::default() }))
+    }
+
+    /// Locks the undecided rows of its tables.
+    async fn hold_undecided(&self, resource: &Resource, xid: Option<Xid>) -> Option<Hold> {
+        let scope = || Scope::Tables(self.tables.iter().map(|entry| entry.name.clone()).collect());
+        // The hold is advice. Without it, the check after the run finds the undecided rows.
+        let mut branches = resource.undecided.list_to_skip(xid, scope(), MAX_HELD_ROWS as u32).await.ok()?;
+        let undoing: Vec<_> = branches
+            .iter()
+            .filter(|branch| branch.status == TxStatus::RollingBack)
+            .map(|branch| branch.id)
+            .collect();
+        for _ in 0..UNDO_POLLS {
+            if !branches.iter().any(|branch| undoing.contains(&branch.id)) {
+                break;
+            }
+            tokio::time::sleep(UNDO_POLL).await;
+            // Without the list nothing is held, and the claim's lock check finds the undecided rows.
+            branches = resource.undecided.list_to_skip(xid, scope(), MAX_HELD_ROWS as u32).await.ok()?;
+        }
+        branches.retain(|branch| !branch.keys.is_empty() && !undoing.contains(&branch.id));
+        let mut hold = None;
+        for entry in &self.tables {
+            let mut keys = match locked_keys(entry, &branches) {
+                Some(keys) => keys,
+                None => {
+                    let images = resource.undecided.images(&branches).await;
+                    images.iter().filter_map(|images| images.present_keys(entry)).flatten().collect()
+                }
+            };
+            keys.truncate(MAX_HELD_ROWS);
+            if !keys.is_empty() {
+                if hold.is_none() {
+                    // Without a hold the claim skips nothing, and its lock check finds the undecided rows.
+                    hold = Hold::begin(&resource.backend).await.ok();
+                }
+                hold.as_mut()?.share(entry, &keys).await;
+            }
+        }
+        hold
+    }
+
+    /// Prepares a run, for which the undecided rows stay locked.
+    pub(crate) async fn begin_run(
+        &mut self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        execution: &Execution,
+    ) -> Result<(), Stop> {
+        if !execution.is_simple() {
+            link.open(execution);
+        }
+        self.hold = self.hold_undecided(&link.resource, txn.binding.xid()).await;
+        self.before = Hold::during(&mut self.hold, Box::pin(checkpoint(link, txn, self.rewind))).await?;
+        Ok(())
+    }
+
+    /// Releases the undecided rows.
+    pub(crate) async fn end_hold(&mut self) {
+        if let Some(hold) = self.hold.take() {
+            hold.end().await;
+        }
+    }
+
+    /// Checks a run that has completed. If it has taken an undecided row, it is rolled back.
+    pub(crate) async fn check(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        execution: &Execution,
+        budget: &mut Budget,
+    ) -> Result<RunVerdict, Stop> {
+        let Some(rewind) = self.rewind.filter(|_| !link.skips()) else { return Ok(RunVerdict::Passed) };
+        let before = &self.before;
+        let is_unsent = link.reply.overflows == before.reply_overflows;
+        let conflict = self.conflict(link, txn, before.changes.unwrap_or(0)).await;
+        if conflict.is_err() && is_unsent {
+            link.reply.bytes.truncate(before.reply_length);
+        }
+        // If it cannot run again, the commit waits for the row.
+        let repeats = conflict?.is_some_and(|key| is_unsent && budget.spend_on_held_rows([key]).is_ok());
+        if !repeats {
+            rewind.release(&mut link.pipeline);
+            return Ok(RunVerdict::Passed);
+        }
+
+        // Forget the run, and roll it back.
+        link.reply.bytes.truncate(before.reply_length);
+        link.reply.complete = before.reply_complete;
+        txn.writes.row_locks_freed();
+        txn.writes.branch = txn.writes.branch.take().zip(before.changes).map(|(mut branch, changes)| {
+            branch.truncate(changes);
+            branch
+        });
+        txn.writes.counters.forget_within();
+        txn.take_back(link, rewind).await?;
+        rewind.release(&mut link.pipeline);
+        send(link, txn).await?;
+        link.proceed()?;
+
+        if !execution.is_simple() {
+            link.pipeline.rebind(&execution.bind);
+            link.portals.captured(&execution.bind.portal, None);
+        }
+        Ok(RunVerdict::RunAgain)
+    }
+
+    /// A key of its tables that it has written and another global transaction holds. Its changes start at `first`.
+    async fn conflict(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        first: usize,
+    ) -> Result<Option<LockKey>, Stop> {
+        let is_claimed = |table: &str| self.tables.iter().any(|entry| entry.name == table);
+        let Some(branch) = &txn.writes.branch else { return Ok(None) };
+        let mut locks = locks_since(branch, first);
+        // The rows that a routine has written must be searched for, which changes the client encoding to UTF-8.
+        let mut unknown = Branch::new(branch.id);
+        unknown.specific.written.clone_from(&branch.specific.written);
+        unknown.specific.uncaptured.extend(
+            branch
+                .specific
+                .uncaptured
+                .iter()
+                .chain(branch.specific.unexplained.keys())
+                .filter(|table| is_claimed(table))
+                .cloned(),
+        );
+        if link.settings.reports_utf8()
+            && first_held(link, txn, LockRequest::tables(Tables::only(unknown.specific.uncaptured.clone())))
+                .await
+                .is_some()
+        {
+            let mut after = AfterImages::default();
+            match search_tables(link, &mut unknown, &mut after, Evidence::default(), txn.binding.is_bound())
+                .await
+            {
+                Ok(()) => locks.extend(&locks_of(&unknown, Some(&after))),
+                Err(CommitError::Lost) => return Err(End::Done.into()),
+                Err(error @ (CommitError::Database(_) | CommitError::Unsupported(..))) => {
+                    return Err(Stop::Server(commit_error_response(link, txn.binding.xid(), error).into()));
+                }
+                // The commit decides.
+                Err(_) => {}
+            }
+        }
+        let exclusive = locks.exclusive.into_iter().filter(|key| is_claimed(key.table())).collect();
+        let wanted = LockRequest { locks: Locks { exclusive, ..Locks::default() }, ..LockRequest::default() };
+        Ok(first_held(link, txn, wanted).await)
+    }
+}
+
+/// Sets the point to which a run can be taken back. The client's earlier messages are answered first, so that their replies outlast it.
+async fn checkpoint(
+    link: &mut Link,
+    txn: &mut Transaction,
+    rewind: Option<Rewind>,
+) -> Result<Checkpoint, Stop> {
+    // The snapshot must be younger than the hold, and a Parse may have taken it long before.
+    if txn.is_at_start(link) {
+        renew_snapshot(link, txn).await?;
+        link.proceed()?;
+    }
+    if let Some(rewind) = rewind {
+        check_counters(link, txn).await?;
+        link.proceed()?;
+        rewind.mark(&mut link.pipeline);
+    }
+    Ok(Checkpoint {
+        reply_length: link.reply.bytes.len(),
+        reply_complete: link.reply.complete,
+        reply_overflows: link.reply.overflows,
+        changes: txn.writes.branch.as_ref().map(|branch| branch.changes.len()),
+    })
+}
+
+/// The key values of the rows that these branches have locked in a table. `None` if the lock keys do not preserve them.
+fn locked_keys(entry: &Entry, branches: &[UndecidedBranch]) -> Option<Vec<Vec<Datum>>> {
+    let table = entry.table.as_ref().ok()?;
+    let layout = entry.as_postgres().layout.as_ref()?;
+    let keys = branches.iter().flat_map(|branch| &branch.keys);
+    let rows = keys.filter(|key| key.table() == entry.name && key.index() == table.key.name);
+    rows.map(|key| layout.key_values(table, key.value())).collect()
+}
+
+/// A key among those wanted that has a global lock. Other failures are left to the commit.
+async fn first_held(link: &mut Link, txn: &Transaction, wanted: LockRequest) -> Option<LockKey> {
+    let refusal = txn.lock_check(link).await_free(wanted, Duration::ZERO).await.err()?.into_refusal()?;
+    if let Refusal::Conflict { key, .. } = *refusal { Some(key) } else { None }
+}

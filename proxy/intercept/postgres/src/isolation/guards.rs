@@ -1,0 +1,161 @@
+//! The waits of FOR UPDATE for the undecided children of its rows, and of advisory locks for their undecided holders.
+//! [`atone_proxy_branch::guards`] says why.
+
+use crate::{
+    link::{Link, Stop},
+    reserve::{compares_unreadable_column, renew_snapshot, table_named, timeouts},
+    round_trip::{Place, read_settings, side_query},
+    statement::Execution,
+    transaction::Transaction,
+};
+use atone_protocol::Xid;
+use atone_proxy_branch::{
+    ClientError,
+    guards::{AdvisoryLock, CHILD_ROW, await_holders, child_writers},
+};
+use atone_proxy_config::{Isolation, Mode};
+use atone_proxy_io::wire::postgres::text_at;
+use atone_proxy_isolation::writer_wait::RowLocks;
+use atone_sql::postgres::Class;
+use std::collections::BTreeSet;
+
+const ISOLATION: &str = "SELECT pg_catalog.current_setting('atone.isolation', true)";
+
+/// The advisory locks that the session holds: each key as the application gives it, and whether it is exclusive. The marks of XA
+/// branches are taken only at the commit.
+const ADVISORY_LOCKS: &str = "SELECT CASE WHEN objsubid = 1 \
+    THEN ((classid::pg_catalog.int8 << 32) | objid::pg_catalog.int8)::pg_catalog.text \
+    ELSE classid::pg_catalog.int4 || ', ' || objid::pg_catalog.int4 END, mode \
+    FROM pg_catalog.pg_locks WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid() AND granted";
+
+/// The session's `atone.isolation`. It is queried only if the session `may_have_set` it.
+async fn isolation(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    may_have_set: bool,
+) -> Result<Isolation, Stop> {
+    if may_have_set {
+        let rows = read_settings(link, txn, place, ISOLATION).await?;
+        txn.reads
+            .isolation_read(link.resource.rules.isolation, rows.first().and_then(|row| text_at(row, 0)))?;
+    }
+    Ok(txn.reads.isolation())
+}
+
+/// Whether the session's locks are compared with those of global transactions. A replica has no global locks.
+pub(crate) fn checks_guards(link: &Link, txn: &Transaction) -> bool {
+    let is_checked =
+        link.settings.checks_writes || txn.binding.joined().is_some() && link.settings.fit.is_ok();
+    is_checked && !link.resource.backend.is_read_only()
+}
+
+/// If a read is about to lock the rows that it has reserved FOR UPDATE, waits for their undecided children.
+pub(crate) async fn await_children(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    may_have_set: bool,
+) -> Result<(), Stop> {
+    let Class::Locking(Some(locking)) = execution.statement.class() else { return Ok(()) };
+    let locks_parents = locking.exclusive && !locking.weak && locking.waits && !locking.skips;
+    let (resource, xid) = (link.resource.clone(), txn.binding.xid());
+    if !(locks_parents && link.can_run() && checks_guards(link, txn))
+        || resource.undecided.view().peek(|view| view.has_other_branches(xid)) != Some(true)
+    {
+        return Ok(());
+    }
+
+    // The wait is rare, and its future is large.
+    Box::pin(async {
+        let mut writers = BTreeSet::new();
+        for name in execution.statement.tables() {
+            let Some(entry) = table_named(link, txn, name).await? else { continue };
+            let rows = txn.reservations.expected().exclusive.iter();
+            let mut found = child_writers(&resource.undecided, &entry, rows, xid);
+            // The server will refuse such a read, so no wait may tell the client anything of its rows.
+            if !found.is_empty() && compares_unreadable_column(link, txn, execution, &entry).await? {
+                return Ok(());
+            }
+            writers.append(&mut found);
+        }
+        let place = Place::before_statement(link);
+        if writers.is_empty()
+            || isolation(link, txn, place, may_have_set).await? == Isolation::ReadUncommitted
+        {
+            return Ok(());
+        }
+        await_guard(link, txn, place, CHILD_ROW, writers).await?;
+        if txn.reads.may_keep_snapshot() {
+            renew_snapshot(link, txn).await?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Waits for the `holders` of a guard as long as for a row lock.
+async fn await_guard(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    what: &str,
+    holders: BTreeSet<Xid>,
+) -> Result<(), Stop> {
+    let (lock_wait, statement_timeout) = timeouts(link, txn, place).await?;
+    link.proceed()?;
+    let may_hold_rows = txn.writes.may_have_changed_rows() || link.block.is_open() && !txn.is_at_start(link);
+    let (locks, limit) = (RowLocks::held_if(may_hold_rows), lock_wait.min(statement_timeout));
+    let waited = await_holders(&mut txn.lock_check(link), what, holders, locks, limit).await;
+    let failure = waited.map_err(|error| txn.retryable_lock_error(&error))?;
+    failure.map_or(Ok(()), |failure| Err(failure.into()))
+}
+
+/// The advisory locks that the session holds.
+pub(crate) async fn advisory_locks(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+) -> Result<Vec<AdvisoryLock>, Stop> {
+    let rows = side_query(link, txn, place, ADVISORY_LOCKS, &[], 0).await?;
+    let lock = |row| {
+        Some(AdvisoryLock {
+            key: text_at(row, 0)?.to_owned(),
+            is_exclusive: text_at(row, 1)? == "ExclusiveLock",
+        })
+    };
+    Ok(rows.iter().filter_map(lock).collect())
+}
+
+/// Call it when a statement that takes transaction-level advisory locks is queued. It waits for the undecided transactions that have
+/// held the same locks, and makes the branch hold them until its own decision. `earlier` are the locks from before the statement.
+pub(crate) async fn await_advisory_locks(
+    link: &mut Link,
+    txn: &mut Transaction,
+    earlier: &[AdvisoryLock],
+    may_have_set: bool,
+) -> Result<(), Stop> {
+    let resource = link.resource.clone();
+    let place = Place::after_statement(link);
+    let mut taken = advisory_locks(link, txn, place).await?;
+    link.proceed()?;
+    taken.retain(|lock| !earlier.contains(lock));
+    if taken.is_empty() || isolation(link, txn, place, may_have_set).await? == Isolation::ReadUncommitted {
+        return Ok(());
+    }
+    let xid = txn.binding.xid();
+    if xid.is_some() && resource.backend.mode() != Mode::Xa {
+        resource.enlist(AdvisoryLock::TABLE).await;
+        txn.writes.open_branch().specific.advisory_locks.extend(taken.iter().map(AdvisoryLock::lock_key));
+    }
+
+    // The previous holder has registered before it released the lock in the database, so a current view has it.
+    let keys = Vec::from_iter(taken.iter().flat_map(AdvisoryLock::conflicting_keys));
+    let tables = || Some(vec![AdvisoryLock::TABLE.to_owned()]);
+    let holders = resource.undecided.look(tables, |view| view.holders_of_keys(&keys, xid)).await;
+    let holders = holders.map_err(|error| ClientError::before_statement(xid, &error))?.unwrap_or_default();
+    if holders.is_empty() {
+        return Ok(());
+    }
+    await_guard(link, txn, place, "the advisory lock", holders).await
+}

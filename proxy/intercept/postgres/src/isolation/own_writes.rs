@@ -1,0 +1,180 @@
+//! Statements in XA branches: those that need no row counters, and reads that may miss a prepared branch of their own transaction.
+
+use crate::{
+    catalog::backend_of,
+    link::{Link, Stop},
+    statement::{Execution, Statement},
+    transaction::Transaction,
+};
+use atone_proxy_branch::{ClientError, Constant, WrittenRows};
+use atone_proxy_config::Mode;
+use atone_proxy_database::{Entry, Version};
+use atone_sql::postgres::{Class, Counted, Hidden, may_search};
+use atone_undo_log::images::postgres::Argument;
+use std::sync::Arc;
+
+/// The OIDs of `int8`, `int2` and `int4`, of `text` and `varchar`, and of `uuid`.
+const INTEGER_TYPES: [u32; 3] = [20, 21, 23];
+const TEXT_TYPES: [u32; 2] = [25, 1043];
+const UUID_TYPE: u32 = 2950;
+
+/// In `mode = "xa"`, makes the local transaction a branch for a write or locking read whose tables are known from its text. Returns
+/// their versions, or `None` if the statement may have other effects, which the row counters must then show.
+pub(crate) async fn note_plain_statement(
+    link: &Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+) -> Result<Option<Vec<Version>>, Stop> {
+    let statement = &execution.statement;
+    if link.resource.backend.mode() != Mode::Xa || !txn.binding.is_bound() || link.block.has_failed() {
+        return Ok(None);
+    }
+    let mut tables = Vec::new();
+    for name in table_names(link, statement) {
+        let entries = backend_of(&link.resource)
+            .plain_tables(&name)
+            .await
+            .map_err(|error| ClientError::backend(&error))?;
+        let is_plain = |entry: &Arc<Entry>| {
+            entry.as_postgres().stands_alone
+                && !entry.non_transactional
+                && !link.resource.rules.excludes(&entry.name)
+        };
+        if entries.is_empty() || !entries.iter().all(is_plain) {
+            return Ok(None);
+        }
+        tables.extend(entries.iter().cloned());
+    }
+    let Some(first) = tables.first() else { return Ok(None) };
+
+    let branch = txn.writes.open_branch();
+    tables.iter().for_each(|entry| branch.xa.get_or_insert_default().tables.whole(entry));
+    if let Class::Write(write) = statement.class() {
+        let constants = |operand: &str| constant(execution, operand);
+        branch.written_rows.add_write(&first.name, statement.plan.conditions(), &write.assigned, &constants);
+        for layout in tables.iter().filter_map(|entry| entry.as_postgres().layout.as_ref()) {
+            txn.writes.marks.note_write(write, layout.oid);
+        }
+    }
+    Ok(Some(tables.iter().map(|entry| entry.confirmed.version()).collect()))
+}
+
+/// The tables that a statement writes or locks. There are none if it may reach others too.
+fn table_names(link: &Link, statement: &Statement) -> Vec<String> {
+    let traits = &statement.plan.traits;
+    if !statement.is_utf8()
+        || statement.calls()
+        || link.effects_of(statement).reached.local != Hidden::default()
+    {
+        return Vec::new();
+    }
+    match statement.class() {
+        Class::Write(_) if !traits.locks_beside_write => Vec::from_iter(traits.plain_target.clone()),
+        // In autocommit it takes global locks, so that a later local transaction can still write its rows.
+        Class::Locking(Some(_)) if link.block.is_explicit() => {
+            let uses = statement.plan.conditions().into_iter().flat_map(|conditions| conditions.uses());
+            uses.filter_map(|place| place.path().pop()).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Whether a statement reads tables. What a write misses is checked after it has run.
+pub(crate) fn may_read_own_writes(statement: &Statement) -> bool {
+    match statement.class() {
+        Class::Read => statement.plan.traits.is_plain_read || statement.starts_with(&["TABLE"]),
+        Class::Locking(_) => true,
+        Class::Counted(_) => !statement.plan.traits.names_write,
+        Class::Unsupported(_) => statement.starts_with(&["DECLARE", "CREATE"]),
+        _ => false,
+    }
+}
+
+/// Fails a read that may concern rows which a prepared branch of its own global transaction has written.
+pub(crate) async fn check_read(
+    link: &Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+) -> Result<(), Stop> {
+    let statement = &execution.statement;
+    if !may_read_own_writes(statement) || !link.can_run() {
+        return Ok(());
+    }
+    let Some(written) = txn.binding.prepared_writes().await? else { return Ok(()) };
+    let text = match statement.class() {
+        Class::Counted(Counted::Execute(name)) => {
+            link.statements.get(name.as_bytes()).map(|prepared| prepared.plan.code().to_owned())
+        }
+        _ => Some(statement.plan.code().to_owned()),
+    };
+    let Some(text) = text.filter(|_| !written.is_unknown()) else {
+        return Err(ClientError::missed_own_write(None).into());
+    };
+
+    // Views, functions and policies have no conditions that could be compared.
+    let reached = backend_of(&link.resource)
+        .definitions_reached(&text)
+        .await
+        .map_err(|error| ClientError::backend(&error))?;
+    for table in written.tables() {
+        let is_reached = reached.iter().any(|definition| may_search(definition, table));
+        if is_reached || may_search(&text, table) && may_read(link, execution, &written, table).await? {
+            return Err(ClientError::missed_own_write(Some(table)).into());
+        }
+    }
+    Ok(())
+}
+
+/// Whether a statement whose text has the name of a written `table` may read one of the written rows.
+async fn may_read(
+    link: &Link,
+    execution: &Execution,
+    written: &WrittenRows,
+    table: &str,
+) -> Result<bool, Stop> {
+    let statement = &execution.statement;
+    let is_query = statement.starts_with(&["SELECT", "WITH", "DECLARE"]);
+    let Some(conditions) = statement.plan.conditions().filter(|_| is_query) else { return Ok(true) };
+    for place in conditions.uses() {
+        let Some(name) = place.path().pop().filter(|name| name.to_lowercase() == table) else { continue };
+        let entries = backend_of(&link.resource)
+            .plain_tables(&name)
+            .await
+            .map_err(|error| ClientError::backend(&error))?;
+        let may_match = |entry: &Arc<Entry>| {
+            let Ok(table) = &entry.table else { return true };
+            written.may_match(table, place.constants(), &|operand| constant(execution, operand))
+        };
+        if entries.is_empty() || entries.iter().any(may_match) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The value of a marker or number in a statement's plan.
+fn constant(execution: &Execution, operand: &str) -> Constant {
+    let Some(number) = operand.strip_prefix('$') else { return Constant::of_integer(operand.parse().ok()) };
+    let marker = number.parse::<usize>().ok().and_then(|number| number.checked_sub(1));
+    let Some(Argument { kind, binary, value }) = marker.and_then(|marker| execution.argument(marker)) else {
+        return Constant::default();
+    };
+    let is_printable = value.iter().all(|byte| byte.is_ascii_graphic() || *byte == b' ');
+    if !binary || TEXT_TYPES.contains(&kind) {
+        return Constant::of_text(&value);
+    }
+    // If the server infers the type of a binary value, printable bytes may be a text as well as a number.
+    let may_be_integer = INTEGER_TYPES.contains(&kind) || kind == 0 && !is_printable;
+    match *value {
+        [a, b] if may_be_integer => Constant::of_integer(Some(i16::from_be_bytes([a, b]).into())),
+        [a, b, c, d] if may_be_integer => Constant::of_integer(Some(i32::from_be_bytes([a, b, c, d]).into())),
+        [a, b, c, d, e, f, g, h] if may_be_integer => {
+            Constant::of_integer(Some(i64::from_be_bytes([a, b, c, d, e, f, g, h])))
+        }
+        _ if value.len() == 16 && (kind == UUID_TYPE || kind == 0 && !is_printable) => {
+            Constant::of_text(String::from_iter(value.iter().map(|byte| format!("{byte:02x}"))).as_bytes())
+        }
+        _ if kind == 0 && is_printable => Constant::of_text(&value).without_integer(),
+        _ => Constant::default(),
+    }
+}

@@ -1,0 +1,144 @@
+//! Follows whether the session's `atone.isolation` is `read_committed`.
+//!
+//! Once a session has mentioned the setting, its value is queried before each read, since SET LOCAL, a rollback or RESET may change it.
+
+use crate::{
+    error,
+    link::{End, Link, ReplyAction, Stop},
+    round_trip::{Place, query_after_queue, side_query},
+    statement::{ISOLATION, Param, Subject},
+    transaction::Transaction,
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_config::Isolation;
+use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_io::wire::{
+    postgres::{Message, startup::Startup},
+    text::{mentions, mentions_atone},
+};
+
+/// Returns the isolation settings.
+const READING: &str = "SELECT pg_catalog.current_setting('atone.isolation', true), \
+    pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation')";
+
+/// Like [`READING`], where the default is `read_committed`.
+const READING_WITH_DEFAULT: &str = "SELECT coalesce(nullif(pg_catalog.current_setting('atone.isolation', true), ''), 'read_committed'), \
+    pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation')";
+
+/// Returns a row if the function with this OID is built in and immutable.
+const IS_IMMUTABLE: &str = "SELECT 1 FROM pg_catalog.pg_proc WHERE oid = $1::pg_catalog.oid AND provolatile = 'i' \
+    AND pronamespace = 'pg_catalog'::pg_catalog.regnamespace";
+
+/// The query for the isolation settings. Its first column is `read_committed` whenever reads must be checked.
+pub(crate) fn settings_query(link: &Link) -> &'static str {
+    if link.resource.rules.isolation == Isolation::ReadCommitted { READING_WITH_DEFAULT } else { READING }
+}
+
+/// A session's state for checked reads.
+pub(crate) struct Reads {
+    /// The session has started at `read_committed`.
+    given: bool,
+    /// The session has mentioned the setting.
+    mentioned: bool,
+    /// The last message that was inspected has ended a batch.
+    between_batches: bool,
+}
+
+impl Reads {
+    /// The state of a new session. `given`: it starts at `read_committed`.
+    pub(crate) fn new(startup: &Startup, given: bool) -> Self {
+        let names = |text: &str| text.to_ascii_lowercase().contains(ISOLATION);
+        let mentioned = startup.parameters.iter().any(|(name, value)| names(name) || names(value));
+        Self { given, mentioned, between_batches: true }
+    }
+
+    /// Whether the session may use `read_committed`.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.given || self.mentioned
+    }
+
+    /// Whether the session's level may have changed since its start.
+    pub(crate) fn may_have_set(&self) -> bool {
+        self.mentioned
+    }
+
+    pub(crate) fn is_between_batches(&self) -> bool {
+        self.between_batches
+    }
+
+    /// Follows the `atone` settings in a message.
+    pub(crate) async fn inspect(
+        &mut self,
+        link: &mut Link,
+        txn: &Transaction,
+        message: &Message,
+        about: &Subject,
+    ) -> Result<(), ClientError> {
+        let tag = message.tag;
+        let statements = about.new_statements();
+        // The name of the setting may be a literal or a parameter.
+        let mentions_isolation = || mentions(message.body(), b"isolation");
+        if about.carried().is_some_and(|carried| carried.names_atone) {
+            self.mentioned |= mentions_isolation();
+            let inserts_undo_row = statements.iter().any(|statement| statement.plan.traits.inserts_undo_row);
+            let lock_wait = statements.first().and_then(|first| first.plan.session.lock_wait.as_ref());
+            // Where writes are captured, the counters reveal one to the undo table.
+            if !link.block.has_failed() && !txn.captures(link) && inserts_undo_row {
+                return Err(error::undo_table());
+            } else if let Some(wait) = lock_wait.filter(|_| !link.block.has_failed()) {
+                link.settings.lock_wait = *wait.as_ref().map_err(|why| ClientError::invalid_value(why))?;
+            }
+        }
+        self.mentioned |= tag == b'B' && mentions_atone(message.body()) && mentions_isolation();
+        self.between_batches = matches!(tag, b'S' | b'Q' | b'F');
+        if self.is_enabled() {
+            // A proxy that has just started waits for its first leader.
+            link.resource.undecided.await_mark().await;
+        }
+        Ok(())
+    }
+
+    /// Queries whether the session uses `read_committed` now.
+    pub(crate) async fn are_isolated(&self, link: &mut Link, txn: &mut Transaction) -> Result<bool, End> {
+        if !self.is_enabled() || link.block.has_failed() || link.skips() {
+            return Ok(false);
+        } else if !self.mentioned {
+            return Ok(true);
+        }
+        let held = query_after_queue(link, txn, settings_query(link), ReplyAction::Gate).await?;
+        Ok(!held.passed && !link.skips())
+    }
+
+    /// Whether a fast-path call may return undecided rows. Only the server's own immutable functions are known to read no table.
+    pub(crate) async fn may_leak_by_call(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        call: &Message,
+    ) -> Result<bool, End> {
+        if !self.are_isolated(link, txn).await? {
+            return Ok(false);
+        }
+        let Some(oid) = call.body().first_chunk().map(|oid| u32::from_be_bytes(*oid).to_string()) else {
+            return Ok(true);
+        };
+        match side_query(link, txn, Place::before_statement(link), IS_IMMUTABLE, &[Param::text(&oid)], 1)
+            .await
+        {
+            Ok(rows) => Ok(rows.is_empty()),
+            Err(Stop::End(end)) => Err(end),
+            Err(Stop::Skipped | Stop::Refused(_) | Stop::Server(_)) => Ok(true),
+        }
+    }
+}
+
+/// The moment before the snapshot of a statement that is sent after `now`, whatever the level of its transaction.
+pub(crate) fn earliest_snapshot(link: &Link, txn: &Transaction, now: Moment) -> Moment {
+    let is_first = !link.block.is_open() && link.batch.is_first();
+    if txn.reads.may_keep_snapshot() && !is_first { now.min(txn.snapshot_mark) } else { now }
+}
+
+/// Whether each statement takes its own snapshot at this isolation level.
+pub(crate) fn has_snapshot_per_statement(level: &str) -> bool {
+    matches!(level, "read committed" | "read uncommitted")
+}

@@ -1,0 +1,172 @@
+//! Which rows a statement reads without a lock, as far as the proxy can tell without running it.
+//!
+//! Usually the names of its tables show that no undecided change concerns it, and nothing more is looked up.
+
+use super::tables_read::is_plain_read;
+use crate::{
+    catalog::backend_of,
+    link::{Link, Stop},
+    reserve::{rows_read, search_path, table_named},
+    statement::{Execution, Statement},
+    transaction::Transaction,
+};
+use crate::{
+    round_trip::{Place, side_query},
+    statement::Param,
+};
+use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_io::wire::postgres::text_at;
+use atone_proxy_isolation::restricted::Restricted;
+use atone_proxy_isolation::table_uses::{TableUses, any_table};
+use atone_sql::postgres::Class;
+use atone_sql::postgres::quote;
+use atone_sql::stored_code::Searches;
+use std::collections::BTreeSet;
+
+/// Returns the OID of the table with this name, or NULL.
+const TABLE: &str =
+    "SELECT (SELECT oid FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($1) AND relkind <> 'v')";
+
+/// Whether a statement may return or copy rows of a user's table.
+pub(crate) fn may_read_tables(link: &Link, statement: &Statement) -> bool {
+    let may_run_query = match statement.class() {
+        Class::Read | Class::Write(_) | Class::Locking(_) | Class::Counted(_) => true,
+        Class::Unsupported(_) => {
+            statement.gives_rows()
+                || statement.plan.traits.is_counted
+                || statement.starts_with(&["DECLARE", "REFRESH"])
+        }
+        _ => false,
+    };
+    may_run_query && !statement.plan.reads(backend_of(&link.resource)).names.is_empty()
+}
+
+/// Whether the catalog can tell which tables a statement reads.
+async fn is_known(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+    let is_legible = statement.is_utf8() && (link.uses_utf8() || statement.text.is_ascii());
+    // The service account cannot see what the open transaction has created.
+    is_legible && !txn.targets.has_ddl() && statement.plan.confirm_code(backend_of(&link.resource)).await
+}
+
+/// The names that its tables may have in lock keys, in lower case and without their schemas.
+pub(super) async fn table_names(link: &Link, txn: &Transaction, statement: &Statement) -> Vec<String> {
+    if !is_known(link, txn, statement).await {
+        return any_table().to_vec();
+    }
+    let backend = backend_of(&link.resource);
+    let names = &statement.plan.reads(backend).names;
+    // The rows of a partition are locked under the name of its root.
+    if backend.partition_names().has_any(names) { any_table().to_vec() } else { names.clone() }
+}
+
+/// Whether no undecided change seems to concern a statement, by the names of its tables alone.
+pub(super) async fn seems_quiet(
+    link: &Link,
+    txn: &Transaction,
+    statement: &Statement,
+    since: Moment,
+) -> bool {
+    let (undecided, xid) = (&link.resource.undecided, txn.binding.reads_as());
+    undecided.seems_quiet(since, xid, any_table())
+        || undecided.seems_quiet(since, xid, &table_names(link, txn, statement).await)
+}
+
+/// Like [`seems_quiet`], for certain, once the statement has run.
+pub(super) async fn was_quiet(link: &Link, txn: &Transaction, statement: &Statement, since: Moment) -> bool {
+    let (undecided, xid) = (&link.resource.undecided, txn.binding.reads_as());
+    undecided.was_quiet(since, xid, any_table()).await
+        || Box::pin(async { undecided.was_quiet(since, xid, &table_names(link, txn, statement).await).await })
+            .await
+}
+
+/// The rows that a query reads. `None` if only the session's table locks can tell.
+pub(super) async fn uses_of_query(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+) -> Result<Option<TableUses>, Stop> {
+    let statement = &execution.statement;
+    let resource = link.resource.clone();
+    let backend = backend_of(&resource);
+    if table_names(link, txn, statement).await == any_table() {
+        // The code that may read any table can be a namesake in a schema outside the `search_path`.
+        let may_narrow =
+            is_known(link, txn, statement).await && statement.plan.reads(backend).found.spans_schemas;
+        let rows = if may_narrow { Some(rows_read(link, txn, execution).await?) } else { None };
+        return Ok(rows.filter(|rows| {
+            rows.unresolved.is_empty() && rows.namesakes.iter().all(|all| all.name.is_some())
+        }));
+    }
+
+    // A query that names all its tables can be rewritten.
+    let reads = statement.plan.reads(backend);
+    let mut named = None;
+    if let Some(conditions) = statement.plan.conditions()
+        && reads.names.iter().all(|name| statement.plan.table_names().contains(name))
+        && !reads.has_later_snapshots
+        && is_plain_read(link, statement).await
+    {
+        let mut uses = Some(Vec::new());
+        for place in conditions.uses() {
+            match (table_named(link, txn, place.text()).await?, &mut uses) {
+                (Some(entry), Some(uses)) => uses.push((place, entry)),
+                (None, _)
+                    if place.may_be_common_table()
+                        && txn.targets.guess(place.text()) == Some(None)
+                        && !backend.side_effects().stored_code.has_view(&place.path()) => {}
+                _ => uses = None,
+            }
+        }
+        named = uses.map(TableUses::read);
+    }
+    Ok(Some(match named {
+        Some(named) => named,
+        None => rows_read(link, txn, execution).await?,
+    }))
+}
+
+/// Whether the proxy may have taken a name for another table than the server has, and a change may have escaped because of that. Its
+/// cache follows only the client's statements, and a trigger or a view can change the `search_path` too.
+pub(super) fn may_be_mistaken(link: &Link, statement: &Statement, uses: &TableUses, since: Moment) -> bool {
+    let names = &statement.plan.reads(backend_of(&link.resource)).names;
+    let is_known = |table: &str| uses.restricted().any(|rows| rows.entry.name == table);
+    link.resource.undecided.view().peek(|view| view.has_changed_namesake(since, names, is_known))
+        == Some(true)
+}
+
+/// Asks the server whether each name of a statement that [may be mistaken](may_be_mistaken) means one of these tables, or none.
+pub(super) async fn confirms_names(
+    link: &mut Link,
+    txn: &mut Transaction,
+    statement: &Statement,
+    uses: &TableUses,
+) -> Result<bool, Stop> {
+    let oids =
+        uses.restricted().filter_map(|rows| Some(rows.entry.as_postgres().layout.as_ref()?.oid.to_string()));
+    let oids = Vec::from_iter(oids);
+    let resource = link.resource.clone();
+    let backend = backend_of(&resource);
+    let reads = statement.plan.reads(backend);
+    let mut names = reads.names.clone();
+    // The code of schemas outside the `search_path` does not count, if the server confirms the path too.
+    if reads.found.spans_schemas
+        && let Some(cached) = txn.targets.search_path.take()
+        && let Some(path) = search_path(link, txn).await?.filter(|path| *path == cached.schemas)
+        && let Searches::Listed(searches) = statement.plan.reads_on_path(&backend.side_effects(), &path)
+    {
+        names.retain(|name| searches.iter().any(|search| search.name == *name));
+    }
+    let tables = uses.restricted().filter_map(Restricted::table).map(|table| table.name.clone());
+    // The names are in lower case, so a table's own spelling counts too.
+    for name in BTreeSet::from_iter(names.into_iter().chain(tables)) {
+        let (place, name) = (Place::before_statement(link), [Param::of_type_text(&quote(&name))]);
+        let rows = side_query(link, txn, place, TABLE, &name, 1).await?;
+        if !rows
+            .first()
+            .is_some_and(|row| text_at(row, 0).is_none_or(|oid| oids.iter().any(|known| known == oid)))
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}

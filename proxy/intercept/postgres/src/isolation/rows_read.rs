@@ -1,0 +1,106 @@
+//! Waits until the writers of the rows that a statement reads are decided.
+
+use crate::{
+    link::{Link, Stop},
+    statement::{Execution, ISOLATION},
+    transaction::Transaction,
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_coordinator_client::view::{Moment, Window};
+use atone_proxy_isolation::restricted::{Constants, NoConstants};
+use atone_proxy_isolation::stale_rows::Reader;
+use atone_proxy_isolation::{
+    lock_check::CheckError,
+    table_uses::TableUses,
+    writer_wait::{Finding, MissError, RowLocks},
+};
+
+/// The check of the rows that a statement reads.
+pub(crate) struct RowsRead<'a> {
+    pub rows: &'a TableUses,
+    /// The statement, if its values are known.
+    pub execution: Option<&'a Execution>,
+    /// The moment before its snapshot.
+    pub since: Moment,
+    /// The session holds row locks, so it must not wait for an undo.
+    pub holds_rows: bool,
+}
+
+impl RowsRead<'_> {
+    /// Waits until their writers are decided. `Some`: one was undone, and the next read needs this mark.
+    pub(crate) async fn await_writers(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+    ) -> Result<Option<Moment>, Stop> {
+        let finding = self.finding(link, txn).await;
+        let wait = link.lock_wait();
+        let waited = txn.lock_check(link).await_writers(finding, wait).await;
+        self.outcome(link, txn, waited)
+    }
+
+    /// Whether the read's result stands without a wait.
+    pub(crate) async fn is_clear(&self, link: &mut Link, txn: &mut Transaction) -> bool {
+        let is_clear =
+            self.finding(link, txn).await.lets_rows_pass(&link.resource.undecided, txn.binding.reads_as());
+        if is_clear {
+            link.resource.backend.metrics().relayed_reads.inc();
+        }
+        is_clear && self.outcome(link, txn, Ok(())).is_ok()
+    }
+
+    /// Like [`Self::await_writers`], but waits only for the writers that have just begun. `Some` also means that one is undecided.
+    pub(crate) async fn await_writers_briefly(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+    ) -> Result<Option<Moment>, Stop> {
+        let finding = self.finding(link, txn).await;
+        let (read_wait, lock_wait) = (link.resource.rules.read_wait, link.lock_wait());
+        let waited = txn.lock_check(link).await_writers_briefly(finding, read_wait, lock_wait).await;
+        self.outcome(link, txn, waited)
+    }
+
+    pub(crate) fn constants(&self) -> &dyn Constants {
+        self.execution.map_or(&NoConstants as &dyn Constants, |execution| execution)
+    }
+
+    async fn finding(&self, link: &mut Link, txn: &mut Transaction) -> Finding {
+        let locks = RowLocks::held_if(self.holds_rows);
+        Finding::of_read(
+            &link.resource.undecided,
+            self.rows,
+            self.constants(),
+            txn.binding.reads_as(),
+            Window::since(self.since),
+            locks,
+        )
+        .await
+    }
+
+    fn outcome(
+        &self,
+        link: &Link,
+        txn: &mut Transaction,
+        waited: Result<(), MissError>,
+    ) -> Result<Option<Moment>, Stop> {
+        let undecided = &link.resource.undecided;
+        let xid = txn.binding.reads_as();
+        match waited {
+            Ok(()) => {
+                undecided.stale_rows().forget_read(
+                    Reader { connection: link.server.id, xid },
+                    self.rows,
+                    self.constants(),
+                );
+                Ok(None)
+            }
+            Err(MissError::Undone) => Ok(Some(undecided.mark())),
+            Err(MissError::Lock(CheckError::Call(error) | CheckError::Unskippable(error))) => {
+                txn.binding.retry.note_call(&error);
+                Err(ClientError::read(ISOLATION, xid, &error).into())
+            }
+            Err(MissError::Lock(CheckError::Stopped(stopped))) => Err(stopped.into()),
+        }
+    }
+}

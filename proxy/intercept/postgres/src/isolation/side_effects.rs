@@ -1,0 +1,91 @@
+//! Hidden side effects: statements that write or lock through a view, policy, operator or function are
+//! treated as if they said so. This is looked up before each execution, because a view may have changed since
+//! the statement was prepared.
+
+use crate::catalog::backend_of;
+use crate::{
+    link::Link,
+    statement::{Statement, Subject},
+    transaction::Transaction,
+};
+use atone_sql::postgres::{Class, Counted, Hidden};
+use std::sync::Arc;
+
+/// Whether a message that looks like a plain read must be intercepted anyway.
+pub(crate) fn may_have_side_effects(link: &Link, txn: &Transaction, about: &Subject, body: &[u8]) -> bool {
+    let is_wide = link.settings.reported_syntax().wide.is_some();
+    link.statements.all_of(about, body).iter().any(|statement| {
+        hidden_in(link, txn, statement, txn.targets.has_ddl()) != Hidden::default()
+            || is_wide && !statement.text.is_ascii()
+    })
+}
+
+/// Resolves the side effects of a simple Query's statements.
+pub(crate) fn resolve_query_side_effects(link: &mut Link, txn: &Transaction, statements: &[Arc<Statement>]) {
+    let mut defines = txn.targets.has_ddl();
+    for statement in statements {
+        statement.hides(hidden_in(link, txn, statement, defines));
+        resolve_execute_side_effects(link, txn, statement, defines);
+        defines |= statement.plan.definition.may_define;
+    }
+}
+
+/// Resolves the side effects of a statement that is being bound. `statement` is the one with this name, if the protocol has prepared it.
+pub(crate) fn resolve_bound_side_effects(
+    link: &mut Link,
+    txn: &Transaction,
+    name: &[u8],
+    statement: Option<&Statement>,
+) {
+    let defines = txn.targets.has_ddl();
+    let Some(statement) = statement else { return resolve_side_effects(link, txn, name, defines, false) };
+    statement.hides(hidden_in(link, txn, statement, defines));
+    resolve_execute_side_effects(link, txn, statement, defines);
+}
+
+/// Resolves them again when a statement first runs. Its functions may be newer than the proxy's copy of the catalog.
+pub(crate) async fn confirm_side_effects(link: &mut Link, txn: &Transaction, statement: &Statement) {
+    let resource = link.resource.clone();
+    let backend = backend_of(&resource);
+    if txn.captures(link)
+        && !statement.plan.is_code_confirmed(backend)
+        && statement.plan.confirm_code(backend).await
+    {
+        let defines = txn.targets.has_ddl();
+        statement.hides(hidden_in(link, txn, statement, defines));
+        resolve_execute_side_effects(link, txn, statement, defines);
+    }
+}
+
+/// Resolves those of the statement that an EXECUTE runs.
+fn resolve_execute_side_effects(link: &mut Link, txn: &Transaction, statement: &Statement, defines: bool) {
+    if let Class::Counted(Counted::Execute(name)) = statement.class() {
+        let may_call = txn.checks_local_writes(link) && statement.plan.traits.has_second_parenthesis;
+        let arguments_write = may_call || hidden_in(link, txn, statement, false).writes;
+        resolve_side_effects(link, txn, name.as_bytes(), defines, arguments_write);
+    }
+}
+
+/// Resolves those of the prepared statement with this name.
+fn resolve_side_effects(
+    link: &mut Link,
+    txn: &Transaction,
+    name: &[u8],
+    defines: bool,
+    arguments_write: bool,
+) {
+    let prepared = link.statements.find(name);
+    let mut hidden = prepared.map(|statement| hidden_in(link, txn, statement, defines)).unwrap_or_default();
+    hidden.writes |= arguments_write;
+    link.statements.hides(name, hidden);
+}
+
+/// The side effects of a statement. Uncommitted DDL (`defines`) is invisible to the service account, so
+/// anything may write then. In a global transaction the counters cover all writes.
+fn hidden_in(link: &Link, txn: &Transaction, statement: &Statement, defines: bool) -> Hidden {
+    let Hidden { writes, locks } = link.effects_of(statement).hidden(txn.binding.is_bound());
+    Hidden {
+        writes: txn.checks_local_writes(link) && (writes || defines),
+        locks: locks && txn.captures(link),
+    }
+}

@@ -1,0 +1,112 @@
+//! Finds the tables that a statement has read, from the session's table locks. That covers views, functions, partitions and
+//! cursors. If the statement names plain tables only, its conditions say which of their rows it has read.
+
+use crate::{
+    catalog::{backend_of, entry_of},
+    link::Link,
+    statement::Statement,
+};
+use atone_proxy_database::Reach;
+use atone_proxy_io::wire::postgres::{Row, text_at};
+use atone_proxy_isolation::table_uses::TableUses;
+use atone_sql::{condition::TableUse, postgres::Class};
+
+/// Returns whether the transaction has an id, and each accessed table or view: its kind,
+/// lock name, whether rows were locked, its OID unless a read of it may reach other tables, and whether it may have been written.
+/// A policy may do so if it has a
+/// subquery, or uses another object such as a user's function.
+pub(crate) const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL THEN 'w' END, \
+    t.kind, t.name, t.locks, t.plain, t.writes FROM (VALUES (1)) one \
+    LEFT JOIN (SELECT c.relkind::pg_catalog.text AS kind, (n.nspname || '.' || r.relname)::pg_catalog.text AS name, \
+    CASE WHEN r.relkind IN ('r', 'p') AND NOT (r.relkind = 'r' AND r.relhassubclass) \
+        AND NOT (r.relrowsecurity AND EXISTS (SELECT FROM pg_catalog.pg_policy p WHERE p.polrelid = r.oid \
+            AND (p.polqual::pg_catalog.text LIKE '%{SUBLINK%' OR EXISTS (SELECT FROM pg_catalog.pg_depend d \
+                WHERE d.classid = p.tableoid AND d.objid = p.oid AND d.refobjid <> r.oid)))) THEN r.oid END AS plain, \
+    CASE WHEN pg_catalog.bool_or(l.mode = 'RowShareLock') THEN 'l' END AS locks, \
+      CASE WHEN pg_catalog.bool_or(l.mode NOT IN ('AccessShareLock', 'RowShareLock')) THEN 'w' END AS writes \
+    FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_class c ON c.oid = l.relation \
+    JOIN pg_catalog.pg_class r ON r.oid = coalesce(pg_catalog.pg_partition_root(c.oid), c.oid) \
+    JOIN pg_catalog.pg_namespace n ON n.oid = r.relnamespace WHERE l.locktype = 'relation' \
+    AND l.pid = pg_catalog.pg_backend_pid() AND l.granted AND l.relation >= 16384 \
+    AND c.relkind IN ('r', 'p', 'v') AND (c.relpersistence <> 't' OR c.relkind = 'v') GROUP BY 1, 2, 3) t ON true";
+
+/// The result of [`TOUCHED`].
+#[derive(Default)]
+pub(crate) struct Touched {
+    pub has_written: bool,
+
+    /// The tables in which rows were locked.
+    pub locked: Vec<String>,
+    /// The tables that the transaction may have written.
+    pub written: Vec<String>,
+
+    tables: Vec<String>,
+    /// Tables and views, each with its OID if it is a plain table.
+    relations: Vec<(String, Option<u32>)>,
+}
+
+/// Whether a statement is a read that calls no function which may read tables.
+pub(super) async fn is_plain_read(link: &Link, statement: &Statement) -> bool {
+    *statement.class() == Class::Read || statement.plan.only_computes(backend_of(&link.resource)).await
+}
+
+impl Touched {
+    pub(crate) fn read(rows: &[Row]) -> Option<Self> {
+        let first = rows.first()?;
+        let mut touched = Self { has_written: first.first()?.is_some(), ..Self::default() };
+        for row in rows {
+            let (Some(kind), Some(Some(name))) = (text_at(row, 1), row.get(2)) else { continue };
+            let name = String::from_utf8_lossy(name).into_owned();
+            touched.locked.extend(text_at(row, 3).filter(|_| kind != "v").map(|_| name.clone()));
+            touched.written.extend(text_at(row, 5).map(|_| name.clone()));
+            touched.relations.push((name.clone(), text_at(row, 4).and_then(|oid| oid.parse().ok())));
+            touched.tables.extend((kind != "v").then_some(name));
+        }
+        // A partitioned table comes once for itself and once for its partitions.
+        touched.relations.sort();
+        touched.relations.dedup();
+        Some(touched)
+    }
+
+    /// What the statement has read. The locks also show the tables of earlier statements, and those that it writes.
+    pub(crate) async fn table_uses(&self, link: &Link, statement: Option<&Statement>) -> TableUses {
+        // The server sends the names in the session's encoding, in which lock keys do not have them.
+        if !link.uses_utf8() && !self.tables.iter().all(|table| table.is_ascii()) {
+            return TableUses::whole(&Reach::Everything);
+        }
+        let whole = || TableUses::whole(&Reach::only(self.tables.iter().cloned().collect()));
+        let Some(statement) = statement.filter(|statement| statement.is_utf8()) else { return whole() };
+        let is_plain_read = is_plain_read(link, statement).await;
+        let reads_only_named_tables = match statement.class() {
+            Class::Write(_) | Class::Locking(Some(_)) => !statement.calls(),
+            _ => is_plain_read,
+        };
+        let Some(conditions) = statement.plan.conditions().filter(|_| reads_only_named_tables) else {
+            return whole();
+        };
+        let mut uses = Vec::new();
+        for place in conditions.uses().filter(|place| place.is_only_read()) {
+            match self.named_by(&place)[..] {
+                [] if place.may_be_common_table() => {}
+                [oid] => match entry_of(&link.resource, oid).await {
+                    Ok(Some(entry)) => uses.push((place, entry)),
+                    // If the catalog fails, the statement counts as having read whole tables.
+                    Ok(None) | Err(_) => return whole(),
+                },
+                _ => return whole(),
+            }
+        }
+        // Without another explanation, a further table was read by an operator or a cast.
+        let is_alone = is_plain_read && !link.block.is_explicit();
+        let is_named = |table: &String| uses.iter().any(|(_, entry)| entry.name == *table);
+        if is_alone && !self.tables.iter().all(is_named) { whole() } else { TableUses::read(uses) }
+    }
+
+    /// The relations that a name may mean.
+    fn named_by(&self, place: &TableUse<'_>) -> Vec<Option<u32>> {
+        let path = place.path().join(".");
+        let is_meant =
+            |name: &str| name == path || name.strip_suffix(&path).is_some_and(|schema| schema.ends_with('.'));
+        self.relations.iter().filter(|(name, _)| is_meant(name)).map(|(_, oid)| *oid).collect()
+    }
+}

@@ -1,0 +1,109 @@
+//! Lets local writes that reach no enlisted table pass without a lock check, in the relay where possible.
+
+use super::{read_committed::Reads, read_scope::may_read_tables};
+use crate::{
+    catalog::backend_of,
+    link::{Expected, Link},
+    statement::{Execution, Statement, Subject},
+    transaction::Transaction,
+};
+use atone_protocol::enlistment::enlisted_name;
+use atone_proxy_config::Isolation;
+use atone_proxy_io::wire::{
+    postgres::{HEADER, messages},
+    text::fields,
+};
+use atone_proxy_isolation::enlistment::Unchecked;
+use atone_sql::postgres::Hidden;
+
+/// What the relay does with a message that may write, or begin or end a block.
+pub(crate) enum Passage {
+    Intercept,
+    /// The message runs nothing by itself, or only begins or ends a block.
+    Pass,
+    Write(Unchecked),
+}
+
+/// Decides on a Query, Parse or Bind that the lock check would intercept. `rest` is what has arrived after it.
+pub(crate) fn passage_of(
+    link: &Link,
+    txn: &Transaction,
+    reads: &Reads,
+    about: &Subject,
+    tag: u8,
+    body: &[u8],
+    rest: &[u8],
+) -> Passage {
+    let [statement] = about.statements() else { return Passage::Intercept };
+    let mut next =
+        messages(rest).filter(|(next, _)| *next != b'D').skip_while(|(next, _)| tag == b'P' && *next == b'B');
+    // A portal that is executed later would run outside its admission.
+    let executed = next.next().is_some_and(|(next, frame)| {
+        next == b'E' && (tag != b'B' || fields(&frame[HEADER..]).next() == fields(body).next())
+    });
+    if tag != b'Q' && !executed {
+        return Passage::Intercept;
+    }
+    if tag != b'Q' && about.moves_block() {
+        // The ReadyForQuery that follows reports the block, as it does after a simple Query.
+        let sole = !link.batch.awaits_sync() && next.next().is_some_and(|(next, _)| next == b'S');
+        return if sole { Passage::Pass } else { Passage::Intercept };
+    }
+    match admit_unchecked(link, txn, reads, statement) {
+        None => Passage::Intercept,
+        Some(_) if tag == b'P' => Passage::Pass,
+        Some(admitted) => Passage::Write(admitted),
+    }
+}
+
+/// Admits a write that can change only rows of the table that it names.
+fn admit_unchecked(
+    link: &Link,
+    txn: &Transaction,
+    reads: &Reads,
+    statement: &Statement,
+) -> Option<Unchecked> {
+    let settings = &link.settings;
+    if !txn.checks_local_writes(link)
+        || settings.requires_xid
+        || txn.targets.has_ddl()
+        || reads.may_have_set()
+        || reads.is_enabled() && may_read_tables(link, statement)
+    {
+        return None;
+    }
+    let traits = &statement.plan.traits;
+    let name = traits.plain_target.as_deref()?;
+    if txn.reads.isolation() != Isolation::ReadUncommitted && statement.plan.has_sources() {
+        return None;
+    }
+    if !link.resource.enlistment.may_admit(name) {
+        return None;
+    }
+    let reach = backend_of(&link.resource).neighborhood(name)?;
+    if settings.required_tables.iter().any(|listed| reach.contains(&enlisted_name(listed))) {
+        return None;
+    }
+    let is_harmless = (settings.reported_syntax().wide.is_none() || statement.text.is_ascii())
+        && !traits.may_lock
+        && link.effects_of(statement).reached.local == Hidden::default();
+    if is_harmless { link.resource.enlistment.admit(reach) } else { None }
+}
+
+/// Queues an intercepted Execute unchanged if its write is admitted. Returns whether it is.
+pub(crate) fn pass_unenlisted(
+    link: &mut Link,
+    txn: &mut Transaction,
+    reads: &Reads,
+    execution: &Execution,
+) -> bool {
+    if execution.is_simple() || execution.limit != 0 {
+        return false;
+    }
+    let Some(admitted) = admit_unchecked(link, txn, reads, &execution.statement) else { return false };
+    txn.unchecked.sent(Some(admitted), 0);
+    // The server's portal is the one that has run, so a second Execute must reach it too.
+    link.portals.closed(&execution.bind.portal);
+    link.pipeline.pass(execution.frame(), Expected::Execute);
+    true
+}

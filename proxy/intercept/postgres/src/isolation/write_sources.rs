@@ -1,0 +1,151 @@
+//! What a statement that returns no rows of its own reads at `read_committed`: the sources and subqueries of a write, the query of
+//! a cursor, and whatever routines and triggers read.
+//!
+//! The statement first waits for the undecided changes to those rows, while it has no row locks. Branches may commit until it
+//! has taken its snapshot, so the rows are checked again after it, as those of a read are.
+
+use super::{
+    read_committed::{Reads, earliest_snapshot, has_snapshot_per_statement, settings_query},
+    read_scope::{confirms_names, may_be_mistaken, may_read_tables, seems_quiet, was_quiet},
+    rows_read::RowsRead,
+};
+use crate::{
+    catalog::backend_of,
+    link::{Link, Stop},
+    reserve::{renew_snapshot, reserve, rows_read},
+    round_trip::{Place, read_settings},
+    statement::{Execution, ISOLATION},
+    transaction::Transaction,
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_config::Isolation;
+use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_io::wire::postgres::text_at;
+use atone_proxy_isolation::table_uses::{Namesakes, TableUses, any_table};
+use atone_sql::postgres::{Class, Counted};
+use atone_sql::stored_code::RowUse;
+
+/// A statement whose sources must be checked once it has run.
+pub(crate) struct Sources {
+    /// The moment before its snapshot.
+    since: Moment,
+    /// `None` if their tables have had no undecided rows so far.
+    rows: Option<TableUses>,
+}
+
+/// Waits for the writers of the rows that a statement will read. `None`: there is nothing to check.
+pub(crate) async fn await_sources(
+    link: &mut Link,
+    txn: &mut Transaction,
+    reads: &Reads,
+    execution: &Execution,
+) -> Result<Option<Sources>, Stop> {
+    let statement = &execution.statement;
+    // Only the locked rows in the reply of a locking read are checked.
+    let has_checked_reply = statement.gives_rows() && !matches!(statement.class(), Class::Locking(_));
+    let is_refused = txn.binding.is_bound()
+        && matches!(statement.class(), Class::Unsupported(_))
+        && statement.plan.definition.session_object.is_none();
+    if !link.can_run() || has_checked_reply || is_refused {
+        return Ok(None);
+    }
+    if !link.resource.undecided.seems_quiet(
+        link.resource.undecided.mark(),
+        txn.binding.reads_as(),
+        any_table(),
+    ) {
+        // If this fails, `rows_read` counts all tables.
+        statement.plan.confirm_code(backend_of(&link.resource)).await;
+    }
+    if !may_read_tables(link, statement) {
+        return Ok(None);
+    }
+    if link.block.is_open() && statement.plan.reads(backend_of(&link.resource)).has_later_snapshots {
+        link.portals.routine_has_read();
+    }
+
+    // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline.
+    let place = Place::before_statement(link);
+    let may_query = place != Place::Implicit || *statement.class() != Class::Counted(Counted::Procedure);
+    let now = link.resource.undecided.mark();
+    let mut since = earliest_snapshot(link, txn, now);
+    let is_quiet = seems_quiet(link, txn, statement, since).await;
+    if may_query && (reads.may_have_set() || since < now && !is_quiet) {
+        let settings = read_settings(link, txn, place, settings_query(link)).await?;
+        let setting = |at| text_at(settings.first()?, at);
+        if reads.may_have_set() {
+            txn.reads.isolation_read(link.resource.rules.isolation, setting(0))?;
+        }
+        link.settings.lock_wait_read(setting(1))?;
+        since = if setting(2).is_some_and(has_snapshot_per_statement) { now } else { since };
+    }
+    if txn.reads.isolation() != Isolation::ReadCommitted {
+        return Ok(None);
+    } else if is_quiet {
+        return Ok(Some(Sources { since, rows: None }));
+    }
+
+    // A later wait for its own rows would leave the mark older than the undos in that time.
+    let keeps_snapshot = txn.reads.may_keep_snapshot() && link.block.is_open();
+    Box::pin(reserve(link, txn, &Execution { limit: 0, ..execution.clone() })).await?;
+    let mut rows = rows_read(link, txn, execution).await?;
+    if may_query
+        && may_be_mistaken(link, statement, &rows, since)
+        && !confirms_names(link, txn, statement, &rows).await?
+    {
+        let names = statement.plan.reads(backend_of(&link.resource)).names.clone();
+        let anywhere = |name| Namesakes { name: Some(name), ..Namesakes::all(RowUse::Consulted) };
+        rows.namesakes.extend(names.into_iter().map(anywhere));
+    }
+    let mut check = RowsRead {
+        rows: &rows,
+        execution: Some(execution),
+        since: link.resource.undecided.mark(),
+        holds_rows: false,
+    };
+    // A check that reports an earlier undo has not waited for anybody.
+    for _ in 0..2 {
+        let Some(mark) = check.await_writers(link, txn).await? else { break };
+        check.since = mark;
+    }
+    let later = link.resource.undecided.mark();
+    let is_fresh = !keeps_snapshot || has_fresh_snapshot(link, txn).await?;
+    Ok(Some(Sources { since: if is_fresh { later } else { since }, rows: Some(rows) }))
+}
+
+/// Whether the next statement of a block takes a new snapshot, if need be because the block begins again.
+async fn has_fresh_snapshot(link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
+    if renew_snapshot(link, txn).await? {
+        return Ok(true);
+    }
+    let settings = read_settings(link, txn, Place::Block, settings_query(link)).await?;
+    Ok(settings.first().and_then(|row| text_at(row, 2)).is_some_and(has_snapshot_per_statement))
+}
+
+impl Sources {
+    /// Fails the local transaction unless all that the statement has read is decided. The statement has run.
+    pub(crate) async fn check(
+        self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        execution: &Execution,
+    ) -> Result<(), Stop> {
+        link.proceed()?;
+        if was_quiet(link, txn, &execution.statement, self.since).await {
+            return Ok(());
+        }
+        let rows = match self.rows {
+            Some(rows) => rows,
+            None => {
+                // No query of the proxy may bring a Sync, which would commit the statement.
+                link.batch.statement_queued();
+                rows_read(link, txn, execution).await?
+            }
+        };
+        let check = RowsRead { rows: &rows, execution: Some(execution), since: self.since, holds_rows: true };
+        match check.await_writers(link, txn).await? {
+            Some(_) => Err(ClientError::undone(ISOLATION, false).into()),
+            None => Ok(()),
+        }
+    }
+}

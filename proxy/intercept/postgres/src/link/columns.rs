@@ -1,0 +1,73 @@
+//! Separates the columns that the proxy added to a write or locking read from the client's own.
+
+use super::{
+    end::invalid,
+    run_result::{CapturedRow, Stamp},
+};
+use atone_proxy_io::wire::postgres::{Message, build, row};
+use atone_sql::decode_hex;
+use std::io;
+
+/// The number of columns added per table, after the client's.
+pub(crate) const ADDED_COLUMNS: usize = 4;
+
+/// Gives the captured rows of a DataRow to `capture`, and appends the client's part to `reply`. `reads`: the number
+/// of tables of a locking read, or 0 for a write.
+pub(crate) fn split_row(
+    message: &Message,
+    write: usize,
+    reads: usize,
+    reply: &mut Vec<u8>,
+    mut capture: impl FnMut(CapturedRow),
+) -> io::Result<()> {
+    let malformed = || invalid("a malformed row of a write");
+    let values = row(message.body()).ok_or_else(malformed)?;
+    let at = values.len().checked_sub(ADDED_COLUMNS * reads.max(1)).ok_or_else(malformed)?;
+    for ours in values[at..].chunks(ADDED_COLUMNS) {
+        let text = |n: usize| ours[n].and_then(|v| std::str::from_utf8(v).ok());
+        let oid = |n: usize| text(n).and_then(|t| t.parse::<u32>().ok());
+        if reads > 0 && ours[1].is_none() {
+            // An outer join found no row in this table.
+            continue;
+        }
+        // The first column may have a stamp after the OID.
+        let mut named = text(0).unwrap_or_default().splitn(3, ' ');
+        let target = named.next().and_then(|oid| oid.parse().ok());
+        let stamp =
+            named.next().zip(named.next()).map(|(analysed, lock_wait)| Stamp::read(analysed, lock_wait));
+        let (Some(target), Some(found), Some(row)) = (target, oid(1), ours[2].and_then(decode_hex)) else {
+            return Err(malformed());
+        };
+        let old = match ours[3] {
+            None => Some(None),
+            Some([]) => None,
+            Some(digits) => Some(Some(decode_hex(digits).ok_or_else(malformed)?)),
+        };
+        capture(CapturedRow { write, target, found, row, old, stamp });
+    }
+    if at > 0 || reads > 0 {
+        build::data_row(reply, &values[..at]);
+    }
+    Ok(())
+}
+
+/// Appends the RowDescription of the client's own columns, if it has any.
+pub(crate) fn split_description(message: &Message, reads: usize, reply: &mut Vec<u8>) -> io::Result<()> {
+    let body = message.body();
+    let malformed = || invalid("a malformed RowDescription");
+    let count = body.get(..2).map(|c| usize::from(u16::from_be_bytes([c[0], c[1]]))).ok_or_else(malformed)?;
+    let own = count.checked_sub(ADDED_COLUMNS * reads.max(1)).ok_or_else(malformed)?;
+    if own == 0 && reads == 0 {
+        return Ok(());
+    }
+    let mut end = 2;
+    for _ in 0..own {
+        let name = body[end..].iter().position(|b| *b == 0).ok_or_else(malformed)?;
+        end += name + 1 + 18;
+        if end > body.len() {
+            return Err(malformed());
+        }
+    }
+    build::row_description(reply, own as u16, &body[2..end]);
+    Ok(())
+}

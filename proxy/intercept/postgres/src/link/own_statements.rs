@@ -1,0 +1,184 @@
+//! The statements that the proxy keeps prepared in the client's session, so that the server need not plan them each time.
+
+use super::pipeline::own_name;
+use crate::statement::Statement;
+use atone_proxy_database::Version;
+use atone_sql::postgres::Rewrite;
+use std::{collections::BTreeMap, sync::Arc};
+
+/// The most statements of each kind that stay prepared.
+const CAPACITY: usize = 100;
+
+/// One of the proxy's queries.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum OwnQuery {
+    /// The query with this text.
+    Constant(&'static str),
+    /// The query that confirms the table with this OID.
+    Probe(u32),
+}
+
+/// The server's name for one of these statements.
+pub(crate) struct Prepared {
+    pub name: Arc<str>,
+    /// The caller must queue its Parse.
+    pub is_new: bool,
+}
+
+/// How a client's statement is kept prepared, and for which tables.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Form {
+    /// With the extra columns, for this version of its table.
+    Rewritten(Version),
+    /// As it is, for these versions of all tables that its name can mean.
+    Unchanged(Vec<Version>),
+}
+
+/// A statement whose user awaits its result at once. It is taken out for each use, and put back only after a success.
+pub(crate) struct Kept {
+    pub name: Arc<str>,
+    /// The caller must queue its Parse.
+    pub is_new: bool,
+    /// The RowDescription of the client's statement that it stands in for, if any.
+    pub description: Vec<u8>,
+    /// The body of that statement, or the text of the proxy's query.
+    text: String,
+    types: Vec<u32>,
+    version: Option<Version>,
+}
+
+/// Serves any unnamed or tagged statement with the same text and parameter types.
+struct Reused {
+    name: Arc<str>,
+    form: Form,
+    /// The client's text without the comments around it.
+    body: String,
+    types: Vec<u32>,
+}
+
+#[derive(Default)]
+pub(crate) struct OwnStatements {
+    queries: BTreeMap<OwnQuery, Arc<str>>,
+    /// The rewritten forms of the client's named statements, by those names.
+    named: BTreeMap<Vec<u8>, (Arc<str>, Arc<Rewrite>)>,
+    /// The oldest comes first.
+    reused: Vec<Reused>,
+    /// The least recently used comes first.
+    kept: Vec<Kept>,
+    /// The names of those prepared since the last reply. After an error they may not exist.
+    fresh: Vec<Arc<str>>,
+    /// The names of those to close.
+    stale: Vec<Arc<str>>,
+}
+
+impl OwnStatements {
+    pub(crate) fn query(&mut self, query: OwnQuery) -> Prepared {
+        if let Some(name) = self.queries.get(&query) {
+            return Prepared { name: name.clone(), is_new: false };
+        }
+        if self.queries.len() >= CAPACITY {
+            // The probes sort last, and only their number has no bound.
+            self.stale.extend(self.queries.pop_last().map(|(_, name)| name));
+        }
+        let prepared = self.begin(own_name().replace(' ', " counts "));
+        self.queries.insert(query, prepared.name.clone());
+        prepared
+    }
+
+    /// This rewritten form of the client's statement with the name `original`.
+    pub(crate) fn rewritten(&mut self, original: &[u8], rewrite: &Arc<Rewrite>) -> Prepared {
+        match self.named.get(original) {
+            Some((name, known)) if known == rewrite => return Prepared { name: name.clone(), is_new: false },
+            Some(_) | None => self.forget_rewritten(original),
+        }
+        let prepared = self.begin(own_name());
+        self.named.insert(original.to_vec(), (prepared.name.clone(), rewrite.clone()));
+        prepared
+    }
+
+    /// This form of a statement that comes again with other tags.
+    pub(crate) fn reused(&mut self, statement: &Statement, form: Form) -> Prepared {
+        let body = statement.body();
+        let is_same = |one: &&Reused| one.form == form && one.body == body && one.types == statement.types;
+        if let Some(known) = self.reused.iter().find(is_same) {
+            return Prepared { name: known.name.clone(), is_new: false };
+        }
+        if self.reused.len() >= CAPACITY {
+            self.stale.push(self.reused.remove(0).name);
+        }
+        let prepared = self.begin(own_name());
+        let name = prepared.name.clone();
+        self.reused.push(Reused { name, form, body: body.to_owned(), types: statement.types.clone() });
+        prepared
+    }
+
+    /// Takes out the statement for this text, or names a new one. [`Self::put_back`] or [`Self::close_later`] must follow.
+    pub(crate) fn take(&mut self, text: &str, types: &[u32], version: Option<Version>) -> Kept {
+        match self
+            .kept
+            .iter()
+            .rposition(|one| one.text == text && one.types == types && one.version == version)
+        {
+            Some(at) => self.kept.remove(at),
+            None => Kept {
+                name: own_name().into(),
+                is_new: true,
+                description: Vec::new(),
+                text: text.to_owned(),
+                types: types.to_vec(),
+                version,
+            },
+        }
+    }
+
+    pub(crate) fn put_back(&mut self, statement: Kept) {
+        if self.kept.len() >= CAPACITY {
+            self.stale.push(self.kept.remove(0).name);
+        }
+        self.kept.push(Kept { is_new: false, ..statement });
+    }
+
+    fn begin(&mut self, name: String) -> Prepared {
+        let name = Arc::<str>::from(name);
+        self.fresh.push(name.clone());
+        Prepared { name, is_new: true }
+    }
+
+    /// The replies have arrived. After an error, newly prepared statements must be prepared again.
+    pub(crate) fn answered(&mut self, error: bool) {
+        if error && !self.fresh.is_empty() {
+            self.queries.retain(|_, name| !self.fresh.contains(name));
+            self.named.retain(|_, (name, _)| !self.fresh.contains(name));
+            self.reused.retain(|one| !self.fresh.contains(&one.name));
+            self.stale.append(&mut self.fresh);
+        }
+        self.fresh.clear();
+    }
+
+    /// The client's statement with this name is gone.
+    pub(crate) fn forget_rewritten(&mut self, original: &[u8]) {
+        self.stale.extend(self.named.remove(original).map(|(name, _)| name));
+    }
+
+    /// A statement that is kept by its text has turned out to be outdated.
+    pub(crate) fn forget_reused(&mut self) {
+        self.stale.extend(self.reused.drain(..).map(|one| one.name));
+        self.stale.extend(self.kept.drain(..).map(|one| one.name));
+    }
+
+    /// The server may have dropped any of them.
+    pub(crate) fn forget_all(&mut self) {
+        self.stale.extend(std::mem::take(&mut self.queries).into_values());
+        self.stale.extend(std::mem::take(&mut self.named).into_values().map(|(name, _)| name));
+        self.forget_reused();
+    }
+
+    /// Has another statement with one of the proxy's names closed together with these.
+    pub(crate) fn close_later(&mut self, name: Arc<str>) {
+        self.stale.push(name);
+    }
+
+    pub(crate) fn take_stale(&mut self) -> Vec<Arc<str>> {
+        std::mem::take(&mut self.stale)
+    }
+}

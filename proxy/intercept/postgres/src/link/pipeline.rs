@@ -1,0 +1,418 @@
+//! The queue of messages to the server, each with what to do with its reply. The client's and the proxy's messages share the queue,
+//! so their replies stay in order, and the proxy's queries cost no round trip of their own.
+
+use super::{
+    copy::forward_copy_data,
+    replies::Replies,
+    reply::KEPT_CAPACITY,
+    reply_action::{Expected, ReplyAction},
+    run_result::RunResult,
+    server::ServerConnection,
+    streaming::StreamCheck,
+};
+use crate::{
+    error,
+    statement::{Param, QUERY},
+};
+use atone_proxy_branch::{WriteLog, xa::PreparedWait};
+use atone_proxy_io::{
+    net::Packets,
+    wire::postgres::{Bind, Fault, LIMIT, Message, build},
+};
+use atone_proxy_isolation::{STREAMED_PART, interrupt::InterruptGate};
+use std::{
+    collections::VecDeque,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+/// query_canceled
+const CANCELLED: &str = "57014";
+
+/// Replies are forwarded when this much is buffered.
+const PASS_ON: usize = 32 << 10;
+
+/// The buffer limit for a local write's reply, which only a failed commit would retract.
+const HOLD: usize = 1 << 20;
+
+/// A new name for one of the proxy's statements or portals. After an error its Close is skipped, so no name is used twice.
+pub(crate) fn own_name() -> String {
+    static USED: AtomicU64 = AtomicU64::new(1);
+    format!("atone {}", USED.fetch_add(1, Relaxed))
+}
+
+pub(crate) fn is_own_name(name: &[u8]) -> bool {
+    name.starts_with(b"atone ")
+}
+
+/// Unsent messages and expected replies.
+#[derive(Default)]
+pub(crate) struct Pipeline {
+    out: Vec<u8>,
+    awaited: VecDeque<(Expected, ReplyAction)>,
+    /// The most captured rows to keep. `None`: all.
+    pub max_captured: Option<usize>,
+    /// Messages have been sent since the last Sync.
+    unsynced: bool,
+    /// Notices are forwarded immediately.
+    prompt: bool,
+    /// Set while the running statement may be interrupted.
+    gate: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
+    /// Watches the running statement for a wait on a prepared branch.
+    prepared_wait: Option<Arc<PreparedWait>>,
+    /// Lets the reply that the next run holds back pass in parts.
+    pub stream_check: Option<Box<StreamCheck>>,
+}
+
+impl Pipeline {
+    /// The session's main pipeline, whose reply goes straight to the client.
+    pub(crate) fn of_client() -> Self {
+        Self { prompt: true, ..Self::default() }
+    }
+
+    /// An empty pipeline that can be interrupted like this one.
+    pub(crate) fn beside(&self) -> Self {
+        Self { gate: self.gate.clone(), ..Self::default() }
+    }
+
+    /// Whether no message is queued.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.out.is_empty()
+    }
+
+    /// The size of the queued messages.
+    pub(crate) fn size(&self) -> usize {
+        self.out.len()
+    }
+
+    /// Whether the server has got messages from it since the last Sync.
+    pub(crate) fn is_unsynced(&self) -> bool {
+        self.unsynced
+    }
+
+    pub(crate) fn synchronized(&mut self) {
+        self.unsynced = false;
+    }
+
+    /// Begins the period in which the deadlock monitor may interrupt the statement.
+    pub(crate) fn open_gate(
+        &mut self,
+        gate: (Arc<InterruptGate>, Arc<WriteLog>),
+        wait: Option<Arc<PreparedWait>>,
+    ) {
+        (self.gate, self.prepared_wait) = (Some(gate), wait);
+    }
+
+    /// Ends that period. A late cancel cannot hit the next statement: the backend gets it first, and discards it while idle.
+    pub(crate) async fn close_gate(&mut self) {
+        if let Some((gate, _)) = self.gate.take() {
+            gate.close().await;
+        }
+    }
+
+    /// Whether the queue holds nothing that executes or ends anything.
+    pub(crate) fn only_prepares(&self) -> bool {
+        !self
+            .awaited
+            .iter()
+            .any(|(expected, _)| matches!(expected, Expected::Execute | Expected::Nothing | Expected::Sync))
+    }
+
+    /// The position that the client's last queued statement will have in [`RunResult::completions`].
+    pub(crate) fn last_statement(&self) -> Option<usize> {
+        let statements = self
+            .awaited
+            .iter()
+            .filter(|(expected, action)| *expected == Expected::Execute && !action.is_ours());
+        statements.count().checked_sub(1)
+    }
+
+    /// Takes the queued messages, to send them with others.
+    pub(crate) fn split(&mut self) -> Self {
+        let out = std::mem::take(&mut self.out);
+        let awaited = std::mem::take(&mut self.awaited);
+        Self { out, awaited, ..Self::default() }
+    }
+
+    pub(crate) fn append(&mut self, later: Self) {
+        self.out.extend(later.out);
+        self.awaited.extend(later.awaited);
+    }
+
+    /// Queues a client's message, whose reply is forwarded.
+    pub(crate) fn pass(&mut self, frame: &[u8], expected: Expected) {
+        self.pass_with(frame, expected, ReplyAction::Pass);
+    }
+
+    /// Queues a client's message with another reply action.
+    pub(crate) fn pass_with(&mut self, frame: &[u8], expected: Expected, action: ReplyAction) {
+        self.out.extend_from_slice(frame);
+        self.awaited.push_back((expected, action));
+    }
+
+    /// Buffers the reply to the last queued Execute. Returns false if there is none that the client would
+    /// get.
+    pub(crate) fn hold_last(&mut self) -> bool {
+        match self.awaited.back_mut() {
+            Some((Expected::Execute, action @ ReplyAction::Pass)) => {
+                *action = ReplyAction::Hold;
+                true
+            }
+            _ => false,
+        }
+    }
+
+    pub(crate) fn parse(&mut self, name: &str, sql: &[u8], types: &[u32], action: ReplyAction) {
+        build::parse(&mut self.out, name, sql, types);
+        self.awaited.push_back((Expected::Parse, action));
+    }
+
+    /// Prepares a text from a simple Query. The client gets the server's syntax errors and notices.
+    pub(crate) fn parse_query(&mut self, sql: &[u8]) {
+        self.close(b'S', QUERY);
+        self.parse(QUERY, sql, &[], ReplyAction::DropExceptDiagnostics);
+    }
+
+    pub(crate) fn bind(&mut self, bind: &Bind, action: ReplyAction) {
+        build::bind(&mut self.out, bind);
+        self.awaited.push_back((Expected::Bind, action));
+    }
+
+    /// Binds the values of `bind` to another portal and statement, which returns `added_columns` more text columns.
+    pub(crate) fn bind_as(
+        &mut self,
+        portal: &str,
+        statement: &str,
+        bind: &Bind,
+        added_columns: usize,
+        action: ReplyAction,
+    ) {
+        build::bind_as(&mut self.out, portal.as_bytes(), statement.as_bytes(), bind, added_columns);
+        self.awaited.push_back((Expected::Bind, action));
+    }
+
+    /// Binds one of the client's portals anew, for another run.
+    pub(crate) fn rebind(&mut self, bind: &Bind) {
+        if !bind.portal.is_empty() {
+            self.close(b'P', &String::from_utf8_lossy(&bind.portal));
+        }
+        self.bind(bind, ReplyAction::DropUnlessError);
+    }
+
+    /// Describes a statement. That fails like a Bind if the statement is gone or its result has changed, but does not plan it.
+    pub(crate) fn describe_statement(&mut self, name: &str, action: ReplyAction) {
+        build::describe(&mut self.out, b'S', name);
+        self.awaited.push_back((Expected::DescribeStatement, action));
+    }
+
+    /// Describes a portal.
+    pub(crate) fn describe(&mut self, portal: &str, action: ReplyAction) {
+        build::describe(&mut self.out, b'P', portal);
+        self.awaited.push_back((Expected::DescribePortal, action));
+    }
+
+    /// Executes a portal for at most `limit` rows; 0 means all.
+    pub(crate) fn execute(&mut self, portal: &str, limit: usize, action: ReplyAction) {
+        build::execute(&mut self.out, portal, i32::try_from(limit).unwrap_or_default());
+        self.awaited.push_back((Expected::Execute, action));
+    }
+
+    /// Closes a statement (`S`) or portal (`P`).
+    pub(crate) fn close(&mut self, kind: u8, name: &str) {
+        build::close(&mut self.out, kind, name);
+        self.awaited.push_back((Expected::Close, ReplyAction::Drop));
+    }
+
+    /// Queues one of the proxy's own queries, from its Parse to its Close.
+    pub(crate) fn query(&mut self, sql: &str, params: &[Param], limit: usize, action: ReplyAction) {
+        let name = self.bind_own(sql, params);
+        self.execute(&name, limit, action);
+        self.close(b'P', &name);
+        self.close(b'S', &name);
+    }
+
+    /// Like [`Self::query`], without parameters or a row limit.
+    pub(crate) fn command(&mut self, sql: &str, action: ReplyAction) {
+        self.query(sql, &[], 0, action);
+    }
+
+    /// Queues the Parse and Bind of such a query. Returns the name of its statement and portal.
+    pub(crate) fn bind_own(&mut self, sql: &str, params: &[Param]) -> String {
+        let name = own_name();
+        self.parse(
+            &name,
+            sql.as_bytes(),
+            &Vec::from_iter(params.iter().map(|param| param.kind)),
+            ReplyAction::Drop,
+        );
+        self.bind_params(&name, params);
+        name
+    }
+
+    /// Binds one of the proxy's statements to a portal of the same name.
+    pub(crate) fn bind_params(&mut self, name: &str, params: &[Param]) {
+        let (formats, values) = params.iter().map(|param| (param.format, param.value.clone())).unzip();
+        self.bind_as(name, name, &Bind { formats, values, ..Bind::default() }, 0, ReplyAction::Drop);
+    }
+
+    /// Queues a Sync. The client's ReadyForQuery is built separately.
+    pub(crate) fn sync(&mut self) {
+        build::sync(&mut self.out);
+        self.awaited.push_back((Expected::Sync, ReplyAction::Drop));
+    }
+
+    /// An empty simple Query. PostgreSQL 18 treats a Sync after a Query differently from one after an
+    /// Execute.
+    pub(crate) fn query_nothing(&mut self) {
+        build::empty_query(&mut self.out);
+        self.awaited.push_back((Expected::Nothing, ReplyAction::Drop));
+    }
+
+    /// Makes the server's transaction fail, by binding a statement that does not exist.
+    pub(crate) fn poison(&mut self) {
+        let statement = b"atone refused the statement before".to_vec();
+        self.bind(&Bind { statement, ..Bind::default() }, ReplyAction::Drop);
+    }
+
+    /// Sends the queue and reads the replies up to the first error. The client's part is appended to `reply`, and is forwarded early
+    /// only if it cannot need retracting.
+    pub(crate) async fn run(
+        &mut self,
+        server: &mut ServerConnection,
+        client: &mut Packets,
+        reply: &mut Vec<u8>,
+    ) -> io::Result<RunResult> {
+        let Some((last, _)) = self.awaited.back() else { return Ok(RunResult::default()) };
+        let mut failure_of_wait = server.waits.take_failure();
+        let database = &mut server.packets;
+        self.unsynced = *last != Expected::Sync;
+        if self.unsynced {
+            build::flush(&mut self.out);
+        }
+        let mut out = std::mem::take(&mut self.out);
+        database.write_while_reading(&out).await?;
+        if out.capacity() <= KEPT_CAPACITY {
+            out.clear();
+            self.out = out;
+        } else {
+            drop(out);
+        }
+        let captures = |tables| {
+            self.awaited
+                .iter()
+                .any(|(_, action)| matches!(action, ReplyAction::Capture { reads, .. } if *reads >= tables))
+        };
+        // The rows of a locking read are never forwarded before their check.
+        let hold = if self.max_captured.is_some() && !captures(1) { HOLD } else { usize::MAX };
+        let mut holds = captures(0);
+        let mut copying = false;
+        let stream_check = self.stream_check.take();
+        let mut check_at = STREAMED_PART;
+        let mut replies = Replies::new(reply, self.max_captured, std::mem::take(&mut client.buffered));
+        while !self.awaited.is_empty() {
+            let arrived = if copying {
+                forward_copy_data(database, client).await?
+            } else {
+                database.arrived_message(LIMIT)
+            };
+            copying &= arrived.is_some();
+            let message = match arrived {
+                Some(message) => message,
+                None => database.message(LIMIT).await?,
+            };
+            if message.tag == b'Z' {
+                // The server has skipped the messages before the Sync.
+                self.awaited.drain(
+                    ..self.awaited.iter().position(|(expected, _)| expected.awaits_ready()).unwrap_or(0),
+                );
+            }
+            let expected = self.awaited[0].0;
+            let action = replies.gated(self.awaited[0].1);
+            let mut is_urgent = false;
+            match (message.tag, expected) {
+                (b'N', _) => {
+                    // The statement may run for a long time before its next message.
+                    let is_last = self.prompt
+                        && !holds
+                        && expected == Expected::Execute
+                        && database.arrived().is_empty();
+                    is_urgent = replies.notice(&message, expected, action) && is_last;
+                    check_at = if is_last && action == ReplyAction::Hold { 0 } else { check_at };
+                }
+                (b'E', _) => {
+                    let error = match failure_of_wait.take() {
+                        Some(frame) => Message { tag: b'E', frame },
+                        None => self.translate_error(message).await,
+                    };
+                    // The client gets the rows before the error, as it would directly.
+                    if let Some(check) = stream_check.as_ref().filter(|_| action == ReplyAction::Hold)
+                        && replies.held_bytes() > 0
+                        && Box::pin(check.lets_rows_pass()).await
+                    {
+                        replies.release_held(false);
+                    }
+                    replies.error(error, expected, action);
+                    // The server skips to the next Sync, except after a simple Query.
+                    self.awaited.retain(|(later, _)| {
+                        *later == Expected::Sync || expected == Expected::Nothing && later.awaits_ready()
+                    });
+                    (holds, copying) = (true, false);
+                }
+                (tag, _) if expected.ends(tag) => {
+                    self.awaited.pop_front();
+                    replies.end(&message, expected, action)?;
+                }
+                (tag, _) => {
+                    replies.part(&message, expected, action)?;
+                    match tag {
+                        b't' => self.awaited[0].0 = Expected::DescribePortal,
+                        // COPY FROM: the client sends its rows now.
+                        b'G' => (is_urgent, copying) = (true, true),
+                        _ => {}
+                    }
+                }
+            }
+            if let Some(check) = &stream_check
+                && !holds
+                && replies.held_bytes() > check_at
+            {
+                if Box::pin(check.lets_rows_pass()).await {
+                    replies.release_held(check.has_one_snapshot);
+                    is_urgent = true;
+                }
+                check_at = STREAMED_PART.max(2 * replies.held_bytes());
+            }
+            if is_urgent || replies.buffered().len() > if holds { hold } else { PASS_ON } {
+                client.write(replies.buffered()).await?;
+                replies.flushed();
+            }
+        }
+        let (ran, charge) = replies.finish();
+        client.buffered = charge;
+        match ran.ready.filter(|_| !self.unsynced) {
+            Some(status) => server.has_synced(status),
+            None => server.has_flushed(ran.error.is_some()),
+        }
+        Ok(ran)
+    }
+
+    /// Replaces the error of a cancelled deadlock victim with a deadlock error.
+    async fn translate_error(&self, error: Message) -> Message {
+        match &self.gate {
+            Some((gate, write_log)) if Fault::read(error.body()).state == CANCELLED => {
+                match gate.cycle().await {
+                    Some(cycle) => {
+                        let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
+                        write_log.failed(&failure);
+                        Message { tag: b'E', frame: error::response(&failure).into() }
+                    }
+                    None => error,
+                }
+            }
+            _ => error,
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Keeps the messages of an implicit transaction that is one write, so that it can run again after a lock conflict.
+
+use crate::{catalog::backend_of, statement::Statement};
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_io::wire::postgres::{Message, messages};
+use atone_sql::postgres::{Class, Counted};
+use std::collections::VecDeque;
+
+/// Parse, Describe, Bind, Describe, Execute and Sync.
+const MAX_MESSAGES: usize = 6;
+
+/// The client's messages since the last ReadyForQuery.
+#[derive(Default)]
+pub(crate) struct Replay {
+    /// `None`: they cannot be repeated.
+    seen: Option<Vec<Message>>,
+    /// The messages' statement can run again.
+    repeatable: bool,
+    /// Messages to handle before the client's next.
+    queued: VecDeque<Message>,
+    /// The batch that begins next comes from `queued`.
+    again: bool,
+}
+
+/// Functions may have effects that a rollback leaves, so they are repeated only if they lock rows, as those do that claim a job.
+fn is_repeatable(statement: &Statement, resource: &Resource) -> bool {
+    let claims = || statement.plan.effects(&backend_of(resource).side_effects()).reached.leads_to_claim;
+    let repeatable = match statement.class() {
+        Class::Write(_) => !statement.calls(),
+        Class::Locking(Some(locking)) => locking.waits && !statement.calls(),
+        Class::Locking(None) | Class::Counted(Counted::Plain) => {
+            statement.locks_within() || statement.locks_in_routine() || claims()
+        }
+        _ => false,
+    };
+    let traits = &statement.plan.traits;
+    repeatable && !traits.takes_advisory_locks && !traits.reaches_other_server && !traits.is_nowait
+}
+
+impl Replay {
+    /// Whether messages wait to be handled again.
+    pub(crate) fn is_pending(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    pub(crate) fn next_message(&mut self) -> Option<Message> {
+        self.queued.pop_front()
+    }
+
+    /// A batch begins. Returns whether it is a repetition.
+    pub(crate) fn batch_begun(&mut self, in_block: bool) -> bool {
+        (self.seen, self.repeatable) = ((!in_block).then(Vec::new), false);
+        std::mem::take(&mut self.again)
+    }
+
+    pub(crate) fn message_received(&mut self, message: &Message) {
+        let Some(seen) = &mut self.seen else { return };
+        let repeatable = match message.tag {
+            // A named statement or portal would exist already.
+            b'P' | b'B' => message.body().first() == Some(&0),
+            b'E' | b'Q' => seen.iter().all(|earlier| earlier.tag != b'E'),
+            tag => matches!(tag, b'D' | b'S'),
+        };
+        if repeatable && seen.len() < MAX_MESSAGES { seen.push(message.clone()) } else { self.forbid() }
+    }
+
+    /// Whether the batch so far is kept, and this statement could run again.
+    pub(crate) fn could_repeat(&self, statement: &Statement, resource: &Resource) -> bool {
+        self.seen.is_some() && is_repeatable(statement, resource)
+    }
+
+    /// Whether these bytes after a Bind end the batch, so that all of it will be kept.
+    pub(crate) fn will_keep(&self, rest: &[u8]) -> bool {
+        let tags = Vec::from_iter(messages(rest).take(3).map(|(tag, _)| tag));
+        matches!(tags[..], [b'E', b'S', ..] | [b'D', b'E', b'S'])
+            && self.seen.as_ref().is_some_and(|seen| seen.len() + 3 <= MAX_MESSAGES)
+    }
+
+    /// A statement is about to run.
+    pub(crate) fn statement_received(&mut self, statement: &Statement, resource: &Resource) {
+        if is_repeatable(statement, resource) { self.repeatable = true } else { self.forbid() }
+    }
+
+    /// The client has got a part of the reply, or a statement has effects that a rollback leaves.
+    pub(crate) fn forbid(&mut self) {
+        self.seen = None;
+    }
+
+    /// The batch has failed. Returns its messages if they can be repeated.
+    pub(crate) fn batch_failed(&mut self) -> Option<Vec<Message>> {
+        self.seen.take().filter(|_| self.repeatable)
+    }
+
+    /// Like [`Self::batch_failed`], after [`Self::could_repeat`]. The statement may have been refused before it was about to run.
+    pub(crate) fn batch_refused(&mut self) -> Option<Vec<Message>> {
+        self.seen.take()
+    }
+
+    /// Queues those messages again.
+    pub(crate) fn repeat(&mut self, messages: Vec<Message>) {
+        (self.queued, self.again) = (messages.into(), true);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use atone_proxy_io::wire::postgres::build::framed;
+
+    /// A lower-case message names a statement or portal.
+    #[test]
+    fn only_one_unnamed_statement_outside_a_block_is_kept() {
+        for (tags, in_block, kept) in [
+            ("PBDES", false, true),
+            ("Q", false, true),
+            ("Q", true, false),
+            ("pBES", false, false),
+            ("BEBES", false, false),
+            ("BEH", false, false),
+        ] {
+            let mut replay = Replay::default();
+            assert!(!replay.batch_begun(in_block));
+            for (tag, name) in tags.bytes().map(|tag| (tag.to_ascii_uppercase(), tag & 0x20)) {
+                replay.message_received(&Message { tag, frame: framed(tag, &[name]).into() });
+            }
+            assert_eq!(replay.seen.is_some(), kept, "{tags}");
+        }
+    }
+}

@@ -1,0 +1,344 @@
+//! Sorts the server's replies to a pipeline: into the client's reply, into the proxy's [`RunResult`], or away.
+
+use super::{
+    columns::{split_description, split_row},
+    end::invalid,
+    reply_action::{Expected, ReplyAction},
+    run_result::{Completion, Ending, RunResult, overflow_of},
+};
+use atone_proxy_config::Isolation;
+use atone_proxy_io::{
+    memory::{Charge, reserve},
+    wire::postgres::{Fault, Message, Rows, build, command_tag, messages, parameter, row, rows_of, text_at},
+};
+use bytes::Bytes;
+use std::io;
+
+const NO_DATA: &[u8] = b"n\0\0\0\x04";
+
+/// no_active_sql_transaction
+const NO_ACTIVE_TRANSACTION: &str = "25P01";
+
+/// The replies of one round trip so far.
+pub(crate) struct Replies<'a> {
+    reply: &'a mut Vec<u8>,
+    ran: RunResult,
+    max_captured: Option<usize>,
+    /// The rows of the proxy's running query.
+    rows: Rows,
+    /// A RowDescription that waits for the first row or the end.
+    withheld: Vec<u8>,
+    /// The last ParameterDescription that the client has not asked for.
+    parameter_types: Bytes,
+    /// The offset at which the result of the running captured statement starts, once it has.
+    start: Option<usize>,
+    /// The size of the captured rows.
+    captured_bytes: usize,
+    /// The size of the rows that wait for another Execute.
+    unfetched_bytes: usize,
+    /// The session's charge for what it buffers.
+    charge: Charge,
+}
+
+impl<'a> Replies<'a> {
+    pub(crate) fn new(reply: &'a mut Vec<u8>, max_captured: Option<usize>, charge: Charge) -> Self {
+        Self {
+            reply,
+            ran: RunResult::default(),
+            max_captured,
+            rows: Vec::new(),
+            withheld: Vec::new(),
+            parameter_types: Bytes::new(),
+            start: None,
+            captured_bytes: 0,
+            unfetched_bytes: 0,
+            charge,
+        }
+    }
+
+    /// The client's part.
+    pub(crate) fn buffered(&self) -> &[u8] {
+        self.reply
+    }
+
+    /// Records that the client's part of the replies has been sent early.
+    pub(crate) fn flushed(&mut self) {
+        self.reply.clear();
+        self.start = self.start.map(|_| 0);
+        (self.ran.last_complete, self.ran.flushed) = (None, true);
+        self.ran.completions.iter_mut().rev().take_while(|one| one.offset > 0).for_each(|one| one.offset = 0);
+    }
+
+    pub(crate) fn finish(self) -> (RunResult, Charge) {
+        (self.ran, self.charge)
+    }
+
+    /// The action that applies, given the result of the last [`ReplyAction::Gate`].
+    pub(crate) fn gated(&self, action: ReplyAction) -> ReplyAction {
+        if action == ReplyAction::Hold && self.ran.held.passed { ReplyAction::Pass } else { action }
+    }
+
+    /// The size of the held reply, while it has not ended.
+    pub(crate) fn held_bytes(&self) -> usize {
+        if self.ran.held.complete.is_some() { 0 } else { self.ran.held.frames.len() }
+    }
+
+    /// Gives the client what is held so far. If a row `proves_snapshot`, the rest then passes too.
+    pub(crate) fn release_held(&mut self, proves_snapshot: bool) {
+        let held = &mut self.ran.held;
+        let has_row = messages(&held.frames).any(|(tag, _)| matches!(tag, b'D' | b'd'));
+        held.has_begun = true;
+        held.passed |= proves_snapshot && has_row;
+        self.reply.append(&mut held.frames);
+    }
+
+    /// Returns whether the notice comes from the client's running statement and was added to its reply.
+    pub(crate) fn notice(&mut self, message: &Message, expected: Expected, action: ReplyAction) -> bool {
+        let notice = Fault::read(message.body());
+        // The warning's text depends on the server's language, but its routine does not.
+        self.ran.doubtful |= notice.routine == "SyncRepWaitForLSN";
+        if action.runs_deferred_triggers(expected) {
+            // The proxy's own statement may also warn that there is no block.
+            if notice.state != NO_ACTIVE_TRANSACTION {
+                let notices = if action == ReplyAction::Commits {
+                    &mut self.ran.commit_notices
+                } else {
+                    &mut *self.reply
+                };
+                notices.extend(&message.frame);
+            }
+        } else if action == ReplyAction::Hold {
+            self.ran.held.extend(&message.frame, &mut self.charge);
+        } else if action.forwards_notices() || expected == Expected::Sync {
+            self.reply.extend(&message.frame);
+            return true;
+        }
+        false
+    }
+
+    pub(crate) fn error(&mut self, message: Message, expected: Expected, action: ReplyAction) {
+        // An error at the Sync comes from the client's deferred constraints.
+        let is_forwarded = expected == Expected::Sync || !action.is_ours();
+        if is_forwarded {
+            self.reply.extend(&message.frame);
+        }
+        self.ran.refused = action == ReplyAction::Commits;
+        self.ran.error = Some((message, is_forwarded));
+        self.rows.clear();
+    }
+
+    /// Any other message that does not end the expected reply.
+    pub(crate) fn part(
+        &mut self,
+        message: &Message,
+        expected: Expected,
+        action: ReplyAction,
+    ) -> io::Result<()> {
+        match (message.tag, expected) {
+            (b'D', Expected::Execute) => return self.row(message, action),
+            (b'I', Expected::Nothing) => {}
+            (b't', Expected::DescribeStatement) if action != ReplyAction::Pass => {
+                self.parameter_types = message.frame.clone()
+            }
+            // COPY TO: the response, the data, and its end.
+            (b'H' | b'd' | b'c', Expected::Execute) if action == ReplyAction::Hold => {
+                self.ran.held.extend(&message.frame, &mut self.charge)
+            }
+            (b'S', _) => {
+                self.ran.parameters.extend(parameter(message.body()));
+                self.reply.extend(&message.frame);
+            }
+            (b'A', _)
+            | (b't', Expected::DescribeStatement)
+            | (b'T' | b'G' | b'H' | b'd' | b'c', Expected::Execute) => {
+                self.reply.extend(&message.frame);
+            }
+            _ => return Err(invalid("the server's reply does not match the request")),
+        }
+        Ok(())
+    }
+
+    fn row(&mut self, message: &Message, action: ReplyAction) -> io::Result<()> {
+        match action {
+            ReplyAction::Pass | ReplyAction::PassWithoutNotices => {
+                self.reply.append(&mut self.withheld);
+                self.reply.extend(&message.frame);
+            }
+            ReplyAction::Keep | ReplyAction::Gate | ReplyAction::KeepWithHeld => {
+                self.keep(message, usize::MAX)?
+            }
+            ReplyAction::KeepLast(columns) => self.keep(message, columns)?,
+            ReplyAction::Hold => self.hold(message),
+            ReplyAction::Capture { .. } if self.ran.unbuffered.is_some() => {}
+            ReplyAction::Capture { write, limit, reads } => self.capture(message, write, limit, reads)?,
+            ReplyAction::Drop
+            | ReplyAction::DropUnlessError
+            | ReplyAction::DropExceptDiagnostics
+            | ReplyAction::Commits
+            | ReplyAction::DropNoData
+            | ReplyAction::DescribeRewritten { .. }
+            | ReplyAction::KeepDescription
+            | ReplyAction::Withhold => {}
+        }
+        Ok(())
+    }
+
+    /// Keeps the last `columns` values of a row for the proxy.
+    fn keep(&mut self, message: &Message, columns: usize) -> io::Result<()> {
+        let values = row(message.body()).ok_or_else(|| invalid("a malformed row"))?;
+        let kept = &values[values.len().saturating_sub(columns)..];
+        self.rows.push(kept.iter().map(|value| value.map(<[u8]>::to_vec)).collect());
+        Ok(())
+    }
+
+    /// Splits a row of a write or locking read into the client's columns and the proxy's, and buffers both.
+    fn capture(&mut self, message: &Message, write: usize, limit: usize, reads: usize) -> io::Result<()> {
+        self.start();
+        let ran = &mut self.ran;
+        let row_start = self.reply.len();
+        reserve(self.reply, message.frame.len());
+        split_row(message, write, reads, self.reply, |row| {
+            if self.max_captured.is_some_and(|max| ran.captured.len() >= max) {
+                *ran.overflow.entry(write).or_default().entry(row.found).or_default() += 1;
+            } else {
+                self.captured_bytes += size_of_val(&row) + row.records().map(<[u8]>::len).sum::<usize>();
+                ran.captured.push(row);
+            }
+        })?;
+
+        // Rows beyond the client's limit wait for its next Execute.
+        if limit > 0 {
+            let rest = ran.unfetched.entry(write).or_default();
+            if rest.given >= limit {
+                self.unfetched_bytes += self.reply.len() - row_start;
+                rest.frames.push_back(self.reply.split_off(row_start));
+            } else {
+                rest.given += usize::from(self.reply.len() > row_start);
+            }
+        }
+
+        // If there is no room for the rows, they are dropped at once. The statement fails when its reply has ended.
+        let start = self.start.unwrap_or_default().min(self.reply.len());
+        let result = self.reply.len() - start + self.unfetched_bytes;
+        if let Some(overflow) = overflow_of(result, start + result + self.captured_bytes, &mut self.charge) {
+            ran.unbuffered = Some((write, overflow));
+            ran.captured.retain(|row| row.write != write);
+            ran.captured.shrink_to_fit();
+            ran.unfetched.remove(&write);
+            self.reply.truncate(start);
+            self.reply.shrink_to_fit();
+        }
+        Ok(())
+    }
+
+    /// The message that ends the expected reply.
+    pub(crate) fn end(
+        &mut self,
+        message: &Message,
+        expected: Expected,
+        action: ReplyAction,
+    ) -> io::Result<()> {
+        self.ran.named += usize::from(matches!(message.tag, b'1' | b'3') && action == ReplyAction::Pass);
+        match (message.tag, action) {
+            _ if expected == Expected::Execute => self.completion(message, action),
+            (b'Z', _) => self.ran.ready = message.body().first().copied(),
+            (b'T', ReplyAction::Capture { reads: 0, .. }) => {
+                split_description(message, 0, &mut self.withheld)?
+            }
+            (b'T', ReplyAction::Capture { reads, .. }) => {
+                self.start.get_or_insert(self.reply.len());
+                split_description(message, reads, self.reply)?;
+            }
+            (b'T', ReplyAction::DescribeRewritten { reads }) => {
+                let before = self.reply.len();
+                split_description(message, reads, self.reply)?;
+                if self.reply.len() == before {
+                    self.reply.extend(NO_DATA);
+                }
+            }
+            (_, ReplyAction::KeepDescription) => {
+                self.ran.descriptions.push([&self.parameter_types[..], &message.frame].concat());
+            }
+            (b'T', ReplyAction::Withhold) => self.withheld.extend(&message.frame),
+            (b'T', ReplyAction::DropNoData) | (_, ReplyAction::Pass) => self.reply.extend(&message.frame),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// CommandComplete, EmptyQueryResponse or PortalSuspended.
+    fn completion(&mut self, message: &Message, action: ReplyAction) {
+        let is_complete = message.tag == b'C';
+        let tag = if action.is_ours() { "" } else { command_tag(message.body()) };
+        let passes = matches!(action, ReplyAction::Pass | ReplyAction::PassWithoutNotices);
+        if let ReplyAction::Capture { .. } = action {
+            self.start();
+        } else if passes && message.tag != b'I' {
+            self.reply.append(&mut self.withheld);
+        }
+
+        // Record the row count of a client's statement, and whether it has ended the transaction.
+        if !action.is_ours() {
+            self.ran.completions.push(Completion { offset: self.reply.len(), rows: rows_of(tag) });
+            if is_complete && action != ReplyAction::Commits {
+                self.ran.ending = match tag {
+                    "COMMIT" => Some(Ending::Committed),
+                    "PREPARE TRANSACTION" => Some(Ending::Prepared),
+                    _ => None,
+                };
+            }
+        }
+
+        // Pass the message to the client, hold it back, or keep the rows of the proxy's own query.
+        match action {
+            ReplyAction::Capture { write, limit, .. } => {
+                self.ran.writes.push((
+                    write,
+                    self.start.take().unwrap_or_default(),
+                    rows_of(tag).unwrap_or(0),
+                ));
+                self.ran.last_complete = Some(self.reply.len());
+                self.ran.suspended.extend((!is_complete).then_some(write));
+                match self.ran.unfetched.get_mut(&write) {
+                    // The server would suspend here, not knowing yet that no rows remain.
+                    Some(rest) if is_complete && limit > 0 && rest.given >= limit => {
+                        rest.frames.push_back(message.frame.to_vec());
+                        build::suspended(self.reply);
+                    }
+                    _ => self.reply.extend(&message.frame),
+                }
+            }
+            ReplyAction::Keep | ReplyAction::KeepLast(_) => {
+                self.ran.kept.push(std::mem::take(&mut self.rows))
+            }
+            ReplyAction::Gate | ReplyAction::KeepWithHeld => {
+                if action == ReplyAction::Gate {
+                    let setting = self.rows.first().and_then(|row| text_at(row, 0));
+                    self.ran.held.passed =
+                        Isolation::parse("", setting).is_ok_and(|set| set != Some(Isolation::ReadCommitted));
+                }
+                self.ran.held.query_results.push(std::mem::take(&mut self.rows));
+            }
+            ReplyAction::Hold => {
+                self.ran.held.complete = Some(self.ran.held.frames.len() + self.withheld.len());
+                self.hold(message);
+            }
+            _ if passes => {
+                self.ran.last_complete = is_complete.then_some(self.reply.len()).or(self.ran.last_complete);
+                self.reply.extend(&message.frame);
+            }
+            _ => {}
+        }
+    }
+
+    /// The result of a captured statement starts here, unless it has started before.
+    fn start(&mut self) {
+        self.start.get_or_insert(self.reply.len());
+        self.reply.append(&mut self.withheld);
+    }
+
+    fn hold(&mut self, message: &Message) {
+        self.ran.held.extend(&std::mem::take(&mut self.withheld), &mut self.charge);
+        self.ran.held.extend(&message.frame, &mut self.charge);
+    }
+}

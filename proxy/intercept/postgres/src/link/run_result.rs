@@ -1,0 +1,161 @@
+//! What the server's replies to a pipeline contained.
+
+use atone_proxy_io::{
+    memory::{Charge, Overflow, reserve},
+    wire::postgres::{Message, Rows},
+};
+use atone_proxy_isolation::BUFFER_LIMIT;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// A reply that the client may get later.
+#[derive(Debug, Default)]
+pub(crate) struct Held {
+    pub frames: Vec<u8>,
+    /// The offset of its CommandComplete.
+    pub complete: Option<usize>,
+    /// Why the reply was discarded.
+    pub overflow: Option<Overflow>,
+    /// The results of the proxy's queries before and after the read.
+    pub query_results: Vec<Rows>,
+    /// The client has got a part of it.
+    pub has_begun: bool,
+    /// The reply needs no further check: it has had one, or the session does not use `read_committed`.
+    pub passed: bool,
+}
+
+impl Held {
+    /// Appends messages.
+    pub(crate) fn extend(&mut self, frames: &[u8], charge: &mut Charge) {
+        if self.overflow.is_some() {
+            return;
+        }
+        let size = self.frames.len() + frames.len();
+        self.overflow = overflow_of(size, size, charge);
+        if self.overflow.is_some() {
+            self.frames = Vec::new();
+        } else {
+            reserve(&mut self.frames, frames.len());
+            self.frames.extend(frames);
+        }
+    }
+}
+
+/// Why a `result` of this size cannot be buffered, if it cannot. The charge, which rises to the size of `all` buffers, is then released.
+pub(super) fn overflow_of(result: usize, all: usize, charge: &mut Charge) -> Option<Overflow> {
+    let overflow = match result > BUFFER_LIMIT {
+        true => Overflow::Limit,
+        false => charge.raise_to(all).err().map(|_| Overflow::Budget)?,
+    };
+    charge.release();
+    Some(overflow)
+}
+
+/// A row returned by a write or locking read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CapturedRow {
+    /// The index of the write.
+    pub write: usize,
+    /// The OID of the table that the statement named.
+    pub target: u32,
+    /// The OID of the row's table or partition.
+    pub found: u32,
+    /// The row in binary format.
+    pub row: Vec<u8>,
+    /// The row before the statement; `Some(None)` if it is new. `None` if the server does not provide it.
+    pub old: Option<Option<Vec<u8>>>,
+    /// Set if the statement was rewritten to return its stamp.
+    pub stamp: Option<Stamp>,
+}
+
+/// What a prepared statement says of itself and of its session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Stamp {
+    /// When the server last analysed it. See [`atone_undo_log::images::postgres::STAMP`].
+    pub analysed: Option<u64>,
+    /// The value of `atone.lock_wait`, or an empty text.
+    pub lock_wait: String,
+}
+
+impl Stamp {
+    /// Reads the texts that the server returns for the two.
+    pub(crate) fn read(analysed: &str, lock_wait: &str) -> Self {
+        Self { analysed: u64::from_str_radix(analysed, 16).ok(), lock_wait: lock_wait.to_owned() }
+    }
+}
+
+impl CapturedRow {
+    /// The row, and its old version if there is one.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &[u8]> {
+        std::iter::once(&*self.row).chain(self.old.iter().flatten().map(Vec::as_slice))
+    }
+}
+
+/// The part of a write's reply that waits for another Execute.
+#[derive(Debug, Default, Clone)]
+pub(crate) struct Unfetched {
+    /// The number of rows already sent.
+    pub given: usize,
+    /// The remaining messages. The last is the CommandComplete.
+    pub frames: VecDeque<Vec<u8>>,
+}
+
+/// The result of running the queue.
+#[derive(Debug, Default)]
+pub(crate) struct RunResult {
+    /// The rows of each of the proxy's queries.
+    pub kept: Vec<Rows>,
+    /// The captured rows.
+    pub captured: Vec<CapturedRow>,
+    /// Per write and table: the number of rows beyond the limit.
+    pub overflow: BTreeMap<usize, BTreeMap<u32, u64>>,
+    /// The write or locking read whose rows could not be buffered, and why. Its rows and all later ones are missing.
+    pub unbuffered: Option<(usize, Overflow)>,
+    /// Per write: its index, the offset of its result in the reply, and the row count in its tag.
+    pub writes: Vec<(usize, usize, u64)>,
+    /// Per write: the rows that the client has not requested yet.
+    pub unfetched: BTreeMap<usize, Unfetched>,
+    /// Locking reads with more rows to fetch.
+    pub suspended: BTreeSet<usize>,
+    /// The first error, and whether the client got it. The server skipped everything after it.
+    pub error: Option<(Message, bool)>,
+    /// The status of ReadyForQuery, if one arrived.
+    pub ready: Option<u8>,
+    /// The offset of the client's last CommandComplete in the reply.
+    pub last_complete: Option<usize>,
+    /// How the client's last complete statement has ended its transaction, if it has and not by a rollback.
+    pub ending: Option<Ending>,
+    /// The end of each of the client's statements.
+    pub completions: Vec<Completion>,
+    /// How many of the client's Parse and Close messages succeeded.
+    pub named: usize,
+    /// For each statement that the proxy has described for itself: its ParameterDescription, and its RowDescription or NoData.
+    pub descriptions: Vec<Vec<u8>>,
+    /// ParameterStatus values.
+    pub parameters: Vec<(String, String)>,
+    /// The server warned that the commit may not be replicated.
+    pub doubtful: bool,
+    /// The error is the reply to the client's COMMIT.
+    pub refused: bool,
+    /// The notices of deferred triggers, which are not in the reply yet.
+    pub commit_notices: Vec<u8>,
+    /// Part of the reply was already sent to the client.
+    pub flushed: bool,
+    /// The buffered reply of a checked read.
+    pub held: Held,
+}
+
+/// What a command tag says of the transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ending {
+    Committed,
+    Prepared,
+}
+
+/// The end of one Execute.
+#[derive(Debug)]
+pub(crate) struct Completion {
+    /// The completion's offset in the reply, or 0 if the client has it already.
+    pub offset: usize,
+    /// The row count in its command tag.
+    pub rows: Option<u64>,
+}

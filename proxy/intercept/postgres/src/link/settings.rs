@@ -1,0 +1,203 @@
+//! What the proxy knows of a session's settings. The server reports some with each ReadyForQuery; the proxy's own are queried.
+
+use crate::statement::{ENCODING, LOCK_WAIT, STRINGS, Statement, Strings, Syntax};
+use atone_proxy_branch::ClientError;
+use atone_proxy_database::COPIED_SETTINGS;
+use atone_proxy_io::wire::postgres::{Rows, startup::Startup, text_at};
+use atone_proxy_isolation::lock_wait;
+use atone_sql::postgres::Multibyte;
+use std::{collections::BTreeMap, time::Duration};
+
+/// One session's settings.
+pub(crate) struct SessionSettings {
+    /// The role that the client authenticated as.
+    pub account: String,
+    /// The values of the server's ParameterStatus messages.
+    parameters: BTreeMap<String, String>,
+    /// What follows from those, for the questions that each statement raises.
+    derived: Derived,
+    /// A statement may have changed the client encoding, which the server reports only at the next Sync.
+    recoded: bool,
+    writes: GlobalWrites,
+    /// The values that [`COPIED_SETTINGS`] had at such a write, and have lost since.
+    replaced_after_write: Vec<(String, String)>,
+    /// Whether the session may enter global transactions, or why not.
+    pub fit: Result<(), String>,
+    /// The session's local writes are checked for global locks.
+    pub checks_writes: bool,
+    /// The session's local writes are refused.
+    pub requires_xid: bool,
+    /// Or only to write these tables, as the configuration lists them.
+    pub required_tables: Vec<String>,
+    /// The last value seen of `atone.lock_wait`.
+    pub lock_wait: Option<Duration>,
+}
+
+/// Whether the open transaction has written in a global one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum GlobalWrites {
+    None,
+    /// A change that the server reports for this batch may have come before the write.
+    InThisBatch,
+    InEarlierBatch,
+}
+
+/// The methods of [`SessionSettings`] explain these.
+struct Derived {
+    major: u32,
+    syntax: Syntax,
+    encoding: Option<String>,
+}
+
+impl Derived {
+    fn of(parameters: &BTreeMap<String, String>) -> Self {
+        let get = |name: &str| parameters.get(name).map(String::as_str);
+        let major =
+            get("server_version").and_then(|version| version.split(|c: char| !c.is_ascii_digit()).next());
+        let reported_standard = get(STRINGS) != Some("off");
+        let strings = if reported_standard { Strings::Standard } else { Strings::Escaped };
+        Self {
+            major: major.and_then(|major| major.parse().ok()).unwrap_or(0),
+            syntax: Syntax { strings, reported_standard, wide: get(ENCODING).and_then(Multibyte::named) },
+            encoding: get(ENCODING).map(str::to_owned),
+        }
+    }
+}
+
+impl SessionSettings {
+    /// `checks_writes`: the database or the account is configured to check local writes.
+    pub(crate) fn new(
+        fit: Result<(), String>,
+        checks_writes: bool,
+        parameters: BTreeMap<String, String>,
+    ) -> Self {
+        let account = String::new();
+        let checks_writes = checks_writes && fit.is_ok();
+        Self {
+            account,
+            derived: Derived::of(&parameters),
+            parameters,
+            fit,
+            checks_writes,
+            requires_xid: false,
+            required_tables: Vec::new(),
+            lock_wait: None,
+            recoded: false,
+            writes: GlobalWrites::None,
+            replaced_after_write: Vec::new(),
+        }
+    }
+
+    /// The last reported value of a setting.
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.parameters.get(name).map(String::as_str)
+    }
+
+    /// The server's major version, or 0 if it is unknown.
+    pub(crate) fn major(&self) -> u32 {
+        self.derived.major
+    }
+
+    /// How the server lexes texts, as of its last report.
+    pub(crate) fn reported_syntax(&self) -> Syntax {
+        self.derived.syntax
+    }
+
+    pub(crate) fn reports_utf8(&self) -> bool {
+        self.derived.encoding.as_deref().is_none_or(|encoding| encoding == "UTF8")
+    }
+
+    pub(crate) fn may_be_recoded(&self) -> bool {
+        self.recoded
+    }
+
+    /// A ParameterStatus has arrived.
+    pub(crate) fn reported(&mut self, name: String, value: String) {
+        if self.writes == GlobalWrites::InEarlierBatch && COPIED_SETTINGS.contains(&&*name) {
+            self.replaced_after_write.extend(self.parameters.remove_entry(&name));
+        }
+        self.parameters.insert(name, value);
+        self.derived = Derived::of(&self.parameters);
+    }
+
+    pub(crate) fn statement_queued(&mut self, statement: &Statement) {
+        let current = self.derived.encoding.as_deref().unwrap_or_default();
+        self.recoded |= !statement.plan.session.encoding.keeps(current);
+    }
+
+    pub(crate) fn synchronized(&mut self) {
+        self.recoded = false;
+        if self.writes == GlobalWrites::InThisBatch {
+            self.writes = GlobalWrites::InEarlierBatch;
+        }
+    }
+
+    pub(crate) fn global_write_queued(&mut self) {
+        if self.writes == GlobalWrites::None {
+            self.writes = GlobalWrites::InThisBatch;
+        }
+    }
+
+    pub(crate) fn transaction_ended(&mut self) {
+        self.writes = GlobalWrites::None;
+        self.replaced_after_write.clear();
+    }
+
+    /// Whether a setting is known to have had another value at a write of the open transaction.
+    pub(crate) fn has_written_under_other(&self, name: &str, value: &str) -> bool {
+        self.writes == GlobalWrites::InEarlierBatch
+            && self.get(name).is_some_and(|reported| reported != value)
+            || self.replaced_after_write.iter().any(|(setting, old)| setting == name && old != value)
+    }
+
+    /// A query has returned `atone.lock_wait`. Fails if the value is invalid.
+    pub(crate) fn lock_wait_read(&mut self, value: Option<&str>) -> Result<(), ClientError> {
+        self.lock_wait = lock_wait::read(LOCK_WAIT, value).map_err(ClientError::misuse)?;
+        Ok(())
+    }
+
+    /// Like [`Self::lock_wait_read`], for a query that returns it in its last column, if it has rows.
+    pub(crate) fn lock_wait_returned(&mut self, rows: &Rows) -> Result<(), ClientError> {
+        rows.first().map_or(Ok(()), |row| self.lock_wait_read(text_at(row, row.len().saturating_sub(1))))
+    }
+}
+
+/// Checks that a session with this startup packet may enter global transactions on the database `ours`.
+pub(crate) fn fit(ours: &str, startup: &Startup) -> Result<(), String> {
+    if startup.get("replication").is_some_and(|r| !matches!(r, "false" | "off" | "no" | "0")) {
+        return Err("a replication connection".into());
+    }
+    if startup.database() != ours {
+        return Err(format!(
+            "a session in database '{}'; this listener protects '{ours}' (add a [[database]] whose url names the other)",
+            startup.database()
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_normal_sessions_of_the_protected_database_are_checked() {
+        let checked = |parameters: &[(&str, &str)]| {
+            let parameters =
+                parameters.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+            SessionSettings::new(fit("ledger", &Startup { parameters }), true, BTreeMap::new()).checks_writes
+        };
+        assert!(checked(&[("database", "ledger"), ("replication", "off")]));
+        assert!(!checked(&[("database", "other")]));
+        assert!(!checked(&[("database", "ledger"), ("replication", "database")]));
+    }
+
+    #[test]
+    fn the_major_version_is_read_from_any_suffix() {
+        let mut settings = SessionSettings::new(Ok(()), true, BTreeMap::new());
+        for (version, major) in [("15.8 (Debian 15.8-1)", 15), ("18beta1", 18), ("", 0)] {
+            settings.reported("server_version".into(), version.into());
+            assert_eq!(settings.major(), major);
+        }
+    }
+}

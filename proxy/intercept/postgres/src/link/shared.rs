@@ -1,0 +1,169 @@
+//! Named statements that differ only in their tags. They share one statement on the server, under a name of the proxy.
+//!
+//! A driver that caches statements by their text prepares each anew for every global transaction. Its names become
+//! *handles*, which keep only the tag.
+//!
+//! The same text does not always give the same statement. The server infers the types of its parameters and columns from the tables
+//! that its names mean at that moment, and they never change afterwards. So the server parses and describes every new handle's text.
+//! Only if the description equals that of an older statement do the two become one, and the other is closed.
+
+use super::pipeline::own_name;
+use crate::statement::Statement;
+use atone_proxy_branch::tag::Comments;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
+
+/// Further statements are prepared on the server.
+const MAX_HANDLES: usize = 1 << 16;
+
+/// Identifies a [`Shared`].
+type Id = u64;
+
+/// A statement on the server.
+struct Shared {
+    name: Arc<str>,
+    /// A new object may hide one that it names. The next statement with its text takes over all its handles.
+    is_outdated: bool,
+    handles: usize,
+    /// Set while it takes in new handles.
+    identity: Option<Identity>,
+}
+
+/// What two statements must have in common to become one.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Identity {
+    /// The text without its tag.
+    text: String,
+    /// The types of its parameters and its columns, as the server describes them.
+    description: Vec<u8>,
+}
+
+/// A handle that still has a statement of its own.
+struct Newcomer {
+    handle: Box<[u8]>,
+    id: Id,
+    identity: Identity,
+    /// The handle's text has a string, which may be `'now'`. An older statement would keep the older value.
+    needs_own_statement: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Handles {
+    handles: BTreeMap<Box<[u8]>, (Id, Comments)>,
+    statements: BTreeMap<Id, Shared>,
+    by_identity: BTreeMap<Identity, Id>,
+    /// The handles whose description has been requested, in order.
+    undescribed: VecDeque<Newcomer>,
+    described: Vec<Newcomer>,
+    next_id: Id,
+}
+
+impl Handles {
+    pub(crate) fn is_full(&self) -> bool {
+        self.handles.len() >= MAX_HANDLES
+    }
+
+    /// The server's name for a handle, and its comments.
+    pub(crate) fn get(&self, handle: &[u8]) -> Option<(&str, Comments)> {
+        let (id, comments) = self.handles.get(handle)?;
+        Some((&self.statements.get(id)?.name, *comments))
+    }
+
+    /// Adds a handle for a statement without its tag. The caller must queue a Parse and a Describe under the returned name.
+    pub(crate) fn add(&mut self, handle: &[u8], statement: &Statement, comments: Comments) -> Arc<str> {
+        let id = self.next_id;
+        self.next_id += 1;
+        let name = Arc::<str>::from(own_name());
+        self.statements
+            .insert(id, Shared { name: name.clone(), is_outdated: false, handles: 1, identity: None });
+        self.handles.insert(handle.into(), (id, comments));
+        self.undescribed.push_back(Newcomer {
+            handle: handle.into(),
+            id,
+            identity: Identity {
+                text: statement.text.trim_ascii_start().to_owned(),
+                description: Vec::new(),
+            },
+            needs_own_statement: statement.may_have_string(),
+        });
+        name
+    }
+
+    /// Removes a handle. Returns the server's name if it was the last of its statement.
+    pub(crate) fn remove(&mut self, handle: &[u8]) -> Option<Arc<str>> {
+        let (id, _) = self.handles.remove(handle)?;
+        let shared = self.statements.get_mut(&id)?;
+        shared.handles -= 1;
+        if shared.handles > 0 {
+            return None;
+        }
+        let Shared { name, identity, .. } = self.statements.remove(&id)?;
+        if let Some(identity) = identity {
+            self.by_identity.remove(&identity);
+        }
+        Some(name)
+    }
+
+    /// These descriptions have arrived. After an `error` the server has skipped the other requests.
+    pub(crate) fn described(&mut self, descriptions: Vec<Vec<u8>>, error: bool) {
+        for description in descriptions {
+            let Some(mut newcomer) = self.undescribed.pop_front() else { break };
+            newcomer.identity.description = description;
+            self.described.push(newcomer);
+        }
+        if error {
+            self.undescribed.clear();
+        }
+    }
+
+    /// At the end of a batch, moves each new handle to the statement with the same identity. Returns the names of the statements to
+    /// close. One that `has_portal` must stay, since the proxy may bind it again, so its handle waits for a later batch.
+    pub(crate) fn merge(&mut self, has_portal: impl Fn(&[u8]) -> bool) -> Vec<Arc<str>> {
+        self.undescribed.clear();
+        let mut closed = Vec::new();
+        for newcomer in std::mem::take(&mut self.described) {
+            // The client may have closed the handle already.
+            let Some(mut newer) = self.statements.remove(&newcomer.id) else { continue };
+            let older_id = self.by_identity.get(&newcomer.identity).copied();
+            let Some((older_id, older)) = older_id.and_then(|id| Some((id, self.statements.get_mut(&id)?)))
+            else {
+                // It is the first of its kind.
+                newer.identity = Some(newcomer.identity.clone());
+                self.by_identity.insert(newcomer.identity, newcomer.id);
+                self.statements.insert(newcomer.id, newer);
+                continue;
+            };
+
+            let keeps_older = !newcomer.needs_own_statement && !older.is_outdated;
+            let loser = if keeps_older { &newer.name } else { &older.name };
+            if has_portal(loser.as_bytes()) {
+                self.statements.insert(newcomer.id, newer);
+                self.described.push(newcomer);
+                continue;
+            }
+            if !keeps_older {
+                // The old handles cannot tell: the server may analyse a prepared statement again at any time.
+                std::mem::swap(&mut older.name, &mut newer.name);
+                older.is_outdated = newer.is_outdated;
+            }
+            older.handles += 1;
+            self.handles.entry(newcomer.handle).and_modify(|(id, _)| *id = older_id);
+            closed.push(newer.name);
+        }
+        closed
+    }
+
+    pub(crate) fn names_changed(&mut self) {
+        self.statements.values_mut().for_each(|shared| shared.is_outdated = true);
+    }
+
+    /// The server may have dropped the statements, so no handle moves to one that it has now.
+    pub(crate) fn stop_sharing(&mut self) {
+        self.described.clear();
+        for id in std::mem::take(&mut self.by_identity).into_values() {
+            self.statements.entry(id).and_modify(|shared| shared.identity = None);
+        }
+    }
+}

@@ -1,0 +1,347 @@
+//! The client's prepared statements, by name. The protocol's Parse and SQL's PREPARE share one namespace.
+//!
+//! A Parse or Close takes effect here when it is sent, because later messages of the pipeline depend on it. If it fails or is
+//! skipped after an error, the statement that had its name comes back.
+
+use super::{own_statements::OwnStatements, shared::Handles};
+use crate::statement::{Prepares, STRINGS, Statement, Subject};
+use atone_proxy_branch::tag::Comments;
+use atone_proxy_io::wire::postgres::{Bind, subject};
+use atone_sql::{
+    carrier::Carried,
+    postgres::{Class, Hidden},
+};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
+
+/// The most statements that are remembered. An evicted one is refused in a global transaction.
+const CAPACITY: usize = 20_000;
+
+/// A name and the statement that it referred to before.
+type Before = Option<(Vec<u8>, Arc<Statement>)>;
+
+#[derive(Default)]
+pub(crate) struct Statements {
+    /// The proxy's own.
+    pub own: OwnStatements,
+    parsed: BTreeMap<Vec<u8>, Arc<Statement>>,
+    order: VecDeque<Vec<u8>>,
+    /// The names that stand for a shared statement. That is in `parsed`, under the server's name for it.
+    handles: Handles,
+    names_version: u64,
+    /// Names prepared with SQL's PREPARE, and whether each was always a read.
+    by_sql: BTreeMap<String, bool>,
+    /// The latest PREPARE statement of each of those names.
+    prepares: BTreeMap<String, Arc<Statement>>,
+    /// The names prepared with SQL's PREPARE that may be locking reads.
+    lockers: BTreeSet<String>,
+    /// For each Parse and Close that awaits its reply, what it has replaced.
+    unanswered: VecDeque<Before>,
+    /// The statements parsed after an Execute and since the last Sync, in order.
+    parsed_late: Vec<String>,
+    /// Some of the client's statements are not remembered.
+    incomplete: bool,
+    /// `standard_conforming_strings` may have been off at some time.
+    may_escape: bool,
+}
+
+impl Statements {
+    pub(crate) fn get(&self, name: &[u8]) -> Option<Arc<Statement>> {
+        self.parsed.get(self.on_server(name)).cloned()
+    }
+
+    /// The name under which the server knows a statement.
+    pub(crate) fn on_server<'a>(&'a self, name: &'a [u8]) -> &'a [u8] {
+        self.handles.get(name).map_or(name, |(shared, _)| shared.as_bytes())
+    }
+
+    pub(crate) fn is_handle(&self, name: &[u8]) -> bool {
+        self.handles.get(name).is_some()
+    }
+
+    /// What remains of a handle's comments.
+    pub(crate) fn comments_of_handle(&self, name: &[u8]) -> Option<Comments> {
+        self.handles.get(name).map(|(_, comments)| comments)
+    }
+
+    /// What the text of a statement has carried.
+    pub(crate) fn carried(&self, name: &[u8]) -> Option<Cow<'_, Carried>> {
+        match self.handles.get(name) {
+            Some((_, comments)) => Some(Cow::Owned(comments.carried())),
+            None => Some(Cow::Borrowed(self.parsed.get(name)?.carried())),
+        }
+    }
+
+    /// Whether this name can become a handle. If it is in use, the server must say so.
+    pub(crate) fn may_share(&self, name: &[u8]) -> bool {
+        !name.is_empty() && !self.parsed.contains_key(name) && !self.handles.is_full() && !self.may_escape
+    }
+
+    /// Records the Parse of a statement without its tag, and makes `name` a handle. Returns the statement's name on the server.
+    pub(crate) fn share(
+        &mut self,
+        name: &[u8],
+        statement: &Arc<Statement>,
+        comments: Comments,
+        is_late: bool,
+    ) -> Arc<str> {
+        let on_server = self.handles.add(name, statement, comments);
+        // The client's name is closed again if it does not get its reply.
+        self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(name).into_owned()));
+        self.parse_sent(on_server.as_bytes(), statement, false);
+        on_server
+    }
+
+    /// The descriptions of shared statements have arrived. After an `error`, no more will.
+    pub(crate) fn described(&mut self, descriptions: Vec<Vec<u8>>, error: bool) {
+        self.handles.described(descriptions, error);
+    }
+
+    /// Removes a handle. Returns the statement to close, if it was its last.
+    pub(crate) fn remove_handle(&mut self, name: &[u8]) -> Option<Arc<str>> {
+        self.handles.remove(name).inspect(|shared| self.remove(shared.as_bytes()))
+    }
+
+    /// The shared statements may be outdated or gone.
+    pub(crate) fn stop_sharing(&mut self) {
+        self.handles.stop_sharing();
+    }
+
+    /// The PREPARE that has defined this name, unless a Parse has done so since.
+    pub(crate) fn prepare_of(&self, name: &str) -> Option<&Arc<Statement>> {
+        self.prepares.get(name).filter(|_| !self.parsed.contains_key(name.as_bytes()))
+    }
+
+    /// The statement with this name or, for a read that was prepared in SQL, its PREPARE.
+    pub(crate) fn find(&self, name: &[u8]) -> Option<&Arc<Statement>> {
+        let by_sql = || {
+            let prepare = self.prepares.get(std::str::from_utf8(name).ok()?)?;
+            matches!(prepare.plan.session.prepares, Prepares::Named { only_reads: true, .. })
+                .then_some(prepare)
+        };
+        self.parsed.get(self.on_server(name)).or_else(by_sql)
+    }
+
+    /// The statements of a message with this body. A Bind may also name a read that was prepared in SQL.
+    pub(crate) fn all_of<'a>(&'a self, about: &'a Subject, body: &[u8]) -> &'a [Arc<Statement>] {
+        match about {
+            Subject::Bind(None) => self.find(subject(b'B', body)).map_or(&[], std::slice::from_ref),
+            Subject::Query(_) | Subject::Parse(_) | Subject::Bind(Some(_)) | Subject::Nothing => {
+                about.statements()
+            }
+        }
+    }
+
+    /// Whether the name in this Bind still means this statement.
+    pub(crate) fn is_current(&self, bind: &Bind, statement: &Statement) -> bool {
+        self.parsed.get(&bind.statement).is_some_and(|now| std::ptr::eq(&**now, statement))
+    }
+
+    /// Whether the server may know statements that the proxy does not.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.incomplete
+    }
+
+    /// Whether `standard_conforming_strings` has certainly always been on.
+    pub(crate) fn has_standard_strings(&self) -> bool {
+        !self.may_escape
+    }
+
+    /// Whether a message with this body may write rows. A Parse or Bind also counts if it begins or ends a block.
+    pub(crate) fn may_write(&self, about: &Subject, body: &[u8]) -> bool {
+        match about {
+            Subject::Query(query) => query.may_write(),
+            // A statement prepared in SQL can be bound by the protocol too.
+            Subject::Bind(None) => {
+                let name = std::str::from_utf8(subject(b'B', body));
+                self.incomplete || name.is_ok_and(|name| self.by_sql.get(name) == Some(&false))
+            }
+            Subject::Parse(_) | Subject::Bind(Some(_)) | Subject::Nothing => {
+                about.moves_block() || about.statements().iter().any(|statement| statement.may_write())
+            }
+        }
+    }
+
+    /// Whether EXECUTE of this name definitely only reads.
+    pub(crate) fn reads(&self, name: &str) -> bool {
+        match (self.parsed.get(name.as_bytes()), self.by_sql.get(name)) {
+            (Some(statement), None) => *statement.class() == Class::Read,
+            (None, Some(reads)) => *reads && !self.incomplete,
+            _ => false,
+        }
+    }
+
+    /// Whether EXECUTE of this name may lock the rows that it returns.
+    pub(crate) fn locks(&self, name: &str) -> bool {
+        let locking = |statement: &Arc<Statement>| {
+            matches!(statement.class(), Class::Locking(_)) || statement.locks_within()
+        };
+        self.lockers.contains(name) || self.parsed.get(name.as_bytes()).is_some_and(locking)
+    }
+
+    /// Sets a statement's hidden side effects.
+    pub(crate) fn hides(&mut self, name: &[u8], hidden: Hidden) {
+        if let Some(statement) = self.get(name) {
+            statement.hides(hidden);
+        } else if let Ok(name) = std::str::from_utf8(name) {
+            self.by_sql.entry(name.into()).and_modify(|reads| *reads &= hidden == Hidden::default());
+            self.lockers.extend(hidden.locks.then(|| name.into()));
+        }
+    }
+
+    /// Follows a ParameterStatus.
+    pub(crate) fn reported(&mut self, name: &str, value: &str) {
+        self.may_escape |= name == STRINGS && value != "on";
+    }
+
+    /// Follows SQL's PREPARE, and any mention of `standard_conforming_strings`.
+    pub(crate) fn observe(&mut self, statement: &Arc<Statement>) {
+        let changes = &statement.plan.session;
+        self.may_escape |= changes.mentions_strings;
+        if changes.may_deallocate_all {
+            self.stop_sharing();
+        }
+        // The server does not notice by itself when a new table hides an older one.
+        if statement.plan.definition.may_define {
+            self.names_changed();
+        }
+        let Prepares::Named { names, only_reads } = &changes.prepares else { return self.forget_all() };
+        for name in names {
+            self.prepares.remove(name);
+            let has_room = self.prepares.len() < CAPACITY;
+            let reads = *only_reads && has_room;
+            if has_room {
+                self.prepares.insert(name.clone(), statement.clone());
+            }
+            // If the name was already in use, the server keeps the old statement.
+            let known = self.by_sql.entry(name.clone()).or_insert(reads);
+            *known &= reads;
+            if statement.plan.traits.may_lock {
+                self.lockers.insert(name.clone());
+            }
+            self.incomplete |= self.parsed.contains_key(name.as_bytes());
+            self.remove(name.as_bytes());
+        }
+    }
+
+    /// Any name may refer to any statement now.
+    fn forget_all(&mut self) {
+        self.incomplete = true;
+        self.parsed.clear();
+        self.by_sql.clear();
+        self.prepares.clear();
+        self.handles.stop_sharing();
+        self.own.forget_all();
+    }
+
+    /// The relay forwards a Query or Parse.
+    pub(crate) fn relayed(&mut self, about: &Subject) {
+        if about.statements().iter().any(|statement| statement.plan.session.may_deallocate) {
+            self.own.forget_all();
+        }
+        match about {
+            Subject::Query(query) => query.statements.iter().for_each(|statement| self.observe(statement)),
+            Subject::Parse(parsed) => self.parse_sent(&parsed.name, &parsed.statement, false),
+            // The server answers a malformed Parse too.
+            Subject::Bind(_) | Subject::Nothing => self.unanswered.push_back(None),
+        }
+    }
+
+    /// Records a Parse. `is_late`: it follows an Execute of the same batch.
+    pub(crate) fn parse_sent(&mut self, name: &[u8], statement: &Arc<Statement>, is_late: bool) {
+        self.observe(statement);
+        self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(name).into_owned()));
+        // A Parse under a name in use fails, and keeps the old statement. The unnamed one is always dropped.
+        let before = self.get(name).filter(|before| !name.is_empty() && before.sent() != statement.sent());
+        self.unanswered.push_back(before.map(|before| (name.to_vec(), before)));
+        self.remove(name);
+        if statement.is_utf8() {
+            self.remember(name.to_vec(), statement.clone());
+        } else {
+            // Text that is not UTF-8 cannot be protected. Without an entry it is refused in a global transaction.
+            self.incomplete = true;
+        }
+    }
+
+    /// Records a Close, with the statement's name if it closes one.
+    pub(crate) fn close_sent(&mut self, name: Option<&[u8]>) {
+        self.unanswered.push_back(name.and_then(|name| Some((name.to_vec(), self.get(name)?))));
+        name.into_iter().for_each(|name| self.remove(name));
+    }
+
+    /// The first `done` unanswered Parse and Close messages have succeeded. After an `error`, the rest did not.
+    pub(crate) fn names_answered(&mut self, done: usize, error: bool) {
+        self.unanswered.drain(..done.min(self.unanswered.len()));
+        if error {
+            self.undo_skipped(self.unanswered.len());
+        }
+    }
+
+    /// Reverts the first `count` unanswered messages, which failed or were skipped.
+    pub(crate) fn undo_skipped(&mut self, count: usize) {
+        let count = count.min(self.unanswered.len());
+        let all: Vec<Before> = self.unanswered.drain(..count).collect();
+        for (name, before) in all.into_iter().rev().flatten() {
+            self.remove(&name);
+            self.remember(name, before);
+        }
+    }
+
+    /// The names of the statements parsed after an Execute of this batch, the latest first.
+    pub(crate) fn take_parsed_late(&mut self) -> impl Iterator<Item = String> + use<> {
+        std::mem::take(&mut self.parsed_late).into_iter().rev()
+    }
+
+    /// The names in the database are at this version.
+    pub(super) fn names_seen(&mut self, version: u64) {
+        if std::mem::replace(&mut self.names_version, version) != version {
+            self.names_changed();
+        }
+    }
+
+    fn names_changed(&mut self) {
+        self.own.forget_reused();
+        self.handles.names_changed();
+    }
+
+    /// The batch has ended. `has_portal` says whether a portal is bound to the statement with a name.
+    pub(crate) fn synchronized(&mut self, has_portal: impl Fn(&[u8]) -> bool) {
+        // A Parse that is still unanswered was skipped.
+        self.parsed_late.clear();
+        self.unanswered.clear();
+        for name in self.handles.merge(has_portal) {
+            self.remove(name.as_bytes());
+            self.own.close_later(name);
+        }
+    }
+
+    /// DISCARD ALL has succeeded.
+    pub(crate) fn discarded(&mut self) {
+        *self = Self { may_escape: self.may_escape, ..Self::default() };
+    }
+
+    /// The server has this statement under this name.
+    pub(crate) fn remember(&mut self, name: Vec<u8>, statement: Arc<Statement>) {
+        if self.order.len() >= CAPACITY
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.remove(&oldest);
+            self.incomplete = true;
+        }
+        if !name.is_empty() {
+            self.order.push_back(name.clone());
+        }
+        self.parsed.insert(name, statement);
+    }
+
+    /// The server has dropped this statement, or is about to.
+    pub(crate) fn remove(&mut self, name: &[u8]) {
+        if self.parsed.remove(name).is_some() && !name.is_empty() {
+            self.own.forget_rewritten(name);
+            self.order.retain(|other| other != name);
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Lets a long result of a checked read reach the client before its end.
+
+use crate::statement::Execution;
+use atone_protocol::Xid;
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_coordinator_client::view::{Moment, Window};
+use atone_proxy_isolation::{
+    table_uses::TableUses,
+    writer_wait::{Finding, RowLocks},
+};
+use std::sync::Arc;
+
+/// What the rows of a running read are checked against.
+pub(crate) struct StreamCheck {
+    pub resource: Arc<Resource>,
+    pub execution: Execution,
+    pub xid: Option<Xid>,
+    /// The moment before its snapshot.
+    pub since: Moment,
+    /// The names of its tables, in lower case and without their schemas.
+    pub names: Vec<String>,
+    /// The rows that it reads, if they have been looked up.
+    pub uses: Option<Arc<TableUses>>,
+    /// The server has confirmed what its names mean.
+    pub are_names_confirmed: bool,
+    /// No routine reads rows for it, so its first row shows that it has taken its only snapshot.
+    pub has_one_snapshot: bool,
+}
+
+impl StreamCheck {
+    /// Whether no undecided change concerns the read so far.
+    pub(super) async fn lets_rows_pass(&self) -> bool {
+        let undecided = &self.resource.undecided;
+        if undecided.was_quiet(self.since, self.xid, &self.names).await {
+            return true;
+        }
+        let Some(uses) = &self.uses else { return false };
+        let is_known = |table: &str| uses.restricted().any(|rows| rows.entry.name == table);
+        let finding = Finding::of_read(
+            undecided,
+            uses,
+            &self.execution,
+            self.xid,
+            Window::since(self.since),
+            RowLocks::None,
+        )
+        .await;
+        finding.lets_rows_pass(undecided, self.xid)
+            && (self.are_names_confirmed
+                || undecided.view().peek(|view| view.has_changed_namesake(self.since, &self.names, is_known))
+                    != Some(true))
+    }
+}

@@ -1,0 +1,40 @@
+//! Enlists the tables that a statement of a global transaction names or may reach, before it locks their rows. Local writes to
+//! enlisted tables are checked for global locks.
+
+use crate::{
+    catalog::{backend_of, entry_of},
+    statement::Statement,
+    transaction::Targets,
+};
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_database::Follow;
+use atone_sql::postgres::{Class, Verb};
+
+pub(crate) async fn enlist_targets(resource: &Resource, targets: &Targets, statement: &Statement) {
+    for name in statement.tables() {
+        if name.contains('"') {
+            resource.enlist(&name.replace('"', "")).await;
+        } else {
+            resource.enlist(name).await;
+        }
+    }
+    let backend = backend_of(resource);
+    let names = match statement.class() {
+        _ if statement.calls() => statement.plan.words().to_owned(),
+        Class::Write(write) => {
+            let oid = targets.guess(&statement.tables()[0]).flatten();
+            // If the catalog fails, the branch's registration enlists the remaining tables.
+            let entry = entry_of(resource, oid).await.ok().flatten();
+            let Some(entry) = entry.filter(|entry| {
+                entry.as_postgres().has_triggers || write.verb == Verb::Delete && !entry.cascades.is_empty()
+            }) else {
+                return;
+            };
+            entry.name.clone()
+        }
+        _ => return,
+    };
+    let reach = backend.reach(&names, None, Follow::Writes);
+    Box::pin(resource.enlistment.enlist_reach(&resource.coordinator, resource.backend.name(), &names, reach))
+        .await;
+}

@@ -1,0 +1,364 @@
+//! Finds the keys that a statement is expected to lock: in its text and parameters, or by a read without locks.
+
+use crate::{
+    catalog::{backend_of, entry_of, entry_unless_locked},
+    link::{ADDED_COLUMNS, Link, Stop},
+    results::keys_of,
+    round_trip::{Extent, Place, recurring_query, side_query, side_query_keeping},
+    statement::{Execution, Param, TablePlan},
+    transaction::{NamedRows, Transaction, may_be_plain},
+};
+use atone_protocol::Xid;
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_database::{Entry, Reference};
+use atone_proxy_io::wire::postgres::{Row, text_at};
+use atone_proxy_isolation::{cascades::Cascading, locks::Locks, reservations::MAX_KEYS};
+use atone_sql::{
+    condition::Conditions,
+    decode_hex,
+    postgres::{Class, Filled, Verb, quote},
+    table::{Intent, KeyPart},
+};
+use atone_undo_log::images::postgres::{ExpectedRows, Folds, KeySources, ProposedRows};
+use std::sync::Arc;
+
+/// A wait tells the client something of a table's rows, so it must be allowed to read at least one column.
+/// `to_regclass` fails for a schema that the client may not use, which a view or a routine can name.
+const RESOLVE: &str = "SELECT c.oid, pg_catalog.has_table_privilege(c.oid, 'SELECT') FROM pg_catalog.pg_class c \
+    WHERE c.oid = (SELECT pg_catalog.to_regclass($1) WHERE NOT EXISTS ( \
+      SELECT FROM pg_catalog.pg_namespace n, pg_catalog.parse_ident($1, false) parts WHERE parts[2] IS NOT NULL \
+      AND n.nspname = parts[1]::pg_catalog.name AND NOT pg_catalog.has_schema_privilege(n.oid, 'USAGE'))) \
+    AND c.relkind IN ('r', 'p', 'i') AND c.relpersistence <> 't' \
+    AND pg_catalog.has_any_column_privilege(c.oid, 'SELECT')";
+
+/// The columns of a table that the client may not read.
+const UNREADABLE: &str = "SELECT a.attname FROM pg_catalog.pg_attribute a WHERE a.attrelid = $1 AND a.attnum > 0 \
+    AND NOT pg_catalog.has_column_privilege(a.attrelid, a.attnum, 'SELECT')";
+
+/// A statement that is about to run.
+pub(crate) struct ExpectedKeys<'a> {
+    pub execution: &'a Execution,
+    pub rows: &'a ExpectedRows,
+    /// The statement's plan, for those of its tables that can have global locks.
+    pub tables: TablePlan<'a>,
+}
+
+/// What the keys in a statement say of its rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Named {
+    /// A read would add no key.
+    All,
+    /// The statement gives another unique key. The rows' own keys must be read, but no row can be hidden.
+    UniqueKey,
+    Nothing,
+}
+
+/// The entry of the table that a name means in the session. This fails if the catalog cannot be read, because a statement
+/// without its tables would not be checked for undecided rows.
+pub(crate) async fn table_named(
+    link: &mut Link,
+    txn: &mut Transaction,
+    name: &str,
+) -> Result<Option<Arc<Entry>>, Stop> {
+    // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline.
+    let may_query = Place::before_statement(link) != Place::Implicit || txn.targets.have_moved();
+    find_table(link, txn, name, may_query).await
+}
+
+/// Like [`table_named`]. Without `may_query`, only a name that the session has used before is found.
+pub(crate) async fn find_table(
+    link: &mut Link,
+    txn: &mut Transaction,
+    name: &str,
+    may_query: bool,
+) -> Result<Option<Arc<Entry>>, Stop> {
+    let guessed = txn.targets.guess(name);
+    if guessed == Some(None) || !may_be_plain(link, name) {
+        return Ok(None);
+    }
+    let entry = entry_unless_locked(&link.resource, guessed.flatten()).await?;
+    let place = Place::before_statement(link);
+    if entry.is_some() || !may_query || txn.targets.has_ddl() {
+        return Ok(entry);
+    }
+    let oid = Box::pin(resolve_name(link, txn, place, name)).await?;
+    // After an error the query has not run, and neither will the statement.
+    if oid.is_some() || link.can_run() {
+        txn.targets.guessed(name, oid);
+    }
+    Ok(entry_unless_locked(&link.resource, oid).await?)
+}
+
+impl<'a> ExpectedKeys<'a> {
+    /// Resolves the statement's tables.
+    pub(crate) async fn of(
+        link: &mut Link,
+        txn: &mut Transaction,
+        execution: &'a Execution,
+        rows: &'a ExpectedRows,
+    ) -> Result<Self, Stop> {
+        let plan = &execution.statement.plan;
+        let mut entries = Vec::with_capacity(plan.tables.len());
+        for name in &plan.tables {
+            // Where the lookup of its own table fails, the statement would fail too.
+            let mut entry = find_table(link, txn, name, true).await?;
+            if let Some(found) = &entry
+                && compares_unreadable_column(link, txn, execution, found).await?
+            {
+                entry = None;
+            }
+            entries.push(
+                entry.filter(|entry| entry.table.is_ok() && !link.resource.rules.excludes(&entry.name)),
+            );
+        }
+        Ok(Self { execution, rows, tables: link.plans.on_tables(plan, &entries) })
+    }
+
+    /// The keys whose values the statement gives, and how far they go.
+    pub(crate) fn given(&self) -> (Locks, Named) {
+        if let Some(sources) = self.tables.key_sources() {
+            return self.keys_from(sources);
+        }
+        // Only a read can find the rows of a join.
+        let entries = self.tables.entries();
+        let is_join = entries.len() > 1 && entries.iter().any(Option::is_some);
+        (Locks::default(), if is_join { Named::Nothing } else { Named::All })
+    }
+
+    /// Fills in the keys of its only table.
+    fn keys_from(&self, sources: &KeySources) -> (Locks, Named) {
+        let mut locks = Locks::default();
+        let Some(entry) = self.tables.only_entry() else { return (locks, Named::All) };
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
+            return (locks, Named::All);
+        };
+        let (given, complete) = sources.given_keys(table, layout, &|marker| self.execution.argument(marker));
+        locks.given(&entry.name, &given, self.rows.intent);
+        let named = match (complete, given.names_rows) {
+            (true, _) => Named::All,
+            (false, true) => Named::UniqueKey,
+            (false, false) => Named::Nothing,
+        };
+        (locks, named)
+    }
+
+    /// Whether one of the plan's queries may run ahead of the statement.
+    fn may_query(&self, place: Place) -> bool {
+        place != Place::Implicit && !self.execution.statement.has_hidden_effects()
+    }
+
+    /// The rows that the statement will store, if it is worth a query to have the server compute their keys. For `INSERT … SELECT`
+    /// that is always so, since the proxy knows none of its keys. For another write it is so only beside undecided rows.
+    pub(crate) fn proposed_rows(&self, link: &Link, xid: Option<Xid>) -> Option<&Arc<ProposedRows>> {
+        let rows = self.tables.proposed_rows()?;
+        let is_selected = rows.are_selected() && self.rows.intent == Intent::Insert;
+        let is_wanted =
+            is_selected || link.resource.undecided.has_holders(&self.tables.only_entry()?.name, xid);
+        (is_wanted && self.may_query(Place::before_statement(link))).then_some(rows)
+    }
+
+    /// The keys of those rows. `None` if the query has failed, or there are no rows.
+    pub(crate) async fn computed(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        rows: &ProposedRows,
+    ) -> Result<Option<Locks>, Stop> {
+        let Some((entry, keys)) =
+            self.tables.only_entry().and_then(|entry| Some((entry, entry.table_keys()?)))
+        else {
+            return Ok(None);
+        };
+        let Some(query) = rows.key_query(&keys, self.execution.statement.values()) else { return Ok(None) };
+        let records = self.records(link, txn, &query.query).await?;
+        let mut locks = Locks::default();
+        let folds = folds_of(&link.resource, entry, &records).await;
+        for record in &records {
+            if let Some(given) = query.decode(&keys, record, &folds) {
+                locks.given(&entry.name, &given, self.rows.intent);
+            }
+        }
+        Ok((!records.is_empty()).then_some(locks))
+    }
+
+    /// The statement's only table, if the statement may change other tables through that table's foreign keys.
+    pub(crate) fn cascading(&self, xid: Option<Xid>) -> Option<Cascading<'_>> {
+        let Class::Write(write) = self.execution.statement.class() else { return None };
+        let table = self.tables.only_entry()?;
+        Some(Cascading { table, intent: self.rows.intent, assigned: &write.assigned, xid })
+            .filter(Cascading::has_cascades)
+    }
+
+    /// The keys of the rows that those cascades would reach now, in the tables that have undecided rows.
+    pub(crate) async fn cascaded(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        write: Cascading<'_>,
+    ) -> Result<Locks, Stop> {
+        let mut locks = Locks::default();
+        let resource = link.resource.clone();
+        let resource = &resource;
+        // A child table that cannot be looked up gets no reservation. The check at the commit still finds its global locks.
+        let child_of = |key: Reference| async move { entry_of(resource, Some(key.oid)).await.ok().flatten() };
+        for cascade in write.contended(&resource.undecided, child_of).await {
+            let matching =
+                self.tables.matching_rows().filter(|_| self.may_query(Place::before_statement(link)));
+            let Some(matching) = matching.and_then(|query| query.filled(self.execution.statement.values()))
+            else {
+                break;
+            };
+            let Some(keys) = cascade.child.table_keys() else { continue };
+            let list = keys.layout.key_parts(keys.table, None).in_hexadecimal("c");
+            let sql = format!("SELECT {list} FROM ({}) c", cascade.rows(&matching.sql, quote));
+            let records = self.records(link, txn, &Filled { sql, ..matching }).await?;
+            let folds = folds_of(&link.resource, &cascade.child, &records).await;
+            for record in &records {
+                if let Some(row) = keys.layout.decode_keys(keys.table, keys.index_values, record, &folds) {
+                    locks.matched(&cascade.child.name, &row, cascade.intent);
+                }
+            }
+        }
+        Ok(locks)
+    }
+
+    /// Runs a query whose only column is a record in hexadecimal.
+    async fn records(
+        &self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        query: &Filled,
+    ) -> Result<Vec<Vec<u8>>, Stop> {
+        let place = Place::before_statement(link);
+        let params = self.execution.params(&query.params);
+        let rows = side_query(link, txn, place, &query.sql, &params, MAX_KEYS).await?;
+        Ok(rows.iter().filter_map(|row| decode_hex(text_at(row, 0)?)).collect())
+    }
+
+    /// The keys of the rows that match now. `None` if they cannot be read before the statement.
+    pub(crate) async fn read(&self, link: &mut Link, txn: &mut Transaction) -> Result<Option<Locks>, Stop> {
+        let mut locks = Locks::default();
+        let place = Place::before_statement(link);
+        let query = self.tables.key_query().filter(|_| self.may_query(place));
+        let Some(query) = query.and_then(|query| query.filled(self.execution.statement.values())) else {
+            return Ok(None);
+        };
+        let params = self.execution.params(&query.params);
+        let limit = if self.execution.limit > 0 && self.rows.is_read() {
+            self.execution.limit.min(MAX_KEYS)
+        } else {
+            MAX_KEYS
+        };
+        let wanted = Extent { rows: limit, columns: self.tables.entries().len() * ADDED_COLUMNS };
+        let statement = &self.execution.statement;
+        let rows = match self.tables.only_entry() {
+            Some(table) if statement.has_reusable_body() => {
+                let version = Some(table.confirmed.version());
+                Box::pin(recurring_query(link, txn, place, &query.sql, &params, wanted, version)).await?
+            }
+            Some(_) | None => side_query_keeping(link, txn, place, &query.sql, &params, wanted).await?,
+        };
+        for (from_end, entry) in self.tables.entries().iter().rev().enumerate() {
+            let Some(entry) = entry else { continue };
+            let record =
+                |row: &Row| decode_hex(text_at(row, row.len().checked_sub(from_end * ADDED_COLUMNS + 2)?)?);
+            let records: Vec<_> = rows.iter().filter_map(record).collect();
+            let Ok(folds) = backend_of(&link.resource)
+                .folds(entry, &Vec::from_iter(records.iter().map(Vec::as_slice)))
+                .await
+            else {
+                return Ok(None);
+            };
+            for row in records
+                .iter()
+                .filter_map(|record| keys_of(std::slice::from_ref(entry), entry, record, &folds))
+            {
+                locks.matched(&entry.name, &row, self.rows.intent);
+            }
+        }
+        Ok(Some(locks))
+    }
+}
+
+/// The folded key values of these records. If they cannot be computed, those keys are not reserved, and the commit checks them.
+async fn folds_of(resource: &Resource, entry: &Entry, records: &[Vec<u8>]) -> Folds {
+    let records = Vec::from_iter(records.iter().map(Vec::as_slice));
+    backend_of(resource).folds(entry, &records).await.unwrap_or_default()
+}
+
+/// The OID that a relation's name has in the session. It takes no lock.
+pub(crate) async fn resolve_name(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    name: &str,
+) -> Result<Option<u32>, Stop> {
+    let rows = side_query(link, txn, place, RESOLVE, &[Param::text(name)], 1).await?;
+    let column = |at| text_at(rows.first()?, at);
+    let oid = column(0).and_then(|oid| oid.parse().ok());
+    if let (Some(oid), Some("f")) = (oid, column(1)) {
+        txn.targets.note_column_grants(oid);
+    }
+    Ok(oid)
+}
+
+/// Whether the server will refuse a statement, because it compares a column of this table that the client may not read. Such a statement
+/// must not wait first, which would tell whether an undecided row has that value.
+pub(crate) async fn compares_unreadable_column(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    entry: &Entry,
+) -> Result<bool, Stop> {
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(false) };
+    if !txn.targets.has_column_grants(layout.oid) || !link.resource.undecided.has_holders(&entry.name, None) {
+        return Ok(false);
+    }
+    let place = Place::before_statement(link);
+    let params = [Param::text(&layout.oid.to_string())];
+    let unreadable = Box::pin(side_query(link, txn, place, UNREADABLE, &params, 0)).await?;
+    let uses = execution.statement.plan.conditions().into_iter().flat_map(Conditions::uses);
+    let of_table = uses.filter(|one| one.path().last() == Some(&table.name));
+    let mut compared = of_table
+        .flat_map(|one| Vec::from_iter(one.restriction().predicate.columns().into_iter().map(str::to_owned)));
+    Ok(compared.any(|name| unreadable.iter().any(|row| text_at(row, 0) == Some(&name))))
+}
+
+/// The rows of a local statement that cannot return their keys, if its text gives all keys that it must check.
+pub(crate) async fn rows_named_by(
+    link: &Link,
+    txn: &Transaction,
+    execution: &Execution,
+) -> Result<Option<NamedRows>, Stop> {
+    let statement = &execution.statement;
+    let plan = &statement.plan;
+    let ([name], Some(rows)) = (statement.tables(), plan.expected_rows()) else { return Ok(None) };
+    let is_understood = link.uses_utf8() && !statement.calls() && !statement.has_hidden_effects();
+    if !is_understood || !txn.checks_local_writes(link) || txn.targets.has_ddl() {
+        return Ok(None);
+    }
+    let Some(entry) = entry_unless_locked(&link.resource, txn.targets.guess(name).flatten()).await? else {
+        return Ok(None);
+    };
+    let Ok(table) = &entry.table else { return Ok(None) };
+    let is_in_row_key = |part: &KeyPart| table.key.parts.contains(part);
+    let needs_no_other_key = match statement.class() {
+        // A trigger may assign any column.
+        Class::Write(write) if write.verb == Verb::Update => {
+            entry.as_postgres().trigger_bodies.is_empty()
+                && table.derived.is_empty()
+                && !write.assigned.iter().any(|column| table.is_in_a_key(column))
+        }
+        Class::Write(write) if write.verb == Verb::Delete => {
+            table.derived.is_empty() && table.referenced.iter().flat_map(|key| &key.parts).all(is_in_row_key)
+        }
+        Class::Locking(Some(_)) => !plan.traits.reads_unlocked_tables,
+        _ => false,
+    };
+    if !needs_no_other_key {
+        return Ok(None);
+    }
+    let tables = link.plans.on_tables(plan, &[Some(entry.clone())]);
+    let (locks, named) = ExpectedKeys { execution, rows, tables }.given();
+    Ok((named == Named::All && !locks.is_empty()).then_some(NamedRows { table: entry, locks }))
+}

@@ -1,0 +1,255 @@
+//! Reserves the keys of a write or locking read, and waits for them before the statement is queued.
+//!
+//! A session that waited for a global lock while holding the row lock would keep the holder's undo from running. So it waits first,
+//! at the coordinator, for the keys that the statement is expected to lock. A reservation is only a place in that queue. The commit
+//! still checks the keys that were really written.
+
+mod enlist;
+mod keys;
+mod snapshot;
+mod unplanned;
+mod waiting;
+
+use super::{
+    link::{Link, Stop},
+    round_trip::Place,
+    statement::{Execution, is_counter_update},
+    transaction::Transaction,
+};
+use crate::error;
+use atone_protocol::{TxStatus, Xid};
+use atone_proxy_branch::ClientError;
+use atone_proxy_config::Mode;
+use atone_proxy_coordinator_client::CallError;
+use atone_proxy_io::boxed::boxed;
+use atone_proxy_isolation::{
+    lock_check::{CheckError, LockRequest},
+    locks::Locks,
+    missed_rows::{MissCheck, named_rows},
+    reservations::{MAX_KEYS, Reservations},
+    row_wait::{LockMode, RowWait, Wait, Waiter},
+    table_uses::TableUses,
+};
+use atone_sql::table::Intent;
+use atone_undo_log::images::postgres::{ExpectedRows, ProposedRows};
+pub(crate) use enlist::enlist_targets;
+use keys::{ExpectedKeys, Named};
+pub(crate) use keys::{compares_unreadable_column, find_table, resolve_name, rows_named_by, table_named};
+use snapshot::check_old_snapshot;
+pub(crate) use snapshot::renew_snapshot;
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use unplanned::TableCode;
+pub(crate) use unplanned::{rows_read, search_path};
+pub(crate) use waiting::{await_keys, timeouts};
+
+/// What the wait has learned for the later stages.
+#[derive(Default)]
+pub(crate) struct Reserved {
+    /// The statement is a read with a limit, and no row matched just now.
+    pub polls: bool,
+    /// What a write to its table does besides.
+    table_code: TableCode,
+    /// The rows that it will store, if a query for them has succeeded.
+    pub selected: Option<Arc<ProposedRows>>,
+    /// The check for rows that the statement itself misses.
+    own_rows: Option<MissCheck>,
+    /// The check for rows that writes without reservations miss, such as those of routines and triggers.
+    unplanned_rows: Option<Box<MissCheck>>,
+}
+
+impl Reserved {
+    pub(crate) fn has_checks(&self) -> bool {
+        self.own_rows.is_some() || self.unplanned_rows.is_some()
+    }
+
+    /// What must be checked once the statement has run.
+    pub(crate) fn into_checks(self) -> impl Iterator<Item = MissCheck> {
+        self.own_rows.into_iter().chain(self.unplanned_rows.map(|check| *check))
+    }
+}
+
+/// A statement that waits for its rows.
+struct Waiting<'a> {
+    link: &'a mut Link,
+    txn: &'a mut Transaction,
+    expected: &'a ExpectedKeys<'a>,
+    begun: Instant,
+    has_limit: bool,
+    polls: bool,
+}
+
+/// Waits until the statement may run.
+pub(crate) async fn reserve(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+) -> Result<Reserved, Stop> {
+    let statement = &execution.statement;
+    let mut reserved = Reserved::default();
+    let waits = link.can_run()
+        && txn.captures(link)
+        && link.resource.backend.mode() != Mode::Xa
+        && statement.is_utf8()
+        && statement.plan.skipped_tables().is_empty()
+        && txn.reservations.are_possible();
+    if waits && let Some(rows) = statement.plan.expected_rows() {
+        reserved = boxed(|| find_and_wait(link, txn, execution, rows)).await?;
+    }
+    let executed =
+        link.executed_by(statement).filter(|executed| executed.statement.plan.skipped_tables().is_empty());
+    let text = executed.as_ref().unwrap_or(execution);
+    if waits
+        && let Some(own) =
+            unplanned::own_searches(txn, &text.statement, executed.is_some(), reserved.table_code)
+    {
+        reserved.unplanned_rows = Box::pin(unplanned::wait(link, txn, text, own)).await?.map(Box::new);
+    }
+    for check in reserved.own_rows.iter_mut().chain(reserved.unplanned_rows.as_deref_mut()) {
+        if link.block.is_explicit()
+            && check.may_concern_undo_since(&link.resource.undecided, txn.snapshot_mark)
+        {
+            Box::pin(check_old_snapshot(link, txn, text, check)).await?;
+        }
+    }
+    link.proceed().map(|()| reserved)
+}
+
+async fn find_and_wait(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    rows: &ExpectedRows,
+) -> Result<Reserved, Stop> {
+    // Find the keys that the statement gives, and those that only the server can compute.
+    let begun = Instant::now();
+    let xid = txn.binding.xid();
+    let expected = ExpectedKeys::of(link, txn, execution, rows).await?;
+    let (mut given, mut named) = expected.given();
+    // A table that inherits from the statement's has keys of its own.
+    if rows.intent != Intent::Insert
+        && expected.tables.only_entry().is_some_and(|entry| !entry.heirs().is_empty())
+    {
+        named = Named::Nothing;
+    }
+    let mut selected = None;
+    let mut further = Locks::default();
+    if let Some(proposed) = expected.proposed_rows(link, xid)
+        && let Some(computed) = Box::pin(expected.computed(link, txn, proposed)).await?
+    {
+        if computed.shared.len() >= MAX_KEYS && xid.is_none() {
+            txn.reservations.close_tables(computed.tables()).await;
+        }
+        further = computed;
+        selected = Some(proposed.clone());
+    }
+    if let Some(write) = expected.cascading(xid) {
+        further.extend(&Box::pin(expected.cascaded(link, txn, write)).await?);
+    }
+    // The statement finds no rows by these, so the check afterwards leaves them out.
+    let table = expected.tables.only_entry().and_then(|entry| entry.table.as_ref().ok());
+    let named_keys = table
+        .filter(|_| named == Named::All && rows.intent != Intent::Insert)
+        .map(|table| named_rows(&given, table));
+    given.extend(&further);
+    let entry = expected.tables.only_entry();
+    let adds = entry.is_some_and(|entry| is_counter_update(&link.resource.backend, entry, execution));
+    let runs_code = if rows.is_read() {
+        expected.tables.locked_rows().restricted().any(|table| table.entry.has_row_security())
+    } else {
+        entry.is_none_or(|entry| !entry.as_postgres().self_contained)
+    };
+    let table_code = if runs_code { TableCode::Possible } else { TableCode::None };
+    let mode = LockMode::of(rows.intent, adds);
+    let is_nowait = rows.is_nowait();
+    let mut waiting = Waiting { link, txn, expected: &expected, begun, has_limit: false, polls: false };
+
+    // If those are all its keys, one request suffices.
+    let may_spare_counter =
+        mode.may_spare_counter(rows.intent) && waiting.txn.reservations.may_be_counter(&given);
+    if named == Named::All && !is_nowait && !may_spare_counter {
+        if waiting.reserve(mode.applied_to(given), Wait::Visible).await? {
+            Box::pin(waiting.before_next_round(&BTreeSet::new())).await?;
+        }
+        let own_rows = named_keys.map(|keys| MissCheck::of_named_rows(&link.resource.undecided, xid, keys));
+        return Ok(Reserved { own_rows, table_code, selected, ..Reserved::default() });
+    }
+
+    // Otherwise read the other keys, and look for hidden rows. A reserved unique key needs no such search.
+    let conditions = if named == Named::Nothing || is_nowait {
+        expected.tables.locked_rows().clone()
+    } else {
+        TableUses::default()
+    };
+    waiting.has_limit = conditions.has_limit();
+    let resource = waiting.link.resource.clone();
+    let wait = RowWait {
+        undecided: &resource.undecided,
+        xid,
+        given,
+        names_all_rows: named == Named::All,
+        conditions,
+        constants: execution,
+        intent: rows.intent,
+        mode,
+        is_nowait,
+    };
+    let own_rows = boxed(|| wait.run(&mut waiting)).await?;
+
+    Ok(Reserved { polls: waiting.polls, own_rows, table_code, selected, unplanned_rows: None })
+}
+
+impl Waiter for Waiting<'_> {
+    type Stop = Stop;
+
+    fn reservations(&mut self) -> &mut Reservations {
+        &mut self.txn.reservations
+    }
+
+    async fn read_keys(&mut self) -> Result<Option<Locks>, Stop> {
+        let keys = self.expected.read(self.link, self.txn).await?;
+        self.polls = self.has_limit && keys.as_ref().is_none_or(Locks::is_empty);
+        Ok(keys)
+    }
+
+    fn unavailable(&self, error: &CallError) -> Stop {
+        ClientError::before_statement(self.txn.binding.xid(), error).into()
+    }
+
+    async fn check(&mut self, locks: Locks) -> Result<(), Stop> {
+        let wanted = LockRequest { locks, ..LockRequest::default() };
+        let checked = self.txn.lock_check(self.link).await_free(wanted, Duration::ZERO).await;
+        // Any other failure comes again at the check after the statement.
+        let refusal = checked.err().and_then(CheckError::into_refusal);
+        refusal
+            .map_or(Ok(()), |refusal| Err(ClientError::reservation(self.txn.binding.xid(), &refusal).into()))
+    }
+
+    async fn reserve(&mut self, locks: Locks, kind: Wait) -> Result<bool, Stop> {
+        let xid = self.txn.binding.xid();
+        let place = Place::before_statement(self.link);
+        let limit = |timeout| kind.limit(timeout);
+        await_keys(self.link, self.txn, xid, locks, self.begun, limit, place).await
+    }
+
+    /// If the transaction keeps its snapshot, it cannot see a row that an undo has brought back.
+    async fn before_next_round(&mut self, holders: &BTreeSet<Xid>) -> Result<(), Stop> {
+        if holders.is_empty() && !self.txn.is_at_start(self.link)
+            || renew_snapshot(self.link, self.txn).await?
+        {
+            return Ok(());
+        }
+        for holder in holders {
+            if !matches!(
+                self.link.resource.coordinator.status(*holder).await,
+                Ok(Some((TxStatus::Committed, _)))
+            ) {
+                return Err(error::undone_after_snapshot().into());
+            }
+        }
+        Ok(())
+    }
+}

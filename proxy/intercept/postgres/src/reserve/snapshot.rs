@@ -1,0 +1,61 @@
+//! The snapshot of a block at REPEATABLE READ or SERIALIZABLE, when a branch has been undone since it was taken.
+//!
+//! In one database a rollback leaves such a snapshot valid. Here the undo is a later write, which fails the statement or
+//! stays invisible to it. If the client has read nothing yet, the block can begin anew. Otherwise a write or locking read
+//! that may miss a restored row fails with a serialization error.
+
+use crate::{
+    error,
+    link::{Link, ReplyAction, Stop},
+    round_trip::{Place, read_settings, send},
+    statement::Execution,
+    transaction::Transaction,
+};
+use atone_proxy_isolation::missed_rows::MissCheck;
+
+/// Returns a row at those levels, which says whether the transaction has written nothing.
+const KEPT: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NULL THEN 'unwritten' END \
+    WHERE pg_catalog.current_setting('transaction_isolation') IN ('repeatable read', 'serializable')";
+
+/// Makes the next statement see all that has committed so far, if possible. Returns whether it does.
+pub(crate) async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Result<bool, Stop> {
+    let place = Place::before_statement(link);
+    if place == Place::Idle {
+        return Ok(true);
+    }
+    let mark = link.resource.undecided.mark();
+    let Some(kept) = read_settings(link, txn, place, KEPT).await?.pop() else {
+        txn.snapshot_mark = mark;
+        return Ok(true);
+    };
+    let may_begin =
+        txn.is_at_start(link) && kept.iter().all(Option::is_some) && !link.batch.has_unknown_portals();
+    let Some(portals) = link.binds().filter(|_| may_begin) else { return Ok(false) };
+    link.pipeline.command("ROLLBACK AND CHAIN", ReplyAction::Drop);
+    send(link, txn).await?;
+    if !link.skips() {
+        txn.snapshot_mark = mark;
+        txn.writes.counters.forget();
+        portals.iter().for_each(|bind| link.pipeline.bind(bind, ReplyAction::DropUnlessError));
+    }
+    Ok(true)
+}
+
+/// A branch that concerns the next statement has been undone since its block began. That matters if the block keeps its snapshot.
+pub(crate) async fn check_old_snapshot(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    check: &mut MissCheck,
+) -> Result<(), Stop> {
+    if renew_snapshot(link, txn).await? {
+        return Ok(());
+    }
+    let resource = link.resource.clone();
+    let mark = txn.snapshot_mark;
+
+    if check.uses_old_snapshot(&resource.undecided, execution, mark).await {
+        return Err(error::undone_after_snapshot().into());
+    }
+    Ok(())
+}

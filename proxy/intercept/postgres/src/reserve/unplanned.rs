@@ -1,0 +1,249 @@
+//! The wait for hidden rows of writes whose matching rows cannot be read beforehand: those in routines and triggers, within WITH,
+//! through views, by EXECUTE, and MERGE.
+
+use super::{await_keys, compares_unreadable_column, renew_snapshot, table_named};
+use crate::{
+    catalog::backend_of,
+    link::{Link, Stop},
+    round_trip::{Place, side_query},
+    statement::{Execution, Param, Statement},
+    transaction::{SearchPath, Transaction},
+};
+use atone_proxy_database::Reach;
+use atone_proxy_io::wire::postgres::text_at;
+use atone_proxy_isolation::{
+    missed_rows::MissCheck,
+    restricted::Restricted,
+    row_wait::Wait,
+    table_uses::{Namesakes, TableUses},
+};
+use atone_sql::{
+    postgres::{Class, Counted, Verb},
+    stored_code::{Origin, OwnSearches, RowUse, Search, Searches},
+};
+use std::{sync::Arc, time::Instant};
+
+/// Returns a row if `$1` names a view.
+const IS_VIEW: &str =
+    "SELECT 1 FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($1) AND relkind = 'v'";
+
+const SEARCH_PATH: &str = "SELECT pg_catalog.unnest(pg_catalog.current_schemas(true))";
+
+/// Whether a statement's table may run stored code: a trigger, a default, a policy, or the trigger of a child.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum TableCode {
+    #[default]
+    None,
+    Possible,
+}
+
+/// Whether the searches in the statement's own text need this wait. `None` if it can reach no others either.
+/// `is_prepared`: EXECUTE runs the statement, so no plan has waited for its rows.
+pub(super) fn own_searches(
+    txn: &Transaction,
+    statement: &Statement,
+    is_prepared: bool,
+    table_code: TableCode,
+) -> Option<OwnSearches> {
+    let names_no_table = || statement.tables().iter().any(|name| txn.targets.guess(name) == Some(None));
+    match statement.class() {
+        Class::Counted(Counted::Plain | Counted::Procedure | Counted::Copy) => Some(OwnSearches::Wanted),
+        Class::Write(_) | Class::Locking(_) if is_prepared => Some(OwnSearches::Wanted),
+        Class::Write(write)
+            if names_no_table() && (write.verb != Verb::Insert || statement.plan.may_skip_inserts()) =>
+        {
+            Some(OwnSearches::Wanted)
+        }
+        Class::Write(_) | Class::Locking(_) if statement.calls() || table_code == TableCode::Possible => {
+            Some(OwnSearches::Awaited)
+        }
+        _ => None,
+    }
+}
+
+/// Waits for the rows that are hidden now, and returns what the check after the statement needs. `None` if it chooses no rows.
+pub(super) async fn wait(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    own: OwnSearches,
+) -> Result<Option<MissCheck>, Stop> {
+    let begun = Instant::now();
+    let resource = link.resource.clone();
+    let backend = backend_of(&resource);
+    let plan = &execution.statement.plan;
+
+    let found = plan.searches(backend, own).await;
+    let path = if found.spans_schemas && !found.searches.is_empty() {
+        Box::pin(search_path(link, txn)).await?
+    } else {
+        None
+    };
+    let on_path = path.map(|path| plan.searches_on_path(&backend.side_effects(), own, &path));
+    let uses = uses_of(link, txn, execution, on_path.as_ref().unwrap_or(&found.searches)).await?;
+    if uses.is_empty() {
+        return Ok(None);
+    }
+
+    let xid = txn.binding.xid();
+    let mut check = MissCheck::of_conditions(uses, xid);
+    let locks = check.hidden_now(&resource.undecided, execution).await;
+    if !locks.is_empty() {
+        let place = Place::before_statement(link);
+        txn.reservations.request_again(&locks);
+        await_keys(link, txn, xid, locks, begun, |timeout| Wait::Hidden.limit(timeout), place).await?;
+        check.restart(&resource.undecided, execution).await;
+        if txn.is_at_start(link) {
+            renew_snapshot(link, txn).await?;
+        }
+    }
+    Ok(Some(check))
+}
+
+/// The rows that a statement reads without a lock, also through views, routines and triggers.
+pub(crate) async fn rows_read(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+) -> Result<TableUses, Stop> {
+    let resource = link.resource.clone();
+    let backend = backend_of(&resource);
+    let plan = &execution.statement.plan;
+    if !plan.confirm_code(backend).await {
+        return Ok(TableUses::whole(&Reach::Everything));
+    }
+    let reads = plan.reads(backend);
+    let path = if reads.found.spans_schemas && !reads.reads_unnamed {
+        Box::pin(search_path(link, txn)).await?
+    } else {
+        None
+    };
+    let on_path = path.map(|path| plan.reads_on_path(&backend.side_effects(), &path));
+    Ok(uses_of(link, txn, execution, on_path.as_ref().unwrap_or(&reads.found.searches)).await?.into_reads())
+}
+
+/// The tables that these searches of a statement may use.
+async fn uses_of(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    searches: &Searches,
+) -> Result<TableUses, Stop> {
+    let mut uses = TableUses::default();
+    // The service account cannot see a function that the open transaction has created.
+    let calls_own_function = txn.targets.has_ddl()
+        && execution.statement.plan.calls_unknown(&backend_of(&link.resource).side_effects());
+    match searches {
+        Searches::Listed(searches) if !calls_own_function => {
+            for search in searches {
+                add_search(link, txn, execution, search, &mut uses).await?;
+            }
+        }
+        Searches::Listed(_) | Searches::Everywhere => uses.namesakes.push(Namesakes::all(RowUse::Consulted)),
+    }
+    Ok(uses)
+}
+
+/// The schemas in the session's `search_path`, in lower case. Without them, a write in one tenant's schema would follow the views and
+/// triggers of all tenants, and wait for their rows. `None` if the server cannot be asked now.
+pub(crate) async fn search_path(
+    link: &mut Link,
+    txn: &mut Transaction,
+) -> Result<Option<Arc<[String]>>, Stop> {
+    // The server leaves out the schemas that do not exist, so an answer holds only for one snapshot of the catalog.
+    let catalog = backend_of(&link.resource).side_effects();
+    let context = txn.targets.name_context();
+    if let Some(known) = txn
+        .targets
+        .search_path
+        .as_ref()
+        .filter(|known| known.context == context && known.catalog.as_ptr() == Arc::as_ptr(&catalog))
+    {
+        return Ok(Some(known.schemas.clone()));
+    }
+
+    // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline.
+    let place = Place::before_statement(link);
+    if place == Place::Implicit && !txn.targets.have_moved() || txn.targets.has_ddl() {
+        return Ok(None);
+    }
+    let rows = side_query(link, txn, place, SEARCH_PATH, &[], 0).await?;
+    let names = rows
+        .iter()
+        .map(|row| text_at(row, 0).filter(|name| name.is_ascii() || link.uses_utf8()).map(str::to_lowercase));
+    let schemas = names.collect::<Option<Arc<[String]>>>().filter(|schemas| !schemas.is_empty());
+    txn.targets.search_path =
+        schemas.clone().map(|schemas| SearchPath { context, catalog: Arc::downgrade(&catalog), schemas });
+    Ok(schemas)
+}
+
+/// Adds the tables that a search may use.
+async fn add_search(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    search: &Search,
+    uses: &mut TableUses,
+) -> Result<(), Stop> {
+    let resource = link.resource.clone();
+    let backend = backend_of(&resource);
+    // The rows of a partition are locked under the name of its root.
+    let is_partition = backend.partition_names().has_any(std::slice::from_ref(&search.name));
+    let namesakes = |except| Namesakes {
+        name: (!is_partition).then(|| search.name.clone()),
+        schema: search.schema.clone().filter(|_| !is_partition),
+        except,
+        row_use: search.row_use,
+    };
+
+    let Some(entry) = table_named(link, txn, &search.written).await? else {
+        if backend.side_effects().stored_code.may_be_view(search) {
+            // Its tables have searches of their own.
+        } else if search.origin != Origin::Statement {
+            // The code may use a table that the client cannot.
+            uses.namesakes.push(namesakes(None));
+        } else if Box::pin(may_be_view(link, txn, &search.written)).await? {
+            uses.namesakes.push(Namesakes::all(search.row_use));
+        } else if txn.targets.guess(&search.written).is_none() {
+            // The server could not be asked what the name means.
+            uses.namesakes.push(namesakes(None));
+        }
+        return Ok(());
+    };
+    // The statement's own skipped inserts have their check once it has run.
+    if search.origin == Origin::Statement
+        && search.lists_rows()
+        && execution.statement.plan.may_skip_inserts()
+    {
+        return Ok(());
+    }
+    if search.origin == Origin::CodeWithOwnPath && !search.written.contains('.') {
+        uses.namesakes.push(namesakes(Some(entry.name.clone())));
+    }
+    let Some(restriction) = entry.table.as_ref().ok().and_then(|table| search.on(table)) else {
+        return Ok(());
+    };
+    let mut rows = Restricted::new(&entry, restriction);
+    // A client can time a wait, so the proof uses only columns that it may read.
+    let has_column_grants =
+        entry.as_postgres().layout.as_ref().is_some_and(|layout| txn.targets.has_column_grants(layout.oid));
+    if search.origin == Origin::Statement && compares_unreadable_column(link, txn, execution, &entry).await? {
+        return Ok(());
+    } else if search.origin != Origin::Statement && has_column_grants
+        || search.lists_rows() && entry.has_triggers()
+    {
+        rows.forget_predicate();
+    }
+    uses.add_search(rows, search.row_use);
+    Ok(())
+}
+
+/// Whether a name that is no table may be a view that the service account cannot see yet. No query is spent while the database has
+/// no undecided row, since few will appear during the statement.
+async fn may_be_view(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<bool, Stop> {
+    if link.resource.undecided.view().peek(|view| view.has_other_branches(txn.binding.xid())) == Some(false) {
+        return Ok(true);
+    }
+    let place = Place::before_statement(link);
+    Ok(!side_query(link, txn, place, IS_VIEW, &[Param::of_type_text(name)], 1).await?.is_empty())
+}

@@ -1,0 +1,58 @@
+//! The wait in the coordinator's lock queue. It honours the session's timeouts and cancel requests, as a wait for a row lock would.
+
+use crate::{
+    link::{Link, Stop},
+    round_trip::{Place, read_settings},
+    transaction::Transaction,
+};
+use atone_protocol::Xid;
+use atone_proxy_branch::ClientError;
+use atone_proxy_io::wire::postgres::text_at;
+use atone_proxy_isolation::{lock_wait, locks::Locks, reservations::Progress, server_wait::WaitKind};
+use std::time::{Duration, Instant};
+
+const TIMEOUTS: &str = "SELECT pg_catalog.current_setting('atone.lock_wait', true), \
+    pg_catalog.current_setting('lock_timeout'), pg_catalog.current_setting('statement_timeout')";
+
+/// How long the session waits for a global lock, and its statement timeout.
+pub(crate) async fn timeouts(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+) -> Result<(Duration, Duration), Stop> {
+    let rows = read_settings(link, txn, place, TIMEOUTS).await?;
+    let setting = |at| lock_wait::read("", text_at(rows.first()?, at)).ok().flatten();
+    let timeout = |at| setting(at).filter(|timeout| !timeout.is_zero()).unwrap_or(Duration::MAX);
+    Ok((setting(0).unwrap_or(link.resource.lock_wait).min(timeout(1)), timeout(2)))
+}
+
+/// Reserves keys, and returns whether others had the keys first. `limit` turns the session's timeout into that of this wait.
+pub(crate) async fn await_keys(
+    link: &mut Link,
+    txn: &mut Transaction,
+    xid: Option<Xid>,
+    locks: Locks,
+    begun: Instant,
+    limit: impl FnOnce(Duration) -> Duration + Send,
+    place: Place,
+) -> Result<bool, Stop> {
+    let cancelled = link.server.cancellable.cancelled();
+    let queued = match txn.reservations.reserve(xid, locks, &[]).await {
+        Progress::Granted { waited } => return Ok(waited),
+        Progress::Refused(refusal) => return Err(ClientError::reservation(xid, &refusal).into()),
+        Progress::Queued(queued) => queued,
+    };
+    let (timeout, _) = Box::pin(timeouts(link, txn, place)).await?;
+    if link.skips() && place != Place::Idle {
+        return Ok(false);
+    }
+    // The cancel request may have come before this wait began.
+    let request = async {
+        tokio::select! {
+            biased;
+            () = cancelled => Err(ClientError::cancelled()),
+            granted = queued.wait(begun, limit(timeout)) => granted.map_err(|refusal| ClientError::reservation(xid, &refusal)),
+        }
+    };
+    Ok(Box::pin(link.waiter().wait(WaitKind::Reservation, begun, request)).await??)
+}

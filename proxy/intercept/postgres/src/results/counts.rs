@@ -1,0 +1,137 @@
+//! Compares the server's row counters with the captured rows. A table with further changes is searched at commit, or makes the
+//! branch an XA branch.
+
+use super::{errors::UNCOUNTED, keys::record_uncaptured, temporary_tables};
+use crate::{
+    catalog::entry_of,
+    error,
+    link::Link,
+    transaction::{
+        BaselineRequest, Counters, Counts, Transaction, UncapturedChange, WriteSet, large_objects,
+    },
+};
+use atone_proxy_branch::{ClientError, resource::Resource};
+use atone_proxy_config::Mode;
+use atone_proxy_database::Entry;
+use atone_proxy_io::wire::postgres::Rows;
+
+/// Why the service account may not see a table.
+const NOT_KEPT: &str = "it was created in this transaction";
+/// The start of the name of a session's schema for temporary tables. The server lets nobody else use it.
+const TEMPORARY_SCHEMA: &str = "pg_temp_";
+
+/// Records the result of a baseline query.
+pub(crate) fn set_baseline(
+    link: &mut Link,
+    txn: &mut Transaction,
+    request: &BaselineRequest,
+    rows: &Rows,
+) -> Result<(), ClientError> {
+    let is_valid = link.settings.lock_wait_returned(rows);
+    let counts = match Counters::read_baseline(rows) {
+        Some(counts) => Ok(counts),
+        None => without_counts(link, txn),
+    };
+    let counted = counts.map(|counts| txn.writes.counters.begin(request.tables.clone(), counts));
+    is_valid.and(counted)
+}
+
+/// The counts to assume if `track_counts` is off. Local writes are never refused, so only their returned rows are checked.
+fn without_counts(link: &Link, txn: &Transaction) -> Result<Counts, ClientError> {
+    if !txn.checks_local_writes(link) {
+        return Err(error::unprotected(UNCOUNTED));
+    }
+    Ok(Counts::new())
+}
+
+/// Handles each table with uncaptured changes. An error comes with the offset in the reply at which it belongs, which is that of the
+/// `last` CommandComplete if it concerns that statement. Returns the changes to system catalogs that temporary tables may explain.
+pub(crate) async fn compare_counts(
+    link: &mut Link,
+    txn: &mut Transaction,
+    rows: &Rows,
+    last: usize,
+) -> Result<Vec<UncapturedChange>, (usize, ClientError)> {
+    link.settings.lock_wait_returned(rows).map_err(|failure| (last, failure))?;
+    let Some(counts) = Counters::read(rows) else {
+        let counts = without_counts(link, txn).map_err(|failure| (usize::MAX, failure))?;
+        txn.writes.counters.restart_at(counts);
+        return Ok(Vec::new());
+    };
+    let all = txn.writes.counters.check(counts, Counters::has_written(rows));
+    let mut in_catalogs = Vec::new();
+    for uncaptured in &all {
+        // A local transaction may still join a global one, so its large objects are noted too.
+        let noted = if !large_objects::note_counted(&mut txn.writes.large_objects, uncaptured, &all) {
+            if !txn.checks_local_writes(link) && temporary_tables::may_explain(uncaptured) {
+                in_catalogs.push(uncaptured.clone());
+                continue;
+            }
+            note_uncaptured(link, txn, uncaptured).await
+        } else if txn.writes.large_objects.has_other_change
+            && txn.binding.is_bound()
+            && !link.resource.backend.mode().may_prepare()
+        {
+            Err(large_objects::refusal())
+        } else {
+            Ok(())
+        };
+        if let Err(failure) = noted {
+            link.recovery.commit_refused();
+            return Err((last, failure));
+        }
+    }
+    Ok(in_catalogs)
+}
+
+/// Marks a table with uncaptured changes, which is searched at commit.
+pub(crate) async fn note_uncaptured(
+    link: &Link,
+    txn: &mut Transaction,
+    uncaptured: &UncapturedChange,
+) -> Result<(), ClientError> {
+    if txn.checks_local_writes(link) {
+        return record_uncaptured(link, &mut txn.writes, uncaptured).await;
+    }
+    if uncaptured.table.starts_with(TEMPORARY_SCHEMA) {
+        return Ok(());
+    }
+    let refused = |why: &str| ClientError::uncaptured(&uncaptured.table, why);
+    if uncaptured.counted < uncaptured.captured {
+        let why = format!(
+            "{} rows were captured but only {} were counted",
+            uncaptured.captured, uncaptured.counted
+        );
+        return Err(refused(&why));
+    }
+    let resource = &link.resource;
+    let entry = entry_of(resource, Some(uncaptured.oid)).await?.ok_or_else(|| refused(NOT_KEPT))?;
+    let counted = usize::try_from(uncaptured.counted).unwrap_or(usize::MAX);
+    if resource.rules.excludes(&entry.name) || leaves_to_xa(resource, &mut txn.writes, &entry, counted) {
+        return Ok(());
+    }
+    entry.restorable().map_err(|why| refused(&why))?;
+    let branch = txn.writes.open_branch();
+    branch.specific.referred.extend(entry.parents.iter().cloned());
+    branch.specific.written.insert(uncaptured.oid, entry.name.clone());
+    *branch.specific.unexplained.entry(entry.name.clone()).or_default() +=
+        uncaptured.counted - uncaptured.captured;
+    branch.specific.counted += counted;
+    txn.writes.check_row_limit(resource, 0)
+}
+
+/// Makes the branch an XA branch, if the mode calls for it after `rows` rows of this table were changed.
+pub(crate) fn leaves_to_xa(resource: &Resource, writes: &mut WriteSet, entry: &Entry, rows: usize) -> bool {
+    let needed = match resource.backend.mode() {
+        Mode::At => false,
+        Mode::Xa => true,
+        Mode::Auto => entry.restorable().is_err() || writes.check_row_limit(resource, rows).is_err(),
+    };
+    let leaves = needed && !entry.non_transactional;
+    if leaves {
+        let branch = writes.open_branch();
+        branch.xa.get_or_insert_default().tables.whole(entry);
+        branch.written_rows.add_table(&entry.name);
+    }
+    leaves
+}

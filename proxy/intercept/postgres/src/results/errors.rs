@@ -1,0 +1,94 @@
+//! Decides what the client sees of a server error. The proxy's own queries and its extra columns raise errors that would only confuse.
+
+use super::prediction::mispredicted;
+use crate::{
+    catalog::backend_of,
+    error,
+    link::{Link, RunResult},
+    transaction::{Running, Transaction, disproved, says_uncounted},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_io::wire::postgres::Fault;
+
+/// undefined_column
+const UNDEFINED_COLUMN: &str = "42703";
+
+/// undefined_function
+const UNDEFINED_FUNCTION: &str = "42883";
+
+/// feature_not_supported
+const NOT_SUPPORTED: &str = "0A000";
+
+/// The server function that rejects a prepared statement whose result type has changed.
+const REVALIDATION: &str = "RevalidateCachedQuery";
+
+/// Without the counters, capture cannot be proven complete.
+pub(crate) const UNCOUNTED: &str = "a session whose track_counts is off";
+
+/// Puts the right error into the reply, and starts skipping. `unfinished` is the first rewritten statement that has not completed.
+pub(crate) fn explain_error(
+    link: &mut Link,
+    txn: &mut Transaction,
+    ran: &RunResult,
+    unfinished: Option<&Running>,
+) {
+    let Some((error, is_forwarded)) = &ran.error else { return };
+    let fault = Fault::read(error.body());
+    // A statement that the proxy keeps prepared may be outdated, or gone.
+    if [NOT_SUPPORTED, "26000", "42", "XX"].iter().any(|state| fault.state.starts_with(state)) {
+        link.statements.stop_sharing();
+        link.statements.own.forget_reused();
+    }
+    if *is_forwarded {
+        let failure = match unfinished.filter(|_| txn.binding.is_bound()) {
+            // The client has not prepared this statement before, so it would not expect the server's error.
+            Some(running) if running.is_reused && fault.routine == REVALIDATION => {
+                backend_of(&link.resource).forget_tables();
+                Some(mispredicted(txn, &running.execution.statement))
+            }
+            Some(_) => uncapturable(&fault).map(error::unprotected),
+            None => None,
+        };
+        let Some(failure) = failure else { return link.recovery.failed() };
+        link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.frame.len()));
+        return link.refuse(&failure);
+    }
+    // The failed query has made the server skip the client's COMMIT.
+    link.recovery.commit_refused();
+    if ["57", "XX", "40P01"].iter().any(|state| fault.state.starts_with(state)) {
+        // A cancel, deadlock, shutdown or internal server error is the client's to see.
+        return link.fail(&error.frame);
+    }
+    if ran.writes.is_empty() && txn.targets.confirmation_failed() {
+        return;
+    }
+    let disproof = disproved(&fault.message).map(error::written_by_read);
+    match disproof.or_else(|| says_uncounted(&fault.message).then(|| error::unprotected(UNCOUNTED))) {
+        Some(failure) => {
+            link.reply.bytes.truncate(ran.last_complete.unwrap_or(usize::MAX));
+            link.refuse(&failure);
+        }
+        None => {
+            let what = format!("an internal query of the proxy failed: {} ({})", fault.message, fault.state);
+            link.statements.own.forget_all();
+            link.refuse(&ClientError::internal(&what));
+        }
+    }
+}
+
+/// The construct that has made the server reject the extra columns.
+fn uncapturable(fault: &Fault) -> Option<String> {
+    let says = |words: &str| fault.message.contains(words);
+    Some(match fault.state.as_str() {
+        UNDEFINED_COLUMN if says("tableoid") => {
+            "a write to, or a read FOR UPDATE of, something other than a table (a view, most likely)".into()
+        }
+        NOT_SUPPORTED if says("RETURNING on relation") => {
+            "a write to a table or view whose rules rewrite statements".into()
+        }
+        UNDEFINED_FUNCTION if says("no binary output function") => {
+            format!("a write to a table with a column that cannot be captured ({})", fault.message)
+        }
+        _ => return None,
+    })
+}

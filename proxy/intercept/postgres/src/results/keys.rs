@@ -1,0 +1,177 @@
+//! Records the keys of a local write, for the lock check at its commit.
+//!
+//! Nothing is registered, and a write that cannot be captured is not refused. Its whole table is marked instead.
+//!
+//! That is the case where RETURNING would change what the client sees: with views, rules or row security, or without
+//! the SELECT privilege.
+
+use super::returned::{Returned, folds_of, keys_of};
+use crate::{
+    catalog::{FIRST_USER_OID, entry_of},
+    error,
+    link::Link,
+    transaction::{UncapturedChange, WriteSet, add_returned_rows},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_config::WriteRules;
+use atone_proxy_database::{BackendError, Entry, UNDO_LOG};
+use atone_sql::{
+    postgres::{Verb, Write},
+    table::{Captured, Row},
+};
+use atone_undo_log::images::postgres::Folds;
+use std::{collections::BTreeSet, sync::Arc};
+
+/// The OIDs of pg_attribute, pg_class, pg_constraint, pg_inherits, pg_rewrite and pg_trigger.
+const DEFINITIONS: [u32; 6] = [1249, 1259, 2606, 2611, 2618, 2620];
+
+/// Records the keys of the rows that a write returned.
+pub(crate) async fn record_keys(
+    link: &Link,
+    writes: &mut WriteSet,
+    write: &Write,
+    Returned { rows, overflow, requested, .. }: &Returned,
+) -> Result<(), ClientError> {
+    let Write { verb, assigned, .. } = write;
+    let verb = *verb;
+    let gone = verb == Verb::Delete;
+    for (oid, rows) in overflow {
+        writes.counters.captured(*oid, *rows, write);
+        if let Some(entry) = shared_table(link, writes, *oid).await? {
+            whole_table(writes, *oid, &entry, gone);
+        }
+    }
+    let Some(target) = rows.first().map(|r| r.target) else {
+        rely_if_counted(writes);
+        return Ok(());
+    };
+    rows.iter().for_each(|row| writes.counters.captured(row.found, 1, write));
+    let Some(entry) = shared_table(link, writes, target).await? else {
+        rely_if_counted(writes);
+        return Ok(());
+    };
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
+        // A table that cannot be captured has no global locks, unless it was just altered.
+        whole_table(writes, target, &entry, gone);
+        return Ok(());
+    };
+    let mut found = BTreeSet::new();
+    let mut keys = Vec::with_capacity(rows.len());
+    let own = rows.iter().filter(|row| row.found == target || layout.partitioned);
+    let folds = match folds_of(&link.resource, requested, &entry, own, true).await {
+        Err(BackendError::Uncomputed(..)) => {
+            whole_table(writes, target, &entry, gone);
+            Folds::default()
+        }
+        folds => folds.map_err(|e| ClientError::backend(&e))?,
+    };
+    let key_of = |bytes: &Vec<u8>| {
+        let captured = keys_of(requested, &entry, bytes, &folds)?;
+        Some(Captured { row: Row(Vec::new()), ..captured })
+    };
+    for row in rows {
+        if row.found != target && !layout.partitioned {
+            found.insert(row.found);
+            continue;
+        }
+        let old = row.old.as_ref().map(|old| old.as_ref().and_then(key_of));
+        match key_of(&row.row) {
+            Some(now) => keys.push((now, old)),
+            None => {
+                // The table was just altered.
+                whole_table(writes, target, &entry, gone);
+                return Ok(());
+            }
+        }
+    }
+    let is_key = |column: &String| table.key.parts.iter().any(|p| table.columns[p.column].name == *column);
+    let always = table.auto_increment.map(|c| &table.columns[c].name);
+    let may_move = assigned.iter().any(|a| is_key(a) || Some(a) == always)
+        || (entry.as_postgres().has_triggers || table.is_keyless())
+            && (verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty());
+    let returns_old = rows.iter().all(|row| row.old.is_some());
+    let many = writes.check_row_limit(&link.resource, keys.len()).is_err();
+    for oid in found {
+        if let Some(child) = shared_table(link, writes, oid).await? {
+            whole_table(writes, oid, &child, gone);
+        }
+    }
+    if many || may_move && !returns_old {
+        whole_table(writes, target, &entry, gone);
+    }
+    if !many {
+        let branch = writes.open_branch();
+        branch.specific.written.insert(target, entry.name.clone());
+        let at = branch.table(&entry);
+        add_returned_rows(branch, at, keys, verb == Verb::Delete, verb == Verb::Insert, assigned);
+        if std::mem::take(&mut branch.may_change_references) {
+            // The rows' previous references are unknown.
+            whole_table(writes, target, &entry, gone);
+        }
+    }
+    Ok(())
+}
+
+/// A write returned nothing relevant, but its triggers and functions may have written.
+fn rely_if_counted(writes: &mut WriteSet) {
+    if writes.counters.known() {
+        writes.counters.rely();
+    }
+}
+
+/// Marks a table in which the counters show uncaptured changes.
+pub(crate) async fn record_uncaptured(
+    link: &Link,
+    writes: &mut WriteSet,
+    uncaptured: &UncapturedChange,
+) -> Result<(), ClientError> {
+    if uncaptured.oid < FIRST_USER_OID {
+        // DDL in a routine may have written this system catalog.
+        if DEFINITIONS.contains(&uncaptured.oid) {
+            writes.open_branch().specific.takes_tables = true;
+        }
+        return Ok(());
+    }
+    // Without a baseline, the counts may include the undo records of this session's earlier branches.
+    if uncaptured.table == UNDO_LOG && uncaptured.cumulative && !link.server.identity.is_empty() {
+        return Ok(());
+    }
+    if let Some(entry) = shared_table(link, writes, uncaptured.oid).await? {
+        whole_table(writes, uncaptured.oid, &entry, false);
+    }
+    Ok(())
+}
+
+/// A written table's catalog entry. `None`: it is excluded, temporary or new in this transaction, so it has no
+/// global locks. Fails if the session may not write it, however the statement reached it.
+async fn shared_table(
+    link: &Link,
+    writes: &mut WriteSet,
+    oid: u32,
+) -> Result<Option<Arc<Entry>>, ClientError> {
+    let entry = entry_of(&link.resource, Some(oid)).await?;
+    if entry.as_ref().is_some_and(|entry| entry.name == UNDO_LOG) {
+        return Err(error::undo_table());
+    }
+    if let (Some(branch), None) = (&mut writes.branch, &entry) {
+        branch.specific.takes_tables |= branch.specific.created_foreign_keys;
+    }
+    let is_listed =
+        |table: &str| link.settings.required_tables.iter().any(|listed| WriteRules::names(listed, table));
+    match entry.filter(|entry| !link.resource.rules.excludes(&entry.name)) {
+        Some(entry) if link.settings.requires_xid || is_listed(&entry.name) => {
+            Err(ClientError::xid_required(Some(&entry.name)))
+        }
+        entry => Ok(entry),
+    }
+}
+
+/// Marks a whole table as written. If rows were only deleted (`gone`), no references were added.
+fn whole_table(writes: &mut WriteSet, oid: u32, entry: &Entry, gone: bool) {
+    let branch = writes.open_branch();
+    branch.specific.written.insert(oid, entry.name.clone());
+    branch.specific.uncaptured.insert(entry.name.clone());
+    if !gone {
+        branch.specific.referred.extend(entry.parents.iter().cloned());
+    }
+}

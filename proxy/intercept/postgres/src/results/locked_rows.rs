@@ -1,0 +1,113 @@
+//! Locking reads: SELECT … FOR UPDATE and FOR SHARE.
+//!
+//! In a global transaction they take global locks. Outside one they wait until their rows have none. Only
+//! then does the client get the rows, so what it reads under a lock is never undone.
+
+use super::returned::{Returned, folds_of, keys_of};
+use crate::{catalog::entry_of, link::Link, transaction::Transaction};
+use atone_proxy_branch::{Change, ClientError};
+use atone_proxy_database::{Entry, Tables};
+use atone_proxy_isolation::{
+    lock_check::{HELD_ROWS_PER_ATTEMPT, LockRequest},
+    locks::lock_key,
+};
+use atone_sql::{postgres::Locking, table::Captured};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+/// Rows of a read that other global transactions hold.
+pub(crate) struct LockedRows {
+    pub rows: Vec<(Arc<Entry>, Captured)>,
+    /// The client's error if they cannot be skipped.
+    pub failure: ClientError,
+}
+
+/// Checks the rows that a read has locked, and in a global transaction adds them to the branch. `rerun`: whether the read
+/// can run again, or why not. If it can, the rows that others hold are returned instead of waited for.
+pub(crate) async fn check_locked_rows(
+    link: &mut Link,
+    txn: &mut Transaction,
+    locking: &Locking,
+    Returned { rows, overflow, requested, .. }: &Returned,
+    rerun: Result<(), &'static str>,
+) -> Result<Option<LockedRows>, ClientError> {
+    let bound = txn.binding.is_bound();
+    if bound && !overflow.is_empty() {
+        let limit = link.resource.max_rows;
+        return Err(ClientError::too_large(&format!("the read would lock over {limit} rows (max_rows)")));
+    }
+    let resource = link.resource.clone();
+    let mut tables = BTreeSet::new();
+    let mut taken = Vec::new();
+    let mut target = BTreeSet::new();
+    target.extend(rows.iter().map(|row| row.target));
+    for oid in target.iter().chain(overflow.keys()) {
+        // An unknown table is temporary, or new in this transaction.
+        let entry = entry_of(&resource, Some(*oid)).await?;
+        let Some(entry) = entry.filter(|entry| !resource.rules.excludes(&entry.name)) else { continue };
+        // A row can be skipped only by its key.
+        let by_table =
+            overflow.contains_key(oid) || locking.skips && entry.table.as_ref().is_ok_and(|t| t.is_keyless());
+        let has_row_keys = entry.table.is_ok() && !by_table;
+        let Some(layout) = entry.as_postgres().layout.as_ref().filter(|_| has_row_keys) else {
+            tables.insert(entry.name.clone());
+            continue;
+        };
+        let of_table = || rows.iter().filter(|row| row.target == *oid);
+        let folds = folds_of(&link.resource, requested, &entry, of_table(), false)
+            .await
+            .map_err(|e| ClientError::backend(&e))?;
+        for row in of_table() {
+            let captured = match row.found != row.target && !layout.partitioned {
+                // An inheritance child, with its own key.
+                true => None,
+                false => keys_of(requested, &entry, &row.row, &folds),
+            };
+            match captured {
+                Some(captured) => taken.push((entry.clone(), captured)),
+                None => {
+                    tables.extend(entry_of(&resource, Some(row.found)).await?.map(|found| found.name.clone()))
+                }
+            }
+        }
+    }
+    let shared = !locking.exclusive;
+    let mut wanted = LockRequest::tables(Tables::only(tables));
+    let keys: Vec<_> = taken.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
+    if shared { &mut wanted.locks.shared } else { &mut wanted.locks.exclusive }.extend(keys.iter().cloned());
+    if bound {
+        txn.writes.check_row_limit(&resource, taken.len())?;
+    }
+    let never_waits = locking.skips || rerun.is_ok() && wanted.tables.is_empty();
+    if never_waits {
+        let limit = if rerun.is_ok() { HELD_ROWS_PER_ATTEMPT } else { 1 };
+        let held = txn.lock_check(link).held_rows(wanted.clone(), keys, limit).await;
+        if let Some(held) = held.map_err(|error| txn.lock_error(&error))? {
+            let failure = txn.lock_error(&held.conflict);
+            return match rerun {
+                Ok(()) => Ok(Some(LockedRows {
+                    rows: held.rows.iter().map(|at| taken[*at].clone()).collect(),
+                    failure,
+                })),
+                Err(why) => Err(failure.because(why)),
+            };
+        }
+    }
+    if bound {
+        let branch = txn.writes.open_branch();
+        for (entry, row) in taken {
+            let at = branch.table(&entry);
+            // FOR KEY SHARE lets others update the row, as a foreign key's check does.
+            let keys = if locking.weak { row.references.referenced } else { vec![row.key] };
+            branch.changes.extend(keys.into_iter().map(|key| Change::Locked { table: at, key, shared }));
+        }
+        if !link.block.is_explicit() && !locking.weak && wanted.tables.is_empty() && locking.waits {
+            // Register waits for these locks before the client gets any row.
+            return Ok(None);
+        }
+    }
+    if !never_waits {
+        let wait = if locking.waits { link.lock_wait() } else { Duration::ZERO };
+        txn.lock_check(link).await_free(wanted, wait).await.map_err(|error| txn.lock_error(&error))?;
+    }
+    Ok(None)
+}

@@ -1,0 +1,52 @@
+//! Checks whether a duplicate-key or foreign-key error depends on an undecided row. See [`atone_proxy_isolation::duplicates`] and
+//! [`atone_proxy_isolation::missing_parents`].
+
+use crate::{catalog::backend_of, link::Link, transaction::Transaction};
+use atone_proxy_branch::ClientError;
+use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_io::wire::postgres::Fault;
+use atone_proxy_isolation::duplicates::Duplicate;
+use atone_proxy_isolation::missing_parents::MissingParent;
+
+/// unique_violation and exclusion_violation
+const DUPLICATES: [&str; 2] = ["23505", "23P01"];
+
+/// foreign_key_violation
+const NO_PARENT: &str = "23503";
+
+/// Waits for the holder of the row that has caused this error. `Err`: the error does not stand, and the client gets this one.
+/// `since` is a mark from before the statement.
+pub(crate) async fn check_key_error(
+    link: &mut Link,
+    txn: &mut Transaction,
+    fault: &Fault,
+    since: Moment,
+) -> Result<(), ClientError> {
+    let resource = link.resource.clone();
+    let lacks_parent = fault.state == NO_PARENT;
+    if !lacks_parent && !DUPLICATES.contains(&fault.state.as_str()) || fault.table.is_empty() {
+        return Ok(());
+    }
+    let entry = backend_of(&resource).entry_named(&fault.schema, &fault.table).await;
+    let entry = entry.map_err(|error| ClientError::backend(&error))?;
+    let Some(entry) = entry.filter(|entry| lacks_parent || !resource.rules.excludes(&entry.name)) else {
+        return Ok(());
+    };
+    // Without the right to read the key, the client gets no detail.
+    let value = Some(fault.detail.as_str()).filter(|detail| detail.contains(")=("));
+    let xid = txn.binding.xid();
+    let finding = if lacks_parent {
+        MissingParent::new(&entry, value).find(&resource.undecided, xid, since).await
+    } else {
+        let duplicate =
+            Duplicate::new(&entry, |index| index == fault.constraint, value, txn.reservations.expected());
+        let Some(duplicate) = duplicate else { return Ok(()) };
+        duplicate.find(&resource.undecided, xid, since).await
+    };
+    let wait = link.lock_wait();
+    let Err(error) = txn.lock_check(link).await_writers(finding, wait).await else { return Ok(()) };
+    if !wait.is_zero() {
+        txn.binding.retry.note_miss(&error);
+    }
+    Err(ClientError::miss(xid, &error))
+}

@@ -1,0 +1,33 @@
+//! Checks whether an undecided branch has hidden a row from a statement. See [`atone_proxy_isolation::missed_rows`].
+
+use crate::{
+    link::{Link, Stop},
+    statement::Execution,
+    transaction::Transaction,
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_isolation::missed_rows::MissCheck;
+use std::time::Duration;
+
+/// Waits for the branches that may have hidden rows from the statement, and fails if one is undone.
+pub(crate) async fn check(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    check: &MissCheck,
+) -> Result<(), Stop> {
+    let resource = link.resource.clone();
+    let executed = link.executed_by(&execution.statement);
+    let execution = executed.as_ref().unwrap_or(execution);
+    let finding = check.find(&resource.undecided, execution).await;
+    if finding.is_clear() {
+        return Ok(());
+    }
+    let wait = if execution.statement.plan.traits.is_nowait { Duration::ZERO } else { link.lock_wait() };
+    let Err(error) = Box::pin(txn.lock_check(link).await_writers(finding, wait)).await else { return Ok(()) };
+    // An autocommit statement runs again, unless it must not wait.
+    if !wait.is_zero() {
+        txn.binding.retry.note_miss(&error);
+    }
+    Err(ClientError::miss(txn.binding.xid(), &error).into())
+}

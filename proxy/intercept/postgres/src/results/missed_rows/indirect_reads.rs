@@ -1,0 +1,74 @@
+//! Refuses a write whose joins, subqueries, triggers or functions may have searched a table that a prepared XA branch of
+//! its own global transaction has written. They saw that table without the branch's changes.
+
+use super::queries;
+use crate::{
+    catalog::{backend_of, entry_of},
+    link::{Link, Stop},
+    statement::{Param, Statement},
+    transaction::{Transaction, mark_class},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_io::wire::postgres::text_at;
+use atone_sql::postgres::{Class, may_search};
+
+/// The OID of the statement's table, and the names of the marked tables with their partitions and ancestors.
+const MARKED: &str = "WITH RECURSIVE marked(id) AS (SELECT objid FROM pg_catalog.pg_locks WHERE pid IS NULL \
+    AND locktype = 'advisory' AND objsubid = 2 AND (classid::pg_catalog.int4 # $1::pg_catalog.int4) BETWEEN -2 AND 0 \
+    AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()) \
+    UNION SELECT CASE id WHEN inhrelid THEN inhparent ELSE inhrelid END FROM marked \
+    JOIN pg_catalog.pg_inherits ON id IN (inhrelid, inhparent)) \
+    SELECT t::pg_catalog.oid, (SELECT relname FROM pg_catalog.pg_class WHERE oid = id) \
+    FROM pg_catalog.to_regclass(nullif($2, '')) t LEFT JOIN marked ON true";
+
+/// The text `$1`, the code attached to the relations that the transaction has used, and the routines that these name.
+/// No rows if it has run no write.
+const SOURCES: &str = "WITH RECURSIVE used AS (SELECT relation, mode = 'RowExclusiveLock' AS written \
+    FROM pg_catalog.pg_locks WHERE pid = pg_catalog.pg_backend_pid() AND relation >= 16384), \
+    sources(source) AS (SELECT $1::pg_catalog.text COLLATE \"C\" \
+    UNION SELECT prosrc FROM used JOIN pg_catalog.pg_trigger ON tgrelid = relation AND written AND NOT tgisinternal \
+    JOIN pg_catalog.pg_proc p ON p.oid = tgfoid \
+    UNION SELECT pg_catalog.pg_get_ruledef(oid) FROM used JOIN pg_catalog.pg_rewrite ON ev_class = relation \
+    UNION SELECT pg_catalog.pg_get_expr(adbin, adrelid) FROM used JOIN pg_catalog.pg_attrdef ON adrelid = relation AND written \
+    UNION SELECT pg_catalog.pg_get_expr(polqual, polrelid) FROM used JOIN pg_catalog.pg_policy ON polrelid = relation \
+    UNION SELECT coalesce(nullif(prosrc, ''), pg_catalog.pg_get_functiondef(oid)) FROM sources JOIN pg_catalog.pg_proc \
+    ON oid >= 16384 AND pg_catalog.strpos(pg_catalog.lower(source), pg_catalog.lower(proname)) > 0) \
+    SELECT source FROM sources WHERE true IN (SELECT written FROM used)";
+
+pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &Statement) -> Result<(), Stop> {
+    let Some(xid) = txn.binding.xid() else { return Ok(()) };
+    let write = if let Class::Write(write) = statement.class() { Some(write) } else { None };
+    let name = write.map_or("", |_| &statement.tables()[0]);
+    let known = txn.targets.written.get(name).copied();
+    if write.is_some_and(|write| write.contained.is_some()) && !runs_code(link, statement, known).await? {
+        return Ok(());
+    }
+    let rows = queries::run(link, MARKED, &[mark_class(xid), Param::text(name)]).await?;
+    let oid = rows.first().and_then(|row| text_at(row, 0)?.parse().ok());
+    match (oid, runs_code(link, statement, oid).await?) {
+        (Some(oid), false) => txn.targets.note_written(name, oid),
+        _ => txn.writes.marks.note_opaque(),
+    }
+    let marked: Vec<&str> = rows.iter().filter_map(|row| text_at(row, 1)).collect();
+    if marked.is_empty() {
+        return Ok(());
+    }
+    let sources = queries::run(link, SOURCES, &[Param::text(statement.plan.code())]).await?;
+    let mut sources = sources.iter().filter_map(|row| text_at(row, 0));
+    match sources.any(|source| marked.iter().any(|table| may_search(source, table))) {
+        true => Err(Stop::Refused(ClientError::behind_prepared_branch())),
+        false => Ok(()),
+    }
+}
+
+/// Whether a write may run a trigger, cascade or function, in whichever schema its table is.
+pub(crate) async fn may_run_code(link: &Link, statement: &Statement) -> bool {
+    let Some(name) = &statement.plan.traits.plain_target else { return true };
+    !backend_of(&link.resource).plain_tables(name).await.is_ok_and(|tables| !tables.is_empty())
+}
+
+/// Whether a write to this table may run a trigger, cascade or function.
+async fn runs_code(link: &Link, statement: &Statement, table: Option<u32>) -> Result<bool, Stop> {
+    Ok(statement.calls()
+        || entry_of(&link.resource, table).await?.is_none_or(|entry| !entry.as_postgres().self_contained))
+}

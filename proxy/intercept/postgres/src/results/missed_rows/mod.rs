@@ -1,0 +1,131 @@
+//! Checks for the rows that a write did not change, which neither RETURNING nor the row counters show.
+//!
+//! A statement is noted when it is queued. It is checked after it has run, before the client has its result.
+
+mod duplicates;
+mod hidden_rows;
+mod indirect_reads;
+mod prepared_rows;
+pub(super) mod queries;
+mod skipped_inserts;
+
+use super::prediction::confirm_afterwards;
+use crate::{
+    link::{Completion, End, Link, Stop},
+    statement::Execution,
+    transaction::{MissedRows, PendingCheck, Transaction},
+};
+use atone_proxy_isolation::missed_rows::MissCheck;
+use atone_sql::postgres::{Class, Verb};
+use atone_undo_log::images::postgres::ProposedRows;
+pub(crate) use duplicates::check_key_error;
+pub(crate) use queries::syncs;
+use std::sync::Arc;
+
+/// Notes the statement that was queued last. `hidden` are the checks for rows that undecided branches hide from it, and
+/// `selected` are the rows that it will store, if a query for them has succeeded.
+pub(crate) async fn note(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    selected: Option<Arc<ProposedRows>>,
+    hidden: impl Iterator<Item = MissCheck>,
+) {
+    let statement = &execution.statement;
+    let (matches_rows, may_insert) = match statement.class() {
+        Class::Write(write) => (write.verb != Verb::Insert, write.verb == Verb::Insert),
+        Class::Counted(_) => (statement.plan.traits.may_change_existing_rows, true),
+        _ => (false, false),
+    };
+    let mut checks = Vec::new();
+    if link.skips() {
+        return;
+    } else if (matches_rows || may_insert) && !link.block.has_failed() && txn.captures(link) {
+        txn.writes.before_queue.get_or_insert_with(|| link.resource.undecided.mark());
+        if txn.binding.is_bound() && link.resource.backend.mode().may_prepare() {
+            txn.writes.marks.note_statement(statement.class());
+            // Without an answer from the coordinator, the marks in the database decide.
+            if !matches!(txn.binding.prepared_writes().await, Ok(None)) {
+                checks.extend(matches_rows.then_some(MissedRows::Prepared));
+                checks.push(MissedRows::IndirectReads);
+            } else if txn.writes.counters.are_expected()
+                && indirect_reads::may_run_code(link, statement).await
+            {
+                txn.writes.marks.note_opaque();
+            }
+        }
+        if may_insert && statement.plan.may_skip_inserts() {
+            let mark = Box::pin(skipped_inserts::mark(link, txn, statement)).await;
+            checks.push(MissedRows::SkippedInserts { mark, selected });
+        }
+    }
+    for rows in hidden.map(Box::new).map(MissedRows::Hidden).chain(checks) {
+        let pending = |position| PendingCheck { execution: execution.clone(), position, rows };
+        txn.writes.to_check.extend(link.pipeline.last_statement().map(pending));
+    }
+}
+
+/// Whether a statement that has run needs this check. Most have found all the rows that they name, and need none.
+pub(crate) fn is_needed(pending: &PendingCheck, completions: &[Completion]) -> bool {
+    let Some(completion) = completions.get(pending.position) else { return false };
+    !matches!(&pending.rows, MissedRows::Hidden(check) if check.has_found_all(completion.rows))
+}
+
+/// Checks statements that have run. An error replaces the first failing statement's completion, and all that follows.
+pub(crate) async fn check(
+    link: &mut Link,
+    txn: &mut Transaction,
+    pending: Vec<PendingCheck>,
+    completions: &[Completion],
+) -> Result<(), End> {
+    for PendingCheck { execution, position, rows } in pending {
+        let Some(completion) = completions.get(position) else { continue };
+        let checked = match rows {
+            MissedRows::SkippedInserts { mark, selected } => {
+                Box::pin(skipped_inserts::check(
+                    link,
+                    txn,
+                    &execution,
+                    selected.as_deref(),
+                    completion.rows,
+                    mark,
+                ))
+                .await
+            }
+            MissedRows::Hidden(check) => hidden_rows::check(link, txn, &execution, &check).await,
+            MissedRows::Named(rows, verb) => {
+                txn.writes.named.add(*rows, verb, completion.rows.unwrap_or(0));
+                Ok(())
+            }
+            MissedRows::IndirectReads => indirect_reads::check(link, txn, &execution.statement).await,
+            MissedRows::Unconfirmed(table) => {
+                confirm_afterwards(link, txn, &execution.statement, table).await
+            }
+            MissedRows::Prepared => prepared_rows::check(link, txn, &execution, completion.rows).await,
+        };
+        if let Err(stop) = checked {
+            return fail_check(link, txn, completion.offset, stop).await;
+        }
+    }
+    Ok(())
+}
+
+/// Replaces the reply, from this offset on, with the error of a check that has run `queries`.
+pub(super) async fn fail_check(
+    link: &mut Link,
+    txn: &mut Transaction,
+    offset: usize,
+    stop: Stop,
+) -> Result<(), End> {
+    match stop {
+        Stop::Skipped => Ok(()),
+        Stop::End(end) => Err(end),
+        Stop::Refused(error) => txn.fail_at(link, offset, &link.error_response(&error)).await,
+        Stop::Server(error) if queries::syncs(link) => txn.fail_at(link, offset, &error).await,
+        Stop::Server(error) => {
+            link.reply.bytes.truncate(offset);
+            link.fail(&error);
+            Ok(())
+        }
+    }
+}

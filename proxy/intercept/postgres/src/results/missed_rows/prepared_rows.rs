@@ -1,0 +1,126 @@
+//! An UPDATE or DELETE neither sees nor waits for a row that matches only as a prepared XA branch has written it. It fails if it may
+//! have missed such a row of its own global transaction. The branch's marks (`transaction::marks`) say which tables those can be in.
+
+use super::queries;
+use crate::{
+    catalog::entry_of,
+    link::{Link, Stop},
+    statement::{Execution, Param, Statement},
+    transaction::{Transaction, mark_class},
+};
+use atone_protocol::Xid;
+use atone_proxy_branch::ClientError;
+use atone_proxy_io::wire::postgres::text_at;
+use atone_sql::postgres::{Class, Filled};
+
+/// The table's OID, whether it has prepared inserts, and the server's ids of the branches that have updated it. There is
+/// one row for each key column that they have left unchanged, if the role may read row versions. The last column says
+/// whether it is a view or an inheritance parent, whose rows are in other tables.
+const READ_MARKS: &str = "WITH locks AS (SELECT * FROM pg_catalog.pg_locks WHERE pid IS NULL), \
+    target AS (SELECT t::pg_catalog.oid, coalesce(pg_catalog.pg_partition_root(t), t)::pg_catalog.oid AS root \
+    FROM pg_catalog.to_regclass($1) t), \
+    marks AS (SELECT classid::pg_catalog.int4 # $2::pg_catalog.int4 AS mark, virtualtransaction FROM locks, target \
+    WHERE locktype = 'advisory' AND objsubid = 2 AND objid = root \
+    AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database())) \
+    SELECT t, 0 IN (SELECT mark FROM marks), (SELECT pg_catalog.array_agg(transactionid) FROM locks \
+    JOIN marks USING (virtualtransaction) WHERE mark = -1 AND locktype = 'transactionid'), attname, \
+    (SELECT relkind = 'v' OR relkind = 'r' AND relhassubclass FROM pg_catalog.pg_class WHERE oid = t) FROM target \
+    LEFT JOIN LATERAL (SELECT attname FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid = indrelid \
+    AND attnum = ANY (indkey) WHERE indrelid = root AND indisunique AND attnum NOT IN (SELECT mark FROM marks) \
+    AND pg_catalog.has_table_privilege(t, 'SELECT')) unchanged ON true";
+
+/// Whether one of the `branches` may have replaced one of the row `versions`. SQL cannot tell whether an `xmax` is a
+/// multixact, so both readings are tried. Nor can it name the parent of a released subtransaction, which is in progress
+/// but has no lock. Each CASE keeps a function from an id that it would reject.
+const IS_REPLACED: &str = "SELECT FROM versions, branches, LATERAL (SELECT replacer UNION ALL SELECT xid FROM \
+    pg_catalog.pg_get_multixact_members(CASE WHEN pg_catalog.mxid_age(replacer) BETWEEN 1 AND (SELECT \
+    pg_catalog.mxid_age(datminmxid) FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()) \
+    THEN replacer END) WHERE mode IN ('upd', 'nokeyupd')) writers(writer), \
+    pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()) recent \
+    WHERE writer = branch OR CASE WHEN pg_catalog.age(writer) BETWEEN 1 AND pg_catalog.age(branch) \
+    THEN pg_catalog.txid_status(recent::pg_catalog.text::pg_catalog.int8 + pg_catalog.age(recent::pg_catalog.xid) \
+    - pg_catalog.age(writer)) = 'in progress' \
+    AND writer NOT IN (SELECT transactionid FROM pg_catalog.pg_locks WHERE locktype = 'transactionid') END LIMIT 1";
+
+/// Checks an UPDATE or DELETE that reported `count` rows.
+pub(crate) async fn check(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    count: Option<u64>,
+) -> Result<(), Stop> {
+    let statement = &*execution.statement;
+    let Some(xid) = txn.binding.xid() else { return Ok(()) };
+    let (Class::Write(_), [name]) = (statement.class(), statement.tables()) else {
+        return refuse_after_any_write(link, xid).await;
+    };
+
+    // A write that has found all the rows that it names has missed none.
+    let known = txn.targets.written.get(name).copied();
+    if found_all(link, known, statement, count).await? {
+        return Ok(());
+    }
+
+    // Read the marks that prepared branches of this global transaction have left for the table.
+    let rows = queries::run(link, READ_MARKS, &[Param::text(name), mark_class(xid)]).await?;
+    let column = |at| text_at(rows.first()?, at);
+    let Some(oid) = column(0).and_then(|oid| oid.parse().ok()) else { return Ok(()) };
+    if column(4) == Some("t") {
+        return refuse_after_any_write(link, xid).await;
+    }
+    txn.targets.note_written(name, oid);
+    let inserted = column(1) == Some("t");
+    let updaters = column(2);
+    if !inserted && updaters.is_none() || found_all(link, Some(oid), statement, count).await? {
+        return Ok(());
+    }
+
+    // If they have only updated rows, the write stands unless its condition may match one of those.
+    let unchanged: Vec<&str> = rows.iter().filter_map(|row| text_at(row, 3)).collect();
+    if let Some(branches) = updaters.filter(|_| !inserted)
+        && let Some(Filled { sql: condition, params: used }) =
+            statement.plan.comparisons().condition_on(statement.values(), &unchanged)
+    {
+        // This condition holds for the visible version of any row whose prepared version would match.
+        let mut params = execution.params(&used);
+        params.push(Param::text(branches));
+        let sql = format!(
+            "WITH versions AS (SELECT xmax AS replacer FROM {name} WHERE {condition} AND xmax <> '0'), \
+             branches AS (SELECT pg_catalog.unnest(${}::pg_catalog.xid[]) AS branch) {IS_REPLACED}",
+            params.len()
+        );
+        if queries::run(link, &sql, &params).await?.is_empty() {
+            return Ok(());
+        }
+    }
+    Err(Stop::Refused(ClientError::misuse(format!(
+        "the statement may have missed rows that an earlier local transaction of global transaction {xid} wrote \
+         to {name}. That XA branch is prepared, and its changes are invisible until the decision. Write the table in \
+         one local transaction"
+    ))))
+}
+
+/// For a statement whose tables are not known: fails if a prepared branch of the xid has marked any table.
+async fn refuse_after_any_write(link: &mut Link, xid: Xid) -> Result<(), Stop> {
+    const ANY_MARK: &str = "SELECT FROM pg_catalog.pg_locks WHERE pid IS NULL AND locktype = 'advisory' AND objsubid = 2 \
+        AND (classid::pg_catalog.int4 # $1::pg_catalog.int4) IN (0, -1) \
+        AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()) LIMIT 1";
+
+    if queries::run(link, ANY_MARK, &[mark_class(xid)]).await?.is_empty() {
+        return Ok(());
+    }
+    Err(Stop::Refused(ClientError::behind_prepared_branch()))
+}
+
+/// Whether the statement found a row for each key value that it names.
+async fn found_all(
+    link: &Link,
+    oid: Option<u32>,
+    statement: &Statement,
+    count: Option<u64>,
+) -> Result<bool, Stop> {
+    let entry = entry_of(&link.resource, oid).await?;
+    let table = entry.as_ref().and_then(|entry| entry.table.as_ref().ok());
+    let limit = table.and_then(|table| statement.plan.comparisons().max_matches(table));
+    Ok(limit.is_some() && limit == count)
+}

@@ -1,0 +1,238 @@
+//! An insert that `ON CONFLICT` skipped relies on the existing row, so it waits for that row's holder.
+//!
+//! `DO NOTHING` takes no row lock, so the row may also be undone before the check. Undo marks reveal that. The check
+//! tries three things in turn:
+//! 1. The table has no holder, and no undo since the statement began.
+//! 2. Each proposed row has a conflicting row, and those have no holder.
+//! 3. The holders of the table commit. `DO UPDATE` locks the rows that it skips, so only the holders of locked rows count.
+
+use super::queries;
+use crate::{
+    catalog::{backend_of, entry_of},
+    link::{Link, Stop},
+    statement::{Execution, Param, Statement},
+    transaction::{Transaction, may_be_plain, plain},
+};
+use atone_protocol::{Refusal, undecided::Scope};
+use atone_proxy_branch::{ClientError, ErrorKind};
+use atone_proxy_coordinator_client::view::Window;
+use atone_proxy_coordinator_client::{CallError, view::Moment};
+use atone_proxy_database::{Entry, Hold, Reach};
+use atone_proxy_io::wire::postgres::{Row, text_at};
+use atone_proxy_isolation::{
+    lock_check::{CheckError, LockRequest},
+    locks::lock_key,
+    repeats::MAX_REPEATS,
+    restricted::NoConstants,
+    table_uses::TableUses,
+    writer_wait::{Finding, MissError, RowLocks},
+};
+use atone_sql::{Unsupported, decode_hex};
+use atone_undo_log::images::postgres::{ProposedRows, SkippingInsert};
+use std::{collections::BTreeSet, time::Duration};
+
+const RESOLVE: &str = concat!(
+    "SELECT c.oid, ",
+    plain!(),
+    ", pg_catalog.current_setting('atone.lock_wait', true) FROM pg_catalog.pg_class c \
+     WHERE c.oid = pg_catalog.to_regclass($1)"
+);
+
+/// The current moment. With an older one, an undo from before the statement could fail it.
+pub(crate) async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Moment {
+    if let Some([insert]) = statement.plan.skipping_inserts()
+        && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.number(&insert.table)).await
+        && link.resource.rules.excludes(&entry.name)
+    {
+        return link.resource.undecided.mark();
+    }
+    link.resource.undecided.await_mark().await
+}
+
+/// Checks a statement that reported `count` rows. `selected` are the rows that its own INSERT has proposed, if they may be read again.
+pub(crate) async fn check(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    selected: Option<&ProposedRows>,
+    count: Option<u64>,
+    mark: Moment,
+) -> Result<(), Stop> {
+    let statement = &execution.statement;
+    let Some(inserts) = statement.plan.skipping_inserts() else {
+        let what = Unsupported::new("ON CONFLICT in a statement that the proxy cannot read");
+        return Err(ClientError::unsupported(&what).into());
+    };
+    for insert in inserts.iter().filter(|insert| count.is_none() || insert.full_count != count) {
+        let (oid, readable) = resolve(link, txn, &insert.table).await?;
+        let entry = entry_of(&link.resource, oid).await?;
+        let Some(entry) = entry.filter(|entry| !link.resource.rules.excludes(&entry.name)) else {
+            continue;
+        };
+        let table = TableUses::whole(&Reach::only([entry.name.clone()].into()));
+        let mut check = Check { link, txn, insert, entry: &entry, table };
+        let state = check.table_state(mark).await?;
+        if state == TableState::Free {
+            continue;
+        }
+        // A query that reads the written table gives other rows once the insert has changed that.
+        let selected =
+            selected.filter(|_| inserts.len() == 1 && (count == Some(0) || !reads_its_table(statement)));
+        if let Some(keys) = entry.table_keys().filter(|_| readable && statement.is_utf8())
+            && let Some(rows) = insert.rows.as_ref().or(selected)
+            && let Some(query) = insert.conflict_query(rows, &keys, statement.values())
+            && check.by_row(&query.sql, &execution.params(&query.params), mark).await?
+        {
+            continue;
+        }
+        check.by_table(mark).await?;
+    }
+    Ok(())
+}
+
+/// Whether an INSERT may also read its own table.
+fn reads_its_table(statement: &Statement) -> bool {
+    let [written] = statement.tables() else { return true };
+    let name = written.rsplit('.').next().unwrap_or(written).trim_matches('"');
+    let is_written = |path: Vec<String>| path.last().is_some_and(|read| read.eq_ignore_ascii_case(name));
+    statement.plan.conditions().is_none_or(|conditions| {
+        conditions.uses().any(|place| place.is_only_read() && is_written(place.path()))
+    })
+}
+
+/// The table's OID, and whether the client can read its rows in UTF-8.
+async fn resolve(link: &mut Link, txn: &Transaction, name: &str) -> Result<(Option<u32>, bool), Stop> {
+    if txn.targets.get(name) == Some(true) && !txn.targets.sets_lock_wait() {
+        return Ok((txn.targets.number(name), may_be_plain(link, name)));
+    }
+    let rows = queries::run(link, RESOLVE, &[Param::text(name)]).await?;
+    link.settings.lock_wait_returned(&rows)?;
+    let column = |at| text_at(rows.first()?, at);
+    Ok((column(0).and_then(|oid| oid.parse().ok()), column(1) == Some("t") && may_be_plain(link, name)))
+}
+
+#[derive(PartialEq)]
+enum TableState {
+    Free,
+    /// The table has holders, but nothing was undone.
+    Held,
+    /// Rows may have been undone. With the current mark.
+    Undone(Moment),
+}
+
+/// The check of one insert.
+struct Check<'a> {
+    link: &'a mut Link,
+    txn: &'a mut Transaction,
+    insert: &'a SkippingInsert,
+    entry: &'a Entry,
+    table: TableUses,
+}
+
+impl Check<'_> {
+    async fn table_state(&mut self, since: Moment) -> Result<TableState, Stop> {
+        let writers = self.writers_since(since).await;
+        match self.txn.lock_check(self.link).await_writers(writers, Duration::ZERO).await {
+            Ok(()) => Ok(TableState::Free),
+            Err(MissError::Undone) => Ok(TableState::Undone(self.link.resource.undecided.mark())),
+            Err(MissError::Lock(CheckError::Call(error)))
+                if matches!(*error, CallError::Refused(Refusal::Conflict { .. })) =>
+            {
+                Ok(TableState::Held)
+            }
+            Err(MissError::Lock(error)) => Err(self.txn.retryable_lock_error(&error).into()),
+        }
+    }
+
+    /// The transactions that have had undecided rows in the table since a mark.
+    async fn writers_since(&mut self, since: Moment) -> Finding {
+        let undecided = &self.link.resource.undecided;
+        let xid = self.txn.binding.xid();
+        Finding::of_read(undecided, &self.table, &NoConstants, xid, Window::since(since), RowLocks::Held)
+            .await
+    }
+
+    /// Returns false if the conflicting rows cannot be found, or cannot be shown to have outlasted an undo.
+    async fn by_row(&mut self, sql: &str, params: &[Param], mut mark: Moment) -> Result<bool, Stop> {
+        let mut checked = None;
+        for _ in 0..MAX_REPEATS {
+            let rows: BTreeSet<Row> = queries::run(self.link, sql, params).await?.into_iter().collect();
+            match checked {
+                Some(_) if rows.iter().any(|row| text_at(row, 1).is_none()) => break,
+                // These versions existed before and after a moment in which they had no holder.
+                Some(checked) if checked == rows => return Ok(true),
+                Some(_) | None => {}
+            }
+            let Some(wanted) = self.keys(&rows).await? else { break };
+            let wait = self.link.lock_wait();
+            let free = self.txn.lock_check(self.link).await_free(wanted, wait).await;
+            free.map_err(|error| self.txn.retryable_lock_error(&error))?;
+            if self.insert.locks {
+                return Ok(true);
+            }
+            let TableState::Undone(now) = self.table_state(mark).await? else { return Ok(true) };
+            (mark, checked) = (now, Some(rows));
+        }
+        Ok(false)
+    }
+
+    /// The lock keys of the conflicting rows. `None` if a proposed row has none.
+    async fn keys(&self, rows: &BTreeSet<Row>) -> Result<Option<LockRequest>, Stop> {
+        let records: Option<Vec<Vec<u8>>> = rows.iter().map(|row| decode_hex(text_at(row, 0)?)).collect();
+        let (Some(records), Ok(table), Some(layout)) =
+            (records, &self.entry.table, &self.entry.as_postgres().layout)
+        else {
+            return Ok(None);
+        };
+        let folds = backend_of(&self.link.resource)
+            .folds(self.entry, &Vec::from_iter(records.iter().map(Vec::as_slice)))
+            .await?;
+        let mut wanted = LockRequest::default();
+        for record in &records {
+            let Some(row) = layout.decode(table, record, &folds) else { return Ok(None) };
+            wanted.locks.shared.insert(lock_key(&self.entry.name, &row.key));
+        }
+        Ok(Some(wanted))
+    }
+
+    /// The transactions with an undecided row in the table that another session cannot lock.
+    async fn holders_of_locked_rows(&mut self) -> Finding {
+        let resource = &self.link.resource;
+        let all = Finding::of_holders(&resource.undecided, &self.table, self.txn.binding.xid()).await;
+        let scope = Scope::Tables(vec![self.entry.name.clone()]);
+        // After any failure here, the check waits for every writer of the table.
+        let Ok(listed) = resource.undecided.list(self.txn.binding.xid(), scope, 1).await else {
+            return all;
+        };
+        let images = resource.undecided.images(&listed).await;
+        let Ok(mut hold) = Hold::begin(&resource.backend).await else { return all };
+        let mut holders = BTreeSet::new();
+        for (branch, images) in listed.iter().zip(images) {
+            match images.present_keys(self.entry) {
+                Some(keys) if keys.is_empty() || hold.share(self.entry, &keys).await => {}
+                Some(_) | None => drop(holders.insert(branch.xid)),
+            }
+        }
+        hold.end().await;
+        all.only_of(&holders)
+    }
+
+    async fn by_table(&mut self, since: Moment) -> Result<(), Stop> {
+        let writers = if self.insert.locks {
+            self.holders_of_locked_rows().await
+        } else {
+            self.writers_since(since).await
+        };
+        let wait = self.link.lock_wait();
+        match self.txn.lock_check(self.link).await_writers(writers, wait).await {
+            Ok(()) => return Ok(()),
+            Err(MissError::Lock(error)) => return Err(self.txn.retryable_lock_error(&error).into()),
+            Err(MissError::Undone) => {}
+        }
+        let message = format!(
+            "the insert into {} may have been skipped because of a row that was undone meanwhile; retry the transaction",
+            self.entry.name
+        );
+        Err(Stop::Refused(ClientError::new(ErrorKind::Retry, message)))
+    }
+}

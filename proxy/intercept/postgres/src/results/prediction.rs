@@ -1,0 +1,261 @@
+//! Lets a warm branch run without the row counters, and without any query of the catalog.
+//!
+//! The session's last use of a name *predicts* the table of a write or locking read. If that table has no code and the statement is
+//! self-contained, RETURNING shows all that it changes, so the counters need not be read. Two things must then be confirmed, once for
+//! each name in a branch: that the name meant this table, and that the table's definition is the one that the proxy knows.
+//!
+//! Both come with a [stamp](atone_undo_log::images::postgres::STAMP), which says when the server last analysed a prepared statement. The
+//! server does that again after any DDL on the statement's tables. So the service account reads a table's schema version once for each
+//! stamp, and phase one compares that version with the catalog entry's.
+//!
+//! | The statement | Its table and stamp come from |
+//! |---|---|
+//! | Was prepared for an earlier run | Its own rows. If a write has none, a probe follows in a round trip of its own. |
+//! | Is parsed for this run | A *probe* in the same round trip: a small prepared query that depends on the table. |
+//!
+//! A write is *self-contained* if it names only built-ins and the columns of a table without triggers,
+//! cascades or user code. A locking read of such tables skips the counters too, as does a `SELECT` after a tag that names
+//! nothing known to write.
+//!
+//! The stamp is the value of `'now'`, which the server evaluates during the analysis. It needs no event trigger and no
+//! privilege. A partitioned table has its version read in each branch.
+
+use super::missed_rows::syncs;
+use crate::{
+    catalog::{FIRST_USER_OID, backend_of, entry_of},
+    link::{CapturedRow, Link, Stamp, Stop},
+    statement::Statement,
+    transaction::{Analysed, Confirmation, ConfirmedBy, Transaction},
+};
+use atone_proxy_branch::{ClientError, CommitError, resource::Resource};
+use atone_proxy_database::{Entry, Version};
+use atone_proxy_io::wire::postgres::{Rows, text_at};
+use atone_sql::postgres::Class;
+use atone_undo_log::images::postgres::STAMP;
+use std::{collections::BTreeMap, sync::Arc};
+
+/// The table that a name has meant to a statement, which holds a lock on it.
+pub(crate) struct Sighting {
+    table: u32,
+    /// When the server last analysed a prepared statement on this table, if that is known.
+    analysed: Option<Analysed>,
+}
+
+/// The predicted table of a write or locking read in a global transaction. A write has one only if it is expected to need no counters.
+pub(crate) async fn predicted_table(
+    link: &Link,
+    txn: &Transaction,
+    statement: &Statement,
+) -> Option<Arc<Entry>> {
+    let [name] = statement.tables() else { return None };
+    let is_candidate = match statement.class() {
+        Class::Write(write) => {
+            write.contained.is_some()
+                && !txn.writes.counters.are_expected()
+                && statement.types.iter().all(|oid| *oid < FIRST_USER_OID)
+        }
+        _ => !statement.calls(),
+    };
+    if !is_candidate || link.effects_of(statement).reached.global.writes {
+        return None;
+    }
+    // Without a prediction, the statement takes the general path, which reads the counters.
+    let entry = entry_of(&link.resource, txn.targets.written.get(name).copied()).await.ok()??;
+    is_as_predicted(link, statement, &entry).then_some(entry)
+}
+
+/// Whether a locking read in a global transaction is expected to write nothing, like a plain SELECT.
+pub(crate) async fn only_locks(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+    let is_harmless = matches!(statement.class(), Class::Locking(Some(_)))
+        && txn.binding.is_local()
+        && !statement.calls()
+        && !link.effects_of(statement).reached.local.writes;
+    if !is_harmless {
+        return false;
+    }
+    for name in statement.tables() {
+        let entry = entry_of(&link.resource, txn.targets.written.get(name).copied()).await;
+        if !entry.is_ok_and(|entry| entry.is_some_and(|entry| entry.as_postgres().self_contained)) {
+            return false;
+        }
+    }
+    true
+}
+
+/// Whether a statement on this table changes no rows but those that it returns.
+fn is_as_predicted(link: &Link, statement: &Statement, entry: &Arc<Entry>) -> bool {
+    let is_contained = match statement.class() {
+        Class::Write(_) => {
+            link.plans.on_tables(&statement.plan, &[Some(entry.clone())]).returns_all_changes()
+        }
+        _ => entry.as_postgres().self_contained && entry.as_postgres().layout.is_some(),
+    };
+    is_contained && !link.resource.rules.excludes(&entry.name)
+}
+
+/// Decides how the `predicted` table of the statement that was queued last is confirmed, and queues a probe if one is needed.
+/// `stamp_suffices`: the statement returns a stamp from an earlier analysis.
+pub(crate) fn queue_confirmation(
+    link: &mut Link,
+    txn: &mut Transaction,
+    name: &str,
+    predicted: &Entry,
+    stamp_suffices: bool,
+) -> Option<Confirmation> {
+    let table = predicted.as_postgres().layout.as_ref()?.oid;
+    let confirmed = txn.writes.branch.as_ref().and_then(|branch| branch.specific.names.get(name));
+    let by = if confirmed == Some(&table) {
+        ConfirmedBy::EarlierStatement
+    } else if stamp_suffices && let Some(position) = link.pipeline.last_statement() {
+        ConfirmedBy::Stamp { position }
+    } else {
+        queue_probe(link, txn, name, table);
+        ConfirmedBy::Probe
+    };
+    Some(Confirmation { table, by })
+}
+
+/// Queues the query for what a name means now, and for its own stamp. The constant makes it depend on the predicted table. The last
+/// column is the stamp that an analysis in this transaction has.
+fn queue_probe(link: &mut Link, txn: &mut Transaction, name: &str, predicted: u32) {
+    txn.targets.versions.probe_queued(predicted);
+    let sql = || {
+        format!(
+            "SELECT 'target', pg_catalog.to_regclass($1::pg_catalog.text)::pg_catalog.oid::pg_catalog.text, \
+             CASE WHEN '{predicted}'::pg_catalog.regclass IS NOT NULL THEN {STAMP} END, \
+             pg_catalog.current_setting('atone.lock_wait', true), \
+             pg_catalog.encode(pg_catalog.timestamptz_send(pg_catalog.now()), 'hex')"
+        )
+    };
+    link.queue_probe(predicted, sql, vec![Some(name.into())]);
+}
+
+/// Whether these rows are the result of a probe.
+pub(crate) fn is_probe_result(rows: &Rows) -> bool {
+    rows.first().and_then(|row| text_at(row, 0)) == Some("target")
+}
+
+impl Sighting {
+    /// Reads the result of the probe for the `predicted` table, and records the session's lock wait.
+    pub(crate) fn by_probe(link: &mut Link, predicted: u32, result: &Rows) -> Result<Self, ClientError> {
+        let column = |at| result.first().and_then(|row| text_at(row, at)).unwrap_or_default();
+        let table = column(1).parse().unwrap_or_default();
+        let stamp = Stamp::read(column(2), column(3));
+        link.settings.lock_wait_read(Some(&stamp.lock_wait))?;
+        let analysed = match stamp.analysed {
+            Some(earlier) => Some(Analysed::Probe(earlier)),
+            None => u64::from_str_radix(column(4), 16).ok().map(Analysed::ProbeJustNow),
+        };
+        Ok(Self { table, analysed: analysed.filter(|_| table == predicted) })
+    }
+
+    /// Reads the stamp in a row of the statement itself, which stands in for the probe. `None` if the row has none.
+    pub(crate) fn by_stamp(link: &mut Link, row: &CapturedRow) -> Result<Option<Self>, ClientError> {
+        let Some(stamp) = &row.stamp else { return Ok(None) };
+        link.settings.lock_wait_read(Some(&stamp.lock_wait))?;
+        Ok(Some(Self { table: row.target, analysed: stamp.analysed.map(Analysed::Statement) }))
+    }
+
+    /// The schema version of the table, which `entry` describes. `None`: phase one must read it.
+    async fn version(&self, resource: &Resource, txn: &mut Transaction, entry: &Entry) -> Option<Version> {
+        // DDL on one member of a partition tree does not invalidate the statements on the others.
+        let analysed = self.analysed.filter(|_| entry.as_postgres().stands_alone)?;
+        if let Some(known) = txn.targets.versions.get(self.table, analysed) {
+            return Some(known);
+        }
+        let version = Box::pin(backend_of(resource).current_version(entry)).await?;
+        txn.targets.versions.insert(self.table, analysed, version);
+        Some(version)
+    }
+
+    /// Confirms the prediction of a statement that has returned rows. Phase one will check the table's definition.
+    pub(crate) async fn confirm(
+        &self,
+        link: &Link,
+        txn: &mut Transaction,
+        statement: &Statement,
+    ) -> Result<(), ClientError> {
+        let entry = self.entry(link, txn, statement).await?;
+        let version = self.version(&link.resource, txn, &entry).await;
+        let branch = &mut txn.writes.open_branch().specific;
+        branch.versions.extend(version.map(|version| (self.table, version)));
+        branch.names.insert(statement.tables()[0].clone(), self.table);
+        Ok(())
+    }
+
+    /// Confirms the prediction of a statement without rows. The branch may not have its table, so the definition is checked now.
+    pub(crate) async fn confirm_without_rows(
+        &self,
+        link: &Link,
+        txn: &mut Transaction,
+        statement: &Statement,
+    ) -> Result<(), ClientError> {
+        let entry = self.entry(link, txn, statement).await?;
+        let version = self.version(&link.resource, txn, &entry).await;
+        let versions = BTreeMap::from_iter(version.map(|version| (self.table, version)));
+        let changed = Box::pin(backend_of(&link.resource).changed(&[entry], &versions)).await;
+        match changed.map_err(|error| ClientError::backend(&error))? {
+            Some(_) => Err(mispredicted(txn, statement)),
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`Self::confirm`], for a locking read whose rows the branch has taken. It relied on no prediction, so it cannot fail.
+    pub(crate) async fn confirm_locked(
+        &self,
+        resource: &Resource,
+        txn: &mut Transaction,
+        statement: &Statement,
+    ) {
+        let is_sighted = |entry: &&Arc<Entry>| {
+            entry.as_postgres().layout.as_ref().is_some_and(|layout| layout.oid == self.table)
+        };
+        let in_branch = txn.writes.branch.as_ref().and_then(|branch| branch.tables.iter().find(is_sighted));
+        let Some(entry) = in_branch.filter(|entry| entry.as_postgres().self_contained).cloned() else {
+            return;
+        };
+        let version = self.version(resource, txn, &entry).await;
+        let branch = &mut txn.writes.open_branch().specific;
+        branch.versions.extend(version.map(|version| (self.table, version)));
+        branch.names.insert(statement.tables()[0].clone(), self.table);
+    }
+
+    /// The table's entry. Fails if the statement would have needed the counters on this table.
+    async fn entry(
+        &self,
+        link: &Link,
+        txn: &mut Transaction,
+        statement: &Statement,
+    ) -> Result<Arc<Entry>, ClientError> {
+        let entry = entry_of(&link.resource, Some(self.table)).await?;
+        entry
+            .filter(|entry| is_as_predicted(link, statement, entry))
+            .ok_or_else(|| mispredicted(txn, statement))
+    }
+}
+
+/// Probes for the table of a write that has returned no row, and so no stamp. A statement trigger may have fired all the same.
+pub(crate) async fn confirm_afterwards(
+    link: &mut Link,
+    txn: &mut Transaction,
+    statement: &Statement,
+    predicted: u32,
+) -> Result<(), Stop> {
+    queue_probe(link, txn, &statement.tables()[0], predicted);
+    if syncs(link) {
+        link.pipeline.sync();
+    }
+    let mut ran = link.run_internal().await?;
+    link.statements.own.answered(ran.error.is_some());
+    if let Some((error, _)) = ran.error {
+        return Err(Stop::Server(error.frame));
+    }
+    let sighting = Sighting::by_probe(link, predicted, &ran.kept.pop().unwrap_or_default())?;
+    Ok(sighting.confirm_without_rows(link, txn, statement).await?)
+}
+
+/// The error for a statement that has reached another table than was predicted, or a changed one.
+pub(crate) fn mispredicted(txn: &mut Transaction, statement: &Statement) -> ClientError {
+    txn.targets.written.clear();
+    ClientError::commit_failed(txn.binding.xid(), &CommitError::Changed(statement.tables().join(", ")))
+}

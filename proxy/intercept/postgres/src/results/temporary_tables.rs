@@ -1,0 +1,65 @@
+//! Proves that a function's changes to the system catalogs concern only temporary tables, and so need no undo.
+//!
+//! The row counters name the changed catalogs. The client's transaction sees the rows that it has added to them, and the service
+//! account still sees those that it has removed. None of these rows may describe a permanent object.
+
+use super::missed_rows::queries;
+use crate::{
+    catalog::backend_of,
+    link::{Link, Stop},
+    statement::Param,
+    transaction::UncapturedChange,
+};
+use atone_proxy_branch::ClientError;
+use atone_undo_log::images::postgres::search::{has_own_transaction, is_own_row};
+
+const TEMPORARY_TABLES: &str = "(SELECT oid FROM pg_catalog.pg_class WHERE relpersistence = 't')";
+const TEMPORARY_SCHEMAS: &str =
+    "(SELECT oid FROM pg_catalog.pg_namespace WHERE nspname ~ '^pg_(toast_)?temp_')";
+
+/// The catalogs whose rows need no proof. An owner or a grant also changes its object's own row, and statistics are no data.
+const ACCOMPANYING: [&str; 2] = ["pg_catalog.pg_shdepend", "pg_catalog.pg_statistic"];
+
+/// The condition for the rows of a catalog that describe permanent objects. `None` if a temporary table needs no row there.
+fn permanent_rows(catalog: &str) -> Option<String> {
+    let (column, temporary) = match catalog.strip_prefix("pg_catalog.")? {
+        "pg_class" => ("relnamespace", TEMPORARY_SCHEMAS),
+        "pg_namespace" => ("oid", TEMPORARY_SCHEMAS),
+        "pg_type" => ("typnamespace", TEMPORARY_SCHEMAS),
+        "pg_constraint" => ("connamespace", TEMPORARY_SCHEMAS),
+        "pg_attribute" => ("attrelid", TEMPORARY_TABLES),
+        "pg_attrdef" => ("adrelid", TEMPORARY_TABLES),
+        "pg_index" => ("indrelid", TEMPORARY_TABLES),
+        "pg_sequence" => ("seqrelid", TEMPORARY_TABLES),
+        // Only a dependency on an extension changes without its object's own row.
+        "pg_depend" => return Some("t.deptype IN ('e', 'x')".to_owned()),
+        _ => return None,
+    };
+    Some(format!("t.{column} NOT IN {temporary}"))
+}
+
+/// Whether DDL on a temporary table may have caused this change.
+pub(crate) fn may_explain(change: &UncapturedChange) -> bool {
+    ACCOMPANYING.contains(&change.table.as_str()) || permanent_rows(&change.table).is_some()
+}
+
+/// Fails unless temporary tables explain these changes.
+pub(crate) async fn prove(link: &mut Link, changes: &[UncapturedChange]) -> Result<(), Stop> {
+    let sources = changes
+        .iter()
+        .filter_map(|change| Some(format!("{} t WHERE {}", change.table, permanent_rows(&change.table)?)));
+    let sources = Vec::from_iter(sources);
+    if sources.is_empty() {
+        return Ok(());
+    }
+    let backend = backend_of(&link.resource);
+    let removers = backend.removers(&sources).await?;
+    let newest = backend.newest_transaction().await?;
+    let added =
+        sources.iter().map(|source| format!(" OR EXISTS (SELECT FROM {source} AND {})", is_own_row(newest)));
+    let sql = format!("SELECT 1 WHERE NOT ({}{})", has_own_transaction(newest), String::from_iter(added));
+    if queries::run(link, &sql, &[Param::of_type_text(&removers)]).await?.is_empty() {
+        return Err(ClientError::uncaptured(&changes[0].table, "it is a system catalog").into());
+    }
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! When the server's row counters are queried.
+//!
+//! A baseline precedes the first statement that may write unseen, and the counts are read again before anything that would commit
+//! its writes or separate them from later ones. Both queries travel with the client's statements.
+//!
+//! Counters are read before the first Bind that may write, and at each savepoint. The planner runs functions too, and
+//! counters include undone work.
+
+use super::sending::{report, send, send_statements};
+use crate::{
+    catalog::may_defer,
+    link::{End, Link, ReplyAction},
+    statement::Statement,
+    transaction::{
+        BASELINE, BASELINE_OF_SOME, Branch, COUNTS, COUNTS_OF_SOME, CountedTables, MARK_BASELINE, Transaction,
+    },
+};
+use atone_proxy_branch::ClientError;
+use atone_sql::postgres::{Class, Counted};
+use std::collections::BTreeSet;
+
+/// Queues the baseline query for all tables, before the first statement that may change rows.
+pub(crate) fn begin_counting(link: &mut Link, txn: &mut Transaction) {
+    begin_counting_in(link, txn, &CountedTables::All);
+}
+
+/// Queues the baseline query for these tables, unless all of them have a baseline.
+pub(crate) fn begin_counting_in(link: &mut Link, txn: &mut Transaction, wanted: &CountedTables) {
+    if link.block.has_failed() {
+        return;
+    }
+    let Some(tables) = txn.writes.counters.expected_tables().widened(wanted) else { return };
+    match &tables {
+        CountedTables::Some(oids) => {
+            link.queue_prepared(BASELINE_OF_SOME, oid_array(oids), ReplyAction::Keep)
+        }
+        CountedTables::All => {
+            link.queue_prepared(BASELINE, Vec::new(), ReplyAction::Keep);
+            if link.resource.backend.mode().may_prepare() {
+                link.queue_prepared(MARK_BASELINE, Vec::new(), ReplyAction::Drop);
+            }
+        }
+    }
+    txn.writes.counters.baseline_requested(tables, txn.writes.running.len());
+}
+
+/// Queues the query for the current counts of the tables that have a baseline.
+pub(crate) fn queue_counts(link: &mut Link, txn: &Transaction) {
+    match txn.writes.counters.expected_tables() {
+        CountedTables::Some(oids) => link.queue_prepared(COUNTS_OF_SOME, oid_array(oids), ReplyAction::Keep),
+        CountedTables::All => link.queue_prepared(COUNTS, Vec::new(), ReplyAction::Keep),
+    }
+}
+
+/// The parameters of a query for the counts of these tables.
+fn oid_array(oids: &BTreeSet<u32>) -> Vec<Option<Vec<u8>>> {
+    let list = Vec::from_iter(oids.iter().map(u32::to_string)).join(",");
+    vec![Some(format!("{{{list}}}").into_bytes())]
+}
+
+/// Takes the baseline before a Bind. The planner runs IMMUTABLE and STABLE functions, whatever they call.
+pub(crate) fn count_planning(link: &mut Link, txn: &mut Transaction, statement: &Statement) {
+    if txn.captures(link)
+        && (*statement.class() == Class::Counted(Counted::Plain) || proves_read(link, txn, statement))
+    {
+        begin_counting(link, txn);
+    }
+}
+
+/// Whether the counters must prove that this read writes nothing. SHOW is exempt: it takes no snapshot,
+/// so SET TRANSACTION may follow it. In a transaction that joined by a tag, so is a SELECT that the catalog shows to be
+/// harmless, as before its first write.
+pub(crate) fn proves_read(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+    let is_harmless = || {
+        txn.binding.is_local()
+            && statement.starts_with(&["SELECT"])
+            && !link.effects_of(statement).reached.local.writes
+    };
+    !txn.checks_local_writes(link)
+        && *statement.class() == Class::Read
+        && !statement.starts_with(&["SHOW"])
+        && !is_harmless()
+}
+
+/// Prepares for a statement whose writes only the counters can reveal.
+pub(crate) fn rely_on_counts(link: &mut Link, txn: &mut Transaction, procedure: bool) {
+    let is_first =
+        !link.block.is_open() && !txn.writes.may_have_written() && !txn.writes.counters.are_expected();
+    if procedure && is_first && txn.checks_local_writes(link) {
+        // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline.
+        txn.writes.counters.begin_without_baseline();
+    }
+    begin_counting(link, txn);
+    txn.writes.counters.rely();
+}
+
+/// Whether there will be a baseline once the queue has run.
+pub(crate) fn expects_counts(link: &Link, txn: &Transaction) -> bool {
+    !link.block.has_failed() && txn.writes.counters.are_expected()
+}
+
+/// Whether a statement relies on the counters although there is no baseline. That is an internal error.
+pub(crate) fn lacks_baseline(link: &Link, txn: &Transaction) -> bool {
+    txn.writes.counters.relied_on() && !txn.writes.counters.are_expected() && !link.block.has_failed()
+}
+
+/// Runs the queue and compares the counters with the captured rows.
+pub(crate) async fn check_counters(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+    if lacks_baseline(link, txn) {
+        let failure = ClientError::internal("the row counters have no baseline for this write");
+        return report(link, txn, failure.into()).await;
+    }
+    if expects_counts(link, txn) {
+        queue_counts(link, txn);
+    }
+    send(link, txn).await
+}
+
+/// Like [`check_counters`], before a transaction control statement. Its Parse and Bind stay queued
+/// if there is nothing to compare.
+pub(crate) async fn check_before(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+    match expects_counts(link, txn) || lacks_baseline(link, txn) {
+        true => check_counters(link, txn).await,
+        false => send_statements(link, txn).await,
+    }
+}
+
+/// Deferred triggers fire at COMMIT, and must be counted even if the baseline was dropped.
+pub(crate) async fn count_what_is_deferred(link: &mut Link, txn: &mut Transaction) {
+    let fires = |branch: &Branch| {
+        !branch.specific.uncaptured.is_empty()
+            || !branch.specific.unexplained.is_empty()
+            || branch.tables.iter().any(|entry| !entry.as_postgres().self_contained)
+    };
+    let missing = txn.writes.counters.are_missing() && txn.writes.branch.as_ref().is_some_and(fires);
+    if missing && (!txn.checks_local_writes(link) || may_defer(&link.resource).await) {
+        begin_counting(link, txn);
+    }
+}

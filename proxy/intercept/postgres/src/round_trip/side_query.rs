@@ -1,0 +1,236 @@
+//! Runs a query with the client's rights and settings, ahead of the client's next statement. It leaves no locks, and
+//! its error does not fail the client's transaction.
+
+use super::sending::send_statements;
+use crate::{
+    link::{Link, Pipeline, ReplyAction, Rewind, RunResult, Stop},
+    statement::Param,
+    transaction::Transaction,
+};
+use atone_proxy_database::Version;
+use atone_proxy_io::wire::postgres::Message;
+use atone_proxy_io::wire::postgres::{Fault, Rows};
+
+const SAVEPOINT: Rewind = Rewind::Savepoint("atone reserve");
+/// Cancellation, shutdown, deadlock, lock timeout and internal errors. The statement itself would have met them.
+const CLIENT_ERRORS: [&str; 4] = ["57", "40P01", "55P03", "XX"];
+
+/// The server's transaction state before the statement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Place {
+    Idle,
+    Block,
+    /// In an implicit transaction, which has no savepoints. Only a query that cannot fail may run.
+    Implicit,
+}
+
+impl Place {
+    /// Before a client's message is handled.
+    pub(crate) fn before_message(link: &Link) -> Self {
+        if link.block.is_open() {
+            Self::Block
+        } else if link.batch.has_begun() || link.batch.awaits_sync() {
+            Self::Implicit
+        } else {
+            Self::Idle
+        }
+    }
+
+    /// After a statement was executed.
+    pub(crate) fn after_statement(link: &Link) -> Self {
+        if link.block.is_open() { Self::Block } else { Self::Implicit }
+    }
+
+    /// Before a statement is executed.
+    pub(crate) fn before_statement(link: &Link) -> Self {
+        if link.block.is_open() {
+            Self::Block
+        } else if link.batch.allows_own_sync() && !link.pipeline.is_unsynced() {
+            Self::Idle
+        } else {
+            Self::Implicit
+        }
+    }
+}
+
+/// Up to `limit` rows of the query, or none if it fails.
+pub(crate) async fn side_query(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    sql: &str,
+    params: &[Param],
+    limit: usize,
+) -> Result<Rows, Stop> {
+    side_query_keeping(link, txn, place, sql, params, Extent::rows(limit)).await
+}
+
+/// How much of a query's result the proxy needs.
+#[derive(Clone, Copy)]
+pub(crate) struct Extent {
+    /// The most rows, or 0 for all.
+    pub rows: usize,
+    /// The number of the last columns.
+    pub columns: usize,
+}
+
+impl Extent {
+    fn rows(rows: usize) -> Self {
+        Self { rows, columns: usize::MAX }
+    }
+}
+
+/// Like [`side_query`], for a query that also returns the client's own columns.
+pub(crate) async fn side_query_keeping(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    sql: &str,
+    params: &[Param],
+    wanted: Extent,
+) -> Result<Rows, Stop> {
+    let queue = |pipeline: &mut Pipeline| {
+        pipeline.query(sql, params, wanted.rows, ReplyAction::KeepLast(wanted.columns))
+    };
+    let ran = run_aside(link, txn, place, &queue).await?;
+    Ok(ran.map(|(mut ran, _)| ran.kept.pop().unwrap_or_default()).unwrap_or_default())
+}
+
+/// Like [`side_query`], for a query that stays prepared while its table has this `version`.
+pub(crate) async fn recurring_query(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    sql: &str,
+    params: &[Param],
+    wanted: Extent,
+    version: Option<Version>,
+) -> Result<Rows, Stop> {
+    // The client's queued statements may deallocate it.
+    if place != Place::Idle {
+        send_statements(link, txn).await?;
+    }
+    let types = Vec::from_iter(params.iter().map(|param| param.kind));
+    link.drop_outdated_statements();
+    let kept = link.statements.own.take(sql, &types, version);
+    let queue = |pipeline: &mut Pipeline| {
+        if kept.is_new {
+            pipeline.parse(&kept.name, sql.as_bytes(), &types, ReplyAction::Drop);
+        }
+        pipeline.bind_params(&kept.name, params);
+        pipeline.execute(&kept.name, wanted.rows, ReplyAction::KeepLast(wanted.columns));
+        pipeline.close(b'P', &kept.name);
+    };
+    match run_aside(link, txn, place, &queue).await {
+        Ok(Some((ran, _))) => {
+            link.statements.own.put_back(kept);
+            Ok(ran.kept.concat())
+        }
+        failed => {
+            link.statements.own.close_later(kept.name);
+            failed?;
+            // An older statement may have failed only because of DDL.
+            if kept.is_new {
+                Ok(Rows::new())
+            } else {
+                side_query_keeping(link, txn, place, sql, params, wanted).await
+            }
+        }
+    }
+}
+
+/// The row of a query for the session's settings. It takes no lock and cannot fail, so it needs no savepoint.
+pub(crate) async fn read_settings(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    sql: &'static str,
+) -> Result<Rows, Stop> {
+    let place = if place == Place::Block { Place::Implicit } else { place };
+    Box::pin(recurring_query(link, txn, place, sql, &[], Extent::rows(1), None)).await
+}
+
+/// Like [`run_aside`] for a portal that stays open: in a block, its savepoint is released. `place` is that before the client's
+/// current statement, which has run and has only read.
+pub(crate) async fn bind_aside(
+    link: &mut Link,
+    place: Place,
+    queue: &(dyn Fn(&mut Pipeline) + Sync),
+) -> Result<Option<Vec<u8>>, Stop> {
+    let mut pipeline = link.pipeline.beside();
+    if place == Place::Block {
+        SAVEPOINT.mark(&mut pipeline);
+    }
+    queue(&mut pipeline);
+    if place == Place::Block {
+        SAVEPOINT.release(&mut pipeline);
+    }
+
+    let mut replies = Vec::new();
+    let ran = link.run_into(&mut pipeline, &mut replies).await?;
+    link.reply.keep_async(&replies);
+    let Some((error, _)) = ran.error else { return Ok(Some(replies)) };
+    recover(link, pipeline, place, error, false).await.map(|()| None)
+}
+
+/// Runs the messages that `queue` adds. Returns their result and the replies that their actions forward, or `None` if one fails.
+async fn run_aside(
+    link: &mut Link,
+    txn: &mut Transaction,
+    place: Place,
+    queue: &(dyn Fn(&mut Pipeline) + Sync),
+) -> Result<Option<(RunResult, Vec<u8>)>, Stop> {
+    if place != Place::Idle {
+        send_statements(link, txn).await?;
+        if link.skips() {
+            return Ok(None);
+        }
+    }
+    let mut pipeline = link.pipeline.beside();
+
+    if place == Place::Block {
+        SAVEPOINT.mark(&mut pipeline);
+    }
+    queue(&mut pipeline);
+    match place {
+        Place::Idle => pipeline.sync(),
+        Place::Block => leave_no_trace(&mut pipeline),
+        Place::Implicit => {}
+    }
+    let mut replies = Vec::new();
+    let mut ran = link.run_into(&mut pipeline, &mut replies).await?;
+    link.reply.keep_async(&replies);
+    let Some((error, _)) = ran.error.take() else { return Ok(Some((ran, replies))) };
+    recover(link, pipeline, place, error, place == Place::Idle).await.map(|()| None)
+}
+
+fn leave_no_trace(pipeline: &mut Pipeline) {
+    SAVEPOINT.roll_back(pipeline);
+    SAVEPOINT.release(pipeline);
+}
+
+/// Takes back a query of the proxy that has failed. The client gets the error if that is impossible, or if it is the client's own.
+async fn recover(
+    link: &mut Link,
+    mut pipeline: Pipeline,
+    place: Place,
+    error: Message,
+    is_synced: bool,
+) -> Result<(), Stop> {
+    let mut recovered = is_synced;
+    if !recovered {
+        pipeline.sync();
+        if place == Place::Block {
+            leave_no_trace(&mut pipeline);
+            pipeline.sync();
+        }
+        recovered = link.run_own(&mut pipeline).await?.error.is_none() && place != Place::Implicit;
+    }
+
+    let state = Fault::read(error.body()).state;
+    if recovered && !CLIENT_ERRORS.iter().any(|class| state.starts_with(class)) {
+        return Ok(());
+    }
+
+    Err(Stop::Server(error.frame))
+}

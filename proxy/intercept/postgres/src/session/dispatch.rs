@@ -1,0 +1,187 @@
+//! Routes a statement, and calls the stages that its route needs. Simple and extended queries take the same path.
+
+use super::{Session, driver::Check};
+use crate::{
+    binding::run_control,
+    capture::{Method, capture, choose_method, locks_plain_tables, resume},
+    error,
+    execute::{refuse_statement, run_command, run_watched, write_with_rules},
+    isolation::{
+        CheckedRead, await_children, own_writes::note_plain_statement, pass_unenlisted, refuse_stale_save,
+    },
+    link::{End, Expected, MALFORMED, Stop},
+    reserve::{Reserved, reserve},
+    results::missed_rows,
+    round_trip::{count_planning, rely_on_counts},
+    stand_in::{self, StandIn},
+    statement::{BlockRole, Execution, ReadCheckKind, Route, Situation, Statement, Unchanged, route},
+    transaction::Budget,
+};
+use atone_proxy_config::Mode;
+use atone_proxy_io::wire::postgres::{BodyReader, Message};
+use atone_sql::postgres::{Class, Counted};
+
+impl Session {
+    pub(super) async fn on_execute(&mut self, message: &Message) -> Result<(), End> {
+        let link = &mut self.link;
+        let mut reader = BodyReader(message.body());
+        let (portal, limit) = reader.text().zip(reader.int()).ok_or_else(|| link.violated(MALFORMED))?;
+        match link.portals.execution(portal, usize::try_from(limit).unwrap_or(0), &message.frame) {
+            Some(execution) => self.run_statement(&execution).await,
+            None => {
+                let ran = Box::pin(self.execute_unknown_portal(message)).await;
+                self.conclude(ran).await
+            }
+        }
+    }
+
+    /// Routes the statement, and hands it to one stage or sequence of stages. Returns the check that its result needs.
+    pub(super) async fn dispatch<'a>(&mut self, execution: &'a Execution) -> Result<Check<'a>, Stop> {
+        let statement = &execution.statement;
+        let resumed = self.link.portals.unfetched(&execution.bind.portal).is_some();
+        let route = route(statement, Situation { resumed, ..self.situation(statement) });
+        let Self { link, txn, reads, .. } = self;
+        link.replay.statement_received(statement, &link.resource);
+
+        // Wait for its rows, and for the transactions that it must follow.
+        let reserved = match route {
+            // Such a write reads no other rows.
+            Route::Write if pass_unenlisted(link, txn, reads, execution) => return Ok(Check::None),
+            Route::Write | Route::LockingRead(_) | Route::Unchanged(_) => {
+                reserve(link, txn, execution).await?
+            }
+            Route::Control(_) | Route::Resume | Route::Command(_) | Route::Refuse(_) => Reserved::default(),
+        };
+        refuse_stale_save(link, txn, execution).await?;
+        await_children(link, txn, execution, reads.may_have_set()).await?;
+        match route {
+            Route::Write => return self.write(execution, reserved).await,
+            Route::LockingRead(otherwise) => return self.locking_read(otherwise, execution, reserved).await,
+            Route::Unchanged(how) => return self.run_unchanged(how, execution, reserved).await,
+            Route::Control(control) => run_control(link, txn, control, execution).await?,
+            Route::Resume => resume(link, txn, execution).await?,
+            Route::Command(command) => run_command(link, txn, command, execution).await?,
+            Route::Refuse(what) => refuse_statement(link, execution, &what)?,
+        }
+        Ok(Check::None)
+    }
+
+    /// What the route of this statement depends on.
+    pub(super) fn situation(&self, statement: &Statement) -> Situation {
+        let Self { link, txn, .. } = self;
+        let source_locks = match statement.class() {
+            Class::Read => link.portals.has_locking_cursor() && statement.starts_with(&["FETCH"]),
+            Class::Counted(Counted::Execute(name)) => link.statements.locks(name),
+            _ => false,
+        };
+        Situation {
+            scope: txn.scope(link),
+            in_block: link.block.is_explicit(),
+            failed: link.block.has_failed(),
+            written: txn.writes.may_have_written(),
+            isolated: self.reads.is_enabled(),
+            fenced: self.fences.guard_a_call(),
+            source_locks,
+            resumed: false,
+        }
+    }
+
+    /// An INSERT, UPDATE or DELETE, global or local.
+    async fn write<'a>(&mut self, execution: &'a Execution, reserved: Reserved) -> Result<Check<'a>, Stop> {
+        let Self { link, txn, .. } = self;
+        if link.resource.backend.mode() == Mode::Xa
+            && let Some(tables) = Box::pin(note_plain_statement(link, txn, execution)).await?
+        {
+            stand_in::open_write(link, execution, tables);
+            return self.run_unchanged(Unchanged::BY_TEXT, execution, reserved).await;
+        }
+        match choose_method(link, txn, execution).await? {
+            Method::Returning => self.capture(execution, reserved).await,
+            Method::Counters => self.run_unchanged(Unchanged::WRITE, execution, reserved).await,
+            Method::CountersWithRules => {
+                Box::pin(write_with_rules(link, txn, &execution.statement)).await?;
+                Ok(Check::None)
+            }
+        }
+    }
+
+    async fn locking_read<'a>(
+        &mut self,
+        otherwise: Unchanged<'_>,
+        execution: &'a Execution,
+        reserved: Reserved,
+    ) -> Result<Check<'a>, Stop> {
+        let Self { link, txn, .. } = self;
+        let statement = &execution.statement;
+        if link.resource.backend.mode() == Mode::Xa
+            && Box::pin(note_plain_statement(link, txn, execution)).await?.is_some()
+        {
+            return self.run_unchanged(Unchanged::BY_TEXT, execution, reserved).await;
+        }
+        if txn.binding.is_bound() || locks_plain_tables(link, txn, statement).await? {
+            return self.capture(execution, reserved).await;
+        }
+        self.run_unchanged(otherwise, execution, reserved).await
+    }
+
+    /// Queues the statement with the extra columns that return its rows.
+    async fn capture<'a>(&mut self, execution: &'a Execution, reserved: Reserved) -> Result<Check<'a>, Stop> {
+        let repeatable = capture(&mut self.link, &mut self.txn, execution, reserved).await?;
+        Ok(repeatable.map_or(Check::None, Check::LockedRows))
+    }
+
+    /// Queues the statement as the client has sent it.
+    async fn run_unchanged<'a>(
+        &mut self,
+        how: Unchanged<'_>,
+        execution: &'a Execution,
+        reserved: Reserved,
+    ) -> Result<Check<'a>, Stop> {
+        let Self { link, txn, reads, .. } = self;
+        link.proceed()?;
+        if execution.is_simple() {
+            count_planning(link, txn, &execution.statement);
+        }
+        if let Some(kind) = how.check
+            && let Some(read) = Box::pin(CheckedRead::begin(link, txn, reads, kind, execution)).await?
+        {
+            Box::pin(run_watched(link, txn, how.watch, execution)).await?;
+            return Ok(read.buffered(link).map_or(Check::None, |read| Check::Reply(Box::new(read))));
+        }
+        let stand_in = if reserved.has_checks() { None } else { StandIn::open(link, txn, execution) };
+        link.open(execution);
+        run_watched(link, txn, how.watch, execution).await?;
+        missed_rows::note(link, txn, execution, reserved.selected.clone(), reserved.into_checks()).await;
+        if let Some(stand_in) = stand_in {
+            Box::pin(stand_in.run(link, txn, execution)).await?;
+        }
+        Ok(Check::None)
+    }
+
+    /// The portal is a cursor declared in SQL, belongs to a read or plain write prepared in SQL, or is unknown to the server too.
+    async fn execute_unknown_portal(&mut self, message: &Message) -> Result<(), Stop> {
+        let Self { link, txn, reads, .. } = self;
+        link.block.statement_received(BlockRole::Other);
+        link.execute_received(true);
+        if txn.binding.is_bound() && link.statements.is_incomplete() {
+            return Err(error::unprotected("a portal whose statement the proxy has not seen").into());
+        } else if txn.captures(link) {
+            rely_on_counts(link, txn, false);
+        }
+        let locks = link.portals.has_locking_cursor() && txn.checks_local_writes(link);
+        let kind = if locks {
+            Some(ReadCheckKind::Holders)
+        } else {
+            (reads.is_enabled() && (link.portals.has_late_cursor() || link.statements.is_incomplete()))
+                .then_some(ReadCheckKind::Writers)
+        };
+        let read =
+            kind.filter(|_| !link.block.has_failed()).map(|kind| CheckedRead::of_cursor(link, reads, kind));
+        link.pipeline.pass(&message.frame, Expected::Execute);
+        if let Some(mut read) = read.and_then(|read| read.buffered(link)) {
+            // The proxy cannot bind such a portal again, so the check passes it or fails it.
+            Box::pin(read.check(link, txn, &mut Budget::default())).await?;
+        }
+        Ok(())
+    }
+}

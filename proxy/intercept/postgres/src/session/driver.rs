@@ -1,0 +1,234 @@
+//! Runs a statement, has it checked, and repeats it until it passes.
+//!
+//! Most statements are only queued. Their results are recorded when the queue runs, and are checked at the commit. Some must be checked
+//! before the client sees their result, and can run again unnoticed if the check fails:
+//!
+//! | Statement | It runs again if | Its check |
+//! |---|---|---|
+//! | A SKIP LOCKED read, or a read that polls an empty queue | It has locked a row with a global lock | [`RepeatableRead`] |
+//! | A read at `read_committed` | A row that it has read was undone | [`CheckedRead`] |
+//! | A claim, which writes rows that it has chosen with SKIP LOCKED | It has taken an undecided job | [`Claim`] |
+//!
+//! [`Session::run_until_passed`] is the one loop for all of them, and one [`Budget`] bounds it. A claim may also have one of the other
+//! two checks, which then comes first.
+//!
+//! Two repetitions begin only after the client's next message, and so come back to this module from outside. A local write whose table
+//! was mispredicted has not run, and is queued once more. An autocommit write whose commit has met a lock is replayed by `sync`.
+
+use super::Session;
+use crate::{
+    capture::{RepeatableRead, end_prediction, release_prediction},
+    isolation::{
+        CheckedRead, Claim, Sources, await_sources, claimed_tables, confirm_side_effects, own_writes,
+    },
+    isolation::{advisory_locks, await_advisory_locks, checks_guards},
+    link::{End, Stop},
+    round_trip::{Place, check_counters, report, send},
+    statement::{BlockRole, Execution},
+    transaction::{Budget, RunVerdict},
+};
+use atone_proxy_database::Hold;
+use atone_sql::postgres::Class;
+
+/// What must check a queued statement before the client gets its result.
+#[derive(Default)]
+pub(super) enum Check<'a> {
+    /// Nothing: the statement stays in the queue.
+    #[default]
+    None,
+    LockedRows(Box<RepeatableRead<'a>>),
+    Reply(Box<CheckedRead>),
+}
+
+impl Check<'_> {
+    /// The statement will not run again under this check.
+    async fn end(&mut self) {
+        if let Self::LockedRows(read) = std::mem::take(self) {
+            Box::pin(read.end()).await;
+        }
+    }
+}
+
+/// What lasts from one run of a statement to the next.
+#[derive(Default)]
+struct Runs<'a> {
+    /// The check of the latest run.
+    check: Check<'a>,
+    budget: Budget,
+}
+
+impl Session {
+    /// Runs one statement, from an Execute or a simple Query.
+    pub(super) async fn run_statement(&mut self, execution: &Execution) -> Result<(), End> {
+        let link = &mut self.link;
+        let statement = &execution.statement;
+        self.txn.binding.activity().set_running(statement.plan.clone());
+        self.txn.statement_begun(statement, None);
+        // A further Execute of a portal only fetches more rows.
+        let is_new = link.portals.unfetched(&execution.bind.portal).is_none();
+        let role = if is_new { statement.plan.traits.block_role } else { BlockRole::Other };
+        link.block.statement_received(role);
+        self.txn.note_snapshot(link, role);
+        if statement.plan.traits.may_set_level || statement.plan.traits.takes_advisory_locks {
+            let values = Vec::from_iter(execution.bind.values.iter().flatten().flatten().copied());
+            self.txn.reads.statement_sent(statement, &values);
+        }
+        if !execution.is_simple() {
+            link.execute_received(!matches!(statement.class(), Class::Control(_)));
+        }
+        let values = || (statement.text.get(statement.values().lexed.body.clone()), &execution.bind.values);
+        self.txn.binding.write_log.before_run(values);
+        let ran = self.drive(execution, is_new).await;
+        self.conclude(ran).await?;
+        self.txn.binding.write_log.after_run(values);
+        Ok(())
+    }
+
+    /// Gives the client the error with which a stage has stopped.
+    pub(super) async fn conclude(&mut self, ran: Result<(), Stop>) -> Result<(), End> {
+        let Err(stop) = ran else { return Ok(()) };
+        Box::pin(report(&mut self.link, &mut self.txn, stop)).await
+    }
+
+    async fn drive(&mut self, execution: &Execution, is_new: bool) -> Result<(), Stop> {
+        let Self { link, txn, reads, .. } = self;
+
+        if is_new && matches!(execution.statement.class(), Class::Counted(_)) {
+            Box::pin(confirm_side_effects(link, txn, &execution.statement)).await;
+        }
+        if is_new && txn.binding.may_miss_own_writes() {
+            Box::pin(own_writes::check_read(link, txn, execution)).await?;
+        }
+
+        // At `read_committed` a write first waits for the rows that it will read.
+        let mut sources: Option<Sources> = None;
+        if is_new && reads.is_enabled() {
+            sources = Box::pin(await_sources(link, txn, reads, execution)).await?;
+            link.proceed()?;
+        }
+        let mut claim = None;
+        if is_new && !claimed_tables(link, &execution.statement).is_empty() {
+            claim = Box::pin(Claim::of(link, txn, execution)).await?.map(Box::new);
+            link.proceed()?;
+        }
+
+        // Advisory locks at the level of the session are not its transaction's.
+        let takes_locks = is_new
+            && execution.statement.plan.traits.takes_transaction_locks
+            && link.can_run()
+            && checks_guards(link, txn);
+        let mut earlier_locks = Vec::new();
+        if takes_locks && txn.reads.may_hold_session_locks() {
+            earlier_locks = Box::pin(advisory_locks(link, txn, Place::before_statement(link))).await?;
+        }
+
+        // However the runs end, the service account must release the rows that it has locked for them.
+        let mut runs = Runs::default();
+        let ran = self.run_until_passed(execution, claim.as_deref_mut(), &mut runs).await;
+        runs.check.end().await;
+        if let Some(claim) = &mut claim {
+            Box::pin(claim.end_hold()).await;
+        }
+        ran?;
+        if self.txn.writes.counters.are_expected() {
+            self.txn.writes.note_values(execution);
+        }
+        if takes_locks {
+            let Self { link, txn, reads, .. } = self;
+            Box::pin(await_advisory_locks(link, txn, &earlier_locks, reads.may_have_set())).await?;
+        }
+
+        // After a misprediction the write has been run anew, and was checked then.
+        if let Some(sources) = sources
+            && !Box::pin(self.confirm_prediction()).await?
+        {
+            Box::pin(sources.check(&mut self.link, &mut self.txn, execution)).await?;
+        }
+        Ok(())
+    }
+
+    /// A check says [`RunVerdict::RunAgain`] only while the budget lasts. After that it fails the statement, or leaves it to the commit.
+    async fn run_until_passed<'a>(
+        &mut self,
+        execution: &'a Execution,
+        mut claim: Option<&mut Claim>,
+        runs: &mut Runs<'a>,
+    ) -> Result<(), Stop> {
+        loop {
+            let verdict = match claim.as_deref_mut() {
+                None => self.run_and_check(execution, runs).await?,
+                Some(claim) => Box::pin(self.run_claim(claim, execution, runs)).await?,
+            };
+            match verdict {
+                RunVerdict::Passed => return Ok(()),
+                RunVerdict::RunAgain => {}
+            }
+        }
+    }
+
+    /// One run of a statement.
+    async fn run_and_check<'a>(
+        &mut self,
+        execution: &'a Execution,
+        runs: &mut Runs<'a>,
+    ) -> Result<RunVerdict, Stop> {
+        // The first run goes through all stages. A later one is queued by the check that has asked for it.
+        match &runs.check {
+            Check::None => runs.check = self.dispatch(execution).await?,
+            Check::LockedRows(read) => read.queue_again(&mut self.link, &mut self.txn),
+            Check::Reply(read) => read.queue_again(&mut self.link),
+        }
+        let Self { link, txn, .. } = self;
+        match &mut runs.check {
+            Check::None => Ok(RunVerdict::Passed),
+            Check::LockedRows(read) => Box::pin(read.check(link, txn, &mut runs.budget)).await,
+            Check::Reply(read) => Box::pin(read.check(link, txn, &mut runs.budget)).await,
+        }
+    }
+
+    /// One run of a claim, while the service account holds the undecided rows of its queue.
+    async fn run_claim<'a>(
+        &mut self,
+        claim: &mut Claim,
+        execution: &'a Execution,
+        runs: &mut Runs<'a>,
+    ) -> Result<RunVerdict, Stop> {
+        // A run that the statement's own check has asked for continues under the same hold.
+        if matches!(runs.check, Check::None) {
+            claim.begin_run(&mut self.link, &mut self.txn, execution).await?;
+        }
+        let run = async {
+            let verdict = Box::pin(self.run_and_check(execution, runs)).await?;
+            if verdict == RunVerdict::Passed {
+                // The claim's check needs all that it has written, so the queue must run now.
+                if !self.link.skips() && self.txn.targets.prediction().is_some() {
+                    self.confirm_prediction().await?;
+                }
+                self.link.proceed()?;
+                check_counters(&mut self.link, &mut self.txn).await?;
+            }
+            Ok::<_, Stop>(verdict)
+        };
+        if Hold::during(&mut claim.hold, Box::pin(run)).await? == RunVerdict::RunAgain {
+            return Ok(RunVerdict::RunAgain);
+        }
+        runs.check.end().await;
+        claim.end_hold().await;
+        claim.check(&mut self.link, &mut self.txn, execution, &mut runs.budget).await
+    }
+
+    /// Runs the queue. If a write's table was mispredicted, it queues the write again and returns true.
+    pub(super) async fn confirm_prediction(&mut self) -> Result<bool, End> {
+        release_prediction(&mut self.link, &self.txn);
+        send(&mut self.link, &mut self.txn).await?;
+        self.retry_if_mispredicted(false).await
+    }
+
+    /// Like [`Self::confirm_prediction`], once the queue has run. `synced`: a Sync followed it.
+    pub(super) async fn retry_if_mispredicted(&mut self, synced: bool) -> Result<bool, End> {
+        let Some(execution) = end_prediction(&mut self.link, &mut self.txn, synced).await? else {
+            return Ok(false);
+        };
+        Box::pin(self.run_statement(&execution)).await.map(|()| true)
+    }
+}

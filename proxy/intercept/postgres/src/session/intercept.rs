@@ -1,0 +1,318 @@
+//! Handles the client's messages one by one: in a global transaction, and for control statements and local
+//! writes.
+//!
+//! Messages are queued until the client waits for replies (Sync, Flush or Query), and then run in one round
+//! trip with the proxy's own queries. A branch commits at the client's COMMIT, or at the Sync that ends an
+//! implicit transaction.
+
+use super::{
+    Session,
+    prepared::{on_bind, on_close, on_describe_statement, on_parse, unshare_named},
+    sync::abort_for_global_rollback,
+};
+use crate::{
+    binding::{join_by_tag, note_refused, release_binding, writes_unchecked},
+    ddl::await_ddl,
+    error,
+    link::{End, Expected, Link, MALFORMED, Stop},
+    round_trip::{check_counters, expects_counts, report, send},
+    statement::{Scope, Subject},
+    transaction::large_objects::{self, LargeObjectCall},
+};
+use atone_protocol::Xid;
+use atone_proxy_branch::{ClientError, Retry, xa::PreparedWait};
+use atone_proxy_io::{
+    activity::Phase,
+    wire::postgres::{LIMIT, Message, subject},
+};
+use atone_proxy_isolation::interrupt::InterruptGate;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// The size limit for a message in a global transaction.
+const MESSAGE_LIMIT: usize = 64 << 20;
+
+/// The queue is run at this size even if the client has not asked for replies.
+const QUEUE_LIMIT: usize = 4 << 20;
+
+impl Session {
+    /// Intercepts messages until the session is outside a global transaction and nothing needs the proxy.
+    pub(super) async fn intercept(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        self.link.replay.forbid();
+        loop {
+            let message = match self.link.replay.next_message() {
+                None => self.next_message(stop).await?,
+                replayed => replayed,
+            };
+            let Some(message) = message else { continue };
+            Box::pin(self.handle(&message)).await?;
+            let Self { link, txn, fences, reads, .. } = self;
+            if matches!(message.tag, b'S' | b'Q' | b'F') {
+                fences.lift(link).await;
+                txn.targets.refresh_catalog(&link.resource).await;
+                // The relay would execute the client's portals instead of the proxy's.
+                let has_portals = link.block.is_explicit()
+                    && (txn.captures(link) && link.portals.need_interception()
+                        || reads.is_enabled() && link.portals.have_unchecked_rows());
+                let is_pending = !link.pipeline.is_empty()
+                    || link.skips()
+                    || link.recovery.has_deferred()
+                    || link.replay.is_pending();
+                if !(txn.binding.is_bound()
+                    || txn.writes.may_have_written()
+                    || is_pending
+                    || has_portals
+                    || fences.any())
+                {
+                    return Ok(());
+                }
+            }
+        }
+    }
+
+    /// The client's next message. `None`: another event was handled instead.
+    async fn next_message(&mut self, stop: &CancellationToken) -> Result<Option<Message>, End> {
+        let Self { link, txn, .. } = self;
+        if !link.reply.bytes.is_empty() && link.client.arrived().is_empty() {
+            link.flush_reply().await?;
+        }
+        let open = link.block.is_explicit() || txn.writes.branch.is_some();
+        let is_idle = !open && link.pipeline.is_empty() && !link.skips();
+        if link.pipeline.is_empty() && !link.batch.awaits_sync() {
+            txn.binding.show(Phase::idle(open));
+        }
+        let limit = if txn.binding.is_bound() { MESSAGE_LIMIT } else { LIMIT };
+        let has_notifications = !link.notifications.is_empty();
+        tokio::select! {
+            biased;
+            message = link.client.message(limit) => match message {
+                Ok(message) => Ok(Some(message)),
+                Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(End::Done),
+                Err(error) if error.kind() == std::io::ErrorKind::InvalidData => Err(link.violated(&error.to_string())),
+                Err(error) => Err(error.into()),
+            },
+            more = link.server.packets.fill() => {
+                if !more? {
+                    let length = link.server.packets.arrived().len();
+                    link.server.packets.pass_on(length, &mut link.client).await?;
+                    return Err(End::Done);
+                }
+                link.forward_async_messages().await?;
+                Ok(None)
+            }
+            frame = link.notifications.next(), if has_notifications => {
+                link.client.write(&frame).await?;
+                Ok(None)
+            }
+            () = txn.binding.may_close(stop), if is_idle => Err(End::Stopping),
+            () = txn.binding.rolled_back(), if open && link.block.abort_reason().is_none() => {
+                abort_for_global_rollback(link, txn).await.map(|()| None)
+            }
+        }
+    }
+
+    /// Handles a message within the binding that its tag calls for.
+    async fn handle(&mut self, message: &Message) -> Result<(), End> {
+        let tag = message.tag;
+        let body = message.body();
+        if !self.link.batch.has_begun() && !self.link.replay.batch_begun(self.link.block.is_explicit()) {
+            self.txn.binding.retry = Retry::new(true);
+        }
+        self.link.replay.message_received(message);
+        self.txn.binding.show(Phase::Active);
+        if self.txn.targets.prediction().is_some() && tag != b'S' {
+            self.confirm_prediction().await?;
+        }
+        let Self { link, txn, relay, .. } = self;
+        // A Query is read again if the queue before it turns out to change the settings.
+        let syntax = if tag == b'Q' { link.settings.reported_syntax() } else { link.syntax() };
+        let known = link.left_by_relay.take();
+        let about = &link.subject_of(tag, body, syntax, known);
+        let mut joined = Ok(false);
+        if !link.skips() && !link.recovery.has_deferred() {
+            joined = join_by_tag(link, txn, message, about).await;
+            if joined.is_ok() && writes_unchecked(link, txn, relay, about) {
+                txn.unchecked.sent(None, 0);
+            }
+        }
+        let ends = matches!(joined, Ok(true));
+        match (joined, txn.binding.xid()) {
+            (Err(stop), _) => self.refuse_message(message, about, stop).await?,
+            (Ok(_), Some(xid)) if self.may_run_queue(tag) => {
+                Box::pin(self.on_global_message(xid, message, about)).await?
+            }
+            (Ok(_), _) => self.on_message(message, about).await?,
+        }
+        release_binding(&self.link, &mut self.txn, tag, ends);
+        self.link.batch.message_handled(tag);
+        Ok(())
+    }
+
+    /// Whether a message with this tag may make the session wait for the server. Most of an extended query is only queued.
+    fn may_run_queue(&self, tag: u8) -> bool {
+        let link = &self.link;
+        !matches!(tag, b'P' | b'B' | b'D' | b'C')
+            || !link.pipeline.only_prepares()
+            || link.pipeline.size() > QUEUE_LIMIT
+            || link.recovery.has_deferred()
+            || !link.resource.ddl.closed.is_empty()
+            || self.reads.is_enabled()
+    }
+
+    /// Handles a message in a global transaction, under the deadlock monitor.
+    async fn on_global_message(&mut self, xid: Xid, message: &Message, about: &Subject) -> Result<(), End> {
+        let gate = Arc::new(InterruptGate::new(self.link.server.cancellable.interrupt()));
+        let resource = self.link.resource.clone();
+        let running = resource.monitor.begin(self.link.server.id, xid, gate.clone());
+        let wait = PreparedWait::new(&resource.backend, &gate);
+        self.link.pipeline.open_gate((gate, self.txn.binding.write_log.clone()), wait.clone());
+        let watch =
+            PreparedWait::watch(wait, &resource.backend, self.link.server.id, xid, self.link.lock_wait());
+        tokio::select! {
+            biased;
+            done = async {
+                self.on_message(message, about).await?;
+                self.link.pipeline.close_gate().await;
+                Ok::<_, End>(())
+            } => done?,
+            () = watch => {}
+        }
+        drop(running);
+        Ok(())
+    }
+
+    async fn on_message(&mut self, message: &Message, about: &Subject) -> Result<(), End> {
+        let tag = message.tag;
+        let body = message.body();
+        if self.link.pipeline.size() > QUEUE_LIMIT {
+            self.confirm_prediction().await?;
+        }
+        let Self { link, txn, .. } = self;
+        if link.skips() && !matches!(tag, b'S' | b'X') {
+            return Ok(());
+        }
+        let is_known =
+            || link.statements.is_incomplete() || link.statements.get(subject(tag, body)).is_some();
+        if let Some(response) = link.recovery.message_received(tag, is_known) {
+            send(link, txn).await?;
+            if !link.skips() {
+                link.fail(&response);
+            }
+            return if matches!(tag, b'Q' | b'F' | b'S') { self.on_sync().await } else { Ok(()) };
+        } else if let Err(stop) = self.admit(message, about).await {
+            return self.refuse_message(message, about, stop).await;
+        }
+        let Self { link, txn, .. } = self;
+        link.batch.message_received(tag);
+        if tag == b'P' && link.block.parse_received() {
+            txn.snapshot_begins(&link.resource);
+        }
+        if tag == b'Q' {
+            // A simple Query destroys the unnamed portal.
+            link.portals.closed(b"");
+        }
+        link.portals.take_stale().iter().for_each(|portal| link.pipeline.close(b'P', portal));
+        about.new_statements().iter().for_each(|statement| unshare_named(link, statement));
+        match (tag, about) {
+            (_, Subject::Query(query)) => self.on_query(message, about, query).await?,
+            (_, Subject::Parse(parsed)) => on_parse(link, txn, message, parsed).await?,
+            (b'P', _) => return Err(link.violated(MALFORMED)),
+            (b'B', _) => on_bind(link, txn, message)?,
+            (b'D', _) if body == b"P\0" && link.portals.is_withheld(b"") => {}
+            (b'D', _) if body.starts_with(b"S") => on_describe_statement(link, message),
+            (b'D', _) => link.pipeline.pass(&message.frame, Expected::DescribePortal),
+            (b'C', _) => on_close(link, message)?,
+            (b'E', _) => self.on_execute(message).await?,
+            (b'H', _) => {
+                // The client gets results before the Sync that commits them.
+                txn.announce_branch(&mut link.client, false);
+                send(link, txn).await?;
+                link.flush_reply().await?;
+            }
+            (b'S', _) => self.on_sync().await?,
+            (b'F', _) => self.on_function_call(message).await?,
+            (b'X', _) => {
+                txn.binding.owners.client_quit();
+                link.server.packets.write(&message.frame).await?;
+                return Err(End::Done);
+            }
+            // Data for a failed COPY. The server ignores it too.
+            (b'd' | b'c' | b'f', _) => {}
+            _ => report(link, txn, unsupported_message(tag).into()).await?,
+        }
+        Ok(())
+    }
+
+    /// Runs the waits and checks that precede a message.
+    async fn admit(&mut self, message: &Message, about: &Subject) -> Result<(), Stop> {
+        let Self { link, txn, fences, reads, .. } = self;
+        let proceed = |link: &Link| if matches!(message.tag, b'S' | b'X') { Ok(()) } else { link.proceed() };
+        await_ddl(link, txn, message, about).await?;
+        proceed(link)?;
+        fences.raise(link, txn, message, about, reads.is_between_batches()).await?;
+        proceed(link)?;
+        Ok(reads.inspect(link, txn, message, about).await?)
+    }
+
+    /// Sends an error. A Query or FunctionCall also gets its ReadyForQuery, unless it is skipped after an earlier message's error.
+    pub(super) async fn refuse_message(
+        &mut self,
+        message: &Message,
+        about: &Subject,
+        stop: Stop,
+    ) -> Result<(), End> {
+        let tag = message.tag;
+        note_refused(&self.link, &self.txn, message, about);
+        let is_skipped = matches!(stop, Stop::Skipped) && (tag != b'Q' || self.link.batch.has_begun());
+        report(&mut self.link, &mut self.txn, stop).await?;
+        if matches!(tag, b'Q' | b'F') && !is_skipped { self.on_sync().await } else { Ok(()) }
+    }
+
+    async fn on_function_call(&mut self, message: &Message) -> Result<(), End> {
+        let Self { link, txn, reads, .. } = self;
+        let large_object_call = LargeObjectCall::of(message.body());
+        let is_isolated = large_object_call.is_none()
+            && !txn.binding.is_bound()
+            && reads.may_leak_by_call(link, txn, message).await?;
+        if let Some(call) = large_object_call.filter(|_| link.block.is_explicit()) {
+            return self.on_large_object_call(message, call).await;
+        }
+        let failure = match txn.scope(link) {
+            _ if is_isolated => error::unchecked_read("a fast-path function call"),
+            Scope::Unchecked => return self.relay(message, &Subject::Nothing).await,
+            // After a write in a pipeline it would commit that.
+            Scope::Local if link.block.is_explicit() || !txn.writes.may_have_written() => {
+                return self.relay(message, &Subject::Nothing).await;
+            }
+            Scope::Local | Scope::Global => unsupported_message(message.tag),
+        };
+        self.refuse_message(message, &Subject::Nothing, failure.into()).await
+    }
+}
+
+impl Session {
+    /// Relays a driver's call of a function for large objects, inside `BEGIN … COMMIT`.
+    async fn on_large_object_call(&mut self, message: &Message, call: LargeObjectCall) -> Result<(), End> {
+        let Self { link, txn, .. } = self;
+        if call == LargeObjectCall::Deletes
+            && txn.binding.is_bound()
+            && !link.resource.backend.mode().may_prepare()
+        {
+            return self.refuse_message(message, &Subject::Nothing, large_objects::refusal().into()).await;
+        }
+        if call.changes_data() {
+            // The message shows what it changes, so the row counters need not.
+            if expects_counts(link, txn) {
+                check_counters(link, txn).await?;
+                txn.writes.counters.forget_within();
+            }
+            txn.announce_branch(&mut link.client, true);
+        }
+        call.note_in(&mut txn.writes.large_objects);
+        self.relay(message, &Subject::Nothing).await
+    }
+}
+
+fn unsupported_message(tag: u8) -> ClientError {
+    error::unprotected(format!("protocol message '{}'", tag.escape_ascii()))
+}

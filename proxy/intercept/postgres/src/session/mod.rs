@@ -1,0 +1,172 @@
+//! The session loop. Only this module knows all stages.
+//!
+//! It alternates between two modes. `relaying` forwards bytes, and looks at a message only to see whether it needs the proxy.
+//! `intercept` then handles messages one by one, until the session is outside a global transaction and has nothing pending. There
+//! the `driver` runs each statement, whether from an Execute or a simple `query`. `dispatch` routes it, and `sync` ends the batch.
+
+mod dispatch;
+mod driver;
+mod intercept;
+mod prepared;
+mod query;
+mod relaying;
+mod sync;
+
+use super::transaction::ReadSettings;
+use super::{
+    ddl::Fences,
+    handshake::Connected,
+    isolation::Reads,
+    link::{Cancels, End, Link, Relay, ServerConnection, SessionSettings, fit},
+    statement::Plans,
+    transaction::{NameCache, Targets, Transaction, UncheckedWrites, WriteSet},
+};
+use crate::error;
+use atone_protocol::dyn_future;
+use atone_proxy_branch::{Binding, ClientError, resource::Resource};
+use atone_proxy_config::Isolation;
+use atone_proxy_io::{
+    activity::{Activity, Phase},
+    boxed::boxed,
+    net::duplex,
+};
+use std::{sync::Arc, time::Duration};
+use tokio_util::sync::CancellationToken;
+
+/// How long a killed session waits for a client that does not read its last error.
+const FAREWELL_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// One client connection and its connection to the database.
+pub struct Session {
+    link: Link,
+    txn: Transaction,
+    relay: Relay,
+    fences: Fences,
+    reads: Reads,
+}
+
+impl Session {
+    pub fn new(
+        resource: Arc<Resource>,
+        cancels: &Arc<Cancels>,
+        names: Arc<NameCache>,
+        plans: Arc<Plans>,
+        connected: Connected,
+    ) -> Self {
+        let Connected { client, database, startup, parameters, key, status, given } = connected;
+        let server = ServerConnection::new(database, key, cancels, given.identity);
+        let account = startup.get("user").unwrap_or_default().to_owned();
+        let isolation = given.isolation.unwrap_or(resource.rules.isolation);
+        let txn = Transaction {
+            binding: Binding::new(resource.clone(), server.id),
+            writes: WriteSet::default(),
+            reservations: resource.reservations(server.id),
+            targets: Targets::new(&startup, names),
+            unchecked: UncheckedWrites::default(),
+            reads: ReadSettings::new(isolation, &given.level),
+            snapshot_mark: Default::default(),
+        };
+        txn.binding.activity().set_account(account.as_bytes());
+        let fit = fit(resource.backend.database(), &startup);
+        let requires_xid = resource.rules.requires_xid(&account);
+        let required = Vec::from_iter(resource.rules.tables_required_of(&account).map(str::to_owned));
+        let mut settings = SessionSettings::new(
+            fit,
+            resource.checks_writes || requires_xid || !required.is_empty(),
+            parameters,
+        );
+        settings.required_tables = required;
+        (settings.account, settings.requires_xid, settings.lock_wait) =
+            (account, requires_xid, given.lock_wait);
+        let link =
+            Link::new(resource, client, server, settings, status, txn.binding.write_log.clone(), plans);
+        let reads = Reads::new(&startup, isolation == Isolation::ReadCommitted);
+        Self { link, txn, relay: Relay::default(), fences: Fences::default(), reads }
+    }
+
+    /// What operators see of it.
+    pub fn activity(&self) -> &Arc<Activity> {
+        self.txn.binding.activity()
+    }
+
+    /// Serves the client until a side disconnects, an operator kills it, or until `stop` between local transactions.
+    #[dyn_future]
+    pub async fn run(mut self, stop: CancellationToken) {
+        let activity = self.txn.binding.activity().clone();
+        let serve = async {
+            loop {
+                if let Err(end) = self.step(&stop).await {
+                    break end;
+                }
+            }
+        };
+        let Some(end) = activity.until_killed(Box::pin(serve)).await else {
+            return Box::pin(self.end_killed()).await;
+        };
+        match end {
+            End::Done => {}
+            End::Stopping if self.txn.binding.is_stranded => {
+                self.link.reply.bytes.extend(error::fatal_response(&ClientError::not_primary()));
+            }
+            End::Stopping => self.link.reply.bytes.extend(error::fatal_response(&error::stopping())),
+            End::Broken(error) => {
+                tracing::debug!(resource = %self.link.resource.backend.name(), %error, "session ended with an I/O error");
+            }
+        }
+        // A load balancer may cut the connections of a proxy that drains.
+        if !stop.is_cancelled() {
+            Box::pin(
+                self.txn.binding.owners.session_ended(&mut self.link.client, &mut self.link.server.packets),
+            )
+            .await;
+        }
+        // The server rolls back an uncommitted branch when its connection closes.
+        let _ = self.link.client.write(&self.link.reply.bytes).await;
+        self.link.client.close().await;
+        // A fenced statement keeps running without its client, so the fences must stand until the server has ended it.
+        match self.fences.any() {
+            true => self.link.server.packets.close_and_wait().await,
+            false => self.link.server.packets.close().await,
+        }
+    }
+
+    /// A running statement is cancelled, because the server would notice the closed connection only after it. Its
+    /// client may have half a message, and so gets no error.
+    async fn end_killed(mut self) {
+        if self.txn.binding.activity().phase() != Phase::Active {
+            let farewell = error::fatal_response(&ClientError::killed());
+            // The connection closes anyway, whether or not the client gets the error.
+            let _ = tokio::time::timeout(FAREWELL_TIMEOUT, self.link.client.write(&farewell)).await;
+        } else if let Err(error) = self.link.server.cancellable.interrupt()().await {
+            tracing::warn!(error, "cannot cancel the statement of a killed session");
+        }
+    }
+
+    async fn step(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        if self.link.resource.backend.note_activity() {
+            Box::pin(self.link.resource.backend.wake()).await;
+        }
+        if self.scan_client()? && self.relay.free() == (0, 0) {
+            self.drain_relay().await?;
+            boxed(|| self.intercept(stop)).await?;
+            // Relayed statements are not counted.
+            self.txn.writes.counters.forget();
+            return Ok(());
+        }
+        let waits = self.relay.pending.is_empty() && self.relay.free() == (0, 0);
+        let idle = waits && self.link.block.is_idle();
+        if idle {
+            self.txn.reservations.leave_tables();
+        }
+        self.txn.binding.show(if waits { Phase::idle(!idle) } else { Phase::Active });
+        let may_notify = !self.link.notifications.is_empty() && self.relay.is_between_server_messages();
+        tokio::select! {
+            event = duplex(&mut self.link.client, &mut self.link.server.packets, self.relay.free()) => {
+                self.on_event(event?)?;
+                self.report_before_reply().await
+            }
+            frame = self.link.notifications.next(), if may_notify => Ok(self.link.client.write(&frame).await?),
+            () = self.txn.binding.may_close(stop), if idle => Err(End::Stopping),
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! The intercepted messages that name a prepared statement: Parse, Bind, Describe and Close.
+
+use crate::{
+    binding::{answer_bind, placeholder},
+    capture::withhold_bind,
+    isolation::resolve_bound_side_effects,
+    link::{Delivery, End, Expected, Link, MALFORMED, ReplyAction},
+    round_trip::{count_planning, report},
+    stand_in::withhold_read,
+    statement::{Parsed, Statement, Subject},
+    transaction::Transaction,
+};
+use atone_proxy_branch::{ClientError, tag::Comments};
+use atone_proxy_io::wire::{
+    postgres::{Bind, BodyReader, Message, subject},
+    text::fields,
+};
+use atone_sql::{Unsupported, control::Function, postgres::Class};
+use std::sync::Arc;
+
+pub(crate) async fn on_parse(
+    link: &mut Link,
+    txn: &mut Transaction,
+    message: &Message,
+    parsed: &Parsed,
+) -> Result<(), End> {
+    let Parsed { name, statement, .. } = parsed;
+    remove_handle(link, name);
+    if let Some(comments) = shareable(link, parsed) {
+        share(link, parsed, comments);
+        return Ok(());
+    }
+    link.statements.parse_sent(name, statement, link.batch.has_executed());
+    match statement.class() {
+        _ if !statement.is_utf8() => link.pipeline.pass(&message.frame, Expected::Parse),
+        Class::Control(control) if control.function != Function::SetXid => {
+            let (text, types) = placeholder(control, &statement.types);
+            link.pipeline.parse(&String::from_utf8_lossy(name), text.as_bytes(), &types, ReplyAction::Pass);
+        }
+        Class::Unsupported(what @ Unsupported::Control(_)) => {
+            report(link, txn, ClientError::unsupported(what).into()).await?
+        }
+        _ => link.pipeline.pass(&message.frame, Expected::Parse),
+    }
+    Ok(())
+}
+
+pub(crate) fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message) -> Result<(), End> {
+    let mut bind = Bind::read(message.body()).ok_or_else(|| link.violated(MALFORMED))?;
+    let is_handle = link.statements.is_handle(&bind.statement);
+    if is_handle {
+        bind.statement = link.statements.on_server(&bind.statement).to_vec();
+    }
+    let statement = link.statements.get(&bind.statement);
+    resolve_bound_side_effects(link, txn, &bind.statement, statement.as_deref());
+    if let Some(delivery) = statement.as_ref().and_then(|read| withhold_read(link, txn, read, &bind)) {
+        link.portals.bound(bind, statement, delivery, link.resource.undecided.mark());
+        return Ok(());
+    }
+    let delivery = statement.as_ref().and_then(|statement| {
+        count_planning(link, txn, statement);
+        withhold_bind(link, txn, statement, &bind).or_else(|| answer_bind(link, txn, statement, &bind))
+    });
+    let delivery = delivery.unwrap_or(Delivery::Sent);
+    match delivery {
+        Delivery::Sent if is_handle => link.pipeline.bind(&bind, ReplyAction::Pass),
+        Delivery::Sent => link.pipeline.pass(&message.frame, Expected::Bind),
+        Delivery::Withheld { .. } => {
+            // The client must still learn if its statement is gone, or if its result has changed.
+            link.pipeline
+                .describe_statement(&String::from_utf8_lossy(&bind.statement), ReplyAction::DropUnlessError)
+        }
+        Delivery::Answered => {}
+    }
+    link.portals.bound(bind, statement, delivery, link.resource.undecided.mark());
+    Ok(())
+}
+
+pub(crate) fn on_close(link: &mut Link, message: &Message) -> Result<(), End> {
+    let mut reader = BodyReader(message.body());
+    let (kind, name) = reader.byte().zip(reader.text()).ok_or_else(|| link.violated(MALFORMED))?;
+    if kind == b'P' {
+        link.portals.closed(name);
+    } else {
+        // The server confirms the Close of a name that it does not know.
+        remove_handle(link, name);
+    }
+    link.statements.close_sent((kind == b'S').then_some(name));
+    link.pipeline.pass(&message.frame, Expected::Close);
+    Ok(())
+}
+
+pub(crate) fn on_describe_statement(link: &mut Link, message: &Message) {
+    match named(message.body()).filter(|name| link.statements.is_handle(name)) {
+        Some(name) => link
+            .pipeline
+            .describe_statement(&String::from_utf8_lossy(link.statements.on_server(name)), ReplyAction::Pass),
+        None => link.pipeline.pass(&message.frame, Expected::DescribeStatement),
+    }
+}
+
+/// The statement that a Describe or Close names.
+fn named(body: &[u8]) -> Option<&[u8]> {
+    fields(body.strip_prefix(b"S")?).next()
+}
+
+/// Whether the relay must leave a message to the functions here, because it makes or names a handle.
+pub(crate) fn concerns_handle(link: &Link, about: &Subject, body: &[u8]) -> bool {
+    let is_handle = |name: &[u8]| link.statements.is_handle(name);
+    let names_handle = |statement: &Arc<Statement>| {
+        statement.plan.session.named_statements.iter().any(|named| is_handle(&named.name))
+    };
+    match about {
+        Subject::Parse(parsed) if is_handle(&parsed.name) || shareable(link, parsed).is_some() => true,
+        Subject::Parse(_) | Subject::Query(_) => about.statements().iter().any(names_handle),
+        Subject::Bind(_) => is_handle(subject(b'B', body)),
+        Subject::Nothing => named(body).is_some_and(is_handle),
+    }
+}
+
+/// What a handle must keep of the statement's comments, if the statement can be shared.
+fn shareable(link: &Link, parsed: &Parsed) -> Option<Comments> {
+    let statement = &parsed.statement;
+    if !link.statements.may_share(&parsed.name) || !link.can_run() || !statement.has_removable_tag() {
+        return None;
+    }
+    Comments::of(statement.text.as_bytes(), statement.carried())
+}
+
+/// Queues the Parse of a statement without its tag. Its description will show whether an older statement can take its place.
+fn share(link: &mut Link, parsed: &Parsed, comments: Comments) {
+    let statement = Arc::new(parsed.statement.without_tag());
+    let name = link.statements.share(&parsed.name, &statement, comments, link.batch.has_executed());
+    link.close_stale_statements();
+    link.pipeline.parse(&name, statement.sent(), &statement.types, ReplyAction::Pass);
+    link.pipeline.describe_statement(&name, ReplyAction::KeepDescription);
+}
+
+fn remove_handle(link: &mut Link, name: &[u8]) {
+    if let Some(shared) = link.statements.remove_handle(name) {
+        link.pipeline.close(b'S', &shared);
+    }
+}
+
+/// Gives the handles that SQL's EXECUTE or DEALLOCATE names statements of their own, under their names.
+pub(crate) fn unshare_named(link: &mut Link, naming: &Statement) {
+    for named in &naming.plan.session.named_statements {
+        let name = &named.name;
+        if !link.statements.is_handle(name) {
+            continue;
+        }
+        let statement = link.statements.get(name).filter(|_| named.is_executed && link.can_run());
+        let (text, types) = statement.as_ref().map(|one| (one.sent(), &one.types[..])).unwrap_or_default();
+        remove_handle(link, name);
+        link.pipeline.parse(&String::from_utf8_lossy(name), text, types, ReplyAction::DropUnlessError);
+        statement.into_iter().for_each(|statement| link.statements.remember(name.clone(), statement));
+    }
+}

@@ -1,0 +1,210 @@
+//! Intercepts a simple Query. Each statement runs through the extended protocol, in one implicit transaction,
+//! and the replies are those of the simple protocol.
+
+use super::Session;
+use crate::{
+    error,
+    execute::{MultiStatement, Step, check_syntax, finish_prepare},
+    isolation::{may_read_tables, own_writes::may_read_own_writes, resolve_query_side_effects},
+    link::{End, OPEN, Stop},
+    round_trip::send,
+    statement::{Execution, Query, Scope, SplitError, Statement, Subject},
+};
+use atone_proxy_branch::ClientError;
+use atone_proxy_io::wire::postgres::{Message, build};
+use atone_sql::{
+    Unsupported,
+    postgres::{Class, Counted},
+};
+use std::sync::Arc;
+
+/// A query whose statements the server would lex differently if they ran one by one.
+const UNCLEAR: &str = "a query with ambiguous string literals, because it or an earlier statement may change \
+     standard_conforming_strings or client_encoding,";
+
+/// The statements of a multi-statement query run in batches of this size.
+const QUEUE_LIMIT: usize = 1 << 20;
+
+impl Session {
+    /// `query` is the one that the message is `about`.
+    pub(super) async fn on_query(
+        &mut self,
+        message: &Message,
+        about: &Subject,
+        query: &Query,
+    ) -> Result<(), End> {
+        // A Query after an error in a pipeline is skipped.
+        send(&mut self.link, &mut self.txn).await?;
+        let link = &mut self.link;
+        if link.skips() {
+            return Ok(());
+        }
+        query.statements.iter().for_each(|statement| link.statements.observe(statement));
+        // It was read under the settings of the last ReadyForQuery, which earlier statements of its batch may have changed.
+        let reread =
+            (query.syntax != link.syntax()).then(|| Query::read(query.raw(), link.syntax(), &link.plans));
+        let query = reread.as_ref().unwrap_or(query);
+
+        match self.intercepts(query).await {
+            Ok(true) => {}
+            Ok(false) => return self.relay(message, about).await,
+            Err(stop) => return self.refuse_message(message, about, stop).await,
+        }
+        if query.statements.len() == 1 || Box::pin(check_syntax(&mut self.link, query)).await? {
+            let ran = self.run_statements(&query.statements).await;
+            self.conclude(ran).await?;
+            let Self { link, txn, .. } = self;
+            let is_plain =
+                matches!(&query.statements[..], [one] if !is_control(one) && !one.controls_block());
+            if is_plain && link.batch.survives_query() && !link.block.is_explicit() {
+                send(link, txn).await?;
+                if !link.skips() {
+                    // The implicit transaction stays open, and the client is told so.
+                    link.block.reported(Some(OPEN));
+                    link.batch.query_continued();
+                    build::ready(&mut link.reply.bytes, OPEN);
+                    return link.flush_reply().await;
+                }
+            }
+        }
+        self.on_sync().await
+    }
+
+    /// Whether the proxy runs the query's statements itself. Otherwise the query is relayed as a whole.
+    async fn intercepts(&mut self, query: &Query) -> Result<bool, Stop> {
+        let Self { link, txn, reads, .. } = self;
+        let scope = txn.scope(link);
+        match scope {
+            _ if std::str::from_utf8(query.raw()).is_ok() => {}
+            Scope::Unchecked if !reads.is_enabled() => return Ok(false),
+            Scope::Unchecked | Scope::Local => {}
+            Scope::Global => return Err(error::unprotected("a statement that is not UTF-8").into()),
+        }
+        if let Some(error) = query.split_error(|name| link.settings.get(name).unwrap_or_default()) {
+            let may_hide_write =
+                scope == Scope::Local && *error == SplitError::Ambiguous && query.may_write();
+            if scope != Scope::Global && !may_hide_write && !reads.are_isolated(link, txn).await? {
+                return Ok(false);
+            }
+            let what = match error {
+                SplitError::Ambiguous => &Unsupported::new(UNCLEAR),
+                SplitError::Syntax(what) => {
+                    // Let the server report its own syntax error first.
+                    link.pipeline.parse_query(query.raw());
+                    what
+                }
+            };
+            return Err(if scope == Scope::Global {
+                ClientError::unsupported(what)
+            } else {
+                error::unchecked_write(what)
+            }
+            .into());
+        }
+        let statements = &query.statements;
+        let is_multi = query.statements.len() > 1;
+        resolve_query_side_effects(link, txn, statements);
+        let has_ddl = txn.targets.has_ddl();
+        let is_isolated = self.reads.is_enabled()
+            && statements.iter().any(|one| {
+                self.situation(one).isolates(one) && (has_ddl || self.reads.may_have_set())
+                    || !self.link.block.has_failed() && may_read_tables(&self.link, one)
+            });
+        let is_needed = match scope {
+            Scope::Global => true,
+            Scope::Local => {
+                is_isolated
+                    || self.needs_lock_check(statements)
+                    || statements.iter().any(|one| one.plan.definition.may_create_side_effects)
+                    || statements.iter().any(|one| one.plan.traits.takes_transaction_locks)
+            }
+            Scope::Unchecked => is_isolated,
+        };
+        let names_function = |one: &Arc<Statement>| {
+            is_control(one) || matches!(one.class(), Class::Unsupported(Unsupported::Control(_)))
+        };
+        if is_multi && statements.iter().any(is_control) {
+            return Err(ClientError::misuse(
+                "an atone function or SET of the xid in a multi-statement query",
+            )
+            .into());
+        }
+        // In a failed block the server returns its own error, unless a statement ends the failure.
+        let recovers = |one: &Arc<Statement>| {
+            one.ends_transaction()
+                || one.prepares_transaction()
+                || matches!(one.class(), Class::RollbackTo(_) | Class::Control(_))
+        };
+        let fails = self.link.block.has_failed()
+            && self.link.block.abort_reason().is_none()
+            && !statements.iter().any(recovers);
+        let may_miss_own_writes =
+            self.txn.binding.may_miss_own_writes() && statements.iter().any(|one| may_read_own_writes(one));
+        Ok((is_needed || may_miss_own_writes || statements.iter().any(names_function)) && !fails)
+    }
+
+    /// Whether relaying these local statements could write or commit something unchecked.
+    fn needs_lock_check(&self, statements: &[Arc<Statement>]) -> bool {
+        let link = &self.link;
+        let written = self.txn.writes.may_have_written();
+        if written && !link.block.is_explicit() {
+            // A Query commits the implicit transaction of its pipeline, except for a read that continues it.
+            return !(matches!(statements, [one] if *one.class() == Class::Read)
+                && link.batch.survives_query());
+        }
+        let needs_it = |one: &Arc<Statement>| match one.class() {
+            Class::Counted(Counted::Execute(name)) => !link.statements.reads(name),
+            Class::Write(_) | Class::Locking(_) | Class::Counted(_) => true,
+            Class::Read => self.situation(one).locks_opaquely(one),
+            Class::Unsupported(_) => {
+                one.plan.traits.is_counted
+                    || one.plan.definition.takes_tables
+                    || link.block.is_explicit() && one.plan.definition.adds_reference
+                    || written && one.starts_with(&["PREPARE", "SAVEPOINT"])
+            }
+            Class::Empty | Class::Session | Class::Begin | Class::Control(_) => false,
+            Class::ResetAll | Class::DiscardAll | Class::Commit { .. } | Class::Rollback { .. } => written,
+            Class::Savepoint(_) | Class::RollbackTo(_) | Class::Release(_) => written,
+        };
+        written && statements.len() > 1 || statements.iter().any(needs_it)
+    }
+
+    async fn run_statements(&mut self, statements: &[Arc<Statement>]) -> Result<(), Stop> {
+        let link = &mut self.link;
+        let mut blocks = MultiStatement::default();
+        link.batch.query_received(&link.block, statements.len());
+        // A simple Query destroys the unnamed statement.
+        link.statements.remove(b"");
+        if !statements.iter().all(is_control) {
+            link.pipeline.close(b'S', "");
+        }
+        if statements.len() > 1 {
+            link.replay.forbid();
+        }
+        for (at, statement) in statements.iter().enumerate() {
+            if at > 0 {
+                self.link.batch.statement_queued();
+                if self.link.pipeline.size() > QUEUE_LIMIT {
+                    send(&mut self.link, &mut self.txn).await?;
+                }
+            }
+            self.link.proceed()?;
+            let continues = at > 0 && !statements[at - 1].controls_block() && !statement.controls_block();
+            let step = match statements.len() == 1 || continues {
+                true => Step::Run,
+                false => blocks.next_step(&mut self.link, &mut self.txn, &statements[at..]).await?,
+            };
+            if step != Step::Done {
+                self.run_statement(&Execution::simple(statement.clone())).await?;
+            }
+            if step == Step::Prepare {
+                finish_prepare(&mut self.link, &mut self.txn).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_control(statement: &Arc<Statement>) -> bool {
+    matches!(statement.class(), Class::Control(_))
+}

@@ -1,0 +1,344 @@
+//! Relays messages as bytes in both directions, and stops at the first one that the proxy must intercept.
+
+use super::{Session, prepared::concerns_handle};
+use crate::{
+    binding::{Relaying, relaying, trailing_tag, writes_unchecked},
+    isolation::{Passage, Reads, checks_guards, may_have_side_effects, may_read_tables, passage_of},
+    link::{Block, End, IDLE, Link, Relay, Statements, invalid},
+    round_trip::send,
+    stand_in::begins_read_by_key,
+    statement::Subject,
+    transaction::Transaction,
+};
+use atone_proxy_io::{
+    net::{Event, duplex},
+    wire::postgres::{Bind, HEADER, Message, header, parameter},
+};
+use bytes::BytesMut;
+use postgres_protocol::message::frontend;
+
+/// Larger statements and parameters are intercepted, which buffers them.
+const SCAN_LIMIT: usize = 1 << 20;
+
+impl Session {
+    pub(super) fn on_event(&mut self, event: Event) -> Result<(), End> {
+        match event {
+            Event::FirstReceived => {}
+            Event::SecondReceived => self.scan_server()?,
+            Event::FirstPassed(bytes) => self.relay.client.forwarded(bytes),
+            Event::SecondPassed(bytes) => self.relay.server.forwarded(bytes),
+            Event::FirstEnded => return Err(End::Done),
+            Event::SecondEnded => {
+                // Its last messages still go to the client.
+                self.link.reply.bytes.extend(self.link.server.packets.arrived());
+                return Err(End::Done);
+            }
+        }
+        Ok(())
+    }
+
+    /// Releases the client's messages for forwarding. Returns true if the next one must be intercepted.
+    pub(super) fn scan_client(&mut self) -> Result<bool, End> {
+        let Self { link, txn, relay, reads, .. } = self;
+        link.client.want(0);
+        while relay.client.advance(link.client.arrived().len()) {
+            let arrived = &link.client.arrived()[relay.client.free()..];
+            if txn.binding.is_bound() || reads.may_have_set() {
+                return Ok(!arrived.is_empty());
+            }
+            let Some(head) = header(arrived) else { break };
+            let (tag, length) = head.map_err(invalid)?;
+            if relay.pending.skipping() && !matches!(tag, b'S' | b'X') {
+                relay.client_sent(tag, length, false);
+                continue;
+            }
+            let has_sql = matches!(tag, b'Q' | b'P' | b'B');
+            let is_followed = link.settings.checks_writes || txn.binding.is_local();
+            if tag == b'F'
+                || is_followed && tag == b'Q' && link.batch.survives_query()
+                || has_sql && length > SCAN_LIMIT
+            {
+                return Ok(true);
+            }
+            let body = arrived.get(HEADER..length).filter(|_| length <= SCAN_LIMIT);
+            let names_statement = matches!(tag, b'C' | b'D') && length <= SCAN_LIMIT;
+            if body.is_none() && (has_sql || names_statement) {
+                link.client.want(relay.client.free() + length);
+                break;
+            }
+            let body = body.unwrap_or_default();
+            let known = link.left_by_relay.take();
+            let about = link.subject_of(tag, body, link.syntax_in_pipeline(), known);
+            let is_for_proxy = (has_sql || names_statement) && concerns_handle(link, &about, body)
+                || has_sql
+                    && !admit_to_relay(
+                        link,
+                        txn,
+                        relay,
+                        reads,
+                        &about,
+                        Arrival { tag, body, rest: &arrived[length..] },
+                    );
+            if is_for_proxy {
+                link.left_by_relay = Some(about);
+                return Ok(true);
+            } else if has_sql {
+                follow_relayed(&mut link.block, &mut link.statements, txn, tag, &about);
+                follow_names(link, txn, &about, tag, body);
+                if tag != b'P' {
+                    txn.note_snapshot(link, about.block_role());
+                } else if link.block.parse_received() {
+                    txn.snapshot_begins(&link.resource);
+                }
+                follow_read_settings(txn, &about, tag, body);
+            } else if tag == b'X' {
+                txn.binding.owners.client_quit();
+            } else if tag == b'C' {
+                // No remembered statement has a name over the limit.
+                link.statements.close_sent(body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0])));
+            }
+            link.batch.relayed(tag, link.block.is_idle() && !relay.is_opening_block());
+            let opens_block =
+                about.statements().first().is_some_and(|first| first.starts_with(&["BEGIN", "START"]));
+            relay.client_sent(tag, length, tag == b'Q' && opens_block);
+        }
+        Ok(false)
+    }
+
+    /// Releases the server's messages for forwarding.
+    fn scan_server(&mut self) -> Result<(), End> {
+        let Self { link, txn, relay, .. } = self;
+        link.server.packets.want(0);
+        while relay.server.advance(link.server.packets.arrived().len()) {
+            let arrived = &link.server.packets.arrived()[relay.server.free()..];
+            let Some(head) = header(arrived) else { break };
+            let (tag, length) = head.map_err(invalid)?;
+            match (tag, arrived.get(HEADER..length)) {
+                (b'Z' | b'S' | b'A', None) => {
+                    link.server.packets.want(relay.server.free() + length);
+                    break;
+                }
+                (b'S', Some(body)) => link.record_parameters(parameter(body)),
+                (b'Z', Some(body)) => {
+                    link.block.reported(Some(body.first().copied().unwrap_or(IDLE)));
+                    txn.relayed_ready(link);
+                    if link.block.is_idle() {
+                        link.portals.transaction_ended();
+                    }
+                }
+                (b'A', Some(body)) => {
+                    if let Some(held) = link.notifications.must_hold(body) {
+                        let start = relay.server.free();
+                        link.notifications.hold(link.server.packets.cut(start..start + length), held);
+                        continue;
+                    }
+                }
+                (b'1' | b'3', _) => link.statements.names_answered(1, false),
+                _ => {}
+            }
+            let naming = if tag == b'E' { relay.pending.naming() } else { 0 };
+            relay.server_sent(tag, length);
+            if tag == b'E' {
+                link.statements.undo_skipped(naming - relay.pending.naming());
+                txn.targets.failed();
+            } else if tag == b'Z' && link.block.is_idle() {
+                if relay.pending.is_empty() {
+                    txn.targets.became_idle();
+                } else {
+                    txn.targets.earlier_transaction_ended();
+                }
+            }
+            if tag == b'Z' && relay.pending.is_empty() {
+                link.server.is_ready_in(&link.batch, link.block.status());
+            }
+            let ends_ddl = txn.targets.must_announce_ddl() && relay.pending.is_empty();
+            if ends_ddl && tag == b'Z' {
+                relay.server.advance(link.server.packets.arrived().len());
+                break;
+            }
+        }
+        relay.server.advance(link.server.packets.arrived().len());
+        Ok(())
+    }
+
+    /// If the server has just answered DDL, tells the coordinator. The client gets the rest
+    /// of its reply only then, because it may go on with another connection.
+    pub(super) async fn report_before_reply(&mut self) -> Result<(), End> {
+        if !self.txn.targets.must_announce_ddl() || !self.relay.pending.is_empty() {
+            return Ok(());
+        }
+        Box::pin(async {
+            let Self { link, txn, relay, .. } = self;
+            let rest = link.server.packets.take(relay.server.free());
+            relay.server.forwarded(rest.len());
+            link.block.relay_drained(link.batch.survives_query());
+            txn.targets.announce_ddl(&link.resource, link.server.id).await;
+            link.client.write(&rest).await?;
+            link.flush_reply().await?;
+            self.scan_server()
+        })
+        .await
+    }
+
+    /// Waits for the replies to everything relayed, so that the proxy's messages follow in order.
+    pub(super) async fn drain_relay(&mut self) -> Result<(), End> {
+        if !self.relay.pending.is_empty() {
+            self.link.batch.relay_interrupted(self.relay.pending.ends_with_sync());
+            let mut flush = BytesMut::new();
+            frontend::flush(&mut flush);
+            self.link.server.packets.write(&flush).await?;
+        }
+        while self.relay.awaits_server() {
+            self.pump().await?;
+        }
+        self.link.block.relay_drained(self.link.batch.survives_query());
+        if self.relay.pending.give_up() {
+            self.link.recovery.failed();
+        }
+        if self.link.server.has_sent_more() {
+            let has_failed = self.link.skips() || self.link.block.has_failed();
+            self.link.server.has_flushed(has_failed);
+        }
+        Ok(())
+    }
+
+    /// Relays one intercepted Query or FunctionCall unchanged, and waits for its reply.
+    pub(super) async fn relay(&mut self, message: &Message, about: &Subject) -> Result<(), End> {
+        let Self { link, txn, .. } = self;
+        send(link, txn).await?;
+        link.flush_reply().await?;
+        let is_implicit =
+            (txn.writes.may_have_written() || link.batch.survives_query()) && !link.block.is_explicit();
+        if message.tag == b'Q' {
+            follow_relayed(&mut link.block, &mut link.statements, txn, message.tag, about);
+            follow_names(link, txn, about, message.tag, message.body());
+            txn.note_snapshot(link, about.block_role());
+            follow_read_settings(txn, about, message.tag, message.body());
+        }
+        link.server.packets.write(&message.frame).await?;
+        self.relay.pending.sent(message.tag);
+        while self.relay.awaits_server() {
+            if self.relay.pending.copying() {
+                self.scan_client()?;
+            }
+            self.pump().await?;
+        }
+        self.link.block.relay_drained(is_implicit);
+        if self.link.block.is_idle() {
+            self.link.batch.implicit_ended();
+        } else if message.tag == b'Q' && is_implicit && self.link.batch.survives_query() {
+            self.link.batch.query_continued();
+        }
+        Ok(())
+    }
+
+    async fn pump(&mut self) -> Result<(), End> {
+        let event = duplex(&mut self.link.client, &mut self.link.server.packets, self.relay.free()).await?;
+        self.on_event(event)?;
+        self.report_before_reply().await
+    }
+}
+
+/// A client's message in the read buffer.
+struct Arrival<'b> {
+    /// The message's type, such as `Q`.
+    tag: u8,
+    body: &'b [u8],
+    /// The bytes that have arrived after the message.
+    rest: &'b [u8],
+}
+
+/// Whether a Query, Parse or Bind may be relayed. If so, its tag and its unchecked write are recorded.
+fn admit_to_relay(
+    link: &Link,
+    txn: &mut Transaction,
+    relay: &Relay,
+    reads: &Reads,
+    about: &Subject,
+    Arrival { tag, body, rest }: Arrival<'_>,
+) -> bool {
+    if about.statements().iter().any(|statement| statement.plan.traits.takes_transaction_locks)
+        && checks_guards(link, txn)
+    {
+        return false;
+    }
+    // A statement that the proxy has forgotten may read any table.
+    if reads.is_enabled()
+        && (matches!(about, Subject::Bind(None))
+            || about.statements().iter().any(|statement| may_read_tables(link, statement)))
+    {
+        return false;
+    }
+    if matches!(about, Subject::Parse(parsed) if begins_read_by_key(link, parsed, rest)) {
+        return false;
+    }
+    let passage = match link.settings.checks_writes {
+        true if link.statements.may_write(about, body) => {
+            passage_of(link, txn, reads, about, tag, body, rest)
+        }
+        true if may_have_side_effects(link, txn, about, body) => Passage::Intercept,
+        // A tagged write later in the pipeline must know whether a block is open.
+        false if tag != b'Q' && about.moves_block() => Passage::Intercept,
+        true | false => Passage::Pass,
+    };
+    let admitted = match passage {
+        Passage::Intercept => return false,
+        _ if matches!(about, Subject::Bind(Some(bound)) if trailing_tag::is_possible(link, txn, bound, rest)) =>
+        {
+            return false;
+        }
+        Passage::Pass => None,
+        Passage::Write(admitted) => Some(admitted),
+    };
+    let Relaying::Pass(xid) = relaying(link, txn, relay, about, body) else { return false };
+    xid.into_iter().for_each(|xid| txn.binding.record_tag(xid));
+    if admitted.is_some() || writes_unchecked(link, txn, relay, about) {
+        txn.unchecked.sent(admitted, relay.pending.readies());
+    }
+    true
+}
+
+/// Follows what a relayed Query, Parse or Bind does to the session.
+fn follow_relayed(
+    block: &mut Block,
+    statements: &mut Statements,
+    txn: &mut Transaction,
+    tag: u8,
+    about: &Subject,
+) {
+    if tag != b'P' {
+        block.statement_received(about.block_role());
+    }
+    if tag != b'B' {
+        statements.relayed(about);
+    }
+    about.statements().iter().for_each(|statement| txn.targets.note_ddl(statement));
+}
+
+/// Follows what a relayed Query or Bind does to the meaning of names.
+fn follow_names(link: &Link, txn: &mut Transaction, about: &Subject, tag: u8, body: &[u8]) {
+    if tag == b'P' {
+        return;
+    }
+    for statement in about.statements() {
+        let mut parameters = Vec::new();
+        if statement.changes_names() {
+            txn.targets.forget(statement);
+            // A parameter that cannot be read counts as an unknown value.
+            if tag == b'B'
+                && let Some(bind) = Bind::read(body)
+            {
+                parameters = bind.values;
+            }
+        }
+        txn.targets.statement_sent(&link.resource, statement, &parameters);
+    }
+}
+
+/// Follows what a relayed Query or Bind does to the isolation level and the advisory locks.
+fn follow_read_settings(txn: &mut Transaction, about: &Subject, tag: u8, body: &[u8]) {
+    let values = if tag == b'B' { body } else { &[] };
+    for statement in about.statements().iter().filter(|_| tag != b'P') {
+        txn.reads.statement_sent(statement, values);
+    }
+}

@@ -1,0 +1,231 @@
+//! The end of a batch: a Sync, or the end of a simple Query. An implicit transaction commits here, and the client gets its buffered
+//! replies only afterwards, so that a failed commit can still replace them.
+
+use super::Session;
+use crate::{
+    capture::release_prediction,
+    commit::{Committed, FailedCommit, commit_writes, fire_deferred, queue_proof},
+    error,
+    link::{End, IDLE, Link, ReplyAction, Stop},
+    reserve::await_keys,
+    results::record_results,
+    round_trip::{
+        Place, abandon, check_counters, count_what_is_deferred, expects_counts, lacks_baseline, queue_counts,
+    },
+    transaction::{Branch, Transaction},
+};
+use atone_proxy_config::Mode;
+use atone_proxy_io::wire::postgres::{build, messages};
+
+impl Session {
+    pub(super) async fn on_sync(&mut self) -> Result<(), End> {
+        let Self { link, txn, .. } = self;
+        if let Some(status) = link.batch.sync_received().filter(|_| !link.recovery.is_poisoned()) {
+            return self.ready(Some(status)).await;
+        }
+        if link.block.is_explicit() && !link.skips() && !link.batch.is_implicit() {
+            // In a block it commits nothing, so it goes with the queued messages.
+            release_prediction(link, txn);
+            return self.sync().await;
+        }
+        let commits = |link: &Link| !link.skips() && !link.block.is_explicit();
+        if commits(link) && lacks_baseline(link, txn) {
+            check_counters(link, txn).await?;
+        }
+        if commits(link) {
+            count_what_is_deferred(link, txn).await;
+            if queue_proof(link, txn) {
+                return self.sync().await;
+            }
+            // Outside a block, some server versions log a warning for SET CONSTRAINTS.
+            fire_deferred(
+                link,
+                txn,
+                !txn.checks_local_writes(link) && link.resource.backend.mode() != Mode::Xa,
+            )
+            .await;
+            if expects_counts(link, txn) {
+                queue_counts(link, txn);
+            }
+        }
+        if self.confirm_prediction().await? {
+            return Box::pin(self.on_sync()).await;
+        }
+        if commits(&self.link) {
+            self.txn.add_large_objects_to_branch();
+        }
+        match self.txn.writes.branch.take_if(|branch| commits(&self.link) && !branch.is_empty()) {
+            Some(branch) => self.commit_at_sync(branch).await,
+            None => self.sync().await,
+        }
+    }
+
+    /// Commits an implicit transaction that has written.
+    async fn commit_at_sync(&mut self, branch: Branch) -> Result<(), End> {
+        let Self { link, txn, .. } = self;
+        let complete = link.reply.complete;
+        let results = link.reply.take();
+        let committed = commit_writes(link, txn, branch, None).await?;
+        let may_retry = matches!(committed, Committed::No(FailedCommit { lost: false, .. }))
+            && !link.recovery.has_deferred();
+        if may_retry && self.replay(Some(IDLE)).await? {
+            return Ok(());
+        }
+        let link = &mut self.link;
+        // Notifications and settings may have arrived meanwhile.
+        let during = std::mem::replace(&mut link.reply.bytes, results);
+        match committed {
+            Committed::Yes { reply, .. } => link.reply.bytes.extend([during, reply].concat()),
+            Committed::No(_) if link.recovery.has_deferred() => link.reply.bytes.extend(during),
+            Committed::No(FailedCommit { response, lost, by_database }) => {
+                let error = [during, response].concat();
+                if by_database && !self.txn.binding.is_bound() {
+                    // The server's own error takes its usual place.
+                    link.reply
+                        .bytes
+                        .truncate(complete.filter(|_| link.batch.is_query()).unwrap_or(usize::MAX));
+                } else {
+                    retract_results(link, &error);
+                }
+                link.reply.bytes.extend(error);
+                if lost {
+                    return Err(End::Done);
+                }
+                link.run_internal().await?;
+            }
+        }
+        self.ready(Some(IDLE)).await
+    }
+
+    /// Sends the Sync, with the COMMIT of an internal block before it.
+    async fn sync(&mut self) -> Result<(), End> {
+        let Self { link, txn, .. } = self;
+        if link.block.is_internal() && !link.skips() {
+            link.pipeline.command("COMMIT", ReplyAction::Commits);
+        }
+        if link.batch.ends_in_query() && !link.skips() {
+            link.pipeline.query_nothing();
+        }
+        link.pipeline.sync();
+        link.recovery.sync_sent();
+        let mut ran = txn.run_pipeline(link).await?;
+        let mut status = ran.ready;
+        match link.skips() {
+            true => link.observe(&mut ran),
+            false => drop(record_results(link, txn, ran).await?),
+        }
+        if link.block.is_explicit() && self.retry_if_mispredicted(true).await? {
+            return Box::pin(self.on_sync()).await;
+        }
+        let link = &mut self.link;
+        if link.recovery.is_poisoned() {
+            link.pipeline.sync();
+            status = link.run_internal().await?.ready;
+        }
+        if link.block.is_internal() && status.is_some_and(|status| status != IDLE) {
+            // A failed multi-statement query leaves no transaction open.
+            status = link.query_with_sync("ROLLBACK").await?.ready;
+        }
+        if link.skips() && status == Some(IDLE) && self.replay(status).await? {
+            self.link.reply.take();
+            return Ok(());
+        }
+        self.ready(status).await
+    }
+
+    /// Ends the batch, and sends the client its replies and ReadyForQuery.
+    async fn ready(&mut self, status: Option<u8>) -> Result<(), End> {
+        let Self { link, txn, .. } = self;
+        if status == Some(IDLE) && !link.skips() {
+            // A write that changes no row has no phase one.
+            txn.binding.write_log.committed(None);
+        }
+        txn.binding.write_log.statement_ended();
+        if link.skips() {
+            txn.targets.failed();
+        }
+        link.synchronized(status);
+        txn.synchronized(link);
+        // Once the client has this reply, another connection of its pool may use what its DDL has created.
+        txn.targets.refresh_catalog(&link.resource).await;
+        txn.targets.announce_ddl(&link.resource, link.server.id).await;
+        build::ready(&mut link.reply.bytes, link.block.status());
+        link.flush_reply().await
+    }
+
+    /// Queues a failed autocommit batch again: a late write at once, and after a lock conflict when the key is free. Returns false if
+    /// it is not to be retried.
+    async fn replay(&mut self, status: Option<u8>) -> Result<bool, End> {
+        let Self { link, txn, .. } = self;
+        let due = if txn.binding.has_refused_late_write().await {
+            link.replay.batch_refused().map(|messages| (messages, None))
+        } else {
+            link.replay.batch_failed().zip(txn.binding.retry.due(link.lock_wait()).map(Some))
+        };
+        let Some((messages, conflict)) = due else { return Ok(false) };
+        txn.reservations.release();
+        link.pipeline.synchronized();
+        if let Some((locks, begun)) = conflict {
+            match Box::pin(await_keys(
+                link,
+                txn,
+                txn.binding.xid(),
+                locks,
+                begun,
+                |timeout| timeout,
+                Place::Idle,
+            ))
+            .await
+            {
+                Ok(_) => {}
+                Err(Stop::Skipped | Stop::Refused(_) | Stop::Server(_)) => return Ok(false),
+                Err(Stop::End(end)) => return Err(end),
+            }
+        }
+        link.replay.repeat(messages);
+        txn.binding.write_log.retrying();
+        link.synchronized(status);
+        txn.synchronized(link);
+        Ok(true)
+    }
+}
+
+/// Drops the results from the reply, before the `error` of a failed commit. The messages before the first result stay, because clients
+/// remember a ParseComplete.
+fn retract_results(link: &mut Link, error: &[u8]) {
+    let before = messages(&link.reply.bytes)
+        .take_while(|(tag, _)| !link.batch.is_query() && b"123tTnNSA".contains(tag));
+    let kept = before.map(|(_, frame)| frame.len()).sum();
+    let parses = |bytes: &[u8]| messages(bytes).filter(|(tag, _)| *tag == b'1').count();
+    let dropped = parses(&link.reply.bytes.split_off(kept));
+    // The client does not learn that these were prepared, and will prepare them again.
+    for name in
+        link.statements.take_parsed_late().skip(parses(error)).take(dropped).filter(|name| !name.is_empty())
+    {
+        let shared = link.statements.remove_handle(name.as_bytes());
+        link.pipeline.close(b'S', shared.as_deref().unwrap_or(&name));
+        link.statements.remove(name.as_bytes());
+    }
+}
+
+/// Rolls the local transaction back, because its global transaction is rolling back.
+pub(crate) async fn abort_for_global_rollback(link: &mut Link, txn: &mut Transaction) -> Result<(), End> {
+    let Some(error) = txn.binding.acknowledge_rollback() else { return Ok(()) };
+    // After a Query the client has had ReadyForQuery, and may send anything.
+    let is_between = link.batch.ends_in_query();
+    abandon(link, txn).await?;
+    if link.block.is_explicit() {
+        // Leave a failed block, as after any error. The client ends it.
+        link.query_with_sync("BEGIN").await?;
+        link.pipeline.poison();
+        link.pipeline.sync();
+        let status = link.run_internal().await?.ready;
+        link.block.aborted(status, error);
+    } else if is_between {
+        link.recovery.deferred(error::response(&error), true);
+    } else {
+        // The client's coming Sync must not look like a success.
+        link.fail(&error::response(&error));
+    }
+    Ok(())
+}

@@ -1,0 +1,232 @@
+//! Keeps tagged statements by key prepared, if they get no extra columns: plain reads, and the statements of XA branches.
+//!
+//! A tag makes each text new, so the driver prepares it again, and the server would plan it at each Bind. The client's Parse still
+//! reaches the server, and produces all its errors. But its Bind goes to a *stand-in*: a statement with the same body and parameter
+//! types that stays prepared.
+//!
+//! DDL must not make a read's stand-in differ from the client's statement:
+//!
+//! | Change | Why it does not show |
+//! |---|---|
+//! | The type of a result column | The server would fail the transaction with "cached plan must not change result type". So the stand-in returns each value in a record, whose type never changes. The proxy unwraps it. |
+//! | The type of a compared column | Only statements whose parameters have declared types get a stand-in. |
+//! | A new table hides the old one | The server describes the client's statement in the same round trip. If that description has changed, the rows are dropped, and the client's statement runs. |
+
+use crate::{
+    catalog::backend_of,
+    link::{Delivery, Expected, Form, Held, Kept, Link, NextExecute, ReplyAction, Stop, is_own_name},
+    results::record_results,
+    round_trip::proves_read,
+    statement::{Execution, Parsed, Statement},
+    transaction::Transaction,
+};
+use atone_proxy_database::Version;
+use atone_proxy_io::wire::postgres::records::{describe_portal, unwrap_row, wrapping_query};
+use atone_proxy_io::wire::postgres::{Bind, HEADER, messages, result_rows::result_columns};
+use atone_sql::postgres::{Class, Verb};
+
+/// Whether the client prepares this statement anew for each tag. `name` is its name on the server.
+fn is_prepared_anew(link: &Link, statement: &Statement, name: &[u8]) -> bool {
+    (is_own_name(name) || name.is_empty() && statement.has_removable_tag())
+        && statement.has_fixed_types()
+        && statement.has_reusable_body()
+        && link.uses_utf8()
+}
+
+fn is_read_by_key(link: &Link, statement: &Statement, name: &[u8]) -> bool {
+    is_prepared_anew(link, statement, name)
+        && statement.plan.listed_columns().is_some()
+        && !statement.body().trim_end_matches(';').contains(';')
+        && statement.plan.is_by_key(backend_of(&link.resource))
+}
+
+/// The Execute behind a Bind, if it fetches all rows and ends the batch.
+fn last_execute(after_bind: &[u8]) -> Option<NextExecute> {
+    NextExecute::at_start_of(after_bind).filter(|execute| !execute.has_limit && execute.followed_by == b'S')
+}
+
+/// Whether the relay must leave this Parse to the session, since its batch is a plain read with a stand-in. `rest` has arrived after it.
+pub(crate) fn begins_read_by_key(link: &Link, parsed: &Parsed, rest: &[u8]) -> bool {
+    let statement = &parsed.statement;
+    if statement.carried().tags.is_empty() || *statement.class() != Class::Read || link.batch.has_begun() {
+        return false;
+    }
+    let Some((b'B', bind)) = messages(rest).next() else { return false };
+    last_execute(&rest[bind.len()..]).is_some() && is_read_by_key(link, statement, &parsed.name)
+}
+
+/// Whether the Bind of a plain read that has just arrived is withheld for a stand-in.
+pub(crate) fn withhold_read(
+    link: &Link,
+    txn: &Transaction,
+    statement: &Statement,
+    bind: &Bind,
+) -> Option<Delivery> {
+    if *statement.class() != Class::Read
+        || !bind.portal.is_empty()
+        || !link.can_run()
+        || link.replay.is_pending()
+    {
+        return None;
+    }
+    let execute = last_execute(link.client.arrived())?;
+    let is_counted = txn.captures(link) && proves_read(link, txn, statement);
+    let is_withheld =
+        !is_counted && is_read_by_key(link, statement, &bind.statement) && statement.has_counts_of(bind);
+    is_withheld.then_some(Delivery::Withheld { described: execute.described })
+}
+
+/// Binds the stand-in of a write in an XA branch, if it can have one. `tables` are all that have its table's name.
+pub(crate) fn open_write(link: &mut Link, execution: &Execution, tables: Vec<Version>) {
+    let Execution { statement, bind, .. } = execution;
+    let Class::Write(write) = statement.class() else { return };
+    let has_one_plan = || match write.verb {
+        Verb::Insert => write.values && !statement.plan.traits.may_run_query,
+        Verb::Update | Verb::Delete => statement.plan.is_by_key(backend_of(&link.resource)),
+    };
+    let is_candidate = link.can_run() && link.portals.is_withheld(&bind.portal) && !write.returning;
+    if !is_candidate || !is_prepared_anew(link, statement, &bind.statement) || !has_one_plan() {
+        return;
+    }
+    link.drop_outdated_statements();
+    let prepared = link.statements.own.reused(statement, Form::Unchanged(tables));
+    link.close_stale_statements();
+    if prepared.is_new {
+        link.pipeline.parse(
+            &prepared.name,
+            statement.body().as_bytes(),
+            &statement.types,
+            ReplyAction::DropUnlessError,
+        );
+    }
+    link.pipeline.bind_as("", &prepared.name, bind, 0, ReplyAction::Pass);
+    if link.portals.take_delivery(&bind.portal) == (Delivery::Withheld { described: true }) {
+        link.pipeline.describe("", ReplyAction::Pass);
+    }
+}
+
+/// One run of a read's stand-in.
+pub(crate) struct StandIn {
+    statement: Kept,
+    /// The client has asked for the description of its portal.
+    described: bool,
+}
+
+/// Runs the client's own statement after its stand-in.
+pub(crate) struct Fallback {
+    described: bool,
+}
+
+impl Fallback {
+    /// Queues it, with this `action` for its rows. The client has its BindComplete already.
+    pub(crate) fn queue(self, link: &mut Link, execution: &Execution, action: ReplyAction) {
+        link.batch.sync_answered(None);
+        link.pipeline.rebind(&execution.bind);
+        if self.described {
+            link.pipeline.describe("", ReplyAction::Pass);
+        }
+        link.pipeline.pass_with(execution.frame(), Expected::Execute, action);
+    }
+}
+
+impl StandIn {
+    /// Binds the stand-in of a read, if it can have one. The caller queues the Execute, and then calls [`Self::run`].
+    pub(crate) fn open(link: &mut Link, txn: &Transaction, execution: &Execution) -> Option<Self> {
+        let Execution { statement, bind, .. } = execution;
+        if !link.portals.is_withheld(&bind.portal) || !link.can_run() {
+            return None;
+        }
+        // The client's Sync goes along, so it must have nothing to commit.
+        let is_alone = link.batch.sync_follows() && link.batch.allows_own_sync() && !txn.binding.is_bound();
+        let only_reads = match statement.class() {
+            Class::Read => true,
+            Class::Locking(Some(_)) => !statement.calls(),
+            _ => false,
+        };
+        if !(link.may_sync_early() || is_alone)
+            || !only_reads
+            || !is_read_by_key(link, statement, &bind.statement)
+        {
+            return None;
+        }
+        let columns = statement.plan.listed_columns()?;
+
+        link.drop_outdated_statements();
+        let kept = link.statements.own.take(statement.body(), &statement.types, None);
+        link.close_stale_statements();
+        link.pipeline.describe_statement(&String::from_utf8_lossy(&bind.statement), ReplyAction::Withhold);
+        if kept.is_new {
+            let sql = wrapping_query(statement.body().trim_end_matches(';'), columns);
+            link.pipeline.parse(&kept.name, sql.as_bytes(), &statement.types, ReplyAction::DropUnlessError);
+        }
+        link.pipeline.bind_as("", &kept.name, bind, 0, ReplyAction::Pass);
+        let described = link.portals.take_delivery(&bind.portal) == Delivery::Withheld { described: true };
+        Some(Self { statement: kept, described })
+    }
+
+    /// Runs the queue, and adds the rows to the client's reply.
+    pub(crate) async fn run(
+        self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        execution: &Execution,
+    ) -> Result<(), Stop> {
+        match self.fetch(link, txn, execution).await? {
+            (Some(rows), _) => link.reply.bytes.extend(rows),
+            (None, fallback) => fallback.queue(link, execution, ReplyAction::Pass),
+        }
+        Ok(())
+    }
+
+    /// Runs the queue, and returns what the client's statement would have. `None` if that statement must run after all.
+    pub(crate) async fn fetch(
+        mut self,
+        link: &mut Link,
+        txn: &mut Transaction,
+        execution: &Execution,
+    ) -> Result<(Option<Vec<u8>>, Fallback), Stop> {
+        link.pipeline.hold_last();
+        link.pipeline.sync();
+        let ran = txn.run_pipeline(link).await?;
+        link.batch.sync_answered(ran.ready);
+        let held = record_results(link, txn, ran).await?.held;
+
+        let mut rows = Vec::new();
+        let is_current = !link.skips() && self.reply(&held, &execution.bind, &mut rows).is_some();
+        if is_current && self.names_its_table() {
+            link.statements.own.put_back(self.statement);
+        } else {
+            link.statements.own.close_later(self.statement.name);
+        }
+        link.proceed()?;
+        Ok((is_current.then_some(rows), Fallback { described: self.described }))
+    }
+
+    /// Appends what the client's statement would have returned. `None` if the stand-in is outdated, or its result was too large.
+    fn reply(&mut self, held: &Held, bind: &Bind, reply: &mut Vec<u8>) -> Option<()> {
+        let (_, description) = messages(&held.frames).find(|(tag, _)| *tag == b'T')?;
+        if self.statement.is_new {
+            self.statement.description = description.to_vec();
+        } else if self.statement.description != description {
+            return None;
+        }
+        if self.described {
+            describe_portal(description, &bind.results, reply)?;
+        }
+        for (tag, frame) in messages(&held.frames) {
+            match tag {
+                b'T' => {}
+                b'D' => unwrap_row(&frame[HEADER..], &bind.results, reply)?,
+                _ => reply.extend_from_slice(frame),
+            }
+        }
+        Some(())
+    }
+
+    /// Whether the description would change with the table. That of `SELECT true FROM t` would not.
+    fn names_its_table(&self) -> bool {
+        !self.statement.is_new
+            || result_columns(&self.statement.description[HEADER..])
+                .is_some_and(|all| all.iter().any(|column| column.table != 0))
+    }
+}

@@ -1,0 +1,151 @@
+//! The part of a plan for DDL, and for the other statements that a check at commit would reach too late.
+
+use super::fences::{Need, fences_needed, naming};
+use crate::statement::first_word::starts_with;
+use atone_proxy_io::wire::text::mentions;
+use atone_sql::{
+    alter::Extension,
+    postgres::{Class, Counted, Ddl, NestedDdl, SessionObject, session_object, tokens},
+};
+
+/// What a statement does to the definitions of tables. For a query or a write, nothing is set.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Definition {
+    /// The statement is a CREATE, ALTER or DROP.
+    pub(crate) may_define: bool,
+    /// The statement may create an object through which a read can write or lock, such as a view. The proxy must know that object
+    /// before the client gets the reply, so the statement is not relayed.
+    pub(crate) may_create_side_effects: bool,
+    /// The statement may truncate, drop or alter tables, after which an undo might not find its rows.
+    pub(crate) takes_tables: bool,
+    /// The statement creates something that references other tables.
+    pub(crate) adds_reference: bool,
+    /// Set if it may concern only objects that end with the session.
+    pub(crate) session_object: Option<SessionObject>,
+    /// Set if it is DDL on tables or indexes.
+    pub(crate) on_tables: Option<TableDdl>,
+    /// The DDL in the body of a DO.
+    pub(crate) nested: Option<NestedDdl>,
+    /// The fences that it needs.
+    pub(crate) fences: Vec<Need>,
+    /// The text in which to search for the tables to fence. It is empty if no fence is needed.
+    pub(crate) fenced_names: String,
+}
+
+/// DDL on tables or indexes. [`Ddl`] explains the fields.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct TableDdl {
+    pub(crate) relations: Vec<String>,
+    pub(crate) altered: Option<String>,
+    pub(crate) extension: Option<Extension>,
+    pub(crate) reaches_further: bool,
+    /// The statement has CONCURRENTLY, and so lets others keep writing.
+    pub(crate) is_concurrent: bool,
+}
+
+/// Whether the text has the keyword of a kind of object that runs code within a read.
+fn names_object_with_code(text: &[u8]) -> bool {
+    const KINDS: [&str; 4] = ["VIEW", "FUNCTION", "OPERATOR", "POLICY"];
+    let mut words = text.split(u8::is_ascii_whitespace);
+    words.any(|word| KINDS.iter().any(|kind| word.eq_ignore_ascii_case(kind.as_bytes())))
+}
+
+impl Definition {
+    pub(super) fn of(sql: &str, class: &Class) -> Self {
+        let text = sql.as_bytes();
+        if !matches!(class, Class::Unsupported(_) | Class::Counted(Counted::Procedure)) {
+            return Self::default();
+        }
+        let on_tables = Ddl::read(sql).map(|ddl| TableDdl {
+            relations: ddl.relations.into_iter().map(str::to_owned).collect(),
+            altered: ddl.altered,
+            extension: ddl.extension,
+            reaches_further: ddl.reaches_further,
+            is_concurrent: mentions(text, b"CONCURRENTLY"),
+        });
+        let fences = fences_needed(text);
+        Self {
+            may_define: starts_with(text, "CREATE ALTER DROP"),
+            may_create_side_effects: starts_with(text, "CREATE") && names_object_with_code(text),
+            takes_tables: takes_tables(sql),
+            adds_reference: starts_with(text, "CREATE") && mentions(text, b"REFERENCES"),
+            session_object: session_object(text),
+            on_tables,
+            nested: if starts_with(text, "DO") { NestedDdl::of(sql) } else { None },
+            fenced_names: if fences.is_empty() { String::new() } else { naming(text) },
+            fences,
+        }
+    }
+
+    /// The table that it alters, or gives a trigger or an index.
+    pub(crate) fn altered_table(&self) -> Option<&str> {
+        self.on_tables.as_ref()?.altered.as_deref()
+    }
+}
+
+/// Whether the statement may truncate, drop or alter tables. CONCURRENTLY is excluded, since it commits internally.
+fn takes_tables(text: &str) -> bool {
+    let sql = text.as_bytes();
+    let Ok(tokens) = tokens(sql, true).or_else(|_| tokens(sql, false)) else { return false };
+    let is = |at: usize, words: &[&str]| {
+        tokens.get(at).is_some_and(|token| words.iter().any(|word| token.is_word(sql, word)))
+    };
+    let takes = is(0, &["TRUNCATE"])
+        || is(0, &["ALTER", "DROP"]) && is(1, &["TABLE"])
+        || is(0, &["DROP"]) && is(1, &["SCHEMA", "OWNED", "TYPE", "DOMAIN", "INDEX"])
+        || is(0, &["DROP"]) && !is(1, &["SUBSCRIPTION"]) && (2..tokens.len()).any(|at| is(at, &["CASCADE"]))
+        || is(0, &["CREATE"]) && (is(1, &["RULE"]) || is(2, &["REPLACE"]) && is(3, &["RULE"]))
+        || is(0, &["CREATE"]) && Ddl::read(text).is_some_and(|ddl| ddl.altered.is_some());
+    takes && !tokens.iter().any(|token| token.is_word(sql, "CONCURRENTLY"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn destructive_ddl_is_recognized() {
+        for text in [
+            "TRUNCATE t",
+            "truncate table only t, u cascade",
+            "/* x */ ALTER TABLE t ADD v int",
+            "DROP TABLE IF EXISTS t",
+            "DROP SCHEMA s CASCADE",
+            "DROP TYPE m CASCADE;",
+            "CREATE UNIQUE INDEX ON t (v)",
+            "CREATE INDEX ON t (lower(v))",
+            "CREATE INDEX ON t (v)",
+            "CREATE TABLE p PARTITION OF t FOR VALUES IN (1)",
+            "CREATE OR REPLACE TRIGGER a AFTER DELETE ON t FOR EACH ROW EXECUTE FUNCTION f()",
+        ] {
+            assert!(takes_tables(text), "{text}");
+        }
+        for text in [
+            "CREATE TABLE t (id int REFERENCES u)",
+            "CREATE UNIQUE INDEX CONCURRENTLY ON t (v)",
+            "ALTER INDEX i RENAME TO j",
+            "DROP INDEX CONCURRENTLY i",
+            "ALTER TABLE t DETACH PARTITION p CONCURRENTLY",
+            "DROP VIEW v",
+            "VACUUM FULL t",
+            "SELECT 'TRUNCATE'",
+            "DROP",
+            "",
+        ] {
+            assert!(!takes_tables(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_table_that_is_named_is_found() {
+        for (text, name) in [
+            ("ALTER TABLE IF EXISTS ONLY s.\"T\" ADD FOREIGN KEY (a) REFERENCES u", Some("T")),
+            ("create unique index i on T (v)", Some("t")),
+            ("CREATE CONSTRAINT TRIGGER a AFTER INSERT ON s.t FOR EACH ROW EXECUTE FUNCTION f()", Some("t")),
+            ("CREATE TABLE t (id int)", None),
+        ] {
+            let class = atone_sql::postgres::classify(text.as_bytes(), true);
+            assert_eq!(Definition::of(text, &class).altered_table(), name, "{text}");
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! The part of a plan that depends on the database's views, functions, operators and policies.
+//!
+//! The service account reloads those when they change, as a new [`SideEffects`] snapshot. A plan's effects name the snapshot that
+//! they came from, so a prepared statement notices a view that was replaced after its Parse.
+
+use super::Plan;
+use atone_proxy_database::Postgres;
+use atone_proxy_isolation::table_uses::any_table;
+use atone_sql::postgres::{Class, Counted, Hidden, Reached, SideEffects};
+use atone_sql::{
+    postgres::{code_of_statement, user_calls},
+    stored_code::{Code, OwnSearches, Reads, Search, Searches},
+};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock, PoisonError, Weak, atomic::Ordering};
+use std::{cell::RefCell, collections::BTreeSet};
+
+/// The side effects of one statement under one snapshot of the catalog.
+pub(crate) struct Effects {
+    /// The snapshot. A weak reference keeps its address from being reused, but lets its content go.
+    catalog: Weak<SideEffects>,
+    pub(crate) reached: Reached,
+    /// [`Plan::searches`], by whether the statement's own are wanted.
+    searches: [OnceLock<Arc<FoundSearches>>; 2],
+    /// [`Plan::reads`].
+    reads: OnceLock<Arc<FoundReads>>,
+    /// The catalog has been checked since the statement was first sent, and so has the code that existed then.
+    is_confirmed: AtomicBool,
+}
+
+/// The searches of a statement in a session with any `search_path`.
+pub(crate) struct FoundSearches {
+    pub searches: Searches,
+    /// It has followed the code of several schemas, so the session's path may rule some out.
+    pub spans_schemas: bool,
+}
+
+/// What a statement reads without a lock, in a session with any `search_path`.
+pub(crate) struct FoundReads {
+    pub found: FoundSearches,
+    /// The names of its tables, in lower case and without their schemas. One may stand for any table.
+    pub names: Vec<String>,
+    /// A routine reads some rows, perhaps in a later snapshot than the statement's.
+    pub has_later_snapshots: bool,
+    /// It also reads tables that no code names, as through an operator or dynamic SQL.
+    pub reads_unnamed: bool,
+}
+
+impl Effects {
+    /// What the statement does without saying so, inside a global transaction or outside.
+    pub(crate) fn hidden(&self, is_global: bool) -> Hidden {
+        if is_global { self.reached.global } else { self.reached.local }
+    }
+}
+
+impl Plan {
+    /// The statement's side effects under this snapshot.
+    pub(crate) fn effects(&self, catalog: &Arc<SideEffects>) -> Arc<Effects> {
+        let latest = || self.effects.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = latest().as_ref().filter(|known| known.catalog.as_ptr() == Arc::as_ptr(catalog))
+        {
+            return known.clone();
+        }
+
+        let mut reached = catalog.reached_by(self.sql.as_bytes());
+        if self.starts_with(&["DO"]) {
+            // Its body is a string, in which the lexer sees no names.
+            reached.local = catalog.within_block(&self.sql, false);
+            reached.global = catalog.within_block(&self.sql, true);
+            reached.chooses_names = catalog.block_chooses_names(&self.sql);
+        }
+        let effects = Arc::new(Effects {
+            catalog: Arc::downgrade(catalog),
+            reached,
+            searches: Default::default(),
+            reads: OnceLock::new(),
+            is_confirmed: AtomicBool::new(false),
+        });
+        *latest() = Some(effects.clone());
+        effects
+    }
+
+    /// Whether the statement is a SELECT whose user functions only compute values, so that it counts as a plain read.
+    pub(crate) async fn only_computes(&self, backend: &Postgres) -> bool {
+        if self.class != Class::Counted(Counted::Plain) || !self.starts_with(&["SELECT", "WITH"]) {
+            return false;
+        }
+        let is_known = || self.effects(&backend.side_effects()).reached.only_computes;
+        if !is_known() && !self.has_reloaded_functions.swap(true, Ordering::Relaxed) {
+            // If this fails, its functions count as reading and writing anything.
+            let _ = Box::pin(backend.refresh_side_effects()).await;
+        }
+        is_known()
+    }
+
+    /// How the statement, and the code that it runs, choose the rows that they write or lock.
+    pub(crate) async fn searches(&self, backend: &Postgres, own: OwnSearches) -> Arc<FoundSearches> {
+        if !self.confirm_code(backend).await {
+            return Arc::new(FoundSearches { searches: Searches::Everywhere, spans_schemas: false });
+        }
+        let catalog = backend.side_effects();
+        let find = || {
+            let schemas = RefCell::new(BTreeSet::new());
+            let note = |schema: &str, _: &str| {
+                schemas.borrow_mut().insert(schema.to_owned());
+                true
+            };
+            let searches = catalog.stored_code.reach(&self.own_code(), own, &note, None);
+            // The first definition with dynamic SQL ends the search, whatever its schema.
+            let least = if searches == Searches::Everywhere { 1 } else { 2 };
+            Arc::new(FoundSearches { searches, spans_schemas: schemas.into_inner().len() >= least })
+        };
+        self.effects(&catalog).searches[usize::from(own == OwnSearches::Wanted)].get_or_init(find).clone()
+    }
+
+    /// Makes sure that the catalog has the code which existed when the statement was first sent. The snapshot may be a second old, and
+    /// lack a function or trigger that was not created through a proxy. False if the catalog cannot be read.
+    pub(crate) async fn confirm_code(&self, backend: &Postgres) -> bool {
+        if !self.is_code_confirmed(backend) {
+            if Box::pin(backend.refresh_side_effects()).await.is_err() {
+                return false;
+            }
+            self.effects(&backend.side_effects()).is_confirmed.store(true, Ordering::Relaxed);
+        }
+        true
+    }
+
+    pub(crate) fn is_code_confirmed(&self, backend: &Postgres) -> bool {
+        self.effects(&backend.side_effects()).is_confirmed.load(Ordering::Relaxed)
+    }
+
+    /// The rows that the statement, and the code that it runs, may return or copy. See [`Self::confirm_code`].
+    pub(crate) fn reads(&self, backend: &Postgres) -> Arc<FoundReads> {
+        let catalog = backend.side_effects();
+        let effects = self.effects(&catalog);
+        let find = || {
+            let schemas = RefCell::new(BTreeSet::new());
+            let note = |schema: &str, _: &str| {
+                schemas.borrow_mut().insert(schema.to_owned());
+                true
+            };
+            let mut reads = catalog.stored_code.reads(&self.own_code(), &note, None);
+            let reads_unnamed = effects.reached.reads_unnamed || self.starts_with(&["EXECUTE", "FETCH"]);
+            if reads_unnamed {
+                reads = Reads { searches: Searches::Everywhere, has_later_snapshots: true };
+            }
+            let names = match &reads.searches {
+                Searches::Listed(searches) => {
+                    let is_users = |search: &&Search| {
+                        !matches!(search.schema.as_deref(), Some("pg_catalog" | "information_schema"))
+                    };
+                    BTreeSet::from_iter(searches.iter().filter(is_users).map(|search| search.name.clone()))
+                        .into_iter()
+                        .collect()
+                }
+                Searches::Everywhere => any_table().to_vec(),
+            };
+            Arc::new(FoundReads {
+                names,
+                has_later_snapshots: reads.has_later_snapshots,
+                reads_unnamed,
+                found: FoundSearches {
+                    searches: reads.searches,
+                    spans_schemas: schemas.into_inner().len() > 1,
+                },
+            })
+        };
+        effects.reads.get_or_init(find).clone()
+    }
+
+    /// Like [`Self::reads`], for a session with these schemas in its `search_path`.
+    pub(crate) fn reads_on_path(&self, catalog: &SideEffects, path: &[String]) -> Searches {
+        catalog.stored_code.reads(&self.own_code(), &|_, _| true, Some(path)).searches
+    }
+
+    /// Like [`Self::searches`], for a session with these schemas in its `search_path`.
+    pub(crate) fn searches_on_path(
+        &self,
+        catalog: &SideEffects,
+        own: OwnSearches,
+        path: &[String],
+    ) -> Searches {
+        catalog.stored_code.reach(&self.own_code(), own, &|_, _| true, Some(path))
+    }
+
+    fn own_code(&self) -> Code {
+        self.outline.as_deref().map_or_else(Code::unreadable, code_of_statement)
+    }
+
+    /// Whether it calls a function that is neither known as built in nor in this snapshot.
+    pub(crate) fn calls_unknown(&self, catalog: &SideEffects) -> bool {
+        let calls = self.outline.iter().flat_map(|outline| user_calls(outline.cursor()));
+        calls.into_iter().any(|name| !catalog.stored_code.has_routine(&name))
+    }
+}

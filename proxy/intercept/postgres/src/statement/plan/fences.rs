@@ -1,0 +1,114 @@
+//! Recognizes the statements that need a fence.
+
+use crate::statement::first_word::starts_with;
+use atone_proxy_database::Follow;
+use atone_proxy_io::wire::text::{mentions, places};
+use atone_sql::{
+    postgres::{split, tokens},
+    token::Kind,
+};
+
+/// The protection that a statement needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    Fence(Follow),
+    /// A fence, whether or not it commits.
+    Call,
+    /// A fence if it is known to write. The query of a cursor WITH HOLD runs inside the COMMIT.
+    Cursor,
+    /// A turn in the lock queue, but no fence: the purpose of CONCURRENTLY is to let others keep writing.
+    Turn,
+}
+
+/// What each statement of a query needs. A procedure is fenced only if it commits.
+pub(crate) fn fences_needed(text: &[u8]) -> Vec<Need> {
+    if !starts_with(text, "CALL DO CREATE")
+        && ![&b"ALTER"[..], b"DROP", b"DECLARE"].iter().any(|word| mentions(text, word))
+    {
+        return Vec::new();
+    }
+    let parts = split(text, true).or_else(|_| split(text, false)).unwrap_or_default();
+    let mut needs: Vec<Need> = parts.iter().filter_map(|part| need(&text[part.clone()])).collect();
+    needs.extend(parts.iter().flat_map(|part| within_block(&text[part.clone()])));
+    // A multi-statement query is an implicit block, in which nothing can commit.
+    needs.retain(|need| parts.len() == 1 || *need != Need::Fence(Follow::Writes));
+    needs.dedup();
+    needs
+}
+
+/// What the ALTER statements in a DO block need. Migrations often put them inside an IF.
+fn within_block(sql: &[u8]) -> Vec<Need> {
+    if !starts_with(sql, "DO") {
+        return Vec::new();
+    }
+    let altering = |at: usize| {
+        let statement = sql[at..].iter().take_while(|byte| **byte != b';');
+        need(&statement.map(|byte| if b"'$".contains(byte) { b' ' } else { *byte }).collect::<Vec<_>>())
+    };
+    places(sql, b"ALTER").filter_map(altering).collect()
+}
+
+fn need(sql: &[u8]) -> Option<Need> {
+    let all = tokens(sql, true).or_else(|_| tokens(sql, false)).ok()?;
+    let word = |at: usize| all.get(at).map(|token| token.text(sql).to_ascii_uppercase()).unwrap_or_default();
+    let says = |words: &str| words.split(' ').any(|word| all.iter().any(|token| token.is_word(sql, word)));
+    Some(match (word(0).as_slice(), word(1).as_slice()) {
+        (b"CALL" | b"DO", _) => Need::Fence(Follow::Writes),
+        (b"DECLARE", _) if (1..all.len()).any(|at| word(at - 1) == b"WITH" && word(at) == b"HOLD") => {
+            Need::Cursor
+        }
+        (b"ALTER", b"SCHEMA") if says("RENAME") => Need::Fence(Follow::Schemas),
+        (b"ALTER", b"INDEX" | b"TYPE") if says("RENAME SCHEMA ATTRIBUTE") => Need::Fence(Follow::Parts),
+        (b"ALTER", b"DOMAIN") if says("RENAME SCHEMA ADD NULL") => Need::Fence(Follow::Parts),
+        (b"DROP", b"SCHEMA") if says("CASCADE") => Need::Fence(Follow::Schemas),
+        (b"DROP", b"TYPE" | b"DOMAIN") if says("CASCADE") => Need::Fence(Follow::Parts),
+        (b"ALTER", b"TABLE") | (b"CREATE", b"UNIQUE" | b"INDEX") | (b"DROP", b"INDEX")
+            if says("CONCURRENTLY") =>
+        {
+            Need::Turn
+        }
+        _ => return None,
+    })
+}
+
+/// The text to search for names. The string arguments of a CALL are left out.
+pub(crate) fn naming(text: &[u8]) -> String {
+    let calls = starts_with(text, "CALL") && !text.contains(&b'\\');
+    let Some(all) = tokens(text, true).ok().filter(|_| calls) else {
+        return String::from_utf8_lossy(text).into_owned();
+    };
+    let names: Vec<&[u8]> =
+        all.iter().filter(|token| token.kind != Kind::String).map(|token| token.text(text)).collect();
+    String::from_utf8_lossy(&names.join(&b' ')).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_name_nothing() {
+        assert_eq!(naming(b"CALL note('rollback') -- commit"), "CALL note ( )");
+        assert_eq!(naming(b"DO 'BEGIN COMMIT; END'"), "DO 'BEGIN COMMIT; END'");
+    }
+
+    #[test]
+    fn statements_that_need_a_fence_are_recognized() {
+        for (text, need) in [
+            ("DO $$BEGIN COMMIT; END$$;", Some(Need::Fence(Follow::Writes))),
+            ("CALL p(); CALL p()", None),
+            ("BEGIN; DECLARE c CURSOR with hold FOR SELECT f()", Some(Need::Cursor)),
+            ("DECLARE c NO SCROLL CURSOR WITHOUT HOLD FOR SELECT f(), hold FROM t", None),
+            ("BEGIN; alter schema a rename to b; COMMIT", Some(Need::Fence(Follow::Schemas))),
+            ("ALTER TYPE mood RENAME VALUE 'a' TO 'b'", Some(Need::Fence(Follow::Parts))),
+            ("ALTER TYPE mood ADD VALUE 'b'", None),
+            ("CREATE UNIQUE INDEX CONCURRENTLY ON t (v)", Some(Need::Turn)),
+            ("CREATE INDEX CONCURRENTLY ON t (lower(v))", Some(Need::Turn)),
+            ("CREATE INDEX CONCURRENTLY ON t (v)", Some(Need::Turn)),
+            ("DROP TYPE mood CASCADE", Some(Need::Fence(Follow::Parts))),
+            ("UPDATE t SET s = 'a; ALTER SCHEMA a RENAME TO b'", None),
+        ] {
+            assert_eq!(fences_needed(text.as_bytes()), Vec::from_iter(need), "{text}");
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! What the tokens of a read say about its rows and its cursor.
+
+use crate::statement::first_word::starts_with;
+use atone_sql::outline::{Outline, StatementKind};
+
+/// Whether a text returns table rows and has no write in it.
+pub(crate) fn returns_table_rows(text: &[u8], outline: Option<&Outline<'_>>) -> bool {
+    if starts_with(text, "SELECT VALUES TABLE FETCH COPY") {
+        return true;
+    }
+    let Some(outline) = outline else { return true };
+    let all = outline.cursor();
+    let is_query = outline.statements().first().is_some_and(|first| first.kind == StatementKind::Query);
+    // A statement that cannot be read is checked as a query.
+    let writes = outline.blocks().is_ok_and(|blocks| blocks.iter().any(|block| block.verb.writes()));
+    (is_query || all.is(0, "EXPLAIN") && all.has("ANALYZE ANALYSE")) && !writes
+}
+
+/// The cursor that a DECLARE or FETCH names.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Cursor {
+    pub name: String,
+    /// The DECLARE makes it binary.
+    pub(crate) is_binary: bool,
+}
+
+pub(crate) fn cursor_of(outline: &Outline<'_>) -> Option<Cursor> {
+    let all = outline.cursor().without_semicolons();
+    if all.is(0, "DECLARE") {
+        Some(Cursor { name: all.name(1)?, is_binary: all.part(2..5).has("BINARY") })
+    } else if all.is(0, "FETCH") {
+        Some(Cursor { name: all.last_name()?, is_binary: false })
+    } else {
+        None
+    }
+}

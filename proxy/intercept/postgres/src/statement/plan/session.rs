@@ -1,0 +1,317 @@
+//! The part of a plan that says what its statement changes in the session: the settings on which the proxy depends, the meaning of
+//! names, and the statements that are prepared in SQL.
+
+use crate::statement::first_word::{skip_comments, starts_with};
+use atone_proxy_config::Isolation;
+use atone_proxy_io::wire::text::{mentions, mentions_atone, places};
+use atone_proxy_isolation::lock_wait;
+use atone_sql::postgres::{prepared_names, prepares_read, stream, tokens};
+use std::time::Duration;
+
+/// The setting that decides how string literals are lexed.
+pub(crate) const STRINGS: &str = "standard_conforming_strings";
+
+/// The setting for the client's encoding.
+pub(crate) const ENCODING: &str = "client_encoding";
+
+/// The proxy's own settings. The server stores them like any custom setting.
+pub(crate) const ISOLATION: &str = "atone.isolation";
+pub(crate) const LOCK_WAIT: &str = "atone.lock_wait";
+
+/// What a statement changes in its session.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct SessionChanges {
+    /// The statement's changes to `standard_conforming_strings`.
+    pub(crate) strings: Assigned,
+    /// The statement mentions `standard_conforming_strings` in any way.
+    pub(crate) mentions_strings: bool,
+    /// The statement's changes to `client_encoding`.
+    pub(crate) encoding: Assigned,
+    /// The new value in `SET atone.lock_wait`, or the error for an invalid `atone` setting. A later query confirms the value, since
+    /// a rollback may revert it.
+    pub lock_wait: Option<Result<Option<Duration>, String>>,
+    /// By its kind, it may change what names mean or what the session may do.
+    changes_names: bool,
+    /// The statement calls `set_config`. The first argument decides whether that changes what names mean.
+    calls_set_config: bool,
+    /// The statement may drop prepared statements.
+    pub(crate) may_deallocate: bool,
+    /// The statement may drop all prepared statements.
+    pub(crate) may_deallocate_all: bool,
+    pub(crate) prepares: Prepares,
+    /// The prepared statements that its EXECUTE or DEALLOCATE names.
+    pub(crate) named_statements: Vec<NamedStatement>,
+}
+
+/// What SQL's PREPARE does in a statement.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Prepares {
+    /// The statement may prepare statements under these names. `only_reads`: they are certainly reads.
+    Named { names: Vec<String>, only_reads: bool },
+    /// The statement may prepare a statement under any name.
+    Anything,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct NamedStatement {
+    pub name: Vec<u8>,
+    /// The named statement is executed, and not deallocated.
+    pub(crate) is_executed: bool,
+}
+
+/// The values that a statement assigns to one setting, in lower case and without punctuation. An empty one stands for a value
+/// that is not known.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Assigned(Vec<Vec<u8>>);
+
+impl Assigned {
+    /// Whether the setting has this value afterwards if it had it before. Dumps start by setting values that usually hold already.
+    pub(crate) fn keeps(&self, value: &str) -> bool {
+        self.0.iter().all(|assigned| !assigned.is_empty() && *assigned == plain(value.as_bytes()))
+    }
+}
+
+impl SessionChanges {
+    pub(super) fn of(text: &[u8], names_atone: bool) -> Self {
+        const MAY_CHANGE_NAMES: &str = "SET RESET DISCARD CREATE ALTER DROP GRANT REVOKE ROLLBACK CALL DO";
+        let says = |word: &str| mentions(text, word.as_bytes());
+        let mentions_strings = says(STRINGS);
+        let mentions_encoding = says(ENCODING) || starts_with(text, "SET") && says("NAMES");
+        let discards = says("DISCARD");
+        let deallocates = says("DEALLOCATE");
+
+        let prepares = if !says("PREPARE") {
+            Prepares::Named { names: Vec::new(), only_reads: false }
+        } else if let Some(names) = prepared_names(text) {
+            Prepares::Named { names, only_reads: prepares_read(text) }
+        } else {
+            Prepares::Anything
+        };
+        Self {
+            strings: if mentions_strings { assigned(text, STRINGS) } else { Assigned::default() },
+            mentions_strings,
+            encoding: if mentions_encoding { assigned(text, ENCODING) } else { Assigned::default() },
+            lock_wait: if names_atone { assigned_lock_wait(text) } else { None },
+            changes_names: starts_with(text, MAY_CHANGE_NAMES) && !keeps_names(text),
+            calls_set_config: says("set_config"),
+            may_deallocate: discards || deallocates,
+            may_deallocate_all: discards || deallocates && says(" ALL"),
+            prepares,
+            named_statements: if deallocates || says("EXECUTE") {
+                named_statements(text)
+            } else {
+                Vec::new()
+            },
+        }
+    }
+
+    /// Whether a statement with this plan may change name resolution. `text` is its own, with its values.
+    pub(crate) fn changes_names(&self, text: &[u8]) -> bool {
+        self.changes_names || self.calls_set_config && configures(text)
+    }
+}
+
+/// Whether a string names a setting whose changes a plan records. The analysis must see such a string.
+pub(crate) fn names_followed_setting(string: &[u8]) -> bool {
+    [STRINGS, ENCODING].iter().any(|name| string.len() > name.len() && mentions(string, name.as_bytes()))
+}
+
+fn plain(text: &[u8]) -> Vec<u8> {
+    text.iter().filter(|byte| byte.is_ascii_alphanumeric()).map(u8::to_ascii_lowercase).collect()
+}
+
+/// The values that the text assigns to a setting.
+fn assigned(text: &[u8], setting: &str) -> Assigned {
+    let all = match tokens(text, true).or_else(|_| tokens(text, false)) {
+        Ok(all) => all,
+        Err(error) if error.is_limit() => return Assigned(vec![Vec::new()]),
+        // The server does not run it.
+        Err(_) => return Assigned::default(),
+    };
+    let says = |at: Option<usize>, word: &str| {
+        at.and_then(|at| all.get(at)).is_some_and(|token| token.is_word(text, word))
+    };
+    let sign = |at: usize, sign: u8| all.get(at).is_some_and(|token| token.is_punct(text, sign));
+    let value = |at: usize| all.get(at).map(|token| plain(token.text(text))).unwrap_or_default();
+
+    let mut values = Vec::new();
+    for at in 0..all.len() {
+        let before = at.checked_sub(1);
+        if says(Some(at), setting) {
+            if says(before, "RESET") {
+                values.push(Vec::new());
+            } else if ["SET", "LOCAL", "SESSION"].iter().any(|word| says(before, word)) {
+                values.push(value(at + 2));
+            }
+        } else if says(Some(at), "set_config")
+            && sign(at + 1, b'(')
+            && value(at + 2) == plain(setting.as_bytes())
+        {
+            values.push(value(at + 4));
+        } else if setting == ENCODING && says(Some(at), "NAMES") && says(before, "SET") {
+            // `SET names = …` assigns a column in an UPDATE.
+            if !sign(at + 1, b'=') {
+                values.push(value(at + 1));
+            }
+        }
+    }
+    Assigned(values)
+}
+
+fn named_statements(text: &[u8]) -> Vec<NamedStatement> {
+    let all = stream(text, true).map_while(Result::ok).filter(|token| !token.is_word(text, "PREPARE"));
+    let all = Vec::from_iter(all);
+    let mut named = Vec::new();
+    for two in all.windows(2) {
+        let is_executed = two[0].is_word(text, "EXECUTE");
+        if is_executed || two[0].is_word(text, "DEALLOCATE") {
+            let written = two[1].text(text);
+            let quoted = written.strip_prefix(b"\"").and_then(|name| name.strip_suffix(b"\""));
+            let name = quoted.map_or_else(|| written.to_ascii_lowercase(), <[u8]>::to_vec);
+            named.push(NamedStatement { name, is_executed });
+        }
+    }
+    named
+}
+
+fn assigned_lock_wait(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
+    let all = tokens(text, true).ok()?;
+    let word = |at: usize, word: &str| all.get(at).is_some_and(|t| t.is_word(text, word));
+    let at = 1 + usize::from(word(1, "LOCAL") || word(1, "SESSION"));
+    if !(word(0, "SET") || word(0, "RESET")) || !word(at, "atone") {
+        return None;
+    }
+    let value = all.get(at + 4).filter(|_| !word(at + 4, "DEFAULT"));
+    let value =
+        value.and_then(|t| std::str::from_utf8(t.text(text)).ok()).map(|value| value.trim_matches('\''));
+    if word(at + 2, "lock_wait") {
+        return Some(lock_wait::read(LOCK_WAIT, value));
+    }
+    word(at + 2, "isolation").then(|| Isolation::parse(ISOLATION, value).err()).flatten().map(Err)
+}
+
+/// Whether the statement is a SET or RESET that cannot affect name resolution.
+fn keeps_names(text: &[u8]) -> bool {
+    let says = |word: &str| mentions(text, word.as_bytes());
+    let one = !text.trim_ascii_end().strip_suffix(b";").unwrap_or(text).contains(&b';');
+    let names = ["path", "role", "auth", "schema", "security", "atone", "all", "(", "\"", "\\"];
+    let leading =
+        skip_comments(text).split(|b| b.is_ascii_whitespace() || *b == b'=').filter(|word| !word.is_empty());
+    let range = |word: &&[u8]| ["LOCAL", "SESSION"].iter().any(|w| word.eq_ignore_ascii_case(w.as_bytes()));
+    let own = leading.skip(1).find(|word| !range(word)).is_some_and(is_own);
+    one && starts_with(text, "SET RESET") && (own || !names.iter().any(|name| says(name)))
+}
+
+/// Whether the name is an application's custom setting, such as `app.user`, which has no effect on the server.
+fn is_own(name: &[u8]) -> bool {
+    let plain = |b: &u8| b.is_ascii_alphanumeric() || b"._".contains(b);
+    let is_setting_of_proxy = mentions_atone(name) && !name.eq_ignore_ascii_case(b"atone.xid");
+    name.contains(&b'.') && name.iter().all(plain) && !is_setting_of_proxy
+}
+
+/// Whether `set_config` is called for anything but a custom setting.
+fn configures(body: &[u8]) -> bool {
+    const CALL: &[u8] = b"set_config";
+    places(body, CALL).any(|at| {
+        let name =
+            body[at + CALL.len()..].trim_ascii_start().strip_prefix(b"(").map(<[u8]>::trim_ascii_start);
+        let name = name.and_then(|name| name.strip_prefix(b"'")).unwrap_or_default();
+        !name.split(|b| *b == b'\'').next().is_some_and(is_own)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keeps(text: &[u8], setting: &str, value: &str) -> bool {
+        assigned(text, setting).keeps(value)
+    }
+
+    fn changes_names(text: &[u8]) -> bool {
+        SessionChanges::of(text, false).changes_names(text)
+    }
+
+    #[test]
+    fn setting_the_current_value_changes_nothing() {
+        for text in [
+            "SET client_encoding = 'UTF8'; SELECT pg_catalog.set_config('search_path', '', false)",
+            "set names utf8; SET SESSION client_encoding TO \"utf-8\"; SHOW client_encoding",
+            "UPDATE person SET names = 'x'; SELECT pg_client_encoding() -- client_encoding = LATIN1",
+            "SELECT set_config('client_encoding', 'utf8', true)",
+        ] {
+            assert!(keeps(text.as_bytes(), ENCODING, "UTF8"), "{text}");
+        }
+        for text in [
+            "SET client_encoding = 'LATIN1'",
+            "SET NAMES 'latin1'",
+            "RESET client_encoding",
+            "SELECT set_config('client_encoding', 'latin1', true)",
+        ] {
+            assert!(!keeps(text.as_bytes(), ENCODING, "UTF8"), "{text}");
+        }
+        assert!(keeps(b"SET standard_conforming_strings = on", STRINGS, "on"));
+        assert!(!keeps(b"SET LOCAL standard_conforming_strings TO off", STRINGS, "on"));
+    }
+
+    #[test]
+    fn most_settings_change_no_name() {
+        for text in [
+            "SET application_name = 'a'",
+            "reset work_mem;",
+            "SET LOCAL lock_timeout = 5",
+            "SELECT 1",
+            "SET LOCAL app.role = 'path'",
+            "SELECT set_config('request.jwt.claims', $1, true)",
+        ] {
+            assert!(!changes_names(text.as_bytes()), "{text}");
+        }
+        for text in [
+            "SET search_path = b",
+            "SET ROLE x",
+            "SET SESSION AUTHORIZATION x",
+            "SET SCHEMA 'b'",
+            "RESET ALL",
+            "DISCARD ALL",
+            "ROLLBACK",
+            "ROLLBACK TO a",
+            "SET a = 1; DROP TABLE t",
+            "SET U&\"search\\005fpath\" = b",
+            "DROP TABLE t",
+            "SET atone.lock_wait = 0",
+            "/* app.orders */ SET search_path TO b",
+            "-- app.x\nSET ROLE b",
+            "SET LOCAL app.role = 'a'; SET ROLE b",
+            "SELECT set_config('app.a', 'b', true), set_config ( 'search_path', 'b', false)",
+            "SELECT set_config($1, $2, true)",
+        ] {
+            assert!(changes_names(text.as_bytes()), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_setting_value_is_detected() {
+        for text in ["SET atone.isolation = 'x'", "set local ATONE.Isolation to serializable"] {
+            assert!(
+                assigned_lock_wait(text.as_bytes())
+                    .is_some_and(|set| set.unwrap_err().contains("read_uncommitted")),
+                "{text}"
+            );
+        }
+        for text in [
+            "SET atone.isolation = 'read_committed'",
+            "SET SESSION atone.isolation TO read_uncommitted",
+            "SET atone.isolation TO DEFAULT",
+            "RESET atone.isolation",
+            "SHOW atone.isolation",
+            "SELECT set_config('atone.isolation', 'x', false)",
+        ] {
+            assert_eq!(assigned_lock_wait(text.as_bytes()), None, "{text}");
+        }
+        let ms = |ms| Some(Ok(Some(Duration::from_millis(ms))));
+        assert_eq!(assigned_lock_wait(b"SET atone.lock_wait = 50"), ms(50));
+        assert_eq!(assigned_lock_wait(b"SET SESSION atone.lock_wait TO '2s'"), ms(2000));
+        assert_eq!(assigned_lock_wait(b"RESET atone.lock_wait"), Some(Ok(None)));
+        assert!(assigned_lock_wait(b"SET atone.lock_wait = '1 hour'").unwrap().is_err());
+    }
+}

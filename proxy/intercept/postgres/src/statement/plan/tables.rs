@@ -1,0 +1,167 @@
+//! The part of a plan that depends on the definitions of its tables.
+//!
+//! What a name means depends on the session, so a plan keeps these parts for a few sets of tables. Each set is identified by its
+//! catalog entries. The catalog makes a new entry whenever it reads a definition again, so after DDL the old parts are never found.
+
+use super::{Plan, Plans};
+use atone_proxy_database::Entry;
+use atone_proxy_isolation::table_uses::TableUses;
+use atone_sql::{
+    postgres::{Class, Fragment, Rewrite, Verb, Write},
+    table::Table,
+};
+use atone_undo_log::images::postgres::{Columns, KeyParts, KeySources, ProposedRows};
+use std::sync::{Arc, OnceLock, PoisonError};
+
+/// For how many sets of tables a plan keeps its parts. With a schema for each tenant there may be many more, and a part is then
+/// made again when it is needed.
+const KEPT: usize = 4;
+
+/// The estimated memory for one column of a catalog entry. After DDL, a plan may be all that keeps the old entry.
+const BYTES_PER_COLUMN: u64 = 256;
+
+/// For each of a statement's tables, its catalog entry if it is known.
+type Entries = [Option<Arc<Entry>>];
+
+/// A plan, applied to the tables that its names mean in one session.
+pub(crate) struct TablePlan<'p> {
+    plan: &'p Plan,
+    parts: Arc<Parts>,
+}
+
+/// Each part is made on first use. The methods of [`TablePlan`] explain them.
+#[derive(Default)]
+pub(super) struct Parts {
+    entries: Vec<Option<Arc<Entry>>>,
+    key_sources: OnceLock<Option<KeySources>>,
+    key_query: OnceLock<Option<Fragment>>,
+    proposed_rows: OnceLock<Option<Arc<ProposedRows>>>,
+    matching_rows: OnceLock<Option<Fragment>>,
+    locked_rows: OnceLock<TableUses>,
+    returns_all_changes: OnceLock<bool>,
+    /// By [`Columns::old_rows`].
+    key_rewrites: [OnceLock<Option<Arc<Rewrite>>>; 2],
+}
+
+impl Plans {
+    /// Applies a plan to these entries of [`Plan::tables`].
+    pub(crate) fn on_tables<'p>(&self, plan: &'p Plan, entries: &Entries) -> TablePlan<'p> {
+        let address = |entry: &Option<Arc<Entry>>| entry.as_ref().map(Arc::as_ptr);
+        let is_for_them =
+            |parts: &&Arc<Parts>| parts.entries.iter().map(address).eq(entries.iter().map(address));
+
+        let mut kept = plan.table_parts.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(parts) = kept.iter().find(is_for_them) {
+            return TablePlan { plan, parts: parts.clone() };
+        }
+        let parts = Arc::new(Parts { entries: entries.to_vec(), ..Parts::default() });
+        kept.truncate(KEPT - 1);
+        kept.insert(0, parts.clone());
+
+        // The plan has grown, which counts against the size of the cache.
+        let tables = kept.iter().flat_map(|parts| parts.entries.iter().flatten());
+        let columns: usize =
+            tables.filter_map(|entry| entry.table.as_ref().ok()).map(|table| table.columns.len()).sum();
+        let template = plan.is_template.then_some(plan.sql.as_bytes());
+        self.cache.tables_planned(&plan.strings, template, columns as u64 * BYTES_PER_COLUMN);
+        TablePlan { plan, parts }
+    }
+}
+
+impl TablePlan<'_> {
+    pub(crate) fn entries(&self) -> &Entries {
+        &self.parts.entries
+    }
+
+    /// The entry, if the statement has one table and that is known.
+    pub(crate) fn only_entry(&self) -> Option<&Arc<Entry>> {
+        if let [entry] = self.entries() { entry.as_ref() } else { None }
+    }
+
+    /// Which of the statement's values make which keys of its only table.
+    pub(crate) fn key_sources(&self) -> Option<&KeySources> {
+        let make = || {
+            let entry = self.only_entry()?;
+            let table = entry.table.as_ref().ok()?;
+            Some(self.plan.expected_rows()?.key_sources(table, entry.as_postgres().layout.as_ref()?))
+        };
+        self.parts.key_sources.get_or_init(make).as_ref()
+    }
+
+    /// The query for the keys of the rows that the statement would match now. It takes no locks.
+    pub(crate) fn key_query(&self) -> Option<&Fragment> {
+        let make = || {
+            let keys = self.entries().iter().map(|entry| match entry {
+                Some(entry) => Some(key_parts(entry, false)),
+                None => Some(KeyParts::default()),
+            });
+            self.plan.expected_rows()?.query(&self.plan.sql, &Vec::from_iter(keys))
+        };
+        self.parts.key_query.get_or_init(make).as_ref()
+    }
+
+    /// The rows that it will store, if the server must compute some of their unique keys.
+    pub(crate) fn proposed_rows(&self) -> Option<&Arc<ProposedRows>> {
+        let make = || {
+            let keys = self.only_entry()?.table_keys()?;
+            self.plan.expected_rows()?.proposed_rows(&self.plan.sql, &keys).map(Arc::new)
+        };
+        self.parts.proposed_rows.get_or_init(make).as_ref()
+    }
+
+    /// For an UPDATE or DELETE: the query for all columns of the rows that it would match now.
+    pub(crate) fn matching_rows(&self) -> Option<&Fragment> {
+        self.parts
+            .matching_rows
+            .get_or_init(|| self.plan.expected_rows()?.matching_rows(&self.plan.sql))
+            .as_ref()
+    }
+
+    /// The conditions by which the statement chooses the rows of these tables.
+    pub(crate) fn locked_rows(&self) -> &TableUses {
+        self.parts.locked_rows.get_or_init(|| {
+            let is_use_of = |path: &[String], table: &Table| path.last() == Some(&table.name);
+            TableUses::locked(self.plan.conditions(), self.entries().iter().flatten(), is_use_of)
+        })
+    }
+
+    /// Whether the statement is a write whose RETURNING shows every change that it makes to its table, and that can change no other.
+    pub(crate) fn returns_all_changes(&self) -> bool {
+        *self.parts.returns_all_changes.get_or_init(|| match (&self.plan.class, self.only_entry()) {
+            (Class::Write(write), Some(entry)) => returns_all_changes(write, entry),
+            _ => false,
+        })
+    }
+
+    /// Like [`Plan::rewrite`], but the rows of the known tables have only their keys. That is all which a local statement needs.
+    pub(crate) fn key_rewrite(&self, old_rows: bool) -> Option<&Arc<Rewrite>> {
+        let make = || {
+            let is_write = matches!(self.plan.class, Class::Write(_));
+            let keys = self.entries().iter().map(|entry| Some(key_parts(entry.as_deref()?, is_write)));
+            self.plan.make_rewrite(Columns { old_rows, stamp: false }, &Vec::from_iter(keys))
+        };
+        self.parts.key_rewrites[usize::from(old_rows)].get_or_init(make).as_ref()
+    }
+}
+
+/// The expressions that return a table's keys. Expression index values are included only for `written` rows.
+fn key_parts(entry: &Entry, written: bool) -> KeyParts<'_> {
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
+        return KeyParts::default();
+    };
+    layout.key_parts(table, written.then_some(&entry.as_postgres().index_values))
+}
+
+fn returns_all_changes(write: &Write, entry: &Entry) -> bool {
+    let (Ok(table), Some(names)) = (entry.restorable(), &write.contained) else { return false };
+    // The row that a write replaces is found by its key, so the key must stay.
+    let may_move_rows = if table.is_keyless() {
+        write.verb == Verb::Update || !write.assigned.is_empty()
+    } else {
+        let mut keys = table.key.parts.iter().map(|part| part.column).chain(table.auto_increment);
+        keys.any(|column| write.assigned.contains(&table.columns[column].name))
+    };
+    entry.as_postgres().self_contained
+        && !may_move_rows
+        && names.iter().all(|name| table.insert_order.contains(name))
+}

@@ -1,0 +1,359 @@
+//! The plain yes-or-no answers that a plan gives about its statement.
+//!
+//! Several rest on words that occur anywhere in the template. A false yes only makes the proxy more careful.
+
+use super::reads::returns_table_rows;
+use crate::statement::first_word::{moves_block, skip_comments, starts_with};
+use atone_proxy_io::wire::text::{mentions, places};
+use atone_sql::{
+    outline::{Block, Clause, ClauseKind, Outline},
+    postgres::{Class, Counted, locks_beside_write, stream, tokens},
+    token::{Kind, Token},
+};
+
+/// First words of statements that write no rows by themselves.
+const READS: &str = "SELECT SHOW VALUES TABLE BEGIN START COMMIT END ROLLBACK ABORT SAVEPOINT RELEASE SET RESET FETCH MOVE \
+    CLOSE DEALLOCATE LISTEN UNLISTEN NOTIFY DISCARD VACUUM CHECKPOINT";
+
+/// First words of unparsed statements whose writes the counters reveal.
+const WRITES: &str = "WITH INSERT UPDATE DELETE MERGE SELECT VALUES EXPLAIN DECLARE CALL DO EXECUTE REFRESH";
+
+/// What a statement means for the start of a transaction block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BlockRole {
+    /// BEGIN or START TRANSACTION.
+    Begins,
+    /// SET TRANSACTION ISOLATION LEVEL.
+    SetsLevel,
+    /// Any other single statement.
+    Other,
+    /// The text has several statements.
+    Several,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Traits {
+    /// The statement may write or lock rows. The relay forwards other statements without a check.
+    pub(crate) may_write: bool,
+    /// The statement may have a locking clause.
+    pub(crate) may_lock: bool,
+    /// The statement begins or ends a block. In a pipeline the server reports that only at the Sync.
+    pub(crate) moves_block: bool,
+    pub(crate) block_role: BlockRole,
+    /// The statement is a ROLLBACK TO, whether or not the savepoint's name can be read.
+    pub(crate) rolls_back_to: bool,
+    /// The statement returns table rows, and has no write in its text.
+    pub(crate) returns_table_rows: bool,
+    /// The statement reads tables without locking or writing rows, as a query or through a cursor.
+    pub(crate) is_plain_read: bool,
+    /// The statement may run a query, a subquery or a join. DDL does so only to fill a table.
+    pub(crate) may_run_query: bool,
+    /// The statement may assign columns of existing rows.
+    pub(crate) may_assign: bool,
+    /// The statement may set the isolation level of the session or of a transaction.
+    pub(crate) may_set_level: bool,
+    /// The statement is a locking read that also returns rows of tables which it does not lock.
+    pub(crate) reads_unlocked_tables: bool,
+    /// The statement may select `*`, so that a new column changes its result.
+    pub(crate) may_select_all: bool,
+    /// The statement may call functions that write.
+    pub(crate) calls: bool,
+    /// The statement has more than one opening parenthesis. The arguments of an EXECUTE take one, so another may be a call.
+    pub(crate) has_second_parenthesis: bool,
+    /// The statement is of a kind that may write rows. If it is not a plain write, the server's row counters reveal them.
+    pub(crate) is_counted: bool,
+    /// The statement may update or delete rows. This matters for a statement whose tables are not known.
+    pub(crate) may_change_existing_rows: bool,
+    /// The statement has one of the words that begin a write.
+    pub(crate) names_write: bool,
+    /// The statement writes, and contains a read that locks rows of another table.
+    pub(crate) locks_beside_write: bool,
+    /// The statement asks for an error instead of a lock wait.
+    pub(crate) is_nowait: bool,
+    /// The statement may take advisory locks, which a rollback does not always release.
+    pub(crate) takes_advisory_locks: bool,
+    /// False for an UPDATE or DELETE that neither has a condition on a column nor returns rows.
+    pub(crate) may_need_read_access: bool,
+    /// The statement may take advisory locks that last until its transaction ends.
+    pub(crate) takes_transaction_locks: bool,
+    /// The statement may use `dblink`, whose effects a rollback does not undo.
+    pub(crate) reaches_other_server: bool,
+    /// The statement may advance a sequence or change a setting, so that a second run would show.
+    pub(crate) changes_session_state: bool,
+    /// The statement may insert into `atone.undo_log`.
+    pub(crate) inserts_undo_row: bool,
+    /// The column in the RETURNING clause of a write, if the clause has nothing else.
+    pub(crate) returned_column: Option<String>,
+    /// The table of a write that calls no function, as the catalog names it and without its schema.
+    pub(crate) plain_target: Option<String>,
+}
+
+impl Traits {
+    pub(super) fn of(sql: &str, outline: Option<&Outline<'_>>, class: &Class, names_atone: bool) -> Self {
+        let text = sql.as_bytes();
+        let says = |words: &str| words.split(' ').any(|word| mentions(text, word.as_bytes()));
+        let is_several = has_inner_semicolon(text);
+        let may_lock = may_lock(text);
+        let is_write = matches!(class, Class::Write(_));
+        let is_unparsed = matches!(class, Class::Counted(_) | Class::Unsupported(_));
+
+        // What the statement may do: write, begin a block, or call functions.
+        let may_call =
+            text.contains(&b'(') && matches!(class, Class::Counted(Counted::Plain) | Class::Unsupported(_));
+        let may_write = if starts_with(text, READS) {
+            is_several || may_lock || may_call
+        } else {
+            *class != Class::Empty
+        };
+        let block_role = if is_several {
+            BlockRole::Several
+        } else if starts_with(text, "BEGIN START") {
+            BlockRole::Begins
+        } else if starts_with(text, "SET") && mentions(text, b"SET TRANSACTION ISOLATION") {
+            BlockRole::SetsLevel
+        } else {
+            BlockRole::Other
+        };
+        let calls = match class {
+            Class::Write(write) => write.calls,
+            Class::Locking(Some(locking)) => locking.calls,
+            Class::Counted(_) => true,
+            _ => text.contains(&b'('),
+        };
+        let write =
+            outline.filter(|_| is_write).and_then(|outline| Some((outline, outline.main_block().ok()??)));
+        let plain_target = write.filter(|_| !calls).and_then(|(outline, block)| target(outline, block));
+
+        // What the statement reads.
+        let returns_table_rows = !is_write && returns_table_rows(text, outline);
+        let is_query = matches!(class, Class::Read | Class::Counted(Counted::Plain));
+        let names_table = says("FROM TABLE") || starts_with(text, "COPY");
+        let is_plain_read = is_query && (returns_table_rows || starts_with(text, "DECLARE")) && names_table;
+        let is_only_planned = starts_with(text, "EXPLAIN") && !says("ANALY");
+        let is_counted = is_counted(sql);
+        let runs =
+            is_counted || starts_with(text, "TABLE") || starts_with(text, "COPY") && says("SELECT RETURNING");
+        let has_second_table = says("SELECT USING TABLE") || says("UPDATE") && says("FROM");
+        Self {
+            is_plain_read,
+            may_run_query: runs && !is_only_planned && has_second_table,
+            may_assign: (is_write || is_unparsed) && runs && !is_only_planned && says("UPDATE"),
+            may_set_level: says("isolation set_config") && (is_several || !is_write),
+            may_write,
+            may_lock,
+            moves_block: moves_block(text),
+            block_role,
+            rolls_back_to: starts_with(text, "ROLLBACK")
+                && outline.is_some_and(|outline| outline.cursor().first_statement().has("TO")),
+            returns_table_rows,
+            reads_unlocked_tables: matches!(class, Class::Locking(Some(_)))
+                && outline.is_none_or(Outline::may_read_unlocked_tables),
+            may_select_all: text.contains(&b'*'),
+            calls,
+            has_second_parenthesis: places(text, b"(").nth(1).is_some(),
+            is_counted,
+            may_change_existing_rows: !is_write && may_change_existing_rows(sql),
+            names_write: says("INSERT UPDATE DELETE MERGE"),
+            locks_beside_write: (is_write || is_unparsed) && says_lock(sql),
+            is_nowait: outline.is_some_and(Outline::is_nowait),
+            takes_advisory_locks: says("advisory"),
+            may_need_read_access: write.is_none_or(|(outline, block)| may_read_target(outline, block)),
+            takes_transaction_locks: says("advisory_xact_lock"),
+            reaches_other_server: says("dblink"),
+            changes_session_state: says("nextval setval set_config"),
+            inserts_undo_row: names_atone && inserts_undo_row(text),
+            returned_column: write.and_then(|(outline, block)| returned_column(outline, block)),
+            plain_target,
+        }
+    }
+}
+
+/// Whether a semicolon is followed by anything but whitespace and more semicolons.
+pub(crate) fn has_inner_semicolon(text: &[u8]) -> bool {
+    let end = text.iter().rposition(|byte| !byte.is_ascii_whitespace() && *byte != b';').unwrap_or(0);
+    memchr::memchr(b';', &text[..end]).is_some()
+}
+
+/// Whether a write inserts, returns rows, or has a name in its condition, unlike in `WHERE true` or `WHERE 1 = 1`.
+fn may_read_target(outline: &Outline<'_>, write: &Block) -> bool {
+    let has_name = |clause: &Clause| {
+        let condition = outline.part(&clause.body);
+        condition.indexes().any(|at| condition.is_name(at) && !condition.is(at, "TRUE"))
+    };
+    write.insert.is_some()
+        || !write.results.is_empty()
+        || write.clause(ClauseKind::Where).is_some_and(has_name)
+}
+
+fn returned_column(outline: &Outline<'_>, write: &Block) -> Option<String> {
+    let [result] = &write.results[..] else { return None };
+    Some(outline.part(result)).filter(|result| result.is_dotted_name())?.last_name()
+}
+
+fn says_lock(text: &str) -> bool {
+    let says = |word: &[u8]| mentions(text.as_bytes(), word);
+    // ANALYZE or ANALYSE.
+    let only_planned = starts_with(text.as_bytes(), "EXPLAIN") && !says(b"ANALY");
+    !only_planned && says(b"FOR") && says(b"SELECT") && locks_beside_write(text)
+}
+
+fn may_change_existing_rows(sql: &str) -> bool {
+    // BEGIN opens the body of a DO.
+    const VERBS: [&str; 6] = ["UPDATE", "DELETE", "MERGE", "CALL", "EXECUTE", "BEGIN"];
+    sql.split(|c: char| !c.is_alphanumeric() && c != '_')
+        .any(|word| VERBS.iter().any(|verb| word.eq_ignore_ascii_case(verb)))
+}
+
+/// A quick test for a locking clause, with false positives.
+fn may_lock(text: &[u8]) -> bool {
+    let follows = |rest: &[u8]| {
+        let rest = rest.trim_ascii_start();
+        let words = [&b"UPDATE"[..], b"SHARE", b"NO", b"KEY", b"/*", b"--"];
+        words.iter().any(|word| rest.get(..word.len()).is_some_and(|r| r.eq_ignore_ascii_case(word)))
+    };
+    places(text, b"FOR").any(|at| follows(&text[at + 3..]))
+}
+
+/// Whether an unparsed statement may write rows, which the counters then reveal.
+fn is_counted(text: &str) -> bool {
+    let mut rest = skip_comments(text.as_bytes());
+    while let Some(inside) = rest.strip_prefix(b"(") {
+        rest = skip_comments(inside);
+    }
+    starts_with(rest, WRITES) || starts_with(rest, "CREATE") && fills_table(rest)
+}
+
+/// CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write, or a partition whose bounds call a
+/// function.
+fn fills_table(sql: &[u8]) -> bool {
+    let all = match tokens(sql, true).or_else(|_| tokens(sql, false)) {
+        Ok(all) => all,
+        Err(error) => return error.is_limit(),
+    };
+    let is = |token: &Token, words: &str| words.split(' ').any(|word| token.is_word(sql, word));
+    let runs = |two: &[Token]| is(&two[1], "SELECT RETURNING EXECUTE TABLE VALUES") && !is(&two[0], "FOR");
+    let made = all.iter().take(4).position(|token| is(token, "TABLE MATERIALIZED"));
+    let bounds =
+        all.iter().skip_while(|token| !is(token, "VALUES")).take_while(|token| !is(token, "PARTITION"));
+    let calls = |(name, next): (&Token, &Token)| {
+        name.kind != Kind::Punct && next.is_punct(sql, b'(') && !is(name, "FROM TO IN WITH")
+    };
+    made.is_some_and(|at| all[at..].windows(2).any(runs) || bounds.clone().zip(bounds.skip(1)).any(calls))
+}
+
+/// Whether the statement contains `INTO atone.undo_log`.
+fn inserts_undo_row(text: &[u8]) -> bool {
+    const WORDS: [&[u8]; 4] = [b"INTO", b"atone", b".", b"undo_log"];
+    let mut matched = 0;
+    stream(text, true).map_while(Result::ok).any(|token| {
+        let word = token.text(text);
+        let word = if token.kind == Kind::Quoted { &word[1..word.len() - 1] } else { word };
+        matched = if word.eq_ignore_ascii_case(WORDS[matched]) { matched + 1 } else { 0 };
+        matched == WORDS.len()
+    })
+}
+
+/// The table of a write without a WITH clause, as the catalog names it.
+fn target(outline: &Outline<'_>, write: &Block) -> Option<String> {
+    let name = match &write.insert {
+        Some(insert) => &insert.table,
+        None => write.sources.first()?.table()?,
+    };
+    // How the server folds other letters depends on its encoding.
+    outline.part(name).last_name().filter(|name| name.is_ascii() && write.span.start == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use atone_sql::postgres::{classify, outline};
+
+    fn traits(text: &str) -> Traits {
+        Traits::of(text, outline(text, true).ok().as_ref(), &classify(text.as_bytes(), true), false)
+    }
+
+    #[test]
+    fn comments_and_parentheses_hide_no_write() {
+        for text in [
+            "-- name: x :exec\nUPDATE t",
+            "--\r\n/* a /* b */ -- */ update t",
+            "; ;UPDATE t",
+            "( -- x\n(SELECT pg_notify('a', 'b')))",
+        ] {
+            assert!(is_counted(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_partition_is_counted_only_if_its_bounds_call_something() {
+        for (bounds, calls) in [
+            ("FROM (1) TO (2) PARTITION BY LIST (lower(a))", false),
+            ("WITH (MODULUS 2, REMAINDER 0)", false),
+            ("IN (1, s.f())", true),
+        ] {
+            assert_eq!(
+                is_counted(&format!("CREATE TABLE p PARTITION OF t FOR VALUES {bounds}")),
+                calls,
+                "{bounds}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_keyword_counts_only_in_its_place() {
+        assert!(traits("SELECT 1 FROM t FOR UPDATE OF t NOWAIT").is_nowait);
+        assert!(!traits("UPDATE t SET nowait_flag = 1, nowait = 2").is_nowait);
+        assert!(traits("ROLLBACK\nTO\ta").rolls_back_to);
+        assert!(!traits("ROLLBACK; SET a TO 1").rolls_back_to);
+    }
+
+    #[test]
+    fn only_plain_reads_skip_inspection() {
+        let may_write = |text: &str| traits(text).may_write;
+        for text in [
+            "SELECT substring(a FOR 3), 'for'",
+            "SELECT count(*) FROM t WHERE v IN (1)",
+            "SELECT 1",
+            " /* x */ select 1 ;  ",
+            "BEGIN",
+            "",
+            "  ",
+            "commit;",
+            "SHOW a",
+        ] {
+            assert!(!may_write(text), "{text}");
+        }
+        for text in [
+            "SELECT * FROM t\nfor\n update",
+            "SELECT f(1)",
+            "SELECT f(1), pg_notify('c', 'x')",
+            "SELECT f(1) INTO TEMP x",
+            "UPDATE t SET v = 1",
+            "SELECT 1; DELETE FROM t",
+            "WITH a AS (DELETE FROM t) SELECT 1",
+            "(SELECT 1)",
+            "EXPLAIN ANALYZE DELETE FROM t",
+            "COPY t FROM STDIN",
+            "CALL f()",
+        ] {
+            assert!(may_write(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_target_is_named_as_in_the_catalog() {
+        let name = |sql: &str| traits(sql).plain_target;
+        for sql in [
+            "UPDATE ONLY s.Log SET v = 1",
+            "/* c */ insert into \"S\" . \"log\" (a) VALUES (1)",
+            "DELETE FROM log",
+        ] {
+            assert_eq!(name(sql).as_deref(), Some("log"), "{sql}");
+        }
+        assert_eq!(name("DELETE FROM \"Log\"").as_deref(), Some("Log"));
+        assert_eq!(name("DELETE FROM \"a\"\"b\"").as_deref(), Some("a\"b"));
+        for sql in ["WITH a AS (SELECT 1) DELETE FROM log", "UPDATE é SET v = 1", "UPDATE"] {
+            assert_eq!(name(sql), None, "{sql}");
+        }
+    }
+}

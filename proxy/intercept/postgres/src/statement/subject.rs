@@ -1,0 +1,98 @@
+//! The statements that one of the client's messages is about.
+
+use super::{
+    plan::{BlockRole, Plans},
+    query::Query,
+    text::{Statement, Syntax},
+};
+use atone_proxy_io::wire::postgres::Parse;
+use atone_sql::carrier::Carried;
+use std::sync::Arc;
+
+pub(crate) enum Subject {
+    Query(Query),
+    Parse(Parsed),
+    /// The statement that a Bind names. `None`: it was prepared in SQL, or the proxy does not know it.
+    Bind(Option<Arc<Statement>>),
+    /// The message is of another type, or malformed.
+    Nothing,
+}
+
+/// The statement of a Parse.
+pub(crate) struct Parsed {
+    /// The statement's name, which is empty for the unnamed statement.
+    pub name: Vec<u8>,
+    pub statement: Arc<Statement>,
+    /// The settings under which it was read.
+    syntax: Syntax,
+}
+
+impl Subject {
+    /// Reads the text in the body of a Query or Parse.
+    pub(crate) fn read(tag: u8, body: &[u8], syntax: Syntax, plans: &Plans) -> Self {
+        if tag == b'Q' {
+            return Self::Query(Query::read(query_text(body), syntax, plans));
+        }
+        let Some(Parse { name, text, types }) = Parse::read(body) else { return Self::Nothing };
+        let statement = Arc::new(Statement::read(text, types, syntax, plans));
+        Self::Parse(Parsed { name: name.to_vec(), statement, syntax })
+    }
+
+    /// Whether [`Self::read`] would give the same for this message.
+    pub(crate) fn was_read_from(&self, tag: u8, body: &[u8], syntax: Syntax) -> bool {
+        match (self, tag) {
+            (Self::Query(query), b'Q') => query.syntax == syntax && query.raw() == query_text(body),
+            (Self::Parse(parsed), b'P') => {
+                let Parsed { name, statement, .. } = parsed;
+                let is_same = |parse: Parse<'_>| {
+                    parse.name == name && parse.text == statement.sent() && parse.types == statement.types
+                };
+                parsed.syntax == syntax && Parse::read(body).is_some_and(is_same)
+            }
+            (Self::Query(_) | Self::Parse(_) | Self::Bind(_) | Self::Nothing, _) => false,
+        }
+    }
+
+    pub(crate) fn statements(&self) -> &[Arc<Statement>] {
+        match self {
+            Self::Query(query) => &query.statements,
+            Self::Parse(parsed) => std::slice::from_ref(&parsed.statement),
+            Self::Bind(statement) => statement.as_slice(),
+            Self::Nothing => &[],
+        }
+    }
+
+    /// The statements whose text is in the message itself. A Bind has none.
+    pub(crate) fn new_statements(&self) -> &[Arc<Statement>] {
+        match self {
+            Self::Query(_) | Self::Parse(_) => self.statements(),
+            Self::Bind(_) | Self::Nothing => &[],
+        }
+    }
+
+    /// The xid tags and settings in the message's own text.
+    pub(crate) fn carried(&self) -> Option<&Carried> {
+        match self {
+            Self::Query(query) => Some(query.carried()),
+            Self::Parse(parsed) => Some(parsed.statement.carried()),
+            Self::Bind(_) | Self::Nothing => None,
+        }
+    }
+
+    /// Whether its first statement begins or ends a block.
+    pub(crate) fn moves_block(&self) -> bool {
+        self.statements().first().is_some_and(|statement| statement.plan.traits.moves_block)
+    }
+
+    pub(crate) fn block_role(&self) -> BlockRole {
+        match self.statements() {
+            [] => BlockRole::Other,
+            [one] => one.plan.traits.block_role,
+            _ => BlockRole::Several,
+        }
+    }
+}
+
+fn query_text(body: &[u8]) -> &[u8] {
+    body.strip_suffix(&[0]).unwrap_or(body)
+}

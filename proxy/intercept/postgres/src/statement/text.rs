@@ -1,0 +1,423 @@
+//! One statement as the client has sent it: its text, its tag, its values and its plan.
+
+use super::plan::{Plan, Plans, Strings, names_followed_setting};
+use atone_protocol::activity::truncate;
+use atone_proxy_io::wire::{
+    postgres::Bind,
+    text::{may_carry_xid, mentions},
+};
+use atone_sql::{
+    carrier::{self, Carried},
+    postgres::{Class, Counted, Hidden, MarkerValue, Multibyte, Values, control_with_values, stream},
+    template::{Dialect, Lexed, ValueKind},
+};
+use std::{
+    borrow::Cow,
+    fmt::Write as _,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+/// The session's settings that decide how a text is lexed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Syntax {
+    pub strings: Strings,
+    /// The server has last reported `standard_conforming_strings` as on. If `strings` is unknown, tags are found by this.
+    pub reported_standard: bool,
+    /// The client encoding, if its multibyte characters may contain ASCII bytes.
+    pub wide: Option<Multibyte>,
+}
+
+impl Syntax {
+    /// Whether the lexer takes a backslash for an ordinary character.
+    pub(super) fn is_standard(self) -> bool {
+        match self.strings {
+            Strings::Standard => true,
+            Strings::Escaped => false,
+            Strings::Unknown => self.reported_standard,
+        }
+    }
+
+    /// The text with the bytes masked that would mislead the lexer.
+    pub(super) fn legible(self, raw: &[u8]) -> Cow<'_, [u8]> {
+        self.wide.map_or(Cow::Borrowed(raw), |wide| Cow::Owned(wide.masked(raw)))
+    }
+
+    /// The tags in a text that is not read as a statement yet.
+    pub(crate) fn tags_in(self, raw: &[u8]) -> Carried {
+        let text = self.legible(raw);
+        carrier::tags_of(&text, &self.lex(&text))
+    }
+
+    fn lex(self, text: &[u8]) -> Lexed {
+        Lexed::of(text, stream(text, self.is_standard()), Dialect::POSTGRES)
+    }
+}
+
+/// A prepared statement, or one statement of a simple Query.
+pub(crate) struct Statement {
+    /// The statement's text. If the original is not UTF-8, this is good only for the analysis.
+    pub text: Arc<str>,
+    /// The original bytes, if they are not UTF-8.
+    raw: Option<Vec<u8>>,
+    /// The parameter types that the client declared.
+    pub types: Vec<u32>,
+    pub plan: Arc<Plan>,
+    /// Where its values and comments are.
+    lexed: Lexed,
+    carried: Carried,
+    /// For a control statement: the plan's class, with this statement's arguments.
+    control: Option<Box<Class>>,
+    /// A view or function makes it write. This depends on the catalog and on the session, and is set before each execution.
+    hides_write: AtomicBool,
+    /// A view or function makes the statement lock rows. This too is set before each execution.
+    hides_lock: AtomicBool,
+}
+
+impl Statement {
+    /// Reads a text in the client's encoding. This is the one pass of the lexer over it.
+    pub(crate) fn read(raw: &[u8], types: Vec<u32>, syntax: Syntax, plans: &Plans) -> Self {
+        let legible = syntax.legible(raw);
+        // The strict check is many times faster than the lossy conversion.
+        let text: Arc<str> = std::str::from_utf8(&legible)
+            .map_or_else(|_| String::from_utf8_lossy(&legible).into(), Arc::from);
+        let lexed = syntax.lex(text.as_bytes());
+        let raw = (text.as_bytes() != raw).then(|| raw.to_vec());
+        Self { raw, types, ..Self::from_lexed(text, lexed, syntax.strings, plans) }
+    }
+
+    /// Finds the plan of a text in UTF-8 that has been lexed.
+    pub(super) fn from_lexed(text: Arc<str>, mut lexed: Lexed, strings: Strings, plans: &Plans) -> Self {
+        if analysis_needs_values(&text, &lexed, strings) {
+            lexed = lexed.without_template();
+        }
+        let plan = plans.plan_of(&text, &lexed, strings);
+        let values = Values { text: &text, lexed: &lexed };
+
+        // The proxy executes a control statement itself, so it needs the arguments.
+        let mut control = None;
+        if let Class::Control(in_template) = &plan.class
+            && !lexed.values.is_empty()
+        {
+            let Some(call) = control_with_values(in_template, values, plan.standard_strings()) else {
+                return Self::from_lexed(text, lexed.without_template(), strings, plans);
+            };
+            control = Some(Box::new(Class::Control(call)));
+        }
+
+        // The tags are in the comments. The plan knows where an assignment to `atone.xid` has its value.
+        let mut carried = carrier::tags_of(text.as_bytes(), &lexed);
+        carried.names_atone |= plan.names_atone;
+        carried.settings.extend(plan.xid_settings.iter().filter_map(|setting| setting.with_values(values)));
+
+        Self {
+            text,
+            raw: None,
+            types: Vec::new(),
+            plan,
+            lexed,
+            carried,
+            control,
+            hides_write: AtomicBool::new(false),
+            hides_lock: AtomicBool::new(false),
+        }
+    }
+
+    /// The bytes to send to the server.
+    pub(crate) fn sent(&self) -> &[u8] {
+        self.raw.as_deref().unwrap_or(self.text.as_bytes())
+    }
+
+    /// Whether the statement is UTF-8, so that it can be rewritten.
+    pub(crate) fn is_utf8(&self) -> bool {
+        self.raw.is_none()
+    }
+
+    /// The statement's values for the markers in its plan.
+    pub(crate) fn values(&self) -> Values<'_> {
+        Values { text: &self.text, lexed: &self.lexed }
+    }
+
+    /// The statement's text without the comments before and after it.
+    pub(crate) fn body(&self) -> &str {
+        &self.text[self.lexed.body.clone()]
+    }
+
+    /// Whether a comment before it has a hint for the planner.
+    pub(crate) fn has_leading_hint(&self) -> bool {
+        mentions(self.text[..self.lexed.body.start].as_bytes(), b"/*+")
+    }
+
+    /// Whether the statement may have a string literal. The server evaluates some, such as `'now'`, when it parses the statement.
+    pub(crate) fn may_have_string(&self) -> bool {
+        let body = self.body();
+        let is_dollar_quote = |after: &str| !after.starts_with(|c: char| c.is_ascii_digit());
+        body.contains('\'') || body.split('$').skip(1).any(is_dollar_quote)
+    }
+
+    /// Whether a statement that was prepared earlier for the same body may mean the same, and the body is likely to come again.
+    pub(crate) fn has_reusable_body(&self) -> bool {
+        const MAX_LENGTH: usize = 4 << 10;
+        self.parameter_count() > 0
+            && self.body().len() <= MAX_LENGTH
+            && !self.may_have_string()
+            && !self.has_leading_hint()
+    }
+
+    /// Whether the client has declared a built-in type for each parameter, so that no DDL can change them.
+    pub(crate) fn has_fixed_types(&self) -> bool {
+        /// The server infers this type too.
+        const UNKNOWN: u32 = 705;
+        const BUILT_IN: std::ops::Range<u32> = 1..16_384;
+        self.types.len() == self.parameter_count()
+            && self.types.iter().all(|oid| BUILT_IN.contains(oid) && *oid != UNKNOWN)
+    }
+
+    /// The xid tags and settings in its text.
+    pub(crate) fn carried(&self) -> &Carried {
+        &self.carried
+    }
+
+    /// The W3C trace context in its comments.
+    pub(crate) fn traceparent(&self) -> Option<&[u8]> {
+        let text = self.text.as_bytes();
+        self.lexed.comments.iter().find_map(|comment| carrier::traceparent(&text[comment.source.clone()]))
+    }
+
+    /// Whether [`Self::without_tag`] leaves no tag behind.
+    pub(crate) fn has_removable_tag(&self) -> bool {
+        let body = &self.lexed.body;
+        let is_blocked = self.has_leading_hint() && may_carry_xid(self.text[..body.start].as_bytes());
+        let is_whole = self.lexed.error.is_none() && !body.is_empty() && self.is_utf8();
+        !self.carried.tags.is_empty() && is_whole && !is_blocked && !may_carry_xid(self.body().as_bytes())
+    }
+
+    /// The same statement without the comments at its end. Spaces replace a tag before it, so that error positions stay.
+    pub(crate) fn without_tag(&self) -> Self {
+        let leading = &self.text[..self.lexed.body.start];
+        let text = match may_carry_xid(leading.as_bytes()) {
+            true => " ".repeat(leading.len()) + self.body(),
+            false => leading.to_owned() + self.body(),
+        };
+        let mut lexed = self.lexed.clone();
+        lexed.comments.retain(|comment| comment.source.end <= self.lexed.body.end);
+        Self {
+            text: text.into(),
+            raw: None,
+            types: self.types.clone(),
+            plan: self.plan.clone(),
+            lexed,
+            carried: Carried::default(),
+            control: self.control.clone(),
+            hides_write: AtomicBool::new(false),
+            hides_lock: AtomicBool::new(false),
+        }
+    }
+
+    /// The statement's text for operators: without comments, and with `?` for each literal.
+    pub(crate) fn redacted(&self) -> String {
+        let mut rest = self.plan.redacted();
+        let mut text = String::with_capacity(rest.len());
+        for (index, value) in self.lexed.values.iter().enumerate() {
+            // The plan's text is cut off after some length.
+            let Some((before, marker)) = rest.split_once('$') else { break };
+            text.push_str(before);
+            rest = marker.get(value.marker.len() - 1..).unwrap_or_default();
+            match self.values().get(index) {
+                Some(MarkerValue::Parameter(index)) => {
+                    write!(text, "${}", index + 1).expect("a String takes any text")
+                }
+                Some(MarkerValue::Null) => text.push_str("NULL"),
+                Some(MarkerValue::Number(_) | MarkerValue::String(_)) | None => text.push('?'),
+            }
+        }
+        truncate(text + rest)
+    }
+
+    /// The number of values that a Bind must give.
+    pub(crate) fn parameter_count(&self) -> usize {
+        let number = |kind: ValueKind| if let ValueKind::Parameter(index) = kind { index + 1 } else { 0 };
+        let highest = match self.lexed.template {
+            Some(_) => self.lexed.values.iter().map(|value| number(value.kind)).max().unwrap_or(0),
+            None => self.plan.highest_parameter(),
+        };
+        highest.max(self.types.len())
+    }
+
+    /// Whether a Bind is known to have the right numbers of values and result formats. The server's error for a wrong number
+    /// describes the statement, so no other may take its place.
+    pub(crate) fn has_counts_of(&self, bind: &Bind) -> bool {
+        self.parameter_count() == bind.values.len()
+            && (bind.results.len() <= 1 || self.plan.listed_columns() == Some(bind.results.len()))
+    }
+
+    /// Whether its first word is one of these.
+    pub(crate) fn starts_with(&self, words: &[&str]) -> bool {
+        self.plan.starts_with(words)
+    }
+
+    /// The names of the table that it writes or of those that it locks, as written.
+    pub(crate) fn tables(&self) -> &[String] {
+        &self.plan.tables
+    }
+
+    /// Whether the relay must look at it as a possible write. That includes a lone comment, which may be the tag of an earlier one.
+    pub(crate) fn may_write(&self) -> bool {
+        self.plan.traits.may_write || self.plan.class == Class::Empty && !self.lexed.comments.is_empty()
+    }
+
+    /// Whether the statement may change what the session's names mean.
+    pub(crate) fn changes_names(&self) -> bool {
+        self.plan.session.changes_names(self.text.as_bytes())
+    }
+
+    /// Whether the statement returns table rows and, by its text, only reads.
+    pub(crate) fn gives_rows(&self) -> bool {
+        match self.class() {
+            Class::Read if self.starts_with(&["WITH"]) => true,
+            Class::Read | Class::Counted(Counted::Plain) | Class::Locking(_) | Class::Unsupported(_) => {
+                self.plan.traits.returns_table_rows
+            }
+            class => matches!(class, Class::Counted(Counted::Execute(_))),
+        }
+    }
+
+    /// Whether the statement is a COMMIT or ROLLBACK of the whole transaction.
+    pub(crate) fn ends_transaction(&self) -> bool {
+        matches!(self.plan.class, Class::Commit { .. } | Class::Rollback { .. })
+    }
+
+    /// Whether the statement is PREPARE TRANSACTION, the only PREPARE that is classified as unsupported.
+    pub(crate) fn prepares_transaction(&self) -> bool {
+        matches!(self.plan.class, Class::Unsupported(_)) && self.starts_with(&["PREPARE"])
+    }
+
+    /// Whether the statement begins or ends a block, or needs one.
+    pub(crate) fn controls_block(&self) -> bool {
+        matches!(
+            self.plan.class,
+            Class::Begin | Class::Savepoint(_) | Class::RollbackTo(_) | Class::Release(_)
+        ) || self.ends_transaction()
+            || self.prepares_transaction()
+    }
+
+    /// Whether the server runs it completely before describing its rows, so that an error has no RowDescription.
+    /// That holds for all but plain reads.
+    pub(crate) fn runs_before_describing(&self) -> bool {
+        // The empty word stands for a query in parentheses.
+        let is_query = self.starts_with(&["SELECT", "VALUES", "TABLE", ""]);
+        match self.class() {
+            Class::Read | Class::Locking(_) => !is_query && !self.starts_with(&["WITH"]),
+            // This class covers reads that call functions, and writes inside WITH.
+            Class::Counted(Counted::Plain) if self.starts_with(&["WITH"]) => self.plan.traits.names_write,
+            Class::Counted(Counted::Plain) => !is_query,
+            _ => true,
+        }
+    }
+
+    /// Whether the statement uses a view or function that writes or locks rows.
+    pub(crate) fn has_hidden_effects(&self) -> bool {
+        self.hides_write.load(Relaxed) || self.locks_in_routine()
+    }
+
+    /// Whether the statement uses a view or function that locks rows.
+    pub(crate) fn locks_in_routine(&self) -> bool {
+        self.hides_lock.load(Relaxed)
+    }
+
+    /// Records what the views and functions that it uses may do in its next execution.
+    pub(crate) fn hides(&self, hidden: Hidden) {
+        let runs_query = || !self.starts_with(&["SHOW", "FETCH", "MOVE", "CLOSE"]);
+        self.hides_write.store(hidden.writes && runs_query(), Relaxed);
+        self.hides_lock.store(hidden.locks && runs_query() && !self.starts_with(&["EXPLAIN"]), Relaxed);
+    }
+
+    /// Whether a write or locking read may call functions that write.
+    pub(crate) fn calls(&self) -> bool {
+        self.hides_write.load(Relaxed) || self.plan.traits.calls
+    }
+
+    /// Whether a write, CALL, DO or CREATE TABLE AS contains a read that locks other rows.
+    pub(crate) fn locks_within(&self) -> bool {
+        let writes = match self.plan.class {
+            Class::Write(_) | Class::Counted(Counted::Plain | Counted::Procedure) => true,
+            Class::Unsupported(_) => self.plan.traits.is_counted,
+            _ => false,
+        };
+        writes && (self.locks_in_routine() || self.plan.traits.locks_beside_write)
+    }
+
+    /// The statement's class, including the hidden side effects.
+    #[inline]
+    pub(crate) fn class(&self) -> &Class {
+        static LOCKS: Class = Class::Locking(None);
+        static WRITES: Class = Class::Counted(Counted::Plain);
+        match self.control.as_deref().unwrap_or(&self.plan.class) {
+            Class::Write(_) if self.locks_within() => &WRITES,
+            Class::Read | Class::Locking(_) | Class::Counted(Counted::Plain) if self.locks_in_routine() => {
+                &LOCKS
+            }
+            Class::Read if self.hides_write.load(Relaxed) => &WRITES,
+            by_text => by_text,
+        }
+    }
+}
+
+/// Whether the plan of the text's template could be wrong for this text, so that the text must be analysed as it is.
+fn analysis_needs_values(text: &str, lexed: &Lexed, strings: Strings) -> bool {
+    // The server may find other strings than the lexer has.
+    if strings == Strings::Unknown && text.contains('\\') {
+        return true;
+    }
+    let mut literals = lexed.values.iter().filter(|value| value.kind == ValueKind::String);
+    literals.any(|value| names_followed_setting(text[value.source.clone()].as_bytes()))
+}
+
+#[cfg(test)]
+impl Statement {
+    /// A statement under the default settings.
+    pub(crate) fn of(text: &str) -> Self {
+        let syntax = Syntax { strings: Strings::Standard, reported_standard: true, wide: None };
+        Self::read(text.as_bytes(), Vec::new(), syntax, &Plans::new(Arc::default()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_are_checked_and_writes_are_not() {
+        for text in [
+            "SELECT 1",
+            "-- x\n(SELECT v FROM t)",
+            "WITH a AS (SELECT 1) SELECT * FROM a",
+            "WITH a AS (SELECT 1) (SELECT * FROM a)",
+            "TABLE t",
+            "VALUES (1)",
+            "SELECT f(1) FROM t",
+            "EXPLAIN ANALYZE SELECT * FROM t",
+            "COPY (SELECT 1) TO STDOUT",
+            "EXECUTE a",
+            "FETCH ALL FROM c",
+            "SELECT * FROM (SELECT 1) a FOR UPDATE",
+        ] {
+            assert!(Statement::of(text).gives_rows(), "{text}");
+        }
+        for text in [
+            "UPDATE t SET v = 1 RETURNING v",
+            "WITH a AS (DELETE FROM t RETURNING *) SELECT * FROM a",
+            "EXPLAIN SELECT 1",
+            "COPY t FROM STDIN",
+            "SHOW atone.isolation",
+            "DECLARE c CURSOR FOR SELECT 1",
+            "CALL f()",
+            "BEGIN",
+            "CREATE TABLE t AS SELECT 1",
+        ] {
+            assert!(!Statement::of(text).gives_rows(), "{text}");
+        }
+    }
+}

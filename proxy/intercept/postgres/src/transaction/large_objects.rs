@@ -1,0 +1,106 @@
+//! Follows what a local transaction does to large objects. An undo can delete one that the transaction has created, as JPA's `@Lob`
+//! does. It cannot restore one that existed before, so every other change is refused.
+//!
+//! Drivers use large objects through FunctionCall messages, which show their effects. For SQL, the row counters of the catalogs do.
+
+use super::{counted_writes::LargeObjectWrites, counters::UncapturedChange};
+use crate::error;
+use atone_proxy_branch::ClientError;
+
+/// The OIDs of `pg_largeobject`, which has the pages, of `pg_largeobject_metadata`, and of `pg_shdepend`, which has the owners.
+const PAGES: u32 = 2613;
+const OBJECTS: u32 = 2995;
+const OWNERS: u32 = 1214;
+/// The flag of `lo_open` for writing.
+const INV_WRITE: u32 = 0x0002_0000;
+
+pub(crate) const CHANGES_EXISTING: &str = "a change to a large object that this local transaction has not created, which cannot be undone \
+    (store the new content in a new large object, and delete the old one after the commit),";
+
+/// The function of a FunctionCall message, if it is one of those for large objects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LargeObjectCall {
+    Reads,
+    Creates,
+    /// `lo_open` for writing, of the object with this OID.
+    OpensForWriting(u32),
+    /// The call writes or truncates an open large object.
+    Writes,
+    Deletes,
+}
+
+impl LargeObjectCall {
+    /// Reads the body of a FunctionCall message. The OIDs of built-in functions are the same in every version.
+    pub(crate) fn of(body: &[u8]) -> Option<Self> {
+        let (function, rest) = body.split_first_chunk::<4>()?;
+        Some(match u32::from_be_bytes(*function) {
+            // lo_close, loread, lo_lseek, lo_tell, lo_lseek64, lo_tell64
+            953 | 954 | 956 | 958 | 3170 | 3171 => Self::Reads,
+            // lo_create, lo_creat
+            715 | 957 => Self::Creates,
+            // lowrite, lo_truncate, lo_truncate64
+            955 | 1004 | 3172 => Self::Writes,
+            // lo_unlink
+            964 => Self::Deletes,
+            // lo_open
+            952 => match two_integers(rest)? {
+                [oid, mode] if mode & INV_WRITE != 0 => Self::OpensForWriting(oid),
+                _ => Self::Reads,
+            },
+            _ => return None,
+        })
+    }
+
+    pub(crate) fn changes_data(self) -> bool {
+        matches!(self, Self::Creates | Self::Writes | Self::Deletes)
+    }
+
+    pub(crate) fn note_in(self, writes: &mut LargeObjectWrites) {
+        match self {
+            Self::Reads => {}
+            Self::Creates => writes.created += 1,
+            Self::OpensForWriting(oid) => drop(writes.opened_for_writing.insert(oid)),
+            Self::Writes => writes.has_written_open_object = true,
+            Self::Deletes => writes.has_other_change = true,
+        }
+    }
+}
+
+/// The arguments of a FunctionCall, if they are two integers of four bytes in binary format.
+fn two_integers(after_function: &[u8]) -> Option<[u32; 2]> {
+    let (count, rest) = after_function.split_first_chunk::<2>()?;
+    let (formats, rest) = rest.split_at_checked(2 * usize::from(u16::from_be_bytes(*count)))?;
+    let is_binary = !formats.is_empty() && formats.chunks(2).all(|format| format == [0, 1]);
+    let (first, rest) = rest.strip_prefix(&[0, 2, 0, 0, 0, 4])?.split_first_chunk::<4>()?;
+    let second = rest.strip_prefix(&[0, 0, 0, 4])?.first_chunk::<4>()?;
+    is_binary.then(|| [u32::from_be_bytes(*first), u32::from_be_bytes(*second)])
+}
+
+/// Notes a counted change, if it is one of large objects. `all` are the changes that the same comparison has found.
+pub(crate) fn note_counted(
+    writes: &mut LargeObjectWrites,
+    change: &UncapturedChange,
+    all: &[UncapturedChange],
+) -> bool {
+    match change.oid {
+        OBJECTS => writes.created += change.versions.created,
+        PAGES => {
+            let has_deleted = change.counted > change.versions.created;
+            let has_removed = change.versions.removed > 0;
+            let has_new_object = writes.created > 0 || all.iter().any(|other| other.oid == OBJECTS);
+            writes.counted_pages += change.counted.saturating_sub(change.versions.removed);
+            writes.has_overwritten_page |= has_removed;
+            writes.has_other_change |= has_deleted || has_removed && !has_new_object;
+            return true;
+        }
+        // Each new object has an owner.
+        OWNERS if all.iter().any(|other| other.oid == OBJECTS && other.counted == change.counted) => {}
+        _ => return false,
+    }
+    writes.has_other_change |= change.versions.removed > 0;
+    true
+}
+
+pub(crate) fn refusal() -> ClientError {
+    error::unprotected(CHANGES_EXISTING)
+}

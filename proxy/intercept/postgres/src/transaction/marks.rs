@@ -1,0 +1,113 @@
+//! The marks by which a prepared XA branch shows later statements which tables it has written.
+//!
+//! A mark is an advisory lock on (hash of the xid XOR kind, table). The kind is 0 for inserts, -1 for updates, -2 for deletes, and the
+//! column's number for an assigned key column. The prepared transaction keeps these locks until its end, so every proxy sees them,
+//! also after a restart of the server.
+
+use crate::statement::Param;
+use atone_protocol::Xid;
+use atone_sql::postgres::Write;
+use atone_sql::postgres::{Class, Verb};
+use sha2::{Digest, Sha256};
+use std::collections::BTreeSet;
+
+/// The tables with written rows. The counts include earlier transactions.
+macro_rules! counts {
+    () => {
+        "(SELECT oid, mark, oid || ':' || mark || ':' || n || ',' AS entry FROM pg_catalog.pg_class, LATERAL (VALUES \
+         (0, pg_catalog.pg_stat_get_xact_tuples_inserted(oid)), (-1, pg_catalog.pg_stat_get_xact_tuples_updated(oid)), \
+         (-2, pg_catalog.pg_stat_get_xact_tuples_deleted(oid))) v(mark, n) WHERE relkind = 'r' AND n > 0) counts"
+    };
+}
+
+/// Stores the counts from before the transaction.
+pub(crate) const MARK_BASELINE: &str = concat!(
+    "SELECT pg_catalog.set_config('atone.written', ',' || coalesce((SELECT pg_catalog.string_agg(entry, '') FROM ",
+    counts!(),
+    "), ''), true) WHERE coalesce(pg_catalog.current_setting('atone.written', true), '') = ''"
+);
+
+/// Marks the tables whose counts have grown since, and those in [`Marks`].
+pub(crate) const MARK: &str = concat!(
+    "SELECT pg_catalog.pg_advisory_xact_lock_shared($1::pg_catalog.int4 # m, root::pg_catalog.int4) FROM \
+     (SELECT coalesce(pg_catalog.pg_partition_root(oid)::pg_catalog.oid, oid) AS root, mark FROM (SELECT oid, mark FROM ",
+    counts!(),
+    " WHERE pg_catalog.current_setting('atone.written', true) <> '' \
+     AND pg_catalog.strpos(pg_catalog.current_setting('atone.written', true), ',' || entry) = 0 \
+     UNION ALL SELECT pg_catalog.unnest($2::pg_catalog.text::pg_catalog.oid[]), 0 \
+     UNION ALL SELECT pg_catalog.unnest($3::pg_catalog.text::pg_catalog.oid[]), -1 \
+     UNION ALL SELECT pg_catalog.unnest($5::pg_catalog.text::pg_catalog.oid[]), -2) written) roots, \
+     LATERAL (SELECT mark UNION ALL SELECT attnum FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute \
+     ON attrelid = indrelid AND attnum = ANY (indkey) WHERE mark = -1 AND indrelid = root AND indisunique \
+     AND (attgenerated <> '' OR $4::pg_catalog.text::pg_catalog.jsonb ? attname::pg_catalog.text) IS NOT FALSE) marks(m)"
+);
+
+/// What the counts do not show of a local transaction's writes.
+#[derive(Default)]
+pub(crate) struct Marks {
+    /// The tables of captured inserts, which may precede the baseline.
+    inserted: BTreeSet<u32>,
+    /// The tables of captured updates.
+    updated: BTreeSet<u32>,
+    /// The tables of captured deletes.
+    deleted: BTreeSet<u32>,
+    /// The names of the assigned columns, in any table.
+    assigned: BTreeSet<String>,
+    /// A statement may have assigned any column.
+    opaque: bool,
+}
+
+impl Marks {
+    pub(crate) fn note_statement(&mut self, class: &Class) {
+        self.opaque |= matches!(class, Class::Counted(_));
+        if let Class::Write(write) = class {
+            self.assigned.extend(write.assigned.iter().cloned());
+        }
+    }
+
+    pub(crate) fn note_opaque(&mut self) {
+        self.opaque = true;
+    }
+
+    /// Notes a write that is neither captured nor counted.
+    pub(crate) fn note_write(&mut self, write: &Write, table: u32) {
+        self.note_captured(write.verb, table);
+        if !write.assigned.is_empty() {
+            self.updated.insert(table);
+        }
+    }
+
+    pub(crate) fn note_captured(&mut self, verb: Verb, table: u32) {
+        match verb {
+            Verb::Insert => self.inserted.insert(table),
+            Verb::Update => self.updated.insert(table),
+            Verb::Delete => self.deleted.insert(table),
+        };
+    }
+
+    /// The parameters of [`MARK`].
+    pub(crate) fn into_params(self, xid: Xid) -> Vec<Option<Vec<u8>>> {
+        let array = |oids: BTreeSet<u32>| {
+            format!("{{{}}}", Vec::from_iter(oids.iter().map(u32::to_string)).join(","))
+        };
+        let assigned = serde_json::to_vec(&self.assigned).ok().filter(|_| !self.opaque);
+        vec![
+            Some(lock_class(xid).into()),
+            Some(array(self.inserted).into()),
+            Some(array(self.updated).into()),
+            assigned,
+            Some(array(self.deleted).into()),
+        ]
+    }
+}
+
+/// Every account can read the lock keys, so they must not reveal the xid.
+fn lock_class(xid: Xid) -> [u8; 4] {
+    let hash = Sha256::digest(xid.as_u128().to_be_bytes());
+    std::array::from_fn(|at| hash[at])
+}
+
+/// The hash of an xid, as a parameter of the queries that read the marks.
+pub(crate) fn mark_class(xid: Xid) -> Param {
+    Param::binary(0, Some(lock_class(xid).into()))
+}

@@ -1,0 +1,307 @@
+//! The session's local transaction: which global transaction it belongs to, and what it has written and reserved.
+//!
+//! Three sources make up the [`WriteSet`]: the rows that rewritten statements return, the server's row counters, and the statements
+//! that are still queued. In a global transaction it becomes a branch. Outside one only its keys are kept, for the lock check.
+
+mod branch;
+mod budget;
+mod counted_writes;
+mod counters;
+pub(crate) mod large_objects;
+mod marks;
+mod name_cache;
+mod name_changes;
+mod named_rows;
+mod read_settings;
+mod targets;
+mod unchecked;
+mod versions;
+mod write_set;
+
+use super::{
+    link::{End, FAILED, Link, ReplyAction, Rewind, RunResult},
+    statement::{Scope, Statement},
+};
+use crate::{error, statement::BlockRole};
+use atone_protocol::Xid;
+use atone_proxy_branch::{Binding, ClientError, resource::Resource};
+use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_database::Reach;
+use atone_proxy_io::net::Packets;
+use atone_proxy_isolation::{
+    lock_check::{CheckError, LockCheck},
+    reservations::Reservations,
+    table_uses::TableUses,
+    writer_wait::{Finding, MissError},
+};
+pub(crate) use branch::{Branch, PostgresBranch, add_returned_rows, may_need_search, size};
+pub(crate) use budget::{Budget, RunVerdict};
+pub(crate) use counted_writes::{LargeObjectWrites, RowVersions};
+pub(crate) use counters::{
+    BASELINE, BASELINE_OF_SOME, BaselineRequest, COUNTS, COUNTS_OF_SOME, CountedTables, Counters, Counts,
+    PROOF, UncapturedChange, disproved, says_uncounted,
+};
+pub(crate) use marks::{MARK, MARK_BASELINE, Marks, mark_class};
+pub(crate) use name_cache::NameCache;
+pub(crate) use named_rows::NamedRows;
+pub(crate) use read_settings::ReadSettings;
+use std::time::Duration;
+pub(crate) use targets::{Prediction, SearchPath, Target, Targets, may_be_plain};
+pub(crate) use unchecked::UncheckedWrites;
+pub(crate) use versions::Analysed;
+pub(crate) use write_set::{Confirmation, ConfirmedBy, MissedRows, PendingCheck, Running, WriteSet};
+
+/// Why a statement cannot be taken back. Only SKIP LOCKED shows these to the client.
+pub(crate) const AFTER_ERROR: &str = "SKIP LOCKED cannot skip it after an error";
+const BEHIND_OTHERS: &str = "SKIP LOCKED cannot skip it after other statements of a pipeline or multi-statement query: put them \
+     between BEGIN and COMMIT, or run the read first";
+
+/// A second run would take the advisory locks again.
+const ADVISORY: &str =
+    "SKIP LOCKED cannot skip it in a read that takes advisory locks: take them in another statement";
+
+pub(super) use targets::{plain, readable};
+
+pub(crate) struct Transaction {
+    pub binding: Binding,
+    pub writes: WriteSet,
+    pub reservations: Reservations,
+    /// What the table names in writes resolve to.
+    pub targets: Targets,
+    pub unchecked: UncheckedWrites,
+    pub reads: ReadSettings,
+    /// The moment before the snapshot of the client's block. It matters at REPEATABLE READ and SERIALIZABLE.
+    pub snapshot_mark: Moment,
+}
+
+impl Transaction {
+    pub(crate) fn scope(&self, link: &Link) -> Scope {
+        match (self.binding.is_bound(), link.settings.checks_writes) {
+            (true, _) => Scope::Global,
+            (false, true) => Scope::Local,
+            (false, false) => Scope::Unchecked,
+        }
+    }
+
+    /// Whether the session is outside a global transaction and its writes are checked.
+    pub(crate) fn checks_local_writes(&self, link: &Link) -> bool {
+        self.scope(link) == Scope::Local
+    }
+
+    /// Whether writes are captured, for a branch or for the lock check.
+    pub(crate) fn captures(&self, link: &Link) -> bool {
+        self.scope(link) != Scope::Unchecked
+    }
+
+    /// Whether the next statement is the first of the client's block, which could then begin anew unnoticed.
+    pub(crate) fn is_at_start(&self, link: &Link) -> bool {
+        link.block.is_at_start() && !self.writes.may_have_written()
+    }
+
+    /// Call it when the block has learned of a statement in this role, before the server gets that statement.
+    pub(crate) fn note_snapshot(&mut self, link: &Link, role: BlockRole) {
+        if link.block.may_take_snapshot(role) {
+            self.snapshot_begins(&link.resource);
+        }
+    }
+
+    /// The server's next message may take the snapshot of the client's block.
+    pub(crate) fn snapshot_begins(&mut self, resource: &Resource) {
+        self.snapshot_mark = resource.undecided.mark();
+    }
+
+    /// A statement has arrived, perhaps with a tag.
+    pub(crate) fn statement_begun(&self, statement: &Statement, tagged: Option<Xid>) {
+        self.binding.write_log.statement_begun(self.binding.joined().or(tagged), statement.plan.clone());
+    }
+
+    /// Records a write or locking read.
+    pub(crate) fn show_statement(&self, statement: &Statement) {
+        let is_new = self.binding.write_log.writes(self.binding.is_bound());
+        if let Some(xid) = self.binding.xid() {
+            let activity = self.binding.activity();
+            if let Some(trace) = statement.traceparent() {
+                activity.note_trace(trace);
+            }
+            activity.note_statement(xid, is_new.then(|| statement.redacted()).as_deref());
+        }
+    }
+
+    /// Makes a global commit wait for the local transaction, if that `writes` next or has queued a write.
+    pub(crate) fn announce_branch(&mut self, client: &mut Packets, writes: bool) {
+        if let Some(xid) = self.binding.xid()
+            && (writes || self.binding.open_branch.has_written || self.writes.may_have_changed_rows())
+        {
+            self.binding.open_branch.open(xid, client, error::fatal_response);
+        }
+    }
+
+    /// Call it before the commit. In a global transaction, the branch takes over what was done to large objects.
+    pub(crate) fn add_large_objects_to_branch(&mut self) {
+        if self.writes.large_objects.any() {
+            let writes = std::mem::take(&mut self.writes.large_objects);
+            if self.binding.is_bound() {
+                self.writes.open_branch().specific.large_object_writes = Some(Box::new(writes));
+            }
+        }
+    }
+
+    /// Global lock checks for this session.
+    pub(crate) fn lock_check<'a>(&self, link: &'a mut Link) -> LockCheck<'a> {
+        link.resource.lock_check(self.binding.xid(), link.server.id, &mut link.client, &mut link.server)
+    }
+
+    /// The client's error for a failed lock check.
+    pub(crate) fn lock_error(&self, error: &CheckError) -> ClientError {
+        ClientError::lock_check(self.binding.xid(), error)
+    }
+
+    /// Like [`Self::lock_error`]. An autocommit write may run again instead, if the holder is rolling back.
+    pub(crate) fn retryable_lock_error(&mut self, error: &CheckError) -> ClientError {
+        if let CheckError::Call(call) = error {
+            self.binding.retry.note_call(call);
+        }
+        self.lock_error(error)
+    }
+
+    /// Waits until the transactions that now hold rows of `tables` are decided.
+    ///
+    /// Waiting for the tables to be free could starve: FOR UPDATE and foreign keys do not conflict with the table locks of CREATE
+    /// TRIGGER and CREATE INDEX. Rows that this session has locked cannot gain a new holder.
+    pub(crate) async fn await_tables(
+        &self,
+        link: &mut Link,
+        tables: Vec<String>,
+        wait: Duration,
+    ) -> Result<(), CheckError> {
+        let uses = TableUses::whole(&Reach::only(tables.into_iter().collect()));
+        let holders = Finding::of_holders(&link.resource.undecided, &uses, self.binding.xid()).await;
+        match self.lock_check(link).await_writers(holders, wait).await {
+            Err(MissError::Lock(error)) => Err(error),
+            // An undo ends a holder's locks as a commit does.
+            Ok(()) | Err(MissError::Undone) => Ok(()),
+        }
+    }
+
+    /// Sends the queued messages and reads their replies, without recording them.
+    pub(crate) async fn run_pipeline(&mut self, link: &mut Link) -> std::io::Result<RunResult> {
+        if link.block.is_explicit() {
+            self.announce_branch(&mut link.client, false);
+        }
+        link.pipeline.run(&mut link.server, &mut link.client, &mut link.reply.bytes).await
+    }
+
+    /// Replaces the reply from offset `at` on with an error, and makes the server's transaction fail as a server error would.
+    /// An offset beyond the end appends the error.
+    pub(crate) async fn fail_at(&mut self, link: &mut Link, at: usize, response: &[u8]) -> Result<(), End> {
+        link.reply.bytes.truncate(at);
+        link.reply.bytes.extend(response);
+        link.pipeline.poison();
+        let ran = link.run_internal().await?;
+        debug_assert!(ran.error.is_some());
+        link.recovery.poisoned();
+        self.writes.running.clear();
+        Ok(())
+    }
+
+    /// How a statement that has not run yet could be taken back, or why it could not.
+    pub(crate) fn rewind(
+        &self,
+        link: &Link,
+        statement: &Statement,
+        savepoint: &'static str,
+    ) -> Result<Rewind, &'static str> {
+        if link.block.has_failed() {
+            Err(AFTER_ERROR)
+        } else if statement.plan.traits.takes_advisory_locks {
+            Err(ADVISORY)
+        } else if link.block.is_open() {
+            Ok(Rewind::Savepoint(savepoint))
+        } else {
+            self.may_restart(link).then_some(Rewind::Transaction).ok_or(BEHIND_OTHERS)
+        }
+    }
+
+    /// Whether the implicit transaction will hold only the next statement, and all portals can be bound again after its rollback.
+    pub(crate) fn may_restart(&self, link: &Link) -> bool {
+        link.batch.is_first() && !self.writes.may_have_written() && link.binds().is_some()
+    }
+
+    /// Takes the last statement back. A part of that is only queued.
+    pub(crate) async fn take_back(&mut self, link: &mut Link, rewind: Rewind) -> Result<(), End> {
+        rewind.roll_back(&mut link.pipeline);
+        if rewind == Rewind::Transaction {
+            let binds = link.binds().unwrap_or_default();
+            let mut ran = self.run_pipeline(link).await?;
+            link.observe(&mut ran);
+            // The baseline belonged to that transaction.
+            self.writes.counters.forget();
+            binds.iter().for_each(|bind| link.pipeline.bind(bind, ReplyAction::Drop));
+        }
+        Ok(())
+    }
+
+    /// The local transaction is being rolled back.
+    pub(crate) fn discard(&mut self, link: &mut Link) {
+        self.binding.open_branch.roll_back(&mut link.client);
+        self.reservations.release();
+        self.writes.discard();
+    }
+
+    /// The relay has passed a ReadyForQuery on.
+    pub(crate) fn relayed_ready(&mut self, link: &Link) {
+        self.unchecked.ready(link.block.is_idle());
+        if link.block.status() == FAILED {
+            // The error has freed row locks.
+            self.writes.row_locks_freed();
+            self.reservations.release();
+        } else if link.block.is_idle() {
+            self.binding.forget_tag();
+            self.writes.large_objects = Default::default();
+            self.targets.ended(&link.resource);
+        }
+    }
+
+    /// The client's Sync has been answered.
+    pub(crate) fn synchronized(&mut self, link: &mut Link) {
+        self.unchecked.synchronized();
+        if !link.replay.is_pending() {
+            self.keep_locked(link);
+        }
+        self.targets.take_prediction(true);
+        self.writes.running.clear();
+        self.writes.to_check.clear();
+        self.writes.before_queue = None;
+        let is_open = link.block.is_open();
+        self.binding.open_branch.after_statement(
+            is_open,
+            self.writes.may_have_changed_rows(),
+            &mut link.client,
+        );
+        if !is_open {
+            self.targets.ended(&link.resource);
+            self.targets.became_idle();
+            self.writes.marks = Marks::default();
+            self.writes.discard();
+        }
+    }
+
+    /// Keeps the reservations of the rows that the local transaction has locked, and no others.
+    fn keep_locked(&mut self, link: &Link) {
+        let xid = self.binding.xid();
+        let reservations = &mut self.reservations;
+        if !link.block.is_open() {
+            reservations.leave_tables();
+        }
+        // An error frees the row locks since the last savepoint. ROLLBACK TO reserves the earlier ones again.
+        if !link.block.is_open() || link.block.has_failed() {
+            self.writes.row_locks_freed();
+            return reservations.release();
+        }
+        match self.writes.newly_locked() {
+            Some((locks, true)) => reservations.keep(xid, locks),
+            Some((locks, false)) => reservations.keep_only(xid, locks),
+            None => reservations.release(),
+        }
+    }
+}

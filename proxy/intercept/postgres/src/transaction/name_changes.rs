@@ -1,0 +1,187 @@
+//! Reads what a statement assigns to the settings that decide what a table's name means.
+//!
+//! A value is known only if the statement gives it as a literal or a parameter, and assigns it unconditionally.
+
+use atone_sql::{
+    postgres::{may_choose_names, token_list},
+    token::{Cursor, Kind},
+};
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+/// A part of a session's state on which cached names depend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Setting {
+    SearchPath,
+    Role,
+    Authorization,
+    /// The session's temporary tables and other DDL.
+    Definitions,
+    /// `atone.lock_wait` changes no name, but the lookup of a name reads it.
+    LockWait,
+}
+
+impl Setting {
+    pub(crate) const ALL: [Self; 5] =
+        [Self::SearchPath, Self::Role, Self::Authorization, Self::Definitions, Self::LockWait];
+
+    fn named(name: &[u8]) -> Option<Self> {
+        match &name.to_ascii_lowercase()[..] {
+            b"search_path" | b"schema" => Some(Self::SearchPath),
+            b"role" => Some(Self::Role),
+            b"session_authorization" | b"authorization" => Some(Self::Authorization),
+            b"atone.lock_wait" => Some(Self::LockWait),
+            _ => None,
+        }
+    }
+}
+
+/// The new value of a setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Value {
+    /// The value with which the session has started.
+    Initial,
+    /// The hash of a value that the statement gives.
+    Given(u64),
+    /// Only the server knows the value.
+    Unknown,
+}
+
+/// How long a new value lasts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lifetime {
+    Transaction,
+    Connection,
+}
+
+/// One assignment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub setting: Setting,
+    pub value: Value,
+    pub lifetime: Lifetime,
+}
+
+/// The values of a statement's parameters.
+pub(crate) type Parameters = [Option<Vec<u8>>];
+
+pub(crate) fn hashed(what: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    what.hash(&mut hasher);
+    hasher.finish()
+}
+
+fn for_session(settings: &[Setting], value: Value) -> Vec<Change> {
+    settings.iter().map(|&setting| Change { setting, value, lifetime: Lifetime::Connection }).collect()
+}
+
+/// The changes of a statement that may assign anything.
+pub(crate) fn unknown_changes() -> Vec<Change> {
+    for_session(&Setting::ALL, Value::Unknown)
+}
+
+/// The changes that a statement's own text makes. `standard` is `standard_conforming_strings`.
+pub(crate) fn changes_in(text: &str, standard: bool, parameters: &Parameters) -> Vec<Change> {
+    let Ok(list) = token_list(text, standard) else { return unknown_changes() };
+    let words = list.cursor().without_semicolons();
+    // The proxy could not split this text into its statements.
+    if words.statements().len() > 1 {
+        return unknown_changes();
+    }
+    if words.is(0, "DISCARD") && words.is(1, "ALL") {
+        for_session(&Setting::ALL, Value::Initial)
+    } else if words.is(0, "RESET") && words.is(1, "ALL") {
+        // The server keeps the role.
+        for_session(&[Setting::SearchPath, Setting::LockWait], Value::Initial)
+    } else if words.is(0, "DISCARD") && words.is(1, "TEMP TEMPORARY") {
+        for_session(&[Setting::Definitions], Value::Initial)
+    } else if words.is(0, "SET RESET") {
+        assignment(words).unwrap_or_else(unknown_changes)
+    } else if words.is(0, "CREATE ALTER DROP GRANT REVOKE") {
+        for_session(&[Setting::Definitions], Value::Unknown)
+    } else if words.is(0, "DO") && may_choose_names(text) {
+        unknown_changes()
+    } else {
+        calls(words, parameters).unwrap_or_else(unknown_changes)
+    }
+}
+
+/// The changes of a SET or RESET. `None` if the setting's name cannot be read.
+fn assignment(statement: Cursor<'_>) -> Option<Vec<Change>> {
+    let first = (1..statement.len()).find(|at| !statement.is(*at, "LOCAL SESSION"))?;
+    let end = statement.end_of_name(first) + 1;
+    let name = statement.part(first..end).text().replace('"', "");
+    // `U&"…"` may spell any name.
+    if name.contains('&') {
+        return None;
+    }
+    let Some(setting) = Setting::named(name.as_bytes()) else { return Some(Vec::new()) };
+    let value = if statement.is(0, "RESET") {
+        Value::Initial
+    } else if statement.is(end, "FROM") {
+        Value::Unknown
+    } else {
+        Value::Given(hashed(("SET", statement.skip(end).text())))
+    };
+    let lifetime = if statement.is(1, "LOCAL") { Lifetime::Transaction } else { Lifetime::Connection };
+    Some(vec![Change { setting, value, lifetime }])
+}
+
+/// The changes of the calls of `set_config`. `None` if the name of a setting cannot be read.
+fn calls(statement: Cursor<'_>, parameters: &Parameters) -> Option<Vec<Change>> {
+    // If the statement selects nothing but such calls, each of those at its top level runs exactly once.
+    let belongs_to_call = |at: usize| {
+        statement.is_any_punct(at, b"(,.")
+            || statement.spells(at, "set_config pg_catalog AS")
+            || statement.follows(at, "AS")
+    };
+    let is_list = statement.is(0, "SELECT") && statement.top_level().skip(1).all(belongs_to_call);
+    let run_once = Vec::from_iter(statement.top_level().filter(|_| is_list));
+
+    let mut changes = Vec::new();
+    for at in statement.indexes().filter(|at| statement.is_call(*at)) {
+        if statement.name(at).as_deref() != Some("set_config") {
+            continue;
+        }
+        let [name, value, is_local, ..] = statement.inside(at + 1)?.items()[..] else { return None };
+        let Some(setting) = Setting::named(constant(name, parameters)?) else { continue };
+        let lifetime = lifetime(is_local, parameters);
+        let value = match constant(value, parameters) {
+            Some(value) if run_once.binary_search(&at).is_ok() && lifetime.is_some() => {
+                Value::Given(hashed(value))
+            }
+            Some(_) | None => Value::Unknown,
+        };
+        changes.push(Change { setting, value, lifetime: lifetime.unwrap_or(Lifetime::Connection) });
+    }
+    Some(changes)
+}
+
+/// The value of an argument that is a plain string or a parameter.
+fn constant<'a>(argument: Cursor<'a>, parameters: &'a Parameters) -> Option<&'a [u8]> {
+    let keeps_value = |at: usize| argument.is_punct(at, b':') || argument.is(at, "text varchar bool boolean");
+    if !(1..argument.len()).all(keeps_value) {
+        return None;
+    }
+    let text = argument.spelling(0);
+    match argument.kind(0)? {
+        Kind::String => {
+            let content = text.strip_prefix(b"'")?.strip_suffix(b"'")?;
+            (!content.contains(&b'\'') && !content.contains(&b'\\')).then_some(content)
+        }
+        Kind::Param => {
+            let number: usize = std::str::from_utf8(&text[1..]).ok()?.parse().ok()?;
+            parameters.get(number.checked_sub(1)?)?.as_deref()
+        }
+        Kind::Word | Kind::Quoted | Kind::Number | Kind::Variable | Kind::Punct => None,
+    }
+}
+
+/// Reads the third argument of `set_config`.
+fn lifetime(is_local: Cursor<'_>, parameters: &Parameters) -> Option<Lifetime> {
+    let is_keyword = is_local.len() == 1 && is_local.is(0, "TRUE FALSE");
+    match if is_keyword { is_local.spelling(0) } else { constant(is_local, parameters)? } {
+        [1 | b'1' | b't' | b'T', ..] => Some(Lifetime::Transaction),
+        [0 | b'0' | b'f' | b'F', ..] => Some(Lifetime::Connection),
+        _ => None,
+    }
+}

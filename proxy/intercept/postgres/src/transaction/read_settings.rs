@@ -1,0 +1,58 @@
+//! What the proxy knows, without a query, of the settings that decide how a session's reads are checked.
+
+use crate::statement::{ISOLATION, Statement};
+use atone_proxy_branch::ClientError;
+use atone_proxy_config::Isolation;
+use atone_proxy_io::wire::text::mentions;
+
+pub(crate) struct ReadSettings {
+    /// The last known value of `atone.isolation`.
+    isolation: Isolation,
+    /// The session has mentioned REPEATABLE READ or SERIALIZABLE, or has one of them as its default.
+    may_keep_snapshot: bool,
+    /// The session has mentioned an advisory lock that may outlast its transaction.
+    may_hold_session_locks: bool,
+}
+
+impl ReadSettings {
+    /// `level` is the session's `default_transaction_isolation`.
+    pub(crate) fn new(isolation: Isolation, level: &str) -> Self {
+        let may_keep_snapshot = matches!(level, "repeatable read" | "serializable");
+        Self { isolation, may_keep_snapshot, may_hold_session_locks: false }
+    }
+
+    pub(crate) fn isolation(&self) -> Isolation {
+        self.isolation
+    }
+
+    pub(crate) fn may_keep_snapshot(&self) -> bool {
+        self.may_keep_snapshot
+    }
+
+    pub(crate) fn may_hold_session_locks(&self) -> bool {
+        self.may_hold_session_locks
+    }
+
+    /// A query has returned `atone.isolation` for the latest statement. Fails if the value is invalid.
+    pub(crate) fn isolation_read(
+        &mut self,
+        default: Isolation,
+        value: Option<&str>,
+    ) -> Result<(), ClientError> {
+        self.isolation = Isolation::parse(ISOLATION, value)
+            .map_err(|why| ClientError::invalid_value(&why))?
+            .unwrap_or(default);
+        Ok(())
+    }
+
+    /// Follows what a statement may do to the isolation level and the advisory locks. `values` are its parameters.
+    pub(crate) fn statement_sent(&mut self, statement: &Statement, values: &[u8]) {
+        let traits = &statement.plan.traits;
+        if traits.may_set_level {
+            let says = |word: &[u8]| mentions(statement.text.as_bytes(), word) || mentions(values, word);
+            self.may_keep_snapshot |= says(b"SERIALIZABLE") || says(b"REPEATABLE");
+        }
+        self.may_hold_session_locks |=
+            traits.takes_advisory_locks && mentions(statement.text.as_bytes(), b"advisory_lock");
+    }
+}

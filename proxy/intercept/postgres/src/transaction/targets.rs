@@ -1,0 +1,402 @@
+//! What the table names in a session's writes resolve to. Only a *plain* table's rows can be captured with RETURNING.
+
+use super::{
+    name_cache::{NameCache, NameContext, Resolution},
+    name_changes::{Parameters, changes_in, unknown_changes},
+    versions::Versions,
+};
+use crate::{
+    catalog::backend_of,
+    link::{Link, Rewind},
+    statement::{Execution, Statement},
+};
+use atone_proxy_branch::resource::Resource;
+use atone_proxy_io::wire::{postgres::startup::Startup, text::mentions};
+use atone_sql::postgres::SideEffects;
+use atone_sql::postgres::{Class, Counted};
+use quick_cache::unsync::Cache;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// How long a session trusts a resolution.
+const FRESH: Duration = Duration::from_secs(5);
+
+/// The most names that a session caches.
+const NAMES: usize = 1000;
+/// After a misprediction, a session does this many real lookups.
+const LOOKUPS_AFTER_MISS: u8 = 8;
+
+/// How long "not a plain table" is cached. A stale entry is harmless, because the counters reveal the writes.
+const NON_PLAIN_TTL: Duration = Duration::from_secs(600);
+
+/// How long a name without a table gets no reservations.
+const NO_TABLE_TTL: Duration = Duration::from_secs(5);
+
+/// SQL condition: the client may read the table's rows through RETURNING, and no rule intervenes.
+macro_rules! readable {
+    () => {
+        "c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND NOT c.relhasrules \
+         AND pg_catalog.has_table_privilege(c.oid, 'SELECT') \
+         AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
+         WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND t.typsend = 0)"
+    };
+}
+pub(crate) use readable;
+
+/// SQL condition: the table is [`readable`], and no policy applies to the client.
+macro_rules! plain {
+    () => {
+        concat!($crate::transaction::readable!(), " AND NOT pg_catalog.row_security_active(c.oid)")
+    };
+}
+pub(crate) use plain;
+
+/// What a name resolves to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Target {
+    /// A plain table, with its OID.
+    Plain(u32),
+    /// A table that would be plain if no policies applied to the session.
+    WithPolicies(u32),
+    /// A table or view with rules.
+    WithRules,
+    Other,
+}
+
+/// A queued write whose table is only predicted.
+pub(crate) struct Prediction {
+    pub execution: Execution,
+    pub rewind: Rewind,
+    /// The query that confirms it has failed, so the write has not run.
+    pub is_wrong: bool,
+}
+
+/// One session's resolved names.
+pub(crate) struct Targets {
+    /// Shared with the other sessions of the database.
+    shared: Arc<NameCache>,
+    /// The key for the shared cache.
+    context: NameContext,
+    /// A statement that was prepared in SQL may change the context.
+    has_prepared_change: bool,
+    known: Cache<String, (Target, Instant)>,
+    /// The table that each name meant when the session last wrote or locked it in a global transaction.
+    pub written: Cache<String, u32>,
+    /// The names in `written` may hold only until the transaction ends.
+    written_expires: bool,
+    pub versions: Versions,
+    pub search_path: Option<SearchPath>,
+    /// The session has set `atone.lock_wait` at some time.
+    sets_lock_wait: bool,
+    /// Name resolution was changed, perhaps only until the transaction ends.
+    moved: bool,
+    prediction: Option<Prediction>,
+    /// Real lookups still due after a misprediction.
+    forced_lookups: u8,
+    /// The open local transaction may have run DDL.
+    ddl: bool,
+    /// A local transaction with DDL has ended, and the side effects have not been read from the catalog since.
+    stale_catalog: bool,
+    /// Its DDL may have given a name another meaning for other sessions, and the proxies have not been told.
+    has_unannounced_ddl: bool,
+}
+
+/// The schemas in which the server has last said that it looks for the session's names.
+pub(crate) struct SearchPath {
+    /// The [`Targets::name_context`] and the catalog's snapshot for which that holds.
+    pub context: u64,
+    pub catalog: std::sync::Weak<SideEffects>,
+    pub schemas: Arc<[String]>,
+}
+
+impl Targets {
+    pub(crate) fn new(startup: &Startup, shared: Arc<NameCache>) -> Self {
+        Self {
+            shared,
+            search_path: None,
+            context: NameContext::from(startup),
+            has_prepared_change: false,
+            known: Cache::new(NAMES),
+            written: Cache::new(NAMES),
+            written_expires: false,
+            versions: Versions::default(),
+            sets_lock_wait: false,
+            moved: false,
+            prediction: None,
+            forced_lookups: 0,
+            ddl: false,
+            stale_catalog: false,
+            has_unannounced_ddl: false,
+        }
+    }
+
+    /// Whether the name is a plain table, if that is known.
+    pub(crate) fn get(&self, name: &str) -> Option<bool> {
+        self.known
+            .get(name)
+            .filter(|(_, at)| at.elapsed() < FRESH)
+            .map(|(target, _)| matches!(target, Target::Plain(_)))
+    }
+
+    /// The OID of a table that is plain, apart from any policies.
+    pub(crate) fn number(&self, name: &str) -> Option<u32> {
+        match self.known.get(name)?.0 {
+            Target::Plain(oid) | Target::WithPolicies(oid) => Some(oid),
+            Target::WithRules | Target::Other => None,
+        }
+    }
+
+    pub(crate) fn has_rules(&self, name: &str) -> bool {
+        self.known.get(name).is_some_and(|(target, _)| *target == Target::WithRules)
+    }
+
+    /// The table that a name probably means; `Some(None)` if it recently meant none.
+    pub(crate) fn guess(&self, name: &str) -> Option<Option<u32>> {
+        // In a pipeline, the result of a write may arrive after a later statement has changed the context.
+        let written = self.written.peek(name).filter(|_| !self.written_expires);
+        if let Some(oid) = written.copied().or(self.number(name)) {
+            return Some(Some(oid));
+        }
+        let (oid, at) = self.shared.guesses.get(&self.key(name))?;
+        (oid.is_some() || at.elapsed() < NO_TABLE_TTL).then_some(oid)
+    }
+
+    /// A number that is equal at two times only if the session resolves names alike at both.
+    pub(crate) fn name_context(&self) -> u64 {
+        self.context.key()
+    }
+
+    pub(crate) fn sets_lock_wait(&self) -> bool {
+        self.sets_lock_wait
+    }
+
+    /// Whether the open transaction may have changed name resolution.
+    pub(crate) fn have_moved(&self) -> bool {
+        self.moved
+    }
+
+    /// Whether the open transaction may have run DDL, which the service account cannot see yet.
+    pub(crate) fn has_ddl(&self) -> bool {
+        self.ddl
+    }
+
+    /// A lookup has found the table whose keys to reserve for this name, or none.
+    pub(crate) fn guessed(&self, name: &str, oid: Option<u32>) {
+        self.shared.guesses.insert(self.key(name), (oid, Instant::now()));
+    }
+
+    /// A lookup has found that the session may read only some columns of this table.
+    pub(crate) fn note_column_grants(&self, oid: u32) {
+        self.shared.column_grants.insert((self.name_context(), oid), ());
+    }
+
+    /// Whether a lookup has found that the session may read only some columns of this table.
+    pub(crate) fn has_column_grants(&self, oid: u32) -> bool {
+        self.shared.column_grants.get(&(self.name_context(), oid)).is_some()
+    }
+
+    /// A real lookup has returned. `None`: there is no such relation. `waits`: `atone.lock_wait` is set.
+    pub(crate) fn resolved(&mut self, name: &str, target: Option<Target>, waits: bool) {
+        self.learn(name, target.unwrap_or(Target::Other), waits);
+        // A missing table, or one with rules, is not cached for other sessions.
+        if target.is_some_and(|target| target != Target::WithRules) {
+            let number = self.number(name);
+            self.forced_lookups = self.forced_lookups.saturating_sub(1);
+            if number.is_some() {
+                self.guessed(name, number);
+            }
+            let number = number.filter(|oid| target == Some(Target::Plain(*oid)));
+            self.shared
+                .resolutions
+                .insert(self.resolution_key(name), Resolution { number, waits, resolved_at: Instant::now() });
+        }
+    }
+
+    /// Predicts the plain table of a write from the shared cache; `Some(None)` if it has none. The caller must have the server confirm
+    /// a table before the write runs.
+    pub(crate) fn predict(
+        &mut self,
+        name: &str,
+        execution: &Execution,
+        rewind: Rewind,
+    ) -> Option<Option<u32>> {
+        if self.forced_lookups > 0 || self.get(name).is_some() {
+            return None;
+        }
+        let resolution = self.shared.resolutions.get(&self.resolution_key(name))?;
+        let Some(number) = resolution.number else {
+            // This is not stored in the session: a locking read that relied on it would go unchecked.
+            return (resolution.resolved_at.elapsed() < NON_PLAIN_TTL).then_some(None);
+        };
+        self.learn(name, Target::Plain(number), resolution.waits);
+        self.prediction = Some(Prediction { execution: execution.clone(), rewind, is_wrong: false });
+        Some(Some(number))
+    }
+
+    pub(crate) fn prediction(&self) -> Option<&Prediction> {
+        self.prediction.as_ref()
+    }
+
+    /// One of the proxy's queries has failed before any write. Returns whether a wrong prediction explains that.
+    pub(crate) fn confirmation_failed(&mut self) -> bool {
+        let Some(prediction) = &mut self.prediction else { return false };
+        (prediction.is_wrong, self.forced_lookups) = (true, LOOKUPS_AFTER_MISS);
+        true
+    }
+
+    /// Ends the prediction. After an `error` it may be unconfirmed, so the names are forgotten.
+    pub(crate) fn take_prediction(&mut self, error: bool) -> Option<Prediction> {
+        self.prediction.take().inspect(|_| {
+            if error {
+                self.known.clear();
+            }
+        })
+    }
+
+    /// A statement in a global transaction has written or locked the table with this OID under this name.
+    pub(crate) fn note_written(&mut self, name: &str, oid: u32) {
+        if self.written.get(name) != Some(&oid) {
+            self.written.insert(name.to_owned(), oid);
+        }
+    }
+
+    /// A statement that may be DDL has been sent.
+    pub(crate) fn note_ddl(&mut self, statement: &Statement) {
+        let definition = &statement.plan.definition;
+        self.ddl |= definition.may_define;
+        self.has_unannounced_ddl |= definition.may_define && definition.session_object.is_none();
+    }
+
+    /// Follows a statement that has been sent for execution with these parameters.
+    pub(crate) fn statement_sent(
+        &mut self,
+        resource: &Resource,
+        statement: &Statement,
+        parameters: &Parameters,
+    ) {
+        let chooses_names =
+            || statement.plan.effects(&backend_of(resource).side_effects()).reached.chooses_names;
+        let changes = match statement.class() {
+            Class::Commit { .. } => return self.change_context(NameContext::end_sent),
+            Class::Rollback { .. } => {
+                self.failed();
+                return self.change_context(NameContext::end_sent);
+            }
+            Class::RollbackTo(_) => return self.failed(),
+            Class::Counted(Counted::Execute(_)) if self.has_prepared_change => unknown_changes(),
+            _ if statement.starts_with(&["PREPARE"]) => {
+                self.has_prepared_change |= statement.changes_names() || chooses_names();
+                return;
+            }
+            class if *class != Class::Read && statement.calls() && chooses_names() => unknown_changes(),
+            _ if statement.changes_names() => {
+                changes_in(&statement.text, statement.plan.standard_strings(), parameters)
+            }
+            _ => return,
+        };
+        self.change_context(|context| context.assign(&changes));
+    }
+
+    /// A statement has failed, or was rolled back.
+    pub(crate) fn failed(&mut self) {
+        self.change_context(NameContext::may_have_reverted);
+    }
+
+    /// See [`NameContext::earlier_transaction_ended`].
+    pub(crate) fn earlier_transaction_ended(&mut self) {
+        self.change_context(NameContext::earlier_transaction_ended);
+    }
+
+    /// See [`NameContext::became_idle`].
+    pub(crate) fn became_idle(&mut self) {
+        self.change_context(NameContext::became_idle);
+        self.reverted();
+    }
+
+    fn change_context(&mut self, change: impl FnOnce(&mut NameContext)) {
+        let before = self.name_context();
+        change(&mut self.context);
+        if self.name_context() != before {
+            self.expire();
+        }
+    }
+
+    /// Clears the session's own names after a statement that may change resolution or privileges.
+    pub(crate) fn forget(&mut self, statement: &Statement) {
+        let text = statement.text.as_bytes();
+        self.known.clear();
+        self.moved = true;
+        if !mentions(text, b"atone.xid") || mentions(text, b"search_path") || mentions(text, b"role") {
+            self.written.clear();
+            self.written_expires = true;
+        }
+    }
+
+    /// Clears all of the session's own names. The shared ones stay.
+    pub(crate) fn expire(&mut self) {
+        self.known.clear();
+        self.written.clear();
+        (self.moved, self.written_expires) = (true, true);
+    }
+
+    /// A ROLLBACK has been queued, which reverts the transaction's local settings.
+    pub(crate) fn reverted(&mut self) {
+        if std::mem::take(&mut self.written_expires) {
+            self.written.clear();
+        }
+        if std::mem::take(&mut self.moved) {
+            self.known.clear();
+        }
+    }
+
+    /// The server has reported the end of the transaction. After DDL the catalog cache is cleared, so that other sessions need not
+    /// wait for it to expire.
+    pub(crate) fn ended(&mut self, resource: &Resource) {
+        self.reverted();
+        self.versions.transaction_ended();
+        if std::mem::take(&mut self.ddl) {
+            backend_of(resource).forget_tables();
+            self.stale_catalog = true;
+        }
+    }
+
+    /// Whether a transaction with DDL has ended, and [`Self::announce_ddl`] must precede the client's reply.
+    pub(crate) fn must_announce_ddl(&self) -> bool {
+        self.has_unannounced_ddl && !self.ddl
+    }
+
+    /// Makes the sessions of all proxies drop the statements that they keep by their text.
+    pub(crate) async fn announce_ddl(&mut self, resource: &Resource, session: u64) {
+        if self.must_announce_ddl() {
+            self.has_unannounced_ddl = false;
+            resource.ddl.announce_names(&resource.coordinator, session).await;
+        }
+    }
+
+    /// Reloads the side effects after this session's DDL, so that later statements need not wait for the next periodic load.
+    pub(crate) async fn refresh_catalog(&mut self, resource: &Resource) {
+        if std::mem::take(&mut self.stale_catalog) {
+            Box::pin(resource.backend.refresh_side_effects()).await;
+        }
+    }
+
+    fn key(&self, name: &str) -> (u64, String) {
+        (self.context.key(), name.to_owned())
+    }
+
+    fn resolution_key(&self, name: &str) -> (u64, String) {
+        (self.context.resolution_key(), name.to_owned())
+    }
+
+    fn learn(&mut self, name: &str, target: Target, waits: bool) {
+        self.known.insert(name.to_owned(), (target, Instant::now()));
+        self.sets_lock_wait |= waits;
+    }
+}
+
+/// Keys must arrive in UTF-8, and a name with a database prefix cannot be resolved.
+pub(crate) fn may_be_plain(link: &Link, name: &str) -> bool {
+    link.uses_utf8() && name.matches('.').count() < 2
+}

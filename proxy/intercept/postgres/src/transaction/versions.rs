@@ -1,0 +1,59 @@
+//! The schema versions that go with the [stamps](atone_undo_log::images::postgres::STAMP) of a session's prepared statements.
+//!
+//! A stamp is the start time of the transaction in which the server analysed the statement. So two analyses in one transaction give
+//! the same stamp, although the table may have changed between them. A version is therefore kept only if it was read after the last.
+
+use atone_proxy_database::Version;
+use quick_cache::unsync::Cache;
+
+const CAPACITY: usize = 1000;
+
+/// When the server last analysed a prepared statement.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Analysed {
+    /// A rewritten statement of the client, in an earlier transaction with this stamp.
+    Statement(u64),
+    /// The table's probe, in an earlier transaction with this stamp.
+    Probe(u64),
+    /// The table's probe, in the current transaction. The proxy knows of each further run, which may analyse it again.
+    ProbeJustNow(u64),
+}
+
+pub(crate) struct Versions {
+    /// By the table's OID and the analysis.
+    known: Cache<(u32, Analysed), Version>,
+    /// The OID, stamp and version for the probes that the open transaction has analysed, and has not run since.
+    provisional: Vec<(u32, u64, Version)>,
+}
+
+impl Default for Versions {
+    fn default() -> Self {
+        Self { known: Cache::new(CAPACITY), provisional: Vec::new() }
+    }
+}
+
+impl Versions {
+    pub(crate) fn get(&self, table: u32, analysed: Analysed) -> Option<Version> {
+        self.known.get(&(table, analysed)).copied()
+    }
+
+    /// The version has been read after a statement had shown this analysis, and under its table lock.
+    pub(crate) fn insert(&mut self, table: u32, analysed: Analysed, version: Version) {
+        match analysed {
+            Analysed::Statement(_) | Analysed::Probe(_) => self.known.insert((table, analysed), version),
+            Analysed::ProbeJustNow(stamp) => self.provisional.push((table, stamp, version)),
+        }
+    }
+
+    /// The table's probe is about to run.
+    pub(crate) fn probe_queued(&mut self, table: u32) {
+        self.provisional.retain(|(probed, ..)| *probed != table);
+    }
+
+    /// The transaction has ended, so no further analysis can have its stamp.
+    pub(crate) fn transaction_ended(&mut self) {
+        for (table, stamp, version) in self.provisional.drain(..) {
+            self.known.insert((table, Analysed::Probe(stamp)), version);
+        }
+    }
+}

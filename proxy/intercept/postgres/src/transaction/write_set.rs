@@ -1,0 +1,203 @@
+//! What the open local transaction has written, as far as the proxy knows.
+
+use super::{
+    branch::{Branch, may_need_search},
+    counted_writes::LargeObjectWrites,
+    counters::Counters,
+    marks::Marks,
+    named_rows::{NamedRows, NamedWrites},
+};
+use crate::statement::Execution;
+use atone_protocol::BranchId;
+use atone_proxy_branch::locks_since;
+use atone_proxy_branch::{ClientError, resource::Resource};
+use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_database::Entry;
+use atone_proxy_io::ids;
+use atone_proxy_isolation::{locks::Locks, missed_rows::MissCheck};
+use atone_sql::postgres::{Class, Verb};
+use atone_undo_log::images::postgres::{ProposedRows, likely_rows::MentionedValues};
+use std::sync::Arc;
+
+/// A queued write or locking read whose rows have not been captured yet.
+pub(crate) struct Running {
+    pub execution: Execution,
+    /// The tables for which only keys are returned.
+    pub entries: Vec<Option<Arc<Entry>>>,
+    /// Set if its table was predicted.
+    pub confirmation: Option<Confirmation>,
+    /// The server runs a statement that was prepared for an earlier one with the same text.
+    pub is_reused: bool,
+    /// Whether this locking read will run again if it meets a global lock, or why it cannot.
+    pub rerun: Result<(), &'static str>,
+}
+
+/// How the predicted table of a write or locking read is confirmed.
+#[derive(Clone, Copy)]
+pub(crate) struct Confirmation {
+    /// The OID of the predicted table.
+    pub table: u32,
+    pub by: ConfirmedBy,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ConfirmedBy {
+    /// An earlier statement of the branch has shown that the name means this table.
+    EarlierStatement,
+    /// The stamp in the statement's own rows.
+    Stamp {
+        /// The statement's position among the client's in the pipeline.
+        position: usize,
+    },
+    /// A query that follows the statement in the pipeline.
+    Probe,
+}
+
+/// A queued statement that is checked for missed rows once it has run.
+pub(crate) struct PendingCheck {
+    pub execution: Execution,
+    /// The statement's position among the client's statements in the pipeline.
+    pub position: usize,
+    pub rows: MissedRows,
+}
+
+/// The rows that it may have missed.
+pub(crate) enum MissedRows {
+    SkippedInserts {
+        /// The moment before it ran.
+        mark: Moment,
+        /// The statement's rows, if a query computes them and that query has just run without an error.
+        selected: Option<Arc<ProposedRows>>,
+    },
+    Prepared,
+    IndirectReads,
+    Hidden(Box<MissCheck>),
+    /// The statement is a local write that does not return the keys which it names.
+    Named(Box<NamedRows>, Verb),
+    /// The statement has returned no row, and so has not confirmed the predicted table with this OID.
+    Unconfirmed(u32),
+}
+
+#[derive(Default)]
+pub(crate) struct WriteSet {
+    pub running: Vec<Running>,
+    pub to_check: Vec<PendingCheck>,
+    /// If a statement in the queue may store rows: the moment before the first, for the check of a duplicate-key error.
+    pub before_queue: Option<Moment>,
+    /// What the branch marks if it is prepared.
+    pub marks: Marks,
+    /// The captured rows. Outside a global transaction only their keys are kept.
+    pub branch: Option<Branch>,
+    /// The server's row counters, which reveal uncaptured changes.
+    pub counters: Counters,
+    /// The values in the statements that have run with those counters.
+    mentioned: MentionedValues,
+    pub named: NamedWrites,
+    pub large_objects: LargeObjectWrites,
+    /// The COMMIT that is about to run has AND CHAIN.
+    pub commit_chains: bool,
+    /// The branch whose keys are reserved, and the number of its changes that they cover.
+    reserved: Option<(BranchId, usize)>,
+}
+
+impl WriteSet {
+    /// The branch, created on first use.
+    pub(crate) fn open_branch(&mut self) -> &mut Branch {
+        self.branch.get_or_insert_with(|| Branch::new(ids::branch()))
+    }
+
+    /// Remembers the values of a statement that may change rows without returning them.
+    pub(crate) fn note_values(&mut self, execution: &Execution) {
+        // The markers of a statement without a template are its parameters.
+        for marker in 0..execution.statement.values().lexed.values.len().max(execution.bind.values.len()) {
+            if let Some(argument) = execution.argument(marker) {
+                self.mentioned.add_argument(&argument);
+            }
+        }
+        // The text also has the values that are no markers, such as those in the body of a DO.
+        if !matches!(execution.statement.class(), Class::Write(_)) && execution.statement.text.is_ascii() {
+            self.mentioned.add_text(&execution.statement.text);
+        }
+    }
+
+    /// Gives a branch that is about to commit what a search of its tables needs.
+    pub(crate) fn add_evidence_to(&mut self, branch: &mut Branch) {
+        if may_need_search(branch) {
+            branch.specific.mentioned = std::mem::take(&mut self.mentioned);
+            branch.specific.row_versions = self.counters.take_versions();
+        }
+    }
+
+    /// Whether changes have been captured.
+    pub(crate) fn has_changes(&self) -> bool {
+        self.branch.as_ref().is_some_and(|branch| !branch.is_empty())
+    }
+
+    /// Like [`Self::may_have_written`], but locking reads do not count.
+    pub(crate) fn may_have_changed_rows(&self) -> bool {
+        self.counters.relied_on()
+            || self.large_objects.any()
+            || self
+                .running
+                .iter()
+                .any(|running| matches!(running.execution.statement.class(), Class::Write(_)))
+            || self.branch.as_ref().is_some_and(Branch::has_writes)
+    }
+
+    /// Whether any statement so far has written or may have.
+    pub(crate) fn may_have_written(&self) -> bool {
+        self.branch.is_some() || self.counters.relied_on() || !self.running.is_empty()
+    }
+
+    /// Fails if `more` rows would exceed `max_rows`.
+    pub(crate) fn check_row_limit(&self, resource: &Resource, more: usize) -> Result<(), ClientError> {
+        let rows = self.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.specific.counted));
+        let limit = resource.max_rows;
+        if rows.saturating_add(more) <= limit {
+            return Ok(());
+        }
+        Err(ClientError::too_large(&format!(
+            "the local transaction would change over {limit} rows (max_rows)"
+        )))
+    }
+
+    /// The keys that the branch has locked since the last call, and whether those before them are still reserved.
+    pub(crate) fn newly_locked(&mut self) -> Option<(Locks, bool)> {
+        let known = self.reserved.take();
+        let branch = self.branch.as_ref()?;
+        let covered = known.filter(|(id, _)| *id == branch.id).map(|(_, changes)| changes);
+        self.reserved = Some((branch.id, branch.changes.len()));
+        Some((locks_since(branch, covered.unwrap_or(0)), covered.is_some()))
+    }
+
+    /// An error or a partial rollback has freed row locks, so the reserved keys are no longer those of the branch.
+    pub(crate) fn row_locks_freed(&mut self) {
+        self.reserved = None;
+        self.named = NamedWrites::default();
+    }
+
+    /// Forgets the writes of a transaction that has ended.
+    pub(crate) fn discard(&mut self) {
+        self.branch = None;
+        self.running.clear();
+        self.named = NamedWrites::default();
+        self.counters.forget();
+        self.mentioned = MentionedValues::default();
+        self.large_objects = LargeObjectWrites::default();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_counted_statement_may_have_written_without_captured_changes() {
+        let mut writes = WriteSet::default();
+        assert!(!writes.may_have_written());
+        writes.counters.rely();
+        assert!(writes.may_have_written() && !writes.has_changes());
+        writes.open_branch().specific.uncaptured.insert("s.t".into());
+        assert!(writes.has_changes());
+    }
+}

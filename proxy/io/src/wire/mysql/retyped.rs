@@ -1,0 +1,131 @@
+//! Gives the rows of one result set the column definitions of another.
+//!
+//! A rewritten read returns the same values as the client's would, but the server may describe a TINYINT as a BIGINT, or an ENUM as a
+//! string. Drivers choose a class by that description, and binary rows are laid out by it.
+
+use super::{
+    packet::{self, HEADER, MAX_PAYLOAD, put_lenenc},
+    result_rows::{ResultColumn, ResultSet, RowFormat, head_of, result_sets, whole_frames},
+};
+
+const FLOAT: u8 = 0x04;
+const DOUBLE: u8 = 0x05;
+const TIMESTAMP: u8 = 0x07;
+const DATETIME: u8 = 0x0c;
+const BIT: u8 = 0x10;
+const JSON: u8 = 0xf5;
+const DECIMAL: u8 = 0xf6;
+/// A text row has this byte for NULL.
+const NULL: u8 = 0xfb;
+/// The bitmap of a binary row leaves this many bits unused.
+const UNUSED_BITS: usize = 2;
+
+/// Converts the frames of one result set, as they arrive.
+pub struct Retyper {
+    /// The start of the reply whose definitions the client gets. See [`head_of`].
+    original: Vec<u8>,
+    /// The start of the converted reply, once it has arrived.
+    answer: Option<Vec<u8>>,
+    has_sent_head: bool,
+    format: RowFormat,
+    capabilities: u32,
+}
+
+impl Retyper {
+    pub fn new(original: Vec<u8>, format: RowFormat, capabilities: u32) -> Self {
+        Self { original, answer: None, has_sent_head: false, format, capabilities }
+    }
+
+    /// Takes the whole frames from `arrived`, which must lack the reply's last packet, and returns them converted. Each keeps its
+    /// sequence id. `None` if a value of one type cannot be written exactly in the other, or if a row needs several frames.
+    pub fn convert(&mut self, arrived: &mut Vec<u8>) -> Option<Vec<u8>> {
+        let mut converted = Vec::new();
+        if self.answer.is_none() {
+            let Some(length) = head_of(arrived, self.capabilities).map(<[u8]>::len) else {
+                return Some(converted);
+            };
+            self.answer = Some(arrived.drain(..length).collect());
+        } else if arrived.is_empty() {
+            return Some(converted);
+        }
+        let answer = self.answer.as_ref()?;
+        let [wanted] = <[_; 1]>::try_from(result_sets(&self.original, self.capabilities)?).ok()?;
+        let [given] = <[_; 1]>::try_from(result_sets(answer, self.capabilities)?).ok()?;
+        let count = wanted.columns.len();
+        if count != given.columns.len()
+            || !wanted.columns.iter().zip(&given.columns).all(|(to, from)| is_convertible(from, to))
+        {
+            return None;
+        }
+        if !std::mem::replace(&mut self.has_sent_head, true) {
+            converted.extend(
+                whole_frames(&self.original)
+                    .take(count + 1)
+                    .chain(whole_frames(answer).skip(count + 1))
+                    .flatten(),
+            );
+        }
+
+        let mut length = 0;
+        for frame in whole_frames(arrived) {
+            let row = Some(&frame[HEADER..]).filter(|row| row.len() < MAX_PAYLOAD)?;
+            let payload = converted_row(&given, row, &wanted.columns, self.format)
+                .filter(|payload| payload.len() < MAX_PAYLOAD)?;
+            converted.extend(packet::frames(&payload, frame[HEADER - 1]).0);
+            length += frame.len();
+        }
+        arrived.drain(..length);
+        Some(converted)
+    }
+}
+
+fn is_convertible(from: &ResultColumn<'_>, to: &ResultColumn<'_>) -> bool {
+    let is_whole_number = |column: &ResultColumn<'_>| {
+        column.integer_size().is_some() || column.kind == DECIMAL && column.decimals == 0
+    };
+    // VARCHAR, ENUM, SET, the BLOBs, the strings and GEOMETRY.
+    let is_string = |column: &ResultColumn<'_>| matches!(column.kind, 0x0f | JSON | 0xf7..=0xff);
+    let is_moment = |column: &ResultColumn<'_>| matches!(column.kind, TIMESTAMP | DATETIME);
+    if is_whole_number(from) {
+        (is_whole_number(to) || to.kind == BIT) && from.is_zero_filled() == to.is_zero_filled()
+    } else if is_string(from) {
+        // A JSON column is described as binary, and always has UTF-8. A JSON expression has the character set of the session.
+        let is_utf8mb4 = matches!(from.collation, 45 | 46 | 224..=247 | 255..=323);
+        is_string(to) && (from.collation == to.collation || to.kind == JSON && is_utf8mb4)
+    } else {
+        (from.kind == to.kind || is_moment(from) && is_moment(to)) && from.decimals == to.decimals
+    }
+}
+
+fn converted_row(
+    given: &ResultSet<'_>,
+    row: &[u8],
+    wanted: &[ResultColumn<'_>],
+    format: RowFormat,
+) -> Option<Vec<u8>> {
+    // A binary row keeps its header byte and its bitmap of NULLs.
+    let is_binary = format == RowFormat::Binary;
+    let mut payload =
+        row.get(..if is_binary { 1 + (wanted.len() + UNUSED_BITS).div_ceil(8) } else { 0 })?.to_vec();
+    for ((value, from), to) in given.values(row, format)?.into_iter().zip(&given.columns).zip(wanted) {
+        let Some(value) = value else {
+            payload.extend((!is_binary).then_some(NULL));
+            continue;
+        };
+        let number = || std::str::from_utf8(&value).ok()?.parse::<i128>().ok();
+        let mut put_string = |bytes: &[u8]| {
+            put_lenenc(&mut payload, bytes.len() as u64);
+            payload.extend(bytes);
+        };
+        match to.integer_size().filter(|_| is_binary) {
+            Some(size) => payload.extend(&number()?.to_le_bytes()[..size]),
+            None if to.kind == BIT && from.kind != BIT => {
+                let size = usize::try_from(to.length.div_ceil(8)).ok()?;
+                put_string(number()?.to_be_bytes().rchunks(size.max(1)).next()?);
+            }
+            None if is_binary && matches!(to.kind, FLOAT | DOUBLE) => payload.extend(&*value),
+            None => put_string(&value),
+        }
+    }
+    Some(payload)
+}

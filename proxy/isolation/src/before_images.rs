@@ -1,0 +1,385 @@
+//! Finds the before images with which the server can answer a read, as if the undecided transactions had not committed locally.
+//!
+//! An image is a row's committed version only while its branch holds the row's global lock. So the read's snapshot must lie within
+//! that time, and a session takes these steps:
+//!
+//! 1. [`CommittedRead::guess`] asks the leader what is undecided, and finds the rows that concern the read.
+//! 2. The session *pins* its snapshot, without running the read.
+//! 3. [`CommittedRead::confirms`] asks again. If a branch that concerns the read has begun or ended meanwhile, it starts over.
+//! 4. The read runs once, however long it takes, with each table [replaced](Guess::replacements) by its committed rows.
+//!
+//! A MySQL transaction at REPEATABLE READ has its snapshot already, so [`CommittedRead::in_snapshot`] replaces the first three steps.
+
+use crate::{
+    examine::{Depth, PartKeys, Question, Suspect, Unknown, confirmed_suspects},
+    kept_snapshot::KeptSnapshot,
+    locks::lock_key,
+    restricted::Constants,
+    stale_rows::{Reader, StaleRow},
+    table_uses::{Role, TableUses, UsedTable},
+    undecided::{Images, UndecidedRows},
+};
+use atone_protocol::planted::{Bug, WINDOW, planted};
+use atone_protocol::{BranchId, LockKey, TxStatus, Xid};
+use atone_proxy_coordinator_client::view::{
+    ANY_TABLE, BranchState, Changes, Database, Moment, RowSet, Seen, Window,
+};
+use atone_proxy_database::Entry;
+use atone_sql::{
+    condition::{Conditions, TableUse},
+    table::{Canonical, Datum, Table},
+};
+use atone_undo_log::{
+    images::committed::{OldRow, selected_columns},
+    record::{Effect, Shape},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// The most rows that are replaced in one read.
+const MAX_ROWS: usize = 1_000;
+
+/// How deeply views may be nested in a read that is answered from before images.
+pub const MAX_VIEW_DEPTH: usize = 4;
+
+/// Why a read cannot be answered from before images, and so must wait for the decision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NoImages(pub &'static str);
+
+impl NoImages {
+    pub const FORM: Self = Self("the proxy does not rewrite a read of this form, or with these types");
+    pub const OTHER_TABLES: Self =
+        Self("it may use a view, a function or a table that the proxy cannot identify");
+    pub const REJECTED: Self = Self("the server has rejected the rewritten read");
+    pub const UNSURE: Self =
+        Self("a global transaction has changed its rows at about the time of its snapshot");
+    pub const OWN_WRITE: Self = Self("its local transaction may have written the same rows");
+    const NO_LEADER: Self = Self("no coordinator has answered");
+    const TABLE: Self = Self("its table has no key, or has row security, partitions or inheritance");
+
+    /// A sentence for the error of a wait that has failed.
+    pub fn explanation(self) -> String {
+        format!("The read could not be answered from before images, because {}", self.0)
+    }
+}
+
+/// A plain read at `read_committed`.
+pub struct CommittedRead<'a> {
+    pub undecided: &'a UndecidedRows,
+    pub uses: &'a TableUses,
+    pub constants: &'a dyn Constants,
+    pub reader: Reader,
+    /// A moment from when the read arrived.
+    pub arrived: Moment,
+}
+
+/// The rows to replace, if the snapshot is taken before anything else happens to them.
+#[derive(Default)]
+pub struct Guess {
+    since: Moment,
+    /// By the table's name in lock keys.
+    rows: BTreeMap<String, Vec<OldRow>>,
+    /// The branches that have changed them.
+    branches: BTreeSet<BranchId>,
+    writers: BTreeSet<Xid>,
+    /// The lock keys of the rows.
+    pub keys: Vec<LockKey>,
+    stale: Vec<StaleRow>,
+}
+
+/// What becomes of a row that concerns a read.
+enum Treatment {
+    Replace,
+    /// The snapshot has the reader's own version.
+    Keep,
+    /// Its committed version is not known.
+    Unknown,
+}
+
+/// One use of a table that has rows to replace.
+pub struct Replacement<'a, 't> {
+    pub place: TableUse<'a>,
+    pub entry: &'t Entry,
+    pub table: &'t Table,
+    /// The columns that the read uses. The server gets no others, so the images show nothing that the account may not read.
+    pub columns: Vec<usize>,
+    pub rows: &'a [OldRow],
+}
+
+/// One branch's change of a row.
+struct Version<'s> {
+    suspect: &'s Suspect,
+    /// The index into its record's rows.
+    index: usize,
+    effect: Effect<'s>,
+}
+
+/// Until when a session tries to pin a snapshot. It tries for a moment even if it wants no lock wait.
+pub fn pin_deadline(lock_wait: Duration) -> Instant {
+    Instant::now() + lock_wait.max(Duration::from_secs(1))
+}
+
+impl CommittedRead<'_> {
+    /// Step 1. It fails if the read's rows have not been quiet for a moment by the `deadline`.
+    pub async fn guess(&self, deadline: Instant) -> Result<Guess, NoImages> {
+        const PAUSE: Duration = Duration::from_millis(1);
+        while Instant::now() < deadline {
+            if self.undecided.coordinator().connected() {
+                self.undecided.catch_up().await;
+            }
+            if let Some(guess) = self.look(self.undecided.mark()).await? {
+                if planted(Bug::UnconfirmedImages) {
+                    tokio::time::sleep(WINDOW).await;
+                }
+                return Ok(guess);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+        Err(NoImages("global transactions kept changing its rows"))
+    }
+
+    /// Step 3, once the snapshot is pinned.
+    pub async fn confirms(&self, guess: &Guess) -> bool {
+        planted(Bug::UnconfirmedImages)
+            || matches!(self.look(guess.since).await, Ok(Some(again)) if again.branches == guess.branches)
+    }
+
+    /// The client gets the result of step 4.
+    pub fn answered(&self, guess: Guess) {
+        self.undecided.metrics().reads_from_images.inc();
+        self.undecided.stale_rows().forget_read(self.reader, self.uses, self.constants);
+        if !planted(Bug::AllowStaleSaves) {
+            self.undecided.stale_rows().remember(self.reader, guess.stale);
+        }
+    }
+
+    /// The rows to replace in a snapshot that has been taken. Their transactions then stay hidden in it.
+    pub async fn in_snapshot(&self, snapshot: &KeptSnapshot) -> Result<(Guess, KeptSnapshot), NoImages> {
+        // A transaction may commit between the two questions, so the one for all tables comes first.
+        let window = snapshot.window();
+
+        let all_branches = |view: &Database| {
+            view.seen_in(window, self.reader.xid, Changes::Visible, &[RowSet::whole(ANY_TABLE)].into_iter())
+        };
+        let view = self.undecided.view();
+        let seen = if self.undecided.coordinator().connected() {
+            view.read_confirmed(all_branches).await.ok()
+        } else {
+            view.peek(all_branches)
+        };
+        let Some(Seen::Branches(mut siblings)) = seen else { return Err(NoImages::UNSURE) };
+
+        let treatment = |key: &LockKey, versions: &[Version<'_>]| match () {
+            () if snapshot.changed.contains(key) => Treatment::Keep,
+            () if snapshot.has_images_of(versions[0].suspect) => Treatment::Replace,
+            () => Treatment::Unknown,
+        };
+        let guess = self.rows_in(window, &snapshot.hidden, &treatment).await?.ok_or(NoImages::UNSURE)?;
+
+        // The view forgets a transaction when it commits, so the snapshot keeps all its branches.
+        let mut hiding = snapshot.clone();
+        siblings.retain(|seen| {
+            guess.writers.contains(&seen.branch.xid)
+                && !planted(Bug::ForgetHiddenTransactions)
+                && !snapshot.hidden.iter().any(|known| known.seen.branch.id == seen.branch.id)
+        });
+        if hiding.hidden.len() + siblings.len() > MAX_ROWS {
+            return Err(NoImages("its transaction has hidden more than 1000 branches"));
+        }
+        let images =
+            self.undecided.images(&Vec::from_iter(siblings.iter().map(|seen| seen.branch.clone()))).await;
+        for (seen, images) in siblings.into_iter().zip(images) {
+            let record = match images {
+                Images::Known(record) | Images::Undone(Some(record)) => Some(record),
+                Images::Absent | Images::Undone(None) | Images::Unreadable => None,
+                Images::NeverCommitted => continue,
+            };
+            hiding.hidden.push(Suspect { seen, record });
+        }
+        Ok((guess, hiding))
+    }
+
+    /// The undecided rows that concern the read. `None` if a branch that may concern it has ended after `since`.
+    async fn look(&self, since: Moment) -> Result<Option<Guess>, NoImages> {
+        let treatment = |_: &LockKey, versions: &[Version<'_>]| match versions
+            .iter()
+            .all(|version| version.suspect.seen.state == BranchState::Undecided)
+        {
+            true => Treatment::Replace,
+            false => Treatment::Unknown,
+        };
+        self.rows_in(Window::since(since), &[], &treatment).await
+    }
+
+    /// The rows to replace in a snapshot from this window. The `earlier` branches count beside those of the view. `None` if the
+    /// committed version of one is not known.
+    async fn rows_in(
+        &self,
+        window: Window,
+        earlier: &[Suspect],
+        treatment: &(dyn Fn(&LockKey, &[Version<'_>]) -> Treatment + Sync),
+    ) -> Result<Option<Guess>, NoImages> {
+        let xid = self.reader.xid;
+        if xid.is_some_and(|own| self.undecided.view().peek(|view| view.is_rolled_back(own)) == Some(true)) {
+            return Err(NoImages("its own global transaction has rolled back"));
+        }
+
+        let parts = self.uses.parts(Role::Read, |rows| PartKeys::only_row(rows, self.constants));
+        let question =
+            Question { xid, window, changes: Changes::Visible, depth: Depth::Images, parts: &parts };
+        let mut suspects = match confirmed_suspects(self.undecided, &question).await {
+            Ok(suspects) => suspects,
+            Err(Unknown::Gap) => return Ok(None),
+            Err(Unknown::NoLeader(_)) => return Err(NoImages::NO_LEADER),
+        };
+        for known in earlier {
+            match suspects.iter_mut().find(|suspect| suspect.seen.branch.id == known.seen.branch.id) {
+                Some(same) => same.record = same.record.take().or_else(|| known.record.clone()),
+                None => suspects.push(known.clone()),
+            }
+        }
+        suspects.sort_by_key(|suspect| suspect.seen.registered_at);
+        // Without a leader, another look would find the same.
+        let unknown =
+            if self.undecided.coordinator().connected() { Ok(None) } else { Err(NoImages::NO_LEADER) };
+
+        // Find the rows for which a change has no proof.
+        let mut concerned = BTreeMap::<&str, (&Arc<Entry>, BTreeSet<&Datum>)>::new();
+        let conditions = Vec::from_iter(parts.iter().map(|part| part.condition(self.constants)));
+        for suspect in &suspects {
+            let is_active = suspect.seen.state == BranchState::Undecided
+                && suspect.seen.branch.status == TxStatus::Active;
+            let Some(record) = &suspect.record else {
+                return if is_active {
+                    Err(NoImages("an undo record is too large or cannot be read"))
+                } else {
+                    unknown
+                };
+            };
+            for (part, condition) in parts.iter().zip(&conditions) {
+                let are_its_own = Vec::from_iter(record.tables.iter().map(|shape| part.is(shape)));
+                for effect in record.effects().filter(|effect| are_its_own[effect.row.table as usize]) {
+                    if part.has_met(
+                        condition,
+                        Changes::Visible,
+                        &record.tables[effect.row.table as usize],
+                        effect,
+                    ) {
+                        let entry = &part.conditions.ok_or(NoImages::OTHER_TABLES)?.entry;
+                        concerned
+                            .entry(&entry.name)
+                            .or_insert((entry, BTreeSet::new()))
+                            .1
+                            .insert(&effect.row.canonical);
+                    }
+                }
+            }
+        }
+        if concerned.values().map(|(_, keys)| keys.len()).sum::<usize>() > MAX_ROWS {
+            return Err(NoImages("more than 1000 undecided rows concern it"));
+        }
+
+        // All changes of those rows count, also the ones that would be harmless alone.
+        let mut guess = Guess { since: window.since, ..Guess::default() };
+        for (entry, keys) in concerned.values() {
+            for versions in versions_of(entry, keys, &suspects)?.into_values() {
+                let row = versions[0].effect.row;
+                let index = entry.table.as_ref().map_err(|_| NoImages::TABLE)?.key.name.as_str().into();
+                let key = lock_key(
+                    &entry.name,
+                    &Canonical { index, bytes: row.canonical.clone(), shown: row.shown.clone() },
+                );
+                match treatment(&key, &versions) {
+                    Treatment::Replace => guess.keys.push(key),
+                    Treatment::Keep => continue,
+                    Treatment::Unknown => return unknown,
+                }
+                guess.writers.extend(versions.iter().map(|version| version.suspect.seen.branch.xid));
+                guess.rows.entry(entry.name.clone()).or_default().push(old_row(&versions)?);
+                guess.branches.extend(versions.iter().map(|version| version.suspect.seen.branch.id));
+                // One database, too, lets a change that begins after a read overtake it.
+                let earlier =
+                    versions.iter().filter(|version| version.suspect.seen.registered_at <= self.arrived);
+                guess.stale.extend(earlier.filter_map(|Version { suspect, index, .. }| {
+                    Some(StaleRow::new(suspect.seen.branch.xid, suspect.record.clone()?, *index))
+                }));
+            }
+        }
+        Ok(Some(guess))
+    }
+}
+
+/// The changes of a table's rows with these canonical keys, oldest first.
+fn versions_of<'s>(
+    entry: &Entry,
+    keys: &BTreeSet<&Datum>,
+    suspects: &'s [Suspect],
+) -> Result<BTreeMap<&'s Datum, Vec<Version<'s>>>, NoImages> {
+    let is_plain = !entry.has_row_security() && !entry.may_share_rows() && entry.heirs().is_empty();
+    let shape = Shape::of(
+        entry.table.as_ref().ok().filter(|table| is_plain && !table.is_keyless()).ok_or(NoImages::TABLE)?,
+    );
+    let mut rows = BTreeMap::<_, Vec<_>>::new();
+    for (suspect, record) in suspects.iter().filter_map(|suspect| Some((suspect, suspect.record.as_ref()?))) {
+        for (index, effect) in record.effects().enumerate() {
+            let then = &record.tables[effect.row.table as usize];
+            if !entry.is(then) || !keys.contains(&effect.row.canonical) {
+                continue;
+            }
+            if **then != shape {
+                return Err(NoImages("its table was altered after the change"));
+            }
+            rows.entry(&effect.row.canonical).or_default().push(Version { suspect, index, effect });
+        }
+    }
+    if rows.len() == keys.len() { Ok(rows) } else { Err(NoImages::TABLE) }
+}
+
+/// A row as it was before the first of these changes.
+fn old_row(versions: &[Version<'_>]) -> Result<OldRow, NoImages> {
+    // Several transactions may add to one counter, so none of their images need be its committed value.
+    if versions.iter().any(|version| version.effect.is_counter_update) {
+        return Err(NoImages("a counter has undecided updates"));
+    }
+    if matches!(versions, [first, second, ..] if first.suspect.seen.registered_at == second.suspect.seen.registered_at)
+    {
+        return Err(NoImages("the proxy does not know which of a row's changes was the first"));
+    }
+
+    let mut changed = Some(BTreeSet::new());
+    for Version { effect, .. } in versions {
+        match (effect.before, &effect.row.after, &mut changed) {
+            (Some(before), Some(after), Some(changed)) => {
+                changed.extend((0..before.0.len()).filter(|at| before.0[*at] != after.0[*at]))
+            }
+            _ => changed = None,
+        }
+    }
+    let first = &versions[0].effect;
+    Ok(OldRow { key: first.row.key.clone(), image: first.before.cloned(), changed })
+}
+
+impl Guess {
+    /// The uses of tables that must be replaced. `uses` are those that were made from these `conditions`.
+    pub fn replacements<'a, 't>(
+        &'a self,
+        conditions: &'a Conditions,
+        uses: &'t TableUses,
+    ) -> Result<Vec<Replacement<'a, 't>>, NoImages> {
+        let replacement = |used: &'t UsedTable, rows: &'a [OldRow]| {
+            let table = used.rows.table()?;
+            let place = conditions
+                .uses()
+                .find(|place| Some(place.position()) == used.position)
+                .filter(|place| place.is_replaceable(table))?;
+            let columns = selected_columns(table, used.columns.as_deref())?;
+            Some(Replacement { place, entry: &used.rows.entry, table, columns, rows })
+        };
+        let concerned =
+            uses.tables.iter().filter_map(|used| Some((used, self.rows.get(&used.rows.entry.name)?)));
+        concerned.map(|(used, rows)| replacement(used, rows).ok_or(NoImages::FORM)).collect()
+    }
+}

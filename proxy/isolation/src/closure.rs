@@ -1,0 +1,139 @@
+//! Closes tables to the global transactions that do not use them yet, so that the present ones can finish.
+//!
+//! A closure reserves the tables' fence keys. The leader tells all proxies, whose global transactions then wait before their
+//! first statement on such a table. When it ends, they read their catalogs again. Like any reservation it is advice: it makes
+//! nobody fail, and only a fence or a lock check decides.
+
+use atone_protocol::{LockKey, reservations::Reserve};
+use atone_proxy_coordinator_client::{CallError, Client};
+use atone_proxy_io::tasks;
+use std::time::Duration;
+use tokio::{sync::watch, time::Instant};
+
+/// The longest wait of a statement that runs whether or not the holders have finished.
+pub const OPTIONAL_WAIT: Duration = Duration::from_secs(2);
+/// How long a closure lasts that only spares its session conflicts. It may hold up transactions that would have had none.
+pub const BRIEF_CLOSURE: Duration = Duration::from_secs(5);
+/// How often it is sent again, because a new leader does not know of it.
+const RENEW: Duration = Duration::from_secs(5);
+
+/// Whom a drain waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Users {
+    /// Local transactions that are open or prepared. The database would make DDL wait for them too.
+    Open,
+    /// Also the holders of global locks, until they have committed or been undone.
+    All,
+}
+
+/// Keeps tables closed until it is dropped. The table [`atone_protocol::FENCE`] stands for the whole database.
+pub struct Closure {
+    reservation: Reservation,
+    reopens: watch::Sender<Option<Instant>>,
+}
+
+/// A request that is released when it is dropped.
+struct Reservation {
+    coordinator: Client,
+    request: Reserve,
+}
+
+impl Reservation {
+    fn another(&self) -> Self {
+        let request = Reserve { ticket: self.coordinator.ticket(), ..self.request.clone() };
+        Self { coordinator: self.coordinator.clone(), request }
+    }
+
+    fn hold(&self) {
+        self.coordinator.hold(self.request.clone());
+    }
+
+    fn release(&self) {
+        self.coordinator.release(vec![self.request.ticket]);
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+impl Closure {
+    /// A closure for the session with this connection id.
+    pub fn new<'t>(
+        coordinator: &Client,
+        resource: &str,
+        session: u64,
+        tables: impl IntoIterator<Item = &'t str>,
+    ) -> Self {
+        let request = Reserve {
+            ticket: coordinator.ticket(),
+            xid: None,
+            resource: resource.into(),
+            session,
+            keys: fence_keys(tables),
+            shared: Vec::new(),
+            parents: Vec::new(),
+            keeps_turn: false,
+            wait: Duration::ZERO,
+        };
+        let reservation = Reservation { coordinator: coordinator.clone(), request };
+        let (kept, (reopens, watched)) = (reservation.another(), watch::channel(None));
+        kept.hold();
+        tasks::spawn("closure", keep(kept, watched));
+        Self { reservation, reopens }
+    }
+
+    /// Waits for the present users of some of its tables. After `wait`, a global lock is an error, and any other user is passed.
+    pub async fn drain<'t>(
+        &self,
+        tables: impl IntoIterator<Item = &'t str>,
+        users: Users,
+        wait: Duration,
+    ) -> Result<(), CallError> {
+        let mut waiting = self.reservation.another();
+        if !waiting.coordinator.connected() {
+            return Ok(());
+        }
+        let (keys, shared) = match users {
+            Users::Open => (Vec::new(), fence_keys(tables)),
+            Users::All => (fence_keys(tables), Vec::new()),
+        };
+        waiting.request = Reserve { keys, shared, wait, ..waiting.request.clone() };
+        waiting.coordinator.reserve(waiting.request.clone()).await.map(drop)
+    }
+
+    /// Opens the tables early. The proxies still learn when the closure is dropped.
+    pub fn reopen_in(&self, time: Duration) {
+        self.reopens.send_replace(Some(Instant::now() + time));
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.reopens.borrow().is_none_or(|at| Instant::now() < at)
+    }
+}
+
+fn fence_keys<'t>(tables: impl IntoIterator<Item = &'t str>) -> Vec<LockKey> {
+    tables.into_iter().map(|table| LockKey::fence(table, false)).collect()
+}
+
+/// Renews a closure until its sender is dropped.
+async fn keep(reservation: Reservation, mut reopens: watch::Receiver<Option<Instant>>) {
+    loop {
+        let renewal = Instant::now() + RENEW;
+        let until = *reopens.borrow_and_update();
+        match tokio::time::timeout_at(until.map_or(renewal, |until| until.min(renewal)), reopens.changed())
+            .await
+        {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => return,
+            Err(_) if until.is_none_or(|until| until > renewal) => reservation.hold(),
+            Err(_) => break,
+        }
+    }
+    reservation.release();
+    while reopens.changed().await.is_ok() {}
+    // The tables close and open once more, which tells the proxies that the DDL has ended.
+    reservation.hold();
+}

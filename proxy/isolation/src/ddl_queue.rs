@@ -1,0 +1,294 @@
+//! The place of DDL in the lock queue.
+//!
+//! DDL closes its tables (`super::closure`), and waits for their present users. Unless it is additive, a fence then goes up.
+
+use super::{
+    closure::{Closure, OPTIONAL_WAIT, Users},
+    fence::{Fence, FenceSite, Victim},
+    interrupt::Interrupt,
+    locks::Locks,
+    reservations::Reservations,
+};
+use atone_protocol::{FENCE, LockKey, Refusal, TxStatus, Xid, dyn_future};
+use atone_proxy_coordinator_client::{CallError, Client, client::ClosedTables};
+use atone_proxy_database::{Backend, Reach};
+use atone_proxy_io::{activity::Activity, wire::text::places};
+use quick_cache::sync::Cache;
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+/// How long the tables of online DDL stay closed after it has started. It gets its lock meanwhile, and often ends.
+const HEAD_START: Duration = Duration::from_secs(1);
+/// The pause after a transaction without a reservation was found behind the fence.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// After a call whose DDL has changed no table, its routine does not queue for this long.
+const ROUTINE_QUEUE_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_QUEUED_ROUTINES: usize = 1_000;
+/// No table has this name. Its closure tells the other proxies of DDL that has closed no table, such as CREATE TABLE.
+const NAMES: &str = "atone.atone_names";
+/// A statement without one of these words does not wait for a closed database, such as a COMMIT or a control function.
+const USING_TABLES: [&str; 7] = ["FROM", "INTO", "INSERT", "UPDATE", "REPLACE", "CALL", "EXECUTE"];
+
+/// DDL from when it closes its tables until it has ended.
+pub struct QueuedDdl {
+    site: FenceSite,
+    children: BTreeSet<String>,
+    fence: Option<Fence>,
+    closure: Closure,
+}
+
+impl QueuedDdl {
+    /// The tables' `children` are closed too, because a write to a child locks its parent's key.
+    pub fn new(site: FenceSite, children: BTreeSet<String>) -> Self {
+        let tables = tables_of(&site.reach).chain(children.iter().map(String::as_str));
+        let closure = Closure::new(&site.coordinator, site.backend.name(), site.session, tables);
+        Self { site, children, fence: None, closure }
+    }
+
+    /// Waits until the holders of its tables have committed or been undone.
+    #[dyn_future]
+    pub async fn drain(&self, wait: Duration) -> Result<(), CallError> {
+        self.closure.drain(tables_of(&self.site.reach), Users::All, wait).await
+    }
+
+    /// Waits for the local transactions that it would wait for in the database. There it would also hold up
+    /// the reads that their commits need, and further branches of their global transactions.
+    #[dyn_future]
+    pub async fn await_open_transactions(&self, wait: Duration) {
+        let tables = tables_of(&self.site.reach).chain(self.children.iter().map(String::as_str));
+        if let Err(error) = self.closure.drain(tables, Users::Open, wait).await {
+            tracing::debug!(%error, "DDL runs while local transactions are open");
+        }
+    }
+
+    /// The statement starts, and others may write while it runs.
+    pub fn run_online(&self) {
+        self.closure.reopen_in(HEAD_START);
+    }
+
+    /// Like [`Self::run_online`], but the head start begins again while the statement `is_blocked` by a table lock, for at most
+    /// `wait`. A write would queue behind it in the database anyway, with a plan for the old definition.
+    pub async fn run_online_once_locked<F: Future<Output = bool>>(
+        &self,
+        wait: Duration,
+        is_blocked: impl Fn() -> F,
+    ) {
+        self.closure.reopen_in(wait + HEAD_START);
+        let mut was_blocked = false;
+        while self.closure.is_closed() {
+            tokio::time::sleep(HEAD_START).await;
+            let blocked = is_blocked().await;
+            if !blocked && !was_blocked {
+                self.closure.reopen_in(Duration::ZERO);
+            }
+            was_blocked = blocked;
+        }
+    }
+
+    /// Drains the tables and raises the fence.
+    pub async fn fence(
+        &mut self,
+        wait: Duration,
+        interrupt: Interrupt,
+        victim: Victim,
+    ) -> Result<(), CallError> {
+        let begun = Instant::now();
+        let left = || wait.saturating_sub(begun.elapsed());
+        loop {
+            self.drain(left()).await?;
+            match self.site.try_raise(left()).await {
+                Ok(holder) => {
+                    self.fence = Some(self.site.clone().keep_raised(holder, interrupt, victim));
+                    return Ok(());
+                }
+                Err(CallError::Refused(Refusal::Conflict { holder_status, .. }))
+                    if holder_status != TxStatus::Blocked && !left().is_zero() =>
+                {
+                    tokio::time::sleep(RETRY_PAUSE).await
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// The tables that its fence covers, if it has one.
+    pub fn fenced(&self) -> Option<&Reach> {
+        self.fence.as_ref().map(|_| &self.site.reach)
+    }
+
+    /// Lifts its fence, and then opens the tables.
+    #[dyn_future]
+    pub async fn end(mut self) {
+        self.reopen().await;
+    }
+
+    /// Does that before the transaction of the DDL ends.
+    #[dyn_future]
+    pub async fn reopen(&mut self) {
+        if let Some(fence) = self.fence.take() {
+            fence.lift().await;
+        }
+        self.closure.reopen_in(Duration::ZERO);
+    }
+}
+
+/// Raises the fence of a statement that commits by itself. It queues like DDL only if its tables are in use.
+#[dyn_future]
+pub async fn raise_fence(site: FenceSite, wait: Duration, interrupt: Interrupt) -> Result<Fence, CallError> {
+    let begun = Instant::now();
+    let refusal = match site.try_raise(wait).await {
+        Ok(holder) => return Ok(site.keep_raised(holder, interrupt, Victim::Statement)),
+        Err(refusal @ CallError::Refused(_)) if begun.elapsed() < wait => refusal,
+        Err(error) => return Err(error),
+    };
+    let mut queued = QueuedDdl::new(site, BTreeSet::new());
+    queued.fence(wait.saturating_sub(begun.elapsed()), interrupt, Victim::Statement).await?;
+    queued.fence.take().ok_or(refusal)
+}
+
+fn tables_of(reach: &Reach) -> impl Iterator<Item = &str> {
+    let tables = match reach {
+        Reach::Tables(tables) => Vec::from_iter(tables.written.iter().map(String::as_str)),
+        Reach::Everything => vec![FENCE],
+    };
+    tables.into_iter()
+}
+
+/// The closed tables of one database, as sessions see them.
+pub struct DdlWatch {
+    pub closed: Arc<ClosedTables>,
+    backend: Arc<Backend>,
+    /// PostgreSQL: when each routine with DDL last queued, by OID. It is cleared when DDL changes a table.
+    routines_queued_at: Cache<u32, Instant>,
+    announcements: AtomicU64,
+}
+
+/// A closed table whose name occurs in a statement.
+pub struct Mentioned {
+    /// As lock keys name it, or [`FENCE`] for the whole database.
+    pub table: String,
+    /// The table's schema occurs too.
+    pub is_qualified: bool,
+    since: Instant,
+}
+
+impl Mentioned {
+    /// Whether the session's local transaction is older than the closure.
+    pub fn was_closed_during(&self, session: &Activity) -> bool {
+        session.is_in_transaction_since(self.since)
+    }
+
+    /// The table's schema and its own name.
+    pub fn parts(&self) -> (&str, &str) {
+        self.table.split_once('.').unwrap_or_default()
+    }
+}
+
+impl DdlWatch {
+    pub fn new(closed: Arc<ClosedTables>, backend: Arc<Backend>) -> Self {
+        Self {
+            closed,
+            backend,
+            routines_queued_at: Cache::new(MAX_QUEUED_ROUTINES),
+            announcements: AtomicU64::new(0),
+        }
+    }
+
+    /// Whether a call of this routine queues for its DDL. One that is called often and seldom runs it would stall its tables.
+    pub fn routine_queues(&self, oid: u32) -> bool {
+        let has_queued_lately =
+            self.routines_queued_at.get(&oid).is_some_and(|since| since.elapsed() < ROUTINE_QUEUE_INTERVAL);
+        if !has_queued_lately {
+            self.routines_queued_at.insert(oid, Instant::now());
+        }
+        !has_queued_lately
+    }
+
+    /// A local transaction has run DDL on tables that others can see.
+    pub fn tables_changed(&self) {
+        self.routines_queued_at.clear();
+    }
+
+    /// Clears the catalog cache if DDL has ended, on any proxy.
+    pub fn refresh(&self) {
+        self.closed.if_reopened(|| {
+            self.backend.forget_tables();
+            self.announcements.fetch_add(1, Ordering::Relaxed);
+        });
+    }
+
+    /// A number that changes when any proxy has announced DDL.
+    pub fn announcements(&self) -> u64 {
+        self.refresh();
+        if self.closed.list().contains_key(NAMES) {
+            self.backend.forget_tables();
+            self.announcements.fetch_add(1, Ordering::Relaxed);
+        }
+        self.announcements.load(Ordering::Relaxed)
+    }
+
+    /// Has the leader tell all proxies that the DDL of this session may have given names another meaning.
+    #[dyn_future]
+    pub async fn announce_names(&self, coordinator: &Client, session: u64) {
+        self.announcements.fetch_add(1, Ordering::Relaxed);
+        if !coordinator.connected() || self.backend.is_read_only() {
+            return;
+        }
+        // The leader answers the drain after it has sent its notices.
+        let closure = Closure::new(coordinator, self.backend.name(), session, [NAMES]);
+        let drained =
+            tokio::time::timeout(OPTIONAL_WAIT, closure.drain([NAMES], Users::Open, Duration::ZERO)).await;
+        if !matches!(drained, Ok(Ok(()))) {
+            tracing::debug!("DDL was not announced; the other proxies will find it in the catalog");
+        }
+    }
+
+    /// Whether a statement may use a closed table that its local transaction has not entered.
+    pub fn is_unawaited(&self, text: &[u8], reservations: &Reservations) -> bool {
+        self.mentioned_in(text).iter().any(|one| !reservations.has_entered(&one.table))
+    }
+
+    /// The closed tables that a statement may use.
+    pub fn mentioned_in(&self, text: &[u8]) -> Vec<Mentioned> {
+        self.refresh();
+        let mentioned = |(table, since): (String, Instant)| {
+            let (is_named, is_qualified) = match table.split_once('.') {
+                Some((schema, name)) => (has_word(text, name), has_word(text, schema)),
+                None => (table == FENCE && USING_TABLES.iter().any(|word| has_word(text, word)), true),
+            };
+            is_named.then_some(Mentioned { table, is_qualified, since })
+        };
+        self.closed.list().into_iter().filter_map(mentioned).collect()
+    }
+}
+
+/// The keys that a statement on these tables must wait for. Where its local transaction `is_ahead` of the DDL, because it may hold
+/// the table's lock in the database already, it goes on, and the DDL waits for it.
+pub fn keys_to_await(
+    tables: Vec<Mentioned>,
+    xid: Xid,
+    is_ahead: impl Fn(&Mentioned) -> bool,
+    reservations: &mut Reservations,
+) -> Locks {
+    let (later, earlier): (Vec<_>, Vec<_>) = tables.into_iter().partition(is_ahead);
+    let keys = |tables: Vec<Mentioned>| Locks {
+        shared: tables.iter().map(|one| LockKey::fence(&one.table, false)).collect(),
+        ..Locks::default()
+    };
+    reservations.enter_tables(xid, keys(later));
+    keys(earlier)
+}
+
+fn has_word(text: &[u8], word: &str) -> bool {
+    let continues =
+        |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_');
+    !word.is_empty()
+        && places(text, word.as_bytes())
+            .any(|at| !continues(text[..at].last()) && !continues(text.get(at + word.len())))
+}

@@ -1,0 +1,150 @@
+//! Finds the global locks that a duplicate-key error may depend on.
+//!
+//! If the existing row belongs to an undecided transaction, that may be undone, and the write should then succeed. So the error is
+//! checked like any other result (`writer_wait`). The server names the index and shows the value, but gives no lock key. Three things
+//! narrow the search: the index's name, the keys that the statement has reserved, and the words of the value.
+
+use super::{
+    examine::{Depth, Met, Part, PartKeys, Question, examine},
+    key_set::KeySet,
+    locks::Locks,
+    undecided::UndecidedRows,
+    writer_wait::{Finding, Purpose},
+};
+use crate::restricted::NoConstants;
+use atone_protocol::{
+    EXISTENCE, LockKey, Xid,
+    planted::{Bug, planted},
+};
+use atone_proxy_coordinator_client::view::{Changes, KeyTest, Moment, Window};
+use atone_proxy_database::Entry;
+use atone_sql::table::{ColumnKind, Derived, Key, Storage, Table};
+use std::{collections::BTreeSet, sync::Arc};
+
+/// MySQL and MariaDB cut a longer value in their message.
+pub(crate) const MAX_SHOWN: usize = 60;
+/// PostgreSQL's types whose values a lock key shows as the server does.
+const SHOWN_ALIKE: [&str; 7] = ["int2", "int4", "int8", "text", "varchar", "bpchar", "uuid"];
+
+/// What is known of the key value that a write has found to exist already.
+#[derive(Debug, Clone)]
+pub struct Duplicate {
+    entry: Arc<Entry>,
+    /// `None` if the message names no index of the table, as for a partition's own index.
+    index: Option<String>,
+    /// The keys of that index that the statement has reserved.
+    reserved: KeySet,
+    /// The words of the value and of the text around it, if a lock key would show the value with the same words.
+    words: Option<BTreeSet<String>>,
+}
+
+/// The runs of letters and digits in a text, in lower case. `None` if a collation might call it equal to a text with other words.
+pub(crate) fn words_of(text: &str) -> Option<BTreeSet<String>> {
+    if !text.bytes().all(|byte| (b' '..0x7f).contains(&byte) && byte != b'\\') {
+        return None;
+    }
+    let words = text.split(|char: char| !char.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+    Some(words.map(str::to_ascii_lowercase).collect())
+}
+
+pub(crate) fn is_shown_alike(kind: &ColumnKind) -> bool {
+    *kind == ColumnKind::Number || kind.is_mysql_text() || kind.is_postgres_type(&SHOWN_ALIKE)
+}
+
+/// The names of a table's unique indexes, each with whether a lock key shows its values as the server does.
+fn indexes<'t>(entry: &Entry, table: &'t Table) -> Vec<(&'t str, bool)> {
+    let plain = |key: &'t Key| {
+        let is_alike = key.parts.iter().all(|part| {
+            part.prefix.is_none()
+                && table.storage(part.column) == Storage::Plain
+                && is_shown_alike(&table.columns[part.column].kind)
+        });
+        (key.name.as_str(), is_alike)
+    };
+    let derived = |index: &'t Derived| {
+        let is_exact = entry.is_exact_index(&index.name);
+        let is_alike = index
+            .parts
+            .iter()
+            .all(|part| part.prefix.is_none() && part.kind.as_ref().is_none_or(is_shown_alike));
+        (index.name.as_str(), is_exact && is_alike)
+    };
+    std::iter::once(&table.key)
+        .chain(&table.uniques)
+        .map(plain)
+        .chain(table.derived.iter().map(derived))
+        .collect()
+}
+
+impl Duplicate {
+    /// `names_index` tells whether the server's error names an index. `value` is the text in which it shows the value, if it does.
+    /// `None` if the table never has global locks.
+    pub fn new(
+        entry: &Arc<Entry>,
+        names_index: impl Fn(&str) -> bool,
+        value: Option<&str>,
+        reserved: &Locks,
+    ) -> Option<Self> {
+        let index =
+            indexes(entry, entry.table.as_ref().ok()?).into_iter().find(|(name, _)| names_index(name));
+        let is_in_index =
+            |key: &&LockKey| key.table() == entry.name && index.is_some_and(|(name, _)| key.index() == name);
+        // A trigger may have stored other values than the statement gives.
+        let has_triggers = entry.has_triggers();
+        let reserved = reserved.exclusive.iter().filter(|key| !has_triggers && is_in_index(key));
+        Some(Self {
+            entry: entry.clone(),
+            index: index.map(|(name, _)| name.to_owned()),
+            reserved: reserved.cloned().collect(),
+            words: value.filter(|_| index.is_some_and(|(_, is_alike)| is_alike)).and_then(words_of),
+        })
+    }
+
+    /// Whether the server's error names one of the table's indexes.
+    pub fn is_in_known_index(&self) -> bool {
+        self.index.is_some()
+    }
+
+    /// Asks the view for the branches that may have stored the value. `since` is a mark from before the write ran.
+    ///
+    /// A branch that has only changed columns outside the index does not count. The row had its value before that branch, so the
+    /// error stands whatever becomes of it.
+    pub async fn find(&self, undecided: &UndecidedRows, xid: Option<Xid>, since: Moment) -> Finding {
+        let columns = self.entry.table.iter().find_map(|table| {
+            let key = table.unique_keys().find(|key| Some(&key.name) == self.index.as_ref())?;
+            Some(Vec::from_iter(key.parts.iter().map(|part| table.columns[part.column].name.clone())))
+        });
+        let parts = [Part {
+            keys: PartKeys::Matching(self),
+            columns: columns.as_deref(),
+            ..Part::whole(&self.entry.name)
+        }];
+        // The rows of a partition have its own name in an undo record.
+        let depth =
+            if columns.is_some() && !self.entry.may_share_rows() { Depth::Images } else { Depth::Keys };
+        let question =
+            Question { xid, window: Window::since(since), changes: Changes::Storable, depth, parts: &parts };
+        let met = Box::pin(examine(undecided, &NoConstants, &question, &mut BTreeSet::new())).await;
+        let met = if planted(Bug::IgnoreHiddenRows) { Met::Nobody } else { met };
+        Finding::new(met, Purpose::Keys(since, Changes::Storable), &parts)
+    }
+}
+
+impl KeyTest for Duplicate {
+    /// Whether this key of the table may be the duplicate.
+    fn may_be(&self, key: &LockKey) -> bool {
+        let is_in_index = match &self.index {
+            Some(index) => key.index() == index,
+            None => !key.index().starts_with(EXISTENCE),
+        };
+        if !is_in_index {
+            return false;
+        }
+        let shown = Some(key.shown()).filter(|shown| shown.len() <= MAX_SHOWN).and_then(words_of);
+        match (&self.words, shown) {
+            _ if self.reserved.contains(key) => true,
+            (Some(words), Some(shown)) => shown.is_subset(words),
+            (None, _) | (_, None) => self.reserved.is_empty(),
+        }
+    }
+}

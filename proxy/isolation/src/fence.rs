@@ -1,0 +1,185 @@
+//! Fences, for statements that commit by themselves: procedures with their own COMMIT, and some DDL.
+//!
+//! Such a statement cannot be checked before its commit. A fence waits for the current lock holders of its
+//! tables, and keeps global transactions from locking rows there while it runs.
+//!
+//! A fence is held by a global transaction that writes nothing. It therefore survives a leader change,
+//! operators can see and end it, and it times out if its proxy dies. For a long statement, a new transaction
+//! regularly takes over.
+
+use super::{
+    deadlock::DeadlockMonitor,
+    interrupt::{Interrupt, InterruptGate},
+    lock_check::{LockRequest, read_only},
+};
+use atone_protocol::{BranchId, FENCE, LockKey, Register, TxStatus, Xid, dyn_future};
+use atone_proxy_coordinator_client::{CallError, Client};
+use atone_proxy_database::{Backend, Reach, Tables};
+use atone_proxy_io::{ids, tasks};
+use std::{sync::Arc, time::Duration};
+use tokio::{sync::oneshot, time::timeout};
+
+/// How long a fence lasts without renewal.
+const LEASE: Duration = Duration::from_secs(30);
+/// How often it is renewed.
+const RENEW: Duration = Duration::from_secs(5);
+/// How long a new fence blocks newcomers while the current holders finish. Slower holders are awaited in the
+/// lock queue.
+const DRAIN: Duration = Duration::from_millis(100);
+
+/// While this exists, no global transaction holds or takes a lock in its tables.
+pub struct Fence {
+    lift: oneshot::Sender<()>,
+    lifted: oneshot::Receiver<()>,
+}
+
+/// Who fails if the statement waits for the row locks of a transaction that waits at its fence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Victim {
+    Statement,
+    /// DDL has had its turn, and that transaction's wait is short.
+    Transaction,
+}
+
+/// Where to raise a fence.
+#[derive(Clone)]
+pub struct FenceSite {
+    pub backend: Arc<Backend>,
+    pub coordinator: Client,
+    /// The deadlock monitor of that database.
+    pub monitor: Arc<DeadlockMonitor>,
+    /// The tables to fence.
+    pub reach: Reach,
+    /// The database's id of the connection that runs the statement.
+    pub session: u64,
+}
+
+/// The transaction that holds a fence, and its only branch.
+pub(crate) type Holder = (Xid, BranchId);
+
+impl Fence {
+    /// Lifts the fence and waits until that has taken effect.
+    #[dyn_future]
+    pub async fn lift(self) {
+        drop(self.lift);
+        let _ = self.lifted.await;
+    }
+}
+
+impl FenceSite {
+    /// Raises the fence, and lifts it again unless the current holders finish soon.
+    pub(crate) async fn try_raise(&self, wait: Duration) -> Result<Holder, CallError> {
+        let holder = self.take(wait).await?;
+        let free = self.await_free(wait.min(DRAIN)).await;
+        if free.is_err() {
+            self.release(holder).await;
+        }
+        free.map(|()| holder)
+    }
+
+    /// Keeps a raised fence up. `interrupt` stops the statement if it becomes a deadlock victim, or loses its fence.
+    pub(crate) fn keep_raised(self, holder: Holder, interrupt: Interrupt, victim: Victim) -> Fence {
+        let ((lift, asked), (done, lifted)) = (oneshot::channel(), oneshot::channel());
+        tasks::spawn("fence", async move {
+            self.keep(holder, Arc::new(InterruptGate::new(interrupt)), asked, victim).await;
+            drop(done);
+        });
+        Fence { lift, lifted }
+    }
+
+    /// Waits until no global transaction holds a lock in these tables.
+    async fn await_free(&self, wait: Duration) -> Result<(), CallError> {
+        if self.backend.is_read_only() {
+            return Err(read_only(&self.backend));
+        }
+        let mut wanted = LockRequest::default();
+        wanted.reach(&self.reach);
+        self.coordinator.check(wanted.into_request(&self.backend, None, self.session, wait)).await
+    }
+
+    async fn keep(
+        &self,
+        mut holder: Holder,
+        gate: Arc<InterruptGate>,
+        mut lift: oneshot::Receiver<()>,
+        victim: Victim,
+    ) {
+        loop {
+            let _running = (victim == Victim::Statement)
+                .then(|| self.monitor.begin(self.session, holder.0, gate.clone()));
+            if timeout(RENEW, &mut lift).await.is_ok() {
+                break;
+            }
+            // Renewal must not queue: the requests ahead of it are waiting for this same fence.
+            match self.take(Duration::ZERO).await {
+                Ok(next) => {
+                    let former = std::mem::replace(&mut holder, next);
+                    let stood = self.coordinator.status(former.0).await;
+                    self.release(former).await;
+                    if !matches!(stood, Ok(Some((TxStatus::Active, _))) | Err(_)) {
+                        // An operator or the timeout ended the fence, so other transactions may hold locks by
+                        // now.
+                        let statement =
+                            timeout(RENEW, gate.interrupt_if_waiting(Vec::new(), async || true)).await;
+                        tracing::warn!(xid = %former.0, ?statement, "a fence was ended while its statement was running");
+                        break;
+                    }
+                }
+                Err(error) => {
+                    let xid = holder.0;
+                    let resource = self.backend.name();
+                    tracing::warn!(%xid, resource, %error, "cannot renew a fence; it expires {LEASE:?} after its last renewal");
+                }
+            }
+        }
+        gate.close().await;
+        self.release(holder).await;
+    }
+
+    async fn take(&self, wait: Duration) -> Result<Holder, CallError> {
+        let Self { backend, coordinator, .. } = self;
+        if backend.is_read_only() {
+            return Err(read_only(backend));
+        }
+        let xid = coordinator.new_xid(Duration::ZERO, false);
+        let branch = ids::branch();
+        coordinator.begin(xid, &format!("fence of connection {}", self.session), LEASE).await?;
+        let shared = match &self.reach {
+            Reach::Tables(Tables { written, referred }) => {
+                let referred = referred.difference(written).map(|table| LockKey::fence(table, true));
+                written.iter().map(|table| LockKey::fence(table, false)).chain(referred).collect()
+            }
+            Reach::Everything => vec![LockKey::fence(FENCE, false)],
+        };
+        let resource = backend.name().to_owned();
+        let lineage = Some(backend.lineage());
+        let register = Register {
+            xid,
+            branch,
+            resource,
+            lineage,
+            undo_key: None,
+            keys: Vec::new(),
+            shared,
+            wait,
+            session: 0,
+        };
+        let taken = coordinator.register(register).await;
+        if taken.is_err() {
+            self.release((xid, branch)).await;
+        }
+        taken.map(|_| (xid, branch))
+    }
+
+    /// Reporting the branch as failed frees its locks at once and leaves nothing to undo.
+    async fn release(&self, (xid, branch): Holder) {
+        let coordinator = &self.coordinator;
+        let released = async {
+            coordinator.failed(xid, branch).await?;
+            coordinator.rollback(xid, "the fence is lifted", Duration::ZERO).await
+        };
+        if let Err(error) = released.await {
+            tracing::warn!(%xid, %error, "cannot lift a fence; it will time out");
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Finds the rows that undecided branches *hide* from a statement: their before image meets its condition, and a branch has
+//! changed or deleted them. One database would still show those rows, and make the statement wait for them.
+
+use super::{
+    examine::{Depth, Evidence, Met, MetRow, Part, Question, examine},
+    key_set::KeySet,
+    table_uses::TableUses,
+    undecided::{Images, UndecidedRows},
+};
+use crate::{
+    proof::{Condition, Match},
+    restricted::Constants,
+};
+use atone_protocol::{
+    BranchId, Xid,
+    planted::{Bug, planted},
+    undecided::Scope,
+};
+use atone_proxy_coordinator_client::view::{BranchState, Moment, Seen, Window};
+use std::collections::BTreeSet;
+
+/// The hidden rows that a statement must wait for.
+#[derive(Default)]
+pub(crate) struct Hidden {
+    pub keys: KeySet,
+    /// The transactions that hide them.
+    pub holders: BTreeSet<Xid>,
+    /// The branches that have just been undone.
+    pub undone: Vec<BranchId>,
+    /// The keys are those of all hidden rows. Otherwise one key stands for all rows of its branch.
+    pub has_all_keys: bool,
+}
+
+impl Hidden {
+    pub(crate) fn among(rows: Vec<MetRow>) -> Self {
+        let mut hidden =
+            Self { has_all_keys: rows.iter().all(|row| row.evidence == Evidence::Images), ..Self::default() };
+        for row in rows {
+            if row.state == BranchState::Undecided {
+                hidden.keys.insert(row.key);
+                hidden.holders.insert(row.writer);
+            } else {
+                hidden.undone.push(row.branch);
+            }
+        }
+        hidden
+    }
+}
+
+impl TableUses {
+    /// Whether an undecided row of its tables meets its conditions as that row is now. `None` if there is no such row, or if that is not known.
+    pub(crate) async fn meet_undecided(
+        &self,
+        undecided: &UndecidedRows,
+        constants: &dyn Constants,
+    ) -> Option<bool> {
+        let tables = self.restricted().map(|table| table.entry.name.clone()).collect();
+        // The answer only decides whether a large write closes its tables first.
+        let listed = undecided.list(None, Scope::Tables(tables), 1).await.ok()?;
+        let records = undecided.images(&listed).await;
+        let mut matches = Vec::new();
+        for table in self.restricted() {
+            let condition = Condition::new(table, None, constants);
+            for images_of_branch in &records {
+                let Images::Known(record) = images_of_branch else { continue };
+                let rows = record
+                    .rows
+                    .iter()
+                    .filter_map(|row| Some((&*record.tables[row.table as usize], row.after.as_ref()?)));
+                let own = rows.filter(|(shape, _)| table.entry.is(shape));
+                matches.extend(own.map(|(shape, image)| condition.matches(shape, image)).max());
+            }
+        }
+        matches.into_iter().max().filter(|found| *found != Match::Perhaps).map(|found| found == Match::Yes)
+    }
+
+    /// The rows that transactions other than `xid` have hidden from the statement at any time since a moment.
+    pub(crate) async fn hidden(
+        &self,
+        undecided: &UndecidedRows,
+        constants: &dyn Constants,
+        xid: Option<Xid>,
+        since: Moment,
+        harmless: &mut BTreeSet<BranchId>,
+    ) -> Met {
+        if planted(Bug::IgnoreHiddenRows) {
+            return Met::Nobody;
+        }
+        let parts = self.searched_parts();
+        let question = Question {
+            xid,
+            window: Window::since(since),
+            changes: self.searched_changes(),
+            depth: Depth::Images,
+            parts: &parts,
+        };
+        examine(undecided, constants, &question, harmless).await
+    }
+
+    /// The branches that seem to have changed a column of the conditions since a moment. `None` if there is no view.
+    fn changers(&self, undecided: &UndecidedRows, since: Moment) -> Option<Seen> {
+        let parts = self.searched_parts();
+        undecided.view().peek(|view| {
+            view.seen_in(
+                Window::since(since),
+                None,
+                self.searched_changes(),
+                &parts.iter().map(Part::row_set),
+            )
+        })
+    }
+
+    /// Whether such a change seems to have been undone after a moment.
+    pub(crate) fn was_undone(&self, undecided: &UndecidedRows, since: Moment) -> Option<bool> {
+        // Without any event since then, there is nothing to list.
+        if self.is_empty() || undecided.mark() == since {
+            return Some(false);
+        }
+        Some(self.changers(undecided, since)?.may_be_undone())
+    }
+}

@@ -1,0 +1,131 @@
+//! The snapshot of a MySQL transaction at REPEATABLE READ, which keeps an undecided change even after its undo.
+//!
+//! The snapshot was taken within a window. A branch that held its global locks throughout that window has the committed rows of that
+//! time as its before images, so those can answer a read. They must then answer all later reads too, also after the branch has
+//! committed, or the reads would not repeat. Only the transaction's own change of a row ends that.
+
+use crate::{
+    examine::{Depth, PartKeys, Question, Suspect, rows_met},
+    key_set::KeySet,
+    restricted::Constants,
+    table_uses::{Role, TableUses},
+    undecided::UndecidedRows,
+};
+use atone_protocol::{LockKey, Xid};
+use atone_proxy_coordinator_client::{
+    client::ReadEnd,
+    view::{BranchState, Changes, Moment, Window},
+};
+
+/// What is known of the snapshot of one local transaction.
+#[derive(Default, Clone)]
+pub struct KeptSnapshot {
+    /// A moment before the first statement that may have taken it.
+    since: Option<Moment>,
+    taken: Option<Taken>,
+    /// All branches of the transactions that a read has hidden.
+    pub(crate) hidden: Vec<Suspect>,
+    /// The rows that the transaction has certainly changed since, and so sees in its own version.
+    pub(crate) changed: KeySet,
+    /// The transaction may have ended, and another one may have begun.
+    is_doubtful: bool,
+}
+
+/// Two moments after the snapshot.
+#[derive(Clone)]
+struct Taken {
+    /// The view had every registration from before the snapshot.
+    until: ReadEnd,
+    /// It also had every release. So a branch that it has lost later still held its locks at the snapshot.
+    settled: ReadEnd,
+}
+
+impl KeptSnapshot {
+    /// That of a transaction whose statements since this moment have not been followed.
+    pub fn unknown_since(since: Moment) -> Self {
+        Self { since: Some(since), ..Self::default() }
+    }
+
+    /// The next statement may take the snapshot.
+    pub fn may_begin(&mut self, undecided: &UndecidedRows) {
+        self.since.get_or_insert_with(|| undecided.mark());
+    }
+
+    pub fn is_taken(&self) -> bool {
+        self.taken.is_some()
+    }
+
+    /// The last statement has certainly had the snapshot.
+    pub fn was_taken(&mut self, undecided: &UndecidedRows, xid: Option<Xid>) {
+        if self.taken.is_none() && !self.is_doubtful {
+            let view = undecided.view();
+            let after = view.after_read(|view| view.has_other_branches(xid));
+            let settled = if after.may_be_speculative { view.confirm_later() } else { after.end.clone() };
+            self.taken = Some(Taken { until: after.end, settled });
+        }
+    }
+
+    /// An error or a routine may have ended the transaction. Its later reads may have this snapshot, or a new one.
+    pub fn may_have_ended(&mut self) {
+        self.is_doubtful |= self.since.is_some();
+        self.taken = None;
+    }
+
+    pub fn is_doubtful(&self) -> bool {
+        self.is_doubtful
+    }
+
+    pub fn window(&self) -> Window {
+        Window {
+            since: self.since.unwrap_or_default(),
+            until: self.taken.as_ref().map_or(Moment::FUTURE, |taken| taken.until.moment()),
+        }
+    }
+
+    /// Whether a later read may have to know which rows the transaction has changed.
+    pub fn may_hide(&self, undecided: &UndecidedRows, xid: Option<Xid>) -> bool {
+        self.since.is_some_and(|since| {
+            !self.hidden.is_empty() || !undecided.seems_quiet(since, xid, crate::table_uses::any_table())
+        })
+    }
+
+    /// The transaction has changed these rows.
+    pub fn rows_changed(&mut self, keys: impl IntoIterator<Item = LockKey>) {
+        self.changed.extend(keys);
+    }
+
+    /// ROLLBACK TO may have taken some of those changes back.
+    pub fn partly_rolled_back(&mut self) {
+        self.changed = KeySet::default();
+    }
+
+    /// Whether a read may meet a change that an earlier one has hidden.
+    pub fn hides_from(&self, uses: &TableUses, constants: &dyn Constants) -> bool {
+        if self.hidden.is_empty() {
+            return false;
+        }
+        let parts = uses.parts(Role::Read, |_| PartKeys::All);
+        let question = Question {
+            xid: None,
+            window: self.window(),
+            changes: Changes::Visible,
+            depth: Depth::Images,
+            parts: &parts,
+        };
+        !rows_met(&self.hidden, constants, &question).is_empty()
+    }
+
+    /// Whether the before images of this branch are certainly the committed rows of the snapshot.
+    pub(crate) fn has_images_of(&self, suspect: &Suspect) -> bool {
+        let seen = &suspect.seen;
+        let settled = self.taken.as_ref().map_or(Moment::FUTURE, |taken| taken.settled.moment());
+        let has_outlasted = match seen.state {
+            BranchState::Undecided => true,
+            BranchState::Undone => seen.ended_at > settled,
+            // An earlier read may have shown it.
+            BranchState::SplitCommit => false,
+        };
+        let was_hidden = self.hidden.iter().any(|hidden| hidden.seen.branch.id == seen.branch.id);
+        seen.registered_at <= self.window().since && (has_outlasted || was_hidden)
+    }
+}

@@ -1,0 +1,159 @@
+//! Global lock keys, and sets of them.
+
+use super::key_set::KeySet;
+use atone_protocol::{EXISTENCE, LockKey};
+use atone_proxy_database::DeclaredCounters;
+use atone_sql::table::{ANY_VALUE, Canonical, Captured, GivenKeys, Intent, References};
+use std::collections::BTreeSet;
+
+/// The most keys that the coordinator accepts in one check.
+pub const CHECK_LIMIT: usize = 100_000;
+
+/// Canonical keys longer than this are locked by their hash.
+const KEY_LIMIT: usize = 256;
+
+/// A set of global locks.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Locks {
+    pub exclusive: KeySet,
+    pub shared: KeySet,
+    /// The locks of counter updates, which are compatible only with each other.
+    pub counter: KeySet,
+}
+
+impl Locks {
+    /// The tables of its keys.
+    pub fn tables(&self) -> BTreeSet<&str> {
+        let mut tables = BTreeSet::new();
+        let mut previous = None;
+        // The keys of a table are neighbors.
+        for key in self.exclusive.iter().chain(self.shared.iter()).chain(self.counter.iter()) {
+            let (table, ..) = key.identity();
+            if previous.replace(table) != Some(table) {
+                tables.insert(key.table());
+            }
+        }
+        tables
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.exclusive.is_empty() && self.shared.is_empty() && self.counter.is_empty()
+    }
+
+    pub fn len(&self) -> usize {
+        self.exclusive.len() + self.shared.len() + self.counter.len()
+    }
+
+    /// The exclusive and the shared keys for the coordinator. On the rows of a table with counters, its shared mode belongs
+    /// to the counter updates, so readers need the exclusive one.
+    pub fn into_keys(mut self, counters: &DeclaredCounters) -> [Vec<LockKey>; 2] {
+        for key in std::mem::replace(&mut self.shared, std::mem::take(&mut self.counter)) {
+            let stays_shared =
+                key.is_fence() || key.index().starts_with(EXISTENCE) || !counters.covers(key.table());
+            self.insert(key, stays_shared);
+        }
+        self.shared.retain(|key| !self.exclusive.contains(key));
+        [self.exclusive, self.shared].map(KeySet::into_vec)
+    }
+
+    /// Splits the keys into parts of at most `size` keys.
+    pub(crate) fn into_parts(self, size: usize) -> Vec<Self> {
+        let chunks = |keys: KeySet| {
+            Vec::from_iter(keys.into_vec().chunks(size).map(|chunk| KeySet::from_iter(chunk.iter().cloned())))
+        };
+        let mut parts = Vec::new();
+        parts.extend(
+            chunks(self.exclusive).into_iter().map(|exclusive| Self { exclusive, ..Self::default() }),
+        );
+        parts.extend(chunks(self.shared).into_iter().map(|shared| Self { shared, ..Self::default() }));
+        parts.extend(chunks(self.counter).into_iter().map(|counter| Self { counter, ..Self::default() }));
+        parts
+    }
+
+    /// Turns the locks of an UPDATE into those of a counter update.
+    pub fn share_counters(&mut self) {
+        self.counter.extend(std::mem::take(&mut self.exclusive));
+    }
+
+    /// Like [`Self::row`], for a counter update.
+    pub fn counter_row(&mut self, table: &str, row: &Captured) {
+        self.counter.extend(std::iter::once(&row.key).chain(&row.uniques).map(|key| lock_key(table, key)));
+    }
+
+    fn insert(&mut self, key: LockKey, shared: bool) {
+        if shared {
+            self.shared.insert(key);
+        } else {
+            self.exclusive.insert(key);
+        }
+    }
+
+    /// Removes the keys that `others` has in the same mode or a stronger one.
+    pub(crate) fn subtract(&mut self, others: &Self) {
+        if self.is_empty() || others.is_empty() {
+            return;
+        }
+        self.exclusive.retain(|key| !others.exclusive.contains(key));
+        self.shared.retain(|key| !others.exclusive.contains(key) && !others.shared.contains(key));
+        self.counter.retain(|key| !others.exclusive.contains(key) && !others.counter.contains(key));
+    }
+
+    pub fn extend(&mut self, others: &Self) {
+        self.exclusive.add_all(&others.exclusive);
+        self.shared.add_all(&others.shared);
+        self.counter.add_all(&others.counter);
+    }
+
+    /// Adds the keys whose values a statement gives.
+    pub fn given(&mut self, table: &str, given: &GivenKeys, intent: Intent) {
+        given.own.iter().for_each(|key| self.insert(lock_key(table, key), intent == Intent::Share));
+        self.shared.extend(given.parents.iter().map(|(parent, key)| lock_key(parent, key)));
+    }
+
+    /// Adds a row that a statement is expected to match.
+    pub fn matched(&mut self, table: &str, row: &Captured, intent: Intent) {
+        self.insert(lock_key(table, &row.key), intent == Intent::Share);
+        if intent == Intent::Delete {
+            self.references(table, row);
+        }
+    }
+
+    /// Adds a row's key and unique values.
+    pub fn row(&mut self, table: &str, row: &Captured) {
+        let keys = std::iter::once(&row.key).chain(&row.uniques);
+        self.exclusive.extend(keys.map(|key| lock_key(table, key)));
+    }
+
+    /// Adds the references and referenced values that differ between two states of a row.
+    pub fn changed(&mut self, table: &str, was: Option<&Captured>, is: Option<&Captured>) {
+        let none = References::default();
+        let [was, is] = [was, is].map(|row| row.map_or(&none, |row| &row.references));
+        let same = |a: &Canonical, b: &Canonical| (&a.index, &a.bytes) == (&b.index, &b.bytes);
+        for (one, other) in [(was, is), (is, was)] {
+            let stays = |key| other.referenced.iter().any(|kept| same(kept, key));
+            self.exclusive
+                .extend(one.referenced.iter().filter(|key| !stays(key)).map(|key| lock_key(table, key)));
+            let stays = |to, key| other.parents.iter().any(|kept| &kept.0 == to && same(&kept.1, key));
+            let parents = one.parents.iter().filter(|(to, key)| !stays(to, key));
+            self.shared.extend(parents.map(|(to, key)| lock_key(to, key)));
+        }
+    }
+
+    /// Adds all of a row's references and referenced values.
+    pub fn references(&mut self, table: &str, row: &Captured) {
+        self.exclusive.extend(row.references.referenced.iter().map(|key| lock_key(table, key)));
+        self.shared.extend(row.references.parents.iter().map(|(table, key)| lock_key(table, key)));
+    }
+}
+
+/// The lock key for a key value of this table.
+pub fn lock_key(table: &str, key: &Canonical) -> LockKey {
+    if key.index.ends_with(ANY_VALUE) {
+        return LockKey::new(table, &key.index, &[], "*");
+    }
+    if key.bytes.len() > KEY_LIMIT {
+        use sha2::Digest;
+        return LockKey::new(table, &key.index, &sha2::Sha256::digest(&key.bytes), &key.shown);
+    }
+    LockKey::new(table, &key.index, &key.bytes, &key.shown)
+}

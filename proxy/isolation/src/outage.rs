@@ -1,0 +1,185 @@
+//! The undecided rows while no coordinator answers, as the undo table shows them.
+//!
+//! The view has then stopped, and other proxies may still reach a leader. So this proxy lists the undo table after each read, and
+//! also in the background, so that it misses no record that comes and goes. A record counts as one of three kinds:
+//!
+//! | The record | A read that it concerns |
+//! |---|---|
+//! | Belongs to a branch that the view had as undecided | Is answered from its before images |
+//! | Has been undone since the read began | Fails |
+//! | Is unknown to the view | Fails. The record may be committed or forged, so its images are never shown. |
+
+use crate::{
+    examine::{Question, Suspect, Unknown},
+    undecided::{Images, UndecidedRows},
+};
+use atone_protocol::planted::{Bug, planted};
+use atone_protocol::{BranchId, LockKey, TxStatus, Xid, undecided::UndecidedBranch};
+use atone_proxy_coordinator_client::{
+    CallError,
+    view::{ANY_TABLE, BranchState, Moment, Seen, SeenBranch},
+};
+use atone_proxy_database::{BackendError, Signer, SigningKey};
+use atone_undo_log::record::UndoRecord;
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tokio::sync::{Mutex, Notify};
+
+const PAUSE: Duration = Duration::from_millis(200);
+/// After a longer time without a list, a record may have been undone and deleted unseen.
+const LONGEST_GAP: Duration = Duration::from_millis(900);
+const MAX_RECORDS: usize = 10_000;
+
+/// What the undo table has shown since the leader was lost.
+#[derive(Default)]
+pub(crate) struct Outage {
+    lists: Mutex<Option<Lists>>,
+    begun: Notify,
+}
+
+struct Lists {
+    /// A moment after the first list. A snapshot from before it may have any change.
+    since: Moment,
+    /// When the last list was asked for.
+    asked: Instant,
+    records: BTreeMap<(Xid, BranchId), Listed>,
+}
+
+struct Listed {
+    /// Its signature has not been checked. `None` if it is too large or damaged.
+    record: Option<Arc<UndoRecord>>,
+    /// When it was first listed as undone.
+    undone_at: Option<Moment>,
+}
+
+impl UndecidedRows {
+    /// Lists the undo table during each outage in which a statement has asked for that, forever.
+    pub(crate) async fn follow_outages(&self) {
+        let outage = &self.outage;
+        loop {
+            outage.begun.notified().await;
+            while !self.coordinator().connected() {
+                tokio::time::sleep(PAUSE).await;
+                // After a failure, the next list notices the gap.
+                let _ = self.list_undo_table(&mut *outage.lists.lock().await).await;
+            }
+            *outage.lists.lock().await = None;
+        }
+    }
+
+    async fn list_undo_table(&self, lists: &mut Option<Lists>) -> Result<(), BackendError> {
+        let backend = &self.backend;
+        let asked = Instant::now();
+        let listed = BTreeMap::from_iter(backend.list_records(MAX_RECORDS + 1).await?);
+        lists.take_if(|lists| {
+            lists.asked.elapsed() > LONGEST_GAP
+                || lists.records.len() > 2 * MAX_RECORDS
+                || listed.len() > MAX_RECORDS
+        });
+        if listed.len() > MAX_RECORDS {
+            return Ok(());
+        }
+        let is_new =
+            |id: &(Xid, BranchId)| lists.as_ref().is_none_or(|lists| !lists.records.contains_key(id));
+        let new = Vec::from_iter(listed.keys().copied().filter(is_new));
+        let mut stored = backend.peek_records(&new).await?;
+
+        let now = self.view().tick();
+        let lists = lists.get_or_insert_with(|| Lists { since: now, asked, records: BTreeMap::new() });
+        lists.asked = asked;
+        // A record that goes without having been undone has committed.
+        lists.records.retain(|id, known| listed.contains_key(id) || known.undone_at.is_some());
+        for (id @ (xid, branch), is_undone) in listed {
+            let known = lists.records.entry(id).or_insert_with(|| {
+                let signer = Signer { xid, branch, resource: backend.name(), key: SigningKey::Lost };
+                Listed {
+                    record: stored.remove(&id).and_then(|(_, parts)| signer.decode(parts).ok()).map(Arc::new),
+                    undone_at: None,
+                }
+            });
+            known.undone_at = known.undone_at.or(is_undone.then_some(now));
+        }
+        Ok(())
+    }
+
+    /// The branches that a read may have seen, when the leader has failed with this `error`. Only those of the first kind have the state
+    /// [`BranchState::Undecided`].
+    pub(crate) async fn suspects_without_leader(
+        &self,
+        question: &Question<'_>,
+        error: CallError,
+    ) -> Result<Vec<Suspect>, Unknown> {
+        if planted(Bug::UncheckedOutage) {
+            return Ok(Vec::new());
+        }
+        let Question { xid, window, changes, parts, .. } = *question;
+        let asked = Instant::now();
+        let outage = &self.outage;
+        let mut lists = outage.lists.lock().await;
+        outage.begun.notify_one();
+        // Reads that wait together share one list.
+        if lists.as_ref().is_none_or(|lists| lists.asked < asked)
+            && self.list_undo_table(&mut lists).await.is_err()
+        {
+            return Err(Unknown::NoLeader(error));
+        }
+        let Some(lists) = &*lists else { return Err(Unknown::NoLeader(error)) };
+
+        // The view has every branch of a snapshot that was taken while it was current.
+        let is_in_view = window.until != Moment::FUTURE;
+        let seen = self
+            .view()
+            .peek(|view| view.seen_in(window, xid, changes, &parts.iter().map(|part| part.row_set())));
+        let known = match seen {
+            _ if window.since < lists.since && !is_in_view => return Err(Unknown::Gap),
+            Some(Seen::Branches(known)) => known,
+            None if !is_in_view => Vec::new(),
+            None | Some(Seen::Incomplete) => return Err(Unknown::Gap),
+        };
+        let id = |seen: &SeenBranch| (seen.branch.xid, seen.branch.id);
+        let mut suspects = Vec::new();
+        let images = self.images(&Vec::from_iter(known.iter().map(|seen| seen.branch.clone()))).await;
+        for (mut seen, images) in known.into_iter().zip(images) {
+            match lists.records.get(&id(&seen)).map(|listed| listed.undone_at) {
+                _ if seen.state != BranchState::Undecided => {}
+                Some(None) => {}
+                Some(Some(undone_at)) if undone_at <= window.since => continue,
+                None if window.since >= lists.since => continue,
+                Some(Some(_)) | None => seen.state = BranchState::Undone,
+            }
+            let record = match images {
+                Images::Known(record) | Images::Undone(Some(record)) => Some(record),
+                Images::Absent | Images::NeverCommitted | Images::Undone(None) | Images::Unreadable => None,
+            };
+            suspects.push(Suspect { seen, record });
+        }
+
+        for (&(writer, id), listed) in lists.records.iter().filter(|_| !is_in_view) {
+            let is_known = self.view().peek(|view| view.has_branch(writer, id)) == Some(true);
+            if Some(writer) != xid
+                && !is_known
+                && listed.undone_at.is_none_or(|undone_at| undone_at > window.since)
+            {
+                suspects.push(Suspect { seen: unknown_branch(writer, id), record: listed.record.clone() });
+            }
+        }
+        Ok(suspects)
+    }
+}
+
+fn unknown_branch(xid: Xid, id: BranchId) -> SeenBranch {
+    let branch = UndecidedBranch {
+        xid,
+        id,
+        status: TxStatus::Active,
+        undo_key: None,
+        keys: vec![LockKey::fence(ANY_TABLE, false)],
+        shared: Vec::new(),
+        has_more_keys: true,
+        session: 0,
+    };
+    SeenBranch { branch, state: BranchState::Undone, registered_at: Moment::FUTURE, ended_at: Moment::FUTURE }
+}

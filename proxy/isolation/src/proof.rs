@@ -1,0 +1,361 @@
+//! The two proofs that an undecided change cannot affect a statement. Without one, the statement waits for the change's decision.
+//!
+//! 1. **Columns.** The change is an update of columns that the statement does not mention.
+//! 2. **Values.** The statement's condition on that table is false for the row's images.
+//!
+//! The proxy evaluates the condition itself, since an image on the server would lack its column's type, collation and time zone. So
+//! only the comparisons that it can repeat exactly count. Every other part of the condition may be true.
+//!
+//! | column | comparisons with constants of its own kind |
+//! |---|---|
+//! | Integer or boolean | `=`, `<>`, `<`, `<=`, `>`, `>=`, BETWEEN, IN, `= ANY`, IS NULL |
+//! | UUID or binary string | `=`, IN, `= ANY` |
+//! | PostgreSQL's text under a deterministic collation | The same. Trailing spaces are ignored. |
+//! | MySQL's text under one of the [`PLAIN_COLLATIONS`] | `=` and IN, if both sides are printable ASCII. Case and trailing spaces are ignored. |
+//! | Date, DATETIME or DECIMAL in a unique key | `=`, IN |
+//! | PostgreSQL's `numeric`, `timestamp` and `timestamptz` | `=`, IN |
+
+use super::restricted::{Constants, Restricted};
+use crate::locks::lock_key;
+use atone_protocol::LockKey;
+use atone_proxy_database::Entry;
+use atone_sql::{
+    condition::{Comparator, Operand, PLAIN_COLLATIONS, Predicate, Test, ValueType},
+    table::{ColumnKind, Datum, Row, Storage, Table},
+};
+use atone_undo_log::record::{Effect, Shape};
+use std::{collections::HashSet, ops::RangeInclusive};
+
+/// MySQL may compare an integer with a bound as a double. Below this, that gives the same result.
+const EXACT_AS_DOUBLE: i128 = 1_000_000_000_000_000;
+
+/// Shows that a change cannot affect a statement. Only [`prove_harmless`] makes one.
+#[derive(Debug)]
+pub struct Proof(());
+
+/// Which versions of a changed row a statement depends on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Versions {
+    /// The one that the change has replaced. If the new one matches, the statement locks the row, and meets its global lock.
+    Before,
+    /// Both, unless the change has only added to counters.
+    Both,
+}
+
+/// A statement's condition on one table, with the values of one run.
+#[derive(Default)]
+pub struct Condition<'a> {
+    table: Option<&'a Table>,
+    tree: Tree,
+    /// The columns whose changes matter. `None` stands for all.
+    columns: Option<&'a [String]>,
+}
+
+/// Whether a row meets a condition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Match {
+    No,
+    /// That depends on a part which the proxy cannot evaluate.
+    Perhaps,
+    Yes,
+}
+
+/// Proves that a change of a row, in a table of this shape, cannot affect a statement with this condition.
+pub fn prove_harmless(
+    condition: &Condition<'_>,
+    versions: Versions,
+    shape: &Shape,
+    effect: Effect<'_>,
+) -> Option<Proof> {
+    let after = effect.row.after.as_ref();
+    let changes_nothing = match versions {
+        Versions::Before => effect.hidden().is_none(),
+        Versions::Both => effect.is_counter_update || effect.before == after,
+    };
+    if changes_nothing || !effect.changes(shape, condition.columns) {
+        return Some(Proof(()));
+    }
+
+    // Others may have added to the same counter, so that column need not have the value of either image.
+    let is_reliable = |at: usize| {
+        !effect.is_counter_update
+            || effect.before.zip(after).is_some_and(|(one, other)| one.0[at] == other.0[at])
+    };
+    let mut images = [effect.before, after.filter(|_| versions != Versions::Before)].into_iter().flatten();
+    images
+        .all(|image| condition.evaluate(&condition.tree, shape, image, &is_reliable) == Match::No)
+        .then_some(Proof(()))
+}
+
+impl<'a> Condition<'a> {
+    /// `columns` are those whose changes matter.
+    pub fn new(rows: &'a Restricted, columns: Option<&'a [String]>, constants: &dyn Constants) -> Self {
+        let tree =
+            rows.table().map(|table| Binder { entry: &rows.entry, table, constants }.tree(&rows.predicate));
+        Self { table: rows.table(), tree: tree.unwrap_or_default(), columns }
+    }
+
+    /// The condition that any row may meet.
+    pub fn on_columns(columns: Option<&'a [String]>) -> Self {
+        Self { columns, ..Self::default() }
+    }
+
+    /// Whether an image meets it.
+    pub fn matches(&self, shape: &Shape, image: &Row) -> Match {
+        self.evaluate(&self.tree, shape, image, &|_| true)
+    }
+
+    fn evaluate(
+        &self,
+        tree: &Tree,
+        shape: &Shape,
+        image: &Row,
+        is_reliable: &dyn Fn(usize) -> bool,
+    ) -> Match {
+        let each = |part: &Tree| self.evaluate(part, shape, image, is_reliable);
+        match tree {
+            Tree::Unknown => Match::Perhaps,
+            Tree::All(parts) => parts.iter().map(each).min().unwrap_or(Match::Yes),
+            Tree::Any(parts) => parts.iter().map(each).max().unwrap_or(Match::No),
+            Tree::Column(column, domain, comparison) => {
+                // The image may be older than its column's definition.
+                let place =
+                    self.table.and_then(|table| shape.place_of(table, *column)).filter(|at| is_reliable(*at));
+                place
+                    .and_then(|at| comparison.passes(*domain, image.0[at].as_deref()))
+                    .unwrap_or(Match::Perhaps)
+            }
+        }
+    }
+}
+
+impl Restricted {
+    /// The lock key of the only row that can match, if the condition fixes the whole row key.
+    pub(crate) fn only_row(&self, constants: &dyn Constants) -> Option<LockKey> {
+        let table = self.table().filter(|table| !table.is_keyless())?;
+        let binder = Binder { entry: &self.entry, table, constants };
+        let mut row = Row::of_nulls(table);
+        for part in &table.key.parts {
+            let mut tests = self
+                .predicate
+                .conjuncts()
+                .filter(|(name, _)| self.entry.column_named(name) == Some(part.column));
+            let operand = tests.find_map(|(_, test)| test.only_value())?;
+            // A constant does not tell with how many digits the key is stored.
+            let domain = binder.domain(part.column).filter(|domain| *domain != Domain::Numeric)?;
+            row.0[part.column] = binder.values(part.column, domain, [operand])?.pop();
+        }
+        Some(lock_key(&self.entry.name, &self.entry.key_of(table, &row)?))
+    }
+}
+
+/// A [`Predicate`] with its columns and values.
+#[derive(Default)]
+enum Tree {
+    #[default]
+    Unknown,
+    All(Vec<Tree>),
+    Any(Vec<Tree>),
+    /// The column is an index into [`Table::columns`].
+    Column(usize, Domain, Comparison),
+}
+
+/// How the values of a column are compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Domain {
+    /// MySQL's integers, whose images are digits.
+    Digits,
+    /// PostgreSQL's integers and booleans.
+    BigEndian,
+    /// Two values are equal exactly if their images are.
+    Bytes,
+    /// PostgreSQL's `numeric`: like `Bytes`, apart from the number of digits that it shows.
+    Numeric,
+    /// Two values are equal only if their images are, apart from trailing spaces.
+    Text,
+    /// Like `Text`, apart from case too. Only printable ASCII is compared.
+    AsciiText,
+}
+
+enum Comparison {
+    /// Each is in the form of [`Domain::normalized`].
+    In(HashSet<Datum>),
+    Within(RangeInclusive<i128>),
+    NotEqual(i128),
+    IsNull,
+    IsNotNull,
+}
+
+impl Domain {
+    fn integer(self, value: &[u8]) -> Option<i128> {
+        match self {
+            Self::Digits => std::str::from_utf8(value).ok()?.parse().ok(),
+            Self::BigEndian => {
+                let sign = i128::from(value.first()?.cast_signed() >> 7);
+                Some(value.iter().fold(sign, |number, byte| number << 8 | i128::from(*byte)))
+            }
+            Self::Bytes | Self::Numeric | Self::Text | Self::AsciiText => None,
+        }
+    }
+
+    /// The bytes that are the same for all values which may equal this one. `None` if there are none.
+    fn normalized(self, value: &[u8]) -> Option<Datum> {
+        let unpadded = || &value[..value.iter().rposition(|byte| *byte != b' ').map_or(0, |last| last + 1)];
+        match self {
+            Self::Digits | Self::BigEndian => Some(self.integer(value)?.to_be_bytes().into()),
+            Self::Bytes => Some(value.into()),
+            // The fourth pair of bytes is the display scale.
+            Self::Numeric => Some([value.get(..6)?, value.get(8..)?].concat().into()),
+            Self::Text => Some(unpadded().into()),
+            Self::AsciiText => value
+                .iter()
+                .all(|byte| (b' '..=b'~').contains(byte))
+                .then(|| unpadded().to_ascii_lowercase().into()),
+        }
+    }
+}
+
+impl Comparison {
+    /// `None` if that is not known.
+    fn passes(&self, domain: Domain, value: Option<&[u8]>) -> Option<Match> {
+        let passes = match (self, value) {
+            (Self::IsNull, _) => value.is_none(),
+            (Self::IsNotNull, _) => value.is_some(),
+            (_, None) => false,
+            (Self::In(values), Some(value)) => values.contains(&domain.normalized(value)?),
+            (Self::Within(range), Some(value)) => range.contains(&domain.integer(value)?),
+            (Self::NotEqual(other), Some(value)) => domain.integer(value)? != *other,
+        };
+        Some(match domain {
+            _ if !passes => Match::No,
+            Domain::Text | Domain::AsciiText => Match::Perhaps,
+            Domain::Digits | Domain::BigEndian | Domain::Bytes | Domain::Numeric => Match::Yes,
+        })
+    }
+}
+
+/// Turns a [`Predicate`] into a [`Tree`].
+struct Binder<'a> {
+    entry: &'a Entry,
+    table: &'a Table,
+    constants: &'a dyn Constants,
+}
+
+impl Binder<'_> {
+    fn tree(&self, predicate: &Predicate) -> Tree {
+        let each = |parts: &[Predicate]| parts.iter().map(|part| self.tree(part)).collect();
+        match predicate {
+            Predicate::Unknown => Tree::Unknown,
+            Predicate::All(parts) => Tree::All(each(parts)),
+            Predicate::Any(parts) => Tree::Any(each(parts)),
+            Predicate::Column(name, test) => self.comparison(name, test).unwrap_or_default(),
+        }
+    }
+
+    fn comparison(&self, name: &str, test: &Test) -> Option<Tree> {
+        let column = self.entry.column_named(name)?;
+        let domain = self.domain(column)?;
+        let list = |values: Vec<Datum>| {
+            Some(Comparison::In(values.iter().map(|value| domain.normalized(value)).collect::<Option<_>>()?))
+        };
+        let bound = |operand: &Operand| {
+            let number = domain.integer(&self.values(column, domain, [operand])?.pop()?)?;
+            (domain == Domain::BigEndian || number.abs() < EXACT_AS_DOUBLE).then_some(number)
+        };
+        let is_integer = matches!(domain, Domain::Digits | Domain::BigEndian);
+        let comparison = match test {
+            Test::In(operands) => list(self.values(column, domain, operands)?)?,
+            Test::InLongList(text) => {
+                let items = self.constants.items(text)?;
+                list(self.constants.values(
+                    self.table,
+                    column,
+                    &Vec::from_iter(items.iter().map(String::as_str)),
+                )?)?
+            }
+            Test::InArray(Operand::Constant { text, passed_as }) if passed_as.is_empty() => {
+                list(self.constants.elements(self.table, column, text)?)?
+            }
+            Test::Compare(Comparator::Less, value) => Comparison::Within(i128::MIN..=bound(value)? - 1),
+            Test::Compare(Comparator::LessOrEqual, value) => Comparison::Within(i128::MIN..=bound(value)?),
+            Test::Compare(Comparator::Greater, value) => Comparison::Within(bound(value)? + 1..=i128::MAX),
+            Test::Compare(Comparator::GreaterOrEqual, value) => Comparison::Within(bound(value)?..=i128::MAX),
+            Test::Compare(Comparator::NotEqual, value) => Comparison::NotEqual(bound(value)?),
+            Test::Between(low, high) => Comparison::Within(bound(low)?..=bound(high)?),
+            // With `sql_auto_is_null`, IS NULL finds the row that was inserted last.
+            Test::IsNull if is_integer && self.table.auto_increment != Some(column) => Comparison::IsNull,
+            Test::IsNotNull if is_integer => Comparison::IsNotNull,
+            Test::InArray(_) | Test::IsNull | Test::IsNotNull => return None,
+        };
+        Some(Tree::Column(column, domain, comparison))
+    }
+
+    /// `None` for a column whose comparisons only the server can repeat.
+    fn domain(&self, column: usize) -> Option<Domain> {
+        let kind = &self.table.columns[column].kind;
+        let collation = self.entry.loose_collation(&self.table.columns[column].name);
+        let is_in_key = self.table.unique_keys().flat_map(|key| &key.parts).any(|part| part.column == column);
+        match (kind, self.table.storage(column)) {
+            (ColumnKind::Number, Storage::Plain) => Some(Domain::Digits),
+            (ColumnKind::Number, Storage::Scaled(..)) | (ColumnKind::Temporal, _) if is_in_key => {
+                Some(Domain::Bytes)
+            }
+            (ColumnKind::Binary | ColumnKind::Name, _) => Some(Domain::Bytes),
+            (ColumnKind::Char(_) | ColumnKind::Text(_), _) => {
+                PLAIN_COLLATIONS.contains(&collation?.as_str()).then_some(Domain::AsciiText)
+            }
+            _ if kind.is_postgres_type(&["int2", "int4", "int8", "bool"]) => Some(Domain::BigEndian),
+            _ if kind.is_postgres_type(&["uuid", "bytea", "timestamp", "timestamptz"])
+                || kind.is_postgres_type(&["date"]) && is_in_key =>
+            {
+                Some(Domain::Bytes)
+            }
+            _ if kind.is_postgres_type(&["numeric"]) => Some(Domain::Numeric),
+            // The entry lists only the collations that are not deterministic.
+            _ if kind.is_postgres_type(&["text", "varchar", "bpchar"]) && collation.is_none() => {
+                Some(Domain::Text)
+            }
+            _ => None,
+        }
+    }
+
+    /// The operands as images have them. `None` if a routine's parameter may have changed one.
+    fn values<'o>(
+        &self,
+        column: usize,
+        domain: Domain,
+        operands: impl IntoIterator<Item = &'o Operand>,
+    ) -> Option<Vec<Datum>> {
+        let constant = |operand: &'o Operand| match operand {
+            Operand::Constant { text, passed_as } => Some((text.as_str(), passed_as)),
+            Operand::Variable(_) => None,
+        };
+        let (texts, types): (Vec<_>, Vec<_>) = operands.into_iter().map(constant).collect::<Option<_>>()?;
+        let values = self.constants.values(self.table, column, &texts)?;
+        let kind = &self.table.columns[column].kind;
+        let is_kept = |value: &Datum, passed_as: &ValueType| match *passed_as {
+            ValueType::Integer(least, greatest) => {
+                domain.integer(value).is_some_and(|number| (least..=greatest).contains(&number))
+            }
+            ValueType::Text(longest) => {
+                matches!(domain, Domain::Text | Domain::AsciiText)
+                    && value.len() <= longest
+                    && !may_be_respelled(value)
+            }
+            ValueType::Bytes(shortest, longest) => {
+                (*kind == ColumnKind::Binary || kind.is_postgres_type(&["bytea"]))
+                    && (shortest..=longest).contains(&value.len())
+            }
+            ValueType::Uuid => *kind == ColumnKind::Name || kind.is_postgres_type(&["uuid"]),
+        };
+        let are_kept =
+            values.iter().zip(types).all(|(value, types)| types.iter().all(|one| is_kept(value, one)));
+        are_kept.then_some(values)
+    }
+}
+
+/// Whether a text may come from a number that the server writes in another way, as it does `007` when it stores that as text.
+fn may_be_respelled(value: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(value);
+    text.parse::<f64>().is_ok() && !text.parse::<i64>().is_ok_and(|number| number.to_string() == text)
+}

@@ -1,0 +1,295 @@
+//! Makes a write or locking read wait for its rows before it runs, as it would for uncommitted changes in one database.
+//!
+//! The statement must wait for the rows that meet its condition now, and for *hidden* rows: those whose before image meets
+//! it, and that an undecided branch has changed or deleted. Each round has these steps:
+//!
+//! 1. Read the keys of the rows that match now, without locks.
+//! 2. Reserve them. Then list the branches that have deleted rows of the table or changed a column of the condition. The
+//!    proxy's view has that list, and usually it is empty.
+//! 3. Reserve those branches' rows for which there is no [proof](super::proof) that the condition rules them out.
+//!
+//! A row that was hidden at step 1 was registered before step 2, and one that was visible is reserved. After a wait, or an
+//! undo since step 1, the rows may be others, and the next round begins.
+//!
+//! A reservation can be lost or passed. So the wait ends with the keys that `missed_rows` must check after the statement.
+
+use super::{
+    examine::{Met, Unknown},
+    hidden_rows::Hidden,
+    locks::Locks,
+    missed_rows::{MissCheck, row_keys},
+    reservations::{MAX_KEYS, Reservations},
+    table_uses::TableUses,
+    undecided::UndecidedRows,
+};
+use crate::{key_set::KeySet, restricted::Constants};
+use atone_protocol::{Xid, failpoint, undecided::Scope};
+use atone_proxy_coordinator_client::{CallError, view::Moment};
+use atone_sql::table::Intent;
+use std::{collections::BTreeSet, time::Duration};
+
+/// The most rounds of a statement without a limit. The first has reserved all rows that matched then, and further rows
+/// could as well have come after the statement.
+const MAX_ROUNDS: usize = 4;
+/// The most rounds of a statement with a limit, whose rows may be taken by those ahead of it.
+const MAX_ROUNDS_WITH_LIMIT: usize = 1_000;
+/// The most waits for hidden rows of a statement with a limit, whose rows may be others after each.
+const MAX_HIDDEN_WAITS_WITH_LIMIT: usize = 4;
+
+/// The most rounds that follow no wait, but only an undo.
+const MAX_RESTARTS: usize = 3;
+
+/// The most keys of a branch that are searched for a counter lock.
+const MAX_COUNTER_KEYS: u32 = 100;
+
+/// How a statement waits for keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wait {
+    /// A wait for rows that the statement sees. Without the wait, the statement meets their global locks later.
+    Visible,
+    /// A wait for hidden rows. Nothing meets those later, so a session that does not wait gets the lock error here.
+    Hidden,
+}
+
+impl Wait {
+    /// How long to wait, given the session's lock wait timeout.
+    pub fn limit(self, timeout: Duration) -> Duration {
+        match self {
+            Self::Visible => timeout,
+            Self::Hidden => timeout.max(Duration::from_millis(1)),
+        }
+    }
+}
+
+/// A statement in its session.
+pub trait Waiter {
+    /// What ends the statement or the session.
+    type Stop;
+
+    fn reservations(&mut self) -> &mut Reservations;
+
+    /// The keys of the rows that match now. `None` if they cannot be read before the statement.
+    fn read_keys(&mut self) -> impl Future<Output = Result<Option<Locks>, Self::Stop>> + Send;
+
+    /// What stops the statement if no leader can say which rows are hidden.
+    fn unavailable(&self, error: &CallError) -> Self::Stop;
+
+    /// Reserves keys. Returns whether others had them first.
+    fn reserve(&mut self, locks: Locks, wait: Wait) -> impl Future<Output = Result<bool, Self::Stop>> + Send;
+
+    /// Fails if one of these keys has a global lock.
+    fn check(&mut self, locks: Locks) -> impl Future<Output = Result<(), Self::Stop>> + Send;
+
+    /// Called after a wait or an undo, with the transactions that had hidden matching rows.
+    fn before_next_round(
+        &mut self,
+        _: &BTreeSet<Xid>,
+    ) -> impl Future<Output = Result<(), Self::Stop>> + Send {
+        async { Ok(()) }
+    }
+}
+
+/// What a statement is expected to lock.
+pub struct RowWait<'a> {
+    pub undecided: &'a UndecidedRows,
+    pub xid: Option<Xid>,
+    /// The keys whose values it gives.
+    pub given: Locks,
+    /// The statement can match no rows besides those of the given keys.
+    pub names_all_rows: bool,
+    /// The statement's conditions on the tables whose rows it locks. Empty if no row can be hidden from it.
+    pub conditions: TableUses,
+    pub constants: &'a dyn Constants,
+    pub intent: Intent,
+    pub mode: LockMode,
+    /// With NOWAIT it reserves nothing, and fails if a matching row is hidden.
+    pub is_nowait: bool,
+}
+
+/// The locks that a statement takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LockMode {
+    Exclusive,
+    Shared,
+    Counter,
+}
+
+impl LockMode {
+    pub fn of(intent: Intent, is_counter_update: bool) -> Self {
+        match intent {
+            _ if is_counter_update => Self::Counter,
+            Intent::Share => Self::Shared,
+            Intent::Insert | Intent::Update | Intent::Delete => Self::Exclusive,
+        }
+    }
+
+    /// Whether a statement in this mode must see if its row matches, when that row has counters.
+    pub fn may_spare_counter(self, intent: Intent) -> bool {
+        self == Self::Exclusive && intent != Intent::Insert
+    }
+
+    /// Turns the locks of a write into those of this mode.
+    pub fn applied_to(self, mut locks: Locks) -> Locks {
+        match self {
+            Self::Exclusive => {}
+            Self::Shared => locks.shared.extend(std::mem::take(&mut locks.exclusive)),
+            Self::Counter => locks.share_counters(),
+        }
+        locks
+    }
+}
+
+impl RowWait<'_> {
+    /// Whether the statement's transaction has a counter lock on the row that it names. No change can be hidden there, so if the row
+    /// does not match, it needs no exclusive lock. Two transactions that asked for one would deadlock.
+    async fn shares_its_row(&self, reservations: &Reservations) -> bool {
+        let keys = &self.given.exclusive;
+        if !self.mode.may_spare_counter(self.intent) || !reservations.may_be_counter(&self.given) {
+            return false;
+        } else if keys.iter().any(|key| reservations.has_counter(key)) {
+            return true;
+        }
+        let Some(xid) = self.xid else { return false };
+        let tables = Scope::Tables(self.given.tables().into_iter().map(str::to_owned).collect());
+        // Without a list it asks for the exclusive lock, which is always safe.
+        let listed = Box::pin(self.undecided.list(None, tables, MAX_COUNTER_KEYS)).await;
+        let mut own = listed.iter().flatten().filter(|branch| branch.xid == xid);
+        own.any(|branch| branch.shared.iter().any(|key| keys.contains(key)))
+    }
+
+    /// Whether the statement writes or references more rows than it can reserve, and global transactions seem to write those too. Where that is
+    /// not known, a DELETE is taken to remove old rows.
+    async fn is_large(&self, locks: &Locks) -> bool {
+        let keys = match self.intent {
+            Intent::Update | Intent::Delete if self.mode == LockMode::Exclusive => &locks.exclusive,
+            Intent::Insert => &locks.shared,
+            Intent::Update | Intent::Delete | Intent::Share => return false,
+        };
+        if keys.len() < MAX_KEYS {
+            return false;
+        }
+        let meets = Box::pin(self.conditions.meet_undecided(self.undecided, self.constants)).await;
+        meets.unwrap_or(self.intent != Intent::Delete)
+    }
+
+    /// Whether the statement has a limit, and a row that it has chosen was undone before its reservation. An undone insert hides
+    /// nothing, but the next row takes its place within the limit, and that row is not reserved.
+    async fn has_lost_first_rows(&self, reserved: &Locks, since: Moment) -> bool {
+        self.conditions.has_limit()
+            && !reserved.is_empty()
+            && self.undecided.was_undone_before_grant(self.xid, &row_keys(reserved), since).await
+    }
+
+    /// Waits until the statement's rows are reserved, and none is hidden. Returns what must be checked once it has run.
+    pub async fn run<W: Waiter>(self, waiter: &mut W) -> Result<Option<MissCheck>, W::Stop> {
+        let rounds = if self.conditions.has_limit() { MAX_ROUNDS_WITH_LIMIT } else { MAX_ROUNDS };
+        if self.conditions.has_limit() {
+            waiter.reservations().expect_first_rows();
+        }
+        let position = waiter.reservations().position();
+        let mut reserved = Locks::default();
+        let mut has_all_keys = true;
+        let mut harmless = BTreeSet::new();
+        // Under steady traffic there may always be another hidden row, so waiting for all would starve.
+        let mut hidden_waits_left = if self.conditions.has_limit() { MAX_HIDDEN_WAITS_WITH_LIMIT } else { 1 };
+        // Whether every row that could match in the first round is reserved. A row that is hidden later has come after the statement.
+        let mut has_reserved_all = !self.conditions.has_limit();
+        let mut lacks_proof = false;
+        let mut restarts = 0;
+        for round in 1..=rounds {
+            // Step 1: read the keys.
+            let since = self.undecided.mark();
+            let read = if self.is_nowait && self.names_all_rows {
+                Some(Locks::default())
+            } else {
+                waiter.read_keys().await?
+            };
+            has_all_keys = self.names_all_rows || read.as_ref().is_some_and(|keys| keys.len() < MAX_KEYS);
+            let mut locks = read.unwrap_or_default();
+            if !locks.is_empty() || !self.shares_its_row(waiter.reservations()).await {
+                locks.extend(&self.given);
+            }
+            failpoint::reach("proxy.after_read_keys").await;
+            if round == 1 && self.xid.is_none() && !self.is_nowait && self.is_large(&locks).await {
+                waiter.reservations().close_tables(locks.tables()).await;
+            }
+
+            // Step 2: reserve them. Without a limit it keeps its earlier keys, so that those behind it cannot bring a matching row
+            // back first. It does not queue again for the same keys, since it may have got them by overtaking in a cycle.
+            let locks = self.mode.applied_to(locks);
+            if !self.conditions.has_limit() {
+                reserved.extend(&locks);
+            } else if locks != reserved {
+                waiter.reservations().supersede(position, &reserved, &locks);
+                reserved = locks.clone();
+            }
+            let must_choose_again = !self.is_nowait
+                && (waiter.reserve(locks, Wait::Visible).await?
+                    || self.has_lost_first_rows(&reserved, since).await);
+            if must_choose_again {
+                waiter.before_next_round(&BTreeSet::new()).await?;
+                if round < rounds {
+                    continue;
+                }
+            }
+            if self.conditions.is_empty() {
+                break;
+            }
+
+            // Step 3: find the hidden rows, and wait for them.
+            harmless.clear();
+            let now = self.undecided.mark();
+            let mut hidden = match self
+                .conditions
+                .hidden(self.undecided, self.constants, self.xid, now, &mut harmless)
+                .await
+            {
+                // A gap counts as an undo below, which begins the next round.
+                Met::Nobody | Met::Unknown(Unknown::Gap) => Hidden::default(),
+                Met::Writers(rows) | Met::Undone(rows) => Hidden::among(rows),
+                Met::Unknown(Unknown::NoLeader(error)) => return Err(waiter.unavailable(&error)),
+            };
+            lacks_proof = hidden_waits_left == 0 && !hidden.keys.is_empty() && !has_reserved_all;
+            if hidden_waits_left == 0 {
+                hidden.keys = KeySet::default();
+                hidden.holders.clear();
+            } else if !hidden.keys.is_empty() {
+                hidden_waits_left -= 1;
+                has_reserved_all &= hidden.has_all_keys && hidden.keys.len() < MAX_KEYS;
+            }
+            let was_undone =
+                !hidden.undone.is_empty() || self.conditions.was_undone(self.undecided, since) == Some(true);
+            // The view may learn of these undos only after the statement has begun, although they are complete.
+            harmless.extend(hidden.undone);
+            if hidden.keys.is_empty() && !was_undone {
+                break;
+            }
+            let locks = self.mode.applied_to(Locks { exclusive: hidden.keys, ..Locks::default() });
+            reserved.extend(&locks);
+
+            let waited = if self.is_nowait {
+                waiter.check(locks).await?;
+                false
+            } else {
+                // A cascade or trigger may have hidden a row that the statement has reserved already.
+                waiter.reservations().request_again(&locks);
+                let waited = waiter.reserve(locks, Wait::Hidden).await?;
+                waiter.before_next_round(&hidden.holders).await?;
+                waited
+            };
+            restarts += usize::from(!waited);
+            if restarts > MAX_RESTARTS {
+                break;
+            }
+        }
+
+        if self.intent == Intent::Insert {
+            return Ok(None);
+        }
+        // The keys of a table that inherits from another are not read.
+        let has_heirs = self.conditions.restricted().any(|rows| !rows.entry.heirs().is_empty());
+        let keys_suffice = self.conditions.is_empty() || has_all_keys && !lacks_proof && !has_heirs;
+        let keys = keys_suffice.then(|| row_keys(&reserved));
+        Ok(Some(MissCheck::after_wait(self.undecided, self.xid, keys, self.conditions, harmless)))
+    }
+}

@@ -1,0 +1,174 @@
+//! The rows that reads have answered from before images. A write must not save their old values over the change that was hidden.
+//!
+//! For example, a payment has set an order to `paid`, and is undecided. A second request loads the order as `open`, edits its note,
+//! and saves all columns. If the payment has committed by then, that save would reopen the order. So it fails with a retryable error.
+//!
+//! A row is remembered for the connection that has read it, and for that read's global transaction on this proxy.
+
+use crate::{
+    proof::{Condition, Match},
+    restricted::Constants,
+    table_uses::{Role, TableUses, UsedTable},
+};
+use atone_protocol::Xid;
+use atone_undo_log::record::{Effect, Shape, UndoRecord};
+use dashmap::DashMap;
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// How long a row is remembered.
+const MEMORY: Duration = Duration::from_secs(60);
+/// The most changes that are remembered for one connection or transaction.
+const MAX_CHANGES: usize = 4_096;
+
+/// Who reads or writes.
+#[derive(Debug, Clone, Copy)]
+pub struct Reader {
+    /// The database's id of the connection.
+    pub connection: u64,
+    pub xid: Option<Xid>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Owner {
+    Connection(u64),
+    Transaction(Xid),
+}
+
+impl Reader {
+    fn owners(self) -> impl Iterator<Item = Owner> {
+        [Owner::Connection(self.connection)].into_iter().chain(self.xid.map(Owner::Transaction))
+    }
+}
+
+/// A change that a read has not seen.
+#[derive(Clone)]
+pub(crate) struct StaleRow {
+    writer: Xid,
+    record: Arc<UndoRecord>,
+    /// The index into the record's rows.
+    index: usize,
+    /// The index of the record's first change of that row, unless the row only got its key from another.
+    first_change: Option<usize>,
+    read_at: Instant,
+}
+
+impl StaleRow {
+    pub(crate) fn new(writer: Xid, record: Arc<UndoRecord>, index: usize) -> Self {
+        let first_change = record
+            .changes
+            .iter()
+            .position(|change| change.row as usize == index || change.moved_to == Some(index as u32));
+        let first_change = first_change.filter(|at| record.changes[*at].row as usize == index);
+        Self { writer, record, index, first_change, read_at: Instant::now() }
+    }
+
+    fn change(&self) -> (&Shape, Effect<'_>) {
+        let row = &self.record.rows[self.index];
+        let before = self.first_change.and_then(|at| self.record.changes[at].before.as_ref());
+        (&self.record.tables[row.table as usize], Effect { row, before, is_counter_update: false })
+    }
+
+    /// Whether this use of a table may have the row, and one of its changed columns.
+    fn is_used_by(&self, used: &UsedTable, condition: &Condition<'_>) -> bool {
+        let (shape, effect) = self.change();
+        used.rows.entry.is(shape)
+            && effect.changes(shape, used.columns.as_deref())
+            && effect
+                .before
+                .into_iter()
+                .chain(&effect.row.after)
+                .any(|image| condition.matches(shape, image) != Match::No)
+    }
+
+    /// Whether a read with these columns has seen all of the change. `None` stands for all columns.
+    fn is_covered_by(&self, columns: Option<&[String]>) -> bool {
+        let (shape, effect) = self.change();
+        let names = shape.columns.iter().map(|column| &column.name);
+        let unread =
+            Vec::from_iter(names.filter(|name| columns.is_some_and(|read| !read.contains(name))).cloned());
+        effect.before.is_none() || effect.row.after.is_none() || !effect.changes(shape, Some(&unread))
+    }
+}
+
+/// The stale rows of one database's readers.
+#[derive(Default)]
+pub struct StaleRows(DashMap<Owner, VecDeque<StaleRow>>);
+
+impl StaleRows {
+    pub(crate) fn remember(&self, reader: Reader, rows: Vec<StaleRow>) {
+        for owner in reader.owners().filter(|_| !rows.is_empty()) {
+            let mut known = self.0.entry(owner).or_default();
+            known.extend(rows.iter().cloned());
+            let excess = known.len().saturating_sub(MAX_CHANGES);
+            known.drain(..excess);
+        }
+    }
+
+    /// Whether a write of this reader needs [`Self::overwritten_by`].
+    pub fn has_any(&self, reader: Reader) -> bool {
+        reader.owners().any(|owner| self.0.contains_key(&owner))
+    }
+
+    /// The transactions whose hidden changes a write may overwrite. Without its `uses`, it may save any row.
+    pub fn overwritten_by(
+        &self,
+        reader: Reader,
+        uses: Option<&TableUses>,
+        constants: &dyn Constants,
+    ) -> BTreeSet<Xid> {
+        let saved = uses.map(|uses| conditions(uses, Role::Saved, constants));
+        let may_save = |row: &&StaleRow| {
+            saved
+                .as_ref()
+                .is_none_or(|all| all.iter().any(|(used, condition)| row.is_used_by(used, condition)))
+        };
+        let known = reader.owners().filter_map(|owner| self.0.get(&owner));
+        known.flat_map(|rows| Vec::from_iter(rows.iter().filter(may_save).map(|row| row.writer))).collect()
+    }
+
+    /// A read has returned committed data. Its values replace those that earlier reads have given for the same rows.
+    pub fn forget_read(&self, reader: Reader, uses: &TableUses, constants: &dyn Constants) {
+        if self.has_any(reader) {
+            let read = conditions(uses, Role::Read, constants);
+            self.forget(reader, |row| {
+                read.iter().any(|(used, condition)| {
+                    row.is_used_by(used, condition) && row.is_covered_by(used.columns.as_deref())
+                })
+            });
+        }
+    }
+
+    /// These transactions have rolled back, or have failed a write once. The client may have its next value from elsewhere.
+    pub fn forget_writers(&self, reader: Reader, writers: &[Xid]) {
+        self.forget(reader, |row| writers.contains(&row.writer));
+    }
+
+    fn forget(&self, reader: Reader, is_over: impl Fn(&StaleRow) -> bool) {
+        for owner in reader.owners() {
+            self.0.remove_if_mut(&owner, |_, rows| {
+                rows.retain(|row| !is_over(row));
+                rows.is_empty()
+            });
+        }
+    }
+
+    /// Forgets the rows that were read long ago.
+    pub(crate) fn prune(&self) {
+        self.0.retain(|_, rows| {
+            rows.retain(|row| row.read_at.elapsed() < MEMORY);
+            !rows.is_empty()
+        });
+    }
+}
+
+fn conditions<'u>(
+    uses: &'u TableUses,
+    role: Role,
+    constants: &dyn Constants,
+) -> Vec<(&'u UsedTable, Condition<'u>)> {
+    uses.with_role(role).map(|used| (used, Condition::new(&used.rows, None, constants))).collect()
+}

@@ -1,0 +1,274 @@
+//! The one wait after a statement: for the writers of the undecided rows that it has met.
+//!
+//! After their commit the statement's result stands. After an undo, or if the view cannot tell, it does not. Later writers cannot have
+//! changed what the statement has seen, so they are not waited for, and steady traffic starves nobody.
+
+use super::{
+    examine::{Depth, Met, MetRow, Part, PartKeys, Question, Unknown, examine, examine_read},
+    lock_check::{CheckError, LockCheck, LockRequest},
+    locks::Locks,
+    reservations::MAX_KEYS,
+    table_uses::{Role, TableUses, UsedTable},
+    undecided::UndecidedRows,
+};
+use crate::restricted::Constants;
+use crate::restricted::NoConstants;
+use crate::server_wait::WaitKind;
+use atone_protocol::planted::{Bug, planted};
+use atone_protocol::{CheckRead, Xid, dependencies::NextStep, failpoint};
+use atone_proxy_coordinator_client::view::{ANY_TABLE, BranchState, Changes, Moment, Window};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+/// How often a wait may end without any decision in the view. The leader's answer can precede the view's event by a moment.
+const MAX_IDLE_WAITS: u32 = 5;
+const EVENT_DELAY: Duration = Duration::from_millis(1);
+
+/// What the view has said about a statement that has run. Pass it to [`LockCheck::await_writers`].
+#[must_use]
+pub struct Finding {
+    met: Met,
+    purpose: Purpose,
+    /// The tables that it was asked about.
+    tables: Vec<String>,
+}
+
+/// Why a statement waits.
+#[derive(Clone, Copy)]
+pub(crate) enum Purpose {
+    /// An undo after this moment would bring back a row that it has missed, or remove the duplicate that it has met.
+    Keys(Moment, Changes),
+    /// An undo after this moment would take back what it has read.
+    Read(Window, RowLocks),
+    /// It holds the row locks that matter, and only the writers' global locks must end. An undo is harmless.
+    Holders,
+}
+
+/// Whether a session holds row locks. An undo may need them, so such a session does not wait for one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum RowLocks {
+    Held,
+    None,
+}
+
+impl RowLocks {
+    pub fn held_if(are_held: bool) -> Self {
+        if are_held { Self::Held } else { Self::None }
+    }
+}
+
+/// Why a statement's result does not stand.
+pub enum MissError {
+    /// A row that it has met was undone.
+    Undone,
+    /// The wait has failed, or there is no leader.
+    Lock(CheckError),
+}
+
+impl Finding {
+    pub(crate) fn new(met: Met, purpose: Purpose, parts: &[Part<'_>]) -> Self {
+        // This is the usual case, which must not allocate.
+        let parts = if matches!((&met, purpose), (Met::Nobody, Purpose::Keys(..))) { &[] } else { parts };
+        Self { met, purpose, tables: parts.iter().map(|part| part.table.to_owned()).collect() }
+    }
+
+    /// For `read_committed`: the changes whose before or after image meets a read's conditions. Its snapshot lies in the `window`.
+    pub async fn of_read(
+        undecided: &UndecidedRows,
+        uses: &TableUses,
+        constants: &dyn Constants,
+        xid: Option<Xid>,
+        window: Window,
+        locks: RowLocks,
+    ) -> Self {
+        let parts = uses.parts(Role::Read, |rows| PartKeys::only_row(rows, constants));
+        let may_have_proof =
+            |table: &UsedTable| table.columns.is_some() || !table.rows.predicate.columns().is_empty();
+        // Only its images show that a change has just added to a counter.
+        let has_counters = !undecided.backend.counters().is_empty();
+        let depth =
+            if has_counters || uses.tables.iter().any(may_have_proof) { Depth::Images } else { Depth::Keys };
+        let question = Question { xid, window, changes: Changes::Visible, depth, parts: &parts };
+        failpoint::reach("proxy.before_check_read").await;
+        let met = examine_read(undecided, constants, &question).await;
+        let met = met.retain(|row| row.state == BranchState::Undecided || !planted(Bug::ForgetUndoneReads));
+        Self::new(met, Purpose::Read(window, locks), &parts)
+    }
+
+    /// The transactions other than `xid` that hold rows of these tables now.
+    pub async fn of_holders(undecided: &UndecidedRows, uses: &TableUses, xid: Option<Xid>) -> Self {
+        let mut finding =
+            Self::new(Met::Nobody, Purpose::Holders, &uses.parts(Role::Read, |_| PartKeys::All));
+        finding.met = finding.ask(undecided, xid).await;
+        finding
+    }
+
+    /// Leaves out the rows of all other transactions.
+    pub fn only_of(mut self, writers: &BTreeSet<Xid>) -> Self {
+        self.met = self.met.retain(|row| writers.contains(&row.writer));
+        self
+    }
+
+    /// Whether the statement's result stands without a wait.
+    pub fn is_clear(&self) -> bool {
+        matches!(self.met, Met::Nobody)
+    }
+
+    /// Whether a client may get the rows that this read has returned so far.
+    pub fn lets_rows_pass(&self, undecided: &UndecidedRows, xid: Option<Xid>) -> bool {
+        self.is_clear()
+            && xid.is_none_or(|own| undecided.view().peek(|view| view.is_rolled_back(own)) != Some(true))
+    }
+
+    /// Asks the view for all branches of the tables. It reads no undo record.
+    async fn ask(&self, undecided: &UndecidedRows, xid: Option<Xid>) -> Met {
+        let parts = Vec::from_iter(self.tables.iter().map(|table| Part::whole(table)));
+        loop {
+            let (window, changes) = match self.purpose {
+                Purpose::Keys(since, changes) => (Window::since(since), changes),
+                Purpose::Read(window, _) => (window, Changes::Visible),
+                Purpose::Holders => (Window::since(undecided.mark()), Changes::Storable),
+            };
+            if window.until != Moment::FUTURE {
+                // The view is not asked about a window that has ended, and must have the decision.
+                undecided.catch_up().await;
+            }
+            let question = Question { xid, window, changes, depth: Depth::Keys, parts: &parts };
+            let met = examine(undecided, &NoConstants, &question, &mut BTreeSet::new()).await;
+            match (met, self.purpose) {
+                // The gap has ended, so it is before the next mark.
+                (Met::Unknown(Unknown::Gap), Purpose::Holders) => {}
+                (met, Purpose::Holders) => return met.retain(|row| row.state == BranchState::Undecided),
+                (met, Purpose::Keys(..) | Purpose::Read(..)) => return met,
+            }
+        }
+    }
+}
+
+impl LockCheck<'_> {
+    /// Waits up to `wait` for the writers that a statement has met. `Ok`: its result stands.
+    pub async fn await_writers(&mut self, mut finding: Finding, wait: Duration) -> Result<(), MissError> {
+        let deadline = Instant::now() + wait;
+        if !matches!(finding.purpose, Purpose::Keys(..)) && !finding.tables.is_empty() {
+            // A replica has no global locks. Its reads see what the primary has sent.
+            if let Purpose::Holders = finding.purpose {
+                self.refuse_on_replica().map_err(MissError::Lock)?;
+            }
+            // The reader's own changes may have been undone. The leader refuses its check with the reason.
+            if let Some(own) = self
+                .xid
+                .filter(|own| self.undecided.view().peek(|view| view.is_rolled_back(*own)) == Some(true))
+            {
+                self.await_decided(&finding, vec![own], wait).await.map_err(MissError::Lock)?;
+                return Err(MissError::Undone);
+            }
+        }
+        let metrics = self.waiter.backend.metrics();
+        let reads = if finding.is_clear() { &metrics.relayed_reads } else { &metrics.waited_reads };
+        let mut idle_waits = 0;
+        loop {
+            let rows = match std::mem::replace(&mut finding.met, Met::Nobody) {
+                Met::Nobody => {
+                    reads.inc_by(matches!(finding.purpose, Purpose::Read(..)).into());
+                    return Ok(());
+                }
+                Met::Writers(rows) if idle_waits < MAX_IDLE_WAITS => rows,
+                Met::Undone(_) if planted(Bug::ForgetUndoneReads) => return Ok(()),
+                Met::Writers(_) | Met::Undone(_) | Met::Unknown(Unknown::Gap) => {
+                    return Err(MissError::Undone);
+                }
+                Met::Unknown(Unknown::NoLeader(error)) => return Err(MissError::Lock(error.into())),
+            };
+            if idle_waits > 0 {
+                tokio::time::sleep(EVENT_DELAY * idle_waits).await;
+            }
+
+            // Wait at the leader, which finds deadlocks.
+            let left = deadline.saturating_duration_since(Instant::now());
+            let writers = BTreeSet::from_iter(rows.iter().map(|row| row.writer));
+            let waited = if let Purpose::Keys(..) = finding.purpose {
+                let locks = Locks {
+                    shared: rows.iter().take(MAX_KEYS).map(|row| row.key.clone()).collect(),
+                    ..Locks::default()
+                };
+                Box::pin(self.await_free(LockRequest { locks, ..LockRequest::default() }, left)).await
+            } else {
+                Box::pin(self.await_decided(&finding, writers.iter().copied().collect(), left)).await
+            };
+            waited.map_err(MissError::Lock)?;
+
+            // Ask again. For a read, another branch of the same writers may have made a split commit.
+            let branches = BTreeSet::from_iter(rows.iter().map(|row| row.branch));
+            let is_suspect = |row: &MetRow| match finding.purpose {
+                Purpose::Keys(..) => branches.contains(&row.branch),
+                Purpose::Read(..) | Purpose::Holders => writers.contains(&row.writer),
+            };
+            finding.met = Box::pin(finding.ask(self.undecided, self.xid)).await.retain(is_suspect);
+            let is_idle = matches!(&finding.met, Met::Writers(rows) if rows.len() >= branches.len());
+            idle_waits = if is_idle { idle_waits + 1 } else { 0 };
+        }
+    }
+
+    /// Like [`Self::await_writers`] for a read, but waits only until each writer's first branch is `read_wait` old, or until the wait
+    /// closes a cycle. [`MissError::Undone`] then also means that a writer is still undecided.
+    ///
+    /// Applications free a lock or queue a job after their *local* commit. This wait lets the next reader see that commit.
+    pub async fn await_writers_briefly(
+        &mut self,
+        finding: Finding,
+        read_wait: Duration,
+        lock_wait: Duration,
+    ) -> Result<(), MissError> {
+        if let Met::Unknown(Unknown::NoLeader(_)) = finding.met {
+            return Err(MissError::Undone);
+        }
+        let (Met::Writers(rows) | Met::Undone(rows), Purpose::Read(_, locks)) =
+            (&finding.met, finding.purpose)
+        else {
+            return self.await_writers(finding, lock_wait).await;
+        };
+
+        // A writer that the view no longer has is decided, so the leader answers for it at once.
+        let left = |writer: &Xid| {
+            let age = self.undecided.view().peek(|view| view.age_of(*writer)).flatten();
+            read_wait.saturating_sub(age.unwrap_or_default()).min(lock_wait)
+        };
+        let writers = BTreeSet::from_iter(rows.iter().map(|row| row.writer));
+        let (young, old): (Vec<Xid>, Vec<Xid>) =
+            writers.into_iter().partition(|writer| !left(writer).is_zero());
+        let Some(wait) = young.iter().map(left).max() else { return Err(MissError::Undone) };
+        let before = if locks == RowLocks::Held { NextStep::ReadWithRowLocks } else { NextStep::Read };
+        let decisions =
+            self.await_decisions(young, before, Instant::now(), wait).await.map_err(MissError::Lock)?;
+        if old.is_empty() && decisions == Default::default() {
+            self.await_writers(finding, lock_wait).await
+        } else {
+            Err(MissError::Undone)
+        }
+    }
+
+    /// Waits until one of these transactions is decided, or all.
+    async fn await_decided(
+        &mut self,
+        finding: &Finding,
+        writers: Vec<Xid>,
+        wait: Duration,
+    ) -> Result<(), CheckError> {
+        let everything = finding.tables.iter().any(|table| table == ANY_TABLE);
+        let tables = (!everything).then_some(&finding.tables[..]);
+        let request = CheckRead {
+            xid: self.xid,
+            resource: self.waiter.backend.name().to_owned(),
+            tables: tables.unwrap_or_default().to_vec(),
+            everything,
+            wait,
+            session: self.connection,
+            holds_rows: !matches!(finding.purpose, Purpose::Read(_, RowLocks::None)),
+            writers,
+        };
+        let check = self.undecided.unless_unenlisted(tables, self.coordinator.check_read(request));
+        self.ask_leader(WaitKind::Check, Instant::now(), wait, check).await.map(drop)
+    }
+}

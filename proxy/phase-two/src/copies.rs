@@ -1,0 +1,52 @@
+//! The rows of a table without a key, which are compared by counting equal ones.
+
+use atone_proxy_database::{BackendError, Entry, Tx};
+use atone_sql::table::{Datum, Row};
+use atone_undo_log::{record::UndoRecord, reverse::Step};
+use std::collections::BTreeMap;
+
+/// How many copies a table has of each row in a record, by canonical key.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Copies(BTreeMap<Datum, i64>);
+
+impl Copies {
+    /// Locks and counts the record's rows of its table `at`. None if a value in the record is damaged.
+    pub(crate) async fn count(
+        tx: &mut Tx,
+        record: &UndoRecord,
+        (at, entry): (usize, &Entry),
+    ) -> Result<Option<Self>, BackendError> {
+        let own = record.rows.iter().zip(record.first_images()).filter(|(row, _)| row.table as usize == at);
+        let rows: BTreeMap<&Datum, &Row> =
+            own.filter_map(|(row, first)| Some((&row.canonical, row.after.as_ref().or(first)?))).collect();
+        let Some(found) = tx.copies(entry, &Vec::from_iter(rows.values().copied())).await? else {
+            return Ok(None);
+        };
+        let mut counts: BTreeMap<Datum, i64> = rows.into_keys().map(|key| (key.clone(), 0)).collect();
+        for row in found {
+            counts.entry(row.key.bytes).and_modify(|count| *count += 1);
+        }
+        Ok(Some(Self(counts)))
+    }
+
+    /// Fills in the current state of the table's rows: each copy that the branch added is there, while copies last.
+    pub(crate) fn assign(mut self, record: &UndoRecord, at: usize, current: &mut [Option<Row>]) {
+        for (row, current) in record.rows.iter().zip(current).filter(|(row, _)| row.table as usize == at) {
+            if let (Some(after), Some(count @ 1..)) = (&row.after, self.0.get_mut(&row.canonical)) {
+                *count -= 1;
+                *current = Some(after.clone());
+            }
+        }
+    }
+
+    /// The counts after these steps.
+    pub(crate) fn after(mut self, record: &UndoRecord, at: usize, steps: &[Step<'_>]) -> Self {
+        for step in steps {
+            let row = &record.rows[step.rows[0]];
+            if let Some(count) = self.0.get_mut(&row.canonical).filter(|_| row.table as usize == at) {
+                *count += i64::from(step.to.is_some()) - i64::from(step.from.is_some());
+            }
+        }
+        self
+    }
+}

@@ -1,0 +1,171 @@
+//! Background tasks of one database: deleting the undo records of committed branches, sweeping guards and
+//! undone records, counting undo rows, and recording the coordinator's log position.
+
+use super::{LIMIT, forget, in_flight::InFlight, retry_reason::retry_reason, sweep::sweep};
+use atone_protocol::{BranchId, Task, TaskId, TaskKind, TaskOutcome, Xid};
+use atone_proxy_coordinator_client::Client;
+use atone_proxy_database::{Backend, BackendError, RETRY_PAUSE};
+use atone_proxy_io::tasks::needs_restart;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tokio::{sync::mpsc, task::JoinSet};
+
+/// Maximum queued deletions. The coordinator resends the rest later.
+const MAX_QUEUED: usize = 10_000;
+/// Concurrent rollbacks and resolutions per database, so that an unresponsive database delays no other.
+const MAX_CONCURRENT: usize = 16;
+/// The least time from the start of one batch of deletions to the start of the next.
+const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// The same after a batch of at least [`BUSY_BATCH`] records. Under steady traffic, fewer batches save statements.
+const BUSY_BATCH_INTERVAL: Duration = Duration::from_millis(250);
+const BUSY_BATCH: usize = 4;
+/// How long the first deletion after a quiet time waits for the other branches of its transaction.
+const FIRST_DELAY: Duration = Duration::from_millis(5);
+const COUNT_EVERY: Duration = Duration::from_secs(15);
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
+
+/// Interval between updates of `atone.coordinators`.
+const NOTE_EVERY: Duration = Duration::from_secs(3);
+
+/// A record to delete, and the task that waits for that, if one does.
+type Deletion = (Option<TaskId>, Xid, BranchId);
+
+/// The background tasks of one database. Dropping it stops them.
+pub(crate) struct Maintenance {
+    pub backend: Arc<Backend>,
+    pub in_flight: InFlight,
+    deletions: mpsc::Sender<Deletion>,
+    _tasks: JoinSet<()>,
+}
+
+impl Maintenance {
+    pub(crate) fn begin(backend: Arc<Backend>, coordinator: &Client) -> Self {
+        let (deletions, mut waiting) = mpsc::channel(MAX_QUEUED);
+        let mut tasks = JoinSet::new();
+        let (served, client) = (backend.clone(), coordinator.clone());
+        tasks.spawn(async move {
+            while needs_restart("undo record deletion", delete(&served, &client, &mut waiting)).await {}
+        });
+        let served = backend.clone();
+        tasks.spawn(async move {
+            while needs_restart("undo row count", served.on_each_primary(|| count_loop(&served))).await {}
+        });
+        let (served, client) = (backend.clone(), coordinator.clone());
+        tasks.spawn(async move {
+            while needs_restart("undo table sweep", served.on_each_primary(|| sweep_loop(&served, &client)))
+                .await
+            {}
+        });
+        let (served, client) = (backend.clone(), coordinator.clone());
+        tasks.spawn(async move {
+            while needs_restart("log position record", record_position_loop(&served, &client)).await {}
+        });
+        if backend.mode().may_prepare() {
+            let (served, client) = (backend.clone(), coordinator.clone());
+            tasks.spawn(async move {
+                while needs_restart(
+                    "XA sweep",
+                    served.on_each_primary(|| super::xa::sweep_loop(&served, &client)),
+                )
+                .await
+                {}
+            });
+        }
+        Self { backend, in_flight: InFlight::new(MAX_CONCURRENT), deletions, _tasks: tasks }
+    }
+
+    /// Queues the deletion of an undo record. False if the queue is full.
+    pub(crate) fn forget(&self, task: &Task) -> bool {
+        self.deletions.try_send((Some(task.id), task.xid, task.branch)).is_ok()
+    }
+
+    /// A function that queues the deletion of a committed XA branch's row. If the queue is full, the XA sweep deletes it.
+    pub(crate) fn forget_later(&self, xid: Xid, branch: BranchId) -> impl FnOnce() + use<> {
+        let deletions = self.deletions.clone();
+        move || {
+            let _ = deletions.try_send((None, xid, branch));
+        }
+    }
+}
+
+/// Deletes queued undo records in batches. No client waits for them, and each batch costs the database a write of
+/// `atone.progress`. So a batch takes everything that has been queued since the last one began.
+async fn delete(backend: &Backend, coordinator: &Client, waiting: &mut mpsc::Receiver<Deletion>) {
+    let mut batch = Vec::new();
+    let mut next_batch = Instant::now();
+    while let Some(first) = waiting.recv().await {
+        // Collect the batch.
+        tokio::time::sleep_until(next_batch.max(Instant::now() + FIRST_DELAY).into()).await;
+        batch.push(first);
+        while batch.len() < MAX_QUEUED
+            && let Ok(next) = waiting.try_recv()
+        {
+            batch.push(next);
+        }
+        next_batch =
+            Instant::now() + if batch.len() < BUSY_BATCH { BATCH_INTERVAL } else { BUSY_BATCH_INTERVAL };
+
+        // Delete its records, and report each task.
+        let branches: Vec<(Xid, BranchId)> = batch.iter().map(|d| (d.1, d.2)).collect();
+        let begun = Instant::now();
+        let forgotten = backend.on_this_primary(forget::forget(backend, &branches)).await;
+        let result = forgotten.unwrap_or_else(|| Err(BackendError::Timeout(backend.name().to_owned())));
+        backend.metrics().task(TaskKind::Forget, begun, result.as_ref().map(drop).map_err(retry_reason));
+        for task in batch.drain(..).filter_map(|(task, ..)| task) {
+            match &result {
+                Ok(primary) => coordinator.report(task, TaskOutcome::Done, primary),
+                Err(error) => coordinator.report(task, TaskOutcome::Retry(error.to_string()), ""),
+            }
+        }
+        if let Err(error) = result {
+            tracing::warn!(resource = backend.name(), %error, "cannot delete undo records; will retry");
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+async fn count_loop(backend: &Backend) {
+    loop {
+        backend.metrics().undo(backend.undo_rows().await.ok());
+        tokio::time::sleep(COUNT_EVERY).await;
+        backend.await_upkeep().await;
+    }
+}
+
+async fn record_position_loop(backend: &Backend, coordinator: &Client) {
+    loop {
+        tokio::time::sleep(NOTE_EVERY).await;
+        backend.await_wake().await;
+        if let Some(log) = coordinator.log_position() {
+            match backend.record_position(&log).await {
+                Ok(true) => {}
+                // The reason is reported when the next stream to the coordinator checks the database.
+                Ok(false) => coordinator.reverify(),
+                Err(error) => {
+                    tracing::debug!(resource = backend.name(), %error, "cannot record the coordinator's log position");
+                }
+            }
+        }
+        // This wait follows the update, so that the position after the database's last use is recorded.
+        backend.await_upkeep().await;
+    }
+}
+
+async fn sweep_loop(backend: &Backend, coordinator: &Client) {
+    let (mut cursor, mut is_behind) = (String::new(), false);
+    loop {
+        if !std::mem::take(&mut is_behind) {
+            tokio::time::sleep(SWEEP_EVERY).await;
+            backend.await_upkeep().await;
+        }
+        match tokio::time::timeout(LIMIT, sweep(backend, coordinator, &mut cursor)).await {
+            Ok(Ok(more)) => is_behind = more,
+            Ok(Err(error)) => {
+                tracing::debug!(resource = backend.name(), %error, "undo table sweep failed; will retry");
+            }
+            Err(_) => tracing::debug!(resource = backend.name(), "undo table sweep timed out"),
+        }
+    }
+}

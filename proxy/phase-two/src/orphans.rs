@@ -1,0 +1,79 @@
+//! Phase two of branches that no coordinator knows, on an operator's command.
+
+use super::{
+    inspect::inspect,
+    restore::{Mode, Restored, restore},
+    xa,
+};
+use atone_protocol::{BranchId, Inspection, Xid, dyn_future};
+use atone_proxy_database::{Backend, BackendError, Settlement, Writability};
+use atone_proxy_database::{Signer, SigningKey};
+
+/// A branch that has an undo record or is prepared.
+#[derive(Clone, Copy)]
+pub struct StoredBranch<'a> {
+    pub backend: &'a Backend,
+    pub xid: Xid,
+    pub id: BranchId,
+    pub is_prepared: bool,
+}
+
+impl<'a> StoredBranch<'a> {
+    /// All of a database, in the order in which they must be undone.
+    #[dyn_future]
+    pub async fn all(backend: &'a Backend) -> Result<Vec<Self>, BackendError> {
+        let prepared = match backend.prepared().await {
+            Ok((prepared, _)) => prepared,
+            // Only XA needs the privilege to list them.
+            Err(_) if !backend.mode().may_prepare() => Vec::new(),
+            Err(error) => return Err(error),
+        };
+        let of = |is_prepared| move |(xid, id)| Self { backend, xid, id, is_prepared };
+        Ok(prepared
+            .into_iter()
+            .map(of(true))
+            .chain(backend.recorded_branches().await?.into_iter().map(of(false)))
+            .collect())
+    }
+
+    fn signer(&self) -> Signer<'a> {
+        Signer { xid: self.xid, branch: self.id, resource: self.backend.name(), key: SigningKey::Lost }
+    }
+
+    #[dyn_future]
+    pub async fn inspect(&self, rows: u32) -> Result<Inspection, BackendError> {
+        Ok(inspect(self.backend, self.signer(), (rows, true)).await?.0)
+    }
+
+    /// Undoes it, or returns why that is blocked. `overwrite`: even if its rows have changed since.
+    #[dyn_future]
+    pub async fn undo(&self, overwrite: bool) -> Result<Option<String>, BackendError> {
+        let (backend, mode) = (self.backend, if overwrite { Mode::Forced } else { Mode::Checked });
+        if self.is_prepared {
+            backend.finish_prepared(self.xid, self.id, false).await?;
+        } else if let (Restored::Blocked(why), _) =
+            restore(backend, self.signer(), mode, &mut Vec::new()).await?
+        {
+            return Ok(Some(why));
+        }
+        backend.sweep(&[self.xid]).await?;
+        self.settle_messages(Settlement::Discard).await.map(|()| None)
+    }
+
+    /// Makes its changes final.
+    #[dyn_future]
+    pub async fn keep(&self) -> Result<(), BackendError> {
+        self.settle_messages(Settlement::Deliver).await?;
+        if self.is_prepared {
+            xa::commit(self.backend, self.xid, self.id).await?;
+        }
+        self.backend.delete_records(&[(self.xid, self.id)], Writability::Unknown).await.map(drop)
+    }
+
+    async fn settle_messages(&self, settlement: Settlement) -> Result<(), BackendError> {
+        if !self.backend.messaging().outbox {
+            return Ok(());
+        }
+        self.backend.settle_messages(&self.xid.to_string(), settlement).await.map(drop)
+    }
+}

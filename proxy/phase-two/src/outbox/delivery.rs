@@ -1,0 +1,208 @@
+//! The loop that delivers one database's messages to one target. Each round acknowledges the finished runs, scans a page for
+//! lanes that no session has signalled, and claims as many lanes as there are free slots.
+
+use super::{
+    log,
+    run::{Claim, Outcome, lease},
+    schedule::{Class, Next, Schedule, Turn},
+};
+use atone_protocol::{primaries::Standing, targets::Policy};
+use atone_proxy_coordinator_client::{CallError, Client};
+use atone_proxy_database::{Backend, BackendError, Due, Lane};
+use atone_proxy_io::tasks;
+use std::{collections::HashMap, sync::Arc, time::Duration};
+use tokio::{
+    sync::mpsc,
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until},
+};
+
+/// The rows of one page.
+const PAGE: usize = 500;
+/// A page follows without a pause only after this many deliveries, which bounds the rows that are scanned for each.
+const MIN_PROGRESS: u64 = 100;
+/// The pause between pages otherwise, and while the proxy may not deliver.
+const PAGE_PAUSE: Duration = Duration::from_millis(200);
+/// The pause after the last page, and after an error.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The loop ends when its target has had no ready message for this long.
+const MAX_IDLE: Duration = Duration::from_secs(600);
+/// Makes the claims of two proxies differ even if they read in the same microsecond.
+const CLAIM_JITTER_US: i64 = 100_000;
+
+/// A pass over the ready messages, oldest first. Each class has its own, so that slow retries do not hide new messages.
+struct Scan {
+    class: Class,
+    from: i64,
+    next_page: Instant,
+    /// The messages that were delivered since its last page.
+    delivered: u64,
+}
+
+pub(crate) struct Delivery {
+    backend: Arc<Backend>,
+    coordinator: Client,
+    target: String,
+    schedule: Schedule,
+    scans: [Scan; 2],
+    runs: JoinSet<(Turn, Outcome)>,
+    /// The runs whose outcome is not in the database yet.
+    finished: Vec<(Turn, Outcome)>,
+    last_busy: Instant,
+}
+
+impl Delivery {
+    pub(crate) fn new(backend: Arc<Backend>, coordinator: Client, target: String) -> Self {
+        let now = Instant::now();
+        let scans =
+            [Class::Fresh, Class::Retry].map(|class| Scan { class, from: 0, next_page: now, delivered: 0 });
+        Self {
+            backend,
+            coordinator,
+            target,
+            schedule: Schedule::default(),
+            scans,
+            runs: JoinSet::new(),
+            finished: Vec::new(),
+            last_busy: now,
+        }
+    }
+
+    pub(crate) async fn run(mut self, mut signals: mpsc::Receiver<Lane>) {
+        while self.last_busy.elapsed() < MAX_IDLE || !self.schedule.is_empty() {
+            self.backend.await_wake().await;
+            while let Ok(lane) = signals.try_recv() {
+                self.schedule.add_signalled(lane);
+            }
+            while let Some(ended) = self.runs.try_join_next() {
+                self.finished.extend(ended);
+            }
+            let result = self.round().await;
+            let Some(wake_at) = log(&self.backend, result) else {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            };
+            if wake_at > Instant::now() {
+                tokio::select! {
+                    Some(ended) = self.runs.join_next() => self.finished.extend(ended),
+                    Some(lane) = signals.recv() => self.schedule.add_signalled(lane),
+                    () = sleep_until(wake_at) => {}
+                }
+            }
+        }
+    }
+
+    /// Returns when the next round is due.
+    async fn round(&mut self) -> Result<Instant, BackendError> {
+        self.acknowledge().await?;
+        let Some(policy) = self.policy().await else { return Ok(Instant::now() + PAGE_PAUSE) };
+        self.scan().await?;
+        let now = Instant::now();
+        let turns = self.schedule.take(&policy, now);
+        if !turns.is_empty() {
+            return self.start(turns, policy).await.map(|()| now);
+        }
+        let pages =
+            self.scans.iter().filter(|scan| self.schedule.wants_page(scan.class)).map(|scan| scan.next_page);
+        Ok(pages.chain(self.schedule.next_retry()).fold(now + POLL_INTERVAL, Instant::min))
+    }
+
+    /// `None` while this proxy must not deliver. A copy holds messages that the primary has delivered, or will.
+    async fn policy(&self) -> Option<Policy> {
+        if !self.coordinator.connected()
+            || self.coordinator.standing(self.backend.name()) != Some(Standing::Primary)
+        {
+            return None;
+        }
+        match self.backend.messaging().policy(&self.coordinator, &self.target).await {
+            Ok(policy) => Some(policy),
+            // The attempts record that the target is unknown.
+            Err(CallError::Refused(_)) => Some(Policy::default()),
+            Err(CallError::Unavailable(_)) => None,
+        }
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), BackendError> {
+        // The first message of a run holds the claim, so it goes last.
+        let setbacks =
+            Vec::from_iter(self.finished.iter().filter_map(|(_, outcome)| outcome.setback.as_ref()));
+        self.backend.postpone_messages(&setbacks).await?;
+        let delivered = Vec::from_iter(
+            self.finished.iter().flat_map(|(_, outcome)| &outcome.delivered).rev().map(String::as_str),
+        );
+        let count = self.backend.delete_messages(&delivered).await?;
+        self.scans.iter_mut().for_each(|scan| scan.delivered += count);
+        for (turn, Outcome { delivered, setback }) in self.finished.drain(..) {
+            self.last_busy = Instant::now();
+            let next = setback
+                .and_then(|setback| setback.pause)
+                .map_or(Next::Continue(delivered.len()), Next::RetryAfter);
+            self.schedule.end(turn, next, self.last_busy);
+        }
+        Ok(())
+    }
+
+    async fn scan(&mut self) -> Result<(), BackendError> {
+        for scan in &mut self.scans {
+            if scan.next_page > Instant::now() || !self.schedule.wants_page(scan.class) {
+                continue;
+            }
+            let page = self.backend.ready_messages(&self.target, scan.from, PAGE).await?;
+            let (end, now, mut has_new) =
+                (page.get(PAGE - 1).map(|last| last.created_at), Instant::now(), false);
+            for listed in page {
+                self.last_busy = now;
+                has_new |= listed.is_due
+                    && listed.is_retry == (scan.class == Class::Retry)
+                    && self.schedule.add_scanned(listed.lane, scan.class);
+            }
+            let has_progress = std::mem::take(&mut scan.delivered) >= MIN_PROGRESS && has_new;
+            (scan.from, scan.next_page) = match end {
+                // Further messages may have the same time as the last.
+                Some(end) => (end.max(scan.from + 1), if has_progress { now } else { now + PAGE_PAUSE }),
+                None => (0, now + POLL_INTERVAL),
+            };
+        }
+        Ok(())
+    }
+
+    /// Starts a run for each turn whose lane can be claimed, and ends the other turns.
+    async fn start(&mut self, mut turns: Vec<Turn>, policy: Policy) -> Result<(), BackendError> {
+        let (backend, coordinator) = (self.backend.clone(), self.coordinator.clone());
+        let mut claim = Claim { backend, coordinator, policy, since: Instant::now(), until: 0 };
+        let mut claimed = self.claim(&mut turns, &mut claim).await;
+        for turn in turns {
+            let Some(run) = claimed.as_mut().ok().and_then(|runs| runs.remove(&turn.lane)) else {
+                self.schedule.end(turn, Next::Forget, claim.since);
+                continue;
+            };
+            let outcome = tasks::contain("message delivery", claim.clone().deliver(run));
+            self.runs.spawn(async { (turn, outcome.await.unwrap_or_default()) });
+        }
+        claimed.map(drop)
+    }
+
+    async fn claim(
+        &mut self,
+        turns: &mut Vec<Turn>,
+        claim: &mut Claim,
+    ) -> Result<HashMap<Lane, Vec<Due>>, BackendError> {
+        let lanes = Vec::from_iter(turns.iter().map(|turn| (turn.lane.clone(), turn.limit)));
+        let mut runs = self.backend.due_messages(&self.target, &lanes).await?;
+        // A new message may be behind one that has failed. That lane waits for a slot of its own class.
+        let is_misplaced = |turn: &mut Turn| {
+            turn.class == Class::Fresh && runs.get(&turn.lane).is_some_and(|run| run[0].message.is_retry)
+        };
+        for turn in Vec::from_iter(turns.extract_if(.., is_misplaced)) {
+            runs.remove(&turn.lane);
+            self.schedule.end(turn, Next::RetryAfter(Duration::ZERO), claim.since);
+        }
+        let Some(read_at) = runs.values().next().map(|run| run[0].read_at) else { return Ok(runs) };
+        claim.until =
+            read_at + lease(&claim.policy).as_micros() as i64 + rand::random_range(0..CLAIM_JITTER_US);
+        let first = Vec::from_iter(runs.values().map(|run| run[0].message.id.as_str()));
+        let won = self.backend.claim_messages(&first, read_at, claim.until).await?;
+        runs.retain(|_, run| won.contains(&run[0].message.id));
+        Ok(runs)
+    }
+}

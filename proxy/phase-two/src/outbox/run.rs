@@ -1,0 +1,92 @@
+//! Delivers consecutive messages of a claimed lane.
+
+use atone_protocol::targets::{Failure, FailureKind, MAX_QUEUE_WAIT, Policy};
+use atone_proxy_coordinator_client::Client;
+use atone_proxy_database::{Backend, Due, Setback};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep_until};
+
+/// A run starts further messages for this long after they were read. Then other lanes have their turn.
+const RUN_TIME: Duration = Duration::from_millis(500);
+/// The time allowed for the coordinator's answer to arrive, and again for the acknowledgement.
+const MARGIN: Duration = Duration::from_secs(1);
+/// A failed retry keeps its slot for this long, which bounds the load from a dead target with many keys.
+const MIN_FAILED_RETRY: Duration = Duration::from_millis(100);
+
+/// How long a run needs its claim.
+pub(crate) fn lease(policy: &Policy) -> Duration {
+    RUN_TIME + call_budget(policy) + MARGIN
+}
+
+fn call_budget(policy: &Policy) -> Duration {
+    MAX_QUEUE_WAIT + policy.timeout + MARGIN
+}
+
+/// What the runs of one claim share.
+#[derive(Clone)]
+pub(crate) struct Claim {
+    pub backend: Arc<Backend>,
+    pub coordinator: Client,
+    pub policy: Policy,
+    /// When the messages were requested from the database.
+    pub since: Instant,
+    /// Its end, in the server's microseconds.
+    pub until: i64,
+}
+
+#[derive(Default)]
+pub(crate) struct Outcome {
+    /// The ids, in order.
+    pub delivered: Vec<String>,
+    /// What ended the run early.
+    pub setback: Option<Setback>,
+}
+
+impl Claim {
+    pub(crate) async fn deliver(self, run: Vec<Due>) -> Outcome {
+        let mut outcome = Outcome::default();
+        for due in run {
+            let (id, attempts, is_retry) = (due.message.id.clone(), due.attempts, due.message.is_retry);
+            if let Err(failure) = self.attempt(due).await {
+                if is_retry || !failure.is_attempt() {
+                    sleep_until(self.since + MIN_FAILED_RETRY).await;
+                }
+                outcome.setback = Some(self.setback(id, attempts, failure));
+                break;
+            }
+            outcome.delivered.push(id);
+            if self.since.elapsed() > RUN_TIME {
+                break;
+            }
+        }
+        outcome
+    }
+
+    async fn attempt(&self, Due { mut message, has_payload, .. }: Due) -> Result<(), Failure> {
+        if !has_payload {
+            match self.backend.message_payload(&message.id).await {
+                Ok(Some(payload)) => message.payload = payload,
+                // An operator has deleted it.
+                Ok(None) => return Ok(()),
+                Err(error) => return Err(Failure::new(FailureKind::InProgress, error.to_string())),
+            }
+        }
+        self.coordinator.deliver(message, call_budget(&self.policy)).await
+    }
+
+    fn setback(&self, id: String, earlier: u32, failure: Failure) -> Setback {
+        let attempts = earlier.saturating_add(failure.is_attempt().into());
+        let pause = (!self.policy.gives_up(&failure, attempts))
+            .then(|| self.policy.pause(&failure, attempts, rand::random()));
+        if pause.is_none() {
+            tracing::warn!(
+                resource = self.backend.name(),
+                id,
+                attempt = attempts,
+                "gave up on a message: {}",
+                failure.why
+            );
+        }
+        Setback { id, failure, attempts, pause, claimed_until: self.until }
+    }
+}

@@ -1,0 +1,67 @@
+//! Reads the current state of an undo record's rows.
+
+use super::copies::Copies;
+use atone_proxy_database::{BackendError, Entry, Tx};
+use atone_sql::table::{Captured, Datum, Row, Table};
+use atone_undo_log::record::UndoRecord;
+use std::collections::BTreeMap;
+
+/// Whether the branch only updated rows of this table, and changed no value that a foreign key references.
+pub(crate) fn keeps_keys(record: &UndoRecord, at: usize, table: &Table) -> bool {
+    let same = |(before, after): (&Row, &Row)| {
+        table
+            .referenced
+            .iter()
+            .flat_map(|key| &key.parts)
+            .all(|part| before.0.get(part.column) == after.0.get(part.column))
+    };
+    record.changes.iter().all(|change| {
+        let row = &record.rows[change.row as usize];
+        row.table as usize != at
+            || change.moved_to.is_none() && change.before.as_ref().zip(row.after.as_ref()).is_some_and(same)
+    })
+}
+
+/// Reads the record's rows of one table into `current`, or describes what is wrong.
+pub(crate) async fn rows_of(
+    tx: &mut Tx,
+    record: &UndoRecord,
+    (at, entry): (usize, &Entry),
+    current: &mut [Option<Row>],
+) -> Result<Result<(), String>, BackendError> {
+    if record.tables[at].key.is_empty() {
+        let copies = Copies::count(tx, record, (at, entry)).await?;
+        let damaged = || format!("a row of {} in the undo record is damaged", entry.name);
+        return Ok(copies.map(|copies| copies.assign(record, at, current)).ok_or_else(damaged));
+    }
+
+    let keeps_keys = entry.table.as_ref().is_ok_and(|table| keeps_keys(record, at, table));
+    let Some(read) = tx.rows(entry, &keys_of(record, at), keeps_keys).await? else {
+        return Ok(Err(format!("a key of {} in the undo record is damaged", entry.name)));
+    };
+    if !place_rows(record, at, read, current) {
+        let why = "its keys compare differently, for example after a collation change";
+        return Ok(Err(format!("table {} was altered: {why}", entry.name)));
+    }
+    Ok(Ok(()))
+}
+
+/// The keys of the record's rows of one table.
+pub(crate) fn keys_of(record: &UndoRecord, at: usize) -> Vec<Vec<Datum>> {
+    record.rows.iter().filter(|row| row.table as usize == at).map(|row| row.key.clone()).collect()
+}
+
+/// Puts the rows that were `read` from one table in their places. False if one matched a key of the record but has a
+/// different canonical key. It must not be treated as deleted.
+pub(crate) fn place_rows(
+    record: &UndoRecord,
+    at: usize,
+    read: Vec<Captured>,
+    current: &mut [Option<Row>],
+) -> bool {
+    let mut found: BTreeMap<Datum, Row> = read.into_iter().map(|c| (c.key.bytes, c.row)).collect();
+    for (row, place) in record.rows.iter().zip(current).filter(|(row, _)| row.table as usize == at) {
+        *place = found.remove(&row.canonical);
+    }
+    found.is_empty()
+}

@@ -1,0 +1,209 @@
+//! Runs the coordinator's phase-two tasks concurrently. Deletions of undo records are batched in
+//! `maintenance`.
+
+use super::{
+    RollbackSignals, forget,
+    guard::{Probe, resolve},
+    inspect,
+    maintenance::Maintenance,
+    restore::{Mode, Restored, restore},
+    xa,
+};
+use crate::retry_reason::retry_reason;
+use atone_protocol::{Task, TaskId, TaskKind, TaskOutcome, dyn_future};
+use atone_proxy_coordinator_client::{Client, Tasks};
+use atone_proxy_database::Backend;
+use atone_proxy_database::{Signer, SigningKey};
+use atone_proxy_io::{metrics::database::RetryReason, tasks::contain};
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use tokio::{
+    sync::{Semaphore, watch},
+    task::JoinSet,
+};
+
+/// Maximum concurrent inspections.
+const MAX_INSPECTIONS: usize = 4;
+
+/// Databases by name.
+pub type Backends = BTreeMap<String, Arc<Backend>>;
+
+pub struct Runner {
+    coordinator: Client,
+    backends: watch::Receiver<Backends>,
+    rollback_signals: Arc<RollbackSignals>,
+}
+
+impl Runner {
+    pub fn new(
+        coordinator: Client,
+        backends: watch::Receiver<Backends>,
+        rollback_signals: Arc<RollbackSignals>,
+    ) -> Self {
+        Self { coordinator, backends, rollback_signals }
+    }
+
+    /// Starts and stops maintenance to match the databases that are served now.
+    fn sync_backends(&mut self, maintained: &mut BTreeMap<String, Maintenance>) {
+        let now = self.backends.borrow_and_update().clone();
+        maintained
+            .retain(|name, maintenance| now.get(name).is_some_and(|b| Arc::ptr_eq(b, &maintenance.backend)));
+        for (name, backend) in now {
+            maintained.entry(name).or_insert_with(|| Maintenance::begin(backend, &self.coordinator));
+        }
+    }
+
+    /// Runs until the coordinator's client ends. It is safe to drop at any point, because the coordinator
+    /// resends every task.
+    #[dyn_future]
+    pub async fn run(&mut self, tasks: &mut Tasks) {
+        let mut running = JoinSet::new();
+        let inspections = Arc::new(Semaphore::new(MAX_INSPECTIONS));
+        let mut maintained = BTreeMap::new();
+        self.sync_backends(&mut maintained);
+        loop {
+            let task = tokio::select! {
+                task = tasks.next() => task,
+                Ok(()) = self.backends.changed() => {
+                    self.sync_backends(&mut maintained);
+                    continue;
+                }
+            };
+            let Some(task) = task else { return };
+            while running.try_join_next().is_some() {}
+            let Some(maintenance) = maintained.get(&task.resource) else {
+                let why = format!("this proxy does not serve '{}'", task.resource);
+                self.coordinator.report(task.id, TaskOutcome::Retry(why), "");
+                continue;
+            };
+            let backend = maintenance.backend.clone();
+            if backend.note_activity() {
+                // The monitor then wakes the database. The task need not wait for that.
+                backend.request_probe();
+            }
+            if task.kind == TaskKind::Forget {
+                if !maintenance.forget(&task) {
+                    backend.metrics().task(task.kind, Instant::now(), Err(RetryReason::Busy));
+                    let why = TaskOutcome::Retry("too many undo record deletions are queued".into());
+                    self.coordinator.report(task.id, why, "");
+                }
+                continue;
+            }
+            // Inspections are not deduplicated: each may come from a different operator.
+            if matches!(task.kind, TaskKind::Inspect { .. }) {
+                let Ok(place) = inspections.clone().try_acquire_owned() else {
+                    let why = TaskOutcome::Retry("the proxy is busy with other inspections".into());
+                    self.coordinator.report(task.id, why, "");
+                    continue;
+                };
+                let coordinator = self.coordinator.clone();
+                running.spawn(async move {
+                    let (outcome, primary) = contained(perform(&backend, &task)).await;
+                    coordinator.report(task.id, outcome, &primary);
+                    drop(place);
+                });
+                continue;
+            }
+            if matches!(
+                task.kind,
+                TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep | TaskKind::RollBackXa
+            ) {
+                self.rollback_signals.roll_back(task.xid);
+            }
+            let (id, kind, begun) = (task.id, task.kind, Instant::now());
+            let named = ((task.xid, task.branch, kind), id);
+            let coordinator = self.coordinator.clone();
+            let report = move |id: TaskId, (outcome, primary): (TaskOutcome, Arc<str>)| {
+                coordinator.report(id, outcome, &primary);
+            };
+            let forget =
+                (kind == TaskKind::CommitXa).then(|| maintenance.forget_later(task.xid, task.branch));
+            let perform = async move {
+                let done = backend.on_this_primary(contained(perform(&backend, &task))).await;
+                if let (Some(forget), Some((TaskOutcome::Done, _))) = (forget, &done) {
+                    forget();
+                }
+                done.unwrap_or_else(|| {
+                    backend.metrics().task(kind, begun, Err(RetryReason::NotPrimary));
+                    (TaskOutcome::Retry("the primary changed during the task".into()), "".into())
+                })
+            };
+            if !maintenance.in_flight.begin(&mut running, named, perform, report) {
+                maintenance.backend.metrics().task(kind, Instant::now(), Err(RetryReason::Busy));
+                let why = TaskOutcome::Retry("too many rollbacks are queued".into());
+                self.coordinator.report(id, why, "");
+            }
+        }
+    }
+}
+
+/// Turns a panic into a retry.
+fn contained(
+    task: impl Future<Output = (TaskOutcome, Arc<str>)>,
+) -> impl Future<Output = (TaskOutcome, Arc<str>)> {
+    let task = contain("phase-two task", Box::pin(task));
+    async {
+        task.await.unwrap_or_else(|| (TaskOutcome::Retry("the task panicked in the proxy".into()), "".into()))
+    }
+}
+
+/// Runs a task, and returns its outcome and the primary's identity.
+async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
+    let Task { xid, branch, undo_key, .. } = *task;
+    let signer = Signer {
+        xid,
+        branch,
+        resource: backend.name(),
+        key: undo_key.map_or(SigningKey::Unsigned, SigningKey::Known),
+    };
+    let begun = Instant::now();
+    let mut blockers = Vec::new();
+    let mut undo = async |mode| {
+        let (restored, primary) = restore(backend, signer, mode, &mut blockers).await?;
+        let outcome = match restored {
+            Restored::Done => TaskOutcome::Done,
+            Restored::Blocked(why) => {
+                tracing::error!(%xid, %branch, resource = backend.name(), why, "rollback is blocked: an operator must resolve it");
+                TaskOutcome::Blocked(why)
+            }
+        };
+        Ok((outcome, primary))
+    };
+    let resolved = |(probe, primary)| match probe {
+        Probe::Committed => (TaskOutcome::Committed, primary),
+        Probe::Guarded | Probe::Undone => (TaskOutcome::Guarded, primary),
+    };
+    let result = match task.kind {
+        TaskKind::Resolve => resolve(backend, xid, branch).await.map(resolved),
+        TaskKind::ResolveXa => xa::resolve(backend, xid, branch).await.map(resolved),
+        TaskKind::CommitXa => xa::commit(backend, xid, branch).await,
+        TaskKind::RollBackXa => xa::roll_back(backend, xid, branch).await,
+        TaskKind::RollBack => undo(Mode::Checked).await,
+        TaskKind::Restore => undo(Mode::Forced).await,
+        TaskKind::Keep => undo(Mode::Keep).await,
+        TaskKind::Inspect { rows, all } => inspect::inspect(backend, signer, (rows, all))
+            .await
+            .map(|(inspection, primary)| (TaskOutcome::Inspection(Box::new(inspection)), primary)),
+        TaskKind::Release | TaskKind::Discard => {
+            let settlement = if task.kind == TaskKind::Release {
+                atone_proxy_database::Settlement::Deliver
+            } else {
+                atone_proxy_database::Settlement::Discard
+            };
+            backend
+                .settle_messages(&xid.to_string(), settlement)
+                .await
+                .map(|primary| (TaskOutcome::Done, primary))
+        }
+        TaskKind::Forget => {
+            forget::forget(backend, &[(xid, branch)]).await.map(|primary| (TaskOutcome::Done, primary))
+        }
+    };
+    backend.metrics().task(task.kind, begun, result.as_ref().map(drop).map_err(retry_reason));
+    result.unwrap_or_else(|error| {
+        let blockers =
+            blockers.iter().map(|session| format!("connection {session} holds a lock that the undo needs; "));
+        let error = format!("{}{error}", blockers.collect::<String>());
+        tracing::warn!(%xid, %branch, resource = backend.name(), error, "phase two failed; will retry");
+        (TaskOutcome::Retry(error), "".into())
+    })
+}

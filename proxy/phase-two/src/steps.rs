@@ -1,0 +1,444 @@
+//! Runs the steps of an undo in an order that unique and foreign keys allow.
+//!
+//! On MySQL and MariaDB, an undo turns foreign key checks off only when no order of its steps works, as with cycles and
+//! cascaded key updates. It then checks the references itself, except those that phase one found already broken. On
+//! MariaDB it ignores `CHECK` constraints, which a stored row may violate.
+
+use super::triggers;
+use super::{restore::Undo, stop::Stop};
+use atone_proxy_database::{Entry, Reference, rows_per_query};
+use atone_sql::table::{Row, Table};
+use atone_undo_log::{
+    record::UndoRecord,
+    reverse::{Step, apart, merged, recreated},
+};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// The most bytes of row values in a merged statement.
+const MERGED_BYTES: usize = 256 << 10;
+
+/// How steps are run. Each later strategy is used only when the earlier ones make no progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Strategy {
+    /// With all of the server's checks.
+    Plain,
+    /// A cascade may change rows of the record, which are restored afterwards, or delete its new rows.
+    AllowOwnCascades,
+    /// For cyclic references and orphans: foreign keys are checked after all rows are restored.
+    Unchecked,
+}
+
+impl Undo<'_> {
+    /// Runs the steps in order. A step is postponed, together with later steps on its rows, if it violates a
+    /// key or would cascade to other rows.
+    ///
+    /// A round without progress switches to the next strategy. After that, rows give up their unique values
+    /// temporarily, one at a time: by NULL, or else by being deleted. If that fails too, the undo is blocked.
+    pub(crate) async fn take(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+        tables: &[Table],
+        steps: &[Step<'_>],
+    ) -> Result<(), Stop> {
+        let mut pending: Vec<Cow<'_, Step<'_>>> = steps.iter().map(Cow::Borrowed).collect();
+        // A DELETE in a table without a key may scan it, so these steps are brought together to be merged. They can run first,
+        // because the record has only the copies that the branch has left, and no row references them.
+        pending.sort_by_key(|step| {
+            let (at, _) = entry_of(record, entries, step);
+            if deletes_copy(&tables[at], step) && tables[at].referenced.is_empty() {
+                at
+            } else {
+                tables.len()
+            }
+        });
+        let mut how = Strategy::Plain;
+        while !pending.is_empty() {
+            let (mut later, mut waiting, mut refusal) = (Vec::new(), BTreeSet::<usize>::new(), None);
+            let count = pending.len();
+            let mut deleted_next =
+                if how == Strategy::Plain { BTreeSet::new() } else { rows_deleted_next(&pending) };
+            // `singly` counts the next steps that could not be merged.
+            let (mut rest, mut singly) = (pending.into_iter(), 0);
+            loop {
+                if singly == 0 && how == Strategy::Plain {
+                    let alike = alike(record, entries, rest.as_slice(), &waiting);
+                    singly = alike.len();
+                    if singly > 1 && self.take_merged(record, entries, &alike).await? {
+                        rest.nth(std::mem::take(&mut singly) - 1);
+                        continue;
+                    }
+                }
+                singly = singly.saturating_sub(1);
+                let Some(step) = rest.next() else { break };
+                if step.rows.iter().any(|row| waiting.contains(row)) {
+                    waiting.extend(&step.rows);
+                    later.push(step);
+                    continue;
+                }
+                let why = match self.cascade(record, entries, &step, how, &deleted_next).await? {
+                    Some(why) => Some(Stop::Blocked(why)),
+                    None => self.step(record, entries, &step, how).await?,
+                };
+                let Some(why) = why else {
+                    step.rows.iter().for_each(|row| _ = deleted_next.remove(row));
+                    continue;
+                };
+                waiting.extend(&step.rows);
+                later.push(step);
+                // A cascade to other rows is a more useful reason than a key violation.
+                if refusal.is_none() || matches!(why, Stop::Blocked(_)) {
+                    refusal = Some(why);
+                }
+            }
+            match refusal {
+                Some(why) if later.len() == count => {
+                    let quiet = later
+                        .iter()
+                        .any(|step| entry_of(record, entries, step).1.suppressible_foreign_keys.is_some());
+                    how = match (how, &why) {
+                        (Strategy::Plain, Stop::Blocked(_)) => Strategy::AllowOwnCascades,
+                        (Strategy::Plain | Strategy::AllowOwnCascades, _) if quiet => Strategy::Unchecked,
+                        _ => {
+                            let mut places = later.iter().enumerate();
+                            let found = places.find_map(|(at, step)| {
+                                let nullable = entry_of(record, entries, step).1.nullable_columns()?;
+                                Some((at, apart(record, tables, step, nullable)?))
+                            });
+                            match found {
+                                Some((at, parts)) => drop(later.splice(at..=at, parts.map(Cow::Owned))),
+                                None if self.delete_for_now(record, entries, tables, &mut later).await? => {}
+                                None => return Err(why),
+                            }
+                            Strategy::Plain
+                        }
+                    };
+                }
+                _ => how = Strategy::Plain,
+            }
+            pending = later;
+        }
+        Ok(())
+    }
+
+    /// Runs these steps as one statement. Returns false if they must run one by one, and then nothing was changed.
+    async fn take_merged(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+        steps: &[&Step<'_>],
+    ) -> Result<bool, Stop> {
+        let (at, entry) = entry_of(record, entries, steps[0]);
+        let Some(step) = entry.table.as_ref().ok().and_then(|table| merged(table, steps)) else {
+            return Ok(false);
+        };
+        let quiet = entry.suppressible_foreign_keys.is_some() && entry.has_suppressed_triggers();
+        match self.tx.take(entry, &step, quiet).await {
+            Ok(()) => {
+                self.unchecked.extend(quiet.then_some(at));
+                Ok(true)
+            }
+            Err(error) if error.is_order_dependent() => Ok(false),
+            Err(error) if entry.upsert_checks_all_columns() && error.refusal().is_some() => Ok(false),
+            Err(error) => Err(Stop::Failed(error)),
+        }
+    }
+
+    /// Deletes one row whose unique values must change, and leaves its INSERT in place of its UPDATE. Rows
+    /// that reference it must not notice. Returns false if there is no such row.
+    async fn delete_for_now(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+        tables: &[Table],
+        steps: &mut [Cow<'_, Step<'_>>],
+    ) -> Result<bool, Stop> {
+        let mut waiting = BTreeSet::new();
+        for step in steps {
+            let (at, entry) = entry_of(record, entries, step);
+            let is_next = step.rows.iter().filter(|row| waiting.insert(**row)).count() == step.rows.len();
+            let unnoticed = entry.suppressible_foreign_keys.is_some()
+                || tables[at].referenced.is_empty() && entry.cascades.is_empty();
+            let mut values = step.to.iter().flat_map(|row| tables[at].columns.iter().zip(&row.0));
+            let exact =
+                values.all(|(column, value)| value.as_ref().is_none_or(|value| column.kind.is_exact(value)));
+            if is_next
+                && unnoticed
+                && entry.triggers.is_empty()
+                && exact
+                && let Some([delete, insert]) = recreated(record, tables, step)
+            {
+                self.tx.take(entry, &delete, entry.suppressible_foreign_keys.is_some()).await?;
+                self.unchecked.insert(at);
+                *step = Cow::Owned(insert);
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Runs a step, or returns why it must be postponed.
+    async fn step(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+        step: &Step<'_>,
+        how: Strategy,
+    ) -> Result<Option<Stop>, Stop> {
+        let (at, entry) = entry_of(record, entries, step);
+        let quiet = entry.suppressible_foreign_keys.is_some()
+            && (entry.has_suppressed_triggers() || how == Strategy::Unchecked);
+        match self.tx.take(entry, step, quiet).await {
+            Ok(()) => {
+                if quiet {
+                    self.unchecked.insert(at);
+                }
+                if let Some(correction) = triggers::correction(entry, record, step) {
+                    self.tx.take(entry, &correction, quiet).await?;
+                }
+                Ok(None)
+            }
+            Err(error) if error.is_order_dependent() => {
+                // InnoDB refuses to delete a self-referencing row.
+                let gone = self.tx.delete_self_referencing(entry, step).await?;
+                Ok((!gone).then_some(Stop::Failed(error)))
+            }
+            Err(error) => Err(Stop::Failed(error)),
+        }
+    }
+
+    /// The reason to postpone a step that would cascade to rows that now reference its row. If the strategy
+    /// allows it, an UPDATE may cascade to the record's own rows.
+    async fn cascade(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+        step: &Step<'_>,
+        how: Strategy,
+        deleted_next: &BTreeSet<usize>,
+    ) -> Result<Option<String>, Stop> {
+        let Some(row_entry) = step.rows.last().and_then(|row| record.rows.get(*row)) else { return Ok(None) };
+        let entry = &entries[row_entry.table as usize];
+        if how == Strategy::Unchecked
+            && entry.suppressible_foreign_keys.is_some()
+            && self.tx.quiet_steps_never_cascade()
+        {
+            return Ok(None);
+        }
+        let (Some(from), Ok(table)) = (step.from.as_deref(), &entry.table) else { return Ok(None) };
+        if how != Strategy::Plain
+            && step.to.is_none()
+            && !entry.cascades.is_empty()
+            && self
+                .cascades_only_to_new_rows(
+                    record,
+                    entries,
+                    (row_entry.table as usize, from),
+                    how,
+                    deleted_next,
+                )
+                .await?
+        {
+            return Ok(None);
+        }
+        for reference in entry.cascades.iter().filter(|reference| fires(table, reference, step)) {
+            if !self.tx.has_child(entry, reference, from).await? {
+                continue;
+            }
+
+            if let (true, Some(at)) =
+                (how != Strategy::Plain && step.to.is_some(), child_of(entries, reference))
+            {
+                let own = record.rows.iter().filter(|row| row.table as usize == at);
+                let own: BTreeSet<&[u8]> = own.map(|row| &*row.canonical).collect();
+                let children = self.tx.children(entry, reference, from, &entries[at]).await?;
+                if children.is_some_and(|children| children.iter().all(|c| own.contains(&*c.key.bytes))) {
+                    continue;
+                }
+            }
+            return Ok(Some(format!(
+                "{} row {} must be deleted or updated, but rows of {}.{} now reference it",
+                table.full_name(),
+                row_entry.shown,
+                reference.child.0,
+                reference.child.1
+            )));
+        }
+        Ok(None)
+    }
+
+    /// Whether the DELETE of this row would reach only rows that the undo deletes anyway. New rows may reference each other, so that none
+    /// can go first without a cascade.
+    async fn cascades_only_to_new_rows(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+        (table, row): (usize, &Row),
+        how: Strategy,
+        deleted_next: &BTreeSet<usize>,
+    ) -> Result<bool, Stop> {
+        // A row that the branch has deleted and inserted again is new too, until the undo has deleted it.
+        let rows = record.rows.iter().zip(record.first_images()).enumerate();
+        let new = rows.filter(|(at, (_, first))| first.is_none() || deleted_next.contains(at));
+        let new = BTreeSet::from_iter(new.map(|(_, (row, _))| (row.table as usize, &*row.canonical)));
+        // A cascade fires the child's triggers, unless the step suppresses them.
+        let is_quiet = how == Strategy::Unchecked && entries[table].undo_defers_foreign_keys();
+        let mut seen = BTreeSet::new();
+        let mut open = vec![(table, row.clone())];
+        while let Some((parent, row)) = open.pop() {
+            for reference in &entries[parent].cascades {
+                if !self.tx.has_child(&entries[parent], reference, &row).await? {
+                    continue;
+                }
+                let Some(at) =
+                    child_of(entries, reference).filter(|at| is_quiet || !entries[*at].has_triggers())
+                else {
+                    return Ok(false);
+                };
+                let Some(children) =
+                    self.tx.children(&entries[parent], reference, &row, &entries[at]).await?
+                else {
+                    return Ok(false);
+                };
+                for child in children {
+                    if !new.contains(&(at, &*child.key.bytes)) {
+                        return Ok(false);
+                    }
+                    if seen.insert((at, child.key.bytes)) {
+                        open.push((at, child.row));
+                    }
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Checks the foreign keys of the tables for which the server did not.
+    pub(crate) async fn check_references(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+    ) -> Result<(), Stop> {
+        let firsts = record.first_images();
+        // For each table and foreign key to it, the referenced values that the record's rows have again.
+        let mut restored = BTreeMap::new();
+        for (at, (row_entry, first)) in record.rows.iter().zip(firsts.iter().copied()).enumerate() {
+            let entry = &entries[row_entry.table as usize];
+            let (Some(keys), Ok(table)) = (&entry.suppressible_foreign_keys, &entry.table) else { continue };
+            if !self.unchecked.contains(&(row_entry.table as usize)) {
+                continue;
+            }
+            let row = format!("{} row {}", table.full_name(), row_entry.shown);
+            let values = |row: &Row, columns: &mut dyn Iterator<Item = &String>| -> Vec<_> {
+                columns.map(|column| table.column(column).and_then(|at| row.0.get(at).cloned())).collect()
+            };
+            let parents = |row: &Row| {
+                values(row, &mut keys.parents.iter().flat_map(|key| &key.columns).map(|(own, _)| own))
+            };
+            // A reference that the branch did not change may never have held, and is not made worse.
+            let unchanged =
+                first.zip(row_entry.after.as_ref()).is_some_and(|(a, b)| parents(a) == parents(b));
+            let was_broken = record.orphans.binary_search(&(at as u32)).is_ok();
+            if let Some(first) = first.filter(|_| !unchanged && !was_broken)
+                && let Some(parent) = self.tx.missing_parent(entry, first).await?
+            {
+                return Err(Stop::Blocked(format!(
+                    "{row} would reference a row of {parent} that no longer exists"
+                )));
+            }
+            let adopted_orphans = was_broken && first.is_none();
+            let Some(after) = row_entry.after.as_ref().filter(|_| !adopted_orphans) else { continue };
+            for (key, reference) in keys.children.iter().enumerate() {
+                let referenced = |row: &Row| values(row, &mut reference.columns.iter().map(|(_, mine)| mine));
+                let restored: &BTreeSet<_> = restored.entry((row_entry.table, key)).or_insert_with(|| {
+                    let own = record.rows.iter().zip(&firsts).filter(|(row, _)| row.table == row_entry.table);
+                    own.filter_map(|(_, first)| first.map(referenced)).collect()
+                });
+                if !restored.contains(&referenced(after))
+                    && self.tx.has_child(entry, reference, after).await?
+                    && !self.tx.has_referenced_value(entry, reference, after).await?
+                {
+                    let (schema, name) = &reference.child;
+                    return Err(Stop::Blocked(format!("rows of {schema}.{name} now reference {row}")));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The table that a step writes, and its index in the record.
+fn entry_of<'e>(record: &UndoRecord, entries: &'e [Arc<Entry>], step: &Step<'_>) -> (usize, &'e Entry) {
+    let row = step.rows.last().and_then(|row| record.rows.get(*row));
+    let at = row.map_or(0, |row| row.table as usize);
+    (at, &entries[at])
+}
+
+/// The index in the record of the table that has this foreign key.
+fn child_of(entries: &[Arc<Entry>], reference: &Reference) -> Option<usize> {
+    let is_child = |table: &Table| (&table.schema, &table.name) == (&reference.child.0, &reference.child.1);
+    entries.iter().position(|entry| entry.table.as_ref().is_ok_and(is_child))
+}
+
+/// Whether the step deletes a row of a table without a key.
+fn deletes_copy(table: &Table, step: &Step<'_>) -> bool {
+    table.is_keyless() && step.to.is_none()
+}
+
+/// Whether the step would cascade through this foreign key, if rows reference its row.
+fn fires(table: &Table, reference: &Reference, step: &Step<'_>) -> bool {
+    match (step.from.as_deref(), step.to.as_deref()) {
+        (None, _) => false,
+        (Some(_), None) => reference.on_delete,
+        (Some(from), Some(to)) => {
+            let differs =
+                |column: &String| table.column(column).is_some_and(|at| from.0.get(at) != to.0.get(at));
+            reference.on_update && reference.columns.iter().any(|(_, mine)| differs(mine))
+        }
+    }
+}
+
+/// The first steps, as far as they do the same to different rows of one table and fit into one statement. None of
+/// them is postponed or may cascade.
+fn alike<'s, 'r>(
+    record: &UndoRecord,
+    entries: &[Arc<Entry>],
+    steps: &'s [Cow<'_, Step<'r>>],
+    waiting: &BTreeSet<usize>,
+) -> Vec<&'s Step<'r>> {
+    let Some(first) = steps.first() else { return Vec::new() };
+    let (at, entry) = entry_of(record, entries, first);
+    let Ok(table) = &entry.table else { return Vec::new() };
+    // MySQL merges updates into an upsert, which would fire the triggers for INSERT.
+    if !entry.triggers.is_empty() && !deletes_copy(table, first) {
+        return Vec::new();
+    }
+    let (mut rows, mut bytes) = (BTreeSet::new(), 0);
+    let fits = |step: &&Step<'r>| {
+        let &[row] = step.rows.as_slice() else { return false };
+        let image = step.to.as_deref().or(step.from.as_deref());
+        bytes += image.iter().map(|row| row.size()).sum::<usize>();
+        record.rows[row].table as usize == at
+            && step.is_like(first)
+            && bytes <= MERGED_BYTES
+            && !waiting.contains(&row)
+            && rows.insert(row)
+            && !entry.cascades.iter().any(|reference| fires(table, reference, step))
+    };
+    steps.iter().map(|step| &**step).take(rows_per_query(table.columns.len())).take_while(fits).collect()
+}
+
+/// The rows of the record whose next step deletes them.
+fn rows_deleted_next(pending: &[Cow<'_, Step<'_>>]) -> BTreeSet<usize> {
+    let mut is_deleted = BTreeMap::new();
+    for step in pending {
+        for row in &step.rows {
+            is_deleted.entry(*row).or_insert(step.to.is_none());
+        }
+    }
+    is_deleted.into_iter().filter_map(|(row, is_deleted)| is_deleted.then_some(row)).collect()
+}

@@ -1,0 +1,15 @@
+//! Why an attempt at an undo was aborted.
+
+use atone_proxy_database::BackendError;
+
+/// Why an attempt was aborted. Nothing was changed.
+pub(crate) enum Stop {
+    Blocked(String),
+    Failed(BackendError),
+}
+
+impl From<BackendError> for Stop {
+    fn from(error: BackendError) -> Self {
+        Self::Failed(error)
+    }
+}

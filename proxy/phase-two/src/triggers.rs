@@ -1,0 +1,117 @@
+//! What an undo does about the triggers of a MySQL table, which it cannot switch off.
+//!
+//! The write was checked against the triggers of its time, perhaps by an older release. So the undo relies on none of that. It fires
+//! every trigger whose changes it can see, corrects them by an UPDATE, and is blocked if a row then differs from its before image.
+
+use super::stop::Stop;
+use atone_proxy_config::WriteRules;
+use atone_proxy_database::Entry;
+use atone_sql::{mysql::analyze::Verb, table::Row};
+use atone_undo_log::{
+    record::UndoRecord,
+    reverse::{Step, rewrite_columns},
+};
+use std::{collections::BTreeSet, sync::Arc};
+
+/// Blocks an undo whose steps would fire a trigger with effects beyond their own rows.
+pub(crate) fn check(
+    record: &UndoRecord,
+    entries: &[Arc<Entry>],
+    steps: &[Step<'_>],
+    rules: &WriteRules,
+) -> Result<(), Stop> {
+    for step in steps {
+        let entry = &entries[record.rows[step.rows[0]].table as usize];
+        if entry.analyzed_triggers().is_empty() {
+            continue;
+        }
+        let events: &[Verb] = match (&step.from, &step.to) {
+            (None, _) if entry.columns_set_in_undo(Verb::Insert).is_empty() => &[Verb::Insert],
+            (None, _) => &[Verb::Insert, Verb::Update],
+            (_, None) => &[Verb::Delete],
+            (Some(_), Some(_)) => &[Verb::Update],
+        };
+        if let Some(why) = events.iter().find_map(|event| entry.unverifiable_trigger(*event, rules)) {
+            return Err(Stop::Blocked(format!(
+                "table {} has triggers now, which the undo would fire: {why}",
+                entry.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// For a step that has inserted a row again: the UPDATE that gives it its old values where a trigger has set others.
+/// It cannot wait for the other steps, because the next row might get the same default in a unique column.
+pub(crate) fn correction<'r>(entry: &Entry, record: &UndoRecord, step: &Step<'r>) -> Option<Step<'r>> {
+    if step.from.is_some() || entry.analyzed_triggers().is_empty() {
+        return None;
+    }
+    let columns = entry.columns_set_in_undo(Verb::Insert);
+    rewrite_columns(entry.table.as_ref().ok()?, record, *step.rows.last()?, step.to.clone()?, &columns)
+}
+
+/// A row that is not as its before image after the undo's steps.
+pub(crate) struct Difference<'r> {
+    record: &'r UndoRecord,
+    pub entry: &'r Entry,
+    /// The index of the row in the record.
+    row: usize,
+    before: Option<&'r Row>,
+    /// Empty if the row is missing, or should be.
+    columns: BTreeSet<usize>,
+}
+
+impl<'r> Difference<'r> {
+    /// Compares the rows that have keys, in all columns but those that triggers advance. `now` is in the record's order.
+    pub(crate) fn all(record: &'r UndoRecord, entries: &'r [Arc<Entry>], now: &[Option<Row>]) -> Vec<Self> {
+        let advanced = Vec::from_iter(entries.iter().map(|entry| entry.columns_advanced_by_triggers()));
+        let mut differences = Vec::new();
+        for (row, (now, before)) in now.iter().zip(record.first_images()).enumerate() {
+            if record.rows[row].key.is_empty() || now.as_ref() == before {
+                continue;
+            }
+            let table = record.rows[row].table as usize;
+            let mut columns = BTreeSet::new();
+            if let (Some(Row(now)), Some(Row(before))) = (now, before) {
+                columns.extend(
+                    (0..before.len()).filter(|at| now[*at] != before[*at] && !advanced[table].contains(at)),
+                );
+                if columns.is_empty() {
+                    continue;
+                }
+            }
+            differences.push(Self { record, entry: &entries[table], row, before, columns });
+        }
+        differences
+    }
+
+    fn may_be_from_trigger(&self) -> bool {
+        !self.entry.columns_set_in_undo(Verb::Update).is_disjoint(&self.columns)
+    }
+
+    /// The UPDATE that writes the differing columns once more, if a trigger may have set them.
+    pub(crate) fn correction(&self) -> Option<Step<'r>> {
+        if !self.may_be_from_trigger() {
+            return None;
+        }
+        let before = std::borrow::Cow::Borrowed(self.before?);
+        rewrite_columns(self.entry.table.as_ref().ok()?, self.record, self.row, before, &self.columns)
+    }
+
+    /// Why the rollback is blocked.
+    pub(crate) fn reason(&self) -> String {
+        let row = &self.record.rows[self.row];
+        let mut reason =
+            format!("{} row {} does not match its before image after the undo", self.entry.name, row.shown);
+        if self.may_be_from_trigger() {
+            let shape = &self.record.tables[row.table as usize];
+            let names = Vec::from_iter(self.columns.iter().map(|at| shape.columns[*at].name.as_str()));
+            reason += &format!(
+                ", because a trigger changes {}. Run the statements of atone check --sql directly on the database, and retry",
+                names.join(", ")
+            );
+        }
+        reason
+    }
+}

@@ -1,0 +1,175 @@
+//! Phase two of XA branches.
+//!
+//! An XA branch inserts an empty undo record before it is prepared. That row competes with the guard like any undo
+//! record, so a prepare that comes after the rollback fails. But a guard insert waits for as long as the branch stays
+//! prepared, so the list of prepared transactions is watched meanwhile.
+
+use super::{
+    LIMIT,
+    guard::{self, Probe},
+};
+use atone_protocol::{
+    BranchId, TaskOutcome, TxStatus, Xid, dyn_future, failpoint,
+    planted::{Bug, planted},
+};
+use atone_proxy_coordinator_client::Client;
+use atone_proxy_database::{Backend, BackendError};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+/// How often the list of prepared transactions is read while a guard insert waits.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+
+const HEURISTIC: &str = "the prepared transaction was committed outside Atone, and has no undo record. Correct its rows \
+    by hand, then use --give-up";
+
+/// Finds out whether a branch is prepared, which counts as [`Probe::Committed`]. If it is not, it never will be.
+#[dyn_future]
+pub async fn resolve(
+    backend: &Backend,
+    xid: Xid,
+    branch: BranchId,
+) -> Result<(Probe, Arc<str>), BackendError> {
+    let listed = async {
+        loop {
+            let (prepared, primary) = backend.prepared().await?;
+            if prepared.contains(&(xid, branch)) {
+                return Ok((Probe::Committed, primary));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    // Usually the first look finds it. An abandoned guard insert occupies its connection until the branch is finished.
+    let guarded = async {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        guard::resolve(backend, xid, branch).await
+    };
+    tokio::select! {
+        resolved = listed => resolved,
+        resolved = guarded => resolved,
+    }
+}
+
+/// Commits a prepared branch. Its row in the undo table is deleted later, in a batch or by the sweep.
+pub(crate) async fn commit(
+    backend: &Backend,
+    xid: Xid,
+    branch: BranchId,
+) -> Result<(TaskOutcome, Arc<str>), BackendError> {
+    failpoint::reach("proxy.before_xa_finish").await;
+    let primary = backend.finish_prepared(xid, branch, true).await?;
+    failpoint::reach("proxy.after_xa_finish").await;
+    Ok((TaskOutcome::Done, primary))
+}
+
+/// Rolls a branch back, and makes sure that it is not prepared later.
+pub(crate) async fn roll_back(
+    backend: &Backend,
+    xid: Xid,
+    branch: BranchId,
+) -> Result<(TaskOutcome, Arc<str>), BackendError> {
+    failpoint::reach("proxy.before_xa_finish").await;
+    if planted(Bug::XaRollbackCommits) {
+        // No batch or sweep deletes the row of a transaction that has rolled back.
+        let done = commit(backend, xid, branch).await?;
+        super::forget::forget(backend, &[(xid, branch)]).await?;
+        return Ok(done);
+    }
+    backend.finish_prepared(xid, branch, false).await?;
+    failpoint::reach("proxy.after_xa_finish").await;
+    let guarded = async {
+        let mut tx = backend.begin().await?;
+        let primary = tx.primary().clone();
+        let outcome = match guard::place(backend, &mut tx, xid, branch).await? {
+            Probe::Guarded => TaskOutcome::Done,
+            Probe::Committed | Probe::Undone => {
+                // This lets the sweep delete the row once the operator has given the branch up.
+                tx.mark_undone(xid, branch).await?;
+                TaskOutcome::Blocked(HEURISTIC.to_owned())
+            }
+        };
+        tx.commit().await.map(|()| (outcome, primary))
+    };
+    let prepared_late = async {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Err(error) = backend.finish_prepared(xid, branch, false).await {
+                tracing::debug!(%xid, %branch, %error, "cannot roll back an XA branch; will retry");
+            }
+        }
+    };
+    tokio::select! {
+        done = guarded => done,
+        never = prepared_late => never,
+    }
+}
+
+/// Finishes prepared branches for which no task will come, forever. A crash or failover of the database can bring back
+/// a branch that was finished.
+pub(crate) async fn sweep_loop(backend: &Backend, coordinator: &Client) {
+    let (mut seen, mut reported) = (BTreeSet::new(), BTreeSet::new());
+    let mut recorded = BTreeSet::new();
+    loop {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        backend.await_turn().await;
+        let round = async {
+            sweep(backend, coordinator, &mut seen, &mut reported).await?;
+            delete_leftover_rows(backend, coordinator, &mut recorded).await
+        };
+        if let Ok(Err(error)) = tokio::time::timeout(LIMIT, round).await {
+            tracing::debug!(resource = backend.name(), %error, "XA sweep failed; will retry");
+        }
+    }
+}
+
+/// Deletes the rows of committed branches that the previous round has `seen` too. A proxy may have stopped before its batch.
+async fn delete_leftover_rows(
+    backend: &Backend,
+    coordinator: &Client,
+    seen: &mut BTreeSet<(Xid, BranchId)>,
+) -> Result<(), BackendError> {
+    let before = std::mem::replace(seen, BTreeSet::from_iter(backend.recorded_branches().await?));
+    let mut committed = Vec::new();
+    for &(xid, branch) in before.intersection(seen) {
+        if matches!(coordinator.status(xid).await, Ok(Some((TxStatus::Committed, _)))) {
+            committed.push((xid, branch));
+        }
+    }
+    if !committed.is_empty() {
+        super::forget::forget(backend, &committed).await?;
+    }
+    Ok(())
+}
+
+/// One round. It leaves a branch to its task, unless the previous round has `seen` it too.
+async fn sweep(
+    backend: &Backend,
+    coordinator: &Client,
+    seen: &mut BTreeSet<(Xid, BranchId)>,
+    reported: &mut BTreeSet<(Xid, BranchId)>,
+) -> Result<(), BackendError> {
+    let (resource, before) =
+        (backend.name(), std::mem::replace(seen, BTreeSet::from_iter(backend.prepared().await?.0)));
+    reported.retain(|branch| seen.contains(branch));
+    for &(xid, branch) in before.intersection(seen) {
+        let finished = match coordinator.status(xid).await {
+            Ok(Some((TxStatus::Committed, _))) => commit(backend, xid, branch).await.map(drop),
+            Ok(Some((TxStatus::RollingBack | TxStatus::Blocked | TxStatus::RolledBack, _))) => {
+                backend.finish_prepared(xid, branch, false).await.map(drop)
+            }
+            Ok(None) if reported.insert((xid, branch)) => {
+                let name = backend.xa_name(xid, branch);
+                tracing::error!(%xid, resource, %name, "the coordinator does not know this prepared transaction; see atone orphans list");
+                continue;
+            }
+            Ok(None | Some((TxStatus::Active, _))) | Err(_) => continue,
+        };
+        match finished {
+            Ok(()) => tracing::info!(%xid, %branch, resource, "finished an XA branch that was left prepared"),
+            Err(error) => {
+                tracing::warn!(%xid, %branch, resource, %error, "cannot finish an XA branch; will retry")
+            }
+        }
+    }
+    Ok(())
+}

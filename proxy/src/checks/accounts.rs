@@ -1,0 +1,142 @@
+//! The `doctor` check that lists the accounts whose host or TLS rules the proxy has to apply itself.
+
+use atone_proxy_config::{Access, Account, Database, Dialect};
+use atone_proxy_database::{Finding, Hba, Login, MySql, Postgres};
+
+/// The most accounts that one finding names.
+const LISTED: usize = 20;
+
+const UNREADABLE_HBA: &str = "the service account cannot read pg_hba.conf, so its address rules apply to the proxy's \
+    address only, and clients on other hosts always need a password. Set allow_from";
+
+/// Accounts or rules, by what limits them.
+#[derive(Default)]
+struct Concerned {
+    by_host: Vec<String>,
+    by_tls: Vec<String>,
+    by_identity: Vec<String>,
+}
+
+/// A server that cannot be reached is reported by the other checks.
+pub(crate) async fn examine_accounts(config: &Database, account: &Account) -> Vec<Finding> {
+    let name = &config.name;
+    let note = |text: &str| Finding::Note(format!("database '{name}': {text}"));
+    let mut found: Vec<Finding> = account.warning.as_deref().map(note).into_iter().collect();
+    let concerned = match account.dialect {
+        Dialect::MySql => {
+            let logins = MySql::all_logins(name, account).await;
+            if let Some(Ok(logins)) = &logins {
+                found.extend(could_skip_triggers(logins, &account.user).iter().map(|text| note(text)));
+            }
+            logins.map(|read| read.map(|all| Some(of_mysql(&all, account))))
+        }
+        Dialect::Postgres => Postgres::all_hba(name, account)
+            .await
+            .map(|read| read.map(|hba| hba.map(|hba| of_postgres(&hba)))),
+    };
+    match concerned {
+        // The drivers' errors do not name the path.
+        None => found.extend(
+            account.socket.iter().map(|path| note(&format!("url names the socket {}", path.display()))),
+        ),
+        Some(Err(error)) => found.push(Finding::Fail(format!(
+            "{error}; the service account must read the accounts' host and TLS rules"
+        ))),
+        Some(Ok(None)) => found.push(note(UNREADABLE_HBA)),
+        Some(Ok(Some(concerned))) => {
+            found.extend(concerned.notes(&config.access()).iter().map(|text| note(text)))
+        }
+    }
+    found
+}
+
+/// A trigger knows the undo by `USER()`, which is the name that the client has given. These other accounts accept the same name.
+fn could_skip_triggers(logins: &[Login], service_user: &str) -> Vec<String> {
+    let named = |user: &str| {
+        let same = logins.iter().filter(|login| login.user == user).take(LISTED);
+        Vec::from_iter(same.map(|login| format!("'{}'@'{}'", login.user, login.host)))
+    };
+    let risk = "could bypass a trigger that skips the undo";
+    let anonymous = named("");
+    let namesakes = named(service_user);
+    let mut notes = Vec::new();
+    if !anonymous.is_empty() {
+        notes.push(format!("an anonymous account {risk}. Drop {}", anonymous.join(", ")));
+    }
+    if namesakes.len() > 1 {
+        notes.push(format!(
+            "each account with the service account's user name {risk}. Only proxies should use {}",
+            namesakes.join(", ")
+        ));
+    }
+    notes
+}
+
+fn of_mysql(logins: &[Login], account: &Account) -> Concerned {
+    let names = |concerns: &dyn Fn(&Login) -> bool| {
+        logins
+            .iter()
+            .filter(|login| concerns(login))
+            .map(|login| format!("'{}'@'{}'", login.user, login.host))
+            .collect()
+    };
+    Concerned {
+        by_host: names(&|login| login.host != "%"),
+        by_tls: names(&|login| login.requires_tls || login.secure_transport),
+        by_identity: names(&|login| {
+            login.by_socket && account.socket.is_some()
+                || login.requires_certificate && account.tls.identity.is_some()
+        }),
+    }
+}
+
+fn of_postgres(hba: &Hba) -> Concerned {
+    let mut concerned = Concerned::default();
+    for rule in &hba.rules {
+        let from = rule.network.map_or_else(|| rule.address.clone(), |network| network.to_string());
+        let parts = [&rule.kind, &rule.users.join(","), &from, &rule.method];
+        let parts: Vec<&str> =
+            parts.into_iter().map(String::as_str).filter(|part| !part.is_empty()).collect();
+        let text = format!("pg_hba.conf line {} ({})", rule.line, parts.join(" "));
+        let anywhere = rule.address == "all" || rule.network.is_some_and(|network| network.prefix_len() == 0);
+        if rule.kind == "hostssl" {
+            concerned.by_tls.push(text.clone());
+        }
+        match rule.method.as_str() {
+            "peer" | "cert" => concerned.by_identity.push(text),
+            "reject" => {}
+            _ if anywhere => {}
+            _ => concerned.by_host.push(text),
+        }
+    }
+    concerned
+}
+
+impl Concerned {
+    fn notes(&self, access: &Access) -> Vec<String> {
+        let local = match access.treat_as_local.is_empty() {
+            true => "treat_as_local can exempt clients",
+            false => "clients in treat_as_local are exempt",
+        };
+        let encrypted = match access.treat_as_encrypted.is_empty() {
+            true => "treat_as_encrypted can exempt clients",
+            false => "clients in treat_as_encrypted are exempt",
+        };
+        let groups = [
+            (&self.by_host, format!("limited to certain hosts, and refused to clients elsewhere ({local})")),
+            (&self.by_tls, format!("refused to clients without TLS ({encrypted})")),
+            (
+                &self.by_identity,
+                format!(
+                    "identified by socket user or client certificate, so clients need a password ({local})"
+                ),
+            ),
+        ];
+        let note = |(names, what): (&Vec<String>, String)| {
+            let more = names.len().saturating_sub(LISTED);
+            let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
+            (!names.is_empty()).then(|| format!("{what}: {}{rest}", names[..names.len() - more].join(", ")))
+        };
+        groups.into_iter().filter_map(note).collect()
+    }
+}

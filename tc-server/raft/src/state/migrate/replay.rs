@@ -1,0 +1,51 @@
+//! The rules for log entries that precede an [`Entry::Upgrade`](crate::state::Entry::Upgrade) to today's format.
+//!
+//! One node finds such an entry in a snapshot, as the old release has applied it, and another replays it from its log. Both must
+//! reach the same state. So the entry is applied as any other, and then the data that its format did not keep is discarded. The
+//! three rules that change a result cannot be taken back in that way, and `apply` asks for them here.
+
+use crate::state::losses::{Losses, Restores};
+use crate::state::{BranchStatus, Effects, State};
+use std::sync::Arc;
+
+impl State {
+    /// Whether a saga that has reached its pivot can only go forward. Before format 6 it could still roll back.
+    pub(in crate::state) fn sagas_have_pivots(&self) -> bool {
+        self.format >= 6
+    }
+
+    /// Whether finished transactions move to the archive. Before format 8 they stayed as they were.
+    pub(in crate::state) fn has_archive(&self) -> bool {
+        self.format >= 8
+    }
+
+    /// Whether the reason for a reader's rollback says that its writer is blocked. That text is part of the state.
+    pub(in crate::state) fn names_blocked_writers(&self) -> bool {
+        self.format >= 9
+    }
+
+    /// Discards what the last entry has added, and the log's format did not keep.
+    pub(in crate::state) fn discard_data_of_later_formats(&mut self, effects: &Effects) {
+        if self.format < 8 {
+            self.locks.releases.clear();
+            self.retention.rows.clear();
+            self.restores = Restores::default();
+        }
+        if self.format < 7 {
+            self.losses = Losses::default();
+            self.discard_keys_of_undone_branches(effects);
+        }
+        if self.format < 6 {
+            self.callback_data.ended_sagas = Default::default();
+        }
+    }
+
+    fn discard_keys_of_undone_branches(&mut self, effects: &Effects) {
+        for xid in &effects.moved {
+            let Some(tx) = self.transactions.get_mut(xid).map(Arc::make_mut) else { continue };
+            for branch in tx.branches.values_mut().filter(|branch| branch.status == BranchStatus::Done) {
+                branch.undo_key = None;
+            }
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Reads that the server answers from before images. `histories` has the generated test of their results.
+
+use super::client::Client;
+use super::loads::fixture::{Fixture, commit_globally, is_retryable, roll_back};
+use atone_tests::servers::{Database, Kind, database::SERVICE};
+use atone_tests::session::Session;
+
+const TABLES: [&str; 4] = [
+    "CREATE TABLE bill (id int PRIMARY KEY, due int, note int)",
+    "INSERT INTO bill VALUES (1, 10, 0), (2, 20, 0)",
+    "CREATE VIEW debt AS SELECT SUM(due) AS due FROM bill",
+    "CREATE VIEW debt_twice AS SELECT due * 2 AS due FROM debt",
+];
+const RAISE: &str = "UPDATE bill SET due = 99 WHERE id = 1";
+const LOAD: &str = "SELECT due, note FROM bill WHERE id = 1";
+const SAVE: &str = "UPDATE bill SET due = 11, note = 1 WHERE id = 1";
+
+async fn start(kind: Kind, read_wait_ms: u32) -> (Fixture, Client) {
+    let keys = format!("read_wait_ms = {read_wait_ms}");
+    Fixture::on(Database::lease(kind).unwrap(), &TABLES, &keys).await
+}
+
+pub(crate) async fn a_read_sees_a_commit_that_comes_within_its_wait(kind: Kind) {
+    let (fixture, _) = start(kind, 600_000).await;
+    let mut reader = fixture.client(1).await;
+    let mut writer = fixture.writer(RAISE).await;
+    let other_column = fixture.without_wait(&writer, reader.run("SELECT note FROM bill ORDER BY id")).await;
+    assert_eq!(other_column.unwrap().rows, [["0"], ["0"]]);
+
+    let read = fixture.once_waiting(&mut writer, reader.run(LOAD), commit_globally).await.unwrap();
+    assert_eq!(read.unwrap().rows, [["99", "0"]]);
+}
+
+/// Only some servers have these functions built in.
+pub(crate) async fn a_read_with_a_function_of_its_server_uses_images(kind: Kind) {
+    let (fixture, _) = start(kind, 0).await;
+    let mut reader = fixture.client(1).await;
+    let writer = fixture.writer(RAISE).await;
+    let zeros: &[&str] = match kind {
+        Kind::Maria => &["SLEEP(0)"],
+        Kind::MySql => &["SLEEP(0)", "ISNULL(UUID_TO_BIN(UUID()))"],
+        Kind::Pg15 | Kind::Pg18 => &["0 FROM pg_sleep(0)"],
+    };
+    for zero in zeros {
+        for table in ["bill", "debt"] {
+            let read = format!("SELECT SUM(due) + (SELECT {zero}) FROM {table}");
+            assert_eq!(
+                fixture.without_wait(&writer, reader.run(&read)).await.unwrap().rows,
+                [["30"]],
+                "{read}"
+            );
+        }
+    }
+}
+
+pub(crate) async fn two_writers_read_each_others_rows_without_a_deadlock(kind: Kind) {
+    let (fixture, _) = start(kind, 600_000).await;
+    let mut one = fixture.writer("INSERT INTO bill VALUES (3, 30, 0)").await;
+    let mut other = fixture.writer("DELETE FROM bill WHERE id = 2").await;
+    let sum_and_roll_back = async |client: &mut Client| {
+        let sum = client.run("SELECT SUM(due) FROM bill").await;
+        roll_back(client).await.unwrap();
+        sum.unwrap().rows.concat()
+    };
+    let sums = tokio::join!(sum_and_roll_back(&mut one), sum_and_roll_back(&mut other));
+    assert_eq!([sums.0, sums.1], [["60"], ["10"]]);
+}
+
+pub(crate) async fn a_stale_read_does_not_overwrite_a_commit(kind: Kind) {
+    let (fixture, mut direct) = start(kind, 0).await;
+    // What the reader does between the writer's decision and the save, whether the writer commits, and whether the save fails.
+    for (between, commits, fails) in [
+        (
+            "UPDATE bill SET due = due + 1 WHERE id = 1 | UPDATE bill SET note = 5 WHERE id = 1 | UPDATE bill SET due = 5 WHERE id = 2",
+            true,
+            true,
+        ),
+        ("SELECT note FROM bill WHERE id = 1 | SELECT due FROM bill WHERE id = 2", true, true),
+        (LOAD, true, false),
+        ("SELECT 1", false, false),
+    ] {
+        direct.must("UPDATE bill SET due = 10, note = 0").await;
+        let mut reader = fixture.client(1).await;
+        let mut writer = fixture.writer(RAISE).await;
+        assert_eq!(reader.must(LOAD).await, [["10", "0"]]);
+        writer.decide(commits).await.unwrap();
+        reader.run(between).await.unwrap();
+        if fails {
+            let error = reader.run(SAVE).await.unwrap_err();
+            assert!(is_retryable(&error) && error.contains("may overwrite"), "{between}: {error}");
+            assert_ne!(direct.must(LOAD).await, [["11", "1"]]);
+        }
+        reader.run(SAVE).await.unwrap();
+    }
+}
+
+pub(crate) async fn a_stale_read_fails_a_save_on_another_connection_of_its_transaction(kind: Kind) {
+    let (fixture, _) = start(kind, 0).await;
+    let (mut reader, mut saver) = (fixture.client(1).await, fixture.client(1).await);
+    let mut writer = fixture.writer(RAISE).await;
+    reader.begin_global().await;
+    assert_eq!(reader.run(LOAD).await.unwrap().rows, [["10", "0"]]);
+    writer.decide(true).await.unwrap();
+    saver.xid = reader.xid.clone();
+    let error = saver.run(SAVE).await.unwrap_err();
+    assert!(error.contains("may overwrite"), "{error}");
+}
+
+pub(crate) async fn a_failed_wait_says_why_images_did_not_serve(kind: Kind) {
+    let (fixture, _) = start(kind, 0).await;
+    let mut reader = fixture.client(1).await;
+    reader.set_lock_wait(200).await;
+    let mut writer = fixture.writer(RAISE).await;
+    let error = reader.run("WITH one AS (SELECT 1) SELECT due FROM debt").await.unwrap_err();
+    assert!(
+        error.contains("is locked by global transaction") && error.contains("because it may use a view"),
+        "{error}"
+    );
+    roll_back(&mut writer).await.unwrap();
+}
+
+/// An account that may read only the view must wait, because the expanded read would have its own privileges.
+pub(crate) async fn a_view_is_expanded_for_an_account_that_may_read_its_tables(kind: Kind) {
+    let (fixture, _) = start(kind, 0).await;
+    let open =
+        async |account, port| Client::over(Session::open_as(account, kind, port, "shop").await.unwrap());
+    let account = match kind.is_postgres() {
+        true => {
+            "CREATE ROLE auditor LOGIN PASSWORD 'secret' | GRANT USAGE ON SCHEMA shop TO auditor | GRANT SELECT ON debt TO auditor"
+        }
+        false => {
+            "CREATE USER auditor IDENTIFIED BY 'secret' | GRANT SELECT, SHOW VIEW ON shop.debt TO auditor"
+        }
+    };
+    open(SERVICE, fixture.database.port()).await.run(account).await.unwrap();
+    let mut writer = fixture.writer(RAISE).await;
+
+    let mut reader = fixture.client(1).await;
+    for script in [
+        "SELECT due FROM debt_twice",
+        "BEGIN | UPDATE bill SET note = 1 WHERE id = 2 | SELECT d.due * 2 FROM debt d",
+    ] {
+        let answer = fixture.without_wait(&writer, reader.run(script)).await;
+        assert_eq!(answer.unwrap().rows, [["60"]], "{script}");
+    }
+    reader.must("ROLLBACK").await;
+
+    let mut auditor = open(("auditor", "secret"), fixture.port(1)).await;
+    let answer = fixture.once_waiting(&mut writer, auditor.run("SELECT due FROM debt"), roll_back).await;
+    assert_eq!(answer.unwrap().unwrap().rows, [["30"]]);
+}
+
+pub(crate) async fn a_temporary_table_gets_no_image_of_its_namesake(kind: Kind) {
+    let (fixture, _) = start(kind, 0).await;
+    let mut reader = fixture.client(1).await;
+    reader.must("CREATE TEMPORARY TABLE bill (id int PRIMARY KEY, due int, note int)").await;
+    reader.must("INSERT INTO bill VALUES (1, 7, 7)").await;
+    let mut writer = fixture.writer(RAISE).await;
+    let read = fixture.beside(&mut writer, reader.run(LOAD), roll_back).await.unwrap();
+    assert_eq!(read.unwrap().rows, [["7", "7"]]);
+}
+
+/// MySQL has the images in the statement's text, which the account could see in the process list.
+#[tokio::test]
+async fn the_server_gets_no_image_of_a_column_that_the_account_may_not_read() {
+    let kind = Kind::Maria;
+    let (fixture, _) = start(kind, 0).await;
+    let open =
+        async |account, port| Client::over(Session::open_as(account, kind, port, "shop").await.unwrap());
+    let mut admin = open(SERVICE, fixture.database.port()).await;
+    admin.run("CREATE USER image_clerk IDENTIFIED BY 'secret' | GRANT SELECT (id, note) ON shop.bill TO image_clerk").await.unwrap();
+    let mut clerk = open(("image_clerk", "secret"), fixture.port(1)).await;
+    clerk.set_lock_wait(200).await;
+    let mut writer = fixture.writer("UPDATE bill SET due = 99, note = 1 WHERE id = 1").await;
+    assert_eq!(clerk.must("SELECT note FROM bill WHERE id = 1").await, [["0"]]);
+    let error = clerk.run("SELECT note AS due FROM bill WHERE id = 1").await.unwrap_err();
+    assert!(error.contains("because its account may not read"), "{error}");
+    roll_back(&mut writer).await.unwrap();
+}

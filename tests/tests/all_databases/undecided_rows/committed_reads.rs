@@ -1,0 +1,248 @@
+//! Reads at `read_committed` in stored code, in transactions, with large results, and without a coordinator.
+
+use super::client::Client;
+use super::cluster::create_schema;
+use super::loads::fixture::{Fixture, commit_globally, is_retryable, roll_back};
+use atone_tests::postgres::{message, raw::Raw};
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::database::{APP, SERVICE};
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy, RoundTripCounter};
+use atone_tests::session::Session;
+use atone_tests::sql;
+use mysql_async::prelude::Queryable;
+
+const KEYS: &str = "isolation = \"read_committed\"\nread_wait_ms = 0";
+const TABLES: [&str; 4] = [
+    "CREATE TABLE bill (id int PRIMARY KEY, due int, note int)",
+    "CREATE TABLE receipt (id int PRIMARY KEY, n int)",
+    "INSERT INTO bill VALUES (1, 10, 0), (2, 20, 0), (3, 30, 0)",
+    "INSERT INTO receipt VALUES (9, 0)",
+];
+const RAISE: &str = "UPDATE bill SET due = 99 WHERE id = 1";
+const DUE: &str = "SELECT due FROM bill WHERE id = 1";
+
+async fn start(kind: Kind, definitions: &[&str]) -> (Fixture, Client) {
+    Fixture::on(Database::lease(kind).unwrap(), &[&TABLES[..], definitions].concat(), KEYS).await
+}
+
+pub(crate) async fn stored_code_reads_only_committed_rows(kind: Kind) {
+    // Each script leaves the due amount of bill 1 in receipt 1.
+    let (definitions, scripts): (&[&str], &[&str]) = if kind.is_postgres() {
+        (
+            &[
+                "CREATE FUNCTION fill() RETURNS trigger LANGUAGE plpgsql AS \
+                 $$ BEGIN SELECT due INTO NEW.n FROM bill WHERE id = NEW.id; RETURN NEW; END $$",
+                "CREATE TABLE draft (id int PRIMARY KEY, n int)",
+                "CREATE TRIGGER fill BEFORE INSERT ON draft FOR EACH ROW EXECUTE FUNCTION fill()",
+                "CREATE FUNCTION due_of(b int) RETURNS int STABLE LANGUAGE sql AS 'SELECT due FROM bill WHERE id = $1'",
+                "CREATE PROCEDURE issue(b int) LANGUAGE plpgsql AS $$ DECLARE d int := due_of(b); BEGIN INSERT INTO receipt VALUES (1, d); END $$",
+            ],
+            &[
+                "INSERT INTO draft (id) VALUES (1) | INSERT INTO receipt SELECT * FROM draft | DELETE FROM draft",
+                "INSERT INTO receipt VALUES (1, due_of(1))",
+                "CALL issue(1)",
+                "DO $$ BEGIN INSERT INTO receipt VALUES (1, due_of(1)); END $$",
+                "CREATE TEMPORARY TABLE copy AS SELECT id, due FROM bill WHERE id = 1 | INSERT INTO receipt TABLE copy | DROP TABLE copy",
+            ],
+        )
+    } else {
+        (
+            &[
+                "CREATE TABLE draft (id int PRIMARY KEY, n int)",
+                "CREATE TRIGGER fill BEFORE INSERT ON draft FOR EACH ROW SET NEW.n = (SELECT due FROM bill WHERE id = NEW.id)",
+                "CREATE FUNCTION due_of(b int) RETURNS int READS SQL DATA RETURN (SELECT due FROM bill WHERE id = b)",
+                "CREATE PROCEDURE issue(b int) BEGIN DECLARE d int; SELECT due INTO d FROM bill WHERE id = b; INSERT INTO receipt VALUES (1, d); END",
+            ],
+            &[
+                "INSERT INTO draft (id) VALUES (1) | INSERT INTO receipt SELECT * FROM draft | DELETE FROM draft",
+                "INSERT INTO receipt VALUES (1, due_of(1))",
+                "CALL issue(1)",
+                "SELECT due INTO @d FROM bill WHERE id = 1 | INSERT INTO receipt VALUES (1, @d)",
+                "SET @e = (SELECT due FROM bill WHERE id = 1) | INSERT INTO receipt VALUES (1, @e)",
+                "CREATE TEMPORARY TABLE copy SELECT id, due FROM bill WHERE id = 1 | INSERT INTO receipt SELECT * FROM copy | DROP TABLE copy",
+            ],
+        )
+    };
+    let (fixture, mut direct) = start(kind, definitions).await;
+    let mut client = fixture.client(1).await;
+    for script in scripts {
+        let mut writer = fixture.writer(RAISE).await;
+        fixture.once_waiting(&mut writer, client.run(script), roll_back).await.expect(script).expect(script);
+        assert_eq!(direct.must("SELECT n FROM receipt WHERE id = 1").await, [["10"]], "{script}");
+        direct.must("DELETE FROM receipt WHERE id = 1").await;
+    }
+
+    // The proofs hold in a trigger and a function too.
+    for change in ["UPDATE bill SET note = 1", "DELETE FROM bill WHERE id = 2"] {
+        let mut writer = fixture.writer(change).await;
+        for script in ["INSERT INTO draft (id) VALUES (1) | DELETE FROM draft", "SELECT due_of(1)"] {
+            fixture.without_wait(&writer, client.run(script)).await.expect(script);
+        }
+        roll_back(&mut writer).await.unwrap();
+    }
+}
+
+pub(crate) async fn a_transaction_that_has_written_reads_from_images(kind: Kind) {
+    let (fixture, _) = start(kind, &[]).await;
+    let mut writer =
+        fixture.writer("UPDATE bill SET due = 99 WHERE id = 1 | INSERT INTO bill VALUES (4, 40, 0)").await;
+    for is_global in [false, true] {
+        let mut client = fixture.client(1).await;
+        if is_global {
+            client.begin_global().await;
+        }
+        let script = "BEGIN | UPDATE bill SET due = 21 WHERE id = 2 | INSERT INTO bill VALUES (5, 500, 0) | SELECT SUM(due) FROM bill";
+        assert_eq!(
+            fixture.without_wait(&writer, client.run(script)).await.unwrap().rows,
+            [["561"]],
+            "global: {is_global}"
+        );
+        client.must("ROLLBACK").await;
+    }
+    roll_back(&mut writer).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_hidden_transaction_stays_hidden_in_a_snapshot_until_the_readers_own_change() {
+    let (fixture, mut direct) = start(Kind::Maria, &[]).await;
+    let mut reader = fixture.client(1).await;
+    // What the reader does after the commit, and the due amount that it then reads. `None` stands for a retryable error.
+    for (then, due) in [
+        ("SELECT 1", Some("10")),
+        ("UPDATE bill SET note = 1 WHERE id = 2", Some("10")),
+        ("UPDATE bill SET due = due + 1 WHERE id = 1", Some("100")),
+        ("UPDATE bill SET note = 0 WHERE id = 1", None),
+        ("SAVEPOINT s | UPDATE bill SET due = due + 1 WHERE id = 1 | ROLLBACK TO s", Some("10")),
+    ] {
+        direct.run("UPDATE bill SET due = 10 * id, note = 0 | UPDATE receipt SET n = 0").await.unwrap();
+        let mut writer = fixture
+            .writer("UPDATE bill SET due = 99 WHERE id = 1 | UPDATE receipt SET n = 99 WHERE id = 9")
+            .await;
+        reader.must("BEGIN").await;
+        assert_eq!(reader.must(DUE).await, [["10"]]);
+        commit_globally(&mut writer).await.unwrap();
+        assert_eq!(reader.must("SELECT n FROM receipt").await, [["0"]], "the transaction's other branch");
+        reader.run(then).await.unwrap();
+        match (reader.run(DUE).await, due) {
+            (Ok(answer), Some(due)) => assert_eq!(answer.rows, [[due]], "{then}"),
+            (Err(error), None) => assert!(is_retryable(&error), "{then}: {error}"),
+            (answer, _) => panic!("{then}: {answer:?}"),
+        }
+        reader.must("ROLLBACK").await;
+        assert_eq!(reader.must(DUE).await, [["99"]]);
+    }
+}
+
+/// 70 MB are more than the proxy buffers.
+pub(crate) async fn a_result_of_any_size_is_returned(kind: Kind) {
+    let values = Vec::from_iter((4..=70).map(|id| format!("({id}, 1, 0)"))).join(", ");
+    let (fixture, _) = start(
+        kind,
+        &[
+            &format!("INSERT INTO bill VALUES {values}"),
+            "CREATE VIEW wide AS SELECT due, REPEAT('x', 1000000) AS text FROM bill",
+        ],
+    )
+    .await;
+    let mut reader = fixture.client(1).await;
+    let total = |rows: Vec<Vec<String>>| rows.iter().map(|row| row[0].parse::<u32>().unwrap()).sum::<u32>();
+    let read = "SELECT due, REPEAT('x', 1000000) FROM bill";
+    assert_eq!(total(reader.must(read).await), 127);
+
+    let mut writer = fixture.writer(RAISE).await;
+    assert_eq!(total(fixture.without_wait(&writer, reader.run(read)).await.unwrap().rows), 127);
+    let through_view = fixture
+        .once_waiting(&mut writer, reader.run("WITH one AS (SELECT 1) SELECT * FROM wide"), commit_globally)
+        .await;
+    assert_eq!(total(through_view.unwrap().unwrap().rows), 216);
+}
+
+/// The read stops at its last row until the client has the first.
+pub(crate) async fn a_cleared_read_streams(kind: Kind) {
+    let (fixture, mut direct) = start(kind, &[]).await;
+    let _writer = fixture.writer("UPDATE bill SET note = 1").await;
+    let (lock, unlock) = match kind.is_postgres() {
+        true => ("pg_advisory_lock(7)::text", "SELECT pg_advisory_unlock(7)::text"),
+        false => ("GET_LOCK('stream', 600)", "SELECT RELEASE_LOCK('stream')"),
+    };
+    direct.must(&format!("SELECT {lock}")).await;
+    let read =
+        format!("SELECT due, REPEAT('x', 100000), CASE WHEN id = 3 THEN {lock} END FROM bill ORDER BY id");
+    if kind.is_postgres() {
+        let mut raw = Raw::connect(fixture.port(1), APP, "shop", &[("search_path", "shop")]).await.unwrap();
+        raw.send(&message::message(b'Q', format!("{read}\0").as_bytes())).await.unwrap();
+        raw.until(b'D').await.unwrap();
+        direct.must(unlock).await;
+        assert_eq!(raw.until(b'Z').await.unwrap().iter().filter(|reply| reply.kind == b'D').count(), 2);
+    } else {
+        let mut conn = sql::connect_app(fixture.port(1), "shop").await.unwrap();
+        let mut result = conn.query_iter(read).await.unwrap();
+        assert_eq!(result.next().await.unwrap().unwrap().get(0), Some(10));
+        direct.must(unlock).await;
+        assert_eq!(result.collect::<mysql_async::Row>().await.unwrap().len(), 2);
+    }
+}
+
+pub(crate) async fn a_cleared_read_takes_one_round_trip(kind: Kind) {
+    /// Background queries can only raise a count, so the lowest of several is exact.
+    const RUNS: usize = 15;
+    let database = Database::lease(kind).unwrap();
+    create_schema(&database, &[&TABLES[..], &["CREATE VIEW debt AS SELECT id, due FROM bill"]].concat())
+        .await;
+    let (counter, coordinator) =
+        (RoundTripCounter::to(database.port()).unwrap(), Coordinator::start(Profile::Debug).unwrap());
+    let proxy =
+        Proxy::start_at(Profile::Debug, Some(&coordinator.grpc()), &[(kind, counter.port())], KEYS).unwrap();
+    let (mut writer, mut reader) =
+        (Client::open(kind, proxy.port(kind)).await, Client::open(kind, proxy.port(kind)).await);
+    writer.begin_global().await;
+    for change in [
+        "SELECT 1",
+        "UPDATE receipt SET n = 1",
+        "UPDATE bill SET note = 1 WHERE id = 1",
+        "DELETE FROM bill WHERE id = 3",
+    ] {
+        writer.run(change).await.unwrap();
+        for begin in ["SELECT 1", "BEGIN"] {
+            reader.must(begin).await;
+            for read in [DUE, "SELECT SUM(due) FROM bill WHERE id < 3", "SELECT due FROM debt WHERE id = 1"] {
+                let mut trips = usize::MAX;
+                for _ in 0..RUNS {
+                    let before = counter.total();
+                    reader.must(read).await;
+                    trips = trips.min(counter.total() - before);
+                }
+                assert_eq!(trips, 1, "{begin}; {read}, beside {change}");
+            }
+            reader.must("ROLLBACK").await;
+        }
+    }
+}
+
+pub(crate) async fn reads_go_on_without_a_coordinator(kind: Kind) {
+    let (mut fixture, mut direct) = start(kind, &[]).await;
+    let mut reader = fixture.client(1).await;
+    let _writer = fixture.writer(RAISE).await;
+    assert_eq!(reader.must(DUE).await, [["10"]]);
+    fixture.coordinator.kill9();
+
+    assert_eq!(reader.must("SELECT due FROM bill WHERE id = 2").await, [["20"]]);
+    assert_eq!(reader.must("SELECT SUM(due) FROM bill").await, [["60"]]);
+    assert_eq!(
+        reader
+            .transaction("SELECT due FROM bill WHERE id = 2 | SELECT due FROM bill WHERE id = 1")
+            .await
+            .unwrap()
+            .rows,
+        [["10"]]
+    );
+
+    // The same record under another branch id is of unknown outcome. It fails only the reads that it concerns.
+    let mut admin =
+        Client::over(Session::open_as(SERVICE, kind, fixture.database.port(), "shop").await.unwrap());
+    admin.must("UPDATE atone.undo_log SET branch_id = branch_id + 1").await;
+    assert_eq!(reader.must("SELECT due FROM bill WHERE id = 2").await, [["20"]]);
+    let error = reader.run(DUE).await.unwrap_err();
+    assert!(error.contains("cannot check whether the rows read are committed"), "{error}");
+    assert_eq!(direct.must(DUE).await, [["99"]]);
+}

@@ -1,0 +1,217 @@
+//! Recognizes additive DDL, in either dialect. Undo records from before it still apply after it. When in doubt, it is not additive.
+
+use crate::{
+    table::{ColumnKind, Conversion, Storage},
+    token::{Cursor, Dialect, Kind, Token, TokenList},
+};
+
+/// Words that constrain or compute a column, or give it a type that cannot be captured.
+const CONSTRAINING: &str = "UNIQUE PRIMARY KEY REFERENCES CHECK AUTO_INCREMENT SERIAL BIGSERIAL SMALLSERIAL GENERATED AS \
+    VERSIONING VECTOR";
+/// What ADD can add besides a column.
+const OTHER_OBJECTS: &str = "INDEX KEY FULLTEXT CONSTRAINT PRIMARY UNIQUE FOREIGN CHECK EXCLUDE NOT PARTITION PERIOD SYSTEM SPATIAL VECTOR (";
+/// The names that a default may use. Any other may be a column, whose undecided value it would copy, or a function that writes.
+const IN_DEFAULTS: &str = "NULL TRUE FALSE NOW CURRENT_TIMESTAMP CURRENT_DATE LOCALTIMESTAMP UUID GEN_RANDOM_UUID JSON_ARRAY JSON_OBJECT";
+/// Words with which a new definition may change the stored bytes.
+const CONVERTING: &str = "SET CHARSET COLLATE BINARY ASCII UNICODE BYTE ZEROFILL USING ARRAY [";
+
+/// DDL that is additive if its table agrees: with `changes_columns` that needs a key, and each redefinition must widen its column.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Extension {
+    /// It does more than add indexes.
+    pub changes_columns: bool,
+    /// The new definitions of existing columns.
+    pub redefined: Vec<Redefinition>,
+    /// The first word of each new column's type, in lower case.
+    pub added_types: Vec<String>,
+    /// The columns of the index that a CREATE INDEX adds, without quotes.
+    pub indexed: Vec<String>,
+    /// The word after that statement's USING, in lower case.
+    pub index_method: Option<String>,
+    /// It creates a partition of the table.
+    pub adds_partition: bool,
+}
+
+/// A new definition of an existing column.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Redefinition {
+    /// The column, without quotes. It is in lower case if it had none.
+    pub column: String,
+    /// Each way in which the statement spells it. MySQL renames the column to that.
+    pub spellings: Vec<String>,
+    words: Vec<String>,
+}
+
+/// What these clauses of an ALTER TABLE add or redefine. `None` if a clause is certainly not additive.
+pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
+    // The dialects differ in nothing that is read here.
+    let list = TokenList::new(sql, clauses.to_vec(), Dialect::MySql);
+    let mut extension = Extension::default();
+    for clause in list.cursor().without_semicolons().items() {
+        let rest = clause.skip(1).after("COLUMN");
+        let rest = rest.skip(if rest.is_phrase(0, "IF NOT EXISTS") { 3 } else { 0 });
+        let all = words(sql, rest.tokens());
+        let verb = clause.lower_name(0)?;
+        let (column, definition) = match (&*verb, &Vec::from_iter(all.iter().map(String::as_str))[..]) {
+            ("algorithm" | "lock", rest) if rest.len() <= 2 => continue,
+            ("add", ["INDEX" | "KEY" | "FULLTEXT", ..]) if indexes_columns(rest) => continue,
+            ("add", [name, kind, ..]) if !is_among(name, OTHER_OBJECTS) && may_be_omitted(rest.skip(1)) => {
+                extension.added_types.push(name_of(kind));
+                extension.changes_columns = true;
+                continue;
+            }
+            ("modify", [_, ..]) => (&all[0], &all[1..]),
+            ("alter", [_, "TYPE", ..]) => (&all[0], &all[2..]),
+            ("alter", [_, "SET", "DATA", "TYPE", ..]) => (&all[0], &all[4..]),
+            ("change", [old, new, ..]) if old == new => (&all[0], &all[2..]),
+            _ => return None,
+        };
+        let column = name_of(column);
+        let written = clauses.iter().map(|token| String::from_utf8_lossy(token.text(sql)));
+        let spellings =
+            written.map(|text| unquoted(&text).to_owned()).filter(|text| text.eq_ignore_ascii_case(&column));
+        let spellings = spellings.collect();
+        extension.changes_columns = true;
+        extension.redefined.push(Redefinition { column, spellings, words: definition.to_vec() });
+    }
+    Some(extension)
+}
+
+/// The same for what follows the table's name in a CREATE INDEX that is not unique.
+pub fn additive_index(sql: &[u8], definition: &[Token]) -> Option<Extension> {
+    let list = TokenList::new(sql, definition.to_vec(), Dialect::MySql);
+    let all = list.cursor();
+    if !indexes_columns(all) {
+        return None;
+    }
+    // The columns of INCLUDE are in the index too. The list after WITH has options.
+    let lists =
+        all.top_level().filter(|at| *at == 0 || !all.is(at - 1, "WITH")).filter_map(|at| all.inside(at));
+    let first_word = |part: Cursor<'_>| words(sql, part.tokens()).first().map(|word| name_of(word));
+    let indexed = lists.flat_map(|list| list.items()).filter_map(first_word).collect();
+    let index_method = all.find("USING").and_then(|at| first_word(all.skip(at + 1)));
+    Some(Extension { indexed, index_method, ..Extension::default() })
+}
+
+impl Redefinition {
+    /// Whether it can hold every value of the old definition, whose tokens start at its type, and an undo can convert them.
+    pub fn widens(&self, sql: &[u8], old: &[Token], is_postgres: bool) -> bool {
+        let old = words(sql, old);
+        let [old, new] = [&old, &self.words].map(|words| Vec::from_iter(words.iter().map(String::as_str)));
+        let is_wider = Capacity::of(&old).zip(Capacity::of(&new)).is_some_and(|(old, new)| {
+            (old.family == new.family && old.size <= new.size)
+                && Conversion::between(&old.kind(is_postgres), &new.kind(is_postgres), Storage::Plain)
+                    .is_some()
+        });
+        is_wider
+            && !has_any(&new, CONSTRAINING)
+            && !has_any(&new, CONVERTING)
+            && !has_any(&old, "SET ZEROFILL AS [")
+            && has_any(&old, "UNSIGNED") == has_any(&new, "UNSIGNED")
+            && (is_not_null(&old) || !is_not_null(&new))
+    }
+}
+
+/// Types whose values can be compared by their size alone.
+#[derive(PartialEq)]
+enum Family {
+    Integer,
+    Text,
+    /// With its scale.
+    Decimal(u64),
+}
+
+/// Which values a type can hold.
+struct Capacity {
+    family: Family,
+    size: u64,
+    /// Its name in PostgreSQL's catalog.
+    name: &'static str,
+}
+
+impl Capacity {
+    fn of(definition: &[&str]) -> Option<Self> {
+        let (family, size, name) = match definition.strip_prefix(&["CHARACTER"]).unwrap_or(definition) {
+            ["TINYINT", ..] => (Family::Integer, 1, ""),
+            ["SMALLINT" | "INT2", ..] => (Family::Integer, 2, "int2"),
+            ["MEDIUMINT", ..] => (Family::Integer, 3, ""),
+            ["INT" | "INTEGER" | "INT4", ..] => (Family::Integer, 4, "int4"),
+            ["BIGINT" | "INT8", ..] => (Family::Integer, 8, "int8"),
+            ["VARCHAR" | "VARYING", "(", length, ..] => (Family::Text, length.parse().ok()?, "varchar"),
+            ["VARCHAR" | "VARYING", ..] => (Family::Text, u64::MAX - 2, "varchar"),
+            ["TEXT", "(", ..] => return None,
+            ["TEXT", ..] => (Family::Text, u64::MAX - 2, "text"),
+            ["MEDIUMTEXT", ..] => (Family::Text, u64::MAX - 1, ""),
+            ["LONGTEXT", ..] => (Family::Text, u64::MAX, ""),
+            ["DECIMAL" | "NUMERIC", "(", digits, ",", scale, ..] => {
+                (Family::Decimal(scale.parse().ok()?), digits.parse().ok()?, "numeric")
+            }
+            _ => return None,
+        };
+        Some(Self { family, size, name })
+    }
+
+    /// How an undo record describes a column of this type.
+    fn kind(&self, is_postgres: bool) -> ColumnKind {
+        match self.family {
+            _ if is_postgres => ColumnKind::Postgres(format!("pg_catalog.{}", self.name)),
+            Family::Integer | Family::Decimal(_) => ColumnKind::Number,
+            Family::Text => ColumnKind::Text(String::new()),
+        }
+    }
+}
+
+/// Whether an INSERT may omit a column with this definition, and its default depends on no row.
+fn may_be_omitted(definition: Cursor<'_>) -> bool {
+    let is_constant = |default: Cursor<'_>| {
+        let is_evaluated = |at: &usize| *at < default.next(0) || default.is_call(*at);
+        default
+            .indexes()
+            .filter(is_evaluated)
+            .all(|at| !default.is_name(at) || default.spells(at, IN_DEFAULTS))
+    };
+    let default =
+        definition.indexes().find(|at| definition.is(*at, "DEFAULT")).map(|at| definition.skip(at + 1));
+    !definition.indexes().any(|at| definition.spells(at, CONSTRAINING))
+        && !definition.has("PARTITION PARTITIONING")
+        && default.map_or(!definition.has_phrase("NOT NULL"), is_constant)
+}
+
+/// Whether an index has only columns and their prefixes. An expression or a condition may fail on a before image.
+fn indexes_columns(definition: Cursor<'_>) -> bool {
+    let Some(parts) = definition.top_level().find_map(|at| definition.inside(at)) else { return false };
+    let is_prefix =
+        |at: usize| at > 0 && parts.is_call(at - 1) && parts.one(at + 1).text().parse::<u32>().is_ok();
+    !definition.has("WHERE PARTITION PARTITIONING")
+        && parts.indexes().all(|at| !parts.is_punct(at, b'(') || is_prefix(at))
+}
+
+/// The name that a word of [`words`] gives.
+fn name_of(word: &str) -> String {
+    if word.starts_with(['`', '"']) { unquoted(word).to_owned() } else { word.to_ascii_lowercase() }
+}
+
+fn unquoted(name: &str) -> &str {
+    name.trim_matches(['`', '"'])
+}
+
+fn is_not_null(definition: &[&str]) -> bool {
+    definition.windows(2).any(|pair| pair == ["NOT", "NULL"])
+}
+
+fn has_any(definition: &[&str], list: &str) -> bool {
+    definition.iter().any(|word| is_among(word, list))
+}
+
+fn is_among(word: &str, list: &str) -> bool {
+    list.split(' ').any(|listed| listed == word)
+}
+
+/// The text of each token. Unquoted words are in upper case.
+fn words(sql: &[u8], tokens: &[Token]) -> Vec<String> {
+    let word = |token: &Token| {
+        let text = String::from_utf8_lossy(token.text(sql));
+        if token.kind == Kind::Word { text.to_ascii_uppercase() } else { text.into_owned() }
+    };
+    tokens.iter().map(word).collect()
+}

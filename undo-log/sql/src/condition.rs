@@ -1,0 +1,309 @@
+//! The conditions by which a statement chooses the rows of each of its tables, for both dialects.
+//!
+//! A row that fails the condition on its own table cannot affect the statement, whatever the other tables hold. The proxy
+//! evaluates that [`Predicate`] on row images, to prove that an undecided change is harmless. Everything here errs on one
+//! side: a part that is not understood counts as true.
+
+mod choice;
+mod comparisons;
+mod constants;
+mod inserted;
+mod mentions;
+mod predicate;
+mod replacement;
+mod restriction;
+mod saves;
+mod scope;
+mod select_items;
+mod value_type;
+
+use crate::{
+    outline::{Block, Conjunct, LockClause, Outline, Source, Verb},
+    table::Table,
+    token::{Cursor, Span},
+};
+use std::sync::Arc;
+
+pub use constants::ColumnValues;
+pub(crate) use inserted::InsertedValues;
+pub use mentions::Mentions;
+pub use predicate::{Comparator, Operand, Predicate, Test};
+pub use replacement::{ColumnUse, Edit, edited};
+pub use restriction::Restriction;
+pub(crate) use restriction::SourceUse;
+pub(crate) use scope::{Scope, folded_name};
+pub(crate) use select_items::named_item;
+pub use value_type::{PLAIN_COLLATIONS, ValueType};
+
+/// The reserved words in a condition.
+const RESERVED: &str = "ALL AND ANY ARRAY AS ASC ASYMMETRIC BETWEEN BINARY BOTH CASE COLLATE CURRENT_DATE CURRENT_TIMESTAMP \
+    DESC DISTINCT ELSE END FALSE FROM ILIKE IN IS ISNULL LIKE LOCALTIMESTAMP NOT NOTNULL NULL OR SIMILAR SOME SYMMETRIC THEN TO \
+    TRUE WHEN WITH _BINARY _LATIN1 _UTF8 _UTF8MB3 _UTF8MB4";
+/// Keywords that may also name a column of another table.
+const UNRESERVED: &str = "AT DATE DAY DIV EPOCH ESCAPE FIRST HOUR INTERVAL LAST MICROSECOND MINUTE MOD MONTH NULLS PRECISION REGEXP \
+    SECOND TIME TIMESTAMP TIMESTAMPTZ VARYING WEEK WITHOUT XOR YEAR ZONE";
+
+/// The functions and keywords whose value depends on when a statement runs.
+const CLOCKS: &str = "AGE CLOCK_TIMESTAMP CURDATE CURRENT_DATE CURRENT_SETTING CURRENT_TIME CURRENT_TIMESTAMP CURTIME LOCALTIME \
+    LOCALTIMESTAMP NOW STATEMENT_TIMESTAMP SYSDATE TRANSACTION_TIMESTAMP UNIX_TIMESTAMP UTC_DATE UTC_TIME UTC_TIMESTAMP";
+
+/// The tables that a statement reads, updates or deletes from, and its conditions on them.
+pub struct Conditions {
+    outline: Arc<Outline<'static>>,
+    /// The table of each INSERT that may change existing rows, with the index of its block.
+    upserts: Vec<(usize, Source)>,
+}
+
+/// One place in which a statement names a table, view or common table expression.
+#[derive(Clone, Copy)]
+pub struct TableUse<'a> {
+    conditions: &'a Conditions,
+    block: &'a Block,
+    source: &'a Source,
+}
+
+/// Whether a word in a condition is certainly no name: it is reserved, or stands next to an operand.
+fn is_keyword(all: Cursor<'_>, at: usize) -> bool {
+    let ends_operand = |at| {
+        all.is_value(at)
+            || all.is_punct(at, b')')
+            || all.is_name(at) && !all.is(at, RESERVED) && !all.is(at, "WHERE ON BY")
+    };
+    let is_beside_operand = all.is_value(at + 1)
+        || all.is(at + 1, "FROM")
+        || at > 0 && ends_operand(at - 1)
+        || all.follows(at, "WITH ASC DESC");
+    all.is(at, RESERVED) || all.is(at, UNRESERVED) && is_beside_operand
+}
+
+impl Conditions {
+    /// `None` if the statement may use a table in a way that is not understood. Its text must be UTF-8.
+    pub fn new(outline: Arc<Outline<'static>>) -> Option<Self> {
+        let blocks = outline.blocks().ok().filter(|blocks| choice::is_described(&outline, blocks))?;
+        let upsert = |(index, block): (usize, &Block)| {
+            let insert = block.insert.as_ref()?;
+            (block.verb == Verb::Replace || !block.assignments.is_empty())
+                .then(|| (index, Source::of_insert(insert)))
+        };
+        let upserts = blocks.iter().enumerate().filter_map(upsert).collect();
+        Some(Self { outline, upserts })
+    }
+
+    /// Each use of a table, in the order of the text. The target of an INSERT is none.
+    pub fn uses(&self) -> impl Iterator<Item = TableUse<'_>> {
+        self.blocks().iter().flat_map(move |block| {
+            let tables = block.sources.iter().filter(|source| source.table().is_some());
+            tables.map(move |source| TableUse { conditions: self, block, source })
+        })
+    }
+
+    /// Like [`Self::uses`], followed by the target of each INSERT that may change existing rows.
+    pub fn uses_with_upserts(&self) -> impl Iterator<Item = TableUse<'_>> {
+        let upserts = self.upserts.iter().map(|(block, source)| TableUse {
+            conditions: self,
+            block: &self.blocks()[*block],
+            source,
+        });
+        self.uses().chain(upserts)
+    }
+
+    /// Whether the statement is a write that reads other rows than it writes, and so may store their values.
+    pub fn has_sources(&self) -> bool {
+        // A write waits for the rows of its locking subqueries only as it does for its other sources, unless those have SKIP LOCKED.
+        let is_source = |one: TableUse<'_>| !(one.is_target() || one.is_locked() && one.skips_locked());
+        self.blocks().iter().any(|block| block.verb.writes()) && self.uses().any(is_source)
+    }
+
+    /// The names of the tables in [`Self::uses_with_upserts`], in lower case and without their schemas.
+    pub fn table_names(&self) -> Vec<String> {
+        self.uses_with_upserts().filter_map(|one| Some(one.path().pop()?.to_lowercase())).collect()
+    }
+
+    /// Whether the statement skips locked rows anywhere.
+    pub fn skips_locked(&self) -> bool {
+        self.blocks().iter().any(Block::skips_locked)
+    }
+
+    /// Whether it has a limit anywhere, so that other rows may take the place of those that it would choose now.
+    pub fn has_limit(&self) -> bool {
+        self.outline.cursor().has("LIMIT FETCH")
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope { outline: &self.outline, variables: None }
+    }
+
+    /// Whether the token with this index may be a part of a column's name, and is no keyword, type or function.
+    fn is_column_name(&self, at: usize) -> bool {
+        let all = self.outline.cursor();
+        let is_type = all.follows_punct(at, b':') || all.follows(at, "AS COLLATE");
+        all.is_name(at) && !is_type && !all.is_call(all.end_of_name(at)) && !is_keyword(all, at)
+    }
+
+    fn blocks(&self) -> &[Block] {
+        // `new` has checked that they are known.
+        self.outline.blocks().unwrap_or_default()
+    }
+
+    /// The stored column that the token with this index names.
+    fn column(&self, at: usize, table: &Table) -> Option<usize> {
+        let name = self.outline.cursor().name(at)?;
+        let dialect = self.outline.cursor().dialect();
+        table.columns.iter().position(|column| dialect.is_same_name(&name, &column.name))
+    }
+
+    /// Whether a token may stand for any column of a table. A generated column may follow from any other.
+    fn may_mean_any_column(&self, at: usize, table: &Table) -> bool {
+        let all = self.outline.cursor();
+        let is_generated =
+            |name: String| table.insert_order.iter().any(|one| all.dialect().is_same_name(&name, one));
+        all.is(at, "NATURAL") || self.column(at, table).is_none() && all.name(at).is_some_and(is_generated)
+    }
+
+    /// The distinct stored columns that the tokens with these indexes name. `None` if they may use any.
+    fn columns_among(&self, tokens: impl Iterator<Item = usize>, table: &Table) -> Option<Vec<String>> {
+        let mut columns = Vec::new();
+        for at in tokens {
+            if self.may_mean_any_column(at, table) {
+                return None;
+            }
+            let column = self.column(at, table).map(|column| &table.columns[column].name);
+            if let Some(column) = column.filter(|column| !columns.contains(*column)) {
+                columns.push(column.clone());
+            }
+        }
+        Some(columns)
+    }
+}
+
+impl<'a> TableUse<'a> {
+    /// The name as written.
+    pub fn text(&self) -> &'a str {
+        self.name().text()
+    }
+
+    /// The parts of the name, without quotes.
+    pub fn path(&self) -> Vec<String> {
+        self.name().indexes().step_by(2).filter_map(|at| self.name().name(at)).collect()
+    }
+
+    /// Whether it is the first table that a write is known to change. In a join of MySQL, an assignment or a DELETE must name it.
+    pub fn is_target(&self) -> bool {
+        let outline = &self.conditions.outline;
+        let name = |at: usize| outline.cursor().lower_name(at);
+        let assigned =
+            self.block.assignments.iter().filter(|one| one.target.len() > 2).map(|one| one.target.end - 3);
+        let is_named = |source: &&Source| {
+            self.block
+                .deleted
+                .iter()
+                .copied()
+                .chain(assigned.clone())
+                .any(|at| name(at) == source.reference().and_then(name))
+        };
+        let mut tables = self.block.sources.iter().filter(|source| source.table().is_some());
+        let is_join = outline.may_assign_joined_tables() && tables.clone().count() > 1;
+        let target = if is_join { tables.find(is_named) } else { tables.next() };
+        self.block.verb.writes() && target.map_or(!is_join, |target| std::ptr::eq(self.source, target))
+    }
+
+    /// Whether its query block has SKIP LOCKED.
+    pub fn skips_locked(&self) -> bool {
+        self.block.skips_locked()
+    }
+
+    /// Whether the statement only reads these rows. A claim writes those that it selects with SKIP LOCKED.
+    pub fn is_only_read(&self) -> bool {
+        let is_written = |other: TableUse<'_>| other.is_target() && other.path() == self.path();
+        !(self.is_target() || self.skips_locked() && self.conditions.uses().any(is_written))
+    }
+
+    /// Whether the statement has a common table expression of this name.
+    pub fn may_be_common_table(&self) -> bool {
+        self.conditions.outline.may_be_common_table(&self.name().span())
+    }
+
+    /// Whether a locking clause of its query block applies to this table.
+    pub fn is_locked(&self) -> bool {
+        let names_it = |name: &Span| self.conditions.outline.part(name).last_name() == self.reference();
+        let applies = |clause: &LockClause| clause.tables.is_empty() || clause.tables.iter().any(names_it);
+        self.block.locking.iter().any(applies)
+    }
+
+    /// What the statement says about the rows of this table.
+    pub fn restriction(&self) -> Restriction {
+        SourceUse { scope: self.conditions.scope(), block: self.block, source: self.source }.restriction()
+    }
+
+    /// The rows that it may use. For the target of an upsert, those are the rows that its values may conflict with.
+    pub fn predicate(&self, table: &Table) -> Predicate {
+        match &self.block.insert {
+            Some(insert) => self.conflicting_rows(insert, table).unwrap_or_default(),
+            None => self.restriction().predicate,
+        }
+    }
+
+    /// Whether one of the conjuncts uses columns of this table, and of no other.
+    pub fn has_own_condition(&self, table: &Table) -> bool {
+        let all = self.conditions.outline.cursor();
+        let is_about_it = |conjunct: &Conjunct| {
+            let is_name = |at: &usize| self.conditions.is_column_name(*at) && !all.is_punct(at + 1, b'.');
+            let is_own = |at: usize| {
+                self.conditions.column(at, table).is_some()
+                    && (!all.follows_punct(at, b'.') || self.is_qualifier(at - 2))
+            };
+            let mut names =
+                conjunct.span.clone().filter(|at| is_name(at) || all.is(*at, "SELECT")).peekable();
+            names.peek().is_some() && names.all(is_own)
+        };
+        !self.may_be_common_table() && self.conjuncts().into_iter().any(is_about_it)
+    }
+
+    /// The columns of this table that the statement names anywhere. `None` if it may use all, as with `*`.
+    pub fn used_columns(&self, table: &Table) -> Option<Vec<String>> {
+        let conditions = self.conditions;
+        let all = conditions.outline.cursor();
+        let reference = self.reference();
+        let has_other_qualifier =
+            |at: usize| all.follows_punct(at, b'.') && at > 1 && !self.is_qualifier(at - 2);
+        // In `count(*)` and in a product, a star stands for no column.
+        let is_star = |at: usize| {
+            let is_item = self.block.results.contains(&(at..at + 1));
+            all.is_punct(at, b'*') && (is_item || all.follows_punct(at, b'.') && !has_other_qualifier(at))
+        };
+        // In PostgreSQL a table's own name stands for its whole row.
+        let is_whole_row = |at: usize| {
+            let is_table_name =
+                |one: TableUse<'_>| one.name().span().contains(&at) || one.source.alias == Some(at);
+            all.is_name(at)
+                && all.name(at) == reference
+                && conditions.column(at, table).is_none()
+                && !all.is_punct(at + 1, b'.')
+                && !conditions.uses().any(is_table_name)
+        };
+        if self.block.verb == Verb::Table || all.indexes().any(|at| is_star(at) || is_whole_row(at)) {
+            return None;
+        }
+        conditions.columns_among((1..all.len()).filter(|at| !has_other_qualifier(*at)), table)
+    }
+
+    fn name(&self) -> Cursor<'a> {
+        self.conditions.outline.part(self.source.table().unwrap_or(&(0..0)))
+    }
+
+    /// The name or alias that qualifies its columns.
+    fn reference(&self) -> Option<String> {
+        self.conditions.outline.cursor().name(self.source.reference()?)
+    }
+
+    /// Whether the token with this index may qualify its columns. On PostgreSQL that may also be a row in parentheses.
+    fn is_qualifier(&self, at: usize) -> bool {
+        let all = self.conditions.outline.cursor();
+        all.name(at).zip(self.reference()).is_none_or(|(name, own)| all.dialect().is_same_name(&name, &own))
+    }
+
+    /// Whether a column's dotted name has no qualifier, or that of this table.
+    fn may_own(&self, column: &Span) -> bool {
+        column.len() == 1 || self.conditions.outline.part(column).qualifier() == self.reference()
+    }
+}

@@ -1,0 +1,168 @@
+//! Reads a condition as a [`Predicate`]. Only the listed forms are comparisons, and all else is unknown.
+
+use super::{Comparator, Operand, Predicate, Test};
+use crate::{
+    outline::{conjuncts, disjuncts, first_loose_operator, is_subquery},
+    token::{Cursor, LISTED},
+};
+
+/// The deepest nesting of AND and OR that is read.
+const MAX_DEPTH: usize = 200;
+
+/// Reads conditions for one use of a table.
+pub(super) struct ComparisonReader<'f> {
+    /// The table's column that a dotted name certainly means.
+    pub column: &'f dyn Fn(Cursor<'_>) -> Option<String>,
+    /// The constants of which an expression is one. Usually there is only one.
+    pub values: &'f dyn Fn(Cursor<'_>) -> Option<Vec<Operand>>,
+}
+
+impl ComparisonReader<'_> {
+    pub(super) fn read(&self, condition: Cursor<'_>) -> Predicate {
+        self.tree(condition, MAX_DEPTH)
+    }
+
+    fn tree(&self, mut condition: Cursor<'_>, depth: usize) -> Predicate {
+        while let Some(inner) = condition.enclosed().filter(|inner| !is_subquery(*inner)) {
+            condition = inner;
+        }
+        if depth == 0 || condition.is_empty() {
+            return Predicate::Unknown;
+        }
+        let alternatives = disjuncts(condition);
+        if alternatives.len() > 1 {
+            return Predicate::any(alternatives.into_iter().map(|one| self.tree(one, depth - 1)));
+        }
+        let parts = conjuncts(condition);
+        if parts.len() > 1 {
+            return Predicate::all(parts.iter().map(|one| self.tree(condition.at(&one.span), depth - 1)));
+        }
+        self.comparison(condition).unwrap_or_default()
+    }
+
+    /// Reads tokens without AND and OR at their top level.
+    fn comparison(&self, tokens: Cursor<'_>) -> Option<Predicate> {
+        let no = || Operand::constant("FALSE");
+        let Some(at) = first_loose_operator(tokens) else {
+            return Some(Predicate::Column(self.column(tokens)?, Test::Compare(Comparator::NotEqual, no())));
+        };
+        if at == 0 {
+            let column = self.column(tokens.skip(1)).filter(|_| tokens.is(0, "NOT"))?;
+            return Some(Predicate::Column(column, Test::In(vec![no()])));
+        }
+        let left = tokens.before(at);
+        let rest = tokens.skip(at);
+        if let Some(columns) = left.tuple().filter(|columns| columns.len() > 1) {
+            return self.row_comparison(&columns, rest);
+        }
+        let Some(column) = self.column(left) else { return self.reversed(left, rest) };
+        let is = |phrase: &str| rest.is_phrase(0, phrase) && rest.len() == phrase.split(' ').count();
+        let test = if is("IS NULL") {
+            Test::IsNull
+        } else if is("IS NOT NULL") {
+            Test::IsNotNull
+        } else if is("IS TRUE") {
+            Test::Compare(Comparator::NotEqual, no())
+        } else if is("IS FALSE") {
+            Test::In(vec![no()])
+        } else if rest.is(0, "BETWEEN") {
+            let and = rest.find("AND")?;
+            Test::Between(self.value(rest.part(1..and))?, self.value(rest.skip(and + 1))?)
+        } else if rest.is(0, "IN") {
+            self.list(rest.skip(1).enclosed()?)?
+        } else if rest.is_punct(0, b'=') && rest.is(1, "ANY SOME") {
+            self.array(rest.skip(2).enclosed()?)?
+        } else {
+            let (sign, right) = split_sign(rest);
+            self.signed(&sign, right)?
+        };
+        Some(Predicate::Column(column, test))
+    }
+
+    /// Reads `constant < column` and the like.
+    fn reversed(&self, left: Cursor<'_>, rest: Cursor<'_>) -> Option<Predicate> {
+        let (sign, right) = split_sign(rest);
+        let mirrored = match &sign[..] {
+            b"<" => b">".as_slice(),
+            b"<=" => b">=",
+            b">" => b"<",
+            b">=" => b"<=",
+            symmetric => symmetric,
+        };
+        Some(Predicate::Column(self.column(right)?, self.signed(mirrored, left)?))
+    }
+
+    fn signed(&self, sign: &[u8], value: Cursor<'_>) -> Option<Test> {
+        let comparator = match sign {
+            b"=" => return Some(Test::In((self.values)(value)?)),
+            b"<" => Comparator::Less,
+            b"<=" => Comparator::LessOrEqual,
+            b">" => Comparator::Greater,
+            b">=" => Comparator::GreaterOrEqual,
+            b"<>" | b"!=" => Comparator::NotEqual,
+            _ => return None,
+        };
+        Some(Test::Compare(comparator, self.value(value)?))
+    }
+
+    /// Reads `(a, b) = (1, 2)` or `(a, b) IN ((1, 2), …)` as one list for each column.
+    fn row_comparison(&self, columns: &[Cursor<'_>], rest: Cursor<'_>) -> Option<Predicate> {
+        let rows = match rest.skip(1) {
+            row if rest.is_punct(0, b'=') => vec![row],
+            list if rest.is(0, "IN") => list.tuple().filter(|rows| rows.len() < LISTED)?,
+            _ => return None,
+        };
+        let is_row = |row: &Cursor<'_>| row.enclosed().is_some_and(|inner| !is_subquery(inner));
+        let rows: Vec<_> =
+            rows.into_iter().map(|row| Some(row).filter(is_row)?.tuple()).collect::<Option<_>>()?;
+        let of_column = |at: usize| {
+            let values = rows.iter().map(|row| self.value(*row.get(at)?)).collect::<Option<_>>()?;
+            Some(Predicate::Column(self.column(columns[at])?, Test::In(values)))
+        };
+        Some(Predicate::all((0..columns.len()).map(|at| of_column(at).unwrap_or_default())))
+    }
+
+    /// Reads the inside of `= ANY (…)`.
+    fn array(&self, array: Cursor<'_>) -> Option<Test> {
+        if is_subquery(array) {
+            return None;
+        }
+        if array.is(0, "ARRAY") && array.is_punct(1, b'[') && array.next(1) == array.len() {
+            return self.list(array.part(2..array.len() - 1));
+        }
+        Some(Test::InArray(self.value(array)?))
+    }
+
+    fn list(&self, list: Cursor<'_>) -> Option<Test> {
+        if is_subquery(list) {
+            return None;
+        }
+        let kept: Vec<Operand> =
+            list.items().into_iter().map(|item| self.value(item)).collect::<Option<_>>()?;
+        if kept.len() < LISTED {
+            return Some(Test::In(kept));
+        }
+        // The tokens lack some items of a long list. Those differ from kept ones only in their literals.
+        let are_constants = kept.iter().all(|item| matches!(item, Operand::Constant { .. }));
+        // With a backslash or another character set, the session's settings decide where a string ends.
+        let text = list.text();
+        let is_plain = !text.is_empty() && text.is_ascii() && !text.contains('\\');
+        (are_constants && is_plain).then(|| Test::InLongList(text.to_owned()))
+    }
+
+    fn column(&self, name: Cursor<'_>) -> Option<String> {
+        let name = name.unwrapped();
+        let is_value = name.is(0, "NULL TRUE FALSE USER CURRENT_USER CURRENT_DATE");
+        (name.is_dotted_name() && !is_value).then(|| (self.column)(name))?
+    }
+
+    fn value(&self, tokens: Cursor<'_>) -> Option<Operand> {
+        (self.values)(tokens).filter(|values| values.len() == 1)?.pop()
+    }
+}
+
+/// The operator with which these tokens begin, and what follows it.
+fn split_sign(tokens: Cursor<'_>) -> (Vec<u8>, Cursor<'_>) {
+    let length = tokens.indexes().take_while(|at| tokens.is_any_punct(*at, b"<=>!")).count();
+    (tokens.sql()[tokens.before(length).bytes()].to_vec(), tokens.skip(length))
+}

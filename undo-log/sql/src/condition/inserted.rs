@@ -1,0 +1,48 @@
+//! The constants in the rows of an INSERT, and the existing rows that those may conflict with.
+
+use super::{Operand, Predicate, Test, scope::Scope};
+use crate::{
+    outline::Insert,
+    table::{Key, KeyPart, Table},
+    token::LISTED,
+};
+
+/// The rows that an INSERT lists.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct InsertedValues {
+    /// Empty if it has no column list.
+    pub columns: Vec<String>,
+    /// Each value is `None` unless it is an operand.
+    pub rows: Vec<Vec<Option<Operand>>>,
+}
+
+impl InsertedValues {
+    /// `None` if the rows come from a query, or if the server may ignore some of their values.
+    pub(crate) fn of(scope: Scope<'_>, insert: &Insert) -> Option<Self> {
+        let rows = scope
+            .outline
+            .inserted_values(insert)
+            .filter(|rows| rows.len() < LISTED && insert.overriding.is_none())?;
+        let rows = rows.into_iter().map(|row| row.into_iter().map(|value| scope.operand(value)).collect());
+        Some(Self { columns: scope.outline.inserted_columns(insert)?, rows: rows.collect() })
+    }
+
+    /// Where each row has this column of the table, if the statement lists it.
+    pub(crate) fn position(&self, table: &Table, column: usize) -> Option<usize> {
+        let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
+        names.iter().position(|name| table.column(name) == Some(column))
+    }
+
+    /// The rows that may have the value of a new row in one of these keys.
+    pub(crate) fn conflicting<'k>(&self, table: &Table, keys: impl Iterator<Item = &'k Key>) -> Predicate {
+        let of_part = |part: &KeyPart| {
+            let position = self.position(table, part.column).filter(|_| part.prefix.is_none())?;
+            let values = self.rows.iter().map(|row| row.get(position)?.clone()).collect::<Option<_>>()?;
+            Some(Predicate::Column(table.columns[part.column].name.clone(), Test::In(values)))
+        };
+        let of_key =
+            |key: &Key| Predicate::all(key.parts.iter().map(|part| of_part(part).unwrap_or_default()));
+        // The values of an index on an expression are not known.
+        Predicate::any(keys.map(of_key).chain((!table.derived.is_empty()).then_some(Predicate::Unknown)))
+    }
+}

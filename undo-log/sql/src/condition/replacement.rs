@@ -1,0 +1,219 @@
+//! Replaces a table in a read by a query in parentheses, and says how the read uses that table's columns.
+
+use super::{TableUse, mentions::SYSTEM_COLUMNS, named_item};
+use crate::{
+    outline::{ClauseKind, Outline, Verb},
+    table::Table,
+    token::{Cursor, Span},
+};
+use std::ops::Range;
+
+/// Some tokens of a statement, and the text that takes their place. An empty span inserts it after the token before.
+pub type Edit = (Span, String);
+
+/// What a read does with a column. Each use depends on more of the column's type than the one before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ColumnUse {
+    /// It only returns the values.
+    Returned,
+    /// It also has the column as an item of ORDER BY.
+    Sorted,
+    /// Anything else, such as a comparison or a sum.
+    Computed,
+}
+
+impl<'a> TableUse<'a> {
+    /// A number that tells this use from the others in its statement.
+    pub fn position(&self) -> usize {
+        self.name().span().start
+    }
+
+    /// The stored columns on which the result of a read may depend. `None` stands for all.
+    /// `generated` has the table's generated columns, each of which may follow from any other.
+    pub fn read_columns(&self, table: &Table, generated: &[&str]) -> Option<Vec<String>> {
+        let all = self.conditions.outline.cursor();
+        let is_unknown_column = |at: usize| {
+            let Some(name) = all.lower_name(at).filter(|_| self.conditions.column(at, table).is_none())
+            else {
+                return false;
+            };
+            // On PostgreSQL, `bill.total` may call `total(bill)`.
+            let is_qualified = at > 1 && all.follows_punct(at, b'.') && self.is_qualifier(at - 2);
+            is_qualified && !self.name().span().contains(&at)
+                || generated.iter().chain(&SYSTEM_COLUMNS).any(|other| other.to_lowercase() == name)
+        };
+        let is_unreadable = |at: usize| all.is_name(at) && all.name(at).is_none();
+        if self.source.renames_columns
+            || self.source.is_partial
+            || all.indexes().any(|at| is_unreadable(at) || is_unknown_column(at))
+        {
+            return None;
+        }
+
+        self.used_columns(table)
+    }
+
+    /// Whether a query with the table's columns means the same in its place.
+    pub fn is_replaceable(&self, table: &Table) -> bool {
+        self.can_be_query(|at| self.conditions.column(at, table).is_some())
+    }
+
+    /// Whether the query of a view means the same in its place. A common table expression could take the name of one of its tables.
+    pub fn is_expandable(&self) -> bool {
+        self.can_be_query(|_| false)
+            && self.source.hints.is_empty()
+            && !self.conditions.outline.cursor().has("WITH")
+    }
+
+    /// `is_own_column` tells whether the token at this index names a stored column.
+    fn can_be_query(&self, is_own_column: impl Fn(usize) -> bool) -> bool {
+        let all = self.conditions.outline.cursor();
+        let is_system_column = |at: usize| {
+            !is_own_column(at) && all.lower_name(at).is_some_and(|name| SYSTEM_COLUMNS.contains(&&*name))
+        };
+        // The replacement has no schema that could tell the two apart.
+        let is_namesake =
+            |other: TableUse<'_>| other.reference() == self.reference() && other.path() != self.path();
+        self.conditions
+            .blocks()
+            .iter()
+            .all(|block| matches!(block.verb, Verb::Select | Verb::Values) && block.locking.is_empty())
+            && all.is(all.indexes().find(|at| !all.is_punct(*at, b'(')).unwrap_or(0), "SELECT WITH")
+            && !all.has("INTO MATCH ONLY")
+            && !self.source.renames_columns
+            && !self.source.is_partial
+            && !self.may_be_common_table()
+            && !all.indexes().any(is_system_column)
+            && !self.conditions.uses().any(is_namesake)
+    }
+
+    /// MySQL's index hints, as written.
+    pub fn hints(&self) -> &'a str {
+        self.conditions.outline.part(&self.source.hints).text()
+    }
+
+    /// The edits that put `query` in the table's place. They remove its index hints, and the schema from the names of its columns.
+    pub fn replace(&self, query: &str) -> Vec<Edit> {
+        let all = self.conditions.outline.cursor();
+        let name = self.name();
+        let mut edits = Vec::new();
+        if !self.source.hints.is_empty() {
+            edits.push((self.source.hints.clone(), String::new()));
+        }
+        if self.source.alias.is_some() {
+            edits.push((name.span(), format!("({query})")));
+            return edits;
+        }
+
+        edits.push((name.span(), format!("({query}) AS {}", name.skip(name.len() - 1).text())));
+        let has_schema = |at: &usize| {
+            all.is_name(*at)
+                && all.is_punct(at + 1, b'.')
+                && all.name(at + 2) == self.reference()
+                && all.is_punct(at + 3, b'.')
+        };
+        edits.extend(all.indexes().filter(has_schema).map(|at| (at..at + 2, String::new())));
+        edits
+    }
+
+    /// PostgreSQL lets a query that groups by a table's primary key select its other columns. The replacement has no key, so this
+    /// edit adds these quoted `columns` to such a GROUP BY. That leaves the groups as they are.
+    pub fn group_by_also(&self, table: &Table, columns: &[String]) -> Option<Edit> {
+        let outline = &self.conditions.outline;
+        let body = outline.part(&self.block.clause(ClauseKind::GroupBy)?.body);
+        let is_grouped = |column: usize| {
+            body.items().into_iter().map(|item| self.result_at(item).unwrap_or(item)).any(|item| {
+                let span = item.span();
+                item.is_dotted_name()
+                    && self.may_own(&span)
+                    && self.conditions.column(span.end - 1, table) == Some(column)
+            })
+        };
+        let reference = outline.cursor().one(self.source.reference()?).text();
+        let added = columns.iter().map(|column| format!(", {reference}.{column}")).collect();
+        let end = body.span().end;
+        table.key.parts.iter().all(|part| is_grouped(part.column)).then_some((end..end, added))
+    }
+
+    /// The expression in the select list that a position such as the one in `GROUP BY 1` stands for.
+    fn result_at(&self, position: Cursor<'_>) -> Option<Cursor<'a>> {
+        let item = self.block.results.get(position.text().parse::<usize>().ok()?.checked_sub(1)?)?;
+        Some(named_item(self.conditions.outline.part(item)).0)
+    }
+
+    /// What the statement does with this column. A column of another table with the same name counts too.
+    pub fn use_of(&self, column: &str) -> ColumnUse {
+        let outline = &self.conditions.outline;
+        let all = outline.cursor();
+        let block = self.block;
+        let is_main = matches!(outline.main_block(), Ok(Some(main)) if std::ptr::eq(main, block));
+        let sorted = block
+            .clause(ClauseKind::OrderBy)
+            .map(|clause| outline.part(&clause.body).items())
+            .unwrap_or_default();
+        let sorted = Vec::from_iter(
+            sorted.into_iter().map(|item| item.before(item.find("ASC DESC").unwrap_or(item.len()))),
+        );
+        let grouped = block
+            .clause(ClauseKind::GroupBy)
+            .map(|clause| outline.part(&clause.body).items())
+            .unwrap_or_default();
+        let has_position = sorted.iter().chain(&grouped).any(|item| item.unwrapped().is_value(0));
+        if !is_main || block.is_operand || has_position || all.has("NATURAL DISTINCT DISTINCTROW") {
+            return ColumnUse::Computed;
+        }
+
+        // Other clauses may refer to the column by its name in the result.
+        let is_column = |name: Cursor<'_>| {
+            name.is_dotted_name() && name.last_name().is_some_and(|name| name.eq_ignore_ascii_case(column))
+        };
+        let mut names = vec![column.to_lowercase()];
+        let mut returned = Vec::new();
+        for item in &block.results {
+            let (value, name) = named_item(outline.part(item));
+            if is_column(value) {
+                names.extend(name.map(|name| name.to_lowercase()));
+                returned.push(item);
+            }
+        }
+
+        let use_at = |at: usize| {
+            if returned.iter().any(|item| item.contains(&at)) {
+                ColumnUse::Returned
+            } else if sorted.iter().any(|item| item.is_dotted_name() && item.span().contains(&at)) {
+                ColumnUse::Sorted
+            } else {
+                ColumnUse::Computed
+            }
+        };
+        let mentions =
+            all.indexes().filter(|at| all.lower_name(*at).is_some_and(|name| names.contains(&name)));
+        mentions.map(use_at).max().unwrap_or(ColumnUse::Returned)
+    }
+}
+
+/// Applies edits that do not overlap, unless they are equal. `source_of` finds the bytes of the `outline`'s template in the `text`.
+pub fn edited(
+    text: &[u8],
+    outline: &Outline<'_>,
+    source_of: impl Fn(Range<usize>) -> Range<usize>,
+    mut edits: Vec<Edit>,
+) -> Vec<u8> {
+    edits.sort_by_key(|(range, _)| (range.start, range.end));
+    edits.dedup();
+    let mut result = Vec::new();
+    let mut copied = 0;
+    for (span, replacement) in edits {
+        let range = if span.is_empty() {
+            let end = source_of(outline.bytes(&(span.end - 1..span.end))).end;
+            end..end
+        } else {
+            source_of(outline.bytes(&span))
+        };
+        result.extend(&text[copied..range.start]);
+        result.extend(replacement.as_bytes());
+        copied = range.end;
+    }
+    result.extend(&text[copied..]);
+    result
+}

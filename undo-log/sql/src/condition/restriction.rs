@@ -1,0 +1,236 @@
+//! Reads what a statement says about the rows of one use of a table: the input of both proofs that a change is harmless.
+
+use super::{Mentions, Operand, Predicate, Test, comparisons::ComparisonReader, scope::Scope};
+use crate::{
+    outline::{Block, ClauseKind, Join, JoinCondition, Source, SourceKind, Verb},
+    token::{Cursor, LISTED, Span},
+};
+use std::collections::BTreeSet;
+
+/// What a statement says about one table's rows. The default says nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Restriction {
+    /// A row for which this is false cannot affect the statement, whatever the other tables hold.
+    pub predicate: Predicate,
+    /// A change of other columns cannot affect which rows the statement chooses.
+    pub mentions: Mentions,
+}
+
+/// One use of a table in a query block.
+#[derive(Clone, Copy)]
+pub(crate) struct SourceUse<'a> {
+    pub scope: Scope<'a>,
+    pub block: &'a Block,
+    pub source: &'a Source,
+}
+
+/// Which names in a condition count as the table's columns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Names {
+    Any,
+    /// A name without a qualifier may belong to another table, although this one has such a column.
+    Qualified,
+}
+
+impl SourceUse<'_> {
+    /// For a statement that chooses rows to write or lock.
+    pub(crate) fn restriction(self) -> Restriction {
+        self.restriction_by(self.choosing_parts(self.scope.outline.blocks().unwrap_or_default()))
+    }
+
+    /// For a statement that may return or copy the rows, so that every column which it names counts.
+    pub(crate) fn restriction_of_read(self) -> Restriction {
+        self.restriction_by(vec![self.scope.outline.cursor().span()])
+    }
+
+    fn restriction_by(self, parts: Vec<Span>) -> Restriction {
+        let may_be_query =
+            self.source.table().is_none_or(|name| self.scope.outline.may_be_common_table(name));
+        if may_be_query || self.source.renames_columns {
+            return Restriction::default();
+        }
+        Restriction { predicate: self.predicate(), mentions: self.mentions(parts).unwrap_or_default() }
+    }
+
+    /// The WHERE of its own block, and the ON of each join that drops its unmatched rows.
+    fn predicate(self) -> Predicate {
+        let Self { block, source, .. } = self;
+        let on = |joined: &Source, names| match &joined.condition {
+            JoinCondition::On(condition, _) => Some(self.read(condition, names)),
+            JoinCondition::None | JoinCondition::Using(_) | JoinCondition::Natural => None,
+        };
+        // With USING, an unqualified name may stand for the other table's column.
+        let merges_columns = block.sources.iter().any(|one| one.condition.merges_columns());
+        let names = if merges_columns { Names::Qualified } else { Names::Any };
+        if block.verb == Verb::Merge {
+            let keeps_unmatched = self.part(&block.span).has_phrase("BY SOURCE");
+            return match &block.sources[..] {
+                [target, using] if std::ptr::eq(target, source) && !keeps_unmatched => {
+                    on(using, names).unwrap_or_default()
+                }
+                _ => Predicate::Unknown,
+            };
+        }
+
+        // On the optional side of an outer join, a row that fails `IS NULL` still keeps a row of NULLs out.
+        let has_optional_left_side =
+            block.sources.iter().any(|one| matches!(one.join, Join::Right | Join::Full));
+        let has_outer_join = block.sources.iter().any(|one| one.join != Join::Inner);
+        let is_irregular = has_optional_left_side || block.has_nested_joins && has_outer_join;
+        let mut parts =
+            Vec::from_iter(block.clause(ClauseKind::Where).map(|clause| self.read(&clause.body, names)));
+        if is_irregular || source.join == Join::Left {
+            parts = parts.iter().map(|part| part.keep(|_, test| *test != Test::IsNull)).collect();
+        }
+
+        if !is_irregular && !block.has_nested_joins {
+            parts.extend(on(source, names));
+            // A later join may have the table outside its scope, as after a comma.
+            let later = block.sources.iter().skip_while(|one| !std::ptr::eq(*one, source)).skip(1);
+            let inner_joins = later.filter(|one| one.join == Join::Inner && source.join == Join::Inner);
+            parts.extend(inner_joins.filter_map(|one| on(one, Names::Qualified)));
+        }
+        // A join, a limit or a partition may leave out rows that meet the predicate.
+        let leaves_rows_out = block.sources.len() > 1 || block.has_limit() || source.is_partial;
+        parts.extend(leaves_rows_out.then_some(Predicate::Unknown));
+        Predicate::all(parts)
+    }
+
+    fn read(self, condition: &Span, names: Names) -> Predicate {
+        let column = |name: Cursor<'_>| {
+            let is_own = match name.len() {
+                1 => names == Names::Any,
+                _ => self.is_qualified_by_it(name),
+            };
+            (is_own && !self.scope.is_variable(name)).then(|| name.last_name())?
+        };
+        let values =
+            |value: Cursor<'_>| self.listed_column(value).or_else(|| Some(vec![self.scope.operand(value)?]));
+        ComparisonReader { column: &column, values: &values }.read(self.part(condition))
+    }
+
+    /// Whether a dotted name has this table's alias or name before its last part.
+    fn is_qualified_by_it(self, name: Cursor<'_>) -> bool {
+        let all = self.scope.outline.cursor();
+        let reference = |source: &Source| all.name(source.reference()?);
+        // Tables of two schemas may have the same name. With a schema, the name may mean a table of an enclosing query.
+        let own = self.source.full_reference().map(|own| self.part(&own));
+        let has_schema =
+            |own: Cursor<'_>| own.qualifier().is_some() && own.qualifier() == name.name(0) && name.len() == 5;
+        let is_unambiguous = match name.len() {
+            3 => self.block.sources.iter().filter(|one| reference(one) == name.qualifier()).count() == 1,
+            _ => own.is_some_and(has_schema),
+        };
+        is_unambiguous && reference(self.source) == name.qualifier()
+    }
+
+    /// The constants in a column of a derived table that only lists them, such as `(VALUES (1), (2)) s (id)` or `(SELECT 1 AS id) s`.
+    fn listed_column(self, name: Cursor<'_>) -> Option<Vec<Operand>> {
+        let all = self.scope.outline.cursor();
+        if !all.dialect().keeps_listed_constants() || name.len() != 3 || !name.is_dotted_name() {
+            return None;
+        }
+        let source = self
+            .block
+            .sources
+            .iter()
+            .find(|one| one.alias.and_then(|at| all.name(at)) == name.qualifier())?;
+        let SourceKind::Derived(query) = &source.kind else { return None };
+        let block = self.scope.outline.block_of(query).ok()??;
+        let rows = match block.verb {
+            _ if !block.clauses.is_empty() => return None,
+            Verb::Values => {
+                self.part(query).skip(1).items().into_iter().map(Cursor::tuple).collect::<Option<Vec<_>>>()?
+            }
+            Verb::Select => vec![block.results.iter().map(|item| self.part(item)).collect()],
+            _ => return None,
+        };
+        let has_alias = |item: Cursor<'_>| item.len() > 2 && item.is(item.len() - 2, "AS");
+        let is_named = |item: &Cursor<'_>| item.last_name() == name.last_name();
+        let position = match source.renames_columns {
+            true => all.inside(source.alias? + 1)?.items().iter().position(is_named)?,
+            false => rows.first()?.iter().position(|item| has_alias(*item) && is_named(item))?,
+        };
+        let value = |row: &Vec<Cursor<'_>>| {
+            // An item such as `(row).*` has several columns.
+            let item = *row
+                .get(position)
+                .filter(|_| !row.iter().any(|item| item.follows_punct(item.len(), b'*')))?;
+            self.scope.operand(if has_alias(item) { item.before(item.len() - 2) } else { item })
+        };
+        (rows.len() < LISTED).then(|| rows.iter().map(value).collect())?
+    }
+
+    /// The names in these parts of the statement. `None` if it may depend on any column.
+    fn mentions(self, parts: Vec<Span>) -> Option<Mentions> {
+        let all = self.scope.outline.cursor();
+        let blocks = self.scope.outline.blocks().ok()?;
+        let reference = all.lower_name(self.source.reference()?);
+        let sources = || blocks.iter().flat_map(|block| &block.sources);
+        let names_table = |at: usize| {
+            let is_target = |block: &Block| {
+                block.deleted.contains(&at) || block.locking.iter().any(|clause| clause.span.contains(&at))
+            };
+            sources().any(|one| one.alias == Some(at) || one.table().is_some_and(|name| name.contains(&at)))
+                || blocks.iter().any(is_target)
+        };
+        let mut possible = BTreeSet::new();
+        let mut qualified = BTreeSet::new();
+        for at in parts.into_iter().flatten() {
+            let qualifier = (at > 1 && all.follows_punct(at, b'.')).then(|| all.lower_name(at - 2));
+            // A row in parentheses has no name, and may be this table's.
+            let may_be_own = qualifier.as_ref().is_none_or(|name| name.is_none() || *name == reference);
+            if all.is_punct(at, b'*') {
+                // In `count(*)` and in a product, a star stands for no column. Neither does it under EXISTS.
+                let is_item = |block: &Block| {
+                    block.results.contains(&(at..at + 1))
+                        && !all.follows(block.span.start.saturating_sub(1), "EXISTS")
+                };
+                if qualifier.is_some() && may_be_own || blocks.iter().any(is_item) {
+                    return None;
+                }
+            } else if all.is(at, "NATURAL TABLE") || all.is_phrase(at, "CURRENT OF") {
+                return None;
+            } else if all.is_name(at) && !all.is_punct(at + 1, b'.') && !names_table(at) {
+                let name = all.lower_name(at)?;
+                let is_whole_row = all.dialect().has_row_values() && Some(&name) == reference.as_ref();
+                if is_whole_row || qualifier.is_some() && may_be_own {
+                    qualified.insert(name.clone());
+                }
+                // After another qualifier, it may be this table's column seen through a derived table.
+                possible.insert(name);
+            }
+        }
+        Some(Mentions::Names { possible, qualified })
+    }
+
+    /// The tokens that take part in choosing its rows. What the statement only assigns or returns does not.
+    fn choosing_parts(self, blocks: &[Block]) -> Vec<Span> {
+        let block = self.block;
+        let is_main = matches!(self.scope.outline.main_block(), Ok(Some(main)) if std::ptr::eq(main, block));
+        if block.verb == Verb::Merge {
+            return vec![block.span.clone()];
+        } else if !(block.verb.writes() || is_main || blocks.len() == 1) {
+            // An enclosing query may choose among the block's results.
+            return vec![self.scope.outline.cursor().span()];
+        }
+        let chooses = |kind| {
+            !matches!(kind, ClauseKind::Set | ClauseKind::Returning | ClauseKind::Into | ClauseKind::Locking)
+        };
+        let clauses =
+            block.clauses.iter().filter(|clause| chooses(clause.kind)).map(|clause| clause.body.clone());
+        // These clauses may refer to the select list by a name or a position.
+        let uses_results = block.verb == Verb::Select
+            && (block
+                .first_clause(&[ClauseKind::OrderBy, ClauseKind::GroupBy, ClauseKind::Having])
+                .is_some()
+                || !block.modifiers.is_empty());
+        let results = block.results.iter().filter(|_| uses_results).cloned();
+        let verb = block.span.start..block.modifiers.end;
+        [verb, block.tables.clone()].into_iter().chain(clauses).chain(results).collect()
+    }
+
+    fn part(&self, span: &Span) -> Cursor<'_> {
+        self.scope.outline.part(span)
+    }
+}

@@ -1,0 +1,169 @@
+//! Control statements: the `atone_*` functions and the xid variable. Each dialect parses them into these types.
+
+use crate::{
+    token::{Cursor, Dialect},
+    unsupported::Unsupported,
+};
+
+/// A statement that the proxy executes itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Control {
+    /// The operation.
+    pub function: Function,
+    /// Its arguments.
+    pub arguments: Vec<Argument>,
+    /// The result column's alias, if the statement gives one.
+    pub column: Option<String>,
+}
+
+impl Control {
+    /// Reads `SELECT function(arguments) [[AS] name]`, and refuses a call at any other token than the second. The dialect reads
+    /// the `name`, and each `argument`, for which it learns whether that may be bytes.
+    pub(crate) fn of_call(
+        tokens: Cursor<'_>,
+        (at, function): (usize, Function),
+        mut argument: impl FnMut(Cursor<'_>, bool) -> Option<Argument>,
+        name: impl Fn(Cursor<'_>) -> Option<String>,
+    ) -> Result<Self, Unsupported> {
+        let wrong = || function.misplaced(tokens.dialect());
+        let list = tokens.inside(at + 1).filter(|_| at == 1 && tokens.is(0, "SELECT")).ok_or_else(wrong)?;
+        let mut arguments = Vec::new();
+        for item in list.items().into_iter().filter(|_| !list.is_empty()) {
+            arguments.push(argument(item, function.takes_bytes(arguments.len())).ok_or_else(wrong)?);
+        }
+        if !function.accepts(arguments.len()) {
+            let what = format!("{}() with {} arguments", function.name(), arguments.len());
+            return Err(Unsupported::control(what));
+        }
+        let mut alias = tokens.skip(tokens.next(at + 1));
+        if tokens.dialect() == Dialect::MySql && alias.is_phrase(0, "FROM DUAL") {
+            alias = alias.skip(2);
+        }
+        alias = alias.skip(usize::from(alias.len() == 2 && alias.is(0, "AS")));
+        let column = (!alias.is_empty()).then(|| name(alias).filter(|_| alias.len() == 1).ok_or_else(wrong));
+        Ok(Self { function, arguments, column: column.transpose()? })
+    }
+
+    /// The name of the result column.
+    pub fn column_name(&self) -> &str {
+        self.column.as_deref().unwrap_or(match self.function {
+            Function::Commit | Function::Rollback | Function::Status => "status",
+            Function::Tcc => "token",
+            Function::Barrier => "barrier",
+            Function::Publish => "id",
+            Function::Own => "owner",
+            _ => "xid",
+        })
+    }
+}
+
+/// The operation of a [`Control`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Function {
+    /// `atone_begin([name[, timeout_ms[, options]]])`
+    Begin,
+    /// `atone_create([name[, timeout_ms[, options]]])`
+    Create,
+    /// `atone_xid()`
+    Xid,
+    /// `atone_join(xid)`
+    Join,
+    /// `atone_join_local(xid)`
+    JoinLocal,
+    /// `atone_leave()`
+    Leave,
+    /// `atone_commit([xid])`
+    Commit,
+    /// `atone_rollback([xid])`
+    Rollback,
+    /// `atone_own(id)`
+    Own,
+    /// `atone_status(xid)`
+    Status,
+    /// `atone_tcc(target, confirm_path, cancel_path[, payload[, headers]])`
+    Tcc,
+    /// `atone_barrier(token)`
+    Barrier,
+    /// `atone_publish(target, key, payload[, delay_ms])`
+    Publish,
+    /// `SET @atone_xid` or `SET atone.xid`: joins with a value, leaves without one.
+    SetXid,
+}
+
+/// The functions that have a name.
+const NAMES: [(&str, Function); 13] = [
+    ("atone_begin", Function::Begin),
+    ("atone_create", Function::Create),
+    ("atone_join_local", Function::JoinLocal),
+    ("atone_xid", Function::Xid),
+    ("atone_join", Function::Join),
+    ("atone_leave", Function::Leave),
+    ("atone_commit", Function::Commit),
+    ("atone_rollback", Function::Rollback),
+    ("atone_own", Function::Own),
+    ("atone_status", Function::Status),
+    ("atone_tcc", Function::Tcc),
+    ("atone_barrier", Function::Barrier),
+    ("atone_publish", Function::Publish),
+];
+
+impl Function {
+    /// Its name in SQL.
+    pub(crate) fn name(self) -> &'static str {
+        NAMES.into_iter().find(|(_, function)| *function == self).map_or("SET @atone_xid", |(name, _)| name)
+    }
+
+    /// The SQL function with this name, in any case.
+    pub(crate) fn named(name: &[u8]) -> Option<Self> {
+        let found = NAMES.into_iter().find(|(known, _)| name.eq_ignore_ascii_case(known.as_bytes()));
+        found.map(|(_, function)| function)
+    }
+
+    /// The refusal of a call that is not in the plain form.
+    pub(crate) fn misplaced(self, dialect: Dialect) -> Unsupported {
+        let name = self.name();
+        let markers = if dialect == Dialect::MySql { "?" } else { "parameters" };
+        Unsupported::control(format!(
+            "{name}() anywhere but alone, as SELECT {name}(…) [AS name], with literals or {markers} as arguments"
+        ))
+    }
+
+    /// Whether its arguments are stored or sent on, so that they must be read exactly.
+    pub fn carries_data(self) -> bool {
+        matches!(self, Self::Tcc | Self::Barrier | Self::Publish)
+    }
+
+    /// Whether the argument at this position may be any bytes. All others are texts.
+    pub fn takes_bytes(self, at: usize) -> bool {
+        self == Self::Publish && at == 2
+    }
+
+    /// Whether it accepts this number of arguments.
+    pub(crate) fn accepts(self, arguments: usize) -> bool {
+        match self {
+            Self::Begin | Self::Create => arguments <= 3,
+            Self::Xid | Self::Leave => arguments == 0,
+            Self::Join | Self::JoinLocal | Self::SetXid | Self::Barrier | Self::Status | Self::Own => {
+                arguments == 1
+            }
+            Self::Tcc => matches!(arguments, 3..=5),
+            Self::Publish => matches!(arguments, 3 | 4),
+            Self::Commit | Self::Rollback => arguments <= 1,
+        }
+    }
+}
+
+/// An argument of a [`Control`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Argument {
+    /// A string or number literal.
+    Text(String),
+    /// A binary literal, where the function [takes bytes](Function::takes_bytes).
+    Bytes(Vec<u8>),
+    /// NULL.
+    Null,
+    /// A parameter of a prepared statement, numbered from 0.
+    Param(usize),
+    /// PostgreSQL: such a parameter with a cast to `bytea`, where the function takes bytes.
+    ByteaParam(usize),
+}

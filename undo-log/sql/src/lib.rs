@@ -1,0 +1,34 @@
+//! SQL analysis for MySQL and PostgreSQL: what a statement reads, writes and locks.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | [`mysql`], [`postgres`] | The lexer and the statement analysis of one dialect |
+//! | [`outline`] | The blocks, tables, conditions and clauses of a statement, from which all its analysis follows |
+//! | [`template`] | A statement without its values and comments, which is analysed once for all its runs |
+//! | [`carrier`] | The xid in a statement's comments, attributes or settings |
+//! | [`condition`] | The conditions by which a statement chooses each table's rows |
+//! | [`stored_code`] | The tables in which a statement chooses rows, through views, routines and triggers |
+//! | [`table`] | Tables, keys and rows, for both dialects |
+//! | [`redact`] | Statements formatted for operators |
+//!
+//! The crate has no I/O, clock, randomness or async code.
+
+pub mod alter;
+pub mod carrier;
+pub mod condition;
+pub mod control;
+pub mod counter;
+pub mod mysql;
+pub mod outline;
+pub mod postgres;
+pub mod redact;
+pub mod shape;
+pub mod stored_code;
+pub mod table;
+pub mod template;
+mod text;
+pub mod token;
+mod unsupported;
+
+pub use text::{decode_hex, lossy_text, uuid_bytes};
+pub use unsupported::Unsupported;

@@ -1,0 +1,245 @@
+//! What each write of a trigger does to the rows of another table, in a form in which two triggers can be compared.
+//!
+//! `UPDATE total SET n = n + NEW.qty` on INSERT is taken back by `UPDATE total SET n = n - OLD.qty` on DELETE: the two add the same
+//! term with opposite signs, once `NEW` and `OLD` are exchanged.
+
+use super::super::{TableName, stability::is_clock};
+use super::expression::{OF_ENVIRONMENT, column_of, reads_only_its_row};
+use crate::outline::{Assignment, ClauseKind, Insert, Outline, Verb};
+use crate::token::{Cursor, Kind};
+use std::collections::BTreeSet;
+
+/// An expression without its spacing, and with its names in lower case.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Term(pub(super) Vec<Part>);
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Part {
+    Column(RowVersion, String),
+    Other(String),
+}
+
+/// One of the two versions of a trigger's row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RowVersion {
+    /// `OLD`.
+    Old,
+    /// `NEW`.
+    New,
+}
+
+/// One write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RowChange {
+    /// The table written.
+    pub table: TableName,
+    /// The conditions under which it runs, without those that only ask whether a column has changed.
+    pub guard: Term,
+    /// The condition of an UPDATE or DELETE.
+    pub condition: Term,
+    /// The row of an INSERT or REPLACE. A value has its column, if the statement names that.
+    pub values: Vec<(Option<String>, Term)>,
+    /// The assignments of an UPDATE or upsert.
+    pub assignments: Vec<(String, Assigned)>,
+    /// What it does.
+    pub action: Action,
+    pub(super) is_variable: bool,
+}
+
+/// The kind of a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// An INSERT of one row.
+    Insert,
+    /// A REPLACE or upsert of one row.
+    Overwrite,
+    /// An UPDATE.
+    Update,
+    /// A DELETE.
+    Delete,
+    /// Another form, such as `INSERT … SELECT`.
+    Unknown,
+}
+
+/// The value of an assignment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Assigned {
+    /// The column itself plus these terms, each with the sign 1 or -1.
+    Sum(Vec<(i32, Term)>),
+    /// The result of a subquery.
+    Query(Term),
+    /// An expression of the trigger's row.
+    Value(Term),
+    /// Anything else, such as `GREATEST(highest, NEW.price)`.
+    Unknown,
+}
+
+impl Term {
+    fn of(code: Cursor<'_>) -> Self {
+        let code = code.unwrapped();
+        let mut parts = Vec::new();
+        let mut at = 0;
+        while at < code.len() {
+            let of_row = |name, version| Some(Part::Column(version, column_of(code, name, at)?));
+            let column = of_row("old", RowVersion::Old).or_else(|| of_row("new", RowVersion::New));
+            let other = Part::Other(code.lower_name(at).unwrap_or_else(|| code.one(at).text().to_owned()));
+            at += if column.is_some() { 3 } else { 1 };
+            parts.push(column.unwrap_or(other));
+        }
+        Self(parts)
+    }
+
+    /// The columns of the trigger's row that it reads.
+    pub fn columns(&self) -> impl Iterator<Item = (RowVersion, &String)> {
+        self.0.iter().filter_map(|part| match part {
+            Part::Column(version, name) => Some((*version, name)),
+            Part::Other(_) => None,
+        })
+    }
+
+    /// Whether it is a call of one of these functions, which are in lower case.
+    pub fn calls(&self, functions: &[&str]) -> bool {
+        matches!(self.0.first(), Some(Part::Other(name)) if functions.contains(&&**name))
+    }
+
+    /// Whether it has one of these functions anywhere.
+    pub fn uses(&self, functions: &[&str]) -> bool {
+        self.0.iter().any(|part| matches!(part, Part::Other(name) if functions.contains(&&**name)))
+    }
+
+    /// The expression with other versions of the row.
+    pub fn with_versions(&self, version_for: impl Fn(RowVersion) -> RowVersion) -> Self {
+        let replaced = |part: &Part| match part {
+            Part::Column(version, name) => Part::Column(version_for(*version), name.clone()),
+            Part::Other(_) => part.clone(),
+        };
+        Self(self.0.iter().map(replaced).collect())
+    }
+
+    /// Whether it only asks if columns have changed, as `OLD.a <> NEW.a OR NOT (OLD.b <=> NEW.b)` does. It then has the same result
+    /// for an UPDATE and for its undo.
+    fn is_symmetric(&self) -> bool {
+        let is_glue = |part: &Part| matches!(part, Part::Other(word) if ["(", ")", "or", "and", "not"].contains(&&**word));
+        self.0.split(is_glue).all(|comparison| match comparison {
+            [] => true,
+            [Part::Column(_, left), signs @ .., Part::Column(_, right)] => {
+                let is = |operator: &str| {
+                    signs.iter().cloned().eq(operator.chars().map(|sign| Part::Other(sign.into())))
+                };
+                left == right && ["<>", "!=", "=", "<=>"].into_iter().any(is)
+            }
+            _ => false,
+        })
+    }
+}
+
+impl RowChange {
+    /// Whether the statement reads a variable, the time or the like, so that a second run may do something else.
+    pub fn is_variable(&self) -> bool {
+        self.is_variable
+    }
+
+    /// Reads a write. `tests` are the expressions of the branches around it, each with whether the write is inside its branch.
+    pub(super) fn read(
+        table: TableName,
+        outline: &Outline<'_>,
+        tests: &[(Cursor<'_>, bool)],
+        variables: &BTreeSet<String>,
+    ) -> Self {
+        let mut guard = Term::default();
+        for (test, holds) in tests {
+            let test = Term::of(*test);
+            if !test.is_symmetric() {
+                guard.0.extend(test.0.into_iter().chain([Part::Other(holds.to_string())]));
+            }
+        }
+        let write = outline.cursor();
+        let mut codes = tests.iter().map(|(test, _)| *test).chain([write]);
+        let is_variable = codes.any(|code| is_variable(code, variables));
+        let mut change = Self {
+            table,
+            guard,
+            condition: Term::default(),
+            values: Vec::new(),
+            assignments: Vec::new(),
+            action: Action::Unknown,
+            is_variable,
+        };
+        let Some(block) = outline.sole_block() else { return change };
+        let tail = write.skip(block.start_of(&[ClauseKind::Where, ClauseKind::OrderBy, ClauseKind::Limit]));
+        change.condition = Term::of(tail.after("WHERE"));
+        if block.verb == Verb::Delete {
+            change.action = Action::Delete;
+        } else if block.verb == Verb::Update && (tail.is_empty() || tail.is(0, "WHERE")) {
+            change.action = Action::Update;
+        } else if let Some(values) = block.insert.as_ref().and_then(|insert| inserted_row(outline, insert)) {
+            let overwrites = block.verb == Verb::Replace || !block.assignments.is_empty();
+            change.action = if overwrites { Action::Overwrite } else { Action::Insert };
+            change.values = values;
+        } else {
+            return change;
+        }
+        change.assignments = block.assignments.iter().map(|one| assignment(outline, one)).collect();
+        change
+    }
+}
+
+fn is_variable(code: Cursor<'_>, variables: &BTreeSet<String>) -> bool {
+    code.indexes().filter(|at| !code.follows_punct(*at, b'.')).any(|at| {
+        code.tokens()[at].kind == Kind::Variable
+            || code.is(at, OF_ENVIRONMENT) && (code.is_punct(at + 1, b'(') || code.is(at, "CURRENT_USER"))
+            || is_clock(code, at)
+            || code.lower_name(at).is_some_and(|name| variables.contains(&name))
+    })
+}
+
+/// The values of an INSERT or REPLACE of exactly one row.
+fn inserted_row(outline: &Outline<'_>, insert: &Insert) -> Option<Vec<(Option<String>, Term)>> {
+    let [row] = &outline.inserted_values(insert)?[..] else { return None };
+    let mut columns = outline.inserted_columns(insert)?.into_iter().map(|name| name.to_lowercase());
+    Some(row.iter().map(|value| (columns.next(), Term::of(*value))).collect())
+}
+
+fn assignment(outline: &Outline<'_>, item: &Assignment) -> (String, Assigned) {
+    let column = outline.cursor().lower_name(item.columns[0]).unwrap_or_default();
+    let value = outline.part(&item.value).unwrapped();
+    let is_own = |code: Cursor<'_>| {
+        Term::of(code).0.last() == Some(&Part::Other(column.clone()))
+            && (code.len() == 1 || code.len() == 3 && code.is_punct(1, b'.'))
+    };
+    let mut terms = terms_of(value);
+    let own = terms.iter().position(|(sign, term)| *sign == 1 && is_own(*term)).map(|at| terms.remove(at));
+    let assigned = if own.is_some() && terms.iter().all(|(_, term)| reads_only_its_row(*term)) {
+        Assigned::Sum(terms.into_iter().map(|(sign, term)| (sign, Term::of(term))).collect())
+    } else if reads_only_its_row(value) || value.is(0, "VALUES VALUE") && value.len() == 4 {
+        Assigned::Value(Term::of(value))
+    } else if own.is_none()
+        && (value.is(0, "SELECT") || value.is(0, "IFNULL COALESCE") && value.is(3, "SELECT"))
+    {
+        Assigned::Query(Term::of(value))
+    } else {
+        Assigned::Unknown
+    };
+    (column, assigned)
+}
+
+/// Splits a sum into its terms with their signs.
+fn terms_of(sum: Cursor<'_>) -> Vec<(i32, Cursor<'_>)> {
+    let mut terms = Vec::new();
+    let mut open = vec![(1, sum)];
+    while let Some((sign, sum)) = open.pop() {
+        let sum = sum.unwrapped();
+        // A sign after another operator belongs to its operand.
+        let follows_operand =
+            |at: usize| at > 0 && (sum.tokens()[at - 1].kind != Kind::Punct || sum.is_punct(at - 1, b')'));
+        match sum.outside_cases().filter(|at| sum.is_any_punct(*at, b"+-") && follows_operand(*at)).last() {
+            Some(at) => open.extend([
+                (if sum.is_punct(at, b'-') { -sign } else { sign }, sum.skip(at + 1)),
+                (sign, sum.before(at)),
+            ]),
+            None => terms.push((sign, sum)),
+        }
+    }
+    terms
+}

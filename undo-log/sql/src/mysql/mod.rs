@@ -1,0 +1,4 @@
+//! MySQL and MariaDB: lexer and statement analysis.
+
+pub mod analyze;
+pub mod sql;

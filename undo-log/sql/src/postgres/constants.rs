@@ -1,0 +1,57 @@
+//! The expressions that have the same value in a second query: literals and parameters, with casts.
+
+use super::{fragment::Fragment, lexer::tokens};
+use crate::outline::Outline;
+use crate::token::{Cursor, Kind};
+use std::collections::BTreeMap;
+
+/// An expression of constants, the current date and the built-in functions from which keys are usually made. Each function gets
+/// its schema, so that no user's function of the same name runs.
+pub fn built_in_value(value: Cursor<'_>) -> Option<Fragment> {
+    const FUNCTIONS: &str =
+        "btrim concat date_trunc decode encode lower md5 now replace sha256 to_char upper";
+    const TYPES: &str = "bigint bytea date int integer text timestamp timestamptz uuid varchar";
+    let mut schemas = Vec::new();
+    for (at, token) in value.tokens().iter().enumerate() {
+        match token.kind {
+            Kind::Number | Kind::Param => {}
+            Kind::String if !value.spelling(at).contains(&b'\\') => {}
+            Kind::Punct if value.is_any_punct(at, b"(),:") => {}
+            Kind::Word if value.follows_punct(at, b':') && value.is(at, TYPES) => {}
+            Kind::Word if value.is(at, "CURRENT_DATE CURRENT_TIMESTAMP") => {}
+            Kind::Word if value.is_call(at) && value.is(at, FUNCTIONS) => {
+                schemas.push((token.start..token.start, "pg_catalog.".into()))
+            }
+            Kind::String | Kind::Punct | Kind::Word | Kind::Quoted | Kind::Variable => return None,
+        }
+    }
+    let text = value.edited(schemas);
+    Fragment::of(&text, &tokens(text.as_bytes(), true).ok()?)
+}
+
+/// Whether an expression has only literals and parameters, perhaps in lists and arrays and with casts.
+pub fn is_constant(value: Cursor<'_>) -> bool {
+    let mut in_type = false;
+    let is_part = |at: usize| match value.tokens()[at].kind {
+        Kind::String | Kind::Number | Kind::Param => true,
+        Kind::Punct => {
+            in_type &= value.is_punct(at, b'.');
+            value.is_any_punct(at, b"()[],:.-")
+        }
+        Kind::Word | Kind::Quoted => {
+            let continues_type =
+                value.follows_punct(at, b'.') || value.is(at, "VARYING PRECISION WITH WITHOUT TIME ZONE");
+            in_type = value.follows_punct(at, b':') || value.follows(at, "AS") || in_type && continues_type;
+            in_type || value.is(at, "NULL TRUE FALSE ARRAY CAST AS")
+        }
+        Kind::Variable => false,
+    };
+    !value.is_empty() && value.indexes().all(is_part)
+}
+
+/// The token at which each parameter is first used. That use decides its type, and so how the client encodes it.
+pub fn first_uses<'o>(outline: &'o Outline<'_>) -> BTreeMap<&'o [u8], usize> {
+    let all = outline.cursor();
+    let parameters = all.indexes().rev().filter(|at| all.kind(*at) == Some(Kind::Param));
+    parameters.map(|at| (all.spelling(at), at)).collect()
+}

@@ -1,0 +1,152 @@
+//! Parses control statements: `SELECT atone_begin(…)` and the other functions, and `SET atone.xid = …`. Only
+//! the plain forms are accepted. Any other use is refused, so that a mistyped call never passes silently.
+
+use super::fragment::{MarkerValue, Values};
+use crate::{
+    control::{Argument, Control, Function},
+    token::{Cursor, Kind, parameter_index},
+    unsupported::Unsupported,
+};
+
+/// `None` if it is no control statement. Arguments are read as standard strings, so one that would differ is refused.
+pub(super) fn control(tokens: Cursor<'_>, standard_strings: bool) -> Option<Result<Control, Unsupported>> {
+    let control = set_or_call(tokens)?;
+    let differs = |at: usize| tokens.spelling(at).starts_with(b"'") && tokens.spelling(at).contains(&b'\\');
+    if control.is_ok() && !standard_strings && tokens.indexes().any(differs) {
+        let what = "a backslash in the argument of an atone function without standard_conforming_strings";
+        return Some(Err(Unsupported::control(what)));
+    }
+    Some(control)
+}
+
+fn set_or_call(tokens: Cursor<'_>) -> Option<Result<Control, Unsupported>> {
+    let is_setting =
+        |at: &usize| tokens.name(*at).is_some_and(|name| name == "atone") && tokens.is_punct(at + 1, b'.');
+    if tokens.is(0, "SET RESET")
+        && let Some(at) = (1..4).find(is_setting)
+    {
+        // The server stores these settings, and the proxy reads them when needed. SET LOCAL of the xid is a tag.
+        let is_kept = |name: String| {
+            name == "lock_wait" || name == "isolation" || name == "xid" && tokens.is(1, "LOCAL")
+        };
+        return (!tokens.name(at + 2).is_some_and(is_kept)).then(|| set(tokens, at));
+    }
+    let function_at = |at: usize| {
+        let name = tokens.name(at).filter(|name| *name == name.to_ascii_lowercase())?;
+        Some((at, Function::named(name.as_bytes())?))
+    };
+    let call = tokens.indexes().filter(|at| tokens.is_call(*at)).find_map(function_at)?;
+    Some(Control::of_call(tokens, call, argument, |alias| alias.name(0)))
+}
+
+/// `SET atone.xid = 'x'`, `SET atone.xid TO DEFAULT`, `RESET atone.xid`.
+fn set(tokens: Cursor<'_>, at: usize) -> Result<Control, Unsupported> {
+    if tokens.name(at + 2).as_deref() != Some("xid") {
+        return Err(Unsupported::control(
+            "an atone.* setting other than atone.xid, atone.lock_wait and atone.isolation",
+        ));
+    }
+    let rest = tokens.skip(at + 3);
+    let argument = match rest.len() {
+        0 if tokens.is(0, "RESET") => Some(Argument::Null),
+        2 if rest.is_punct(0, b'=') || rest.is(0, "TO") => literal(rest.skip(1)),
+        _ => None,
+    };
+    let wrong = || Unsupported::control("SET atone.xid with anything but one literal, '' or DEFAULT");
+    Ok(Control { function: Function::SetXid, arguments: vec![argument.ok_or_else(wrong)?], column: None })
+}
+
+/// The argument that the first token gives.
+fn literal(tokens: Cursor<'_>) -> Option<Argument> {
+    let text = std::str::from_utf8(tokens.spelling(0)).ok()?;
+    match tokens.kind(0)? {
+        Kind::String => string(text).map(Argument::Text),
+        Kind::Number => Some(Argument::Text(text.to_owned())),
+        Kind::Param => parameter_index(text.as_bytes()).map(Argument::Param),
+        Kind::Word if tokens.is(0, "NULL DEFAULT") => Some(Argument::Null),
+        Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => None,
+    }
+}
+
+/// An argument of a call, which may be cast.
+fn argument(item: Cursor<'_>, takes_bytes: bool) -> Option<Argument> {
+    // Drivers that interpolate values put them in parentheses.
+    let item = item.unwrapped();
+    let is_type = |at: usize| item.kind(at) == Some(Kind::Word) || item.is_punct(at, b'.');
+    let is_cast = item.is_operator(1, b"::") && (3..item.len()).all(is_type);
+    let argument = literal(item).filter(|_| item.len() == 1 || is_cast)?;
+    let is_bytea = is_cast && takes_bytes && item.spells(item.len() - 1, "bytea");
+    if is_bytea { as_bytea(argument) } else { Some(argument) }
+}
+
+/// The call that one statement makes, given the `control` in its template.
+///
+/// `None` if one of its literals is not a plain argument. The analysis of the statement's own text then says what is wrong.
+pub fn control_with_values(control: &Control, values: Values<'_>, standard_strings: bool) -> Option<Control> {
+    let value = |marker: usize| match values.get(marker)? {
+        MarkerValue::Number(written) if written.starts_with(['-', '+']) => None,
+        MarkerValue::Number(written) => Some(Argument::Text(written.to_owned())),
+        MarkerValue::String(written) if !standard_strings && written.contains('\\') => None,
+        MarkerValue::String(written) => string(written).map(Argument::Text),
+        MarkerValue::Null => Some(Argument::Null),
+        MarkerValue::Parameter(index) => Some(Argument::Param(index)),
+    };
+    let argument = |argument: &Argument| match argument {
+        Argument::Param(marker) => value(*marker),
+        Argument::ByteaParam(marker) => as_bytea(value(*marker)?),
+        Argument::Text(_) | Argument::Bytes(_) | Argument::Null => Some(argument.clone()),
+    };
+    let arguments = control.arguments.iter().map(argument).collect::<Option<_>>()?;
+    Some(Control { function: control.function, arguments, column: control.column.clone() })
+}
+
+fn as_bytea(argument: Argument) -> Option<Argument> {
+    match argument {
+        Argument::Text(text) => parse_bytea(text.as_bytes()).map(Argument::Bytes),
+        Argument::Param(at) => Some(Argument::ByteaParam(at)),
+        Argument::Null | Argument::Bytes(_) | Argument::ByteaParam(_) => Some(argument),
+    }
+}
+
+/// The value of a `bytea` in its hex or escape format. `None` if it is malformed.
+pub fn parse_bytea(mut text: &[u8]) -> Option<Vec<u8>> {
+    if let Some(digits) = text.strip_prefix(b"\\x") {
+        let groups = digits.split(u8::is_ascii_whitespace).map(crate::text::decode_hex);
+        return groups.collect::<Option<Vec<_>>>().map(|groups| groups.concat());
+    }
+    let mut bytes = Vec::with_capacity(text.len());
+    loop {
+        let (byte, rest) = match text {
+            [] => return Some(bytes),
+            [b'\\', b'\\', rest @ ..] => (b'\\', rest),
+            [b'\\', high @ b'0'..=b'3', middle @ b'0'..=b'7', low @ b'0'..=b'7', rest @ ..] => {
+                ((high - b'0') << 6 | (middle - b'0') << 3 | (low - b'0'), rest)
+            }
+            [b'\\', ..] => return None,
+            [byte, rest @ ..] => (*byte, rest),
+        };
+        bytes.push(byte);
+        text = rest;
+    }
+}
+
+/// The content of `'…'`, or of `E'…'` with the escapes that drivers write.
+fn string(literal: &str) -> Option<String> {
+    let escaped = literal.strip_prefix(['E', 'e']);
+    let mut inner = escaped.unwrap_or(literal).strip_prefix('\'')?.strip_suffix('\'')?.chars();
+    let mut text = String::new();
+    while let Some(c) = inner.next() {
+        text.push(match c {
+            '\'' => inner.next().filter(|next| *next == '\'')?,
+            '\\' if escaped.is_some() => match inner.next()? {
+                'n' => '\n',
+                'r' => '\r',
+                't' => '\t',
+                same @ ('\\' | '\'') => same,
+                _ => return None,
+            },
+            c => c,
+        });
+    }
+    Some(text)
+}

@@ -1,0 +1,155 @@
+//! Finds the relations that DDL names, in a statement or in the body of a routine.
+
+use super::token_list;
+use crate::{
+    alter::{Extension, additive, additive_index},
+    token::Cursor,
+};
+
+/// A TRUNCATE, ALTER TABLE, DROP of tables or indexes, or CREATE of a trigger, an index, a partition or a table with foreign keys.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Ddl<'s> {
+    /// Its tables or indexes, as written. The parent of a new foreign key counts, because its undecided rows have not locked the
+    /// values that the key references.
+    pub relations: Vec<&'s str>,
+    /// The table that it alters or adds something to, without its schema and as the catalog spells it.
+    pub altered: Option<String>,
+    /// `None` if it is certainly not additive.
+    pub extension: Option<Extension>,
+    /// It drops something or cascades, and so may also lock tables that it does not name.
+    pub reaches_further: bool,
+}
+
+/// The tables that the DDL in a routine or DO block may change.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NestedDdl {
+    /// As in [`Ddl::relations`].
+    pub relations: Vec<String>,
+    /// It may lock others too, for example because it computes their names.
+    pub reaches_further: bool,
+}
+
+impl<'s> Ddl<'s> {
+    /// `None` for any other statement.
+    pub fn read(text: &'s str) -> Option<Self> {
+        let list = token_list(text, true).or_else(|_| token_list(text, false)).ok()?;
+        let all = list.cursor();
+        let parents = all.indexes().filter(|at| all.is(*at, "REFERENCES"));
+        let parents = parents.filter_map(|at| Some(&text[name_at(all, at + 1)?.bytes()]));
+
+        // Find the first relation, and whether further ones may follow it.
+        let (mut at, is_list) = match () {
+            () if all.is(0, "TRUNCATE") => (1, true),
+            () if all.is_phrase(0, "DROP TABLE|INDEX") => (2, true),
+            () if all.is_phrase(0, "ALTER TABLE") => (2, false),
+            () if !all.is(0, "CREATE") => return None,
+            () if all.part(1..3).has("TABLE") => {
+                let mut ddl = Self { relations: parents.collect(), ..Self::default() };
+                if let Some(at) = all.top_level().find(|at| all.is_phrase(*at, "PARTITION OF")) {
+                    let parent = name_at(all, at + 2)?;
+                    ddl.altered = parent.name(parent.len() - 1);
+                    ddl.extension = ddl
+                        .relations
+                        .is_empty()
+                        .then(|| Extension { adds_partition: true, ..Extension::default() });
+                    ddl.relations.insert(0, &text[parent.bytes()]);
+                }
+                return (!ddl.relations.is_empty()).then_some(ddl);
+            }
+            () if all.part(1..5).has("TRIGGER") || all.is(1, "INDEX UNIQUE") => (1 + all.find("ON")?, false),
+            () => return None,
+        };
+        let mut relations = Vec::new();
+        loop {
+            while all.is(at, "TABLE IF EXISTS ONLY") {
+                at += 1;
+            }
+            let name = name_at(all, at)?;
+            relations.push(&text[name.bytes()]);
+            at += name.len();
+            if !is_list || !all.is_punct(at, b',') {
+                break;
+            }
+            at += 1;
+        }
+        relations.extend(parents);
+        let altered = (!is_list).then(|| all.name(at - 1).unwrap_or_default());
+        let extension = match () {
+            () if all.is(0, "ALTER") => additive(all.sql(), all.skip(at).tokens()),
+            () if all.is_phrase(0, "CREATE INDEX") => additive_index(all.sql(), all.skip(at).tokens()),
+            () => None,
+        };
+        let drops = |at: usize| all.is(at, "DROP") && !all.is(at + 1, "DEFAULT NOT");
+        let reaches_further = all.indexes().any(drops) || all.is(0, "TRUNCATE") && all.has("CASCADE");
+        Some(Self { relations, altered, extension, reaches_further })
+    }
+}
+
+impl NestedDdl {
+    /// `None` if the body has no such DDL. Strings count, because it may execute them.
+    pub fn of(body: &str) -> Option<Self> {
+        let (lower, mut found) = (body.to_ascii_lowercase(), None::<Self>);
+        let in_name = |c: char| c.is_alphanumeric() || c == '_';
+        // The names that such a body computes are usually those of its temporary tables.
+        let has_temporary = lower.split(|c| !in_name(c)).any(|word| word == "temp" || word == "temporary");
+        let starts =
+            ["alter", "drop", "truncate", "create"].into_iter().flat_map(|word| lower.match_indices(word));
+        for (at, _) in starts.filter(|(at, _)| !lower[..*at].ends_with(in_name)) {
+            let statement = body[at..].split(';').next().unwrap_or_default();
+            let literal = statement.split('%').next().and_then(|s| s.split("||").next()).unwrap_or_default();
+            let is_computed = literal.len() < statement.len();
+            let statement = statement.replace(['\'', '$', '%', '|'], " ");
+            let Some(ddl) = Ddl::read(&statement).filter(|_| !(is_computed && has_temporary)) else {
+                continue;
+            };
+            let found = found.get_or_insert_default();
+            let written_out = ddl.relations.into_iter().filter(|name| literal.contains(name));
+            found.relations.extend(written_out.map(str::to_owned));
+            found.reaches_further |= is_computed;
+        }
+        found
+    }
+}
+
+/// The dotted name that starts at this token.
+pub(super) fn name_at(tokens: Cursor<'_>, at: usize) -> Option<Cursor<'_>> {
+    Some(tokens.dotted_name(at)).filter(|name| name.is_name(0) && !tokens.is_punct(at + name.len(), b'.'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_index_of_plain_columns_is_additive() {
+        for (text, is_additive) in [
+            ("CREATE INDEX i ON t (a, b DESC NULLS LAST)", true),
+            ("CREATE INDEX ON s.t USING gin (doc jsonb_path_ops) WITH (fastupdate = off)", true),
+            ("CREATE INDEX i ON t ((body::int))", false),
+            ("CREATE INDEX i ON t (a, lower(b))", false),
+            ("CREATE INDEX i ON t (a) WHERE b::int > 0", false),
+            ("CREATE UNIQUE INDEX i ON t (a)", false),
+        ] {
+            assert_eq!(Ddl::read(text).unwrap().extension.is_some(), is_additive, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_tables_of_ddl_in_a_body_are_found() {
+        for (body, expected) in [
+            (
+                "BEGIN IF x THEN ALTER TABLE s.t ADD a int REFERENCES p; END IF; TRUNCATE u; END",
+                Some(("s.t p u", false)),
+            ),
+            ("BEGIN EXECUTE 'DROP TABLE old'; END", Some(("old", false))),
+            ("BEGIN EXECUTE format('DROP TABLE %s', name); END", Some(("", true))),
+            ("BEGIN EXECUTE format('ALTER TABLE t DROP %I', name); END", Some(("t", true))),
+            ("BEGIN EXECUTE 'TRUNCATE ' || name; END", Some(("", true))),
+            ("BEGIN CREATE TEMP TABLE x (a int); EXECUTE 'DROP TABLE ' || name; END", None),
+            ("BEGIN UPDATE t SET dropped = true, truncated = false; CREATE TABLE n (a int); END", None),
+        ] {
+            let found = NestedDdl::of(body).map(|ddl| (ddl.relations.join(" "), ddl.reaches_further));
+            assert_eq!(found, expected.map(|(names, further)| (names.to_owned(), further)), "{body}");
+        }
+    }
+}

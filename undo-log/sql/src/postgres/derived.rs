@@ -1,0 +1,111 @@
+//! A derived table whose rows a read locks. It gets extra columns that identify those rows, so a `*` over it must be
+//! spelled out.
+
+use crate::{
+    outline::{Block, ClauseKind, Outline, Source},
+    token::Cursor,
+};
+use std::ops::Range;
+
+/// The extra column that holds a whole row, for a derived table that selects `*`.
+const WHOLE_ROW: &str = "\"atone all\"";
+
+/// How a read with such a table is rewritten. Positions are byte offsets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Derived {
+    /// Its alias.
+    pub alias: Range<usize>,
+    /// Where its own FROM begins.
+    pub from: usize,
+    /// How many of the locked tables are in it. They come first.
+    pub tables: usize,
+    /// Replacements, which keep the client's columns as they were.
+    pub edits: Vec<(Range<usize>, String)>,
+}
+
+/// `source` is the derived table in `outer`, and `inner` its query. `None` if extra columns in it could show in the result.
+pub(super) fn derived(
+    outline: &Outline<'_>,
+    outer: &Block,
+    source: &Source,
+    inner: &Block,
+) -> Option<Derived> {
+    let all = outline.cursor();
+    let reference = source.reference()?;
+    let alias = all.one(reference);
+    let from = outline.bytes(&inner.clause(ClauseKind::From)?.span).start;
+
+    // Spell out each star that covers it.
+    let mut edits = Vec::new();
+    let mut stars = Vec::new();
+    for result in outer.results.iter().map(|result| outline.part(result)) {
+        let is_bare = is_bare_star(result);
+        if !(is_bare || is_qualified_star(result) && result.name(0) == alias.name(0)) {
+            continue;
+        }
+        if is_bare && outer.sources.iter().any(|other| other.condition.merges_columns()) {
+            return None;
+        }
+        let (own, whole_row) = columns(outline, inner, alias.text())?;
+        let of = |other: &Source| {
+            Some(if other == source {
+                own.clone()
+            } else {
+                format!("{}.*", all.one(other.reference()?).text())
+            })
+        };
+        let covered = outer.sources.iter().filter(|other| is_bare || *other == source);
+        let list = covered.map(of).collect::<Option<Vec<_>>>()?.join(", ");
+        edits.push((result.bytes(), format!(" {list} ")));
+        edits.extend(whole_row.filter(|_| stars.is_empty()).map(|column| (from..from, column)));
+        stars.push(result.span().start);
+    }
+
+    // Any other use of its whole row would show the extra columns.
+    let uses_whole_row = |at: usize| {
+        let declares = at == reference || all.follows(at, "AS") || all.follows_punct(at, b'.');
+        let is_column = all.is_punct(at + 1, b'.') && !all.is_punct(at + 2, b'*');
+        all.is_name(at)
+            && all.name(at) == alias.name(0)
+            && !declares
+            && !is_column
+            && !inner.span.contains(&at)
+            && !stars.contains(&at)
+    };
+    let mut before_locking = outer.span.start..outer.start_of(&[ClauseKind::Locking]);
+    let is_hidden = !inner.results.is_empty() && !before_locking.any(uses_whole_row);
+    is_hidden.then(|| Derived { alias: alias.bytes(), from, tables: 0, edits })
+}
+
+/// The columns of a query as a select list over `alias`, and the extra column that this list needs.
+fn columns(outline: &Outline<'_>, query: &Block, alias: &str) -> Option<(String, Option<String>)> {
+    let list = Vec::from_iter(query.results.iter().map(|result| outline.part(result)));
+    let row = match (&list[..], &query.sources[..]) {
+        ([only], [table]) if is_bare_star(*only) => Some(outline.cursor().one(table.reference()?)),
+        ([only], _) if is_qualified_star(*only) => Some(only.one(0)),
+        _ => None,
+    };
+    if let Some(row) = row {
+        let extra = format!(", COALESCE({}.*) AS {WHOLE_ROW} ", row.text());
+        return Some((format!("({alias}.{WHOLE_ROW}).*"), Some(extra)));
+    }
+    let mut names = Vec::new();
+    let mut columns = Vec::new();
+    for column in list {
+        let last = column.len().checked_sub(1)?;
+        let has_name =
+            column.follows(last, "AS") || column.is_dotted_name() && !column.is(last, "TRUE FALSE NULL");
+        names.push(column.name(last).filter(|name| has_name && !names.contains(name))?);
+        columns.push(format!("{alias}.{}", column.one(last).text()));
+    }
+    Some((columns.join(", "), None))
+}
+
+fn is_bare_star(result: Cursor<'_>) -> bool {
+    result.len() == 1 && result.is_punct(0, b'*')
+}
+
+/// Whether a result is `name.*`.
+fn is_qualified_star(result: Cursor<'_>) -> bool {
+    result.len() == 3 && result.is_punct(1, b'.') && result.is_punct(2, b'*')
+}

@@ -1,0 +1,99 @@
+//! Bounds the rows that an UPDATE or DELETE can match, by the key values in its condition.
+
+use super::{
+    constants::{first_uses, is_constant},
+    fragment::{Filled, Fragment, Values},
+    lexer::outline,
+    write::Write,
+};
+use crate::{
+    outline::{Block, Comparison, Outline},
+    table::{Key, Table},
+    token::LISTED,
+};
+use std::collections::BTreeMap;
+
+/// The conjuncts of a write's WHERE clause that compare a column of its table with constants.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Comparisons {
+    /// For each column with `=` or IN, the number of values that it may have.
+    pinned: BTreeMap<String, u64>,
+    /// Each conjunct, with its column.
+    conjuncts: Vec<(String, Fragment)>,
+}
+
+impl Comparisons {
+    /// Finds those of a write. A WHERE clause that is not understood has none, and so may match any row.
+    pub fn of_outline(outline: &Outline<'_>) -> Self {
+        let mut found = Self::default();
+        let all = outline.cursor();
+        let (Ok(Some(block)), Ok(sql)) = (outline.main_block(), std::str::from_utf8(all.sql())) else {
+            return found;
+        };
+        let Some((_, reference)) = block.target() else { return found };
+        let first_uses = first_uses(outline);
+        for (column, comparison) in own_comparisons(outline, block, reference) {
+            let value = outline.part(&comparison.value);
+            if !is_constant(value) {
+                continue;
+            }
+            let count = outline.listed_values(comparison).map(|list| list.len() as u64);
+            found.pinned.extend(count.map(|count| (column.clone(), count)));
+
+            let is_reused = |at: usize| {
+                first_uses.get(all.spelling(at)).is_some_and(|first| *first < comparison.value.start)
+            };
+            let unqualified = all.part(comparison.columns[0].end - 1..comparison.value.end);
+            // It can be copied without its qualifier only if the column comes first, and is not in parentheses.
+            let is_copyable = !unqualified.is_empty() && !unqualified.is_punct(1, b')');
+            if is_copyable && !comparison.value.clone().any(is_reused) {
+                found.conjuncts.extend(Fragment::of(sql, unqualified.tokens()).map(|text| (column, text)));
+            }
+        }
+        found
+    }
+
+    /// Like [`Self::of_outline`], for a text.
+    pub fn of(sql: &str, standard: bool, write: &Write) -> Self {
+        outline(&sql[..write.end], standard).map(|outline| Self::of_outline(&outline)).unwrap_or_default()
+    }
+
+    /// The most rows that the write can match, if its WHERE clause lists the values of a unique key.
+    pub fn max_matches(&self, table: &Table) -> Option<u64> {
+        let combinations = |key: &Key| {
+            key.parts.iter().try_fold(1_u64, |all, part| {
+                all.checked_mul(*self.pinned.get(&table.columns[part.column].name)?)
+            })
+        };
+        table.unique_keys().filter_map(combinations).min()
+    }
+
+    /// The part of the WHERE clause that concerns these columns.
+    pub fn condition_on(&self, values: Values<'_>, columns: &[&str]) -> Option<Filled> {
+        let mut parts = Vec::new();
+        let mut params = Vec::new();
+        for (column, conjunct) in &self.conjuncts {
+            if columns.contains(&column.as_str()) && !conjunct.repeats_parameter(values) {
+                parts.push(conjunct.fill(values, &mut params)?);
+            }
+        }
+        (!parts.is_empty()).then(|| Filled { sql: parts.join(" AND "), params })
+    }
+}
+
+/// The comparisons in a block's WHERE clause whose column may belong to the table that `reference` names, each with that column's name.
+pub fn own_comparisons<'b>(
+    outline: &Outline<'_>,
+    block: &'b Block,
+    reference: usize,
+) -> Vec<(String, &'b Comparison)> {
+    // A long list of values is abridged.
+    let is_complete = outline.cursor().len() < LISTED;
+    let reference = outline.cursor().name(reference);
+    let own = |comparison: &'b Comparison| {
+        let column = outline.part(comparison.column()?);
+        let may_be_own = column.len() == 1 || column.qualifier() == reference;
+        Some((column.last_name().filter(|_| may_be_own && is_complete)?, comparison))
+    };
+    block.conjuncts.iter().filter_map(|conjunct| own(conjunct.comparison.as_ref()?)).collect()
+}

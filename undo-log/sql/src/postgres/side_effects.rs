@@ -1,0 +1,458 @@
+//! Hidden side effects: writes and row locks in what looks like a plain read.
+//!
+//! They come from views, row-level policies, operators, casts, domains, routines with FOR UPDATE, and user
+//! functions that are named like a built-in or called like a column. Matching is by name only, in any schema.
+
+use super::{
+    bodies::{Locks, calls, locks, may_choose_names, skipped_tables, words},
+    ddl::NestedDdl,
+    functions::{calls_of_read, passes_for_builtin},
+    lexer::token_list,
+};
+use crate::stored_code::StoredCode;
+use crate::token::Kind;
+use std::{
+    cell::OnceCell,
+    collections::{BTreeSet, HashMap, HashSet},
+};
+
+/// Keywords with which a routine body, in any language, may change rows directly or indirectly.
+const WRITING: &str = "insert update delete merge truncate copy call execute alter drop create";
+/// Operators that the server also uses implicitly: for IN, BETWEEN, LIKE, ORDER BY and joins.
+const IMPLIED: &str = "= <> < > <= >= ~ !~ ~~ !~~ ~~* !~~*";
+
+/// A user-defined object.
+#[derive(Debug, Clone)]
+pub struct Object {
+    /// Its OID.
+    pub oid: u32,
+    /// Its name or operator symbol.
+    pub name: String,
+    /// Its kind.
+    pub role: Role,
+    /// The OIDs of its dependencies.
+    pub uses: Vec<u32>,
+}
+
+impl Object {
+    /// The text of a routine.
+    fn body(&self) -> Option<&str> {
+        if let Role::Routine { body, .. } = &self.role { Some(body) } else { None }
+    }
+}
+
+/// The kind of an [`Object`].
+#[derive(Debug, Clone)]
+pub enum Role {
+    /// A function, aggregate or procedure.
+    Routine {
+        /// Its text.
+        body: String,
+
+        /// It takes a row, and `t.name` calls it.
+        like_column: bool,
+        /// It is IMMUTABLE, and belongs to an extension or has a body that uses no table or other function.
+        only_computes: bool,
+    },
+    /// A view, or a table with policies.
+    Relation {
+        /// It contains FOR UPDATE or FOR SHARE.
+        locks: bool,
+    },
+    /// An operator.
+    Operator,
+    /// A cast.
+    Cast {
+        /// The server may apply it implicitly.
+        implicit: bool,
+    },
+    /// A domain, or a type that holds values of one.
+    Domain,
+}
+
+/// The hidden side effects that a statement may have.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Hidden {
+    /// It may write rows.
+    pub writes: bool,
+    /// It may lock the rows that it returns.
+    pub locks: bool,
+}
+
+/// The objects with side effects that one statement reaches.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Reached {
+    /// Its hidden side effects outside a global transaction.
+    pub local: Hidden,
+    /// The same inside one. Locks on written rows do not count there, because those rows get global locks anyway.
+    pub global: Hidden,
+    /// It reaches a routine that is known to write, explicitly or not.
+    pub leads_to_write: bool,
+    /// It is a SELECT that calls user functions, and all functions of those names only compute a value from their arguments.
+    pub only_computes: bool,
+    /// It reaches an operator, a cast or a domain whose function may read a table.
+    pub reads_unnamed: bool,
+    /// It reaches a routine with SKIP LOCKED, as the claim of a job does.
+    pub leads_to_claim: bool,
+    /// It reaches a routine that may change what the session's names mean.
+    pub chooses_names: bool,
+    /// The tables that it may read with SKIP LOCKED in a routine.
+    pub claimed_tables: Vec<String>,
+    /// The routines with DDL on tables that it reaches, each with its OID.
+    pub nested_ddl: Vec<(u32, NestedDdl)>,
+}
+
+/// The objects with hidden side effects in one database. Most have none.
+#[derive(Debug, Default)]
+pub struct SideEffects {
+    writing: Routes,
+    /// Includes explicit function calls.
+    all_writing: Routes,
+    locking: Routes,
+    /// The subset that locks rows without writing them.
+    only_locking: Routes,
+    /// The operators, casts and domains whose functions may read a table.
+    reading: Routes,
+    /// Routines with SKIP LOCKED.
+    claiming: Routes,
+    /// The tables that any of them reads so, as written.
+    claimed: Vec<String>,
+    /// The views, routines and triggers.
+    pub stored_code: StoredCode,
+    /// Routines that may change what the session's names mean.
+    renaming: Routes,
+    /// Each routine with DDL on tables, by its OID and with the ways to it.
+    altering: Vec<(u32, Routes, NestedDdl)>,
+    /// The ways to any of them.
+    any_altering: Routes,
+    /// The names whose functions all only compute a value.
+    computing: HashSet<String>,
+}
+
+/// The tokens through which a statement reaches a set of objects.
+#[derive(Debug, Clone, Default)]
+struct Routes {
+    relations: HashSet<String>,
+    /// Names that count before a parenthesis.
+    called: HashSet<String>,
+    /// Names that count anywhere.
+    names: HashSet<String>,
+    signs: Vec<String>,
+    /// Every statement may reach them.
+    everywhere: bool,
+}
+
+/// Routines by the words in their bodies.
+type ByWord<'o> = HashMap<String, Vec<&'o Object>>;
+
+impl SideEffects {
+    /// Finds them among all user-defined objects.
+    pub fn among(objects: &[Object]) -> Self {
+        let (mut saying, mut calling, mut locking) = (ByWord::new(), ByWord::new(), Vec::new());
+        for object in objects {
+            match &object.role {
+                Role::Routine { body, .. } => {
+                    words(body).for_each(|word| saying.entry(word).or_default().push(object));
+                    calls(body).for_each(|word| calling.entry(word).or_default().push(object));
+                    locking.push((locks(body), object));
+                }
+                Role::Relation { locks: true } => locking.push((Locks::ToRead, object)),
+                _ => {}
+            }
+        }
+        let writers = WRITING.split(' ').filter_map(|word| saying.get(word)).flatten().copied();
+        let all_writing = Routes::to(with_users(writers.collect(), objects, &saying, &saying));
+        let mut writing = all_writing.clone();
+        // Other calls are already assumed to write.
+        writing.called.retain(|name| passes_for_builtin(name));
+        let routes = |to| Routes::to(with_users(to, objects, &saying, &calling));
+        let lockers = |least| {
+            routes(locking.iter().filter(|(locks, _)| *locks >= least).map(|(_, one)| *one).collect())
+        };
+        let skips = |object: &&Object| {
+            saying.get("locked").is_some_and(|all| all.iter().any(|other| other.oid == object.oid))
+        };
+        let claimers: Vec<_> = saying.get("skip").into_iter().flatten().copied().filter(skips).collect();
+        let claimed =
+            claimers.iter().filter_map(|one| one.body()).flat_map(|body| skipped_tables(body, true));
+        let locking_routes = lockers(Locks::ToWrite);
+
+        let may_read = |object: &&Object| match &object.role {
+            // A body in SQL's standard form has no text here.
+            Role::Routine { body, only_computes: false, .. } => {
+                body.is_empty() || words(body).any(|word| matches!(&*word, "from" | "table" | "execute"))
+            }
+            _ => false,
+        };
+        let mut unnamed_readers =
+            with_users(objects.iter().filter(may_read).collect(), objects, &saying, &calling);
+        unnamed_readers
+            .retain(|object| matches!(object.role, Role::Operator | Role::Cast { .. } | Role::Domain));
+
+        let renamers = objects.iter().filter(|object| object.body().is_some_and(may_choose_names));
+        let altering =
+            Vec::from_iter(objects.iter().filter_map(|one| Some((one, NestedDdl::of(one.body()?)?))));
+        Self {
+            stored_code: StoredCode::default(),
+            computing: computing_names(objects),
+            any_altering: routes(altering.iter().map(|(object, _)| *object).collect()),
+            altering: altering
+                .into_iter()
+                .map(|(object, ddl)| (object.oid, routes(vec![object]), ddl))
+                .collect(),
+            renaming: routes(renamers.collect()),
+            writing,
+            all_writing,
+            claimed: BTreeSet::from_iter(claimed).into_iter().collect(),
+            claiming: routes(claimers),
+            reading: routes(unnamed_readers),
+            locking: locking_routes,
+            only_locking: lockers(Locks::ToRead),
+        }
+    }
+
+    /// What this SQL reaches. It is lexed only if the database has objects with side effects.
+    pub fn reached_by(&self, sql: &[u8]) -> Reached {
+        let text = Text { sql, names: OnceCell::new() };
+        let writes = self.writing.within(&text);
+        let leads_to_claim = self.claiming.within(&text);
+        // The written rows of a claim are checked at once, so its locks on them do not count either.
+        let hidden =
+            |inside: bool| Hidden { writes, locks: self.lockers(inside || leads_to_claim).0.within(&text) };
+
+        let mut nested_ddl = Vec::new();
+        if self.any_altering.within(&text) {
+            let reached = self.altering.iter().filter(|(_, routes, _)| routes.within(&text));
+            nested_ddl.extend(reached.map(|(oid, _, ddl)| (*oid, ddl.clone())));
+        }
+        Reached {
+            local: hidden(false),
+            global: hidden(true),
+            leads_to_write: self.all_writing.within(&text),
+            only_computes: self.only_computes(sql) && !self.all_writing.within(&text),
+            reads_unnamed: self.reading.within(&text),
+            leads_to_claim,
+            chooses_names: self.renaming.within(&text),
+            claimed_tables: if leads_to_claim { self.claimed.clone() } else { Vec::new() },
+            nested_ddl,
+        }
+    }
+
+    fn only_computes(&self, sql: &[u8]) -> bool {
+        // With a backslash, the session's settings decide what is a string.
+        if self.computing.is_empty() || !sql.contains(&b'(') || sql.contains(&b'\\') {
+            return false;
+        }
+        let Ok(list) = token_list(sql, true) else { return false };
+        let calls = calls_of_read(list.cursor()).unwrap_or_default();
+        !calls.is_empty() && calls.iter().all(|name| self.computing.contains(name))
+    }
+
+    /// [`Reached::chooses_names`] for a DO, whose body is a string.
+    pub fn block_chooses_names(&self, sql: &str) -> bool {
+        calls(sql).any(|name| self.renaming.called.contains(&name))
+    }
+
+    /// The hidden side effects of a DO, whose body is a string.
+    pub fn within_block(&self, sql: &str, inside: bool) -> Hidden {
+        let (ways, least) = self.lockers(inside);
+        let named = words(sql).any(|word| ways.relations.contains(&word) || ways.names.contains(&word));
+        Hidden {
+            writes: false,
+            locks: named || locks(sql) >= least || calls(sql).any(|word| ways.called.contains(&word)),
+        }
+    }
+
+    fn lockers(&self, inside: bool) -> (&Routes, Locks) {
+        if inside { (&self.only_locking, Locks::ToRead) } else { (&self.locking, Locks::ToWrite) }
+    }
+}
+
+/// The names of which every routine only computes a value.
+fn computing_names(objects: &[Object]) -> HashSet<String> {
+    let names = |wanted: bool| {
+        let is_wanted = move |object: &&Object| matches!(object.role, Role::Routine { only_computes, .. } if only_computes == wanted);
+        HashSet::<String>::from_iter(objects.iter().filter(is_wanted).map(|object| object.name.clone()))
+    };
+    &names(true) - &names(false)
+}
+
+impl Routes {
+    fn to(objects: Vec<&Object>) -> Self {
+        let mut all = Self::default();
+        for object in objects {
+            let name = object.name.clone();
+            match object.role {
+                Role::Routine { like_column: false, .. } => drop(all.called.insert(name)),
+                Role::Routine { .. } | Role::Domain => drop(all.names.insert(name)),
+                Role::Relation { .. } => drop(all.relations.insert(name)),
+                Role::Operator if !IMPLIED.split(' ').any(|sign| sign == name) => all.signs.push(name),
+                Role::Operator | Role::Cast { implicit: true } => all.everywhere = true,
+                Role::Cast { implicit: false } => {
+                    all.signs.push("::".into());
+                    all.names.insert("cast".into());
+                }
+            }
+        }
+        all
+    }
+
+    fn within(&self, text: &Text<'_>) -> bool {
+        let has = |sign: &String| text.sql.windows(sign.len()).any(|part| part == sign.as_bytes());
+        if self.everywhere || self.signs.iter().any(has) {
+            return true;
+        }
+        if self.relations.is_empty()
+            && self.names.is_empty()
+            && (self.called.is_empty() || !text.sql.contains(&b'('))
+        {
+            return false;
+        }
+        let leads_here = |used: &NameUse| {
+            self.names.contains(&used.name)
+                || used.may_be_relation && self.relations.contains(&used.name)
+                || used.is_called && self.called.contains(&used.name)
+        };
+        text.names().is_none_or(|names| names.iter().any(leads_here))
+    }
+}
+
+/// SQL that is searched for several sets of objects.
+struct Text<'a> {
+    sql: &'a [u8],
+    names: OnceCell<Option<Vec<NameUse>>>,
+}
+
+/// One occurrence of a name.
+struct NameUse {
+    name: String,
+    may_be_relation: bool,
+    is_called: bool,
+}
+
+impl Text<'_> {
+    /// The names in it, however its strings are read. `None`: it may have any name.
+    fn names(&self) -> Option<&[NameUse]> {
+        let read = || {
+            let mut names = self.names_under(true)?;
+            if self.sql.contains(&b'\\') {
+                names.extend(self.names_under(false)?);
+            }
+            Some(names)
+        };
+        self.names.get_or_init(read).as_deref()
+    }
+
+    fn names_under(&self, standard: bool) -> Option<Vec<NameUse>> {
+        let list = match token_list(self.sql, standard) {
+            Ok(list) => list,
+            Err(error) if error.is_limit() => return None,
+            // The server does not run SQL that cannot be lexed.
+            Err(_) => return Some(Vec::new()),
+        };
+        let words = list.cursor();
+        let mut names = Vec::new();
+        let mut may_be_relation = false;
+        for (at, token) in words.tokens().iter().enumerate() {
+            let name = match words.name(at) {
+                Some(name) => name,
+                // `U&"…"` may spell any name.
+                None if token.kind == Kind::Quoted => return None,
+                None => continue,
+            };
+            // Relation names appear only after one of these keywords.
+            may_be_relation |= matches!(name.as_str(), "from" | "table" | "copy");
+            // `(x).f` calls it too.
+            let is_called =
+                words.is_call(at) || words.follows_punct(at, b'.') && words.follows_punct(at - 1, b')');
+            names.push(NameUse { name, may_be_relation, is_called });
+        }
+        Some(names)
+    }
+}
+
+/// These objects and, transitively, those that depend on one or mention its name (or call it, if it is a
+/// routine).
+fn with_users<'o>(
+    mut open: Vec<&'o Object>,
+    among: &'o [Object],
+    saying: &ByWord<'o>,
+    calling: &ByWord<'o>,
+) -> Vec<&'o Object> {
+    let mut users: HashMap<u32, Vec<&Object>> = HashMap::new();
+    for object in among {
+        object.uses.iter().for_each(|used| users.entry(*used).or_default().push(object));
+    }
+    let mut found = HashMap::new();
+    while let Some(object) = open.pop() {
+        if found.insert(object.oid, object).is_none() {
+            let by =
+                if let Role::Routine { like_column: false, .. } = object.role { calling } else { saying };
+            let naming = words(&object.name).last().and_then(|word| by.get(&word));
+            open.extend(users.get(&object.oid).into_iter().chain(naming).flatten());
+        }
+    }
+    found.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with(more: &[(&str, Role, u32)]) -> SideEffects {
+        let first = [("bump", routine("UPDATE t SET v = 1"), 0), ("quiet", routine("SELECT updated"), 0)];
+        let object = |((name, role, uses), oid): (&(&str, Role, u32), u32)| Object {
+            oid,
+            name: (*name).into(),
+            role: role.clone(),
+            uses: vec![*uses],
+        };
+        SideEffects::among(&first.iter().chain(more).zip(1..).map(object).collect::<Vec<_>>())
+    }
+
+    fn routine(body: &str) -> Role {
+        Role::Routine { body: body.into(), like_column: false, only_computes: false }
+    }
+
+    #[test]
+    fn only_what_leads_to_a_write_or_a_lock_is_found() {
+        let view = |locks| Role::Relation { locks };
+        let all = with(&[
+            ("Sly", view(false), 1),
+            ("upper", routine("SELECT * FROM \"Sly\""), 0),
+            ("held", view(true), 2),
+            ("above", view(false), 5),
+            ("plain", view(false), 2),
+            ("=", Role::Operator, 2),
+            ("price", routine("SELECT v FROM t FOR SHARE"), 0),
+            ("total", routine("SELECT 2 * s.price ()"), 0),
+            ("listed", routine("SELECT price FROM t"), 0),
+        ]);
+        for (sql, writes, locks) in [
+            ("TABLE s.\"Sly\"", true, false),
+            ("SELECT total()", false, true),
+            ("SELECT listed(), price FROM t", false, false),
+            ("SELECT UPPER(1)", true, false),
+            ("SELECT 'a\\'' FROM t, above -- '", false, true),
+            ("SELECT held, bump FROM plain, sly WHERE s = 'held'", false, false),
+        ] {
+            assert_eq!(all.reached_by(sql.as_bytes()).local, Hidden { writes, locks }, "{sql}");
+        }
+    }
+
+    #[test]
+    fn implicit_operators_and_casts_affect_every_statement() {
+        for (name, role, anywhere) in [
+            ("=", Role::Operator, true),
+            ("###", Role::Operator, false),
+            ("", Role::Cast { implicit: true }, true),
+            ("", Role::Cast { implicit: false }, false),
+        ] {
+            assert_eq!(
+                with(&[(name, role, 1)]).reached_by(b"SELECT a IN (b)").local.writes,
+                anywhere,
+                "{name}"
+            );
+        }
+    }
+}

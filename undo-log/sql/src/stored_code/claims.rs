@@ -1,0 +1,128 @@
+//! The jobs that code has *claimed*: read with SKIP LOCKED, in order to write them.
+//!
+//! `UPDATE job SET state = 'taken' WHERE id = (SELECT id FROM job … FOR UPDATE SKIP LOCKED)` can only write a row that its subquery
+//! has locked. So it need not wait for the other workers' jobs, although it has no constant for `id`.
+
+use crate::{
+    condition::folded_name,
+    outline::{Block, ClauseKind, Operator, Outline, Source, SourceKind},
+    token::{Cursor, Span},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The variables that hold the result of a claim, by the lower-case name of its table.
+#[derive(Default)]
+pub(super) struct Claims(BTreeMap<String, BTreeSet<String>>);
+
+/// Whether a block has SKIP LOCKED, or is a subquery of one that has.
+pub(super) fn is_within_claim(block: &Block, blocks: &[Block]) -> bool {
+    blocks.iter().any(|claim| claim.skips_locked() && claim.span.contains(&block.span.start))
+}
+
+/// Whether a claim locks or skips the undecided rows of this source, or only chooses its jobs by them. The claim's other tables are read
+/// as by any query, and so is a subquery in its select list.
+pub(super) fn is_claimed(outline: &Outline<'_>, blocks: &[Block], block: &Block, source: &Source) -> bool {
+    let name_of = |source: &Source| outline.part(source.table()?).last_name();
+    let is_locked = |claim: &Block, source: &Source| {
+        let reference = source.reference().and_then(|at| outline.cursor().name(at));
+        let names_it = |name: &Span| outline.part(name).last_name() == reference;
+        claim.locking.iter().any(|clause| clause.tables.is_empty() || clause.tables.iter().any(names_it))
+    };
+    let mut claims =
+        blocks.iter().filter(|claim| claim.skips_locked() && claim.span.contains(&block.span.start));
+    claims.any(|claim| match std::ptr::eq(claim, block) {
+        true => is_locked(claim, source),
+        false if claim.results.iter().any(|item| item.contains(&block.span.start)) => false,
+        false => claim.sources.iter().any(|locked| {
+            let has_block = locked.table().is_none();
+            is_locked(claim, locked) && (has_block || name_of(locked) == name_of(source))
+        }),
+    })
+}
+
+impl Claims {
+    /// Adds those of the tokens between two semicolons. Earlier ones must have been added.
+    pub(super) fn add(&mut self, piece: &Outline<'_>) {
+        let all = piece.cursor();
+        let blocks = piece.blocks().unwrap_or_default();
+        // The targets of INTO, the variable of a loop, and the name of a cursor.
+        let into =
+            all.indexes().filter(|at| all.follows(*at, "INTO") && !all.follows(at - 1, "INSERT MERGE"));
+        let lists =
+            into.flat_map(|at| all.skip(at).after("STRICT").items().into_iter().map(|item| item.one(0)));
+        let is_loop_or_cursor =
+            |at: &usize| all.follows(*at, "FOR OPEN") && all.is(at + 1, "IN FOR") || all.is(at + 1, "CURSOR");
+        let targets = BTreeSet::from_iter(
+            lists
+                .chain(all.indexes().filter(is_loop_or_cursor).map(|at| all.one(at)))
+                .filter_map(folded_name),
+        );
+
+        let sources = blocks.iter().filter(|block| block.skips_locked()).flat_map(|block| &block.sources);
+        for table in sources.filter_map(|source| piece.part(source.table()?).last_name()) {
+            self.0.entry(table.to_lowercase()).or_default().extend(targets.iter().cloned());
+        }
+        // A cursor passes its rows on.
+        let cursors = all.indexes().filter(|at| all.follows(*at, "FETCH FROM IN") && blocks.is_empty());
+        let cursors = BTreeSet::from_iter(cursors.filter_map(|at| folded_name(all.one(at))));
+        for variables in self.0.values_mut().filter(|variables| !variables.is_disjoint(&cursors)) {
+            variables.extend(targets.iter().cloned());
+        }
+    }
+
+    /// The columns, in lower case, that a block equates with the result of a claim of this table.
+    pub(super) fn columns(&self, piece: &Outline<'_>, block: &Block, table: &str) -> Vec<String> {
+        let Some(variables) = self.0.get(table) else { return Vec::new() };
+        let blocks = piece.blocks().unwrap_or_default();
+        let all = piece.cursor();
+        let has_claim =
+            |span: &Span| blocks.iter().any(|one| one.skips_locked() && span.contains(&one.span.start));
+        let is_claim = |source: &crate::outline::Source| match &source.kind {
+            SourceKind::Derived(query) => has_claim(query),
+            SourceKind::Table(name) => piece.common_table(name).is_some_and(|table| has_claim(&table.body)),
+            SourceKind::Function => false,
+        };
+        let claims =
+            Vec::from_iter(blocks.iter().flat_map(|one| &one.sources).filter(|source| is_claim(source)));
+        let is_claimed = |value: &Span| {
+            let first = folded_name(piece.part(value).unwrapped().one(0));
+            let is_name = piece.part(value).unwrapped().is_dotted_name();
+            has_claim(value)
+                || is_name && first.as_ref().is_some_and(|name| variables.contains(name))
+                || claims
+                    .iter()
+                    .filter_map(|claim| claim.reference())
+                    .any(|at| value.contains(&at) || is_name && folded_name(all.one(at)) == first)
+        };
+
+        let mut columns = Vec::new();
+        let joins = block.sources.iter().filter_map(|source| match &source.condition {
+            crate::outline::JoinCondition::On(_, conjuncts) => Some(conjuncts),
+            _ => None,
+        });
+        for comparison in joins.flatten().chain(&block.conjuncts).filter_map(|one| one.comparison.as_ref()) {
+            let reversed = comparison.column().is_some_and(is_claimed).then_some(&comparison.value);
+            let names = if is_claimed(&comparison.value) {
+                Vec::from_iter(&comparison.columns)
+            } else {
+                Vec::from_iter(reversed)
+            };
+            let names = names
+                .into_iter()
+                .filter(|_| comparison.operator != Operator::Other)
+                .map(|name| piece.part(name));
+            columns.extend(
+                names
+                    .filter(|name| name.is_dotted_name())
+                    .filter_map(Cursor::last_name)
+                    .map(|name| name.to_lowercase()),
+            );
+        }
+        let condition = block.clause(ClauseKind::Where).map(|clause| piece.part(&clause.body));
+        let cursor = condition
+            .filter(|condition| condition.is_phrase(0, "CURRENT OF"))
+            .and_then(|one| folded_name(one.skip(2)));
+        columns.extend(cursor.filter(|cursor| variables.contains(cursor)).map(|_| "ctid".to_owned()));
+        columns
+    }
+}

@@ -1,0 +1,456 @@
+//! [`Code`]: the searches, calls and writes in one body, or in the client's statement.
+
+use super::{
+    RowUse, Search,
+    claims::{Claims, is_claimed, is_within_claim},
+    search::Conflict,
+    variables::Variables,
+};
+use crate::outline::Join;
+use crate::{
+    condition::{InsertedValues, Operand, Scope, SourceUse, folded_name},
+    outline::{Block, Insert, Outline, Source, Verb, is_locking_clause},
+    token::{Cursor, Kind, TokenList},
+};
+use std::collections::BTreeSet;
+
+/// PostgreSQL's built-in functions that run a query or read a table which an argument gives.
+const RUN_QUERIES: &str = "QUERY_TO_XML QUERY_TO_XML_AND_XMLSCHEMA TABLE_TO_XML TABLE_TO_XML_AND_XMLSCHEMA CURSOR_TO_XML SCHEMA_TO_XML \
+    SCHEMA_TO_XML_AND_XMLSCHEMA DATABASE_TO_XML DATABASE_TO_XML_AND_XMLSCHEMA TS_STAT TS_REWRITE CROSSTAB CONNECTBY";
+
+/// What one body does, before the values of its parameters are known.
+#[derive(Debug, Clone, Default)]
+pub struct Code {
+    pub(super) searches: Vec<Search>,
+    /// The uses of tables whose rows it may return or copy without locking them.
+    pub(super) reads: Vec<Search>,
+    pub(super) calls: Vec<Call>,
+    pub(super) writes: Vec<Write>,
+    /// See [`Variables::assigned`].
+    pub(super) assigned: BTreeSet<String>,
+    /// It has dynamic SQL, or cannot be read.
+    pub(super) reaches_all: bool,
+    /// It has such SQL, which can only read.
+    pub(super) reads_all: bool,
+}
+
+/// In which schemas a name is looked up.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Qualifier {
+    /// In the one with this lower-case name.
+    Schema(String),
+    /// The name has none, so `search_path` decides.
+    Absent,
+    /// In any.
+    Unknown,
+}
+
+impl Qualifier {
+    pub(super) fn of(search: &Search) -> Self {
+        search.schema.clone().map_or(Self::Absent, Self::Schema)
+    }
+}
+
+/// A name that may call a routine.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Call {
+    /// In lower case, and without its schema.
+    pub name: String,
+    pub qualifier: Qualifier,
+    pub arguments: Vec<Option<Operand>>,
+    /// For a CALL: the names among its arguments. The procedure may assign them.
+    pub passed: Vec<String>,
+}
+
+/// The kind of write that fires a trigger.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "each variant is named after its keyword")]
+pub enum Event {
+    Insert,
+    Update,
+    Delete,
+}
+
+impl Event {
+    /// Each of them.
+    pub const ALL: [Self; 3] = [Self::Insert, Self::Update, Self::Delete];
+}
+
+/// A write, as the triggers of its table see it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Write {
+    /// In lower case, and without its schema.
+    pub table: String,
+    pub qualifier: Qualifier,
+    pub event: Event,
+    /// The new rows of an INSERT. For another write, one row with the values that its condition gives, and that it does not change.
+    pub values: Option<InsertedValues>,
+}
+
+impl Code {
+    /// A body that may do anything.
+    pub fn unreadable() -> Self {
+        Self { reaches_all: true, ..Self::compiled() }
+    }
+
+    /// A function of an extension in C. Like a built-in one it uses no table, but as a trigger it may change its row.
+    pub fn compiled() -> Self {
+        Self { assigned: ["new".to_owned()].into(), ..Self::default() }
+    }
+
+    /// A body of which the catalog gives only the dependencies: tables, each as SQL names it and without its schema, and routines.
+    pub fn using(tables: &[(String, String)], routines: &[String]) -> Self {
+        let mut code = Self::compiled();
+        for (written, name) in tables {
+            code.searches.push(Search::named(written, name));
+            code.reads.push(Search::named(written, name));
+            code.fire_all(name, &Qualifier::Unknown);
+        }
+        let call = |name: &String| Call {
+            name: name.to_lowercase(),
+            qualifier: Qualifier::Unknown,
+            arguments: Vec::new(),
+            passed: Vec::new(),
+        };
+        code.calls.extend(routines.iter().map(call));
+        code
+    }
+
+    /// What a cascade or a partition does: it may fire the triggers of this table.
+    pub fn firing(schema: &str, table: &str) -> Self {
+        let mut code = Self::default();
+        code.fire_all(table, &Qualifier::Schema(schema.to_lowercase()));
+        code
+    }
+
+    /// For a function that the server does not let write, such as a STABLE one of PostgreSQL. Its dynamic SQL only reads.
+    pub fn read_only(self) -> Self {
+        Self { reaches_all: false, reads_all: self.reaches_all || self.reads_all, ..self }
+    }
+
+    /// The client's statement.
+    pub fn of_statement(outline: &Outline<'_>) -> Self {
+        let mut code = Self::default();
+        let mut claims = Claims::default();
+        claims.add(outline);
+        code.add(Scope { outline, variables: None }, &claims, Duplicates::Fail);
+        code
+    }
+
+    /// A row security policy, from a DELETE of its table that has the policy's expressions as its condition.
+    pub fn of_policy(delete: &Outline<'_>, table: &str) -> Self {
+        let mut code = Self { writes: Vec::new(), ..Self::of_statement(delete) };
+        code.searches
+            .retain(|search| search.row_use != RowUse::Locked || search.name != table.to_lowercase());
+        code
+    }
+
+    /// The body of a routine or trigger. `lex` reads the text of a string that it executes.
+    pub fn of_body<'p>(
+        body: Cursor<'_>,
+        parameters: impl Iterator<Item = &'p str>,
+        lex: &dyn Fn(Cursor<'_>) -> Option<TokenList<'static>>,
+    ) -> Self {
+        let pieces = Vec::from_iter(body.statements().into_iter().map(Outline::in_routine));
+        let mut variables = Variables::default();
+        variables.declared.extend(parameters.map(|name| body.dialect().folded(name)));
+        let mut claims = Claims::default();
+        for piece in &pieces {
+            variables.add(piece);
+            claims.add(piece);
+        }
+        let duplicates =
+            if body.has_phrase("EXCEPTION WHEN") { Duplicates::MayBeHandled } else { Duplicates::Fail };
+        let mut code = Self { assigned: variables.assigned, ..Self::default() };
+        for outline in &pieces {
+            code.add(Scope { outline, variables: Some(&variables.declared) }, &claims, duplicates);
+            code.add_dynamic(outline.cursor(), lex);
+        }
+        code
+    }
+
+    /// Adds an EXECUTE of one string. Any other dynamic SQL may do anything.
+    fn add_dynamic(&mut self, piece: Cursor<'_>, lex: &dyn Fn(Cursor<'_>) -> Option<TokenList<'static>>) {
+        for at in piece.indexes().filter(|at| piece.is(*at, "EXECUTE")) {
+            let is_whole = at + 2 == piece.len() || piece.is(at + 2, "INTO USING LOOP");
+            let text = Some(piece.one(at + 1)).filter(|text| text.kind(0) == Some(Kind::String) && is_whole);
+            let Some(list) = text.and_then(lex) else {
+                self.reaches_all = true;
+                continue;
+            };
+            // The text sees none of the routine's variables, and its `$1` is another value.
+            let inner = Self::of_body(list.cursor(), [].into_iter(), &|_| None);
+            let constant =
+                |operand: &Operand| matches!(operand, Operand::Constant { .. }).then(|| operand.clone());
+            self.reaches_all |= inner.reaches_all || list.cursor().has("DO");
+            self.reads_all |= inner.reads_all;
+            self.searches.extend(inner.searches.iter().map(|search| search.given(constant)));
+            self.reads.extend(inner.reads.iter().map(|search| search.given(constant)));
+            self.calls.extend(inner.calls.into_iter().map(|call| Call { arguments: Vec::new(), ..call }));
+            self.writes.extend(inner.writes.into_iter().map(|write| Write { values: None, ..write }));
+        }
+    }
+
+    /// Adds the tokens between two semicolons.
+    fn add(&mut self, scope: Scope<'_>, claims: &Claims, duplicates: Duplicates) {
+        let all = scope.outline.cursor();
+        self.add_calls(scope);
+        self.add_reads(scope, claims);
+        let begins_write = |at: &usize| {
+            all.is(*at, "UPDATE DELETE MERGE")
+                || all.is(*at, "INSERT REPLACE") && !all.is_call(*at)
+                || is_locking_clause(all, *at)
+        };
+        let keywords = Vec::from_iter(all.indexes().filter(begins_write));
+        let loads = all.is_phrase(0, "LOAD DATA|XML") || all.has("COPY") && all.has("FROM");
+        if keywords.is_empty() && !loads {
+            return;
+        }
+
+        // The outline counts only if it has seen each of those keywords.
+        let is_read = |blocks: &[Block], at: &usize| {
+            blocks.iter().any(|block| {
+                block.span.contains(at) || block.locking.iter().any(|clause| clause.span.contains(at))
+            })
+        };
+        let blocks =
+            scope.outline.blocks().ok().filter(|blocks| keywords.iter().all(|at| is_read(blocks, at)));
+        let Some(blocks) = blocks else {
+            for at in all.indexes().filter(|at| all.is_name(*at) && !all.follows_punct(*at, b'.')) {
+                let Some(search) = Search::anywhere(all.dotted_name(at)) else {
+                    self.reaches_all = true;
+                    continue;
+                };
+                self.fire_all(&search.name, &Qualifier::of(&search));
+                self.searches.extend((!keywords.is_empty()).then_some(search));
+            }
+            return;
+        };
+        for block in blocks.iter().filter(|block| !is_within_claim(block, blocks)) {
+            if let Some(insert) = &block.insert {
+                self.add_insert(scope, block, insert, duplicates);
+            }
+            for source in &block.sources {
+                self.add_source(SourceUse { scope, block, source }, claims);
+            }
+        }
+    }
+
+    fn add_reads(&mut self, scope: Scope<'_>, claims: &Claims) {
+        let outline = scope.outline;
+        let all = outline.cursor();
+        self.reads_all |=
+            all.is(0, "REFRESH") || all.indexes().any(|at| all.is_call(at) && all.is(at, RUN_QUERIES));
+        let is_unparsed = |at: usize| all.is(at, "COPY HANDLER");
+        let keywords = Vec::from_iter(
+            all.indexes().filter(|at| all.is(*at, "FROM JOIN TABLE UPDATE MERGE") || is_unparsed(*at)),
+        );
+        let only_loads = all.is(0, "COPY") && all.find("FROM").is_some();
+        if keywords.is_empty() || only_loads {
+            return;
+        }
+
+        // The outline counts only if it has seen each of those keywords.
+        let is_read = |blocks: &[Block], at: &usize| {
+            let has = |block: &Block| {
+                block.span.contains(at) || block.locking.iter().any(|clause| clause.span.contains(at))
+            };
+            blocks.iter().any(has)
+        };
+        let Some(blocks) =
+            outline.blocks().ok().filter(|blocks| keywords.iter().all(|at| is_read(blocks, at)))
+        else {
+            for at in all.indexes().filter(|at| all.is_name(*at) && !all.follows_punct(*at, b'.')) {
+                let search = Search::anywhere(all.dotted_name(at));
+                self.reads_all |= search.is_none();
+                self.reads.extend(search);
+            }
+            return;
+        };
+        for block in blocks {
+            // The only table of a write or locking read has its own wait.
+            let is_locked = |source: &Source| {
+                is_claimed(outline, blocks, block, source)
+                    || block.sources.len() == 1 && !block.locking.is_empty()
+                    || block.verb.writes()
+                        && block.verb != Verb::Merge
+                        && std::ptr::eq(source, &block.sources[0])
+                        && (block.sources.len() == 1 || !outline.may_assign_joined_tables())
+            };
+            for source in block.sources.iter().filter(|source| !is_locked(source)) {
+                let Some(name) = source.table().filter(|name| outline.common_table(name).is_none()) else {
+                    continue;
+                };
+                let Some(mut search) = Search::anywhere(outline.part(name)) else {
+                    self.reads_all = true;
+                    continue;
+                };
+                search.restriction = SourceUse { scope, block, source }.restriction_of_read();
+                search.claimed_columns = claims.columns(outline, block, &search.name);
+                search.variables = shadowed_variables(scope, &search);
+                self.reads.push(search);
+            }
+        }
+    }
+
+    fn add_source(&mut self, used: SourceUse<'_>, claims: &Claims) {
+        let SourceUse { scope, block, source } = used;
+        let is_target = is_target(scope.outline, block, source);
+        let Some(name) =
+            source.table().filter(|name| is_target || scope.outline.common_table(name).is_none())
+        else {
+            return;
+        };
+        let Some(mut search) = Search::anywhere(scope.outline.part(name)) else {
+            self.reaches_all = true;
+            return;
+        };
+        search.restriction = used.restriction();
+        search.claimed_columns = claims.columns(scope.outline, block, &search.name);
+        search.variables = shadowed_variables(scope, &search);
+        // In a join or MERGE, a row that matches may keep another from being written or inserted.
+        let is_only_table = block.sources.iter().all(|other| {
+            other.join == Join::Inner && (other.table().is_none() || std::ptr::eq(other, source))
+        });
+        let is_alone = block.sources.len() == 1
+            || is_target && (is_only_table || !scope.outline.may_assign_joined_tables());
+        if is_alone && block.verb != Verb::Merge && (is_target || !block.locking.is_empty()) {
+            search.row_use = RowUse::Locked;
+        }
+
+        match block.verb {
+            Verb::Update | Verb::Delete if is_target => {
+                let event = if block.verb == Verb::Update { Event::Update } else { Event::Delete };
+                self.writes.push(Write {
+                    table: search.name.clone(),
+                    qualifier: Qualifier::of(&search),
+                    event,
+                    values: unchanged_values(used, &search),
+                });
+            }
+            Verb::Merge if is_target => self.fire_all(&search.name, &Qualifier::of(&search)),
+            _ => {}
+        }
+        self.searches.push(search);
+    }
+
+    fn add_insert(&mut self, scope: Scope<'_>, block: &Block, insert: &Insert, duplicates: Duplicates) {
+        let Some(mut search) = Search::anywhere(scope.outline.part(&insert.table)) else {
+            self.reaches_all = true;
+            return;
+        };
+        let values = InsertedValues::of(scope, insert);
+        let write = |event, values| Write {
+            table: search.name.clone(),
+            qualifier: Qualifier::of(&search),
+            event,
+            values,
+        };
+        self.writes.push(write(Event::Insert, values.clone()));
+        self.writes.extend((block.verb == Verb::Replace).then(|| write(Event::Delete, None)));
+        self.writes.extend((!block.assignments.is_empty()).then(|| write(Event::Update, None)));
+
+        // InnoDB locks the row that an insert has met, which the check of the transaction's locks finds. PostgreSQL does not.
+        let skips =
+            insert.on_conflict.as_ref().filter(|conflict| !conflict.updates || conflict.is_conditional);
+        if scope.outline.cursor().dialect().locks_duplicates() {
+            // An upsert that meets a row by one key leaves no trace on the hidden row that has its value of another.
+            if !block.assignments.is_empty() {
+                search.conflict = values.map(|values| Conflict { values, target: BTreeSet::new() });
+                self.searches.push(Search { row_use: RowUse::Locked, needs_several_keys: true, ..search });
+            }
+        } else if skips.is_some() || duplicates == Duplicates::MayBeHandled {
+            let columns = skips
+                .filter(|_| duplicates == Duplicates::Fail)
+                .and_then(|one| scope.outline.part(&one.target).tuple());
+            let name = |column: Cursor<'_>| column.name(0).filter(|_| column.len() == 1);
+            let target =
+                columns.and_then(|columns| columns.into_iter().map(name).collect()).unwrap_or_default();
+            search.conflict = values.map(|values| Conflict { values, target });
+
+            self.searches.push(search);
+        }
+    }
+
+    fn add_calls(&mut self, scope: Scope<'_>) {
+        let all = scope.outline.cursor();
+        let has_tables =
+            scope.outline.blocks().is_ok_and(|blocks| blocks.iter().any(|block| !block.sources.is_empty()));
+        for at in all.indexes().filter(|at| all.is_name(*at) && !all.is_punct(at + 1, b'.')) {
+            let first = (0..=at).rev().step_by(2).find(|part| !all.follows_punct(*part, b'.')).unwrap_or(0);
+            let is_procedure = all.follows(first, "CALL");
+            // On PostgreSQL, `bill.total` may call `total(bill)`.
+            let may_be_row_function = all.dialect().has_row_values() && first < at;
+            let Some(name) =
+                all.lower_name(at).filter(|_| all.is_call(at) || is_procedure || may_be_row_function)
+            else {
+                continue;
+            };
+            let items = all.inside(at + 1).map(Cursor::items).unwrap_or_default();
+            let argument = |item: &Cursor<'_>| {
+                let may_be_column =
+                    has_tables && item.is_name(0) && item.len() == 1 && item.dialect().may_prefer_columns();
+                scope.operand(*item).filter(|_| !may_be_column)
+            };
+            let names = items
+                .iter()
+                .flat_map(|item| item.indexes().filter_map(|at| folded_name(item.dotted_name(at))));
+            let passed = if is_procedure { names.collect() } else { Vec::new() };
+            let schema = (first < at && (all.is_call(at) || is_procedure)).then(|| all.lower_name(at - 2));
+            let qualifier = schema
+                .map_or(Qualifier::Absent, |schema| schema.map_or(Qualifier::Unknown, Qualifier::Schema));
+            self.calls.push(Call {
+                name,
+                qualifier,
+                arguments: items.iter().map(argument).collect(),
+                passed,
+            });
+        }
+    }
+
+    fn fire_all(&mut self, table: &str, qualifier: &Qualifier) {
+        self.writes.extend(Event::ALL.map(|event| Write {
+            table: table.to_lowercase(),
+            qualifier: qualifier.clone(),
+            event,
+            values: None,
+        }));
+    }
+}
+
+/// What a duplicate key does to the code.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Duplicates {
+    /// The client gets the error, and the proxy checks that.
+    Fail,
+    /// An exception handler may go on without the row.
+    MayBeHandled,
+}
+
+/// Whether a block may write this source.
+fn is_target(outline: &Outline<'_>, block: &Block, source: &Source) -> bool {
+    block.verb.writes() && (outline.may_assign_joined_tables() || std::ptr::eq(source, &block.sources[0]))
+}
+
+/// See [`Search::variables`].
+fn shadowed_variables(scope: Scope<'_>, search: &Search) -> BTreeSet<String> {
+    let columns_win = scope.outline.cursor().dialect().may_prefer_columns();
+    let names = search.restriction.predicate.variables().into_iter();
+    names.filter(|name| columns_win && !name.contains(['.', '$'])).collect()
+}
+
+/// The values that every row of an UPDATE or DELETE has before and after it. `None` if it is not known which those are.
+fn unchanged_values(used: SourceUse<'_>, search: &Search) -> Option<InsertedValues> {
+    let all = used.scope.outline.cursor();
+    let assigned = used.block.assignments.iter().flat_map(|assignment| &assignment.columns);
+    let assigned: Vec<String> = assigned.map(|at| all.lower_name(*at)).collect::<Option<_>>()?;
+    let equalities = search
+        .restriction
+        .predicate
+        .conjuncts()
+        .filter(|(column, _)| !assigned.contains(&column.to_lowercase()));
+    let (columns, row): (Vec<_>, Vec<_>) = equalities
+        .filter_map(|(column, test)| Some((column.to_owned(), Some(test.only_value()?.clone()))))
+        .unzip();
+    (!columns.is_empty() && search.variables.is_empty()).then(|| InsertedValues { columns, rows: vec![row] })
+}

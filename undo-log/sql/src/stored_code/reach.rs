@@ -1,0 +1,438 @@
+//! [`StoredCode`]: a database's views, routines, triggers and policies, and the one function that follows a statement through them.
+
+use super::code::Qualifier;
+use super::{
+    Code, Event, Origin, Search, View,
+    code::{Call, Write},
+    variables::RETURNED_ROW,
+};
+use crate::condition::{Operand, ValueType};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+/// How many calls and trigger rows are followed with their constants. Further ones are followed without.
+const MAX_RUNS: usize = 1_000;
+
+/// The most parameters through which one constant is followed. This ends a recursion.
+const MAX_PASSES: usize = 8;
+
+/// A parameter of a routine, or a column of a trigger's row.
+#[derive(Debug, Clone)]
+pub struct Parameter {
+    /// As the server compares it: in lower case on MySQL. It may be empty.
+    pub name: String,
+    /// `None` if the type may change a constant.
+    pub value_type: Option<ValueType>,
+}
+
+/// A function or procedure.
+#[derive(Debug, Clone)]
+pub struct Routine {
+    /// Its body.
+    pub code: Code,
+    /// Its parameters, up to the first that takes no argument.
+    pub parameters: Vec<Parameter>,
+    /// It may assign the variables that its caller passes.
+    pub has_outputs: bool,
+    /// How it resolves names.
+    pub origin: Origin,
+}
+
+/// When a trigger runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Timing {
+    /// Before the row is stored, so that it may change the row.
+    Before,
+    /// Afterwards.
+    After,
+}
+
+/// Code that runs when a table is written: a trigger, a rule, a default or a cascade.
+#[derive(Debug, Clone)]
+pub struct Trigger {
+    /// Its body. The parameters are the table's columns, in the order of an INSERT without a column list.
+    pub routine: Routine,
+    /// The writes that run it.
+    pub events: Vec<Event>,
+    /// When it runs.
+    pub timing: Timing,
+}
+
+/// What a name may stand for.
+#[derive(Debug, Clone)]
+#[expect(missing_docs, reason = "each variant is named after its content")]
+#[expect(clippy::large_enum_variant, reason = "definitions are few, and are never moved")]
+pub enum Definition {
+    Routine(Routine),
+    View(View),
+    /// It has the name of its table.
+    Trigger(Trigger),
+    /// A row security policy, which runs whenever its table is used. It has the name of that table.
+    Policy(Code),
+}
+
+/// Whether the searches in the client's own text are wanted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OwnSearches {
+    /// Its plan has waited for the rows of the tables that it names, though not for those behind a view.
+    Awaited,
+    /// It has no such plan, as a MERGE, an EXECUTE or a write through a view has none.
+    Wanted,
+}
+
+/// The tables in which a statement chooses rows.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Searches {
+    /// These uses of tables. A name may also mean a view, a temporary table or nothing.
+    Listed(BTreeSet<Search>),
+    /// It may depend on any row of any table.
+    #[default]
+    Everywhere,
+}
+
+impl Searches {
+    /// Whether it chooses no rows.
+    pub fn is_empty(&self) -> bool {
+        matches!(self, Self::Listed(searches) if searches.is_empty())
+    }
+}
+
+/// The rows that a statement may return or copy without locking them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Reads {
+    /// Their tables and conditions.
+    pub searches: Searches,
+    /// A routine or trigger reads some, perhaps in a later snapshot than the statement's.
+    pub has_later_snapshots: bool,
+}
+
+/// Which uses of tables a [`Walk`] collects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wanted {
+    Searches(OwnSearches),
+    Reads,
+}
+
+/// The definitions of one database, by their names in lower case. Each has the lower-case name of its schema.
+#[derive(Debug, Default)]
+pub struct StoredCode(HashMap<String, Vec<(String, Definition)>>);
+
+/// The constants of the variables in one run of a body.
+type Constants = BTreeMap<String, Operand>;
+
+/// One run of a body.
+struct Run<'c> {
+    code: &'c Code,
+    constants: Constants,
+    origin: Origin,
+}
+
+impl StoredCode {
+    /// Adds a definition.
+    pub fn add(&mut self, schema: &str, name: &str, definition: Definition) {
+        self.0.entry(name.to_lowercase()).or_default().push((schema.to_lowercase(), definition));
+    }
+
+    /// Whether a search may be on a view.
+    pub fn may_be_view(&self, search: &Search) -> bool {
+        let mut all = self.0.get(&search.name).into_iter().flatten();
+        all.any(|(schema, definition)| matches!(definition, Definition::View(_)) && search.may_be_in(schema))
+    }
+
+    /// Whether a view of any schema has the last part of this dotted name.
+    pub fn has_view(&self, path: &[String]) -> bool {
+        let all = path.last().and_then(|name| self.0.get(&name.to_lowercase()));
+        all.into_iter().flatten().any(|(_, definition)| matches!(definition, Definition::View(_)))
+    }
+
+    /// Whether a routine has this lower-case name.
+    pub fn has_routine(&self, name: &str) -> bool {
+        self.0
+            .get(name)
+            .into_iter()
+            .flatten()
+            .any(|(_, definition)| matches!(definition, Definition::Routine(_)))
+    }
+
+    /// The searches of a statement, and of all that it may run. `may_mean` tells, by its schema and its name, whether the statement
+    /// can reach a definition at all. `path` has the lower-case schemas of a PostgreSQL session's `search_path`. Without it, a routine or
+    /// a table may be that of any schema.
+    pub fn reach(
+        &self,
+        statement: &Code,
+        own: OwnSearches,
+        may_mean: &dyn Fn(&str, &str) -> bool,
+        path: Option<&[String]>,
+    ) -> Searches {
+        self.walk(statement, Wanted::Searches(own), may_mean, path).searches
+    }
+
+    /// Like [`Self::reach`], for the rows that are read.
+    pub fn reads(
+        &self,
+        statement: &Code,
+        may_mean: &dyn Fn(&str, &str) -> bool,
+        path: Option<&[String]>,
+    ) -> Reads {
+        self.walk(statement, Wanted::Reads, may_mean, path)
+    }
+
+    fn walk(
+        &self,
+        statement: &Code,
+        wanted: Wanted,
+        may_mean: &dyn Fn(&str, &str) -> bool,
+        path: Option<&[String]>,
+    ) -> Reads {
+        let mut walk = Walk {
+            stored: self,
+            may_mean,
+            path,
+            open: Vec::new(),
+            seen: BTreeSet::new(),
+            found: BTreeSet::new(),
+            runs_routine: false,
+        };
+        walk.open.push(Run { code: statement, constants: Constants::new(), origin: Origin::Statement });
+        while let Some(mut run) = walk.open.pop() {
+            if run.code.reaches_all || wanted == Wanted::Reads && run.code.reads_all {
+                return Reads { searches: Searches::Everywhere, has_later_snapshots: true };
+            }
+            walk.forget_outputs(&mut run);
+            let value_of = |operand: &Operand| match operand {
+                Operand::Constant { .. } => Some(operand.clone()),
+                Operand::Variable(name) => run.constants.get(name).cloned(),
+            };
+            let is_wanted =
+                run.origin != Origin::Statement || wanted != Wanted::Searches(OwnSearches::Awaited);
+            for search in if wanted == Wanted::Reads { &run.code.reads } else { &run.code.searches } {
+                walk.add_search(Search { origin: run.origin, ..search.given(value_of) }, is_wanted);
+            }
+            for call in &run.code.calls {
+                walk.call(call, run.origin, &value_of);
+            }
+            for write in &run.code.writes {
+                walk.fire(write, run.origin, &value_of);
+            }
+        }
+        Reads { has_later_snapshots: walk.runs_routine, searches: Searches::Listed(walk.found) }
+    }
+}
+
+/// The state of [`StoredCode::reach`].
+struct Walk<'c> {
+    stored: &'c StoredCode,
+    may_mean: &'c dyn Fn(&str, &str) -> bool,
+    path: Option<&'c [String]>,
+    open: Vec<Run<'c>>,
+    /// The runs so far, each by the address of its code.
+    seen: BTreeSet<(*const Code, Constants, Origin)>,
+    found: BTreeSet<Search>,
+    /// A routine or trigger that it has met reads a table.
+    runs_routine: bool,
+}
+
+/// The constant that an operand has in the calling code.
+type ValueOf<'f> = &'f dyn Fn(&Operand) -> Option<Operand>;
+
+impl<'c> Walk<'c> {
+    /// The definitions that a name may mean in code of this origin.
+    fn named(&self, name: &str, qualifier: &Qualifier, origin: Origin) -> Vec<&'c Definition> {
+        self.named_in(name, |schema| self.may_find(schema, qualifier, origin))
+    }
+
+    fn may_find(&self, schema: &str, qualifier: &Qualifier, origin: Origin) -> bool {
+        // A session's temporary schema has a number in its name, and may be created at any time.
+        let Some(path) = self.path.filter(|_| !schema.starts_with("pg_temp")) else { return true };
+        match qualifier {
+            Qualifier::Schema(written) => written == schema,
+            Qualifier::Absent => {
+                origin == Origin::CodeWithOwnPath || path.iter().any(|listed| listed == schema)
+            }
+            Qualifier::Unknown => true,
+        }
+    }
+
+    fn named_in(&self, name: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&'c Definition> {
+        let all = self.stored.0.get(name).into_iter().flatten();
+        all.filter(|(schema, _)| is_wanted(schema) && (self.may_mean)(schema, name))
+            .map(|(_, definition)| definition)
+            .collect()
+    }
+
+    fn run(&mut self, code: &'c Code, mut constants: Constants, origin: Origin) {
+        // An assignment to `new` also changes `new.id`.
+        let is_assigned =
+            |name: &str| name.split('.').take(1).chain([name]).any(|part| code.assigned.contains(part));
+        constants.retain(|name, _| self.seen.len() < MAX_RUNS && !is_assigned(name));
+        if self.seen.insert((code, constants.clone(), origin)) {
+            self.open.push(Run { code, constants, origin });
+        }
+    }
+
+    fn run_policies(&mut self, table: &str, qualifier: &Qualifier, origin: Origin) {
+        for definition in self.named(table, qualifier, origin) {
+            if let Definition::Policy(code) = definition {
+                self.run(code, Constants::new(), Origin::Code);
+            }
+        }
+    }
+
+    /// Forgets all constants of code that passes a variable to a procedure which may assign it.
+    fn forget_outputs(&self, run: &mut Run<'_>) {
+        let has_outputs =
+            |one: &&Definition| matches!(one, Definition::Routine(routine) if routine.has_outputs);
+        let passes_constant =
+            |call: &&Call| call.passed.iter().any(|name| name == "new" || run.constants.contains_key(name));
+        if run
+            .code
+            .calls
+            .iter()
+            .filter(passes_constant)
+            .any(|call| self.named(&call.name, &call.qualifier, run.origin).iter().any(has_outputs))
+        {
+            run.constants.clear();
+        }
+    }
+
+    /// Adds a search if it `is_wanted`, and in any case what it amounts to behind each view and policy of its name.
+    fn add_search(&mut self, search: Search, is_wanted: bool) {
+        // A view often has the name of its table, in another schema. So each search knows the views that it has passed.
+        let mut open = vec![(search, Vec::<&View>::new())];
+        while let Some((search, passed)) = open.pop() {
+            if self.found.contains(&search) {
+                continue;
+            }
+            for definition in self.named_in(&search.name, |schema| {
+                search.may_be_in(schema) && self.may_find(schema, &Qualifier::of(&search), search.origin)
+            }) {
+                let Definition::View(view) = definition else { continue };
+                if !passed.iter().any(|other| std::ptr::eq(*other, view)) {
+                    open.extend(view.narrowed(&search).map(|inner| (inner, [&passed[..], &[view]].concat())));
+                    self.run(&view.code, Constants::new(), Origin::Code);
+                }
+            }
+            self.run_policies(&search.name, &Qualifier::of(&search), search.origin);
+            self.found.extend((is_wanted || !passed.is_empty()).then_some(search));
+        }
+    }
+
+    fn call(&mut self, call: &Call, caller: Origin, value_of: ValueOf<'_>) {
+        for definition in self.named(&call.name, &call.qualifier, caller) {
+            let Definition::Routine(routine) = definition else { continue };
+            let mut constants = Constants::new();
+            for (position, (parameter, argument)) in
+                routine.parameters.iter().zip(&call.arguments).enumerate()
+            {
+                // A routine has up to three names for a parameter, and may assign it by any of them.
+                let names = [
+                    parameter.name.clone(),
+                    format!("${}", position + 1),
+                    format!("{}.{}", call.name, parameter.name),
+                ];
+                let is_assigned =
+                    names.iter().any(|name| !name.is_empty() && routine.code.assigned.contains(name));
+                let Some(value) = passed(argument, parameter, value_of).filter(|_| !is_assigned) else {
+                    continue;
+                };
+                constants.extend(names.map(|name| (name, value.clone())));
+            }
+            self.runs_routine |= !routine.code.reads.is_empty();
+            self.run(&routine.code, constants, routine.origin.max(caller));
+        }
+    }
+
+    /// Follows a write into the triggers of its table, and of the tables behind it if it is a view.
+    fn fire(&mut self, write: &Write, caller: Origin, value_of: ValueOf<'_>) {
+        let mut tables = BTreeSet::from([(write.table.as_str(), write.qualifier.clone())]);
+        let mut open = vec![(write.table.as_str(), write.qualifier.clone(), write.values.as_ref())];
+        while let Some((table, qualifier, values)) = open.pop() {
+            let mut triggers = Vec::new();
+            for definition in self.named(table, &qualifier, caller) {
+                match definition {
+                    Definition::Trigger(trigger) if trigger.events.contains(&write.event) => {
+                        triggers.push(trigger)
+                    }
+                    Definition::View(view) => {
+                        let behind = view.tables().map(|search| {
+                            (
+                                search.name.as_str(),
+                                search.schema.clone().map_or(Qualifier::Unknown, Qualifier::Schema),
+                            )
+                        });
+                        open.extend(
+                            behind
+                                .filter(|table| tables.insert(table.clone()))
+                                .map(|(name, qualifier)| (name, qualifier, None)),
+                        );
+                    }
+                    Definition::Policy(code) => self.run(code, Constants::new(), Origin::Code),
+                    Definition::Trigger(_) | Definition::Routine(_) => {}
+                }
+            }
+            // Every trigger sees what a BEFORE trigger has made of the row.
+            let before = triggers
+                .iter()
+                .filter(|trigger| trigger.timing == Timing::Before)
+                .map(|trigger| &trigger.routine.code);
+            let changed = BTreeSet::from_iter(before.flat_map(|code| {
+                code.assigned
+                    .iter()
+                    .chain(code.calls.iter().flat_map(|call| &call.passed))
+                    .map(String::as_str)
+            }));
+            let keeps_row = !changed.contains("new") && !changed.contains(RETURNED_ROW);
+            for Trigger { routine, .. } in triggers {
+                let origin = routine.origin.max(caller);
+                self.runs_routine |= !routine.code.reads.is_empty();
+                let Some(values) = values else {
+                    self.run(&routine.code, Constants::new(), origin);
+                    continue;
+                };
+                for row in &values.rows {
+                    let mut constants = Constants::new();
+                    for (position, argument) in row.iter().enumerate() {
+                        let column = match values.columns.get(position) {
+                            Some(name) => column_named(&routine.parameters, name),
+                            None => routine.parameters.get(position),
+                        };
+                        let Some((column, value)) =
+                            column.and_then(|one| Some((one, passed(argument, one, value_of)?)))
+                        else {
+                            continue;
+                        };
+                        // Under a collation, a condition does not tell which text the row has.
+                        let is_known = write.event == Event::Insert
+                            || !matches!(column.value_type, Some(ValueType::Text(_)));
+                        let new = format!("new.{}", column.name);
+                        if is_known && write.event != Event::Insert {
+                            constants.insert(format!("old.{}", column.name), value.clone());
+                        }
+                        if is_known
+                            && write.event != Event::Delete
+                            && keeps_row
+                            && !changed.contains(new.as_str())
+                        {
+                            constants.insert(new, value);
+                        }
+                    }
+                    self.run(&routine.code, constants, origin);
+                }
+            }
+        }
+    }
+}
+
+/// An exact match wins, because PostgreSQL's names are case-sensitive and MySQL's are not.
+fn column_named<'p>(columns: &'p [Parameter], name: &str) -> Option<&'p Parameter> {
+    columns
+        .iter()
+        .find(|one| one.name == name)
+        .or_else(|| columns.iter().find(|one| one.name == name.to_lowercase()))
+}
+
+/// The constant that a parameter gets from an argument.
+fn passed(argument: &Option<Operand>, parameter: &Parameter, value_of: ValueOf<'_>) -> Option<Operand> {
+    let Operand::Constant { text, mut passed_as } = value_of(argument.as_ref()?)? else { return None };
+    passed_as.push(parameter.value_type?);
+    (passed_as.len() <= MAX_PASSES).then_some(Operand::Constant { text, passed_as })
+}

@@ -1,0 +1,153 @@
+//! [`Search`]: one use of a table by which a write or locking read chooses its rows.
+
+use crate::{
+    condition::{InsertedValues, Mentions, Operand, Predicate, Restriction},
+    table::{Key, Table},
+    token::Cursor,
+};
+use std::collections::BTreeSet;
+
+/// Which changes of a table may affect a search.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RowUse {
+    /// It locks each row that it finds, and so notices a change that has made a row match. Only a hidden row escapes it.
+    Locked,
+    /// It may choose other rows by these, as by a subquery. So a row that matches only after its change counts too.
+    Consulted,
+}
+
+/// Where a search stands, which decides what the name of its table means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Origin {
+    /// In the client's statement.
+    Statement,
+    /// In stored code that resolves names as the session does.
+    Code,
+    /// In stored code with another `search_path`. An unqualified name may mean a table of any schema.
+    CodeWithOwnPath,
+}
+
+/// One use of a table.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Search {
+    /// The table's name as written.
+    pub written: String,
+    /// That name in lower case, without its schema.
+    pub name: String,
+    /// The schema of its table in lower case, if that is known.
+    pub schema: Option<String>,
+    /// Which changes count.
+    pub row_use: RowUse,
+    /// Where it stands.
+    pub origin: Origin,
+    pub(super) restriction: Restriction,
+    /// For an INSERT that skips duplicates.
+    pub(super) conflict: Option<Conflict>,
+    /// It matters only on a table with more than one unique key.
+    pub(super) needs_several_keys: bool,
+    /// The columns that it equates with the result of a read with SKIP LOCKED.
+    pub(super) claimed_columns: Vec<String>,
+    /// PostgreSQL: the variables that it has read as such, although a column of the same name would win.
+    pub(super) variables: BTreeSet<String>,
+}
+
+/// The rows of an INSERT that skips duplicates.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Conflict {
+    pub values: InsertedValues,
+    /// The columns after ON CONFLICT. Empty if any unique key counts.
+    pub target: BTreeSet<String>,
+}
+
+impl Search {
+    /// The search that may depend on any row of the table with this dotted name. `None` if the name cannot be read.
+    pub(super) fn anywhere(name: Cursor<'_>) -> Option<Self> {
+        let written = std::str::from_utf8(&name.sql()[name.bytes()]).ok()?;
+        let schema = name.len().checked_sub(3).and_then(|at| name.lower_name(at));
+        Some(Self { schema, ..Self::named(written, &name.last_name()?) })
+    }
+
+    /// Like [`Self::anywhere`], for a name as SQL writes it, and as the catalog does.
+    pub(super) fn named(written: &str, name: &str) -> Self {
+        let schema = written.split_once('.').map(|(schema, _)| schema).filter(|schema| !schema.contains('"'));
+        Self {
+            written: written.to_owned(),
+            name: name.to_lowercase(),
+            schema: schema.map(str::to_lowercase),
+            row_use: RowUse::Consulted,
+            origin: Origin::Statement,
+            restriction: Restriction::default(),
+            conflict: None,
+            needs_several_keys: false,
+            claimed_columns: Vec::new(),
+            variables: BTreeSet::new(),
+        }
+    }
+
+    /// The search with these values for its variables.
+    pub(super) fn given(&self, value_of: impl Fn(&Operand) -> Option<Operand>) -> Self {
+        let mut search = self.clone();
+        search.restriction.predicate = self.restriction.predicate.given(&value_of);
+        for value in search.conflict.iter_mut().flat_map(|conflict| &mut conflict.values.rows).flatten() {
+            *value = value.as_ref().and_then(&value_of);
+        }
+        search
+    }
+
+    /// Whether its table may be in the schema with this lower-case name.
+    pub(super) fn may_be_in(&self, schema: &str) -> bool {
+        self.schema.as_ref().is_none_or(|own| own == schema)
+    }
+
+    /// Whether it is an INSERT that lists its rows. A trigger may then store other values than it gives.
+    pub fn lists_rows(&self) -> bool {
+        self.conflict.is_some()
+    }
+
+    /// What it says about the rows of this table. `None` if it can miss none, as when it only uses jobs that its transaction has claimed.
+    pub fn on(&self, table: &Table) -> Option<Restriction> {
+        if self.needs_several_keys && table.unique_keys().count() + table.derived.len() < 2 {
+            return None;
+        } else if let Some(conflict) = &self.conflict {
+            return Some(conflict.on(table));
+        }
+        let is_claimed = |name: &String| self.claimed_columns.contains(&name.to_lowercase());
+        let is_fixed = |name: &String| {
+            let mut equalities =
+                self.restriction.predicate.conjuncts().filter(|(_, test)| test.only_value().is_some());
+            is_claimed(name) || equalities.any(|(column, _)| column.eq_ignore_ascii_case(name))
+        };
+        let names_job =
+            |key: &Key| column_names(table, key).any(is_claimed) && column_names(table, key).all(is_fixed);
+        if is_claimed(&"ctid".to_owned()) || table.unique_keys().any(names_job) {
+            return None;
+        }
+        let mut restriction = self.restriction.clone();
+        if table.insert_order.iter().any(|column| self.variables.contains(column)) {
+            restriction.predicate = Predicate::Unknown;
+        }
+        Some(restriction)
+    }
+}
+
+impl Conflict {
+    fn on(&self, table: &Table) -> Restriction {
+        let is_target = |key: &&Key| {
+            self.target.is_empty() || BTreeSet::from_iter(column_names(table, key).cloned()) == self.target
+        };
+        let keys = Vec::from_iter(table.unique_keys().filter(is_target));
+        // The constraint may be of another kind, such as an exclusion constraint.
+        if keys.is_empty() || !table.derived.is_empty() {
+            return Restriction::default();
+        }
+        let names = keys.iter().flat_map(|key| column_names(table, key)).map(|name| name.to_lowercase());
+        Restriction {
+            mentions: Mentions::Names { possible: names.collect(), qualified: BTreeSet::new() },
+            predicate: self.values.conflicting(table, keys.into_iter()),
+        }
+    }
+}
+
+fn column_names<'t>(table: &'t Table, key: &'t Key) -> impl Iterator<Item = &'t String> {
+    key.parts.iter().map(|part| &table.columns[part.column].name)
+}

@@ -1,0 +1,103 @@
+//! [`View`]: what a search on a view means for its tables.
+
+use super::{Code, Origin, Search};
+use crate::{
+    condition::{Predicate, Restriction, Scope, SourceUse, named_item},
+    outline::{Block, ClauseKind, Outline, Verb},
+    token::Cursor,
+};
+
+/// The query of a view.
+#[derive(Debug, Clone)]
+pub struct View {
+    /// If it only shows some columns and rows of one table, under their own names: the search on that table.
+    table: Option<Search>,
+    /// The searches on its other tables, of which it may use any column, and its calls.
+    pub(super) code: Code,
+}
+
+impl View {
+    /// Reads a view's query.
+    pub fn of(outline: &Outline<'_>) -> Self {
+        let scope = Scope { outline, variables: None };
+        let mut code = Code::of_statement(outline);
+        code.searches.clear();
+        let Ok(blocks) = outline.blocks() else {
+            let all = outline.cursor();
+            let names = all.indexes().filter(|at| all.is_name(*at) && !all.follows_punct(*at, b'.'));
+            code.searches.extend(names.filter_map(|at| Search::anywhere(all.dotted_name(at))));
+            code.reads.clone_from(&code.searches);
+            return Self { table: None, code };
+        };
+        let plain = outline.sole_block().filter(|block| is_plain(outline, block));
+        let mut table = None;
+        for block in blocks {
+            for source in &block.sources {
+                let Some(mut search) = source.table().and_then(|name| Search::anywhere(outline.part(name)))
+                else {
+                    continue;
+                };
+                let restriction = SourceUse { scope, block, source }.restriction();
+                if plain.is_some_and(|plain| std::ptr::eq(plain, block)) {
+                    table = Some(Search { restriction, ..search });
+                } else {
+                    search.restriction.predicate = restriction.predicate;
+                    code.searches.push(search);
+                }
+            }
+        }
+        // The only table is read through `narrowed`.
+        code.reads.retain(|_| table.is_none());
+        Self { table, code }
+    }
+
+    /// A view of which the catalog gives only the dependencies. See [`Code::using`].
+    pub fn using(tables: &[(String, String)], routines: &[String]) -> Self {
+        Self { table: None, code: Code { writes: Vec::new(), ..Code::using(tables, routines) } }
+    }
+
+    /// The searches on the tables that a write to it may write.
+    pub(super) fn tables(&self) -> impl Iterator<Item = &Search> {
+        let others = self.code.searches.iter().filter(|_| self.table.is_none());
+        self.table.iter().chain(others)
+    }
+
+    /// The search on its only table that this search on the view amounts to.
+    pub(super) fn narrowed(&self, outer: &Search) -> Option<Search> {
+        let table = self.table.as_ref()?;
+        let names = Search {
+            written: table.written.clone(),
+            name: table.name.clone(),
+            schema: table.schema.clone(),
+            origin: Origin::Code,
+            ..outer.clone()
+        };
+        if let Some(conflict) = &outer.conflict {
+            // The view may have its columns in another order. A row outside the view conflicts too.
+            let conflict = Some(conflict.clone()).filter(|conflict| !conflict.values.columns.is_empty());
+            return Some(Search { conflict, ..names });
+        }
+        let restriction = Restriction {
+            predicate: Predicate::all([
+                outer.restriction.predicate.clone(),
+                table.restriction.predicate.clone(),
+            ]),
+            mentions: outer.restriction.mentions.union(&table.restriction.mentions),
+        };
+        Some(Search { restriction, ..names })
+    }
+}
+
+/// Whether a query only shows some columns and rows of one table, under their own names.
+fn is_plain(outline: &Outline<'_>, block: &Block) -> bool {
+    let keeps_name = |(value, name): (Cursor<'_>, _)| value.is_dotted_name() && value.last_name() == name;
+    let only_filters = block
+        .clauses
+        .iter()
+        .all(|clause| matches!(clause.kind, ClauseKind::From | ClauseKind::Where | ClauseKind::OrderBy));
+    block.verb == Verb::Select
+        && block.modifiers.is_empty()
+        && only_filters
+        && matches!(&block.sources[..], [source] if !source.renames_columns)
+        && block.results.iter().all(|item| keeps_name(named_item(outline.part(item))))
+}

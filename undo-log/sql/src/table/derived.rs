@@ -1,0 +1,75 @@
+//! Unique indexes and foreign keys over generated columns or expressions.
+
+use super::{Canonical, Captured, ColumnKind};
+use std::sync::Arc;
+
+/// The name suffix of a key whose values cannot be compared. They all share one lock, and the bytes only show
+/// whether a row's value changed.
+pub const ANY_VALUE: &str = ", any value";
+
+/// When and how the values of a [`Derived`] are locked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Locked {
+    /// Exclusively, whenever the row is locked: a unique index.
+    WithRow,
+    /// Exclusively, when a value appears or disappears: a referenced key.
+    WhenChanged,
+    /// Shared, in this parent table, when a row starts or stops referencing a value.
+    InParent(Arc<str>),
+}
+
+/// A key on generated columns or expressions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Derived {
+    /// Its name.
+    pub name: String,
+    /// How its values are locked.
+    pub locked: Locked,
+    /// Its columns.
+    pub parts: Vec<DerivedPart>,
+    /// PostgreSQL: the name of a partial index's predicate value.
+    pub condition: Option<String>,
+    /// The stored columns from which its values follow, in lower case.
+    pub from: Vec<String>,
+    /// The server updates one of these automatically.
+    pub timed: bool,
+}
+
+/// A part of a [`Derived`] key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DerivedPart {
+    /// MySQL: the column's name or an expression, as SQL. PostgreSQL: the column's name, or the name of an index expression.
+    pub value: String,
+    /// Its kind. None for a MySQL expression.
+    pub kind: Option<ColumnKind>,
+    /// The prefix length, in characters (bytes for binary columns).
+    pub prefix: Option<u32>,
+}
+
+impl Derived {
+    /// Whether it is locked like a foreign key.
+    pub fn links(&self) -> bool {
+        self.locked != Locked::WithRow
+    }
+
+    /// Adds this key's value to a row.
+    pub fn give(&self, row: &mut Captured, value: Option<Canonical>) {
+        match &self.locked {
+            Locked::WithRow => row.uniques.extend(value),
+            Locked::WhenChanged => row.references.referenced.extend(value),
+            Locked::InParent(table) => {
+                row.references.parents.extend(value.map(|value| (table.clone(), value)))
+            }
+        }
+    }
+
+    /// PostgreSQL: the names of its parts and predicate.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.parts.iter().map(|part| &part.value).chain(&self.condition).map(String::as_str)
+    }
+
+    /// Whether assigning these columns may change its values.
+    pub fn follows(&self, assigned: &[String]) -> bool {
+        self.timed || assigned.iter().any(|name| self.from.contains(&name.to_lowercase()))
+    }
+}

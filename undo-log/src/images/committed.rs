@@ -1,0 +1,34 @@
+//! The committed rows of a table: its rows, with those of undecided transactions replaced by their first before images.
+//!
+//! Each dialect has a query that gives them, and that takes the table's place in a read.
+
+use atone_sql::table::{Datum, Row, Table};
+use std::collections::BTreeSet;
+
+/// A row that an undecided transaction has changed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OldRow {
+    /// The values of its key.
+    pub key: Vec<Datum>,
+    /// Its committed version. `None` if it has none.
+    pub image: Option<Row>,
+    /// The columns in which any of its versions differ. `None` if the transaction has inserted or deleted it.
+    pub changed: Option<BTreeSet<usize>>,
+}
+
+/// The indexes of the named columns, in the table's order. `None` stands for all that `*` selects.
+/// The result is `None` if one of those is generated or invisible, since images have exactly the stored columns.
+pub fn selected_columns(table: &Table, names: Option<&[String]>) -> Option<Vec<usize>> {
+    let stored = table.columns.iter().map(|column| &column.name);
+    if names.is_none() && !stored.clone().eq(&table.insert_order) {
+        return None;
+    }
+
+    Some(
+        stored
+            .enumerate()
+            .filter(|(_, name)| names.is_none_or(|names| names.contains(name)))
+            .map(|(at, _)| at)
+            .collect(),
+    )
+}

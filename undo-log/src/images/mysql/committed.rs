@@ -1,0 +1,239 @@
+//! The query that gives a table's [committed rows](crate::images::committed). The server merges it into the client's read:
+//!
+//! ```sql
+//! SELECT id, CASE WHEN id = 1 THEN CAST(10 AS SIGNED) ELSE due END AS due FROM bill WHERE NOT (id = 5)
+//! ```
+//!
+//! If a row was deleted, the query leaves out all changed rows, and adds their images by `UNION ALL`.
+//!
+//! Either form makes an expression of a column, and MySQL compares some expressions in another way than a column of the same type.
+//! So [`widest_use`] lists what a generated test has shown to be safe.
+
+use super::MySqlColumn;
+use crate::images::committed::OldRow;
+use atone_sql::{
+    condition::ColumnUse,
+    mysql::sql::{hex, identifier},
+    table::{ColumnKind, Datum, Moment, Storage, Table},
+};
+
+/// What is known of a column of the table, and of the read that uses it.
+pub struct ReadColumn<'a> {
+    /// The index into [`Table::columns`].
+    pub index: usize,
+    /// The catalog's `COLUMN_TYPE`.
+    pub full_type: &'a str,
+    /// What the read does with it.
+    pub used: ColumnUse,
+    /// It is text with a check for JSON. MariaDB's functions do not quote its values.
+    pub is_json_text: bool,
+}
+
+/// What is known of the whole read.
+#[derive(Clone, Copy)]
+pub struct ReadContext<'a> {
+    /// Its index hints for this table.
+    pub hints: &'a str,
+    /// `sql_mode` has PAD_CHAR_TO_FULL_LENGTH.
+    pub pads_char: bool,
+    /// All its values [compare exactly](compares_exactly).
+    pub has_exact_values: bool,
+}
+
+/// Whether a BIGINT expression compares with this literal as a BIGINT column does. The column converts a string or a fraction to an
+/// integer, but the expression is converted to a double, which has only 15 exact digits.
+pub fn compares_exactly(literal: &str) -> bool {
+    const EXACT_DIGITS: usize = 15;
+    let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+    let Some(text) = literal.strip_prefix('\'') else { return is_digits(literal) || literal == "NULL" };
+    let number = &text[..text
+        .find(|c: char| !c.is_ascii_digit() && !c.is_ascii_whitespace() && !"+-.eE".contains(c))
+        .unwrap_or(text.len())];
+    let has_exponent = number.contains(['e', 'E']) && number.contains(|c: char| c.is_ascii_digit());
+    !text.contains('\\')
+        && !has_exponent
+        && number.split(|c: char| !c.is_ascii_digit()).all(|digits| digits.len() <= EXACT_DIGITS)
+}
+
+/// The most that a read may do with a column which has become an expression. `None` if it may not even return it.
+fn widest_use(table: &Table, column: &ReadColumn<'_>, context: ReadContext<'_>) -> Option<ColumnUse> {
+    let is_unsigned = column.full_type.contains("unsigned");
+    Some(match (&table.columns[column.index].kind, table.storage(column.index)) {
+        _ if column.full_type.contains("zerofill") => return None,
+        (ColumnKind::Number, Storage::Plain)
+            if column.full_type.starts_with("bigint") && !context.has_exact_values =>
+        {
+            ColumnUse::Sorted
+        }
+        (ColumnKind::Number, Storage::Scaled(..)) if is_unsigned => ColumnUse::Sorted,
+        (ColumnKind::Number, Storage::Plain | Storage::Scaled(..)) | (ColumnKind::Binary, _) => {
+            ColumnUse::Computed
+        }
+        (ColumnKind::Char(_), _) if context.pads_char => return None,
+        (ColumnKind::Char(_) | ColumnKind::Text(_), _) if !column.is_json_text => ColumnUse::Computed,
+        (ColumnKind::Temporal, _) => ColumnUse::Sorted,
+        (ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Timestamp | ColumnKind::Labels(_), _)
+        | (ColumnKind::Ordinal | ColumnKind::Json | ColumnKind::Name, _) => ColumnUse::Returned,
+        (ColumnKind::Number | ColumnKind::Float | ColumnKind::Geometry | ColumnKind::Postgres(_), _) => {
+            return None;
+        }
+    })
+}
+
+/// `None` for text in another character set than these. MySQL gives the client a warning for the name of several others.
+fn literal(kind: &ColumnKind, value: &[u8]) -> Option<String> {
+    let (ColumnKind::Char(charset) | ColumnKind::Text(charset)) = kind else { return kind.literal(value) };
+    match charset.as_str() {
+        "utf8mb4" | "utf8mb3" | "utf8" => Some(format!("_utf8mb4 {}", hex(value))),
+        "latin1" | "ascii" => kind.literal(value),
+        _ => None,
+    }
+}
+
+/// An image's value as an expression of its column's type. Text takes the column's collation.
+fn typed_value(table: &Table, column: &ReadColumn<'_>, value: Option<&Datum>) -> Option<String> {
+    let Some(value) = value else { return Some("NULL".to_owned()) };
+    let kind = &table.columns[column.index].kind;
+    let literal = literal(kind, value)?;
+    Some(match (kind, table.storage(column.index)) {
+        (ColumnKind::Number, Storage::Scaled(digits, scale)) => {
+            format!("CAST({literal} AS DECIMAL({digits}, {scale}))")
+        }
+        (ColumnKind::Number, _) if !column.full_type.contains("unsigned") => {
+            format!("CAST({literal} AS SIGNED)")
+        }
+        (ColumnKind::Number | ColumnKind::Ordinal, _) => format!("CAST({literal} AS UNSIGNED)"),
+        (ColumnKind::Json, _) => format!("CAST({literal} AS JSON)"),
+        // The zero TIMESTAMP is a string, which would make a string of every value.
+        (ColumnKind::Timestamp, _) if literal.starts_with('\'') => return None,
+        (ColumnKind::Labels(_), _) => {
+            // The catalog escapes a label by the rules of one `sql_mode`.
+            let (name, labels) = column
+                .full_type
+                .split_once('(')
+                .filter(|(_, labels)| labels.is_ascii() && !labels.contains(['\\', '?']))?;
+            if name == "set" {
+                format!("MAKE_SET({literal}, {labels}")
+            } else {
+                format!("COALESCE(ELT({literal}, {labels}, '')")
+            }
+        }
+        _ => comparable(table, column.index, literal),
+    })
+}
+
+/// Gives a literal of a date, a time or bytes the type of its column.
+fn comparable(table: &Table, column: usize, literal: String) -> String {
+    match (&table.columns[column].kind, table.storage(column)) {
+        (ColumnKind::Binary, _) => format!("_binary {literal}"),
+        (ColumnKind::Temporal, Storage::Moment(Moment::Day, _)) => format!("DATE {literal}"),
+        (ColumnKind::Temporal, Storage::Moment(Moment::Time, _)) => format!("TIME {literal}"),
+        (ColumnKind::Temporal, _) => format!("TIMESTAMP {literal}"),
+        _ => literal,
+    }
+}
+
+/// The condition that finds a row by its key. `None` if a literal may not find it in the client's session.
+fn key_condition(table: &Table, row: &OldRow, context: ReadContext<'_>) -> Option<String> {
+    let equality = |(column, value): (usize, &Datum)| {
+        let kind = &table.columns[column].kind;
+        let is_exact = matches!(
+            kind,
+            ColumnKind::Number
+                | ColumnKind::Text(_)
+                | ColumnKind::Binary
+                | ColumnKind::Temporal
+                | ColumnKind::Name
+        ) || matches!(kind, ColumnKind::Char(_)) && !context.pads_char;
+        let literal = comparable(table, column, literal(kind, value).filter(|_| is_exact)?);
+        Some(format!("{} = {literal}", identifier(&table.columns[column].name)))
+    };
+    let parts = table.key.parts.iter().map(|part| part.column).zip(&row.key).map(equality);
+    Some(parts.collect::<Option<Vec<_>>>()?.join(" AND "))
+}
+
+/// The query for these `columns`. `None` if one of them would become an expression that is not listed as safe for its use.
+/// A BIT column becomes a number.
+pub fn committed_rows(
+    table: &Table,
+    columns: &[ReadColumn<'_>],
+    rows: &[OldRow],
+    context: ReadContext<'_>,
+) -> Option<String> {
+    let keys = rows.iter().map(|row| key_condition(table, row, context)).collect::<Option<Vec<_>>>()?;
+    let has_deleted_row = rows.iter().any(|row| row.image.is_some() && row.changed.is_none());
+
+    // The select list for the table's own rows. It must not be empty.
+    let mut items = Vec::new();
+    for column in columns {
+        let name = identifier(&table.columns[column.index].name);
+        let mut cases = String::new();
+        for (row, key) in rows.iter().zip(&keys).filter(|_| !has_deleted_row) {
+            if let (Some(image), Some(changed)) = (&row.image, &row.changed)
+                && changed.contains(&column.index)
+            {
+                cases += &format!(
+                    "WHEN {key} THEN {} ",
+                    typed_value(table, column, image.0[column.index].as_ref())?
+                );
+            }
+        }
+
+        if cases.is_empty() && !has_deleted_row {
+            items.push(name);
+            continue;
+        }
+        widest_use(table, column, context).filter(|widest| column.used <= *widest)?;
+        let own = if table.columns[column.index].kind == ColumnKind::Ordinal {
+            format!("CAST({name} AS UNSIGNED)")
+        } else {
+            name.clone()
+        };
+        items.push(if cases.is_empty() {
+            format!("{own} AS {name}")
+        } else {
+            format!("CASE {cases}ELSE {own} END AS {name}")
+        });
+    }
+    let list =
+        |items: Vec<String>| if items.is_empty() { "1 AS `atone 0`".to_owned() } else { items.join(", ") };
+    let mut query = format!(
+        "SELECT {} FROM {}.{} {}",
+        list(items),
+        identifier(&table.schema),
+        identifier(&table.name),
+        context.hints
+    );
+
+    // The rows that it leaves out, and their images.
+    let left_out =
+        Vec::from_iter(rows.iter().zip(keys).filter(|(row, _)| has_deleted_row || row.image.is_none()));
+    if !left_out.is_empty() {
+        query += &format!(
+            " WHERE NOT ({})",
+            Vec::from_iter(left_out.iter().map(|(_, key)| key.as_str())).join(" OR ")
+        );
+    }
+    for image in left_out.iter().filter_map(|(row, _)| row.image.as_ref()) {
+        let values = columns.iter().map(|column| typed_value(table, column, image.0[column.index].as_ref()));
+        query += &format!(" UNION ALL SELECT {}", list(values.collect::<Option<_>>()?));
+    }
+    Some(query)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::compares_exactly;
+
+    #[test]
+    fn only_a_value_that_a_double_holds_compares_exactly_unless_it_is_an_integer() {
+        for literal in ["9007199254740993", "NULL", "'5'", "'publish'", "'e-mail'", "'2025-04-01 06:30:00'"] {
+            assert!(compares_exactly(literal), "{literal}");
+        }
+        for literal in
+            ["'9007199254740993'", "' 9007199254740993x'", "'1e16'", "9007199254740993e0", "_latin1 x'39'"]
+        {
+            assert!(!compares_exactly(literal), "{literal}");
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Expressions that convert a value as storing it in a column would.
+
+/// The condition that a value in parentheses is a string. CONCAT changes the character set of any other value, and CHARSET does not
+/// evaluate its argument.
+pub(super) fn is_string(value: &str) -> String {
+    format!("CHARSET{value} = CHARSET(CONCAT{value})")
+}
+
+/// The value that an integer column stores. It rounds a double's half to the even integer, as ROUND does, and a string's half
+/// away from zero, as CAST does.
+pub(super) fn rounded_to_integer(expression: &str) -> String {
+    let value = format!("(\n{expression}\n)");
+    format!("IF({}, CAST({value} AS DECIMAL(65)), CAST(ROUND{value} AS DECIMAL(65)))", is_string(&value))
+}
+
+/// The number that a BIT column stores. It takes a string as bytes, where CAST and `=` would read digits.
+pub(super) fn stored_bits(expression: &str) -> String {
+    format!("CAST(CONV(CONCAT('0', HEX((\n{expression}\n))), 16, 10) AS UNSIGNED)")
+}
+
+/// The day that a DATE column stores. MySQL first rounds to whole seconds, so `23:59:59.9` becomes the next day. MariaDB never
+/// does, not even in the mode in which it rounds a DATETIME.
+pub(super) fn stored_date(expression: &str) -> String {
+    let value = format!("(\n{expression}\n)");
+    format!(
+        "IF(INSTR(@@sql_mode, 'TIME_ROUND_FRACTIONAL'), CAST({value} AS DATE), CAST(CAST({value} AS DATETIME) AS DATE))"
+    )
+}

@@ -1,0 +1,389 @@
+//! The rows that a write or locking read is expected to lock, before it runs. This is a prediction: it may miss rows.
+
+use super::column::MySqlColumn;
+use super::{
+    Literal, LockingRead,
+    constant::{image_of_constant, is_conversion},
+    fragments::{Fragments, numbered_markers},
+    key::canonical,
+    query::image_of,
+    query_parts::{ALL_ROWS, name_of, splice, splice_at},
+    restricted::{RestrictedQuery, restricted_literal},
+};
+use atone_sql::{
+    mysql::{
+        analyze::{Locking, Value, ValueKind, Verb, Write, pinned},
+        sql::{SqlMode, identifier, outline},
+    },
+    table::{Builtins, ColumnKind, Datum, GivenKeys, Intent, Key, Row, Table},
+};
+use std::borrow::Cow;
+
+/// Where a statement has the values of its keys, and how to read the keys that it does not give. This holds for all of its
+/// runs. Its tables have only their key columns.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ExpectedRows {
+    /// What happens to the rows.
+    pub intent: Intent,
+    /// The values that it gives for rows of its only table.
+    given: Vec<GivenColumns>,
+    /// `INSERT … SELECT`: the key columns that it selects. [`Self::query`] then returns an image for each new row.
+    selected: Option<GivenColumns>,
+    /// It matches no rows, or none that a query could find.
+    needs_no_query: bool,
+    query: Option<RestrictedQuery>,
+    mode: SqlMode,
+}
+
+/// Where a statement has its values for the key columns of one row.
+#[derive(Debug, PartialEq, Eq)]
+struct GivenColumns {
+    /// Each with the index of its column.
+    operands: Vec<(usize, Operand)>,
+    /// The row will get them. Otherwise it has them.
+    new: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Operand {
+    /// The run's value with this index.
+    Value(usize),
+    /// SQL that is the same in every run.
+    Constant(String),
+    /// An expression such as `UNHEX(?)`, which the proxy evaluates itself.
+    Conversion(Fragments),
+}
+
+/// The text of a statement.
+struct Text<'a> {
+    sql: &'a str,
+    mode: SqlMode,
+    /// The offsets of its markers.
+    places: &'a [usize],
+    markers: &'a [Literal],
+}
+
+/// The literals that one run gives for some columns of a row.
+pub struct GivenRow<'a> {
+    values: Vec<Option<Cow<'a, str>>>,
+    /// The row will get them. Otherwise it has them.
+    new: bool,
+}
+
+impl ExpectedRows {
+    /// For a write. Each table comes with the text that qualifies its columns in a join. At most `max_rows` rows are given.
+    pub fn of_write(
+        sql: &str,
+        mode: SqlMode,
+        write: &Write,
+        tables: &[(&Table, Option<&str>)],
+        max_rows: usize,
+    ) -> Self {
+        let markers = numbered_markers(write.params.len());
+        if let ([(table, None)], Some(source)) = (tables, write.rows.query.clone()) {
+            let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
+            return Self::of_selected(table, names, &splice(sql, source, write, &markers), mode);
+        }
+
+        // Find the values that it gives: in its new rows, its assignments and its condition.
+        let text = Text { sql, mode, places: &write.params, markers: &markers };
+        let mut given = Vec::new();
+        if let [(table, None)] = *tables {
+            let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
+            for row in write.rows.iter(sql.as_bytes(), mode).take(max_rows) {
+                given.extend(GivenColumns::of(table, &text, names.iter().zip(row.iter()), true));
+            }
+            given.extend(GivenColumns::of(table, &text, write.assigned.iter().zip(&write.values), true));
+            given.extend(GivenColumns::of(
+                table,
+                &text,
+                write.pinned.iter().map(|(name, value)| (name, value)),
+                false,
+            ));
+        }
+
+        // Build the query for the keys of the rows that match.
+        let mut query = None;
+        if write.verb != Verb::Insert && write.with.is_none() {
+            let keys = tables.iter().flat_map(|(table, reference)| {
+                let qualifier = reference.map(|reference| format!("{reference}.")).unwrap_or_default();
+                image_of(table, &|column| format!("{qualifier}{}", identifier(&table.columns[column].name)))
+            });
+            let keys = keys.collect::<Vec<_>>().join(", ");
+            let from = splice(sql, write.target.clone(), write, &markers);
+            let tail = write.tail.clone().map(|tail| splice(sql, tail, write, &markers)).unwrap_or_default();
+            let builtins = tables.first().map(|(table, _)| table.builtins).unwrap_or_default();
+            query = RestrictedQuery::of(&format!("SELECT {keys} FROM {from} {tail}"), mode, builtins);
+        }
+        let intent = match write.verb {
+            Verb::Insert => Intent::Insert,
+            Verb::Update => Intent::Update,
+            Verb::Delete => Intent::Delete,
+        };
+        Self { intent, given, selected: None, needs_no_query: write.verb == Verb::Insert, query, mode }
+    }
+
+    /// For an insert of these columns from a query.
+    fn of_selected(table: &Table, names: &[String], source: &str, mode: SqlMode) -> Self {
+        let operand =
+            |(at, name): (usize, &String)| Some((table.column(name)?, Operand::Constant(format!("s.c{at}"))));
+        let columns =
+            GivenColumns { operands: names.iter().enumerate().filter_map(operand).collect(), new: true };
+        let row = columns.spelled(table, &[]);
+        let has_key = std::iter::once(&table.key).chain(&table.uniques).any(|key| row.has(key));
+        // The union names the columns.
+        let aliases: Vec<String> = (0..names.len()).map(|at| format!("NULL AS c{at}")).collect();
+        let rows = format!("((SELECT {} LIMIT 0) UNION ALL ({source})) s", aliases.join(", "));
+        let query = images_of_values(table, &rows, |column| row.values[column].as_deref().map(str::to_owned));
+        Self {
+            intent: Intent::Insert,
+            given: Vec::new(),
+            selected: has_key.then_some(columns),
+            needs_no_query: !has_key,
+            query: RestrictedQuery::of(&query, mode, table.builtins),
+            mode,
+        }
+    }
+
+    /// For a locking read, whose `params` must be numbered markers.
+    pub fn of_read(read: &LockingRead<'_>, mode: SqlMode) -> Self {
+        let locking = read.locking;
+        let mut given = Vec::new();
+        if let [table] = &read.tables[..]
+            && locking.single
+            && locking.nested.is_none()
+            && let Ok(outline) = outline(read.sql, mode)
+            && let Ok(Some(block)) = outline.main_block()
+        {
+            let values = pinned(&outline, block);
+            given.extend(GivenColumns::of(
+                table,
+                &Text { sql: read.sql, mode, places: &locking.params, markers: read.params },
+                values.iter().map(|(name, value)| (name, value)),
+                false,
+            ));
+        }
+        let unlocked = Locking { clause: locking.clause.start..locking.clause.start, ..locking.clone() };
+        let keys = LockingRead { locking: &unlocked, tables: read.tables.clone(), ..*read }.keys(&[]);
+        let query = keys.filter(|_| locking.nested.is_none()).and_then(|keys| {
+            RestrictedQuery::of(
+                keys.trim_end().trim_end_matches(ALL_ROWS),
+                mode,
+                read.tables.first()?.builtins,
+            )
+        });
+        let intent = if locking.exclusive { Intent::Update } else { Intent::Share };
+        Self { intent, given, selected: None, needs_no_query: false, query, mode }
+    }
+
+    /// The values that a run with these `literals` gives for rows of the only table.
+    pub fn given<'a>(&'a self, table: &Table, literals: &'a [Literal]) -> Vec<GivenRow<'a>> {
+        self.given.iter().map(|columns| columns.row(table, literals)).collect()
+    }
+
+    /// `INSERT … SELECT`: the key columns that it selects. [`Self::query`] then returns an image for each new row.
+    pub fn selected(&self, table: &Table) -> Option<GivenRow<'_>> {
+        self.selected.as_ref().map(|columns| columns.spelled(table, &[]))
+    }
+
+    /// Whether these given values name all rows that the run can match.
+    pub fn is_complete(&self, table: &Table, given: &[GivenRow<'_>]) -> bool {
+        self.needs_no_query || given.iter().any(|row| !row.new && row.has(&table.key))
+    }
+
+    /// The query for the keys of the rows that match, table after table. It locks nothing and calls no stored function by
+    /// name. `None` if the condition cannot be written so.
+    pub fn query(&self) -> Option<&RestrictedQuery> {
+        self.query.as_ref()
+    }
+
+    /// The query for the image of a given row, if the proxy cannot convert all of its values. It reads no row.
+    pub fn image_query(&self, table: &Table, row: &GivenRow<'_>) -> Option<String> {
+        if (0..row.values.len())
+            .all(|column| row.values[column].is_none() || row.image(table, column).is_some())
+        {
+            return None;
+        }
+        Some(images_of_values(table, "(SELECT 1) one", |column| match row.image(table, column) {
+            Some(image) => table.columns[column].kind.literal(&image),
+            None => Some(restricted_literal(row.values[column].as_deref()?, false, self.mode)?.into_owned()),
+        }))
+    }
+
+    /// The keys of a given row. Without the result of [`Self::image_query`], only those whose values the proxy can convert.
+    pub fn keys(&self, table: &Table, given: &GivenRow<'_>, image: Option<Vec<Option<Datum>>>) -> GivenKeys {
+        let width = table.columns.len();
+        let mut values = image
+            .filter(|image| image.len() >= width)
+            .unwrap_or_else(|| (0..width).map(|column| given.image(table, column)).collect());
+        let weights = values.split_off(width);
+        let (row, mut weights) = (Row(values), weights.iter());
+        let mut value =
+            |key: &Key, across| canonical(table, key, &row, &mut weights, across).filter(|_| given.has(key));
+        let mut own: Vec<_> =
+            std::iter::once(&table.key).chain(&table.uniques).filter_map(|key| value(key, false)).collect();
+        own.extend(
+            table
+                .referenced
+                .iter()
+                .filter_map(|key| value(key, true))
+                .filter(|_| self.intent == Intent::Delete),
+        );
+        let parents = |across| {
+            let mut weights = weights.clone();
+            let values = table.parents.iter().filter(|_| given.new).filter_map(|parent| {
+                let value = canonical(table, &parent.key, &row, &mut weights, across)?;
+                given.has(&parent.key).then(|| (parent.table.clone(), value))
+            });
+            values.collect()
+        };
+        GivenKeys {
+            names_rows: !given.new && !own.is_empty(),
+            own,
+            parents: parents(true),
+            parent_rows: parents(false),
+        }
+    }
+}
+
+/// For an UPDATE or DELETE of one table: the query for all columns of the rows that it would match now.
+pub fn matching_rows(sql: &str, mode: SqlMode, write: &Write, builtins: Builtins) -> Option<RestrictedQuery> {
+    if write.verb == Verb::Insert || write.join.is_some() || write.with.is_some() {
+        return None;
+    }
+    let markers = numbered_markers(write.params.len());
+    let from = splice(sql, write.target.clone(), write, &markers);
+    let tail = write.tail.clone().map(|tail| splice(sql, tail, write, &markers)).unwrap_or_default();
+    RestrictedQuery::of(&format!("SELECT * FROM {from} {tail}"), mode, builtins)
+}
+
+/// The query for the images of the rows of a query, which has at least the table's columns.
+pub fn images_of_query(table: &Table, rows: &str) -> String {
+    let image = image_of(table, &|column| identifier(&table.columns[column].name));
+    format!("SELECT {} FROM ({rows}) c", image.join(", "))
+}
+
+/// The query for the images of rows with these values, one for each row of `from`.
+fn images_of_values(table: &Table, from: &str, value: impl Fn(usize) -> Option<String>) -> String {
+    // This gives each value its column's type and collation.
+    let spelled = |column: usize| {
+        let name = identifier(&table.columns[column].name);
+        format!("IF(FALSE, t.{name}, {})", value(column).as_deref().unwrap_or("NULL"))
+    };
+    // If the table itself were joined, MariaDB would leave all its partitions marked as pruned, and a later UPDATE of
+    // any session could find no rows.
+    let columns: Vec<String> = table.columns.iter().map(|column| identifier(&column.name)).collect();
+    format!(
+        "SELECT {} FROM {from} LEFT JOIN (SELECT {} FROM {} LIMIT 0) t ON FALSE",
+        image_of(table, &spelled).join(", "),
+        columns.join(", "),
+        name_of(table)
+    )
+}
+
+impl GivenColumns {
+    /// The plain values among these that may complete a key. `None` if there are none.
+    fn of<'v>(
+        table: &Table,
+        text: &Text<'_>,
+        named: impl Iterator<Item = (&'v String, &'v Value)>,
+        new: bool,
+    ) -> Option<Self> {
+        let Text { sql, mode, places, markers } = *text;
+        let mut operands: Vec<(usize, Operand)> = Vec::new();
+        for (column, value) in named.filter_map(|(name, value)| Some((table.column(name)?, value))) {
+            // The last value for a column counts.
+            operands.retain(|(earlier, _)| *earlier != column);
+            match value.kind {
+                ValueKind::Param(index) => operands.push((column, Operand::Value(index))),
+                ValueKind::Number | ValueKind::Text => {
+                    operands.push((column, Operand::Constant(sql[value.span.clone()].to_owned())));
+                }
+                ValueKind::Expression if is_conversion(&sql[value.span.clone()], mode) => {
+                    let expression = splice_at(sql, value.span.clone(), places, markers);
+                    operands.push((column, Operand::Conversion(Fragments::of(expression, mode))));
+                }
+                ValueKind::Null | ValueKind::Default | ValueKind::Expression => {}
+            }
+        }
+        let is_given = |column: usize| operands.iter().any(|(given, _)| *given == column);
+        let completes_key = keys_of(table, new).any(|key| has_all_parts(key, is_given));
+        completes_key.then_some(Self { operands, new })
+    }
+
+    /// The row with all of its operands.
+    fn spelled<'a>(&'a self, table: &Table, literals: &'a [Literal]) -> GivenRow<'a> {
+        let mut row = GivenRow { values: vec![None; table.columns.len()], new: self.new };
+        for (column, operand) in &self.operands {
+            row.values[*column] = match operand {
+                Operand::Value(index) => literals.get(*index).map(|literal| literal.as_str().into()),
+                Operand::Constant(sql) => Some(sql.into()),
+                Operand::Conversion(expression) => {
+                    let kind = &table.columns[*column].kind;
+                    let image = exact_image(table, *column, &expression.fill(literals));
+                    image.and_then(|image| kind.literal(&image)).map(Cow::Owned)
+                }
+            };
+        }
+        row
+    }
+
+    /// The row with those of a run's values that complete a key.
+    fn row<'a>(&'a self, table: &Table, literals: &'a [Literal]) -> GivenRow<'a> {
+        let mut row = self.spelled(table, literals);
+        for (column, value) in row.values.iter_mut().enumerate() {
+            let is_numbered = self.new && table.auto_increment == Some(column);
+            value.take_if(|text| *text == "NULL" || is_numbered && text.trim_matches('\'') == "0");
+            // The key query finds the rows that such a condition matches.
+            value.take_if(|text| !self.new && !names_one_value(table, column, text));
+        }
+        // Dropping a column that completes no key leaves the complete keys as they are.
+        for column in 0..row.values.len() {
+            let uses_column = |key: &&Key| key.parts.iter().any(|part| part.column == column);
+            if row.values[column].is_some()
+                && !keys_of(table, self.new).filter(uses_column).any(|key| row.has(key))
+            {
+                row.values[column] = None;
+            }
+        }
+        row
+    }
+}
+
+/// The keys that are reserved for a row. Its parents count only if it gets new values.
+fn keys_of(table: &Table, new: bool) -> impl Iterator<Item = &Key> {
+    let parents = table.parents.iter().filter(move |_| new).map(|parent| &parent.key);
+    std::iter::once(&table.key).chain(&table.uniques).chain(parents)
+}
+
+fn has_all_parts(key: &Key, is_given: impl Fn(usize) -> bool) -> bool {
+    !key.parts.is_empty() && key.parts.iter().all(|part| is_given(part.column))
+}
+
+impl GivenRow<'_> {
+    fn has(&self, key: &Key) -> bool {
+        has_all_parts(key, |column| self.values[column].is_some())
+    }
+
+    fn image(&self, table: &Table, column: usize) -> Option<Datum> {
+        exact_image(table, column, self.values[column].as_deref()?)
+    }
+}
+
+/// The image of a constant, if a key needs nothing more. For a string it needs the server's collation weight.
+fn exact_image(table: &Table, column: usize, sql: &str) -> Option<Datum> {
+    if matches!(table.columns[column].kind, ColumnKind::Char(_) | ColumnKind::Text(_)) {
+        return None;
+    }
+    image_of_constant(table, column, sql)
+}
+
+/// Whether `column = literal` compares as the column's index does, and the key of that value can be computed.
+fn names_one_value(table: &Table, column: usize, literal: &str) -> bool {
+    let is_string = literal.starts_with(['\'', '"', '_']);
+    match table.columns[column].kind {
+        ColumnKind::Char(_) | ColumnKind::Text(_) => is_string && !literal.starts_with("_binary"),
+        ColumnKind::Binary if is_string => true,
+        _ => exact_image(table, column, literal).is_some(),
+    }
+}

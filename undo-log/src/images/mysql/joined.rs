@@ -1,0 +1,85 @@
+//! Queries for a multi-table UPDATE or DELETE.
+
+use super::column::MySqlColumn;
+use super::{
+    Literal,
+    query::with_clause,
+    query_parts::{ALL_ROWS, splice},
+    whole_row::rows_condition,
+};
+use atone_sql::{
+    mysql::{
+        analyze::{Source, Write},
+        sql::identifier,
+    },
+    table::{Captured, Table},
+};
+
+/// The columns that identify a row: those of its key, or all.
+pub fn identifying(table: &Table) -> Vec<usize> {
+    match table.is_keyless() {
+        true => (0..table.columns.len()).collect(),
+        false => table.key.parts.iter().map(|part| part.column).collect(),
+    }
+}
+
+/// The query that locks the rows of the join, and reads the [`identifying`] columns of each target. With `by_table`,
+/// which MariaDB lacks, the other tables get only the shared locks that the statement takes itself.
+pub fn keys_of_join(
+    sql: &str,
+    write: &Write,
+    params: &[Literal],
+    targets: &[(&Source, &Table)],
+    by_table: bool,
+) -> String {
+    let mut list = Vec::new();
+    for (source, table) in targets {
+        for column in identifying(table).into_iter().map(|at| &table.columns[at]) {
+            let name = format!("{}.{}", &sql[source.reference.clone()], identifier(&column.name));
+            list.push(column.kind.expression_of(name));
+        }
+    }
+    let mut lock = "FOR UPDATE".to_owned();
+    let sources = write.join.iter().flat_map(|join| &join.sources);
+    let (written, read): (Vec<_>, Vec<_>) =
+        sources.partition(|source| targets.iter().any(|t| t.0 == *source));
+    if by_table {
+        let names =
+            |all: Vec<&Source>| all.iter().map(|s| &sql[s.reference.clone()]).collect::<Vec<_>>().join(", ");
+        // Without OF, the clause would also cover a JSON_TABLE, which MySQL refuses.
+        lock = format!("FOR UPDATE OF {}", names(written));
+        if !read.is_empty() {
+            lock = format!("{lock} FOR SHARE OF {}", names(read));
+        }
+    }
+    let part = |part| splice(sql, part, write, params);
+    let (with, tail) = (with_clause(sql, write, params), write.tail.clone().map(part).unwrap_or_default());
+    let limit = if write.limit.is_none() { ALL_ROWS } else { "" };
+    format!("{with}SELECT {} FROM {} {tail}\n{limit} {lock}", list.join(", "), part(write.target.clone()))
+}
+
+/// The statement, restricted to these rows of its targets, which must have keys. None if a key value is damaged.
+pub fn join_on_rows(
+    sql: &str,
+    write: &Write,
+    params: &[Literal],
+    targets: &[(&Source, &Table, &[Captured])],
+) -> Option<String> {
+    let part = |part| splice(sql, part, write, params);
+    let tail = write.tail.clone().unwrap_or(sql.len()..sql.len());
+    let end = write.order.as_ref().map(|order| order.start).or(write.limit).unwrap_or(tail.end);
+    let mut conditions = Vec::from_iter((end > tail.start).then(|| part(tail.start + "WHERE".len()..end)));
+    for (source, table, rows) in targets {
+        let qualifier = format!("{}.", &sql[source.reference.clone()]);
+        let listed = rows_condition(table, &qualifier, rows.iter().map(|row| &row.row))?;
+        // An outer join may have found no row.
+        let key = identifier(&table.columns[table.key.parts.first()?.column].name);
+        conditions.push(format!("{listed} OR {qualifier}{key} <=> NULL"));
+    }
+    Some(format!(
+        "{}\nWHERE ({}\n) {}",
+        part(0..tail.start),
+        conditions.join("\n) AND ("),
+        part(end..tail.end)
+    ))
+}

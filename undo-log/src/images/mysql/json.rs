@@ -1,0 +1,96 @@
+//! Rebuilds a MySQL JSON value that has decimals or datetimes, whose types its text does not keep.
+//!
+//! The types are guessed from the text. So before a value with a number or with such a guess is overwritten, the server must confirm
+//! that the undo gives it back with the same types: see `restorable`.
+
+use atone_sql::mysql::sql::hex;
+use std::fmt::Write as _;
+
+/// A double keeps this many decimal digits.
+const DOUBLE_DIGITS: usize = 15;
+
+/// The expression for a value, given as the server prints it. None if the text is malformed.
+pub(super) fn with_types(text: &str) -> Option<String> {
+    let string = |text: &str| format!("CONVERT({} USING utf8mb4)", hex(text.as_bytes()));
+    // The steps from the root: an array index, or an object key in quotes.
+    let mut path: Vec<Result<usize, &str>> = Vec::new();
+    let (mut typed, mut rest) = (String::new(), text);
+    while let Some(first) = rest.chars().next() {
+        let length = match first {
+            '"' => string_length(rest)?,
+            '-' | '0'..='9' => rest.find([',', ']', '}']).unwrap_or(rest.len()),
+            other => other.len_utf8(),
+        };
+        let token;
+        (token, rest) = rest.split_at(length);
+        match first {
+            '[' => path.push(Ok(0)),
+            '{' => path.push(Err("")),
+            ']' | '}' => drop(path.pop()?),
+            ',' => *path.last_mut()? = path.last()?.map(|index| index + 1),
+            '"' if rest.starts_with(':') => *path.last_mut()? = Err(token),
+            _ => {
+                let Some(value) = typed_value(token) else { continue };
+                let step = |step: &Result<usize, &str>| match step {
+                    Ok(index) => format!("[{index}]"),
+                    Err(key) => format!(".{key}"),
+                };
+                let steps: String = path.iter().map(step).collect();
+                let _ = write!(typed, ", {}, {value}", string(&format!("${steps}")));
+            }
+        }
+    }
+    (!typed.is_empty()).then(|| format!("JSON_REPLACE(CAST({} AS JSON){typed})", string(text)))
+}
+
+/// The length of the string that begins the text, with its quotes.
+fn string_length(text: &str) -> Option<usize> {
+    let mut escaped = false;
+    let end = text.bytes().skip(1).position(|byte| {
+        let ends = byte == b'"' && !escaped;
+        escaped = byte == b'\\' && !escaped;
+        ends
+    });
+    Some(end? + 2)
+}
+
+/// The SQL value of a token that looks like a decimal or a datetime.
+fn typed_value(token: &str) -> Option<String> {
+    const DATETIME: &str = "\"0000-00-00 00:00:00.000000\"";
+    let fits = |(byte, form): (u8, u8)| if form == b'0' { byte.is_ascii_digit() } else { byte == form };
+    if token.len() == DATETIME.len() && token.bytes().zip(DATETIME.bytes()).all(fits) {
+        return Some(format!("TIMESTAMP'{}'", token.trim_matches('"')));
+    }
+    let (whole, fraction) = token.strip_prefix('-').unwrap_or(token).split_once('.')?;
+    let digits = whole.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit());
+    // A double is printed in its shortest form, with ".0" if it is whole.
+    let shortest = || {
+        let double = token.parse::<f64>().map(|double| double.to_string());
+        double.is_ok_and(|double| double == token.strip_suffix(".0").unwrap_or(token))
+    };
+    let padded = fraction.len() > 1 && fraction.ends_with('0');
+    (digits && (padded || whole.len() + fraction.len() > DOUBLE_DIGITS && !shortest()))
+        .then(|| token.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decimals_and_datetimes_are_put_back_by_path() {
+        let text =
+            r#"{"a\"]": [1, 2.5, {"b": -12.50}], "c": "1.50", "d": "2024-01-02 03:04:05.000000", "e": 1.0}"#;
+        let string = |text: &str| format!("CONVERT({} USING utf8mb4)", hex(text.as_bytes()));
+        let expected = format!(
+            "JSON_REPLACE(CAST({} AS JSON), {}, -12.50, {}, TIMESTAMP'2024-01-02 03:04:05.000000')",
+            string(text),
+            string(r#"$."a\"]"[2]."b""#),
+            string(r#"$."d""#)
+        );
+        assert_eq!(with_types(text), Some(expected));
+        for unknown in [r#""base64:type15:YQ==""#, "[1.50 OR 1]", "\"open", "]", "0.30000000000000004"] {
+            assert_eq!(with_types(unknown), None, "{unknown}");
+        }
+    }
+}

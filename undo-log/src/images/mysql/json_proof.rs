@@ -1,0 +1,54 @@
+//! The queries by which MySQL confirms that an image restores a JSON value with the types of all its parts.
+
+use super::{column::MySqlColumn, query::ROWS_PER_QUERY, query_parts::name_of, whole_row::rows_condition};
+use atone_sql::{
+    mysql::sql::identifier,
+    table::{ColumnKind, Row, Table},
+};
+
+/// The text of a JSON value.
+fn text_of(value: &str) -> String {
+    format!("CAST({value} AS CHAR CHARACTER SET utf8mb4)")
+}
+
+/// An array with the type of each part of a JSON value.
+fn types_of(value: &str) -> String {
+    format!(
+        "(SELECT JSON_ARRAYAGG(JSON_TYPE(`atone part`)) FROM JSON_TABLE(JSON_EXTRACT(JSON_ARRAY({value}), '$**.*', '$**[*]'), \
+         '$[*]' COLUMNS (`atone part` JSON PATH '$')) `atone parts`)"
+    )
+}
+
+/// Queries that each return 1 if the undo would restore this JSON column of their rows exactly. `None` if an image cannot be restored
+/// at all.
+pub fn restorable(table: &Table, rows: &[&Row], column: usize) -> Option<Vec<String>> {
+    let name = identifier(&table.columns[column].name);
+    let query = |rebuilt: &str, rows: &[&Row]| {
+        Some(format!(
+            "SELECT CAST(MIN({name} = {rebuilt} AND CAST({} AS BINARY) = CAST({} AS BINARY) AND {} = {}) AS BINARY) \
+             FROM {} WHERE {} LIMIT 1 FOR UPDATE",
+            text_of(&name),
+            text_of(rebuilt),
+            types_of(&name),
+            types_of(rebuilt),
+            name_of(table),
+            rows_condition(table, "", rows.iter().copied())?
+        ))
+    };
+
+    // The server can make the text of a value again, so those that are restored from their text share a query.
+    let mut queries = Vec::new();
+    let mut as_text = Vec::new();
+    for row in rows {
+        let value = row.0[column].as_deref()?;
+        if ColumnKind::Json.is_exact(value) {
+            as_text.push(*row);
+        } else {
+            queries.push(query(&ColumnKind::Json.literal(value)?, &[row])?);
+        }
+    }
+    for rows in as_text.chunks(ROWS_PER_QUERY) {
+        queries.push(query(&format!("CAST({} AS JSON)", text_of(&name)), rows)?);
+    }
+    Some(queries)
+}

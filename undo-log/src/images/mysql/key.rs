@@ -1,0 +1,239 @@
+//! Keys: their canonical form for locks, and the literals that find an inserted row.
+
+use super::column::MySqlColumn;
+use super::derived;
+use super::key_parts::{SHOWN_LIMIT, cut, push_part};
+use super::{column::is_number, conversions::stored_bits, derived::weight};
+use atone_sql::{
+    Unsupported, lossy_text,
+    mysql::sql::{hex, identifier, quoted},
+    table::{
+        Canonical, Captured, ColumnKind, Datum, Derived, Key, KeyBytes, KeyPart, Parent, References, Row,
+        Storage, Table,
+    },
+};
+use std::borrow::Cow;
+
+/// The extra expressions of an image query: the server's collation weight of each string key column, then the
+/// derived keys.
+pub(super) fn weight_expressions(table: &Table) -> Vec<String> {
+    weight_expressions_of(table, &|column| identifier(&table.columns[column].name))
+}
+
+/// The number of [`weight_expressions`].
+pub(super) fn weight_count(table: &Table) -> usize {
+    let is_string = |part: &&KeyPart| {
+        matches!(table.columns[part.column].kind, ColumnKind::Char(_) | ColumnKind::Text(_))
+    };
+    let strings = table.keys().flat_map(|key| &key.parts).filter(is_string).count();
+    strings + table.derived.iter().map(|key| key.parts.len() + 1).sum::<usize>()
+}
+
+/// Like [`weight_expressions`], with an SQL expression in place of each column.
+pub(super) fn weight_expressions_of(table: &Table, spelled: &dyn Fn(usize) -> String) -> Vec<String> {
+    let mut expressions = Vec::new();
+    for part in table.keys().flat_map(|k| &k.parts) {
+        let column = &table.columns[part.column];
+        if let ColumnKind::Char(_) | ColumnKind::Text(_) = column.kind {
+            expressions.push(weight(&column.kind.unpadded(spelled(part.column)), part.prefix));
+        }
+    }
+    expressions.extend(table.derived.iter().flat_map(derived::expressions));
+    expressions
+}
+
+/// Adds the canonical keys to a row, given weights in the order of [`weight_expressions`]. A key that
+/// contains a NULL is omitted, because NULLs are never equal.
+pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Datum>]) -> Option<Captured> {
+    let weights = &mut weights.iter();
+    let key = match table.is_keyless() {
+        true => {
+            let values = table.columns.iter().zip(&row.0);
+            let shown =
+                values.map(|(column, value)| value.as_ref().map_or("NULL".into(), |v| show(&column.kind, v)));
+            Some(Canonical::of_whole_row(&row, cut(shown.collect::<Vec<_>>().join(", ").into())))
+        }
+        false => canonical(table, &table.key, &row, weights, false),
+    };
+    let uniques =
+        table.uniques.iter().filter_map(|key| canonical(table, key, &row, weights, false)).collect();
+    let referenced =
+        table.referenced.iter().filter_map(|key| canonical(table, key, &row, weights, true)).collect();
+    let parent =
+        |parent: &Parent| Some((parent.table.clone(), canonical(table, &parent.key, &row, weights, true)?));
+    let parents = table.parents.iter().filter_map(parent).collect();
+    let mut row = Captured { key: key?, uniques, references: References { referenced, parents }, row };
+    table.derived.iter().for_each(|index| index.give(&mut row, derived::canonical(index, weights)));
+    Some(row)
+}
+
+pub(super) fn canonical<'w>(
+    table: &Table,
+    key: &Key,
+    row: &Row,
+    weights: &mut impl Iterator<Item = &'w Option<Datum>>,
+    across: bool,
+) -> Option<Canonical> {
+    let mut bytes = KeyBytes::new();
+    let mut shown = KeyBytes::new();
+    let mut complete = true;
+    for part in &key.parts {
+        let kind = &table.columns[part.column].kind;
+        let value = row.0[part.column].as_deref();
+        let compared = match kind {
+            ColumnKind::Char(_) | ColumnKind::Text(_) => weights.next()?.as_deref(),
+            ColumnKind::Binary => {
+                value.map(|v| &v[..v.len().min(part.prefix.map_or(v.len(), |n| n as usize))])
+            }
+            _ => value,
+        };
+        let (Some(value), Some(compared)) = (value, compared) else {
+            complete = false;
+            continue;
+        };
+        push_part(&mut bytes, kind, compared, across);
+        if !shown.is_empty() {
+            shown.append(b", ");
+        }
+        match kind {
+            ColumnKind::Number => shown.append(value),
+            _ => shown.append(show(kind, value).as_bytes()),
+        }
+    }
+    complete.then(|| Canonical::new(&key.name, &bytes, cut(shown.to_text())))
+}
+
+/// The canonical key of a row with these integer key values, which are stored as written unless the server
+/// warned. None if that is not certain.
+pub fn key_of_numbers(table: &Table, digits: &[String]) -> Option<Canonical> {
+    key_without_weights(table, &row_of_numbers(table, digits)?)
+}
+
+/// The referenced values of the same row. None unless they are all part of its key.
+pub fn referenced_by_numbers(table: &Table, digits: &[String]) -> Option<Vec<Canonical>> {
+    let row = row_of_numbers(table, digits).filter(|_| !table.derived.iter().any(Derived::links))?;
+    let known = |key: &Key| key.parts.iter().all(|part| row.0[part.column].is_some());
+    let key = |key| canonical(table, key, &row, &mut std::iter::empty(), true);
+    table.referenced.iter().map(|referenced| known(referenced).then(|| key(referenced))?).collect()
+}
+
+/// The canonical key of a row. `None` if it has a string, whose collation weight only the server knows.
+pub fn key_without_weights(table: &Table, row: &Row) -> Option<Canonical> {
+    canonical(table, &table.key, row, &mut std::iter::empty(), false)
+}
+
+/// A row of which only the key is known.
+fn row_of_numbers(table: &Table, digits: &[String]) -> Option<Row> {
+    let mut row = Row::of_nulls(table);
+    if table.is_keyless() || digits.len() != table.key.parts.len() {
+        return None;
+    }
+    for (part, digits) in table.key.parts.iter().zip(digits) {
+        row.0[part.column] = Some(stored_digits(table, part.column, digits)?);
+    }
+    Some(row)
+}
+
+/// The image of digits that an integer column stores as they are written. `None` for other columns and literals.
+fn stored_digits(table: &Table, column: usize, digits: &str) -> Option<Datum> {
+    let is_integer =
+        table.columns[column].kind == ColumnKind::Number && table.storage(column) == Storage::Plain;
+    let is_plain = !digits.is_empty()
+        && digits.bytes().all(|b| b.is_ascii_digit())
+        && (digits == "0" || !digits.starts_with('0'));
+    (is_integer && is_plain).then(|| digits.into())
+}
+
+fn show<'v>(kind: &ColumnKind, value: &'v [u8]) -> Cow<'v, str> {
+    match kind {
+        ColumnKind::Number
+        | ColumnKind::Float
+        | ColumnKind::Ordinal
+        | ColumnKind::Labels(_)
+        | ColumnKind::Timestamp => lossy_text(value),
+        ColumnKind::Binary | ColumnKind::Geometry | ColumnKind::Postgres(_) => {
+            hex(&value[..value.len().min(SHOWN_LIMIT)]).into()
+        }
+        ColumnKind::Char(_)
+        | ColumnKind::Text(_)
+        | ColumnKind::Temporal
+        | ColumnKind::Json
+        | ColumnKind::Name => {
+            format!("'{}'", String::from_utf8_lossy(&value[..value.len().min(4 * SHOWN_LIMIT)])).into()
+        }
+    }
+}
+
+/// A key value as an INSERT gave it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeyValue {
+    /// A number's digits, perhaps signed.
+    Number(String),
+    /// A string.
+    String {
+        /// Its SQL literal.
+        literal: String,
+        /// Its content, where that is plain text.
+        text: Option<String>,
+    },
+}
+
+/// The literal that finds the row in which `value` was stored in a column of this kind. Conversions that are
+/// not modelled are refused. A wrong guess would find too few rows, never wrong ones.
+pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<String, Unsupported> {
+    use ColumnKind::{
+        Binary, Char, Float, Geometry, Json, Labels, Name, Number, Ordinal, Postgres, Temporal, Text,
+        Timestamp,
+    };
+    let digits = |text: &str| is_number(text).then(|| text.to_owned());
+    let literal = match (kind, value) {
+        (Number | Float, KeyValue::Number(text)) => digits(text),
+        (Number | Float, KeyValue::String { text, .. }) => text.as_deref().and_then(digits),
+        (Ordinal, KeyValue::Number(text)) if text.starts_with(['x', 'X']) => Some(stored_bits(text)),
+        (Ordinal, KeyValue::String { literal, .. }) => Some(stored_bits(literal)),
+        (Ordinal | Labels(_), KeyValue::Number(text)) => Some(text.clone()),
+        // Only digits that are stored as they are written.
+        (Char(_) | Text(_), KeyValue::Number(text)) => {
+            let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
+            plain.then(|| quoted(text)).flatten()
+        }
+        // x'0a' and 0x0a are numbers to the lexer and bytes to a binary column.
+        (Binary, KeyValue::Number(text)) => {
+            (text.starts_with(['x', 'X']) || text.starts_with("0x")).then(|| text.clone())
+        }
+        // CHAR drops trailing spaces, which some collations treat as significant.
+        (Char(_), KeyValue::String { literal, text }) => Some(match text {
+            Some(text) if !text.ends_with(' ') => literal.clone(),
+            _ => format!("TRIM(TRAILING ' ' FROM {literal})"),
+        }),
+        (Text(_) | Binary | Temporal | Name | Labels(_), KeyValue::String { literal, .. }) => {
+            Some(literal.clone())
+        }
+        (Temporal | Name, KeyValue::Number(_)) | (Timestamp | Json | Geometry | Postgres(_), _) => None,
+    };
+    literal.ok_or_else(|| Unsupported::new(format!("this kind of value for the key column {column}")))
+}
+
+/// A literal that matches at most one row in a unique column, because it is compared as the index compares.
+/// That excludes a number for a string column, and a string that the column's character set may not
+/// represent.
+pub fn naming_literal(kind: &ColumnKind, storage: Storage, value: &KeyValue) -> Option<String> {
+    /// The digits that stay exact when a string and a number are compared as doubles.
+    const EXACT: usize = 15;
+    let integer = |text: &String| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+    match (kind, value) {
+        (ColumnKind::Number, _) if matches!(storage, Storage::Scaled(..) | Storage::Year) => None,
+        (ColumnKind::Number, KeyValue::Number(digits)) => integer(digits).then(|| digits.clone()),
+        (ColumnKind::Number, KeyValue::String { text: Some(text), .. }) => {
+            (integer(text) && text.len() <= EXACT).then(|| text.clone())
+        }
+        (ColumnKind::Char(_) | ColumnKind::Text(_), KeyValue::String { literal, text: Some(text) }) => {
+            text.is_ascii().then(|| literal.clone())
+        }
+        (ColumnKind::Binary, KeyValue::String { literal, text }) => {
+            let same = literal.starts_with("_binary ") || text.as_ref().is_some_and(|text| text.is_ascii());
+            same.then(|| literal.clone())
+        }
+        _ => None,
+    }
+}

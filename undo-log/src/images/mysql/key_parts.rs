@@ -1,0 +1,42 @@
+//! The canonical bytes and the displayed text of the parts of a key.
+
+use atone_sql::table::{ColumnKind, KeyBytes};
+use compact_str::CompactString;
+
+pub(super) const SHOWN_LIMIT: usize = 120;
+
+/// Appends a column to a key's bytes. `across` means that it is compared across a foreign key.
+#[inline(always)]
+pub(crate) fn push_part(bytes: &mut KeyBytes, kind: &ColumnKind, compared: &[u8], across: bool) {
+    // -0 and 0 are one key.
+    let compared = if matches!(kind, ColumnKind::Float) && compared == b"-0" { b"0" } else { compared };
+    // ENUM and SET keep the `Ordinal` code, so that their lock keys match those of older versions.
+    let code = if let ColumnKind::Labels(_) = kind { ColumnKind::Ordinal.code() } else { kind.code() };
+    // The two columns of a foreign key may be CHAR and VARCHAR, and one of them ZEROFILL.
+    let (code, compared) = match (across, kind) {
+        (true, ColumnKind::Char(charset)) => (ColumnKind::Text(charset.clone()).code().0, compared),
+        (true, ColumnKind::Number) => (code.0, without_zeros(compared)),
+        _ => (code.0, compared),
+    };
+    bytes.append(&[code]);
+    bytes.push_value(compared);
+}
+
+/// Truncates a key for display.
+#[inline]
+pub(super) fn cut(mut shown: CompactString) -> CompactString {
+    if shown.len() > SHOWN_LIMIT
+        && let Some((cut, _)) = shown.char_indices().nth(SHOWN_LIMIT)
+    {
+        shown.truncate(cut);
+        shown.push('…');
+    }
+    shown
+}
+
+/// Strips leading zeros.
+fn without_zeros(digits: &[u8]) -> &[u8] {
+    let zeros = digits.iter().take_while(|b| **b == b'0').count();
+    let counts = |at: usize| digits.get(at).is_some_and(u8::is_ascii_digit);
+    &digits[if counts(zeros) { zeros } else { zeros.saturating_sub(1) }..]
+}

@@ -1,0 +1,221 @@
+//! The two queries that replace a locking read: one for the keys of its rows, and the read restricted to
+//! those rows.
+
+use super::{
+    Literal, key,
+    query::image_of,
+    query_parts::{ALL_ROWS, splice_at},
+    whole_row::rows_condition,
+};
+use atone_sql::{
+    mysql::{analyze::Locking, sql::identifier},
+    table::{Captured, Row, Table},
+};
+use std::{fmt::Write as _, ops::Range};
+
+/// A locking read.
+pub struct LockingRead<'a> {
+    /// Its text.
+    pub sql: &'a str,
+    /// Its analysis.
+    pub locking: &'a Locking,
+    /// A literal for each of its parameters.
+    pub params: &'a [Literal],
+    /// The locked tables with only their key columns, in the order of [`Locking::tables`].
+    pub tables: Vec<&'a Table>,
+}
+
+/// The number of columns that a table takes in [`LockingRead::keys`].
+pub fn widths_of_keys(table: &Table) -> usize {
+    table.columns.len() + key::weight_count(table)
+}
+
+/// The text that adds the image of each row to the select list of a read of this one table. It goes before FROM, and adds
+/// [`widths_of_keys`] columns.
+pub fn added_columns(table: &Table) -> String {
+    let mut columns = String::new();
+    // Short aliases keep the column definitions small, and ORDER BY from taking them for the table's columns.
+    for (at, expression) in
+        image_of(table, &|column| identifier(&table.columns[column].name)).iter().enumerate()
+    {
+        let _ = write!(columns, ", {expression} AS `atone {at}`");
+    }
+    columns + " "
+}
+
+impl LockingRead<'_> {
+    /// The query for the keys of the locked rows, one per result row, and in the same order if there is a
+    /// LIMIT. It excludes the rows in `passed`, which is empty or has one list per table. None if a key value
+    /// is damaged.
+    pub fn keys(&self, passed: &[Vec<&Captured>]) -> Option<String> {
+        let keys_of = |tables: Range<usize>| -> Vec<String> {
+            tables.flat_map(|at| image_of(self.tables[at], &|column| self.column(at, column))).collect()
+        };
+        // Aliases keep ORDER BY from confusing the columns of different tables.
+        let list = keys_of(0..self.inner_tables()).into_iter().enumerate();
+        let list: Vec<String> = list.map(|(at, key)| format!("{key} AS `atone {at}`")).collect();
+        if let Some(nested) = self.locking.nested.as_ref().filter(|nested| nested.tables < self.tables.len())
+        {
+            // The derived table passes its keys out as extra columns.
+            let inner = (0..list.len()).map(|at| format!("{}.`atone {at}`", &self.sql[nested.alias.clone()]));
+            let all: Vec<String> = inner.chain(keys_of(nested.tables..self.tables.len())).collect();
+            return Some(format!(
+                "SELECT {} {}, {} {} {}",
+                all.join(", "),
+                self.part(nested.from..self.locking.from),
+                list.join(", "),
+                self.part(self.locking.from..nested.order.start),
+                self.part(nested.order.end..self.sql.len())
+            ));
+        }
+        let (mut edits, mut conditions) = (Vec::new(), Vec::from_iter(self.filter()));
+        for (at, rows) in passed.iter().enumerate().filter(|(_, rows)| !rows.is_empty()) {
+            // With NOT IN the server might choose another index, and lock every row that it scans.
+            let others = format!("({}) IS NOT TRUE", self.one_of(at, rows.iter().copied())?);
+            match &self.locking.tables[at].on {
+                Some(on) => edits.push(self.joined_if(on, &others)),
+                None => conditions.push(others),
+            }
+        }
+        let order = self.locking.order.as_ref().filter(|_| self.locking.limit.is_some());
+        let behind = order.map(|order| self.by_columns(order)).into_iter().chain([self
+            .locking
+            .limit
+            .clone()
+            .map_or(ALL_ROWS.to_owned(), |limit| self.part(limit))]);
+        Some(format!(
+            "SELECT {} {}",
+            list.join(", "),
+            self.text(self.locking.from, edits, &conditions, behind)
+        ))
+    }
+
+    /// The number of tables, without those that only the read around a derived table locks.
+    fn inner_tables(&self) -> usize {
+        self.locking.nested.as_ref().map_or(self.tables.len(), |nested| nested.tables)
+    }
+
+    /// ORDER BY with columns in place of positions.
+    fn by_columns(&self, order: &Range<usize>) -> String {
+        let (mut text, mut at) = (String::new(), order.start);
+        for (position, column) in &self.locking.positions {
+            text.extend([&self.part(at..position.start), &self.sql[column.clone()]]);
+            at = position.end;
+        }
+        text + &self.part(at..order.end)
+    }
+
+    /// The read, restricted to the locked rows. `found` has each result row's row of each table, if any. None
+    /// if a key value is damaged.
+    ///
+    /// If the keys determine the result, they replace the condition. Other joins keep their WHERE and LIMIT,
+    /// which decide which rows belong together.
+    pub fn on_rows(&self, found: &[Vec<Option<&Captured>>]) -> Option<String> {
+        let locking = self.locking;
+        let keys_suffice = locking.single || locking.by_matches;
+        let (mut edits, mut conditions) =
+            (Vec::new(), Vec::from_iter(self.filter().filter(|_| !keys_suffice)));
+        for (at, locked) in locking.tables.iter().enumerate().take(self.inner_tables()) {
+            let one_of = self.one_of(at, found.iter().filter_map(|row| row[at]))?;
+            // With the hinted index the server would scan and lock all rows.
+            if !locked.hint.is_empty() && !self.tables[at].is_keyless() {
+                let by_key = format!(" FORCE INDEX ({})", identifier(&self.tables[at].key.name));
+                edits.push((locked.hint.clone(), if locking.single { by_key } else { String::new() }));
+            }
+            match locked.on.as_ref().filter(|_| locking.skips) {
+                // A skipped row of a LEFT JOIN yielded NULLs, and must do so again.
+                Some(on) => edits.push(self.joined_if(on, &one_of)),
+                None if locking.outer => conditions.push(format!("{one_of} OR {}", self.none(at)?)),
+                None => conditions.push(one_of),
+            }
+        }
+        if locking.by_matches && !found.is_empty() {
+            let matches: Option<Vec<_>> = found.iter().map(|row| self.matched(row)).collect();
+            conditions.push(matches?.join(" OR "));
+        }
+        let behind = locking.order.iter().chain(locking.limit.as_ref().filter(|_| !keys_suffice));
+        let unlimited = (keys_suffice && locking.limit.is_some() && locking.nested.is_none())
+            .then(|| ALL_ROWS.to_owned());
+        let text =
+            self.text(0, edits, &conditions, behind.map(|range| self.part(range.clone())).chain(unlimited));
+        Some(
+            text + &locking
+                .nested
+                .as_ref()
+                .map(|nested| self.part(nested.inner.end..self.sql.len()))
+                .unwrap_or_default(),
+        )
+    }
+
+    /// The SQL from `start` on, with edits in its FROM and with these conditions as its WHERE.
+    fn text(
+        &self,
+        start: usize,
+        mut edits: Vec<(Range<usize>, String)>,
+        conditions: &[String],
+        behind: impl Iterator<Item = String>,
+    ) -> String {
+        edits.sort_by_key(|(part, _)| part.start);
+        // OF may name a table twice.
+        edits.dedup_by_key(|(part, _)| part.start);
+        let (mut text, mut at) = (String::new(), start);
+        for (part, new) in edits {
+            let _ = write!(text, "{}{new} ", self.part(at..part.start));
+            at = part.end;
+        }
+        text.push_str(&self.part(at..self.locking.condition));
+        if !conditions.is_empty() {
+            let _ = write!(text, "\nWHERE ({})", conditions.join(") AND ("));
+        }
+        for clause in behind {
+            let _ = write!(text, "\n{clause}");
+        }
+        let _ = write!(text, "\n{}", &self.sql[self.locking.clause.clone()]);
+        text
+    }
+
+    /// An ON with one more condition.
+    fn joined_if(&self, on: &Range<usize>, more: &str) -> (Range<usize>, String) {
+        (on.clone(), format!(" ({}) AND ({more})", self.part(on.clone())))
+    }
+
+    fn part(&self, range: Range<usize>) -> String {
+        splice_at(self.sql, range, &self.locking.params, self.params)
+    }
+
+    fn filter(&self) -> Option<String> {
+        self.locking.filter.clone().map(|filter| self.part(filter))
+    }
+
+    fn qualifier(&self, at: usize) -> String {
+        format!("{}.", &self.sql[self.locking.tables[at].reference.clone()])
+    }
+
+    fn column(&self, at: usize, column: usize) -> String {
+        self.qualifier(at) + &identifier(&self.tables[at].columns[column].name)
+    }
+
+    /// The condition that a table's row is one of these.
+    fn one_of<'r>(&self, at: usize, rows: impl Iterator<Item = &'r Captured>) -> Option<String> {
+        rows_condition(self.tables[at], &self.qualifier(at), rows.map(|row| &row.row))
+    }
+
+    /// The condition that an outer join found no row. IS NULL would also match a zero date and, with
+    /// sql_auto_is_null, the last inserted row.
+    fn none(&self, at: usize) -> Option<String> {
+        let table = self.tables[at];
+        match table.key.parts.first() {
+            Some(part) => Some(format!("{} <=> NULL", self.column(at, part.column))),
+            None => rows_condition(table, &self.qualifier(at), [&Row(vec![None; table.columns.len()])]),
+        }
+    }
+
+    /// The condition that a result row consists of these rows.
+    fn matched(&self, rows: &[Option<&Captured>]) -> Option<String> {
+        let each = rows.iter().enumerate().map(|(at, row)| match row {
+            Some(row) => self.one_of(at, std::iter::once(*row)),
+            None => self.none(at),
+        });
+        Some(format!("({})", each.collect::<Option<Vec<_>>>()?.join(" AND ")))
+    }
+}

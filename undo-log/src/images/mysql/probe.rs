@@ -1,0 +1,270 @@
+//! Queries that find the rows of an INSERT by the values that it gives, and the children of rows.
+
+use super::column::MySqlColumn;
+use super::column::cast_type;
+use super::conversions::{is_string, rounded_to_integer, stored_bits, stored_date};
+use super::{
+    Literal,
+    query::select_list,
+    query_parts::{ALL_ROWS, condition_by, name_of, splice},
+};
+use atone_sql::table::{Derived, KeyPart};
+use atone_sql::{
+    mysql::{analyze::Write, sql::identifier},
+    table::{ColumnKind, Key, Moment, Storage, Table},
+};
+use std::ops::Range;
+
+/// The image of the value that a column would store for this expression. None if the conversion is not modelled.
+pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<String> {
+    let (kind, storage) = (&table.columns[column].kind, table.storage(column));
+    // The newlines end trailing comments.
+    let cast = |target: &str| Some(kind.expression_of(format!("CAST((\n{expression}\n) AS {target})")));
+    match (kind, cast_type(storage)) {
+        _ if matches!(storage, Storage::Moment(Moment::Day, _)) => {
+            Some(kind.expression_of(stored_date(expression)))
+        }
+        (_, Some(target)) => cast(&target),
+        (ColumnKind::Number, None) if storage == Storage::Plain => {
+            Some(kind.expression_of(rounded_to_integer(expression)))
+        }
+        // The string '0' is the year 2000, and the number 0 is the year 0000.
+        (ColumnKind::Number, None) if storage == Storage::Year => {
+            let value = format!("(\n{expression}\n)");
+            kind.computed(&format!(
+                "IF(CHARSET({value}) <> 'binary' AND {value} IN ('0', '00'), 2000, {value})"
+            ))
+        }
+        (ColumnKind::Ordinal, None) => Some(kind.expression_of(stored_bits(expression))),
+        (ColumnKind::Labels(labels), None) => Some(kind.expression_of(number_of_label(expression, labels)?)),
+        _ => kind.computed(expression),
+    }
+}
+
+/// The number that an ENUM stores for a label or a number. None for a SET, or if another session might lex
+/// the labels differently.
+fn number_of_label(value: &str, full_type: &str) -> Option<String> {
+    let labels = full_type.strip_prefix("enum(")?.strip_suffix(')')?;
+    if !labels.is_ascii() || labels.contains('\\') {
+        return None;
+    }
+    // Labels may differ only by case, so an exact match comes first. A number is a position, even if a label has its digits.
+    let value = format!("(\n{value}\n)");
+    let position = |text: String| format!("NULLIF(FIELD({text}, {labels}), 0)");
+    let exact = position(format!("CAST({value} AS BINARY)"));
+    let similar = position(format!("CONCAT{value}"));
+    Some(format!("IF({}, COALESCE({exact}, {similar}, {value}), {value})", is_string(&value)))
+}
+
+/// A part of the statement, with its parameters as literals.
+pub fn text_of(sql: &str, part: Range<usize>, write: &Write, params: &[Literal]) -> String {
+    splice(sql, part, write, params)
+}
+
+/// The name by which [`over_query`] knows a column of the INSERT's query.
+pub fn query_column(at: usize) -> String {
+    format!("`atone {at}`")
+}
+
+/// Evaluates expressions for each row of an INSERT's query, which has `width` columns.
+pub fn over_query(query: &str, width: usize, expressions: &[String]) -> String {
+    let columns: Vec<String> = (0..width).map(query_column).collect();
+    format!(
+        "WITH `atone rows` ({}) AS ({query}\n) SELECT {} FROM `atone rows` {ALL_ROWS}",
+        columns.join(", "),
+        expressions.join(", ")
+    )
+}
+
+/// Where an INSERT's value is replaced or added.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Place {
+    /// It replaces this expression.
+    Given(Range<usize>),
+    /// It is inserted at this offset, after this text.
+    Added(usize, String),
+}
+
+impl Place {
+    /// The place for a column that the statement omits, in the row whose last value ends here. A row without values
+    /// has none.
+    pub fn of_omitted(write: &Write, column: &str, row_end: Option<usize>) -> Option<Self> {
+        match (&write.rows.span, write.rows.columns_end) {
+            (None, _) => Some(Self::Added(row_end?, format!(", {} = ", identifier(column)))),
+            (Some(_), Some(_)) => Some(Self::Added(row_end?, ", ".into())),
+            (Some(_), None) => None,
+        }
+    }
+}
+
+/// The INSERT with these literals in their places, and with the `added` columns in its column list.
+pub fn with_values(
+    sql: &str,
+    write: &Write,
+    params: &[Literal],
+    added: &[String],
+    values: Vec<(&Place, &str)>,
+) -> String {
+    let edit = |(place, literal): (&Place, &str)| match place {
+        Place::Given(span) => (span.clone(), format!(" {literal} ")),
+        Place::Added(at, before) => (*at..*at, format!("{before}{literal} ")),
+    };
+    let mut edits: Vec<_> = values.into_iter().map(edit).collect();
+    let names = || added.iter().map(|name| format!(", {}", identifier(name))).collect();
+    edits.extend(write.rows.columns_end.map(|at| (at..at, names())));
+    edits.sort_by_key(|(span, _)| span.start);
+    let (mut text, mut at) = (String::with_capacity(sql.len()), 0);
+    for (span, new) in edits {
+        text.extend([splice(sql, at..span.start, write, params), new]);
+        at = span.end;
+    }
+    text + &splice(sql, at..sql.len(), write, params)
+}
+
+/// Reads the rows that have one of these values of a unique key. An extra column has a digit for each value, which
+/// is 1 if the row has it.
+/// `generated` are the table's generated columns, each with its expression.
+pub fn probe(table: &Table, generated: &[(String, String)], key: &Key, values: &[Vec<String>]) -> String {
+    let computed = table.derived.iter().find(|index| !index.links() && index.name == *key.name);
+    let condition = |values: &[Vec<String>]| {
+        let each = |value: &Vec<String>| match computed {
+            Some(index) => has_computed_value(table, generated, index, key, value),
+            None => has_prefixes(table, key, value),
+        };
+        if computed.is_none() && key.parts.iter().all(|part| part.prefix.is_none()) {
+            return condition_by(table, key, "", values);
+        }
+        Vec::from_iter(values.iter().map(|value| format!("({})", each(value)))).join(" OR ")
+    };
+    let has = |value| format!("({}) IS TRUE", condition(std::slice::from_ref(value)));
+    format!(
+        "SELECT {}, CAST(CONCAT({}) AS BINARY) FROM {} FORCE INDEX ({}) WHERE {} {ALL_ROWS}",
+        select_list(table),
+        values.iter().map(has).collect::<Vec<_>>().join(", "),
+        name_of(table),
+        identifier(&key.name),
+        condition(values)
+    )
+}
+
+/// The condition that a row conflicts with this value in an index that covers only the start of some columns.
+fn has_prefixes(table: &Table, key: &Key, value: &[String]) -> String {
+    let has = |(part, literal): (&KeyPart, &String)| {
+        let whole = condition_by(
+            table,
+            &Key { name: key.name.clone(), parts: vec![part.clone()] },
+            "",
+            &[vec![literal.clone()]],
+        );
+        let Some(length) = part.prefix else { return whole };
+        let column = &table.columns[part.column];
+        // The signs have the column's character set, because strings of different collations cannot be joined.
+        let sign = |text: &str| column.kind.literal(text.as_bytes()).unwrap_or_default();
+        let mut start = format!("LEFT({literal}, {length})");
+        for special in ["|", "%", "_"] {
+            start = format!("REPLACE({start}, {}, CONCAT({}, {0}))", sign(special), sign("|"));
+        }
+        let name = identifier(&column.name);
+        format!(
+            "({whole} OR CHAR_LENGTH({literal}) >= {length} AND {name} LIKE CONCAT({start}, {}) ESCAPE '|')",
+            sign("%")
+        )
+    };
+    Vec::from_iter(key.parts.iter().zip(value).map(has)).join(" AND ")
+}
+
+/// The condition that a row conflicts in this index with a new row that has `value` in the columns of `inputs`.
+fn has_computed_value(
+    table: &Table,
+    generated: &[(String, String)],
+    index: &Derived,
+    inputs: &Key,
+    value: &[String],
+) -> String {
+    // Build the new row as a derived table. The empty join gives each value its column's type and collation.
+    let names = Vec::from_iter(inputs.parts.iter().map(|part| identifier(&table.columns[part.column].name)));
+    let typed = Vec::from_iter(
+        names.iter().zip(value).map(|(name, literal)| format!("IF(FALSE, t.{name}, {literal}) AS {name}")),
+    );
+    let mut row = format!(
+        "(SELECT {} FROM (SELECT 1) one LEFT JOIN (SELECT {} FROM {} LIMIT 0) t ON FALSE) v",
+        typed.join(", "),
+        names.join(", "),
+        name_of(table)
+    );
+    for (name, expression) in generated.iter().filter(|(name, _)| index.from.contains(&name.to_lowercase())) {
+        row = format!("(SELECT v.*, {expression} AS {} FROM {row}) v", identifier(name));
+    }
+    Vec::from_iter(
+        index.parts.iter().map(|part| format!("{0} = (SELECT {0} FROM {row} LIMIT 1)", part.value)),
+    )
+    .join(" AND ")
+}
+
+/// Reads rows in the order of the AUTO_INCREMENT column, from this number on. It skips other sessions' new rows.
+pub fn numbered_from(
+    table: &Table,
+    column: usize,
+    index: Option<&str>,
+    first: u128,
+    max_rows: usize,
+) -> String {
+    let (list, from, name) =
+        (select_list(table), by_index(table, index), identifier(&table.columns[column].name));
+    format!(
+        "SELECT {list} FROM {from} WHERE {name} >= {first} ORDER BY {name} LIMIT {max_rows} FOR UPDATE SKIP LOCKED"
+    )
+}
+
+/// Locks and reads the rows whose foreign key, with these columns, has one of these values.
+pub fn children(table: &Table, index: Option<&str>, columns: &[&str], values: &[Vec<String>]) -> String {
+    let (list, from) = (select_list(table), by_index(table, index));
+    format!("SELECT {list} FROM {from} WHERE {} {ALL_ROWS} FOR UPDATE", has_values(columns, values))
+}
+
+/// The condition that these columns have one of these values.
+pub fn has_values(columns: &[&str], values: &[Vec<String>]) -> String {
+    if let [column] = columns {
+        return format!("{} IN ({})", identifier(column), values.concat().join(", "));
+    }
+    let has = |value: &Vec<String>| {
+        let parts =
+            columns.iter().zip(value).map(|(column, part)| format!("{} = {part}", identifier(column)));
+        format!("({})", parts.collect::<Vec<_>>().join(" AND "))
+    };
+    values.iter().map(has).collect::<Vec<_>>().join(" OR ")
+}
+
+fn by_index(table: &Table, index: Option<&str>) -> String {
+    name_of(table) + &index.map(|index| format!(" FORCE INDEX ({index})")).unwrap_or_default()
+}
+
+/// The quoted name of an index that begins with these columns, from the output of SHOW CREATE TABLE.
+pub fn index_on<'c>(created: &'c str, columns: &[&str]) -> Option<&'c str> {
+    let list: Vec<String> = columns.iter().map(|column| identifier(column)).collect();
+    let list = format!(" ({}", list.join(","));
+    created.lines().filter(|line| !line.contains("INVISIBLE") && !line.contains(" IGNORED")).find_map(
+        |line| {
+            let (head, _) = line.split_once(&list).filter(|(_, rest)| rest.starts_with([',', ')', ' ']))?;
+            let named = head.strip_prefix("  KEY ").or_else(|| head.strip_prefix("  UNIQUE KEY "));
+            // Anything but a plain name may be a part of a comment or of another name.
+            let plain =
+                |name: &&str| name.starts_with('`') && name.ends_with('`') && name.matches('`').count() == 2;
+            named.filter(plain).or((head == "  PRIMARY KEY").then_some("PRIMARY"))
+        },
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_index_is_found_by_its_first_columns() {
+        let created = "CREATE TABLE `t` (\n  `a` int,\n  PRIMARY KEY (`a`,`b`),\n  KEY `off` (`c`) /*!80000 INVISIBLE */,\n  \
+            KEY `part` (`c`(3)),\n  UNIQUE KEY `u` (`c`,`a`),\n  CONSTRAINT `f` FOREIGN KEY (`b`) REFERENCES `p` (`id`)\n)";
+        assert_eq!(index_on(created, &["a"]), Some("PRIMARY"));
+        assert_eq!(index_on(created, &["c"]), Some("`u`"));
+        assert_eq!(index_on(created, &["b"]), None);
+    }
+}

@@ -1,0 +1,203 @@
+//! Has the server compute the unique keys of the rows that a write is about to store.
+//!
+//! The statement's text gives a key only if it has a plain value for each of the key's columns. It does not give an index on
+//! `lower(email)` or on a generated column, a key such as `CURRENT_DATE`, or a key of which an UPDATE assigns one part.
+
+use super::derived;
+use super::{
+    constant::is_conversion,
+    fragments::numbered_markers,
+    key::canonical,
+    query::image_of,
+    query_parts::{name_of, splice},
+    restricted::RestrictedQuery,
+};
+use atone_sql::{
+    mysql::{
+        analyze::{Value, ValueKind, Verb, Write},
+        sql::{SqlMode, identifier},
+    },
+    table::{Canonical, ColumnDefault, Datum, Key, Locked, Row, Table},
+};
+use std::collections::BTreeSet;
+
+/// The most rows of an INSERT whose keys are computed.
+const MAX_ROWS: usize = 200;
+
+/// The query for those keys.
+#[derive(Debug)]
+pub struct ProposedKeys {
+    /// The table with only the columns from which its unique keys follow.
+    table: Table,
+    /// The values of those columns. This part has the client's text, and reads the table only for an UPDATE or `INSERT … SELECT`.
+    pub rows: RestrictedQuery,
+    /// The text before and after it.
+    around: [String; 2],
+}
+
+impl ProposedKeys {
+    /// `generated` are the table's generated columns in their order, each with its expression. `None` if the statement's text
+    /// gives all keys that it may change, or if its values cannot be evaluated twice.
+    pub fn of(
+        sql: &str,
+        mode: SqlMode,
+        write: &Write,
+        whole: &Table,
+        generated: &[(String, String)],
+    ) -> Option<Self> {
+        let derived =
+            Vec::from_iter(whole.derived.iter().filter(|index| index.locked == Locked::WithRow).cloned());
+        let is_input = |name: &str| derived.iter().any(|index| index.from.contains(&name.to_lowercase()));
+        let is_needed = match write.verb {
+            Verb::Insert => !derived.is_empty() || computes_key(sql, mode, write, whole),
+            Verb::Update => {
+                write.assigned.iter().any(|name| is_input(name))
+                    || whole.uniques.iter().any(|key| is_incomplete(whole, key, write))
+            }
+            Verb::Delete => false,
+        };
+        if !is_needed || write.join.is_some() || write.with.is_some() {
+            return None;
+        }
+        let in_keys = std::iter::once(&whole.key)
+            .chain(&whole.uniques)
+            .flat_map(|key| &key.parts)
+            .map(|part| part.column);
+        let inputs = (0..whole.columns.len()).filter(|at| is_input(&whole.columns[*at].name));
+        let used = Vec::from_iter(BTreeSet::from_iter(in_keys.chain(inputs)));
+        let generated = Vec::from_iter(generated.iter().filter(|(name, _)| is_input(name)));
+        let table = Table { derived, referenced: Vec::new(), parents: Vec::new(), ..whole.project(&used) };
+        let rows = RestrictedQuery::of(&values_query(sql, mode, write, &table)?, mode, table.builtins)?;
+        let around = wrapping(&table, &generated);
+        Some(Self { table, rows, around })
+    }
+
+    /// The whole query, given the filled text of [`Self::rows`].
+    pub fn query(&self, rows: &str) -> String {
+        format!("{}{rows}{}", self.around[0], self.around[1])
+    }
+
+    /// The keys in one row of its result. A key is left out if one of its values is NULL, such as a number that is yet to be generated.
+    pub fn keys(&self, mut values: Vec<Option<Datum>>) -> Vec<Canonical> {
+        let table = &self.table;
+        let weights = values.split_off(table.columns.len().min(values.len()));
+        if values.len() != table.columns.len() {
+            return Vec::new();
+        }
+        let (row, mut weights) = (Row(values), weights.iter());
+        let mut keys = Vec::new();
+        for key in table.keys() {
+            keys.extend(canonical(table, key, &row, &mut weights, false).filter(|_| !key.parts.is_empty()));
+        }
+        keys.extend(table.derived.iter().filter_map(|index| derived::canonical(index, &mut weights)));
+        keys
+    }
+}
+
+/// Whether an INSERT gives a unique key an expression that only the server can evaluate. A key with a generated number is new.
+fn computes_key(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> bool {
+    let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
+    let keys = table.unique_keys();
+    let given = keys.filter(|key| key.parts.iter().all(|part| table.auto_increment != Some(part.column)));
+    let columns = Vec::from_iter(given.flat_map(|key| &key.parts).map(|part| part.column));
+    write.rows.iter(sql.as_bytes(), mode).take(MAX_ROWS).any(|row| {
+        let mut values = columns.iter().filter_map(|column| value_for(table, *column, names, &row));
+        values.any(|value| {
+            value.kind == ValueKind::Expression && !is_conversion(&sql[value.span.clone()], mode)
+        })
+    })
+}
+
+/// Whether an UPDATE changes a key without giving a plain value for each of its columns.
+fn is_incomplete(table: &Table, key: &Key, write: &Write) -> bool {
+    let values = Vec::from_iter(
+        key.parts.iter().map(|part| value_for(table, part.column, &write.assigned, &write.values)),
+    );
+    values.iter().any(Option::is_some)
+        && values.iter().any(|value| value.is_none_or(|value| value.kind == ValueKind::Expression))
+}
+
+/// The last of these values that is given to a column.
+fn value_for<'v>(table: &Table, column: usize, names: &[String], values: &'v [Value]) -> Option<&'v Value> {
+    values.get(names.iter().rposition(|name| table.column(name) == Some(column))?)
+}
+
+/// The query for the values of the table's columns, which it names `c0`, `c1` and so on. It has numbered markers.
+fn values_query(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> Option<String> {
+    let markers = numbered_markers(write.params.len());
+    let text_of = |span| splice(sql, span, write, &markers);
+    let default = |column: usize| match table.defaults.get(column) {
+        Some(Some(ColumnDefault::Literal(default))) => default.clone(),
+        Some(Some(ColumnDefault::Expression(_)) | None) | None => "NULL".to_owned(),
+    };
+    let given = |column: usize, value: &Value| {
+        if value.kind == ValueKind::Default { default(column) } else { text_of(value.span.clone()) }
+    };
+    let list = |value_of: &dyn Fn(usize) -> String| {
+        Vec::from_iter((0..table.columns.len()).map(|at| format!("{} AS c{at}", value_of(at)))).join(", ")
+    };
+
+    if write.verb == Verb::Update {
+        let values = list(&|column| match value_for(table, column, &write.assigned, &write.values) {
+            Some(value) => given(column, value),
+            None => identifier(&table.columns[column].name),
+        });
+        let tail = write.tail.clone().map(text_of).unwrap_or_default();
+        return Some(format!("SELECT {values} FROM {} {tail}", text_of(write.target.clone())));
+    }
+
+    // The number of a new row is not known yet.
+    let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
+    let place_of = |column: usize| {
+        names
+            .iter()
+            .position(|name| table.column(name) == Some(column))
+            .filter(|_| table.auto_increment != Some(column))
+    };
+    if let Some(source) = write.rows.query.clone() {
+        // The union names the columns.
+        let aliases = Vec::from_iter((0..names.len()).map(|at| format!("NULL AS s{at}"))).join(", ");
+        let values = list(&|column| place_of(column).map_or_else(|| default(column), |at| format!("s{at}")));
+        return Some(format!(
+            "SELECT {values} FROM ((SELECT {aliases} LIMIT 0) UNION ALL ({})) s",
+            text_of(source)
+        ));
+    }
+    let rows = write.rows.iter(sql.as_bytes(), mode).take(MAX_ROWS).map(|row| {
+        let value_of = |column| {
+            place_of(column)
+                .and_then(|at| row.get(at))
+                .map_or_else(|| default(column), |value| given(column, value))
+        };
+        format!("SELECT {}", list(&value_of))
+    });
+    Some(Vec::from_iter(rows).join(" UNION ALL ")).filter(|query| !query.is_empty())
+}
+
+/// The text before and after the values. It gives each value its column's name, type and collation, computes the generated columns,
+/// and selects the image.
+fn wrapping(table: &Table, generated: &[&(String, String)]) -> [String; 2] {
+    let stored = Vec::from_iter(table.columns.iter().map(|column| identifier(&column.name)));
+    let mut typed = Vec::from_iter(
+        stored.iter().enumerate().map(|(at, name)| format!("IF(FALSE, t.{name}, v.c{at}) AS {name}")),
+    );
+    let mut all = stored;
+    for (at, (name, _)) in generated.iter().enumerate() {
+        typed.push(format!("t.{} AS `atone type {at}`", identifier(name)));
+        all.push(identifier(name));
+    }
+    let mut before = format!("SELECT {} FROM (", typed.join(", "));
+    let mut after =
+        format!(") v LEFT JOIN (SELECT {} FROM {} LIMIT 0) t ON FALSE", all.join(", "), name_of(table));
+
+    // A generated column may use those before it.
+    for (at, (name, expression)) in generated.iter().enumerate() {
+        before = format!(
+            "SELECT x.*, IF(FALSE, `atone type {at}`, {expression}) AS {} FROM ({before}",
+            identifier(name)
+        );
+        after += ") x";
+    }
+    let image = image_of(table, &|column| identifier(&table.columns[column].name)).join(", ");
+    [format!("SELECT {image} FROM ({before}"), after + ") x"]
+}

@@ -1,0 +1,298 @@
+//! Builds image queries and decodes their results.
+//!
+//! Image queries have a `LIMIT`, which overrides the session's `sql_select_limit`.
+
+use super::column::MySqlColumn;
+use super::query_parts::{ALL_ROWS, condition_by, literals, name_of, splice};
+use super::{Literal, key};
+use atone_sql::{
+    mysql::{
+        analyze::{Verb, Write},
+        sql::{SqlMode, identifier, push_identifier, tokens},
+    },
+    table::{Captured, ColumnKind, Datum, KeyPart, Row, Table},
+    token::Kind,
+};
+use std::{collections::HashSet, fmt::Write as _, ops::Range};
+
+/// Maximum rows per query.
+pub(super) const ROWS_PER_QUERY: usize = 500;
+
+/// The clause for shared locks that SKIP LOCKED or NOWAIT may follow. Each server ignores the other's spelling.
+pub(super) const SHARED: &str = "/*!80000 FOR SHARE */ /*M! LOCK IN SHARE MODE */";
+
+/// The most rows that are read with a query each.
+const MAX_SINGLE_LOOKUPS: usize = 32;
+
+/// The statement's WITH clause, if any, to put before a query.
+pub(super) fn with_clause(sql: &str, write: &Write, params: &[Literal]) -> String {
+    write.with.clone().map(|with| splice(sql, with, write, params) + " ").unwrap_or_default()
+}
+
+pub(super) fn select_list(table: &Table) -> String {
+    let mut list = String::with_capacity(40 * table.columns.len());
+    let mut name = String::new();
+    for column in &table.columns {
+        if !list.is_empty() {
+            list.push_str(", ");
+        }
+        name.clear();
+        push_identifier(&mut name, &column.name);
+        column.kind.push_expression(&mut list, &name);
+    }
+    for weight in key::weight_expressions(table) {
+        list.push_str(", ");
+        list.push_str(&weight);
+    }
+    list
+}
+
+/// The expressions of an image, given an SQL expression for each column.
+pub(super) fn image_of(table: &Table, spelled: &dyn Fn(usize) -> String) -> Vec<String> {
+    let columns = table.columns.iter().enumerate().map(|(at, c)| c.kind.expression_of(spelled(at)));
+    columns.chain(key::weight_expressions_of(table, spelled)).collect()
+}
+
+/// The query that locks and reads the rows that an UPDATE or DELETE will change, in the statement's order.
+/// `params` are its parameters as literals, and `more` are extra expressions. `max_rows` limits the rows, and
+/// requires a tail without LIMIT.
+pub fn image_of_write(
+    table: &Table,
+    sql: &str,
+    write: &Write,
+    params: &[Literal],
+    more: &[String],
+    max_rows: Option<usize>,
+) -> String {
+    let list = std::iter::once(select_list(table)).chain(more.iter().cloned()).collect::<Vec<_>>().join(", ");
+    let with = with_clause(sql, write, params);
+    let mut query = format!("{with}SELECT {list} FROM {}", &sql[write.target.clone()]);
+    if let Some(tail) = write.tail.clone() {
+        query.push(' ');
+        query.push_str(&splice(sql, tail, write, params));
+    }
+    // A newline, because the tail may end in a `-- comment`.
+    query.push('\n');
+    if let Some(max_rows) = max_rows {
+        let _ = write!(query, "LIMIT {max_rows} ");
+    } else if write.limit.is_none() {
+        let _ = write!(query, "{ALL_ROWS} ");
+    }
+    query.push_str("FOR UPDATE");
+    query
+}
+
+/// The query that only locks the rows that an UPDATE matches. Without `params` it locks all rows of the table.
+pub fn lock_matching(sql: &str, write: &Write, params: Option<&[Literal]>) -> String {
+    let with = params.map(|params| with_clause(sql, write, params)).unwrap_or_default();
+    let tail = params.zip(write.tail.clone()).map(|(params, tail)| splice(sql, tail, write, params));
+    let (target, tail) = (&sql[write.target.clone()], tail.unwrap_or_default());
+    format!("{with}SELECT COUNT(*) FROM (SELECT 1 FROM {target} {tail}\nFOR UPDATE) locked LIMIT 1")
+}
+
+/// An expression for a value of the statement, in the image form of this column kind. None if the conversion
+/// is not modelled.
+pub fn computed(
+    kind: &ColumnKind,
+    sql: &str,
+    value: Range<usize>,
+    write: &Write,
+    params: &[Literal],
+) -> Option<String> {
+    kind.computed(&splice(sql, value, write, params))
+}
+
+/// The query for the AUTO_INCREMENT values that an INSERT generated: those from `first` on that it did not
+/// supply. It requests one extra row, to detect a surplus. It takes no locks.
+pub fn generated_keys(table: &Table, column: usize, first: u64, given: &[String], expected: usize) -> String {
+    let name = identifier(&table.columns[column].name);
+    let mut query = format!(
+        "SELECT {} FROM {}.{} WHERE {name} >= {first}",
+        table.columns[column].kind.expression(&table.columns[column].name),
+        identifier(&table.schema),
+        identifier(&table.name)
+    );
+    if !given.is_empty() {
+        let _ = write!(query, " AND {name} NOT IN ({})", given.join(", "));
+    }
+    let _ = write!(query, " ORDER BY {name} LIMIT {}", expected + 1);
+    query
+}
+
+/// The UPDATE or DELETE, restricted to the captured rows. Used when its tail might select other rows the
+/// second time.
+pub fn on_captured_rows(
+    table: &Table,
+    sql: &str,
+    write: &Write,
+    params: &[Literal],
+    captured: &[Captured],
+) -> Option<String> {
+    let mut text = splice(sql, 0..write.tail.as_ref().map_or(sql.len(), |tail| tail.start), write, params);
+    if write.tail.is_none() {
+        // The statement may end in a comment.
+        text.push('\n');
+    }
+    let keys =
+        captured.iter().map(|c| literals(table, &table.key_values(&c.row))).collect::<Option<Vec<_>>>()?;
+    let _ = write!(text, " WHERE {}", condition(table, &keys));
+    if let Some(order) = write.order.clone() {
+        text.push(' ');
+        text.push_str(&splice(sql, order, write, params));
+    }
+    debug_assert!(write.verb != Verb::Insert);
+    Some(text)
+}
+
+/// Locks and reads rows by key; several queries when there are many. None when a key's value is damaged.
+pub fn image_of_rows(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> {
+    let mut literals = literals_of_keys(table, keys)?;
+    // If the key's index has all the columns, the server scans a small table despite FORCE INDEX, and locks every row.
+    if table.columns.len() == table.key.parts.len() && (2..=MAX_SINGLE_LOOKUPS).contains(&keys.len()) {
+        let mut seen = HashSet::new();
+        literals.retain(|key| seen.insert(key.clone()));
+        return Some(literals.chunks(1).flat_map(|key| image_of_inserts(table, key)).collect());
+    }
+    Some(image_of_inserts(table, &literals))
+}
+
+/// Like [`image_of_rows`], for the service account and without locking.
+pub fn image_without_lock(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> {
+    let queries = image_of_inserts(table, &literals_of_keys(table, keys)?);
+    let end = format!(" {ALL_ROWS} FOR UPDATE");
+    Some(queries.into_iter().map(|q| q.trim_end_matches(&end).to_owned()).collect())
+}
+
+fn literals_of_keys(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<Vec<String>>> {
+    keys.iter().map(|key| literals(table, key)).collect()
+}
+
+/// Locks and reads rows by key literals.
+pub fn image_of_inserts(table: &Table, keys: &[Vec<String>]) -> Vec<String> {
+    keys.chunks(ROWS_PER_QUERY).map(|keys| by_keys(table, &select_list(table), keys)).collect()
+}
+
+/// The most INSERTs whose rows one query reads. Each row is compared with the keys of all of them.
+const INSERTS_PER_QUERY: usize = 64;
+
+/// How many of the first INSERTs, given by their keys, [`image_of_several`] can read. One or none: use [`image_of_inserts`].
+pub fn inserts_at_once<'k>(table: &Table, inserts: impl Iterator<Item = &'k [Vec<String>]>) -> usize {
+    // If the key's index has all the columns, the server may scan and lock the whole table for several keys.
+    let max_inserts = if table.columns.len() == table.key.parts.len() { 1 } else { INSERTS_PER_QUERY };
+    let rows = inserts.take(max_inserts).scan(0, |rows, keys| {
+        *rows += keys.len();
+        Some(*rows)
+    });
+    rows.take_while(|rows| *rows <= ROWS_PER_QUERY).count()
+}
+
+/// Locks and reads the rows of several INSERTs. A last column has the position of each row's INSERT.
+pub fn image_of_several(table: &Table, inserts: &[&[Vec<String>]]) -> String {
+    let mut list = select_list(table) + ", CAST(CASE";
+    for (at, keys) in inserts.iter().enumerate() {
+        let _ = write!(list, " WHEN {} THEN {at}", condition(table, keys));
+    }
+    by_keys(table, &(list + " END AS BINARY)"), &inserts.concat())
+}
+
+fn by_keys(table: &Table, list: &str, keys: &[Vec<String>]) -> String {
+    let (name, index) = (name_of(table), identifier(&table.key.name));
+    let rows = condition(table, keys);
+    [
+        "SELECT ",
+        list,
+        " FROM ",
+        &name,
+        " FORCE INDEX (",
+        &index,
+        ") WHERE ",
+        &rows,
+        " ",
+        ALL_ROWS,
+        " FOR UPDATE",
+    ]
+    .concat()
+}
+
+/// Whether these key literals spell exactly the row's own key. They may name the row although they do not.
+pub fn is_named_by(table: &Table, row: &Row, key: &[String]) -> bool {
+    let spells = |(part, literal): (&KeyPart, &String)| {
+        let (kind, Some(value)) = (&table.columns[part.column].kind, &row.0[part.column]) else {
+            return false;
+        };
+        let extends_ascii =
+            |charset: &str| ["utf8", "latin1", "ascii"].iter().any(|name| charset.starts_with(name));
+        let is_text =
+            matches!(kind, ColumnKind::Char(charset) | ColumnKind::Text(charset) if extends_ascii(charset));
+        let quoted = literal.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
+        is_text && quoted.is_some_and(|text| text.as_bytes() == value.as_slice())
+            || kind.literal(value).as_ref() == Some(literal)
+    };
+    key.len() == table.key.parts.len() && table.key.parts.iter().zip(key).all(spells)
+}
+
+/// Locks the rows with these keys with SKIP LOCKED, and reads no data. `created` is the output of SHOW CREATE TABLE. None if
+/// a key value is damaged.
+///
+/// It locks their entries in the other indexes too. A read through such an index would keep its lock on the entry of a
+/// row that it skips, and so hold up the row's undo.
+pub fn hold_rows(table: &Table, created: &str, keys: &[Vec<Datum>], exclusive: bool) -> Option<Vec<String>> {
+    if table.is_keyless() {
+        return None;
+    }
+    let (name, lock) = (name_of(table), if exclusive { "FOR UPDATE" } else { SHARED });
+    let mut joins = vec![String::new()];
+    for (index, columns) in created.lines().filter_map(secondary_index) {
+        let own = table.key.parts.iter().map(|part| identifier(&table.columns[part.column].name));
+        let same: Vec<_> =
+            columns.into_iter().chain(own).map(|column| format!("b.{column} <=> a.{column}")).collect();
+        joins.push(format!(" STRAIGHT_JOIN {name} b FORCE INDEX ({index}) ON {}", same.join(" AND ")));
+    }
+    let (from, mut queries) = (format!("{name} a FORCE INDEX ({})", identifier(&table.key.name)), Vec::new());
+    for keys in keys.chunks(ROWS_PER_QUERY) {
+        let literal = |key: &Vec<Datum>| literals(table, key);
+        let rows =
+            condition_by(table, &table.key, "a.", &keys.iter().map(literal).collect::<Option<Vec<_>>>()?);
+        queries.extend(
+            joins.iter().map(|join| format!("SELECT 1 FROM {from}{join} WHERE {rows} {lock} SKIP LOCKED")),
+        );
+    }
+    Some(queries)
+}
+
+/// The quoted name and columns of the index that a line of SHOW CREATE TABLE defines, if rows can be looked up in it.
+fn secondary_index(line: &str) -> Option<(String, Vec<String>)> {
+    let definition = line.strip_prefix("  KEY ").or_else(|| line.strip_prefix("  UNIQUE KEY "))?;
+    let is_usable =
+        !["((", ",(", "INVISIBLE", " IGNORED", "USING HASH"].iter().any(|mark| line.contains(mark));
+    let all = tokens(definition.as_bytes(), SqlMode::default()).ok().filter(|_| is_usable)?;
+    let mut names = all
+        .iter()
+        .filter(|token| token.kind == Kind::Quoted)
+        .map(|token| definition[token.start..token.end].to_owned());
+    Some((names.next()?, names.collect()))
+}
+
+/// `WHERE` of a row by its key, for reverse SQL.
+pub(crate) fn where_key(table: &Table, key: &[Datum]) -> Option<String> {
+    let literals = literals(table, key)?;
+    Some(condition(table, &[literals]))
+}
+
+pub(super) fn condition(table: &Table, keys: &[Vec<String>]) -> String {
+    condition_by(table, &table.key, "", keys)
+}
+
+/// Decodes one row of an image query. None if it does not have the expected columns.
+pub fn decode(table: &Table, mut values: Vec<Option<Datum>>) -> Option<Captured> {
+    if values.len() != table.columns.len() + key::weight_count(table) {
+        return None;
+    }
+    let weights = values.split_off(table.columns.len());
+    key::canonical_keys(table, Row(values), &weights)
+}
+
+/// The key values of captured rows, for reading them again.
+pub fn keys_of<'r>(table: &Table, rows: impl IntoIterator<Item = &'r Captured>) -> Vec<Vec<Datum>> {
+    rows.into_iter().map(|captured| table.key_of(&captured.row)).collect()
+}

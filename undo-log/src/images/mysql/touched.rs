@@ -1,0 +1,170 @@
+//! Queries that show whether a local transaction has touched the rows of an undo record, or rows that depend on them.
+
+use super::column::MySqlColumn;
+use super::{
+    Literal,
+    probe::has_values,
+    query::{ROWS_PER_QUERY, SHARED, condition, select_list},
+    query_parts::{condition_by, literals, name_of, splice},
+};
+use crate::record::{RowEntry, Shape, UndoRecord};
+use atone_sql::{
+    mysql::{
+        analyze::{Locks, Write, locks},
+        sql::{SqlMode, identifier, outline},
+    },
+    table::{Captured, ColumnKind, Datum, Key, Row, Table},
+};
+
+/// The states through which a branch has taken one row.
+pub struct History<'r> {
+    /// Its table, as it was then.
+    pub shape: &'r Shape,
+    /// Its key and last state.
+    pub entry: &'r RowEntry,
+    /// In order. `None`: it did not exist.
+    pub states: Vec<Option<&'r Row>>,
+}
+
+impl<'r> History<'r> {
+    /// The history of each row of a record.
+    pub fn all(record: &'r UndoRecord) -> Option<Vec<Self>> {
+        let empty = |entry: &'r RowEntry| {
+            Some(Self { shape: record.tables.get(entry.table as usize)?, entry, states: Vec::new() })
+        };
+        let mut all: Vec<Self> = record.rows.iter().map(empty).collect::<Option<_>>()?;
+        for change in &record.changes {
+            all.get_mut(change.row as usize)?.states.push(change.before.as_ref());
+            if let Some(to) = change.moved_to {
+                all.get_mut(to as usize)?.states.push(None);
+            }
+        }
+        all.iter_mut().for_each(|row| row.states.push(row.entry.after.as_ref()));
+        Some(all)
+    }
+
+    /// The literals of each value that has appeared in these columns or disappeared from them. A value with a NULL does not
+    /// count. None if the images lack a column.
+    pub fn changed_values(&self, columns: &[&str]) -> Option<Vec<Vec<String>>> {
+        let places = self.places(columns)?;
+        let value = |row: &Row| -> Option<Vec<String>> {
+            places
+                .iter()
+                .map(|at| self.shape.columns[*at].kind.literal(row.0.get(*at)?.as_deref()?))
+                .collect()
+        };
+        let mut values: Vec<_> = self.states.iter().map(|state| value((*state)?)).collect();
+        values.dedup();
+        Some(if values.len() > 1 { values.into_iter().flatten().collect() } else { Vec::new() })
+    }
+
+    /// Whether the undo may need a value of these columns back that the row has lost.
+    pub fn frees(&self, columns: &[&str]) -> bool {
+        let Some(places) = self.places(columns) else { return true };
+        let stays = |was: &Row, is: &Row| places.iter().all(|at| was.0.get(*at) == is.0.get(*at));
+        self.states.iter().flatten().any(|was| self.entry.after.as_ref().is_none_or(|is| !stays(was, is)))
+    }
+
+    fn places(&self, columns: &[&str]) -> Option<Vec<usize>> {
+        let place = |name: &&str| {
+            self.shape.columns.iter().position(|c| c.name.to_lowercase() == name.to_lowercase())
+        };
+        columns.iter().map(place).collect()
+    }
+}
+
+/// The values of a row key, from its canonical and its displayed form. None if those do not preserve them.
+pub fn key_values(table: &Table, mut canonical: &[u8], shown: &str) -> Option<Vec<Datum>> {
+    let parts = &table.key.parts;
+    let shown: Vec<&str> = if parts.len() == 1 { vec![shown] } else { shown.split(", ").collect() };
+    let mut values = Vec::new();
+    for (at, part) in parts.iter().enumerate() {
+        let ([_, length @ ..], rest) = canonical.split_first_chunk::<5>()?;
+        let (value, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+        canonical = rest;
+        values.push(match table.columns[part.column].kind {
+            _ if part.prefix.is_some() => return None,
+            // The canonical form has only the collation's weights.
+            ColumnKind::Char(_) | ColumnKind::Text(_) => {
+                let text = shown.get(at).filter(|_| shown.len() == parts.len())?;
+                let text = text.strip_prefix('\'')?.strip_suffix('\'')?;
+                (!text.contains(char::REPLACEMENT_CHARACTER)).then(|| text.into())?
+            }
+            _ => value.into(),
+        });
+    }
+    canonical.is_empty().then_some(values)
+}
+
+/// The write, whose subquery with SKIP LOCKED excludes the rows with these keys. Its parameters become literals. None unless
+/// that subquery reads just this table. `schema` is the session's default.
+pub fn excluding(
+    sql: &str,
+    mode: SqlMode,
+    (write, params): (&Write, &[Literal]),
+    schema: Option<&str>,
+    (table, keys): (&Table, &[Vec<Datum>]),
+) -> Option<String> {
+    let outline = outline(sql, mode).ok()?;
+    let claim = outline.blocks().ok()?.iter().find(|block| block.skips_locked())?;
+    let block = outline.bytes(&claim.span);
+    let Locks::Of(read) = locks(&sql.as_bytes()[block.clone()], mode) else { return None };
+    let [locked] = read.tables.as_slice() else { return None };
+    let is_table =
+        locked.name.name == table.name && locked.name.schema.as_deref().or(schema) == Some(&table.schema);
+    (read.skips && read.single && is_table).then_some(())?;
+    let literal = |key: &Vec<Datum>| literals(table, key);
+    let qualifier = format!("{}.", &sql[block.clone()][locked.reference.clone()]);
+    let rows =
+        condition_by(table, &table.key, &qualifier, &keys.iter().map(literal).collect::<Option<Vec<_>>>()?);
+    let part = |range| splice(sql, range, write, params);
+    let (start, end) =
+        read.filter.as_ref().map_or((read.condition, read.condition), |filter| (filter.start, filter.end));
+    let (start, end) = (block.start + start, block.start + end);
+    let before = read.filter.map_or("WHERE".to_owned(), |_| format!("({}\n) AND", part(start..end)));
+    // With NOT IN the server might choose another index, and lock every row that it scans.
+    Some(format!("{} {before} ({rows}) IS NOT TRUE {}", part(0..start), part(end..sql.len())))
+}
+
+/// Reads the rows that have one of these values in these columns.
+pub fn rows_with(table: &Table, columns: &[&str], values: &[Vec<String>]) -> Vec<String> {
+    let (list, name) = (select_list(table), name_of(table));
+    let query = |values| format!("SELECT {list} FROM {name} WHERE {}", has_values(columns, values));
+    values.chunks(ROWS_PER_QUERY).map(query).collect()
+}
+
+/// Queries that return those of `rows` that can be locked through this key at once, and the rows that they try. Rows with a
+/// NULL in the key are not tried.
+pub fn lockable<'r>(
+    table: &Table,
+    key: &Key,
+    rows: &'r [Captured],
+    exclusive: bool,
+) -> (Vec<String>, Vec<&'r Captured>) {
+    let value = |row: &Captured| -> Option<Vec<String>> {
+        let literal = |at: usize| table.columns[at].kind.literal(row.row.0[at].as_deref()?);
+        key.parts.iter().map(|part| literal(part.column)).collect()
+    };
+    let (tried, values): (Vec<_>, Vec<_>) = rows.iter().filter_map(|row| Some((row, value(row)?))).unzip();
+    let (list, name, index) = (select_list(table), name_of(table), identifier(&key.name));
+    let query = |values| {
+        let (rows, lock) =
+            (condition_by(table, key, "", values), if exclusive { "FOR UPDATE" } else { SHARED });
+        format!("SELECT {list} FROM {name} FORCE INDEX ({index}) WHERE {rows} {lock} SKIP LOCKED")
+    };
+    (values.chunks(ROWS_PER_QUERY).map(query).collect(), tried)
+}
+
+/// Queries for a client's session. Each fails at once if another transaction has the row with that key locked
+/// exclusively. A last one clears their errors, which MariaDB would keep. None if a key is damaged.
+pub fn ownership_tests(table: &Table, keys: &[Vec<Datum>]) -> Option<Vec<String>> {
+    // On MariaDB either setting would turn the test into a rollback of the transaction.
+    const NO_SNAPSHOT: &str = "/*M!110402 SET STATEMENT innodb_snapshot_isolation = OFF FOR */";
+    const NO_ROLLBACK: &str = "/*M! NOT @@innodb_rollback_on_timeout AND */";
+    let from = format!("SELECT 1 FROM {} FORCE INDEX ({})", name_of(table), identifier(&table.key.name));
+    let test = |key: &Vec<Datum>| {
+        let row = condition(table, &[literals(table, key)?]);
+        Some(format!("{NO_SNAPSHOT} {from} WHERE {NO_ROLLBACK} {row} LIMIT 1 {SHARED} NOWAIT"))
+    };
+    keys.iter().map(test).chain([Some(format!("{from} LIMIT 0"))]).collect()
+}

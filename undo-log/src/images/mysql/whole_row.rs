@@ -1,0 +1,130 @@
+//! Conditions for the rows of a table without a key.
+
+use super::column::MySqlColumn;
+use super::{
+    query::select_list,
+    query_parts::{condition_by, filled, literals, name_of},
+};
+use atone_sql::{
+    mysql::sql::{hex, identifier, push_identifier},
+    table::{ColumnKind, Row, Table},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Whether `column = literal` certainly finds a stored value, in any session.
+fn is_searchable(kind: &ColumnKind) -> bool {
+    // A CHAR may be padded, a TIMESTAMP depends on the time zone, and an invalid date may match nothing.
+    matches!(kind, ColumnKind::Number | ColumnKind::Text(_) | ColumnKind::Binary | ColumnKind::Name)
+}
+
+/// The condition that a row has exactly this image. None if a value is damaged.
+pub(crate) fn is_row(table: &Table, qualifier: &str, row: &Row) -> Option<String> {
+    let mut conditions = Vec::new();
+    for (column, value) in table.columns.iter().zip(&row.0) {
+        let name = format!("{qualifier}{}", identifier(&column.name));
+        // This one lets the server use an index.
+        if let Some(value) = value.as_ref().filter(|_| is_searchable(&column.kind)) {
+            conditions.push(format!("{name} = {}", column.kind.literal(value)?));
+            // Equal numbers have equal images. In a second condition MySQL would replace the column by the literal, which lacks
+            // the leading zeros of a ZEROFILL or YEAR column.
+            if column.kind == ColumnKind::Number {
+                continue;
+            }
+        }
+        let image = value.as_deref().map_or("NULL".to_owned(), hex);
+        conditions.push(format!("{} <=> {image}", column.kind.expression_of(name)));
+    }
+    Some(conditions.join(" AND "))
+}
+
+/// The condition that a row is one of these, in a table with or without a key. None if a value is damaged.
+pub fn rows_condition<'r>(
+    table: &Table,
+    qualifier: &str,
+    rows: impl IntoIterator<Item = &'r Row>,
+) -> Option<String> {
+    if !table.is_keyless() {
+        let keys: Option<Vec<_>> =
+            rows.into_iter().map(|row| literals(table, &table.key_values(row))).collect();
+        return Some(condition_by(table, &table.key, qualifier, &keys?));
+    }
+    let each = rows.into_iter().map(|row| Some(format!("({})", is_row(table, qualifier, row)?)));
+    let each: Vec<String> = each.collect::<Option<_>>()?;
+    Some(if each.is_empty() { "FALSE".into() } else { each.join(" OR ") })
+}
+
+/// A part of a table, given by the values that some columns may have. It is read by the service account.
+#[derive(Debug, Default)]
+pub struct Scope(BTreeMap<usize, BTreeSet<Option<String>>>);
+
+impl Scope {
+    /// Whether a scope can use this column.
+    pub fn can_use(table: &Table, column: usize) -> bool {
+        let kind = &table.columns[column].kind;
+        is_searchable(kind) || matches!(kind, ColumnKind::Char(_) | ColumnKind::Timestamp)
+    }
+
+    /// A scope that contains these rows, whatever the `open` columns hold. None if a value is damaged.
+    pub fn around<'r>(
+        table: &Table,
+        rows: impl IntoIterator<Item = &'r Row>,
+        open: impl Fn(usize) -> bool,
+    ) -> Option<Self> {
+        let mut scope = Self::default();
+        let columns: Vec<usize> =
+            (0..table.columns.len()).filter(|at| Self::can_use(table, *at) && !open(*at)).collect();
+        for row in rows {
+            for &at in &columns {
+                let literal = match &row.0[at] {
+                    Some(value) => Some(table.columns[at].kind.literal(value)?),
+                    None => None,
+                };
+                scope.allow(at, literal);
+            }
+        }
+        Some(scope)
+    }
+
+    /// Restricts a column to a list of values, and adds this literal or NULL to the list.
+    pub fn allow(&mut self, column: usize, literal: Option<String>) {
+        self.0.entry(column).or_default().insert(literal);
+    }
+
+    /// Adds NULL to the values of a column, if it is restricted.
+    pub fn allow_null(&mut self, column: usize) {
+        self.0.entry(column).and_modify(|values| values.extend([None]));
+    }
+
+    /// The query for the images of its rows.
+    pub fn query(&self, table: &Table) -> String {
+        ["SELECT ", &select_list(table), " FROM ", &name_of(table), " WHERE ", &self.condition(table)]
+            .concat()
+    }
+
+    /// The condition that a row is in the scope.
+    pub(crate) fn condition(&self, table: &Table) -> String {
+        let mut query = "TRUE".to_owned();
+        query.reserve(48 * self.0.len());
+        for (column, values) in &self.0 {
+            let name = &table.columns[*column].name;
+            let mut is_listed = false;
+            query.push_str(" AND (");
+            for value in values.iter().flatten() {
+                if !is_listed {
+                    push_identifier(&mut query, name);
+                }
+                query
+                    .extend([if is_listed { ", " } else { " IN (" }, &filled(value, table.storage(*column))]);
+                is_listed = true;
+            }
+            query.push_str(if is_listed { ")" } else { "" });
+            if values.contains(&None) {
+                query.push_str(if is_listed { " OR " } else { "" });
+                push_identifier(&mut query, name);
+                query.push_str(" IS NULL");
+            }
+            query.push(')');
+        }
+        query
+    }
+}

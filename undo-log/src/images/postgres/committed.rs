@@ -1,0 +1,77 @@
+//! The query that gives a table's [committed rows](crate::images::committed). Images are parameters, so each keeps its type.
+//!
+//! ```sql
+//! SELECT due FROM (
+//!     SELECT due, id AS "atone 0" FROM bill UNION ALL (SELECT * FROM (VALUES ($1::int4, NULL::int4)) v OFFSET 0)
+//! ) u WHERE (("atone 0") IN (VALUES ($2::int4))) IS NOT TRUE
+//! ```
+//!
+//! The filter stands outside the UNION, and the images have `OFFSET 0`. Otherwise a join with it would scan the whole table.
+
+use crate::images::committed::OldRow;
+use atone_sql::{
+    postgres::quote,
+    table::{ColumnKind, Datum, Table},
+};
+
+/// The parameters that are added to those of a client's statement. Each is in binary format.
+#[derive(Debug, Default)]
+pub struct AddedParameters {
+    /// The number of the client's own.
+    pub first: usize,
+    /// The added values.
+    pub values: Vec<Option<Datum>>,
+}
+
+/// The query for these `columns`. `None` if the key has a type whose `=` the session may resolve in its own way.
+pub fn committed_rows(
+    table: &Table,
+    columns: &[usize],
+    rows: &[OldRow],
+    added: &mut AddedParameters,
+) -> Option<String> {
+    let type_of = |column: usize| {
+        if let ColumnKind::Postgres(name) = &table.columns[column].kind { Some(name) } else { None }
+    };
+    let mut parameter = |column: usize, value: Option<&Datum>| {
+        added.values.push(value.cloned());
+        Some(format!("${}::{}", added.first + added.values.len(), type_of(column)?))
+    };
+    let key = Vec::from_iter(table.key.parts.iter().map(|part| part.column));
+    if !key.iter().all(|column| type_of(*column).is_some_and(|name| name.starts_with("pg_catalog."))) {
+        return None;
+    }
+
+    // The old rows have no key in the further columns, so they pass the filter.
+    let mut keys = Vec::new();
+    let mut images = Vec::new();
+    for row in rows {
+        let parts = key.iter().zip(&row.key).map(|(column, value)| parameter(*column, Some(value)));
+        keys.push(format!("({})", parts.collect::<Option<Vec<_>>>()?.join(", ")));
+        if let Some(image) = &row.image {
+            let values = columns.iter().map(|column| parameter(*column, image.0[*column].as_ref()));
+            let no_key = key.iter().map(|column| Some(format!("NULL::{}", type_of(*column)?)));
+            images.push(format!("({})", values.chain(no_key).collect::<Option<Vec<_>>>()?.join(", ")));
+        }
+    }
+
+    let name = |column: &usize| quote(&table.columns[*column].name);
+    let key_names = Vec::from_iter((0..key.len()).map(|at| format!("\"atone {at}\"")));
+    let renamed_key =
+        key.iter().zip(&key_names).map(|(column, alias)| format!("{} AS {alias}", name(column)));
+    let mut all = format!(
+        "SELECT {} FROM {}.{}",
+        Vec::from_iter(columns.iter().map(name).chain(renamed_key)).join(", "),
+        quote(&table.schema),
+        quote(&table.name)
+    );
+    if !images.is_empty() {
+        all += &format!(" UNION ALL (SELECT * FROM (VALUES {}) v OFFSET 0)", images.join(", "));
+    }
+    Some(format!(
+        "SELECT {} FROM ({all}) u WHERE (({}) IN (VALUES {})) IS NOT TRUE",
+        Vec::from_iter(columns.iter().map(name)).join(", "),
+        key_names.join(", "),
+        keys.join(", ")
+    ))
+}

@@ -1,0 +1,534 @@
+//! The rows that a write or locking read is expected to lock, before it runs. This is a prediction: it may miss rows.
+
+use super::extra_columns::{Columns, rewrite_locking_read};
+use super::{
+    folds::Folds,
+    index_values::{KeyParts, sent},
+    layout::Layout,
+    proposed::{Evaluated, ProposedRows, Source, TableKeys, listed_rows},
+};
+use atone_sql::postgres::{
+    Class, Fragment, Locking, MarkerValue, Verb, Write,
+    constants::is_constant,
+    functions::may_run_twice,
+    outline,
+    pinned::own_comparisons,
+    quote, tokens,
+    unlocked::{as_select, is_repeatable, with_typed_values, without_waits},
+};
+use atone_sql::{
+    outline::{Block, Insert, InsertedRows, Outline},
+    table::{ColumnDefault, ColumnKind, Datum, Derived, GivenKeys, Intent, Key, KeyPart, Row, Table},
+    token::{Cursor, Kind, parameter_index},
+};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
+
+/// The most combinations of listed values.
+const MAX_COMBINATIONS: usize = 1000;
+
+/// The words of the casts that keep an integer, a string or a UUID as it is.
+const PLAIN_CASTS: &str =
+    "smallint int integer bigint int2 int4 int8 numeric uuid text varchar varying bpchar";
+
+/// A longer string is not read as a key.
+const MAX_STRING: usize = 1024;
+
+/// A value that is not NULL, as the client sent it.
+pub struct Argument<'a> {
+    /// The OID of its declared type, or 0.
+    pub kind: u32,
+    /// It is in binary format.
+    pub binary: bool,
+    /// Its bytes.
+    pub value: Cow<'a, [u8]>,
+}
+
+impl<'a> Argument<'a> {
+    /// The value of a number or plain string. `None` for any other operand.
+    pub fn of_literal(operand: MarkerValue<'a>) -> Option<Self> {
+        let value = match operand {
+            MarkerValue::Number(written) => Cow::Borrowed(written.as_bytes()),
+            MarkerValue::String(written) if written.len() > MAX_STRING || written.contains('\\') => {
+                return None;
+            }
+            MarkerValue::String(written) => match written.strip_prefix('\'')?.strip_suffix('\'')? {
+                inner if inner.contains('\'') => Cow::Owned(inner.replace("''", "'").into_bytes()),
+                inner => Cow::Borrowed(inner.as_bytes()),
+            },
+            MarkerValue::Null | MarkerValue::Parameter(_) => return None,
+        };
+        Some(Self { kind: 0, binary: false, value })
+    }
+}
+
+/// Gives the value for a marker, by its index.
+pub(super) type Arguments<'f, 'a> = &'f dyn Fn(usize) -> Option<Argument<'a>>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Constant {
+    /// The content of a literal that the template has kept.
+    Literal(Vec<u8>),
+    Marker(usize),
+}
+
+/// Which of a statement's values make which keys of one table.
+#[derive(Debug, PartialEq, Eq)]
+pub struct KeySources {
+    intent: Intent,
+    /// The keys whose values the WHERE clause lists.
+    matched: Vec<MatchedKey>,
+    /// For each inserted row, or for the SET list: the key columns to which it gives a constant.
+    assigned: Vec<Vec<(usize, Constant)>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct MatchedKey {
+    /// Its position in [`Table::unique_keys`].
+    key: usize,
+    /// The values that the clause allows for each of its parts.
+    alternatives: Vec<Vec<Constant>>,
+}
+
+/// What the text of a statement says of its rows.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ExpectedRows {
+    /// What happens to the rows.
+    pub intent: Intent,
+    /// The values that the WHERE clause allows for a column.
+    conditions: BTreeMap<String, Vec<Constant>>,
+    /// The columns of `values`. Empty for an INSERT without a column list.
+    columns: Vec<String>,
+    /// The inserted rows, or the assignments of an UPDATE.
+    values: Vec<Vec<Option<Constant>>>,
+    class: Class,
+    outline: Arc<Outline<'static>>,
+    standard: bool,
+}
+
+impl ExpectedRows {
+    /// Like [`Self::of_outline`], for a text.
+    pub fn of(sql: &str, standard: bool, class: &Class) -> Option<Self> {
+        Self::of_outline(Arc::new(outline(sql.to_owned(), standard).ok()?), standard, class)
+    }
+
+    /// `None` for a statement that waits for no rows, or whose tables are unknown. The `sql` that the other methods take must be the
+    /// outline's text.
+    pub fn of_outline(outline: Arc<Outline<'static>>, standard: bool, class: &Class) -> Option<Self> {
+        let intent = match class {
+            Class::Write(write) => match write.verb {
+                Verb::Insert => Intent::Insert,
+                Verb::Update => Intent::Update,
+                Verb::Delete => Intent::Delete,
+            },
+            Class::Locking(Some(locking)) if locking.skips => return None,
+            Class::Locking(Some(locking)) if locking.exclusive => Intent::Update,
+            Class::Locking(Some(_)) => Intent::Share,
+            _ => return None,
+        };
+        let block = outline.main_block().ok()??;
+        let (columns, values) = match &block.insert {
+            Some(insert) => inserted(&outline, insert).unwrap_or_default(),
+            None => assigned(&outline, block),
+        };
+
+        let reference = match class {
+            Class::Write(write) => Some(&write.reference),
+            Class::Locking(Some(Locking { tables, derived: None, .. })) if tables.len() == 1 => {
+                Some(&tables[0].1)
+            }
+            _ => None,
+        };
+        let has_it = |at: &usize| Some(&outline.cursor().one(*at).bytes()) == reference;
+        let reference = block.sources.iter().filter_map(|source| source.reference()).find(has_it);
+        let comparisons =
+            reference.map(|reference| own_comparisons(&outline, block, reference)).unwrap_or_default();
+        let alternatives =
+            |one| outline.listed_values(one)?.into_iter().map(constant).collect::<Option<Vec<_>>>();
+        let listed = comparisons.into_iter().filter_map(|(column, one)| Some((column, alternatives(one)?)));
+        let mut conditions = BTreeMap::from_iter(listed);
+        // A limit may spare most of the listed rows.
+        conditions.retain(|_, values| values.len() == 1 || !outline.cursor().has("LIMIT FETCH"));
+        Some(Self { intent, conditions, columns, values, class: class.clone(), outline, standard })
+    }
+
+    /// Whether it is a locking read with NOWAIT.
+    pub fn is_nowait(&self) -> bool {
+        matches!(&self.class, Class::Locking(Some(locking)) if !locking.waits)
+    }
+
+    /// Whether it is a locking read.
+    pub fn is_read(&self) -> bool {
+        matches!(self.class, Class::Locking(_))
+    }
+
+    /// The rows that a write will store, if the server must compute some of their unique keys. `None` too if that would repeat
+    /// something that cannot run twice.
+    pub fn proposed_rows(&self, sql: &str, keys: &TableKeys<'_>) -> Option<ProposedRows> {
+        let Class::Write(write) = &self.class else { return None };
+        let block = self.outline.main_block().ok()??;
+        match (&block.insert, write.verb) {
+            (Some(insert), _) => self.inserted_rows(block, insert, keys),
+            (None, Verb::Update) => self.updated_rows(block, sql, write, keys),
+            (None, Verb::Insert | Verb::Delete) => None,
+        }
+    }
+
+    fn inserted_rows(&self, block: &Block, insert: &Insert, keys: &TableKeys<'_>) -> Option<ProposedRows> {
+        let table = keys.table;
+        let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
+        let is_written = |column: usize| names.contains(&table.columns[column].name);
+        if !self.needs_server(keys, is_written) {
+            return None;
+        }
+
+        // A column list with a field, such as `(address.city)`, has no names.
+        if insert.columns.is_some() && self.columns.is_empty() {
+            return None;
+        }
+        if let Some(source) = listed_rows(&self.outline, insert, Evaluated::BuiltIns) {
+            return Some(ProposedRows { columns: self.columns.clone(), source });
+        }
+
+        // Otherwise a query computes the rows.
+        let InsertedRows::Query(query) = &insert.rows else { return None };
+        let with = self.outline.cursor().before(block.span.start);
+        if ![with, self.outline.part(query)].into_iter().all(may_run_twice)
+            || self.outline.locking_clauses() > 0
+        {
+            return None;
+        }
+        let type_at = |place: usize| Some(keys.type_of(keys.column_named(names.get(place)?)?));
+        let source = with_typed_values(&self.outline, query, type_at)?;
+        let query = format!("{} SELECT * FROM ({source}) s", with.text());
+        Some(ProposedRows { columns: self.columns.clone(), source: Source::Query(self.fragment(&query)?) })
+    }
+
+    fn updated_rows(
+        &self,
+        block: &Block,
+        sql: &str,
+        write: &Write,
+        keys: &TableKeys<'_>,
+    ) -> Option<ProposedRows> {
+        let table = keys.table;
+        let is_written = |column: usize| write.assigned.contains(&table.columns[column].name);
+        if !self.needs_server(keys, is_written) {
+            return None;
+        }
+        let mut columns = Vec::new();
+        let mut values = Vec::new();
+        for column in keys.columns() {
+            let name = &table.columns[column].name;
+            columns.push(name.clone());
+            if !is_written(column) {
+                values.push(format!("{}.{}", &sql[write.reference.clone()], quote(name)));
+                continue;
+            }
+            let assigns_it = |target: Cursor<'_>| target.len() == 1 && target.name(0).as_ref() == Some(name);
+            let assignment =
+                block.assignments.iter().find(|one| assigns_it(self.outline.part(&one.target)))?;
+            let value = self.outline.part(&assignment.value);
+            if value.is(0, "DEFAULT") || !may_run_twice(value) {
+                return None;
+            }
+            values.push(format!("({})::{}", value.text(), keys.type_of(column)));
+        }
+        Some(ProposedRows { columns, source: Source::Query(self.select(&values.join(", "))?) })
+    }
+
+    /// Where each row of `values` has this column.
+    fn place_of(&self, table: &Table, column: usize) -> Option<usize> {
+        let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
+        names.iter().position(|name| *name == table.columns[column].name)
+    }
+
+    /// Whether a write to these columns may give a row a unique value that [`KeySources`] cannot compute.
+    fn needs_server(&self, keys: &TableKeys<'_>, is_written: impl Fn(usize) -> bool) -> bool {
+        let table = keys.table;
+        let is_given = |column: usize| {
+            let place = self.place_of(table, column);
+            let has_constant =
+                |row: &Vec<Option<Constant>>| place.and_then(|at| row.get(at)).is_some_and(Option::is_some);
+            !self.values.is_empty()
+                && self.values.iter().all(has_constant)
+                && Constant::has_binary_form(&table.columns[column].kind)
+        };
+        let needs_plain = |key: &Key| {
+            let columns = || key.parts.iter().map(|part| part.column);
+            // A key with a generated number is new.
+            let has_generated = self.intent == Intent::Insert
+                && columns().any(|column| {
+                    !is_written(column)
+                        && matches!(keys.defaults.get(column), Some(Some(ColumnDefault::Expression(_))))
+                });
+            !has_generated && columns().any(&is_written) && !columns().all(is_given)
+        };
+        let derived = keys.derived().flat_map(Derived::names).filter_map(|name| keys.column_named(name));
+        table.unique_keys().any(needs_plain) || derived.chain(keys.inputs()).any(&is_written)
+    }
+
+    /// For an UPDATE or DELETE: the query for all columns of the rows that it would match now.
+    pub fn matching_rows(&self, sql: &str) -> Option<Fragment> {
+        let Class::Write(write @ Write { verb: Verb::Update | Verb::Delete, .. }) = &self.class else {
+            return None;
+        };
+        self.select(&format!("{}.*", &sql[write.reference.clone()]))
+    }
+
+    /// An UPDATE or DELETE as a query for this select list, which waits for no row lock.
+    fn select(&self, list: &str) -> Option<Fragment> {
+        self.unlocked(&as_select(&self.outline, list)?)
+    }
+
+    /// A query with the statement's condition, without its locking clauses. `None` if the condition cannot be evaluated twice.
+    fn unlocked(&self, select: &str) -> Option<Fragment> {
+        if !is_repeatable(&self.outline) {
+            return None;
+        }
+        self.fragment(&without_waits(&outline(select, self.standard).ok()?)?)
+    }
+
+    fn fragment(&self, query: &str) -> Option<Fragment> {
+        Fragment::of(query, &tokens(query.as_bytes(), self.standard).ok()?)
+    }
+
+    /// Works out which of its values make which keys of this table.
+    pub fn key_sources(&self, table: &Table, layout: &Layout) -> KeySources {
+        let mut matched = Vec::new();
+        for (position, key) in table.unique_keys().enumerate() {
+            let allowed = |part: &KeyPart| self.conditions.get(&table.columns[part.column].name).cloned();
+            let Some(alternatives) = key.parts.iter().map(allowed).collect::<Option<Vec<_>>>() else {
+                continue;
+            };
+            let combinations =
+                alternatives.iter().fold(1_usize, |all, values| all.saturating_mul(values.len()));
+            if !key.parts.is_empty() && combinations <= MAX_COMBINATIONS {
+                matched.push(MatchedKey { key: position, alternatives });
+            }
+        }
+
+        let place = |column: usize| Some((column, self.place_of(table, column)?));
+        let places = Vec::from_iter(layout.key_columns(table).into_iter().filter_map(place));
+        let constants = |values: &Vec<Option<Constant>>| -> Vec<_> {
+            places.iter().filter_map(|(column, at)| Some((*column, values.get(*at)?.clone()?))).collect()
+        };
+        let assigned = self.values.iter().map(constants).filter(|row| !row.is_empty()).collect();
+        KeySources { intent: self.intent, matched, assigned }
+    }
+
+    /// The query for the rows that match, which waits for no row lock. It ends with the columns of [`Locking::rewrite`]. `None`
+    /// if the condition cannot be evaluated twice.
+    pub fn query(&self, sql: &str, keys: &[Option<KeyParts<'_>>]) -> Option<Fragment> {
+        match &self.class {
+            Class::Locking(Some(locking)) => self.unlocked(
+                &rewrite_locking_read(locking, sql, Columns::default(), keys).apply_to_template(sql),
+            ),
+            Class::Write(write) => {
+                self.select(&format!("{}, ''", sent(&sql[write.reference.clone()], keys.first()?.as_ref())))
+            }
+            _ => None,
+        }
+    }
+}
+
+impl KeySources {
+    /// The keys that consist of integers, strings and UUIDs in one run of the statement, and whether they name all rows that it
+    /// can match.
+    pub fn given_keys(
+        &self,
+        table: &Table,
+        layout: &Layout,
+        arguments: Arguments<'_, '_>,
+    ) -> (GivenKeys, bool) {
+        let canonical = |key: &Key, row: &Row, across| {
+            let is_given = !key.parts.is_empty() && key.parts.iter().all(|part| row.0[part.column].is_some());
+            is_given.then(|| layout.canonical(table, key, row, &Folds::default(), across))?
+        };
+        let mut given = GivenKeys::default();
+        let mut complete = self.intent == Intent::Insert;
+
+        // The keys of the rows that the statement finds.
+        for matched in &self.matched {
+            let Some(key) = table.unique_keys().nth(matched.key) else { continue };
+            for row in matched.rows(table, key, arguments).unwrap_or_default() {
+                let Some(value) = canonical(key, &row, false) else { continue };
+                given.own.push(value);
+                complete |= std::ptr::eq(key, &table.key);
+                given.names_rows = true;
+                if self.intent == Intent::Delete {
+                    given.own.extend(table.referenced.iter().filter_map(|key| canonical(key, &row, true)));
+                }
+            }
+        }
+
+        // The keys that it gives to rows, and those of the parents that they will reference.
+        for constants in &self.assigned {
+            let mut row = Row::of_nulls(table);
+            for (column, constant) in constants {
+                row.0[*column] = constant.binary(&table.columns[*column].kind, arguments);
+            }
+            given.own.extend(table.unique_keys().filter_map(|key| canonical(key, &row, false)));
+            for parent in &table.parents {
+                given
+                    .parents
+                    .extend(canonical(&parent.key, &row, true).map(|key| (parent.table.clone(), key)));
+            }
+        }
+        (given, complete)
+    }
+}
+
+impl MatchedKey {
+    /// All values of the key that the WHERE clause allows, each in a row of its own.
+    fn rows(&self, table: &Table, key: &Key, arguments: Arguments<'_, '_>) -> Option<Vec<Row>> {
+        let combinations: usize = self.alternatives.iter().map(Vec::len).product();
+        let mut rows = Vec::with_capacity(combinations);
+        for mut combination in 0..combinations {
+            let mut row = Row::of_nulls(table);
+            for (part, values) in key.parts.iter().zip(&self.alternatives) {
+                let value = &values[combination % values.len()];
+                row.0[part.column] = Some(value.binary(&table.columns[part.column].kind, arguments)?);
+                combination /= values.len();
+            }
+            rows.push(row);
+        }
+        Some(rows)
+    }
+}
+
+impl Constant {
+    /// Whether [`Self::binary`] knows this type.
+    fn has_binary_form(kind: &ColumnKind) -> bool {
+        let ColumnKind::Postgres(name) = kind else { return false };
+        matches!(
+            name.strip_prefix("pg_catalog."),
+            Some("int2" | "int4" | "int8" | "uuid" | "text" | "varchar" | "bpchar")
+        )
+    }
+
+    /// The value in the binary format of a column's type.
+    fn binary(&self, kind: &ColumnKind, arguments: Arguments<'_, '_>) -> Option<Datum> {
+        let ColumnKind::Postgres(name) = kind else { return None };
+        let argument = match self {
+            Self::Literal(text) => Argument { kind: 0, binary: false, value: Cow::Borrowed(text) },
+            Self::Marker(at) => arguments(*at)?,
+        };
+        argument.into_binary(name.strip_prefix("pg_catalog.")?)
+    }
+}
+
+impl Argument<'_> {
+    /// The value in the binary format of the built-in type with this name.
+    pub(super) fn into_binary(self, name: &str) -> Option<Datum> {
+        let Self { kind, binary, value } = self;
+        let text = || std::str::from_utf8(&value).ok().map(str::trim);
+        let integer = || match (binary, kind, value.len()) {
+            (false, ..) => text()?.parse().ok(),
+            (true, 0 | 21, 2) | (true, 0 | 23, 4) | (true, 0 | 20, 8) => Some(
+                value[1..]
+                    .iter()
+                    .fold(i64::from(value[0].cast_signed()), |sum, byte| sum << 8 | i64::from(*byte)),
+            ),
+            (true, ..) => None,
+        };
+        Some(match name {
+            "int2" => i16::try_from(integer()?).ok()?.to_be_bytes().into(),
+            "int4" => i32::try_from(integer()?).ok()?.to_be_bytes().into(),
+            "int8" => integer()?.to_be_bytes().into(),
+            "uuid" if !binary || value.len() != 16 => {
+                u128::from_str_radix(&text()?.replace('-', ""), 16).ok()?.to_be_bytes().into()
+            }
+            "uuid" | "text" | "varchar" | "bpchar" => value.as_ref().into(),
+            _ => return None,
+        })
+    }
+}
+
+/// The names of some columns, and for each row their constants.
+type Values = (Vec<String>, Vec<Vec<Option<Constant>>>);
+
+/// A number, plain string or parameter, perhaps in parentheses and with a cast.
+fn constant(value: Cursor<'_>) -> Option<Constant> {
+    let signed = value.skip(value.indexes().find(|at| !value.is_punct(*at, b'('))?);
+    let sign = if signed.is_punct(0, b'-') { "-" } else { "" };
+    let rest = signed.skip(sign.len());
+    // A cast to another type may change the value.
+    let is_cast = |at: usize| {
+        rest.is_any_punct(at, b":)")
+            || rest.is_phrase(at, "CHARACTER VARYING")
+            || rest.name(at).is_some_and(|name| PLAIN_CASTS.split(' ').any(|plain| plain == name))
+    };
+    if !(1..rest.len()).all(is_cast) || !is_constant(value) {
+        return None;
+    }
+    let text = rest.one(0).text();
+    match rest.kind(0)? {
+        Kind::Number => Some(Constant::Literal(format!("{sign}{text}").into_bytes())),
+        _ if !sign.is_empty() => None,
+        Kind::Param => parameter_index(text.as_bytes()).map(Constant::Marker),
+        Kind::String => {
+            Some(Constant::Literal(Argument::of_literal(MarkerValue::String(text))?.value.into_owned()))
+        }
+        Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => None,
+    }
+}
+
+fn inserted(outline: &Outline<'_>, insert: &Insert) -> Option<Values> {
+    let rows = outline.inserted_values(insert).unwrap_or_default();
+    let constants = rows.into_iter().map(|row| row.into_iter().map(constant).collect());
+    Some((outline.inserted_columns(insert)?, constants.collect()))
+}
+
+/// The columns to which an UPDATE assigns constants, as one row.
+fn assigned(outline: &Outline<'_>, block: &Block) -> Values {
+    let constants = block.assignments.iter().filter(|one| one.target.len() == 1).filter_map(|one| {
+        Some((outline.cursor().name(one.target.start)?, Some(constant(outline.part(&one.value))?)))
+    });
+    let (columns, values): (Vec<_>, Vec<_>) = constants.unzip();
+    let rows = if columns.is_empty() { Vec::new() } else { vec![values] };
+    (columns, rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use atone_sql::{
+        postgres::{Values, classify},
+        template::Lexed,
+    };
+
+    #[test]
+    fn the_query_has_the_statements_condition_and_waits_for_no_row() {
+        for (sql, expected) in [
+            ("UPDATE t SET v = f($1) WHERE s = $2 RETURNING v;", Some("t WHERE s = $1")),
+            (
+                "UPDATE ONLY t x SET v = a IS DISTINCT FROM b FROM u WHERE x.a = u.a",
+                Some("ONLY t x , u WHERE x.a = u.a"),
+            ),
+            ("DELETE FROM t USING u WHERE t.a = u.a", Some("t , u WHERE t.a = u.a")),
+            ("DELETE FROM t", Some("t")),
+            ("SELECT v FROM t ORDER BY v FOR UPDATE OF t LIMIT 1", Some("t ORDER BY v LIMIT 1")),
+            (
+                "DELETE FROM t WHERE a = (SELECT a FROM t FOR UPDATE SKIP LOCKED)",
+                Some("t WHERE a = (SELECT a FROM t FOR UPDATE SKIP LOCKED)"),
+            ),
+            ("DELETE FROM t WHERE a = nextval('s')", None),
+            ("DELETE FROM t WHERE f(a)", None),
+            ("DELETE FROM t WHERE CURRENT OF c", None),
+        ] {
+            let query =
+                ExpectedRows::of(sql, true, &classify(sql.as_bytes(), true)).unwrap().query(sql, &[None]);
+            let values = Values { text: sql, lexed: &Lexed::default() };
+            let from = query.and_then(|query| query.filled(values)).map(|query| {
+                query
+                    .sql
+                    .split_whitespace()
+                    .skip_while(|word| *word != "FROM")
+                    .skip(1)
+                    .collect::<Vec<_>>()
+                    .join(" ")
+            });
+            assert_eq!(from.as_deref(), expected, "{sql}");
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Guesses where the rows are that a trigger, a function or a write within WITH has changed, so that their table needs no scan.
+//!
+//! Such a row is usually new, or has a key that the transaction has mentioned. For example, `SELECT pay(7)` probably updates the row
+//! with the key 7, and a trigger on a purchase probably updates the buyer whose id is in that purchase. A guess may be wrong. The
+//! server's row counters decide whether it has found all changes.
+
+use super::{
+    Argument,
+    layout::{integer, target},
+};
+use atone_sql::postgres::quote;
+use atone_sql::table::{Captured, ColumnKind, Key, Table};
+use std::collections::BTreeSet;
+
+/// The most values of each type that are remembered.
+const MAX_VALUES: usize = 1_000;
+/// A longer text is unlikely to be a key.
+const MAX_KEY_LENGTH: usize = 128;
+/// Only the start of a longer statement or parameter is searched for values.
+const MAX_SEARCHED: usize = 8 << 10;
+/// The types whose values usually ascend with the time of the insert.
+const ASCENDING: [&str; 6] = ["int2", "int4", "int8", "date", "timestamp", "timestamptz"];
+
+/// The values that a transaction has mentioned in its statements and rows, as far as they can be keys.
+#[derive(Debug, Clone, Default)]
+pub struct MentionedValues {
+    integers: BTreeSet<i64>,
+    uuids: BTreeSet<u128>,
+    /// None has a quote, a backslash or a control character, so each can stand in a string literal.
+    texts: BTreeSet<String>,
+}
+
+/// How far from the end of a table the new rows are looked for.
+#[derive(Debug, Clone, Copy)]
+pub struct Newest {
+    /// The number of rows with the greatest keys.
+    pub rows: u64,
+    /// The number of pages at the end of the table's file.
+    pub pages: u32,
+}
+
+impl MentionedValues {
+    /// Adds a text, and each number, UUID and word in it. That also finds the values in a JSON document, an array or a DO block.
+    pub fn add_text(&mut self, text: &str) {
+        self.add_value(text);
+        let end = (0..=MAX_SEARCHED.min(text.len())).rfind(|at| text.is_char_boundary(*at));
+        let start = &text[..end.unwrap_or_default()];
+        for part in start.split(|c: char| !c.is_alphanumeric() && c != '-' && c != '_') {
+            self.add_value(part);
+        }
+    }
+
+    /// Adds a literal or parameter of a statement.
+    pub fn add_argument(&mut self, Argument { binary, value, .. }: &Argument<'_>) {
+        if *binary {
+            for kind in ["pg_catalog.int2", "pg_catalog.int4", "pg_catalog.int8", "pg_catalog.uuid"] {
+                self.add_binary(kind, value);
+            }
+        }
+        // The client's encoding is not known here, and ASCII is the same in all of them.
+        if let Some(text) = std::str::from_utf8(value).ok().filter(|text| text.is_ascii()) {
+            self.add_text(text);
+        }
+    }
+
+    /// Adds the values of a row. Outside a global transaction it has no image, and only its keys are known.
+    pub fn add_row(&mut self, table: &Table, row: &Captured) {
+        for key in [&row.key].into_iter().chain(&row.references.referenced) {
+            key.shown.split(", ").for_each(|part| self.add_value(part.trim_matches('\'')));
+        }
+        for (_, key) in &row.references.parents {
+            key.shown.split(", ").for_each(|part| self.add_value(part.trim_matches('\'')));
+        }
+        for (column, value) in table.columns.iter().zip(&row.row.0) {
+            if let (ColumnKind::Postgres(kind), Some(value)) = (&column.kind, value) {
+                self.add_binary(kind, value);
+            }
+        }
+    }
+
+    fn add_binary(&mut self, kind: &str, value: &[u8]) {
+        match kind {
+            "pg_catalog.uuid" => {
+                if let Ok(bytes) = value.try_into() {
+                    insert(&mut self.uuids, u128::from_be_bytes(bytes));
+                }
+            }
+            "pg_catalog.text" | "pg_catalog.varchar" => {
+                if let Ok(text) = std::str::from_utf8(value) {
+                    self.add_value(text);
+                }
+            }
+            _ => {
+                if let Some(number) = integer(kind, value) {
+                    insert(&mut self.integers, number);
+                }
+            }
+        }
+    }
+
+    fn add_value(&mut self, text: &str) {
+        if text.is_empty() || text.len() > MAX_KEY_LENGTH {
+            return;
+        }
+        if let Ok(number) = text.parse() {
+            insert(&mut self.integers, number);
+        }
+        let digits = text.replace('-', "");
+        if let Some(uuid) = u128::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == 32) {
+            insert(&mut self.uuids, uuid);
+        }
+        if !text.contains(|c: char| c.is_control() || c == '\'' || c == '\\') {
+            insert(&mut self.texts, text.to_owned());
+        }
+    }
+
+    /// The values for a column of this type, as an array in SQL. `None` for a type whose values are not remembered.
+    fn array_for(&self, kind: &ColumnKind) -> Option<String> {
+        let (name, values) = match type_name(kind)? {
+            "int2" | "int4" | "int8" => {
+                ("int8", Vec::from_iter(self.integers.iter().map(|n| format!("'{n}'"))))
+            }
+            "uuid" => ("uuid", Vec::from_iter(self.uuids.iter().map(|uuid| format!("'{uuid:032x}'")))),
+            "text" | "varchar" => ("text", Vec::from_iter(self.texts.iter().map(|text| format!("'{text}'")))),
+            _ => return None,
+        };
+        Some(format!("ARRAY[{}]::pg_catalog.{name}[]", values.join(", ")))
+    }
+
+    /// A query for the positions of the rows that have such values in this key. `None` if its index could not serve that.
+    fn rows_by(&self, table: &Table, key: &Key) -> Option<String> {
+        let columns = key.parts.iter().map(|part| &table.columns[part.column]);
+        let conditions = Vec::from_iter(columns.map(|column| {
+            let values = self.array_for(&column.kind)?;
+            Some(format!("{} OPERATOR(pg_catalog.=) ANY ({values})", quote(&column.name)))
+        }));
+        conditions.first()?.as_ref()?;
+        let conditions = Vec::from_iter(conditions.into_iter().flatten());
+        Some(format!("SELECT ctid FROM {} WHERE {}", target(table), conditions.join(" AND ")))
+    }
+}
+
+fn insert<T: Ord>(values: &mut BTreeSet<T>, value: T) {
+    if values.len() < MAX_VALUES {
+        values.insert(value);
+    }
+}
+
+fn type_name(kind: &ColumnKind) -> Option<&str> {
+    let ColumnKind::Postgres(name) = kind else { return None };
+    name.strip_prefix("pg_catalog.")
+}
+
+/// A condition on the table `t` for the rows that a transaction has probably changed.
+///
+/// `removed_parents` gives the values of the rows that it has deleted or updated in the table with a given name. A foreign key
+/// may have cascaded from those.
+pub fn likely_rows<'v>(
+    (table, oid): (&Table, u32),
+    mentioned: &MentionedValues,
+    removed_parents: impl Fn(&str) -> Option<&'v MentionedValues>,
+    newest: Option<Newest>,
+) -> String {
+    let keys = [&table.key].into_iter().chain(&table.uniques);
+    let mut queries = Vec::from_iter(keys.filter_map(|key| mentioned.rows_by(table, key)));
+    for parent in &table.parents {
+        queries.extend(removed_parents(&parent.table).and_then(|values| values.rows_by(table, &parent.key)));
+    }
+    if let Some(Newest { rows, pages }) = newest {
+        let first_column = table.key.parts.first().map(|part| &table.columns[part.column]);
+        let ascending = first_column
+            .filter(|column| type_name(&column.kind).is_some_and(|name| ASCENDING.contains(&name)));
+        if let Some(column) = ascending {
+            let name = quote(&column.name);
+            queries.push(format!("(SELECT ctid FROM {} ORDER BY {name} DESC LIMIT {rows})", target(table)));
+        }
+        if pages > 0 {
+            let size = format!(
+                "pg_catalog.pg_relation_size({oid}::pg_catalog.oid) / pg_catalog.current_setting('block_size')::pg_catalog.int8"
+            );
+            let start = format!(
+                "(SELECT pg_catalog.format('(%s,0)', greatest({size} - {pages}, 0))::pg_catalog.tid)"
+            );
+            queries.push(format!("SELECT ctid FROM {} WHERE ctid >= {start}", target(table)));
+        }
+    }
+    if queries.is_empty() {
+        return "false".to_owned();
+    }
+    format!("t.ctid = ANY (ARRAY({}))", queries.join(" UNION "))
+}
+
+/// Whether the greatest keys of a table are likely to be those of its newest rows.
+pub fn has_ascending_key(table: &Table) -> bool {
+    let [part] = &table.key.parts[..] else { return false };
+    type_name(&table.columns[part.column].kind).is_some_and(|name| ASCENDING.contains(&name))
+}
+
+/// Whether the rows that a condition with these names selects can be found by mentioned values.
+pub fn names_guessable_key(table: &Table, names: &BTreeSet<String>) -> bool {
+    let is_named = |key: &Key| key.parts.iter().all(|part| names.contains(&table.columns[part.column].name));
+    let mut keys = [&table.key].into_iter().chain(&table.uniques);
+    keys.any(|key| is_named(key) && MentionedValues::default().rows_by(table, key).is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_found_in_json_and_stay_text() {
+        let mut values = MentionedValues::default();
+        values.add_text(r#"{"id": -7, "ref": "0b7e5a1c-0000-4000-8000-00000000002a", "name": "it's\"}"#);
+        assert!(values.integers.contains(&-7));
+        assert!(values.uuids.contains(&0x0b7e5a1c_0000_4000_8000_00000000002a));
+        let texts = values.array_for(&ColumnKind::Postgres("pg_catalog.text".into())).unwrap();
+        assert!(texts.contains("'name'") && !texts.contains('\\') && !texts.contains("it's"), "{texts}");
+    }
+}

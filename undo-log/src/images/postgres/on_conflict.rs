@@ -1,0 +1,181 @@
+//! Inserts that may skip a row, and the query for the existing rows that made them do so. RETURNING shows neither.
+
+use super::{
+    index_values::{is_index_value, sent},
+    layout::{equals, target},
+    proposed::{Evaluated, ProposedRows, Source, TableKeys, listed_rows},
+};
+use atone_sql::postgres::{Filled, Values, quote};
+use atone_sql::{
+    outline::{Block, Outline, Unknown},
+    table::{ColumnKind, Derived, Key},
+    token::Cursor,
+};
+use std::collections::BTreeSet;
+
+/// An INSERT with `ON CONFLICT DO NOTHING` or `DO UPDATE … WHERE`.
+#[derive(Debug)]
+pub struct SkippingInsert {
+    /// The table as written.
+    pub table: String,
+    /// The statement's row count if it skips nothing.
+    pub full_count: Option<u64>,
+    /// It locks the rows that it conflicts with.
+    pub locks: bool,
+    /// The proposed rows, if its text lists them.
+    pub rows: Option<ProposedRows>,
+    arbiter: Arbiter,
+}
+
+/// The conflict target.
+#[derive(Debug)]
+enum Arbiter {
+    AnyKey,
+    Constraint(String),
+    /// The parts of an index. `None` stands for an expression.
+    Parts(Vec<Option<String>>),
+    /// It is not understood.
+    Other,
+}
+
+/// The test whether a row of the table conflicts with a proposed row in one unique index.
+struct Conflict {
+    /// A condition on the table `t` and the proposed row `v`.
+    condition: String,
+    /// The stored columns of `v` that it uses.
+    columns: Vec<usize>,
+}
+
+/// The inserts of a statement that may skip rows, also within WITH.
+pub fn skipping_inserts_of<'o>(outline: &'o Outline<'_>) -> Result<Vec<SkippingInsert>, &'o Unknown> {
+    Ok(outline.blocks()?.iter().filter_map(|block| skipping_insert(outline, block)).collect())
+}
+
+fn skipping_insert(outline: &Outline<'_>, block: &Block) -> Option<SkippingInsert> {
+    let insert = block.insert.as_ref()?;
+    let conflict =
+        insert.on_conflict.as_ref().filter(|conflict| !conflict.updates || conflict.is_conditional)?;
+    let rows = outline.inserted_columns(insert).zip(listed_rows(outline, insert, Evaluated::Constants));
+    let full_count = match &rows {
+        Some((_, Source::Values(rows))) if block.span.start == 0 => Some(rows.len() as u64),
+        Some(_) | None => None,
+    };
+    let rows = rows.map(|(columns, source)| ProposedRows { columns, source });
+    let table = outline.part(&insert.table).text().to_owned();
+    let arbiter = arbiter(outline.part(&conflict.target));
+    Some(SkippingInsert { table, full_count, locks: conflict.updates, rows, arbiter })
+}
+
+/// Reads the tokens between ON CONFLICT and DO.
+fn arbiter(target: Cursor<'_>) -> Arbiter {
+    if target.is_empty() {
+        Arbiter::AnyKey
+    } else if target.is(0, "ON") {
+        target.name(2).map_or(Arbiter::Other, Arbiter::Constraint)
+    } else if let Some(parts) = target.inside(0) {
+        Arbiter::Parts(parts.items().iter().map(|part| part.name(0).filter(|_| part.len() == 1)).collect())
+    } else {
+        Arbiter::Other
+    }
+}
+
+impl SkippingInsert {
+    /// The query for the rows that have a key value of one of the proposed `rows`. Its columns are the existing row in binary format
+    /// and that row's version. The row is NULL if there is none. The version is NULL if the snapshot may be too old to show a change.
+    ///
+    /// `None` if the statement does not give the values of a key on which it may conflict.
+    pub fn conflict_query(
+        &self,
+        rows: &ProposedRows,
+        keys: &TableKeys<'_>,
+        given: Values<'_>,
+    ) -> Option<Filled> {
+        let mut params = Vec::new();
+        let relation = rows.relation(keys, &keys.columns(), given, &mut params)?;
+        let table = keys.table;
+        let conflicts = table
+            .unique_keys()
+            .filter_map(|key| self.plain_conflict(keys, key))
+            .chain(keys.derived().filter_map(|index| self.derived_conflict(keys, index)))
+            .filter(|conflict| conflict.columns.iter().all(|column| relation.known.contains(column)));
+        let conditions = Vec::from_iter(conflicts.map(|conflict| conflict.condition));
+        if conditions.is_empty() {
+            return None;
+        }
+        // Within the subquery, an index expression's unqualified columns are those of `t`. OFFSET keeps it a subquery, in which the
+        // values of `v` are constants that an index can look up.
+        let sql = format!(
+            "SELECT found.* FROM {} LEFT JOIN LATERAL (SELECT {}, CASE WHEN t.xmax = '0' \
+             OR pg_catalog.current_setting('transaction_isolation') = 'read committed' THEN t.xmin END \
+             FROM {} t WHERE {} OFFSET 0) found ON true",
+            relation.sql,
+            sent("t", None),
+            target(table),
+            conditions.join(" OR "),
+        );
+        Some(Filled { sql, params })
+    }
+
+    /// Whether the conflict target may mean the index with this name and these parts. `None` stands for an expression.
+    fn may_conflict_in(&self, name: &str, parts: &[Option<&str>]) -> bool {
+        match &self.arbiter {
+            Arbiter::AnyKey => true,
+            Arbiter::Constraint(named) => named == name,
+            Arbiter::Parts(named) => {
+                let named = BTreeSet::from_iter(named.iter().map(Option::as_deref));
+                named == BTreeSet::from_iter(parts.iter().copied())
+            }
+            Arbiter::Other => false,
+        }
+    }
+
+    fn plain_conflict(&self, keys: &TableKeys<'_>, key: &Key) -> Option<Conflict> {
+        let columns = Vec::from_iter(key.parts.iter().map(|part| part.column));
+        let names =
+            Vec::from_iter(columns.iter().map(|column| Some(keys.table.columns[*column].name.as_str())));
+        if !self.may_conflict_in(&key.name, &names) {
+            return None;
+        }
+        let condition = Vec::from_iter(columns.iter().map(|column| same_column(keys, *column))).join(" AND ");
+        Some(Conflict { condition, columns })
+    }
+
+    fn derived_conflict(&self, keys: &TableKeys<'_>, index: &Derived) -> Option<Conflict> {
+        let values = keys.index_values;
+        let names =
+            index.parts.iter().map(|part| Some(part.value.as_str()).filter(|name| !is_index_value(name)));
+        if !keys.exact_indexes.contains(&index.name)
+            || !self.may_conflict_in(&index.name, &Vec::from_iter(names))
+        {
+            return None;
+        }
+        // Every expression and predicate may use all inputs.
+        let mut columns =
+            values.input_names().map(|name| keys.column_named(name)).collect::<Option<Vec<_>>>()?;
+        let mut conditions = Vec::new();
+        if let Some(predicate) = &index.condition {
+            let existing = values.as_indexed(predicate)?;
+            let proposed = values.of_row(predicate, "v")?;
+            conditions.push(format!("({existing}) AND {proposed}"));
+        }
+        for part in &index.parts {
+            if is_index_value(&part.value) {
+                let Some(ColumnKind::Postgres(kind)) = &part.kind else { return None };
+                let (existing, proposed) =
+                    (values.as_indexed(&part.value)?, values.of_row(&part.value, "v")?);
+                conditions.push(format!("({existing}) {} {proposed}", equals(kind)));
+            } else {
+                let column = keys.column_named(&part.value)?;
+                columns.push(column);
+                conditions.push(same_column(keys, column));
+            }
+        }
+        Some(Conflict { condition: conditions.join(" AND "), columns })
+    }
+}
+
+/// The condition that `t` and `v` have the same value in a column.
+fn same_column(keys: &TableKeys<'_>, column: usize) -> String {
+    let name = quote(&keys.table.columns[column].name);
+    format!("t.{name} {} v.{name}", equals(keys.type_of(column)))
+}

@@ -1,0 +1,235 @@
+//! Converts the constants of a condition to the form that a row image has, so that the proxy can compare the two itself.
+
+use super::expected::{Argument, Arguments};
+use crate::record::decimal::{from_numeric, from_text, to_numeric};
+use atone_sql::postgres::MarkerValue;
+use atone_sql::table::{ColumnKind, Datum};
+use atone_sql::{
+    decode_hex,
+    postgres::stream,
+    token::{Dialect, TokenList},
+};
+use jiff::{
+    civil::{Date, DateTime, date},
+    tz::Offset,
+};
+use std::borrow::Cow;
+
+/// Types that compare with each other as they do with themselves.
+struct Family {
+    names: &'static [&'static str],
+    oids: &'static [u32],
+}
+
+const FAMILIES: [Family; 9] = [
+    // Some drivers send every number as `numeric` or `float8`.
+    Family {
+        names: &["int2", "int4", "int8", "smallint", "int", "integer", "bigint"],
+        oids: &[20, 21, 23, FLOAT8, 1700],
+    },
+    Family { names: &["bool", "boolean"], oids: &[16] },
+    Family { names: &["bytea"], oids: &[17] },
+    Family { names: &["uuid"], oids: &[2950] },
+    Family { names: &["text", "varchar", "character varying"], oids: &TEXT_OIDS },
+    Family { names: &["date"], oids: &[1082] },
+    Family { names: &["timestamp"], oids: &[1114] },
+    Family { names: &["timestamptz"], oids: &[1184] },
+    Family { names: &["numeric", "decimal"], oids: &[20, 21, 23, 1700] },
+];
+
+const FLOAT8: u32 = 701;
+
+/// The digits of an integer that stay exact when the server compares it as a `float8`.
+const EXACT_DIGITS: usize = 15;
+
+/// The OIDs of some array types, each with that of its elements.
+const ARRAYS: [(u32, u32); 6] = [(1005, 21), (1007, 23), (1016, 20), (1009, 25), (1015, 1043), (2951, 2950)];
+
+const TEXT_OIDS: [u32; 2] = [25, 1043];
+/// The declared types that leave the choice to the server.
+const INFERRED_OIDS: [u32; 2] = [0, 705];
+
+/// An operand as the images of a column have it. `None` unless it is a constant of the column's own kind.
+pub fn operand_value(kind: &ColumnKind, operand: &str, arguments: Arguments<'_, '_>) -> Option<Datum> {
+    let (name, family) = family_of(kind)?;
+    let bare = without_casts(operand, family, "");
+    if name == "bool"
+        && let Some(truth) = ["false", "true"].iter().position(|word| bare.eq_ignore_ascii_case(word))
+    {
+        return Some([u8::from(truth == 1)].into());
+    }
+    let value = converted(name, family, argument_of(bare, arguments)?)?;
+    // A cast from a number may write it in another way.
+    let is_respelled = bare != operand && family.oids == TEXT_OIDS && is_unusual_number(&value);
+    (!is_respelled).then_some(value)
+}
+
+/// Like [`operand_value`], for the elements of an array. NULLs equal nothing, and are left out.
+pub fn array_values(kind: &ColumnKind, operand: &str, arguments: Arguments<'_, '_>) -> Option<Vec<Datum>> {
+    let (name, family) = family_of(kind)?;
+    let array = argument_of(without_casts(operand, family, "[]"), arguments)?;
+    let declared = ARRAYS.iter().find(|(oid, _)| *oid == array.kind).map(|(_, element)| *element);
+    let (kind, elements) = match array.binary {
+        true => binary_elements(&array.value)?,
+        false => {
+            (declared.or(INFERRED_OIDS.contains(&array.kind).then_some(0))?, text_elements(&array.value)?)
+        }
+    };
+    let convert =
+        |value| converted(name, family, Argument { kind, binary: array.binary, value: Cow::Borrowed(value) });
+    elements.into_iter().map(convert).collect()
+}
+
+/// The items of a list without a backslash.
+pub fn list_items(list: &str) -> Option<Vec<String>> {
+    let tokens = stream(list.as_bytes(), true).collect::<Result<_, _>>().ok()?;
+    let whole = TokenList::new(list, tokens, Dialect::Postgres);
+    Some(whole.cursor().items().into_iter().map(|item| item.text().to_owned()).collect())
+}
+
+/// The name of a column's type, and its family. `character(n)` is compared as text, since trailing spaces never count.
+fn family_of(kind: &ColumnKind) -> Option<(&str, &'static Family)> {
+    let ColumnKind::Postgres(name) = kind else { return None };
+    let name = name.strip_prefix("pg_catalog.")?;
+    let member = if name == "bpchar" { "text" } else { name };
+    Some((name, FAMILIES.iter().find(|family| family.names.contains(&member))?))
+}
+
+/// An argument in the binary format of the type with this name.
+fn converted(name: &str, family: &Family, mut argument: Argument<'_>) -> Option<Datum> {
+    // A parameter of another type, such as `character`, would choose another operator. The binary form of a text is the text.
+    if TEXT_OIDS.contains(&argument.kind) {
+        argument.binary = false;
+    } else if !INFERRED_OIDS.contains(&argument.kind) && !family.oids.contains(&argument.kind) {
+        return None;
+    }
+    let value = argument.value.as_ref();
+    match name {
+        _ if argument.kind == FLOAT8 && value.len() > EXACT_DIGITS => None,
+        "bool" => match (argument.binary, value) {
+            (true, [0]) | (false, b"f" | b"false" | b"FALSE" | b"0") => Some([0].into()),
+            (true, [1]) | (false, b"t" | b"true" | b"TRUE" | b"1") => Some([1].into()),
+            _ => None,
+        },
+        "bytea" if argument.binary => Some(value.into()),
+        "bytea" => decode_hex(value.strip_prefix(b"\\x")?).map(Datum::from),
+        "date" => days(&argument),
+        "timestamp" | "timestamptz" => microseconds(&argument, name == "timestamptz"),
+        "numeric" if !argument.binary => to_numeric(&from_text(value)?).map(Datum::from),
+        "numeric" if [20, 21, 23].contains(&argument.kind) => {
+            to_numeric(&i64::from_be_bytes(argument.into_binary("int8")?[..].try_into().ok()?).into())
+                .map(Datum::from)
+        }
+        "numeric" => to_numeric(&from_numeric(value)?).map(Datum::from),
+        // Images are in UTF-8.
+        "text" | "varchar" | "bpchar" if std::str::from_utf8(value).is_err() => None,
+        _ => argument.into_binary(name),
+    }
+}
+
+/// The type of the elements of a one-dimensional array in binary format, and those that are not NULL.
+fn binary_elements(array: &[u8]) -> Option<(u32, Vec<&[u8]>)> {
+    // The header has the dimensions, a flag, the type, the length and the lower bound.
+    let (header, mut rest) =
+        array.split_first_chunk::<20>().filter(|(header, _)| header.starts_with(&[0, 0, 0, 1]))?;
+    let mut elements = Vec::new();
+    while let Some((length, after)) = rest.split_first_chunk() {
+        rest = after;
+        if let Ok(length) = usize::try_from(i32::from_be_bytes(*length)) {
+            elements.push(rest.split_off(..length)?);
+        }
+    }
+    Some((u32::from_be_bytes(*header[8..].first_chunk()?), elements))
+}
+
+/// The elements of `{1,2}` or `{"a b",c}` that are not NULL. `None` if an element has a comma, a brace, a quote or a backslash.
+fn text_elements(array: &[u8]) -> Option<Vec<&[u8]>> {
+    let list = array.strip_prefix(b"{")?.strip_suffix(b"}")?;
+    let mut elements = Vec::new();
+    for item in list.split(|byte| *byte == b',').map(<[u8]>::trim_ascii).filter(|_| !list.is_empty()) {
+        let element = item.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(item);
+        if element.iter().any(|byte| b"{}\"\\".contains(byte) || byte.is_ascii_control()) {
+            return None;
+        }
+        elements.extend((!item.eq_ignore_ascii_case(b"NULL")).then_some(element));
+    }
+    Some(elements)
+}
+
+/// Whether this is a number, but not an integer in its shortest form.
+fn is_unusual_number(value: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(value);
+    text.parse::<f64>().is_ok() && !text.parse::<i64>().is_ok_and(|number| number.to_string() == text)
+}
+
+/// An operand without its parentheses, and without its casts within the family. Each type's name must end with `suffix`.
+fn without_casts<'s>(mut operand: &'s str, family: &Family, suffix: &str) -> &'s str {
+    let is_member = |name: &str| {
+        name.trim()
+            .strip_suffix(suffix)
+            .is_some_and(|name| family.names.iter().any(|member| name.eq_ignore_ascii_case(member)))
+    };
+    let enclosed = |text: &'s str| text.trim().strip_prefix('(')?.strip_suffix(')');
+    let cast_call = |text: &'s str| {
+        let inside = enclosed(text.strip_prefix("CAST").or_else(|| text.strip_prefix("cast"))?)?;
+        inside.rsplit_once(" AS ").or_else(|| inside.rsplit_once(" as "))
+    };
+    loop {
+        let cast = cast_call(operand).or_else(|| operand.rsplit_once("::"));
+        let inner = cast.filter(|(_, name)| is_member(name)).map(|(value, _)| value);
+        match inner.or_else(|| enclosed(operand)) {
+            Some(inner) => operand = inner.trim(),
+            None => return operand,
+        }
+    }
+}
+
+/// The value of one marker, integer or plain string.
+fn argument_of<'a: 's, 's>(operand: &'s str, arguments: Arguments<'_, 'a>) -> Option<Argument<'s>> {
+    if let Some(number) = operand.strip_prefix('$') {
+        arguments(number.parse::<usize>().ok()?.checked_sub(1)?)
+    } else if operand.parse::<i64>().is_ok() {
+        Argument::of_literal(MarkerValue::Number(operand))
+    } else if operand.matches('\'').count() == 2 {
+        Argument::of_literal(MarkerValue::String(operand))
+    } else {
+        None
+    }
+}
+
+/// A date in binary format. As text, only the ISO format means the same under every `DateStyle`.
+fn days(argument: &Argument<'_>) -> Option<Datum> {
+    let value = argument.value.as_ref();
+    if argument.binary {
+        return (value.len() == 4).then(|| value.into());
+    }
+    if !matches!(value, [_, _, _, _, b'-', _, _, b'-', _, _]) {
+        return None;
+    }
+    let day: Date = std::str::from_utf8(value).ok()?.parse().ok()?;
+    Some(day.since(date(2000, 1, 1)).ok()?.get_days().to_be_bytes().into())
+}
+
+/// A timestamp in binary format. As text it must have the ISO format, and an offset if its type `has_zone`.
+fn microseconds(argument: &Argument<'_>, has_zone: bool) -> Option<Datum> {
+    let value = argument.value.as_ref();
+    if argument.binary {
+        return (value.len() == 8).then(|| value.into());
+    }
+
+    // The server takes a leap second for the next minute.
+    let text = std::str::from_utf8(value).ok().filter(|text| !text.contains(":60"))?;
+    let is_plain = value.iter().all(|byte| byte.is_ascii_digit() || b"-: T.+Z".contains(byte));
+    if !is_plain
+        || !matches!(
+            value,
+            [_, _, _, _, b'-', _, _, b'-', _, _] | [_, _, _, _, b'-', _, _, b'-', _, _, _, _, _, b':', ..]
+        )
+    {
+        return None;
+    }
+    let moment =
+        if has_zone { Offset::UTC.to_datetime(text.parse().ok()?) } else { text.parse::<DateTime>().ok()? };
+    let nanoseconds = moment.duration_since(date(2000, 1, 1).into()).as_nanos();
+    (nanoseconds % 1000 == 0).then_some(i64::try_from(nanoseconds / 1000).ok()?.to_be_bytes().into())
+}

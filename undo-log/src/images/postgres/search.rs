@@ -1,0 +1,166 @@
+//! Finds all changes of a local transaction to a table, without seeing its statements. The transaction itself
+//! reports the rows that it created. The rows that it deleted are those that only other sessions still see.
+//!
+//! Sources: PostgreSQL manual 5.6 (system columns), 9.28.8 (transaction ids), 13.2.1 (read committed).
+
+use super::layout::target;
+use atone_sql::table::{Canonical, Captured, Datum, Row, Table};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The net change of a row.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Net {
+    /// It was inserted.
+    New(Captured),
+    /// It was updated. This is its before image.
+    Was(Captured),
+    /// It was deleted. This is its before image.
+    Gone(Captured),
+    /// Its key changed. These are its before and after image.
+    Moved(Captured, Captured),
+}
+
+/// Row positions and their inserting transactions.
+const HELD: &str = "ROWS FROM (pg_catalog.unnest($1::pg_catalog.text::pg_catalog.tid[]), \
+    pg_catalog.unnest($2::pg_catalog.text::pg_catalog.xid[])) held (at, by)";
+
+/// A condition on the table `t`: the current transaction has created the row. `newest` is the id of a transaction that began
+/// after its last write. After wraparound an old row's `xmin` can look like a future id, so the range is checked before
+/// `pg_xact_status` is called.
+pub fn is_own_row(newest: u64) -> String {
+    let top = "(SELECT pg_catalog.pg_current_xact_id()::pg_catalog.text::pg_catalog.int8)";
+    let behind = format!(
+        "((t.xmin::pg_catalog.text::pg_catalog.int8 - {top} % 4294967296 + 4294967296) % 4294967296)"
+    );
+    format!(
+        "CASE WHEN pg_catalog.age(t.xmin) > 0 THEN false WHEN {behind} + {top} >= {newest} THEN false \
+         ELSE pg_catalog.pg_xact_status(({behind} + {top})::pg_catalog.text::pg_catalog.xid8) = 'in progress' END"
+    )
+}
+
+/// A condition: the array of transaction ids in `$1` has the current transaction, or one of its subtransactions. It also holds for a
+/// released subtransaction of another open transaction, whose id has no lock. `newest` is as for [`is_own_row`].
+pub fn has_own_transaction(newest: u64) -> String {
+    format!(
+        "EXISTS (SELECT FROM pg_catalog.unnest($1::pg_catalog.text::pg_catalog.xid[]) t (xmin) WHERE CASE WHEN t.xmin IN \
+         (SELECT transactionid FROM pg_catalog.pg_locks WHERE locktype = 'transactionid' AND granted \
+         AND pid IS DISTINCT FROM pg_catalog.pg_backend_pid()) THEN false ELSE {} END)",
+        is_own_row(newest)
+    )
+}
+
+/// Run in the local transaction: the rows that it created, among those that meet a condition on `t`.
+pub fn own_rows(table: &Table, condition: &str, newest: u64) -> String {
+    format!(
+        "SELECT pg_catalog.encode(pg_catalog.record_send(t.*), 'hex') FROM {} t WHERE {condition} AND {}",
+        target(table),
+        is_own_row(newest)
+    )
+}
+
+/// Run by the service account: the positions of at most `max_rows` rows that meet a condition on `t`, and have a non-zero `xmax`.
+/// Each comes with its `xmin`, because a position can be reused.
+pub fn held(table: &Table, condition: &str, max_rows: usize) -> String {
+    format!(
+        "SELECT pg_catalog.array_agg(ctid)::text, pg_catalog.array_agg(xmin)::text, pg_catalog.count(*) FROM (SELECT ctid, xmin FROM {} t \
+         WHERE {condition} AND xmax <> '0'::pg_catalog.xid LIMIT {max_rows}) held",
+        target(table)
+    )
+}
+
+/// Run in the local transaction: which of these positions have no visible row, with their `xmin`.
+pub fn not_seen(table: &Table) -> String {
+    format!(
+        "SELECT pg_catalog.array_agg(held.at)::pg_catalog.text, pg_catalog.array_agg(held.by)::pg_catalog.text FROM {HELD} \
+         WHERE NOT EXISTS (SELECT FROM {} t WHERE t.ctid = held.at)",
+        target(table)
+    )
+}
+
+/// Run by the service account: the rows still at these positions. This excludes rows that others deleted.
+pub fn rows_at(table: &Table) -> String {
+    format!(
+        "SELECT pg_catalog.record_send(t.*) FROM {HELD} JOIN {} t ON t.ctid = held.at AND t.xmin = held.by",
+        target(table)
+    )
+}
+
+/// Computes the net changes from the created rows, the old rows at their keys, and the deleted rows. In
+/// reverse order they re-insert first and delete last.
+pub fn net(table: &Table, made: &[Captured], before: Vec<Captured>, taken: Vec<Captured>) -> Vec<Net> {
+    if table.is_keyless() {
+        return made.iter().cloned().map(Net::New).chain(taken.into_iter().map(Net::Gone)).collect();
+    }
+    let mut before: BTreeMap<Datum, Captured> =
+        before.into_iter().map(|row| (row.key.bytes.clone(), row)).collect();
+    let keys: BTreeSet<&[u8]> = made.iter().map(|row| &*row.key.bytes).collect();
+    let mut lost = Lost::of(table, taken.into_iter().filter(|row| !keys.contains(&*row.key.bytes)));
+    let (mut net, mut stayed, mut moved) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut gone, mut replaced) = (Vec::new(), Vec::new());
+    for row in made {
+        match before.remove(&row.key.bytes) {
+            Some(was) if lost.same_number(&was, row) => stayed.push(Net::Was(was)),
+            Some(was) => {
+                gone.push(Net::Gone(was));
+                replaced.push(Net::New(row.clone()));
+            }
+            None => match lost.take(row) {
+                Some(from) => moved.push(Net::Moved(from, row.clone())),
+                None => net.push(Net::New(row.clone())),
+            },
+        }
+    }
+    net.extend(moved);
+    net.extend(stayed);
+    net.extend(lost.rows.into_iter().flatten().map(Net::Gone));
+    net.extend(gone);
+    net.extend(replaced);
+    net
+}
+
+/// Deleted rows, some of which may have moved to another key. Undoing a move by UPDATE keeps the row's
+/// references, but cannot restore a GENERATED ALWAYS identity value.
+struct Lost<'t> {
+    table: &'t Table,
+    rows: Vec<Option<Captured>>,
+    /// Row indexes by their referenced values.
+    referred: BTreeMap<Canonical, usize>,
+    /// Row indexes by their non-key columns.
+    rest: BTreeMap<Row, Vec<usize>>,
+}
+
+impl<'t> Lost<'t> {
+    fn of(table: &'t Table, rows: impl Iterator<Item = Captured>) -> Self {
+        let mut lost = Self { table, rows: Vec::new(), referred: BTreeMap::new(), rest: BTreeMap::new() };
+        for row in rows {
+            let at = lost.rows.len();
+            lost.referred.extend(row.references.referenced.iter().map(|key| (key.clone(), at)));
+            lost.rest.entry(lost.rest_of(&row)).or_default().push(at);
+            lost.rows.push(Some(row));
+        }
+        lost
+    }
+
+    fn rest_of(&self, row: &Captured) -> Row {
+        let mut rest = row.row.clone();
+        self.table.key.parts.iter().for_each(|part| rest.0[part.column] = None);
+        rest
+    }
+
+    /// Whether both have the same GENERATED ALWAYS identity value, if there is such a column.
+    fn same_number(&self, one: &Captured, other: &Captured) -> bool {
+        self.table.auto_increment.is_none_or(|always| one.row.0[always] == other.row.0[always])
+    }
+
+    /// This row's version under its old key: one with the same referenced values, or the same non-key
+    /// columns.
+    fn take(&mut self, row: &Captured) -> Option<Captured> {
+        let rest = self.rest_of(row);
+        let mut like = self.rest.remove(&rest).unwrap_or_default();
+        let is = |at: &usize| self.rows[*at].as_ref().is_some_and(|was| self.same_number(was, row));
+        let mut referred = row.references.referenced.iter().filter_map(|key| self.referred.get(key).copied());
+        let found = referred.find(is).or_else(|| std::iter::from_fn(|| like.pop()).find(is));
+        self.rest.insert(rest, like);
+        self.rows[found?].take()
+    }
+}

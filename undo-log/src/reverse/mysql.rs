@@ -1,0 +1,150 @@
+//! Reverse statements for MySQL and MariaDB. Values are literals that every `sql_mode` reads exactly.
+
+use crate::images::mysql::MySqlColumn;
+use crate::images::mysql::{Scope, is_row, rows_condition, where_key};
+use crate::record::RowEntry;
+use atone_sql::mysql::sql::identifier;
+use atone_sql::table::{Column, ColumnKind, Datum, Many, Row, Table};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The statement that takes a row from one state to another. None if they are equal.
+pub(crate) fn statement(
+    table: &Table,
+    row_entry: &RowEntry,
+    from: Option<&Row>,
+    to: Option<&Row>,
+) -> Result<Option<String>, String> {
+    let damaged = || {
+        format!("a value of {} row {} does not match its column's type", table.full_name(), row_entry.shown)
+    };
+    let target = format!("{}.{}", identifier(&table.schema), identifier(&table.name));
+    let key = || match from.filter(|_| table.is_keyless()) {
+        Some(row) => is_row(table, "", row).map(|row| row + " LIMIT 1").ok_or_else(damaged),
+        None => where_key(table, &row_entry.key).ok_or_else(damaged),
+    };
+    let literal = |column: &Column, value: &Option<Datum>| match value {
+        None => Ok("NULL".to_owned()),
+        Some(value) => column.kind.literal(value).ok_or_else(damaged),
+    };
+    let values = |row: &Row| -> Result<Vec<String>, String> {
+        table.columns.iter().zip(&row.0).map(|(c, v)| literal(c, v)).collect()
+    };
+    let names = || table.columns.iter().map(|c| identifier(&c.name));
+    Ok(match (from, to) {
+        (None, None) => None,
+        (Some(from), Some(to)) if from == to => None,
+        (Some(_), None) => Some(format!("DELETE FROM {target} WHERE {}", key()?)),
+        (None, Some(to)) => {
+            let names: Vec<String> = names().collect();
+            Some(format!("INSERT INTO {target} ({}) VALUES ({})", names.join(", "), values(to)?.join(", ")))
+        }
+        // Unchanged columns are omitted, except temporal ones: ON UPDATE CURRENT_TIMESTAMP must not overwrite
+        // the old value.
+        (Some(from), Some(to)) => {
+            let mut pairs = Vec::new();
+            for (at, column) in table.columns.iter().enumerate() {
+                if is_timed(column) || from.0[at] != to.0[at] {
+                    pairs.push(format!("{} = {}", identifier(&column.name), literal(column, &to.0[at])?));
+                }
+            }
+            Some(format!("UPDATE {target} SET {} WHERE {}", pairs.join(", "), key()?))
+        }
+    })
+}
+
+/// The UPDATE that gives a row these of its columns, unless it is as it should be. None if a value does not match its column's type.
+pub(crate) fn rewrite(
+    table: &Table,
+    row_entry: &RowEntry,
+    row: &Row,
+    columns: &BTreeSet<usize>,
+) -> Option<String> {
+    let mut pairs = Vec::new();
+    for (at, column) in
+        table.columns.iter().enumerate().filter(|(at, column)| columns.contains(at) || is_timed(column))
+    {
+        let literal = match &row.0[at] {
+            Some(value) => column.kind.literal(value)?,
+            None => "NULL".to_owned(),
+        };
+        pairs.push(format!("{} = {literal}", identifier(&column.name)));
+    }
+    Some(format!(
+        "UPDATE {}.{} SET {} WHERE {} AND ({}) IS NOT TRUE",
+        identifier(&table.schema),
+        identifier(&table.name),
+        pairs.join(", "),
+        where_key(table, &row_entry.key)?,
+        is_row(table, "", row)?
+    ))
+}
+
+/// Whether the column may have ON UPDATE CURRENT_TIMESTAMP.
+fn is_timed(column: &Column) -> bool {
+    matches!(column.kind, ColumnKind::Temporal | ColumnKind::Timestamp)
+}
+
+/// None if a value does not match its column's type.
+pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<String> {
+    let target = format!("{}.{}", identifier(&table.schema), identifier(&table.name));
+    let names: Vec<String> = table.columns.iter().map(|column| identifier(&column.name)).collect();
+    let values = |row: &&Row| {
+        let literals = table.columns.iter().zip(&row.0).map(|(column, value)| match value {
+            None => Some("NULL".to_owned()),
+            Some(value) => column.kind.literal(value),
+        });
+        Some(format!("({})", literals.collect::<Option<Vec<_>>>()?.join(", ")))
+    };
+    let insert = |rows: &[&Row]| {
+        let rows: Vec<String> = rows.iter().map(values).collect::<Option<_>>()?;
+        Some(format!("INSERT INTO {target} ({}) VALUES {}", names.join(", "), rows.join(", ")))
+    };
+    match many {
+        Many::Insert(rows) => insert(rows),
+        Many::Delete(rows) if table.is_keyless() => delete_copies(table, &target, rows),
+        // A scan would wait for the locks of other rows.
+        Many::Delete(rows) => Some(format!(
+            "DELETE {target} FROM {target} FORCE INDEX ({}) WHERE {}",
+            identifier(&table.key.name),
+            rows_condition(table, "", rows.iter().copied())?
+        )),
+        // The rows exist and are locked. An upsert gives each literal its column's type, which CASE or a join
+        // would not.
+        Many::Update(rows, changed) => {
+            let assigned =
+                (0..names.len()).filter(|at| changed.contains(at) || is_timed(&table.columns[*at]));
+            let pairs: Vec<String> = assigned.map(|at| format!("{0} = VALUES({0})", names[at])).collect();
+            Some(format!("{} ON DUPLICATE KEY UPDATE {}", insert(rows)?, pairs.join(", ")))
+        }
+    }
+}
+
+/// Deletes one copy for each of `rows` from a table without a key, in one scan. None if a value does not match its column's type.
+///
+/// Further copies must stay, and SQL cannot tell them apart. So a user variable for each distinct row counts its copies down.
+fn delete_copies(table: &Table, target: &str, rows: &[&Row]) -> Option<String> {
+    let mut copies: BTreeMap<&Row, usize> = BTreeMap::new();
+    for row in rows {
+        *copies.entry(row).or_default() += 1;
+    }
+    // This is 1. It names a column so that the optimizer cannot take the assignment for a constant.
+    let one = format!(
+        "({0} IS NULL OR {0} IS NOT NULL)",
+        table.columns.first().map(|column| column.kind.expression(&column.name))?
+    );
+    let mut counts = Vec::new();
+    let mut cases = Vec::new();
+    for (at, (row, count)) in copies.into_iter().enumerate() {
+        let left = format!("@atone_copies_{at}");
+        counts.push(format!("{left} = {count}"));
+        cases.push(format!("WHEN {} THEN ({left} := {left} - {one})", is_row(table, "", row)?));
+    }
+    // The scope lets the server use an index, and rejects most other rows cheaply.
+    let scope = Scope::around(table, rows.iter().copied(), |_| false)?.condition(table);
+    Some(format!(
+        "SET {}; DELETE FROM {target} WHERE {scope} AND CASE {} ELSE -1 END >= 0 LIMIT {}",
+        counts.join(", "),
+        cases.join(" "),
+        rows.len()
+    ))
+}

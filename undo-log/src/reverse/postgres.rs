@@ -1,0 +1,154 @@
+//! Reverse statements for PostgreSQL: values are parameters in binary form, never text.
+
+use crate::images::postgres::{Matching, equals, target};
+use crate::record::RowEntry;
+use atone_sql::postgres::quote;
+use atone_sql::table::{Column, ColumnKind, Datum, Many, Row, Table};
+
+/// A statement and its parameters.
+type Statement = (String, Vec<Option<Datum>>);
+
+/// Whether it is a PostgreSQL table.
+pub(crate) fn is_postgres(table: &Table) -> bool {
+    table.columns.iter().any(|c| matches!(c.kind, ColumnKind::Postgres(_)))
+}
+
+/// The statement that takes a row from one state to another. None if they are equal.
+pub(crate) fn statement(
+    table: &Table,
+    row_entry: &RowEntry,
+    from: Option<&Row>,
+    to: Option<&Row>,
+) -> Result<Option<Statement>, String> {
+    let mut values = Values { table, params: Vec::new() };
+    let target = target(table);
+    let sql = match (from, to) {
+        (None, None) => return Ok(None),
+        (Some(from), Some(to)) if from == to => return Ok(None),
+        (Some(from), None) if table.is_keyless() => {
+            let copies = Matching::rows(table, &[from]);
+            values.params.extend(copies.params.iter().map(|(_, value)| value.map(Datum::from)));
+            let one = copies.select("t.tableoid, t.ctid", table);
+            format!("DELETE FROM {target} WHERE (tableoid, ctid) = ({one} LIMIT 1)")
+        }
+        (Some(_), Some(_)) if table.is_keyless() => {
+            return Err("the undo record updates a row without a key".into());
+        }
+        (Some(_), None) => format!("DELETE FROM {target} WHERE {}", values.key(row_entry)?),
+        (None, Some(to)) => values.insert(&[to])?,
+        // Unchanged columns are omitted, because an UPDATE cannot assign a GENERATED ALWAYS identity column.
+        (Some(from), Some(to)) => {
+            let mut pairs = Vec::new();
+            for (at, column) in table.columns.iter().enumerate() {
+                if from.0[at] != to.0[at] {
+                    pairs.push(format!("{} = {}", quote(&column.name), values.add(at, to.0[at].clone())?));
+                }
+            }
+            format!("UPDATE {target} SET {} WHERE {}", pairs.join(", "), values.key(row_entry)?)
+        }
+    };
+    Ok(Some((sql, values.params)))
+}
+
+/// None if a column has no PostgreSQL type.
+pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<Statement> {
+    let (mut values, target) = (Values { table, params: Vec::new() }, target(table));
+    let key: Vec<usize> = table.key.parts.iter().map(|part| part.column).collect();
+    // The list of values is `v`, and its first columns are the key.
+    let same = key.iter().zip(1..).map(|(column, place)| {
+        let column = &table.columns[*column];
+        format!("t.{} {} v.column{place}", quote(&column.name), equals_for(column))
+    });
+    let same = same.collect::<Vec<_>>().join(" AND ");
+    let sql = match many {
+        Many::Insert(rows) => values.insert(rows).ok()?,
+        Many::Delete(rows) if table.is_keyless() => {
+            let copies = Matching::rows(table, rows);
+            values.params.extend(copies.params.iter().map(|(_, value)| value.map(Datum::from)));
+            // Without MATERIALIZED, the planner may run the search again for each row of a table that it thinks is small.
+            format!(
+                "DELETE FROM {target} WHERE (tableoid, ctid) IN (WITH chosen AS MATERIALIZED ({}) TABLE chosen)",
+                copies.one_copy_each(table)
+            )
+        }
+        Many::Delete(rows) => {
+            format!("DELETE FROM {target} t USING ({}) v WHERE {same}", values.list(rows, &key).ok()?)
+        }
+        Many::Update(rows, changed) => {
+            let pairs = changed.iter().zip(key.len() + 1..);
+            let pairs =
+                pairs.map(|(at, place)| format!("{} = v.column{place}", quote(&table.columns[*at].name)));
+            let list = values.list(rows, &[key.as_slice(), changed].concat()).ok()?;
+            format!(
+                "UPDATE {target} t SET {} FROM ({list}) v WHERE {same}",
+                pairs.collect::<Vec<_>>().join(", ")
+            )
+        }
+    };
+    Some((sql, values.params))
+}
+
+fn equals_for(column: &Column) -> String {
+    match &column.kind {
+        ColumnKind::Postgres(kind) => equals(kind),
+        _ => "=".to_owned(),
+    }
+}
+
+/// The parameters so far.
+struct Values<'t> {
+    table: &'t Table,
+    params: Vec<Option<Datum>>,
+}
+
+impl Values<'_> {
+    /// Adds a parameter for a column, and returns its placeholder.
+    fn add(&mut self, column: usize, value: Option<Datum>) -> Result<String, String> {
+        let column = &self.table.columns[column];
+        let ColumnKind::Postgres(kind) = &column.kind else {
+            return Err(format!(
+                "column {} of {} does not have a PostgreSQL type",
+                column.name,
+                self.table.full_name()
+            ));
+        };
+        self.params.push(value);
+        Ok(format!("${}::{kind}", self.params.len()))
+    }
+
+    /// VALUES with these columns of the rows.
+    fn list(&mut self, rows: &[&Row], columns: &[usize]) -> Result<String, String> {
+        let mut list = Vec::new();
+        for row in rows {
+            let given = columns.iter().map(|at| self.add(*at, row.0[*at].clone()));
+            list.push(format!("({})", given.collect::<Result<Vec<_>, _>>()?.join(", ")));
+        }
+        Ok(format!("VALUES {}", list.join(", ")))
+    }
+
+    /// The INSERT of these rows. An identity column gets its old value back.
+    fn insert(&mut self, rows: &[&Row]) -> Result<String, String> {
+        let table = self.table;
+        let names: Vec<String> = table.columns.iter().map(|c| quote(&c.name)).collect();
+        Ok(format!(
+            "INSERT INTO {}.{} ({}) OVERRIDING SYSTEM VALUE {}",
+            quote(&table.schema),
+            quote(&table.name),
+            names.join(", "),
+            self.list(rows, &Vec::from_iter(0..names.len()))?
+        ))
+    }
+
+    /// The condition that finds the row.
+    fn key(&mut self, row_entry: &RowEntry) -> Result<String, String> {
+        let mut conditions = Vec::new();
+        let table = self.table;
+        for (part, value) in table.key.parts.iter().zip(&row_entry.key) {
+            let column = &table.columns[part.column];
+            let same = equals_for(column);
+            let value = self.add(part.column, Some(value.clone()))?;
+            conditions.push(format!("{} {same} {value}", quote(&column.name)));
+        }
+        Ok(conditions.join(" AND "))
+    }
+}
