@@ -46,7 +46,7 @@ pub async fn until<T, E: Debug>(what: &str, mut check: impl AsyncFnMut() -> Resu
 
 /// The SQL condition for the undo rows that must be gone before a transaction counts as idle.
 ///
-/// Phase two deletes or marks the `NORMAL` rows at once. The proxy's sweeper deletes the marked rows once a second, and
+/// Phase two deletes or marks the `NORMAL` rows at once. The proxy's sweeper deletes the marked rows after a second or two, and
 /// only the full tier waits for that after every transaction.
 pub(crate) fn pending_undo_rows() -> &'static str {
     tier::pick("status = 'NORMAL'", "TRUE")

@@ -57,12 +57,12 @@ pub use postgres::{
     UndoStatement, may_finish, rows_per_query, unfinishable,
 };
 pub use primary::PrimaryInfo;
-pub use service::RETRY_PAUSE;
 pub use service::claim::keep;
 pub use service::outbox::{Due, Messaging, Setback, Settlement};
 pub use service::outbox::{Lane, MAX_SIGNALLED};
 pub use service::wait_locks::{WaitLock, WaitLockId};
 pub use service::xa::{Blocker, XaName};
 pub use service::{Backend, tx::Tx};
+pub use service::{RETRY_PAUSE, UNDONE_RETENTION};
 pub use signature::{Signer, SigningKey};
 pub use table_rights::{AccountRights, WRITES};

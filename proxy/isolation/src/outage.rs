@@ -19,7 +19,7 @@ use atone_proxy_coordinator_client::{
     CallError,
     view::{ANY_TABLE, BranchState, Moment, Seen, SeenBranch},
 };
-use atone_proxy_database::{BackendError, Signer, SigningKey};
+use atone_proxy_database::{BackendError, Signer, SigningKey, UNDONE_RETENTION};
 use atone_undo_log::record::UndoRecord;
 use std::{
     collections::BTreeMap,
@@ -29,8 +29,8 @@ use std::{
 use tokio::sync::{Mutex, Notify};
 
 const PAUSE: Duration = Duration::from_millis(200);
-/// After a longer time without a list, a record may have been undone and deleted unseen.
-const LONGEST_GAP: Duration = Duration::from_millis(900);
+/// After a longer time without a list, a record may have been undone and deleted unseen. The margin is for the drift of clocks.
+const LONGEST_GAP: Duration = UNDONE_RETENTION.saturating_sub(Duration::from_millis(100));
 const MAX_RECORDS: usize = 10_000;
 
 /// What the undo table has shown since the leader was lost.

@@ -1,7 +1,7 @@
 //! Background tasks of one database: deleting the undo records of committed branches, sweeping guards and
 //! undone records, counting undo rows, and recording the coordinator's log position.
 
-use super::{LIMIT, forget, in_flight::InFlight, retry_reason::retry_reason, sweep::sweep};
+use super::{LIMIT, forget, in_flight::InFlight, retry_reason::retry_reason, sweep::Sweeper};
 use atone_protocol::{BranchId, Task, TaskId, TaskKind, TaskOutcome, Xid};
 use atone_proxy_coordinator_client::Client;
 use atone_proxy_database::{Backend, BackendError, RETRY_PAUSE};
@@ -154,13 +154,14 @@ async fn record_position_loop(backend: &Backend, coordinator: &Client) {
 }
 
 async fn sweep_loop(backend: &Backend, coordinator: &Client) {
-    let (mut cursor, mut is_behind) = (String::new(), false);
+    let mut sweeper = Sweeper::default();
+    let mut is_behind = false;
     loop {
         if !std::mem::take(&mut is_behind) {
             tokio::time::sleep(SWEEP_EVERY).await;
             backend.await_upkeep().await;
         }
-        match tokio::time::timeout(LIMIT, sweep(backend, coordinator, &mut cursor)).await {
+        match tokio::time::timeout(LIMIT, sweeper.sweep(backend, coordinator)).await {
             Ok(Ok(more)) => is_behind = more,
             Ok(Err(error)) => {
                 tracing::debug!(resource = backend.name(), %error, "undo table sweep failed; will retry");

@@ -455,3 +455,6 @@ impl Backend {
 
 /// The pause before retrying a database that did not reply.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The least time for which the undo table keeps the record of an undone branch.
+pub const UNDONE_RETENTION: Duration = Duration::from_secs(1);
