@@ -320,6 +320,12 @@ impl Link {
         self.settings.predicted(&self.frontend.settings_cache)
     }
 
+    /// Like [`Self::predicted_settings`], if their default schema is certain.
+    pub(crate) fn predicted_in_known_schema(&self) -> Option<Arc<Settings>> {
+        self.predicted_settings()
+            .filter(|predicted| self.settings.is_default_schema(predicted.schema.as_deref()))
+    }
+
     /// The known or else the predicted settings.
     pub(crate) fn likely_settings(&self) -> Option<Arc<Settings>> {
         self.settings.current().cloned().or_else(|| self.predicted_settings())

@@ -50,6 +50,8 @@ pub(crate) struct SessionSettings {
     /// The text of that statement, if it is known.
     pending_sql: Option<Vec<u8>>,
     since: ChangeLog,
+    /// A statement may have chosen another default schema since the settings were last queried.
+    may_have_moved: bool,
     epochs: Epochs,
     /// The parse context of each context epoch at which the settings were queried.
     contexts: BTreeMap<u64, ParseContext>,
@@ -70,6 +72,7 @@ impl SessionSettings {
             pending: Effect::None,
             pending_sql: Some(Vec::new()),
             since: ChangeLog::for_account(account),
+            may_have_moved: false,
             epochs: Epochs::default(),
             contexts: [(0, context)].into(),
         }
@@ -114,6 +117,12 @@ impl SessionSettings {
         self.contexts.get(&epoch)
     }
 
+    /// Whether this is the default schema for certain.
+    pub(super) fn is_default_schema(&self, schema: Option<&str>) -> bool {
+        let last_known = self.contexts.last_key_value().map(|(_, context)| context.schema.as_deref());
+        !self.may_have_moved && last_known == Some(schema)
+    }
+
     /// Whether the parse context of `epoch` is known to equal the current one.
     pub(crate) fn is_current(&self, epoch: u64) -> bool {
         epoch == self.epochs.context
@@ -132,6 +141,11 @@ impl SessionSettings {
             // In a USE statement these words would be part of a schema name.
             let may_set = effect == Effect::Everything || sql.is_none_or(|sql| starts_with(sql, &["SET"]));
             self.epochs.charset += u64::from(may_set && (contains(b"names") || contains(b"char")));
+            // A procedure cannot change its caller's schema, but MariaDB's SET STATEMENT runs any statement.
+            let keeps_schema = effect != Effect::Everything
+                && sql.is_some_and(|sql| starts_with(sql, &["SET", "CALL"]))
+                && !contains(b"statement");
+            self.may_have_moved |= !keeps_schema;
             self.pending_sql = joined(self.pending_sql.take(), sql);
         }
         self.pending = match (self.pending, effect) {
@@ -180,6 +194,8 @@ impl SessionSettings {
         self.skipped_foreign_keys |= !settings.foreign_key_checks;
         (self.lock_wait, self.current) = (settings.lock_wait, Some(settings.clone()));
         self.since.end(&settings, cache);
+        // The running statement may still move it.
+        self.may_have_moved &= self.may_have_changed();
         self.contexts.insert(
             self.epochs.context,
             ParseContext { schema: settings.schema.clone(), sql_mode: settings.sql_mode.clone() },

@@ -59,7 +59,9 @@ impl Reads {
     /// A statement is about to run, or to be prepared.
     pub(crate) fn note_mention(&mut self, plan: &Plan) {
         if plan.may_name_isolation() {
-            (self.enabled, self.mentioned, self.named) = (true, true, true);
+            self.enabled = true;
+            self.mentioned = true;
+            self.named = true;
         }
     }
 
@@ -262,7 +264,7 @@ async fn reading_of_call(
         && !statement.sql.is_guessed()
         && statement.sql.text().iter().all(|byte| byte.is_ascii() && !b"'\"".contains(byte));
     let is_wanted = is_plain_call && link.settings.current().is_none();
-    let Some(settings) = link.predicted_settings().filter(|_| is_wanted) else { return Ok(None) };
+    let Some(settings) = link.predicted_in_known_schema().filter(|_| is_wanted) else { return Ok(None) };
     let reach = reach_by(link, &settings, statement).await;
     let rows = RowsRead::through_code(link, &settings, statement, reach).await?;
     Ok(Some(Reading { writes: true, ..Reading::new(xid, rows, true, false) }))
@@ -288,10 +290,10 @@ async fn writes_without_reading(link: &mut Link, statement: &Statement) -> Resul
         return Ok(false);
     }
     let plan = link.certain_sql(&statement.sql).await?.plan;
-    let settings = link.likely_settings().filter(|settings| settings.unreadable.is_none());
-    let (Some(settings), Some(objects)) = (settings, plan.objects().filter(|_| is_candidate(&plan))) else {
-        return Ok(false);
-    };
+    // A wrong prediction of the schema would hide the trigger or procedure that reads.
+    let settings = link.settings.current().cloned().or_else(|| link.predicted_in_known_schema());
+    let Some(settings) = settings.filter(|settings| settings.unreadable.is_none()) else { return Ok(false) };
+    let Some(objects) = plan.objects().filter(|_| is_candidate(&plan)) else { return Ok(false) };
     if plan.is_write() && !runs_stored_code(link, &settings, &plan).await {
         return Ok(true);
     }
