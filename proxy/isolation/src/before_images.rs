@@ -54,6 +54,7 @@ impl NoImages {
     pub const OTHER_TABLES: Self =
         Self("it may use a view, a function or a table that the proxy cannot identify");
     pub const REJECTED: Self = Self("the server has rejected the rewritten read");
+    pub const FAILED: Self = Self("it has failed, perhaps because of that change");
     pub const UNSURE: Self =
         Self("a global transaction has changed its rows at about the time of its snapshot");
     pub const OWN_WRITE: Self = Self("its local transaction may have written the same rows");

@@ -26,6 +26,7 @@ pub mod missed_rows;
 pub mod missing_parents;
 mod outage;
 pub mod proof;
+pub mod read_errors;
 mod record_cache;
 pub mod repeats;
 pub mod reservations;

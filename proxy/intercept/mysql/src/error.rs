@@ -18,6 +18,8 @@ pub(crate) const CHANGED_SINCE_SNAPSHOT: u16 = 1020;
 pub(crate) const SYNTAX: u16 = 1064;
 /// Errors of a statement that was killed or timed out.
 pub(crate) const STOPPED: [u16; 3] = [1317, 1969, 3024];
+/// No memory, a lock wait timeout, and the proxy's own general error.
+pub(crate) const SESSION_ERRORS: [u16; 3] = [1041, 1205, 1105];
 /// The packet exceeds `max_allowed_packet`.
 pub(crate) const TOO_LARGE: u16 = 1153;
 /// MySQL's error for a row lock that NOWAIT has met.

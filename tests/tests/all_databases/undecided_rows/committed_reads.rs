@@ -8,8 +8,9 @@ use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy, RoundTripCounter};
 use atone_tests::session::Session;
-use atone_tests::sql;
+use atone_tests::{sql, wait};
 use mysql_async::prelude::Queryable;
+use std::time::{Duration, Instant};
 
 const KEYS: &str = "isolation = \"read_committed\"\nread_wait_ms = 0";
 const TABLES: [&str; 4] = [
@@ -245,4 +246,96 @@ pub(crate) async fn reads_go_on_without_a_coordinator(kind: Kind) {
     let error = reader.run(DUE).await.unwrap_err();
     assert!(error.contains("cannot check whether the rows read are committed"), "{error}");
     assert_eq!(direct.must(DUE).await, [["99"]]);
+}
+
+/// A proxy without a coordinator relies on this lower bound. The rollbacks fall on different phases of the sweep.
+pub(crate) async fn an_undone_record_outlasts_the_gap_between_two_lists(kind: Kind) {
+    let (fixture, _) = start(kind, &[]).await;
+    let mut admin =
+        Client::over(Session::open_as(SERVICE, kind, fixture.database.port(), "shop").await.unwrap());
+    for phase_ms in [300, 700] {
+        let mut writer = fixture.writer(RAISE).await;
+        tokio::time::sleep(Duration::from_millis(phase_ms)).await;
+        let before_undo = Instant::now();
+        roll_back(&mut writer).await.unwrap();
+        wait::until("the record is swept", async || {
+            let left = admin.must("SELECT xid FROM atone.undo_log").await;
+            if left.is_empty() { Ok(()) } else { Err(left) }
+        })
+        .await;
+        assert!(before_undo.elapsed() >= Duration::from_secs(1));
+    }
+}
+
+pub(crate) async fn no_error_of_an_undone_change_reaches_the_reader(kind: Kind) {
+    // Each read passes on the committed rows, and fails once bill 1 has the due amount 99.
+    let (function, own_reads) = if kind.is_postgres() {
+        (
+            "CREATE FUNCTION checked(b int) RETURNS int STABLE LANGUAGE plpgsql AS $$ DECLARE d int := (SELECT due FROM bill WHERE id = b); \
+             BEGIN IF d > 50 THEN RAISE 'too high: %', d; END IF; RETURN d; END $$",
+            [
+                "SELECT 890 / (99 - due) FROM bill WHERE id = 1",
+                "SELECT CAST(REPLACE(due::text, '99', 'x99') AS int) FROM bill WHERE id = 1",
+            ],
+        )
+    } else {
+        (
+            "CREATE FUNCTION checked(b int) RETURNS int READS SQL DATA BEGIN DECLARE d int DEFAULT (SELECT due FROM bill WHERE id = b); \
+             IF d > 50 THEN SIGNAL SQLSTATE '45000'; END IF; RETURN d; END",
+            [
+                "SELECT due FROM bill WHERE id = 1 AND CAST(50 AS UNSIGNED) - due > 0",
+                "SELECT due FROM bill WHERE id = (SELECT id - 2 FROM bill WHERE due > 25)",
+            ],
+        )
+    };
+    let common_reads = ["SELECT checked(1)", "SELECT (SELECT due - 20 FROM bill WHERE due > 25)"];
+    let (fixture, mut direct) = start(kind, &[function]).await;
+    let mut reader = fixture.client(1).await;
+    for read in own_reads.into_iter().chain(common_reads) {
+        for begin in ["", "BEGIN | SELECT n FROM receipt | "] {
+            let script = format!("{begin}{read}");
+            let mut writer = fixture.writer(RAISE).await;
+            direct.run(read).await.expect_err(read);
+            match fixture.beside(&mut writer, reader.run(&script), roll_back).await.unwrap() {
+                Ok(answer) => assert_eq!(answer.rows, [["10"]], "{script}"),
+                Err(error) => assert!(is_retryable(&error), "{script}: {error}"),
+            }
+            reader.must("ROLLBACK").await;
+        }
+    }
+
+    // The error stands once the change has committed, and one that no row causes does not wait.
+    let mut writer = fixture.writer(RAISE).await;
+    let unknown_column = async { Ok(reader.run("SELECT nothing FROM bill").await) };
+    assert!(!is_retryable(&fixture.without_wait(&writer, unknown_column).await.unwrap().unwrap_err()));
+    let answer = fixture.once_waiting(&mut writer, reader.run("SELECT checked(1)"), commit_globally).await;
+    assert_eq!(answer.unwrap().unwrap_err(), direct.run("SELECT checked(1)").await.unwrap_err());
+}
+
+/// The proxy predicts a session's settings from its statements. Here the same statements lead two sessions into different schemas.
+#[tokio::test]
+async fn a_wrong_prediction_of_the_schema_does_not_hide_what_stored_code_reads() {
+    let definitions = [
+        "CREATE TABLE draft (id int PRIMARY KEY, n int)",
+        "CREATE TRIGGER fill BEFORE INSERT ON draft FOR EACH ROW SET NEW.n = (SELECT due FROM bill WHERE id = NEW.id)",
+        "CREATE PROCEDURE issue() BEGIN DECLARE d int; SELECT due INTO d FROM bill WHERE id = 1; INSERT INTO receipt VALUES (1, d); END",
+    ];
+    let (fixture, mut direct) = start(Kind::Maria, &definitions).await;
+    let mut admin =
+        Client::over(Session::open_as(APP, Kind::Maria, fixture.database.port(), "shop").await.unwrap());
+    for (write, table) in [("INSERT INTO draft (id) VALUES (1)", "draft"), ("CALL issue()", "receipt")] {
+        let mut first = fixture.client(1).await;
+        admin
+            .run("CREATE DATABASE shop_new | CREATE TABLE shop_new.draft (id int PRIMARY KEY, n int)")
+            .await
+            .unwrap();
+        first.run("USE shop_new | SELECT n FROM draft").await.unwrap();
+        admin.must("DROP DATABASE shop_new").await;
+
+        let mut second = fixture.client(1).await;
+        second.run("USE shop_new").await.unwrap_err();
+        let mut writer = fixture.writer(RAISE).await;
+        fixture.once_waiting(&mut writer, second.run(write), roll_back).await.expect(write).expect(write);
+        assert_eq!(direct.must(&format!("SELECT n FROM {table} WHERE id = 1")).await, [["10"]], "{write}");
+    }
 }

@@ -47,6 +47,8 @@ macro_rules! tests {
             committed_reads::a_cleared_read_streams,
             committed_reads::a_cleared_read_takes_one_round_trip,
             committed_reads::reads_go_on_without_a_coordinator,
+            committed_reads::an_undone_record_outlasts_the_gap_between_two_lists,
+            committed_reads::no_error_of_an_undone_change_reaches_the_reader,
             conditions::statements_wait_for_hidden_rows,
             conditions::conditions_compare_as_in_the_session,
             conditions::routines_wait_for_hidden_rows,

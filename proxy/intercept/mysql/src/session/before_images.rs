@@ -29,7 +29,7 @@ use atone_proxy_isolation::{kept_snapshot::KeptSnapshot, restricted::Restricted}
 use atone_sql::table::Table;
 use atone_sql::{condition::edited, mysql::sql::identifier};
 use atone_undo_log::images::mysql::committed::{ReadColumn, ReadContext, committed_rows, compares_exactly};
-use std::time::Instant;
+use std::{io, time::Instant};
 
 const PIN: [&str; 2] = [
     "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
@@ -133,12 +133,39 @@ struct Answer {
     relayed: Relayed,
 }
 
-/// After [`NoImages`] the client has got nothing, and the first run's warnings are lost.
-type Answered = Result<Result<(), NoImages>, End>;
+/// Why a read has not got its result from before images.
+pub(super) enum Unanswered {
+    /// The client has got nothing, and the first run's warnings are lost.
+    NoImages(NoImages),
+    End(End),
+}
+
+impl From<NoImages> for Unanswered {
+    fn from(why: NoImages) -> Self {
+        Self::NoImages(why)
+    }
+}
+
+impl From<End> for Unanswered {
+    fn from(end: End) -> Self {
+        Self::End(end)
+    }
+}
+
+impl From<io::Error> for Unanswered {
+    fn from(error: io::Error) -> Self {
+        Self::End(error.into())
+    }
+}
 
 impl ImageRead<'_> {
     /// Gives the client the read's result without the undecided changes.
-    pub(super) async fn answer(&self, link: &mut Link, tx: &mut Transaction, snapshot: Snapshot) -> Answered {
+    pub(super) async fn answer(
+        &self,
+        link: &mut Link,
+        tx: &mut Transaction,
+        snapshot: Snapshot,
+    ) -> Result<(), Unanswered> {
         let resource = link.resource.clone();
         let rows = &self.reading.rows;
         let reader = Reader { connection: link.server.id(), xid: self.reading.xid };
@@ -165,13 +192,11 @@ impl ImageRead<'_> {
         tx: &mut Transaction,
         read: &CommittedRead<'_>,
         deadline: Instant,
-    ) -> Answered {
+    ) -> Result<(), Unanswered> {
         // Pin a snapshot during which the read's undecided rows stay the same.
         let (guess, rewritten) = loop {
-            let (guess, rewritten) = match self.prepare(link, tx, read.guess(deadline).await).await? {
-                Ok(prepared) => prepared,
-                Err(why) => return Ok(Err(why)),
-            };
+            let guess = read.guess(deadline).await?;
+            let rewritten = self.rewritten_text(link, tx, &guess).await?;
             let is_pinned =
                 link.server.query(&PIN).await?.iter().all(|result| matches!(result, QueryResult::Ok(..)));
             if is_pinned && read.confirms(&guess).await {
@@ -179,16 +204,21 @@ impl ImageRead<'_> {
             }
             link.roll_back().await?;
             if !is_pinned {
-                return Ok(Err(NoImages::REJECTED));
+                return Err(NoImages::REJECTED.into());
             }
         };
 
-        let Answer { frames, end, .. } = match self.run(link, &rewritten, Snapshot::Autocommit).await? {
+        let Answer { frames, end, .. } = match self.run(link, &rewritten, Snapshot::Autocommit).await {
             Ok(answer) => answer,
-            Err(why) => return link.roll_back().await.map(|()| Err(why)),
+            Err(Unanswered::NoImages(why)) => {
+                link.roll_back().await?;
+                return Err(why.into());
+            }
+            Err(end @ Unanswered::End(_)) => return Err(end),
         };
         read.answered(guess);
-        finish_relayed(link, tx, &[], frames, &end, end.payload.first() == Some(&0xff)).await.map(Ok)
+        let has_failed = end.payload.first() == Some(&0xff);
+        Ok(finish_relayed(link, tx, &[], frames, &end, has_failed).await?)
     }
 
     async fn by_guessing(
@@ -197,22 +227,17 @@ impl ImageRead<'_> {
         tx: &mut Transaction,
         read: &CommittedRead<'_>,
         deadline: Instant,
-    ) -> Answered {
+    ) -> Result<(), Unanswered> {
         for _ in 0..MAX_GUESSES {
-            let (guess, rewritten) = match self.prepare(link, tx, read.guess(deadline).await).await? {
-                Ok(prepared) => prepared,
-                Err(why) => return Ok(Err(why)),
-            };
-            match self.run(link, &rewritten, Snapshot::PerStatement).await? {
-                Ok(answer) if answer.relayed.failed() || read.confirms(&guess).await => {
-                    read.answered(guess);
-                    return answer.send(link, tx).await.map(Ok);
-                }
-                Ok(_) => {}
-                Err(why) => return Ok(Err(why)),
+            let guess = read.guess(deadline).await?;
+            let rewritten = self.rewritten_text(link, tx, &guess).await?;
+            let answer = self.run(link, &rewritten, Snapshot::PerStatement).await?;
+            if answer.relayed.failed() || read.confirms(&guess).await {
+                read.answered(guess);
+                return Ok(answer.send(link, tx).await?);
             }
         }
-        Ok(Err(NoImages("global transactions kept changing its rows")))
+        Err(NoImages("global transactions kept changing its rows").into())
     }
 
     async fn in_kept_snapshot(
@@ -220,75 +245,59 @@ impl ImageRead<'_> {
         link: &mut Link,
         tx: &mut Transaction,
         read: &CommittedRead<'_>,
-    ) -> Answered {
+    ) -> Result<(), Unanswered> {
         if !tx.snapshot.is_taken() {
             take_snapshot(link, tx, self.reading).await?;
         }
-        let (guess, hiding) = match read.in_snapshot(&tx.snapshot).await {
-            Ok(found) if tx.snapshot.is_taken() => found,
-            Ok(_) => return Ok(Err(NoImages::OTHER_TABLES)),
-            Err(why) => return Ok(Err(why)),
-        };
-        let (guess, rewritten) = match self.prepare(link, tx, Ok(guess)).await? {
-            Ok(prepared) => prepared,
-            Err(why) => return Ok(Err(why)),
-        };
-        match self.run(link, &rewritten, Snapshot::Kept).await? {
-            Ok(answer) => {
-                tx.snapshot = hiding;
-                read.answered(guess);
-                answer.send(link, tx).await.map(Ok)
-            }
-            Err(why) => Ok(Err(why)),
+        let (guess, hiding) = read.in_snapshot(&tx.snapshot).await?;
+        if !tx.snapshot.is_taken() {
+            return Err(NoImages::OTHER_TABLES.into());
         }
+        let rewritten = self.rewritten_text(link, tx, &guess).await?;
+        let answer = self.run(link, &rewritten, Snapshot::Kept).await?;
+        tx.snapshot = hiding;
+        read.answered(guess);
+        Ok(answer.send(link, tx).await?)
     }
 
     /// The text of the read with the guessed rows replaced, if the server may get it.
-    async fn prepare(
+    async fn rewritten_text(
         &self,
         link: &mut Link,
         tx: &Transaction,
-        guess: Result<Guess, NoImages>,
-    ) -> Result<Result<(Guess, Vec<u8>), NoImages>, End> {
+        guess: &Guess,
+    ) -> Result<Vec<u8>, Unanswered> {
         let settings = link.settings().await?;
         let sql = link.sql_under(&self.statement.sql, &settings);
-        let (rewritten, guess) =
-            match guess.and_then(|guess| Ok((rewrite(&guess, self.reading, &sql, &settings)?, guess))) {
-                Ok(rewritten) => rewritten,
-                Err(why) => return Ok(Err(why)),
-            };
+        let rewritten = rewrite(guess, self.reading, &sql, &settings)?;
         let own = OwnRows::of(tx, 0);
         if guess.keys.iter().any(|key| self.has_unknown_writes || own.may_have(key)) {
-            return Ok(Err(NoImages::OWN_WRITE));
+            return Err(NoImages::OWN_WRITE.into());
         }
         for (table, columns) in &rewritten.tables {
             // The account can see its statements in the process list. An alias with the name of a column must not put that column there.
             if !may_select(link, table, columns).await? {
-                return Ok(Err(NoImages(
+                return Err(NoImages(
                     "its account may not read the table's key, or a column whose name it has",
-                )));
+                )
+                .into());
             }
             if is_temporary(&link.server.query_one(&show_create(&table.schema, &table.name)).await?) {
-                return Ok(Err(NoImages::OTHER_TABLES));
+                return Err(NoImages::OTHER_TABLES.into());
             }
         }
-        Ok(Ok((guess, rewritten.text)))
+        Ok(rewritten.text)
     }
 
     /// Runs the rewritten read, and gives its rows the types that the client expects.
-    async fn run(
-        &self,
-        link: &mut Link,
-        text: &[u8],
-        snapshot: Snapshot,
-    ) -> Result<Result<Answer, NoImages>, End> {
+    async fn run(&self, link: &mut Link, text: &[u8], snapshot: Snapshot) -> Result<Answer, Unanswered> {
         let Statement { command, sql, .. } = self.statement;
         let sent = if command.is_query() {
             Some(command.with_text(sql.text(), text))
         } else {
             prepare_in_place(link, command, text).await?
         };
-        let Some(sent) = sent else { return Ok(Err(NoImages::REJECTED)) };
+        let sent = sent.ok_or(NoImages::REJECTED)?;
         let retyper = Retyper::new(self.head.to_vec(), format_of(self.statement), link.server.capabilities());
         link.client
             .hold_filtered(BUFFER_LIMIT, RetypedRows::new(retyper, snapshot != Snapshot::PerStatement));
@@ -303,7 +312,7 @@ impl ImageRead<'_> {
         if frames.is_none() {
             let why = if relayed.failed() { NoImages::REJECTED } else { NoImages::FORM };
             if !is_stopped && filter.next_sequence.is_none() {
-                return Ok(Err(why));
+                return Err(why.into());
             } else if !is_stopped {
                 end.payload = link
                     .error_payload(&ClientError::undone(SETTING, false).because(&why.explanation()))
@@ -312,7 +321,7 @@ impl ImageRead<'_> {
             end.sequence = filter.next_sequence.unwrap_or(link.state.reply_sequence());
         }
         link.note_counts(command, frames.is_none());
-        Ok(Ok(Answer { frames: frames.unwrap_or_default(), end, relayed }))
+        Ok(Answer { frames: frames.unwrap_or_default(), end, relayed })
     }
 }
 

@@ -5,14 +5,15 @@
 
 use super::{
     Session,
-    before_images::{ImageRead, Snapshot, may_use_images, pin_new_snapshot},
+    before_images::{ImageRead, Snapshot, Unanswered, may_use_images, pin_new_snapshot},
     streaming::{CheckedRows, format_of},
     views::expand_views,
 };
 use crate::{
     capture::Attempt,
+    error::{SESSION_ERRORS, STOPPED},
     isolation::{Rerun, Restart, has_lasting_effect},
-    link::{End, Link, NamedLevel},
+    link::{End, Link, NamedLevel, code_of},
     settings::SETTING,
     statement::{Route, Statement},
     transaction::{ReadVerdict, Reading, Transaction, check_read},
@@ -24,7 +25,9 @@ use atone_proxy_io::{
     wire::mysql::{packet, result_rows::head_of},
 };
 use atone_proxy_isolation::kept_snapshot::KeptSnapshot;
-use atone_proxy_isolation::{BUFFER_LIMIT, before_images::NoImages, stale_rows::Reader};
+use atone_proxy_isolation::{
+    BUFFER_LIMIT, before_images::NoImages, read_errors::may_depend_on_rows, stale_rows::Reader,
+};
 use std::sync::Arc;
 
 /// What lasts from one run of a read to the next.
@@ -63,6 +66,19 @@ struct Reply {
 impl Reply {
     fn start(&self) -> &[u8] {
         if self.start.is_empty() { self.held.as_deref().unwrap_or_default() } else { &self.start }
+    }
+
+    /// The error number, if the reply is only an error.
+    fn error(&self) -> Option<u16> {
+        code_of(self.start())
+    }
+
+    /// Whether the reply is an error that no undecided change can have caused.
+    fn is_independent_error(&self) -> bool {
+        let Some(code) = self.error() else { return false };
+        // The SQLSTATE follows the number and a `#`. The listed errors have the general one, like many that depend on rows.
+        let sqlstate = self.start().get(packet::HEADER + 4..).unwrap_or_default();
+        STOPPED.contains(&code) || SESSION_ERRORS.contains(&code) || !may_depend_on_rows(sqlstate)
     }
 }
 
@@ -115,7 +131,8 @@ impl Session {
         let autocommit = read.snapshot == Snapshot::Autocommit;
         let expanded =
             if let Views::Expanded(expanded) = &read.views { Some(expanded.clone()) } else { None };
-        let (sent, statement) = (statement, expanded.as_deref().unwrap_or(statement));
+        let sent = statement;
+        let statement = expanded.as_deref().unwrap_or(statement);
         let reading = &read.reading;
         if reading.waits_first {
             if let ReadVerdict::Failed(error) = Box::pin(self.await_sources(reading, sent)).await? {
@@ -155,12 +172,13 @@ impl Session {
             tx.snapshot.was_taken(&link.resource.undecided, reading.xid);
             window = tx.snapshot.window();
         }
-        if filter.is_open || reply.start().get(packet::HEADER) == Some(&0xff) {
+        if filter.is_open || reply.is_independent_error() {
             return self.pass(read, reply).await;
         }
 
         let images = match read.no_images {
             _ if reply.has_begun => Err(NoImages("a change arrived after its first rows had been sent")),
+            _ if reply.error().is_some() => Err(NoImages::FAILED),
             Some(why) => Err(why),
             None => may_use_images(link, reading, statement, read.snapshot),
         };
@@ -190,7 +208,8 @@ impl Session {
             link.diagnostics.statement_discarded();
             read.views = Views::Kept;
             if let Some((expanded, rows)) = Box::pin(expand_views(link, statement)).await? {
-                (read.views, read.reading.rows) = (Views::Expanded(Arc::new(expanded)), Arc::new(rows));
+                read.views = Views::Expanded(Arc::new(expanded));
+                read.reading.rows = Arc::new(rows);
             }
             return Ok(Attempt::Repeat);
         }
@@ -249,11 +268,15 @@ impl Session {
                     arrived: window.since,
                     has_unknown_writes,
                 };
-                images.answer(link, tx, read.snapshot).await?
+                images.answer(link, tx, read.snapshot).await
             }
-            None => Err(NoImages::FORM),
+            None => Err(NoImages::FORM.into()),
         };
-        let Err(why) = answered else { return Ok(Attempt::Answered) };
+        let why = match answered {
+            Ok(()) => return Ok(Attempt::Answered),
+            Err(Unanswered::End(end)) => return Err(end),
+            Err(Unanswered::NoImages(why)) => why,
+        };
 
         // A new snapshot has a narrower window.
         if why != NoImages::UNSURE || read.restart.is_none() || !self.take_back(read, rerun).await? {

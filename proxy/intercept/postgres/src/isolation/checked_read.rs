@@ -33,10 +33,12 @@ use atone_proxy_branch::ClientError;
 use atone_proxy_branch::ErrorKind;
 use atone_proxy_config::Isolation;
 use atone_proxy_coordinator_client::view::Moment;
-use atone_proxy_io::wire::postgres::text_at;
+use atone_proxy_database::Reach;
+use atone_proxy_io::wire::postgres::{Fault, Message, text_at};
 use atone_proxy_isolation::lock_check::LockRequest;
 use atone_proxy_isolation::{
     before_images::NoImages,
+    read_errors::may_depend_on_rows,
     stale_rows::Reader,
     table_uses::{TableUses, any_table},
 };
@@ -297,7 +299,45 @@ impl CheckedRead {
         if syncs {
             link.batch.sync_answered(ran.ready);
         }
-        Ok((record_results(link, txn, ran).await?.held, syncs))
+        let error = ran.error.as_ref().filter(|_| ran.held.has_failed).map(|(error, _)| error.clone());
+        let held = record_results(link, txn, ran).await?.held;
+        if let Some(error) = error {
+            Box::pin(self.check_error(link, txn, &error)).await?;
+        }
+        Ok((held, syncs))
+    }
+
+    /// Waits for the writers of the rows that may have caused the read's error. Unless they commit, the client gets a retryable error
+    /// in its place. The read cannot run again, because its transaction has failed.
+    async fn check_error(&self, link: &mut Link, txn: &mut Transaction, error: &Message) -> Result<(), Stop> {
+        let Some(execution) = self.execution.as_ref().filter(|_| self.kind == ReadCheckKind::Writers) else {
+            return Ok(());
+        };
+        let since = self.earliest_snapshot(link, txn);
+        let statement = &execution.statement;
+        if !may_depend_on_rows(Fault::read(error.body()).state.as_bytes())
+            || was_quiet(link, txn, statement, since).await
+        {
+            return Ok(());
+        }
+
+        // The session can no longer tell which tables it has read.
+        let any_row = TableUses::whole(&Reach::Everything);
+        let is_certain =
+            |rows: &&TableUses| self.are_names_confirmed || !may_be_mistaken(link, statement, rows, since);
+        let rows = self.uses.as_deref().filter(is_certain).unwrap_or(&any_row);
+        let check = RowsRead { rows, execution: Some(execution), since, holds_rows: true };
+        let failure = match check.await_writers(link, txn).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(_)) => ClientError::undone(ISOLATION, false),
+            Err(Stop::Refused(failure)) => failure,
+            Err(stop) => return Err(stop),
+        };
+        if let Some(start) = memchr::memmem::rfind(&link.reply.bytes, &error.frame) {
+            let response = link.error_response(&failure.because(&NoImages::FAILED.explanation()));
+            link.reply.bytes.splice(start..start + error.frame.len(), response);
+        }
+        Ok(())
     }
 
     /// The moment before the snapshot of its rows, at any isolation level.

@@ -123,6 +123,7 @@ impl<'a> Replies<'a> {
             self.reply.extend(&message.frame);
         }
         self.ran.refused = action == ReplyAction::Commits;
+        self.ran.held.has_failed = action == ReplyAction::Hold;
         self.ran.error = Some((message, is_forwarded));
         self.rows.clear();
     }

@@ -19,6 +19,8 @@ pub(crate) struct Held {
     pub query_results: Vec<Rows>,
     /// The client has got a part of it.
     pub has_begun: bool,
+    /// The read has ended with the pipeline's error, after it had begun to run.
+    pub has_failed: bool,
     /// The reply needs no further check: it has had one, or the session does not use `read_committed`.
     pub passed: bool,
 }
