@@ -149,7 +149,14 @@ impl Finding {
 
 impl LockCheck<'_> {
     /// Waits up to `wait` for the writers that a statement has met. `Ok`: its result stands.
-    pub async fn await_writers(&mut self, mut finding: Finding, wait: Duration) -> Result<(), MissError> {
+    pub async fn await_writers(&mut self, finding: Finding, wait: Duration) -> Result<(), MissError> {
+        if matches!((&finding.met, finding.purpose), (Met::Writers(_), Purpose::Read(..))) {
+            self.waiter.backend.metrics().reads_without_images.inc();
+        }
+        self.follow_writers(finding, wait).await
+    }
+
+    async fn follow_writers(&mut self, mut finding: Finding, wait: Duration) -> Result<(), MissError> {
         let deadline = Instant::now() + wait;
         if !matches!(finding.purpose, Purpose::Keys(..)) && !finding.tables.is_empty() {
             // A replica has no global locks. Its reads see what the primary has sent.
@@ -227,7 +234,7 @@ impl LockCheck<'_> {
         let (Met::Writers(rows) | Met::Undone(rows), Purpose::Read(_, locks)) =
             (&finding.met, finding.purpose)
         else {
-            return self.await_writers(finding, lock_wait).await;
+            return self.follow_writers(finding, lock_wait).await;
         };
 
         // A writer that the view no longer has is decided, so the leader answers for it at once.
@@ -243,7 +250,7 @@ impl LockCheck<'_> {
         let decisions =
             self.await_decisions(young, before, Instant::now(), wait).await.map_err(MissError::Lock)?;
         if old.is_empty() && decisions == Default::default() {
-            self.await_writers(finding, lock_wait).await
+            self.follow_writers(finding, lock_wait).await
         } else {
             Err(MissError::Undone)
         }

@@ -62,6 +62,8 @@ impl Application<'_> {
         .await;
         self.check_books(&mut direct, 3).await;
         let (_, metrics) = proxy.http().get_text("/metrics").unwrap();
+        let is_about_reads = |line: &&str| !line.starts_with('#') && line.contains("_reads_");
+        metrics.lines().filter(is_about_reads).for_each(|line| println!("{line}"));
         let counts_late =
             |line: &str| line.starts_with("atone_proxy_late_writes_total") && !line.ends_with(" 0");
         assert_eq!(metrics.lines().any(counts_late), self.writes_late, "late writes");

@@ -118,6 +118,8 @@ pub struct DatabaseMetrics {
     pub waited_reads: Counter,
     /// Those that have run again with the undecided rows replaced by their before images.
     pub reads_from_images: Counter,
+    /// Waits for a decision by reads that before images cannot answer.
+    pub reads_without_images: Counter,
     /// Errors that clients have got because a wait for a global lock was part of a cycle.
     pub deadlocks: Counter,
     /// The same for a wait that lasted too long.
@@ -210,6 +212,11 @@ parts.map(|(part, latency)| (of(database, "part", part), latency)) }));
         "atone_proxy_late_writes_total",
         "Writes that ran as local writes because their trace named a committed transaction",
         per_database(|metrics| Some(metrics.late_writes.get())),
+    );
+    scrape.counters(
+        "atone_proxy_reads_without_images_total",
+        "Waits for a decision by reads that before images cannot answer",
+        per_database(|metrics| Some(metrics.reads_without_images.get())),
     );
     scrape.counters(
         "atone_proxy_committed_reads_total",
