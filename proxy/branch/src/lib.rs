@@ -25,6 +25,7 @@ mod error;
 mod failed_reads;
 pub mod guards;
 mod locks;
+mod logged_writes;
 mod messaging;
 mod open_branch;
 mod outcome;

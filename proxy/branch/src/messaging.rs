@@ -155,6 +155,7 @@ pub(crate) async fn publish<S: ControlSession>(
     session.insert("atone.outbox", &backend.outbox_insert(&message, awaited, delay)).await?;
     if xid.is_some() {
         session.binding().open_branch.has_published = session.in_local_transaction();
+        session.binding().write_log.published();
     } else if delay.is_zero() {
         session.binding().note_published(message.target, Lane::of(&message.id, key));
     }

@@ -37,7 +37,8 @@ pub struct OpenBranch {
     end: Option<End>,
     /// The local transaction has written, or has run a statement whose writes are not known before its commit.
     pub has_written: bool,
-    pub(crate) has_published: bool,
+    /// The local transaction has published a message.
+    pub has_published: bool,
 }
 
 impl OpenBranch {

@@ -6,13 +6,14 @@
 //!
 //! A plain read with a lock error is reported too, because an application may take that error for an empty result.
 
+use crate::logged_writes::{LoggedWrites, Write, exact_id};
 use crate::resource::Resource;
 use crate::{ClientError, ErrorKind, counter_updates::COUNTER_MARK, untagged::count_untagged};
 use atone_protocol::{
     BranchId, LockKey, Xid,
     activity::truncate,
     enlistment::enlisted_name,
-    failed_writes::{Cause, FailedWrite, MAX_WRITES, WriteId, WritesCommitted, WritesFailed},
+    failed_writes::{Cause, FailedWrite, WriteId, WritesCommitted, WritesFailed},
 };
 use atone_proxy_io::{activity::Activity, net::WriteHook, tasks, write_counts::Counted};
 use atone_sql::shape::Shape;
@@ -44,6 +45,8 @@ struct State {
     xid: Option<Xid>,
     /// The client's current statement.
     running: Option<Arc<dyn HasShape>>,
+    /// The statement's exact id, if it is a write of a strict transaction whose values are known.
+    exact_id: Option<WriteId>,
     /// The statement's shape, if it has begun to write in a global transaction.
     writing: Option<Arc<Shape>>,
     read: Read,
@@ -51,8 +54,8 @@ struct State {
     has_failed: bool,
     /// What the coordinator must know before the client gets its error.
     unreported: Option<WritesFailed>,
-    /// The distinct writes and locking reads of the local transaction.
-    writes: Vec<Arc<Shape>>,
+    /// The writes and locking reads of the local transaction.
+    writes: LoggedWrites,
     /// The local transaction was rolled back. The proxy may still run its current statement again.
     is_rolled_back: bool,
 }
@@ -68,9 +71,9 @@ enum Read {
 
 impl State {
     fn add_running(&mut self) {
-        let is_new = |write: &&Arc<Shape>| self.writes.iter().all(|known| known.id != write.id);
-        let new = self.writing.as_ref().filter(is_new).filter(|_| self.writes.len() < MAX_WRITES);
-        self.writes.extend(new.cloned());
+        if let Some(shape) = &self.writing {
+            self.writes.add(shape, self.exact_id);
+        }
     }
 }
 
@@ -128,6 +131,7 @@ impl WriteLog {
         }
         state.xid = xid;
         state.running = Some(statement);
+        state.exact_id = None;
         state.writing = None;
         state.read = Read::None;
         state.has_failed = false;
@@ -142,7 +146,10 @@ impl WriteLog {
             return;
         };
         let shape = running.shape();
-        if shape.writes || !shape.reads {
+        if shape.writes {
+            state.exact_id = Some(exact_id(shape, values()));
+            return;
+        } else if !shape.reads {
             return;
         }
         let id = shape.id;
@@ -190,7 +197,7 @@ impl WriteLog {
                 count_untagged(&self.resource, &self.activity, &shape);
             }
         }
-        let is_new = state.writes.iter().all(|known| known.id != shape.id);
+        let is_new = !state.writes.has(&shape);
         if is_global {
             state.writing = Some(shape);
             state.add_running();
@@ -201,13 +208,38 @@ impl WriteLog {
     /// The local transaction has committed, as this branch if it has one.
     pub fn committed(&self, branch: Option<BranchId>) {
         let mut state = self.state();
-        let mut writes = Vec::<WriteId>::from_iter(state.writes.drain(..).map(|write| write.id));
-        if std::mem::take(&mut state.is_rolled_back) {
-            writes.retain(|id| state.writing.as_ref().is_some_and(|running| running.id == *id));
-        }
+        // After a rollback, only the statement that the proxy has run again has committed.
+        let was_rolled_back = std::mem::take(&mut state.is_rolled_back);
+        let is_running = |shape: &Shape| state.writing.as_ref().is_some_and(|running| running.id == shape.id);
+        let writes = state.writes.ids(|shape| !was_rolled_back || is_running(shape));
+        state.writes.clear();
         if let Some(xid) = state.xid.filter(|_| !writes.is_empty()) {
             let resource = self.resource.backend.name().to_owned();
             self.resource.coordinator.report_writes(WritesCommitted { xid, branch, resource, writes });
+        }
+    }
+
+    /// This statement has changed a row in the local transaction.
+    pub fn changed_rows(&self, statement: &dyn HasShape) {
+        self.state().writes.add_effective(statement.shape());
+    }
+
+    /// The current statement has published a message in the local transaction.
+    pub(crate) fn published(&self) {
+        let State { running, writes, .. } = &mut *self.state();
+        if let Some(running) = running {
+            writes.add_effective(running.shape());
+        }
+    }
+
+    /// PostgreSQL has answered a COMMIT with ROLLBACK, which drivers take for success. What the local transaction had changed before
+    /// its error counts as failed, in any global transaction.
+    pub fn commit_became_rollback(&self) {
+        let mut state = self.state();
+        let lost = state.writes.effective.iter().map(|write| self.failed_write(write, Cause::CommitFailed));
+        let writes = Vec::from_iter(lost);
+        if let Some(xid) = state.xid.filter(|_| !writes.is_empty()) {
+            state.unreported.get_or_insert(WritesFailed { xid, branch: None, writes });
         }
     }
 
@@ -240,7 +272,8 @@ impl WriteLog {
             |shape: &Arc<Shape>| shape.writes || is_failed_read || error.kind() == ErrorKind::Unsupported;
         let shape = state.running.as_ref().map(|running| running.shape().clone()).filter(counts);
         if let Some(shape) = &shape {
-            state.writes.retain(|write| write.id != shape.id);
+            let exact_id = state.exact_id;
+            state.writes.remove(shape, exact_id);
             if cause == Cause::Refused {
                 self.resource.backend.metrics().refused_statements.inc();
                 self.resource.backend.write_counts().count(&self.activity.account(), shape, Counted::Refused);
@@ -248,11 +281,15 @@ impl WriteLog {
         }
         let is_exempt = cause != Cause::Refused && shape.as_ref().is_some_and(|shape| shape.is_nowait);
         let Some(xid) = state.xid.filter(|xid| self.is_strict(*xid) && !is_exempt) else { return };
-        let own = shape.map(|shape| FailedWrite {
-            key: error.key().filter(|key| is_own_row(key, &shape)).cloned(),
-            ..self.failed_write(&shape, cause)
+        let is_refusal = cause == Cause::Refused;
+        let own = shape.map(|shape| {
+            let key = error.key().filter(|key| is_own_row(key, &shape)).cloned();
+            // Nothing repeats a refused statement whose values are not known.
+            let id = if is_refusal { state.exact_id.unwrap_or(!shape.id) } else { shape.id };
+            FailedWrite { key, ..self.failed_write(&Write { shape, id }, cause) }
         });
-        let earlier = state.writes.iter().map(|write| self.failed_write(write, cause));
+        let earlier = if is_refusal { &state.writes.exact } else { &state.writes.shapes };
+        let earlier = earlier.iter().map(|write| self.failed_write(write, cause));
         let writes = Vec::from_iter(own.into_iter().chain(earlier));
         if !writes.is_empty() {
             state.unreported.get_or_insert(WritesFailed { xid, branch: None, writes });
@@ -279,7 +316,7 @@ impl WriteLog {
         let writes = {
             let mut state = self.state();
             state.is_rolled_back = true;
-            state.writes.iter().map(|write| self.failed_write(write, Cause::CommitFailed)).collect()
+            state.writes.shapes.iter().map(|write| self.failed_write(write, Cause::CommitFailed)).collect()
         };
         let (coordinator, (done, reported)) = (self.resource.coordinator.clone(), oneshot::channel());
         tasks::spawn("report a failed branch", async move {
@@ -292,9 +329,15 @@ impl WriteLog {
         }
     }
 
-    fn failed_write(&self, shape: &Shape, cause: Cause) -> FailedWrite {
+    fn failed_write(&self, write: &Write, cause: Cause) -> FailedWrite {
         let resource = self.resource.backend.name().to_owned();
-        FailedWrite { resource, id: shape.id, statement: truncate(shape.text.clone()), key: None, cause }
+        FailedWrite {
+            resource,
+            id: write.id,
+            statement: truncate(write.shape.text.clone()),
+            key: None,
+            cause,
+        }
     }
 }
 

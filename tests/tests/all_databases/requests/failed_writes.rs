@@ -139,3 +139,59 @@ async fn a_restart_forgets_no_failed_write(shop: &mut Shop) {
     holder.session = Tagged::open(shop, false).await.session;
     holder.decide("rollback").await;
 }
+
+/// The statements of each script end with a COMMIT that PostgreSQL turns into a rollback, unless no write was lost.
+pub(crate) async fn check_aborted_commits(shop: &Shop) {
+    const LOST: &str = "(its local commit failed) and was not repeated: UPDATE t SET v";
+    const DUPLICATE: &str = "INSERT INTO t VALUES (1, 0, 'x')";
+    const NO_ROW: &str = "UPDATE t SET v = 0 WHERE id = 9";
+    let cases: [(&[&str], &str, &str); 7] = [
+        (&["BEGIN", FREE, DUPLICATE, "COMMIT"], LOST, "2 30"),
+        (&["BEGIN", FREE, "SELECT 1 / 0", "END"], LOST, "2 30"),
+        (&["BEGIN", FREE, "SAVEPOINT s", DUPLICATE, "COMMIT AND CHAIN", "ROLLBACK"], LOST, "2 30"),
+        (&["BEGIN", FREE, DUPLICATE, "COMMIT", "BEGIN", FREE, "COMMIT"], "committed", "3 131"),
+        (&["BEGIN", NO_ROW, DUPLICATE, "COMMIT"], "committed", "3 130"),
+        (&["BEGIN", FREE, DUPLICATE, "ROLLBACK"], "committed", "3 130"),
+        (&["BEGIN", "SAVEPOINT s", FREE, "ROLLBACK TO s", DUPLICATE, "COMMIT"], "committed", "3 130"),
+    ];
+    for (script, answer, totals) in cases {
+        for is_prepared in [false, true] {
+            let mut request = Tagged::holding(shop, INSERT).await;
+            for sql in script {
+                let sql = request.tagged(sql);
+                // The application ignores the error.
+                if is_prepared {
+                    let _ = request.session.execute(&sql).await;
+                } else {
+                    let _ = request.session.query(&sql).await;
+                }
+            }
+            let committed = commit(&mut request).await;
+            assert!(committed.contains(answer), "{script:?}: {committed}");
+            assert_eq!(shop.totals().await, totals, "{script:?}");
+            reset(shop).await;
+        }
+    }
+}
+
+/// A loop writes several rows by one statement, and the proxy refuses it for one of them.
+pub(crate) async fn check_refusals_by_value(shop: &Shop) {
+    // The old value of row 1 violates a constraint that the server has not checked.
+    let mut direct = shop.direct().await;
+    run(&mut direct, "ALTER TABLE t ADD CHECK (v > 15) NOT VALID").await;
+    let write = |id: u32| format!("UPDATE t SET v = 50 WHERE id = {id}");
+    for (before, after) in [("", ""), ("BEGIN | ", " | COMMIT")] {
+        let mut request = strict(shop).await;
+        assert_eq!(request.run(&format!("{before}{}{after}", write(1))).await.unwrap_err().0, "0A000");
+        request.run(&format!("ROLLBACK | {before}{}{after}", write(2))).await.unwrap();
+        let committed = commit(&mut request).await;
+        assert!(committed.contains("(refused) and was not repeated"), "{before}: {committed}");
+        assert_eq!(shop.totals().await, "2 30");
+    }
+
+    let mut request = strict(shop).await;
+    request.run(&write(1)).await.unwrap_err();
+    run(&mut direct, "UPDATE t SET v = 16 WHERE id = 1").await;
+    request.run(&write(1)).await.unwrap();
+    assert_eq!(commit(&mut request).await, "committed");
+}

@@ -17,6 +17,20 @@ async fn a_swallowed_error_prevents_the_commit() {
 }
 
 #[tokio::test]
+async fn writes_that_a_commit_has_silently_lost_prevent_the_global_commit() {
+    for kind in Kind::postgres_versions() {
+        failed_writes::check_aborted_commits(&Shop::start(kind).await).await;
+    }
+}
+
+#[tokio::test]
+async fn only_the_same_values_clear_a_refusal() {
+    for kind in Kind::postgres_versions() {
+        failed_writes::check_refusals_by_value(&Shop::start(kind).await).await;
+    }
+}
+
+#[tokio::test]
 #[ignore = "extended tier"]
 async fn tags_cost_no_prepared_statements() {
     for kind in kinds() {

@@ -21,6 +21,7 @@ use crate::{
 };
 use atone_proxy_io::wire::mysql::{command, packet, reply::OkPacket, scan::Effect};
 use atone_proxy_isolation::kept_snapshot::KeptSnapshot;
+use std::hash::Hash;
 
 impl Session {
     /// Runs a command and sends its reply. `sql` is what it runs, if the proxy has that.
@@ -222,10 +223,7 @@ impl Session {
 }
 
 /// What two runs of a statement have in common if their values are the same.
-fn values_of<'s>(link: &mut Link, statement: &'s Statement) -> (&'s [u8], Vec<String>) {
-    let params = link.params_of(&statement.command).unwrap_or_default();
-    (
-        &statement.sql.text()[statement.sql.body()],
-        params.iter().map(|param| param.literal("binary")).collect(),
-    )
+fn values_of<'s>(link: &mut Link, statement: &'s Statement) -> impl Hash + use<'s> {
+    let params = link.params_of(&statement.command).ok_or(&statement.command.payload);
+    (&statement.sql.text()[statement.sql.body()], params)
 }

@@ -47,6 +47,11 @@ pub(crate) async fn run_commit(
     }
     if !link.skips() {
         txn.add_large_objects_to_branch();
+        let has_changes = txn.binding.open_branch.has_published
+            || txn.writes.branch.as_ref().is_some_and(Branch::has_writes);
+        if has_changes && link.block.has_failed() {
+            txn.binding.write_log.commit_became_rollback();
+        }
         match txn.writes.branch.take().filter(|branch| !branch.is_empty() && !link.block.has_failed()) {
             Some(branch) => return commit_written(link, txn, branch, frame, chain).await,
             None => commit_unwritten(link, txn, frame, chain).await?,

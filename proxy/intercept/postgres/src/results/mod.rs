@@ -201,7 +201,10 @@ async fn capture_rows(
                 }
             }
             Class::Write(write) => {
-                record_write(link, txn, running, write, &returned, sighting).await.map_err(reject)?
+                record_write(link, txn, running, write, &returned, sighting).await.map_err(reject)?;
+                if count > 0 && txn.binding.is_bound() {
+                    txn.binding.write_log.changed_rows(&*running.execution.statement.plan);
+                }
             }
             _ => {}
         }

@@ -23,6 +23,18 @@ pub enum Param {
     DateWithTime(String),
 }
 
+impl std::hash::Hash for Param {
+    fn hash<H: std::hash::Hasher>(&self, hasher: &mut H) {
+        std::mem::discriminant(self).hash(hasher);
+        match self {
+            Self::Null => {}
+            Self::Double(number) => number.to_bits().hash(hasher),
+            Self::Text(bytes) | Self::Blob(bytes) => bytes.hash(hasher),
+            Self::Number(text) | Self::Temporal(_, text) | Self::DateWithTime(text) => text.hash(hasher),
+        }
+    }
+}
+
 /// Type and flags of a parameter, as sent when they are bound.
 pub type ParamType = [u8; 2];
 
