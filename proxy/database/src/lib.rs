@@ -42,6 +42,7 @@ pub use catalog::entry::{
 };
 pub use catalog::entry::{ForeignKeys, KeyedRows, Parent, RowSecurity};
 pub use catalog::expressions::{COPIED_SETTINGS, TIME_ZONE};
+pub use catalog::id_tables::ID_TABLES;
 pub use catalog::schema_version::Version;
 pub(crate) use catalog::trigger_definition::Trigger;
 pub use catalog::triggers::{CONVERT, Firing, TriggerContext, UsedFunctions};

@@ -128,7 +128,7 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     }
     for table in &coverage.sequence_tables {
         lines.push(format!(
-            "note  database '{name}': {table} hands out Hibernate's blocks of ids, so it is never locked or undone. \
+            "note  database '{name}': {table} hands out blocks of ids, so it is never locked or undone. \
              exclude_sequence_tables = false turns that off"
         ));
     }

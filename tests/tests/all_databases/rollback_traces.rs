@@ -68,7 +68,7 @@ async fn an_undo_advances_a_declared_version_column() {
 async fn a_block_of_hibernates_ids_stays_taken() {
     const TAKE: &str = "BEGIN; SELECT next_val AS id_val FROM Sale_SEQ FOR UPDATE; \
         UPDATE Sale_SEQ SET next_val = next_val + 50; COMMIT";
-    const NOTE: &str = "Sale_SEQ hands out Hibernate's blocks of ids";
+    const NOTE: &str = "Sale_SEQ hands out blocks of ids";
     for kind in kinds().into_iter().filter(|kind| !kind.is_postgres()) {
         let mut shop = Shop::start(kind).await;
         run(
@@ -102,11 +102,7 @@ async fn postgres_excludes_only_hibernates_own_table() {
     for (setting, is_excluded) in [("", true), ("exclude_sequence_tables = false", false)] {
         shop.restart_with(setting);
         let (_, report) = check(&shop);
-        assert_eq!(
-            report.contains("hibernate_sequences hands out Hibernate's blocks"),
-            is_excluded,
-            "{report}"
-        );
+        assert_eq!(report.contains("hibernate_sequences hands out blocks"), is_excluded, "{report}");
         assert!(report.contains("invoice_numbers looks like a sequence table"), "{report}");
         let app = &mut pooled(&shop).await;
         for table in tables {
@@ -116,6 +112,36 @@ async fn postgres_excludes_only_hibernates_own_table() {
             roll_back(app, &xid).await;
         }
         assert_eq!(run(app, NEXT).await, "101 1", "{setting}");
+    }
+}
+
+#[tokio::test]
+async fn the_id_tables_of_known_libraries_are_not_undone() {
+    // The name, the columns, the column that is raised, and whether it is the library's table.
+    let tables = [
+        ("leaf_alloc", "biz_tag VARCHAR(9) PRIMARY KEY, max_id BIGINT, step INT", "max_id", true),
+        ("ACT_GE_PROPERTY", "NAME_ VARCHAR(9) PRIMARY KEY, REV_ INT, VALUE_ VARCHAR(9)", "REV_", true),
+        ("tiny_id_info", "biz_type VARCHAR(9) PRIMARY KEY, max_id BIGINT, step INT", "max_id", true),
+        ("tiny_id_info", "name VARCHAR(9) PRIMARY KEY, max_id BIGINT, step INT", "max_id", false),
+        ("segments", "biz_tag VARCHAR(9) PRIMARY KEY, max_id BIGINT, step INT", "max_id", false),
+    ];
+    for kind in kinds() {
+        let shop = Shop::start(kind).await;
+        let app = &mut pooled(&shop).await;
+        for (table, columns, raised, is_excluded) in tables {
+            run(app, &format!("CREATE TABLE {table} ({columns}); INSERT INTO {table} VALUES ('a', 1, '1')"))
+                .await;
+            let raise = format!("UPDATE {table} SET {raised} = {raised} + 50");
+            let other = "UPDATE t SET v = 0";
+            let take =
+                format!("{raise}; BEGIN; SELECT {raised} FROM {table} FOR UPDATE; {other}; {raise}; COMMIT");
+            let xid = undecided(app, &take).await;
+            roll_back(app, &xid).await;
+            let left = run(app, &format!("SELECT {raised} FROM {table}")).await;
+            assert_eq!(left, if is_excluded { "101" } else { "1" }, "{kind:?}: {table} ({columns})");
+            assert_eq!(shop.totals().await, "2 30");
+            run(app, &format!("DROP TABLE {table}")).await;
+        }
     }
 }
 

@@ -92,8 +92,8 @@ async fn id_tables_are_suggested(kind: Kind) {
         let suggestions = report["databases"][0]["suggested_excluded"].as_array().unwrap();
         Vec::from_iter(suggestions.iter().map(|suggestion| suggestion["table"].clone()))
     };
-    assert_eq!(suggested(&shop), ["shop.leaf_alloc", "shop.renamed", "shop.tiny_id_info"]);
-    shop.restart_with("exclude_tables = [\"leaf_alloc\", \"renamed\"]");
+    assert_eq!(suggested(&shop), ["shop.renamed"]);
+    shop.restart_with("exclude_sequence_tables = false\nexclude_tables = [\"leaf_alloc\", \"renamed\"]");
     assert_eq!(suggested(&shop), ["shop.tiny_id_info"]);
 }
 

@@ -2,6 +2,7 @@
 
 use super::column_limits::ColumnLimits;
 use super::expressions::{Dependence, ZonedExpression};
+use super::id_tables::{ID_TABLES, IdTable};
 use super::schema_version::Confirmed;
 use atone_protocol::enlistment::enlisted_name;
 use atone_sql::{
@@ -320,17 +321,31 @@ impl Entry {
         has("max_id") && has("step")
     }
 
-    /// MySQL: whether `exclude_sequence_tables` covers it.
-    pub fn is_sequence_table(&self) -> bool {
-        self.looks_like_sequence_table()
-            && self.triggers.is_empty()
-            && matches!(self.specific, DialectEntry::MySql(_))
+    /// Whether it has both the name and the columns of one of the [`ID_TABLES`].
+    fn is_known_id_table(&self) -> bool {
+        let Ok(table) = &self.table else { return false };
+        let has = |name: &&str| table.insert_order.iter().any(|column| column.eq_ignore_ascii_case(name));
+        let is_it =
+            |known: &IdTable| table.name.eq_ignore_ascii_case(known.name) && known.columns.iter().all(has);
+        ID_TABLES.iter().any(is_it)
     }
 
-    /// MySQL: whether it is one of the application's tables that are never locked or undone.
-    pub fn is_excluded(&self, rules: &atone_proxy_config::WriteRules) -> bool {
-        rules.excludes(&self.name) && !self.name.starts_with("atone.")
+    /// Whether `exclude_sequence_tables` covers it by its columns.
+    pub fn is_sequence_table(&self) -> bool {
+        let is_hibernates =
+            matches!(self.specific, DialectEntry::MySql(_)) && self.looks_like_sequence_table();
+        (is_hibernates || self.is_known_id_table()) && self.triggers.is_empty()
+    }
+
+    /// Whether it is never locked or undone.
+    pub fn is_unprotected(&self, rules: &atone_proxy_config::WriteRules) -> bool {
+        rules.excludes(&self.name)
             || rules.excludes_sequence_tables && self.is_sequence_table() && self.cascades.is_empty()
+    }
+
+    /// Whether it is one of the application's tables that are never locked or undone.
+    pub fn is_excluded(&self, rules: &atone_proxy_config::WriteRules) -> bool {
+        self.is_unprotected(rules) && !self.name.starts_with("atone.")
     }
 
     /// The tables that reference it, as lock keys name them.

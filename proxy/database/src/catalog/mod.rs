@@ -4,6 +4,7 @@ pub(crate) mod column_limits;
 pub(crate) mod counters;
 pub(crate) mod entry;
 pub(crate) mod expressions;
+pub(crate) mod id_tables;
 pub(crate) mod load_turns;
 mod properties;
 pub(crate) mod schema_version;

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::settings::Settings;
 use atone_proxy_branch::HasShape;
+use atone_proxy_database::ID_TABLES;
 use atone_proxy_io::{
     activity::shown_statement,
     plan_cache::PlanMetrics,
@@ -450,9 +451,10 @@ impl Plan {
         self.role() == Role::Write && (self.says(b"UPDATE") || self.says(b"REPLACE"))
     }
 
-    /// Whether the statement may read or write one of Hibernate's sequence tables.
+    /// Whether the statement may read or write a table that hands out blocks of ids.
     pub(crate) fn may_use_sequence_table(&self) -> bool {
-        *self.lazy.may_use_sequence_table.get_or_init(|| self.says(b"next_val"))
+        let names_id_table = || ID_TABLES.iter().any(|table| self.says(table.name.as_bytes()));
+        *self.lazy.may_use_sequence_table.get_or_init(|| self.says(b"next_val") || names_id_table())
     }
 
     /// Whether the text has double-byte characters outside its values. Their bytes may look like other UTF-8 characters.

@@ -38,7 +38,7 @@ pub(crate) async fn note_plain_statement(
         let is_plain = |entry: &Arc<Entry>| {
             entry.as_postgres().stands_alone
                 && !entry.non_transactional
-                && !link.resource.rules.excludes(&entry.name)
+                && !entry.is_unprotected(&link.resource.rules)
         };
         if entries.is_empty() || !entries.iter().all(is_plain) {
             return Ok(None);

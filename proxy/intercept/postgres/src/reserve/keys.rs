@@ -108,7 +108,7 @@ impl<'a> ExpectedKeys<'a> {
                 entry = None;
             }
             entries.push(
-                entry.filter(|entry| entry.table.is_ok() && !link.resource.rules.excludes(&entry.name)),
+                entry.filter(|entry| entry.table.is_ok() && !entry.is_unprotected(&link.resource.rules)),
             );
         }
         Ok(Self { execution, rows, tables: link.plans.on_tables(plan, &entries) })

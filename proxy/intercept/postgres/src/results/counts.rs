@@ -107,7 +107,7 @@ pub(crate) async fn note_uncaptured(
     let resource = &link.resource;
     let entry = entry_of(resource, Some(uncaptured.oid)).await?.ok_or_else(|| refused(NOT_KEPT))?;
     let counted = usize::try_from(uncaptured.counted).unwrap_or(usize::MAX);
-    if resource.rules.excludes(&entry.name) || leaves_to_xa(resource, &mut txn.writes, &entry, counted) {
+    if entry.is_unprotected(&resource.rules) || leaves_to_xa(resource, &mut txn.writes, &entry, counted) {
         return Ok(());
     }
     entry.restorable().map_err(|why| refused(&why))?;

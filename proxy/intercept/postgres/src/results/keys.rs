@@ -158,7 +158,7 @@ async fn shared_table(
     }
     let is_listed =
         |table: &str| link.settings.required_tables.iter().any(|listed| WriteRules::names(listed, table));
-    match entry.filter(|entry| !link.resource.rules.excludes(&entry.name)) {
+    match entry.filter(|entry| !entry.is_unprotected(&link.resource.rules)) {
         Some(entry) if link.settings.requires_xid || is_listed(&entry.name) => {
             Err(ClientError::xid_required(Some(&entry.name)))
         }

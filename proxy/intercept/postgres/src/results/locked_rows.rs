@@ -43,7 +43,7 @@ pub(crate) async fn check_locked_rows(
     for oid in target.iter().chain(overflow.keys()) {
         // An unknown table is temporary, or new in this transaction.
         let entry = entry_of(&resource, Some(*oid)).await?;
-        let Some(entry) = entry.filter(|entry| !resource.rules.excludes(&entry.name)) else { continue };
+        let Some(entry) = entry.filter(|entry| !entry.is_unprotected(&resource.rules)) else { continue };
         // A row can be skipped only by its key.
         let by_table =
             overflow.contains_key(oid) || locking.skips && entry.table.as_ref().is_ok_and(|t| t.is_keyless());

@@ -90,7 +90,7 @@ fn is_as_predicted(link: &Link, statement: &Statement, entry: &Arc<Entry>) -> bo
         }
         _ => entry.as_postgres().self_contained && entry.as_postgres().layout.is_some(),
     };
-    is_contained && !link.resource.rules.excludes(&entry.name)
+    is_contained && !entry.is_unprotected(&link.resource.rules)
 }
 
 /// Decides how the `predicted` table of the statement that was queued last is confirmed, and queues a probe if one is needed.

@@ -29,7 +29,7 @@ pub(crate) async fn record_rows(
         txn.writes.counters.rely();
         return Ok(());
     };
-    if resource.rules.excludes(&entry.name) {
+    if entry.is_unprotected(&resource.rules) {
         rows.iter().for_each(|row| txn.writes.counters.captured(row.found, 1, write));
         txn.writes.counters.rely();
         return Ok(());

@@ -29,7 +29,7 @@ pub(crate) async fn check_key_error(
     }
     let entry = backend_of(&resource).entry_named(&fault.schema, &fault.table).await;
     let entry = entry.map_err(|error| ClientError::backend(&error))?;
-    let Some(entry) = entry.filter(|entry| lacks_parent || !resource.rules.excludes(&entry.name)) else {
+    let Some(entry) = entry.filter(|entry| lacks_parent || !entry.is_unprotected(&resource.rules)) else {
         return Ok(());
     };
     // Without the right to read the key, the client gets no detail.

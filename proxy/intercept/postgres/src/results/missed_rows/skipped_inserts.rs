@@ -42,7 +42,7 @@ const RESOLVE: &str = concat!(
 pub(crate) async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Moment {
     if let Some([insert]) = statement.plan.skipping_inserts()
         && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.number(&insert.table)).await
-        && link.resource.rules.excludes(&entry.name)
+        && entry.is_unprotected(&link.resource.rules)
     {
         return link.resource.undecided.mark();
     }
@@ -66,7 +66,7 @@ pub(crate) async fn check(
     for insert in inserts.iter().filter(|insert| count.is_none() || insert.full_count != count) {
         let (oid, readable) = resolve(link, txn, &insert.table).await?;
         let entry = entry_of(&link.resource, oid).await?;
-        let Some(entry) = entry.filter(|entry| !link.resource.rules.excludes(&entry.name)) else {
+        let Some(entry) = entry.filter(|entry| !entry.is_unprotected(&link.resource.rules)) else {
             continue;
         };
         let table = TableUses::whole(&Reach::only([entry.name.clone()].into()));
