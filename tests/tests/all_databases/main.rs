@@ -19,6 +19,7 @@ mod named_rows;
 mod ordinary_schemas;
 mod orm_loads;
 mod orms;
+mod other_databases;
 mod requests;
 mod rights;
 mod rollback_traces;

@@ -3,6 +3,7 @@
 use super::{
     access::{Access, Endpoint, check_access, refusal},
     initial_settings::{self, InitialSettings},
+    other_database::{is_protected, wrong_listener},
     scram,
     startup::{Applicant, MESSAGE_LIMIT, terminate},
 };
@@ -90,7 +91,14 @@ async fn finish(
                     Ok(()) => {
                         initial_settings::request(&mut database, &mut client, backend.identity()).await?
                     }
-                    Err(_) => InitialSettings::default(),
+                    Err(_) if startup.is_for_replication() => InitialSettings::default(),
+                    Err(_) => {
+                        if is_protected(&mut database, &mut client).await? {
+                            let refusal = wrong_listener(startup.database(), backend.database());
+                            return client.write(&error::fatal_response(&refusal)).await.map(|()| None);
+                        }
+                        InitialSettings::default()
+                    }
                 };
                 client.write(&message.frame).await?;
                 return Ok(Some(Connected { client, database, startup, parameters, key, status, given }));

@@ -7,6 +7,7 @@
 mod access;
 mod authentication;
 mod initial_settings;
+mod other_database;
 mod scram;
 mod startup;
 

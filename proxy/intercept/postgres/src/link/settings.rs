@@ -164,7 +164,7 @@ impl SessionSettings {
 
 /// Checks that a session with this startup packet may enter global transactions on the database `ours`.
 pub(crate) fn fit(ours: &str, startup: &Startup) -> Result<(), String> {
-    if startup.get("replication").is_some_and(|r| !matches!(r, "false" | "off" | "no" | "0")) {
+    if startup.is_for_replication() {
         return Err("a replication connection".into());
     }
     if startup.database() != ours {

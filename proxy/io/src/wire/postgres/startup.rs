@@ -26,6 +26,11 @@ pub struct Startup {
 }
 
 impl Startup {
+    /// Whether the client asks for a replication connection.
+    pub fn is_for_replication(&self) -> bool {
+        self.get("replication").is_some_and(|value| !matches!(value, "false" | "off" | "no" | "0"))
+    }
+
     /// A parameter's value. As on the server, the last one counts.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.parameters.iter().rfind(|(n, _)| n == name).map(|(_, v)| v.as_str())
