@@ -170,6 +170,7 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
         | Answer::Reserved { .. }
         | Answer::Retryable(_)
         | Answer::HasBranches(_)
+        | Answer::Active(_)
         | Answer::Decisions(_)
         | Answer::Status(..)) => {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("unexpected answer {answer:?}"))

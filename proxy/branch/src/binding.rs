@@ -1,6 +1,7 @@
 //! The binding of a session, or of its open local transaction, to a global transaction.
 
 use crate::announced_owners::AnnouncedOwners;
+use crate::lost_tags::TagHistory;
 use crate::resource::Resource;
 use crate::reusable_timer::ReusableTimer;
 use crate::{ClientError, Retry, WriteLog, open_branch::OpenBranch};
@@ -46,6 +47,7 @@ pub struct Binding {
     pub open_branch: OpenBranch,
     pub owners: AnnouncedOwners,
     pub write_log: Arc<WriteLog>,
+    pub tag_history: TagHistory,
     /// The timer of [`Self::rolled_back`], which begins anew before each statement.
     poll_timer: ReusableTimer,
 }
@@ -75,6 +77,7 @@ impl Binding {
             owners: AnnouncedOwners::new(resource.coordinator.clone()),
             open_branch: OpenBranch::new(resource.clone(), connection, write_log.clone()),
             write_log,
+            tag_history: TagHistory::default(),
             resource,
             connection,
             activity,

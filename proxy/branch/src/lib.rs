@@ -26,6 +26,7 @@ mod failed_reads;
 pub mod guards;
 mod locks;
 mod logged_writes;
+pub mod lost_tags;
 mod messaging;
 mod open_branch;
 mod outcome;

@@ -8,6 +8,7 @@
 //! leaves that question to its Register.
 
 use crate::binding::Tag;
+use crate::lost_tags::check_late_write;
 use crate::{
     Binding, ClientError, Scope,
     control_session::{ControlError, ControlSession},
@@ -101,6 +102,7 @@ pub async fn follow<S: ControlSession>(
         && access == Access::RepeatableWrite
         && joined.is_none()
         && !binding.knows_commit_of(tag.xid)
+        && binding.tag_history.later_than(tag.xid).is_none()
     {
         match Box::pin(session.prepare_to_enter()).await {
             Ok(()) => {
@@ -124,6 +126,9 @@ pub async fn follow<S: ControlSession>(
     if tag.inherited && is_decisive && session.binding().has_committed(tag.xid).await {
         if joined.is_some_and(|joined| joined != tag.xid) {
             return Box::pin(follow(session, None, access, requires_xid)).await;
+        }
+        if enters {
+            Box::pin(check_late_write(session.binding(), tag.xid)).await?;
         }
         session.binding().forget_tag();
         session.binding().resource().backend.metrics().late_writes.inc_by(enters.into());

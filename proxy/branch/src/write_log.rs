@@ -43,6 +43,8 @@ pub struct WriteLog {
 #[derive(Default)]
 struct State {
     xid: Option<Xid>,
+    /// The next error is for a write of this transaction that has come without its xid.
+    lost_tag: Option<Xid>,
     /// The client's current statement.
     running: Option<Arc<dyn HasShape>>,
     /// The statement's exact id, if it is a write of a strict transaction whose values are known.
@@ -254,6 +256,11 @@ impl WriteLog {
         self.state().writes.clear();
     }
 
+    /// The statement that is refused next belongs to this transaction, although it does not carry its xid.
+    pub(crate) fn lost_its_tag(&self, xid: Xid) {
+        self.state().lost_tag = Some(xid);
+    }
+
     /// The client is to get this error. It gets nothing more before the coordinator knows.
     pub fn failed(&self, error: &ClientError) {
         let metrics = self.resource.backend.metrics();
@@ -261,6 +268,7 @@ impl WriteLog {
         metrics.lock_timeouts.inc_by(u64::from(error.counted_as() == Some(ErrorKind::LockTimeout)));
         let (Some(cause), mut state) = (cause_of(error.kind()), self.state()) else { return };
         state.has_failed = true;
+        let xid = state.lost_tag.take().or(state.xid);
         if let Read::Running(xid, id) = state.read
             && (cause.is_contention() || error.kind() == ErrorKind::Unavailable)
         {
@@ -280,7 +288,7 @@ impl WriteLog {
             }
         }
         let is_exempt = cause != Cause::Refused && shape.as_ref().is_some_and(|shape| shape.is_nowait);
-        let Some(xid) = state.xid.filter(|xid| self.is_strict(*xid) && !is_exempt) else { return };
+        let Some(xid) = xid.filter(|xid| self.is_strict(*xid) && !is_exempt) else { return };
         let is_refusal = cause == Cause::Refused;
         let own = shape.map(|shape| {
             let key = error.key().filter(|key| is_own_row(key, &shape)).cloned();

@@ -160,6 +160,7 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
             Body::Rollback(wire::Rollback { xid: xid.to_string(), reason, by, wait_ms: ms(wait) })
         }
         Request::Target(request) => Body::Target(request.into()),
+        Request::FindActive { prefix } => Body::FindActive(prefix.to_string()),
         Request::StatusForJoin { xid } => Body::StatusForJoin(wire::StatusOf { xid: xid.to_string() }),
         Request::StatusOf { xid } => Body::StatusOf(wire::StatusOf { xid: xid.to_string() }),
     }
@@ -390,6 +391,9 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             wait: Duration::from_millis(r.wait_ms),
         },
         Body::Target(request) => Request::Target(targets::request(request)?),
+        Body::FindActive(prefix) => {
+            Request::FindActive { prefix: prefix.parse().map_err(|error| WireError(format!("{error}")))? }
+        }
         Body::StatusForJoin(s) => Request::StatusForJoin { xid: xid(&s.xid)? },
         Body::StatusOf(s) => Request::StatusOf { xid: xid(&s.xid)? },
     };
@@ -409,6 +413,7 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         Answer::Decisions(decisions) => answer::Body::Decisions(decisions.into()),
         Answer::Retryable(is_retryable) => answer::Body::Retryable(is_retryable),
         Answer::HasBranches(found) => answer::Body::HasBranches(found),
+        Answer::Active(xid) => answer::Body::Active(xid.map(|xid| xid.to_string()).unwrap_or_default()),
         Answer::Accepted => answer::Body::Accepted(wire::Done {}),
         Answer::Lease(lease) => answer::Body::Lease(lease.into()),
         Answer::Newest(position) => answer::Body::Newest(position.into()),
@@ -462,6 +467,7 @@ pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
         answer::Body::Decisions(decisions) => Answer::Decisions(dependencies::decisions(&decisions)?),
         answer::Body::Retryable(is_retryable) => Answer::Retryable(is_retryable),
         answer::Body::HasBranches(found) => Answer::HasBranches(found),
+        answer::Body::Active(text) => Answer::Active(some_xid(&text)?),
         answer::Body::Accepted(_) => Answer::Accepted,
         answer::Body::Lease(lease) => Answer::Lease(lease.into()),
         answer::Body::Newest(position) => Answer::Newest(position.into()),

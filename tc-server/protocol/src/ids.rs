@@ -138,6 +138,21 @@ impl XidPrefix {
         (1 << (5 * (LENGTH - self.length))) - 1
     }
 
+    /// The id of the W3C trace that a gateway starts for its transaction. It is the prefix, followed by a hash of the prefix. So a
+    /// proxy can tell from a `traceparent` alone that a statement belongs to a gateway's request, and yet the id reveals no secret.
+    pub fn trace_id(self) -> u128 {
+        // The golden ratio spreads each bit of the prefix over the high bits of the product.
+        const MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+        let width = self.missing().count_ones();
+        let hash = (self.first >> width).wrapping_add(1).wrapping_mul(MULTIPLIER) >> (u128::BITS - width);
+        self.first | hash
+    }
+
+    /// The prefix whose [trace](Self::trace_id) has this id, if there is one.
+    pub fn of_trace(id: u128) -> Option<Self> {
+        Some(Xid(id).prefix()).filter(|prefix| prefix.trace_id() == id)
+    }
+
     /// The xids that start with it.
     pub fn range(self) -> RangeInclusive<Xid> {
         Xid(self.first)..=Xid(self.first | self.missing())

@@ -290,6 +290,11 @@ pub enum Request {
     },
     /// Concerns a TCC branch or a message.
     Target(TargetRequest),
+    /// Asks for the active transaction whose xid has this prefix.
+    FindActive {
+        /// The start of the xid.
+        prefix: crate::XidPrefix,
+    },
     /// Like [`Self::StatusOf`], but "active" comes from the leader's memory, and is only advice. Register decides.
     StatusForJoin {
         /// The transaction.
@@ -423,6 +428,8 @@ pub enum Answer {
     Retryable(bool),
     /// The answer to [`Request::HasBranches`].
     HasBranches(bool),
+    /// The answer to [`Request::FindActive`].
+    Active(Option<Xid>),
     /// The answer to [`Request::AwaitDecisions`].
     Decisions(Decisions),
     /// A lease on the enlisted tables.

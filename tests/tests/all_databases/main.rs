@@ -13,6 +13,7 @@ mod kept_statements;
 mod large_statements;
 mod late_tags;
 mod lock_waits;
+mod lost_tags;
 mod memory_budget;
 mod migrations;
 mod named_rows;

@@ -2,6 +2,7 @@
 
 use super::{CallError, Client, TIMEOUT, open_branches::CLOSE_TIMEOUT};
 use atone_protocol::Xid;
+use atone_protocol::XidPrefix;
 use atone_protocol::failed_writes::{WritesCommitted, WritesFailed};
 use atone_protocol::messages::{Answer, FromProxy, Request};
 
@@ -17,6 +18,14 @@ impl Client {
     /// Reports writes that may be repetitions. It is not awaited.
     pub fn report_writes(&self, committed: WritesCommitted) {
         self.send_or_drop(FromProxy::WritesCommitted(committed));
+    }
+
+    /// The active transaction of this tenant whose xid has this prefix.
+    pub async fn find_active(&self, prefix: XidPrefix) -> Result<Option<Xid>, CallError> {
+        match self.call(Request::FindActive { prefix }, TIMEOUT).await? {
+            Answer::Active(xid) => Ok(xid),
+            answer => Err(self.unexpected(&answer)),
+        }
     }
 
     /// Whether a transaction has a branch, be it registered or still open.

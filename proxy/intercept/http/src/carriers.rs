@@ -64,7 +64,7 @@ pub(crate) fn put_xid(headers: &mut HeaderMap, xid: Xid) {
     let parent = sampled_parent(headers).unwrap_or_else(|| {
         // A `tracestate` belongs to its `traceparent`.
         headers.remove(TRACESTATE);
-        format!("00-{:032x}-{:016x}-01", rand::random::<u128>().max(1), rand::random::<u64>().max(1))
+        format!("00-{:032x}-{:016x}-01", xid.prefix().trace_id(), rand::random::<u64>().max(1))
     });
     let mut keys = vec!["atone"];
     for (key, value) in members(headers, &TRACESTATE).filter_map(valid_member) {

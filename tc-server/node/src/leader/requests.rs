@@ -30,6 +30,7 @@ use super::{
     observations::Place,
 };
 use crate::leader::accepted::Initiator;
+use atone_protocol::XidPrefix;
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::reservations::MAX_WAIT_WITH_ROW_LOCKS;
 use atone_protocol::{Check, LockKey, Refusal, Register, TxStatus, Xid, failpoint};
@@ -209,6 +210,7 @@ impl Leader {
                 Some(_) | None => self.status_of(xid).await,
             },
             Request::StatusOf { xid } => self.status_of(xid).await,
+            Request::FindActive { prefix } => self.find_active(prefix).await,
         }
     }
 
@@ -236,6 +238,23 @@ impl Leader {
             Some((status, reason)) => Answer::Status(status, reason),
             None => Answer::Refused(Refusal::Unknown),
         }
+    }
+
+    /// The active transaction with this prefix. Only a linearizable read shows that the leader knows of none.
+    async fn find_active(&self, prefix: XidPrefix) -> Answer {
+        let find = || {
+            self.node.read(|state| {
+                let accepted =
+                    self.accepted.unlogged(state).range(prefix.range()).next().map(|(xid, _)| *xid);
+                state.starting_with(prefix).next().or(accepted)
+            })
+        };
+        if find().is_none()
+            && let Err(why) = self.node.linearize().await
+        {
+            return Answer::Unavailable(why);
+        }
+        Answer::Active(find().filter(|xid| matches!(self.known_status(*xid), Some((TxStatus::Active, _)))))
     }
 
     async fn register(self: &Arc<Self>, register: Register) -> Answer {

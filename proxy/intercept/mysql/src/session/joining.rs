@@ -14,7 +14,7 @@ use crate::{
     statement::{Body, Statement},
     transaction::Branch,
 };
-use atone_proxy_branch::tag;
+use atone_proxy_branch::{lost_tags::check_untagged_write, tag};
 
 impl Session {
     /// Joins the statement's local transaction if a tag calls for it. After an error the statement must not run.
@@ -23,6 +23,7 @@ impl Session {
         let plan = statement.plan();
         let rules = &self.link.resource.rules;
         let concerned = self.tags.xid != Ok(None)
+            || self.tags.gateway_trace.is_some()
             || self.tx.binding.is_local()
             || !rules.excluded().is_empty()
             || plan.may_use_sequence_table()
@@ -52,12 +53,15 @@ impl Session {
         };
         let joins = tag.is_some() || self.tx.binding.joined().is_some();
         let unbound = !self.tx.binding.is_bound();
-        let checks_calls =
-            unbound && role == Role::Read && (joins || self.link.resource.rules.may_require_xid());
+        let may_need_xid = self.link.resource.rules.may_require_xid() || self.tags.gateway_trace.is_some();
+        let checks_calls = unbound && role == Role::Read && (joins || may_need_xid);
         let may_write =
             role == Role::Write || checks_calls && read_may_write(&mut self.link, &statement.sql).await?;
         let writes = may_write && !stays_local_on_replica(&mut self.link, statement).await?;
         if !joins {
+            if writes && let Some(prefix) = self.tags.gateway_trace {
+                Box::pin(check_untagged_write(&mut self.tx.binding, prefix)).await?;
+            }
             if writes && let Some(failure) = missing_xid(&mut self.link, statement).await? {
                 return Err(failure.into());
             }

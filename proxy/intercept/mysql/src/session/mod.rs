@@ -161,7 +161,7 @@ impl Session {
             }
         }
         let command = self.link.read_command(length, limit).await?;
-        let (command, sql) = read_tags(&mut self.link, &self.tx.binding, &mut self.tags, command).await?;
+        let (command, sql) = read_tags(&mut self.link, &mut self.tx.binding, &mut self.tags, command).await?;
         self.dispatch(command, sql).await
     }
 

@@ -34,6 +34,7 @@ pub(crate) async fn prepare(
     // Copy the text: a slice would keep the whole read buffer alive.
     let mut sql = link.read_sql(Bytes::copy_from_slice(&command.payload[1..]));
     let carried = carried_by(link, &mut sql).await?;
+    tx.binding.tag_history.text_arrived(&carried);
     reads.note_mention(&sql.plan);
     let control = match control_of(&sql) {
         Ok(control) => control,

@@ -5,8 +5,9 @@ use crate::{
     link::{Command, End, Link, STATEMENT_LIMIT, await_whole},
     plan::Sql,
 };
-use atone_proxy_branch::Tag;
+use atone_protocol::XidPrefix;
 use atone_proxy_branch::{Binding, ClientError, tag};
+use atone_proxy_branch::{Tag, lost_tags::gateway_trace};
 use atone_proxy_io::{
     net::Packets,
     wire::{
@@ -32,6 +33,8 @@ pub(crate) struct Tags {
     /// The server has none, so they are removed.
     removes_attributes: bool,
     pub xid: Result<Option<Tag>, ClientError>,
+    /// The transaction for which a gateway has started its trace.
+    pub gateway_trace: Option<XidPrefix>,
 }
 
 /// How a large command is handled.
@@ -47,14 +50,14 @@ pub(crate) enum LargeCommand {
 impl Tags {
     pub(crate) fn new(client_attributes: bool, server_attributes: bool) -> Self {
         let removes_attributes = client_attributes && !server_attributes;
-        Self { client_attributes, removes_attributes, xid: Ok(None) }
+        Self { client_attributes, removes_attributes, xid: Ok(None), gateway_trace: None }
     }
 }
 
 /// Lexes a new command and reads its tags. Returns the command for the server, and its SQL if the proxy has that.
 pub(crate) async fn read_tags(
     link: &mut Link,
-    binding: &Binding,
+    binding: &mut Binding,
     tags: &mut Tags,
     command: Command,
 ) -> Result<(Command, Option<Sql>), End> {
@@ -98,10 +101,14 @@ pub(crate) async fn read_tags(
     if let Some(trace) = carried.traceparent.as_ref().filter(|_| concerns_atone) {
         binding.activity().note_trace(trace);
     }
+    tags.gateway_trace = carried.traceparent.as_deref().and_then(gateway_trace);
+    let prepared_tags = if command.is_query() { 0 } else { carried.tags.len() };
     tags.xid = match sent {
         Some(sent) => {
-            let traces = sent.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"traceparent"));
-            traces.for_each(|(_, value)| binding.activity().note_trace(value));
+            for (_, trace) in sent.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"traceparent")) {
+                binding.activity().note_trace(trace);
+                tags.gateway_trace = gateway_trace(trace);
+            }
             carried.explicit |= sent.iter().any(|(name, _)| carrier::is_explicit(name));
             carried
                 .tags
@@ -110,6 +117,9 @@ pub(crate) async fn read_tags(
         }
         None => Err(ClientError::misuse("the statement's query attributes are malformed")),
     };
+    if carried.tags.len() > prepared_tags {
+        binding.tag_history.text_arrived(&carried);
+    }
 
     let is_tagged = command.is_query() && matches!(tags.xid, Ok(Some(_)));
     match sql.as_ref().filter(|_| is_tagged).and_then(|sql| without_terminator(&command, sql)) {

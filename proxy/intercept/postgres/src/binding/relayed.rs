@@ -1,5 +1,6 @@
 //! What the relay may forward as far as tags and control statements go.
 
+use super::tags::trace_of_untagged_write;
 use crate::{
     link::{Link, Relay},
     statement::{Statement, Subject},
@@ -54,7 +55,8 @@ pub(crate) fn relaying(
     };
     let (Ok(xid), joined) = (xid, txn.binding.joined()) else { return Relaying::Intercept };
     if xid.is_none() && joined.is_none() {
-        return Relaying::Pass(None);
+        let may_have_lost_tag = trace_of_untagged_write(link, about).is_some();
+        return if may_have_lost_tag { Relaying::Intercept } else { Relaying::Pass(None) };
     }
     // `SELECT … INTO` starts like a read and changes no existing row, but a global transaction must refuse it.
     let hides_nothing = |statement: &Arc<Statement>| {

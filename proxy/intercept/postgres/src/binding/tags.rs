@@ -7,9 +7,11 @@ use crate::{
     statement::{Query, Statement, Subject},
     transaction::Transaction,
 };
+use atone_protocol::XidPrefix;
 use atone_proxy_branch::{
     ClientError, Tag,
     control::NOT_OPEN,
+    lost_tags::{check_untagged_write, gateway_trace},
     tag::{self, Access, Comments},
 };
 use atone_proxy_io::wire::{
@@ -34,9 +36,17 @@ pub(crate) async fn join_by_tag(
     if let Some(why) = link.block.abort_reason().filter(|_| fails_in_failed_block(about)) {
         return Err(why.clone().into());
     }
+    about.carried().into_iter().for_each(|carried| txn.binding.tag_history.text_arrived(carried));
     match (tag, about) {
-        (_, Subject::Query(query)) => return join_query(link, txn, query).await,
-        (_, Subject::Bind(Some(statement))) => join_bind(link, txn, statement, body).await?,
+        (_, Subject::Query(query)) => {
+            let ends = join_query(link, txn, query).await?;
+            check_trace(link, txn, about).await?;
+            return Ok(ends);
+        }
+        (_, Subject::Bind(Some(statement))) => {
+            join_bind(link, txn, statement, body).await?;
+            check_trace(link, txn, about).await?;
+        }
         // The statement of the Bind was prepared in SQL, or does not exist.
         (_, Subject::Bind(None)) | (b'F', _) => follow_tag(link, txn, None, Access::Enters).await?,
         (_, Subject::Parse(parsed))
@@ -53,6 +63,27 @@ pub(crate) async fn join_by_tag(
         _ => {}
     }
     Ok(false)
+}
+
+/// The transaction for which a gateway has started the trace of a message, if the message runs a write without an xid.
+pub(crate) fn trace_of_untagged_write(link: &Link, about: &Subject) -> Option<XidPrefix> {
+    let statements = about.statements();
+    let prefix = statements.iter().find_map(|statement| gateway_trace(statement.traceparent()?))?;
+    let is_untagged = statements.iter().all(|statement| statement.carried().tags.is_empty());
+    let runs = !matches!(about, Subject::Parse(_));
+    let writes = statements.iter().any(|statement| enters(link, statement));
+    (is_untagged && runs && writes).then_some(prefix)
+}
+
+/// Refuses a write that has only the trace of a gateway's active transaction.
+async fn check_trace(link: &Link, txn: &mut Transaction, about: &Subject) -> Result<(), ClientError> {
+    if txn.binding.joined().is_none()
+        && !link.block.has_failed()
+        && let Some(prefix) = trace_of_untagged_write(link, about)
+    {
+        Box::pin(check_untagged_write(&mut txn.binding, prefix)).await?;
+    }
+    Ok(())
 }
 
 /// Ends the binding of a local transaction that this message has ended. `ends`: it is a COMMIT or ROLLBACK.

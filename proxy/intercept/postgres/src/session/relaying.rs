@@ -292,6 +292,7 @@ fn admit_to_relay(
     };
     let Relaying::Pass(xid) = relaying(link, txn, relay, about, body) else { return false };
     xid.into_iter().for_each(|xid| txn.binding.record_tag(xid));
+    about.carried().into_iter().for_each(|carried| txn.binding.tag_history.text_arrived(carried));
     if admitted.is_some() || writes_unchecked(link, txn, relay, about) {
         txn.unchecked.sent(admitted, relay.pending.readies());
     }

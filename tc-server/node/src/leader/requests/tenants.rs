@@ -32,6 +32,10 @@ impl Leader {
                 Answer::Refused(Refusal::NotCreator)
             }
             Request::Target(request) => self.answer_target(tenant, request).await,
+            request @ Request::FindActive { .. } => match self.answer(request).await {
+                Answer::Active(xid) if self.is_foreign(tenant, xid) => Answer::Active(None),
+                answer => answer,
+            },
             request => self.explain_conflict(self.answer(request).await),
         }
     }
@@ -133,7 +137,7 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
         Request::WritesFailed(failed) => Some(failed.xid),
         Request::Depend(dependencies) | Request::DependFirmly(dependencies, _) => Some(dependencies.xid),
         Request::AwaitDecisions(request) => request.xid,
-        Request::Enlistment(_) | Request::Feed(_) => None,
+        Request::Enlistment(_) | Request::Feed(_) | Request::FindActive { .. } => None,
         // An open branch counts only in a transaction of its proxy's tenant.
         Request::Open(_) | Request::Close { .. } => None,
         Request::Begin { xid, .. }

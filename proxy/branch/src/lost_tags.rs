@@ -1,0 +1,78 @@
+//! Refuses a write that has evidently lost its xid, and makes its transaction unable to commit.
+//!
+//! An SQL commenter loses the xid in two ways:
+//!
+//! * It copies `traceparent`, but not `tracestate`. If a gateway has started that trace, the trace id names the transaction.
+//! * The application prepares a statement once, with the comment of its first request. Once that request has committed, later
+//!   executions would run as background work. The evidence is that the connection's latest text has another xid, which is active.
+
+use crate::{Binding, ClientError, ErrorKind};
+use atone_protocol::{TxStatus, Xid, XidPrefix, activity::TraceParent};
+use atone_proxy_coordinator_client::CallError;
+use atone_sql::carrier::Carried;
+
+/// What a session remembers for these checks.
+#[derive(Default)]
+pub struct TagHistory {
+    /// The tag of the last text that has had one. The execution of a prepared statement sends no text.
+    latest: Option<Xid>,
+    /// The last gateway's trace whose transaction was found to be over.
+    finished_trace: Option<XidPrefix>,
+}
+
+impl TagHistory {
+    /// The client has sent a statement's text, to run it or to prepare it.
+    pub fn text_arrived(&mut self, carried: &Carried) {
+        self.latest = carried.tags.first().and_then(|tag| tag.parse().ok()).or(self.latest);
+    }
+
+    /// The xid of the latest text, if that is not the one which the running statement carries.
+    pub(crate) fn later_than(&self, carried: Xid) -> Option<Xid> {
+        self.latest.filter(|latest| *latest != carried)
+    }
+}
+
+/// The transaction for which a gateway has started the trace with this `traceparent`, if one has.
+pub fn gateway_trace(traceparent: &[u8]) -> Option<XidPrefix> {
+    XidPrefix::of_trace(TraceParent::parse(std::str::from_utf8(traceparent).ok()?)?.trace)
+}
+
+/// Checks a write without an xid whose trace a gateway has started for the transaction with this prefix.
+pub async fn check_untagged_write(binding: &mut Binding, prefix: XidPrefix) -> Result<(), ClientError> {
+    if binding.tag_history.finished_trace == Some(prefix) {
+        return Ok(());
+    }
+    let Some(xid) = binding.resource().coordinator.find_active(prefix).await.map_err(unchecked)? else {
+        binding.tag_history.finished_trace = Some(prefix);
+        return Ok(());
+    };
+    binding.write_log.lost_its_tag(xid);
+    Err(ClientError::misuse(format!(
+        "the write has the traceparent of global transaction {prefix}, but not its xid, so a rollback would not undo it. Make the \
+         SQL commenter copy tracestate too, or start a new trace for work that must stay outside the transaction"
+    )))
+}
+
+/// Checks a write whose trace has the xid of a transaction that has `committed`.
+pub(crate) async fn check_late_write(binding: &mut Binding, committed: Xid) -> Result<(), ClientError> {
+    let Some(latest) = binding.tag_history.later_than(committed) else {
+        return Ok(());
+    };
+    let status = binding.resource().coordinator.status(latest).await.map_err(unchecked)?;
+    if !matches!(status, Some((TxStatus::Active, _))) {
+        binding.tag_history.latest = None;
+        return Ok(());
+    }
+    binding.write_log.lost_its_tag(latest);
+    Err(ClientError::misuse(format!(
+        "the prepared statement still has the comment of global transaction {}, which has committed, but this connection now works \
+         for {}. Prepare the statement again for each request, or use a client package",
+        committed.prefix(),
+        latest.prefix()
+    )))
+}
+
+fn unchecked(error: CallError) -> ClientError {
+    let message = format!("cannot check whether the write belongs to a global transaction: {error}");
+    ClientError::new(ErrorKind::Unavailable, message)
+}
