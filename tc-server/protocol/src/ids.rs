@@ -22,7 +22,7 @@ pub struct Lineage(NonZeroU64);
 
 /// The start of an xid. It names a transaction to an operator, but is not enough to decide it over SQL: 60 of the
 /// xid's random bits are missing.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct XidPrefix {
     /// The lowest xid with this prefix.
     first: u128,

@@ -90,7 +90,7 @@ impl Site {
     }
 
     fn assert_refused(&self, result: Result<(), ServerError>, remedy: &str) {
-        let (code, message) = result.unwrap_err();
+        let (code, message) = result.expect_err(if self.is_postgres { "PostgreSQL" } else { "MySQL" });
         assert_eq!(code, if self.is_postgres { "55000" } else { "1568" }, "{message}");
         assert!(message.contains(remedy), "{message}");
     }

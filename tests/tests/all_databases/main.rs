@@ -25,6 +25,7 @@ mod requests;
 mod rights;
 mod rollback_traces;
 mod schema_changes;
+mod server_logs;
 mod server_waits;
 mod shop;
 mod statement_counts;

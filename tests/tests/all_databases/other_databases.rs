@@ -3,7 +3,6 @@
 use crate::shop::{Shop, run};
 use atone_tests::postgres::Raw;
 use atone_tests::servers::atone::Section;
-use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
 use atone_tests::servers::{Kind, Proxy};

@@ -13,7 +13,7 @@ use crate::{
     token::{Cursor, Kind, LexError, Token, parameter_index},
 };
 use smallvec::SmallVec;
-use std::borrow::Cow;
+use std::{borrow::Cow, ops::Range};
 
 /// The key whose value is the xid itself.
 const XID: &[u8] = b"atone_xid";
@@ -68,6 +68,11 @@ impl Setting {
             value: self.value.as_ref().and_then(filled),
             local: self.local.as_ref().and_then(filled),
         })
+    }
+
+    /// The index of the parameter that has its value, if one does.
+    pub fn parameter(&self) -> Option<usize> {
+        if let Some(Argument::Param(index)) = self.value { Some(index) } else { None }
     }
 
     /// The xid that it assigns, if any. `parameter` returns the statement's parameters as text.
@@ -155,10 +160,14 @@ fn plain_tag(comment: &[u8]) -> Option<&[u8]> {
 
 /// Reads the comment at the end of a text that the lexer rejects. The server may lex it differently, and then its tag counts.
 fn read_last_comment(sql: &[u8], carried: &mut Carried) {
+    read_pairs(&sql[last_comment(sql)], carried);
+}
+
+/// The bytes of what looks like a comment at the end of a text, without its closing mark.
+pub(crate) fn last_comment(sql: &[u8]) -> Range<usize> {
     let rest = sql.trim_ascii_end();
     let rest = rest.strip_suffix(b";").unwrap_or(rest).strip_suffix(b"*/").unwrap_or_default();
-    let start = rest.windows(2).rposition(|two| two == b"/*").unwrap_or(rest.len());
-    read_pairs(&rest[start..], carried);
+    rest.windows(2).rposition(|two| two == b"/*").unwrap_or(rest.len())..rest.len()
 }
 
 /// Whether a key or attribute is `atone_xid`.
@@ -340,23 +349,48 @@ fn places(text: &[u8], word: &[u8]) -> impl Iterator<Item = usize> {
         .filter(move |at| text.get(*at..at + word.len()).is_some_and(|here| here.eq_ignore_ascii_case(word)))
 }
 
-/// The statement `SET LOCAL atone.xid = value`.
-fn set_local(statement: Cursor<'_>) -> Option<Setting> {
+/// The value in the statement `SET LOCAL atone.xid = value`.
+fn value_of_set_local(statement: Cursor<'_>) -> Option<Cursor<'_>> {
     let sign = statement.indexes().find(|at| statement.is_punct(*at, b'=') || statement.is(*at, "TO"))?;
     let name = (2..sign).flat_map(|at| statement.spelling(at)).filter(|byte| **byte != b'"');
     let is_ours = statement.is_phrase(0, "SET LOCAL") && name.map(u8::to_ascii_lowercase).eq(SETTING.bytes());
-    is_ours.then(|| Setting {
+    is_ours.then(|| statement.skip(sign + 1))
+}
+
+fn set_local(statement: Cursor<'_>) -> Option<Setting> {
+    Some(Setting {
         name: Argument::Text(SETTING.into()),
-        value: argument(statement.skip(sign + 1)),
+        value: argument(value_of_set_local(statement)?),
         local: Some(Argument::Text("true".into())),
     })
 }
 
-/// A call of `set_config` at the start of `tokens`, unless it certainly names another setting.
+/// The arguments of a call of `set_config` at the start of `tokens`.
+fn arguments_of_set_config(tokens: Cursor<'_>) -> Option<Vec<Cursor<'_>>> {
+    Some(tokens.inside(1).filter(|_| tokens.is(0, "set_config"))?.items())
+}
+
+/// Such a call, unless it certainly names another setting.
 fn set_config(tokens: Cursor<'_>) -> Option<Setting> {
-    let mut arguments = tokens.inside(1).filter(|_| tokens.is(0, "set_config"))?.items().into_iter();
+    let mut arguments = arguments_of_set_config(tokens)?.into_iter();
     let mut next = || argument(arguments.next()?);
     Some(Setting { name: next().filter(may_name_xid)?, value: next(), local: next() })
+}
+
+/// The bytes of each string that one PostgreSQL statement certainly assigns to `atone.xid`, with its quotes.
+pub(crate) fn assigned_literals(sql: &[u8], standard: bool) -> Vec<Range<usize>> {
+    // The server rejects a text that cannot be lexed, and nothing is assigned.
+    let Ok(list) = postgres::token_list(sql, standard) else { return Vec::new() };
+    let statement = list.cursor().first_statement();
+    let of_call = |at: usize| {
+        let arguments = arguments_of_set_config(statement.skip(at))?;
+        let name = argument(*arguments.first()?)?;
+        let is_ours = matches!(name, Argument::Text(name) if name.eq_ignore_ascii_case(SETTING));
+        arguments.get(1).copied().filter(|_| is_ours)
+    };
+    let values = value_of_set_local(statement).into_iter().chain(statement.indexes().filter_map(of_call));
+    let literals = values.filter(|value| matches!(argument(*value), Some(Argument::Text(_))));
+    literals.map(|literal| literal.unwrapped().one(0).bytes()).collect()
 }
 
 fn may_name_xid(name: &Argument) -> bool {

@@ -22,6 +22,7 @@ pub mod mysql;
 pub mod outline;
 pub mod postgres;
 pub mod redact;
+pub mod secret;
 pub mod shape;
 pub mod stored_code;
 pub mod table;

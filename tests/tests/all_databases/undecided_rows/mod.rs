@@ -5,7 +5,7 @@ mod before_images;
 mod buyers;
 mod cascades;
 mod client;
-mod cluster;
+pub(crate) mod cluster;
 mod committed_reads;
 mod conditions;
 mod coordinator_waits;

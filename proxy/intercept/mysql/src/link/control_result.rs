@@ -11,7 +11,7 @@ use super::{
 };
 use crate::settings::Settings;
 use atone_proxy_io::wire::mysql::{changes::STATE_CHANGED, packet};
-use atone_sql::mysql::sql::identifier;
+use atone_sql::{mysql::sql::identifier, secret};
 use std::sync::Arc;
 
 /// The most shapes that a session remembers.
@@ -52,8 +52,12 @@ pub(crate) async fn send_control_result(
     binary: bool,
     has_joined: bool,
 ) -> Result<(), End> {
+    // The server's logs must not get the secret of an xid, so it renders a mask in its place.
+    let (shown, secret) = value.map(secret::split).unzip();
+    let secret = secret.unwrap_or_default();
     let query = || {
-        let value = value.map_or("NULL".to_owned(), |value| format!("'{value}'"));
+        let mask = char::from(secret::MASK).to_string().repeat(secret.len());
+        let value = shown.map_or("NULL".to_owned(), |shown| format!("'{shown}{mask}'"));
         one_row(&format!("SELECT {value} AS {}", identifier(column)))
     };
     // With state tracking or a failed statement before it, the reply may tell the client something new.
@@ -61,7 +65,7 @@ pub(crate) async fn send_control_result(
         && !link.state.is_tracked()
         && link.state.unverified_error().is_none();
     let settings = link.settings.current().cloned().filter(|known| is_plain && known.unreadable.is_none());
-    if settings.is_none() && !binary && !has_joined {
+    if settings.is_none() && !binary && !has_joined && secret.is_empty() {
         return link.relay(&Command::new(link.server.query_payload(&query()))).await.map(drop);
     }
     let shape =
@@ -75,7 +79,17 @@ pub(crate) async fn send_control_result(
             packets[row] = packet::text_row(&[value.map(|value| value.as_bytes().to_vec())]);
             packets
         }
-        None => render(link, control_results, &query(), shape, settings).await?,
+        None => {
+            let mut packets = render(link, control_results, &query(), shape, settings).await?;
+            if let [.., row, end] = &mut packets[..]
+                && end.first() != Some(&ERROR)
+            {
+                // In UTF-16 and UTF-32, zero bytes lie between the characters.
+                let masked = row.iter_mut().rev().filter(|byte| **byte == secret::MASK);
+                masked.zip(secret.bytes().rev()).for_each(|(byte, real)| *byte = real);
+            }
+            packets
+        }
     };
     // The flags have the same place in an EOF packet and in the OK packet that replaces it.
     if has_joined && let Some([0xfe, _, _, flags, ..]) = packets.last_mut().map(Vec::as_mut_slice) {

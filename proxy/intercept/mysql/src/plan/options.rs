@@ -13,6 +13,7 @@ use atone_sql::{
 use std::time::Duration;
 
 /// The timeout and row limit before a statement.
+#[derive(Clone)]
 pub(super) struct StatementOptions {
     /// The offset of their SET.
     pub(super) start: usize,

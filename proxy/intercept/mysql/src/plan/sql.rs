@@ -31,6 +31,7 @@ use atone_sql::{
         analyze::control_with_values,
         sql::{SqlMode, in_utf8},
     },
+    secret,
     template::{self, Lexed},
 };
 use bytes::Bytes;
@@ -262,6 +263,20 @@ impl Sql {
         carried.traceparent = trace.map(<[u8]>::to_vec);
         carried.names_atone |= self.plan.names_atone();
         carried
+    }
+
+    /// Its text with the secrets of these tags masked, if its comments have any.
+    pub(crate) fn masked_text(&self, tags: &[String]) -> Option<Vec<u8>> {
+        let LexedText { text, lexed, .. } = &*self.lexed;
+        let secrets = secret::in_comments(text, lexed, tags);
+        (!secrets.is_empty()).then(|| secret::masked(text, &secrets))
+    }
+
+    /// The same statement with a text that differs only within comments. `None` if its plan has the text, and not a template.
+    pub(crate) fn with_other_comments(&self, text: Bytes) -> Option<Self> {
+        let LexedText { lexed, mode, options, .. } = &*self.lexed;
+        let changed = || LexedText { text, lexed: lexed.clone(), mode: *mode, options: options.clone() };
+        self.has_template().then(|| Self { lexed: Arc::new(changed()), plan: self.plan.clone() })
     }
 
     /// Whether the statement was read under settings that give it the same plan as these.

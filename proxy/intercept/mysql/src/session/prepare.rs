@@ -47,9 +47,16 @@ pub(crate) async fn prepare(
 
     // The server may have to prepare another text than the client's.
     let mut instead = control.as_ref().map(|control| placeholder(control, command));
+    let masked = sql.masked_text(&carried.tags);
+    let is_masked = masked.is_some();
+    if let Some(masked) = masked.map(Bytes::from) {
+        sql = sql.with_other_comments(masked.clone()).unwrap_or_else(|| link.read_sql(masked));
+    }
     if let Some(pinned) = with_pinned_counts(&sql) {
         instead = instead.or_else(|| Some(preparing(&pinned)));
         sql = link.read_sql(pinned.into());
+    } else if is_masked {
+        instead = instead.or_else(|| Some(preparing(sql.text())));
     }
 
     // Texts that differ only in the tags around them share one statement.

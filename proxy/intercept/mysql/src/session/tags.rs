@@ -21,6 +21,7 @@ use atone_proxy_io::{
 use atone_sql::{
     carrier::{self, Carried},
     mysql::sql::SqlMode,
+    secret::{self, Secrets},
 };
 
 /// No tag's key is longer, so this much around a frame boundary shows one that is split.
@@ -88,7 +89,8 @@ pub(crate) async fn read_tags(
         }
         _ => {}
     }
-    let command = plain.map_or(command, Command::new);
+    let masked = || without_secrets_in_attributes(&payload, sent.as_deref()?);
+    let mut command = plain.or_else(masked).map_or(command, Command::new);
 
     // Read its comments. Those of a prepared statement were read when it was prepared.
     let mut sql = link.sql_of(&command);
@@ -97,6 +99,13 @@ pub(crate) async fn read_tags(
         (command::STMT_EXECUTE | command::STMT_BULK_EXECUTE, _) => link.statements.carried(&payload),
         _ => Carried::default(),
     };
+    if command.is_query()
+        && let Some(original) = &sql
+        && let Some(masked) = original.masked_text(&carried.tags)
+    {
+        command = command.with_text(original.text(), &masked);
+        sql = original.with_other_comments(masked.into()).or_else(|| link.sql_of(&command));
+    }
     let concerns_atone = !carried.tags.is_empty() || carried.names_atone || binding.joined().is_some();
     if let Some(trace) = carried.traceparent.as_ref().filter(|_| concerns_atone) {
         binding.activity().note_trace(trace);
@@ -129,6 +138,19 @@ pub(crate) async fn read_tags(
         }
         None => Ok((command, sql)),
     }
+}
+
+/// The payload with the secret of each xid masked that these of its attributes carry, if they carry any.
+fn without_secrets_in_attributes(payload: &[u8], attributes: &[(&[u8], &[u8])]) -> Option<Vec<u8>> {
+    let mut secrets = Secrets::new();
+    for (name, value) in attributes {
+        for xid in carrier::in_attribute(name, value) {
+            // A value is a part of the payload.
+            let start = value.as_ptr().addr().checked_sub(payload.as_ptr().addr())?;
+            secrets.extend(secret::within(payload, start..start + value.len(), &xid));
+        }
+    }
+    (!secrets.is_empty()).then(|| secret::masked(payload, &secrets))
 }
 
 /// What a text carries. If the session's settings decide where a string ends and thus what is a comment, they are queried, and

@@ -7,9 +7,11 @@
 mod control;
 mod control_call;
 mod relayed;
+mod secrets;
 mod tags;
 pub(crate) mod trailing_tag;
 
 pub(crate) use control::{answer_bind, placeholder, run_control};
 pub(crate) use relayed::{Relaying, relaying, writes_unchecked};
+pub(crate) use secrets::without_secrets;
 pub(crate) use tags::{join_by_tag, note_refused, release_binding};

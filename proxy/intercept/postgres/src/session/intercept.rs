@@ -11,7 +11,7 @@ use super::{
     sync::abort_for_global_rollback,
 };
 use crate::{
-    binding::{join_by_tag, note_refused, release_binding, writes_unchecked},
+    binding::{join_by_tag, note_refused, release_binding, without_secrets, writes_unchecked},
     ddl::await_ddl,
     error,
     link::{End, Expected, Link, MALFORMED, Stop},
@@ -136,6 +136,8 @@ impl Session {
             }
         }
         let ends = matches!(joined, Ok(true));
+        let masked = without_secrets(message, about);
+        let message = masked.as_ref().unwrap_or(message);
         match (joined, txn.binding.xid()) {
             (Err(stop), _) => self.refuse_message(message, about, stop).await?,
             (Ok(_), Some(xid)) if self.may_run_queue(tag) => {

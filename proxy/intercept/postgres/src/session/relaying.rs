@@ -42,7 +42,8 @@ impl Session {
         let Self { link, txn, relay, reads, .. } = self;
         link.client.want(0);
         while relay.client.advance(link.client.arrived().len()) {
-            let arrived = &link.client.arrived()[relay.client.free()..];
+            let start = relay.client.free();
+            let arrived = &link.client.arrived()[start..];
             if txn.binding.is_bound() || reads.may_have_set() {
                 return Ok(!arrived.is_empty());
             }
@@ -101,6 +102,9 @@ impl Session {
             let opens_block =
                 about.statements().first().is_some_and(|first| first.starts_with(&["BEGIN", "START"]));
             relay.client_sent(tag, length, tag == b'Q' && opens_block);
+            if let Some((offset, text)) = about.masked_text() {
+                link.client.replace(start + HEADER + offset, text);
+            }
         }
         Ok(false)
     }

@@ -12,6 +12,7 @@ use atone_sql::{
     Unsupported,
     carrier::{self, Carried},
     postgres::{Splitter, split, stream},
+    secret::{self, masked},
     template::{Dialect, Lexed},
 };
 use std::{ops::Range, sync::Arc};
@@ -41,7 +42,7 @@ pub(crate) struct Query {
 
 /// The text of a query with several statements.
 struct Whole {
-    /// The client's bytes.
+    /// The client's bytes, with the secrets of its tags masked.
     raw: Vec<u8>,
     /// Where each statement lies in them.
     parts: Vec<Range<usize>>,
@@ -80,20 +81,24 @@ impl Query {
         // Error positions count from the start of the query, so blanks stand in for the text before each statement.
         let is_padded = parts.len() * text.len() <= PADDING_LIMIT;
         let mut carried = carrier::tags_of(&text, &lexed);
+        let mut sent = masked(raw, &secret::in_comments(&text, &lexed, &carried.tags));
         let mut statements = Vec::with_capacity(parts.len());
         for part in &parts {
             let mut padded = vec![b' '; if is_padded { characters(&text[..part.start]) } else { 0 }];
             padded.extend_from_slice(&raw[part.clone()]);
             let statement = Statement::read(&padded, Vec::new(), syntax, plans);
+            if !statement.carried().settings.is_empty() {
+                sent[part.clone()].copy_from_slice(&statement.sent()[padded.len() - part.len()..]);
+            }
             carried.names_atone |= statement.carried().names_atone;
             carried.settings.extend_from_slice(&statement.carried().settings);
             statements.push(Arc::new(statement));
         }
-        let whole = Whole { raw: raw.to_vec(), parts, carried };
+        let whole = Whole { raw: sent, parts, carried };
         Self { syntax, statements, whole: Some(Box::new(whole)), error: None }
     }
 
-    /// The client's bytes.
+    /// The client's bytes, with the secrets of its tags masked.
     pub(crate) fn raw(&self) -> &[u8] {
         self.whole.as_ref().map_or_else(|| self.statements[0].sent(), |whole| &whole.raw)
     }

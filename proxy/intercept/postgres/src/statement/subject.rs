@@ -6,7 +6,10 @@ use super::{
     text::{Statement, Syntax},
 };
 use atone_proxy_io::wire::postgres::Parse;
-use atone_sql::carrier::Carried;
+use atone_sql::{
+    carrier::Carried,
+    secret::{self, Secrets, masked},
+};
 use std::sync::Arc;
 
 pub(crate) enum Subject {
@@ -41,15 +44,43 @@ impl Subject {
     /// Whether [`Self::read`] would give the same for this message.
     pub(crate) fn was_read_from(&self, tag: u8, body: &[u8], syntax: Syntax) -> bool {
         match (self, tag) {
-            (Self::Query(query), b'Q') => query.syntax == syntax && query.raw() == query_text(body),
+            (Self::Query(query), b'Q') => query.syntax == syntax && self.has_text(query_text(body)),
             (Self::Parse(parsed), b'P') => {
                 let Parsed { name, statement, .. } = parsed;
                 let is_same = |parse: Parse<'_>| {
-                    parse.name == name && parse.text == statement.sent() && parse.types == statement.types
+                    parse.name == name && self.has_text(parse.text) && parse.types == statement.types
                 };
                 parsed.syntax == syntax && Parse::read(body).is_some_and(is_same)
             }
             (Self::Query(_) | Self::Parse(_) | Self::Bind(_) | Self::Nothing, _) => false,
+        }
+    }
+
+    /// The text for the server, and its offset in the body of the message.
+    fn sent(&self) -> Option<(usize, &[u8])> {
+        match self {
+            Self::Query(query) => Some((0, query.raw())),
+            Self::Parse(parsed) => Some((parsed.name.len() + 1, parsed.statement.sent())),
+            Self::Bind(_) | Self::Nothing => None,
+        }
+    }
+
+    /// Like [`Self::sent`], if the message may have a secret that the server must not get.
+    pub(crate) fn masked_text(&self) -> Option<(usize, &[u8])> {
+        let carried = self.carried()?;
+        self.sent().filter(|_| !carried.tags.is_empty() || !carried.settings.is_empty())
+    }
+
+    /// Whether its text is this one, before its secrets were masked.
+    fn has_text(&self, text: &[u8]) -> bool {
+        let Some(((_, sent), carried)) = self.sent().zip(self.carried()) else { return false };
+        let tags = carried.tags.iter();
+        let secrets = tags.flat_map(|xid| secret::within(text, 0..text.len(), xid)).collect::<Secrets>();
+        // A text that has its xid as data too is simply read again.
+        if secrets.is_empty() {
+            sent == text && carried.tags.is_empty()
+        } else {
+            sent == masked(text, &secrets)
         }
     }
 

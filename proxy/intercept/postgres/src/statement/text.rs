@@ -9,11 +9,13 @@ use atone_proxy_io::wire::{
 use atone_sql::{
     carrier::{self, Carried},
     postgres::{Class, Counted, Hidden, MarkerValue, Multibyte, Values, control_with_values, stream},
+    secret::{self, masked},
     template::{Dialect, Lexed, ValueKind},
 };
 use std::{
     borrow::Cow,
     fmt::Write as _,
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -56,9 +58,17 @@ impl Syntax {
     }
 }
 
+/// The text with these secrets masked.
+fn without_secrets(text: &Arc<str>, secrets: &[Range<usize>]) -> Arc<str> {
+    if secrets.is_empty() {
+        return text.clone();
+    }
+    String::from_utf8_lossy(&masked(text.as_bytes(), secrets)).into()
+}
+
 /// A prepared statement, or one statement of a simple Query.
 pub(crate) struct Statement {
-    /// The statement's text. If the original is not UTF-8, this is good only for the analysis.
+    /// The statement's text, with the [secrets](secret) of its tags masked. If the original is not UTF-8, this is good only for the analysis.
     pub text: Arc<str>,
     /// The original bytes, if they are not UTF-8.
     raw: Option<Vec<u8>>,
@@ -84,7 +94,10 @@ impl Statement {
         let text: Arc<str> = std::str::from_utf8(&legible)
             .map_or_else(|_| String::from_utf8_lossy(&legible).into(), Arc::from);
         let lexed = syntax.lex(text.as_bytes());
-        let raw = (text.as_bytes() != raw).then(|| raw.to_vec());
+        let raw = (text.as_bytes() != raw).then(|| {
+            let lexed = syntax.lex(&legible);
+            masked(raw, &secret::in_comments(&legible, &lexed, &carrier::tags_of(&legible, &lexed).tags))
+        });
         Self { raw, types, ..Self::from_lexed(text, lexed, syntax.strings, plans) }
     }
 
@@ -93,7 +106,11 @@ impl Statement {
         if analysis_needs_values(&text, &lexed, strings) {
             lexed = lexed.without_template();
         }
-        let plan = plans.plan_of(&text, &lexed, strings);
+
+        // The tags are in the comments. From here on, the text has no secret of theirs.
+        let mut carried = carrier::tags_of(text.as_bytes(), &lexed);
+        let mut sent = without_secrets(&text, &secret::in_comments(text.as_bytes(), &lexed, &carried.tags));
+        let mut plan = plans.plan_of(&sent, &lexed, strings);
         let values = Values { text: &text, lexed: &lexed };
 
         // The proxy executes a control statement itself, so it needs the arguments.
@@ -107,13 +124,19 @@ impl Statement {
             control = Some(Box::new(Class::Control(call)));
         }
 
-        // The tags are in the comments. The plan knows where an assignment to `atone.xid` has its value.
-        let mut carried = carrier::tags_of(text.as_bytes(), &lexed);
+        // The plan knows where an assignment to `atone.xid` has its value.
         carried.names_atone |= plan.names_atone;
         carried.settings.extend(plan.xid_settings.iter().filter_map(|setting| setting.with_values(values)));
+        if !carried.settings.is_empty() {
+            sent = without_secrets(&sent, &secret::in_settings(sent.as_bytes(), plan.standard_strings()));
+            if lexed.template.is_none() {
+                // Such a plan has the whole text.
+                plan = plans.plan_of(&sent, &lexed, strings);
+            }
+        }
 
         Self {
-            text,
+            text: sent,
             raw: None,
             types: Vec::new(),
             plan,

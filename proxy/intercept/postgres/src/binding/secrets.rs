@@ -1,0 +1,33 @@
+//! Keeps the [secret](atone_sql::secret) of a tag out of an intercepted message, once the tag has been applied.
+
+use crate::statement::{Statement, Subject};
+use atone_proxy_io::wire::postgres::{Bind, HEADER, Message};
+use atone_sql::secret::{self, Secrets, masked};
+
+/// The message for the server, if it differs from the client's.
+pub(crate) fn without_secrets(message: &Message, about: &Subject) -> Option<Message> {
+    let frame = if let Subject::Bind(Some(statement)) = about {
+        masked(&message.frame, &secrets_of_bind(message, statement)?)
+    } else {
+        let (offset, text) = about.masked_text()?;
+        let mut frame = message.frame.to_vec();
+        frame[HEADER + offset..][..text.len()].copy_from_slice(text);
+        frame
+    };
+    Some(Message { tag: message.tag, frame: frame.into() })
+}
+
+/// The secret in the parameter of `set_config('atone.xid', $1, true)`. If the statement has the xid as data too, it stays.
+fn secrets_of_bind(message: &Message, statement: &Statement) -> Option<Secrets> {
+    let settings = &statement.carried().settings;
+    if settings.is_empty() {
+        return None;
+    }
+    let values = Bind::read(message.body())?.values;
+    let text_of = |index: usize| Some(String::from_utf8_lossy(values.get(index)?.as_deref()?).into_owned());
+    let (index, xid) =
+        settings.iter().find_map(|setting| setting.parameter().zip(setting.xid(text_of).ok()?))?;
+    let secrets = Secrets::from_iter(secret::within(&message.frame, 0..message.frame.len(), &xid));
+    let uses = statement.text.matches(&format!("${}", index + 1)).count();
+    (secrets.len() == 1 && uses == 1).then_some(secrets)
+}
