@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::loads::fixture::{Fixture, commit_globally, is_retryable, roll_back};
 use atone_tests::servers::{Database, Kind, database::SERVICE};
-use atone_tests::session::Session;
+use atone_tests::{session::Session, tier};
 
 const TABLES: [&str; 4] = [
     "CREATE TABLE bill (id int PRIMARY KEY, due int, note int)",
@@ -176,4 +176,67 @@ async fn the_server_gets_no_image_of_a_column_that_the_account_may_not_read() {
     let error = clerk.run("SELECT note AS due FROM bill WHERE id = 1").await.unwrap_err();
     assert!(error.contains("because its account may not read"), "{error}");
     roll_back(&mut writer).await.unwrap();
+}
+
+/// Tries the collations of the server's catalog, each in a column whose rows are deleted or changed.
+async fn text_from_an_image_compares_in_its_columns_collation(kind: Kind) {
+    const COLLATIONS: &str = "SELECT COLLATION_NAME FROM information_schema.COLLATIONS \
+        WHERE CHARACTER_SET_NAME IN ('utf8mb4', 'utf8mb3', 'latin1') ORDER BY COLLATION_NAME LIKE '%bin' DESC, CRC32(COLLATION_NAME)";
+    const CONDITIONS: [&str; 7] = [
+        "s <> 'A'",
+        "s = 'ss'",
+        "s < 'a'",
+        "s IN ('a')",
+        "s NOT LIKE 'b'",
+        "s NOT IN ('b', 's')",
+        "s = UPPER(s)",
+    ];
+    let (fixture, mut direct) = start(kind, 0).await;
+    let mut reader = fixture.client(1).await;
+    let collations = direct.must(COLLATIONS).await.concat();
+    for (number, collation) in collations.iter().take(tier::pick(10, usize::MAX)).enumerate() {
+        let table = format!("word{number}");
+        reader
+            .must(&format!("CREATE TABLE {table} (id int PRIMARY KEY, s varchar(9) COLLATE {collation})"))
+            .await;
+        reader
+            .must(&format!(
+                "INSERT INTO {table} VALUES (1, 'a'), (2, '\u{df}'), (3, 'B'), (4, NULL), (5, 'z')"
+            ))
+            .await;
+        let reads =
+            CONDITIONS.map(|condition| format!("SELECT id, s FROM {table} WHERE {condition} ORDER BY s, id"));
+        let changes =
+            [format!("DELETE FROM {table} WHERE id < 5"), format!("UPDATE {table} SET s = 'y' WHERE id < 5")];
+        for (change, own) in
+            changes.iter().flat_map(|change| ["general_ci", "unicode_520_ci"].map(|own| (change, own)))
+        {
+            reader.must(&format!("SET NAMES utf8mb4 COLLATE utf8mb4_{own}")).await;
+            let mut committed = Vec::new();
+            for read in &reads {
+                committed.push(reader.must(read).await);
+            }
+            let mut writer = fixture.writer(change).await;
+            for (read, committed) in reads.iter().zip(committed) {
+                let answer = fixture.without_wait(&writer, reader.run(read)).await.map(|answer| answer.rows);
+                assert_eq!(
+                    answer,
+                    Ok(committed),
+                    "{read}, in {collation} and a session of {own}, beside {change}"
+                );
+            }
+            roll_back(&mut writer).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn collations_on_mariadb() {
+    text_from_an_image_compares_in_its_columns_collation(Kind::Maria).await;
+}
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn collations_on_mysql() {
+    text_from_an_image_compares_in_its_columns_collation(Kind::MySql).await;
 }

@@ -4,7 +4,9 @@
 //! SELECT id, CASE WHEN id = 1 THEN CAST(10 AS SIGNED) ELSE due END AS due FROM bill WHERE NOT (id = 5)
 //! ```
 //!
-//! If a row was deleted, the query leaves out all changed rows, and adds their images by `UNION ALL`.
+//! If a row was deleted, the query leaves out all changed rows, and adds their images by `UNION ALL`. Each value is in a `CASE` with
+//! its column there too. MariaDB pushes the read's conditions into each part of a union, and would compare a bare literal in the
+//! literal's own collation.
 //!
 //! Either form makes an expression of a column, and MySQL compares some expressions in another way than a column of the same type.
 //! So [`widest_use`] lists what a generated test has shown to be safe.
@@ -14,7 +16,7 @@ use crate::images::committed::OldRow;
 use atone_sql::{
     condition::ColumnUse,
     mysql::sql::{hex, identifier},
-    table::{ColumnKind, Datum, Moment, Storage, Table},
+    table::{ColumnKind, Datum, Moment, Row, Storage, Table},
 };
 
 /// What is known of a column of the table, and of the read that uses it.
@@ -184,26 +186,14 @@ pub fn committed_rows(
             continue;
         }
         widest_use(table, column, context).filter(|widest| column.used <= *widest)?;
-        let own = if table.columns[column.index].kind == ColumnKind::Ordinal {
-            format!("CAST({name} AS UNSIGNED)")
-        } else {
-            name.clone()
-        };
+        let own = own_value(table, column);
         items.push(if cases.is_empty() {
             format!("{own} AS {name}")
         } else {
             format!("CASE {cases}ELSE {own} END AS {name}")
         });
     }
-    let list =
-        |items: Vec<String>| if items.is_empty() { "1 AS `atone 0`".to_owned() } else { items.join(", ") };
-    let mut query = format!(
-        "SELECT {} FROM {}.{} {}",
-        list(items),
-        identifier(&table.schema),
-        identifier(&table.name),
-        context.hints
-    );
+    let mut query = format!("SELECT {} FROM {} {}", select_list(items), qualified_name(table), context.hints);
 
     // The rows that it leaves out, and their images.
     let left_out =
@@ -214,11 +204,45 @@ pub fn committed_rows(
             Vec::from_iter(left_out.iter().map(|(_, key)| key.as_str())).join(" OR ")
         );
     }
-    for image in left_out.iter().filter_map(|(row, _)| row.image.as_ref()) {
-        let values = columns.iter().map(|column| typed_value(table, column, image.0[column.index].as_ref()));
-        query += &format!(" UNION ALL SELECT {}", list(values.collect::<Option<_>>()?));
+    let images = Vec::from_iter(left_out.iter().filter_map(|(row, _)| row.image.as_ref()));
+    if !images.is_empty() {
+        query += &format!(" UNION ALL {}", rows_of_images(table, columns, &images)?);
     }
     Some(query)
+}
+
+/// A query that returns these images. Its join reads no row of the table, and only lends it the columns' collations.
+fn rows_of_images(table: &Table, columns: &[ReadColumn<'_>], images: &[&Row]) -> Option<String> {
+    let mut items = Vec::new();
+    for column in columns {
+        let mut cases = String::new();
+        for (number, image) in images.iter().enumerate() {
+            let value = typed_value(table, column, image.0[column.index].as_ref())?;
+            cases += &format!("WHEN {number} THEN {value} ");
+        }
+        items.push(format!("CASE `atone row` {cases}ELSE {} END", own_value(table, column)));
+    }
+    let numbers = String::from_iter((1..images.len()).map(|number| format!(" UNION ALL SELECT {number}")));
+    Some(format!(
+        "SELECT {} FROM (SELECT 0 AS `atone row`{numbers}) AS `atone rows` LEFT JOIN {} ON FALSE",
+        select_list(items),
+        qualified_name(table)
+    ))
+}
+
+/// A column's value in the table's own rows, in the type of [`typed_value`].
+fn own_value(table: &Table, column: &ReadColumn<'_>) -> String {
+    let column = &table.columns[column.index];
+    let name = identifier(&column.name);
+    if column.kind == ColumnKind::Ordinal { format!("CAST({name} AS UNSIGNED)") } else { name }
+}
+
+fn select_list(items: Vec<String>) -> String {
+    if items.is_empty() { "1 AS `atone 0`".to_owned() } else { items.join(", ") }
+}
+
+fn qualified_name(table: &Table) -> String {
+    format!("{}.{}", identifier(&table.schema), identifier(&table.name))
 }
 
 #[cfg(test)]
