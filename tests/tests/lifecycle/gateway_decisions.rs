@@ -154,6 +154,55 @@ async fn a_header_or_a_rule_rolls_back_under_the_status_200() {
 }
 
 #[tokio::test]
+async fn an_error_of_graphql_or_json_rpc_rolls_back_without_a_rule() {
+    let rule = "success = [{ pointer = \"/fatal\", absent = true, routes = [\"POST /ruled\"] }]";
+    let mut setup = Setup::start(Kind::Maria, [rule]).await;
+    let graphql = br#"{"data":{"order":null},"errors":[{"message":"declined"}]}"#.to_vec();
+    let partial = br#"{"data":{"order":{"photo":null}},"errors":[{"message":"no photo"}]}"#.to_vec();
+    let json_rpc = br#"{"jsonrpc":"2.0","id":1,"error":{"code":1,"message":"declined"}}"#.to_vec();
+    // Deflate with one stored block.
+    let length = graphql.len() as u16;
+    let deflated = [&[1][..], &length.to_le_bytes(), &(!length).to_le_bytes(), &graphql].concat();
+    let plain = ("reply-x", "");
+    for (path, header, body, commits) in [
+        ("/graphql", plain, &graphql, false),
+        ("/graphql", ("reply-content-encoding", "deflate"), &deflated, false),
+        ("/rpc", plain, &json_rpc, false),
+        ("/graphql", plain, &partial, true),
+        ("/graphql", ("reply-atone-decision", "commit"), &graphql, true),
+        ("/ruled", plain, &graphql, true),
+    ] {
+        let reply = post((setup.gateways[0], path), &[("rows", "1"), header], body).await;
+        let expected = if commits { "200 committed" } else { "200 rolled_back" };
+        assert_eq!((&*reply.0, &reply.1[..]), (expected, &body[..]), "{path} {header:?}");
+        assert_eq!(setup.growth().await, usize::from(commits));
+    }
+}
+
+#[tokio::test]
+async fn an_untrusted_client_is_refused_while_its_xid_is_in_use() {
+    let mut setup = Setup::start(Kind::Maria, [""]).await;
+    let target = (setup.gateways[0], "/orders");
+    let api = setup.proxy.coordinator_api();
+    let xid = api.begin("caller", 60_000).unwrap();
+    let state = format!("a=b,atone={xid}");
+    let carriers = [("atone-xid", xid.as_str()), ("tx_xid", &xid), ("tracestate", &state)];
+    for carrier in carriers {
+        let reply = send(target, &[("rows", "1"), carrier], Body::empty()).await;
+        assert_eq!(reply.status(), 403, "{carrier:?}");
+        let body = reply.collect().await.unwrap().to_bytes();
+        assert!(String::from_utf8_lossy(&body).contains("127.0.0.1 is not in the gateway's trust_xid_from"));
+    }
+    assert_eq!(setup.application.calls.load(Relaxed), 0);
+
+    api.rollback(&xid).unwrap();
+    for carrier in carriers.into_iter().chain([("tx_xid", "192.0.2.7:8091:4711")]) {
+        assert_eq!(post(target, &[("rows", "1"), carrier], b"").await.0, "200 committed", "{carrier:?}");
+        assert_eq!(setup.growth().await, 1);
+    }
+}
+
+#[tokio::test]
 async fn the_gateways_own_error_keeps_the_cors_headers() {
     let setup = Setup::start(Kind::Maria, ["success = [{ pointer = \"/code\", values = [0] }]"]).await;
     let origin = ("reply-access-control-allow-origin", "https://shop.example");

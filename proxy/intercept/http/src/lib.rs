@@ -8,9 +8,11 @@
 //! | `transaction` | Begins, forwards and decides |
 //! | `verdict` | Reads success or failure from a response |
 //! | `success_rule` | Checks a rule against a JSON body |
+//! | `rpc_error` | Recognizes the failures of GraphQL and JSON-RPC |
 //! | `replay` | Keeps a request for a retry |
 //! | `precedence` | Lets a request that keeps losing conflicts run alone |
 //! | `carriers` | The headers that carry an xid |
+//! | `untrusted` | Refuses a running xid from a client that may not join |
 //! | `upstream` | Forwards a request to the application |
 
 #![allow(missing_docs, reason = "only the proxy's own crates use its items")]
@@ -21,9 +23,11 @@ mod listener;
 mod precedence;
 mod replay;
 mod routing;
+mod rpc_error;
 mod success_rule;
 mod transaction;
 mod unrouted;
+mod untrusted;
 mod upstream;
 mod verdict;
 
@@ -98,7 +102,13 @@ impl Gateway {
         if let Some(xid) = joined {
             return self.join(xid, request).await;
         }
-        match routing::find(&self.config.routes, &request).map(ToString::to_string) {
+        let route = routing::find(&self.config.routes, &request).map(ToString::to_string);
+        let may_write = route.is_some() || !request.method().is_safe();
+        // Only an untrusted client gets here with an xid.
+        if let Some(refusal) = untrusted::refusal(&self.coordinator, client.ip(), &sent, may_write).await {
+            return refusal;
+        }
+        match route {
             Some(name) => transaction::run(self, name, client, request).await,
             None => self.forward(request).await,
         }

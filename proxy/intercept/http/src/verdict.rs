@@ -1,7 +1,8 @@
 //! Decides from the application's response whether its transaction commits.
 
-use super::{success_rule, upstream::Complete};
+use super::{rpc_error, success_rule, upstream::Complete};
 use atone_proxy_config::Success;
+use bytes::Bytes;
 use flate2::read::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
 use hyper::{
     HeaderMap,
@@ -10,6 +11,8 @@ use hyper::{
 use std::{borrow::Cow, io::Read};
 
 const DECISION: HeaderName = HeaderName::from_static("atone-decision");
+/// An uncompressed body of up to this size is parsed in the request's own task.
+const SMALL_BODY: usize = 16 << 10;
 
 /// What a response says about its request.
 pub(crate) enum ResponseVerdict {
@@ -29,7 +32,7 @@ pub(crate) async fn of(complete: &mut Complete, rules: &[Success], limit: usize)
         .iter()
         .find(|value| !value.as_bytes().eq_ignore_ascii_case(b"commit"))
         .cloned();
-    headers.remove(DECISION);
+    let has_decided = headers.remove(DECISION).is_some();
     if !status.is_success() && !status.is_redirection() {
         return ResponseVerdict::Failed(format!("the upstream answered {}", status.as_u16()));
     }
@@ -47,8 +50,15 @@ pub(crate) async fn of(complete: &mut Complete, rules: &[Success], limit: usize)
         return ResponseVerdict::Failed("the upstream asked for it with Atone-Decision".to_owned());
     }
     // A response without a body has only its status to report a failure with.
-    if rules.is_empty() || status.is_redirection() || body.as_ref().is_some_and(|body| body.is_empty()) {
+    if status.is_redirection() || body.as_ref().is_some_and(|body| body.is_empty()) {
         return ResponseVerdict::Succeeded;
+    }
+    if rules.is_empty() {
+        return match body {
+            Some(body) if !has_decided => without_rules(headers, body, limit).await,
+            // The application has asked for the commit, or has sent trailers, as only gRPC does.
+            Some(_) | None => ResponseVerdict::Succeeded,
+        };
     }
     let headers = headers.clone();
     let body = body.clone();
@@ -60,6 +70,28 @@ pub(crate) async fn of(complete: &mut Complete, rules: &[Success], limit: usize)
         tracing::warn!(why, "the success rule cannot read a response, so the request is rolled back");
         ResponseVerdict::Unreadable(format!("the success rule cannot read the upstream's response: {why}"))
     })
+}
+
+/// Judges a body by the conventions of GraphQL and JSON-RPC.
+async fn without_rules(headers: &HeaderMap, body: &Bytes, limit: usize) -> ResponseVerdict {
+    let failed_protocol = if body.len() <= SMALL_BODY && !headers.contains_key(CONTENT_ENCODING) {
+        rpc_error::failed_protocol(body)
+    } else {
+        let headers = headers.clone();
+        let body = body.clone();
+        // A route without a rule may return any body, such as a large download. If it cannot be decompressed, the status decides.
+        let read = move || rpc_error::failed_protocol(&plain_body(&headers, &body, limit).ok()?);
+        match tokio::task::spawn_blocking(read).await {
+            Ok(failed_protocol) => failed_protocol,
+            Err(error) => {
+                return ResponseVerdict::Unreadable(format!("cannot read the upstream's response: {error}"));
+            }
+        }
+    };
+    match failed_protocol {
+        Some(protocol) => ResponseVerdict::Failed(format!("the upstream answered with a {protocol} error")),
+        None => ResponseVerdict::Succeeded,
+    }
 }
 
 fn check_rules(rules: &[Success], body: &[u8]) -> Result<ResponseVerdict, String> {
