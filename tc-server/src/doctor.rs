@@ -62,11 +62,20 @@ pub fn diagnose_config(config: &Config) -> Vec<Finding> {
     found
 }
 
-/// A note if the HTTP API admits everybody.
+/// A note on whom the HTTP API admits, if it has no tokens.
 pub fn missing_tokens(config: &Config) -> Option<String> {
-    config.tokens_file.is_none().then(|| format!(
-        "{}tokens_file is not set, so whoever reaches {} can read rows and decide transactions; see atone token create",
-        config.prefix(), config.http))
+    if config.tokens_file.is_some() {
+        return None;
+    }
+    let admitted = if config.insecure {
+        format!("whoever reaches {}", config.http)
+    } else {
+        format!("only the process's own user and root, at {},", config.http)
+    };
+    Some(format!(
+        "{}tokens_file is not set, so {admitted} can read rows and decide transactions; see atone token create",
+        config.prefix()
+    ))
 }
 
 /// Tries to reach each target. One that is down is no fault of the configuration: it may start later.

@@ -11,7 +11,7 @@ use atone_tc_server_management::config::Config;
 use atone_tc_server_management::security::{Security, SecurityError};
 use atone_tc_server_node::cluster::{Addresses, Cluster};
 use atone_tc_server_node::drain::{Drain, Spawner, drain};
-use atone_tc_server_node::listener::{Acceptor, Audience, RemoteAddr};
+use atone_tc_server_node::listener::{Acceptor, Audience, HttpClient};
 use atone_tc_server_node::network::{NetworkThreads, serve_grpc};
 use atone_tc_server_node::seata::{self, Seata};
 use atone_tc_server_node::service::{ApiHandler, PeerService, Service};
@@ -138,8 +138,10 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     let for_peers = routes.clone();
     let api: ApiHandler =
         Box::new(move |request| Box::pin(admin::serve_forwarded(for_peers.clone(), request)));
-    let routes = routes.into_make_service_with_connect_info::<RemoteAddr>();
-    let routes = axum::serve(Acceptor::new(http_listener, Audience::Operators, security.tls.clone()), routes);
+    let routes = routes.into_make_service_with_connect_info::<HttpClient>();
+    let acceptor =
+        Acceptor::new(http_listener, Audience::Operators, security.tls.clone(), security.http_users);
+    let routes = axum::serve(acceptor, routes);
     let serve = routes.with_graceful_shutdown(spawner.stopped());
     spawner.spawn_finishing("http", async move {
         if let Err(error) = serve.await {
@@ -150,7 +152,8 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
         && let Some(network) = &network
     {
         let listener = network.adopt(listener).map_err(StartError::Network)?;
-        let acceptor = Acceptor::new(listener, Audience::Peers, security.of_peers(&config));
+        let acceptor =
+            Acceptor::new(listener, Audience::Peers, security.of_peers(&config), security.grpc_users);
         serve_grpc(
             &cluster,
             PeerService::new(Arc::clone(&cluster), api, Arc::clone(&seata)),

@@ -51,7 +51,7 @@ pub(crate) fn diagnose(config: &Config) -> Option<Vec<Result<String, String>>> {
     })
 }
 
-/// A note for `doctor` if its HTTP API admits everybody.
+/// A note for `doctor` if its HTTP API has no tokens.
 pub(crate) fn missing_tokens(config: &Config) -> Option<String> {
     // `diagnose` reports invalid settings.
     atone_tc_server::doctor::missing_tokens(&settings(config)?.ok()?)

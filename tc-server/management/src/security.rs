@@ -1,5 +1,5 @@
 //! The authentication of both ports, decided at startup. A port beyond loopback without authentication fails
-//! the start, unless `insecure` is set.
+//! the start, unless `insecure` is set. One on loopback admits only the process's own user and root.
 
 use crate::config::Config;
 use crate::tokens::{Tokens, TokensError};
@@ -14,6 +14,20 @@ pub struct Security {
     pub tls: Option<Arc<Tls>>,
     /// The tokens for the HTTP port.
     pub tokens: Option<Arc<Tokens>>,
+    /// Who may use the gRPC port.
+    pub grpc_users: Users,
+    /// Who may use the HTTP API, apart from health and metrics.
+    pub http_users: Users,
+}
+
+/// The users of the operating system that a port admits.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Users {
+    /// The process's own user and root.
+    #[default]
+    OwnAndRoot,
+    /// Everybody, because the port authenticates its clients, or `insecure` is set.
+    All,
 }
 
 /// Why the security settings are rejected. `of` is the key prefix of an embedded coordinator.
@@ -87,7 +101,10 @@ impl Security {
                 return Err(SecurityError::Http { of, at: config.http.clone(), lacks });
             }
         }
-        Ok(Self { tls, tokens })
+        let users = |authenticates: bool| {
+            if authenticates || config.insecure { Users::All } else { Users::OwnAndRoot }
+        };
+        Ok(Self { grpc_users: users(tls.is_some()), http_users: users(tokens.is_some()), tls, tokens })
     }
 
     /// TLS for the gRPC port. An embedded coordinator uses none.

@@ -2,12 +2,15 @@
 //! authorize requests.
 
 mod connection;
+mod peer_user;
 mod plaintext;
 
-pub use connection::{Connection, RemoteAddr};
+pub use connection::{Connection, HttpClient};
+pub use peer_user::Stranger;
 
 use atone_protocol::socket;
 use atone_protocol::tls::{Peer, Tls, explain};
+use atone_tc_server_management::security::Users;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use std::collections::BTreeMap;
@@ -21,7 +24,7 @@ use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 
-/// Maximum concurrent TLS handshakes. Further connections wait in the backlog.
+/// Maximum concurrent handshakes. Further connections wait in the backlog.
 const HANDSHAKES: usize = 1024;
 /// Timeout of a handshake.
 const HANDSHAKE: Duration = Duration::from_secs(5);
@@ -48,6 +51,7 @@ pub struct Acceptor {
     listener: TcpListener,
     audience: Audience,
     tls: Option<Arc<Tls>>,
+    users: Users,
     handshakes: FuturesUnordered<BoxFuture<'static, Handshake>>,
     /// The last error logged for each host, and when.
     logged: BTreeMap<IpAddr, (String, Instant)>,
@@ -58,11 +62,11 @@ pub struct Acceptor {
 type Handshake = (SocketAddr, Result<Connection, Option<String>>);
 
 impl Acceptor {
-    pub fn new(listener: TcpListener, audience: Audience, tls: Option<Arc<Tls>>) -> Self {
+    pub fn new(listener: TcpListener, audience: Audience, tls: Option<Arc<Tls>>, users: Users) -> Self {
         let slots =
             if audience == Audience::Operators { MAX_HTTP_CONNECTIONS } else { Semaphore::MAX_PERMITS };
         let (handshakes, slots) = (FuturesUnordered::new(), Arc::new(Semaphore::new(slots)));
-        Self { listener, audience, tls, handshakes, logged: BTreeMap::new(), slots }
+        Self { listener, audience, tls, users, handshakes, logged: BTreeMap::new(), slots }
     }
 
     /// Accepts the next connection. Cancel-safe.
@@ -76,9 +80,8 @@ impl Acceptor {
                             self.log_refusal(from, format!("too many connections (limit {MAX_HTTP_CONNECTIONS})"));
                             continue;
                         };
-                        let Some(tls) = &self.tls else { return (self.configure(Connection::plain(socket, slot)), from) };
-                        let config = if self.audience == Audience::Peers { tls.for_peers() } else { tls.for_operators() };
-                        self.handshakes.push(handshake((socket, slot), from, config, self.audience).boxed());
+                        let handshake = self.admit(socket, slot, from);
+                        self.handshakes.push(handshake);
                     }
                     Err(error) => {
                         // Most likely out of file descriptors. Existing connections continue.
@@ -93,6 +96,39 @@ impl Acceptor {
                 },
             }
         }
+    }
+
+    /// Checks the client's user and runs the TLS handshake, as far as this port has those.
+    fn admit(
+        &self,
+        mut socket: TcpStream,
+        slot: OwnedSemaphorePermit,
+        from: SocketAddr,
+    ) -> BoxFuture<'static, Handshake> {
+        let audience = self.audience;
+        let users = self.users;
+        let config = self.tls.as_ref().map(|tls| match audience {
+            Audience::Peers => tls.for_peers(),
+            Audience::Operators => tls.for_operators(),
+        });
+        async move {
+            let stranger = match users {
+                Users::All => None,
+                Users::OwnAndRoot => peer_user::check(&socket, from).await.err(),
+            };
+            // The HTTP port has pages for everybody, so its guard decides for each request.
+            if audience == Audience::Peers
+                && let Some(stranger) = &stranger
+            {
+                return (from, Err(refuse_peer(&mut socket, stranger).await));
+            }
+            let (from, connection) = match config {
+                Some(config) => handshake((socket, slot), from, config, audience).await,
+                None => (from, Ok(Connection::plain(socket, slot))),
+            };
+            (from, connection.map(|connection| connection.of(stranger)))
+        }
+        .boxed()
     }
 
     fn configure(&self, connection: Connection) -> Connection {
@@ -120,6 +156,16 @@ impl Acceptor {
     }
 }
 
+/// Tells a proxy or node why it is refused. Returns the reason for the log, unless the client has gone, as a port probe does.
+async fn refuse_peer(socket: &mut TcpStream, stranger: &Stranger) -> Option<String> {
+    let why = format!(
+        "without [tls], {stranger}: run all proxies and nodes as one user, or give them certificates (see `atone certs`)"
+    );
+    // The explanation is best effort.
+    let _ = tokio::time::timeout(HANDSHAKE, plaintext::refuse(socket, Audience::Peers, &why)).await;
+    (*stranger != Stranger::NotFound).then_some(why)
+}
+
 async fn handshake(
     (socket, slot): (TcpStream, OwnedSemaphorePermit),
     from: SocketAddr,
@@ -144,7 +190,7 @@ async fn negotiate(
 ) -> Result<Connection, String> {
     if first != HANDSHAKE_RECORD {
         // The explanation is best effort.
-        let _ = plaintext::answer(&mut socket, audience).await;
+        let _ = plaintext::require_tls(&mut socket, audience).await;
         return Err("the client does not use TLS".to_owned());
     }
     let stream = TlsAcceptor::from(config).accept(socket).await.map_err(|error| explain(&error))?;

@@ -1,10 +1,10 @@
 //! Authentication and authorization for the HTTP API. With tokens, the token's role decides. Without them,
-//! any client is allowed except cross-site requests from a browser.
+//! the process's own user and root may do anything, except through a web page of another site. Other users get health and metrics.
 
 use super::ApiError;
 use atone_tc_server_management::api;
 use atone_tc_server_management::tokens::{Holder, Role, Tokens, TokensError};
-use atone_tc_server_node::listener::RemoteAddr;
+use atone_tc_server_node::listener::{HttpClient, Stranger};
 use axum::extract::{ConnectInfo, FromRequestParts, Request, State as Shared};
 use axum::http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN, WWW_AUTHENTICATE};
 use axum::http::request::Parts;
@@ -73,18 +73,20 @@ pub(super) fn needed(method: &Method, path: &str) -> Option<Role> {
 /// Middleware that enforces the required role.
 pub(super) async fn guard(
     Shared(tokens): Shared<Option<Arc<Tokens>>>,
-    ConnectInfo(RemoteAddr(peer)): ConnectInfo<RemoteAddr>,
+    ConnectInfo(client): ConnectInfo<HttpClient>,
     mut request: Request,
     next: Next,
 ) -> Response {
     let principal = match tokens {
-        Some(tokens) => known(tokens, peer, request.headers()).await,
-        None => anonymous(peer, request.headers()),
+        Some(tokens) => known(tokens, client.address, request.headers()).await,
+        None => anonymous(&client, request.headers()),
     };
     let allowed = principal.and_then(|principal| {
         let needed = needed(request.method(), request.uri().path());
         if principal.role >= needed {
             Ok(principal)
+        } else if let Some(stranger) = &client.stranger {
+            Err(stranger_refusal(stranger))
         } else {
             Err(refusal(&principal, needed, request.uri().path()))
         }
@@ -116,6 +118,14 @@ fn refusal(principal: &Principal, needed: Option<Role>, path: &str) -> ApiError 
     }
 }
 
+fn stranger_refusal(stranger: &Stranger) -> ApiError {
+    let why = format!(
+        "permission denied: without tokens, {stranger}. Run this as that user or with sudo, or set tokens_file \
+         (coordinator_tokens_file in proxy.toml; see `atone token create`)"
+    );
+    ApiError::new(StatusCode::FORBIDDEN, why)
+}
+
 fn unauthorized(why: &str) -> ApiError {
     ApiError::new(StatusCode::UNAUTHORIZED, why)
 }
@@ -145,9 +155,10 @@ fn unreadable(error: &TokensError) -> ApiError {
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "the coordinator cannot read its tokens_file; see its log")
 }
 
-/// Without tokens every client has full access, so requests that a web page makes through a browser are
+/// Without tokens the user of a browser may have full access, so requests that a web page makes through it are
 /// refused. They have a foreign `Origin`, or, with DNS rebinding, a foreign `Host`.
-fn anonymous(peer: SocketAddr, headers: &HeaderMap) -> Result<Principal, ApiError> {
+fn anonymous(client: &HttpClient, headers: &HeaderMap) -> Result<Principal, ApiError> {
+    let peer = client.address;
     let text = |name: HeaderName| headers.get(name).map(|value: &HeaderValue| value.to_str().unwrap_or("?"));
     let host = text(HOST);
     let foreign = text(ORIGIN).is_some_and(|origin| origin.split_once("://").map(|(_, host)| host) != host);
@@ -157,7 +168,8 @@ fn anonymous(peer: SocketAddr, headers: &HeaderMap) -> Result<Principal, ApiErro
              programs";
         return Err(ApiError::new(StatusCode::FORBIDDEN, why));
     }
-    Ok(Principal { peer, holder: None, role: Some(Role::Operate) })
+    let role = if client.stranger.is_some() { Role::Monitor } else { Role::Operate };
+    Ok(Principal { peer, holder: None, role: Some(role) })
 }
 
 /// Whether DNS rebinding cannot produce this host: an IP address or `localhost`.
@@ -196,7 +208,8 @@ mod tests {
     fn cross_site_requests_are_refused_without_tokens() {
         let asks = |headers: &[(HeaderName, &str)]| {
             let headers = headers.iter().map(|(name, value)| (name.clone(), value.parse().unwrap()));
-            anonymous("127.0.0.1:9".parse().unwrap(), &headers.collect()).is_ok()
+            let client = HttpClient { address: "127.0.0.1:9".parse().unwrap(), stranger: None };
+            anonymous(&client, &headers.collect()).is_ok()
         };
         for host in ["127.0.0.1:7091", "localhost:7091", "[::1]:7091", "[::1]", "localhost"] {
             assert!(asks(&[(HOST, host)]), "{host}");

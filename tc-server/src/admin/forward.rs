@@ -4,7 +4,7 @@
 use super::access::Principal;
 use super::{AdminState, ApiError};
 use atone_tc_server_management::api;
-use atone_tc_server_node::listener::RemoteAddr;
+use atone_tc_server_node::listener::HttpClient;
 use atone_tc_server_raft::raft::{ApiRequest, ApiResponse, PeerError};
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -101,8 +101,9 @@ pub(crate) async fn serve(routes: Router, forwarded: ApiRequest) -> Result<ApiRe
     if let Some(authorization) = authorization {
         request = request.header(AUTHORIZATION, authorization);
     }
-    let request =
-        request.extension(ConnectInfo(RemoteAddr(client))).extension(Forwarded).body(Body::from(body));
+    // The node that the client has connected to has checked its user.
+    let client = HttpClient { address: client, stranger: None };
+    let request = request.extension(ConnectInfo(client)).extension(Forwarded).body(Body::from(body));
     let Ok(response) = routes.oneshot(request.map_err(|error| error.to_string())?).await;
     let status = response.status().as_u16();
     let body = to_bytes(response.into_body(), MAX_RESPONSE).await.map_err(|error| error.to_string())?;

@@ -14,6 +14,7 @@ mod fences;
 mod http_api;
 mod in_doubt;
 mod lineages;
+mod local_users;
 mod lock_waits;
 mod long_sagas;
 mod losses;

@@ -1,6 +1,6 @@
 //! An accepted connection, with or without TLS, adapted for tonic and axum.
 
-use super::Acceptor;
+use super::{Acceptor, Stranger};
 use atone_protocol::tls::Peer;
 use axum::extract::connect_info;
 use axum::serve::{IncomingStream, Listener};
@@ -24,6 +24,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Connection {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     peer: Peer,
+    /// Set if the port checks the client's user, and that check has failed.
+    stranger: Option<Stranger>,
     _slot: OwnedSemaphorePermit,
     /// The idle timer, if there is one.
     idle: Option<Pin<Box<Sleep>>>,
@@ -31,11 +33,16 @@ pub struct Connection {
 
 impl Connection {
     pub(super) fn plain(socket: TcpStream, slot: OwnedSemaphorePermit) -> Self {
-        Self { stream: Either::Left(socket), peer: Peer::Anonymous, _slot: slot, idle: None }
+        Self { stream: Either::Left(socket), peer: Peer::Anonymous, stranger: None, _slot: slot, idle: None }
     }
 
     pub(super) fn encrypted(stream: TlsStream<TcpStream>, peer: Peer, slot: OwnedSemaphorePermit) -> Self {
-        Self { stream: Either::Right(Box::new(stream)), peer, _slot: slot, idle: None }
+        Self { stream: Either::Right(Box::new(stream)), peer, stranger: None, _slot: slot, idle: None }
+    }
+
+    /// Records the result of checking the client's user.
+    pub(super) fn of(self, stranger: Option<Stranger>) -> Self {
+        Self { stranger, ..self }
     }
 
     /// Enables the idle timeout.
@@ -71,13 +78,17 @@ impl Listener for Acceptor {
     }
 }
 
-/// The client address of an HTTP request.
-#[derive(Debug, Clone, Copy)]
-pub struct RemoteAddr(pub SocketAddr);
+/// The client of an HTTP request.
+#[derive(Debug, Clone)]
+pub struct HttpClient {
+    pub address: SocketAddr,
+    /// Set if the port is limited to the process's own user and root, and the client is neither.
+    pub stranger: Option<Stranger>,
+}
 
-impl connect_info::Connected<IncomingStream<'_, Acceptor>> for RemoteAddr {
+impl connect_info::Connected<IncomingStream<'_, Acceptor>> for HttpClient {
     fn connect_info(stream: IncomingStream<'_, Acceptor>) -> Self {
-        Self(*stream.remote_addr())
+        Self { address: *stream.remote_addr(), stranger: stream.io().stranger.clone() }
     }
 }
 

@@ -1,5 +1,4 @@
-//! The plaintext error for a client that connects to a TLS port without TLS. Otherwise it would see only a
-//! broken connection.
+//! The plaintext error for a client whose connection is refused. Otherwise it would see only a broken connection.
 
 use super::Audience;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -12,12 +11,21 @@ const GRPC_MESSAGE: &str = "this coordinator requires TLS: a proxy needs [coordi
 const HTTP_MESSAGE: &str =
     "this port requires TLS: use https:// (atone: --server https://… --authority FILE)";
 
+/// Refuses a client that connects to a TLS port without TLS.
+pub(super) async fn require_tls(socket: &mut TcpStream, audience: Audience) -> std::io::Result<()> {
+    let why = match audience {
+        Audience::Peers => GRPC_MESSAGE,
+        Audience::Operators => HTTP_MESSAGE,
+    };
+    refuse(socket, audience, why).await
+}
+
 /// Sends the error and waits for the client to close. Closing with unread input would reset the connection
 /// and discard the error.
-pub(super) async fn answer(socket: &mut TcpStream, audience: Audience) -> std::io::Result<()> {
+pub(super) async fn refuse(socket: &mut TcpStream, audience: Audience, why: &str) -> std::io::Result<()> {
     let answer = match audience {
-        Audience::Peers => go_away(GRPC_MESSAGE),
-        Audience::Operators => bad_request(HTTP_MESSAGE),
+        Audience::Peers => go_away(why),
+        Audience::Operators => bad_request(why),
     };
     socket.write_all(&answer).await?;
     socket.shutdown().await?;
