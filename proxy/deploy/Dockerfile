@@ -1,6 +1,7 @@
 # The proxy's image. Build it from the repository root:
 #   docker build -f proxy/deploy/Dockerfile -t atone-proxy .
 # Put proxy.toml into a directory ./atone. Set http and each listen to 0.0.0.0:PORT, so that published ports work.
+# If a PostgreSQL service account cannot read pg_hba.conf, also set allow_from, such as ["172.16.0.0/12"] for Docker's networks.
 # Paths of certificates and passwords are relative to that directory. Then:
 #   chown -R 8091 atone
 #   docker run -v ./atone:/etc/atone:ro -v atone-proxy:/var/lib/atone -p 13306:13306 -p 7092:7092 atone-proxy

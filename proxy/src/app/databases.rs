@@ -13,6 +13,7 @@ use super::{
     monitor::{watch, watch_catalog, watch_peers, watch_progress},
     waiting::{self, Arrival, WaitingDatabase},
 };
+use crate::checks::host_rules;
 use atone_protocol::tls::Tls;
 use atone_proxy_branch::resource::Resource;
 use atone_proxy_config::{Account, Database, same_server};
@@ -266,13 +267,20 @@ impl Databases {
                 Ok(backend) if served.is_some_and(|known| known.keeps_sessions(config, &backend)) => {
                     return Ok(Opened::Renewed(Box::new(config.clone()), backend));
                 }
-                Ok(backend) => match self.claim(config, tenant, &backend, address).await {
-                    Ok(ready) => return Ok(Opened::New(Box::new(ready), socket)),
-                    Err(reason) => {
+                Ok(backend) => {
+                    // Waiting would not fix this fault of the configuration.
+                    if let Err(error) = host_rules::check(config, &account).await {
                         backend.close().await;
-                        reason
+                        return Err(error);
                     }
-                },
+                    match self.claim(config, tenant, &backend, address).await {
+                        Ok(ready) => return Ok(Opened::New(Box::new(ready), socket)),
+                        Err(reason) => {
+                            backend.close().await;
+                            reason
+                        }
+                    }
+                }
                 Err(error) => error.to_string(),
             }
         };
@@ -353,6 +361,7 @@ impl Databases {
         let config = &database.config;
         let waits = self.waiting.get(&config.name).filter(|(known, _)| Arc::ptr_eq(known, database));
         let socket = waits.ok_or("it is no longer configured")?.1.upgrade();
+        host_rules::check(config, &database.account).await?;
         let primary = backend.primary_info().primary;
         if let Some(other) = self.databases.values().find(|one| {
             !(config.read_only || one.ready.config.read_only)

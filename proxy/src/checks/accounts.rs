@@ -1,13 +1,14 @@
 //! The `doctor` check that lists the accounts whose host or TLS rules the proxy has to apply itself.
 
+use super::host_rules;
 use atone_proxy_config::{Access, Account, Database, Dialect};
 use atone_proxy_database::{Finding, Hba, Login, MySql, Postgres};
 
 /// The most accounts that one finding names.
 const LISTED: usize = 20;
 
-const UNREADABLE_HBA: &str = "the service account cannot read pg_hba.conf, so its address rules apply to the proxy's \
-    address only, and clients on other hosts always need a password. Set allow_from";
+const UNREADABLE_HBA: &str = "the service account cannot read pg_hba.conf, so the proxy admits only its own host, \
+    allow_from and treat_as_local";
 
 /// Accounts or rules, by what limits them.
 #[derive(Default)]
@@ -42,6 +43,9 @@ pub(crate) async fn examine_accounts(config: &Database, account: &Account) -> Ve
         Some(Err(error)) => found.push(Finding::Fail(format!(
             "{error}; the service account must read the accounts' host and TLS rules"
         ))),
+        Some(Ok(None)) if host_rules::depends_on_host_rules(config) => {
+            found.push(Finding::Fail(host_rules::unreadable(config)));
+        }
         Some(Ok(None)) => found.push(note(UNREADABLE_HBA)),
         Some(Ok(Some(concerned))) => {
             found.extend(concerned.notes(&config.access()).iter().map(|text| note(text)))

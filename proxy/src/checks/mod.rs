@@ -4,6 +4,7 @@ mod account_coverage;
 mod accounts;
 pub(crate) mod coverage;
 mod database;
+pub(crate) mod host_rules;
 
 pub(crate) use accounts::examine_accounts;
 pub(crate) use database::{databases_of_server, diagnose_database, missing_grants};

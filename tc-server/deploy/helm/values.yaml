@@ -53,6 +53,9 @@ proxy:
   #     config: |
   #       exclude_tables = ["sessions"]
   databases: []
+  # The allow_from of each database whose `config` has none: the networks of the applications, which networkPolicy.applications
+  # narrows down. The default is all private networks. It may be empty if each PostgreSQL service account can read pg_hba.conf.
+  allowFrom: [10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, 100.64.0.0/10, 127.0.0.0/8]
   # `config` holds further keys of each [[gateway]] section.
   #   - port: 8080
   #     upstream: http://shop:3000

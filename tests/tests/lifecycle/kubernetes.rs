@@ -64,7 +64,7 @@ impl Site {
         let text = self
             .localize(&self.rendered)
             .replace("$(POD_NAME)", address)
-            .replace("0.0.0.0", address)
+            .replace("0.0.0.0:", &format!("{address}:"))
             .replace("/var/lib/atone", home.to_str().unwrap())
             .replace("/etc/atone", home.join("etc").to_str().unwrap());
         let objects = YamlLoader::load_from_str(&text).unwrap();

@@ -106,6 +106,7 @@ async fn with_tls_and_host_rules() {
     for kind in Kind::postgres_versions() {
         let world = World::start(kind).await;
         without_a_superuser(&world).await;
+        unreadable_rules_need_a_list_of_hosts(&world);
         the_rules_hold(&world);
         the_configuration_restricts_and_exempts(&world);
         certificates_are_verified(&world);
@@ -124,9 +125,32 @@ async fn without_a_superuser(world: &World) {
     let far = Forwarder::from_address(2, port).unwrap();
     assert!(world.admits(port, ("open", ""), false) && !world.admits(far.port(), ("open", ""), true));
     assert!(world.admits(port, ("lax", ""), true) && !world.admits(port, ("lax", ""), false));
-    assert!(world.admits(far.port(), APP, true) && world.admits(port, ("bare", "p"), false));
+    assert!(world.admits(port, ("bare", "p"), false));
+    for user in [APP, ("near", "p")] {
+        let refused = world.psql(far.port(), user, true, &[]).unwrap_err();
+        assert!(refused.contains("allow_from is not set"), "{refused}");
+    }
     let report = doctor(&[world.section("modest:p@127.0.0.1", "", "")]).unwrap();
     assert!(report.contains("cannot read pg_hba.conf"), "{report}");
+}
+
+/// The configuration names the other hosts that may connect. Without that, a listener for them does not start.
+fn unreadable_rules_need_a_list_of_hosts(world: &World) {
+    for key in ["allow_from", "treat_as_local"] {
+        let (_proxy, port) = world.proxy("modest:p@127.0.0.1", "", &format!("{key} = ['127.0.0.2']"));
+        let [listed, other] = [2, 3].map(|last| Forwarder::from_address(last, port).unwrap());
+        assert!(world.admits(listed.port(), APP, true) && !world.admits(other.port(), APP, true), "{key}");
+        assert_eq!(world.admits(listed.port(), ("open", ""), true), key == "treat_as_local");
+    }
+    let start = |account: &str, keys: &str| {
+        let url = format!("postgres://{account}@127.0.0.1:{}/shop", world.server.port());
+        let section = format!("[[database]]\nname = 'shop'\nlisten = '0.0.0.0:0'\nurl = '{url}'\n{keys}\n");
+        Proxy::start_with(Profile::Debug, Some(&world.coordinator.grpc()), &[], &section).map(drop)
+    };
+    let error = start("modest:p", "").unwrap_err().to_string();
+    assert!(error.contains("cannot read pg_hba.conf") && error.contains("Set allow_from"), "{error}");
+    start("modest:p", "allow_from = ['127.0.0.2']").unwrap();
+    start("service:secret", "").unwrap();
 }
 
 fn the_rules_hold(world: &World) {

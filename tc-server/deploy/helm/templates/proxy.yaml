@@ -33,6 +33,9 @@ data:
     {{- with .passwordFile }}
     password_file = {{ ternary . (printf "/run/atone/%s" .) (hasPrefix "/" .) | quote }}
     {{- end }}
+    {{- if and $values.allowFrom (not (regexMatch "(?m)^\\s*allow_from\\s*=" (.config | default ""))) }}
+    allow_from = {{ toJson $values.allowFrom }}
+    {{- end }}
     {{- .config | default "" | nindent 4 }}
     {{- end }}
     {{- range $values.gateways }}

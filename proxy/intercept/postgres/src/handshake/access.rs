@@ -74,6 +74,11 @@ pub(crate) async fn check_access(
             };
             Access::Refused(refusal(endpoint, origin, startup, what, Some(key)))
         }
+        // With `allow_from`, the client has passed that list, which then stands in for the server's address rules.
+        HbaVerdict::Unknown if masking.address && endpoint.route.access.allow_from.is_none() => {
+            let what = "the proxy cannot tell whether pg_hba.conf admits this address, and its allow_from is not set";
+            Access::Refused(refusal(endpoint, origin, startup, what, Some("allow_from")))
+        }
         HbaVerdict::Unknown if masking.encryption && database.is_tls() => {
             try_plaintext(endpoint, applicant, masking).await?
         }
