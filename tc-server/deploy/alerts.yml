@@ -19,7 +19,7 @@ groups:
         expr: max by (database, table) (atone_tables_with_two_writers) > 0
         labels: { severity: critical }
         annotations:
-          summary: "Seata's client and the proxy both write {{ $labels.table }} in {{ $labels.database }}, so a rollback can lose a write."
+          summary: "Seata's client and the proxy both write {{ $labels.table }} in {{ $labels.database }}, so each gets lock conflicts from the other."
           description: "Run atone health for the application. Move all writers of that table behind the proxy, or none."
       - alert: AtoneTransactionsStalled
         expr: sum(atone_transactions_stalled) > 0

@@ -65,7 +65,8 @@ pub enum Refusal {
         holder_status: TxStatus,
         /// The wait-for cycle, starting with the caller. Empty unless this is a deadlock.
         deadlock: Vec<String>,
-        /// Why the holder's rollback is blocked, as far as the caller may know, or that it is idle; usually empty.
+        /// Why the holder's rollback is blocked, as far as the caller may know, that it is idle, or that it is another
+        /// kind of writer; usually empty.
         blocked: Box<str>,
     },
     /// A branch failed, so the transaction can only be rolled back.

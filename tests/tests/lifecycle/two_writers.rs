@@ -1,4 +1,4 @@
-//! The coordinator recognises a real proxy's table in the names that Seata's client uses.
+//! The coordinator recognises a real proxy's table in the names that Seata's client uses, and keeps the two apart.
 
 use crate::deployment::{app, create_shop, port, run, section, start};
 use atone_tests::servers::{Database, Kind, ports};
@@ -58,5 +58,31 @@ async fn only_the_table_of_the_same_database_is_reported() {
         };
         register_branch(seata_port, &xid, &format!("jdbc:{scheme}://db.example/{name}"));
         assert_eq!(reported(), ["shop.t"]);
+    }
+}
+
+#[tokio::test]
+async fn a_write_through_the_proxy_fails_while_seatas_client_holds_its_table() {
+    for (kind, url) in
+        [(Kind::Maria, "jdbc:mysql://db.example/shop"), (Kind::Pg15, "jdbc:postgresql://db.example/")]
+    {
+        let database = Database::lease(kind).unwrap();
+        create_shop(&database).await;
+        let seata_port = ports::free();
+        let keys = format!(
+            "lock_wait_timeout_ms = 300\n[seata]\nlisten = {seata_port}\n{}",
+            section(&database.url())
+        );
+        let proxy = start(&keys).unwrap();
+        let mut session = app(kind, port(&proxy)).await;
+        let before = run(&mut session, "SELECT v FROM t WHERE id = 1").await;
+        let holder = run(&mut session, "SELECT atone_create()").await;
+        register_branch(seata_port, &holder, url);
+
+        let xid = run(&mut session, "SELECT atone_create()").await;
+        let write = format!("UPDATE t SET v = 77 WHERE id = 1 /*atone_xid='{xid}'*/");
+        let error = format!("{:?}", session.query(&write).await.unwrap_err());
+        assert!(error.contains("lock wait timeout") && error.contains("move all writers"), "{error}");
+        assert_eq!(run(&mut session, "SELECT v FROM t WHERE id = 1").await, before);
     }
 }

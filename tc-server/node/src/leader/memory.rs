@@ -10,6 +10,7 @@ mod owners;
 pub(super) mod planted;
 pub(super) mod readers;
 pub(super) mod replies;
+pub(super) mod table_claims;
 pub(super) mod table_writers;
 pub(super) mod view_leases;
 mod xa_writes;
@@ -52,6 +53,7 @@ pub(super) struct Memory {
     pub readers: Readers,
     pub changes: Changes,
     pub xa_writes: xa_writes::XaWrites,
+    pub table_claims: table_claims::TableClaims,
     pub table_writers: table_writers::TableWriters,
     pub feed: Feed,
     pub view_leases: ViewLeases,
@@ -138,6 +140,7 @@ impl Memory {
             readers: Readers::default(),
             changes: Changes::default(),
             xa_writes: Default::default(),
+            table_claims: Default::default(),
             table_writers: Default::default(),
             feed: Feed::default(),
             view_leases: ViewLeases::default(),

@@ -16,6 +16,7 @@ pub(super) mod sagas;
 pub(super) mod seata;
 #[cfg(feature = "planted-bugs")]
 pub(super) mod stale;
+mod table_claims;
 pub(super) mod tenants;
 mod xa_writes;
 
@@ -265,6 +266,10 @@ impl Leader {
             return Answer::Refused(Refusal::Invalid(why));
         }
         let deadline = Instant::now() + wait.min(MAX_WAIT_WITH_ROW_LOCKS);
+        let _claim = match self.claim_tables_for_proxy(xid, &resource, &keys, &shared, deadline).await {
+            Ok(claim) => claim,
+            Err(refusal) => return Answer::Refused(refusal),
+        };
         let connection = Connection::new(&*resource, session);
         let wants = || wants(resource.as_str().into(), &keys, &shared).collect();
         let at = (resource.clone(), keys.clone(), shared.clone());

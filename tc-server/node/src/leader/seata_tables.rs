@@ -6,7 +6,7 @@
 //! | a proxy | a name, with the address `host:port` on MySQL and `host:port/database` on PostgreSQL | `schema.table` |
 //!
 //! Hosts are not compared: one server has many addresses, and the URL may even lead to a proxy. A part that is unknown matches
-//! anything, because a missed table costs more than a needless report.
+//! anything, because a missed table costs more than a needless conflict.
 
 /// The start of each resource name of Seata's clients. It keeps their locks apart from those of proxies.
 pub(crate) const SEATA_PREFIX: &str = "seata:";

@@ -121,18 +121,23 @@ impl Locks {
             .find_map(|(key, hold)| Some((key, hold.conflicting(but, false).next()?)))
     }
 
-    /// The resource and the name of each table that has a held key. It costs one search for each table.
-    pub fn tables(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.resources.iter().flat_map(|(resource, keys)| {
-            let first = keys.keys().next().map(Key::table);
-            let next = |table: &&str| {
-                // No name sorts between a name and that name with a NUL.
-                let after = format!("{table}\0");
-                let from: (Bound<&dyn Identity>, _) = (Bound::Included(&first_of(&after)), Bound::Unbounded);
-                keys.range::<dyn Identity, _>(from).next().map(|(key, _)| key.table())
-            };
-            std::iter::successors(first, next).map(move |table| (&**resource, table))
-        })
+    /// The resource and the name of each table that has a held key, in the resources whose names start with `prefix`. It costs one
+    /// search for each table.
+    pub fn tables<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let resources = self.resources.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        resources.take_while(move |(resource, _)| resource.starts_with(prefix)).flat_map(
+            |(resource, keys)| {
+                let first = keys.keys().next().map(Key::table);
+                let next = |table: &&str| {
+                    // No name sorts between a name and that name with a NUL.
+                    let after = format!("{table}\0");
+                    let from: (Bound<&dyn Identity>, _) =
+                        (Bound::Included(&first_of(&after)), Bound::Unbounded);
+                    keys.range::<dyn Identity, _>(from).next().map(|(key, _)| key.table())
+                };
+                std::iter::successors(first, next).map(move |table| (&**resource, table))
+            },
+        )
     }
 
     /// The held keys of a table, without fences.

@@ -1,9 +1,10 @@
-//! Finds the tables that both Seata's client and a proxy write. Their global locks are separate, so a rollback there can lose a write.
+//! Finds the tables that both Seata's client and a proxy write. Each kind then waits for all of the other's transactions
+//! in that table, by the rule in `table_claims`.
 //!
 //! In a correct migration one kind of writer follows the other, so it is not enough that both have written a table. There are
 //! two kinds of evidence:
 //!
-//! * One registers a branch on the table while the other holds a lock in it.
+//! * One asks to register a branch on the table while the other holds a lock in it.
 //! * A proxy writes the table after an application with Seata's client, and that application is still connected to the same
 //!   database. Its connections may be at other nodes, so the table is a suspect until those have answered.
 //!
@@ -73,7 +74,7 @@ impl TableWriters {
         let Some(branch) = state.transaction(xid).and_then(|tx| tx.branch(id)) else { return };
         let now = Instant::now();
         for writer in seata_writers(branch) {
-            for (resource, table) in state.locks().tables() {
+            for (resource, table) in state.locks().tables("") {
                 if !resource.starts_with(SEATA_PREFIX)
                     && writer.table.may_be(table, proxies.address_of(resource))
                     && has_written_row(state, resource, table)
@@ -157,7 +158,8 @@ impl TableWriters {
         }
     }
 
-    fn report(&mut self, table: ProxyTable, writer: SeataWriter, seen_at: Instant) {
+    /// Records evidence that a table has both kinds of writer.
+    pub(crate) fn report(&mut self, table: ProxyTable, writer: SeataWriter, seen_at: Instant) {
         if self.reported.len() < MAX_REPORTED || self.reported.contains_key(&table) {
             self.reported.insert(table, Evidence { writer, seen_at });
         }

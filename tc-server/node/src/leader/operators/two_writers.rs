@@ -25,7 +25,7 @@ impl Leader {
             table: Some(table.clone()),
             message: format!(
                 "{table} in '{resource}' is written through the proxy, and by Seata's client in the application {} ({}), \
-                 last seen {} s ago. Their global locks are separate, so a rollback can overwrite the other's write. Move all \
+                 last seen {} s ago. While one holds rows of it, the other gets lock conflicts on all of them. Move all \
                  writers of this table behind the proxy, or none",
                 writer.application,
                 writer.table.url(),

@@ -4,6 +4,7 @@ use super::{obstacle, rollback::truncate_reason, unavailable};
 use crate::leader::{
     Leader,
     locks::wait::conflict,
+    memory::table_claims::{Claim, tables_of},
     seata_tasks::{SeataOutcome, SeataTask},
 };
 use atone_protocol::messages::{Answer, Request};
@@ -72,13 +73,23 @@ impl Leader {
                 Request::Rollback { xid, by, reason: String::new(), wait: ROLLBACK_WAIT }
             }
             SeataCall::Status(xid) => Request::StatusOf { xid },
-            SeataCall::Check { xid, resource, keys } => Request::Check(lock_check(xid, resource, keys)),
+            SeataCall::Check { xid, resource, keys } => {
+                return self.answer_lock_query(tenant, lock_check(xid, resource, keys)).await;
+            }
         };
         // If a failover loses the begin, nothing can be registered under its xid, and its commit is refused.
         if self.accept_begin(tenant, &request).is_some() {
             return Answer::Done;
         }
         self.answer_for(tenant, request).await
+    }
+
+    async fn answer_lock_query(self: &Arc<Self>, tenant: &str, query: Check) -> Answer {
+        // The check comes first, because it confirms that this node is still the leader.
+        match self.answer_for(tenant, Request::Check(query.clone())).await {
+            Answer::Done => self.proxy_in_tables_of(&query).map_or(Answer::Done, Answer::Refused),
+            answer => answer,
+        }
     }
 
     async fn register_seata(&self, xid: Xid, id: BranchId, new: SeataRegister) -> Answer {
@@ -95,6 +106,16 @@ impl Leader {
         if let Some(refusal) = refusal {
             return Answer::Refused(refusal);
         }
+        let claim = Claim {
+            xid: Some(xid),
+            resource: check.resource.clone(),
+            tables: tables_of(&check.keys, &[]),
+            seata_application: Some(new.branch.client.application.clone()),
+        };
+        let _claim = match self.claim_tables(claim) {
+            Ok(claim) => claim,
+            Err(conflict) => return Answer::Refused(conflict.refusal(&check.keys)),
+        };
         let new = SeataRegister { resource: check.resource, keys: check.keys, branch: new.branch };
         let answer = self.propose(Entry::SeataRegister(xid, id, new)).await;
         // These rows are not written through a proxy, so the answer waits for no acknowledgement.

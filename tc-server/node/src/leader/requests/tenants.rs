@@ -75,6 +75,7 @@ impl Leader {
             blocked,
         }) = &mut answer
             && deadlock.is_empty()
+            && blocked.is_empty()
             && !key.is_fence()
             && let Some(idle) = self.idle_time(*holder)
         {
