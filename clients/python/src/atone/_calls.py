@@ -9,11 +9,10 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from ._errors import AtoneError
-from ._http import CONFLICT_HEADER, IDEMPOTENCY_HEADER, JOINED_HEADER, XID_HEADERS
+from ._http import CONFLICT_HEADER, IDEMPOTENCY_HEADER, JOINED_HEADER, SAFE_METHODS, UNJOINED_HEADER, XID_HEADERS
 from ._scope import Scope, current
 from ._settings import not_covered
 
-_SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 _NOT_CONNECTED = frozenset({"ConnectError", "ConnectTimeout", "ClientConnectorError", "NewConnectionError"})
 """The names of the errors with which httpx, requests and aiohttp report that they made no connection."""
 
@@ -61,6 +60,26 @@ def without_boundary(body: bytes) -> bytes:
     return body.replace(boundary, b"--") if is_multipart else body
 
 
+def _host_of(url: str) -> str:
+    return urlsplit(url).netloc.rpartition("@")[2]
+
+
+class UnlistedCall:
+    """A call without the xid. A third party may be called so, but a participant's writes would survive a rollback."""
+
+    def __init__(self, scope: Scope, url: str) -> None:
+        self._scope = scope
+        self._host = _host_of(url)
+
+    def answered(self, status: int, headers: Container[str]) -> None:
+        if UNJOINED_HEADER in headers:
+            message = (
+                f"{self._host} is a participant, but was called without the xid, so a rollback would not undo its "
+                "writes; add it to forward_to, or call it within atone.detached()"
+            )
+            not_covered(self._scope, AtoneError(message))
+
+
 class Call:
     """Until it is answered, it prevents the commit, because the service may have done half of its work."""
 
@@ -69,13 +88,13 @@ class Call:
         self._idempotency_key = idempotency_key
         self._body = body
         self._failed_content: object = None
-        self._host = urlsplit(url).netloc.rpartition("@")[2]
+        self._host = _host_of(url)
         self._request = (method, url)
         self._has_failed = False
         earlier = [call for call in list(scope.unanswered) if isinstance(call, Call) and call._has_failed]
         self._repeats = [call for call in earlier if call._request == self._request]
         scope.count(1)
-        if method.upper() not in _SAFE_METHODS:
+        if method.upper() not in SAFE_METHODS:
             scope.unanswered[self] = self._host
 
     def answered(self, status: int, headers: Container[str]) -> None:
@@ -125,11 +144,20 @@ class Call:
 
 
 @contextlib.contextmanager
-def calling(method: str, url: str, headers: MutableMapping[str, Any], body: Body) -> Iterator[Call | None]:
+def calling(
+    method: str, url: str, headers: MutableMapping[str, Any], body: Body
+) -> Iterator[Call | UnlistedCall | None]:
     """Adds the xid to a request while it is sent, if its host is listed. Report the response with `Call.answered`."""
     scope = current()
-    if scope is None or not is_listed(url):
+    if scope is None:
         yield None
+        return
+    if not is_listed(url):
+        token = is_forwarding.set(True)
+        try:
+            yield UnlistedCall(scope, url)
+        finally:
+            is_forwarding.reset(token)
         return
     call = Call(scope, method, url, headers.get(IDEMPOTENCY_HEADER), body)
     token = is_forwarding.set(True)

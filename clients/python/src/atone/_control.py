@@ -132,7 +132,8 @@ class Control:
     async def _call(self, function: str, *arguments: str) -> str:
         if not databases and self._spare_call:
             thread = ThreadPoolExecutor(1)
-            result = thread.submit(asyncio.run, self._spare_call(function, *arguments))
+            with detached():
+                result = thread.submit(asyncio.run, self._spare_call(function, *arguments))
             thread.shutdown(wait=False)
             return await asyncio.wrap_future(result) if self.is_async else result.result()
         if not databases:

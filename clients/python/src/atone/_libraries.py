@@ -12,11 +12,17 @@ from types import ModuleType
 
 _HOOKS = {
     "aiohttp": "aiohttp",
+    "aiomysql": "aiomysql",
     "asyncpg": "asyncpg",
+    "concurrent.futures.process": "process_executor",
+    "concurrent.futures.thread": "thread_executor",
     "flask": "flask",
     "http.client": "http_client",
     "httpx": "httpx",
+    "multiprocessing.pool": "multiprocessing_pool",
+    "MySQLdb.connections": "mysqlclient",
     "psycopg": "psycopg",
+    "psycopg2": "psycopg2",
     "pymysql": "pymysql",
     "requests": "requests",
     "rest_framework.views": "rest_framework",

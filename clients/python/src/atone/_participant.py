@@ -4,10 +4,15 @@ import functools
 
 from ._control import NO_DATABASE, Control, complete
 from ._errors import AtoneError, RolledBack
-from ._http import CONFLICT_HEADER, JOINED_HEADER
+from ._http import CONFLICT_HEADER, JOINED_HEADER, SAFE_METHODS, UNJOINED_HEADER
 from ._libraries import instrument_libraries
 from ._outcomes import await_commit
 from ._scope import Scope, entered, variable
+
+
+def unjoined_headers(method: str) -> list[tuple[str, str]]:
+    """What the response to a request without an xid must add. A caller in a block then knows that it has lost work."""
+    return [] if method.upper() in SAFE_METHODS else [(UNJOINED_HEADER, "true")]
 
 
 class Participant:

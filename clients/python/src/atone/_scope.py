@@ -42,7 +42,15 @@ class Unit(abc.ABC):
 
     @abc.abstractmethod
     async def discard(self, is_async: bool) -> None:
-        """Rolls its local transaction back."""
+        """Rolls its local transaction back, and forgets the values that the global rollback undoes."""
+
+    @abc.abstractmethod
+    def is_clean(self) -> bool:
+        """Whether it has neither a local transaction nor loaded values."""
+
+
+unsent_finders: list[Callable[[], list[object]]] = []
+"""For each ORM, a function that lists its sessions with changes that they have not sent."""
 
 
 class Scope:

@@ -14,7 +14,7 @@ from . import _control, _settings
 from ._control import Control, complete
 from ._errors import AtoneError, OutcomeUnknown, RolledBack
 from ._libraries import instrument_libraries
-from ._scope import Scope, Unit, current, entered, runner, variable
+from ._scope import Scope, Unit, current, entered, runner, unsent_finders, variable
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -23,6 +23,12 @@ _TURN_PAUSE_SECONDS = 0.005
 _STILL_OPEN = (
     "a local transaction is still open at the end of the block, or a session has changes that it has not sent; "
     "commit it inside the block"
+)
+_UNSENT_BEFORE = (
+    "a session had changes from before the block, which the rollback has dropped; make them inside the block"
+)
+_FOREIGN_SESSION = (
+    "a session of another task or thread still holds values that were undone; close it when that task ends"
 )
 
 
@@ -69,6 +75,15 @@ class _Attempt:
         for action in scope.on_commit or ():
             if inspect.isawaitable(result := action()):
                 await result
+
+    def obstacle_to_retry(self, unsent_before: list[object]) -> str | None:
+        """Why a further attempt would not start from the state that this one has found."""
+        units = dict(self._scope.units) if self._scope else {}
+        if any(session in units for session in unsent_before):
+            return _UNSENT_BEFORE
+        if any(unit.runner is not runner() and not unit.is_clean() for unit in units.values()):
+            return _FOREIGN_SESSION
+        return None
 
     async def _create(self, timeout: float) -> Scope:
         """Waits for a turn, and begins a transaction."""
@@ -211,6 +226,7 @@ class transaction:
         return cast(F, run_async if inspect.iscoroutinefunction(function) else run)
 
     async def _run(self, control: Control, name: str, work: Callable[[], Awaitable[Any]]) -> Any:
+        unsent_before = [session for find in unsent_finders for session in find()] if self._retries else []
         for number in range(self._retries + 1):
             attempt = _Attempt(control)
             await attempt.begin(name, self._timeout)
@@ -224,5 +240,8 @@ class transaction:
                 return result
             except Exception:
                 if not attempt.may_repeat or number == self._retries:
+                    raise
+                if obstacle := attempt.obstacle_to_retry(unsent_before):
+                    _settings.warn_once(f"the global transaction {name!r} is not retried, because {obstacle}")
                     raise
             await control.pause(random.uniform(0, MAX_BACKOFF_SECONDS * (number + 1)))

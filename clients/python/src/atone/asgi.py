@@ -6,7 +6,7 @@ from typing import Any
 
 from ._http import ASGI_HEADERS_KEY
 from ._libraries import instrument_libraries
-from ._participant import Participant
+from ._participant import Participant, unjoined_headers
 from ._scope import entered
 
 Message = MutableMapping[str, Any]
@@ -27,7 +27,7 @@ class ParticipantMiddleware:
         if xid is None:
             # A server may start a request in the context of the connection's previous one.
             with entered(None):
-                return await self._app(scope, receive, send)
+                return await self._run_unjoined(scope, receive, send)
         try:
             participant = Participant(xid.decode("latin-1"), is_async=True)
         except ValueError as malformed:
@@ -41,7 +41,7 @@ class ParticipantMiddleware:
                 participant.scope.has_failed |= message["status"] >= 400 and sys.exc_info()[1] is not None
                 await participant.before_response(message["status"])
                 has_started = True
-                message["headers"] = [*message.get("headers", ()), *_headers(participant)]
+                message["headers"] = [*message.get("headers", ()), *_encoded(participant.headers())]
             elif not message.get("more_body"):
                 # Background tasks follow within the same call.
                 await participant.end()
@@ -55,7 +55,7 @@ class ParticipantMiddleware:
             if not participant.scope.has_ended:
                 await participant.before_response(500)
             if ASGI_HEADERS_KEY in scope:
-                scope[ASGI_HEADERS_KEY].extend(_headers(participant))
+                scope[ASGI_HEADERS_KEY].extend(_encoded(participant.headers()))
             elif participant.scope.has_conflict and not has_started:
                 # The response of an outer error handler would lack the header.
                 await _respond(guarded, 500, "a deadlock or lock timeout; the transaction may be retried")
@@ -63,9 +63,24 @@ class ParticipantMiddleware:
         finally:
             await participant.end()
 
+    async def _run_unjoined(self, scope: Message, receive: Receive, send: Send) -> None:
+        marks = _encoded(unjoined_headers(scope["method"])) if scope["type"] == "http" else []
 
-def _headers(participant: Participant) -> list[tuple[bytes, bytes]]:
-    return [(name.lower().encode(), value.encode()) for name, value in participant.headers()]
+        async def marked(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                message["headers"] = [*message.get("headers", ()), *marks]
+            await send(message)
+
+        try:
+            await self._app(scope, receive, marked)
+        except BaseException:
+            if ASGI_HEADERS_KEY in scope:
+                scope[ASGI_HEADERS_KEY].extend(marks)
+            raise
+
+
+def _encoded(headers: list[tuple[str, str]]) -> list[tuple[bytes, bytes]]:
+    return [(name.lower().encode(), value.encode()) for name, value in headers]
 
 
 async def _respond(send: Send, status: int, text: str) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from ._control import complete
-from ._participant import Participant
+from ._participant import Participant, unjoined_headers
 from ._scope import entered
 
 Application = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
@@ -19,7 +19,12 @@ class ParticipantMiddleware:
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         xid = environ.get("HTTP_ATONE_XID", environ.get("HTTP_TX_XID"))
         if xid is None:
-            return self._app(environ, start_response)
+            marks = unjoined_headers(environ["REQUEST_METHOD"])
+
+            def start_marked(status: str, headers: list[tuple[str, str]], *error: Any, **named: Any) -> Any:
+                return start_response(status, [*headers, *marks], *error, **named)
+
+            return self._app(environ, start_marked)
         try:
             participant = Participant(xid, is_async=False)
         except ValueError as malformed:

@@ -6,7 +6,7 @@ from typing import Any
 
 from aiohttp import BytesIOPayload, BytesPayload, ClientRequest, ClientResponse, ClientSession, MultipartWriter
 
-from .._calls import calling, is_listed
+from .._calls import UnlistedCall, calling, is_listed
 from .._errors import AtoneError
 from .._scope import current
 from .._settings import not_covered
@@ -45,7 +45,14 @@ async def _request_with_xid(session: ClientSession, method: str, url: Any, **opt
         options["middlewares"] = (*(session._middlewares if given is None else given), _with_xid)
     elif scope and is_listed(str(session._build_url(url))):
         not_covered(scope, AtoneError("aiohttp before 3.12 cannot forward the xid; upgrade aiohttp"))
-    return await _request(session, method, url, **options)
+    response = await _request(session, method, url, **options)
+    if scope and not _HAS_MIDDLEWARES:
+        try:
+            UnlistedCall(scope, str(response.url)).answered(response.status, response.headers)
+        except BaseException:
+            response.close()
+            raise
+    return response
 
 
 ClientSession._request = _request_with_xid  # type: ignore[assignment,method-assign]

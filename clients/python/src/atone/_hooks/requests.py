@@ -20,8 +20,12 @@ def _body(request: PreparedRequest) -> bytes | None:
 def _send_with_xid(adapter: HTTPAdapter, request: PreparedRequest, *args: Any, **kwargs: Any) -> Response:
     with calling(request.method or "", request.url or "", request.headers, lambda: _body(request)) as call:
         response = _send(adapter, request, *args, **kwargs)
-    if call:
-        call.answered(response.status_code, response.headers)
+    try:
+        if call:
+            call.answered(response.status_code, response.headers)
+    except BaseException:
+        response.close()
+        raise
     return response
 
 

@@ -2,20 +2,29 @@
 
 import asyncio
 import sys
+import weakref
 from collections.abc import Callable
 from typing import Any
 
 from sqlalchemy import event
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import InstanceState, Session
+from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm.session import _sessions
 from sqlalchemy.util import greenlet_spawn
 
-from .._scope import Unit, current, runner
+from .._errors import AtoneError
+from .._scope import Unit, current, runner, unsent_finders
+
+_undone: "weakref.WeakSet[InstanceState[Any]]" = weakref.WeakSet()
+"""The detached objects that take a write for stored, although a global rollback has undone it."""
 
 
 class _Unit(Unit):
     def __init__(self, session: Session) -> None:
         self.runner = runner()
         self._session = session
+        self.inserted: weakref.WeakSet[InstanceState[Any]] = weakref.WeakSet()
+        self.changed: weakref.WeakSet[InstanceState[Any]] = weakref.WeakSet()
 
     def has_pending(self) -> bool:
         session = self._session
@@ -28,6 +37,19 @@ class _Unit(Unit):
     async def discard(self, is_async: bool) -> None:
         if self._session.in_transaction():
             await self._run(self._session.rollback, is_async)
+        # The local rollback does not reach what the session has committed in the block.
+        for state in list(self.inserted):
+            if state.persistent and state.session is self._session:
+                self._session.expunge(state.obj())
+        self._session.expire_all()
+        _undone.update(state for state in self.inserted if state.detached)
+        _undone.update(state for state in self.changed if state.detached and not state.expired)
+
+    def is_clean(self) -> bool:
+        session = self._session
+        if session.in_transaction() or any(state.persistent for state in self.inserted):
+            return False
+        return all(state.expired for state in session.identity_map.all_states())
 
     async def _run(self, method: Callable[[], None], is_async: bool) -> None:
         if not is_async:
@@ -45,6 +67,37 @@ def _used(session: Session, *_: Any) -> None:
         scope.units[session] = _Unit(session)
 
 
+def _flushed(session: Session, _context: object) -> None:
+    """The session's lists still show what it has just sent."""
+    scope = current()
+    unit = scope.units.get(session) if scope else None
+    if isinstance(unit, _Unit):
+        unit.inserted.update(map(instance_state, session.new))
+        unit.changed.update(map(instance_state, session.dirty))
+
+
+def _refuse_undone(_session: Session, instance: object) -> None:
+    """A session would send nothing for such an object, and the block would commit without it."""
+    state = instance_state(instance)
+    if current() and state.detached and state in _undone:
+        raise AtoneError(
+            f"this {type(instance).__name__} was written by a global transaction that has rolled back; "
+            "create or load it inside the block"
+        )
+    _undone.discard(state)
+
+
+def _with_unsent_changes() -> list[object]:
+    """The sessions may belong to other threads, so nothing here iterates over their state."""
+    sessions = [reference() for reference in _sessions.valuerefs()]
+    return [
+        one for one in sessions if one is not None and (one.new or one.deleted or one.identity_map.check_modified())
+    ]
+
+
+unsent_finders.append(_with_unsent_changes)
+event.listen(Session, "after_flush", _flushed)
+event.listen(Session, "before_attach", _refuse_undone)
 event.listen(Session, "after_transaction_create", _used)
 event.listen(Session, "before_attach", _used)
 event.listen(Session, "before_flush", _used)

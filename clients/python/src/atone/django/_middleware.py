@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest, HttpResponseBadRequest
 
 from .._control import complete
-from .._participant import Participant
+from .._participant import Participant, unjoined_headers
 from .._scope import entered, record_exception
 
 
@@ -41,8 +41,8 @@ class ParticipantMiddleware:
         if participant:
             await participant.before_response(response.status_code)
             await participant.end()
-            for name, value in participant.headers():
-                response[name] = value
+        for name, value in participant.headers() if participant else unjoined_headers(request.method or ""):
+            response[name] = value
         return response
 
     def process_exception(self, request: HttpRequest, exception: Exception) -> None:
