@@ -1,6 +1,6 @@
 // Package atone gives database/sql, and so GORM, sqlc and sqlx, global transactions through the Atone proxy.
 //
-// A transaction travels in a [context.Context]. A statement without that context is an ordinary local one.
+// A transaction travels in a [context.Context]. A write that a block sends without that context is refused.
 package atone
 
 import (
@@ -109,6 +109,11 @@ func (c *Client) Transaction(ctx context.Context, options Options, work func(con
 	if outer := current(ctx); outer != nil {
 		return nested(ctx, outer, work)
 	}
+	if missed := missedScope(ctx); missed != nil {
+		if err := missed.notCovered(errBlockWithoutContext); err != nil {
+			return err
+		}
+	}
 	options.Timeout = cmp.Or(options.Timeout, defaultTimeout)
 	for attempt := 0; ; attempt++ {
 		s, mayRepeat, err := c.attempt(ctx, options, work)
@@ -161,6 +166,7 @@ func (c *Client) run(ctx context.Context, s *scope, work func(context.Context) e
 		s.hasEnded.Store(true)
 		isUndone = !mayHaveCommitted && c.control.rollback(s.xid)
 	}()
+	defer s.watch()()
 	if err = work(enter(ctx, s)); err != nil {
 		// An error may also come while rows are read.
 		s.observe(err)
@@ -180,6 +186,7 @@ func (c *Client) run(ctx context.Context, s *scope, work func(context.Context) e
 }
 
 func nested(ctx context.Context, s *scope, work func(context.Context) error) error {
+	defer s.watch()()
 	before, err := s.writes.Load(), errors.New("it has panicked")
 	defer func() {
 		if s.observe(err); err != nil && s.writes.Load() > before {

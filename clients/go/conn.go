@@ -66,6 +66,8 @@ type transaction struct {
 	begunIn, countedIn *scope
 	// The server may have ended it, so that further statements need tags.
 	mayHaveEnded bool
+	// It began with a context from Detached, so its statements need none.
+	isDetached bool
 }
 
 func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
@@ -74,7 +76,8 @@ func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx
 		return nil, err
 	}
 	// Its statements may come without a context.
-	c.local = &transaction{Tx: tx, conn: c, begunIn: current(ctx)}
+	chosen, isChosen := lookUp(ctx)
+	c.local = &transaction{Tx: tx, conn: c, begunIn: current(ctx), isDetached: isChosen && chosen == nil}
 	if s := current(ctx); s != nil {
 		if err := c.join(ctx, s); err != nil {
 			return nil, errors.Join(err, c.local.Rollback())
@@ -164,6 +167,11 @@ func run[T any](ctx context.Context, c *conn, text string, send func(text string
 		return result, err
 	}
 	s, local := c.scopeOf(ctx), c.local
+	if s == nil && (local == nil || !local.isDetached) {
+		if err = RequireContext(ctx, text); err != nil {
+			return result, err
+		}
+	}
 	if s == nil && local == nil {
 		return send(text)
 	}

@@ -72,6 +72,8 @@ func (c *control) decide(function, xid string) (string, error) {
 }
 
 func (c *control) call(ctx context.Context, function string, args ...any) (result string, err error) {
+	// The pool of DecideWith may be one of this package's.
+	ctx = Detached(ctx)
 	if c.version.Load() == nil {
 		var version string
 		if err := c.db.QueryRowContext(ctx, "SELECT version()").Scan(&version); err != nil {

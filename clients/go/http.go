@@ -21,6 +21,8 @@ const (
 	XidHeader = "Atone-Xid"
 	// JoinedHeader confirms in a response that the request ran in its caller's transaction.
 	JoinedHeader = "Atone-Joined"
+	// UnjoinedHeader marks a participant's response to a request that may have written and had no xid.
+	UnjoinedHeader = "Atone-Unjoined"
 	// ConflictHeader reports a deadlock or a lock timeout in a response.
 	ConflictHeader = "Atone-Conflict"
 	// IdempotencyHeader marks several requests as one operation.
@@ -37,6 +39,9 @@ func (c *Client) Participant(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		given := slices.Concat(r.Header.Values(XidHeader), r.Header.Values(seataHeader))
 		if len(given) == 0 {
+			if !slices.Contains(safeMethods, r.Method) {
+				w.Header().Set(UnjoinedHeader, "true")
+			}
 			next.ServeHTTP(w, r)
 			return
 		}
@@ -55,6 +60,7 @@ func (c *Client) Participant(next http.Handler) http.Handler {
 			s.hasEnded.Store(true)
 			guarded.before(status)
 		}()
+		defer s.watch()()
 		next.ServeHTTP(guarded, r.WithContext(enter(r.Context(), s)))
 		status = http.StatusOK
 	})
@@ -142,7 +148,7 @@ type transport struct {
 func (t transport) RoundTrip(request *http.Request) (*http.Response, error) {
 	ctx := request.Context()
 	if !IsActive(ctx) || !t.isListed(request.URL) {
-		return t.base.RoundTrip(request)
+		return t.sendWithoutXid(request)
 	}
 	line := request.Method + " " + request.URL.RequestURI()
 	call := BeginCall(ctx, request.URL.Host, line, slices.Contains(safeMethods, request.Method))
@@ -168,6 +174,30 @@ func (t transport) RoundTrip(request *http.Request) (*http.Response, error) {
 	if !answer.HasJoined && response.StatusCode >= http.StatusInternalServerError {
 		call.Failed(nil)
 	} else if err := call.Answered(answer); err != nil {
+		return nil, errors.Join(err, response.Body.Close())
+	}
+	return response, nil
+}
+
+// sendWithoutXid lets a block call a third party. It fails a call to a participant, whose writes would survive a
+// rollback.
+func (t transport) sendWithoutXid(request *http.Request) (*http.Response, error) {
+	s := current(request.Context())
+	response, err := t.base.RoundTrip(request)
+	if err != nil || response.Header.Get(UnjoinedHeader) == "" {
+		return response, err
+	}
+	advice := "add it to the forwardTo hosts of atone.Transport"
+	if s == nil {
+		s = missedScope(request.Context())
+		advice = "make the request with the block's context"
+	}
+	if s == nil {
+		return response, nil
+	}
+	const problem = "is a participant, but was called without the xid, so a rollback would not undo its writes"
+	err = s.notCovered(fmt.Errorf("atone: %s %s; %s, or call it with atone.Detached(ctx)", request.URL.Host, problem, advice))
+	if err != nil {
 		return nil, errors.Join(err, response.Body.Close())
 	}
 	return response, nil

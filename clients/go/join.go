@@ -20,6 +20,7 @@ func (c *Client) Join(ctx context.Context, xid string, work func(context.Context
 		}
 		s.hasEnded.Store(true)
 	}()
+	defer s.watch()()
 	err = work(enter(ctx, s))
 	if obstacle := s.obstacle(); err == nil && obstacle != nil {
 		err = fmt.Errorf("%w: %w", ErrRolledBack, obstacle)

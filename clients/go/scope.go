@@ -51,16 +51,22 @@ func enter(ctx context.Context, s *scope) context.Context {
 // ginKey is the key under which a *gin.Context returns itself.
 const ginKey = "_gin-gonic/gin/contextkey"
 
-func current(ctx context.Context) *scope {
-	s, isSet := ctx.Value(scopeKey{}).(*scope)
-	if !isSet {
+// lookUp returns the context's scope, even if that has ended. A context from [Detached] has chosen nil.
+func lookUp(ctx context.Context) (s *scope, isChosen bool) {
+	s, isChosen = ctx.Value(scopeKey{}).(*scope)
+	if !isChosen {
 		// By default, Gin's context does not pass on the values of its request's.
 		if gin := reflect.Indirect(reflect.ValueOf(ctx.Value(ginKey))); gin.Kind() == reflect.Struct {
 			if request, _ := gin.FieldByName("Request").Interface().(*http.Request); request != nil {
-				s, _ = request.Context().Value(scopeKey{}).(*scope)
+				s, isChosen = request.Context().Value(scopeKey{}).(*scope)
 			}
 		}
 	}
+	return s, isChosen
+}
+
+func current(ctx context.Context) *scope {
+	s, _ := lookUp(ctx)
 	if s != nil && (!s.hasEnded.Load() || s.isRolledBack.Load()) {
 		return s
 	}

@@ -96,8 +96,7 @@ func leave(conn *pgconn.PgConn) error {
 type tracer struct{}
 
 func (tracer) TraceQueryStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryStartData) context.Context {
-	atone.Observe(ctx, data.SQL, nil)
-	return requireBound(ctx, conn)
+	return start(ctx, conn, data.SQL)
 }
 
 func (tracer) TraceQueryEnd(ctx context.Context, _ *pgx.Conn, data pgx.TraceQueryEndData) {
@@ -105,10 +104,11 @@ func (tracer) TraceQueryEnd(ctx context.Context, _ *pgx.Conn, data pgx.TraceQuer
 }
 
 func (tracer) TraceBatchStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceBatchStartData) context.Context {
+	var statements []string
 	for _, query := range data.Batch.QueuedQueries {
-		atone.Observe(ctx, query.SQL, nil)
+		statements = append(statements, query.SQL)
 	}
-	return requireBound(ctx, conn)
+	return start(ctx, conn, statements...)
 }
 
 func (tracer) TraceBatchQuery(context.Context, *pgx.Conn, pgx.TraceBatchQueryData) {}
@@ -118,23 +118,37 @@ func (tracer) TraceBatchEnd(ctx context.Context, _ *pgx.Conn, data pgx.TraceBatc
 }
 
 func (tracer) TraceCopyFromStart(ctx context.Context, conn *pgx.Conn, _ pgx.TraceCopyFromStartData) context.Context {
-	atone.Observe(ctx, "COPY", nil)
-	return requireBound(ctx, conn)
+	return start(ctx, conn, "COPY")
 }
 
 func (tracer) TraceCopyFromEnd(ctx context.Context, _ *pgx.Conn, data pgx.TraceCopyFromEndData) {
 	atone.Observe(ctx, "SELECT", data.Err)
 }
 
-// requireBound stops a statement of a global transaction on a connection that was acquired outside it. A tracer can do
-// that only by a context that is cancelled, so the reason is logged too.
-func requireBound(ctx context.Context, conn *pgx.Conn) context.Context {
-	if !atone.IsActive(ctx) || conn.PgConn().CustomData()[boundKey] != nil {
+// start records statements. It stops those of a global transaction on a connection that has not joined it.
+func start(ctx context.Context, conn *pgx.Conn, statements ...string) context.Context {
+	for _, statement := range statements {
+		atone.Observe(ctx, statement, nil)
+	}
+	if conn.PgConn().CustomData()[boundKey] != nil {
 		return ctx
 	}
-	slog.ErrorContext(ctx, errAcquiredOutside.Error())
+	if atone.IsActive(ctx) {
+		return stop(ctx, errAcquiredOutside)
+	}
+	for _, statement := range statements {
+		if err := atone.RequireContext(ctx, statement); err != nil {
+			return stop(ctx, err)
+		}
+	}
+	return ctx
+}
+
+// stop returns a context that is cancelled. A tracer has no other way to stop a statement, so the reason is logged too.
+func stop(ctx context.Context, reason error) context.Context {
+	slog.ErrorContext(ctx, reason.Error())
 	cancelled, cancel := context.WithCancelCause(ctx)
-	cancel(errAcquiredOutside)
+	cancel(reason)
 	return cancelled
 }
 
