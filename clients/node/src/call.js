@@ -56,4 +56,17 @@ class Call {
   }
 }
 
-exports.Call = Call;
+/**
+ * Judges the response to a call without the xid. A third party may be called so, but a participant's writes would
+ * survive a rollback. Returns the error for the call, if it must fail.
+ * @param {import("./scope.js").Scope} scope
+ * @param {URL} url
+ * @param {string[]} headers their names in lower case
+ */
+function refusalOfUnlisted(scope, url, headers) {
+  if (!headers.includes("atone-unjoined")) return undefined;
+  const problem = "is a participant, but was called without the xid, so a rollback would not undo its writes";
+  return notCovered(scope, `${url.host} ${problem}; add it to forwardTo of instrumentHttp, or call it in detached()`);
+}
+
+module.exports = { Call, SAFE_METHODS, refusalOfUnlisted };

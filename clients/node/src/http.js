@@ -1,7 +1,7 @@
 // Forwards the xid in calls of `fetch` and `node:http`, on which axios and got build. Each redirect is a call of its own.
 const { subscribe } = require("node:diagnostics_channel");
 const { Agent } = require("node:http");
-const { Call } = require("./call.js");
+const { Call, refusalOfUnlisted } = require("./call.js");
 const { notCovered } = require("./coverage.js");
 const { current } = require("./scope.js");
 
@@ -9,34 +9,45 @@ const ENTRY = /^(?:(?:\*\.)?[\w.-]+|\[[0-9a-f:]+\])(?::\d+)?$/;
 const XID_HEADERS = ["Atone-Xid", "TX_XID"];
 const IDEMPOTENCY_HEADER = "idempotency-key";
 
-/** @type {string[] | undefined} */
-let hosts;
+/** @type {string[]} */
+let hosts = [];
+let isWatching = false;
 /** @type {WeakMap<object, import("./call.js").Call>} */
 const fetches = new WeakMap();
+/** @type {WeakMap<object, { scope: import("./scope.js").Scope, url: URL }>} */
+const unlistedFetches = new WeakMap();
 
 /** @param {readonly string[]} forwardTo */
 function instrumentHttp(forwardTo) {
   const entries = forwardTo.map((entry) => entry.toLowerCase());
   const wrong = entries.find((entry) => !ENTRY.test(entry));
   if (wrong !== undefined) throw new TypeError(`${wrong} is not host, host:port or *.domain`);
-  if (!hosts) {
-    watchFetch();
-    patchAgent();
-  }
+  watchHttp();
   hosts = entries;
 }
 
+/** Starts once. Without a listed host, it still notices a call to a participant. */
+function watchHttp() {
+  if (isWatching) return;
+  isWatching = true;
+  watchFetch();
+  patchAgent();
+}
+
+/** @param {string} address */
+function parse(address) {
+  return URL.canParse(address) ? new URL(address) : undefined;
+}
+
 /**
- * The URL, if its host gets the xid.
- * @param {string} address
+ * Whether the host gets the xid.
+ * @param {URL} url
  */
-function listed(address) {
-  if (!URL.canParse(address)) return undefined;
-  const url = new URL(address);
+function isListed(url) {
   const names = [url.hostname, `${url.hostname}:${url.port || (url.protocol === "https:" ? 443 : 80)}`];
   const matches = (/** @type {string} */ one) =>
     names.some((name) => (one.startsWith("*") ? name.endsWith(one.slice(1)) : name === one));
-  return hosts?.some(matches) ? url : undefined;
+  return hosts.some(matches);
 }
 
 /** @param {string[] | string} headers names and values in turn, or lines in older releases */
@@ -48,8 +59,9 @@ function idempotencyKeyIn(headers) {
 function watchFetch() {
   subscribe("undici:request:create", (/** @type {any} */ { request }) => {
     const scope = current();
-    const url = scope && listed(`${String(request.origin).replace(/\/$/, "")}${request.path}`);
+    const url = scope && parse(`${String(request.origin).replace(/\/$/, "")}${request.path}`);
     if (!scope || !url) return;
+    if (!isListed(url)) return void unlistedFetches.set(request, { scope, url });
     for (const name of XID_HEADERS) request.addHeader(name, scope.xid);
     const call = new Call(scope, request.method, url);
     fetches.set(request, call);
@@ -67,10 +79,14 @@ function watchFetch() {
   });
   subscribe("undici:request:headers", (/** @type {any} */ { request, response }) => {
     const call = fetches.get(request);
-    if (!call || response.statusCode < 200) return;
+    const unlisted = unlistedFetches.get(request);
+    if (!(call || unlisted) || response.statusCode < 200) return;
     // Names and values alternate.
     const names = [...response.headers].filter((_, at) => at % 2 === 0).map((name) => String(name).toLowerCase());
-    call.answered(response.statusCode, names);
+    call?.answered(response.statusCode, names);
+    const refusal = unlisted && refusalOfUnlisted(unlisted.scope, unlisted.url, names);
+    // Older releases cannot abort the request here. Only the commit fails then.
+    if (refusal) request.abort?.(refusal);
   });
   subscribe("undici:request:error", (/** @type {any} */ { request, error }) => fetches.get(request)?.failed(error));
 }
@@ -96,8 +112,9 @@ function forward(scope, request, { port }) {
   const host = request.host.includes(":") ? `[${request.host}]` : request.host;
   // The path of a request to an HTTP proxy is the whole URL.
   const isProxied = !request.path.startsWith("/");
-  const url = listed(isProxied ? request.path : `${request.protocol}//${host}:${port}${request.path}`);
+  const url = parse(isProxied ? request.path : `${request.protocol}//${host}:${port}${request.path}`);
   if (!url) return;
+  if (!isListed(url)) return watchUnlisted(scope, request, url);
   if (request.headersSent) {
     const advice = "leave out Expect, and give the headers as an object";
     const error = notCovered(
@@ -127,4 +144,19 @@ function forward(scope, request, { port }) {
   };
 }
 
-module.exports = { instrumentHttp };
+/**
+ * @param {import("./scope.js").Scope} scope
+ * @param {any} request
+ * @param {URL} url
+ */
+function watchUnlisted(scope, request, url) {
+  const { emit } = request;
+  request.emit = function (/** @type {string} */ event, /** @type {any[]} */ ...args) {
+    const refusal = event === "response" && refusalOfUnlisted(scope, url, Object.keys(args[0].headers));
+    if (!refusal) return emit.call(this, event, ...args);
+    args[0].destroy();
+    return emit.call(this, "error", refusal);
+  };
+}
+
+module.exports = { instrumentHttp, watchHttp };

@@ -1,5 +1,6 @@
 // Instruments the libraries that the application loads, without being told of them.
 const { AsyncResource } = require("node:async_hooks");
+const { watchHttp } = require("./http.js");
 const { onLoad } = require("./modules.js");
 const { patchMysql } = require("./mysql.js");
 const { patchConnection, patchPool: patchMysql2Pool } = require("./mysql2.js");
@@ -9,6 +10,7 @@ const { patchPrismaRuntime } = require("./prisma.js");
 const { current, detached } = require("./scope.js");
 const { patch } = require("./session.js");
 const { settings } = require("./settings.js");
+const { watchUncoveredDrivers } = require("./uncovered.js");
 
 /** @type {Promise<void> | undefined} */
 let ready;
@@ -25,7 +27,9 @@ function instrumentLibraries() {
   onLoad(/\/runtime\/(client|library)\.js$/, patchPrismaRuntime);
   onLoad(/^@nestjs\/core\/exceptions\/exceptions-handler\.js$/, (module) => patchNest(module.exports));
   onLoad(/^sequelize\/lib\/transaction\.js$/, (module) => patchSequelize(module.exports));
-  ready = findPostgresJs();
+  onLoad(/^sequelize\/lib\/model\.js$/, (module) => patchSequelizeModel(module.exports));
+  watchHttp();
+  ready = Promise.all([findPostgresJs(), watchUncoveredDrivers()]).then(() => {});
   return ready;
 }
 
@@ -53,6 +57,29 @@ function patchSequelize(Transaction) {
     return register((/** @type {unknown} */ transaction) =>
       scope.afterCommit(AsyncResource.bind(() => detached(() => hook(transaction)))),
     );
+  });
+}
+
+/** @type {WeakMap<object, number>} The id of the scope in which a Sequelize instance was built or loaded. */
+const builtIn = new WeakMap();
+
+/**
+ * An instance sends only the values that it takes for changed. If it outlives an attempt that has saved it, the next
+ * attempt would send nothing.
+ * @param {any} Model
+ */
+function patchSequelizeModel(Model) {
+  patch(Model.prototype, "_initValues", (instance, initialize, args) => {
+    const scope = current();
+    if (scope) builtIn.set(instance, scope.id);
+    return initialize(...args);
+  });
+  patch(Model.prototype, "save", (instance, save, args) => {
+    const scope = current();
+    if (scope && builtIn.get(instance) !== scope.id) {
+      scope.obstacleToRetry = "it has saved a Sequelize instance from before the block; load or build that inside";
+    }
+    return save(...args);
   });
 }
 

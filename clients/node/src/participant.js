@@ -1,5 +1,6 @@
 // A request in its caller's transaction. If it fails after it has written, it rolls that transaction back, so that the
 // caller's fallback cannot commit half of it.
+const { SAFE_METHODS } = require("./call.js");
 const { RolledBackError } = require("./errors.js");
 const { checkPrisma } = require("./prisma.js");
 const { Scope, carry, enter } = require("./scope.js");
@@ -25,7 +26,11 @@ function fail(request) {
  */
 function participate(control, request, response, next) {
   const xid = request.headers["atone-xid"] ?? request.headers.tx_xid;
-  if (xid === undefined) return enter(undefined, next);
+  if (xid === undefined) {
+    // A caller in a block then knows that it has lost work.
+    if (!SAFE_METHODS.includes(String(request.method))) response.setHeader("Atone-Unjoined", "true");
+    return enter(undefined, next);
+  }
   let scope;
   try {
     scope = new Scope(String(xid), undefined, control.awaitCommit);

@@ -20,6 +20,8 @@ class Scope {
   unanswered = new Map();
   /** @type {Set<object>} The sessions whose local transaction began before this scope, has written in it, and is open. */
   outerWriters = new Set();
+  /** @type {string | undefined} Why a further attempt would not find the state that this one has found. */
+  obstacleToRetry;
   /** A participant's handler has thrown, whatever status that is answered with. */
   hasFailed = false;
   hasEnded = false;

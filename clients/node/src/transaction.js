@@ -67,6 +67,10 @@ class Atone {
         return outcome.result;
       }
       if (!outcome.mayRepeat || attempt === retries) throw outcome.error;
+      if (outcome.obstacleToRetry) {
+        warnOnce(`the global transaction "${name}" is not retried, because ${outcome.obstacleToRetry}`);
+        throw outcome.error;
+      }
       await sleep(Math.random() * MAX_BACKOFF_MS * (attempt + 1));
     }
   }
@@ -79,7 +83,7 @@ class Atone {
    * @param {Owner | undefined} owner
    * @param {() => T | Promise<T>} work
    * @returns {Promise<{ isCommitted: true, result: T, actions: (() => unknown)[] }
-   *   | { isCommitted: false, error: unknown, mayRepeat: boolean }>}
+   *   | { isCommitted: false, error: unknown, mayRepeat: boolean, obstacleToRetry?: string }>}
    */
   async #attempt(name, timeoutMs, owner, work) {
     const scope = new Scope(await this.#control.create(name, timeoutMs, owner), []);
@@ -100,7 +104,12 @@ class Atone {
       scope.isRolledBack = scope.hasEnded = true;
       const isUnknown = error instanceof OutcomeUnknownError && error.xid === scope.xid;
       const isUndone = !isUnknown && (await this.#control.rollback(scope.xid));
-      return { isCommitted: false, error, mayRepeat: isUndone && scope.hasConflict };
+      return {
+        isCommitted: false,
+        error,
+        mayRepeat: isUndone && scope.hasConflict,
+        obstacleToRetry: scope.obstacleToRetry,
+      };
     }
   }
 
