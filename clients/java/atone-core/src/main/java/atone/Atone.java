@@ -21,6 +21,9 @@ public final class Atone {
   /** The response header by which a participant confirms that it has joined. */
   public static final String JOINED_HEADER = "Atone-Joined";
 
+  /** The response header by which a participant marks a request that may write and had no xid. */
+  public static final String UNJOINED_HEADER = "Atone-Unjoined";
+
   private final Control control;
   private final Ownership ownership;
   private final Admission admission;
@@ -101,6 +104,14 @@ public final class Atone {
    */
   public static void setStrict(boolean isStrict) {
     Coverage.isStrict = isStrict;
+  }
+
+  /**
+   * Names a function that finds the thread's sessions of an ORM when a block begins a transaction.
+   * The starter calls it for JPA.
+   */
+  public static void setOrmSessions(Supplier<OrmSessions> ofThread) {
+    Block.ormSessions = ofThread;
   }
 
   /** Like the longer form, with a timeout of 60 s and no retries. */

@@ -8,11 +8,14 @@ import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 import java.util.function.Predicate;
+import java.util.function.Supplier;
 import java.util.stream.Stream;
 
 /** Runs one piece of work in a global transaction, and decides that. */
 final class Block<T, E extends Throwable> {
   private static final long MAX_BACKOFF_MS = 100;
+
+  static volatile Supplier<OrmSessions> ormSessions = () -> OrmSessions.NONE;
 
   private final Atone.Work<T, E> work;
   private final Duration timeout;
@@ -44,6 +47,7 @@ final class Block<T, E extends Throwable> {
 
   /** Runs it in a new transaction, and again after each conflict. */
   T run(Control control, Admission admission, String name, int retries) throws E {
+    OrmSessions sessions = ormSessions.get();
     for (int attempt = 0; ; attempt++) {
       Scope scope;
       boolean mayRepeat;
@@ -55,8 +59,16 @@ final class Block<T, E extends Throwable> {
         Coverage.warnIfEmpty(scope, name);
         scope.outcome.complete(true);
         scope.onCommit.forEach(Runnable::run);
+      } else {
+        sessions.clear();
       }
       if (!mayRepeat || attempt == retries) {
+        return outcome();
+      }
+      String obstacle = sessions.obstacleToRetry();
+      if (obstacle != null) {
+        Coverage.warnOnce(
+            "the global transaction " + name + " is not retried, because " + obstacle);
         return outcome();
       }
       Control.pause(ThreadLocalRandom.current().nextLong(MAX_BACKOFF_MS * (attempt + 1)));

@@ -53,7 +53,7 @@ public final class Hosts {
   public boolean admitsService(URI url, boolean mayWrite) {
     if (contains(url)) {
       return true;
-    } else if (excluded != null && excluded.contains(url)) {
+    } else if (excludes(url)) {
       return false;
     }
     Scope scope = Scope.current();
@@ -70,6 +70,11 @@ public final class Hosts {
       }
     }
     return hasAllServices;
+  }
+
+  /** Whether the service stays outside on purpose. */
+  boolean excludes(URI url) {
+    return excluded != null && excluded.contains(url);
   }
 
   /** The host and the port. {@code getHost()} is null for a name with an underscore. */

@@ -77,9 +77,14 @@ public final class OutgoingCall {
     if (!Atone.isActive()) {
       return Optional.empty();
     }
-    boolean onlyReads = SAFE_METHODS.contains(method);
+    boolean onlyReads = onlyReads(method);
     boolean getsXid = isByName ? hosts.admitsService(url, !onlyReads) : hosts.contains(url);
     return getsXid ? begin(Hosts.addressOf(url), method + " " + url, onlyReads) : Optional.empty();
+  }
+
+  /** Whether HTTP defines a request with this method to write nothing. */
+  public static boolean onlyReads(String method) {
+    return SAFE_METHODS.contains(method);
   }
 
   /**

@@ -120,6 +120,7 @@ public class AtoneAutoConfiguration {
     AtoneProperties properties = early(environment);
     Hosts hosts = properties.hosts();
     Atone.setStrict(properties.strict());
+    Atone.setOrmSessions(EntityManagers::ofThread);
     return beans -> {
       Predicate<String> has = name -> ClassUtils.isPresent(name, beans.getBeanClassLoader());
       if (properties.participant() && !has.test(SPRING_MVC) && !has.test(DUBBO)) {
@@ -136,9 +137,9 @@ public class AtoneAutoConfiguration {
             new CircuitBreakers(
                 ClassUtils.resolveClassName(CIRCUIT_BREAKER_FACTORY, beans.getBeanClassLoader())));
       }
-      if (properties.forwardTo().isEmpty() && !has.test(LoadBalancers.PACKAGE + "LoadBalanced")) {
-        return;
-      }
+      beans.addBeanPostProcessor(new AsyncMethods());
+      beans.addBeanPostProcessor(new ExecutorBeans(beans));
+      // Without a listed host, the clients still notice a call to a participant.
       if (has.test("org.springframework.web.client.RestTemplate")) {
         Rest.install(beans, hosts);
       }

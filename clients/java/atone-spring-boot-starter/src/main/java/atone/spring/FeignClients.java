@@ -4,6 +4,7 @@ import atone.Atone;
 import atone.AtoneException;
 import atone.Hosts;
 import atone.OutgoingCall;
+import atone.UnlistedCall;
 import feign.Capability;
 import feign.Client;
 import feign.Request;
@@ -28,9 +29,12 @@ public final class FeignClients implements Capability {
   @Override
   public Client enrich(Client client) {
     return (request, options) -> {
-      OutgoingCall call = Atone.isActive() ? begin(request) : null;
-      if (call == null) {
+      if (!Atone.isActive()) {
         return client.execute(request, options);
+      }
+      OutgoingCall call = begin(request);
+      if (call == null) {
+        return checkUnlisted(request, client.execute(request, options));
       }
       Response response;
       try {
@@ -52,6 +56,17 @@ public final class FeignClients implements Capability {
       // Exceptions and logs show the response's request.
       return response.toBuilder().request(request).build();
     };
+  }
+
+  private Response checkUnlisted(Request request, Response response) {
+    try {
+      UnlistedCall.begin(hosts, URI.create(request.url()))
+          .ifPresent(call -> call.answered(response.headers()::containsKey));
+      return response;
+    } catch (AtoneException notJoined) {
+      response.close();
+      throw notJoined;
+    }
   }
 
   private OutgoingCall begin(Request request) {

@@ -4,7 +4,7 @@ import java.util.List;
 
 /** Recognizes Spring Cloud's {@code @LoadBalanced} clients, whose hosts are service names. */
 final class LoadBalancers {
-  static final String PACKAGE = "org.springframework.cloud.client.loadbalancer.";
+  private static final String PACKAGE = "org.springframework.cloud.client.loadbalancer.";
 
   private LoadBalancers() {}
 

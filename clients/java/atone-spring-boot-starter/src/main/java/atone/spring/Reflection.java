@@ -42,6 +42,12 @@ final class Reflection {
     return ReflectionUtils.getField(field, target);
   }
 
+  static void setField(Object target, String name, Object value) {
+    Field field = ReflectionUtils.findField(target.getClass(), name);
+    ReflectionUtils.makeAccessible(field);
+    ReflectionUtils.setField(field, target, value);
+  }
+
   /** The class of this name, or null. */
   static Class<?> optionalClass(String name) {
     return ClassUtils.isPresent(name, null) ? ClassUtils.resolveClassName(name, null) : null;

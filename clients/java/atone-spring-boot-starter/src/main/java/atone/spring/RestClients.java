@@ -3,6 +3,7 @@ package atone.spring;
 import atone.Atone;
 import atone.Hosts;
 import atone.OutgoingCall;
+import atone.UnlistedCall;
 import java.io.IOException;
 import java.util.List;
 import org.springframework.beans.factory.config.BeanPostProcessor;
@@ -93,7 +94,7 @@ final class RestClients implements BeanPostProcessor {
           OutgoingCall.begin(hosts, request.getMethod().name(), request.getURI(), isByName)
               .orElse(null);
       if (call == null) {
-        return execution.execute(request, body);
+        return sendWithoutXid(request, body, execution);
       }
       call.setContent(request.getHeaders().getFirst(OutgoingCall.IDEMPOTENCY_HEADER), () -> body);
       request.getHeaders().set(Atone.XID_HEADER, call.xid());
@@ -114,6 +115,19 @@ final class RestClients implements BeanPostProcessor {
         throw error;
       } finally {
         RequestFactories.CARRIES_XID.remove();
+      }
+    }
+
+    private ClientHttpResponse sendWithoutXid(
+        HttpRequest request, byte[] body, ClientHttpRequestExecution execution) throws IOException {
+      ClientHttpResponse response = execution.execute(request, body);
+      try {
+        UnlistedCall.begin(hosts, request.getURI())
+            .ifPresent(call -> call.answered(name -> response.getHeaders().getFirst(name) != null));
+        return response;
+      } catch (RuntimeException notJoined) {
+        response.close();
+        throw notJoined;
       }
     }
   }

@@ -4,6 +4,7 @@ import atone.Atone;
 import atone.AtoneException;
 import atone.Hosts;
 import atone.OutgoingCall;
+import atone.UnlistedCall;
 import java.util.List;
 import java.util.function.Supplier;
 import org.reactivestreams.Publisher;
@@ -75,7 +76,7 @@ final class WebClients implements BeanPostProcessor {
         context -> {
           OutgoingCall call = begin(request, context, isByName);
           if (call == null) {
-            return next.exchange(request);
+            return sendWithoutXid(request, next, context);
           }
           SentBody body = new SentBody();
           call.setContent(request.headers().getFirst(OutgoingCall.IDEMPOTENCY_HEADER), body::bytes);
@@ -93,9 +94,35 @@ final class WebClients implements BeanPostProcessor {
         });
   }
 
-  private OutgoingCall begin(ClientRequest request, ContextView context, boolean isByName) {
+  private Mono<ClientResponse> sendWithoutXid(
+      ClientRequest request, ExchangeFunction next, ContextView context) {
+    UnlistedCall call;
+    try (Atone.Entered entered = enter(context)) {
+      call = UnlistedCall.begin(hosts, request.url()).orElse(null);
+    }
+    if (call == null) {
+      return next.exchange(request);
+    }
+    return next.exchange(request)
+        .flatMap(
+            response -> {
+              try {
+                call.answered(name -> !response.headers().header(name).isEmpty());
+                return Mono.just(response);
+              } catch (AtoneException notJoined) {
+                return response.releaseBody().then(Mono.error(notJoined));
+              }
+            });
+  }
+
+  /** Enters the transaction of a chain. Returns null if it has none. */
+  private static Atone.Entered enter(ContextView context) {
     Captured captured = context.getOrDefault(Captured.class, null);
-    try (Atone.Entered entered = captured == null ? null : captured.enter.get()) {
+    return captured == null ? null : captured.enter.get();
+  }
+
+  private OutgoingCall begin(ClientRequest request, ContextView context, boolean isByName) {
+    try (Atone.Entered entered = enter(context)) {
       return OutgoingCall.begin(hosts, request.method().name(), request.url(), isByName)
           .orElse(null);
     }

@@ -1,6 +1,7 @@
 package atone.spring.jakarta;
 
 import atone.Atone;
+import atone.OutgoingCall;
 import atone.Participant;
 import jakarta.servlet.DispatcherType;
 import jakarta.servlet.FilterChain;
@@ -58,6 +59,9 @@ public final class ParticipantFilter extends OncePerRequestFilter
     String xid = request.getHeader(Atone.XID_HEADER);
     xid = xid == null ? request.getHeader(Atone.SEATA_HEADER) : xid;
     if (xid == null) {
+      if (!OutgoingCall.onlyReads(request.getMethod())) {
+        response.setHeader(Atone.UNJOINED_HEADER, "true");
+      }
       chain.doFilter(request, response);
       return;
     }
