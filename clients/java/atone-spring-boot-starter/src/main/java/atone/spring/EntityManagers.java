@@ -2,7 +2,9 @@ package atone.spring;
 
 import atone.OrmSessions;
 import java.util.List;
+import java.util.Map;
 import java.util.stream.Collectors;
+import java.util.stream.Stream;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
@@ -48,8 +50,19 @@ final class EntityManagers implements OrmSessions {
     if (HIBERNATE_SESSION == null || !HIBERNATE_SESSION.isInstance(session)) {
       return true;
     }
-    Object context = Reflection.call(session, "getPersistenceContext");
-    return (Integer) Reflection.call(context, "getNumberOfManagedEntities") > 0;
+    Object statistics = Reflection.call(session, "getStatistics");
+    return (Integer) Reflection.call(statistics, "getEntityCount") > 0 || hasReferences(session);
+  }
+
+  /** The statistics omit a result of getReference. Its map depends on Hibernate's release. */
+  private static boolean hasReferences(Object session) {
+    Object context = Reflection.field(session, "persistenceContext");
+    if (context == null) {
+      return true;
+    }
+    return Stream.of("proxiesByKey", "entitiesByKey")
+        .map(name -> Reflection.field(context, name))
+        .anyMatch(map -> map instanceof Map && !((Map<?, ?>) map).isEmpty());
   }
 
   /** Spring does the same after a local rollback. */

@@ -9,14 +9,19 @@ import atone.AtoneException;
 import atone.OutgoingCall;
 import atone.spring.jakarta.ParticipantFilter;
 import com.zaxxer.hikari.HikariDataSource;
+import java.util.function.Consumer;
 import org.junit.jupiter.api.Test;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.autoconfigure.aop.AopAutoConfiguration;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.http.HttpStatus;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.transaction.IllegalTransactionStateException;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.web.reactive.function.client.ClientResponse;
+import org.springframework.web.reactive.function.client.WebClient;
+import reactor.core.publisher.Mono;
 
 class AtoneAutoConfigurationTest {
   private final ApplicationContextRunner runner =
@@ -71,6 +76,29 @@ class AtoneAutoConfigurationTest {
             assertThatThrownBy(() -> callWithoutAcknowledgement(context.getBean(Atone.class)))
                 .isInstanceOf(AtoneException.class)
                 .hasMessageContaining("make it a participant"));
+  }
+
+  @Test
+  void aWebClientNoticesAParticipantWithoutAListOfHosts() {
+    var marked = ClientResponse.create(HttpStatus.OK).header(Atone.UNJOINED_HEADER, "true");
+    var plain = WebClient.builder().exchangeFunction(request -> Mono.just(marked.build())).build();
+    runner
+        .withBean(WebClient.class, () -> plain)
+        .withPropertyValues("atone.excluded-services=audit")
+        .run(
+            context -> {
+              var client = context.getBean(WebClient.class);
+              Consumer<String> post =
+                  url -> client.post().uri(url).retrieve().toBodilessEntity().block();
+              post.accept("http://stock/");
+              try (var entered =
+                  context.getBean(Atone.class).join("01ARZ3NDEKTSV4RRFFQ69G5FAV").enter()) {
+                post.accept("http://audit/");
+                assertThatThrownBy(() -> post.accept("http://stock/"))
+                    .isInstanceOf(AtoneException.class)
+                    .hasMessageContaining("atone.forward-to");
+              }
+            });
   }
 
   @Test
