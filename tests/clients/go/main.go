@@ -36,6 +36,32 @@ type entry struct{ ID int }
 
 func (entry) TableName() string { return "entry" }
 
+type account struct{ ID, N int }
+
+func (account) TableName() string { return "account" }
+
+// loadedKey has, in a request's context, the account of the step load.
+type loadedKey struct{}
+
+func pay(ctx context.Context, id int) error {
+	paid := *ctx.Value(loadedKey{}).(*account)
+	if paid.ID == 0 {
+		if err := orm.WithContext(ctx).Take(&paid, id).Error; err != nil {
+			return err
+		}
+	}
+	paid.N = 1
+	return orm.WithContext(ctx).Save(&paid).Error
+}
+
+// withoutContext writes as code does that has forgotten its context, unless that is outside all transactions.
+func withoutContext(ctx context.Context, way string, id int) error {
+	if atone.IsActive(ctx) {
+		ctx = context.Background()
+	}
+	return write(ctx, proxy.DB, way, id)
+}
+
 var (
 	isPostgres    = os.Getenv("FAMILY") == "postgres"
 	proxy, direct = open("PROXY_PORT"), open("DIRECT_PORT")
@@ -153,6 +179,12 @@ func run(ctx context.Context, steps []step, status *int) (err error) {
 			err = write(ctx, proxy.DB, one.Text, one.Number)
 		case "bypass":
 			err = write(ctx, direct.DB, one.Text, one.Number)
+		case "uncovered":
+			err = withoutContext(ctx, one.Text, one.Number)
+		case "load":
+			err = orm.WithContext(ctx).Take(ctx.Value(loadedKey{}), one.Number).Error
+		case "pay":
+			err = pay(ctx, one.Number)
 		case "abort":
 			err = local(ctx, proxy.DB, insert, one.Number, (*sql.Tx).Rollback)
 		case "add":
@@ -172,7 +204,7 @@ func run(ctx context.Context, steps []step, status *int) (err error) {
 			err = rest(atone.Detached(ctx))
 		case "on_commit":
 			err = atone.OnCommit(ctx, func() { _ = rest(ctx) })
-		case "carried":
+		case "carried", "submitted":
 			done := make(chan error)
 			go func() { done <- rest(ctx) }()
 			err = <-done
@@ -245,7 +277,8 @@ func main() {
 		var steps []step
 		status := http.StatusOK
 		err := json.NewDecoder(r.Body).Decode(&steps)
-		if err = errors.Join(err, run(r.Context(), steps, &status)); err != nil {
+		ctx := context.WithValue(r.Context(), loadedKey{}, &account{})
+		if err = errors.Join(err, run(ctx, steps, &status)); err != nil {
 			http.Error(w, kindOf(err)+" "+err.Error(), http.StatusInternalServerError)
 			return
 		}

@@ -14,6 +14,8 @@ const [sequelize, direct] = [proxyUrl, directUrl].map((url) => {
   return source;
 });
 
+const Account = sequelize.define("account", { n: DataTypes.INTEGER }, { tableName: "account", timestamps: false });
+
 const schema = new AsyncLocalStorage();
 
 function insert(source, isLocal, id) {
@@ -27,6 +29,8 @@ function insert(source, isLocal, id) {
 const database = {
   write: (way, id) => insert(sequelize, way === "orm", id),
   bypass: (way, id) => insert(direct, way === "local", id),
+  load: (id) => Account.findByPk(id),
+  pay: (account) => account.update({ n: 1 }),
   afterCommit: (hook) => sequelize.transaction(async (transaction) => transaction.afterCommit(hook)),
   tenant: (work) => schema.run("shop_tenant", work),
   async abort(_, id) {

@@ -4,6 +4,7 @@ const { text: readText } = require("node:stream/consumers");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { promisify } = require("node:util");
 const atone = require("atone-client");
+const mariadb = require("mariadb");
 const mysql = require("mysql2");
 const pg = require("pg");
 
@@ -76,6 +77,16 @@ async function inLocal(work) {
   }
 }
 
+async function insertByMariadb(id) {
+  const connection = await mariadb.createConnection(proxyUrl.replace("mysql:", "mariadb:"));
+  try {
+    await connection.query("SELECT 1");
+    await connection.query(INSERT, [id]);
+  } finally {
+    await connection.end();
+  }
+}
+
 const block = (work) => transactions.transaction("it's conformance", work);
 
 const clients = {
@@ -102,6 +113,12 @@ async function run(steps, database, response) {
       detached: () => atone.detached(rest),
       on_commit: () => atone.onCommit(rest),
       carried: () => atone.detached(atone.carry(rest)),
+      submitted: () => new Promise((resolve) => setImmediate(() => resolve(rest()))),
+      uncovered: () => insertByMariadb(number),
+      async load() {
+        response.account = await database.load(number);
+      },
+      pay: async () => database.pay(response.account ?? (await database.load(number))),
       later: () => void setTimeout(rest, 300),
       try: () => rest().catch(() => {}),
       async call() {

@@ -6,7 +6,14 @@ import steps from "./steps.cjs";
 
 const { describe, directUrl, isPostgres, poolSize, proxyUrl, run, transactions } = steps;
 const Entry = new EntitySchema({ name: "entry", columns: { id: { type: "bigint", primary: true } } });
-const options = { type: process.env.FAMILY, poolSize, entities: [Entry], extra: { allowPublicKeyRetrieval: true } };
+const columns = { id: { type: "int", primary: true }, n: { type: "int" } };
+const Account = new EntitySchema({ name: "account", columns });
+const options = {
+  type: process.env.FAMILY,
+  poolSize,
+  entities: [Entry, Account],
+  extra: { allowPublicKeyRetrieval: true },
+};
 const open = (url) => new DataSource({ ...options, url }).initialize();
 const [source, direct] = await Promise.all([proxyUrl, directUrl].map(open));
 
@@ -17,6 +24,8 @@ function insert(source, isLocal, id) {
 const database = {
   write: (way, id) => insert(source, way === "orm", id),
   bypass: (way, id) => insert(direct, way === "local", id),
+  load: (id) => source.manager.findOneBy(Account, { id }),
+  pay: (account) => source.manager.save(Account, Object.assign(account, { n: 1 })),
   abort: (_, id) =>
     source.transaction((manager) => manager.insert(Entry, { id }).then(() => Promise.reject())).catch(() => {}),
   add: (_, id) =>

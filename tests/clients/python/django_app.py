@@ -68,7 +68,7 @@ RECIPE = ["request_transaction.request_transaction"] if "ONE_TRANSACTION" in os.
 settings.configure(
     ATONE={"HOOK_CONTEXTS": [f"{__name__}.current_route"], "DEFER_COMMIT_HOOKS": "DEFER_HOOKS" not in os.environ},
     DATABASE_ROUTERS=[router],
-    ALLOWED_HOSTS=["127.0.0.1"],
+    ALLOWED_HOSTS=["127.0.0.1", "localhost"],
     ROOT_URLCONF=__name__,
     SECRET_KEY="only for tests",
     INSTALLED_APPS=["atone.django"],
@@ -90,7 +90,21 @@ class Entry(models.Model):
         app_label, db_table = "shop", "entry"
 
 
+class Account(models.Model):
+    n = models.IntegerField()
+
+    class Meta:
+        app_label, db_table = "shop", "account"
+
+
 class DjangoScript(Script):
+    def load(self, number):
+        return Account.objects.get(id=number)
+
+    def pay(self, account):
+        account.n = 1
+        account.save()
+
     def write(self, way, number):
         match way:
             case "orm":

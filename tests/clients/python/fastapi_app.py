@@ -7,12 +7,13 @@ import atone
 import atone.asgi
 import atone.sqlalchemy
 import httpx
+import plain_drivers
 import uvicorn
 from fastapi import BackgroundTasks, FastAPI, HTTPException, Request
 from fastapi.responses import PlainTextResponse
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from steps import DIRECT_PORT, IS_POSTGRES, PORT, PROXY_PORT, describe, key_header
-from tables import ADD, INSERT, POOL, Entry
+from tables import ADD, INSERT, POOL, Account, Entry
 
 DRIVER, QUERY = ("postgresql+asyncpg", "ssl=disable") if IS_POSTGRES else ("mysql+aiomysql", "")
 engine, direct = (
@@ -30,8 +31,12 @@ app.add_exception_handler(Exception, lambda _, error: PlainTextResponse(describe
 
 class Script:
     status = 200
+    account = None
 
-    def __init__(self, background):
+    def __init__(self, background, session):
+        self.session = session
+        self.paid = []
+        """A session forgets the objects to which nothing else refers."""
         self.background = background
         """None unless the request has an xid."""
 
@@ -50,6 +55,18 @@ class Script:
                     (engine if op == "write" else direct).execution_options(isolation_level=level).begin() as one
                 ):
                     await one.execute(INSERT, {"id": number})
+            case "load":
+                self.account = await self.session.get(Account, number)
+            case "pay":
+                self.paid.append(account := self.account or await self.session.get(Account, number))
+                account.n = 1
+                await self.session.commit()
+            case "uncovered":
+                await asyncio.to_thread(plain_drivers.insert, text, number)
+            case "submitted":
+                loop = asyncio.get_running_loop()
+                task = await loop.run_in_executor(None, asyncio.run_coroutine_threadsafe, self.run(steps), loop)
+                await asyncio.wrap_future(task)
             case "read":
                 async with engine.begin() as connection:
                     await connection.exec_driver_sql(text)
@@ -109,8 +126,9 @@ class Script:
 
 @app.post("/run")
 async def run(request: Request, background: BackgroundTasks):
-    script = Script(background if atone.is_active() else None)
-    await script.run(await request.json())
+    async with AsyncSession(engine, expire_on_commit=False) as session:
+        script = Script(background if atone.is_active() else None, session)
+        await script.run(await request.json())
     return PlainTextResponse("", script.status)
 
 

@@ -8,7 +8,7 @@ from flask import Flask, request
 from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 from steps import DECISION_PORT, DIRECT_PORT, IS_POSTGRES, PROXY_PORT, Script, describe, serve
-from tables import ADD, INSERT, POOL, Entry
+from tables import ADD, INSERT, POOL, Account, Entry
 from werkzeug.exceptions import Conflict
 
 DRIVER, QUERY = ("postgresql+psycopg", "sslmode=disable") if IS_POSTGRES else ("mysql+pymysql", "ssl_disabled=true")
@@ -27,6 +27,19 @@ def insert(engine, way, number):
 
 
 class FlaskScript(Script):
+    def __init__(self, session):
+        self.session = session
+        self.paid = []
+        """A session forgets the objects to which nothing else refers."""
+
+    def load(self, number):
+        return self.session.get(Account, number)
+
+    def pay(self, account):
+        self.paid.append(account)
+        account.n = 1
+        self.session.commit()
+
     def write(self, way, number):
         if way != "orm":
             return insert(engine, way, number)
@@ -69,8 +82,9 @@ class FlaskScript(Script):
 
 @app.post("/run")
 def run():
-    script = FlaskScript()
-    script.run(request.json)
+    with Session(engine, expire_on_commit=False) as session:
+        script = FlaskScript(session)
+        script.run(request.json)
     response = app.make_response(("", script.status))
     response.call_on_close(script.after_response)
     return response

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import atone
 import atone.requests
 import httpx
+import plain_drivers
 import requests
 import waitress
 
@@ -40,6 +41,7 @@ class Script:
     """A subclass has the steps that use the database."""
 
     status = 200
+    account = None
 
     def run(self, steps):
         for step in steps:
@@ -49,6 +51,12 @@ class Script:
         match op:
             case "write" | "read" | "abort" | "bypass" | "add" | "reuse" | "unfinished":
                 getattr(self, op)(text, number)
+            case "load":
+                self.account = self.load(number)
+            case "pay":
+                self.pay(self.account or self.load(number))
+            case "uncovered":
+                plain_drivers.insert(text, number)
             case "transaction" if number:
                 atone.transaction("conformance", retries=number)(self.run)(steps)
             case "transaction":
@@ -72,6 +80,8 @@ class Script:
                 atone.on_commit(lambda: self.run(steps))
             case "carried":
                 workers.submit(atone.carry(self.run), steps).result()
+            case "submitted":
+                workers.submit(self.run, steps).result()
             case "later":
                 threading.Timer(0.3, contextvars.copy_context().run, [self.run, steps]).start()
             case "try":

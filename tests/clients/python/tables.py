@@ -17,3 +17,9 @@ class Base(DeclarativeBase):
 class Entry(Base):
     __tablename__ = "entry"
     id: Mapped[int] = mapped_column(BigInteger, primary_key=True)
+
+
+class Account(Base):
+    __tablename__ = "account"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    n: Mapped[int]

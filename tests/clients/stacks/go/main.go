@@ -69,6 +69,16 @@ func write(ctx context.Context, way string, id int) (err error) {
 	switch way {
 	case "pgxpool":
 		_, err = pool.Exec(ctx, insert, id)
+	case "pgxpool-without-context":
+		// A block of its own writes another entry without its context, and ignores the error.
+		err = client.Transaction(atone.Detached(ctx), atone.Options{}, func(context.Context) error {
+			_, _ = pool.Exec(context.Background(), insert, -id)
+			return nil
+		})
+		if !errors.Is(err, atone.ErrRolledBack) {
+			return fmt.Errorf("the write without the context was missed: %v", err)
+		}
+		err = write(ctx, "pgxpool", id)
 	case "pgxpool-batch":
 		var batch pgx.Batch
 		batch.Queue(insert, id)

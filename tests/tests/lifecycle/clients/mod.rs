@@ -1,5 +1,6 @@
 //! The conformance suite of the client packages. `tests/clients/README.md` describes the services that it drives.
 
+mod escapes;
 mod from_seata;
 mod full_pools;
 mod one_transaction;

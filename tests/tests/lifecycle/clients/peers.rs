@@ -116,7 +116,7 @@ pub(crate) struct Peers {
 impl Peers {
     /// The first has these paths: `/redirect` to the other, `/rollback` of the xid, and `/outage/SECONDS` of the relay.
     /// It acknowledges every call but those of `/silent`, and the first of `/flaky` after each [`Self::take`], which gets 504.
-    /// `/status/CODE` answers as a load balancer does.
+    /// `/status/CODE` answers as a load balancer does. The first call of `/conflict` reports a lock timeout.
     pub(crate) fn start(api: &Api, relay: &Relay) -> Self {
         let listeners = ["127.0.0.1", "127.0.0.2"].map(listen);
         let [listed, other] = listeners.each_ref().map(|one| format!("http://{}", one.local_addr().unwrap()));
@@ -143,6 +143,8 @@ impl Peers {
                 return StatusCode::OK.into_response();
             } else if path == "/flaky" && is_first {
                 return StatusCode::GATEWAY_TIMEOUT.into_response();
+            } else if path == "/conflict" && is_first {
+                return (StatusCode::CONFLICT, joined, [("Atone-Conflict", "true")]).into_response();
             } else if let Some(code) = path.strip_prefix("/status/") {
                 return code.parse::<StatusCode>().unwrap().into_response();
             } else if path == "/rollback" {

@@ -36,6 +36,10 @@ pub(crate) struct Package {
     pub has_routers: bool,
     /// A local transaction can stay open around blocks. Django refuses that.
     pub keeps_local_transactions: bool,
+    /// A block runs again although it has changed an object that its ORM loaded before the block.
+    pub retries_with_earlier_objects: bool,
+    /// Its ways to write that the package sees, but cannot cover.
+    pub uncovered: fn(Kind) -> &'static [&'static str],
 }
 
 pub(crate) fn folder(language: &str) -> String {
@@ -58,6 +62,8 @@ pub(crate) static SPRING: Package = Package {
     has_commit_hooks: true,
     has_routers: true,
     keeps_local_transactions: true,
+    retries_with_earlier_objects: false,
+    uncovered: |_| &[],
 };
 pub(crate) static DJANGO: Package = Package {
     command: || examples::python_script(&folder("python"), "django_app.py"),
@@ -68,6 +74,8 @@ pub(crate) static DJANGO: Package = Package {
     has_commit_hooks: true,
     has_routers: true,
     keeps_local_transactions: false,
+    retries_with_earlier_objects: true,
+    uncovered: |kind| if kind.is_postgres() { &["psycopg2"] } else { &["pymysql", "aiomysql"] },
 };
 pub(crate) static FLASK: Package = Package {
     command: || examples::python_script(&folder("python"), "flask_app.py"),
@@ -89,11 +97,13 @@ pub(crate) static SEQUELIZE: Package = Package {
     autocommit: &["autocommit", "callbacks", "reused"],
     clients: &["fetch", "http"],
     has_routers: false,
+    uncovered: |kind| if kind.is_postgres() { &[] } else { &["mariadb"] },
     ..SPRING
 };
 pub(crate) static TYPEORM: Package = Package {
     command: || examples::node(folder("node").as_ref(), "typeorm.mjs"),
     has_commit_hooks: false,
+    retries_with_earlier_objects: true,
     ..SEQUELIZE
 };
 pub(crate) static GO: Package = Package {
@@ -101,6 +111,7 @@ pub(crate) static GO: Package = Package {
     local: &["orm", "local"],
     autocommit: &["autocommit", "reused"],
     clients: &["client"],
+    uncovered: |_| &["autocommit", "reused", "local", "orm"],
     ..FASTAPI
 };
 

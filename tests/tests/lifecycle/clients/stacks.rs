@@ -116,7 +116,7 @@ async fn go() {
     covered(
         &GO_STACKS,
         Kind::Pg18,
-        &["pgxpool", "pgxpool-batch", "gin", "gin-panic", "grpc", "every-method"],
+        &["pgxpool", "pgxpool-batch", "pgxpool-without-context", "gin", "gin-panic", "grpc", "every-method"],
     )
     .await;
 }

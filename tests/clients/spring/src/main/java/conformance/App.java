@@ -18,7 +18,6 @@ import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.cloud.openfeign.EnableFeignClients;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Primary;
-import org.springframework.core.task.TaskDecorator;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.scheduling.annotation.EnableAsync;
 import org.springframework.web.client.RestTemplate;
@@ -41,6 +40,9 @@ public class App {
     }
     if ("0".equals(System.getenv("OWNERSHIP"))) {
       System.setProperty("atone.ownership", "false");
+    }
+    if ("1".equals(System.getenv("OPEN_IN_VIEW"))) {
+      System.setProperty("spring.jpa.open-in-view", "true");
     }
     if (Arrays.asList(args).contains("abandon")) {
       abandon();
@@ -126,11 +128,6 @@ public class App {
   @Bean
   CommitHookContext route() {
     return CommitHookContext.of(ROUTE::get, ROUTE::set);
-  }
-
-  @Bean
-  TaskDecorator carry() {
-    return Atone::carry;
   }
 
   @Bean

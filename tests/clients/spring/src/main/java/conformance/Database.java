@@ -10,11 +10,14 @@ import org.springframework.stereotype.Component;
 import org.springframework.transaction.interceptor.TransactionAspectSupport;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.web.context.request.RequestAttributes;
+import org.springframework.web.context.request.RequestContextHolder;
 
 /** The steps that use the database. */
 @Component
 class Database {
   private static final String INSERT = "INSERT INTO entry (id) VALUES (?)";
+  private static final String LOADED = "account";
 
   private final Blocks blocks;
   private final JdbcTemplate jdbc;
@@ -78,6 +81,27 @@ class Database {
 
   void read(String text) {
     jdbc.queryForList(text);
+  }
+
+  /** Keeps the account for the rest of the request. */
+  void load(String way, int id) {
+    Account account =
+        way.equals("reference")
+            ? store.jpa.getReference(Account.class, id)
+            : store.jpa.find(Account.class, id);
+    RequestContextHolder.currentRequestAttributes()
+        .setAttribute(LOADED, account, RequestAttributes.SCOPE_REQUEST);
+  }
+
+  void pay(int id) {
+    Object loaded =
+        RequestContextHolder.currentRequestAttributes()
+            .getAttribute(LOADED, RequestAttributes.SCOPE_REQUEST);
+    blocks.local(
+        () -> {
+          Account account = loaded == null ? store.jpa.find(Account.class, id) : (Account) loaded;
+          account.pay();
+        });
   }
 
   void abort(long id) {

@@ -3,6 +3,8 @@ package conformance;
 import atone.Atone;
 import java.net.URI;
 import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
 import java.util.concurrent.atomic.AtomicInteger;
 import org.springframework.boot.web.client.RestTemplateBuilder;
 import org.springframework.context.event.EventListener;
@@ -34,6 +36,7 @@ public class Script {
   private final RestTemplate template;
   private final RestTemplate built;
   private final FourthClient client;
+  private final Executor executor;
 
   Script(
       Atone atone,
@@ -42,7 +45,8 @@ public class Script {
       Peer feign,
       RestTemplate template,
       RestTemplateBuilder templates,
-      FourthClient client) {
+      FourthClient client,
+      Executor executor) {
     this.atone = atone;
     this.database = database;
     this.blocks = blocks;
@@ -50,6 +54,7 @@ public class Script {
     this.template = template;
     built = templates.build();
     this.client = client;
+    this.executor = executor;
   }
 
   @PostMapping("/run")
@@ -90,6 +95,15 @@ public class Script {
           break;
         case "after_response":
           AFTER_RESPONSE.set(rest);
+          break;
+        case "load":
+          database.load(step.text, step.number);
+          break;
+        case "pay":
+          database.pay(step.number);
+          break;
+        case "submitted":
+          CompletableFuture.runAsync(rest, executor).join();
           break;
         case "abort":
           database.abort(step.number);

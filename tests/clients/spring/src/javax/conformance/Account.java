@@ -1,0 +1,15 @@
+package conformance;
+
+import javax.persistence.Entity;
+import javax.persistence.Id;
+
+/** A row, for JPA. */
+@Entity
+public class Account {
+  @Id int id;
+  int n;
+
+  public void pay() {
+    n = 1;
+  }
+}
