@@ -69,4 +69,6 @@ function refusalOfUnlisted(scope, url, headers) {
   return notCovered(scope, `${url.host} ${problem}; add it to forwardTo of instrumentHttp, or call it in detached()`);
 }
 
-module.exports = { Call, SAFE_METHODS, refusalOfUnlisted };
+exports.Call = Call;
+exports.SAFE_METHODS = SAFE_METHODS;
+exports.refusalOfUnlisted = refusalOfUnlisted;
