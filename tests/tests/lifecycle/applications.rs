@@ -20,6 +20,13 @@ const PROCESSES: u32 = 40;
 /// Per run, by all editors of WordPress. Each publishes one post, and half of those end in the trash.
 const WORKFLOWS: u32 = 24;
 
+/// Gives each of the application's tables a policy that holds for its owner too, and that admits every row.
+const ROW_SECURITY: &str = "DO $$ DECLARE name regclass; BEGIN \
+    FOR name IN SELECT oid FROM pg_class WHERE relkind = 'r' AND relowner = 'app'::regrole LOOP \
+        EXECUTE format('ALTER TABLE %s ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY', name); \
+        EXECUTE format('CREATE POLICY tenant ON %s USING (current_setting(''shop.tenant'', true) IS NULL)', name); \
+    END LOOP; END $$";
+
 struct Application<'a> {
     command: &'a dyn Fn() -> Command,
     /// The gateway's routes and further keys.
@@ -28,6 +35,8 @@ struct Application<'a> {
     books: &'a [(&'a str, u32)],
     /// Whether jobs write under the trace of a committed request.
     writes_late: bool,
+    /// Whether each table gets row security after the direct run. Only on PostgreSQL.
+    has_row_security: bool,
 }
 
 impl Application<'_> {
@@ -45,6 +54,9 @@ impl Application<'_> {
         let server = ports::free();
         assert_eq!(self.play("direct", kind, [database.port(), server, server]), 0, "errors without Atone");
         self.check_books(&mut direct, 1).await;
+        if self.has_row_security {
+            direct.query(ROW_SECURITY).await.unwrap();
+        }
 
         let (gateway, server) = (ports::free(), ports::free());
         let more = format!(
@@ -98,7 +110,7 @@ fn folder(name: &str) -> String {
     workspace().join("tests/applications").join(name).display().to_string()
 }
 
-async fn oscar(kind: Kind) {
+async fn oscar(kind: Kind, has_row_security: bool) {
     let media = TempDir::new("oscar").unwrap();
     let command = || {
         let mut command = examples::python(&folder("oscar")).unwrap();
@@ -122,9 +134,15 @@ async fn oscar(kind: Kind) {
         ("SELECT SUM(num_purchases) FROM analytics_productrecord", 2 * PURCHASES),
         ("SELECT ROUND(SUM(total_spent)) FROM analytics_userrecord", 20 * PURCHASES),
     ];
-    Application { command: &command, gateway: "routes = ['* /*']", books, writes_late: false }
-        .check(kind)
-        .await;
+    Application {
+        command: &command,
+        gateway: "routes = ['* /*']",
+        books,
+        writes_late: false,
+        has_row_security,
+    }
+    .check(kind)
+    .await;
 }
 
 async fn flowable(kind: Kind) {
@@ -142,21 +160,33 @@ async fn flowable(kind: Kind) {
         ("SELECT COUNT(*) FROM ACT_RU_TIMER_JOB", 0),
         ("SELECT COUNT(*) FROM ACT_RU_DEADLETTER_JOB", 0),
     ];
-    Application { command: &command, gateway: "routes = ['POST /*']", books, writes_late: true }
-        .check(kind)
-        .await;
+    Application {
+        command: &command,
+        gateway: "routes = ['POST /*']",
+        books,
+        writes_late: true,
+        has_row_security: false,
+    }
+    .check(kind)
+    .await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
 async fn oscar_on_postgres() {
-    oscar(Kind::Pg15).await;
+    oscar(Kind::Pg15, false).await;
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn oscar_with_row_security() {
+    oscar(Kind::Pg15, true).await;
 }
 
 #[tokio::test]
 #[ignore = "full tier"]
 async fn oscar_on_mysql() {
-    oscar(Kind::MySql).await;
+    oscar(Kind::MySql, false).await;
 }
 
 #[tokio::test]
@@ -197,5 +227,7 @@ async fn wordpress_on_mariadb() {
         ("SELECT COUNT(*) FROM wp_term_relationships WHERE object_id NOT IN (SELECT ID FROM wp_posts)", 0),
     ];
     let gateway = "routes = ['POST /wp-json/*', 'DELETE /wp-json/*']\nretries = 3";
-    Application { command: &command, gateway, books, writes_late: false }.check(Kind::Maria).await;
+    Application { command: &command, gateway, books, writes_late: false, has_row_security: false }
+        .check(Kind::Maria)
+        .await;
 }
