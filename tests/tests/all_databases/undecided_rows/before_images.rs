@@ -240,3 +240,21 @@ async fn collations_on_mariadb() {
 async fn collations_on_mysql() {
     text_from_an_image_compares_in_its_columns_collation(Kind::MySql).await;
 }
+
+/// A BIGINT column converts a fraction to an integer, but an expression of that type is converted to a double.
+#[tokio::test]
+async fn a_bigint_compares_as_its_column_wherever_the_literal_stands() {
+    let (fixture, _) = start(Kind::Maria, 0).await;
+    let mut reader = fixture.client(1).await;
+    reader.must("CREATE TABLE big (id int PRIMARY KEY, n bigint)").await;
+    reader.must("INSERT INTO big VALUES (1, 9007199254740993)").await;
+    for literal in ["9007199254740993e0", "9007199254740992.0", "'9007199254740992'"] {
+        for condition in ["# < n", "n > #", "(# < n)", "NOT # >= n", "n NOT BETWEEN 0 AND #"] {
+            let read = format!("SELECT id FROM big WHERE {}", condition.replace('#', literal));
+            let committed = reader.must(&read).await;
+            let mut writer = fixture.writer("DELETE FROM big").await;
+            let answer = fixture.beside(&mut writer, reader.run(&read), roll_back).await.unwrap();
+            assert_eq!(answer.unwrap().rows, committed, "{read}");
+        }
+    }
+}

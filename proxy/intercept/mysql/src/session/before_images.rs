@@ -26,8 +26,8 @@ use atone_proxy_isolation::{
     stale_rows::Reader,
 };
 use atone_proxy_isolation::{kept_snapshot::KeptSnapshot, restricted::Restricted};
-use atone_sql::table::Table;
 use atone_sql::{condition::edited, mysql::sql::identifier};
+use atone_sql::{table::Table, token::Kind};
 use atone_undo_log::images::mysql::committed::{ReadColumn, ReadContext, committed_rows, compares_exactly};
 use std::{io, time::Instant};
 
@@ -351,8 +351,13 @@ fn rewrite<'r>(
     settings: &Settings,
 ) -> Result<Rewritten<'r>, NoImages> {
     let conditions = sql.plan.conditions().ok_or(NoImages::FORM)?;
-    let has_exact_values =
-        sql.has_template() && reading.rows.literals.iter().all(|literal| compares_exactly(literal));
+    let outline = sql.plan.outline().map_err(|_| NoImages::FORM)?;
+    // A template keeps the literals that are not certainly operands.
+    let tokens = outline.cursor();
+    let kept = tokens.indexes().filter(|at| matches!(tokens.kind(*at), Some(Kind::Number | Kind::String)));
+    let has_exact_values = sql.has_template()
+        && reading.rows.literals.iter().all(|literal| compares_exactly(literal))
+        && kept.map(|at| tokens.one(at).text()).all(compares_exactly);
     let pads_char = settings.sql_mode.split(',').any(|mode| mode == "PAD_CHAR_TO_FULL_LENGTH");
     let mut edits = Vec::new();
     let mut tables = Vec::new();
@@ -389,12 +394,7 @@ fn rewrite<'r>(
     }
 
     // The server ends a connection that sends more.
-    let text = edited(
-        sql.text(),
-        sql.plan.outline().map_err(|_| NoImages::FORM)?,
-        |bytes| sql.source_of(bytes),
-        edits,
-    );
+    let text = edited(sql.text(), outline, |bytes| sql.source_of(bytes), edits);
     if text.len() > settings.max_allowed_packet / 2 {
         return Err(NoImages("the images exceed half of max_allowed_packet"));
     }
