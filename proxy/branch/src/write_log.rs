@@ -235,12 +235,12 @@ impl WriteLog {
     }
 
     /// PostgreSQL has answered a COMMIT with ROLLBACK, which drivers take for success. What the local transaction had changed before
-    /// its error counts as failed, in any global transaction.
+    /// its error counts as failed.
     pub fn commit_became_rollback(&self) {
         let mut state = self.state();
         let lost = state.writes.effective.iter().map(|write| self.failed_write(write, Cause::CommitFailed));
         let writes = Vec::from_iter(lost);
-        if let Some(xid) = state.xid.filter(|_| !writes.is_empty()) {
+        if let Some(xid) = state.xid.filter(|xid| self.is_strict(*xid) && !writes.is_empty()) {
             state.unreported.get_or_insert(WritesFailed { xid, branch: None, writes });
         }
     }

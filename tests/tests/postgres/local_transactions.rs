@@ -22,7 +22,8 @@ async fn the_commit_of_a_failed_one_is_a_rollback() {
             assert!(answer.iter().any(|message| message.body == b"ROLLBACK\0"), "{kind:?}: {answer:?}");
             let (_, body) = schema.fixture.api().transaction(&xid).unwrap();
             assert_eq!(body["branches"].as_array().map(Vec::len), Some(0), "{kind:?}: {body}");
-            assert_eq!(raw.commit_global().await.unwrap(), "committed", "{kind:?}");
+            // The first insert is lost, and the client has had no error for it.
+            assert_eq!(error_of(&mut raw, "SELECT atone_commit()").await.0, "25006", "{kind:?}");
             assert_eq!(schema.dump().await, before, "{kind:?}");
             schema.wait_until_idle(&xid).await;
         }
