@@ -339,3 +339,28 @@ async fn a_wrong_prediction_of_the_schema_does_not_hide_what_stored_code_reads()
         assert_eq!(direct.must(&format!("SELECT n FROM {table} WHERE id = 1")).await, [["10"]], "{write}");
     }
 }
+
+#[tokio::test]
+async fn a_copy_of_a_statement_waits_only_for_what_that_statement_reads() {
+    let (fixture, _) = start(Kind::Pg15, &[]).await;
+    let mut raw = Raw::connect(
+        fixture.port(1),
+        APP,
+        atone_tests::servers::postgres::SHOP,
+        &[("options", "-c search_path=shop")],
+    )
+    .await
+    .unwrap();
+    let mut copy = async |statement: &str| {
+        let reply =
+            raw.query(&format!("COPY ({statement}) TO STDOUT")).await.map_err(|error| error.to_string())?;
+        Ok(message::line(&reply))
+    };
+    let mut writer = fixture.writer(RAISE).await;
+    fixture.without_wait(&writer, copy("INSERT INTO bill VALUES (4, 40, 0) RETURNING id")).await.unwrap();
+    let copied = copy("INSERT INTO receipt SELECT id, due FROM bill WHERE id = 1 RETURNING n");
+    match fixture.once_waiting(&mut writer, copied, roll_back).await.unwrap() {
+        Ok(reply) => assert!(!reply.contains("99"), "{reply}"),
+        Err(error) => assert!(error.contains("40001"), "{error}"),
+    }
+}

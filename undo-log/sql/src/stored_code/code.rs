@@ -241,7 +241,9 @@ impl Code {
         let all = outline.cursor();
         self.reads_all |=
             all.is(0, "REFRESH") || all.indexes().any(|at| all.is_call(at) && all.is(at, RUN_QUERIES));
-        let is_unparsed = |at: usize| all.is(at, "COPY HANDLER");
+        // `COPY (statement) TO` reads only what that statement reads.
+        let is_unparsed =
+            |at: usize| all.is(at, "HANDLER") || all.is(at, "COPY") && !all.is_punct(at + 1, b'(');
         let keywords = Vec::from_iter(
             all.indexes().filter(|at| all.is(*at, "FROM JOIN TABLE UPDATE MERGE") || is_unparsed(*at)),
         );
