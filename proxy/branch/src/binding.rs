@@ -1,9 +1,9 @@
 //! The binding of a session, or of its open local transaction, to a global transaction.
 
 use crate::announced_owners::AnnouncedOwners;
-use crate::lost_tags::TagHistory;
 use crate::resource::Resource;
 use crate::reusable_timer::ReusableTimer;
+use crate::tag_history::TagHistory;
 use crate::{ClientError, Retry, WriteLog, open_branch::OpenBranch};
 use crate::{WrittenRows, prepared_writes};
 use atone_protocol::{TxStatus, Xid, open_branches::BranchEnd};

@@ -3,7 +3,7 @@
 //! | Modules | Job |
 //! |---|---|
 //! | [`guards`], [`stale_saves`] | The waits and checks that keep a write from resting on a change that it has not seen |
-//! | [`control`], [`tag`], `messaging`, `binding` | Control operations, and a session's part in a global transaction |
+//! | [`control`], [`tag`], [`lost_tags`], `messaging`, `binding` | Control operations, and a session's part in a global transaction |
 //! | `phase_one`, [`xa`], `undo_record`, `locks` | The local commit of a branch |
 //! | `branch` | The write set of a local transaction |
 //! | `error` | The errors that clients see |
@@ -37,6 +37,7 @@ mod retry;
 mod reusable_timer;
 pub mod stale_saves;
 pub mod tag;
+mod tag_history;
 mod undo_record;
 mod untagged;
 mod write_log;

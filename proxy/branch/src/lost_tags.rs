@@ -9,28 +9,6 @@
 use crate::{Binding, ClientError, ErrorKind};
 use atone_protocol::{TxStatus, Xid, XidPrefix, activity::TraceParent};
 use atone_proxy_coordinator_client::CallError;
-use atone_sql::carrier::Carried;
-
-/// What a session remembers for these checks.
-#[derive(Default)]
-pub struct TagHistory {
-    /// The tag of the last text that has had one. The execution of a prepared statement sends no text.
-    latest: Option<Xid>,
-    /// The last gateway's trace whose transaction was found to be over.
-    finished_trace: Option<XidPrefix>,
-}
-
-impl TagHistory {
-    /// The client has sent a statement's text, to run it or to prepare it.
-    pub fn text_arrived(&mut self, carried: &Carried) {
-        self.latest = carried.tags.first().and_then(|tag| tag.parse().ok()).or(self.latest);
-    }
-
-    /// The xid of the latest text, if that is not the one which the running statement carries.
-    pub(crate) fn later_than(&self, carried: Xid) -> Option<Xid> {
-        self.latest.filter(|latest| *latest != carried)
-    }
-}
 
 /// The transaction for which a gateway has started the trace with this `traceparent`, if one has.
 pub fn gateway_trace(traceparent: &[u8]) -> Option<XidPrefix> {
