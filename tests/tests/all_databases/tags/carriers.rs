@@ -149,7 +149,9 @@ async fn a_local_setting_joins(shop: &Shop) {
     let (set, config) =
         (format!("SET LOCAL atone.xid = '{xid}'"), format!("SELECT set_config('atone.xid', '{xid}', true)"));
     run(&mut app, &["BEGIN", &set, &insert(10)]).await;
-    assert_eq!(app.query("SHOW atone.xid").await.unwrap(), [[xid.as_str()]]);
+    // The server, and so its log, never gets the xid's secret part.
+    assert_eq!(app.query("SHOW atone.xid").await.unwrap(), [[format!("{xid:.14}xxxxxxxxxxxx")]]);
+    assert_eq!(app.query("SELECT atone_xid()").await.unwrap(), [[xid.as_str()]]);
     run(&mut app, &["COMMIT", &insert(100), "BEGIN", &config, &insert(11), "COMMIT", &insert(101)]).await;
     run(&mut app, &[&format!("BEGIN; {set}; {}; COMMIT", insert(12)), &format!("{set}; {}", insert(13))])
         .await;
