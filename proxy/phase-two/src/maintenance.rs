@@ -14,7 +14,7 @@ use tokio::{sync::mpsc, task::JoinSet};
 
 /// Maximum queued deletions. The coordinator resends the rest later.
 const MAX_QUEUED: usize = 10_000;
-/// Concurrent rollbacks and resolutions per database, so that an unresponsive database delays no other.
+/// The most tasks that run at once in each queue of a database. An unresponsive database thus delays no other.
 const MAX_CONCURRENT: usize = 16;
 /// The least time from the start of one batch of deletions to the start of the next.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,7 +35,9 @@ type Deletion = (Option<TaskId>, Xid, BranchId);
 /// The background tasks of one database. Dropping it stops them.
 pub(crate) struct Maintenance {
     pub backend: Arc<Backend>,
-    pub in_flight: InFlight,
+    /// The tasks of XA branches. An undo may wait for the rows of a prepared branch, so these must not queue behind undos.
+    xa_tasks: InFlight,
+    other_tasks: InFlight,
     deletions: mpsc::Sender<Deletion>,
     _tasks: JoinSet<()>,
 }
@@ -73,7 +75,19 @@ impl Maintenance {
                 {}
             });
         }
-        Self { backend, in_flight: InFlight::new(MAX_CONCURRENT), deletions, _tasks: tasks }
+        Self {
+            backend,
+            xa_tasks: InFlight::new(MAX_CONCURRENT),
+            other_tasks: InFlight::new(MAX_CONCURRENT),
+            deletions,
+            _tasks: tasks,
+        }
+    }
+
+    /// The queue in which a task of this kind takes its turn.
+    pub(crate) fn queue_for(&self, kind: TaskKind) -> &InFlight {
+        let is_xa = matches!(kind, TaskKind::ResolveXa | TaskKind::CommitXa | TaskKind::RollBackXa);
+        if is_xa { &self.xa_tasks } else { &self.other_tasks }
     }
 
     /// Queues the deletion of an undo record. False if the queue is full.

@@ -127,7 +127,7 @@ impl Runner {
                     (TaskOutcome::Retry("the primary changed during the task".into()), "".into())
                 })
             };
-            if !maintenance.in_flight.begin(&mut running, named, perform, report) {
+            if !maintenance.queue_for(kind).begin(&mut running, named, perform, report) {
                 maintenance.backend.metrics().task(kind, Instant::now(), Err(RetryReason::Busy));
                 let why = TaskOutcome::Retry("too many rollbacks are queued".into());
                 self.coordinator.report(id, why, "");

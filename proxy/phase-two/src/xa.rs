@@ -106,12 +106,14 @@ pub(crate) async fn roll_back(
 
 /// Finishes prepared branches for which no task will come, forever. A crash or failover of the database can bring back
 /// a branch that was finished.
+///
+/// Every proxy that can prepare branches does this. The database's maintainer may have `mode = "at"`, and then lacks the privileges.
 pub(crate) async fn sweep_loop(backend: &Backend, coordinator: &Client) {
     let (mut seen, mut reported) = (BTreeSet::new(), BTreeSet::new());
     let mut recorded = BTreeSet::new();
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        backend.await_turn().await;
+        backend.await_wake().await;
         let round = async {
             sweep(backend, coordinator, &mut seen, &mut reported).await?;
             delete_leftover_rows(backend, coordinator, &mut recorded).await

@@ -1,6 +1,7 @@
 //! XA branches: `mode = "xa"` and `mode = "auto"`, on every kind of database.
 
 mod auto;
+mod beside_at;
 mod crashes;
 mod missed_rows;
 mod own_reads;

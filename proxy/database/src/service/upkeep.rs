@@ -62,12 +62,6 @@ impl Backend {
         self.await_wake().await;
     }
 
-    /// Like [`Self::await_upkeep`], for work that a heartbeat cannot find.
-    pub async fn await_turn(&self) {
-        let _ = self.upkeep.work.subscribe().wait_for(|work| *work != Work::Elsewhere).await;
-        self.await_wake().await;
-    }
-
     /// Makes this proxy do all work, until a check finds that it need not.
     pub fn take_upkeep(&self) {
         self.upkeep.set(Work::Here);
