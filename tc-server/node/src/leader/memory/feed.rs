@@ -300,10 +300,12 @@ impl Feed {
 
         // Releases, and the start of a rollback.
         let mut released = Vec::new();
+        // Finding the status takes a look at every branch.
+        let status = tx.map(Transaction::status);
         let of_transaction = (xid, BranchId::new(0))..=(xid, BranchId::new(u64::MAX));
         for (key, announced) in self.announced.range_mut(of_transaction) {
-            let holding = tx.filter(|tx| tx.branch(key.1).is_some_and(has_row_keys));
-            let change = match holding.map(Transaction::status) {
+            let holds_locks = tx.and_then(|tx| tx.branch(key.1)).is_some_and(has_row_keys);
+            let change = match status.filter(|_| holds_locks) {
                 Some(status) if status == announced.status => continue,
                 Some(status) => {
                     announced.status = status;
