@@ -136,10 +136,11 @@ impl LogStore {
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
-    /// Returns as many entries as fit into one message, and at least one.
+    /// Returns as many entries as fit into one message, and at least one unless the log has been truncated before `start`.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let fitting = {
             let memory = self.memory();
+            let last_index = memory.entries.keys().next_back().copied().or(memory.purged.map(|id| id.index));
             let mut bytes = 0;
             let fits = |(_, kept): &(&u64, &StoredEntry)| {
                 let first = bytes == 0;
@@ -151,7 +152,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
                     memory.entries.range(start..end).take_while(fits).count() as u64
                 }
                 None if start >= end => 0,
-                // openraft keeps the entries that a reader may want, and forbids an empty result.
+                // A deposed leader's replication may still ask for entries that the new leader has truncated. openraft takes an
+                // empty result as a heartbeat, while an error would stop the node.
+                None if last_index.is_none_or(|last| start > last) => 0,
+                // openraft does not purge the entries that a reader may want.
                 _ => return Err(io::Error::other(format!("the log lacks entry {start}"))),
             }
         };
@@ -257,7 +261,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 mod tests {
     use super::{LogStore, Recovered, mpsc};
     use crate::raft::log_id;
-    use openraft::{Entry, EntryPayload};
+    use openraft::{Entry, EntryPayload, RaftLogReader};
     use std::path::Path;
     use std::sync::atomic::Ordering;
 
@@ -272,5 +276,18 @@ mod tests {
             log.unwrap().written.load(Ordering::Relaxed)
         };
         assert_eq!((written(0), written(90), written(100)), (10 * written(90), written(90), 0));
+    }
+
+    #[tokio::test]
+    async fn a_read_of_truncated_entries_is_empty_and_one_of_purged_entries_fails() {
+        let entry = |index| Entry { log_id: log_id(1, 1, index), payload: EntryPayload::Blank };
+        let entries = (5..=8).map(|index| (index, entry(index))).collect();
+        let recovered = Recovered { entries, ..Recovered::default() };
+        let mut log = LogStore::new(recovered, mpsc::channel(1).0, 0, Path::new(".")).unwrap();
+        for (start, count) in [(2, None), (4, None), (5, Some(4)), (8, Some(1)), (9, Some(0)), (12, Some(0))]
+        {
+            let read = log.limited_get_log_entries(start, 20).await;
+            assert_eq!(read.ok().map(|entries| entries.len()), count, "from {start}");
+        }
     }
 }
