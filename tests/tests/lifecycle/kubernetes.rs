@@ -231,6 +231,16 @@ async fn the_chart_forms_a_cluster_whose_probes_answer() {
     assert!(proxy.process.stop().unwrap().success());
 }
 
+/// A rule without `from` admits everybody.
+#[test]
+#[ignore = "extended tier"]
+fn a_network_policy_without_one_of_its_lists_is_refused() {
+    for list in ["applications", "gatewayClients", "operators"] {
+        let refusal = helm("template atone", &format!("networkPolicy.{list}=null")).unwrap_err().to_string();
+        assert!(refusal.contains(list) && refusal.contains("schema"), "{refusal}");
+    }
+}
+
 #[tokio::test]
 async fn a_proxy_with_a_wrong_section_does_not_count_as_started() {
     let wrong = section(&Database::url_at(Kind::Maria, ports::free())).replace("\"shop\"", "\"other\"");
