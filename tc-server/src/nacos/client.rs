@@ -31,11 +31,25 @@ pub(super) struct Client {
     /// The version whose API has answered last.
     detected: Option<Version>,
     token: Option<String>,
+    /// The last operation has succeeded although its login had failed.
+    is_login_ignored: bool,
 }
 
 impl Client {
     pub(super) fn new(settings: Settings) -> Self {
-        Self { http: Http::new(settings.tls.clone()), settings, server: 0, detected: None, token: None }
+        Self {
+            http: Http::new(settings.tls.clone()),
+            settings,
+            server: 0,
+            detected: None,
+            token: None,
+            is_login_ignored: false,
+        }
+    }
+
+    /// Whether the server has accepted the login.
+    pub(super) fn is_logged_in(&self) -> bool {
+        self.token.is_some()
     }
 
     pub(super) fn settings(&self) -> &Settings {
@@ -109,18 +123,31 @@ impl Client {
         version: Version,
         operation: Operation<'_>,
     ) -> Result<Reply, Failure> {
+        // A server that requires no login may refuse every login. Nacos's own client then goes on without a token.
+        let mut failed_login = None;
         if let Some(login) = self.settings.login.as_ref().filter(|_| self.token.is_none()) {
-            self.token = Some(self.log_in(server, version, login).await?);
+            match self.log_in(server, version, login).await {
+                Ok(token) => self.token = Some(token),
+                Err(Failure::Denied(why)) => failed_login = Some(why),
+                Err(failure @ (Failure::NoSuchApi | Failure::Other(_))) => return Err(failure),
+            }
         }
         let request = operation.request(version, &self.settings.service, &self.settings.address);
         let response = self.http.send(server, request, self.token.as_deref()).await?;
         if response.status == StatusCode::OK
             && let Some(reply) = operation.reply(version, &response.body)
         {
+            if let Some(why) = failed_login.as_ref().filter(|_| !self.is_login_ignored) {
+                tracing::warn!("Nacos at {server} answers without a token, but: {why}");
+            }
+            self.is_login_ignored = failed_login.is_some();
             return Ok(reply);
         }
         if lacks_api(&response) {
             return Err(Failure::NoSuchApi);
+        }
+        if let Some(why) = failed_login {
+            return Err(Failure::Other(why));
         }
         let status = response.status.as_u16();
         if !matches!(response.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
@@ -144,7 +171,7 @@ impl Client {
             return Err(Failure::NoSuchApi);
         }
         api::access_token(&response.body).ok_or_else(|| {
-            Failure::Other(format!(
+            Failure::Denied(format!(
                 "cannot log in as {} (HTTP {}); check username and password_file",
                 login.username,
                 response.status.as_u16()

@@ -187,7 +187,7 @@ fn service(section: &NacosConfig) -> Result<Service, String> {
     for (key, name, punctuation) in [
         ("group", &section.group, "-_.:"),
         ("service", &section.service, "-_.:"),
-        ("cluster", &section.cluster, "-_"),
+        ("cluster", &section.cluster, "-"),
     ] {
         if name.is_empty() || !is_made_of(name, punctuation) {
             return Err(format!(

@@ -248,6 +248,20 @@ async fn a_refused_login_is_reported_and_a_new_password_needs_no_restart() {
 }
 
 #[tokio::test]
+async fn a_refused_login_is_only_a_warning_where_none_is_required() {
+    for version in [Version::Two, Version::Three] {
+        let nacos = Nacos::start(version, None).unwrap();
+        let dir = TempDir::new("nacos").unwrap();
+        let mut node = Node::start(&(servers(&nacos) + &login(&dir, "hunter1")));
+        await_listed(&nacos, &[node.key()]).await;
+        node.await_no_problem().await;
+        assert_eq!(node.coordinator.log().matches("cannot log in as seata").count(), 1);
+        let (_, report) = node.doctor();
+        assert!(report.contains("needs no login, and refuses the user seata"), "{report}");
+    }
+}
+
+#[tokio::test]
 async fn an_outage_of_nacos_stops_no_start_transaction_or_shutdown() {
     let nacos = Nacos::start(Version::Two, None).unwrap();
     let [first, second] = [(); 2].map(|()| Forwarder::to(nacos.port()).unwrap());
@@ -297,6 +311,7 @@ fn a_wrong_setting_fails_the_start_and_the_doctor() {
     let nacos = Nacos::start(Version::Two, None).unwrap();
     for (keys, words) in [
         ("password = 'hunter2'", "unknown field `password`"),
+        ("cluster = 'zone_a'", "cluster: expected a name of letters, digits and the characters -"),
         ("username = 'seata'", "[seata.nacos] give both username and password_file"),
     ] {
         let keys = servers(&nacos) + keys;
