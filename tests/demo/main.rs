@@ -27,7 +27,8 @@ const USAGE: &str = "usage: cargo demo [-- --keep | --databases]
 async fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let result = match args.as_slice() {
+    // The alias `cargo demo` ends in `--` already, so Cargo passes on the one that the reader types.
+    let result = match args.strip_prefix(&["--"]).unwrap_or(&args) {
         [] => scenes::run(false).await,
         ["--keep"] => scenes::run(true).await,
         ["--databases"] => databases::serve().await,

@@ -12,6 +12,14 @@ fn the_demo_exits_with_success() {
     assert!(output.status.success(), "{stdout}{stderr}");
 }
 
+/// The arguments that the demo gets from this command line, once Cargo has expanded its alias.
+pub(crate) fn demo_arguments(line: &str) -> Vec<String> {
+    let config = std::fs::read_to_string(binaries::workspace().join(".cargo/config.toml")).unwrap();
+    let alias = config.lines().find_map(|line| line.strip_prefix("demo = ")).unwrap().trim_matches('"');
+    let expanded = line.replace("demo", alias);
+    expanded.split(' ').skip_while(|word| *word != "--").skip(1).map(str::to_owned).collect()
+}
+
 /// Kills the demo. Its reaper then kills the servers.
 struct Running(Child);
 
@@ -26,7 +34,7 @@ impl Drop for Running {
 #[test]
 fn the_demo_shows_every_step_and_keep_prints_working_commands() {
     let child = Command::new(binaries::demo().unwrap())
-        .arg("--keep")
+        .args(demo_arguments("cargo demo -- --keep"))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()

@@ -24,7 +24,7 @@ fn blocks(page: &str) -> Vec<String> {
 
 fn databases() -> Command {
     let mut command = Command::new(atone_tests::servers::binaries::demo().unwrap());
-    command.arg("--databases");
+    command.args(crate::demo::demo_arguments("cargo demo -- --databases"));
     command
 }
 

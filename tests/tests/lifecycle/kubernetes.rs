@@ -233,7 +233,6 @@ async fn the_chart_forms_a_cluster_whose_probes_answer() {
 
 /// A rule without `from` admits everybody.
 #[test]
-#[ignore = "extended tier"]
 fn a_network_policy_without_one_of_its_lists_is_refused() {
     for list in ["applications", "gatewayClients", "operators"] {
         let refusal = helm("template atone", &format!("networkPolicy.{list}=null")).unwrap_err().to_string();
