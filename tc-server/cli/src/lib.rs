@@ -297,8 +297,8 @@ struct Who {
 
 impl Who {
     fn name(&self) -> String {
-        let of = |name| std::env::var(name).ok().filter(|user: &String| !user.is_empty());
-        self.by.clone().or_else(|| of("USER")).or_else(|| of("LOGNAME")).unwrap_or_default()
+        // If the process's account has no name, a command that needs one asks for `--by`.
+        self.by.clone().or_else(|| whoami::username().ok()).unwrap_or_default()
     }
 }
 
@@ -309,8 +309,8 @@ struct How {
     /// Retry the undo or the call after you have fixed its cause. The branch is blocked again if it still fails.
     #[arg(long)]
     retry: bool,
-    /// Write the before images to all rows of the branch, OVERWRITING any later changes. Atomic: if a
-    /// constraint fails, nothing is changed and the branch stays blocked.
+    /// Undo the branch despite later changes, which are LOST in the columns that it has changed. Other columns of
+    /// an updated row stay as they are. If a constraint fails, nothing is changed and the branch stays blocked.
     #[arg(long)]
     restore: bool,
     /// Undo NOTHING: keep all rows of the branch as they are, including those that are not dirty, and discard

@@ -8,7 +8,7 @@ import { el, note, requestRefresh, table, warning } from "../dom.js";
 /** @type {[string, string, string][]} */
 const CHOICES = [
   ["retry", "Retry.", "Run the undo again, after you have fixed the rows. It is blocked again if they still differ."],
-  ["restore", "Restore.", "Write the before values to all rows of the branch. This overwrites the current values."],
+  ["restore", "Restore.", "Undo the branch. Later changes are lost in the columns that it has changed."],
   ["keep-current", "Keep current.", "Undo nothing, not even the branch's other rows. Any repair is then manual."],
 ];
 

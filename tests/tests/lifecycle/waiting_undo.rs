@@ -2,8 +2,10 @@
 
 use crate::deployment::{app, create_shop, run, write_undecided};
 use crate::modes::until_value;
-use atone_tests::servers::{Coordinator, Database, Kind, Proxy, binaries::Profile};
-use atone_tests::{api::atone, wait};
+use atone_tests::servers::binaries::{Profile, binaries};
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use atone_tests::{api::atone, install, wait};
+use std::process::Command;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_waits_are_listed_and_a_restore_keeps_other_columns() {
@@ -39,9 +41,13 @@ async fn the_waits_are_listed_and_a_restore_keeps_other_columns() {
         until_printed("tx list --status blocked", &xid).await;
         let (_, shown) = coordinator.api().get(&format!("/v1/transactions/{xid}")).unwrap();
         let branch = shown["branches"][0]["branch"].as_str().unwrap();
-        let (code, _, error) =
-            cli(&format!("tx resolve {xid} --branch {branch} --restore --reason test --by dba"));
-        assert_eq!(code, 0, "{error}");
+        // A container or a cron job has no variable with the user's name.
+        let mut resolve = Command::new(binaries(Profile::Debug).unwrap().atone);
+        resolve.env_clear().args(["--server", &coordinator.url(), "tx", "resolve", &xid]);
+        install::run(resolve.args(["--branch", branch, "--restore", "--reason", "test"])).unwrap();
+        let user = install::run(Command::new("id").arg("-un")).unwrap();
+        let (_, audit) = coordinator.api().get("/v1/audit").unwrap();
+        assert!(audit.to_string().contains(&format!("\"{}\"", user.trim())), "{audit}");
         until_value(&mut direct, "SELECT concat(v, ' ', note) FROM shop.t", "10 direct").await;
     }
 }
