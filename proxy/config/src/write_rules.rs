@@ -81,7 +81,7 @@ impl WriteRules {
         let is_account = |account: &&str| {
             is_name(account.rsplit_once('@').map_or(account, |(user, _)| user)) && !account.contains('\'')
         };
-        match self.required.iter().filter_map(Required::account).find(|account| !is_account(account)) {
+        match self.required_accounts().find(|account| !is_account(account)) {
             Some(account) => Err(format!(
                 "require_xid: {account:?} is not an account name; for all accounts, set local_writes = \"refuse\""
             )),
@@ -105,7 +105,12 @@ impl WriteRules {
         self.required.iter().filter_map(Required::table)
     }
 
-    /// Those that concern this account.
+    /// The accounts that `require_xid` names, as it lists them.
+    pub fn required_accounts(&self) -> impl Iterator<Item = &str> {
+        self.required.iter().filter_map(Required::account)
+    }
+
+    /// The listed tables that concern this account.
     pub fn tables_required_of<'a>(&'a self, account: &'a str) -> impl Iterator<Item = &'a str> {
         let own =
             self.required.iter().filter(move |one| one.account().is_none_or(|listed| listed == account));

@@ -158,6 +158,12 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     for listed in &coverage.unknown_required {
         lines.push(format!("note  database '{name}': require_xid: no table is named {listed}"));
     }
+    for listed in &coverage.unknown_required_accounts {
+        lines.push(format!(
+            "note  database '{name}': require_xid: no account is named {listed}, so that entry guards nothing. \
+             For a table, write {{ table = \"{listed}\" }}"
+        ));
+    }
     for Suggestion { table, reason } in &coverage.suggested_excluded {
         lines.push(format!("note  database '{name}': add {table} to exclude_tables: {reason}"));
     }

@@ -1,8 +1,8 @@
-//! The `doctor` check that lists the accounts whose host or TLS rules the proxy has to apply itself.
+//! Checks of the server's accounts: those whose host or TLS rules the proxy has to apply itself, and those that `require_xid` names.
 
 use super::host_rules;
-use atone_proxy_config::{Access, Account, Database, Dialect};
-use atone_proxy_database::{Finding, Hba, Login, MySql, Postgres};
+use atone_proxy_config::{Access, Account, Database, Dialect, WriteRules};
+use atone_proxy_database::{BackendError, Finding, Hba, Login, MySql, Postgres};
 
 /// The most accounts that one finding names.
 const LISTED: usize = 20;
@@ -52,6 +52,23 @@ pub(crate) async fn examine_accounts(config: &Database, account: &Account) -> Ve
         }
     }
     found
+}
+
+/// The accounts in `require_xid` that the server does not have. Such an entry guards nothing.
+pub(super) async fn unknown_required_accounts(
+    name: &str,
+    account: &Account,
+    rules: &WriteRules,
+) -> Result<Vec<String>, BackendError> {
+    let mut listed = Vec::from_iter(rules.required_accounts().map(str::to_owned));
+    if !listed.is_empty() {
+        let known = match account.dialect {
+            Dialect::MySql => Box::pin(MySql::all_accounts(name, account)).await?,
+            Dialect::Postgres => Box::pin(Postgres::all_accounts(name, account)).await?,
+        };
+        listed.retain(|listed| !known.contains(listed));
+    }
+    Ok(listed)
 }
 
 /// A trigger knows the undo by `USER()`, which is the name that the client has given. These other accounts accept the same name.

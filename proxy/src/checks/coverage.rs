@@ -1,6 +1,6 @@
 //! Finds the tables that global transactions cannot fully protect, from the catalog alone. It changes nothing.
 
-use crate::checks::account_coverage::Writer;
+use crate::checks::{account_coverage::Writer, accounts::unknown_required_accounts};
 use atone_proxy_config::Mode;
 use atone_proxy_config::{Account, Counter, Dialect, VersionColumn, WriteRules};
 use atone_proxy_database::{
@@ -94,6 +94,8 @@ pub(crate) struct Coverage {
     pub unknown_excluded: Vec<String>,
     /// The entries of `require_xid` that name no table.
     pub unknown_required: Vec<String>,
+    /// The accounts in `require_xid` that the server does not have.
+    pub unknown_required_accounts: Vec<String>,
     /// Tables of well-known libraries that belong in it.
     pub suggested_excluded: Vec<Suggestion>,
     /// PostgreSQL: tables whose triggers' writes are found by scans.
@@ -286,6 +288,7 @@ pub(crate) async fn report(
         Dialect::MySql => Box::pin(MySql::all_tables(name, account)).await?,
         Dialect::Postgres => (Box::pin(Postgres::all_tables(name, account)).await?, UsedFunctions::new()),
     };
+    let unknown_required_accounts = unknown_required_accounts(name, account, rules).await?;
     let by_name: BTreeMap<&str, &Entry> = entries.iter().map(|entry| (entry.name.as_str(), entry)).collect();
     let catalog = Catalog { by_name, functions, dialect: account.dialect, rules };
     let names = || catalog.by_name.keys();
@@ -353,6 +356,7 @@ pub(crate) async fn report(
             .map(str::to_owned)
             .collect(),
         unknown_required: rules.required_tables().filter(is_unknown).map(str::to_owned).collect(),
+        unknown_required_accounts,
     };
     coverage.verdicts = entries
         .iter()

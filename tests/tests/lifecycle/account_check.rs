@@ -69,3 +69,22 @@ async fn the_report_agrees_with_the_proxy_and_its_grants_help() {
         }
     }
 }
+
+#[tokio::test]
+async fn an_unknown_account_in_require_xid_is_reported() {
+    for kind in [Kind::Maria, Kind::Pg15] {
+        let database = Database::lease(kind).unwrap();
+        create_shop(&database).await;
+        let dir = TempDir::new("check").unwrap();
+        let file = dir.join("proxy.toml");
+        let entries = r#"require_xid = ["t", "app", "app@%", "App", { table = "t", account = "clerk" }]"#;
+        std::fs::write(&file, section(&database.url()) + entries).unwrap();
+        let (_, report, _) = atone("", &["check", "--config", file.to_str().unwrap()]).unwrap();
+        let unknown =
+            report.lines().filter_map(|line| line.split_once("no account is named ")?.1.split(',').next());
+        // Only MySQL's accounts have a host.
+        let expected: &[&str] =
+            if kind.is_postgres() { &["t", "app@%", "App", "clerk"] } else { &["t", "App", "clerk"] };
+        assert_eq!(Vec::from_iter(unknown), expected, "{report}");
+    }
+}

@@ -56,6 +56,15 @@ impl MySql {
         found.map_err(|error| self.wrap(error))
     }
 
+    /// The names of the server's accounts, each as `user` and as `user@host`.
+    pub async fn all_accounts(name: &str, account: &Account) -> Result<Vec<String>, BackendError> {
+        let mut conn = Connector::new(name, account).connect().await?;
+        let found = conn.query::<(String, String), _>("SELECT User, Host FROM mysql.user").await;
+        close_quietly(conn).await;
+        let found = found.map_err(|error| BackendError::database(name, error))?;
+        Ok(found.into_iter().flat_map(|(user, host)| [format!("{user}@{host}"), user]).collect())
+    }
+
     /// All accounts, for `doctor`. None if the server cannot be reached.
     pub async fn all_logins(name: &str, account: &Account) -> Option<Result<Vec<Login>, BackendError>> {
         let mut conn = Connector::new(name, account).connect().await.ok()?;

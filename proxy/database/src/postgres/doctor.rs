@@ -60,6 +60,14 @@ impl Postgres {
         rows.iter().map(|row| row.try_get(0).map_err(database)).collect()
     }
 
+    /// The names of the server's roles.
+    pub async fn all_accounts(name: &str, account: &Account) -> Result<Vec<String>, BackendError> {
+        let database = |error| BackendError::database(name, error);
+        let client = Connector::new(name, account).connect().await?;
+        let rows = client.query_typed("SELECT rolname::text FROM pg_roles", &[]).await.map_err(database)?;
+        rows.iter().map(|row| row.try_get(0).map_err(database)).collect()
+    }
+
     pub async fn missing_grants(name: &str, account: &Account) -> Result<Vec<Grant>, BackendError> {
         let client = Connector::new(name, account).connect().await?;
         requirements::missing_grants(&client, account)
