@@ -117,6 +117,25 @@ async fn init_writes_a_file_and_prints_the_grants_that_make_it_work() {
     }
 }
 
+#[tokio::test]
+async fn the_grants_for_an_empty_database_cover_its_owners_first_tables() {
+    let (database, dir) = (Database::lease(Kind::Pg15).unwrap(), TempDir::new("init").unwrap());
+    let mut admin = admin(&database).await;
+    let name = deployment::run(&mut admin, "SELECT current_database()").await;
+    let setup = format!(
+        "CREATE USER bare PASSWORD 'secret'; CREATE ROLE migrator; ALTER DATABASE {name} OWNER TO migrator"
+    );
+    deployment::run(&mut admin, &setup).await;
+    let printed = atone(&dir, &["init", &url_as(&database, "bare")]).unwrap();
+    for grant in printed.lines().filter(|line| line.starts_with("  ")) {
+        admin.query(grant).await.expect(grant);
+    }
+    deployment::run(&mut admin, "SET ROLE migrator; CREATE TABLE public.t (id int PRIMARY KEY); RESET ROLE")
+        .await;
+    let report = atone(&dir, &["check", "--config", "proxy.toml"]).unwrap();
+    assert!(report.contains("1 of 1 tables are fully protected"), "{report}");
+}
+
 /// On RDS, the members of `rds_iam` cannot log in with a password.
 #[tokio::test]
 async fn init_prints_no_grant_that_locks_its_account_out() {

@@ -76,12 +76,16 @@ pub(super) async fn can_suppress_triggers(client: &Client) -> Result<bool, Error
 const UNWRITABLE_SCHEMAS: &str = "SELECT DISTINCT n.nspname::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE n.nspname::text = ANY ($1) AND c.relkind IN ('r', 'p') AND NOT (has_table_privilege(c.oid, 'INSERT') \
     AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE')) ORDER BY 1";
-/// The owners of tables in the schemas `$1`, or in any if that is empty, as whom an undo cannot run yet. The second column says that
-/// the grant would make the service account a member of `rds_iam`. On RDS it could then no longer log in with a password.
-const UNREACHABLE_OWNERS: &str = "SELECT DISTINCT r.rolname::text, coalesce(pg_has_role(r.oid, to_regrole('rds_iam'), 'MEMBER') \
-    AND NOT pg_has_role(to_regrole('rds_iam'), 'MEMBER'), false) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-    JOIN pg_roles r ON r.oid = c.relowner WHERE (cardinality($1) = 0 OR n.nspname::text = ANY ($1)) AND c.relkind IN ('r', 'p') \
-    AND c.relpersistence = 'p' AND NOT r.rolsuper AND NOT pg_has_role(r.oid, current_user, 'MEMBER') AND NOT pg_has_role(r.oid, \
+/// The owners of tables in the schemas `$1`, or in any if that is empty, as whom an undo cannot run yet. Before the first migration,
+/// the database's owner stands for them. The second column says that the grant would make the service account a member of `rds_iam`.
+/// On RDS it could then no longer log in with a password.
+const UNREACHABLE_OWNERS: &str = "WITH owners AS (SELECT c.relowner AS oid FROM pg_class c \
+    JOIN pg_namespace n ON n.oid = c.relnamespace WHERE (cardinality($1) = 0 OR n.nspname::text = ANY ($1)) \
+    AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'atone') AND c.relkind IN ('r', 'p') AND c.relpersistence = 'p') \
+    SELECT r.rolname::text, coalesce(pg_has_role(r.oid, to_regrole('rds_iam'), 'MEMBER') \
+    AND NOT pg_has_role(to_regrole('rds_iam'), 'MEMBER'), false) FROM pg_roles r WHERE r.oid IN (TABLE owners \
+    UNION SELECT datdba FROM pg_database WHERE datname = current_database() AND NOT EXISTS (TABLE owners)) \
+    AND NOT r.rolsuper AND NOT pg_has_role(r.oid, current_user, 'MEMBER') AND NOT pg_has_role(r.oid, \
     CASE WHEN current_setting('server_version_num')::int4 < 160000 THEN 'MEMBER' ELSE 'SET' END) ORDER BY 1";
 
 /// All rights that the service account lacks.
