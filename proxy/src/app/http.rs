@@ -80,6 +80,11 @@ impl Status {
         self.coordinators.iter().any(|client| client.cluster_time().is_some())
     }
 
+    /// Whether this proxy has found that the other proxies of a database reach no coordinator either.
+    fn shares_outage(&self) -> bool {
+        self.backends.iter().any(|(backend, _)| backend.has_no_peer_with_leader())
+    }
+
     /// Whether it has databases, and all are down.
     fn reaches_no_database(&self) -> bool {
         let is_down = |backend: &Backend| backend.probe_failure().is_some_and(|error| error.is_unreachable());
@@ -120,18 +125,19 @@ async fn contain(request: Request, next: Next) -> Response {
 }
 
 /// For load balancers. Unlike [`health`] it ignores an outage of the coordinator, which reads and many writes do not need. But a
-/// proxy that has never reached one is probably misconfigured, and must not replace one that works. And one that alone has lost
-/// the leader leaves its clients to the others.
+/// proxy leaves its clients to the others if it alone has no leader. One that has never reached a coordinator assumes that, until
+/// it has found otherwise.
 async fn serving(State(page): State<HttpState>) -> impl IntoResponse {
+    let status_view = page.status_view.borrow().clone();
     let (code, status) = if page.shutdown.is_cancelled() {
         (StatusCode::SERVICE_UNAVAILABLE, "ending")
     } else if page.is_starting() {
         (StatusCode::SERVICE_UNAVAILABLE, "starting")
-    } else if !page.status_view.borrow().has_reached_coordinator() {
+    } else if !status_view.has_reached_coordinator() && !status_view.shares_outage() {
         (StatusCode::SERVICE_UNAVAILABLE, "no coordinator")
-    } else if page.status_view.borrow().backends.iter().any(|(backend, _)| backend.has_lost_leader_alone()) {
+    } else if status_view.backends.iter().any(|(backend, _)| backend.has_lost_leader_alone()) {
         (StatusCode::SERVICE_UNAVAILABLE, "only other proxies reach the coordinator")
-    } else if page.status_view.borrow().reaches_no_database() {
+    } else if status_view.reaches_no_database() {
         (StatusCode::SERVICE_UNAVAILABLE, NO_DATABASE)
     } else {
         (StatusCode::OK, "serving")
@@ -139,12 +145,16 @@ async fn serving(State(page): State<HttpState>) -> impl IntoResponse {
     (code, Json(BTreeMap::from([("status", status)])))
 }
 
-/// For a rollout. A new proxy must have reached each configured database before it replaces one that works, because a wrong
-/// address looks like an outage.
+/// For a rollout. A new proxy must have reached a coordinator and each configured database before it replaces one that works,
+/// because a wrong address looks like an outage.
 async fn started(State(page): State<HttpState>) -> Response {
     let is_configured = |database: &Arc<WaitingDatabase>| database.config.matched_database.is_none();
     if page.status_view.borrow().waiting.iter().any(is_configured) {
         let status = BTreeMap::from([("status", "a database is not served yet")]);
+        return (StatusCode::SERVICE_UNAVAILABLE, Json(status)).into_response();
+    }
+    if !page.is_starting() && !page.status_view.borrow().has_reached_coordinator() {
+        let status = BTreeMap::from([("status", "no coordinator")]);
         return (StatusCode::SERVICE_UNAVAILABLE, Json(status)).into_response();
     }
     serving(State(page)).await.into_response()

@@ -95,6 +95,24 @@ async fn it_is_ready_once_it_has_reached_a_coordinator() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_restart_without_any_coordinator_it_serves_but_has_not_started() {
+    let database = Database::lease(Kind::Pg15).unwrap();
+    create_shop(&database).await;
+    let mut coordinator = Coordinator::start(Profile::Debug).unwrap();
+    let mut proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+    coordinator.kill9();
+    proxy.restart().unwrap();
+    let probe = |page: &str| proxy.http().get(&format!("/v1/health/{page}")).unwrap().0;
+    wait::until("the proxy serves", async || match probe("serving") {
+        200 => Ok(()),
+        status => Err(status),
+    })
+    .await;
+    assert_eq!(probe("started"), 503);
+    assert_eq!(run(&mut app(Kind::Pg15, proxy.port(Kind::Pg15)).await, "SELECT v FROM t").await, "10");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_stops_as_soon_as_its_clients_have_left() {
     let database = Database::lease(Kind::Maria).unwrap();
     create_shop(&database).await;

@@ -15,7 +15,7 @@ use atone_protocol::dyn_future;
 use atone_protocol::log_position::LogPosition;
 use atone_proxy_coordinator_client::client::Client;
 use std::{
-    sync::{Mutex, PoisonError, atomic::Ordering},
+    sync::{Mutex, MutexGuard, PoisonError, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -31,38 +31,59 @@ const OUTAGE_IS_COMMON: Duration = Duration::from_secs(7);
 /// A proxy with a leader updates the row within this time, even if the database is unused.
 const PEER_SILENCE: Duration = Duration::from_secs(12);
 
-/// When this proxy last found, during its present outage, that another one had a leader.
+/// What this proxy has found out about the others during its present outage.
 #[derive(Default)]
-pub(super) struct Peers(Mutex<Option<Instant>>);
+pub(super) struct Peers(Mutex<Sightings>);
+
+#[derive(Default)]
+struct Sightings {
+    /// When it last found that another proxy had a leader.
+    leader_seen_at: Option<Instant>,
+    /// Since when each of its looks has been answered.
+    watched_since: Option<Instant>,
+}
+
+impl Peers {
+    fn sightings(&self) -> MutexGuard<'_, Sightings> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 impl Backend {
     /// During an outage, looks whether another proxy reaches a leader. Call it every second.
     #[dyn_future]
     pub async fn look_for_peers(&self, coordinator: &Client) {
-        let note = |seen| *self.peers.0.lock().unwrap_or_else(PoisonError::into_inner) = seen;
         if self.read_only || coordinator.outage().is_none_or(|outage| outage < OUTAGE_IS_COMMON) {
-            return note(None);
+            *self.peers.sightings() = Sightings::default();
+            return;
         }
         // The margin keeps out the date of a leaderless update that commits while this query starts.
         let age = LEADERLESS_LAG_S as f64 - 0.5;
         let query = format!(
             "SELECT cluster FROM atone.coordinators WHERE seen > CURRENT_TIMESTAMP(6) - INTERVAL '{age}' SECOND"
         );
+        let answer = tokio::time::timeout(RECORD_TIMEOUT, self.select::<1>(&query)).await;
+        let mut sightings = self.peers.sightings();
         // If the database does not answer, its probe takes the proxy out of the load balancer.
-        if let Ok(Ok((rows, _))) = tokio::time::timeout(RECORD_TIMEOUT, self.select::<1>(&query)).await
-            && !rows.is_empty()
-        {
-            note(Some(Instant::now()));
+        let Ok(Ok((rows, _))) = answer else {
+            sightings.watched_since = None;
+            return;
+        };
+        sightings.watched_since.get_or_insert_with(Instant::now);
+        if !rows.is_empty() {
+            sightings.leader_seen_at = Some(Instant::now());
         }
     }
 
     /// Whether this proxy has lost the leader, while another proxy of this database has one.
     pub fn has_lost_leader_alone(&self) -> bool {
-        self.peers
-            .0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .is_some_and(|seen| seen.elapsed() < PEER_SILENCE)
+        self.peers.sightings().leader_seen_at.is_some_and(|seen| seen.elapsed() < PEER_SILENCE)
+    }
+
+    /// Whether this proxy has looked for long enough to know that no proxy of this database reaches a leader.
+    pub fn has_no_peer_with_leader(&self) -> bool {
+        let watched_since = self.peers.sightings().watched_since;
+        watched_since.is_some_and(|since| since.elapsed() >= PEER_SILENCE) && !self.has_lost_leader_alone()
     }
 
     /// Checks that a cluster with this log may serve the database. An unreachable database does not object.
