@@ -27,6 +27,9 @@ class Control {
   constructor(pool) {
     if (typeof pool?.query !== "function") throw new TypeError("Atone needs a pool of pg or mysql2");
     this.#pool = pool.promise?.() ?? pool;
+    // A pool of pg emits this when a proxy closes an idle connection, and without a listener the process would exit. The pool has
+    // dropped that connection already, and the next call opens another.
+    pool.on?.("error", () => {});
   }
 
   /**

@@ -1,5 +1,5 @@
 const assert = require("node:assert/strict");
-const { once } = require("node:events");
+const { EventEmitter, once } = require("node:events");
 const { readFileSync } = require("node:fs");
 const { createServer } = require("node:http");
 const { test } = require("node:test");
@@ -35,6 +35,14 @@ function setUp(errors = {}, options = {}) {
   instrumentPg({ Client, Pool });
   return { sent, client: new Client(), atone: new Atone({ query }, options) };
 }
+
+test("the loss of an idle connection does not end the process", () => {
+  const pool = Object.assign(new EventEmitter(), { query() {} });
+  const lose = () => pool.emit("error", new Error("the proxy is shutting down"));
+  assert.throws(lose);
+  new Atone(pool);
+  assert.doesNotThrow(lose);
+});
 
 test("statements are classified and tagged", () => {
   for (const line of readFileSync(`${__dirname}/../../statements.tsv`, "utf8").trim().split("\n").slice(1)) {
