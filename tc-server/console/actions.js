@@ -5,6 +5,7 @@ import { el, requestRefresh } from "./dom.js";
 /**
  * @typedef {object} Action
  * @property {string} label
+ * @property {string} target What it applies to, such as "transaction 01MASF3S7BKZ17".
  * @property {string} text What it will do.
  * @property {string} path
  * @property {Record<string, string>} [fields] Fixed fields of the request.
@@ -20,7 +21,7 @@ export function button(action) {
 }
 
 /** @param {Action} action */
-function ask({ label, text, path, fields, choices }) {
+function ask({ label, target, text, path, fields, choices }) {
   const choice = (/** @type {string[]} */ [value, title, more]) => {
     const input = el("input", { type: "radio", name: "how", value, required: true });
     return el("label", { class: "choice" }, input, el("span", {}, el("strong", {}, title), " ", more));
@@ -30,7 +31,7 @@ function ask({ label, text, path, fields, choices }) {
   const form = el(
     "form",
     {},
-    el("h2", { id: "dialog-title" }, label),
+    el("h2", { id: "dialog-title" }, `${label} ${target}`),
     el("p", {}, text),
     choices && el("fieldset", {}, el("legend", {}, "How"), choices.map(choice)),
     el("label", {}, "Reason", el("input", { name: "reason", required: true, maxlength: 250, autocomplete: "off" })),
@@ -52,6 +53,8 @@ function ask({ label, text, path, fields, choices }) {
     }
     requestRefresh();
   });
+  // A dialog must not stay above the page of something else.
+  addEventListener("hashchange", () => dialog.close(), { once: true });
   document.body.append(dialog);
   dialog.showModal();
 }

@@ -130,6 +130,14 @@ try {
   const light = await background();
   await page.emulateMedia({ colorScheme: "dark" });
   assert.notEqual(await background(), light);
+
+  // A dialog names its target, and does not outlive its page.
+  await activate(button("Resolve"));
+  await page.getByRole("dialog", { name: XID }).waitFor();
+  await page.goBack();
+  await page.locator("dialog").waitFor({ state: "detached" });
+  await page.goForward();
+
   await activate(button("Resolve"));
   await page.keyboard.press("ArrowDown");
   await page.keyboard.press("Tab");

@@ -14,7 +14,7 @@ export const lossLink = (loss) => el("a", { href: `#/losses?loss=${loss}` }, `Lo
 function acknowledgement({ loss, acknowledged_by }) {
   if (acknowledged_by !== null) return `acknowledged by ${acknowledged_by}`;
   const text = "You declare that its transactions are reconciled. This ends the alarm, and changes no data.";
-  return button({ label: "Acknowledge", text, path: `losses/${loss}/ack` });
+  return button({ label: "Acknowledge", target: `loss ${loss}`, text, path: `losses/${loss}/ack` });
 }
 
 /** @param {Json} transaction @param {boolean} lost */

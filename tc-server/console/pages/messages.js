@@ -8,7 +8,8 @@ const LIMIT = 200;
 /** @param {import("../api.js").Json} message */
 function retry({ id, target, state }) {
   const text = `The message is sent to ${target} again, with a new count of attempts. Later messages with its key may have arrived already.`;
-  return state === "gave_up" && button({ label: "Retry", text, path: "messages/retry", fields: { id } });
+  if (state !== "gave_up") return false;
+  return button({ label: "Retry", target: `message ${id}`, text, path: "messages/retry", fields: { id } });
 }
 
 /** @type {import("../dom.js").Column[]} */

@@ -51,6 +51,7 @@ function rows({ error, trouble, rows, more, as_left }) {
  */
 export async function blockedBranch(tx, branch, inspections) {
   const path = (/** @type {string} */ last) => transactionPath(tx.xid, "branches", branch.branch, last);
+  const resolution = { label: "Resolve", target: `branch ${branch.sequence} of ${tx.xid}`, path: path("resolve") };
   if (branch.kind !== "at") {
     const failure = branch.kind.startsWith("seata_") ? "has failed in its Seata client" : "has used up its attempts";
     const problem = branch.kind === "xa" ? "was committed outside Atone" : failure;
@@ -60,7 +61,7 @@ export async function blockedBranch(tx, branch, inspections) {
       { class: "alarm" },
       el("h2", {}, `Branch ${branch.sequence} on ${branch.resource} is blocked`),
       el("p", {}, branch.reason),
-      el("div", { class: "buttons" }, button({ label: "Resolve", text, path: path("resolve"), choices: CALL_CHOICES })),
+      el("div", { class: "buttons" }, button({ ...resolution, text, choices: CALL_CHOICES })),
     );
   }
   const key = `${branch.branch} ${tx.timeline.length}`;
@@ -85,7 +86,7 @@ export async function blockedBranch(tx, branch, inspections) {
       "div",
       { class: "buttons" },
       inspection && el("button", { "data-key": path("rows"), onclick }, "Read the rows again"),
-      button({ label: "Resolve", text, path: path("resolve"), choices: CHOICES }),
+      button({ ...resolution, text, choices: CHOICES }),
     ),
   );
 }

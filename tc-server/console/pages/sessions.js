@@ -8,7 +8,8 @@ const LIMIT = 200;
 /** @param {import("../api.js").Json} session */
 function kill({ resource, connection }) {
   const text = `Connection ${connection} of ${resource} is closed, and its open local transaction is rolled back. A global transaction keeps its global locks.`;
-  return button({ label: "Kill", text, path: `sessions/${encodeURIComponent(resource)}/${connection}/kill` });
+  const path = `sessions/${encodeURIComponent(resource)}/${connection}/kill`;
+  return button({ label: "Kill", target: `connection ${connection}`, text, path });
 }
 
 /** @param {import("../api.js").Json} one */

@@ -110,7 +110,8 @@ function branchCard(branch) {
 /** @param {Json} tx */
 function actions(tx) {
   const text = "All its branches are undone, and then its global locks are released. Further writes in it fail.";
-  return tx.status === "active" && button({ label: "Roll back", text, path: transactionPath(tx.xid, "rollback") });
+  if (tx.status !== "active") return false;
+  return button({ label: "Roll back", target: `transaction ${tx.xid}`, text, path: transactionPath(tx.xid, "rollback") });
 }
 
 /** @param {string} xid @returns {import("../dom.js").Page} */
