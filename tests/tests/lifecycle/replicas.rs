@@ -64,6 +64,7 @@ const POSTGRES: Calls = Calls {
         "SELECT total(), bump()",
         "SELECT total(); SELECT bump()",
         "CALL bump_later()",
+        "DECLARE batch CURSOR WITH HOLD FOR SELECT bump()",
     ],
 };
 
@@ -110,6 +111,11 @@ async fn check_calls(kind: Kind, is_standby: bool) {
             assert_eq!(reader.query("COMMIT").await, Ok(Vec::new()), "after {sql}");
         }
         assert_eq!(reader.execute(&format!("SELECT total() {tag}")).await, Ok(()), "prepared {tag}");
+        if kind.is_postgres() {
+            run(&mut reader, &format!("DECLARE batch CURSOR WITH HOLD FOR SELECT v FROM t {tag}")).await;
+            assert_eq!(run(&mut reader, &format!("FETCH 2 batch {tag}")).await, "10");
+            run(&mut reader, &format!("CLOSE batch {tag}")).await;
+        }
         for write in calls.writes {
             let sql = format!("{write} {tag}");
             let mut writer = app(kind, proxy.port_of("reports")).await;

@@ -20,7 +20,7 @@ use atone_proxy_io::wire::{
 };
 use atone_sql::{
     carrier::Carried,
-    postgres::{Class, Hidden},
+    postgres::{Class, Hidden, SessionObject},
 };
 use std::borrow::Cow;
 
@@ -228,13 +228,13 @@ fn is_repeatable_write(link: &Link, txn: &Transaction, statement: &Statement) ->
 /// Whether a statement must enter the global transaction, because it may write, or lock rows or advisory keys.
 fn enters(link: &Link, statement: &Statement) -> bool {
     let must_enter = statement.plan.traits.takes_transaction_locks;
+    // Nothing can enter on a replica, so a call runs as a local statement. If the row counters then show a write, its check fails.
+    let may_only_read = matches!(statement.class(), Class::Read | Class::Counted(_))
+        || statement.plan.definition.session_object == Some(SessionObject::HeldCursor);
+    if may_only_read && link.resource.backend.is_read_only() && link.settings.checks_writes {
+        return must_enter || link.effects_of(statement).reached.local.locks;
+    }
     match statement.class() {
-        // Nothing can enter on a replica, so a call runs as a local statement. If the row counters then show a write, its check fails.
-        Class::Read | Class::Counted(_)
-            if link.resource.backend.is_read_only() && link.settings.checks_writes =>
-        {
-            must_enter || link.effects_of(statement).reached.local.locks
-        }
         Class::Read => must_enter || link.effects_of(statement).reached.local != Hidden::default(),
         class => {
             matches!(class, Class::Write(_) | Class::Locking(_) | Class::Counted(_) | Class::Unsupported(_))
