@@ -89,7 +89,29 @@ pub(crate) fn host_not_allowed(client: IpAddr) -> Vec<u8> {
 /// The payload of the ERR packet.
 pub(crate) fn payload(error: &ClientError) -> Vec<u8> {
     let (code, state) = codes(error.kind());
-    packet::error(code, state, &error.to_string())
+    let mut message = error.to_string();
+    if let Some(words) = server_words(error.kind()) {
+        let ending = format!(" ({words})");
+        while message.len() + ending.len() > MAX_MESSAGE {
+            message.pop();
+        }
+        message += &ending;
+    }
+    packet::error(code, state, &message)
+}
+
+/// The C clients keep this many bytes of a message.
+const MAX_MESSAGE: usize = 511;
+
+/// The server's own message for the same error. Laravel decides by these words whether to retry.
+fn server_words(kind: ErrorKind) -> Option<&'static str> {
+    if kind == ErrorKind::LockTimeout {
+        Some("Lock wait timeout exceeded; try restarting transaction")
+    } else if kind == ErrorKind::Deadlock {
+        Some("Deadlock found when trying to get lock; try restarting transaction")
+    } else {
+        None
+    }
 }
 
 /// The MySQL error number.
@@ -173,8 +195,23 @@ mod tests {
     #[test]
     fn a_lock_timeout_that_ends_the_transaction_is_reported_as_a_deadlock() {
         let timeout = ClientError::new(ErrorKind::LockTimeout, "x");
-        assert_eq!(payload(&timeout), b"\xff\xb5\x04#HY000atone: x");
+        assert_eq!(
+            payload(&timeout),
+            b"\xff\xb5\x04#HY000atone: x (Lock wait timeout exceeded; try restarting transaction)"
+        );
         assert_eq!(payload(&timeout.for_whole_transaction()), b"\xff\xbd\x04#40001atone: x");
         assert_eq!(code(&reserved_schema().for_whole_transaction()), 1142);
+    }
+
+    #[test]
+    fn the_servers_words_fit_into_what_a_client_keeps() {
+        for kind in [ErrorKind::LockTimeout, ErrorKind::Deadlock] {
+            for length in 0..300 {
+                let payload = payload(&ClientError::new(kind, "é".repeat(length)));
+                let message = std::str::from_utf8(&payload[9..]).unwrap();
+                assert!(message.len() <= MAX_MESSAGE, "{message}");
+                assert!(message.ends_with("; try restarting transaction)"), "{message}");
+            }
+        }
     }
 }

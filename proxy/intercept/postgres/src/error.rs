@@ -47,7 +47,9 @@ pub(crate) fn fatal_response(error: &ClientError) -> Vec<u8> {
 
 fn with_severity(error: &ClientError, severity: &str) -> Vec<u8> {
     let mut out = Vec::new();
-    build::error(&mut out, severity, sqlstate(error.kind()), &error.to_string());
+    // Laravel decides by the server's words whether to retry.
+    let server_words = if error.kind() == ErrorKind::Deadlock { " (deadlock detected)" } else { "" };
+    build::error(&mut out, severity, sqlstate(error.kind()), &format!("{error}{server_words}"));
     out
 }
 
