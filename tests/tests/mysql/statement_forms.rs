@@ -110,7 +110,11 @@ async fn a_syntax_error_in_an_expression_is_the_servers_own() {
             "DELETE FROM card WHERE id = 1 AND",
             "UPDATE card SET now = +",
         ] {
-            let direct = outcome(&mut schema.direct(kind).await, &app.tagged(write), Mode::Autocommit).await;
+            // The error quotes the text, in which the server does not get the xid's secret.
+            let mut masked = app.tagged(write);
+            let end = masked.rfind('\'').unwrap();
+            masked.replace_range(end - 12..end, "xxxxxxxxxxxx");
+            let direct = outcome(&mut schema.direct(kind).await, &masked, Mode::Autocommit).await;
             assert!(matches!(direct, Outcome::Failed { code: 1064, .. }), "{kind:?}: {direct:?}");
             assert_eq!(tagged_outcome(&mut app, write, Mode::Autocommit).await, direct, "{kind:?}: {write}");
             let direct = outcome(&mut schema.direct(kind).await, write, Mode::Autocommit).await;
