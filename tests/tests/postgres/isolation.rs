@@ -160,13 +160,12 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
                     if how == How::Prepared && sql.starts_with("COPY") {
                         continue;
                     }
-                    readers.push((sql, how, with_level(through(&proxy, &schema, "").await).await));
+                    // The first reader must still wait when the last one has arrived.
+                    let mut raw = through(&proxy, &schema, "").await;
+                    run(&mut raw, "SET atone.lock_wait = '600s'").await;
+                    readers.push((sql, how, tokio::spawn(async move { read(&mut raw, sql, how).await })));
                 }
             }
-            // Started only now, because no read waits longer than three seconds.
-            let start =
-                |(sql, how, mut raw)| (sql, how, tokio::spawn(async move { read(&mut raw, sql, how).await }));
-            let readers: Vec<_> = readers.into_iter().map(start).collect();
             schema.fixture.api().await_waiters(&xid, readers.len()).await;
             for (sql, how, reader) in &readers {
                 assert!(!reader.is_finished(), "{kind:?}, {how:?}: {sql}");
