@@ -157,6 +157,7 @@ fn check_decisions(trace: &Trace) -> Result<(), String> {
             continue;
         }
         let has_cause = is_refused_after_election(trace, step, answer)
+            || has_lost_writes(trace, event)
             || follows_undone_read(trace, event)
             || is_reader_in_cycle(trace, event);
         if !has_cause {
@@ -187,6 +188,20 @@ fn is_refused_after_election(trace: &Trace, decision: &Step, answer: &Answer) ->
         && !decision.transaction.autocommit
         && answer.has_code(&["25006"])
         && trace.of(decision.transaction.number).any(has_failed)
+}
+
+/// Whether a commit was refused because PostgreSQL had answered `COMMIT` with `ROLLBACK`, after a write and then an error.
+fn has_lost_writes(trace: &Trace, decision: &Event) -> bool {
+    let own = || trace.of(decision.number());
+    let Some(error) = own().find(|event| matches!(event.answer, Answer::Error { .. })) else { return false };
+    let is_earlier_write = |event: &Event| {
+        event.start < error.start
+            && event.step.statement().is_some_and(|statement| statement.reads == Reads::Locked)
+    };
+    decision.answer.has_code(&["25006"])
+        && error.step.statement().is_some()
+        && own().any(is_earlier_write)
+        && own().any(|event| event.step.action == Action::Commit)
 }
 
 async fn find_replay(
