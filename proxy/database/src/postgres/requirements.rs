@@ -140,7 +140,7 @@ pub(super) async fn missing_grants(client: &Client, account: &Account) -> Result
         Err(error) if error.as_db_error().is_some() => {
             optional(
                 "EXECUTE ON FUNCTION pg_hba_file_rules()",
-                "to apply the server's address rules to clients",
+                "to admit clients on other hosts without allow_from",
             );
         }
         read => read?,
