@@ -26,7 +26,7 @@ const LAYERS: [(&str, &[&str]); 8] = [
             "phase_one",
             "changed_rows undo_record write_log",
             "error locks",
-            "commit_error counter_updates",
+            "commit_error counter_updates logged_writes",
             "branch",
             "announced_owners reusable_timer untagged written_rows",
             "resource",
@@ -38,7 +38,9 @@ const LAYERS: [(&str, &[&str]); 8] = [
     (
         "undo-log/sql/src",
         &[
-            "carrier counter redact shape",
+            "redact",
+            "secret",
+            "carrier counter shape",
             "mysql postgres",
             "stored_code",
             "alter condition record template",
