@@ -23,6 +23,8 @@ pub struct KeptSnapshot {
     /// A moment before the first statement that may have taken it.
     since: Option<Moment>,
     taken: Option<Taken>,
+    /// A moment after all statements before the running one.
+    statement_began: Option<Moment>,
     /// All branches of the transactions that a read has hidden.
     pub(crate) hidden: Vec<Suspect>,
     /// The rows that the transaction has certainly changed since, and so sees in its own version.
@@ -38,6 +40,8 @@ struct Taken {
     until: ReadEnd,
     /// It also had every release. So a branch that it has lost later still held its locks at the snapshot.
     settled: ReadEnd,
+    /// The global transaction of the statement that has taken it.
+    xid: Option<Xid>,
 }
 
 impl KeptSnapshot {
@@ -48,7 +52,9 @@ impl KeptSnapshot {
 
     /// The next statement may take the snapshot.
     pub fn may_begin(&mut self, undecided: &UndecidedRows) {
-        self.since.get_or_insert_with(|| undecided.mark());
+        let now = undecided.mark();
+        self.since.get_or_insert(now);
+        self.statement_began = Some(now);
     }
 
     pub fn is_taken(&self) -> bool {
@@ -61,7 +67,7 @@ impl KeptSnapshot {
             let view = undecided.view();
             let after = view.after_read(|view| view.has_other_branches(xid));
             let settled = if after.may_be_speculative { view.confirm_later() } else { after.end.clone() };
-            self.taken = Some(Taken { until: after.end, settled });
+            self.taken = Some(Taken { until: after.end, settled, xid });
         }
     }
 
@@ -79,6 +85,7 @@ impl KeptSnapshot {
         Window {
             since: self.since.unwrap_or_default(),
             until: self.taken.as_ref().map_or(Moment::FUTURE, |taken| taken.until.moment()),
+            taken_in: self.taken.as_ref().and_then(|taken| taken.xid),
         }
     }
 
@@ -122,8 +129,10 @@ impl KeptSnapshot {
         let has_outlasted = match seen.state {
             BranchState::Undecided => true,
             BranchState::Undone => seen.ended_at > settled,
-            // An earlier read may have shown it.
-            BranchState::SplitCommit => false,
+            // If it had committed before this statement, an earlier read may have shown it.
+            BranchState::SplitCommit => {
+                seen.ended_at > settled && self.statement_began.is_some_and(|began| seen.ended_at > began)
+            }
         };
         let was_hidden = self.hidden.iter().any(|hidden| hidden.seen.branch.id == seen.branch.id);
         seen.registered_at <= self.window().since && (has_outlasted || was_hidden)

@@ -17,6 +17,8 @@ pub(super) struct Branch {
     /// The connection that has written it, or 0.
     pub(super) session: u64,
     pub(super) registered_at: Moment,
+    /// A moment after its local commit. [`Moment::FUTURE`] until it has reported its changes, which it does only then.
+    pub(super) reported_at: Moment,
     /// When this proxy first heard of it.
     pub(super) known_since: Instant,
     /// [`Moment::FUTURE`] while it is undecided.

@@ -106,7 +106,7 @@ impl Database {
     pub(super) fn apply(&mut self, change: Change, now: Moment) {
         match change {
             Change::Registered(branch) => self.register(branch, now),
-            Change::Reported(branch, changes) => self.report(branch, changes),
+            Change::Reported(branch, changes) => self.report(branch, changes, now),
             Change::Status(branch, status) => {
                 self.branches.entry(branch).and_modify(|branch| branch.status = status);
             }
@@ -151,6 +151,7 @@ impl Database {
             match self.branches.get_mut(id) {
                 Some(same) => {
                     same.registered_at = branch.registered_at;
+                    same.reported_at = same.reported_at.min(branch.reported_at);
                     same.known_since = branch.known_since;
                     same.session = same.session.max(branch.session);
                 }
@@ -220,13 +221,14 @@ impl Database {
             changes: None,
             session,
             registered_at: now,
+            reported_at: Moment::FUTURE,
             known_since: Instant::now(),
             ended_at: Moment::FUTURE,
         };
         self.branches.insert((xid, id), branch);
     }
 
-    fn report(&mut self, id: BranchKey, changes: Vec<TableColumns>) {
+    fn report(&mut self, id: BranchKey, changes: Vec<TableColumns>, now: Moment) {
         let Some(branch) = self.branches.get_mut(&id) else { return };
         for name in branch.written_tables() {
             let Some(table) = self.tables.get_mut(name) else { continue };
@@ -236,6 +238,7 @@ impl Database {
             }
         }
         branch.changes = Some(changes);
+        branch.reported_at = branch.reported_at.min(now);
     }
 
     fn release(&mut self, id: BranchKey, outcome: Outcome, now: Moment) {
@@ -342,12 +345,15 @@ impl Database {
     }
 
     /// The branches of the transactions that have committed after a moment, and have several branches that
-    /// `concern` a read. That read may have seen the first branch, and missed the second.
+    /// `concern` a read. That read may have seen the first branch, and missed the second, unless all had committed locally by then.
     fn split_commits_since(&self, since: Moment, concern: impl Fn(&Branch) -> bool) -> Vec<&Branch> {
         let writers: Vec<_> = self.committed.ended_after(since).filter(|branch| concern(branch)).collect();
         // One log entry releases all branches of a transaction, so they are neighbors.
         let transactions = writers.chunk_by(|one, next| one.xid == next.xid);
-        transactions.filter(|branches| branches.len() > 1).flatten().copied().collect()
+        let may_be_split = |branches: &&[&Branch]| {
+            branches.len() > 1 && branches.iter().any(|branch| branch.reported_at > since)
+        };
+        transactions.filter(may_be_split).flatten().copied().collect()
     }
 
     /// Lists the undecided branches of transactions other than `xid`, each with at most `max_keys` of its keys.

@@ -1,5 +1,7 @@
 //! The view's clock, by which a proxy tells which branches a read may have seen.
 
+use atone_protocol::Xid;
+
 /// A point in the order in which one proxy has learned of registrations and undos. It stays valid from one stream to the next. The
 /// default precedes everything, so it is safe for a statement whose start is not known.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,11 +25,13 @@ pub struct Window {
     pub since: Moment,
     /// A moment after the snapshot, at which the view was current.
     pub until: Moment,
+    /// The global transaction in which the snapshot was taken. After its commit, its branches still count as the reader's own.
+    pub taken_in: Option<Xid>,
 }
 
 impl Window {
     /// The window of a snapshot that was taken after this moment, and at any time until now.
     pub fn since(since: Moment) -> Self {
-        Self { since, until: Moment::FUTURE }
+        Self { since, until: Moment::FUTURE, taken_in: None }
     }
 }

@@ -162,6 +162,39 @@ fn a_commit_voids_a_read_only_if_two_of_its_branches_wrote_the_tables_read() {
     assert_eq!(read(&database, before, "s.account"), Some(vec![BranchState::SplitCommit; 2]));
 }
 
+/// Every place of a snapshot's window among the events of a transaction with two branches.
+#[test]
+fn a_commit_is_split_exactly_if_the_snapshot_may_have_only_one_branch() {
+    const COMMIT: usize = 5;
+    for since in 0..COMMIT {
+        for until in since..COMMIT {
+            // The events are: registered, reported, registered, reported.
+            let mut database = Database::default();
+            let mut moments = vec![tick()];
+            let mut branches = Vec::new();
+            for id in [1, 2] {
+                let branch = register(&mut database, 1, id.into(), &[key("s.account", id)]);
+                moments.push(tick());
+                apply(&mut database, Change::Reported(branch, Vec::new()));
+                moments.push(tick());
+                branches.push(branch);
+            }
+            for branch in branches {
+                apply(&mut database, Change::Released(branch, Outcome::Committed));
+            }
+            let is_split = |taken_in| {
+                let window = Window { since: moments[since], until: moments[until], taken_in };
+                let rows = std::iter::once(RowSet::whole("s.account"));
+                database.seen_in(window, None, Changes::Visible, &rows).may_be_undone()
+            };
+            let has_none = until == 0;
+            let has_both = since == 4;
+            assert_eq!(is_split(None), !has_none && !has_both, "from {since} to {until}");
+            assert!(!is_split(Some(xid(1))), "the reader's own, from {since} to {until}");
+        }
+    }
+}
+
 #[test]
 fn a_key_is_contended_while_another_transaction_has_locked_or_reserved_it() {
     let mut database = Database::default();
@@ -221,7 +254,7 @@ fn a_statement_outlasts_its_stream_unless_a_branch_has_ended_unseen() {
 /// The transactions whose changes to `s.t` a read may have seen. `None` if the view cannot tell.
 fn seen(database: &Database, since: Moment, until: Moment) -> Option<BTreeSet<Xid>> {
     let rows = [RowSet::whole("s.t")].into_iter();
-    match database.seen_in(Window { since, until }, None, Changes::Storable, &rows) {
+    match database.seen_in(Window { since, until, taken_in: None }, None, Changes::Storable, &rows) {
         Seen::Branches(all) => Some(all.iter().map(|one| one.branch.xid).collect()),
         Seen::Incomplete => None,
     }

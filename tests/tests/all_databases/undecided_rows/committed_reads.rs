@@ -134,6 +134,35 @@ async fn a_hidden_transaction_stays_hidden_in_a_snapshot_until_the_readers_own_c
     }
 }
 
+/// Each branch adds 1 to a bill, so a sum of 61 would have half of the transaction.
+#[tokio::test]
+async fn a_snapshot_shows_all_or_none_of_a_transaction_that_commits_later() {
+    let (fixture, mut direct) = start(Kind::Maria, &[]).await;
+    let mut reader = fixture.client(0).await;
+    let raise = |id| format!("UPDATE bill SET due = due + 1 WHERE id = {id}");
+    // `None` stands for a retryable error.
+    for (branches_before_snapshot, sum) in [(0, Some("60")), (1, None), (2, Some("62"))] {
+        direct.must("UPDATE bill SET due = 10 * id").await;
+        let mut writer = fixture.writer("SELECT 1").await;
+        for id in 1..=branches_before_snapshot {
+            writer.run(&raise(id)).await.unwrap();
+        }
+        // The proxy hears of this commit only after the reports of those branches.
+        commit_globally(&mut fixture.writer("UPDATE receipt SET n = n + 1").await).await.unwrap();
+        reader.run("BEGIN | SELECT n FROM receipt").await.unwrap();
+        for id in branches_before_snapshot + 1..=2 {
+            writer.run(&raise(id)).await.unwrap();
+        }
+        commit_globally(&mut writer).await.unwrap();
+        match (reader.run("SELECT sum(due) FROM bill").await, sum) {
+            (Ok(answer), Some(sum)) => assert_eq!(answer.rows, [[sum]]),
+            (Err(error), None) => assert!(is_retryable(&error), "{error}"),
+            (answer, _) => panic!("after {branches_before_snapshot} branches: {answer:?}"),
+        }
+        reader.must("ROLLBACK").await;
+    }
+}
+
 /// 70 MB are more than the proxy buffers.
 pub(crate) async fn a_result_of_any_size_is_returned(kind: Kind) {
     let values = Vec::from_iter((4..=70).map(|id| format!("({id}, 1, 0)"))).join(", ");

@@ -282,7 +282,12 @@ impl Database {
             self.undone.ended_after(window.since).filter_map(|branch| seen(branch, BranchState::Undone)),
         );
         if changes == Changes::Visible {
-            let split = self.split_commits_since(window.since, |branch| key_of(branch).is_some());
+            // A branch from after the window counts too, since that is the one which the snapshot lacks.
+            let concerns = |branch: &Branch| {
+                Some(branch.xid) != window.taken_in
+                    && rows.clone().any(|one| branch.key_among(one, changes).is_some())
+            };
+            let split = self.split_commits_since(window.since, concerns);
             all.extend(split.into_iter().filter_map(|branch| seen(branch, BranchState::SplitCommit)));
         }
         Seen::Branches(all)
