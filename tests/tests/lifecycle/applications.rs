@@ -63,7 +63,9 @@ impl Application<'_> {
             "[[gateway]]\nlisten = {gateway}\nupstream = \"http://127.0.0.1:{server}\"\n{}",
             self.gateway
         );
-        let proxy = Proxy::launch(Profile::Debug, None, &[Section::of(&database, "")], &more).unwrap();
+        // The policies bind the tables' owner too, so the undo cannot run as that owner.
+        let keys = if self.has_row_security { "trusted_owners = ['app']" } else { "" };
+        let proxy = Proxy::launch(Profile::Debug, None, &[Section::of(&database, keys)], &more).unwrap();
         let through_atone = [proxy.port(kind), server, gateway];
         assert_eq!(self.play("commits", kind, through_atone), 0, "errors without rollbacks");
         let errors = self.play("atone", kind, through_atone);

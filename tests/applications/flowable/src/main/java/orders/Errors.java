@@ -38,9 +38,11 @@ final class Errors extends AbstractCommandInterceptor {
         || error.getCause() != null && followsFromRollback(error.getCause());
   }
 
-  /** Flowable creates no retry for a job whose execution is gone, and then uses that null. */
+  /** Flowable runs a job whose execution is gone in an empty scope, and creates no retry for it. */
   private static boolean lacksExecution(Throwable error) {
-    return error instanceof NullPointerException && error.toString().contains("newJobEntity");
+    String text = error.toString();
+    return error instanceof ClassCastException && text.contains("NoExecutionVariableScope")
+        || error instanceof NullPointerException && text.contains("newJobEntity");
   }
 
   private static boolean isOver(SQLException error) {
