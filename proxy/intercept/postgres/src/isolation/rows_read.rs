@@ -35,7 +35,7 @@ impl RowsRead<'_> {
     ) -> Result<Option<Moment>, Stop> {
         let finding = self.finding(link, txn).await;
         let wait = link.lock_wait();
-        let waited = txn.lock_check(link).await_writers(finding, wait).await;
+        let waited = Box::pin(txn.lock_check(link).await_writers(finding, wait)).await;
         self.outcome(link, txn, waited)
     }
 

@@ -176,7 +176,7 @@ impl Transaction {
     ) -> Result<(), CheckError> {
         let uses = TableUses::whole(&Reach::only(tables.into_iter().collect()));
         let holders = Finding::of_holders(&link.resource.undecided, &uses, self.binding.xid()).await;
-        match self.lock_check(link).await_writers(holders, wait).await {
+        match Box::pin(self.lock_check(link).await_writers(holders, wait)).await {
             Err(MissError::Lock(error)) => Err(error),
             // An undo ends a holder's locks as a commit does.
             Ok(()) | Err(MissError::Undone) => Ok(()),

@@ -44,7 +44,7 @@ pub(crate) async fn check_key_error(
         duplicate.find(&resource.undecided, xid, since).await
     };
     let wait = link.lock_wait();
-    let Err(error) = txn.lock_check(link).await_writers(finding, wait).await else { return Ok(()) };
+    let Err(error) = Box::pin(txn.lock_check(link).await_writers(finding, wait)).await else { return Ok(()) };
     if !wait.is_zero() {
         txn.binding.retry.note_miss(&error);
     }
