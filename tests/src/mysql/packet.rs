@@ -8,7 +8,7 @@ use std::hash::{Hash, Hasher};
 pub const FULL: usize = 0xff_ffff;
 
 /// Bodies longer than this are shown by their length and a hash.
-const SHOWN: usize = 400;
+const SHOWN: usize = 600;
 
 /// A packet from the server.
 #[derive(Clone, PartialEq, Eq)]

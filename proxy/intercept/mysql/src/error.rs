@@ -91,11 +91,10 @@ pub(crate) fn payload(error: &ClientError) -> Vec<u8> {
     let (code, state) = codes(error.kind());
     let mut message = error.to_string();
     if let Some(words) = server_words(error.kind()) {
-        let ending = format!(" ({words})");
-        while message.len() + ending.len() > MAX_MESSAGE {
-            message.pop();
-        }
-        message += &ending;
+        // They follow the message, unless a client would cut them off there.
+        let words = format!(" ({words})");
+        let place = if message.len() + words.len() <= MAX_MESSAGE { message.len() } else { "atone:".len() };
+        message.insert_str(place, &words);
     }
     packet::error(code, state, &message)
 }
@@ -207,10 +206,12 @@ mod tests {
     fn the_servers_words_fit_into_what_a_client_keeps() {
         for kind in [ErrorKind::LockTimeout, ErrorKind::Deadlock] {
             for length in 0..300 {
-                let payload = payload(&ClientError::new(kind, "é".repeat(length)));
+                let own = "é".repeat(length);
+                let payload = payload(&ClientError::new(kind, &own));
                 let message = std::str::from_utf8(&payload[9..]).unwrap();
-                assert!(message.len() <= MAX_MESSAGE, "{message}");
-                assert!(message.ends_with("; try restarting transaction)"), "{message}");
+                let words = server_words(kind).unwrap();
+                assert!(message.find(words).unwrap() + words.len() <= MAX_MESSAGE, "{message}");
+                assert!(message.starts_with("atone: ") && message.contains(&own), "{message}");
             }
         }
     }
