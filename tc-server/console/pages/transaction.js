@@ -111,7 +111,12 @@ function branchCard(branch) {
 function actions(tx) {
   const text = "All its branches are undone, and then its global locks are released. Further writes in it fail.";
   if (tx.status !== "active") return false;
-  return button({ label: "Roll back", target: `transaction ${tx.xid}`, text, path: transactionPath(tx.xid, "rollback") });
+  return button({
+    label: "Roll back",
+    target: `transaction ${tx.xid}`,
+    text,
+    path: transactionPath(tx.xid, "rollback"),
+  });
 }
 
 /** @param {string} xid @returns {import("../dom.js").Page} */
