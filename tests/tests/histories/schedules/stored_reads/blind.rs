@@ -1,6 +1,7 @@
 //! The schedules through proxies that take the outline of every query for `Unknown`. A transaction may then fail
 //! for a change that it has not read. Nothing excuses a read of an undone change.
 
+use super::executor::Outcome;
 use super::fixture::Fixture;
 use super::generate::Schedule;
 use super::oracle;
@@ -27,7 +28,9 @@ pub(crate) async fn no_undone_value_is_stored(database: Database) {
     for batch in schedules.chunks(BATCH_SIZE) {
         let runs = fixture.lanes.iter_mut().zip(batch).map(|(lane, schedule)| lane.run(schedule));
         for run in join_all(runs).await {
-            readers_of_changes += run.outcomes.iter().filter(|outcome| !outcome.seen.is_empty()).count();
+            // A read that meets an undecided change shows it only if the commit comes within its short lock wait.
+            let met_change = |outcome: &&Outcome| outcome.was_denied_read || !outcome.seen.is_empty();
+            readers_of_changes += run.outcomes.iter().filter(met_change).count();
             if let Err(why) = oracle::check_nothing_came_back(&run.outcomes, &run.stored) {
                 failures += 1;
                 println!("=== {kind:?}, {}", run.report(&why));
@@ -36,6 +39,7 @@ pub(crate) async fn no_undone_value_is_stored(database: Database) {
     }
 
     let count = schedules.len();
+    println!("{kind:?}: {readers_of_changes} readers have met a change in {count} schedules");
     assert_eq!(failures, 0, "{kind:?}: of {count} schedules");
     assert!(readers_of_changes >= count / 10, "{kind:?}: too few loads for a meaningful check");
     assert_blind(&fixture.proxies, kind);

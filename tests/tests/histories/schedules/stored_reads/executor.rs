@@ -30,6 +30,8 @@ pub(crate) struct Outcome {
     pub committed: bool,
     /// The other transactions whose changes its reads have shown.
     pub seen: Vec<i32>,
+    /// Whether one of its reads has failed for a row of an undecided transaction.
+    pub was_denied_read: bool,
     /// The message of the error that has ended it.
     pub error: Option<String>,
     /// Whether it got an error that only the loss of a leader explains.
@@ -147,7 +149,9 @@ impl Session<'_> {
     }
 
     async fn read(&mut self, proxy: usize, read: Read) -> Result<(), String> {
-        let rows = self.send(proxy, self.tagged(&read.template(self.schedule.offset))).await?;
+        let answer = self.answer(proxy, &self.tagged(&read.template(self.schedule.offset))).await;
+        self.outcome.was_denied_read |= answer.is_lock_error();
+        let rows = self.rows(answer)?;
         let column =
             |at: usize| Vec::from_iter(rows.iter().map(|row| row[at].parse::<i32>().expect("a number")));
         let found = Vec::from_iter(column(0).into_iter().map(|id| id - self.schedule.offset));
