@@ -101,7 +101,9 @@ const READS: [Form; 24] = [
     "SELECT id, RANK() OVER (PARTITION BY k ORDER BY {c}) FROM {a} ORDER BY id, k",
 ];
 
-const MYSQL_READS: [Form; 6] = [
+const MYSQL_READS: [Form; 7] = [
+    // Only MariaDB has this form.
+    "SELECT id, {c} FROM {a} ORDER BY id, k OFFSET 1 ROWS FETCH FIRST 2 ROWS ONLY",
     "SELECT SQL_CALC_FOUND_ROWS id, {c} FROM {a} WHERE {U} ORDER BY id, k LIMIT 1",
     "SELECT x.* FROM {a} x FORCE INDEX (PRIMARY) WHERE {A}",
     "SELECT id, HEX({c}), LENGTH({c}), {c} + 0 FROM {a}",
@@ -110,7 +112,10 @@ const MYSQL_READS: [Form; 6] = [
     "SELECT x.id, x.{c} FROM {a} x GROUP BY x.id, x.k",
 ];
 
-const POSTGRES_READS: [Form; 7] = [
+const POSTGRES_READS: [Form; 10] = [
+    "SELECT id, {c} FROM {a} ORDER BY id, k OFFSET 1 ROWS FETCH FIRST 2 ROWS ONLY",
+    "SELECT v.p, y.n FROM (SELECT id, k FROM {a} ORDER BY id, k FETCH NEXT ROW ONLY) v(p, q) LEFT JOIN b y ON y.k = v.p",
+    "SELECT id, {c} FROM ONLY {a}",
     "SELECT x::text FROM {a} x",
     "SELECT to_jsonb(x) FROM {a} x WHERE {A}",
     "SELECT x FROM {a} x",

@@ -79,7 +79,9 @@ impl<'a> TableUse<'a> {
             .iter()
             .all(|block| matches!(block.verb, Verb::Select | Verb::Values) && block.locking.is_empty())
             && all.is(all.indexes().find(|at| !all.is_punct(*at, b'(')).unwrap_or(0), "SELECT WITH")
-            && !all.has("INTO MATCH ONLY")
+            && !all.has("INTO MATCH")
+            // `FROM ONLY t` needs a table. `FETCH FIRST 10 ROWS ONLY` does not.
+            && !all.indexes().any(|at| all.is(at, "ONLY") && !all.follows(at, "ROW ROWS"))
             && !self.source.renames_columns
             && !self.source.is_partial
             && !self.may_be_common_table()
