@@ -62,18 +62,6 @@ pub(crate) async fn check_modes(name: &str, tables: &str, statements: &[&str], m
     }
 }
 
-/// Like [`check`] on servers of its own, for writes that read other rows. Beside the objects of all other tests, such a write may
-/// wait for their undecided rows, and two such cases then deadlock.
-pub(crate) async fn check_privately(name: &str, tables: &str, statements: &[&str]) {
-    for kind in Kind::postgres_versions() {
-        let fixture = PgFixture::private(kind);
-        let schema = fixture.schema(kind, name, tables).await;
-        for mode in tier::sample(&[Mode::Autocommit, Mode::PreparedLocal], &Mode::ALL) {
-            check_in(&schema, tables, statements, mode).await;
-        }
-    }
-}
-
 /// Runs a case in one mode on one server.
 pub(crate) async fn check_one(name: &str, tables: &str, statements: &[&str], kind: Kind, mode: Mode) {
     check_in(&existing_schema(kind, name), tables, statements, mode).await;

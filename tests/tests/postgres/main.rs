@@ -33,6 +33,7 @@ mod locking_reads;
 mod many_rows;
 mod name_cache;
 mod names;
+mod namesakes;
 mod old_rows;
 mod orm_statements;
 mod owner_code;

@@ -1,7 +1,7 @@
 //! Statements inside a global transaction: the client sees what it would see directly, and a rollback brings back
 //! every byte.
 
-use crate::case::{Mode, TABLE, check, check_modes, check_privately};
+use crate::case::{Mode, TABLE, check, check_modes};
 
 /// A small shop's tables, with most of the key and column types that are hard to capture.
 const SHOP: &str = "CREATE TABLE t_test (id int PRIMARY KEY, name varchar(20), age int);
@@ -63,7 +63,7 @@ async fn returning() {
         "UPDATE idn SET v = v + 1 RETURNING id, w, tableoid = 'idn'::regclass;",
         "INSERT INTO t_test VALUES (50, 'fifty', 5) RETURNING NULL /* a remark */ ;  -- the end",
     ];
-    check_privately("returning", SHOP, &statements).await;
+    check("returning", SHOP, &statements).await;
 }
 
 #[tokio::test]
@@ -80,7 +80,7 @@ async fn keys_from_the_server() {
         "INSERT INTO def (id, n) VALUES (50, 1), (DEFAULT, DEFAULT)",
         "SELECT currval('snap_seq'), lastval()",
     ];
-    check_privately("keys_from_server", SHOP, &statements).await;
+    check("keys_from_server", SHOP, &statements).await;
 }
 
 #[tokio::test]
@@ -123,7 +123,7 @@ async fn inserts_from_queries() {
         "WITH q AS (SELECT 5 AS n) INSERT INTO snap SELECT n, 'with' FROM q RETURNING *",
         "INSERT INTO snap WITH q (n) AS (VALUES (6)) SELECT n, 'inside' FROM q",
     ];
-    check_privately("from_queries", SHOP, &statements).await;
+    check("from_queries", SHOP, &statements).await;
 }
 
 #[tokio::test]
@@ -139,7 +139,7 @@ async fn updates_and_deletes_with_other_tables() {
         "WITH RECURSIVE r (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM r WHERE n < 3) UPDATE pair SET v = n FROM r WHERE a = n",
         "DELETE FROM pair WHERE ctid = (SELECT min(ctid) FROM pair)",
     ];
-    check_privately("other_tables", SHOP, &statements).await;
+    check("other_tables", SHOP, &statements).await;
 }
 
 #[tokio::test]

@@ -23,9 +23,9 @@ use atone_sql::postgres::quote;
 use atone_sql::stored_code::Searches;
 use std::collections::BTreeSet;
 
-/// Returns the OID of the table with this name, or NULL.
-const TABLE: &str =
-    "SELECT (SELECT oid FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($1) AND relkind <> 'v')";
+/// Returns the OID of the table with this name, or NULL. A temporary table has no undecided rows.
+const TABLE: &str = "SELECT (SELECT oid FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($1) \
+    AND relkind <> 'v' AND relpersistence <> 't')";
 
 /// Whether a statement may return or copy rows of a user's table.
 pub(crate) fn may_read_tables(link: &Link, statement: &Statement) -> bool {
@@ -151,7 +151,7 @@ pub(super) async fn confirms_names(
     // The code of schemas outside the `search_path` does not count, if the server confirms the path too.
     if reads.found.spans_schemas
         && let Some(cached) = txn.targets.search_path.take()
-        && let Some(path) = search_path(link, txn).await?.filter(|path| *path == cached.schemas)
+        && let Some(path) = search_path(link, txn, statement).await?.filter(|path| *path == cached.schemas)
         && let Searches::Listed(searches) = statement.plan.reads_on_path(&backend.side_effects(), &path)
     {
         names.retain(|name| searches.iter().any(|search| search.name == *name));

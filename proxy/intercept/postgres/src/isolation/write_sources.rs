@@ -12,7 +12,7 @@ use super::{
 use crate::{
     catalog::backend_of,
     link::{Link, Stop},
-    reserve::{renew_snapshot, reserve, rows_read},
+    reserve::{may_query_before, renew_snapshot, reserve, rows_read},
     round_trip::{Place, read_settings},
     statement::{Execution, ISOLATION},
     transaction::Transaction,
@@ -22,8 +22,8 @@ use atone_proxy_config::Isolation;
 use atone_proxy_coordinator_client::view::Moment;
 use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_isolation::table_uses::{Namesakes, TableUses, any_table};
-use atone_sql::postgres::{Class, Counted};
-use atone_sql::stored_code::RowUse;
+use atone_sql::postgres::Class;
+use atone_sql::stored_code::{RowUse, Searches};
 
 /// A statement whose sources must be checked once it has run.
 pub(crate) struct Sources {
@@ -64,9 +64,8 @@ pub(crate) async fn await_sources(
         link.portals.routine_has_read();
     }
 
-    // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline.
     let place = Place::before_statement(link);
-    let may_query = place != Place::Implicit || *statement.class() != Class::Counted(Counted::Procedure);
+    let may_query = may_query_before(link, txn, statement);
     let now = link.resource.undecided.mark();
     let mut since = earliest_snapshot(link, txn, now);
     let is_quiet = seems_quiet(link, txn, statement, since).await;
@@ -88,15 +87,7 @@ pub(crate) async fn await_sources(
     // A later wait for its own rows would leave the mark older than the undos in that time.
     let keeps_snapshot = txn.reads.may_keep_snapshot() && link.block.is_open();
     Box::pin(reserve(link, txn, &Execution { limit: 0, ..execution.clone() })).await?;
-    let mut rows = rows_read(link, txn, execution).await?;
-    if may_query
-        && may_be_mistaken(link, statement, &rows, since)
-        && !confirms_names(link, txn, statement, &rows).await?
-    {
-        let names = statement.plan.reads(backend_of(&link.resource)).names.clone();
-        let anywhere = |name| Namesakes { name: Some(name), ..Namesakes::all(RowUse::Consulted) };
-        rows.namesakes.extend(names.into_iter().map(anywhere));
-    }
+    let rows = Box::pin(source_rows(link, txn, execution, since)).await?;
     let mut check = RowsRead {
         rows: &rows,
         execution: Some(execution),
@@ -111,6 +102,35 @@ pub(crate) async fn await_sources(
     let later = link.resource.undecided.mark();
     let is_fresh = !keeps_snapshot || has_fresh_snapshot(link, txn).await?;
     Ok(Some(Sources { since: if is_fresh { later } else { since }, rows: Some(rows) }))
+}
+
+/// The rows that a statement reads. If a table of the same name has changed since `since`, the server must confirm the names.
+async fn source_rows(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    since: Moment,
+) -> Result<TableUses, Stop> {
+    let statement = &execution.statement;
+    let reads = statement.plan.reads(backend_of(&link.resource));
+    let mut rows = rows_read(link, txn, execution).await?;
+    if !may_query_before(link, txn, statement)
+        || !may_be_mistaken(link, statement, &rows, since)
+        || confirms_names(link, txn, statement, &rows).await?
+    {
+        return Ok(rows);
+    }
+
+    // A cached name is outdated, for example because its table was dropped and created again.
+    if let Searches::Listed(searches) = &reads.found.searches {
+        searches.iter().for_each(|search| txn.targets.forget_name(&search.written));
+    }
+    rows = rows_read(link, txn, execution).await?;
+    if !confirms_names(link, txn, statement, &rows).await? {
+        let anywhere = |name| Namesakes { name: Some(name), ..Namesakes::all(RowUse::Consulted) };
+        rows.namesakes.extend(reads.names.iter().cloned().map(anywhere));
+    }
+    Ok(rows)
 }
 
 /// Whether the next statement of a block takes a new snapshot, if need be because the block begins again.
@@ -139,7 +159,7 @@ impl Sources {
             None => {
                 // No query of the proxy may bring a Sync, which would commit the statement.
                 link.batch.statement_queued();
-                rows_read(link, txn, execution).await?
+                Box::pin(source_rows(link, txn, execution, self.since)).await?
             }
         };
         let check = RowsRead { rows: &rows, execution: Some(execution), since: self.since, holds_rows: true };

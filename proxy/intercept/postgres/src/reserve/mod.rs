@@ -43,7 +43,7 @@ use std::{
     time::{Duration, Instant},
 };
 use unplanned::TableCode;
-pub(crate) use unplanned::{rows_read, search_path};
+pub(crate) use unplanned::{may_query_before, rows_read, search_path};
 pub(crate) use waiting::{await_keys, timeouts};
 
 /// What the wait has learned for the later stages.

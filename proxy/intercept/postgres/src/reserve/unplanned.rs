@@ -1,12 +1,12 @@
 //! The wait for hidden rows of writes whose matching rows cannot be read beforehand: those in routines and triggers, within WITH,
 //! through views, by EXECUTE, and MERGE.
 
-use super::{await_keys, compares_unreadable_column, renew_snapshot, table_named};
+use super::{await_keys, compares_unreadable_column, find_table, renew_snapshot};
 use crate::{
     catalog::backend_of,
     link::{Link, Stop},
     round_trip::{Place, side_query},
-    statement::{Execution, Param, Statement},
+    statement::{Execution, FoundSearches, Param, Statement},
     transaction::{SearchPath, Transaction},
 };
 use atone_proxy_database::Reach;
@@ -74,13 +74,8 @@ pub(super) async fn wait(
     let plan = &execution.statement.plan;
 
     let found = plan.searches(backend, own).await;
-    let path = if found.spans_schemas && !found.searches.is_empty() {
-        Box::pin(search_path(link, txn)).await?
-    } else {
-        None
-    };
-    let on_path = path.map(|path| plan.searches_on_path(&backend.side_effects(), own, &path));
-    let uses = uses_of(link, txn, execution, on_path.as_ref().unwrap_or(&found.searches)).await?;
+    let on_path = |path: &[String]| plan.searches_on_path(&backend.side_effects(), own, path);
+    let uses = uses_in_session(link, txn, execution, &found, &on_path).await?;
     if uses.is_empty() {
         return Ok(None);
     }
@@ -113,13 +108,29 @@ pub(crate) async fn rows_read(
         return Ok(TableUses::whole(&Reach::Everything));
     }
     let reads = plan.reads(backend);
-    let path = if reads.found.spans_schemas && !reads.reads_unnamed {
-        Box::pin(search_path(link, txn)).await?
-    } else {
-        None
-    };
-    let on_path = path.map(|path| plan.reads_on_path(&backend.side_effects(), &path));
-    Ok(uses_of(link, txn, execution, on_path.as_ref().unwrap_or(&reads.found.searches)).await?.into_reads())
+    let on_path = |path: &[String]| plan.reads_on_path(&backend.side_effects(), path);
+    Ok(uses_in_session(link, txn, execution, &reads.found, &on_path).await?.into_reads())
+}
+
+/// The tables that a statement may use in this session. `on_path` gives its searches under a `search_path`. That path costs a query,
+/// so it is asked for only if the code of another schema may have been followed.
+async fn uses_in_session(
+    link: &mut Link,
+    txn: &mut Transaction,
+    execution: &Execution,
+    found: &FoundSearches,
+    on_path: &(dyn Fn(&[String]) -> Searches + Sync),
+) -> Result<TableUses, Stop> {
+    let may_narrow = found.depends_on_path && !found.searches.is_empty();
+    if !may_narrow || !found.spans_schemas {
+        let uses = uses_of(link, txn, execution, &found.searches).await?;
+        // A table that the session cannot name is a sign of such code.
+        if !may_narrow || uses.namesakes.is_empty() {
+            return Ok(uses);
+        }
+    }
+    let searches = Box::pin(search_path(link, txn, &execution.statement)).await?.map(|path| on_path(&path));
+    uses_of(link, txn, execution, searches.as_ref().unwrap_or(&found.searches)).await
 }
 
 /// The tables that these searches of a statement may use.
@@ -149,6 +160,7 @@ async fn uses_of(
 pub(crate) async fn search_path(
     link: &mut Link,
     txn: &mut Transaction,
+    statement: &Statement,
 ) -> Result<Option<Arc<[String]>>, Stop> {
     // The server leaves out the schemas that do not exist, so an answer holds only for one snapshot of the catalog.
     let catalog = backend_of(&link.resource).side_effects();
@@ -162,12 +174,10 @@ pub(crate) async fn search_path(
         return Ok(Some(known.schemas.clone()));
     }
 
-    // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline.
-    let place = Place::before_statement(link);
-    if place == Place::Implicit && !txn.targets.have_moved() || txn.targets.has_ddl() {
+    if !may_query_before(link, txn, statement) || txn.targets.has_ddl() {
         return Ok(None);
     }
-    let rows = side_query(link, txn, place, SEARCH_PATH, &[], 0).await?;
+    let rows = side_query(link, txn, Place::before_statement(link), SEARCH_PATH, &[], 0).await?;
     let names = rows
         .iter()
         .map(|row| text_at(row, 0).filter(|name| name.is_ascii() || link.uses_utf8()).map(str::to_lowercase));
@@ -175,6 +185,14 @@ pub(crate) async fn search_path(
     txn.targets.search_path =
         schemas.clone().map(|schemas| SearchPath { context, catalog: Arc::downgrade(&catalog), schemas });
     Ok(schemas)
+}
+
+/// Whether a query of the proxy may precede this statement. From PostgreSQL 18 on, a procedure cannot commit after another statement
+/// in its pipeline.
+pub(crate) fn may_query_before(link: &Link, txn: &Transaction, statement: &Statement) -> bool {
+    *statement.class() != Class::Counted(Counted::Procedure)
+        || Place::before_statement(link) != Place::Implicit
+        || txn.targets.have_moved()
 }
 
 /// Adds the tables that a search may use.
@@ -196,13 +214,14 @@ async fn add_search(
         row_use: search.row_use,
     };
 
-    let Some(entry) = table_named(link, txn, &search.written).await? else {
+    let may_query = may_query_before(link, txn, &execution.statement);
+    let Some(entry) = find_table(link, txn, &search.written, may_query).await? else {
         if backend.side_effects().stored_code.may_be_view(search) {
             // Its tables have searches of their own.
         } else if search.origin != Origin::Statement {
             // The code may use a table that the client cannot.
             uses.namesakes.push(namesakes(None));
-        } else if Box::pin(may_be_view(link, txn, &search.written)).await? {
+        } else if Box::pin(is_view(link, txn, &search.written)).await? {
             uses.namesakes.push(Namesakes::all(search.row_use));
         } else if txn.targets.guess(&search.written).is_none() {
             // The server could not be asked what the name means.
@@ -238,12 +257,8 @@ async fn add_search(
     Ok(())
 }
 
-/// Whether a name that is no table may be a view that the service account cannot see yet. No query is spent while the database has
-/// no undecided row, since few will appear during the statement.
-async fn may_be_view(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<bool, Stop> {
-    if link.resource.undecided.view().peek(|view| view.has_other_branches(txn.binding.xid())) == Some(false) {
-        return Ok(true);
-    }
+/// Whether a name that is no table is a view that the service account cannot see yet.
+async fn is_view(link: &mut Link, txn: &mut Transaction, name: &str) -> Result<bool, Stop> {
     let place = Place::before_statement(link);
     Ok(!side_query(link, txn, place, IS_VIEW, &[Param::of_type_text(name)], 1).await?.is_empty())
 }

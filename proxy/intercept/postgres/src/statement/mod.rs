@@ -35,7 +35,8 @@ pub(crate) use counter_update::is_counter_update;
 pub(crate) use execution::{Execution, Param, QUERY};
 pub(crate) use first_word::{moves_block, starts_with};
 pub(crate) use plan::{
-    BlockRole, ENCODING, Effects, ISOLATION, LOCK_WAIT, Need, Plans, Prepares, STRINGS, Strings, TablePlan,
+    BlockRole, ENCODING, Effects, FoundSearches, ISOLATION, LOCK_WAIT, Need, Plans, Prepares, STRINGS,
+    Strings, TablePlan,
 };
 pub(crate) use query::{Query, SplitError};
 pub(crate) use route::{Command, ReadCheckKind, Route, Scope, Situation, Unchanged, Watch, route};

@@ -334,6 +334,13 @@ impl Targets {
         }
     }
 
+    /// Makes the next use of this name look it up.
+    pub(crate) fn forget_name(&mut self, name: &str) {
+        self.known.remove(name);
+        self.written.remove(name);
+        self.shared.guesses.remove(&self.key(name));
+    }
+
     /// Clears all of the session's own names. The shared ones stay.
     pub(crate) fn expire(&mut self) {
         self.known.clear();

@@ -33,6 +33,8 @@ pub(crate) struct FoundSearches {
     pub searches: Searches,
     /// It has followed the code of several schemas, so the session's path may rule some out.
     pub spans_schemas: bool,
+    /// It has followed any code that the session's path could rule out.
+    pub depends_on_path: bool,
 }
 
 /// What a statement reads without a lock, in a session with any `search_path`.
@@ -42,8 +44,6 @@ pub(crate) struct FoundReads {
     pub names: Vec<String>,
     /// A routine reads some rows, perhaps in a later snapshot than the statement's.
     pub has_later_snapshots: bool,
-    /// It also reads tables that no code names, as through an operator or dynamic SQL.
-    pub reads_unnamed: bool,
 }
 
 impl Effects {
@@ -96,7 +96,8 @@ impl Plan {
     /// How the statement, and the code that it runs, choose the rows that they write or lock.
     pub(crate) async fn searches(&self, backend: &Postgres, own: OwnSearches) -> Arc<FoundSearches> {
         if !self.confirm_code(backend).await {
-            return Arc::new(FoundSearches { searches: Searches::Everywhere, spans_schemas: false });
+            let searches = Searches::Everywhere;
+            return Arc::new(FoundSearches { searches, spans_schemas: false, depends_on_path: false });
         }
         let catalog = backend.side_effects();
         let find = || {
@@ -108,7 +109,12 @@ impl Plan {
             let searches = catalog.stored_code.reach(&self.own_code(), own, &note, None);
             // The first definition with dynamic SQL ends the search, whatever its schema.
             let least = if searches == Searches::Everywhere { 1 } else { 2 };
-            Arc::new(FoundSearches { searches, spans_schemas: schemas.into_inner().len() >= least })
+            let schemas = schemas.into_inner().len();
+            Arc::new(FoundSearches {
+                searches,
+                spans_schemas: schemas >= least,
+                depends_on_path: schemas > 0,
+            })
         };
         self.effects(&catalog).searches[usize::from(own == OwnSearches::Wanted)].get_or_init(find).clone()
     }
@@ -155,13 +161,14 @@ impl Plan {
                 }
                 Searches::Everywhere => any_table().to_vec(),
             };
+            let schemas = schemas.into_inner().len();
             Arc::new(FoundReads {
                 names,
                 has_later_snapshots: reads.has_later_snapshots,
-                reads_unnamed,
                 found: FoundSearches {
                     searches: reads.searches,
-                    spans_schemas: schemas.into_inner().len() > 1,
+                    spans_schemas: schemas > 1,
+                    depends_on_path: schemas > 0 && !reads_unnamed,
                 },
             })
         };

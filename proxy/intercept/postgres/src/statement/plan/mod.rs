@@ -51,7 +51,7 @@ use atone_undo_log::images::postgres::{
 use atone_undo_log::images::postgres::{rewrite_locking_read, rewrite_write};
 use by_key::EquatedColumns;
 pub(crate) use definition::Definition;
-pub(crate) use effects::Effects;
+pub(crate) use effects::{Effects, FoundSearches};
 pub(crate) use fences::Need;
 use reads::{Cursor, cursor_of};
 use session::SessionChanges;
