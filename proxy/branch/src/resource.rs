@@ -9,7 +9,7 @@ use atone_proxy_io::net::Packets;
 use atone_proxy_isolation::server_wait::{ServerWait, Waiter};
 use atone_proxy_isolation::{
     ddl_queue::DdlWatch, deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite,
-    lock_check::LockCheck, reservations::Reservations, undecided::UndecidedRows,
+    lock_check::LockCheck, reservations::Reservations, starvation::Turn, undecided::UndecidedRows,
 };
 use atone_proxy_phase_two::RollbackSignals;
 use std::{sync::Arc, time::Duration};
@@ -44,6 +44,7 @@ impl Resource {
         connection: u64,
         client: &'a mut Packets,
         server: &'a mut dyn ServerWait,
+        turn: &'a mut Turn,
     ) -> LockCheck<'a> {
         LockCheck {
             coordinator: &self.coordinator,
@@ -51,6 +52,7 @@ impl Resource {
             xid,
             connection,
             waiter: Waiter { backend: &self.backend, client, server },
+            turn,
         }
     }
 

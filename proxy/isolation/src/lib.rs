@@ -35,6 +35,7 @@ pub mod row_wait;
 pub mod server_wait;
 pub mod skip_locked;
 pub mod stale_rows;
+pub mod starvation;
 pub mod table_uses;
 pub mod undecided;
 pub mod writer_wait;

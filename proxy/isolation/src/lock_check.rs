@@ -5,6 +5,7 @@
 
 use super::{
     locks::{CHECK_LIMIT, Locks},
+    starvation::Turn,
     undecided::UndecidedRows,
 };
 use crate::server_wait::{Stopped, WaitKind, Waiter};
@@ -164,6 +165,7 @@ pub struct LockCheck<'a> {
     /// The database's id of the session's connection, for deadlock detection.
     pub connection: u64,
     pub waiter: Waiter<'a>,
+    pub turn: &'a mut Turn,
 }
 
 impl LockCheck<'_> {

@@ -7,6 +7,7 @@
 use super::record_cache::{InView, RecordCache};
 use crate::outage::Outage;
 use crate::stale_rows::StaleRows;
+use crate::starvation::Streaks;
 use atone_protocol::{
     BranchId, LockKey, Xid,
     undecided::{Scope, UndecidedBranch},
@@ -69,6 +70,7 @@ pub struct UndecidedRows {
     view: DatabaseView,
     records: Arc<RecordCache>,
     stale_rows: StaleRows,
+    pub streaks: Streaks,
     pub(crate) outage: Outage,
 }
 
@@ -90,6 +92,7 @@ impl UndecidedRows {
             coordinator,
             records: RecordCache::new(),
             stale_rows: StaleRows::default(),
+            streaks: Streaks::default(),
             outage: Outage::default(),
         }
     }

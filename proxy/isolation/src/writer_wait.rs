@@ -1,9 +1,11 @@
 //! The one wait after a statement: for the writers of the undecided rows that it has met.
 //!
 //! After their commit the statement's result stands. After an undo, or if the view cannot tell, it does not. Later writers cannot have
-//! changed what the statement has seen, so they are not waited for, and steady traffic starves nobody.
+//! changed what the statement has seen, so they are not waited for. A statement that undos fail again and again gets a
+//! [turn](super::starvation).
 
 use super::{
+    closure::OPTIONAL_WAIT,
     examine::{Depth, Met, MetRow, Part, PartKeys, Question, Unknown, examine, examine_read},
     lock_check::{CheckError, LockCheck, LockRequest},
     locks::Locks,
@@ -13,9 +15,10 @@ use super::{
 };
 use crate::restricted::Constants;
 use crate::restricted::NoConstants;
-use crate::server_wait::WaitKind;
+use crate::server_wait::{Stopped, WaitKind};
 use atone_protocol::planted::{Bug, planted};
-use atone_protocol::{CheckRead, Xid, dependencies::NextStep, failpoint};
+use atone_protocol::{CheckRead, Refusal, TxStatus, Xid, dependencies::NextStep, dyn_future, failpoint};
+use atone_proxy_coordinator_client::CallError;
 use atone_proxy_coordinator_client::view::{ANY_TABLE, BranchState, Changes, Moment, Window};
 use std::{
     collections::BTreeSet,
@@ -33,6 +36,8 @@ pub struct Finding {
     purpose: Purpose,
     /// The tables that it was asked about.
     tables: Vec<String>,
+    /// It was asked about rows whose keys are not known.
+    is_wide: bool,
 }
 
 /// Why a statement waits.
@@ -67,11 +72,27 @@ pub enum MissError {
     Lock(CheckError),
 }
 
+impl MissError {
+    /// Whether another run may pass at once: a writer was rolled back, or the two have waited for each other.
+    fn is_transient(&self) -> bool {
+        match self {
+            Self::Undone => true,
+            Self::Lock(CheckError::Call(error)) => matches!(
+                &**error,
+                CallError::Refused(Refusal::Conflict { holder_status, deadlock, .. })
+                    if *holder_status == TxStatus::RollingBack || !deadlock.is_empty()
+            ),
+            Self::Lock(CheckError::Unskippable(_) | CheckError::Stopped(_)) => false,
+        }
+    }
+}
+
 impl Finding {
     pub(crate) fn new(met: Met, purpose: Purpose, parts: &[Part<'_>]) -> Self {
         // This is the usual case, which must not allocate.
         let parts = if matches!((&met, purpose), (Met::Nobody, Purpose::Keys(..))) { &[] } else { parts };
-        Self { met, purpose, tables: parts.iter().map(|part| part.table.to_owned()).collect() }
+        let is_wide = parts.iter().any(|part| matches!(part.keys, PartKeys::All | PartKeys::Matching(_)));
+        Self { met, purpose, is_wide, tables: parts.iter().map(|part| part.table.to_owned()).collect() }
     }
 
     /// For `read_committed`: the changes whose before or after image meets a read's conditions. Its snapshot lies in the `window`.
@@ -149,14 +170,44 @@ impl Finding {
 
 impl LockCheck<'_> {
     /// Waits up to `wait` for the writers that a statement has met. `Ok`: its result stands.
-    pub async fn await_writers(&mut self, finding: Finding, wait: Duration) -> Result<(), MissError> {
+    pub async fn await_writers(&mut self, mut finding: Finding, wait: Duration) -> Result<(), MissError> {
         if matches!((&finding.met, finding.purpose), (Met::Writers(_), Purpose::Read(..))) {
             self.waiter.backend.metrics().reads_without_images.inc();
         }
-        self.follow_writers(finding, wait).await
+        let waited = self.follow_writers(&mut finding, wait).await;
+        if finding.is_wide && waited.as_ref().is_err_and(MissError::is_transient) {
+            self.turn.note_failure(&finding.tables);
+        }
+        waited
     }
 
-    async fn follow_writers(&mut self, mut finding: Finding, wait: Duration) -> Result<(), MissError> {
+    /// Closes the tables of a starved statement, and gives their present writers time to finish. Only the check after it decides.
+    #[dyn_future]
+    pub async fn take_turn(&mut self) -> Result<(), Stopped> {
+        let (undecided, resource) = (self.undecided, self.waiter.backend.name());
+        let Some(tables) = self.turn.close(&undecided.streaks, self.coordinator, resource, self.connection)
+        else {
+            return Ok(());
+        };
+        tracing::info!(resource, ?tables, "new writers wait for a statement that rollbacks have failed");
+        let uses = TableUses { unresolved: tables, ..TableUses::default() };
+        let begun = Instant::now();
+        // Those that had begun a write may add their branches during the wait.
+        while let Some(left) = OPTIONAL_WAIT.checked_sub(begun.elapsed()) {
+            let mut holders = Finding::of_holders(undecided, &uses, self.xid).await;
+            if holders.is_clear() {
+                break;
+            }
+            match self.follow_writers(&mut holders, left).await {
+                Ok(()) => {}
+                Err(MissError::Lock(CheckError::Stopped(stopped))) => return Err(stopped),
+                Err(_) => break,
+            }
+        }
+        Ok(())
+    }
+
+    async fn follow_writers(&mut self, finding: &mut Finding, wait: Duration) -> Result<(), MissError> {
         let deadline = Instant::now() + wait;
         if !matches!(finding.purpose, Purpose::Keys(..)) && !finding.tables.is_empty() {
             // A replica has no global locks. Its reads see what the primary has sent.
@@ -168,7 +219,7 @@ impl LockCheck<'_> {
                 .xid
                 .filter(|own| self.undecided.view().peek(|view| view.is_rolled_back(*own)) == Some(true))
             {
-                self.await_decided(&finding, vec![own], wait).await.map_err(MissError::Lock)?;
+                self.await_decided(finding, vec![own], wait).await.map_err(MissError::Lock)?;
                 return Err(MissError::Undone);
             }
         }
@@ -202,7 +253,7 @@ impl LockCheck<'_> {
                 };
                 Box::pin(self.await_free(LockRequest { locks, ..LockRequest::default() }, left)).await
             } else {
-                Box::pin(self.await_decided(&finding, writers.iter().copied().collect(), left)).await
+                Box::pin(self.await_decided(finding, writers.iter().copied().collect(), left)).await
             };
             waited.map_err(MissError::Lock)?;
 
@@ -224,7 +275,7 @@ impl LockCheck<'_> {
     /// Applications free a lock or queue a job after their *local* commit. This wait lets the next reader see that commit.
     pub async fn await_writers_briefly(
         &mut self,
-        finding: Finding,
+        mut finding: Finding,
         read_wait: Duration,
         lock_wait: Duration,
     ) -> Result<(), MissError> {
@@ -234,7 +285,7 @@ impl LockCheck<'_> {
         let (Met::Writers(rows) | Met::Undone(rows), Purpose::Read(_, locks)) =
             (&finding.met, finding.purpose)
         else {
-            return self.follow_writers(finding, lock_wait).await;
+            return self.follow_writers(&mut finding, lock_wait).await;
         };
 
         // A writer that the view no longer has is decided, so the leader answers for it at once.
@@ -250,7 +301,7 @@ impl LockCheck<'_> {
         let decisions =
             self.await_decisions(young, before, Instant::now(), wait).await.map_err(MissError::Lock)?;
         if old.is_empty() && decisions == Default::default() {
-            self.follow_writers(finding, lock_wait).await
+            self.follow_writers(&mut finding, lock_wait).await
         } else {
             Err(MissError::Undone)
         }

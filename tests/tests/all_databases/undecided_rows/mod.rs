@@ -23,6 +23,7 @@ mod races;
 mod round_trips;
 mod row_locks;
 mod schemas;
+mod starvation;
 mod traffic;
 mod unique_values;
 mod view;
@@ -78,6 +79,7 @@ macro_rules! tests {
             jobs::cleaners_pass_steady_orders,
             jobs::deliveries_stay_in_turn,
             jobs::sorted_upserts_wait_for_each_other,
+            starvation::steady_rollbacks_starve_no_statement,
             round_trips::a_proof_costs_no_round_trip,
             row_locks::a_commit_locks_no_other_rows,
             row_locks::a_row_that_the_server_leaves_free_can_be_written

@@ -20,6 +20,8 @@ const FIRST_ORDER: u32 = 100_000;
 #[derive(Default)]
 pub(crate) struct Traffic {
     begun: Cell<u32>,
+    /// Every order is rolled back.
+    undoes_all: bool,
     stopped: Cell<bool>,
     decided: Cell<u32>,
     /// The numbers of the committed orders.
@@ -27,6 +29,10 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
+    pub(crate) fn of_rollbacks() -> Self {
+        Self { undoes_all: true, ..Self::default() }
+    }
+
     /// Runs the job once all sessions are busy. `order` gives the branch of the order with a number. No order may fail.
     pub(crate) async fn run<T>(
         &self,
@@ -71,7 +77,7 @@ impl Traffic {
             client.begin_global().await;
             let written = client.transaction(&order(number)).await;
             tokio::time::sleep(PAUSE).await;
-            let commits = written.is_ok() && !number.is_multiple_of(UNDONE_EVERY);
+            let commits = written.is_ok() && !self.undoes_all && !number.is_multiple_of(UNDONE_EVERY);
             let error = client.decide(commits).await.and(written).err();
             errors.extend(error.map(|error| format!("order {number} of session {session}: {error}")));
             self.kept.borrow_mut().extend(commits.then_some(number));

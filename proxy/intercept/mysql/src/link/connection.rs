@@ -33,6 +33,7 @@ use atone_proxy_io::{
         scan,
     },
 };
+use atone_proxy_isolation::starvation::Turn;
 use atone_proxy_isolation::{
     interrupt::Interrupt,
     lock_check::{LockCheck, LockRequest},
@@ -60,6 +61,7 @@ pub(crate) struct Link {
     /// See [`Self::defer_begin`].
     pub(super) has_deferred_begin: bool,
     pub write_log: Arc<WriteLog>,
+    pub turn: Turn,
     /// The plan of the client's current command.
     pub(super) running: Arc<Plan>,
     /// The running statement's own limit for lock waits: MariaDB's `FOR UPDATE WAIT n`.
@@ -85,6 +87,7 @@ impl Link {
         client.set_hook(write_log.clone());
         let schema = answer.schema.map(|schema| String::from_utf8_lossy(&schema).into_owned());
         Self {
+            turn: Turn::default(),
             running: frontend.plans.empty().plan,
             resource: frontend.resource.clone(),
             mysql: frontend.mysql.clone(),
@@ -400,7 +403,7 @@ impl Link {
 
     /// Checks for global locks. Those of `xid` do not count.
     pub(crate) fn lock_check(&mut self, xid: Option<Xid>) -> LockCheck<'_> {
-        self.resource.lock_check(xid, self.server.id(), &mut self.client, &mut self.server)
+        self.resource.lock_check(xid, self.server.id(), &mut self.client, &mut self.server, &mut self.turn)
     }
 
     /// Waits until no other global transaction holds anything in `wanted`.

@@ -75,11 +75,21 @@ impl Session {
         self.tx.binding.write_log.before_run(|| values_of(&mut self.link, &statement));
         match self.before_statement(&statement).await {
             Ok(role) => {
-                match self.before_route(&statement).await {
+                let streaks = &self.link.resource.undecided.streaks;
+                let turn = match self.link.turn.begin_statement(streaks, statement.sql.plan.clone()) {
+                    true => Box::pin(self.take_turn()).await,
+                    false => Ok(()),
+                };
+                let routed = match turn {
+                    Ok(()) => self.before_route(&statement).await,
+                    Err(stop) => Err(Halt::Stop(stop)),
+                };
+                match routed {
                     Ok(reading) => self.run_statement(&mut statement, role, reading).await?,
                     Err(Halt::Split(parts)) => self.run_multi_statement(&statement, &parts).await?,
                     Err(Halt::Stop(stop)) => self.link.stop(stop).await?,
                 }
+                self.link.turn.end_statement(&self.link.resource.undecided.streaks);
                 self.after_statement(role);
             }
             Err(stop) => self.link.stop(stop).await?,

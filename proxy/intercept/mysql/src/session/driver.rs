@@ -22,7 +22,7 @@ use crate::{
     capture::Attempt,
     global::{read_in_global, refuse_unknown, run_bulk, run_call, run_commit, run_in_xa},
     isolation::{Rerun, refuse_stale_save},
-    link::End,
+    link::{End, Stop},
     local::{
         checked_autocommit_read, lock_in_local, read_in_local, run_committing, run_ddl, run_fenced,
         run_oversized, run_unanalysed, run_xa_end,
@@ -34,9 +34,9 @@ use crate::{
     transaction::Reading,
     write::run_write,
 };
-use atone_proxy_branch::xa::PreparedWait;
+use atone_proxy_branch::{ClientError, xa::PreparedWait};
 use atone_proxy_io::wire::mysql::packet;
-use atone_proxy_isolation::interrupt::InterruptGate;
+use atone_proxy_isolation::{interrupt::InterruptGate, server_wait::Stopped};
 use std::sync::Arc;
 
 /// How each run of a statement is made.
@@ -93,6 +93,20 @@ impl Session {
             if attempt != Attempt::Repeat {
                 return Ok(());
             }
+            if self.link.turn.begin_repeat(&self.link.resource.undecided.streaks)
+                && let Err(stop) = Box::pin(self.take_turn()).await
+            {
+                return self.link.stop(stop).await;
+            }
+        }
+    }
+
+    /// Gives a starved statement its [turn](atone_proxy_isolation::starvation).
+    pub(super) async fn take_turn(&mut self) -> Result<(), Stop> {
+        match self.link.lock_check(self.tx.binding.reads_as()).take_turn().await {
+            Ok(()) => Ok(()),
+            Err(Stopped::Disconnected) => Err(End::Done.into()),
+            Err(stopped) => Err(ClientError::stopped(&stopped).into()),
         }
     }
 

@@ -29,6 +29,7 @@ pub(crate) async fn renew_sources(link: &mut Link, tx: &mut Transaction) -> Resu
             }
         }
     }
+    link.turn.forget_undos();
     tx.sources = Some(Sources::Unchecked(rows, link.resource.undecided.mark()));
     Ok(waited)
 }

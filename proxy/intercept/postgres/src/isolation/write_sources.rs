@@ -99,6 +99,7 @@ pub(crate) async fn await_sources(
         let Some(mark) = check.await_writers(link, txn).await? else { break };
         check.since = mark;
     }
+    link.turn.forget_undos();
     let later = link.resource.undecided.mark();
     let is_fresh = !keeps_snapshot || has_fresh_snapshot(link, txn).await?;
     Ok(Some(Sources { since: if is_fresh { later } else { since }, rows: Some(rows) }))

@@ -43,6 +43,7 @@ use atone_proxy_io::{
     wire::postgres::{Bind, HEADER, LIMIT, header, messages, parameter, subject},
 };
 use atone_proxy_isolation::server_wait::Waiter;
+use atone_proxy_isolation::starvation::Turn;
 use batch::Batch;
 pub(crate) use block::{Block, FAILED, IDLE, OPEN};
 use bytes::BytesMut;
@@ -89,6 +90,7 @@ pub(crate) struct Link {
     pub reply: Reply,
     pub notifications: notifications::Notifications,
     pub replay: Replay,
+    pub turn: Turn,
     /// Shared with the other sessions of the database.
     pub plans: Arc<Plans>,
     /// The subject of the message at which the relay has stopped. It is kept so that its text is lexed only once.
@@ -121,6 +123,7 @@ impl Link {
             pipeline: Pipeline::of_client(),
             reply: Reply::default(),
             replay: Replay::default(),
+            turn: Turn::default(),
             plans,
             left_by_relay: None,
             has_finishable_role: false,

@@ -63,6 +63,12 @@ impl Session {
         let link = &mut self.link;
         let statement = &execution.statement;
         self.txn.binding.activity().set_running(statement.plan.clone());
+        let mut turn = Ok(());
+        if link.turn.begin_statement(&link.resource.undecided.streaks, statement.plan.clone())
+            && link.can_run()
+        {
+            turn = self.txn.lock_check(link).take_turn().await;
+        }
         self.txn.statement_begun(statement, None);
         // A further Execute of a portal only fetches more rows.
         let is_new = link.portals.unfetched(&execution.bind.portal).is_none();
@@ -78,7 +84,15 @@ impl Session {
         }
         let values = || (statement.text.get(statement.values().lexed.body.clone()), &execution.bind.values);
         self.txn.binding.write_log.before_run(values);
-        let ran = self.drive(execution, is_new).await;
+        let mut ran = match turn {
+            Ok(()) => self.drive(execution, is_new).await,
+            Err(stopped) => Err(stopped.into()),
+        };
+        if ran.is_ok() && self.link.turn.is_taken() {
+            // The statement may only be queued, and must run before its turn ends.
+            ran = Box::pin(self.confirm_prediction()).await.map(drop).map_err(Stop::from);
+        }
+        self.link.turn.end_statement(&self.link.resource.undecided.streaks);
         self.conclude(ran).await?;
         self.txn.binding.write_log.after_run(values);
         Ok(())
@@ -162,6 +176,10 @@ impl Session {
             match verdict {
                 RunVerdict::Passed => return Ok(()),
                 RunVerdict::RunAgain => {}
+            }
+            let Self { link, txn, .. } = self;
+            if link.turn.begin_repeat(&link.resource.undecided.streaks) {
+                txn.lock_check(link).take_turn().await?;
             }
         }
     }

@@ -148,7 +148,13 @@ impl Transaction {
 
     /// Global lock checks for this session.
     pub(crate) fn lock_check<'a>(&self, link: &'a mut Link) -> LockCheck<'a> {
-        link.resource.lock_check(self.binding.xid(), link.server.id, &mut link.client, &mut link.server)
+        link.resource.lock_check(
+            self.binding.xid(),
+            link.server.id,
+            &mut link.client,
+            &mut link.server,
+            &mut link.turn,
+        )
     }
 
     /// The client's error for a failed lock check.

@@ -1,0 +1,167 @@
+//! Gives a turn to a statement that steady rollbacks keep from finishing.
+//!
+//! A statement fails, or runs again, if a transaction is rolled back whose rows it may have used. Dynamic SQL may use any row, so
+//! beside many writers one of them nearly always is. After [`FAILURES_BEFORE_TURN`] such runs in a row, the next run gets a turn: its
+//! tables are [closed](super::closure) to new global transactions, and the present ones get time to finish.
+//!
+//! Runs are counted by the statement's text without its values. The client may retry on another connection, so the proxy counts too.
+
+use super::closure::{BRIEF_CLOSURE, Closure};
+use atone_protocol::FENCE;
+use atone_proxy_coordinator_client::{Client, view::ANY_TABLE};
+use atone_proxy_io::activity::RunningStatement;
+use dashmap::DashMap;
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+const FAILURES_BEFORE_TURN: u32 = 3;
+/// A failure is forgotten after this time.
+const MEMORY: Duration = Duration::from_secs(60);
+const MAX_STATEMENTS: usize = 1_000;
+
+/// The runs of one statement that have failed in a row.
+#[derive(Clone)]
+struct Streak {
+    failures: u32,
+    /// The tables of the last one, as lock keys name them.
+    tables: BTreeSet<String>,
+    last: Instant,
+}
+
+impl Streak {
+    fn is_recent(&self) -> bool {
+        self.last.elapsed() < MEMORY
+    }
+}
+
+/// The streaks of all sessions of one database, by statement.
+#[derive(Default)]
+pub struct Streaks {
+    by_statement: DashMap<String, Streak>,
+    /// False if the map is empty, which is the usual case.
+    may_have_any: AtomicBool,
+}
+
+impl Streaks {
+    fn add(&self, statement: &str, run: &Streak) {
+        self.by_statement.retain(|_, streak| streak.is_recent());
+        if let Some(mut streak) = self.by_statement.get_mut(statement) {
+            *streak = Streak { failures: streak.failures + 1, ..run.clone() };
+        } else if self.by_statement.len() < MAX_STATEMENTS {
+            self.by_statement.insert(statement.to_owned(), Streak { failures: 1, ..run.clone() });
+        }
+        self.may_have_any.store(true, Ordering::Relaxed);
+    }
+
+    fn end(&self, statement: &str) {
+        self.by_statement.retain(|text, streak| text != statement && streak.is_recent());
+        if self.by_statement.is_empty() {
+            self.may_have_any.store(false, Ordering::Relaxed);
+        }
+    }
+}
+
+/// One session's failed runs, and its turn.
+#[derive(Default)]
+pub struct Turn {
+    statement: Option<Arc<dyn RunningStatement>>,
+    /// The tables of the check that has failed the statement's latest run.
+    failed_on: Option<BTreeSet<String>>,
+    /// The statement's last run has failed, and has been counted.
+    has_failed: bool,
+    /// The same text may succeed in other sessions, with other values. That must not end the streak of this one.
+    own: Option<(String, Streak)>,
+    closure: Option<Closure>,
+}
+
+impl Turn {
+    /// The session begins a statement. Returns whether that should [take a turn](super::lock_check::LockCheck::take_turn).
+    pub fn begin_statement(&mut self, streaks: &Streaks, statement: Arc<dyn RunningStatement>) -> bool {
+        // PostgreSQL's session may check a statement only when its pipeline runs, so its success is known only now.
+        self.end_statement(streaks);
+        if !std::mem::take(&mut self.has_failed)
+            && let Some(last) = self.counted_text(streaks)
+        {
+            streaks.end(&last);
+            self.own.take_if(|(text, streak)| *text == last || !streak.is_recent());
+        }
+        self.statement = Some(statement);
+        self.starved_of(streaks).is_some()
+    }
+
+    /// Like [`Self::begin_statement`], for another run of the same statement.
+    pub fn begin_repeat(&mut self, streaks: &Streaks) -> bool {
+        self.count_failure(streaks);
+        self.closure.is_none() && self.starved_of(streaks).is_some()
+    }
+
+    /// The statement has not run yet, so the undos that it has waited for have not failed it.
+    pub fn forget_undos(&mut self) {
+        self.failed_on = None;
+    }
+
+    pub fn is_taken(&self) -> bool {
+        self.closure.is_some()
+    }
+
+    /// Counts the statement's failure, if any, and opens its tables.
+    pub fn end_statement(&mut self, streaks: &Streaks) {
+        self.has_failed |= self.failed_on.is_some();
+        self.count_failure(streaks);
+        self.closure = None;
+    }
+
+    pub(crate) fn note_failure(&mut self, tables: &[String]) {
+        self.failed_on = Some(tables.iter().cloned().collect());
+    }
+
+    /// Closes the tables of a starved statement, and returns them.
+    pub(crate) fn close(
+        &mut self,
+        streaks: &Streaks,
+        coordinator: &Client,
+        resource: &str,
+        session: u64,
+    ) -> Option<Vec<String>> {
+        let tables = self.starved_of(streaks)?;
+        let closed = match tables.contains(ANY_TABLE) {
+            true => vec![FENCE],
+            false => tables.iter().map(String::as_str).collect(),
+        };
+        let closure = Closure::new(coordinator, resource, session, closed);
+        closure.reopen_in(BRIEF_CLOSURE);
+        self.closure = Some(closure);
+        Some(tables.into_iter().collect())
+    }
+
+    /// The statement's text, unless no statement has a streak.
+    fn counted_text(&self, streaks: &Streaks) -> Option<String> {
+        let is_counted = self.own.is_some() || streaks.may_have_any.load(Ordering::Relaxed);
+        self.statement.as_ref().filter(|_| is_counted).map(|statement| statement.text_for_operators())
+    }
+
+    fn count_failure(&mut self, streaks: &Streaks) {
+        let (Some(tables), Some(statement)) = (self.failed_on.take(), &self.statement) else { return };
+        let text = statement.text_for_operators();
+        let earlier = self.own.take().filter(|(own, streak)| *own == text && streak.is_recent());
+        let failures = earlier.map_or(0, |(_, streak)| streak.failures) + 1;
+        let streak = Streak { failures, tables, last: Instant::now() };
+        streaks.add(&text, &streak);
+        self.own = Some((text, streak));
+    }
+
+    /// The statement's tables, if it has failed often enough.
+    fn starved_of(&self, streaks: &Streaks) -> Option<BTreeSet<String>> {
+        let text = self.counted_text(streaks)?;
+        let own = self.own.as_ref().filter(|(own, _)| *own == text).map(|(_, streak)| streak.clone());
+        let shared = streaks.by_statement.get(&text).map(|streak| streak.clone());
+        let is_starved = |streak: &Streak| streak.failures >= FAILURES_BEFORE_TURN && streak.is_recent();
+        own.into_iter().chain(shared).find(is_starved).map(|streak| streak.tables)
+    }
+}

@@ -1,0 +1,79 @@
+//! A statement that may use any row of a table finishes, although that table always has a row that will be undone.
+
+use super::client::{Client, Variant};
+use super::cluster::Cluster;
+use super::traffic::Traffic;
+use super::{Checked, Failures, same};
+use atone_tests::servers::Kind;
+
+/// Three runs fail, and the fourth gets a turn.
+const MAX_ATTEMPTS: usize = 6;
+
+const TABLES: [&str; 4] = [
+    "CREATE TABLE stock (id INT PRIMARY KEY, n INT)",
+    "CREATE TABLE report (id INT PRIMARY KEY, total INT)",
+    "INSERT INTO report VALUES (1, 0)",
+    "INSERT INTO stock VALUES (0, 10), (1, 10), (2, 10), (3, 10), (4, 10), (5, 10), (6, 10), (7, 10)",
+];
+
+const MYSQL_ROUTINES: [&str; 2] = [
+    "CREATE FUNCTION total() RETURNS INT READS SQL DATA RETURN (SELECT SUM(n) FROM stock)",
+    "CREATE PROCEDURE sum_up(name TEXT) BEGIN SET @q = CONCAT('SELECT SUM(n) INTO @total FROM ', name); \
+     PREPARE q FROM @q; EXECUTE q; UPDATE report SET total = @total; END",
+];
+
+const POSTGRES_ROUTINES: [&str; 2] = [
+    "CREATE FUNCTION total() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT sum(n) FROM stock); END'",
+    "CREATE PROCEDURE sum_up(name text) LANGUAGE plpgsql \
+     AS 'BEGIN EXECUTE ''UPDATE report SET total = (SELECT sum(n) FROM '' || name || '')''; END'",
+];
+
+/// Each returns the sum of the committed stock.
+const SCRIPTS: [&str; 4] = [
+    "SELECT total()",
+    "CALL sum_up('stock') | SELECT total FROM report",
+    "UPDATE report SET total = (SELECT SUM(n) FROM stock) | SELECT total FROM report",
+    "UPDATE report SET total = 1 WHERE id = 1 | UPDATE report SET total = total() | SELECT total FROM report",
+];
+
+pub(crate) async fn steady_rollbacks_starve_no_statement(kind: Kind) {
+    let routines = if kind.is_postgres() { POSTGRES_ROUTINES } else { MYSQL_ROUTINES };
+    let (cluster, mut direct) = Cluster::start(kind, &[&TABLES[..], &routines].concat()).await;
+    let mut failures = Failures::default();
+    for (number, script) in SCRIPTS.into_iter().enumerate() {
+        // A global transaction cannot run dynamic SQL.
+        let may_be_global = !script.starts_with("CALL");
+        for variant in Variant::of_case(2 * number).chain(Variant::of_case(2 * number + 1)) {
+            let variant = Variant { global: variant.global && may_be_global, ..variant };
+            direct.must("UPDATE report SET total = 0").await;
+            let order = |number: u32| format!("UPDATE stock SET n = n + 1 WHERE id = {}", number % 8);
+            let total = Traffic::of_rollbacks().run(&cluster, order, retry(&cluster, variant, script)).await;
+            let result = total.and_then(|total| same("the total", total.as_str(), "80"));
+            failures.record(format!("{script}, {variant:?}"), result);
+        }
+    }
+    failures.assert_none();
+}
+
+/// Runs a script as an application with a pool does: each attempt has another connection.
+async fn retry(cluster: &Cluster, variant: Variant, script: &str) -> Checked<String> {
+    let mut errors = Vec::new();
+    while errors.len() < MAX_ATTEMPTS {
+        let mut client = cluster.client(variant).await;
+        let answer = attempt(&mut client, variant, script).await;
+        client.decide(answer.is_ok()).await?;
+        match answer {
+            Ok(total) => return Ok(total),
+            Err(error) if error.starts_with("error 1213") || error.starts_with("error 40001") => {
+                errors.push(error)
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Err(format!("{MAX_ATTEMPTS} attempts have failed: {errors:#?}"))
+}
+
+async fn attempt(client: &mut Client, variant: Variant, script: &str) -> Checked<String> {
+    let answer = if variant.block { client.transaction(script).await } else { client.run(script).await };
+    Ok(answer?.rows.concat().concat())
+}
