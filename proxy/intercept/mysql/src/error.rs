@@ -150,6 +150,15 @@ pub(crate) fn rows_changed(table: &str, captured: u64, written: u64) -> ClientEr
     ClientError::new(ErrorKind::Retry, message)
 }
 
+/// The server has compared a YEAR column with a parameter in another way than with its literal.
+pub(crate) fn year_without_century(table: &str) -> ClientError {
+    let message = format!(
+        "cannot capture the rows of {table}: a parameter for a YEAR column has no century (send four digits). \
+         The local transaction was rolled back"
+    );
+    ClientError::new(ErrorKind::Unsupported, message)
+}
+
 /// The statement wrote rows although its image query failed.
 pub(crate) fn no_before_image(table: &str, cause: &str) -> ClientError {
     let message =

@@ -140,6 +140,17 @@ impl Values {
         origins.any(|origin| matches!(origin, Origin::Parameter(Param::Text(text) | Param::Blob(text)) if is_zero(text)))
     }
 
+    /// Whether a parameter from this index on is a number from 1 to 99, or its text.
+    pub(super) fn has_short_year(&self, first: usize) -> bool {
+        let number = |origin: &Origin| match origin {
+            Origin::Parameter(Param::Number(digits)) => digits.parse().ok(),
+            Origin::Parameter(Param::Double(number)) => Some(*number),
+            Origin::Parameter(Param::Text(text) | Param::Blob(text)) => str::from_utf8(text).ok()?.trim().parse().ok(),
+            _ => None,
+        };
+        self.origins.iter().skip(first).filter_map(number).any(|year: f64| year > 0.0 && year < 100.0)
+    }
+
     /// Whether a parameter has a part that its literal keeps, and that the server may ignore.
     pub(super) fn has_date_with_time(&self) -> bool {
         self.origins.iter().any(|origin| matches!(origin, Origin::Parameter(Param::DateWithTime(_))))
