@@ -498,3 +498,25 @@ async fn the_end_of_a_block_within_a_pipeline_does_not_hide_a_write() {
         }
     }
 }
+
+/// The insert has no plan of its own, and its table's name is cached from the first write on.
+#[tokio::test]
+async fn an_insert_that_execute_runs_is_not_skipped_for_an_undecided_row() {
+    let tables = "CREATE TABLE member (id int PRIMARY KEY, mail int UNIQUE); INSERT INTO member VALUES (1, 1)";
+    for kind in Kind::postgres_versions() {
+        let schema = impatient_schema(kind, "executed_inserts", tables).await;
+        let mut holder = holding(&schema, "INSERT INTO member VALUES (5, 5)").await;
+        let mut session = schema.raw(true).await.unwrap();
+        assert_eq!(error_of(&mut session, "INSERT INTO member VALUES (2, 2)").await, Default::default());
+        for insert in [
+            "INSERT INTO member VALUES (6, $1) ON CONFLICT DO NOTHING",
+            "INSERT INTO member VALUES ($1, 6) ON CONFLICT (id) DO NOTHING",
+            "INSERT INTO member SELECT 6, $1 ON CONFLICT (mail) DO UPDATE SET id = 7 WHERE false",
+            "WITH made AS (INSERT INTO member VALUES (6, $1) ON CONFLICT DO NOTHING RETURNING id) SELECT * FROM made",
+        ] {
+            session.query(&format!("DEALLOCATE ALL; PREPARE add (int) AS {insert}")).await.unwrap();
+            assert_eq!(error_of(&mut session, "EXECUTE add(5)").await.0, "55P03", "{kind:?}: {insert}");
+        }
+        assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+    }
+}

@@ -42,7 +42,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
-use unplanned::TableCode;
+use unplanned::{Searcher, TableCode};
 pub(crate) use unplanned::{may_query_before, rows_read, search_path};
 pub(crate) use waiting::{await_keys, timeouts};
 
@@ -106,7 +106,8 @@ pub(crate) async fn reserve(
         && let Some(own) =
             unplanned::own_searches(txn, &text.statement, executed.is_some(), reserved.table_code)
     {
-        reserved.unplanned_rows = Box::pin(unplanned::wait(link, txn, text, own)).await?.map(Box::new);
+        let searcher = Searcher { execution: text, is_prepared: executed.is_some() };
+        reserved.unplanned_rows = Box::pin(unplanned::wait(link, txn, searcher, own)).await?.map(Box::new);
     }
     for check in reserved.own_rows.iter_mut().chain(reserved.unplanned_rows.as_deref_mut()) {
         if link.block.is_explicit()

@@ -61,13 +61,22 @@ pub(super) fn own_searches(
     }
 }
 
+/// A statement whose searches are looked up.
+#[derive(Clone, Copy)]
+pub(super) struct Searcher<'a> {
+    pub execution: &'a Execution,
+    /// EXECUTE runs it, so the inserts that it skips get no check of their own.
+    pub is_prepared: bool,
+}
+
 /// Waits for the rows that are hidden now, and returns what the check after the statement needs. `None` if it chooses no rows.
 pub(super) async fn wait(
     link: &mut Link,
     txn: &mut Transaction,
-    execution: &Execution,
+    searcher: Searcher<'_>,
     own: OwnSearches,
 ) -> Result<Option<MissCheck>, Stop> {
+    let execution = searcher.execution;
     let begun = Instant::now();
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
@@ -75,7 +84,7 @@ pub(super) async fn wait(
 
     let found = plan.searches(backend, own).await;
     let on_path = |path: &[String]| plan.searches_on_path(&backend.side_effects(), own, path);
-    let uses = uses_in_session(link, txn, execution, &found, &on_path).await?;
+    let uses = uses_in_session(link, txn, searcher, &found, &on_path).await?;
     if uses.is_empty() {
         return Ok(None);
     }
@@ -109,7 +118,8 @@ pub(crate) async fn rows_read(
     }
     let reads = plan.reads(backend);
     let on_path = |path: &[String]| plan.reads_on_path(&backend.side_effects(), path);
-    Ok(uses_in_session(link, txn, execution, &reads.found, &on_path).await?.into_reads())
+    let searcher = Searcher { execution, is_prepared: false };
+    Ok(uses_in_session(link, txn, searcher, &reads.found, &on_path).await?.into_reads())
 }
 
 /// The tables that a statement may use in this session. `on_path` gives its searches under a `search_path`. That path costs a query,
@@ -117,37 +127,37 @@ pub(crate) async fn rows_read(
 async fn uses_in_session(
     link: &mut Link,
     txn: &mut Transaction,
-    execution: &Execution,
+    searcher: Searcher<'_>,
     found: &FoundSearches,
     on_path: &(dyn Fn(&[String]) -> Searches + Sync),
 ) -> Result<TableUses, Stop> {
     let may_narrow = found.depends_on_path && !found.searches.is_empty();
     if !may_narrow || !found.spans_schemas {
-        let uses = uses_of(link, txn, execution, &found.searches).await?;
+        let uses = uses_of(link, txn, searcher, &found.searches).await?;
         // A table that the session cannot name is a sign of such code.
         if !may_narrow || uses.namesakes.is_empty() {
             return Ok(uses);
         }
     }
-    let searches = Box::pin(search_path(link, txn, &execution.statement)).await?.map(|path| on_path(&path));
-    uses_of(link, txn, execution, searches.as_ref().unwrap_or(&found.searches)).await
+    let searches = Box::pin(search_path(link, txn, &searcher.execution.statement)).await?.map(|path| on_path(&path));
+    uses_of(link, txn, searcher, searches.as_ref().unwrap_or(&found.searches)).await
 }
 
 /// The tables that these searches of a statement may use.
 async fn uses_of(
     link: &mut Link,
     txn: &mut Transaction,
-    execution: &Execution,
+    searcher: Searcher<'_>,
     searches: &Searches,
 ) -> Result<TableUses, Stop> {
     let mut uses = TableUses::default();
     // The service account cannot see a function that the open transaction has created.
     let calls_own_function = txn.targets.has_ddl()
-        && execution.statement.plan.calls_unknown(&backend_of(&link.resource).side_effects());
+        && searcher.execution.statement.plan.calls_unknown(&backend_of(&link.resource).side_effects());
     match searches {
         Searches::Listed(searches) if !calls_own_function => {
             for search in searches {
-                add_search(link, txn, execution, search, &mut uses).await?;
+                add_search(link, txn, searcher, search, &mut uses).await?;
             }
         }
         Searches::Listed(_) | Searches::Everywhere => uses.namesakes.push(Namesakes::all(RowUse::Consulted)),
@@ -199,7 +209,7 @@ pub(crate) fn may_query_before(link: &Link, txn: &Transaction, statement: &State
 async fn add_search(
     link: &mut Link,
     txn: &mut Transaction,
-    execution: &Execution,
+    Searcher { execution, is_prepared }: Searcher<'_>,
     search: &Search,
     uses: &mut TableUses,
 ) -> Result<(), Stop> {
@@ -231,6 +241,7 @@ async fn add_search(
     };
     // The statement's own skipped inserts have their check once it has run.
     if search.origin == Origin::Statement
+        && !is_prepared
         && search.lists_rows()
         && execution.statement.plan.may_skip_inserts()
     {
