@@ -23,6 +23,8 @@ use std::{
 const FAILURES_BEFORE_TURN: u32 = 3;
 /// A failure is forgotten after this time.
 const MEMORY: Duration = Duration::from_secs(60);
+/// For how long after a failure the session's statements may be its retry.
+const RETRY_TIME: Duration = Duration::from_secs(5);
 const MAX_STATEMENTS: usize = 1_000;
 
 /// The runs of one statement that have failed in a row.
@@ -104,6 +106,11 @@ impl Turn {
     /// The statement has not run yet, so the undos that it has waited for have not failed it.
     pub fn forget_undos(&mut self) {
         self.failed_on = None;
+    }
+
+    /// Whether a statement has just failed, and has not succeeded since.
+    pub fn expects_retry(&self) -> bool {
+        self.own.as_ref().is_some_and(|(_, streak)| streak.last.elapsed() < RETRY_TIME)
     }
 
     pub fn is_taken(&self) -> bool {

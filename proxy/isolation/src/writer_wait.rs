@@ -175,7 +175,9 @@ impl LockCheck<'_> {
             self.waiter.backend.metrics().reads_without_images.inc();
         }
         let waited = self.follow_writers(&mut finding, wait).await;
-        if finding.is_wide && waited.as_ref().is_err_and(MissError::is_transient) {
+        // A check without a wait only probes, and an undo is harmless to a check for holders.
+        let decides = !wait.is_zero() && !matches!(finding.purpose, Purpose::Holders);
+        if decides && finding.is_wide && waited.as_ref().is_err_and(MissError::is_transient) {
             self.turn.note_failure(&finding.tables);
         }
         waited

@@ -83,7 +83,8 @@ async fn a_year_without_its_century_is_undone_or_refused() {
         for condition in ["made = ?", "? <> made", "made < ?", "id = ? AND made = 2030"] {
             for value in [Value::from(25), Value::from("25")] {
                 sql::begin(&mut conn).await.unwrap();
-                let written = conn.exec_drop(format!("UPDATE y SET v = 1 WHERE {condition}"), (&value,)).await;
+                let written =
+                    conn.exec_drop(format!("UPDATE y SET v = 1 WHERE {condition}"), (&value,)).await;
                 let is_refused = written.as_ref().is_err_and(|error| error.to_string().contains("century"));
                 assert!(
                     written.is_ok() || is_refused && !condition.starts_with("id"),

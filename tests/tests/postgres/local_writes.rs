@@ -502,7 +502,8 @@ async fn the_end_of_a_block_within_a_pipeline_does_not_hide_a_write() {
 /// The insert has no plan of its own, and its table's name is cached from the first write on.
 #[tokio::test]
 async fn an_insert_that_execute_runs_is_not_skipped_for_an_undecided_row() {
-    let tables = "CREATE TABLE member (id int PRIMARY KEY, mail int UNIQUE); INSERT INTO member VALUES (1, 1)";
+    let tables =
+        "CREATE TABLE member (id int PRIMARY KEY, mail int UNIQUE); INSERT INTO member VALUES (1, 1)";
     for kind in Kind::postgres_versions() {
         let schema = impatient_schema(kind, "executed_inserts", tables).await;
         let mut holder = holding(&schema, "INSERT INTO member VALUES (5, 5)").await;

@@ -1,10 +1,13 @@
 //! A statement that may use any row of a table finishes, although that table always has a row that will be undone.
 
 use super::client::{Client, Variant};
-use super::cluster::Cluster;
+use super::cluster::{Cluster, create_schema};
 use super::traffic::Traffic;
 use super::{Checked, Failures, same};
-use atone_tests::servers::Kind;
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::forwarder::Forwarder;
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use std::time::Duration;
 
 /// Three runs fail, and the fourth gets a turn.
 const MAX_ATTEMPTS: usize = 6;
@@ -76,4 +79,35 @@ async fn retry(cluster: &Cluster, variant: Variant, script: &str) -> Checked<Str
 async fn attempt(client: &mut Client, variant: Variant, script: &str) -> Checked<String> {
     let answer = if variant.block { client.transaction(script).await } else { client.run(script).await };
     Ok(answer?.rows.concat().concat())
+}
+
+/// The client learns from another proxy that the undo has ended, before its own proxy does.
+#[tokio::test]
+async fn an_undo_fails_no_retry_through_a_distant_proxy() {
+    let kind = Kind::Pg15;
+    let database = Database::lease(kind).unwrap();
+    let writing = "CREATE FUNCTION sum_up() RETURNS int LANGUAGE sql \
+        AS 'UPDATE report SET total = 0; SELECT sum(n)::int FROM stock'";
+    create_schema(&database, &[&TABLES[..], &[writing]].concat()).await;
+    let coordinator = Coordinator::start(Profile::Debug).unwrap();
+    let link = Forwarder::to_address(&coordinator.grpc()).unwrap();
+    let proxy = |address: &str| Proxy::start(Profile::Debug, Some(address), &[&database]).unwrap();
+    let (near, distant) = (proxy(&coordinator.grpc()), proxy(&link.address()));
+    let mut holder = Client::open(kind, near.port(kind)).await;
+    let mut client = Client::open(kind, distant.port(kind)).await;
+    link.delay(Duration::from_millis(100));
+
+    for prepared in [false, true] {
+        client.prepared = prepared;
+        holder.begin_global().await;
+        holder.run("UPDATE stock SET n = 11 WHERE id = 1").await.unwrap();
+        let xid = holder.xid.clone().expect("it is global");
+        let undo = async {
+            coordinator.api().await_waiters(&xid, 1).await;
+            holder.decide(false).await.unwrap();
+        };
+        let (first, ()) = tokio::join!(client.send("SELECT sum_up()"), undo);
+        assert_eq!(first.unwrap_err().0, "40001");
+        assert_eq!(client.send("SELECT sum_up()").await.unwrap().rows, [["80"]], "prepared: {prepared}");
+    }
 }

@@ -145,7 +145,9 @@ impl Values {
         let number = |origin: &Origin| match origin {
             Origin::Parameter(Param::Number(digits)) => digits.parse().ok(),
             Origin::Parameter(Param::Double(number)) => Some(*number),
-            Origin::Parameter(Param::Text(text) | Param::Blob(text)) => str::from_utf8(text).ok()?.trim().parse().ok(),
+            Origin::Parameter(Param::Text(text) | Param::Blob(text)) => {
+                str::from_utf8(text).ok()?.trim().parse().ok()
+            }
             _ => None,
         };
         self.origins.iter().skip(first).filter_map(number).any(|year: f64| year > 0.0 && year < 100.0)

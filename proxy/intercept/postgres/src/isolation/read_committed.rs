@@ -90,6 +90,10 @@ impl Reads {
             }
         }
         self.mentioned |= tag == b'B' && mentions_atone(message.body()) && mentions_isolation();
+        // The client may have learned of an undo's end from another proxy. That undo must not fail its retry too.
+        if self.between_batches && link.turn.expects_retry() && link.resource.coordinator.connected() {
+            link.resource.undecided.catch_up().await;
+        }
         self.between_batches = matches!(tag, b'S' | b'Q' | b'F');
         if self.is_enabled() {
             // A proxy that has just started waits for its first leader.

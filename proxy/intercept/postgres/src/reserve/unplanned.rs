@@ -139,7 +139,8 @@ async fn uses_in_session(
             return Ok(uses);
         }
     }
-    let searches = Box::pin(search_path(link, txn, &searcher.execution.statement)).await?.map(|path| on_path(&path));
+    let searches =
+        Box::pin(search_path(link, txn, &searcher.execution.statement)).await?.map(|path| on_path(&path));
     uses_of(link, txn, searcher, searches.as_ref().unwrap_or(&found.searches)).await
 }
 
