@@ -71,28 +71,31 @@ async fn bytes_bound_as_strings() {
     }
 }
 
-/// MySQL 8.0 takes a parameter 25 for the year 25, and its literal for 2025. No retry could help then.
+/// MySQL 8.0 takes a parameter 25 for the year 25, and its literal for 2025. It also treats their zones differently. No retry helps then.
 #[tokio::test]
-async fn a_year_without_its_century_is_undone_or_refused() {
-    let tables = "CREATE TABLE y (id INT PRIMARY KEY, made YEAR, v INT);
-        INSERT INTO y VALUES (1, 2025, 0), (2, 1999, 0), (25, 2030, 0);\n";
-    let schema = schema("short_years", tables).await;
+async fn a_converted_parameter_is_undone_or_refused() {
+    let tables = "CREATE TABLE y (id INT PRIMARY KEY, made YEAR, at DATETIME, v INT);
+        INSERT INTO y VALUES (1, 2025, '2025-04-01 00:45', 0), (2, 1999, '2025-04-01 06:30', 0), (25, 2030, NULL, 0);\n";
+    let schema = schema("converted", tables).await;
+    let years = ["made = ?", "? <> made", "made < ?", "id = ? AND made = 2030"];
+    let years =
+        years.into_iter().flat_map(|condition| [(condition, Value::from(25)), (condition, "25".into())]);
+    let times = ["at = ?", "(at, v) IN ((?, 0), ('2025-04-01', 1))"];
+    let times = times.map(|condition| (condition, "2025-04-01 06:30:00+05:45".into()));
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
-        for condition in ["made = ?", "? <> made", "made < ?", "id = ? AND made = 2030"] {
-            for value in [Value::from(25), Value::from("25")] {
-                sql::begin(&mut conn).await.unwrap();
-                let written =
-                    conn.exec_drop(format!("UPDATE y SET v = 1 WHERE {condition}"), (&value,)).await;
-                let is_refused = written.as_ref().is_err_and(|error| error.to_string().contains("century"));
-                assert!(
-                    written.is_ok() || is_refused && !condition.starts_with("id"),
-                    "{kind:?} {condition} {value:?}: {written:?}"
-                );
-                assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
-                assert_eq!(schema.dump(kind).await, before, "{kind:?} {condition} {value:?}");
-            }
+        conn.query_drop("SET time_zone = '+00:00', sql_mode = ''").await.unwrap();
+        for (condition, value) in years.clone().chain(times.clone()) {
+            sql::begin(&mut conn).await.unwrap();
+            let written = conn.exec_drop(format!("UPDATE y SET v = 1 WHERE {condition}"), (&value,)).await;
+            let is_refused = written.as_ref().is_err_and(|error| error.to_string().contains("converted"));
+            assert!(
+                written.is_ok() || is_refused && !condition.starts_with("id"),
+                "{kind:?} {condition} {value:?}: {written:?}"
+            );
+            assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
+            assert_eq!(schema.dump(kind).await, before, "{kind:?} {condition} {value:?}");
         }
     }
 }

@@ -150,11 +150,11 @@ pub(crate) fn rows_changed(table: &str, captured: u64, written: u64) -> ClientEr
     ClientError::new(ErrorKind::Retry, message)
 }
 
-/// The server has compared a YEAR column with a parameter in another way than with its literal.
-pub(crate) fn year_without_century(table: &str) -> ClientError {
+/// The server has compared a parameter in another way than its literal, so no retry could help.
+pub(crate) fn converted_parameter(table: &str) -> ClientError {
     let message = format!(
-        "cannot capture the rows of {table}: a parameter for a YEAR column has no century (send four digits). \
-         The local transaction was rolled back"
+        "cannot capture the rows of {table}: the server has converted a parameter of the condition, such as a year without its \
+         century or a time with a zone (send the value as its column has it). The local transaction was rolled back"
     );
     ClientError::new(ErrorKind::Unsupported, message)
 }

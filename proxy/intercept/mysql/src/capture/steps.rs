@@ -182,7 +182,6 @@ pub(crate) fn verify_count(
 ) -> Result<(), WriteError> {
     match rows_matched(server, plan.write.verb, ok) {
         written if written == captured as u64 => Ok(()),
-        _ if plan.may_lack_century => Err(WriteError::Aborted(error::year_without_century(&plan.entry.name))),
         written => Err(WriteError::Aborted(error::rows_changed(&plan.entry.name, captured as u64, written))),
     }
 }

@@ -42,8 +42,6 @@ pub(crate) struct RunPlan {
     pub(crate) is_counter_update: bool,
     /// The form of the values proves that their literals find the rows which the write finds or stores.
     pub(crate) has_proven_values: bool,
-    /// Its condition may compare a YEAR column with a parameter below 100. MySQL 8.0 adds the century only to a literal.
-    pub(crate) may_lack_century: bool,
 }
 
 /// How the rows of a write are found.

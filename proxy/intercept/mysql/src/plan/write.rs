@@ -394,7 +394,6 @@ impl WritePlan {
             params: run.values.literals().clone(),
             is_counter_update: false,
             has_proven_values: false,
-            may_lack_century: false,
         };
         match &self.rows {
             WrittenRows::Inserted(keys) => {
@@ -420,13 +419,14 @@ impl WritePlan {
                     let what = "a condition with the string parameter '0' on a table with a YEAR column (send it as a number)";
                     return Err(Unsupported::new(what).into());
                 }
-                plan.may_lack_century = has_year && run.values.has_short_year(first) && {
+                // MySQL 8.0 adds the century to a literal, and not to a parameter.
+                let may_lack_century = has_year && run.values.has_short_year(first) && {
                     let condition = run.sql.get(condition..).unwrap_or_default().to_lowercase();
                     let mut years = (0..table.columns.len()).filter(|at| table.storage(*at) == Storage::Year);
                     years.any(|at| condition.contains(&table.columns[at].name.to_lowercase()))
                 };
                 plan.has_proven_values =
-                    !plan.may_lack_century && (plan.named.is_some() || run.values.compare_as_literals(first));
+                    !may_lack_century && (plan.named.is_some() || run.values.compare_as_literals(first));
             }
         }
         Ok(plan)
