@@ -22,7 +22,7 @@ use crate::{
 use atone_protocol::planted::{Bug, WINDOW, planted};
 use atone_protocol::{BranchId, LockKey, TxStatus, Xid};
 use atone_proxy_coordinator_client::view::{
-    ANY_TABLE, BranchState, Changes, Database, Moment, RowSet, Seen, Window,
+    ANY_TABLE, BranchState, Changes, Database, Moment, RowSet, Seen, SeenBranch, Window,
 };
 use atone_proxy_database::Entry;
 use atone_sql::{
@@ -157,11 +157,8 @@ impl CommittedRead<'_> {
         }
     }
 
-    /// The rows to replace in a snapshot that has been taken. Their transactions then stay hidden in it.
-    pub async fn in_snapshot(&self, snapshot: &KeptSnapshot) -> Result<(Guess, KeptSnapshot), NoImages> {
-        // A transaction may commit between the two questions, so the one for all tables comes first.
-        let window = snapshot.window();
-
+    /// The branches of all tables that a snapshot from this window may have.
+    async fn branches_in(&self, window: Window) -> Result<Vec<SeenBranch>, NoImages> {
         let all_branches = |view: &Database| {
             view.seen_in(window, self.reader.xid, Changes::Visible, &[RowSet::whole(ANY_TABLE)].into_iter())
         };
@@ -171,14 +168,32 @@ impl CommittedRead<'_> {
         } else {
             view.peek(all_branches)
         };
-        let Some(Seen::Branches(mut siblings)) = seen else { return Err(NoImages::UNSURE) };
+        let Some(Seen::Branches(branches)) = seen else { return Err(NoImages::UNSURE) };
+        Ok(branches)
+    }
+
+    /// The branches whose undo records the session should look for in its snapshot, after [`NoImages::UNSURE`].
+    pub async fn unsure_branches(&self, snapshot: &KeptSnapshot) -> Result<Vec<BranchId>, NoImages> {
+        let branches = self.branches_in(snapshot.window()).await?;
+        let unsure = branches.iter().filter(|seen| snapshot.is_unsure_of(seen)).map(|seen| seen.branch.id);
+        let unsure = Vec::from_iter(unsure);
+        // Without a leader, a missing record may be that of a commit.
+        let may_tell = self.undecided.coordinator().connected() && (1..=MAX_ROWS).contains(&unsure.len());
+        if may_tell { Ok(unsure) } else { Err(NoImages::UNSURE) }
+    }
+
+    /// The rows to replace in a snapshot that has been taken. Their transactions then stay hidden in it.
+    pub async fn in_snapshot(&self, snapshot: &KeptSnapshot) -> Result<(Guess, KeptSnapshot), NoImages> {
+        // A transaction may commit between the two questions, so the one for all tables comes first.
+        let window = snapshot.window();
+        let mut siblings = self.branches_in(window).await?;
 
         let treatment = |key: &LockKey, versions: &[Version<'_>]| match () {
             () if snapshot.changed.contains(key) => Treatment::Keep,
-            () if snapshot.has_images_of(versions[0].suspect) => Treatment::Replace,
+            () if snapshot.has_images_of(&versions[0].suspect.seen) => Treatment::Replace,
             () => Treatment::Unknown,
         };
-        let guess = self.rows_in(window, &snapshot.hidden, &treatment).await?.ok_or(NoImages::UNSURE)?;
+        let guess = self.rows_in(window, snapshot, &treatment).await?.ok_or(NoImages::UNSURE)?;
 
         // The view forgets a transaction when it commits, so the snapshot keeps all its branches.
         let mut hiding = snapshot.clone();
@@ -212,15 +227,15 @@ impl CommittedRead<'_> {
             true => Treatment::Replace,
             false => Treatment::Unknown,
         };
-        self.rows_in(Window::since(since), &[], &treatment).await
+        self.rows_in(Window::since(since), &KeptSnapshot::default(), &treatment).await
     }
 
-    /// The rows to replace in a snapshot from this window. The `earlier` branches count beside those of the view. `None` if the
-    /// committed version of one is not known.
+    /// The rows to replace in a snapshot from this window. The branches that the `snapshot` has hidden count beside those of the
+    /// view. `None` if the committed version of one is not known.
     async fn rows_in(
         &self,
         window: Window,
-        earlier: &[Suspect],
+        snapshot: &KeptSnapshot,
         treatment: &(dyn Fn(&LockKey, &[Version<'_>]) -> Treatment + Sync),
     ) -> Result<Option<Guess>, NoImages> {
         let xid = self.reader.xid;
@@ -236,12 +251,13 @@ impl CommittedRead<'_> {
             Err(Unknown::Gap) => return Ok(None),
             Err(Unknown::NoLeader(_)) => return Err(NoImages::NO_LEADER),
         };
-        for known in earlier {
+        for known in &snapshot.hidden {
             match suspects.iter_mut().find(|suspect| suspect.seen.branch.id == known.seen.branch.id) {
                 Some(same) => same.record = same.record.take().or_else(|| known.record.clone()),
                 None => suspects.push(known.clone()),
             }
         }
+        suspects.retain(|suspect| !snapshot.lacks(&suspect.seen));
         suspects.sort_by_key(|suspect| suspect.seen.registered_at);
         // Without a leader, another look would find the same.
         let unknown =

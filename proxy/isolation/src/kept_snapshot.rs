@@ -3,6 +3,9 @@
 //! The snapshot was taken within a window. A branch that held its global locks throughout that window has the committed rows of that
 //! time as its before images, so those can answer a read. They must then answer all later reads too, also after the branch has
 //! committed, or the reads would not repeat. Only the transaction's own change of a row ends that.
+//!
+//! Of a branch that came or went within the window, only the snapshot itself can tell. A branch commits its undo record with its
+//! rows, and its undo ends that record. So the snapshot has the branch's changes if, and only if, it has that record.
 
 use crate::{
     examine::{Depth, PartKeys, Question, Suspect, rows_met},
@@ -11,11 +14,12 @@ use crate::{
     table_uses::{Role, TableUses},
     undecided::UndecidedRows,
 };
-use atone_protocol::{LockKey, Xid};
+use atone_protocol::{BranchId, LockKey, Xid};
 use atone_proxy_coordinator_client::{
     client::ReadEnd,
-    view::{BranchState, Changes, Moment, Window},
+    view::{BranchState, Changes, Moment, SeenBranch, Window},
 };
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What is known of the snapshot of one local transaction.
 #[derive(Default, Clone)]
@@ -27,6 +31,8 @@ pub struct KeptSnapshot {
     statement_began: Option<Moment>,
     /// All branches of the transactions that a read has hidden.
     pub(crate) hidden: Vec<Suspect>,
+    /// The branches that the snapshot was asked about, each with whether it has their changes.
+    examined: BTreeMap<BranchId, bool>,
     /// The rows that the transaction has certainly changed since, and so sees in its own version.
     pub(crate) changed: KeySet,
     /// The transaction may have ended, and another one may have begun.
@@ -75,6 +81,7 @@ impl KeptSnapshot {
     pub fn may_have_ended(&mut self) {
         self.is_doubtful |= self.since.is_some();
         self.taken = None;
+        self.examined.clear();
     }
 
     pub fn is_doubtful(&self) -> bool {
@@ -122,9 +129,23 @@ impl KeptSnapshot {
         !rows_met(&self.hidden, constants, &question).is_empty()
     }
 
+    /// Of the branches that it was `asked` about, the snapshot has the undo records of the `found` ones.
+    pub fn note_records(&mut self, asked: &[BranchId], found: &BTreeSet<BranchId>) {
+        self.examined.extend(asked.iter().map(|branch| (*branch, found.contains(branch))));
+    }
+
+    /// Whether the snapshot certainly has no change of this branch.
+    pub(crate) fn lacks(&self, seen: &SeenBranch) -> bool {
+        self.examined.get(&seen.branch.id) == Some(&false)
+    }
+
+    /// Whether only its undo record can tell what the snapshot has of this branch. A commit deletes that record too.
+    pub(crate) fn is_unsure_of(&self, seen: &SeenBranch) -> bool {
+        seen.state != BranchState::SplitCommit && !self.lacks(seen) && !self.has_images_of(seen)
+    }
+
     /// Whether the before images of this branch are certainly the committed rows of the snapshot.
-    pub(crate) fn has_images_of(&self, suspect: &Suspect) -> bool {
-        let seen = &suspect.seen;
+    pub(crate) fn has_images_of(&self, seen: &SeenBranch) -> bool {
         let settled = self.taken.as_ref().map_or(Moment::FUTURE, |taken| taken.settled.moment());
         let has_outlasted = match seen.state {
             BranchState::Undecided => true,
@@ -135,6 +156,8 @@ impl KeptSnapshot {
             }
         };
         let was_hidden = self.hidden.iter().any(|hidden| hidden.seen.branch.id == seen.branch.id);
+        let has_record = self.examined.get(&seen.branch.id) == Some(&true);
         seen.registered_at <= self.window().since && (has_outlasted || was_hidden)
+            || has_record && (seen.state != BranchState::SplitCommit || was_hidden)
     }
 }

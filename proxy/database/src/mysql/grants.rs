@@ -1,17 +1,23 @@
-//! Grants application accounts INSERT on the undo table, the outbox and the barrier, and nothing else. They need it
-//! because those rows are part of their own local transaction.
+//! Grants application accounts INSERT on the undo table, the outbox and the barrier. They need it because those rows are part of
+//! their own local transaction. An account whose snapshot must be examined also gets to read which branches have an undo record.
 
 use atone_protocol::dyn_future;
 use dashmap::DashSet;
 use mysql_async::{Conn, prelude::Queryable};
 
-/// Accounts known to have the privilege.
+/// A privilege, and its table.
+pub(super) type Right = (&'static str, &'static str);
+
+/// Neither column shows an xid or an image.
+pub(super) const LIST_BRANCHES: Right = ("SELECT (branch_id, status)", crate::UNDO_LOG);
+
+/// Accounts known to have a right.
 #[derive(Default)]
-pub(super) struct Grants(DashSet<(String, &'static str)>);
+pub(super) struct Grants(DashSet<(String, Right)>);
 
 impl Grants {
-    pub(super) fn known(&self, account: &str, table: &'static str) -> bool {
-        self.0.contains(&(account.to_owned(), table))
+    pub(super) fn known(&self, account: &str, right: Right) -> bool {
+        self.0.contains(&(account.to_owned(), right))
     }
 
     /// Called after a failover: the new server may have different grants.
@@ -25,19 +31,19 @@ impl Grants {
         &self,
         conn: &mut Conn,
         account: &str,
-        table: &'static str,
+        (privilege, table): Right,
     ) -> Result<(), String> {
         let (user, host) =
             account.rsplit_once('@').ok_or_else(|| format!("'{account}' is not of the form user@host"))?;
         let quote = |text: &str| format!("'{}'", text.replace('\\', "\\\\").replace('\'', "''"));
-        let grant = format!("GRANT INSERT ON {table} TO {}@{}", quote(user), quote(host));
+        let grant = format!("GRANT {privilege} ON {table} TO {}@{}", quote(user), quote(host));
         conn.query_drop(&grant).await.map_err(|error| {
             format!(
-                "the service account cannot grant {account} INSERT on {table} ({error}). Ask a \
+                "the service account cannot grant {account} {privilege} on {table} ({error}). Ask a \
                  DBA to run: {grant}"
             )
         })?;
-        self.0.insert((account.to_owned(), table));
+        self.0.insert((account.to_owned(), (privilege, table)));
         Ok(())
     }
 }

@@ -413,12 +413,21 @@ impl MySql {
 
     /// Lets an application's account insert into one of the proxy's tables.
     pub async fn allow_insert(&self, account: &str, table: &'static str) -> Result<(), BackendError> {
-        if self.grants.known(account, table) {
+        self.allow(account, ("INSERT", table)).await
+    }
+
+    /// Lets an application's account see which branches have an undo record.
+    pub async fn allow_branch_list(&self, account: &str) -> Result<(), BackendError> {
+        self.allow(account, grants::LIST_BRANCHES).await
+    }
+
+    async fn allow(&self, account: &str, right: grants::Right) -> Result<(), BackendError> {
+        if self.grants.known(account, right) {
             return Ok(());
         }
         let (mut conn, _) = self.connection().await?;
         self.grants
-            .give(&mut conn, account, table)
+            .give(&mut conn, account, right)
             .await
             .map_err(|what| BackendError::misconfigured(&self.name, what))
     }

@@ -12,6 +12,7 @@ mod coordinator_waits;
 mod failures;
 mod guards;
 mod jobs;
+mod kept_snapshots;
 mod leftovers;
 mod loads;
 mod manual;

@@ -202,7 +202,7 @@ impl Rerun {
     }
 
     /// Whether a run may still try to avoid a wait.
-    fn may_avoid_waits(&self) -> bool {
+    pub(crate) fn may_avoid_waits(&self) -> bool {
         self.repeats.may_avoid_waits()
     }
 

@@ -9,15 +9,17 @@ use crate::{
     error::STOPPED,
     global::is_temporary,
     isolation::has_lasting_effect,
-    link::{End, Link, QueryResult, Relayed, prepare_in_place, show_create},
+    link::{End, Link, QueryResult, Relayed, TextRow, prepare_in_place, show_create},
     local::finish_relayed,
     plan::Sql,
     settings::{SETTING, Settings},
     statement::Statement,
     transaction::{OwnRows, Reading, Transaction},
 };
+use atone_protocol::BranchId;
 use atone_proxy_branch::ClientError;
 use atone_proxy_coordinator_client::view::Moment;
+use atone_proxy_database::UNDO_LOG;
 use atone_proxy_io::net::Packet;
 use atone_proxy_io::wire::mysql::retyped::Retyper;
 use atone_proxy_isolation::{
@@ -29,7 +31,7 @@ use atone_proxy_isolation::{kept_snapshot::KeptSnapshot, restricted::Restricted}
 use atone_sql::{condition::edited, mysql::sql::identifier};
 use atone_sql::{table::Table, token::Kind};
 use atone_undo_log::images::mysql::committed::{ReadColumn, ReadContext, committed_rows, compares_exactly};
-use std::{io, time::Instant};
+use std::{collections::BTreeSet, io, time::Instant};
 
 const PIN: [&str; 2] = [
     "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
@@ -113,6 +115,30 @@ async fn take_snapshot(link: &mut Link, tx: &mut Transaction, reading: &Reading)
     Ok(())
 }
 
+/// Those of these branches whose undo records the session's snapshot has.
+async fn records_in_snapshot(
+    link: &mut Link,
+    branches: &[BranchId],
+) -> Result<BTreeSet<BranchId>, Unanswered> {
+    let account = link.settings().await?.account.clone();
+    if let Err(error) = link.mysql.allow_branch_list(&account).await {
+        tracing::debug!(%error, "a read cannot examine its snapshot");
+        return Err(NoImages::UNSURE.into());
+    }
+    let ids = Vec::from_iter(branches.iter().map(|branch| branch.as_u64().to_string())).join(", ");
+    // The LIMIT overrides the session's `sql_select_limit`.
+    let query = format!(
+        "SELECT DISTINCT branch_id FROM {UNDO_LOG} WHERE status = 'NORMAL' AND branch_id IN ({ids}) LIMIT {}",
+        branches.len()
+    );
+    let QueryResult::Rows(rows) = link.server.query_one(&query).await? else {
+        return Err(NoImages::UNSURE.into());
+    };
+    let branch =
+        |row: &TextRow| str::from_utf8(row.first()?.as_deref()?).ok()?.parse().ok().map(BranchId::new);
+    Ok(rows.iter().map(branch).collect::<Option<_>>().ok_or(NoImages::UNSURE)?)
+}
+
 /// A read whose first run has met an undecided change.
 pub(super) struct ImageRead<'a> {
     pub reading: &'a Reading,
@@ -123,6 +149,8 @@ pub(super) struct ImageRead<'a> {
     pub arrived: Moment,
     /// Its transaction may have written rows that the proxy has not recorded.
     pub has_unknown_writes: bool,
+    /// Its transaction can begin again with a new snapshot.
+    pub may_restart: bool,
 }
 
 /// The reply to a rewritten read.
@@ -249,7 +277,14 @@ impl ImageRead<'_> {
         if !tx.snapshot.is_taken() {
             take_snapshot(link, tx, self.reading).await?;
         }
-        let (guess, hiding) = read.in_snapshot(&tx.snapshot).await?;
+        let (guess, hiding) = match read.in_snapshot(&tx.snapshot).await {
+            Err(NoImages::UNSURE) if tx.snapshot.is_taken() && !self.may_restart => {
+                let unsure = read.unsure_branches(&tx.snapshot).await?;
+                tx.snapshot.note_records(&unsure, &records_in_snapshot(link, &unsure).await?);
+                read.in_snapshot(&tx.snapshot).await?
+            }
+            found => found?,
+        };
         if !tx.snapshot.is_taken() {
             return Err(NoImages::OTHER_TABLES.into());
         }

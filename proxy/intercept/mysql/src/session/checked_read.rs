@@ -267,6 +267,9 @@ impl Session {
                     head,
                     arrived: window.since,
                     has_unknown_writes,
+                    may_restart: read.restart.is_some()
+                        && link.server.xa().is_none()
+                        && rerun.may_avoid_waits(),
                 };
                 images.answer(link, tx, read.snapshot).await
             }
