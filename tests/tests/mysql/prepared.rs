@@ -75,7 +75,8 @@ async fn bytes_bound_as_strings() {
 #[tokio::test]
 async fn a_converted_parameter_is_undone_or_refused() {
     let tables = "CREATE TABLE y (id INT PRIMARY KEY, made YEAR, at DATETIME, v INT);
-        INSERT INTO y VALUES (1, 2025, '2025-04-01 00:45', 0), (2, 1999, '2025-04-01 06:30', 0), (25, 2030, NULL, 0);\n";
+        INSERT INTO y VALUES (1, 2025, '2025-04-01 00:45', 0), (2, 1999, '2025-04-01 06:30', 0), (25, 2030, NULL, 0);
+        CREATE TABLE one (k INT PRIMARY KEY); INSERT INTO one VALUES (1);\n";
     let schema = schema("converted", tables).await;
     let years = ["made = ?", "? <> made", "made < ?", "id = ? AND made = 2030"];
     let years =
@@ -86,9 +87,11 @@ async fn a_converted_parameter_is_undone_or_refused() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         conn.query_drop("SET time_zone = '+00:00', sql_mode = ''").await.unwrap();
-        for (condition, value) in years.clone().chain(times.clone()) {
+        let conditions = years.clone().chain(times.clone());
+        for ((condition, value), tables) in conditions.flat_map(|one| [(one.clone(), "y"), (one, "y, one")]) {
             sql::begin(&mut conn).await.unwrap();
-            let written = conn.exec_drop(format!("UPDATE y SET v = 1 WHERE {condition}"), (&value,)).await;
+            let written =
+                conn.exec_drop(format!("UPDATE {tables} SET v = 1 WHERE {condition}"), (&value,)).await;
             let is_refused = written.as_ref().is_err_and(|error| error.to_string().contains("converted"));
             assert!(
                 written.is_ok() || is_refused && !condition.starts_with("id"),

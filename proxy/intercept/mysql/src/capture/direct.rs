@@ -14,8 +14,8 @@ use super::{
     images,
     job::{Job, Ran},
     steps::{
-        before_images, first_queries, refuse_inexact, refuse_too_large, rows_matched, send_write,
-        verify_count,
+        before_images, first_queries, refuse_converted, refuse_inexact, refuse_too_large, rows_matched,
+        send_write, verify_count,
     },
     write_error::{WriteError, rows_of, table_of},
 };
@@ -94,14 +94,8 @@ pub(crate) async fn capture_directly(
         return Err(WriteError::Aborted(error::no_before_image(&plan.entry.name, &why)));
     }
     if let Err(mismatch) = verify_count(&link.server, plan, captured.len() + plan.inserted.len(), &ran.ok) {
-        // The captured rows are locked, and at REPEATABLE READ so are the gaps. No other session can then be the cause.
         let has_fewer = rows_matched(&link.server, write.verb, &ran.ok) < captured.len() as u64;
-        if plan.image.is_some() && write.stable && !plan.has_proven_values {
-            let settings = link.settings().await?;
-            if has_fewer || !link.may_be_read_committed(&settings).await? {
-                return Err(WriteError::Aborted(error::converted_parameter(&plan.entry.name)));
-            }
-        }
+        refuse_converted(link, job, has_fewer).await?;
         return Err(mismatch);
     }
     if moving.is_some() || !plan.key_expressions.is_empty() || auto_increment::mixes(&keys) {

@@ -9,7 +9,7 @@ use super::{
     computed_keys::save_diagnostics,
     images,
     job::{Compared, Job},
-    steps::{before_images, first_queries, rows_matched, send_write},
+    steps::{before_images, first_queries, refuse_converted, rows_matched, send_write},
     watch::{Difference, Watch},
     write_error::{WriteError, altered, refused, rows_of, table_of},
 };
@@ -168,7 +168,11 @@ async fn compare_matching(
             changed == differing || changed > differing && all_matched
         }
     };
-    if complete { record_differences(&link.resource, branch, differences, false) } else { Err(not_found()) }
+    if !complete {
+        refuse_converted(link, job, false).await?;
+        return Err(not_found());
+    }
+    record_differences(&link.resource, branch, differences, false)
 }
 
 /// The statement restricted to the matched rows, where its count could not prove that it wrote no others.

@@ -8,6 +8,7 @@ use super::{
 use crate::{
     error,
     link::{Link, QueryResult, ServerConnection, TextRow, show_create},
+    plan::Prediction,
     plan::RunPlan,
     transaction::Branch,
 };
@@ -184,4 +185,27 @@ pub(crate) fn verify_count(
         written if written == captured as u64 => Ok(()),
         written => Err(WriteError::Aborted(error::rows_changed(&plan.entry.name, captured as u64, written))),
     }
+}
+
+/// A write has found other rows than its image query. Refuses it if only a parameter can be the cause, since no retry helps then.
+/// `has_fewer`: it has missed a captured row.
+pub(crate) async fn refuse_converted(
+    link: &mut Link,
+    job: Job<'_>,
+    has_fewer: bool,
+) -> Result<(), WriteError> {
+    let plan = job.plan;
+    if plan.has_proven_values
+        || plan.image.is_none()
+        || !plan.write.stable
+        || plan.prediction != Prediction::Locked
+    {
+        return Ok(());
+    }
+    // The captured rows are locked, and at REPEATABLE READ so are the gaps.
+    let settings = link.settings().await?;
+    if has_fewer || !link.may_be_read_committed(&settings).await? {
+        return Err(WriteError::Aborted(error::converted_parameter(&plan.entry.name)));
+    }
+    Ok(())
 }
