@@ -114,7 +114,7 @@ const MYSQL_READS: [Form; 7] = [
 
 const POSTGRES_READS: [Form; 10] = [
     "SELECT id, {c} FROM {a} ORDER BY id, k OFFSET 1 ROWS FETCH FIRST 2 ROWS ONLY",
-    "SELECT v.p, y.n FROM (SELECT id, k FROM {a} ORDER BY id, k FETCH NEXT ROW ONLY) v(p, q) LEFT JOIN b y ON y.k = v.p",
+    "SELECT v.p, y.n FROM (SELECT id, k FROM {a} ORDER BY id, k FETCH NEXT ROW ONLY) v(p, q) LEFT JOIN b y ON y.k = v.p ORDER BY 1, 2",
     "SELECT id, {c} FROM ONLY {a}",
     "SELECT x::text FROM {a} x",
     "SELECT to_jsonb(x) FROM {a} x WHERE {A}",
