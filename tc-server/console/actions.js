@@ -8,7 +8,8 @@ import { el, requestRefresh } from "./dom.js";
  * @property {string} target What it applies to, such as "transaction 01MASF3S7BKZ17".
  * @property {string} text What it will do.
  * @property {string} path
- * @property {Record<string, string>} [fields] Fixed fields of the request.
+ * @property {Record<string, unknown>} [fields] Fixed fields of the request.
+ * @property {(reply: import("./api.js").Json) => string | false} [failureOf] What an accepted request has not achieved.
  * @property {[value: string, title: string, text: string][]} [choices] The values of `how`.
  */
 
@@ -21,13 +22,14 @@ export function button(action) {
 }
 
 /** @param {Action} action */
-function ask({ label, target, text, path, fields, choices }) {
+function ask({ label, target, text, path, fields, choices, failureOf }) {
   const choice = (/** @type {string[]} */ [value, title, more]) => {
     const input = el("input", { type: "radio", name: "how", value, required: true });
     return el("label", { class: "choice" }, input, el("span", {}, el("strong", {}, title), " ", more));
   };
   const failure = el("p", { class: "warning", role: "alert", hidden: true });
   const submit = el("button", { type: "submit", class: "primary" }, label);
+  const cancel = el("button", { type: "button", onclick: () => dialog.close() }, "Cancel");
   const form = el(
     "form",
     {},
@@ -37,20 +39,20 @@ function ask({ label, target, text, path, fields, choices }) {
     el("label", {}, "Reason", el("input", { name: "reason", required: true, maxlength: 250, autocomplete: "off" })),
     !user.name && el("label", {}, "Your name", el("input", { name: "by", required: true, maxlength: 32 })),
     failure,
-    el("div", { class: "buttons" }, el("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), submit),
+    el("div", { class: "buttons" }, cancel, submit),
   );
   /** @type {HTMLDialogElement} */
   const dialog = el("dialog", { "aria-labelledby": "dialog-title", onclose: () => dialog.remove() }, form);
+  // A request that has been sent cannot be taken back, so the dialog stays until its outcome is known.
+  dialog.addEventListener("cancel", (event) => cancel.disabled && event.preventDefault());
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
-    submit.disabled = true;
-    try {
-      await post(path, { by: user.name, ...fields, ...Object.fromEntries(new FormData(form)) });
-      dialog.close();
-    } catch (error) {
-      Object.assign(failure, { textContent: messageOf(error), hidden: false });
-      submit.disabled = false;
-    }
+    [submit.disabled, cancel.disabled] = [true, true];
+    const body = { by: user.name, ...fields, ...Object.fromEntries(new FormData(form)) };
+    const problem = await post(path, body).then((reply) => failureOf?.(reply), messageOf);
+    [submit.disabled, cancel.disabled] = [false, false];
+    if (problem) Object.assign(failure, { textContent: problem, hidden: false });
+    else dialog.close();
     requestRefresh();
   });
   // A dialog must not stay above the page of something else.

@@ -9,6 +9,7 @@ import locks from "./pages/locks.js";
 import losses from "./pages/losses.js";
 import messages from "./pages/messages.js";
 import overview from "./pages/overview.js";
+import resolutions from "./pages/resolutions.js";
 import sessions from "./pages/sessions.js";
 import transaction from "./pages/transaction.js";
 import transactions from "./pages/transactions.js";
@@ -22,6 +23,7 @@ const THEME = "atone-theme";
 const PAGES = [
   ["", "Overview", overview],
   ["transactions", "Transactions", transactions],
+  ["resolutions", "Resolutions", resolutions],
   ["locks", "Locks", locks],
   ["sessions", "Sessions", sessions],
   ["coverage", "Coverage", coverage],

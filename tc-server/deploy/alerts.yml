@@ -9,6 +9,12 @@ groups:
         annotations:
           summary: "{{ $value }} rollbacks are blocked and hold their locks."
           description: "Run atone health, then atone tx show and atone tx resolve."
+      - alert: AtoneDirectWriteKept
+        expr: sum(increase(atone_direct_writes_kept_total[1h])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Rows were changed without the proxy while a transaction held them, and that transaction has rolled back."
+          description: "The direct write may have acted on an undone value. Run atone resolutions, and check those rows."
       - alert: AtoneCommitsLost
         expr: sum(atone_losses_unacknowledged) > 0
         labels: { severity: critical }

@@ -16,6 +16,7 @@ mod metrics;
 mod openapi;
 mod primaries;
 mod readiness;
+mod resolutions;
 mod show;
 mod transactions;
 
@@ -201,6 +202,12 @@ fn leader_routes() -> Vec<Route> {
         Route::post("/v1/transactions/{xid}/branches/{branch}/resolve", "resolve_branch", branches::resolve)
             .body::<api::ResolveBody>()
             .reply::<api::Resolved>(&[200]),
+        Route::post("/v1/resolutions", "resolve_with_preview", resolutions::resolve)
+            .body::<api::ResolutionBody>()
+            .reply::<api::ResolutionPlan>(&[200]),
+        Route::get("/v1/resolutions", "list_resolutions", resolutions::list)
+            .query(resolutions::LIST_QUERY)
+            .reply::<api::RecordedResolutions>(&[200]),
         Route::post("/v1/transactions/{xid}/decide", "decide_in_doubt", transactions::decide)
             .body::<api::InDoubtBody>()
             .reply::<api::Outcome>(&[200]),

@@ -1,5 +1,6 @@
 // Drives the console in Chromium. tests/tests/lifecycle/console.rs prepares the cluster and sets these variables.
 import assert from "node:assert/strict";
+import { createInterface } from "node:readline";
 import { chromium } from "playwright-core";
 
 const { CHROMIUM, CONSOLE, VIEW_TOKEN, OPERATE_TOKEN, XID, MARKUP, ATONE_SCREENSHOTS } = process.env;
@@ -22,6 +23,14 @@ const open = (name) => page.getByRole("navigation").getByRole("link", { name }).
 
 async function screenshot(name) {
   if (ATONE_SCREENSHOTS) await page.screenshot({ path: `${ATONE_SCREENSHOTS}/${name}.png`, fullPage: true });
+}
+
+const replies = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+
+/** Has the test do something to the cluster, and waits until it has. */
+async function ask(step) {
+  console.log(step);
+  await replies.next();
 }
 
 async function signIn(token) {
@@ -53,9 +62,8 @@ try {
   await screenshot("overview");
   await page.locator(".alarm").getByRole("link", { name: XID }).click();
   await sees("need a token with the role operate");
-  assert(await button("Resolve").isDisabled());
-  await button("Resolve").evaluate((one) => one.removeAttribute("disabled") ?? one.click());
-  await page.getByLabel("Restore").check();
+  assert(await button("Retry").isDisabled());
+  await button("Retry").evaluate((one) => one.removeAttribute("disabled") ?? one.click());
   await page.getByLabel("Reason").fill("not allowed");
   await page.keyboard.press("Enter");
   await sees("permission denied");
@@ -132,18 +140,29 @@ try {
   assert.notEqual(await background(), light);
 
   // A dialog names its target, and does not outlive its page.
-  await activate(button("Resolve"));
+  await activate(button("Retry"));
   await page.getByRole("dialog", { name: XID }).waitFor();
   await page.goBack();
   await page.locator("dialog").waitFor({ state: "detached" });
   await page.goForward();
 
-  await activate(button("Resolve"));
-  await page.keyboard.press("ArrowDown");
-  await page.keyboard.press("Tab");
+  // A resolution applies only to the rows as they were shown.
+  await activate(page.getByRole("link", { name: "Preview: Restore" }));
+  await page.getByRole("columnheader", { name: "Becomes" }).waitFor();
+  assert.deepEqual((await row.getByRole("cell").allTextContents()).slice(3), [`'${MARKUP}'`, "'new'"]);
+  await ask("change the row");
+  await activate(button("Apply"));
+  await page.keyboard.type("too late");
+  await page.keyboard.press("Enter");
+  await sees("have changed since that preview");
+  await page.keyboard.press("Escape");
+  await activate(button("Preview again"));
+  await sees("'recounted'");
+  await activate(button("Apply"));
   await page.keyboard.type(`counted ${MARKUP}`);
   await screenshot("resolve-dark");
   await page.keyboard.press("Enter");
+  await page.getByRole("row").filter({ hasText: `counted ${MARKUP}` }).getByRole("link", { name: XID }).click();
   await page.locator(".summary").getByText("rolled back").waitFor();
   await screenshot("transaction-dark");
   await button("Theme").click();
@@ -173,4 +192,6 @@ try {
   throw error;
 } finally {
   await browser.close();
+  await replies.return();
+  process.stdin.destroy();
 }

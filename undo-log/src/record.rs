@@ -8,6 +8,7 @@ mod adapt;
 mod codec;
 mod counters;
 pub(crate) mod decimal;
+mod direct_writes;
 mod effects;
 mod environment;
 mod migrate;
@@ -18,6 +19,7 @@ mod version;
 
 pub use adapt::Dropped;
 pub use counters::{CounterTable, DeclaredColumns};
+pub use direct_writes::SharedColumns;
 pub use effects::Effect;
 pub use environment::Environment;
 

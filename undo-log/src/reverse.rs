@@ -127,26 +127,39 @@ pub fn force<'r>(found: &'r UndoRecord, tables: &[Table], current: &[Option<Row>
     plan(found, tables, current, true)
 }
 
-/// With `forced`, a moved row need not be at its new key.
-fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], forced: bool) -> Verdict<'r> {
+/// The rows that match neither their after image nor their before image.
+pub fn dirty_rows(record: &UndoRecord, tables: &[Table], current: &[Option<Row>]) -> Vec<Dirty> {
+    unexpected_rows(record, tables, current, false)
+}
+
+fn unexpected_rows(
+    record: &UndoRecord,
+    tables: &[Table],
+    current: &[Option<Row>],
+    forced: bool,
+) -> Vec<Dirty> {
     let first = record.first_images();
     let mut dirty = Vec::new();
-    let mut skip = Vec::with_capacity(record.rows.len());
     for ((row_entry, current), first) in record.rows.iter().zip(current).zip(&first) {
-        let as_left = row_entry.after == *current;
-        skip.push(!as_left);
         let table = &tables[row_entry.table as usize];
         // Without a key, a missing copy may have been changed rather than deleted.
-        if !as_left && (current.as_ref() != *first || table.is_keyless() && !forced) {
+        if row_entry.after != *current && (current.as_ref() != *first || table.is_keyless() && !forced) {
             dirty.push(describe(table, row_entry, current.as_ref()));
         }
     }
     if !forced {
         dirty.extend(vanished(record, tables, current, &first));
     }
+    dirty
+}
+
+/// With `forced`, a moved row need not be at its new key.
+fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], forced: bool) -> Verdict<'r> {
+    let dirty = unexpected_rows(record, tables, current, forced);
     if !dirty.is_empty() {
         return Verdict::Dirty(dirty);
     }
+    let skip = Vec::from_iter(record.rows.iter().zip(current).map(|(row, current)| row.after != *current));
     let mut state: Vec<Option<&Row>> = record.rows.iter().map(|r| r.after.as_ref()).collect();
     let mut steps = Vec::new();
     for change in record.changes.iter().rev() {

@@ -36,7 +36,9 @@ mod table_rights;
 
 pub use atone_sql::outline::blind_queries;
 pub use catalog::column_limits::ColumnLimits;
-pub use catalog::counters::{CounterColumns, DeclaredCounters, version_column};
+pub use catalog::counters::{
+    CounterColumns, DeclaredCounters, automatic_columns, quantity_columns, version_column,
+};
 pub use catalog::entry::{
     DialectEntry, Entry, MySqlEntry, Neighborhood, PostgresEntry, Reach, Reference, Tables,
 };

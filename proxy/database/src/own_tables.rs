@@ -75,6 +75,7 @@ pub(crate) struct Syntax {
     pub create_enlisted: &'static str,
     /// What follows an INSERT into `atone.enlisted`, so that it updates an existing row.
     pub renew_enlisted: &'static str,
+    pub create_resolutions: &'static str,
     pub create_progress: &'static str,
     /// What follows an INSERT into `atone.progress`, so that it advances an existing row to `{time}`.
     pub advance_progress: &'static str,

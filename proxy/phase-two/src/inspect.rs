@@ -1,124 +1,181 @@
 //! Inspection of a branch for an operator: each row's before image, after image and current value, as text.
 //! It locks no rows.
 
-use super::{restore::adapt_table, rows::rows_of};
+use super::{
+    remedy,
+    rows::{adapt_table, rows_of},
+};
 use atone_protocol::{InspectedColumn, InspectedRow, Inspection};
-use atone_proxy_database::Signer;
-use atone_proxy_database::{Backend, BackendError, Tx};
+use atone_proxy_database::{Backend, BackendError, Entry, Signer, Tx};
 use atone_sql::table::{ColumnKind, Row};
-use atone_undo_log::record::{DeclaredColumns, Dropped, UndoRecord};
+use atone_undo_log::record::{Dropped, UndoRecord};
 use std::{mem::size_of, sync::Arc};
 
-const MAX_ROWS: u32 = 1_000;
+const MAX_ROWS: usize = 1_000;
 /// Keeps the reply well below the frame size limit of the coordinator.
-const MAX_BYTES: usize = 1 << 20;
+pub(crate) const MAX_BYTES: usize = 1 << 20;
 
 /// A row's three images.
 struct Images<'r> {
     before: Option<&'r Row>,
     after: Option<&'r Row>,
     current: Option<&'r Row>,
+    /// The row after a resolution, if there is one.
+    becomes: Option<Option<&'r Row>>,
+}
+
+/// Which rows are shown. The dirty ones come first.
+#[derive(Clone, Copy)]
+pub(crate) struct Selection {
+    pub max_rows: usize,
+    /// Also those that are not dirty.
+    pub has_clean_rows: bool,
+}
+
+impl Selection {
+    pub(crate) const ALL: Self = Self { max_rows: MAX_ROWS, has_clean_rows: true };
+}
+
+/// A branch's record, and its rows as they are now.
+pub(crate) struct Found {
+    pub record: UndoRecord,
+    pub current: Vec<Option<Row>>,
+    /// Those of the record's tables. `None` if the rows of one cannot be compared.
+    pub entries: Vec<Option<Arc<Entry>>>,
+    /// Why not.
+    pub trouble: String,
 }
 
 /// Inspects the branch, and returns the primary's identity.
 pub(crate) async fn inspect(
     backend: &Backend,
     signer: Signer<'_>,
-    (rows, all): (u32, bool),
+    selection: Selection,
 ) -> Result<(Inspection, Arc<str>), BackendError> {
     let mut tx = backend.begin_reading().await?;
     let primary = tx.primary().clone();
-    let inspection = inspect_in(backend, &mut tx, signer, rows.min(MAX_ROWS) as usize, all).await?;
+    let inspection = match Found::read(&mut tx, signer, Dropped::Refuse).await? {
+        Ok(mut found) => {
+            found.rebase(backend);
+            found.shown(&mut tx, None, selection).await?
+        }
+        Err(without_rows) => without_rows,
+    };
     tx.rollback().await?;
     Ok((inspection, primary))
 }
 
-async fn inspect_in(
-    backend: &Backend,
-    tx: &mut Tx,
-    signer: Signer<'_>,
-    rows: usize,
-    all: bool,
-) -> Result<Inspection, BackendError> {
-    let Some((status, parts)) = tx.read_record(signer.xid, signer.branch).await? else {
-        return Ok(Inspection { record: "none".into(), ..Inspection::default() });
-    };
-    let mut inspection = Inspection { record: status.to_lowercase(), ..Inspection::default() };
-    if status != "NORMAL" {
-        return Ok(inspection);
-    }
-    let mut record = match signer.decode(parts) {
-        Ok(record) => record,
-        Err(why) => return Ok(Inspection { trouble: why, ..inspection }),
-    };
-    let mut current = vec![None; record.rows.len()];
-    let mut known = Vec::with_capacity(record.tables.len());
-    let mut declared = vec![DeclaredColumns::default(); record.tables.len()];
-    for (at, declared) in declared.iter_mut().enumerate() {
-        let read = match adapt_table(tx, &mut record, at, Dropped::Refuse).await? {
-            Ok(entry) => {
-                *declared = backend.counters().for_undo(&entry);
-                rows_of(tx, &record, (at, &entry), &mut current).await?
-            }
-            Err(why) => Err(why),
+impl Found {
+    /// The inner error says why the branch has no rows.
+    pub(crate) async fn read(
+        tx: &mut Tx,
+        signer: Signer<'_>,
+        dropped: Dropped,
+    ) -> Result<Result<Self, Inspection>, BackendError> {
+        let Some((status, parts)) = tx.read_record(signer.xid, signer.branch).await? else {
+            return Ok(Err(Inspection { record: "none".into(), ..Inspection::default() }));
         };
-        known.push(read.is_ok());
-        if let Err(why) = read {
-            let and = if inspection.trouble.is_empty() { "" } else { "; " };
-            inspection.trouble += &format!("{and}{why}");
+        let without_rows = Inspection { record: status.to_lowercase(), ..Inspection::default() };
+        if status != "NORMAL" {
+            return Ok(Err(without_rows));
+        }
+        let mut record = match signer.decode(parts) {
+            Ok(record) => record,
+            Err(why) => return Ok(Err(Inspection { trouble: why, ..without_rows })),
+        };
+
+        let mut current = vec![None; record.rows.len()];
+        let mut entries = Vec::new();
+        let mut troubles = Vec::new();
+        for at in 0..record.tables.len() {
+            let read = match adapt_table(tx, &mut record, at, dropped).await? {
+                Ok(entry) => rows_of(tx, &record, (at, &entry), &mut current).await?.map(|()| entry),
+                Err(why) => Err(why),
+            };
+            entries.push(read.map_err(|why| troubles.push(why)).ok());
+        }
+        Ok(Ok(Self { record, current, entries, trouble: troubles.join("; ") }))
+    }
+
+    /// See [`remedy::digest`].
+    pub(crate) fn digest(&self, backend: &Backend) -> String {
+        remedy::digest(backend, &self.record, &self.entries, &self.current)
+    }
+
+    /// Takes the other transactions' counter updates into the images.
+    pub(crate) fn rebase(&mut self, backend: &Backend) {
+        let declared = |at: usize| self.entries[at].as_ref().map(|entry| backend.counters().for_undo(entry));
+        if let Err(why) = self.record.rebase(&self.current, |at| declared(at).unwrap_or_default()) {
+            self.trouble = why;
         }
     }
-    if let Err(why) = record.rebase(&current, |at| declared[at].clone()) {
-        inspection.trouble = why;
+
+    /// Counts all rows, and formats the selected ones. `becomes` has the rows that a resolution leaves.
+    pub(crate) async fn shown(
+        &self,
+        tx: &mut Tx,
+        becomes: Option<&[Option<Row>]>,
+        selection: Selection,
+    ) -> Result<Inspection, BackendError> {
+        let Self { record, current, entries, trouble } = self;
+        let mut inspection =
+            Inspection { record: "normal".into(), trouble: trouble.clone(), ..Inspection::default() };
+        let (mut asked, mut others) = (Vec::new(), Vec::new());
+        for (at, (row_entry, before)) in record.rows.iter().zip(record.first_images()).enumerate() {
+            let is_known = entries[row_entry.table as usize].is_some();
+            let images = Images {
+                before,
+                after: row_entry.after.as_ref(),
+                current: current[at].as_ref(),
+                becomes: becomes.filter(|_| is_known).map(|rows| rows[at].as_ref()),
+            };
+            let state = match state(&images) {
+                _ if !is_known => "unknown",
+                // Without a key, a missing copy blocks the undo.
+                "as_before" if row_entry.key.is_empty() => "deleted",
+                state => state,
+            };
+            let count = match state {
+                "as_left" => &mut inspection.as_left,
+                "as_before" => &mut inspection.as_before,
+                "unknown" => &mut inspection.unknown,
+                _ => &mut inspection.in_the_way,
+            };
+            *count += 1;
+            match state {
+                "as_left" | "as_before" => others.push((at, images, state)),
+                _ => asked.push((at, images, state)),
+            }
+        }
+        if selection.has_clean_rows {
+            asked.append(&mut others);
+        }
+
+        let mut bytes = 0;
+        for (at, images, state) in asked.iter().take(selection.max_rows.min(MAX_ROWS)) {
+            if bytes > MAX_BYTES {
+                break;
+            }
+            let row = inspected_row(tx, record, *at, images, state).await?;
+            bytes += size(&row);
+            inspection.rows.push(row);
+        }
+        inspection.more = (asked.len() - inspection.rows.len()) as u64;
+        Ok(inspection)
     }
-    add_rows(tx, &record, &current, &known, &mut inspection, (rows, all)).await?;
-    Ok(inspection)
 }
 
-/// Counts all rows and adds the requested ones, conflicting rows first.
-async fn add_rows(
-    tx: &mut Tx,
-    record: &UndoRecord,
-    current: &[Option<Row>],
-    known: &[bool],
-    inspection: &mut Inspection,
-    (max_rows, all): (usize, bool),
-) -> Result<(), BackendError> {
-    let (mut asked, mut others) = (Vec::new(), Vec::new());
-    for (at, (row_entry, before)) in record.rows.iter().zip(record.first_images()).enumerate() {
-        let images = Images { before, after: row_entry.after.as_ref(), current: current[at].as_ref() };
-        let state = match state(&images) {
-            _ if !known[row_entry.table as usize] => "unknown",
-            // Without a key, a missing copy blocks the undo.
-            "as_before" if row_entry.key.is_empty() => "deleted",
-            state => state,
-        };
-        let fine = match state {
-            "as_left" => &mut inspection.as_left,
-            "as_before" => &mut inspection.as_before,
-            "unknown" => &mut inspection.unknown,
-            _ => &mut inspection.in_the_way,
-        };
-        *fine += 1;
-        match state {
-            "as_left" | "as_before" => others.push((at, images, state)),
-            _ => asked.push((at, images, state)),
-        }
-    }
-    if all {
-        asked.append(&mut others);
-    }
+/// Leaves out the rows that come after this many bytes.
+pub(crate) fn cut(inspection: &mut Inspection, max_bytes: usize) {
     let mut bytes = 0;
-    for (at, images, state) in &asked {
-        if inspection.rows.len() == max_rows || bytes > MAX_BYTES {
-            break;
-        }
-        let row = inspected_row(tx, record, *at, images, state).await?;
-        bytes += size(&row);
-        inspection.rows.push(row);
-    }
-    inspection.more = (asked.len() - inspection.rows.len()) as u64;
-    Ok(())
+    let fits = |row: &&InspectedRow| {
+        let has_room = bytes <= max_bytes;
+        bytes += size(row);
+        has_room
+    };
+    let kept = inspection.rows.iter().take_while(fits).count();
+    inspection.more += (inspection.rows.len() - kept) as u64;
+    inspection.rows.truncate(kept);
 }
 
 /// The same comparison as in the dirty-write check.
@@ -141,7 +198,7 @@ async fn inspected_row(
 ) -> Result<InspectedRow, BackendError> {
     let row_entry = &record.rows[at];
     let shape = &record.tables[row_entry.table as usize];
-    let all = [images.before, images.after, images.current];
+    let all = [images.before, images.after, images.current, images.becomes.flatten()];
     let mut asked: Vec<(&ColumnKind, &[u8])> = Vec::new();
     for (at, column) in shape.columns.iter().enumerate() {
         asked.extend(all.iter().filter_map(|image| Some((&column.kind, image_value(*image, at)?))));
@@ -150,13 +207,13 @@ async fn inspected_row(
     let mut columns = Vec::with_capacity(shape.columns.len());
     for (at, column) in shape.columns.iter().enumerate() {
         let mut word = |image| image_value(image, at).and_then(|_| words.next());
-        let [before, after, current] = all.map(&mut word);
+        let [before, after, current, becomes] = all.map(&mut word);
         let against = images.after.or(images.before);
         let differs = state != "unknown"
             && images.current.is_some()
             && against.is_some()
             && image_value(images.current, at) != image_value(against, at);
-        columns.push(InspectedColumn { name: column.name.clone(), before, after, current, differs });
+        columns.push(InspectedColumn { name: column.name.clone(), before, after, current, becomes, differs });
     }
     Ok(InspectedRow {
         table: format!("{}.{}", shape.schema, shape.name),
@@ -165,6 +222,7 @@ async fn inspected_row(
         before: images.before.is_some(),
         after: images.after.is_some(),
         current: images.current.is_some(),
+        becomes: images.becomes.map(|row| row.is_some()),
         columns,
     })
 }
@@ -178,7 +236,12 @@ fn image_value(image: Option<&Row>, at: usize) -> Option<&[u8]> {
 fn size(row: &InspectedRow) -> usize {
     let word = |word: &Option<String>| word.as_ref().map_or(0, String::len);
     let column = |c: &InspectedColumn| {
-        size_of::<InspectedColumn>() + c.name.len() + word(&c.before) + word(&c.after) + word(&c.current)
+        size_of::<InspectedColumn>()
+            + c.name.len()
+            + word(&c.before)
+            + word(&c.after)
+            + word(&c.current)
+            + word(&c.becomes)
     };
     row.table.len() + row.key.len() + row.columns.iter().map(column).sum::<usize>()
 }

@@ -17,6 +17,8 @@ mod inspect;
 mod maintenance;
 pub mod orphans;
 pub mod outbox;
+mod remedy;
+mod resolutions;
 mod restore;
 mod retry_reason;
 mod rollback_signal;

@@ -24,6 +24,7 @@ const BUSY_BATCH: usize = 4;
 /// How long the first deletion after a quiet time waits for the other branches of its transaction.
 const FIRST_DELAY: Duration = Duration::from_millis(5);
 const COUNT_EVERY: Duration = Duration::from_secs(15);
+const EXPIRE_EVERY: Duration = Duration::from_secs(600);
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
 /// Interval between updates of `atone.coordinators`.
@@ -64,6 +65,12 @@ impl Maintenance {
         tasks.spawn(async move {
             while needs_restart("log position record", record_position_loop(&served, &client)).await {}
         });
+        if backend.records_resolutions() {
+            let served = backend.clone();
+            tasks.spawn(
+                async move { while needs_restart("resolution expiry", expire_loop(&served)).await {} },
+            );
+        }
         if backend.mode().may_prepare() {
             let (served, client) = (backend.clone(), coordinator.clone());
             tasks.spawn(async move {
@@ -145,6 +152,16 @@ async fn count_loop(backend: &Backend) {
         backend.metrics().undo(backend.undo_rows().await.ok());
         tokio::time::sleep(COUNT_EVERY).await;
         backend.await_upkeep().await;
+    }
+}
+
+async fn expire_loop(backend: &Backend) {
+    loop {
+        tokio::time::sleep(EXPIRE_EVERY).await;
+        backend.await_upkeep().await;
+        if let Err(error) = backend.expire_resolutions().await {
+            tracing::debug!(resource = backend.name(), %error, "cannot delete old resolutions; will retry");
+        }
     }
 }
 

@@ -1,11 +1,11 @@
 //! Phase two of branches that no coordinator knows, on an operator's command.
 
 use super::{
-    inspect::inspect,
-    restore::{Mode, Restored, restore},
+    inspect::{Selection, inspect},
+    restore::{Order, Restored, restore},
     xa,
 };
-use atone_protocol::{BranchId, Inspection, Xid, dyn_future};
+use atone_protocol::{BranchId, Inspection, Xid, dyn_future, resolutions::Remedy};
 use atone_proxy_database::{Backend, BackendError, Settlement, Writability};
 use atone_proxy_database::{Signer, SigningKey};
 
@@ -42,17 +42,20 @@ impl<'a> StoredBranch<'a> {
 
     #[dyn_future]
     pub async fn inspect(&self, rows: u32) -> Result<Inspection, BackendError> {
-        Ok(inspect(self.backend, self.signer(), (rows, true)).await?.0)
+        Ok(inspect(self.backend, self.signer(), Selection { max_rows: rows as usize, has_clean_rows: true })
+            .await?
+            .0)
     }
 
     /// Undoes it, or returns why that is blocked. `overwrite`: even if its rows have changed since.
     #[dyn_future]
     pub async fn undo(&self, overwrite: bool) -> Result<Option<String>, BackendError> {
-        let (backend, mode) = (self.backend, if overwrite { Mode::Forced } else { Mode::Checked });
+        let (backend, order) =
+            (self.backend, Order::from(if overwrite { Remedy::Restore } else { Remedy::Undo }));
         if self.is_prepared {
             backend.finish_prepared(self.xid, self.id, false).await?;
         } else if let (Restored::Blocked(why), _) =
-            restore(backend, self.signer(), mode, &mut Vec::new()).await?
+            restore(backend, self.signer(), &order, &mut Vec::new()).await?
         {
             return Ok(Some(why));
         }

@@ -6,10 +6,13 @@ use super::{
     batched,
     copies::Copies,
     guard::{self, Probe},
-    rows::rows_of,
+    inspect::{Found, Selection},
+    remedy,
+    rows::{adapt_table, rows_of},
 };
 use crate::stop::Stop;
-use atone_protocol::failpoint;
+use atone_protocol::resolutions::{Operator, Remedy, Summary};
+use atone_protocol::{Inspection, failpoint};
 use atone_proxy_database::Signer;
 use atone_proxy_database::{Backend, BackendError, Entry, Tx};
 use atone_proxy_io::{
@@ -19,7 +22,7 @@ use atone_proxy_io::{
 use atone_sql::table::{Row, Table};
 use atone_undo_log::{
     record::{Dropped, Environment, UndoRecord},
-    reverse::{Verdict, as_found, force, reverse},
+    reverse::{Verdict, dirty_rows, force, reverse},
 };
 use std::{
     collections::BTreeSet,
@@ -33,15 +36,37 @@ const RECHECK_AFTER: Duration = Duration::from_millis(50);
 /// Half of the lock timeout of service connections.
 const LOOK_AFTER: Duration = Duration::from_millis(1500);
 
-/// How a branch is undone.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
-    /// Only if each row matches its after image or its before image.
-    Checked,
-    /// Overwrites whatever the rows contain now.
-    Forced,
-    /// Leaves the rows alone and marks the record undone, so that it can never be applied later.
-    Keep,
+/// The most branches that a transaction may have.
+const MAX_BRANCHES: usize = 10_000;
+
+const CHANGED_SINCE_PREVIEW: &str = "its rows have changed since the preview";
+
+/// How a branch is to be finished.
+#[derive(Debug, Clone)]
+pub(crate) struct Order {
+    pub remedy: Remedy,
+    /// That of the rows which an operator has seen, if the order holds only for those.
+    pub digest: Option<String>,
+    pub operator: Operator,
+}
+
+impl From<Remedy> for Order {
+    fn from(remedy: Remedy) -> Self {
+        Self { remedy, digest: None, operator: Operator::default() }
+    }
+}
+
+impl Order {
+    fn check_digest(&self, found: impl FnOnce() -> String) -> Result<(), Stop> {
+        match &self.digest {
+            Some(previewed) if *previewed != found() => Err(Stop::Blocked(CHANGED_SINCE_PREVIEW.to_owned())),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn summary(&self, direct_writes: String) -> Summary {
+        Summary { remedy: self.remedy, operator: self.operator.clone(), direct_writes }
+    }
 }
 
 /// How an attempt ended.
@@ -49,8 +74,18 @@ pub(crate) enum Mode {
 pub(crate) enum Restored {
     /// The branch has no remaining effect, and never will.
     Done,
+    /// The same after a normal undo that has kept these direct changes of other columns.
+    DoneBesideWrites(String),
     /// An operator must resolve it. Nothing was changed.
     Blocked(String),
+}
+
+/// What a transaction has done, short of its commit.
+enum Attempted {
+    /// The summary is that of its entry in the lasting record, if it has one.
+    Undone(Option<Summary>),
+    /// Batches were tried, and it must start again without them.
+    NeedsSteps,
 }
 
 /// Undoes the branch, and returns the primary's identity. After an error, retry later. `blockers` gets the sessions that
@@ -58,10 +93,10 @@ pub(crate) enum Restored {
 pub(crate) async fn restore(
     backend: &Backend,
     signer: Signer<'_>,
-    mode: Mode,
+    order: &Order,
     blockers: &mut Vec<u64>,
 ) -> Result<(Restored, Arc<str>), BackendError> {
-    let mut may_batch = mode == Mode::Checked;
+    let mut may_batch = order.remedy == Remedy::Undo && order.digest.is_none();
     loop {
         let mut tx = backend.begin().await?;
         let (primary, session) = (tx.primary().clone(), tx.session());
@@ -73,29 +108,40 @@ pub(crate) async fn restore(
             std::future::pending().await
         };
         let attempted = tokio::select! {
-            attempted = boxed(|| attempt(backend, &mut tx, signer, mode, std::mem::take(&mut may_batch))) => attempted,
+            attempted = boxed(|| attempt(backend, &mut tx, signer, order, std::mem::take(&mut may_batch))) => attempted,
             never = look_for_blockers => never,
         };
         match attempted {
-            Ok(false) => tx.rollback().await?,
-            undone => return Ok((finish(tx, undone.map(drop)).await?, primary)),
+            Ok(Attempted::NeedsSteps) => tx.rollback().await?,
+            Ok(Attempted::Undone(summary)) => return Ok((commit(tx, summary).await?, primary)),
+            Err(stop) => return Ok((give_up(tx, stop).await?, primary)),
         }
     }
 }
 
-/// Does everything but commit. False if batches were tried, and it must start again without them.
+/// Does everything but commit.
 async fn attempt(
     backend: &Backend,
     tx: &mut Tx,
     signer: Signer<'_>,
-    mode: Mode,
+    order: &Order,
     may_batch: bool,
-) -> Result<bool, Stop> {
+) -> Result<Attempted, Stop> {
     let Signer { xid, branch, .. } = signer;
-    if guard::place(backend, tx, xid, branch).await? != Probe::Committed {
-        return Ok(true);
+    match guard::place(backend, tx, xid, branch).await? {
+        Probe::Committed => {}
+        // The report of an earlier attempt may have been lost.
+        Probe::Undone if backend.records_resolutions() => {
+            let (records, _) = Box::pin(backend.resolutions(Some(xid), MAX_BRANCHES)).await?;
+            let own = records.into_iter().find(|record| record.branch == branch);
+            return Ok(Attempted::Undone(own.map(|record| record.summary)));
+        }
+        Probe::Undone | Probe::Guarded => return Ok(Attempted::Undone(None)),
     }
-    if mode != Mode::Keep {
+
+    let resolution = if order.remedy == Remedy::KeepCurrent {
+        Some((order.summary(String::new()), Box::pin(kept_rows(backend, signer, order)).await?))
+    } else {
         let (record, environment) =
             signer.decode_with_environment(tx.parts(xid, branch).await?).map_err(Stop::Blocked)?;
         let images = record.changes.iter().filter_map(|change| change.before.as_ref());
@@ -104,51 +150,70 @@ async fn attempt(
         if !environment.is_empty() {
             tx.adopt(&environment).await?;
         } else if may_batch && let Some(entries) = batched::entries(backend, &record).await {
-            return Ok(batched::undo(tx, signer, record, (&entries, backend.counters())).await?);
+            let is_undone = batched::undo(tx, signer, record, (&entries, backend.counters())).await?;
+            return Ok(if is_undone { Attempted::Undone(None) } else { Attempted::NeedsSteps });
         }
-        Box::pin(Undo { tx, unchecked: BTreeSet::new() }.run(
-            record,
-            &environment,
-            backend,
-            mode == Mode::Forced,
-        ))
-        .await?;
-    }
+        Box::pin(Undo { tx, unchecked: BTreeSet::new() }.run(record, &environment, backend, order)).await?
+    };
     tx.mark_undone(xid, branch).await?;
-    Ok(true)
+    if let Some((summary, rows)) = resolution.as_ref().filter(|_| backend.records_resolutions()) {
+        Box::pin(backend.record_resolution(tx, (xid, branch), summary, rows)).await?;
+    }
+    Ok(Attempted::Undone(resolution.map(|(summary, _)| summary)))
 }
 
-async fn finish(tx: Tx, undone: Result<(), Stop>) -> Result<Restored, BackendError> {
-    match undone {
-        Ok(()) => {
-            failpoint::reach("proxy.phase_two_before_commit").await;
-            if let Err(error) = tx.commit().await {
-                return if matches!(error, BackendError::OwnerCode(..)) {
-                    blocked_by(error)
-                } else {
-                    Err(error)
-                };
-            }
-            failpoint::reach("proxy.phase_two_after_commit").await;
-            Ok(Restored::Done)
-        }
-        Err(Stop::Blocked(why)) => {
+/// The rows of a branch that is not undone. They are read without locks, and need not be readable at all, because an operator
+/// chooses this when nothing else works.
+async fn kept_rows(backend: &Backend, signer: Signer<'_>, order: &Order) -> Result<Inspection, Stop> {
+    let mut tx = backend.begin_reading().await?;
+    let read = async {
+        let mut found = match Found::read(&mut tx, signer, Dropped::Refuse).await? {
+            Ok(found) => found,
+            Err(without_rows) => return Ok((String::new(), without_rows)),
+        };
+        let digest = found.digest(backend);
+        found.rebase(backend);
+        Ok((digest, found.shown(&mut tx, Some(&found.current), Selection::ALL).await?))
+    };
+    let read = read.await;
+    tx.rollback().await?;
+    let (digest, rows) = match read {
+        Ok(read) => read,
+        Err(error) => (String::new(), Inspection { trouble: lasting_cause(error)?, ..Inspection::default() }),
+    };
+    order.check_digest(|| digest).map(|()| rows)
+}
+
+async fn commit(tx: Tx, summary: Option<Summary>) -> Result<Restored, BackendError> {
+    failpoint::reach("proxy.phase_two_before_commit").await;
+    match tx.commit().await {
+        Ok(()) => failpoint::reach("proxy.phase_two_after_commit").await,
+        Err(error @ BackendError::OwnerCode(..)) => return lasting_cause(error).map(Restored::Blocked),
+        Err(error) => return Err(error),
+    }
+    let automatic = summary.filter(|summary| summary.remedy == Remedy::Undo);
+    Ok(automatic.map_or(Restored::Done, |summary| Restored::DoneBesideWrites(summary.direct_writes)))
+}
+
+async fn give_up(tx: Tx, stop: Stop) -> Result<Restored, BackendError> {
+    match stop {
+        Stop::Blocked(why) => {
             tx.rollback().await?;
             Ok(Restored::Blocked(why))
         }
-        Err(Stop::Failed(error)) => {
+        Stop::Failed(error) => {
             // A broken connection is rolled back by the server.
             let _ = tx.rollback().await;
-            blocked_by(error)
+            lasting_cause(error).map(Restored::Blocked)
         }
     }
 }
 
-/// Blocks the branch if a retry cannot help.
-fn blocked_by(error: BackendError) -> Result<Restored, BackendError> {
+/// The cause of an error that a retry cannot help. Any other is returned as it is.
+fn lasting_cause(error: BackendError) -> Result<String, BackendError> {
     match error.refusal() {
-        Some(why) => Ok(Restored::Blocked(format!("the database refuses the undo: {why}"))),
-        None if matches!(error, BackendError::OwnerCode(..)) => Ok(Restored::Blocked(error.to_string())),
+        Some(why) => Ok(format!("the database refuses the undo: {why}")),
+        None if matches!(error, BackendError::OwnerCode(..)) => Ok(error.to_string()),
         None => Err(error),
     }
 }
@@ -162,14 +227,16 @@ pub(crate) struct Undo<'a> {
 }
 
 impl Undo<'_> {
+    /// Returns the branch's entry for the lasting record, unless it is a normal undo of rows that nobody else has changed.
     async fn run(
         &mut self,
         mut record: UndoRecord,
         environment: &Environment,
         backend: &Backend,
-        forced: bool,
-    ) -> Result<(), Stop> {
-        let dropped = if forced { Dropped::Skip } else { Dropped::Refuse };
+        order: &Order,
+    ) -> Result<Option<(Summary, Inspection)>, Stop> {
+        // Lock and read the rows.
+        let (forced, dropped) = (order.remedy == Remedy::Restore, remedy::dropped(order.remedy));
         let entries = self.entries(&mut record, dropped).await?;
         let tables: Vec<Table> = entries.iter().filter_map(|e| e.table.as_ref().ok().cloned()).collect();
         if environment.is_empty() {
@@ -184,21 +251,35 @@ impl Undo<'_> {
                 return Err(Stop::Failed(BackendError::Timeout(entry.name.clone())));
             }
         }
+        let known = || Vec::from_iter(entries.iter().cloned().map(Some));
+        order.check_digest(|| remedy::digest(backend, &record, &known(), &current))?;
         record.rebase(&current, |at| backend.counters().for_undo(&entries[at])).map_err(Stop::Blocked)?;
-        if forced {
-            record = as_found(&record, &current);
+
+        // Plan the steps. Only a branch with direct writes, or an operator's order, needs its images as they were.
+        let direct_writes = dirty_rows(&record, &tables, &current);
+        let found = (order.remedy != Remedy::Undo || !direct_writes.is_empty()).then(|| Found {
+            record: record.clone(),
+            current: current.clone(),
+            entries: known(),
+            trouble: String::new(),
+        });
+        if found.is_some() {
+            remedy::adjust(backend, &mut record, &entries, &current, order.remedy);
         }
         let plan = if forced { force } else { reverse };
         let steps = match plan(&record, &tables, &current) {
             Verdict::Undo(steps) => steps,
-            Verdict::Dirty(rows) => {
-                let shown: Vec<String> = rows.iter().take(5).map(ToString::to_string).collect();
-                let more =
-                    if rows.len() > 5 { format!("; and {} more", rows.len() - 5) } else { String::new() };
-                return Err(Stop::Blocked(format!("{}{more}", shown.join("; "))));
-            }
+            Verdict::Dirty(rows) => return Err(Stop::Blocked(remedy::in_words(&rows))),
             Verdict::Damaged(why) => return Err(Stop::Blocked(why)),
         };
+        let mut resolution = None;
+        if let Some(found) = found {
+            let becomes = Vec::from_iter(record.first_images().into_iter().map(|row| row.cloned()));
+            let rows = Box::pin(found.shown(self.tx, Some(&becomes), Selection::ALL)).await?;
+            resolution = Some((order.summary(remedy::in_words(&direct_writes)), rows));
+        }
+
+        // Take the steps, and verify their result.
         triggers::check(&record, &entries, &steps, backend.rules())?;
         if entries.iter().any(|entry| !entry.triggers.is_empty()) {
             self.tx.announce_undo(record.time_zone.as_deref()).await?;
@@ -228,7 +309,7 @@ impl Undo<'_> {
             self.check_deferrable_keys(&record, &entries).await?;
         }
         self.tx.delete_large_objects(&record.large_objects).await?;
-        Ok(())
+        Ok(resolution)
     }
 
     /// The current entries of the record's tables, adapted to it. On PostgreSQL no trigger may fire.
@@ -310,38 +391,4 @@ impl Undo<'_> {
         }
         Ok(Difference::all(record, entries, &now))
     }
-}
-
-/// Adapts the record and the current entry of its table `at` to each other, or describes why the rows cannot be compared.
-pub(crate) async fn adapt_table(
-    tx: &mut Tx,
-    record: &mut UndoRecord,
-    at: usize,
-    dropped: Dropped,
-) -> Result<Result<Arc<Entry>, String>, BackendError> {
-    let shape = &record.tables[at];
-    let name = format!("{}.{}", shape.schema, shape.name);
-    let Some(entry) = tx.entry(&shape.schema, &shape.name).await? else {
-        return Ok(Err(format!("table {name} no longer exists")));
-    };
-    let adapted = entry
-        .table
-        .as_ref()
-        .map_err(Clone::clone)
-        .and_then(|table| Ok((table, record.adapt(at, table, dropped)?)));
-    let altered = |why: String| Ok(Err(format!("table {name} was altered: {why}")));
-    let (table, used) = match adapted {
-        Ok((table, used)) if used.iter().copied().eq(0..table.columns.len()) => return Ok(Ok(entry)),
-        Ok(adapted) => adapted,
-        Err(why) => return altered(why),
-    };
-    // The undo could not find the rows that reference a new column.
-    let mut referenced = table.referenced.iter().flat_map(|key| &key.parts);
-    if let Some(part) = referenced.find(|part| !used.contains(&part.column)) {
-        return altered(format!(
-            "a foreign key references the new column {}",
-            table.columns[part.column].name
-        ));
-    }
-    Ok(Ok(Arc::new(entry.project(&used))))
 }

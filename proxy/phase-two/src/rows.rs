@@ -3,8 +3,8 @@
 use super::copies::Copies;
 use atone_proxy_database::{BackendError, Entry, Tx};
 use atone_sql::table::{Captured, Datum, Row, Table};
-use atone_undo_log::record::UndoRecord;
-use std::collections::BTreeMap;
+use atone_undo_log::record::{Dropped, UndoRecord};
+use std::{collections::BTreeMap, sync::Arc};
 
 /// Whether the branch only updated rows of this table, and changed no value that a foreign key references.
 pub(crate) fn keeps_keys(record: &UndoRecord, at: usize, table: &Table) -> bool {
@@ -64,4 +64,38 @@ pub(crate) fn place_rows(
         *place = found.remove(&row.canonical);
     }
     found.is_empty()
+}
+
+/// Adapts the record and the current entry of its table `at` to each other, or describes why the rows cannot be compared.
+pub(crate) async fn adapt_table(
+    tx: &mut Tx,
+    record: &mut UndoRecord,
+    at: usize,
+    dropped: Dropped,
+) -> Result<Result<Arc<Entry>, String>, BackendError> {
+    let shape = &record.tables[at];
+    let name = format!("{}.{}", shape.schema, shape.name);
+    let Some(entry) = tx.entry(&shape.schema, &shape.name).await? else {
+        return Ok(Err(format!("table {name} no longer exists")));
+    };
+    let adapted = entry
+        .table
+        .as_ref()
+        .map_err(Clone::clone)
+        .and_then(|table| Ok((table, record.adapt(at, table, dropped)?)));
+    let altered = |why: String| Ok(Err(format!("table {name} was altered: {why}")));
+    let (table, used) = match adapted {
+        Ok((table, used)) if used.iter().copied().eq(0..table.columns.len()) => return Ok(Ok(entry)),
+        Ok(adapted) => adapted,
+        Err(why) => return altered(why),
+    };
+    // The undo could not find the rows that reference a new column.
+    let mut referenced = table.referenced.iter().flat_map(|key| &key.parts);
+    if let Some(part) = referenced.find(|part| !used.contains(&part.column)) {
+        return altered(format!(
+            "a foreign key references the new column {}",
+            table.columns[part.column].name
+        ));
+    }
+    Ok(Ok(Arc::new(entry.project(&used))))
 }

@@ -4,16 +4,16 @@
 use super::{
     RollbackSignals, forget,
     guard::{Probe, resolve},
-    inspect,
+    inspect::{self, Selection},
     maintenance::Maintenance,
-    restore::{Mode, Restored, restore},
+    resolutions::{self, signer},
+    restore::{Order, Restored, restore},
     xa,
 };
 use crate::retry_reason::retry_reason;
-use atone_protocol::{Task, TaskId, TaskKind, TaskOutcome, dyn_future};
+use atone_protocol::{Task, TaskId, TaskKind, TaskOutcome, dyn_future, resolutions::Remedy};
 use atone_proxy_coordinator_client::{Client, Tasks};
 use atone_proxy_database::Backend;
-use atone_proxy_database::{Signer, SigningKey};
 use atone_proxy_io::{metrics::database::RetryReason, tasks::contain};
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use tokio::{
@@ -89,7 +89,7 @@ impl Runner {
                 continue;
             }
             // Inspections are not deduplicated: each may come from a different operator.
-            if matches!(task.kind, TaskKind::Inspect { .. }) {
+            if matches!(task.kind, TaskKind::Inspect { .. } | TaskKind::Operate) {
                 let Ok(place) = inspections.clone().try_acquire_owned() else {
                     let why = TaskOutcome::Retry("the proxy is busy with other inspections".into());
                     self.coordinator.report(task.id, why, "");
@@ -149,18 +149,17 @@ fn contained(
 /// Runs a task, and returns its outcome and the primary's identity.
 async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
     let Task { xid, branch, undo_key, .. } = *task;
-    let signer = Signer {
-        xid,
-        branch,
-        resource: backend.name(),
-        key: undo_key.map_or(SigningKey::Unsigned, SigningKey::Known),
-    };
+    let signer = signer(backend, xid, branch, undo_key);
     let begun = Instant::now();
     let mut blockers = Vec::new();
-    let mut undo = async |mode| {
-        let (restored, primary) = restore(backend, signer, mode, &mut blockers).await?;
+    let mut undo = async |remedy: Remedy| {
+        let (restored, primary) = restore(backend, signer, &Order::from(remedy), &mut blockers).await?;
         let outcome = match restored {
             Restored::Done => TaskOutcome::Done,
+            Restored::DoneBesideWrites(rows) => {
+                tracing::warn!(%xid, %branch, resource = backend.name(), rows, "a rollback has kept direct writes");
+                TaskOutcome::DoneBesideWrites(rows)
+            }
             Restored::Blocked(why) => {
                 tracing::error!(%xid, %branch, resource = backend.name(), why, "rollback is blocked: an operator must resolve it");
                 TaskOutcome::Blocked(why)
@@ -177,12 +176,20 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
         TaskKind::ResolveXa => xa::resolve(backend, xid, branch).await.map(resolved),
         TaskKind::CommitXa => xa::commit(backend, xid, branch).await,
         TaskKind::RollBackXa => xa::roll_back(backend, xid, branch).await,
-        TaskKind::RollBack => undo(Mode::Checked).await,
-        TaskKind::Restore => undo(Mode::Forced).await,
-        TaskKind::Keep => undo(Mode::Keep).await,
-        TaskKind::Inspect { rows, all } => inspect::inspect(backend, signer, (rows, all))
-            .await
-            .map(|(inspection, primary)| (TaskOutcome::Inspection(Box::new(inspection)), primary)),
+        TaskKind::RollBack => undo(Remedy::Undo).await,
+        TaskKind::Restore => undo(Remedy::Restore).await,
+        TaskKind::Keep => undo(Remedy::KeepCurrent).await,
+        TaskKind::Inspect { rows, all } => {
+            inspect::inspect(backend, signer, Selection { max_rows: rows as usize, has_clean_rows: all })
+                .await
+                .map(|(inspection, primary)| (TaskOutcome::Inspection(Box::new(inspection)), primary))
+        }
+        TaskKind::Operate => match &task.request {
+            Some(request) => Box::pin(resolutions::answer(backend, xid, request))
+                .await
+                .map(|(reply, primary)| (TaskOutcome::Operated(Box::new(reply)), primary)),
+            None => Ok((TaskOutcome::Retry("the task has no request".into()), "".into())),
+        },
         TaskKind::Release | TaskKind::Discard => {
             let settlement = if task.kind == TaskKind::Release {
                 atone_proxy_database::Settlement::Deliver

@@ -4,9 +4,10 @@
 use super::{
     forget::forget,
     guard::{Probe, resolve},
-    restore::{Mode, Restored, restore},
+    restore::{Restored, restore},
 };
 use crate::scratch::Scratch;
+use atone_protocol::resolutions::Remedy;
 use atone_protocol::{BranchId, Xid};
 use atone_proxy_config::Database;
 use atone_proxy_database::{Backend, Signer};
@@ -73,23 +74,23 @@ impl World {
     }
 
     async fn undo(&self, number: u64) -> Restored {
-        self.end(number, Mode::Checked).await
+        self.end(number, Remedy::Undo).await
     }
 
-    async fn end(&self, number: u64, mode: Mode) -> Restored {
+    async fn end(&self, number: u64, remedy: Remedy) -> Restored {
         let signer = Signer {
             xid: xid(),
             branch: BranchId::new(number),
             resource: "",
             key: atone_proxy_database::SigningKey::Unsigned,
         };
-        restore(&self.backend, signer, mode, &mut Vec::new()).await.unwrap().0
+        restore(&self.backend, signer, &remedy.into(), &mut Vec::new()).await.unwrap().0
     }
 
     async fn blocked(&self, number: u64) -> String {
         match self.undo(number).await {
             Restored::Blocked(why) => why,
-            Restored::Done => panic!("undone"),
+            Restored::Done | Restored::DoneBesideWrites(_) => panic!("undone"),
         }
     }
 

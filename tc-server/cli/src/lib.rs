@@ -11,6 +11,7 @@ mod lost;
 mod messages;
 mod primary;
 pub mod recovery;
+mod resolutions;
 mod rows;
 mod seata;
 mod table;
@@ -19,7 +20,6 @@ mod top;
 mod trust;
 
 use atone_tc_server_management::api;
-use atone_tc_server_raft::state::Resolution;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use std::time::Duration;
 #[command(
     name = "atone",
     version,
-    after_help = "Examples:\n  atone top\n  atone locks tree\n  atone tx list --status active\n  atone tx show 01K…\n  atone locks list --table shop.item --key 42\n  atone tx rollback 01K… --reason 'stuck since noon'\n  atone tx resolve 01K… --branch 8f… --restore --reason 'the import was wrong'\n  atone audit --limit 20\n  atone cluster status\n\nWhere the coordinator asks for a token, it is the text of --token-file, or of the variable ATONE_TOKEN."
+    after_help = "Examples:\n  atone top\n  atone locks tree\n  atone tx list --status active\n  atone tx show 01K…\n  atone locks list --table shop.item --key 42\n  atone tx rollback 01K… --reason 'stuck since noon'\n  atone tx resolve --table stock --difference\n  atone audit --limit 20\n  atone cluster status\n\nWhere the coordinator asks for a token, it is the text of --token-file, or of the variable ATONE_TOKEN."
 )]
 pub struct Arguments {
     /// The coordinator's HTTP address. For a cluster, any node, or several separated by commas.
@@ -128,6 +128,14 @@ enum Command {
     /// List and retry undelivered messages.
     #[command(subcommand)]
     Messages(messages::Messages),
+    /// List the branches that were finished although their rows had been changed directly, newest first.
+    Resolutions {
+        /// Only those of this transaction, with their rows.
+        xid: Option<String>,
+        /// The most resolutions to list.
+        #[arg(long, default_value_t = 50)]
+        limit: u32,
+    },
     /// List the transactions that a database has lost in a failover or a restore.
     #[command(subcommand)]
     Lost(lost::Lost),
@@ -257,27 +265,13 @@ enum Tx {
         #[command(flatten)]
         who: Who,
     },
-    /// Resolve a blocked branch, or one whose database is lost, and release its locks.
+    /// Resolve blocked rollbacks, or a branch whose database is lost, and release their locks.
     ///
     /// A branch is blocked when its rows were changed without going through the proxy (a dirty write), so
-    /// that its undo would overwrite that change. Run `atone tx show XID` first to see the rows. Choose
-    /// exactly one resolution. It is logged before anything happens, survives crashes, and appears in the
-    /// timeline and in `atone audit`. Older branches on the same database are undone next, and may be blocked
-    /// too.
-    Resolve {
-        /// The transaction.
-        xid: String,
-        /// The branch, as `atone tx show` prints it.
-        #[arg(long)]
-        branch: String,
-        #[command(flatten)]
-        how: How,
-        /// The reason, recorded in the timeline and the audit log.
-        #[arg(long)]
-        reason: String,
-        #[command(flatten)]
-        who: Who,
-    },
+    /// that its undo would overwrite that change. Choose exactly one resolution. The command shows each row
+    /// as it would become, and prints a code. Run it again with --confirm CODE to apply that. A resolution
+    /// appears in the timeline, in `atone audit` and in `atone resolutions`.
+    Resolve(resolutions::Resolve),
 }
 
 /// Parses a positive time. A number alone is seconds.
@@ -299,41 +293,6 @@ impl Who {
     fn name(&self) -> String {
         // If the process's account has no name, a command that needs one asks for `--by`.
         self.by.clone().or_else(|| whoami::username().ok()).unwrap_or_default()
-    }
-}
-
-/// The resolution of a branch.
-#[derive(Debug, Args)]
-#[group(required = true, multiple = false)]
-struct How {
-    /// Retry the undo or the call after you have fixed its cause. The branch is blocked again if it still fails.
-    #[arg(long)]
-    retry: bool,
-    /// Undo the branch despite later changes, which are LOST in the columns that it has changed. Other columns of
-    /// an updated row stay as they are. If a constraint fails, nothing is changed and the branch stays blocked.
-    #[arg(long)]
-    restore: bool,
-    /// Undo NOTHING: keep all rows of the branch as they are, including those that are not dirty, and discard
-    /// its undo record. Any repair is then manual.
-    #[arg(long)]
-    keep_current: bool,
-    /// Abandon the branch because its database is PERMANENTLY LOST or replaced. Nothing is undone. Refused
-    /// while a proxy serves that database.
-    #[arg(long)]
-    gone: bool,
-    /// Stop calling the target of a TCC branch or a saga step, or abandon a blocked XA branch. Any repair is then manual.
-    #[arg(long)]
-    give_up: bool,
-}
-
-impl How {
-    fn resolution(&self) -> Resolution {
-        match (self.retry, self.restore, self.gone || self.give_up) {
-            (true, ..) => Resolution::Retry,
-            (false, true, _) => Resolution::Restore,
-            (false, false, true) => Resolution::Gone,
-            (false, false, false) => Resolution::KeepCurrent,
-        }
     }
 }
 
@@ -459,12 +418,12 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
             blocked = answer.body.status == "blocked";
             answer.show(table::decided)
         }
-        Command::Tx(Tx::Resolve { xid, branch, how, reason, who }) => {
-            let body =
-                api::ResolveBody { how: Some(how.resolution()), reason: reason.clone(), by: who.name() };
-            let page = path(xid, &format!("branches/{}/resolve", http::segment(branch)));
-            server.post(&page, &body)?.show(table::resolved)
+        Command::Tx(Tx::Resolve(command)) => {
+            let shown;
+            (shown, blocked) = command.run(&server)?;
+            shown
         }
+        Command::Resolutions { xid, limit } => resolutions::list(&server, xid.as_deref(), *limit)?,
         Command::Tx(Tx::Decide { xid, outcome, reason, who }) => {
             let body = api::InDoubtBody { outcome: Some(*outcome), reason: reason.clone(), by: who.name() };
             server.post(&path(xid, "decide"), &body)?.show(table::decided)

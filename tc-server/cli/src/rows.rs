@@ -45,6 +45,22 @@ pub(super) fn shown(branch: &api::Branch, rows: &Result<api::BranchRows, CallErr
         Ok(rows) => rows,
         Err(error) => return format!("{text}  {}\n", cell(&error.to_string())),
     };
+    text.push_str(&listed(rows));
+    if rows.more > 0 {
+        text.push_str("  --rows N shows N of them\n");
+    }
+    if branch.status == "blocked" {
+        let (xid, id) = (cell(&rows.xid), cell(&branch.branch));
+        text.push_str(&format!(
+            "\n  resolve: atone tx resolve {xid} --branch {id} (--difference | --restore | --keep-current) --preview\n"
+        ));
+    }
+    text
+}
+
+/// Formats the rows of a branch.
+pub(super) fn listed(rows: &api::BranchRows) -> String {
+    let mut text = String::new();
     match rows.record.as_str() {
         "normal" => text.push_str(&format!("  {}\n", counted(rows))),
         "undone" => text.push_str("  already undone\n"),
@@ -58,15 +74,7 @@ pub(super) fn shown(branch: &api::Branch, rows: &Result<api::BranchRows, CallErr
         text.push_str(&format!("\n{}", one(row)));
     }
     if let more @ 1.. = rows.more {
-        text.push_str(&format!("\n  and {more} more; --rows N shows N of them\n"));
-    }
-    if branch.status == "blocked" {
-        let xid = cell(&rows.xid);
-        let id = cell(&branch.branch);
-        text.push_str(&format!(
-            "\n  resolve: atone tx resolve {xid} --branch {id} (--retry | --restore | --keep-current) \
-             --reason …\n"
-        ));
+        text.push_str(&format!("\n  and {more} more\n"));
     }
     text
 }
@@ -94,7 +102,8 @@ fn one(row: &api::Row) -> String {
         "as_before" => "is as before the branch",
         _ => "cannot be compared",
     };
-    let header = ["", "column", "before", "after", "now"].map(str::to_uppercase).to_vec();
+    let mut header = ["", "column", "before", "after", "now"].map(str::to_uppercase).to_vec();
+    header.extend(row.remains.map(|_| "BECOMES".to_owned()));
     let line = |column: &api::Column| {
         let mark = if column.differs { "*" } else { "" };
         let value = |image: &Option<Option<String>>| match image {
@@ -102,13 +111,15 @@ fn one(row: &api::Row) -> String {
             Some(None) => "NULL".to_owned(),
             Some(value) => cell(value),
         };
-        vec![
+        let mut cells = vec![
             mark.to_owned(),
             cell(&column.column),
             value(&column.before),
             value(&column.after),
             value(&column.current),
-        ]
+        ];
+        cells.extend(row.remains.map(|_| value(&column.becomes)));
+        cells
     };
     let table = lines(header, row.columns.iter().map(line));
     let table: String = table.lines().map(|line| format!("  {line}\n")).collect();
@@ -138,6 +149,6 @@ mod tests {
         assert_eq!(lines[3], "shop.t 1 was changed by someone else");
         assert_eq!(lines[6], "* v 10 NULL 'a [2J'");
         assert_eq!(lines[10], "id 2 2 -");
-        assert_eq!(lines[12], "and 3 more; --rows N shows N of them");
+        assert_eq!(lines[12..14], ["and 3 more", "--rows N shows N of them"]);
     }
 }

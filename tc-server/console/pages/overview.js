@@ -91,13 +91,14 @@ export default function overview() {
       ),
     );
     const stuck = table(blocked, [...TRANSACTION, ["Reason", (tx) => tx.reason, "text"]], "");
+    const resolveAll = el("p", {}, el("a", { href: "#/resolutions?how=difference" }, "Preview a resolution of all"));
     return [
-      el("div", { class: "charts" }, charts),
       missing.length > 0 && el("section", { class: "alarm" }, el("h2", {}, "Missing nodes"), table(missing, NODE, "")),
-      now.blocked > 0 && el("section", { class: "alarm" }, el("h2", {}, `Blocked rollbacks: ${now.blocked}`), stuck),
+      now.blocked > 0 && el("section", { class: "alarm" }, el("h2", {}, `Blocked rollbacks: ${now.blocked}`), stuck, resolveAll),
       problems.length > 0 && el("section", { class: "alarm" }, el("h2", {}, "Problems"), table(problems, ALARM, "")),
       delivery_problems.length > 0 &&
         el("section", { class: "alarm" }, el("h2", {}, "Delivery problems"), table(delivery_problems, PROBLEM, "")),
+      el("div", { class: "charts" }, charts),
       section("Oldest active transactions", table(oldest, TRANSACTION, "No transaction is active.")),
       section("Hottest rows", table(hot_rows, HOT_ROW, "No session has recently waited for a global lock.")),
       hot_rows.length > 0 && el("p", { class: "note" }, COUNTER_ADVICE),

@@ -5,11 +5,11 @@ import { el, note, requestRefresh, table, warning } from "../dom.js";
 
 /** @typedef {import("../api.js").Json} Json */
 
-/** @type {[string, string, string][]} */
-const CHOICES = [
-  ["retry", "Retry.", "Run the undo again, after you have fixed the rows. It is blocked again if they still differ."],
-  ["restore", "Restore.", "Undo the branch. Later changes are lost in the columns that it has changed."],
-  ["keep-current", "Keep current.", "Undo nothing, not even the branch's other rows. Any repair is then manual."],
+/** @type {[how: string, title: string, text: string][]} */
+export const REMEDIES = [
+  ["difference", "Difference", "Subtract from each number what the branch has added, and keep the later change."],
+  ["restore", "Restore", "Undo the branch. Later changes are lost in the columns that it has changed."],
+  ["keep-current", "Keep current", "Undo nothing, not even the branch's other rows. Any repair is then manual."],
 ];
 
 /** @type {[string, string, string][]} */
@@ -33,14 +33,18 @@ const COLUMNS = [
   ["Now", (column) => value(column, "current"), "code text"],
 ];
 
+/** @type {import("../dom.js").Column} */
+const BECOMES = ["Becomes", (column) => value(column, "becomes"), "code text"];
+
 /** @param {Json} inspection */
-function rows({ error, trouble, rows, more, as_left }) {
+export function rows({ error, trouble, rows, more, as_left }) {
   if (error) return [warning(error)];
   const shown = [...rows].flatMap((row) => [
     el("h3", {}, `${row.table} `, el("code", {}, row.key), `: ${row.state.replace("_", " ")}`),
-    table(row.columns, COLUMNS, ""),
+    table(row.columns, "remains" in row ? [...COLUMNS, BECOMES] : COLUMNS, ""),
   ]);
-  const others = as_left > 0 && note(`Other rows that are as the branch left them: ${as_left}.`);
+  const isListed = [...rows].some((row) => row.state === "as_left");
+  const others = as_left > 0 && !isListed && note(`Other rows that are as the branch left them: ${as_left}.`);
   const clean = rows.length === 0 && !trouble && note("No row is dirty now.");
   return [trouble && warning(trouble), ...shown, clean, more > 0 && note(`${more} more rows are not shown.`), others];
 }
@@ -51,7 +55,10 @@ function rows({ error, trouble, rows, more, as_left }) {
  */
 export async function blockedBranch(tx, branch, inspections) {
   const path = (/** @type {string} */ last) => transactionPath(tx.xid, "branches", branch.branch, last);
-  const resolution = { label: "Resolve", target: `branch ${branch.sequence} of ${tx.xid}`, path: path("resolve") };
+  const failureOf = (/** @type {Json} */ reply) =>
+    reply.branch_status !== "done" && "It is ordered, but has not finished yet. This page shows when it has.";
+  const target = `branch ${branch.sequence} of ${tx.xid}`;
+  const resolution = { label: "Resolve", target, path: path("resolve"), failureOf };
   if (branch.kind !== "at") {
     const failure = branch.kind.startsWith("seata_") ? "has failed in its Seata client" : "has used up its attempts";
     const problem = branch.kind === "xa" ? "was committed outside Atone" : failure;
@@ -66,14 +73,18 @@ export async function blockedBranch(tx, branch, inspections) {
   }
   const key = `${branch.branch} ${tx.timeline.length}`;
   if (mayOperate() && !inspections.has(key)) {
-    inspections.set(key, await get(path("rows")).catch((error) => ({ error: messageOf(error) })));
+    inspections.set(key, await get(path("rows"), { limit: "1000" }).catch((error) => ({ error: messageOf(error) })));
   }
   const inspection = inspections.get(key);
   const onclick = () => {
     inspections.clear();
     requestRefresh();
   };
-  const text = `This releases the locks of branch ${branch.sequence} on ${branch.resource}. Its before and after values are gone afterwards.`;
+  const text = "Run the undo again, after you have fixed the rows. It is blocked again if they still differ.";
+  const previewLink = (/** @type {string[]} */ [how, title, effect]) => {
+    const href = `#/resolutions?${new URLSearchParams({ how, xid: tx.xid, branch: branch.branch })}`;
+    return el("li", {}, el("a", { href }, `Preview: ${title}`), `. ${effect}`);
+  };
   return el(
     "section",
     { class: "alarm" },
@@ -82,11 +93,12 @@ export async function blockedBranch(tx, branch, inspections) {
     inspection
       ? rows(inspection)
       : note("Reading the rows and resolving the branch need a token with the role operate."),
+    inspection && el("ul", {}, REMEDIES.map(previewLink)),
     el(
       "div",
       { class: "buttons" },
       inspection && el("button", { "data-key": path("rows"), onclick }, "Read the rows again"),
-      button({ ...resolution, text, choices: CHOICES }),
+      button({ ...resolution, label: "Retry", text, fields: { how: "retry" } }),
     ),
   );
 }

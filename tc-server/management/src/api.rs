@@ -6,6 +6,7 @@ mod coverage;
 mod databases;
 mod losses;
 mod requests;
+mod resolutions;
 mod responses;
 mod rows;
 
@@ -13,4 +14,5 @@ pub use coverage::*;
 pub use databases::*;
 pub use losses::*;
 pub use requests::*;
+pub use resolutions::*;
 pub use responses::*;

@@ -41,7 +41,7 @@ pub use operators::{
 };
 pub use origins::{Finished, Record};
 pub use proxies::{SessionId, TaskTarget};
-pub use requests::{LeaderRef, resolve::Resolved, sagas::Saga, seata::SeataCall};
+pub use requests::{LeaderRef, previews::BlockedUndo, resolve::Resolved, sagas::Saga, seata::SeataCall};
 pub(crate) use seata_tables::SEATA_PREFIX;
 pub use seata_tasks::{SeataOutcome, SeataTask, SeataTransport};
 pub use shared_event::{SharedEvent, SharedSink};

@@ -225,8 +225,10 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
         }
         FromProxy::GiveUp(request) => (0, Body::GiveUp(wire::GiveUp { request })),
         FromProxy::Report { task, outcome, primary } => {
+            let direct_writes =
+                if let TaskOutcome::DoneBesideWrites(rows) = &outcome { rows.clone() } else { String::new() };
             let outcome = Some(outcome_to_wire(outcome));
-            (0, Body::TaskReport(wire::TaskReport { task: task.0, outcome, primary }))
+            (0, Body::TaskReport(wire::TaskReport { task: task.0, outcome, primary, direct_writes }))
         }
     };
     wire::ProxyMessage { id, body: Some(body) }
@@ -243,12 +245,13 @@ fn undo_key(bytes: &[u8]) -> Result<Option<UndoKey>, WireError> {
 
 fn outcome_to_wire(outcome: TaskOutcome) -> task_report::Outcome {
     match outcome {
-        TaskOutcome::Done => task_report::Outcome::Done(wire::Done {}),
+        TaskOutcome::Done | TaskOutcome::DoneBesideWrites(_) => task_report::Outcome::Done(wire::Done {}),
         TaskOutcome::Committed => task_report::Outcome::Committed(wire::Done {}),
         TaskOutcome::Guarded => task_report::Outcome::Guarded(wire::Done {}),
         TaskOutcome::Blocked(why) => task_report::Outcome::Blocked(why),
         TaskOutcome::Retry(why) => task_report::Outcome::Retry(why),
         TaskOutcome::Inspection(looked) => task_report::Outcome::Inspection((*looked).into()),
+        TaskOutcome::Operated(reply) => task_report::Outcome::Operated(to_json(&reply)),
     }
 }
 
@@ -313,7 +316,9 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::Primary(s) => return Ok(FromProxy::Primary(s.into())),
         Body::TaskReport(r) => {
             let outcome = match r.outcome.ok_or_else(|| missing("an outcome"))? {
-                task_report::Outcome::Done(_) => TaskOutcome::Done,
+                task_report::Outcome::Done(_) if r.direct_writes.is_empty() => TaskOutcome::Done,
+                task_report::Outcome::Done(_) => TaskOutcome::DoneBesideWrites(r.direct_writes),
+                task_report::Outcome::Operated(reply) => TaskOutcome::Operated(from_json(&reply)?),
                 task_report::Outcome::Committed(_) => TaskOutcome::Committed,
                 task_report::Outcome::Guarded(_) => TaskOutcome::Guarded,
                 task_report::Outcome::Blocked(why) => TaskOutcome::Blocked(why),
@@ -597,6 +602,7 @@ fn task_to_wire(task: Task) -> wire::CoordinatorMessage {
         TaskKind::CommitXa => wire::TaskKind::CommitXa,
         TaskKind::RollBackXa => wire::TaskKind::RollBackXa,
         TaskKind::Inspect { .. } => wire::TaskKind::Inspect,
+        TaskKind::Operate => wire::TaskKind::Operate,
     };
     let (rows, all) = if let TaskKind::Inspect { rows, all } = task.kind { (rows, all) } else { (0, false) };
     let task = wire::Task {
@@ -608,8 +614,18 @@ fn task_to_wire(task: Task) -> wire::CoordinatorMessage {
         kind: kind.into(),
         rows,
         all,
+        request: task.request.as_ref().map(to_json).unwrap_or_default(),
     };
     wire::CoordinatorMessage { id: 0, body: Some(coordinator_message::Body::Task(task)) }
+}
+
+/// These types have only text as their keys, so encoding cannot fail.
+fn to_json(value: &impl serde::Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).unwrap_or_default()
+}
+
+fn from_json<T: serde::de::DeserializeOwned>(json: &[u8]) -> Result<T, WireError> {
+    serde_json::from_slice(json).map_err(|_| missing("valid JSON"))
 }
 
 /// Decodes a task.
@@ -626,8 +642,10 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
         wire::TaskKind::CommitXa => TaskKind::CommitXa,
         wire::TaskKind::RollBackXa => TaskKind::RollBackXa,
         wire::TaskKind::Inspect => TaskKind::Inspect { rows: task.rows, all: task.all },
+        wire::TaskKind::Operate => TaskKind::Operate,
     };
     Ok(Task {
+        request: (kind == TaskKind::Operate).then(|| from_json(&task.request)).transpose()?,
         undo_key: undo_key(&task.undo_key)?,
         id: TaskId(task.task),
         xid: xid(&task.xid)?,

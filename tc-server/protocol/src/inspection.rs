@@ -1,8 +1,11 @@
 //! The rows of a branch, formatted by a proxy for an operator. The coordinator forwards them and never stores
-//! them.
+//! them. A database keeps their JSON in its [record of resolutions](crate::resolutions).
+
+use serde::{Deserialize, Serialize};
 
 /// The before image, after image and current state of a branch's rows.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Inspection {
     /// The state of the undo record: `normal`, `guard`, `undone` or `none`.
     pub record: String,
@@ -23,7 +26,8 @@ pub struct Inspection {
 }
 
 /// One row.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct InspectedRow {
     /// `schema.table`.
     pub table: String,
@@ -37,12 +41,15 @@ pub struct InspectedRow {
     pub after: bool,
     /// The row exists now.
     pub current: bool,
+    /// For a resolution: whether the row exists after it.
+    pub becomes: Option<bool>,
     /// Its columns.
     pub columns: Vec<InspectedColumn>,
 }
 
 /// One column. Values are formatted for display and truncated when long. `None` means NULL or no row.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct InspectedColumn {
     /// Its name.
     pub name: String,
@@ -52,6 +59,8 @@ pub struct InspectedColumn {
     pub after: Option<String>,
     /// The current value.
     pub current: Option<String>,
+    /// The value after a resolution.
+    pub becomes: Option<String>,
     /// The current value differs from the after image.
     pub differs: bool,
 }

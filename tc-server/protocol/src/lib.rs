@@ -25,6 +25,7 @@ pub mod owners;
 pub mod planted;
 pub mod primaries;
 pub mod reservations;
+pub mod resolutions;
 pub mod socket;
 mod status;
 pub mod targets;

@@ -480,6 +480,8 @@ pub enum TaskKind {
         /// Includes rows that are not dirty.
         all: bool,
     },
+    /// Answers the task's `request`. Sent once.
+    Operate,
 }
 
 /// A phase-two task. It is sent again until its outcome is reported, so it must be idempotent.
@@ -497,6 +499,8 @@ pub struct Task {
     pub kind: TaskKind,
     /// The key that the branch was registered with. Its undo record must be signed with it.
     pub undo_key: Option<UndoKey>,
+    /// For `Operate`.
+    pub request: Option<Box<crate::resolutions::Request>>,
 }
 
 /// The outcome of a task.
@@ -504,6 +508,8 @@ pub struct Task {
 pub enum TaskOutcome {
     /// A task that finishes a branch is done.
     Done,
+    /// `RollBack` is done, and has kept these direct changes of other columns.
+    DoneBesideWrites(String),
     /// `Resolve`: the undo record exists, so the branch is locally committed. `ResolveXa`: it is prepared.
     Committed,
     /// `Resolve`: the guard was inserted, so the branch can never commit.
@@ -514,4 +520,6 @@ pub enum TaskOutcome {
     Retry(String),
     /// The inspected rows.
     Inspection(Box<Inspection>),
+    /// The answer to `Operate`.
+    Operated(Box<crate::resolutions::Reply>),
 }

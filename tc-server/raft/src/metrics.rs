@@ -64,6 +64,8 @@ pub struct NodeMetrics {
     pub lock_waits: Latency,
     /// Finished transactions whose trace did not reach the collector.
     pub traces_dropped: Counter,
+    /// Branches that were undone although a direct write had changed other columns of their rows.
+    pub kept_direct_writes: Counter,
     calls: [Counter; CALL_OUTCOMES.len()],
     commit_waits: [Counter; COMMIT_WAIT_OUTCOMES.len()],
     committed: Latency,
@@ -124,6 +126,11 @@ impl NodeMetrics {
             "atone_traces_dropped_total",
             "Transactions whose trace did not reach the collector",
             self.traces_dropped.get(),
+        );
+        scrape.counter(
+            "atone_direct_writes_kept_total",
+            "Branches that were undone although a direct write had changed other columns of their rows",
+            self.kept_direct_writes.get(),
         );
         scrape.counters(
             "atone_target_calls_total",

@@ -65,7 +65,9 @@ pub(super) fn needed(method: &Method, path: &str) -> Option<Role> {
         Method::GET | Method::HEAD if matches!(path, "/v1/health" | "/v1/health/alive") => None,
         Method::GET | Method::HEAD if super::console::is_file(path) => None,
         Method::GET | Method::HEAD if path == "/metrics" => Some(Role::Monitor),
-        Method::GET | Method::HEAD if !path.ends_with("/rows") => Some(Role::View),
+        Method::GET | Method::HEAD if !path.ends_with("/rows") && path != "/v1/resolutions" => {
+            Some(Role::View)
+        }
         _ => Some(Role::Operate),
     }
 }
@@ -201,6 +203,7 @@ mod tests {
         assert_eq!(role(Method::GET, "/metrics"), Some(Role::Monitor));
         assert_eq!(role(Method::GET, "/v1/locks"), Some(Role::View));
         assert_eq!(role(Method::GET, "/v1/transactions/X/branches/B/rows"), Some(Role::Operate));
+        assert_eq!(role(Method::GET, "/v1/resolutions"), Some(Role::Operate));
         assert_eq!(role(Method::DELETE, "/v1/locks"), Some(Role::Operate));
     }
 

@@ -32,6 +32,7 @@ const FILES: &[(&str, &str)] = files![
     "pages/transactions.js",
     "pages/transaction.js",
     "pages/rows.js",
+    "pages/resolutions.js",
     "pages/locks.js",
     "pages/sessions.js",
     "pages/coverage.js",

@@ -141,9 +141,14 @@ async fn a_row_with_other_changes_is_locked_exclusively_and_restored() {
             assert_eq!(decide(app, "rollback", &xid).await, "rolled_back");
             assert_eq!(run(app, "SELECT * FROM stock").await, before, "{kind:?}: {statements}");
         }
+
+        // A direct write of another column stays, and the counter is restored.
+        let left = run(app, LEFT).await;
         let xid = undecided(app, TAKE).await;
         run(&mut shop.direct().await, "UPDATE stock SET price = 9").await;
-        assert_eq!(decide(app, "rollback", &xid).await, "blocked", "{kind:?}");
+        assert_eq!(decide(app, "rollback", &xid).await, "rolled_back", "{kind:?}");
+        assert_eq!(run(app, LEFT).await, left, "{kind:?}");
+        assert_eq!(run(app, "SELECT count(*) FROM stock WHERE price <> 9").await, "0", "{kind:?}");
     }
 }
 

@@ -3,6 +3,7 @@
 mod background_costs;
 mod branch_costs;
 mod counters;
+mod direct_writes;
 mod distributed_deadlocks;
 mod enlisted_tables;
 mod fences;

@@ -11,6 +11,8 @@ use atone_tests::servers::target::Target;
 use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy, ports};
 use atone_tests::wait;
+use std::io::{BufRead, BufReader, Write};
+use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -99,9 +101,18 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
     let waiting = tokio::spawn(async move { while waiter.query("UPDATE t SET v = 1").await.is_err() {} });
 
     check.env("CHROMIUM", chromium).env("CONSOLE", follower.url()).env("XID", xid).env("MARKUP", MARKUP);
-    let output = check.env("VIEW_TOKEN", view).env("OPERATE_TOKEN", operate).output().unwrap();
+    check.env("VIEW_TOKEN", view).env("OPERATE_TOKEN", operate);
+    let mut browser = check.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut done = browser.stdin.take().unwrap();
+    for step in BufReader::new(browser.stdout.take().unwrap()).lines() {
+        match step.unwrap().as_str() {
+            "change the row" => drop(run(&mut direct, "UPDATE shop.item SET note = 'recounted'").await),
+            other => panic!("the browser asks for an unknown step: {other}"),
+        }
+        writeln!(done).unwrap();
+    }
     waiting.abort();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(browser.wait().unwrap().success(), "the browser's check has failed");
     assert_eq!(run(&mut direct, "SELECT note FROM shop.item").await, "new");
     let delivered: Vec<_> = target.calls("/events").into_iter().skip(2).map(|call| call.body).collect();
     assert_eq!(delivered, ["retried"]);

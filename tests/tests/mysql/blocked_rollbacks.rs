@@ -168,7 +168,7 @@ const CASES: [(&[&str], &[&str]); 8] = [
             "UPDATE t SET u = 100 WHERE id = 2",
             "UPDATE t SET u = 200 WHERE id = 1",
         ],
-        &["UPDATE t SET v = 99 WHERE id = 2"],
+        &["UPDATE t SET v = 99, u = 101 WHERE id = 2"],
     ),
 ];
 

@@ -5,10 +5,10 @@ use atone_proxy_config::{Counter, Direction, VersionColumn, WriteRules};
 use atone_sql::{
     counter::Assignment,
     mysql::sql::identifier,
-    table::{ColumnKind, Table},
+    table::{Column, ColumnKind, Table},
 };
 use atone_undo_log::record::DeclaredColumns;
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 /// Names of types, on MySQL and on PostgreSQL.
 type Types = [&'static str; 2];
@@ -115,10 +115,8 @@ impl CounterColumns {
         let name = spelled(table, &counter.column)?;
         let mut ignored: Vec<String> =
             counter.ignored().map(|name| spelled(table, name)).collect::<Result<_, _>>()?;
-        let timestamps = table.columns.iter().filter(|column| {
-            column.kind.is_temporal() && definition(entry, &column.name).contains(" ON UPDATE ")
-        });
-        let mut versions = Vec::from_iter(timestamps.map(|column| column.name.clone()));
+        let timestamps = automatic_columns(entry).into_iter();
+        let mut versions = Vec::from_iter(timestamps.map(|at| table.columns[at].name.clone()));
         if let Some(name) = &counter.version_column {
             let name = spelled(table, name)?;
             if !has_type(entry, table, &name, &VERSION_TYPES) {
@@ -166,6 +164,22 @@ pub fn version_column(entry: &Entry, column: &str) -> Result<String, String> {
         return Err(format!("{name} is neither an integer nor a timestamp"));
     }
     Ok(name)
+}
+
+/// The indexes of the columns with `ON UPDATE CURRENT_TIMESTAMP`.
+pub fn automatic_columns(entry: &Entry) -> BTreeSet<usize> {
+    let columns = entry.table.iter().flat_map(|table| table.columns.iter().enumerate());
+    let is_automatic = |column: &Column| {
+        column.kind.is_temporal() && definition(entry, &column.name).contains(" ON UPDATE ")
+    };
+    columns.filter(|(_, column)| is_automatic(column)).map(|(at, _)| at).collect()
+}
+
+/// The indexes of the integer and decimal columns that are in no key. A difference of ids would mean nothing.
+pub fn quantity_columns(entry: &Entry) -> BTreeSet<usize> {
+    let Ok(table) = &entry.table else { return BTreeSet::new() };
+    let is_quantity = |name: &str| has_type(entry, table, name, &COUNTER_TYPES) && !table.is_in_a_key(name);
+    (0..table.columns.len()).filter(|at| is_quantity(&table.columns[*at].name)).collect()
 }
 
 fn has_type(entry: &Entry, table: &Table, column: &str, [mysql, postgres]: &Types) -> bool {

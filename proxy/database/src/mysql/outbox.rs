@@ -34,6 +34,14 @@ pub(crate) const SYNTAX: Syntax = Syntax {
         name VARBINARY(768) NOT NULL PRIMARY KEY,
         used_at DATETIME NOT NULL
     ) ENGINE = InnoDB ROW_FORMAT = DYNAMIC",
+    create_resolutions: "CREATE TABLE IF NOT EXISTS atone.resolutions (
+        xid VARBINARY(26) NOT NULL,
+        branch VARBINARY(16) NOT NULL,
+        recorded_at BIGINT NOT NULL,
+        summary MEDIUMBLOB NOT NULL,
+        images LONGBLOB NOT NULL,
+        PRIMARY KEY (xid, branch),
+        KEY (recorded_at)) ENGINE = InnoDB",
     create_progress: "CREATE TABLE IF NOT EXISTS atone.progress (one INT PRIMARY KEY, time_ms BIGINT NOT NULL) ENGINE = InnoDB",
     advance_progress: "ON DUPLICATE KEY UPDATE time_ms = GREATEST(time_ms, {time})",
     renew_enlisted: "ON DUPLICATE KEY UPDATE used_at = now()",

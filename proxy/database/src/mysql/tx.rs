@@ -95,6 +95,10 @@ impl Tx {
         batch(&mut self.conn, statements).await.map_err(|e| self.wrap(e))
     }
 
+    pub(crate) async fn run(&mut self, sql: &str) -> Result<(), BackendError> {
+        self.conn.query_drop(sql).await.map_err(|e| self.wrap(e))
+    }
+
     pub(crate) async fn place_guard(
         &mut self,
         xid: Xid,

@@ -38,6 +38,10 @@ pub(crate) const SYNTAX: Syntax = Syntax {
             ON atone.outbox TO PUBLIC",
     create_enlisted: "CREATE TABLE atone.enlisted (name text PRIMARY KEY, used_at timestamptz NOT NULL); \
         REVOKE ALL ON atone.enlisted FROM PUBLIC",
+    create_resolutions: "CREATE TABLE atone.resolutions (xid varchar(26), branch varchar(16), recorded_at bigint NOT NULL, \
+        summary text NOT NULL, images text NOT NULL, PRIMARY KEY (xid, branch)); \
+        CREATE INDEX ON atone.resolutions (recorded_at); \
+        REVOKE ALL ON atone.resolutions FROM PUBLIC",
     create_progress: "CREATE TABLE atone.progress (one int PRIMARY KEY, time_ms bigint NOT NULL); \
         REVOKE ALL ON atone.progress FROM PUBLIC",
     advance_progress: "ON CONFLICT (one) DO UPDATE SET time_ms = greatest(progress.time_ms, {time})",

@@ -167,6 +167,10 @@ impl Tx {
         self.pid
     }
 
+    pub(crate) async fn run(&mut self, sql: &str) -> Result<(), BackendError> {
+        self.session.run(sql).await
+    }
+
     pub(crate) async fn place_guard(
         &mut self,
         xid: Xid,

@@ -8,6 +8,7 @@ pub(crate) mod outbox;
 pub(crate) mod portable;
 pub(crate) mod progress;
 pub(crate) mod recovery;
+pub(crate) mod resolutions;
 pub(crate) mod tx;
 pub(crate) mod upkeep;
 pub(crate) mod usage;
@@ -64,6 +65,8 @@ pub struct Backend {
     /// `atone.coordinators` has not been read successfully yet.
     unverified: AtomicBool,
     peers: coordinators::Peers,
+    /// Set if `atone.resolutions` exists.
+    has_resolutions: std::sync::OnceLock<()>,
     messaging: Messaging,
     counters: DeclaredCounters,
     rules: WriteRules,
@@ -111,6 +114,7 @@ impl Backend {
             write_counts: WriteCounts::default(),
             unverified: AtomicBool::new(false),
             peers: Default::default(),
+            has_resolutions: Default::default(),
             messaging: Messaging::new(config),
             counters: DeclaredCounters::new(config.write_rules()),
             rules: config.write_rules(),
@@ -126,6 +130,7 @@ impl Backend {
             backend.check_xa().await?;
             backend.create_enlisted_table().await;
             backend.create_progress_table().await;
+            backend.create_resolutions_table().await;
             backend.create_messaging_tables().await
         };
         if let Err(error) = Box::pin(finish).await {

@@ -92,6 +92,11 @@ impl Tx {
         on!(&mut self.side, tx => tx.mark_undone(xid, branch).await)
     }
 
+    /// Runs a statement on the proxy's own tables.
+    pub(super) async fn run(&mut self, sql: &str) -> Result<(), BackendError> {
+        on!(&mut self.side, tx => tx.run(sql).await)
+    }
+
     /// The table's current entry. None if it does not exist.
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         on!(&mut self.side, tx => tx.entry(schema, table).await)

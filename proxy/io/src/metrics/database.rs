@@ -79,7 +79,7 @@ fn kind(task: TaskKind) -> usize {
         TaskKind::Restore => 2,
         TaskKind::Keep => 3,
         TaskKind::Forget => 4,
-        TaskKind::Inspect { .. } => 5,
+        TaskKind::Inspect { .. } | TaskKind::Operate => 5,
         TaskKind::Release | TaskKind::Discard => 6,
         TaskKind::ResolveXa | TaskKind::CommitXa | TaskKind::RollBackXa => 7,
     }

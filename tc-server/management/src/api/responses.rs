@@ -245,6 +245,9 @@ pub struct Row {
     pub key: String,
     /// `changed`, `deleted`, `inserted`, `as_left`, `as_before` or `unknown`.
     pub state: String,
+    /// In the preview and the record of a resolution: whether the row exists after it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remains: Option<bool>,
     pub columns: Vec<Column>,
 }
 
@@ -259,6 +262,9 @@ pub struct Column {
     pub after: Option<Option<String>>,
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
     pub current: Option<Option<String>>,
+    /// The value after a resolution, in its preview and its record.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    pub becomes: Option<Option<String>>,
     /// The current value differs from the after image.
     pub differs: bool,
 }

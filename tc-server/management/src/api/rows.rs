@@ -30,12 +30,14 @@ fn row(row: InspectedRow) -> Row {
         before: row.before.then_some(column.before),
         after: row.after.then_some(column.after),
         current: row.current.then_some(column.current),
+        becomes: (row.becomes == Some(true)).then_some(column.becomes),
         differs: column.differs,
     };
     Row {
         table: row.table,
         key: row.key,
         state: row.state,
+        remains: row.becomes,
         columns: row.columns.into_iter().map(column).collect(),
     }
 }

@@ -14,7 +14,7 @@ use atone_protocol::{
 };
 use atone_tc_server_raft::{
     metrics::RetryReason,
-    state::{Decision, Effects, Entry, Lock, State},
+    state::{Decision, Effects, Entry, Lock, Resolution, State},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
@@ -208,6 +208,9 @@ impl Leader {
             let is_primary = |resource: &str| proxies.is_primary(resource, primary);
             let Some(outcome) = inspections.answer(task, outcome, is_primary) else { return };
             let Some(key) = memory.jobs.find(task) else { return };
+            if matches!(outcome, TaskOutcome::DoneBesideWrites(_)) {
+                self.node.metrics.kept_direct_writes.inc();
+            }
             handle_outcome(state, memory, key, outcome, primary);
             if memory.jobs.table.get(&key).is_some_and(|job| job.phase == Phase::Backoff) {
                 self.node.metrics.count_retries(RetryReason::Postponed, 1);
@@ -250,6 +253,14 @@ fn handle_outcome(
             | TaskKind::RollBackXa,
             TaskOutcome::Done,
         ) => Entry::Done { xid, branches: vec![branch] },
+        (TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep, TaskOutcome::DoneBesideWrites(rows)) => {
+            tracing::warn!(%xid, %branch, resource, "a rollback has kept direct writes: {rows}");
+            let reason = "only other columns were changed, and they keep their values".to_owned();
+            let [blocked, resolved, done] =
+                Entry::resolved(key, rows, Resolution::Restore, "atone".to_owned(), reason);
+            memory.reports.extend([(blocked, key), (resolved, key)]);
+            done
+        }
         (
             TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep | TaskKind::RollBackXa,
             TaskOutcome::Blocked(reason),
@@ -285,11 +296,14 @@ fn handle_outcome(
             | TaskKind::ResolveXa
             | TaskKind::CommitXa
             | TaskKind::RollBackXa
-            | TaskKind::Inspect { .. }),
+            | TaskKind::Inspect { .. }
+            | TaskKind::Operate),
             outcome @ (TaskOutcome::Done
             | TaskOutcome::Committed
             | TaskOutcome::Guarded
             | TaskOutcome::Blocked(_)
+            | TaskOutcome::DoneBesideWrites(_)
+            | TaskOutcome::Operated(_)
             | TaskOutcome::Inspection(_)),
         ) => {
             tracing::warn!(%xid, %branch, resource, "task {kind:?} has unexpected outcome {outcome:?}; retrying");

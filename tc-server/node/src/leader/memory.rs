@@ -248,6 +248,7 @@ impl Memory {
             resource: target.resource.clone(),
             kind: job.kind,
             undo_key,
+            request: None,
         };
         if session.outbox.try_send(task.into()).is_err() {
             return false;

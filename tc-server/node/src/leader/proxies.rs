@@ -8,6 +8,7 @@ pub(super) mod succession;
 
 use atone_protocol::messages::ToProxy;
 use atone_protocol::primaries::{Maintainer, Verdict};
+use atone_protocol::resolutions;
 use atone_protocol::targets::Backlog;
 use atone_protocol::{BranchId, Lineage, Resource, TaskId, TaskKind, Xid};
 use atone_tc_server_raft::state::{Branch, Topology, Transaction};
@@ -373,6 +374,7 @@ impl Proxies {
         }
         self.candidates(target)
             .filter(|(_, session)| session.outstanding.has_room_for(kind) && !session.outbox.is_closed())
+            .filter(|(_, session)| kind != TaskKind::Operate || session.version >= resolutions::SINCE_VERSION)
             .min_by_key(|(id, session)| {
                 let load = session.outstanding.len();
                 match preference {

@@ -8,6 +8,7 @@ pub(super) mod dependencies;
 pub(super) mod enlistment;
 pub(super) mod failed_writes;
 pub(super) mod open_requests;
+pub(super) mod previews;
 pub(super) mod reads;
 pub(super) mod reserve;
 pub(super) mod resolve;

@@ -56,6 +56,7 @@ impl From<wire::InspectedRow> for InspectedRow {
             before: l.before,
             after: l.after,
             current: l.current,
+            becomes: None,
             columns: l.columns.into_iter().map(Into::into).collect(),
         }
     }
@@ -69,6 +70,13 @@ impl From<InspectedColumn> for wire::InspectedColumn {
 
 impl From<wire::InspectedColumn> for InspectedColumn {
     fn from(l: wire::InspectedColumn) -> Self {
-        Self { name: l.name, before: l.before, after: l.after, current: l.current, differs: l.differs }
+        Self {
+            name: l.name,
+            before: l.before,
+            after: l.after,
+            current: l.current,
+            becomes: None,
+            differs: l.differs,
+        }
     }
 }

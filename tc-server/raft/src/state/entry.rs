@@ -334,6 +334,24 @@ pub enum Entry {
     },
 }
 
+impl Entry {
+    /// The entries for a branch that a proxy has already finished despite this `cause`. They must be proposed together. The branch is
+    /// blocked, resolved and done at once, and its timeline shows all three.
+    pub fn resolved(
+        (xid, branch): (Xid, BranchId),
+        cause: String,
+        how: Resolution,
+        by: String,
+        reason: String,
+    ) -> [Self; 3] {
+        [
+            Self::Blocked { xid, branch, reason: cause },
+            Self::Resolve { xid, branch, how, by, reason },
+            Self::Done { xid, branches: vec![branch] },
+        ]
+    }
+}
+
 /// How an operator ends a branch that cannot finish by itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]

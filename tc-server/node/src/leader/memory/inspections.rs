@@ -40,11 +40,11 @@ impl Inspections {
         &mut self,
         task: TaskId,
         outcome: TaskOutcome,
-        is_primary: impl FnOnce(&str) -> bool,
+        is_primary: impl Fn(&str) -> bool,
     ) -> Option<TaskOutcome> {
         let Some(inspection) = self.0.remove(&task) else { return Some(outcome) };
         let outcome = match outcome {
-            TaskOutcome::Inspection(_) if !is_primary(&inspection.resource) => {
+            TaskOutcome::Inspection(_) | TaskOutcome::Operated(_) if !is_primary(&inspection.resource) => {
                 TaskOutcome::Retry("the database's primary has changed".to_owned())
             }
             outcome => outcome,

@@ -40,32 +40,38 @@ impl Leader {
     ) -> Result<Inspection, InspectError> {
         let resource = &target.resource;
         let undo_key = self.node.read(|state| state.undo_key((xid, branch)));
-        let (reply, answer) = oneshot::channel();
-        let id = TaskId(rand::random());
-        self.assign_inspection(
-            Task {
-                id,
-                xid,
-                branch,
-                resource: resource.to_owned(),
-                kind: TaskKind::Inspect { rows, all },
-                undo_key,
-            },
-            &target,
-            reply,
-        )?;
-        let _guard = InspectionGuard(self, id);
-        match tokio::time::timeout(TIMEOUT, answer).await {
-            Ok(Ok(TaskOutcome::Inspection(looked))) => Ok(*looked),
-            Ok(Ok(TaskOutcome::Retry(why))) => Err(InspectError(format!(
+        let task = Task {
+            id: TaskId(rand::random()),
+            xid,
+            branch,
+            resource: resource.to_owned(),
+            kind: TaskKind::Inspect { rows, all },
+            undo_key,
+            request: None,
+        };
+        match self.ask_once(task, &target).await? {
+            TaskOutcome::Inspection(looked) => Ok(*looked),
+            TaskOutcome::Retry(why) => Err(InspectError(format!(
                 "cannot read the rows of branch {branch} on {resource}: {why}; try again"
             ))),
-            Ok(Ok(
-                outcome @ (TaskOutcome::Done
-                | TaskOutcome::Committed
-                | TaskOutcome::Guarded
-                | TaskOutcome::Blocked(_)),
-            )) => Err(InspectError(format!("unexpected reply to an inspection on {resource}: {outcome:?}"))),
+            outcome => {
+                Err(InspectError(format!("unexpected reply to an inspection on {resource}: {outcome:?}")))
+            }
+        }
+    }
+
+    /// Sends a task to one proxy, and waits for its outcome.
+    pub(in crate::leader) async fn ask_once(
+        &self,
+        task: Task,
+        target: &TaskTarget,
+    ) -> Result<TaskOutcome, InspectError> {
+        let (resource, id) = (&target.resource, task.id);
+        let (reply, answer) = oneshot::channel();
+        self.assign_inspection(task, target, reply)?;
+        let _guard = InspectionGuard(self, id);
+        match tokio::time::timeout(TIMEOUT, answer).await {
+            Ok(Ok(outcome)) => Ok(outcome),
             Ok(Err(_)) => Err(InspectError(format!(
                 "the proxy disconnected while reading rows on {resource}; try again"
             ))),
@@ -92,7 +98,8 @@ impl Leader {
         if let Some(why) = memory.proxies.unreached(target) {
             return Err(InspectError(format!("cannot read rows on '{resource}': {why}")));
         }
-        let busy = || InspectError(format!("all proxies for '{resource}' are busy; try again"));
+        let or_old = if task.kind == TaskKind::Operate { ", or older than 0.8.0" } else { "" };
+        let busy = || InspectError(format!("all proxies for '{resource}' are busy{or_old}; try again"));
         let chosen = memory.proxies.choose(target, task.kind, Preference::None).ok_or_else(busy)?;
         let session = memory.proxies.sessions.get(&chosen).ok_or_else(busy)?;
         session.outbox.try_send(task.clone().into()).map_err(|_| busy())?;

@@ -1,0 +1,72 @@
+//! What each [`Remedy`] makes of a branch's rows. The undo and its preview both ask here, so they agree.
+
+use atone_protocol::resolutions::Remedy;
+use atone_proxy_database::{Backend, Entry, automatic_columns, quantity_columns};
+use atone_sql::table::Row;
+use atone_undo_log::{
+    record::{Dropped, SharedColumns, UndoRecord},
+    reverse::{Dirty, as_found},
+};
+use sha2::{Digest, Sha256};
+use std::sync::Arc;
+
+/// How many dirty rows a reason names.
+const NAMED_ROWS: usize = 5;
+
+/// What becomes of the columns that were dropped since the branch.
+pub(crate) fn dropped(remedy: Remedy) -> Dropped {
+    if remedy == Remedy::Restore { Dropped::Skip } else { Dropped::Refuse }
+}
+
+/// Rewrites the record so that its undo is the remedy. `current` are its rows now.
+pub(crate) fn adjust(
+    backend: &Backend,
+    record: &mut UndoRecord,
+    entries: &[Arc<Entry>],
+    current: &[Option<Row>],
+    remedy: Remedy,
+) {
+    let shared = |entry: &Arc<Entry>| SharedColumns {
+        automatic: automatic_columns(entry),
+        quantities: if remedy == Remedy::Difference { quantity_columns(entry) } else { Default::default() },
+    };
+    match remedy {
+        Remedy::Restore => *record = as_found(record, current),
+        // Without its record, nobody would learn of the direct write.
+        Remedy::Undo if !backend.records_resolutions() => {}
+        Remedy::Undo | Remedy::Difference => {
+            record.keep_direct_writes(current, &Vec::from_iter(entries.iter().map(shared)))
+        }
+        Remedy::KeepCurrent => {}
+    }
+}
+
+/// A hash of a branch's rows as they are now. It leaves out the declared counters, which other transactions keep changing.
+pub(crate) fn digest(
+    backend: &Backend,
+    record: &UndoRecord,
+    entries: &[Option<Arc<Entry>>],
+    current: &[Option<Row>],
+) -> String {
+    let counters = |entry: &Option<Arc<Entry>>| Some(backend.counters().for_undo(entry.as_ref()?).shared);
+    let counters = Vec::from_iter(entries.iter().map(|entry| counters(entry).unwrap_or_default()));
+    let mut hash = Sha256::new();
+    for (entry, row) in record.rows.iter().zip(current) {
+        let table = entry.table as usize;
+        hash.update([u8::from(row.is_some())]);
+        let cells = row.iter().flat_map(|row| row.0.iter().zip(&record.tables[table].columns));
+        for (value, _) in cells.filter(|(_, column)| !counters[table].contains(&column.name)) {
+            let value = value.as_deref();
+            hash.update(value.map_or(u64::MAX, |bytes| bytes.len() as u64).to_be_bytes());
+            hash.update(value.unwrap_or_default());
+        }
+    }
+    format!("{:x}", hash.finalize())
+}
+
+/// The first of these rows, in words.
+pub(crate) fn in_words(rows: &[Dirty]) -> String {
+    let mut parts = Vec::from_iter(rows.iter().take(NAMED_ROWS).map(ToString::to_string));
+    parts.extend((rows.len() > NAMED_ROWS).then(|| format!("and {} more", rows.len() - NAMED_ROWS)));
+    parts.join("; ")
+}

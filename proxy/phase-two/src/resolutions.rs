@@ -1,0 +1,154 @@
+//! Answers an operator's [`Request`]: the preview of a resolution, the resolution itself, and the lasting record.
+
+use super::{
+    inspect::{self, Found, MAX_BYTES, Selection},
+    remedy,
+    restore::{Order, Restored, restore},
+};
+use atone_protocol::resolutions::{Operator, Previewed, Remedy, Reply, Request, Step};
+use atone_protocol::{BranchId, UndoKey, Xid};
+use atone_proxy_database::{Backend, BackendError, Signer, SigningKey, Tx};
+use atone_sql::table::{Datum, Row};
+use atone_undo_log::reverse::{Verdict, force, reverse};
+use std::{collections::HashMap, sync::Arc};
+
+/// The rows that the newer branches of a preview would leave, by schema, table and canonical key.
+type LeftRows = HashMap<(String, String, Datum), Option<Row>>;
+
+/// Returns the reply, and the primary's identity.
+pub(crate) async fn answer(
+    backend: &Backend,
+    xid: Xid,
+    request: &Request,
+) -> Result<(Reply, Arc<str>), BackendError> {
+    match request {
+        Request::Preview(remedy, branches) => preview(backend, xid, *remedy, branches).await,
+        Request::Apply(steps, operator) => apply(backend, xid, steps, operator).await,
+        Request::List(xid, limit) => {
+            let (mut records, primary) = backend.resolutions(*xid, *limit).await?;
+            let share = MAX_BYTES / records.len().max(1);
+            records.iter_mut().flat_map(|record| &mut record.rows).for_each(|rows| inspect::cut(rows, share));
+            Ok((Reply::List(records), primary))
+        }
+    }
+}
+
+pub(crate) fn signer(backend: &Backend, xid: Xid, branch: BranchId, key: Option<UndoKey>) -> Signer<'_> {
+    Signer { xid, branch, resource: backend.name(), key: key.map_or(SigningKey::Unsigned, SigningKey::Known) }
+}
+
+async fn preview(
+    backend: &Backend,
+    xid: Xid,
+    remedy: Remedy,
+    branches: &[(BranchId, Option<UndoKey>)],
+) -> Result<(Reply, Arc<str>), BackendError> {
+    let mut tx = backend.begin_reading().await?;
+    let primary = tx.primary().clone();
+    let mut left = LeftRows::new();
+    let mut previews = Vec::<Previewed>::new();
+    for (branch, key) in branches {
+        let remedies = if previews.is_empty() { vec![remedy] } else { vec![Remedy::Undo, remedy] };
+        let signer = signer(backend, xid, *branch, *key);
+        let mut previewed = preview_branch(backend, &mut tx, signer, &remedies, &mut left).await?;
+        inspect::cut(&mut previewed.rows, MAX_BYTES / branches.len());
+        let is_last = !previewed.obstacle.is_empty();
+        previews.push(previewed);
+        if is_last {
+            break;
+        }
+    }
+    tx.rollback().await?;
+    Ok((Reply::Preview(previews), primary))
+}
+
+/// Previews the first of the `remedies` that has no obstacle, or else the last.
+async fn preview_branch(
+    backend: &Backend,
+    tx: &mut Tx,
+    signer: Signer<'_>,
+    remedies: &[Remedy],
+    left: &mut LeftRows,
+) -> Result<Previewed, BackendError> {
+    let last = remedies.last().copied().unwrap_or(Remedy::Undo);
+    let mut step = Step { branch: signer.branch, remedy: last, digest: String::new() };
+    let mut found = match Found::read(tx, signer, remedy::dropped(last)).await? {
+        Ok(found) => found,
+        // The branch has been undone already, or its record cannot be read.
+        Err(rows) => {
+            let obstacle = if last == Remedy::KeepCurrent { String::new() } else { rows.trouble.clone() };
+            return Ok(Previewed { step, obstacle, rows });
+        }
+    };
+
+    // Continue from the rows that the newer branches leave.
+    let places = Vec::from_iter(found.record.rows.iter().map(|row| {
+        let shape = &found.record.tables[row.table as usize];
+        (!row.key.is_empty()).then(|| (shape.schema.clone(), shape.name.clone(), row.canonical.clone()))
+    }));
+    for ((place, current), row) in places.iter().zip(&mut found.current).zip(&found.record.rows) {
+        let width = found.record.tables[row.table as usize].columns.len();
+        let newer = place.as_ref().and_then(|place| left.get(place));
+        if let Some(newer) = newer.filter(|newer| newer.as_ref().is_none_or(|row| row.0.len() == width)) {
+            current.clone_from(newer);
+        }
+    }
+    step.digest = found.digest(backend);
+    found.rebase(backend);
+
+    let mut result = Err(String::new());
+    for remedy in remedies {
+        (step.remedy, result) = (*remedy, result_of(backend, &found, *remedy));
+        if result.is_ok() {
+            break;
+        }
+    }
+    let rows = found.shown(tx, result.as_deref().ok(), Selection::ALL).await?;
+    for (place, row) in places.into_iter().zip(result.iter().flatten()) {
+        left.extend(place.map(|place| (place, row.clone())));
+    }
+    Ok(Previewed { step, obstacle: result.err().unwrap_or_default(), rows })
+}
+
+/// The rows that a remedy leaves, or why it fails. The database may still refuse them.
+fn result_of(backend: &Backend, found: &Found, remedy: Remedy) -> Result<Vec<Option<Row>>, String> {
+    if remedy == Remedy::KeepCurrent {
+        return Ok(found.current.clone());
+    } else if !found.trouble.is_empty() {
+        return Err(found.trouble.clone());
+    }
+    let entries = Vec::from_iter(found.entries.iter().flatten().cloned());
+    let tables = Vec::from_iter(entries.iter().flat_map(|entry| entry.table.clone()));
+    let mut record = found.record.clone();
+    remedy::adjust(backend, &mut record, &entries, &found.current, remedy);
+    let plan = if remedy == Remedy::Restore { force } else { reverse };
+    match plan(&record, &tables, &found.current) {
+        Verdict::Undo(_) => Ok(record.first_images().into_iter().map(|row| row.cloned()).collect()),
+        Verdict::Dirty(rows) => Err(remedy::in_words(&rows)),
+        Verdict::Damaged(why) => Err(why),
+    }
+}
+
+async fn apply(
+    backend: &Backend,
+    xid: Xid,
+    steps: &[(Step, Option<UndoKey>)],
+    operator: &Operator,
+) -> Result<(Reply, Arc<str>), BackendError> {
+    let mut primary = None::<Arc<str>>;
+    let mut outcome = (steps.len(), String::new());
+    for (done, (step, key)) in steps.iter().enumerate() {
+        let order =
+            Order { remedy: step.remedy, digest: Some(step.digest.clone()), operator: operator.clone() };
+        let signer = signer(backend, xid, step.branch, *key);
+        let (restored, server) = restore(backend, signer, &order, &mut Vec::new()).await?;
+        // The leader counts the steps only if all have run on its primary.
+        if *primary.get_or_insert_with(|| server.clone()) != server {
+            return Err(BackendError::ServerChanged(backend.name().to_owned()));
+        } else if let Restored::Blocked(why) = restored {
+            outcome = (done, why);
+            break;
+        }
+    }
+    Ok((Reply::Applied(outcome.0, outcome.1), primary.unwrap_or_default()))
+}

@@ -1,0 +1,3 @@
+INSERT INTO atone.resolutions (xid, branch, recorded_at, summary, images) VALUES ('01MASF3S7BKZ174JJT6AYRN0T9', '6d3daceca1c4ed11', 1799390000000000,
+'{"remedy":"difference","operator":{"by":"ann","reason":"a delivery"},"direct_writes":"shop.stock row 1 was changed by someone else (n)"}',
+'{"record":"normal","rows":[{"table":"shop.stock","key":"1","state":"changed","before":true,"after":true,"current":true,"becomes":true,"columns":[{"name":"n","before":"50","after":"49","current":"149","becomes":"150","differs":true}]}],"in_the_way":1,"as_left":0,"as_before":0,"unknown":0,"more":0,"trouble":""}')

@@ -1,0 +1,74 @@
+//! The undo of a row that someone has changed directly since, without the proxy.
+
+use super::{UndoRecord, decimal::without_change};
+use atone_sql::table::{Datum, Row};
+use std::collections::BTreeSet;
+
+/// The columns of one table that a direct write may have changed although the branch has changed them too. They are indexes into its
+/// shape.
+#[derive(Debug, Clone, Default)]
+pub struct SharedColumns {
+    /// The server sets them in every update, so they keep their current values.
+    pub automatic: BTreeSet<usize>,
+    /// The undo subtracts what the branch has added to them.
+    pub quantities: BTreeSet<usize>,
+}
+
+impl UndoRecord {
+    /// Rewrites the images as if the direct writes had come before the branch, so that an ordinary undo keeps them. For example, the
+    /// branch has changed `(n, price)` from `(50, 10)` to `(49, 10)`, and the row is now `(49, 11)`. Its before image becomes
+    /// `(50, 11)`.
+    ///
+    /// That is done only for a row that the branch has updated in place, and only if each column that differs is one that the branch
+    /// has left alone, or is `shared`. Any other row keeps its images, and so blocks the undo. `current` are the rows now, and `shared`
+    /// has one element for each table.
+    pub fn keep_direct_writes(&mut self, current: &[Option<Row>], shared: &[SharedColumns]) {
+        let mut changes_of = vec![Vec::new(); self.rows.len()];
+        let mut moved = BTreeSet::new();
+        for (at, change) in self.changes.iter().enumerate() {
+            changes_of[change.row as usize].push(at);
+            moved.extend(change.moved_to.iter().flat_map(|to| [change.row as usize, *to as usize]));
+        }
+
+        for (row, (changes, now)) in changes_of.iter().zip(current).enumerate() {
+            let Some(now) = now.as_ref().filter(|_| !moved.contains(&row)) else { continue };
+            let Some(values) = self.values_to_keep(row, changes, now, shared) else { continue };
+            for change in changes {
+                let Some(before) = &mut self.changes[*change].before else { continue };
+                values.iter().for_each(|(column, value)| before.0[*column].clone_from(value));
+            }
+            self.rows[row].after = Some(now.clone());
+        }
+    }
+
+    /// The values that the undo should leave in the directly changed columns of a row. `None` if there is none, or if one conflicts.
+    fn values_to_keep(
+        &self,
+        row: usize,
+        changes: &[usize],
+        now: &Row,
+        shared: &[SharedColumns],
+    ) -> Option<Vec<(usize, Option<Datum>)>> {
+        let entry = &self.rows[row];
+        let after = entry.after.as_ref().filter(|after| *after != now && !entry.key.is_empty())?;
+        let befores: Vec<&Row> =
+            changes.iter().map(|change| self.changes[*change].before.as_ref()).collect::<Option<_>>()?;
+        // A row that is as before the branch needs no undo.
+        let first = befores.first().filter(|first| **first != now)?;
+
+        let (shape, shared) = (&self.tables[entry.table as usize], &shared[entry.table as usize]);
+        let value = |column: usize| {
+            let is_untouched = befores.iter().all(|before| before.0[column] == after.0[column]);
+            if is_untouched || shared.automatic.contains(&column) {
+                return Some(now.0[column].clone());
+            } else if !shared.quantities.contains(&column) {
+                return None;
+            }
+            let [old, new, now] = [*first, after, now].map(|image| image.0[column].as_deref());
+            without_change(&shape.columns[column].kind, [Some(now?), Some(old?)], new?)
+                .map(|sum| Some(Datum::from(sum)))
+        };
+        let differing = (0..now.0.len()).filter(|column| now.0[*column] != after.0[*column]);
+        differing.map(|column| Some((column, value(column)?))).collect()
+    }
+}
