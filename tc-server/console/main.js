@@ -13,6 +13,7 @@ import resolutions from "./pages/resolutions.js";
 import sessions from "./pages/sessions.js";
 import transaction from "./pages/transaction.js";
 import transactions from "./pages/transactions.js";
+import { clearStatus, noteLoaded, showAge, showProblem, showVerdict } from "./status.js";
 
 /** @typedef {import("./dom.js").Page} Page */
 
@@ -35,17 +36,13 @@ const PAGES = [
 ];
 
 const find = (/** @type {string} */ selector) => /** @type {HTMLElement} */ (document.querySelector(selector));
-const [main, problem] = [find("main"), find("#problem")];
+const main = find("main");
 
 /** @type {{page: Page, region: HTMLElement} | null} */
 let current = null;
 let [paused, latest, loading] = [false, 0, false];
-
-/** @param {string | null} text */
-function report(text) {
-  problem.hidden = text === null;
-  if (problem.textContent !== (text ?? "")) problem.textContent = text;
-}
+/** Resolves when no mouse button or finger is down. A click is lost if its element is replaced before that. */
+let released = Promise.resolve();
 
 function drawControls() {
   const root = document.documentElement;
@@ -59,9 +56,10 @@ function drawControls() {
     paused = !paused;
     pause.setAttribute("aria-pressed", String(paused));
   });
-  const account = user.name
-    ? [el("span", {}, `${user.name} (${user.role})`), el("button", { onclick: () => signIn(null) }, "Sign out")]
-    : [];
+  const account = [
+    ...(user.name ? [el("span", {}, `${user.name} (${user.role})`)] : []),
+    ...(hasToken() ? [el("button", { onclick: () => signIn(null) }, "Sign out")] : []),
+  ];
   find("#controls").replaceChildren(pause, el("button", { onclick: toggleTheme }, "Theme"), ...account);
 }
 
@@ -70,7 +68,8 @@ function signIn(why) {
   setToken(null);
   current = null;
   drawControls();
-  report(why);
+  clearStatus();
+  showProblem(why);
   const token = el("input", {
     type: "password",
     name: "token",
@@ -81,6 +80,7 @@ function signIn(why) {
   const onsubmit = (/** @type {Event} */ event) => {
     event.preventDefault();
     setToken(token.value.trim());
+    drawControls();
     open();
   };
   const form = el(
@@ -116,7 +116,8 @@ function redraw(region, next) {
   if (region.isEqualNode(next)) return;
   const key = (/** @type {Element} */ element) => element.getAttribute("data-key") ?? element.getAttribute("href");
   const focused = region.contains(document.activeElement) ? document.activeElement : null;
-  const twins = () => [...region.querySelectorAll("a, button")].filter((one) => focused && key(one) === key(focused));
+  const twins = () =>
+    [...region.querySelectorAll("a, button, .scroll")].filter((one) => focused && key(one) === key(focused));
   const place = focused ? twins().indexOf(focused) : -1;
   const scrolled = [...region.querySelectorAll(".scroll")].map((one) => one.scrollLeft);
   region.replaceChildren(...next.childNodes);
@@ -133,18 +134,29 @@ async function refresh() {
       Object.assign(user, await get("whoami"));
       drawControls();
     }
-    const contents = await page.load();
+    const [contents] = await Promise.all([page.load(), showVerdict()]);
+    await released;
     if (own !== latest) return;
     redraw(region, el("div", {}, ...contents));
-    report(null);
+    noteLoaded();
+    showProblem(null);
+    showAge(null);
   } catch (error) {
     if (own !== latest) return;
     if (error instanceof ApiError && error.status === 401) signIn(hasToken() ? error.message : null);
-    else report(messageOf(error));
+    else showProblem(messageOf(error));
     if (region.textContent === "Loading…") region.replaceChildren();
   } finally {
     if (own === latest) loading = false;
   }
+}
+
+/** Why the page is not refreshed now, if it is not. */
+function pauseReason() {
+  if (paused) return "the refresh is paused";
+  if (getSelection()?.isCollapsed === false) return "it is not refreshed while text is selected";
+  if (document.querySelector("dialog")) return "it is not refreshed while a dialog is open";
+  return document.hidden ? "its tab was hidden" : null;
 }
 
 const theme = localStorage.getItem(THEME);
@@ -157,8 +169,17 @@ addEventListener("keydown", (event) => {
   event.preventDefault();
   search.focus();
 });
+addEventListener("pointerdown", () => {
+  released = new Promise((resolve) => {
+    // The click event follows in the same task.
+    const release = () => setTimeout(resolve);
+    for (const end of ["pointerup", "pointercancel", "contextmenu"]) addEventListener(end, release, { once: true });
+  });
+});
 setInterval(() => {
-  const selecting = getSelection()?.isCollapsed === false;
-  if (!paused && !loading && !selecting && !document.hidden && !document.querySelector("dialog")) refresh();
+  const pause = pauseReason();
+  showAge(pause);
+  if (!pause && !loading) refresh();
 }, REFRESH_MS);
+drawControls();
 open();

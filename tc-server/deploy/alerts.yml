@@ -2,6 +2,20 @@
 groups:
   - name: atone
     rules:
+      - alert: AtoneDown
+        expr: max(atone_health_verdict{verdict="down"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No proxy serves one of the databases."
+          description: "Run atone health for the reasons."
+      - alert: AtoneDegraded
+        expr: max(atone_health_verdict{verdict="degraded"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The deployment needs an operator."
+          description: "Run atone health for the reasons."
       - alert: AtoneRollbackBlocked
         expr: sum(atone_transactions_blocked) > 0
         for: 1m

@@ -19,6 +19,7 @@ mod readiness;
 mod resolutions;
 mod show;
 mod transactions;
+mod verdict;
 
 use atone_protocol::{Refusal, TxStatus, Xid, messages::Answer};
 use atone_tc_server_management::api;
@@ -247,6 +248,9 @@ fn leader_routes() -> Vec<Route> {
         Route::post("/v1/resources/{resource}/primary", "set_primary", primaries::set)
             .body::<api::PrimaryBody>()
             .reply::<api::Primary>(&[200]),
+        Route::post("/v1/resources/{resource}/retire", "retire_database", primaries::retire)
+            .body::<api::DecideBody>()
+            .reply::<api::Databases>(&[200]),
         Route::get("/v1/overview", "show_overview", activity::overview).reply::<api::Overview>(&[200]),
         Route::post("/v1/cluster/nodes", "add_node", cluster::add)
             .body::<api::NodesBody>()
@@ -266,6 +270,7 @@ fn node_routes() -> Vec<Route> {
         Route::get("/v1/whoami", "show_token", access::whoami).reply::<api::Whoami>(&[200]),
         Route::get("/v1/health", "check_readiness", health::health).reply::<api::Health>(&[200, 503]),
         Route::get("/v1/health/alive", "check_liveness", health::alive).reply::<api::Alive>(&[200]),
+        Route::get("/v1/health/verdict", "show_verdict", verdict::show).reply::<api::HealthVerdict>(&[200]),
         Route::get("/v1/cluster", "show_cluster", cluster::show).reply::<api::Cluster>(&[200]),
         Route::post("/v1/cluster/init", "create_cluster", cluster::init)
             .body::<api::NodesBody>()

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { createInterface } from "node:readline";
 import { chromium } from "playwright-core";
 
-const { CHROMIUM, CONSOLE, VIEW_TOKEN, OPERATE_TOKEN, XID, MARKUP, ATONE_SCREENSHOTS } = process.env;
+const { CHROMIUM, CONSOLE, MONITOR_TOKEN, VIEW_TOKEN, OPERATE_TOKEN, XID, MARKUP, ATONE_SCREENSHOTS } = process.env;
 
 const browser = await chromium.launch({ executablePath: CHROMIUM, args: ["--disable-gpu", "--disable-quic"] });
 const page = await browser.newPage({ viewport: { width: 1280, height: 720 }, colorScheme: "light" });
@@ -19,6 +19,8 @@ page.on(
 
 const button = (name) => page.getByRole("button", { name, exact: true });
 const sees = (text) => page.getByText(text).first().waitFor();
+const status = page.getByRole("complementary", { name: "Status" });
+const verdict = (word) => status.locator(".badge").getByText(word).waitFor();
 const open = (name) => page.getByRole("navigation").getByRole("link", { name }).click();
 
 async function screenshot(name) {
@@ -54,9 +56,15 @@ try {
   await sees("unknown or revoked token");
   await screenshot("sign-in");
 
+  // A token that may see no page can be given back.
+  await signIn(MONITOR_TOKEN);
+  await sees("permission denied");
+  await button("Sign out").click();
+
   // A view token sees the blocked rollback, but not its rows, and cannot resolve it.
   await signIn(VIEW_TOKEN);
   await sees("Blocked rollbacks: 1");
+  await verdict("degraded");
   await sees(`order ${MARKUP}`);
   await sees("Waiting sessions");
   await screenshot("overview");
@@ -72,10 +80,15 @@ try {
   await open("Locks");
   await page.locator(".graph .edge").first().waitFor({ state: "attached" });
   await screenshot("locks");
+  await page.getByLabel("Table").fill("shop.t.PRIMARY");
+  await page.getByRole("cell", { name: "shop.item", exact: true }).waitFor({ state: "detached" });
+  await page.getByRole("row").filter({ hasText: "shop.t" }).getByRole("link").first().click();
+  await sees("Sessions that wait for it");
   await open("Sessions");
   await sees("waiting");
   const waiter = page.getByRole("row").filter({ hasText: "waiting" }).filter({ hasText: "UPDATE t SET v = ?" });
   await waiter.getByRole("cell").nth(6).getByRole("link").waitFor();
+  await page.locator("tbody tr").first().getByText("waiting").waitFor();
   assert(await button("Kill").first().isDisabled());
   for (const width of [900, 1280]) {
     await page.setViewportSize({ width, height: 720 });
@@ -162,7 +175,11 @@ try {
   await page.keyboard.type(`counted ${MARKUP}`);
   await screenshot("resolve-dark");
   await page.keyboard.press("Enter");
-  await page.getByRole("row").filter({ hasText: `counted ${MARKUP}` }).getByRole("link", { name: XID }).click();
+  await page
+    .getByRole("row")
+    .filter({ hasText: `counted ${MARKUP}` })
+    .getByRole("link", { name: XID })
+    .click();
   await page.locator(".summary").getByText("rolled back").waitFor();
   await screenshot("transaction-dark");
   await button("Theme").click();
@@ -186,6 +203,36 @@ try {
   await sees("resolve restore");
   await sees(`counted ${MARKUP}`);
   await screenshot("audit");
+
+  // A click survives the refreshes while its button is down.
+  await open("Overview");
+  await page.locator("main table").getByRole("link").first().hover();
+  await page.mouse.down();
+  await page.waitForResponse(/overview/);
+  await page.waitForTimeout(500);
+  await page.mouse.up();
+  await sees("Events");
+
+  // An outage shows on every page, and so does the age of a page that cannot be refreshed.
+  await ask("kill the proxy");
+  await open("Messages");
+  await verdict("down");
+  await sees("The list is incomplete: no proxy serves");
+  await open("Databases");
+  await sees("unserved");
+  await open("Cluster");
+  await sees("Seata clients");
+  await page.setViewportSize({ width: 400, height: 400 });
+  await page.locator("main h1").selectText();
+  await status.getByText("while text is selected").waitFor();
+  await page.evaluate(() => getSelection().removeAllRanges());
+  await status.getByText("This page is").waitFor({ state: "hidden" });
+  await ask("kill this node");
+  await page.mouse.wheel(0, 2000);
+  await verdict("unknown");
+  const age = status.getByText(/This page is .* old/);
+  await age.waitFor();
+  assert((await page.evaluate(() => scrollY)) > 0 && (await age.boundingBox()).y >= 0, "the age is out of view");
   assert.deepEqual(problems, []);
 } catch (error) {
   console.error(problems, await page.locator("body").innerText());

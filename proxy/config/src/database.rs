@@ -380,6 +380,7 @@ impl Database {
     pub fn write_rules(&self) -> WriteRules {
         WriteRules {
             refuse_all: self.local_writes == Some(LocalWrites::Refuse),
+            passes_all: !self.checks_writes(),
             refuses_after_loss: self.after_lost_commits == AfterLostCommits::Refuse,
             refuses_late_writes: self.late_writes == LateWrites::Refuse,
             required: self.require_xid.clone(),

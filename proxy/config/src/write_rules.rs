@@ -4,12 +4,15 @@ use super::counter::{self, Counter};
 use crate::names::is_name;
 use crate::names::names_table;
 use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The rules of one database.
 #[derive(Debug, Clone, Default)]
 pub struct WriteRules {
     /// `local_writes = "refuse"`.
     pub(crate) refuse_all: bool,
+    /// `local_writes = "pass"`.
+    pub(crate) passes_all: bool,
     /// `late_writes = "refuse"`.
     pub refuses_late_writes: bool,
     /// `after_lost_commits = "refuse"`.
@@ -87,6 +90,40 @@ impl WriteRules {
             )),
             None => Ok(()),
         }
+    }
+
+    /// The settings that decide what is protected, as text by key. If the proxies of a database differ in one, a write's protection
+    /// depends on the proxy that it happens to reach. Equal texts mean equal settings, whatever the order of a list.
+    pub fn safety_settings(&self) -> BTreeMap<String, String> {
+        fn list(items: impl Iterator<Item = String>) -> String {
+            format!("[{}]", Vec::from_iter(BTreeSet::from_iter(items)).join(", "))
+        }
+        let refuse_or = |refuses: bool, other: &str| if refuses { "refuse" } else { other }.to_owned();
+        let required = |one: &Required| {
+            let (account, table) =
+                (one.account().unwrap_or("any account"), one.table().unwrap_or("any table"));
+            format!("{account} in {table}")
+        };
+        let counter = |one: &Counter| {
+            let others = list(one.ignored().map(ToString::to_string));
+            format!("{}.{} ({:?}, ignoring {others})", one.table, one.column, one.shared)
+        };
+        let versions = self.version_columns.iter().map(|one| format!("{}.{}", one.table, one.column));
+        let reads_committed = self.isolation == super::Isolation::ReadCommitted;
+        let settings = [
+            ("local_writes", refuse_or(self.refuse_all, if self.passes_all { "pass" } else { "guard" })),
+            ("late_writes", refuse_or(self.refuses_late_writes, "local")),
+            ("after_lost_commits", refuse_or(self.refuses_after_loss, "serve")),
+            ("require_xid", list(self.required.iter().map(required))),
+            ("exclude_tables", list(self.excluded.iter().cloned())),
+            ("exclude_sequence_tables", self.excludes_sequence_tables.to_string()),
+            ("check_own_writes", self.checks_own_writes.to_string()),
+            ("isolation", if reads_committed { "read_committed" } else { "read_uncommitted" }.to_owned()),
+            ("strict", self.is_strict_by_default.to_string()),
+            ("counter", list(self.counters.iter().map(counter))),
+            ("version_column", list(versions)),
+        ];
+        settings.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
     }
 
     /// Whether any account needs an xid for any write.

@@ -139,6 +139,7 @@ pub(crate) trait Server: Sync {
                     primary: primary_info.primary.to_string(),
                     lineage: None,
                     address: address.clone(),
+                    settings: Default::default(),
                     evidence: Evidence {
                         unusable: primary_info.refused.is_some(),
                         round,

@@ -180,6 +180,7 @@ fn announced(backends: &Backends) -> Vec<Announced> {
         lineage: Some(backend.lineage()),
         address: backend.address(),
         evidence: Evidence { unusable: backend.primary_info().refused.is_some(), ..Evidence::default() },
+        settings: backend.rules().safety_settings(),
     };
     backends.values().map(announced).collect()
 }

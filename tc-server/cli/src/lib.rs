@@ -142,6 +142,8 @@ enum Command {
     /// Name the server that has replaced a database's primary.
     #[command(subcommand)]
     Primary(primary::Primary),
+    /// Stop expecting a database that has been dropped, or removed from all proxies.
+    Retire(primary::Retire),
     /// Inspect Seata's clients.
     #[command(subcommand)]
     Seata(seata::Seata),
@@ -363,12 +365,17 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
         Command::Cluster(command) => command.run(&server)?,
         Command::Health => {
             let mut answer = server.get("/v1/health", &[])?;
-            // Unlike the health page, this needs a token.
+            // Unlike the health page, these need a token.
+            let verdict = server.get::<api::HealthVerdict>("/v1/health/verdict", &[]);
+            let verdict = verdict.map_or_else(|error| table::unknown_verdict(&error), |answer| answer.body);
+            answer.json["verdict"] = serde_json::json!(verdict.verdict);
+            answer.json["reasons"] = serde_json::json!(verdict.reasons);
             let mut cluster = server.get::<api::Cluster>("/v1/cluster", &[]).ok();
             if let Some(cluster) = &mut cluster {
                 answer.json["nodes"] = cluster.json["nodes"].take();
             }
-            answer.show(|health| table::health(health, cluster.as_ref().map(|cluster| &cluster.body)))
+            answer
+                .show(|health| table::health(&verdict, health, cluster.as_ref().map(|cluster| &cluster.body)))
         }
         Command::Top { interval, once } => {
             if !once && !arguments.json && std::io::stdout().is_terminal() {
@@ -431,6 +438,7 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
         Command::Messages(command) => command.run(&server)?,
         Command::Lost(command) => command.run(&server)?,
         Command::Primary(command) => command.run(&server)?,
+        Command::Retire(command) => command.run(&server)?,
         Command::Seata(command) => command.run(&server)?,
         Command::Locks(command) => command.run(&server)?,
         Command::Coverage(command) => command.run(&server)?,

@@ -1,10 +1,10 @@
-//! `atone primary`: which server acts for a database.
+//! `atone primary` and `atone retire`: which server acts for a database, if any.
 
 use super::http::{CallError, Server, segment};
 use super::table::cell;
 use super::{Shown, Who};
 use atone_tc_server_management::api;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Primary {
@@ -39,4 +39,24 @@ impl Primary {
 
 fn show(answer: &api::Primary) -> String {
     format!("the primary of {} is {}\n", cell(&answer.resource), cell(&answer.primary))
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Retire {
+    /// The database's name.
+    resource: String,
+    /// The reason, recorded in the audit log.
+    #[arg(long)]
+    reason: Option<String>,
+    #[command(flatten)]
+    who: Who,
+}
+
+impl Retire {
+    pub(super) fn run(&self, server: &Server) -> Result<Shown, CallError> {
+        let Self { resource, reason, who } = self;
+        let body = api::DecideBody { reason: reason.clone().unwrap_or_default(), by: who.name() };
+        let answer = server.post(&format!("/v1/resources/{}/retire", segment(resource)), &body)?;
+        Ok(answer.show(|_: &api::Databases| format!("{} is retired\n", cell(resource))))
+    }
 }

@@ -262,9 +262,23 @@ pub(super) fn decided(answer: &api::Outcome) -> String {
     }
 }
 
-pub(super) fn health(answer: &api::Health, cluster: Option<&api::Cluster>) -> String {
+/// The verdict if the request for it has failed.
+pub(super) fn unknown_verdict(error: &impl ToString) -> api::HealthVerdict {
+    let why =
+        api::Problem { kind: "no_verdict".to_owned(), message: error.to_string(), ..Default::default() };
+    api::HealthVerdict { verdict: "unknown".to_owned(), reasons: vec![why] }
+}
+
+pub(super) fn health(
+    verdict: &api::HealthVerdict,
+    answer: &api::Health,
+    cluster: Option<&api::Cluster>,
+) -> String {
     let [status, node, leader] = [cell(&answer.status), cell(&answer.node_id), cell(&answer.leader)];
-    let mut text = format!("{status} (node {node}, leader {leader})\n");
+    let mut text = format!("{}\n{}", cell(&verdict.verdict), problems(&verdict.reasons));
+    // The node that has answered may have problems of its own.
+    let is_own = |problem: &&api::Problem| verdict.reasons.iter().all(|reason| reason.kind != problem.kind);
+    text += &problems(answer.problems.iter().flatten().filter(is_own));
     if let Some(count @ 1..) = answer.blocked {
         text += &format!("\nBLOCKED rollbacks: {count}; {ADVICE}\n");
         text += &table(
@@ -276,8 +290,8 @@ pub(super) fn health(answer: &api::Health, cluster: Option<&api::Cluster>) -> St
     for refused in answer.refused_servers.iter().flatten() {
         text += &format!("\nREFUSED for proxy {}: {}\n", cell(&refused.proxy), cell(&refused.reason));
     }
-    text += &problems(answer.problems.as_deref().unwrap_or_default());
     text += &delivery_problems(answer.delivery_problems.as_deref().unwrap_or_default());
+    text += &format!("\ncoordinator: {status} (node {node}, leader {leader})\n");
     if let Some(cluster) = cluster {
         text += "\nnodes\n";
         text += &table(
@@ -304,11 +318,11 @@ pub(super) fn health(answer: &api::Health, cluster: Option<&api::Cluster>) -> St
     }
 }
 
-pub(super) fn problems(problems: &[api::Problem]) -> String {
+pub(super) fn problems<'a>(problems: impl IntoIterator<Item = &'a api::Problem>) -> String {
     let line = |one: &api::Problem| {
         format!("\n{}: {}\n", cell(&one.kind).replace('_', " ").to_uppercase(), cell(&one.message))
     };
-    problems.iter().map(line).collect()
+    problems.into_iter().map(line).collect()
 }
 
 /// Empty if there are none.
@@ -347,8 +361,11 @@ mod tests {
     fn replies_of_other_releases_are_read() {
         // Another release may lack fields, or have further ones.
         let old = json!({ "status": "ready", "node_id": 1, "leader": 1, "blocked": 0, "proxies": [] });
-        let text = health(&serde_json::from_value(old).unwrap(), None);
-        assert_eq!(text, "ready (node 1, leader 1)\n\nproxies\nnone\n");
+        let text = health(&unknown_verdict(&"not found"), &serde_json::from_value(old).unwrap(), None);
+        assert_eq!(
+            text,
+            "unknown\n\nNO VERDICT: not found\n\ncoordinator: ready (node 1, leader 1)\n\nproxies\nnone\n"
+        );
         let other = json!({ "xid": "X", "status": "new", "new": 1, "branches": [{ "branch": "B" }] });
         let text = transaction(&serde_json::from_value(other).unwrap(), &rows::Fetched::new());
         assert!(text.contains("status       new") && !text.contains("branch B:"), "{text}");

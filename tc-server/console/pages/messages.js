@@ -30,8 +30,9 @@ export default function messages(parameters) {
   async function load() {
     const page = await get("messages", { ...Object.fromEntries(parameters), limit: `${LIMIT}` });
     const missing = [...page.missing].map((why) => warning(`The list is incomplete: ${why}`));
+    const empty = missing.length > 0 ? "None in the rest." : "No undelivered messages.";
     const more = page.messages.length === LIMIT && note(`These are the oldest ${LIMIT}. Filter to find others.`);
-    return [missing, el("section", {}, table(page.messages, COLUMNS, "No undelivered messages."), more)];
+    return [missing, el("section", {}, table(page.messages, COLUMNS, empty), more)];
   }
   return { title: "Messages", controls, load };
 }

@@ -56,19 +56,17 @@ const ALARM_NAMES = {
   clock_skew: "Clock skew",
   audit_log: "Audit log",
   nacos: "Nacos",
+  unserved: "Database not served",
+  no_database: "No database",
+  settings_differ: "Settings differ",
+  missing_node: "Missing node",
+  refused_server: "Refused server",
 };
 /** @type {import("../dom.js").Column[]} */
 const ALARM = [
   ["Problem", (problem) => ALARM_NAMES[problem.kind] ?? problem.kind],
   ["Where", (problem) => (problem.xid ? xidLink(problem.xid) : (problem.resource ?? ""))],
   ["Details", (problem) => problem.message, "text"],
-];
-
-/** @type {import("../dom.js").Column[]} */
-const NODE = [
-  ["Node", (node) => node.node, "number"],
-  ["Address", (node) => node.address],
-  ["State", (node) => node.state],
 ];
 
 /** Only a leader has an overview. Without one, the health page says why. @param {unknown} error @returns {Promise<never>} */
@@ -80,9 +78,10 @@ async function explainOutage(error) {
 /** @returns {import("../dom.js").Page} */
 export default function overview() {
   async function load() {
-    const [page, cluster] = await Promise.all([get("overview").catch(explainOutage), get("cluster")]);
-    const { now, history, blocked, oldest, hot_rows, delivery_problems = [], problems = [] } = page;
-    const missing = [...cluster.nodes].filter((node) => node.state !== "up");
+    const [page, { reasons }] = await Promise.all([get("overview").catch(explainOutage), get("health/verdict")]);
+    const { now, history, blocked, oldest, hot_rows, delivery_problems = [] } = page;
+    // These two kinds have tables of their own.
+    const problems = [...reasons].filter((reason) => !["blocked", "delivery"].includes(reason.kind));
     const charts = CHARTS.map(([title, field]) =>
       series(
         title,
@@ -93,8 +92,8 @@ export default function overview() {
     const stuck = table(blocked, [...TRANSACTION, ["Reason", (tx) => tx.reason, "text"]], "");
     const resolveAll = el("p", {}, el("a", { href: "#/resolutions?how=difference" }, "Preview a resolution of all"));
     return [
-      missing.length > 0 && el("section", { class: "alarm" }, el("h2", {}, "Missing nodes"), table(missing, NODE, "")),
-      now.blocked > 0 && el("section", { class: "alarm" }, el("h2", {}, `Blocked rollbacks: ${now.blocked}`), stuck, resolveAll),
+      now.blocked > 0 &&
+        el("section", { class: "alarm" }, el("h2", {}, `Blocked rollbacks: ${now.blocked}`), stuck, resolveAll),
       problems.length > 0 && el("section", { class: "alarm" }, el("h2", {}, "Problems"), table(problems, ALARM, "")),
       delivery_problems.length > 0 &&
         el("section", { class: "alarm" }, el("h2", {}, "Delivery problems"), table(delivery_problems, PROBLEM, "")),

@@ -77,10 +77,11 @@ export default function resolutions(parameters) {
   // A refresh must not replace the rows that the operator is about to confirm. Reading them also queries the databases.
   /** @type {Map<string, Json>} */
   const answers = new Map();
-  /** @param {string} key @param {() => Promise<Json>} ask */
+  /** @param {string} key @param {() => Promise<Json>} ask @returns {Promise<Json>} */
   async function once(key, ask) {
-    if (!answers.has(key)) answers.set(key, await ask().catch((error) => ({ error: messageOf(error) })));
-    return answers.get(key);
+    const answer = answers.get(key) ?? (await ask().catch((error) => ({ error: messageOf(error) })));
+    answers.set(key, answer);
+    return answer;
   }
   async function load() {
     if (!mayOperate()) return [note("Previews and the record show rows, so they need a token with the role operate.")];

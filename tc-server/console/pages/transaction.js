@@ -2,7 +2,7 @@
 import { button } from "../actions.js";
 import { get, transactionPath } from "../api.js";
 import { timeline } from "../charts.js";
-import { badge, duration, el, facts, note, section, table, time, warning } from "../dom.js";
+import { awaited, badge, duration, el, facts, note, section, table, time, warning, xidLink } from "../dom.js";
 import { blockedBranch } from "./rows.js";
 
 /** @typedef {import("../api.js").Json} Json */
@@ -107,6 +107,18 @@ function branchCard(branch) {
   );
 }
 
+/** @type {import("../dom.js").Column[]} */
+const WAITER = [
+  [
+    "Session",
+    ({ resource, connection }) =>
+      el("a", { href: `#/sessions?${new URLSearchParams({ database: resource })}` }, `${resource} ${connection ?? ""}`),
+  ],
+  ["Transaction", (wait) => xidLink(wait.xid)],
+  ["Waits for", (wait) => awaited(wait), "text"],
+  ["Waited", (wait) => duration(wait.waited_ms), "number"],
+];
+
 /** @param {Json} tx */
 function actions(tx) {
   const text = "All its branches are undone, and then its global locks are released. Further writes in it fail.";
@@ -124,7 +136,8 @@ export default function transaction(xid) {
   /** @type {Map<string, Json>} */
   const inspections = new Map();
   async function load() {
-    const tx = await get(transactionPath(xid));
+    const [tx, { waits }] = await Promise.all([get(transactionPath(xid)), get("waits")]);
+    const waiters = [...waits].filter((wait) => [...wait.blocked_by].some((one) => one.xid === tx.xid));
     const head = el("h2", { class: "summary" }, el("code", {}, tx.xid), badge(tx.status), actions(tx));
     if (!tx.timeline) return [el("section", {}, head, note("Only its outcome is still retained."))];
     /** @type {Json[]} */
@@ -145,6 +158,8 @@ export default function transaction(xid) {
     return [
       el("section", {}, head, summary),
       await Promise.all(blocked.map((branch) => blockedBranch(tx, branch, inspections))),
+      waiters.length > 0 &&
+        section("Sessions that wait for it", table(waiters.slice(0, LIMIT), WAITER, ""), rest(waiters)),
       branches.length > 0 && section("Timeline", chart(tx, branches)),
       section("Branches", branches.length > 0 ? branches.map(branchCard) : note("None."), rest(tx.branches)),
       tx.dependencies && section("Its commit waits for", table(tx.dependencies.slice(0, LIMIT), DEPENDENCY, "None.")),

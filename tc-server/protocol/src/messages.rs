@@ -13,7 +13,7 @@ use crate::reservations::{Reserve, Ticket};
 use crate::targets::{Failure, OutboxList, OutboxRequest, Policy, TargetRequest};
 use crate::undecided::BranchChanges;
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 pub use crate::wire::Pong;
 
@@ -30,6 +30,8 @@ pub struct Resource {
     pub address: String,
     /// What tells a successor of the primary from a copy.
     pub evidence: Evidence,
+    /// The settings in which all proxies of the database should agree, as text by key. Sent only in a hello.
+    pub settings: BTreeMap<String, String>,
 }
 
 /// Registers a branch and takes its locks.

@@ -11,6 +11,7 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
 use axum::http::StatusCode;
+use std::collections::BTreeSet;
 
 /// The length of the overview's lists.
 const TOP: usize = 10;
@@ -30,7 +31,7 @@ pub(super) async fn waits(
     let now = show::Now::of(&leader);
     let transactions = leader.read_origins(|state, origins| {
         let actors = waits.iter().flat_map(|wait| wait.blockers.iter().chain([&wait.waiter]));
-        let xids: std::collections::BTreeSet<_> = actors.filter_map(|actor| actor.xid).collect();
+        let xids: BTreeSet<_> = actors.filter_map(|actor| actor.xid).collect();
         let summary = |xid| Some(show::summary(xid, state.transaction(xid)?, origins.of(xid), now));
         xids.into_iter().filter_map(|xid| Some((xid.to_string(), summary(xid)?))).collect()
     });
@@ -59,10 +60,13 @@ pub(super) async fn sessions(
     let FromProxies { mut found, missing } = leader.sessions(None).await;
     found.retain(|one| is("database", &one.resource) && is("account", &one.origin.account));
     found.retain(|one| bound.is_none() || one.xid == bound);
-    found.sort_by_cached_key(|one| {
-        (one.xid.is_none(), one.state == "idle", one.resource.clone(), one.origin.connection)
-    });
     let waits = leader.waits();
+    let waiting =
+        BTreeSet::from_iter(waits.iter().map(|wait| (wait.resource.as_str(), wait.waiter.connection)));
+    found.sort_by_cached_key(|one| {
+        let waits = waiting.contains(&(one.resource.as_str(), Some(one.origin.connection)));
+        (!waits, one.xid.is_none(), one.state == "idle", one.resource.clone(), one.origin.connection)
+    });
     let rows: Vec<_> = found.iter().take(limit).map(|one| session(one, &waits)).collect();
     Ok(Json(api::Sessions { sessions: rows, missing_proxies: missing }))
 }

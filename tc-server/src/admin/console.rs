@@ -26,6 +26,7 @@ const FILES: &[(&str, &str)] = files![
     "main.js",
     "api.js",
     "dom.js",
+    "status.js",
     "actions.js",
     "charts.js",
     "pages/overview.js",

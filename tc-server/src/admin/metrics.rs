@@ -1,6 +1,6 @@
 //! `GET /metrics`: the coordinator's metrics in the Prometheus text format.
 
-use super::SharedAdmin;
+use super::{SharedAdmin, verdict};
 use atone_protocol::metrics::{self, Scrape, labels};
 use atone_protocol::tls::Tls;
 use atone_tc_server_node::leader::LeaderRef;
@@ -34,6 +34,13 @@ pub(super) async fn render(
     }
     if let Some(leader) = admin.cluster.leader() {
         transactions(&mut scrape, &leader);
+        let current = verdict::of_leader(&admin, &leader).await.verdict;
+        scrape.gauges(
+            "atone_health_verdict",
+            "1 for the current verdict on the deployment's health",
+            verdict::OF_LEADER
+                .map(|verdict| (labels(&[("verdict", verdict)]), u64::from(verdict == current))),
+        );
     }
     if let Some(tls) = tls {
         scrape.gauge(

@@ -1,4 +1,4 @@
-//! The handlers with which an operator lists the databases, and names the primary of one.
+//! The handlers with which an operator lists the databases, retires one, or names its primary.
 
 use super::access::Principal;
 use super::audit::{audited, event};
@@ -34,4 +34,19 @@ pub(super) async fn set(
     };
     let primary = audited(&admin.audit, event, act, String::clone).await?;
     Ok(Json(api::Primary { resource, primary }))
+}
+
+/// Replies with the databases that remain.
+pub(super) async fn retire(
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
+    Path(resource): Path<String>,
+    bytes: Bytes,
+) -> JsonResult<api::Databases> {
+    let (leader, api::DecideBody { by, reason, .. }) = (admin.leader()?, body(&bytes)?);
+    let event = event(&format!("retire {resource}"), String::new(), (&by, &reason), &principal)?;
+    let act =
+        async { leader.retire(&resource).await.map_err(|why| ApiError::new(StatusCode::CONFLICT, why)) };
+    audited(&admin.audit, event, act, |()| "retired".to_owned()).await?;
+    Ok(Json(api::Databases { databases: leader.databases() }))
 }

@@ -78,7 +78,9 @@ pub(super) async fn resolve(
         Some(RemedyName::Difference) => Remedy::Difference,
         Some(RemedyName::KeepCurrent) => Remedy::KeepCurrent,
         None => {
-            return Err(ApiError::bad("\"how\" is required: \"restore\", \"difference\" or \"keep-current\""));
+            return Err(ApiError::bad(
+                "\"how\" is required: \"restore\", \"difference\" or \"keep-current\"",
+            ));
         }
     };
     let scope = Scope::of(&admin, &request)?;

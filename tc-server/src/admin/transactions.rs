@@ -256,14 +256,19 @@ pub(super) async fn locks(
     let limit = limit(&parameters, 1_000)?;
     let holder = parameters.get("xid").map(|text| xid(&admin, text)).transpose()?;
     let is = |name: &str, value: &str| parameters.get(name).is_none_or(|wanted| wanted == value);
-    let in_table = |table: &str| {
-        let wanted = parameters.get("table");
-        wanted.is_none_or(|wanted| wanted == table || table.split_once('.').is_some_and(|(_, t)| t == wanted))
+    // A lock error names the index too, as in `shop.stock.PRIMARY`.
+    let in_table = |key: &Key| {
+        let table = key.table();
+        parameters.get("table").is_none_or(|wanted| {
+            wanted == table
+                || table.split_once('.').is_some_and(|(_, name)| name == wanted)
+                || wanted.strip_prefix(table).and_then(|rest| rest.strip_prefix('.')) == Some(key.index())
+        })
     };
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let wanted = |resource: &str, key: &Key| {
         is("database", resource)
-            && in_table(key.table())
+            && in_table(key)
             && parameters.get("key").is_none_or(|wanted| is_key(wanted, key.shown()))
     };
     let mut waiters: BTreeMap<_, Vec<_>> = BTreeMap::new();

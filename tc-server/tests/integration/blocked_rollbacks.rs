@@ -178,6 +178,7 @@ fn looked(task: &Task) -> TaskOutcome {
         before: Some("10".into()),
         after: None,
         current: current.map(str::to_owned),
+        becomes: None,
         differs,
     };
     let row = InspectedRow {
@@ -187,6 +188,7 @@ fn looked(task: &Task) -> TaskOutcome {
         before: true,
         after: true,
         current: false,
+        becomes: None,
         columns: vec![column("v", None, true)],
     };
     let (in_the_way, more) = (u64::from(rows), u64::from(all));

@@ -240,7 +240,7 @@ async fn nodes_come_and_go_and_one_from_a_backup_is_refused() {
     assert_eq!(lost["nodes"][2]["state"], "lost its data", "{lost}");
     // It knows no leader, so the CLI goes on to the next server.
     let emptied_first = format!("{},{}", nodes.running[2].as_ref().unwrap().http, nodes.http());
-    assert!(printed(&atone(&emptied_first, &["health"])).starts_with("ready"));
+    assert!(printed(&atone(&emptied_first, &["health"])).contains("\ncoordinator: ready"));
     let added = printed(&atone(&emptied_first, &["cluster", "add", &nodes.grpc[2]]));
     assert_eq!(added, format!("{} added as node 4, in place of node 3\n", nodes.grpc[2]));
     nodes.whole().await;

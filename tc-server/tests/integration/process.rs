@@ -126,7 +126,7 @@ async fn the_command_line_shows_and_decides() {
     assert!(String::from_utf8_lossy(&refused.stderr).contains("already committed"), "{refused:?}");
     assert!(printed(&atone(http, &["tx", "show", &xid])).contains("finished"));
     assert!(printed(&atone(http, &["locks", "list", "--table", "item", "--key", "42"])).contains("no locks"));
-    assert!(printed(&atone(http, &["health"])).starts_with("ready (node 1, leader 1)"));
+    assert!(printed(&atone(http, &["health"])).contains("\ncoordinator: ready (node 1, leader 1)"));
     let silent = atone("127.0.0.1:1", &["health"]);
     assert_eq!(silent.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&silent.stderr).contains("127.0.0.1:1"), "{silent:?}");

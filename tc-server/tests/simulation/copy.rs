@@ -34,6 +34,7 @@ pub(crate) async fn run(scenario: Arc<Scenario>, proxy: usize) {
             primary: server.clone(),
             address: "staging".into(),
             evidence,
+            ..Resource::default()
         };
         let client = CoordinatorClient::new((env, &scenario.checker), &scenario.coordinators, proxy);
         let (pushed, mut received) = mpsc::channel(512);

@@ -19,14 +19,21 @@ const COLUMNS: [&str; 3] = ["n", "price", "note"];
 async fn shop_with_products(kind: atone_tests::servers::Kind) -> (Shop, Session) {
     let shop = Shop::start(kind).await;
     let mut direct = shop.direct().await;
-    let automatic = if kind.is_postgres() { "" } else { "DEFAULT CURRENT_TIMESTAMP(6) ON UPDATE CURRENT_TIMESTAMP(6)" };
+    let automatic =
+        if kind.is_postgres() { "" } else { "DEFAULT CURRENT_TIMESTAMP(6) ON UPDATE CURRENT_TIMESTAMP(6)" };
     for table in ["product", "twin"] {
         let columns = format!(
             "id INT PRIMARY KEY, n INT, price DECIMAL(8, 2), note VARCHAR(20), worth DECIMAL(20, 2) GENERATED ALWAYS AS (n * price) STORED, \
              changed TIMESTAMP(6) NULL {automatic}"
         );
         let rows = "(1, 500, 10, 'a'), (2, 500, 20, 'b'), (3, 500, 30, 'c'), (4, 500, 40, 'd')";
-        run(&mut direct, &format!("CREATE TABLE {table} ({columns}); INSERT INTO {table} (id, n, price, note) VALUES {rows}")).await;
+        run(
+            &mut direct,
+            &format!(
+                "CREATE TABLE {table} ({columns}); INSERT INTO {table} (id, n, price, note) VALUES {rows}"
+            ),
+        )
+        .await;
     }
     (shop, direct)
 }
@@ -50,7 +57,8 @@ fn json_of(shop: &Shop, arguments: &[&str]) -> Value {
 
 /// Confirms a preview of `atone tx resolve` with these arguments.
 fn confirm(shop: &Shop, arguments: &[&str], preview: &Value) -> (i32, String) {
-    let more = ["--confirm", preview["code"].as_str().unwrap(), "--reason", "counted \u{2713}", "--by", "ann"];
+    let more =
+        ["--confirm", preview["code"].as_str().unwrap(), "--reason", "counted \u{2713}", "--by", "ann"];
     command(shop, &[arguments, &more].concat())
 }
 
@@ -111,14 +119,19 @@ async fn a_rollback_leaves_what_the_direct_write_alone_would() {
 
             // Nothing of that is silent.
             let record = json_of(&shop, &["resolutions", &xid]);
-            let hows = Vec::from_iter(record["resolutions"].as_array().unwrap().iter().map(|one| one["how"].clone()));
+            let hows = Vec::from_iter(
+                record["resolutions"].as_array().unwrap().iter().map(|one| one["how"].clone()),
+            );
             assert_eq!(hows.contains(&json!(how)), meets_row, "{log}\n{record}");
             let timeline = command(&shop, &["tx", "show", &xid]).1;
             assert_eq!(timeline.contains("was changed by someone else"), meets_row, "{log}\n{timeline}");
             outcomes.extend(meets_row.then_some(how));
         }
         assert_eq!(outcomes, BTreeSet::from(["difference", "keep-current", "undo"]), "{kind:?}");
-        assert!(shop.proxy.coordinator_api().counter("atone_direct_writes_kept_total").unwrap() > 0, "{kind:?}");
+        assert!(
+            shop.proxy.coordinator_api().counter("atone_direct_writes_kept_total").unwrap() > 0,
+            "{kind:?}"
+        );
     }
 }
 
@@ -132,13 +145,18 @@ async fn a_resolution_applies_only_as_previewed_and_is_recorded() {
         run(&mut direct, "UPDATE product SET n = n + 100 WHERE id = 1").await;
         assert_eq!(run(&mut app, &format!("SELECT atone_rollback('{xid}')")).await, "blocked");
         let stock = |rows: &Value| {
-            ["before", "after", "current", "becomes"].map(|image| rows["rows"][0]["columns"][1][image].clone())
+            ["before", "after", "current", "becomes"]
+                .map(|image| rows["rows"][0]["columns"][1][image].clone())
         };
 
         assert_eq!(json_of(&shop, &["tx", "resolve", "--table", "twin", "--restore"])["branches"], json!([]));
         for (how, becomes) in [("--restore", "500"), ("--keep-current", "599"), ("--difference", "600")] {
             let preview = json_of(&shop, &["tx", "resolve", "--table", "product", how]);
-            assert_eq!(stock(&preview["branches"][0]["rows"]), ["500", "499", "599", becomes], "{kind:?} {how}");
+            assert_eq!(
+                stock(&preview["branches"][0]["rows"]),
+                ["500", "499", "599", becomes],
+                "{kind:?} {how}"
+            );
         }
 
         // Neither another row nor another remedy than the preview's is applied.
@@ -157,7 +175,10 @@ async fn a_resolution_applies_only_as_previewed_and_is_recorded() {
         assert_eq!([&record["by"], &record["reason"]], ["ann", "counted \u{2713}"], "{kind:?}");
         assert_eq!(stock(&record["rows"]), ["500", "499", "699", "700"], "{kind:?}");
         assert!(command(&shop, &["audit"]).1.contains("resolve difference"), "{kind:?}");
-        assert!(direct.query("SELECT * FROM atone.resolutions").await.is_err(), "{kind:?}: an application reads the record");
+        assert!(
+            direct.query("SELECT * FROM atone.resolutions").await.is_err(),
+            "{kind:?}: an application reads the record"
+        );
     }
 }
 
@@ -170,12 +191,20 @@ async fn a_stored_resolution_is_read() {
         let (code, text) = command(&shop, &["resolutions", "01MASF3S7BKZ174JJT6AYRN0T9"]);
         let words = Vec::from_iter(text.split_whitespace()).join(" ");
         assert_eq!(code, 0, "{text}");
-        assert!(words.contains("difference ann a delivery") && words.contains("* n 50 49 149 150"), "{kind:?}: {text}");
+        assert!(
+            words.contains("difference ann a delivery") && words.contains("* n 50 49 149 150"),
+            "{kind:?}: {text}"
+        );
     }
 }
 
 /// Each session orders its own product, and rolls every second order back. Returns the number that it has sold.
-async fn place_orders(shop: &Shop, id: u32, is_stopped: &Cell<bool>, placed: &Cell<u32>) -> Result<u32, String> {
+async fn place_orders(
+    shop: &Shop,
+    id: u32,
+    is_stopped: &Cell<bool>,
+    placed: &Cell<u32>,
+) -> Result<u32, String> {
     let mut app = pooled(shop).await;
     let mut sold = 0;
     for order in (0..).take_while(|_| !is_stopped.get()) {
@@ -183,7 +212,8 @@ async fn place_orders(shop: &Shop, id: u32, is_stopped: &Cell<bool>, placed: &Ce
         let sale = format!("UPDATE product SET n = n - 1 WHERE id = {id} /*atone_xid='{xid}'*/");
         app.query(&sale).await.map_err(|(_, message)| message)?;
         tokio::time::sleep(Duration::from_millis(30)).await;
-        let (decision, status) = if order % 2 == 0 { ("rollback", "rolled_back") } else { ("commit", "committed") };
+        let (decision, status) =
+            if order % 2 == 0 { ("rollback", "rolled_back") } else { ("commit", "committed") };
         let reached = run(&mut app, &format!("SELECT atone_{decision}('{xid}')")).await;
         if reached != status {
             return Err(format!("order {order} of product {id} is {reached}"));
@@ -204,7 +234,8 @@ async fn a_hotfix_beside_steady_orders_gives_the_right_books() {
         // New prices fail no order, until rollbacks have certainly met them.
         let hotfixes = async {
             wait::until("rollbacks have met new prices", async || {
-                run(&mut direct, "UPDATE product SET price = price + 1; UPDATE twin SET price = price + 1").await;
+                run(&mut direct, "UPDATE product SET price = price + 1; UPDATE twin SET price = price + 1")
+                    .await;
                 let met = api.counter("atone_direct_writes_kept_total").unwrap();
                 if met >= 8 || is_stopped.get() { Ok(()) } else { Err(met) }
             })
@@ -228,7 +259,8 @@ async fn a_hotfix_beside_steady_orders_gives_the_right_books() {
         for id in 1..=4 {
             let xid = run(&mut app, "SELECT atone_create()").await;
             for _ in 0..id {
-                run(&mut app, &format!("UPDATE product SET n = n - 1 WHERE id = {id} /*atone_xid='{xid}'*/")).await;
+                run(&mut app, &format!("UPDATE product SET n = n - 1 WHERE id = {id} /*atone_xid='{xid}'*/"))
+                    .await;
             }
             open.push(xid);
         }

@@ -40,8 +40,8 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
 
     let dir = TempDir::new("console").unwrap();
     let [tokens, own] = ["tokens", "own"].map(|name| dir.join(name).display().to_string());
-    let [view, operate] = ["view", "operate"].map(|role| {
-        let name = if role == "view" { "guest" } else { "dba" };
+    let accounts = [("prometheus", "monitor"), ("guest", "view"), ("dba", "operate")];
+    let [monitor, view, operate] = accounts.map(|(name, role)| {
         let (_, token, _) =
             atone("", &["token", "create", "--name", name, "--role", role, "--file", &tokens]).unwrap();
         token.trim().to_owned()
@@ -54,7 +54,7 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
     let leader =
         Coordinator::start_with(Profile::Debug, &format!("{keys}\n[seata]\nlisten = {seata}")).unwrap();
     tokio::spawn(seata_client(seata, MARKUP));
-    let follower = Coordinator::start_with(Profile::Debug, &format!("join = true\n{keys}")).unwrap();
+    let mut follower = Coordinator::start_with(Profile::Debug, &format!("join = true\n{keys}")).unwrap();
     let added = atone(&leader.url(), &["--token-file", &own, "cluster", "add", &follower.grpc()]).unwrap();
     assert_eq!(added.0, 0, "{added:?}");
     let database = Database::lease(Kind::Maria).unwrap();
@@ -66,7 +66,7 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
     .await;
     let coordinators = format!("{},{}", leader.grpc(), follower.grpc());
     let section = Section::new(Kind::Maria.resource(), &database.url(), "outbox = true");
-    let proxy = Proxy::launch(Profile::Debug, Some(&coordinators), &[section], "").unwrap();
+    let mut proxy = Proxy::launch(Profile::Debug, Some(&coordinators), &[section], "").unwrap();
 
     let mut session = app(Kind::Maria, proxy.port(Kind::Maria)).await;
     let dump = Dump::of(&database);
@@ -101,17 +101,21 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
     let waiting = tokio::spawn(async move { while waiter.query("UPDATE t SET v = 1").await.is_err() {} });
 
     check.env("CHROMIUM", chromium).env("CONSOLE", follower.url()).env("XID", xid).env("MARKUP", MARKUP);
-    check.env("VIEW_TOKEN", view).env("OPERATE_TOKEN", operate);
+    check.env("MONITOR_TOKEN", monitor).env("VIEW_TOKEN", view).env("OPERATE_TOKEN", operate);
     let mut browser = check.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut done = browser.stdin.take().unwrap();
     for step in BufReader::new(browser.stdout.take().unwrap()).lines() {
         match step.unwrap().as_str() {
             "change the row" => drop(run(&mut direct, "UPDATE shop.item SET note = 'recounted'").await),
+            "kill the proxy" => {
+                waiting.abort();
+                proxy.kill9();
+            }
+            "kill this node" => follower.kill9(),
             other => panic!("the browser asks for an unknown step: {other}"),
         }
         writeln!(done).unwrap();
     }
-    waiting.abort();
     assert!(browser.wait().unwrap().success(), "the browser's check has failed");
     assert_eq!(run(&mut direct, "SELECT note FROM shop.item").await, "new");
     let delivered: Vec<_> = target.calls("/events").into_iter().skip(2).map(|call| call.body).collect();

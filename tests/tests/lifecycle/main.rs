@@ -59,5 +59,6 @@ mod stored_data;
 mod takeover;
 mod tenants;
 mod two_writers;
+mod verdict;
 mod waiting_undo;
 mod xa;

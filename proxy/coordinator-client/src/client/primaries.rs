@@ -286,6 +286,7 @@ mod tests {
             primary: primary.into(),
             lineage: atone_protocol::Lineage::new(7),
             address: "db1:3306".into(),
+            settings: Default::default(),
             evidence: Evidence {
                 history: history.iter().map(ToString::to_string).collect(),
                 ..Evidence::default()

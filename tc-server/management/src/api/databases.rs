@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The databases that a proxy has announced to this leader, by name.
+/// The databases that a proxy has served, and that no operator has retired, by name.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Databases {
@@ -15,7 +15,7 @@ pub struct Databases {
 #[serde(default)]
 pub struct Database {
     pub resource: String,
-    /// `served`, `checking` while its primary is being decided or compared, or `unserved` if no proxy is at its primary.
+    /// `served`, `checking` while its primary is being decided or compared, or `unserved` if no proxy reaches its primary.
     pub state: String,
     /// The identity of its primary.
     pub primary: String,

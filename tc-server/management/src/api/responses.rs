@@ -448,7 +448,8 @@ pub struct Overview {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Problem {
-    /// `lost_commits`, `two_writers`, `stalled`, `unhealthy_proxy`, `clock_skew`, `audit_log` or `nacos`.
+    /// `lost_commits`, `two_writers`, `stalled`, `unhealthy_proxy`, `clock_skew`, `audit_log` or `nacos`. A verdict also has
+    /// `no_leader`, `unserved`, `no_database`, `settings_differ`, `missing_node`, `blocked`, `refused_server` and `delivery`.
     pub kind: String,
     /// Why a proxy is unhealthy: `silent`, `slow` or `no database`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -649,6 +650,17 @@ pub struct Health {
     /// Why the proxies cannot be listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxies_unknown: Option<String>,
+}
+
+/// Whether the whole deployment works.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct HealthVerdict {
+    /// `healthy`, `degraded` if something needs an operator, `down` if global transactions fail for a whole database, or `unknown` if
+    /// the leader cannot be asked.
+    pub verdict: String,
+    /// Worst first. Empty only if it is healthy.
+    pub reasons: Vec<Problem>,
 }
 
 /// A rollback that needs an operator.

@@ -2,6 +2,7 @@
 
 pub(super) mod activity;
 pub(super) mod counts;
+pub(super) mod databases;
 pub(super) mod delivery_problems;
 pub(super) mod inspect;
 pub(super) mod outboxes;

@@ -200,35 +200,6 @@ impl Leader {
         }
     }
 
-    /// The databases that proxies have announced to this leader.
-    pub fn databases(&self) -> Vec<api::Database> {
-        self.with(|state, memory| {
-            let describe = |database: &Succession| {
-                let at_primary = database.views.keys().filter(|id| database.admits(**id));
-                let proxies = Vec::from_iter(
-                    at_primary.filter_map(|id| Some(memory.proxies.sessions.get(id)?.name.clone())),
-                );
-                let losses = state.open_losses().filter(|(_, loss)| loss.resource == database.name);
-                let condition = if proxies.is_empty() {
-                    "unserved"
-                } else if database.is_settled() {
-                    "served"
-                } else {
-                    "checking"
-                };
-                api::Database {
-                    resource: database.name.clone(),
-                    state: condition.to_owned(),
-                    primary: database.primary.server.clone(),
-                    addresses: database.primary.addresses.clone(),
-                    proxies,
-                    open_losses: losses.map(|(number, _)| number).collect(),
-                }
-            };
-            memory.proxies.databases.values().map(describe).collect()
-        })
-    }
-
     /// The replicas and copies that connected proxies reach.
     pub fn refused_servers(&self) -> Vec<api::RefusedServer> {
         let proxies = &self.memory().proxies;

@@ -84,6 +84,8 @@ pub(super) struct Served {
     pub lineage: Option<Lineage>,
     /// The database's address, for messages.
     pub address: String,
+    /// See [`Resource::settings`].
+    pub settings: BTreeMap<String, String>,
     /// The last one that the proxy was sent.
     verdict: Option<Verdict>,
     /// The last one that the proxy was sent.
@@ -186,7 +188,7 @@ impl Proxies {
         for resource in resources {
             let name = resource.name.clone();
             let lineage = resource.lineage;
-            let address = resource.address.clone();
+            let (address, settings) = (resource.address.clone(), resource.settings.clone());
             let known = self.databases.remove(&name).filter(|known| known.lineage == lineage);
             let mut database = known.unwrap_or_else(|| {
                 let logged = topology.primaries.get(&(name.clone(), lineage)).cloned();
@@ -195,7 +197,8 @@ impl Proxies {
             database.connect(id, resource);
             self.databases.insert(name.clone(), database);
             let maintainer = Maintainer::Unassigned;
-            served.insert(name, Served { lineage, address, verdict: None, maintainer, outbox: None });
+            served
+                .insert(name, Served { lineage, address, settings, verdict: None, maintainer, outbox: None });
         }
         let outstanding = Outstanding::default();
         let health = self.departed.take(&name);

@@ -5,17 +5,19 @@ use crate::primaries::{Contents, Evidence, Maintainer, Progress, Standing, Verdi
 use crate::{BranchId, Lineage, Resource, wire};
 
 impl From<Resource> for wire::Resource {
-    fn from(Resource { name, primary, lineage, address, evidence }: Resource) -> Self {
+    fn from(Resource { name, primary, lineage, address, evidence, settings }: Resource) -> Self {
         let Evidence { history, unusable, round } = evidence;
-        Self { name, primary, lineage: number(lineage), address, history, unusable, round }
+        let settings = settings.into_iter().collect();
+        Self { name, primary, lineage: number(lineage), address, history, unusable, round, settings }
     }
 }
 
 impl From<wire::Resource> for Resource {
     fn from(resource: wire::Resource) -> Self {
-        let wire::Resource { name, primary, lineage, address, history, unusable, round } = resource;
+        let wire::Resource { name, primary, lineage, address, history, unusable, round, settings } = resource;
         let evidence = Evidence { history, unusable, round };
-        Self { name, primary, lineage: Lineage::new(lineage), address, evidence }
+        let settings = settings.into_iter().collect();
+        Self { name, primary, lineage: Lineage::new(lineage), address, evidence, settings }
     }
 }
 

@@ -27,6 +27,7 @@ fn resource() -> impl Strategy<Value = Resource> {
             unusable: lineage % 2 == 0,
             round: lineage,
         },
+        settings: [(name.clone(), primary.clone())].into(),
         name,
         primary,
         lineage: Lineage::new(lineage),
@@ -314,6 +315,7 @@ fn tasks_round_trip() {
         TaskKind::CommitXa,
         TaskKind::RollBackXa,
         TaskKind::Inspect { rows: 20, all: true },
+        TaskKind::Operate,
     ] {
         let (id, xid, branch) = (TaskId(7), Xid::from_u128(8), BranchId::new(9));
         let task = Task {
@@ -323,6 +325,8 @@ fn tasks_round_trip() {
             resource: "orders".into(),
             kind,
             undo_key: Some(crate::UndoKey([7; 16])),
+            request: (kind == TaskKind::Operate)
+                .then(|| Box::new(crate::resolutions::Request::List(Some(xid), 5))),
         };
         let Some(coordinator_message::Body::Task(wire)) = push_to_wire(task.clone().into()).body else {
             panic!("no task")

@@ -27,7 +27,7 @@ impl Proxy {
                 let settled = self.settle(database, task.xid, task.kind == TaskKind::Release).await;
                 settled.map(|epoch| (TaskOutcome::Done, epoch))
             }
-            TaskKind::Inspect { .. } => return,
+            TaskKind::Inspect { .. } | TaskKind::Operate => return,
         };
         let (outcome, epoch) = done.unwrap_or((TaskOutcome::Retry("not now".to_owned()), 0));
         self.report(of, task.id, outcome, epoch);

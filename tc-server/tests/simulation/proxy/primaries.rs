@@ -39,6 +39,7 @@ impl Proxy {
             primary,
             lineage,
             evidence: Evidence { history, round, ..Evidence::default() },
+            ..Resource::default()
         }
     }
 

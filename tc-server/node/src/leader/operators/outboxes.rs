@@ -28,7 +28,8 @@ impl Leader {
                 replies.push(async move { (name, tokio::time::timeout(TIMEOUT, replied).await) });
             }
         }
-        let mut all = OutboxList::default();
+        let missing = self.unserved_databases().into_iter().map(|problem| problem.message).collect();
+        let mut all = OutboxList { missing, ..OutboxList::default() };
         for (proxy, reply) in join_all(replies).await {
             match reply {
                 Ok(Ok(mut list)) => {

@@ -10,6 +10,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub(in crate::leader) const PING_INTERVAL: Duration = Duration::from_millis(250);
+/// For a proxy without peers. Its replies only tell operators whether its databases are served.
+const LONE_PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A proxy's delay is the median of this many round trips.
 const SAMPLES: usize = 5;
 /// A proxy is silent with this many unanswered pings. Unlike a time, the count does not grow while the leader itself is paused.
@@ -148,6 +150,23 @@ impl Health {
             measured.unanswered.push_back((measured.pings, now));
         }
         measured.pings
+    }
+
+    /// For a proxy without peers, which is never passed over. Returns the number of a ping, if one is due.
+    pub(crate) fn ping_alone(&mut self, now: Instant) -> Option<u64> {
+        (self.of_stream, self.of_databases) = (None, BTreeMap::new());
+        (now - self.judged_at >= LONE_PING_INTERVAL).then(|| {
+            self.judged_at = now;
+            self.ping(now)
+        })
+    }
+
+    /// Why the proxy cannot work on this database at the moment, if it cannot.
+    pub(crate) fn obstacle(&self, resource: &str) -> Option<Symptom> {
+        if self.measured.unanswered.len() >= SILENT_PINGS {
+            return Some(Symptom::Silent);
+        }
+        self.measured.unreached.contains(resource).then_some(Symptom::CutOff)
     }
 
     /// Takes a reply, which also stands for those to all earlier pings.

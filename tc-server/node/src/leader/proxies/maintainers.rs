@@ -89,7 +89,7 @@ mod tests {
                 primary: "server".into(),
                 lineage: Lineage::new(7),
                 address: address.into(),
-                evidence: Default::default(),
+                ..Resource::default()
             };
             let identity = ProxyIdentity { name, tenant: tenant.into(), version: atone_protocol::VERSION };
             self.proxies.connect(identity, vec![resource], outbox, &Topology::default(), 0).unwrap();

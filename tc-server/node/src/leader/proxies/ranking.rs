@@ -47,8 +47,9 @@ impl Proxies {
         }));
         for (session, group) in self.sessions.values_mut().zip(groups) {
             if group.len() < 2 {
-                // Nobody could take its place.
-                session.health = Health::new(now);
+                if let Some(number) = session.health.ping_alone(now) {
+                    let _ = session.outbox.try_send(ToProxy::Ping(number));
+                }
                 continue;
             }
             // With the lower median, at least half of the proxies count as fast.
