@@ -26,7 +26,7 @@ export const showProblem = (text) => show(problemLine, text);
 export async function showVerdict() {
   const unknown = (/** @type {unknown} */ error) => ({ verdict: "unknown", reasons: [{ message: messageOf(error) }] });
   const { verdict, reasons } = await get("health/verdict").catch(unknown);
-  const messages = [...reasons].slice(0, REASONS).map((reason) => el("span", {}, reason.message));
+  const messages = [...reasons].slice(0, REASONS).map((reason) => el("span", { class: "reason" }, reason.message));
   const more = reasons.length > REASONS && el("a", { href: "#/" }, `${reasons.length - REASONS} more`);
   const next = el("p", {}, badge(verdict), messages, more);
   verdictLine.hidden = loadedAt === null && verdict === "unknown";

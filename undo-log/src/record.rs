@@ -121,6 +121,11 @@ impl UndoRecord {
         codec::encode(self, environment)
     }
 
+    /// The uncompressed size that the start of a stored form claims. It is not verified.
+    pub fn claimed_size(bytes: &[u8]) -> Option<usize> {
+        codec::claimed_size(bytes)
+    }
+
     /// Reads a stored form.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         Self::decode_with_environment(bytes).map(|(record, _)| record)

@@ -88,7 +88,8 @@ pub struct Branch<D> {
     pub(crate) counter_rows: BTreeSet<(usize, Datum)>,
     /// The statements whose rows were captured in advance, and which the commit confirms.
     pub(crate) counted: Vec<CountedWrite>,
-    savepoints: Vec<(String, usize)>,
+    /// Each with the number of changes before it, and their `bytes`.
+    savepoints: Vec<(String, usize, usize)>,
     memory: Charge,
 }
 
@@ -418,14 +419,17 @@ impl<D: DialectBranch> Branch<D> {
 
     /// PostgreSQL's SAVEPOINT: a later one with the same name hides this one until it is released.
     pub fn savepoint_nested(&mut self, name: String) {
-        self.savepoints.push((name, self.changes.len()));
+        self.savepoints.push((name, self.changes.len(), self.bytes));
     }
 
     /// ROLLBACK TO the latest savepoint with this name.
     pub fn rollback_to(&mut self, name: &str) {
         // An unknown savepoint predates the first write, so everything is undone.
         let at = self.savepoints.iter().rposition(|s| s.0 == name);
-        self.truncate(at.map_or(0, |at| self.savepoints[at].1));
+        let (changes, bytes) = at.map_or((0, 0), |at| (self.savepoints[at].1, self.savepoints[at].2));
+        self.truncate(changes);
+        self.bytes = bytes;
+        self.memory.lower_to(for_images(changes, bytes));
         self.savepoints.truncate(at.map_or(0, |at| at + 1));
     }
 
@@ -441,7 +445,7 @@ impl<D: DialectBranch> Branch<D> {
     /// MySQL's SAVEPOINT: it replaces an earlier one with the same name.
     pub fn savepoint(&mut self, name: String) {
         self.savepoints.retain(|s| s.0 != name);
-        self.savepoints.push((name, self.changes.len()));
+        self.savepoints.push((name, self.changes.len(), self.bytes));
     }
 
     /// RELEASE SAVEPOINT.

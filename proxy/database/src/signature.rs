@@ -21,6 +21,12 @@ pub enum SigningKey {
     Lost,
 }
 
+/// The uncompressed size that a stored form claims, signed or not.
+pub(crate) fn claimed_size(stored: &[u8]) -> Option<usize> {
+    let signed = stored.strip_prefix(&[VERSION]).and_then(|rest| rest.get(TAG_LENGTH..));
+    UndoRecord::claimed_size(signed.unwrap_or(stored))
+}
+
 /// Everything that an undo record is bound to.
 #[derive(Debug, Clone, Copy)]
 pub struct Signer<'a> {

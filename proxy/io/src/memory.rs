@@ -10,6 +10,7 @@ use std::sync::{
     Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak,
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 const MIB: usize = 1 << 20;
 /// A cache of at most this size does not shrink, so that small statements keep their plans and row images.
@@ -21,6 +22,20 @@ const BYTES_PER_ROW: usize = 1 << 10;
 
 /// The budget of this process.
 pub static BUDGET: LazyLock<Budget> = LazyLock::new(|| Budget::new(usize::MAX));
+
+/// The undos that run at once share this many equal parts of the budget.
+const UNDO_SHARES: usize = 1 << 10;
+static FREE_UNDO_SHARES: Semaphore = Semaphore::const_new(UNDO_SHARES);
+
+/// Waits until the running undos leave room for this many bytes, which are taken until the result is dropped. An undo is never
+/// refused, so one that exceeds the budget runs alone. A small one does not wait.
+pub async fn undo_turn(bytes: usize) -> Option<SemaphorePermit<'static>> {
+    if bytes < MIB {
+        return None;
+    }
+    let shares = bytes.div_ceil((BUDGET.limit() / UNDO_SHARES).max(1)).min(UNDO_SHARES);
+    FREE_UNDO_SHARES.acquire_many(shares as u32).await.ok()
+}
 
 /// A cache that gives memory back on request.
 pub trait Cache: Send + Sync {
@@ -163,6 +178,14 @@ impl Charge {
             self.bytes += more;
             self.budget.charged.fetch_add(more, Relaxed);
             self.budget.shrink_caches();
+        }
+    }
+
+    /// Lowers the charge to this size. It never raises it.
+    pub fn lower_to(&mut self, bytes: usize) {
+        if let freed @ 1.. = self.bytes.saturating_sub(bytes / MIB * MIB) {
+            self.bytes -= freed;
+            self.budget.charged.fetch_sub(freed, Relaxed);
         }
     }
 

@@ -18,6 +18,7 @@ const MAX_QUEUED: usize = 100;
 pub(crate) struct InFlight {
     tasks: Arc<DashMap<Work, TaskId>>,
     limit: Arc<Semaphore>,
+    at_once: usize,
 }
 
 /// Removes its entry on drop, however the task ends.
@@ -31,7 +32,12 @@ impl Drop for Slot {
 
 impl InFlight {
     pub(crate) fn new(at_once: usize) -> Self {
-        Self { tasks: Arc::default(), limit: Arc::new(Semaphore::new(at_once)) }
+        Self { tasks: Arc::default(), limit: Arc::new(Semaphore::new(at_once)), at_once }
+    }
+
+    /// Whether a task waits for its place.
+    pub(crate) fn has_waiting_tasks(&self) -> bool {
+        self.tasks.len() > self.at_once
     }
 
     /// Queues `perform`, unless it is already in flight. `report` gets the latest task id. False if the queue

@@ -1,11 +1,17 @@
 //! Background tasks of one database: deleting the undo records of committed branches, sweeping guards and
 //! undone records, counting undo rows, and recording the coordinator's log position.
 
-use super::{LIMIT, forget, in_flight::InFlight, retry_reason::retry_reason, sweep::Sweeper};
+use super::{
+    LIMIT, forget,
+    in_flight::{InFlight, Work},
+    retry_reason::retry_reason,
+    sweep::Sweeper,
+};
 use atone_protocol::{BranchId, Task, TaskId, TaskKind, TaskOutcome, Xid};
 use atone_proxy_coordinator_client::Client;
 use atone_proxy_database::{Backend, BackendError, RETRY_PAUSE};
 use atone_proxy_io::tasks::needs_restart;
+use dashmap::DashSet;
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -16,6 +22,10 @@ use tokio::{sync::mpsc, task::JoinSet};
 const MAX_QUEUED: usize = 10_000;
 /// The most tasks that run at once in each queue of a database. An unresponsive database thus delays no other.
 const MAX_CONCURRENT: usize = 16;
+/// The same for the undos that have been postponed.
+const MAX_CONCURRENT_SLOW: usize = 8;
+/// The most postponed undos that are remembered. Another proxy may have finished them.
+const MAX_POSTPONED: usize = 10_000;
 /// The least time from the start of one batch of deletions to the start of the next.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// The same after a batch of at least [`BUSY_BATCH`] records. Under steady traffic, fewer batches save statements.
@@ -38,7 +48,10 @@ pub(crate) struct Maintenance {
     pub backend: Arc<Backend>,
     /// The tasks of XA branches. An undo may wait for the rows of a prepared branch, so these must not queue behind undos.
     xa_tasks: InFlight,
+    /// The undos that are in `postponed`. They may wait for as long as they must, since no other task queues behind them.
+    slow_undos: InFlight,
     other_tasks: InFlight,
+    pub postponed: Arc<DashSet<Work>>,
     deletions: mpsc::Sender<Deletion>,
     _tasks: JoinSet<()>,
 }
@@ -85,16 +98,26 @@ impl Maintenance {
         Self {
             backend,
             xa_tasks: InFlight::new(MAX_CONCURRENT),
+            slow_undos: InFlight::new(MAX_CONCURRENT_SLOW),
             other_tasks: InFlight::new(MAX_CONCURRENT),
+            postponed: Arc::default(),
             deletions,
             _tasks: tasks,
         }
     }
 
-    /// The queue in which a task of this kind takes its turn.
-    pub(crate) fn queue_for(&self, kind: TaskKind) -> &InFlight {
-        let is_xa = matches!(kind, TaskKind::ResolveXa | TaskKind::CommitXa | TaskKind::RollBackXa);
-        if is_xa { &self.xa_tasks } else { &self.other_tasks }
+    /// The queue in which a task takes its turn, and whether it must give way there if it is slow.
+    pub(crate) fn queue_for(&self, work: Work) -> (&InFlight, bool) {
+        if matches!(work.2, TaskKind::ResolveXa | TaskKind::CommitXa | TaskKind::RollBackXa) {
+            (&self.xa_tasks, false)
+        } else if !self.postponed.contains(&work) {
+            (&self.other_tasks, true)
+        } else {
+            if self.postponed.len() > MAX_POSTPONED {
+                self.postponed.clear();
+            }
+            (&self.slow_undos, false)
+        }
     }
 
     /// Queues the deletion of an undo record. False if the queue is full.

@@ -2,7 +2,7 @@
 
 use super::{
     inspect::{Selection, inspect},
-    restore::{Order, Restored, restore},
+    restore::{Order, Restored, Turn, restore},
     xa,
 };
 use atone_protocol::{BranchId, Inspection, Xid, dyn_future, resolutions::Remedy};
@@ -54,10 +54,12 @@ impl<'a> StoredBranch<'a> {
             (self.backend, Order::from(if overwrite { Remedy::Restore } else { Remedy::Undo }));
         if self.is_prepared {
             backend.finish_prepared(self.xid, self.id, false).await?;
-        } else if let (Restored::Blocked(why), _) =
-            restore(backend, self.signer(), &order, &mut Vec::new()).await?
-        {
-            return Ok(Some(why));
+        } else {
+            match restore(backend, self.signer(), &order, &mut Turn::default()).await?.0 {
+                Restored::Blocked(why) => return Ok(Some(why)),
+                Restored::Postponed(why) => return Ok(Some(why.to_owned())),
+                Restored::Done | Restored::DoneBesideWrites(_) => {}
+            }
         }
         backend.sweep(&[self.xid]).await?;
         self.settle_messages(Settlement::Discard).await.map(|()| None)

@@ -3,7 +3,7 @@
 use super::{
     inspect::{self, Found, MAX_BYTES, Selection},
     remedy,
-    restore::{Order, Restored, restore},
+    restore::{Order, Restored, Turn, restore},
 };
 use atone_protocol::resolutions::{Operator, Previewed, Remedy, Reply, Request, Step};
 use atone_protocol::{BranchId, UndoKey, Xid};
@@ -141,14 +141,17 @@ async fn apply(
         let order =
             Order { remedy: step.remedy, digest: Some(step.digest.clone()), operator: operator.clone() };
         let signer = signer(backend, xid, step.branch, *key);
-        let (restored, server) = restore(backend, signer, &order, &mut Vec::new()).await?;
+        let (restored, server) = restore(backend, signer, &order, &mut Turn::default()).await?;
         // The leader counts the steps only if all have run on its primary.
         if *primary.get_or_insert_with(|| server.clone()) != server {
             return Err(BackendError::ServerChanged(backend.name().to_owned()));
-        } else if let Restored::Blocked(why) = restored {
-            outcome = (done, why);
-            break;
         }
+        outcome = match restored {
+            Restored::Done | Restored::DoneBesideWrites(_) => continue,
+            Restored::Blocked(why) => (done, why),
+            Restored::Postponed(why) => (done, why.to_owned()),
+        };
+        break;
     }
     Ok((Reply::Applied(outcome.0, outcome.1), primary.unwrap_or_default()))
 }

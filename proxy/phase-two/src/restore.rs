@@ -6,6 +6,7 @@ use super::{
     batched,
     copies::Copies,
     guard::{self, Probe},
+    in_flight::InFlight,
     inspect::{Found, Selection},
     remedy,
     rows::{adapt_table, rows_of},
@@ -17,7 +18,7 @@ use atone_proxy_database::Signer;
 use atone_proxy_database::{Backend, BackendError, Entry, Tx};
 use atone_proxy_io::{
     boxed::boxed,
-    memory::{Charge, for_images},
+    memory::{Charge, for_images, undo_turn},
 };
 use atone_sql::table::{Row, Table};
 use atone_undo_log::{
@@ -35,6 +36,12 @@ const RECHECK_AFTER: Duration = Duration::from_millis(50);
 
 /// Half of the lock timeout of service connections.
 const LOOK_AFTER: Duration = Duration::from_millis(1500);
+
+/// Below the time after which PostgreSQL ends an idle transaction of the service account.
+const MEMORY_WAIT: Duration = Duration::from_secs(10);
+
+/// While other tasks are queued, an undo gives its place up after this time.
+const GIVE_WAY_AFTER: Duration = Duration::from_millis(250);
 
 /// The most branches that a transaction may have.
 const MAX_BRANCHES: usize = 10_000;
@@ -78,6 +85,17 @@ pub(crate) enum Restored {
     DoneBesideWrites(String),
     /// An operator must resolve it. Nothing was changed.
     Blocked(String),
+    /// It has waited, and must be tried again for this reason. Nothing was changed.
+    Postponed(&'static str),
+}
+
+/// The running undo's view of its queue.
+#[derive(Default)]
+pub(crate) struct Turn {
+    /// Set if the undo should give way while tasks wait in this queue.
+    pub queue: Option<InFlight>,
+    /// The sessions that the undo has waited for.
+    pub blockers: Vec<u64>,
 }
 
 /// What a transaction has done, short of its commit.
@@ -86,15 +104,16 @@ enum Attempted {
     Undone(Option<Summary>),
     /// Batches were tried, and it must start again without them.
     NeedsSteps,
+    /// Other undos have the memory that it needs.
+    NeedsMemory,
 }
 
-/// Undoes the branch, and returns the primary's identity. After an error, retry later. `blockers` gets the sessions that
-/// it has waited for.
+/// Undoes the branch, and returns the primary's identity. After an error, retry later.
 pub(crate) async fn restore(
     backend: &Backend,
     signer: Signer<'_>,
     order: &Order,
-    blockers: &mut Vec<u64>,
+    Turn { queue, blockers }: &mut Turn,
 ) -> Result<(Restored, Arc<str>), BackendError> {
     let mut may_batch = order.remedy == Remedy::Undo && order.digest.is_none();
     loop {
@@ -107,12 +126,31 @@ pub(crate) async fn restore(
                 .extend(waits.into_iter().filter(|(waiter, _)| *waiter == session).map(|(_, holder)| holder));
             std::future::pending().await
         };
+        let must_give_way = async {
+            let Some(queue) = queue.as_ref() else { return std::future::pending().await };
+            loop {
+                tokio::time::sleep(GIVE_WAY_AFTER).await;
+                if queue.has_waiting_tasks() {
+                    return;
+                }
+            }
+        };
         let attempted = tokio::select! {
+            biased;
             attempted = boxed(|| attempt(backend, &mut tx, signer, order, std::mem::take(&mut may_batch))) => attempted,
             never = look_for_blockers => never,
+            () = must_give_way => {
+                // The server would go on waiting for its lock, even after the connection is closed.
+                Box::pin(backend.abandon(session, &primary)).await?;
+                return Ok((Restored::Postponed("the undo was slow, and has given way to others"), primary));
+            }
         };
         match attempted {
             Ok(Attempted::NeedsSteps) => tx.rollback().await?,
+            Ok(Attempted::NeedsMemory) => {
+                tx.rollback().await?;
+                return Ok((Restored::Postponed("other large undos use the memory budget"), primary));
+            }
             Ok(Attempted::Undone(summary)) => return Ok((commit(tx, summary).await?, primary)),
             Err(stop) => return Ok((give_up(tx, stop).await?, primary)),
         }
@@ -142,6 +180,11 @@ async fn attempt(
     let resolution = if order.remedy == Remedy::KeepCurrent {
         Some((order.summary(String::new()), Box::pin(kept_rows(backend, signer, order)).await?))
     } else {
+        // The size of a record in several parts is known only once it is read, so its undo runs alone.
+        let needed = tx.record_size().map_or(usize::MAX, |bytes| for_images(0, bytes));
+        let Ok(_turn) = tokio::time::timeout(MEMORY_WAIT, undo_turn(needed)).await else {
+            return Ok(Attempted::NeedsMemory);
+        };
         let (record, environment) =
             signer.decode_with_environment(tx.parts(xid, branch).await?).map_err(Stop::Blocked)?;
         let images = record.changes.iter().filter_map(|change| change.before.as_ref());

@@ -4,10 +4,11 @@
 use super::{
     RollbackSignals, forget,
     guard::{Probe, resolve},
+    in_flight::Work,
     inspect::{self, Selection},
     maintenance::Maintenance,
     resolutions::{self, signer},
-    restore::{Order, Restored, restore},
+    restore::{Order, Restored, Turn, restore},
     xa,
 };
 use crate::retry_reason::retry_reason;
@@ -15,6 +16,7 @@ use atone_protocol::{Task, TaskId, TaskKind, TaskOutcome, dyn_future, resolution
 use atone_proxy_coordinator_client::{Client, Tasks};
 use atone_proxy_database::Backend;
 use atone_proxy_io::{metrics::database::RetryReason, tasks::contain};
+use dashmap::DashSet;
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use tokio::{
     sync::{Semaphore, watch},
@@ -95,9 +97,10 @@ impl Runner {
                     self.coordinator.report(task.id, why, "");
                     continue;
                 };
-                let coordinator = self.coordinator.clone();
+                let (coordinator, postponed) = (self.coordinator.clone(), maintenance.postponed.clone());
                 running.spawn(async move {
-                    let (outcome, primary) = contained(perform(&backend, &task)).await;
+                    let (outcome, primary) =
+                        contained(perform(&backend, &task, Turn::default(), &postponed)).await;
                     coordinator.report(task.id, outcome, &primary);
                     drop(place);
                 });
@@ -117,8 +120,12 @@ impl Runner {
             };
             let forget =
                 (kind == TaskKind::CommitXa).then(|| maintenance.forget_later(task.xid, task.branch));
+            let (queue, gives_way) = maintenance.queue_for(named.0);
+            let turn = Turn { queue: gives_way.then(|| queue.clone()), ..Turn::default() };
+            let postponed = maintenance.postponed.clone();
             let perform = async move {
-                let done = backend.on_this_primary(contained(perform(&backend, &task))).await;
+                let done =
+                    backend.on_this_primary(contained(perform(&backend, &task, turn, &postponed))).await;
                 if let (Some(forget), Some((TaskOutcome::Done, _))) = (forget, &done) {
                     forget();
                 }
@@ -127,7 +134,7 @@ impl Runner {
                     (TaskOutcome::Retry("the primary changed during the task".into()), "".into())
                 })
             };
-            if !maintenance.queue_for(kind).begin(&mut running, named, perform, report) {
+            if !queue.begin(&mut running, named, perform, report) {
                 maintenance.backend.metrics().task(kind, Instant::now(), Err(RetryReason::Busy));
                 let why = TaskOutcome::Retry("too many rollbacks are queued".into());
                 self.coordinator.report(id, why, "");
@@ -146,15 +153,24 @@ fn contained(
     }
 }
 
-/// Runs a task, and returns its outcome and the primary's identity.
-async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
+/// Runs a task, and returns its outcome and the primary's identity. An undo is in `postponed` from its postponement until its end.
+async fn perform(
+    backend: &Backend,
+    task: &Task,
+    mut turn: Turn,
+    postponed: &DashSet<Work>,
+) -> (TaskOutcome, Arc<str>) {
     let Task { xid, branch, undo_key, .. } = *task;
     let signer = signer(backend, xid, branch, undo_key);
     let begun = Instant::now();
-    let mut blockers = Vec::new();
     let mut undo = async |remedy: Remedy| {
-        let (restored, primary) = restore(backend, signer, &Order::from(remedy), &mut blockers).await?;
+        let (restored, primary) = restore(backend, signer, &Order::from(remedy), &mut turn).await?;
+        postponed.remove(&(xid, branch, task.kind));
         let outcome = match restored {
+            Restored::Postponed(why) => {
+                postponed.insert((xid, branch, task.kind));
+                TaskOutcome::Retry(why.to_owned())
+            }
             Restored::Done => TaskOutcome::Done,
             Restored::DoneBesideWrites(rows) => {
                 tracing::warn!(%xid, %branch, resource = backend.name(), rows, "a rollback has kept direct writes");
@@ -205,10 +221,17 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
             forget::forget(backend, &[(xid, branch)]).await.map(|primary| (TaskOutcome::Done, primary))
         }
     };
-    backend.metrics().task(task.kind, begun, result.as_ref().map(drop).map_err(retry_reason));
+    let ended = match &result {
+        Ok((TaskOutcome::Retry(_), _)) => Err(RetryReason::Busy),
+        Ok(_) => Ok(()),
+        Err(error) => Err(retry_reason(error)),
+    };
+    backend.metrics().task(task.kind, begun, ended);
     result.unwrap_or_else(|error| {
-        let blockers =
-            blockers.iter().map(|session| format!("connection {session} holds a lock that the undo needs; "));
+        let blockers = turn
+            .blockers
+            .iter()
+            .map(|session| format!("connection {session} holds a lock that the undo needs; "));
         let error = format!("{}{error}", blockers.collect::<String>());
         tracing::warn!(%xid, %branch, resource = backend.name(), error, "phase two failed; will retry");
         (TaskOutcome::Retry(error), "".into())

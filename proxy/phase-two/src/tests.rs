@@ -84,13 +84,15 @@ impl World {
             resource: "",
             key: atone_proxy_database::SigningKey::Unsigned,
         };
-        restore(&self.backend, signer, &remedy.into(), &mut Vec::new()).await.unwrap().0
+        restore(&self.backend, signer, &remedy.into(), &mut Default::default()).await.unwrap().0
     }
 
     async fn blocked(&self, number: u64) -> String {
         match self.undo(number).await {
             Restored::Blocked(why) => why,
-            Restored::Done | Restored::DoneBesideWrites(_) => panic!("undone"),
+            other @ (Restored::Done | Restored::DoneBesideWrites(_) | Restored::Postponed(_)) => {
+                panic!("{other:?}")
+            }
         }
     }
 

@@ -38,3 +38,4 @@ mod undecided_rows;
 mod undo_scans;
 mod unusual_keys;
 mod unusual_tables;
+mod waiting_undos;

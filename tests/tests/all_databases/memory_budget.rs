@@ -150,3 +150,75 @@ async fn an_idle_session_gives_its_large_buffers_back() {
         assert!(each_kib < 512, "{kind:?}: each idle session keeps {each_kib} KiB");
     }
 }
+
+/// Checks the proxy's peak memory since it was `before`.
+fn assert_within_budget(shop: &mut Shop, before: usize, what: &str) {
+    let grown_mib = shop.proxy.peak_memory().unwrap().saturating_sub(before) >> 20;
+    eprintln!("{:?}: {what}: grown by {grown_mib} MiB", shop.kind);
+    assert!(
+        grown_mib <= BUDGET_MIB + OTHER_MIB,
+        "{:?}: {what}: the proxy has grown by {grown_mib} MiB",
+        shop.kind
+    );
+}
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn a_row_beyond_the_budget_is_refused_before_it_is_read() {
+    for kind in kinds() {
+        let mut shop = start(kind, 1).await;
+        // Several values, because MariaDB limits each to 16 MB by default.
+        let text = if kind.is_postgres() { "TEXT" } else { "LONGTEXT" };
+        let names = Vec::from_iter((0..6).map(|at| format!("c{at}")));
+        let columns = names.iter().map(|name| format!(", {name} {text}")).collect::<String>();
+        let mut direct = shop.direct().await;
+        run(&mut direct, &format!("CREATE TABLE film (id INT PRIMARY KEY, v INT{columns})")).await;
+        run(&mut direct, "INSERT INTO film (id, v) VALUES (1, 0), (2, 0), (3, 0)").await;
+        for name in &names {
+            run(&mut direct, &format!("UPDATE film SET {name} = REPEAT('x', 15000000) WHERE id = 2")).await;
+        }
+        run(&mut direct, "UPDATE film SET c0 = REPEAT('y', 1500000) WHERE id = 3").await;
+        Tagged::holding(&shop, "UPDATE film SET v = 1 WHERE id = 1").await.decide("rollback").await;
+
+        let before = shop.proxy.reset_peak_memory().unwrap();
+        for write in ["UPDATE film SET v = 1 WHERE id = 2", "DELETE FROM film WHERE v = 0"] {
+            let mut session = Tagged::open(&shop, true).await;
+            let error = session.run(write).await.map(drop).expect_err(write);
+            assert!(is_out_of_memory(&error), "{kind:?}: {write}: {error:?}");
+            // The session is still in step with its server, and a large row that fits is captured.
+            session.run("DELETE FROM film WHERE id = 3").await.unwrap();
+            session.decide("rollback").await;
+        }
+        assert_within_budget(&mut shop, before, "a row of 90 MB");
+        let left =
+            run(&mut direct, "SELECT CONCAT(COUNT(*), ' ', SUM(v), ' ', SUM(LENGTH(c0))) FROM film").await;
+        assert_eq!(left, "3 0 16500000", "{kind:?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn large_undos_take_turns_and_a_savepoint_frees_its_images() {
+    const BATCHES: usize = 16;
+    const BATCH: usize = 20;
+    for kind in kinds() {
+        let mut shop = start(kind, BATCHES * BATCH).await;
+        let mut direct = shop.direct().await;
+        run(&mut direct, "INSERT INTO wide SELECT id, 0, REPEAT(MD5(CONCAT(id)), 3400) FROM narrow").await;
+        let totals = "SELECT CONCAT(COUNT(*), ' ', SUM(v), ' ', SUM(LENGTH(s))) FROM wide";
+        let before = run(&mut direct, totals).await;
+
+        // Each try takes over a third of the budget.
+        let mut holders = Vec::new();
+        for first in (0..BATCHES).map(|batch| batch * BATCH) {
+            let delete = format!("DELETE FROM wide WHERE id > {first} AND id <= {}", first + BATCH);
+            let tries = format!("SAVEPOINT s | {delete} | ROLLBACK TO SAVEPOINT s | ");
+            let tries = tries.repeat(if first == 0 { 6 } else { 0 });
+            holders.push(Tagged::holding(&shop, &format!("BEGIN | {tries}{delete} | COMMIT")).await);
+        }
+        let memory_before = shop.proxy.reset_peak_memory().unwrap();
+        join_all(holders.iter_mut().map(|holder| holder.decide("rollback"))).await;
+        assert_within_budget(&mut shop, memory_before, "undos at once");
+        assert_eq!(run(&mut direct, totals).await, before, "{kind:?}");
+    }
+}

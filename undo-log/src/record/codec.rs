@@ -101,7 +101,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<(UndoRecord, Environment), DecodeEr
         return Err(DecodeError::Version(version));
     }
     let header = bytes.get(..HEADER).ok_or(damaged("it is truncated"))?;
-    let length = u32::from_le_bytes([header[2], header[3], header[4], header[5]]) as usize;
+    let length = claimed_size(header).ok_or(damaged("it is truncated"))?;
     let checksum = u32::from_le_bytes([header[6], header[7], header[8], header[9]]);
     if length > BODY_LIMIT {
         return Err(damaged("invalid length"));
@@ -121,6 +121,11 @@ pub(super) fn decode(bytes: &[u8]) -> Result<(UndoRecord, Environment), DecodeEr
     };
     let (record, environment) = read.filter(|_| reader.0.is_empty()).ok_or(damaged("malformed body"))?;
     consistent(&record).then_some((record, environment)).ok_or(damaged("inconsistent body"))
+}
+
+/// The length of the body, as the header gives it.
+pub(super) fn claimed_size(bytes: &[u8]) -> Option<usize> {
+    Some(u32::from_le_bytes(*bytes.get(2..)?.first_chunk()?) as usize)
 }
 
 /// Whether every index is in range and every row has its table's columns.

@@ -30,7 +30,7 @@ const UNOPENABLE: [u16; 5] = [1044, 1049, 1142, 1146, 1356];
 pub struct Tx {
     pub(super) mysql: Arc<MySql>,
     /// The record that was read with its status, if it has only one part.
-    record: Option<Vec<u8>>,
+    pub(crate) record: Option<Vec<u8>>,
     has_one_part: bool,
     checks_foreign_keys: bool,
     /// The session has the time zone for the undo, and perhaps the variable for triggers.

@@ -23,6 +23,15 @@ fn any_of(branches: &[(Xid, BranchId)]) -> String {
 }
 
 impl MySql {
+    /// It ends the whole session, because a KILL QUERY can end a batch of statements without any reply.
+    pub(crate) async fn abandon(&self, session: u64, primary: &str) -> Result<(), BackendError> {
+        let (mut conn, here) = self.query_connection().await?;
+        if *here != *primary {
+            return Ok(());
+        }
+        conn.query_drop(format!("KILL {session}")).await.map_err(|e| self.wrap(e))
+    }
+
     pub(crate) async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
         // Spare the service account's sessions, which are about to finish this branch, unless their proxy
         // hangs or is gone.

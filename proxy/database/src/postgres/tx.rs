@@ -100,7 +100,7 @@ pub struct Tx {
     pub(super) session: Session,
     pid: u64,
     /// The record that was read with its status, if it has only one part.
-    record: Option<Vec<u8>>,
+    pub(crate) record: Option<Vec<u8>>,
     /// It neither writes nor locks rows.
     reading: bool,
     /// `session_replication_role` is `replica`, which suppresses triggers.

@@ -24,6 +24,12 @@ fn columns(branches: &[(Xid, BranchId)]) -> (Vec<String>, Vec<i64>) {
 }
 
 impl Postgres {
+    pub(crate) async fn abandon(&self, pid: u64, primary: &str) -> Result<(), BackendError> {
+        let (mut session, here) = self.query_connection().await?;
+        let Some(pid) = i32::try_from(pid).ok().filter(|_| *here == *primary) else { return Ok(()) };
+        session.query("SELECT pg_cancel_backend($1)", &[(&pid, Type::INT4)]).await.map(drop)
+    }
+
     pub(crate) async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
         let (mut session, here) = self.query_connection().await?;
         let Ok(waiter) = i32::try_from(waiter) else { return Ok(Vec::new()) };

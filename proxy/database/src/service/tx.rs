@@ -68,6 +68,11 @@ impl Tx {
         on!(&mut self.side, tx => tx.take_all(steps, branch, wanted).await)
     }
 
+    /// The uncompressed size of the record that the guard insert has found. `None` if it has several parts, which are still unread.
+    pub fn record_size(&self) -> Option<usize> {
+        on!(&self.side, tx => crate::signature::claimed_size(tx.record.as_deref()?))
+    }
+
     /// Locks the parts of the undo record and returns them in order, each with the expected part count.
     pub async fn parts(&mut self, xid: Xid, branch: BranchId) -> Result<Vec<(u16, Vec<u8>)>, BackendError> {
         on!(&mut self.side, tx => tx.parts(xid, branch).await)
@@ -388,6 +393,14 @@ impl Backend {
             }
         };
         Ok(Tx { primary, side })
+    }
+
+    /// Stops the running statement of a transaction of this proxy, whose connection the caller then drops.
+    pub async fn abandon(&self, session: u64, primary: &str) -> Result<(), BackendError> {
+        match &self.side {
+            Side::MySql(mysql) => mysql.abandon(session, primary).await,
+            Side::Postgres(postgres) => postgres.abandon(session, primary).await,
+        }
     }
 
     /// Terminates the sessions that block `waiter` on that primary, except the service account's. Returns

@@ -308,6 +308,41 @@ impl Packets {
         }
     }
 
+    /// Reads a whole payload, and returns the sequence number of its last frame. The payload is dropped as it arrives if it exceeds
+    /// `limit`, or if the memory budget has no room for it beside the bytes that are `charged` already.
+    pub async fn packet_if_room(&mut self, limit: usize, charged: usize) -> io::Result<(u8, Option<Bytes>)> {
+        let mut whole = Some(Vec::new());
+        loop {
+            self.fill_to(HEADER).await?;
+            let (length, sequence) = header(&self.buffer).unwrap_or_default();
+            self.buffer.advance(HEADER);
+            whole.take_if(|whole| {
+                let size = whole.len() + length;
+                size > limit || self.buffered.raise_to(charged + size).is_err()
+            });
+            if let Some(whole) = &mut whole {
+                reserve(whole, length);
+            }
+            self.consume(length, |part| whole.iter_mut().for_each(|whole| whole.extend_from_slice(part)))
+                .await?;
+            if length < MAX_PAYLOAD {
+                return Ok((sequence, whole.map(Bytes::from)));
+            }
+        }
+    }
+
+    /// Hands the next `length` bytes to `take` as they arrive, without buffering them all.
+    pub async fn consume(&mut self, mut length: usize, mut take: impl FnMut(&[u8])) -> io::Result<()> {
+        while length > 0 {
+            self.fill_to(1).await?;
+            let part = length.min(self.buffer.len());
+            take(&self.buffer[..part]);
+            self.buffer.advance(part);
+            length -= part;
+        }
+        Ok(())
+    }
+
     /// Writes bytes that are already framed.
     pub async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if let Some(held) = self.held.last_mut() {
@@ -467,6 +502,13 @@ impl Packets {
         }
         self.fill_to(length).await?;
         Ok(Message { tag, frame: self.take(length) })
+    }
+
+    /// Waits for the header of the next message. Returns its length if it is a row of at least this many bytes.
+    pub async fn large_row(&mut self, min_length: usize) -> io::Result<Option<usize>> {
+        self.fill_to(postgres::message::HEADER).await?;
+        let header = postgres::header(&self.buffer).and_then(Result::ok);
+        Ok(header.filter(|(tag, length)| *tag == b'D' && *length >= min_length).map(|(_, length)| length))
     }
 
     /// The next PostgreSQL message, if it is valid and all of it has arrived. One read usually brings a whole reply.

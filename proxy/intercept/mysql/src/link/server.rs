@@ -33,6 +33,8 @@ const PACKET_LIMIT: usize = 1 << 30;
 const IMAGE_BYTES: usize = 256 << 20;
 /// A result of at most this size is never refused for the memory budget. The proxy's queries for settings and the like must not fail.
 const SMALL_RESULT: usize = 16 << 10;
+/// A packet of this size is a row. It is charged by its header, before it is read.
+const LARGE_ROW: usize = 1 << 20;
 /// The memory of a value in a result, besides its bytes.
 const BYTES_PER_VALUE: usize = 32;
 /// This much fits into the socket buffers. The server does not read while it writes.
@@ -328,6 +330,17 @@ impl ServerConnection {
         Ok(packet.payload)
     }
 
+    /// The next packet among the rows of a result. `None` for a large row that exceeds `room` or the memory budget.
+    async fn next_if_room(&mut self, room: usize) -> io::Result<Option<Bytes>> {
+        self.packets.fill_to(packet::HEADER).await?;
+        if packet::header(self.packets.arrived()).is_none_or(|(length, _)| length < LARGE_ROW) {
+            return self.next().await.map(Some);
+        }
+        let (sequence, row) = Box::pin(self.packets.packet_if_room(room, self.result_bytes)).await?;
+        self.sequence = sequence;
+        Ok(row)
+    }
+
     /// Restores the client's multi-statement option before a query for which it may matter.
     pub(super) async fn restore_multi_statements(&mut self, payload: &[u8]) -> io::Result<()> {
         let is_query = self.multi_option == MultiOption::Borrowed && payload.first() == Some(&command::QUERY);
@@ -421,7 +434,11 @@ impl ServerConnection {
         let mut bytes = 0;
         let mut too_many = false;
         loop {
-            let payload = self.next().await?;
+            let room = if too_many { 0 } else { IMAGE_BYTES - bytes };
+            let Some(payload) = self.next_if_room(room).await? else {
+                (too_many, rows) = (true, Vec::new());
+                continue;
+            };
             match payload.first() {
                 Some(0xff) => return Ok((QueryResult::Error(self.error(payload).await), false)),
                 Some(0xfe) if payload.len() < if deprecate_eof { packet::MAX_PAYLOAD } else { 9 } => {

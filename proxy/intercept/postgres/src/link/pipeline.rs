@@ -29,6 +29,8 @@ use std::{
     },
 };
 
+/// A captured row of this size is charged by its header, before it is read.
+const LARGE_ROW: usize = 1 << 20;
 /// query_canceled
 const CANCELLED: &str = "57014";
 
@@ -321,7 +323,13 @@ impl Pipeline {
             copying &= arrived.is_some();
             let message = match arrived {
                 Some(message) => message,
-                None => database.message(LIMIT).await?,
+                None => match database.large_row(LARGE_ROW).await? {
+                    Some(length) if !replies.admits_row(length, self.awaited[0].1) => {
+                        Box::pin(database.consume(length, |_| {})).await?;
+                        continue;
+                    }
+                    Some(_) | None => database.message(LIMIT).await?,
+                },
             };
             if message.tag == b'Z' {
                 // The server has skipped the messages before the Sync.

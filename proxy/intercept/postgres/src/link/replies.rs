@@ -218,10 +218,28 @@ impl<'a> Replies<'a> {
             }
         }
 
-        // If there is no room for the rows, they are dropped at once. The statement fails when its reply has ended.
+        self.make_room(write, 0);
+        Ok(())
+    }
+
+    /// Whether a row of this `length`, of which only the header has arrived, should be read. If not, it must be skipped.
+    pub(crate) fn admits_row(&mut self, length: usize, action: ReplyAction) -> bool {
+        let ReplyAction::Capture { write, .. } = action else { return true };
+        if self.ran.unbuffered.is_none() {
+            self.start();
+            self.make_room(write, length);
+        }
+        self.ran.unbuffered.is_none()
+    }
+
+    /// Charges the rows of a write, and this many `more` bytes. If there is no room, the rows are dropped at once, and the statement
+    /// fails when its reply has ended.
+    fn make_room(&mut self, write: usize, more: usize) {
+        let ran = &mut self.ran;
         let start = self.start.unwrap_or_default().min(self.reply.len());
         let result = self.reply.len() - start + self.unfetched_bytes;
-        if let Some(overflow) = overflow_of(result, start + result + self.captured_bytes, &mut self.charge) {
+        let all = start + result + self.captured_bytes + more;
+        if let Some(overflow) = overflow_of(result, all, &mut self.charge) {
             ran.unbuffered = Some((write, overflow));
             ran.captured.retain(|row| row.write != write);
             ran.captured.shrink_to_fit();
@@ -229,7 +247,6 @@ impl<'a> Replies<'a> {
             self.reply.truncate(start);
             self.reply.shrink_to_fit();
         }
-        Ok(())
     }
 
     /// The message that ends the expected reply.

@@ -1,0 +1,67 @@
+//! Undos that wait for a row hold up no other rollback.
+
+use crate::shop::{Shop, kinds, pooled, run};
+use atone_tests::wait;
+use futures_util::future::join_all;
+
+/// More than a proxy runs and queues together.
+const WAITING: usize = 130;
+
+#[tokio::test]
+async fn an_unrelated_rollback_ends_while_many_undos_wait() {
+    for kind in kinds() {
+        let shop = Shop::start(kind).await;
+        let (mut direct, mut app) = (shop.direct().await, pooled(&shop).await);
+        let values = Vec::from_iter((0..WAITING).map(|id| format!("({id}, 0)"))).join(", ");
+        run(
+            &mut direct,
+            &format!("CREATE TABLE line (id INT PRIMARY KEY, v INT); INSERT INTO line VALUES {values}"),
+        )
+        .await;
+        let mut write = async |sql: String| {
+            let xid = run(&mut app, "SELECT atone_create('undo', 600000)").await;
+            run(&mut app, &format!("{sql} /*atone_xid='{xid}'*/")).await;
+            xid
+        };
+        let mut waiting = Vec::new();
+        for id in 0..WAITING {
+            waiting.push(write(format!("UPDATE line SET v = 1 WHERE id = {id}")).await);
+        }
+        let unrelated = write("UPDATE t SET v = 0".to_owned()).await;
+
+        // A direct session locks the rows of all but one transaction.
+        run(&mut direct, "BEGIN; SELECT id FROM line FOR UPDATE").await;
+        let api = shop.proxy.coordinator_api();
+        let roll_back = |xid: &String| {
+            let (api, xid) = (shop.proxy.coordinator_api(), xid.clone());
+            tokio::task::spawn_blocking(move || api.rollback(&xid).unwrap())
+        };
+        let mut requests = Vec::from_iter(waiting.iter().map(roll_back));
+        let await_count = async |status: &str, count: usize| {
+            wait::until(&format!("{kind:?}: {count} transactions are {status}"), async || {
+                let page = api.get(&format!("/v1/transactions?status={status}&limit=1000")).unwrap().1;
+                let found = page["transactions"].as_array().unwrap().len();
+                if found == count { Ok(()) } else { Err(found) }
+            })
+            .await;
+        };
+        await_count("rolling_back", WAITING).await;
+        requests.push(roll_back(&unrelated));
+        await_count("rolled_back", 1).await;
+        assert_eq!(shop.totals().await, "2 30", "{kind:?}");
+
+        // If it had queued behind them, most would have run into their lock timeout first.
+        let metrics = shop.proxy.http().get_text("/metrics").unwrap().1;
+        let timeouts = metrics
+            .lines()
+            .filter(|line| line.contains("retries_total") && line.contains("reason=\"database\""));
+        let timeouts: usize =
+            timeouts.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum();
+        assert!(timeouts < WAITING / 2, "{kind:?}: {timeouts} undos have timed out before it");
+
+        run(&mut direct, "COMMIT").await;
+        await_count("rolled_back", WAITING + 1).await;
+        assert_eq!(run(&mut direct, "SELECT SUM(v) FROM line").await, "0", "{kind:?}");
+        assert!(join_all(requests).await.iter().all(Result::is_ok));
+    }
+}
