@@ -188,9 +188,16 @@ try {
   await open("Messages");
   await activate(message.getByRole("button", { name: "Retry" }));
   await page.keyboard.type("the target is back");
+  // A request that is under way cannot be cancelled, and one without an answer is no success.
+  await ask("freeze the proxy");
   await page.keyboard.press("Enter");
-  await message.waitFor({ state: "detached" });
+  await page.getByRole("button", { name: "Cancel", disabled: true }).waitFor();
+  await page.keyboard.press("Escape");
+  await page.getByRole("dialog").getByText("The retry is not confirmed").waitFor();
+  await button("Cancel").click();
+  await ask("thaw the proxy");
   await sees("order-8");
+  await message.waitFor({ state: "detached" });
 
   await open("Lost commits");
   await activate(button("Acknowledge"));

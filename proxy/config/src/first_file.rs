@@ -5,7 +5,7 @@ use super::{
     database::{environment, is_local},
     url::{ApplicationUrl, Key, Url},
 };
-use std::path::Path;
+use std::{net::IpAddr, path::Path};
 use toml::{Table, Value};
 
 const FILE_START: &str = r#"# The configuration of atone-proxy. docs/configuration.md describes all keys.
@@ -92,7 +92,18 @@ impl FirstFile {
             .iter()
             .any(|key| parsed.get(*key).is_some());
         if is_remote && !has_choice && url.base.contains("://") {
-            url.kept.push("sslmode=verify-full".to_owned());
+            // A service that is reached by its IP address, such as Cloud SQL, has a CA for each server, and no host in its certificate.
+            let is_address = parsed.get(Key::Host).is_some_and(|host| host.parse::<IpAddr>().is_ok());
+            let mode =
+                if is_address && parsed.get(Key::Authority).is_some() { "verify-ca" } else { "verify-full" };
+            if is_address {
+                let name = section["name"].as_str().unwrap_or_default();
+                self.notes.push(format!(
+                    "database '{name}': its url has sslmode={mode}. Use verify-full if the server's certificate names its address. \
+                     Otherwise, as on Cloud SQL, use verify-ca, with the server's own CA in sslrootcert"
+                ));
+            }
+            url.kept.push(format!("sslmode={mode}"));
             section.insert("url".into(), url.text().into());
         }
 
@@ -135,6 +146,11 @@ mod tests {
                 "postgres://u@db.example/shop?pgbouncer=true&sslmode=require",
                 "postgres://u@db.example/shop?sslmode=require",
             ),
+            (
+                "postgres://u@192.0.2.7/shop?sslrootcert=ca.pem",
+                "postgres://u@192.0.2.7/shop?sslrootcert=ca.pem&sslmode=verify-ca",
+            ),
+            ("postgres://u@192.0.2.7/shop", "postgres://u@192.0.2.7/shop?sslmode=verify-full"),
             ("mysql://u@[::1]?parseTime=True", "mysql://u@[::1]"),
         ] {
             let matches = Flags::augment_args(clap::Command::new("atone")).get_matches_from([

@@ -31,6 +31,8 @@ use tokio::{
 
 /// A statement that runs this long may be waiting for a lock.
 const WAIT_THRESHOLD: Duration = Duration::from_millis(40);
+/// A statement that runs this long, and waits for no connection, may be waiting for a prepared XA branch.
+const PREPARED_THRESHOLD: Duration = Duration::from_millis(400);
 /// Polling backs off to this interval while the same statements keep running.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(160);
 /// The least pause after a query, as a multiple of its duration.
@@ -64,6 +66,8 @@ struct State {
     reported: BTreeMap<u64, Report>,
     /// Sessions bound to a global transaction.
     bound: BTreeMap<u64, BoundSession>,
+    /// The transactions whose prepared branches were last reported as blockers, by the number that stands for them.
+    prepared: BTreeMap<u64, Xid>,
     /// The sessions that have long been waiting for a reservation.
     queued: usize,
     /// When the coordinator last asked for all waits, on behalf of one of those sessions.
@@ -234,7 +238,7 @@ impl DeadlockMonitor {
             }
             let begun = Instant::now();
             self.state().reused = Some(BTreeSet::new());
-            let waits = tokio::time::timeout(QUERY_TIMEOUT, backend.row_lock_waits()).await;
+            let waits = tokio::time::timeout(QUERY_TIMEOUT, self.waits(&backend)).await;
             let reused = self.state().reused.take().unwrap_or_default();
             // With a queue on one row, the result grows with the square of its length.
             let least_pause =
@@ -258,6 +262,29 @@ impl DeadlockMonitor {
             pause = pause.max(least_pause);
             before = same;
         }
+    }
+
+    /// The pairs of a waiting connection and its blocker, which may stand for prepared branches.
+    async fn waits(&self, backend: &Backend) -> Result<Vec<(u64, u64)>, BackendError> {
+        let mut waits = backend.row_lock_waits().await?;
+        let mut prepared = BTreeMap::new();
+        let long = self.state().long();
+        for (connection, (xid, since)) in long {
+            let is_explained =
+                |(waiter, by): &(u64, u64)| *waiter == connection && RowLockWait::is_connection(*by);
+            if since.elapsed() < PREPARED_THRESHOLD || waits.iter().any(is_explained) {
+                continue;
+            }
+            // Only an account for XA must be able to list prepared transactions. A cycle that stays hidden ends by a timeout.
+            let Ok(holders) = backend.prepared_holders(connection, xid, since).await else { break };
+            for holder in holders {
+                let number = RowLockWait::prepared_branches_of(holder);
+                waits.push((connection, number));
+                prepared.insert(number, holder);
+            }
+        }
+        self.state().prepared = prepared;
+        Ok(waits)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -304,6 +331,9 @@ impl DeadlockMonitor {
     fn report_bindings(&self, connections: &[u64]) {
         let mut state = self.state();
         for connection in connections {
+            if let Some(xid) = state.prepared.get(connection) {
+                self.send_binding(*connection, Some(*xid));
+            }
             let runs = state.running.contains_key(connection);
             if let Some(member) = state.bound.get_mut(connection).filter(|_| !runs) {
                 member.reported = true;
@@ -321,7 +351,7 @@ impl DeadlockMonitor {
             Some(statement) if statement.xid == xid => statement.gate.clone(),
             _ => return,
         };
-        let waits = async || match backend.row_lock_waits().await {
+        let waits = async || match self.waits(backend).await {
             Ok(waits) => chain.windows(2).all(|pair| waits.contains(&(pair[0], pair[1]))),
             Err(error) => {
                 tracing::debug!(resource = self.resource, %error, "cannot query row lock waits");

@@ -1,7 +1,7 @@
 //! `atone init`: writes a first configuration file, and prints the grants that its service accounts lack.
 
 use super::embedded::OperatorToken;
-use crate::checks::missing_grants;
+use crate::checks::{backup_note, missing_grants};
 use atone_proxy_config::{Config, Database, FirstFile, Flags};
 use std::{
     fs::OpenOptions,
@@ -33,7 +33,7 @@ pub async fn run(flags: &Flags, schemas: &[String], file: &Path) -> Result<(), S
         if let Some(note) = database.account()?.note_on_unverified_server() {
             println!("note: database '{}': {note}", database.name);
         }
-        match grants(database).await {
+        match examine(database).await {
             Ok(grants) if grants.is_empty() => println!("\n{about}: its service account has all grants"),
             Ok(grants) => println!("\n{about}: run as an administrator\n  {}", grants.join("\n  ")),
             Err(error) => {
@@ -73,8 +73,12 @@ fn create(file: &Path, text: &str) -> io::Result<()> {
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(file)?.write_all(text.as_bytes())
 }
 
-async fn grants(database: &Database) -> Result<Vec<String>, String> {
-    let missing =
-        missing_grants(&database.name, &database.account()?).await.map_err(|error| error.to_string())?;
+/// Prints what the database's backups need, and returns the missing grants.
+async fn examine(database: &Database) -> Result<Vec<String>, String> {
+    let (name, account) = (&database.name, database.account()?);
+    if let Some(note) = backup_note(name, &account).await.map_err(|error| error.to_string())? {
+        println!("note: {note}");
+    }
+    let missing = missing_grants(name, &account).await.map_err(|error| error.to_string())?;
     Ok(missing.iter().map(ToString::to_string).collect())
 }

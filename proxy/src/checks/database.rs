@@ -12,6 +12,17 @@ pub(crate) async fn missing_grants(name: &str, account: &Account) -> Result<Vec<
     }
 }
 
+/// What must change in the database's backups before the proxy's first start, if anything.
+pub(crate) async fn backup_note(name: &str, account: &Account) -> Result<Option<String>, BackendError> {
+    if account.dialect == Dialect::MySql {
+        return Ok(None);
+    }
+    Ok(match Box::pin(Postgres::diagnose_backups(name, account)).await? {
+        Finding::Note(text) | Finding::Fail(text) => Some(text),
+        Finding::Pass(_) => None,
+    })
+}
+
 /// PostgreSQL: the names of the server's databases.
 pub(crate) async fn databases_of_server(name: &str, account: &Account) -> Result<Vec<String>, BackendError> {
     Box::pin(Postgres::all_databases(name, account)).await

@@ -7,4 +7,4 @@ mod database;
 pub(crate) mod host_rules;
 
 pub(crate) use accounts::examine_accounts;
-pub(crate) use database::{databases_of_server, diagnose_database, missing_grants};
+pub(crate) use database::{backup_note, databases_of_server, diagnose_database, missing_grants};

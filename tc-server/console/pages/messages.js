@@ -5,11 +5,15 @@ import { badge, duration, el, filters, note, table, warning, xidLink } from "../
 
 const LIMIT = 200;
 
+/** A reply without the message means that its database has not answered. @param {import("../api.js").Json} reply */
+const failureOf = ({ messages, missing }) =>
+  messages.length === 0 && `The retry is not confirmed, and may still happen: ${missing.join("; ")}`;
+
 /** @param {import("../api.js").Json} message */
 function retry({ id, target, state }) {
   const text = `The message is sent to ${target} again, with a new count of attempts. Later messages with its key may have arrived already.`;
   if (state !== "gave_up") return false;
-  return button({ label: "Retry", target: `message ${id}`, text, path: "messages/retry", fields: { id } });
+  return button({ label: "Retry", target: `message ${id}`, text, path: "messages/retry", fields: { id }, failureOf });
 }
 
 /** @type {import("../dom.js").Column[]} */

@@ -116,6 +116,20 @@ pub struct RowLockWait {
     pub by: Vec<u64>,
 }
 
+impl RowLockWait {
+    const PREPARED: u64 = 1 << 63;
+
+    /// The number that stands for a transaction's prepared branches in `by`, because they have no connection.
+    pub fn prepared_branches_of(xid: Xid) -> u64 {
+        xid.as_u128() as u64 | Self::PREPARED
+    }
+
+    /// Whether a number in `by` is a real connection.
+    pub fn is_connection(number: u64) -> bool {
+        number != 0 && number & Self::PREPARED == 0
+    }
+}
+
 /// The binding of a connection whose row locks others wait for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bound {

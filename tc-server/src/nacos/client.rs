@@ -14,6 +14,8 @@ enum Failure {
     NoSuchApi,
     /// The server does not accept the token, or wants one.
     Denied(String),
+    /// The server has answered with another error.
+    Refused(String),
     Other(String),
 }
 
@@ -84,15 +86,13 @@ impl Client {
     }
 
     async fn run_on(&mut self, server: &str, operation: Operation<'_>) -> Result<Reply, String> {
-        // After any failure the version is detected again, because the server may have been upgraded. Version 3 comes first:
-        // Nacos 2 answers it with a plain 404, while the releases of Nacos 3 differ in how they refuse the older API.
-        let versions: &[Version] = match (self.settings.version, self.detected.take()) {
-            (Some(Version::Two), _) => &[Version::Two],
-            (Some(Version::Three), _) => &[Version::Three],
-            (None, Some(Version::Two)) => &[Version::Two, Version::Three],
-            (None, Some(Version::Three) | None) => &[Version::Three, Version::Two],
-        };
-        for &version in versions {
+        // The older API comes first each time. From Nacos 3.0 to 3.2.1, only its requests reach the server that is responsible for an
+        // instance (https://github.com/alibaba/nacos/issues/14992). The releases of Nacos 3 differ in how they refuse it.
+        let versions =
+            self.settings.version.map_or(vec![Version::Two, Version::Three], |version| vec![version]);
+        let mut refusal = None;
+        self.detected = None;
+        for version in versions {
             let had_token = self.token.is_some();
             let mut result = self.attempt(server, version, operation).await;
             if had_token && matches!(result, Err(Failure::Denied(_))) {
@@ -106,8 +106,12 @@ impl Client {
                     return Ok(reply);
                 }
                 Err(Failure::NoSuchApi) => {}
-                Err(Failure::Denied(why) | Failure::Other(why)) => return Err(why),
+                Err(Failure::Denied(why) | Failure::Refused(why)) => refusal = Some(why),
+                Err(Failure::Other(why)) => return Err(why),
             }
+        }
+        if let Some(why) = refusal {
+            return Err(why);
         }
         Err(match self.settings.version {
             Some(version) => {
@@ -129,7 +133,9 @@ impl Client {
             match self.log_in(server, version, login).await {
                 Ok(token) => self.token = Some(token),
                 Err(Failure::Denied(why)) => failed_login = Some(why),
-                Err(failure @ (Failure::NoSuchApi | Failure::Other(_))) => return Err(failure),
+                Err(failure @ (Failure::NoSuchApi | Failure::Refused(_) | Failure::Other(_))) => {
+                    return Err(failure);
+                }
             }
         }
         let request = operation.request(version, &self.settings.service, &self.settings.address);
@@ -147,13 +153,14 @@ impl Client {
             return Err(Failure::NoSuchApi);
         }
         if let Some(why) = failed_login {
-            return Err(Failure::Other(why));
+            return Err(Failure::Refused(why));
         }
         let status = response.status.as_u16();
         if !matches!(response.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
-            return Err(
-                format!("unexpected response, HTTP {status}: {}", self.excerpt(&response.body)).into()
-            );
+            return Err(Failure::Refused(format!(
+                "unexpected response, HTTP {status}: {}",
+                self.excerpt(&response.body)
+            )));
         }
         Err(Failure::Denied(match &self.settings.login {
             Some(Login { username, .. }) => {

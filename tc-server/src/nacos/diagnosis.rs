@@ -25,11 +25,13 @@ pub(crate) enum Node<'a> {
 pub(crate) async fn diagnose(settings: &Settings, node: Node<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut listed: Option<Vec<Instance>> = None;
-    for result in join_all(settings.servers.iter().map(|server| list_at(settings, server))).await {
+    let mut counts = Vec::new();
+    let results = join_all(settings.servers.iter().map(|server| list_at(settings, server))).await;
+    for (server, result) in settings.servers.iter().zip(results) {
         match result {
             Ok((message, instances)) => {
                 findings.push(Ok(message));
-                // A server may lag behind the others.
+                counts.push((server, instances.len()));
                 let all = listed.get_or_insert_default();
                 for instance in instances {
                     if !all.contains(&instance) {
@@ -41,6 +43,13 @@ pub(crate) async fn diagnose(settings: &Settings, node: Node<'_>) -> Vec<Finding
         }
     }
     if let Some(listed) = listed {
+        for (server, count) in counts.into_iter().filter(|(_, count)| *count < listed.len()) {
+            findings.push(Err(format!(
+                "{server} lists only {count} of the {} instances in Nacos, so its clients miss coordinators. If that lasts, let \
+                 Nacos serve its v1 API, or upgrade it beyond 3.2.1",
+                listed.len()
+            )));
+        }
         findings.push(check_instances(settings, &listed, node));
     }
     findings

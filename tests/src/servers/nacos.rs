@@ -1,6 +1,6 @@
 //! A mock of Nacos's HTTP API for service discovery, after its documentation and the sources of releases 2.5 and 3.0.
 //!
-//! Each version has only its own API, as 3.2 does. Instances do not expire by themselves: a test says when Nacos forgets them.
+//! Each version has only its own API, as 3.2 does, unless a test asks for both. Instances do not expire by themselves: a test says when Nacos forgets them.
 
 use super::certificates::{Certificates, install_provider};
 use axum::extract::Query;
@@ -55,6 +55,8 @@ pub struct Instance {
 pub struct State {
     /// The API that it serves.
     pub version: Version,
+    /// It serves the other version's API too, as 3.0 does.
+    pub serves_both: bool,
     /// Whether every request needs a token.
     pub requires_login: bool,
     /// The tokens that have not expired.
@@ -80,6 +82,9 @@ impl State {
         else {
             return (StatusCode::BAD_REQUEST, "malformed parameters".to_owned());
         };
+        if self.serves_both {
+            self.version = if uri.path().starts_with("/nacos/v1/") { Version::Two } else { Version::Three };
+        }
         let is_heartbeat = parameters.get("heartBeat").is_some_and(|value| value == "true");
         let operation = match (self.version, method.as_str(), uri.path()) {
             (Version::Two, "POST", "/nacos/v1/auth/login" | "/nacos/v1/auth/users/login") => "login",
@@ -198,6 +203,7 @@ impl Nacos {
         let tls = certificates.map(acceptor).transpose().map_err(std::io::Error::other)?;
         let state = Arc::new(Mutex::new(State {
             version,
+            serves_both: false,
             requires_login: false,
             tokens: BTreeSet::new(),
             instances: BTreeMap::new(),

@@ -6,7 +6,7 @@ use atone_tests::servers::binaries::{Profile, binaries};
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::process::Process;
 use atone_tests::servers::temp_dir::TempDir;
-use atone_tests::servers::{Database, Kind};
+use atone_tests::servers::{Database, Forwarder, Kind};
 use atone_tests::{postgres, sql};
 use mysql_async::prelude::Queryable;
 use std::os::unix::fs::PermissionsExt;
@@ -130,6 +130,7 @@ async fn the_grants_for_an_empty_database_cover_its_owners_first_tables() {
     for grant in printed.lines().filter(|line| line.starts_with("  ")) {
         admin.query(grant).await.expect(grant);
     }
+    assert!(printed.contains("pg_dump fails") && printed.contains("--exclude-schema=atone"), "{printed}");
     deployment::run(&mut admin, "SET ROLE migrator; CREATE TABLE public.t (id int PRIMARY KEY); RESET ROLE")
         .await;
     let report = atone(&dir, &["check", "--config", "proxy.toml"]).unwrap();
@@ -248,4 +249,20 @@ async fn init_limits_the_service_account_to_the_schema_of_an_applications_url() 
         let (code, message) = session.query(&format!("{insert} /*atone_xid='{xid}'*/")).await.unwrap_err();
         assert_eq!(code, if kind.is_postgres() { "0A000" } else { "1235" }, "{message}");
     }
+}
+
+/// Percona XtraDB Cluster refuses the function. Here a relay misspells it.
+#[test]
+fn doctor_tries_get_lock() {
+    let database = Database::lease(Kind::Maria).unwrap();
+    let misspell = |mut packet: Vec<u8>| {
+        if let Some(at) = packet.windows(8).position(|word| word == b"GET_LOCK") {
+            packet[at] = b'X';
+        }
+        packet
+    };
+    let relay = Forwarder::editing(database.port(), std::sync::Arc::new(misspell)).unwrap();
+    let report = |port| deployment::doctor(&deployment::section(&Database::url_at(Kind::Maria, port)));
+    report(database.port()).has("ok", "it allows GET_LOCK");
+    report(relay.port()).has("note", "it refuses GET_LOCK");
 }

@@ -12,12 +12,16 @@ use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy, ports};
 use atone_tests::wait;
 use std::io::{BufRead, BufReader, Write};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 const MARKUP: &str = "<script>alert(1)</script><img src=x onerror=alert(2)>";
+
+fn signal(name: &str, pid: u32) {
+    install::run(Command::new("sh").args(["-c", "kill -$0 $1", name, &pid.to_string()])).unwrap();
+}
 
 /// Registers as Seata's transaction manager, and repeats that to stay connected.
 async fn seata_client(port: u16, application: &str) {
@@ -107,6 +111,8 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
     for step in BufReader::new(browser.stdout.take().unwrap()).lines() {
         match step.unwrap().as_str() {
             "change the row" => drop(run(&mut direct, "UPDATE shop.item SET note = 'recounted'").await),
+            "freeze the proxy" => signal("STOP", proxy.pid().unwrap()),
+            "thaw the proxy" => signal("CONT", proxy.pid().unwrap()),
             "kill the proxy" => {
                 waiting.abort();
                 proxy.kill9();

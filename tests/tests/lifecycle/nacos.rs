@@ -325,3 +325,27 @@ fn a_wrong_setting_fails_the_start_and_the_doctor() {
     let (code, report) = doctor_of_new_node(&(servers(&nacos) + "version = 3"));
     assert!(code == 1 && report.contains("it has no API of Nacos 3"), "{report}");
 }
+
+#[tokio::test]
+async fn the_older_api_is_preferred_and_doctor_compares_the_servers() {
+    let [first, second] = [(); 2].map(|()| Nacos::start(Version::Three, None).unwrap());
+    first.state().serves_both = true;
+    let node = Node::start(&format!("servers = '127.0.0.1:{},127.0.0.1:{}'\n", first.port(), second.port()));
+    wait::until("the node renews its registration", async || {
+        if first.count("heartbeat") + second.count("heartbeat") > 1 { Ok(()) } else { Err(()) }
+    })
+    .await;
+    assert_eq!(listed(&first), [node.key()]);
+    let urls = first.state().urls.clone();
+    assert!(urls.iter().all(|url| url.starts_with("/nacos/v1/")), "{urls:?}");
+
+    // The second server has not heard of the instance.
+    let (code, report) = node.doctor();
+    assert!(
+        code == 1 && report.contains(&format!("{}/nacos lists only 0 of the 1", second.port())),
+        "{report}"
+    );
+    let instances = first.state().instances.clone();
+    second.state().instances = instances;
+    assert_eq!(node.doctor().0, 0);
+}

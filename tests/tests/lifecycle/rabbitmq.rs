@@ -2,6 +2,7 @@
 
 use crate::deployment::{app, create_shop, port, run, section, start};
 use crate::modes::until_value;
+use atone_tests::api::atone;
 use atone_tests::install::{self, apt};
 use atone_tests::servers::process::Process;
 use atone_tests::servers::temp_dir::TempDir;
@@ -70,6 +71,8 @@ async fn messages_wait_for_the_broker_and_for_a_queue_and_arrive_in_order() {
     let mut direct = create_shop(&database).await;
     let url = format!("amqp://guest:guest@127.0.0.1:{broker_port}/%2f");
     let target = format!("outbox = true\n[[target]]\nname = \"events\"\nurl = \"{url}\"\nexchange = \"\"\n");
+    let target =
+        format!("{target}[[target]]\nname = \"once\"\nurl = \"{url}\"\nexchange = \"\"\nmax_attempts = 1\n");
     let proxy = start(&(section(&database.url()) + &target)).unwrap();
     let mut session = app(Kind::Pg15, port(&proxy)).await;
     let mut ids = Vec::new();
@@ -94,6 +97,17 @@ async fn messages_wait_for_the_broker_and_for_a_queue_and_arrive_in_order() {
         assert_eq!(message.data, number.to_string().as_bytes());
         assert_eq!(message.properties.message_id().as_ref().unwrap().as_str(), id);
     }
+
+    // An operator retries a message that was given up, once its queue exists.
+    let id = run(&mut session, "SELECT atone_publish('once', 'late', 'retried')").await;
+    until_value(&mut direct, "SELECT state FROM atone.outbox WHERE target = 'once'", "gave_up").await;
+    channel.queue_declare("late".into(), QueueDeclareOptions::default(), Default::default()).await.unwrap();
+    let retry = atone(proxy.coordinator_api().url(), &["messages", "retry", &id]).unwrap();
+    assert_eq!(retry.0, 0, "{retry:?}");
+    let next =
+        async || channel.basic_get("late".into(), BasicGetOptions { no_ack: true }).await.unwrap().ok_or(());
+    assert_eq!(wait::until("the retried message arrives", next).await.delivery.data, b"retried");
+
     run(&mut session, &format!("SELECT atone_publish('events', 'posts', '{}')", "x".repeat(200_000))).await;
     until_value(&mut direct, "SELECT state FROM atone.outbox WHERE last_error LIKE '%too large%'", "gave_up")
         .await;

@@ -3,6 +3,7 @@
 mod auto;
 mod beside_at;
 mod crashes;
+mod cycles;
 mod missed_rows;
 mod own_reads;
 mod requirements;

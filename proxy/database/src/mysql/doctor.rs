@@ -51,6 +51,9 @@ impl MySql {
         let settings = ServerSettings::read(&mut conn, name).await?;
         let identified = server::identify(&mut conn, settings.is_mariadb()).await.map(drop).map_err(wrap);
         let is = format!("connected as '{}', version {}", account.user, settings.get("version"));
+        // The lock ends with this connection.
+        let named_lock =
+            conn.query_drop("SELECT GET_LOCK(CONCAT('atone doctor ', CONNECTION_ID()), 0)").await;
         let mut found = vec![
             Finding::of(name, settings.check_release(name), &is),
             Finding::of(
@@ -62,6 +65,13 @@ impl MySql {
             Finding::of(name, settings.check(name), "its settings allow the proxy's writes"),
             Finding::of(name, identified, "its restarts and failovers can be detected"),
             settings.examine_lock_waits(name),
+            Finding::unless(
+                name,
+                named_lock.is_ok(),
+                "it allows GET_LOCK",
+                "it refuses GET_LOCK, as Percona XtraDB Cluster's strict mode does: a wait for a global lock then ignores \
+                 KILL QUERY and the session's statement timeout, and lasts until its lock wait timeout",
+            ),
             Finding::of(
                 name,
                 schema::verify(&mut conn, name).await,

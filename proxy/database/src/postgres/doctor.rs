@@ -75,6 +75,11 @@ impl Postgres {
             .map_err(|error| BackendError::database(name, error))
     }
 
+    /// Whether the owner's backups still work once the schema `atone` exists.
+    pub async fn diagnose_backups(name: &str, account: &Account) -> Result<Finding, BackendError> {
+        owners_dump(&Connector::new(name, account).connect().await?, name).await
+    }
+
     pub async fn diagnose_server(name: &str, account: &Account) -> Result<Vec<Finding>, BackendError> {
         let database = |error| BackendError::database(name, error);
         let connector = Connector::new(name, account);
@@ -122,12 +127,7 @@ impl Postgres {
             Ok(publications) => publications.finding(name, account.allow_publication),
             Err(error) => Finding::Fail(error.to_string()),
         });
-        let dumps = client
-            .query_typed_one(OWNER_READS, &[])
-            .await
-            .and_then(|row| row.try_get(0))
-            .map_err(database)?;
-        found.push(Finding::unless(name, dumps, "its owner can dump all of it", "its owner cannot read the row images in the schema atone, and so must run pg_dump with --exclude-schema=atone"));
+        found.push(owners_dump(&client, name).await?);
         let allowed = requirements::connection_limit(&client).await.map_err(database)?;
         found.extend(PoolLimits::diagnose_connection_limit(name, account, allowed));
         found.extend(owners::diagnose_owners(&client, name, account).await.map_err(database)?);
@@ -138,4 +138,16 @@ impl Postgres {
         }
         Ok(found)
     }
+}
+
+/// The owner gets no right to read the schema `atone`, because it has the xids of undecided transactions.
+async fn owners_dump(client: &tokio_postgres::Client, name: &str) -> Result<Finding, BackendError> {
+    let may_read = client.query_typed_one(OWNER_READS, &[]).await.and_then(|row| row.try_get(0));
+    Ok(Finding::unless(
+        name,
+        may_read.map_err(|error| BackendError::database(name, error))?,
+        "its owner can dump all of it",
+        "its owner cannot read the schema atone, so the owner's pg_dump fails once the proxy has started. Before that, \
+         change your backups: dump as a superuser, or add --exclude-schema=atone",
+    ))
 }

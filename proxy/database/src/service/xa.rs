@@ -116,6 +116,34 @@ impl Backend {
         xid: Xid,
         began: Instant,
     ) -> Result<Option<Blocker>, BackendError> {
+        let own = |xids: &Vec<Option<Xid>>| !xids.is_empty() && xids.iter().all(|other| *other == Some(xid));
+        let own = self.prepared_candidates(connection, began).await?.iter().map(own).max();
+        Ok(own.map(|own| if own { Blocker::Own } else { Blocker::Other }))
+    }
+
+    /// Like [`Self::prepared_blocker`]: the other global transactions whose prepared branches the connection waits for. A lock that
+    /// several of them may hold is left out.
+    #[dyn_future]
+    pub async fn prepared_holders(
+        &self,
+        connection: u64,
+        xid: Xid,
+        began: Instant,
+    ) -> Result<Vec<Xid>, BackendError> {
+        let sole = |xids: Vec<Option<Xid>>| {
+            let mut others = xids.into_iter().filter(|other| *other != Some(xid));
+            let first = others.next()?;
+            first.filter(|_| others.all(|other| other == first))
+        };
+        Ok(self.prepared_candidates(connection, began).await?.into_iter().filter_map(sole).collect())
+    }
+
+    /// For each lock of a prepared transaction that the connection waits for: the transactions that may hold it.
+    async fn prepared_candidates(
+        &self,
+        connection: u64,
+        began: Instant,
+    ) -> Result<Vec<Vec<Option<Xid>>>, BackendError> {
         let mut cache = self.prepared_waits.0.lock().await;
         if cache.as_ref().is_none_or(|(ran, _)| ran.end.elapsed() >= WAITS_FRESH) {
             let start = Instant::now();
@@ -124,9 +152,7 @@ impl Backend {
         }
         let current = cache.iter().filter(|(ran, _)| ran.start >= began);
         let found = current.flat_map(|(_, waits)| waits).filter(|(waiter, _)| *waiter == connection);
-        let own = |xids: &[Option<Xid>]| !xids.is_empty() && xids.iter().all(|other| *other == Some(xid));
-        let own = found.map(|(_, xids)| own(xids)).max();
-        Ok(own.map(|own| if own { Blocker::Own } else { Blocker::Other }))
+        Ok(found.map(|(_, xids)| xids.clone()).collect())
     }
 
     async fn waits_for_prepared(&self) -> Result<Waits, BackendError> {

@@ -36,6 +36,7 @@ pub(crate) fn is_valid(schema: &Value, value: &Value) -> bool {
         match keyword.as_str() {
             "$ref" => is_valid(DOCUMENT.pointer(&rule.as_str().unwrap()[1..]).unwrap(), value),
             "anyOf" => rules.any(|schema| is_valid(schema, value)),
+            "enum" => rules.any(|allowed| allowed == value),
             "type" => rules.any(|name| has_type(value, name)),
             "required" => rules.all(|name| value.get(name.as_str().unwrap()).is_some()),
             "properties" => {

@@ -226,7 +226,10 @@ impl Graph {
     pub(in crate::leader) fn row_lock_waits(&self) -> Vec<Wait> {
         let actor = |connection: &Connection| {
             let xid = if let Party::Global(xid) = self.owner(connection) { Some(xid) } else { None };
-            Actor { xid, connection: Some(connection.number) }
+            Actor {
+                xid,
+                connection: Some(connection.number).filter(|number| RowLockWait::is_connection(*number)),
+            }
         };
         let current = self.stuck.iter().filter(|(connection, stuck)| self.counts(connection, stuck));
         let wait = |(connection, stuck): (&Connection, &RowWait)| Wait {
