@@ -14,7 +14,7 @@ use dashmap::DashMap;
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
@@ -72,7 +72,10 @@ impl Streaks {
 /// One session's failed runs, and its turn.
 #[derive(Default)]
 pub struct Turn {
-    statement: Option<Arc<dyn RunningStatement>>,
+    /// It may have a large text, which an idle session must not keep.
+    statement: Option<Weak<dyn RunningStatement>>,
+    /// Its [`Self::counted_text`] when it ended.
+    ended_text: Option<String>,
     /// The tables of the check that has failed the statement's latest run.
     failed_on: Option<BTreeSet<String>>,
     /// The statement's last run has failed, and has been counted.
@@ -93,7 +96,7 @@ impl Turn {
             streaks.end(&last);
             self.own.take_if(|(text, streak)| *text == last || !streak.is_recent());
         }
-        self.statement = Some(statement);
+        (self.statement, self.ended_text) = (Some(Arc::downgrade(&statement)), None);
         self.starved_of(streaks).is_some()
     }
 
@@ -121,6 +124,7 @@ impl Turn {
     pub fn end_statement(&mut self, streaks: &Streaks) {
         self.has_failed |= self.failed_on.is_some();
         self.count_failure(streaks);
+        self.ended_text = self.counted_text(streaks);
         self.closure = None;
     }
 
@@ -150,12 +154,17 @@ impl Turn {
     /// The statement's text, unless no statement has a streak.
     fn counted_text(&self, streaks: &Streaks) -> Option<String> {
         let is_counted = self.own.is_some() || streaks.may_have_any.load(Ordering::Relaxed);
-        self.statement.as_ref().filter(|_| is_counted).map(|statement| statement.text_for_operators())
+        is_counted.then(|| self.text())?
+    }
+
+    fn text(&self) -> Option<String> {
+        let statement = self.statement.as_ref()?.upgrade();
+        statement.map(|statement| statement.text_for_operators()).or_else(|| self.ended_text.clone())
     }
 
     fn count_failure(&mut self, streaks: &Streaks) {
-        let (Some(tables), Some(statement)) = (self.failed_on.take(), &self.statement) else { return };
-        let text = statement.text_for_operators();
+        let Some(tables) = self.failed_on.take() else { return };
+        let Some(text) = self.text() else { return };
         let earlier = self.own.take().filter(|(own, streak)| *own == text && streak.is_recent());
         let failures = earlier.map_or(0, |(_, streak)| streak.failures) + 1;
         let streak = Streak { failures, tables, last: Instant::now() };

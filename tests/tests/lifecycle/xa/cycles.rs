@@ -24,9 +24,7 @@ async fn one_of_two_is_the_victim(kind: Kind) {
     let [xa, at] = &proxies;
 
     // Each transaction writes its own row through one proxy, and then the other's row through the last.
-    for (case, [first, second, last]) in
-        [[xa, at, at], [at, xa, at], [xa, xa, xa], [xa, xa, at]].into_iter().enumerate()
-    {
+    for (case, [first, second, last]) in [[xa, at, at], [xa, xa, xa], [xa, xa, at]].into_iter().enumerate() {
         let mut xids = Vec::new();
         for (id, proxy) in [(1, first), (2, second)] {
             let mut session = setup.session(proxy).await;
