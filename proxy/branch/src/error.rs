@@ -400,6 +400,17 @@ impl ClientError {
         Self::new(ErrorKind::OutOfMemory, message)
     }
 
+    /// The memory budget has no room for a statement's text. Its session ends, as at the server's own limit for a packet, because
+    /// the proxy does not know what the statement was, or to which global transaction it belonged.
+    pub fn no_room_for_text() -> Self {
+        let message = format!(
+            "the proxy's memory budget (memory_mib = {}) has no room for the text of this statement, which has not run. The \
+             connection is closed. Retry later, send less at a time, or raise memory_mib",
+            BUDGET.limit() >> 20
+        );
+        Self::new(ErrorKind::OutOfMemory, message)
+    }
+
     /// A read that `read_committed` cannot check.
     pub fn uncheckable(setting: &str, construct: &str) -> Self {
         let message = format!(

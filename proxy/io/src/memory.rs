@@ -1,4 +1,4 @@
-//! The proxy's memory budget, `memory_mib`: one limit for buffered results, row images and caches.
+//! The proxy's memory budget, `memory_mib`: one limit for statements, buffered results, row images and caches.
 //!
 //! Whatever holds the large data of a statement or transaction has a [`Charge`], which it raises as the data grows. If the budget
 //! has no room, the caches shrink first. If that is not enough, the charge is refused, and its statement fails.
@@ -17,6 +17,8 @@ const MIB: usize = 1 << 20;
 const SMALL_CACHE: usize = 2 * MIB;
 /// Row images are held up to three times: before and after the change, and in the encoded undo record.
 const COPIES_OF_IMAGES: usize = 3;
+/// A statement's text is held as it has arrived, in its plan, and in the proxy's own queries and rewritten form.
+const COPIES_OF_TEXT: usize = 4;
 /// The memory for the keys and locks of one row.
 const BYTES_PER_ROW: usize = 1 << 10;
 
@@ -181,6 +183,13 @@ impl Charge {
         }
     }
 
+    /// The charge for data that exists already. See [`Self::force_to`].
+    pub fn forced(bytes: usize) -> Self {
+        let mut charge = Self::default();
+        charge.force_to(bytes);
+        charge
+    }
+
     /// Lowers the charge to this size. It never raises it.
     pub fn lower_to(&mut self, bytes: usize) {
         if let freed @ 1.. = self.bytes.saturating_sub(bytes / MIB * MIB) {
@@ -218,6 +227,11 @@ pub fn reserve(buffer: &mut Vec<u8>, more: usize) {
     if buffer.len() > MIB && buffer.capacity() - buffer.len() < more {
         buffer.reserve(more.max(LARGE_STEP));
     }
+}
+
+/// The memory that a statement of this size needs if it is analysed. One below a MiB is free.
+pub fn for_text(bytes: usize) -> usize {
+    if bytes < MIB { 0 } else { bytes * COPIES_OF_TEXT }
 }
 
 /// The memory that the commit or the undo of so many rows needs, if their images have these `bytes`.

@@ -222,3 +222,44 @@ async fn large_undos_take_turns_and_a_savepoint_frees_its_images() {
         assert_eq!(run(&mut direct, totals).await, before, "{kind:?}");
     }
 }
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn the_text_of_statements_counts_too() {
+    const SESSIONS: usize = 20;
+    for kind in kinds() {
+        let mut shop = start(kind, 1).await;
+        let insert = |id: usize, bytes| format!("INSERT INTO wide VALUES ({id}, 0, '{}')", "x".repeat(bytes));
+        Tagged::holding(&shop, &insert(0, 1)).await.decide("rollback").await;
+
+        // Together they are ten times the budget. Every second one is in a global transaction.
+        let before = shop.proxy.reset_peak_memory().unwrap();
+        let offer = async |id: usize| {
+            let mut session = Tagged::open(&shop, id.is_multiple_of(2)).await;
+            run(&mut session.session, "BEGIN").await;
+            session.run(&insert(id, 1)).await.unwrap();
+            let error = session.run(&insert(100 + id, 8 << 20)).await.map(drop).unwrap_err();
+            assert!(is_out_of_memory(&error), "{kind:?}: {error:?}");
+            assert!(
+                session.run("COMMIT").await.is_err(),
+                "{kind:?}: the transaction goes on without its write"
+            );
+        };
+        join_all((1..=SESSIONS).map(offer)).await;
+        assert_within_budget(&mut shop, before, "large texts");
+        let mut direct = shop.direct().await;
+        assert_eq!(run(&mut direct, "SELECT COUNT(*) FROM wide").await, "0", "{kind:?}");
+
+        // A text that fits runs any number of times, and its charge ends with it.
+        let mut session = Tagged::open(&shop, false).await;
+        for id in 1..=8 {
+            session.run(&insert(id, 2 << 20)).await.unwrap();
+        }
+        session.run("SELECT 1").await.unwrap();
+        wait::until("all charges are released", async || {
+            let charged = charged_bytes(&shop);
+            if charged == 0 { Ok(()) } else { Err(charged) }
+        })
+        .await;
+    }
+}

@@ -1,7 +1,7 @@
 //! A buffered stream, read by frames. Consuming buffered bytes never copies them.
 
 use super::{Stream, transport::Transport};
-use crate::memory::{Charge, Overflow, reserve};
+use crate::memory::{Charge, Overflow, for_text, reserve};
 use crate::wire::{
     mysql::{
         compression::Algorithm,
@@ -56,6 +56,8 @@ pub struct Packets {
     is_buffer_large: bool,
     /// The charge for what the session buffers of the running command, on its way to or from this peer.
     pub buffered: Charge,
+    /// The charge for the text and parameters of this client's running command.
+    pub text: Charge,
 }
 
 /// Work that must be done before the peer gets any further bytes.
@@ -127,6 +129,7 @@ impl Packets {
             sends: 0,
             is_buffer_large: false,
             buffered: Charge::default(),
+            text: Charge::default(),
         }
     }
 
@@ -210,6 +213,7 @@ impl Packets {
         self.free_large_buffer();
         if self.held.is_empty() {
             self.buffered.release();
+            self.text.release();
         }
     }
 
@@ -502,6 +506,18 @@ impl Packets {
         }
         self.fill_to(length).await?;
         Ok(Message { tag, frame: self.take(length) })
+    }
+
+    /// Like [`Self::message`], for a client's message, which is charged by its header. If the memory budget has no room, the inner
+    /// error is its length, and it stays unread.
+    pub async fn charged_message(&mut self, limit: usize) -> io::Result<Result<Message, usize>> {
+        self.fill_to(postgres::message::HEADER).await?;
+        match postgres::header(&self.buffer) {
+            Some(Ok((_, length))) if length <= limit && self.text.raise_to(for_text(length)).is_err() => {
+                Ok(Err(length))
+            }
+            Some(_) | None => self.message(limit).await.map(Ok),
+        }
     }
 
     /// Waits for the header of the next message. Returns its length if it is a row of at least this many bytes.

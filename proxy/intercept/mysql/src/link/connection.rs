@@ -2,6 +2,7 @@
 
 use super::isolation_level::{NamedLevel, level_query};
 use super::{
+    STATEMENT_LIMIT,
     command::{Command, End, Stop},
     diagnostics::{Diagnostics, DiagnosticsArea},
     handles::Resolved,
@@ -23,6 +24,7 @@ use atone_protocol::Xid;
 use atone_proxy_branch::{ClientError, ErrorKind, WriteLog, resource::Resource};
 use atone_proxy_database::MySql;
 use atone_proxy_io::{
+    memory::for_text,
     net::{Packet, Packets},
     wire::mysql::{
         capability, changes, command,
@@ -142,6 +144,37 @@ impl Link {
         self.state.command_received(sequence);
         let command = Command { frames, payload, is_substitute: false };
         Ok(if self.mysql.is_mariadb() { self.statements.numbered(command) } else { command })
+    }
+
+    /// Charges a large command frame by frame, by their headers. If the memory budget has no room, the client gets an error, and the
+    /// session ends.
+    pub(crate) async fn charge_command(&mut self) -> Result<(), End> {
+        // Long data is streamed, or charged when it is kept.
+        self.client.fill_to(packet::HEADER + 1).await?;
+        if self.client.arrived()[packet::HEADER] == command::STMT_SEND_LONG_DATA {
+            return Ok(());
+        }
+        let (mut buffered, mut has_room) = (0, true);
+        loop {
+            self.client.fill_to(buffered + packet::HEADER).await?;
+            let (length, sequence) = packet::header(&self.client.arrived()[buffered..]).unwrap_or_default();
+            let size = buffered + packet::HEADER + length;
+            // A command beyond the limit is not analysed, so it is held only once.
+            has_room =
+                has_room && self.client.text.raise_to(size.max(for_text(size.min(STATEMENT_LIMIT)))).is_ok();
+            buffered = if has_room { size } else { 0 };
+            if !has_room {
+                // The client reads the error only once it has sent its command.
+                self.client.consume(size, |_| {}).await?;
+            }
+            if length < packet::MAX_PAYLOAD && has_room {
+                return Ok(());
+            } else if length < packet::MAX_PAYLOAD {
+                self.state.command_received(sequence.wrapping_add(1));
+                self.fail(&ClientError::no_room_for_text()).await?;
+                return Err(End::Done);
+            }
+        }
     }
 
     /// Consumes a large command that has not been read yet, and answers it with an error.

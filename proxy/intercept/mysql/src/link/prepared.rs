@@ -13,6 +13,7 @@ use super::{
 };
 use crate::plan::Sql;
 use atone_proxy_branch::tag::Comments;
+use atone_proxy_io::memory::Charge;
 use atone_proxy_io::wire::mysql::{
     command,
     packet::HEADER,
@@ -24,6 +25,8 @@ use std::collections::{BTreeMap, HashMap};
 
 /// The long data kept per session. A statement that exceeds it is refused in a global transaction.
 const LONG_DATA_LIMIT: usize = 64 << 20;
+/// The bytes of a COM_STMT_SEND_LONG_DATA before its data: the command, the statement and the parameter.
+const LONG_DATA_HEAD: usize = 7;
 
 /// The most statements that are remembered by name.
 const MAX_NAMES: usize = 1000;
@@ -47,6 +50,7 @@ pub(crate) struct Statements {
     known: HashMap<u32, Prepared>,
     handles: Handles,
     long_data: usize,
+    long_data_memory: Charge,
     /// The last statement prepared, unless that failed.
     last: Option<u32>,
     /// A statement was prepared whose text was too large to keep.
@@ -330,6 +334,7 @@ impl Statements {
                 self.last = self.last.filter(|last| Some(*last) != params::statement_id(payload));
                 if let Some(gone) = params::statement_id(payload).and_then(|id| self.known.remove(&id)) {
                     self.long_data -= gone.long.iter().flatten().map(Vec::len).sum::<usize>();
+                    self.long_data_memory.lower_to(self.long_data);
                 }
             }
             Some(&command::STMT_RESET) => self.forget_long_data(payload),
@@ -352,16 +357,17 @@ impl Statements {
     }
 
     fn long_data(&mut self, payload: &[u8]) {
-        let total = self.long_data;
+        let total = self.long_data + payload.len().saturating_sub(LONG_DATA_HEAD);
+        let has_room = total <= LONG_DATA_LIMIT && self.long_data_memory.raise_to(total).is_ok();
         let Some(prepared) = self.get_mut(payload) else {
             return;
         };
-        let (Some(at), Some(data)) = (payload.get(5..7), payload.get(7..)) else { return };
+        let (Some(at), Some(data)) = (payload.get(5..7), payload.get(LONG_DATA_HEAD..)) else { return };
         let Some(slot) = prepared.long.get_mut(usize::from(u16::from_le_bytes([at[0], at[1]]))) else {
             return;
         };
         let kept = slot.get_or_insert_default();
-        if total + data.len() > LONG_DATA_LIMIT {
+        if !has_room {
             prepared.too_long = true;
         } else {
             kept.extend_from_slice(data);
@@ -376,6 +382,7 @@ impl Statements {
         };
         prepared.too_long = false;
         self.long_data -= prepared.long.iter_mut().filter_map(Option::take).map(|d| d.len()).sum::<usize>();
+        self.long_data_memory.lower_to(self.long_data);
     }
 
     /// Whether the next execution has long data. Such an execution cannot be repeated.

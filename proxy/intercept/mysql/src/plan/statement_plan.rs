@@ -13,6 +13,7 @@ use atone_proxy_branch::HasShape;
 use atone_proxy_database::ID_TABLES;
 use atone_proxy_io::{
     activity::shown_statement,
+    memory::Charge,
     plan_cache::PlanMetrics,
     wire::{
         mysql::scan::{Effect, may_be_multi_statement, starts_with},
@@ -57,6 +58,8 @@ pub(super) enum PlanText {
 /// What holds for every statement with one template, under one set of settings.
 pub(crate) struct Plan {
     text: PlanText,
+    /// A prepared statement keeps its text for as long as its session likes.
+    _memory: Charge,
     /// The length of the text without the semicolon or comment after its last token.
     body_length: usize,
     mode: SqlMode,
@@ -110,7 +113,9 @@ impl Plan {
             PlanText::Template(template) => (Words::of(template), length_without_terminator(template)),
             PlanText::Whole { text, end, .. } => (Words::of(text), *end),
         };
+        let (PlanText::Template(whole) | PlanText::Whole { text: whole, .. }) = &text;
         Self {
+            _memory: Charge::forced(whole.len()),
             text,
             body_length,
             mode: settings.map_or_else(SqlMode::default, |settings| settings.mode),

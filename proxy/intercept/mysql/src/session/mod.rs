@@ -139,6 +139,9 @@ impl Session {
             Box::pin(self.link.resource.backend.wake()).await;
         }
         let Some((length, _)) = packet::header(self.link.client.arrived()) else { return Ok(()) };
+        if length >= WHOLE_COMMAND {
+            Box::pin(self.link.charge_command()).await?;
+        }
         self.link.settings.take_effect();
         self.link.resolve_handle(length).await?;
         let mut limit = STATEMENT_LIMIT;

@@ -85,8 +85,14 @@ impl Session {
         let has_notifications = !link.notifications.is_empty();
         tokio::select! {
             biased;
-            message = link.client.message(limit) => match message {
-                Ok(message) => Ok(Some(message)),
+            message = link.client.charged_message(limit) => match message {
+                Ok(Ok(message)) => Ok(Some(message)),
+                Ok(Err(length)) => {
+                    // The client reads the error only once it has sent its message.
+                    Box::pin(link.client.consume(length, |_| {})).await?;
+                    link.reply.bytes.extend(error::fatal_response(&ClientError::no_room_for_text()));
+                    Err(End::Done)
+                }
                 Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(End::Done),
                 Err(error) if error.kind() == std::io::ErrorKind::InvalidData => Err(link.violated(&error.to_string())),
                 Err(error) => Err(error.into()),

@@ -27,6 +27,7 @@ use atone_protocol::activity::MAX_TEXT;
 use atone_proxy_branch::HasShape;
 use atone_proxy_database::Postgres;
 use atone_proxy_io::{
+    memory::Charge,
     plan_cache::{PlanCache, PlanMetrics},
     wire::text::{mentions, mentions_atone},
 };
@@ -107,6 +108,8 @@ impl Plans {
 pub(crate) struct Plan {
     /// The template, or the text of a statement that has none. All offsets in the plan refer to it.
     sql: Arc<str>,
+    /// A prepared statement keeps its text for as long as its session likes.
+    _memory: Charge,
     is_template: bool,
     strings: Strings,
     /// Its structure, from which most of the plan follows. `None` if the text cannot be lexed.
@@ -185,6 +188,7 @@ impl Plan {
         let carried =
             if may_carry { carrier::in_postgres(text, standard_strings) } else { Default::default() };
         Self {
+            _memory: Charge::forced(text.len()),
             is_template,
             strings,
             first_word: String::from_utf8_lossy(first_word(text)).into_owned(),
