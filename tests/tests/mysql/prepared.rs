@@ -71,34 +71,54 @@ async fn bytes_bound_as_strings() {
     }
 }
 
-/// MySQL 8.0 takes a parameter 25 for the year 25, and its literal for 2025. It also treats their zones differently. No retry helps then.
+/// MySQL 8.0 takes a parameter 25 for the year 25, and its literal for 2025. It also treats their zones and types differently.
 #[tokio::test]
-async fn a_converted_parameter_is_undone_or_refused() {
-    let tables = "CREATE TABLE y (id INT PRIMARY KEY, made YEAR, at DATETIME, v INT);
-        INSERT INTO y VALUES (1, 2025, '2025-04-01 00:45', 0), (2, 1999, '2025-04-01 06:30', 0), (25, 2030, NULL, 0);
+async fn a_converted_parameter_chooses_the_same_rows_as_directly() {
+    let tables = "CREATE TABLE y (id INT PRIMARY KEY, made YEAR, at DATETIME, day DATE, f FLOAT, s TEXT, v INT);
+        INSERT INTO y VALUES (1, 2025, '2025-04-01 00:45', '2025-04-01', 0.1, 'é', 0), (2, 1999, '2025-04-01 06:30', NULL, NULL, '', 0), \
+        (25, 2030, NULL, '2025-04-02', 1e30, NULL, 0);
         CREATE TABLE one (k INT PRIMARY KEY); INSERT INTO one VALUES (1);\n";
     let schema = schema("converted", tables).await;
     let years = ["made = ?", "? <> made", "made < ?", "id = ? AND made = 2030"];
     let years =
         years.into_iter().flat_map(|condition| [(condition, Value::from(25)), (condition, "25".into())]);
-    let times = ["at = ?", "(at, v) IN ((?, 0), ('2025-04-01', 1))"];
+    let times = ["at = ?", "(at, v) IN ((?, 0), ('2025-04-01', 1))", "COALESCE(day, ?) = 20250401"];
     let times = times.map(|condition| (condition, "2025-04-01 06:30:00+05:45".into()));
+    let conditions = Vec::from_iter(years.chain(times));
+    // The first two parameters are not the condition's, and one of them is NULL.
+    let writes = [
+        "UPDATE y SET s = ?, v = ? WHERE #",
+        "UPDATE y, one SET s = ?, v = ? WHERE #",
+        "UPDATE y SET s = ?, v = ? WHERE # ORDER BY id LIMIT 2",
+        "UPDATE y SET s = ?, v = 1, id = id + 100 * ? WHERE # ORDER BY id LIMIT 2",
+    ];
+    const WRITTEN: &str = "SELECT id FROM y WHERE v = 1 ORDER BY id";
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let mut conn = schema.app(kind).await;
-        conn.query_drop("SET time_zone = '+00:00', sql_mode = ''").await.unwrap();
-        let conditions = years.clone().chain(times.clone());
-        for ((condition, value), tables) in conditions.flat_map(|one| [(one.clone(), "y"), (one, "y, one")]) {
-            sql::begin(&mut conn).await.unwrap();
-            let written =
-                conn.exec_drop(format!("UPDATE {tables} SET v = 1 WHERE {condition}"), (&value,)).await;
-            let is_refused = written.as_ref().is_err_and(|error| error.to_string().contains("converted"));
-            assert!(
-                written.is_ok() || is_refused && !condition.starts_with("id"),
-                "{kind:?} {condition} {value:?}: {written:?}"
-            );
-            assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
-            assert_eq!(schema.dump(kind).await, before, "{kind:?} {condition} {value:?}");
+        let (mut conn, mut direct) = (schema.app(kind).await, schema.direct(kind).await);
+        for level in ["REPEATABLE READ", "READ COMMITTED"] {
+            for conn in [&mut conn, &mut direct] {
+                let settings = format!(
+                    "SET time_zone = '+00:00', sql_mode = ''; SET SESSION TRANSACTION ISOLATION LEVEL {level}"
+                );
+                conn.query_drop(settings).await.unwrap();
+            }
+            for (write, (condition, value)) in
+                writes.iter().flat_map(|write| conditions.iter().map(move |one| (write, one)))
+            {
+                let (write, values) = (write.replace('#', condition), (Value::NULL, 1, value));
+                let place = format!("{kind:?}, {level}: {write}, {value:?}");
+                direct.query_drop("BEGIN").await.unwrap();
+                direct.exec_drop(&write, values.clone()).await.expect(&place);
+                let expected: Vec<u32> = direct.query(WRITTEN).await.unwrap();
+                direct.query_drop("ROLLBACK").await.unwrap();
+
+                sql::begin(&mut conn).await.unwrap();
+                conn.exec_drop(&write, values).await.expect(&place);
+                assert_eq!(conn.query::<u32, _>(WRITTEN).await.unwrap(), expected, "{place}");
+                assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back", "{place}");
+                assert_eq!(schema.dump(kind).await, before, "{place}");
+            }
         }
     }
 }

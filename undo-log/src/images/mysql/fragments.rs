@@ -76,6 +76,11 @@ impl Fragments {
         self.fill_with(literal).unwrap_or_default()
     }
 
+    /// The index of the value for each hole, in the order of the holes.
+    pub fn values(&self) -> impl Iterator<Item = usize> {
+        self.holes.iter().map(|hole| hole.value)
+    }
+
     /// Like [`Self::fill`]. `literal` gets the index of a value, and whether a character set precedes its hole.
     pub(super) fn fill_with<'a>(
         &self,

@@ -14,8 +14,8 @@ use super::{
     images,
     job::{Job, Ran},
     steps::{
-        before_images, first_queries, refuse_converted, refuse_inexact, refuse_too_large, rows_matched,
-        send_write, verify_count,
+        before_images, first_queries_with_image, refuse_converted, refuse_inexact, refuse_too_large,
+        rows_matched, send_write, verify_count,
     },
     write_error::{WriteError, rows_of, table_of},
 };
@@ -61,7 +61,7 @@ pub(crate) async fn capture_directly(
 
     // Read the before images, or for an INSERT resolve its keys.
     let queries = Vec::from_iter(plan.key_queries().into_iter().chain(plan.image.clone()));
-    let mut results = first_queries(link, &[&plan.entry], job.autocommit, &queries).await?;
+    let mut results = first_queries_with_image(link, &[&plan.entry], job, queries).await?;
     let mut captured = Vec::new();
     let mut computed = Vec::new();
     let mut keys = Vec::new();

@@ -9,7 +9,7 @@ use super::{
     computed_keys::save_diagnostics,
     images,
     job::{Compared, Job},
-    steps::{before_images, first_queries, refuse_converted, rows_matched, send_write},
+    steps::{before_images, first_queries_with_image, refuse_converted, rows_matched, send_write},
     watch::{Difference, Watch},
     write_error::{WriteError, altered, refused, rows_of, table_of},
 };
@@ -73,7 +73,7 @@ async fn lock_matching(link: &mut Link, job: Job<'_>, targets: &[Target]) -> Res
     let mut queries = Vec::from_iter(plan.keep_variables.iter().flatten().cloned());
     queries.insert(queries.len() / 2, plan.image.clone().ok_or_else(altered)?);
     let mut found = Vec::new();
-    for result in first_queries(link, &entries, job.autocommit, &queries).await? {
+    for result in first_queries_with_image(link, &entries, job, queries).await? {
         if !matches!(result, QueryResult::Ok(..)) {
             found = rows_of(result)?;
         }

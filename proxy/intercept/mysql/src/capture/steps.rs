@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     error,
-    link::{Link, QueryResult, ServerConnection, TextRow, show_create},
+    link::{Link, QueryResult, ServerConnection, TextRow, query_with_parameters, show_create},
     plan::Prediction,
     plan::RunPlan,
     transaction::Branch,
@@ -15,7 +15,7 @@ use crate::{
 use crate::{link::send_between, plan::auto_increment::STEP_QUERY};
 use atone_proxy_branch::{BRANCH_BYTES, ClientError, resource::Resource};
 use atone_proxy_database::Entry;
-use atone_proxy_io::wire::mysql::reply::OkPacket;
+use atone_proxy_io::wire::mysql::{command::STMT_EXECUTE, reply::OkPacket};
 use atone_sql::table::{ColumnKind, Row};
 use atone_sql::{
     mysql::analyze::Verb,
@@ -44,6 +44,28 @@ pub(crate) async fn first_queries(
         return Err(WriteError::Server(error));
     }
     Ok(results.collect())
+}
+
+/// Like [`first_queries`], where one of the queries is the plan's image query. If the plan has a prepared form of that, it is the last
+/// query, and runs in that form.
+pub(crate) async fn first_queries_with_image(
+    link: &mut Link,
+    entries: &[&Entry],
+    job: Job<'_>,
+    mut queries: Vec<String>,
+) -> Result<Vec<QueryResult>, WriteError> {
+    let command = &job.statement.command;
+    let Some(image) = job.plan.prepared_image.as_ref().filter(|_| command.code() == STMT_EXECUTE) else {
+        return first_queries(link, entries, job.autocommit, &queries).await;
+    };
+    // A query in its place lets the connection save FOUND_ROWS() first.
+    queries.splice(queries.len().saturating_sub(1).., ["SELECT 1".to_owned()]);
+    let mut results = first_queries(link, entries, job.autocommit, &queries).await?;
+    let rows = Box::pin(query_with_parameters(link, command, &image.text, &image.parameters)).await?;
+    let why = "its condition has long data beside a parameter that the server may convert";
+    results.pop();
+    results.push(rows.ok_or_else(|| refused(&job.plan.entry.name, why))?);
+    Ok(results)
 }
 
 /// Runs the write itself, or the `rewritten` text in its place. `generated`: the server may generate keys.

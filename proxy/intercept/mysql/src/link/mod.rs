@@ -66,5 +66,5 @@ pub(crate) use row_counts::{pin_row_counts, with_pinned_counts};
 pub(crate) use server::{ROLLBACK, ServerConnection, show_create};
 pub(crate) use server_errors::{raise_again, report_failure};
 pub(crate) use settings_query::{send_between, settings_query, store_settings};
-pub(crate) use substitute::{code_of, prepare_in_place, prepare_once, syntax_error};
+pub(crate) use substitute::{code_of, prepare_in_place, prepare_once, query_with_parameters, syntax_error};
 pub(crate) use xa::OpenXa;

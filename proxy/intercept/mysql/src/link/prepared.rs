@@ -144,6 +144,13 @@ impl Statements {
         params::with_types(payload, count, attributes, &prepared.types)
     }
 
+    /// See [`params::selection`].
+    pub(super) fn selection(&self, payload: &[u8], attributes: bool, chosen: &[usize]) -> Option<Vec<u8>> {
+        let prepared = self.get(payload)?;
+        let count = usize::from(prepared.params);
+        params::selection(payload, (count, attributes), prepared.types.clone(), &prepared.long, chosen)
+    }
+
     pub(super) fn has_handles(&self) -> bool {
         !self.handles.is_empty()
     }

@@ -16,6 +16,7 @@ use atone_proxy_branch::{ServerError, resource::Resource};
 use atone_proxy_io::{
     net::Packets,
     wire::mysql::{
+        added_columns,
         capability::{DEPRECATE_EOF, FOUND_ROWS, IN_TRANS, MORE_RESULTS, MULTI_STATEMENTS, QUERY_ATTRIBUTES},
         command,
         packet::{self, PayloadReader},
@@ -53,6 +54,12 @@ const KILLED: &[u8] = b"\xff\x25\x05#70100Query execution was interrupted";
 const MAX_ROLLBACKS: usize = 50;
 /// Rolls back, whatever `completion_type` says.
 pub(crate) const ROLLBACK: &str = "ROLLBACK AND NO CHAIN NO RELEASE";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RowFormat {
+    Text,
+    Binary,
+}
 
 /// The session's database connection.
 pub(crate) struct ServerConnection {
@@ -401,8 +408,17 @@ impl ServerConnection {
         Ok(results)
     }
 
+    /// Reads the result of a prepared query, all of whose columns are strings.
+    pub(super) async fn binary_result(&mut self) -> io::Result<QueryResult> {
+        Ok(self.result_of(RowFormat::Binary).await?.0)
+    }
+
     /// Reads one result, and whether another follows.
-    async fn result(&mut self) -> io::Result<(QueryResult, bool)> {
+    fn result(&mut self) -> impl Future<Output = io::Result<(QueryResult, bool)>> {
+        self.result_of(RowFormat::Text)
+    }
+
+    async fn result_of(&mut self, format: RowFormat) -> io::Result<(QueryResult, bool)> {
         let first = self.next().await?;
         match first.first() {
             Some(0x00) => {
@@ -414,21 +430,25 @@ impl ServerConnection {
             Some(0xff) => Ok((QueryResult::Error(self.error(first).await), false)),
             _ => {
                 let columns = PayloadReader(&first).lenenc().filter(|c| (1..=65535).contains(c));
-                self.rows(columns.ok_or_else(|| malformed("a result without columns"))? as usize).await
+                self.rows(columns.ok_or_else(|| malformed("a result without columns"))? as usize, format)
+                    .await
             }
         }
     }
 
-    async fn error(&mut self, payload: Bytes) -> ServerError {
+    pub(super) async fn error(&mut self, payload: Bytes) -> ServerError {
         let code = payload.get(1..3).map_or(0, |c| u16::from_le_bytes([c[0], c[1]]));
         self.interrupts.translate_error(code, payload).await
     }
 
-    async fn rows(&mut self, columns: usize) -> io::Result<(QueryResult, bool)> {
+    async fn rows(&mut self, columns: usize, format: RowFormat) -> io::Result<(QueryResult, bool)> {
         let bad_row = || malformed("a malformed row");
         let deprecate_eof = self.deprecates_eof();
-        for _ in 0..columns + usize::from(!deprecate_eof) {
-            self.next().await?;
+        for at in 0..columns + usize::from(!deprecate_eof) {
+            let definition = self.next().await?;
+            if format == RowFormat::Binary && at < columns && !added_columns::defines_string(&definition) {
+                return Err(malformed("a column of an image is no string"));
+            }
         }
         let mut rows = Vec::new();
         let mut bytes = 0;
@@ -461,7 +481,11 @@ impl ServerConnection {
                 rows = Vec::new();
                 continue;
             }
-            rows.push(text_row(&payload, columns).ok_or_else(bad_row)?);
+            let row = match format {
+                RowFormat::Text => text_row(&payload, columns),
+                RowFormat::Binary => added_columns::strings_of_binary_row(&payload, columns),
+            };
+            rows.push(row.ok_or_else(bad_row)?);
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Text that the proxy cannot parse is prepared but never run, so that a syntax error is the server's own.
 
-use super::Link;
+use super::{Link, QueryResult};
 use super::{
     command::{Command, End},
     relay::buffer_reply,
@@ -13,12 +13,13 @@ use atone_proxy_io::wire::mysql::{
     packet::{self, HEADER},
     reply::Expect,
 };
+use std::io;
 
 /// The server's reply to a COM_STMT_PREPARE, and the statement's id if it has succeeded.
 pub(super) async fn prepare(
     server: &mut ServerConnection,
     text: &[u8],
-) -> Result<(Vec<u8>, Option<[u8; 4]>), End> {
+) -> io::Result<(Vec<u8>, Option<[u8; 4]>)> {
     server.packets.send(&[&[command::STMT_PREPARE], text].concat(), 0).await?;
     let reply = buffer_reply(server, Expect::Prepared).await?;
     let id = reply.get(HEADER..).and_then(|payload| payload.strip_prefix(&[0])?.first_chunk().copied());
@@ -63,6 +64,29 @@ pub(crate) async fn prepare_in_place(
         payload[1..5].copy_from_slice(&id);
         execute_and_close(payload, id)
     }))
+}
+
+/// Runs one of the proxy's queries, whose columns are all strings, with these parameters of the client's `command`. `None` if one of
+/// them came as long data.
+pub(crate) async fn query_with_parameters(
+    link: &mut Link,
+    command: &Command,
+    text: &str,
+    parameters: &[usize],
+) -> io::Result<Option<QueryResult>> {
+    let server = &mut link.server;
+    let Some(mut payload) = link.statements.selection(&command.payload, server.has_attributes(), parameters)
+    else {
+        return Ok(None);
+    };
+    let (reply, id) = prepare(server, text.as_bytes()).await?;
+    let Some(id) = id else {
+        let error = reply.get(HEADER..).unwrap_or_default().to_vec();
+        return Ok(Some(QueryResult::Error(server.error(error.into()).await)));
+    };
+    payload[1..5].copy_from_slice(&id);
+    server.write(&execute_and_close(payload, id).frames).await?;
+    server.binary_result().await.map(Some)
 }
 
 fn execute_and_close(payload: Vec<u8>, id: [u8; 4]) -> Command {

@@ -23,6 +23,8 @@ pub(crate) struct RunPlan {
     pub(crate) method: Method,
     /// UPDATE, DELETE: the query that locks and reads the rows.
     pub(crate) image: Option<String>,
+    /// The same query with the client's parameters, if their literals might choose other rows, and nothing would show that.
+    pub(crate) prepared_image: Option<PreparedQuery>,
     /// How reliably the rows of the image query are those that the write will change.
     pub(crate) prediction: Prediction,
     /// The statements around the image query that keep the user variables as they are.
@@ -42,6 +44,14 @@ pub(crate) struct RunPlan {
     pub(crate) is_counter_update: bool,
     /// The form of the values proves that their literals find the rows which the write finds or stores.
     pub(crate) has_proven_values: bool,
+}
+
+/// One of the proxy's queries, with markers for parameters of the client's statement.
+#[derive(Debug)]
+pub(crate) struct PreparedQuery {
+    pub(crate) text: String,
+    /// For each marker, the index of the client's parameter.
+    pub(crate) parameters: Vec<usize>,
 }
 
 /// How the rows of a write are found.

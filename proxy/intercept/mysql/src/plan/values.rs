@@ -6,6 +6,7 @@
 //! execute is forwarded unchanged. The server may convert a parameter in another way than its literal, so the rows that a literal
 //! finds are only a guess. The capture confirms them.
 
+use super::method::PreparedQuery;
 use super::sql::Sql;
 use crate::settings::Settings;
 use atone_proxy_io::wire::mysql::params::Param;
@@ -16,8 +17,8 @@ use atone_sql::{
     mysql::analyze::{Value, ValueKind},
     template,
 };
+use atone_undo_log::images::mysql::{Fragments, list_items, operand_values};
 use atone_undo_log::images::mysql::{KeyValue, Literal};
-use atone_undo_log::images::mysql::{list_items, operand_values};
 use std::{ops::Range, sync::Arc};
 
 pub(crate) const NOT_UTF8: &str = "a statement with names that are not valid UTF-8";
@@ -151,6 +152,26 @@ impl Values {
             _ => None,
         };
         self.origins.iter().skip(first).filter_map(number).any(|year: f64| year > 0.0 && year < 100.0)
+    }
+
+    /// Whether a parameter from this index on is a text that ends like a time with a zone, such as `+05:45`.
+    pub(super) fn has_zone(&self, first: usize) -> bool {
+        self.origins.iter().skip(first).any(|origin| {
+            matches!(origin, Origin::Parameter(Param::Text(text)) if matches!(text[..], [.., b'+' | b'-', _, _, b':', _, _]))
+        })
+    }
+
+    /// A query with markers for the parameters before the index `end`, and literals for all other values. `None` if it has no marker.
+    pub(super) fn prepared(&self, query: &Fragments, end: usize) -> Option<PreparedQuery> {
+        let mut filling = self.literals.0.to_vec();
+        let mut parameter_of = vec![None; filling.len()];
+        let parameters =
+            self.origins.iter().enumerate().filter(|(_, origin)| matches!(origin, Origin::Parameter(_)));
+        for (parameter, (at, _)) in parameters.enumerate().take_while(|(_, (at, _))| *at < end) {
+            (filling[at], parameter_of[at]) = ("?".into(), Some(parameter));
+        }
+        let parameters = Vec::from_iter(query.values().filter_map(|at| *parameter_of.get(at)?));
+        (!parameters.is_empty()).then(|| PreparedQuery { text: query.fill(&filling), parameters })
     }
 
     /// Whether a parameter has a part that its literal keeps, and that the server may ignore.

@@ -384,6 +384,7 @@ impl WritePlan {
             write: self.write.clone(),
             method: Method::Direct,
             image: None,
+            prepared_image: None,
             prediction: Prediction::Locked,
             keep_variables: None,
             key_change: None,
@@ -427,6 +428,18 @@ impl WritePlan {
                 };
                 plan.has_proven_values =
                     !may_lack_century && (plan.named.is_some() || run.values.compare_as_literals(first));
+
+                // A write that runs on its captured keys cannot show that a literal has chosen other rows than its parameter. Any
+                // other shows it by its count, so the further round trip is spent only on values that are known to differ.
+                let may_run_on_keys = !self.write.stable || rows.compared.is_some();
+                if !plan.has_proven_values
+                    && rows.keep_variables.is_none()
+                    && (may_run_on_keys || may_lack_century || run.values.has_zone(first))
+                {
+                    let limit = self.write.limit.unwrap_or(usize::MAX);
+                    let end = self.write.params.partition_point(|at| *at < limit);
+                    plan.prepared_image = run.values.prepared(&rows.image, end);
+                }
             }
         }
         Ok(plan)

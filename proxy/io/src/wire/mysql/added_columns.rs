@@ -129,6 +129,22 @@ impl Split {
     }
 }
 
+/// Whether a column definition has a string type. It ends with the type, the flags, the decimals and two unused bytes.
+pub fn defines_string(definition: &[u8]) -> bool {
+    definition.last_chunk::<6>().is_some_and(|end| is_string(end[0]))
+}
+
+/// The values of a binary row whose columns are all strings.
+pub fn strings_of_binary_row(row: &[u8], columns: usize) -> Option<Vec<Option<Datum>>> {
+    let (bitmap, values) = row.get(1..)?.split_at_checked((columns + UNUSED_BITS).div_ceil(8))?;
+    let mut reader = PayloadReader(values);
+    let value = |bit: usize| match bitmap[bit / 8] >> (bit % 8) & 1 {
+        1 => Some(None),
+        _ => reader.lenenc_bytes().map(|bytes| Some(bytes.into())),
+    };
+    (UNUSED_BITS..UNUSED_BITS + columns).map(value).collect()
+}
+
 /// Reads one value of a text row. The inner `None` is NULL.
 fn text_value<'a>(reader: &mut PayloadReader<'a>) -> Option<Option<&'a [u8]>> {
     if reader.0.first() == Some(&NULL) {

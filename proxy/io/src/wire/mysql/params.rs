@@ -1,6 +1,9 @@
 //! Converts binary statement parameters and query attributes to SQL literals with the same value and type.
 
-use super::{command::STMT_EXECUTE, packet::PayloadReader};
+use super::{
+    command::STMT_EXECUTE,
+    packet::{PayloadReader, put_lenenc},
+};
 use atone_sql::mysql::sql::hex;
 use atone_undo_log::images::mysql::KeyValue;
 
@@ -193,6 +196,46 @@ pub fn with_types(payload: &[u8], count: usize, attributes: bool, types: &[Param
     }
     whole.extend_from_slice(values);
     Some(whole)
+}
+
+/// An execution that has only the `chosen` parameters of another, by their indexes. Its statement id is 0. `types` and `long` are as
+/// in [`execute`]. None if a chosen one came as long data.
+pub fn selection(
+    payload: &[u8],
+    (count, attributes): (usize, bool),
+    mut types: Vec<ParamType>,
+    long: &[Option<Vec<u8>>],
+    chosen: &[usize],
+) -> Option<Vec<u8>> {
+    // Find the bytes of each value. A NULL has none.
+    let (mut reader, sent) = sent(payload, count, attributes)?;
+    let nulls = head(&mut reader, sent, attributes, &mut types)?;
+    let is_long = |at: usize| long.get(at).is_some_and(Option::is_some);
+    let mut values = Vec::with_capacity(count);
+    for at in 0..count.min(sent) {
+        let rest = reader.0;
+        let is_null = nulls[at / 8] >> (at % 8) & 1 == 1;
+        if !is_null && !is_long(at) {
+            value(&mut reader, *types.get(at)?)?;
+        }
+        values.push((!is_null).then(|| &rest[..rest.len() - reader.0.len()]));
+    }
+
+    let mut start = vec![STMT_EXECUTE, 0, 0, 0, 0, 0, 1, 0, 0, 0];
+    if attributes {
+        put_lenenc(&mut start, chosen.len() as u64);
+    }
+    let (mut nulls, mut kinds, mut bytes) = (vec![0; chosen.len().div_ceil(8)], vec![1], Vec::new());
+    for (place, &at) in chosen.iter().enumerate() {
+        kinds.extend(types.get(at).filter(|_| !is_long(at))?);
+        // With query attributes, each type has a name, which is empty for a parameter.
+        kinds.extend(attributes.then_some(0));
+        match values.get(at)? {
+            Some(value) => bytes.extend_from_slice(value),
+            None => nulls[place / 8] |= 1 << (place % 8),
+        }
+    }
+    Some([start, nulls, kinds, bytes].concat())
 }
 
 /// Splits MariaDB's COM_STMT_BULK_EXECUTE into one COM_STMT_EXECUTE for each row. `types` are as in [`execute`].
