@@ -28,6 +28,7 @@ mod seata;
 mod stored;
 mod topology;
 mod transaction;
+mod undo_order;
 mod view;
 mod view_leases;
 
@@ -44,6 +45,7 @@ pub(crate) use migrate::checksum_covers_version;
 pub use seata::{SeataBranch, SeataClient, SeataMode, SeataRegister, SeataReport};
 pub use topology::{Primary, Reporter, Topology, TopologyChange};
 pub use transaction::{Branch, BranchStatus, Decision, Event, EventKind, Transaction};
+pub use undo_order::{UndoOrder, UndoPosition};
 pub use view::{LockRow, Totals};
 pub use view_leases::{ReleaseCounts, ViewLeases};
 

@@ -13,6 +13,7 @@ mod feed;
 mod fences;
 mod http_api;
 mod in_doubt;
+mod large_rollbacks;
 mod lineages;
 mod local_users;
 mod lock_waits;

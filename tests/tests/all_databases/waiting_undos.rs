@@ -1,4 +1,4 @@
-//! Undos that wait for a row hold up no other rollback.
+//! Undos that wait for a row, and rollbacks of many branches, hold up no other work.
 
 use crate::shop::{Shop, kinds, pooled, run};
 use atone_tests::wait;
@@ -63,5 +63,45 @@ async fn an_unrelated_rollback_ends_while_many_undos_wait() {
         await_count("rolled_back", WAITING + 1).await;
         assert_eq!(run(&mut direct, "SELECT SUM(v) FROM line").await, "0", "{kind:?}");
         assert!(join_all(requests).await.iter().all(Result::is_ok));
+    }
+}
+
+/// The coordinator follows such a rollback by an index, which a blocked branch drops.
+#[tokio::test]
+async fn a_rollback_of_many_branches_frees_each_row_with_its_oldest_branch() {
+    const ROWS: usize = 30;
+    for kind in kinds() {
+        let shop = Shop::start(kind).await;
+        let (mut direct, mut app) = (shop.direct().await, pooled(&shop).await);
+        let values = Vec::from_iter((0..ROWS).map(|id| format!("({id}, 0)"))).join(", ");
+        run(
+            &mut direct,
+            &format!("CREATE TABLE line (id INT PRIMARY KEY, v INT); INSERT INTO line VALUES {values}"),
+        )
+        .await;
+        let xid = run(&mut app, "SELECT atone_create('import', 600000)").await;
+        for branch in 0..3 * ROWS {
+            run(
+                &mut app,
+                &format!("UPDATE line SET v = v + 1 WHERE id = {} /*atone_xid='{xid}'*/", branch / 3),
+            )
+            .await;
+        }
+        run(&mut direct, "UPDATE line SET v = 77 WHERE id = 9").await;
+        let api = shop.proxy.coordinator_api();
+        let roll_back_until = async |status: &str| {
+            api.rollback(&xid).unwrap();
+            wait::until(status, async || api.status(&xid).ok().filter(|now| now == status).ok_or(())).await;
+        };
+        roll_back_until("blocked").await;
+        assert_eq!(api.locks("").unwrap().len(), 10, "{kind:?}");
+        // The proxy's own view knows which rows are free.
+        run(&mut app, "UPDATE line SET v = v + 1 WHERE id >= 10").await;
+        assert_eq!(run(&mut app, "SELECT SUM(v) FROM line WHERE id <> 9").await, "20", "{kind:?}");
+
+        run(&mut direct, "UPDATE line SET v = 3 WHERE id = 9").await;
+        roll_back_until("rolled_back").await;
+        run(&mut app, "UPDATE line SET v = v + 1 WHERE id < 10").await;
+        assert_eq!(run(&mut direct, "SELECT CONCAT(MIN(v), MAX(v)) FROM line").await, "11", "{kind:?}");
     }
 }

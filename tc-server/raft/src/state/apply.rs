@@ -24,6 +24,7 @@ impl State {
     pub fn apply(&mut self, at: Millis, entry: Entry) -> (Reply, Effects) {
         self.clock = self.clock.max(at);
         let mut effects = Effects::default();
+        let only_finishes_branches = matches!(entry, Entry::Done { .. });
         let reply = match entry {
             Entry::Commit { xid, .. }
             | Entry::CommitBy { xid, .. }
@@ -155,6 +156,11 @@ impl State {
                 self.resolve(xid, branch, how, &by, &reason, &mut effects)
             }
         };
+        for xid in effects.moved.iter().filter(|_| !only_finishes_branches) {
+            if let Some(tx) = self.transactions.get_mut(xid).filter(|tx| tx.undo_order().is_some()) {
+                Arc::make_mut(tx).undo_order = Default::default();
+            }
+        }
         self.discard_data_of_later_formats(&effects);
         (reply, effects)
     }
@@ -194,6 +200,7 @@ impl State {
             timeline: Vec::new(),
             tenant,
             saga: None,
+            undo_order: Default::default(),
         };
         tx.record_event(self.clock, EventKind::Begin, None, "");
         self.transactions.insert(xid, Arc::new(tx));
@@ -241,6 +248,7 @@ impl State {
         self.callback_data.headers.remove(&xid);
         let tx = Arc::make_mut(tx);
         tx.finished_at = Some(self.clock);
+        tx.undo_order = Default::default();
         tx.record_event(self.clock, EventKind::Finished, None, "");
         // Retain it for `KEEP_MS`, and until it is too old for a late Register to revive it.
         let forget_at =

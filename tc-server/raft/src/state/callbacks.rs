@@ -167,6 +167,7 @@ impl Transaction {
         };
         match self.decision {
             None if self.is_in_doubt() => Vec::new(),
+            Some(_) if self.undo_order().is_some() => Vec::new(),
             None => match self.saga_steps().find(|(_, b)| b.kind.needs_action()) {
                 Some((_, step)) if step.status == BranchStatus::Blocked => Vec::new(),
                 Some((id, _)) if self.rollback_only.is_none() => vec![Step::Call(id, Operation::Action)],

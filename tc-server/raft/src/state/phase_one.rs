@@ -187,21 +187,28 @@ pub(super) fn release(
     gone.undo_key = None;
     gone.kind.drop_payload();
     let resource = gone.resource.clone();
+    if let Some(order) = &mut tx.undo_order.0 {
+        order.remove(branch, gone);
+    }
     let (keys, shared) = (std::mem::take(&mut gone.keys), std::mem::take(&mut gone.shared));
-    let others: Vec<_> = tx.branches.values().filter(|other| other.resource == resource).collect();
+
+    // Whether another branch needs a key exclusively, and whether one needs it shared.
+    let others = || tx.branches.values().filter(|other| other.resource == resource);
+    let is_needed = |key: &Key| match tx.undo_order().map(|order| order.holders(&resource, key)) {
+        Some(holders) => (holders.exclusive > 0, holders.shared > 0),
+        None => (others().any(|other| other.keys.has(key)), others().any(|other| other.shared.has(key))),
+    };
     let mut freed = Vec::new();
     for key in keys {
-        let moved = if others.iter().any(|other| other.keys.has(&key)) {
-            false
-        } else if others.iter().any(|other| other.shared.has(&key)) {
-            locks.share(&resource, &key, xid)
-        } else {
-            locks.free(&resource, &key, xid)
+        let moved = match is_needed(&key) {
+            (true, _) => false,
+            (false, true) => locks.share(&resource, &key, xid),
+            (false, false) => locks.free(&resource, &key, xid),
         };
         freed.extend(moved.then_some(key));
     }
     for key in shared {
-        if !others.iter().any(|other| other.needs(&key)) && locks.free(&resource, &key, xid) {
+        if is_needed(&key) == (false, false) && locks.free(&resource, &key, xid) {
             freed.push(key);
         }
     }

@@ -108,6 +108,9 @@ impl State {
                 tx.branches.entry(*id).and_modify(|branch| branch.undo_key = key);
             }
         }
+        if tx.undo_order().is_none() {
+            tx.undo_order.0 = super::UndoOrder::of(tx).map(Box::new);
+        }
         effects.moved.push(xid);
         self.finish_if_done(xid);
         Reply::Done

@@ -1,5 +1,6 @@
 //! A global transaction and its branches. Only `State::apply` changes them.
 
+use super::undo_order::{CachedUndoOrder, UndoOrder};
 use super::{Key, Keys, Kind, MAX_EVENTS, Millis, SagaId};
 use atone_protocol::activity::Origin;
 use atone_protocol::{BranchId, Lineage, TxStatus, UndoKey};
@@ -33,6 +34,8 @@ pub struct Transaction {
     /// The id of its saga. Snapshots store it in [`super::StoredKinds`].
     #[serde(skip)]
     pub saga: Option<Arc<SagaId>>,
+    #[serde(skip)]
+    pub(super) undo_order: CachedUndoOrder,
 }
 
 /// The outcome decided for a transaction.
@@ -217,7 +220,12 @@ impl Transaction {
 
     /// Whether a branch waits for an operator. Without a rollback, only a confirm or a saga's action can.
     pub fn is_blocked(&self) -> bool {
-        self.branches.values().any(|b| b.status == BranchStatus::Blocked)
+        self.undo_order().is_none() && self.branches.values().any(|b| b.status == BranchStatus::Blocked)
+    }
+
+    /// The index of a large rollback in which only ordinary undos are left.
+    pub fn undo_order(&self) -> Option<&UndoOrder> {
+        self.undo_order.0.as_deref()
     }
 
     /// Why it was or must be rolled back; empty otherwise.

@@ -11,7 +11,7 @@ use crate::leader::shared_event::{EventBody, SharedEvent, SharedSink};
 use atone_protocol::feed::{self, Change, EventKind, Outcome, Position, Subscription};
 use atone_protocol::undecided::{TableColumns, UndecidedBranch};
 use atone_protocol::{BranchId, LockKey, TxStatus, Xid};
-use atone_tc_server_raft::state::{Branch, Decision, Key, Keys, Kind, State, Transaction};
+use atone_tc_server_raft::state::{Branch, Decision, Key, Keys, Kind, State, Transaction, UndoPosition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -20,6 +20,8 @@ pub(in crate::leader) struct Feed {
     subscribers: BTreeMap<SessionId, Subscriber>,
     /// The branches that the subscribers know as undecided.
     announced: BTreeMap<(Xid, BranchId), Announced>,
+    /// How far the subscribers have followed each large rollback.
+    rollbacks: BTreeMap<Xid, UndoPosition>,
 }
 
 struct Announced {
@@ -296,6 +298,22 @@ impl Feed {
         let tx = state.transaction(xid);
         if tx.is_none_or(|tx| tx.decision.is_some()) {
             self.subscribers.values_mut().for_each(|subscriber| subscriber.send_xa_decision(xid));
+        }
+
+        // A large rollback names the branches that it has undone, so that the others need no look.
+        let (order, followed) = (tx.and_then(Transaction::undo_order), self.rollbacks.remove(&xid));
+        self.rollbacks.extend(order.map(|order| (xid, order.position())));
+        if let Some(undone) =
+            order.zip(followed).and_then(|(order, followed)| order.released_since(&followed))
+        {
+            for key in undone.iter().map(|id| (xid, *id)) {
+                if let Some(Announced { resource, .. }) = self.announced.remove(&key) {
+                    broadcast(self.subscribers.values_mut(), &resource, || {
+                        Change::Released(key, outcome(tx))
+                    });
+                }
+            }
+            return;
         }
 
         // Releases, and the start of a rollback.

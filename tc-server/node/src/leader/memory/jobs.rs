@@ -73,6 +73,10 @@ pub(in crate::leader) fn wanted(
     let after_xa = |(_, b): &(BranchId, &atone_tc_server_raft::state::Branch)| {
         of(Kind::Xa).all(|(_, xa)| xa.resource != b.resource)
     };
+    if let Some(order) = tx.undo_order() {
+        let next = order.next_branches().filter_map(|id| Some((id, tx.branch(id)?)));
+        return next.map(task(TaskKind::RollBack)).collect();
+    }
     match &tx.decision {
         None if committing && tx.rollback_only.is_none() => {
             let unknown = |kind| of(kind).filter(|(id, b)| !is_committed(*id, &b.resource));

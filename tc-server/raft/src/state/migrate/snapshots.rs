@@ -133,6 +133,7 @@ impl<B> TransactionOf<B> {
             timeline: self.timeline,
             tenant: String::new(),
             saga: None,
+            undo_order: Default::default(),
         })
     }
 }
