@@ -90,6 +90,8 @@ async fn a_converted_parameter_chooses_the_same_rows_as_directly() {
         "UPDATE y SET s = ?, v = ? WHERE #",
         "UPDATE y, one SET s = ?, v = ? WHERE #",
         "UPDATE y SET s = ?, v = ? WHERE # ORDER BY id LIMIT 2",
+        "UPDATE y SET s = ?, v = ? WHERE id IN (SELECT id FROM (SELECT * FROM y LIMIT 9) z WHERE #)",
+        "UPDATE one JOIN y ON ? IS NULL AND k = ? AND # SET v = 1",
         "UPDATE y SET s = ?, v = 1, id = id + 100 * ? WHERE # ORDER BY id LIMIT 2",
     ];
     const WRITTEN: &str = "SELECT id FROM y WHERE v = 1 ORDER BY id";

@@ -128,9 +128,14 @@ impl Values {
             .any(|origin| matches!(origin, Origin::Parameter(param) if param.is_foreign_text()))
     }
 
-    /// Whether the server compares each value from this index on as it compares the value's literal.
-    pub(super) fn compare_as_literals(&self, first: usize) -> bool {
-        let mut origins = self.origins.iter().skip(first);
+    /// The origins of the values that a query has.
+    fn origins_in(&self, query: &Fragments) -> impl Iterator<Item = &Origin> {
+        query.values().filter_map(|at| self.origins.get(at))
+    }
+
+    /// Whether the server compares each value of a query as it compares the value's literal.
+    pub(super) fn compare_as_literals(&self, query: &Fragments) -> bool {
+        let mut origins = self.origins_in(query);
         origins.all(|origin| !matches!(origin, Origin::Parameter(param) if !param.compares_as_its_literal()))
     }
 
@@ -141,8 +146,8 @@ impl Values {
         origins.any(|origin| matches!(origin, Origin::Parameter(Param::Text(text) | Param::Blob(text)) if is_zero(text)))
     }
 
-    /// Whether a parameter from this index on is a number from 1 to 99, or its text.
-    pub(super) fn has_short_year(&self, first: usize) -> bool {
+    /// Whether a parameter of a query is a number from 1 to 99, or its text.
+    pub(super) fn has_short_year(&self, query: &Fragments) -> bool {
         let number = |origin: &Origin| match origin {
             Origin::Parameter(Param::Number(digits)) => digits.parse().ok(),
             Origin::Parameter(Param::Double(number)) => Some(*number),
@@ -151,12 +156,12 @@ impl Values {
             }
             _ => None,
         };
-        self.origins.iter().skip(first).filter_map(number).any(|year: f64| year > 0.0 && year < 100.0)
+        self.origins_in(query).filter_map(number).any(|year: f64| year > 0.0 && year < 100.0)
     }
 
-    /// Whether a parameter from this index on is a text that ends like a time with a zone, such as `+05:45`.
-    pub(super) fn has_zone(&self, first: usize) -> bool {
-        self.origins.iter().skip(first).any(|origin| {
+    /// Whether a parameter of a query is a text that ends like a time with a zone, such as `+05:45`.
+    pub(super) fn has_zone(&self, query: &Fragments) -> bool {
+        self.origins_in(query).any(|origin| {
             matches!(origin, Origin::Parameter(Param::Text(text)) if matches!(text[..], [.., b'+' | b'-', _, _, b':', _, _]))
         })
     }

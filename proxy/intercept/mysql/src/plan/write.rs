@@ -421,20 +421,24 @@ impl WritePlan {
                     return Err(Unsupported::new(what).into());
                 }
                 // MySQL 8.0 adds the century to a literal, and not to a parameter.
-                let may_lack_century = has_year && run.values.has_short_year(first) && {
+                let has_short_year = || run.values.has_short_year(&rows.image);
+                let may_lack_century = has_year && has_short_year() && {
                     let condition = run.sql.get(condition..).unwrap_or_default().to_lowercase();
                     let mut years = (0..table.columns.len()).filter(|at| table.storage(*at) == Storage::Year);
                     years.any(|at| condition.contains(&table.columns[at].name.to_lowercase()))
                 };
-                plan.has_proven_values =
-                    !may_lack_century && (plan.named.is_some() || run.values.compare_as_literals(first));
+                plan.has_proven_values = !may_lack_century
+                    && (plan.named.is_some() || run.values.compare_as_literals(&rows.image));
 
                 // A write that runs on its captured keys cannot show that a literal has chosen other rows than its parameter. Any
                 // other shows it by its count, so the further round trip is spent only on values that are known to differ.
                 let may_run_on_keys = !self.write.stable || rows.compared.is_some();
-                if !plan.has_proven_values
-                    && rows.keep_variables.is_none()
-                    && (may_run_on_keys || may_lack_century || run.values.has_zone(first))
+                let may_differ = may_run_on_keys || may_lack_century || run.values.has_zone(&rows.image);
+                // The types of the other tables' columns are not known here, so any of them may be a year.
+                let has_other_tables =
+                    self.write.join.is_some() || self.write.has_query && !self.write.stable;
+                if rows.keep_variables.is_none()
+                    && (!plan.has_proven_values && may_differ || has_other_tables && has_short_year())
                 {
                     let limit = self.write.limit.unwrap_or(usize::MAX);
                     let end = self.write.params.partition_point(|at| *at < limit);
