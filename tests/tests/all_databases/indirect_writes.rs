@@ -2,6 +2,8 @@
 //!
 //! Uses dedicated servers, because some statements wait for all locks of a database.
 
+use crate::lock_waits::Tagged;
+use crate::shop::Shop;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
@@ -224,5 +226,30 @@ async fn postgres() {
             place.what_the_planner_writes_is_undone(prepared).await;
         }
         place.new_tables_get_no_rows_that_are_held().await;
+    }
+}
+
+/// The condition fails on the undecided row alone, without matching it.
+#[tokio::test]
+async fn an_error_of_a_write_through_a_view_stands_only_if_its_cause_commits() {
+    for kind in Kind::mysql_servers() {
+        let shop = Shop::start(kind).await;
+        shop.direct().await.query("CREATE VIEW part AS SELECT * FROM t WHERE v > 0").await.unwrap();
+        for decision in ["rollback", "commit"] {
+            let mut holder = Tagged::holding(&shop, "INSERT INTO t VALUES (3, 30, '')").await;
+            let mut app = Tagged::open(&shop, false).await;
+            let (api, xid) = (shop.proxy.coordinator_api(), holder.xid.clone());
+            let decide = async {
+                api.await_waiters(&xid, 1).await;
+                holder.decide(decision).await;
+                std::future::pending().await
+            };
+            let written = tokio::select! {
+                written = app.run("UPDATE part SET v = v + 1 WHERE 100 / (v - 30) = 7") => written,
+                never = decide => never,
+            };
+            let expected = if decision == "commit" { Err("1365".to_owned()) } else { Ok(()) };
+            assert_eq!(written.map(drop).map_err(|(code, _)| code), expected, "{kind:?}, {decision}");
+        }
     }
 }

@@ -36,10 +36,14 @@ use atone_proxy_io::wire::{
     mysql::{packet::HEADER, reply::OkPacket},
     text::places,
 };
-use atone_proxy_isolation::{BUFFER_LIMIT, lock_check::LockRequest, locks::Locks};
+use atone_proxy_isolation::{
+    BUFFER_LIMIT, lock_check::LockRequest, locks::Locks, read_errors::may_depend_on_rows,
+};
 use atone_sql::stored_code::OwnSearches;
 use std::sync::Arc;
 
+/// Where an ERR payload has its SQLSTATE.
+const SQLSTATE: std::ops::Range<usize> = 4..9;
 /// Errors that reveal no data: lock wait timeout, deadlock, KILL QUERY and NOWAIT.
 const REVEALS_NOTHING: [u16; 4] = [1205, 1213, 1317, 3572];
 
@@ -355,7 +359,10 @@ impl Run<'_> {
         }
         let failed = relayed.failed();
         link.note_counts(command, failed);
-        let written = if has_autocommitted || failed && one && !more {
+        // An error such as a failed conversion may have its cause in an undecided row, so it is checked like a result.
+        let is_unconcerned =
+            failed && one && !more && !end.payload.get(SQLSTATE).is_some_and(may_depend_on_rows);
+        let written = if has_autocommitted || is_unconcerned {
             Vec::new()
         } else {
             self.entries(link, tx, &end.payload).await
