@@ -17,6 +17,8 @@ const MIB: usize = 1 << 20;
 const SMALL_CACHE: usize = 2 * MIB;
 /// Row images are held up to three times: before and after the change, and in the encoded undo record.
 const COPIES_OF_IMAGES: usize = 3;
+/// An undo holds its record encoded and decoded, the statements that restore its rows, and the rows that it reads before and after.
+const COPIES_OF_RECORD: usize = 6;
 /// A statement's text is held as it has arrived, in its plan, and in the proxy's own queries and rewritten form.
 const COPIES_OF_TEXT: usize = 4;
 /// The memory for the keys and locks of one row.
@@ -29,9 +31,10 @@ pub static BUDGET: LazyLock<Budget> = LazyLock::new(|| Budget::new(usize::MAX));
 const UNDO_SHARES: usize = 1 << 10;
 static FREE_UNDO_SHARES: Semaphore = Semaphore::const_new(UNDO_SHARES);
 
-/// Waits until the running undos leave room for this many bytes, which are taken until the result is dropped. An undo is never
-/// refused, so one that exceeds the budget runs alone. A small one does not wait.
-pub async fn undo_turn(bytes: usize) -> Option<SemaphorePermit<'static>> {
+/// Waits until the running undos leave room for one whose record has this size. The room is taken until the result is dropped. An
+/// undo is never refused, so one that exceeds the budget runs alone. A small one does not wait.
+pub async fn undo_turn(record_bytes: usize) -> Option<SemaphorePermit<'static>> {
+    let bytes = record_bytes.saturating_mul(COPIES_OF_RECORD);
     if bytes < MIB {
         return None;
     }

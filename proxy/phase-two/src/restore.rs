@@ -181,8 +181,8 @@ async fn attempt(
         Some((order.summary(String::new()), Box::pin(kept_rows(backend, signer, order)).await?))
     } else {
         // The size of a record in several parts is known only once it is read, so its undo runs alone.
-        let needed = tx.record_size().map_or(usize::MAX, |bytes| for_images(0, bytes));
-        let Ok(_turn) = tokio::time::timeout(MEMORY_WAIT, undo_turn(needed)).await else {
+        let size = tx.record_size().unwrap_or(usize::MAX);
+        let Ok(_turn) = tokio::time::timeout(MEMORY_WAIT, undo_turn(size)).await else {
             return Ok(Attempted::NeedsMemory);
         };
         let (record, environment) =

@@ -322,7 +322,8 @@ impl Packets {
             self.buffer.advance(HEADER);
             whole.take_if(|whole| {
                 let size = whole.len() + length;
-                size > limit || self.buffered.raise_to(charged + size).is_err()
+                // For a moment, the caller holds the payload beside the values that it copies from it.
+                size > limit || self.buffered.raise_to(charged + 2 * size).is_err()
             });
             if let Some(whole) = &mut whole {
                 reserve(whole, length);
@@ -330,6 +331,7 @@ impl Packets {
             self.consume(length, |part| whole.iter_mut().for_each(|whole| whole.extend_from_slice(part)))
                 .await?;
             if length < MAX_PAYLOAD {
+                self.buffered.lower_to(charged + whole.as_ref().map_or(0, Vec::len));
                 return Ok((sequence, whole.map(Bytes::from)));
             }
         }
