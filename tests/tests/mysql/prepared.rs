@@ -125,6 +125,30 @@ async fn a_converted_parameter_chooses_the_same_rows_as_directly() {
     }
 }
 
+/// Each server evaluates one of these conditions differently in the write and in a query with literals.
+#[tokio::test]
+async fn a_mismatch_that_no_retry_can_cure_is_refused() {
+    let tables = "CREATE TABLE m (id INT PRIMARY KEY, at DATETIME, bits BIT(2), v INT);
+        INSERT INTO m VALUES (1, '2025-04-01', 1, 0), (2, '2025-04-02', 1, 0);\n";
+    let schema = schema("mismatch", tables).await;
+    for kind in Kind::mysql_servers() {
+        let before = schema.dump(kind).await;
+        let mut conn = schema.app(kind).await;
+        let mut refusals = 0;
+        for condition in ["at NOT IN (?, ?)", "(bits, id) IN ((NULL, 1), (0x01, 2)) AND ? <> LENGTH(?)"] {
+            sql::begin(&mut conn).await.unwrap();
+            let written = conn
+                .exec_drop(format!("UPDATE m SET v = 1 WHERE {condition}"), (20_250_401, "0000-00-00"))
+                .await;
+            assert!(matches!(sql::errno(&written), 0 | 1235 | 1292), "{kind:?} {condition}: {written:?}");
+            refusals += usize::from(sql::errno(&written) == 1235);
+            assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
+            assert_eq!(schema.dump(kind).await, before, "{kind:?} {condition}");
+        }
+        assert!(refusals > 0, "{kind:?}");
+    }
+}
+
 /// MySQL compares it with a date as a parameter, but not as a literal.
 #[tokio::test]
 async fn invalid_dates() {

@@ -150,11 +150,11 @@ pub(crate) fn rows_changed(table: &str, captured: u64, written: u64) -> ClientEr
     ClientError::new(ErrorKind::Retry, message)
 }
 
-/// The server has compared a parameter in another way than its literal, so no retry could help.
-pub(crate) fn converted_parameter(table: &str) -> ClientError {
+/// The server has compared a value in another way in the write than in its image query, so no retry could help.
+pub(crate) fn converted_value(table: &str) -> ClientError {
     let message = format!(
-        "cannot capture the rows of {table}: the server has converted a parameter of the condition, such as a year without its \
-         century or a time with a zone (send the value as its column has it). The local transaction was rolled back"
+        "cannot capture the rows of {table}: the condition matches other rows in the write than in a query, because the server \
+         has converted one of its values (send each value with its column's type). The local transaction was rolled back"
     );
     ClientError::new(ErrorKind::Unsupported, message)
 }

@@ -169,7 +169,9 @@ async fn compare_matching(
         }
     };
     if !complete {
-        refuse_converted(link, job, false).await?;
+        if !job.plan.has_proven_values {
+            refuse_converted(link, job, false).await?;
+        }
         return Err(not_found());
     }
     record_differences(&link.resource, branch, differences, false)

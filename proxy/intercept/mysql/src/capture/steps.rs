@@ -209,7 +209,7 @@ pub(crate) fn verify_count(
     }
 }
 
-/// A write has found other rows than its image query. Refuses it if only a parameter can be the cause, since no retry helps then.
+/// A write has found other rows than its image query. Refuses it if no other session can be the cause, since no retry helps then.
 /// `has_fewer`: it has missed a captured row.
 pub(crate) async fn refuse_converted(
     link: &mut Link,
@@ -217,17 +217,13 @@ pub(crate) async fn refuse_converted(
     has_fewer: bool,
 ) -> Result<(), WriteError> {
     let plan = job.plan;
-    if plan.has_proven_values
-        || plan.image.is_none()
-        || !plan.write.stable
-        || plan.prediction != Prediction::Locked
-    {
+    if plan.image.is_none() || !plan.write.stable || plan.prediction != Prediction::Locked {
         return Ok(());
     }
     // The captured rows are locked, and at REPEATABLE READ so are the gaps.
     let settings = link.settings().await?;
     if has_fewer || !link.may_be_read_committed(&settings).await? {
-        return Err(WriteError::Aborted(error::converted_parameter(&plan.entry.name)));
+        return Err(WriteError::Aborted(error::converted_value(&plan.entry.name)));
     }
     Ok(())
 }
