@@ -17,6 +17,8 @@ COPY --from=build /atone/target/dist/atone-proxy /atone/target/dist/atone /usr/l
 USER atone
 # The default data_dir, for the generated certificate and an embedded coordinator.
 ENV ATONE_DATA_DIR=/var/lib/atone/data
+# Freed memory goes back to the system after 10 ms. Until then it counts towards a limit (docs/sizing.md).
+ENV MIMALLOC_PURGE_DELAY=10
 VOLUME /var/lib/atone
 WORKDIR /etc/atone
 # http of proxy.toml.

@@ -67,5 +67,5 @@ pub use service::wait_locks::{WaitLock, WaitLockId};
 pub use service::xa::{Blocker, XaName};
 pub use service::{Backend, tx::Tx};
 pub use service::{RETRY_PAUSE, UNDONE_RETENTION};
-pub use signature::{Signer, SigningKey};
+pub use signature::{Signer, SigningKey, claimed_size};
 pub use table_rights::{AccountRights, WRITES};

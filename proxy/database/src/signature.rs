@@ -22,7 +22,7 @@ pub enum SigningKey {
 }
 
 /// The uncompressed size that a stored form claims, signed or not.
-pub(crate) fn claimed_size(stored: &[u8]) -> Option<usize> {
+pub fn claimed_size(stored: &[u8]) -> Option<usize> {
     let signed = stored.strip_prefix(&[VERSION]).and_then(|rest| rest.get(TAG_LENGTH..));
     UndoRecord::claimed_size(signed.unwrap_or(stored))
 }

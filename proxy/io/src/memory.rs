@@ -10,6 +10,7 @@ use std::sync::{
     Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak,
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
+use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 const MIB: usize = 1 << 20;
@@ -29,6 +30,8 @@ pub static BUDGET: LazyLock<Budget> = LazyLock::new(|| Budget::new(usize::MAX));
 
 /// The undos that run at once share this many equal parts of the budget.
 const UNDO_SHARES: usize = 1 << 10;
+/// How long an undo waits for the memory of running statements.
+const STATEMENTS_END_WITHIN: Duration = Duration::from_secs(2);
 static FREE_UNDO_SHARES: Semaphore = Semaphore::const_new(UNDO_SHARES);
 
 /// Waits until the running undos leave room for one whose record has this size. The room is taken until the result is dropped. An
@@ -40,6 +43,16 @@ pub async fn undo_turn(record_bytes: usize) -> Option<SemaphorePermit<'static>> 
     }
     let shares = bytes.div_ceil((BUDGET.limit() / UNDO_SHARES).max(1)).min(UNDO_SHARES);
     FREE_UNDO_SHARES.acquire_many(shares as u32).await.ok()
+}
+
+/// Charges an undo that has its turn. That may refuse further large statements, and those under way get a moment to end.
+pub async fn undo_charge(record_bytes: usize) -> Charge {
+    let charge = Charge::forced(record_bytes.saturating_mul(COPIES_OF_RECORD).min(BUDGET.limit()));
+    let began = Instant::now();
+    while charge.bytes > 0 && BUDGET.charged() > BUDGET.limit() && began.elapsed() < STATEMENTS_END_WITHIN {
+        tokio::time::sleep(STATEMENTS_END_WITHIN / 100).await;
+    }
+    charge
 }
 
 /// A cache that gives memory back on request.

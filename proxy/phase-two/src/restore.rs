@@ -14,11 +14,11 @@ use super::{
 use crate::stop::Stop;
 use atone_protocol::resolutions::{Operator, Remedy, Summary};
 use atone_protocol::{Inspection, failpoint};
-use atone_proxy_database::Signer;
 use atone_proxy_database::{Backend, BackendError, Entry, Tx};
+use atone_proxy_database::{Signer, claimed_size};
 use atone_proxy_io::{
     boxed::boxed,
-    memory::{Charge, for_images, undo_turn},
+    memory::{Charge, for_images, undo_charge, undo_turn},
 };
 use atone_sql::table::{Row, Table};
 use atone_undo_log::{
@@ -185,11 +185,11 @@ async fn attempt(
         let Ok(_turn) = tokio::time::timeout(MEMORY_WAIT, undo_turn(size)).await else {
             return Ok(Attempted::NeedsMemory);
         };
-        let (record, environment) =
-            signer.decode_with_environment(tx.parts(xid, branch).await?).map_err(Stop::Blocked)?;
-        let images = record.changes.iter().filter_map(|change| change.before.as_ref());
-        let mut memory = Charge::default();
-        memory.force_to(for_images(record.rows.len(), images.map(Row::size).sum()));
+        let parts = tx.parts(xid, branch).await?;
+        let _images =
+            undo_charge(parts.first().and_then(|(_, first)| claimed_size(first)).unwrap_or(0)).await;
+        let (record, environment) = signer.decode_with_environment(parts).map_err(Stop::Blocked)?;
+        let _keys = Charge::forced(for_images(record.rows.len(), 0));
         if !environment.is_empty() {
             tx.adopt(&environment).await?;
         } else if may_batch && let Some(entries) = batched::entries(backend, &record).await {
