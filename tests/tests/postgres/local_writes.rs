@@ -480,7 +480,7 @@ async fn a_query_within_a_pipeline_does_not_hide_a_write() {
 async fn the_end_of_a_block_within_a_pipeline_does_not_hide_a_write() {
     for kind in Kind::postgres_versions() {
         let schema = impatient_schema(kind, "local_ended", TABLE).await;
-        let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
+        let mut holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         for end in ["COMMIT", "ROLLBACK", "/* x */ end", "ABORT WORK"] {
             let mut writer = schema.raw(true).await.unwrap();
             for sql in ["BEGIN", "SELECT 1"] {
@@ -496,6 +496,7 @@ async fn the_end_of_a_block_within_a_pipeline_does_not_hide_a_write() {
             let (state, message) = error_in(&writer.until(b'Z').await.unwrap());
             assert_eq!(state, "55P03", "{kind:?}: behind {end}: {message}");
         }
+        assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
     }
 }
 

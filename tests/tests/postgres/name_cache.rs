@@ -3,7 +3,7 @@
 use crate::case::{error_of, impatient_schema};
 use crate::local_writes::holding;
 use atone_tests::postgres::message::{Parameter, bind, execute, line, message, name, parse};
-use atone_tests::postgres::{PgSchema, Raw};
+use atone_tests::postgres::{PgFixture, PgSchema, Raw};
 use atone_tests::servers::Kind;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
@@ -91,12 +91,15 @@ async fn change(schema: &PgSchema<'_>, session: &mut Raw, next: &str) {
 async fn a_stale_name_writes_to_the_new_table() {
     let sql = "UPDATE w SET v = v + 1 WHERE id = 1 RETURNING v, id";
     for kind in Kind::postgres_versions() {
+        // While the proxy cannot tell what a new view uses, a write waits for all undecided rows, also those of other tests.
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "meanings", BEFORE).await.impatient();
         for (next, _) in NEXT {
             for way in tier::sample(&["query", "pipeline", "BEGIN query", "BEGIN locked"], &WAYS) {
                 let place = format!("{kind:?}, {way}: {next}");
                 let (mut reported, mut left) = (Vec::new(), Vec::new());
                 for through_the_proxy in [false, true] {
-                    let schema = impatient_schema(kind, "meanings", BEFORE).await;
+                    schema.prepare(BEFORE).await.unwrap();
                     let mut session = schema.raw(through_the_proxy).await.unwrap();
                     let mut said = Vec::new();
                     for round in 0..4 {
