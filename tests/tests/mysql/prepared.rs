@@ -149,6 +149,24 @@ async fn a_mismatch_that_no_retry_can_cure_is_refused() {
     }
 }
 
+/// MySQL 8.0 compares a time with a fraction differently as a parameter and as a literal.
+#[tokio::test]
+async fn a_locking_read_with_a_converted_parameter_asks_for_no_retry() {
+    let schema = schema(
+        "converted_read",
+        "CREATE TABLE m (id INT PRIMARY KEY, at TIME); INSERT INTO m VALUES (1, '06:30');\n",
+    )
+    .await;
+    for kind in Kind::mysql_servers() {
+        let mut conn = schema.app(kind).await;
+        sql::begin(&mut conn).await.unwrap();
+        let read =
+            conn.exec_drop("SELECT x.id FROM m x, m y WHERE x.at <=> ? FOR UPDATE", ("06:30:00.4",)).await;
+        assert!(matches!(sql::errno(&read), 0 | 1235), "{kind:?}: {read:?}");
+        assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
+    }
+}
+
 /// MySQL compares it with a date as a parameter, but not as a literal.
 #[tokio::test]
 async fn invalid_dates() {

@@ -150,10 +150,10 @@ pub(crate) fn rows_changed(table: &str, captured: u64, written: u64) -> ClientEr
     ClientError::new(ErrorKind::Retry, message)
 }
 
-/// The server has compared a value in another way in the write than in its image query, so no retry could help.
+/// The server has compared a value in another way in the statement than in the query for its rows, so no retry could help.
 pub(crate) fn converted_value(table: &str) -> ClientError {
     let message = format!(
-        "cannot capture the rows of {table}: the condition matches other rows in the write than in a query, because the server \
+        "cannot capture the rows of {table}: the condition matches other rows than in the proxy's own query, because the server \
          has converted one of its values (send each value with its column's type). The local transaction was rolled back"
     );
     ClientError::new(ErrorKind::Unsupported, message)

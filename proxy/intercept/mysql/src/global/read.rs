@@ -166,7 +166,16 @@ async fn return_rows(
     if relayed.outcome.error.is_none()
         && !matches!(found_others(link, read, &relayed, &taken, run).await?, OtherRows::None)
     {
-        let failure = error::rows_changed(&read.first(), taken.count, relayed.rows);
+        // No other session can have changed the locked rows, so a read that misses some has compared a parameter in another way.
+        let parameters = link.params_of(&read.statement.command).unwrap_or_default();
+        let locking = &read.plan.locking;
+        let is_converted = !(locking.drifts || locking.skips || locking.limit.is_some())
+            && relayed.rows < taken.count
+            && !parameters.iter().all(|parameter| parameter.compares_as_its_literal());
+        let failure = match is_converted {
+            true => error::converted_value(&read.first()),
+            false => error::rows_changed(&read.first(), taken.count, relayed.rows),
+        };
         if !autocommit {
             // The rows were already sent, so the error ends the result set.
             tx.roll_back(link).await?;
