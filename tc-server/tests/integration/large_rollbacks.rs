@@ -39,7 +39,8 @@ fn assert_locks(state: &State, xid: Xid, open: &[Open], seed: u64) {
 fn locks_and_order_are_those_of_the_open_branches() {
     let mut indexed_steps = 0;
     for seed in 0..30 {
-        let (rng, xid) = (&mut StdRng::seed_from_u64(seed), Xid::new(T0, 1));
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let xid = Xid::new(T0, 1);
         let begin = Entry::Begin { xid, name: String::new(), timeout_ms: 60_000 };
         let mut state =
             image(&[Command { at: T0, entries: vec![Entry::Upgrade { format: 9 }, begin] }]).state;
@@ -47,8 +48,10 @@ fn locks_and_order_are_those_of_the_open_branches() {
         for _ in 0..rng.random_range(20..80) {
             let mut numbers =
                 || BTreeSet::from_iter((0..rng.random_range(0..3)).map(|_| rng.random_range(0..KEYS)));
-            let (exclusive, shared) = (numbers(), numbers());
-            let (id, resource) = (BranchId::new(rng.random()), *RESOURCES.choose(rng).unwrap());
+            let exclusive = numbers();
+            let shared = numbers();
+            let id = BranchId::new(rng.random());
+            let resource = *RESOURCES.choose(rng).unwrap();
             let [keys, shared_keys] =
                 [&exclusive, &shared].map(|numbers| numbers.iter().copied().map(key).collect());
             let register = Entry::RegisterShared {

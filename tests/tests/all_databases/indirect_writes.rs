@@ -238,7 +238,8 @@ async fn an_error_of_a_write_through_a_view_stands_only_if_its_cause_commits() {
         for decision in ["rollback", "commit"] {
             let mut holder = Tagged::holding(&shop, "INSERT INTO t VALUES (3, 30, '')").await;
             let mut app = Tagged::open(&shop, false).await;
-            let (api, xid) = (shop.proxy.coordinator_api(), holder.xid.clone());
+            let api = shop.proxy.coordinator_api();
+            let xid = holder.xid.clone();
             let decide = async {
                 api.await_waiters(&xid, 1).await;
                 holder.decide(decision).await;

@@ -1,23 +1,27 @@
 //! Undos that wait for a row, and rollbacks of many branches, hold up no other work.
 
 use crate::shop::{Shop, kinds, pooled, run};
+use atone_tests::session::Session;
 use atone_tests::wait;
 use futures_util::future::join_all;
 
 /// More than a proxy runs and queues together.
 const WAITING: usize = 130;
 
+/// Creates the table `line` with this many rows, whose ids start at 0.
+async fn create_lines(direct: &mut Session, count: usize) {
+    let values = Vec::from_iter((0..count).map(|id| format!("({id}, 0)"))).join(", ");
+    run(direct, "CREATE TABLE line (id INT PRIMARY KEY, v INT)").await;
+    run(direct, &format!("INSERT INTO line VALUES {values}")).await;
+}
+
 #[tokio::test]
 async fn an_unrelated_rollback_ends_while_many_undos_wait() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;
-        let (mut direct, mut app) = (shop.direct().await, pooled(&shop).await);
-        let values = Vec::from_iter((0..WAITING).map(|id| format!("({id}, 0)"))).join(", ");
-        run(
-            &mut direct,
-            &format!("CREATE TABLE line (id INT PRIMARY KEY, v INT); INSERT INTO line VALUES {values}"),
-        )
-        .await;
+        let mut direct = shop.direct().await;
+        let mut app = pooled(&shop).await;
+        create_lines(&mut direct, WAITING).await;
         let mut write = async |sql: String| {
             let xid = run(&mut app, "SELECT atone_create('undo', 600000)").await;
             run(&mut app, &format!("{sql} /*atone_xid='{xid}'*/")).await;
@@ -72,13 +76,9 @@ async fn a_rollback_of_many_branches_frees_each_row_with_its_oldest_branch() {
     const ROWS: usize = 30;
     for kind in kinds() {
         let shop = Shop::start(kind).await;
-        let (mut direct, mut app) = (shop.direct().await, pooled(&shop).await);
-        let values = Vec::from_iter((0..ROWS).map(|id| format!("({id}, 0)"))).join(", ");
-        run(
-            &mut direct,
-            &format!("CREATE TABLE line (id INT PRIMARY KEY, v INT); INSERT INTO line VALUES {values}"),
-        )
-        .await;
+        let mut direct = shop.direct().await;
+        let mut app = pooled(&shop).await;
+        create_lines(&mut direct, ROWS).await;
         let xid = run(&mut app, "SELECT atone_create('import', 600000)").await;
         for branch in 0..3 * ROWS {
             run(

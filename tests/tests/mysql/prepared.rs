@@ -97,7 +97,8 @@ async fn a_converted_parameter_chooses_the_same_rows_as_directly() {
     const WRITTEN: &str = "SELECT id FROM y WHERE v = 1 ORDER BY id";
     for kind in Kind::mysql_servers() {
         let before = schema.dump(kind).await;
-        let (mut conn, mut direct) = (schema.app(kind).await, schema.direct(kind).await);
+        let mut conn = schema.app(kind).await;
+        let mut direct = schema.direct(kind).await;
         for level in ["REPEATABLE READ", "READ COMMITTED"] {
             for conn in [&mut conn, &mut direct] {
                 let settings = format!(
@@ -108,7 +109,8 @@ async fn a_converted_parameter_chooses_the_same_rows_as_directly() {
             for (write, (condition, value)) in
                 writes.iter().flat_map(|write| conditions.iter().map(move |one| (write, one)))
             {
-                let (write, values) = (write.replace('#', condition), (Value::NULL, 1, value));
+                let write = write.replace('#', condition);
+                let values = (Value::NULL, 1, value);
                 let place = format!("{kind:?}, {level}: {write}, {value:?}");
                 direct.query_drop("BEGIN").await.unwrap();
                 direct.exec_drop(&write, values.clone()).await.expect(&place);

@@ -12,7 +12,7 @@ mod stream;
 mod transport;
 
 pub use duplex::{Event, duplex};
-pub use packets::{Filter, Packet, Packets, WriteHook};
+pub use packets::{ChargedMessage, Filter, Packet, Packets, WriteHook};
 pub use stream::Stream;
 
 /// How long a client may take to authenticate.

@@ -489,6 +489,15 @@ impl Packets {
     }
 }
 
+/// What [`Packets::charged_message`] has found.
+pub enum ChargedMessage {
+    Read(Message),
+    /// The memory budget has no room for the next message, which stays unread.
+    NoRoom {
+        length: usize,
+    },
+}
+
 /// PostgreSQL messages.
 impl Packets {
     /// Reads a whole message of at most `limit` bytes. Cancel safe.
@@ -510,16 +519,16 @@ impl Packets {
         Ok(Message { tag, frame: self.take(length) })
     }
 
-    /// Like [`Self::message`], for a client's message, which is charged by its header. If the memory budget has no room, the inner
-    /// error is its length, and it stays unread.
-    pub async fn charged_message(&mut self, limit: usize) -> io::Result<Result<Message, usize>> {
+    /// Like [`Self::message`], for a client's message, which is charged to the memory budget by its header.
+    pub async fn charged_message(&mut self, limit: usize) -> io::Result<ChargedMessage> {
         self.fill_to(postgres::message::HEADER).await?;
-        match postgres::header(&self.buffer) {
-            Some(Ok((_, length))) if length <= limit && self.text.raise_to(for_text(length)).is_err() => {
-                Ok(Err(length))
-            }
-            Some(_) | None => self.message(limit).await.map(Ok),
+        if let Some(Ok((_, length))) = postgres::header(&self.buffer)
+            && length <= limit
+            && self.text.raise_to(for_text(length)).is_err()
+        {
+            return Ok(ChargedMessage::NoRoom { length });
         }
+        self.message(limit).await.map(ChargedMessage::Read)
     }
 
     /// Waits for the header of the next message. Returns its length if it is a row of at least this many bytes.

@@ -154,7 +154,8 @@ impl Link {
         if self.client.arrived()[packet::HEADER] == command::STMT_SEND_LONG_DATA {
             return Ok(());
         }
-        let (mut buffered, mut has_room) = (0, true);
+        let mut buffered = 0;
+        let mut has_room = true;
         loop {
             self.client.fill_to(buffered + packet::HEADER).await?;
             let (length, sequence) = packet::header(&self.client.arrived()[buffered..]).unwrap_or_default();

@@ -148,7 +148,7 @@ impl Statements {
     pub(super) fn selection(&self, payload: &[u8], attributes: bool, chosen: &[usize]) -> Option<Vec<u8>> {
         let prepared = self.get(payload)?;
         let count = usize::from(prepared.params);
-        params::selection(payload, (count, attributes), prepared.types.clone(), &prepared.long, chosen)
+        params::selection(payload, count, attributes, prepared.types.clone(), &prepared.long, chosen)
     }
 
     pub(super) fn has_handles(&self) -> bool {

@@ -173,7 +173,8 @@ impl Values {
         let parameters =
             self.origins.iter().enumerate().filter(|(_, origin)| matches!(origin, Origin::Parameter(_)));
         for (parameter, (at, _)) in parameters.enumerate().take_while(|(_, (at, _))| *at < end) {
-            (filling[at], parameter_of[at]) = ("?".into(), Some(parameter));
+            filling[at] = "?".into();
+            parameter_of[at] = Some(parameter);
         }
         let parameters = Vec::from_iter(query.values().filter_map(|at| *parameter_of.get(at)?));
         (!parameters.is_empty()).then(|| PreparedQuery { text: query.fill(&filling), parameters })

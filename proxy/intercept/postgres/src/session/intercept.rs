@@ -23,6 +23,7 @@ use atone_protocol::Xid;
 use atone_proxy_branch::{ClientError, Retry, xa::PreparedWait};
 use atone_proxy_io::{
     activity::Phase,
+    net::ChargedMessage,
     wire::postgres::{LIMIT, Message, subject},
 };
 use atone_proxy_isolation::interrupt::InterruptGate;
@@ -86,8 +87,8 @@ impl Session {
         tokio::select! {
             biased;
             message = link.client.charged_message(limit) => match message {
-                Ok(Ok(message)) => Ok(Some(message)),
-                Ok(Err(length)) => {
+                Ok(ChargedMessage::Read(message)) => Ok(Some(message)),
+                Ok(ChargedMessage::NoRoom { length }) => {
                     // The client reads the error only once it has sent its message.
                     Box::pin(link.client.consume(length, |_| {})).await?;
                     link.reply.bytes.extend(error::fatal_response(&ClientError::no_room_for_text()));

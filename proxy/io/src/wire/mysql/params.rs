@@ -202,7 +202,8 @@ pub fn with_types(payload: &[u8], count: usize, attributes: bool, types: &[Param
 /// in [`execute`]. None if a chosen one came as long data.
 pub fn selection(
     payload: &[u8],
-    (count, attributes): (usize, bool),
+    count: usize,
+    attributes: bool,
     mut types: Vec<ParamType>,
     long: &[Option<Vec<u8>>],
     chosen: &[usize],
@@ -221,11 +222,15 @@ pub fn selection(
         values.push((!is_null).then(|| &rest[..rest.len() - reader.0.len()]));
     }
 
+    // Build the new execution. It starts with the statement id, no flags, and an iteration count of 1.
     let mut start = vec![STMT_EXECUTE, 0, 0, 0, 0, 0, 1, 0, 0, 0];
     if attributes {
         put_lenenc(&mut start, chosen.len() as u64);
     }
-    let (mut nulls, mut kinds, mut bytes) = (vec![0; chosen.len().div_ceil(8)], vec![1], Vec::new());
+    let mut nulls = vec![0; chosen.len().div_ceil(8)];
+    // The first byte says that types follow.
+    let mut kinds = vec![1];
+    let mut bytes = Vec::new();
     for (place, &at) in chosen.iter().enumerate() {
         kinds.extend(types.get(at).filter(|_| !is_long(at))?);
         // With query attributes, each type has a name, which is empty for a parameter.

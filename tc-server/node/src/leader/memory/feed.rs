@@ -301,7 +301,8 @@ impl Feed {
         }
 
         // A large rollback names the branches that it has undone, so that the others need no look.
-        let (order, followed) = (tx.and_then(Transaction::undo_order), self.rollbacks.remove(&xid));
+        let order = tx.and_then(Transaction::undo_order);
+        let followed = self.rollbacks.remove(&xid);
         self.rollbacks.extend(order.map(|order| (xid, order.position())));
         if let Some(undone) =
             order.zip(followed).and_then(|(order, followed)| order.released_since(&followed))
