@@ -10,7 +10,6 @@ mod middle;
 mod modes;
 mod options;
 mod plans;
-mod rollback;
 mod seata;
 mod setup;
 mod store;
@@ -67,9 +66,6 @@ fn measure(options: &Options) -> Result<()> {
         }
         if options.parts.contains(&Part::Tables) {
             branch_cpu::measure_with_many_tables(options).await?;
-        }
-        if options.parts.contains(&Part::Rollback) {
-            rollback::measure(options).await?;
         }
         if options.parts.contains(&Part::Modes) {
             modes::measure(options).await?;

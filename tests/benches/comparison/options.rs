@@ -12,7 +12,6 @@ parts (default: all)
   seata     transactions per second of the same JDBC statements in each mode
   cpu       CPU time of the database and the proxy for one UPDATE by key
   tables    CPU time of a PostgreSQL branch among many tables
-  rollback  time to write and roll back many rows
   modes     latency and rate of messages, and rate of sagas
   backlog   rate at which 10,000 and 100,000 waiting messages are delivered
 
@@ -25,12 +24,11 @@ options
                   xa-relay-beside, atone-beside and atone-java-beside
   --store SERVER  for the mode seata-db: the kind of server that holds Seata's tables; default: that of the first cell
   --plans         for seata, on PostgreSQL: also count the statements and plans, which slows the servers down
-  --servers LIST  for cpu, rollback, modes and backlog: mysql, mariadb, postgres, postgres15; default: mysql,postgres
+  --servers LIST  for cpu, modes and backlog: mysql, mariadb, postgres, postgres15; default: mysql,postgres
   --seconds N     length of one measurement (3)
   --rounds N      interleaved rounds (3)
   --warm FACTOR   scales the JVMs' warm-up (1)
   --tables N      for tables (10000)
-  --rows N        for rollback (90000)
   --binaries DIR  use atone-proxy, atone-tc and atone from DIR, and build nothing
 
 modes
@@ -65,11 +63,10 @@ const WORKLOADS: [(&str, Workload); 8] = [
     ("hot", Workload::Hot),
     ("rollback", Workload::Rollback),
 ];
-const PARTS: [(&str, Part); 6] = [
+const PARTS: [(&str, Part); 5] = [
     ("seata", Part::Seata),
     ("cpu", Part::Cpu),
     ("tables", Part::Tables),
-    ("rollback", Part::Rollback),
     ("modes", Part::Modes),
     ("backlog", Part::Backlog),
 ];
@@ -79,7 +76,6 @@ pub(crate) enum Part {
     Seata,
     Cpu,
     Tables,
-    Rollback,
     Modes,
     Backlog,
 }
@@ -141,7 +137,6 @@ pub(crate) struct Options {
     pub delay: Delay,
     pub counts_plans: bool,
     pub tables: u32,
-    pub rows: u32,
     pub profile: Profile,
 }
 
@@ -159,7 +154,6 @@ impl Options {
             delay: Delay::default(),
             counts_plans: false,
             tables: 10_000,
-            rows: 90_000,
             profile: Profile::OWN,
         };
         let mut args = args.iter().map(String::as_str);
@@ -182,7 +176,6 @@ impl Options {
                 }
                 "--warm" => options.warm = positive(value()?)?,
                 "--tables" => options.tables = positive(value()?)?,
-                "--rows" => options.rows = positive(value()?)?,
                 "--binaries" => options.profile = Profile::prebuilt(value()?),
                 _ if arg.starts_with('-') => {
                     return Err(Failure::new(format!("unknown option {arg}\n\n{USAGE}")));

@@ -61,4 +61,5 @@ mod tenants;
 mod two_writers;
 mod verdict;
 mod waiting_undo;
+mod wide_bench;
 mod xa;
