@@ -190,6 +190,7 @@ fn leader_routes() -> Vec<Route> {
             .body::<api::BeginBody>()
             .reply::<api::Begun>(&[201]),
         Route::get("/v1/transactions/{xid}", "show_transaction", transactions::show)
+            .query(transactions::SHOW_QUERY)
             .reply::<api::Retained>(&[200]),
         Route::post("/v1/transactions/{xid}/commit", "commit_transaction", transactions::commit)
             .body::<api::DecideBody>()

@@ -216,6 +216,9 @@ enum Tx {
         /// Also show rows that are not dirty.
         #[arg(long)]
         all: bool,
+        /// Maximum number of locks. `atone locks list --xid` can filter them.
+        #[arg(long, value_name = "N", default_value_t = 100)]
+        locks: u32,
     },
     /// Begin a global transaction and print its xid.
     Begin {
@@ -403,8 +406,9 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
             let query = [("xid", xid.as_deref()), ("forced", forced), ("limit", Some(limit.as_str()))];
             server.get("/v1/audit", &query)?.show(table::audit)
         }
-        Command::Tx(Tx::Show { xid, rows, all }) => {
-            let mut answer = server.get(&format!("/v1/transactions/{}", http::segment(xid)), &[])?;
+        Command::Tx(Tx::Show { xid, rows, all, locks }) => {
+            let page = format!("/v1/transactions/{}", http::segment(xid));
+            let mut answer = server.get(&page, &[("limit", Some(&locks.to_string()))])?;
             let rows = rows::fetch(&server, &mut answer, *rows, *all);
             answer.show(|details| table::transaction(details, &rows))
         }

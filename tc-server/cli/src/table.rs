@@ -147,6 +147,10 @@ pub(super) fn transaction(answer: &api::TransactionDetails, fetched: &rows::Fetc
             ("mode", |lock| cell(&lock.mode)),
         ],
     );
+    if answer.lock_count > answer.locks.len() {
+        text +=
+            &format!("({} locks in all; see atone locks list --xid {})\n", answer.lock_count, cell(&tx.xid));
+    }
     if !answer.waits.is_empty() {
         text += "\nlock waits\n";
         text += &table(

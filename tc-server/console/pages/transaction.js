@@ -136,7 +136,7 @@ export default function transaction(xid) {
   /** @type {Map<string, Json>} */
   const inspections = new Map();
   async function load() {
-    const [tx, { waits }] = await Promise.all([get(transactionPath(xid)), get("waits")]);
+    const [tx, { waits }] = await Promise.all([get(transactionPath(xid), { limit: String(LIMIT) }), get("waits")]);
     const waiters = [...waits].filter((wait) => [...wait.blocked_by].some((one) => one.xid === tx.xid));
     const head = el("h2", { class: "summary" }, el("code", {}, tx.xid), badge(tx.status), actions(tx));
     if (!tx.timeline) return [el("section", {}, head, note("Only its outcome is still retained."))];
@@ -154,16 +154,16 @@ export default function transaction(xid) {
       ["Tenant", tx.tenant],
       ["Reason", tx.status !== "blocked" && tx.reason],
     ]);
-    const rest = (/** @type {Json[]} */ all) => all.length > LIMIT && note(`${all.length - LIMIT} more are not shown.`);
+    const rest = (/** @type {number} */ count) => count > LIMIT && note(`${count - LIMIT} more are not shown.`);
     return [
       el("section", {}, head, summary),
       await Promise.all(blocked.map((branch) => blockedBranch(tx, branch, inspections))),
       waiters.length > 0 &&
-        section("Sessions that wait for it", table(waiters.slice(0, LIMIT), WAITER, ""), rest(waiters)),
+        section("Sessions that wait for it", table(waiters.slice(0, LIMIT), WAITER, ""), rest(waiters.length)),
       branches.length > 0 && section("Timeline", chart(tx, branches)),
-      section("Branches", branches.length > 0 ? branches.map(branchCard) : note("None."), rest(tx.branches)),
+      section("Branches", branches.length > 0 ? branches.map(branchCard) : note("None."), rest(tx.branches.length)),
       tx.dependencies && section("Its commit waits for", table(tx.dependencies.slice(0, LIMIT), DEPENDENCY, "None.")),
-      section("Locks", table(tx.locks.slice(0, LIMIT), LOCK, "None."), rest(tx.locks)),
+      section("Locks", table(tx.locks, LOCK, "None."), rest(tx.lock_count)),
       section("Events", table(tx.timeline, EVENT, "None.")),
     ];
   }

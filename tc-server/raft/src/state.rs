@@ -17,6 +17,7 @@ mod key;
 mod locks;
 mod losses;
 mod migrate;
+mod needs;
 mod outcomes;
 mod phase_one;
 mod phase_two;

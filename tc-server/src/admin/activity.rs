@@ -32,7 +32,7 @@ pub(super) async fn waits(
     let transactions = leader.read_origins(|state, origins| {
         let actors = waits.iter().flat_map(|wait| wait.blockers.iter().chain([&wait.waiter]));
         let xids: BTreeSet<_> = actors.filter_map(|actor| actor.xid).collect();
-        let summary = |xid| Some(show::summary(xid, state.transaction(xid)?, origins.of(xid), now));
+        let summary = |xid| Some(show::summary(state, xid, state.transaction(xid)?, origins.of(xid), now));
         xids.into_iter().filter_map(|xid| Some((xid.to_string(), summary(xid)?))).collect()
     });
     let undos = leader.delayed_undos(limit).into_iter();
@@ -132,7 +132,7 @@ pub(super) async fn overview(
     parameters(query, &[])?;
     let (samples, now, clock) = (leader.samples(), leader.sample(), show::Now::of(&leader));
     let (blocked_count, blocked, oldest) = leader.read_origins(|state, origins| {
-        let summary = |(xid, tx)| show::summary(xid, tx, origins.of(xid), clock);
+        let summary = |(xid, tx)| show::summary(state, xid, tx, origins.of(xid), clock);
         let mut active: Vec<_> = state.active().collect();
         active.sort_unstable_by_key(|(xid, _)| *xid);
         let blocked: Vec<_> = state.blocked_rollbacks().take(TOP).map(summary).collect();

@@ -1,9 +1,9 @@
-//! The filters of the transaction list.
+//! The filters of the lists of transactions and of locks.
 
 use super::ApiError;
 use atone_protocol::Xid;
 use atone_tc_server_node::leader::Record;
-use atone_tc_server_raft::state::{Millis, Transaction};
+use atone_tc_server_raft::state::{Key, Millis, Transaction};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
@@ -50,5 +50,63 @@ impl Filter {
                 .as_ref()
                 .is_none_or(|name| record.origins(tx).any(|origin| origin.account == *name))
             && self.search.as_ref().is_none_or(found)
+    }
+}
+
+/// The conditions of the lock list, apart from the holder. A search applies them to every lock, so they allocate nothing.
+pub(super) struct LockFilter<'a> {
+    database: Option<&'a str>,
+    table: Option<&'a str>,
+    key: Option<&'a str>,
+}
+
+impl<'a> LockFilter<'a> {
+    pub(super) fn new(parameters: &'a BTreeMap<String, String>) -> Self {
+        let get = |name| parameters.get(name).map(String::as_str);
+        Self { database: get("database"), table: get("table"), key: get("key") }
+    }
+
+    pub(super) fn matches(&self, resource: &str, key: &Key) -> bool {
+        self.database.is_none_or(|wanted| wanted == resource)
+            && self.table.is_none_or(|wanted| is_table(wanted, key))
+            && self.key.is_none_or(|wanted| is_key(wanted, key.shown()))
+    }
+}
+
+/// Whether an operator's text means a key's table. It may lack the schema, or have the index as a lock error does: `shop.stock.PRIMARY`.
+fn is_table(wanted: &str, key: &Key) -> bool {
+    let table = key.table();
+    wanted == table
+        || table.split_once('.').is_some_and(|(_, name)| name == wanted)
+        || wanted.strip_prefix(table).and_then(|rest| rest.strip_prefix('.')) == Some(key.index())
+}
+
+/// Whether an operator's text means a key that is shown as `shown`. The quotes around a text value may be left out.
+fn is_key(wanted: &str, shown: &str) -> bool {
+    wanted == shown || shown.contains('\'') && unquoted(wanted).eq(unquoted(shown))
+}
+
+/// The bytes of a key without quotes, backslashes, and the space after each comma.
+fn unquoted(key: &str) -> impl Iterator<Item = u8> {
+    let mut follows_comma = false;
+    key.bytes().filter(|byte| !b"'\\".contains(byte)).filter(move |byte| {
+        let is_kept = !(follows_comma && *byte == b' ');
+        follows_comma = *byte == b',';
+        is_kept
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_key;
+
+    #[test]
+    fn a_text_key_is_found_with_or_without_its_quotes() {
+        for (wanted, shown) in
+            [("lamp", "'lamp'"), ("'lamp'", "'lamp'"), ("7,lamp", "7, 'lamp'"), ("it's", "'it''s'")]
+        {
+            assert!(is_key(wanted, shown), "{wanted}");
+        }
+        assert!(!is_key("lam", "'lamp'") && !is_key("7", "7, 'lamp'") && !is_key("'7'", "7"));
     }
 }

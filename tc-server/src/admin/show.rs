@@ -43,19 +43,26 @@ fn transaction(xid: Xid, tx: &Transaction, record: &Record, now: Now) -> api::Tr
 }
 
 /// One row of the transaction list.
-pub(super) fn summary(xid: Xid, tx: &Transaction, record: &Record, now: Now) -> api::TransactionSummary {
+pub(super) fn summary(
+    state: &State,
+    xid: Xid,
+    tx: &Transaction,
+    record: &Record,
+    now: Now,
+) -> api::TransactionSummary {
     api::TransactionSummary {
         transaction: transaction(xid, tx, record, now),
         branches: tx.branches.len(),
-        locks: tx.lock_count(),
+        locks: state.locks().count_of(xid),
     }
 }
 
-/// The full details of a transaction.
+/// The details of a transaction, with at most `max_locks` of its locks.
 pub(super) fn details(
+    state: &State,
     xid: Xid,
     tx: &Transaction,
-    locks: &[LockRow<'_>],
+    max_locks: usize,
     record: &Record,
     now: Now,
 ) -> api::TransactionDetails {
@@ -77,18 +84,19 @@ pub(super) fn details(
     api::TransactionDetails {
         transaction: transaction(xid, tx, record, now),
         branches: branches.into_iter().map(|(id, one)| branch(*id, one, record, now)).collect(),
-        locks: locks.iter().map(lock).collect(),
+        locks: state.locks_of(xid).take(max_locks).map(|row| lock(&row)).collect(),
+        lock_count: state.locks().count_of(xid),
         timeline: timeline.collect(),
         waits: waits.collect(),
         begun_by: record.begun_by.as_deref().map(origin),
         owner: tx.owner().map(str::to_owned),
         open_branches: None,
-        dependencies: Vec::new(),
+        dependencies: dependencies(state, xid),
     }
 }
 
 /// The reads of a transaction that have met undecided rows.
-pub(super) fn dependencies(state: &State, xid: Xid) -> Vec<api::Dependency> {
+fn dependencies(state: &State, xid: Xid) -> Vec<api::Dependency> {
     let show = |read: &Dependency| {
         let status = read.writer.and_then(|writer| state.status(writer));
         api::Dependency {

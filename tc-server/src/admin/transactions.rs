@@ -2,13 +2,13 @@
 
 use super::access::Principal;
 use super::audit::{audited, event};
-use super::filter::{self, Filter};
+use super::filter::{self, Filter, LockFilter};
 use super::{ApiError, SharedAdmin, api_error, limit, parameters, show, status};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::tls::Peer;
 use atone_protocol::{TxStatus, Xid, XidPrefix};
 use atone_tc_server_management::api::{self, BeginBody, DecideBody};
-use atone_tc_server_raft::state::{DEFAULT_TIMEOUT_MS, Key, LockRow, MAX_TIMEOUT_MS, State, Transaction};
+use atone_tc_server_raft::state::{DEFAULT_TIMEOUT_MS, LockRow, MAX_TIMEOUT_MS, State, Transaction};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
@@ -23,6 +23,9 @@ pub(super) const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
 
 /// How many transactions a list examines while it holds the state's lock.
 const SCAN_STEP: usize = 1_000;
+
+/// How many locks a reply has if the request gives no `limit`.
+const DEFAULT_LOCKS: usize = 1_000;
 
 pub(super) type JsonResult<T> = Result<Json<T>, ApiError>;
 
@@ -108,7 +111,7 @@ pub(super) async fn list(
                 let record = origins.of(xid);
                 let has = |status| tx.status() == status || status == TxStatus::Blocked && tx.is_blocked();
                 if wanted.is_none_or(has) && filter.matches(xid, &tx, record) {
-                    rows.push(show::summary(xid, &tx, record, now));
+                    rows.push(show::summary(state, xid, &tx, record, now));
                 }
                 if rows.len() == limit {
                     return None;
@@ -151,19 +154,22 @@ fn newest(
     }
 }
 
+pub(super) const SHOW_QUERY: &[&str] = &["limit"];
+
 pub(super) async fn show(
     Shared(admin): Shared<SharedAdmin>,
     Path(text): Path<String>,
+    RawQuery(query): RawQuery,
 ) -> JsonResult<api::Retained> {
     let leader = admin.leader()?;
+    let max_locks = limit(&parameters(query, SHOW_QUERY)?, DEFAULT_LOCKS)?;
     let xid = xid(&admin, &text)?;
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let now = show::Now::of(&leader);
     let page = leader.read_origins(|state, origins| {
         match state.retained(xid).as_deref() {
             Some(tx) => {
-                let mut details = show::details(xid, tx, &state.locks_of(xid), origins.of(xid), now);
-                details.dependencies = show::dependencies(state, xid);
+                let details = show::details(state, xid, tx, max_locks, origins.of(xid), now);
                 Some(api::Retained::Details(Box::new(details)))
             }
             // Only its outcome may be retained.
@@ -239,12 +245,6 @@ pub(super) async fn rollback(
     Ok(Json(page))
 }
 
-/// Whether an operator's text means a key that is shown as `shown`. The quotes around a text value may be left out.
-fn is_key(wanted: &str, shown: &str) -> bool {
-    let unquoted = |key: &str| key.replace(['\'', '\\'], "").replace(", ", ",");
-    wanted == shown || shown.contains('\'') && unquoted(wanted) == unquoted(shown)
-}
-
 pub(super) const LOCKS_QUERY: &[&str] = &["database", "table", "key", "xid", "limit"];
 
 pub(super) async fn locks(
@@ -253,24 +253,10 @@ pub(super) async fn locks(
 ) -> JsonResult<api::Locks> {
     let leader = admin.leader()?;
     let parameters = parameters(query, LOCKS_QUERY)?;
-    let limit = limit(&parameters, 1_000)?;
+    let limit = limit(&parameters, DEFAULT_LOCKS)?;
     let holder = parameters.get("xid").map(|text| xid(&admin, text)).transpose()?;
-    let is = |name: &str, value: &str| parameters.get(name).is_none_or(|wanted| wanted == value);
-    // A lock error names the index too, as in `shop.stock.PRIMARY`.
-    let in_table = |key: &Key| {
-        let table = key.table();
-        parameters.get("table").is_none_or(|wanted| {
-            wanted == table
-                || table.split_once('.').is_some_and(|(_, name)| name == wanted)
-                || wanted.strip_prefix(table).and_then(|rest| rest.strip_prefix('.')) == Some(key.index())
-        })
-    };
+    let filter = LockFilter::new(&parameters);
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
-    let wanted = |resource: &str, key: &Key| {
-        is("database", resource)
-            && in_table(key)
-            && parameters.get("key").is_none_or(|wanted| is_key(wanted, key.shown()))
-    };
     let mut waiters: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for wait in leader.waits() {
         waiters.entry(wait.lock.clone()).or_default().push(wait);
@@ -278,10 +264,8 @@ pub(super) async fn locks(
     let now = show::Now::of(&leader);
     let rows: Vec<_> = leader.read_locks(|state, waiting| {
         let rows: Box<dyn Iterator<Item = LockRow<'_>>> = match holder {
-            Some(xid) => {
-                Box::new(state.locks_of(xid).into_iter().filter(|row| wanted(row.resource, row.key)))
-            }
-            None => Box::new(state.lock_rows(wanted)),
+            Some(xid) => Box::new(state.locks_of(xid).filter(|row| filter.matches(row.resource, row.key))),
+            None => Box::new(state.lock_rows(|resource, key| filter.matches(resource, key))),
         };
         rows.take(limit)
             .map(|row| {
@@ -322,19 +306,4 @@ pub(super) async fn decide(
         }
     };
     Ok(Json(audited(&admin.audit, event, act, |page| page.status.clone()).await?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::is_key;
-
-    #[test]
-    fn a_text_key_is_found_with_or_without_its_quotes() {
-        for (wanted, shown) in
-            [("lamp", "'lamp'"), ("'lamp'", "'lamp'"), ("7,lamp", "7, 'lamp'"), ("it's", "'it''s'")]
-        {
-            assert!(is_key(wanted, shown), "{wanted}");
-        }
-        assert!(!is_key("lam", "'lamp'") && !is_key("7", "7, 'lamp'") && !is_key("'7'", "7"));
-    }
 }

@@ -104,6 +104,35 @@ async fn branches_locks_and_the_timeline_are_shown() {
 }
 
 #[tokio::test]
+async fn a_large_transaction_is_shown_with_its_first_locks_and_their_count() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = start(directory.path()).await;
+    let proxy = Proxy::new(&running.grpc.to_string(), &[], "");
+    let xid = begin(&proxy.client).await;
+    // The branches share 500 of their keys.
+    for keys in [0..1_000, 500..1_500] {
+        let request = register(xid, branch(), &Vec::from_iter(keys), Duration::ZERO);
+        proxy.client.register(request).await.unwrap();
+    }
+    for (query, shown) in [("", 1_000), ("?limit=3", 3), ("?limit=10000", 1_500)] {
+        let (_, page) = get(&running, &format!("/v1/transactions/{xid}{query}")).await;
+        assert_eq!(page["locks"].as_array().unwrap().len(), shown, "{query}");
+        assert_eq!(page["lock_count"], 1_500, "{query}");
+    }
+    assert_eq!(get(&running, &format!("/v1/transactions/{xid}?limit=0")).await.0, 400);
+    assert_eq!(get(&running, "/v1/transactions").await.1["transactions"][0]["locks"], 1_500);
+
+    for (options, shown) in [(&[][..], 100), (&["--locks", "7"], 7), (&["--locks", "1500"], 1_500)] {
+        let server = running.http.to_string();
+        let show = move || process::atone(&server, &[&["tx", "show", &xid.to_string()], options].concat());
+        let text = process::printed(&tokio::task::spawn_blocking(show).await.unwrap());
+        assert_eq!(text.matches("exclusive").count(), shown, "{options:?}");
+        assert_eq!(text.contains("(1500 locks in all;"), shown < 1_500, "{options:?}");
+    }
+    running.stop().await;
+}
+
+#[tokio::test]
 async fn invalid_is_400_and_unknown_is_404() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;

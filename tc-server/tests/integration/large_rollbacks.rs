@@ -2,8 +2,8 @@
 
 use crate::common::key;
 use crate::stored_forms::{T0, image};
-use atone_protocol::{BranchId, TxStatus, Xid};
-use atone_tc_server::state::{Command, Entry, Reply, State};
+use atone_protocol::{BranchId, LockKey, TxStatus, Xid};
+use atone_tc_server::state::{Command, Entry, LockRow, Reply, State};
 use rand::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +33,25 @@ fn assert_locks(state: &State, xid: Xid, open: &[Open], seed: u64) {
             "seed {seed}: {resource} {number}"
         );
     }
+
+    // The lists have each key once, in order, with the oldest branch that needs it.
+    let mut first_branches = BTreeMap::new();
+    for branch in open {
+        for number in branch.exclusive.iter().chain(&branch.shared) {
+            first_branches.entry((branch.resource, key(*number))).or_insert(branch.id);
+        }
+    }
+    let expected = Vec::from_iter(first_branches);
+    assert_eq!(state.locks().count_of(xid), expected.len(), "seed {seed}");
+    assert_eq!(listed(state.locks_of(xid)), expected, "seed {seed}");
+    assert_eq!(listed(state.lock_rows(|_, _| true)), expected, "seed {seed}");
+    let is_wanted = |shown: &str| shown.ends_with('3');
+    let some = Vec::from_iter(expected.into_iter().filter(|((_, key), _)| is_wanted(key.shown())));
+    assert_eq!(listed(state.lock_rows(|_, key| is_wanted(key.shown()))), some, "seed {seed}");
+}
+
+fn listed<'a>(rows: impl Iterator<Item = LockRow<'a>>) -> Vec<((&'a str, LockKey), BranchId)> {
+    rows.map(|row| ((row.resource, row.key.to_lock_key()), row.branch)).collect()
 }
 
 #[test]

@@ -156,7 +156,7 @@ proptest! {
         let (mut state, _) = run(history);
         for xid in (0..4).map(xid) {
             if state.transaction(xid).is_some_and(|tx| tx.decision == Some(Decision::Commit)) {
-                prop_assert!(state.locks_of(xid).is_empty());
+                prop_assert_eq!(state.locks_of(xid).count(), 0);
             }
         }
         // Transactions time out, proxies finish, and an hour passes.

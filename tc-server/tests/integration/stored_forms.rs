@@ -327,7 +327,7 @@ fn snapshot_version_2_is_read_for_ever() {
     is_read(&sample, &image);
     // The table of locks is not stored.
     let read = Image::decode(&sample).unwrap().state;
-    assert_eq!(read.locks_of(holder())[2].key.to_lock_key(), key(3));
+    assert_eq!(read.locks_of(holder()).nth(2).unwrap().key.to_lock_key(), key(3));
     assert_eq!(read.locks().len(), image.state.locks().len());
     // Its branches have no lineage, so they go to any database of that name.
     let branches = read.transaction(holder()).unwrap().branches.values();

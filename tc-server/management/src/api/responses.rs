@@ -97,7 +97,10 @@ pub struct TransactionDetails {
     #[serde(flatten)]
     pub transaction: Transaction,
     pub branches: Vec<Branch>,
+    /// Its first locks, up to the request's `limit`.
     pub locks: Vec<Lock>,
+    /// The number of all its locks.
+    pub lock_count: usize,
     pub timeline: Vec<Event>,
     pub waits: Vec<PastWait>,
     #[serde(skip_serializing_if = "Option::is_none")]

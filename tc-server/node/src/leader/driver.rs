@@ -346,7 +346,7 @@ fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
         if let Some(Decision::Rollback(_)) = &tx.decision {
             let rows = state.locks_of(*xid);
             let holds: Vec<LockRequest> =
-                rows.iter().map(|row| LockRequest { lock: row.lock(), shared: row.shared }).collect();
+                rows.map(|row| LockRequest { lock: row.lock(), shared: row.shared }).collect();
             memory.waiters.rolls_back(*xid, &holds);
             memory.checks.rolls_back(*xid, &holds);
         }

@@ -79,6 +79,8 @@ pub struct Locks {
     resources: BTreeMap<String, BTreeMap<Key, Hold>>,
     /// An index of the exclusive existence locks, which are checked by table.
     existence: BTreeMap<String, BTreeSet<Key>>,
+    /// The number of locks of each transaction that has any.
+    pub(super) counts: BTreeMap<Xid, usize>,
     /// Interned table and index names.
     spaces: BTreeSet<Arc<Space>>,
     /// These alone are stored.
@@ -182,6 +184,11 @@ impl Locks {
         self.resources.values().map(BTreeMap::len).sum()
     }
 
+    /// How many keys a transaction holds.
+    pub fn count_of(&self, xid: Xid) -> usize {
+        self.counts.get(&xid).copied().unwrap_or(0)
+    }
+
     /// Whether no key is held.
     pub fn is_empty(&self) -> bool {
         self.resources.is_empty()
@@ -206,6 +213,7 @@ impl Locks {
         }
         let locks = self.resources.entry(resource.to_owned()).or_default();
         let exclusive = Hold(Arc::new(Holders::Exclusive(xid)));
+        let count = self.counts.entry(xid).or_default();
         for key in keys.each_mut() {
             // Equal keys share their memory, and so do the names of equal spaces.
             match self.spaces.get(key.space()) {
@@ -215,8 +223,12 @@ impl Locks {
                 }
             }
             let entry = locks.entry(key.clone());
-            if let Entry::Occupied(held) = &entry {
-                *key = held.key().clone();
+            match &entry {
+                Entry::Occupied(held) => {
+                    *key = held.key().clone();
+                    *count += usize::from(!held.get().is_by(xid));
+                }
+                Entry::Vacant(_) => *count += 1,
             }
             match (entry, shared) {
                 (Entry::Occupied(held), _) if !held.get().is_shared() => continue,
@@ -239,6 +251,12 @@ impl Locks {
     pub(super) fn free(&mut self, resource: &str, key: &Key, xid: Xid) -> bool {
         let Some(locks) = self.resources.get_mut(resource) else { return false };
         let Some(hold) = locks.get_mut(key).filter(|hold| hold.is_by(xid)) else { return false };
+        if let Entry::Occupied(mut count) = self.counts.entry(xid) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
         if let Some(all) = hold.sharers() {
             all.remove(&xid);
             if !all.is_empty() {

@@ -252,33 +252,6 @@ impl Transaction {
             .map(|(id, b)| (*id, b.as_ref()))
     }
 
-    /// Its keys in order, each with its resource and the first branch that needs it.
-    pub fn needs(&self) -> Vec<(&str, &Key, BranchId)> {
-        let of = |(id, b): (&BranchId, &'_ Branch)| (*id, b.sequence);
-        let mut needs: Vec<_> = self
-            .branches
-            .iter()
-            .flat_map(|(id, b)| b.every_key().map(move |key| (b.resource.as_str(), key, of((id, b)))))
-            .collect();
-        needs.sort_unstable_by_key(|(resource, key, (_, sequence))| (*resource, *key, *sequence));
-        needs.dedup_by_key(|(resource, key, _)| (*resource, *key));
-        needs.into_iter().map(|(resource, key, (id, _))| (resource, key, id)).collect()
-    }
-
-    /// The first branch that needs a key.
-    pub fn first_to_need(&self, resource: &str, key: &Key) -> Option<(BranchId, &Branch)> {
-        let all = self.branches.iter().filter(|(_, b)| b.resource == resource && b.needs(key));
-        all.min_by_key(|(_, b)| b.sequence).map(|(id, b)| (*id, b.as_ref()))
-    }
-
-    /// The number of locks it holds.
-    pub fn lock_count(&self) -> usize {
-        match self.branches.len() {
-            1 => self.branches.values().map(|b| b.every_key().count()).sum(),
-            _ => self.needs().len(),
-        }
-    }
-
     pub(super) fn record_event(
         &mut self,
         at: Millis,

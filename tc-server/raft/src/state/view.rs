@@ -1,8 +1,10 @@
 //! Read-only queries of the state.
 
+use super::needs::{Need, Needs};
 use super::{Decision, Key, Lock, Millis, State};
 use atone_protocol::{BranchId, TxStatus, Xid};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Counts since the first start of the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,32 +83,36 @@ impl State {
     }
 
     /// The locks of one transaction, in order.
-    pub fn locks_of(&self, xid: Xid) -> Vec<LockRow<'_>> {
-        let Some(tx) = self.transaction(xid) else { return Vec::new() };
-        let row = |(resource, key, branch): (_, _, BranchId)| {
-            let hold = self.locks.hold_of(resource, key).filter(|hold| hold.is_by(xid))?;
-            let (since, shared) = (tx.branches[&branch].registered_at, hold.is_shared());
-            Some(LockRow { resource, key, xid, branch, since, shared })
-        };
-        tx.needs().into_iter().filter_map(row).collect()
+    pub fn locks_of(&self, xid: Xid) -> impl Iterator<Item = LockRow<'_>> {
+        self.transaction(xid).into_iter().flat_map(move |tx| {
+            Needs::of(tx).filter_map(move |Need { resource, key, branch, .. }| {
+                let hold = self.locks.hold_of(resource, key).filter(|hold| hold.is_by(xid))?;
+                let since = tx.branches[&branch].registered_at;
+                Some(LockRow { resource, key, xid, branch, since, shared: hold.is_shared() })
+            })
+        })
     }
 
     /// The locks that match `wanted`, in order, with one row per holder.
     pub fn lock_rows(&self, wanted: impl Fn(&str, &Key) -> bool) -> impl Iterator<Item = LockRow<'_>> {
         let locks = self.locks.iter().filter(move |(resource, key, _)| wanted(resource, key));
-        locks.flat_map(move |(resource, key, hold)| {
-            let shared = hold.is_shared();
-            hold.holders().filter_map(move |xid| {
-                let (branch, first) = self.transaction(xid)?.first_to_need(resource, key)?;
-                Some(LockRow { resource, key, xid, branch, since: first.registered_at, shared })
-            })
+        let holders =
+            locks.flat_map(|(resource, key, hold)| hold.holders().map(move |xid| (resource, key, hold, xid)));
+        let mut needs = BTreeMap::new();
+        holders.filter_map(move |(resource, key, hold, xid)| {
+            let tx = self.transaction(xid)?;
+            let branch = needs.entry(xid).or_insert_with(|| Needs::of(tx)).seek(resource, key)?;
+            let since = tx.branches[&branch].registered_at;
+            Some(LockRow { resource, key, xid, branch, since, shared: hold.is_shared() })
         })
     }
 
     /// Checks the invariants and names the first violation. For tests and restored snapshots.
     pub fn check(&self) -> Result<(), String> {
+        let mut counts = BTreeMap::new();
         for (resource, key, hold) in self.locks.iter() {
             for xid in hold.holders() {
+                *counts.entry(xid).or_default() += 1;
                 let tx = self
                     .transaction(xid)
                     .ok_or(format!("a lock is held by the unknown transaction {xid}"))?;
@@ -120,6 +126,9 @@ impl State {
                     return Err(format!("{xid} holds a lock that no branch needs"));
                 }
             }
+        }
+        if counts != self.locks.counts {
+            return Err("the counts of the transactions' locks are wrong".to_owned());
         }
         for (xid, tx) in self.transactions() {
             for (id, branch) in &tx.branches {
