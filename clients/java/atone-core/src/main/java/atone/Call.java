@@ -6,6 +6,9 @@ import java.util.Arrays;
 
 /** A call to a JDBC object, which can be repeated on another. */
 final class Call {
+  /** Becomes false if a security manager refuses {@link #skipAccessChecks()}. */
+  private static volatile boolean maySkipAccessChecks = true;
+
   private final Method method;
   private final Object[] arguments;
 
@@ -61,10 +64,28 @@ final class Call {
 
   /** Like {@link #on}, for a call that runs no statement. */
   Object directlyOn(Object target) throws Throwable {
+    skipAccessChecks();
     try {
       return method.invoke(target, arguments);
     } catch (InvocationTargetException error) {
       throw error.getCause();
+    }
+  }
+
+  /**
+   * JDBC's methods are public, so the access check of each reflective call always passes. It costs
+   * several times as much as the getter of a result set. A proxy class passes the same {@link
+   * Method} object for each call, so turning the check off lasts.
+   */
+  private void skipAccessChecks() {
+    if (method.isAccessible() || !maySkipAccessChecks) {
+      return;
+    }
+    try {
+      method.setAccessible(true);
+    } catch (SecurityException refused) {
+      // The calls still work, each with its check.
+      maySkipAccessChecks = false;
     }
   }
 }
