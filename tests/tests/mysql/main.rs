@@ -71,3 +71,4 @@ mod unknown_commands;
 mod unknown_keys;
 mod unusual_writes;
 mod upserts;
+mod xa_replies;

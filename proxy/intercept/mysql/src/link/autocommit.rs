@@ -92,17 +92,19 @@ pub(crate) fn combined(ok: &OkPacket, own: &[u8], commit: Option<&[u8]>) -> Vec<
     changes::replaced(own, &OkPacket { status: outside(ok.status), ..ok.clone() }, &all)
 }
 
-/// The final packet of a result set, as it would be after an autocommit.
+/// The final packet of a reply, as it would be after an autocommit.
 pub(crate) fn ended_outside(end: &[u8], failed: bool, deprecate_eof: bool) -> Vec<u8> {
     let mut reply = end.to_vec();
     if failed {
         return reply;
     }
     let final_status = |status: u16| outside(status) & !MORE_RESULTS;
-    if let Some(ok) = OkPacket::read(end).filter(|_| deprecate_eof) {
+    // Only the old EOF packet has its status at a fixed place. An OK packet has two numbers of varying length before it.
+    let is_eof = !deprecate_eof && end.first() == Some(&0xfe);
+    if let Some(ok) = OkPacket::read(end).filter(|_| !is_eof) {
         return combined(&OkPacket { status: final_status(ok.status), ..ok }, end, None);
     }
-    if let Some(status) = reply.get_mut(3..5) {
+    if let Some(status) = reply.get_mut(3..5).filter(|_| is_eof) {
         let now = final_status(u16::from_le_bytes([status[0], status[1]]));
         status.copy_from_slice(&now.to_le_bytes());
     }
