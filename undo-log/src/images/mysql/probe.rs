@@ -11,7 +11,7 @@ use super::{
 use atone_sql::table::{Derived, KeyPart};
 use atone_sql::{
     mysql::{analyze::Write, sql::identifier},
-    table::{ColumnKind, Key, Moment, Storage, Table},
+    table::{ColumnKind, Key, Moment, Row, Storage, Table},
 };
 use std::ops::Range;
 
@@ -25,6 +25,10 @@ pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<St
             Some(kind.expression_of(stored_date(expression)))
         }
         (_, Some(target)) => cast(&target),
+        // Digits need no rounding, and a large INSERT would spend more time on that than on its rows.
+        (ColumnKind::Number, None) if storage == Storage::Plain && is_plain_integer(expression) => {
+            Some(kind.expression_of(expression.to_owned()))
+        }
         (ColumnKind::Number, None) if storage == Storage::Plain => {
             Some(kind.expression_of(rounded_to_integer(expression)))
         }
@@ -39,6 +43,11 @@ pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<St
         (ColumnKind::Labels(labels), None) => Some(kind.expression_of(number_of_label(expression, labels)?)),
         _ => kind.computed(expression),
     }
+}
+
+/// Whether a literal spells an integer as its image does: without a plus sign, leading zeros or a fraction.
+fn is_plain_integer(literal: &str) -> bool {
+    literal.parse::<i128>().is_ok_and(|number| itoa::Buffer::new().format(number) == literal)
 }
 
 /// The number that an ENUM stores for a label or a number. None for a SET, or if another session might lex
@@ -145,6 +154,47 @@ pub fn probe(table: &Table, generated: &[(String, String)], key: &Key, values: &
         identifier(&key.name),
         condition(values)
     )
+}
+
+/// What the spelling of a key's value says about the rows that have it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Spelling {
+    /// A row has the value exactly if its image is spelled alike. That holds for integers.
+    Decides,
+    /// A row with the same spelling has the value, but a row with another may too, as `'a'` equals `'A'` in many collations.
+    Suffices,
+    /// Only the server can compare it.
+    SaysNothing,
+}
+
+impl Spelling {
+    /// That of one value of a key on stored columns.
+    pub fn of(table: &Table, key: &Key, value: &[String]) -> Self {
+        let of_part = |(part, literal): (&KeyPart, &String)| match &table.columns[part.column].kind {
+            _ if part.prefix.is_some() => Self::SaysNothing,
+            ColumnKind::Number
+                if table.storage(part.column) == Storage::Plain && is_plain_integer(literal) =>
+            {
+                Self::Decides
+            }
+            ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Binary => Self::Suffices,
+            _ => Self::SaysNothing,
+        };
+        key.parts.iter().zip(value).map(of_part).max().unwrap_or(Self::SaysNothing)
+    }
+}
+
+/// Reads the rows that have one of these values of a unique key on whole stored columns. Unlike [`probe`], it does not say which.
+pub fn rows_with_values(table: &Table, key: &Key, values: &[Vec<String>]) -> String {
+    let rows = condition_by(table, key, "", values);
+    let from = by_index(table, Some(&identifier(&key.name)));
+    format!("SELECT {} FROM {from} WHERE {rows} {ALL_ROWS}", select_list(table))
+}
+
+/// The literals of a row's value of a key. None if it has a NULL.
+pub fn spelled_value(table: &Table, key: &Key, row: &Row) -> Option<Vec<String>> {
+    let literal = |part: &KeyPart| table.columns[part.column].kind.literal(row.0[part.column].as_deref()?);
+    key.parts.iter().map(literal).collect()
 }
 
 /// The condition that a row conflicts with this value in an index that covers only the start of some columns.

@@ -60,20 +60,18 @@ pub(crate) async fn read_before(link: &mut Link, watch: &mut Watch) -> Result<()
     Ok(())
 }
 
-/// Reads the watched rows again after the statement.
+/// Reads the watched rows again after the statement, apart from those that have their after images already.
 pub(crate) async fn read_after(link: &mut Link, watch: &mut Watch) -> Result<(), WriteError> {
     for watched in &mut watch.0 {
         let table = table_of(&watched.entry)?;
-        watched.after = match &watched.scope {
-            Some((query, _)) => {
-                read_as_service(link, table, Visibility::Latest, std::slice::from_ref(query)).await?
-            }
-            None => {
-                let queries =
-                    mysql_images::image_of_rows(table, &mysql_images::keys_of(table, &watched.before));
-                images::read_own(&mut link.server, table, &queries.ok_or_else(altered)?).await?
-            }
-        };
+        if let Some((query, _)) = &watched.scope {
+            let query = std::slice::from_ref(query);
+            watched.after = read_as_service(link, table, Visibility::Latest, query).await?;
+            continue;
+        }
+        let queries = mysql_images::image_of_rows(table, &mysql_images::keys_of(table, watched.gone()));
+        let rows = images::read_own(&mut link.server, table, &queries.ok_or_else(altered)?).await?;
+        watched.after.extend(rows);
     }
     Ok(())
 }
@@ -86,6 +84,9 @@ pub(crate) async fn add_late_rows(
     watched: &mut Watched,
     mut rows: Vec<Captured>,
 ) -> Result<(), WriteError> {
+    if rows.is_empty() {
+        return Ok(());
+    }
     let entry = watched.entry.clone();
     let table = table_of(&entry)?;
     let mut known: HashSet<Datum> = watched.after.iter().map(|row| row.key.bytes.clone()).collect();

@@ -142,10 +142,8 @@ pub(crate) async fn read_after_images(
     branch: &mut Branch,
     counts_opens: bool,
 ) -> Result<AfterImages, CommitError> {
-    let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
-    let mut want = |table: usize, row| {
-        wanted.entry(table).or_default().insert(key_of(row), row);
-    };
+    let mut wanted: BTreeMap<usize, Vec<&Captured>> = BTreeMap::new();
+    let mut want = |table: usize, row| wanted.entry(table).or_default().push(row);
     let keyed = |change: &&Change| !branch.description(change.table()).is_some_and(Table::is_keyless);
     for change in branch.changes.iter().filter(keyed) {
         match change {
@@ -159,12 +157,13 @@ pub(crate) async fn read_after_images(
         }
     }
     let mut lookups = inserted_rows(branch, None)?;
-    for (table, rows) in wanted {
+    for (table, mut rows) in wanted {
+        rows.sort_by_key(|row| &row.key.bytes);
+        rows.dedup_by_key(|row| &row.key.bytes);
         let description = description(branch, table)?;
         let damaged = CommitError::Malformed("a key that does not match the column's type");
-        let queries =
-            mysql_images::image_of_rows(description, &mysql_images::keys_of(description, rows.into_values()))
-                .ok_or(damaged)?;
+        let queries = mysql_images::image_of_rows(description, &mysql_images::keys_of(description, rows))
+            .ok_or(damaged)?;
         lookups.push(Lookup { table, queries, inserts: Vec::new() });
     }
     let checks_step = !branch.specific.steps.is_empty();
@@ -178,10 +177,6 @@ fn size(rows: &[Captured]) -> usize {
 /// A larger undo record could be written but not decoded.
 fn fits(bytes: usize) -> Result<(), CommitError> {
     if bytes > BRANCH_BYTES { Err(CommitError::TooLarge) } else { Ok(()) }
-}
-
-fn key_of(row: &Captured) -> &[u8] {
-    &row.key.bytes
 }
 
 /// Access denied for SELECT … FOR UPDATE. MySQL returns it to an account that has only INSERT and SELECT.

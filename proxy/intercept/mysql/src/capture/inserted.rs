@@ -134,11 +134,12 @@ async fn compare_inserted(
     let ok = &ran.ok;
     let name = &job.plan.entry.name;
     let not_found = || unverified(name, HINT);
-    read_after(link, &mut watch).await?;
     // A stronger lock than INSERT IGNORE has taken would deadlock with another one.
     let found =
         find_by_values(link, probes, &probes.all(), ProbeConnection::Session("LOCK IN SHARE MODE")).await?;
-    let mut in_order: Vec<&Hit> = found.iter().collect();
+    watch.0[0].found_again(found.iter().map(|hit| &hit.row));
+    read_after(link, &mut watch).await?;
+    let mut in_order: Vec<&Hit> = found.iter().filter(|hit| !watch.0[0].has(&hit.row)).collect();
     in_order.sort_by_key(|hit| hit.lookups.first().map(|(_, row)| *row));
     add_late_rows(link, branch, &mut watch.0[0], in_order.into_iter().map(|hit| hit.row.clone()).collect())
         .await?;

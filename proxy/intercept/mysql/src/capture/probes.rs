@@ -7,11 +7,18 @@ use crate::{
 };
 use atone_proxy_database::{ColumnLimits, Visibility};
 use atone_sql::table::{Captured, KeyPart, Table};
-use atone_undo_log::images::{mysql as mysql_images, mysql::probe};
-use std::collections::{BTreeMap, HashSet};
+use atone_undo_log::images::mysql::{
+    self as mysql_images,
+    probe::{self, Spelling},
+};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// The cost of a probe is quadratic in its values.
+/// The server compares each row of a probe with each of its values, so the cost is quadratic.
 const VALUES_PER_PROBE: usize = 100;
+/// The most values of a query whose rows the proxy matches with them by spelling.
+const VALUES_PER_QUERY: usize = 500;
+/// Strings are matched by spelling only in larger statements, because those that match no row cost a further round trip.
+const FEW_STRINGS: usize = 32;
 
 /// One unique value of one row of the INSERT: indexes into its keys and its rows.
 pub(crate) type UniqueValue = (usize, usize);
@@ -76,41 +83,131 @@ impl Probes<'_> {
     }
 }
 
+/// A unique value with its literals.
+struct Lookup {
+    id: UniqueValue,
+    literals: Vec<String>,
+    spelling: Spelling,
+}
+
 /// Finds the rows that have these values, which must be ordered by key.
 pub(crate) async fn find_by_values(
     link: &mut Link,
     probes: &Probes<'_>,
-    lookups: &[UniqueValue],
+    values: &[UniqueValue],
     reader: ProbeConnection,
 ) -> Result<Vec<Hit>, WriteError> {
-    let by_key = lookups.chunk_by(|a, b| a.0 == b.0);
-    let batches: Vec<&[UniqueValue]> = by_key.flat_map(|lookups| lookups.chunks(VALUES_PER_PROBE)).collect();
-    let query = |batch: &&[UniqueValue]| {
-        let values: Vec<_> = batch.iter().filter_map(|lookup| probes.value(*lookup)).collect();
-        probe::probe(probes.table, probes.generated, &probes.given.keys[batch[0].0], &values)
+    let lookup = |id: &UniqueValue| {
+        let key = &probes.given.keys[id.0];
+        let literals = probes.value(*id)?;
+        let is_computed = probes.given.is_computed(key);
+        let spelling =
+            if is_computed { Spelling::SaysNothing } else { Spelling::of(probes.table, key, &literals) };
+        Some(Lookup { id: *id, literals, spelling })
     };
-    let queries = batches.iter().map(query);
-    let results: Vec<Vec<TextRow>> = match reader {
-        ProbeConnection::Service(visibility) => {
-            link.mysql.read_rows(visibility, &Vec::from_iter(queries)).await?
-        }
-        ProbeConnection::Session(lock) => {
-            let queries: Vec<String> = queries.map(|query| format!("{query} {lock}")).collect();
-            link.server.query(&queries).await?.into_iter().map(rows_of).collect::<Result<_, _>>()?
-        }
+    let lookups = Vec::from_iter(values.iter().filter_map(lookup));
+
+    // A small statement takes one round trip, so either all of its values are matched by spelling, or none.
+    let is_large = lookups.len() > FEW_STRINGS;
+    let all_decide = lookups.iter().all(|lookup| lookup.spelling == Spelling::Decides);
+    let by_spelling = |lookup: &&Lookup| all_decide || is_large && lookup.spelling != Spelling::SaysNothing;
+    let spelled = Vec::from_iter(lookups.iter().filter(by_spelling));
+    let mut hits = match_by_spelling(link, probes, &spelled, reader).await?;
+
+    // The server compares the others, and the strings that a row may have in another spelling.
+    let matched: HashSet<UniqueValue> = hits.iter().flat_map(|hit| &hit.lookups).copied().collect();
+    let is_open = |lookup: &&Lookup| {
+        !by_spelling(lookup) || lookup.spelling != Spelling::Decides && !matched.contains(&lookup.id)
     };
+    let open = Vec::from_iter(lookups.iter().filter(is_open));
+    hits.extend(match_on_server(link, probes, &open, reader).await?);
+    Ok(hits)
+}
+
+/// Reads the rows with these values, and gives each row the values that are spelled like its own. A row without any is left out.
+async fn match_by_spelling(
+    link: &mut Link,
+    probes: &Probes<'_>,
+    lookups: &[&Lookup],
+    reader: ProbeConnection,
+) -> Result<Vec<Hit>, WriteError> {
+    let batches = batches(lookups, VALUES_PER_QUERY);
+    let key_of = |batch: &[&Lookup]| &probes.given.keys[batch[0].id.0];
+    let queries =
+        batches.iter().map(|batch| probe::rows_with_values(probes.table, key_of(batch), &literals(batch)));
+    let results = read(link, reader, queries.collect()).await?;
+
+    let mut hits = Vec::with_capacity(results.iter().map(Vec::len).sum());
+    for (batch, rows) in batches.into_iter().zip(results) {
+        let mut by_literals = HashMap::<&[String], Vec<UniqueValue>>::with_capacity(batch.len());
+        for lookup in batch {
+            by_literals.entry(&lookup.literals).or_default().push(lookup.id);
+        }
+        for row in rows {
+            let row = mysql_images::decode(probes.table, row).ok_or_else(altered)?;
+            let value = probe::spelled_value(probes.table, key_of(batch), &row.row);
+            match value.and_then(|value| by_literals.get(value.as_slice())) {
+                Some(lookups) => hits.push(Hit { row, lookups: lookups.clone() }),
+                // An integer has one spelling, so the column has changed its type.
+                None if batch.iter().all(|lookup| lookup.spelling == Spelling::Decides) => {
+                    return Err(altered());
+                }
+                None => {}
+            }
+        }
+    }
+    Ok(hits)
+}
+
+/// Reads the rows with these values. The server says which of them each row has.
+async fn match_on_server(
+    link: &mut Link,
+    probes: &Probes<'_>,
+    lookups: &[&Lookup],
+    reader: ProbeConnection,
+) -> Result<Vec<Hit>, WriteError> {
+    let batches = batches(lookups, VALUES_PER_PROBE);
+    let query = |batch: &&[&Lookup]| {
+        probe::probe(probes.table, probes.generated, &probes.given.keys[batch[0].id.0], &literals(batch))
+    };
+    let results = read(link, reader, batches.iter().map(query).collect()).await?;
+
     let mut hits = Vec::new();
     for (batch, rows) in batches.into_iter().zip(results) {
         for mut row in rows {
             let digits = row.pop().flatten().unwrap_or_default();
-            let lookups = batch
-                .iter()
-                .zip(digits.iter())
-                .filter(|(_, has)| **has == b'1')
-                .map(|(lookup, _)| *lookup)
-                .collect();
+            let own = batch.iter().zip(digits.iter()).filter(|(_, has)| **has == b'1');
+            let lookups = own.map(|(lookup, _)| lookup.id).collect();
             hits.push(Hit { row: mysql_images::decode(probes.table, row).ok_or_else(altered)?, lookups });
         }
     }
     Ok(hits)
+}
+
+/// Splits the lookups into groups of at most `size`, each for one key.
+fn batches<'l>(lookups: &'l [&'l Lookup], size: usize) -> Vec<&'l [&'l Lookup]> {
+    let by_key = lookups.chunk_by(|one, next| one.id.0 == next.id.0);
+    by_key.flat_map(|lookups| lookups.chunks(size)).collect()
+}
+
+fn literals(batch: &[&Lookup]) -> Vec<Vec<String>> {
+    batch.iter().map(|lookup| lookup.literals.clone()).collect()
+}
+
+/// The rows of each query.
+async fn read(
+    link: &mut Link,
+    reader: ProbeConnection,
+    queries: Vec<String>,
+) -> Result<Vec<Vec<TextRow>>, WriteError> {
+    if queries.is_empty() {
+        return Ok(Vec::new());
+    }
+    match reader {
+        ProbeConnection::Service(visibility) => Ok(link.mysql.read_rows(visibility, &queries).await?),
+        ProbeConnection::Session(lock) => {
+            let queries = Vec::from_iter(queries.into_iter().map(|query| format!("{query} {lock}")));
+            link.server.query(&queries).await?.into_iter().map(rows_of).collect()
+        }
+    }
 }

@@ -78,6 +78,13 @@ impl Watched {
         self.before.iter().filter(move |row| !now.contains(&*row.key.bytes))
     }
 
+    /// Takes the after images of the watched rows among these, which were read after the statement.
+    pub(crate) fn found_again<'r>(&mut self, rows: impl Iterator<Item = &'r Captured>) {
+        let mut seen = HashSet::with_capacity(self.keys.len());
+        let watched = rows.filter(|row| self.keys.contains(&row.key.bytes) && seen.insert(&row.key.bytes));
+        self.after = watched.cloned().collect();
+    }
+
     /// Adds rows. `only_null`: the columns that change can only become NULL.
     pub(crate) fn add(&mut self, rows: &[Captured], effect: &RowEffect, only_null: bool) {
         self.before.extend(rows.iter().filter(|row| self.keys.insert(row.key.bytes.clone())).cloned());
