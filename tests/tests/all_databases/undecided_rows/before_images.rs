@@ -258,3 +258,58 @@ async fn a_bigint_compares_as_its_column_wherever_the_literal_stands() {
         }
     }
 }
+
+/// Beside many undecided rows, MySQL's query first tests whether a row may be one of them.
+async fn many_images_are_found_by_each_kind_of_key(kind: Kind) {
+    let keys = [
+        ("k int", "k", "i - 9"),
+        ("k bigint unsigned", "k", "18446744073709551500 + i"),
+        ("k varchar(9) COLLATE utf8mb4_general_ci", "k", "CONCAT('É', i)"),
+        ("k varchar(9) COLLATE utf8mb4_bin", "k", "CONCAT(IF(i % 2, 'a', 'A'), i DIV 2)"),
+        ("k char(9) CHARACTER SET latin1", "k", "CONCAT('é', i)"),
+        ("k binary(4)", "k", "i"),
+        ("k decimal(4, 2)", "k", "i / 4"),
+        ("k int", "k, i", "i % 4"),
+    ];
+    let (fixture, _) = start(kind, 0).await;
+    let mut reader = fixture.client(1).await;
+    for (number, (column, key, value)) in keys.into_iter().enumerate() {
+        let table = format!("keyed{number}");
+        let numbers = |first: usize, last: usize| {
+            format!(
+                "WITH RECURSIVE r AS (SELECT {first} AS i UNION ALL SELECT i + 1 FROM r WHERE i < {last})"
+            )
+        };
+        let insert =
+            |first, last| format!("INSERT INTO {table} {} SELECT {value}, i, i FROM r", numbers(first, last));
+        reader.must(&format!("CREATE TABLE {table} ({column}, i int, n int, PRIMARY KEY ({key}))")).await;
+        reader.must(&insert(1, 30)).await;
+        let reads =
+            [format!("SELECT SUM(n), COUNT(*) FROM {table}"), format!("SELECT i, n FROM {table} ORDER BY i")];
+        let changes = [
+            format!("UPDATE {table} SET n = NULLIF(0, i % 2) WHERE i % 3 = 0"),
+            format!("DELETE FROM {table} WHERE i % 3 = 0"),
+            insert(31, 40),
+        ];
+        for change in changes {
+            let committed = [reader.must(&reads[0]).await, reader.must(&reads[1]).await];
+            let mut writer = fixture.writer(&change).await;
+            for (read, committed) in reads.iter().zip(committed) {
+                let answer = fixture.without_wait(&writer, reader.run(read)).await.map(|answer| answer.rows);
+                assert_eq!(answer, Ok(committed), "{read} beside {change}");
+            }
+            roll_back(&mut writer).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn many_images_on_mariadb() {
+    many_images_are_found_by_each_kind_of_key(Kind::Maria).await;
+}
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn many_images_on_mysql() {
+    many_images_are_found_by_each_kind_of_key(Kind::MySql).await;
+}

@@ -135,23 +135,52 @@ fn comparable(table: &Table, column: usize, literal: String) -> String {
     }
 }
 
-/// The condition that finds a row by its key. `None` if a literal may not find it in the client's session.
-fn key_condition(table: &Table, row: &OldRow, context: ReadContext<'_>) -> Option<String> {
-    let equality = |(column, value): (usize, &Datum)| {
-        let kind = &table.columns[column].kind;
-        let is_exact = matches!(
-            kind,
-            ColumnKind::Number
-                | ColumnKind::Text(_)
-                | ColumnKind::Binary
-                | ColumnKind::Temporal
-                | ColumnKind::Name
-        ) || matches!(kind, ColumnKind::Char(_)) && !context.pads_char;
-        let literal = comparable(table, column, literal(kind, value).filter(|_| is_exact)?);
-        Some(format!("{} = {literal}", identifier(&table.columns[column].name)))
+/// A row's key as SQL.
+struct RowKey {
+    /// The condition that finds the row.
+    condition: String,
+    /// The literal of its first column.
+    first_value: String,
+}
+
+impl RowKey {
+    /// `None` if a literal may not find the row in the client's session.
+    fn of(table: &Table, row: &OldRow, context: ReadContext<'_>) -> Option<Self> {
+        let mut literals = Vec::new();
+        let mut equalities = Vec::new();
+        for (part, value) in table.key.parts.iter().zip(&row.key) {
+            let column = &table.columns[part.column];
+            let is_exact = matches!(
+                column.kind,
+                ColumnKind::Number
+                    | ColumnKind::Text(_)
+                    | ColumnKind::Binary
+                    | ColumnKind::Temporal
+                    | ColumnKind::Name
+            ) || matches!(column.kind, ColumnKind::Char(_)) && !context.pads_char;
+            let literal = comparable(table, part.column, literal(&column.kind, value).filter(|_| is_exact)?);
+            equalities.push(format!("{} = {literal}", identifier(&column.name)));
+            literals.push(literal);
+        }
+        Some(Self { condition: equalities.join(" AND "), first_value: literals.into_iter().next()? })
+    }
+}
+
+/// A cheap condition that all rows with these keys meet. The server tries the parts of a CASE or an OR one by one on each row that
+/// it scans, but searches a list of constants by bisection. `None` for a few keys, and for types whose `IN` may differ from their `=`.
+fn prefilter(table: &Table, keys: &[&RowKey]) -> Option<String> {
+    const FEW_KEYS: usize = 4;
+    let first = table.key.parts.first()?.column;
+    let is_listed = match table.columns[first].kind {
+        ColumnKind::Number => table.storage(first) == Storage::Plain,
+        ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Binary => true,
+        _ => false,
     };
-    let parts = table.key.parts.iter().map(|part| part.column).zip(&row.key).map(equality);
-    Some(parts.collect::<Option<Vec<_>>>()?.join(" AND "))
+    if !is_listed || keys.len() <= FEW_KEYS {
+        return None;
+    }
+    let values = Vec::from_iter(keys.iter().map(|key| key.first_value.as_str()));
+    Some(format!("{} IN ({})", identifier(&table.columns[first].name), values.join(", ")))
 }
 
 /// The query for these `columns`. `None` if one of them would become an expression that is not listed as safe for its use.
@@ -162,7 +191,7 @@ pub fn committed_rows(
     rows: &[OldRow],
     context: ReadContext<'_>,
 ) -> Option<String> {
-    let keys = rows.iter().map(|row| key_condition(table, row, context)).collect::<Option<Vec<_>>>()?;
+    let keys = rows.iter().map(|row| RowKey::of(table, row, context)).collect::<Option<Vec<_>>>()?;
     let has_deleted_row = rows.iter().any(|row| row.image.is_some() && row.changed.is_none());
 
     // The select list for the table's own rows. It must not be empty.
@@ -170,14 +199,14 @@ pub fn committed_rows(
     for column in columns {
         let name = identifier(&table.columns[column.index].name);
         let mut cases = String::new();
+        let mut changed_keys = Vec::new();
         for (row, key) in rows.iter().zip(&keys).filter(|_| !has_deleted_row) {
             if let (Some(image), Some(changed)) = (&row.image, &row.changed)
                 && changed.contains(&column.index)
             {
-                cases += &format!(
-                    "WHEN {key} THEN {} ",
-                    typed_value(table, column, image.0[column.index].as_ref())?
-                );
+                let value = typed_value(table, column, image.0[column.index].as_ref())?;
+                cases += &format!("WHEN {} THEN {value} ", key.condition);
+                changed_keys.push(key);
             }
         }
 
@@ -187,22 +216,28 @@ pub fn committed_rows(
         }
         widest_use(table, column, context).filter(|widest| column.used <= *widest)?;
         let own = own_value(table, column);
-        items.push(if cases.is_empty() {
-            format!("{own} AS {name}")
-        } else {
-            format!("CASE {cases}ELSE {own} END AS {name}")
+        items.push(match prefilter(table, &changed_keys) {
+            _ if cases.is_empty() => format!("{own} AS {name}"),
+            Some(may_be_changed) => {
+                format!("CASE WHEN {may_be_changed} THEN CASE {cases}ELSE {own} END ELSE {own} END AS {name}")
+            }
+            None => format!("CASE {cases}ELSE {own} END AS {name}"),
         });
     }
     let mut query = format!("SELECT {} FROM {} {}", select_list(items), qualified_name(table), context.hints);
 
     // The rows that it leaves out, and their images.
     let left_out =
-        Vec::from_iter(rows.iter().zip(keys).filter(|(row, _)| has_deleted_row || row.image.is_none()));
+        Vec::from_iter(rows.iter().zip(&keys).filter(|(row, _)| has_deleted_row || row.image.is_none()));
     if !left_out.is_empty() {
-        query += &format!(
-            " WHERE NOT ({})",
-            Vec::from_iter(left_out.iter().map(|(_, key)| key.as_str())).join(" OR ")
-        );
+        let keys = Vec::from_iter(left_out.iter().map(|(_, key)| *key));
+        let has_key = || Vec::from_iter(keys.iter().map(|key| key.condition.as_str())).join(" OR ");
+        let is_left_out = match prefilter(table, &keys) {
+            Some(is_listed) if table.key.parts.len() == 1 => is_listed,
+            Some(may_be_listed) => format!("{may_be_listed} AND ({})", has_key()),
+            None => has_key(),
+        };
+        query += &format!(" WHERE NOT ({is_left_out})");
     }
     let images = Vec::from_iter(left_out.iter().filter_map(|(row, _)| row.image.as_ref()));
     if !images.is_empty() {
