@@ -3,7 +3,8 @@
 use atone_protocol::LockKey;
 use std::collections::BTreeSet;
 
-/// The most keys in a sorted list. An insertion moves the keys after it, so more of them need a tree.
+/// The most keys that an insertion or a removal may move in a sorted list. Beyond that the set becomes a tree. The keys of a bulk
+/// write mostly come in the order of an index, and then stay in a list.
 const MAX_LISTED: usize = 64;
 /// A new list has room for this many.
 const USUAL_LIST: usize = 16;
@@ -54,16 +55,12 @@ impl KeySet {
                 list.insert(usize::from(*first < key), key);
                 self.0 = Keys::List(list);
             }
-            Keys::List(list) if list.len() == MAX_LISTED => {
-                let mut tree = BTreeSet::from_iter(list.drain(..));
-                tree.insert(key);
-                self.0 = Keys::Tree(tree);
-            }
-            Keys::List(list) => {
-                if let Err(place) = list.binary_search(&key) {
-                    list.insert(place, key);
-                }
-            }
+            Keys::List(list) if list.last().is_none_or(|last| *last < key) => list.push(key),
+            Keys::List(list) => match list.binary_search(&key) {
+                Ok(_) => {}
+                Err(place) if list.len() - place <= MAX_LISTED => list.insert(place, key),
+                Err(_) => self.0 = Keys::Tree(list.drain(..).chain([key]).collect()),
+            },
             Keys::Tree(tree) => {
                 tree.insert(key);
             }
@@ -71,6 +68,11 @@ impl KeySet {
     }
 
     pub fn remove(&mut self, key: &LockKey) {
+        if let Keys::List(list) = &mut self.0
+            && list.len() > MAX_LISTED
+        {
+            self.0 = Keys::Tree(list.drain(..).collect());
+        }
         if let Keys::Tree(tree) = &mut self.0 {
             tree.remove(key);
         } else {
@@ -183,7 +185,8 @@ mod tests {
     fn numbers() -> impl Strategy<Value = Vec<u8>> {
         prop_oneof![
             prop::collection::vec(0..3_u8, 0..3),
-            prop::collection::vec(any::<u8>(), 0..3 * MAX_LISTED)
+            prop::collection::vec(any::<u8>(), 0..3 * MAX_LISTED),
+            prop::collection::btree_set(any::<u8>(), 0..3 * MAX_LISTED).prop_map(Vec::from_iter)
         ]
     }
 

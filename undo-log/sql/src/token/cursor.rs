@@ -217,7 +217,9 @@ impl<'a> Cursor<'a> {
 
     /// Whether these keywords follow each other from this token on. A bar separates alternatives, as in `FOR UPDATE|SHARE`.
     pub fn is_phrase(self, at: usize, phrase: &str) -> bool {
-        (at..).zip(phrase.split(' ')).all(|(at, words)| words.split('|').any(|word| self.is(at, word)))
+        // Most tokens of a long statement are values and signs, for which the phrase is not taken apart.
+        self.kind(at) == Some(Kind::Word)
+            && (at..).zip(phrase.split(' ')).all(|(at, words)| words.split('|').any(|word| self.is(at, word)))
     }
 
     /// Whether this phrase stands anywhere. See [`Self::is_phrase`].

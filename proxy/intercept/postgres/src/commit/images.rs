@@ -16,7 +16,7 @@ use atone_proxy_branch::{AfterImages, BRANCH_BYTES, Change, CommitError};
 use atone_proxy_database::Postgres;
 use atone_proxy_io::memory::{Charge, for_images};
 use atone_sql::table::{Captured, Datum};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// The service account reads the before images that were not returned: it does not see the uncommitted changes, and
 /// the row locks keep the rows stable. Other changes are found by their foreign keys, or else by a search of their tables.
@@ -124,7 +124,8 @@ async fn find_before_images(
 ) -> Result<BeforeImages, CommitError> {
     let mut images = BeforeImages::default();
     let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
-    let mut seen = BTreeSet::new();
+    let mut seen =
+        HashSet::with_capacity_and_hasher(branch.changes.len(), foldhash::fast::RandomState::default());
     // If nothing else has written, the first statement on a row saw its before image.
     let all_returned = branch.specific.uncaptured.is_empty() && branch.specific.unexplained.is_empty();
     for left in left(branch).filter(|left| seen.insert((left.table, &left.row.key.bytes))) {
