@@ -8,13 +8,15 @@
 mod merged;
 mod mysql;
 mod postgres;
+mod statement;
 #[cfg(test)]
 mod tests;
 
 pub use merged::merged;
+pub use statement::{Parameter, Statement};
 
 use crate::record::{RowEntry, UndoRecord};
-use atone_sql::table::{Datum, Row, Table};
+use atone_sql::table::{Row, Table};
 use std::collections::BTreeSet;
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -25,23 +27,54 @@ pub enum Verdict<'r> {
     Undo(Vec<Step<'r>>),
     /// A dirty write, which an operator must resolve.
     Dirty(Vec<Dirty>),
-    /// The record does not fit the table's columns.
+    /// The record contradicts itself.
     Damaged(String),
 }
 
-/// One reverse statement.
+/// The undo of one change of one row. A large undo merges its steps, so a step's own statement is built only on demand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step<'r> {
-    /// Indexes into [`UndoRecord::rows`], the written row first. Steps that share a row keep their order.
+    /// Indexes into [`UndoRecord::rows`]. The last has the key at which the step finds its row. Steps that share a row keep their order.
     pub rows: Vec<usize>,
-    /// The statement.
-    pub sql: String,
-    /// PostgreSQL: its parameters, each in its type's binary form.
-    pub params: Vec<Option<Datum>>,
     /// The row as it is before the step; None when the step inserts it.
     pub from: Option<Cow<'r, Row>>,
     /// The row as it is after the step; None when the step deletes it.
     pub to: Option<Cow<'r, Row>>,
+}
+
+impl<'r> Step<'r> {
+    /// None if the row does not change.
+    fn new(rows: Vec<usize>, from: Option<Cow<'r, Row>>, to: Option<Cow<'r, Row>>) -> Option<Self> {
+        (from != to).then_some(Self { rows, from, to })
+    }
+
+    /// The record's entry for the row that it writes.
+    pub fn row_entry<'s>(&self, record: &'s UndoRecord) -> &'s RowEntry {
+        &record.rows[self.rows[self.rows.len() - 1]]
+    }
+
+    /// Its reverse SQL for `table`. The error says why the record does not fit that table's columns.
+    pub fn statement<'s>(&'s self, record: &'s UndoRecord, table: &Table) -> Result<Statement<'s>, String> {
+        let row_entry = self.row_entry(record);
+        let from = self.from.as_deref();
+        let to = self.to.as_deref();
+        if postgres::is_postgres(table) {
+            postgres::statement(table, row_entry, from, to)
+        } else {
+            mysql::statement(table, row_entry, from, to).map(Statement::from)
+        }
+    }
+}
+
+/// The reverse SQL of these steps. `tables` are the definitions of the record's tables.
+pub fn statements<'s>(
+    record: &'s UndoRecord,
+    tables: &[Table],
+    steps: &'s [Step<'_>],
+) -> Result<Vec<Statement<'s>>, String> {
+    let statement =
+        |step: &'s Step<'_>| step.statement(record, &tables[step.row_entry(record).table as usize]);
+    steps.iter().map(statement).collect()
 }
 
 /// A row that matches neither its after image nor its before image.
@@ -159,48 +192,49 @@ fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], f
     if !dirty.is_empty() {
         return Verdict::Dirty(dirty);
     }
-    let skip = Vec::from_iter(record.rows.iter().zip(current).map(|(row, current)| row.after != *current));
-    let mut state: Vec<Option<&Row>> = record.rows.iter().map(|r| r.after.as_ref()).collect();
-    let mut steps = Vec::new();
+    // A row that is neither dirty nor as the branch has left it has its before image already.
+    let is_restored =
+        Vec::from_iter(record.rows.iter().zip(current).map(|(row, current)| row.after != *current));
+    // Each row as the steps so far leave it.
+    let mut state: Vec<Option<&Row>> = record.rows.iter().map(|row| row.after.as_ref()).collect();
+    let mut steps = Vec::with_capacity(record.changes.len());
+    let mut add_step = |rows: Vec<usize>, from: Option<&'r Row>, to: Option<&'r Row>| {
+        steps.extend(Step::new(rows, from.map(Cow::Borrowed), to.map(Cow::Borrowed)));
+    };
     for change in record.changes.iter().rev() {
         let at = change.row as usize;
         let before = change.before.as_ref();
-        let mut take = |row: usize, rows: Vec<usize>, from: Option<&'r Row>, to: Option<&'r Row>| {
-            let row_entry = &record.rows[row];
-            let table = &tables[row_entry.table as usize];
-            steps.extend(step(table, row_entry, rows, from.map(Cow::Borrowed), to.map(Cow::Borrowed))?);
-            Ok(())
-        };
-        let taken = match change.moved_to.map(|to| to as usize) {
-            None if skip[at] => Ok(()),
-            None => take(at, vec![at], state[at], before),
-            Some(to) => {
-                let moved = std::mem::take(&mut state[to]);
-                match (skip[at], skip[to]) {
-                    // Move the same row back, so that references to its other keys stay intact.
-                    (false, false) if moved.is_some() && state[at].is_none() => {
-                        take(to, vec![at, to], moved, before)
-                    }
-                    // Neither key is as the move left it, so each is restored separately.
-                    (false, false) if forced => {
-                        take(to, vec![to], moved, None).and_then(|()| take(at, vec![at], state[at], before))
-                    }
-                    (false, false) => Err(
-                        "the undo record is inconsistent: a row with a changed key is missing at its new \
-                         key"
-                        .into(),
-                    ),
-                    // One end of the move is already restored.
-                    (false, true) => take(at, vec![at], state[at], before),
-                    (true, false) => take(to, vec![to], moved, None),
-                    (true, true) => Ok(()),
-                }
+        let at_old_key = std::mem::replace(&mut state[at], before);
+
+        // The usual change has kept the row's key.
+        let Some(to) = change.moved_to.map(|to| to as usize) else {
+            if !is_restored[at] {
+                add_step(vec![at], at_old_key, before);
             }
+            continue;
         };
-        if let Err(damaged) = taken {
-            return Verdict::Damaged(damaged);
+
+        // Move the same row back, so that references to its other keys stay intact.
+        let at_new_key = std::mem::take(&mut state[to]);
+        if !is_restored[at] && !is_restored[to] {
+            if at_new_key.is_some() && at_old_key.is_none() {
+                add_step(vec![at, to], at_new_key, before);
+                continue;
+            }
+            if !forced {
+                let why =
+                    "the undo record is inconsistent: a row with a changed key is missing at its new key";
+                return Verdict::Damaged(why.to_owned());
+            }
         }
-        state[at] = before;
+
+        // The two keys are not as the move has left them, so each is restored by itself.
+        if !is_restored[to] {
+            add_step(vec![to], at_new_key, None);
+        }
+        if !is_restored[at] {
+            add_step(vec![at], at_old_key, before);
+        }
     }
     Verdict::Undo(steps)
 }
@@ -231,36 +265,18 @@ fn vanished(
     origin.into_iter().filter_map(gone).collect()
 }
 
-/// None if the row does not change.
-fn step<'r>(
-    table: &Table,
-    row_entry: &RowEntry,
-    rows: Vec<usize>,
-    from: Option<Cow<'r, Row>>,
-    to: Option<Cow<'r, Row>>,
-) -> Result<Option<Step<'r>>, String> {
-    let statement = match postgres::is_postgres(table) {
-        true => postgres::statement(table, row_entry, from.as_deref(), to.as_deref())?,
-        false => {
-            mysql::statement(table, row_entry, from.as_deref(), to.as_deref())?.map(|sql| (sql, Vec::new()))
-        }
-    };
-    Ok(statement.map(|(sql, params)| Step { rows, sql, params, from, to }))
-}
-
 /// MySQL: the UPDATE that writes these columns of a restored row once more, unless the row equals `image`. `row` is its index in the record.
-pub fn rewrite_columns<'r>(
+pub fn rewrite_columns(
     table: &Table,
     record: &UndoRecord,
     row: usize,
-    image: Cow<'r, Row>,
+    image: &Row,
     columns: &BTreeSet<usize>,
-) -> Option<Step<'r>> {
+) -> Option<Statement<'static>> {
     if columns.is_empty() {
         return None;
     }
-    let sql = mysql::rewrite(table, &record.rows[row], &image, columns)?;
-    Some(Step { rows: vec![row], sql, params: Vec::new(), from: Some(image.clone()), to: Some(image) })
+    mysql::rewrite(table, &record.rows[row], image, columns).map(Statement::from)
 }
 
 /// Splits an in-place update in two, with NULL in the changing unique columns in between. This resolves rows
@@ -272,8 +288,7 @@ pub fn apart<'r>(
     nullable: &[bool],
 ) -> Option<[Step<'r>; 2]> {
     let (&[at], Some(from), Some(to)) = (whole.rows.as_slice(), &whole.from, &whole.to) else { return None };
-    let row_entry = &record.rows[at];
-    let table = &tables[row_entry.table as usize];
+    let table = &tables[record.rows[at].table as usize];
     let mut between = from.clone().into_owned();
     for column in unique_columns(table) {
         let gets = from.0[column] != to.0[column] && to.0[column].is_some();
@@ -281,7 +296,7 @@ pub fn apart<'r>(
             between.0[column] = None;
         }
     }
-    let part = |from, to| step(table, row_entry, vec![at], Some(from), Some(to)).ok().flatten();
+    let part = |from, to| Step::new(vec![at], Some(from), Some(to));
     Some([part(from.clone(), Cow::Owned(between.clone()))?, part(Cow::Owned(between), to.clone())?])
 }
 
@@ -289,12 +304,11 @@ pub fn apart<'r>(
 /// which cannot be NULL. None if the step is of another kind.
 pub fn recreated<'r>(record: &UndoRecord, tables: &[Table], whole: &Step<'r>) -> Option<[Step<'r>; 2]> {
     let (&[at], Some(from), Some(to)) = (whole.rows.as_slice(), &whole.from, &whole.to) else { return None };
-    let row_entry = &record.rows[at];
-    let table = &tables[row_entry.table as usize];
+    let table = &tables[record.rows[at].table as usize];
     // An index on an expression may use any column.
     let has_expression = table.derived.iter().any(|index| !index.links());
     (has_expression || unique_columns(table).any(|column| from.0[column] != to.0[column])).then_some(())?;
-    let part = |from, to| step(table, row_entry, vec![at], from, to).ok().flatten();
+    let part = |from, to| Step::new(vec![at], from, to);
     Some([part(Some(from.clone()), None)?, part(None, Some(to.clone()))?])
 }
 

@@ -2,7 +2,7 @@
 
 use mysql_async::{DriverError, IoError};
 use std::{error::Error, io};
-use tokio_postgres::error::Severity;
+use tokio_postgres::error::{Severity, SqlState};
 
 /// Too many connections, and a shutdown in progress.
 const MYSQL_UNAVAILABLE: [u16; 2] = [1040, 1053];
@@ -170,6 +170,14 @@ impl BackendError {
         matches!(self, Self::Database { source: Cause::Postgres(error), .. } if error.as_db_error().is_some())
     }
 
+    /// PostgreSQL: the code of the server's error.
+    pub(crate) fn sql_state(&self) -> Option<&SqlState> {
+        match self {
+            Self::Database { source: Cause::Postgres(error), .. } => error.code(),
+            _ => None,
+        }
+    }
+
     /// PostgreSQL: a server error that is not known to pass by itself.
     pub fn is_permanent(&self) -> bool {
         self.is_server_error() && self.refusal().is_some()
@@ -179,7 +187,7 @@ impl BackendError {
     pub(crate) fn denied_to(self, owner: &str) -> Self {
         match &self {
             Self::Database { source: source @ Cause::Postgres(error), .. }
-                if error.code() == Some(&tokio_postgres::error::SqlState::INSUFFICIENT_PRIVILEGE) =>
+                if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) =>
             {
                 Self::OwnerCode(format!("of {owner}"), source.to_string())
             }
@@ -189,7 +197,7 @@ impl BackendError {
 
     /// PostgreSQL: the CHECK of a table or domain has rejected a value.
     pub(crate) fn is_check_violation(&self) -> bool {
-        let violation = Some(&tokio_postgres::error::SqlState::CHECK_VIOLATION);
+        let violation = Some(&SqlState::CHECK_VIOLATION);
         matches!(self, Self::Database { source: Cause::Postgres(error), .. } if error.code() == violation)
     }
 
@@ -197,7 +205,7 @@ impl BackendError {
     pub fn is_lock_wait(&self) -> bool {
         match self {
             Self::Database { source: Cause::Postgres(error), .. } => {
-                error.code() == Some(&tokio_postgres::error::SqlState::LOCK_NOT_AVAILABLE)
+                error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)
             }
             _ => false,
         }

@@ -8,15 +8,17 @@
 //! 1. `hold`: short-lived row locks.
 //! 2. `service`: [`Backend`], with the rules that both dialects share.
 //! 3. `mysql`, `postgres`: each dialect's connections and SQL.
-//! 4. `catalog`, `lineage`, `primary`: what both keep of a database.
-//! 5. `pool_limits`, `grant`, `table_rights`: the sizes and timeouts of their pools, and the rights of accounts.
-//! 6. `finding`: the result of a check.
-//! 7. `error`, `own_tables`, `reloadable`, `shared_query`, `signature`: plain types, and the signature of an undo record.
+//! 4. `batched_rows`: the requests and results of an undo in batches.
+//! 5. `catalog`, `lineage`, `primary`: what both keep of a database.
+//! 6. `pool_limits`, `grant`, `table_rights`: the sizes and timeouts of their pools, and the rights of accounts.
+//! 7. `finding`: the result of a check.
+//! 8. `error`, `own_tables`, `reloadable`, `shared_query`, `signature`: plain types, and the signature of an undo record.
 
 #![allow(missing_docs, reason = "only the proxy's own crates use its items")]
 // The compiler follows nested futures to prove that they are `Send`.
 #![recursion_limit = "256"]
 
+mod batched_rows;
 mod catalog;
 mod error;
 mod finding;
@@ -35,6 +37,7 @@ mod signature;
 mod table_rights;
 
 pub use atone_sql::outline::blind_queries;
+pub use batched_rows::{Found, KeyedRows, Locked, Needed, Taken};
 pub use catalog::column_limits::ColumnLimits;
 pub use catalog::counters::{
     CounterColumns, DeclaredCounters, automatic_columns, quantity_columns, version_column,
@@ -42,7 +45,7 @@ pub use catalog::counters::{
 pub use catalog::entry::{
     DialectEntry, Entry, MySqlEntry, Neighborhood, PostgresEntry, Reach, Reference, Tables,
 };
-pub use catalog::entry::{ForeignKeys, KeyedRows, Parent, RowSecurity};
+pub use catalog::entry::{ForeignKeys, Parent, RowSecurity};
 pub use catalog::expressions::{COPIED_SETTINGS, TIME_ZONE};
 pub use catalog::id_tables::ID_TABLES;
 pub use catalog::schema_version::Version;
@@ -57,7 +60,7 @@ pub use own_tables::Writability;
 pub use own_tables::{Stored, UNDO_LOG};
 pub use postgres::{
     Attempt, Family, Follow, HELD_LIMIT, Hba, HbaVerdict, ImageQuery, KnockOn, Places, Postgres,
-    UndoStatement, may_finish, rows_per_query, unfinishable,
+    UndoStatement, may_finish, rows_per_query, rows_per_statement, unfinishable,
 };
 pub use primary::PrimaryInfo;
 pub use service::claim::keep;

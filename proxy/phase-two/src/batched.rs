@@ -1,17 +1,16 @@
-//! The undo of a small branch in four round trips: guard and record; lock and read; reverse and verify; commit. As a table's
-//! owner on PostgreSQL, it takes three more.
+//! The undo of a small branch in four round trips: guard and record; lock and read; reverse and verify; commit.
 //!
 //! It uses cached table definitions and the recorded order of changes. If anything is not as expected, the undo starts
 //! again step by step, which can reorder steps and say why it is blocked.
 
-use super::rows::{keeps_keys, keys_of, place_rows};
+use super::rows::{keeps_columns, keeps_keys, keys_of, place_rows};
 use atone_protocol::planted::{Bug, planted};
 use atone_proxy_database::Signer;
-use atone_proxy_database::{Backend, BackendError, DeclaredCounters, Entry, KeyedRows, Tx};
+use atone_proxy_database::{Backend, BackendError, DeclaredCounters, Entry, KeyedRows, Locked, Needed, Tx};
 use atone_sql::table::{Captured, Row};
 use atone_undo_log::{
     record::{Shape, UndoRecord},
-    reverse::{Verdict, as_found, reverse},
+    reverse::{Verdict, as_found, reverse, statements},
 };
 use std::sync::Arc;
 
@@ -33,8 +32,7 @@ pub(crate) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
     for (at, shape) in record.tables.iter().enumerate() {
         let entry = backend.entry_for_batched_undo(&shape.schema, &shape.name).await.ok()??;
         let table = entry.restorable().ok()?;
-        if entry.has_suppressed_triggers()
-            || entry.depends_on_session()
+        if entry.depends_on_session()
             || table.is_keyless()
             || Shape::of(table) != **shape
             || !(entry.cascades.is_empty() || keeps_keys(record, at, table))
@@ -43,7 +41,30 @@ pub(crate) async fn entries(backend: &Backend, record: &UndoRecord) -> Option<Ve
         }
         entries.push(entry);
     }
+    let suppresses_triggers = entries.iter().any(|entry| entry.has_suppressed_triggers());
+    if suppresses_triggers
+        && entries.iter().enumerate().any(|(at, entry)| needs_trigger_checks(record, at, entry))
+    {
+        return None;
+    }
     Some(entries)
+}
+
+/// Whether the undo of a table may violate a foreign key or a deferrable key. PostgreSQL checks those by triggers, so it does not
+/// check them while triggers are suppressed.
+fn needs_trigger_checks(record: &UndoRecord, at: usize, entry: &Entry) -> bool {
+    let (Some(keys), Ok(table)) = (&entry.suppressible_foreign_keys, &entry.table) else { return true };
+    if entry.has_deferrable_keys() {
+        return true;
+    }
+    let referencing = keys.parents.iter().flat_map(|key| &key.columns).map(|(own, _)| own);
+    let referenced = keys.children.iter().flat_map(|key| &key.columns).map(|(_, own)| own);
+    let stored = |name: &String| table.columns.iter().position(|column| column.name == *name);
+    match referencing.chain(referenced).map(stored).collect::<Option<Vec<_>>>() {
+        Some(columns) => !columns.is_empty() && !keeps_columns(record, at, &columns),
+        // An image does not show a generated column.
+        None => true,
+    }
 }
 
 /// Restores the rows and marks the record undone. After `false`, the transaction must be rolled back.
@@ -71,16 +92,33 @@ async fn attempt(
     let wanted = Vec::from_iter(entries.iter().zip(&tables).enumerate().map(|(at, (entry, table))| {
         KeyedRows { entry, table, keys: keys_of(&record, at), keeps_keys: keeps_keys(&record, at, table) }
     }));
-    let Some(current) = in_order(&record, tx.lock_rows(&wanted).await?) else { return Ok(false) };
+
+    // Lock the rows. If they are not read yet, plan as if nobody had changed them, and compare them below.
+    let declared = |at: usize| counters.for_undo(&entries[at]);
+    let needed = if record.needs_rebase(declared) { Needed::Rows } else { Needed::Tables };
+    let (current, is_assumed) = match tx.lock_rows(&wanted, needed).await? {
+        Locked::Rows(rows) => (in_order(&record, Some(rows)), false),
+        Locked::Tables => (Some(record.rows.iter().map(|row| row.after.clone()).collect()), true),
+        Locked::Mismatch => return Ok(false),
+    };
+    let Some(current) = current else { return Ok(false) };
+
+    // Plan the steps.
     if planted(Bug::CounterRestoresImage) {
         record = as_found(&record, &current);
     }
-    let (Ok(()), Verdict::Undo(steps)) =
-        (record.rebase(&current, |at| counters.for_undo(&entries[at])), reverse(&record, &tables, &current))
-    else {
+    if record.rebase(&current, declared).is_err() {
         return Ok(false);
-    };
-    let restored = in_order(&record, tx.take_all(&steps, (signer.xid, signer.branch), &wanted).await?);
+    }
+    let Verdict::Undo(steps) = reverse(&record, &tables, &current) else { return Ok(false) };
+    let Ok(steps) = statements(&record, &tables, &steps) else { return Ok(false) };
+
+    // Take them, and verify the rows on both sides.
+    let taken = tx.take_all(&steps, (signer.xid, signer.branch), &wanted).await?;
+    if is_assumed && in_order(&record, taken.before).as_ref() != Some(&current) {
+        return Ok(false);
+    }
+    let restored = in_order(&record, taken.after);
     Ok(restored.is_some_and(|rows| rows.iter().map(Option::as_ref).eq(record.first_images())))
 }
 

@@ -9,7 +9,7 @@ use atone_protocol::resolutions::{Operator, Previewed, Remedy, Reply, Request, S
 use atone_protocol::{BranchId, UndoKey, Xid};
 use atone_proxy_database::{Backend, BackendError, Signer, SigningKey, Tx};
 use atone_sql::table::{Datum, Row};
-use atone_undo_log::reverse::{Verdict, force, reverse};
+use atone_undo_log::reverse::{Verdict, force, reverse, statements};
 use std::{collections::HashMap, sync::Arc};
 
 /// The rows that the newer branches of a preview would leave, by schema, table and canonical key.
@@ -123,7 +123,10 @@ fn result_of(backend: &Backend, found: &Found, remedy: Remedy) -> Result<Vec<Opt
     remedy::adjust(backend, &mut record, &entries, &found.current, remedy);
     let plan = if remedy == Remedy::Restore { force } else { reverse };
     match plan(&record, &tables, &found.current) {
-        Verdict::Undo(_) => Ok(record.first_images().into_iter().map(|row| row.cloned()).collect()),
+        Verdict::Undo(steps) => {
+            statements(&record, &tables, &steps)?;
+            Ok(record.first_images().into_iter().map(|row| row.cloned()).collect())
+        }
         Verdict::Dirty(rows) => Err(remedy::in_words(&rows)),
         Verdict::Damaged(why) => Err(why),
     }

@@ -4,17 +4,18 @@ use super::copies::Copies;
 use atone_proxy_database::{BackendError, Entry, Tx};
 use atone_sql::table::{Captured, Datum, Row, Table};
 use atone_undo_log::record::{Dropped, UndoRecord};
-use std::{collections::BTreeMap, sync::Arc};
+use foldhash::fast::RandomState;
+use std::{collections::HashMap, sync::Arc};
 
 /// Whether the branch only updated rows of this table, and changed no value that a foreign key references.
 pub(crate) fn keeps_keys(record: &UndoRecord, at: usize, table: &Table) -> bool {
-    let same = |(before, after): (&Row, &Row)| {
-        table
-            .referenced
-            .iter()
-            .flat_map(|key| &key.parts)
-            .all(|part| before.0.get(part.column) == after.0.get(part.column))
-    };
+    let referenced = table.referenced.iter().flat_map(|key| &key.parts).map(|part| part.column);
+    keeps_columns(record, at, &Vec::from_iter(referenced))
+}
+
+/// Whether the branch only updated rows of this table, and changed neither their keys nor these columns.
+pub(crate) fn keeps_columns(record: &UndoRecord, at: usize, columns: &[usize]) -> bool {
+    let same = |(before, after): (&Row, &Row)| columns.iter().all(|at| before.0.get(*at) == after.0.get(*at));
     record.changes.iter().all(|change| {
         let row = &record.rows[change.row as usize];
         row.table as usize != at
@@ -59,7 +60,8 @@ pub(crate) fn place_rows(
     read: Vec<Captured>,
     current: &mut [Option<Row>],
 ) -> bool {
-    let mut found: BTreeMap<Datum, Row> = read.into_iter().map(|c| (c.key.bytes, c.row)).collect();
+    let mut found: HashMap<Datum, Row, RandomState> =
+        read.into_iter().map(|c| (c.key.bytes, c.row)).collect();
     for (row, place) in record.rows.iter().zip(current).filter(|(row, _)| row.table as usize == at) {
         *place = found.remove(&row.canonical);
     }

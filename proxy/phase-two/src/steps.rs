@@ -6,11 +6,11 @@
 
 use super::triggers;
 use super::{restore::Undo, stop::Stop};
-use atone_proxy_database::{Entry, Reference, rows_per_query};
+use atone_proxy_database::{Entry, Reference, rows_per_statement};
 use atone_sql::table::{Row, Table};
 use atone_undo_log::{
     record::UndoRecord,
-    reverse::{Step, apart, merged, recreated},
+    reverse::{Statement, Step, apart, merged, recreated},
 };
 use std::{
     borrow::Cow,
@@ -133,11 +133,20 @@ impl Undo<'_> {
         steps: &[&Step<'_>],
     ) -> Result<bool, Stop> {
         let (at, entry) = entry_of(record, entries, steps[0]);
-        let Some(step) = entry.table.as_ref().ok().and_then(|table| merged(table, steps)) else {
-            return Ok(false);
-        };
+        let Ok(table) = &entry.table else { return Ok(false) };
+        let Some(statement) = merged(table, steps) else { return Ok(false) };
+
+        // The rows are locked, so one that has no children now gets none to which its step would cascade.
+        for reference in &entry.cascades {
+            let firing = steps.iter().filter(|step| fires(table, reference, step));
+            let rows = Vec::from_iter(firing.filter_map(|step| step.from.as_deref()));
+            if !rows.is_empty() && self.tx.any_is_referenced(entry, reference, &rows).await? {
+                return Ok(false);
+            }
+        }
+
         let quiet = entry.suppressible_foreign_keys.is_some() && entry.has_suppressed_triggers();
-        match self.tx.take(entry, &step, quiet).await {
+        match self.tx.take(entry, &statement, quiet).await {
             Ok(()) => {
                 self.unchecked.extend(quiet.then_some(at));
                 Ok(true)
@@ -172,6 +181,7 @@ impl Undo<'_> {
                 && exact
                 && let Some([delete, insert]) = recreated(record, tables, step)
             {
+                let delete = statement_of(record, entry, &delete)?;
                 self.tx.take(entry, &delete, entry.suppressible_foreign_keys.is_some()).await?;
                 self.unchecked.insert(at);
                 *step = Cow::Owned(insert);
@@ -192,7 +202,8 @@ impl Undo<'_> {
         let (at, entry) = entry_of(record, entries, step);
         let quiet = entry.suppressible_foreign_keys.is_some()
             && (entry.has_suppressed_triggers() || how == Strategy::Unchecked);
-        match self.tx.take(entry, step, quiet).await {
+        let statement = statement_of(record, entry, step)?;
+        match self.tx.take(entry, &statement, quiet).await {
             Ok(()) => {
                 if quiet {
                     self.unchecked.insert(at);
@@ -204,7 +215,7 @@ impl Undo<'_> {
             }
             Err(error) if error.is_order_dependent() => {
                 // InnoDB refuses to delete a self-referencing row.
-                let gone = self.tx.delete_self_referencing(entry, step).await?;
+                let gone = self.tx.delete_self_referencing(entry, step, &statement).await?;
                 Ok((!gone).then_some(Stop::Failed(error)))
             }
             Err(error) => Err(Stop::Failed(error)),
@@ -373,9 +384,18 @@ impl Undo<'_> {
 
 /// The table that a step writes, and its index in the record.
 fn entry_of<'e>(record: &UndoRecord, entries: &'e [Arc<Entry>], step: &Step<'_>) -> (usize, &'e Entry) {
-    let row = step.rows.last().and_then(|row| record.rows.get(*row));
-    let at = row.map_or(0, |row| row.table as usize);
+    let at = step.row_entry(record).table as usize;
     (at, &entries[at])
+}
+
+/// The reverse SQL of one step.
+fn statement_of<'s>(
+    record: &'s UndoRecord,
+    entry: &Entry,
+    step: &'s Step<'_>,
+) -> Result<Statement<'s>, Stop> {
+    let table = entry.table.as_ref().map_err(|why| Stop::Blocked(why.clone()))?;
+    step.statement(record, table).map_err(Stop::Blocked)
 }
 
 /// The index in the record of the table that has this foreign key.
@@ -403,7 +423,7 @@ fn fires(table: &Table, reference: &Reference, step: &Step<'_>) -> bool {
 }
 
 /// The first steps, as far as they do the same to different rows of one table and fit into one statement. None of
-/// them is postponed or may cascade.
+/// them is postponed.
 fn alike<'s, 'r>(
     record: &UndoRecord,
     entries: &[Arc<Entry>],
@@ -427,9 +447,8 @@ fn alike<'s, 'r>(
             && bytes <= MERGED_BYTES
             && !waiting.contains(&row)
             && rows.insert(row)
-            && !entry.cascades.iter().any(|reference| fires(table, reference, step))
     };
-    steps.iter().map(|step| &**step).take(rows_per_query(table.columns.len())).take_while(fits).collect()
+    steps.iter().map(|step| &**step).take(rows_per_statement(table)).take_while(fits).collect()
 }
 
 /// The rows of the record whose next step deletes them.

@@ -9,7 +9,7 @@ use atone_proxy_database::Entry;
 use atone_sql::{mysql::analyze::Verb, table::Row};
 use atone_undo_log::{
     record::UndoRecord,
-    reverse::{Step, rewrite_columns},
+    reverse::{Statement, Step, rewrite_columns},
 };
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -43,12 +43,12 @@ pub(crate) fn check(
 
 /// For a step that has inserted a row again: the UPDATE that gives it its old values where a trigger has set others.
 /// It cannot wait for the other steps, because the next row might get the same default in a unique column.
-pub(crate) fn correction<'r>(entry: &Entry, record: &UndoRecord, step: &Step<'r>) -> Option<Step<'r>> {
+pub(crate) fn correction(entry: &Entry, record: &UndoRecord, step: &Step<'_>) -> Option<Statement<'static>> {
     if step.from.is_some() || entry.analyzed_triggers().is_empty() {
         return None;
     }
     let columns = entry.columns_set_in_undo(Verb::Insert);
-    rewrite_columns(entry.table.as_ref().ok()?, record, *step.rows.last()?, step.to.clone()?, &columns)
+    rewrite_columns(entry.table.as_ref().ok()?, record, *step.rows.last()?, step.to.as_deref()?, &columns)
 }
 
 /// A row that is not as its before image after the undo's steps.
@@ -91,12 +91,11 @@ impl<'r> Difference<'r> {
     }
 
     /// The UPDATE that writes the differing columns once more, if a trigger may have set them.
-    pub(crate) fn correction(&self) -> Option<Step<'r>> {
+    pub(crate) fn correction(&self) -> Option<Statement<'static>> {
         if !self.may_be_from_trigger() {
             return None;
         }
-        let before = std::borrow::Cow::Borrowed(self.before?);
-        rewrite_columns(self.entry.table.as_ref().ok()?, self.record, self.row, before, &self.columns)
+        rewrite_columns(self.entry.table.as_ref().ok()?, self.record, self.row, self.before?, &self.columns)
     }
 
     /// Why the rollback is blocked.

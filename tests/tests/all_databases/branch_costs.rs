@@ -1,6 +1,6 @@
 //! What a tagged branch and its undo cost the database: round trips, plans and scans.
 
-use crate::shop::{Shop, pooled, run};
+use crate::shop::{Shop, kinds, pooled, run};
 use atone_tests::servers::{Database, Durability, Kind, RoundTripCounter};
 use atone_tests::session::Session;
 use atone_tests::tier;
@@ -40,15 +40,14 @@ async fn round_trips(counter: &RoundTripCounter, connection: usize, session: &mu
 #[ignore = "extended tier"]
 async fn an_order_takes_few_round_trips() {
     // The driver for PostgreSQL also closes its three statements.
-    // As the tables' owner, an undo has three more: its two calls travel alone, and it looks for deferred triggers.
     const AS_SERVICE: &str = "trusted_owners = ['app']";
     for (kind, keys, own, service, undo) in [
         (Kind::MySql, "", 2, 0, 4),
         (Kind::Maria, "", 2, 0, 4),
         (Kind::Pg18, AS_SERVICE, 3, 0, 4),
         (Kind::Pg15, AS_SERVICE, 3, 1, 4),
-        (Kind::Pg18, "", 3, 0, 7),
-        (Kind::Pg15, "", 3, 1, 7),
+        (Kind::Pg18, "", 3, 0, 4),
+        (Kind::Pg15, "", 3, 1, 4),
     ] {
         // MySQL spreads connections over 16 table caches. While the proxy's new connections still fill those, the count of opened
         // tables keeps changing, and each change costs a query.
@@ -137,4 +136,60 @@ async fn under_auto_a_trigger_causes_no_scan_of_a_large_table() {
     run(session, &format!("INSERT INTO t (id) VALUES (3) /*atone_xid='{xid}'*/; SELECT atone_rollback('{xid}'); SELECT pg_stat_force_next_flush()")).await;
     assert_eq!(run(session, "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relname = 'log'").await, "0");
     assert_eq!(run(direct, "SELECT count(*) FROM log").await, rows.to_string());
+}
+
+/// The round trips of all connections during the rollback of this write.
+async fn undo_round_trips(counter: &RoundTripCounter, session: &mut Session, write: &str) -> usize {
+    let xid = run(session, "SELECT atone_create()").await;
+    run(session, &format!("{write} /*atone_xid='{xid}'*/")).await;
+    let before = counter.total();
+    assert_eq!(run(session, &format!("SELECT atone_rollback('{xid}')")).await, "rolled_back");
+    counter.total() - before
+}
+
+#[tokio::test]
+async fn an_update_of_a_table_with_a_trigger_is_undone_in_four_round_trips() {
+    let mut shop = Shop::start(Kind::Pg15).await;
+    let direct = &mut shop.direct().await;
+    run(direct, "CREATE TABLE child (id int PRIMARY KEY, t int REFERENCES t); \
+        CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN NEW.s = 'fired';RETURN NEW;END$$; \
+        CREATE TRIGGER stamp BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION stamp()").await;
+    let counter = RoundTripCounter::to(shop.database().port()).unwrap();
+    for keys in ["", "trusted_owners = ['app']"] {
+        shop.restart_at(counter.port(), keys);
+        let session = &mut pooled(&shop).await;
+        // Background queries can only raise a count.
+        let mut least = usize::MAX;
+        for _ in 0..20 {
+            least = least.min(undo_round_trips(&counter, session, "UPDATE t SET v = 0 WHERE id = 1").await);
+        }
+        assert!(least <= 4, "{keys}: {least}");
+        assert_eq!(run(direct, "SELECT v, count(s) FROM t WHERE id = 1 GROUP BY v").await, "10 0");
+    }
+}
+
+/// The undo deletes new rows of a table with a cascading foreign key only if they have no children.
+#[tokio::test]
+async fn new_parents_are_examined_and_deleted_together() {
+    const ROWS: usize = 400;
+    for kind in kinds() {
+        let mut shop = Shop::start(kind).await;
+        let direct = &mut shop.direct().await;
+        run(direct, "CREATE TABLE child (id int PRIMARY KEY, t int, FOREIGN KEY (t) REFERENCES t (id) ON DELETE CASCADE)").await;
+        let counter = RoundTripCounter::to(shop.database().port()).unwrap();
+        shop.restart_at(counter.port(), "");
+        let session = &mut pooled(&shop).await;
+        let rows = Vec::from_iter((0..ROWS).map(|at| format!("({})", at + 100))).join(", ");
+        let insert = format!("INSERT INTO t (id) VALUES {rows}");
+        let round_trips = undo_round_trips(&counter, session, &insert).await;
+        assert!(round_trips < ROWS / 2, "{kind:?}: {round_trips}");
+        assert_eq!(shop.totals().await, "2 30");
+
+        // One of them gets a child behind the proxy.
+        let xid = run(session, "SELECT atone_create()").await;
+        run(session, &format!("{insert} /*atone_xid='{xid}'*/")).await;
+        run(direct, "INSERT INTO child VALUES (1, 333)").await;
+        assert_eq!(run(session, &format!("SELECT atone_rollback('{xid}')")).await, "blocked", "{kind:?}");
+        assert_eq!(run(direct, "SELECT t FROM child").await, "333", "{kind:?}");
+    }
 }

@@ -104,6 +104,10 @@ impl Server {
         sql::one(&self.direct().await, "SELECT string_agg(t::text, ' ' ORDER BY id) FROM t").await.unwrap()
     }
 
+    pub(crate) fn log(&self) -> String {
+        std::fs::read_to_string(self.database.dir().join("log")).unwrap()
+    }
+
     pub(crate) async fn secret_was_used(&self) -> bool {
         self.admin.query_one("SELECT is_called FROM public.secret", &[]).await.unwrap().get(0)
     }

@@ -1,7 +1,7 @@
 //! A connection of the service account keeps the functions through which statements run as a table's owner. The owner gains nothing
 //! from that. The tests use PostgreSQL 15, where those functions also read the before images.
 
-use crate::owner_code::{Server, TRAPS};
+use crate::owner_code::{Server, TRAPS, WRITES};
 use atone_tests::postgres::sql;
 use atone_tests::servers::{Kind, Proxy};
 use atone_tests::wait;
@@ -124,7 +124,7 @@ async fn the_code_of_another_owner_cannot_call_them() {
             FOR own IN SELECT proname FROM pg_proc WHERE pronamespace = pg_my_temp_schema() AND proowner = 'app'::regrole LOOP
                 PERFORM nextval('theirs.tries');
                 BEGIN
-                    EXECUTE format('SELECT pg_temp.%I($1, ROW(1))', own.proname) USING 'SELECT nextval(''shop.of_app'')::oid, NULL::bytea';
+                    EXECUTE format('SELECT pg_temp.%I(ROW($1, 1))', own.proname) USING 'SELECT nextval(''shop.of_app'')::oid, NULL::bytea';
                 EXCEPTION WHEN OTHERS THEN NULL; END;
             END LOOP;
             RETURN true;
@@ -161,6 +161,7 @@ async fn code_that_is_added_while_an_undo_waits_for_a_row_gains_nothing() {
         (alter_functions, "rolled_back"),
         (hold_cursor, "rolled_back"),
         (replace_statements, "blocked"),
+        ("EXECUTE 'DEALLOCATE ALL'", "blocked"),
     ] {
         let functions = format!(
             "CREATE FUNCTION act() RETURNS int LANGUAGE plpgsql AS $$ DECLARE own record; BEGIN
@@ -202,7 +203,7 @@ async fn code_that_is_added_to_a_domain_just_before_the_call_gains_nothing() {
     let server = Server::start(Kind::Pg15).await;
     let proxy = server.proxy_with("");
     let add_code = "CREATE FUNCTION public.add_code() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
-            IF current_query() LIKE '%EXECUTE params.%' THEN ALTER DOMAIN shop.plain ADD CHECK (shop.f(VALUE) > 0) NOT VALID; END IF;
+            IF current_query() LIKE '%atone_as_owner%INSERT INTO%' THEN ALTER DOMAIN shop.plain ADD CHECK (shop.f(VALUE) > 0) NOT VALID; END IF;
         END $$;
         CREATE EVENT TRIGGER add_code ON ddl_command_end WHEN TAG IN ('CREATE FUNCTION') EXECUTE FUNCTION public.add_code()";
     server.admin.batch_execute(add_code).await.unwrap();
@@ -230,5 +231,88 @@ async fn code_that_is_added_to_a_domain_just_before_the_call_gains_nothing() {
         );
         let added = "SELECT FROM pg_constraint WHERE contypid = 'shop.plain'::regtype";
         assert_eq!(!server.admin.query(added, &[]).await.unwrap().is_empty(), is_accepted, "{column}");
+    }
+}
+
+#[tokio::test]
+async fn the_server_keeps_the_plans_of_reads_and_undos() {
+    const ROUNDS: usize = 30;
+    let (server, proxy) = warm(TABLE).await;
+    let log_plans = "ALTER SYSTEM SET debug_print_plan = on";
+    server.admin.batch_execute(log_plans).await.unwrap();
+    server.admin.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+    for _ in 0..ROUNDS {
+        update_and_roll_back(&server, &proxy, "SELECT").await;
+    }
+    // The log names the function for each statement that is planned within it. A further connection of a pool plans its own.
+    let log = server.log();
+    let plans = log.matches("PL/pgSQL function pg_temp").count();
+    assert!(log.contains("PLANNEDSTMT") && plans < ROUNDS, "{plans}");
+}
+
+/// A connection has room for only so many functions that keep their plans.
+#[tokio::test]
+async fn many_different_undos_share_a_function() {
+    const COLUMNS: usize = 90;
+    let columns = Vec::from_iter((0..COLUMNS).map(|at| format!("c{at} int DEFAULT 0"))).join(", ");
+    let (server, proxy) = warm(&format!("CREATE TABLE t (id int PRIMARY KEY, n int, {columns})")).await;
+    let (app, before) = (server.app(&proxy).await, server.rows().await);
+    for at in 0..COLUMNS {
+        sql::begin(&app).await.unwrap();
+        app.batch_execute(&format!("UPDATE t SET c{at} = 1 WHERE id = 1")).await.unwrap();
+        assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back");
+    }
+    assert_eq!(server.rows().await, before);
+    let most = "SELECT max(n) FROM (SELECT count(*) AS n FROM pg_proc WHERE proname LIKE 'atone%' GROUP BY pronamespace) each";
+    let most: i64 = server.admin.query_one(most, &[]).await.unwrap().get(0);
+    assert!(most < 70, "{most}");
+}
+
+/// Inside a function, these names also mean its variables.
+#[tokio::test]
+async fn tables_and_columns_may_have_the_names_of_variables() {
+    let (server, proxy) = warm(TABLE).await;
+    let (app, direct) = (server.app(&proxy).await, server.direct().await);
+    for (table, key, other) in [
+        ("params", "f3", "f2"),
+        ("a", "found", "atone_0"),
+        ("b", "atone_1", "params"),
+        ("\"$1\"", "\"$2\"", "\"'\""),
+    ] {
+        let create = format!(
+            "CREATE TABLE {table} ({key} int PRIMARY KEY, {other} int); INSERT INTO {table} VALUES (1, 2), (2, 1), (3, 3)"
+        );
+        direct.batch_execute(&create).await.unwrap();
+        sql::begin(&app).await.unwrap();
+        for write in [
+            format!("UPDATE {table} SET {other} = 0 WHERE {key} = 1"),
+            format!("INSERT INTO {table} VALUES (4, 4)"),
+        ] {
+            app.batch_execute(&write).await.unwrap();
+        }
+        assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back", "{table}");
+        let rows =
+            sql::one(&direct, &format!("SELECT string_agg(t::text, '' ORDER BY t) FROM {table} t")).await;
+        assert_eq!(rows.unwrap().as_deref(), Some("(1,2)(2,1)(3,3)"), "{table}");
+    }
+}
+
+/// One call takes the steps before the proxy has seen the rows. It must not commit them over a direct write.
+#[tokio::test]
+async fn a_direct_write_blocks_an_undo_in_one_call() {
+    for (write, direct_write) in [
+        (WRITES[0], "UPDATE t SET n = 99 WHERE id = 1"),
+        (WRITES[0], "DELETE FROM t WHERE id = 1"),
+        (WRITES[1], "INSERT INTO t VALUES (2, 99)"),
+        (WRITES[2], "UPDATE t SET n = 99 WHERE id = 3"),
+    ] {
+        let (server, proxy) = warm(TABLE).await;
+        let app = server.app(&proxy).await;
+        sql::begin(&app).await.unwrap();
+        app.batch_execute(write).await.unwrap();
+        server.direct().await.batch_execute(direct_write).await.unwrap();
+        let written = server.rows().await;
+        assert_eq!(sql::rollback(&app).await.unwrap(), "blocked", "{direct_write}");
+        assert_eq!(server.rows().await, written, "{direct_write}");
     }
 }

@@ -36,6 +36,10 @@ impl UndoRecord {
         if !key.eq(now.key.parts.iter().map(|part| Some(&now.columns[part.column].name))) {
             return Err("its key was changed".into());
         }
+        if conversions.iter().all(|how| matches!(how, Some(Conversion::None))) {
+            self.tables[at] = Shape::of(&now.project(&used)).into();
+            return Ok(used);
+        }
         let of_key: Vec<Conversion> =
             shape.key.iter().filter_map(|column| conversions[*column as usize]).collect();
         let convert = |row: &mut Row| {

@@ -39,6 +39,13 @@ struct Places {
 }
 
 impl UndoRecord {
+    /// Whether [`Self::rebase`] may change the images, so that the undo's steps depend on the current rows.
+    pub fn needs_rebase(&self, declared: impl Fn(usize) -> DeclaredColumns) -> bool {
+        let has_effect =
+            |declared: DeclaredColumns| !declared.ignored.is_empty() || !declared.row_versions.is_empty();
+        !self.counters.is_empty() || (0..self.tables.len()).map(declared).any(has_effect)
+    }
+
     /// Rewrites the images as if the branch's counter updates had come last. `current` are its rows now. An ordinary undo
     /// then subtracts what the branch added, and still notices changes to other columns. `declared` takes the index of a table.
     pub fn rebase(

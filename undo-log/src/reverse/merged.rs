@@ -1,6 +1,6 @@
 //! One reverse statement for many rows of a table.
 
-use super::{Step, mysql, postgres, unique_columns};
+use super::{Statement, Step, mysql, postgres, unique_columns};
 use atone_sql::table::ColumnKind;
 use atone_sql::table::{Many, Row, Table};
 
@@ -11,9 +11,8 @@ impl Step<'_> {
     }
 }
 
-/// One step with the effect of these, which are alike and write different rows of `table`. It has no images. None if
-/// they must run one by one.
-pub fn merged<'r>(table: &Table, steps: &[&Step<'_>]) -> Option<Step<'r>> {
+/// One statement with the effect of these steps, which are alike and write different rows of `table`. None if they must run one by one.
+pub fn merged<'s>(table: &Table, steps: &[&'s Step<'_>]) -> Option<Statement<'s>> {
     let from: Vec<&Row> = steps.iter().filter_map(|step| step.from.as_deref()).collect();
     let to: Vec<&Row> = steps.iter().filter_map(|step| step.to.as_deref()).collect();
     let is_postgres = postgres::is_postgres(table);
@@ -41,10 +40,9 @@ pub fn merged<'r>(table: &Table, steps: &[&Step<'_>]) -> Option<Step<'r>> {
         let changed = (0..table.columns.len()).filter(|column| changes(*column)).collect();
         Many::Update(to, changed)
     };
-    let (sql, params) = match is_postgres {
-        true => postgres::statement_for_many(table, &many)?,
-        false => (mysql::statement_for_many(table, &many)?, Vec::new()),
-    };
-    let rows = steps.iter().flat_map(|step| &step.rows).copied().collect();
-    Some(Step { rows, sql, params, from: None, to: None })
+    if is_postgres {
+        postgres::statement_for_many(table, &many)
+    } else {
+        mysql::statement_for_many(table, &many).map(Statement::from)
+    }
 }

@@ -7,13 +7,13 @@ use atone_sql::mysql::sql::identifier;
 use atone_sql::table::{Column, ColumnKind, Datum, Many, Row, Table};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The statement that takes a row from one state to another. None if they are equal.
+/// The statement that takes a row from one state to another.
 pub(crate) fn statement(
     table: &Table,
     row_entry: &RowEntry,
     from: Option<&Row>,
     to: Option<&Row>,
-) -> Result<Option<String>, String> {
+) -> Result<String, String> {
     let damaged = || {
         format!("a value of {} row {} does not match its column's type", table.full_name(), row_entry.shown)
     };
@@ -31,12 +31,10 @@ pub(crate) fn statement(
     };
     let names = || table.columns.iter().map(|c| identifier(&c.name));
     Ok(match (from, to) {
-        (None, None) => None,
-        (Some(from), Some(to)) if from == to => None,
-        (Some(_), None) => Some(format!("DELETE FROM {target} WHERE {}", key()?)),
+        (_, None) => format!("DELETE FROM {target} WHERE {}", key()?),
         (None, Some(to)) => {
             let names: Vec<String> = names().collect();
-            Some(format!("INSERT INTO {target} ({}) VALUES ({})", names.join(", "), values(to)?.join(", ")))
+            format!("INSERT INTO {target} ({}) VALUES ({})", names.join(", "), values(to)?.join(", "))
         }
         // Unchanged columns are omitted, except temporal ones: ON UPDATE CURRENT_TIMESTAMP must not overwrite
         // the old value.
@@ -47,7 +45,7 @@ pub(crate) fn statement(
                     pairs.push(format!("{} = {}", identifier(&column.name), literal(column, &to.0[at])?));
                 }
             }
-            Some(format!("UPDATE {target} SET {} WHERE {}", pairs.join(", "), key()?))
+            format!("UPDATE {target} SET {} WHERE {}", pairs.join(", "), key()?)
         }
     })
 }

@@ -1,57 +1,53 @@
 //! Reverse statements for PostgreSQL: values are parameters in binary form, never text.
 
-use crate::images::postgres::{Matching, equals, target};
+use super::{Parameter, Statement};
+use crate::images::postgres::{Matching, array_types, equals, rows_of_arrays, target};
 use crate::record::RowEntry;
 use atone_sql::postgres::quote;
-use atone_sql::table::{Column, ColumnKind, Datum, Many, Row, Table};
-
-/// A statement and its parameters.
-type Statement = (String, Vec<Option<Datum>>);
+use atone_sql::table::{Column, ColumnKind, Many, Row, Table};
 
 /// Whether it is a PostgreSQL table.
 pub(crate) fn is_postgres(table: &Table) -> bool {
     table.columns.iter().any(|c| matches!(c.kind, ColumnKind::Postgres(_)))
 }
 
-/// The statement that takes a row from one state to another. None if they are equal.
-pub(crate) fn statement(
+/// The statement that takes a row from one state to another.
+pub(crate) fn statement<'r>(
     table: &Table,
-    row_entry: &RowEntry,
-    from: Option<&Row>,
-    to: Option<&Row>,
-) -> Result<Option<Statement>, String> {
+    row_entry: &'r RowEntry,
+    from: Option<&'r Row>,
+    to: Option<&'r Row>,
+) -> Result<Statement<'r>, String> {
     let mut values = Values { table, params: Vec::new() };
     let target = target(table);
     let sql = match (from, to) {
-        (None, None) => return Ok(None),
-        (Some(from), Some(to)) if from == to => return Ok(None),
         (Some(from), None) if table.is_keyless() => {
             let copies = Matching::rows(table, &[from]);
-            values.params.extend(copies.params.iter().map(|(_, value)| value.map(Datum::from)));
+            values.params.extend(copies.params.iter().map(|(_, value)| Parameter::Value(*value)));
             let one = copies.select("t.tableoid, t.ctid", table);
             format!("DELETE FROM {target} WHERE (tableoid, ctid) = ({one} LIMIT 1)")
         }
         (Some(_), Some(_)) if table.is_keyless() => {
             return Err("the undo record updates a row without a key".into());
         }
-        (Some(_), None) => format!("DELETE FROM {target} WHERE {}", values.key(row_entry)?),
+        (_, None) => format!("DELETE FROM {target} WHERE {}", values.key(row_entry)?),
         (None, Some(to)) => values.insert(&[to])?,
         // Unchanged columns are omitted, because an UPDATE cannot assign a GENERATED ALWAYS identity column.
         (Some(from), Some(to)) => {
             let mut pairs = Vec::new();
             for (at, column) in table.columns.iter().enumerate() {
                 if from.0[at] != to.0[at] {
-                    pairs.push(format!("{} = {}", quote(&column.name), values.add(at, to.0[at].clone())?));
+                    pairs.push(format!("{} = {}", quote(&column.name), values.add(at, to.0[at].as_deref())?));
                 }
             }
             format!("UPDATE {target} SET {} WHERE {}", pairs.join(", "), values.key(row_entry)?)
         }
     };
-    Ok(Some((sql, values.params)))
+    Ok(Statement { sql, params: values.params })
 }
 
 /// None if a column has no PostgreSQL type.
-pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<Statement> {
+pub(crate) fn statement_for_many<'r>(table: &Table, many: &Many<'r>) -> Option<Statement<'r>> {
     let (mut values, target) = (Values { table, params: Vec::new() }, target(table));
     let key: Vec<usize> = table.key.parts.iter().map(|part| part.column).collect();
     // The list of values is `v`, and its first columns are the key.
@@ -64,7 +60,7 @@ pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<State
         Many::Insert(rows) => values.insert(rows).ok()?,
         Many::Delete(rows) if table.is_keyless() => {
             let copies = Matching::rows(table, rows);
-            values.params.extend(copies.params.iter().map(|(_, value)| value.map(Datum::from)));
+            values.params.extend(copies.params.iter().map(|(_, value)| Parameter::Value(*value)));
             // Without MATERIALIZED, the planner may run the search again for each row of a table that it thinks is small.
             format!(
                 "DELETE FROM {target} WHERE (tableoid, ctid) IN (WITH chosen AS MATERIALIZED ({}) TABLE chosen)",
@@ -85,7 +81,7 @@ pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<State
             )
         }
     };
-    Some((sql, values.params))
+    Some(Statement { sql, params: values.params })
 }
 
 fn equals_for(column: &Column) -> String {
@@ -96,14 +92,14 @@ fn equals_for(column: &Column) -> String {
 }
 
 /// The parameters so far.
-struct Values<'t> {
+struct Values<'t, 'r> {
     table: &'t Table,
-    params: Vec<Option<Datum>>,
+    params: Vec<Parameter<'r>>,
 }
 
-impl Values<'_> {
+impl<'r> Values<'_, 'r> {
     /// Adds a parameter for a column, and returns its placeholder.
-    fn add(&mut self, column: usize, value: Option<Datum>) -> Result<String, String> {
+    fn add(&mut self, column: usize, value: Option<&'r [u8]>) -> Result<String, String> {
         let column = &self.table.columns[column];
         let ColumnKind::Postgres(kind) = &column.kind else {
             return Err(format!(
@@ -112,22 +108,28 @@ impl Values<'_> {
                 self.table.full_name()
             ));
         };
-        self.params.push(value);
+        self.params.push(Parameter::Value(value));
         Ok(format!("${}::{kind}", self.params.len()))
     }
 
-    /// VALUES with these columns of the rows.
-    fn list(&mut self, rows: &[&Row], columns: &[usize]) -> Result<String, String> {
+    /// A query for these columns of the rows. They are named `column1`, `column2` and so on, as those of VALUES are.
+    fn list(&mut self, rows: &[&'r Row], columns: &[usize]) -> Result<String, String> {
+        if rows.len() > 1 && array_types(self.table, columns).is_some() {
+            let query = rows_of_arrays(self.table, columns, self.params.len());
+            let array = |at: &usize| Parameter::Array(rows.iter().map(|row| row.0[*at].as_deref()).collect());
+            self.params.extend(columns.iter().map(array));
+            return Ok(query);
+        }
         let mut list = Vec::new();
         for row in rows {
-            let given = columns.iter().map(|at| self.add(*at, row.0[*at].clone()));
+            let given = columns.iter().map(|at| self.add(*at, row.0[*at].as_deref()));
             list.push(format!("({})", given.collect::<Result<Vec<_>, _>>()?.join(", ")));
         }
         Ok(format!("VALUES {}", list.join(", ")))
     }
 
     /// The INSERT of these rows. An identity column gets its old value back.
-    fn insert(&mut self, rows: &[&Row]) -> Result<String, String> {
+    fn insert(&mut self, rows: &[&'r Row]) -> Result<String, String> {
         let table = self.table;
         let names: Vec<String> = table.columns.iter().map(|c| quote(&c.name)).collect();
         Ok(format!(
@@ -140,13 +142,13 @@ impl Values<'_> {
     }
 
     /// The condition that finds the row.
-    fn key(&mut self, row_entry: &RowEntry) -> Result<String, String> {
+    fn key(&mut self, row_entry: &'r RowEntry) -> Result<String, String> {
         let mut conditions = Vec::new();
         let table = self.table;
         for (part, value) in table.key.parts.iter().zip(&row_entry.key) {
             let column = &table.columns[part.column];
             let same = equals_for(column);
-            let value = self.add(part.column, Some(value.clone()))?;
+            let value = self.add(part.column, Some(value))?;
             conditions.push(format!("{} {same} {value}", quote(&column.name)));
         }
         Ok(conditions.join(" AND "))

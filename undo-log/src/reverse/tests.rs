@@ -1,6 +1,6 @@
 //! Tests of undo plans, including key changes and forced undos.
 
-use super::{Verdict, as_found, force, reverse};
+use super::{Parameter, Step, Verdict, as_found, force, reverse};
 use crate::record::{Change, RowEntry, Shape, UndoRecord};
 use atone_sql::table::{Column, ColumnKind, Key, KeyPart, Row, Table};
 
@@ -54,9 +54,13 @@ fn record(after: Vec<Option<Row>>, changes: Vec<(u32, Option<Row>, Option<u32>)>
     }
 }
 
+fn shown(record: &UndoRecord, step: &Step<'_>) -> String {
+    format!("{:?} {}", step.rows, step.statement(record, &table()).unwrap().sql)
+}
+
 fn steps(record: &UndoRecord, current: &[Option<Row>]) -> Vec<String> {
     match reverse(record, &[table()], current) {
-        Verdict::Undo(steps) => steps.into_iter().map(|s| format!("{:?} {}", s.rows, s.sql)).collect(),
+        Verdict::Undo(steps) => steps.iter().map(|step| shown(record, step)).collect(),
         other => vec![format!("{other:?}")],
     }
 }
@@ -173,9 +177,17 @@ fn values_of_postgresql_are_parameters() {
             time_zone: None,
         };
         let Verdict::Undo(steps) = reverse(&record, &[postgres_table()], &[after]) else { panic!() };
-        undone.extend(steps.into_iter().map(|s| (s.sql, s.params)));
+        for step in &steps {
+            let statement = step.statement(&record, &postgres_table()).unwrap();
+            let values = statement.params.iter().map(|parameter| match parameter {
+                Parameter::Value(value) => value.map(<[u8]>::to_vec),
+                Parameter::Array(_) => panic!("one row needs no array"),
+            });
+            undone.push((statement.sql.clone(), Vec::from_iter(values)));
+        }
     }
-    let (id, glad) = (Some(b"\0\x01".into()), Some(b"glad".into()));
+    let id = Some(b"\0\x01".to_vec());
+    let glad = Some(b"glad".to_vec());
     assert_eq!(
         undone,
         [
@@ -197,7 +209,7 @@ fn values_of_postgresql_are_parameters() {
 fn forced(record: &UndoRecord, current: &[Option<Row>]) -> Vec<String> {
     let found = as_found(record, current);
     match force(&found, &[table()], current) {
-        Verdict::Undo(steps) => steps.into_iter().map(|s| format!("{:?} {}", s.rows, s.sql)).collect(),
+        Verdict::Undo(steps) => steps.iter().map(|step| shown(record, step)).collect(),
         other => vec![format!("{other:?}")],
     }
 }

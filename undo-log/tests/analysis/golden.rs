@@ -265,8 +265,11 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
     };
     let record = UndoRecord::decode(&record.encode()).expect("what was written");
     match reverse(&record, std::slice::from_ref(&table), &left) {
-        Verdict::Undo(statements) => statements.iter().for_each(|s| {
-            let _ = writeln!(page, "  undo     {}", s.sql);
+        Verdict::Undo(steps) => steps.iter().for_each(|step| {
+            let _ = match step.statement(&record, &table) {
+                Ok(statement) => writeln!(page, "  undo     {}", statement.sql),
+                Err(why) => writeln!(page, "  undo     {:?}", Verdict::Damaged(why)),
+            };
         }),
         verdict => {
             let _ = writeln!(page, "  undo     {verdict:?}");

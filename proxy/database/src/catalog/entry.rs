@@ -7,7 +7,7 @@ use super::schema_version::Confirmed;
 use atone_protocol::enlistment::enlisted_name;
 use atone_sql::{
     postgres::RowChange,
-    table::{Captured, ColumnDefault, ColumnKind, Datum, Table},
+    table::{ColumnDefault, ColumnKind, Table},
 };
 use atone_undo_log::{
     images::postgres::{IndexValues, Layout, TableKeys},
@@ -484,15 +484,3 @@ pub struct Reference {
     /// An UPDATE of the referenced columns cascades to the child.
     pub on_update: bool,
 }
-
-/// Some rows of one table, by key.
-pub struct KeyedRows<'a> {
-    pub entry: &'a Entry,
-    pub table: &'a Table,
-    pub keys: Vec<Vec<Datum>>,
-    /// See [`Tx::rows`](crate::Tx::rows).
-    pub keeps_keys: bool,
-}
-
-/// The rows that exist, table by table. `None` if a table does not match its entry.
-pub(crate) type Found = Option<Vec<Vec<Captured>>>;

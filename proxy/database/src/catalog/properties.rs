@@ -26,6 +26,16 @@ impl Entry {
         }
     }
 
+    /// Whether it may have a unique key that is checked only at the end of a statement or transaction.
+    pub fn has_deferrable_keys(&self) -> bool {
+        match &self.specific {
+            DialectEntry::MySql(_) => false,
+            DialectEntry::Postgres(postgres) => {
+                postgres.layout.as_ref().is_none_or(|layout| !layout.deferrable.is_empty())
+            }
+        }
+    }
+
     /// Whether a trigger rules out every undo. On MySQL the undo fires the triggers, and checks what they do.
     pub fn has_blocking_triggers(&self) -> bool {
         match &self.specific {

@@ -1,9 +1,12 @@
 //! The two round trips of a batched undo on MySQL and MariaDB.
 
 use super::{reads::bytes, tx::Tx, version};
-use crate::{BackendError, KeyedRows, catalog::entry::Found};
+use crate::{
+    BackendError,
+    batched_rows::{Found, KeyedRows},
+};
 use atone_protocol::{BranchId, Xid};
-use atone_undo_log::{images::mysql as mysql_images, reverse::Step};
+use atone_undo_log::{images::mysql as mysql_images, reverse::Statement};
 use mysql_async::Row;
 
 impl Tx {
@@ -23,7 +26,7 @@ impl Tx {
 
     pub(crate) async fn take_all(
         &mut self,
-        steps: &[Step<'_>],
+        steps: &[Statement<'_>],
         (xid, branch): (Xid, BranchId),
         wanted: &[KeyedRows<'_>],
     ) -> Result<Found, BackendError> {

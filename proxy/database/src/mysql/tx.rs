@@ -18,7 +18,7 @@ use atone_sql::{
 use atone_undo_log::images::mysql::MySqlColumn;
 use atone_undo_log::{
     images::{mysql as mysql_images, mysql::Scope},
-    reverse::Step,
+    reverse::{Statement, Step},
 };
 use mysql_async::{Conn, prelude::Queryable};
 use std::{sync::Arc, time::Instant};
@@ -240,7 +240,7 @@ impl Tx {
     }
 
     /// Runs a step. With `unchecked`, foreign keys are neither checked nor cascaded.
-    pub async fn take(&mut self, step: &Step<'_>, unchecked: bool) -> Result<(), BackendError> {
+    pub async fn take(&mut self, step: &Statement<'_>, unchecked: bool) -> Result<(), BackendError> {
         if unchecked {
             self.set_foreign_key_checks(false).await?;
         }
@@ -293,10 +293,34 @@ impl Tx {
         Ok(found.is_some())
     }
 
+    pub(crate) async fn any_is_referenced(
+        &mut self,
+        entry: &Entry,
+        reference: &Reference,
+        rows: &[&Row],
+    ) -> Result<bool, BackendError> {
+        let Ok(table) = &entry.table else { return Ok(true) };
+        let value = |row: &&Row| {
+            let literal = |(_, parent): &(String, String)| {
+                let at = table.column(parent)?;
+                row.0[at]
+                    .as_deref()
+                    .map_or(Some("NULL".to_owned()), |value| table.columns[at].kind.literal(value))
+            };
+            reference.columns.iter().map(literal).collect::<Option<Vec<_>>>()
+        };
+        let Some(values) = rows.iter().map(value).collect::<Option<Vec<_>>>() else { return Ok(true) };
+        let columns = Vec::from_iter(reference.columns.iter().map(|(child, _)| child.as_str()));
+        let query = first_child(reference, &mysql_images::probe::has_values(&columns, &values));
+        let found: Option<u8> = self.conn.query_first(query).await.map_err(|e| self.wrap(e))?;
+        Ok(found.is_some())
+    }
+
     pub(crate) async fn delete_self_referencing(
         &mut self,
         entry: &Entry,
         step: &Step<'_>,
+        delete: &Statement<'_>,
     ) -> Result<bool, BackendError> {
         let (Ok(table), Some(row), None) = (&entry.table, step.from.as_deref(), step.to.as_deref()) else {
             return Ok(false);
@@ -313,7 +337,7 @@ impl Tx {
             }
         }
         // No other row references it, and none can start to: the row is locked.
-        self.take(step, true).await.map(|()| true)
+        self.take(delete, true).await.map(|()| true)
     }
 
     async fn set_foreign_key_checks(&mut self, on: bool) -> Result<(), BackendError> {
@@ -363,11 +387,11 @@ fn children(table: &Table, reference: &Reference, row: &Row) -> Option<String> {
         let key: Option<Vec<String>> = own.collect();
         conditions.push(format!("NOT ({})", key?.join(" AND ")));
     }
+    Some(first_child(reference, &conditions.join(" AND ")))
+}
+
+/// The query that finds and locks one row of the referencing table.
+fn first_child(reference: &Reference, condition: &str) -> String {
     let (schema, name) = &reference.child;
-    Some(format!(
-        "SELECT 1 FROM {}.{} WHERE {} LIMIT 1 FOR UPDATE",
-        identifier(schema),
-        identifier(name),
-        conditions.join(" AND ")
-    ))
+    format!("SELECT 1 FROM {}.{} WHERE {condition} LIMIT 1 FOR UPDATE", identifier(schema), identifier(name))
 }

@@ -14,21 +14,38 @@ pub(super) const BEGIN: &str = "BEGIN; SET LOCAL enable_seqscan = off";
 /// The setting of [`BEGIN`] alone.
 pub(super) const BY_KEY: &str = "SET LOCAL enable_seqscan = off";
 
-/// A statement, or several without parameters and rows.
+/// How a request is sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    /// As text. It may have several statements, and has no parameters or rows.
+    Command,
+    /// As a statement that stays prepared.
+    Prepared,
+    /// As an unnamed statement.
+    Unnamed,
+}
+
+/// One part of a batch.
 pub(super) struct Request<'a> {
     sql: Cow<'a, str>,
     params: Vec<Param<'a>>,
-    is_command: bool,
+    form: Form,
 }
 
 impl<'a> Request<'a> {
-    /// The server infers the parameters of type `UNKNOWN`.
-    pub(crate) fn new(sql: impl Into<Cow<'a, str>>, params: Vec<Param<'a>>) -> Self {
-        Self { sql: sql.into(), is_command: params.is_empty(), params }
+    /// A statement that stays prepared. The server infers the parameters of type `UNKNOWN`.
+    pub(crate) fn query(sql: impl Into<Cow<'a, str>>, params: Vec<Param<'a>>) -> Self {
+        Self { sql: sql.into(), params, form: Form::Prepared }
     }
 
+    /// A statement that the server parses only when its turn has come.
+    pub(crate) fn once(sql: impl Into<Cow<'a, str>>, params: Vec<Param<'a>>) -> Self {
+        Self { sql: sql.into(), params, form: Form::Unnamed }
+    }
+
+    /// Statements without parameters and rows.
     pub(crate) fn command(sql: impl Into<Cow<'a, str>>) -> Self {
-        Self::new(sql, Vec::new())
+        Self { sql: sql.into(), params: Vec::new(), form: Form::Command }
     }
 }
 
@@ -59,7 +76,7 @@ impl Connection {
 }
 
 async fn prepare(client: &Connection, request: &Request<'_>) -> Result<Option<Statement>, Error> {
-    if request.is_command {
+    if request.form != Form::Prepared {
         return Ok(None);
     }
     client.statement_for(&request.sql, &request.params).await.map(Some)
@@ -74,11 +91,13 @@ async fn execute(
         Some(statement) => {
             client.query(&statement, &Vec::from_iter(request.params.iter().map(|(value, _)| *value))).await
         }
+        None if request.form == Form::Unnamed => client.query_typed(&request.sql, &request.params).await,
         None => client.batch_execute(&request.sql).await.map(|()| Vec::new()),
     }
 }
 
-async fn run(client: &Connection, requests: &[Request<'_>]) -> Result<Vec<Vec<Row>>, Error> {
+/// Like [`Session::batch`], but the prepared statements stay after an error.
+pub(super) async fn run(client: &Connection, requests: &[Request<'_>]) -> Result<Vec<Vec<Row>>, Error> {
     let mut running = Vec::with_capacity(requests.len());
     for request in requests {
         running.push(execute(client, request, prepare(client, request).await?));
@@ -94,8 +113,7 @@ impl Session {
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<Vec<Row>, BackendError> {
-        let request = Request { sql: sql.into(), params: params.to_vec(), is_command: false };
-        Ok(self.batch(&[request]).await?.pop().unwrap_or_default())
+        Ok(self.batch(&[Request::query(sql, params.to_vec())]).await?.pop().unwrap_or_default())
     }
 
     /// The types that the server infers for a statement's parameters. The statement stays prepared, so the server is asked only once.

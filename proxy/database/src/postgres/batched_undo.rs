@@ -1,28 +1,30 @@
 //! The two middle parts of a batched undo on PostgreSQL: it locks and reads the rows, and then restores and reads them again.
 //!
-//! The service account does each in one round trip. For a table's owner each is one [call of a function](super::as_owner), because the
-//! session must be cleaned and checked after every call.
+//! Each takes one round trip. A table's owner does both in one [call of a function](super::as_owner) where it can, because the session
+//! must be cleaned and checked after every call. The first round trip then only locks and examines the tables.
 
 use super::{
     BackendError, Entry, Postgres,
     as_owner::{PARAMS_AS_OWNER, Query},
-    batch::Request,
+    batch::{BY_KEY, Request},
     neighbors::assert_no_authors,
+    owner_function::{Texts, may_be_outdated},
     owners::{assert_owner, assert_trusted, qualified},
     pool::Param,
-    raw_values::Raw,
-    runner::Runner,
-    tx::{MARK_UNDONE, Tx, bound, number, parameters, signed, text},
+    raw_values::RawParameter,
+    tx::{MARK_UNDONE, SUPPRESS_TRIGGERS, Tx, bound, number, parameters, signed, text, typed},
     version,
 };
-use crate::{KeyedRows, catalog::entry::Found};
+use crate::batched_rows::{Found, KeyedRows, Locked, Needed, Taken};
 use atone_protocol::{BranchId, Xid};
-use atone_undo_log::{images::postgres::images_after, reverse::Step};
+use atone_undo_log::{images::postgres::images_after, reverse::Statement};
 use std::sync::Arc;
 use tokio_postgres::{Row, types::Type};
 
 /// The types of the columns of [`Reads::sql`].
 const COLUMNS: &[&str] = &["int8", "oid", "bytea"];
+/// Checks the constraints that would otherwise wait for the commit.
+const CHECK_CONSTRAINTS: &str = "SET CONSTRAINTS ALL IMMEDIATE";
 
 impl Postgres {
     /// The entry that this name had last, if an undo in batches may write that table.
@@ -51,23 +53,30 @@ impl Postgres {
 
 /// One statement that locks and reads the wanted rows of all tables.
 struct Reads<'k> {
-    /// Each row of its result has the index of its table, and then its image.
+    /// Each row of its result has the number of its table, and then its image.
     sql: String,
-    keys: Vec<(Raw<'k>, Type)>,
+    keys: Vec<(RawParameter<'k>, Type)>,
 }
 
 impl<'k> Reads<'k> {
-    /// `also` are further parts of its WITH clause, which have the first `params_before` parameters.
-    fn new(wanted: &'k [KeyedRows<'_>], also: Option<&str>, params_before: usize) -> Self {
+    /// `also` are further parts of its WITH clause, which have the first `params_before` parameters. The tables are numbered from
+    /// `first_number` on.
+    fn new(
+        wanted: &'k [KeyedRows<'_>],
+        also: Option<&str>,
+        params_before: usize,
+        first_number: usize,
+    ) -> Self {
         let mut parts = Vec::from_iter(also.map(str::to_owned));
+        let mut reads = Vec::new();
         let mut keys = Vec::new();
-        for (at, rows) in wanted.iter().enumerate() {
+        for (number, rows) in (first_number..).zip(wanted) {
             let lock = if rows.keeps_keys { "NO KEY UPDATE" } else { "UPDATE" };
             let images = images_after(params_before + keys.len(), rows.table, rows.keys.len());
-            parts.push(format!("r{at} AS ({images} FOR {lock})"));
+            parts.push(format!("r{number} AS ({images} FOR {lock})"));
+            reads.push(format!("SELECT {number}::pg_catalog.int8, * FROM r{number}"));
             keys.extend(parameters(rows.entry, &rows.keys));
         }
-        let reads = Vec::from_iter((0..wanted.len()).map(|at| format!("SELECT {at}::int8, * FROM r{at}")));
         Self { sql: format!("WITH {} {}", parts.join(", "), reads.join(" UNION ALL ")), keys }
     }
 }
@@ -77,11 +86,21 @@ fn owner_of<'a>(rows: &KeyedRows<'a>) -> Option<&'a String> {
     rows.entry.as_postgres().runs_as_owner.as_ref()
 }
 
+/// Whether a step on this table may run a query on another. Suppressing its triggers also suppresses its foreign keys.
+fn may_reach_neighbors(entry: &Entry) -> bool {
+    let postgres = entry.as_postgres();
+    postgres.has_neighbors && !(postgres.has_triggers && postgres.is_simple)
+}
+
 impl Tx {
-    pub(crate) async fn lock_rows(&mut self, wanted: &[KeyedRows<'_>]) -> Result<Found, BackendError> {
+    pub(crate) async fn lock_rows(
+        &mut self,
+        wanted: &[KeyedRows<'_>],
+        needed: Needed,
+    ) -> Result<Locked, BackendError> {
         let owner = wanted.first().and_then(owner_of);
         if wanted.iter().any(|rows| owner_of(rows) != owner) {
-            return Ok(None);
+            return Ok(Locked::Mismatch);
         }
 
         // Lock the tables, and read their versions.
@@ -92,19 +111,14 @@ impl Tx {
         let (simple, others): (Vec<_>, Vec<_>) =
             wanted.iter().zip(&names).partition(|(rows, _)| rows.entry.as_postgres().is_simple);
         let simple = Vec::from_iter(simple.into_iter().map(|(_, name)| name));
-        let needs_trust = owner.is_none();
         if !simple.is_empty() {
-            requests.push(Request::new(
+            requests.push(Request::query(
                 version::OF_SIMPLE,
-                vec![
-                    (&simple, Type::TEXT_ARRAY),
-                    (&needs_trust, Type::BOOL),
-                    (&trusted.roles, Type::TEXT_ARRAY),
-                ],
+                vec![(&simple, Type::TEXT_ARRAY), (&owner, Type::TEXT), (&trusted.roles, Type::TEXT_ARRAY)],
             ));
         }
         for layout in others.iter().flat_map(|(rows, _)| &rows.entry.as_postgres().layout) {
-            requests.push(Request::new(version::QUERY, vec![(&layout.oid, Type::OID)]));
+            requests.push(Request::query(version::QUERY, vec![(&layout.oid, Type::OID)]));
         }
         let with_versions = requests.len();
         let are_current = |results: &[Vec<Row>]| {
@@ -115,116 +129,145 @@ impl Tx {
             })
         };
 
-        // Assert that no other role's code can run.
-        match owner {
-            Some(owner) => {
-                let tables = wanted.iter().zip(&names);
-                requests.extend(tables.map(|(rows, name)| assert_owner(rows.entry, name, owner, &trusted)));
-            }
-            // For a simple table, the query of its version has done so.
-            None => requests.extend(others.iter().map(|(_, name)| assert_trusted(name, &trusted))),
-        }
+        // Assert that no other role's code can run. For a simple table, the query of its version has done so.
+        requests.extend(others.iter().map(|(rows, name)| match owner {
+            Some(owner) => assert_owner(rows.entry, name, owner, &trusted),
+            None => assert_trusted(name, &trusted),
+        }));
         // A new foreign key changes the table's version, so the steps are then not taken.
-        let with_neighbors =
-            wanted.iter().zip(&names).filter(|(rows, _)| rows.entry.as_postgres().has_neighbors);
+        let with_neighbors = wanted.iter().zip(&names).filter(|(rows, _)| may_reach_neighbors(rows.entry));
         requests.extend(with_neighbors.map(|(_, name)| assert_no_authors(name, &trusted)));
 
-        let reads = Reads::new(wanted, None, 0);
-        let Some(owner) = owner else {
-            requests.push(Request::new(&reads.sql, bound(&reads.keys)));
+        // Lock and read the rows.
+        let reads = || Reads::new(wanted, None, 0, 0);
+        let mut read = if let Some(owner) = owner {
+            if !are_current(&self.session.batch(&requests).await?) {
+                return Ok(Locked::Mismatch);
+            }
+            if needed == Needed::Tables {
+                return Ok(Locked::Tables);
+            }
+            let reads = reads();
+            let read = Query { sql: &reads.sql, params: &bound(&reads.keys), columns: COLUMNS };
+            let Some(rows) = self.call(owner, Vec::new(), &[read]).await? else {
+                return Ok(Locked::Mismatch);
+            };
+            rows
+        } else {
+            let reads = reads();
+            requests.push(Request::query(&reads.sql, bound(&reads.keys)));
             let mut results = self.session.batch(&requests).await?;
-            let found = self.decode_all(results.pop().unwrap_or_default(), wanted).await?;
-            return Ok(found.filter(|_| are_current(&results)));
+            if !are_current(&results) {
+                return Ok(Locked::Mismatch);
+            }
+            results.pop().unwrap_or_default()
         };
-        if !are_current(&self.session.batch(&requests).await?) {
-            return Ok(None);
-        }
-        self.call_and_read(owner, &[], wanted).await
+        Ok(self.decode_all(&mut read, wanted, 0).await?.map_or(Locked::Mismatch, Locked::Rows))
     }
 
     pub(crate) async fn take_all(
         &mut self,
-        steps: &[Step<'_>],
+        steps: &[Statement<'_>],
         (xid, branch): (Xid, BranchId),
         wanted: &[KeyedRows<'_>],
-    ) -> Result<Found, BackendError> {
-        if let Some(owner) = wanted.first().and_then(owner_of) {
-            self.mark_undone(xid, branch).await?;
-            return self.take_as(owner, steps, wanted).await;
-        }
-        let values = Vec::from_iter(steps.iter().map(|step| {
-            Vec::from_iter(step.params.iter().map(|value| (Raw(value.as_deref()), Type::UNKNOWN)))
-        }));
-        let mut requests = Vec::from_iter(
-            steps.iter().zip(&values).map(|(step, values)| Request::new(&step.sql, bound(values))),
-        );
-        requests.push(Request::command("SET CONSTRAINTS ALL IMMEDIATE"));
-
-        // The statement that reads the rows again also marks the record as undone.
+    ) -> Result<Taken, BackendError> {
         let xid = xid.to_string();
         let branch = signed(branch);
         let mut params = vec![text(&xid), number(&branch)];
-        let reads = Reads::new(wanted, Some(MARK_UNDONE), params.len());
+        let mut requests = Vec::new();
+        // An earlier call as the owner has reset the setting that the transaction began with.
+        if self.last_owner.is_some() {
+            requests.push(Request::command(BY_KEY));
+        }
+        if wanted.iter().any(|rows| rows.entry.has_suppressed_triggers()) {
+            requests.push(Request::command(SUPPRESS_TRIGGERS));
+        }
+        if let Some(owner) = wanted.first().and_then(owner_of) {
+            requests.push(Request::query(format!("WITH {MARK_UNDONE} SELECT"), params));
+            return self.take_as(owner, requests, steps, wanted).await;
+        }
+
+        let values = Vec::from_iter(steps.iter().map(|step| typed(step, std::iter::repeat(Type::UNKNOWN))));
+        requests
+            .extend(steps.iter().zip(&values).map(|(step, values)| Request::query(&step.sql, bound(values))));
+        requests.push(Request::command(CHECK_CONSTRAINTS));
+
+        // The statement that reads the rows again also marks the record as undone.
+        let reads = Reads::new(wanted, Some(MARK_UNDONE), params.len(), 0);
         params.extend(bound(&reads.keys));
-        requests.push(Request::new(&reads.sql, params));
-        let mut results = self.session.batch(&requests).await?;
-        self.decode_all(results.pop().unwrap_or_default(), wanted).await
+        requests.push(Request::query(&reads.sql, params));
+        let mut read = self.session.batch(&requests).await?.pop().unwrap_or_default();
+        Ok(Taken { before: None, after: self.decode_all(&mut read, wanted, 0).await? })
     }
 
-    /// Takes the steps as the tables' owner, checks the deferred constraints, and returns the rows after that.
+    /// Runs `first` as the service account. Then one call as the tables' owner locks and reads the rows, takes the steps, checks the
+    /// deferred constraints, and reads the rows again.
     async fn take_as(
         &mut self,
         owner: &str,
-        steps: &[Step<'_>],
+        first: Vec<Request<'_>>,
+        steps: &[Statement<'_>],
         wanted: &[KeyedRows<'_>],
-    ) -> Result<Found, BackendError> {
+    ) -> Result<Taken, BackendError> {
         let mut values = Vec::new();
         for step in steps {
-            let types = self.session.inferred_types(&step.sql).await?;
-            values.push(Vec::from_iter(step.params.iter().map(|value| Raw(value.as_deref())).zip(types)));
+            values.push(typed(step, self.session.inferred_types(&step.sql).await?));
         }
         let params: Vec<Vec<Param<'_>>> = values.iter().map(|values| bound(values)).collect();
-        let mut statements = Vec::from_iter(steps.iter().zip(&params).map(|(step, params)| Query {
-            sql: &step.sql,
-            params,
-            columns: &[],
-        }));
-        statements.push(Query { sql: "SET CONSTRAINTS ALL IMMEDIATE", params: &[], columns: &[] });
-        let found = self.call_and_read(owner, &statements, wanted).await;
-        if found.is_err() {
-            self.session.forget_statements();
+        let read_before = Reads::new(wanted, None, 0, 0);
+        let read_after = Reads::new(wanted, None, 0, wanted.len());
+        let keys = bound(&read_before.keys);
+
+        let mut statements = vec![Query { sql: &read_before.sql, params: &keys, columns: COLUMNS }];
+        for (step, params) in steps.iter().zip(&params) {
+            statements.push(Query { sql: &step.sql, params, columns: &[] });
         }
-        found
+        statements.push(Query { sql: CHECK_CONSTRAINTS, params: &[], columns: &[] });
+        statements.push(Query { sql: &read_after.sql, params: &keys, columns: COLUMNS });
+
+        let Some(mut read) = self.call(owner, first, &statements).await? else {
+            return Ok(Taken { before: None, after: None });
+        };
+        let before = self.decode_all(&mut read, wanted, 0).await?;
+        let after = self.decode_all(&mut read, wanted, wanted.len()).await?;
+        Ok(Taken { before, after })
     }
 
-    /// Runs these statements as `owner`, and reads the wanted rows in the same call. `None` if one call cannot take so many values.
-    async fn call_and_read(
+    /// Sends `first`, and then runs the statements as `owner`. `None` if one call cannot take so many values.
+    async fn call<'a>(
         &mut self,
         owner: &str,
-        statements: &[Query<'_>],
-        wanted: &[KeyedRows<'_>],
-    ) -> Result<Found, BackendError> {
-        let reads = Reads::new(wanted, None, 0);
+        first: Vec<Request<'a>>,
+        statements: &'a [Query<'a>],
+    ) -> Result<Option<Vec<Row>>, BackendError> {
         let values: usize = statements.iter().map(|statement| 1 + statement.params.len()).sum();
-        if values + reads.keys.len() > PARAMS_AS_OWNER {
+        if values > PARAMS_AS_OWNER {
             return Ok(None);
         }
         // The commit then fires, as this owner, the deferred triggers that its code may have queued.
         self.switch_to(owner).await?;
-        let read = Query { sql: &reads.sql, params: &bound(&reads.keys), columns: COLUMNS };
-        let rows = Box::pin(self.session.call_as(owner, &Runner::of_owner(owner), statements, read)).await?;
-        self.decode_all(rows, wanted).await
+        let call = self.session.plan_call(owner, "", statements, Texts::InBody).await?;
+        let called = Box::pin(self.session.call_between(first, &call, None)).await;
+        if let Err(error) = &called {
+            self.session.forget_statements();
+            if may_be_outdated(error) {
+                self.session.owner_functions().clear();
+            }
+        }
+        called.map(Some)
     }
 
-    /// Sorts the result of [`Reads`] by table.
+    /// Takes the rows of each table out of the result of [`Reads`], whose tables are numbered from `first_number` on.
     async fn decode_all(
         &mut self,
-        mut read: Vec<Row>,
+        read: &mut Vec<Row>,
         wanted: &[KeyedRows<'_>],
+        first_number: usize,
     ) -> Result<Found, BackendError> {
         let mut found = Vec::new();
-        for (at, rows) in (0..).zip(wanted) {
-            let own = Vec::from_iter(read.extract_if(.., |row| row.try_get(0).is_ok_and(|of: i64| of == at)));
+        for (number, rows) in (first_number as i64..).zip(wanted) {
+            let is_own = |row: &mut Row| row.try_get(0).is_ok_and(|table: i64| table == number);
+            let own = Vec::from_iter(read.extract_if(.., is_own));
             found.push(self.decode(rows.entry, &own).await?);
         }
         Ok(found.into_iter().collect())

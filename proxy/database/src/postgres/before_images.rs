@@ -2,10 +2,11 @@
 
 use super::{
     BackendError, Entry, Postgres,
-    as_owner::{FIRST_USER_OID, Query},
+    as_owner::{Definition, Query},
     batch::{BEGIN, Request},
-    owner_function::{Function, ParameterType, call},
+    owner_function::{CHECK_SESSION, Texts},
     owners::{assert_owner, qualified},
+    parameter_types::FIRST_USER_OID,
     pool::Session,
     tx,
 };
@@ -19,10 +20,6 @@ use tokio_postgres::Row;
 const BATCHED_KEYS: usize = 32;
 /// The types of the columns that the query for the images returns.
 const COLUMNS: &[&str] = &["oid", "bytea"];
-/// Ends a read as the table's owner. The rollback takes back all that the owner's code may have done to the session, except for advisory
-/// locks and prepared statements. The query fails if there is a statement that SQL has prepared, which may have replaced one of the proxy's.
-const END_AS_OWNER: &str = "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all(), \
-    1 / (NOT EXISTS (SELECT FROM pg_catalog.pg_prepared_statement() WHERE from_sql))::pg_catalog.int4";
 
 /// A connection that holds an advisory lock until its read has ended.
 pub struct AwaitedReader {
@@ -107,8 +104,7 @@ impl Postgres {
         self.decode(&mut session, entry, &found).await
     }
 
-    /// Reads the rows with these keys as the table's owner, in one round trip. `None` if the connection lacks the function for
-    /// that. It has it after the read by single steps, which the caller then makes.
+    /// Reads the rows with these keys as the table's owner, in one round trip. `None` if they must be read by single steps.
     async fn read_as_owner(
         &self,
         session: &mut Session,
@@ -117,23 +113,34 @@ impl Postgres {
         keys: &[Vec<Datum>],
         owner: &String,
     ) -> Result<Option<Vec<Row>>, BackendError> {
-        let (name, values) = (qualified(&table.schema, &table.name), tx::parameters(entry, keys));
         // The server checks a value of a user's type before the function begins, which may run code.
-        let types =
-            Vec::from_iter(values.iter().map(|(_, kind)| ParameterType { sent_as: kind.oid(), cast: None }));
-        let function = session.owner_functions().name(&Function::new(owner, "", &[], &types, COLUMNS));
-        let Some(function) = function.filter(|_| types.iter().all(|kind| kind.sent_as < FIRST_USER_OID))
-        else {
+        let values = tx::parameters(entry, keys);
+        if values.iter().any(|(_, kind)| kind.oid() >= FIRST_USER_OID) {
             return Ok(None);
+        }
+        let sql = before_images(table, keys.len());
+        let statements = [Query { sql: &sql, params: &tx::bound(&values), columns: COLUMNS }];
+        let call = session.plan_call(owner, "", &statements, Texts::InBody).await?;
+
+        // A new function is committed first, because the read is rolled back.
+        let name = match session.definition_of(&call.function).await? {
+            Definition::Kept(name) => name,
+            Definition::New(new) => {
+                session.run(&new.definition).await?;
+                let name = new.name.clone();
+                session.owner_functions().add(call.function.clone(), new);
+                session.owner_functions().committed();
+                name
+            }
         };
 
-        let sql = before_images(table, keys.len());
-        let params = [tx::text(&sql)].into_iter().chain(tx::bound(&values)).collect();
+        // The rollback takes back all that the owner's code may have done to the session, except for what the check covers.
+        let table_name = qualified(&table.schema, &table.name);
         let requests = [
-            Request::command(format!("{BEGIN}; LOCK TABLE {name} IN ACCESS SHARE MODE")),
-            assert_owner(entry, &name, owner, &self.trusted_owners),
-            Request::new(call(&function, values.len()), params),
-            Request::command(END_AS_OWNER),
+            Request::command(format!("{BEGIN}; LOCK TABLE {table_name} IN ACCESS SHARE MODE")),
+            assert_owner(entry, &table_name, owner, &self.trusted_owners),
+            call.request(&Definition::Kept(name)),
+            Request::command(format!("ROLLBACK; {CHECK_SESSION}")),
         ];
         let results = session.batch(&requests).await;
         // An error may have come from the last check, or may hide that check's own.
@@ -153,7 +160,7 @@ async fn read_as_service(
     let params = tx::parameters(entry, keys);
     let requests = [
         Request::command(format!("{BEGIN}; LOCK TABLE {name} IN ACCESS SHARE MODE")),
-        Request::new(before_images(table, keys.len()), tx::bound(&params)),
+        Request::query(before_images(table, keys.len()), tx::bound(&params)),
         Request::command("ROLLBACK"),
     ];
     Ok(session.batch(&requests).await?.swap_remove(1))

@@ -25,15 +25,18 @@ use tokio_postgres::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream, rustls::pki_types::ServerName};
 
-/// Session settings of a service connection: unambiguous names and values, short lock waits and durable
-/// commits. The low `random_page_cost` makes the planner use indexes even on small catalogs.
-pub(super) const SETUP: &str = "SET client_encoding = 'UTF8'; SET search_path = pg_catalog; SET TimeZone = 'UTC'; \
+/// Session settings of a service connection: unambiguous names and values, and short lock waits.
+/// The low `random_page_cost` makes the planner use indexes even on small catalogs.
+pub(super) const SETTINGS: &str = "SET client_encoding = 'UTF8'; SET search_path = pg_catalog; SET TimeZone = 'UTC'; \
     SET DateStyle = 'ISO'; SET standard_conforming_strings = on; SET client_min_messages = 'error'; \
     SET default_transaction_isolation = 'read committed'; SET default_transaction_read_only = off; \
     SET default_transaction_deferrable = off; SET lock_timeout = '3s'; SET statement_timeout = '60s'; \
     SET idle_in_transaction_session_timeout = '15s'; \
-    SET row_security = off; SET jit = off; SET plan_cache_mode = force_generic_plan; SET random_page_cost = 1.1; \
-    SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'";
+    SET row_security = off; SET jit = off; SET plan_cache_mode = force_generic_plan; SET random_page_cost = 1.1";
+
+/// An expression that makes the session's commits durable. It keeps a setting that also waits for replicas.
+pub(super) const DURABLE_COMMITS: &str = "CASE pg_catalog.current_setting('synchronous_commit') WHEN 'off' \
+    THEN pg_catalog.set_config('synchronous_commit', 'on', false) END";
 
 /// The time until a dead connection is detected.
 const DEAD_AFTER: Duration = Duration::from_secs(10);
@@ -85,7 +88,7 @@ impl Connector {
                     tracing::debug!(resource, %error, "service connection lost");
                 }
             });
-            client.batch_execute(SETUP).await?;
+            client.batch_execute(&format!("{SETTINGS}; SELECT {DURABLE_COMMITS}")).await?;
             Ok(client)
         };
         match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {

@@ -6,10 +6,11 @@
 
 use super::{
     BackendError, Entry, Postgres,
-    as_owner::{FIRST_USER_OID, PARAMS_AS_OWNER, Query},
+    as_owner::{PARAMS_AS_OWNER, Query},
     index_value_cache::Inputs,
     keys::EXPRESSIONS,
     owners::{Access, RunAs, qualified},
+    parameter_types::FIRST_USER_OID,
     partition_tree::TREE,
     pool::Session,
     raw_values::{Raw, type_numbered},

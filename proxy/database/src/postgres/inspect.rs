@@ -1,7 +1,7 @@
 //! Reads and formats a branch for an operator, on PostgreSQL.
 
 use super::{
-    as_owner::FIRST_USER_OID,
+    parameter_types::FIRST_USER_OID,
     raw_values::{Raw, type_numbered},
     tx::{Tx, number, signed, text},
 };

@@ -5,7 +5,7 @@
 //! 1. `account_rights`, `batched_undo`, `before_images`, `committed`, `expressions`, `inspect`, `references`, `rehearsal`, `search`, `undo_log`: the reads and writes that callers request.
 //! 2. `tx`, `index_values`, `doctor`: a transaction of the service account; the values of expression indexes; the checks of an installation.
 //! 3. `as_owner`: a statement with the rights of a table's owner.
-//! 4. `runner`, `describe`, `version`, `folding`: a statement's role and settings; a table's entry and its version; case folding.
+//! 4. `runner`, `parameter_types`, `describe`, `version`, `folding`: a statement's role, settings and parameter types; a table's entry and its version; case folding.
 //! 5. `coordinators`, `ddl`, `hba`, `outbox`, `server`, `xa`: queries that need no table's entry.
 //! 6. `mod+catalog+footprint+knock_on+neighborhoods+side_effects`: [`Postgres`], and the caches that it holds and that load through it.
 //! 7. `owners`, `keys`, `foreign_keys`, `stored_code`: who may run a table's code; its keys; the views, routines and triggers.
@@ -48,6 +48,7 @@ mod neighbors;
 mod outbox;
 mod owner_function;
 mod owners;
+mod parameter_types;
 mod partition_names;
 mod partition_tree;
 mod plain;
@@ -84,7 +85,7 @@ pub(crate) use outbox::SYNTAX;
 pub use rehearsal::{ImageQuery, UndoStatement};
 pub use search::{HELD_LIMIT, Places};
 pub(crate) use tx::Tx;
-pub use tx::rows_per_query;
+pub use tx::{rows_per_query, rows_per_statement};
 pub use xa::{may_finish, unfinishable};
 
 use crate::{
@@ -267,7 +268,7 @@ impl Postgres {
         let [mut version, mut surroundings] = [None; 2];
         let mut is_simple = false;
         for row in session
-            .batch(&[Request::new(version::WITH_SURROUNDINGS, vec![(&oids, Type::OID_ARRAY)])])
+            .batch(&[Request::query(version::WITH_SURROUNDINGS, vec![(&oids, Type::OID_ARRAY)])])
             .await?
             .concat()
         {

@@ -62,5 +62,5 @@ pub(super) const AUTHORS: &str = concat!(
 /// A statement that aborts the transaction if a write to this locked table may run an untrusted role's code in a neighbor.
 pub(super) fn assert_no_authors<'a>(table: &'a String, trusted: &'a TrustedOwners) -> Request<'a> {
     static SQL: LazyLock<String> = LazyLock::new(|| format!("SELECT 1 / (NOT EXISTS ({AUTHORS}))::int4"));
-    Request::new(&*SQL, vec![(table, Type::TEXT), (&trusted.roles, Type::TEXT_ARRAY)])
+    Request::query(&*SQL, vec![(table, Type::TEXT), (&trusted.roles, Type::TEXT_ARRAY)])
 }

@@ -9,17 +9,29 @@
 //!   owner, and in a context that cannot change its role.
 //! * Code in the proxy's own session can replace it. [`super::as_owner`] notices that after the call.
 
-use atone_sql::postgres::quote;
-use tokio_postgres::{Error, error::SqlState};
+use crate::BackendError;
+use atone_sql::{
+    postgres::{quote, stream},
+    token::Kind,
+};
+use std::collections::{BTreeSet, HashMap};
+use tokio_postgres::error::SqlState;
 
-/// How many functions one owner and result type may have at a time. A further one replaces the oldest.
+/// How many functions with [`Texts::InArguments`] one owner and result type may have at a time. A further one replaces the oldest.
 const FUNCTIONS_PER_RESULT: usize = 32;
+/// How many functions with [`Texts::InBody`] a connection keeps. None is replaced, so many different statements cannot make it
+/// create a function for each call.
+const MAX_SPECIFIC: usize = 64;
 /// The most changes of functions that are repeated after a rollback. Beyond that, all functions are dropped.
 const MAX_REPEATED: usize = 8;
 /// The SQLSTATE with which a function refuses to run after it has been altered.
 const ALTERED: &str = "39A01";
 /// Drops all functions, whoever owns them by now.
 pub(super) const DROP_ALL: &str = "DISCARD TEMP";
+/// Deals with the two effects of an owner's code that no rollback takes back. It releases advisory locks. And it divides by zero if
+/// there is a statement that SQL has prepared, which may have replaced one of the proxy's.
+pub(super) const CHECK_SESSION: &str = "SELECT pg_catalog.pg_advisory_unlock_all(), \
+    1 / pg_catalog.bool_and(NOT from_sql)::pg_catalog.int4 FROM pg_catalog.pg_prepared_statement()";
 
 /// `pg_proc` without the functions of any proxy's connections. No application can call those.
 macro_rules! others_functions {
@@ -31,6 +43,7 @@ macro_rules! others_functions {
 pub(super) use others_functions;
 
 /// How to send a value without running code, which would happen outside the function.
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct ParameterType {
     /// A type with the same binary form.
     pub sent_as: u32,
@@ -38,81 +51,133 @@ pub(super) struct ParameterType {
     pub cast: Option<String>,
 }
 
-/// What no replacement of a function can change.
-#[derive(Clone, PartialEq, Eq)]
-struct Family {
-    owner: String,
-    returns: String,
+/// Where a function gets the texts of its statements.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Texts {
+    /// They are part of the function, so the server keeps their plans.
+    InBody,
+    /// Each call passes them, so the server parses and plans them each time. One function serves all statements with the same types.
+    InArguments,
 }
 
-/// A function whose arguments are a statement and a row of values.
-///
-/// The function may run other statements first. The row has the text and the parameters of each of those in turn, and last the parameters of the main statement.
+/// One statement of a [`Function`].
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct FunctionStatement {
+    /// `None` if each call passes it.
+    pub sql: Option<String>,
+    /// The types of its parameters.
+    pub types: Vec<ParameterType>,
+    /// Its rows are part of the function's result.
+    pub returns_rows: bool,
+}
+
+/// A function that runs statements in order. Its one argument is a row. For each statement in turn, that row has the text unless
+/// the function has it, and then the parameters.
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Function {
-    family: Family,
-    /// The end of its CREATE statement.
-    body: String,
+    pub owner: String,
+    /// A SET clause. It applies only inside the function, where the service account's rights do not.
+    pub search_path: String,
+    pub statements: Vec<FunctionStatement>,
+    /// The types of the result's columns.
+    pub columns: Vec<String>,
 }
 
 impl Function {
-    /// `earlier` has the types of the parameters of each earlier statement. `types` are those of the main statement, and `columns` those of its result.
-    ///
-    /// `search_path` is a SET clause. It applies only inside the function, where the service account's rights do not.
-    pub(super) fn new(
-        owner: &str,
-        search_path: &str,
-        earlier: &[Vec<ParameterType>],
-        types: &[ParameterType],
-        columns: &[&str],
-    ) -> Self {
-        let mut fields = (1..).map(|number| format!("params.f{number}"));
-        let mut earlier_statements = String::new();
-        for types in earlier {
-            let text = fields.next().unwrap_or_default();
-            earlier_statements += &format!("EXECUTE {text}{}; ", using(types, &mut fields));
+    pub(super) fn texts(&self) -> Texts {
+        if self.statements.iter().all(|statement| statement.sql.is_some()) {
+            Texts::InBody
+        } else {
+            Texts::InArguments
         }
-        let using = using(types, &mut fields);
-        let columns: Vec<String> =
-            columns.iter().enumerate().map(|(at, kind)| format!("c{at} {kind}")).collect();
-        let (returns, verb) = match columns.is_empty() {
-            true => ("void".to_owned(), "EXECUTE"),
-            false => (format!("TABLE ({})", columns.join(", ")), "RETURN QUERY EXECUTE"),
-        };
+    }
 
+    /// Whether both have the same owner and result, which no replacement of a function can change.
+    fn can_replace(&self, other: &Self) -> bool {
+        self.owner == other.owner && self.columns == other.columns
+    }
+
+    /// The statements that create it under this name, for the role `service`.
+    fn definition(&self, name: &str, service: &str) -> String {
+        let columns = self.columns.iter().enumerate().map(|(at, kind)| format!("atone_{at} {kind}"));
+        let columns = Vec::from_iter(columns).join(", ");
+        let returns = if columns.is_empty() { "void".to_owned() } else { format!("TABLE ({columns})") };
+        format!(
+            "SET ROLE {}; CREATE OR REPLACE FUNCTION {name}(params record) RETURNS {returns} \
+             LANGUAGE plpgsql SECURITY DEFINER {} AS {}; \
+             REVOKE ALL ON FUNCTION {name}(record) FROM PUBLIC; GRANT EXECUTE ON FUNCTION {name}(record) TO {}; RESET ROLE",
+            quote(&self.owner),
+            self.search_path,
+            literal(&self.source()),
+            quote(service)
+        )
+    }
+
+    /// Its body in PL/pgSQL.
+    fn source(&self) -> String {
         // Only SECURITY DEFINER gives a current user that is neither the session's user nor its role. The owner can choose the
-        // function's settings, so the check must mean the same under any of them.
-        let is_owner = format!("OPERATOR(pg_catalog.=) {}", literal(owner));
-        let check = format!(
-            "IF NOT current_user {is_owner} OR session_user {is_owner} OR pg_catalog.current_setting('role') {is_owner} \
-             THEN RAISE 'the function of the proxy has been altered' USING ERRCODE = '{ALTERED}'; END IF"
+        // function's settings, so the check must mean the same under any of them. A column must never be taken for a variable.
+        let is_owner = format!("OPERATOR(pg_catalog.=) {}", literal(&self.owner));
+        let mut source = format!(
+            "#variable_conflict error\nBEGIN \
+             IF NOT current_user {is_owner} OR session_user {is_owner} OR pg_catalog.current_setting('role') {is_owner} \
+             THEN RAISE 'the function of the proxy has been altered' USING ERRCODE = '{ALTERED}'; END IF; "
         );
-        // The server keeps the types of a function's first call, so other types need another definition.
-        let sent_types = Vec::from_iter(earlier.iter().flatten().chain(types).map(|kind| kind.sent_as));
-        let source =
-            format!("BEGIN {check}; {earlier_statements}{verb} statement{using}; END /* {sent_types:?} */");
-        let body = format!("LANGUAGE plpgsql SECURITY DEFINER {search_path} AS {}", literal(&source));
-        Self { family: Family { owner: owner.to_owned(), returns }, body }
+
+        let mut fields = (1..).map(|number| format!("params.f{number}"));
+        for statement in &self.statements {
+            if statement.returns_rows {
+                source += "RETURN QUERY ";
+            }
+            match &statement.sql {
+                Some(sql) => source += &with_values(sql, &values(&statement.types, &mut fields)),
+                None => {
+                    source += &format!("EXECUTE {}", fields.next().unwrap_or_default());
+                    if !statement.types.is_empty() {
+                        source += &format!(" USING {}", values(&statement.types, &mut fields).join(", "));
+                    }
+                }
+            }
+            source += "; ";
+        }
+        source + "END"
     }
 }
 
-/// The USING clause that passes the next `fields` as parameters of these types.
-fn using(types: &[ParameterType], fields: &mut impl Iterator<Item = String>) -> String {
-    let values = Vec::from_iter(types.iter().zip(fields).map(|(kind, field)| match &kind.cast {
-        Some(name) => format!("{field}::{name}"),
+/// The next `fields` of the argument, as values of these types.
+fn values(types: &[ParameterType], fields: &mut impl Iterator<Item = String>) -> Vec<String> {
+    Vec::from_iter(types.iter().zip(fields).map(|(kind, field)| match &kind.cast {
+        Some(name) => format!("({field}::{name})"),
         None => field,
-    }));
-    if values.is_empty() { String::new() } else { format!(" USING {}", values.join(", ")) }
+    }))
 }
 
-/// The query that calls a function with a statement as `$1`, and a row of this many values.
-pub(super) fn call(name: &str, parameters: usize) -> String {
-    let values = Vec::from_iter((0..parameters).map(|at| format!("${}", at + 2)));
-    format!("SELECT * FROM {name}($1, ROW({}))", values.join(", "))
+/// A statement of the proxy with these expressions in place of `$1`, `$2` and so on. What cannot be replaced stays, and the server
+/// then rejects the statement.
+fn with_values(sql: &str, values: &[String]) -> String {
+    let mut text = String::with_capacity(sql.len());
+    let mut copied = 0;
+    let tokens = stream(sql.as_bytes(), true).map_while(Result::ok);
+    for parameter in tokens.filter(|token| token.kind == Kind::Param) {
+        let number = sql[parameter.start + 1..parameter.end].parse::<usize>().ok();
+        if let Some(value) = number.and_then(|number| values.get(number.checked_sub(1)?)) {
+            text += &sql[copied..parameter.start];
+            text += value;
+            copied = parameter.end;
+        }
+    }
+    text + &sql[copied..]
+}
+
+/// The query that calls a function with a row of this many values.
+pub(super) fn call(name: &str, values: usize) -> String {
+    let values = Vec::from_iter((1..=values).map(|number| format!("${number}")));
+    format!("SELECT * FROM {name}(ROW({}))", values.join(", "))
 }
 
 /// Whether a call may have failed because its function was dropped, altered or given away, as by `DROP OWNED` or `REASSIGN OWNED`.
-pub(super) fn may_be_outdated(error: &Error) -> bool {
-    error.code().is_some_and(|state| {
+pub(super) fn may_be_outdated(error: &BackendError) -> bool {
+    error.sql_state().is_some_and(|state| {
         [SqlState::UNDEFINED_FUNCTION, SqlState::INSUFFICIENT_PRIVILEGE].contains(state)
             || state.code() == ALTERED
     })
@@ -121,19 +186,30 @@ pub(super) fn may_be_outdated(error: &Error) -> bool {
 /// The functions of one connection.
 #[derive(Default)]
 pub(super) struct OwnerFunctions {
-    families: Vec<Members>,
+    /// Those with [`Texts::InArguments`].
+    families: Vec<Family>,
+    /// Those with [`Texts::InBody`], and their names.
+    specific: HashMap<Function, String>,
     /// The statements by which the open transaction has changed them.
     changes: Vec<String>,
+    /// The session's temporary objects after the last call. `None` if the proxy has changed them since.
+    pub temporary_objects: Option<BTreeSet<String>>,
     /// How many have been made, including those that are gone.
     pub made: u32,
 }
 
-/// The functions of one family.
-struct Members {
-    family: Family,
-    bodies: Vec<String>,
-    /// The index in `bodies` for the next new one.
+/// Functions that can replace each other. It has at least one.
+struct Family {
+    members: Vec<Function>,
+    /// The index in `members` for the next new one.
     next: usize,
+}
+
+/// A function that the connection does not have yet.
+pub(super) struct NewFunction {
+    pub name: String,
+    /// The statements that create it.
+    pub definition: String,
 }
 
 fn name_of(family: usize, member: usize) -> String {
@@ -142,54 +218,66 @@ fn name_of(family: usize, member: usize) -> String {
 
 impl OwnerFunctions {
     pub(super) fn is_empty(&self) -> bool {
-        self.families.is_empty()
+        self.families.is_empty() && self.specific.is_empty()
     }
 
-    fn position(&self, function: &Function) -> Option<usize> {
-        self.families.iter().position(|members| members.family == function.family)
+    /// Whether the connection has this function, or may get it.
+    pub(super) fn admits(&self, function: &Function) -> bool {
+        function.texts() == Texts::InArguments
+            || self.specific.len() < MAX_SPECIFIC
+            || self.specific.contains_key(function)
+    }
+
+    fn family_of(&self, function: &Function) -> Option<usize> {
+        self.families.iter().position(|family| family.members[0].can_replace(function))
     }
 
     /// The name of a function, if the connection has it.
     pub(super) fn name(&self, function: &Function) -> Option<String> {
-        let family = self.position(function)?;
-        let member = self.families[family].bodies.iter().position(|body| *body == function.body)?;
+        if function.texts() == Texts::InBody {
+            return self.specific.get(function).cloned();
+        }
+        let family = self.family_of(function)?;
+        let member = self.families[family].members.iter().position(|member| member == function)?;
         Some(name_of(family, member))
     }
 
-    /// The name for a new function, and the statements that create it for the role `service`. Call [`Self::add`] once they have run.
-    pub(super) fn define(&mut self, function: &Function, service: &str) -> (String, String) {
+    /// Names a new function for the role `service`. Call [`Self::add`] once it has been created.
+    pub(super) fn define(&mut self, function: &Function, service: &str) -> NewFunction {
         self.made += 1;
-        let name = match self.position(function) {
-            Some(family) => name_of(family, self.families[family].next),
-            None => name_of(self.families.len(), 0),
+        self.temporary_objects = None;
+        let name = match (function.texts(), self.family_of(function)) {
+            (Texts::InBody, _) => format!("pg_temp.atone_as_owner_{}", self.specific.len()),
+            (Texts::InArguments, Some(family)) => name_of(family, self.families[family].next),
+            (Texts::InArguments, None) => name_of(self.families.len(), 0),
         };
-        let Function { family: Family { owner, returns }, body } = function;
-        let definition = format!(
-            "SET ROLE {}; CREATE OR REPLACE FUNCTION {name}(statement text, params record) RETURNS {returns} {body}; \
-             REVOKE ALL ON FUNCTION {name}(text, record) FROM PUBLIC; GRANT EXECUTE ON FUNCTION {name}(text, record) TO {}; RESET ROLE",
-            quote(owner),
-            quote(service)
-        );
-        (name, definition)
+        NewFunction { definition: function.definition(&name, service), name }
     }
 
-    pub(super) fn add(&mut self, function: Function, definition: String) {
-        let family = self.position(&function).unwrap_or_else(|| {
-            self.families.push(Members { family: function.family.clone(), bodies: Vec::new(), next: 0 });
+    /// The open transaction has created this function.
+    pub(super) fn add(&mut self, function: Function, new: NewFunction) {
+        self.changes.push(new.definition);
+        if function.texts() == Texts::InBody {
+            self.specific.insert(function, new.name);
+            return;
+        }
+        let family = self.family_of(&function).unwrap_or_else(|| {
+            self.families.push(Family { members: Vec::new(), next: 0 });
             self.families.len() - 1
         });
-        let Members { bodies, next, .. } = &mut self.families[family];
-        match bodies.get_mut(*next) {
-            Some(oldest) => *oldest = function.body,
-            None => bodies.push(function.body),
+        let Family { members, next } = &mut self.families[family];
+        match members.get_mut(*next) {
+            Some(oldest) => *oldest = function,
+            None => members.push(function),
         }
         *next = (*next + 1) % FUNCTIONS_PER_RESULT;
-        self.changes.push(definition);
     }
 
-    /// The open transaction runs [`DROP_ALL`].
+    /// The open transaction runs [`DROP_ALL`], or its rollback will.
     pub(super) fn clear(&mut self) {
         self.families.clear();
+        self.specific.clear();
+        self.temporary_objects = None;
         self.changes = vec![DROP_ALL.to_owned()];
     }
 
@@ -202,6 +290,9 @@ impl OwnerFunctions {
         if self.changes.len() > MAX_REPEATED {
             self.clear();
         }
+        if !self.changes.is_empty() {
+            self.temporary_objects = None;
+        }
         std::mem::take(&mut self.changes).join("; ")
     }
 }
@@ -209,4 +300,18 @@ impl OwnerFunctions {
 /// A string that means the same whatever `standard_conforming_strings` is.
 fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_parameters_are_replaced_by_values() {
+        let values = Vec::from_iter((1..=10).map(|number| format!("params.f{}", number + 2)));
+        let sql = r#"UPDATE "$1"."a""$2" SET "n$1" = $10::"$3" WHERE id = $1::pg_catalog.int4"#;
+        let expected =
+            r#"UPDATE "$1"."a""$2" SET "n$1" = params.f12::"$3" WHERE id = params.f3::pg_catalog.int4"#;
+        assert_eq!(with_values(sql, &values), expected);
+    }
 }

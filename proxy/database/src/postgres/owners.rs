@@ -140,7 +140,7 @@ pub(super) fn assert_trusted<'a>(table: &'a String, trusted: &'a TrustedOwners) 
             FROM ({QUERY}) q (owner, privileged, reachable, authors)"
         )
     });
-    Request::new(&*SQL, vec![(table, Type::TEXT), (&trusted.roles, Type::TEXT_ARRAY)])
+    Request::query(&*SQL, vec![(table, Type::TEXT), (&trusted.roles, Type::TEXT_ARRAY)])
 }
 
 /// A statement that aborts the transaction unless a read of this locked table can run only the code of `owner`.
@@ -159,10 +159,10 @@ pub(super) fn assert_owner<'a>(
     });
     let mut params: Vec<Param<'a>> = vec![(table, Type::TEXT), (owner, Type::TEXT)];
     if entry.as_postgres().stands_alone {
-        return Request::new(ALONE, params);
+        return Request::query(ALONE, params);
     }
     params.push((&trusted.roles, Type::TEXT_ARRAY));
-    Request::new(&*WITH_PARTITIONS, params)
+    Request::query(&*WITH_PARTITIONS, params)
 }
 
 /// A table's name in SQL.

@@ -4,8 +4,10 @@
 //! server rolls back. `deadpool` limits the size and queues the requests.
 
 use super::{
-    BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits, fold_cache::FoldCache,
-    index_value_cache::IndexValueCache, owner_function::OwnerFunctions,
+    BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits,
+    fold_cache::FoldCache,
+    index_value_cache::IndexValueCache,
+    owner_function::{CHECK_SESSION, OwnerFunctions},
     prepared_statements::PreparedStatements,
 };
 use atone_protocol::dyn_future;
@@ -129,8 +131,26 @@ pub(super) struct Session {
     open: bool,
     /// The connection is not as the proxy expects it, and is closed after this use.
     pub is_spoiled: bool,
+    /// Set once the open transaction has called an owner's function.
+    pub owner_calls: Option<OwnerCalls>,
     /// `None` only during the drop.
     slot: Option<Object<Manager>>,
+}
+
+/// What the code of tables' owners may have done in a transaction.
+#[derive(Default)]
+pub(super) struct OwnerCalls {
+    /// The owner whose function was called last.
+    pub last_owner: String,
+    /// The database has a deferrable trigger or constraint, which the code may have queued for COMMIT.
+    pub may_have_deferred: bool,
+}
+
+impl OwnerCalls {
+    pub(super) fn changed_statements(owner: &str) -> BackendError {
+        let why = "its code changed the session's prepared statements";
+        BackendError::OwnerCode(format!("of {owner}"), why.to_owned())
+    }
 }
 
 /// A parameter and its type.
@@ -186,6 +206,7 @@ impl Pool {
             busy: false,
             open: false,
             is_spoiled: false,
+            owner_calls: None,
             slot: Some(slot),
         })
     }
@@ -240,10 +261,18 @@ impl Session {
     /// Marks the connection idle.
     pub(crate) fn finish<T>(&mut self, answer: Result<T, tokio_postgres::Error>) -> Result<T, BackendError> {
         self.busy = false;
+        let error = match answer {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
         // An owner's code can deallocate the prepared statements.
-        self.is_spoiled |=
-            answer.as_ref().is_err_and(|error| error.code() == Some(&SqlState::INVALID_SQL_STATEMENT_NAME));
-        answer.map_err(|error| BackendError::database(&self.pool.0.manager().name, error))
+        if error.code() == Some(&SqlState::INVALID_SQL_STATEMENT_NAME) {
+            self.is_spoiled = true;
+            if let Some(calls) = &self.owner_calls {
+                return Err(OwnerCalls::changed_statements(&calls.last_owner));
+            }
+        }
+        Err(BackendError::database(&self.pool.0.manager().name, error))
     }
 
     /// Whether a transaction is open, which an error would abort.
@@ -282,20 +311,25 @@ impl Session {
     pub(crate) async fn commit(&mut self) -> Result<(), BackendError> {
         self.run("COMMIT").await?;
         self.owner_functions().committed();
+        self.owner_calls = None;
         self.open = false;
         Ok(())
     }
 
     /// The connection keeps the functions that the transaction has made for tables' owners.
     pub(crate) async fn roll_back(&mut self) -> Result<(), BackendError> {
-        let repeated = self.owner_functions().rolled_back();
-        if repeated.is_empty() {
+        let mut afterwards = self.owner_functions().rolled_back();
+        // A call that has failed has skipped its own check.
+        if self.owner_calls.take().is_some() {
+            afterwards = format!("{CHECK_SESSION}; {afterwards}");
+        }
+        if afterwards.is_empty() {
             self.run("ROLLBACK").await?;
         } else {
             let client = self.ask();
-            let (ended, defined) =
-                tokio::join!(client.batch_execute("ROLLBACK"), client.batch_execute(&repeated));
-            self.is_spoiled |= defined.is_err();
+            let (ended, is_intact) =
+                tokio::join!(client.batch_execute("ROLLBACK"), client.batch_execute(&afterwards));
+            self.is_spoiled |= is_intact.is_err();
             self.finish(ended)?;
         }
         self.open = false;

@@ -1,6 +1,6 @@
 //! Values in their binary form as the parameters of a statement, and their types.
 
-use atone_undo_log::images::postgres::Layout;
+use atone_undo_log::{images::postgres::Layout, reverse::Parameter};
 use std::error::Error;
 use tokio_postgres::types::{IsNull, Kind, ToSql, Type, private::BytesMut, to_sql_checked};
 
@@ -17,6 +17,38 @@ impl ToSql for Raw<'_> {
             }
             None => IsNull::Yes,
         })
+    }
+
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    to_sql_checked!();
+}
+
+/// A value or an array of values in binary form.
+#[derive(Debug)]
+pub(super) enum RawParameter<'a> {
+    Value(Raw<'a>),
+    /// Its type must be a built-in array type.
+    Array(Vec<Raw<'a>>),
+}
+
+impl<'a> From<&Parameter<'a>> for RawParameter<'a> {
+    fn from(parameter: &Parameter<'a>) -> Self {
+        match parameter {
+            Parameter::Value(value) => Self::Value(Raw(*value)),
+            Parameter::Array(values) => Self::Array(values.iter().copied().map(Raw).collect()),
+        }
+    }
+}
+
+impl ToSql for RawParameter<'_> {
+    fn to_sql(&self, kind: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
+        match self {
+            Self::Value(value) => value.to_sql(kind, out),
+            Self::Array(values) => values.to_sql_checked(kind, out),
+        }
     }
 
     fn accepts(_: &Type) -> bool {

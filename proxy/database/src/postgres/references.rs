@@ -5,14 +5,14 @@ use super::{
     as_owner::Query,
     owners::qualified,
     raw_values::{Raw, type_of},
-    tx::{Tx, bound},
+    tx::{Tx, bound, rows_per_query, values},
 };
 use crate::{Parent, Reference};
 use atone_sql::{
     postgres::quote,
     table::{Captured, ColumnKind, Row, Table},
 };
-use atone_undo_log::images::postgres::equals;
+use atone_undo_log::images::postgres::{Matching, equals};
 
 impl Tx {
     pub(crate) async fn missing_parent(
@@ -62,6 +62,34 @@ impl Tx {
         row: &Row,
     ) -> Result<bool, BackendError> {
         Ok(!self.pointing(("1", "int4"), "LIMIT 1", entry, reference, row).await?.is_empty())
+    }
+
+    pub(crate) async fn any_is_referenced(
+        &mut self,
+        entry: &Entry,
+        reference: &Reference,
+        rows: &[&Row],
+    ) -> Result<bool, BackendError> {
+        let Ok(table) = &entry.table else { return Ok(true) };
+        let pairs =
+            reference.columns.iter().map(|(child, parent)| Some((child.as_str(), table.column(parent)?)));
+        let Some(columns) = pairs.collect::<Option<Vec<_>>>() else { return Ok(true) };
+        let (schema, name) = &reference.child;
+        let runner = self.runner((schema, name), "ROW SHARE").await?;
+        for rows in rows.chunks(rows_per_query(columns.len())) {
+            let matching = Matching::columns(table, &columns, rows);
+            let sql = format!(
+                "SELECT 1 FROM {} t WHERE {} LIMIT 1 FOR UPDATE",
+                qualified(schema, name),
+                matching.condition
+            );
+            let params = values(entry, &matching);
+            let query = Query { sql: &sql, params: &bound(&params), columns: &["int4"] };
+            if !self.query_as(&runner, query).await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     pub async fn children(

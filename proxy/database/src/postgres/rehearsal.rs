@@ -179,22 +179,22 @@ impl Rehearsal<'_> {
         let create = format!(
             "CREATE TEMPORARY TABLE atone_copy (LIKE {name} INCLUDING INDEXES INCLUDING GENERATED INCLUDING CONSTRAINTS)"
         );
-        // The texts of the first two statements are parameters too.
+        // The texts of the statements are parameters too.
         for rows in rows.chunks(rows_per_query(self.table.columns.len() + 2)) {
             let source = images(self.table, self.layout, rows.len());
             let insert = format!("INSERT INTO pg_temp.atone_copy ({columns}) SELECT {columns} FROM {source}");
             let params = image_values(self.layout, rows);
             let params = bound(&params);
-            let earlier = [
+            let statements = [
                 Query { sql: &create, params: &[], columns: &[] },
                 Query { sql: &insert, params: &params, columns: &[] },
+                Query { sql: "DROP TABLE pg_temp.atone_copy", params: &[], columns: &[] },
             ];
-            let last = Query { sql: "DROP TABLE pg_temp.atone_copy", params: &[], columns: &[] };
             if let Some(owner) = &self.runner.owner {
-                self.session.call_as(owner, &self.runner, &earlier, last).await?;
+                self.session.call_as(owner, &self.runner, &statements).await?;
                 continue;
             }
-            for query in earlier.into_iter().chain([last]) {
+            for query in statements {
                 self.session.query_as(&self.runner, query).await?;
             }
         }

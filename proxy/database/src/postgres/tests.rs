@@ -154,10 +154,10 @@ async fn needs_server_startup_creates_the_schema_once_and_reports_problems() {
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
 async fn needs_server_frequent_catalog_queries_have_small_plans() {
-    use super::{connect::SETUP, keys, neighbors, owners, partition_tree::TREE, version};
+    use super::{connect::SETTINGS, keys, neighbors, owners, partition_tree::TREE, version};
     let scratch = Scratch::new("plans").await;
     let plan_of = async |parameter: &str, query: &str| -> String {
-        scratch.run(&format!("{SETUP}; DEALLOCATE ALL; PREPARE q ({parameter}) AS {query}")).await;
+        scratch.run(&format!("{SETTINGS}; DEALLOCATE ALL; PREPARE q ({parameter}) AS {query}")).await;
         let rows = scratch.client.query("EXPLAIN EXECUTE q ('1')", &[]).await.unwrap();
         rows.iter().map(|row| row.get::<_, &str>(0)).collect()
     };

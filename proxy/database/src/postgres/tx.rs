@@ -9,7 +9,7 @@ use super::{
     batch::{BEGIN, BY_KEY, Request},
     owners::{Access, qualified},
     pool::{Param, Session},
-    raw_values::{Raw, type_of},
+    raw_values::{Raw, RawParameter, type_numbered, type_of},
     runner::Runner,
 };
 use crate::{catalog::undo_entries::UndoEntries, own_tables::UNDO_LOG};
@@ -21,9 +21,9 @@ use atone_sql::{
 };
 use atone_undo_log::images::postgres::Layout;
 use atone_undo_log::{
-    images::postgres::{Matching, before_images, hold_rows},
+    images::postgres::{Matching, array_types, before_images, hold_rows, key_array_types},
     record::Environment,
-    reverse::Step,
+    reverse::Statement as Reverse,
 };
 use std::{collections::HashMap, sync::Arc};
 use tokio_postgres::{
@@ -34,13 +34,29 @@ use tokio_postgres::{
 /// Maximum rows and parameters per query.
 const ROWS_PER_QUERY: usize = 500;
 const PARAMS_PER_QUERY: usize = 65_535;
+/// Maximum rows per query if they travel as arrays.
+const ROWS_PER_ARRAY: usize = 2_500;
 /// Maximum prepared statements per transaction.
 const PREPARED_LIMIT: usize = 256;
 
+/// Either setting makes the server plan all statements of the connection again.
+pub(super) const SUPPRESS_TRIGGERS: &str = "SET LOCAL session_replication_role = replica";
+const FIRE_TRIGGERS: &str = "SET LOCAL session_replication_role = origin";
+
 /// How many keys of this table one query can name.
 pub(super) fn keys_per_query(table: &Table, as_owner: bool) -> usize {
+    if key_array_types(table, ROWS_PER_ARRAY).is_some() {
+        return ROWS_PER_ARRAY;
+    }
     let params = if as_owner { PARAMS_AS_OWNER } else { PARAMS_PER_QUERY };
     ROWS_PER_QUERY.min(params / table.key.parts.len().max(1))
+}
+
+/// How many rows of this table one reverse statement can write.
+pub fn rows_per_statement(table: &Table) -> usize {
+    let columns = Vec::from_iter(0..table.columns.len());
+    let has_arrays = !table.is_keyless() && array_types(table, &columns).is_some();
+    if has_arrays { ROWS_PER_ARRAY } else { rows_per_query(columns.len()) }
 }
 
 /// How many rows one query can name, with this many values each.
@@ -54,13 +70,26 @@ pub(super) fn values<'r>(entry: &Entry, matching: &Matching<'r>) -> Vec<(Raw<'r>
     matching.params.iter().map(|(column, value)| (Raw(*value), type_of(layout, *column))).collect()
 }
 
-/// The key values, flattened.
-pub(super) fn parameters<'k>(entry: &Entry, keys: &'k [Vec<Datum>]) -> Vec<(Raw<'k>, Type)> {
+/// The parameters of a query for the rows with these keys.
+pub(super) fn parameters<'k>(entry: &Entry, keys: &'k [Vec<Datum>]) -> Vec<(RawParameter<'k>, Type)> {
     let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Vec::new() };
+    if let Some(types) = key_array_types(table, keys.len()) {
+        let array = |at: usize| keys.iter().map(|key| Raw(key.get(at).map(Datum::as_slice))).collect();
+        let arrays = types.into_iter().enumerate();
+        return arrays.map(|(at, oid)| (RawParameter::Array(array(at)), type_numbered(oid))).collect();
+    }
     keys.iter()
         .flat_map(|key| key.iter().zip(&table.key.parts))
-        .map(|(value, part)| (Raw(Some(value)), type_of(layout, part.column)))
+        .map(|(value, part)| (RawParameter::Value(Raw(Some(value))), type_of(layout, part.column)))
         .collect()
+}
+
+/// The parameters of a reverse statement, with these types.
+pub(super) fn typed<'r>(
+    statement: &Reverse<'r>,
+    types: impl IntoIterator<Item = Type>,
+) -> Vec<(RawParameter<'r>, Type)> {
+    statement.params.iter().map(RawParameter::from).zip(types).collect()
 }
 
 /// The parameters of [`images`] for these rows.
@@ -86,7 +115,7 @@ pub(super) fn images(table: &Table, layout: &Layout, count: usize) -> String {
 }
 
 /// Values as the driver takes them.
-pub(super) fn bound<'v>(values: &'v [(Raw<'_>, Type)]) -> Vec<Param<'v>> {
+pub(super) fn bound<'v>(values: &'v [(impl ToSql + Sync, Type)]) -> Vec<Param<'v>> {
     values.iter().map(|(raw, kind)| (raw as _, kind.clone())).collect()
 }
 
@@ -113,7 +142,7 @@ pub struct Tx {
     runners: HashMap<String, Runner>,
     environment: Environment,
     /// The role whose code may have queued deferred triggers.
-    last_owner: Option<String>,
+    pub(super) last_owner: Option<String>,
     /// Constraints are deferred.
     deferred: bool,
 }
@@ -177,7 +206,7 @@ impl Tx {
         branch: BranchId,
     ) -> Result<Option<String>, BackendError> {
         let (xid, branch) = (xid.to_string(), signed(branch));
-        let named = |sql: String| Request::new(sql, vec![text(&xid), number(&branch)]);
+        let named = |sql: String| Request::query(sql, vec![text(&xid), number(&branch)]);
         let insert = named(format!(
             "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) \
              VALUES ($1, $2, 0, 0, 'GUARD', '') ON CONFLICT DO NOTHING"
@@ -210,7 +239,7 @@ impl Tx {
     pub(crate) async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
         let (sql, xid, branch) = (format!("WITH {MARK_UNDONE} SELECT"), xid.to_string(), signed(branch));
         // A call as an owner resets the setting that the transaction began with.
-        let requests = [Request::command(BY_KEY), Request::new(sql, vec![text(&xid), number(&branch)])];
+        let requests = [Request::command(BY_KEY), Request::query(sql, vec![text(&xid), number(&branch)])];
         self.session.batch(&requests).await.map(drop)
     }
 
@@ -282,7 +311,7 @@ impl Tx {
 
     async fn fire_deferred(&mut self) -> Result<(), BackendError> {
         let Some(owner) = self.last_owner.take() else { return Ok(()) };
-        if !self.session.has_deferrable_triggers().await? {
+        if !self.session.owner_calls.as_ref().is_some_and(|calls| calls.may_have_deferred) {
             return Ok(());
         }
         self.quiet = false;
@@ -387,21 +416,18 @@ impl Tx {
 
     /// Runs a step in a savepoint, because an error would abort the transaction. A `quiet` step fires no
     /// triggers.
-    pub async fn take(&mut self, entry: &Entry, step: &Step<'_>, quiet: bool) -> Result<(), BackendError> {
+    pub async fn take(&mut self, entry: &Entry, step: &Reverse<'_>, quiet: bool) -> Result<(), BackendError> {
         let Ok(table) = &entry.table else { return Ok(()) };
         let runner = self.runner((&table.schema, &table.name), "ROW EXCLUSIVE").await?;
         if let Some(owner) = &runner.owner {
             self.switch_to(owner).await?;
         }
         if quiet != self.quiet {
-            let value = if quiet { "replica" } else { "origin" };
-            self.session.run(&format!("SET LOCAL session_replication_role = {value}")).await?;
+            self.session.run(if quiet { SUPPRESS_TRIGGERS } else { FIRE_TRIGGERS }).await?;
             self.quiet = quiet;
         }
         let statement = self.prepare(&step.sql).await?;
-        let values =
-            step.params.iter().map(|value| Raw(value.as_deref())).zip(statement.params().iter().cloned());
-        let values: Vec<_> = values.collect();
+        let values = typed(step, statement.params().iter().cloned());
         if runner.owner.is_some() {
             let query = Query { sql: &step.sql, params: &bound(&values), columns: &[] };
             return self.query_as(&runner, query).await.map(drop);
@@ -467,15 +493,6 @@ impl Tx {
     pub(crate) async fn delete_large_objects(&mut self, oids: &[u32]) -> Result<(), BackendError> {
         let sql = "SELECT lo_unlink(oid) FROM pg_largeobject_metadata WHERE oid = ANY ($1)";
         self.session.query(sql, &[(&oids, Type::OID_ARRAY)]).await.map(drop)
-    }
-
-    pub(crate) async fn delete_self_referencing(
-        &mut self,
-        _: &Entry,
-        _: &Step<'_>,
-    ) -> Result<bool, BackendError> {
-        // PostgreSQL deletes a self-referencing row like any other.
-        Ok(false)
     }
 
     pub async fn commit(mut self) -> Result<(), BackendError> {

@@ -64,13 +64,15 @@ macro_rules! version_of {
 pub(super) const QUERY: &str = concat!("SELECT $1, ", version_of!("$1"));
 /// The OID and version of each of the tables named in `$1`. It aborts the transaction unless all are simple.
 ///
-/// If `$2` is true, it also aborts unless each owner is one of the roles `$3`, or has the service account's privileges anyway.
+/// It also aborts unless each belongs to the role `$2`. If that is NULL, each owner must be one of the roles `$3`, or have the service
+/// account's privileges anyway.
 pub(super) const OF_SIMPLE: &str = concat!(
     "SELECT c.oid, ",
     version_of_c!(),
     ", 1 / (",
     t_is_simple!(),
-    " AND (NOT $2 OR pg_has_role(t.relowner, current_user, 'MEMBER') OR pg_get_userbyid(t.relowner)::text = ANY ($3)))::int4 \
+    " AND coalesce(pg_get_userbyid(t.relowner)::text = $2, \
+            pg_has_role(t.relowner, current_user, 'MEMBER') OR pg_get_userbyid(t.relowner)::text = ANY ($3)))::int4 \
         FROM unnest($1) n (name), \
         LATERAL (SELECT *, xmin FROM pg_class WHERE oid = to_regclass(n.name) OFFSET 0) c, LATERAL (SELECT c.*) t"
 );
@@ -101,7 +103,7 @@ pub(super) fn read(row: &Row, column: usize) -> Result<Option<Version>, Error> {
 
 impl Session {
     pub(super) async fn schema_version(&mut self, oid: u32) -> Result<Option<Version>, BackendError> {
-        let rows = self.batch(&[Request::new(QUERY, vec![(&oid, Type::OID)])]).await?.concat();
+        let rows = self.batch(&[Request::query(QUERY, vec![(&oid, Type::OID)])]).await?.concat();
         self.finish(rows.first().map_or(Ok(None), |row| read(row, 1)))
     }
 }

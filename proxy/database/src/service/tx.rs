@@ -4,7 +4,7 @@
 use super::{Backend, Side};
 use crate::{
     BackendError, Entry, Reference, TIME_ZONE,
-    catalog::entry::{Found, KeyedRows},
+    batched_rows::{KeyedRows, Locked, Needed, Taken},
     mysql,
     own_tables::{Stored, Writability},
     postgres,
@@ -12,7 +12,10 @@ use crate::{
 use atone_protocol::{BranchId, Xid, dyn_future};
 use atone_proxy_io::metrics::database::UndoTableStats;
 use atone_sql::table::{Captured, ColumnKind, Datum, Row, Table};
-use atone_undo_log::{record::Environment, reverse::Step};
+use atone_undo_log::{
+    record::Environment,
+    reverse::{Statement, Step},
+};
 use std::{collections::HashMap, sync::Arc};
 
 /// An open transaction on the primary, at READ COMMITTED unless it is read-only. Dropping it rolls back.
@@ -53,19 +56,29 @@ impl Tx {
         on!(&mut self.side, tx => tx.place_guard(xid, branch).await)
     }
 
-    /// Locks and reads rows in one round trip, and confirms their tables' entries.
-    pub async fn lock_rows(&mut self, wanted: &[KeyedRows<'_>]) -> Result<Found, BackendError> {
-        on!(&mut self.side, tx => tx.lock_rows(wanted).await)
+    /// Locks the tables and confirms their entries. It also locks and reads the rows, if they are needed or cost no further round trip.
+    pub async fn lock_rows(
+        &mut self,
+        wanted: &[KeyedRows<'_>],
+        needed: Needed,
+    ) -> Result<Locked, BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => Ok(tx.lock_rows(wanted).await?.map_or(Locked::Mismatch, Locked::Rows)),
+            Open::Postgres(tx) => tx.lock_rows(wanted, needed).await,
+        }
     }
 
     /// Runs the steps, marks the branch undone and reads the rows again, in one round trip.
     pub async fn take_all(
         &mut self,
-        steps: &[Step<'_>],
+        steps: &[Statement<'_>],
         branch: (Xid, BranchId),
         wanted: &[KeyedRows<'_>],
-    ) -> Result<Found, BackendError> {
-        on!(&mut self.side, tx => tx.take_all(steps, branch, wanted).await)
+    ) -> Result<Taken, BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => Ok(Taken { before: None, after: tx.take_all(steps, branch, wanted).await? }),
+            Open::Postgres(tx) => tx.take_all(steps, branch, wanted).await,
+        }
     }
 
     /// The uncompressed size of the record that the guard insert has found. `None` if it has several parts, which are still unread.
@@ -215,7 +228,12 @@ impl Tx {
 
     /// Runs one step of an undo. After an error for which [`BackendError::is_order_dependent`] holds, the
     /// transaction is as it was before the step.
-    pub async fn take(&mut self, entry: &Entry, step: &Step<'_>, quiet: bool) -> Result<(), BackendError> {
+    pub async fn take(
+        &mut self,
+        entry: &Entry,
+        step: &Statement<'_>,
+        quiet: bool,
+    ) -> Result<(), BackendError> {
         match &mut self.side {
             Open::MySql(tx) => tx.take(step, quiet).await,
             Open::Postgres(tx) => tx.take(entry, step, quiet).await,
@@ -253,8 +271,13 @@ impl Tx {
         &mut self,
         entry: &Entry,
         step: &Step<'_>,
+        delete: &Statement<'_>,
     ) -> Result<bool, BackendError> {
-        on!(&mut self.side, tx => tx.delete_self_referencing(entry, step).await)
+        match &mut self.side {
+            Open::MySql(tx) => tx.delete_self_referencing(entry, step, delete).await,
+            // It deletes a self-referencing row like any other.
+            Open::Postgres(_) => Ok(false),
+        }
     }
 
     /// Whether another row references this one. If so, one such row is locked.
@@ -265,6 +288,16 @@ impl Tx {
         row: &Row,
     ) -> Result<bool, BackendError> {
         on!(&mut self.side, tx => tx.has_child(entry, reference, row).await)
+    }
+
+    /// Whether a row may reference one of these, be it one of themselves. If so, one such row is locked.
+    pub async fn any_is_referenced(
+        &mut self,
+        entry: &Entry,
+        reference: &Reference,
+        rows: &[&Row],
+    ) -> Result<bool, BackendError> {
+        on!(&mut self.side, tx => tx.any_is_referenced(entry, reference, rows).await)
     }
 
     /// MySQL: whether the table has this row's referenced value, perhaps in another spelling that its collation equates.
@@ -343,7 +376,7 @@ impl Backend {
         Ok(heads.into_iter().filter_map(branch).collect())
     }
 
-    /// A table's entry from the cache that phase one uses. `None` also if its undo must run as its owner.
+    /// A table's entry from the cache that phase one uses. `None` also if nobody may run its undo.
     pub async fn entry_for_batched_undo(
         &self,
         schema: &str,

@@ -454,52 +454,5 @@ pub fn equals(kind: &str) -> String {
 pub const FOLD: &str = "SELECT pg_catalog.lower(v COLLATE pg_catalog.\"default\") \
     FROM pg_catalog.unnest($1::pg_catalog.text[]) WITH ORDINALITY AS u(v, at) ORDER BY at";
 
-/// The query that reads rows by key: `keys` of them, each key's values as parameters in turn, cast to the columns' types.
-/// Its columns are the table or partition of the row, and the row in binary form.
-pub fn before_images(table: &Table, keys: usize) -> String {
-    images_after(0, table, keys)
-}
-
-/// Like [`before_images`], in a statement in which this many parameters precede it.
-pub fn images_after(params: usize, table: &Table, keys: usize) -> String {
-    format!("SELECT t.tableoid, pg_catalog.record_send(t.*) {}", rows_by_key(params, table, keys))
-}
-
-/// The query that locks the rows with these keys with SKIP LOCKED, and reads no data. `strength` follows FOR.
-pub fn hold_rows(table: &Table, keys: usize, strength: &str) -> String {
-    format!("SELECT {} FOR {strength} SKIP LOCKED", rows_by_key(0, table, keys))
-}
-
-/// `FROM … WHERE …` for this many keys, whose parameters follow the one with this number.
-fn rows_by_key(mut number: usize, table: &Table, keys: usize) -> String {
-    // Each comparison has the same text for all keys, except for the number of its parameter.
-    let mut comparisons = Vec::with_capacity(table.key.parts.len());
-    for part in &table.key.parts {
-        let column = &table.columns[part.column];
-        let ColumnKind::Postgres(kind) = &column.kind else { continue };
-        comparisons.push((["t.", &quote(&column.name), " ", &equals(kind), " $"].concat(), kind));
-    }
-    let mut sql = ["FROM ", &target(table), " t WHERE "].concat();
-    if keys == 0 || comparisons.len() < table.key.parts.len() {
-        return sql + "FALSE";
-    }
-    sql.reserve(48 * keys * comparisons.len());
-    for key in 0..keys {
-        sql.push_str(if key == 0 { "(" } else { " OR (" });
-        for (at, (start, kind)) in comparisons.iter().enumerate() {
-            number += 1;
-            sql.extend([
-                if at == 0 { "" } else { " AND " },
-                start,
-                itoa::Buffer::new().format(number),
-                "::",
-                kind,
-            ]);
-        }
-        sql.push(')');
-    }
-    sql
-}
-
 #[cfg(test)]
 mod tests;

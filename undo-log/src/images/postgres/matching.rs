@@ -23,7 +23,7 @@ impl<'r> Matching<'r> {
     /// The rows with the same keys as `rows`. In a table without a key, every copy of them.
     pub fn rows(table: &Table, rows: &[&'r Row]) -> Self {
         if table.is_keyless() {
-            return Self::any(rows, |matching, row| matching.copy(table, row));
+            return Self::copies(table, rows);
         }
         let key: Vec<_> =
             table.key.parts.iter().map(|part| (&*table.columns[part.column].name, part.column)).collect();
@@ -65,21 +65,37 @@ impl<'r> Matching<'r> {
         matching
     }
 
-    /// Some types have no `=`, and others call different values equal. Their text forms are compared instead.
-    fn copy(&mut self, table: &Table, row: &'r Row) -> Vec<String> {
-        let names: Vec<String> =
-            table.columns.iter().map(|column| format!("t.{}", quote(&column.name))).collect();
-        let values: Vec<String> = (0..names.len()).map(|at| self.add(table, row, at)).collect();
-        let indexable = |at: &usize| {
+    /// Some types have no `=`, and others call different values equal. So the text forms of the rows are compared. The comparison of
+    /// further columns only lets the server use an index.
+    fn copies(table: &Table, rows: &[&'r Row]) -> Self {
+        let is_indexable = |at: &usize| {
             let name = kind(table, *at).strip_prefix("pg_catalog.");
-            row.0[*at].is_some() && name.is_some_and(|name| INDEXABLE.contains(&name))
+            name.is_some_and(|name| INDEXABLE.contains(&name)) && rows.iter().all(|row| row.0[*at].is_some())
         };
-        let mut all: Vec<String> =
-            (0..names.len()).filter(indexable).map(|at| format!("{} = {}", names[at], values[at])).collect();
-        let text = format!("ROW({})::pg_catalog.text", values.join(", "));
-        all.push(format!("{} = {text}", text_of_row(table)));
-        self.texts.push(text);
-        all
+        let indexable = Vec::from_iter((0..table.columns.len()).filter(is_indexable));
+        let mut compared =
+            Vec::from_iter(indexable.iter().map(|at| format!("t.{}", quote(&table.columns[*at].name))));
+        compared.push(text_of_row(table));
+
+        let mut matching = Self::default();
+        let mut wanted = Vec::new();
+        for row in rows {
+            let values = Vec::from_iter((0..table.columns.len()).map(|at| matching.add(table, row, at)));
+            let text = format!("ROW({})::pg_catalog.text", values.join(", "));
+            let parts =
+                Vec::from_iter(indexable.iter().map(|at| values[*at].as_str()).chain([text.as_str()]));
+            wanted.push(format!("({})", parts.join(", ")));
+            matching.texts.push(text);
+        }
+
+        // The server joins a list of VALUES by an index or a hash. It would try each part of an OR on each row.
+        let compared = compared.join(", ");
+        matching.condition = match &wanted[..] {
+            [] => "FALSE".to_owned(),
+            [only] => format!("({compared}) = {only}"),
+            _ => format!("({compared}) IN (VALUES {})", wanted.join(", ")),
+        };
+        matching
     }
 
     fn add(&mut self, table: &Table, row: &'r Row, column: usize) -> String {

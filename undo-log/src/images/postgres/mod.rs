@@ -4,7 +4,9 @@
 //! row in binary format. Before images are read on another connection, which still sees the old rows. So the
 //! analysis only finds one position in the text, and the server confirms the rest.
 
+mod arrays;
 mod binary;
+mod by_key;
 mod committed;
 mod comparison;
 
@@ -21,14 +23,17 @@ mod operands;
 mod proposed;
 pub mod search;
 
+pub(crate) use arrays::rows_of_arrays;
+pub use arrays::{array_types, key_array_types};
 pub use binary::{Nesting, record, record_values};
+pub use by_key::{before_images, hold_rows, images_after};
 pub use committed::{AddedParameters, committed_rows};
 pub use comparison::Form;
 pub use expected::{Argument, ExpectedRows, KeySources};
 pub use extra_columns::{Columns, STAMP, rewrite_locking_read, rewrite_write};
 pub use folds::{Folds, IndexNames};
 pub use index_values::{IndexValues, KeyParts, index_value, is_index_value};
-pub use layout::{FOLD, Field, Layout, before_images, equals, hold_rows, images_after};
+pub use layout::{FOLD, Field, Layout, equals};
 pub(crate) use layout::{integer, target};
 pub use matching::Matching;
 pub use operands::{array_values, list_items, operand_value};

@@ -1,6 +1,7 @@
 //! Tests of row decoding and key values.
 
 use super::*;
+use crate::images::postgres::{before_images, hold_rows};
 use atone_sql::table::{Column, KeyPart};
 use proptest::prelude::*;
 

@@ -1,0 +1,42 @@
+//! What an undo in batches asks of a transaction, and the answers that it gets.
+
+use crate::Entry;
+use atone_sql::table::{Captured, Datum, Table};
+
+/// Some rows of one table, by key.
+pub struct KeyedRows<'a> {
+    pub entry: &'a Entry,
+    pub table: &'a Table,
+    pub keys: Vec<Vec<Datum>>,
+    /// See [`Tx::rows`](crate::Tx::rows).
+    pub keeps_keys: bool,
+}
+
+/// The rows that exist, table by table. `None` if a table does not match its entry.
+pub type Found = Option<Vec<Vec<Captured>>>;
+
+/// What must be locked and read before the steps of an undo can be planned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Needed {
+    /// The steps depend on the current values, as those of a counter do.
+    Rows,
+    /// The steps follow from the undo record alone. The rows may be compared afterwards, if that is cheaper.
+    Tables,
+}
+
+/// What a transaction has locked.
+pub enum Locked {
+    /// The tables and these rows, table by table.
+    Rows(Vec<Vec<Captured>>),
+    /// Only the tables. The rows will be in [`Taken::before`].
+    Tables,
+    /// A table does not match its entry, or the rows cannot be read in one batch.
+    Mismatch,
+}
+
+/// The rows around the steps of an undo.
+pub struct Taken {
+    /// The rows as they were locked just before the steps. `None` also if they were not read then.
+    pub before: Found,
+    pub after: Found,
+}

@@ -1,0 +1,105 @@
+//! Finds a type in which a value can be sent to an owner's function. The server checks a parameter's domain before the function
+//! begins, so that check would run the domain's code as the service account.
+
+use super::{
+    BackendError,
+    code_sql::{functions_in_x, is_code, is_privileged, parts_of_y, y_has_code},
+    owner_function::ParameterType,
+    pool::Session,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use tokio_postgres::{Error, Row, types::Type};
+
+/// Built-in types have smaller OIDs.
+pub(super) const FIRST_USER_OID: u32 = 16_384;
+
+/// These types and their parts: name, base type of a domain, element type of an array, array type, whether it can have code of
+/// its own, and its parts. Any domain of an ordinary role can, because no lock keeps that role from adding a constraint.
+const TYPES: &str = concat!(
+    "WITH RECURSIVE types(oid) AS (SELECT unnest($1) UNION SELECT unnest(ARRAY( \
+        SELECT part.oid FROM pg_type y CROSS JOIN LATERAL (",
+    parts_of_y!(),
+    ") part(oid) WHERE y.oid = t.oid AND y.oid >= 16384)) FROM types t) \
+    SELECT y.oid, format_type(y.oid, -1), y.typbasetype, y.typelem, y.typarray, ",
+    y_has_code!(),
+    " OR y.typtype = 'd' AND NOT EXISTS (SELECT FROM pg_roles r WHERE r.oid = y.typowner AND ",
+    is_privileged!(),
+    "), ARRAY(",
+    parts_of_y!(),
+    ") FROM pg_type y WHERE y.oid = ANY (ARRAY(TABLE types))"
+);
+
+/// A row of [`TYPES`].
+struct Described {
+    name: String,
+    base: u32,
+    element: u32,
+    array: u32,
+    has_code: bool,
+    parts: Vec<u32>,
+}
+
+struct Types(BTreeMap<u32, Described>);
+
+impl Types {
+    fn read(rows: &[Row]) -> Result<Self, Error> {
+        let read = |row: &Row| {
+            let (name, base, element, array) =
+                (row.try_get(1)?, row.try_get(2)?, row.try_get(3)?, row.try_get(4)?);
+            Ok((
+                row.try_get(0)?,
+                Described { name, base, element, array, has_code: row.try_get(5)?, parts: row.try_get(6)? },
+            ))
+        };
+        rows.iter().map(read).collect::<Result<_, _>>().map(Self)
+    }
+
+    fn runs_code(&self, oid: u32) -> bool {
+        let (mut open, mut seen) = (vec![oid], BTreeSet::new());
+        while let Some(oid) = open.pop() {
+            match self.0.get(&oid).filter(|_| seen.insert(oid)) {
+                Some(found) if found.has_code => return true,
+                Some(found) => open.extend(&found.parts),
+                None => {}
+            }
+        }
+        false
+    }
+
+    /// Strips the domains that can run code. That is impossible inside a composite or range type.
+    fn without_code(&self, mut oid: u32) -> Option<u32> {
+        let mut is_array = false;
+        while self.runs_code(oid) {
+            match self.0.get(&oid)? {
+                Described { base: base @ 1.., .. } => oid = *base,
+                Described { element: element @ 1.., .. } if !is_array => (oid, is_array) = (*element, true),
+                Described { .. } => return None,
+            }
+        }
+        if is_array {
+            self.0.get(&oid).map(|element| element.array).filter(|array| *array != 0)
+        } else {
+            Some(oid)
+        }
+    }
+}
+
+impl Session {
+    /// How to send a value of each type. `Err` names a type for which there is no way.
+    pub(crate) async fn parameter_types(
+        &mut self,
+        oids: &[u32],
+    ) -> Result<Vec<Result<ParameterType, String>>, BackendError> {
+        let mut types = Types(BTreeMap::new());
+        if oids.iter().any(|oid| *oid >= FIRST_USER_OID) {
+            let rows = self.recurring_query(TYPES, &[(&oids, Type::OID_ARRAY)]).await?;
+            types = self.finish(Types::read(&rows))?;
+        }
+        let name = |oid: u32| types.0.get(&oid).map(|found| found.name.clone());
+        let of = |&oid: &u32| match types.without_code(oid) {
+            Some(sent_as) => Ok(ParameterType { sent_as, cast: name(oid).filter(|_| sent_as != oid) }),
+            None => Err(name(oid).unwrap_or_default()),
+        };
+        Ok(oids.iter().map(of).collect())
+    }
+}
