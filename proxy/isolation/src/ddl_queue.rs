@@ -226,7 +226,7 @@ impl DdlWatch {
     /// A number that changes when any proxy has announced DDL.
     pub fn announcements(&self) -> u64 {
         self.refresh();
-        if self.closed.list().contains_key(NAMES) {
+        if !self.closed.is_empty() && self.closed.list().contains_key(NAMES) {
             self.backend.forget_tables();
             self.announcements.fetch_add(1, Ordering::Relaxed);
         }

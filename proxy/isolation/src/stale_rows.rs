@@ -13,6 +13,7 @@ use crate::{
 use atone_protocol::Xid;
 use atone_undo_log::record::{Effect, Shape, UndoRecord};
 use dashmap::DashMap;
+use quick_cache::DefaultHashBuilder;
 use std::{
     collections::{BTreeSet, VecDeque},
     sync::Arc,
@@ -94,9 +95,9 @@ impl StaleRow {
     }
 }
 
-/// The stale rows of one database's readers.
+/// The stale rows of one database's readers. Each statement looks here, so the hash function is a fast one.
 #[derive(Default)]
-pub struct StaleRows(DashMap<Owner, VecDeque<StaleRow>>);
+pub struct StaleRows(DashMap<Owner, VecDeque<StaleRow>, DefaultHashBuilder>);
 
 impl StaleRows {
     pub(crate) fn remember(&self, reader: Reader, rows: Vec<StaleRow>) {

@@ -23,7 +23,10 @@ use atone_sql::table::Datum;
 use atone_undo_log::record::UndoRecord;
 use std::{
     pin::pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 use tokio::sync::broadcast::error::RecvError;
@@ -68,6 +71,8 @@ pub struct UndecidedRows {
     pub(crate) backend: Arc<Backend>,
     coordinator: Client,
     view: DatabaseView,
+    /// The view has had its first snapshot. It keeps the latest one from then on.
+    has_view: AtomicBool,
     records: Arc<RecordCache>,
     stale_rows: StaleRows,
     pub streaks: Streaks,
@@ -88,6 +93,7 @@ impl UndecidedRows {
     pub fn new(backend: Arc<Backend>, coordinator: Client) -> Self {
         Self {
             view: coordinator.view(backend.name()),
+            has_view: AtomicBool::new(false),
             backend,
             coordinator,
             records: RecordCache::new(),
@@ -181,7 +187,12 @@ impl UndecidedRows {
 
     /// Like [`Self::mark`], but a proxy that has just started waits for its first leader.
     pub async fn await_mark(&self) -> Moment {
-        if self.view.peek(|_| ()).is_none() && !self.backend.is_read_only() {
+        if self.has_view.load(Ordering::Acquire) {
+            return self.mark();
+        }
+        if self.view.peek(|_| ()).is_some() {
+            self.has_view.store(true, Ordering::Release);
+        } else if !self.backend.is_read_only() {
             self.catch_up().await;
         }
         self.mark()

@@ -28,16 +28,24 @@ pub fn within<'t>(
     part: Range<usize>,
     xid: &'t str,
 ) -> impl Iterator<Item = Range<usize>> + 't {
-    let ends =
-        memchr::memmem::find_iter(&text[part.clone()], xid).map(move |at| part.start + at + XID_LENGTH);
-    ends.filter(|_| xid.len() == XID_LENGTH).map(|end| end - SECRET_LENGTH..end)
+    // A comment is short, so preparing a search for the whole xid would cost more than it saves.
+    let searched = if xid.len() == XID_LENGTH { &text[part.clone()] } else { &[] };
+    let first_byte = xid.bytes().next().unwrap_or_default();
+    let starts =
+        memchr::memchr_iter(first_byte, searched).filter(|at| searched[*at..].starts_with(xid.as_bytes()));
+    starts.map(move |at| part.start + at + XID_LENGTH).map(|end| end - SECRET_LENGTH..end)
 }
 
 /// The secrets of a text's `tags` in its comments.
 pub fn in_comments(sql: &[u8], lexed: &Lexed, tags: &[String]) -> Secrets {
     let last = lexed.error.as_ref().map(|_| carrier::last_comment(sql));
-    let comments = lexed.comments.iter().map(|comment| comment.source.clone()).chain(last);
-    comments.flat_map(|comment| tags.iter().flat_map(move |xid| within(sql, comment.clone(), xid))).collect()
+    let mut secrets = Secrets::new();
+    for comment in lexed.comments.iter().map(|comment| comment.source.clone()).chain(last) {
+        for xid in tags {
+            within(sql, comment.clone(), xid).for_each(|secret| secrets.push(secret));
+        }
+    }
+    secrets
 }
 
 /// PostgreSQL: the secrets in the literals that a statement assigns to `atone.xid` for its transaction.

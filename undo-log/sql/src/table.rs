@@ -221,10 +221,11 @@ impl Table {
     /// and MySQL's are not.
     pub fn column(&self, name: &str) -> Option<usize> {
         let exact = self.columns.iter().position(|c| c.name == name);
-        exact.or_else(|| {
-            let lower = name.to_lowercase();
-            self.columns.iter().position(|c| c.name.to_lowercase() == lower)
-        })
+        let is_same_in_any_case = |other: &str| match name.is_ascii() && other.is_ascii() {
+            true => name.eq_ignore_ascii_case(other),
+            false => name.to_lowercase() == other.to_lowercase(),
+        };
+        exact.or_else(|| self.columns.iter().position(|c| is_same_in_any_case(&c.name)))
     }
 
     /// A column's storage conversion.

@@ -13,7 +13,7 @@ use std::{
 };
 
 /// PostgreSQL truncates identifiers to this many bytes.
-const LONGEST_POSTGRES_NAME: usize = 63;
+pub const LONGEST_POSTGRES_NAME: usize = 63;
 
 static LEXER_PASSES: AtomicU64 = AtomicU64::new(0);
 
@@ -198,6 +198,9 @@ impl Token {
 
     /// See [`Cursor::name`].
     pub fn name(&self, sql: &[u8], dialect: Dialect) -> Option<String> {
+        if !matches!(self.kind, Kind::Word | Kind::Quoted) {
+            return None;
+        }
         let text = std::str::from_utf8(self.text(sql)).ok()?;
         let mut name = match self.kind {
             Kind::Word if dialect == Dialect::Postgres => text.to_ascii_lowercase(),

@@ -24,7 +24,7 @@ const OF_TABLES: &str = "ENGINE CHARSET ROW_FORMAT STATS_PERSISTENT STATS_AUTO_R
 const BEFORE_VALUES: &str = "DEFAULT UPDATE SET COLLATE";
 
 fn is_among(word: &str, list: &str) -> bool {
-    list.split_whitespace().any(|listed| listed.eq_ignore_ascii_case(word))
+    list.split_ascii_whitespace().any(|listed| listed.eq_ignore_ascii_case(word))
 }
 
 /// The definition with the contents of its version comments as ordinary words. Strings may change too, and are not looked at.

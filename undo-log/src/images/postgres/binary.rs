@@ -135,7 +135,7 @@ pub(super) fn shown(type_name: &str, value: &[u8]) -> String {
             _ => return None,
         })
     };
-    let hex = || value.iter().take(64).map(|b| format!("{b:02x}")).collect::<String>();
+    let hex = || const_hex::encode(&value[..value.len().min(64)]);
     let own = if type_name.ends_with(".\"citext\"") { "citext" } else { "" };
     match type_name.strip_prefix("pg_catalog.").unwrap_or(own) {
         "int2" | "int4" | "int8" => int().map_or_else(hex, |n| n.to_string()),

@@ -142,6 +142,9 @@ impl Tracker {
             if self.state == State::End && !self.continued {
                 return Progress::End(at);
             }
+            if self.state == State::Rows && !self.continued {
+                at = self.count_whole_rows(bytes, at);
+            }
             let Some((length, _)) = header(&bytes[at..]) else { return Progress::More(at) };
             if self.continued {
                 self.continued = length == MAX_PAYLOAD;
@@ -170,6 +173,19 @@ impl Tracker {
                 Err(why) => return Progress::Malformed(why),
             }
         }
+    }
+
+    /// Counts the rows from this offset on that have arrived whole, and that cannot be taken for an EOF or ERR. Returns their end.
+    fn count_whole_rows(&mut self, bytes: &[u8], mut at: usize) -> usize {
+        while let Some((length @ 1..MAX_PAYLOAD, _)) = header(&bytes[at..])
+            && let Some([..0xfe, ..]) = bytes.get(at + HEADER..at + HEADER + length)
+        {
+            self.outcome.started = true;
+            self.rows += 1;
+            self.last = at;
+            at += HEADER + length;
+        }
+        at
     }
 
     /// Resumes after the client has sent its file.
