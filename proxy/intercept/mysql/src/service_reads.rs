@@ -6,14 +6,15 @@
 use super::{
     error::ACCESS_DENIED,
     link::{End, Link, TextRow, code_of, syntax_error},
-    plan::{QueryNames, Scope},
+    plan::{QueryNames, Scope, query_of_compared_columns, query_of_list},
     settings::Settings,
     shared::Frontend,
 };
 use atone_proxy_database::Visibility;
 use atone_proxy_isolation::reservations::MAX_KEYS;
 use atone_proxy_isolation::restricted::Restricted;
-use atone_sql::{mysql::sql::identifier, table::Table};
+use atone_sql::table::Table;
+use quick_cache::Equivalent;
 use std::time::{Duration, Instant};
 
 /// A statement that waits longer for its read runs without it.
@@ -56,26 +57,43 @@ pub(crate) async fn may_read_table(link: &mut Link, table: &Table) -> Result<boo
 
 /// Leaves the values out of the proof for these rows, unless the session may read the compared columns. A client can time a wait.
 pub(crate) async fn limit_to_readable(link: &mut Link, rows: &mut Restricted) -> Result<(), End> {
-    let columns = Vec::from_iter(rows.compared_columns().into_iter().map(identifier)).join(", ");
-    if let Some(table) = rows.table().filter(|_| !columns.is_empty())
-        && !may_select(link, table, &columns).await?
+    if let Some(query) = query_of_compared_columns(rows)
+        && !may_run(link, &query).await?
     {
         rows.forget_predicate();
     }
     Ok(())
 }
 
-/// Whether the session may select this list from a table. Like the result of [`is_allowed`], a yes is cached for its account.
+/// Whether the session may select this list from a table.
 pub(crate) async fn may_select(link: &mut Link, table: &Table, list: &str) -> Result<bool, End> {
-    let query = format!("SELECT {list} FROM {}.{}", identifier(&table.schema), identifier(&table.name));
-    let key = (link.settings().await?.account.clone(), query);
-    let frontend = link.frontend.clone();
-    if frontend.service_reads.readable.get(&key).is_some_and(|checked| checked.elapsed() < RIGHTS_TTL) {
+    may_run(link, &query_of_list(table, list)).await
+}
+
+/// The key of `ServiceReads::readable` for a lookup, which copies nothing. Both hash alike.
+#[derive(Hash)]
+struct AccountAndQuery<'a> {
+    account: &'a str,
+    query: &'a str,
+}
+
+impl Equivalent<(String, String)> for AccountAndQuery<'_> {
+    fn equivalent(&self, (account, query): &(String, String)) -> bool {
+        self.account == account && self.query == query
+    }
+}
+
+/// Whether the session may run a query on one table. Like the result of [`is_allowed`], a yes is cached for its account.
+pub(crate) async fn may_run(link: &mut Link, query: &str) -> Result<bool, End> {
+    let settings = link.settings().await?;
+    let readable = &link.frontend.service_reads.readable;
+    let checked_at = readable.get(&AccountAndQuery { account: &settings.account, query });
+    if checked_at.is_some_and(|at| at.elapsed() < RIGHTS_TTL) {
         return Ok(true);
     }
-    let error = syntax_error(&mut link.server, key.1.as_bytes()).await?;
+    let error = syntax_error(&mut link.server, query.as_bytes()).await?;
     if error.is_none() {
-        frontend.service_reads.readable.insert(key, Instant::now());
+        readable.insert((settings.account.clone(), query.to_owned()), Instant::now());
     }
     // The server checks privileges before it opens the table, so any other error is no denial.
     Ok(!error.and_then(|reply| code_of(&reply)).is_some_and(|code| ACCESS_DENIED.contains(&code)))

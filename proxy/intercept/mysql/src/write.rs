@@ -88,7 +88,7 @@ pub(crate) async fn run_write(
     tx.write_mark = link.resource.undecided.mark();
     let attempt = match scope {
         Scope::Global => write_in_global(link, tx, statement, &input, rerun).await?,
-        Scope::Local => Box::pin(write_in_local(link, tx, statement, &input, rerun)).await?,
+        Scope::Local => boxed(|| write_in_local(link, tx, statement, &input, rerun)).await?,
     };
     if attempt != Attempt::Repeat {
         keep_written(link, tx, recorded_before, attempt == Attempt::Duplicate);

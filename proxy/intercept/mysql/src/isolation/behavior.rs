@@ -4,7 +4,7 @@ use super::rerun::{Rerun, Restart, Skips};
 use crate::plan::Literals;
 use crate::{
     link::{Command, End, Link},
-    plan::{Plan, Sql, Values},
+    plan::{LASTING, Plan, Sql, Values},
     settings::Settings,
     sql_prepare::executed_in,
     transaction::Trace,
@@ -14,19 +14,8 @@ use atone_proxy_io::wire::mysql::{params::Param, reply::OkPacket};
 use atone_sql::stored_code::{OwnSearches, Searches};
 use std::collections::BTreeSet;
 
-/// A rollback does not take these back.
-const LASTING: &str =
-    "nextval setval get_lock release_lock release_all_locks outfile dumpfile load temporary";
 /// In the statement itself, these would see the proxy's queries.
 const DIAGNOSTICS: &str = "row_count found_rows";
-
-/// Whether a read without stored code changes its session or a sequence, so that a second run would do that again.
-pub(crate) fn has_lasting_effect(read: &Plan) -> bool {
-    read.outline().map_or(true, |outline| {
-        let all = outline.cursor();
-        all.has_phrase("NEXT VALUE") || all.indexes().any(|at| all.is_call(at) && all.is(at, LASTING))
-    })
-}
 
 /// The default is that of an unknown statement.
 #[derive(Default)]

@@ -15,7 +15,7 @@ mod skip_locked;
 mod skipping;
 mod stale_saves;
 
-pub(crate) use behavior::{Behavior, has_lasting_effect, trace_of_update};
+pub(crate) use behavior::{Behavior, trace_of_update};
 pub(crate) use locked_rows::{
     Locked, OtherRows, SentRows, found_others, lock_and_wait, reserve_read, send_locked_rows,
 };

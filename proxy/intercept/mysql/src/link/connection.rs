@@ -6,7 +6,7 @@ use super::{
     command::{Command, End, Stop},
     diagnostics::{Diagnostics, DiagnosticsArea},
     handles::Resolved,
-    prepared::Statements,
+    prepared::{Statements, names_no_statement},
     relay::{Relayed, await_whole, relay_reply, reply_but_end, stream_command},
     result_set::QueryResult,
     server::{ServerConnection, one_row},
@@ -203,6 +203,9 @@ impl Link {
     pub(crate) async fn close_statement(&mut self, command: &Command) -> Result<(), End> {
         self.close_extended(command).await?;
         self.statements.note(&command.payload);
+        if names_no_statement(&command.payload) {
+            return Ok(());
+        }
         Ok(self.server.send(command).await?)
     }
 
@@ -278,16 +281,14 @@ impl Link {
     }
 
     /// The SQL that a command runs. A query is lexed here, and a prepared statement was when it was prepared.
-    pub(crate) fn sql_of(&self, command: &Command) -> Option<Sql> {
+    pub(crate) fn sql_of(&mut self, command: &Command) -> Option<Sql> {
         if command.is_query() {
             return self.text_at(command).map(|at| self.read_sql(command.payload.slice(at..)));
         }
-        let prepared = self.statements.sql(&command.payload)?;
-        Some(
-            self.settings
-                .current()
-                .map_or_else(|| prepared.clone(), |now| self.frontend.plans.under(prepared, now)),
-        )
+        match self.settings.current() {
+            Some(now) => self.statements.sql_under(&command.payload, &self.frontend.plans, now),
+            None => self.statements.sql(&command.payload).cloned(),
+        }
     }
 
     /// Lexes a text, and finds its plan under the session's settings, as far as they are known.

@@ -11,7 +11,7 @@ use atone_proxy_database::Entry;
 use atone_proxy_io::wire::mysql::params::ParamType;
 use bytes::Bytes;
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     ops::Range,
     sync::Arc,
     time::{Duration, Instant},
@@ -90,9 +90,9 @@ struct Shared {
 #[derive(Default)]
 pub(super) struct Handles {
     issued: u32,
-    handles: HashMap<u32, Handle>,
+    handles: BTreeMap<u32, Handle>,
     /// By the server's id.
-    shared: HashMap<u32, Shared>,
+    shared: BTreeMap<u32, Shared>,
     /// The statement that new handles of each text get.
     by_text: HashMap<Bytes, u32>,
 }

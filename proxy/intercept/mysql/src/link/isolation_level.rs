@@ -47,6 +47,9 @@ impl LevelTracker {
             if in_transaction { starts_with(sql, &["BEGIN", "START"]) } else { self.is_given_level_used };
         self.given.take_if(|_| begins_another);
         self.is_given_level_used = true;
+        if sql.is_empty() {
+            return;
+        }
 
         let names_level =
             mentions(sql, b"TX_ISOLATION") || mentions(sql, b"TRANSACTION") && mentions(sql, b"ISOLATION");

@@ -11,7 +11,10 @@ use super::{
     handles::{ColumnSource, Handles, Resolved},
     session_settings::Epochs,
 };
-use crate::plan::Sql;
+use crate::{
+    plan::{Plans, Sql},
+    settings::Settings,
+};
 use atone_proxy_branch::tag::Comments;
 use atone_proxy_io::memory::Charge;
 use atone_proxy_io::wire::mysql::{
@@ -21,7 +24,7 @@ use atone_proxy_io::wire::mysql::{
 };
 use atone_sql::{carrier::Carried, control::Control};
 use bytes::Bytes;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 /// The long data kept per session. A statement that exceeds it is refused in a global transaction.
 const LONG_DATA_LIMIT: usize = 64 << 20;
@@ -47,7 +50,7 @@ const NAMING: [u8; 6] = [
 #[derive(Default)]
 pub(crate) struct Statements {
     /// By the server's id. A shared one has the tag and the types of the handle that has used it last.
-    known: HashMap<u32, Prepared>,
+    known: BTreeMap<u32, Prepared>,
     handles: Handles,
     long_data: usize,
     long_data_memory: Charge,
@@ -64,6 +67,8 @@ pub(crate) struct Statements {
 struct Prepared {
     /// The statement's text, lexed once for all executions.
     sql: Sql,
+    /// The same text under the settings of its last execution. They may have been unknown when it was prepared.
+    last_executed: Option<Sql>,
     /// The same statement with columns of the proxy, if that has been prepared too.
     extended: Option<Extended>,
     params: u16,
@@ -85,6 +90,11 @@ struct Extended {
     id: u32,
 }
 
+/// Whether the proxy has made a command name no statement. That is so for the close of a handle whose statement has others.
+pub(super) fn names_no_statement(payload: &[u8]) -> bool {
+    params::statement_id(payload) == Some(NO_STATEMENT)
+}
+
 impl Statements {
     /// Records a prepared statement, with the settings epochs that decide its meaning.
     pub(crate) fn prepared(
@@ -98,6 +108,7 @@ impl Statements {
     ) {
         let prepared = Prepared {
             sql,
+            last_executed: None,
             extended: None,
             params,
             control,
@@ -399,6 +410,13 @@ impl Statements {
 
     pub(crate) fn sql(&self, payload: &[u8]) -> Option<&Sql> {
         self.get(payload).map(|prepared| &prepared.sql)
+    }
+
+    /// The statement that a command names, as these settings read it.
+    pub(super) fn sql_under(&mut self, payload: &[u8], plans: &Plans, settings: &Settings) -> Option<Sql> {
+        let Prepared { sql, last_executed, .. } = self.get_mut(payload)?;
+        last_executed.take_if(|last| !last.is_under(settings));
+        Some(last_executed.get_or_insert_with(|| plans.under(sql, settings)).clone())
     }
 
     pub(crate) fn control(&self, payload: &[u8]) -> Option<Control> {

@@ -6,7 +6,7 @@
 //! | Part | Follows from | Type | Lasts |
 //! |---|---|---|---|
 //! | The plan | The template and the session's settings | [`Plan`] | Until the cache evicts it |
-//! | Its table plans | The plan and the definitions of its tables | [`Reservation`], `WritePlan`, [`ReadPlan`] | Until a definition is read again |
+//! | Its table plans | The plan and the definitions of its tables | [`Reservation`], `WritePlan`, [`ReadPlan`], `ReadTables` | Until a definition is read again |
 //! | The values | This statement's literals and parameters | [`Values`] | For this statement |
 //!
 //! The *template* is the statement without comments, and with a `?` in place of each value (`atone_sql::template`).
@@ -48,6 +48,7 @@ mod locking_read;
 mod method;
 mod options;
 mod planner;
+mod read_tables;
 mod reads;
 mod reservation;
 mod row_effect;
@@ -66,10 +67,11 @@ pub(crate) use given::{GivenValues, RowLiterals};
 pub(crate) use locking_read::{NoReadPlan, ReadPlan};
 pub(crate) use method::{Method, RunPlan, Target};
 pub(crate) use planner::{Calls, Keyed, NoPlan, Planner, Scope, no_plan_error};
+pub(crate) use read_tables::{query_of_compared_columns, query_of_list};
 pub(crate) use reads::Prediction;
 pub(crate) use reservation::{QueryNames, Reservation};
 pub(crate) use row_effect::RowEffect;
 pub(crate) use sql::{Plans, Sql};
-pub(crate) use statement_plan::Plan;
+pub(crate) use statement_plan::{LASTING, Plan};
 pub(crate) use values::{Literals, Values};
 pub(crate) use write::MAX_LOCAL_KEYS;

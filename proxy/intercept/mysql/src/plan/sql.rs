@@ -54,6 +54,7 @@ pub(crate) struct Sql {
 }
 
 /// A text, and the result of the lexer's pass over it.
+#[derive(Clone)]
 struct LexedText {
     text: Bytes,
     lexed: Lexed,
@@ -273,10 +274,12 @@ impl Sql {
     }
 
     /// The same statement with a text that differs only within comments. `None` if its plan has the text, and not a template.
-    pub(crate) fn with_other_comments(&self, text: Bytes) -> Option<Self> {
-        let LexedText { lexed, mode, options, .. } = &*self.lexed;
-        let changed = || LexedText { text, lexed: lexed.clone(), mode: *mode, options: options.clone() };
-        self.has_template().then(|| Self { lexed: Arc::new(changed()), plan: self.plan.clone() })
+    pub(crate) fn with_other_comments(mut self, text: Bytes) -> Option<Self> {
+        if !self.has_template() {
+            return None;
+        }
+        Arc::make_mut(&mut self.lexed).text = text;
+        Some(self)
     }
 
     /// Whether the statement was read under settings that give it the same plan as these.

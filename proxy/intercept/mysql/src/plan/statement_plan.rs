@@ -44,6 +44,10 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+/// The functions and keywords whose effect a rollback does not take back.
+pub(crate) const LASTING: &str =
+    "nextval setval get_lock release_lock release_all_locks outfile dumpfile load temporary";
+
 /// The text that a plan is built from.
 pub(super) enum PlanText {
     Template(Bytes),
@@ -92,6 +96,7 @@ struct LazyParts {
     locks: OnceLock<Box<Locks>>,
     is_surely_free: OnceLock<bool>,
     has_skip_locked: OnceLock<bool>,
+    has_lasting_effect: OnceLock<bool>,
     reads_nothing: OnceLock<bool>,
     reads_more: OnceLock<bool>,
     has_sources: OnceLock<bool>,
@@ -407,6 +412,15 @@ impl Plan {
             .lazy
             .has_skip_locked
             .get_or_init(|| self.says(b"SKIP") && self.outline().is_ok_and(classify::has_skip_locked))
+    }
+
+    /// Whether a read without stored code changes its session or a sequence, so that a second run would do that again.
+    pub(crate) fn has_lasting_effect(&self) -> bool {
+        *self.lazy.has_lasting_effect.get_or_init(|| {
+            let Ok(outline) = self.outline() else { return true };
+            let all = outline.cursor();
+            all.has_phrase("NEXT VALUE") || all.indexes().any(|at| all.is_call(at) && all.is(at, LASTING))
+        })
     }
 
     /// Whether the statement definitely reads no table.

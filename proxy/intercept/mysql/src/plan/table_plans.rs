@@ -8,6 +8,7 @@
 use super::{
     locking_read::{NoReadPlan, ReadPlan},
     planner::NoPlan,
+    read_tables::ReadTables,
     reservation::Reservation,
     write::WritePlan,
 };
@@ -27,6 +28,8 @@ pub(super) struct TablePlans {
     pub writes: [Slot<Result<Arc<WritePlan>, NoPlan>>; 3],
     /// How a locking read finds its rows, outside a global transaction and in one.
     pub reads: [Slot<Result<Arc<ReadPlan>, NoReadPlan>>; 2],
+    /// Which rows a query reads without a lock.
+    pub read_tables: Slot<Option<Arc<ReadTables>>>,
 }
 
 /// The latest version of one table plan.
@@ -59,7 +62,8 @@ impl TablePlans {
     pub(crate) fn bytes(&self) -> u64 {
         let writes = self.writes.iter().map(Slot::columns);
         let reads = self.reads.iter().map(Slot::columns);
-        BYTES_PER_COLUMN * writes.chain(reads).chain([self.reservation.columns()]).sum::<usize>() as u64
+        let others = [self.reservation.columns(), self.read_tables.columns()];
+        BYTES_PER_COLUMN * writes.chain(reads).chain(others).sum::<usize>() as u64
     }
 }
 

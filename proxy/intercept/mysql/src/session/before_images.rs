@@ -8,7 +8,6 @@ use crate::service_reads::may_select;
 use crate::{
     error::STOPPED,
     global::is_temporary,
-    isolation::has_lasting_effect,
     link::{End, Link, QueryResult, Relayed, TextRow, prepare_in_place, show_create},
     local::finish_relayed,
     plan::Sql,
@@ -75,7 +74,7 @@ pub(super) fn may_use_images(
     } else if !plan.is_plain_read_on(link.mysql.is_mariadb())
         || !reading.repeats
         || statement.command.opens_cursor()
-        || has_lasting_effect(plan)
+        || plan.has_lasting_effect()
     {
         Err(NoImages::FORM)
     } else {

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     capture::Attempt,
     error::{SESSION_ERRORS, STOPPED},
-    isolation::{Rerun, Restart, has_lasting_effect},
+    isolation::{Rerun, Restart},
     link::{End, Link, NamedLevel, code_of},
     settings::SETTING,
     statement::{Route, Statement},
@@ -155,7 +155,7 @@ impl Session {
             && !meets_hidden;
         let filter = CheckedRows::new(&self.link, reading, statement, Some(window).filter(|_| may_stream));
         self.link.client.hold_filtered(BUFFER_LIMIT, filter);
-        let attempt = Box::pin(self.run_once(route, sent, rerun)).await;
+        let attempt = self.run_once(route, sent, rerun).await;
         let Self { link, tx, .. } = self;
         let (held, filter) = link.client.release_filtered::<CheckedRows>();
         if attempt? == Attempt::Repeat {
@@ -202,7 +202,7 @@ impl Session {
             && reading.repeats
             && !reading.calls
             && statement.plan().is_plain_read_on(link.mysql.is_mariadb())
-            && !has_lasting_effect(statement.plan())
+            && !statement.plan().has_lasting_effect()
             && (meets_hidden || !reading.rows.is_clear(&link.resource.undecided, reading.xid, window).await)
         {
             link.diagnostics.statement_discarded();
@@ -229,7 +229,7 @@ impl Session {
                 let may_repeat = reading.repeats
                     && !reading.calls
                     && !reply.has_begun
-                    && !has_lasting_effect(statement.plan());
+                    && !statement.plan().has_lasting_effect();
                 if may_repeat && Box::pin(self.take_back(read, rerun)).await? {
                     return Ok(Attempt::Repeat);
                 }

@@ -19,6 +19,7 @@ use crate::{
     statement::{Body, Statement},
     transaction::Reading,
 };
+use atone_proxy_io::boxed::boxed;
 use atone_proxy_io::wire::mysql::{command, packet, reply::OkPacket, scan::Effect};
 use atone_proxy_isolation::kept_snapshot::KeptSnapshot;
 use std::hash::Hash;
@@ -123,7 +124,7 @@ impl Session {
             && !self.link.state.autocommits()
             && self.tx.snapshot.may_hide(&self.link.resource.undecided, self.tx.binding.reads_as());
         if counts_changes {
-            Box::pin(self.drive_counting_changes(statement, role, reading)).await?;
+            boxed(|| self.drive_counting_changes(statement, role, reading)).await?;
         } else {
             self.drive(statement, role, reading).await?;
         }
@@ -206,7 +207,7 @@ impl Session {
             tx.snapshot = KeptSnapshot::unknown_since(tx.snapshot_mark);
             return Ok(None);
         }
-        let reading = Box::pin(plan_check(link, &mut self.reads, tx.binding.reads_as(), statement)).await?;
+        let reading = boxed(|| plan_check(link, &mut self.reads, tx.binding.reads_as(), statement)).await?;
         tx.isolation = self.reads.isolation().unwrap_or(link.resource.rules.isolation);
         if statement.command.runs_sql() {
             snapshot::before_statement(link, tx, plan, reading.is_some());

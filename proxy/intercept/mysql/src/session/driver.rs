@@ -35,7 +35,7 @@ use crate::{
     write::run_write,
 };
 use atone_proxy_branch::{ClientError, xa::PreparedWait};
-use atone_proxy_io::wire::mysql::packet;
+use atone_proxy_io::{boxed::boxed, wire::mysql::packet};
 use atone_proxy_isolation::{interrupt::InterruptGate, server_wait::Stopped};
 use std::sync::Arc;
 
@@ -70,7 +70,7 @@ impl Session {
             }
             Some(reading) => {
                 let checked = CheckedRead::of(&self.link, &self.tx, *reading, self.may_have_written);
-                Way::Read(Box::new(checked), Box::pin(self.route(statement, role)).await?)
+                Way::Read(Box::new(checked), self.route(statement, role).await?)
             }
         };
 
@@ -79,7 +79,7 @@ impl Session {
             let attempt = match &mut way {
                 Way::Plain(route) => self.run_once(route, statement, &mut rerun).await?,
                 Way::Read(read, route) => {
-                    Box::pin(self.run_checked_read(read, route, statement, &mut rerun)).await?
+                    boxed(|| self.run_checked_read(read, route, statement, &mut rerun)).await?
                 }
                 Way::Write(write, route) => {
                     Box::pin(self.run_checked_write(write, route, statement, &mut rerun)).await?

@@ -19,6 +19,7 @@ use atone_proxy_branch::{ClientError, ErrorKind};
 use atone_proxy_config::Isolation;
 use atone_proxy_coordinator_client::view::Moment;
 use atone_proxy_database::Reach;
+use atone_proxy_io::boxed::boxed;
 use atone_proxy_io::wire::mysql::{command, params};
 use atone_sql::mysql::analyze::Class;
 use atone_sql::stored_code::Searches;
@@ -142,6 +143,7 @@ pub(crate) async fn plan_check(
 
     if invalid_setting.is_none()
         && has_text
+        && statement.plan().starts_with(&["CALL"])
         && let Some(reading) = Box::pin(reading_of_call(link, xid, statement)).await?
     {
         return Ok(Some(reading));
@@ -214,7 +216,7 @@ pub(crate) async fn plan_check(
 
     // Find the rows that it reads. Only a query of plain tables has no stored code to follow.
     let is_query = matches!(kind, ReadKind::Read | ReadKind::Locks | ReadKind::Keeps);
-    let named = if is_query { Box::pin(RowsRead::of(link, &settings, statement)).await? } else { None };
+    let named = if is_query { boxed(|| RowsRead::of(link, &settings, statement)).await? } else { None };
     let rows = match named {
         Some(rows) => rows,
         None if plan.is_write()
@@ -258,8 +260,7 @@ async fn reading_of_call(
     statement: &Statement,
 ) -> Result<Option<Reading>, End> {
     let plan = statement.plan();
-    let is_plain_call = plan.starts_with(&["CALL"])
-        && statement.command.is_query()
+    let is_plain_call = statement.command.is_query()
         && !plan.may_be_multi_statement()
         && !statement.sql.is_guessed()
         && statement.sql.text().iter().all(|byte| byte.is_ascii() && !b"'\"".contains(byte));

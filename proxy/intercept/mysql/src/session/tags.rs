@@ -100,8 +100,8 @@ pub(crate) async fn read_tags(
         _ => Carried::default(),
     };
     if command.is_query()
-        && let Some(original) = &sql
-        && let Some(masked) = original.masked_text(&carried.tags)
+        && let Some(masked) = sql.as_ref().and_then(|sql| sql.masked_text(&carried.tags))
+        && let Some(original) = sql.take()
     {
         command = command.with_text(original.text(), &masked);
         sql = original.with_other_comments(masked.into()).or_else(|| link.sql_of(&command));

@@ -5,11 +5,14 @@
 
 use crate::{
     link::{End, Link, NamedLevel},
-    plan::{NoPlan, Scope, Values},
+    plan::{Scope, Values},
     settings::{SETTING, Settings},
     statement::Statement,
 };
-use crate::{plan::Literals, service_reads::limit_to_readable};
+use crate::{
+    plan::Literals,
+    service_reads::{limit_to_readable, may_run},
+};
 use atone_protocol::{Refusal, TxStatus, Xid};
 use atone_proxy_branch::ClientError;
 use atone_proxy_coordinator_client::{
@@ -17,6 +20,7 @@ use atone_proxy_coordinator_client::{
     view::{Moment, Window},
 };
 use atone_proxy_database::Reach;
+use atone_proxy_io::boxed::boxed;
 use atone_proxy_io::wire::mysql::result_rows::{RowFormat, tables_of_first_row};
 use atone_proxy_isolation::restricted::Restricted;
 use atone_proxy_isolation::undecided::UndecidedRows;
@@ -26,24 +30,24 @@ use atone_proxy_isolation::{
     table_uses::TableUses,
     writer_wait::{Finding, MissError, RowLocks},
 };
-use atone_sql::mysql::analyze::TableName;
 use atone_sql::stored_code::Searches;
 use std::{sync::Arc, time::Duration};
 
-/// The schemas whose tables the server computes, and which no transaction can write.
-const SERVER_SCHEMAS: [&str; 2] = ["information_schema", "performance_schema"];
-
 /// The tables of a read, with its conditions and values.
 pub(crate) struct RowsRead {
-    pub rows: TableUses,
-    reach: Reach,
+    pub rows: Arc<TableUses>,
+    reach: Arc<Reach>,
     pub literals: Literals,
 }
 
 impl RowsRead {
     /// Any row of these tables.
     pub(crate) fn whole(reach: Reach) -> Self {
-        Self { rows: TableUses::whole(&reach), reach, literals: Literals::default() }
+        Self {
+            rows: Arc::new(TableUses::whole(&reach)),
+            reach: Arc::new(reach),
+            literals: Literals::default(),
+        }
     }
 
     /// What a statement reads besides the rows that it writes. `None` if it may use a view or a stored function.
@@ -62,32 +66,20 @@ impl RowsRead {
         let Some(Ok(values)) = params.map(|params| Values::of(&sql, params, 0..0, settings)) else {
             return Ok(None);
         };
-        let Some(conditions) = sql.plan.conditions() else { return Ok(None) };
-        let mut uses = Vec::new();
-        // SKIP LOCKED skips the undecided rows of the tables that it locks.
-        for place in conditions
-            .uses()
-            .filter(|place| place.is_only_read() && !(place.skips_locked() && place.is_locked()))
-        {
-            let mut path = place.path();
-            let name = TableName { name: path.pop().unwrap_or_default(), schema: path.pop() };
-            let is_servers = |schema: &str| SERVER_SCHEMAS.iter().any(|own| schema.eq_ignore_ascii_case(own));
-            if name.schema.as_deref().is_some_and(is_servers) {
-                continue;
-            }
-            match link.frontend.planner(settings, Scope::Global).entry(&name).await {
-                Ok(entry) if !entry.is_view() => uses.push((place, entry)),
-                Err(NoPlan::NoTable(_)) if place.may_be_common_table() => {}
-                // The caller then checks all rows of the tables that the statement can reach.
-                Ok(_) | Err(_) => return Ok(None),
+        let Some(tables) = link.frontend.planner(settings, Scope::Global).read_tables(&sql.plan).await else {
+            return Ok(None);
+        };
+
+        // A client can time a wait, so the proof may use only the values of columns that it may read.
+        let mut rows = tables.uses.clone();
+        for (at, query) in tables.compared_queries.iter().enumerate() {
+            if let Some(query) = query
+                && !may_run(link, query).await?
+            {
+                Arc::make_mut(&mut rows).tables[at].rows.forget_predicate();
             }
         }
-        let reach = Reach::only(uses.iter().map(|(_, entry)| entry.name.clone()).collect());
-        let mut rows = TableUses::read(uses);
-        for table in Vec::from_iter(rows.restricted_mut()) {
-            limit_to_readable(link, table).await?;
-        }
-        Ok(Some(Self { rows, reach, literals: values.constants().clone() }))
+        Ok(Some(Self { rows, reach: tables.reach.clone(), literals: values.constants().clone() }))
     }
 
     /// The rows that a statement reads in any way, also through views, routines and triggers. `reach` has all its tables.
@@ -139,7 +131,7 @@ impl RowsRead {
             link.params_of(&statement.command).filter(|_| link.reads_as(&statement.command, settings));
         let values = params.and_then(|params| Values::of(&sql, params, 0..0, settings).ok());
         let literals = values.map(|values| values.constants().clone()).unwrap_or_default();
-        Ok(Self { rows: rows.into_reads(), reach, literals })
+        Ok(Self { rows: Arc::new(rows.into_reads()), reach: Arc::new(reach), literals })
     }
 
     pub(crate) fn reach(&self) -> &Reach {
@@ -189,7 +181,7 @@ impl RowsRead {
         window: Window,
         locks: RowLocks,
     ) -> Finding {
-        Box::pin(Finding::of_read(undecided, &self.rows, &self.literals, xid, window, locks)).await
+        boxed(|| Finding::of_read(undecided, &self.rows, &self.literals, xid, window, locks)).await
     }
 
     /// Whether a reply that begins with these bytes shows that InnoDB has taken the read's snapshot: its first row has a value of one of
