@@ -217,10 +217,6 @@ impl TableUses {
         self.tables.iter().map(|table| &table.rows)
     }
 
-    pub fn restricted_mut(&mut self) -> impl Iterator<Item = &mut Restricted> {
-        self.tables.iter_mut().map(|table| &mut table.rows)
-    }
-
     pub fn with_role(&self, role: Role) -> impl Iterator<Item = &UsedTable> {
         self.tables.iter().filter(move |table| table.role == role)
     }

@@ -164,3 +164,128 @@ async fn the_statements_of_an_xa_branch_stay_prepared() {
         }
     }
 }
+
+/// Statements whose rows the proxy captures. Each has one parameter.
+const CAPTURED: [&str; 4] = [
+    "SELECT i.note FROM kept_item i WHERE id = $1 AND raw IS NOT NULL FOR UPDATE",
+    "UPDATE kept_item SET n = n + 1 WHERE id = $1 AND raw IS NOT NULL",
+    "INSERT INTO kept_item (id, raw) VALUES ($1 + 100, NULL)",
+    "DELETE FROM kept_item WHERE id = $1 + 100 AND raw IS NULL",
+];
+
+fn unnamed(tagged: &str, value: &str) -> String {
+    format!("P - [23] {tagged}\nB - - {value}\nD P -\nE -\nS")
+}
+
+/// Runs each of these statements under a new tag, in a block that rolls back.
+async fn run_under_new_tag(sessions: &mut Sessions, statements: &[&str]) -> Vec<String> {
+    let tag = sessions.new_tag().await;
+    play_in(&mut sessions.app, "Q BEGIN").await.unwrap();
+    let mut log = Vec::new();
+    for sql in statements {
+        log.extend(play_in(&mut sessions.app, &unnamed(&format!("{tag} {sql}"), "1")).await.unwrap());
+    }
+    play_in(&mut sessions.app, "Q ROLLBACK").await.unwrap();
+    assert!(!log.iter().any(|line| line.starts_with("  E")), "{log:#?}");
+    log
+}
+
+/// The first run finds a statement's table, and the second prepares it for good.
+async fn warm_up(sessions: &mut Sessions, statements: &[&str]) {
+    for _ in 0..2 {
+        run_under_new_tag(sessions, statements).await;
+    }
+}
+
+#[tokio::test]
+async fn a_captured_statement_is_not_parsed_again_under_new_tags() {
+    const ROUNDS: usize = 10;
+    for kind in Kind::postgres_versions() {
+        // The DDL of other tests would have the statements prepared again.
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "stand_in_parses", TABLES).await;
+        let mut sessions = Sessions::open(&schema).await;
+        // The server sends a notice for each text that it analyses.
+        sessions.app.query("SET client_min_messages = log; SET debug_print_parse = on").await.unwrap();
+        let parses = |log: &[String]| log.iter().filter(|line| line.contains("parse tree:")).count();
+
+        // Only a Parse checks the right to use a schema, so a name with one is parsed each time.
+        let qualified = ["UPDATE shop_stand_in_parses.kept_item SET n = 1 WHERE id = $1"];
+        for (statements, expected) in [(&CAPTURED[..], 0), (&qualified[..], ROUNDS)] {
+            warm_up(&mut sessions, statements).await;
+            let mut log = Vec::new();
+            for _ in 0..ROUNDS {
+                log.extend(run_under_new_tag(&mut sessions, statements).await);
+            }
+            assert_eq!(parses(&log), expected, "{kind:?}: {statements:?}");
+            assert_eq!(log.iter().filter(|line| line.starts_with("  1")).count(), ROUNDS * statements.len());
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_statement_that_is_not_parsed_again_replies_as_the_server_does() {
+    for kind in Kind::postgres_versions() {
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "stand_in_withheld", TABLES).await;
+        let mut sessions = Sessions::open(&schema).await;
+        for sql in CAPTURED {
+            for (value, afterwards) in [
+                ("1", "Q ROLLBACK"),
+                ("one", "Q ROLLBACK"),
+                ("1 | 2", "Q ROLLBACK"),
+                ("1", "D S -\nS\nB - - 2\nE -\nS\nB named - 3\nE named\nS\nQ ROLLBACK"),
+                ("1", "P end ROLLBACK\nB - end\nE -\nC S end\nS\nD S -\nS"),
+                ("1", "C S -\nS\nB - - 2\nE -\nS\nQ ROLLBACK"),
+                ("1", "Q ROLLBACK\nB - - 2\nE -\nS"),
+            ] {
+                warm_up(&mut sessions, &[sql]).await;
+                let tag = sessions.new_tag().await;
+                let first = unnamed(&format!("{sql} {tag}"), value);
+                sessions.compare(&format!("Q BEGIN\n{first}\n{afterwards}")).await;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn ddl_past_the_proxy_gives_the_error_of_a_parse_at_its_position() {
+    for kind in Kind::postgres_versions() {
+        let fixture = PgFixture::private(kind);
+        for ddl in ["ALTER TABLE kept_item DROP raw", "ALTER TABLE kept_item RENAME TO gone"] {
+            for sql in CAPTURED {
+                let schema = fixture.schema(kind, "stand_in_position", TABLES).await;
+                let mut sessions = Sessions::open(&schema).await;
+                warm_up(&mut sessions, &[sql]).await;
+                let tag = sessions.new_tag().await;
+                sessions.direct.query(ddl).await.unwrap();
+                let failing = unnamed(&format!("{tag} {sql}"), "1");
+                sessions.compare(&format!("Q BEGIN\n{failing}\n{failing}\nQ ROLLBACK\nB - - 1\nS")).await;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_local_write_is_planned_only_in_its_rewritten_form() {
+    const WRITE: &str = "UPDATE kept_item SET n = n + 1 WHERE id = $1";
+    const RUNS: u32 = 20;
+    for kind in Kind::postgres_versions() {
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "stand_in_local", TABLES).await;
+        let mut sessions = Sessions::open(&schema).await;
+        // A global write enlists the table.
+        warm_up(&mut sessions, &[WRITE]).await;
+        sessions.compare(&format!("P write {WRITE}\nS")).await;
+        for _ in 0..RUNS {
+            sessions.compare("B - write 1\nD P -\nE -\nS").await;
+        }
+        // The client's own statement is bound only when the session looks its table up.
+        let plans = "SELECT generic_plans + custom_plans FROM pg_prepared_statements WHERE name = 'write'";
+        let planned: u32 = sessions.app.one(plans).await.unwrap().parse().unwrap();
+        assert!(planned < RUNS / 2, "{kind:?}: {planned} plans");
+        sessions
+            .compare("B - write one\nE -\nS\nQ BEGIN\nB - write 1\nE -\nB - write 2\nE -\nS\nQ ROLLBACK")
+            .await;
+    }
+}

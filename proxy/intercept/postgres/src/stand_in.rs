@@ -40,19 +40,13 @@ fn is_read_by_key(link: &Link, statement: &Statement, name: &[u8]) -> bool {
         && statement.plan.is_by_key(backend_of(&link.resource))
 }
 
-/// The Execute behind a Bind, if it fetches all rows and ends the batch.
-fn last_execute(after_bind: &[u8]) -> Option<NextExecute> {
-    NextExecute::at_start_of(after_bind).filter(|execute| !execute.has_limit && execute.followed_by == b'S')
-}
-
 /// Whether the relay must leave this Parse to the session, since its batch is a plain read with a stand-in. `rest` has arrived after it.
 pub(crate) fn begins_read_by_key(link: &Link, parsed: &Parsed, rest: &[u8]) -> bool {
     let statement = &parsed.statement;
     if statement.carried().tags.is_empty() || *statement.class() != Class::Read || link.batch.has_begun() {
         return false;
     }
-    let Some((b'B', bind)) = messages(rest).next() else { return false };
-    last_execute(&rest[bind.len()..]).is_some() && is_read_by_key(link, statement, &parsed.name)
+    NextExecute::ends_batch_after_parse(rest) && is_read_by_key(link, statement, &parsed.name)
 }
 
 /// Whether the Bind of a plain read that has just arrived is withheld for a stand-in.
@@ -69,7 +63,7 @@ pub(crate) fn withhold_read(
     {
         return None;
     }
-    let execute = last_execute(link.client.arrived())?;
+    let execute = NextExecute::last_at_start_of(link.client.arrived())?;
     let is_counted = txn.captures(link) && proves_read(link, txn, statement);
     let is_withheld =
         !is_counted && is_read_by_key(link, statement, &bind.statement) && statement.has_counts_of(bind);
@@ -121,7 +115,7 @@ impl Fallback {
     /// Queues it, with this `action` for its rows. The client has its BindComplete already.
     pub(crate) fn queue(self, link: &mut Link, execution: &Execution, action: ReplyAction) {
         link.batch.sync_answered(None);
-        link.pipeline.rebind(&execution.bind);
+        link.rebind(&execution.bind);
         if self.described {
             link.pipeline.describe("", ReplyAction::Pass);
         }
@@ -154,6 +148,7 @@ impl StandIn {
         link.drop_outdated_statements();
         let kept = link.statements.own.take(statement.body(), &statement.types, None);
         link.close_stale_statements();
+        link.before_use_of(&bind.statement);
         link.pipeline.describe_statement(&String::from_utf8_lossy(&bind.statement), ReplyAction::Withhold);
         if kept.is_new {
             let sql = wrapping_query(statement.body().trim_end_matches(';'), columns);

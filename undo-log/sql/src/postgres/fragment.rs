@@ -153,6 +153,22 @@ impl Rewrite {
         self.apply_within(values, values.lexed.body.clone())
     }
 
+    /// The offset in the statement's text of this byte of [`Self::apply_to_body`]. `None` if an edit has added that byte.
+    pub fn source_of_body_offset(&self, values: Values<'_>, offset: usize) -> Option<usize> {
+        let mut copied = values.lexed.body.start;
+        let mut remaining = offset;
+        for (range, replacement) in &self.edits {
+            let replaced = values.lexed.source_of(range.clone());
+            let unchanged = replaced.start - copied;
+            if remaining < unchanged {
+                break;
+            }
+            remaining = (remaining - unchanged).checked_sub(replacement.len())?;
+            copied = replaced.end;
+        }
+        Some(copied + remaining)
+    }
+
     /// The rewritten form of the text that was analysed.
     pub fn apply_to_template(&self, template: &str) -> String {
         self.apply(Values { text: template, lexed: &Lexed::default() })

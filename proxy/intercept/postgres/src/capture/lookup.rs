@@ -100,6 +100,10 @@ pub(crate) fn predict_plain(
     name: &str,
     execution: &Execution,
 ) -> Option<bool> {
+    // A second run could not give the client its reply to a withheld Bind.
+    if link.portals.is_withheld(&execution.bind.portal) {
+        return None;
+    }
     let rewind = if link.block.is_explicit() {
         (!link.block.has_failed() && txn.writes.running.is_empty()).then_some(SAVEPOINT)
     } else {

@@ -20,8 +20,15 @@ pub(crate) fn withhold_bind(
     bind: &Bind,
 ) -> Option<Delivery> {
     let is_write = matches!(statement.class(), Class::Write(_));
-    let is_captured = is_write || matches!(statement.class(), Class::Locking(Some(_)));
-    if !is_captured || !txn.binding.is_bound() || link.block.has_failed() {
+    let is_captured = match statement.class() {
+        Class::Write(_) | Class::Locking(Some(_)) if txn.binding.is_bound() => true,
+        // Until the session has looked its table up, a local write may have to be taken back and run again.
+        Class::Write(_) => {
+            txn.checks_local_writes(link) && txn.targets.get(&statement.tables()[0]) == Some(true)
+        }
+        _ => false,
+    };
+    if !is_captured || link.block.has_failed() {
         return None;
     }
     if !bind.portal.is_empty() || link.replay.is_pending() {

@@ -209,6 +209,14 @@ impl<'a> Rewritten<'a> {
             Lifetime::Reused(version) => own.reused(statement, Form::Rewritten(version)),
         };
         link.close_stale_statements();
+        match self.lifetime {
+            Lifetime::Reused(_) if !prepared.is_new => {
+                link.describe_in_place_of_parse(&prepared.name, &self.rewrite)
+            }
+            Lifetime::Query | Lifetime::Execution | Lifetime::Named | Lifetime::Reused(_) => {
+                link.send_awaited_parse()
+            }
+        }
         if prepared.is_new {
             let sql = match self.lifetime {
                 Lifetime::Reused(_) => self.rewrite.apply_to_body(statement.values()),

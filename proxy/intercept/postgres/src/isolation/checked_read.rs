@@ -122,7 +122,7 @@ impl CheckedRead {
             && (link.resource.undecided.stale_rows().has_any(reader)
                 || !seems_quiet(link, txn, statement, earliest_snapshot(link, txn, since)).await)
         {
-            uses = Box::pin(uses_of_query(link, txn, execution)).await?.map(Arc::new);
+            uses = Box::pin(uses_of_query(link, txn, execution)).await?;
             if let Some(uses) = uses.as_ref().filter(|uses| may_be_mistaken(link, statement, uses, since)) {
                 are_names_confirmed = Box::pin(confirms_names(link, txn, statement, uses)).await?;
             }
@@ -376,7 +376,7 @@ impl CheckedRead {
         // Only a read whose portal the proxy knows gets that verdict.
         let Some(execution) = &self.execution else { return };
         link.portals.reread(&execution.bind.portal, self.since);
-        link.pipeline.rebind(&execution.bind);
+        link.rebind(&execution.bind);
         if execution.is_simple() && execution.statement.runs_before_describing() {
             link.pipeline.describe("", ReplyAction::Withhold);
         }
@@ -431,7 +431,7 @@ impl CheckedRead {
             return Ok(Checked::Undone { mark: link.resource.undecided.mark(), repeats: true });
         }
         if let Some(execution) = self.execution.as_ref().filter(|_| has_ended) {
-            link.pipeline.rebind(&execution.bind);
+            link.rebind(&execution.bind);
         }
         if self.kind == ReadCheckKind::Writers {
             link.queue_prepared(settings_query(link), Vec::new(), ReplyAction::KeepWithHeld);

@@ -203,7 +203,7 @@ impl Claim {
         link.proceed()?;
 
         if !execution.is_simple() {
-            link.pipeline.rebind(&execution.bind);
+            link.rebind(&execution.bind);
             link.portals.captured(&execution.bind.portal, None);
         }
         Ok(RunVerdict::RunAgain)

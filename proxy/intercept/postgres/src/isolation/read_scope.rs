@@ -21,7 +21,7 @@ use atone_proxy_isolation::table_uses::{TableUses, any_table};
 use atone_sql::postgres::Class;
 use atone_sql::postgres::quote;
 use atone_sql::stored_code::Searches;
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 /// Returns the OID of the table with this name, or NULL. A temporary table has no undecided rows.
 const TABLE: &str = "SELECT (SELECT oid FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($1) \
@@ -84,7 +84,7 @@ pub(super) async fn uses_of_query(
     link: &mut Link,
     txn: &mut Transaction,
     execution: &Execution,
-) -> Result<Option<TableUses>, Stop> {
+) -> Result<Option<Arc<TableUses>>, Stop> {
     let statement = &execution.statement;
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
@@ -93,36 +93,36 @@ pub(super) async fn uses_of_query(
         let may_narrow =
             is_known(link, txn, statement).await && statement.plan.reads(backend).found.spans_schemas;
         let rows = if may_narrow { Some(rows_read(link, txn, execution).await?) } else { None };
-        return Ok(rows.filter(|rows| {
+        let is_narrow = |rows: &TableUses| {
             rows.unresolved.is_empty() && rows.namesakes.iter().all(|all| all.name.is_some())
-        }));
+        };
+        return Ok(rows.filter(is_narrow).map(Arc::new));
     }
 
     // A query that names all its tables can be rewritten.
     let reads = statement.plan.reads(backend);
-    let mut named = None;
     if let Some(conditions) = statement.plan.conditions()
         && reads.names.iter().all(|name| statement.plan.table_names().contains(name))
         && !reads.has_later_snapshots
         && is_plain_read(link, statement).await
     {
-        let mut uses = Some(Vec::new());
+        let mut entries = Vec::new();
+        let mut are_all_known = true;
         for place in conditions.uses() {
-            match (table_named(link, txn, place.text()).await?, &mut uses) {
-                (Some(entry), Some(uses)) => uses.push((place, entry)),
-                (None, _)
-                    if place.may_be_common_table()
-                        && txn.targets.guess(place.text()) == Some(None)
-                        && !backend.side_effects().stored_code.has_view(&place.path()) => {}
-                _ => uses = None,
-            }
+            let entry = table_named(link, txn, place.text()).await?;
+            let is_common_table = || {
+                place.may_be_common_table()
+                    && txn.targets.guess(place.text()) == Some(None)
+                    && !backend.side_effects().stored_code.has_view(&place.path())
+            };
+            are_all_known &= entry.is_some() || is_common_table();
+            entries.push(entry);
         }
-        named = uses.map(TableUses::read);
+        if are_all_known {
+            return Ok(Some(link.plans.on_tables(&statement.plan, &entries).read_rows().clone()));
+        }
     }
-    Ok(Some(match named {
-        Some(named) => named,
-        None => rows_read(link, txn, execution).await?,
-    }))
+    Ok(Some(Arc::new(rows_read(link, txn, execution).await?)))
 }
 
 /// Whether the proxy may have taken a name for another table than the server has, and a change may have escaped because of that. Its

@@ -102,6 +102,7 @@ pub(crate) fn pass_unenlisted(
     }
     let Some(admitted) = admit_unchecked(link, txn, reads, &execution.statement) else { return false };
     txn.unchecked.sent(Some(admitted), 0);
+    link.open(execution);
     // The server's portal is the one that has run, so a second Execute must reach it too.
     link.portals.closed(&execution.bind.portal);
     link.pipeline.pass(execution.frame(), Expected::Execute);

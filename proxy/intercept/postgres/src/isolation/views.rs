@@ -35,7 +35,7 @@ pub(super) async fn expand_views(
     link: &mut Link,
     txn: &mut Transaction,
     read: &Execution,
-) -> Result<Option<(Execution, TableUses)>, Stop> {
+) -> Result<Option<(Execution, Arc<TableUses>)>, Stop> {
     let mut read = read.clone();
     let mut is_expanded = false;
     for _ in 0..MAX_VIEW_DEPTH {
@@ -44,7 +44,7 @@ pub(super) async fn expand_views(
         is_expanded = true;
     }
     let uses = if is_expanded { uses_of_query(link, txn, &read).await? } else { None };
-    Ok(uses.filter(TableUses::are_all_named).map(|uses| (read, uses)))
+    Ok(uses.filter(|uses| uses.are_all_named()).map(|uses| (read, uses)))
 }
 
 /// Replaces each view that the read names. `None` if it names none, or one that cannot be expanded.

@@ -31,6 +31,7 @@ mod settings;
 mod shared;
 mod statements;
 mod streaming;
+mod withheld_parse;
 
 use super::{
     catalog::backend_of,
@@ -318,7 +319,7 @@ impl Link {
             };
             self.pipeline.describe("", action);
         } else if let Delivery::Withheld { described } = self.portals.take_delivery(&bind.portal) {
-            self.pipeline.bind(bind, ReplyAction::Pass);
+            self.bind(bind, ReplyAction::Pass);
             if described {
                 self.pipeline.describe("", ReplyAction::Pass);
             }

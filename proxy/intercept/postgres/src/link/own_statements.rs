@@ -56,6 +56,12 @@ struct Reused {
     types: Vec<u32>,
 }
 
+impl Reused {
+    fn serves(&self, statement: &Statement) -> bool {
+        self.body == statement.body() && self.types == statement.types
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct OwnStatements {
     queries: BTreeMap<OwnQuery, Arc<str>>,
@@ -98,9 +104,7 @@ impl OwnStatements {
 
     /// This form of a statement that comes again with other tags.
     pub(crate) fn reused(&mut self, statement: &Statement, form: Form) -> Prepared {
-        let body = statement.body();
-        let is_same = |one: &&Reused| one.form == form && one.body == body && one.types == statement.types;
-        if let Some(known) = self.reused.iter().find(is_same) {
+        if let Some(known) = self.reused.iter().find(|one| one.form == form && one.serves(statement)) {
             return Prepared { name: known.name.clone(), is_new: false };
         }
         if self.reused.len() >= CAPACITY {
@@ -108,8 +112,18 @@ impl OwnStatements {
         }
         let prepared = self.begin(own_name());
         let name = prepared.name.clone();
-        self.reused.push(Reused { name, form, body: body.to_owned(), types: statement.types.clone() });
+        self.reused.push(Reused {
+            name,
+            form,
+            body: statement.body().to_owned(),
+            types: statement.types.clone(),
+        });
         prepared
+    }
+
+    /// Whether [`Self::reused`] has a rewritten form of this statement, for some version of its table.
+    pub(crate) fn has_rewritten(&self, statement: &Statement) -> bool {
+        self.reused.iter().any(|one| matches!(one.form, Form::Rewritten(_)) && one.serves(statement))
     }
 
     /// Takes out the statement for this text, or names a new one. [`Self::put_back`] or [`Self::close_later`] must follow.

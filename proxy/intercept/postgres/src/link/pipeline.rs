@@ -178,7 +178,7 @@ impl Pipeline {
         self.parse(QUERY, sql, &[], ReplyAction::DropExceptDiagnostics);
     }
 
-    pub(crate) fn bind(&mut self, bind: &Bind, action: ReplyAction) {
+    pub(super) fn bind(&mut self, bind: &Bind, action: ReplyAction) {
         build::bind(&mut self.out, bind);
         self.awaited.push_back((Expected::Bind, action));
     }
@@ -194,14 +194,6 @@ impl Pipeline {
     ) {
         build::bind_as(&mut self.out, portal.as_bytes(), statement.as_bytes(), bind, added_columns);
         self.awaited.push_back((Expected::Bind, action));
-    }
-
-    /// Binds one of the client's portals anew, for another run.
-    pub(crate) fn rebind(&mut self, bind: &Bind) {
-        if !bind.portal.is_empty() {
-            self.close(b'P', &String::from_utf8_lossy(&bind.portal));
-        }
-        self.bind(bind, ReplyAction::DropUnlessError);
     }
 
     /// Describes a statement. That fails like a Bind if the statement is gone or its result has changed, but does not plan it.

@@ -6,7 +6,7 @@
 use crate::statement::{Execution, Statement};
 use atone_proxy_coordinator_client::view::Moment;
 use atone_proxy_database::Entry;
-use atone_proxy_io::wire::postgres::Bind;
+use atone_proxy_io::wire::postgres::{Bind, messages};
 use atone_sql::postgres::Class;
 use bytes::Bytes;
 use std::{
@@ -46,6 +46,17 @@ impl NextExecute {
             has_limit: *limit != [0; 4],
             followed_by: *rest.first()?,
         })
+    }
+
+    /// Like [`Self::at_start_of`], for an Execute that fetches all rows and ends the batch.
+    pub(crate) fn last_at_start_of(next: &[u8]) -> Option<Self> {
+        Self::at_start_of(next).filter(|execute| !execute.has_limit && execute.followed_by == b'S')
+    }
+
+    /// Whether these bytes after a Parse begin with a Bind and such a last Execute.
+    pub(crate) fn ends_batch_after_parse(next: &[u8]) -> bool {
+        let Some((b'B', bind)) = messages(next).next() else { return false };
+        Self::last_at_start_of(&next[bind.len()..]).is_some()
     }
 }
 
@@ -91,19 +102,18 @@ impl Portals {
         delivery: Delivery,
         since: Moment,
     ) {
-        self.closed(&bind.portal);
-        if let Some(statement) = statement {
-            let portal = Portal {
-                statement,
-                bind: Arc::new(bind),
-                delivery,
-                since,
-                is_read: false,
-                unfetched: None,
-                own: None,
-            };
-            self.portals.insert(portal.bind.portal.clone(), portal);
-        }
+        let Some(statement) = statement else { return self.closed(&bind.portal) };
+        self.exhausted(&bind.portal);
+        let portal = Portal {
+            statement,
+            bind: Arc::new(bind),
+            delivery,
+            since,
+            is_read: false,
+            unfetched: None,
+            own: None,
+        };
+        self.portals.insert(portal.bind.portal.clone(), portal);
     }
 
     pub(crate) fn closed(&mut self, name: &[u8]) {

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use std::io;
 
 const NO_DATA: &[u8] = b"n\0\0\0\x04";
+const PARSE_COMPLETE: &[u8] = b"1\0\0\0\x04";
 
 /// no_active_sql_transaction
 const NO_ACTIVE_TRANSACTION: &str = "25P01";
@@ -123,6 +124,7 @@ impl<'a> Replies<'a> {
             self.reply.extend(&message.frame);
         }
         self.ran.refused = action == ReplyAction::Commits;
+        self.ran.fails_withheld_parse = action == ReplyAction::AnswerParse;
         self.ran.held.has_failed = action == ReplyAction::Hold;
         self.ran.error = Some((message, is_forwarded));
         self.rows.clear();
@@ -179,6 +181,7 @@ impl<'a> Replies<'a> {
             | ReplyAction::DropNoData
             | ReplyAction::DescribeRewritten { .. }
             | ReplyAction::KeepDescription
+            | ReplyAction::AnswerParse
             | ReplyAction::Withhold => {}
         }
         Ok(())
@@ -277,6 +280,7 @@ impl<'a> Replies<'a> {
             (_, ReplyAction::KeepDescription) => {
                 self.ran.descriptions.push([&self.parameter_types[..], &message.frame].concat());
             }
+            (_, ReplyAction::AnswerParse) => self.reply.extend(PARSE_COMPLETE),
             (b'T', ReplyAction::Withhold) => self.withheld.extend(&message.frame),
             (b'T', ReplyAction::DropNoData) | (_, ReplyAction::Pass) => self.reply.extend(&message.frame),
             _ => {}

@@ -67,6 +67,8 @@ pub(crate) enum ReplyAction {
     },
     /// Keep the description of a statement for the proxy, but forward an error.
     KeepDescription,
+    /// Give the client a ParseComplete in place of a statement's description, and forward an error.
+    AnswerParse,
     /// Keep its rows for the proxy.
     Keep,
     /// Keep only this many of the last values of its rows. The others are the client's own, and may be large.

@@ -138,6 +138,8 @@ pub(crate) struct RunResult {
     pub doubtful: bool,
     /// The error is the reply to the client's COMMIT.
     pub refused: bool,
+    /// The error is the reply to the Describe that stands for a withheld Parse.
+    pub fails_withheld_parse: bool,
     /// The notices of deferred triggers, which are not in the reply yet.
     pub commit_notices: Vec<u8>,
     /// Part of the reply was already sent to the client.

@@ -3,7 +3,7 @@
 //! A Parse or Close takes effect here when it is sent, because later messages of the pipeline depend on it. If it fails or is
 //! skipped after an error, the statement that had its name comes back.
 
-use super::{own_statements::OwnStatements, shared::Handles};
+use super::{own_statements::OwnStatements, shared::Handles, withheld_parse::WithheldParse};
 use crate::statement::{Prepares, STRINGS, Statement, Subject};
 use atone_proxy_branch::tag::Comments;
 use atone_proxy_io::wire::postgres::{Bind, subject};
@@ -29,6 +29,8 @@ pub(crate) struct Statements {
     pub own: OwnStatements,
     parsed: BTreeMap<Vec<u8>, Arc<Statement>>,
     order: VecDeque<Vec<u8>>,
+    /// Set while the server lacks the unnamed statement. That is in `parsed` too.
+    pub(super) withheld: Option<WithheldParse>,
     /// The names that stand for a shared statement. That is in `parsed`, under the server's name for it.
     handles: Handles,
     names_version: u64,
@@ -243,7 +245,11 @@ impl Statements {
             self.own.forget_all();
         }
         match about {
-            Subject::Query(query) => query.statements.iter().for_each(|statement| self.observe(statement)),
+            Subject::Query(query) => {
+                // A simple Query destroys the unnamed statement, so it must not be sent later.
+                self.withheld = None;
+                query.statements.iter().for_each(|statement| self.observe(statement));
+            }
             Subject::Parse(parsed) => self.parse_sent(&parsed.name, &parsed.statement, false),
             // The server answers a malformed Parse too.
             Subject::Bind(_) | Subject::Nothing => self.unanswered.push_back(None),
@@ -253,10 +259,38 @@ impl Statements {
     /// Records a Parse. `is_late`: it follows an Execute of the same batch.
     pub(crate) fn parse_sent(&mut self, name: &[u8], statement: &Arc<Statement>, is_late: bool) {
         self.observe(statement);
-        self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(name).into_owned()));
         // A Parse under a name in use fails, and keeps the old statement. The unnamed one is always dropped.
         let before = self.get(name).filter(|before| !name.is_empty() && before.sent() != statement.sent());
         self.unanswered.push_back(before.map(|before| (name.to_vec(), before)));
+        self.replace(name, statement, is_late);
+    }
+
+    /// Like [`Self::parse_sent`], for an unnamed statement that the server does not get.
+    pub(super) fn parse_withheld(&mut self, statement: &Arc<Statement>, is_late: bool) {
+        self.observe(statement);
+        self.replace(b"", statement, is_late);
+        self.withheld = Some(WithheldParse { statement: statement.clone(), described: None });
+    }
+
+    /// Whether the client's statement with this name is one that the server does not have.
+    pub(crate) fn is_withheld(&self, name: &[u8]) -> bool {
+        name.is_empty() && self.withheld.is_some()
+    }
+
+    /// Whether the client awaits the reply to a withheld Parse.
+    pub(crate) fn has_awaited_parse(&self) -> bool {
+        self.withheld.as_ref().is_some_and(|withheld| withheld.described.is_none())
+    }
+
+    /// The statement of that Parse, which the caller must send.
+    pub(super) fn take_awaited_parse(&mut self) -> Option<Arc<Statement>> {
+        let withheld = self.withheld.take_if(|withheld| withheld.described.is_none())?;
+        self.unanswered.push_back(None);
+        Some(withheld.statement)
+    }
+
+    fn replace(&mut self, name: &[u8], statement: &Arc<Statement>, is_late: bool) {
+        self.parsed_late.extend(is_late.then(|| String::from_utf8_lossy(name).into_owned()));
         self.remove(name);
         if statement.is_utf8() {
             self.remember(name.to_vec(), statement.clone());
@@ -312,6 +346,9 @@ impl Statements {
         // A Parse that is still unanswered was skipped.
         self.parsed_late.clear();
         self.unanswered.clear();
+        if self.has_awaited_parse() {
+            self.remove(b"");
+        }
         for name in self.handles.merge(has_portal) {
             self.remove(name.as_bytes());
             self.own.close_later(name);
@@ -339,6 +376,9 @@ impl Statements {
 
     /// The server has dropped this statement, or is about to.
     pub(crate) fn remove(&mut self, name: &[u8]) {
+        if name.is_empty() {
+            self.withheld = None;
+        }
         if self.parsed.remove(name).is_some() && !name.is_empty() {
             self.own.forget_rewritten(name);
             self.order.retain(|other| other != name);

@@ -36,7 +36,7 @@ pub(crate) async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Re
     if !link.skips() {
         txn.snapshot_mark = mark;
         txn.writes.counters.forget();
-        portals.iter().for_each(|bind| link.pipeline.bind(bind, ReplyAction::DropUnlessError));
+        portals.iter().for_each(|bind| link.bind(bind, ReplyAction::DropUnlessError));
     }
     Ok(true)
 }

@@ -49,7 +49,12 @@ pub(crate) fn explain_error(
             Some(_) => uncapturable(&fault).map(error::unprotected),
             None => None,
         };
-        let Some(failure) = failure else { return link.recovery.failed() };
+        let Some(failure) = failure else {
+            if ran.fails_withheld_parse {
+                link.withheld_parse_failed(error);
+            }
+            return link.recovery.failed();
+        };
         link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.frame.len()));
         return link.refuse(&failure);
     }

@@ -18,6 +18,7 @@ use crate::{
     transaction::Budget,
 };
 use atone_proxy_config::Mode;
+use atone_proxy_io::boxed::boxed;
 use atone_proxy_io::wire::postgres::{BodyReader, Message};
 use atone_sql::postgres::{Class, Counted};
 
@@ -143,7 +144,7 @@ impl Session {
             count_planning(link, txn, &execution.statement);
         }
         if let Some(kind) = how.check
-            && let Some(read) = Box::pin(CheckedRead::begin(link, txn, reads, kind, execution)).await?
+            && let Some(read) = boxed(|| CheckedRead::begin(link, txn, reads, kind, execution)).await?
         {
             Box::pin(run_watched(link, txn, how.watch, execution)).await?;
             return Ok(read.buffered(link).map_or(Check::None, |read| Check::Reply(Box::new(read))));

@@ -28,6 +28,7 @@ use crate::{
     transaction::{Budget, RunVerdict},
 };
 use atone_proxy_database::Hold;
+use atone_proxy_io::boxed::boxed;
 use atone_sql::postgres::Class;
 
 /// What must check a queued statement before the client gets its result.
@@ -117,7 +118,7 @@ impl Session {
         // At `read_committed` a write first waits for the rows that it will read.
         let mut sources: Option<Sources> = None;
         if is_new && reads.is_enabled() {
-            sources = Box::pin(await_sources(link, txn, reads, execution)).await?;
+            sources = boxed(|| await_sources(link, txn, reads, execution)).await?;
             link.proceed()?;
         }
         let mut claim = None;
@@ -200,7 +201,7 @@ impl Session {
         match &mut runs.check {
             Check::None => Ok(RunVerdict::Passed),
             Check::LockedRows(read) => Box::pin(read.check(link, txn, &mut runs.budget)).await,
-            Check::Reply(read) => Box::pin(read.check(link, txn, &mut runs.budget)).await,
+            Check::Reply(read) => boxed(|| read.check(link, txn, &mut runs.budget)).await,
         }
     }
 

@@ -23,11 +23,12 @@ use atone_protocol::Xid;
 use atone_proxy_branch::{ClientError, Retry, xa::PreparedWait};
 use atone_proxy_io::{
     activity::Phase,
+    boxed::boxed,
     net::ChargedMessage,
-    wire::postgres::{LIMIT, Message, subject},
+    wire::postgres::{LIMIT, Message, messages, subject},
 };
 use atone_proxy_isolation::interrupt::InterruptGate;
-use std::sync::Arc;
+use std::{io, sync::Arc};
 use tokio_util::sync::CancellationToken;
 
 /// The size limit for a message in a global transaction.
@@ -46,7 +47,7 @@ impl Session {
                 replayed => replayed,
             };
             let Some(message) = message else { continue };
-            Box::pin(self.handle(&message)).await?;
+            boxed(|| self.handle(&message)).await?;
             let Self { link, txn, fences, reads, .. } = self;
             if matches!(message.tag, b'S' | b'Q' | b'F') {
                 fences.lift(link).await;
@@ -83,21 +84,15 @@ impl Session {
             txn.binding.show(Phase::idle(open));
         }
         let limit = if txn.binding.is_bound() { MESSAGE_LIMIT } else { LIMIT };
+        if messages(link.client.arrived()).next().is_some() {
+            // The messages of a batch usually arrive together, and the later ones need no wait.
+            let read = link.client.charged_message(limit).await;
+            return accept_message(link, read).await.map(Some);
+        }
         let has_notifications = !link.notifications.is_empty();
         tokio::select! {
             biased;
-            message = link.client.charged_message(limit) => match message {
-                Ok(ChargedMessage::Read(message)) => Ok(Some(message)),
-                Ok(ChargedMessage::NoRoom { length }) => {
-                    // The client reads the error only once it has sent its message.
-                    Box::pin(link.client.consume(length, |_| {})).await?;
-                    link.reply.bytes.extend(error::fatal_response(&ClientError::no_room_for_text()));
-                    Err(End::Done)
-                }
-                Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(End::Done),
-                Err(error) if error.kind() == std::io::ErrorKind::InvalidData => Err(link.violated(&error.to_string())),
-                Err(error) => Err(error.into()),
-            },
+            read = link.client.charged_message(limit) => accept_message(link, read).await.map(Some),
             more = link.server.packets.fill() => {
                 if !more? {
                     let length = link.server.packets.arrived().len();
@@ -148,7 +143,7 @@ impl Session {
         match (joined, txn.binding.xid()) {
             (Err(stop), _) => self.refuse_message(message, about, stop).await?,
             (Ok(_), Some(xid)) if self.may_run_queue(tag) => {
-                Box::pin(self.on_global_message(xid, message, about)).await?
+                self.on_global_message(xid, message, about).await?
             }
             (Ok(_), _) => self.on_message(message, about).await?,
         }
@@ -165,7 +160,6 @@ impl Session {
             || link.pipeline.size() > QUEUE_LIMIT
             || link.recovery.has_deferred()
             || !link.resource.ddl.closed.is_empty()
-            || self.reads.is_enabled()
     }
 
     /// Handles a message in a global transaction, under the deadlock monitor.
@@ -177,13 +171,15 @@ impl Session {
         self.link.pipeline.open_gate((gate, self.txn.binding.write_log.clone()), wait.clone());
         let watch =
             PreparedWait::watch(wait, &resource.backend, self.link.server.id, xid, self.link.lock_wait());
+        // `select!` would move this large future.
+        let handled = std::pin::pin!(async {
+            self.on_message(message, about).await?;
+            self.link.pipeline.close_gate().await;
+            Ok::<_, End>(())
+        });
         tokio::select! {
             biased;
-            done = async {
-                self.on_message(message, about).await?;
-                self.link.pipeline.close_gate().await;
-                Ok::<_, End>(())
-            } => done?,
+            done = handled => done?,
             () = watch => {}
         }
         drop(running);
@@ -319,6 +315,22 @@ impl Session {
         }
         call.note_in(&mut txn.writes.large_objects);
         self.relay(message, &Subject::Nothing).await
+    }
+}
+
+/// The client's message that has been read. If there is none, the session ends, with an error for the client where one is due.
+async fn accept_message(link: &mut Link, read: io::Result<ChargedMessage>) -> Result<Message, End> {
+    match read {
+        Ok(ChargedMessage::Read(message)) => Ok(message),
+        Ok(ChargedMessage::NoRoom { length }) => {
+            // The client reads the error only once it has sent its message.
+            Box::pin(link.client.consume(length, |_| {})).await?;
+            link.reply.bytes.extend(error::fatal_response(&ClientError::no_room_for_text()));
+            Err(End::Done)
+        }
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(End::Done),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(link.violated(&error.to_string())),
+        Err(error) => Err(error.into()),
     }
 }
 

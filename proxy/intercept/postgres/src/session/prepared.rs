@@ -4,7 +4,7 @@ use crate::{
     binding::{answer_bind, placeholder},
     capture::withhold_bind,
     isolation::resolve_bound_side_effects,
-    link::{Delivery, End, Expected, Link, MALFORMED, ReplyAction},
+    link::{Delivery, End, Expected, Link, MALFORMED, NextExecute, ReplyAction},
     round_trip::{count_planning, report},
     stand_in::withhold_read,
     statement::{Parsed, Statement, Subject},
@@ -30,6 +30,9 @@ pub(crate) async fn on_parse(
         share(link, parsed, comments);
         return Ok(());
     }
+    if NextExecute::ends_batch_after_parse(link.client.arrived()) && link.withhold_parse(parsed) {
+        return Ok(());
+    }
     link.statements.parse_sent(name, statement, link.batch.has_executed());
     match statement.class() {
         _ if !statement.is_utf8() => link.pipeline.pass(&message.frame, Expected::Parse),
@@ -53,6 +56,11 @@ pub(crate) fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message)
     }
     let statement = link.statements.get(&bind.statement);
     resolve_bound_side_effects(link, txn, &bind.statement, statement.as_deref());
+    let is_parse_withheld = link.statements.has_awaited_parse() && bind.statement.is_empty();
+    if !is_parse_withheld {
+        // The Parse was for another statement, and its reply comes first.
+        link.send_awaited_parse();
+    }
     if let Some(delivery) = statement.as_ref().and_then(|read| withhold_read(link, txn, read, &bind)) {
         link.portals.bound(bind, statement, delivery, link.resource.undecided.mark());
         return Ok(());
@@ -63,10 +71,15 @@ pub(crate) fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message)
     });
     let delivery = delivery.unwrap_or(Delivery::Sent);
     match delivery {
-        Delivery::Sent if is_handle => link.pipeline.bind(&bind, ReplyAction::Pass),
-        Delivery::Sent => link.pipeline.pass(&message.frame, Expected::Bind),
+        Delivery::Sent if is_handle => link.bind(&bind, ReplyAction::Pass),
+        Delivery::Sent => {
+            link.before_use_of(&bind.statement);
+            link.pipeline.pass(&message.frame, Expected::Bind);
+        }
+        Delivery::Withheld { .. } if is_parse_withheld => {}
         Delivery::Withheld { .. } => {
             // The client must still learn if its statement is gone, or if its result has changed.
+            link.before_use_of(&bind.statement);
             link.pipeline
                 .describe_statement(&String::from_utf8_lossy(&bind.statement), ReplyAction::DropUnlessError)
         }
@@ -91,7 +104,9 @@ pub(crate) fn on_close(link: &mut Link, message: &Message) -> Result<(), End> {
 }
 
 pub(crate) fn on_describe_statement(link: &mut Link, message: &Message) {
-    match named(message.body()).filter(|name| link.statements.is_handle(name)) {
+    let name = named(message.body());
+    name.into_iter().for_each(|name| link.before_use_of(name));
+    match name.filter(|name| link.statements.is_handle(name)) {
         Some(name) => link
             .pipeline
             .describe_statement(&String::from_utf8_lossy(link.statements.on_server(name)), ReplyAction::Pass),
@@ -104,17 +119,18 @@ fn named(body: &[u8]) -> Option<&[u8]> {
     fields(body.strip_prefix(b"S")?).next()
 }
 
-/// Whether the relay must leave a message to the functions here, because it makes or names a handle.
-pub(crate) fn concerns_handle(link: &Link, about: &Subject, body: &[u8]) -> bool {
+/// Whether the relay must leave a message to the functions here, because the server lacks its statement under the client's name.
+pub(crate) fn needs_translation(link: &Link, about: &Subject, body: &[u8]) -> bool {
     let is_handle = |name: &[u8]| link.statements.is_handle(name);
+    let is_unknown_to_server = |name: &[u8]| is_handle(name) || link.statements.is_withheld(name);
     let names_handle = |statement: &Arc<Statement>| {
         statement.plan.session.named_statements.iter().any(|named| is_handle(&named.name))
     };
     match about {
         Subject::Parse(parsed) if is_handle(&parsed.name) || shareable(link, parsed).is_some() => true,
         Subject::Parse(_) | Subject::Query(_) => about.statements().iter().any(names_handle),
-        Subject::Bind(_) => is_handle(subject(b'B', body)),
-        Subject::Nothing => named(body).is_some_and(is_handle),
+        Subject::Bind(_) => is_unknown_to_server(subject(b'B', body)),
+        Subject::Nothing => named(body).is_some_and(is_unknown_to_server),
     }
 }
 

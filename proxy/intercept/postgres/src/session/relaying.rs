@@ -1,6 +1,6 @@
 //! Relays messages as bytes in both directions, and stops at the first one that the proxy must intercept.
 
-use super::{Session, prepared::concerns_handle};
+use super::{Session, prepared::needs_translation};
 use crate::{
     binding::{Relaying, relaying, trailing_tag, writes_unchecked},
     isolation::{Passage, Reads, checks_guards, may_have_side_effects, may_read_tables, passage_of},
@@ -70,7 +70,7 @@ impl Session {
             let body = body.unwrap_or_default();
             let known = link.left_by_relay.take();
             let about = link.subject_of(tag, body, link.syntax_in_pipeline(), known);
-            let is_for_proxy = (has_sql || names_statement) && concerns_handle(link, &about, body)
+            let is_for_proxy = (has_sql || names_statement) && needs_translation(link, &about, body)
                 || has_sql
                     && !admit_to_relay(
                         link,

@@ -8,6 +8,7 @@ use atone_proxy_io::wire::{
 };
 use atone_sql::{
     carrier::{self, Carried},
+    lossy_text,
     postgres::{Class, Counted, Hidden, MarkerValue, Multibyte, Values, control_with_values, stream},
     secret::{self, masked},
     template::{Dialect, Lexed, ValueKind},
@@ -63,7 +64,7 @@ fn without_secrets(text: &Arc<str>, secrets: &[Range<usize>]) -> Arc<str> {
     if secrets.is_empty() {
         return text.clone();
     }
-    String::from_utf8_lossy(&masked(text.as_bytes(), secrets)).into()
+    lossy_text(&masked(text.as_bytes(), secrets)).into()
 }
 
 /// A prepared statement, or one statement of a simple Query.
@@ -90,9 +91,7 @@ impl Statement {
     /// Reads a text in the client's encoding. This is the one pass of the lexer over it.
     pub(crate) fn read(raw: &[u8], types: Vec<u32>, syntax: Syntax, plans: &Plans) -> Self {
         let legible = syntax.legible(raw);
-        // The strict check is many times faster than the lossy conversion.
-        let text: Arc<str> = std::str::from_utf8(&legible)
-            .map_or_else(|_| String::from_utf8_lossy(&legible).into(), Arc::from);
+        let text: Arc<str> = lossy_text(&legible).into();
         let lexed = syntax.lex(text.as_bytes());
         let raw = (text.as_bytes() != raw).then(|| {
             let lexed = syntax.lex(&legible);
@@ -175,9 +174,9 @@ impl Statement {
 
     /// Whether the statement may have a string literal. The server evaluates some, such as `'now'`, when it parses the statement.
     pub(crate) fn may_have_string(&self) -> bool {
-        let body = self.body();
-        let is_dollar_quote = |after: &str| !after.starts_with(|c: char| c.is_ascii_digit());
-        body.contains('\'') || body.split('$').skip(1).any(is_dollar_quote)
+        let body = self.body().as_bytes();
+        let is_parameter = |at: usize| body[at] == b'$' && body.get(at + 1).is_some_and(u8::is_ascii_digit);
+        !memchr::memchr2_iter(b'\'', b'$', body).all(is_parameter)
     }
 
     /// Whether a statement that was prepared earlier for the same body may mean the same, and the body is likely to come again.

@@ -242,7 +242,7 @@ impl Transaction {
             link.observe(&mut ran);
             // The baseline belonged to that transaction.
             self.writes.counters.forget();
-            binds.iter().for_each(|bind| link.pipeline.bind(bind, ReplyAction::Drop));
+            binds.iter().for_each(|bind| link.bind(bind, ReplyAction::Drop));
         }
         Ok(())
     }

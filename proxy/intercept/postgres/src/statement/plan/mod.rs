@@ -44,7 +44,7 @@ use atone_sql::{
     redact::redact,
     shape::Shape,
     template::Lexed,
-    token::Kind,
+    token::{Kind, LONGEST_POSTGRES_NAME},
 };
 use atone_undo_log::images::postgres::{
     Columns, ExpectedRows, KeyParts, SkippingInsert, skipping_inserts_of,
@@ -150,6 +150,7 @@ struct OnDemand {
     listed_columns: OnceLock<Option<usize>>,
     table_names: OnceLock<Vec<String>>,
     has_sources: OnceLock<bool>,
+    has_only_plain_names: OnceLock<bool>,
     comparisons: OnceLock<Comparisons>,
     set_list: OnceLock<Option<Vec<SetItem>>>,
     skipping_inserts: OnceLock<Option<Vec<SkippingInsert>>>,
@@ -251,6 +252,30 @@ impl Plan {
     /// Its structure. `None` if the text cannot be lexed.
     pub(crate) fn outline(&self) -> Option<&Outline<'static>> {
         self.outline.as_deref()
+    }
+
+    /// Whether the statement writes or locks one table, and has no name that only a new Parse looks at. The server checks the right
+    /// to use a name's schema, and sends a notice for a name that it truncates, only when it parses a text.
+    pub(crate) fn has_only_plain_names(&self) -> bool {
+        *self.on_demand.has_only_plain_names.get_or_init(|| {
+            let reference = match &self.class {
+                Class::Write(write) => Some(&write.reference),
+                Class::Locking(Some(locking)) => locking.tables.first().map(|(_, reference)| reference),
+                _ => None,
+            };
+            let (Some(reference), [table], Some(outline)) = (reference, &self.tables[..], self.outline())
+            else {
+                return false;
+            };
+            let all = outline.cursor();
+            let names_row =
+                |at| all.spelling(at) == self.sql[reference.clone()].as_bytes() || all.is(at, "EXCLUDED");
+            let is_plain = |at| {
+                all.spelling(at).len() <= LONGEST_POSTGRES_NAME
+                    && (!all.is_punct(at + 1, b'.') || names_row(at))
+            };
+            !table.contains('.') && all.indexes().all(is_plain)
+        })
     }
 
     /// Whether the statement is known to name one row of its only table by a unique key.

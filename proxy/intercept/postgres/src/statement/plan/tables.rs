@@ -7,6 +7,7 @@ use super::{Plan, Plans};
 use atone_proxy_database::Entry;
 use atone_proxy_isolation::table_uses::TableUses;
 use atone_sql::{
+    condition::Conditions,
     postgres::{Class, Fragment, Rewrite, Verb, Write},
     table::Table,
 };
@@ -38,13 +39,14 @@ pub(super) struct Parts {
     proposed_rows: OnceLock<Option<Arc<ProposedRows>>>,
     matching_rows: OnceLock<Option<Fragment>>,
     locked_rows: OnceLock<TableUses>,
+    read_rows: OnceLock<Arc<TableUses>>,
     returns_all_changes: OnceLock<bool>,
     /// By [`Columns::old_rows`].
     key_rewrites: [OnceLock<Option<Arc<Rewrite>>>; 2],
 }
 
 impl Plans {
-    /// Applies a plan to these entries of [`Plan::tables`].
+    /// Applies a plan to these entries of [`Plan::tables`]. For a plain read, they are those of each use in its conditions.
     pub(crate) fn on_tables<'p>(&self, plan: &'p Plan, entries: &Entries) -> TablePlan<'p> {
         let address = |entry: &Option<Arc<Entry>>| entry.as_ref().map(Arc::as_ptr);
         let is_for_them =
@@ -122,6 +124,15 @@ impl TablePlan<'_> {
         self.parts.locked_rows.get_or_init(|| {
             let is_use_of = |path: &[String], table: &Table| path.last() == Some(&table.name);
             TableUses::locked(self.plan.conditions(), self.entries().iter().flatten(), is_use_of)
+        })
+    }
+
+    /// The rows of these tables that a plain read uses. A name without an entry is that of a common table expression.
+    pub(crate) fn read_rows(&self) -> &Arc<TableUses> {
+        self.parts.read_rows.get_or_init(|| {
+            let places = self.plan.conditions().into_iter().flat_map(Conditions::uses);
+            let uses = places.zip(self.entries()).filter_map(|(place, entry)| Some((place, entry.clone()?)));
+            Arc::new(TableUses::read(uses))
         })
     }
 
