@@ -102,4 +102,11 @@ async fn copies_without_a_key_are_restored() {
         "DELETE FROM t WHERE id > 28",
     ];
     check("many_copies", &tables, &statements).await;
+    // With this type, each value is a parameter.
+    check(
+        "many_copies_of_points",
+        &format!("{tables}; ALTER TABLE t ADD p point DEFAULT '(1,2)'"),
+        &statements,
+    )
+    .await;
 }

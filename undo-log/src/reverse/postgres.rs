@@ -59,8 +59,9 @@ pub(crate) fn statement_for_many<'r>(table: &Table, many: &Many<'r>) -> Option<S
     let sql = match many {
         Many::Insert(rows) => values.insert(rows).ok()?,
         Many::Delete(rows) if table.is_keyless() => {
-            let copies = Matching::rows(table, rows);
+            let copies = Matching::copies(table, rows);
             values.params.extend(copies.params.iter().map(|(_, value)| Parameter::Value(*value)));
+            values.params.extend(copies.arrays.iter().map(|(_, array)| Parameter::Array(array.clone())));
             // Without MATERIALIZED, the planner may run the search again for each row of a table that it thinks is small.
             format!(
                 "DELETE FROM {target} WHERE (tableoid, ctid) IN (WITH chosen AS MATERIALIZED ({}) TABLE chosen)",

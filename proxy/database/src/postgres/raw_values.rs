@@ -34,11 +34,17 @@ pub(super) enum RawParameter<'a> {
     Array(Vec<Raw<'a>>),
 }
 
+impl<'a> RawParameter<'a> {
+    pub(super) fn array(values: &[Option<&'a [u8]>]) -> Self {
+        Self::Array(values.iter().copied().map(Raw).collect())
+    }
+}
+
 impl<'a> From<&Parameter<'a>> for RawParameter<'a> {
     fn from(parameter: &Parameter<'a>) -> Self {
         match parameter {
             Parameter::Value(value) => Self::Value(Raw(*value)),
-            Parameter::Array(values) => Self::Array(values.iter().copied().map(Raw).collect()),
+            Parameter::Array(values) => Self::array(values),
         }
     }
 }

@@ -25,7 +25,10 @@ use atone_undo_log::{
     record::Environment,
     reverse::Statement as Reverse,
 };
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 use tokio_postgres::{
     Statement,
     types::{ToSql, Type},
@@ -55,8 +58,7 @@ pub(super) fn keys_per_query(table: &Table, as_owner: bool) -> usize {
 /// How many rows of this table one reverse statement can write.
 pub fn rows_per_statement(table: &Table) -> usize {
     let columns = Vec::from_iter(0..table.columns.len());
-    let has_arrays = !table.is_keyless() && array_types(table, &columns).is_some();
-    if has_arrays { ROWS_PER_ARRAY } else { rows_per_query(columns.len()) }
+    if array_types(table, &columns).is_some() { ROWS_PER_ARRAY } else { rows_per_query(columns.len()) }
 }
 
 /// How many rows one query can name, with this many values each.
@@ -350,16 +352,21 @@ impl Tx {
     ) -> Result<Option<Vec<Captured>>, BackendError> {
         let Ok(table) = &entry.table else { return Ok(None) };
         let (runner, mut found) = (self.runner((&table.schema, &table.name), "ROW SHARE").await?, Vec::new());
-        for rows in rows.chunks(rows_per_query(table.columns.len())) {
-            let matching = Matching::rows(table, rows);
+        for rows in rows.chunks(rows_per_statement(table)) {
+            let matching = Matching::copies(table, rows);
             let lock = if self.reading { "" } else { " FOR UPDATE" };
-            let (sql, params) =
-                (matching.select("pg_catalog.record_send(t.*)", table) + lock, values(entry, &matching));
-            let query = Query { sql: &sql, params: &bound(&params), columns: &["bytea"] };
+            let sql = matching.select("pg_catalog.record_send(t.*)", table) + lock;
+            let values = values(entry, &matching);
+            let arrays =
+                matching.arrays.iter().map(|(oid, array)| (RawParameter::array(array), type_numbered(*oid)));
+            let arrays = Vec::from_iter(arrays);
+            let params = [bound(&values), bound(&arrays)].concat();
+            let query = Query { sql: &sql, params: &params, columns: &["bytea"] };
             let copies = self.query_as(&runner, query).await?;
             let Some(copies) = self.decode(entry, &copies).await? else { return Ok(None) };
             // Values may differ although their text forms are equal, and would then be counted twice.
-            found.extend(copies.into_iter().filter(|copy| rows.contains(&&copy.row)));
+            let wanted: HashSet<&Row> = rows.iter().copied().collect();
+            found.extend(copies.into_iter().filter(|copy| wanted.contains(&copy.row)));
         }
         Ok(Some(found))
     }

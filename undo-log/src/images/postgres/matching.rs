@@ -1,6 +1,6 @@
 //! Conditions that find rows of the table `t` by their images. The values are parameters in binary form.
 
-use super::{equals, target};
+use super::{array_types, equals, rows_of_arrays, target};
 use atone_sql::postgres::quote;
 use atone_sql::table::{ColumnKind, Row, Table};
 
@@ -15,19 +15,37 @@ pub struct Matching<'r> {
     pub condition: String,
     /// The values.
     pub params: Vec<(usize, Option<&'r [u8]>)>,
-    /// Without a key: the expression for the text form of each wanted row.
-    texts: Vec<String>,
+    /// The parameters in place of `params`, if the rows travel as arrays: each array's type and its values.
+    pub arrays: Vec<(u32, Vec<Option<&'r [u8]>>)>,
+    /// Without a key: a query for the wanted rows, whose columns are `column1`, `column2` and so on.
+    wanted: String,
 }
 
 impl<'r> Matching<'r> {
     /// The rows with the same keys as `rows`. In a table without a key, every copy of them.
     pub fn rows(table: &Table, rows: &[&'r Row]) -> Self {
         if table.is_keyless() {
-            return Self::copies(table, rows);
+            return Self::copies_by_values(table, rows);
         }
         let key: Vec<_> =
             table.key.parts.iter().map(|part| (&*table.columns[part.column].name, part.column)).collect();
         Self::columns(table, &key, rows)
+    }
+
+    /// Every copy of these rows of a table without a key. Several rows travel as [`Self::arrays`] if their types allow it.
+    pub fn copies(table: &Table, rows: &[&'r Row]) -> Self {
+        let columns = Vec::from_iter(0..table.columns.len());
+        let Some(types) = array_types(table, &columns).filter(|_| rows.len() > 1) else {
+            return Self::copies_by_values(table, rows);
+        };
+        let array = |(at, oid): (usize, u32)| (oid, rows.iter().map(|row| row.0[at].as_deref()).collect());
+        let wanted = rows_of_arrays(table, &columns, 0);
+        Self {
+            condition: is_copy(table, rows, &wanted),
+            params: Vec::new(),
+            arrays: types.into_iter().enumerate().map(array).collect(),
+            wanted,
+        }
     }
 
     /// The rows whose named columns equal these columns of one of `rows`, which belong to `source`.
@@ -51,9 +69,11 @@ impl<'r> Matching<'r> {
         let list = format!("t.tableoid, t.ctid, {text}, pg_catalog.row_number() OVER (PARTITION BY {text})");
         format!(
             "SELECT relation, place FROM ({}) copies (relation, place, image, number) \
-             WHERE number <= pg_catalog.cardinality(pg_catalog.array_positions((SELECT ARRAY[{}]), image))",
+             JOIN (SELECT {}, pg_catalog.count(*) FROM ({}) v GROUP BY 1) wanted (image, copies) USING (image) \
+             WHERE number <= wanted.copies",
             self.select(&list, table),
-            self.texts.join(", ")
+            text_of_wanted_row(table),
+            self.wanted
         )
     }
 
@@ -65,36 +85,18 @@ impl<'r> Matching<'r> {
         matching
     }
 
-    /// Some types have no `=`, and others call different values equal. So the text forms of the rows are compared. The comparison of
-    /// further columns only lets the server use an index.
-    fn copies(table: &Table, rows: &[&'r Row]) -> Self {
-        let is_indexable = |at: &usize| {
-            let name = kind(table, *at).strip_prefix("pg_catalog.");
-            name.is_some_and(|name| INDEXABLE.contains(&name)) && rows.iter().all(|row| row.0[*at].is_some())
-        };
-        let indexable = Vec::from_iter((0..table.columns.len()).filter(is_indexable));
-        let mut compared =
-            Vec::from_iter(indexable.iter().map(|at| format!("t.{}", quote(&table.columns[*at].name))));
-        compared.push(text_of_row(table));
-
+    fn copies_by_values(table: &Table, rows: &[&'r Row]) -> Self {
+        if rows.is_empty() {
+            return Self { condition: "FALSE".to_owned(), ..Self::default() };
+        }
         let mut matching = Self::default();
-        let mut wanted = Vec::new();
+        let mut list = Vec::new();
         for row in rows {
             let values = Vec::from_iter((0..table.columns.len()).map(|at| matching.add(table, row, at)));
-            let text = format!("ROW({})::pg_catalog.text", values.join(", "));
-            let parts =
-                Vec::from_iter(indexable.iter().map(|at| values[*at].as_str()).chain([text.as_str()]));
-            wanted.push(format!("({})", parts.join(", ")));
-            matching.texts.push(text);
+            list.push(format!("({})", values.join(", ")));
         }
-
-        // The server joins a list of VALUES by an index or a hash. It would try each part of an OR on each row.
-        let compared = compared.join(", ");
-        matching.condition = match &wanted[..] {
-            [] => "FALSE".to_owned(),
-            [only] => format!("({compared}) = {only}"),
-            _ => format!("({compared}) IN (VALUES {})", wanted.join(", ")),
-        };
+        matching.wanted = format!("VALUES {}", list.join(", "));
+        matching.condition = is_copy(table, rows, &matching.wanted);
         matching
     }
 
@@ -102,6 +104,35 @@ impl<'r> Matching<'r> {
         self.params.push((column, row.0[column].as_deref()));
         format!("${}::{}", self.params.len(), kind(table, column))
     }
+}
+
+/// The condition that a row of `t` is a copy of one of `rows`, which the query `wanted` gives.
+///
+/// Some types have no `=`, and others call different values equal. So the text forms of the rows are compared. The comparison of
+/// further columns only lets the server use an index. It joins the query by an index or a hash, but would try each part of an OR
+/// on each row.
+fn is_copy(table: &Table, rows: &[&Row], wanted: &str) -> String {
+    let is_indexable = |at: &usize| {
+        let name = kind(table, *at).strip_prefix("pg_catalog.");
+        name.is_some_and(|name| INDEXABLE.contains(&name)) && rows.iter().all(|row| row.0[*at].is_some())
+    };
+    let mut own = String::new();
+    let mut given = String::new();
+    for at in (0..table.columns.len()).filter(is_indexable) {
+        own += &format!("t.{}, ", quote(&table.columns[at].name));
+        given += &format!("v.column{}, ", at + 1);
+    }
+    format!(
+        "({own}{}) IN (SELECT {given}{} FROM ({wanted}) v)",
+        text_of_row(table),
+        text_of_wanted_row(table)
+    )
+}
+
+/// The expression for the text form of a row of `v`, the query for the wanted rows.
+fn text_of_wanted_row(table: &Table) -> String {
+    let names = Vec::from_iter((1..=table.columns.len()).map(|place| format!("v.column{place}")));
+    format!("ROW({})::pg_catalog.text COLLATE pg_catalog.\"C\"", names.join(", "))
 }
 
 /// The expression for the text form of a row of `t`.
