@@ -108,6 +108,33 @@ async fn every_way_to_set_the_level_and_to_read() {
     }
 }
 
+/// The same text has just run in another schema, so its plan knows only the routines that existed then.
+#[tokio::test]
+async fn a_function_that_was_just_created_directly_is_not_taken_for_its_namesake() {
+    const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 10)";
+    let bodies = ["RETURN (SELECT v FROM t)", "UPDATE t SET v = 0 WHERE v = 10; RETURN 0"];
+    for kind in Kind::postgres_versions() {
+        for (number, body) in bodies.into_iter().enumerate() {
+            let create =
+                format!("CREATE FUNCTION twin{number}() RETURNS int LANGUAGE plpgsql AS 'BEGIN {body}; END'");
+            let call = format!("SELECT twin{number}()");
+            let first = impatient_schema(kind, "first_twin", &format!("{TABLE}; {create}")).await;
+            // Only routines in several schemas make the proxy choose by the `search_path`.
+            impatient_schema(kind, "other_twin", &format!("{TABLE}; {create}")).await;
+            let second = impatient_schema(kind, "second_twin", TABLE).await;
+            let (mut writer, _) = writer(&second, &["UPDATE t SET v = 11 WHERE id = 1"]).await;
+            let mut direct = second.raw(false).await.unwrap();
+            let mut caller = second.raw(true).await.unwrap();
+
+            run(&mut first.raw(true).await.unwrap(), &call).await;
+            run(&mut direct, &create).await;
+            let answer = line(&caller.query(&call).await.unwrap());
+            assert!(answer.contains("55P03"), "{kind:?}: {body}: {answer}");
+            assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
+        }
+    }
+}
+
 /// The rows of a response, or its error.
 fn rows(answer: &[Message]) -> String {
     let kept = answer.iter().filter(|m| matches!(m.kind, b'D' | b'd' | b'E'));

@@ -139,9 +139,20 @@ async fn uses_in_session(
             return Ok(uses);
         }
     }
-    let searches =
-        Box::pin(search_path(link, txn, &searcher.execution.statement)).await?.map(|path| on_path(&path));
-    uses_of(link, txn, searcher, searches.as_ref().unwrap_or(&found.searches)).await
+    let statement = &searcher.execution.statement;
+    let Some(path) = Box::pin(search_path(link, txn, statement)).await? else {
+        return uses_of(link, txn, searcher, &found.searches).await;
+    };
+
+    // The session's own routine may be newer than the catalog's snapshot. Without it, the statement would seem to use no table.
+    let resource = link.resource.clone();
+    let backend = backend_of(&resource);
+    if statement.plan.calls_only_namesakes(&backend.side_effects(), &path)
+        && Box::pin(backend.refresh_side_effects()).await.is_err()
+    {
+        return uses_of(link, txn, searcher, &Searches::Everywhere).await;
+    }
+    uses_of(link, txn, searcher, &on_path(&path)).await
 }
 
 /// The tables that these searches of a statement may use.

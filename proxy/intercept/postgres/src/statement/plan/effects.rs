@@ -190,6 +190,23 @@ impl Plan {
         catalog.stored_code.reach(&self.own_code(), own, &|_, _| true, Some(path))
     }
 
+    /// Whether it calls a routine that this snapshot has only in schemas where a session with this path would not find it.
+    pub(crate) fn calls_only_namesakes(&self, catalog: &SideEffects, path: &[String]) -> bool {
+        let calls = self.outline.iter().flat_map(|outline| user_calls(outline.cursor()));
+        let known = BTreeSet::from_iter(calls.filter(|name| catalog.stored_code.has_routine(name)));
+        if known.is_empty() {
+            return false;
+        }
+        let unreached = RefCell::new(known);
+        let note = |_: &str, name: &str| {
+            unreached.borrow_mut().remove(name);
+            true
+        };
+        // With an unlimited result the search has ended early, and nothing is left to miss.
+        let reads = catalog.stored_code.reads(&self.own_code(), &note, Some(path));
+        reads.searches != Searches::Everywhere && !unreached.into_inner().is_empty()
+    }
+
     fn own_code(&self) -> Code {
         self.outline.as_deref().map_or_else(Code::unreadable, code_of_statement)
     }
