@@ -25,10 +25,6 @@ pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<St
             Some(kind.expression_of(stored_date(expression)))
         }
         (_, Some(target)) => cast(&target),
-        // Digits need no rounding, and a large INSERT would spend more time on that than on its rows.
-        (ColumnKind::Number, None) if storage == Storage::Plain && is_plain_integer(expression) => {
-            Some(kind.expression_of(expression.to_owned()))
-        }
         (ColumnKind::Number, None) if storage == Storage::Plain => {
             Some(kind.expression_of(rounded_to_integer(expression)))
         }
@@ -43,6 +39,13 @@ pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<St
         (ColumnKind::Labels(labels), None) => Some(kind.expression_of(number_of_label(expression, labels)?)),
         _ => kind.computed(expression),
     }
+}
+
+/// A cheaper form of [`stored_value`] for an integer column and a literal that needs no rounding. None for anything else.
+pub fn stored_integer(table: &Table, column: usize, literal: &str) -> Option<String> {
+    let kind = &table.columns[column].kind;
+    let is_integer_column = *kind == ColumnKind::Number && table.storage(column) == Storage::Plain;
+    (is_integer_column && is_plain_integer(literal)).then(|| kind.expression_of(literal.to_owned()))
 }
 
 /// Whether a literal spells an integer as its image does: without a plus sign, leading zeros or a fraction.

@@ -15,6 +15,7 @@ use atone_sql::{
         Conflict, Evaluation, Row, Selection, Value, ValueKind, assigned_on_conflict, evaluation,
     },
     table::{Captured, ColumnDefault, ColumnKind, Datum, Key, Table},
+    template::MAX_VALUES,
 };
 use atone_undo_log::images::mysql::MySqlColumn;
 use atone_undo_log::images::mysql::{
@@ -308,6 +309,9 @@ impl<C: Catalog> Planner<'_, C> {
             )
         };
         let mut found = Column { omitted: place.is_none(), ..Column::default() };
+        // The server would spend more time on rounding a bulk insert's keys than on its rows. A smaller statement may have a
+        // template, whose plan must serve any value.
+        let is_bulk = rows.len() > MAX_VALUES;
         let no_values = Row::new();
         let query_row = write.rows.query.as_ref().map(|_| &no_values);
         for (at, row) in rows.iter().copied().chain(query_row).enumerate() {
@@ -336,7 +340,9 @@ impl<C: Catalog> Planner<'_, C> {
                 }
                 Evaluation::Volatile | Evaluation::Once | Evaluation::Impossible => return Err(unknown()),
             }
-            found.expressions.push(probe::stored_value(table, column, &expression).ok_or_else(unknown)?);
+            let digits = if is_bulk { probe::stored_integer(table, column, &expression) } else { None };
+            let stored = digits.or_else(|| probe::stored_value(table, column, &expression));
+            found.expressions.push(stored.ok_or_else(unknown)?);
         }
         Ok(found)
     }
