@@ -122,16 +122,15 @@ pub enum Change {
         shared: bool,
     },
     /// PostgreSQL: a row as RETURNING gave it. Its before image is read at commit.
-    Left {
+    Returned {
         table: usize,
         row: Captured,
         /// The row was deleted.
         gone: bool,
         /// The statement may have inserted the row.
         new: bool,
-        /// The row before the statement; `Some(None)` if it did not exist. `None` if it is unknown or the row
-        /// was deleted.
-        old: Option<Option<Captured>>,
+        /// The row before the statement. It is unknown for a deleted row, because `row` has its old values.
+        old: Before<Captured>,
         /// The row's foreign-key or referenced values may have changed.
         linked: bool,
         /// Groups the rows of one statement.
@@ -139,12 +138,55 @@ pub enum Change {
     },
 }
 
+/// What is known of a row as it was before a statement.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Before<R> {
+    /// The server has not returned it. PostgreSQL does so only from release 18.
+    #[default]
+    Unknown,
+    /// The statement has inserted the row.
+    Absent,
+    /// The row existed, with these values.
+    Row(R),
+}
+
+impl<R> Before<R> {
+    pub fn is_known(&self) -> bool {
+        !matches!(self, Self::Unknown)
+    }
+
+    /// The old row, if it existed and is known.
+    pub fn row(&self) -> Option<&R> {
+        match self {
+            Self::Row(row) => Some(row),
+            Self::Unknown | Self::Absent => None,
+        }
+    }
+
+    /// Like [`Self::row`], and leaves it unknown.
+    pub fn take_row(&mut self) -> Option<R> {
+        match std::mem::take(self) {
+            Self::Row(row) => Some(row),
+            Self::Unknown | Self::Absent => None,
+        }
+    }
+
+    /// Converts the old row. `None` if there is one, and it cannot be converted.
+    pub fn convert<T>(&self, convert: impl FnOnce(&R) -> Option<T>) -> Option<Before<T>> {
+        match self {
+            Self::Unknown => Some(Before::Unknown),
+            Self::Absent => Some(Before::Absent),
+            Self::Row(row) => convert(row).map(Before::Row),
+        }
+    }
+}
+
 impl Change {
     /// The row as it was before this change, if it existed and has been read.
     pub fn before_image(&self) -> Option<&Captured> {
         match self {
             Self::Updated(_, row) | Self::Deleted(_, row) | Self::Moved(_, row, _) => Some(row),
-            Self::Inserted(..) | Self::Resolved(..) | Self::Locked { .. } | Self::Left { .. } => None,
+            Self::Inserted(..) | Self::Resolved(..) | Self::Locked { .. } | Self::Returned { .. } => None,
         }
     }
 
@@ -156,7 +198,7 @@ impl Change {
         | Self::Inserted(table, _)
         | Self::Resolved(table, _)
         | Self::Locked { table, .. }
-        | Self::Left { table, .. }) = self;
+        | Self::Returned { table, .. }) = self;
         *table
     }
 }
@@ -238,7 +280,7 @@ impl<D: DialectBranch> Branch<D> {
             | Change::Inserted(table, _)
             | Change::Resolved(table, _)
             | Change::Locked { table, .. }
-            | Change::Left { table, .. }) = change;
+            | Change::Returned { table, .. }) = change;
             *table = moved(*table);
         }
         for rows in [&mut self.orphans, &mut self.counter_rows] {
@@ -269,7 +311,7 @@ impl<D: DialectBranch> Branch<D> {
     /// The number of row changes. A row counts each time it is changed.
     pub fn rows(&self) -> usize {
         let count = |c: &Change| match c {
-            Change::Updated(..) | Change::Deleted(..) | Change::Left { .. } | Change::Locked { .. } => 1,
+            Change::Updated(..) | Change::Deleted(..) | Change::Returned { .. } | Change::Locked { .. } => 1,
             Change::Moved(..) => 2,
             Change::Inserted(_, keys) => keys.len(),
             Change::Resolved(_, rows) => rows.len(),
@@ -296,7 +338,7 @@ impl<D: DialectBranch> Branch<D> {
                 Change::Resolved(_, rows) => {
                     later.extend(rows.iter().map(|row| ((table, &row.key.bytes), None)))
                 }
-                Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => {}
+                Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => {}
             }
         }
         results
@@ -346,7 +388,7 @@ impl<D: DialectBranch> Branch<D> {
                     exists.extend([(&*from.key.bytes, false), (&*to.key.bytes, true)])
                 }
                 Change::Resolved(_, rows) => exists.extend(rows.iter().map(|row| (&*row.key.bytes, true))),
-                Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => {}
+                Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => {}
             }
         }
         exists
@@ -371,8 +413,10 @@ impl<D: DialectBranch> Branch<D> {
                 Change::Resolved(table, new) if self.description(*table).is_some_and(|t| !t.is_keyless()) => {
                     seen.extend(new.iter().map(|row| (*table, &row.key.bytes)));
                 }
-                Change::Resolved(..) | Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => {
-                }
+                Change::Resolved(..)
+                | Change::Inserted(..)
+                | Change::Returned { .. }
+                | Change::Locked { .. } => {}
             }
         }
         rows
@@ -386,7 +430,7 @@ impl<D: DialectBranch> Branch<D> {
             | Change::Updated(..)
             | Change::Deleted(..)
             | Change::Moved(..)
-            | Change::Left { .. }
+            | Change::Returned { .. }
             | Change::Locked { .. }
             | Change::Resolved(..) => None,
         })

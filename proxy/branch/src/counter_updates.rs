@@ -13,7 +13,7 @@ impl Change {
     /// The change's row, if it may be an update that keeps the key.
     pub(crate) fn updated_row(&self) -> Option<&Captured> {
         match self {
-            Self::Updated(_, row) | Self::Left { row, gone: false, new: false, .. } => Some(row),
+            Self::Updated(_, row) | Self::Returned { row, gone: false, new: false, .. } => Some(row),
             _ => None,
         }
     }

@@ -45,7 +45,7 @@ mod written_rows;
 pub mod xa;
 
 pub use binding::{Binding, Scope, Tag};
-pub use branch::{AfterImages, BRANCH_BYTES, Branch, Change, DialectBranch};
+pub use branch::{AfterImages, BRANCH_BYTES, Before, Branch, Change, DialectBranch};
 pub use commit_error::{CommitError, ServerError};
 pub use error::{ClientError, ErrorKind};
 pub use failed_reads::FailedReads;

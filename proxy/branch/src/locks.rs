@@ -48,7 +48,7 @@ pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>
                 first(*table, to, false);
             }
             Change::Resolved(table, rows) => rows.iter().for_each(|row| first(*table, row, false)),
-            Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => {}
+            Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => {}
         }
         // Rows without a key have no after image: each change adds or removes a whole row.
         let keyless = branch.description(change.table()).is_some_and(Table::is_keyless);
@@ -107,8 +107,8 @@ fn add_change<'b>(locks: &mut Locks, name: impl Fn(usize) -> &'b str, change: &C
         Change::Deleted(table, row) => rows(*table, &[row], unread),
         Change::Moved(table, from, to) => rows(*table, &[from, to], unread),
         Change::Resolved(table, made) => made.iter().for_each(|row| rows(*table, &[row], unread)),
-        Change::Left { table, row, old, linked, .. } => {
-            let expected = old.as_ref().and_then(Option::as_ref);
+        Change::Returned { table, row, old, linked, .. } => {
+            let expected = old.row();
             rows(*table, &[row], *linked && expected.is_none());
             expected.into_iter().for_each(|old| rows(*table, &[old], false));
             if *linked && let Some(old) = expected {

@@ -1,7 +1,13 @@
 //! Phase one: the local commit of a branch.
 //!
-//! The order must hold: after images, Register applied, undo record in the same local transaction, COMMIT,
-//! branch report. The first two steps run concurrently if all lock keys are known in advance.
+//! The steps must keep this order:
+//!
+//! 1. Read the after images, while the local transaction still holds its row locks.
+//! 2. Register the branch with the coordinator, which gives it the rows' global locks. This runs beside step 1 if the keys are known.
+//! 3. Insert the undo record in the same local transaction, and commit that.
+//! 4. Report the outcome to the coordinator. If the report is lost, phase two finds the outcome in the undo table.
+//!
+//! So no change is visible without both its global locks and its undo record.
 
 use crate::branch::DialectBranch;
 use crate::changed_rows;
@@ -78,6 +84,7 @@ pub trait Local {
     ) -> impl Future<Output = Result<Option<AfterImages>, CommitError>> + Send {
         async { Ok(None) }
     }
+
     /// The largest row that one reverse statement can write back.
     fn row_limit(&self) -> usize;
 
@@ -128,6 +135,45 @@ pub enum CommitAttempt {
     InDoubt,
 }
 
+/// What the coordinator may know of a branch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Registration {
+    /// It was not requested, or was refused.
+    Absent,
+    /// It was requested, and has succeeded or got no reply. If the branch then fails, that must be reported.
+    Possible,
+}
+
+impl Registration {
+    /// After a refusal nothing is registered. Without a reply the branch may be.
+    pub(crate) fn after(error: &CallError) -> Self {
+        if matches!(error, CallError::Unavailable(_)) { Self::Possible } else { Self::Absent }
+    }
+}
+
+/// Why a branch has not got as far as its local commit.
+pub(crate) struct Failure {
+    pub error: CommitError,
+    pub registration: Registration,
+}
+
+impl Failure {
+    /// A failure before the request to register.
+    pub(crate) fn unregistered(error: impl Into<CommitError>) -> Self {
+        Self { error: error.into(), registration: Registration::Absent }
+    }
+
+    /// A failure while or after the branch was registered.
+    fn registered(error: impl Into<CommitError>) -> Self {
+        Self { error: error.into(), registration: Registration::Possible }
+    }
+
+    /// A failure of the request to register itself.
+    pub(crate) fn of_request(error: CallError) -> Self {
+        Self { registration: Registration::after(&error), error: CommitError::Call(Box::new(error)) }
+    }
+}
+
 /// Runs phase one for one branch.
 pub struct PhaseOne<'a, L> {
     pub local: &'a mut L,
@@ -160,6 +206,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
     }
 
     async fn attempt(&mut self, mut branch: Branch<L::Specific>) -> Result<CommitOutcome, CommitError> {
+        // An undo must be possible later: on this server, and by the service account.
         if *self.backend.primary_info().primary != *self.primary {
             self.local.roll_back_local_transaction().await;
             return Err(CommitError::NotPrimary);
@@ -173,37 +220,66 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         if branch.xa.is_some() {
             return Box::pin(self.prepare_xa(branch, true)).await;
         }
-        let id = branch.id;
-        let key = atone_proxy_io::ids::undo_key();
-        let mut registered = false;
-        let mut locks = Locks::default();
-        match self.prepare(&mut branch, key, &mut registered, &mut locks).await {
-            Ok(record) => {
-                let record = Arc::new(record);
-                self.undecided.remember(self.xid, id, record.clone());
-                self.commit(&branch, key, &record).await
-            }
-            Err(CommitError::Call(error))
-                if self.inherited
-                    && !locks.tables().into_iter().any(|table| self.rules.may_require_xid_in(table))
-                    && matches!(
-                        *error,
-                        CallError::Refused(Refusal::Finished { status: TxStatus::Committed, .. })
-                    ) =>
-            {
-                Box::pin(self.commit_late(branch.id, locks)).await
-            }
-            Err(error) if !registered && error.is_uncapturable() && self.local.can_prepare() => {
-                Box::pin(self.prepare_xa(branch, false)).await
-            }
-            Err(error) => {
-                self.local.roll_back_local_transaction().await;
-                if registered {
-                    self.report_failed(id).await;
-                }
-                Err(error)
+
+        // Find the lock keys. If only the after images give them, those are read first. They also come first if a table's
+        // expressions may cause a refusal, because a registered branch can no longer become an XA branch.
+        let keys_are_known = self.local.keys_are_known(&branch) && branch.session_dependent_table().is_none();
+        let mut after = None;
+        if !keys_are_known {
+            match self.local.images(&mut branch).await {
+                Ok(images) => after = Some(images),
+                Err(error) => return Box::pin(self.give_up(branch, Failure::unregistered(error))).await,
             }
         }
+        let locks = locks_of(&branch, after.as_ref());
+        let late_locks = self.inherited.then(|| locks.clone());
+
+        // Register the branch, and commit it with its undo record.
+        let key = atone_proxy_io::ids::undo_key();
+        let failure = match self.register(&mut branch, key, locks, after).await {
+            Ok(record) => {
+                let record = Arc::new(record);
+                self.undecided.remember(self.xid, branch.id, record.clone());
+                return self.commit(&branch, key, &record).await;
+            }
+            Err(failure) => failure,
+        };
+        match late_locks.filter(|locks| self.may_commit_late(&failure.error, locks)) {
+            Some(locks) => Box::pin(self.commit_late(branch.id, locks)).await,
+            None => Box::pin(self.give_up(branch, failure)).await,
+        }
+    }
+
+    /// Ends a branch that cannot commit with an undo record. It becomes an XA branch if that helps, and is otherwise rolled back.
+    async fn give_up(
+        &mut self,
+        branch: Branch<L::Specific>,
+        failure: Failure,
+    ) -> Result<CommitOutcome, CommitError> {
+        if failure.registration == Registration::Absent
+            && failure.error.is_uncapturable()
+            && self.local.can_prepare()
+        {
+            return Box::pin(self.prepare_xa(branch, false)).await;
+        }
+        Err(self.roll_back(branch.id, failure).await)
+    }
+
+    /// Rolls the local transaction back, and tells the coordinator if it may know the branch.
+    pub(crate) async fn roll_back(&mut self, id: BranchId, failure: Failure) -> CommitError {
+        self.local.roll_back_local_transaction().await;
+        if failure.registration == Registration::Possible {
+            self.report_failed(id).await;
+        }
+        failure.error
+    }
+
+    /// Whether a branch whose xid came only with a trace is an ordinary write, because that transaction has committed already.
+    /// A trace also reaches work that a request leaves behind, such as a background job.
+    fn may_commit_late(&self, error: &CommitError, locks: &Locks) -> bool {
+        let CommitError::Call(error) = error else { return false };
+        matches!(**error, CallError::Refused(Refusal::Finished { status: TxStatus::Committed, .. }))
+            && !locks.tables().into_iter().any(|table| self.rules.may_require_xid_in(table))
     }
 
     /// Commits as a local write, without an undo record. The transaction has committed since the session entered it.
@@ -240,30 +316,21 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         Box::pin(self.write_log.branch_failed(self.xid, id))
     }
 
-    /// Reads the images and registers the branch, concurrently if the keys are known. `late` gets the keys for
-    /// [`Self::commit_late`].
-    async fn prepare(
+    /// Registers the branch with these locks, and builds its undo record. Unless `after` has the after images, they are read meanwhile.
+    async fn register(
         &mut self,
         branch: &mut Branch<L::Specific>,
         key: UndoKey,
-        registered: &mut bool,
-        late: &mut Locks,
-    ) -> Result<UndoRecord, CommitError> {
-        // Find the lock keys. If only the after images give them, those are read first.
-        // So they are if a table's expressions may cause a refusal, because a registered branch can no longer become an XA branch.
-        let early = self.local.keys_are_known(branch) && branch.session_dependent_table().is_none();
-        let read = if early { None } else { Some(self.local.images(branch).await?) };
-        let locks = locks_of(branch, read.as_ref());
-        if self.inherited {
-            late.clone_from(&locks);
-        }
+        locks: Locks,
+        after: Option<AfterImages>,
+    ) -> Result<UndoRecord, Failure> {
         for table in locks.tables() {
-            self.backend.record_enlisted(table, self.primary).await.map_err(CommitError::Backend)?;
+            let recorded = self.backend.record_enlisted(table, self.primary).await;
+            recorded.map_err(|error| Failure::unregistered(CommitError::Backend(error)))?;
         }
 
-        // Register the branch. Meanwhile read the after images, and check that the tables' definitions have not changed.
+        // Send the request. Meanwhile read the after images, and check that the tables' definitions have not changed.
         failpoint::reach("proxy.before_register").await;
-        *registered = true;
         let request = self.request(branch.id, key, locks);
         let coordinator = self.coordinator;
         let metrics = self.backend.metrics();
@@ -273,34 +340,45 @@ impl<'a, L: Local> PhaseOne<'a, L> {
             metrics.register.observe(begun.elapsed());
             answer
         });
-        let looks = async {
+        let read_database = async {
             let locked = Instant::now();
-            let after = match read {
-                Some(read) => Ok(read),
+            let after = match after {
+                Some(after) => Ok(after),
                 None => self.local.images(branch).await,
             };
             (after, self.local.changed_table(branch, locked).await)
         };
-        let mut answered = None;
-        let (after, same) = {
-            let mut looks = pin!(looks);
+        let mut early_answer = None;
+        let (after, changed_table) = {
+            let mut read_database = pin!(read_database);
             loop {
                 tokio::select! {
-                    answer = &mut register, if answered.is_none() => answered = Some(answer),
-                    looks = &mut looks => break looks,
+                    answer = &mut register, if early_answer.is_none() => early_answer = Some(answer),
+                    results = &mut read_database => break results,
                 }
             }
         };
-        let answer = match answered {
+
+        // Wait for the coordinator's answer.
+        let answer = match early_answer {
             Some(answer) => answer,
             // Register is waiting for locks. A client that disconnects leaves the queue.
-            None => self.local.waiter().wait_unless_brief(register).await?,
+            None => self.local.waiter().wait_unless_brief(register).await.map_err(Failure::registered)?,
         };
-        answer.map_err(|e| refused(e, registered))?;
+        answer.map_err(Failure::of_request)?;
         failpoint::reach("proxy.after_register").await;
 
-        // Build the undo record. If a table was altered, its images must first be read again.
-        let after = match same.map_err(CommitError::Backend)? {
+        self.undo_record(branch, after, changed_table).await.map_err(Failure::registered)
+    }
+
+    /// Builds the undo record. If a table was altered, its images must first be read again.
+    async fn undo_record(
+        &mut self,
+        branch: &mut Branch<L::Specific>,
+        after: Result<AfterImages, CommitError>,
+        changed_table: Result<Option<String>, BackendError>,
+    ) -> Result<UndoRecord, CommitError> {
+        let after = match changed_table.map_err(CommitError::Backend)? {
             None => after?,
             Some(table) if after.is_err() => return Err(CommitError::Changed(table)),
             Some(table) => {
@@ -327,6 +405,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         }
     }
 
+    /// Signs the undo record, inserts it in parts that fit the server's limits, and commits.
     async fn commit(
         &mut self,
         branch: &Branch<L::Specific>,
@@ -342,9 +421,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         let bytes = signer.sign(record.encode_with(environment));
         let parts: Vec<&[u8]> = bytes.chunks(self.local.part_limit().clamp(1024, PART_LIMIT)).collect();
         if largest > self.local.row_limit() || parts.len() > PARTS_LIMIT {
-            self.local.roll_back_local_transaction().await;
-            self.report_failed(id).await;
-            return Err(CommitError::TooLarge);
+            return Err(self.roll_back(id, Failure::registered(CommitError::TooLarge)).await);
         }
         let outcome = self.end(UndoRows { xid: self.xid, branch: id, parts, prepare: None }).await?;
         // This travels in the frame of the branch report.
@@ -452,10 +529,4 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         }
         Err(CommitError::InDoubt)
     }
-}
-
-/// After a refusal nothing is registered. Without a reply the branch may be.
-pub(crate) fn refused(error: CallError, registered: &mut bool) -> CommitError {
-    *registered = matches!(error, CallError::Unavailable(_));
-    CommitError::Call(Box::new(error))
 }

@@ -63,7 +63,7 @@ pub(crate) fn record(
                 }
             }
             Change::Locked { .. } => {}
-            Change::Inserted(..) | Change::Left { .. } => {
+            Change::Inserted(..) | Change::Returned { .. } => {
                 return Err(CommitError::Malformed("inserted rows were not read"));
             }
         }
@@ -91,7 +91,7 @@ fn copies(change: &Change) -> (&[Captured], i64) {
         Change::Updated(..)
         | Change::Moved(..)
         | Change::Inserted(..)
-        | Change::Left { .. }
+        | Change::Returned { .. }
         | Change::Locked { .. } => (&[], 0),
     }
 }

@@ -6,7 +6,7 @@
 use crate::DialectBranch;
 use crate::locks::locks_of;
 use crate::{
-    Branch, ClientError, CommitError, CommitOutcome, ErrorKind, Local, PhaseOne, UndoRows, phase_one::refused,
+    Branch, ClientError, CommitError, CommitOutcome, ErrorKind, Local, PhaseOne, UndoRows, phase_one::Failure,
 };
 use atone_protocol::{Xid, failpoint, targets::TargetRequest};
 use atone_proxy_database::{Backend, Blocker};
@@ -42,42 +42,33 @@ impl<L: Local> PhaseOne<'_, L> {
     ) -> Result<CommitOutcome, CommitError> {
         let xid = self.xid;
         let id = branch.id;
-        let mut registered = false;
         // Its row locks last until the decision, and would hold up the undo of the others that add to the same counters.
         branch.counter_rows.clear();
-        if let Err(error) = self.register_xa(&mut branch, by_key, &mut registered).await {
-            self.local.roll_back_local_transaction().await;
-            if registered {
-                self.report_failed(id).await;
-            }
-            return Err(error);
+        if let Err(failure) = self.register_xa(&mut branch, by_key).await {
+            return Err(self.roll_back(id, failure).await);
         }
         let prepare = Some(self.backend.xa_name(xid, id));
         self.end(UndoRows { xid, branch: id, parts: vec![&[]], prepare }).await
     }
 
     /// The check comes first, so that a lock conflict leaves the global transaction usable.
-    async fn register_xa(
-        &mut self,
-        branch: &mut Branch<L::Specific>,
-        by_key: bool,
-        registered: &mut bool,
-    ) -> Result<(), CommitError> {
-        self.local.check_finishable().await?;
+    async fn register_xa(&mut self, branch: &mut Branch<L::Specific>, by_key: bool) -> Result<(), Failure> {
+        self.local.check_finishable().await.map_err(Failure::unregistered)?;
         let xid = self.xid;
         let resource = self.backend.name();
         let mut written = std::mem::take(&mut branch.written_rows);
         let captured = branch.tables.iter().map(|entry| &entry.name);
         captured.chain(branch.specific.written_tables()).for_each(|table| written.add_table(table));
-        let check = self.wanted(branch, by_key).await?.into_request(
+        let check = self.wanted(branch, by_key).await.map_err(Failure::unregistered)?.into_request(
             self.backend,
             Some(xid),
             self.session,
             self.lock_wait,
         );
         if self.undecided.view().read_leased(|view| view.is_free(&check)) != Some(true) {
-            let checked = self.local.waiter().wait_unless_brief(self.coordinator.check(check)).await?;
-            checked.map_err(|error| CommitError::Call(Box::new(error)))?;
+            let checked = self.local.waiter().wait_unless_brief(self.coordinator.check(check)).await;
+            let answer = checked.map_err(Failure::unregistered)?;
+            answer.map_err(|error| Failure::unregistered(CommitError::Call(Box::new(error))))?;
         }
         failpoint::reach("proxy.before_register").await;
         let begun = Instant::now();
@@ -92,7 +83,7 @@ impl<L: Local> PhaseOne<'_, L> {
         };
         let answer = self.coordinator.add_branch(request).await;
         self.backend.metrics().register.observe(begun.elapsed());
-        answer.map_err(|error| refused(error, registered))?;
+        answer.map_err(Failure::of_request)?;
         failpoint::reach("proxy.after_register").await;
         Ok(())
     }

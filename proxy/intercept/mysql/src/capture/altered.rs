@@ -74,7 +74,7 @@ async fn add_columns(
             Change::Updated(..)
             | Change::Deleted(..)
             | Change::Inserted(..)
-            | Change::Left { .. }
+            | Change::Returned { .. }
             | Change::Locked { .. } => {}
         }
         if let Some(image) = before_image(own) {
@@ -115,6 +115,6 @@ fn complete(branch: &mut Branch, incomplete: Incomplete, after: &AfterImages) ->
 fn before_image(change: &mut Change) -> Option<&mut Captured> {
     match change {
         Change::Updated(_, image) | Change::Deleted(_, image) | Change::Moved(_, image, _) => Some(image),
-        Change::Inserted(..) | Change::Resolved(..) | Change::Left { .. } | Change::Locked { .. } => None,
+        Change::Inserted(..) | Change::Resolved(..) | Change::Returned { .. } | Change::Locked { .. } => None,
     }
 }

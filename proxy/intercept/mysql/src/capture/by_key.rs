@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     error::{LOCKED, SYNTAX},
-    link::{Link, QueryResult, ServerConnection},
+    link::{Link, QueryResult, ServerConnection, TextRow},
     transaction::{Branch, take_image},
 };
 use atone_proxy_branch::{AfterImages, BRANCH_BYTES};
@@ -21,10 +21,59 @@ use atone_sql::{
     table::{ColumnKind, Table},
 };
 use atone_undo_log::images::mysql as mysql_images;
+use bytes::Bytes;
 use std::time::Instant;
 
 /// Longer statements gain little, and may not fit into one packet with their queries.
 const MAX_LENGTH: usize = 16 << 10;
+
+/// The result of trying one of the two short paths.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "it is only returned, and a box would cost each write an allocation"
+)]
+pub(crate) enum Shortcut {
+    /// The write has run, and its row is in the branch.
+    Captured(Ran),
+    /// The write has not run, or has been taken back. The caller must capture it step by step.
+    NeedsSteps,
+}
+
+/// The results of a multi-statement whose write has succeeded.
+struct Replies {
+    before_rows: Vec<TextRow>,
+    ok: OkPacket,
+    /// The bytes of `ok`, for the client.
+    payload: Bytes,
+    /// The result of the after image's query, if one was sent.
+    after_image: Option<QueryResult>,
+}
+
+impl Replies {
+    /// Reads the result of the before image's query, and the results from the write's own onward. `None` if the write must run again by
+    /// itself, so that the client gets the server's own error.
+    fn read(
+        before_image: Option<QueryResult>,
+        from_write: Vec<QueryResult>,
+    ) -> Result<Option<Self>, WriteError> {
+        let mut from_write = from_write.into_iter();
+        let write = from_write.next();
+        match (before_image, write) {
+            (Some(QueryResult::Rows(before_rows)), Some(QueryResult::Ok(ok, payload))) => {
+                Ok(Some(Self { before_rows, ok, payload, after_image: from_write.next() }))
+            }
+            // The write has failed. The message of a syntax error would quote the proxy's query.
+            (_, Some(QueryResult::Error(error))) if error.code == SYNTAX => Ok(None),
+            (_, Some(QueryResult::Error(error))) => Err(WriteError::Failed(error)),
+            // The before image's query has failed, so the write has not run. It would have met the same lock error.
+            (Some(QueryResult::Error(error)), None) if LOCKED.contains(&error.code) => {
+                Err(WriteError::Server(error))
+            }
+            (Some(QueryResult::Error(_)), None) => Ok(None),
+            _ => Err(aborted("its row cannot be read")),
+        }
+    }
+}
 
 /// Whether nothing in the before image can be a reason to refuse the write.
 pub(crate) fn captures_by_key(link: &Link, branch: &Branch, table: &Table, job: Job<'_>) -> bool {
@@ -44,88 +93,88 @@ pub(crate) fn captures_by_key(link: &Link, branch: &Branch, table: &Table, job: 
         && branch.bytes < BRANCH_BYTES / 2
 }
 
-/// Runs the write, and adds its row to `branch`. `None`: nothing has happened, and it must be captured step by step.
+/// Runs the write between the queries for its images, and adds its row to `branch`.
 pub(crate) async fn capture_by_key(
     link: &mut Link,
     branch: &mut Branch,
     job: Job<'_>,
-) -> Result<Option<Ran>, WriteError> {
+) -> Result<Shortcut, WriteError> {
     let plan = job.plan;
     let write = &job.plan.write;
     let table = branch.table(&plan.entry);
     let description = table_of(&plan.entry)?;
-    // The after image clears the statement's warnings. To get them it must be run again.
-    let key =
-        plan.named.as_ref().filter(|_| job.autocommit && write.verb == Verb::Update && job.is_repeatable());
-    let after =
-        key.and_then(|key| mysql_images::image_of_inserts(description, std::slice::from_ref(key)).pop());
-    let Some(mut batch) = Batch::new(link, job) else { return Ok(None) };
-    batch.payload.extend(after.iter().flat_map(|after| "\n; ".bytes().chain(after.bytes())));
 
-    let (mut results, opened) = link.server.run_counting_opens(&batch.payload, job.autocommit).await?;
-    let mut rest = batch.split(link, &mut results).into_iter();
-    let (rows, ok, payload) = match (results.pop(), rest.next()) {
-        (Some(QueryResult::Rows(rows)), Some(QueryResult::Ok(ok, payload))) => (rows, ok, payload),
-        // Its message would quote the proxy's query.
-        (_, Some(QueryResult::Error(error))) if error.code == SYNTAX => {
-            return start_over(&mut link.server, job).await;
-        }
-        (_, Some(QueryResult::Error(error))) => return Err(WriteError::Failed(error)),
-        (Some(QueryResult::Error(error)), None) if LOCKED.contains(&error.code) => {
-            return Err(WriteError::Server(error));
-        }
-        (Some(QueryResult::Error(_)), None) => return start_over(&mut link.server, job).await,
-        _ => {
-            return Err(aborted("its row cannot be read"));
-        }
+    // Build the multi-statement. The after image's query clears the write's warnings, and only a repeatable write can get them back.
+    let reads_after_image = job.autocommit && write.verb == Verb::Update && job.is_repeatable();
+    let key = plan.named.as_ref().filter(|_| reads_after_image);
+    let after_query =
+        key.and_then(|key| mysql_images::image_of_inserts(description, std::slice::from_ref(key)).pop());
+    let Some(mut batch) = Batch::new(link, job) else { return Ok(Shortcut::NeedsSteps) };
+    batch.payload.extend(after_query.iter().flat_map(|query| "\n; ".bytes().chain(query.bytes())));
+
+    // Run it.
+    let (mut leading, opened) = link.server.run_counting_opens(&batch.payload, job.autocommit).await?;
+    let from_write = batch.split(link, &mut leading);
+    let Some(Replies { before_rows, ok, payload, after_image }) = Replies::read(leading.pop(), from_write)?
+    else {
+        return start_over(&mut link.server, job).await;
     };
-    if after.is_some() && ok.warnings > 0 {
+    if after_query.is_some() && ok.warnings > 0 {
         return start_over(&mut link.server, job).await;
     }
-    let captured = before_images(plan, description, rows)?.0;
-    verify_count(&link.server, plan, captured.len(), &ok)?;
-    let now = match rest.next() {
+
+    // Decode the images. Without usable after images, phase one reads them.
+    let before = before_images(plan, description, before_rows)?.0;
+    verify_count(&link.server, plan, before.len(), &ok)?;
+    let after = match after_image {
         Some(QueryResult::Rows(rows)) => {
             rows.into_iter().map(|row| mysql_images::decode(description, row)).collect()
         }
         Some(QueryResult::Error(error)) => return Err(WriteError::Server(error)),
         _ => None,
     };
-    let same_rows = |now: &Vec<_>| now.iter().map(key_of).eq(captured.iter().map(key_of));
-    branch.specific.last_statement.after = match write.verb {
+    let has_same_keys = |after: &Vec<_>| after.iter().map(key_of).eq(before.iter().map(key_of));
+    let statement = &mut branch.specific.last_statement;
+    statement.after = match write.verb {
         Verb::Delete => job.autocommit.then(AfterImages::default),
-        Verb::Update | Verb::Insert => now
-            .filter(same_rows)
-            .map(|now| now.into_iter().map(|row| ((table, row.key.bytes.clone()), row)).collect()),
+        Verb::Update | Verb::Insert => after
+            .filter(has_same_keys)
+            .map(|after| after.into_iter().map(|row| ((table, row.key.bytes.clone()), row)).collect()),
     };
-    (branch.specific.last_statement.locked, branch.specific.last_statement.opened) =
-        (Some(Instant::now()), opened);
+
+    // Add the row to the branch.
+    statement.locked = Some(Instant::now());
+    statement.opened = opened;
     branch.may_change_references |=
         write.verb == Verb::Update && description.assigns_references(&write.assigned);
-    branch.captured(table, captured, write.verb == Verb::Delete);
+    branch.captured(table, before, write.verb == Verb::Delete);
     link.note_matched(write.verb, &ok);
     link.server.tracked.wrote();
+
+    // The client must not expect the result of the after image's query.
     let last = OkPacket { status: ok.status & !MORE_RESULTS, ..ok.clone() };
-    let payload = if after.is_some() {
+    let payload = if after_query.is_some() {
         changes::replaced(&payload, &last, &changes::of(&payload, &ok)).into()
     } else {
         payload
     };
-    Ok(Some(Ran { payload, ok: last, returned: None, diagnostics: None, step: None }))
+    Ok(Shortcut::Captured(Ran { payload, ok: last, returned: None, diagnostics: None, step: None }))
 }
 
-/// Runs a write whose before image a locking read has taken. `None`: there is no such image, and nothing has happened.
+/// Runs a write whose before image a locking read has taken, if there is one.
 pub(crate) async fn capture_locked_row(
     link: &mut Link,
     branch: &mut Branch,
     table: usize,
     job: Job<'_>,
-) -> Result<Option<Ran>, WriteError> {
+) -> Result<Shortcut, WriteError> {
     let plan = job.plan;
     let write = &job.plan.write;
     let is_plain = plan.key_change.is_none() && write.stable && link.settings.is_real_table(&plan.entry.name);
     let key = plan.named.as_ref().filter(|_| is_plain);
-    let Some(row) = key.and_then(|key| take_image(branch, table, key)) else { return Ok(None) };
+    let Some(row) = key.and_then(|key| take_image(branch, table, key)) else {
+        return Ok(Shortcut::NeedsSteps);
+    };
     refuse_too_large(&link.resource, branch, 1, row.row.size())?;
     let ran = send_write(link, job, None, false).await?;
     // The rest of its condition may not hold.
@@ -135,14 +184,15 @@ pub(crate) async fn capture_locked_row(
     branch.may_change_references |=
         write.verb == Verb::Update && table_of(&plan.entry)?.assigns_references(&write.assigned);
     branch.captured(table, captured, write.verb == Verb::Delete);
-    Ok(Some(ran))
+    Ok(Shortcut::Captured(ran))
 }
 
-async fn start_over(server: &mut ServerConnection, job: Job<'_>) -> Result<Option<Ran>, WriteError> {
+/// Ends the transaction that the multi-statement has begun for an autocommit write. In any other, the write has had no effect.
+async fn start_over(server: &mut ServerConnection, job: Job<'_>) -> Result<Shortcut, WriteError> {
     if job.autocommit {
         server.roll_back().await?;
     }
-    Ok(None)
+    Ok(Shortcut::NeedsSteps)
 }
 
 fn key_of(row: &atone_sql::table::Captured) -> &[u8] {

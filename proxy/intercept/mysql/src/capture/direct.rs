@@ -6,7 +6,7 @@
 //! pick other rows a second time (`LIMIT`, subqueries, variables) runs on the captured keys instead.
 
 use super::{
-    by_key::{capture_by_key, capture_locked_row, captures_by_key},
+    by_key::{Shortcut, capture_by_key, capture_locked_row, captures_by_key},
     computed_keys::{
         keys_are_taken, plan_move, read_inserted, read_moved, resolved_keys, save_diagnostics,
         with_generated_keys,
@@ -50,11 +50,11 @@ pub(crate) async fn capture_directly(
     }
 
     // Two shorter paths: a locking read has taken the row's image already, or the write names its row by key.
-    if let Some(ran) = capture_locked_row(link, branch, table, job).await? {
+    if let Shortcut::Captured(ran) = capture_locked_row(link, branch, table, job).await? {
         return Ok(ran);
     }
     if captures_by_key(link, branch, description, job)
-        && let Some(ran) = capture_by_key(link, branch, job).await?
+        && let Shortcut::Captured(ran) = capture_by_key(link, branch, job).await?
     {
         return Ok(ran);
     }

@@ -153,7 +153,7 @@ pub(crate) async fn read_after_images(
                 want(*table, to);
             }
             Change::Resolved(table, rows) => rows.iter().for_each(|row| want(*table, row)),
-            Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => {}
+            Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => {}
         }
     }
     let mut lookups = inserted_rows(branch, None)?;

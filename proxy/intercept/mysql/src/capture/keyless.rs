@@ -127,7 +127,7 @@ fn with_own_changes(mut rows: Vec<Captured>, branch: &Branch, table: &Table) -> 
             Change::Updated(..)
             | Change::Moved(..)
             | Change::Inserted(..)
-            | Change::Left { .. }
+            | Change::Returned { .. }
             | Change::Locked { .. } => {}
         }
     }

@@ -36,7 +36,7 @@ pub(crate) async fn confirm_new_rows(mysql: &MySql, branch: &Branch) -> Result<(
                     }
                 }
             }
-            Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => {}
+            Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => {}
         }
     }
 

@@ -2,8 +2,9 @@
 //! itself. Together they succeed or fail as one statement, and get one reply.
 
 use super::{
+    finished_write::{FinishedWrite, Place},
     uncaptured::run_uncaptured,
-    write::{finish_write, refuse_unplanned},
+    write::refuse_unplanned,
 };
 use crate::{
     capture::{Job, Ran, WriteError, aborted, capture_and_run, save_diagnostics},
@@ -75,15 +76,15 @@ pub(crate) async fn run_bulk(
 
     // Run them as one statement, which takes effect wholly or not at all.
     let autocommit = link.state.autocommits();
-    let opened_before = tx.branch.is_some();
+    let place = Place::of(autocommit, tx);
     let mut branch = tx.take_branch();
     let settings = &*settings;
     let jobs: Vec<Job> = planned
         .iter()
         .map(|(plan, statement, shared)| Job { plan, statement, shared, settings, autocommit: false })
         .collect();
-    let ran = run_atomically(link, &mut branch, &jobs, autocommit).await;
-    finish_write(link, tx, branch, ran, opened_before, autocommit, None).await.map(drop)
+    let result = run_atomically(link, &mut branch, &jobs, autocommit).await;
+    FinishedWrite { branch, result, place }.reply(link, tx, None).await.map(drop)
 }
 
 async fn run_atomically(

@@ -9,6 +9,7 @@ mod call;
 mod claim;
 mod commit;
 mod failure;
+mod finished_write;
 pub(crate) mod own_writes;
 mod phase_one;
 mod prepared_rows;

@@ -168,7 +168,7 @@ async fn adopters(
             Change::Updated(_, row) | Change::Deleted(_, row) => (Some(row), &[][..]),
             Change::Moved(_, from, to) => (Some(from), std::slice::from_ref(to)),
             Change::Resolved(_, rows) => (None, &rows[..]),
-            Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => continue,
+            Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => continue,
         };
         seen.extend(old.map(|row| (change.table(), &row.key.bytes)));
         let added = added.iter().filter(|row| seen.insert((change.table(), &row.key.bytes)));

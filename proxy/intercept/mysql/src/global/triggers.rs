@@ -64,7 +64,7 @@ fn check_locating_columns(branch: &Branch, after: &AfterImages) -> Result<(), Co
                     Change::Deleted(..)
                     | Change::Resolved(..)
                     | Change::Inserted(..)
-                    | Change::Left { .. }
+                    | Change::Returned { .. }
                     | Change::Locked { .. } => continue,
                 };
                 if column.zip(new).is_none_or(|(column, new)| old.row.0[column] != new.row.0[column]) {
@@ -118,7 +118,7 @@ fn rows_written(branch: &Branch, table: usize, verb: Verb) -> Vec<&Row> {
             Change::Updated(_, row) | Change::Moved(_, row, _) => (Verb::Update, std::slice::from_ref(row)),
             Change::Deleted(_, row) => (Verb::Delete, std::slice::from_ref(row)),
             Change::Resolved(_, rows) => (Verb::Insert, &rows[..]),
-            Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => continue,
+            Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => continue,
         };
         if own_verb == verb {
             rows.extend(images.iter().map(|image| &image.row));

@@ -1,26 +1,22 @@
-//! One INSERT, UPDATE or DELETE in a global transaction: capture its rows for the branch, and reply. In
-//! autocommit, phase one follows at once.
+//! Runs one INSERT, UPDATE or DELETE in a global transaction, and captures its rows for the branch. `finished_write` then replies.
 
 use super::{
     claim::{is_checked_at_once, run_and_check},
-    commit::{check_empty, commit_branch},
     failure::{
         is_temporary_join, no_table, refuse_unknown, relay_temporary_write, restate_syntax_error, stop_write,
     },
+    finished_write::{FinishedWrite, Place},
     prepared_rows::refuse_indirect_reads,
     restorable::{check_restorable, may_be_refused},
     uncaptured::{run_uncaptured, runs_uncaptured},
 };
 use crate::{
-    capture::{
-        Attempt, Job, Ran, WriteError, capture_and_run, read_after_images, save_diagnostics,
-        send_autocommit_reply, send_write_reply,
-    },
+    capture::{Attempt, Job, Ran, WriteError, capture_and_run, read_after_images, save_diagnostics},
     isolation::{AfterRun, Rerun, check_key_error, check_missed_rows, check_skipped_duplicates},
-    link::{COMMIT, Check, End, Link},
+    link::{End, Link},
     plan::{NoPlan, RunPlan, Scope, no_plan_error},
     statement::{Statement, WriteInput},
-    transaction::{Branch, Transaction, check_sources},
+    transaction::{Branch, Transaction},
 };
 use atone_proxy_branch::{ClientError, CommitError};
 use atone_proxy_io::boxed::boxed;
@@ -55,9 +51,9 @@ pub(crate) async fn write_in_global(
 
     // Run it. Most writes are checked for global locks only by phase one.
     let is_checked_at_once = is_checked_at_once(link, job, tx.has_written(), rerun).await?;
-    let opened_before = tx.branch.is_some();
+    let place = Place::of(autocommit, tx);
     let mut branch = tx.take_branch();
-    let mut ran = if is_checked_at_once {
+    let ran = if is_checked_at_once {
         match boxed(|| run_and_check(link, tx, &mut branch, job, input, rerun)).await.transpose() {
             Some(ran) => ran,
             None => return Ok(Attempt::Repeat),
@@ -71,21 +67,8 @@ pub(crate) async fn write_in_global(
     if !job.is_repeatable() {
         rerun.stop();
     }
-    let after_run = match &ran {
-        Ok(Ran { ok, .. }) => {
-            match check_missed_rows(link, tx, ok.affected, link.lock_wait(), rerun).await? {
-                AfterRun::Stands if write.ignore && ok.warnings > 0 => {
-                    Box::pin(check_skipped_duplicates(link, tx, &plan.entry, write, rerun)).await?
-                }
-                after_run => after_run,
-            }
-        }
-        Err(WriteError::Failed(error)) => Box::pin(check_key_error(link, tx, job, error, rerun)).await?,
-        // The write has no result to check. Its error is reported below.
-        Err(_) => AfterRun::Stands,
-    };
-    match after_run {
-        AfterRun::Stands => {}
+    let checked = match check_undecided_rows(link, tx, job, &ran, rerun).await? {
+        AfterRun::Stands => ran,
         AfterRun::RunAgain => return Ok(Attempt::Repeat),
         AfterRun::Failed(error) => {
             if let Ok(Ran { ok, .. }) = &ran {
@@ -95,33 +78,57 @@ pub(crate) async fn write_in_global(
                 return Ok(Attempt::Repeat);
             }
             let failure = ClientError::miss(tx.xid(), &error);
-            ran =
-                Err(WriteError::Aborted(if autocommit { failure } else { failure.for_whole_transaction() }));
+            Err(WriteError::Aborted(if autocommit { failure } else { failure.for_whole_transaction() }))
         }
-    }
+    };
 
-    // An autocommit write is in no XA transaction, so phase one would be too late to prepare it.
-    if may_repeat
-        && link.resource.backend.mode().may_prepare()
-        && may_be_refused(&branch)
-        && let Ok(done) = &mut ran
-        && let Err(error) = Box::pin(check_before_phase_one(link, &mut branch, done)).await
-    {
-        ran = Err(error);
-    }
+    // An autocommit write is in no XA transaction, so phase one would be too late to prepare it. Its undo is checked now.
+    let may_need_xa = may_repeat && link.resource.backend.mode().may_prepare() && may_be_refused(&branch);
+    let mut result = match checked {
+        Ok(mut ran) if may_need_xa => {
+            Box::pin(check_before_phase_one(link, &mut branch, &mut ran)).await.map(|()| ran)
+        }
+        checked => checked,
+    };
 
     // Reply, or run it without capture if it has turned out too large or otherwise unsuitable for that.
-    if matches!(&ran, Err(WriteError::Refused(why)) if runs_uncaptured(&link.resource, why)) {
+    if matches!(&result, Err(WriteError::Refused(why)) if runs_uncaptured(&link.resource, why)) {
         tx.branch = (!autocommit).then_some(branch);
         if autocommit {
             tx.roll_back(link).await?;
         }
         return Box::pin(run_uncaptured(link, tx, statement)).await.map(|()| Attempt::Answered);
     }
-    if let Err(stopped) = &mut ran {
+    if let Err(stopped) = &mut result {
         Box::pin(restate_syntax_error(link, statement, stopped)).await?;
     }
-    finish_write(link, tx, branch, ran, opened_before, autocommit, may_repeat.then_some(rerun)).await
+    let finished = FinishedWrite { branch, result, place };
+    finished.reply(link, tx, may_repeat.then_some(rerun)).await
+}
+
+/// Checks whether an undecided change of another transaction has affected the write's result, be that a success or a key error.
+async fn check_undecided_rows(
+    link: &mut Link,
+    tx: &mut Transaction,
+    job: Job<'_>,
+    ran: &Result<Ran, WriteError>,
+    rerun: &mut Rerun,
+) -> Result<AfterRun, End> {
+    let write = &job.plan.write;
+    match ran {
+        Ok(Ran { ok, .. }) => {
+            match check_missed_rows(link, tx, ok.affected, link.lock_wait(), rerun).await? {
+                // IGNORE turns a duplicate into a warning.
+                AfterRun::Stands if write.ignore && ok.warnings > 0 => {
+                    Box::pin(check_skipped_duplicates(link, tx, &job.plan.entry, write, rerun)).await
+                }
+                after_run => Ok(after_run),
+            }
+        }
+        Err(WriteError::Failed(error)) => Box::pin(check_key_error(link, tx, job, error, rerun)).await,
+        // The write has no result to check. The caller reports its error.
+        Err(_) => Ok(AfterRun::Stands),
+    }
 }
 
 /// Refuses an autocommit write whose undo would not be exact.
@@ -154,78 +161,6 @@ async fn enlist(link: &Link, plan: &RunPlan) {
     for (key, _) in joined.iter().flat_map(|target| target.effect.cascades(&target.entry)) {
         link.resource.enlist(&key.child.1).await;
     }
-}
-
-/// Keeps or commits the branch, and replies. `opened_before`: the session had the branch before this write. With `rerun`,
-/// an autocommit write may run again after its phase one has met a global lock.
-pub(crate) async fn finish_write(
-    link: &mut Link,
-    tx: &mut Transaction,
-    branch: Branch,
-    ran: Result<Ran, WriteError>,
-    opened_before: bool,
-    autocommit: bool,
-    rerun: Option<&mut Rerun>,
-) -> Result<Attempt, End> {
-    match ran {
-        Ok(ran) if !autocommit => {
-            link.state.server_replied(ran.ok.status);
-            tx.branch = Some(branch);
-            send_write_reply(link, &ran, &ran.payload).await?;
-            link.diagnostics.statement_left(ran.diagnostics);
-            Ok(Attempt::Answered)
-        }
-        Ok(ran) => Box::pin(commit_autocommit_write(link, tx, branch, ran, rerun)).await,
-        Err(stopped) => {
-            tx.branch = (!autocommit && (opened_before || !branch.is_empty())).then_some(branch);
-            Box::pin(stop_write(link, tx, stopped, autocommit)).await
-        }
-    }
-}
-
-/// Commits an autocommit write's branch, then replies.
-async fn commit_autocommit_write(
-    link: &mut Link,
-    tx: &mut Transaction,
-    branch: Branch,
-    mut ran: Ran,
-    rerun: Option<&mut Rerun>,
-) -> Result<Attempt, End> {
-    link.state.server_replied(ran.ok.status);
-    link.state.transaction_ended();
-    let diagnostics = match ran.diagnostics.take() {
-        Some(diagnostics) => diagnostics,
-        None => save_diagnostics(&mut link.server, &ran).await?,
-    };
-    if let Check::Failed(failure) = check_sources(link, tx).await? {
-        tx.roll_back(link).await?;
-        return link.fail(&failure).await.map(|()| Attempt::Answered);
-    }
-    if branch.changes.is_empty() {
-        let checked = check_empty(link, tx, branch).await;
-        tx.roll_back(link).await?;
-        if let Err(failure) = checked {
-            return link.fail(&failure).await.map(|()| Attempt::Answered);
-        }
-        link.autocommit_left(diagnostics);
-        return send_autocommit_reply(link, &ran, None).await.map(|()| Attempt::Answered);
-    }
-    let committed = commit_branch(link, &mut tx.binding, branch, COMMIT).await?;
-    match &committed.reply {
-        Ok(commit) => {
-            link.autocommit_left(diagnostics);
-            send_autocommit_reply(link, &ran, commit.as_deref()).await?;
-        }
-        Err(failure) => {
-            if let (Some(rerun), Some(error)) = (rerun, &committed.error)
-                && rerun.after_failed_commit(link, tx, error).await?
-            {
-                return Ok(Attempt::Repeat);
-            }
-            link.fail(failure).await?;
-        }
-    }
-    committed.check_connection().map(|()| Attempt::Answered)
 }
 
 /// Reports why a write has no plan.

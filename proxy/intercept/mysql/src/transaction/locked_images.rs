@@ -25,7 +25,9 @@ pub(crate) fn take_image(branch: &mut Branch, table: usize, key: &[String]) -> O
         Change::Updated(of, old) | Change::Deleted(of, old) | Change::Moved(of, old, _) => {
             old.key.bytes == row.key.bytes && branch.tables[*of].name == branch.tables[table].name
         }
-        Change::Inserted(..) | Change::Resolved(..) | Change::Locked { .. } | Change::Left { .. } => false,
+        Change::Inserted(..) | Change::Resolved(..) | Change::Locked { .. } | Change::Returned { .. } => {
+            false
+        }
     };
     (!branch.changes.get(since..)?.iter().any(changes_it)).then_some(row)
 }

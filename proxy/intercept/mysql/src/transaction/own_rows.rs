@@ -39,7 +39,7 @@ impl OwnRows {
         for change in branch.changes.iter().skip(skipped) {
             let table = &branch.tables[change.table()].name;
             match change {
-                Change::Updated(_, row) | Change::Deleted(_, row) | Change::Left { row, .. } => {
+                Change::Updated(_, row) | Change::Deleted(_, row) | Change::Returned { row, .. } => {
                     own.keys.push(lock_key(table, &row.key))
                 }
                 Change::Moved(_, old, new) => {

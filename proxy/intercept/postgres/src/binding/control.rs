@@ -154,7 +154,7 @@ pub(crate) async fn run_control(
     if function == Function::SetXid {
         // Set it on the server too, so that the client can read it back.
         match link.query_with_sync(&statement.text).await?.error {
-            Some((error, _)) => link.fail(&error.frame),
+            Some(error) => link.fail(&error.message.frame),
             None => build::complete(
                 &mut link.reply.bytes,
                 if statement.starts_with(&["RESET"]) { "RESET" } else { "SET" },

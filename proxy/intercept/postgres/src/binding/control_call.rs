@@ -1,7 +1,7 @@
 //! What the shared rules for control operations and tags need from a PostgreSQL session.
 
 use crate::{
-    link::{End, Link, Stop},
+    link::{End, FirstError, Link, Stop},
     round_trip::{abandon, check_counters, send},
     transaction::Transaction,
 };
@@ -93,7 +93,7 @@ impl ControlSession for ControlCall<'_> {
             self.txn.announce_branch(&mut self.link.client, true);
         }
         let ran = self.link.query_with_sync(sql).await.map_err(|error| ControlError::End(error.into()))?;
-        let Some((error, _)) = ran.error else {
+        let Some(FirstError { message: error, .. }) = ran.error else {
             if self.link.block.is_explicit() && self.txn.binding.joined().is_none() {
                 self.txn.unchecked.sent(None, 0);
             }

@@ -50,11 +50,11 @@ pub(crate) async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str)
     let mut ran = txn.run_pipeline(link).await?;
     match ran.error.clone() {
         None => link.observe(&mut ran),
-        Some((error, false)) => {
+        Some(error) if !error.is_forwarded => {
             link.observe(&mut ran);
-            link.fail(&error.frame);
+            link.fail(&error.message.frame);
         }
-        Some((_, true)) => drop(record_results(link, txn, std::mem::take(&mut ran)).await?),
+        Some(_) => drop(record_results(link, txn, std::mem::take(&mut ran)).await?),
     }
     link.proceed()?;
     let row = ran.kept.into_iter().flatten().next();

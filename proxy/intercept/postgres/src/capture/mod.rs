@@ -101,7 +101,7 @@ pub(crate) async fn capture<'a>(
     link.proceed()?;
     link.portals.captured(&execution.bind.portal, Some(VecDeque::new()));
     txn.show_statement(statement);
-    let rewritten = Rewritten::new(link, txn, execution).await?;
+    let rewritten = Rewritten::prepare(link, txn, execution).await?;
     match statement.class() {
         Class::Locking(Some(locking)) if locking.skips => {
             Ok(Some(Box::new(RepeatableRead::skipping(link, txn, rewritten))))

@@ -1,7 +1,9 @@
 //! The rewritten statement, and the messages that run it in place of the client's.
 //!
-//! PostgreSQL 18 returns old values directly, unless the client has its own `RETURNING`, whose error positions would
-//! shift.
+//! The proxy adds columns to a write's `RETURNING`, or to a locking read's select list. In a global transaction they hold each whole
+//! row, and outside one only its keys. The link takes them out of the result again, so the client never sees them.
+//!
+//! PostgreSQL 18 also returns the old values, unless the client has its own `RETURNING`, whose error positions would shift.
 
 use super::planning::is_reusable;
 use crate::{
@@ -35,12 +37,31 @@ pub(crate) struct Rewritten<'a> {
     entries: Vec<Option<Arc<Entry>>>,
     /// The row limit that applies, or 0 for all rows.
     limit: usize,
-    /// The number of tables of a locking read, or 0 for a write.
-    reads: usize,
+    kind: Kind,
     /// The statement's predicted table in a global transaction.
     predicted: Option<Arc<Entry>>,
     /// The tables whose row counters must reveal what it writes besides the rows that it returns. `None`: it writes nothing else.
     counted: Option<CountedTables>,
+}
+
+/// The two kinds of statement that are rewritten.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Write,
+    /// It locks rows of this many tables, each of which adds its own columns.
+    LockingRead {
+        tables: usize,
+    },
+}
+
+impl Kind {
+    /// The number of tables that a locking read locks. A write has none.
+    fn read_tables(self) -> usize {
+        match self {
+            Self::Write => 0,
+            Self::LockingRead { tables } => tables,
+        }
+    }
 }
 
 /// How long the rewritten statement stays prepared on the server.
@@ -57,8 +78,8 @@ enum Lifetime {
 }
 
 impl<'a> Rewritten<'a> {
-    /// Chooses among the forms that the statement's plan offers.
-    pub(crate) async fn new(
+    /// Chooses among the forms that the statement's plan offers, and prepares the link for its rows.
+    pub(crate) async fn prepare(
         link: &mut Link,
         txn: &Transaction,
         execution: &'a Execution,
@@ -66,62 +87,84 @@ impl<'a> Rewritten<'a> {
         if let Some(why) = link.block.abort_reason() {
             return Err(why.clone());
         }
-        let statement = &execution.statement;
-        let (limit, reads) = match statement.class() {
-            Class::Locking(Some(locking)) => (execution.limit, locking.tables.len()),
+        let (kind, limit) = match execution.statement.class() {
+            Class::Locking(Some(locking)) => {
+                (Kind::LockingRead { tables: locking.tables.len() }, execution.limit)
+            }
             // A write without RETURNING ignores the row limit.
-            Class::Write(write) => (if write.returning { execution.limit } else { 0 }, 0),
+            Class::Write(write) => (Kind::Write, if write.returning { execution.limit } else { 0 }),
             _ => return Err(no_rows_to_capture()),
         };
-        let max_rows = link.resource.max_rows;
-        let kept = if reads == 0 { max_rows.min(LOCAL_ROWS) } else { max_rows };
-        link.pipeline.max_captured = txn.checks_local_writes(link).then_some(kept);
-        let old_rows = link.settings.major() >= 18;
+        let max_rows = match kind {
+            Kind::Write => link.resource.max_rows.min(LOCAL_ROWS),
+            Kind::LockingRead { .. } => link.resource.max_rows,
+        };
+        link.pipeline.max_captured = txn.checks_local_writes(link).then_some(max_rows);
 
-        // Outside a global transaction only the keys of the rows are needed.
-        if !txn.binding.is_bound() {
-            let mut entries = Vec::with_capacity(statement.tables().len());
-            for name in statement.tables() {
-                // Without an entry, the statement returns whole rows in place of their keys.
-                let entry = entry_of(&link.resource, txn.targets.number(name)).await.ok().flatten();
-                entries.push(entry.filter(|entry| entry.as_postgres().index_values.for_all()));
-            }
-            if reads == 0 {
-                planted::check_early(link, txn, &entries).await?;
-            }
-            let rewrite = link.plans.on_tables(&statement.plan, &entries).key_rewrite(old_rows).cloned();
-            let rewrite = rewrite.ok_or_else(no_rows_to_capture)?;
-            let counted = counted_for_local(&link.resource, txn, statement, &entries).await;
-            let lifetime = lifetime_of(execution, None);
-            return Ok(Self {
-                execution,
-                rewrite,
-                lifetime,
-                entries,
-                limit,
-                reads,
-                predicted: None,
-                counted,
-            });
+        if txn.binding.is_bound() {
+            Self::with_images(link, txn, execution, kind, limit).await
+        } else {
+            Self::with_keys(link, txn, execution, kind, limit).await
         }
+    }
 
-        // In a global transaction the whole rows become images.
+    /// The form for a statement outside a global transaction, which returns only the keys of its rows.
+    async fn with_keys(
+        link: &mut Link,
+        txn: &Transaction,
+        execution: &'a Execution,
+        kind: Kind,
+        limit: usize,
+    ) -> Result<Self, ClientError> {
+        let statement = &execution.statement;
+        let mut entries = Vec::with_capacity(statement.tables().len());
+        for name in statement.tables() {
+            // Without an entry, the statement returns whole rows in place of their keys.
+            let entry = entry_of(&link.resource, txn.targets.number(name)).await.ok().flatten();
+            entries.push(entry.filter(|entry| entry.as_postgres().index_values.for_all()));
+        }
+        if kind == Kind::Write {
+            planted::check_early(link, txn, &entries).await?;
+        }
+        let rewrite =
+            link.plans.on_tables(&statement.plan, &entries).key_rewrite(returns_old_rows(link)).cloned();
+        let rewrite = rewrite.ok_or_else(no_rows_to_capture)?;
+        let counted = counted_for_local(&link.resource, txn, statement, &entries).await;
+        let lifetime = lifetime_of(execution, None);
+        Ok(Self { execution, rewrite, lifetime, entries, limit, kind, predicted: None, counted })
+    }
+
+    /// The form for a statement in a global transaction, which returns whole rows as images.
+    async fn with_images(
+        link: &mut Link,
+        txn: &Transaction,
+        execution: &'a Execution,
+        kind: Kind,
+        limit: usize,
+    ) -> Result<Self, ClientError> {
+        let statement = &execution.statement;
         if !link.uses_utf8() {
             return Err(error::unprotected("a session whose client_encoding is not UTF8"));
         }
-        if reads == 0 {
+        if kind == Kind::Write {
             link.settings.global_write_queued();
         }
         enlist_targets(&link.resource, &txn.targets, statement).await;
+
+        // If its table is known to have no triggers or other code, the returned rows are all that it changes.
         let predicted = predicted_table(link, txn, statement).await;
-        let writes_nothing_else =
-            if reads == 0 { predicted.is_some() } else { only_locks(link, txn, statement).await };
+        let writes_nothing_else = match kind {
+            Kind::Write => predicted.is_some(),
+            Kind::LockingRead { .. } => only_locks(link, txn, statement).await,
+        };
         let counted = if writes_nothing_else { None } else { Some(CountedTables::All) };
+
+        // A statement that stays prepared returns a stamp, which shows whether the server has analysed it again since.
         let lifetime = lifetime_of(execution, predicted.as_deref());
         let stamp = matches!(lifetime, Lifetime::Named | Lifetime::Reused(_));
-        let rewrite =
-            statement.plan.rewrite(Columns { old_rows, stamp }).cloned().ok_or_else(no_rows_to_capture)?;
-        Ok(Self { execution, rewrite, lifetime, entries: Vec::new(), limit, reads, predicted, counted })
+        let columns = Columns { old_rows: returns_old_rows(link), stamp };
+        let rewrite = statement.plan.rewrite(columns).cloned().ok_or_else(no_rows_to_capture)?;
+        Ok(Self { execution, rewrite, lifetime, entries: Vec::new(), limit, kind, predicted, counted })
     }
 
     /// Queues its messages, after the savepoint of `rewind` if there is one. `rerun` is stored in [`Running`].
@@ -132,14 +175,14 @@ impl<'a> Rewritten<'a> {
         rewind: Option<Rewind>,
         rerun: Result<(), &'static str>,
     ) {
-        let Self { execution, limit, reads, .. } = *self;
+        let Self { execution, limit, kind, .. } = *self;
         let statement = &execution.statement;
 
         // The baseline of the row counters comes first. They cost more than most writes, so many statements do without.
         if let Some(tables) = &self.counted {
             begin_counting_in(link, txn, tables);
         }
-        if reads > 0 && statement.calls() {
+        if kind != Kind::Write && statement.calls() {
             // Only the counters reveal what its functions write.
             txn.writes.counters.rely();
         }
@@ -148,7 +191,8 @@ impl<'a> Rewritten<'a> {
         // Parse, bind and execute it.
         let prepared = self.parse(link);
         let portal = self.bind(link, &prepared.name);
-        let capture = ReplyAction::Capture { write: txn.writes.running.len(), limit, reads };
+        let capture =
+            ReplyAction::Capture { write: txn.writes.running.len(), limit, reads: kind.read_tables() };
         if execution.is_simple() {
             link.pipeline.describe(&portal, capture);
         }
@@ -168,6 +212,7 @@ impl<'a> Rewritten<'a> {
             link.pipeline.close(b'S', &prepared.name);
         }
 
+        // Queue the confirmation of its predicted table, and remember the statement until its reply arrives.
         let is_reused = !prepared.is_new && matches!(self.lifetime, Lifetime::Reused(_));
         let confirmation = self.predicted.as_ref().and_then(|predicted| {
             let stamp_suffices = !prepared.is_new && self.may_lack_probe(link, is_reused);
@@ -239,7 +284,7 @@ impl<'a> Rewritten<'a> {
     fn parse_query(&self, link: &mut Link) -> Prepared {
         let statement = &self.execution.statement;
         let sql = self.rewrite.apply(statement.values());
-        if self.reads == 0 {
+        if self.kind == Kind::Write {
             link.pipeline.parse_query(sql.as_bytes());
         } else {
             // The extra columns of a read shift error positions, so its original text is parsed first.
@@ -259,13 +304,19 @@ impl<'a> Rewritten<'a> {
             // The client's own Bind has produced the planner's notices.
             Delivery::Sent | Delivery::Answered => (own_name(), ReplyAction::DropUnlessError),
         };
-        let added_columns = ADDED_COLUMNS * self.reads.max(1);
+        let added_columns = ADDED_COLUMNS * self.kind.read_tables().max(1);
         link.pipeline.bind_as(&portal, statement, &self.execution.bind, added_columns, action);
         if delivery == (Delivery::Withheld { described: true }) {
-            link.pipeline.describe(&portal, ReplyAction::DescribeRewritten { reads: self.reads });
+            link.pipeline
+                .describe(&portal, ReplyAction::DescribeRewritten { reads: self.kind.read_tables() });
         }
         portal
     }
+}
+
+/// Whether the server has `RETURNING OLD`.
+fn returns_old_rows(link: &Link) -> bool {
+    link.settings.major() >= 18
 }
 
 fn no_rows_to_capture() -> ClientError {

@@ -82,7 +82,7 @@ fn first_level(branch: &Branch, after: &AfterImages) -> Level {
             Change::Deleted(_, was) => (was.clone(), None),
             Change::Updated(at, was) => (was.clone(), after.get(&(*at, was.key.bytes.clone())).cloned()),
             Change::Moved(_, was, now) => (was.clone(), Some(now.clone())),
-            Change::Inserted(..) | Change::Resolved(..) | Change::Locked { .. } | Change::Left { .. } => {
+            Change::Inserted(..) | Change::Resolved(..) | Change::Locked { .. } | Change::Returned { .. } => {
                 continue;
             }
         };

@@ -39,14 +39,14 @@ impl Evidence {
             *evidence.counted.entry(name.clone()).or_default() += versions;
         }
         for change in &branch.changes {
-            let Change::Left { table, row, gone, new, old, .. } = change else { continue };
+            let Change::Returned { table, row, gone, new, old, .. } = change else { continue };
             let entry = &branch.tables[*table];
             let Ok(description) = &entry.table else { continue };
-            for image in old.iter().flatten().chain([row]) {
+            for image in old.row().into_iter().chain([row]) {
                 evidence.mentioned.add_row(description, image);
             }
             if !new {
-                evidence.note_removed(&entry.name, old.iter().flatten().chain([row]));
+                evidence.note_removed(&entry.name, old.row().into_iter().chain([row]));
             }
             let returned = evidence.returned.entry(entry.name.clone()).or_default();
             let returned = returned.entry(row.key.bytes.clone()).or_default();

@@ -1,6 +1,6 @@
 //! The last round trip of a transaction: its COMMIT, the Sync that commits it, or PREPARE TRANSACTION.
 
-use crate::link::{Ending, Expected, IDLE, Link, Pipeline, ReplyAction, RunResult, own_name};
+use crate::link::{Ending, Expected, FirstError, IDLE, Link, Pipeline, ReplyAction, RunResult, own_name};
 use atone_protocol::Xid;
 use atone_proxy_branch::{ClientError, CommitAttempt, CommitError, ServerError};
 use atone_proxy_database::XaName;
@@ -99,13 +99,13 @@ pub(crate) async fn prepare_transaction(
 fn attempt(link: &mut Link, ran: RunResult, done: bool, reply: Vec<u8>) -> CommitAttempt {
     match ran.error {
         // An error up to and including the commit is definite: the server has rolled back.
-        Some((error, _)) => {
+        Some(FirstError { message: error, .. }) => {
             link.reply.keep_async(&reply);
             CommitAttempt::Refused(ServerError { code: 0, payload: error.frame })
         }
         None if !done => CommitAttempt::InDoubt,
         // The wait for replication was cancelled.
-        None if ran.doubtful => CommitAttempt::Unconfirmed(reply.into()),
+        None if ran.may_be_unreplicated => CommitAttempt::Unconfirmed(reply.into()),
         None => CommitAttempt::Done(reply.into()),
     }
 }
@@ -118,7 +118,10 @@ pub(crate) async fn probe_commit(link: &mut Link) -> io::Result<Option<CommitAtt
     probe.parse(&name, b"", &[], ReplyAction::Drop);
     probe.close(b'S', &name);
     probe.sync();
-    let Some((error, _)) = link.run_into(&mut probe, &mut Vec::new()).await?.error else { return Ok(None) };
+    let Some(FirstError { message: error, .. }) = link.run_into(&mut probe, &mut Vec::new()).await?.error
+    else {
+        return Ok(None);
+    };
     if Fault::read(error.body()).state != INTERNAL_ERROR {
         return Ok(Some(CommitAttempt::InDoubt));
     }

@@ -75,7 +75,7 @@ fn drop_uncaptured(branch: &mut Branch, after: &mut AfterImages) {
 }
 
 /// A row as one statement returned it.
-struct Left<'a> {
+struct ReturnedChange<'a> {
     /// The row's index in [`Branch::changes`].
     place: usize,
     table: usize,
@@ -87,11 +87,16 @@ struct Left<'a> {
 }
 
 /// The returned rows in order. A row that was written again appears again.
-fn left(branch: &Branch) -> impl Iterator<Item = Left<'_>> {
+fn returned_changes(branch: &Branch) -> impl Iterator<Item = ReturnedChange<'_>> {
     branch.changes.iter().enumerate().filter_map(|(place, change)| match change {
-        Change::Left { table, row, gone, new, old, .. } => {
-            Some(Left { place, table: *table, row, gone: *gone, new: *new, has_old: *gone || old.is_some() })
-        }
+        Change::Returned { table, row, gone, new, old, .. } => Some(ReturnedChange {
+            place,
+            table: *table,
+            row,
+            gone: *gone,
+            new: *new,
+            has_old: *gone || old.is_known(),
+        }),
         Change::Updated(..)
         | Change::Deleted(..)
         | Change::Moved(..)
@@ -128,7 +133,7 @@ async fn find_before_images(
         HashSet::with_capacity_and_hasher(branch.changes.len(), foldhash::fast::RandomState::default());
     // If nothing else has written, the first statement on a row saw its before image.
     let all_returned = branch.specific.uncaptured.is_empty() && branch.specific.unexplained.is_empty();
-    for left in left(branch).filter(|left| seen.insert((left.table, &left.row.key.bytes))) {
+    for left in returned_changes(branch).filter(|left| seen.insert((left.table, &left.row.key.bytes))) {
         if left.has_old && all_returned && branch.tables[left.table].as_postgres().self_contained {
             images.returned.push(left.place);
         } else {
@@ -161,7 +166,7 @@ async fn find_before_images(
 /// key. All before images of such tables are `fetched`.
 fn table_with_changed_key(branch: &Branch, fetched: &Before) -> Option<String> {
     let mut exists = BTreeMap::new();
-    for left in left(branch) {
+    for left in returned_changes(branch) {
         let entry = &branch.tables[left.table];
         let is_unexplained = branch.specific.unexplained.contains_key(&entry.name);
         if !is_unexplained && !entry.as_postgres().has_triggers {
@@ -186,8 +191,8 @@ fn replay(branch: &mut Branch, images: BeforeImages) -> Result<AfterImages, Comm
     let mut before = images.fetched;
     before.reserve(images.returned.len());
     for place in images.returned {
-        let Change::Left { table, row, gone, old, .. } = &mut branch.changes[place] else { continue };
-        let old = if *gone { Some(row.clone()) } else { old.take().flatten() };
+        let Change::Returned { table, row, gone, old, .. } = &mut branch.changes[place] else { continue };
+        let old = if *gone { Some(row.clone()) } else { old.take_row() };
         before.extend(old.map(|old| ((*table, old.key.bytes.clone()), old)));
     }
 
@@ -197,7 +202,7 @@ fn replay(branch: &mut Branch, images: BeforeImages) -> Result<AfterImages, Comm
     let mut changes = Vec::with_capacity(branch.changes.len());
     let mut other_changes = Vec::new();
     for change in std::mem::take(&mut branch.changes) {
-        let Change::Left { table, row, gone, new, .. } = change else {
+        let Change::Returned { table, row, gone, new, .. } = change else {
             other_changes.push(change);
             continue;
         };

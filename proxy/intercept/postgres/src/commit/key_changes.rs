@@ -16,13 +16,15 @@ pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages)
     let mut arriving: Vec<(Captured, Option<usize>)> = Vec::new();
     let mut current = 0;
     for change in &branch.changes {
-        let Change::Left { table, row, gone, old, statement, .. } = change else { continue };
+        let Change::Returned { table, row, gone, old, statement, .. } = change else { continue };
         if branch.tables[*table].name != name {
             continue;
         }
+        if !(*gone || old.is_known()) || at.is_some_and(|at| at != *table) {
+            return false;
+        }
         // A deleted row is returned with its old values.
-        let old = if *gone { Some(Some(row)) } else { old.as_ref().map(Option::as_ref) };
-        let Some(old) = old.filter(|_| at.is_none_or(|at| at == *table)) else { return false };
+        let old = if *gone { Some(row) } else { old.row() };
         at = Some(*table);
         // All rows of one statement leave their old keys before any takes its new key.
         if *statement != current {
@@ -46,7 +48,7 @@ pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages)
     let tables = branch.tables.clone();
     branch
         .changes
-        .retain(|change| !matches!(change, Change::Left { table, .. } if tables[*table].name == name));
+        .retain(|change| !matches!(change, Change::Returned { table, .. } if tables[*table].name == name));
     let made: Vec<Captured> = now.into_values().map(|(row, _)| row).collect();
     record(branch, at, net(&table, &made, before.clone(), before));
     after.extend(made.into_iter().map(|row| ((at, row.key.bytes.clone()), row)));

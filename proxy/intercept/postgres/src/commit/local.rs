@@ -99,7 +99,7 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
                     |table: &usize| branch.specific.uncaptured.contains(&branch.tables[*table].name);
                 branch
                     .changes
-                    .retain(|change| !matches!(change, Change::Left { table, .. } if is_searched(table)));
+                    .retain(|change| !matches!(change, Change::Returned { table, .. } if is_searched(table)));
                 after = Some(found);
             }
             Err(

@@ -1,7 +1,7 @@
 //! The queries of a commit. They run in the client's transaction, so they see its uncommitted rows.
 
 use crate::{
-    link::{Link, Pipeline, ReplyAction},
+    link::{FirstError, Link, Pipeline, ReplyAction},
     statement::Param,
 };
 use atone_proxy_branch::{CommitError, ServerError};
@@ -64,7 +64,7 @@ pub(crate) async fn query_all(
     let mut pipeline = Pipeline::default();
     queries.iter().for_each(|(sql, params)| pipeline.query(sql, params, 0, ReplyAction::Keep));
     let ran = link.run_into(&mut pipeline, &mut Vec::new()).await?;
-    let Some((error, _)) = ran.error else { return Ok(ran.kept) };
+    let Some(FirstError { message: error, .. }) = ran.error else { return Ok(ran.kept) };
     let fault = Fault::read(error.body());
     // Pass on retryable errors, timeouts and cancels.
     if ["40", "55", "57"].iter().any(|class| fault.state.starts_with(class)) {

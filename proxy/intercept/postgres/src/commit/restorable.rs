@@ -98,7 +98,7 @@ async fn rehearse(
             Change::Updated(..) | Change::Moved(..) => Some(UndoStatement::Update),
             Change::Deleted(..) => Some(UndoStatement::Insert),
             Change::Resolved(..) => Some(UndoStatement::Delete),
-            Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => None,
+            Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => None,
         });
     }
     // The undo finds a row by its present key, so the server must take those values back too.
@@ -153,7 +153,7 @@ fn restored<'b>(branch: &'b Branch, after: &'b AfterImages, table: usize) -> Vec
                 seen.extend(new.iter().map(|row| &row.key.bytes));
                 continue;
             }
-            Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => continue,
+            Change::Inserted(..) | Change::Returned { .. } | Change::Locked { .. } => continue,
         };
         let now = after.get(&(table, key.bytes.clone()));
         if seen.insert(&before.key.bytes) && now.is_none_or(|now| now.row != before.row) {

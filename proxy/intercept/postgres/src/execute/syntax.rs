@@ -5,7 +5,7 @@
 //! a name, taking a snapshot or needing a privilege.
 
 use crate::{
-    link::{End, Link, ReplyAction, own_name},
+    link::{End, FirstError, Link, ReplyAction, own_name},
     statement::Query,
 };
 use atone_proxy_io::wire::postgres::Fault;
@@ -23,7 +23,9 @@ pub(crate) async fn check_syntax(link: &mut Link, query: &Query) -> Result<bool,
     // In a failed block every Parse fails, so only the kind of error tells.
     if !link.block.has_failed() {
         queue_syntax_check(link, &name, query);
-        let Some((error, _)) = link.run_internal().await?.error else { return Ok(true) };
+        let Some(FirstError { message: error, .. }) = link.run_internal().await?.error else {
+            return Ok(true);
+        };
         first_error = Some(error.frame.to_vec());
         link.pipeline.sync();
     }
@@ -34,7 +36,7 @@ pub(crate) async fn check_syntax(link: &mut Link, query: &Query) -> Result<bool,
     let mut messages = Vec::new();
     let mut ran = link.pipeline.run(&mut link.server, &mut link.client, &mut messages).await?;
     link.observe(&mut ran);
-    if ran.error.is_none_or(|(error, _)| Fault::read(error.body()).routine == AFTER_PARSING) {
+    if ran.error.is_none_or(|error| Fault::read(error.message.body()).routine == AFTER_PARSING) {
         link.reply.keep_async(&messages);
         // A cancel request may have hit the first check.
         let Some(error) = first_error else { return Ok(true) };

@@ -299,7 +299,7 @@ impl CheckedRead {
         if syncs {
             link.batch.sync_answered(ran.ready);
         }
-        let error = ran.error.as_ref().filter(|_| ran.held.has_failed).map(|(error, _)| error.clone());
+        let error = ran.error.as_ref().filter(|_| ran.held.has_failed).map(|error| error.message.clone());
         let held = record_results(link, txn, ran).await?.held;
         if let Some(error) = error {
             Box::pin(self.check_error(link, txn, &error)).await?;

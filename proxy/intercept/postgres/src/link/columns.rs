@@ -4,6 +4,7 @@ use super::{
     end::invalid,
     run_result::{CapturedRow, Stamp},
 };
+use atone_proxy_branch::Before;
 use atone_proxy_io::wire::postgres::{Message, build, row};
 use atone_sql::decode_hex;
 use std::io;
@@ -39,9 +40,9 @@ pub(crate) fn split_row(
             return Err(malformed());
         };
         let old = match ours[3] {
-            None => Some(None),
-            Some([]) => None,
-            Some(digits) => Some(Some(decode_hex(digits).ok_or_else(malformed)?)),
+            None => Before::Absent,
+            Some([]) => Before::Unknown,
+            Some(digits) => Before::Row(decode_hex(digits).ok_or_else(malformed)?),
         };
         capture(CapturedRow { write, target, found, row, old, stamp });
     }

@@ -64,7 +64,9 @@ use replay::Replay;
 use reply::Reply;
 pub(crate) use reply_action::{Expected, ReplyAction};
 pub(crate) use rewind::Rewind;
-pub(crate) use run_result::{CapturedRow, Completion, Ending, Held, RunResult, Stamp};
+pub(crate) use run_result::{
+    CapturedRow, CompletedWrite, Completion, Ending, FirstError, Held, RunResult, Stamp,
+};
 pub(crate) use server::ServerConnection;
 pub(crate) use settings::{SessionSettings, fit};
 pub(crate) use statements::Statements;

@@ -4,7 +4,7 @@ use super::{
     columns::{split_description, split_row},
     end::invalid,
     reply_action::{Expected, ReplyAction},
-    run_result::{Completion, Ending, RunResult, overflow_of},
+    run_result::{CompletedWrite, Completion, Ending, FirstError, RunResult, overflow_of},
 };
 use atone_proxy_config::Isolation;
 use atone_proxy_io::{
@@ -97,7 +97,7 @@ impl<'a> Replies<'a> {
     pub(crate) fn notice(&mut self, message: &Message, expected: Expected, action: ReplyAction) -> bool {
         let notice = Fault::read(message.body());
         // The warning's text depends on the server's language, but its routine does not.
-        self.ran.doubtful |= notice.routine == "SyncRepWaitForLSN";
+        self.ran.may_be_unreplicated |= notice.routine == "SyncRepWaitForLSN";
         if action.runs_deferred_triggers(expected) {
             // The proxy's own statement may also warn that there is no block.
             if notice.state != NO_ACTIVE_TRANSACTION {
@@ -123,10 +123,10 @@ impl<'a> Replies<'a> {
         if is_forwarded {
             self.reply.extend(&message.frame);
         }
-        self.ran.refused = action == ReplyAction::Commits;
+        self.ran.is_commit_refused = action == ReplyAction::Commits;
         self.ran.fails_withheld_parse = action == ReplyAction::AnswerParse;
         self.ran.held.has_failed = action == ReplyAction::Hold;
-        self.ran.error = Some((message, is_forwarded));
+        self.ran.error = Some(FirstError { message, is_forwarded });
         self.rows.clear();
     }
 
@@ -314,11 +314,11 @@ impl<'a> Replies<'a> {
         // Pass the message to the client, hold it back, or keep the rows of the proxy's own query.
         match action {
             ReplyAction::Capture { write, limit, .. } => {
-                self.ran.writes.push((
-                    write,
-                    self.start.take().unwrap_or_default(),
-                    rows_of(tag).unwrap_or(0),
-                ));
+                self.ran.writes.push(CompletedWrite {
+                    index: write,
+                    reply_offset: self.start.take().unwrap_or_default(),
+                    row_count: rows_of(tag).unwrap_or(0),
+                });
                 self.ran.last_complete = Some(self.reply.len());
                 self.ran.suspended.extend((!is_complete).then_some(write));
                 match self.ran.unfetched.get_mut(&write) {

@@ -30,7 +30,7 @@ impl Reply {
     pub(crate) fn appended(&mut self, ran: &mut RunResult, is_query: bool, in_block: bool) {
         self.overflows += u64::from(ran.flushed);
         self.complete = ran.last_complete.or(self.complete.filter(|_| !ran.flushed));
-        let error = ran.error.as_ref().filter(|(_, forwarded)| *forwarded).map(|(error, _)| &error.frame);
+        let error = ran.error.as_ref().filter(|error| error.is_forwarded).map(|error| &error.message.frame);
         if !ran.commit_notices.is_empty() {
             let complete = self.complete.filter(|_| is_query && !in_block);
             let at = complete.unwrap_or(self.bytes.len().saturating_sub(error.map_or(0, Bytes::len)));
@@ -38,7 +38,7 @@ impl Reply {
             self.complete = ran.last_complete.or(self.complete);
             self.bytes.splice(at..at, ran.commit_notices.drain(..));
         }
-        if let Some((error, at)) = error.zip(self.complete).filter(|_| is_query && ran.refused) {
+        if let Some((error, at)) = error.zip(self.complete).filter(|_| is_query && ran.is_commit_refused) {
             self.bytes.truncate(at);
             self.bytes.extend(error);
         }

@@ -1,5 +1,6 @@
 //! What the server's replies to a pipeline contained.
 
+use atone_proxy_branch::Before;
 use atone_proxy_io::{
     memory::{Charge, Overflow, reserve},
     wire::postgres::{Message, Rows},
@@ -63,8 +64,8 @@ pub(crate) struct CapturedRow {
     pub found: u32,
     /// The row in binary format.
     pub row: Vec<u8>,
-    /// The row before the statement; `Some(None)` if it is new. `None` if the server does not provide it.
-    pub old: Option<Option<Vec<u8>>>,
+    /// The row before the statement, in the same format.
+    pub old: Before<Vec<u8>>,
     /// Set if the statement was rewritten to return its stamp.
     pub stamp: Option<Stamp>,
 }
@@ -88,7 +89,7 @@ impl Stamp {
 impl CapturedRow {
     /// The row, and its old version if there is one.
     pub(crate) fn records(&self) -> impl Iterator<Item = &[u8]> {
-        std::iter::once(&*self.row).chain(self.old.iter().flatten().map(Vec::as_slice))
+        std::iter::once(&*self.row).chain(self.old.row().map(Vec::as_slice))
     }
 }
 
@@ -112,14 +113,14 @@ pub(crate) struct RunResult {
     pub overflow: BTreeMap<usize, BTreeMap<u32, u64>>,
     /// The write or locking read whose rows could not be buffered, and why. Its rows and all later ones are missing.
     pub unbuffered: Option<(usize, Overflow)>,
-    /// Per write: its index, the offset of its result in the reply, and the row count in its tag.
-    pub writes: Vec<(usize, usize, u64)>,
+    /// The writes and locking reads that have completed, in order.
+    pub writes: Vec<CompletedWrite>,
     /// Per write: the rows that the client has not requested yet.
     pub unfetched: BTreeMap<usize, Unfetched>,
     /// Locking reads with more rows to fetch.
     pub suspended: BTreeSet<usize>,
-    /// The first error, and whether the client got it. The server skipped everything after it.
-    pub error: Option<(Message, bool)>,
+    /// The server has skipped everything after this error.
+    pub error: Option<FirstError>,
     /// The status of ReadyForQuery, if one arrived.
     pub ready: Option<u8>,
     /// The offset of the client's last CommandComplete in the reply.
@@ -135,9 +136,9 @@ pub(crate) struct RunResult {
     /// ParameterStatus values.
     pub parameters: Vec<(String, String)>,
     /// The server warned that the commit may not be replicated.
-    pub doubtful: bool,
+    pub may_be_unreplicated: bool,
     /// The error is the reply to the client's COMMIT.
-    pub refused: bool,
+    pub is_commit_refused: bool,
     /// The error is the reply to the Describe that stands for a withheld Parse.
     pub fails_withheld_parse: bool,
     /// The notices of deferred triggers, which are not in the reply yet.
@@ -146,6 +147,25 @@ pub(crate) struct RunResult {
     pub flushed: bool,
     /// The buffered reply of a checked read.
     pub held: Held,
+}
+
+/// A write or locking read whose reply has ended.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CompletedWrite {
+    /// Its position among the captured statements of the round trip.
+    pub index: usize,
+    /// The offset of its result in the client's reply.
+    pub reply_offset: usize,
+    /// The row count in its command tag.
+    pub row_count: u64,
+}
+
+/// The first ErrorResponse of a round trip.
+#[derive(Debug, Clone)]
+pub(crate) struct FirstError {
+    pub message: Message,
+    /// It is in the client's reply. Otherwise it answers one of the proxy's own messages.
+    pub is_forwarded: bool,
 }
 
 /// What a command tag says of the transaction.

@@ -1,7 +1,7 @@
 //! Compares the server's row counters with the captured rows. A table with further changes is searched at commit, or makes the
 //! branch an XA branch.
 
-use super::{errors::UNCOUNTED, keys::record_uncaptured, temporary_tables};
+use super::{errors::UNCOUNTED, keys::record_uncaptured, rejection::Rejection, temporary_tables};
 use crate::{
     catalog::entry_of,
     error,
@@ -51,10 +51,10 @@ pub(crate) async fn compare_counts(
     txn: &mut Transaction,
     rows: &Rows,
     last: usize,
-) -> Result<Vec<UncapturedChange>, (usize, ClientError)> {
-    link.settings.lock_wait_returned(rows).map_err(|failure| (last, failure))?;
+) -> Result<Vec<UncapturedChange>, Rejection> {
+    link.settings.lock_wait_returned(rows).map_err(|error| Rejection { offset: last, error })?;
     let Some(counts) = Counters::read(rows) else {
-        let counts = without_counts(link, txn).map_err(|failure| (usize::MAX, failure))?;
+        let counts = without_counts(link, txn).map_err(Rejection::after_results)?;
         txn.writes.counters.restart_at(counts);
         return Ok(Vec::new());
     };
@@ -78,7 +78,7 @@ pub(crate) async fn compare_counts(
         };
         if let Err(failure) = noted {
             link.recovery.commit_refused();
-            return Err((last, failure));
+            return Err(Rejection { offset: last, error: failure });
         }
     }
     Ok(in_catalogs)

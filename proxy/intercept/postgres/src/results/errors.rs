@@ -4,7 +4,7 @@ use super::prediction::mispredicted;
 use crate::{
     catalog::backend_of,
     error,
-    link::{Link, RunResult},
+    link::{FirstError, Link, RunResult},
     transaction::{Running, Transaction, disproved, says_uncounted},
 };
 use atone_proxy_branch::ClientError;
@@ -32,7 +32,7 @@ pub(crate) fn explain_error(
     ran: &RunResult,
     unfinished: Option<&Running>,
 ) {
-    let Some((error, is_forwarded)) = &ran.error else { return };
+    let Some(FirstError { message: error, is_forwarded }) = &ran.error else { return };
     let fault = Fault::read(error.body());
     // A statement that the proxy keeps prepared may be outdated, or gone.
     if [NOT_SUPPORTED, "26000", "42", "XX"].iter().any(|state| fault.state.starts_with(state)) {

@@ -10,9 +10,9 @@ use crate::{
     catalog::{FIRST_USER_OID, entry_of},
     error,
     link::Link,
-    transaction::{UncapturedChange, WriteSet, add_returned_rows},
+    transaction::{RowImages, UncapturedChange, WriteSet, add_returned_rows},
 };
-use atone_proxy_branch::ClientError;
+use atone_proxy_branch::{Before, ClientError};
 use atone_proxy_config::WriteRules;
 use atone_proxy_database::{BackendError, Entry, UNDO_LOG};
 use atone_sql::{
@@ -74,9 +74,9 @@ pub(crate) async fn record_keys(
             found.insert(row.found);
             continue;
         }
-        let old = row.old.as_ref().map(|old| old.as_ref().and_then(key_of));
+        let old = row.old.convert(key_of).unwrap_or(Before::Absent);
         match key_of(&row.row) {
-            Some(now) => keys.push((now, old)),
+            Some(now) => keys.push(RowImages { now, old }),
             None => {
                 // The table was just altered.
                 whole_table(writes, target, &entry, gone);
@@ -89,7 +89,7 @@ pub(crate) async fn record_keys(
     let may_move = assigned.iter().any(|a| is_key(a) || Some(a) == always)
         || (entry.as_postgres().has_triggers || table.is_keyless())
             && (verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty());
-    let returns_old = rows.iter().all(|row| row.old.is_some());
+    let returns_old = rows.iter().all(|row| row.old.is_known());
     let many = writes.check_row_limit(&link.resource, keys.len()).is_err();
     for oid in found {
         if let Some(child) = shared_table(link, writes, oid).await? {
@@ -103,7 +103,7 @@ pub(crate) async fn record_keys(
         let branch = writes.open_branch();
         branch.specific.written.insert(target, entry.name.clone());
         let at = branch.table(&entry);
-        add_returned_rows(branch, at, keys, verb == Verb::Delete, verb == Verb::Insert, assigned);
+        add_returned_rows(branch, at, keys, write);
         if std::mem::take(&mut branch.may_change_references) {
             // The rows' previous references are unknown.
             whole_table(writes, target, &entry, gone);

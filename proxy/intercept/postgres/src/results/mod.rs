@@ -11,12 +11,13 @@ mod keys;
 mod locked_rows;
 pub(crate) mod missed_rows;
 mod prediction;
+mod rejection;
 mod returned;
 mod rows;
 mod temporary_tables;
 
 use super::{
-    link::{End, Held, Link, RunResult},
+    link::{CapturedRow, CompletedWrite, End, Held, Link, RunResult},
     statement::is_counter_update,
     transaction::{
         AFTER_ERROR, BaselineRequest, Confirmation, ConfirmedBy, MissedRows, PendingCheck, Running,
@@ -33,6 +34,7 @@ pub(crate) use locked_rows::LockedRows;
 use locked_rows::check_locked_rows;
 use prediction::{Sighting, is_probe_result, mispredicted};
 pub(crate) use prediction::{only_locks, predicted_table, queue_confirmation};
+use rejection::{AFTER_RESULTS, Rejection};
 use returned::Returned;
 pub(crate) use returned::keys_of;
 use rows::record_rows;
@@ -47,9 +49,6 @@ pub(crate) struct Outcome {
     pub locked: Option<LockedRows>,
 }
 
-/// An error, and the offset in the reply from which it replaces the results.
-type Rejection = (usize, ClientError);
-
 /// Records the result of a pipeline run. After an error the link skips the rest of the batch.
 pub(crate) async fn record_results(
     link: &mut Link,
@@ -59,18 +58,22 @@ pub(crate) async fn record_results(
     let running = std::mem::take(&mut txn.writes.running);
     let before_queue = txn.writes.before_queue.take();
     note_replies(link, &running, &mut ran);
+
+    // The proxy's own queries are probes of table names, or readings of the row counters. The first readings are baselines.
     let baselines = txn.writes.counters.answered();
     let (probes, counts): (Vec<_>, Vec<_>) =
         std::mem::take(&mut ran.kept).into_iter().partition(is_probe_result);
     let mut counts = counts.into_iter();
     for (request, rows) in baselines.iter().zip(&mut counts) {
-        if let Err(failure) = set_baseline(link, txn, request, &rows)
+        if let Err(error) = set_baseline(link, txn, request, &rows)
             && ran.error.is_none()
         {
             txn.writes.to_check.clear();
-            return reject(link, txn, (usize::MAX, failure)).await;
+            return reject(link, txn, Rejection::after_results(error)).await;
         }
     }
+
+    // Record the rows of each statement that has completed, even if a later one has failed.
     let captured = capture_rows(link, txn, &running, &baselines, &mut ran, probes).await;
     // The list keeps its memory for the next statement.
     let to_check = txn.writes.to_check.drain(..);
@@ -79,48 +82,58 @@ pub(crate) async fn record_results(
     let locked = match captured {
         Ok(locked) => locked,
         Err(rejection) if ran.error.is_none() => return reject(link, txn, rejection).await,
-        Err((at, failure)) => {
-            // The server is skipping already.
-            link.reply.bytes.truncate(at);
-            link.refuse(&failure);
+        Err(rejection) => {
+            // The server's transaction has failed already, so only the reply changes.
+            link.reply.bytes.truncate(rejection.offset);
+            link.refuse(&rejection.error);
             return Ok(Outcome::default());
         }
     };
-    if let (Some((error, true)), Some(since)) = (&ran.error, before_queue)
-        && let Err(failure) =
-            Box::pin(missed_rows::check_key_error(link, txn, &Fault::read(error.body()), since)).await
-    {
-        link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.frame.len()));
-        link.refuse(&failure);
+
+    // Handle the server's error. A duplicate or a missing parent may be due to an undecided row, and is then replaced.
+    if let Some(error) = &ran.error {
+        if let Some(since) = before_queue.filter(|_| error.is_forwarded)
+            && let Err(replacement) =
+                Box::pin(missed_rows::check_key_error(link, txn, &Fault::read(error.message.body()), since))
+                    .await
+        {
+            link.reply.bytes.truncate(link.reply.bytes.len().saturating_sub(error.message.frame.len()));
+            link.refuse(&replacement);
+        } else {
+            explain_error(link, txn, &ran, running.get(ran.writes.len()));
+        }
         return Ok(Outcome::default());
     }
-    if ran.error.is_some() {
-        explain_error(link, txn, &ran, running.get(ran.writes.len()));
-        return Ok(Outcome::default());
-    }
-    // A COPY has completed in an earlier round trip. pg_restore takes an error after its CommandComplete for a mere warning.
-    let earlier = link.reply.complete.filter(|_| link.batch.is_query() && !link.block.is_explicit());
+
+    // The remaining readings of the counters show what has changed besides the returned rows. An error replaces the last CommandComplete,
+    // even that of a COPY from an earlier round trip, because pg_restore takes an error after it for a mere warning.
+    let earlier_complete = link.reply.complete.filter(|_| link.batch.is_query() && !link.block.is_explicit());
+    let last_complete = ran.last_complete.or(earlier_complete).unwrap_or(AFTER_RESULTS);
     for rows in counts {
-        let last = ran.last_complete.or(earlier).unwrap_or(usize::MAX);
-        let in_catalogs = match compare_counts(link, txn, &rows, last).await {
+        let in_catalogs = match compare_counts(link, txn, &rows, last_complete).await {
             Ok(changes) if changes.is_empty() => continue,
             Ok(changes) => changes,
             Err(rejection) => return reject(link, txn, rejection).await,
         };
         if let Err(stop) = Box::pin(temporary_tables::prove(link, &in_catalogs)).await {
             link.recovery.commit_refused();
-            return missed_rows::fail_check(link, txn, last, stop).await.map(|()| Outcome::default());
+            missed_rows::fail_check(link, txn, last_complete, stop).await?;
+            return Ok(Outcome::default());
         }
     }
+
+    // Check that no undecided change has hidden a row from a statement.
     if !to_check.is_empty() {
         Box::pin(missed_rows::check(link, txn, to_check, &ran.completions)).await?;
     }
     Ok(if link.skips() { Outcome::default() } else { Outcome { held: ran.held, locked } })
 }
 
-async fn reject(link: &mut Link, txn: &mut Transaction, (at, failure): Rejection) -> Result<Outcome, End> {
-    let response = link.error_response(&failure);
-    txn.fail_at(link, at, &response).await.map(|()| Outcome::default())
+/// Puts the error into the reply, and makes the server's transaction fail as one of its own errors would.
+async fn reject(link: &mut Link, txn: &mut Transaction, rejection: Rejection) -> Result<Outcome, End> {
+    let response = link.error_response(&rejection.error);
+    txn.fail_at(link, rejection.offset, &response).await?;
+    Ok(Outcome::default())
 }
 
 /// Brings the link up to date: its reply, its statements, and the rows that each portal still has.
@@ -131,11 +144,11 @@ fn note_replies(link: &mut Link, running: &[Running], ran: &mut RunResult) {
     if ran.flushed {
         link.replay.forbid();
     }
-    if ran.refused {
+    if ran.is_commit_refused {
         link.recovery.commit_refused();
     }
     for (number, Running { execution, .. }) in running.iter().enumerate() {
-        if ran.writes.iter().any(|(write, ..)| *write == number) && !ran.suspended.contains(&number) {
+        if ran.writes.iter().any(|write| write.index == number) && !ran.suspended.contains(&number) {
             link.portals.exhausted(&execution.bind.portal);
         }
         if let Some(rest) = ran.unfetched.remove(&number) {
@@ -156,7 +169,7 @@ async fn capture_rows(
     let mut probes = probes.into_iter();
     let mut locked = None;
     let mut captured = VecDeque::from(std::mem::take(&mut ran.captured));
-    for &(number, at, count) in &ran.writes {
+    for &CompletedWrite { index: number, reply_offset, row_count: count } in &ran.writes {
         // Usually there is one statement, which takes the whole list.
         let own = captured.iter().take_while(|row| row.write == number).count();
         let rows = if own == captured.len() {
@@ -168,7 +181,7 @@ async fn capture_rows(
         let requested = running.entries.iter().flatten().cloned().collect();
         let returned =
             Returned { rows, count, overflow: ran.overflow.remove(&number).unwrap_or_default(), requested };
-        let reject = |failure| (at, failure);
+        let reject = |error| Rejection { offset: reply_offset, error };
         if let Some((_, overflow)) = ran.unbuffered.filter(|(write, _)| *write == number) {
             return Err(reject(match running.execution.statement.class() {
                 Class::Write(_) => ClientError::returned_too_much(overflow),
@@ -190,14 +203,16 @@ async fn capture_rows(
             Some(Confirmation { by: ConfirmedBy::EarlierStatement, .. }) | None => None,
         };
 
+        // Record its rows.
         match running.execution.statement.class() {
             Class::Locking(Some(locking)) => {
                 let rerun = if ran.error.is_some() { Err(AFTER_ERROR) } else { running.rerun };
                 let recorded = record_locking_read(link, txn, running, locking, &returned, sighting, rerun);
                 locked = recorded.await.map_err(reject)?;
                 if locked.is_some() {
-                    link.reply.bytes.truncate(at);
-                    link.reply.complete = link.reply.complete.filter(|complete| *complete < at);
+                    // The read will run again, so the client does not get this result.
+                    link.reply.bytes.truncate(reply_offset);
+                    link.reply.complete = link.reply.complete.filter(|complete| *complete < reply_offset);
                 }
             }
             Class::Write(write) => {
@@ -208,6 +223,8 @@ async fn capture_rows(
             }
             _ => {}
         }
+
+        // A baseline that was read after this statement includes its rows.
         if let Some(later) = baselines.iter().find(|request| number < request.earlier_writes) {
             txn.writes.counters.keep_captured_of(&later.counted_before);
         }
@@ -253,41 +270,63 @@ async fn record_write(
     sighting: Option<Sighting>,
 ) -> Result<(), ClientError> {
     let execution = &running.execution;
-    let statement = &execution.statement;
     let Returned { rows, count, overflow, .. } = returned;
     if overflow.is_empty() && rows.len() as u64 != *count {
         return Err(ClientError::internal(&format!("{} of {count} written rows were captured", rows.len())));
     }
-    let first = txn.writes.branch.as_ref().map_or(0, |branch| branch.changes.len());
+    let first_change = txn.writes.branch.as_ref().map_or(0, |branch| branch.changes.len());
     if txn.checks_local_writes(link) {
         record_keys(link, &mut txn.writes, write, returned).await?;
     } else {
-        match (running.confirmation, sighting, rows.first()) {
-            // It ran with the row counters.
-            (None, _, Some(row)) => txn.targets.note_written(&statement.tables()[0], row.target),
-            // Its triggers may still have written.
-            (None, _, None) => txn.writes.counters.rely(),
-            (Some(_), Some(sighting), Some(_)) => sighting.confirm(link, txn, statement).await?,
-            (Some(_), Some(sighting), None) => sighting.confirm_without_rows(link, txn, statement).await?,
-            (Some(Confirmation { table, by: ConfirmedBy::Stamp { position } }), None, _) => {
-                let rows = MissedRows::Unconfirmed(table);
-                txn.writes.to_check.push(PendingCheck { execution: execution.clone(), position, rows });
-            }
-            (Some(Confirmation { table, .. }), None, _) => {
-                if rows.iter().any(|row| row.target != table) {
-                    return Err(mispredicted(txn, statement));
-                }
-            }
-        }
+        confirm_table(link, txn, running, rows, sighting).await?;
         record_rows(link, txn, write, rows).await?;
     }
+
+    // An update that only adds to a counter needs no exclusive lock.
     if write.verb == Verb::Update
         && !link.resource.rules.counters.is_empty()
         && let Some(branch) = &mut txn.writes.branch
-        && let Some(change) = branch.changes.get(first)
+        && let Some(change) = branch.changes.get(first_change)
         && is_counter_update(&link.resource.backend, &branch.tables[change.table()], execution)
     {
-        branch.note_counter_update(first);
+        branch.note_counter_update(first_change);
+    }
+    Ok(())
+}
+
+/// Makes sure that a global write has changed the table that the proxy predicted from its name. Such a write runs without the row
+/// counters, which is right only for that table. `sighting` is what the server has said that the name means.
+async fn confirm_table(
+    link: &mut Link,
+    txn: &mut Transaction,
+    running: &Running,
+    rows: &[CapturedRow],
+    sighting: Option<Sighting>,
+) -> Result<(), ClientError> {
+    let execution = &running.execution;
+    let statement = &execution.statement;
+    let Some(Confirmation { table, by }) = running.confirmation else {
+        // Nothing was predicted, so it ran with the row counters.
+        match rows.first() {
+            Some(row) => txn.targets.note_written(&statement.tables()[0], row.target),
+            // Its triggers may still have written.
+            None => txn.writes.counters.rely(),
+        }
+        return Ok(());
+    };
+    match (sighting, by) {
+        (Some(sighting), _) if rows.is_empty() => sighting.confirm_without_rows(link, txn, statement).await?,
+        (Some(sighting), _) => sighting.confirm(link, txn, statement).await?,
+        // The stamp travels in the rows, and there were none. A probe follows with the check for missed rows.
+        (None, ConfirmedBy::Stamp { position }) => {
+            let rows = MissedRows::Unconfirmed(table);
+            txn.writes.to_check.push(PendingCheck { execution: execution.clone(), position, rows });
+        }
+        (None, ConfirmedBy::Probe | ConfirmedBy::EarlierStatement) => {
+            if rows.iter().any(|row| row.target != table) {
+                return Err(mispredicted(txn, statement));
+            }
+        }
     }
     Ok(())
 }

@@ -23,7 +23,7 @@
 use super::missed_rows::syncs;
 use crate::{
     catalog::{FIRST_USER_OID, backend_of, entry_of},
-    link::{CapturedRow, Link, Stamp, Stop},
+    link::{CapturedRow, FirstError, Link, Stamp, Stop},
     statement::Statement,
     transaction::{Analysed, Confirmation, ConfirmedBy, Transaction},
 };
@@ -247,7 +247,7 @@ pub(crate) async fn confirm_afterwards(
     }
     let mut ran = link.run_internal().await?;
     link.statements.own.answered(ran.error.is_some());
-    if let Some((error, _)) = ran.error {
+    if let Some(FirstError { message: error, .. }) = ran.error {
         return Err(Stop::Server(error.frame));
     }
     let sighting = Sighting::by_probe(link, predicted, &ran.kept.pop().unwrap_or_default())?;

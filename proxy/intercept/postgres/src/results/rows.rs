@@ -1,27 +1,36 @@
 //! Adds the rows that a write returned in a global transaction to its branch, as images.
+//!
+//! The proxy has added columns to the write's `RETURNING`, so the server sends each changed row in binary format. From release 18 it also
+//! sends the row's old version. Where the returned rows do not show the whole change, the table is marked as *uncaptured*, and the
+//! commit searches it for the transaction's changes.
 
 use super::counts::{leaves_to_xa, note_uncaptured};
 use crate::{
     catalog::backend_of,
     error,
     link::{CapturedRow, Link},
-    transaction::{Transaction, UncapturedChange, add_returned_rows, size},
+    transaction::{Branch, RowImages, Transaction, UncapturedChange, add_returned_rows},
 };
-use atone_proxy_branch::{BRANCH_BYTES, Change, ClientError, CommitError};
-use atone_sql::postgres::{Verb, Write};
-use std::{collections::BTreeSet, sync::Arc};
+use atone_proxy_branch::{BRANCH_BYTES, Before, Change, ClientError, CommitError};
+use atone_proxy_database::Entry;
+use atone_sql::{
+    postgres::{Verb, Write},
+    table::Table,
+};
+use atone_undo_log::images::postgres::{Folds, Layout};
+use std::{collections::BTreeMap, sync::Arc};
 
+/// Records the rows of one write, or refuses it if an undo could not restore them.
 pub(crate) async fn record_rows(
     link: &Link,
     txn: &mut Transaction,
     write: &Write,
     rows: &[CapturedRow],
 ) -> Result<(), ClientError> {
-    let Write { verb, assigned, .. } = write;
-    let Some(target) = rows.first().map(|r| r.target) else { return Ok(()) };
-    let verb = *verb;
+    // Find the table's definition, which must fit the rows that the server has sent.
+    let Some(target) = rows.first().map(|row| row.target) else { return Ok(()) };
     let resource = &link.resource;
-    let backend = backend_of(&link.resource);
+    let backend = backend_of(resource);
     let sample = rows.iter().find(|row| row.found == target).unwrap_or(&rows[0]);
     let entry = backend.entry_fitting(target, &sample.row).await.map_err(|e| ClientError::backend(&e))?;
     let Some(entry) = entry else {
@@ -29,114 +38,153 @@ pub(crate) async fn record_rows(
         txn.writes.counters.rely();
         return Ok(());
     };
+
+    // Excluded tables and XA branches need no images. Any other table must be restorable.
     if entry.is_unprotected(&resource.rules) {
         rows.iter().for_each(|row| txn.writes.counters.captured(row.found, 1, write));
         txn.writes.counters.rely();
         return Ok(());
     }
-    if leaves_to_xa(&link.resource, &mut txn.writes, &entry, rows.len()) {
+    if leaves_to_xa(resource, &mut txn.writes, &entry, rows.len()) {
         return Ok(());
     }
     let table = entry.restorable().map_err(|why| ClientError::table(&entry.name, &why))?;
-    let layout = entry
-        .as_postgres()
-        .layout
-        .as_ref()
-        .ok_or_else(|| ClientError::internal("a table without a layout"))?;
-    let key = |column: &&String| table.key.parts.iter().any(|p| table.columns[p.column].name == **column);
-    // If a key is assigned, a row's origin is known only from its old values. An identity column accepts
-    // only its next value. A trigger may assign either; that is detectable in an UPDATE, but not in an
-    // upsert.
-    let always = table.auto_increment.map(|c| &table.columns[c].name);
-    let upsert = verb == Verb::Insert && !assigned.is_empty();
-    if let Some(always) = always.filter(|always| assigned.contains(always) && !key(always)) {
-        let what =
-            format!("an assignment to {always}, GENERATED ALWAYS AS IDENTITY, which an undo cannot restore,");
-        return Err(error::unprotected(what));
-    }
-    let returns_old = rows.iter().all(|row| row.old.is_some());
-    let moves = assigned.iter().any(|a| key(&a) || Some(a) == always)
-        || upsert && entry.as_postgres().has_triggers
-        || table.is_keyless() && (upsert || verb == Verb::Update);
-    let own = rows.iter().filter(|row| row.found == row.target || layout.partitioned);
+    let layout = entry.as_postgres().layout.as_ref();
+    let layout = layout.ok_or_else(|| ClientError::internal("a table without a layout"))?;
+    refuse_assigned_identity(table, write)?;
+
+    // Decode the rows. A table that inherits from this one has its own key and columns, so its rows are only counted.
+    let is_own = |row: &&CapturedRow| row.found == row.target || layout.partitioned;
+    let records = Vec::from_iter(rows.iter().filter(is_own).flat_map(CapturedRow::records));
     let folds =
-        backend.folds_and_index_values(&entry, &Vec::from_iter(own.flat_map(CapturedRow::records))).await;
-    let folds = folds.map_err(|e| ClientError::backend(&e))?;
-    let mut uncaptured = moves && !returns_old;
-    let mut moved = false;
-    let mut captured = Vec::with_capacity(rows.len());
-    let mut children = BTreeSet::new();
+        backend.folds_and_index_values(&entry, &records).await.map_err(|e| ClientError::backend(&e))?;
+    let mut images = Vec::with_capacity(rows.len());
+    let mut rows_by_heir = BTreeMap::<u32, u64>::new();
     for row in rows {
         txn.writes.counters.captured(row.found, 1, write);
-        if row.found != row.target && !layout.partitioned {
-            // An inheritance child, with its own key and columns.
-            children.insert(row.found);
-            continue;
+        if is_own(&row) {
+            let altered = || ClientError::commit_failed(None, &CommitError::Changed(entry.name.clone()));
+            images.push(decode(layout, table, &folds, write, row).ok_or_else(altered)?);
+        } else {
+            *rows_by_heir.entry(row.found).or_default() += 1;
         }
-        let changed = || ClientError::commit_failed(None, &CommitError::Changed(entry.name.clone()));
-        let image = |bytes: &Vec<u8>| layout.decode(table, bytes, &folds).ok_or_else(changed);
-        let now = image(&row.row)?;
-        let old = match verb {
-            // A plain INSERT has no old rows, and a DELETE returns them.
-            Verb::Insert if !upsert => Some(None),
-            Verb::Delete => None,
-            Verb::Insert | Verb::Update => {
-                row.old.as_ref().map(|old| old.as_ref().map(image).transpose()).transpose()?
-            }
-        };
-        moved |= matches!(&old, Some(Some(old)) if old.key.bytes != now.key.bytes);
-        captured.push((now, old));
     }
+
+    // Note what the commit must find out about the table.
     let branch = txn.writes.open_branch();
-    // The same row may have been written through both a partition and its parent.
-    uncaptured |= branch
-        .tables
-        .iter()
-        .any(|other| !Arc::ptr_eq(other, &entry) && other.name == entry.name && other.table != entry.table);
-    let own = rows.iter().filter(|row| !children.contains(&row.found));
-    for row in own {
+    for row in rows.iter().filter(is_own) {
         branch.specific.written.entry(row.found).or_insert_with(|| entry.name.clone());
     }
-    if uncaptured {
+    let lacks_old_keys = may_change_keys(&entry, table, write) && rows.iter().any(|row| !row.old.is_known());
+    let has_new_key = |row: &RowImages| row.old.row().is_some_and(|old| old.key.bytes != row.now.key.bytes);
+    if lacks_old_keys || has_other_definition(branch, &entry) {
         branch.specific.uncaptured.insert(entry.name.clone());
-    } else if moved && !table.is_keyless() {
+    } else if !table.is_keyless() && images.iter().any(has_new_key) {
         branch.specific.moved.insert(entry.name.clone());
     }
-    let bytes = branch.bytes + captured.iter().map(size).sum::<usize>();
-    if bytes > BRANCH_BYTES {
+
+    // Add the images, if they fit into the branch's limits and the memory budget.
+    let bytes = images.iter().map(RowImages::size).sum::<usize>();
+    if branch.bytes + bytes > BRANCH_BYTES {
         return Err(ClientError::too_large("the local transaction would change over 256 MiB of rows"));
     }
-    txn.writes.check_row_limit(resource, captured.len())?;
+    txn.writes.check_row_limit(resource, images.len())?;
     let Some(branch) = txn.writes.branch.as_mut() else { return Ok(()) };
-    branch.make_room(captured.len(), bytes - branch.bytes).map_err(|_| ClientError::out_of_memory())?;
-    let at = branch.table(&entry);
+    branch.make_room(images.len(), bytes).map_err(|_| ClientError::out_of_memory())?;
+    let table_index = branch.table(&entry);
     if table.is_keyless() {
-        // Each copy was removed or added. If the old rows are unknown, the scan replaces these changes.
-        branch.bytes = bytes;
-        for (now, old) in captured {
-            branch.changes.extend(old.flatten().map(|old| Change::Deleted(at, old)));
-            branch.changes.push(if verb == Verb::Delete {
-                Change::Deleted(at, now)
-            } else {
-                Change::Resolved(at, vec![now])
-            });
-        }
+        branch.bytes += bytes;
+        add_keyless_rows(branch, table_index, images, write.verb);
     } else {
-        add_returned_rows(branch, at, captured, verb == Verb::Delete, verb == Verb::Insert, assigned);
+        add_returned_rows(branch, table_index, images, write);
     }
-    txn.writes.marks.note_captured(verb, target);
-    for child in children {
-        let rows = rows.iter().filter(|row| row.found == child).count() as u64;
-        let table = format!("a table that inherits from {}", entry.name);
+    txn.writes.marks.note_captured(write.verb, target);
+
+    // The commit searches the inheriting tables for their rows.
+    for (oid, counted) in rows_by_heir {
         let uncaptured = UncapturedChange {
-            oid: child,
-            table,
+            oid,
+            table: format!("a table that inherits from {}", entry.name),
             captured: 0,
-            counted: rows,
+            counted,
             versions: Default::default(),
             cumulative: false,
         };
         note_uncaptured(link, txn, &uncaptured).await?;
     }
     Ok(())
+}
+
+/// The images of one returned row. `None` if it does not have this layout, because the table was just altered.
+fn decode(
+    layout: &Layout,
+    table: &Table,
+    folds: &Folds,
+    write: &Write,
+    row: &CapturedRow,
+) -> Option<RowImages> {
+    let now = layout.decode(table, &row.row, folds)?;
+    let old = match write.verb {
+        Verb::Insert if !is_upsert(write) => Before::Absent,
+        // A DELETE returns the old row itself.
+        Verb::Delete => Before::Unknown,
+        Verb::Insert | Verb::Update => row.old.convert(|old| layout.decode(table, old, folds))?,
+    };
+    Some(RowImages { now, old })
+}
+
+/// Adds the rows of a table without a key, where an update removes one row and adds another. If the old rows are unknown, the commit's
+/// search replaces these changes.
+fn add_keyless_rows(branch: &mut Branch, table_index: usize, rows: Vec<RowImages>, verb: Verb) {
+    for RowImages { now, mut old } in rows {
+        branch.changes.extend(old.take_row().map(|old| Change::Deleted(table_index, old)));
+        branch.changes.push(match verb {
+            Verb::Delete => Change::Deleted(table_index, now),
+            Verb::Insert | Verb::Update => Change::Resolved(table_index, vec![now]),
+        });
+    }
+}
+
+/// A column that is `GENERATED ALWAYS AS IDENTITY` accepts only its next value, so no UPDATE could write the old one back.
+/// One that is a part of the key is left to [`may_change_keys`].
+fn refuse_assigned_identity(table: &Table, write: &Write) -> Result<(), ClientError> {
+    match identity_column(table) {
+        Some(identity) if write.assigned.contains(identity) && !is_in_key(table, identity) => {
+            Err(error::unprotected(format!(
+                "an assignment to {identity}, GENERATED ALWAYS AS IDENTITY, which an undo cannot restore,"
+            )))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Whether a returned row may have had another key, so that only its old version shows which row it was.
+fn may_change_keys(entry: &Entry, table: &Table, write: &Write) -> bool {
+    let is_key = |column: &String| is_in_key(table, column) || Some(column) == identity_column(table);
+    // A trigger may assign the key too. The commit notices that after an UPDATE, but not after an upsert.
+    let trigger_may_assign_key = is_upsert(write) && entry.as_postgres().has_triggers;
+    // Without a key, a row is known by all of its values.
+    let updates_keyless_row = table.is_keyless() && (is_upsert(write) || write.verb == Verb::Update);
+    write.assigned.iter().any(is_key) || trigger_may_assign_key || updates_keyless_row
+}
+
+/// Whether the branch has the same table with another definition. It may then have written one row through both a partition and its parent.
+fn has_other_definition(branch: &Branch, entry: &Arc<Entry>) -> bool {
+    let is_other = |other: &Arc<Entry>| {
+        !Arc::ptr_eq(other, entry) && other.name == entry.name && other.table != entry.table
+    };
+    branch.tables.iter().any(is_other)
+}
+
+fn is_upsert(write: &Write) -> bool {
+    write.verb == Verb::Insert && !write.assigned.is_empty()
+}
+
+fn is_in_key(table: &Table, column: &str) -> bool {
+    table.key.parts.iter().any(|part| table.columns[part.column].name == column)
+}
+
+/// The name of the column that is `GENERATED ALWAYS AS IDENTITY`.
+fn identity_column(table: &Table) -> Option<&String> {
+    table.auto_increment.map(|column| &table.columns[column].name)
 }

@@ -3,7 +3,7 @@
 
 use super::sending::send_statements;
 use crate::{
-    link::{Link, Pipeline, ReplyAction, Rewind, RunResult, Stop},
+    link::{FirstError, Link, Pipeline, ReplyAction, Rewind, RunResult, Stop},
     statement::Param,
     transaction::Transaction,
 };
@@ -169,7 +169,7 @@ pub(crate) async fn bind_aside(
     let mut replies = Vec::new();
     let ran = link.run_into(&mut pipeline, &mut replies).await?;
     link.reply.keep_async(&replies);
-    let Some((error, _)) = ran.error else { return Ok(Some(replies)) };
+    let Some(FirstError { message: error, .. }) = ran.error else { return Ok(Some(replies)) };
     recover(link, pipeline, place, error, false).await.map(|()| None)
 }
 
@@ -200,7 +200,7 @@ async fn run_aside(
     let mut replies = Vec::new();
     let mut ran = link.run_into(&mut pipeline, &mut replies).await?;
     link.reply.keep_async(&replies);
-    let Some((error, _)) = ran.error.take() else { return Ok(Some((ran, replies))) };
+    let Some(FirstError { message: error, .. }) = ran.error.take() else { return Ok(Some((ran, replies))) };
     recover(link, pipeline, place, error, place == Place::Idle).await.map(|()| None)
 }
 

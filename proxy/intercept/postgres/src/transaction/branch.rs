@@ -2,9 +2,12 @@
 
 use super::counted_writes::{LargeObjectWrites, RowVersions};
 use atone_protocol::LockKey;
-use atone_proxy_branch::{Change, DialectBranch};
+use atone_proxy_branch::{Before, Change, DialectBranch};
 use atone_proxy_database::Version;
-use atone_sql::table::Captured;
+use atone_sql::{
+    postgres::{Verb, Write},
+    table::Captured,
+};
 use atone_undo_log::record::UndoRecord;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -86,9 +89,17 @@ impl DialectBranch for PostgresBranch {
     }
 }
 
-/// The size of an after image plus its before image, if there is one.
-pub(crate) fn size((row, old): &(Captured, Option<Option<Captured>>)) -> usize {
-    row.row.size() + old.iter().flatten().map(|old| old.row.size()).sum::<usize>()
+/// A row that a write has returned, with its version before that write.
+pub(crate) struct RowImages {
+    pub now: Captured,
+    pub old: Before<Captured>,
+}
+
+impl RowImages {
+    /// The size of both versions in bytes.
+    pub(crate) fn size(&self) -> usize {
+        self.now.row.size() + self.old.row().map_or(0, |old| old.row.size())
+    }
 }
 
 /// Whether the commit may have to search a table for changes that no statement has returned.
@@ -101,31 +112,31 @@ pub(crate) fn may_need_search(branch: &Branch) -> bool {
 }
 
 /// Adds the rows that a write returned.
-pub(crate) fn add_returned_rows(
-    branch: &mut Branch,
-    table: usize,
-    rows: Vec<(Captured, Option<Option<Captured>>)>,
-    gone: bool,
-    new: bool,
-    assigned: &[String],
-) {
-    let description = branch.description(table).filter(|table| table.refers_or_is_referred_to());
+pub(crate) fn add_returned_rows(branch: &mut Branch, table: usize, rows: Vec<RowImages>, write: &Write) {
+    let gone = write.verb == Verb::Delete;
+    let new = write.verb == Verb::Insert;
     // An upsert may have updated the row instead of inserting it.
-    let surely = gone || new && assigned.is_empty();
-    let fires = branch.tables.get(table).is_some_and(|entry| entry.as_postgres().has_triggers);
-    let touched = description.is_some_and(|table| new || fires || table.assigns_references(assigned));
-    let unknown = description.is_some() && touched && !surely;
-    let linked = |row: &Captured, old: &Option<Option<Captured>>| match old {
-        _ if surely => description.is_some(),
-        Some(Some(old)) => old.references != row.references,
-        Some(None) => description.is_some(),
-        None => unknown,
-    };
-    let linked: Vec<bool> = rows.iter().map(|(row, old)| linked(row, old)).collect();
-    branch.may_change_references |= unknown && rows.iter().any(|(_, old)| old.is_none());
-    branch.bytes += rows.iter().map(size).sum::<usize>();
+    let adds_or_removes = gone || new && write.assigned.is_empty();
+
+    // Find out whether the write may have changed a foreign key's value, or a value that one references.
+    let with_foreign_keys = branch.description(table).filter(|table| table.refers_or_is_referred_to());
+    let has_foreign_keys = with_foreign_keys.is_some();
+    let has_triggers = branch.tables.get(table).is_some_and(|entry| entry.as_postgres().has_triggers);
+    let may_change_references = !adds_or_removes
+        && with_foreign_keys
+            .is_some_and(|table| new || has_triggers || table.assigns_references(&write.assigned));
+    branch.may_change_references |= may_change_references && rows.iter().any(|row| !row.old.is_known());
+
+    branch.bytes += rows.iter().map(RowImages::size).sum::<usize>();
     branch.specific.statements += 1;
     let statement = branch.specific.statements;
-    let change = |((row, old), linked)| Change::Left { table, row, gone, new, old, linked, statement };
-    branch.changes.extend(rows.into_iter().zip(linked).map(change));
+    branch.changes.extend(rows.into_iter().map(|RowImages { now, old }| {
+        let linked = match &old {
+            _ if adds_or_removes => has_foreign_keys,
+            Before::Row(old) => old.references != now.references,
+            Before::Absent => has_foreign_keys,
+            Before::Unknown => may_change_references,
+        };
+        Change::Returned { table, row: now, gone, new, old, linked, statement }
+    }));
 }

@@ -34,7 +34,7 @@ use atone_proxy_isolation::{
     table_uses::TableUses,
     writer_wait::{Finding, MissError},
 };
-pub(crate) use branch::{Branch, PostgresBranch, add_returned_rows, may_need_search, size};
+pub(crate) use branch::{Branch, PostgresBranch, RowImages, add_returned_rows, may_need_search};
 pub(crate) use budget::{Budget, RunVerdict};
 pub(crate) use counted_writes::{LargeObjectWrites, RowVersions};
 pub(crate) use counters::{

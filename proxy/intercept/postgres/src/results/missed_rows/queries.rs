@@ -19,6 +19,8 @@ pub(crate) async fn run(link: &mut Link, sql: &str, params: &[Param]) -> Result<
         pipeline.sync();
     }
     let mut ran = link.run_own(&mut pipeline).await?;
-    ran.error
-        .map_or_else(|| Ok(ran.kept.pop().unwrap_or_default()), |(error, _)| Err(Stop::Server(error.frame)))
+    ran.error.map_or_else(
+        || Ok(ran.kept.pop().unwrap_or_default()),
+        |error| Err(Stop::Server(error.message.frame)),
+    )
 }
