@@ -23,7 +23,7 @@ use super::{
     undecided::UndecidedRows,
 };
 use crate::{key_set::KeySet, restricted::Constants};
-use atone_protocol::{Xid, failpoint, undecided::Scope};
+use atone_protocol::{BranchId, Xid, failpoint, undecided::Scope};
 use atone_proxy_coordinator_client::{CallError, view::Moment};
 use atone_sql::table::Intent;
 use std::{collections::BTreeSet, time::Duration};
@@ -182,114 +182,195 @@ impl RowWait<'_> {
 
     /// Waits until the statement's rows are reserved, and none is hidden. Returns what must be checked once it has run.
     pub async fn run<W: Waiter>(self, waiter: &mut W) -> Result<Option<MissCheck>, W::Stop> {
-        let rounds = if self.conditions.has_limit() { MAX_ROUNDS_WITH_LIMIT } else { MAX_ROUNDS };
-        if self.conditions.has_limit() {
+        let has_limit = self.conditions.has_limit();
+        if has_limit {
             waiter.reservations().expect_first_rows();
         }
-        let position = waiter.reservations().position();
-        let mut reserved = Locks::default();
-        let mut has_all_keys = true;
-        let mut harmless = BTreeSet::new();
-        // Under steady traffic there may always be another hidden row, so waiting for all would starve.
-        let mut hidden_waits_left = if self.conditions.has_limit() { MAX_HIDDEN_WAITS_WITH_LIMIT } else { 1 };
-        // Whether every row that could match in the first round is reserved. A row that is hidden later has come after the statement.
-        let mut has_reserved_all = !self.conditions.has_limit();
-        let mut lacks_proof = false;
-        let mut restarts = 0;
+        let mut progress = Progress::new(waiter.reservations().position(), has_limit);
+        let rounds = if has_limit { MAX_ROUNDS_WITH_LIMIT } else { MAX_ROUNDS };
         for round in 1..=rounds {
-            // Step 1: read the keys.
             let since = self.undecided.mark();
-            let read = if self.is_nowait && self.names_all_rows {
-                Some(Locks::default())
-            } else {
-                waiter.read_keys().await?
-            };
-            has_all_keys = self.names_all_rows || read.as_ref().is_some_and(|keys| keys.len() < MAX_KEYS);
-            let mut locks = read.unwrap_or_default();
-            if !locks.is_empty() || !self.shares_its_row(waiter.reservations()).await {
-                locks.extend(&self.given);
-            }
-            failpoint::reach("proxy.after_read_keys").await;
+            let locks = self.read_keys(waiter, &mut progress).await?;
             if round == 1 && self.xid.is_none() && !self.is_nowait && self.is_large(&locks).await {
                 waiter.reservations().close_tables(locks.tables()).await;
             }
 
-            // Step 2: reserve them. Without a limit it keeps its earlier keys, so that those behind it cannot bring a matching row
-            // back first. It does not queue again for the same keys, since it may have got them by overtaking in a cycle.
-            let locks = self.mode.applied_to(locks);
-            if !self.conditions.has_limit() {
-                reserved.extend(&locks);
-            } else if locks != reserved {
-                waiter.reservations().supersede(position, &reserved, &locks);
-                reserved = locks.clone();
+            let next = self.reserve_visible_rows(waiter, &mut progress, locks, since).await?;
+            if next == Next::ChooseAgain && round < rounds {
+                continue;
             }
-            let must_choose_again = !self.is_nowait
-                && (waiter.reserve(locks, Wait::Visible).await?
-                    || self.has_lost_first_rows(&reserved, since).await);
-            if must_choose_again {
-                waiter.before_next_round(&BTreeSet::new()).await?;
-                if round < rounds {
-                    continue;
-                }
-            }
-            if self.conditions.is_empty() {
-                break;
-            }
-
-            // Step 3: find the hidden rows, and wait for them.
-            harmless.clear();
-            let now = self.undecided.mark();
-            let mut hidden = match self
-                .conditions
-                .hidden(self.undecided, self.constants, self.xid, now, &mut harmless)
-                .await
+            if self.conditions.is_empty()
+                || self.wait_for_hidden_rows(waiter, &mut progress, since).await? == Next::Proceed
             {
-                // A gap counts as an undo below, which begins the next round.
-                Met::Nobody | Met::Unknown(Unknown::Gap) => Hidden::default(),
-                Met::Writers(rows) | Met::Undone(rows) => Hidden::among(rows),
-                Met::Unknown(Unknown::NoLeader(error)) => return Err(waiter.unavailable(&error)),
-            };
-            lacks_proof = hidden_waits_left == 0 && !hidden.keys.is_empty() && !has_reserved_all;
-            if hidden_waits_left == 0 {
-                hidden.keys = KeySet::default();
-                hidden.holders.clear();
-            } else if !hidden.keys.is_empty() {
-                hidden_waits_left -= 1;
-                has_reserved_all &= hidden.has_all_keys && hidden.keys.len() < MAX_KEYS;
-            }
-            let was_undone =
-                !hidden.undone.is_empty() || self.conditions.was_undone(self.undecided, since) == Some(true);
-            // The view may learn of these undos only after the statement has begun, although they are complete.
-            harmless.extend(hidden.undone);
-            if hidden.keys.is_empty() && !was_undone {
-                break;
-            }
-            let locks = self.mode.applied_to(Locks { exclusive: hidden.keys, ..Locks::default() });
-            reserved.extend(&locks);
-
-            let waited = if self.is_nowait {
-                waiter.check(locks).await?;
-                false
-            } else {
-                // A cascade or trigger may have hidden a row that the statement has reserved already.
-                waiter.reservations().request_again(&locks);
-                let waited = waiter.reserve(locks, Wait::Hidden).await?;
-                waiter.before_next_round(&hidden.holders).await?;
-                waited
-            };
-            restarts += usize::from(!waited);
-            if restarts > MAX_RESTARTS {
                 break;
             }
         }
+        Ok(self.into_check(progress))
+    }
 
+    /// Step 1: the keys that the statement gives, and those of the rows that match now.
+    async fn read_keys<W: Waiter>(&self, waiter: &mut W, progress: &mut Progress) -> Result<Locks, W::Stop> {
+        let read = if self.is_nowait && self.names_all_rows {
+            Some(Locks::default())
+        } else {
+            waiter.read_keys().await?
+        };
+        progress.has_all_keys =
+            self.names_all_rows || read.as_ref().is_some_and(|keys| keys.len() < MAX_KEYS);
+        let mut locks = read.unwrap_or_default();
+        if !locks.is_empty() || !self.shares_its_row(waiter.reservations()).await {
+            locks.extend(&self.given);
+        }
+        failpoint::reach("proxy.after_read_keys").await;
+        Ok(locks)
+    }
+
+    /// Step 2: reserves the keys that were read after `since`.
+    async fn reserve_visible_rows<W: Waiter>(
+        &self,
+        waiter: &mut W,
+        progress: &mut Progress,
+        locks: Locks,
+        since: Moment,
+    ) -> Result<Next, W::Stop> {
+        // Without a limit the statement keeps its earlier keys, so that those behind it cannot bring a matching row back first.
+        // It does not queue again for the same keys, since it may have got them by overtaking in a cycle.
+        let locks = self.mode.applied_to(locks);
+        if !self.conditions.has_limit() {
+            progress.reserved.extend(&locks);
+        } else if locks != progress.reserved {
+            waiter.reservations().supersede(progress.position, &progress.reserved, &locks);
+            progress.reserved = locks.clone();
+        }
+        if self.is_nowait {
+            return Ok(Next::Proceed);
+        }
+
+        let has_waited = waiter.reserve(locks, Wait::Visible).await?;
+        if !has_waited && !self.has_lost_first_rows(&progress.reserved, since).await {
+            return Ok(Next::Proceed);
+        }
+        waiter.before_next_round(&BTreeSet::new()).await?;
+        Ok(Next::ChooseAgain)
+    }
+
+    /// Step 3: finds the hidden rows, and waits for them. The round has begun at `since`.
+    async fn wait_for_hidden_rows<W: Waiter>(
+        &self,
+        waiter: &mut W,
+        progress: &mut Progress,
+        since: Moment,
+    ) -> Result<Next, W::Stop> {
+        // Find them.
+        progress.harmless.clear();
+        let now = self.undecided.mark();
+        let met = self
+            .conditions
+            .hidden(self.undecided, self.constants, self.xid, now, &mut progress.harmless)
+            .await;
+        let mut hidden = match met {
+            // A gap counts as an undo below, which begins the next round.
+            Met::Nobody | Met::Unknown(Unknown::Gap) => Hidden::default(),
+            Met::Writers(rows) | Met::Undone(rows) => Hidden::among(rows),
+            Met::Unknown(Unknown::NoLeader(error)) => return Err(waiter.unavailable(&error)),
+        };
+        progress.count_wait_for(&mut hidden);
+
+        // An undo during this round may have brought back a row that step 1 has not seen.
+        let was_undone =
+            !hidden.undone.is_empty() || self.conditions.was_undone(self.undecided, since) == Some(true);
+        // The view may learn of these undos only after the statement has begun, although they are complete.
+        progress.harmless.extend(hidden.undone);
+        if hidden.keys.is_empty() && !was_undone {
+            return Ok(Next::Proceed);
+        }
+
+        // Wait for them.
+        let locks = self.mode.applied_to(Locks { exclusive: hidden.keys, ..Locks::default() });
+        progress.reserved.extend(&locks);
+        let has_waited = if self.is_nowait {
+            waiter.check(locks).await?;
+            false
+        } else {
+            // A cascade or trigger may have hidden a row that the statement has reserved already.
+            waiter.reservations().request_again(&locks);
+            let has_waited = waiter.reserve(locks, Wait::Hidden).await?;
+            waiter.before_next_round(&hidden.holders).await?;
+            has_waited
+        };
+        if !has_waited {
+            progress.restarts += 1;
+        }
+        Ok(if progress.restarts > MAX_RESTARTS { Next::Proceed } else { Next::ChooseAgain })
+    }
+
+    /// What must be checked after the statement. No row can be hidden from an INSERT.
+    fn into_check(self, progress: Progress) -> Option<MissCheck> {
         if self.intent == Intent::Insert {
-            return Ok(None);
+            return None;
         }
         // The keys of a table that inherits from another are not read.
         let has_heirs = self.conditions.restricted().any(|rows| !rows.entry.heirs().is_empty());
-        let keys_suffice = self.conditions.is_empty() || has_all_keys && !lacks_proof && !has_heirs;
-        let keys = keys_suffice.then(|| row_keys(&reserved));
-        Ok(Some(MissCheck::after_wait(self.undecided, self.xid, keys, self.conditions, harmless)))
+        let keys_suffice = self.conditions.is_empty()
+            || progress.has_all_keys && !progress.has_passed_hidden_rows && !has_heirs;
+        let keys = keys_suffice.then(|| row_keys(&progress.reserved));
+        Some(MissCheck::after_wait(self.undecided, self.xid, keys, self.conditions, progress.harmless))
+    }
+}
+
+/// What follows a step.
+#[derive(PartialEq, Eq)]
+enum Next {
+    /// The next step, or after the last one the statement.
+    Proceed,
+    /// The next round, because the statement may now match other rows.
+    ChooseAgain,
+}
+
+/// What a wait remembers from one round to the next.
+struct Progress {
+    /// Where the statement's reservations begin among those of its transaction.
+    position: usize,
+    /// The keys that it has reserved.
+    reserved: Locks,
+    /// The last round could read the keys of all matching rows.
+    has_all_keys: bool,
+    /// The branches that the last round has found harmless, or undone. The check after the statement skips them.
+    harmless: BTreeSet<BranchId>,
+    /// Under steady traffic there may always be another hidden row, so waiting for all would starve.
+    hidden_waits_left: usize,
+    /// Every row that could match in the first round is reserved. A row that is hidden later has come after the statement.
+    has_reserved_all: bool,
+    /// The last round has not waited for hidden rows that may have come before the statement.
+    has_passed_hidden_rows: bool,
+    /// The number of rounds that have followed no wait, but only an undo.
+    restarts: usize,
+}
+
+impl Progress {
+    fn new(position: usize, has_limit: bool) -> Self {
+        Self {
+            position,
+            reserved: Locks::default(),
+            has_all_keys: true,
+            harmless: BTreeSet::new(),
+            hidden_waits_left: if has_limit { MAX_HIDDEN_WAITS_WITH_LIMIT } else { 1 },
+            has_reserved_all: !has_limit,
+            has_passed_hidden_rows: false,
+            restarts: 0,
+        }
+    }
+
+    /// Uses up one wait for these hidden rows. If none is left, they are removed from `hidden`, and the check after the statement decides.
+    fn count_wait_for(&mut self, hidden: &mut Hidden) {
+        let has_rows = !hidden.keys.is_empty();
+        self.has_passed_hidden_rows = self.hidden_waits_left == 0 && has_rows && !self.has_reserved_all;
+        if self.hidden_waits_left == 0 {
+            hidden.keys = KeySet::default();
+            hidden.holders.clear();
+        } else if has_rows {
+            self.hidden_waits_left -= 1;
+            self.has_reserved_all &= hidden.has_all_keys && hidden.keys.len() < MAX_KEYS;
+        }
     }
 }
