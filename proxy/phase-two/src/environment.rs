@@ -1,6 +1,6 @@
 //! What an undo does about the tables' own expressions, which the server evaluates again for the restored rows.
 
-use super::{restore::Undo, stop::Stop};
+use super::{stepwise::Undo, stop::Stop};
 use atone_proxy_database::{Entry, TIME_ZONE};
 use atone_undo_log::record::{Environment, UndoRecord};
 use std::sync::Arc;

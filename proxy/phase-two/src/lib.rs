@@ -15,6 +15,7 @@ mod guard;
 mod in_flight;
 mod inspect;
 mod maintenance;
+mod order;
 pub mod orphans;
 pub mod outbox;
 mod remedy;
@@ -28,6 +29,7 @@ mod runner;
 #[path = "../../database/src/postgres/scratch.rs"]
 mod scratch;
 mod steps;
+mod stepwise;
 mod stop;
 mod sweep;
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use super::{
     inspect::{Selection, inspect},
-    restore::{Order, Restored, Turn, restore},
+    order::Order,
+    restore::{Restored, Turn, restore},
     xa,
 };
 use atone_protocol::{BranchId, Inspection, Xid, dyn_future, resolutions::Remedy};

@@ -2,8 +2,9 @@
 
 use super::{
     inspect::{self, Found, MAX_BYTES, Selection},
+    order::Order,
     remedy,
-    restore::{Order, Restored, Turn, restore},
+    restore::{Restored, Turn, restore},
 };
 use atone_protocol::resolutions::{Operator, Previewed, Remedy, Reply, Request, Step};
 use atone_protocol::{BranchId, UndoKey, Xid};

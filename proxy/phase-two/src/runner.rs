@@ -7,8 +7,9 @@ use super::{
     in_flight::Work,
     inspect::{self, Selection},
     maintenance::Maintenance,
+    order::Order,
     resolutions::{self, signer},
-    restore::{Order, Restored, Turn, restore},
+    restore::{Restored, Turn, restore},
     xa,
 };
 use crate::retry_reason::retry_reason;

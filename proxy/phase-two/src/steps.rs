@@ -5,7 +5,7 @@
 //! MariaDB it ignores `CHECK` constraints, which a stored row may violate.
 
 use super::triggers;
-use super::{restore::Undo, stop::Stop};
+use super::{stepwise::Undo, stop::Stop};
 use atone_proxy_database::{Entry, Reference, rows_per_statement};
 use atone_sql::table::{Row, Table};
 use atone_undo_log::{

@@ -1,0 +1,36 @@
+//! What the coordinator or an operator wants done with a branch that is rolled back.
+
+use crate::stop::Stop;
+use atone_protocol::resolutions::{Operator, Remedy, Summary};
+
+const CHANGED_SINCE_PREVIEW: &str = "its rows have changed since the preview";
+
+/// How a branch is to be finished.
+#[derive(Debug, Clone)]
+pub(crate) struct Order {
+    pub remedy: Remedy,
+    /// The digest of the rows which an operator has seen, if the order holds only for those.
+    pub digest: Option<String>,
+    pub operator: Operator,
+}
+
+impl From<Remedy> for Order {
+    fn from(remedy: Remedy) -> Self {
+        Self { remedy, digest: None, operator: Operator::default() }
+    }
+}
+
+impl Order {
+    /// Blocks the undo unless the rows are still those that the operator has previewed. `found` computes their digest.
+    pub(crate) fn check_digest(&self, found: impl FnOnce() -> String) -> Result<(), Stop> {
+        match &self.digest {
+            Some(previewed) if *previewed != found() => Err(Stop::Blocked(CHANGED_SINCE_PREVIEW.to_owned())),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// The branch's entry in `atone.resolutions`.
+    pub(crate) fn summary(&self, direct_writes: String) -> Summary {
+        Summary { remedy: self.remedy, operator: self.operator.clone(), direct_writes }
+    }
+}

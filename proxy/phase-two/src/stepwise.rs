@@ -1,0 +1,211 @@
+//! The general way to restore a branch's rows, one step after another.
+//!
+//! It locks and reads the rows, compares them with the undo record, runs the reverse statements, and reads the rows again to verify them.
+//! A *dirty write* is a change that bypassed the global locks. It blocks the undo, unless it is of other columns or an operator has
+//! chosen a remedy. The transaction around these steps belongs to `restore`.
+
+use super::{
+    copies::Copies,
+    inspect::{Found, Selection},
+    order::Order,
+    remedy,
+    rows::{adapt_table, rows_of},
+    triggers::{self, Difference},
+};
+use crate::stop::Stop;
+use atone_protocol::Inspection;
+use atone_protocol::resolutions::{Remedy, Summary};
+use atone_proxy_database::{Backend, BackendError, Entry, Tx};
+use atone_sql::table::{Row, Table};
+use atone_undo_log::{
+    record::{Dropped, Environment, UndoRecord},
+    reverse::{Verdict, dirty_rows, force, reverse},
+};
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// After a lock wait this long, the table definitions may have changed.
+const RECHECK_AFTER: Duration = Duration::from_millis(50);
+
+/// An undo that runs step by step.
+pub(crate) struct Undo<'a> {
+    pub(crate) tx: &'a mut Tx,
+
+    /// Indexes of the record's tables for which the server's foreign key checks were off.
+    pub(crate) unchecked: BTreeSet<usize>,
+}
+
+impl Undo<'_> {
+    /// Returns the branch's entry for the lasting record, unless it is a normal undo of rows that nobody else has changed.
+    pub(crate) async fn run(
+        &mut self,
+        mut record: UndoRecord,
+        environment: &Environment,
+        backend: &Backend,
+        order: &Order,
+    ) -> Result<Option<(Summary, Inspection)>, Stop> {
+        // Lock and read the rows.
+        let forced = order.remedy == Remedy::Restore;
+        let dropped = remedy::dropped(order.remedy);
+        let entries = self.entries(&mut record, dropped).await?;
+        let tables: Vec<Table> = entries.iter().filter_map(|e| e.table.as_ref().ok().cloned()).collect();
+        if environment.is_empty() {
+            self.assume_time_zone(&record, &entries, forced).await?;
+        }
+        let begun = Instant::now();
+        let current = self.current(&record, &entries).await?;
+        if begun.elapsed() > RECHECK_AFTER {
+            // The row locks now prevent DDL, but the tables may have been altered during the wait.
+            let now = self.entries(&mut record, dropped).await?;
+            if let Some((entry, _)) = entries.iter().zip(&now).find(|(before, now)| !before.acts_like(now)) {
+                return Err(Stop::Failed(BackendError::Timeout(entry.name.clone())));
+            }
+        }
+
+        // Check an operator's preview. Then account for what other transactions have added to the same counters since.
+        let known = || Vec::from_iter(entries.iter().cloned().map(Some));
+        order.check_digest(|| remedy::digest(backend, &record, &known(), &current))?;
+        record.rebase(&current, |at| backend.counters().for_undo(&entries[at])).map_err(Stop::Blocked)?;
+
+        // Plan the steps. Only a branch with direct writes, or an operator's order, needs its images as they were.
+        let direct_writes = dirty_rows(&record, &tables, &current);
+        let found = (order.remedy != Remedy::Undo || !direct_writes.is_empty()).then(|| Found {
+            record: record.clone(),
+            current: current.clone(),
+            entries: known(),
+            trouble: String::new(),
+        });
+        if found.is_some() {
+            remedy::adjust(backend, &mut record, &entries, &current, order.remedy);
+        }
+        let plan = if forced { force } else { reverse };
+        let steps = match plan(&record, &tables, &current) {
+            Verdict::Undo(steps) => steps,
+            Verdict::Dirty(rows) => return Err(Stop::Blocked(remedy::in_words(&rows))),
+            Verdict::Damaged(why) => return Err(Stop::Blocked(why)),
+        };
+        let mut resolution = None;
+        if let Some(found) = found {
+            let becomes = Vec::from_iter(record.first_images().into_iter().map(|row| row.cloned()));
+            let rows = Box::pin(found.shown(self.tx, Some(&becomes), Selection::ALL)).await?;
+            resolution = Some((order.summary(remedy::in_words(&direct_writes)), rows));
+        }
+
+        // Take the steps. Rows without a key cannot be read back, so their copies are counted before and after.
+        triggers::check(&record, &entries, &steps, backend.rules())?;
+        if entries.iter().any(|entry| !entry.triggers.is_empty()) {
+            self.tx.announce_undo(record.time_zone.as_deref()).await?;
+        }
+        let mut expected_copies = Vec::new();
+        for (at, entry) in entries.iter().enumerate().filter(|(at, _)| tables[*at].is_keyless()) {
+            let copies = Copies::count(self.tx, &record, (at, entry)).await?;
+            expected_copies.push((at, copies.map(|copies| copies.after(&record, at, &steps))));
+        }
+        self.tx.defer_constraints().await?;
+        self.take(&record, &entries, &tables, &steps).await?;
+        self.tx.check_constraints().await?;
+
+        // Verify their result.
+        if !steps.is_empty() {
+            self.check_restored(&record, &entries).await?;
+            for (at, expected) in expected_copies {
+                if Copies::count(self.tx, &record, (at, &entries[at])).await? != expected {
+                    let name = &entries[at].name;
+                    return Err(Stop::Blocked(format!(
+                        "rows of {name} do not match their before images after the undo"
+                    )));
+                }
+            }
+            if !forced {
+                self.check_computed_values(&record, &entries, environment).await?;
+            }
+            self.check_references(&record, &entries).await?;
+            self.check_deferrable_keys(&record, &entries).await?;
+        }
+        self.tx.delete_large_objects(&record.large_objects).await?;
+        Ok(resolution)
+    }
+
+    /// The current entries of the record's tables, adapted to it. On PostgreSQL no trigger may fire.
+    async fn entries(&mut self, record: &mut UndoRecord, dropped: Dropped) -> Result<Vec<Arc<Entry>>, Stop> {
+        let mut entries = Vec::new();
+        for at in 0..record.tables.len() {
+            let entry = adapt_table(self.tx, record, at, dropped).await?.map_err(Stop::Blocked)?;
+            let name = &entry.name;
+            if entry.has_blocking_triggers() {
+                return Err(Stop::Blocked(format!(
+                    "table {name} has triggers now, which the undo would fire"
+                )));
+            }
+            entries.push(entry);
+        }
+        Ok(entries)
+    }
+
+    /// Every row of the record, locked, in the record's order.
+    async fn current(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+    ) -> Result<Vec<Option<Row>>, Stop> {
+        let mut current = vec![None; record.rows.len()];
+        for (at, entry) in entries.iter().enumerate() {
+            rows_of(self.tx, record, (at, entry), &mut current).await?.map_err(Stop::Blocked)?;
+        }
+        Ok(current)
+    }
+
+    /// PostgreSQL checks a deferrable unique constraint by a trigger, so it has not checked those of the tables whose triggers
+    /// were suppressed.
+    async fn check_deferrable_keys(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+    ) -> Result<(), Stop> {
+        for &at in &self.unchecked {
+            let images = record.rows.iter().zip(record.first_images());
+            let restored = Vec::from_iter(
+                images.filter(|(row, _)| row.table as usize == at).filter_map(|(_, first)| first),
+            );
+            if let Some(constraint) = self.tx.violated_deferrable_key(&entries[at], &restored).await? {
+                let table = &entries[at].name;
+                return Err(Stop::Blocked(format!(
+                    "a restored row of {table} would violate the unique constraint {constraint}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Verifies before the commit that the rows with keys were restored exactly. What a trigger has changed is corrected once.
+    async fn check_restored(&mut self, record: &UndoRecord, entries: &[Arc<Entry>]) -> Result<(), Stop> {
+        let differences = self.differences(record, entries).await?;
+        if differences.is_empty() {
+            return Ok(());
+        }
+        for difference in &differences {
+            let correction = difference.correction().ok_or_else(|| Stop::Blocked(difference.reason()))?;
+            self.tx.take(difference.entry, &correction, false).await?;
+        }
+        match self.differences(record, entries).await?.first() {
+            Some(difference) => Err(Stop::Blocked(difference.reason())),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads the rows with keys again, and compares them with their before images.
+    async fn differences<'r>(
+        &mut self,
+        record: &'r UndoRecord,
+        entries: &'r [Arc<Entry>],
+    ) -> Result<Vec<Difference<'r>>, Stop> {
+        let mut now = vec![None; record.rows.len()];
+        for (at, entry) in entries.iter().enumerate().filter(|(at, _)| !record.tables[*at].key.is_empty()) {
+            rows_of(self.tx, record, (at, entry), &mut now).await?.map_err(Stop::Blocked)?;
+        }
+        Ok(Difference::all(record, entries, &now))
+    }
+}
