@@ -12,12 +12,16 @@ use tokio_postgres::{Error, Row, types::Type};
 /// `OFFSET 0` keeps the server from converting every foreign key of the database to JSON.
 fn query(here: &str, there: &str, and: &str) -> String {
     format!(
-        "{TREE} SELECT f.oid, n.nspname, o.relname, format('%s.%s', rn.nspname, r.relname), f.{here} = $1, \
-            f.confdeltype IN ('c', 'n', 'd'), f.confupdtype IN ('c', 'n', 'd'), \
-            NOT EXISTS (SELECT FROM pg_collation WHERE oid IN (ca.attcollation, pa.attcollation) AND NOT collisdeterministic), \
-            ca.attname, ca.atttypid, (SELECT typbasetype FROM pg_type WHERE oid = ca.atttypid), ca.attgenerated <> '', \
-            pa.attname, pa.atttypid, (SELECT typbasetype FROM pg_type WHERE oid = pa.atttypid), pa.attgenerated <> '', \
-            f.confdeltype IN ('n', 'd'), o.oid \
+        "{TREE} SELECT f.oid AS key_oid, o.oid AS other_oid, n.nspname AS other_schema, o.relname AS other_name, \
+            format('%s.%s', rn.nspname, r.relname) AS other_locked_as, f.{here} = $1 AS covers_all_rows, \
+            f.confdeltype IN ('c', 'n', 'd') AS on_delete, f.confupdtype IN ('c', 'n', 'd') AS on_update, \
+            f.confdeltype IN ('n', 'd') AS sets_null, \
+            NOT EXISTS (SELECT FROM pg_collation WHERE oid IN (ca.attcollation, pa.attcollation) AND NOT collisdeterministic) \
+                AS is_deterministic, \
+            ca.attname AS child_name, ca.atttypid AS child_type, ca.attgenerated <> '' AS child_is_generated, \
+            (SELECT typbasetype FROM pg_type WHERE oid = ca.atttypid) AS child_base_type, \
+            pa.attname AS parent_name, pa.atttypid AS parent_type, pa.attgenerated <> '' AS parent_is_generated, \
+            (SELECT typbasetype FROM pg_type WHERE oid = pa.atttypid) AS parent_base_type \
         FROM (SELECT * FROM pg_constraint WHERE contype = 'f' AND {here} = ANY (ARRAY(TABLE tree)) OFFSET 0) f \
         JOIN pg_class o ON o.oid = f.{there} JOIN pg_namespace n ON n.oid = o.relnamespace \
         JOIN pg_class r ON r.oid = coalesce(pg_partition_root(o.oid), o.oid) JOIN pg_namespace rn ON rn.oid = r.relnamespace \
@@ -85,14 +89,24 @@ fn alike(child: u32, parent: u32) -> bool {
     child == parent || families.iter().any(|all| all.contains(&child) && all.contains(&parent))
 }
 
+impl End {
+    /// Reads the columns whose names begin with `side`, which is `child` or `parent`.
+    fn read(row: &Row, side: &str) -> Result<Self, Error> {
+        let kind = row.try_get(&*format!("{side}_type"))?;
+        let base = row.try_get(&*format!("{side}_base_type"))?;
+        Ok(Self {
+            name: row.try_get(&*format!("{side}_name"))?,
+            kind,
+            base: if base == 0 { kind } else { base },
+            generated: row.try_get(&*format!("{side}_is_generated"))?,
+        })
+    }
+}
+
 impl Pair {
     fn read(row: &Row) -> Result<Self, Error> {
-        let end = |at: usize| {
-            let (kind, base) = (row.try_get(at + 1)?, row.try_get(at + 2)?);
-            let base = if base == 0 { kind } else { base };
-            Ok::<_, Error>(End { name: row.try_get(at)?, kind, base, generated: row.try_get(at + 3)? })
-        };
-        Ok(Self { deterministic: row.try_get(7)?, child: end(8)?, parent: end(12)? })
+        let deterministic = row.try_get("is_deterministic")?;
+        Ok(Self { child: End::read(row, "child")?, parent: End::read(row, "parent")?, deterministic })
     }
 
     /// Whether both columns are in their tables' images and are compared as their own types.
@@ -149,35 +163,38 @@ impl Link {
 
 /// Parses the results of [`children`] and [`parents`].
 pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<AllForeignKeys, Error> {
-    let mut across = AllForeignKeys::default();
-    let number = |row: &Row| row.try_get::<_, u32>(0).ok();
-    for (rows, own) in [(children, false), (parents, true)] {
-        for rows in rows.chunk_by(|a, b| number(a) == number(b)) {
-            let (row, pairs) = (&rows[0], rows.iter().map(Pair::read).collect::<Result<Vec<_>, _>>()?);
+    let mut all = AllForeignKeys::default();
+    let key_oid = |row: &Row| row.try_get::<_, u32>("key_oid").ok();
+    for (rows, is_own) in [(children, false), (parents, true)] {
+        // A foreign key has one row for each of its columns.
+        for rows in rows.chunk_by(|one, next| key_oid(one) == key_oid(next)) {
+            let pairs = rows.iter().map(Pair::read).collect::<Result<Vec<_>, _>>()?;
             let columns =
                 pairs.iter().map(|pair| (pair.child.name.clone(), pair.parent.name.clone())).collect();
-            let (other, of_all_rows) = ((row.try_get(1)?, row.try_get(2)?), row.try_get(4)?);
-            let (on_delete, on_update, oid) = (row.try_get(5)?, row.try_get(6)?, row.try_get(17)?);
-            match (of_all_rows, own) {
-                (true, true) => across.keys.parents.push(Parent { table: other, oid, columns }),
-                (true, false) => {
-                    let sets_null = row.try_get(16)?;
-                    across.keys.children.push(Reference {
-                        child: other,
-                        oid,
-                        columns,
-                        on_delete,
-                        sets_null,
-                        on_update,
-                    })
-                }
-                (false, _) => {}
+            let row = &rows[0];
+            let other = (row.try_get("other_schema")?, row.try_get("other_name")?);
+            let oid = row.try_get("other_oid")?;
+            let on_delete = row.try_get("on_delete")?;
+            let on_update = row.try_get("on_update")?;
+            let covers_all_rows = row.try_get("covers_all_rows")?;
+            if covers_all_rows && is_own {
+                all.keys.parents.push(Parent { table: other, oid, columns });
+            } else if covers_all_rows {
+                let sets_null = row.try_get("sets_null")?;
+                all.keys.children.push(Reference {
+                    child: other,
+                    oid,
+                    columns,
+                    on_delete,
+                    sets_null,
+                    on_update,
+                });
             }
-            across.cascades |= !own && (on_delete || on_update);
-            across.links.push(Link { parent: own.then_some(row.try_get(3)?), pairs });
+            all.cascades |= !is_own && (on_delete || on_update);
+            all.links.push(Link { parent: is_own.then_some(row.try_get("other_locked_as")?), pairs });
         }
     }
-    Ok(across)
+    Ok(all)
 }
 
 impl AllForeignKeys {

@@ -20,12 +20,12 @@ pub(super) const QUERY: &str = "WITH RECURSIVE types(oid) AS (SELECT a.atttypid 
     SELECT r.rngsubtype FROM pg_range r WHERE y.oid IN (r.rngtypid, r.rngmultitypid) UNION ALL \
     SELECT a.atttypid FROM pg_attribute a \
     WHERE y.typtype = 'c' AND a.attrelid = y.typrelid AND a.attnum > 0 AND NOT a.attisdropped) p(oid)) \
-    SELECT y.oid, CASE WHEN y.typsubscript = 'array_subscript_handler'::regproc THEN 'a' ELSE y.typtype::text END, \
+    SELECT y.oid, CASE WHEN y.typsubscript = 'array_subscript_handler'::regproc THEN 'a' ELSE y.typtype::text END AS kind, \
     CASE WHEN y.typsubscript = 'array_subscript_handler'::regproc THEN ARRAY[y.typelem] \
         WHEN y.typtype = 'd' THEN ARRAY[y.typbasetype] \
         WHEN y.typtype IN ('r', 'm') THEN ARRAY(SELECT r.rngsubtype FROM pg_range r WHERE y.oid IN (r.rngtypid, r.rngmultitypid)) \
         ELSE ARRAY(SELECT a.atttypid FROM pg_attribute a WHERE y.typtype = 'c' AND a.attrelid = y.typrelid \
-            AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum) END, \
+            AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum) END AS parts, \
     CASE WHEN y.typtype = 'b' THEN EXISTS (SELECT FROM pg_opclass c JOIN pg_am m ON m.oid = c.opcmethod AND m.amname = 'btree' \
             JOIN pg_amproc p ON p.amprocfamily = c.opcfamily AND p.amproclefttype = c.opcintype \
             AND p.amprocrighttype = c.opcintype AND p.amprocnum = 4 \
@@ -36,8 +36,8 @@ pub(super) const QUERY: &str = "WITH RECURSIVE types(oid) AS (SELECT a.atttypid 
             LEFT JOIN pg_collation l ON l.oid = r.rngcollation \
             WHERE y.oid IN (r.rngtypid, r.rngmultitypid) AND NOT (c.opcdefault AND coalesce(l.collisdeterministic, true))) \
         ELSE NOT EXISTS (SELECT FROM pg_attribute a JOIN pg_collation l ON l.oid = a.attcollation \
-            WHERE y.typtype = 'c' AND a.attrelid = y.typrelid AND NOT l.collisdeterministic) END, \
-    p.prosrc, p.probin \
+            WHERE y.typtype = 'c' AND a.attrelid = y.typrelid AND NOT l.collisdeterministic) END AS is_sure, \
+    p.prosrc AS compare_function, p.probin AS library \
     FROM types t JOIN pg_type y ON y.oid = t.oid \
     LEFT JOIN pg_opclass c ON y.typtype = 'b' AND y.typname IN ('citext', 'hstore', 'ltree') AND c.opcdefault \
         AND c.opcintype = y.oid AND c.opcmethod = (SELECT oid FROM pg_am WHERE amname = 'btree') \
@@ -59,10 +59,16 @@ struct Type {
 pub(super) fn read(rows: &[Row], fields: &[Field]) -> Result<Vec<Option<Form>>, Error> {
     let mut types = BTreeMap::new();
     for row in rows {
-        let (function, library): (Option<&str>, Option<&str>) = (row.try_get(4)?, row.try_get(5)?);
+        let function: Option<&str> = row.try_get("compare_function")?;
+        let library: Option<&str> = row.try_get("library")?;
         let extension = function.zip(library).and_then(|(f, l)| Form::of_extension(f, l));
-        let kind = Type { kind: row.try_get(1)?, parts: row.try_get(2)?, sure: row.try_get(3)?, extension };
-        types.insert(row.try_get::<_, u32>(0)?, kind);
+        let kind = Type {
+            kind: row.try_get("kind")?,
+            parts: row.try_get("parts")?,
+            sure: row.try_get("is_sure")?,
+            extension,
+        };
+        types.insert(row.try_get::<_, u32>("oid")?, kind);
     }
     // Extension types are recognized only at the top level, not in containers or domains.
     let extension = |oid: u32| types.get(&oid).and_then(|kind| kind.extension.clone());

@@ -13,19 +13,19 @@ use tokio_postgres::{Error, Row};
 /// partition's index takes the name of its parent index, so that both routes to a row take the same lock.
 ///
 /// The planner expects 1,000 rows from a bare `generate_series`, and would scan whole catalogs for them.
-pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.relname), \
-    i.indrelid = $1 AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL, a.attname, \
+pub(super) const QUERY: &str = "SELECT i.indexrelid AS index_oid, coalesce(root.relname, x.relname) AS index_name, \
+    i.indrelid = $1 AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL AS covers_all_rows, a.attname AS column_name, \
     coalesce(p.amproc = 'btequalimage'::regproc OR ((p.amproc = 'btvarstrequalimage'::regproc \
         OR i.indisexclusion AND a.atttypid = ANY ('{bool,int2,int4,int8,text,varchar,date,uuid}'::regtype[])) \
-        AND coalesce(l.collisdeterministic, true)), false), \
-    coalesce(l.collisdeterministic, true), \
+        AND coalesce(l.collisdeterministic, true)), false) AS is_bytewise, \
+    coalesce(l.collisdeterministic, true) AS is_deterministic, \
     coalesce(o.oprnamespace = 'pg_catalog'::regnamespace AND o.oprname = '=' AND NOT EXISTS (SELECT FROM pg_type y \
-        WHERE y.oid = a.atttypid AND y.typname IN ('citext', 'hstore', 'ltree')), false), \
+        WHERE y.oid = a.atttypid AND y.typname IN ('citext', 'hstore', 'ltree')), false) AS has_builtin_equality, \
     coalesce(o.oprname = '=' AND o.oprleft = a.atttypid AND o.oprright = a.atttypid \
-        AND o.oprnamespace = (SELECT y.typnamespace FROM pg_type y WHERE y.oid = a.atttypid), false), \
-    coalesce(to_jsonb(i) ->> 'indnullsnotdistinct' = 'true', false), i.indpred IS NOT NULL, \
-    CASE WHEN y.typsend <> 0 THEN y.oid ELSE 0 END, yn.nspname, y.typname, i.indisexclusion, l.oid IS NOT NULL, \
-    NOT i.indimmediate \
+        AND o.oprnamespace = (SELECT y.typnamespace FROM pg_type y WHERE y.oid = a.atttypid), false) AS has_own_equality, \
+    coalesce(to_jsonb(i) ->> 'indnullsnotdistinct' = 'true', false) AS nulls_equal, i.indpred IS NOT NULL AS is_partial, \
+    CASE WHEN y.typsend <> 0 THEN y.oid ELSE 0 END AS type_oid, yn.nspname AS type_schema, y.typname AS type_name, \
+    i.indisexclusion AS is_exclusion, l.oid IS NOT NULL AS is_collated, NOT i.indimmediate AS is_deferrable \
     FROM tree t JOIN pg_index i ON i.indrelid = t.oid AND (i.indisunique OR i.indisexclusion) AND i.indislive \
     JOIN pg_class x ON x.oid = i.indexrelid LEFT JOIN pg_class root ON root.oid = pg_partition_root(x.oid) \
     CROSS JOIN LATERAL unnest(ARRAY(SELECT generate_series(0, i.indnkeyatts - 1))) AS k(at) \
@@ -41,7 +41,7 @@ pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.re
     LEFT JOIN pg_operator o ON o.oid = coalesce(z.conexclop[k.at + 1], e.amopopr) \
     LEFT JOIN pg_collation l ON l.oid = i.indcollation[k.at] \
     WHERE (i.indrelid = $1 OR NOT x.relispartition) AND (i.indisready OR i.indexprs IS NULL) \
-    ORDER BY i.indrelid = $1 DESC, i.indisprimary DESC, 2, i.indexrelid, k.at";
+    ORDER BY i.indrelid = $1 DESC, i.indisprimary DESC, index_name, i.indexrelid, k.at";
 
 /// The non-column parts of these indexes: one row per expression with its position, one without a position
 /// for a partial index's predicate, and one per column with a non-default collation.
@@ -105,29 +105,28 @@ struct Part {
 pub(super) fn read(rows: &[Row]) -> Result<Vec<Index>, Error> {
     let mut indexes: Vec<Index> = Vec::new();
     for row in rows {
-        let oid = row.try_get(0)?;
+        let oid = row.try_get("index_oid")?;
         if indexes.last().is_none_or(|last| last.oid != oid) {
-            let (name, whole, nulls_equal) = (row.try_get(1)?, row.try_get(2)?, row.try_get(8)?);
-            let (partial, excludes, deferrable) = (row.try_get(9)?, row.try_get(13)?, row.try_get(15)?);
             indexes.push(Index {
                 oid,
-                name,
-                whole,
-                nulls_equal,
-                partial,
-                deferrable,
-                excludes,
+                name: row.try_get("index_name")?,
+                whole: row.try_get("covers_all_rows")?,
+                nulls_equal: row.try_get("nulls_equal")?,
+                partial: row.try_get("is_partial")?,
+                deferrable: row.try_get("is_deferrable")?,
+                excludes: row.try_get("is_exclusion")?,
                 parts: Vec::new(),
             });
         }
+        let type_name = type_in_full(row.try_get("type_schema")?, row.try_get("type_name")?);
         let part = Part {
-            column: row.try_get(3)?,
-            image: row.try_get(4)?,
-            deterministic: row.try_get(5)?,
-            collated: row.try_get(14)?,
-            native: row.try_get(6)?,
-            own: row.try_get(7)?,
-            kind: (row.try_get(10)?, type_in_full(row.try_get(11)?, row.try_get(12)?)),
+            column: row.try_get("column_name")?,
+            image: row.try_get("is_bytewise")?,
+            deterministic: row.try_get("is_deterministic")?,
+            collated: row.try_get("is_collated")?,
+            native: row.try_get("has_builtin_equality")?,
+            own: row.try_get("has_own_equality")?,
+            kind: (row.try_get("type_oid")?, type_name),
         };
         if let Some(last) = indexes.last_mut() {
             last.parts.push(part);

@@ -8,7 +8,7 @@
 //! 4. `runner`, `parameter_types`, `describe`, `version`, `folding`: a statement's role, settings and parameter types; a table's entry and its version; case folding.
 //! 5. `coordinators`, `ddl`, `hba`, `outbox`, `server`, `xa`: queries that need no table's entry.
 //! 6. `mod+catalog+footprint+knock_on+neighborhoods+side_effects`: [`Postgres`], and the caches that it holds and that load through it.
-//! 7. `owners`, `keys`, `foreign_keys`, `stored_code`: who may run a table's code; its keys; the views, routines and triggers.
+//! 7. `owners`, `table_facts`, `table_columns`, `keys`, `foreign_keys`, `stored_code`: who may run a table's code; its properties, columns and keys; the views, routines and triggers.
 //! 8. `neighbors`: the code that a write runs across its foreign keys.
 //! 9. `batch`: several statements in one round trip.
 //! 10. `pool`, `surroundings`: the connection pools; poolers and publications.
@@ -67,6 +67,8 @@ mod server;
 mod side_effects;
 mod stored_code;
 mod surroundings;
+mod table_columns;
+mod table_facts;
 #[cfg(test)]
 mod tests;
 mod tx;

@@ -46,21 +46,23 @@ pub(super) const QUERY: &str = concat!(
     " OR (SELECT relkind NOT IN ('r', 'p') FROM pg_class WHERE oid = to_regclass($1)) \
         UNION ALL SELECT c.oid FROM cascades c WHERE c.child AND EXISTS (SELECT FROM pg_trigger g \
             WHERE g.tgrelid = c.oid AND NOT g.tgisinternal AND g.tgenabled <> 'D' AND g.tgtype & 2 = 0)) \
-    SELECT r.rolname::text, ",
+    SELECT r.rolname::text AS owner, ",
     is_privileged!(),
-    ", current_setting('is_superuser')::bool OR has_database_privilege(current_database(), 'TEMP') \
+    " AS is_privileged, current_setting('is_superuser')::bool OR has_database_privilege(current_database(), 'TEMP') \
         AND has_database_privilege(r.oid, current_database(), 'TEMP') AND pg_has_role(r.oid, \
-        CASE WHEN current_setting('server_version_num')::int4 < 160000 THEN 'MEMBER' ELSE 'SET' END), \
+        CASE WHEN current_setting('server_version_num')::int4 < 160000 THEN 'MEMBER' ELSE 'SET' END) AS is_reachable, \
     ARRAY(SELECT DISTINCT r.rolname::text FROM pg_class o JOIN pg_roles r ON r.oid = o.relowner \
         WHERE o.oid = ANY (ARRAY(TABLE with_code)) AND NOT ",
     is_privileged!(),
-    " ORDER BY 1), current_user::text, \
-    has_table_privilege(c.oid, 'INSERT') AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE'), \
-    EXISTS (TABLE with_code), EXISTS (SELECT FROM (TABLE expressions \
+    " ORDER BY 1) AS authors, current_user::text AS service_account, \
+    has_table_privilege(c.oid, 'INSERT') AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE') \
+        AS may_write, \
+    EXISTS (TABLE with_code) AS has_code, EXISTS (SELECT FROM (TABLE expressions \
             UNION ALL SELECT conbin::text FROM pg_constraint WHERE contypid = ANY (ARRAY(TABLE types))) e(x) \
         WHERE x ~ 'SQLVALUEFUNCTION|COERCEVIAIO|ROWCOMPARE' OR EXISTS (SELECT FROM ",
     functions_in_x!(),
-    " WHERE p.provolatile <> 'i')) FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner WHERE c.oid = to_regclass($1)"
+    " WHERE p.provolatile <> 'i')) AS depends_on_session \
+    FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner WHERE c.oid = to_regclass($1)"
 );
 
 /// The tables that `doctor` examines: those in the schemas `$1`, or all if that is empty.
@@ -92,10 +94,12 @@ impl RunAs {
     /// Reads the results of [`QUERY`] and [`neighbors::AUTHORS`].
     fn read(row: Option<&Row>, of_neighbors: &[Row], trusted: &TrustedOwners) -> Result<Self, Error> {
         let Some(row) = row else { return Ok(Self::TableGone) };
-        let (owner, privileged, reachable): (String, bool, bool) =
-            (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
-        let (mut authors, service): (Vec<String>, &str) = (row.try_get(3)?, row.try_get(4)?);
-        if !row.try_get::<_, bool>(5)? {
+        let owner: String = row.try_get("owner")?;
+        let privileged: bool = row.try_get("is_privileged")?;
+        let reachable: bool = row.try_get("is_reachable")?;
+        let mut authors: Vec<String> = row.try_get("authors")?;
+        let service: &str = row.try_get("service_account")?;
+        if !row.try_get::<_, bool>("may_write")? {
             let (owner, service) = (quote(&owner), quote(service));
             return Ok(Self::Refused(format!(
                 "the service account may not write it. Run GRANT pg_write_all_data TO {service}, or GRANT {owner} TO {service}"
@@ -182,22 +186,23 @@ impl Session {
     ) -> Result<(RunAs, Dependence), BackendError> {
         let client = self.ask();
         let found = async {
-            let ((statement, authors), params) = (client.owner_queries().await?, [&table as _]);
+            let queries = client.catalog_queries().await?;
+            let params = [&table as _];
             let ask_of_neighbors = async {
                 match access {
                     Access::Read => Ok(Vec::new()),
-                    Access::Write => client.query(authors, &[&table, &trusted.roles]).await,
+                    Access::Write => client.query(&queries.authors, &[&table, &trusted.roles]).await,
                 }
             };
             let (locked, row, of_neighbors) = tokio::join!(
                 client.batch_execute(lock),
-                client.query_opt(statement, &params),
+                client.query_opt(&queries.owner, &params),
                 ask_of_neighbors
             );
             let (row, of_neighbors) = (locked.and(row)?, of_neighbors?);
             let dependence = match &row {
-                Some(row) if row.try_get(6)? => Dependence::Code,
-                Some(row) if row.try_get(7)? => Dependence::Session,
+                Some(row) if row.try_get("has_code")? => Dependence::Code,
+                Some(row) if row.try_get("depends_on_session")? => Dependence::Session,
                 Some(_) | None => Dependence::Row,
             };
             Ok((RunAs::read(row.as_ref(), &of_neighbors, trusted)?, dependence))

@@ -92,11 +92,28 @@ impl managed::Manager for Manager {
 /// of each, some 50 kB, until the connection ends, and gets slower with each.
 const MAX_OWNER_FUNCTIONS: u32 = 500;
 
+/// The prepared queries that describe a table. All but the last two take its OID.
+pub(super) struct CatalogQueries {
+    pub table: Statement,
+    pub columns: Statement,
+    pub keys: Statement,
+    /// The foreign keys that reference it.
+    pub children: Statement,
+    /// Its own foreign keys.
+    pub parents: Statement,
+    pub forms: Statement,
+    pub types: Statement,
+    pub properties: Statement,
+    pub owner: Statement,
+    /// The roles whose code a write may run in other tables.
+    pub authors: Statement,
+}
+
 /// A connection and its prepared statements.
 pub(super) struct Connection {
     client: Client,
     /// The catalog queries, which take longer to plan than to run.
-    pub catalog: OnceCell<Vec<Statement>>,
+    pub catalog: OnceCell<CatalogQueries>,
     pub statements: PreparedStatements,
     /// The server's process id.
     pub pid: OnceCell<i32>,
