@@ -4,7 +4,7 @@
 //! Tokens are random, so a fast hash is enough.
 
 use sha2::{Digest, Sha256};
-use std::fmt::{self, Write};
+use std::fmt;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use subtle::ConstantTimeEq;
@@ -121,13 +121,11 @@ fn parse(line: &str) -> Option<(Holder, Hash)> {
     let (name, role, hash) = (words.next()?, words.next()?, words.next()?);
     let role = [Role::Monitor, Role::View, Role::Operate].into_iter().find(|known| known.as_str() == role)?;
     let hex = hash.strip_prefix("sha256:")?;
-    let mut hash = [0; 32];
-    if words.next().is_some() || hex.len() != 64 || !hex.is_ascii() {
+    // The decoder would accept a prefix `0x`.
+    if words.next().is_some() || !const_hex::check_raw(hex) {
         return None;
     }
-    for (byte, at) in hash.iter_mut().zip((0..64).step_by(2)) {
-        *byte = u8::from_str_radix(&hex[at..at + 2], 16).ok()?;
-    }
+    let hash = const_hex::decode_to_array(hex).ok()?;
     Some((Holder { name: self::name(name).ok()?, role }, hash))
 }
 
@@ -144,20 +142,13 @@ fn hash(token: &str) -> Hash {
     Sha256::digest(token.as_bytes()).into()
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
 /// A new token, which is shown only once.
 pub struct Token(String);
 
 impl Token {
     /// Generates a token.
     pub fn random() -> Self {
-        Self(format!("{PREFIX}{}", hex(&rand::random::<[u8; RANDOM]>())))
+        Self(format!("{PREFIX}{}", const_hex::encode(rand::random::<[u8; RANDOM]>())))
     }
 
     /// The token's text.
@@ -167,7 +158,7 @@ impl Token {
 
     /// Its line in the file.
     pub fn line(&self, holder: &Holder) -> String {
-        format!("{} {} sha256:{}", holder.name, holder.role.as_str(), hex(&hash(&self.0)))
+        format!("{} {} sha256:{}", holder.name, holder.role.as_str(), const_hex::encode(hash(&self.0)))
     }
 }
 

@@ -17,6 +17,7 @@
 
 use super::column::is_number;
 use atone_sql::{
+    decode_hex,
     mysql::sql::{SqlMode, tokens},
     table::{ColumnKind, Moment, Storage, Table},
     token::Kind,
@@ -87,10 +88,6 @@ impl<'a> Form<'a> {
             Self::Integer
         }
     }
-}
-
-fn decode_hex(digits: &[u8]) -> Option<Vec<u8>> {
-    digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()).collect()
 }
 
 /// Whether any literal can prove the image of this column.
@@ -205,14 +202,9 @@ fn is_iso_time(kind: &ColumnKind, storage: Storage, text: &[u8]) -> bool {
 
 /// Whether `year-month-day` is a day of the calendar. In some modes, CAST and INSERT treat other dates differently.
 fn is_valid_date(text: &str) -> bool {
-    let parts: Result<Vec<u16>, _> = text.split('-').map(str::parse).collect();
+    let parts: Result<Vec<i16>, _> = text.split('-').map(str::parse).collect();
     let Ok(&[year @ 1000..=9999, month @ 1..=12, day @ 1..=31]) = parts.as_deref() else { return false };
-    let is_leap_year = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-    match month {
-        2 => day <= 28 + u16::from(is_leap_year),
-        4 | 6 | 9 | 11 => day <= 30,
-        _ => true,
-    }
+    jiff::civil::Date::new(year, month as i8, day as i8).is_ok()
 }
 
 /// Whether the text matches a pattern, in which `#` is a digit and `x` a lowercase hexadecimal digit.

@@ -131,8 +131,7 @@ impl Method {
     /// on demand it by default. None unless `stored` is the hash of a `mysql_native_password`.
     pub fn certificate_proof(&self, stored: &[u8], certificate: &[u8]) -> Option<Vec<u8>> {
         let digits = stored.strip_prefix(b"*").filter(|_| self.name == b"mysql_native_password")?;
-        let byte = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-        let hash: Vec<u8> = digits.chunks(2).map(byte).collect::<Option<_>>()?;
+        let hash = atone_sql::decode_hex(digits)?;
         let digest = Sha256::digest([&hash[..], &self.nonce, &Sha256::digest(certificate)].concat());
         Some(format!("\x01{digest:X}").into_bytes())
     }
