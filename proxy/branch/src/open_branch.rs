@@ -80,7 +80,7 @@ impl OpenBranch {
                     "cannot write in global transaction {xid}, so the local transaction was rolled back. Reconnect and retry. Cause: {error}"
                 );
                 let error = ClientError::new(ErrorKind::Unavailable, message);
-                write_log.failed(&error);
+                write_log.note_error(&error);
                 // Nobody listens if the session has ended.
                 let _ = gate.send(Err(encode(&error)));
                 return coordinator.complete_branch(key);

@@ -446,7 +446,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
                 Ok(CommitOutcome::Committed(answer))
             }
             Ok(CommitAttempt::Unconfirmed(answer)) => {
-                self.write_log.committed(Some(id));
+                self.write_log.note_commit(Some(id));
                 self.coordinator.report_unconfirmed(self.xid, id);
                 Ok(CommitOutcome::Committed(answer))
             }
@@ -479,7 +479,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
 
     /// The report is valid only for the server that acknowledged the COMMIT.
     fn report_committed(&self, id: BranchId, primary: &str) {
-        self.write_log.committed(Some(id));
+        self.write_log.note_commit(Some(id));
         self.coordinator.report_committed(self.xid, id, self.backend.name(), primary);
     }
 

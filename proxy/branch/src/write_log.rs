@@ -1,5 +1,9 @@
-//! The writes of a session's local transaction, by their shapes. It reports those that fail because of Atone, so that an
-//! application which swallows the error cannot commit without them, and those that commit, which may be repetitions.
+//! Reports a session's failed and committed writes to the coordinator, so that an application cannot swallow one of Atone's errors
+//! and commit without that write.
+//!
+//! A strict transaction cannot commit after Atone has failed one of its writes, until the application has *repeated* that write and
+//! committed it. That *withdraws* the failure. A repetition is recognized by its *shape*, which is the statement without its values.
+//! After a refusal it must have the same *exact id*, a hash of the shape and the values.
 //!
 //! An error may cost the local transaction its earlier writes too, so they are reported with it. If they survive, their
 //! commit withdraws them again.
@@ -188,7 +192,7 @@ impl WriteLog {
 
     /// The statement is about to write or lock rows, in a global transaction or not. Returns false if the branch has
     /// had a statement of the same shape.
-    pub fn writes(&self, is_global: bool) -> bool {
+    pub fn note_write(&self, is_global: bool) -> bool {
         let mut state = self.state();
         let Some(running) = state.running.as_ref().filter(|_| state.writing.is_none()) else { return true };
         let shape = running.shape().clone();
@@ -208,7 +212,7 @@ impl WriteLog {
     }
 
     /// The local transaction has committed, as this branch if it has one.
-    pub fn committed(&self, branch: Option<BranchId>) {
+    pub fn note_commit(&self, branch: Option<BranchId>) {
         let mut state = self.state();
         // After a rollback, only the statement that the proxy has run again has committed.
         let was_rolled_back = std::mem::take(&mut state.is_rolled_back);
@@ -252,7 +256,7 @@ impl WriteLog {
 
     /// The commit has failed, but the client is told that it succeeded. A later write of the same shape is then no repetition.
     /// A branch that fails without writes makes its transaction rollback-only.
-    pub fn lost_unnoticed(&self) {
+    pub fn note_unnoticed_commit_failure(&self) {
         self.state().writes.clear();
     }
 
@@ -262,11 +266,14 @@ impl WriteLog {
     }
 
     /// The client is to get this error. It gets nothing more before the coordinator knows.
-    pub fn failed(&self, error: &ClientError) {
+    pub fn note_error(&self, error: &ClientError) {
         let metrics = self.resource.backend.metrics();
         metrics.deadlocks.inc_by(u64::from(error.counted_as() == Some(ErrorKind::Deadlock)));
         metrics.lock_timeouts.inc_by(u64::from(error.counted_as() == Some(ErrorKind::LockTimeout)));
-        let (Some(cause), mut state) = (cause_of(error.kind()), self.state()) else { return };
+
+        // Only errors that Atone itself causes are reported.
+        let Some(cause) = cause_of(error.kind()) else { return };
+        let mut state = self.state();
         state.has_failed = true;
         let xid = state.lost_tag.take().or(state.xid);
         if let Read::Running(xid, id) = state.read
@@ -275,7 +282,8 @@ impl WriteLog {
             state.read = Read::Failed(xid, id);
         }
         let is_failed_read = matches!(state.read, Read::Failed(..));
-        // A read is refused as unsupported if it may write.
+
+        // Find the failed statement, unless it is one that does not count. A read is refused as unsupported if it may write.
         let counts =
             |shape: &Arc<Shape>| shape.writes || is_failed_read || error.kind() == ErrorKind::Unsupported;
         let shape = state.running.as_ref().map(|running| running.shape().clone()).filter(counts);
@@ -287,15 +295,19 @@ impl WriteLog {
                 self.resource.backend.write_counts().count(&self.activity.account(), shape, Counted::Refused);
             }
         }
+
+        // A NOWAIT statement has asked for its lock error, so only a refusal of it is reported.
         let is_exempt = cause != Cause::Refused && shape.as_ref().is_some_and(|shape| shape.is_nowait);
         let Some(xid) = xid.filter(|xid| self.is_strict(*xid) && !is_exempt) else { return };
         let is_refusal = cause == Cause::Refused;
         let own = shape.map(|shape| {
             let key = error.key().filter(|key| is_own_row(key, &shape)).cloned();
-            // Nothing repeats a refused statement whose values are not known.
+            // Nothing repeats a refused statement whose values are not known. It gets the bitwise complement of its shape's id.
             let id = if is_refusal { state.exact_id.unwrap_or(!shape.id) } else { shape.id };
             FailedWrite { key, ..self.failed_write(&Write { shape, id }, cause) }
         });
+
+        // The earlier writes of the local transaction may be lost with it, so they are reported too.
         let earlier = if is_refusal { &state.writes.exact } else { &state.writes.shapes };
         let earlier = earlier.iter().map(|write| self.failed_write(write, cause));
         let writes = Vec::from_iter(own.into_iter().chain(earlier));

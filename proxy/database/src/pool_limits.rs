@@ -17,8 +17,11 @@ const UNPOOLED: usize = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PoolLimits {
+    /// For undos and other transactions of the service account.
     pub transactions: usize,
+    /// For single queries, mostly on the catalog.
     pub queries: usize,
+    /// For *holds*: the short row locks that make a SKIP LOCKED read skip globally locked rows. See `crate::hold`.
     pub holds: usize,
     /// PostgreSQL: for finishing XA branches. Without such branches it stays unused.
     pub finishers: usize,
@@ -31,11 +34,12 @@ impl PoolLimits {
     pub(crate) fn new(account: &Account, allowed: Option<usize>) -> Self {
         let total = account.max_connections.min(allowed.unwrap_or(usize::MAX));
         let mut limits = Self::divide(total.saturating_sub(UNPOOLED), account.idle_timeout);
+        // PostgreSQL finishes XA branches on a pool of its own, which gets half of the holds' share.
         if account.dialect == Dialect::Postgres && account.mode.may_prepare() {
             limits.finishers = (limits.holds / 2).max(1);
             limits.holds = (limits.holds - limits.finishers).max(1);
         }
-        // The connection for wait locks counts as a hold.
+        // One connection keeps the user-level locks for which clients' sessions wait (`service::wait_locks`). It comes out of that share too.
         limits.holds = (limits.holds - 1).max(1);
         limits
     }

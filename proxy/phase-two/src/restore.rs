@@ -3,8 +3,8 @@
 //! 1. Try to insert the *guard row*, which has the key of the branch's undo record. If that succeeds, the branch has not committed, and
 //!    now it never can.
 //! 2. Otherwise read the undo record, and verify its signature.
-//! 3. Lock the rows, check them for dirty writes, restore them and verify the result. `batched` does that in one round trip for a small,
-//!    simple branch. `stepwise` does it for all others, and whenever the rows are not as the branch has left them.
+//! 3. Lock the rows, check them for dirty writes, restore them and verify the result. `batched` sends the statements of a small,
+//!    simple branch together. `stepwise` does it for all others, and whenever the rows are not as the branch has left them.
 //! 4. Mark the record as undone, and commit.
 
 use super::{

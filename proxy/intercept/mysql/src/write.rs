@@ -43,7 +43,7 @@ pub(crate) async fn run_write(
         if !may_read_undecided && let Some(_running) = admit_unchecked(link, statement).await {
             return link.relay(&statement.command).await.map(|_| Attempt::Answered);
         }
-        tx.binding.write_log.writes(false);
+        tx.binding.write_log.note_write(false);
     }
     // A client that tracks its transaction's state would see any query of the proxy in it.
     if scope == Scope::Local && link.state.is_tracked() && !link.state.autocommits() {

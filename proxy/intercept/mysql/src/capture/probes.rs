@@ -1,4 +1,7 @@
-//! Looks up the unique values that the rows of an INSERT give.
+//! Finds the existing rows that have the unique values of an INSERT's rows, and which of those values each has.
+//!
+//! Where it can, the proxy matches them *by spelling*: it compares the literals with the row's image. That decides for integers. Equal
+//! strings may be spelled differently, so the remaining values go into a *probe*, a query in which the server compares them.
 
 use super::write_error::{WriteError, altered, rows_of};
 use crate::{
@@ -116,11 +119,11 @@ pub(crate) async fn find_by_values(
 
     // The server compares the others, and the strings that a row may have in another spelling.
     let matched: HashSet<UniqueValue> = hits.iter().flat_map(|hit| &hit.lookups).copied().collect();
-    let is_open = |lookup: &&Lookup| {
+    let needs_server = |lookup: &&Lookup| {
         !by_spelling(lookup) || lookup.spelling != Spelling::Decides && !matched.contains(&lookup.id)
     };
-    let open = Vec::from_iter(lookups.iter().filter(is_open));
-    hits.extend(match_on_server(link, probes, &open, reader).await?);
+    let remaining = Vec::from_iter(lookups.iter().filter(needs_server));
+    hits.extend(match_on_server(link, probes, &remaining, reader).await?);
     Ok(hits)
 }
 
@@ -175,6 +178,7 @@ async fn match_on_server(
     let mut hits = Vec::new();
     for (batch, rows) in batches.into_iter().zip(results) {
         for mut row in rows {
+            // The last column has a digit for each value, which is 1 if the row has it.
             let digits = row.pop().flatten().unwrap_or_default();
             let own = batch.iter().zip(digits.iter()).filter(|(_, has)| **has == b'1');
             let lookups = own.map(|(lookup, _)| lookup.id).collect();

@@ -53,7 +53,7 @@ pub(crate) async fn run_commit(
     }
     let Some(branch) = tx.branch.take() else {
         if tx.relay(link, command).await? {
-            tx.binding.write_log.committed(None);
+            tx.binding.write_log.note_commit(None);
             tx.binding.open_branch.complete();
         }
         return Ok(());

@@ -1,5 +1,9 @@
 //! Relays authentication packets until the server accepts or rejects the client. If only one of the two
 //! connections is secure, a full password is re-encoded in between (`wire::mysql::auth`).
+//!
+//! The server sees the proxy's address and connection, which *mask* the client's. Where that could admit a client wrongly, the proxy
+//! checks the account itself: before the exchange if the user name decides, and otherwise after the server's OK. For a MariaDB client
+//! on TLS, it also adds a proof of its certificate to that OK.
 
 use super::access::{AccountCheck, Precheck, current_user};
 use crate::{
@@ -75,24 +79,35 @@ impl AuthExchange<'_> {
             masking: frontend.route.masking(self.origin, self.client, self.database),
             user: user.split(|byte| *byte == 0).next().unwrap_or_default(),
         };
-        let must_check = check.masking.any();
-        let proves = self.client.is_tls() && frontend.mysql.is_mariadb();
-        let known = match if must_check || proves { check.before().await } else { Precheck::Undecided } {
+        let must_check_account = check.masking.any();
+        let needs_certificate_proof = self.client.is_tls() && frontend.mysql.is_mariadb();
+
+        // Look at the accounts with this user name. That decides if all of them admit the client, or none.
+        let precheck = if must_check_account || needs_certificate_proof {
+            check.before().await
+        } else {
+            Precheck::Undecided
+        };
+        let admitted_logins = match precheck {
             Precheck::Admit(logins) => Some(logins),
-            Precheck::Refuse(error) if must_check => return self.fail(&error).await,
+            Precheck::Refuse(error) if must_check_account => return self.fail(&error).await,
             Precheck::Refuse(_) | Precheck::Undecided => None,
         };
-        let checks_later = must_check && known.is_none();
+        let checks_later = must_check_account && admitted_logins.is_none();
+
+        // Relay the exchange.
         self.database.write(request).await?;
         let ok = match self.relay(checks_later).await? {
             Ending::Ok(ok) => ok,
             Ending::Error(error) => return self.send_to_client(&error).await.map(|()| AuthOutcome::Refused),
             Ending::Failure(error) => return self.fail(&error).await,
         };
-        let mut logins = known.unwrap_or_default();
-        let ambiguous =
+
+        // Ask the server which account it has chosen, if the check or the proof depends on that.
+        let mut logins = admitted_logins.unwrap_or_default();
+        let is_hash_unknown =
             logins.is_empty() || logins.iter().any(|login| login.password_hash != logins[0].password_hash);
-        if checks_later || proves && ambiguous {
+        if checks_later || needs_certificate_proof && is_hash_unknown {
             match check.after(&current_user(self.database, self.capabilities).await?).await {
                 Ok(login) => logins = vec![login],
                 Err(error) if checks_later => {
@@ -103,13 +118,19 @@ impl AuthExchange<'_> {
                 Err(_) => logins.clear(),
             }
         }
+
+        // Give the client the server's OK.
         let parsed = OkPacket::read(&ok).ok_or_else(|| malformed("a short OK packet"))?;
-        let proof = logins.first().filter(|_| proves).and_then(|login| self.certificate_proof(login));
+        let proof = logins
+            .first()
+            .filter(|_| needs_certificate_proof)
+            .and_then(|login| self.certificate_proof(login));
         let ok = proof.map_or_else(|| ok.to_vec(), |proof| with_info(&ok, parsed.status_at, &proof));
         self.send_to_client(&ok).await?;
         Ok(AuthOutcome::Accepted(parsed.status))
     }
 
+    /// MariaDB's proof that the proxy's certificate belongs to a server that knows the account's password hash.
     fn certificate_proof(&self, login: &Login) -> Option<Vec<u8>> {
         let certificate = self.frontend.route.client_tls.as_ref()?.certificate();
         self.method.certificate_proof(&login.password_hash, &certificate)
@@ -121,7 +142,7 @@ impl AuthExchange<'_> {
         let legs = legs(self.frontend, self.client, self.database);
         let mut clients_turn = false;
         loop {
-            while (clients_turn || !in_turns) && whole(self.client.arrived()) {
+            while (clients_turn || !in_turns) && has_whole_frame(self.client.arrived()) {
                 let packet = self.client.packet(HANDSHAKE_LIMIT).await?;
                 self.to_client = packet.sequence.wrapping_add(1);
                 let action = self.method.on_client(&packet.payload, legs);
@@ -137,7 +158,7 @@ impl AuthExchange<'_> {
                 more = self.client.fill() => if !more? { return Err(io::ErrorKind::UnexpectedEof.into()) },
                 more = self.database.fill() => if !more? { return Err(io::ErrorKind::UnexpectedEof.into()) },
             }
-            while whole(self.database.arrived()) {
+            while has_whole_frame(self.database.arrived()) {
                 let packet = self.database.packet(HANDSHAKE_LIMIT).await?;
                 self.to_database = packet.sequence.wrapping_add(1);
                 match (self.method.on_database(&packet.payload, legs), packet.payload.first()) {
@@ -201,6 +222,6 @@ impl AuthExchange<'_> {
 }
 
 /// Whether a complete frame is buffered.
-fn whole(bytes: &[u8]) -> bool {
+fn has_whole_frame(bytes: &[u8]) -> bool {
     packet::header(bytes).is_some_and(|(length, _)| bytes.len() >= packet::HEADER + length)
 }

@@ -565,7 +565,7 @@ impl Link {
         if failure.kind() == ErrorKind::TransactionTooLarge && self.server.packets.buffered.was_refused() {
             return self.error_payload(&ClientError::out_of_memory());
         }
-        self.write_log.failed(failure);
+        self.write_log.note_error(failure);
         error::payload(failure)
     }
 

@@ -60,7 +60,7 @@ impl Interrupts {
             && let Some(cycle) = gate.cycle().await
         {
             let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
-            write_log.failed(&failure);
+            write_log.note_error(&failure);
             let failure = self.deadlock.insert(failure.repeated());
             return ServerError { code: error::code(failure), payload: error::payload(failure).into() };
         }
@@ -72,7 +72,7 @@ impl Interrupts {
         {
             let failure = error::rolled_back(&format!("rows of {table} were undone after its snapshot"));
             if let Some((_, write_log)) = &self.gate {
-                write_log.failed(&failure);
+                write_log.note_error(&failure);
             }
             return ServerError { code: error::code(&failure), payload: error::payload(&failure).into() };
         }

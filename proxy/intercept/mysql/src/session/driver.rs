@@ -169,7 +169,7 @@ impl Session {
         let command = &statement.command;
         let is_global = tx.scope() == Scope::Global;
         if matches!(route, Route::Unparsed | Route::Fenced) && rerun.begin() {
-            tx.binding.write_log.writes(false);
+            tx.binding.write_log.note_write(false);
         } else if matches!(route, Route::Control(_)) {
             tx.used.uses_only(None);
         }

@@ -90,7 +90,7 @@ impl Session {
             && self.link.state.aborted().is_none()
         {
             // A write that changes no row has no phase one.
-            self.tx.binding.write_log.committed(None);
+            self.tx.binding.write_log.note_commit(None);
         }
         let writes = self.tx.branch.as_ref().is_some_and(Branch::has_writes);
         self.tx.binding.open_branch.after_statement(continues, writes, &mut self.link.client);

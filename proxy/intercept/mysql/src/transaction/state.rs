@@ -261,7 +261,7 @@ impl Transaction {
     /// Records a write or locking read of a global transaction.
     pub(crate) fn show_statement(&self, plan: &Plan) {
         if let Some(xid) = self.binding.xid() {
-            let is_new = self.binding.write_log.writes(true);
+            let is_new = self.binding.write_log.note_write(true);
             self.binding.activity().note_statement(xid, is_new.then(|| plan.shown()));
         }
     }

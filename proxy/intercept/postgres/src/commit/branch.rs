@@ -228,7 +228,7 @@ impl Local for LocalCommit<'_> {
             && matches!(attempt, CommitAttempt::Done(_) | CommitAttempt::Unconfirmed(_))
             && let Some(undone) = probe_commit(link).await?
         {
-            self.write_log.lost_unnoticed();
+            self.write_log.note_unnoticed_commit_failure();
             attempt = undone;
         }
         link.statements.own.answered(false);

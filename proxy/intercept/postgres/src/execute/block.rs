@@ -76,7 +76,7 @@ async fn commit_unwritten(
         match link.block.has_failed() {
             true => txn.binding.open_branch.roll_back(&mut link.client),
             false => {
-                txn.binding.write_log.committed(None);
+                txn.binding.write_log.note_commit(None);
                 txn.binding.open_branch.complete();
             }
         }

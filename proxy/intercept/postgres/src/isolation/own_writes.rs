@@ -1,4 +1,8 @@
-//! Statements in XA branches: those that need no row counters, and reads that may miss a prepared branch of their own transaction.
+//! Keeps a global transaction from silently missing its own writes in XA mode, where a prepared branch is invisible until the commit.
+//!
+//! [`note_self_contained_statement`] records a write or locking read that can reach only the tables that it names. Any other statement's
+//! tables are found by the *row counters*, the server's counts of changed rows. [`check_read`] then fails a read that may concern the
+//! rows of such a branch.
 
 use crate::{
     catalog::backend_of,
@@ -17,10 +21,12 @@ use std::sync::Arc;
 const INTEGER_TYPES: [u32; 3] = [20, 21, 23];
 const TEXT_TYPES: [u32; 2] = [25, 1043];
 const UUID_TYPE: u32 = 2950;
+/// The type of a parameter that the client has left to the server.
+const UNSPECIFIED_TYPE: u32 = 0;
 
 /// In `mode = "xa"`, makes the local transaction a branch for a write or locking read whose tables are known from its text. Returns
 /// their versions, or `None` if the statement may have other effects, which the row counters must then show.
-pub(crate) async fn note_plain_statement(
+pub(crate) async fn note_self_contained_statement(
     link: &Link,
     txn: &mut Transaction,
     execution: &Execution,
@@ -79,7 +85,7 @@ fn table_names(link: &Link, statement: &Statement) -> Vec<String> {
     }
 }
 
-/// Whether a statement reads tables. What a write misses is checked after it has run.
+/// Whether a statement reads tables, and so needs [`check_read`]. A write does not, because what it misses is checked after it has run.
 pub(crate) fn may_read_own_writes(statement: &Statement) -> bool {
     match statement.class() {
         Class::Read => statement.plan.traits.is_plain_read || statement.starts_with(&["TABLE"]),
@@ -118,7 +124,9 @@ pub(crate) async fn check_read(
         .map_err(|error| ClientError::backend(&error))?;
     for table in written.tables() {
         let is_reached = reached.iter().any(|definition| may_search(definition, table));
-        if is_reached || may_search(&text, table) && may_read(link, execution, &written, table).await? {
+        if is_reached
+            || may_search(&text, table) && may_read_written_rows(link, execution, &written, table).await?
+        {
             return Err(ClientError::missed_own_write(Some(table)).into());
         }
     }
@@ -126,7 +134,7 @@ pub(crate) async fn check_read(
 }
 
 /// Whether a statement whose text has the name of a written `table` may read one of the written rows.
-async fn may_read(
+async fn may_read_written_rows(
     link: &Link,
     execution: &Execution,
     written: &WrittenRows,
@@ -164,17 +172,17 @@ fn constant(execution: &Execution, operand: &str) -> Constant {
         return Constant::of_text(&value);
     }
     // If the server infers the type of a binary value, printable bytes may be a text as well as a number.
-    let may_be_integer = INTEGER_TYPES.contains(&kind) || kind == 0 && !is_printable;
+    let may_be_integer = INTEGER_TYPES.contains(&kind) || kind == UNSPECIFIED_TYPE && !is_printable;
     match *value {
         [a, b] if may_be_integer => Constant::of_integer(Some(i16::from_be_bytes([a, b]).into())),
         [a, b, c, d] if may_be_integer => Constant::of_integer(Some(i32::from_be_bytes([a, b, c, d]).into())),
         [a, b, c, d, e, f, g, h] if may_be_integer => {
             Constant::of_integer(Some(i64::from_be_bytes([a, b, c, d, e, f, g, h])))
         }
-        _ if value.len() == 16 && (kind == UUID_TYPE || kind == 0 && !is_printable) => {
+        _ if value.len() == 16 && (kind == UUID_TYPE || kind == UNSPECIFIED_TYPE && !is_printable) => {
             Constant::of_text(String::from_iter(value.iter().map(|byte| format!("{byte:02x}"))).as_bytes())
         }
-        _ if kind == 0 && is_printable => Constant::of_text(&value).without_integer(),
+        _ if kind == UNSPECIFIED_TYPE && is_printable => Constant::of_text(&value).without_integer(),
         _ => Constant::default(),
     }
 }

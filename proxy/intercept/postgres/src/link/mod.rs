@@ -248,7 +248,7 @@ impl Link {
 
     /// The ErrorResponse of an error that the client gets next. The running write counts as failed.
     pub(crate) fn error_response(&self, failure: &ClientError) -> Vec<u8> {
-        self.write_log.failed(failure);
+        self.write_log.note_error(failure);
         error::response(failure)
     }
 

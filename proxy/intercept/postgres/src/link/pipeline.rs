@@ -406,7 +406,7 @@ impl Pipeline {
                 match gate.cycle().await {
                     Some(cycle) => {
                         let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
-                        write_log.failed(&failure);
+                        write_log.note_error(&failure);
                         Message { tag: b'E', frame: error::response(&failure).into() }
                     }
                     None => error,

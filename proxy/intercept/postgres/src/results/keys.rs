@@ -3,7 +3,7 @@
 //! Nothing is registered, and a write that cannot be captured is not refused. Its whole table is marked instead.
 //!
 //! That is the case where RETURNING would change what the client sees: with views, rules or row security, or without
-//! the SELECT privilege.
+//! the SELECT privilege. The *row counters*, the server's counts of changed rows for each table, then show what it has written.
 
 use super::returned::{Returned, folds_of, keys_of};
 use crate::{
@@ -34,33 +34,39 @@ pub(crate) async fn record_keys(
 ) -> Result<(), ClientError> {
     let Write { verb, assigned, .. } = write;
     let verb = *verb;
-    let gone = verb == Verb::Delete;
+    let only_deletes = verb == Verb::Delete;
+
+    // Tables with more rows than were kept are marked as a whole.
     for (oid, rows) in overflow {
         writes.counters.captured(*oid, *rows, write);
-        if let Some(entry) = shared_table(link, writes, *oid).await? {
-            whole_table(writes, *oid, &entry, gone);
+        if let Some(entry) = protected_entry(link, writes, *oid).await? {
+            mark_whole_table(writes, *oid, &entry, only_deletes);
         }
     }
+
+    // Find the definition of the written table.
     let Some(target) = rows.first().map(|r| r.target) else {
         rely_if_counted(writes);
         return Ok(());
     };
     rows.iter().for_each(|row| writes.counters.captured(row.found, 1, write));
-    let Some(entry) = shared_table(link, writes, target).await? else {
+    let Some(entry) = protected_entry(link, writes, target).await? else {
         rely_if_counted(writes);
         return Ok(());
     };
     let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else {
         // A table that cannot be captured has no global locks, unless it was just altered.
-        whole_table(writes, target, &entry, gone);
+        mark_whole_table(writes, target, &entry, only_deletes);
         return Ok(());
     };
-    let mut found = BTreeSet::new();
+
+    // Compute the rows' keys. A table that inherits from this one has its own key, so it is only noted.
+    let mut heir_oids = BTreeSet::new();
     let mut keys = Vec::with_capacity(rows.len());
     let own = rows.iter().filter(|row| row.found == target || layout.partitioned);
     let folds = match folds_of(&link.resource, requested, &entry, own, true).await {
         Err(BackendError::Uncomputed(..)) => {
-            whole_table(writes, target, &entry, gone);
+            mark_whole_table(writes, target, &entry, only_deletes);
             Folds::default()
         }
         folds => folds.map_err(|e| ClientError::backend(&e))?,
@@ -71,7 +77,7 @@ pub(crate) async fn record_keys(
     };
     for row in rows {
         if row.found != target && !layout.partitioned {
-            found.insert(row.found);
+            heir_oids.insert(row.found);
             continue;
         }
         let old = row.old.convert(key_of).unwrap_or(Before::Absent);
@@ -79,34 +85,39 @@ pub(crate) async fn record_keys(
             Some(now) => keys.push(RowImages { now, old }),
             None => {
                 // The table was just altered.
-                whole_table(writes, target, &entry, gone);
+                mark_whole_table(writes, target, &entry, only_deletes);
                 return Ok(());
             }
         }
     }
+
+    // A row's key may have changed if the statement assigns it, or updates a table with triggers or without a key. Only the old
+    // rows would then show the old keys.
     let is_key = |column: &String| table.key.parts.iter().any(|p| table.columns[p.column].name == *column);
-    let always = table.auto_increment.map(|c| &table.columns[c].name);
-    let may_move = assigned.iter().any(|a| is_key(a) || Some(a) == always)
-        || (entry.as_postgres().has_triggers || table.is_keyless())
-            && (verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty());
+    let identity_column = table.auto_increment.map(|c| &table.columns[c].name);
+    let assigns_key = assigned.iter().any(|column| is_key(column) || Some(column) == identity_column);
+    let updates = verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty();
+    let may_change_keys = assigns_key || updates && (entry.as_postgres().has_triggers || table.is_keyless());
     let returns_old = rows.iter().all(|row| row.old.is_known());
-    let many = writes.check_row_limit(&link.resource, keys.len()).is_err();
-    for oid in found {
-        if let Some(child) = shared_table(link, writes, oid).await? {
-            whole_table(writes, oid, &child, gone);
+    let exceeds_row_limit = writes.check_row_limit(&link.resource, keys.len()).is_err();
+
+    // Record the keys, and mark each table of which they do not show everything.
+    for oid in heir_oids {
+        if let Some(child) = protected_entry(link, writes, oid).await? {
+            mark_whole_table(writes, oid, &child, only_deletes);
         }
     }
-    if many || may_move && !returns_old {
-        whole_table(writes, target, &entry, gone);
+    if exceeds_row_limit || may_change_keys && !returns_old {
+        mark_whole_table(writes, target, &entry, only_deletes);
     }
-    if !many {
+    if !exceeds_row_limit {
         let branch = writes.open_branch();
         branch.specific.written.insert(target, entry.name.clone());
         let at = branch.table(&entry);
         add_returned_rows(branch, at, keys, write);
         if std::mem::take(&mut branch.may_change_references) {
             // The rows' previous references are unknown.
-            whole_table(writes, target, &entry, gone);
+            mark_whole_table(writes, target, &entry, only_deletes);
         }
     }
     Ok(())
@@ -132,19 +143,20 @@ pub(crate) async fn record_uncaptured(
         }
         return Ok(());
     }
-    // Without a baseline, the counts may include the undo records of this session's earlier branches.
+    // Without a baseline, the counts may include the undo records of this session's earlier branches. It has had such branches
+    // only if it knows the server's identity.
     if uncaptured.table == UNDO_LOG && uncaptured.cumulative && !link.server.identity.is_empty() {
         return Ok(());
     }
-    if let Some(entry) = shared_table(link, writes, uncaptured.oid).await? {
-        whole_table(writes, uncaptured.oid, &entry, false);
+    if let Some(entry) = protected_entry(link, writes, uncaptured.oid).await? {
+        mark_whole_table(writes, uncaptured.oid, &entry, false);
     }
     Ok(())
 }
 
 /// A written table's catalog entry. `None`: it is excluded, temporary or new in this transaction, so it has no
 /// global locks. Fails if the session may not write it, however the statement reached it.
-async fn shared_table(
+async fn protected_entry(
     link: &Link,
     writes: &mut WriteSet,
     oid: u32,
@@ -166,12 +178,12 @@ async fn shared_table(
     }
 }
 
-/// Marks a whole table as written. If rows were only deleted (`gone`), no references were added.
-fn whole_table(writes: &mut WriteSet, oid: u32, entry: &Entry, gone: bool) {
+/// Marks a whole table as written. If rows were only deleted (`only_deletes`), no references were added.
+fn mark_whole_table(writes: &mut WriteSet, oid: u32, entry: &Entry, only_deletes: bool) {
     let branch = writes.open_branch();
     branch.specific.written.insert(oid, entry.name.clone());
     branch.specific.uncaptured.insert(entry.name.clone());
-    if !gone {
+    if !only_deletes {
         branch.specific.referred.extend(entry.parents.iter().cloned());
     }
 }

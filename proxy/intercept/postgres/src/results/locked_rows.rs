@@ -35,12 +35,13 @@ pub(crate) async fn check_locked_rows(
         let limit = link.resource.max_rows;
         return Err(ClientError::too_large(&format!("the read would lock over {limit} rows (max_rows)")));
     }
+
+    // Find each row's key. Where there is none, its whole table is checked.
     let resource = link.resource.clone();
-    let mut tables = BTreeSet::new();
-    let mut taken = Vec::new();
-    let mut target = BTreeSet::new();
-    target.extend(rows.iter().map(|row| row.target));
-    for oid in target.iter().chain(overflow.keys()) {
+    let mut whole_tables = BTreeSet::new();
+    let mut keyed_rows = Vec::new();
+    let table_oids = BTreeSet::from_iter(rows.iter().map(|row| row.target));
+    for oid in table_oids.iter().chain(overflow.keys()) {
         // An unknown table is temporary, or new in this transaction.
         let entry = entry_of(&resource, Some(*oid)).await?;
         let Some(entry) = entry.filter(|entry| !entry.is_unprotected(&resource.rules)) else { continue };
@@ -49,7 +50,7 @@ pub(crate) async fn check_locked_rows(
             overflow.contains_key(oid) || locking.skips && entry.table.as_ref().is_ok_and(|t| t.is_keyless());
         let has_row_keys = entry.table.is_ok() && !by_table;
         let Some(layout) = entry.as_postgres().layout.as_ref().filter(|_| has_row_keys) else {
-            tables.insert(entry.name.clone());
+            whole_tables.insert(entry.name.clone());
             continue;
         };
         let of_table = || rows.iter().filter(|row| row.target == *oid);
@@ -63,49 +64,56 @@ pub(crate) async fn check_locked_rows(
                 false => keys_of(requested, &entry, &row.row, &folds),
             };
             match captured {
-                Some(captured) => taken.push((entry.clone(), captured)),
-                None => {
-                    tables.extend(entry_of(&resource, Some(row.found)).await?.map(|found| found.name.clone()))
-                }
+                Some(captured) => keyed_rows.push((entry.clone(), captured)),
+                None => whole_tables
+                    .extend(entry_of(&resource, Some(row.found)).await?.map(|found| found.name.clone())),
             }
         }
     }
+
+    // Build the request for those keys and tables.
     let shared = !locking.exclusive;
-    let mut wanted = LockRequest::tables(Tables::only(tables));
-    let keys: Vec<_> = taken.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
+    let mut wanted = LockRequest::tables(Tables::only(whole_tables));
+    let keys: Vec<_> = keyed_rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
     if shared { &mut wanted.locks.shared } else { &mut wanted.locks.exclusive }.extend(keys.iter().cloned());
     if bound {
-        txn.writes.check_row_limit(&resource, taken.len())?;
+        txn.writes.check_row_limit(&resource, keyed_rows.len())?;
     }
-    let never_waits = locking.skips || rerun.is_ok() && wanted.tables.is_empty();
-    if never_waits {
+
+    // With SKIP LOCKED, or if the read can run again and all its rows have keys, only ask which rows others hold.
+    let only_asks = locking.skips || rerun.is_ok() && wanted.tables.is_empty();
+    if only_asks {
         let limit = if rerun.is_ok() { HELD_ROWS_PER_ATTEMPT } else { 1 };
         let held = txn.lock_check(link).held_rows(wanted.clone(), keys, limit).await;
         if let Some(held) = held.map_err(|error| txn.lock_error(&error))? {
             let failure = txn.lock_error(&held.conflict);
             return match rerun {
                 Ok(()) => Ok(Some(LockedRows {
-                    rows: held.rows.iter().map(|at| taken[*at].clone()).collect(),
+                    rows: held.rows.iter().map(|at| keyed_rows[*at].clone()).collect(),
                     failure,
                 })),
                 Err(why) => Err(failure.because(why)),
             };
         }
     }
+
+    // In a global transaction, add the rows to the branch, so that its registration takes their global locks.
     if bound {
         let branch = txn.writes.open_branch();
-        for (entry, row) in taken {
+        for (entry, row) in keyed_rows {
             let at = branch.table(&entry);
             // FOR KEY SHARE lets others update the row, as a foreign key's check does.
             let keys = if locking.weak { row.references.referenced } else { vec![row.key] };
             branch.changes.extend(keys.into_iter().map(|key| Change::Locked { table: at, key, shared }));
         }
         if !link.block.is_explicit() && !locking.weak && wanted.tables.is_empty() && locking.waits {
-            // Register waits for these locks before the client gets any row.
+            // The read autocommits, so Register follows, and waits for these locks before the client gets any row.
             return Ok(None);
         }
     }
-    if !never_waits {
+
+    // Otherwise wait until no other transaction holds them. NOWAIT fails at once.
+    if !only_asks {
         let wait = if locking.waits { link.lock_wait() } else { Duration::ZERO };
         txn.lock_check(link).await_free(wanted, wait).await.map_err(|error| txn.lock_error(&error))?;
     }

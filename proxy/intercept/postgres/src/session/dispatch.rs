@@ -7,7 +7,8 @@ use crate::{
     error,
     execute::{refuse_statement, run_command, run_watched, write_with_rules},
     isolation::{
-        CheckedRead, await_children, own_writes::note_plain_statement, pass_unenlisted, refuse_stale_save,
+        CheckedRead, await_children, own_writes::note_self_contained_statement, pass_unenlisted,
+        refuse_stale_save,
     },
     link::{End, Expected, MALFORMED, Stop},
     reserve::{Reserved, reserve},
@@ -91,7 +92,7 @@ impl Session {
     async fn write<'a>(&mut self, execution: &'a Execution, reserved: Reserved) -> Result<Check<'a>, Stop> {
         let Self { link, txn, .. } = self;
         if link.resource.backend.mode() == Mode::Xa
-            && let Some(tables) = Box::pin(note_plain_statement(link, txn, execution)).await?
+            && let Some(tables) = Box::pin(note_self_contained_statement(link, txn, execution)).await?
         {
             stand_in::open_write(link, execution, tables);
             return self.run_unchanged(Unchanged::BY_TEXT, execution, reserved).await;
@@ -115,7 +116,7 @@ impl Session {
         let Self { link, txn, .. } = self;
         let statement = &execution.statement;
         if link.resource.backend.mode() == Mode::Xa
-            && Box::pin(note_plain_statement(link, txn, execution)).await?.is_some()
+            && Box::pin(note_self_contained_statement(link, txn, execution)).await?.is_some()
         {
             return self.run_unchanged(Unchanged::BY_TEXT, execution, reserved).await;
         }

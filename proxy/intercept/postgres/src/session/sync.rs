@@ -138,7 +138,7 @@ impl Session {
         let Self { link, txn, .. } = self;
         if status == Some(IDLE) && !link.skips() {
             // A write that changes no row has no phase one.
-            txn.binding.write_log.committed(None);
+            txn.binding.write_log.note_commit(None);
         }
         txn.binding.write_log.statement_ended();
         if link.skips() {

@@ -76,7 +76,8 @@ fn two_integers(after_function: &[u8]) -> Option<[u32; 2]> {
     is_binary.then(|| [u32::from_be_bytes(*first), u32::from_be_bytes(*second)])
 }
 
-/// Notes a counted change, if it is one of large objects. `all` are the changes that the same comparison has found.
+/// Notes a change that the row counters show, and returns whether it belongs to large objects. `all` are the changes of all tables in
+/// the same reading of the counters.
 pub(crate) fn note_counted(
     writes: &mut LargeObjectWrites,
     change: &UncapturedChange,
@@ -85,12 +86,15 @@ pub(crate) fn note_counted(
     match change.oid {
         OBJECTS => writes.created += change.versions.created,
         PAGES => {
+            // An insert creates a row version, a delete removes one, and an update does both. So changes beyond the created versions
+            // are deletes, and those beyond the removed versions are inserts.
             let has_deleted = change.counted > change.versions.created;
-            let has_removed = change.versions.removed > 0;
+            let has_updated_or_deleted = change.versions.removed > 0;
             let has_new_object = writes.created > 0 || all.iter().any(|other| other.oid == OBJECTS);
             writes.counted_pages += change.counted.saturating_sub(change.versions.removed);
-            writes.has_overwritten_page |= has_removed;
-            writes.has_other_change |= has_deleted || has_removed && !has_new_object;
+            writes.has_overwritten_page |= has_updated_or_deleted;
+            // An overwritten page may belong to a new object, but only if there is one.
+            writes.has_other_change |= has_deleted || has_updated_or_deleted && !has_new_object;
             return true;
         }
         // Each new object has an owner.

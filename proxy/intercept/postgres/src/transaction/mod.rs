@@ -117,7 +117,7 @@ impl Transaction {
 
     /// Records a write or locking read.
     pub(crate) fn show_statement(&self, statement: &Statement) {
-        let is_new = self.binding.write_log.writes(self.binding.is_bound());
+        let is_new = self.binding.write_log.note_write(self.binding.is_bound());
         if let Some(xid) = self.binding.xid() {
             let activity = self.binding.activity();
             if let Some(trace) = statement.traceparent() {
