@@ -9,14 +9,17 @@ use std::process::Command;
 
 const INSTALL: &str = r#"(cd files; sha256sum --check SHA256SUMS)
     tar -xzf files/atone-v$VERSION-linux-*.tar.gz --strip-components 1
-    ls atone-proxy.service atone-tc.service
+    ls atone-proxy.service atone-tc.service alerts.yml docs/README.md clients/java/README.md tc-server/deploy/alerts.yml
     python3 -m venv venv
     venv/bin/pip install --quiet files/atone_client-$VERSION-*.whl SQLAlchemy 'psycopg[binary]'
     npm install --silent --prefix . ./files/atone-client-$VERSION.tgz
     node -e 'require("atone-client")'
     javap -cp files/atone-core-$VERSION.jar atone.Atone
     tar -xzf files/atone-go-$VERSION.tar.gz
-    go -C atone-go-$VERSION build .
+    printf 'package main\nimport _ "atone.example/atone"\nfunc main() {}\n' >main.go
+    go mod init shop
+    go mod edit -require atone.example/atone@v0.0.0 -replace atone.example/atone=./atone-go-$VERSION
+    go build -mod=mod main.go
     helm template atone files/atone-$VERSION.tgz | grep "image: \"registry.example/atone-tc:$VERSION\"""#;
 
 const APPLICATION: &str = r#"
