@@ -328,8 +328,8 @@ fn units_and_images_start_what_is_built() {
 }
 
 #[test]
-fn the_architecture_page_names_only_files_and_functions_that_exist() {
-    let page = fs::read_to_string(root().join("docs/contributing/architecture.md")).expect("the page");
+fn the_code_map_names_only_files_that_exist() {
+    let page = fs::read_to_string(root().join("docs/contributing/code-map.md")).expect("the page");
     let paths: Vec<&str> =
         page.split('`').filter(|text| text.contains('/') && text.ends_with(".rs")).collect();
     assert!(!paths.is_empty(), "the page names no files");
@@ -337,11 +337,17 @@ fn the_architecture_page_names_only_files_and_functions_that_exist() {
         paths.into_iter().filter(|path| !root().join(path).is_file()).map(str::to_owned).collect(),
         "missing files",
     );
-    let stages = page.lines().filter_map(|line| line.split_once("| `")?.1.split_once("` in `"));
-    let stages: Vec<_> = stages.filter_map(|(name, rest)| Some((name, rest.split_once('`')?.0))).collect();
+}
+
+#[test]
+fn the_tour_links_each_function_and_type_to_the_file_that_defines_it() {
+    let page = fs::read_to_string(root().join("docs/contributing/architecture.md")).expect("the page");
+    let links = page.split("[`").skip(1).filter_map(|rest| rest.split_once("`](../../"));
+    let stages: Vec<_> = links.filter_map(|(name, rest)| Some((name, rest.split_once(')')?.0))).collect();
     assert!(!stages.is_empty(), "the page names no functions");
     let is_defined = |(name, file): &&(&str, &str)| {
-        sources(file).iter().any(|source| !source.places(&format!("fn {name}(")).is_empty())
+        let forms = [format!("fn {name}("), format!("fn {name}<"), format!("struct {name}")];
+        sources(file).iter().any(|source| forms.iter().any(|form| !source.places(form).is_empty()))
     };
     none(
         stages.iter().filter(|stage| !is_defined(stage)).map(|stage| format!("{stage:?}")).collect(),

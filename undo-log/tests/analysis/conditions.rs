@@ -177,7 +177,7 @@ fn no_prefix_of_a_statement_panics() {
 /// The test of the servers' collations reads the manual's list.
 #[test]
 fn the_manual_lists_the_plain_collations() {
-    let manual = include_str!("../../../docs/isolation-rules.md");
+    let manual = include_str!("../../../docs/contributing/isolation-rules.md");
     let is_collation = |word: &&str| ["_ci", "_cs", "_bin"].iter().any(|end| word.ends_with(end));
     assert_eq!(Vec::from_iter(manual.split('`').filter(is_collation)), PLAIN_COLLATIONS);
 }

@@ -61,7 +61,7 @@ async fn an_account_with_column_grants_meets_only_the_rows_that_it_names() {
     for kind in kinds() {
         let shop = Shop::start(kind).await;
         run(&mut shop.direct().await, TABLE).await;
-        // On MySQL, an account that may not read a unique column waits for the whole table (docs/rare-cases.md).
+        // On MySQL, an account that may not read a unique column waits for the whole table (docs/contributing/rare-cases.md).
         let account = if kind.is_postgres() {
             "CREATE ROLE clerk LOGIN PASSWORD 'x'; GRANT USAGE ON SCHEMA shop TO clerk"
         } else {

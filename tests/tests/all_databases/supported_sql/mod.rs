@@ -2,14 +2,13 @@
 //! match the outcomes.
 //!
 //! `rows` lists the statements, `play` runs one row and classifies it, `mysql` and `postgres` connect to the servers,
-//! and `page` renders the result. `refusals` makes the manual's `docs/refused-sql.md` of it. With `ATONE_WRITE=1` the test rewrites both.
+//! and `page` renders the result. With `ATONE_WRITE=1` the test rewrites the page.
 
 mod mysql;
 mod outcome;
 mod page;
 mod play;
 mod postgres;
-mod refusals;
 mod rows;
 mod servers;
 
@@ -21,13 +20,6 @@ use rows::{Form, Section};
 use servers::Servers;
 
 const MATRIX: &str = "tests/supported-sql.md";
-const REFUSALS: &str = "docs/refused-sql.md";
-
-#[test]
-fn the_manual_lists_the_refusals_of_the_matrix() {
-    let matrix = std::fs::read_to_string(workspace().join(MATRIX)).expect("the matrix");
-    compare(REFUSALS, &refusals::render(&matrix));
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "full tier"]
@@ -52,7 +44,6 @@ async fn the_page_matches_the_servers() {
     assert!(wrong.is_empty(), "{} outcomes are wrong:\n\n{}", wrong.len(), wrong.join("\n\n"));
     let page = page::render(&[(&mysql, [mysql_9, maria]), (&postgres, [fifteen, eighteen])]);
     compare(MATRIX, &page);
-    compare(REFUSALS, &refusals::render(&page));
 }
 
 /// Outcomes that are neither captured, refused nor relayed.

@@ -1,4 +1,4 @@
-//! Schedules in which Atone can give a lock error or a wait that one database does not have. `docs/rare-cases.md` lists their causes.
+//! Schedules in which Atone can give a lock error or a wait that one database does not have. `docs/contributing/rare-cases.md` lists their causes.
 //!
 //! Each file in `written` has one schedule, as `ATONE_SCHEDULE_SEED` prints it, and its outcome after `expect:`. Lines with
 //! `hold:` order its race, as `holds` describes. A line with `isolation:` names a level other than the default.

@@ -9,7 +9,7 @@ use atone_tests::{
     session::Session,
 };
 
-const MANUAL: &str = include_str!("../../../../docs/isolation-rules.md");
+const MANUAL: &str = include_str!("../../../../docs/contributing/isolation-rules.md");
 
 /// Every string of up to two printable characters, and every one of three from the letters that collations join or expand.
 const STRINGS: &str = "CREATE TABLE shop.strings (s VARCHAR(3) CHARACTER SET ascii COLLATE ascii_bin) \
