@@ -11,16 +11,22 @@ use tokio_postgres::{Error, Row, types::Type};
 impl Postgres {
     pub(crate) async fn coordinators(&self, asker: &str) -> Result<Option<Known>, BackendError> {
         let query = format!(
-            "SELECT cluster, run, entry, seen > now() - interval '{} s', CASE WHEN cluster <> $1 \
-             THEN EXISTS (SELECT FROM {UNDO_LOG} WHERE status = 'NORMAL') ELSE false END FROM atone.coordinators",
+            "SELECT cluster, run, entry, seen > now() - interval '{} s' AS is_alive, CASE WHEN cluster <> $1 \
+             THEN EXISTS (SELECT FROM {UNDO_LOG} WHERE status = 'NORMAL') ELSE false END AS is_open FROM atone.coordinators",
             EXPIRY.as_secs()
         );
         let (mut session, _) = self.query_connection().await?;
         let rows = session.query(&query, &[(&asker, Type::TEXT)]).await?;
         let known = |row: &Row| {
-            let entry = row.try_get::<_, i64>(2)?.try_into().unwrap_or_default();
-            let (cluster, run) = (row.try_get(0)?, row.try_get(1)?);
-            Ok::<_, Error>(Known { cluster, run, entry, alive: row.try_get(3)?, open: row.try_get(4)? })
+            let entry = row.try_get::<_, i64>("entry")?.try_into().unwrap_or_default();
+            let (cluster, run) = (row.try_get("cluster")?, row.try_get("run")?);
+            Ok::<_, Error>(Known {
+                cluster,
+                run,
+                entry,
+                alive: row.try_get("is_alive")?,
+                open: row.try_get("is_open")?,
+            })
         };
         session.finish(rows.first().map(known).transpose())
     }

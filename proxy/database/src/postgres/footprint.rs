@@ -123,19 +123,19 @@ impl Postgres {
 
     async fn objects(&self, query: &str) -> Result<Vec<CatalogObject>, BackendError> {
         let query = format!(
-            "{WITH} SELECT n.nspname, n.nspname IN (SELECT rolname FROM pg_roles), t.name, t.written, t.referred, t.body \
+            "{WITH} SELECT n.nspname AS schema, n.nspname IN (SELECT rolname FROM pg_roles) AS is_personal, t.name, t.written, t.referred, t.body \
              FROM ({query}) t (space, name, written, referred, body) JOIN pg_namespace n ON n.oid = t.space"
         );
         let (mut session, _) = self.query_connection().await?;
         let rows = session.query(&query, &[]).await?;
         let object = |row: &Row| {
             Ok::<_, Error>(CatalogObject {
-                schema: words(row.try_get(0)?),
-                personal: row.try_get(1)?,
-                name: words(row.try_get(2)?),
-                written: row.try_get(3)?,
-                referred: row.try_get(4)?,
-                leads_to: words(row.try_get(5)?),
+                schema: words(row.try_get("schema")?),
+                personal: row.try_get("is_personal")?,
+                name: words(row.try_get("name")?),
+                written: row.try_get("written")?,
+                referred: row.try_get("referred")?,
+                leads_to: words(row.try_get("body")?),
             })
         };
         session.finish(rows.iter().map(object).collect())

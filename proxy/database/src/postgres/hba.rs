@@ -154,12 +154,20 @@ async fn read(client: &Client, user: &str) -> Result<Option<Hba>, Error> {
     }
     let mut rules = Vec::new();
     for row in client.query_typed(RULES, &[]).await? {
-        let text = |at| row.try_get::<_, Option<String>>(at).map(Option::unwrap_or_default);
-        let (address, mask) = (text(4)?, text(5)?);
+        let text = |column: &str| row.try_get::<_, Option<String>>(column).map(Option::unwrap_or_default);
+        let address = text("address")?;
+        let mask = text("netmask")?;
         let network =
             address.parse().ok().zip(mask.parse().ok()).and_then(|(a, m)| IpNet::with_netmask(a, m).ok());
-        let (line, databases, users) = (row.try_get(0)?, row.try_get(2)?, row.try_get(3)?);
-        rules.push(Rule { line, kind: text(1)?, databases, users, address, network, method: text(6)? });
+        rules.push(Rule {
+            line: row.try_get("line_number")?,
+            kind: text("type")?,
+            databases: row.try_get("database")?,
+            users: row.try_get("user_name")?,
+            address,
+            network,
+            method: text("auth_method")?,
+        });
     }
     Ok(Some(Hba { rules, proxy: about.try_get(1)?, roles: about.try_get(2)? }))
 }

@@ -30,9 +30,9 @@ const ROW_EDITORS: [&str; 5] = [
 
 /// For the table and each of its partitions: the OID, the language and source of each trigger function, and the tables to which
 /// foreign keys cascade. Those are found by their internal triggers, because `pg_constraint` has no index on the referenced table.
-const TRIGGERS: &str = "SELECT t.oid, l.lanname::text, p.prosrc, \
+const TRIGGERS: &str = "SELECT t.oid, l.lanname::text AS language_name, p.prosrc AS source, \
     ARRAY(SELECT k.conrelid FROM pg_trigger i JOIN pg_constraint k ON k.oid = i.tgconstraint WHERE i.tgrelid = t.oid \
-        AND k.confrelid = t.oid AND (k.confupdtype IN ('c', 'n', 'd') OR k.confdeltype IN ('c', 'n', 'd'))) FROM tree t \
+        AND k.confrelid = t.oid AND (k.confupdtype IN ('c', 'n', 'd') OR k.confdeltype IN ('c', 'n', 'd'))) AS cascades_to FROM tree t \
     LEFT JOIN pg_trigger g ON g.tgrelid = t.oid AND NOT g.tgisinternal AND g.tgenabled <> 'D' \
     LEFT JOIN pg_proc p ON p.oid = g.tgfoid LEFT JOIN pg_language l ON l.oid = p.prolang";
 
@@ -122,10 +122,10 @@ impl Postgres {
         let rows = session.query(&format!("{TREE}{TRIGGERS}"), &[(&oid, Type::OID)]).await?;
         let part = |row: &Row| {
             Ok::<_, Error>(Part {
-                oid: row.try_get(0)?,
-                language: row.try_get(1)?,
-                source: row.try_get(2)?,
-                cascades_to: row.try_get(3)?,
+                oid: row.try_get("oid")?,
+                language: row.try_get("language_name")?,
+                source: row.try_get("source")?,
+                cascades_to: row.try_get("cascades_to")?,
             })
         };
         session.finish(rows.iter().map(part).collect())

@@ -20,13 +20,13 @@ const TYPES: &str = concat!(
         SELECT part.oid FROM pg_type y CROSS JOIN LATERAL (",
     parts_of_y!(),
     ") part(oid) WHERE y.oid = t.oid AND y.oid >= 16384)) FROM types t) \
-    SELECT y.oid, format_type(y.oid, -1), y.typbasetype, y.typelem, y.typarray, ",
+    SELECT y.oid, format_type(y.oid, -1) AS name, y.typbasetype AS base, y.typelem AS element, y.typarray AS array_type, ",
     y_has_code!(),
     " OR y.typtype = 'd' AND NOT EXISTS (SELECT FROM pg_roles r WHERE r.oid = y.typowner AND ",
     is_privileged!(),
-    "), ARRAY(",
+    ") AS has_code, ARRAY(",
     parts_of_y!(),
-    ") FROM pg_type y WHERE y.oid = ANY (ARRAY(TABLE types))"
+    ") AS parts FROM pg_type y WHERE y.oid = ANY (ARRAY(TABLE types))"
 );
 
 /// A row of [`TYPES`].
@@ -44,12 +44,15 @@ struct Types(BTreeMap<u32, Described>);
 impl Types {
     fn read(rows: &[Row]) -> Result<Self, Error> {
         let read = |row: &Row| {
-            let (name, base, element, array) =
-                (row.try_get(1)?, row.try_get(2)?, row.try_get(3)?, row.try_get(4)?);
-            Ok((
-                row.try_get(0)?,
-                Described { name, base, element, array, has_code: row.try_get(5)?, parts: row.try_get(6)? },
-            ))
+            let described = Described {
+                name: row.try_get("name")?,
+                base: row.try_get("base")?,
+                element: row.try_get("element")?,
+                array: row.try_get("array_type")?,
+                has_code: row.try_get("has_code")?,
+                parts: row.try_get("parts")?,
+            };
+            Ok((row.try_get("oid")?, described))
         };
         rows.iter().map(read).collect::<Result<_, _>>().map(Self)
     }

@@ -19,25 +19,26 @@ const OLDEST: i32 = 150_000;
 
 pub(super) async fn check(client: &Client, name: &str) -> Result<(), BackendError> {
     let database = |error| BackendError::database(name, error);
-    let about = "SELECT current_setting('server_version_num')::int4, current_setting('server_version'), \
-        pg_is_in_recovery(), current_setting('track_counts')::bool AND current_setting('track_activities')::bool, \
-        current_user::text, current_setting('server_encoding')";
+    let about = "SELECT current_setting('server_version_num')::int4 AS version_number, current_setting('server_version') AS version, \
+        pg_is_in_recovery() AS is_in_recovery, current_setting('track_counts')::bool AND current_setting('track_activities')::bool AS tracks, \
+        current_user::text AS account, current_setting('server_encoding') AS encoding";
     let row = client.query_typed_one(about, &[]).await.map_err(database)?;
-    let get = |at: usize| row.try_get::<_, String>(at);
-    let (version, user, encoding) =
-        (get(1).map_err(database)?, get(4).map_err(database)?, get(5).map_err(database)?);
-    let on = |at: usize| row.try_get::<_, bool>(at).map_err(database);
-    if row.try_get::<_, i32>(0).map_err(database)? < OLDEST {
+    let text = |column: &str| row.try_get::<_, String>(column).map_err(database);
+    let flag = |column: &str| row.try_get::<_, bool>(column).map_err(database);
+    let version = text("version")?;
+    let user = text("account")?;
+    let encoding = text("encoding")?;
+    if row.try_get::<_, i32>("version_number").map_err(database)? < OLDEST {
         let what = format!("it is PostgreSQL {version}; version 15 or newer is needed");
         return Err(BackendError::misconfigured(name, what));
     }
-    if on(2)? {
+    if flag("is_in_recovery")? {
         return Err(BackendError::misconfigured(
             name,
             "it is in recovery (a standby that has not been promoted)",
         ));
     }
-    if !on(3)? {
+    if !flag("tracks")? {
         let what = "track_counts or track_activities is off, so trigger writes and open transactions cannot be \
              detected. Ask a DBA to turn both on";
         return Err(BackendError::misconfigured(name, what));

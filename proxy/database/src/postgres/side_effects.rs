@@ -47,12 +47,13 @@ const VERSION: &str = concat!(
 /// OID, name, role, the role's flag, body, dependencies, and whether it only computes. Parse trees are searched in their stored form,
 /// because deparsing them would wait for table locks.
 const OBJECTS: &str = concat!(
-    "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
-        ARRAY(SELECT refobjid FROM pg_depend WHERE classid = o.class AND objid = o.part AND refobjid >= 16384), \
+    "SELECT o.oid, o.name::text AS name, o.role, o.flag, o.body, \
+        ARRAY(SELECT refobjid FROM pg_depend WHERE classid = o.class AND objid = o.part AND refobjid >= 16384) AS uses, \
         EXISTS (SELECT FROM pg_proc p JOIN pg_language l ON l.oid = p.prolang \
             WHERE p.oid = o.oid AND o.role = 'routine' AND provolatile = 'i' AND prokind = 'f' \
             AND (lanname IN ('sql', 'plpgsql') AND prosqlbody IS NULL AND prosrc !~* '[[:<:]](from|table|execute)[[:>:]]|[(]' \
-                OR EXISTS (SELECT FROM pg_depend WHERE classid = p.tableoid AND objid = p.oid AND deptype = 'e'))) FROM ( \
+                OR EXISTS (SELECT FROM pg_depend WHERE classid = p.tableoid AND objid = p.oid AND deptype = 'e'))) \
+            AS only_computes FROM ( \
     SELECT p.oid, proname, 'routine', pronargs - pronargdefaults <= 1 AND coalesce(y.typtype IN ('c', 'p'), false), \
         concat(prosrc, CASE WHEN prosqlbody::text ~ ':commandType [245]' THEN 'update _;' WHEN prosqlbody::text ~ ':commandType 3' THEN 'insert;' END, \
             CASE WHEN prosqlbody::text ~ ':hasForUpdate true' THEN 'from _ for share' END), p.tableoid, p.oid \
@@ -139,15 +140,17 @@ impl Postgres {
 }
 
 fn object(row: &Row) -> Result<Object, Error> {
-    let flag = row.try_get(3)?;
-    let role = match row.try_get(2)? {
-        "routine" => {
-            Role::Routine { body: row.try_get(4)?, like_column: flag, only_computes: row.try_get(6)? }
-        }
+    let flag = row.try_get("flag")?;
+    let role = match row.try_get("role")? {
+        "routine" => Role::Routine {
+            body: row.try_get("body")?,
+            like_column: flag,
+            only_computes: row.try_get("only_computes")?,
+        },
         "relation" => Role::Relation { locks: flag },
         "operator" => Role::Operator,
         "cast" => Role::Cast { implicit: flag },
         _ => Role::Domain,
     };
-    Ok(Object { oid: row.try_get(0)?, name: row.try_get(1)?, role, uses: row.try_get(5)? })
+    Ok(Object { oid: row.try_get("oid")?, name: row.try_get("name")?, role, uses: row.try_get("uses")? })
 }
