@@ -28,7 +28,7 @@ use atone_sql::{
     mysql::{
         analyze::{
             KnownFunctions, Locks, Names, TableName, Write, loaded_table, may_commit, names_in, objects_of,
-            sole_target_of, split, tables_read, variables_in,
+            sole_target_of, split, tables_read, variables_in, without_column_lists,
         },
         sql::{SqlMode, is_unconditional, outline, stream},
     },
@@ -293,7 +293,18 @@ impl Plan {
 
     /// All of its names. `None` if one cannot be read.
     pub(crate) fn names(&self) -> Option<&Names> {
-        self.lazy.names.get_or_init(|| names_in(self.text(), self.mode)).as_ref()
+        let read = || {
+            let names = names_in(self.text(), self.mode)?;
+            if names.called.is_empty() {
+                return Some(names);
+            }
+            // Only the outline can tell a call from a name with a column list.
+            Some(match self.outline() {
+                Ok(outline) => without_column_lists(outline, names),
+                Err(_) => names,
+            })
+        };
+        self.lazy.names.get_or_init(read).as_ref()
     }
 
     /// The statement's names that may be tables, views or routines.

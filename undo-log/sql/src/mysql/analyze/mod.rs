@@ -41,7 +41,7 @@ pub use locking::{
     KnownFunctions, Locked, Locking, Locks, Nested, locks, locks_with, nested_locks, with_inner_clause,
 };
 pub use names::TableName;
-pub use objects::{objects_in, objects_of};
+pub use objects::{objects_in, objects_of, without_column_lists};
 pub use pinned::pinned;
 pub use routines::RoutineEffects;
 pub use rows::{Row, Rows, Value, ValueKind};

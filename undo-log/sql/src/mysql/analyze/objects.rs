@@ -3,9 +3,10 @@
 use super::{Names, names_in};
 use crate::{
     mysql::sql::{SqlMode, outline},
-    outline::{Outline, StatementKind},
+    outline::{Block, Outline, StatementKind},
     token::LISTED,
 };
+use std::collections::HashSet;
 
 /// Narrows the `names` of a statement. For one query or write whose tables are all known, only those and the called names remain.
 pub fn objects_of(outline: &Outline<'_>, mut names: Names) -> Names {
@@ -22,12 +23,36 @@ pub fn objects_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
     Some(objects_of(&outline, names))
 }
 
-fn tables_in(outline: &Outline<'_>) -> Option<Vec<String>> {
+/// Takes the names that only stand before a column list out of the called `names`. Such a name is the alias of a derived table, as in
+/// `FROM (SELECT …) page(id, name)`, or the name of a common table expression. If the text also calls that name, it stays.
+pub fn without_column_lists(outline: &Outline<'_>, mut names: Names) -> Names {
+    let Some(blocks) = all_blocks(outline) else { return names };
+    let all = outline.cursor();
+    let aliases = blocks.iter().flat_map(|block| &block.sources).filter_map(|source| source.alias);
+    let definitions = aliases.chain(outline.common_tables().map(|table| table.name));
+    let before_lists: HashSet<usize> = definitions.filter(|at| all.is_call(*at)).collect();
+    if before_lists.is_empty() {
+        return names;
+    }
+
+    let calls = all.indexes().filter(|at| all.is_call(*at) && !before_lists.contains(at));
+    let called: HashSet<String> = calls.filter_map(|at| all.lower_name(at)).collect();
+    names.called.retain(|name| called.contains(name));
+    names
+}
+
+/// The query blocks of one query or write. `None` if the outline may lack a part of the text.
+fn all_blocks<'o>(outline: &'o Outline<'_>) -> Option<&'o [Block]> {
     let is_abridged = outline.cursor().len() >= LISTED;
     if outline.statement()?.kind == StatementKind::Command || is_abridged || outline.has_version_comment() {
         return None;
     }
-    let names = outline.blocks().ok()?.iter().flat_map(|block| {
+    outline.blocks().ok()
+}
+
+/// The names of all tables in a query or write, in lower case. `None` if some may be missing.
+fn tables_in(outline: &Outline<'_>) -> Option<Vec<String>> {
+    let names = all_blocks(outline)?.iter().flat_map(|block| {
         let target = block.insert.iter().map(|insert| &insert.table);
         target.chain(block.sources.iter().filter_map(|source| source.table()))
     });
@@ -52,6 +77,33 @@ mod tests {
                 expected,
                 "{sql}"
             );
+        }
+    }
+
+    #[test]
+    fn a_name_before_a_column_list_is_no_call() {
+        let called = |sql: &str| {
+            let mode = SqlMode::default();
+            let names = names_in(sql.as_bytes(), mode).unwrap();
+            without_column_lists(&outline(sql.as_bytes(), mode).unwrap(), names).called
+        };
+        let forms = [
+            "SELECT * FROM (SELECT VALUE FROM t) NAME(a)",
+            "SELECT * FROM t JOIN (SELECT 1) AS NAME (a) ON a = VALUE",
+            "SELECT * FROM t, LATERAL (SELECT VALUE) NAME(a)",
+            "WITH NAME(a) AS (SELECT VALUE FROM t) SELECT * FROM NAME",
+            "WITH RECURSIVE other AS (SELECT 1), NAME (a) AS (SELECT 1) SELECT VALUE FROM NAME",
+            "UPDATE t JOIN (SELECT 1) NAME(a) ON a = id SET n = VALUE",
+        ];
+        for form in forms {
+            for name in ["page", "`Page`"] {
+                let sql = |value: &str| form.replace("NAME", name).replace("VALUE", value);
+                assert_eq!(called(&sql("abs(n)")), [""; 0], "{form}");
+                assert_eq!(called(&sql("f(n)")), ["f"], "{form}");
+                for call in ["page(n)", "shop.page (n)", "/*!50000 page(n) */"] {
+                    assert!(called(&sql(call)).contains(&"page".to_owned()), "{form} with {call}");
+                }
+            }
         }
     }
 }
