@@ -135,7 +135,13 @@ async fn once(server: &mut impl Server, row: &Row, commits: bool, wanted: &str) 
         reported.map_err(|reported| format!("{statement}: {reported:?}"))?;
     }
     let reported = |reported: ServerError| format!("the transaction itself: {reported:?}");
-    let xid = server.run(&mut session, "SELECT atone_create()").await.map_err(reported)?.unwrap_or_default();
+    // Independent statements go on after a refusal. A strict transaction could not commit those that pass.
+    let create = if row.each {
+        "SELECT atone_create('types', 60000, 'strict=false')"
+    } else {
+        "SELECT atone_create()"
+    };
+    let xid = server.run(&mut session, create).await.map_err(reported)?.unwrap_or_default();
     let mut answers = Vec::new();
     for statement in &row.inside {
         // The tag comes first, because the data of a COPY follows its statement.

@@ -51,13 +51,11 @@ const TYPES: &[Type] = &[
     ty("json", &["' {\"b\" : 1,  \"a\": 2, \"b\": 3}'", "'null'"], "'[]'"),
     ty("jsonb", &["'{\"b\": 1.50, \"a\": [null]}'", "'null'"], "'[]'"),
     ty("jsonpath", &["'$.a[*] ? (@ > 1)'"], "'$'"),
+    ty("xml", &["'<a>é</a>'", "'text'"], "'<b/>'"),
+    // The server sends this value with another declaration than it has stored.
     ty(
-        "xml",
-        &[
-            "'<a>é</a>'",
-            "'text'",
-            "'<?xml version=\"1.0\" encoding=\"ISO-8859-1\" standalone=\"yes\"?><a>é</a>'",
-        ],
+        "xml /* with a declaration */",
+        &["'<?xml version=\"1.0\" encoding=\"ISO-8859-1\" standalone=\"yes\"?><a>é</a>'"],
         "'<b/>'",
     ),
     ty("tsvector", &["'''a'':1A,2 ''b'''", "''"], "'c'"),
