@@ -28,6 +28,7 @@ mod rollback_traces;
 mod schema_changes;
 mod server_logs;
 mod server_waits;
+mod service_reads;
 mod shop;
 mod statement_counts;
 mod supported_sql;

@@ -100,6 +100,8 @@ impl MySql {
         }
         let level = visibility.level();
         let (mut conn, _) = self.query_connection().await?;
+        // After an error, the isolation level would apply to the next user of the connection.
+        conn.reset_connection(true);
         let mut results = Vec::with_capacity(queries.len());
         for query in queries {
             let wait = format!("lock_wait_timeout = {METADATA_LOCK_WAIT}");
@@ -117,6 +119,7 @@ impl MySql {
             let rows = read.await.map_err(|error| self.wrap(error))?;
             results.push(rows.into_iter().map(|row| row.unwrap().into_iter().map(bytes).collect()).collect());
         }
+        conn.reset_connection(false);
         Ok(results)
     }
 }
