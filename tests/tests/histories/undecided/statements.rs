@@ -157,7 +157,9 @@ pub(super) fn statement(rng: &mut StdRng, tables: &Tables, name: &str, may_read:
         _ => own,
     };
     let form = forms.choose(rng).unwrap();
-    filled(rng, tables, name, form)
+    // MariaDB 10.11 crashes, also without a proxy, if it executes a joined DELETE again through a view whose condition is always false.
+    let may_crash_server = tables.is_mariadb && form.starts_with("DELETE x") && name.starts_with("view_");
+    filled(rng, tables, if may_crash_server { "a" } else { name }, form)
 }
 
 /// A plain read of the table or view `name`, which has the columns of `a`.

@@ -4,6 +4,7 @@
 //! that a comparison which converts them gives another result than one which does not.
 
 use super::client::{Client, Sql};
+use atone_tests::servers::Kind;
 use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
 
 pub(super) const ROWS: u32 = 4;
@@ -112,6 +113,7 @@ pub(super) struct Column {
 
 pub(super) struct Tables {
     pub is_postgres: bool,
+    pub is_mariadb: bool,
     pub columns: [Column; 2],
     /// The names under which statements may use rows of `a`: its own, and those of its partitions or children.
     pub names_of_a: Vec<&'static str>,
@@ -234,6 +236,7 @@ impl Tables {
             .into();
         let mut tables = Self {
             is_postgres,
+            is_mariadb: owner.kind == Kind::Maria,
             columns: [c, d],
             names_of_a,
             key,
