@@ -71,20 +71,61 @@ async fn bytes_bound_as_strings() {
     }
 }
 
+const CONVERTIBLE: &str = "CREATE TABLE y (id INT PRIMARY KEY, made YEAR, at DATETIME, day DATE, f FLOAT, s TEXT, v INT);
+    INSERT INTO y VALUES (1, 2025, '2025-04-01 00:45', '2025-04-01', 0.1, 'é', 0), (2, 1999, '2025-04-01 06:30', NULL, NULL, '', 0), \
+    (25, 2030, NULL, '2025-04-02', 1e30, NULL, 0);
+    CREATE TABLE one (k INT PRIMARY KEY); INSERT INTO one VALUES (1);\n";
+
+/// Conditions on that table, each with the value of its parameter.
+///
 /// MySQL 8.0 takes a parameter 25 for the year 25, and its literal for 2025. It also treats their zones and types differently.
-#[tokio::test]
-async fn a_converted_parameter_chooses_the_same_rows_as_directly() {
-    let tables = "CREATE TABLE y (id INT PRIMARY KEY, made YEAR, at DATETIME, day DATE, f FLOAT, s TEXT, v INT);
-        INSERT INTO y VALUES (1, 2025, '2025-04-01 00:45', '2025-04-01', 0.1, 'é', 0), (2, 1999, '2025-04-01 06:30', NULL, NULL, '', 0), \
-        (25, 2030, NULL, '2025-04-02', 1e30, NULL, 0);
-        CREATE TABLE one (k INT PRIMARY KEY); INSERT INTO one VALUES (1);\n";
-    let schema = schema("converted", tables).await;
+fn converting_conditions() -> Vec<(&'static str, Value)> {
     let years = ["made = ?", "? <> made", "made < ?", "id = ? AND made = 2030"];
     let years =
         years.into_iter().flat_map(|condition| [(condition, Value::from(25)), (condition, "25".into())]);
     let times = ["at = ?", "(at, v) IN ((?, 0), ('2025-04-01', 1))", "COALESCE(day, ?) = 20250401"];
     let times = times.map(|condition| (condition, "2025-04-01 06:30:00+05:45".into()));
-    let conditions = Vec::from_iter(years.chain(times));
+    Vec::from_iter(years.chain(times))
+}
+
+#[tokio::test]
+async fn a_locking_read_with_a_converted_parameter_returns_the_same_rows_as_directly() {
+    let schema = schema("converted_reads", CONVERTIBLE).await;
+    // The first parameter is not the condition's, and the last may belong to the LIMIT.
+    let reads = [
+        "SELECT id + ? FROM y WHERE # ORDER BY id LIMIT ? FOR UPDATE",
+        "SELECT id + ? FROM y WHERE # AND id > ? - 9 ORDER BY id FOR UPDATE",
+        "SELECT id + ? FROM y WHERE # ORDER BY id LIMIT ? FOR UPDATE SKIP LOCKED",
+        "SELECT k + ? FROM one WHERE EXISTS (SELECT 1 FROM y WHERE #) ORDER BY k LIMIT ? FOR UPDATE",
+    ];
+    for kind in Kind::mysql_servers() {
+        let mut conn = schema.app(kind).await;
+        let mut direct = schema.direct(kind).await;
+        for conn in [&mut conn, &mut direct] {
+            conn.query_drop("SET time_zone = '+00:00', sql_mode = ''").await.unwrap();
+        }
+        for read in reads {
+            for (condition, value) in converting_conditions() {
+                let read = read.replace('#', condition);
+                let values = (100, value, 2);
+                let place = format!("{kind:?}: {read}, {values:?}");
+                let expected: Vec<u32> = direct.exec(&read, values.clone()).await.expect(&place);
+
+                sql::begin(&mut conn).await.unwrap();
+                let global: Vec<u32> = conn.exec(&read, values.clone()).await.expect(&place);
+                assert_eq!(global, expected, "{place}");
+                assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back", "{place}");
+                let local: Vec<u32> = conn.exec(&read, values).await.expect(&place);
+                assert_eq!(local, expected, "outside a global transaction, {place}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_converted_parameter_chooses_the_same_rows_as_directly() {
+    let schema = schema("converted", CONVERTIBLE).await;
+    let conditions = converting_conditions();
     // The first two parameters are not the condition's, and one of them is NULL.
     let writes = [
         "UPDATE y SET s = ?, v = ? WHERE #",

@@ -11,14 +11,14 @@
 
 use crate::{
     link::{Command, HeldReply, Link},
-    plan::{Keyed, NoReadPlan, ReadPlan, Reservation, Scope, Sql, Values},
+    plan::{Keyed, NoReadPlan, PreparedQuery, ReadPlan, Reservation, Scope, Sql, Values},
     settings::Settings,
     statement::Statement,
 };
 use atone_protocol::Xid;
 use atone_proxy_database::Entry;
 use atone_sql::{mysql::analyze::Locks, table::Captured};
-use atone_undo_log::images::mysql::LockingRead;
+use atone_undo_log::images::mysql::{Fragments, LockingRead, numbered_markers};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// One run of a locking read.
@@ -32,6 +32,23 @@ pub(crate) struct Read<'a> {
     pub added_at: Option<usize>,
     /// The columns that the proxy adds to the read are the whole image of its row, which is likely to be written next.
     pub takes_image: bool,
+}
+
+/// The query that locks a read's rows, and reads their keys.
+pub(crate) enum KeyQuery {
+    /// It has a literal for each of the read's values.
+    Text(String),
+    /// It runs with the client's parameters, because their literals might choose other rows.
+    Prepared(PreparedQuery),
+}
+
+impl KeyQuery {
+    /// The same query, which fails instead of waiting for a row lock.
+    pub(crate) fn without_wait(mut self) -> Self {
+        let (Self::Text(text) | Self::Prepared(PreparedQuery { text, .. })) = &mut self;
+        text.push_str("\nNOWAIT");
+        self
+    }
 }
 
 /// Why a locking read cannot lock its rows one by one.
@@ -172,15 +189,24 @@ impl Read<'_> {
     }
 
     /// The query for the read's keys, excluding the rows in `passed`.
-    pub(crate) fn keys(&self, passed: &[(Arc<Entry>, Captured)]) -> Option<String> {
+    pub(crate) fn keys(&self, passed: &[(Arc<Entry>, Captured)]) -> Option<KeyQuery> {
         if passed.is_empty() {
-            return Some(self.plan.key_query.as_ref()?.fill(self.values.literals()));
+            return Some(self.with_values(self.plan.key_query.as_ref()?));
         }
         let rows_of = |entry: &Entry| {
             passed.iter().filter(|(of, _)| of.name == entry.name).map(|(_, row)| row).collect()
         };
         let passed: Vec<_> = self.tables().iter().map(|(entry, _)| rows_of(entry)).collect();
-        self.queries()?.keys(&passed)
+        let markers = numbered_markers(self.plan.locking.params.len());
+        let query = LockingRead { params: &markers, ..self.queries()? }.keys(&passed)?;
+        Some(self.with_values(&Fragments::of(query, self.plan.mode)))
+    }
+
+    fn with_values(&self, query: &Fragments) -> KeyQuery {
+        match self.plan.prepared_keys(query, &self.values) {
+            Some(prepared) => KeyQuery::Prepared(prepared),
+            None => KeyQuery::Text(query.fill(self.values.literals())),
+        }
     }
 
     fn queries(&self) -> Option<LockingRead<'_>> {

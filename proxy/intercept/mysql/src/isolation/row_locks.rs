@@ -1,9 +1,10 @@
 //! Takes the row locks of a locking read and identifies its rows, by a key query or by the read itself.
 
-use super::locking_reads::{LockedRows, Read};
+use super::locking_reads::{KeyQuery, LockedRows, Read};
 use crate::{
     error::{LOCK_NOWAIT, LOCKED},
-    link::{BEGIN, End, ExtendedRead, Link, QueryResult, read_with_added_columns},
+    link::{BEGIN, End, ExtendedRead, Link, QueryResult, query_with_parameters, read_with_added_columns},
+    plan::PreparedQuery,
     statement::Statement,
 };
 use atone_proxy_branch::{ClientError, ServerError};
@@ -65,7 +66,7 @@ pub(crate) async fn lock_rows(
             return Ok(taken);
         }
     }
-    let keys = query_keys(link, read.keys(passed), begins).await?;
+    let keys = query_keys(link, read, read.keys(passed), begins).await?;
     identify(link, read, keys, LockedRows::default(), max_rows)
 }
 
@@ -119,7 +120,7 @@ pub(crate) async fn try_lock_rows(
     max_rows: Option<usize>,
 ) -> Result<Option<LockedRows>, LockFailure> {
     link.server.found.will_be_replaced();
-    match query_keys(link, read.keys(&[]).map(|query| query + "\nNOWAIT"), false).await? {
+    match query_keys(link, read, read.keys(&[]).map(KeyQuery::without_wait), false).await? {
         Some(QueryResult::Error(error)) if error.code == LOCK_NOWAIT => Ok(None),
         keys => identify(link, read, keys, LockedRows::default(), max_rows).map(Some),
     }
@@ -181,13 +182,19 @@ fn refuse_too_many(
     Ok(taken)
 }
 
+/// Runs a key query. In `autocommit`, a transaction begins first.
 async fn query_keys(
     link: &mut Link,
-    query: Option<String>,
+    read: &Read<'_>,
+    query: Option<KeyQuery>,
     autocommit: bool,
 ) -> Result<Option<QueryResult>, LockFailure> {
-    let Some(query) = query else {
-        return Err(LockFailure::Unreadable("it is not UTF-8, or a key is damaged".into()));
+    let query = match query {
+        Some(KeyQuery::Text(query)) => query,
+        Some(KeyQuery::Prepared(query)) => {
+            return Box::pin(query_prepared_keys(link, read, &query, autocommit)).await.map(Some);
+        }
+        None => return Err(LockFailure::Unreadable("it is not UTF-8, or a key is damaged".into())),
     };
     let queries = Vec::from_iter(autocommit.then(|| "BEGIN".into()).into_iter().chain([query]));
     let mut results = link.server.query(&queries).await.map_err(End::Broken)?;
@@ -196,6 +203,24 @@ async fn query_keys(
         note_begin(link, result)?;
     }
     Ok(keys)
+}
+
+/// Like [`query_keys`], with the parameters of the client's command.
+async fn query_prepared_keys(
+    link: &mut Link,
+    read: &Read<'_>,
+    query: &PreparedQuery,
+    autocommit: bool,
+) -> Result<QueryResult, LockFailure> {
+    if autocommit {
+        let result = link.server.query_one(BEGIN).await.map_err(End::Broken)?;
+        note_begin(link, result)?;
+    }
+    let command = &read.statement.command;
+    let keys =
+        query_with_parameters(link, command, &query.text, &query.parameters).await.map_err(End::Broken)?;
+    let why = "it has long data beside a parameter that the server may convert";
+    keys.ok_or_else(|| LockFailure::Unreadable(why.into()))
 }
 
 /// Follows the result of the BEGIN before an autocommit read.

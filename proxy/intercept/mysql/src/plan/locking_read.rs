@@ -1,18 +1,20 @@
 //! [`ReadPlan`]: the table plan of a locking read, SELECT … FOR UPDATE or FOR SHARE.
 
 use super::{
+    method::PreparedQuery,
     planner::{Keyed, NoPlan, Planner, Scope},
     reservation::Reservation,
     statement_plan::Plan,
     table_plans::Catalog,
+    values::Values,
 };
 use crate::settings::IsolationLevel;
 use atone_sql::{
     mysql::{
         analyze::{KnownFunctions, Locking, Locks, nested_locks, with_inner_clause},
-        sql::outline,
+        sql::{SqlMode, outline},
     },
-    table::{Builtins, ColumnKind, Table},
+    table::{Builtins, ColumnKind, Storage, Table},
 };
 use atone_undo_log::images::mysql::{ExpectedRows, Fragments, LockingRead, added_columns, numbered_markers};
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
@@ -21,6 +23,8 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc};
 pub(crate) struct ReadPlan {
     /// The text that `locking` describes. It is the plan's own, unless a LIMIT or a locking clause had to be added.
     pub sql: String,
+    /// How that text is split into tokens.
+    pub(crate) mode: SqlMode,
     pub(crate) locking: Locking,
     /// The indexes of the values that belong to its LIMIT.
     pub(crate) counts: Range<usize>,
@@ -32,6 +36,24 @@ pub(crate) struct ReadPlan {
     pub(crate) key_query: Option<Fragments>,
     /// What to add to the read itself, if one that names its row by key can do without a key query.
     pub added: Option<AddedColumns>,
+    /// It reads only one table, which has no YEAR column.
+    has_no_year: bool,
+}
+
+impl ReadPlan {
+    /// A key query with the client's parameters, unless their literals are proven to choose the same rows. `query` has numbered
+    /// markers.
+    ///
+    /// The server may convert a parameter in another way than its literal. For example, MySQL compares a YEAR column with the literal
+    /// 25 as with 2025, and with the parameter 25 as with 25.
+    pub(crate) fn prepared_keys(&self, query: &Fragments, values: &Values) -> Option<PreparedQuery> {
+        let are_years_alike =
+            self.has_no_year || !values.has_short_year(query) && !values.has_zero_as_text(0);
+        if are_years_alike && values.compare_as_literals(query) {
+            return None;
+        }
+        values.prepared(query, self.counts.clone())
+    }
 }
 
 /// The columns with which a locking read identifies its own row. Each text goes before its FROM.
@@ -88,8 +110,23 @@ impl<C: Catalog> Planner<'_, C> {
         let index_of = |offset: usize| locking.params.partition_point(|at| *at < offset);
         let counts =
             locking.limit.as_ref().map_or(0..0, |limit| index_of(limit.start)..index_of(locking.clause.end));
-        let mut read =
-            ReadPlan { sql, locking, counts, keyless, reservation: None, key_query: None, added: None };
+        let lacks_year =
+            |table: &Table| (0..table.columns.len()).all(|at| table.storage(at) != Storage::Year);
+        let has_no_year = locking.single
+            && locking.nested.is_none()
+            && plan.outline().is_ok_and(|outline| matches!(outline.blocks(), Ok([_])))
+            && tables.iter().all(|(entry, _)| entry.table.as_ref().is_ok_and(lacks_year));
+        let mut read = ReadPlan {
+            sql,
+            mode: plan.mode(),
+            locking,
+            counts,
+            keyless,
+            reservation: None,
+            key_query: None,
+            added: None,
+            has_no_year,
+        };
         if !read.keyless.is_empty() {
             return Ok(read);
         }

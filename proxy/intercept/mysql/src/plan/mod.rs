@@ -65,7 +65,7 @@ pub(crate) use classify::{Commits, Facts, Inspection, Kind, Mentions, Parts, Rea
 pub(crate) use counter_update::is_counter_update;
 pub(crate) use given::{GivenValues, RowLiterals};
 pub(crate) use locking_read::{NoReadPlan, ReadPlan};
-pub(crate) use method::{Method, RunPlan, Target};
+pub(crate) use method::{Method, PreparedQuery, RunPlan, Target};
 pub(crate) use planner::{Calls, Keyed, NoPlan, Planner, Scope, no_plan_error};
 pub(crate) use read_tables::{query_of_compared_columns, query_of_list};
 pub(crate) use reads::Prediction;

@@ -166,13 +166,14 @@ impl Values {
         })
     }
 
-    /// A query with markers for the parameters before the index `end`, and literals for all other values. `None` if it has no marker.
-    pub(super) fn prepared(&self, query: &Fragments, end: usize) -> Option<PreparedQuery> {
+    /// A query with markers for the parameters, and literals for all other values. The values at `counts` belong to LIMIT, and are
+    /// always literals. `None` if the query has no marker.
+    pub(super) fn prepared(&self, query: &Fragments, counts: Range<usize>) -> Option<PreparedQuery> {
         let mut filling = self.literals.0.to_vec();
         let mut parameter_of = vec![None; filling.len()];
         let parameters =
             self.origins.iter().enumerate().filter(|(_, origin)| matches!(origin, Origin::Parameter(_)));
-        for (parameter, (at, _)) in parameters.enumerate().take_while(|(_, (at, _))| *at < end) {
+        for (parameter, (at, _)) in parameters.enumerate().filter(|(_, (at, _))| !counts.contains(at)) {
             filling[at] = "?".into();
             parameter_of[at] = Some(parameter);
         }

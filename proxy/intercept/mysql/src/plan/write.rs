@@ -442,7 +442,7 @@ impl WritePlan {
                 {
                     let limit = self.write.limit.unwrap_or(usize::MAX);
                     let end = self.write.params.partition_point(|at| *at < limit);
-                    plan.prepared_image = run.values.prepared(&rows.image, end);
+                    plan.prepared_image = run.values.prepared(&rows.image, end..usize::MAX);
                 }
             }
         }
