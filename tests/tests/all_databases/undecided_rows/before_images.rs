@@ -313,3 +313,44 @@ async fn many_images_on_mariadb() {
 async fn many_images_on_mysql() {
     many_images_are_found_by_each_kind_of_key(Kind::MySql).await;
 }
+
+/// A column must keep its type although an image has NULL in it. Otherwise the other rows' values lose digits, or become negative.
+async fn an_image_with_null_leaves_a_column_unsigned(kind: Kind) {
+    let tables = [
+        "CREATE TABLE meter (id int PRIMARY KEY, big bigint unsigned, small int unsigned, tiny tinyint unsigned)",
+        "INSERT INTO meter VALUES (1, 9007199254740993, 0, 0), (2, NULL, NULL, NULL)",
+    ];
+    let (fixture, _) = Fixture::on(Database::lease(kind).unwrap(), &tables, "read_wait_ms = 0").await;
+    let mut reader = fixture.client(1).await;
+    for change in
+        ["DELETE FROM meter WHERE id = 2", "UPDATE meter SET big = 5, small = 5, tiny = 5 WHERE id = 2"]
+    {
+        let mut writer = fixture.writer(change).await;
+        let digits = fixture.without_wait(&writer, reader.run("SELECT MAX(HEX(big)) FROM meter")).await;
+        assert_eq!(digits.unwrap().rows, [["20000000000001"]], "beside {change}");
+        roll_back(&mut writer).await.unwrap();
+
+        // The server rejects the subtraction, and a read with an error waits for the decision. It must not return -1.
+        for column in ["small", "tiny"] {
+            let mut writer = fixture.writer(change).await;
+            let read = format!("SELECT MIN({column} - 1) FROM meter");
+            let error = fixture
+                .once_waiting(&mut writer, reader.run(&read), roll_back)
+                .await
+                .unwrap()
+                .expect_err(&read);
+            assert!(error.contains("1690"), "{read} beside {change}: {error}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn null_in_an_unsigned_column_on_mariadb() {
+    an_image_with_null_leaves_a_column_unsigned(Kind::Maria).await;
+}
+
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn null_in_an_unsigned_column_on_mysql() {
+    an_image_with_null_leaves_a_column_unsigned(Kind::MySql).await;
+}

@@ -94,17 +94,23 @@ fn literal(kind: &ColumnKind, value: &[u8]) -> Option<String> {
 
 /// An image's value as an expression of its column's type. Text takes the column's collation.
 fn typed_value(table: &Table, column: &ReadColumn<'_>, value: Option<&Datum>) -> Option<String> {
-    let Some(value) = value else { return Some("NULL".to_owned()) };
     let kind = &table.columns[column.index].kind;
+    let is_unsigned_integer = match (kind, table.storage(column.index)) {
+        (ColumnKind::Number, Storage::Scaled(..)) => false,
+        (ColumnKind::Number, _) => column.full_type.contains("unsigned"),
+        _ => *kind == ColumnKind::Ordinal,
+    };
+    let Some(value) = value else {
+        // MariaDB takes a bare NULL for signed, and would give the whole CASE a signed or decimal type.
+        return Some(if is_unsigned_integer { "CAST(NULL AS UNSIGNED)" } else { "NULL" }.to_owned());
+    };
     let literal = literal(kind, value)?;
     Some(match (kind, table.storage(column.index)) {
         (ColumnKind::Number, Storage::Scaled(digits, scale)) => {
             format!("CAST({literal} AS DECIMAL({digits}, {scale}))")
         }
-        (ColumnKind::Number, _) if !column.full_type.contains("unsigned") => {
-            format!("CAST({literal} AS SIGNED)")
-        }
-        (ColumnKind::Number | ColumnKind::Ordinal, _) => format!("CAST({literal} AS UNSIGNED)"),
+        _ if is_unsigned_integer => format!("CAST({literal} AS UNSIGNED)"),
+        (ColumnKind::Number, _) => format!("CAST({literal} AS SIGNED)"),
         (ColumnKind::Json, _) => format!("CAST({literal} AS JSON)"),
         // The zero TIMESTAMP is a string, which would make a string of every value.
         (ColumnKind::Timestamp, _) if literal.starts_with('\'') => return None,
