@@ -148,6 +148,52 @@ async fn a_skipped_update_ends_with_its_holder() {
     tokio::join!(write, commit);
 }
 
+/// The undecided change leaves the row's keys alone. It only makes the upsert's condition false.
+#[tokio::test]
+async fn an_indirect_upsert_waits_for_a_change_of_the_columns_in_its_condition() {
+    let tables =
+        "CREATE TABLE plain (id int PRIMARY KEY, state text, n int); INSERT INTO plain VALUES (1, 'open', 0)";
+    let schema = schema(Kind::Pg15, "skipped_by_condition", tables).await;
+    let (first, second) = (schema.app().await, schema.app().await);
+    let mut updates = 0;
+    for condition in ["x.state = 'open'", "x.state <> excluded.state", "x::text LIKE '%open%'"] {
+        let upsert = |id: &str| {
+            format!(
+                "INSERT INTO plain AS x VALUES ({id}, 'closed', 0) ON CONFLICT (id) DO UPDATE SET n = x.n + 1 WHERE {condition}"
+            )
+        };
+        let function = format!(
+            "CREATE OR REPLACE FUNCTION upsert(int) RETURNS void LANGUAGE sql AS $${}$$",
+            upsert("$1")
+        );
+        second.batch_execute(&function).await.unwrap();
+        second.batch_execute(&format!("PREPARE upsert_{updates} AS {}", upsert("$1"))).await.unwrap();
+        let calls = [
+            format!("EXECUTE upsert_{updates}(1)"),
+            "SELECT upsert(1)".to_owned(),
+            format!("DO $$BEGIN {}; END$$", upsert("1")),
+        ];
+        for call in calls {
+            let holder = create(&first).await;
+            first
+                .batch_execute(&tagged("UPDATE plain SET state = 'closed' WHERE id = 1", &holder))
+                .await
+                .unwrap();
+            let roll_back = async {
+                schema.fixture.api().await_waiters(&holder, 1).await;
+                decide(&schema, &first, "rollback", &holder).await;
+            };
+            let write = async {
+                second.batch_execute(&call).await.expect(&call);
+                updates += 1;
+                let count: i32 = second.query_one("SELECT n FROM plain", &[]).await.unwrap().get(0);
+                assert_eq!(count, updates, "{call} with {condition}");
+            };
+            tokio::join!(write, roll_back);
+        }
+    }
+}
+
 /// The insert skips its first row and then waits for its second, so the undo ends before the proxy's check.
 #[tokio::test]
 async fn an_undo_during_the_statement_is_noticed() {

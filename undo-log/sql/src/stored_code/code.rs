@@ -358,7 +358,8 @@ impl Code {
         if scope.outline.cursor().dialect().locks_duplicates() {
             // An upsert that meets a row by one key leaves no trace on the hidden row that has its value of another.
             if !block.assignments.is_empty() {
-                search.conflict = values.map(|values| Conflict { values, target: BTreeSet::new() });
+                search.conflict =
+                    values.map(|values| Conflict { values, target: BTreeSet::new(), has_condition: false });
                 self.searches.push(Search { row_use: RowUse::Locked, needs_several_keys: true, ..search });
             }
         } else if skips.is_some() || duplicates == Duplicates::MayBeHandled {
@@ -368,7 +369,8 @@ impl Code {
             let name = |column: Cursor<'_>| column.name(0).filter(|_| column.len() == 1);
             let target =
                 columns.and_then(|columns| columns.into_iter().map(name).collect()).unwrap_or_default();
-            search.conflict = values.map(|values| Conflict { values, target });
+            let has_condition = skips.is_some_and(|conflict| conflict.updates);
+            search.conflict = values.map(|values| Conflict { values, target, has_condition });
 
             self.searches.push(search);
         }

@@ -57,6 +57,8 @@ pub(super) struct Conflict {
     pub values: InsertedValues,
     /// The columns after ON CONFLICT. Empty if any unique key counts.
     pub target: BTreeSet<String>,
+    /// It has `DO UPDATE … WHERE`, so any column of the conflicting row may decide whether it writes.
+    pub has_condition: bool,
 }
 
 impl Search {
@@ -141,10 +143,12 @@ impl Conflict {
             return Restriction::default();
         }
         let names = keys.iter().flat_map(|key| column_names(table, key)).map(|name| name.to_lowercase());
-        Restriction {
-            mentions: Mentions::Names { possible: names.collect(), qualified: BTreeSet::new() },
-            predicate: self.values.conflicting(table, keys.into_iter()),
-        }
+        let mentions = if self.has_condition {
+            Mentions::All
+        } else {
+            Mentions::Names { possible: names.collect(), qualified: BTreeSet::new() }
+        };
+        Restriction { mentions, predicate: self.values.conflicting(table, keys.into_iter()) }
     }
 }
 
