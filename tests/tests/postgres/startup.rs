@@ -110,3 +110,31 @@ async fn function_calls() {
         schema.wait_until_idle(&xid).await;
     }
 }
+
+/// The server takes each prefix of a false Boolean word, in any case, for an ordinary session. That needs no privilege.
+#[tokio::test]
+async fn a_session_that_declines_replication_respects_global_locks() {
+    let schema = schema(
+        Kind::Pg15,
+        "no_standby",
+        "CREATE TABLE lamp (id int PRIMARY KEY, n int); INSERT INTO lamp VALUES (1, 5)",
+    )
+    .await;
+    let [_, mut holder] = both(&schema, 3 << 16, APP, &[]).await;
+    let xid = holder.one("SELECT atone_begin()").await.unwrap();
+    let update = format!("UPDATE {}.lamp SET n = n - 1 WHERE id = 1", schema.name);
+    holder.query(&update).await.unwrap();
+
+    let prefixes =
+        |word: &'static str, shortest: usize| (shortest..=word.len()).map(move |length| &word[..length]);
+    let values = prefixes("false", 1).chain(prefixes("no", 1)).chain(prefixes("off", 2)).chain(["0"]);
+    for value in values.flat_map(|value| [value.to_owned(), value.to_uppercase()]) {
+        let [_, mut writer] = both(&schema, 3 << 16, APP, &[("replication", &value)]).await;
+        writer.query("SET atone.lock_wait = 0").await.unwrap();
+        let reply = writer.query(&update).await.unwrap();
+        assert!(reply.iter().any(|message| message.kind == b'E'), "replication={value}: {}", line(&reply));
+        assert_eq!(error_in(&reply).0, "55P03", "replication={value}");
+    }
+    assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+    schema.wait_until_idle(&xid).await;
+}

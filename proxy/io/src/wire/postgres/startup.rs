@@ -26,9 +26,10 @@ pub struct Startup {
 }
 
 impl Startup {
-    /// Whether the client asks for a replication connection.
+    /// Whether the client asks for a replication connection. With any other value of that parameter, such as `f` or `OFF`, the server
+    /// opens an ordinary session or refuses the client.
     pub fn is_for_replication(&self) -> bool {
-        self.get("replication").is_some_and(|value| !matches!(value, "false" | "off" | "no" | "0"))
+        self.get("replication") == Some("database") || self.is_physical_replication()
     }
 
     /// A parameter's value. As on the server, the last one counts.
