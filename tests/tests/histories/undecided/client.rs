@@ -20,6 +20,9 @@ use tokio_postgres::{
 /// MySQL's warnings for a truncated value, and for an overflow.
 const CONVERSION_WARNINGS: [u32; 2] = [1292, 1916];
 
+/// MySQL's warning for a comparison of JSON within a row.
+const UNSUPPORTED_COMPARISON: u32 = 1235;
+
 /// A statement. If it has parameters, each is given as the literal that it stands for.
 #[derive(Debug)]
 pub(super) struct Sql {
@@ -169,7 +172,12 @@ async fn read_mysql(
     let depends_on_plan = |code: &u32| {
         CONVERSION_WARNINGS.contains(code) && [" WHERE ", " JOIN "].iter().any(|word| text.contains(word))
     };
-    let codes = warnings.iter().map(|(_, code, _)| code).filter(|code| !depends_on_plan(code));
+    // MySQL prepares a stored function's query once in each session, and gives these warnings only then.
+    let depends_on_earlier_call = |code: &u32| {
+        text.contains("total_") && (CONVERSION_WARNINGS.contains(code) || *code == UNSUPPORTED_COMPARISON)
+    };
+    let codes = warnings.iter().map(|(_, code, _)| code);
+    let codes = codes.filter(|code| !depends_on_plan(code) && !depends_on_earlier_call(code));
     let mut diagnostics = BTreeSet::from_iter(codes.map(u32::to_string));
     if text.contains("SQL_CALC_FOUND_ROWS") {
         diagnostics.extend(
