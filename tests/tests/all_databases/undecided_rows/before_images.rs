@@ -53,6 +53,30 @@ pub(crate) async fn a_read_with_a_function_of_its_server_uses_images(kind: Kind)
     }
 }
 
+/// The view shows one table, and only its condition reads the changed one.
+pub(crate) async fn a_subquery_in_a_views_condition_reads_committed_rows(kind: Kind) {
+    let conditions = [
+        "id IN (SELECT id FROM bill WHERE due < 50)",
+        "EXISTS (SELECT 1 FROM bill WHERE bill.id = payer.id AND due < 50)",
+        "(SELECT SUM(due) FROM bill) < 50",
+        "(SELECT due FROM debt) < 50",
+    ];
+    let views = conditions.iter().enumerate();
+    let views = Vec::from_iter(views.map(|(number, condition)| {
+        format!("CREATE VIEW solvent_{number} AS SELECT id FROM payer WHERE {condition}")
+    }));
+    let payers = ["CREATE TABLE payer (id int PRIMARY KEY)", "INSERT INTO payer VALUES (1), (2)"];
+    let tables = Vec::from_iter(TABLES.into_iter().chain(payers).chain(views.iter().map(String::as_str)));
+    let (fixture, _) = Fixture::on(Database::lease(kind).unwrap(), &tables, "read_wait_ms = 600000").await;
+    let mut reader = fixture.client(1).await;
+    for (number, condition) in conditions.iter().enumerate() {
+        let mut writer = fixture.writer(RAISE).await;
+        let read = format!("SELECT id FROM solvent_{number} ORDER BY id");
+        let answer = fixture.once_waiting(&mut writer, reader.run(&read), roll_back).await.expect(condition);
+        assert_eq!(answer.unwrap().rows, [["1"], ["2"]], "{condition}");
+    }
+}
+
 pub(crate) async fn two_writers_read_each_others_rows_without_a_deadlock(kind: Kind) {
     let (fixture, _) = start(kind, 600_000).await;
     let mut one = fixture.writer("INSERT INTO bill VALUES (3, 30, 0)").await;

@@ -41,6 +41,7 @@ macro_rules! tests {
             before_images::a_stale_read_fails_a_save_on_another_connection_of_its_transaction,
             before_images::a_failed_wait_says_why_images_did_not_serve,
             before_images::a_view_is_expanded_for_an_account_that_may_read_its_tables,
+            before_images::a_subquery_in_a_views_condition_reads_committed_rows,
             before_images::a_read_with_a_function_of_its_server_uses_images,
             before_images::a_temporary_table_gets_no_image_of_its_namesake,
             committed_reads::stored_code_reads_only_committed_rows,

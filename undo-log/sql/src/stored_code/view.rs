@@ -46,8 +46,10 @@ impl View {
                 }
             }
         }
-        // The only table is read through `narrowed`.
-        code.reads.retain(|_| table.is_none());
+        // The only table is read through `narrowed`. If the view's condition has a subquery, all its reads stay.
+        if table.is_some() && blocks.len() == 1 {
+            code.reads.clear();
+        }
         Self { table, code }
     }
 
