@@ -378,3 +378,23 @@ async fn null_in_an_unsigned_column_on_mariadb() {
 async fn null_in_an_unsigned_column_on_mysql() {
     an_image_with_null_leaves_a_column_unsigned(Kind::MySql).await;
 }
+
+/// MySQL writes the type of a binary value into JSON, as in `base64:type254:…`, and an image has another type than its column.
+#[tokio::test]
+#[ignore = "extended tier"]
+async fn json_has_the_type_of_a_binary_column() {
+    let tables = [
+        "CREATE TABLE file (id int PRIMARY KEY, tag binary(4), body blob)",
+        "INSERT INTO file VALUES (1, 'a', 'a'), (2, 'b', 'b')",
+    ];
+    let (fixture, mut direct) =
+        Fixture::on(Database::lease(Kind::MySql).unwrap(), &tables, "read_wait_ms = 0").await;
+    let mut reader = fixture.client(1).await;
+    for value in ["JSON_ARRAY(tag)", "JSON_OBJECT('body', body)", "CAST(tag AS JSON)"] {
+        let read = format!("SELECT CAST({value} AS CHAR) FROM file ORDER BY id");
+        let committed = direct.must(&read).await;
+        let mut writer = fixture.writer("UPDATE file SET tag = 'c', body = 'c' WHERE id = 2").await;
+        let answer = fixture.once_waiting(&mut writer, reader.run(&read), roll_back).await.expect(value);
+        assert_eq!(answer.unwrap().rows, committed, "{value}");
+    }
+}

@@ -40,6 +40,8 @@ pub struct ReadContext<'a> {
     pub pads_char: bool,
     /// All its values [compare exactly](compares_exactly).
     pub has_exact_values: bool,
+    /// It has a function or a cast that may convert a value to JSON.
+    pub may_make_json: bool,
 }
 
 /// Whether a BIGINT expression compares with this literal as a BIGINT column does. The column converts a string or a fraction to an
@@ -67,6 +69,8 @@ fn widest_use(table: &Table, column: &ReadColumn<'_>, context: ReadContext<'_>) 
         {
             ColumnUse::Sorted
         }
+        // MySQL's JSON has the exact type of a binary value, and an expression has another type than a BINARY or BLOB column.
+        (ColumnKind::Binary, _) if context.may_make_json => ColumnUse::Sorted,
         (ColumnKind::Number, Storage::Scaled(..)) if is_unsigned => ColumnUse::Sorted,
         (ColumnKind::Number, Storage::Plain | Storage::Scaled(..)) | (ColumnKind::Binary, _) => {
             ColumnUse::Computed

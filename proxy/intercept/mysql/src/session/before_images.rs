@@ -392,6 +392,9 @@ fn rewrite<'r>(
     let has_exact_values = sql.has_template()
         && reading.rows.literals.iter().all(|literal| compares_exactly(literal))
         && kept.map(|at| tokens.one(at).text()).all(compares_exactly);
+    let names_json =
+        |at: usize| tokens.lower_name(at).is_some_and(|name| name.starts_with("json") || name == "member");
+    let may_make_json = tokens.indexes().any(names_json);
     let pads_char = settings.sql_mode.split(',').any(|mode| mode == "PAD_CHAR_TO_FULL_LENGTH");
     let mut edits = Vec::new();
     let mut tables = Vec::new();
@@ -413,7 +416,7 @@ fn rewrite<'r>(
             table,
             &columns,
             rows,
-            ReadContext { hints: place.hints(), pads_char, has_exact_values },
+            ReadContext { hints: place.hints(), pads_char, has_exact_values, may_make_json },
         );
         let query = query
             .filter(|query| query.is_ascii() || settings.charset.starts_with("utf8"))
