@@ -1,7 +1,7 @@
 //! Protocol compression, which ends at the proxy, and optional result-set metadata, which is not offered.
 
 use super::case::schema;
-use atone_tests::fixture::Schema;
+use atone_tests::fixture::{Fixture, Schema};
 use atone_tests::servers::database::APP;
 use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::servers::{Forwarder, Kind};
@@ -42,7 +42,9 @@ fn client_output(schema: &Schema<'_>, (kind, port): (Kind, u16), options: &str, 
 #[tokio::test]
 #[ignore = "extended tier"]
 async fn the_vendors_clients_get_the_same_output_as_directly() {
-    let schema = schema("compressed_clients", TABLES).await;
+    // A multi-statement with LOAD DATA LOCAL waits for every undecided row of its server, so no other test may use that.
+    let fixture = Fixture::private();
+    let schema = fixture.schema("compressed_clients", TABLES).await;
     let dir = TempDir::new("compression").unwrap();
     let (script, file) = (dir.join("script.sql"), dir.join("rows.tsv"));
     std::fs::write(&file, (2..300).map(|id| format!("{id}\t{}\n", "x".repeat(id))).collect::<String>())

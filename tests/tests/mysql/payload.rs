@@ -85,8 +85,10 @@ async fn a_value_over_a_full_packet_after_a_tagged_read() {
         conn.query_drop(atone_tests::form::tagged(length, &xid)).await.unwrap();
         conn.exec_drop("INSERT INTO big VALUES (1, ?)", (vec![7_u8; 17_000_000],)).await.unwrap();
         conn.query_drop("COMMIT").await.unwrap();
-        assert_eq!(sql::one(&mut conn, length).await.unwrap().as_deref(), Some("17000000"), "{kind:?}");
+        let own = sql::one(&mut conn, &atone_tests::form::tagged(length, &xid)).await.unwrap();
+        assert_eq!(own.as_deref(), Some("17000000"), "{kind:?}");
+        assert_eq!(sql::one(&mut conn, length).await.unwrap(), None, "{kind:?}: without the tag");
         assert_eq!(sql::roll_back_xid(&mut conn, &xid).await.unwrap(), "rolled_back", "{kind:?}");
-        assert_eq!(sql::one(&mut conn, length).await.unwrap(), None, "{kind:?}");
+        assert_eq!(sql::one(&mut schema.direct(kind).await, length).await.unwrap(), None, "{kind:?}");
     }
 }
