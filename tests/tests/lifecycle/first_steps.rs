@@ -86,7 +86,7 @@ fn follow_the_short_path(terminal: &Terminal) {
         ("operator.token tx show", &["shop.stock", "account"][..]),
         ("\natone health", &["127.0.0.11:8091", "127.0.0.12:8091", "127.0.0.13:8091", "shop", "ledger"]),
         ("atone locks tree", &["(stocktaking, active, app", "└─ connection", "shop.stock ('lamp')"]),
-        ("tee blocked.txt", &["shop.stock 'lamp' was changed by someone else", "25"]),
+        ("tee preview.txt", &["shop.stock 'lamp' was changed by someone else", "BECOMES", "149", "150"]),
     ] {
         let (_, output) = pasted.iter().find(|(block, _)| block.contains(command)).expect(command);
         assert!(parts.iter().all(|part| output.contains(part)), "{command}: {output}");
