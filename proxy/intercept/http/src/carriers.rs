@@ -24,10 +24,14 @@ const MAX_TRACESTATE: usize = 512;
 /// Removes every xid from the headers, and returns them as they were sent.
 pub(crate) fn take_xids(headers: &mut HeaderMap) -> Vec<String> {
     let mut found = Vec::new();
+
+    // These headers hold nothing but an xid.
     for name in [XID, XID_WITH_UNDERSCORE, SEATA_XID, SEATA_XID_WITH_HYPHEN] {
         found.extend(headers.get_all(&name).iter().map(|value| decoded(value.as_bytes())));
         headers.remove(name);
     }
+
+    // These headers are comma-separated lists of `key=value` members. Only Atone's members are removed.
     for (name, key) in [(TRACESTATE, "atone"), (BAGGAGE, "atone.xid")] {
         // The proxy decodes an SQL comment before it splits it, so an encoded comma could hide a member.
         let xids = |member: &[u8]| -> Vec<String> {
@@ -47,7 +51,7 @@ pub(crate) fn take_xids(headers: &mut HeaderMap) -> Vec<String> {
     found
 }
 
-/// The xid that all of these carriers name, if there is any.
+/// The xid that all of the `sent` texts name, or `None` if there are none. Fails if a text is no xid, or if two differ.
 pub(crate) fn single_xid(sent: &[String]) -> Result<Option<Xid>, String> {
     let xids: Vec<Xid> =
         sent.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(|error| format!("{error}"))?;
@@ -66,6 +70,8 @@ pub(crate) fn put_xid(headers: &mut HeaderMap, xid: Xid) {
         headers.remove(TRACESTATE);
         format!("00-{:032x}-{:016x}-01", xid.prefix().trace_id(), rand::random::<u64>().max(1))
     });
+
+    // Keep the request's own members behind the xid, as far as they are valid and fit.
     let mut keys = vec!["atone"];
     for (key, value) in members(headers, &TRACESTATE).filter_map(valid_member) {
         let fits = keys.len() < MAX_MEMBERS && state.len() + key.len() + value.len() + 2 <= MAX_TRACESTATE;
@@ -97,12 +103,15 @@ fn valid_member(member: &[u8]) -> Option<(&str, &str)> {
     };
     let name =
         |text: &str, longest| word(text, longest) && text.starts_with(|c: char| c.is_ascii_lowercase());
+
+    // W3C Trace Context allows a simple key or `tenant@vendor`, and sets these lengths.
     let key_is_valid =
         key.split_once('@').map_or(name(key, 256), |(tenant, vendor)| word(tenant, 241) && name(vendor, 13));
     let printable = value.bytes().all(|byte| (b' '..=b'~').contains(&byte) && !b"=*".contains(&byte));
     (key_is_valid && printable && (1..=256).contains(&value.len())).then_some((key, value))
 }
 
+/// The non-empty members of a header that is a comma-separated list, from all of its fields.
 fn members<'h>(headers: &'h HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'h [u8]> + use<'h> {
     let members =
         headers.get_all(name).into_iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
@@ -113,6 +122,7 @@ fn decoded(bytes: &[u8]) -> String {
     percent_decode(bytes).decode_utf8_lossy().into_owned()
 }
 
+/// Replaces a header. An empty or invalid value removes it.
 fn set(headers: &mut HeaderMap, name: HeaderName, value: &[u8]) {
     match HeaderValue::from_bytes(value) {
         Ok(value) if !value.is_empty() => headers.insert(name, value),

@@ -7,7 +7,9 @@ use hyper::{
 };
 use std::io::Read;
 
+/// The flag of the frame that holds the trailers.
 const TRAILERS: u8 = 0x80;
+/// The flag of a compressed frame.
 const COMPRESSED: u8 = 0x01;
 /// The most bytes of trailers that are decompressed.
 const MAX_TRAILERS: u64 = 1 << 20;
@@ -40,6 +42,7 @@ pub(crate) fn status(headers: &HeaderMap, body: &[u8]) -> Option<HeaderValue> {
     status_in_frames(&frames)
 }
 
+/// The `grpc-status` in the trailer frame. Each frame has one byte of flags, a big-endian length of four bytes, and its data.
 fn status_in_frames(mut frames: &[u8]) -> Option<HeaderValue> {
     let (flags, mut trailers) = loop {
         let (&[flags, length @ ..], rest) = frames.split_first_chunk::<5>()?;

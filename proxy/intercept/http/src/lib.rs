@@ -58,10 +58,10 @@ pub struct Gateway {
     coordinator: Client,
     metrics: Arc<GatewayMetrics>,
     unrouted: Arc<UnroutedRequests>,
-    /// `max_concurrency`.
+    /// Has a permit for each request that may run in a transaction at the same time (`max_concurrency`).
     turns: Arc<Semaphore>,
     precedence: Precedence,
-    /// Its connections and undecided transactions, which a shutdown waits for.
+    /// The gateway's connections and undecided transactions, which a shutdown waits for.
     work: TaskTracker,
 }
 
@@ -88,11 +88,14 @@ impl Gateway {
         }
     }
 
+    /// Answers one request: joins its caller's transaction, runs it in a new one if it has a route, or only forwards it.
     async fn handle(self: Arc<Self>, client: SocketAddr, mut request: Request<Body>) -> Response {
         // This comes first, so that `Connection: atone-xid` cannot remove the headers that are added below.
         if let Err(why) = self.upstream.address(&mut request, client) {
             return error(StatusCode::BAD_REQUEST, why);
         }
+
+        // A trusted client that sends an xid joins that transaction.
         let trusted = self.config.trust_xid_from.contains(client.ip());
         let sent = carriers::take_xids(request.headers_mut());
         let joined = match trusted.then(|| carriers::single_xid(&sent)).transpose() {

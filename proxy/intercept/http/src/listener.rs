@@ -53,6 +53,7 @@ pub async fn serve(gateway: Arc<Gateway>, listener: Arc<TcpListener>, closing: C
     }
 }
 
+/// Serves one connection until the client closes it, it is idle, or the gateway shuts down.
 async fn connection(
     gateway: Arc<Gateway>,
     stream: TcpStream,
@@ -70,6 +71,8 @@ async fn connection(
     builder.http1().title_case_headers(true);
     builder.http2().timer(TokioTimer::new()).keep_alive_interval(IDLE);
     let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+
+    // This future ends after a whole period in which no request has started.
     let idle = async {
         tokio::time::sleep(IDLE).await;
         while used.swap(false, Relaxed) {

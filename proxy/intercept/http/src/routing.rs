@@ -11,7 +11,8 @@ const OVERRIDE_HEADERS: [&str; 3] = ["x-http-method-override", "x-http-method", 
 const FORM_TYPES: [&str; 2] = ["application/x-www-form-urlencoded", "multipart/form-data"];
 const OVERRIDING_METHODS: &[Method] = &[Method::PUT, Method::PATCH, Method::DELETE];
 
-/// The first of these routes that matches. Routes for the request's own method come first.
+/// The first of these routes that matches. Routes for the request's own method come first. A route is a method and a path
+/// pattern, whose requests each run in a global transaction.
 pub(crate) fn find<'r, B>(routes: &'r [Route], request: &Request<B>) -> Option<&'r Route> {
     // Such a request outlives any transaction, so only a route that names GET gives it one.
     let is_endless = opens_stream(request);

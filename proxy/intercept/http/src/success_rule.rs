@@ -2,6 +2,9 @@
 //!
 //! Only the value at the rule's pointer is built, and all others are skipped. So a long list costs no memory, and a
 //! string elsewhere need not be valid Unicode.
+//!
+//! A rule has a JSON pointer, such as `/code`. It holds if the value there is one of the rule's `values`. A rule with `absent`
+//! holds if there is no value.
 
 use atone_proxy_config::Success;
 use serde::{
@@ -33,6 +36,7 @@ pub(crate) fn holds(rule: &Success, body: &[u8]) -> Option<bool> {
 struct Check<'a> {
     rule: &'a Success,
     path: &'a [String],
+    /// The value is the whole body. Only there can an array be a batch of responses.
     is_root: bool,
 }
 
@@ -84,6 +88,8 @@ impl<'de> Visitor<'de> for Check<'_> {
         let is_batch = self.is_root && wanted.is_none();
         // This is the result for an empty array. Some servers send one for no errors.
         let mut holds = self.rule.absent;
+
+        // `after` is the result including this element, or `None` at the end of the array.
         for index in 0.. {
             let after = if is_batch {
                 let one = elements.next_element_seed(Self { is_root: false, ..self })?;

@@ -1,4 +1,8 @@
-//! One request in its own global transaction. The client gets no response before the decision.
+//! Runs one HTTP request in its own global transaction. The client gets no response before the decision.
+//!
+//! The request first waits for its *turn*, a place within `max_concurrency`. Each *attempt* then begins a transaction, forwards
+//! the request with the xid, and commits or rolls back according to the response. An attempt that has lost a conflict with
+//! another transaction is repeated, up to `retries` times.
 
 use super::{
     Gateway, carriers, error,
@@ -39,7 +43,8 @@ const STATUS: HeaderName = HeaderName::from_static("atone-status");
 /// Who decides, in the transaction's timeline.
 const DECIDER: &str = "the gateway";
 
-/// Runs in its own task, so that the transaction is decided even if the client disconnects.
+/// Serves a request whose route is called `name`. The work runs in its own task, so that the transaction is decided even if the
+/// client disconnects.
 pub(crate) async fn run(
     gateway: Arc<Gateway>,
     name: String,
@@ -73,6 +78,8 @@ async fn serve(
     let config = &gateway.config;
     let applies = |rule: &&Success| rule.routes.is_empty() || routing::find(&rule.routes, &request).is_some();
     let rules = Vec::from_iter(config.success.iter().filter(applies).cloned());
+
+    // Wait for the request's body and its turn.
     let admitted = tokio::select! {
         biased;
         admitted = tokio::time::timeout(Duration::from_millis(config.timeout_ms), admit(gateway, request)) => admitted,
@@ -96,6 +103,8 @@ async fn serve(
             ));
         }
     };
+
+    // Run attempts until one stands. The coordinator says whether a failed one is worth a retry.
     let first = Instant::now();
     let mut losses = 0;
     loop {
@@ -147,6 +156,7 @@ async fn admit(gateway: &Gateway, request: Request<Body>) -> Option<(Replay, Tur
     Some((request, turn))
 }
 
+/// The gateway's response to a request that was not forwarded.
 fn not_begun(code: StatusCode, text: &str, xid: Xid) -> (Outcome, Response) {
     (Outcome::NotBegun, failed(code, text, xid, "not_begun"))
 }
@@ -169,6 +179,8 @@ async fn transact(
     let timeout = Duration::from_millis(gateway.config.timeout_ms);
     let deadline = tokio::time::Instant::now() + timeout;
     carriers::put_xid(request.headers_mut(), xid);
+
+    // Begin the transaction, and tell the coordinator where the request came from.
     let owner = Some(gateway.coordinator.gateway_owner());
     if let Err(error) = gateway.coordinator.begin_as(DECIDER, owner, xid, name, timeout).await {
         tracing::warn!(%error, "the gateway cannot begin a global transaction");
@@ -178,6 +190,8 @@ async fn transact(
     let traceparent = request.headers()[carriers::TRACEPARENT].to_str().unwrap_or_default().to_owned();
     let origin = Origin { client: client.to_string(), traceparent, ..Origin::default() };
     gateway.coordinator.report_details(Details { xid, branch: None, origin, elapsed: Duration::ZERO });
+
+    // Forward the request, and judge the complete response.
     let fetch = gateway.upstream.fetch(request, gateway.config.max_response_bytes);
     let mut complete = match tokio::time::timeout_at(deadline, fetch).await.unwrap_or(Err(Failure::Timeout)) {
         Ok(complete) => complete,
@@ -256,11 +270,13 @@ pub(crate) async fn roll_back(gateway: &Gateway, xid: Xid, reason: &str) -> &'st
     }
 }
 
+/// The gateway's own JSON error response. `status` is that of the transaction.
 fn failed(code: StatusCode, text: &str, xid: Xid, status: &'static str) -> Response {
     let body = json!({ "error": text, "xid": xid.to_string(), "status": status });
     labelled((code, Json(body)).into_response(), xid, status)
 }
 
+/// Adds the headers `Atone-Xid` and `Atone-Status` to a response.
 fn labelled(mut response: Response, xid: Xid, status: &'static str) -> Response {
     let headers = response.headers_mut();
     headers.extend(xid.to_string().parse().ok().map(|value: HeaderValue| (carriers::XID, value)));

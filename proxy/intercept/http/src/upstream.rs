@@ -87,7 +87,7 @@ impl Upstream {
         Self { client, unpooled, authority: config.upstream.0.clone(), http2: config.upstream_http2 }
     }
 
-    /// Turns a client's request into one for the application.
+    /// Turns a client's request into one for the application. The error is the reason for refusing the request.
     pub(crate) fn address(
         &self,
         request: &mut Request<Body>,
@@ -103,6 +103,7 @@ impl Upstream {
         *request.uri_mut() = uri.map_err(|_| "invalid request target")?;
         *request.version_mut() = if self.http2 { Version::HTTP_2 } else { Version::HTTP_11 };
 
+        // Remove the headers of the client's connection, and restore those that the application's HTTP version needs.
         let headers = request.headers_mut();
         let host: Option<HeaderValue> = authority.or_else(|| headers.get(HOST).cloned());
         // An upgrade to HTTP/2 would carry later requests past the gateway.
@@ -168,6 +169,9 @@ impl Upstream {
                 self.failed(&*error, Failure::Broken)
             }
         })?;
+
+        // Find the gRPC status: in the trailers, in the headers, or for gRPC-Web in the body. A response with trailers keeps
+        // them.
         let mut grpc_status = body
             .trailers()
             .into_iter()
@@ -205,6 +209,7 @@ impl Upstream {
         Ok(response.map(Body::new))
     }
 
+    /// Logs the root cause of `error`, and returns `failure`.
     fn failed(&self, error: &dyn Error, failure: Failure) -> Failure {
         let cause =
             std::iter::successors(Some(error), |error| (*error).source()).last().map(ToString::to_string);
@@ -213,6 +218,7 @@ impl Upstream {
     }
 }
 
+/// Copies bytes in both directions after an upgrade to WebSocket.
 async fn tunnel(client: OnUpgrade, application: OnUpgrade) {
     if let Ok((client, application)) = tokio::try_join!(client, application) {
         // Either side may end it in any way.

@@ -1,4 +1,7 @@
 //! Decides from the application's response whether its transaction commits.
+//!
+//! The first of these that reports a failure decides: the HTTP status, the gRPC status, the header `Atone-Decision`, and the
+//! body. The body is judged by the `[[gateway.success]]` rules, or without rules by the conventions of GraphQL and JSON-RPC.
 
 use super::{rpc_error, success_rule, upstream::Complete};
 use atone_proxy_config::Success;
@@ -27,6 +30,8 @@ pub(crate) enum ResponseVerdict {
 pub(crate) async fn of(complete: &mut Complete, rules: &[Success], limit: usize) -> ResponseVerdict {
     let Complete { response, grpc_status, body } = complete;
     let (status, headers) = (response.status(), response.headers_mut());
+
+    // Any value of the header other than `commit` asks for a rollback.
     let decision = headers
         .get_all(DECISION)
         .iter()
@@ -60,6 +65,8 @@ pub(crate) async fn of(complete: &mut Complete, rules: &[Success], limit: usize)
             Some(_) | None => ResponseVerdict::Succeeded,
         };
     }
+
+    // Check the rules on a blocking thread, since the body may be large or compressed.
     let headers = headers.clone();
     let body = body.clone();
     let rules = rules.to_vec();
@@ -77,6 +84,7 @@ async fn without_rules(headers: &HeaderMap, body: &Bytes, limit: usize) -> Respo
     let failed_protocol = if body.len() <= SMALL_BODY && !headers.contains_key(CONTENT_ENCODING) {
         rpc_error::failed_protocol(body)
     } else {
+        // The body is large or compressed, so it is read on a blocking thread.
         let headers = headers.clone();
         let body = body.clone();
         // A route without a rule may return any body, such as a large download. If it cannot be decompressed, the status decides.

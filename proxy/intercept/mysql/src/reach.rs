@@ -1,4 +1,7 @@
-//! The tables that a statement may write or lock, judged by the names in it.
+//! Finds a statement's *reach*: the tables that it may write or lock, through views, routines and triggers too.
+//!
+//! The reach is judged only by the names in the statement, so it works for statements that the proxy cannot analyse. If even
+//! those do not tell, as for dynamic SQL, the reach is the whole database.
 
 use super::{
     link::{End, Link},
@@ -23,6 +26,7 @@ pub(crate) async fn calls_writers(link: &mut Link, sql: &Sql) -> Result<bool, En
     Ok(side_effect(link, sql).await? == SideEffect::Writes)
 }
 
+/// What a read may do through the stored functions and views that it names.
 pub(crate) async fn side_effect(link: &mut Link, sql: &Sql) -> Result<SideEffect, End> {
     let sql = link.certain_sql(sql).await?;
     let Some(names) = sql.plan.names() else { return Ok(SideEffect::Writes) };
@@ -74,6 +78,7 @@ pub(crate) async fn reach_unless(link: &Link, planned: &Settings, statement: &St
     }
 }
 
+/// The tables that a statement may write under these settings. An EXECUTE is judged by the statement that it runs.
 pub(crate) async fn reach_by(link: &Link, settings: &Settings, statement: &Statement) -> Reach {
     let own = link.sql_under(&statement.sql, settings);
     let executes = own.plan.starts_with(&["EXECUTE"]);

@@ -50,9 +50,12 @@ const REMEMBERED_RIGHTS: usize = 2000;
 /// An account, its default schema and the names in a query.
 type ReadRight = (String, Option<String>, Arc<[String]>);
 
-/// What the sessions of one database share for these reads.
+/// What the sessions of one database share for the reads that the service account makes with their conditions
+/// (`crate::service_reads`).
 pub(crate) struct ServiceReads {
+    /// Has a permit for each read that may run at once.
     pub(crate) running: Semaphore,
+    /// When an account was last found to be allowed a query with these names.
     pub(crate) allowed: Cache<ReadRight, Instant>,
     /// When an account was last found to be allowed the query for a whole table.
     pub(crate) readable: Cache<(String, String), Instant>,

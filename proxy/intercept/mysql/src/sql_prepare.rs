@@ -32,8 +32,8 @@ pub(crate) async fn note_prepared(link: &mut Link, sql: &Sql) -> Result<(), End>
     Ok(())
 }
 
-/// Reads the settings and the variables of an `EXECUTE`, so that the checks know its text and values. That costs a query, so it is done only while the
-/// database has undecided rows. Without the values, the checks assume more rows.
+/// Reads the settings and the variables of an `EXECUTE`, so that the checks know its text and values. That costs a query, so it
+/// is done only while the database has undecided rows. Without the values, the checks assume more rows.
 pub(crate) async fn read_arguments(link: &mut Link, plan: &Plan) -> Result<(), End> {
     link.statements.with_values = None;
     let Some((epoch, text)) = named_text(link, plan).cloned() else { return Ok(()) };

@@ -1,6 +1,7 @@
-//! Completes the images of writes that were planned just before their table was extended.
+//! Completes the row images of a branch whose table got new columns just after its writes were planned.
 //!
-//! The branch holds the row locks and has not committed, so the service account still sees the new columns' old values.
+//! After a concurrent `ALTER TABLE … ADD COLUMN`, the before images lack the new columns. The branch holds the row locks and has
+//! not committed, so the service account still sees the new columns' old values.
 
 use super::images::read_after_images;
 use crate::{link::ServerConnection, transaction::Branch};
@@ -14,7 +15,7 @@ struct Incomplete {
     /// The index of its change.
     change: usize,
     new_columns: Vec<usize>,
-    /// `None`: the branch has inserted or moved the row.
+    /// The row's committed version. `None` if the branch has inserted or moved the row.
     committed: Option<Row>,
 }
 
@@ -27,6 +28,8 @@ pub(crate) async fn recapture(
 ) -> Result<Option<AfterImages>, CommitError> {
     let mut incomplete = Vec::new();
     let mut current = Vec::new();
+
+    // Read each table's current definition, and add its new columns to the images.
     for (at, old) in branch.tables.clone().iter().enumerate() {
         let Ok(before) = &old.table else { return Ok(None) };
         let new = mysql.read_table(&before.schema, &before.name).await.map_err(CommitError::Backend)?;
@@ -41,11 +44,14 @@ pub(crate) async fn recapture(
         }
         current.push(new);
     }
+
+    // Read the after images under the new definitions, and fill in the new columns of the before images.
     current.into_iter().enumerate().for_each(|(at, entry)| branch.redefine(at, entry));
     let after = read_after_images(server, branch, false).await?;
     Ok(incomplete.into_iter().try_for_each(|image| complete(branch, image, &after)).map(|()| after))
 }
 
+/// Whether the new definition keeps all columns, keys, triggers, cascades and zone-dependent expressions of the old one.
 fn extends(new: &Entry, old: &Entry) -> bool {
     let (Ok(table), Ok(before)) = (&new.table, &old.table) else { return false };
     (&new.triggers, &new.cascades) == (&old.triggers, &old.cascades)
@@ -54,7 +60,8 @@ fn extends(new: &Entry, old: &Entry) -> bool {
         && before.columns.iter().all(|column| table.columns.contains(column))
 }
 
-/// Gives the images of one table the new columns, still without values.
+/// Gives the images of table number `at` the new columns, still without values. `before` is its old definition, and `table` its
+/// new one.
 async fn add_columns(
     mysql: &MySql,
     branch: &mut Branch,
@@ -82,6 +89,8 @@ async fn add_columns(
             images.push((change, &*image));
         }
     }
+
+    // Read the committed versions of those rows, which have the missing values.
     let rows = Vec::from_iter(images.iter().map(|(_, image)| *image));
     let committed = mysql.committed_rows(table, &rows).await.map_err(CommitError::Backend)?;
     let committed: HashMap<_, _> = committed.into_iter().map(|found| (found.key.bytes, found.row)).collect();
@@ -94,7 +103,10 @@ async fn add_columns(
     Ok(images.into_iter().map(incomplete).collect())
 }
 
-/// Fills in the new columns. The undo only passes through the image of a row that had none committed, so its present values do.
+/// Fills in the new columns of one before image. `None` if their values are unknown, or may not be restorable.
+///
+/// A row without a committed version takes the values of its after image. That is enough, because the undo only passes through
+/// the image of such a row.
 fn complete(branch: &mut Branch, incomplete: Incomplete, after: &AfterImages) -> Option<()> {
     let change = &mut branch.changes[incomplete.change];
     let at = change.table();

@@ -12,7 +12,8 @@ use atone_proxy_branch::ServerError;
 use atone_proxy_io::wire::mysql::reply::OkPacket;
 use bytes::Bytes;
 
-/// The queries that precede a write.
+/// The queries that precede a write, each only if it is needed: BEGIN, the query for the session's settings, those for the key
+/// expressions, the one for `auto_increment_increment`, and the one for the before images.
 pub(crate) fn leading_queries(job: Job<'_>, settings_query: Option<String>) -> Vec<String> {
     let begin = job.autocommit.then(|| BEGIN.to_owned());
     begin
@@ -29,13 +30,16 @@ pub(crate) struct Batch {
     pub payload: Vec<u8>,
     /// The number of leading queries.
     leading: usize,
+    /// The first query is BEGIN.
     begins: bool,
+    /// The batch first reads FOUND_ROWS(), which the proxy's queries would overwrite.
     reads_found_rows: bool,
+    /// The batch reads the session's settings.
     reads_settings: bool,
 }
 
 impl Batch {
-    /// `None`: the write is prepared, needs no query, or does not fit into one packet with its queries.
+    /// Builds the batch. `None` if the write is prepared, needs no query, or does not fit into one packet with its queries.
     pub(crate) fn new(link: &Link, job: Job<'_>) -> Option<Self> {
         let command = Some(&job.statement.command).filter(|command| command.is_query())?;
         let (head, text) = command.payload.split_at(link.text_at(command)?);
@@ -98,6 +102,7 @@ pub(crate) enum KeyedOutcome {
 }
 
 impl KeyedOutcome {
+    /// Builds the outcome from the results of the queries `before` the write, its `own` result, and the results `behind` it.
     pub(crate) fn of(
         plan: &RunPlan,
         mut before: Vec<QueryResult>,

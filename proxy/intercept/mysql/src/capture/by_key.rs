@@ -75,7 +75,8 @@ impl Replies {
     }
 }
 
-/// Whether nothing in the before image can be a reason to refuse the write.
+/// Whether `capture_by_key` can capture the write. It runs the write before the proxy has seen the before image, so nothing in
+/// that image may be a reason to refuse the write.
 pub(crate) fn captures_by_key(link: &Link, branch: &Branch, table: &Table, job: Job<'_>) -> bool {
     let plan = job.plan;
     let write = &job.plan.write;

@@ -2,6 +2,8 @@
 //!
 //! InnoDB reports these changes nowhere. But a new child needs a lock on its parent, so once the parents are locked,
 //! a locking read finds all children.
+//!
+//! Those rows are added to the statement's *watch* (`super::watch`): the rows that are read before and after it, and compared.
 
 use super::{
     compare::add_late_rows,
@@ -54,6 +56,8 @@ pub(crate) async fn watch_with_children(
     }
     // The values whose children are known, by parent table, foreign key and effect.
     let mut followed: HashMap<_, BTreeSet<Vec<String>>> = HashMap::new();
+
+    // Follow the foreign keys breadth first, and each parent value only once.
     let mut open = VecDeque::from(written);
     while let Some(Written { entry, rows, effect }) = open.pop_front() {
         let (count, bytes) = watch.size();
@@ -67,6 +71,8 @@ pub(crate) async fn watch_with_children(
             if values.is_empty() {
                 continue;
             }
+
+            // Lock the children, and refuse the write if their change could not be undone.
             let child = link.mysql.table(&key.child.0, &key.child.1).await?;
             if let Some(why) = key.unfollowable(table, child.as_deref()) {
                 return Err(refused(&entry.name, &why));
@@ -82,6 +88,9 @@ pub(crate) async fn watch_with_children(
             {
                 return Err(refused(&entry.name, &key.unprotected(&why)));
             }
+
+            // Watch the children, and queue them as parents in turn. Below a parent that is only deleted, a column can only
+            // become NULL.
             let at = watch.table(&child);
             watch.0[at].add(&rows, &passed_on, effect.columns.is_empty());
             watch.0[at].cascaded.extend(rows.iter().map(|row| row.key.bytes.clone()));
@@ -91,6 +100,7 @@ pub(crate) async fn watch_with_children(
     Ok(())
 }
 
+/// Locks and reads the rows of `child` whose foreign key has one of these values.
 async fn lock_children(
     server: &mut ServerConnection,
     child: &Entry,
@@ -117,6 +127,7 @@ pub(crate) async fn find_moved_children(
         let effect = watch.0[parent].effect.clone();
         let table = table_of(&entry)?;
         for (key, passed_on) in effect.cascades(&entry).filter(|_| !effect.columns.is_empty()) {
+            // Find the watched child table, if the cascade assigns a column of its primary key.
             let moves = |child: &Table| {
                 (&child.schema, &child.name) == (&key.child.0, &key.child.1)
                     && passed_on.assigns(child, &child.key)
@@ -124,6 +135,8 @@ pub(crate) async fn find_moved_children(
             let Some(child) = watch.0.iter().position(|w| w.entry.table.as_ref().is_ok_and(moves)) else {
                 continue;
             };
+
+            // Nothing has moved if the parents have kept their values, and all children were found again.
             let values = |rows| referenced_values(table, key, rows).ok_or_else(altered);
             let before = values(&watch.0[parent].before)?;
             let after = values(&watch.0[parent].after)?;

@@ -1,4 +1,7 @@
 //! Reads the watched rows around a statement, and adds their difference to the branch.
+//!
+//! A *watched* row is one that the statement may change (`super::watch`). It is locked and read before the statement, and read
+//! again afterwards.
 
 use super::{
     images,
@@ -91,6 +94,9 @@ pub(crate) async fn add_late_rows(
     let table = table_of(&entry)?;
     let mut known: HashSet<Datum> = watched.after.iter().map(|row| row.key.bytes.clone()).collect();
     rows.retain(|row| known.insert(row.key.bytes.clone()));
+
+    // Find the before images of the rows that were not watched. `unwatched` selects them by what the branch knows: `Some(true)`
+    // for a row that it has left in place, and `None` for one that it has not written.
     let existed = branch.existence(&entry.name);
     let unwatched = |state: Option<&'static bool>| {
         let existed = &existed;

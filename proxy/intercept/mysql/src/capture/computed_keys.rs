@@ -59,6 +59,8 @@ pub(crate) async fn plan_move(
         return Err(refused(&plan.entry.name, why));
     };
     let mut occupied = false;
+
+    // Computed keys are verified, so note whether other rows have one already.
     if !change.plain {
         let there = images::read_keys(server, table, &wanted).await;
         let ours: BTreeSet<&[u8]> = captured.iter().map(|c| c.key.bytes.as_slice()).collect();
@@ -125,8 +127,8 @@ async fn read_at_keys(
     Ok(found.into_iter().filter(|row| seen.insert(row.key.bytes.clone())).collect())
 }
 
-/// Reads the rows of an INSERT with computed keys at once, before a later statement can hide a wrong
-/// computation.
+/// Reads the rows of an INSERT with computed keys at once, before a later statement can hide a wrong computation. `occupied` says
+/// that rows had some of these keys before the INSERT, which fails the check.
 pub(crate) async fn read_inserted(
     server: &mut ServerConnection,
     table: &Table,
@@ -212,7 +214,7 @@ pub(crate) fn resolved_keys(
     auto_increment::resolve(plan, table, &values).map_err(|why| refuse(&why))
 }
 
-/// The statement has run, so an error must abort the transaction. Its rows would otherwise stay uncaptured.
+/// Turns an error that follows the write into one that aborts the transaction. The write's rows would otherwise stay uncaptured.
 pub(crate) fn abort_after_write(error: WriteError) -> WriteError {
     match error {
         WriteError::Server(error) => aborted(&error.message()),

@@ -1,4 +1,7 @@
 //! Reads row images on the session's own connection.
+//!
+//! An INSERT adds only the keys of its rows to the branch. The rows are read later: before another write may change them, or at
+//! the commit together with all other after images.
 
 use crate::plan::auto_increment::STEP_QUERY;
 use crate::{
@@ -10,10 +13,11 @@ use atone_sql::table::{Captured, Datum, Table};
 use atone_undo_log::images::mysql as mysql_images;
 use std::collections::BTreeMap;
 
+/// The most lookups that are sent in one round trip.
 const LOOKUPS_AT_ONCE: usize = 8;
 
-/// Reads the inserted rows that have no image yet. These images stay current until the rows are written
-/// again.
+/// Reads the inserted rows that have no image yet. These images stay current until the rows are written again. `table` limits the
+/// read to the branch's table with that index.
 pub(crate) async fn read_inserts(
     server: &mut ServerConnection,
     branch: &mut Branch,
@@ -25,6 +29,7 @@ pub(crate) async fn read_inserts(
 
 /// The queries for some rows of one table.
 struct Lookup {
+    /// The index of the table in the branch.
     table: usize,
     queries: Vec<String>,
     /// The INSERTs whose rows they read, each with the index of its change and its row count.
@@ -35,7 +40,7 @@ fn description(branch: &Branch, table: usize) -> Result<&Table, CommitError> {
     branch.description(table).ok_or(CommitError::Malformed("an unknown table"))
 }
 
-/// One lookup for each table, unless it has very many new rows.
+/// The lookups for the inserted rows that have no image yet: one for each table, unless it has very many new rows.
 fn inserted_rows(branch: &Branch, table: Option<usize>) -> Result<Vec<Lookup>, CommitError> {
     let mut unread = Vec::from_iter(branch.unread(table));
     let mut lookups = Vec::new();
@@ -104,6 +109,8 @@ async fn read_and_resolve(
             let step = results.next().and_then(|result| result.number());
             branch.specific.has_unproven_keys |= branch.specific.steps.iter().any(|used| Some(*used) != step);
         }
+
+        // Decode each lookup's rows, and check that every INSERT has as many as it has inserted.
         for Lookup { table, queries, inserts } in lookups {
             let description = description(branch, *table)?;
             let own = results.by_ref().take(queries.len()).collect();
@@ -174,7 +181,7 @@ fn size(rows: &[Captured]) -> usize {
     rows.iter().map(|row| row.row.size()).sum()
 }
 
-/// A larger undo record could be written but not decoded.
+/// Fails if the images exceed a branch's size limit. A larger undo record could be written but not decoded.
 fn fits(bytes: usize) -> Result<(), CommitError> {
     if bytes > BRANCH_BYTES { Err(CommitError::TooLarge) } else { Ok(()) }
 }
@@ -182,7 +189,8 @@ fn fits(bytes: usize) -> Result<(), CommitError> {
 /// Access denied for SELECT … FOR UPDATE. MySQL returns it to an account that has only INSERT and SELECT.
 const DENIED: u16 = 1142;
 
-/// MariaDB does not return that error, and spells this differently.
+/// The locking clause that replaces `FOR UPDATE SKIP LOCKED` after `DENIED`. MariaDB has another syntax for it, but never returns
+/// that error.
 const SHARED_SKIPPING: &str = "FOR SHARE SKIP LOCKED";
 
 /// Reads rows that this transaction has written, and therefore already locks.
@@ -199,6 +207,7 @@ pub(crate) async fn read_own(
     }
 }
 
+/// The queries without `FOR UPDATE`, for an account that may not use it.
 fn without_update_lock(queries: &[String]) -> Vec<String> {
     let plain = |query: &String| match query.strip_suffix(" FOR UPDATE SKIP LOCKED") {
         Some(query) => format!("{query} {SHARED_SKIPPING}"),

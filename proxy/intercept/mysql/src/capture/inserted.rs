@@ -36,6 +36,7 @@ use atone_sql::table::Datum;
 use atone_undo_log::images::mysql::probe;
 use std::collections::{BTreeSet, HashSet};
 
+/// A possible cause that the error names if the INSERT's rows are not found.
 const HINT: &str =
     "it stores other key values than it seems to give (give them exactly as the column stores them)";
 
@@ -50,12 +51,16 @@ pub(crate) async fn capture_inserted(
     let write = &job.plan.write;
     let table = table_of(&plan.entry)?;
     images::read_inserts(&mut link.server, branch, None).await?;
+
+    // Have the server evaluate the values that the INSERT gives.
     let evaluated = evaluate(link, job, given).await?;
     let whole_rows = if given.has_whole_rows { images_of(table, &evaluated) } else { None };
     let generated = &plan.entry.as_mysql().generated;
     let limits = &plan.entry.as_mysql().limits;
     let probes = Probes { table, generated, limits, given, rows: given.values(plan, table, evaluated) };
     refuse_too_large(&link.resource, branch, probes.rows.len(), 0)?;
+
+    // Read the state before the statement: the baseline of a table without a key, or else the rows that an upsert may overwrite.
     let mut watch = Watch::default();
     let mut hits = Vec::new();
     watch.table(&plan.entry);
@@ -80,6 +85,8 @@ pub(crate) async fn capture_inserted(
         watch_with_children(link, branch, &mut watch, vec![written]).await?;
         read_before(link, &mut watch).await?;
     }
+
+    // Run the statement, rewritten if necessary.
     let mut rewritten =
         given.locked_statement.clone().or_else(|| given.rewritten(plan, job.sql(), &probes.rows));
     // MySQL may convert a parameter to the type that it had in an earlier run, so the proof holds only for the literals.
@@ -89,6 +96,8 @@ pub(crate) async fn capture_inserted(
     }
     let mut ran = send_write(link, job, rewritten, table.auto_increment.is_some()).await?;
     ran.diagnostics = Some(save_diagnostics(&mut link.server, &ran).await?);
+
+    // Find the rows that it has written.
     if let Some(baseline) = baseline {
         let recorded = baseline.new_rows(link, branch, &probes, &ran.ok).await.and_then(|new| {
             let entry = plan.entry.clone();
@@ -101,6 +110,7 @@ pub(crate) async fn capture_inserted(
     Ok((ran, compared))
 }
 
+/// Runs the queries that evaluate the INSERT's values, and returns their rows.
 async fn evaluate(link: &mut Link, job: Job<'_>, given: &GivenValues) -> Result<Vec<TextRow>, WriteError> {
     let mut rows = Vec::new();
     for result in first_queries(link, &[&job.plan.entry], job.autocommit, &given.queries).await? {
@@ -121,6 +131,10 @@ async fn evaluate(link: &mut Link, job: Job<'_>, given: &GivenValues) -> Result<
     Ok(rows)
 }
 
+/// Finds the rows that an INSERT into a table with a key has written, and adds them to `branch`. Fails unless the server's counts
+/// show that it has written no others.
+///
+/// The first table of `watch` is the INSERT's own. `hits` are the rows that had its unique values before it ran.
 async fn compare_inserted(
     link: &mut Link,
     branch: &mut Branch,
@@ -134,7 +148,9 @@ async fn compare_inserted(
     let ok = &ran.ok;
     let name = &job.plan.entry.name;
     let not_found = || unverified(name, HINT);
-    // A stronger lock than INSERT IGNORE has taken would deadlock with another one.
+
+    // Find the rows that have the INSERT's unique values. A stronger lock than INSERT IGNORE has taken would deadlock with
+    // another one.
     let found =
         find_by_values(link, probes, &probes.all(), ProbeConnection::Session("LOCK IN SHARE MODE")).await?;
     watch.0[0].found_again(found.iter().map(|hit| &hit.row));
@@ -144,13 +160,17 @@ async fn compare_inserted(
     add_late_rows(link, branch, &mut watch.0[0], in_order.into_iter().map(|hit| hit.row.clone()).collect())
         .await?;
     hits.extend(found);
+
+    // Find the rows to which the upsert has given a new primary key.
     let moved: BTreeSet<_> =
         watch.0[0].gone().filter_map(|row| probes.given.new_key(probes.table, row)).collect();
     if !moved.is_empty() {
         let moved = images::read_keys(&mut link.server, probes.table, &Vec::from_iter(moved)).await;
         add_late_rows(link, branch, &mut watch.0[0], moved?).await?;
     }
-    // IGNORE may skip any row, but then the reply has the exact number of writes.
+
+    // Find the remaining rows by their generated numbers. IGNORE may skip any row, but then the reply has the exact number of
+    // writes.
     let writes = writes_despite_ignore(ok).filter(|_| write.ignore && !write.returning);
     // Without a unique key nothing conflicts.
     let overwrites = write.conflict != Conflict::Keep && !probes.given.keys.is_empty();
@@ -160,6 +180,8 @@ async fn compare_inserted(
     let missing = writes.map_or(missing, |writes| missing.min(writes.saturating_sub(new)));
     find_numbered(link, branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
     find_moved_children(link, branch, &mut watch).await?;
+
+    // Compare the rows before and after.
     let watched: HashSet<Datum> = watch.0[0].before.iter().map(|row| row.key.bytes.clone()).collect();
     // A trigger would advance the replacing row's counter if an UPDATE undid a REPLACE, and the old count would be lost.
     let must_reinsert =
@@ -167,6 +189,8 @@ async fn compare_inserted(
     let replacements = if must_reinsert { watch.0[0].after.clone() } else { Vec::new() };
     let differences = watch.0.into_iter().enumerate().map(|(at, table)| table.difference(at == 0));
     let mut differences: Vec<Difference> = differences.collect::<Option<_>>().ok_or_else(not_found)?;
+
+    // An INSERT that overwrites nothing must have exactly as many new rows as the server has counted.
     let own = &differences[0];
     if !overwrites {
         let complete = own.new.len() as u64 == ok.affected && own.len() == own.new.len();
@@ -176,6 +200,8 @@ async fn compare_inserted(
             Err(not_found())
         };
     }
+
+    // For an upsert, the rows that differ must explain the server's count.
     let seen = (own.new.len() + own.changed.len()) as u64;
     if writes == Some(seen) {
         return record_differences(&link.resource, branch, differences, true);

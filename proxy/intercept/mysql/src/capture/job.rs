@@ -14,9 +14,10 @@ use bytes::Bytes;
 /// A planned write, and how the client sent it.
 #[derive(Clone, Copy)]
 pub(crate) struct Job<'a> {
+    /// The plan for this run, with its values.
     pub plan: &'a RunPlan,
     pub statement: &'a Statement,
-    /// The plan for all of its runs. The offsets in `plan.write` refer to the text of this one.
+    /// The plan that all runs of the statement share. The offsets in `plan.write` refer to its text.
     pub shared: &'a Plan,
     pub settings: &'a Settings,
     /// The write is a local transaction of its own.

@@ -20,6 +20,7 @@ use atone_proxy_io::wire::mysql::reply::OkPacket;
 use atone_sql::table::{Captured, ColumnKind, Datum, Table};
 use atone_undo_log::images::{mysql as mysql_images, mysql::proof};
 
+/// A possible cause that the error names if the INSERT's rows are not found.
 const HINT: &str =
     "it stores other values than it seems to give (give them exactly as the columns store them)";
 

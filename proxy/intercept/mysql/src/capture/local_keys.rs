@@ -16,12 +16,16 @@ use crate::{
 /// Runs a write, and reads the keys of its rows.
 pub(crate) async fn capture_keys(link: &mut Link, job: Job<'_>) -> Result<KeyedOutcome, End> {
     let Some(batch) = Batch::new(link, job) else { return run_pipelined(link, job).await };
+
+    // Send the write with its leading queries as one multi-statement, and the trailing queries behind it.
     let after = keys_after(link, job);
     let trailing = trailing_queries(&link.server, after.as_deref());
     let mut results = link.server.run_payload(&batch.payload, &trailing).await?;
     let code = results.last().and_then(QueryResult::error).map(|error| error.code);
     // After a packet that is too large, the server closes the connection.
     let behind = trailing_results(&mut link.server, after.filter(|_| code != Some(TOO_LARGE))).await?;
+
+    // Find the write's own result. A failed BEGIN takes its place, and so does a lock error that the write would have met too.
     let mut own = batch.split(link, &mut results).pop();
     if job.autocommit {
         match results.remove(0) {

@@ -1,7 +1,8 @@
 //! Captures an UPDATE or DELETE by comparison: one with a join, a view, a cascade or IGNORE, or on a table without a key.
 //!
-//! The watched rows are locked, so every difference is the statement's. The server's count of written rows then shows
-//! that there are no others.
+//! The rows that it may change are *watched* (`super::watch`): they are read before the statement and again after it. They are
+//! locked, so every difference is the statement's. The server's count of written rows then shows that there are no others. A
+//! *target* is a table that the statement writes directly.
 
 use super::{
     cascades::{Written, find_moved_children, watch_with_children},
@@ -26,6 +27,7 @@ use atone_sql::{
 use atone_undo_log::images::mysql as mysql_images;
 use std::collections::{BTreeSet, HashSet};
 
+/// A possible cause that the error names if the statement's rows are not all found.
 const HINT: &str = "its condition matches other rows each time (select their keys first)";
 
 /// What is known about a statement's own rows before it runs.
@@ -46,6 +48,8 @@ pub(crate) async fn capture_matching(
     targets: &[Target],
 ) -> Result<Compared, WriteError> {
     images::read_inserts(&mut link.server, branch, None).await?;
+
+    // Lock and read the matching rows, and the children that a cascade would reach.
     let mut matched = lock_matching(link, job, targets).await?;
     let written = targets.iter().zip(&matched.rows).map(|(target, rows)| Written {
         entry: target.entry.clone(),
@@ -55,6 +59,8 @@ pub(crate) async fn capture_matching(
     let mut watch = Watch::default();
     watch_with_children(link, branch, &mut watch, written.collect()).await?;
     read_before(link, &mut watch).await?;
+
+    // Run the statement, restricted to the matched rows if necessary, and compare.
     let rewritten = restricted(job, targets, &matched.rows, &mut watch);
     matched.restricted = rewritten.is_some();
     if matched.restricted && job.plan.prediction == Prediction::Stale {
@@ -67,10 +73,13 @@ pub(crate) async fn capture_matching(
     Ok((ran, compared))
 }
 
+/// Locks and reads the rows that the statement's condition matches.
 async fn lock_matching(link: &mut Link, job: Job<'_>, targets: &[Target]) -> Result<Matched, WriteError> {
     let plan = job.plan;
     let entries: Vec<_> = targets.iter().map(|target| &*target.entry).collect();
     let mut queries = Vec::from_iter(plan.keep_variables.iter().flatten().cloned());
+
+    // The image query goes between the statements that save and restore the user variables, if there are any.
     queries.insert(queries.len() / 2, plan.image.clone().ok_or_else(altered)?);
     let mut found = Vec::new();
     for result in first_queries_with_image(link, &entries, job, queries).await? {
@@ -127,6 +136,7 @@ async fn rows_of_join(
     Ok(all)
 }
 
+/// Reads the watched rows again, and adds their differences to `branch`. Fails unless those explain the server's count.
 async fn compare_matching(
     link: &mut Link,
     branch: &mut Branch,
@@ -145,6 +155,8 @@ async fn compare_matching(
     let differences: Option<Vec<Difference>> =
         watch.0.into_iter().map(|table| table.difference(false)).collect();
     let differences = differences.ok_or_else(not_found)?;
+
+    // Count the matched rows that differ. The server's count leaves out the rows that only a cascade has changed.
     let mut own = HashSet::new();
     for (target, rows) in targets.iter().zip(&matched.rows) {
         own.extend(rows.iter().map(|row| (&target.entry.name, &row.key.bytes)));
@@ -177,7 +189,8 @@ async fn compare_matching(
     record_differences(&link.resource, branch, differences, false)
 }
 
-/// The statement restricted to the matched rows, where its count could not prove that it wrote no others.
+/// The statement restricted to the matched rows, where its count could not prove that it wrote no others. `None` if it runs
+/// unchanged.
 fn restricted(job: Job<'_>, targets: &[Target], rows: &[Vec<Captured>], watch: &mut Watch) -> Option<String> {
     let write = &job.plan.write;
     let params = &job.plan.params;

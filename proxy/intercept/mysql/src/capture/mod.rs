@@ -3,6 +3,14 @@
 //! A write to one table whose rows are known in advance is captured directly: a locking read takes the before images, and the
 //! after images are read once, at COMMIT. For any other write, the rows that it may change are watched, and are compared before
 //! and after it. A local write needs only its keys, which [`capture_keys`] reads in the round trip that runs it.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `direct`, `by_key`, `computed_keys`, `new_rows` | Direct capture, and the checks of the keys that it has assumed |
+//! | `matching`, `inserted`, `keyless`, `cascades` | Capture by comparison |
+//! | `watch`, `compare`, `probes`, `tally` | The watched rows, their differences, and the server's counts |
+//! | `local_keys`, `batch`, `pipelined`, `trailing` | The keys of a local write, and the queries sent with a write |
+//! | `steps`, `images`, `returning`, `altered`, `job`, `write_error` | What the methods share |
 
 mod altered;
 mod batch;

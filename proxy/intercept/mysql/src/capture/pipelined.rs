@@ -1,8 +1,8 @@
-//! A prepared local write, pipelined with the queries that must precede it.
+//! Runs a prepared local write, pipelined with the queries that must precede it.
 //!
-//! An execution cannot join a multi-statement, and the server runs it even if the commands before it failed.
-//! After a killed BEGIN or a deadlock, the write would autocommit unchecked. A [`LATCH`] in between prevents
-//! that.
+//! An execution cannot join a multi-statement, and the server runs it even if the commands before it failed. After a killed BEGIN
+//! or a deadlock, the write would autocommit unchecked. A *latch* in between prevents that: `SET TRANSACTION READ ONLY`, which
+//! takes effect only if no transaction is open, and then makes the write fail.
 
 use super::{
     batch::{KeyedOutcome, leading_queries},
@@ -31,6 +31,7 @@ const TIMED_OUT: u16 = 1205;
 /// Timeout of an interrupt.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
 
+/// Sends the leading queries, the latches, the write and its trailing queries at once, and reads all their results.
 pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<KeyedOutcome, End> {
     let Job { plan, statement: Statement { command, .. }, autocommit, .. } = job;
     let reads_settings = link.settings.current().is_none();
@@ -48,6 +49,7 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
     let trailing = trailing_queries(&link.server, after.as_deref());
     link.server.send_between(&leading, command, &trailing).await?;
 
+    // Read the results in the order in which the commands were sent.
     let mut results = link.server.results(before.len()).await?;
     let found = found.map(|at| results.remove(at));
     if reads_settings {
@@ -76,6 +78,8 @@ pub(crate) async fn run_pipelined(link: &mut Link, job: Job<'_>) -> Result<Keyed
         // The interrupt may have missed the statement. A ping absorbs it.
         link.server.ping().await?;
     }
+
+    // A latch that has succeeded shows that no transaction was open, and has barred the write.
     let barred = latched.iter().any(|result| matches!(result, QueryResult::Ok(..)));
     match (own, failed) {
         (QueryResult::Ok(ok, payload), _) if latches > 0 && ok.status & IN_TRANS == 0 => {

@@ -37,6 +37,8 @@ pub(crate) async fn run_returning(
     let behind = &[LAST_ID][..usize::from(generated && link.mysql.is_mariadb())];
     let step =
         send_between(link, before, false, command, behind).await?.pop().and_then(|result| result.number());
+
+    // Buffer the rows, and keep the last packet back.
     link.client.hold_up_to(BUFFER_LIMIT);
     let relayed = reply_but_end(&mut link.client, &mut link.server, Expect::Results, job.autocommit).await;
     let frames = link.client.release_whole();
@@ -49,6 +51,7 @@ pub(crate) async fn run_returning(
         return Err(WriteError::Failed(ServerError { code, payload: end.payload }));
     }
 
+    // Build the OK packet that the INSERT would have had without RETURNING.
     let frames = frames.map_err(|overflow| WriteError::Aborted(ClientError::returned_too_much(overflow)))?;
     let last_insert_id = last_insert_id.ok_or_else(|| aborted("its generated keys are not known"))?;
     let last = end_packet(&end.payload, link.server.deprecates_eof()).ok_or(End::Done)?;
@@ -89,7 +92,8 @@ pub(crate) async fn read_last_id(server: &mut ServerConnection) -> io::Result<Op
     Ok(result.number())
 }
 
-/// Replies to an autocommit statement as if it had committed by itself.
+/// Replies to an autocommit statement as if it had committed by itself. `commit` is the server's reply to the proxy's COMMIT, if
+/// there is one.
 pub(crate) async fn send_autocommit_reply(
     link: &mut Link,
     ran: &Ran,

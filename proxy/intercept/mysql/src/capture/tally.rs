@@ -1,4 +1,7 @@
 //! Checks the rows that an upsert was seen to write against the server's counts.
+//!
+//! The proxy looks up each row of the upsert in the table, by its unique values (`super::probes`). If the server has counted more
+//! writes than those table rows can explain, the upsert has written a row that the proxy has not captured.
 
 use super::{
     probes::{Hit, Probes},
@@ -18,13 +21,14 @@ pub(crate) struct Tally {
     pub missing: u64,
     /// The upsert's rows that were found in the same table row as an earlier one, or that a later one replaces.
     pub repeated: u64,
-    /// The others that were found in no existing row. They must have been inserted.
+    /// The upsert's rows that are not repeated, and were found only in new table rows. They must have been inserted.
     fresh: u64,
-    /// The keys of the rows in which several were found. Later ones may have changed such a row back.
+    /// The keys of the table rows in which several of the upsert's rows were found. A later one may have changed such a row back.
     revisited: HashSet<Datum>,
 }
 
 impl Tally {
+    /// Classifies each row of the upsert by the table rows in which it was found.
     pub(crate) fn of(probes: &Probes<'_>, conflict: Conflict, hits: &[Hit], watched: &Watched) -> Self {
         let count = probes.rows.len();
         let replaced = if conflict == Conflict::Replace { probes.repeated_later() } else { HashSet::new() };

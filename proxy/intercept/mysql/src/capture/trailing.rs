@@ -12,7 +12,7 @@ use atone_sql::{mysql::analyze::Verb, table::Table};
 use atone_undo_log::images::mysql as mysql_images;
 use std::io;
 
-/// The results of those queries.
+/// The results of the queries that follow a local write.
 pub(crate) struct Trailing {
     /// The diagnostics, until they are taken.
     pub reply: Option<DiagnosticsReplies>,
@@ -20,12 +20,12 @@ pub(crate) struct Trailing {
     pub results: Vec<QueryResult>,
 }
 
-/// The frames to send after the write, if it has key queries.
+/// The frames to send after the write, if it has key queries. `after` is the result of `keys_after`.
 pub(crate) fn trailing_queries(server: &ServerConnection, after: Option<&[String]>) -> Vec<u8> {
     after.map(|after| [Diagnostics::queries(server), server.frames_of(after)].concat()).unwrap_or_default()
 }
 
-/// Reads their results.
+/// Reads the results of `trailing_queries`.
 pub(crate) async fn trailing_results(
     server: &mut ServerConnection,
     after: Option<Vec<String>>,

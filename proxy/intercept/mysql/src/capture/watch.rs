@@ -1,4 +1,9 @@
-//! The rows that a statement may change, and how they differ after it. The undo follows from that difference.
+//! Capture by comparison: the rows that a statement may change, and how they differ after it. The undo follows from that
+//! difference.
+//!
+//! Such a row is *watched*: it is locked and read before the statement, and read again afterwards. A row of a table without a
+//! primary key cannot be read again by key. There a *scope* is compared: a part of the table that holds the watched rows whatever
+//! the statement does to them.
 
 use crate::{plan::RowEffect, transaction::Branch};
 use atone_proxy_branch::Change;
@@ -15,6 +20,7 @@ pub(crate) struct Watched {
     pub entry: Arc<Entry>,
     /// The rows' before images, in the order in which they were found.
     pub before: Vec<Captured>,
+    /// The keys of the rows in `before`.
     keys: HashSet<Datum>,
     /// Everything that may happen to any of them.
     pub effect: RowEffect,
@@ -31,10 +37,13 @@ pub(crate) struct Watched {
 /// What a statement did to one table. Without a key, a changed row is one that is gone and one that is new.
 pub(crate) struct Difference {
     pub entry: Arc<Entry>,
+    /// The before images of the rows that no longer exist.
     pub gone: Vec<Captured>,
-    /// Before images.
+    /// The before images of the rows that exist with other values.
     pub changed: Vec<Captured>,
+    /// The watched rows that are unchanged.
     pub kept: Vec<Captured>,
+    /// The after images of the rows that did not exist before.
     pub new: Vec<Captured>,
 }
 
@@ -143,6 +152,8 @@ impl Watched {
             }
             found.new = after.into_iter().filter(|row| !keys.contains(&row.key.bytes)).collect();
         }
+
+        // A row that is gone without a DELETE, or new without an INSERT, must have moved to another key or have come from one.
         let gone = found.gone.len();
         let new = found.new.len();
         ((effect.deletes || gone <= new) && (inserts || new <= gone)).then_some(found)

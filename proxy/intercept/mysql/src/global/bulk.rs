@@ -87,6 +87,7 @@ pub(crate) async fn run_bulk(
     FinishedWrite { branch, result, place }.reply(link, tx, None).await.map(drop)
 }
 
+/// Runs and captures the rows one by one, behind a BEGIN or a savepoint, and merges their replies into one.
 async fn run_atomically(
     link: &mut Link,
     branch: &mut Branch,
@@ -121,6 +122,8 @@ async fn run_atomically(
             Err(error) => return Err(error),
         }
     }
+
+    // Merge the replies. The insert id is that of the first row that was inserted with a generated key.
     let (mut ran, write) = last.ok_or_else(|| aborted("the bulk execution has no rows"))?;
     let mut ids = rows.iter().zip(&replies).filter(|(job, ok)| job.plan.generates_keys() && ok.affected > 0);
     let generated = ids.find(|(job, ok)| job.plan.write.conflict != Conflict::Update || ok.affected == 1);

@@ -27,6 +27,7 @@ pub(crate) async fn run_call(
     }
 }
 
+/// Fails unless the CALL can be read, and its routines write no protected table.
 async fn check_call(link: &Link, statement: &Statement, settings: &Settings) -> Result<(), NoPlan> {
     if let Some(what) = &settings.unreadable {
         return Err(what.clone().into());

@@ -1,7 +1,10 @@
-//! A write by which a worker takes jobs in a global transaction: one with SKIP LOCKED or LIMIT.
+//! Runs a *claim* in a global transaction: a write with SKIP LOCKED or LIMIT, by which a worker takes jobs from a table.
 //!
-//! Its rows cannot be reserved exactly, and the worker may act on them before Register. So they are checked before the
-//! reply, and the write runs again if another transaction holds one.
+//! Its rows cannot be reserved exactly, and the worker may act on them before phase one has registered the branch. So they are
+//! checked for global locks before the reply, and the write runs again if another transaction holds one.
+//!
+//! SKIP LOCKED should also skip undecided rows, which have no row lock. So the write's text excludes them, or the service account
+//! takes a *hold*: it locks those rows while the write runs (`isolation::skipping`).
 
 use crate::{
     capture::{Job, Ran, WriteError, capture_and_run},

@@ -22,6 +22,7 @@ pub(crate) struct Committed {
     pub reply: Result<Option<Bytes>, ClientError>,
     /// Why it has failed, if it has.
     pub error: Option<CommitError>,
+    /// The branch has committed, but the reply to its COMMIT was lost.
     is_unanswered: bool,
 }
 
@@ -44,6 +45,8 @@ pub(crate) async fn run_commit(
     statement: &Statement,
 ) -> Result<(), End> {
     let command = &statement.command;
+
+    // Without changes there is no phase one, and the statement is relayed.
     if let Some(branch) = tx.branch.take_if(|branch| branch.is_empty())
         && let Err(failure) = check_empty(link, tx, branch).await
     {
@@ -58,6 +61,8 @@ pub(crate) async fn run_commit(
         }
         return Ok(());
     };
+
+    // Phase one ends with the client's own statement, whose reply the client gets.
     let Ok(commit) = std::str::from_utf8(&statement.sql.text()[statement.sql.body()]) else {
         return link.unsupported("a COMMIT that is not UTF-8").await;
     };

@@ -32,13 +32,15 @@ pub(crate) async fn restate_syntax_error(
     Ok(())
 }
 
-/// Reports a failed write, and rolls the local transaction back if necessary.
+/// Reports a failed write, and rolls the local transaction back if necessary. `autocommit` says that the write was a local
+/// transaction of its own.
 pub(crate) async fn stop_write(
     link: &mut Link,
     tx: &mut Transaction,
     stopped: WriteError,
     autocommit: bool,
 ) -> Result<Attempt, End> {
+    // Choose the client's error. `failed` is its code if the error is the server's own.
     let (payload, failed) = match (stopped, link.server.interrupts.deadlock_handled()) {
         (WriteError::End(end), _) => return Err(end),
         (WriteError::Refused(failure), _) => (link.error_payload(&failure), None),
@@ -86,6 +88,7 @@ pub(crate) async fn no_table(
     relay_temporary_write(link, tx, statement).await
 }
 
+/// Whether this result of SHOW CREATE TABLE describes a temporary table.
 pub(crate) fn is_temporary(shown: &QueryResult) -> bool {
     shown.text(1).is_some_and(|definition| definition.starts_with("CREATE TEMPORARY"))
 }
@@ -112,6 +115,7 @@ pub(crate) async fn is_temporary_join(link: &mut Link, statement: &Statement) ->
         return Ok(false);
     }
 
+    // Each table that the statement may write must be missing from the catalog, and be a temporary table of the session.
     let mut has_target = false;
     for source in &join.sources {
         let Some(schema) = source.name.schema.as_ref().or(settings.schema.as_ref()) else { return Ok(false) };

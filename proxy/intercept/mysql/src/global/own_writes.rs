@@ -1,4 +1,8 @@
 //! Describes what an XA branch writes, and fails a read that may miss a prepared branch of its own global transaction.
+//!
+//! An XA branch stays prepared until the decision, so another connection does not see its writes, even in the same global
+//! transaction. A later read there would silently return the old rows. So each branch describes the rows that it has written, and
+//! a read fails unless its conditions exclude them.
 
 use crate::{
     link::{End, Link, Stop},
@@ -14,7 +18,8 @@ use atone_sql::mysql::analyze::{TableName, Value, ValueKind};
 use atone_undo_log::images::mysql::KeyValue;
 use std::sync::Arc;
 
-/// Adds a statement that runs without capture. `reach` are the tables that it may change.
+/// Adds the rows that an uncaptured statement may change to `written`. `reach` are the tables that it may change, including those
+/// behind its triggers and routines.
 pub(crate) async fn describe_write(
     link: &mut Link,
     statement: &Statement,

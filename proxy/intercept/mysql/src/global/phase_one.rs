@@ -1,4 +1,6 @@
 //! The MySQL steps of phase one: read the after images, then insert the undo record and commit or prepare.
+//!
+//! The order of the steps is in `atone_proxy_branch::phase_one`, which also documents the methods of `Local`.
 
 use super::restorable::{check_restorable, may_be_refused};
 use crate::capture::confirm_new_rows;
@@ -54,6 +56,9 @@ impl Local for LocalTransaction<'_> {
             Box::pin(confirm_new_rows(self.mysql, branch)).await?;
         }
         check_restorable(self.server, self.mysql, branch, &after).await?;
+
+        // Note the rows that are orphans or adopters. An orphan refers to a parent that is missing. An adopter is a new parent
+        // whose children existed before it.
         let relinked = branch.relinked_rows(&after);
         let rows: Vec<_> = relinked.iter().map(|(table, row)| (&*branch.tables[*table], &row.row)).collect();
         let orphans = self.mysql.orphans(&rows).await.map_err(CommitError::Backend)?;
@@ -94,6 +99,7 @@ impl Local for LocalTransaction<'_> {
     }
 
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
+        // Insert the parts of the undo record. The first is sent last, in one multi-statement with the commit.
         let insert = |(at, part): (usize, &&[u8])| {
             let start = format!(
                 "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ('{}', {}, {at}, {}, 'NORMAL', ",
@@ -115,6 +121,8 @@ impl Local for LocalTransaction<'_> {
                 }
             }
         }
+
+        // An XA transaction is prepared or committed before the client's own statement runs.
         let end_xa = self.server.xa().map(|xa| xa.end(undo.prepare.is_some(), self.mysql.is_mariadb()));
         let mut sql = [&first, "; ", &end_xa.unwrap_or_default()].concat();
         if undo.prepare.is_some() && self.only_commits && !self.mysql.is_mariadb() {

@@ -73,7 +73,7 @@ pub(crate) async fn lock_ahead(
     Ok(())
 }
 
-/// A join and a lookup by primary key always wait.
+/// Whether the write is an UPDATE that may skip a locked row. A join and a lookup by primary key always wait.
 async fn may_skip_own_rows(link: &Link, write: &Write, settings: &Settings) -> Result<bool, BackendError> {
     if write.verb != Verb::Update || write.join.is_some() {
         return Ok(false);
@@ -93,6 +93,7 @@ async fn may_skip_own_rows(link: &Link, write: &Write, settings: &Settings) -> R
     Ok(true)
 }
 
+/// Whether the session's global transaction has a prepared branch that has written rows.
 async fn has_prepared_writes(tx: &mut Transaction) -> Result<bool, WriteError> {
     Ok(tx.binding.prepared_writes().await.map_err(WriteError::Refused)?.is_some())
 }

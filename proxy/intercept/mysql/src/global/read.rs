@@ -29,7 +29,7 @@ use std::collections::BTreeSet;
 
 const UNCLEAR: &str = "a locking read whose rows cannot be determined (lock them first, by SELECT … FROM one table … FOR UPDATE)";
 
-/// Runs a read, unless it calls a function that may write a protected table. `locks`: it has FOR UPDATE or FOR SHARE.
+/// Runs a read, unless it calls a function that may write a protected table. `locks` says that it has FOR UPDATE or FOR SHARE.
 pub(crate) async fn read_in_global(
     link: &mut Link,
     tx: &mut Transaction,
@@ -156,6 +156,8 @@ async fn return_rows(
         branch.changes.push(Change::Locked { table, key, shared });
         taken.image.take().into_iter().for_each(|image| keep_image(branch, table, image));
     }
+
+    // Run the read. In autocommit its rows are buffered, because phase one may still fail.
     if autocommit {
         link.client.hold_up_to(usize::MAX);
     }
@@ -163,6 +165,8 @@ async fn return_rows(
     let held = if autocommit { link.client.release_whole() } else { Ok(Vec::new()) };
     let SentRows { relayed, end, run } = given?;
     let Ok(held) = held else { return tx.abort(link, ClientError::out_of_memory(), autocommit).await };
+
+    // Fail if the read has returned other rows than those that were locked and checked.
     if relayed.outcome.error.is_none()
         && !matches!(found_others(link, read, &relayed, &taken, run).await?, OtherRows::None)
     {
@@ -185,6 +189,8 @@ async fn return_rows(
         }
         return tx.abort(link, failure, autocommit).await;
     }
+
+    // In an explicit transaction, the last packet completes the reply.
     if !autocommit {
         relayed.outcome.status.into_iter().for_each(|status| link.state.server_replied(status));
         link.server.tracked.read();
@@ -194,6 +200,8 @@ async fn return_rows(
             None => Ok(()),
         };
     }
+
+    // In autocommit, save the read's warnings and run phase one.
     let has_ok = !relayed.failed() && link.server.deprecates_eof();
     let warned = !has_ok || OkPacket::read(&end.payload).is_none_or(|ok| ok.warnings > 0);
     let diagnostics = Diagnostics::keep(&mut link.server, NO_ROWS, warned).await?;

@@ -1,4 +1,7 @@
-//! The checks before the local commit that the undo will be exact, in spite of the tables' own expressions, triggers and old values.
+//! Checks before the local commit that the undo will restore the branch's rows exactly.
+//!
+//! Three things can prevent that: an old value that no statement can store, a trigger that the undo fires (`super::triggers`),
+//! and an expression of the table whose result depends on the session, for example on its time zone.
 
 use super::triggers;
 use crate::{
@@ -87,6 +90,8 @@ pub(crate) async fn check_restorable(
              Set time_zone before the local transaction",
         );
     }
+
+    // Have the session compute the values of the indexes on expressions, for the old and the new rows.
     let mut tables = written_tables(branch, after);
     for table in &mut tables {
         let queries = index_value_queries(table.entry, &[&table.old[..], &table.new].concat());
@@ -97,11 +102,14 @@ pub(crate) async fn check_restorable(
         let results = Box::pin(server.query(&queries)).await?;
         table.index_values.extend(queries.into_iter().zip(results.iter().map(|result| result.text(0))));
     }
+
+    // Find the session settings under which the undo gets the same results.
     let found = mysql.environment_for(&tables, &zone).await.map_err(CommitError::Backend)?;
     branch.environment = found.map_err(|(table, why)| CommitError::Unrestorable(table, why))?;
     Ok(())
 }
 
+/// The branch's tables that have changed rows, each with the old and new images of those.
 fn written_tables<'b>(branch: &'b Branch, after: &'b AfterImages) -> Vec<WrittenTable<'b>> {
     let mut tables = Vec::from_iter(branch.tables.iter().map(|entry| WrittenTable {
         entry,

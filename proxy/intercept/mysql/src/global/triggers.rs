@@ -24,7 +24,8 @@ pub(crate) fn with_triggers(branch: &Branch) -> impl Iterator<Item = (usize, &En
     branch.tables.iter().map(|entry| &**entry).enumerate().filter(|(_, entry)| !entry.triggers.is_empty())
 }
 
-/// Runs all of these steps. The branch's inserted rows must have been read.
+/// Checks that the undo is exact in spite of the triggers, and notes the session's time zone if the undo fires one. The branch's
+/// inserted rows must have been read.
 pub(crate) async fn prepare_undo(
     server: &mut ServerConnection,
     mysql: &MySql,
@@ -110,7 +111,7 @@ async fn check_rows(mysql: &MySql, branch: &Branch) -> Result<(), CommitError> {
     Ok(())
 }
 
-/// An image of each row of one table that the branch has written by this statement.
+/// An image of each row of one table that the branch has written by a statement of the kind `verb`.
 fn rows_written(branch: &Branch, table: usize, verb: Verb) -> Vec<&Row> {
     let mut rows = Vec::new();
     for change in branch.changes.iter().filter(|change| change.table() == table) {

@@ -48,6 +48,8 @@ pub(crate) async fn run_uncaptured(
     let autocommit = link.state.autocommits();
     let sql = link.sql_under(&statement.sql, &settings);
     let plan = &*sql.plan;
+
+    // XA cannot roll back a write to a non-transactional table.
     if let Some(TableName { schema, name }) = target(plan)
         && let Some(schema) = schema.as_ref().or(settings.schema.as_ref())
     {
@@ -60,6 +62,8 @@ pub(crate) async fn run_uncaptured(
             Err(error) => return link.fail(&no_plan_error(error.into())).await,
         }
     }
+
+    // Make the local transaction an XA transaction.
     match start_xa(link, tx, false).await {
         Ok(()) if link.server.xa().is_some() => {}
         Ok(()) => return link.fail(&ClientError::misuse(NOT_XA)).await,
@@ -69,6 +73,8 @@ pub(crate) async fn run_uncaptured(
     if let Err(stopped) = Box::pin(lock_ahead(link, tx, statement, &settings)).await {
         return stop_write(link, tx, stopped, autocommit).await.map(drop);
     }
+
+    // Note in the branch which tables the statement may write, through its triggers and routines too.
     let reach = reach_by(link, &settings, statement).await;
     if !stays_within(link, plan) {
         link.settings.note_effect(plan.effect(), Some(sql.text()));
@@ -83,6 +89,8 @@ pub(crate) async fn run_uncaptured(
         tx.branch = Some(branch);
         return tx.report_server_error(link, error, false).await;
     }
+
+    // Run it. In autocommit, the last packet of the reply waits for phase one.
     if !autocommit {
         tx.branch = Some(branch);
         return tx.relay(link, command).await.map(drop);

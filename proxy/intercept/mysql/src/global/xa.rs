@@ -13,7 +13,8 @@ use atone_sql::mysql::sql::identifier;
 const ISOLATION: &str = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation', \
     'innodb_snapshot_isolation')";
 
-/// Makes the local transaction an XA transaction of its xid. If it cannot become one, it stays as it is.
+/// Makes the local transaction an XA transaction of its xid. If it cannot become one, it stays as it is. `has_local_writes` says
+/// that it has written outside the global transaction.
 pub(crate) async fn start_xa(
     link: &mut Link,
     tx: &mut Transaction,
@@ -29,6 +30,8 @@ pub(crate) async fn start_xa(
     {
         return Ok(());
     }
+
+    // A restart would lose the transaction's writes, its locks and the protection of its reads.
     let written = tx.branch.is_some() || has_local_writes;
     if !autocommit && (written || tx.beginning.pinned || reads_are_protected(&mut link.server, tx).await?) {
         // The name of an open one belongs to another xid.
@@ -37,6 +40,8 @@ pub(crate) async fn start_xa(
     if link.server.xa().is_some() {
         tx.roll_back(link).await?;
     }
+
+    // Roll back, start the XA transaction, and restore the client's isolation level and savepoints.
     let branch = atone_proxy_io::ids::branch();
     let name = link.resource.backend.xa_name(xid, branch);
     let mut statements = Vec::new();
@@ -68,6 +73,8 @@ async fn reads_are_protected(server: &mut ServerConnection, tx: &Transaction) ->
         |value: &str| rows.iter().any(|row| row.get(1).and_then(Option::as_deref) == Some(value.as_bytes()));
     let is =
         |level: &str| tx.beginning.level.map_or_else(|| has(&level.replace(' ', "-")), |own| own == level);
+
+    // The value `ON` is that of MariaDB's `innodb_snapshot_isolation`.
     Ok(is("SERIALIZABLE") || is("REPEATABLE READ") && has("ON"))
 }
 

@@ -1,4 +1,7 @@
 //! Applies an account's host and TLS rules to the client. The server can apply them only to the proxy.
+//!
+//! The server sees the proxy's address and connection. So an account such as `'app'@'10.0.0.%'`, or one with `REQUIRE SSL`, would
+//! admit any client of the proxy. `Masking` says which properties of the client the server cannot see.
 
 use atone_proxy_branch::{ClientError, ErrorKind};
 use atone_proxy_database::{Login, MySql};
@@ -34,6 +37,7 @@ pub(crate) enum Precheck {
     Undecided,
 }
 
+/// Why a client may not use an account. `AccountCheck::refusal` has the message for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reason {
     Host,
@@ -88,6 +92,7 @@ impl AccountCheck<'_> {
         })
     }
 
+    /// Why the client may not use this account, or `None` if it may.
     async fn objection(&self, login: &Login) -> Option<Reason> {
         let masking = self.masking;
         if masking.encryption && login.secure_transport {
@@ -105,6 +110,7 @@ impl AccountCheck<'_> {
         }
     }
 
+    /// Logs the refusal together with the setting that would exempt the client, and returns the client's error.
     fn refusal(&self, account: &str, reason: Reason) -> ClientError {
         let (what, key) = match reason {
             Reason::Host => ("the account is limited to other hosts", "treat_as_local"),
@@ -140,6 +146,7 @@ pub(crate) fn tls_required() -> ClientError {
 
 /// Asks the server which account it chose. Empty if it does not say, as with an expired password.
 pub(crate) async fn current_user(database: &mut Packets, capabilities: u32) -> io::Result<String> {
+    // With query attributes, a query starts with their number, which is 0, and the number of their sets, which is 1.
     let attributes: &[u8] = if capabilities & QUERY_ATTRIBUTES == 0 { &[] } else { &[0, 1] };
     database.send(&[&[command::QUERY], attributes, CURRENT_USER].concat(), 0).await?;
     loop {

@@ -136,12 +136,15 @@ impl AuthExchange<'_> {
         self.method.certificate_proof(&login.password_hash, &certificate)
     }
 
-    /// With `in_turns`, the client gets one packet through for each request of the server. Otherwise it could send a
-    /// command ahead, which the server would run before the proxy has checked the account.
+    /// Relays packets in both directions until the server sends OK or an error.
+    ///
+    /// With `in_turns`, the client gets one packet through for each request of the server. Otherwise it could send a command
+    /// ahead, which the server would run before the proxy has checked the account.
     async fn relay(&mut self, in_turns: bool) -> io::Result<Ending> {
         let legs = legs(self.frontend, self.client, self.database);
         let mut clients_turn = false;
         loop {
+            // Pass on the client's packets.
             while (clients_turn || !in_turns) && has_whole_frame(self.client.arrived()) {
                 let packet = self.client.packet(HANDSHAKE_LIMIT).await?;
                 self.to_client = packet.sequence.wrapping_add(1);
@@ -158,6 +161,8 @@ impl AuthExchange<'_> {
                 more = self.client.fill() => if !more? { return Err(io::ErrorKind::UnexpectedEof.into()) },
                 more = self.database.fill() => if !more? { return Err(io::ErrorKind::UnexpectedEof.into()) },
             }
+
+            // Pass on the server's packets. The first byte of OK is 0x00, and that of an error is 0xff.
             while has_whole_frame(self.database.arrived()) {
                 let packet = self.database.packet(HANDSHAKE_LIMIT).await?;
                 self.to_database = packet.sequence.wrapping_add(1);
@@ -182,6 +187,7 @@ impl AuthExchange<'_> {
         }
     }
 
+    /// Carries out `action` for a packet of the client. Returns the error if the proxy refuses the client.
     async fn on_client(&mut self, packet: &[u8], action: FromClient) -> io::Result<Option<ClientError>> {
         match action {
             FromClient::Pass => self.send_to_database(packet).await?,

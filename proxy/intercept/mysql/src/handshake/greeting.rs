@@ -40,6 +40,7 @@ pub struct Connected {
     /// The client sends query attributes, whether or not the server has them.
     pub(crate) attributes: bool,
     pub(crate) method: Method,
+    /// The status flags of the server's OK.
     pub status: u16,
     /// The server's connection id.
     pub(crate) number: u64,
@@ -53,6 +54,7 @@ pub(crate) async fn authenticate(
     origin: Origin,
     ticket: &Ticket,
 ) -> io::Result<Option<Connected>> {
+    // Relay the server's greeting, and wait for the client's response.
     let route = &frontend.route;
     let first = database.packet(HANDSHAKE_LIMIT).await?;
     let Some(greeting) = Greeting::read(first.payload.to_vec()) else {
@@ -69,6 +71,8 @@ pub(crate) async fn authenticate(
             return Ok(None);
         }
     };
+
+    // Start TLS if the client asks for it. Its real response follows inside TLS.
     let read = |payload: &[u8]| {
         Answer::read(payload).ok_or_else(|| malformed("not a protocol 4.1 handshake response"))
     };
@@ -80,6 +84,8 @@ pub(crate) async fn authenticate(
         reply = client.packet(HANDSHAKE_LIMIT).await?;
         answer = read(&reply.payload)?;
     }
+
+    // Apply the proxy's own rules.
     let to_client = reply.sequence.wrapping_add(1);
     let refuse = async |mut client: Packets, error: ClientError| {
         client.send(&error::payload(&error), to_client).await.map(|()| None)
@@ -90,6 +96,8 @@ pub(crate) async fn authenticate(
     if answer.schema.as_ref().is_some_and(|s| s.eq_ignore_ascii_case(b"atone")) {
         return refuse(client, error::reserved_schema()).await;
     }
+
+    // Adapt the response for the server, and start TLS with that if necessary.
     let attributes = answer.capabilities & QUERY_ATTRIBUTES != 0;
     // Some clients set flags that were not offered. The server uses the intersection.
     answer.capabilities &= greeting.capabilities() & !NOT_RELAYED;
@@ -104,6 +112,8 @@ pub(crate) async fn authenticate(
             return refuse(client, ClientError::new(ErrorKind::Unavailable, message)).await;
         }
     };
+
+    // Relay the authentication. Compression starts only after it.
     let plugin = answer.plugin.as_deref().unwrap_or(greeting.plugin());
     let mut method = Method::new(plugin, greeting.nonce());
     if !method.first_may_pass(legs(frontend, &client, &database)) {

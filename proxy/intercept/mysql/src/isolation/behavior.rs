@@ -1,4 +1,10 @@
-//! What a statement with unknown keys may do, judged by its words and those of the views, routines and triggers that it reaches.
+//! Judges what a statement may do if the proxy cannot know the keys of its rows, as for a CALL or a write with triggers.
+//!
+//! The judgement rests on keywords: those of the statement, and those of the views, routines and triggers that it runs. For
+//! example, `IGNORE` means that it may skip a duplicate. The result says how the statement is checked after it has run, and
+//! whether it can run again.
+//!
+//! A statement's *trace* is what it leaves on the rows that it has met: only changes, or also locks on unchanged rows.
 
 use super::rerun::{Rerun, Restart, Skips};
 use crate::plan::Literals;
@@ -14,10 +20,10 @@ use atone_proxy_io::wire::mysql::{params::Param, reply::OkPacket};
 use atone_sql::stored_code::{OwnSearches, Searches};
 use std::collections::BTreeSet;
 
-/// In the statement itself, these would see the proxy's queries.
+/// Functions that would see the proxy's own queries if the statement itself called them in a second run.
 const DIAGNOSTICS: &str = "row_count found_rows";
 
-/// The default is that of an unknown statement.
+/// What a statement may do. The default is the behavior of an unknown statement.
 #[derive(Default)]
 pub(crate) struct Behavior {
     trace: Trace,
@@ -44,7 +50,7 @@ pub(crate) struct Behavior {
 }
 
 impl Behavior {
-    /// `params` are those of a prepared statement's execution.
+    /// Judges a statement together with the stored code that it runs. `params` are those of a prepared statement's execution.
     pub(crate) async fn of(
         link: &Link,
         settings: Option<&Settings>,
@@ -82,9 +88,12 @@ impl Behavior {
         Ok(behavior)
     }
 
-    /// `inner`: the words of what it reaches. None if the text cannot be read.
+    /// Judges a statement by its keywords. `inner` has the words of the stored code that it runs. `None` if the text cannot be
+    /// read.
     pub(crate) fn of_plan(plan: &Plan, inner: &BTreeSet<String>) -> Option<Self> {
         let own = plan.vocabulary()?;
+
+        // `says` and `has` take a list of words with spaces in between, and are true if any one of them occurs.
         let says = |words: &BTreeSet<String>, any: &str| any.split(' ').any(|word| words.contains(word));
         let has = |any: &str| says(own, any) || says(inner, any);
         let is_single = !plan.may_be_multi_statement();
@@ -101,6 +110,8 @@ impl Behavior {
                     == 1
             })
         };
+
+        // Find its trace. `leaves_rows` says that it may lock a row exclusively and leave it unchanged.
         let only_locks = plan.may_lock() && !((is("UPDATE") || is("DELETE")) && has_one_table());
         let leaves_rows = only_locks || says(inner, "update") || has("replace duplicate");
         // LOAD DATA LOCAL skips duplicates, and so may a routine's error handler.
@@ -112,6 +123,8 @@ impl Behavior {
         };
         let skips = (has("skip") && has("locked"))
             .then(|| if has("share") { Skips::Sharing } else { Skips::Exclusively });
+
+        // Find the session state that a second run must restore, and the effects that no rollback takes back.
         let variables: Vec<String> = own.union(inner).filter(|word| word.starts_with('@')).cloned().collect();
         // A routine's text may have been read in another mode than the session would read it.
         let are_plain = variables

@@ -1,4 +1,6 @@
-//! The wait of FOR UPDATE for the undecided children of its rows. [`atone_proxy_branch::guards`] says why.
+//! Makes `SELECT … FOR UPDATE` wait for the undecided changes of its rows' children.
+//!
+//! A child is a row whose foreign key refers to the locked row. [`atone_proxy_branch::guards`] says why the read waits.
 
 use crate::{
     link::Link,

@@ -1,5 +1,7 @@
-//! The steps of a locking read in either scope: reserve its rows, lock and check them, run the read, and verify that it has
-//! returned no others.
+//! The steps of a locking read, inside or outside a global transaction: reserve its rows, lock and check them, run the read, and
+//! verify that it has returned no others.
+//!
+//! `super::locking_reads` explains the method, and the *key query* that takes the row locks before the read runs.
 
 use super::guards::await_children;
 use super::{
@@ -164,7 +166,8 @@ pub(crate) async fn found_others(
     taken: &LockedRows,
     run: ReadRun,
 ) -> Result<OtherRows, End> {
-    // The replacement of a read opens no cursor, and clients then read its rows at once.
+    // `counted` says that the number of returned rows can be compared with that of the locked ones. The replacement of a read
+    // opens no cursor, and clients then read its rows at once.
     let counted =
         read.plan.locking.plain && (run == ReadRun::OnItsRows || !read.statement.command.opens_cursor());
     let restricted = run == ReadRun::OnItsRows
@@ -181,6 +184,8 @@ pub(crate) async fn found_others(
     if restricted || counted && !read.plan.locking.outer || taken.count == u64::MAX {
         return Ok(OtherRows::None);
     }
+
+    // Run the key query again, and look for new rows.
     let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
     let now = lock_rows(link, read, LockOptions { autocommit: false, max_rows: None }, &[]).await;
     link.server.found.client_found(relayed.rows);

@@ -137,14 +137,17 @@ impl Read<'_> {
         rows.is_complete(table, &rows.given(table, self.values.literals()))
     }
 
+    /// The names of the read's tables.
     pub(crate) fn names(&self) -> BTreeSet<String> {
         self.tables().iter().map(|(entry, _)| entry.name.clone()).collect()
     }
 
+    /// The name of one of the read's tables, for error messages.
     pub(crate) fn first(&self) -> String {
         self.names().into_iter().next().unwrap_or_default()
     }
 
+    /// How long the read may wait for a global lock: `wait`, or not at all if it does not wait for row locks either.
     pub(crate) fn wait_limit(&self, wait: Duration) -> Duration {
         if self.plan.locking.waits { wait } else { Duration::ZERO }
     }

@@ -1,4 +1,7 @@
-//! Where a local write can have met the undecided branches: which rows to look at, table by table.
+//! Lists the rows at which a local write may have met an undecided branch, table by table.
+//!
+//! If the proxy cannot know a local write's keys, it works the other way round. It reads the undo records of the undecided
+//! branches, and then checks whether the session has touched one of the rows that their undo depends on (`local::touched`).
 //!
 //! | the branch has | rows to look at |
 //! |---|---|
@@ -34,7 +37,7 @@ pub(crate) struct Lookup {
     pub entry: Arc<Entry>,
     /// The undecided rows themselves.
     pub rows: BTreeSet<RowKey>,
-    /// In a table without a key, their images.
+    /// The images of the undecided rows, if the table has no key.
     copies: Vec<Row>,
     /// The values to look for, by columns.
     values: BTreeMap<Vec<String>, BTreeSet<Vec<String>>>,
@@ -55,6 +58,7 @@ impl Lookup {
     }
 }
 
+/// The rows to look at, for all undecided branches.
 #[derive(Default)]
 pub(crate) struct Lookups {
     pub tables: BTreeMap<String, Lookup>,
@@ -66,6 +70,7 @@ pub(crate) struct Lookups {
 pub(crate) type IsWritten<'a> = &'a (dyn Fn(&str) -> bool + Sync);
 
 impl Lookups {
+    /// Collects the rows to look at for these branches, in the tables for which `is_written` holds.
     pub(crate) async fn of(
         mysql: &MySql,
         undecided: &UndecidedRows,
@@ -87,11 +92,12 @@ impl Lookups {
         lookups
     }
 
-    /// A branch keeps all its keys until it ends, so one stands for all.
+    /// Notes a branch whose rows cannot all be looked up. A branch keeps all its keys until it ends, so one key stands for all.
     pub(crate) fn add_unclear(&mut self, branch: &UndecidedBranch) {
         self.unclear.exclusive.extend(branch.keys.iter().chain(&branch.shared).next().cloned());
     }
 
+    /// Adds the rows to look at for one branch. `None` if some of them cannot be looked up.
     async fn add_branch(
         &mut self,
         mysql: &MySql,
@@ -111,7 +117,9 @@ impl Lookups {
                 with_image
                     .insert(lock_key(&entry.name, &Canonical { index, bytes, shown: Default::default() }));
             }
-            // They are unknown if one is on a generated column.
+
+            // Add the parents and children whose link to the row has changed. The foreign keys are unknown if one is on a
+            // generated column.
             let foreign_keys = entry.suppressible_foreign_keys.as_ref()?;
             let up = foreign_keys.parents.iter().map(|key| (&key.table, &key.columns, false));
             let down = foreign_keys.children.iter().map(|key| (&key.child, &key.columns, true));
@@ -140,7 +148,7 @@ impl Lookups {
         Some(())
     }
 
-    /// None if the table's rows cannot be read.
+    /// The lookup of a table, which is added if it is new. `None` if the table's rows cannot be read.
     async fn lookup(&mut self, mysql: &MySql, table: &str) -> Option<&mut Lookup> {
         if !self.tables.contains_key(table) {
             let (schema, name) = table.split_once('.')?;
@@ -153,7 +161,8 @@ impl Lookups {
 }
 
 impl Lookup {
-    /// None if the undo needs a value by which rows cannot be looked up: a prefix, or one of an expression.
+    /// Adds an undecided row, and the unique values that it has freed. `None` if the table has changed since, or if the undo
+    /// needs a value by which rows cannot be looked up: a prefix, or the value of an expression.
     fn add_row(&mut self, table: &Table, row: &History<'_>) -> Option<()> {
         let names =
             |key: &Key| Vec::from_iter(key.parts.iter().map(|part| &*table.columns[part.column].name));

@@ -1,5 +1,9 @@
 //! Checks whether an undecided branch has hidden a row from the statement that has just run. See
 //! [`atone_proxy_isolation::missed_rows`].
+//!
+//! A row is *hidden* if it met the statement's condition until an undecided change. A duplicate key or a missing parent may rest
+//! on such a change too. The check gives a *finding*: the *suspects*, which are the undecided branches that may have affected the
+//! result. The statement waits for them, and must run again or fail if one is undone.
 
 use super::rerun::Rerun;
 use crate::capture::Job;
@@ -34,6 +38,7 @@ const NO_PARENT: [u16; 2] = [1216, 1452];
 
 /// What becomes of a run after the check.
 pub(crate) enum AfterRun {
+    /// The statement's result is valid.
     Stands,
     /// The local transaction has been begun again, without the statement.
     RunAgain,
@@ -146,6 +151,8 @@ fn gives_its_parents(job: Job<'_>) -> bool {
     {
         return false;
     }
+
+    // An UPDATE must assign plain values to the foreign key columns.
     let is_parent = |name: &String| {
         let mut parts = table.parents.iter().flat_map(|parent| &parent.key.parts);
         parts.any(|part| table.column(name) == Some(part.column))
@@ -156,6 +163,8 @@ fn gives_its_parents(job: Job<'_>) -> bool {
     if write.assigned.iter().zip(&write.values).any(is_computed) {
         return false;
     }
+
+    // An INSERT must give plain values too, and must not leave such a column to its default.
     let names = write.rows.columns.as_ref().unwrap_or(&table.insert_order);
     let omits_default = |(column, default): (&Column, &Option<_>)| {
         is_parent(&column.name)

@@ -12,6 +12,9 @@
 //! InnoDB keeps row locks after ROLLBACK TO SAVEPOINT, so the statement must be the whole of its transaction: it
 //! autocommits, or is the first one. The proxy rolls back before the client has seen anything, waits for the key without
 //! row locks, and begins the transaction again. A statement with SKIP LOCKED does not wait: its next run skips the row.
+//!
+//! A *claim* is a statement by which a worker takes jobs from a table, with SKIP LOCKED or LIMIT. A *hold* is a short row lock of
+//! the service account on undecided rows, which makes SKIP LOCKED pass them (`super::skipping`).
 
 use crate::{
     link::{End, Link, QueryResult, ROLLBACK},
@@ -43,7 +46,8 @@ pub(crate) enum Skips {
 pub(crate) struct Restart(Vec<String>);
 
 impl Restart {
-    /// Call it before the statement. `None`: the transaction has done more, or cannot be begun identically.
+    /// The restart for the statement that is about to run. `None` if the transaction has done more, or cannot be begun
+    /// identically.
     pub(crate) async fn of(link: &mut Link, has_written: bool) -> Result<Option<Self>, End> {
         let Some(opening) = link.transaction_start.opening(link.state.in_transaction()) else {
             return Ok(None);
@@ -73,7 +77,7 @@ impl Restart {
         Some(Self(opening.into_iter().map(str::to_owned).collect()))
     }
 
-    /// Saves these user variables, or `LAST_INSERT_ID()`, so that the restart restores them.
+    /// Saves these user variables, or `LAST_INSERT_ID()`, so that the restart restores them. `None` if they cannot be saved.
     pub(crate) async fn keeping(mut self, link: &mut Link, values: &[String]) -> Result<Option<Self>, End> {
         let mut save = Vec::new();
         let mut restore = Vec::new();
@@ -117,9 +121,11 @@ pub(crate) struct Rerun {
     progress: Progress,
     /// How to take a run back. `None`: that is not possible.
     restart: Option<Restart>,
+    /// The global lock that the last run has met, and the time since the first run.
     retry: Retry,
     /// How the statement skips locked rows, and when it began to.
     skips: Option<(Skips, Instant)>,
+    /// The budget of further runs.
     repeats: Repeats,
     /// The statement's last run has stopped at a row lock, without waiting.
     has_met_row_lock: bool,
@@ -183,6 +189,7 @@ impl Rerun {
         *self = Self { repeats: self.repeats, ..Self::default() };
     }
 
+    /// Whether a run can be taken back, so that the statement can run again.
     pub(crate) fn is_possible(&self) -> bool {
         self.restart.is_some()
     }

@@ -1,4 +1,6 @@
 //! Takes the row locks of a locking read and identifies its rows, by a key query or by the read itself.
+//!
+//! The *key query* has the read's tables, condition and locking clause, but selects the primary keys (`super::locking_reads`).
 
 use super::locking_reads::{KeyQuery, LockedRows, Read};
 use crate::{
@@ -16,7 +18,9 @@ use std::sync::Arc;
 
 /// Why the rows could not be locked.
 pub(crate) enum LockFailure {
+    /// The server has failed the query, for example with a deadlock or a lock wait timeout.
     Server(ServerError),
+    /// The key query cannot be built or run, for this reason.
     Unreadable(String),
     /// The rows were locked, but the read must fail.
     Refused(ClientError),
@@ -29,6 +33,7 @@ impl From<End> for LockFailure {
     }
 }
 
+/// The keys and whole tables that must be free of global locks for the rows that a read has locked.
 pub(crate) fn wanted(read: &Read<'_>, taken: &LockedRows) -> LockRequest {
     let keys = taken.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
     let mut wanted = LockRequest::tables(Tables::only(taken.whole.clone()));
@@ -148,6 +153,8 @@ fn identify(
         Some(QueryResult::Ok(..)) | None => return Err(End::Done.into()),
     };
     taken.count += rows.len() as u64;
+
+    // Each result row has the key columns of all tables, one table after the other.
     for mut row in rows {
         let mut places = vec![None; tables.len()];
         for ((entry, table), place) in tables.iter().zip(&mut places) {

@@ -1,11 +1,11 @@
-//! Makes SKIP LOCKED also skip rows that have only a global lock, which the database does not know.
+//! Makes the SKIP LOCKED of a read also skip rows that have only a global lock, which the database does not know.
 //!
-//! The session releases the row locks that it just took. The service account briefly locks all undecided
-//! rows of the read's tables, and the key query runs again. The database itself then skips them, so LIMIT and ORDER BY keep
-//! their meaning.
+//! The read's *key query* locks its rows and returns their keys. If one has a global lock, the session releases the row locks
+//! that it just took. The service account takes a *hold*: it briefly locks all undecided rows of the read's tables. Then the key
+//! query runs again. The database itself skips those rows, so LIMIT and ORDER BY keep their meaning.
 //!
-//! The locks can be released only if the read is the whole transaction (see [`super::rerun`]). Otherwise the rows stay
-//! locked and are excluded by key. Their holder's undo must then wait for this transaction to end.
+//! The locks can be released only if the read is the whole transaction (see [`super::rerun`]). Otherwise the rows stay locked and
+//! are excluded by key. Their holder's undo must then wait for this transaction to end.
 
 use super::{
     locked_rows::Locked,
@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 /// Rows that other global transactions hold.
 struct HeldLocks {
+    /// Indexes into the rows that the read has locked.
     rows: Vec<usize>,
     /// The client's error if they cannot be skipped.
     failure: ClientError,
@@ -49,6 +50,7 @@ pub(crate) async fn skip_locked(
     locked
 }
 
+/// The steps of `skip_locked`, with the hold and the attempts that the earlier runs have left.
 async fn lock_free_rows(
     link: &mut Link,
     read: &Read<'_>,

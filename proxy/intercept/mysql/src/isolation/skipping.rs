@@ -1,7 +1,8 @@
 //! Makes a SKIP LOCKED inside a write or routine pass the undecided rows, which the database does not see as locked.
 //!
-//! The service account holds them while the statement runs, so the statement leaves no lock on them. A write may also scan
-//! its table before it runs its subquery, and would wait for that hold. So its text excludes the rows by key as well.
+//! The service account takes a *hold* on them: it locks them on its own connection while the statement runs. So the statement
+//! skips them, and leaves no lock on them. A write may also scan its table before it runs its subquery, and would wait for that
+//! hold. So its text excludes the rows by key as well.
 //!
 //! The service account releases the rows when any session waits for them.
 
@@ -25,10 +26,13 @@ const MAX_EXCLUDED: usize = 5_000;
 #[derive(Default)]
 pub(crate) struct Skipped {
     tables: Vec<Lookup>,
+    /// The statement takes shared locks.
     shares: bool,
 }
 
 impl Skipped {
+    /// The undecided rows in the tables that the statement may write, which are its `reach`. Empty unless the next run skips
+    /// rows.
     pub(crate) async fn of(link: &mut Link, xid: Option<Xid>, reach: &Reach, rerun: &Rerun) -> Self {
         let Some(skips) = rerun.skips() else { return Self::default() };
         Self::in_tables(link, xid, reach, skips).await
@@ -51,6 +55,7 @@ impl Skipped {
         Self { tables, shares: skips == Skips::Sharing }
     }
 
+    /// Begins a hold on the rows. `None` if there are none, or if the service account cannot lock them.
     pub(crate) async fn hold(&self, link: &Link) -> Option<Hold> {
         if self.tables.is_empty() {
             return None;

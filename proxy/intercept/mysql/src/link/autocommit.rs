@@ -1,8 +1,8 @@
-//! Wraps any autocommit statement in a transaction, in the same round trip, and makes its reply look as if it had not been.
+//! Wraps an autocommit statement in a transaction, so that the proxy can check it before it commits. That costs no round trip,
+//! and the reply is edited to look as if the statement had autocommitted.
 //!
-//! The server runs a pipelined statement even if the BEGIN before it failed. On MariaDB a KILL QUERY can hit
-//! the BEGIN. A killed BEGIN does not end an earlier one's transaction, so it is sent several times and all
-//! would have to be hit.
+//! The server runs a pipelined statement even if the BEGIN before it failed. On MariaDB a KILL QUERY can hit the BEGIN. A killed
+//! BEGIN does not end an earlier one's transaction, so it is sent several times and all would have to be hit.
 
 use super::{
     command::{Command, End},
@@ -59,6 +59,7 @@ pub(crate) async fn run_large_in_transaction(link: &mut Link, first: usize) -> R
     relay_in_transaction(link, &begun).await
 }
 
+/// Relays the command's reply except for the last packet. `begun` has the results of the BEGINs before it.
 async fn relay_in_transaction(link: &mut Link, begun: &[QueryResult]) -> Result<RunInTransaction, End> {
     let begun = begun.iter().any(|result| matches!(result, QueryResult::Ok(..)));
     let (relayed, end) = reply_but_end(&mut link.client, &mut link.server, Expect::Results, true).await?;

@@ -63,6 +63,7 @@ pub(crate) struct Link {
     /// See [`Self::defer_begin`].
     pub(super) has_deferred_begin: bool,
     pub write_log: Arc<WriteLog>,
+    /// The session's failed runs, and the turn that a starved statement gets (`atone_proxy_isolation::starvation`).
     pub turn: Turn,
     /// The plan of the client's current command.
     pub(super) running: Arc<Plan>,
@@ -72,6 +73,7 @@ pub(crate) struct Link {
 
 /// A COM_STMT_EXECUTE that may or may not reach the server.
 pub(crate) struct Execution {
+    /// How many of the client's executions the server had got before this one.
     executions_before: u64,
     has_long_data: bool,
 }
@@ -107,7 +109,8 @@ impl Link {
         }
     }
 
-    /// If the arriving command names a handle of a shared statement, makes it name the server's statement.
+    /// If the arriving command names a handle, makes it name the server's statement. A handle is an id of the proxy for a
+    /// prepared statement that several texts share (`super::handles`).
     pub(crate) async fn resolve_handle(&mut self, length: usize) -> Result<(), End> {
         const NAMED: usize = packet::HEADER + 5;
         if !self.statements.has_handles() || packet::HEADER + length < NAMED {
@@ -146,7 +149,7 @@ impl Link {
         Ok(if self.mysql.is_mariadb() { self.statements.numbered(command) } else { command })
     }
 
-    /// Charges a large command frame by frame, by their headers. If the memory budget has no room, the client gets an error, and the
+    /// Charges a large command to the memory budget, frame by frame. If the budget has no room, the client gets an error, and the
     /// session ends.
     pub(crate) async fn charge_command(&mut self) -> Result<(), End> {
         // Long data is streamed, or charged when it is kept.
@@ -513,7 +516,7 @@ impl Link {
         }
     }
 
-    /// On MySQL an UPDATE sets FOUND_ROWS().
+    /// Saves the number of rows that an UPDATE has matched as FOUND_ROWS(), which is what MySQL does.
     pub(crate) fn note_matched(&mut self, verb: Verb, ok: &OkPacket) {
         if verb == Verb::Update && !self.mysql.is_mariadb() {
             let matched = self.server.updated_rows(ok);

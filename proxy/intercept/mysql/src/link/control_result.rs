@@ -1,7 +1,7 @@
-//! The one-row result of a control statement.
+//! Sends the one-row result of a control statement, such as `SELECT atone_create()`, which the proxy answers itself.
 //!
-//! The server renders the first, so that it has the client's character set, flags and format. Later results of the same
-//! shape reuse those packets, and cost no round trip.
+//! The server renders the first result, so that it has the client's character set, flags and format. Later results of the same
+//! *shape* (column name, length of the value and status flags) reuse those packets, and cost no round trip.
 
 use super::{
     command::{Command, End},
@@ -16,7 +16,9 @@ use std::sync::Arc;
 
 /// The most shapes that a session remembers.
 const SHAPES: usize = 8;
+/// The first byte of an ERR packet.
 const ERROR: u8 = 0xff;
+/// A NULL in a text row.
 const NULL: u8 = 0xfb;
 
 /// Everything that the packets around the row depend on.
@@ -68,6 +70,8 @@ pub(crate) async fn send_control_result(
     if settings.is_none() && !binary && !has_joined && secret.is_empty() {
         return link.relay(&Command::new(link.server.query_payload(&query()))).await.map(drop);
     }
+
+    // Take the packets of a known shape with a new row. Otherwise have the server render them, and put the secret in.
     let shape =
         Shape { column: column.to_owned(), length: value.map(str::len), status: link.state.lasting_status() };
     let known = &mut control_results.0;
@@ -91,7 +95,8 @@ pub(crate) async fn send_control_result(
             packets
         }
     };
-    // The flags have the same place in an EOF packet and in the OK packet that replaces it.
+
+    // Set the flag for an open transaction. The flags have the same place in an EOF packet and in the OK packet that replaces it.
     if has_joined && let Some([0xfe, _, _, flags, ..]) = packets.last_mut().map(Vec::as_mut_slice) {
         *flags |= atone_proxy_io::wire::mysql::capability::IN_TRANS as u8;
     }
@@ -117,6 +122,8 @@ async fn render(
     link.server.packets.send(&link.server.query_payload(query), 0).await?;
     let deprecate_eof = link.server.deprecates_eof();
     let mut packets = Vec::new();
+
+    // The reply has the column count, the column's definition, an EOF in the old protocol, the row and the end.
     while packets.len() < if deprecate_eof { 4 } else { 5 } {
         packets.push(link.server.packets.packet(1 << 20).await?.payload.to_vec());
         if packets.last().is_some_and(|payload| payload.first() == Some(&ERROR)) {

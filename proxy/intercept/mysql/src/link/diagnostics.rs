@@ -193,6 +193,9 @@ impl Diagnostics {
         }
         // By now MySQL has reset the counts: it counts only its deprecation warning for FOUND_ROWS().
         let deprecate_eof = server.deprecates_eof();
+
+        // So the number of listed rows replaces a lower count. The first two replies are the lists, and the last two their
+        // counts.
         for at in 0..if found { 2 } else { 0 } {
             let listed = rows_in(&results[at], deprecate_eof);
             let count = count_in(&results[at + 2], deprecate_eof);

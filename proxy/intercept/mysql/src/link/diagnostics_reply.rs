@@ -17,7 +17,7 @@ use atone_sql::{
 
 /// What a client's query wants from the saved diagnostics.
 enum DiagnosticsQuery {
-    /// An index into the saved replies, and a LIMIT.
+    /// A SHOW statement: the index of its saved reply, in the order of `diagnostics::DIAGNOSTICS`, and its LIMIT.
     Show(usize, Option<usize>),
     /// Values for these columns, and whether one is a warning or error count. MariaDB keeps the diagnostics
     /// after such a query.
@@ -153,6 +153,8 @@ impl Diagnostics {
         if !first.is_word(text, "SELECT") {
             return None;
         }
+
+        // A SELECT must have only diagnostic values. Those that are saved replace the server's.
         let items = rest.split(|token| token.is_punct(text, b','));
         let items: Vec<Item> = items.map(|item| select_item(text, item)).collect::<Option<_>>()?;
         let value = |(at, item): (usize, &Item)| {

@@ -1,7 +1,7 @@
-//! The handles of prepared statements that differ only in their tags. They share one statement on the server.
+//! Lets prepared statements that differ only in their tags share one statement on the server.
 //!
-//! A driver that caches statements by their text prepares each anew for every global transaction. The proxy answers that
-//! itself, with an id of its own, and keeps only the tag and the parameter types under it.
+//! A driver that caches statements by their text prepares each anew for every global transaction. The proxy answers that itself
+//! with a *handle*, a statement id of its own, and keeps only the tag and the parameter types under it.
 //!
 //! MySQL converts a parameter to the type that it had in an earlier execution: after a number, `'02134'` becomes 2134. So the
 //! statement is prepared again when a handle brings other types than it has seen.
@@ -17,11 +17,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The server counts its own ids from 1. Drivers read them as signed numbers.
+/// The ids of handles. The server counts its own ids from 1, and drivers read ids as signed numbers.
 const IDS: Range<u32> = 0x7000_0000..0x7fff_0000;
 /// Where the reply to a COM_STMT_PREPARE has the number of columns.
 const COLUMN_COUNT: Range<usize> = 9..11;
-/// Further statements are prepared on the server, whose own limit is usually lower.
+/// The most handles of a session. Further statements are prepared on the server, whose own limit is usually lower.
 const MAX_HANDLES: usize = 1 << 16;
 
 /// The type that drivers send for a NULL.
@@ -73,11 +73,13 @@ pub(super) struct Handle {
     pub types: Box<[ParamType]>,
 }
 
+/// A statement on the server that handles share.
 struct Shared {
     text: Bytes,
     /// The server's reply to its COM_STMT_PREPARE.
     reply: Vec<u8>,
     source: ColumnSource,
+    /// The number of its open handles.
     handles: usize,
     /// The handle that has used it last.
     user: u32,
@@ -89,6 +91,7 @@ struct Shared {
 
 #[derive(Default)]
 pub(super) struct Handles {
+    /// The offset in `IDS` of the last handle that was issued.
     issued: u32,
     handles: BTreeMap<u32, Handle>,
     /// By the server's id.

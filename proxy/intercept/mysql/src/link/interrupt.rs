@@ -15,6 +15,7 @@ use std::sync::Arc;
 /// The period in which the running statement may be interrupted.
 #[derive(Default)]
 pub(crate) struct Interrupts {
+    /// The *gate* through which the monitor may interrupt the running statement, and the log that must learn of that.
     gate: Option<(Arc<InterruptGate>, Arc<WriteLog>)>,
     /// Watches the running statement for a wait on a prepared branch.
     prepared_wait: Option<Arc<PreparedWait>>,

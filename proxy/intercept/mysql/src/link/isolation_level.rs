@@ -38,11 +38,13 @@ pub(crate) struct LevelTracker {
 impl LevelTracker {
     /// Records a statement that is about to run.
     pub(crate) fn note(&mut self, sql: &[u8], in_transaction: bool) {
+        // A transaction's own level ends with that transaction.
         self.overridden &= in_transaction || !self.begun;
         self.lowered &= self.overridden;
         self.is_serializable &= self.overridden;
         self.begun = in_transaction;
 
+        // A level from SET TRANSACTION applies to one transaction only.
         let begins_another =
             if in_transaction { starts_with(sql, &["BEGIN", "START"]) } else { self.is_given_level_used };
         self.given.take_if(|_| begins_another);
@@ -51,6 +53,7 @@ impl LevelTracker {
             return;
         }
 
+        // Find out whether this statement may set such a level. A CALL or an EXECUTE may run any SET.
         let names_level =
             mentions(sql, b"TX_ISOLATION") || mentions(sql, b"TRANSACTION") && mentions(sql, b"ISOLATION");
         let sets = names_level && effect(sql) != Effect::None;
@@ -74,12 +77,12 @@ impl LevelTracker {
         self.overridden
     }
 
-    /// The level of the open or next transaction, if it may have one of its own.
+    /// The level of the open or next transaction, if it may have one of its own. `Other` if that level is not known.
     pub(crate) fn own_level(&self) -> Option<NamedLevel> {
         self.overridden.then(|| self.given.unwrap_or(NamedLevel::Other))
     }
 
-    /// Whether that level may be below REPEATABLE READ.
+    /// Whether the transaction's own level may be below REPEATABLE READ.
     pub(crate) fn is_lowered(&self) -> bool {
         self.lowered
     }

@@ -41,7 +41,7 @@ impl ServerConnection {
     }
 }
 
-/// Proxies that answer for their servers report 0.
+/// The number after `Opens:` in the reply to COM_STATISTICS. `None` for 0, which proxies report that answer for their servers.
 fn count_in(reply: &[u8]) -> Option<NonZeroU64> {
     std::str::from_utf8(reply).ok()?.split_once(" Opens: ")?.1.split(' ').next()?.parse().ok()
 }

@@ -1,4 +1,7 @@
 //! Keeps the parameter types of one handle from showing in the executions of another (`super::handles`).
+//!
+//! A handle is an id of the proxy for a prepared statement that several of the client's texts share. MySQL converts a parameter
+//! to the type that it had in an earlier execution, so the statement is prepared again when another handle brings other types.
 
 use super::{
     command::{Command, End},

@@ -5,6 +5,10 @@
 //!
 //! A prepared write is refused if the schema or `sql_mode` may have changed, because the server would run its old
 //! meaning.
+//!
+//! A *handle* is an id of the proxy for a statement that several tagged texts share (`super::handles`). An *epoch* is a counter
+//! of possible changes to the settings (`super::session_settings`). Most methods take the `payload` of a command, and work on the
+//! statement that it names. `attributes` says whether commands carry query attributes.
 
 use super::{
     command::Command,
@@ -52,6 +56,7 @@ pub(crate) struct Statements {
     /// By the server's id. A shared one has the tag and the types of the handle that has used it last.
     known: BTreeMap<u32, Prepared>,
     handles: Handles,
+    /// The number of bytes of long data that are kept for all statements.
     long_data: usize,
     long_data_memory: Charge,
     /// The last statement prepared, unless that failed.
@@ -71,16 +76,22 @@ struct Prepared {
     last_executed: Option<Sql>,
     /// The same statement with columns of the proxy, if that has been prepared too.
     extended: Option<Extended>,
+    /// The number of parameters.
     params: u16,
+    /// The control operation, if the statement is one, such as `SELECT atone_commit(?)`.
     control: Option<Control>,
+    /// What the statement's comments carry, such as its tag.
     carried: Carried,
     types: Vec<ParamType>,
     /// The server has not seen `types`, because the execution that sent them was refused.
     types_unsent: bool,
     /// The handle that has made all its executions, if one has. That handle may change its types as it could without the proxy.
     typed_by: Option<u32>,
+    /// For each parameter, the long data that was sent for the next execution.
     long: Vec<Option<Vec<u8>>>,
+    /// Some long data was too large to keep.
     too_long: bool,
+    /// The settings epochs at which the statement was prepared.
     reading: Epochs,
 }
 
@@ -133,14 +144,14 @@ impl Statements {
             .map(|extended| extended.id)
     }
 
-    /// The server has prepared that statement.
+    /// Records the id under which the server has prepared the named statement with these added columns.
     pub(super) fn extended_prepared(&mut self, payload: &[u8], columns: &str, id: u32) {
         if let Some(prepared) = self.get_mut(payload) {
             prepared.extended = Some(Extended { columns: columns.to_owned(), id });
         }
     }
 
-    /// Forgets that statement, and returns its id for the caller to close.
+    /// Forgets the named statement's version with added columns, and returns its id for the caller to close.
     pub(super) fn take_extended(&mut self, payload: &[u8]) -> Option<u32> {
         Some(self.get_mut(payload)?.extended.take()?.id)
     }
@@ -257,6 +268,8 @@ impl Statements {
         let id = self.handles.get(handle)?.statement;
         let user = self.handles.user(id)?;
         let unknown = Resolved { id: NO_STATEMENT, needs_reset: None };
+
+        // Only the close of the last handle reaches the server's statement. The handle that has used it last needs no handover.
         match head[0] {
             command::STMT_CLOSE => {
                 return Some(if self.handles.remove(handle) { Resolved { id, ..unknown } } else { unknown });
@@ -266,6 +279,8 @@ impl Statements {
             command::STMT_FETCH => return Some(unknown),
             _ => {}
         }
+
+        // Another handle takes the statement over. Drop the long data of the last user, and swap the types and the tag.
         let statement = [&head[..1], &id.to_le_bytes()].concat();
         let needs_reset = self.sent_ahead(&statement).then_some(id);
         if needs_reset.is_some() {
@@ -374,6 +389,7 @@ impl Statements {
         }
     }
 
+    /// Keeps the data of a COM_STMT_SEND_LONG_DATA, if it is within the limit and the memory budget.
     fn long_data(&mut self, payload: &[u8]) {
         let total = self.long_data + payload.len().saturating_sub(LONG_DATA_HEAD);
         let has_room = total <= LONG_DATA_LIMIT && self.long_data_memory.raise_to(total).is_ok();

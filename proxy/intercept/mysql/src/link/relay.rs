@@ -24,7 +24,8 @@ const MAX_LENGTH: usize = 1 << 30;
 
 /// The size limit for a reply's final frame.
 const END_LIMIT: usize = 1 << 20;
-/// Stands in for an uninspected command, which may be a multi-statement.
+/// The payload that stands in for an uninspected command. It is a COM_QUERY that looks like a multi-statement, which that command
+/// may be.
 pub(crate) const LARGE: &[u8] = b"\x03;;";
 
 /// Commands whose replies carry transaction state tracking.
@@ -166,6 +167,7 @@ async fn pass_frame(from: &mut Packets, to: &mut Packets, length: usize) -> io::
     Ok(())
 }
 
+/// Relays a whole reply. Only a final error may be replaced, as that of a deadlock victim is.
 async fn reply(client: &mut Packets, server: &mut ServerConnection, expect: Expect) -> Result<Relayed, End> {
     let mut tracker = Tracker::new(expect, server.capabilities());
     loop {

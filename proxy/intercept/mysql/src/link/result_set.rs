@@ -104,6 +104,7 @@ pub(crate) fn with_values(
 
 /// Replaces columns in a binary row of 8-byte integers.
 fn numbers_row(row: &[u8], columns: usize, values: &[(usize, i64)]) -> Option<Vec<u8>> {
+    // The values follow a header byte and the NULL bitmap, which has two unused bits.
     let start = 1 + (columns + 9) / 8;
     let mut row = row.to_vec();
     if row.len() != start + 8 * columns {
@@ -118,6 +119,8 @@ fn numbers_row(row: &[u8], columns: usize, values: &[(usize, i64)]) -> Option<Ve
 /// The number of rows in a result.
 pub(crate) fn rows_in(result: &[u8], deprecate_eof: bool) -> Option<i64> {
     let (columns, frames) = frames_of(result)?;
+
+    // The other frames are the column count, the column definitions, an EOF in the old protocol, and the end.
     i64::try_from(frames.len()).ok()?.checked_sub_unsigned(columns as u64 + 2 + u64::from(!deprecate_eof))
 }
 

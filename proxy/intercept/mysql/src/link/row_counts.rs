@@ -1,7 +1,7 @@
 //! Keeps ROW_COUNT() and FOUND_ROWS() right anywhere in a statement, although the proxy's own queries overwrite them.
 //!
-//! Each call is rewritten to read a user variable, which is set just before the statement. A query for nothing but such
-//! values is left to `diagnostics_reply`, which also keeps the warnings.
+//! Each call is *pinned*: it is rewritten to read a user variable, which is set just before the statement. A query for nothing
+//! but such values is left to `diagnostics_reply`, which also keeps the warnings.
 
 use super::{
     command::{Command, End},
@@ -21,6 +21,7 @@ const COUNTS: [(&str, &str); 2] =
 /// The first words of statements that evaluate their expressions at once, unlike a definition.
 const EVALUATING: [&str; 9] =
     ["SELECT", "WITH", "INSERT", "REPLACE", "UPDATE", "DELETE", "SET", "DO", "CALL"];
+/// The words that may precede a select list.
 const BEFORE_LIST: [&str; 10] = [
     "SELECT",
     "ALL",
@@ -33,6 +34,7 @@ const BEFORE_LIST: [&str; 10] = [
     "SQL_NO_CACHE",
     "SQL_CALC_FOUND_ROWS",
 ];
+/// The words that end a select list.
 const AFTER_LIST: [&str; 12] = [
     "FROM",
     "INTO",
@@ -64,6 +66,8 @@ fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     let is_any = |token: &Token, words: &[&str]| words.iter().any(|word| token.is_word(text, word));
     let first =
         all.iter().find(|token| !token.is_punct(text, b'(')).filter(|first| is_any(first, &EVALUATING))?;
+
+    // Replace each call.
     let mut edits = Vec::new();
     for (at, call) in all.windows(3).enumerate() {
         let is_call = call[1].is_punct(text, b'(') && call[2].is_punct(text, b')');
@@ -96,6 +100,8 @@ fn pin_counts(text: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
             edits.push((end..end, [b" AS `", name.trim_ascii_end(), b"`"].concat()));
         }
     }
+
+    // Apply the edits from the end, so that the offsets stay valid.
     edits.sort_by_key(|(range, _)| range.start);
     let mut pinned = (!edits.is_empty()).then(|| text.to_vec())?;
     edits.into_iter().rev().for_each(|(range, new)| drop(pinned.splice(range, new)));
@@ -124,6 +130,7 @@ fn select_list<'t>(text: &[u8], all: &'t [Token]) -> Vec<&'t [Token]> {
     items
 }
 
+/// Whether a select item seems to end with an alias, with or without AS.
 fn has_alias(text: &[u8], item: &[Token]) -> bool {
     let [.., before, last] = item else { return false };
     matches!(last.kind, Kind::Word | Kind::Quoted | Kind::String)

@@ -72,6 +72,7 @@ pub(crate) struct ServerConnection {
     capabilities: u32,
     id: u64,
     identity: Option<Arc<str>>,
+    /// Whether multi-statements are on, for the client and for the proxy.
     multi_option: MultiOption,
     xa: Option<OpenXa>,
     /// The most rows in one result.
@@ -331,6 +332,7 @@ impl ServerConnection {
         tokio::time::timeout(SILENCE, self.packets.fill_to(packet::HEADER)).await.is_err()
     }
 
+    /// Reads the next packet, and notes its sequence id.
     async fn next(&mut self) -> io::Result<Bytes> {
         let packet = self.packets.packet(PACKET_LIMIT).await?;
         self.sequence = packet.sequence;
@@ -436,11 +438,13 @@ impl ServerConnection {
         }
     }
 
+    /// The error in an ERR payload, or its replacement if the statement was interrupted as a deadlock victim.
     pub(super) async fn error(&mut self, payload: Bytes) -> ServerError {
         let code = payload.get(1..3).map_or(0, |c| u16::from_le_bytes([c[0], c[1]]));
         self.interrupts.translate_error(code, payload).await
     }
 
+    /// Reads a result set after its column count, and whether another result follows. Rows beyond a limit are read and discarded.
     async fn rows(&mut self, columns: usize, format: RowFormat) -> io::Result<(QueryResult, bool)> {
         let bad_row = || malformed("a malformed row");
         let deprecate_eof = self.deprecates_eof();
@@ -459,6 +463,8 @@ impl ServerConnection {
                 (too_many, rows) = (true, Vec::new());
                 continue;
             };
+
+            // 0xff starts an error, and 0xfe the end of the rows. A long row may start with 0xfe too.
             match payload.first() {
                 Some(0xff) => return Ok((QueryResult::Error(self.error(payload).await), false)),
                 Some(0xfe) if payload.len() < if deprecate_eof { packet::MAX_PAYLOAD } else { 9 } => {

@@ -1,7 +1,10 @@
-//! The statement with which a session waits on the server. See [`atone_proxy_isolation::server_wait`].
+//! The statement with which a session waits on the server while it waits for a global lock.
 //!
-//! It names no table, so it takes no snapshot and begins no transaction. But it overwrites the diagnostics of a client's statement
-//! that has already run. Those are read first, and stand in for the server's until the next command is sent.
+//! The session blocks in `GET_LOCK` on a lock that the service account releases when the wait is over. So KILL QUERY and
+//! statement timeouts reach it as they reach any statement that waits. See [`atone_proxy_isolation::server_wait`].
+//!
+//! The statement names no table, so it takes no snapshot and begins no transaction. But it overwrites the diagnostics of a
+//! client's statement that has already run. Those are read first, and stand in for the server's until the next command is sent.
 
 use super::{diagnostics::Diagnostics, result_set::QueryResult, server::ServerConnection};
 use crate::error::{INTERRUPTED, MARIADB_STATEMENT_TIMEOUT, MYSQL_STATEMENT_TIMEOUT};
@@ -16,7 +19,7 @@ use std::{io, sync::Arc, time::Instant};
 const SAVE_ROW_COUNT: &str = "GET DIAGNOSTICS @`proxy rows` = ROW_COUNT";
 /// MySQL's `max_execution_time` applies only to a SELECT, so it must not end the wait of another statement. MariaDB has none.
 const NO_TIMEOUT: &str = "/*+ MAX_EXECUTION_TIME(2000000000) */";
-/// In seconds. That is more than any wait for a global lock.
+/// The timeout of `GET_LOCK`, in seconds. That is more than any wait for a global lock.
 const LONGEST: u32 = 3600;
 
 /// What a session's waits need to know, and what they leave behind.

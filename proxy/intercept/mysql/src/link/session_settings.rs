@@ -2,6 +2,9 @@
 //!
 //! Each statement has an [`Effect`], judged by its first word. It is noted before the statement runs, and invalidates the
 //! settings when the next command arrives.
+//!
+//! While the settings are unknown, they can be *predicted*: a session may have run the same statements before, and the cache has
+//! the result.
 
 use super::isolation_level::LevelTracker;
 use crate::{
@@ -42,6 +45,7 @@ pub(crate) struct SessionSettings {
     current: Option<Arc<Settings>>,
     /// The last value seen of `@atone_lock_wait_ms`.
     pub(super) lock_wait: Option<Duration>,
+    /// The tables that no temporary table shadows, as far as the server has shown that.
     real_tables: BTreeSet<String>,
     pub(super) isolation: LevelTracker,
     skipped_foreign_keys: bool,
@@ -49,6 +53,7 @@ pub(crate) struct SessionSettings {
     pending: Effect,
     /// The text of that statement, if it is known.
     pending_sql: Option<Vec<u8>>,
+    /// The statements that have run since the settings were last known. They are the basis of a prediction.
     since: ChangeLog,
     /// A statement may have chosen another default schema since the settings were last queried.
     may_have_moved: bool,

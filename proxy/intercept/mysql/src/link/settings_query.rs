@@ -2,6 +2,8 @@
 //!
 //! The message starts with a query that fails on a mismatch, so the write never runs under settings that the proxy has
 //! not expected.
+//!
+//! Settings are *predicted* if the proxy takes them from a cache, by the statements that the session has run (`crate::settings`).
 
 use super::{
     command::{Command, End},
@@ -28,6 +30,8 @@ pub(crate) fn settings_query(link: &Link, predicted: Option<&Settings>) -> Strin
     if link.server.identity().is_none() {
         query += &format!(", ({})", link.resource.backend.identity());
     }
+
+    // A mismatch adds 1 to the largest BIGINT, which is an error.
     if let Some(predicted) = predicted {
         query += &format!(", {} + ({FINGERPRINT_SQL} <> {})", i64::MAX, hex(&predicted.fingerprint()));
     }

@@ -69,12 +69,12 @@ impl ProtocolState {
         self.reply_sequence
     }
 
-    /// Whether LOCK TABLES is in effect.
     /// A part of the reply has been sent, and the next packet needs this sequence id.
     pub(crate) fn reply_continues_at(&mut self, sequence: u8) {
         self.command_received(sequence);
     }
 
+    /// Whether LOCK TABLES is in effect.
     pub(crate) fn tables_locked(&self) -> bool {
         self.tables_locked
     }

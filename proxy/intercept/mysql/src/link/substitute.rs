@@ -89,6 +89,7 @@ pub(crate) async fn query_with_parameters(
     server.binary_result().await.map(Some)
 }
 
+/// One command whose frames are this execution, followed by the COM_STMT_CLOSE of its statement.
 fn execute_and_close(payload: Vec<u8>, id: [u8; 4]) -> Command {
     let close = [&[command::STMT_CLOSE], &id[..]].concat();
     let frames = [packet::frames(&payload, 0).0, packet::frames(&close, 0).0].concat();

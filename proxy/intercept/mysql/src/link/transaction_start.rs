@@ -24,9 +24,9 @@ const LEVELS: [&str; 4] = [
 /// How the transaction began, as long as nothing else has run in it.
 #[derive(Debug, Default)]
 pub(crate) struct TransactionStart {
-    /// The last commands were these opening statements.
+    /// The opening statements that end with the current command, if that is one.
     last: Vec<&'static str>,
-    /// The commands before the current one were these.
+    /// The opening statements that came directly before the current command.
     by: Vec<&'static str>,
     /// A transaction was open when the last command arrived.
     in_one: bool,
@@ -59,7 +59,7 @@ impl TransactionStart {
         self.saved
     }
 
-    /// A command with this text arrives, `in_one` transaction or outside.
+    /// Follows a command with this text. `in_one` says whether a transaction is open when it arrives.
     pub(super) fn command_received(&mut self, text: &[u8], in_one: bool) {
         let ended = std::mem::replace(&mut self.in_one, in_one) && !in_one;
         self.characterized &= !ended;

@@ -1,4 +1,11 @@
 //! The lock check of local writes: reads the keys that are still missing, and waits until none has a global lock.
+//!
+//! A local write is one outside any global transaction. Its *entries* in the write set have its keys, or rows whose new keys must
+//! still be read, or only the tables that it may have written. For such tables, `super::touched` finds the undecided rows that
+//! the session has touched.
+//!
+//! A parameter `left` holds the diagnostics that the client's statement has left. They are saved before the first query of the
+//! check.
 
 use super::{
     planted::skips_check,
@@ -81,6 +88,7 @@ pub(crate) async fn check_statement(
     })
 }
 
+/// Checks the entries, and waits up to `wait` for global locks.
 async fn check(
     link: &mut Link,
     entries: &[WriteEntry],
@@ -91,11 +99,15 @@ async fn check(
     if skips_check() {
         return Ok(());
     }
+
+    // Wait for the keys, and for the branches that may have hidden rows.
     let request = |locks| LockRequest { locks, ..LockRequest::default() };
     link.lock_check(None).await_free(request(locks), wait).await.map_err(CheckFailure::Lock)?;
     if entries.iter().any(|entry| matches!(entry, WriteEntry::Searched(..))) {
         Box::pin(check_searches(link, entries, wait)).await?;
     }
+
+    // Wait for the branches that the session may or may not have touched.
     let mut undo_ends = None;
     loop {
         // The coordinator refuses a wait for an undo. If this one finishes, it has needed nothing that the session has locked.
@@ -128,6 +140,7 @@ async fn check_searches(link: &mut Link, entries: &[WriteEntry], wait: Duration)
     Ok(())
 }
 
+/// The keys that must be free of global locks. Too many keys count as a write to unknown rows of their tables.
 async fn keys_to_check(
     link: &mut Link,
     entries: &[WriteEntry],
@@ -157,6 +170,9 @@ async fn known_keys(
     let mut unknown = Vec::new();
     let mut queries = Vec::new();
     let mut lookups = Vec::new();
+
+    // Take the keys that are known, and build the queries for the others. `expected` has the number of rows that must be found,
+    // whether their foreign key values count, and their before images.
     for write_entry in entries {
         let (entry, more, expected) = match write_entry {
             WriteEntry::Unknown(reach, trace) => {
@@ -195,6 +211,8 @@ async fn known_keys(
             None => wanted.tables.whole(entry),
         }
     }
+
+    // Run the queries, and add the keys of their rows. A table whose rows cannot be read is checked as a whole.
     let mut results =
         if queries.is_empty() { Vec::new() } else { left.query(server, &queries).await? }.into_iter();
     for (entry, count, (expected, linked, before)) in lookups {

@@ -131,6 +131,8 @@ pub(crate) async fn finish_relayed(
     finish_or_repeat(link, tx, entries, held, end, failed, &mut Rerun::default()).await.map(drop)
 }
 
+/// Like `finish_relayed`, but the statement may run again. `held` is the part of its reply that is still buffered, and `failed`
+/// says that the last packet is an error.
 pub(crate) async fn finish_or_repeat(
     link: &mut Link,
     tx: &mut Transaction,
@@ -144,6 +146,8 @@ pub(crate) async fn finish_or_repeat(
         link.client.send(end, sequence).await?;
         return Err(End::Done);
     }
+
+    // Take ROW_COUNT() and the number of warnings from the last packet, since the COMMIT overwrites them.
     let deprecate_eof = link.server.deprecates_eof();
     let ok = OkPacket::read(end).filter(|_| end.first() == Some(&0));
     let last = OkPacket::read(end).filter(|_| deprecate_eof && end.first() == Some(&0xfe)).or(ok.clone());

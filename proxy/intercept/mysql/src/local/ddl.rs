@@ -7,6 +7,9 @@
 //! branches need to commit.
 //!
 //! `LOCK TABLES` cannot replace the fence. It would stop readers, and the undos that the DDL waits for.
+//!
+//! DDL is *additive* if undo records from before it still apply after it, as with a new column. A *fence* keeps global
+//! transactions out of whole tables. While a table is *closed*, new users of it wait (`atone_proxy_isolation::closure`).
 
 use super::check::check_so_far;
 use crate::{
@@ -193,7 +196,8 @@ pub(crate) async fn queue_table_lock(link: &mut Link, tx: &mut Transaction, plan
     Ok(())
 }
 
-/// Lock keys must stay the same, and without a key those are whole rows.
+/// Whether an ALTER TABLE is additive for this table. Lock keys must stay the same, and in a table without a key those are whole
+/// rows.
 async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -> Result<bool, End> {
     let Extension { changes_columns: true, redefined, added_types, .. } = extension else { return Ok(true) };
     // The undo must be able to describe the table afterwards.
@@ -217,6 +221,7 @@ async fn is_additive(link: &mut Link, name: &TableName, extension: &Extension) -
     }))
 }
 
+/// The tables of a schema that the session's account can see.
 async fn tables_of(server: &mut ServerConnection, schema: &str) -> Result<Vec<TableName>, End> {
     let Some(literal) = quoted(schema) else { return Ok(Vec::new()) };
     // The LIMIT overrides the session's `sql_select_limit`.

@@ -1,4 +1,7 @@
 //! Derives a local write's write-set entries from the queries around it and from its OK packet.
+//!
+//! The *write set* lists what the open local transaction has written, so that its keys can be checked for global locks before the
+//! commit (`super::check`). A write whose rows cannot be identified gets an entry for its whole table.
 
 use crate::{
     capture::{Seen, Trailing, resolved_keys},
@@ -54,10 +57,14 @@ pub(crate) fn entry_by_key(plan: &RunPlan) -> Option<WriteEntry> {
 fn inserted(plan: &RunPlan, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>> {
     let table = plan.table()?;
     let entry = plan.entry.clone();
+
+    // The best source is the rows themselves, if they were read behind the write.
     let found = seen.behind.and_then(|behind| read_behind(table, behind));
     if let Some(rows) = found.filter(|rows| rows.len() as u64 == ok.affected) {
         return Some(vec![WriteEntry::Rows { entry, rows, linked: true, again: false }]);
     }
+
+    // Otherwise compute their primary keys. The rows must still be read, unless integer keys are all that needs a check.
     let keys = resolved_keys(plan, table, seen.key_queries).ok()?;
     let step = if plan.needs_step() { seen.step? } else { 0 };
     let number = |at: u64| ok.last_insert_id.saturating_add(step.saturating_mul(at)).to_string();
@@ -81,6 +88,8 @@ fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> 
     if plan.image.is_none() && written <= 1 {
         return entry_by_key(plan).map(|entry| Vec::from_iter((written == 1).then_some(entry)));
     }
+
+    // The rows that were read before the write are its own only if the counts agree, and if they have kept their keys.
     let Some(QueryResult::Rows(images)) = seen.image else { return None };
     if written == 0 {
         return Some(Vec::new());
@@ -98,6 +107,8 @@ fn matched(plan: &RunPlan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> 
         }
         rows.push(row);
     }
+
+    // `linked` says that foreign key values may have changed. `again` says that the new values must be read.
     let deletes = plan.write.verb == Verb::Delete;
     let assigned = &plan.write.assigned;
     let linked = deletes || table.assigns_references(assigned);

@@ -1,5 +1,8 @@
 //! Statements that may commit internally: procedures, EXECUTE, and multi-statements that cannot be split.
 //! Earlier writes are checked first, and the statement runs behind a fence (`atone_proxy_isolation::fence`).
+//!
+//! A *fence* keeps global transactions out of the tables that the statement may write, which are its *reach*. It is needed
+//! because no lock check can come between such a statement's writes and its commit.
 
 use super::check::check_so_far;
 use crate::{

@@ -32,7 +32,8 @@ pub(crate) enum Large {
     Fenced,
 }
 
-/// Classifies a large command by its code and length. `checks_reads`: the session may be at `read_committed`.
+/// Classifies a large command by its code and by the `length` of its first frame. `checks_reads` says that the session may be at
+/// `read_committed`.
 pub(crate) async fn classify_large(link: &mut Link, length: usize, checks_reads: bool) -> Result<Large, End> {
     link.client.fill_to(HEADER + LONG_DATA).await?;
     let head = &link.client.arrived()[HEADER..HEADER + LONG_DATA];

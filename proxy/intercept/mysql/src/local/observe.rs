@@ -26,6 +26,8 @@ pub(crate) async fn observe_local(
         link.state.unchecked_statement_sent(plan.session_text());
         return Ok(statement.sql.clone());
     }
+
+    // A prepared statement that only reads needs nothing more.
     let depth = plan.inspection(!tx.writes.is_clear() || link.state.tables_locked());
     let matters = || depth != Inspection::None || plan.may_lock();
     let names_view = || plan.is_read() && link.mysql.catalog.had_writing_views();
@@ -33,6 +35,8 @@ pub(crate) async fn observe_local(
         return Ok(statement.sql.clone());
     }
     link.state.checked_statement_sent(plan.session_text());
+
+    // Forget the writes of a transaction that has ended.
     if link.state.unverified_error().is_some()
         && matters()
         && let Some(code) = link.state.error_handled()

@@ -92,6 +92,8 @@ pub(crate) async fn checked_autocommit_read(
     rerun: &mut Rerun,
 ) -> Result<Attempt, End> {
     let answered = |()| Attempt::Answered;
+
+    // Run the read in a transaction, and check it.
     let window = Window::since(link.resource.undecided.mark());
     if let QueryResult::Error(error) = link.server.query_one(BEGIN).await? {
         return link.send_reply(&error.payload).await.map(answered);
@@ -126,7 +128,8 @@ pub(crate) async fn checked_autocommit_read(
     stop_checked(link, tx, failure, true).await.map(answered)
 }
 
-/// Runs a read, and buffers its reply up to the final packet. `None`: that is too large, and the client has its error.
+/// Runs a read, and buffers its reply up to the final packet. `None`: that is too large, and the client has its error. `ours`
+/// says that the proxy has begun the transaction, which the status flags must hide.
 async fn relay_buffered(
     link: &mut Link,
     tx: &mut Transaction,
@@ -159,7 +162,8 @@ pub(crate) async fn stop_checked(
     }
 }
 
-/// Finishes a read in a transaction that stays open.
+/// Finishes a read in a transaction that stays open. `more` are entries that must first pass the lock check, and `end` is the
+/// reply's last packet.
 pub(crate) async fn end_read(
     link: &mut Link,
     tx: &mut Transaction,

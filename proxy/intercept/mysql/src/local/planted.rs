@@ -1,4 +1,6 @@
 //! A deliberate bug, which the history checker must find: the lock check runs before the write has locked its rows.
+//!
+//! It can be active only in a build with the feature `planted-bugs`.
 
 use crate::{
     link::{End, Link},

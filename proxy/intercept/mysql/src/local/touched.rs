@@ -10,6 +10,9 @@
 //!
 //! Step 2 uses NOWAIT because a plain read could use an old snapshot, and the servers' own lists of locks are
 //! incomplete.
+//!
+//! A write's *reach* is the tables that it may write. Its *trace* says whether it only changes rows, or may also lock rows that
+//! it leaves unchanged.
 
 use super::skipped_duplicates::is_computed_value;
 use crate::{
@@ -80,6 +83,8 @@ pub(crate) async fn find_touched(
 ) -> Result<Touched, CheckFailure> {
     let resource = link.resource.clone();
     let mysql = link.mysql.clone();
+
+    // List the undecided branches on the known keys and on the reached tables.
     let mut scope = LockRequest { locks: known, ..LockRequest::default() };
     unknown.iter().for_each(|(reach, _)| scope.reach(reach));
     let branches = link.lock_check(None).undecided(&scope).await;
@@ -94,6 +99,8 @@ pub(crate) async fn find_touched(
         branch.has_more_keys
             || tables.any(|table| trace_in(table).is_some() || scope.tables.referred.contains(table))
     });
+
+    // Find the rows that those branches depend on, and check each table's rows.
     let mut lookups =
         Lookups::of(&mysql, &resource.undecided, &branches, &|table| trace_in(table).is_some()).await;
     for (name, lookup) in std::mem::take(&mut lookups.tables) {
@@ -113,7 +120,8 @@ pub(crate) async fn find_touched(
 /// The locks that each touched row needs.
 type TouchedRows = BTreeMap<RowKey, Locks>;
 
-/// `None` if the service account cannot read the table.
+/// Takes the three steps for one table, and returns the rows that this session may have touched. `None` if the service account
+/// cannot read the table.
 async fn touched_in(
     link: &mut Link,
     lookup: &Lookup,
@@ -123,6 +131,8 @@ async fn touched_in(
     let (mysql, Ok(table)) = (link.mysql.clone(), &lookup.entry.table) else { return Ok(None) };
     let Some(related) = lookup.queries(table) else { return Ok(None) };
     let look = Look { mysql: &mysql, name: &lookup.entry.name, table, trace };
+
+    // Step 1: find the rows that any session has touched.
     let suspects = match look.at(&Vec::from_iter(lookup.rows.iter().cloned()), &related).await {
         Some(rows) if !rows.is_empty() => Vec::from_iter(rows.into_keys()),
         none => return Ok(none),
@@ -133,6 +143,8 @@ async fn touched_in(
     } else if link.state.is_tracked() {
         return Ok(look.at(&suspects, &[]).await);
     }
+
+    // Step 2: leave out those that another transaction has locked.
     let mut own = Vec::new();
     for keys in suspects.chunks(TESTS_PER_ROUND_TRIP) {
         let Some(tests) = touched::ownership_tests(table, keys) else { return Ok(None) };
@@ -149,10 +161,12 @@ async fn touched_in(
             }
         }
     }
+
+    // Step 3: look at the rest again.
     Ok(look.at(&own, &[]).await)
 }
 
-/// The service account's look at one table.
+/// Finds the touched rows of one table, through the service account.
 struct Look<'a> {
     mysql: &'a MySql,
     name: &'a str,
@@ -171,6 +185,8 @@ impl Look<'_> {
         let mut committed = committed?;
         let latest = latest?;
         let key = |row: &Captured| table.key_of(&row.row);
+
+        // A row is changed if its committed and its latest version differ.
         let mut versions: BTreeMap<&[u8], [Vec<&Captured>; 2]> = BTreeMap::new();
         for (side, rows) in [&committed, &latest].into_iter().enumerate() {
             rows.iter().for_each(|row| versions.entry(&row.key.bytes).or_default()[side].push(row));
@@ -185,6 +201,8 @@ impl Look<'_> {
                 is.first().copied().filter(|_| was.is_empty() || !table.is_keyless()),
             );
         }
+
+        // An undecided row is locked if SKIP LOCKED skips it. The trace decides which locks count.
         let undecided: HashSet<&RowKey> = rows.iter().collect();
         committed.retain(|row| undecided.contains(&key(row)));
         // A duplicate is locked only in the index where it was found.

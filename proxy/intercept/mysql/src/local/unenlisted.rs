@@ -1,9 +1,13 @@
 //! Recognizes a local write that reaches no enlisted table, and so needs no lock check.
+//!
+//! A table is *enlisted* if a global transaction has written or locked it in the last hour. Only such tables can have global
+//! locks.
 
 use crate::{link::Link, plan::Scope, statement::Statement};
 use atone_proxy_isolation::enlistment::Unchecked;
 
-/// Admits a write to one table that has no triggers or cascades, and that calls no stored function.
+/// Admits a write to one table that has no triggers or cascades, and that calls no stored function. `None` if the write must be
+/// checked.
 pub(crate) async fn admit_unchecked(link: &Link, statement: &Statement) -> Option<Unchecked> {
     let command = &statement.command;
     let target = statement.plan().sole_target()?;

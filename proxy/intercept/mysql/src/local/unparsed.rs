@@ -3,6 +3,10 @@
 //!
 //! In a transaction the check comes before the commit. A statement whose reply makes the client act on rows is checked at
 //! once: a claim, or a routine that returns the rows of a locking read.
+//!
+//! A statement's *reach* is the tables that it may write, through views, routines and triggers too. A *claim* takes jobs from a
+//! table, with SKIP LOCKED or LIMIT. A *hold* is the service account's short lock on undecided rows, which makes SKIP LOCKED pass
+//! them.
 
 use super::{
     check::{LockVerdict, check_so_far, check_statement},
@@ -225,12 +229,14 @@ struct Run<'a> {
     reach: Reach,
     predicted: Option<&'a Settings>,
     behavior: Behavior,
+    /// The lock check comes before the reply, and not only before the commit.
     is_checked_at_once: bool,
     /// The entries for the searches of its routines.
     searched: Vec<WriteEntry>,
 }
 
 impl Run<'_> {
+    /// Whether the settings are still only predicted, so that they must be queried together with the statement.
     fn reads_settings(&self, link: &Link) -> bool {
         self.predicted.is_some() && link.settings.current().is_none()
     }
@@ -252,6 +258,8 @@ impl Run<'_> {
         entries
     }
 
+    /// Runs the statement in the client's transaction, and adds its entries to the write set. `sent` is its command, perhaps
+    /// rewritten.
     async fn in_transaction(
         &self,
         link: &mut Link,
@@ -260,6 +268,7 @@ impl Run<'_> {
         hold: Option<Hold>,
         rerun: &mut Rerun,
     ) -> Result<Attempt, End> {
+        // Run it. The reply is buffered if the proxy must read it, or may have to replace it.
         let may_fail_on_key = self.behavior.may_fail_on_key() && !may_load(self.statement.plan().text());
         let buffers = may_fail_on_key
             || self.is_checked_at_once
@@ -280,6 +289,8 @@ impl Run<'_> {
         if error == DEADLOCK && self.behavior.is_claim && rerun.after_miss(link).await? {
             return Ok(Attempt::Repeat);
         }
+
+        // A duplicate key or a missing parent may rest on an undecided change.
         let mut failure =
             held.as_ref().err().map(|overflow| ClientError::result_too_large(*overflow, Some(SETTING)));
         let last = held.as_ref().map_or(&[][..], |held| last_payload(held));
@@ -288,6 +299,9 @@ impl Run<'_> {
             AfterRun::RunAgain => return Ok(Attempt::Repeat),
             AfterRun::Failed(error) => failure = Some(ClientError::miss(None, &error)),
         }
+
+        // Check its rows now if the client may act on the reply. An empty entry then only records that the transaction has
+        // written.
         if self.is_checked_at_once && !REVEALS_NOTHING.contains(&error) && failure.is_none() {
             let ok = OkPacket::read(first).filter(|_| first.first() == Some(&0));
             let mut left = PendingDiagnostics::Unfetched(ok.map_or(NO_ROWS, |ok| ok.affected.cast_signed()));
@@ -309,6 +323,7 @@ impl Run<'_> {
         Ok(Attempt::Answered)
     }
 
+    /// Runs the statement in a transaction of the proxy, checks it, and commits. `sent` is its command, perhaps rewritten.
     async fn in_autocommit(
         &self,
         link: &mut Link,
@@ -339,6 +354,8 @@ impl Run<'_> {
                 return fail_all(link, tx, failure).await.map(|()| Attempt::Answered);
             }
         };
+
+        // It cannot run again once the client has a part of the reply.
         if !buffers && (relayed.rows > 0 || end.sequence != link.state.reply_sequence()) {
             rerun.stop();
         }
@@ -346,6 +363,8 @@ impl Run<'_> {
         {
             return Ok(Attempt::Repeat);
         }
+
+        // A duplicate key or a missing parent may rest on an undecided change.
         match Box::pin(check_key_error_within(link, tx, &self.reach, &end.payload, rerun)).await? {
             AfterRun::Stands => {}
             AfterRun::RunAgain => return Ok(Attempt::Repeat),

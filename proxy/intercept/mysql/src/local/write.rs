@@ -1,4 +1,5 @@
-//! The local side of a write's path: chooses the scope of its plan, records its keys and, in autocommit, commits.
+//! Runs a write outside any global transaction: plans it, records its keys and, in autocommit, checks them for global locks and
+//! commits.
 
 use super::{
     check::{LockVerdict, check_statement},

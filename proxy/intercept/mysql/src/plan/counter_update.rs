@@ -1,4 +1,6 @@
-//! Whether a write takes counter locks.
+//! Decides whether a write takes counter locks.
+//!
+//! A *counter* is a declared column that several global transactions may add to at once, as in `UPDATE stock SET n = n + 1`.
 
 use super::{statement_plan::Plan, values::Values};
 use atone_proxy_database::{Backend, Entry};

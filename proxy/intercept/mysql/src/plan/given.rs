@@ -1,5 +1,9 @@
-//! Plans how to find the rows of an INSERT from the values that it gives to unique keys. The server evaluates these
-//! values first. One that would differ the second time, such as `UUID()`, is then written into the statement.
+//! Plans how to find the rows of an INSERT from the values that it gives to unique keys.
+//!
+//! This is for an INSERT whose primary keys do not simply stand in its text: an upsert, an `INSERT … SELECT`, or one whose keys
+//! the server makes. The server evaluates the *given values* first, and `capture::inserted` then looks the rows up by them.
+//!
+//! A value that would differ the second time, such as `UUID()`, is *pinned*: the evaluated value is written into the statement.
 
 use super::{
     keys::{Run, Text, VALUES_PER_QUERY, check_width, is_zero},
@@ -114,7 +118,7 @@ struct Column {
 }
 
 impl<C: Catalog> Planner<'_, C> {
-    /// Plans an INSERT whose keys are not all plain, or that may conflict.
+    /// Plans an INSERT whose keys are not all plain, or that may conflict. `effect` is what it may do to a row that conflicts.
     pub(super) async fn given(
         &self,
         table: &Table,
@@ -125,6 +129,8 @@ impl<C: Catalog> Planner<'_, C> {
         let write = text.write;
         let mode = self.settings.mode;
         let mut given = self.unique_values(table, text)?;
+
+        // Make the queries lock what they read, and find out how reliably they predict the INSERT.
         let source = write.rows.query.clone().map(|span| probe::text_of(text.sql, span, write, text.markers));
         for query in given.queries.iter_mut().filter(|_| write.has_query) {
             let selection = Selection::of(source.as_ref().unwrap_or(query), mode);
@@ -149,6 +155,8 @@ impl<C: Catalog> Planner<'_, C> {
             locked_statement =
                 Some(Fragments::of(Selection::of(&sql, mode).locked(!self.catalog.is_mariadb()), mode));
         }
+
+        // Split the queries at their markers, so that each run can fill in its values.
         let queries = given.queries.drain(..).map(|query| Fragments::of(query, mode)).collect();
         let assigned_key = self.assigned_key(table, text);
         given.reassigns_keys =
@@ -200,6 +208,8 @@ impl<C: Catalog> Planner<'_, C> {
         let mut columns = BTreeMap::new();
         // If every row gets a new number, the rows can be found by it.
         let numbered = table.auto_increment.filter(|at| place(*at).is_none());
+
+        // A plain INSERT into a table that takes any row has all its columns evaluated, if they prove the rows' images.
         let is_plain = !overwrites && !write.ignore && !write.has_query && write.rows.query.is_none();
         if is_plain && table.takes_any_row() {
             let provable = |at: usize| {
@@ -217,6 +227,8 @@ impl<C: Catalog> Planner<'_, C> {
                 return Ok(GivenValues { has_whole_rows: true, to_prove, ..given });
             }
         }
+
+        // Otherwise evaluate all usable columns of a table without a key, or else the columns of each unique key.
         let computed = Vec::from_iter(table.computed_uniques().filter(|_| overwrites));
         if table.is_keyless() {
             let usable = (0..table.columns.len())
@@ -287,7 +299,8 @@ impl<C: Catalog> Planner<'_, C> {
         Ok(given)
     }
 
-    /// What each row gives to a column, which is at `place` in the column list. `Err`: it cannot be known in advance.
+    /// What each row gives to a column, which is at `place` in the column list. `Err`: it cannot be known in advance. `pins`
+    /// allows a value to be pinned.
     fn column(
         &self,
         table: &Table,
@@ -405,7 +418,7 @@ impl GivenValues {
         key.parts.iter().map(|part| value(part.column)).collect()
     }
 
-    /// Whether one of its keys is on generated columns or expressions.
+    /// Whether this key is on generated columns or expressions.
     pub(crate) fn is_computed(&self, key: &Key) -> bool {
         self.computed_keys.iter().any(|name| **name == *key.name)
     }

@@ -1,5 +1,8 @@
 //! Plans how to find the keys that a statement writes: from its literals, by a query for its expressions, or
 //! from generated numbers.
+//!
+//! A *table plan* is built once for a statement's template and its table's definition, and each *run* fills in its values. A
+//! *guard* is a test of those values that each run makes (`crate::plan`).
 
 use super::{
     planner::NoPlan,

@@ -1,4 +1,7 @@
 //! [`ReadPlan`]: the table plan of a locking read, SELECT … FOR UPDATE or FOR SHARE.
+//!
+//! A *table plan* is the part of a statement's plan that depends on the definitions of its tables. This one has the *key query*,
+//! which takes the same row locks as the read and returns the rows' keys.
 
 use super::{
     method::PreparedQuery,

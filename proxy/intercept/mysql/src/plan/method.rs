@@ -41,6 +41,7 @@ pub(crate) struct RunPlan {
     pub(crate) zero_is_zero: bool,
     /// The run's values, as literals.
     pub(crate) params: Arc<[Literal]>,
+    /// The write only adds to declared counter columns.
     pub(crate) is_counter_update: bool,
     /// The form of the values proves that their literals find the rows which the write finds or stores.
     pub(crate) has_proven_values: bool,

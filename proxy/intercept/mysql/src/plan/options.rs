@@ -1,4 +1,7 @@
-//! The limits that a statement's text gives. MariaDB's `SET STATEMENT … FOR` comes off it within the one pass of the lexer.
+//! Reads the timeouts and row limits in a statement's text: MariaDB's `SET STATEMENT … FOR` and `WAIT n`, and MySQL's hint
+//! `MAX_EXECUTION_TIME`.
+//!
+//! The *options* of `SET STATEMENT` are taken off the statement within the one pass of the lexer.
 
 use atone_proxy_io::wire::mysql::scan::starts_with;
 use atone_sql::{

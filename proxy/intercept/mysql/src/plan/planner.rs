@@ -1,4 +1,7 @@
 //! [`Planner`]: builds table plans. It looks up the tables that a statement names, as the session would resolve them.
+//!
+//! A *table plan* is the part of a statement's plan that depends on the definitions of its tables. `super::table_plans` says how
+//! long it is valid.
 
 use super::{
     sql::Plans,
@@ -35,6 +38,7 @@ pub(crate) type Keyed = (Arc<Entry>, Table);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Calls {
     OnlyRead,
+    /// They may write tables in `exclude_tables`, and no others.
     MayWriteExcluded,
 }
 

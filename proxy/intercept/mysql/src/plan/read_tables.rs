@@ -1,4 +1,6 @@
 //! [`ReadTables`]: the table plan that says which rows a query reads, for the check of `read_committed`.
+//!
+//! A *table plan* is the part of a statement's plan that depends on the definitions of its tables (`super::table_plans`).
 
 use super::{
     planner::{NoPlan, Planner},

@@ -17,7 +17,7 @@ use super::{
 use crate::settings::IsolationLevel;
 use atone_sql::{Unsupported, mysql::analyze::Selection};
 
-/// How far the result of such a query predicts the write. Later variants promise less.
+/// How far the result of a query that runs ahead of a write predicts that write. Later variants promise less.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum Prediction {
     /// The write will find the same rows, and perhaps new ones. An equal count proves that it found no others.

@@ -1,4 +1,7 @@
 //! [`Reservation`]: the table plan by which a write or locking read finds the rows to wait for, before it runs.
+//!
+//! A statement *reserves* its keys: it takes a place in the queue for their global locks, before it takes any row lock. A *table
+//! plan* is the part of a statement's plan that depends on the definitions of its tables.
 
 use super::{
     planner::{Keyed, Planner},
@@ -113,6 +116,7 @@ impl<C: Catalog> Planner<'_, C> {
             return None;
         }
 
+        // Plan how to find its rows, the unique values that it gives them, and the rows that its cascades reach.
         let qualified: Vec<_> = tables.iter().map(|(_, keys)| keys).zip(references).collect();
         let rows = ExpectedRows::of_write(sql, plan.mode(), write, &qualified, MAX_KEYS);
         let mut reservation = Reservation::new(tables, rows, write.params.len());

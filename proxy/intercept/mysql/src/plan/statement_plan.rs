@@ -105,7 +105,7 @@ struct LazyParts {
     may_use_sequence_table: OnceLock<bool>,
 }
 
-/// What the plan is made of.
+/// The plan gives operators the text of a running statement.
 impl atone_proxy_io::activity::RunningStatement for Plan {
     fn text_for_operators(&self) -> String {
         self.shown().to_owned()
@@ -163,6 +163,7 @@ impl Plan {
         self.mode
     }
 
+    /// The `Settings::plan_context` under which the plan was built. `None` if the settings were not known.
     pub(super) fn context(&self) -> Option<&Arc<str>> {
         self.context.as_ref()
     }

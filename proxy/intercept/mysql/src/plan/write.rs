@@ -1,4 +1,7 @@
 //! The table plan for the capture of a write: its tables, the method that finds its rows, and its image query.
+//!
+//! A *table plan* is the part of a statement's plan that depends on the definitions of its tables. The *image query* locks and
+//! reads the rows that an UPDATE or DELETE matches. A *guard* is a test of the values that each run makes (`crate::plan`).
 
 use super::keys::are_stored_as_given;
 use super::{
@@ -159,6 +162,8 @@ impl<C: Catalog> Planner<'_, C> {
         let variant = if self.scope == Scope::Local { Variant::Local } else { Variant::Global };
         let mut table_plan = self.write_plan(plan, variant, level).await?;
         let mut filled = table_plan.fill(&run);
+
+        // An INSERT whose key values fail their guard is captured by comparison.
         if filled.is_err()
             && variant == Variant::Global
             && matches!(table_plan.rows, WrittenRows::Inserted(_))
@@ -413,6 +418,8 @@ impl WritePlan {
                 plan.keep_variables = rows.keep_variables.clone();
                 plan.key_change = rows.assigned_key.as_ref().map(|key| key.change(table, run)).transpose()?;
                 plan.named = rows.named_key.as_ref().and_then(|key| key.literals(table, run));
+
+                // The image query has literals where the write may have parameters. Find out whether both choose the same rows.
                 let condition = self.write.tail.as_ref().map_or(usize::MAX, |tail| tail.start);
                 let first = self.write.params.partition_point(|at| *at < condition);
                 let has_year = (0..table.columns.len()).any(|column| table.storage(column) == Storage::Year);

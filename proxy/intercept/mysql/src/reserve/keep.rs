@@ -1,4 +1,6 @@
 //! Which reservations outlast their statement: those of the rows that the transaction still has locked.
+//!
+//! A *reservation* is a statement's place in the queue for a global lock, taken before the row lock.
 
 use crate::{
     error::DEADLOCK,
@@ -15,7 +17,8 @@ use atone_proxy_isolation::{
 };
 use atone_undo_log::images::mysql::key_of_numbers;
 
-/// Keeps the reservations of a write that has changed rows. `before` is [`Transaction::recorded`] before it.
+/// Keeps the reservations of a write that has changed rows. `before` is [`Transaction::recorded`] before it. `met_duplicate` says
+/// that the write has failed with a duplicate key.
 pub(crate) fn keep_written(link: &Link, tx: &mut Transaction, before: usize, met_duplicate: bool) {
     let mut locks = tx.reservations.expected().clone();
     if tx.recorded() <= before {

@@ -1,4 +1,7 @@
 //! Finds the keys that a statement is expected to lock: in its text and parameters, or by a read without locks.
+//!
+//! The statement then *reserves* those keys: it waits for their global locks before it takes a row lock. A key is *given* if its
+//! value stands in the statement, as in `WHERE id = 7`.
 
 use crate::{
     link::{End, Link, TextRow},
@@ -58,6 +61,8 @@ impl<'a> Expected<'a> {
         let (entry, table) = &self.reservation.tables[0];
         let rows = &self.reservation.rows;
         let mut given = Given::default();
+
+        // Only the server knows the canonical form of a string key, so it computes those.
         let computed = given_rows.iter().filter_map(|row| Some((row, rows.image_query(table, row)?)));
         let (computed, queries): (Vec<_>, Vec<_>) = computed.take(MAX_IMAGES).unzip();
         let images = if queries.is_empty() {
@@ -100,6 +105,8 @@ impl<'a> Expected<'a> {
             if names_rows { &[Visibility::Latest] } else { &[Visibility::Committed, Visibility::Latest] };
         let selected = rows.selected(&tables[0].1);
         let Some(found) = self.query(link, &query, versions).await? else { return Ok(None) };
+
+        // A result row has either the selected values for the first table, or the key columns of all tables.
         for row in found {
             if let Some(selected) = &selected {
                 let (entry, table) = &tables[0];

@@ -1,4 +1,7 @@
 //! Reserves the rows that the routines and triggers of a local statement search for.
+//!
+//! A *search* is a condition by which stored code chooses rows of a table. An undecided change may *hide* a row from it, so the
+//! statement waits for such changes before it runs.
 
 use super::wait::{KeyWait, WaitError, fail_wait, may_reserve};
 use crate::{
@@ -13,8 +16,8 @@ use atone_proxy_isolation::{restricted::Restricted, table_uses::Namesakes};
 use atone_sql::stored_code::{RowUse, Searches};
 use std::time::Instant;
 
-/// Waits for the rows of the searches of a local statement that is not planned, and of the routines and triggers that it runs. `reach` has their tables.
-/// Returns what must be checked before the commit, or `None` if the client has its error.
+/// Waits for the rows of the searches of a local statement that is not planned, and of the routines and triggers that it runs.
+/// `reach` has their tables. Returns what must be checked before the commit, or `None` if the client has its error.
 pub(crate) async fn reserve_for_routines(
     link: &mut Link,
     tx: &mut Transaction,
@@ -37,6 +40,8 @@ pub(crate) async fn reserve_for_routines(
             }
         }
     }
+
+    // Match the searches with the tables. Where they are not known, any row of a table with that name counts.
     for (schema, name) in tables {
         let lowercase = name.to_lowercase();
         let any_row = Namesakes {
@@ -75,6 +80,8 @@ pub(crate) async fn reserve_for_routines(
             uses.add_search(rows, search.row_use);
         }
     }
+
+    // Wait for the rows that are hidden now.
     let resource = link.resource.clone();
     let mut check = MissCheck::of_conditions(uses, None);
     let locks = check.hidden_now(&resource.undecided, literals).await;

@@ -1,4 +1,8 @@
 //! Reserves the rows of a write or locking read.
+//!
+//! A *reservation* is a place in the queue for a global lock. The statement takes it before any row lock, so that it does not
+//! block the holder's undo while it waits. If the statement does not give all its keys, `atone_proxy_isolation::row_wait` finds
+//! them.
 
 use super::{
     keys::{Expected, Given},
@@ -28,8 +32,9 @@ use std::time::{Duration, Instant};
 /// How the wait for a statement's rows has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reserved {
+    /// The statement has not had to wait, or reserves nothing.
     AtOnce,
-    /// Others may have woken with it, and may change rows so that they match.
+    /// The statement has waited. Others may have woken with it, and may change rows so that they match.
     AfterWait,
     /// The client has its error.
     Refused,
@@ -90,6 +95,8 @@ pub(crate) async fn reserve_expected(
     if expected.may_have_further_keys() && !expected.is_nowait {
         further = Box::pin(expected.further(link, tx.xid())).await?;
     }
+
+    // Wait for the keys.
     let mut waiting =
         Waiting { link, tx, expected: &expected, parents, names_rows, begun, has_waited: false };
     let check = match waiting.run(locks, &further, is_complete).await {
@@ -102,6 +109,7 @@ pub(crate) async fn reserve_expected(
         tx.snapshot_mark = link.resource.undecided.mark();
     }
 
+    // Keep the check for hidden rows, which follows the statement.
     tx.miss_check = check.map(|check| (check, expected.values.constants().clone()));
     if !has_waited {
         return Ok(Reserved::AtOnce);
@@ -111,8 +119,10 @@ pub(crate) async fn reserve_expected(
 }
 
 impl Waiting<'_> {
-    /// `given` are the keys whose values it gives. `is_complete`: it can match no other rows. It needs the `further` keys too, but
-    /// finds no rows by them. Returns what must be checked once it has run.
+    /// Waits for the statement's rows, and returns what must be checked once it has run.
+    ///
+    /// `given` are the keys whose values it gives, and `is_complete` says that it can match no other rows. It needs the `further`
+    /// keys too, but finds no rows by them.
     async fn run(
         &mut self,
         mut given: Locks,

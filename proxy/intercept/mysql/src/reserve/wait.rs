@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 const TIMEOUTS: &str =
     "SELECT CAST(@atone_lock_wait_ms AS BINARY), CAST(@@innodb_lock_wait_timeout * 1000 AS BINARY)";
 const MARIADB_TIMEOUT: &str = "CAST(CEIL(@@max_statement_time * 1000) AS BINARY)";
-/// The timeout applies only to a SELECT.
+/// MySQL's statement timeout, which applies only to a SELECT.
 const MYSQL_TIMEOUT: &str = "CAST(@@max_execution_time AS BINARY)";
 
 /// Why a statement does not run.
@@ -34,7 +34,7 @@ pub(crate) enum WaitError {
     Refused(Box<Refusal>),
     /// The statement was cancelled, its timeout has passed, or there is no leader. Its transaction goes on.
     Stopped(ClientError),
-    /// It must not follow another transaction, or has waited for it in vain.
+    /// The statement must not follow another transaction, or has waited for it in vain.
     Failed(ClientError),
     End(End),
 }
@@ -71,7 +71,8 @@ impl From<Stopped> for WaitError {
     }
 }
 
-/// Under LOCK TABLES no undo could finish, and a client that tracks its transaction would see the proxy's queries.
+/// Whether the session may wait for keys now. Under LOCK TABLES no undo could finish, and a client that tracks its transaction
+/// would see the proxy's queries.
 pub(crate) fn may_reserve(link: &Link, tx: &Transaction) -> bool {
     let is_tracked = link.state.is_tracked() && tx.xid().is_none();
     tx.reservations.are_possible() && !link.state.tables_locked() && !is_tracked
@@ -92,7 +93,7 @@ pub(crate) struct KeyWait<'a> {
 /// How long a session waits.
 pub(crate) struct Timeouts {
     lock_wait: Duration,
-    /// [`Duration::MAX`] if it has none.
+    /// The statement timeout, or [`Duration::MAX`] if the session has none.
     statement: Duration,
 }
 
@@ -222,6 +223,9 @@ pub(crate) async fn await_ddl(
     }
     let settings = link.settings().await?;
     tables.retain(|table| table.is_qualified || settings.schema.as_deref() == Some(table.parts().0));
+
+    // The transaction is ahead of the DDL if it may use the table already. Where that is uncertain, a query takes the table's
+    // metadata lock afterwards.
     let is_ahead =
         |one: &Mentioned| one.was_closed_during(tx.binding.activity()) && tx.used.may_include(&one.table);
     let is_uncertain = |one: &&Mentioned| {

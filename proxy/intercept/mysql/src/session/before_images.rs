@@ -1,7 +1,11 @@
-//! Answers a read from [before images](atone_proxy_isolation::before_images).
+//! Answers a read from [before images](atone_proxy_isolation::before_images), so that it returns the committed rows in place of
+//! undecided ones.
 //!
-//! The read has run once as the client has sent it. That has checked the account's privileges, and has given the column definitions.
-//! It now runs again with its tables replaced, in a way that depends on its [`Snapshot`].
+//! The read has run once as the client has sent it. That has checked the account's privileges, and has given the column
+//! definitions. It now runs again with its tables replaced, in a way that depends on its [`Snapshot`].
+//!
+//! A *guess* is the set of undecided rows that the rewritten read replaces. It is *confirmed* if those rows have stayed the same
+//! while the snapshot was taken. To *pin* a snapshot is to have the server take it at a known moment.
 
 use super::streaming::{RetypedRows, format_of};
 use crate::service_reads::may_select;
@@ -32,6 +36,7 @@ use atone_sql::{table::Table, token::Kind};
 use atone_undo_log::images::mysql::committed::{ReadColumn, ReadContext, committed_rows, compares_exactly};
 use std::{collections::BTreeSet, io, time::Instant};
 
+/// The statements that pin a snapshot for an autocommit read.
 const PIN: [&str; 2] = [
     "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ",
     "START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT",
@@ -43,15 +48,16 @@ const MAX_GUESSES: usize = 3;
 /// Which snapshot a read has.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Snapshot {
-    /// Its own. The proxy pins one by a transaction `WITH CONSISTENT SNAPSHOT`.
+    /// The read autocommits, and has its own snapshot. The proxy pins one by a transaction `WITH CONSISTENT SNAPSHOT`.
     Autocommit,
-    /// Its own, in a transaction at READ COMMITTED. That cannot be pinned, so the rows are confirmed after the read.
+    /// The read has its own snapshot, in a transaction at READ COMMITTED. That cannot be pinned, so the rows are confirmed after
+    /// the read.
     PerStatement,
-    /// That of its transaction at REPEATABLE READ.
+    /// The read has the snapshot of its transaction at REPEATABLE READ.
     Kept,
-    /// None, because it locks the latest rows at SERIALIZABLE.
+    /// The read has no snapshot, because it locks the latest rows at SERIALIZABLE.
     Locking,
-    /// Any from its transaction's first read on.
+    /// The read may have any snapshot from its transaction's first read on.
     Unknown,
 }
 
@@ -142,9 +148,9 @@ async fn records_in_snapshot(
 pub(super) struct ImageRead<'a> {
     pub reading: &'a Reading,
     pub statement: &'a Statement,
-    /// The column definitions of that run.
+    /// The column definitions of the first run.
     pub head: &'a [u8],
-    /// The moment before it.
+    /// The moment before the first run.
     pub arrived: Moment,
     /// Its transaction may have written rows that the proxy has not recorded.
     pub has_unknown_writes: bool,
@@ -213,6 +219,7 @@ impl ImageRead<'_> {
         }
     }
 
+    /// Answers an autocommit read, in a transaction with a pinned snapshot.
     async fn in_own_transaction(
         &self,
         link: &mut Link,
@@ -248,6 +255,7 @@ impl ImageRead<'_> {
         Ok(finish_relayed(link, tx, &[], frames, &end, has_failed).await?)
     }
 
+    /// Answers a read at READ COMMITTED: runs it with a guess, and sends the result if the guess is confirmed afterwards.
     async fn by_guessing(
         &self,
         link: &mut Link,
@@ -267,6 +275,7 @@ impl ImageRead<'_> {
         Err(NoImages("global transactions kept changing its rows").into())
     }
 
+    /// Answers a read from its transaction's snapshot. If it is unclear which branches that has, their undo records in it tell.
     async fn in_kept_snapshot(
         &self,
         link: &mut Link,
@@ -378,6 +387,7 @@ struct Rewritten<'r> {
     tables: Vec<(&'r Table, String)>,
 }
 
+/// Builds the read's text in which each table with guessed rows is replaced by a query for its committed rows.
 fn rewrite<'r>(
     guess: &Guess,
     reading: &'r Reading,

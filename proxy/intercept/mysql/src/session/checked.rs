@@ -1,7 +1,7 @@
 //! One run of a write that reads other rows, at `read_committed`.
 //!
-//! It waits for the writers of those rows before it runs, and they are checked again before it commits. It is repeated if one was
-//! undone meanwhile.
+//! Those rows are its *sources*, such as the rows of `b` in `INSERT INTO a SELECT … FROM b`. The write waits for their writers
+//! before it runs, and they are checked again before it commits. It is repeated if one was undone meanwhile.
 
 use super::Session;
 use crate::service_reads::is_denied;
@@ -49,6 +49,7 @@ pub(crate) fn needs_own_transaction(link: &Link, reading: &Reading) -> bool {
 }
 
 impl Session {
+    /// Runs the write once by its `route`, between the two checks of its sources.
     pub(super) async fn run_checked_write(
         &mut self,
         write: &CheckedWrite,

@@ -48,7 +48,7 @@ pub(crate) struct CheckedRead {
 /// What has been done about the views in a read.
 enum Views {
     NotLookedAt,
-    /// It has none, or they cannot be expanded.
+    /// The read has no views, or they cannot be expanded.
     Kept,
     /// This is the read without them. Its [`Reading`] has that one's rows.
     Expanded(Arc<Statement>),
@@ -58,8 +58,9 @@ enum Views {
 struct Reply {
     /// The part that the client has not got.
     held: Result<Vec<u8>, Overflow>,
-    /// The start of a long one.
+    /// The start of the reply, if that was long.
     start: Vec<u8>,
+    /// The client has got some of the rows already.
     has_begun: bool,
 }
 
@@ -83,6 +84,7 @@ impl Reply {
 }
 
 impl CheckedRead {
+    /// Prepares the check of a read. `may_have_written` says that its transaction may have writes that `tx` has not recorded.
     pub(crate) fn of(link: &Link, tx: &Transaction, reading: Reading, may_have_written: bool) -> Self {
         let snapshot = match reading.level {
             _ if link.state.autocommits() => Snapshot::Autocommit,
@@ -121,6 +123,7 @@ impl CheckedRead {
 }
 
 impl Session {
+    /// Runs the read once by its `route`, and then passes its reply, answers it from before images, repeats it or fails it.
     pub(super) async fn run_checked_read(
         &mut self,
         read: &mut CheckedRead,
@@ -134,6 +137,8 @@ impl Session {
         let sent = statement;
         let statement = expanded.as_deref().unwrap_or(statement);
         let reading = &read.reading;
+
+        // Some reads must wait for the writers before they run.
         if reading.waits_first {
             if let ReadVerdict::Failed(error) = Box::pin(self.await_sources(reading, sent)).await? {
                 return self.fail_checked(reading.failure(&error), autocommit).await;
@@ -176,6 +181,7 @@ impl Session {
             return self.pass(read, reply).await;
         }
 
+        // Use before images if that is possible.
         let images = match read.no_images {
             _ if reply.has_begun => Err(NoImages("a change arrived after its first rows had been sent")),
             _ if reply.error().is_some() => Err(NoImages::FAILED),
@@ -247,6 +253,7 @@ impl Session {
         self.fail_checked(failure, autocommit).await
     }
 
+    /// Answers the read from before images. If that fails, it runs again: in a new snapshot, or to wait for the decision.
     async fn answer_from_images(
         &mut self,
         read: &mut CheckedRead,

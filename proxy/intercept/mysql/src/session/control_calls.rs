@@ -1,4 +1,6 @@
-//! Executes control statements, which may change the binding and end the local transaction.
+//! Executes control statements, such as `SELECT atone_commit('XID')`.
+//!
+//! They may end the local transaction, and change the *binding*, which is the link between the session and an xid.
 
 use super::Session;
 use crate::link::{Command, End, QueryResult, Stop, send_control_result};
@@ -121,6 +123,7 @@ impl ControlSession for Session {
     }
 }
 
+/// The value of a control statement's argument number `at`: its literal, or the parameter that stands for it.
 fn value(control: &Control, at: usize, params: &[Param]) -> Result<Value, ClientError> {
     let takes_bytes = control.function.takes_bytes(at);
     let bytes = match &control.arguments[at] {

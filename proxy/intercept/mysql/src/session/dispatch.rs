@@ -69,6 +69,7 @@ impl Session {
 
         read_arguments(&mut self.link, &sql.plan).await?;
 
+        // Announce the statement, bind its transaction, and run it.
         let execution = self.link.begin_execution(&mut command);
         let mut statement = Statement { command, body, sql };
         self.tx.binding.activity().set_running(statement.sql.plan.clone());
@@ -96,6 +97,7 @@ impl Session {
             Err(stop) => self.link.stop(stop).await?,
         }
 
+        // Clean up after the command.
         self.tx.binding.write_log.after_run(|| values_of(&mut self.link, &statement));
         let command = &statement.command;
         if let Some(execution) = execution {
@@ -134,6 +136,7 @@ impl Session {
         Ok(())
     }
 
+    /// Drives an UPDATE or DELETE with its reply held back, to learn from that how many rows it has changed.
     async fn drive_counting_changes(
         &mut self,
         statement: &mut Statement,

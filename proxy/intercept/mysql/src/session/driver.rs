@@ -45,7 +45,7 @@ enum Way {
     Plain(Route),
     /// By its route, with its reply held back for the check of `read_committed`.
     Read(Box<CheckedRead>, Route),
-    /// The same for a write that reads other rows.
+    /// By its route, with its reply held back, for a write that reads other rows.
     Write(Box<CheckedWrite>, Route),
     /// At `read_committed`, in a transaction of the proxy. It is an autocommit read that calls functions, whose writes must be
     /// rolled back if the check fails.
@@ -61,6 +61,8 @@ impl Session {
         reading: Option<Box<Reading>>,
     ) -> Result<(), End> {
         self.link.statement_begins(&statement.sql);
+
+        // The way is chosen once for all runs.
         let mut way = match reading {
             None => Way::Plain(self.route(statement, role).await?),
             Some(reading) if needs_own_transaction(&self.link, &reading) => Way::InOwnTransaction(reading),
@@ -168,6 +170,8 @@ impl Session {
         let Self { link, tx, .. } = self;
         let command = &statement.command;
         let is_global = tx.scope() == Scope::Global;
+
+        // Take the steps that several routes share.
         if matches!(route, Route::Unparsed | Route::Fenced) && rerun.begin() {
             tx.binding.write_log.note_write(false);
         } else if matches!(route, Route::Control(_)) {

@@ -1,5 +1,8 @@
 //! Starts and ends the binding of one local transaction, and applies the database's write rules, around each
 //! statement.
+//!
+//! The *binding* is the link between a session and an xid. A tag, such as `/*atone_xid='XID'*/`, binds one local transaction. The
+//! write rules are `require_xid` and `exclude_tables`.
 
 use super::{
     Session,
@@ -17,10 +20,13 @@ use crate::{
 use atone_proxy_branch::{lost_tags::check_untagged_write, tag};
 
 impl Session {
-    /// Joins the statement's local transaction if a tag calls for it. After an error the statement must not run.
+    /// Joins the statement's local transaction to a global one if a tag calls for it, and returns the statement's role. After an
+    /// error the statement must not run.
     pub(super) async fn before_statement(&mut self, statement: &Statement) -> Result<Role, Stop> {
         let command = &statement.command;
         let plan = statement.plan();
+
+        // Most statements have no tag and meet no rule, and end here.
         let rules = &self.link.resource.rules;
         let concerned = self.tags.xid != Ok(None)
             || self.tags.gateway_trace.is_some()
@@ -32,6 +38,7 @@ impl Session {
             return Ok(Role::Neutral);
         }
 
+        // Find the statement's role. One that uses only excluded tables needs no xid.
         let role = match statement.body {
             Body::Text | Body::Control(_) => plan.role(),
             Body::Oversized => Role::Write,
@@ -51,6 +58,8 @@ impl Session {
             Ok(_) if role == Role::Begin => return Ok(role),
             Ok(tag) => tag,
         };
+
+        // Find out whether it writes. A read may do so through its functions.
         let joins = tag.is_some() || self.tx.binding.joined().is_some();
         let unbound = !self.tx.binding.is_bound();
         let may_need_xid = self.link.resource.rules.may_require_xid() || self.tags.gateway_trace.is_some();
@@ -58,6 +67,8 @@ impl Session {
         let may_write =
             role == Role::Write || checks_calls && read_may_write(&mut self.link, &statement.sql).await?;
         let writes = may_write && !stays_local_on_replica(&mut self.link, statement).await?;
+
+        // Without an xid, refuse a write that needs one.
         if !joins {
             if writes && let Some(prefix) = self.tags.gateway_trace {
                 Box::pin(check_untagged_write(&mut self.tx.binding, prefix)).await?;
@@ -68,6 +79,8 @@ impl Session {
             self.may_have_written |= role >= Role::Other;
             return Ok(role);
         }
+
+        // Follow the tag. Only a statement that writes or locks enters the global transaction.
         let enters = writes || role == Role::Other || role == Role::Read && plan.may_lock();
         let requires_xid = unbound && enters && missing_xid(&mut self.link, statement).await?.is_some();
         let access = if enters { tag::Access::Enters } else { tag::Access::Reads };
@@ -126,6 +139,7 @@ async fn stays_local_on_replica(link: &mut Link, statement: &Statement) -> Resul
     Ok(has_parts && link.resource.checks_writes || only_reads_on_replica(link, statement).await?)
 }
 
+/// Whether a read calls a stored function or a view that may write.
 async fn read_may_write(link: &mut Link, sql: &Sql) -> Result<bool, End> {
     let may_call = sql.plan.may_call() || link.mysql.catalog.had_writing_views();
     Ok(may_call && calls_writers(link, sql).await?)

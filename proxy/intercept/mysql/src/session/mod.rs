@@ -131,6 +131,7 @@ impl Session {
         self.link.server.packets.close().await;
     }
 
+    /// Waits for the client's next command, reads it, and runs it.
     async fn next(&mut self, stop: &CancellationToken) -> Result<(), End> {
         self.tx.binding.show(Phase::idle(self.link.state.in_transaction() || self.tx.branch.is_some()));
         self.wait_for_command(stop).await?;
@@ -144,6 +145,8 @@ impl Session {
         }
         self.link.settings.take_effect();
         self.link.resolve_handle(length).await?;
+
+        // A large command of an unbound session is streamed, unless it has a tag or must be analysed.
         let mut limit = STATEMENT_LIMIT;
         if length >= WHOLE_COMMAND
             && !self.tx.binding.is_bound()

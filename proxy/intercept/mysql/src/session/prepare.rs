@@ -25,6 +25,7 @@ use atone_sql::{
 use bytes::Bytes;
 use std::time::Instant;
 
+/// Handles a COM_STMT_PREPARE, and replies.
 pub(crate) async fn prepare(
     link: &mut Link,
     tx: &mut Transaction,
@@ -99,6 +100,7 @@ async fn column_source(link: &Link, plan: &Plan) -> ColumnSource {
     ColumnSource::Tables(tables)
 }
 
+/// A COM_STMT_PREPARE for this text.
 fn preparing(text: &[u8]) -> Command {
     Command::new([&[command::STMT_PREPARE], text].concat())
 }
@@ -152,6 +154,8 @@ async fn prepare_shared(
         }
     };
     let mut reply = link.statements.add_handle(id, comments).ok_or(End::Done)?;
+
+    // The reply may be a stored one, so it gets the session's current status flags.
     let lasting = IN_TRANS | AUTOCOMMIT;
     let now = link.state.lasting_status();
     edit_statuses_of(Expect::Prepared, &mut reply, link.server.capabilities(), |then| {

@@ -2,6 +2,9 @@
 //!
 //! Where a statement uses views or routines, any row counts of the tables that its names can reach. If those are uncertain,
 //! all tables count.
+//!
+//! The result is a `Reading`: the rows that the statement reads, and whether it can run again. *The variable* below is
+//! `@atone_isolation`, by which a session chooses its level.
 
 use super::halt::Halt;
 use crate::{
@@ -31,7 +34,7 @@ pub(crate) struct Reads {
     enabled: bool,
     /// The session has mentioned the variable.
     mentioned: bool,
-    /// The running statement may set it.
+    /// The running statement may set the variable.
     named: bool,
     /// The variable's value, valid while these settings are current.
     known: Option<(Arc<Settings>, Result<Isolation, ClientError>)>,
@@ -97,6 +100,8 @@ pub(crate) async fn plan_check(
     {
         link.settings().await?;
     }
+
+    // Leave out the statements that need no check. `has_text` is false if the proxy does not have the statement's SQL.
     let has_text = match statement.body {
         Body::Text if command.runs_sql() && !statement.plan().reads_nothing() => true,
         Body::Missing | Body::Oversized if command.is_query() => false,
@@ -133,6 +138,8 @@ pub(crate) async fn plan_check(
     if has_text && (uses_no_rows(statement) || writes_without_reading(link, statement).await?) {
         return Ok(None);
     }
+
+    // Find the session's level.
     let invalid_setting = match wanted_isolation(link, reads).await {
         Ok(Isolation::ReadUncommitted) => return Ok(None),
         Ok(Isolation::ReadCommitted) => None,
@@ -173,6 +180,8 @@ pub(crate) async fn plan_check(
     if !sql.is_readable() {
         return if plan.says(b"SELECT") { unknown() } else { Ok(None) };
     }
+
+    // A multi-statement is split, so that each of its statements gets its own check.
     if command.is_query() && plan.may_be_multi_statement() {
         if plan.loads_local_file() && sql.parts().is_none_or(|parts| parts.ranges.len() > 1) {
             // Its reply cannot be held back, because the server may ask the client for a file.
@@ -235,6 +244,8 @@ pub(crate) async fn plan_check(
     }
     // A lookup of a procedure's name would be cached as "no such function", and would hide a new function of that name.
     let calls = plan.starts_with(&["CALL"]) || calls_writers(link, &statement.sql).await?;
+
+    // Decide whether it can run again, and whether it must wait before it runs.
     let assigns = plan.says(b":=");
     let has_lasting_effect =
         kind == ReadKind::Copies || kind == ReadKind::Keeps || writes && (calls || assigns);

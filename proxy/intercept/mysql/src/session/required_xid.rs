@@ -13,11 +13,12 @@ use atone_proxy_database::Reach;
 /// What the session's account may write only with an xid.
 pub(crate) enum Required {
     Nothing,
-    /// As the configuration lists them.
+    /// These tables, as the configuration lists them.
     Tables(Vec<String>),
     Everything,
 }
 
+/// What the session's account may write only with an xid. A rule may name it as `user` or as `user@host`.
 pub(crate) async fn required(link: &mut Link) -> Result<Required, End> {
     if !link.resource.rules.may_require_xid() {
         return Ok(Required::Nothing);

@@ -19,7 +19,7 @@ pub(crate) struct Authenticated {
     pub method: Method,
 }
 
-/// Returns whether the server has reset the session.
+/// Relays a COM_RESET_CONNECTION. Returns whether the server has reset the session.
 pub(crate) async fn reset_connection(
     link: &mut Link,
     tx: &mut Transaction,
@@ -34,7 +34,7 @@ pub(crate) async fn reset_connection(
     Ok(was_reset)
 }
 
-/// Returns whether the server has reset the session.
+/// Relays a COM_CHANGE_USER with its authentication. Returns whether the server has reset the session.
 pub(crate) async fn change_user(
     link: &mut Link,
     binding: &Binding,

@@ -12,7 +12,8 @@ use crate::{
 use atone_proxy_io::wire::mysql::command;
 use std::sync::Arc;
 
-/// If the settings become known here, the statement gets its plan under them.
+/// Chooses a statement's route, which names the stage that runs it. If the settings become known here, the statement gets its
+/// plan under them.
 pub(crate) async fn decide(
     link: &mut Link,
     tx: &mut Transaction,

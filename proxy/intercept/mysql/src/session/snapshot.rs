@@ -1,4 +1,7 @@
 //! Follows a session's statements for what they do to its transaction's [snapshot](atone_proxy_isolation::kept_snapshot).
+//!
+//! At REPEATABLE READ, a read must know when InnoDB took the snapshot, because that decides which undecided changes it holds. The
+//! server does not report that, so the proxy infers it.
 
 use crate::{
     link::Link,
@@ -54,11 +57,13 @@ pub(super) fn after_statement(link: &Link, tx: &mut Transaction, plan: &Plan) {
     }
 }
 
-/// A deadlock, a full lock table, a lock wait timeout with `innodb_rollback_on_timeout`, and a conflict with MariaDB's snapshot.
+/// The errors that may end the transaction: a deadlock, a full lock table, a lock wait timeout with `innodb_rollback_on_timeout`,
+/// and a conflict with MariaDB's snapshot.
 const ENDS_TRANSACTION: [u16; 4] = [1213, 1206, 1205, 1020];
 
-/// A write in a transaction has run. Before it, the transaction had `recorded` this many. If the server has changed as many rows as
-/// the write may have, the snapshot now shows the transaction's own version of each.
+/// Follows a write in a transaction. `recorded` is `Transaction::recorded` before it, and `changed` the server's count of changed
+/// rows. If the server has changed as many rows as the write may have, the snapshot now shows the transaction's own version of
+/// each.
 pub(super) fn after_write(tx: &mut Transaction, recorded: usize, changed: Option<u64>) {
     if let Some(keys) = OwnRows::of(tx, recorded).into_keys()
         && changed == Some(keys.len() as u64)

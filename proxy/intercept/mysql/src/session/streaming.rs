@@ -28,12 +28,13 @@ pub(super) struct CheckedRows {
     resource: Arc<Resource>,
     rows: Arc<RowsRead>,
     xid: Option<Xid>,
-    /// `None`: the rows must not pass, whatever the view says.
+    /// The period in which the read's snapshot is taken. `None` if the rows must not pass, whatever the lock view says.
     window: Option<Window>,
     format: RowFormat,
     capabilities: u32,
     /// The query has one block, so any value of its tables comes from its only snapshot.
     is_one_block: bool,
+    /// The number of held bytes at which the next check is due.
     due_at: usize,
     /// The start of the reply, if it was long enough to be looked at.
     pub start: Vec<u8>,
@@ -65,6 +66,7 @@ impl CheckedRows {
         }
     }
 
+    /// Takes the bytes out of `held` that may go to the client now.
     async fn take_checked(&mut self, held: &mut Vec<u8>) -> Vec<u8> {
         if self.is_open {
             return std::mem::take(held);

@@ -1,4 +1,7 @@
 //! Reads the xid tags of a command: its comments and its query attributes.
+//!
+//! A *tag* is an xid that makes the statement's local transaction a branch, as in `/*atone_xid='XID'*/`. The secret part of an
+//! xid is masked before the server gets the command.
 
 use super::required_xid::{Required, required};
 use crate::{
@@ -33,6 +36,7 @@ pub(crate) struct Tags {
     client_attributes: bool,
     /// The server has none, so they are removed.
     removes_attributes: bool,
+    /// The command's tag, or the error for an invalid one.
     pub xid: Result<Option<Tag>, ClientError>,
     /// The transaction for which a gateway has started its trace.
     pub gateway_trace: Option<XidPrefix>,
@@ -106,6 +110,8 @@ pub(crate) async fn read_tags(
         command = command.with_text(original.text(), &masked);
         sql = original.with_other_comments(masked.into()).or_else(|| link.sql_of(&command));
     }
+
+    // Combine the tags and trace ids of the comments with those of the attributes.
     let concerns_atone = !carried.tags.is_empty() || carried.names_atone || binding.joined().is_some();
     if let Some(trace) = carried.traceparent.as_ref().filter(|_| concerns_atone) {
         binding.activity().note_trace(trace);
@@ -130,6 +136,7 @@ pub(crate) async fn read_tags(
         binding.tag_history.text_arrived(&carried);
     }
 
+    // Remove a semicolon between a statement and its tag.
     let is_tagged = command.is_query() && matches!(tags.xid, Ok(Some(_)));
     match sql.as_ref().filter(|_| is_tagged).and_then(|sql| without_terminator(&command, sql)) {
         Some(command) => {

@@ -48,6 +48,7 @@ pub(super) async fn expand_views(
     Ok(None)
 }
 
+/// The read's text with one level of views replaced. `None` if it has no view, or one that cannot be expanded.
 async fn expand_once(link: &mut Link, settings: &Settings, read: &Statement) -> Result<Option<Vec<u8>>, End> {
     let sql = link.sql_under(&read.sql, settings);
     let (Some(conditions), Ok(outline)) = (sql.plan.conditions(), sql.plan.outline()) else {

@@ -62,6 +62,7 @@ pub(crate) async fn follow_xa(
     Ok(())
 }
 
+/// Starts the XA transaction before a statement that uses rows, and ends it before one that commits or rolls back.
 async fn start_or_end_xa(
     link: &mut Link,
     tx: &mut Transaction,

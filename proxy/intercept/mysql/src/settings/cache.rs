@@ -56,6 +56,7 @@ impl ChangeLog {
         ))
     }
 
+    /// The likely settings: those that followed the same log before, or else the last known ones.
     pub(crate) fn predicted(&self, settings_cache: &SettingsCache) -> Option<Arc<Settings>> {
         let found = self.key().and_then(|key| settings_cache.0.get(&key));
         // With the former schema, a write would look for hidden rows in another tenant's table.

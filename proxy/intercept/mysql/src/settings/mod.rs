@@ -25,7 +25,7 @@ pub(crate) struct Settings {
     /// The lexer mode.
     pub(crate) mode: SqlMode,
     pub(crate) sql_mode: String,
-    /// It is not part of the fingerprint, so predicted settings may have another.
+    /// The session's time zone. It is not part of the fingerprint, so predicted settings may have another.
     pub(crate) time_zone: Arc<str>,
     pub(crate) no_auto_value_on_zero: bool,
     pub(crate) foreign_key_checks: bool,

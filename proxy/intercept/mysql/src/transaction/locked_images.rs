@@ -5,6 +5,7 @@ use atone_proxy_branch::Change;
 use atone_sql::table::Captured;
 use atone_undo_log::images::mysql::is_named_by;
 
+/// The most images that a branch keeps. The oldest is dropped first.
 const MAX_KEPT: usize = 64;
 
 /// Keeps the image of a row that the transaction has just locked exclusively.

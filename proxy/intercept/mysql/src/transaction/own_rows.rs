@@ -18,7 +18,7 @@ pub(crate) struct OwnRows {
 }
 
 impl OwnRows {
-    /// Those of the transaction's writes, after the first `skipped` that it has [recorded](Transaction::recorded).
+    /// The rows of the transaction's writes, after the first `skipped` that it has [recorded](Transaction::recorded).
     pub(crate) fn of(tx: &Transaction, skipped: usize) -> Self {
         let mut own = Self::default();
         for entry in tx.writes.entries().iter().skip(skipped) {

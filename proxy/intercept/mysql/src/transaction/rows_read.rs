@@ -1,7 +1,8 @@
 //! The rows that a statement reads at `read_committed`, and the wait for their writers.
 //!
-//! A result counts only once every global transaction that has written those rows is decided. A moment from before the
-//! read, shows whether one of them was rolled back in the meantime.
+//! A result counts only once every global transaction that has written those rows is decided. A *mark* is a moment in the lock
+//! view's history. One from before the read shows whether such a transaction was rolled back in the meantime. The *window* is the
+//! period in which the read's snapshot was taken.
 
 use crate::{
     link::{End, Link, NamedLevel},
@@ -101,6 +102,7 @@ impl RowsRead {
             return Ok(Self::whole(reach));
         };
 
+        // Turn each search of the stored code into a condition on its table.
         let mut rows = TableUses::default();
         for table in &reached.written {
             // A schema or a table may have a dot in its name.
@@ -174,6 +176,7 @@ impl RowsRead {
         self.finding(undecided, xid, window, RowLocks::None).await.is_clear()
     }
 
+    /// Finds the undecided branches that may have affected a read of these rows.
     pub(crate) async fn finding(
         &self,
         undecided: &UndecidedRows,
@@ -293,6 +296,7 @@ pub(crate) async fn check_read(
 
 /// What the running write reads. If it autocommits, that is checked before its commit.
 pub(crate) enum Sources {
+    /// The rows, with the mark from before the write.
     Unchecked(Arc<RowsRead>, Moment),
     /// The check has passed, but the write may yet run again.
     Passed(Arc<RowsRead>, Moment),

@@ -1,4 +1,7 @@
 //! The check of the rows that a write reads at `read_committed`, such as those of its subqueries.
+//!
+//! Those rows are the write's *sources*. A *mark* is a moment in the lock view's history. The one from before the write shows
+//! whether a writer of its sources was undone while it ran.
 
 use super::{
     rows_read::{ReadVerdict, Sources, is_being_undone, read_failure},

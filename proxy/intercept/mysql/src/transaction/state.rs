@@ -1,4 +1,5 @@
-//! [`Transaction`]: that record, and the steps that keep it in line with the server when the transaction ends or fails.
+//! [`Transaction`]: what a session's open local transaction has written, read and reserved, and the steps that keep this record
+//! in line with the server when the transaction ends or fails.
 
 use super::branch::Branch;
 use super::{beginning::Beginning, rows_read::Sources, used_tables::UsedTables, write_set::WriteSet};
@@ -248,7 +249,8 @@ impl Transaction {
         link.fail(&failure).await
     }
 
-    /// Precedes a write. In autocommit, its reply follows Register anyway.
+    /// Reports before a write that the local transaction is an open branch, for which a global commit waits. In autocommit that
+    /// is not needed, because the write's reply follows Register anyway.
     pub(crate) fn open_branch(&mut self, link: &mut Link) {
         if let Some(xid) = self.binding.xid().filter(|_| !link.state.autocommits()) {
             let sequence = link.state.reply_sequence();

@@ -13,6 +13,7 @@ use std::sync::Arc;
 #[derive(Default)]
 pub(crate) struct UsedTables {
     written: Vec<Arc<Entry>>,
+    /// An earlier statement may have used any table.
     any: bool,
     /// The running statement uses no table but those in `written`.
     is_current_known: bool,
@@ -43,7 +44,7 @@ impl UsedTables {
         self.written.iter().any(|entry| entry.name == table)
     }
 
-    /// A write also locks its table's neighbours by foreign keys.
+    /// Whether the transaction may have a metadata lock on this table. A write also locks its table's neighbours by foreign keys.
     pub(crate) fn may_include(&self, table: &str) -> bool {
         let reaches = |entry: &Arc<Entry>| {
             table == FENCE

@@ -110,6 +110,7 @@ impl WriteSet {
 /// Locks count only where they must, because at REPEATABLE READ a scan also locks the rows that it passes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum Trace {
+    /// The statement changes each row that it depends on.
     Changes,
     /// The statement may store the value that a row has, or read FOR UPDATE.
     ExclusiveLocks,

@@ -18,6 +18,7 @@ const UNPARSED: [&str; 19] = [
     "DESCRIBE", "BEGIN", "IF", "CASE", "LOOP", "WHILE", "FOR", "DECLARE",
 ];
 
+/// What a statement is to a local transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// The statement touches no row.
@@ -61,7 +62,7 @@ pub(crate) enum Savepoint {
     Release(String),
 }
 
-/// `all` are the tokens of `text`.
+/// The kind of a statement of this `class`. `all` are the tokens of `text`.
 pub(crate) fn kind_of(text: &[u8], all: &[Token], class: &Class, mode: SqlMode) -> Kind {
     match class {
         Class::Empty | Class::Use | Class::Control(_) | Class::Autocommit(false) => Kind::Inert,
@@ -78,6 +79,7 @@ pub(crate) fn kind_of(text: &[u8], all: &[Token], class: &Class, mode: SqlMode) 
     }
 }
 
+/// The kind of a statement that a global transaction refuses, judged by its first words.
 fn unsupported(text: &[u8], all: &[Token], mode: SqlMode) -> Kind {
     let word = |at: usize| all.get(at).map(|t| String::from_utf8_lossy(t.text(text)).to_ascii_uppercase());
     let trimmed = text.trim_ascii_end().len();
@@ -120,6 +122,7 @@ fn ends_with_end(text: &[u8], all: &[Token]) -> bool {
     all.iter().rev().find(|t| !t.is_punct(text, b';')).is_some_and(|t| t.is_word(text, "END"))
 }
 
+/// The kind of an XA statement, whose `second` word is given in upper case.
 fn xa(text: &[u8], all: &[Token], second: &str) -> Kind {
     let mut end = all.len();
     while end > 0 && all[end - 1].is_punct(text, b';') {

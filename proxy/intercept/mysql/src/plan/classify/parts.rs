@@ -30,6 +30,8 @@ pub(crate) fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
     if !is_unconditional(text, mode) {
         return None;
     }
+
+    // Exactly one semicolon must lie between two statements, and at most one behind the last.
     let ranges = split(text, mode).ok()?;
     let end = text.get(ranges.last()?.end..)?;
     let signs = |gap: &[u8]| gap.iter().filter(|b| **b == b';').count();
@@ -38,6 +40,7 @@ pub(crate) fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
     let behind = ends.first().map_or(&[][..], |sign| end[sign.end..].trim_ascii());
     let empty = !behind.is_empty();
 
+    // No part may be a piece of a compound statement or of a routine's definition.
     let whole = |part: &Range<usize>| {
         let part = &text[part.clone()];
         let all = tokens(part, mode).unwrap_or_default();

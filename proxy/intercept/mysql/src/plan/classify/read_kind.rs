@@ -12,7 +12,9 @@ use atone_sql::{
 /// Whether and how a statement returns table rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadKind {
+    /// The statement returns no table rows.
     Other,
+    /// A plain read, which can run again.
     Read,
     /// A read that locks rows.
     Locks,
@@ -24,7 +26,7 @@ pub(crate) enum ReadKind {
     Copies,
 }
 
-/// `all` are the tokens of `text`.
+/// Classifies a statement by its words. `all` are the tokens of `text`, and `locks_rows` says that it has a locking clause.
 pub(crate) fn read_kind_of(text: &[u8], all: &[Token], class: &Class, locks_rows: bool) -> ReadKind {
     let says = |words: &[&str]| all.iter().any(|t| words.iter().any(|word| t.is_word(text, word)));
     let Some(first) = all.iter().find(|t| !t.is_punct(text, b'(')) else { return ReadKind::Other };

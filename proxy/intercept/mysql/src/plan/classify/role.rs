@@ -1,4 +1,6 @@
-//! What a statement means for the binding of its local transaction.
+//! What a statement means for the *binding* of its local transaction, which is its link to an xid.
+//!
+//! The session needs the role to decide when a tag joins a global transaction, and when that binding ends.
 
 use super::{
     facts::Facts,
@@ -28,6 +30,7 @@ pub(crate) enum Role {
     Write,
 }
 
+/// The role of a text. One that cannot be split reliably counts as a write.
 pub(crate) fn role_of(text: &[u8], mode: SqlMode) -> Role {
     if is_write(text) {
         return Role::Write;
