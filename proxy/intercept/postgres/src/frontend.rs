@@ -99,6 +99,7 @@ impl Frontend {
         applicant.refuse(&response).await
     }
 
+    /// Runs a step of the handshake within its timeout. A failure is logged, and gives `None`.
     async fn in_time<T>(&self, step: impl Future<Output = io::Result<Option<T>>>) -> Option<T> {
         let resource = self.resource.backend.name();
         match timeout(HANDSHAKE_TIMEOUT, Box::pin(step)).await {

@@ -31,6 +31,7 @@ const UNDECLARED: [u32; 2] = [0, 705];
 /// Execute of all rows of the unnamed portal, and Sync.
 const EXECUTE_AND_SYNC: &[u8] = b"E\0\0\0\x09\0\0\0\0\0S\0\0\0\x04";
 
+/// A whole BindComplete message.
 const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
 
 /// The placeholder that is prepared on the server instead: the same parameters and one `text` column.
@@ -43,6 +44,7 @@ pub(crate) fn placeholder(control: &Control, types: &[u32]) -> (String, Vec<u32>
     (text, (0..count).map(|at| parameter_type(control, types, at)).collect())
 }
 
+/// The highest parameter number among the arguments.
 fn parameter_count(control: &Control) -> usize {
     let params = control.arguments.iter().filter_map(|a| match a {
         Argument::Param(at) | Argument::ByteaParam(at) => Some(at + 1),
@@ -51,11 +53,13 @@ fn parameter_count(control: &Control) -> usize {
     params.max().unwrap_or(0)
 }
 
+/// The type OID of the parameter with the index `at`: the one that the client has declared in `types`, or else `text` or `bytea`.
 fn parameter_type(control: &Control, types: &[u32], at: usize) -> u32 {
     let implied = if control.arguments.contains(&Argument::ByteaParam(at)) { BYTEA } else { TEXT };
     types.get(at).copied().filter(|oid| !UNDECLARED.contains(oid)).unwrap_or(implied)
 }
 
+/// The value of the argument at `position`: its literal, or the parameter that stands for it.
 fn read_argument(
     control: &Control,
     position: usize,
@@ -84,8 +88,8 @@ fn read_argument(
     }
 }
 
-/// Whether the server need not hear of this control statement, because no transaction is open there, or it is a join that
-/// leaves the open one as it is.
+/// Whether the proxy can answer this control statement without a round trip, because no transaction is open on the server, or it
+/// is a join that leaves the open one as it is.
 fn needs_no_server(link: &Link, txn: &Transaction, control: &Control) -> bool {
     let keeps_status = if link.block.is_explicit() {
         control.function == Function::JoinLocal && link.block.status() == OPEN
@@ -142,6 +146,8 @@ pub(crate) async fn run_control(
         // The SET runs on the server with its own Sync, which would commit the writes.
         return Err(ClientError::misuse(WRITTEN).into());
     }
+
+    // Execute it.
     let read = |position| read_argument(control, position, &statement.types, &execution.bind);
     let arguments = (0..control.arguments.len()).map(read).collect::<Result<Vec<_>, _>>()?;
     carrier::traceparent(statement.text.as_bytes())
@@ -162,6 +168,8 @@ pub(crate) async fn run_control(
         }
         return Ok(());
     }
+
+    // Send the result as one row.
     if execution.is_simple() {
         build::one_column(&mut link.reply.bytes, control.column_name());
     }

@@ -12,6 +12,7 @@ use atone_proxy_branch::{
 };
 use atone_proxy_io::wire::postgres::Fault;
 
+/// A session as `atone_proxy_branch::ControlSession` sees it. That trait documents the methods.
 pub(crate) struct ControlCall<'a> {
     pub link: &'a mut Link,
     pub txn: &'a mut Transaction,
@@ -92,6 +93,8 @@ impl ControlSession for ControlCall<'_> {
         if self.link.block.is_explicit() {
             self.txn.announce_branch(&mut self.link.client, true);
         }
+
+        // Run the insert. Without an xid, it counts as an unchecked local write.
         let ran = self.link.query_with_sync(sql).await.map_err(|error| ControlError::End(error.into()))?;
         let Some(FirstError { message: error, .. }) = ran.error else {
             if self.link.block.is_explicit() && self.txn.binding.joined().is_none() {

@@ -1,4 +1,7 @@
-//! What the relay may forward as far as tags and control statements go.
+//! Decides which messages the relay may forward, as far as tags and control statements go.
+//!
+//! The *relay* passes messages on as bytes, without waiting for their replies. A message that needs the proxy is *intercepted*
+//! instead, and is handled step by step. With an xid, only plain reads stay in the relay.
 
 use super::tags::trace_of_untagged_write;
 use crate::{
@@ -26,6 +29,7 @@ pub(crate) fn relaying(
     about: &Subject,
     body: &[u8],
 ) -> Relaying {
+    // Find the message's tag. Whatever addresses the proxy itself is intercepted.
     let xid = match about.carried() {
         // The message has its own text.
         Some(carried) => {
@@ -54,6 +58,8 @@ pub(crate) fn relaying(
         }
     };
     let (Ok(xid), joined) = (xid, txn.binding.joined()) else { return Relaying::Intercept };
+
+    // Outside a global transaction, only a write that may have lost its tag is intercepted.
     if xid.is_none() && joined.is_none() {
         let may_have_lost_tag = trace_of_untagged_write(link, about).is_some();
         return if may_have_lost_tag { Relaying::Intercept } else { Relaying::Pass(None) };

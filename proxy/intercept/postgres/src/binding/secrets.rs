@@ -1,4 +1,5 @@
-//! Keeps the [secret](atone_sql::secret) of a tag out of an intercepted message, once the tag has been applied.
+//! Keeps the [secret](atone_sql::secret) part of a tag's xid out of an intercepted message, once the tag has been applied. The
+//! server would show it in its logs and in `pg_stat_activity`.
 
 use crate::statement::{Statement, Subject};
 use atone_proxy_io::wire::postgres::{Bind, HEADER, Message};

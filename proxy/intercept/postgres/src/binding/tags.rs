@@ -1,4 +1,8 @@
 //! Starts and ends the binding of one local transaction, by the xid tags of its intercepted statements.
+//!
+//! The *binding* is the link between a session and an xid. A tag is a comment such as `/*atone_xid='XID'*/`, or an assignment to
+//! the setting `atone.xid`. A statement that writes or locks *enters* the global transaction, and a plain read only records the
+//! xid.
 
 use super::{control_call::ControlCall, trailing_tag};
 use crate::{
@@ -120,6 +124,7 @@ fn fails_in_failed_block(about: &Subject) -> bool {
         && about.statements().iter().any(|statement| !is_accepted(statement.class()))
 }
 
+/// Applies the shared rules for a statement with this tag and this kind of `access`.
 async fn follow_tag(
     link: &mut Link,
     txn: &mut Transaction,
@@ -130,6 +135,7 @@ async fn follow_tag(
     Ok(tag::follow(&mut ControlCall { link, txn }, tag, access, requires_xid).await?)
 }
 
+/// Follows the tag of a Bind, whose message has this `body`. The tag may also come later in the batch (`super::trailing_tag`).
 async fn join_bind(
     link: &mut Link,
     txn: &mut Transaction,
@@ -173,6 +179,7 @@ async fn join_bind(
     follow_tag(link, txn, tag::read(carried, &assigned)?, access).await
 }
 
+/// Follows the tag of a simple Query. Returns whether the Query ends the local transaction that it has bound.
 async fn join_query(link: &mut Link, txn: &mut Transaction, query: &Query) -> Result<bool, Stop> {
     let statements = &query.statements;
     let carried = query.carried();

@@ -19,9 +19,11 @@ use std::borrow::Cow;
 /// No more of a batch is looked at. pgJDBC sends a Sync after a few hundred statements.
 const MAX_LOOKAHEAD: usize = 1 << 20;
 
+/// What the rest of a batch has.
 enum Next {
     /// The client waits for no reply yet, so more will arrive after this many bytes.
     Incomplete(usize),
+    /// No tag follows in this batch and local transaction.
     Other,
     Tag(Carried),
 }
@@ -60,6 +62,8 @@ pub(crate) async fn await_next(link: &mut Link) -> Result<Option<Carried>, End> 
 fn next(link: &Link, arrived: &[u8], mut at: usize) -> Next {
     loop {
         let Some(head) = header(&arrived[at..]) else { return Next::Incomplete(at) };
+
+        // Only Describe, Execute, Parse, Bind and Close continue the batch.
         let (tag, end) = match head {
             Ok((tag @ (b'D' | b'E' | b'P' | b'B' | b'C'), length)) if at + length <= MAX_LOOKAHEAD => {
                 (tag, at + length)

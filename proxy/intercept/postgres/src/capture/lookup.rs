@@ -17,6 +17,8 @@ const SAVEPOINT: Rewind = Rewind::Savepoint("atone cached names");
 /// The OIDs of `text`, `oid` and `bool`.
 const TYPES: [u32; 3] = [25, 26, 16];
 
+/// Returns four columns for a name: its OID if its rows can be returned, the setting `atone.lock_wait`, whether it has rules, and
+/// whether policies apply to it.
 const IS_PLAIN: &str = concat!(
     "SELECT CASE WHEN ",
     readable!(),
@@ -44,6 +46,8 @@ pub(crate) async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str)
     if let Some(plain) = txn.targets.get(name) {
         return Ok(plain);
     }
+
+    // Query the server, after the statements that are queued.
     send_statements(link, txn).await?;
     link.proceed()?;
     link.pipeline.query(IS_PLAIN, &[Param::of_type_text(name)], 0, ReplyAction::Keep);
@@ -57,6 +61,8 @@ pub(crate) async fn is_plain(link: &mut Link, txn: &mut Transaction, name: &str)
         Some(_) => drop(record_results(link, txn, std::mem::take(&mut ran)).await?),
     }
     link.proceed()?;
+
+    // Remember what the name means.
     let row = ran.kept.into_iter().flatten().next();
     let text = |at| text_at(row.as_ref()?, at);
     link.settings.lock_wait_read(text(1))?;
@@ -104,6 +110,8 @@ pub(crate) fn predict_plain(
     if link.portals.is_withheld(&execution.bind.portal) {
         return None;
     }
+
+    // Find out how a mispredicted write could be taken back: to a savepoint in a block, or else with its whole transaction.
     let rewind = if link.block.is_explicit() {
         (!link.block.has_failed() && txn.writes.running.is_empty()).then_some(SAVEPOINT)
     } else {

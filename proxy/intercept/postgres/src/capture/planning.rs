@@ -34,6 +34,8 @@ pub(crate) fn withhold_bind(
     if !bind.portal.is_empty() || link.replay.is_pending() {
         return None;
     }
+
+    // The Execute must have arrived, followed by a Sync, a Bind or a Parse.
     let execute = NextExecute::at_start_of(link.client.arrived())?;
     // A read with a row limit stays open in a portal of its own.
     let completes = is_write || !execute.has_limit;

@@ -1,15 +1,16 @@
-//! Makes SKIP LOCKED also skip rows that have only a global lock, which the database does not know.
+//! Locking reads that may have to be repeated, above all to make SKIP LOCKED also skip rows that have only a global lock. The
+//! module has nothing to do with the isolation level REPEATABLE READ.
 //!
-//! The session releases the row locks that it just took. The service account briefly locks the rows in
-//! question, and the statement runs again. The database itself then skips them, so LIMIT, ORDER BY and joins
-//! keep their meaning.
+//! The session releases the row locks that it just took. The service account takes a *hold*: it briefly locks the rows in
+//! question. Then the statement runs again. The database itself skips those rows, so LIMIT, ORDER BY and joins keep their
+//! meaning.
 //!
-//! In a block, the locks are released by rolling back to a savepoint set before the read. Outside one, the
-//! read must be first in its implicit transaction, which is rolled back. Keeping the locks would block their
-//! holders' undo for as long as the client likes.
+//! In a block, the locks are released by rolling back to a savepoint set before the read. Outside one, the read must be first in
+//! its implicit transaction, which is rolled back. Keeping the locks would block their holders' undo for as long as the client
+//! likes.
 //!
-//! A read that polls an empty queue without SKIP LOCKED is repeated in the same way. It has reserved nothing, so it may
-//! lock a job that has just arrived. It then waits for that job without the row lock.
+//! A read that polls an empty queue without SKIP LOCKED is repeated in the same way. It has reserved nothing, so it may lock a
+//! job that has just arrived. It then waits for that job without the row lock.
 
 use super::rewritten::Rewritten;
 use crate::{

@@ -4,6 +4,10 @@
 //! row, and outside one only its keys. The link takes them out of the result again, so the client never sees them.
 //!
 //! PostgreSQL 18 also returns the old values, unless the client has its own `RETURNING`, whose error positions would shift.
+//!
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). They reveal changes that
+//! the statement does not return, such as those of triggers. The table is *predicted* if the session has used its name before. A
+//! *probe* query or a *stamp* in the rows then confirms that (`results::prediction`).
 
 use super::planning::is_reusable;
 use crate::{
@@ -323,6 +327,7 @@ fn no_rows_to_capture() -> ClientError {
     ClientError::internal("the statement has no rows to capture")
 }
 
+/// How long to keep the rewritten statement prepared. `predicted` is its table, if that is known.
 fn lifetime_of(execution: &Execution, predicted: Option<&Entry>) -> Lifetime {
     let name = &execution.bind.statement;
     if execution.is_simple() {
@@ -355,6 +360,7 @@ async fn counted_for_local(
     let [Some(entry)] = entries else { return Some(CountedTables::All) };
     let Some(layout) = &entry.as_postgres().layout else { return Some(CountedTables::All) };
 
+    // The knock-on is the set of tables that the table's triggers and cascades can write.
     let knock_on = if entry.as_postgres().self_contained {
         KnockOn::Nothing
     } else if txn.targets.has_ddl() {

@@ -18,6 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const BLOCKED_DDL: &str = "SELECT pid FROM pg_catalog.pg_locks WHERE NOT granted AND locktype = 'relation' \
     AND mode = 'AccessExclusiveLock' AND pg_catalog.pg_backend_pid() = ANY (pg_catalog.pg_blocking_pids(pid))";
 
+/// Reads the committed versions of these rows through the service account, also if DDL is waiting for their table.
 pub(crate) async fn before_images(
     link: &mut Link,
     backend: &Postgres,
@@ -25,6 +26,7 @@ pub(crate) async fn before_images(
     rows: &[&Captured],
 ) -> Result<Vec<Captured>, CommitError> {
     {
+        // Usually the read ends at once. While it does not, look for DDL that waits for this session.
         let mut read = pin!(backend.before_images(entry, rows));
         loop {
             if let Ok(found) = tokio::time::timeout(CHECK_INTERVAL, &mut read).await {
@@ -35,6 +37,8 @@ pub(crate) async fn before_images(
             }
         }
     }
+
+    // Read again, while the session waits for the reader's advisory lock.
     let reader = backend.awaited_reader().await.map_err(CommitError::Backend)?;
     let wait = format!("SELECT pg_catalog.pg_advisory_xact_lock_shared({})", reader.key);
     let (waited, found) = tokio::join!(

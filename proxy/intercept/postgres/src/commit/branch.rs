@@ -58,6 +58,7 @@ static RECORD_XA_BRANCH: LazyLock<String> = LazyLock::new(|| {
 /// A local transaction that is about to commit as a branch.
 struct LocalCommit<'a> {
     link: &'a mut Link,
+    /// The advisory locks by which an XA branch shows which tables it has written (`transaction::marks`).
     marks: Marks,
     write_log: &'a WriteLog,
     /// The Execute message of the client's COMMIT. `None`: a Sync commits.
@@ -68,7 +69,7 @@ struct LocalCommit<'a> {
     prepared_at: Option<String>,
 }
 
-/// Runs phase one.
+/// Runs phase one. `commit` is the Execute message of the client's COMMIT, or `None` if a Sync commits.
 pub(crate) async fn commit_branch(
     link: &mut Link,
     txn: &mut Transaction,
@@ -104,6 +105,8 @@ pub(crate) async fn commit_branch(
     let mut reply = Vec::new();
     txn.binding.open_branch.after_phase_one(&outcome, &mut link.client);
     txn.binding.set_paused(false);
+
+    // Turn the outcome into the client's reply.
     match outcome {
         Ok(CommitOutcome::Committed(messages)) => reply.extend(messages),
         // Only an explicit COMMIT has a command tag.
@@ -197,6 +200,8 @@ impl Local for LocalCommit<'_> {
         // The Parse and Bind of the client's COMMIT wait behind the undo record.
         let queued = self.link.pipeline.split();
         let link = &mut *self.link;
+
+        // Queue the undo record, or for an XA branch its marks and an empty record.
         if undo.parts.is_empty() {
             link.queue_prepared(concat!("SELECT ", durable!()), Vec::new(), ReplyAction::Drop);
         }
@@ -217,12 +222,16 @@ impl Local for LocalCommit<'_> {
             ];
             link.queue_prepared(INSERT_UNDO, values, ReplyAction::Drop);
         }
+
+        // Send that together with the COMMIT or PREPARE TRANSACTION.
         let mut pipeline = link.pipeline.split();
         pipeline.append(queued);
         let mut attempt = match &undo.prepare {
             Some(name) => prepare_transaction(link, pipeline, name, self.commit.is_some()).await?,
             None => finish(link, pipeline, self.commit).await?,
         };
+
+        // The reply to a Sync after a Query does not always prove the commit. See `probe_commit`.
         let may_be_undone = undo.prepare.is_none() && self.commit.is_none() && link.batch.ends_in_query();
         if may_be_undone
             && matches!(attempt, CommitAttempt::Done(_) | CommitAttempt::Unconfirmed(_))

@@ -5,6 +5,8 @@
 //!
 //! Each row that differs from its last known state explains one counted change. If that explains all of them, nothing
 //! else has written. Otherwise the tables are scanned.
+//!
+//! The changes are counted by the server's *row counters* (`transaction::counters`).
 
 use super::queries::{check_readable, decode_rows, query_all};
 use crate::{link::Link, statement::Param, transaction::Branch};
@@ -67,7 +69,8 @@ impl Child {
         self.doomed.extend(self.own.values().flatten().filter(references).map(|row| row.key.bytes.clone()));
     }
 
-    /// A row that is missing for another reason may have moved to another key.
+    /// Whether the changed rows account for all `counted` changes of the table. A missing row must be doomed, since it may
+    /// otherwise have moved to another key.
     fn explains(&self, counted: u64) -> bool {
         self.changed.len() as u64 == counted
             && self.changed.iter().all(|(was, now)| now.is_some() || self.doomed.contains(&was.key.bytes))
@@ -185,6 +188,8 @@ async fn follow(
     child: &mut Child,
 ) -> Result<Vec<Changed>, CommitError> {
     let deletes = reference.on_delete && !reference.sets_null;
+
+    // Collect the last known state of each possible child: the branch's own version, or else the committed one.
     let mut known: Vec<Captured> = child.own.values().flatten().cloned().collect();
     for (parents, dooms) in [(&gone, deletes), (&updated, false)] {
         let parents: Vec<&Row> = parents.iter().map(|row| &row.row).collect();
@@ -199,6 +204,8 @@ async fn follow(
     if deletes {
         child.doom_own(&parent.name, &gone);
     }
+
+    // Compare those with what the client's transaction sees.
     known.retain(|row| child.read.insert(row.key.bytes.clone()));
     let mut current = current(link, backend, &child.entry, &known).await?;
     let pairs = known.into_iter().map(|was| {
@@ -238,8 +245,8 @@ async fn current(
     Ok(found.into_iter().map(|row| (row.key.bytes.clone(), row)).collect())
 }
 
-/// The undo runs backwards, and restores parents first if children come first here. A row that the branch has
-/// already changed must follow that change.
+/// Adds the changed children to the branch, before its other changes. The undo runs backwards, and so restores the parents first.
+/// A row that the branch has already changed must follow that change.
 fn add(branch: &mut Branch, after: &mut AfterImages, children: impl Iterator<Item = Child>) {
     let mut first = Vec::new();
     for Child { entry, own, changed, .. } in children {

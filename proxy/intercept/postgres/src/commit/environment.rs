@@ -1,4 +1,7 @@
 //! Takes from the session what the undo needs to evaluate the tables' own expressions as the writes did.
+//!
+//! An index, a generated column or a CHECK may depend on settings such as the time zone. Those settings are the branch's
+//! *environment*, which its undo record stores.
 
 use super::queries::query_one;
 use super::queries::{check_readable, query_all};

@@ -96,6 +96,7 @@ pub(crate) async fn prepare_transaction(
     Ok(attempt(link, ran, done, reply))
 }
 
+/// The outcome of the last round trip. `done` says that the replies have shown the commit or prepare.
 fn attempt(link: &mut Link, ran: RunResult, done: bool, reply: Vec<u8>) -> CommitAttempt {
     match ran.error {
         // An error up to and including the commit is definite: the server has rolled back.

@@ -1,6 +1,10 @@
 //! Completes a branch's images at its local commit.
 //!
 //! RETURNING has given the after images, and from PostgreSQL 18 on the before images too.
+//!
+//! Changes that no statement has returned, such as those of triggers and cascades, show only in the server's row counters. A
+//! table is *unexplained* if those count more changes than were returned. It is *uncaptured* if its changes must be found by a
+//! search (`super::search`).
 
 use super::environment::compare_index_values;
 use super::{
@@ -18,8 +22,11 @@ use atone_proxy_io::memory::{Charge, for_images};
 use atone_sql::table::{Captured, Datum};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// The service account reads the before images that were not returned: it does not see the uncommitted changes, and
-/// the row locks keep the rows stable. Other changes are found by their foreign keys, or else by a search of their tables.
+/// Turns the branch's returned rows into changes with before images, adds the changes that were not returned, and checks that all
+/// can be undone. Returns the after images.
+///
+/// The service account reads the before images that were not returned: it does not see the uncommitted changes, and the row locks
+/// keep the rows stable. Other changes are found by their foreign keys, or else by a search of their tables.
 pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<AfterImages, CommitError> {
     let resource = link.resource.clone();
     let backend = backend_of(&resource);
@@ -28,6 +35,8 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
         branch.specific.large_objects = Box::pin(created_large_objects(link, &writes)).await?;
     }
     let evidence = if may_need_search(branch) { Evidence::of(branch) } else { Evidence::default() };
+
+    // Where keys were updated, compute the net change. If that is not possible, the table is searched.
     for name in std::mem::take(&mut branch.specific.moved) {
         if branch.specific.unexplained.contains_key(&name)
             || !key_changes::collapse(branch, &name, &mut after)
@@ -48,6 +57,8 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
     for (id, row) in moved {
         after.entry(id).or_insert(row);
     }
+
+    // Find the changes that were not returned: by following cascades, or else by a search.
     let explained = branch.specific.unexplained.is_empty()
         || branch.specific.uncaptured.is_empty()
             && Box::pin(follow_cascades(link, backend, branch, &mut after)).await?;
@@ -58,6 +69,8 @@ pub(crate) async fn read_images(link: &mut Link, branch: &mut Branch) -> Result<
     if !branch.specific.uncaptured.is_empty() {
         Box::pin(search_tables(link, branch, &mut after, evidence, true)).await?;
     }
+
+    // Check that the undo will succeed.
     read_environment(link, branch).await?;
     check_restorable(backend, branch, &after).await?;
     if branch.session_dependent_table().is_some() {
@@ -80,7 +93,9 @@ struct ReturnedChange<'a> {
     place: usize,
     table: usize,
     row: &'a Captured,
+    /// The statement has deleted the row.
     gone: bool,
+    /// The statement may have inserted the row.
     new: bool,
     /// The server has also returned the row as it was before the statement, or said that it did not exist.
     has_old: bool,

@@ -1,4 +1,6 @@
 //! Computes the net change of rows whose keys were updated, when RETURNING gave their old values.
+//!
+//! For example, an update of the key from 1 to 2 and another from 2 to 3 become one move from 1 to 3.
 
 use crate::transaction::Branch;
 use atone_proxy_branch::{AfterImages, Change};
@@ -15,6 +17,9 @@ pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages)
     let mut before: Vec<Captured> = Vec::new();
     let mut arriving: Vec<(Captured, Option<usize>)> = Vec::new();
     let mut current = 0;
+
+    // Follow each row through the statements. `arriving` has the rows of the statement `current`, which have not taken their keys
+    // yet.
     for change in &branch.changes {
         let Change::Returned { table, row, gone, old, statement, .. } = change else { continue };
         if branch.tables[*table].name != name {
@@ -43,6 +48,8 @@ pub(crate) fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages)
         }
     }
     now.extend(arriving.drain(..).map(|(row, from)| (row.key.bytes.clone(), (row, from))));
+
+    // Replace the returned rows with the difference between the first and the last state.
     let Some(at) = at else { return true };
     let Some(table) = branch.description(at).cloned() else { return false };
     let tables = branch.tables.clone();

@@ -77,6 +77,8 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
     if branch.specific.takes_tables {
         check_tables(link, txn, &branch.specific.altered_tables).await?;
     }
+
+    // Check the tables whose written rows are not known. Usually they have no global lock at all.
     let named = txn.writes.named.explain(branch);
     let tables =
         Tables { written: branch.specific.uncaptured.clone(), referred: branch.specific.referred.clone() };
@@ -117,6 +119,8 @@ async fn check(link: &mut Link, txn: &Transaction, branch: &mut Branch) -> Resul
             Err(error) => return Err(error),
         }
     }
+
+    // Wait for the keys of the written rows.
     let mut wanted = LockRequest { locks: locks_of(branch, after.as_ref()), ..LockRequest::default() };
     wanted.locks.extend(&named);
     Ok(txn.lock_check(link).await_free(wanted, wait).await?)

@@ -77,7 +77,8 @@ pub(crate) async fn query_all(
     ))
 }
 
-/// Checks the privileges first, since a failing query would abort the transaction.
+/// Fails unless the client may read these tables, and returns what its transaction sees of them. This comes before any search,
+/// since a failing query would abort the transaction.
 pub(crate) async fn check_readable(
     link: &mut Link,
     entries: &[Arc<Entry>],

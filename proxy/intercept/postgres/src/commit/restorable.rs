@@ -2,6 +2,9 @@
 //!
 //! An old row may violate a constraint that was added with NOT VALID, or loaded with checks off. A CHECK may have expired, and the
 //! table's code may need something of the writer's session that the undo does not have.
+//!
+//! An *orphan* is an old row whose foreign key references no row. The undo can restore it only without the server's foreign key
+//! checks.
 
 use crate::transaction::Branch;
 use atone_proxy_branch::{AfterImages, Change, CommitError};
@@ -22,6 +25,8 @@ pub(crate) async fn check_restorable(
     let mut orphans = BTreeSet::new();
     for (at, entry) in branch.tables.iter().enumerate() {
         let refused = |why: String| Err(CommitError::Unrestorable(entry.name.clone(), why));
+
+        // The old rows must pass the constraints that were added with NOT VALID.
         let rows = restored(branch, after, at);
         if !rows.is_empty() && entry.as_postgres().layout.as_ref().is_some_and(|layout| layout.unvalidated) {
             let images: Vec<_> =
@@ -34,6 +39,8 @@ pub(crate) async fn check_restorable(
                 ));
             }
         }
+
+        // The table's own expressions must work in the undo's session.
         if entry.depends_on_session() {
             // The undo passes through every version of a row, also of one that the branch has inserted.
             let own = branch.changes.iter().filter(|change| change.table() == at);
@@ -55,6 +62,8 @@ pub(crate) async fn check_restorable(
         if rows.is_empty() {
             continue;
         }
+
+        // The undo must be able to assign the old values, in spite of identity columns, foreign keys and unique keys.
         if let Some(column) = changed_identity(branch, at, after) {
             return refused(format!(
                 "an update has changed {column}, which is GENERATED ALWAYS AS IDENTITY, so the undo could not assign its old \
@@ -83,7 +92,7 @@ pub(crate) async fn check_restorable(
     Ok(())
 }
 
-/// Tries the undo of a table that is not plain. `rows` are those that it restores.
+/// Tries the undo of a table that is not plain. `rows` are those that it restores. Returns the reason if that fails.
 async fn rehearse(
     backend: &Postgres,
     branch: &Branch,
@@ -241,6 +250,8 @@ fn swaps_unique_values(entry: &Entry, rows: &[Images<'_>]) -> bool {
             blocks[*holder].push(at);
         }
     }
+
+    // Restore the rows in topological order. Any that remain form a cycle.
     let mut free: Vec<usize> = (0..rows.len()).filter(|at| waits[*at] == 0).collect();
     while let Some(at) = free.pop() {
         for blocked in &blocks[at] {

@@ -7,6 +7,9 @@
 //!
 //! The search first looks only where the rows probably are. If that finds as many row versions as the server has counted, it has
 //! found all. Otherwise it scans the table.
+//!
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). They show that a trigger
+//! or function has changed a table, but not which rows.
 
 use super::{
     evidence::Evidence,
@@ -33,7 +36,8 @@ use std::{collections::BTreeMap, sync::Arc};
 const LARGE: &str = "SELECT t FROM pg_catalog.unnest($1::pg_catalog.text::pg_catalog.oid[]) t WHERE pg_catalog.pg_relation_size(t) > 65536";
 /// A table with more changes than this is scanned at once.
 const MAX_GUESSED_VERSIONS: u64 = 2_000;
-/// The ranges of two guesses. Other sessions may have appended that many rows since this transaction has.
+/// The ranges of the two guesses, in newest rows and last pages. Other sessions may have appended that many rows since this
+/// transaction has.
 const NEAR: Newest = Newest { rows: 50, pages: 3 };
 const FAR: Newest = Newest { rows: 5_000, pages: 64 };
 /// The condition of a scan.
@@ -118,8 +122,8 @@ pub(crate) async fn search_tables(
 }
 
 impl Search<'_> {
-    /// Looks where the changes of a table probably are. `parts` are its written partitions, or else the table itself.
-    /// Returns them if they are all.
+    /// Looks where the changes of a table probably are. `parts` are its written partitions, or else the table itself. Returns the
+    /// changes, or `None` unless they are all that the server has counted.
     async fn guess(
         &mut self,
         name: &str,
@@ -165,6 +169,8 @@ impl Search<'_> {
         if created < counted.created || removed < counted.removed {
             return Ok(None);
         }
+
+        // These rows may lead to those of other tables.
         for Found { entry, made, before, taken } in &found {
             let table = table_of(entry)?;
             made.iter().chain(taken).for_each(|row| evidence.mentioned.add_row(table, row));
@@ -252,6 +258,8 @@ impl Search<'_> {
                 vec![Param::of_type_text(&places.at), Param::of_type_text(&places.by)],
             ));
         }
+
+        // Of the committed rows that some transaction has locked or removed, take those that this one no longer sees.
         for (part, gone) in found.iter_mut().zip(query_all(self.link, &queries, &entries).await?) {
             if let Some([at, by]) = texts(gone).as_deref() {
                 let places = Places { at: at.clone(), by: by.clone() };

@@ -1,5 +1,8 @@
 //! Local statements that cannot be checked at commit, and so run behind a fence (`atone_proxy_isolation::fence`)
 //! until their transaction ends: procedures that commit, FunctionCall messages, cursors WITH HOLD, and DDL.
+//!
+//! A *fence* keeps global transactions out of whole tables. A statement's *reach* is the tables that it may write. DDL first
+//! waits for its *turn* in the lock queue (`super::turns`).
 
 use super::{
     queue::{may_have_ddl, queue_ddl},
@@ -25,8 +28,9 @@ const PATH: &str = "SHOW search_path";
 /// A session's fences.
 #[derive(Default)]
 pub(crate) struct Fences {
+    /// The fences that are up, each with the tables that it covers.
     standing: Vec<(Reach, Fence)>,
-    /// How many belong to statements that have succeeded.
+    /// How many of those fences belong to statements that have succeeded.
     succeeded: usize,
     turns: Turns,
     /// How many transactions the client had ended when the latest fence or turn was requested.
@@ -64,6 +68,8 @@ impl Fences {
         if self.turns.any() && tag != b'P' && rolls_back_to() {
             self.turns.rolled_back_to_savepoint().await;
         }
+
+        // Only a Query, Parse, Bind or FunctionCall may need a fence. A FunctionCall names its function by OID.
         if !matches!(tag, b'Q' | b'P' | b'B' | b'F')
             || !txn.checks_local_writes(link)
             || link.block.has_failed()
@@ -89,6 +95,8 @@ impl Fences {
             self.raised_after =
                 link.block.ends() + earlier.iter().filter(|one| one.ends_transaction()).count() as u64;
         }
+
+        // Raise the fences, and then wait for the turn of any DDL.
         if !needs.is_empty() {
             let names =
                 Vec::from_iter(statements.iter().map(|one| one.plan.definition.fenced_names.as_str()))
@@ -105,7 +113,8 @@ impl Fences {
         Ok(())
     }
 
-    /// Raises one fence. For a statement that is only being parsed and does not `run` yet, it just queries the search path.
+    /// Raises one fence, around the tables that the names in `text` can reach. Unless the statement `runs` now, it is only being
+    /// parsed, and this just queries the search path.
     async fn raise_one(
         &mut self,
         link: &mut Link,
@@ -145,6 +154,8 @@ impl Fences {
         if !runs {
             return Ok(());
         }
+
+        // Find the tables that it can reach.
         let path = match self.path.take() {
             None if need != Need::Turn => path_within(link, txn).await?,
             path => path,
@@ -162,6 +173,8 @@ impl Fences {
         if link.skips() || reach.is_nothing() || self.standing.iter().any(|(around, _)| *around == reach) {
             return Ok(());
         }
+
+        // DDL waits for its turn. Anything else gets a fence directly.
         link.server.waits.next_statement_must_be_first();
         let wait = link.lock_wait();
         match (need, reach) {

@@ -1,9 +1,10 @@
-//! Finds the tables of the DDL in a Query or Bind, and in the routines that it calls, and takes its turn on them.
+//! Finds the tables of the DDL in a Query or Bind, and in the routines that it calls, and waits for the DDL's *turn* on them,
+//! which is its place in the lock queue (`super::turns`).
 //!
 //! The text cannot show all tables, so those that the transaction has locked are checked again at its commit.
 //!
-//! DDL in a function is predicted from its body. Running the function again after a conflict could repeat effects that
-//! a rollback leaves.
+//! DDL in a function is predicted from its body. Running the function again after a conflict could repeat effects that a rollback
+//! leaves.
 
 use super::turns::{Kind, Turns, Wanted};
 use crate::{
@@ -24,8 +25,9 @@ use std::sync::Arc;
 /// What the statements of one text do to tables.
 #[derive(Default)]
 struct Found {
-    /// As written.
+    /// The names of the tables, as the text has them.
     relations: Vec<String>,
+    /// Undo records from before the statements still apply after them.
     is_additive: bool,
     /// The statements may lock neighbours of their tables.
     reaches_further: bool,
@@ -84,6 +86,8 @@ pub(crate) async fn queue_ddl(
     if !is_legible || !resource.coordinator.connected() || resource.backend.is_read_only() {
         return Ok(());
     }
+
+    // Resolve the names in the client's session.
     let found = Found::within(link, statements).await;
     let mut oids = Vec::new();
     let place = Place::before_message(link);
@@ -107,6 +111,8 @@ pub(crate) async fn queue_ddl(
     if link.skips() {
         return Ok(());
     }
+
+    // Wait for the turn. After a failure, only DDL that is alone in its transaction fails at once.
     let error = match turns.take(link, wanted, wait).await {
         Ok(()) => return Ok(()),
         Err(CheckError::Stopped(stopped)) => return Err(stopped.into()),

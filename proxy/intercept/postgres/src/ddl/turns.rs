@@ -6,6 +6,9 @@
 //!
 //! A smaller closure would not do, because the migration's later statements are not known when it takes its first table
 //! lock. The closure is brief, so that a long migration does not stop unrelated tables.
+//!
+//! A *turn* is the DDL's place in that queue for some tables. A *closure* makes global transactions wait that do not use a table
+//! yet, so that the present ones can finish. A *fence* keeps global transactions out of whole tables.
 
 use crate::{catalog::backend_of, link::Link};
 use atone_protocol::FENCE;
@@ -28,6 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// What DDL does to its tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
+    /// Undo records from before the DDL still apply after it.
     Additive,
     /// The DDL runs CONCURRENTLY.
     Online,
@@ -39,6 +43,7 @@ pub(crate) enum Kind {
 
 /// The turn that a statement needs.
 pub(crate) struct Wanted {
+    /// The statement's tables, with their children and parents by foreign keys.
     pub family: Family,
     pub kind: Kind,
     /// No other statement shares its transaction.
@@ -61,8 +66,9 @@ struct DdlSession<'a> {
 #[derive(Default)]
 pub(crate) struct Turns {
     taken: Vec<(Kind, QueuedDdl)>,
-    /// How many belong to statements that have succeeded.
+    /// How many of the turns belong to statements that have succeeded.
     succeeded: usize,
+    /// The closure of the whole database, for a migration.
     database: Option<Closure>,
 }
 
@@ -84,6 +90,7 @@ impl Turns {
         Ok(link.waiter().wait(WaitKind::Optional, Instant::now(), turn).await??)
     }
 
+    /// Closes the tables that no earlier turn has fenced, waits for their users, and raises a fence if the kind of DDL needs one.
     async fn await_turn(
         &mut self,
         session: DdlSession<'_>,

@@ -57,6 +57,7 @@ pub(crate) async fn await_ddl(
     }
 }
 
+/// Waits until DDL reopens those of the `mentioned` closed tables that the statement really means.
 async fn await_tables(
     link: &mut Link,
     txn: &mut Transaction,
@@ -79,6 +80,8 @@ async fn await_tables(
             tables.push(one);
         }
     }
+
+    // A transaction that has a lock on a closed table is ahead of the DDL, and must not wait for it.
     let mut has_lock = false;
     if tables.iter().any(|table| table.was_closed_during(txn.binding.activity())) {
         let closed = Vec::from_iter(link.resource.ddl.closed.list().into_keys()).join("\n");

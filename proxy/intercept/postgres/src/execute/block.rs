@@ -1,4 +1,7 @@
 //! The client's BEGIN, COMMIT, ROLLBACK and savepoints, and what they mean for the write set.
+//!
+//! A *block* is a transaction between BEGIN and COMMIT. The proxy opens an *internal* one where the client has none. The *write
+//! set* is the record of what the local transaction has written.
 
 use crate::{
     commit::{Committed, FailedCommit, commit_action, commit_writes, fire_deferred, queue_proof},
@@ -11,6 +14,7 @@ use crate::{
     transaction::{Branch, Transaction},
 };
 
+/// Queues the client's BEGIN, whose Execute message is `frame`.
 pub(crate) fn begin_block(link: &mut Link, frame: &[u8]) -> Result<(), Stop> {
     if link.batch.is_first() {
         link.batch.implicit_ended();
@@ -29,6 +33,7 @@ pub(crate) async fn run_commit(
     frame: &[u8],
     chain: bool,
 ) -> Result<(), Stop> {
+    // The COMMIT of a transaction that the proxy has aborted gets the reason as its error.
     if let Some(why) = link.block.abort_acknowledged() {
         send(link, txn).await?;
         if !link.skips() {
@@ -36,6 +41,8 @@ pub(crate) async fn run_commit(
         }
         return end_refused(link, txn).await;
     }
+
+    // Complete the write set: fire deferred triggers, and read the row counters.
     count_what_is_deferred(link, txn).await;
     if !queue_proof(link, txn) {
         fire_deferred(link, txn, true).await;
@@ -45,6 +52,8 @@ pub(crate) async fn run_commit(
             false => check_counters(link, txn).await?,
         }
     }
+
+    // Commit, through phase one or the lock check if the transaction has written.
     if !link.skips() {
         txn.add_large_objects_to_branch();
         let has_changes = txn.binding.open_branch.has_published
@@ -61,7 +70,7 @@ pub(crate) async fn run_commit(
     if link.recovery.commit_skipped() { end_refused(link, txn).await } else { Ok(()) }
 }
 
-/// Nothing was written, or the transaction has failed. The server's COMMIT or ROLLBACK tag is passed on.
+/// Relays the COMMIT of a transaction that has written nothing, or has failed. The server's COMMIT or ROLLBACK tag is passed on.
 async fn commit_unwritten(
     link: &mut Link,
     txn: &mut Transaction,
@@ -86,6 +95,7 @@ async fn commit_unwritten(
     Ok(())
 }
 
+/// Commits a transaction with these writes. `chain` says that the COMMIT has AND CHAIN.
 async fn commit_written(
     link: &mut Link,
     txn: &mut Transaction,

@@ -48,6 +48,7 @@ pub(crate) async fn run_command(
     ran
 }
 
+/// Runs a statement that changes a setting or the like, which may change what names mean.
 async fn set(
     link: &mut Link,
     txn: &mut Transaction,

@@ -37,7 +37,8 @@ pub(crate) struct MultiStatement {
 }
 
 impl MultiStatement {
-    /// Prepares for the first statement in `rest`, at the start and around each transaction control statement.
+    /// Prepares for the first statement in `rest`. It is called at the start of the query and around each transaction control
+    /// statement.
     pub(crate) async fn next_step(
         &mut self,
         link: &mut Link,
@@ -45,6 +46,8 @@ impl MultiStatement {
         rest: &[Arc<Statement>],
     ) -> Result<Step, Stop> {
         let Some(next) = rest.first().filter(|_| !link.block.is_explicit()) else { return Ok(Step::Run) };
+
+        // `stretch` has the statements up to the next one that controls the transaction.
         let (stretch, end) =
             rest.split_at(rest.iter().position(|one| one.controls_block()).unwrap_or(rest.len()));
         // In a global transaction PREPARE TRANSACTION is refused, and the earlier statements are rolled back.

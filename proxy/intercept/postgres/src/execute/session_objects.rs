@@ -17,7 +17,7 @@ use atone_sql::{
 const IS_NOT_PERMANENT: &str = "SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_class \
     WHERE oid = pg_catalog.to_regclass($1) AND relpersistence <> 't')";
 
-/// `refusal` is the reason for the client if the statement reaches further.
+/// Runs such a statement. If it may reach beyond the session, the client gets `refusal` instead.
 pub(crate) async fn run_on_session_object(
     link: &mut Link,
     txn: &mut Transaction,

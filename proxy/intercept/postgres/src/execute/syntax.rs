@@ -46,6 +46,7 @@ pub(crate) async fn check_syntax(link: &mut Link, query: &Query) -> Result<bool,
     Ok(false)
 }
 
+/// Queues Parse messages that check the syntax of all statements, under the statement name `name`.
 fn queue_syntax_check(link: &mut Link, name: &str, query: &Query) {
     let mut parse = |sql: &[u8]| {
         link.pipeline.parse(name, sql, &[], ReplyAction::Drop);

@@ -1,4 +1,7 @@
-//! Runs a query as the client has sent it. The row counters reveal what it writes, or prove that it writes nothing.
+//! Runs a query as the client has sent it, without added columns.
+//!
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). They reveal what the
+//! query writes, or prove that it writes nothing.
 
 use super::block::run_unnamed_savepoint;
 use crate::{
@@ -41,7 +44,7 @@ pub(crate) fn refuse_statement(
     admit_statement(link, &execution.statement).and(Err(ClientError::unsupported(what).into()))
 }
 
-/// Queues the Execute of a statement that the link has opened.
+/// Queues the Execute of a statement that the link has opened. `watch` says how its writes are found.
 pub(crate) async fn run_watched(
     link: &mut Link,
     txn: &mut Transaction,
@@ -68,6 +71,8 @@ pub(crate) async fn run_watched(
         }
         Watch::Unparsed => prepare_unparsed(link, txn, statement).await,
     }
+
+    // A counted write that names its rows is checked afterwards for rows that it has missed.
     let mut named = None;
     if let (Watch::Counted(_), Class::Write(write)) = (watch, statement.class()) {
         let rows = Box::pin(rows_named_by(link, txn, execution)).await?;

@@ -1,4 +1,7 @@
 //! Applies `pg_hba.conf` to the client. The server can apply it only to the proxy.
+//!
+//! The server sees the proxy's address and TLS state, which *mask* the client's. Where they differ, the proxy reads the rules
+//! itself.
 
 use super::startup::{Applicant, MESSAGE_LIMIT, terminate};
 use crate::{catalog::backend_of, error};
@@ -98,6 +101,7 @@ async fn try_plaintext(
         let message = probe.message(MESSAGE_LIMIT).await?;
         match message.tag {
             b'E' => return Ok(Access::Refused(message.frame.into())),
+            // AuthenticationOk: the server wants no password.
             b'R' if BodyReader(message.body()).int() == Some(0) => {
                 probe.write(&terminate()).await?;
                 probe.close_and_wait().await;

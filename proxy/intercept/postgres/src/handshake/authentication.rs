@@ -84,6 +84,8 @@ async fn finish(
             b'E' => return client.write(&message.frame).await.map(|()| None),
             b'S' => parameters.extend(parameter(message.body())),
             b'K' => key = message.body().to_vec(),
+            // At ReadyForQuery, query the session's settings. A login to another database is refused if Atone protects that one
+            // too.
             b'Z' => {
                 let status = message.body().first().copied().unwrap_or(b'I');
                 let backend = &endpoint.resource.backend;
@@ -204,6 +206,8 @@ impl Handshake<'_> {
         if kind == SASL && (own.is_none() || own.as_ref() != database.peer_certificate()) {
             let offered = without_channel_binding(request.body())
                 .ok_or_else(|| invalid("a malformed list of SASL mechanisms"))?;
+
+            // A client on TLS cannot do without the binding, so the proxy asks for its password (`super::scram`).
             if client.is_tls() && offered != request.body() {
                 let answer = self.request(&framed(b'R', &CLEARTEXT_PASSWORD.to_be_bytes())).await?;
                 let password = BodyReader(answer.body()).text().filter(|_| answer.tag == b'p');
@@ -218,6 +222,7 @@ impl Handshake<'_> {
         Ok(database.write(&answer.frame).await?)
     }
 
+    /// Sends the client an authentication request, and returns its answer.
     async fn request(&mut self, request: &[u8]) -> Result<Message, Failure> {
         self.applicant.client.write(request).await?;
         tokio::select! {

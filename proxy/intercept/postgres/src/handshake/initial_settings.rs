@@ -38,6 +38,8 @@ pub(crate) async fn request(
     database.write(&out).await?;
     let mut given =
         InitialSettings { isolation: Some(Isolation::ReadCommitted), ..InitialSettings::default() };
+
+    // `second` is true once the reply to the first query has ended.
     let mut second = false;
     loop {
         let message = database.message(MESSAGE_LIMIT).await?;

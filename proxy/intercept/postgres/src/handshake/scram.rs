@@ -47,6 +47,7 @@ pub(crate) async fn log_in(database: &mut Packets, password: &[u8]) -> io::Resul
     scram.finish(data(&last, SASL_FINAL)?).map(|()| None)
 }
 
+/// The SASL data of an authentication request, which must be of the kind `step`.
 fn data(message: &Message, step: i32) -> io::Result<&[u8]> {
     let mut reader = BodyReader(message.body());
     let expected = message.tag == b'R' && reader.int() == Some(step);

@@ -1,7 +1,9 @@
-//! Answers a read from [before images](atone_proxy_isolation::before_images).
+//! Answers a read from [before images](atone_proxy_isolation::before_images), so that it returns the committed rows in place of
+//! undecided ones.
 //!
-//! The read has run once as the client has sent it, which has checked the account's privileges. The proxy then binds the rewritten
-//! statement to a portal of its own. That Bind takes the snapshot, and so is the pin. The portal's rows stream to the client.
+//! The read has run once as the client has sent it, which has checked the account's privileges. The proxy then makes a *guess*,
+//! which is the set of rows to replace, and binds the rewritten statement to a portal of its own. That Bind takes the snapshot,
+//! and so *pins* it. If the guess is still right afterwards, the portal's rows stream to the client.
 
 use super::rows_read::RowsRead;
 use crate::{
@@ -54,6 +56,7 @@ pub(super) async fn answer_from_images(
     };
     let deadline = pin_deadline(link.lock_wait());
     loop {
+        // Guess the rows, and rewrite the read.
         let attempt = read
             .guess(deadline)
             .await
@@ -71,6 +74,7 @@ pub(super) async fn answer_from_images(
             }
         }
 
+        // Take the snapshot, and execute only if the guess has held meanwhile.
         let Some(portal) = pin(link, execution, &rewritten, place).await? else {
             return Ok(Err(NoImages::REJECTED));
         };
@@ -102,6 +106,7 @@ fn may_have_written(txn: &Transaction, table: &str, guess: &Guess) -> bool {
     !has_all_keys || guess.keys.iter().any(|key| locks.exclusive.contains(key) || locks.counter.contains(key))
 }
 
+/// Replaces each table that has guessed rows by a query for its committed rows. The images become further binary parameters.
 fn rewrite(guess: &Guess, uses: &TableUses, execution: &Execution) -> Result<Rewritten, NoImages> {
     let statement = &execution.statement;
     let conditions = statement.plan.conditions().ok_or(NoImages::FORM)?;

@@ -6,6 +6,9 @@
 //!
 //! A read goes to the server with its Sync, and a long result [streams](StreamCheck). Only if an undecided change may concern it does
 //! the proxy ask for its settings, and for the tables that it has accessed.
+//!
+//! A *gate* is a query for `atone.isolation` that precedes the read. Its result decides whether the reply is buffered. A
+//! *stand-in* is a statement without the tag that stays prepared, and runs in place of the client's (`crate::stand_in`).
 
 use super::{before_images::answer_from_images, tables_read::is_plain_read, views::expand_views};
 use super::{
@@ -50,6 +53,7 @@ pub(crate) const LOCKING: &str = "SELECT 'read_committed', \
     pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation'), \
     pg_catalog.current_setting('atone.isolation', true)";
 
+/// The state of one checked read, from one run to the next.
 pub(crate) struct CheckedRead {
     /// `None`: a portal that only the server knows, such as an SQL cursor.
     execution: Option<Execution>,
@@ -115,6 +119,7 @@ impl CheckedRead {
             link.portals.routine_has_read();
         }
 
+        // Look up the rows that it reads, but only if an undecided change may concern them.
         let mut uses = None;
         let mut are_names_confirmed = false;
         let reader = Reader { connection: link.server.id, xid: txn.binding.reads_as() };
@@ -128,6 +133,8 @@ impl CheckedRead {
             }
             link.proceed()?;
         }
+
+        // Decide whether it can run again, and whether it may go with its Sync. Then open it.
         let is_current = execution.is_simple() || link.statements.is_current(&execution.bind, statement);
         let may_repeat = is_first && is_current;
         let traits = &statement.plan.traits;
@@ -209,6 +216,7 @@ impl CheckedRead {
             return Ok(RunVerdict::Passed);
         }
 
+        // Check the buffered reply, without a query if that is possible.
         let checked = if held.overflow.is_none() && self.is_clear(link, txn).await {
             Checked::Stands
         } else {
@@ -282,6 +290,7 @@ impl CheckedRead {
             link.queue_prepared(TOUCHED, Vec::new(), ReplyAction::KeepWithHeld);
         }
 
+        // Send the client's Sync along if that commits nothing unchecked.
         let syncs = self.may_sync
             && match self.place {
                 Place::Block => link.may_sync_early(),
@@ -460,6 +469,8 @@ impl CheckedRead {
             Some(overflow) => Err(ClientError::result_too_large(overflow, is_isolated.then_some(ISOLATION))),
             None => Ok(Checked::Stands),
         };
+
+        // Without `read_committed`, a locking read only waits for the holders of its rows.
         let traits = self.execution.as_ref().map(|execution| &execution.statement.plan.traits);
         if !is_isolated {
             fits()?;
@@ -506,6 +517,7 @@ impl CheckedRead {
             }
         };
 
+        // Otherwise wait for the decision.
         tracing::debug!(reason = no_images.0, "a read cannot use before images");
         match check.await_writers(link, txn).await {
             Ok(None) if held.overflow.is_none() || !(is_fresh && can_run_again) => Ok(fits()?),

@@ -6,6 +6,8 @@
 //!
 //! A branch may commit in between, so the rows that the claim has written are checked before the client gets its reply.
 //! If one is undecided, the claim is rolled back, which frees its row locks, and runs again.
+//!
+//! Those locks of the service account are a *hold*.
 
 use crate::{
     commit::{Evidence, commit_error_response, search_tables},
@@ -79,7 +81,7 @@ pub(crate) fn claimed_tables(link: &Link, statement: &Statement) -> Vec<String> 
 }
 
 impl Claim {
-    /// `None` if the statement is no claim.
+    /// Prepares the runs of a claim. `None` if the statement is no claim.
     pub(crate) async fn of(
         link: &mut Link,
         txn: &mut Transaction,
@@ -109,6 +111,8 @@ impl Claim {
         let scope = || Scope::Tables(self.tables.iter().map(|entry| entry.name.clone()).collect());
         // The hold is advice. Without it, the check after the run finds the undecided rows.
         let mut branches = resource.undecided.list_to_skip(xid, scope(), MAX_HELD_ROWS as u32).await.ok()?;
+
+        // Wait briefly for the branches that are being undone.
         let undoing: Vec<_> = branches
             .iter()
             .filter(|branch| branch.status == TxStatus::RollingBack)
@@ -123,6 +127,8 @@ impl Claim {
             branches = resource.undecided.list_to_skip(xid, scope(), MAX_HELD_ROWS as u32).await.ok()?;
         }
         branches.retain(|branch| !branch.keys.is_empty() && !undoing.contains(&branch.id));
+
+        // Take the rows' keys from the lock keys, or else from the undo records, and lock the rows.
         let mut hold = None;
         for entry in &self.tables {
             let mut keys = match locked_keys(entry, &branches) {

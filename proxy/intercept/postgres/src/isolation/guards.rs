@@ -1,5 +1,7 @@
 //! The waits of FOR UPDATE for the undecided children of its rows, and of advisory locks for their undecided holders.
 //! [`atone_proxy_branch::guards`] says why.
+//!
+//! A *guard* is a lock by which an application protects other rows: that of a parent row, or an advisory lock.
 
 use crate::{
     link::{Link, Stop},

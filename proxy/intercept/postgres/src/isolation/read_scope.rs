@@ -1,6 +1,9 @@
 //! Which rows a statement reads without a lock, as far as the proxy can tell without running it.
 //!
 //! Usually the names of its tables show that no undecided change concerns it, and nothing more is looked up.
+//!
+//! A statement is *quiet* if no undecided change concerns a table with one of its names. A *namesake* is a table of the same name
+//! in another schema.
 
 use super::tables_read::is_plain_read;
 use crate::{

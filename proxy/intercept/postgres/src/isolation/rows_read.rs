@@ -1,4 +1,7 @@
 //! Waits until the writers of the rows that a statement reads are decided.
+//!
+//! A *mark* is a moment in the lock view's history. The one from before a read's snapshot shows whether a writer was undone
+//! since.
 
 use crate::{
     link::{Link, Stop},

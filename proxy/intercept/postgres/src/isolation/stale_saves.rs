@@ -1,4 +1,7 @@
 //! The rows that a write saves, for the check of [`atone_proxy_branch::stale_saves`].
+//!
+//! A write *saves* a row if it stores values that the application may have computed from an earlier read. That read may have been
+//! given a before image in place of an undecided row. If the change has committed since, the save would overwrite it unseen.
 
 use crate::{
     catalog::backend_of,

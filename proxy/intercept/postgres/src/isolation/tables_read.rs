@@ -11,10 +11,9 @@ use atone_proxy_io::wire::postgres::{Row, text_at};
 use atone_proxy_isolation::table_uses::TableUses;
 use atone_sql::{condition::TableUse, postgres::Class};
 
-/// Returns whether the transaction has an id, and each accessed table or view: its kind,
-/// lock name, whether rows were locked, its OID unless a read of it may reach other tables, and whether it may have been written.
-/// A policy may do so if it has a
-/// subquery, or uses another object such as a user's function.
+/// Returns whether the transaction has an id, and each accessed table or view: its kind, its name in lock keys, whether rows were
+/// locked, its OID unless a read of it may reach other tables, and whether it may have been written. A policy may reach other
+/// tables if it has a subquery, or uses another object such as a user's function.
 pub(crate) const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL THEN 'w' END, \
     t.kind, t.name, t.locks, t.plain, t.writes FROM (VALUES (1)) one \
     LEFT JOIN (SELECT c.relkind::pg_catalog.text AS kind, (n.nspname || '.' || r.relname)::pg_catalog.text AS name, \

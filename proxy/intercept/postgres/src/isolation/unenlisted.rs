@@ -1,4 +1,7 @@
 //! Lets local writes that reach no enlisted table pass without a lock check, in the relay where possible.
+//!
+//! A table is *enlisted* if a global transaction has written or locked it in the last hour. Only such tables can have global
+//! locks. The *relay* forwards messages as bytes, without intercepting them.
 
 use super::{read_committed::Reads, read_scope::may_read_tables};
 use crate::{

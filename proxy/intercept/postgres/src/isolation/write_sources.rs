@@ -64,6 +64,7 @@ pub(crate) async fn await_sources(
         link.portals.routine_has_read();
     }
 
+    // Find the session's level and the moment before the snapshot. The settings are queried only if they matter.
     let place = Place::before_statement(link);
     let may_query = may_query_before(link, txn, statement);
     let now = link.resource.undecided.mark();

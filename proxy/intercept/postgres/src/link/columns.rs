@@ -1,4 +1,7 @@
 //! Separates the columns that the proxy added to a write or locking read from the client's own.
+//!
+//! The four columns are the OID of the table that the statement names, the OID of the row's own table or partition, the row in
+//! hexadecimal, and its old version.
 
 use super::{
     end::invalid,
@@ -64,6 +67,8 @@ pub(crate) fn split_description(message: &Message, reads: usize, reply: &mut Vec
     let mut end = 2;
     for _ in 0..own {
         let name = body[end..].iter().position(|b| *b == 0).ok_or_else(malformed)?;
+
+        // A column has its name, a zero byte, and 18 bytes of fixed fields.
         end += name + 1 + 18;
         if end > body.len() {
             return Err(malformed());

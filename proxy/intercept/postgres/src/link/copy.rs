@@ -27,6 +27,8 @@ pub(crate) async fn forward_copy_data(
             messages = database.message(LIMIT) => return messages.map(Some),
             message = client.message(LIMIT) => {
                 let message = message?;
+
+                // CopyData is collected. CopyDone and CopyFail end the data.
                 match message.tag {
                     b'd' => waiting.extend_from_slice(&message.frame),
                     b'c' | b'f' => {

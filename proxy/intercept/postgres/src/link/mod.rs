@@ -79,6 +79,7 @@ const BUFFER_LIMIT: usize = 1 << 20;
 /// The portal of the queries that stay prepared.
 const PORTAL: &str = "atone counts";
 
+/// Both sockets of a session, and what the proxy knows of the protocol's state on them.
 pub(crate) struct Link {
     pub resource: Arc<Resource>,
     pub client: Packets,

@@ -71,13 +71,14 @@ pub(crate) struct OwnStatements {
     reused: Vec<Reused>,
     /// The least recently used comes first.
     kept: Vec<Kept>,
-    /// The names of those prepared since the last reply. After an error they may not exist.
+    /// The names of the statements prepared since the last reply. After an error they may not exist.
     fresh: Vec<Arc<str>>,
-    /// The names of those to close.
+    /// The names of the statements to close.
     stale: Vec<Arc<str>>,
 }
 
 impl OwnStatements {
+    /// The statement for one of the proxy's queries.
     pub(crate) fn query(&mut self, query: OwnQuery) -> Prepared {
         if let Some(name) = self.queries.get(&query) {
             return Prepared { name: name.clone(), is_new: false };

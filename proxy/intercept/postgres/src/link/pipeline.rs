@@ -279,6 +279,7 @@ impl Pipeline {
         client: &mut Packets,
         reply: &mut Vec<u8>,
     ) -> io::Result<RunResult> {
+        // Send the queue. Without a Sync at its end, a Flush makes the server reply.
         let Some((last, _)) = self.awaited.back() else { return Ok(RunResult::default()) };
         let mut failure_of_wait = server.waits.take_failure();
         let database = &mut server.packets;
@@ -294,6 +295,8 @@ impl Pipeline {
         } else {
             drop(out);
         }
+
+        // Decide how much of the client's reply may be buffered before it is forwarded.
         let captures = |tables| {
             self.awaited
                 .iter()
@@ -307,6 +310,7 @@ impl Pipeline {
         let mut check_at = STREAMED_PART;
         let mut replies = Replies::new(reply, self.max_captured, std::mem::take(&mut client.buffered));
         while !self.awaited.is_empty() {
+            // Read the next message. A large captured row is skipped if there is no room for it.
             let arrived = if copying {
                 forward_copy_data(database, client).await?
             } else {
@@ -329,6 +333,8 @@ impl Pipeline {
                     ..self.awaited.iter().position(|(expected, _)| expected.awaits_ready()).unwrap_or(0),
                 );
             }
+
+            // Handle it: a notice, an error, the end of the expected reply, or a part of that.
             let expected = self.awaited[0].0;
             let action = replies.gated(self.awaited[0].1);
             let mut is_urgent = false;
@@ -375,6 +381,8 @@ impl Pipeline {
                     }
                 }
             }
+
+            // Forward what may pass by now.
             if let Some(check) = &stream_check
                 && !holds
                 && replies.held_bytes() > check_at

@@ -147,6 +147,7 @@ impl ServerWait for ServerConnection {
                             self.packets.write(&sync).await?;
                         }
                     }
+                    // Without a Sync, the second CloseComplete ends the reply.
                     b'3' if ending == Ending::Flush && closed == 1 => break,
                     b'3' => closed += 1,
                     b'Z' => break,

@@ -27,7 +27,7 @@ pub(crate) struct SessionSettings {
     pub checks_writes: bool,
     /// The session's local writes are refused.
     pub requires_xid: bool,
-    /// Or only to write these tables, as the configuration lists them.
+    /// The tables that the session may write only with an xid, as the configuration lists them.
     pub required_tables: Vec<String>,
     /// The last value seen of `atone.lock_wait`.
     pub lock_wait: Option<Duration>,

@@ -2,6 +2,8 @@
 //!
 //! A Parse or Close takes effect here when it is sent, because later messages of the pipeline depend on it. If it fails or is
 //! skipped after an error, the statement that had its name comes back.
+//!
+//! A *handle* is a client's name for a statement that several tagged texts share (`super::shared`).
 
 use super::{own_statements::OwnStatements, shared::Handles, withheld_parse::WithheldParse};
 use crate::statement::{Prepares, STRINGS, Statement, Subject};
@@ -28,6 +30,7 @@ pub(crate) struct Statements {
     /// The proxy's own.
     pub own: OwnStatements,
     parsed: BTreeMap<Vec<u8>, Arc<Statement>>,
+    /// The names in `parsed`, the oldest first.
     order: VecDeque<Vec<u8>>,
     /// Set while the server lacks the unnamed statement. That is in `parsed` too.
     pub(super) withheld: Option<WithheldParse>,

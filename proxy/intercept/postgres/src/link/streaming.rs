@@ -1,4 +1,6 @@
 //! Lets a long result of a checked read reach the client before its end.
+//!
+//! A *checked read* has its reply buffered until it is known that no undecided change concerns it (`isolation::checked_read`).
 
 use crate::statement::Execution;
 use atone_protocol::Xid;

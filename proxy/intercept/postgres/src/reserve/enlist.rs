@@ -10,6 +10,7 @@ use atone_proxy_branch::resource::Resource;
 use atone_proxy_database::Follow;
 use atone_sql::postgres::{Class, Verb};
 
+/// Enlists the statement's own tables, and those that its functions, triggers or cascades can write.
 pub(crate) async fn enlist_targets(resource: &Resource, targets: &Targets, statement: &Statement) {
     for name in statement.tables() {
         if name.contains('"') {
