@@ -1,4 +1,7 @@
 //! Recognizes additive DDL, in either dialect. Undo records from before it still apply after it. When in doubt, it is not additive.
+//!
+//! Such DDL can run while global transactions are undecided. Examples are a new column that an INSERT may omit, an index that is
+//! not unique, and a change from `VARCHAR(20)` to `VARCHAR(40)`.
 
 use crate::{
     table::{ColumnKind, Conversion, Storage},
@@ -39,6 +42,7 @@ pub struct Redefinition {
     pub column: String,
     /// Each way in which the statement spells it. MySQL renames the column to that.
     pub spellings: Vec<String>,
+    /// The tokens of the new definition, from its type on.
     words: Vec<String>,
 }
 
@@ -52,6 +56,8 @@ pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
         let rest = rest.skip(if rest.is_phrase(0, "IF NOT EXISTS") { 3 } else { 0 });
         let all = words(sql, rest.tokens());
         let verb = clause.lower_name(0)?;
+
+        // An option, an index or a new column is done with here. MODIFY, ALTER … TYPE and CHANGE redefine a column.
         let (column, definition) = match (&*verb, &Vec::from_iter(all.iter().map(String::as_str))[..]) {
             ("algorithm" | "lock", rest) if rest.len() <= 2 => continue,
             ("add", ["INDEX" | "KEY" | "FULLTEXT", ..]) if indexes_columns(rest) => continue,
@@ -77,7 +83,7 @@ pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
     Some(extension)
 }
 
-/// The same for what follows the table's name in a CREATE INDEX that is not unique.
+/// Like [`additive`], for what follows the table's name in a CREATE INDEX that is not unique.
 pub fn additive_index(sql: &[u8], definition: &[Token]) -> Option<Extension> {
     let list = TokenList::new(sql, definition.to_vec(), Dialect::MySql);
     let all = list.cursor();
@@ -124,8 +130,9 @@ enum Family {
 /// Which values a type can hold.
 struct Capacity {
     family: Family,
+    /// An integer's bytes, a text's length or a decimal's digits. Texts without a length rank above all others.
     size: u64,
-    /// Its name in PostgreSQL's catalog.
+    /// Its name in PostgreSQL's catalog. It is empty for a type that only MySQL has.
     name: &'static str,
 }
 

@@ -3,6 +3,9 @@
 //!
 //! Comments are found with the dialect's lexer, so text inside a string literal is never taken for a tag. The values
 //! are returned as text, and the caller validates them.
+//!
+//! A *tag* is an xid in a comment, such as `/*atone_xid='…'*/`. It may also be a member of the `tracestate` or `baggage` that a
+//! tracing library writes there. A *carrier* is any of these places.
 
 use crate::{
     control::Argument,
@@ -199,7 +202,7 @@ fn push_xids(name: &[u8], value: &[u8], xids: &mut impl Extend<String>) {
     xids.extend(value.split(',').filter_map(member));
 }
 
-/// Only whitespace and comments lie between tokens.
+/// Reads the tags in the gaps between the tokens, where only whitespace and comments can lie.
 fn in_comments(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>) -> Carried {
     let (mut carried, mut end) = (Carried::default(), 0);
     let last = places(sql, b"atone").last().unwrap_or_default();
@@ -227,6 +230,7 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
     }
     let mut at = 0;
     while at < comments.len() {
+        // Take the next word as a key, and find what is assigned to it.
         let Some(start) = comments[at..].iter().position(in_key) else { break };
         at += start;
         let length = comments[at..].iter().position(|byte| !in_key(byte)).unwrap_or(comments.len() - at);
@@ -239,6 +243,8 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
             _ => None,
         };
         let quoted = assigned.and_then(quoted);
+
+        // `found` is the value to search for xids. `named` says that the text is meant to carry one.
         let names_xid = is_explicit(key);
         let (found, named) = if names_xid {
             // `atone_xid()` is the SQL function.
@@ -253,6 +259,8 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
         } else {
             (None, false)
         };
+
+        // Record the xids, or the key itself if none could be read.
         let earlier_tags = carried.tags.len();
         if let Some(text) = found.filter(|_| separated) {
             push_xids(key, &percent_decoded(text), &mut carried.tags);
@@ -269,6 +277,7 @@ fn read_pairs(comments: &[u8], carried: &mut Carried) {
     }
 }
 
+/// Whether a byte can be a part of a key.
 fn in_key(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'@')
 }
@@ -314,7 +323,8 @@ fn value(text: &[u8]) -> &[u8] {
     first.unwrap_or_default()
 }
 
-/// Python's commenter doubles each `%`, and its drivers undo that only if the statement has parameters.
+/// Decodes URL encoding. `%%` counts as `%`: Python's commenter doubles each, and its drivers undo that only if the statement has
+/// parameters.
 fn percent_decoded(mut text: &[u8]) -> Cow<'_, [u8]> {
     if memchr::memchr2(b'%', b'+', text).is_none() {
         return Cow::Borrowed(text);
@@ -370,7 +380,7 @@ fn arguments_of_set_config(tokens: Cursor<'_>) -> Option<Vec<Cursor<'_>>> {
     Some(tokens.inside(1).filter(|_| tokens.is(0, "set_config"))?.items())
 }
 
-/// Such a call, unless it certainly names another setting.
+/// The assignment of a call of `set_config` at the start of `tokens`, unless it certainly names another setting.
 fn set_config(tokens: Cursor<'_>) -> Option<Setting> {
     let mut arguments = arguments_of_set_config(tokens)?.into_iter();
     let mut next = || argument(arguments.next()?);

@@ -3,6 +3,12 @@
 //! A row that fails the condition on its own table cannot affect the statement, whatever the other tables hold. The proxy
 //! evaluates that [`Predicate`] on row images, to prove that an undecided change is harmless. Everything here errs on one
 //! side: a part that is not understood counts as true.
+//!
+//! In `SELECT … FROM orders o JOIN items i ON i.order_id = o.id WHERE o.shop = 7`, the condition on `orders` is `shop = 7`. An
+//! undecided change to an order of shop 8 cannot affect that statement.
+//!
+//! An *outline* is a statement's parsed structure (`crate::outline`). A *block* is one SELECT, INSERT, UPDATE or DELETE in it,
+//! and a *source* is one of a block's tables or subqueries. A *conjunct* is one of the parts that AND joins.
 
 mod choice;
 mod comparisons;

@@ -1,4 +1,7 @@
 //! Recognizes an UPDATE that only adds to columns, in either dialect.
+//!
+//! An example is `UPDATE stock SET sold = sold + 1`. Such additions can be undone in any order, so the rows of a declared counter
+//! need no exclusive global lock.
 
 use crate::{
     outline::{self, ClauseKind, Outline, Verb},

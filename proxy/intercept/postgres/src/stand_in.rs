@@ -11,6 +11,9 @@
 //! | The type of a result column | The server would fail the transaction with "cached plan must not change result type". So the stand-in returns each value in a record, whose type never changes. The proxy unwraps it. |
 //! | The type of a compared column | Only statements whose parameters have declared types get a stand-in. |
 //! | A new table hides the old one | The server describes the client's statement in the same round trip. If that description has changed, the rows are dropped, and the client's statement runs. |
+//!
+//! A statement is *by key* if it names one row by a unique key, so that one plan suits all its values. A Bind is *withheld* if
+//! the proxy does not forward it on arrival.
 
 use crate::{
     catalog::backend_of,
@@ -33,6 +36,7 @@ fn is_prepared_anew(link: &Link, statement: &Statement, name: &[u8]) -> bool {
         && link.uses_utf8()
 }
 
+/// Whether a read can have a stand-in: it lists its result columns by name, and names one row by a unique key.
 fn is_read_by_key(link: &Link, statement: &Statement, name: &[u8]) -> bool {
     is_prepared_anew(link, statement, name)
         && statement.plan.listed_columns().is_some()

@@ -1,4 +1,6 @@
 //! Which parts of a query block take part in choosing the rows of one of its tables.
+//!
+//! A *conjunct* is one of the parts of a condition that AND joins. A *block* is one SELECT, UPDATE or DELETE within a statement.
 
 use super::{Conditions, TableUse};
 use crate::outline::{Block, Conjunct, Join, JoinCondition, Operator, Outline, Verb};

@@ -1,4 +1,7 @@
 //! Reads a condition as a [`Predicate`]. Only the listed forms are comparisons, and all else is unknown.
+//!
+//! The forms compare a column with constants: `=`, `<`, `<=`, `>`, `>=`, `<>`, `BETWEEN`, `IN`, `= ANY`, `IS [NOT] NULL`, `IS
+//! TRUE` and `IS FALSE`. A row of columns may stand before `=` or `IN`.
 
 use super::{Comparator, Operand, Predicate, Test};
 use crate::{
@@ -22,6 +25,7 @@ impl ComparisonReader<'_> {
         self.tree(condition, MAX_DEPTH)
     }
 
+    /// Splits a condition at OR, then at AND, and reads the parts. `depth` is the nesting that is still allowed.
     fn tree(&self, mut condition: Cursor<'_>, depth: usize) -> Predicate {
         while let Some(inner) = condition.enclosed().filter(|inner| !is_subquery(*inner)) {
             condition = inner;
@@ -43,6 +47,8 @@ impl ComparisonReader<'_> {
     /// Reads tokens without AND and OR at their top level.
     fn comparison(&self, tokens: Cursor<'_>) -> Option<Predicate> {
         let no = || Operand::constant("FALSE");
+
+        // A column alone means `column <> FALSE`, and `NOT column` means `column = FALSE`.
         let Some(at) = first_loose_operator(tokens) else {
             return Some(Predicate::Column(self.column(tokens)?, Test::Compare(Comparator::NotEqual, no())));
         };
@@ -50,6 +56,8 @@ impl ComparisonReader<'_> {
             let column = self.column(tokens.skip(1)).filter(|_| tokens.is(0, "NOT"))?;
             return Some(Predicate::Column(column, Test::In(vec![no()])));
         }
+
+        // Otherwise the operator has a row of columns, one column or a constant on its left.
         let left = tokens.before(at);
         let rest = tokens.skip(at);
         if let Some(columns) = left.tuple().filter(|columns| columns.len() > 1) {
@@ -92,6 +100,7 @@ impl ComparisonReader<'_> {
         Some(Predicate::Column(self.column(right)?, self.signed(mirrored, left)?))
     }
 
+    /// The test for a comparison operator and its right side.
     fn signed(&self, sign: &[u8], value: Cursor<'_>) -> Option<Test> {
         let comparator = match sign {
             b"=" => return Some(Test::In((self.values)(value)?)),
@@ -133,6 +142,7 @@ impl ComparisonReader<'_> {
         Some(Test::InArray(self.value(array)?))
     }
 
+    /// Reads the items of an IN list or of an array.
     fn list(&self, list: Cursor<'_>) -> Option<Test> {
         if is_subquery(list) {
             return None;
@@ -150,12 +160,14 @@ impl ComparisonReader<'_> {
         (are_constants && is_plain).then(|| Test::InLongList(text.to_owned()))
     }
 
+    /// The table's column that these tokens name, if they do.
     fn column(&self, name: Cursor<'_>) -> Option<String> {
         let name = name.unwrapped();
         let is_value = name.is(0, "NULL TRUE FALSE USER CURRENT_USER CURRENT_DATE");
         (name.is_dotted_name() && !is_value).then(|| (self.column)(name))?
     }
 
+    /// The one constant that these tokens are, if they are.
     fn value(&self, tokens: Cursor<'_>) -> Option<Operand> {
         (self.values)(tokens).filter(|values| values.len() == 1)?.pop()
     }

@@ -1,4 +1,7 @@
 //! The constants that a statement gives to columns, read without the definitions of its tables.
+//!
+//! For example, `WHERE id IN (1, 2)` gives `id` the values 1 and 2. A *marker* is a placeholder, such as `?` or `$1`, that stands
+//! for a value.
 
 use super::{Conditions, TableUse};
 use crate::{

@@ -12,7 +12,7 @@ use crate::{
 pub(crate) struct InsertedValues {
     /// Empty if it has no column list.
     pub columns: Vec<String>,
-    /// Each value is `None` unless it is an operand.
+    /// The values of each row. One is `None` unless it may be a constant, or a variable of stored code.
     pub rows: Vec<Vec<Option<Operand>>>,
 }
 

@@ -1,4 +1,7 @@
 //! [`Mentions`]: the columns on which a statement's choice of a table's rows may depend.
+//!
+//! `UPDATE t SET note = 'x' WHERE state = 'new'` chooses its rows by `state` alone. An undecided change to other columns cannot
+//! have hidden a row from it.
 
 use crate::table::Table;
 use std::collections::BTreeSet;

@@ -1,4 +1,7 @@
 //! Replaces a table in a read by a query in parentheses, and says how the read uses that table's columns.
+//!
+//! At `read_committed`, the proxy can answer a read from the before images of undecided rows. It does so by putting a query that
+//! yields the committed rows in the table's place: `FROM t` becomes `FROM (SELECT …) AS t`.
 
 use super::{TableUse, mentions::SYSTEM_COLUMNS, named_item};
 use crate::{
@@ -65,7 +68,8 @@ impl<'a> TableUse<'a> {
             && !self.conditions.outline.cursor().has("WITH")
     }
 
-    /// `is_own_column` tells whether the token at this index names a stored column.
+    /// Whether a query in parentheses can take the table's place. `is_own_column` tells whether the token at this index names a
+    /// stored column.
     fn can_be_query(&self, is_own_column: impl Fn(usize) -> bool) -> bool {
         let all = self.conditions.outline.cursor();
         let is_system_column = |at: usize| {

@@ -1,4 +1,9 @@
 //! Reads what a statement says about the rows of one use of a table: the input of both proofs that a change is harmless.
+//!
+//! One proof shows that a changed row fails the statement's condition both before and after the change. The other shows that the
+//! change touches no column by which the statement chooses rows.
+//!
+//! A *block* is one SELECT, UPDATE, DELETE or MERGE within a statement, and a *source* is one of its tables (`crate::outline`).
 
 use super::{Mentions, Operand, Predicate, Test, comparisons::ComparisonReader, scope::Scope};
 use crate::{
@@ -43,6 +48,7 @@ impl SourceUse<'_> {
         self.restriction_by(vec![self.scope.outline.cursor().span()])
     }
 
+    /// `parts` are the tokens whose names count as mentioned.
     fn restriction_by(self, parts: Vec<Span>) -> Restriction {
         let may_be_query =
             self.source.table().is_none_or(|name| self.scope.outline.may_be_common_table(name));
@@ -96,6 +102,7 @@ impl SourceUse<'_> {
         Predicate::all(parts)
     }
 
+    /// Reads one condition as a predicate on this table's columns.
     fn read(self, condition: &Span, names: Names) -> Predicate {
         let column = |name: Cursor<'_>| {
             let is_own = match name.len() {
@@ -130,6 +137,8 @@ impl SourceUse<'_> {
         if !all.dialect().keeps_listed_constants() || name.len() != 3 || !name.is_dotted_name() {
             return None;
         }
+
+        // Find the derived table that the qualifier names, and its rows.
         let source = self
             .block
             .sources
@@ -145,6 +154,8 @@ impl SourceUse<'_> {
             Verb::Select => vec![block.results.iter().map(|item| self.part(item)).collect()],
             _ => return None,
         };
+
+        // Find the column's position, and take that item of each row.
         let has_alias = |item: Cursor<'_>| item.len() > 2 && item.is(item.len() - 2, "AS");
         let is_named = |item: &Cursor<'_>| item.last_name() == name.last_name();
         let position = match source.renames_columns {
@@ -174,6 +185,8 @@ impl SourceUse<'_> {
             sources().any(|one| one.alias == Some(at) || one.table().is_some_and(|name| name.contains(&at)))
                 || blocks.iter().any(is_target)
         };
+
+        // Collect every name that may be a column. A star, NATURAL, TABLE or CURRENT OF may stand for all columns.
         let mut possible = BTreeSet::new();
         let mut qualified = BTreeSet::new();
         for at in parts.into_iter().flatten() {

@@ -1,4 +1,7 @@
 //! The columns into which a write may *save* a value that its client has read earlier.
+//!
+//! In `UPDATE account SET balance = 70`, the client may have computed the 70 from a balance that has changed since. `SET balance
+//! = balance - 30` saves nothing, because it does not depend on an earlier read.
 
 use super::{CLOCKS, TableUse};
 use super::{InsertedValues, Predicate};

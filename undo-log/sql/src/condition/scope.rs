@@ -1,4 +1,7 @@
 //! [`Scope`]: what the names in one statement mean besides columns.
+//!
+//! In a routine or trigger, the `id` in `WHERE order_id = id` may be a variable. The comparison then restricts the rows only once
+//! the variable's value is known.
 
 use super::Operand;
 use crate::{

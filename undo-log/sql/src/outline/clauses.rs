@@ -1,4 +1,7 @@
 //! Reads one SELECT, TABLE, VALUES, UPDATE, DELETE or MERGE: splits it into its clauses, and reads each.
+//!
+//! The *outline* is the structure of a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
+//! `is(at, "A B")` on a `Cursor`, which is a run of tokens, tests whether the token at that index is one of those keywords.
 
 use super::{
     Assignment, Block, Clause, ClauseKind, LockClause, LockStrength, LockWait, Unknown, Verb,
@@ -95,6 +98,7 @@ fn split(tokens: Cursor<'_>, first: usize, grammar: &[&[ClauseKind]]) -> Result<
             Some(_) | None => return Err(Unknown::at(tokens.skip(at), "a clause in an unexpected place")),
         }
 
+        // The previous clause ends where this one begins.
         let span = tokens.skip(at).span();
         if let Some(previous) = clauses.last_mut() {
             previous.span.end = span.start;
@@ -225,10 +229,12 @@ pub(super) fn last_clauses<'a>(
     read_clauses(reader, tokens, block)
 }
 
+/// The tokens of a block before its first clause.
 fn before_clauses<'a>(tokens: Cursor<'a>, block: &Block) -> Cursor<'a> {
     block.clauses.first().map_or(tokens, |first| tokens.before(first.span.start - tokens.span().start))
 }
 
+/// The items of a select list or of RETURNING.
 fn results<'a>(reader: &mut BlockReader<'a>, list: Cursor<'a>) -> Result<Vec<Span>, Unknown> {
     reader.expression(list)?;
     Ok(if list.is_empty() { Vec::new() } else { list.items().into_iter().map(Cursor::span).collect() })

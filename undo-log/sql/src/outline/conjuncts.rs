@@ -1,6 +1,8 @@
 //! Splits a condition at its AND operators, and reads the conjuncts that compare a column with something.
 //!
 //! In doubt a condition stays in one piece, and a conjunct is no comparison. Both only make a caller assume more rows.
+//!
+//! A *conjunct* is one of the parts that AND joins. An operator is *loose* if it binds no more tightly than `=`.
 
 use super::{Comparison, Conjunct, Operator};
 use crate::token::{Cursor, Dialect, Span};
@@ -36,7 +38,7 @@ pub(crate) fn disjuncts(condition: Cursor<'_>) -> Vec<Cursor<'_>> {
     condition.split(condition.outside_cases().filter(|at| condition.is(*at, "OR")))
 }
 
-/// On MySQL a column may be named `end`, which would seem to close a CASE.
+/// Whether CASE and END do not pair up. On MySQL a column may be named `end`, which would seem to close a CASE.
 fn has_unclear_cases(condition: Cursor<'_>) -> bool {
     let count = |word: &str| condition.top_level().filter(|at| condition.is(*at, word)).count();
     let cases = count("CASE");
@@ -66,6 +68,7 @@ fn and_operators(condition: Cursor<'_>) -> Option<Vec<usize>> {
     Some(operators)
 }
 
+/// Reads a conjunct that has a column, or a row of columns, on one side of its only loose operator.
 fn comparison(conjunct: Cursor<'_>) -> Option<Comparison> {
     let start = first_loose_operator(conjunct)?;
     let signs = (start..).take_while(|at| conjunct.is_any_punct(*at, b"<=>")).count();

@@ -1,4 +1,7 @@
 //! Reads an INSERT or REPLACE.
+//!
+//! The *outline* is the structure of a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
+//! `is(at, "A B")` on a `Cursor`, which is a run of tokens, tests whether the token at that index is one of those keywords.
 
 use super::{
     Block, Insert, InsertedRows, OnConflict, Unknown, Verb,
@@ -7,6 +10,7 @@ use super::{
 };
 use crate::token::{Cursor, Dialect};
 
+/// Reads the statement from its verb on. The `reader` collects its subqueries.
 pub(super) fn block<'a>(
     reader: &mut BlockReader<'a>,
     verb: Verb,
@@ -85,6 +89,7 @@ fn is_row_alias(rows: Cursor<'_>, word: usize) -> bool {
         && (after.is_empty() || after.enclosed().is_some())
 }
 
+/// Reads where the new rows come from: VALUES, SET, DEFAULT VALUES or a query.
 fn inserted_rows<'a>(reader: &mut BlockReader<'a>, rows: Cursor<'a>) -> Result<InsertedRows, Unknown> {
     let list = rows.skip(1);
     if rows.is(0, "VALUES VALUE") && is_list_of_rows(list) {

@@ -2,6 +2,8 @@
 //!
 //! A query in parentheses is put on a list and read later, so that no nesting can exhaust the stack. Each token is looked at a
 //! fixed number of times.
+//!
+//! A *block* is one SELECT, TABLE, VALUES or write.
 
 use super::{
     Block, ClauseKind, LockClause, Statement, StatementKind, Unknown, Verb,
@@ -31,6 +33,7 @@ pub(super) struct BlockReader<'a> {
 }
 
 impl<'a> BlockReader<'a> {
+    /// The blocks of a client's statements.
     pub(super) fn of_statements(list: &'a TokenList<'_>, statements: &[Statement]) -> Found {
         Self::run(list, |reader| {
             for statement in statements {
@@ -44,6 +47,7 @@ impl<'a> BlockReader<'a> {
         })
     }
 
+    /// The blocks in one statement of a routine's body.
     pub(super) fn of_routine(list: &'a TokenList<'_>) -> Found {
         // PL/pgSQL's `FOR row IN query LOOP` is followed by a statement, without a semicolon.
         let all = list.cursor();
@@ -51,6 +55,7 @@ impl<'a> BlockReader<'a> {
         Self::run(list, |reader| parts.into_iter().try_for_each(|part| reader.prefixed(part)))
     }
 
+    /// Lets `begin` note the outermost queries, and then reads those and all within them.
     fn run(list: &'a TokenList<'_>, begin: impl FnOnce(&mut Self) -> Result<(), Unknown>) -> Found {
         let mut reader = Self::default();
         let read = check_tokens(list).and_then(|()| begin(&mut reader)).and_then(|()| reader.read_pending());

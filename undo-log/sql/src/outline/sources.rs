@@ -1,4 +1,7 @@
 //! Reads a list of tables: its tables, derived tables and functions, with their aliases, hints and joins.
+//!
+//! Each of them becomes a `Source` of its query block. `is(at, "A B")` on a `Cursor`, which is a run of tokens, tests whether the
+//! token at that index is one of those keywords.
 
 use super::{
     Block, Join, JoinCondition, Source, SourceKind, Unknown,

@@ -38,6 +38,7 @@ pub(super) fn statements(all: Cursor<'_>) -> Vec<Statement> {
     all.statements().into_iter().filter(|_| !all.is_empty()).map(statement).collect()
 }
 
+/// Finds the verb of one statement, behind its parentheses and its WITH clause.
 fn statement(mut tokens: Cursor<'_>) -> Statement {
     if tokens.dialect() == Dialect::MySql {
         tokens = tokens.skip(statement_options(tokens.sql(), tokens.tokens().iter().copied()).unwrap_or(0));

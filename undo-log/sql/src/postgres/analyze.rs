@@ -2,6 +2,9 @@
 //!
 //! Nothing is inferred about rows or tables. The server reports the target table, and its counters of changed
 //! rows reveal any other writes. So a statement that may write, and whose outline has an unknown part, is [`Class::Counted`].
+//!
+//! The *counters* are the server's counts of changed rows for each table. The *outline* is the structure of a statement: its
+//! query blocks, with their tables, conditions and clauses (`crate::outline`).
 
 use super::write::Write;
 use super::{
@@ -163,6 +166,7 @@ fn command(outline: &Outline<'_>, tokens: Cursor<'_>) -> Class {
     }
 }
 
+/// Whether a COMMIT or ROLLBACK has AND CHAIN.
 fn chains(tokens: Cursor<'_>) -> bool {
     tokens.has("CHAIN") && !tokens.has("NO")
 }
@@ -203,6 +207,7 @@ fn counted_if_it_may_call(tokens: Cursor<'_>) -> Class {
     if may_call_writer(tokens) { COUNTED } else { Class::Read }
 }
 
+/// The class of an EXPLAIN. With ANALYZE it runs its statement.
 fn explain(tokens: Cursor<'_>) -> Class {
     let runs =
         tokens.indexes().any(|at| matches!(tokens.lower_name(at).as_deref(), Some("analyze" | "analyse")));
@@ -216,6 +221,7 @@ fn explain(tokens: Cursor<'_>) -> Class {
     }
 }
 
+/// The class of a COPY. One that runs a program or writes a file on the server is unsupported.
 fn copy(outline: &Outline<'_>, tokens: Cursor<'_>) -> Class {
     if tokens.has("PROGRAM") {
         return unsupported("COPY … PROGRAM");

@@ -11,9 +11,11 @@ pub(super) enum Locks {
     Nothing,
     /// Each such read names a table that the routine writes.
     ToWrite,
+    /// Some such read names no table that the routine writes.
     ToRead,
 }
 
+/// Whether a character can be a part of an unquoted name.
 fn in_name(c: char) -> bool {
     !c.is_ascii() || c.is_ascii_alphanumeric() || c == '_'
 }
@@ -54,7 +56,7 @@ pub fn may_choose_names(body: &str) -> bool {
     })
 }
 
-/// Strings count, because the routine may execute them. Comments do not.
+/// How a body uses locking reads. Strings count, because the routine may execute them. Comments do not.
 pub(super) fn locks(body: &str) -> Locks {
     locks_by(body, true)
 }
@@ -105,6 +107,7 @@ pub fn may_search(sql: &str, table: &str) -> bool {
         || !table.chars().all(in_name) && sql.contains(&table)
 }
 
+/// Like [`locks`]. `strings` says whether the contents of strings count.
 fn locks_by(body: &str, strings: bool) -> Locks {
     let mut text = String::new();
     match tokens(body.as_bytes(), true) {
@@ -117,6 +120,8 @@ fn locks_by(body: &str, strings: bool) -> Locks {
         Err(_) => {}
     }
     let text = text.to_ascii_lowercase().replace('"', "").replace(" . ", ".");
+
+    // A locking read is harmless if its own statement writes one of its tables. The worst statement decides.
     let statements: Vec<Statement<'_>> = text.split(';').map(Statement::read).collect();
     let of = |locking: &Statement<'_>| {
         let writes = |other: &Statement<'_>| other.written.iter().any(|table| locking.read.contains(table));
@@ -132,6 +137,7 @@ fn locks_by(body: &str, strings: bool) -> Locks {
 /// The text between two semicolons, with its possible table names.
 #[derive(Default)]
 struct Statement<'t> {
+    /// It has a locking clause on a table, or in dynamic SQL.
     locks: bool,
     read: BTreeSet<&'t str>,
     written: Vec<&'t str>,

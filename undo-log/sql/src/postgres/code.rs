@@ -31,7 +31,7 @@ pub fn code_of_statement(outline: &Outline<'_>) -> Code {
     }
 }
 
-/// `None` if the tokens depend on `standard_conforming_strings`, which the calling session sets.
+/// The tokens of a text. `None` if they depend on `standard_conforming_strings`, which the calling session sets.
 fn tokens_in_any_session(text: String) -> Option<TokenList<'static>> {
     let escaped = text.contains('\\').then(|| token_list(text.clone(), false).ok()).flatten();
     token_list(text, true).ok().filter(|standard| escaped.is_none_or(|escaped| escaped == *standard))

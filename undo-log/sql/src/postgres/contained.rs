@@ -1,4 +1,7 @@
 //! Recognizes a self-contained write: it names one table, that table's columns, and built-in functions and types.
+//!
+//! Such a write runs no code of its own, so on a table without triggers or cascades its RETURNING shows all that it changes. The
+//! proxy then need not read the server's counts of changed rows.
 
 use crate::token::{Cursor, Kind};
 use std::{

@@ -8,7 +8,8 @@ use crate::{
     unsupported::Unsupported,
 };
 
-/// `None` if it is no control statement. Arguments are read as standard strings, so one that would differ is refused.
+/// Parses a control statement. `None` if the tokens are none. Arguments are read as standard strings, so one that would differ is
+/// refused.
 pub(super) fn control(tokens: Cursor<'_>, standard_strings: bool) -> Option<Result<Control, Unsupported>> {
     let control = set_or_call(tokens)?;
     let differs = |at: usize| tokens.spelling(at).starts_with(b"'") && tokens.spelling(at).contains(&b'\\');
@@ -19,6 +20,7 @@ pub(super) fn control(tokens: Cursor<'_>, standard_strings: bool) -> Option<Resu
     Some(control)
 }
 
+/// Parses a SET or RESET of an `atone` setting, or a call of an `atone` function.
 fn set_or_call(tokens: Cursor<'_>) -> Option<Result<Control, Unsupported>> {
     let is_setting =
         |at: &usize| tokens.name(*at).is_some_and(|name| name == "atone") && tokens.is_punct(at + 1, b'.');
@@ -39,7 +41,7 @@ fn set_or_call(tokens: Cursor<'_>) -> Option<Result<Control, Unsupported>> {
     Some(Control::of_call(tokens, call, argument, |alias| alias.name(0)))
 }
 
-/// `SET atone.xid = 'x'`, `SET atone.xid TO DEFAULT`, `RESET atone.xid`.
+/// Parses `SET atone.xid = 'x'`, `SET atone.xid TO DEFAULT` or `RESET atone.xid`. `at` is the index of `atone`.
 fn set(tokens: Cursor<'_>, at: usize) -> Result<Control, Unsupported> {
     if tokens.name(at + 2).as_deref() != Some("xid") {
         return Err(Unsupported::control(
@@ -100,6 +102,7 @@ pub fn control_with_values(control: &Control, values: Values<'_>, standard_strin
     Some(Control { function: control.function, arguments, column: control.column.clone() })
 }
 
+/// The argument after a cast to `bytea`.
 fn as_bytea(argument: Argument) -> Option<Argument> {
     match argument {
         Argument::Text(text) => parse_bytea(text.as_bytes()).map(Argument::Bytes),

@@ -1,4 +1,7 @@
 //! Finds the relations that DDL names, in a statement or in the body of a routine.
+//!
+//! The proxy makes such DDL wait for the undecided branches of those tables, unless it is *additive*, as a new nullable column is
+//! (`crate::alter`).
 
 use super::token_list;
 use crate::{
@@ -30,7 +33,7 @@ pub struct NestedDdl {
 }
 
 impl<'s> Ddl<'s> {
-    /// `None` for any other statement.
+    /// Reads one such statement. `None` for any other.
     pub fn read(text: &'s str) -> Option<Self> {
         let list = token_list(text, true).or_else(|_| token_list(text, false)).ok()?;
         let all = list.cursor();
@@ -59,6 +62,8 @@ impl<'s> Ddl<'s> {
             () if all.part(1..5).has("TRIGGER") || all.is(1, "INDEX UNIQUE") => (1 + all.find("ON")?, false),
             () => return None,
         };
+
+        // Read the relations.
         let mut relations = Vec::new();
         loop {
             while all.is(at, "TABLE IF EXISTS ONLY") {
@@ -94,6 +99,8 @@ impl NestedDdl {
         let has_temporary = lower.split(|c| !in_name(c)).any(|word| word == "temp" || word == "temporary");
         let starts =
             ["alter", "drop", "truncate", "create"].into_iter().flat_map(|word| lower.match_indices(word));
+
+        // Read each possible statement up to its semicolon. After a `%` of `format` or a `||`, its text is computed.
         for (at, _) in starts.filter(|(at, _)| !lower[..*at].ends_with(in_name)) {
             let statement = body[at..].split(';').next().unwrap_or_default();
             let literal = statement.split('%').next().and_then(|s| s.split("||").next()).unwrap_or_default();

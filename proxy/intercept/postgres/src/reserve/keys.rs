@@ -1,4 +1,9 @@
 //! Finds the keys that a statement is expected to lock: in its text and parameters, or by a read without locks.
+//!
+//! For example, `UPDATE t SET n = 0 WHERE id = 7` *gives* its key, so no query is needed. For `WHERE status = 'new'` the proxy
+//! first reads the keys of the matching rows. The session then reserves the keys at the coordinator (see the parent module).
+//!
+//! A row is *hidden* if it met the statement's condition until an undecided change.
 
 use crate::{
     catalog::{backend_of, entry_of, entry_unless_locked},
@@ -46,10 +51,11 @@ pub(crate) struct ExpectedKeys<'a> {
 /// What the keys in a statement say of its rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Named {
-    /// A read would add no key.
+    /// The statement gives all keys of its rows, so a read would add none.
     All,
     /// The statement gives another unique key. The rows' own keys must be read, but no row can be hidden.
     UniqueKey,
+    /// The statement gives no key that limits its rows. They must be read, and some may be hidden.
     Nothing,
 }
 
@@ -114,7 +120,7 @@ impl<'a> ExpectedKeys<'a> {
         Ok(Self { execution, rows, tables: link.plans.on_tables(plan, &entries) })
     }
 
-    /// The keys whose values the statement gives, and how far they go.
+    /// The keys whose values the statement gives, and whether they name all of its rows.
     pub(crate) fn given(&self) -> (Locks, Named) {
         if let Some(sources) = self.tables.key_sources() {
             return self.keys_from(sources);
@@ -125,7 +131,7 @@ impl<'a> ExpectedKeys<'a> {
         (Locks::default(), if is_join { Named::Nothing } else { Named::All })
     }
 
-    /// Fills in the keys of its only table.
+    /// Builds the keys of the statement's only table from the statement's constants and parameters.
     fn keys_from(&self, sources: &KeySources) -> (Locks, Named) {
         let mut locks = Locks::default();
         let Some(entry) = self.tables.only_entry() else { return (locks, Named::All) };
@@ -239,6 +245,8 @@ impl<'a> ExpectedKeys<'a> {
     pub(crate) async fn read(&self, link: &mut Link, txn: &mut Transaction) -> Result<Option<Locks>, Stop> {
         let mut locks = Locks::default();
         let place = Place::before_statement(link);
+
+        // Run the statement's condition as a query that returns the keys of each table.
         let query = self.tables.key_query().filter(|_| self.may_query(place));
         let Some(query) = query.and_then(|query| query.filled(self.execution.statement.values())) else {
             return Ok(None);
@@ -258,6 +266,8 @@ impl<'a> ExpectedKeys<'a> {
             }
             Some(_) | None => side_query_keeping(link, txn, place, &query.sql, &params, wanted).await?,
         };
+
+        // Each table has `ADDED_COLUMNS` columns at the end of a row. The last but one of them holds its record.
         for (from_end, entry) in self.tables.entries().iter().rev().enumerate() {
             let Some(entry) = entry else { continue };
             let record =
@@ -342,6 +352,8 @@ pub(crate) async fn rows_named_by(
     };
     let Ok(table) = &entry.table else { return Ok(None) };
     let is_in_row_key = |part: &KeyPart| table.key.parts.contains(part);
+
+    // The row keys suffice only if the statement can change no other unique or referenced value.
     let needs_no_other_key = match statement.class() {
         // A trigger may assign any column.
         Class::Write(write) if write.verb == Verb::Update => {

@@ -3,6 +3,9 @@
 //! A session that waited for a global lock while holding the row lock would keep the holder's undo from running. So it waits first,
 //! at the coordinator, for the keys that the statement is expected to lock. A reservation is only a place in that queue. The commit
 //! still checks the keys that were really written.
+//!
+//! A row is *hidden* if it met the statement's condition until an undecided change. A `MissCheck` looks for such rows once the
+//! statement has run.
 
 mod enlist;
 mod keys;
@@ -51,7 +54,7 @@ pub(crate) use waiting::{await_keys, timeouts};
 pub(crate) struct Reserved {
     /// The statement is a read with a limit, and no row matched just now.
     pub polls: bool,
-    /// What a write to its table does besides.
+    /// Whether the statement's table may run stored code, such as a trigger or a policy.
     table_code: TableCode,
     /// The rows that it will store, if a query for them has succeeded.
     pub selected: Option<Arc<ProposedRows>>,
@@ -78,7 +81,9 @@ struct Waiting<'a> {
     txn: &'a mut Transaction,
     expected: &'a ExpectedKeys<'a>,
     begun: Instant,
+    /// The statement has a LIMIT.
     has_limit: bool,
+    /// The statement has a LIMIT, and the latest read of its keys found none.
     polls: bool,
 }
 
@@ -90,6 +95,8 @@ pub(crate) async fn reserve(
 ) -> Result<Reserved, Stop> {
     let statement = &execution.statement;
     let mut reserved = Reserved::default();
+
+    // Wait for the rows that the statement's own plan expects.
     let waits = link.can_run()
         && txn.captures(link)
         && link.resource.backend.mode() != Mode::Xa
@@ -99,6 +106,8 @@ pub(crate) async fn reserve(
     if waits && let Some(rows) = statement.plan.expected_rows() {
         reserved = boxed(|| find_and_wait(link, txn, execution, rows)).await?;
     }
+
+    // Wait for the hidden rows of its routines, triggers and views. For EXECUTE, the prepared statement's text counts.
     let executed =
         link.executed_by(statement).filter(|executed| executed.statement.plan.skipped_tables().is_empty());
     let text = executed.as_ref().unwrap_or(execution);
@@ -109,6 +118,8 @@ pub(crate) async fn reserve(
         let searcher = Searcher { execution: text, is_prepared: executed.is_some() };
         reserved.unplanned_rows = Box::pin(unplanned::wait(link, txn, searcher, own)).await?.map(Box::new);
     }
+
+    // A block that keeps its snapshot cannot see the rows that an undo has restored since.
     for check in reserved.own_rows.iter_mut().chain(reserved.unplanned_rows.as_deref_mut()) {
         if link.block.is_explicit()
             && check.may_concern_undo_since(&link.resource.undecided, txn.snapshot_mark)
@@ -119,6 +130,7 @@ pub(crate) async fn reserve(
     link.proceed().map(|()| reserved)
 }
 
+/// Finds the keys that the statement is expected to lock, and waits until they are reserved.
 async fn find_and_wait(
     link: &mut Link,
     txn: &mut Transaction,

@@ -3,6 +3,9 @@
 //! In one database a rollback leaves such a snapshot valid. Here the undo is a later write, which fails the statement or
 //! stays invisible to it. If the client has read nothing yet, the block can begin anew. Otherwise a write or locking read
 //! that may miss a restored row fails with a serialization error.
+//!
+//! A *block* is a transaction between BEGIN and COMMIT. The proxy opens an *internal* one where the client has none. A *mark* is
+//! a moment in the history of undecided branches. `snapshot_mark` is one from before the snapshot.
 
 use crate::{
     error,
@@ -23,11 +26,15 @@ pub(crate) async fn renew_snapshot(link: &mut Link, txn: &mut Transaction) -> Re
     if place == Place::Idle {
         return Ok(true);
     }
+
+    // At READ COMMITTED each statement takes a new snapshot anyway.
     let mark = link.resource.undecided.mark();
     let Some(kept) = read_settings(link, txn, place, KEPT).await?.pop() else {
         txn.snapshot_mark = mark;
         return Ok(true);
     };
+
+    // Otherwise begin the transaction again, if it has done nothing yet. Its portals must then be bound again.
     let may_begin =
         txn.is_at_start(link) && kept.iter().all(Option::is_some) && !link.batch.has_unknown_portals();
     let Some(portals) = link.binds().filter(|_| may_begin) else { return Ok(false) };

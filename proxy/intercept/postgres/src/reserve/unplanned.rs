@@ -1,5 +1,11 @@
 //! The wait for hidden rows of writes whose matching rows cannot be read beforehand: those in routines and triggers, within WITH,
 //! through views, by EXECUTE, and MERGE.
+//!
+//! A row is *hidden* if it met the statement's condition until an undecided change.
+//!
+//! A *search* is one place where a statement, or stored code that it may run, finds a table's rows by a condition. The proxy
+//! collects the searches and resolves their tables in the session. It then waits for the undecided rows that may have matched. A
+//! *namesake* is any table with a search's name, in whichever schema. It stands for a table whose name could not be resolved.
 
 use super::{await_keys, compares_unreadable_column, find_table, renew_snapshot};
 use crate::{
@@ -82,6 +88,7 @@ pub(super) async fn wait(
     let backend = backend_of(&resource);
     let plan = &execution.statement.plan;
 
+    // Find the tables and conditions that the statement may use.
     let found = plan.searches(backend, own).await;
     let on_path = |path: &[String]| plan.searches_on_path(&backend.side_effects(), own, path);
     let uses = uses_in_session(link, txn, searcher, &found, &on_path).await?;
@@ -89,6 +96,7 @@ pub(super) async fn wait(
         return Ok(None);
     }
 
+    // Wait for the holders of the rows that are hidden from those conditions.
     let xid = txn.binding.xid();
     let mut check = MissCheck::of_conditions(uses, xid);
     let locks = check.hidden_now(&resource.undecided, execution).await;
@@ -236,6 +244,7 @@ async fn add_search(
         row_use: search.row_use,
     };
 
+    // Resolve the name. If it is no table that the client can use, decide which tables it may stand for.
     let may_query = may_query_before(link, txn, &execution.statement);
     let Some(entry) = find_table(link, txn, &search.written, may_query).await? else {
         if backend.side_effects().stored_code.may_be_view(search) {
@@ -262,6 +271,8 @@ async fn add_search(
     if search.origin == Origin::CodeWithOwnPath && !search.written.contains('.') {
         uses.namesakes.push(namesakes(Some(entry.name.clone())));
     }
+
+    // Add the table with the search's condition.
     let Some(restriction) = entry.table.as_ref().ok().and_then(|table| search.on(table)) else {
         return Ok(());
     };

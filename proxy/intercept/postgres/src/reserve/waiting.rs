@@ -11,6 +11,7 @@ use atone_proxy_io::wire::postgres::text_at;
 use atone_proxy_isolation::{lock_wait, locks::Locks, reservations::Progress, server_wait::WaitKind};
 use std::time::{Duration, Instant};
 
+/// Reads the three settings that limit a wait.
 const TIMEOUTS: &str = "SELECT pg_catalog.current_setting('atone.lock_wait', true), \
     pg_catalog.current_setting('lock_timeout'), pg_catalog.current_setting('statement_timeout')";
 
@@ -36,6 +37,7 @@ pub(crate) async fn await_keys(
     limit: impl FnOnce(Duration) -> Duration + Send,
     place: Place,
 ) -> Result<bool, Stop> {
+    // Most keys are granted at once. The session's timeouts cost a query, so they are read only if it must wait.
     let cancelled = link.server.cancellable.cancelled();
     let queued = match txn.reservations.reserve(xid, locks, &[]).await {
         Progress::Granted { waited } => return Ok(waited),

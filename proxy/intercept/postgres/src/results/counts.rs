@@ -1,5 +1,8 @@
 //! Compares the server's row counters with the captured rows. A table with further changes is searched at commit, or makes the
 //! branch an XA branch.
+//!
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). The *baseline* is their
+//! reading before the write.
 
 use super::{errors::UNCOUNTED, keys::record_uncaptured, rejection::Rejection, temporary_tables};
 use crate::{
@@ -58,6 +61,8 @@ pub(crate) async fn compare_counts(
         txn.writes.counters.restart_at(counts);
         return Ok(Vec::new());
     };
+
+    // Large objects and, in a global transaction, the system catalogs are handled apart from ordinary tables.
     let all = txn.writes.counters.check(counts, Counters::has_written(rows));
     let mut in_catalogs = Vec::new();
     for uncaptured in &all {
@@ -96,6 +101,8 @@ pub(crate) async fn note_uncaptured(
     if uncaptured.table.starts_with(TEMPORARY_SCHEMA) {
         return Ok(());
     }
+
+    // In a global transaction, the table must be excluded, left to XA, or restorable.
     let refused = |why: &str| ClientError::uncaptured(&uncaptured.table, why);
     if uncaptured.counted < uncaptured.captured {
         let why = format!(
@@ -112,6 +119,8 @@ pub(crate) async fn note_uncaptured(
     }
     entry.restorable().map_err(|why| refused(&why))?;
     let branch = txn.writes.open_branch();
+
+    // Record how many changes the search at commit must find.
     branch.specific.referred.extend(entry.parents.iter().cloned());
     branch.specific.written.insert(uncaptured.oid, entry.name.clone());
     *branch.specific.unexplained.entry(entry.name.clone()).or_default() +=
@@ -120,7 +129,8 @@ pub(crate) async fn note_uncaptured(
     txn.writes.check_row_limit(resource, 0)
 }
 
-/// Makes the branch an XA branch, if the mode calls for it after `rows` rows of this table were changed.
+/// Makes the branch an XA branch, if the mode calls for it after `rows` rows of this table were changed. Returns whether it has
+/// done so.
 pub(crate) fn leaves_to_xa(resource: &Resource, writes: &mut WriteSet, entry: &Entry, rows: usize) -> bool {
     let needed = match resource.backend.mode() {
         Mode::At => false,

@@ -10,19 +10,19 @@ use crate::{
 use atone_proxy_branch::ClientError;
 use atone_proxy_io::wire::postgres::Fault;
 
-/// undefined_column
+/// The SQLSTATE `undefined_column`.
 const UNDEFINED_COLUMN: &str = "42703";
 
-/// undefined_function
+/// The SQLSTATE `undefined_function`.
 const UNDEFINED_FUNCTION: &str = "42883";
 
-/// feature_not_supported
+/// The SQLSTATE `feature_not_supported`.
 const NOT_SUPPORTED: &str = "0A000";
 
 /// The server function that rejects a prepared statement whose result type has changed.
 const REVALIDATION: &str = "RevalidateCachedQuery";
 
-/// Without the counters, capture cannot be proven complete.
+/// What a refusal names if the server keeps no row counters. Without them, capture cannot be proven complete.
 pub(crate) const UNCOUNTED: &str = "a session whose track_counts is off";
 
 /// Puts the right error into the reply, and starts skipping. `unfinished` is the first rewritten statement that has not completed.
@@ -39,6 +39,8 @@ pub(crate) fn explain_error(
         link.statements.stop_sharing();
         link.statements.own.forget_reused();
     }
+
+    // The client's own statement has failed. Its error stays in the reply, unless the proxy's rewriting has caused it.
     if *is_forwarded {
         let failure = match unfinished.filter(|_| txn.binding.is_bound()) {
             // The client has not prepared this statement before, so it would not expect the server's error.
@@ -67,6 +69,8 @@ pub(crate) fn explain_error(
     if ran.writes.is_empty() && txn.targets.confirmation_failed() {
         return;
     }
+
+    // Some of the proxy's queries fail on purpose, to report a read that has written or counters that are off.
     let disproof = disproved(&fault.message).map(error::written_by_read);
     match disproof.or_else(|| says_uncounted(&fault.message).then(|| error::unprotected(UNCOUNTED))) {
         Some(failure) => {

@@ -16,6 +16,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// Rows of a read that other global transactions hold.
 pub(crate) struct LockedRows {
+    /// Each row with its table.
     pub rows: Vec<(Arc<Entry>, Captured)>,
     /// The client's error if they cannot be skipped.
     pub failure: ClientError,

@@ -4,6 +4,9 @@
 //! A write's rows become images (`rows`) or keys (`keys`), and a locking read's are checked for global locks (`locked_rows`). The
 //! counts then show whether anything else has changed (`counts`), and `missed_rows` looks for rows that should have. A failure at any
 //! step replaces the statement's buffered result with an error.
+//!
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). A *probe* is a small
+//! query that confirms which table a name has meant, and a *stamp* does so from within a statement's own rows (`prediction`).
 
 mod counts;
 mod errors;

@@ -19,6 +19,8 @@
 //!
 //! The stamp is the value of `'now'`, which the server evaluates during the analysis. It needs no event trigger and no
 //! privilege. A partitioned table has its version read in each branch.
+//!
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`).
 
 use super::missed_rows::syncs;
 use crate::{

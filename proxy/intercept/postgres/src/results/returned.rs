@@ -1,5 +1,8 @@
 //! Decodes the rows that a rewritten statement returns. Outside a global transaction they have only their key columns, if the table
 //! was known when the statement was rewritten.
+//!
+//! *Folds* are the normalised forms of key values that only the server can compute, such as those under a case-insensitive
+//! collation. Equal values must give the same lock key.
 
 use crate::{catalog::backend_of, link::CapturedRow};
 use atone_proxy_branch::resource::Resource;

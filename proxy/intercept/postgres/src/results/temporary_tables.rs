@@ -45,6 +45,7 @@ pub(crate) fn may_explain(change: &UncapturedChange) -> bool {
 
 /// Fails unless temporary tables explain these changes.
 pub(crate) async fn prove(link: &mut Link, changes: &[UncapturedChange]) -> Result<(), Stop> {
+    // For each changed catalog, build the query for its rows that describe permanent objects.
     let sources = changes
         .iter()
         .filter_map(|change| Some(format!("{} t WHERE {}", change.table, permanent_rows(&change.table)?)));
@@ -52,6 +53,9 @@ pub(crate) async fn prove(link: &mut Link, changes: &[UncapturedChange]) -> Resu
     if sources.is_empty() {
         return Ok(());
     }
+
+    // The service account lists the transactions that have removed such rows. The client's session then checks that none of those
+    // is its own, and that it has added no such row.
     let backend = backend_of(&link.resource);
     let removers = backend.removers(&sources).await?;
     let newest = backend.newest_transaction().await?;

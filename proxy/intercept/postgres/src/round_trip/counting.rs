@@ -1,10 +1,12 @@
-//! When the server's row counters are queried.
+//! Decides when the server's row counters are queried.
 //!
-//! A baseline precedes the first statement that may write unseen, and the counts are read again before anything that would commit
-//! its writes or separate them from later ones. Both queries travel with the client's statements.
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`).
 //!
-//! Counters are read before the first Bind that may write, and at each savepoint. The planner runs functions too, and
-//! counters include undone work.
+//! A *baseline* is their reading before the first statement that may write unseen. The counts are read again before anything that
+//! would commit its writes or separate them from later ones. Both queries travel with the client's statements.
+//!
+//! Counters are read before the first Bind that may write, and at each savepoint. The planner runs functions too, and counters
+//! include undone work.
 
 use super::sending::{report, send, send_statements};
 use crate::{
@@ -125,7 +127,8 @@ pub(crate) async fn check_before(link: &mut Link, txn: &mut Transaction) -> Resu
     }
 }
 
-/// Deferred triggers fire at COMMIT, and must be counted even if the baseline was dropped.
+/// Takes a new baseline before COMMIT if deferred triggers may fire. Their writes must be counted even if the baseline was
+/// dropped.
 pub(crate) async fn count_what_is_deferred(link: &mut Link, txn: &mut Transaction) {
     let fires = |branch: &Branch| {
         !branch.specific.uncaptured.is_empty()

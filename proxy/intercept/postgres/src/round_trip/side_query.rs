@@ -1,5 +1,8 @@
 //! Runs a query with the client's rights and settings, ahead of the client's next statement. It leaves no locks, and
 //! its error does not fail the client's transaction.
+//!
+//! The proxy uses such *side queries* to resolve names, read settings and find the keys that a statement will lock. In a
+//! transaction block the query runs under a savepoint that is rolled back. In an idle session it is a transaction of its own.
 
 use super::sending::send_statements;
 use crate::{
@@ -18,7 +21,9 @@ const CLIENT_ERRORS: [&str; 4] = ["57", "40P01", "55P03", "XX"];
 /// The server's transaction state before the statement.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
+    /// No transaction is open, so the query can be one of its own.
     Idle,
+    /// In a transaction block, where the query can run under a savepoint.
     Block,
     /// In an implicit transaction, which has no savepoints. Only a query that cannot fail may run.
     Implicit,
@@ -70,7 +75,7 @@ pub(crate) async fn side_query(
 pub(crate) struct Extent {
     /// The most rows, or 0 for all.
     pub rows: usize,
-    /// The number of the last columns.
+    /// How many columns to keep, counted from the end of the row.
     pub columns: usize,
 }
 
@@ -204,12 +209,14 @@ async fn run_aside(
     recover(link, pipeline, place, error, place == Place::Idle).await.map(|()| None)
 }
 
+/// Queues the rollback and release of the savepoint, which frees the query's locks.
 fn leave_no_trace(pipeline: &mut Pipeline) {
     SAVEPOINT.roll_back(pipeline);
     SAVEPOINT.release(pipeline);
 }
 
-/// Takes back a query of the proxy that has failed. The client gets the error if that is impossible, or if it is the client's own.
+/// Takes back a query of the proxy that has failed. The client gets the error if that is impossible, or if it is the client's
+/// own. `is_synced`: a Sync has followed the query already.
 async fn recover(
     link: &mut Link,
     mut pipeline: Pipeline,

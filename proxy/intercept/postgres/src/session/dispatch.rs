@@ -1,4 +1,7 @@
 //! Routes a statement, and calls the stages that its route needs. Simple and extended queries take the same path.
+//!
+//! `statement::route` picks the *route* from the statement's class and the session's state: a write, a locking read, transaction
+//! control, one of Atone's commands, a refusal, or a statement that runs unchanged.
 
 use super::{Session, driver::Check};
 use crate::{
@@ -24,6 +27,7 @@ use atone_proxy_io::wire::postgres::{BodyReader, Message};
 use atone_sql::postgres::{Class, Counted};
 
 impl Session {
+    /// Handles the client's Execute message.
     pub(super) async fn on_execute(&mut self, message: &Message) -> Result<(), End> {
         let link = &mut self.link;
         let mut reader = BodyReader(message.body());
@@ -107,6 +111,7 @@ impl Session {
         }
     }
 
+    /// A SELECT … FOR UPDATE or FOR SHARE. If its rows cannot be captured, it runs unchanged, as `otherwise` says.
     async fn locking_read<'a>(
         &mut self,
         otherwise: Unchanged<'_>,
@@ -144,12 +149,16 @@ impl Session {
         if execution.is_simple() {
             count_planning(link, txn, &execution.statement);
         }
+
+        // If the reply needs a check, it is buffered until the check has passed.
         if let Some(kind) = how.check
             && let Some(read) = boxed(|| CheckedRead::begin(link, txn, reads, kind, execution)).await?
         {
             Box::pin(run_watched(link, txn, how.watch, execution)).await?;
             return Ok(read.buffered(link).map_or(Check::None, |read| Check::Reply(Box::new(read))));
         }
+
+        // Otherwise only queue it. A stand-in, which is the same statement kept prepared without its tag, may run in its place.
         let stand_in = if reserved.has_checks() { None } else { StandIn::open(link, txn, execution) };
         link.open(execution);
         run_watched(link, txn, how.watch, execution).await?;
@@ -160,7 +169,8 @@ impl Session {
         Ok(Check::None)
     }
 
-    /// The portal is a cursor declared in SQL, belongs to a read or plain write prepared in SQL, or is unknown to the server too.
+    /// Runs an Execute of a portal that the proxy has not seen bound. The portal is a cursor declared in SQL, belongs to a read
+    /// or plain write prepared in SQL, or is unknown to the server too.
     async fn execute_unknown_portal(&mut self, message: &Message) -> Result<(), Stop> {
         let Self { link, txn, reads, .. } = self;
         link.block.statement_received(BlockRole::Other);

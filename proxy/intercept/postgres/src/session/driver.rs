@@ -37,7 +37,9 @@ pub(super) enum Check<'a> {
     /// Nothing: the statement stays in the queue.
     #[default]
     None,
+    /// The rows that a locking read has locked must have no global lock.
     LockedRows(Box<RepeatableRead<'a>>),
+    /// The buffered reply must not depend on an undecided change.
     Reply(Box<CheckedRead>),
 }
 
@@ -64,12 +66,16 @@ impl Session {
         let link = &mut self.link;
         let statement = &execution.statement;
         self.txn.binding.activity().set_running(statement.plan.clone());
+
+        // A statement that rollbacks have often spoiled takes a turn: its tables are closed to new global transactions.
         let mut turn = Ok(());
         if link.turn.begin_statement(&link.resource.undecided.streaks, statement.plan.clone())
             && link.can_run()
         {
             turn = self.txn.lock_check(link).take_turn().await;
         }
+
+        // Note the statement in the session's state.
         self.txn.statement_begun(statement, None);
         // A further Execute of a portal only fetches more rows.
         let is_new = link.portals.unfetched(&execution.bind.portal).is_none();
@@ -85,6 +91,8 @@ impl Session {
         }
         let values = || (statement.text.get(statement.values().lexed.body.clone()), &execution.bind.values);
         self.txn.binding.write_log.before_run(values);
+
+        // Run it, and report its error if it has one.
         let mut ran = match turn {
             Ok(()) => self.drive(execution, is_new).await,
             Err(stopped) => Err(stopped.into()),
@@ -105,6 +113,8 @@ impl Session {
         Box::pin(report(&mut self.link, &mut self.txn, stop)).await
     }
 
+    /// Runs a statement with the waits and checks that go before and after it. `is_new` is false for a further Execute of a
+    /// portal.
     async fn drive(&mut self, execution: &Execution, is_new: bool) -> Result<(), Stop> {
         let Self { link, txn, reads, .. } = self;
 
@@ -162,7 +172,8 @@ impl Session {
         Ok(())
     }
 
-    /// A check says [`RunVerdict::RunAgain`] only while the budget lasts. After that it fails the statement, or leaves it to the commit.
+    /// Runs the statement until its check passes. A check says [`RunVerdict::RunAgain`] only while the budget lasts. After that
+    /// it fails the statement, or leaves it to the commit.
     async fn run_until_passed<'a>(
         &mut self,
         execution: &'a Execution,

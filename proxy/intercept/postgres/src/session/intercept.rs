@@ -4,6 +4,9 @@
 //! Messages are queued until the client waits for replies (Sync, Flush or Query), and then run in one round
 //! trip with the proxy's own queries. A branch commits at the client's COMMIT, or at the Sync that ends an
 //! implicit transaction.
+//!
+//! A message's `tag` is its type byte, such as `Q` for Query or `S` for Sync. That differs from an *xid tag*, the SQL comment by
+//! which a statement joins a global transaction. A *fence* keeps global transactions out of whole tables.
 
 use super::{
     Session,
@@ -49,6 +52,8 @@ impl Session {
             let Some(message) = message else { continue };
             boxed(|| self.handle(&message)).await?;
             let Self { link, txn, fences, reads, .. } = self;
+
+            // A batch has ended. Return to the relay unless something still needs the proxy.
             if matches!(message.tag, b'S' | b'Q' | b'F') {
                 fences.lift(link).await;
                 txn.targets.refresh_catalog(&link.resource).await;
@@ -75,6 +80,8 @@ impl Session {
     /// The client's next message. `None`: another event was handled instead.
     async fn next_message(&mut self, stop: &CancellationToken) -> Result<Option<Message>, End> {
         let Self { link, txn, .. } = self;
+
+        // Before waiting, send the client what it is owed, and show the session as idle.
         if !link.reply.bytes.is_empty() && link.client.arrived().is_empty() {
             link.flush_reply().await?;
         }
@@ -89,6 +96,8 @@ impl Session {
             let read = link.client.charged_message(limit).await;
             return accept_message(link, read).await.map(Some);
         }
+
+        // Wait for the client. Meanwhile forward the server's notices, and watch for a shutdown or a global rollback.
         let has_notifications = !link.notifications.is_empty();
         tokio::select! {
             biased;
@@ -113,7 +122,7 @@ impl Session {
         }
     }
 
-    /// Handles a message within the binding that its tag calls for.
+    /// Handles one message. If its statement has an xid tag, the session first joins that global transaction.
     async fn handle(&mut self, message: &Message) -> Result<(), End> {
         let tag = message.tag;
         let body = message.body();
@@ -130,6 +139,8 @@ impl Session {
         let syntax = if tag == b'Q' { link.settings.reported_syntax() } else { link.syntax() };
         let known = link.left_by_relay.take();
         let about = &link.subject_of(tag, body, syntax, known);
+
+        // Join the tag's transaction. `Ok(true)` says that the message is a COMMIT or ROLLBACK, which ends the binding.
         let mut joined = Ok(false);
         if !link.skips() && !link.recovery.has_deferred() {
             joined = join_by_tag(link, txn, message, about).await;
@@ -186,6 +197,7 @@ impl Session {
         Ok(())
     }
 
+    /// Runs the checks that precede a message, and passes it to the handler for its type.
     async fn on_message(&mut self, message: &Message, about: &Subject) -> Result<(), End> {
         let tag = message.tag;
         let body = message.body();
@@ -193,6 +205,8 @@ impl Session {
             self.confirm_prediction().await?;
         }
         let Self { link, txn, .. } = self;
+
+        // After an error, messages are skipped until the Sync. An error that was deferred is delivered here.
         if link.skips() && !matches!(tag, b'S' | b'X') {
             return Ok(());
         }
@@ -208,6 +222,8 @@ impl Session {
             return self.refuse_message(message, about, stop).await;
         }
         let Self { link, txn, .. } = self;
+
+        // Note what the message does to the batch, the snapshot and the portals.
         link.batch.message_received(tag);
         if tag == b'P' && link.block.parse_received() {
             txn.snapshot_begins(&link.resource);
@@ -273,6 +289,7 @@ impl Session {
         if matches!(tag, b'Q' | b'F') && !is_skipped { self.on_sync().await } else { Ok(()) }
     }
 
+    /// Handles a fast-path FunctionCall. The proxy cannot capture what it writes, so it is relayed only where that is safe.
     async fn on_function_call(&mut self, message: &Message) -> Result<(), End> {
         let Self { link, txn, reads, .. } = self;
         let large_object_call = LargeObjectCall::of(message.body());

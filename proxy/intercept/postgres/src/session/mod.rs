@@ -40,8 +40,11 @@ const FAREWELL_TIMEOUT: Duration = Duration::from_millis(100);
 pub struct Session {
     link: Link,
     txn: Transaction,
+    /// The state of forwarding bytes.
     relay: Relay,
+    /// The fences that close tables to global transactions while a statement of this session runs.
     fences: Fences,
+    /// What the session needs to check its reads at `read_committed`.
     reads: Reads,
 }
 
@@ -130,8 +133,8 @@ impl Session {
         }
     }
 
-    /// A running statement is cancelled, because the server would notice the closed connection only after it. Its
-    /// client may have half a message, and so gets no error.
+    /// Ends a session that an operator has killed. A running statement is cancelled, because the server would notice the closed
+    /// connection only after it. Its client may have half a message, and so gets no error.
     async fn end_killed(mut self) {
         if self.txn.binding.activity().phase() != Phase::Active {
             let farewell = error::fatal_response(&ClientError::killed());
@@ -142,10 +145,13 @@ impl Session {
         }
     }
 
+    /// One turn of the session loop: a period of interception, or one event of the relay.
     async fn step(&mut self, stop: &CancellationToken) -> Result<(), End> {
         if self.link.resource.backend.note_activity() {
             Box::pin(self.link.resource.backend.wake()).await;
         }
+
+        // Intercept if the next message needs it, and all bytes before it have been forwarded.
         if self.scan_client()? && self.relay.free() == (0, 0) {
             self.drain_relay().await?;
             boxed(|| self.intercept(stop)).await?;
@@ -153,6 +159,8 @@ impl Session {
             self.txn.writes.counters.forget();
             return Ok(());
         }
+
+        // Otherwise relay until something happens.
         let waits = self.relay.pending.is_empty() && self.relay.free() == (0, 0);
         let idle = waits && self.link.block.is_idle();
         if idle {

@@ -1,4 +1,8 @@
 //! The intercepted messages that name a prepared statement: Parse, Bind, Describe and Close.
+//!
+//! Statements that differ only in their xid tag can *share* one statement on the server. The client's name for it is then a
+//! *handle*, which these functions translate. A Parse or Bind is *withheld* if the proxy will send a rewritten statement in its
+//! place at the Execute.
 
 use crate::{
     binding::{answer_bind, placeholder},
@@ -18,6 +22,8 @@ use atone_proxy_io::wire::{
 use atone_sql::{Unsupported, control::Function, postgres::Class};
 use std::sync::Arc;
 
+/// Shares or withholds the statement if possible, and otherwise queues its Parse. A call of an `atone` function is parsed as a
+/// placeholder.
 pub(crate) async fn on_parse(
     link: &mut Link,
     txn: &mut Transaction,
@@ -48,6 +54,7 @@ pub(crate) async fn on_parse(
     Ok(())
 }
 
+/// Records the portal, and queues the Bind unless the proxy withholds it or answers it itself.
 pub(crate) fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message) -> Result<(), End> {
     let mut bind = Bind::read(message.body()).ok_or_else(|| link.violated(MALFORMED))?;
     let is_handle = link.statements.is_handle(&bind.statement);
@@ -61,6 +68,8 @@ pub(crate) fn on_bind(link: &mut Link, txn: &mut Transaction, message: &Message)
         // The Parse was for another statement, and its reply comes first.
         link.send_awaited_parse();
     }
+
+    // Decide whether the server gets this Bind.
     if let Some(delivery) = statement.as_ref().and_then(|read| withhold_read(link, txn, read, &bind)) {
         link.portals.bound(bind, statement, delivery, link.resource.undecided.mark());
         return Ok(());

@@ -26,7 +26,7 @@ const UNCLEAR: &str = "a query with ambiguous string literals, because it or an 
 const QUEUE_LIMIT: usize = 1 << 20;
 
 impl Session {
-    /// `query` is the one that the message is `about`.
+    /// Handles a Query: relays it, refuses it, or runs its statements. `query` is the one that the message is `about`.
     pub(super) async fn on_query(
         &mut self,
         message: &Message,
@@ -73,6 +73,8 @@ impl Session {
     /// Whether the proxy runs the query's statements itself. Otherwise the query is relayed as a whole.
     async fn intercepts(&mut self, query: &Query) -> Result<bool, Stop> {
         let Self { link, txn, reads, .. } = self;
+
+        // A text that is not UTF-8, or cannot be split, is relayed or refused.
         let scope = txn.scope(link);
         match scope {
             _ if std::str::from_utf8(query.raw()).is_ok() => {}
@@ -101,6 +103,8 @@ impl Session {
             }
             .into());
         }
+
+        // Decide whether one of its statements needs the proxy.
         let statements = &query.statements;
         let is_multi = query.statements.len() > 1;
         resolve_query_side_effects(link, txn, statements);
@@ -169,6 +173,7 @@ impl Session {
         written && statements.len() > 1 || statements.iter().any(needs_it)
     }
 
+    /// Runs a query's statements in order, with the transaction blocks that the server would give them.
     async fn run_statements(&mut self, statements: &[Arc<Statement>]) -> Result<(), Stop> {
         let link = &mut self.link;
         let mut blocks = MultiStatement::default();

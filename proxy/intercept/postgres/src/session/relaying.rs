@@ -1,4 +1,7 @@
 //! Relays messages as bytes in both directions, and stops at the first one that the proxy must intercept.
+//!
+//! The proxy only scans the messages in its read buffers, and *releases* them for forwarding. It *follows* what they do to the
+//! session, such as to its transaction block and its prepared statements, so that it can take over at any message.
 
 use super::{Session, prepared::needs_translation};
 use crate::{
@@ -21,6 +24,7 @@ use postgres_protocol::message::frontend;
 const SCAN_LIMIT: usize = 1 << 20;
 
 impl Session {
+    /// Handles an event of the two sockets. The first is the client's, and the second the server's.
     pub(super) fn on_event(&mut self, event: Event) -> Result<(), End> {
         match event {
             Event::FirstReceived => {}
@@ -53,6 +57,8 @@ impl Session {
                 relay.client_sent(tag, length, false);
                 continue;
             }
+
+            // Some messages are intercepted by their type or size alone.
             let has_sql = matches!(tag, b'Q' | b'P' | b'B');
             let is_followed = link.settings.checks_writes || txn.binding.is_local();
             if tag == b'F'
@@ -61,12 +67,16 @@ impl Session {
             {
                 return Ok(true);
             }
+
+            // Wait for the whole message if the proxy must read it.
             let body = arrived.get(HEADER..length).filter(|_| length <= SCAN_LIMIT);
             let names_statement = matches!(tag, b'C' | b'D') && length <= SCAN_LIMIT;
             if body.is_none() && (has_sql || names_statement) {
                 link.client.want(relay.client.free() + length);
                 break;
             }
+
+            // Decide by its statements. If it is relayed, follow what it does.
             let body = body.unwrap_or_default();
             let known = link.left_by_relay.take();
             let about = link.subject_of(tag, body, link.syntax_in_pipeline(), known);
@@ -98,6 +108,8 @@ impl Session {
                 // No remembered statement has a name over the limit.
                 link.statements.close_sent(body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0])));
             }
+
+            // Release it, with the secrets of its xid tags masked.
             link.batch.relayed(tag, link.block.is_idle() && !relay.is_opening_block());
             let opens_block =
                 about.statements().first().is_some_and(|first| first.starts_with(&["BEGIN", "START"]));
@@ -117,6 +129,8 @@ impl Session {
             let arrived = &link.server.packets.arrived()[relay.server.free()..];
             let Some(head) = header(arrived) else { break };
             let (tag, length) = head.map_err(invalid)?;
+
+            // The proxy reads ReadyForQuery, ParameterStatus and notifications, and counts ParseComplete and CloseComplete.
             match (tag, arrived.get(HEADER..length)) {
                 (b'Z' | b'S' | b'A', None) => {
                     link.server.packets.want(relay.server.free() + length);
@@ -140,6 +154,8 @@ impl Session {
                 (b'1' | b'3', _) => link.statements.names_answered(1, false),
                 _ => {}
             }
+
+            // Release the message. After an error, take back the Parse and Close messages that the server will skip.
             let naming = if tag == b'E' { relay.pending.naming() } else { 0 };
             relay.server_sent(tag, length);
             if tag == b'E' {
@@ -155,6 +171,8 @@ impl Session {
             if tag == b'Z' && relay.pending.is_empty() {
                 link.server.is_ready_in(&link.batch, link.block.status());
             }
+
+            // Stop here if the coordinator must learn of DDL before the client gets the reply.
             let ends_ddl = txn.targets.must_announce_ddl() && relay.pending.is_empty();
             if ends_ddl && tag == b'Z' {
                 relay.server.advance(link.server.packets.arrived().len());
@@ -236,6 +254,7 @@ impl Session {
         Ok(())
     }
 
+    /// Waits for one event of the two sockets, and handles it.
     async fn pump(&mut self) -> Result<(), End> {
         let event = duplex(&mut self.link.client, &mut self.link.server.packets, self.relay.free()).await?;
         self.on_event(event)?;
@@ -261,6 +280,7 @@ fn admit_to_relay(
     about: &Subject,
     Arrival { tag, body, rest }: Arrival<'_>,
 ) -> bool {
+    // A transaction's advisory lock may have to wait for its undecided holders.
     if about.statements().iter().any(|statement| statement.plan.traits.takes_transaction_locks)
         && checks_guards(link, txn)
     {
@@ -276,6 +296,8 @@ fn admit_to_relay(
     if matches!(about, Subject::Parse(parsed) if begins_read_by_key(link, parsed, rest)) {
         return false;
     }
+
+    // A write passes only if it needs no lock check.
     let passage = match link.settings.checks_writes {
         true if link.statements.may_write(about, body) => {
             passage_of(link, txn, reads, about, tag, body, rest)

@@ -1,5 +1,9 @@
 //! The end of a batch: a Sync, or the end of a simple Query. An implicit transaction commits here, and the client gets its buffered
 //! replies only afterwards, so that a failed commit can still replace them.
+//!
+//! A *batch* is the messages up to a Sync. A *block* is a transaction between BEGIN and COMMIT. The proxy opens an *internal* one
+//! where the client has none. The *row counters* are the server's counts of changed rows for each table
+//! (`transaction::counters`).
 
 use super::Session;
 use crate::{
@@ -18,8 +22,11 @@ use atone_proxy_config::Mode;
 use atone_proxy_io::wire::postgres::{build, messages};
 
 impl Session {
+    /// Ends the batch. Outside a transaction block, it commits the implicit transaction.
     pub(super) async fn on_sync(&mut self) -> Result<(), End> {
         let Self { link, txn, .. } = self;
+
+        // The Sync may have been sent already, together with an earlier round trip.
         if let Some(status) = link.batch.sync_received().filter(|_| !link.recovery.is_poisoned()) {
             return self.ready(Some(status)).await;
         }
@@ -28,6 +35,8 @@ impl Session {
             release_prediction(link, txn);
             return self.sync().await;
         }
+
+        // The Sync would commit. First fire the deferred triggers and read the row counters, so that all writes are known.
         let commits = |link: &Link| !link.skips() && !link.block.is_explicit();
         if commits(link) && lacks_baseline(link, txn) {
             check_counters(link, txn).await?;
@@ -48,6 +57,8 @@ impl Session {
                 queue_counts(link, txn);
             }
         }
+
+        // Run the queue. If a write had to be queued again, start over.
         if self.confirm_prediction().await? {
             return Box::pin(self.on_sync()).await;
         }
@@ -63,6 +74,8 @@ impl Session {
     /// Commits an implicit transaction that has written.
     async fn commit_at_sync(&mut self, branch: Branch) -> Result<(), End> {
         let Self { link, txn, .. } = self;
+
+        // Hold the results back during the commit. After a lock conflict the batch may run again.
         let complete = link.reply.complete;
         let results = link.reply.take();
         let committed = commit_writes(link, txn, branch, None).await?;
@@ -100,6 +113,8 @@ impl Session {
     /// Sends the Sync, with the COMMIT of an internal block before it.
     async fn sync(&mut self) -> Result<(), End> {
         let Self { link, txn, .. } = self;
+
+        // Send the queue with the Sync, and record the results.
         if link.block.is_internal() && !link.skips() {
             link.pipeline.command("COMMIT", ReplyAction::Commits);
         }
@@ -118,6 +133,8 @@ impl Session {
             return Box::pin(self.on_sync()).await;
         }
         let link = &mut self.link;
+
+        // Clean up after a failure, and run the batch again if that is due.
         if link.recovery.is_poisoned() {
             link.pipeline.sync();
             status = link.run_internal().await?.ready;
@@ -190,8 +207,8 @@ impl Session {
     }
 }
 
-/// Drops the results from the reply, before the `error` of a failed commit. The messages before the first result stay, because clients
-/// remember a ParseComplete.
+/// Drops the results from the reply, before the `error` of a failed commit. The messages before the first result stay, because
+/// clients remember a ParseComplete.
 fn retract_results(link: &mut Link, error: &[u8]) {
     let before = messages(&link.reply.bytes)
         .take_while(|(tag, _)| !link.batch.is_query() && b"123tTnNSA".contains(tag));

@@ -1,4 +1,7 @@
 //! Whether an UPDATE only adds to declared counters, so that it takes counter locks instead of exclusive ones.
+//!
+//! For example, `UPDATE stock SET sold = sold + 1` on a column that the configuration declares a counter. Several global
+//! transactions can hold a counter lock on one row, since their additions can be undone in any order.
 
 use super::execution::Execution;
 use atone_proxy_database::{Backend, Entry};
@@ -6,11 +9,13 @@ use atone_sql::counter::sign_of;
 use atone_undo_log::images::postgres::Argument;
 use std::cmp::Ordering;
 
-/// The OIDs of an inferred type, `int8`, `int2`, `int4` and `numeric`.
+/// The OID that stands for a type which the server infers.
 const INFERRED: u32 = 0;
 
+/// The OIDs of `int8`, `int2` and `int4`.
 const INTEGERS: [u32; 3] = [20, 21, 23];
 
+/// The OID of `numeric`.
 const NUMERIC: u32 = 1700;
 
 pub(crate) fn is_counter_update(backend: &Backend, entry: &Entry, execution: &Execution) -> bool {
@@ -22,6 +27,8 @@ pub(crate) fn is_counter_update(backend: &Backend, entry: &Entry, execution: &Ex
     backend.counters().is_counter_update(entry, assignments)
 }
 
+/// Whether a value is positive or negative. In binary format, an integer shows that in its first bit, and a `numeric` in its
+/// fifth byte.
 fn sign(Argument { kind, binary, value }: Argument<'_>) -> Option<Ordering> {
     match value[..] {
         _ if !binary => sign_of(&value),

@@ -95,6 +95,7 @@ impl Constants for Execution {
 pub(crate) struct Param {
     /// The type's OID, or 0 if the server infers it.
     pub kind: u32,
+    /// 0 for text format, and 1 for binary.
     pub format: u16,
     pub value: Option<Vec<u8>>,
 }

@@ -19,6 +19,9 @@
 //! insert, takes the same path. Its plan is built from its own text, and is dropped with it.
 //!
 //! A [`Subject`] holds the statements that one message is about. The relay and the intercepting loop both decide by it.
+//!
+//! A *tag* is the comment that carries an xid. A *template* is a statement's text with a marker, such as `$1`, in place of each
+//! literal.
 
 mod counter_update;
 mod execution;

@@ -64,6 +64,7 @@ impl Query {
         let lexed = Lexed::of(&text, tokens, Dialect::POSTGRES);
         let parts = splitter.map(Splitter::finish).unwrap_or_default();
 
+        // A text with one statement, or one that cannot be split, stays whole.
         let error = if syntax.strings == Strings::Unknown && split_depends_on_strings(&text) {
             Some(SplitError::Ambiguous)
         } else {

@@ -2,6 +2,9 @@
 //!
 //! In a global transaction a statement is a read, is protected, or is refused. A local statement is checked for global locks where
 //! that is possible, and otherwise runs as it is.
+//!
+//! A *local* statement is one outside a global transaction. The *row counters* are the server's counts of changed rows for each
+//! table (`transaction::counters`). A *fence* keeps global transactions out of whole tables.
 
 use super::text::Statement;
 use atone_sql::postgres::SessionObject;
@@ -129,6 +132,7 @@ pub(crate) enum Command<'a> {
     Release(&'a str),
 }
 
+/// The route of a statement in this situation. The order of the cases matters: the first that fits decides.
 pub(crate) fn route(statement: &Statement, now: Situation) -> Route<'_> {
     let unchanged = |watch| Unchanged { watch, check: now.check_of(statement) };
     let is_local = now.scope == Scope::Local;
@@ -201,6 +205,7 @@ impl Situation {
             && (statement.locks_within() && !is_fenced || locks && statement.gives_rows())
     }
 
+    /// The check that must pass before the client gets the statement's reply, if any.
     fn check_of(self, statement: &Statement) -> Option<ReadCheckKind> {
         match self.locks_opaquely(statement) {
             true => Some(ReadCheckKind::Holders),

@@ -1,4 +1,6 @@
 //! The statements that one of the client's messages is about.
+//!
+//! The relay reads a message once to decide whether to intercept it. The intercepting loop then reuses that `Subject`.
 
 use super::{
     plan::{BlockRole, Plans},
@@ -12,6 +14,7 @@ use atone_sql::{
 };
 use std::sync::Arc;
 
+/// The statements of a Query or Parse, or the one that a Bind names.
 pub(crate) enum Subject {
     Query(Query),
     Parse(Parsed),

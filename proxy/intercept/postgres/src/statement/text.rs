@@ -1,4 +1,8 @@
 //! One statement as the client has sent it: its text, its tag, its values and its plan.
+//!
+//! A *tag* is the comment that carries an xid. The *plan* is the analysis that all statements with the same template share
+//! (`super::plan`). A *template* is the text with a *marker*, such as `$1`, in place of each literal. The *values* are what this
+//! statement has at those markers.
 
 use super::plan::{Plan, Plans, Strings, names_followed_setting};
 use atone_protocol::activity::truncate;
@@ -78,6 +82,7 @@ pub(crate) struct Statement {
     pub plan: Arc<Plan>,
     /// Where its values and comments are.
     lexed: Lexed,
+    /// The xids in its comments, and its assignments to `atone.xid`.
     carried: Carried,
     /// For a control statement: the plan's class, with this statement's arguments.
     control: Option<Box<Class>>,

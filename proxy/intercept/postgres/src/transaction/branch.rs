@@ -1,4 +1,7 @@
 //! What only a PostgreSQL session knows of its branch.
+//!
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). A change is *uncaptured*
+//! if no statement has returned its row. The commit then searches the table for it.
 
 use super::counted_writes::{LargeObjectWrites, RowVersions};
 use atone_protocol::LockKey;
@@ -127,6 +130,7 @@ pub(crate) fn add_returned_rows(branch: &mut Branch, table: usize, rows: Vec<Row
             .is_some_and(|table| new || has_triggers || table.assigns_references(&write.assigned));
     branch.may_change_references |= may_change_references && rows.iter().any(|row| !row.old.is_known());
 
+    // Add the rows. `linked` says that a row's change may concern a foreign key.
     branch.bytes += rows.iter().map(RowImages::size).sum::<usize>();
     branch.specific.statements += 1;
     let statement = branch.specific.statements;

@@ -1,4 +1,6 @@
 //! What is known of a PostgreSQL transaction's writes only by their number.
+//!
+//! The server's row counters say how many rows of a table have changed, but not which.
 
 use std::collections::BTreeSet;
 

@@ -8,6 +8,9 @@
 //! those of the tables that its triggers and cascades can reach.
 //!
 //! Foreign tables have no counts, so a write to one is detected by its table lock.
+//!
+//! The *baseline* is a reading of the counts from before the writes. Each later reading is compared with it and with the rows
+//! that statements have returned. A difference is an *uncaptured change*, such as a trigger's.
 
 use super::counted_writes::RowVersions;
 use crate::catalog::FIRST_USER_OID;
@@ -98,7 +101,8 @@ pub(crate) const BASELINE_OF_SOME: &str = concat!(
 /// Like [`COUNTS`], for some tables.
 pub(crate) const COUNTS_OF_SOME: &str = concat!(counts_from!(), changed_among!());
 
-/// Fails with an error that names a table, if anything changed since the baseline.
+/// Fails with an error that names a table, if anything changed since the baseline. The error is that of casting the text `changed
+/// [table]` to an integer.
 pub(crate) const PROOF: &str = concat!(
     "SELECT (SELECT CASE WHEN pg_catalog.current_setting('track_counts') <> 'on' THEN 'uncounted' \
      WHEN pg_catalog.count(*) = 0 THEN '0' ELSE 'changed [' || pg_catalog.min(name) || ']' END FROM ",
@@ -124,12 +128,14 @@ pub(crate) type Counts = BTreeMap<u32, (String, Count)>;
 /// The numbers of changed rows in one table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Count {
+    /// The inserted, updated and deleted rows together.
     rows: u64,
     updated: u64,
     deleted: u64,
 }
 
 impl Count {
+    /// Reads `rows:updated:deleted`.
     fn parse(text: &str) -> Option<Self> {
         let mut numbers = text.split(':').map(|number| number.parse().ok());
         Some(Self { rows: numbers.next()??, updated: numbers.next()??, deleted: numbers.next()?? })
@@ -226,9 +232,11 @@ pub(crate) struct Counters {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UncapturedChange {
     pub oid: u32,
-    /// `schema.table`
+    /// The table's name, as `schema.table`.
     pub table: String,
+    /// The rows that statements have returned since the baseline.
     pub captured: u64,
+    /// The rows that the server has counted since the baseline.
     pub counted: u64,
     /// The versions that the counted rows stand for.
     pub versions: RowVersions,
@@ -391,6 +399,8 @@ impl Counters {
                 let earlier = before.get(oid).map(|(_, count)| *count).unwrap_or_default();
                 changes.push((*oid, table.clone(), now.since(earlier)));
             }
+
+            // Compare each table's count with its captured rows.
             for (oid, table, count) in changes {
                 let captured = self.captured.remove(&oid).unwrap_or_default().rows;
                 let versions = count.versions();

@@ -68,6 +68,7 @@ impl LargeObjectCall {
 
 /// The arguments of a FunctionCall, if they are two integers of four bytes in binary format.
 fn two_integers(after_function: &[u8]) -> Option<[u32; 2]> {
+    // The body has the number of formats, the formats, the number of arguments, and each argument after its length.
     let (count, rest) = after_function.split_first_chunk::<2>()?;
     let (formats, rest) = rest.split_at_checked(2 * usize::from(u16::from_be_bytes(*count)))?;
     let is_binary = !formats.is_empty() && formats.chunks(2).all(|format| format == [0, 1]);

@@ -3,6 +3,9 @@
 //! A mark is an advisory lock on (hash of the xid XOR kind, table). The kind is 0 for inserts, -1 for updates, -2 for deletes, and the
 //! column's number for an assigned key column. The prepared transaction keeps these locks until its end, so every proxy sees them,
 //! also after a restart of the server.
+//!
+//! A prepared branch's changes are invisible until the decision. The marks let a later statement of the same global transaction
+//! fail instead of silently missing them (`results::missed_rows`).
 
 use crate::statement::Param;
 use atone_protocol::Xid;
@@ -58,6 +61,7 @@ pub(crate) struct Marks {
 }
 
 impl Marks {
+    /// Notes the columns that a statement assigns.
     pub(crate) fn note_statement(&mut self, class: &Class) {
         self.opaque |= matches!(class, Class::Counted(_));
         if let Class::Write(write) = class {
@@ -65,6 +69,7 @@ impl Marks {
         }
     }
 
+    /// Notes that a trigger or function may have assigned any column.
     pub(crate) fn note_opaque(&mut self) {
         self.opaque = true;
     }
@@ -101,7 +106,7 @@ impl Marks {
     }
 }
 
-/// Every account can read the lock keys, so they must not reveal the xid.
+/// The hash of an xid in the marks. Every account can read the lock keys, so they must not reveal the xid.
 fn lock_class(xid: Xid) -> [u8; 4] {
     let hash = Sha256::digest(xid.as_u128().to_be_bytes());
     std::array::from_fn(|at| hash[at])

@@ -2,6 +2,9 @@
 //!
 //! Three sources make up the [`WriteSet`]: the rows that rewritten statements return, the server's row counters, and the statements
 //! that are still queued. In a global transaction it becomes a branch. Outside one only its keys are kept, for the lock check.
+//!
+//! The *row counters* are the server's counts of changed rows for each table (`transaction::counters`). A *block* is a
+//! transaction between BEGIN and COMMIT. The proxy opens an *internal* one where the client has none.
 
 mod branch;
 mod budget;
@@ -62,12 +65,16 @@ const ADVISORY: &str =
 
 pub(super) use targets::{plain, readable};
 
+/// The state of the session's open local transaction, and what the session keeps from one to the next.
 pub(crate) struct Transaction {
+    /// The global transaction that the session has joined, if any.
     pub binding: Binding,
     pub writes: WriteSet,
+    /// Its places in the coordinator's lock queues.
     pub reservations: Reservations,
     /// What the table names in writes resolve to.
     pub targets: Targets,
+    /// Its writes that have run without a lock check.
     pub unchecked: UncheckedWrites,
     pub reads: ReadSettings,
     /// The moment before the snapshot of the client's block. It matters at REPEATABLE READ and SERIALIZABLE.
@@ -115,7 +122,7 @@ impl Transaction {
         self.binding.write_log.statement_begun(self.binding.joined().or(tagged), statement.plan.clone());
     }
 
-    /// Records a write or locking read.
+    /// Records a write or locking read, for operators to see.
     pub(crate) fn show_statement(&self, statement: &Statement) {
         let is_new = self.binding.write_log.note_write(self.binding.is_bound());
         if let Some(xid) = self.binding.xid() {

@@ -2,6 +2,8 @@
 //!
 //! The server does not report those settings, so a session's [`NameContext`] follows the statements that assign them. Whenever a value
 //! is in doubt, the context gets a key that no session has had before. Nothing is cached under that key, so the server is asked.
+//!
+//! A *plain* table is one whose rows the client may read through RETURNING, and that has no rules or policies.
 
 use super::name_changes::{Change, Lifetime, Setting, Value, hashed};
 use atone_proxy_io::wire::postgres::startup::Startup;
@@ -55,7 +57,9 @@ pub(crate) struct NameContext {
 /// The values of one setting. Each is a hash or a [`unique`] number, or 0 for the initial value.
 #[derive(Clone, Copy, Default)]
 struct State {
+    /// The value in effect.
     current: u64,
+    /// The value once the open transaction has committed. It differs after `SET LOCAL`.
     after_commit: u64,
     /// The longest lifetime among the changes that a rollback may still revert.
     revertible: Option<Lifetime>,
@@ -150,6 +154,7 @@ impl NameContext {
         self.has_changes = false;
     }
 
+    /// Applies a change to every setting, unless none was assigned since the session was last idle.
     fn update(&mut self, change: impl Fn(&mut State)) {
         if self.has_changes {
             self.settings.iter_mut().for_each(change);

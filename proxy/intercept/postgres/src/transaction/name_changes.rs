@@ -1,6 +1,9 @@
 //! Reads what a statement assigns to the settings that decide what a table's name means.
 //!
 //! A value is known only if the statement gives it as a literal or a parameter, and assigns it unconditionally.
+//!
+//! For example, after `SET search_path = tenant7` the name `orders` may mean another table. `name_cache` uses these changes to
+//! tell which cached names still hold.
 
 use atone_sql::{
     postgres::{may_choose_names, token_list},
@@ -70,6 +73,7 @@ pub(crate) fn hashed(what: impl Hash) -> u64 {
     hasher.finish()
 }
 
+/// Changes that give each of these settings this value for the rest of the connection.
 fn for_session(settings: &[Setting], value: Value) -> Vec<Change> {
     settings.iter().map(|&setting| Change { setting, value, lifetime: Lifetime::Connection }).collect()
 }

@@ -25,6 +25,7 @@ pub(crate) struct NamedWrites(BTreeMap<String, Written>);
 #[derive(Default)]
 struct Written {
     locks: Locks,
+    /// The row versions that the reported row counts stand for.
     versions: RowVersions,
 }
 

@@ -1,4 +1,10 @@
 //! What the table names in a session's writes resolve to. Only a *plain* table's rows can be captured with RETURNING.
+//!
+//! A table is plain if the client may read it, and it has no rules and no policies that apply. The proxy knows three things of a
+//! name, from the most certain to the least:
+//! - A *resolution* is the server's recent answer to this session.
+//! - A *prediction* is another session's resolution. A query that precedes the write confirms it.
+//! - A *guess* is never confirmed. It serves where a wrong table does no harm, as for reservations.
 
 use super::{
     name_cache::{NameCache, NameContext, Resolution},
@@ -81,11 +87,13 @@ pub(crate) struct Targets {
     context: NameContext,
     /// A statement that was prepared in SQL may change the context.
     has_prepared_change: bool,
+    /// The session's own resolutions, each with its time.
     known: Cache<String, (Target, Instant)>,
     /// The table that each name meant when the session last wrote or locked it in a global transaction.
     pub written: Cache<String, u32>,
     /// The names in `written` may hold only until the transaction ends.
     written_expires: bool,
+    /// The schema versions that the session has read for its tables.
     pub versions: Versions,
     pub search_path: Option<SearchPath>,
     /// The session has set `atone.lock_wait` at some time.
@@ -403,7 +411,7 @@ impl Targets {
     }
 }
 
-/// Keys must arrive in UTF-8, and a name with a database prefix cannot be resolved.
+/// Whether a name can be that of a plain table. Keys must arrive in UTF-8, and a name with a database prefix cannot be resolved.
 pub(crate) fn may_be_plain(link: &Link, name: &str) -> bool {
     link.uses_utf8() && name.matches('.').count() < 2
 }

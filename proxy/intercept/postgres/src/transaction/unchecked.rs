@@ -2,14 +2,16 @@
 //!
 //! The relay forwards messages ahead of their replies. So each write is stored with the number of ReadyForQuery messages that still
 //! belong to earlier statements.
+//!
+//! A write is *admitted* if it may skip the check because no global transaction has used its tables lately.
 
 use atone_proxy_isolation::enlistment::Unchecked;
 
 #[derive(Default)]
 pub(crate) struct UncheckedWrites {
-    /// The last one of the open local transaction.
+    /// For the last such write of the open local transaction: the number of ReadyForQuery messages that precede its own.
     latest: Option<usize>,
-    /// The admissions of those that the server may still be running.
+    /// The admissions of the writes that the server may still be running, each with that number.
     admitted: Vec<(Unchecked, usize)>,
 }
 

@@ -2,6 +2,10 @@
 //!
 //! A stamp is the start time of the transaction in which the server analysed the statement. So two analyses in one transaction give
 //! the same stamp, although the table may have changed between them. A version is therefore kept only if it was read after the last.
+//!
+//! The server analyses a prepared statement again after DDL on its table. So while a statement returns the same stamp, the proxy
+//! need not read the table's version again. A *probe* is a small prepared query that exists only to return such a stamp
+//! (`results::prediction`).
 
 use atone_proxy_database::Version;
 use quick_cache::unsync::Cache;

@@ -1,4 +1,7 @@
 //! What the open local transaction has written, as far as the proxy knows.
+//!
+//! The proxy may *predict* a statement's table from the session's last use of its name. A *stamp* in the statement's rows, or a
+//! small *probe* query, then confirms that (`results::prediction`).
 
 use super::{
     branch::{Branch, may_need_search},
@@ -61,7 +64,7 @@ pub(crate) struct PendingCheck {
     pub rows: MissedRows,
 }
 
-/// The rows that it may have missed.
+/// The rows that a statement may have missed. `results::missed_rows` has the checks.
 pub(crate) enum MissedRows {
     SkippedInserts {
         /// The moment before it ran.
@@ -69,8 +72,11 @@ pub(crate) enum MissedRows {
         /// The statement's rows, if a query computes them and that query has just run without an error.
         selected: Option<Arc<ProposedRows>>,
     },
+    /// Rows of its own table that a prepared XA branch of the same global transaction has written.
     Prepared,
+    /// Such rows in the tables that its joins, subqueries or triggers read.
     IndirectReads,
+    /// Rows that met its condition until an undecided change.
     Hidden(Box<MissCheck>),
     /// The statement is a local write that does not return the keys which it names.
     Named(Box<NamedRows>, Verb),
@@ -80,6 +86,7 @@ pub(crate) enum MissedRows {
 
 #[derive(Default)]
 pub(crate) struct WriteSet {
+    /// The queued statements that will return rows, in order.
     pub running: Vec<Running>,
     pub to_check: Vec<PendingCheck>,
     /// If a statement in the queue may store rows: the moment before the first, for the check of a duplicate-key error.
@@ -92,6 +99,7 @@ pub(crate) struct WriteSet {
     pub counters: Counters,
     /// The values in the statements that have run with those counters.
     mentioned: MentionedValues,
+    /// The local writes that name their rows by key, but cannot return them.
     pub named: NamedWrites,
     pub large_objects: LargeObjectWrites,
     /// The COMMIT that is about to run has AND CHAIN.

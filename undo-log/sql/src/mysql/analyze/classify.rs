@@ -151,6 +151,7 @@ fn command(tokens: Cursor<'_>, mode: SqlMode) -> Class {
     }
 }
 
+/// The class of a query. It is a read unless it writes a file.
 fn read(tokens: Cursor<'_>) -> Class {
     if tokens.has_phrase("INTO OUTFILE|DUMPFILE") {
         return unsupported("SELECT … INTO a file (run it outside the global transaction)");
@@ -196,6 +197,7 @@ fn savepoint(statement: &str, name: Cursor<'_>, class: fn(String) -> Class) -> C
     }
 }
 
+/// The class of a SET statement. One that commits or changes the whole server is unsupported.
 fn set(tokens: Cursor<'_>, mode: SqlMode) -> Class {
     if tokens.is(1, "STATEMENT") {
         return unsupported(
@@ -216,6 +218,7 @@ fn set(tokens: Cursor<'_>, mode: SqlMode) -> Class {
         ));
     }
 
+    // The proxy must know the new value of autocommit, so that must be a constant.
     let expression = || unsupported("SET autocommit to an expression (use 0 or 1)");
     let value = match Vec::from_iter(assignments.into_iter().filter_map(value_for_autocommit))[..] {
         [] => return Class::Set,

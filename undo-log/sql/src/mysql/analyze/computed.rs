@@ -2,6 +2,8 @@
 //!
 //! Safety does not depend on this check: the proxy looks up the rows at the evaluated keys and counts them.
 //! The check only refuses earlier, with a clearer message.
+//!
+//! An example is `UPDATE t SET id = id + 100`. The proxy must know the new keys to read the after images.
 
 use super::{
     Value,

@@ -11,7 +11,7 @@ use crate::{
     unsupported::Unsupported,
 };
 
-/// None if it is not a control statement.
+/// Parses a statement that names an `atone` function or `@atone_xid`. `None` if it is not a control statement.
 pub(super) fn control(tokens: Cursor<'_>, mode: SqlMode) -> Option<Result<Control, Unsupported>> {
     let is_ours = |at: usize| Function::named(tokens.spelling(at)).is_some() || is_variable(tokens, at);
     let at = tokens.indexes().find(|at| is_ours(*at))?;
@@ -48,6 +48,7 @@ fn is_variable(tokens: Cursor<'_>, at: usize) -> bool {
     tokens.kind(at) == Some(Kind::Variable) && plain.map(u8::to_ascii_lowercase).eq(*b"@atone_xid")
 }
 
+/// Parses `SET @atone_xid = value`, also with `:=`. `at` is the index of the variable.
 fn set(tokens: Cursor<'_>, at: usize) -> Result<Control, Unsupported> {
     const WRONG: &str =
         "SET @atone_xid with anything but one literal, '', NULL or ? (and nothing else in the statement)";
@@ -115,6 +116,7 @@ fn bytes(sql: &[u8], mode: SqlMode, token: &Token) -> Option<Vec<u8>> {
     }
 }
 
+/// Reads a string without escapes, a number, NULL or a parameter. `params` counts the parameters so far.
 fn argument(sql: &[u8], token: &Token, params: &mut usize) -> Option<Argument> {
     match token.kind {
         Kind::String => string(token.text(sql)).map(Argument::Text),

@@ -25,6 +25,7 @@ use sqlparser::{
     parser::{Parser, ParserError},
 };
 
+/// Fails unless sqlparser reads the write as the proxy's own analysis has.
 pub(super) fn confirm(outline: &Outline<'_>, block: &Block, write: &Write) -> Result<(), Unsupported> {
     let tokens = outline.part(&block.span);
     let whole = if is_small(tokens) { read(tokens, &[]).ok() } else { None };
@@ -46,12 +47,13 @@ pub(super) fn confirm(outline: &Outline<'_>, block: &Block, write: &Write) -> Re
     agreed.then_some(()).ok_or_else(|| Unsupported::new("a statement with ambiguous syntax"))
 }
 
-/// Parses a small statement, or the skeleton of any.
+/// Parses the statement with sqlparser, after replacing the `omitted` parts.
 pub(super) fn read(tokens: Cursor<'_>, omitted: &[Omission]) -> Result<Vec<Statement>, ParserError> {
     let plain = respell(tokens, omitted);
     Parser::new(&MySqlDialect {}).with_recursion_limit(200).try_with_sql(&plain)?.parse_statements()
 }
 
+/// The text for sqlparser. Each literal becomes `'s'` or `1`, and each `omitted` part becomes its replacement.
 fn respell(tokens: Cursor<'_>, omitted: &[Omission]) -> String {
     let mut plain = String::new();
     let mut omitted = omitted.iter().peekable();

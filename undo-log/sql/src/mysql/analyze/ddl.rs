@@ -1,4 +1,7 @@
 //! Finds the tables that a DDL statement truncates, drops, renames, alters, indexes or references.
+//!
+//! The statement *takes* those tables: afterwards an undo might not find its rows, or might not fit them. So the proxy makes it
+//! wait for their undecided branches. *Additive* DDL, such as a new nullable column, is the exception (`crate::alter`).
 
 use super::TableName;
 use crate::{

@@ -1,4 +1,7 @@
-//! Constructs that are not allowed inside a captured write.
+//! Refuses the constructs that would make the capture of a write wrong.
+//!
+//! The proxy captures a write with *image queries*, which select its rows before and after it. The *outline* is the structure of
+//! a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
 
 use super::names::TableName;
 use crate::{
@@ -6,7 +9,7 @@ use crate::{
     unsupported::Unsupported,
 };
 
-/// `write` is the statement's own block, and `table` its target.
+/// Fails if the write has such a construct. `write` is the statement's own block, and `table` its target.
 pub(super) fn refuse_forbidden(
     outline: &Outline<'_>,
     blocks: &[Block],

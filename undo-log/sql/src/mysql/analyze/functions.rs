@@ -63,7 +63,7 @@ pub fn variables_in(sql: &[u8], mode: SqlMode) -> impl Iterator<Item = String> {
     names.filter(|name| !name.starts_with("@@"))
 }
 
-/// Appends a name. Duplicates are removed whenever the list gets long.
+/// Appends a name. Duplicates are removed whenever the list gets long. `None` if there are too many distinct names.
 fn add(names: &mut Vec<String>, name: String) -> Option<()> {
     names.push(name);
     if names.len() == 2 * MAX_NAMES {
@@ -89,6 +89,7 @@ fn in_lower_case(list: &str) -> HashSet<String> {
     list.split_ascii_whitespace().map(str::to_ascii_lowercase).collect()
 }
 
+/// Whether a name is among the words of a list, in any case.
 pub(super) fn listed(list: &str, name: &str) -> bool {
     list.split_ascii_whitespace().any(|word| word.eq_ignore_ascii_case(name))
 }
@@ -99,6 +100,7 @@ const RESERVED: &str = "ALL AND AS BETWEEN BY CASE COLUMNS CROSS DISTINCT DIV EL
     RLIKE SELECT SET STRAIGHT_JOIN THEN UNION UNIQUE UPDATE USE USING VALUES WHEN WHERE WITH XOR CHAR CHARACTER \
     DECIMAL VARCHAR BINARY VARBINARY INT BIGINT FLOAT DOUBLE EXCEPT INTERSECT LATERAL JSON_TABLE";
 
+/// The functions that every supported server has built in.
 const BUILTIN: &str = "ROW_NUMBER RANK DENSE_RANK LAG LEAD NTILE FIRST_VALUE LAST_VALUE NTH_VALUE CUME_DIST \
     PERCENT_RANK ABS ACOS ADDDATE ADDTIME AES_DECRYPT AES_ENCRYPT ASCII ASIN ATAN ATAN2 AVG BIN BIT_AND BIT_COUNT \
     BIT_LENGTH BIT_OR BIT_XOR CAST CEIL CEILING CHAR_LENGTH CHARACTER_LENGTH CHARSET COALESCE COLLATION COMPRESS \

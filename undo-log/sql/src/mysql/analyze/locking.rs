@@ -101,6 +101,7 @@ pub struct KnownFunctions<'a> {
     pub others: &'a [String],
 }
 
+/// The functions that merge several rows into one.
 const AGGREGATES: &str = "COUNT SUM MIN MAX AVG GROUP_CONCAT BIT_AND BIT_OR BIT_XOR STD STDDEV STDDEV_POP STDDEV_SAMP VAR_POP \
     VAR_SAMP VARIANCE JSON_ARRAYAGG JSON_OBJECTAGG ANY_VALUE ST_COLLECT";
 
@@ -140,6 +141,7 @@ fn plain_statement<'o>(outline: &'o Outline<'_>) -> Option<&'o Block> {
     (is_copyable && block.verb == Verb::Select).then_some(block)
 }
 
+/// Analyzes a SELECT with one locking clause. `None` if no query for its keys can be made from its text.
 fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> Option<Locking> {
     let [clause] = &block.locking[..] else { return None };
     let from = block.clause(ClauseKind::From)?;
@@ -192,6 +194,7 @@ fn locking(outline: &Outline<'_>, block: &Block, known: KnownFunctions<'_>) -> O
         return None;
     }
 
+    // Describe the read. One that merges rows cannot be restricted to the locked keys, so its rows must not vary.
     let conditions = outline.part(&(from.span.start..filter.unwrap_or(from).span.end));
     let reads_clock = conditions.indexes().any(|at| is_clock(conditions, at));
     let merges_rows = outline.part(&block.modifiers).has("DISTINCT DISTINCTROW")

@@ -11,6 +11,7 @@ use crate::{
     token::{Cursor, Kind},
 };
 
+/// This and the next two are the reasons for an error. Each can follow "it".
 const UNREADABLE: &str = "has a definition that cannot be analysed";
 const CONTROLS: &str = "has transaction control, DDL, dynamic SQL or an administrative statement";
 const SETS: &str = "changes a setting";

@@ -1,4 +1,7 @@
 //! What decides the rows of a query that runs ahead of a write, and whether the write will find the same ones.
+//!
+//! An example is the SELECT of an `INSERT … SELECT`, which the proxy runs first to learn the keys of the new rows. A query
+//! *block* is one SELECT within it.
 
 use super::{
     names::TableName,
@@ -15,6 +18,7 @@ use std::ops::Range;
 /// Words through which a new row can remove or change rows of the result.
 const NOT_MONOTONE: &str = "LEFT RIGHT EXCEPT HAVING OVER OFFSET GROUP COUNT SUM MIN MAX AVG GROUP_CONCAT BIT_AND BIT_OR \
     BIT_XOR STD STDDEV STDDEV_POP STDDEV_SAMP VAR_POP VAR_SAMP VARIANCE JSON_ARRAYAGG JSON_OBJECTAGG";
+/// Functions that change a sequence or a named lock.
 const SIDE_EFFECTS: &str = "NEXTVAL SETVAL GET_LOCK RELEASE_LOCK";
 
 /// Each SELECT and TABLE of a statement. `None` if some may be missing.
@@ -99,7 +103,7 @@ impl<'a> Selection<'a> {
         assigned.map(|at| &self.sql[all.one(at).bytes()]).collect()
     }
 
-    /// The largest LIMIT only overrides `sql_select_limit`.
+    /// Whether it has a LIMIT or FETCH. The largest LIMIT does not count, because it only overrides `sql_select_limit`.
     fn has_limit(&self) -> bool {
         self.find(|all, at| all.is(at, "LIMIT FETCH") && all.one(at + 1).text().parse() != Ok(u64::MAX))
             .is_some()

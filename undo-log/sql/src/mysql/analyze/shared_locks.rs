@@ -6,7 +6,7 @@
 use crate::outline::ClauseKind::{Fetch, Limit, Offset, OrderBy};
 use crate::outline::{Block, Outline, Source, SourceKind};
 
-/// Their tables have no row versions, and MySQL refuses to lock them.
+/// The schemas whose tables have no row versions. MySQL refuses to lock them.
 const SYSTEM_SCHEMAS: [&str; 2] = ["information_schema", "performance_schema"];
 
 /// The tables, views and common table expressions of a block, without system tables.
@@ -34,6 +34,8 @@ pub(super) fn with_shared_locks(outline: &Outline<'_>, blocks: &[&Block], by_tab
             let names = tables.iter().filter_map(|table| Some(outline.part(&table.full_reference()?).text()));
             clause = format!(" FOR SHARE OF {} ", Vec::from_iter(names).join(", "));
         }
+
+        // An operand of a UNION needs parentheses around it and its new clause. An ORDER BY or LIMIT stays outside.
         let mut own = outline.bytes(&block.span);
         if block.is_operand {
             let end = block.start_of(&[OrderBy, Limit, Offset, Fetch]);

@@ -6,7 +6,8 @@ use crate::{
     outline::Outline,
 };
 
-/// `None` unless it is one INSERT or REPLACE, or one UPDATE or DELETE without a join or a WITH clause.
+/// The table that a write changes. `None` unless it is one INSERT or REPLACE, or one UPDATE or DELETE without a join or a WITH
+/// clause.
 pub fn sole_target_of(outline: &Outline<'_>) -> Option<TableName> {
     written_table(outline).filter(|_| !outline.has_version_comment())
 }

@@ -12,7 +12,7 @@ const STATEFUL: &str =
     "LAST_INSERT_ID SLEEP GET_LOCK RELEASE_LOCK RELEASE_ALL_LOCKS BENCHMARK NEXTVAL LASTVAL SETVAL";
 /// Functions that are unstable only because they return the time.
 const CLOCKS: &str = "NOW CURDATE CURTIME UNIX_TIMESTAMP";
-/// Those that need no parentheses. SYSDATE needs none in MariaDB's Oracle mode.
+/// The clocks that need no parentheses. SYSDATE needs none in MariaDB's Oracle mode.
 const CLOCK_KEYWORDS: &str = "CURRENT_DATE CURRENT_TIME CURRENT_TIMESTAMP LOCALTIME LOCALTIMESTAMP UTC_DATE UTC_TIME UTC_TIMESTAMP SYSDATE";
 
 /// Whether one of these functions is called at this token. Its name may be quoted.

@@ -70,6 +70,7 @@ pub(super) fn effects(body: Cursor<'_>) -> Result<CodeEffects, &'static str> {
     Ok(effects)
 }
 
+/// Whether an INSERT, REPLACE, UPDATE or DELETE statement begins at this token.
 pub(super) fn starts_write(body: Cursor<'_>, at: usize) -> bool {
     // INSERT() and REPLACE() are string functions. UPDATE may be part of a locking read or an upsert.
     body.is(at, "INSERT REPLACE") && !body.is_call(at)

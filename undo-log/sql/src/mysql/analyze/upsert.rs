@@ -1,4 +1,7 @@
 //! What ON DUPLICATE KEY UPDATE assigns to a conflicting row.
+//!
+//! For example, `SET n = VALUES(n)` gives `n` the value that was to be inserted, `SET n = n + 1` gives it another value, and `SET
+//! id = id` changes nothing.
 
 use super::write::Write;
 use crate::{

@@ -2,6 +2,9 @@
 //!
 //! [`super::cross_check`] confirms the names of the basic forms. For the others, which sqlparser knows only in part,
 //! the server's count of written rows is the only confirmation.
+//!
+//! An *image query* selects the rows of a write before or after it. It is put together from parts of the write's own text. The
+//! *outline* is the structure of a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
 
 use super::{
     cross_check,
@@ -96,6 +99,7 @@ impl Write {
 
     /// Analyzes a statement whose [`super::Class`] is a write. `mode` is the one under which it was lexed.
     pub fn of(outline: &Outline<'_>, mode: SqlMode) -> Result<Self, Unsupported> {
+        // The text must be one write that the outline understands.
         let all = outline.cursor();
         if std::str::from_utf8(&all.sql()[..all.bytes().end]).is_err() {
             return Err(Unsupported::new("a statement that is not valid UTF-8"));
@@ -146,6 +150,8 @@ impl Write {
             assigns_variable: all.indexes().any(|at| all.is_operator(at, b":=")),
             has_query: all.has("SELECT TABLE"),
         };
+
+        // Add what depends on the verb, and then check the result.
         match &block.insert {
             Some(insert) => write.add_insert(outline, insert, mode)?,
             None => {
@@ -161,6 +167,7 @@ impl Write {
         Ok(write)
     }
 
+    /// Fills in the table, the rows and the conflict handling of an INSERT or REPLACE.
     fn add_insert(
         &mut self,
         outline: &Outline<'_>,
@@ -182,6 +189,7 @@ impl Write {
         Ok(())
     }
 
+    /// Fills in the table or join of an UPDATE or DELETE.
     fn add_tables(&mut self, outline: &Outline<'_>, block: &Block, with: &Span) -> Result<(), Unsupported> {
         let tables = join::tables(outline, block, &outline.common_tables_of(with))?;
         let first = tables.sources.first().ok_or_else(|| Unsupported::new("a write to a derived table"))?;

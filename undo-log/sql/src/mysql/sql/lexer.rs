@@ -55,8 +55,11 @@ pub fn is_unconditional(sql: &[u8], mode: SqlMode) -> bool {
 struct Lexer<'a> {
     sql: &'a [u8],
     mode: SqlMode,
+    /// The offset of the next byte.
     at: usize,
+    /// The lexer is inside a version comment.
     conditional: bool,
+    /// The previous token.
     last: Option<Token>,
 }
 
@@ -84,6 +87,7 @@ impl Iterator for Lexer<'_> {
 }
 
 impl Lexer<'_> {
+    /// The byte this far ahead, or 0 beyond the end.
     fn peek(&self, ahead: usize) -> u8 {
         self.sql.get(self.at + ahead).copied().unwrap_or(0)
     }
@@ -142,6 +146,7 @@ impl Lexer<'_> {
         Ok(())
     }
 
+    /// Skips the `opening` bytes of a version comment, and its version number.
     fn enter_version_comment(&mut self, opening: usize) {
         self.at += opening;
         // A version has five or six digits. Other digits are a number.
@@ -188,11 +193,12 @@ impl Lexer<'_> {
         Ok(Token { kind, start, end: self.at, conditional: self.conditional })
     }
 
-    /// `t.1a` names a column; ` .5` is a number.
+    /// Whether a name ends right here. `t.1a` names a column, whereas ` .5` is a number.
     fn after_name(&self) -> bool {
         self.last.is_some_and(|t| t.end == self.at && matches!(t.kind, Kind::Word | Kind::Quoted))
     }
 
+    /// Whether a dot ends right here.
     fn behind_dot(&self) -> bool {
         self.last.is_some_and(|t| t.end == self.at && t.is_punct(self.sql, b'.'))
     }
@@ -264,7 +270,7 @@ impl Lexer<'_> {
         is
     }
 
-    /// `x'0f'`, `b'01'`: the first quote always ends it.
+    /// Reads `x'0f'` or `b'01'`. The first quote always ends it.
     fn digits(&mut self) -> Result<Kind, LexError> {
         let start = self.at;
         let digit =
@@ -300,6 +306,7 @@ impl Lexer<'_> {
         Ok(Kind::Variable)
     }
 
+    /// Reads a string or a quoted name, up to its closing `quote`.
     fn quoted(&mut self, quote: u8, kind: Kind) -> Result<Kind, LexError> {
         let opening = self.at;
         let escapes = kind == Kind::String && !self.mode.no_backslash_escapes;

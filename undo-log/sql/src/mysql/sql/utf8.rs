@@ -20,6 +20,7 @@ pub fn without_escapes(sql: &str) -> Option<String> {
     in_digits(sql.as_bytes(), SqlMode::default(), "utf8mb4", &|string| string.contains(&b'\\'))
 }
 
+/// The text with each string for which `unclear` is true as a hexadecimal literal. `None` if that could change its meaning.
 fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -> bool) -> Option<String> {
     let (mut tokens, mut last) = (stream(sql, mode).peekable(), None);
     let mut text = String::with_capacity(sql.len() * 2);
@@ -46,6 +47,8 @@ fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -
         if !is_string(Some(token)) || is_string(before) || is_string(next) {
             return None;
         }
+
+        // A hexadecimal literal is binary, so it needs an introducer such as `_latin1`, unless the string has one.
         let introduced =
             before.is_some_and(|before| before.kind == Kind::Word && before.text(sql).starts_with(b"_"));
         if introduced {
@@ -70,6 +73,7 @@ const KEYWORDS: [&str; 17] = [
     "LIKE", "WHEN", "THEN", "ELSE",
 ];
 
+/// Whether the token before a parenthesis makes that a function call.
 fn calls(sql: &[u8], before: &Token) -> bool {
     matches!(before.kind, Kind::Word | Kind::Quoted) && !KEYWORDS.iter().any(|word| before.is_word(sql, word))
 }

@@ -1,5 +1,8 @@
 //! Checks whether a duplicate-key or foreign-key error depends on an undecided row. See [`atone_proxy_isolation::duplicates`] and
 //! [`atone_proxy_isolation::missing_parents`].
+//!
+//! For example, an INSERT fails because an undecided branch has inserted the same key. If that branch is undone, the error was
+//! wrong. So the client gets the error only once the branch has committed.
 
 use crate::{catalog::backend_of, link::Link, transaction::Transaction};
 use atone_proxy_branch::ClientError;

@@ -1,4 +1,7 @@
 //! Checks whether an undecided branch has hidden a row from a statement. See [`atone_proxy_isolation::missed_rows`].
+//!
+//! For example, a branch has changed a row's `status` from 'new' to 'done'. `UPDATE … WHERE status = 'new'` then misses the row,
+//! although an undo may bring the old value back.
 
 use crate::{
     link::{Link, Stop},

@@ -1,5 +1,8 @@
 //! Refuses a write whose joins, subqueries, triggers or functions may have searched a table that a prepared XA branch of
 //! its own global transaction has written. They saw that table without the branch's changes.
+//!
+//! A prepared XA branch holds advisory locks, its *marks*, that say which tables it has written (`transaction::marks`). The check
+//! looks for those tables' names in the statement's text and in the source of the code that it may have run.
 
 use super::queries;
 use crate::{
@@ -35,14 +38,19 @@ const SOURCES: &str = "WITH RECURSIVE used AS (SELECT relation, mode = 'RowExclu
     ON oid >= 16384 AND pg_catalog.strpos(pg_catalog.lower(source), pg_catalog.lower(proname)) > 0) \
     SELECT source FROM sources WHERE true IN (SELECT written FROM used)";
 
+/// Checks a write that has run.
 pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &Statement) -> Result<(), Stop> {
     let Some(xid) = txn.binding.xid() else { return Ok(()) };
+
+    // A self-contained write to a table without code has searched no other table.
     let write = if let Class::Write(write) = statement.class() { Some(write) } else { None };
     let name = write.map_or("", |_| &statement.tables()[0]);
     let known = txn.targets.written.get(name).copied();
     if write.is_some_and(|write| write.contained.is_some()) && !runs_code(link, statement, known).await? {
         return Ok(());
     }
+
+    // Find the marked tables. If this write may have run code, its own marks cannot say exactly what it has written.
     let rows = queries::run(link, MARKED, &[mark_class(xid), Param::text(name)]).await?;
     let oid = rows.first().and_then(|row| text_at(row, 0)?.parse().ok());
     match (oid, runs_code(link, statement, oid).await?) {
@@ -53,6 +61,8 @@ pub(crate) async fn check(link: &mut Link, txn: &mut Transaction, statement: &St
     if marked.is_empty() {
         return Ok(());
     }
+
+    // Look for their names in all the code that it may have run.
     let sources = queries::run(link, SOURCES, &[Param::text(statement.plan.code())]).await?;
     let mut sources = sources.iter().filter_map(|row| text_at(row, 0));
     match sources.any(|source| marked.iter().any(|table| may_search(source, table))) {

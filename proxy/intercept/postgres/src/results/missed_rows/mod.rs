@@ -1,6 +1,12 @@
 //! Checks for the rows that a write did not change, which neither RETURNING nor the row counters show.
 //!
 //! A statement is noted when it is queued. It is checked after it has run, before the client has its result.
+//!
+//! A write can miss a row in four ways:
+//! - An undecided branch has changed or deleted the row, which an undo may bring back (`hidden_rows`).
+//! - The write has failed or was skipped because of an undecided row (`duplicates`, `skipped_inserts`).
+//! - A prepared XA branch of its own global transaction has written the row, which is still invisible (`prepared_rows`).
+//! - A join, subquery or trigger has searched a table with such a row (`indirect_reads`).
 
 mod duplicates;
 mod hidden_rows;

@@ -1,4 +1,4 @@
-//! The queries of these checks. They run in the client's transaction, with its rights and settings.
+//! Runs the queries of the checks for missed rows. They run in the client's transaction, with its rights and settings.
 
 use crate::{
     link::{Link, Pipeline, ReplyAction, Stop},
@@ -11,7 +11,7 @@ pub(crate) fn syncs(link: &Link) -> bool {
     link.block.is_explicit() && !link.batch.is_implicit()
 }
 
-/// An error, such as from a cancel request, fails the client's transaction.
+/// Runs a query and returns its rows. An error, such as from a cancel request, fails the client's transaction.
 pub(crate) async fn run(link: &mut Link, sql: &str, params: &[Param]) -> Result<Rows, Stop> {
     let mut pipeline = Pipeline::default();
     pipeline.query(sql, params, 0, ReplyAction::Keep);

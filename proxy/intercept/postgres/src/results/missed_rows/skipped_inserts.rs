@@ -5,6 +5,9 @@
 //! 1. The table has no holder, and no undo since the statement began.
 //! 2. Each proposed row has a conflicting row, and those have no holder.
 //! 3. The holders of the table commit. `DO UPDATE` locks the rows that it skips, so only the holders of locked rows count.
+//!
+//! A *holder* is an undecided global transaction with a global lock on a row. A *mark* is a moment in the history of undecided
+//! branches. The one from before the statement shows whether a branch was undone since.
 
 use super::queries;
 use crate::{
@@ -31,6 +34,7 @@ use atone_sql::{Unsupported, decode_hex};
 use atone_undo_log::images::postgres::{ProposedRows, SkippingInsert};
 use std::{collections::BTreeSet, time::Duration};
 
+/// Returns the table's OID, whether it is plain (the client may read it, and it has no rules or policies), and `atone.lock_wait`.
 const RESOLVE: &str = concat!(
     "SELECT c.oid, ",
     plain!(),
@@ -38,7 +42,8 @@ const RESOLVE: &str = concat!(
      WHERE c.oid = pg_catalog.to_regclass($1)"
 );
 
-/// The current moment. With an older one, an undo from before the statement could fail it.
+/// The mark for a statement that is being queued. It must be current: with an older one, an undo from before the statement could
+/// fail it.
 pub(crate) async fn mark(link: &mut Link, txn: &Transaction, statement: &Statement) -> Moment {
     if let Some([insert]) = statement.plan.skipping_inserts()
         && let Ok(Some(entry)) = entry_of(&link.resource, txn.targets.number(&insert.table)).await
@@ -63,6 +68,8 @@ pub(crate) async fn check(
         let what = Unsupported::new("ON CONFLICT in a statement that the proxy cannot read");
         return Err(ClientError::unsupported(&what).into());
     };
+
+    // An insert that has stored all its rows has skipped none. The others go through the three steps of the module's description.
     for insert in inserts.iter().filter(|insert| count.is_none() || insert.full_count != count) {
         let (oid, readable) = resolve(link, txn, &insert.table).await?;
         let entry = entry_of(&link.resource, oid).await?;
@@ -113,6 +120,7 @@ async fn resolve(link: &mut Link, txn: &Transaction, name: &str) -> Result<(Opti
 
 #[derive(PartialEq)]
 enum TableState {
+    /// The table has no holder, and nothing was undone.
     Free,
     /// The table has holders, but nothing was undone.
     Held,
@@ -130,6 +138,7 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
+    /// Step 1: looks at the table's holders, and at its undos since the mark. It does not wait.
     async fn table_state(&mut self, since: Moment) -> Result<TableState, Stop> {
         let writers = self.writers_since(since).await;
         match self.txn.lock_check(self.link).await_writers(writers, Duration::ZERO).await {
@@ -152,7 +161,8 @@ impl Check<'_> {
             .await
     }
 
-    /// Returns false if the conflicting rows cannot be found, or cannot be shown to have outlasted an undo.
+    /// Step 2: reads the conflicting rows, and waits for their holders. Returns false if those rows cannot be found, or cannot be
+    /// shown to have outlasted an undo.
     async fn by_row(&mut self, sql: &str, params: &[Param], mut mark: Moment) -> Result<bool, Stop> {
         let mut checked = None;
         for _ in 0..MAX_REPEATS {
@@ -217,6 +227,7 @@ impl Check<'_> {
         all.only_of(&holders)
     }
 
+    /// Step 3: waits for the holders of the whole table, and fails if one is undone.
     async fn by_table(&mut self, since: Moment) -> Result<(), Stop> {
         let writers = if self.insert.locks {
             self.holders_of_locked_rows().await

@@ -21,11 +21,14 @@ const TTL: Duration = Duration::from_secs(60);
 pub(super) struct EquatedColumns {
     table: String,
     columns: Vec<String>,
+    /// When the catalog was last asked.
     asked_at: Mutex<Option<Instant>>,
+    /// Its answer: the columns include a unique key.
     have_key: AtomicBool,
 }
 
 impl EquatedColumns {
+    /// `None` unless the statement uses one table, and equates at least one column with a single value.
     pub(crate) fn of(conditions: &Conditions) -> Option<Arc<Self>> {
         let [place] = Vec::from_iter(conditions.uses())[..] else { return None };
         let equated = place.constants().into_iter().filter(|one| one.values.len() == 1);

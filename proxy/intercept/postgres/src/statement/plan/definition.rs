@@ -1,4 +1,6 @@
 //! The part of a plan for DDL, and for the other statements that a check at commit would reach too late.
+//!
+//! A *fence* keeps global transactions out of whole tables.
 
 use super::fences::{Need, fences_needed, naming};
 use crate::statement::first_word::starts_with;

@@ -2,6 +2,8 @@
 //!
 //! The service account reloads those when they change, as a new [`SideEffects`] snapshot. A plan's effects name the snapshot that
 //! they came from, so a prepared statement notices a view that was replaced after its Parse.
+//!
+//! A *search* is one place where a statement, or stored code that it may run, finds a table's rows by a condition.
 
 use super::Plan;
 use atone_proxy_database::Postgres;
@@ -19,10 +21,11 @@ use std::{cell::RefCell, collections::BTreeSet};
 pub(crate) struct Effects {
     /// The snapshot. A weak reference keeps its address from being reused, but lets its content go.
     catalog: Weak<SideEffects>,
+    /// What the views, functions, operators and policies that it names may do.
     pub(crate) reached: Reached,
-    /// [`Plan::searches`], by whether the statement's own are wanted.
+    /// The results of [`Plan::searches`]. Index 1 includes the statement's own searches, and index 0 does not.
     searches: [OnceLock<Arc<FoundSearches>>; 2],
-    /// [`Plan::reads`].
+    /// The result of [`Plan::reads`].
     reads: OnceLock<Arc<FoundReads>>,
     /// The catalog has been checked since the statement was first sent, and so has the code that existed then.
     is_confirmed: AtomicBool,
@@ -207,6 +210,7 @@ impl Plan {
         reads.searches != Searches::Everywhere && !unreached.into_inner().is_empty()
     }
 
+    /// The statement itself, in the form in which stored code is analysed.
     fn own_code(&self) -> Code {
         self.outline.as_deref().map_or_else(Code::unreadable, code_of_statement)
     }

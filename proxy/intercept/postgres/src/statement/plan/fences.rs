@@ -1,4 +1,7 @@
 //! Recognizes the statements that need a fence.
+//!
+//! A *fence* keeps global transactions out of whole tables. A statement needs one if a lock check at its commit would come too
+//! late or miss tables, as with a procedure that commits or `DROP SCHEMA … CASCADE`.
 
 use crate::statement::first_word::starts_with;
 use atone_proxy_database::Follow;
@@ -11,6 +14,7 @@ use atone_sql::{
 /// The protection that a statement needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
+    /// A fence on the tables that its names lead to in this way.
     Fence(Follow),
     /// A fence, whether or not it commits.
     Call,
@@ -48,6 +52,7 @@ fn within_block(sql: &[u8]) -> Vec<Need> {
     places(sql, b"ALTER").filter_map(altering).collect()
 }
 
+/// What one statement needs, by its first words.
 fn need(sql: &[u8]) -> Option<Need> {
     let all = tokens(sql, true).or_else(|_| tokens(sql, false)).ok()?;
     let word = |at: usize| all.get(at).map(|token| token.text(sql).to_ascii_uppercase()).unwrap_or_default();

@@ -12,6 +12,9 @@
 //! | A value | The plan has the index of its marker, and each run looks the value up. If the analysis must see the value itself, the statement does without a template. |
 //!
 //! The parts that only some sessions need, such as the conditions for `read_committed`, are made when the first one asks.
+//!
+//! A *template* is a statement's text with a *marker*, such as `$1`, in place of each literal. An *outline* is the statement's
+//! parsed structure (`atone_sql::outline`).
 
 mod by_key;
 mod definition;
@@ -105,10 +108,11 @@ impl Plans {
     }
 }
 
+/// What the proxy knows of a statement from its template alone.
 pub(crate) struct Plan {
     /// The template, or the text of a statement that has none. All offsets in the plan refer to it.
     sql: Arc<str>,
-    /// A prepared statement keeps its text for as long as its session likes.
+    /// Counts the text against the memory budget, since a prepared statement keeps it for as long as its session likes.
     _memory: Charge,
     is_template: bool,
     strings: Strings,
@@ -157,7 +161,7 @@ struct OnDemand {
     skipped_tables: OnceLock<Vec<String>>,
     words: OnceLock<String>,
     code: OnceLock<String>,
-    /// By [`Columns::old_rows`] and [`Columns::stamp`].
+    /// Indexed by [`Columns::old_rows`], and then by [`Columns::stamp`].
     rewrites: [[OnceLock<Option<Arc<Rewrite>>>; 2]; 2],
 }
 

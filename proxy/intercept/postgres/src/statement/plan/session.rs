@@ -116,6 +116,7 @@ pub(crate) fn names_followed_setting(string: &[u8]) -> bool {
     [STRINGS, ENCODING].iter().any(|name| string.len() > name.len() && mentions(string, name.as_bytes()))
 }
 
+/// The text's letters and digits, in lower case.
 fn plain(text: &[u8]) -> Vec<u8> {
     text.iter().filter(|byte| byte.is_ascii_alphanumeric()).map(u8::to_ascii_lowercase).collect()
 }
@@ -134,6 +135,7 @@ fn assigned(text: &[u8], setting: &str) -> Assigned {
     let sign = |at: usize, sign: u8| all.get(at).is_some_and(|token| token.is_punct(text, sign));
     let value = |at: usize| all.get(at).map(|token| plain(token.text(text))).unwrap_or_default();
 
+    // The forms are `RESET name`, `SET name = value`, `set_config('name', value, …)` and `SET NAMES value`.
     let mut values = Vec::new();
     for at in 0..all.len() {
         let before = at.checked_sub(1);
@@ -158,6 +160,7 @@ fn assigned(text: &[u8], setting: &str) -> Assigned {
     Assigned(values)
 }
 
+/// The name after each EXECUTE or DEALLOCATE in the text, as the server folds it.
 fn named_statements(text: &[u8]) -> Vec<NamedStatement> {
     let all = stream(text, true).map_while(Result::ok).filter(|token| !token.is_word(text, "PREPARE"));
     let all = Vec::from_iter(all);
@@ -174,6 +177,8 @@ fn named_statements(text: &[u8]) -> Vec<NamedStatement> {
     named
 }
 
+/// Reads `SET atone.lock_wait`, and validates `SET atone.isolation`. See the field `lock_wait` of `SessionChanges` for the
+/// result.
 fn assigned_lock_wait(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
     let all = tokens(text, true).ok()?;
     let word = |at: usize, word: &str| all.get(at).is_some_and(|t| t.is_word(text, word));

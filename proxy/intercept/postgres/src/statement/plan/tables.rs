@@ -41,7 +41,7 @@ pub(super) struct Parts {
     locked_rows: OnceLock<TableUses>,
     read_rows: OnceLock<Arc<TableUses>>,
     returns_all_changes: OnceLock<bool>,
-    /// By [`Columns::old_rows`].
+    /// Indexed by [`Columns::old_rows`].
     key_rewrites: [OnceLock<Option<Arc<Rewrite>>>; 2],
 }
 

@@ -31,6 +31,7 @@ pub(crate) enum BlockRole {
     Several,
 }
 
+/// The facts about one statement that the stages ask for.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Traits {
     /// The statement may write or lock rows. The relay forwards other statements without a check.
@@ -185,11 +186,13 @@ fn may_read_target(outline: &Outline<'_>, write: &Block) -> bool {
         || write.clause(ClauseKind::Where).is_some_and(has_name)
 }
 
+/// The column in RETURNING, if that has only one.
 fn returned_column(outline: &Outline<'_>, write: &Block) -> Option<String> {
     let [result] = &write.results[..] else { return None };
     Some(outline.part(result)).filter(|result| result.is_dotted_name())?.last_name()
 }
 
+/// Whether a write contains a SELECT with a locking clause, and is not just explained.
 fn says_lock(text: &str) -> bool {
     let says = |word: &[u8]| mentions(text.as_bytes(), word);
     // ANALYZE or ANALYSE.
@@ -223,8 +226,8 @@ fn is_counted(text: &str) -> bool {
     starts_with(rest, WRITES) || starts_with(rest, "CREATE") && fills_table(rest)
 }
 
-/// CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write, or a partition whose bounds call a
-/// function.
+/// Whether the statement is CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write, or creates a partition whose bounds
+/// call a function.
 fn fills_table(sql: &[u8]) -> bool {
     let all = match tokens(sql, true).or_else(|_| tokens(sql, false)) {
         Ok(all) => all,

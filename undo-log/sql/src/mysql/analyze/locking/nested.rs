@@ -51,6 +51,8 @@ fn blocks<'o>(outline: &'o Outline<'_>) -> Option<(&'o Block, &'o Block)> {
 pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
     let outline = outline(sql, mode).ok()?;
     let (outer, inner) = blocks(&outline)?;
+
+    // Analyze the derived table as a locking read of its own.
     let known = KnownFunctions::default();
     let mut locking = locking(&outline, inner, known)?;
     let has_other_clause = outer.locking.len() > 1 || outline.locking_clauses() != 1 + outer.locking.len();

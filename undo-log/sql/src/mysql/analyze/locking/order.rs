@@ -1,4 +1,7 @@
 //! Whether the query for a locking read's keys can have the read's ORDER BY, although it has another select list.
+//!
+//! With LIMIT, the order decides which rows are locked. In `SELECT price * 2 AS p … ORDER BY p LIMIT 1`, the name `p` would mean
+//! nothing in the query for the keys. A position such as `ORDER BY 2` is replaced by its column.
 
 use super::has_aggregate;
 use crate::{

@@ -1,4 +1,7 @@
 //! The listed ways in which a trigger computes a value from its row. Each has a result whose size follows from the columns' types.
+//!
+//! The size matters because an undo fires the trigger, and must not fail on a value that does not fit its column. A `Term` is an
+//! expression of the trigger as a list of parts (`super::row_changes`).
 
 use super::row_changes::{Part, Term};
 
@@ -40,6 +43,8 @@ impl Term {
         {
             return Computation::Difference(name);
         }
+
+        // Otherwise every part must be a column, a literal or a listed word. Add up the length of those that are no columns.
         let mut columns = Vec::new();
         let mut is_joined = false;
         let mut length = 0;

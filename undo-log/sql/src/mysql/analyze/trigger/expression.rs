@@ -1,4 +1,7 @@
-//! The questions that are asked of an expression in a trigger.
+//! Says what an expression in a trigger depends on, and recognizes its common forms.
+//!
+//! Such forms are the current time, `OLD.n + 1`, `IFNULL(NEW.c, …)` and `NEW.c IS NULL`. They decide what a trigger would do to a
+//! row that an undo restores.
 
 use super::super::stability::is_clock;
 use super::Inputs;
@@ -84,6 +87,7 @@ pub(super) fn reads_only_its_row(mut code: Cursor<'_>) -> bool {
     is_of_new(code)
 }
 
+/// What the unquoted word at this index depends on. An unknown word may be a variable or a stored function.
 fn inputs_of_word(code: Cursor<'_>, at: usize) -> Inputs {
     let is_called = code.is_call(at);
     let names_charset = code.follows(at, "USING COLLATE SET") || code.spelling(at).starts_with(b"_");

@@ -13,9 +13,12 @@ use std::collections::BTreeSet;
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Term(pub(super) Vec<Part>);
 
+/// One element of a `Term`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Part {
+    /// `OLD.column` or `NEW.column`.
     Column(RowVersion, String),
+    /// Any other token.
     Other(String),
 }
 
@@ -44,6 +47,7 @@ pub struct RowChange {
     pub assignments: Vec<(String, Assigned)>,
     /// What it does.
     pub action: Action,
+    /// See the method of this name.
     pub(super) is_variable: bool,
 }
 
@@ -147,6 +151,7 @@ impl RowChange {
         tests: &[(Cursor<'_>, bool)],
         variables: &BTreeSet<String>,
     ) -> Self {
+        // Join the conditions around the write into its guard.
         let mut guard = Term::default();
         for (test, holds) in tests {
             let test = Term::of(*test);
@@ -166,6 +171,8 @@ impl RowChange {
             action: Action::Unknown,
             is_variable,
         };
+
+        // Read what it does. Any other form keeps the action `Unknown`.
         let Some(block) = outline.sole_block() else { return change };
         let tail = write.skip(block.start_of(&[ClauseKind::Where, ClauseKind::OrderBy, ClauseKind::Limit]));
         change.condition = Term::of(tail.after("WHERE"));
@@ -185,6 +192,7 @@ impl RowChange {
     }
 }
 
+/// Whether code reads a variable, the time, or another value that does not come from the rows.
 fn is_variable(code: Cursor<'_>, variables: &BTreeSet<String>) -> bool {
     code.indexes().filter(|at| !code.follows_punct(*at, b'.')).any(|at| {
         code.tokens()[at].kind == Kind::Variable
@@ -201,6 +209,7 @@ fn inserted_row(outline: &Outline<'_>, insert: &Insert) -> Option<Vec<(Option<St
     Some(row.iter().map(|value| (columns.next(), Term::of(*value))).collect())
 }
 
+/// The column of one item of a SET list, and the form of its value.
 fn assignment(outline: &Outline<'_>, item: &Assignment) -> (String, Assigned) {
     let column = outline.cursor().lower_name(item.columns[0]).unwrap_or_default();
     let value = outline.part(&item.value).unwrapped();

@@ -35,6 +35,8 @@ impl TriggerSource {
     pub fn read(sql: &str, mode: SqlMode, service_user: &str) -> Option<Self> {
         let list = token_list(sql, mode).ok()?;
         let code = list.cursor();
+
+        // Split it: `CREATE … TRIGGER name BEFORE|AFTER … FOR EACH ROW [FOLLOWS|PRECEDES other] body`.
         let name = find(code, "TRIGGER")? + 1;
         let event = code.top_level().find(|at| code.is_phrase(*at, "BEFORE|AFTER INSERT|UPDATE|DELETE"))?;
         let event_end = find(code, "EACH")? + 2;

@@ -37,10 +37,13 @@ impl Test<'_> {
     }
 }
 
+/// The state of the walk through one body.
 struct Walk<'a> {
+    /// The tokens that have not been passed yet.
     rest: Cursor<'a>,
     /// The tests that lead to the current statement.
     tests: Vec<Test<'a>>,
+    /// The local variables declared so far.
     variables: BTreeSet<String>,
     /// The body has a loop, a handler or a LEAVE, so the tests do not say when a statement runs.
     has_jumps: bool,
@@ -74,6 +77,7 @@ pub(super) fn form_of(statements: Cursor<'_>, is_conditional: bool) -> Option<(T
 }
 
 impl<'a> Walk<'a> {
+    /// Passes this many tokens, and returns them.
     fn advance(&mut self, count: usize) -> Cursor<'a> {
         let passed = self.rest.before(count);
         self.rest = self.rest.skip(count);
@@ -98,6 +102,7 @@ impl<'a> Walk<'a> {
         self.advance(self.rest.first_statement().len())
     }
 
+    /// Walks statements up to the keyword that ends their list.
     fn list(&mut self, depth: usize) -> Option<()> {
         while !self.rest.is_empty() && !self.rest.is(0, "END ELSE ELSEIF WHEN UNTIL") {
             self.statement(depth)?;
@@ -195,6 +200,7 @@ impl<'a> Walk<'a> {
         Some(())
     }
 
+    /// Records `SET NEW.column = value`, with the conditions around it and its effect on the column.
     fn assign(&mut self, column: String, value: Cursor<'a>) {
         let expressions = || self.tests.iter().flat_map(|test| [test.operand, test.condition]).chain([value]);
         let inputs =
