@@ -3,6 +3,9 @@
 //! Format: a version byte, a flag byte (1 = LZ4), the body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and
 //! counts have 32 bits.
 //! Decoding never panics.
+//!
+//! A record has three lists. `tables` describes the tables, `rows` has each written row with its final image, and `changes` has
+//! each change with the image before it. A row that was updated twice has one entry and two changes.
 
 mod adapt;
 mod codec;

@@ -4,6 +4,9 @@
 //! is deleted or moved, its cascading children are looked for under lock.
 //!
 //! A moved row is moved back by `UPDATE`, so that references by another key survive.
+//!
+//! A *dirty write* is a change that someone else has made to a branch's row before its undo. A row is *moved* if the branch has
+//! changed its key.
 
 mod merged;
 mod mysql;
@@ -107,6 +110,8 @@ pub fn reverse<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<R
 /// Undoing it overwrites dirty writes, but only in the columns that the branch has changed.
 pub fn as_found(record: &UndoRecord, current: &[Option<Row>]) -> UndoRecord {
     let mut found = record.clone();
+
+    // Where someone has changed a column that the branch has left alone, the before images take the current value.
     for (at, changes) in updates_by_row(record) {
         let (Some(after), Some(Some(row))) = (&record.rows[at].after, current.get(at)) else { continue };
         // If the old key of a moved row is in use again, the two are restored separately.
@@ -133,6 +138,8 @@ pub fn as_found(record: &UndoRecord, current: &[Option<Row>]) -> UndoRecord {
             }
         }
     }
+
+    // Each row that is not restored yet counts as the branch has left it, so that none is dirty.
     let is_restored = Vec::from_iter(
         current.iter().zip(found.first_images()).map(|(current, first)| current.as_ref() == first),
     );
@@ -165,6 +172,7 @@ pub fn dirty_rows(record: &UndoRecord, tables: &[Table], current: &[Option<Row>]
     unexpected_rows(record, tables, current, false)
 }
 
+/// Like `dirty_rows`. With `forced`, a vanished row does not count, nor does a row without a key that is as before the branch.
 fn unexpected_rows(
     record: &UndoRecord,
     tables: &[Table],
@@ -186,7 +194,8 @@ fn unexpected_rows(
     dirty
 }
 
-/// With `forced`, a moved row need not be at its new key.
+/// Checks the rows, and walks the changes from the last to the first to make the steps. With `forced`, a moved row need not be at
+/// its new key.
 fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], forced: bool) -> Verdict<'r> {
     let dirty = unexpected_rows(record, tables, current, forced);
     if !dirty.is_empty() {
@@ -319,6 +328,7 @@ fn unique_columns(table: &Table) -> impl Iterator<Item = usize> {
     unique.chain(derived.filter_map(|part| table.column(&part.value)))
 }
 
+/// The report for a dirty row.
 fn describe(table: &Table, row_entry: &RowEntry, current: Option<&Row>) -> Dirty {
     let (what, columns) = match (&row_entry.after, current) {
         (Some(after), Some(current)) => {

@@ -83,7 +83,7 @@ pub fn additive(sql: &[u8], clauses: &[Token]) -> Option<Extension> {
     Some(extension)
 }
 
-/// Like [`additive`], for what follows the table's name in a CREATE INDEX that is not unique.
+/// Like `additive`, for what follows the table's name in a CREATE INDEX that is not unique.
 pub fn additive_index(sql: &[u8], definition: &[Token]) -> Option<Extension> {
     let list = TokenList::new(sql, definition.to_vec(), Dialect::MySql);
     let all = list.cursor();

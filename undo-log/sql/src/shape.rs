@@ -1,4 +1,7 @@
 //! The shape of a statement: what stays the same when an application sends it again, with other values.
+//!
+//! `UPDATE t SET n = 5 WHERE id IN (1, 2, 3)` has the shape `UPDATE t SET n = ? WHERE id IN (?)`. Reports for operators group
+//! statements by it.
 
 use crate::token::{Cursor, Dialect, Kind, LexError, Token, TokenList};
 
@@ -79,6 +82,7 @@ fn text_of(sql: &[u8], tokens: impl Iterator<Item = Token>) -> String {
     let mut open = Vec::new();
     let mut end = 0;
     while let Some(token) = tokens.next().filter(|_| text.len() < MAX_LENGTH) {
+        // A minus before a literal is its sign, and is dropped, unless it follows an operand.
         let follows = |signs: &[u8]| text.last().is_some_and(|last| signs.contains(last));
         let is_sign =
             token.is_punct(sql, b'-') && tokens.peek().is_some_and(is_literal) && follows(b"(,=<>+-");

@@ -14,6 +14,9 @@
 //!
 //! Only what the [outline](crate::outline) has read narrows a search. In a statement that it cannot read, every name may be a
 //! table, of which any row counts. Dynamic SQL, and a body that cannot be read, reach all tables.
+//!
+//! A *search* is one use of a table, with the condition by which rows are chosen there. The proxy waits for the undecided changes
+//! that may affect one of a statement's searches.
 
 mod claims;
 mod code;

@@ -190,8 +190,9 @@ pub struct References {
     pub parents: Vec<(Arc<str>, Canonical)>,
 }
 
-/// The key that locks the existence of a referenced value. Columns are sorted by referenced name, so that
-/// both sides of a foreign key agree.
+/// The key that locks the existence of a referenced value. Each column is the name in the referenced table, with an index into
+/// this table's columns. They are sorted by that name, so that both sides of a foreign key agree. `same_case` puts the names in
+/// lower case.
 pub fn referenced_key(mut columns: Vec<(String, usize)>, same_case: bool) -> Key {
     if same_case {
         columns.iter_mut().for_each(|(name, _)| *name = name.to_lowercase());
@@ -328,6 +329,7 @@ impl Table {
             || self.derived.iter().any(|index| index.follows(assigned))
     }
 
+    /// Whether assigning these columns may change a key. A temporal column may update automatically.
     fn assigns(&self, key: &Key, assigned: &[String]) -> bool {
         key.parts.iter().any(|part| {
             let column = &self.columns[part.column];
@@ -336,6 +338,7 @@ impl Table {
         })
     }
 
+    /// The keys on both sides of its foreign keys.
     fn links(&self) -> impl Iterator<Item = &Key> {
         self.referenced.iter().chain(self.parents.iter().map(|parent| &parent.key))
     }

@@ -163,7 +163,7 @@ pub enum Kind {
     String,
     /// A number, also `0x…`, `0b…`, `x'…'`, `b'…'`.
     Number,
-    /// `?`
+    /// A parameter: `?` or `$1`.
     Param,
     /// `@x`, `@'x'`, `@@x`, `@@session.x`.
     Variable,

@@ -16,6 +16,7 @@ impl UndoRecord {
     /// Converts the rows of its table `at` to the current types. Returns the columns of `now` that those rows have, for
     /// [`Table::project`]. An error describes the difference, and then nothing was changed.
     pub fn adapt(&mut self, at: usize, now: &Table, dropped: Dropped) -> Result<Vec<usize>, String> {
+        // Find each recorded column in the table, with the conversion of its values. `None` stands for a column that is left out.
         let shape = &self.tables[at];
         let (mut used, mut conversions) = (Vec::new(), Vec::new());
         for then in &shape.columns {
@@ -31,6 +32,8 @@ impl UndoRecord {
                 None => return Err(changed()),
             });
         }
+
+        // The row key must have the same columns.
         let key =
             shape.key.iter().map(|column| shape.columns.get(*column as usize).map(|column| &column.name));
         if !key.eq(now.key.parts.iter().map(|part| Some(&now.columns[part.column].name))) {
@@ -40,6 +43,8 @@ impl UndoRecord {
             self.tables[at] = Shape::of(&now.project(&used)).into();
             return Ok(used);
         }
+
+        // Convert the images, and the keys whose integers have become wider.
         let of_key: Vec<Conversion> =
             shape.key.iter().filter_map(|column| conversions[*column as usize]).collect();
         let convert = |row: &mut Row| {
@@ -62,7 +67,7 @@ impl UndoRecord {
     }
 }
 
-/// On PostgreSQL, a canonical key has a length and the bytes of each value.
+/// Converts a row's key values and its canonical key. On PostgreSQL, that has a length and the bytes of each value.
 fn widen_key(row: &mut RowEntry, conversions: &[Conversion]) {
     let mut widened = Vec::new();
     let mut rest = row.canonical.as_slice();

@@ -8,8 +8,10 @@ use std::cell::RefCell;
 
 /// The meaning of a released version never changes, so a change of the layout takes the next number.
 const VERSION: u8 = 10;
+/// The values of the flag byte, which says whether the body is compressed.
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
+/// The header has the version, the flag, the body's length and its CRC-32.
 const HEADER: usize = 1 + 1 + 4 + 4;
 /// Smaller bodies are not worth compressing.
 const COMPRESS_FROM: usize = 512;
@@ -19,6 +21,7 @@ const USUAL_BODY: usize = 32 << 10;
 const BODY_LIMIT: usize = 1 << 30;
 
 pub(super) fn encode(record: &UndoRecord, environment: &Environment) -> Vec<u8> {
+    // Write the parts in the order in which `Reader::record` reads them.
     let mut body = Writer(Vec::with_capacity(USUAL_BODY));
     body.list(&record.tables, |w, shape| {
         w.text(&shape.schema);
@@ -62,6 +65,8 @@ pub(super) fn encode(record: &UndoRecord, environment: &Environment) -> Vec<u8> 
         w.0.extend(inputs.to_le_bytes());
         w.0.extend(results.to_le_bytes());
     });
+
+    // Add the header. The body is compressed if that makes it smaller.
     let body = body.0;
     let stored_form = |flag: u8, stored: &[u8]| {
         let mut bytes = Vec::with_capacity(HEADER + stored.len());
@@ -95,6 +100,7 @@ fn with_compressed<T>(body: &[u8], read: impl FnOnce(&[u8]) -> T) -> T {
 }
 
 pub(super) fn decode(bytes: &[u8]) -> Result<(UndoRecord, Environment), DecodeError> {
+    // Check the header, and then the body against it.
     let damaged = DecodeError::Damaged;
     let version = *bytes.first().ok_or(damaged("it is empty"))?;
     if version != VERSION && !migrate::reads(version) {
@@ -114,6 +120,8 @@ pub(super) fn decode(bytes: &[u8]) -> Result<(UndoRecord, Environment), DecodeEr
     if body.len() != length || crc32fast::hash(&body) != checksum {
         return Err(damaged("checksum mismatch"));
     }
+
+    // Read the body. Later code indexes into the record without checks, so every index is checked here.
     let mut reader = Reader(&body);
     let read = match version {
         VERSION => reader.record(),
@@ -156,6 +164,7 @@ fn consistent(record: &UndoRecord) -> bool {
         && changes.clone().all(moves)
 }
 
+/// Writes the parts of a body. Bytes and lists follow their length, and a flag byte precedes what may be absent.
 struct Writer(Vec<u8>);
 
 impl Writer {

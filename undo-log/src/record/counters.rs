@@ -1,4 +1,8 @@
 //! The undo of counter updates, which other transactions may have followed with their own.
+//!
+//! A *counter* is a column that the configuration declares as one. A *counter update* only adds to such columns, and takes no
+//! exclusive global lock. If a branch has changed 10 to 13 and others have since made it 20, the undo must leave 17. To *rebase*
+//! the record is to rewrite its images to 17 and 20, so that the ordinary undo does that.
 
 use super::{Shape, UndoRecord, decimal::without_change, version::next_version};
 use atone_sql::table::{Datum, Row};
@@ -20,13 +24,13 @@ pub struct CounterTable {
 /// What is declared for a table at the time of an undo. It may differ from the record.
 #[derive(Debug, Clone, Default)]
 pub struct DeclaredColumns {
-    /// Those that other counter updates may have changed.
+    /// The columns that other counter updates may have changed.
     pub shared: Vec<String>,
-    /// Those of them that are never compared.
+    /// The shared columns that are never compared.
     pub ignored: Vec<String>,
-    /// Those that optimistic locks compare.
+    /// The columns that optimistic locks compare.
     pub versions: Vec<String>,
-    /// Those of them that the undo of any update advances, and not only that of a counter update.
+    /// The version columns that the undo of any update advances, and not only that of a counter update.
     pub row_versions: Vec<String>,
 }
 
@@ -63,6 +67,8 @@ impl UndoRecord {
                     )
                 });
             let places = Places { counters: columns, ignored, shared, versions };
+
+            // Only the first change of each row is kept, since it has the image from before the branch.
             let mut seen = BTreeSet::new();
             self.changes.retain(|change| !counters.rows.contains(&change.row) || seen.insert(change.row));
             for change in self.changes.iter_mut().filter(|change| counters.rows.contains(&change.row)) {
@@ -141,6 +147,9 @@ impl Places {
         for (at, column) in shape.columns.iter().enumerate() {
             let (old, new, now) = (before.0[at].as_deref(), after.0[at].as_deref(), now.0[at].as_deref());
             let is_counter = self.counters.contains(&at);
+
+            // An ignored column, or a shared one that the branch has left alone, keeps its current value, unless it is a version
+            // that must advance. A counter that others have changed since loses what the branch has added.
             let restored = match new {
                 _ if self.ignored.contains(&at)
                     || old == new && (is_counter || self.shared.contains(&at)) =>

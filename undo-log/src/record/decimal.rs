@@ -36,11 +36,13 @@ pub(super) fn without_change(
     }
 }
 
-/// An exponent marks a floating-point value, whose sums are not exact.
+/// Reads a decimal number. `None` if it has an exponent, which marks a floating-point value, whose sums are not exact.
 pub(crate) fn from_text(text: &[u8]) -> Option<BigDecimal> {
     std::str::from_utf8(text).ok().filter(|text| !text.contains(['e', 'E']))?.parse().ok()
 }
 
+/// Reads PostgreSQL's binary `numeric`: the count of digits, the weight, the sign and the scale, and then the digits. `None` for
+/// NaN and the infinities.
 pub(crate) fn from_numeric(bytes: &[u8]) -> Option<BigDecimal> {
     let words = Vec::from_iter(bytes.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])));
     let (&[count, weight, sign @ (0 | NEGATIVE), scale], digits) = words.split_first_chunk()? else {
@@ -54,6 +56,7 @@ pub(crate) fn from_numeric(bytes: &[u8]) -> Option<BigDecimal> {
     )
 }
 
+/// Writes a number in that format.
 pub(crate) fn to_numeric(number: &BigDecimal) -> Option<Vec<u8>> {
     let scale = u16::try_from(number.fractional_digit_count()).ok()?;
     let fractional = scale.div_ceil(4);

@@ -1,4 +1,7 @@
 //! The net effect of a branch on each row: its image before the first change and after the last.
+//!
+//! A *counter update* only adds to declared counters. A before image is *hidden* if statements no longer see it, although an undo
+//! may bring it back.
 
 use super::{RowEntry, Shape, UndoRecord};
 use atone_sql::table::{Column, Row, Table};

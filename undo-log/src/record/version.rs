@@ -1,4 +1,7 @@
 //! Advances a value that optimistic locks compare: a version number, or the time of a row's last change.
+//!
+//! An undo must not set such a value back. An application that has read the undone row could otherwise pass its optimistic check
+//! later, when another write reaches the same version.
 
 use atone_sql::table::ColumnKind;
 use bigdecimal::BigDecimal;

@@ -82,7 +82,7 @@ fn is_timed(column: &Column) -> bool {
     matches!(column.kind, ColumnKind::Temporal | ColumnKind::Timestamp)
 }
 
-/// None if a value does not match its column's type.
+/// One statement that writes many rows. `None` if a value does not match its column's type.
 pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<String> {
     let target = format!("{}.{}", identifier(&table.schema), identifier(&table.name));
     let names: Vec<String> = table.columns.iter().map(|column| identifier(&column.name)).collect();

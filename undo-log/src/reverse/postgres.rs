@@ -46,7 +46,7 @@ pub(crate) fn statement<'r>(
     Ok(Statement { sql, params: values.params })
 }
 
-/// None if a column has no PostgreSQL type.
+/// One statement that writes many rows. `None` if a column has no PostgreSQL type.
 pub(crate) fn statement_for_many<'r>(table: &Table, many: &Many<'r>) -> Option<Statement<'r>> {
     let (mut values, target) = (Values { table, params: Vec::new() }, target(table));
     let key: Vec<usize> = table.key.parts.iter().map(|part| part.column).collect();

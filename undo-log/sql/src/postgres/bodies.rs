@@ -107,7 +107,7 @@ pub fn may_search(sql: &str, table: &str) -> bool {
         || !table.chars().all(in_name) && sql.contains(&table)
 }
 
-/// Like [`locks`]. `strings` says whether the contents of strings count.
+/// Like `locks`. `strings` says whether the contents of strings count.
 fn locks_by(body: &str, strings: bool) -> Locks {
     let mut text = String::new();
     match tokens(body.as_bytes(), true) {

@@ -1,5 +1,8 @@
 //! A derived table whose rows a read locks. It gets extra columns that identify those rows, so a `*` over it must be
 //! spelled out.
+//!
+//! An example is `SELECT * FROM (SELECT id FROM job LIMIT 1 FOR UPDATE) j`. The extra columns are added inside `j`. So that the
+//! client does not get them, its `*` becomes `j.id`.
 
 use crate::{
     outline::{Block, ClauseKind, Outline, Source},

@@ -1,4 +1,6 @@
 //! Reads `PREPARE name [(types)] AS statement` together with `EXECUTE name [(arguments)]`.
+//!
+//! The proxy can then analyse `EXECUTE q(7)` as the prepared statement with the parameter 7.
 
 use super::token_list;
 use crate::token::{Cursor, Kind};

@@ -72,6 +72,7 @@ pub struct Fragment {
 struct Marker {
     /// Its bytes in the fragment.
     span: Range<usize>,
+    /// Which value of the statement it stands for, from 0.
     index: usize,
 }
 
@@ -174,6 +175,7 @@ impl Rewrite {
         self.apply(Values { text: template, lexed: &Lexed::default() })
     }
 
+    /// Applies the edits to the `kept` part of the statement's text.
     fn apply_within(&self, values: Values<'_>, kept: Range<usize>) -> String {
         let added: usize = self.edits.iter().map(|(_, text)| text.len()).sum();
         let mut rewritten = String::with_capacity(kept.len() + added);

@@ -49,7 +49,8 @@ pub(super) fn is_unknown_call(tokens: Cursor<'_>, at: usize) -> bool {
     !(tokens.follows(at, "AS WITH RECURSIVE") || passes_for_builtin(&name) || follows_query)
 }
 
-/// False if the tokens call a function with effects or varying results, or have WHERE CURRENT OF.
+/// Whether the tokens can be evaluated a second time. False if they call a function with effects or varying results, or have
+/// WHERE CURRENT OF.
 pub fn may_run_twice(tokens: Cursor<'_>) -> bool {
     let is_volatile = |name: String| VOLATILE.iter().any(|part| name.contains(part));
     !tokens.indexes().any(|at| {

@@ -103,7 +103,7 @@ impl Lexer<'_> {
         Ok(false)
     }
 
-    /// Comments nest.
+    /// Skips a block comment, with those nested in it.
     fn skip_comment(&mut self) -> Result<(), Open> {
         let mut depth = 0_usize;
         while self.skip_to(b'/', b'*') {
@@ -182,7 +182,7 @@ impl Lexer<'_> {
         }
     }
 
-    /// Digits, a point, an exponent; also 0x, 0o, 0b and underscores between digits.
+    /// Reads digits, a point and an exponent. It also takes 0x, 0o, 0b and underscores between digits.
     fn number(&mut self) -> Kind {
         while self.at < self.sql.len() {
             let exponent = matches!(self.peek(0), b'e' | b'E') && matches!(self.peek(1), b'+' | b'-');
@@ -199,6 +199,7 @@ impl Lexer<'_> {
         Kind::Number
     }
 
+    /// Reads a string from its opening quote on. With `escapes`, a backslash escapes the next byte.
     fn string(&mut self, escapes: bool) -> Result<Kind, Open> {
         self.at += 1;
         while self.skip_to(b'\'', b'\\') {

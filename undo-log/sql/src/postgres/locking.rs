@@ -66,6 +66,7 @@ pub(super) fn locking(outline: &Outline<'_>) -> Option<Locking> {
         return None;
     }
 
+    // Describe the read. Where it has two clauses, the stronger lock counts.
     let spans = |source: &Source| {
         let name = quotable(outline.part(source.table()?))?;
         Some((name.bytes(), outline.cursor().one(source.reference()?).bytes()))

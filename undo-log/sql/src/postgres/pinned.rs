@@ -1,4 +1,7 @@
 //! Bounds the rows that an UPDATE or DELETE can match, by the key values in its condition.
+//!
+//! `WHERE id IN (1, 2)` *pins* `id` to two values, so the write can match at most two rows if `id` is a unique key. A write that
+//! reports that many rows has missed none. A *conjunct* is one of the parts that AND joins.
 
 use super::{
     constants::{first_uses, is_constant},
@@ -40,6 +43,7 @@ impl Comparisons {
             let count = outline.listed_values(comparison).map(|list| list.len() as u64);
             found.pinned.extend(count.map(|count| (column.clone(), count)));
 
+            // Keep its text for another query, unless an earlier use of one of its parameters decides that parameter's type.
             let is_reused = |at: usize| {
                 first_uses.get(all.spelling(at)).is_some_and(|first| *first < comparison.value.start)
             };

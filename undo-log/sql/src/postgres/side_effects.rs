@@ -2,6 +2,12 @@
 //!
 //! They come from views, row-level policies, operators, casts, domains, routines with FOR UPDATE, and user
 //! functions that are named like a built-in or called like a column. Matching is by name only, in any schema.
+//!
+//! `SideEffects::among` runs once for each load of the catalog. It finds the objects that write, lock, run DDL and so on, and all
+//! objects that use those. Their names and operators are the *routes* to that effect. `reached_by` then only looks for routes in
+//! a statement's text.
+//!
+//! A *claim* is a read with SKIP LOCKED by which a worker takes a job.
 
 use super::{
     bodies::{Locks, calls, locks, may_choose_names, skipped_tables, words},
@@ -105,9 +111,11 @@ pub struct Reached {
 /// The objects with hidden side effects in one database. Most have none.
 #[derive(Debug, Default)]
 pub struct SideEffects {
+    /// The routes to routines that write, except the calls that count as writes anyway.
     writing: Routes,
-    /// Includes explicit function calls.
+    /// The same, including explicit function calls.
     all_writing: Routes,
+    /// The routes to routines, views and policies that lock rows.
     locking: Routes,
     /// The subset that locks rows without writing them.
     only_locking: Routes,
@@ -132,11 +140,13 @@ pub struct SideEffects {
 /// The tokens through which a statement reaches a set of objects.
 #[derive(Debug, Clone, Default)]
 struct Routes {
+    /// Names that count where a table may stand.
     relations: HashSet<String>,
     /// Names that count before a parenthesis.
     called: HashSet<String>,
     /// Names that count anywhere.
     names: HashSet<String>,
+    /// Operators, and `::` for a cast.
     signs: Vec<String>,
     /// Every statement may reach them.
     everywhere: bool,
@@ -148,6 +158,7 @@ type ByWord<'o> = HashMap<String, Vec<&'o Object>>;
 impl SideEffects {
     /// Finds them among all user-defined objects.
     pub fn among(objects: &[Object]) -> Self {
+        // Index the routines by the words and the calls in their bodies, and note which objects lock rows.
         let (mut saying, mut calling, mut locking) = (ByWord::new(), ByWord::new(), Vec::new());
         for object in objects {
             match &object.role {
@@ -160,6 +171,8 @@ impl SideEffects {
                 _ => {}
             }
         }
+
+        // Find the routes to those that write, lock or claim.
         let writers = WRITING.split(' ').filter_map(|word| saying.get(word)).flatten().copied();
         let all_writing = Routes::to(with_users(writers.collect(), objects, &saying, &saying));
         let mut writing = all_writing.clone();
@@ -177,6 +190,7 @@ impl SideEffects {
             claimers.iter().filter_map(|one| one.body()).flat_map(|body| skipped_tables(body, true));
         let locking_routes = lockers(Locks::ToWrite);
 
+        // Find the operators, casts and domains whose functions may read a table.
         let may_read = |object: &&Object| match &object.role {
             // A body in SQL's standard form has no text here.
             Role::Routine { body, only_computes: false, .. } => {
@@ -189,6 +203,7 @@ impl SideEffects {
         unnamed_readers
             .retain(|object| matches!(object.role, Role::Operator | Role::Cast { .. } | Role::Domain));
 
+        // Find the routines that change what names mean, and those with DDL.
         let renamers = objects.iter().filter(|object| object.body().is_some_and(may_choose_names));
         let altering =
             Vec::from_iter(objects.iter().filter_map(|one| Some((one, NestedDdl::of(one.body()?)?))));
@@ -263,6 +278,8 @@ impl SideEffects {
         }
     }
 
+    /// The routes to row locks that matter, and the weakest use of locks that does. `inside`: the statement is in a global
+    /// transaction.
     fn lockers(&self, inside: bool) -> (&Routes, Locks) {
         if inside { (&self.only_locking, Locks::ToRead) } else { (&self.locking, Locks::ToWrite) }
     }
@@ -278,6 +295,7 @@ fn computing_names(objects: &[Object]) -> HashSet<String> {
 }
 
 impl Routes {
+    /// The routes to exactly these objects.
     fn to(objects: Vec<&Object>) -> Self {
         let mut all = Self::default();
         for object in objects {
@@ -297,6 +315,7 @@ impl Routes {
         all
     }
 
+    /// Whether a text may take one of these routes.
     fn within(&self, text: &Text<'_>) -> bool {
         let has = |sign: &String| text.sql.windows(sign.len()).any(|part| part == sign.as_bytes());
         if self.everywhere || self.signs.iter().any(has) {

@@ -71,7 +71,7 @@ impl<'a> Splitter<'a> {
     }
 }
 
-/// CREATE [OR REPLACE] FUNCTION or PROCEDURE.
+/// Whether a statement begins with CREATE [OR REPLACE] FUNCTION or PROCEDURE.
 fn defines(sql: &[u8], head: &[Token]) -> bool {
     let list = TokenList::new(sql, head.to_vec(), Dialect::Postgres);
     list.cursor().is(0, "CREATE") && list.cursor().skip(1).after("OR REPLACE").is(0, "FUNCTION PROCEDURE")

@@ -1,4 +1,7 @@
 //! Makes queries from a write or locking read that find its rows in advance, and wait for no row lock.
+//!
+//! For example, `UPDATE t SET n = 0 WHERE a = 1` becomes `SELECT <keys> FROM t WHERE a = 1`. The proxy waits for the global locks
+//! of those keys before the statement takes its row locks.
 
 use super::{constants::is_constant, functions::may_run_twice};
 use crate::{

@@ -7,7 +7,7 @@ use crate::{
 };
 use std::ops::Range;
 
-/// `None` if the position of RETURNING is uncertain, or if it would miss some written rows.
+/// Analyzes a write. `None` if the position of RETURNING is uncertain, or if it would miss some written rows.
 pub(super) fn write(outline: &Outline<'_>) -> Option<Write> {
     let all = outline.cursor();
     let statement = &outline.statement()?.span;
@@ -79,7 +79,7 @@ pub struct Write {
     pub returning: bool,
     /// The end of the statement, before trailing whitespace and semicolons.
     pub end: usize,
-    /// It has a top-level VALUES, so it inserts a known number of rows. Used only for messages.
+    /// It has the keyword VALUES, as an INSERT that lists its rows does.
     pub values: bool,
     /// It calls functions that may write.
     pub calls: bool,

@@ -2,6 +2,9 @@
 //!
 //! `UPDATE job SET state = 'taken' WHERE id = (SELECT id FROM job … FOR UPDATE SKIP LOCKED)` can only write a row that its subquery
 //! has locked. So it need not wait for the other workers' jobs, although it has no constant for `id`.
+//!
+//! A *search* is one use of a table with its condition (see the parent module), and a *block* is one SELECT or write within a
+//! statement.
 
 use crate::{
     condition::folded_name,
@@ -58,6 +61,7 @@ impl Claims {
                 .filter_map(folded_name),
         );
 
+        // Those variables hold claimed rows of each table that the piece reads with SKIP LOCKED.
         let sources = blocks.iter().filter(|block| block.skips_locked()).flat_map(|block| &block.sources);
         for table in sources.filter_map(|source| piece.part(source.table()?).last_name()) {
             self.0.entry(table.to_lowercase()).or_default().extend(targets.iter().cloned());
@@ -75,6 +79,9 @@ impl Claims {
         let Some(variables) = self.0.get(table) else { return Vec::new() };
         let blocks = piece.blocks().unwrap_or_default();
         let all = piece.cursor();
+
+        // A value comes from a claim if it contains one, is a variable that holds one, or is a column of a derived table with
+        // one.
         let has_claim =
             |span: &Span| blocks.iter().any(|one| one.skips_locked() && span.contains(&one.span.start));
         let is_claim = |source: &crate::outline::Source| match &source.kind {
@@ -95,6 +102,7 @@ impl Claims {
                     .any(|at| value.contains(&at) || is_name && folded_name(all.one(at)) == first)
         };
 
+        // Collect the columns that WHERE and ON equate with such a value.
         let mut columns = Vec::new();
         let joins = block.sources.iter().filter_map(|source| match &source.condition {
             crate::outline::JoinCondition::On(_, conjuncts) => Some(conjuncts),
@@ -118,6 +126,8 @@ impl Claims {
                     .map(|name| name.to_lowercase()),
             );
         }
+
+        // `WHERE CURRENT OF` a claiming cursor names the row itself, for which `ctid` stands.
         let condition = block.clause(ClauseKind::Where).map(|clause| piece.part(&clause.body));
         let cursor = condition
             .filter(|condition| condition.is_phrase(0, "CURRENT OF"))

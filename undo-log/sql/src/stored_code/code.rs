@@ -1,4 +1,11 @@
 //! [`Code`]: the searches, calls and writes in one body, or in the client's statement.
+//!
+//! A *search* is one use of a table, with the condition by which rows are chosen there. Calls and writes are recorded because
+//! they lead to further code: routines and triggers (`super::reach`). A *claim* is a read with SKIP LOCKED by which a worker
+//! takes a job.
+//!
+//! The *outline* is the structure of a statement: its query blocks, with their tables, conditions and clauses (`crate::outline`).
+//! If it cannot read a statement, every name in that statement counts as a table.
 
 use super::{
     RowUse, Search,
@@ -21,6 +28,7 @@ const RUN_QUERIES: &str = "QUERY_TO_XML QUERY_TO_XML_AND_XMLSCHEMA TABLE_TO_XML 
 /// What one body does, before the values of its parameters are known.
 #[derive(Debug, Clone, Default)]
 pub struct Code {
+    /// The uses of tables by which it chooses the rows to write or lock.
     pub(super) searches: Vec<Search>,
     /// The uses of tables whose rows it may return or copy without locking them.
     pub(super) reads: Vec<Search>,
@@ -57,6 +65,7 @@ pub(super) struct Call {
     /// In lower case, and without its schema.
     pub name: String,
     pub qualifier: Qualifier,
+    /// Each is `None` unless it may be a constant or a variable.
     pub arguments: Vec<Option<Operand>>,
     /// For a CALL: the names among its arguments. The procedure may assign them.
     pub passed: Vec<String>,
@@ -151,6 +160,7 @@ impl Code {
         parameters: impl Iterator<Item = &'p str>,
         lex: &dyn Fn(Cursor<'_>) -> Option<TokenList<'static>>,
     ) -> Self {
+        // The first pass finds the variables and claims, which the second needs for every statement.
         let pieces = Vec::from_iter(body.statements().into_iter().map(Outline::in_routine));
         let mut variables = Variables::default();
         variables.declared.extend(parameters.map(|name| body.dialect().folded(name)));
@@ -236,6 +246,7 @@ impl Code {
         }
     }
 
+    /// Adds the tables whose rows one statement may return or copy without locking them.
     fn add_reads(&mut self, scope: Scope<'_>, claims: &Claims) {
         let outline = scope.outline;
         let all = outline.cursor();
@@ -295,6 +306,7 @@ impl Code {
         }
     }
 
+    /// Adds the search on one table of a block. If the block writes that table, it also adds the write.
     fn add_source(&mut self, used: SourceUse<'_>, claims: &Claims) {
         let SourceUse { scope, block, source } = used;
         let is_target = is_target(scope.outline, block, source);
@@ -336,6 +348,7 @@ impl Code {
         self.searches.push(search);
     }
 
+    /// Adds the writes of an INSERT. It is also a search if an existing row may change what it does.
     fn add_insert(&mut self, scope: Scope<'_>, block: &Block, insert: &Insert, duplicates: Duplicates) {
         let Some(mut search) = Search::anywhere(scope.outline.part(&insert.table)) else {
             self.reaches_all = true;
@@ -376,6 +389,7 @@ impl Code {
         }
     }
 
+    /// Adds each name that may call a routine, with its arguments.
     fn add_calls(&mut self, scope: Scope<'_>) {
         let all = scope.outline.cursor();
         let has_tables =
@@ -412,6 +426,7 @@ impl Code {
         }
     }
 
+    /// Adds a write of each kind to this table, so that all its triggers are followed.
     fn fire_all(&mut self, table: &str, qualifier: &Qualifier) {
         self.writes.extend(Event::ALL.map(|event| Write {
             table: table.to_lowercase(),

@@ -1,4 +1,8 @@
 //! [`StoredCode`]: a database's views, routines, triggers and policies, and the one function that follows a statement through them.
+//!
+//! A *search* is one use of a table, with the condition by which rows are chosen there. The walk keeps a list of *runs*. Each is
+//! a body with the constants that its caller or the written row gives to its variables. A run adds its searches to the result,
+//! and its calls and writes start further runs. The parent module has an example.
 
 use super::code::Qualifier;
 use super::{
@@ -176,6 +180,7 @@ impl StoredCode {
         self.walk(statement, Wanted::Reads, may_mean, path)
     }
 
+    /// Follows a statement through all code that it may run, and collects the `wanted` uses of tables.
     fn walk(
         &self,
         statement: &Code,
@@ -223,6 +228,7 @@ struct Walk<'c> {
     stored: &'c StoredCode,
     may_mean: &'c dyn Fn(&str, &str) -> bool,
     path: Option<&'c [String]>,
+    /// The runs that are still to be followed.
     open: Vec<Run<'c>>,
     /// The runs so far, each by the address of its code.
     seen: BTreeSet<(*const Code, Constants, Origin)>,
@@ -240,6 +246,7 @@ impl<'c> Walk<'c> {
         self.named_in(name, |schema| self.may_find(schema, qualifier, origin))
     }
 
+    /// Whether a name with this qualifier may mean an object of this schema.
     fn may_find(&self, schema: &str, qualifier: &Qualifier, origin: Origin) -> bool {
         // A session's temporary schema has a number in its name, and may be created at any time.
         let Some(path) = self.path.filter(|_| !schema.starts_with("pg_temp")) else { return true };
@@ -259,6 +266,7 @@ impl<'c> Walk<'c> {
             .collect()
     }
 
+    /// Queues a run, unless the same one was seen before. It drops the constants of variables that the code assigns.
     fn run(&mut self, code: &'c Code, mut constants: Constants, origin: Origin) {
         // An assignment to `new` also changes `new.id`.
         let is_assigned =
@@ -316,6 +324,7 @@ impl<'c> Walk<'c> {
         }
     }
 
+    /// Follows a call into each routine that it may mean, and passes its constant arguments on.
     fn call(&mut self, call: &Call, caller: Origin, value_of: ValueOf<'_>) {
         for definition in self.named(&call.name, &call.qualifier, caller) {
             let Definition::Routine(routine) = definition else { continue };
@@ -346,6 +355,7 @@ impl<'c> Walk<'c> {
         let mut tables = BTreeSet::from([(write.table.as_str(), write.qualifier.clone())]);
         let mut open = vec![(write.table.as_str(), write.qualifier.clone(), write.values.as_ref())];
         while let Some((table, qualifier, values)) = open.pop() {
+            // Find the triggers for this event. A view passes the write on to its tables.
             let mut triggers = Vec::new();
             for definition in self.named(table, &qualifier, caller) {
                 match definition {
@@ -381,6 +391,8 @@ impl<'c> Walk<'c> {
                     .map(String::as_str)
             }));
             let keeps_row = !changed.contains("new") && !changed.contains(RETURNED_ROW);
+
+            // Run each trigger once for each listed row, with that row's constants as `new.column` and `old.column`.
             for Trigger { routine, .. } in triggers {
                 let origin = routine.origin.max(caller);
                 self.runs_routine |= !routine.code.reads.is_empty();
@@ -422,7 +434,7 @@ impl<'c> Walk<'c> {
     }
 }
 
-/// An exact match wins, because PostgreSQL's names are case-sensitive and MySQL's are not.
+/// The column with this name. An exact match wins, because PostgreSQL's names are case-sensitive and MySQL's are not.
 fn column_named<'p>(columns: &'p [Parameter], name: &str) -> Option<&'p Parameter> {
     columns
         .iter()

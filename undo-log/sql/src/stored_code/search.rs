@@ -1,4 +1,7 @@
 //! [`Search`]: one use of a table by which a write or locking read chooses its rows.
+//!
+//! `UPDATE bill SET paid = 1 WHERE id = 7` is a search on `bill` with the condition `id = 7`. A row is *hidden* if it met the
+//! statement's condition until an undecided change. A *claim* is a read with SKIP LOCKED by which a worker takes a job.
 
 use crate::{
     condition::{InsertedValues, Mentions, Operand, Predicate, Restriction},
@@ -113,6 +116,8 @@ impl Search {
         } else if let Some(conflict) = &self.conflict {
             return Some(conflict.on(table));
         }
+
+        // A claimed row is locked already. The search names only such rows if a claim and constants fix a whole unique key.
         let is_claimed = |name: &String| self.claimed_columns.contains(&name.to_lowercase());
         let is_fixed = |name: &String| {
             let mut equalities =
@@ -124,6 +129,8 @@ impl Search {
         if is_claimed(&"ctid".to_owned()) || table.unique_keys().any(names_job) {
             return None;
         }
+
+        // If a name that was read as a variable is a column of this table, the condition means something else.
         let mut restriction = self.restriction.clone();
         if table.insert_order.iter().any(|column| self.variables.contains(column)) {
             restriction.predicate = Predicate::Unknown;
@@ -133,6 +140,7 @@ impl Search {
 }
 
 impl Conflict {
+    /// The existing rows that the INSERT may conflict with.
     fn on(&self, table: &Table) -> Restriction {
         let is_target = |key: &&Key| {
             self.target.is_empty() || BTreeSet::from_iter(column_names(table, key).cloned()) == self.target

@@ -2,6 +2,8 @@
 //!
 //! Both answers are too large rather than too small. A variable is declared outside the queries and writes, so each name there
 //! counts as one. And each use of a name counts as an assignment, unless it stands where only a value can.
+//!
+//! A constant that a caller passes holds throughout the body only if its parameter is never assigned.
 
 use crate::{
     condition::folded_name,
@@ -40,6 +42,8 @@ impl Variables {
             }
             let tokens = all.dotted_name(at);
             let Some(name) = folded_name(tokens) else { continue };
+
+            // Within a query or write, only a name after INTO can be declared or assigned.
             let is_target = |block: &Block| {
                 block.clause(ClauseKind::Into).is_some_and(|clause| clause.span.contains(&at))
             };
@@ -75,6 +79,7 @@ impl Variables {
 /// Among the assigned names, this says that the body may return something other than NEW, OLD or NULL.
 pub(super) const RETURNED_ROW: &str = "";
 
+/// Whether the token before this one shows that it is a value.
 fn follows_operator(tokens: Cursor<'_>, at: usize) -> bool {
     at > 0 && tokens.is_any_punct(at - 1, b"=<>+-*/|%") || tokens.follows(at, BEFORE_VALUE)
 }

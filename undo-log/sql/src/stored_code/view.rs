@@ -1,4 +1,8 @@
 //! [`View`]: what a search on a view means for its tables.
+//!
+//! A *search* is one use of a table with its condition. If a view is `SELECT id, due FROM bill WHERE state = 'open'`, a search on
+//! it with `id = 7` is one on `bill` with `id = 7 AND state = 'open'`. With any more complex view, only the view's own conditions
+//! count.
 
 use super::{Code, Origin, Search};
 use crate::{
@@ -22,6 +26,8 @@ impl View {
         let scope = Scope { outline, variables: None };
         let mut code = Code::of_statement(outline);
         code.searches.clear();
+
+        // If the query cannot be read, every name in it may be a table.
         let Ok(blocks) = outline.blocks() else {
             let all = outline.cursor();
             let names = all.indexes().filter(|at| all.is_name(*at) && !all.follows_punct(*at, b'.'));

@@ -1,4 +1,7 @@
 //! Unique indexes and foreign keys over generated columns or expressions.
+//!
+//! An example is a unique index on `lower(email)`. Row images have only stored columns, so the server must compute the values of
+//! such a key.
 
 use super::{Canonical, Captured, ColumnKind};
 use std::sync::Arc;

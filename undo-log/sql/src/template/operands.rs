@@ -1,6 +1,9 @@
 //! Decides which literals of a statement are operands, which a marker may replace.
 //!
 //! There is no parse. The decision rests on the tokens before the literal, and errs on one side: in doubt, a literal is kept.
+//!
+//! A *template* is a statement's text with a *marker*, such as `?`, in place of each value (see the parent module). The `5` in
+//! `WHERE n = 5` is an operand. The `2` in `ORDER BY 2` is not, since it decides what the statement means.
 
 use super::{Dialect, ValueKind, literal_kind};
 use crate::token::{Kind, Token};
@@ -146,6 +149,7 @@ impl Operands {
         }
     }
 
+    /// Sets the kind of the list at the current depth.
     fn enter(&mut self, list: List) {
         if let Some(current) = self.lists.get_mut(self.depth) {
             *current = list;
@@ -159,6 +163,7 @@ impl Operands {
             && (is_any(sql, name, &SIZED_TYPES) || before.is_some_and(|before| before.is_punct(sql, b':')))
     }
 
+    /// Decides what a literal becomes.
     #[inline(always)]
     fn literal(&self, sql: &[u8], token: Token, kind: ValueKind) -> Position {
         let [Some(previous), before] = self.previous else { return Position::Unsuitable };

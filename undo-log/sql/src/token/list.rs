@@ -4,6 +4,8 @@
 //! abridged. After its first [`LISTED`] elements, one is omitted if it differs from an earlier one only in its
 //! literals. Every name, keyword and parameter of the statement still appears, and so do both ends of the list.
 //! Code that needs every literal reads the lexer's stream instead.
+//!
+//! The *shape* of an element is its text without its literals.
 
 use super::{Kind, LexError, Token};
 use std::collections::HashSet;
@@ -46,6 +48,8 @@ pub(crate) fn collect(
         if !may_exceed || token.kind != Kind::Punct {
             continue;
         }
+
+        // Follow the nesting of lists. At each comma of a long one, drop the element before it if its shape is known.
         let fresh = || List { element: all.len(), ..List::default() };
         match sql[token.start] {
             b'(' | b'[' if enclosing.len() == MAX_DEPTH => return Err(LexError::TooDeep),

@@ -86,7 +86,8 @@ fn widest_use(table: &Table, column: &ReadColumn<'_>, context: ReadContext<'_>) 
     })
 }
 
-/// `None` for text in another character set than these. MySQL gives the client a warning for the name of several others.
+/// The literal for an image's value. `None` for text in another character set than these. MySQL gives the client a warning for
+/// the name of several others.
 fn literal(kind: &ColumnKind, value: &[u8]) -> Option<String> {
     let (ColumnKind::Char(charset) | ColumnKind::Text(charset)) = kind else { return kind.literal(value) };
     match charset.as_str() {

@@ -1,4 +1,7 @@
 //! A statement's conditions with numbered markers, and the values that one run has for their operands.
+//!
+//! A *marker* is the `?` that stands for a value in a statement's template. Numbering them (`?0`, `?1`, …) lets a part of the
+//! statement be cut out and still say which values it needs. An *operand* is what a condition compares a column with.
 
 use super::{
     Fragments, Literal,

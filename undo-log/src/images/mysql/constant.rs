@@ -24,6 +24,7 @@ const MAX_DIGITS: u64 = 65;
 /// The words before a string that leave its ASCII characters as they are.
 const INTRODUCERS: [&str; 5] = ["_ascii", "_latin1", "_utf8", "_utf8mb3", "_utf8mb4"];
 
+/// The value of a constant expression.
 enum Constant {
     /// A decimal number, as it is written.
     Number(String),
@@ -102,6 +103,7 @@ pub(super) fn is_conversion(sql: &str, mode: SqlMode) -> bool {
     })
 }
 
+/// The value of a literal, or of a call that `call` knows. `None` for any other expression.
 fn evaluate(sql: &str, expression: &[Token], builtins: Builtins) -> Option<Constant> {
     let is = |token: &Token, words: &[&str]| words.iter().any(|word| token.is_word(sql.as_bytes(), word));
     let is_punct = |token: &Token, sign| token.is_punct(sql.as_bytes(), sign);
@@ -131,6 +133,7 @@ fn evaluate(sql: &str, expression: &[Token], builtins: Builtins) -> Option<Const
     }
 }
 
+/// Evaluates UNHEX, `REPLACE(text, '-', '')` or UUID_TO_BIN, with which applications make binary keys.
 fn call(name: &str, arguments: &[Constant], builtins: Builtins) -> Option<Constant> {
     use Constant::{Bytes, Number, Text};
     match (name, arguments) {
@@ -161,7 +164,7 @@ fn bytes_of(literal: &str) -> Option<Vec<u8>> {
     }
 }
 
-/// `None` if the column cannot hold the number exactly, or needs over `max_digits` for it.
+/// The image of a number. `None` if the column cannot hold it exactly, or needs over `max_digits` for it.
 fn number(text: &str, storage: Storage, max_digits: u64) -> Option<Datum> {
     let scale = match storage {
         Storage::Plain => 0,
@@ -180,6 +183,7 @@ fn number(text: &str, storage: Storage, max_digits: u64) -> Option<Datum> {
     (stored == given && stored.digits() <= max_digits).then(|| stored.to_plain_string().into())
 }
 
+/// The image of a binary string. In a column of fixed width it must have exactly that width.
 fn binary(bytes: Vec<u8>, storage: Storage) -> Option<Datum> {
     let fits = !matches!(storage, Storage::Filled(width) if width as usize != bytes.len());
     fits.then(|| bytes.into())

@@ -1,5 +1,7 @@
 //! Lock keys for unique indexes and foreign keys on generated columns or expressions. Images omit these
 //! values, so they are selected next to the image.
+//!
+//! A string's *weight* is its `WEIGHT_STRING`. Two strings have the same weight if their collation considers them equal.
 
 use super::column::MySqlColumn;
 use super::key_parts::push_part;

@@ -1,4 +1,10 @@
 //! The rows that a write or locking read is expected to lock, before it runs. This is a prediction: it may miss rows.
+//!
+//! The proxy reserves the global locks of those rows first, so that the statement does not wait while it holds row locks. A
+//! statement *gives* a key if its text has a value for each of the key's columns, as in `WHERE id = 7`. For other rows, a query
+//! reads the keys.
+//!
+//! The analysis is made once for a statement's template. A *run* is one execution, whose values fill the template's *markers*.
 
 use super::column::MySqlColumn;
 use super::{
@@ -44,6 +50,7 @@ struct GivenColumns {
     new: bool,
 }
 
+/// Where the value for one column comes from.
 #[derive(Debug, PartialEq, Eq)]
 enum Operand {
     /// The run's value with this index.
@@ -216,6 +223,8 @@ impl ExpectedRows {
         let mut values = image
             .filter(|image| image.len() >= width)
             .unwrap_or_else(|| (0..width).map(|column| given.image(table, column)).collect());
+
+        // The image is followed by the collation weights of its strings, which the keys consume in order.
         let weights = values.split_off(width);
         let (row, mut weights) = (Row(values), weights.iter());
         let mut value =
@@ -361,6 +370,7 @@ fn has_all_parts(key: &Key, is_given: impl Fn(usize) -> bool) -> bool {
 }
 
 impl GivenRow<'_> {
+    /// Whether it has a value for each column of the key.
     fn has(&self, key: &Key) -> bool {
         has_all_parts(key, |column| self.values[column].is_some())
     }

@@ -1,4 +1,7 @@
 //! Queries for a multi-table UPDATE or DELETE.
+//!
+//! The proxy first locks the rows of the join and reads the keys of each *target*, which is a table that the statement may write.
+//! It can then restrict the statement to those rows, so that it changes no row without a before image.
 
 use super::column::MySqlColumn;
 use super::{

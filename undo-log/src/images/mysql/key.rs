@@ -1,4 +1,7 @@
 //! Keys: their canonical form for locks, and the literals that find an inserted row.
+//!
+//! The *canonical form* of a key has equal bytes exactly when the server considers two values equal. For a string that takes its
+//! collation *weight*, which the image query selects with `WEIGHT_STRING`. So `'a'` and `'A'` can share one lock.
 
 use super::column::MySqlColumn;
 use super::derived;
@@ -67,6 +70,8 @@ pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Datum>])
     Some(row)
 }
 
+/// The canonical value of one key of a row. It takes one of the `weights` for each string column. `None` if the key has a NULL.
+/// `across`: the value is compared across a foreign key, whose two sides may have different types.
 pub(super) fn canonical<'w>(
     table: &Table,
     key: &Key,
@@ -144,6 +149,7 @@ fn stored_digits(table: &Table, column: usize, digits: &str) -> Option<Datum> {
     (is_integer && is_plain).then(|| digits.into())
 }
 
+/// A value as operators see it in a key.
 fn show<'v>(kind: &ColumnKind, value: &'v [u8]) -> Cow<'v, str> {
     match kind {
         ColumnKind::Number

@@ -22,7 +22,7 @@ pub enum NewPart {
 /// An UPDATE that assigns key columns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyChange {
-    /// Per part of the key.
+    /// How each part of the key gets its value.
     pub parts: Vec<NewPart>,
     /// Extra expressions for the image query.
     pub expressions: Vec<String>,
@@ -66,12 +66,16 @@ impl KeyChange {
         if before.len() != found.len() || before.len() != computed.len() {
             return None;
         }
+
+        // Index the new rows by their keys.
         let mut places: HashMap<Vec<Datum>, usize> = HashMap::new();
         let mut unread: Vec<Option<Captured>> = Vec::new();
         for (at, row) in found.into_iter().enumerate() {
             places.insert(self.comparable(table, old(table, &row.row)), at);
             unread.push(Some(row));
         }
+
+        // Pair each old row with the row at its predicted key, if their unassigned columns agree.
         let (mut pairs, mut rest) = (Vec::new(), Vec::new());
         for (row, computed) in before.into_iter().zip(computed) {
             let place = self.values(table, &row.row, computed).map(|new| self.comparable(table, new));
@@ -107,6 +111,7 @@ impl KeyChange {
         self.parts.iter().zip(&table.key.parts).map(part).collect()
     }
 
+    /// A key's values in a form in which the predicted and the stored ones are equal. A literal part is left empty.
     fn comparable(&self, table: &Table, values: Vec<&[u8]>) -> Vec<Datum> {
         let parts = self.parts.iter().zip(&table.key.parts).zip(values);
         let spelled = parts.map(|((part, key), value)| match part {
@@ -125,6 +130,7 @@ impl KeyChange {
     }
 }
 
+/// The values of a row's key.
 fn old<'r>(table: &Table, row: &'r Row) -> Vec<&'r [u8]> {
     table.key_values(row)
 }
@@ -146,6 +152,7 @@ fn plain(kind: &ColumnKind, value: &[u8]) -> Vec<u8> {
 /// Orders moves so that each key is vacated before it is reused. None for a cycle, which a server that checks
 /// keys row by row cannot produce.
 fn in_order(pairs: Vec<(Captured, Captured)>) -> Option<Vec<(Captured, Captured)>> {
+    // `next` has, for each move, the move that vacates its new key.
     let from: HashMap<Datum, usize> =
         pairs.iter().enumerate().map(|(at, pair)| (pair.0.key.bytes.clone(), at)).collect();
     let next: Vec<Option<usize>> = pairs
@@ -155,6 +162,8 @@ fn in_order(pairs: Vec<(Captured, Captured)>) -> Option<Vec<(Captured, Captured)
         .collect();
     let mut pairs: Vec<Option<(Captured, Captured)>> = pairs.into_iter().map(Some).collect();
     let mut ordered = Vec::with_capacity(pairs.len());
+
+    // Follow each chain of such moves, and emit it from its end.
     for start in 0..pairs.len() {
         let (mut chain, mut at) = (Vec::new(), Some(start));
         while let Some(place) = at.filter(|place| pairs[*place].is_some()) {

@@ -1,8 +1,11 @@
 //! The canonical bytes and the displayed text of the parts of a key.
+//!
+//! The *canonical* bytes of two values are equal exactly when the server considers the values equal. Lock keys are made of them.
 
 use atone_sql::table::{ColumnKind, KeyBytes};
 use compact_str::CompactString;
 
+/// The most characters of a key that are displayed.
 pub(super) const SHOWN_LIMIT: usize = 120;
 
 /// Appends a column to a key's bytes. `across` means that it is compared across a foreign key.

@@ -1,5 +1,7 @@
 //! The two queries that replace a locking read: one for the keys of its rows, and the read restricted to
 //! those rows.
+//!
+//! The first query locks the rows, so that the proxy can check their global locks. The client gets only the result of the second.
 
 use super::{
     Literal, key,
@@ -68,6 +70,8 @@ impl LockingRead<'_> {
                 self.part(nested.order.end..self.sql.len())
             ));
         }
+
+        // Exclude the passed rows: in the ON of a left-joined table, and otherwise in WHERE.
         let (mut edits, mut conditions) = (Vec::new(), Vec::from_iter(self.filter()));
         for (at, rows) in passed.iter().enumerate().filter(|(_, rows)| !rows.is_empty()) {
             // With NOT IN the server might choose another index, and lock every row that it scans.
@@ -115,6 +119,8 @@ impl LockingRead<'_> {
         let keys_suffice = locking.single || locking.by_matches;
         let (mut edits, mut conditions) =
             (Vec::new(), Vec::from_iter(self.filter().filter(|_| !keys_suffice)));
+
+        // Restrict each table to its locked rows.
         for (at, locked) in locking.tables.iter().enumerate().take(self.inner_tables()) {
             let one_of = self.one_of(at, found.iter().filter_map(|row| row[at]))?;
             // With the hinted index the server would scan and lock all rows.
@@ -133,6 +139,8 @@ impl LockingRead<'_> {
             let matches: Option<Vec<_>> = found.iter().map(|row| self.matched(row)).collect();
             conditions.push(matches?.join(" OR "));
         }
+
+        // Keep the order. If the keys suffice, they have replaced the LIMIT too.
         let behind = locking.order.iter().chain(locking.limit.as_ref().filter(|_| !keys_suffice));
         let unlimited = (keys_suffice && locking.limit.is_some() && locking.nested.is_none())
             .then(|| ALL_ROWS.to_owned());
@@ -179,6 +187,7 @@ impl LockingRead<'_> {
         (on.clone(), format!(" ({}) AND ({more})", self.part(on.clone())))
     }
 
+    /// A part of the read's text, with literals for its parameters.
     fn part(&self, range: Range<usize>) -> String {
         splice_at(self.sql, range, &self.locking.params, self.params)
     }
@@ -187,6 +196,7 @@ impl LockingRead<'_> {
         self.locking.filter.clone().map(|filter| self.part(filter))
     }
 
+    /// The `name.` that qualifies the columns of the table with this index.
     fn qualifier(&self, at: usize) -> String {
         format!("{}.", &self.sql[self.locking.tables[at].reference.clone()])
     }

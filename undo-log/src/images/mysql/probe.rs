@@ -1,4 +1,7 @@
 //! Queries that find the rows of an INSERT by the values that it gives, and the children of rows.
+//!
+//! A *probe* reads the existing rows that have one of an INSERT's unique values. An upsert or REPLACE will change those rows, so
+//! the probe gives their before images.
 
 use super::column::MySqlColumn;
 use super::column::cast_type;
@@ -171,7 +174,7 @@ pub enum Spelling {
 }
 
 impl Spelling {
-    /// That of one value of a key on stored columns.
+    /// What the spelling of one value of a key on stored columns says. The weakest of its parts decides.
     pub fn of(table: &Table, key: &Key, value: &[String]) -> Self {
         let of_part = |(part, literal): (&KeyPart, &String)| match &table.columns[part.column].kind {
             _ if part.prefix.is_some() => Self::SaysNothing,
@@ -213,6 +216,8 @@ fn has_prefixes(table: &Table, key: &Key, value: &[String]) -> String {
         let column = &table.columns[part.column];
         // The signs have the column's character set, because strings of different collations cannot be joined.
         let sign = |text: &str| column.kind.literal(text.as_bytes()).unwrap_or_default();
+
+        // A longer value conflicts with every row that begins with its prefix. The wildcards in that are escaped for LIKE.
         let mut start = format!("LEFT({literal}, {length})");
         for special in ["|", "%", "_"] {
             start = format!("REPLACE({start}, {}, CONCAT({}, {0}))", sign(special), sign("|"));
@@ -288,6 +293,7 @@ pub fn has_values(columns: &[&str], values: &[Vec<String>]) -> String {
     values.iter().map(has).collect::<Vec<_>>().join(" OR ")
 }
 
+/// The table's name, with a hint for this quoted index if there is one.
 fn by_index(table: &Table, index: Option<&str>) -> String {
     name_of(table) + &index.map(|index| format!(" FORCE INDEX ({index})")).unwrap_or_default()
 }

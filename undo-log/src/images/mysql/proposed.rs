@@ -45,6 +45,7 @@ impl ProposedKeys {
         whole: &Table,
         generated: &[(String, String)],
     ) -> Option<Self> {
+        // Decide whether the server is needed.
         let derived =
             Vec::from_iter(whole.derived.iter().filter(|index| index.locked == Locked::WithRow).cloned());
         let is_input = |name: &str| derived.iter().any(|index| index.from.contains(&name.to_lowercase()));
@@ -59,6 +60,8 @@ impl ProposedKeys {
         if !is_needed || write.join.is_some() || write.with.is_some() {
             return None;
         }
+
+        // Reduce the table to the columns from which its unique keys follow, and build the query for those.
         let in_keys = std::iter::once(&whole.key)
             .chain(&whole.uniques)
             .flat_map(|key| &key.parts)
@@ -137,6 +140,7 @@ fn values_query(sql: &str, mode: SqlMode, write: &Write, table: &Table) -> Optio
         Vec::from_iter((0..table.columns.len()).map(|at| format!("{} AS c{at}", value_of(at)))).join(", ")
     };
 
+    // An UPDATE selects the assigned values, and the other columns, from the rows that it matches.
     if write.verb == Verb::Update {
         let values = list(&|column| match value_for(table, column, &write.assigned, &write.values) {
             Some(value) => given(column, value),

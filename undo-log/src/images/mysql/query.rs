@@ -1,6 +1,9 @@
 //! Builds image queries and decodes their results.
 //!
 //! Image queries have a `LIMIT`, which overrides the session's `sql_select_limit`.
+//!
+//! An *image query* is a SELECT that reads rows exactly as they are stored, usually with FOR UPDATE. After the columns it returns
+//! the collation weights of string keys, from which the lock keys are made. A write's *tail* is its WHERE, ORDER BY and LIMIT.
 
 use super::column::MySqlColumn;
 use super::query_parts::{ALL_ROWS, condition_by, literals, name_of, splice};
@@ -29,6 +32,7 @@ pub(super) fn with_clause(sql: &str, write: &Write, params: &[Literal]) -> Strin
     write.with.clone().map(|with| splice(sql, with, write, params) + " ").unwrap_or_default()
 }
 
+/// The select list of an image query: each stored column as exact bytes, and then the weights.
 pub(super) fn select_list(table: &Table) -> String {
     let mut list = String::with_capacity(40 * table.columns.len());
     let mut name = String::new();
@@ -195,6 +199,7 @@ pub fn image_of_several(table: &Table, inserts: &[&[Vec<String>]]) -> String {
     by_keys(table, &(list + " END AS BINARY)"), &inserts.concat())
 }
 
+/// The query that locks the rows with these key literals, and selects this list.
 fn by_keys(table: &Table, list: &str, keys: &[Vec<String>]) -> String {
     let (name, index) = (name_of(table), identifier(&table.key.name));
     let rows = condition(table, keys);
@@ -279,6 +284,7 @@ pub(crate) fn where_key(table: &Table, key: &[Datum]) -> Option<String> {
     Some(condition(table, &[literals]))
 }
 
+/// The condition that a row has one of these row keys, given as literals.
 pub(super) fn condition(table: &Table, keys: &[Vec<String>]) -> String {
     condition_by(table, &table.key, "", keys)
 }

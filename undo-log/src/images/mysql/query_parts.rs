@@ -28,6 +28,7 @@ pub(super) fn splice(sql: &str, part: Range<usize>, write: &Write, params: &[Lit
     splice_at(sql, part, &write.params, params)
 }
 
+/// Like `splice`. `places` are the offsets of the statement's parameters.
 pub(super) fn splice_at(sql: &str, part: Range<usize>, places: &[usize], params: &[Literal]) -> String {
     let mut text = String::with_capacity(part.len() + 32);
     let mut at = part.start;
@@ -61,6 +62,7 @@ pub(super) fn literals(table: &Table, key: &[impl AsRef<[u8]>]) -> Option<Vec<St
         .collect()
 }
 
+/// The condition that a row has one of these values, given as literals, in the key `by`. `qualifier` is empty, or `name.`.
 pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec<String>]) -> String {
     if keys.is_empty() {
         return "FALSE".into();

@@ -2,6 +2,9 @@
 //!
 //! The result has only listed keywords and functions, quoted names that are never called, operators, numbers and strings
 //! without escapes. It has no comment, variable, locking clause or second statement, and lexes alike in every `sql_mode`.
+//!
+//! The service account has more rights than the client, so it must not run the client's text as it is. A *numbered marker*, such
+//! as `?0`, stands for one of the statement's values (`super::fragments`).
 
 use super::{
     Literal,
@@ -71,7 +74,7 @@ pub(super) fn restricted_literal(literal: &str, is_introduced: bool, mode: SqlMo
     Some(Cow::Owned(rewritten.strip_prefix(introducer)?.to_owned()))
 }
 
-/// `None` if the text has anything else.
+/// A text, written anew. `None` if it has anything that is not allowed.
 pub(super) fn restricted(sql: &str, mode: SqlMode, builtins: Builtins) -> Option<String> {
     rewrite(sql, mode, builtins, |_| false)
 }
@@ -81,6 +84,7 @@ pub(super) fn restricted_with_markers(sql: &str, mode: SqlMode, builtins: Builti
     rewrite(sql, mode, builtins, |parameter| marker_number(parameter).is_some())
 }
 
+/// Writes a text anew. `is_marker` says which parameters may stay.
 fn rewrite(
     sql: &str,
     mode: SqlMode,
@@ -99,6 +103,8 @@ fn rewrite(
         let listed =
             |list: &str| !qualified && list.split_ascii_whitespace().any(|word| token.is_word(sql, word));
         let text = std::str::from_utf8(token.text(sql)).ok()?;
+
+        // Copy a listed word, quote every other name, and encode each string again. Any other token ends it.
         match token.kind {
             Kind::Word if listed(RESERVED) || listed(if called { FUNCTIONS } else { KEYWORDS }) => {
                 out += text

@@ -1,4 +1,7 @@
 //! Queries that show whether a local transaction has touched the rows of an undo record, or rows that depend on them.
+//!
+//! A local transaction must not commit such a change, because the undo would overwrite it or fail. The proxy uses these queries
+//! where it could not capture the transaction's own rows.
 
 use super::column::MySqlColumn;
 use super::{
@@ -65,6 +68,7 @@ impl<'r> History<'r> {
         self.states.iter().flatten().any(|was| self.entry.after.as_ref().is_none_or(|is| !stays(was, is)))
     }
 
+    /// The index of each of these columns in the images. `None` if one is missing.
     fn places(&self, columns: &[&str]) -> Option<Vec<usize>> {
         let place = |name: &&str| {
             self.shape.columns.iter().position(|c| c.name.to_lowercase() == name.to_lowercase())
@@ -105,6 +109,7 @@ pub fn excluding(
     schema: Option<&str>,
     (table, keys): (&Table, &[Vec<Datum>]),
 ) -> Option<String> {
+    // Find the subquery, and check that it reads only this table.
     let outline = outline(sql, mode).ok()?;
     let claim = outline.blocks().ok()?.iter().find(|block| block.skips_locked())?;
     let block = outline.bytes(&claim.span);
@@ -113,6 +118,8 @@ pub fn excluding(
     let is_table =
         locked.name.name == table.name && locked.name.schema.as_deref().or(schema) == Some(&table.schema);
     (read.skips && read.single && is_table).then_some(())?;
+
+    // Add the exclusion to its WHERE.
     let literal = |key: &Vec<Datum>| literals(table, key);
     let qualifier = format!("{}.", &sql[block.clone()][locked.reference.clone()]);
     let rows =

@@ -1,4 +1,7 @@
 //! Conditions for the rows of a table without a key.
+//!
+//! Such a row can be found only by all its values. A `Scope` narrows a search to the rows that have certain values in some
+//! columns.
 
 use super::column::MySqlColumn;
 use super::{
@@ -53,7 +56,8 @@ pub fn rows_condition<'r>(
     Some(if each.is_empty() { "FALSE".into() } else { each.join(" OR ") })
 }
 
-/// A part of a table, given by the values that some columns may have. It is read by the service account.
+/// A part of a table, given by the values that some columns may have. It is read by the service account. The map has the allowed
+/// literals by column index, and `None` among them stands for NULL.
 #[derive(Debug, Default)]
 pub struct Scope(BTreeMap<usize, BTreeSet<Option<String>>>);
 

@@ -73,6 +73,7 @@ impl Nesting {
         match self {
             Self::None => {}
             Self::Array(element) => {
+                // The header has 12 bytes, with the flag at 4..8, and then 8 bytes for each dimension.
                 let mut at = 12 + 8 * usize::try_from(int(value, 0)?).ok()?;
                 let mut has_null = false;
                 while at != value.len() {
@@ -93,6 +94,7 @@ impl Nesting {
 
 /// A numeric without trailing zeros and display scale, so that 1.0 and 1.00 are one key.
 pub(super) fn numeric(value: &[u8]) -> Vec<u8> {
+    // The format is the count of digits, the weight, the sign and the scale, and then the digits. Each takes two bytes.
     let short = |at: usize| value.get(at..at + 2).map(|b| u16::from_be_bytes([b[0], b[1]]));
     let (Some(count), Some(weight), Some(sign)) = (short(0), short(2), short(4)) else {
         return value.to_vec();

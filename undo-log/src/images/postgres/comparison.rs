@@ -43,6 +43,7 @@ impl Form {
     /// that the server reports bytewise equality.
     pub fn of_base(oid: u32, image: bool) -> Option<Self> {
         match oid {
+            // The OIDs of `numeric`, of `real` and `double precision`, of `character`, of `interval` and of `jsonb`.
             1700 => Some(Self::Numeric),
             700 | 701 => Some(Self::Float),
             1042 => Some(Self::Padded),
@@ -68,6 +69,7 @@ impl Form {
         self.within(value, DEPTH_LIMIT)
     }
 
+    /// Like `Self::canonical`. `depth` is the nesting that is still allowed.
     fn within(&self, value: &[u8], depth: usize) -> Option<Vec<u8>> {
         let depth = depth.checked_sub(1)?;
         let mut rest = Reader(value);
@@ -154,6 +156,7 @@ impl<'a> Reader<'a> {
         Some(i32::from_be_bytes(self.take(4)?.try_into().ok()?))
     }
 
+    /// Reads one length-prefixed value, and appends its canonical form.
     fn element(&mut self, form: &Form, depth: usize, out: &mut Vec<u8>) -> Option<()> {
         let length = self.int()?;
         let value = if length == -1 { None } else { Some(self.take(usize::try_from(length).ok()?)?) };

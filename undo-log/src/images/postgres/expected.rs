@@ -1,4 +1,10 @@
 //! The rows that a write or locking read is expected to lock, before it runs. This is a prediction: it may miss rows.
+//!
+//! The proxy reserves the global locks of those rows first, so that the statement does not wait while it holds row locks. A
+//! statement *gives* a key if its text has a constant for each of the key's columns, as in `WHERE id = 7`. For other rows, a
+//! query reads the keys.
+//!
+//! The analysis is made once for a statement's template. A *run* is one execution, whose values fill the template's *markers*.
 
 use super::extra_columns::{Columns, rewrite_locking_read};
 use super::{
@@ -64,10 +70,12 @@ impl<'a> Argument<'a> {
 /// Gives the value for a marker, by its index.
 pub(super) type Arguments<'f, 'a> = &'f dyn Fn(usize) -> Option<Argument<'a>>;
 
+/// A value in a statement's template.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Constant {
     /// The content of a literal that the template has kept.
     Literal(Vec<u8>),
+    /// The marker with this index, for which each run has its own value.
     Marker(usize),
 }
 
@@ -81,6 +89,7 @@ pub struct KeySources {
     assigned: Vec<Vec<(usize, Constant)>>,
 }
 
+/// A unique key for each of whose columns the WHERE clause lists values.
 #[derive(Debug, PartialEq, Eq)]
 struct MatchedKey {
     /// Its position in [`Table::unique_keys`].
@@ -102,6 +111,7 @@ pub struct ExpectedRows {
     values: Vec<Vec<Option<Constant>>>,
     class: Class,
     outline: Arc<Outline<'static>>,
+    /// The value of `standard_conforming_strings`.
     standard: bool,
 }
 
@@ -131,6 +141,7 @@ impl ExpectedRows {
             None => assigned(&outline, block),
         };
 
+        // If it has one table, collect the constants that its WHERE clause lists for that table's columns.
         let reference = match class {
             Class::Write(write) => Some(&write.reference),
             Class::Locking(Some(Locking { tables, derived: None, .. })) if tables.len() == 1 => {
@@ -173,6 +184,7 @@ impl ExpectedRows {
         }
     }
 
+    /// `Self::proposed_rows` for an INSERT.
     fn inserted_rows(&self, block: &Block, insert: &Insert, keys: &TableKeys<'_>) -> Option<ProposedRows> {
         let table = keys.table;
         let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
@@ -203,6 +215,7 @@ impl ExpectedRows {
         Some(ProposedRows { columns: self.columns.clone(), source: Source::Query(self.fragment(&query)?) })
     }
 
+    /// `Self::proposed_rows` for an UPDATE: a query for the key columns of the matching rows, with its assignments applied.
     fn updated_rows(
         &self,
         block: &Block,
@@ -473,6 +486,7 @@ fn constant(value: Cursor<'_>) -> Option<Constant> {
     }
 }
 
+/// The columns of an INSERT, and the constants in each of its listed rows.
 fn inserted(outline: &Outline<'_>, insert: &Insert) -> Option<Values> {
     let rows = outline.inserted_values(insert).unwrap_or_default();
     let constants = rows.into_iter().map(|row| row.into_iter().map(constant).collect());

@@ -1,4 +1,7 @@
 //! The extra columns by which a write or locking read returns the images of its rows.
+//!
+//! For example, `UPDATE t SET n = 0` gets a RETURNING clause with the table's OID and each row as a binary record in hexadecimal.
+//! The proxy removes those columns before the client gets the result.
 
 use super::index_values::{KeyParts, sent};
 use atone_sql::postgres::{Locking, Rewrite, Write, derived::Derived};

@@ -1,4 +1,6 @@
 //! Key values that only the server can compute: folded citext, and the values of index expressions.
+//!
+//! To *fold* a `citext` value is to put it in lower case as the server does, so that equal values get the same lock key.
 
 use super::binary::{Value, record};
 use std::{collections::BTreeMap, sync::Arc};
@@ -41,6 +43,7 @@ impl Folds {
         self.indexed.insert(row.to_vec(), (names.clone(), held));
     }
 
+    /// The values of this row's index expressions, by name. It is empty if none were stored.
     pub(super) fn of_row(&self, row: &[u8]) -> Others<'_> {
         let Some((names, held)) = self.indexed.get(row) else { return Others::new() };
         names.iter().map(String::as_str).zip(record(held).unwrap_or_default()).collect()

@@ -36,6 +36,7 @@ struct IndexExpression {
     built_in: bool,
 }
 
+/// A column that an expression uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Input {
     /// Its index in the row.
@@ -69,6 +70,8 @@ impl IndexValues {
             let Ok(list) = token_list(&sql, true) else { continue };
             let words = list.cursor();
             let tokens = words.tokens();
+
+            // The expression was deparsed so that every name outside `pg_catalog` has a schema, and so a dot.
             let dots: Vec<usize> = (1..tokens.len()).filter(|at| words.is_punct(*at, b'.')).collect();
             if dots.iter().any(|at| words.is_punct(at + 1, b'*')) {
                 // A function of the whole row.

@@ -1,4 +1,8 @@
 //! A table's layout: from a row in binary form to an image with its lock keys.
+//!
+//! The binary form is that of `record_send` (`super::binary`). A lock key has a key's *canonical* bytes, which are equal exactly
+//! when the server considers two values equal. A *derived* key is one on generated columns or expressions. To *fold* a `citext`
+//! value is to have the server put it in lower case.
 
 use super::{
     binary::{Nesting, for_each_value, record, shown},
@@ -146,6 +150,7 @@ impl Layout {
         self.captured(table, Row(row), &others, folds)
     }
 
+    /// Adds all lock keys to an image. `others` are the row's generated columns and index expressions.
     fn captured(&self, table: &Table, row: Row, others: &Others<'_>, folds: &Folds) -> Option<Captured> {
         // A key with a NULL usually has no value. Any other key that cannot be computed is an error, or its
         // lock would be missed.
@@ -427,6 +432,7 @@ fn whole_numeric(value: &[u8]) -> Option<i64> {
     i64::try_from(if sign == 0 { number } else { -number }).ok().filter(|_| digits.len() <= places)
 }
 
+/// The value of an `int2`, `int4` or `int8`. `None` for any other type.
 pub(crate) fn integer(kind: &str, value: &[u8]) -> Option<i64> {
     match kind {
         "pg_catalog.int2" => Some(i16::from_be_bytes(value.try_into().ok()?).into()),

@@ -161,11 +161,14 @@ pub fn likely_rows<'v>(
     removed_parents: impl Fn(&str) -> Option<&'v MentionedValues>,
     newest: Option<Newest>,
 ) -> String {
+    // The rows with a mentioned key, and the children of removed parents.
     let keys = [&table.key].into_iter().chain(&table.uniques);
     let mut queries = Vec::from_iter(keys.filter_map(|key| mentioned.rows_by(table, key)));
     for parent in &table.parents {
         queries.extend(removed_parents(&parent.table).and_then(|values| values.rows_by(table, &parent.key)));
     }
+
+    // The rows with the greatest keys, and those in the last pages.
     if let Some(Newest { rows, pages }) = newest {
         let first_column = table.key.parts.first().map(|part| &table.columns[part.column]);
         let ascending = first_column

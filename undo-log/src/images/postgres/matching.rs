@@ -77,6 +77,7 @@ impl<'r> Matching<'r> {
         )
     }
 
+    /// The condition that one of the `rows` matches. `all` gives the comparisons that must hold for one row.
     fn any(rows: &[&'r Row], mut all: impl FnMut(&mut Self, &'r Row) -> Vec<String>) -> Self {
         let mut matching = Self::default();
         let each: Vec<String> =
@@ -85,6 +86,7 @@ impl<'r> Matching<'r> {
         matching
     }
 
+    /// Like `Self::copies`, with a parameter for each value.
     fn copies_by_values(table: &Table, rows: &[&'r Row]) -> Self {
         if rows.is_empty() {
             return Self { condition: "FALSE".to_owned(), ..Self::default() };
@@ -100,6 +102,7 @@ impl<'r> Matching<'r> {
         matching
     }
 
+    /// Adds a row's value as a parameter, and returns the SQL for that.
     fn add(&mut self, table: &Table, row: &'r Row, column: usize) -> String {
         self.params.push((column, row.0[column].as_deref()));
         format!("${}::{}", self.params.len(), kind(table, column))

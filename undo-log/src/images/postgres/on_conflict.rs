@@ -1,4 +1,7 @@
 //! Inserts that may skip a row, and the query for the existing rows that made them do so. RETURNING shows neither.
+//!
+//! A skipped insert relies on the existing row. If an undecided branch has written that row, an undo may remove it, so the proxy
+//! must find it and check its global lock.
 
 use super::{
     index_values::{is_index_value, sent},
@@ -30,7 +33,9 @@ pub struct SkippingInsert {
 /// The conflict target.
 #[derive(Debug)]
 enum Arbiter {
+    /// There is none, so every unique key counts.
     AnyKey,
+    /// `ON CONSTRAINT` with this name.
     Constraint(String),
     /// The parts of an index. `None` stands for an expression.
     Parts(Vec<Option<String>>),
@@ -129,6 +134,7 @@ impl SkippingInsert {
         }
     }
 
+    /// The test for a key on stored columns. `None` if the conflict target rules it out.
     fn plain_conflict(&self, keys: &TableKeys<'_>, key: &Key) -> Option<Conflict> {
         let columns = Vec::from_iter(key.parts.iter().map(|part| part.column));
         let names =
@@ -140,6 +146,8 @@ impl SkippingInsert {
         Some(Conflict { condition, columns })
     }
 
+    /// The test for a partial index, or one on expressions. `None` if the conflict target rules it out, or it cannot be
+    /// evaluated.
     fn derived_conflict(&self, keys: &TableKeys<'_>, index: &Derived) -> Option<Conflict> {
         let values = keys.index_values;
         let names =

@@ -15,7 +15,7 @@ use jiff::{
 };
 use std::borrow::Cow;
 
-/// Types that compare with each other as they do with themselves.
+/// Types that compare with each other as they do with themselves: their names in casts, and their OIDs.
 struct Family {
     names: &'static [&'static str],
     oids: &'static [u32],
@@ -45,6 +45,7 @@ const EXACT_DIGITS: usize = 15;
 /// The OIDs of some array types, each with that of its elements.
 const ARRAYS: [(u32, u32); 6] = [(1005, 21), (1007, 23), (1016, 20), (1009, 25), (1015, 1043), (2951, 2950)];
 
+/// The OIDs of `text` and `varchar`.
 const TEXT_OIDS: [u32; 2] = [25, 1043];
 /// The declared types that leave the choice to the server.
 const INFERRED_OIDS: [u32; 2] = [0, 705];

@@ -2,6 +2,9 @@
 //!
 //! The proxy can compute only some lock keys from a statement's text: those that consist of integers, strings and UUIDs. For an index
 //! on `lower(email)`, a partial index or a key with a date, it has the server compute them from the proposed rows.
+//!
+//! The *proposed rows* are the values of an INSERT, or the matching rows of an UPDATE with its assignments applied. A `Fragment`
+//! is a piece of the statement's template, which each *run* of the statement fills with its own values.
 
 use super::{
     folds::Folds,
@@ -57,6 +60,7 @@ pub(super) enum Source {
 /// Which of an INSERT's values a second query evaluates.
 #[derive(Clone, Copy)]
 pub(super) enum Evaluated {
+    /// Only literals and parameters, perhaps with casts.
     Constants,
     /// Also calls of some built-in functions. Such a query may fail where the INSERT does not.
     BuiltIns,
@@ -133,6 +137,7 @@ pub(super) fn listed_rows(outline: &Outline<'_>, insert: &Insert, evaluated: Eva
     }
 }
 
+/// The rows of a list. Each value is `None` unless a second query may evaluate it.
 fn constant_rows(
     outline: &Outline<'_>,
     rows: Cursor<'_>,
@@ -171,6 +176,7 @@ pub fn column_default(sql: String) -> ColumnDefault {
 pub struct KeyQuery {
     /// Its only column is a record in hexadecimal.
     pub query: Filled,
+    /// The columns whose values in its records are the ones that the write will store.
     known: BTreeSet<usize>,
 }
 

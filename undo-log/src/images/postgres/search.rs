@@ -2,6 +2,10 @@
 //! reports the rows that it created. The rows that it deleted are those that only other sessions still see.
 //!
 //! Sources: PostgreSQL manual 5.6 (system columns), 9.28.8 (transaction ids), 13.2.1 (read committed).
+//!
+//! The search has four queries: `own_rows` finds the created rows. `held` lists the rows that some transaction has deleted or
+//! locked, `not_seen` keeps those that this transaction no longer sees, and `rows_at` reads them. `net` then pairs the created
+//! rows with the deleted ones.
 
 use super::layout::target;
 use atone_sql::table::{Canonical, Captured, Datum, Row, Table};
@@ -20,7 +24,7 @@ pub enum Net {
     Moved(Captured, Captured),
 }
 
-/// Row positions and their inserting transactions.
+/// A FROM item for the row positions in `$1`, each with its inserting transaction from `$2`.
 const HELD: &str = "ROWS FROM (pg_catalog.unnest($1::pg_catalog.text::pg_catalog.tid[]), \
     pg_catalog.unnest($2::pg_catalog.text::pg_catalog.xid[])) held (at, by)";
 
@@ -91,12 +95,16 @@ pub fn net(table: &Table, made: &[Captured], before: Vec<Captured>, taken: Vec<C
     if table.is_keyless() {
         return made.iter().cloned().map(Net::New).chain(taken.into_iter().map(Net::Gone)).collect();
     }
+
+    // The deleted rows whose keys no created row has were either deleted or moved to another key.
     let mut before: BTreeMap<Datum, Captured> =
         before.into_iter().map(|row| (row.key.bytes.clone(), row)).collect();
     let keys: BTreeSet<&[u8]> = made.iter().map(|row| &*row.key.bytes).collect();
     let mut lost = Lost::of(table, taken.into_iter().filter(|row| !keys.contains(&*row.key.bytes)));
     let (mut net, mut stayed, mut moved) = (Vec::new(), Vec::new(), Vec::new());
     let (mut gone, mut replaced) = (Vec::new(), Vec::new());
+
+    // Classify each created row. One with another identity value than the old row at its key has replaced that row.
     for row in made {
         match before.remove(&row.key.bytes) {
             Some(was) if lost.same_number(&was, row) => stayed.push(Net::Was(was)),
@@ -141,6 +149,7 @@ impl<'t> Lost<'t> {
         lost
     }
 
+    /// A row without its key columns.
     fn rest_of(&self, row: &Captured) -> Row {
         let mut rest = row.row.clone();
         self.table.key.parts.iter().for_each(|part| rest.0[part.column] = None);
