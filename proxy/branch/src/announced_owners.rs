@@ -1,4 +1,8 @@
 //! The [owners](atone_protocol::owners) that one session has announced with `atone_own`.
+//!
+//! An *owner* is the application process that will decide a global transaction. The transaction rolls back when its owner is
+//! gone. An announcement lets a session stand for its owner, so the end of the session tells the coordinator whether the client
+//! has left.
 
 use atone_protocol::owners::Presence;
 use atone_proxy_coordinator_client::{CallError, Client};
@@ -32,6 +36,7 @@ impl AnnouncedOwners {
         confirmed
     }
 
+    /// Makes `id` the most recently announced owner, and announces it to the coordinator if it is new.
     fn add(&mut self, id: &str) {
         match self.ids.iter().position(|known| known == id) {
             Some(at) => drop(self.ids.remove(at)),
@@ -57,6 +62,7 @@ impl AnnouncedOwners {
         }
     }
 
+    /// Withdraws all owners of this session. `then` tells the coordinator what is known of them afterwards.
     fn withdraw(&mut self, then: Presence) {
         for id in self.ids.drain(..) {
             self.coordinator.withdraw_owner(id, then);

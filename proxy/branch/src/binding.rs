@@ -1,4 +1,11 @@
 //! The binding of a session, or of its open local transaction, to a global transaction.
+//!
+//! A session is *bound* by `atone_begin` or `atone_join`, and each of its local transactions is then a branch. A *tag* is an xid
+//! in a statement's comment. It binds only its local transaction, from the first statement that may write or lock. Until then the
+//! tag is only *recorded*. *Joined* means bound or recorded.
+//!
+//! An xid is *inherited* if it came only with a trace (`tracestate` or `baggage`). Background work may carry such an xid after
+//! the commit. Its writes are then *late writes*, which run as local writes. See `crate::tag`.
 
 use crate::announced_owners::AnnouncedOwners;
 use crate::resource::Resource;
@@ -61,11 +68,14 @@ pub enum Scope {
     LocalTransaction,
 }
 
+/// An active binding to a global transaction.
 struct Bound {
     xid: Xid,
     scope: Scope,
 
+    /// Signalled when this proxy undoes a branch of the transaction.
     rollback: Subscription,
+    /// Keeps the session known to the deadlock monitor while it is bound.
     _registration: deadlock::Registration,
 }
 
@@ -144,12 +154,12 @@ impl Binding {
         self.tag.is_some() || self.bound.as_ref().is_some_and(|bound| bound.scope == Scope::LocalTransaction)
     }
 
-    /// Whether [`Self::prepared_writes`] may find any. It sends no request.
+    /// Whether `prepared_writes` may find prepared XA branches of the joined transaction. It sends no request.
     pub fn may_miss_own_writes(&self) -> bool {
         self.joined().is_some_and(|xid| self.may_miss_writes_of(xid))
     }
 
-    /// The same for a transaction that the session is about to join.
+    /// Like `may_miss_own_writes`, for a transaction that the session is about to join.
     pub fn may_miss_writes_of(&self, xid: Xid) -> bool {
         prepared_writes::may_exist(&self.resource, xid)
     }

@@ -1,4 +1,10 @@
 //! The write set of a local transaction: its changes in order, and its savepoints.
+//!
+//! A session fills a `Branch` while its statements run. At the local commit, phase one derives the global locks (`crate::locks`)
+//! and the undo record (`crate::undo_record`) from it.
+//!
+//! A row is identified by its table's index in `Branch::tables` and its *canonical key*. That is a form of the row key in which
+//! values that the server treats as equal have the same bytes.
 
 use atone_protocol::{BranchId, LockKey};
 use atone_proxy_database::Entry;
@@ -84,12 +90,13 @@ pub struct Branch<D> {
     pub specific: D,
     /// The indexes of the changes that counter updates made.
     pub(crate) counter_changes: BTreeSet<usize>,
-    /// The rows that got no other change, by table index and canonical key.
+    /// The rows that got only counter updates, by table index and canonical key.
     pub(crate) counter_rows: BTreeSet<(usize, Datum)>,
     /// The statements whose rows were captured in advance, and which the commit confirms.
     pub(crate) counted: Vec<CountedWrite>,
-    /// Each with the number of changes before it, and their `bytes`.
+    /// The savepoints, oldest first: the name, the number of changes before it, and the `bytes` of those changes.
     savepoints: Vec<(String, usize, usize)>,
+    /// The share of the proxy's memory budget that the images occupy.
     memory: Charge,
 }
 
@@ -101,6 +108,8 @@ pub(crate) struct CountedWrite {
     pub changed_rows: u64,
 }
 
+/// One change of the branch. The `usize` of each variant is the index of its table in `Branch::tables`.
+///
 /// A table without a key has only `Deleted` and `Resolved`, for each copy that was removed or added.
 #[derive(Debug, Clone)]
 pub enum Change {

@@ -1,4 +1,7 @@
 //! Control operations: begin, create, join, leave, commit and rollback, for both protocols.
+//!
+//! An application calls them as SQL functions, such as `SELECT atone_commit('XID')`. The proxy answers those itself, with
+//! requests to the coordinator. `execute` also passes `atone_tcc`, `atone_barrier` and `atone_publish` on to `crate::messaging`.
 
 use crate::control_session::{ControlError, ControlSession};
 use crate::{Binding, ClientError, ErrorKind, Scope, binding::Tag, messaging};
@@ -126,6 +129,7 @@ pub async fn confirm_primary(binding: &mut Binding, server: &str) -> Result<(), 
     Ok(())
 }
 
+/// `atone_begin`: begins a global transaction, and binds the session to it. The arguments are the name, timeout and options.
 async fn begin<S: ControlSession>(
     session: &mut S,
     arguments: [Option<&str>; 3],
@@ -172,6 +176,8 @@ async fn create<S: ControlSession>(
     Ok(xid)
 }
 
+/// Binds the session or its local transaction to an existing global transaction.
+///
 /// A finished or unknown xid is refused here for a quick error. Register would refuse it again.
 async fn join<S: ControlSession>(
     session: &mut S,
@@ -212,7 +218,7 @@ async fn status(binding: &Binding, xid: Option<&str>) -> Result<&'static str, Cl
     }
 }
 
-/// Fails if the local transaction has written. Otherwise a commit must not wait for it.
+/// Fails if the local transaction has written. Otherwise it closes the open branch, so that a global commit does not wait for it.
 fn finish_unwritten(session: &mut impl ControlSession) -> Result<(), ClientError> {
     if session.has_written() || session.binding().open_branch.has_published {
         return Err(ClientError::misuse(WRITTEN));
@@ -221,11 +227,13 @@ fn finish_unwritten(session: &mut impl ControlSession) -> Result<(), ClientError
     Ok(())
 }
 
+/// Unbinds the session, and returns the xid that it has left. The global transaction continues.
 fn leave(session: &mut impl ControlSession) -> Result<Option<Xid>, ClientError> {
     finish_unwritten(session)?;
     Ok(session.binding().unbind())
 }
 
+/// Commits or rolls back the global transaction `xid`, or the joined one if no xid is given. Returns its status afterwards.
 async fn decide<S: ControlSession>(
     session: &mut S,
     xid: Option<&str>,
@@ -238,6 +246,8 @@ async fn decide<S: ControlSession>(
             ClientError::misuse("this session is not in a global transaction; pass the xid")
         })?,
     };
+
+    // If the session is bound to that transaction, deal with its open local transaction first.
     let own = bound == Some(xid);
     if own && session.binding().is_bound() && commit {
         finish_unwritten(session)?;
@@ -245,6 +255,8 @@ async fn decide<S: ControlSession>(
         // The open local transaction goes first: its row locks would block phase two.
         session.discard_writes().await.map_err(ControlError::End)?;
     }
+
+    // Ask the coordinator. The session waits for no row lock meanwhile, so the deadlock monitor can ignore it.
     let by = qualified_account(session).await?;
     let binding = session.binding();
     let coordinator = &binding.resource().coordinator;

@@ -1,4 +1,8 @@
 //! Finds the rows of a branch that got only counter updates. They take counter locks, and their undo subtracts.
+//!
+//! A *counter* is a declared column that several global transactions may add to at once, as in `UPDATE stock SET n = n - 1`.
+//! Counter locks on a row do not conflict with each other. A row that the branch has also changed in another way needs an
+//! exclusive lock.
 
 use crate::branch::{Branch, Change, DialectBranch};
 use atone_protocol::{BranchId, LockKey};
@@ -33,6 +37,8 @@ impl<D: DialectBranch> Branch<D> {
         if rows.is_empty() {
             return;
         }
+
+        // Another update disqualifies its own row. Any other kind of change, such as an insert, disqualifies its whole table.
         let mut exclusive: BTreeSet<&String> = self.specific.uncertain_tables().collect();
         for (_, change) in self.changes.iter().enumerate().filter(|(at, _)| !marked.contains(at)) {
             match id(change) {

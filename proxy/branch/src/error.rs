@@ -160,6 +160,7 @@ impl ClientError {
         )
     }
 
+    /// The client has asked for something that does not fit the session's state.
     pub fn misuse(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::InvalidState, message)
     }
@@ -241,7 +242,7 @@ impl ClientError {
         }
     }
 
-    /// A statement did not get its reservation.
+    /// A statement did not get its reservation, which is its place in the queue for a global lock.
     pub fn reservation(xid: Option<Xid>, refusal: &Refusal) -> Self {
         let timeout = Self::conflict(refusal, "the statement was not executed")
             .filter(|error| error.kind == ErrorKind::LockTimeout);
@@ -256,7 +257,7 @@ impl ClientError {
         }
     }
 
-    /// A statement could not learn whether its rows are hidden.
+    /// A statement could not learn from the coordinator whether undecided changes hide its rows, so it was not executed.
     pub fn before_statement(xid: Option<Xid>, error: &CallError) -> Self {
         match error {
             CallError::Unavailable(cause) => Self::not_executed(cause),
@@ -495,6 +496,7 @@ impl ClientError {
         Self::new(ErrorKind::Server(code), format!("the local transaction was rolled back: {message}"))
     }
 
+    /// The error for a request that the coordinator has refused. `xid` is `None` for a lock check outside a global transaction.
     fn refused(xid: Option<Xid>, refusal: &Refusal) -> Self {
         if let Refusal::ReadUndone { reason } = refusal {
             let advice = "this global transaction can commit no write; retry its work in a new one";

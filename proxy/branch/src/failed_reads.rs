@@ -3,6 +3,9 @@
 //! The coordinator records such a read as a failed write, by its shape. A write proves its repetition by locking the same row. A read
 //! locks nothing, so the proxy remembers its values. If they are forgotten, or the repetition goes through another proxy, the failure
 //! stays and the transaction rolls back.
+//!
+//! A *strict* transaction cannot commit after Atone has failed one of its statements, until that statement is repeated. A *shape*
+//! is a statement without its values. See `crate::write_log`.
 
 use atone_protocol::{
     Xid,
@@ -31,6 +34,7 @@ impl Default for FailedReads {
 }
 
 impl FailedReads {
+    /// Remembers that a read of this shape has failed with these values.
     pub(crate) fn add(&self, xid: Xid, shape: WriteId, values: impl Hash) {
         let mut all = self.values.lock().unwrap_or_else(PoisonError::into_inner);
         let mut failed = all.remove(&(xid, shape)).map(|(_, failed)| failed).unwrap_or_default();

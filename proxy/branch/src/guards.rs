@@ -1,4 +1,7 @@
-//! The global side of two locks by which applications guard a check and the write that follows it.
+//! The global side of two locks by which applications guard a check and the write that follows it:
+//!
+//! * PostgreSQL's advisory locks, such as `pg_advisory_xact_lock`.
+//! * `SELECT … FOR UPDATE` of a parent row, which keeps others from adding or removing its children.
 //!
 //! In one database both locks last until their transaction is decided. A branch releases its locks in the database at its local
 //! commit, so the next holder must wait for the decision here. Like any lock wait, that can end in a deadlock or a timeout.
@@ -35,7 +38,7 @@ pub struct AdvisoryLock {
 }
 
 impl AdvisoryLock {
-    /// The table in their lock keys.
+    /// The table name in the global lock keys of advisory locks.
     pub const TABLE: &str = "pg_catalog.pg_advisory_xact_lock";
 
     fn key_in_mode(&self, is_exclusive: bool) -> LockKey {

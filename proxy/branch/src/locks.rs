@@ -29,11 +29,15 @@ pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>
     // Intermediate states. The undo passes through them, and the server checks foreign keys at each step.
     let mut between = Vec::new();
     let name = |table: usize| branch.tables[table].name.as_str();
+
+    // Lock the rows of each change, and note the first known state of each row.
     for change in &branch.changes {
         if let Some(row) = change.updated_row().filter(|row| branch.is_counter_row(change.table(), row)) {
             locks.counter_row(name(change.table()), row);
             continue;
         }
+
+        // `was` is false if the change has created the row. A later change of the same row gives an intermediate state.
         let mut first = |table: usize, row, was: bool| match before.entry((table, key_of(row))) {
             Entry::Vacant(place) => drop(place.insert(was.then_some(row))),
             Entry::Occupied(first) if !branch.tables[table].undo_defers_foreign_keys() => {
@@ -54,6 +58,8 @@ pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>
         let keyless = branch.description(change.table()).is_some_and(Table::is_keyless);
         add_change(&mut locks, name, change, after.is_none() || keyless);
     }
+
+    // Lock the keys and unique values of the after images, and the references that differ between the two images.
     if let Some(after) = after {
         let written = || after.iter().filter(|(id, _)| !branch.counter_rows.contains(id));
         for ((table, key), row) in written() {
@@ -75,6 +81,8 @@ pub fn locks_of(branch: &Branch<impl DialectBranch>, after: Option<&AfterImages>
             locks.changed(name(table), was, Some(row));
         }
     }
+
+    // Add the shared locks that belong to no row. An exclusive lock covers a shared one on the same key.
     locks.shared.extend(branch.specific.shared_locks().cloned());
     locks.shared.retain(|key| !locks.exclusive.contains(key));
     locks
@@ -93,6 +101,9 @@ pub fn locks_since(branch: &Branch<impl DialectBranch>, first: usize) -> Locks {
     locks
 }
 
+/// Adds the locks of one change. `name` gives the name of a table index.
+///
+/// `unread` means that there are no after images to compare with. All references of an added or removed row are then locked.
 fn add_change<'b>(locks: &mut Locks, name: impl Fn(usize) -> &'b str, change: &Change, unread: bool) {
     let mut rows = |table: usize, rows: &[&Captured], linked: bool| {
         for row in rows {

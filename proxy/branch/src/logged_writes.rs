@@ -1,7 +1,9 @@
-//! The writes of one local transaction, as the [write log](crate::WriteLog) reports them.
+//! The writes of one local transaction, as `crate::WriteLog` reports them to the coordinator. The reports show whether an
+//! application has repeated a write that Atone failed.
 //!
-//! A write has two ids. That of its shape lets a retry with new values count as its repetition, which is right after a lock conflict.
-//! Its *exact id* covers its values too. A refusal usually depends on the row, so only the exact id clears one.
+//! A write has two ids. That of its *shape*, the statement without its values, lets a retry with new values count as its
+//! repetition, which is right after a lock conflict. Its *exact id* covers its values too. A refusal usually depends on the row,
+//! so only the exact id clears one.
 
 use atone_protocol::failed_writes::{MAX_WRITES, WriteId};
 use atone_sql::shape::Shape;
@@ -28,7 +30,7 @@ pub(crate) fn exact_id(shape: &Shape, values: impl Hash) -> WriteId {
 pub(crate) struct LoggedWrites {
     /// The writes and locking reads, by their shapes.
     pub shapes: Vec<Write>,
-    /// The same by their exact ids.
+    /// The same statements as in `shapes`, by their exact ids.
     pub exact: Vec<Write>,
     /// PostgreSQL: the statements that have changed a row or published a message, by their shapes.
     pub effective: Vec<Write>,

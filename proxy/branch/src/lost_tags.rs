@@ -50,6 +50,7 @@ pub(crate) async fn check_late_write(binding: &mut Binding, committed: Xid) -> R
     )))
 }
 
+/// The error for a write whose check could not be answered by the coordinator.
 fn unchecked(error: CallError) -> ClientError {
     let message = format!("cannot check whether the write belongs to a global transaction: {error}");
     ClientError::new(ErrorKind::Unavailable, message)

@@ -1,4 +1,10 @@
 //! `atone_tcc`, `atone_barrier` and `atone_publish`, for both protocols.
+//!
+//! * `atone_tcc` registers a TCC (try, confirm, cancel) branch. The coordinator calls its confirm or cancel after the decision.
+//! * `atone_barrier` makes a service's handler safe against repeated and reordered calls. It inserts the call's token into
+//!   `atone.barrier`, in the local transaction that does the work.
+//! * `atone_publish` inserts a message into the table `atone.outbox`. A message of a global transaction is delivered only after
+//!   its commit.
 
 use crate::{
     ClientError, ErrorKind,
@@ -103,6 +109,8 @@ pub(crate) async fn publish<S: ControlSession>(
     let xid = session.binding().joined();
     let backend = &resource.backend;
     let coordinator = &resource.coordinator;
+
+    // Check the configuration and the arguments.
     if !backend.messaging().outbox {
         return Err(ClientError::misuse(
             "atone_publish needs outbox = true in this database's configuration",
@@ -129,6 +137,8 @@ pub(crate) async fn publish<S: ControlSession>(
     if is_null && !policy.takes_null {
         return Err(invalid("the payload is NULL, which only a Kafka target takes").into());
     }
+
+    // Tie the message to the global transaction, unless the xid came only with a trace and has committed already.
     let xid = crate::tag::unless_late(session.binding()).await;
     if let Some(xid) = xid {
         if session.in_local_transaction() {
@@ -143,6 +153,8 @@ pub(crate) async fn publish<S: ControlSession>(
         };
         coordinator.add_branch(branch).await.map_err(|error| failed(Some(xid), &error))?;
     }
+
+    // Insert the message. It waits in the outbox for the decision of `awaited`.
     let message = Message {
         id,
         target: target.to_owned(),

@@ -2,6 +2,9 @@
 //!
 //! The request travels beside the first write, and the client's reply waits for the answer. So does the reply to a rollback:
 //! a commit that the client requests next must not find the branch open.
+//!
+//! Such a local transaction is an *open branch*. A *gate* on the client's socket holds the reply back until the coordinator has
+//! answered.
 
 use crate::resource::Resource;
 use crate::{ClientError, CommitError, CommitOutcome, ErrorKind, WriteLog};
@@ -106,6 +109,7 @@ impl OpenBranch {
         }
     }
 
+    /// Closes the open branch after the attempt to commit it. A commit that is in doubt counts as completed.
     pub fn after_phase_one(&mut self, result: &Result<CommitOutcome, CommitError>, client: &mut Packets) {
         match result {
             Ok(_) | Err(CommitError::InDoubt) => self.complete(),
@@ -125,6 +129,7 @@ impl OpenBranch {
         self.finish(BranchEnd::RolledBack, gate);
     }
 
+    /// Reports the end of the open branch, if there is one. The `gate` opens when the coordinator knows, or after `CLOSE_WAIT`.
     pub(crate) fn finish(&mut self, end: BranchEnd, gate: Option<Gate>) {
         (self.has_written, self.has_published) = (false, false);
         match self.end.take() {
@@ -151,6 +156,7 @@ impl Drop for OpenBranch {
     }
 }
 
+/// Reports the end of a branch. It opens the gate when the coordinator has answered, or after `CLOSE_WAIT` at the latest.
 async fn close(coordinator: &Client, key: open_branches::OpenKey, end: BranchEnd, gate: Option<Gate>) {
     let mut closing = pin!(coordinator.close_branch(key, end));
     let Some(gate) = gate else { return closing.await };

@@ -8,6 +8,9 @@
 //! 4. Report the outcome to the coordinator. If the report is lost, phase two finds the outcome in the undo table.
 //!
 //! So no change is visible without both its global locks and its undo record.
+//!
+//! A *guard insert* puts a row under the undo record's key. It fails if the branch has committed, and otherwise keeps the branch
+//! from ever committing. A rollback uses it, and so does a session that has lost the reply to its `COMMIT`.
 
 use crate::branch::DialectBranch;
 use crate::changed_rows;
@@ -205,6 +208,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         settled
     }
 
+    /// Runs the steps of phase one. `commit_branch` adds the metrics.
     async fn attempt(&mut self, mut branch: Branch<L::Specific>) -> Result<CommitOutcome, CommitError> {
         // An undo must be possible later: on this server, and by the service account.
         if *self.backend.primary_info().primary != *self.primary {
@@ -389,6 +393,7 @@ impl<'a, L: Local> PhaseOne<'a, L> {
         record(branch, after, self.backend.counters())
     }
 
+    /// Builds the Register request for these locks.
     fn request(&self, branch: BranchId, key: UndoKey, mut locks: Locks) -> Register {
         mark_counter_tables(&mut locks, branch);
         let [keys, shared] = locks.into_keys(self.backend.counters());

@@ -1,4 +1,9 @@
-//! What the view knows of the prepared XA branches of a session's own global transaction.
+//! Finds what the prepared XA branches of a session's own global transaction have written.
+//!
+//! A prepared branch is invisible until the decision, even to later local transactions of the same global transaction. A
+//! statement that may read its rows must therefore fail. The descriptions of those rows (`crate::WrittenRows`) come from the
+//! *lock view*, the proxy's copy of the global locks. Without a lease on that view, the coordinator must first confirm that it is
+//! current.
 
 use crate::resource::Resource;
 use crate::{ClientError, WrittenRows};

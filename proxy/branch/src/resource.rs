@@ -20,6 +20,7 @@ pub struct Resource {
     pub backend: Arc<Backend>,
     pub coordinator: Client,
 
+    /// Tells sessions that this proxy is undoing a branch of their global transaction.
     pub rollback_signals: Arc<RollbackSignals>,
 
     /// The most rows that one branch may change.
@@ -29,7 +30,9 @@ pub struct Resource {
     pub rules: WriteRules,
     /// The default wait for global locks.
     pub lock_wait: Duration,
+    /// The rows that undecided global transactions have changed in this database.
     pub undecided: UndecidedRows,
+    /// The tables that global transactions use. Only local writes to those need a lock check.
     pub enlistment: Arc<Enlistment>,
     pub failed_reads: FailedReads,
     pub ddl: DdlWatch,
@@ -61,7 +64,8 @@ impl Resource {
         Reservations::new(self.coordinator.clone(), self.monitor.clone(), &self.backend, connection)
     }
 
-    /// Where a fence around `reach` would stand, for the session on `connection`.
+    /// What the session on `connection` needs to raise a fence, a lock that keeps global transactions out of whole tables.
+    /// `reach` names the tables that the fenced statement may write.
     pub fn fence_site(&self, reach: Reach, connection: u64) -> FenceSite {
         FenceSite {
             backend: self.backend.clone(),

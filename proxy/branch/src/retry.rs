@@ -1,5 +1,7 @@
-//! Decides whether an autocommit write runs again, after it has met a global lock that it had not reserved, or missed a row. Its rollback
-//! has freed its rows, so it can then wait for that key as a reservation does.
+//! Decides whether an autocommit write runs again, after it has met a global lock that it had not reserved, or missed a row.
+//!
+//! A *reservation* is a place in the queue for a global lock, which a statement takes before it locks the row. The rollback of
+//! the failed attempt has freed its rows, so the write can then wait for that key as a reservation does.
 
 use crate::CommitError;
 use atone_protocol::{Refusal, TxStatus};
@@ -46,7 +48,8 @@ impl Retry {
         }
     }
 
-    /// If the write is to run again: what to reserve first, and when its lock wait began.
+    /// Returns the keys to reserve first and the start of the lock wait, if the write is to run again. It does not once
+    /// `lock_wait` has passed since its first attempt.
     pub fn due(&mut self, lock_wait: Duration) -> Option<(Locks, Instant)> {
         Some((self.awaited.take()?, self.begun.filter(|begun| begun.elapsed() < lock_wait)?))
     }

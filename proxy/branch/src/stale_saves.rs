@@ -1,4 +1,7 @@
 //! Fails a write that may overwrite a commit which an earlier read has not seen. [`atone_proxy_isolation::stale_rows`] has an example.
+//!
+//! A plain read may return the before image of an undecided change, which *hides* that change. If the application then *saves*
+//! values that it has computed from the row, it overwrites the change. That is harmless only if the hidden change rolls back.
 
 use crate::ClientError;
 use atone_protocol::dependencies::NextStep;

@@ -6,6 +6,9 @@
 //! Background work may inherit the trace of a request, and outlast it. The coordinator is therefore asked about an xid
 //! that comes only with a trace. If it has committed, the statement is a local one. A write that can run again unnoticed
 //! leaves that question to its Register.
+//!
+//! A *tag* is an xid in a statement's comment or attributes, such as `/*atone_xid='XID'*/`. It is *inherited* if it came only
+//! with a trace. A write under an inherited xid that has committed is a *late write*.
 
 use crate::binding::Tag;
 use crate::lost_tags::check_late_write;
@@ -90,14 +93,20 @@ pub async fn follow<S: ControlSession>(
     let joined = binding.joined();
     let recorded = binding.recorded_tag();
     let Some(mut tag) = tag.or(recorded) else { return Ok(()) };
+
+    // If the session is bound to this xid already, an explicit tag only makes that binding explicit.
     let same = binding.check_same(tag.xid);
     if binding.is_bound() && same.is_ok() {
         binding.inherited &= tag.inherited;
         return Ok(());
     }
+
+    // The tag counts as explicit where late writes are not allowed, or if an earlier statement has given this xid explicitly.
     tag.inherited &= !requires_xid
         && !binding.resource().rules.refuses_late_writes
         && recorded.is_none_or(|recorded| recorded.inherited || recorded.xid != tag.xid);
+
+    // A write that can run again presumes that the transaction is active, which saves a request to the coordinator.
     if tag.inherited
         && access == Access::RepeatableWrite
         && joined.is_none()
@@ -117,10 +126,15 @@ pub async fn follow<S: ControlSession>(
             Err(end @ ControlError::End(_)) => return Err(end),
         }
     }
+
+    // Check that the session may join. A read must not follow writes that had no xid.
     let checked = match same {
         Ok(()) if !enters && joined.is_none() => session.check_unwritten().await,
         same => same.map_err(ControlError::from),
     };
+
+    // The status of an inherited xid matters only if the statement would enter the transaction or be refused. If the transaction
+    // has committed, the statement runs as if it had no tag.
     let is_decisive =
         checked.as_ref().map_or_else(|error| matches!(error, ControlError::Refused(_)), |()| enters);
     if tag.inherited && is_decisive && session.binding().has_committed(tag.xid).await {
@@ -134,6 +148,8 @@ pub async fn follow<S: ControlSession>(
         session.binding().resource().backend.metrics().late_writes.inc_by(enters.into());
         return Ok(());
     }
+
+    // Enter the global transaction, or only record the tag of a read.
     checked?;
     if enters {
         session.prepare_to_enter().await?;

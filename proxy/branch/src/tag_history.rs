@@ -7,7 +7,7 @@ use atone_sql::carrier::Carried;
 pub struct TagHistory {
     /// The tag of the last text that has had one. The execution of a prepared statement sends no text.
     pub(crate) latest: Option<Xid>,
-    /// The last gateway's trace whose transaction was found to be over.
+    /// The xid prefix of the last trace that a gateway started, and whose transaction was found to be over.
     pub(crate) finished_trace: Option<XidPrefix>,
 }
 

@@ -1,4 +1,10 @@
 //! Builds the undo record from a branch's changes and after images.
+//!
+//! The record lists each changed row once, with its after image. A row's index in that list is its *place*. The changes follow in
+//! order, each with a place and a before image.
+//!
+//! In a table without a key, equal rows are *copies* that cannot be told apart. Only the net number of added or removed copies is
+//! recorded.
 
 use crate::{
     AfterImages,
@@ -115,10 +121,13 @@ struct Builder<'a, D> {
     record: UndoRecord,
     /// Each row's index in the record, and whether it exists after its last change.
     rows: HashMap<(usize, Datum), (u32, bool), RandomState>,
+    /// For each table index of the branch: the table's index in the record.
     tables: BTreeMap<usize, u32>,
 }
 
 impl<D: DialectBranch> Builder<'_, D> {
+    /// Adds each table's counter columns to the record, with the rows that got only counter updates. Fails if a table has such
+    /// rows, but no longer has counters.
     fn describe_counters(&mut self, declared: &DeclaredCounters) -> Result<(), CommitError> {
         for (&at, &table) in &self.tables {
             let entry = &self.branch.tables[at];
@@ -201,7 +210,8 @@ impl<D: DialectBranch> Builder<'_, D> {
     }
 }
 
-/// The tables in which a record hides rows, as lock keys name them. A record names a partition, and a lock key its root.
+/// The tables in which a record has overwritten rows, with the changed columns. The tables are named as in lock keys: a record
+/// names a partition, and a lock key its root.
 pub(crate) fn overwritten_tables(record: &UndoRecord, entries: &[Arc<Entry>]) -> Vec<TableColumns> {
     let mut tables = BTreeMap::<String, Option<Vec<String>>>::new();
     for (name, columns) in record.overwritten() {

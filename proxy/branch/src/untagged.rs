@@ -9,6 +9,8 @@ use atone_proxy_io::{activity::Activity, tasks, write_counts::Counted};
 use atone_sql::shape::Shape;
 use std::sync::Arc;
 
+/// Counts the write if its table is *enlisted*, which means that a global transaction has used it in the last hour. `shape` is
+/// the statement without its values.
 pub(crate) fn count_untagged(resource: &Arc<Resource>, activity: &Activity, shape: &Arc<Shape>) {
     let counts = resource.backend.write_counts();
     match resource.enlistment.has(&shape.table).or_else(|| counts.was_enlisted(&shape.table)) {

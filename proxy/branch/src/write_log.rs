@@ -76,6 +76,7 @@ enum Read {
 }
 
 impl State {
+    /// Adds the current statement to the local transaction's writes, if it has begun to write in a global transaction.
     fn add_running(&mut self) {
         if let Some(shape) = &self.writing {
             self.writes.add(shape, self.exact_id);

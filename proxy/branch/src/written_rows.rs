@@ -32,6 +32,7 @@ impl Constant {
         Self { integer, text: None }
     }
 
+    /// The value of a string. A long or non-ASCII string gives an unknown value, which may equal any other.
     pub fn of_text(text: &[u8]) -> Self {
         if !text.is_ascii() || text.len() > MAX_TEXT {
             return Self::default();
@@ -51,7 +52,8 @@ impl Constant {
         Self { integer: None, ..self }
     }
 
-    /// Whether this column cannot have been given this value if it equals `other`.
+    /// Whether a row that was written with this value in `column` certainly does not equal `other` there. It is false when in
+    /// doubt.
     fn differs(&self, other: &Self, table: &Table, column: usize) -> bool {
         let is_integer = match &table.columns[column].kind {
             ColumnKind::Number if table.storage(column) != Storage::Year => true,
@@ -130,6 +132,7 @@ impl WrittenRows {
         assigned: &[String],
         constants: Constants<'_>,
     ) {
+        // Find the constants that identify the rows. A condition on an assigned column no longer holds after the write.
         let rows =
             conditions.and_then(|conditions| match conditions.uses().find(|place| place.is_target()) {
                 Some(target) if conditions.uses().count() == 1 => {
@@ -140,6 +143,8 @@ impl WrittenRows {
                 Some(_) => None,
                 None => conditions.inserted_constants(),
             });
+
+        // If the rows are unknown or too many, the whole table counts as written.
         let known = self.tables.entry(short_name(table)).or_default();
         match rows.filter(|rows| known.len() + rows.len() <= MAX_ROW_SETS) {
             Some(rows) => known.extend(rows.into_iter().map(|columns| row_set(columns, constants))),
@@ -159,6 +164,7 @@ impl WrittenRows {
         conditions: Vec<ColumnValues<'_>>,
         constants: Constants<'_>,
     ) -> bool {
+        // A name such as `#0` is a position in an INSERT without a column list.
         let column_of = |name: &str| {
             let position = name.strip_prefix('#').and_then(|position| position.parse::<usize>().ok());
             let name = position
@@ -166,6 +172,8 @@ impl WrittenRows {
             table.columns.iter().position(|column| column.name.to_lowercase() == name.to_lowercase())
         };
         let wanted = row_set(conditions, constants);
+
+        // A column rules a row set out if each of its written values differs from each value that the read asks for.
         let is_excluded = |(name, written): &(String, Vec<Constant>)| {
             let Some(column) = column_of(name) else { return false };
             let mut same_column = wanted.iter().filter(|(other, _)| column_of(other) == Some(column));

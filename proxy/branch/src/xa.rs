@@ -1,7 +1,12 @@
 //! Phase one of an XA branch, and waits for the row locks of prepared branches.
 //!
-//! The order must hold: lock check, Register applied, a row in the undo table, prepare, branch report. The branch takes
-//! no global locks, because it keeps its row locks until the decision.
+//! An XA branch is not committed with an undo record. The database keeps it prepared until the decision. It takes no global
+//! locks, because it keeps its row locks that long. The steps must keep this order:
+//!
+//! 1. Check that no other transaction has a global lock on its rows.
+//! 2. Register the branch, and wait until the coordinator has applied that.
+//! 3. Insert a row into the undo table, and prepare the local transaction.
+//! 4. Report the branch to the coordinator.
 
 use crate::DialectBranch;
 use crate::locks::locks_of;
@@ -34,7 +39,8 @@ impl CommitError {
 }
 
 impl<L: Local> PhaseOne<'_, L> {
-    /// Prepares the branch. `by_key`: the images of its captured writes have not failed.
+    /// Registers and prepares the branch. `by_key` is false if reading the images of its captured writes has failed. Their tables
+    /// are then checked as a whole.
     pub(crate) async fn prepare_xa(
         &mut self,
         mut branch: Branch<L::Specific>,
@@ -51,14 +57,20 @@ impl<L: Local> PhaseOne<'_, L> {
         self.end(UndoRows { xid, branch: id, parts: vec![&[]], prepare }).await
     }
 
-    /// The check comes first, so that a lock conflict leaves the global transaction usable.
+    /// Checks the global locks, and registers the branch. The check comes first, so that a lock conflict leaves the global
+    /// transaction usable.
     async fn register_xa(&mut self, branch: &mut Branch<L::Specific>, by_key: bool) -> Result<(), Failure> {
         self.local.check_finishable().await.map_err(Failure::unregistered)?;
         let xid = self.xid;
         let resource = self.backend.name();
+
+        // Describe the writes for later reads of the same global transaction. Tables with captured writes count as wholly
+        // written.
         let mut written = std::mem::take(&mut branch.written_rows);
         let captured = branch.tables.iter().map(|entry| &entry.name);
         captured.chain(branch.specific.written_tables()).for_each(|table| written.add_table(table));
+
+        // Check the global locks. The coordinator is asked unless a current lock view shows them to be free.
         let check = self.wanted(branch, by_key).await.map_err(Failure::unregistered)?.into_request(
             self.backend,
             Some(xid),
@@ -70,6 +82,8 @@ impl<L: Local> PhaseOne<'_, L> {
             let answer = checked.map_err(Failure::unregistered)?;
             answer.map_err(|error| Failure::unregistered(CommitError::Call(Box::new(error))))?;
         }
+
+        // Register the branch.
         failpoint::reach("proxy.before_register").await;
         let begun = Instant::now();
         let lineage = Some(self.backend.lineage());
@@ -148,6 +162,8 @@ impl PreparedWait {
         std::future::pending().await
     }
 
+    /// Polls the database for the statement's blocker. A prepared branch of its own global transaction interrupts the statement
+    /// at once, because that wait can never end. Another prepared branch does so after `limit`.
     async fn interrupt_when_blocked(
         &self,
         backend: &Backend,

@@ -19,7 +19,7 @@ pub struct Counter {
     pub version_column: Option<String>,
 }
 
-/// The updates that share their lock.
+/// The direction of the updates that may share a row's global lock. An update in another direction locks the row exclusively.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Direction {

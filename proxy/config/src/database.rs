@@ -109,7 +109,7 @@ pub struct Database {
     /// The most clients that authenticate at once. Others wait without a server connection.
     #[serde(default = "default_max_handshakes")]
     pub max_handshakes: usize,
-    /// The same for one client address.
+    /// The most clients from one address that authenticate at once.
     #[serde(default = "default_max_handshakes_per_address")]
     pub max_handshakes_per_address: usize,
     // See `Access` for these.
@@ -167,6 +167,7 @@ enum LateWrites {
     Refuse,
 }
 
+/// Whether a database takes global transactions while an operator has not acknowledged its loss of commits.
 #[derive(Debug, Default, Deserialize, Clone, Copy, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 enum AfterLostCommits {

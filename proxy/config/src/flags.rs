@@ -42,9 +42,12 @@ impl Flags {
         if !self.listen.is_empty() && self.listen.len() != self.database.len() {
             return Err("give --listen once for each --database, or not at all".into());
         }
+
+        // The next default ports for MySQL and for PostgreSQL.
         let mut ports = (13306.., 15432..);
         let mut databases = Vec::new();
         for (index, argument) in self.database.iter().enumerate() {
+            // Split `NAME=URL`. An `=` after a `:`, `@` or `/` belongs to the URL.
             let (name, text) = match argument.split_once('=') {
                 Some((name, text)) if !name.contains([':', '@', '/']) => (Some(name), text),
                 _ => (None, argument.as_str()),
@@ -52,6 +55,8 @@ impl Flags {
             let text = adapt(text);
             let url =
                 Url::parse(&text, &environment).map_err(|what| format!("database {}: {what}", index + 1))?;
+
+            // Choose the dialect's defaults for the name, the port and the password variable.
             let (default_name, port, variable) = match url.dialect {
                 Dialect::MySql => ("mysql", ports.0.next(), "MYSQL_PWD"),
                 Dialect::Postgres => {
@@ -96,6 +101,7 @@ impl Flags {
     }
 }
 
+/// A TOML table of those keys that have a value.
 fn table<const N: usize>(keys: [(&str, Option<String>); N]) -> Table {
     keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), Value::String(value?)))).collect()
 }

@@ -1,4 +1,7 @@
 //! The `[[gateway]]` section.
+//!
+//! The gateway is the proxy's HTTP listener. It forwards each request to an application, the *upstream*. A request that matches a
+//! *route* runs in a global transaction, which the gateway decides by the response.
 
 use super::{Networks, address};
 use atone_protocol::tls::{Peer, Tls as Certificate};
@@ -121,7 +124,7 @@ pub struct Success {
     /// The values there that mean success.
     #[serde(default)]
     pub values: Vec<serde_json::Value>,
-    /// Or there must be no value.
+    /// Success means that the pointer finds no value. It excludes `values`.
     #[serde(default)]
     pub absent: bool,
     /// The requests that it applies to. Empty: all.
@@ -149,6 +152,7 @@ impl Upstream {
         format!("{}:{}", self.0.host(), self.0.port_u16().unwrap_or(80))
     }
 
+    /// Whether the upstream is this listening address, so that the gateway would forward requests to itself.
     fn is_at(&self, listen: SocketAddr) -> bool {
         let Ok(address) = self.address().replace("localhost:", "127.0.0.1:").parse::<SocketAddr>() else {
             return false;

@@ -149,8 +149,8 @@ pub struct Tls {
     pub key: Option<PathBuf>,
 }
 
-/// The systemd unit and the image set the variable, because their working directory is read-only. A directory that an earlier start
-/// has created there stays in use.
+/// `ATONE_DATA_DIR`, or else `./atone-data`. The systemd unit and the image set the variable, because their working directory is
+/// read-only. A `./atone-data` that an earlier start has created stays in use.
 fn default_data_dir() -> PathBuf {
     let usual = PathBuf::from("./atone-data");
     match std::env::var_os("ATONE_DATA_DIR") {
@@ -195,7 +195,7 @@ fn without_values(text: &str, error: &toml::de::Error) -> String {
     format!("line {line}{key}: {}", error.message())
 }
 
-/// One server under two names would have two separate sets of global locks.
+/// The error for two sections that name one server. That server would have two separate sets of global locks.
 pub fn same_server(one: &str, other: &str) -> String {
     format!("databases '{one}' and '{other}' are the same server; remove one of them")
 }
@@ -298,6 +298,8 @@ impl Config {
         if self.tls.certificate.is_some() != self.tls.key.is_some() {
             return Err("[tls]: give both certificate and key, or neither".into());
         }
+
+        // Check each database, and that no two share a name, a listening address or a server.
         let mut names = BTreeSet::new();
         let mut addresses = BTreeSet::new();
         let mut servers = BTreeMap::new();

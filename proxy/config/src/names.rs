@@ -1,5 +1,6 @@
 //! The names of tables and columns that a file lists.
 
+/// Whether this is a plain name: not empty, and without quotes, wildcards or surrounding spaces.
 pub(crate) fn is_name(name: &str) -> bool {
     !name.is_empty() && name.trim() == name && !name.contains(['*', '%', '`', '"'])
 }

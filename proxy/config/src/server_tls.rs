@@ -85,6 +85,8 @@ impl ServerTls {
     }
 }
 
+/// The TLS mode that a URL asks for, by `sslmode` or by a driver's switches such as `ssl=true`. Fails if they contradict each
+/// other.
 fn mode(url: &Url) -> Result<SslMode, String> {
     let flag = |key| match url.get(key).map(normalized).as_deref() {
         None => Ok(None),
@@ -118,6 +120,7 @@ fn mode(url: &Url) -> Result<SslMode, String> {
     })
 }
 
+/// Parses a mode in the spelling of any common driver.
 fn named(mode: &str) -> Result<SslMode, String> {
     match normalized(mode).as_str() {
         "disable" | "disabled" => Ok(SslMode::Disable),

@@ -22,6 +22,7 @@ pub enum Key {
     Database,
     Socket,
     SslMode,
+    /// The trusted CA file: `sslrootcert` or `ssl-ca`.
     Authority,
     Certificate,
     PrivateKeyFile,

@@ -139,6 +139,7 @@ impl Driver {
     }
 }
 
+/// The state that all clones of a client and their connection share.
 struct Shared {
     addresses: String,
     connected: AtomicBool,
@@ -146,7 +147,9 @@ struct Shared {
     disconnected_at: Mutex<Instant>,
     /// Why the last connection attempt failed.
     trouble: Mutex<String>,
+    /// The next id for a call or a reservation.
     ids: AtomicU64,
+    /// Limits the concurrent calls to `CALLS`.
     calls: Semaphore,
     primaries: Primaries,
     learned: cluster::Learned,
@@ -161,6 +164,7 @@ struct Shared {
     log: Mutex<Option<LogPosition>>,
     verifier: OnceLock<LogVerifier>,
     embedded: OnceLock<Embedded>,
+    /// The open stream to the embedded coordinator, if there is one.
     slot: embedded::Slot,
     sessions: OnceLock<SessionHandler>,
     coverage: OnceLock<CoverageHandler>,
@@ -168,6 +172,7 @@ struct Shared {
     /// The databases' check of the current leader's log has passed.
     verified: AtomicBool,
     restricts_commits: AtomicBool,
+    /// The number of requests that were sent again, by `RetryReason`.
     repeated: [AtomicU64; RETRY_REASONS.len()],
 }
 
@@ -318,7 +323,8 @@ impl Client {
         }
     }
 
-    /// Waits until the writers of a read are decided, or until one of them has voided it. The view then shows which.
+    /// Waits until the transactions whose changes a read has seen are decided, or until one of them has made the read invalid.
+    /// The lock view then shows which.
     pub async fn check_read(&self, check: CheckRead) -> Result<(), CallError> {
         let budget = TIMEOUT + check.wait;
         match self.call(Request::CheckRead(check), budget).await? {

@@ -2,6 +2,10 @@
 //!
 //! [`View`] follows the events and knows whether it is current. [`Database`] answers the questions about one database.
 //! Nothing here does I/O, so the simulation runs the same code as the proxy.
+//!
+//! Each stream from the leader starts with a *snapshot* of the undecided branches, and goes on with numbered events. The view is
+//! *current* if it has every lock. The proxy knows that in two ways. It may hold a *lease*, during which a registration waits
+//! until this proxy has acknowledged its event. Or it sends the leader a *question* for the position of the newest event.
 
 mod branch;
 mod database;

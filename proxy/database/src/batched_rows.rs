@@ -1,4 +1,7 @@
 //! What an undo in batches asks of a transaction, and the answers that it gets.
+//!
+//! Such an undo sends its statements together, to save round trips. It locks its tables or rows, runs the reverse statements (its
+//! *steps*), and compares the rows before and after them with the undo record.
 
 use crate::Entry;
 use atone_sql::table::{Captured, Datum, Table};

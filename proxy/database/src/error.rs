@@ -8,7 +8,7 @@ use tokio_postgres::error::{Severity, SqlState};
 const MYSQL_UNAVAILABLE: [u16; 2] = [1040, 1053];
 /// Too many connections, a shutdown, a crash, and a start in progress.
 const POSTGRES_UNAVAILABLE: [&str; 4] = ["53300", "57P01", "57P02", "57P03"];
-/// The errors of MySQL and MariaDB that pass by themselves, so that an undo tries again. Any other blocks it.
+/// The transient errors of MySQL and MariaDB. They pass by themselves, so an undo tries again. Any other error blocks it.
 const MYSQL_PASSING: [&[u16]; 6] = [
     // A lock wait, a deadlock, or a conflict with another transaction.
     &[1020, 1205, 1213, 3058, 3572],
@@ -96,7 +96,8 @@ impl BackendError {
         Self::Database { name: name.to_owned(), source: source.into() }
     }
 
-    /// The server's message, unless the error is known to pass by itself. A retry is then of no use.
+    /// The server's message if the error is permanent, so that a retry is of no use. `None` if it is known to be transient, or is
+    /// no answer of the server.
     pub fn refusal(&self) -> Option<String> {
         match self {
             Self::Database { source: Cause::MySql(mysql_async::Error::Server(error)), .. } => {
@@ -242,7 +243,7 @@ impl BackendError {
     }
 }
 
-/// A rejected certificate is an I/O error too, of the kind `InvalidData`.
+/// Whether an I/O error comes from the network. A rejected certificate is an I/O error too, of the kind `InvalidData`.
 fn is_network(error: &io::Error) -> bool {
     !matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput)
 }

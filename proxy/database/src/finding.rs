@@ -2,7 +2,7 @@
 
 use crate::BackendError;
 
-/// One line of the report.
+/// One line in the report of `atone doctor`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Finding {
     Pass(String),
@@ -20,7 +20,7 @@ impl Finding {
             .then(|| Self::unless(name, is_synchronous, "commits wait for a synchronous standby", risk))
     }
 
-    /// The finding for a required check.
+    /// The finding for a required check. `fine` is the text if it has passed.
     pub fn of(name: &str, checked: Result<(), BackendError>, fine: &str) -> Self {
         match checked {
             Ok(()) => Self::Pass(format!("database '{name}': {fine}")),
@@ -28,7 +28,7 @@ impl Finding {
         }
     }
 
-    /// The finding for a recommended setting.
+    /// The finding for a recommended setting. It passes with the text `fine` if `good` holds, and is otherwise the `note`.
     pub(crate) fn unless(name: &str, good: bool, fine: &str, note: &str) -> Self {
         let about = |text: &str| format!("database '{name}': {text}");
         if good { Self::Pass(about(fine)) } else { Self::Note(about(note)) }

@@ -1,7 +1,11 @@
-//! Short-lived row locks that make a SKIP LOCKED read skip globally locked rows.
+//! *Holds*: short-lived row locks that make a SKIP LOCKED read skip globally locked rows.
 //!
-//! They are only an optimization: the rows that the read returns still go through the global lock check. So a
-//! hold may end at any time. It always ends after a time limit, because an undo of these rows waits for it.
+//! A branch releases its row locks at its local commit, but keeps its global locks. A worker's `SELECT … FOR UPDATE SKIP LOCKED`
+//! would choose such a row, and then have to wait. So the service account locks those rows while the read runs, and the server
+//! skips them.
+//!
+//! Holds are only an optimization: the rows that the read returns still go through the global lock check. So a hold may end at
+//! any time. It always ends after a time limit, because an undo of these rows waits for it.
 
 use crate::{BackendError, Entry, MySql, Tx, Visibility, service::Backend};
 use atone_protocol::dyn_future;
@@ -16,6 +20,7 @@ const FIRST_LOOK: Duration = Duration::from_millis(2);
 
 /// Rows locked by the service account. Dropping it releases them too.
 pub struct Hold {
+    /// The transaction that has the row locks. `None` once they have been released.
     tx: Option<Tx>,
     until: Instant,
     mysql: Option<Arc<MySql>>,
@@ -93,7 +98,8 @@ impl Hold {
         }
     }
 
-    /// A shared lock cannot pass a request that waits, so another connection then gets fewer rows than the hold did.
+    /// MySQL: returns when a session waits for one of the held rows. It polls by repeating the hold's queries. A shared lock
+    /// cannot pass a request that waits, so another connection then gets fewer rows than the hold did.
     async fn until_wanted(mysql: Option<Arc<MySql>>, shared: &[(String, usize)]) {
         let Some(mysql) = mysql else { return std::future::pending().await };
         let (queries, mut pause) =

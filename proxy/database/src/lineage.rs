@@ -4,7 +4,7 @@
 use crate::BackendError;
 use atone_protocol::Lineage;
 
-/// Parses the stored lineage.
+/// Parses the lineage of the resource `name`. `said` is the value in `atone.lineage`, if that has a row.
 pub(crate) fn read(name: &str, said: Option<&str>) -> Result<Lineage, BackendError> {
     let misconfigured = |what: String| BackendError::misconfigured(name, what);
     let said = said

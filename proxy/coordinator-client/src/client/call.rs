@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 /// After this long without a stream, it is an outage and not an election. Calls then fail without being sent.
 const OUTAGE: Duration = Duration::from_secs(5);
-/// They still wait for one more attempt to connect, in this many steps, because a coordinator may just be back.
+/// Calls in an outage still wait for one more attempt to connect, in this many steps, because a coordinator may just be back.
 const RECONNECT_STEPS: usize = 7;
 pub(super) const RECONNECT_STEP: Duration = Duration::from_millis(50);
 
@@ -73,6 +73,8 @@ impl Client {
         }
     }
 
+    /// Repeats a request until it has a final answer, or `budget` has passed. `started` is a first attempt at the embedded
+    /// coordinator.
     async fn await_answer(
         &self,
         request: Request,
@@ -119,6 +121,7 @@ impl Client {
         !self.connected() && !self.has_just_lost_leader()
     }
 
+    /// Fails if there has been no stream for `OUTAGE`, and a short further wait brings none.
     async fn fail_in_outage(&self) -> Result<(), CallError> {
         let outage = self.shared.disconnected_at().elapsed();
         if outage < OUTAGE {
@@ -256,6 +259,7 @@ impl<'c> Retries<'c> {
 
 /// Removes a call from a remote coordinator's lock queue when its caller stops waiting.
 struct QueueGuard<'c> {
+    /// `None` if the call waits for no locks, or has been answered.
     client: Option<&'c Client>,
     id: u64,
 }

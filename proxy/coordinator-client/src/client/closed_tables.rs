@@ -1,4 +1,6 @@
 //! The tables for which DDL is queued or running, as the leader has last announced them.
+//!
+//! Such a table is *closed*. It is *opened* again when the leader no longer lists it, or when the stream to the leader ends.
 
 use super::Client;
 use std::collections::BTreeMap;
@@ -9,8 +11,11 @@ use std::time::Instant;
 /// The closed tables of one resource. While there are none, reading takes no lock.
 #[derive(Default)]
 pub struct ClosedTables {
+    /// Each closed table, and when this proxy learned of it.
     since: Mutex<BTreeMap<String, Instant>>,
+    /// Whether `since` has an entry.
     any: AtomicBool,
+    /// A table has been opened since `if_reopened` last reacted.
     reopened: AtomicBool,
 }
 
@@ -40,6 +45,7 @@ impl ClosedTables {
         }
     }
 
+    /// Replaces the closed tables. One that stays closed keeps its time.
     pub(super) fn set(&self, tables: Vec<String>) {
         let mut since = locked(&self.since);
         let mut before = std::mem::take(&mut *since);
@@ -51,7 +57,7 @@ impl ClosedTables {
     }
 }
 
-/// By resource.
+/// The closed tables of all resources, by the resource's name.
 #[derive(Default)]
 pub(super) struct Registry(Mutex<BTreeMap<String, Arc<ClosedTables>>>);
 
@@ -60,7 +66,7 @@ impl Registry {
         Arc::clone(locked(&self.0).entry(resource.to_owned()).or_default())
     }
 
-    /// The stream has ended, so no notice would open them.
+    /// Opens all tables. The stream has ended, so no notice from the leader would open them.
     pub(crate) fn clear(&self) {
         locked(&self.0).values().for_each(|closed| closed.set(Vec::new()));
     }

@@ -2,6 +2,10 @@
 //!
 //! A call stays in `waiting` until it is answered. The next stream sends it again, under the same id and in
 //! the same order. Reports are sent once.
+//!
+//! Each stream starts with a *hello*, which names the proxy and its databases. A follower answers it with a redirect to the
+//! leader. The leader may *accept* a begin before it has logged it. The caller then goes on, but the begin stays in `waiting`, so
+//! that a new leader gets it too.
 
 use super::outgoing::Outgoing;
 use super::pushed::Queues;
@@ -32,9 +36,11 @@ const FRAME_MESSAGES: usize = 256;
 const FRAME_BYTES: usize = 1 << 20;
 /// Frames handed to the transport and not yet written.
 const FRAMES: usize = 8;
-/// Short, because a frozen coordinator accepts connections but never answers.
+/// The timeout for connecting. It is short, because a frozen coordinator accepts connections but never answers.
 const CONNECT: Duration = Duration::from_secs(1);
+/// The interval of HTTP/2 pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// The stream counts as broken if a ping has no answer for this long.
 const ALIVE: Duration = Duration::from_millis(1_500);
 /// Maximum leader redirects before the list of coordinators is tried again.
 const MAX_REDIRECTS: usize = 3;
@@ -64,6 +70,7 @@ impl Backoff {
     }
 }
 
+/// A call that has been sent, and has no final answer yet.
 struct Waiting {
     body: Body,
     caller: Caller,
@@ -76,6 +83,7 @@ enum Caller {
 }
 
 impl Waiting {
+    /// Whether the next stream must send the call again.
     fn is_wanted(&self) -> bool {
         match &self.caller {
             Caller::Waits(reply) => !reply.is_closed(),
@@ -84,6 +92,7 @@ impl Waiting {
     }
 }
 
+/// The unanswered calls, by id.
 type Calls = Mutex<BTreeMap<u64, Waiting>>;
 
 pub(super) struct Connection {
@@ -139,8 +148,11 @@ impl Connection {
         let mut backoff = Backoff::default();
         // The last error logged for each address.
         let mut logged = BTreeMap::new();
+
+        // When each address has last failed.
         let mut failed = BTreeMap::new();
         loop {
+            // Try each address once, and follow redirects. `taken` means that a coordinator has found a database's name in use.
             let (mut hops, mut taken) = (0, false);
             let mut rest = VecDeque::from(self.shared.learned.addresses(&self.options.coordinators));
             while let Some(address) = rest.pop_front() {
@@ -197,6 +209,7 @@ impl Connection {
         }
     }
 
+    /// Opens a stream to one address, and serves it until it ends. A successful opening resets `backoff` and the `logged` errors.
     async fn run_stream(
         &mut self,
         address: &str,
@@ -218,6 +231,8 @@ impl Connection {
         (self.known, self.rejected) = (true, false);
         let shared = Arc::clone(&self.shared);
         let _open = OpenGuard::new(&shared);
+
+        // Tell the leader of the reservations that this proxy's sessions have already, before any request can overtake them.
         if let Stream::Remote { frames, .. } = &stream {
             let holds =
                 shared.holds.for_new_stream().into_iter().map(|hold| proxy_to_wire(FromProxy::Hold(hold)));
@@ -227,6 +242,8 @@ impl Connection {
                 let _ = frames.try_send(wire::FromProxy { messages });
             }
         }
+
+        // Exchange messages, and meanwhile report owners and keep the lock view current.
         let sender = self.sender.clone();
         let client = || Some(Client { shared: Arc::clone(&shared), queue: sender.upgrade()? });
         let serve = async {
@@ -426,6 +443,7 @@ fn locked(calls: &Calls) -> std::sync::MutexGuard<'_, BTreeMap<u64, Waiting>> {
     calls.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Sends the calls that the previous stream left unanswered, and then the queue's messages in frames, until the stream ends.
 async fn write(
     queue: &mut mpsc::Receiver<Outgoing>,
     waiting: &Calls,
@@ -500,6 +518,7 @@ fn unanswered(waiting: &Calls) -> Vec<wire::FromProxy> {
     frames
 }
 
+/// Passes on the coordinator's answers, its own messages and its lock events, until the stream ends.
 async fn read(
     mut inbound: Streaming<wire::ToProxy>,
     waiting: &Calls,

@@ -1,4 +1,7 @@
 //! The client's calls for enlisted tables.
+//!
+//! A table is *enlisted* while global transactions use it. Local writes to other tables need no lock check. A *lease* lets a
+//! proxy rely on its list of the enlisted tables for a short time. See `atone_protocol::enlistment`.
 
 use super::{CallError, Client, TIMEOUT};
 use atone_protocol::enlistment::{EnlistmentRequest, LEASE, Lease, LeaseRequest};

@@ -1,4 +1,7 @@
 //! The client's calls for failed writes and their repetitions.
+//!
+//! A strict transaction cannot commit after Atone has failed one of its writes, until the application has repeated that write.
+//! See `atone_protocol::failed_writes`.
 
 use super::{CallError, Client, TIMEOUT, open_branches::CLOSE_TIMEOUT};
 use atone_protocol::Xid;

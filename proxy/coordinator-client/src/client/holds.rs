@@ -10,6 +10,10 @@
 //!   first users of a key can meet in the database, where the checks after a statement and at its commit handle them.
 //!
 //! Lock order: this registry, then the embedded leader, then the view.
+//!
+//! A *reservation* is a place in the queue for a global lock, which a statement takes before it locks the row. A `Ticket`
+//! identifies it. A *rival* is another transaction that wants one of its keys, and a key is *hot* if it has had a rival lately.
+//! The *view* is the proxy's copy of the global locks, and the *feed* is the leader's stream of events that keeps it current.
 
 use super::Client;
 use crate::view::key_index::{KeyIndex, Mode, with_modes};
@@ -71,6 +75,7 @@ enum KnownTo {
     ThisProxy,
     /// It was requested from the leader, and may still wait in that queue.
     Queue,
+    /// It waits in no queue, and the leader has been told of it or has granted it.
     Leader,
 }
 

@@ -1,4 +1,7 @@
 //! The client's calls for open branches, and the list of them that each new stream gets.
+//!
+//! An *open branch* is a local transaction that has written under an xid and has not ended. A global commit waits for it. The
+//! leader keeps open branches only in its memory, so it needs the list on each new stream.
 
 use super::{Call, CallError, Client, TIMEOUT};
 use atone_protocol::Xid;
@@ -13,7 +16,9 @@ use std::time::Duration;
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) struct Registry {
+    /// A random id of this client, which stays the same from stream to stream.
     reporter: u64,
+    /// The number of the next stream.
     streams: AtomicU64,
     branches: Mutex<BTreeMap<OpenKey, OpenBranch>>,
 }

@@ -1,4 +1,7 @@
 //! The [owners](atone_protocol::owners) that this proxy's sessions have announced, and their reports to the leader.
+//!
+//! An *owner* is the process that will decide a global transaction. The transaction rolls back when its owner is gone. The leader
+//! is told when the first session announces an owner, and when the last such session ends.
 
 use super::Client;
 use crate::client::CallError;
@@ -25,6 +28,7 @@ pub(super) struct Owners {
 struct State {
     /// How many sessions have announced each id.
     sessions: BTreeMap<String, usize>,
+    /// The latest change of each owner that the leader has not been told of.
     unreported: BTreeMap<String, Presence>,
 }
 

@@ -1,4 +1,10 @@
-//! The servers that the proxy's probes have found, and the leader's verdicts on them.
+//! Which server is the primary of each database: what the proxy's probes have found, and the leader's verdicts on that.
+//!
+//! After a failover, an address may lead to another server, and the proxies may disagree. So each proxy *probes* its databases
+//! regularly, and reports the server that it finds. The leader's *verdict* gives that server's *standing*: it is the primary, it
+//! is refused, or that is undecided. While it is undecided, the leader starts a numbered *round*, in which the proxies probe
+//! again. The *maintainer* is the proxy that the leader has chosen for a database's background work. See
+//! `atone_protocol::primaries`.
 
 use super::Client;
 use atone_protocol::primaries::{Evidence, Maintainer, Progress, Standing, Verdict};
@@ -18,6 +24,7 @@ const UNREACHED_AFTER: Duration = Duration::from_secs(1);
 /// The most servers in a history.
 const MAX_HISTORY: usize = 16;
 
+/// What is known of one database that this proxy serves.
 struct Served {
     /// As of the last probe.
     resource: Resource,
@@ -34,6 +41,7 @@ struct Served {
 }
 
 impl Served {
+    /// Makes the current primary the last entry in the list of servers that this proxy has seen.
     fn extend_history(&mut self) {
         let Resource { primary, evidence: Evidence { history, .. }, .. } = &mut self.resource;
         history.retain(|server| server != primary);
@@ -46,6 +54,7 @@ impl Served {
 pub(super) struct Primaries {
     /// By resource name.
     served: Mutex<BTreeMap<String, Served>>,
+    /// Signalled when a verdict or a maintainer arrives.
     judged: Notify,
 }
 
@@ -146,6 +155,7 @@ impl Primaries {
         self.served().values_mut().for_each(|served| served.maintainer = Maintainer::Unassigned);
     }
 
+    /// Stores the leader's verdict on a database's server, and wakes those who wait for one.
     pub(super) fn judge(&self, verdict: Verdict) {
         if let Some(served) = self.served().get_mut(&verdict.resource) {
             if let Standing::Undecided(round) = verdict.standing {
@@ -183,14 +193,14 @@ impl Client {
         }
     }
 
-    /// That check has succeeded.
+    /// The check that began with `probe_begins` has succeeded.
     pub fn probe_answered(&self, resource: &str) {
         if let Some(served) = self.shared.primaries.served().get_mut(resource) {
             served.unanswered_since = None;
         }
     }
 
-    /// The server has refused that check's login. The leader need not wait to see whether an answer comes.
+    /// The server has refused the login of a check. The database counts as unreached at once, because no answer will come.
     pub fn probe_refused(&self, resource: &str) {
         if let Some(served) = self.shared.primaries.served().get_mut(resource)
             && let Some(since) = &mut served.unanswered_since

@@ -114,7 +114,7 @@ async fn send_hello(
     }
 }
 
-/// Every HTTP response has a `date` header, accurate to a second.
+/// The seconds by which the coordinator's clock is ahead of ours. Every HTTP response has a `date` header, accurate to a second.
 fn ahead(metadata: &MetadataMap) -> Option<i64> {
     let theirs =
         jiff::fmt::rfc2822::parse(metadata.get("date")?.to_str().ok()?).ok()?.timestamp().as_second();

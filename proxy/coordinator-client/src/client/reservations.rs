@@ -1,4 +1,7 @@
 //! The client's calls for reservations.
+//!
+//! A *reservation* is a statement's place in the queue for a global lock, taken before the row lock. Most reservations never
+//! reach the leader: see `super::holds`.
 
 use super::{Call, CallError, Client, TIMEOUT};
 use atone_protocol::LockKey;

@@ -1,4 +1,14 @@
-//! Keeps the proxy's view of the global locks current, and gives sessions access to it.
+//! Keeps the proxy's *lock view* current, and gives sessions access to it. The lock view (`crate::view`) is the proxy's copy of
+//! the global locks, which follows a *feed* of events from the leader.
+//!
+//! A session can use the view in three ways:
+//!
+//! * `peek` takes the view as it is, which is only advice.
+//! * `read_leased` needs a *lease*. During a lease, the leader completes no registration before this proxy has acknowledged its
+//!   event, so the view has every lock.
+//! * `read_confirmed` first sends the leader a *question* for the position of its newest event.
+//!
+//! A *hold* is a reservation that nobody else wants, and that the leader need not know at once. See `super::holds`.
 
 use super::holds::{Rivalry, SEND_AFTER};
 use super::{CallError, Client, ClosedTables, TIMEOUT};
@@ -26,6 +36,7 @@ const MAX_QUEUED_ROLLBACKS: usize = 1_024;
 pub(super) struct SharedView {
     state: Mutex<State>,
     proxy: u64,
+    /// The number of the next stream.
     streams: AtomicU64,
     lease_wanted: Notify,
     ack_due: Notify,
@@ -68,7 +79,7 @@ impl ReadEnd {
 pub struct AfterRead {
     /// The end of the read's window.
     pub end: ReadEnd,
-    /// Otherwise the read has certainly seen only committed rows.
+    /// The read may have seen a change that has not committed. If false, it has certainly seen only committed rows.
     pub may_be_speculative: bool,
 }
 
@@ -127,6 +138,7 @@ impl SharedView {
         Subscription { proxy: self.proxy, stream: self.streams.fetch_add(1, Ordering::Relaxed) }
     }
 
+    /// Applies an event of the leader's feed, and wakes the tasks that must react to it.
     pub(super) fn apply(&self, event: Event) {
         let rollback = match &event.kind {
             EventKind::Changed(resource, Change::Status(branch, TxStatus::RollingBack)) => {
@@ -331,6 +343,7 @@ impl DatabaseView {
         self.ask_in_background(&mut self.client.shared.view.state())
     }
 
+    /// Queues a question to the leader for this database, or shares the one that has not been sent yet.
     fn ask_in_background(&self, state: &mut State) -> ReadEnd {
         if let Some((_, answer)) = state.questions.iter().find(|(resource, _)| *resource == self.resource) {
             return ReadEnd::Asked(Arc::clone(answer));
@@ -409,6 +422,7 @@ impl DatabaseView {
         self.reserve_despite(request, UnseenRivals::AtNewLeader)
     }
 
+    /// Notes a reservation, and decides whether it must go to the leader's queue.
     fn reserve_despite(&self, request: Reserve, unseen: UnseenRivals) -> Reserving {
         let mut state = self.client.shared.view.state();
         let has_peers = state.view.has_peers();

@@ -1,4 +1,5 @@
-//! A branch as the view keeps it.
+//! A branch as the lock view keeps it. The lock view is the proxy's copy of the global locks, and a `Moment` is a time on its
+//! logical clock.
 
 use super::Moment;
 use atone_protocol::{BranchId, LockKey, TxStatus, UndoKey, Xid, undecided::TableColumns};
@@ -10,7 +11,9 @@ pub(super) struct Branch {
     pub(super) id: BranchId,
     pub(super) status: TxStatus,
     pub(super) undo_key: Option<UndoKey>,
+    /// The keys that it has locked exclusively.
     pub(super) keys: Vec<LockKey>,
+    /// The keys that it has locked in shared mode.
     pub(super) shared: Vec<LockKey>,
     /// The columns that it has overwritten. `None` until it has reported them.
     pub(super) changes: Option<Vec<TableColumns>>,

@@ -1,4 +1,10 @@
 //! The global locks of one database, indexed so that a question costs only as much as the branches that concern it.
+//!
+//! This is one part of the lock view (`crate::view`), which follows the events that the leader sends on a stream. Besides the
+//! undecided branches, it remembers those that have ended lately, because a running statement may have seen their changes.
+//!
+//! A *gap* is the time between two streams, as during an election. A branch may be registered and end in a gap without the view
+//! ever seeing it. The leader's counts of released branches show whether that has happened.
 
 mod reads;
 
@@ -21,7 +27,7 @@ type BranchKey = (Xid, BranchId);
 
 /// The entries of idle tables are kept for their next branch, until there are this many.
 const MAX_IDLE_TABLES: usize = 1_000;
-/// The same for a table's sets of changed columns.
+/// A table's empty groups in `by_columns` are kept for their next branch, until it has this many groups.
 const MAX_IDLE_COLUMN_SETS: usize = 16;
 
 /// The most gaps between streams that are remembered.
@@ -33,13 +39,16 @@ pub struct Database {
     /// The leader's counts as of the last event. `None` if the leader keeps none yet.
     releases: Option<Releases>,
     branches: BTreeMap<BranchKey, Branch>,
+    /// The branches that hold each key.
     locks: KeyIndex<BranchKey>,
     tables: HashMap<String, TableIndex, RandomState>,
     reservations: BTreeMap<u64, Reservation>,
+    /// The reservations of each key, by their id and their global transaction.
     reserved: KeyIndex<(u64, Option<Xid>)>,
     /// What the XA branches of undecided transactions have written.
     xa_writes: BTreeMap<Xid, BTreeMap<BranchId, Vec<u8>>>,
 
+    /// The branches that have been undone lately.
     undone: History,
     /// The committed branches of transactions that had several here. A read may have seen only some of them.
     committed: History,
@@ -57,8 +66,8 @@ pub struct Database {
 #[derive(Default)]
 struct TableIndex {
     holders: BTreeSet<BranchKey>,
-    /// Those that may have overwritten rows, grouped by the changed columns. `None` stands for whole rows. An application has few
-    /// different statements, so there are few groups.
+    /// The holders that may have overwritten rows, grouped by the changed columns. `None` stands for whole rows. An application
+    /// has few different statements, so there are few groups.
     by_columns: Vec<(Option<Vec<String>>, BTreeSet<BranchKey>)>,
 }
 
@@ -182,11 +191,14 @@ impl Database {
         }
     }
 
+    /// Adds a newly registered branch to all indexes.
     fn register(&mut self, new: UndecidedBranch, now: Moment) {
         let UndecidedBranch { xid, id, status, undo_key, mut keys, mut shared, session, .. } = new;
         keys.sort_unstable();
         shared.sort_unstable();
         self.locks.insert((xid, id), with_modes(&keys, &shared));
+
+        // Drop the entries of idle tables if there are too many.
         if self.tables.len() > MAX_IDLE_TABLES + self.branches.len() {
             self.tables.retain(|_, table| !table.holders.is_empty());
             self.table_names.retain(|_, names| {
@@ -194,6 +206,8 @@ impl Database {
                 !names.is_empty()
             });
         }
+
+        // Index the branch by table. Until it reports its changes, it counts as having overwritten whole rows.
         for (keys, mode) in [(&keys, Mode::Exclusive), (&shared, Mode::Shared)] {
             for name in tables_of(keys) {
                 let table = match self.tables.get_mut(name) {
@@ -228,6 +242,7 @@ impl Database {
         self.branches.insert((xid, id), branch);
     }
 
+    /// Records the columns that a branch has overwritten, which it reports after its local commit.
     fn report(&mut self, id: BranchKey, changes: Vec<TableColumns>, now: Moment) {
         let Some(branch) = self.branches.get_mut(&id) else { return };
         for name in branch.written_tables() {
@@ -241,6 +256,7 @@ impl Database {
         branch.reported_at = branch.reported_at.min(now);
     }
 
+    /// Removes a branch that has given up its locks.
     fn release(&mut self, id: BranchKey, outcome: Outcome, now: Moment) {
         let Some(mut branch) = self.branches.remove(&id) else { return };
         branch.ended_at = now;

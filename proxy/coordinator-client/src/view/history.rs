@@ -1,4 +1,7 @@
-//! The branches that have left a view lately. A statement that began while they were undecided must still learn of them.
+//! The branches that have left the lock view lately. A statement that began while they were undecided must still learn of them.
+//!
+//! The history is bounded. For a branch that it has dropped, it keeps only the moment of its end for each written table. So it
+//! can tell whether its answer for a table is complete.
 
 use super::Moment;
 use super::branch::Branch;
@@ -15,6 +18,7 @@ const MAX_TABLES: usize = 10_000;
 #[derive(Default)]
 pub(super) struct History {
     oldest_first: VecDeque<Branch>,
+    /// The number of keys in the remembered branches.
     keys: usize,
     /// How many of those branches each transaction has.
     transactions: BTreeMap<Xid, usize>,

@@ -2,6 +2,8 @@
 //!
 //! A lease saves its proxy one question to the leader for each check of the locks. In return the proxy acknowledges every branch
 //! that another proxy registers, and that registration waits for it. So a proxy with few checks among many branches asks instead.
+//!
+//! The *view* is the proxy's copy of the global locks. A *lease* guarantees for a short time that it has every lock.
 
 use std::time::Duration;
 use tokio::time::Instant;

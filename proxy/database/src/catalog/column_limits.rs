@@ -154,7 +154,7 @@ impl ColumnLimits {
         }
     }
 
-    /// Whether it holds every value of the other column but NULL.
+    /// Whether this column can hold every value of the other column but NULL. It is false when in doubt.
     pub(crate) fn holds_values_of(&self, other: &Self) -> bool {
         let is_signed = !self.full_type.contains("unsigned") || other.full_type.contains("unsigned");
         match (self.range, other.range) {

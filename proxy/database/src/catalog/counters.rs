@@ -1,4 +1,8 @@
 //! Matches the declared counters and version columns with the catalog.
+//!
+//! A *counter* is a column that several global transactions may add to at once. Its undo subtracts, and does not restore the old
+//! value. *Ignored* columns may be set by the same UPDATE, and no undo restores them. A *version column* is one that the
+//! application's optimistic locks compare, and an undo advances it. The declarations come from `proxy.toml`.
 
 use crate::Entry;
 use atone_proxy_config::{Counter, Direction, VersionColumn, WriteRules};
@@ -112,6 +116,8 @@ impl CounterColumns {
         if table.is_keyless() {
             return Err("the table has no primary key".into());
         }
+
+        // Find the ignored columns. Timestamps with `ON UPDATE` count as versions without being declared.
         let name = spelled(table, &counter.column)?;
         let mut ignored: Vec<String> =
             counter.ignored().map(|name| spelled(table, name)).collect::<Result<_, _>>()?;
@@ -125,6 +131,8 @@ impl CounterColumns {
             versions.push(name);
         }
         ignored.extend(versions.iter().cloned());
+
+        // Neither the counter nor an ignored column may be part of a key.
         if !entry.knows_index_inputs()
             && table.derived.iter().flat_map(|index| index.names()).any(|part| table.column(part).is_none())
         {
@@ -195,6 +203,7 @@ fn has_type(entry: &Entry, table: &Table, column: &str, [mysql, postgres]: &Type
     }
 }
 
+/// The name of a stored column as the catalog spells it.
 fn spelled(table: &Table, name: &str) -> Result<String, String> {
     let at = table.column(name).ok_or_else(|| format!("the table has no stored column {name}"))?;
     Ok(table.columns[at].name.clone())

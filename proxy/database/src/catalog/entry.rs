@@ -1,4 +1,13 @@
 //! Catalog entries: what the proxy knows about a table.
+//!
+//! An `Entry` is read from the database's catalog and cached. It says how to capture the table's rows, and what else a write or
+//! an undo would cause, such as triggers and cascades.
+//!
+//! A table is *plain* if all its types, indexes and properties are on a list of those that are known to be safe for an undo.
+//! Anything else is *unlisted*. A write to such a table is refused, or its commit must first *prove* that the server would accept
+//! the undo.
+//!
+//! The *enlisted name* of a table is the name under which the coordinator records that global transactions use it.
 
 use super::column_limits::ColumnLimits;
 use super::expressions::{Dependence, ZonedExpression};
@@ -42,6 +51,7 @@ pub struct Entry {
     pub parents: Vec<String>,
     /// The stored columns that a CHECK constraint relates to another column.
     pub related_by_check: Vec<String>,
+    /// The schema version at which this entry was last known to be accurate.
     pub confirmed: Confirmed,
     /// What undo records store of `table`. The first one that needs it fills this in, and all share it.
     pub shape: OnceLock<Arc<Shape>>,
@@ -108,8 +118,9 @@ pub struct MySqlEntry {
     /// The generated columns in their order, each with its name and its expression.
     pub generated: Vec<(String, String)>,
     pub triggers: Vec<super::trigger_definition::Trigger>,
+    /// The table's expressions whose results may depend on the session, mostly on its time zone.
     pub zoned: Vec<ZonedExpression>,
-    /// By the column's name in lower case.
+    /// The values that each column can hold, by the column's name in lower case.
     pub limits: BTreeMap<String, ColumnLimits>,
     /// The collation of each column that has one, by the column's name.
     pub collations: BTreeMap<String, String>,
@@ -163,6 +174,7 @@ pub struct PostgresEntry {
     pub(crate) runs_as_owner: Option<String>,
     /// It has no partitions, user types or stored expressions other than defaults.
     pub(crate) is_simple: bool,
+    /// What the results of its CHECKs, domains, indexes and generated columns depend on.
     pub(crate) dependence: Dependence,
     /// What it has beyond the list of a plain table.
     pub unlisted: Unlisted,

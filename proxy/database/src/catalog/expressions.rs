@@ -1,4 +1,7 @@
 //! A table's own expressions whose results depend on the session. The server evaluates them again in an undo.
+//!
+//! For example, a generated column `DATE(paid)` of a TIMESTAMP gives another day in another time zone. The undo runs in a session
+//! of the service account, so it needs the writer's settings, the branch's *environment*.
 
 use std::collections::BTreeSet;
 

@@ -67,7 +67,7 @@ impl Confirmed {
     }
 }
 
-/// Lets concurrent branches share one query for a version.
+/// Lets concurrent branches share one query for a version. It holds the start of the last query, and its result.
 #[derive(Debug, Default)]
 pub(crate) struct SharedVersion(Mutex<Option<(Instant, Version)>>);
 

@@ -18,7 +18,9 @@ pub(crate) const CAPACITY: usize = 10_000;
 #[derive(Clone)]
 struct Cached<V> {
     value: V,
+    /// When the definition was read.
     loaded: Instant,
+    /// When the definition was last read, or confirmed by its schema version.
     renewed: Instant,
 }
 
@@ -34,6 +36,7 @@ impl<K: Eq + Hash, V: Clone> TableCache<K, V> {
         self.0.insert(table, Cached { value, loaded: asked, renewed: asked });
     }
 
+    /// The description, if it was read or renewed within `TTL`.
     pub(crate) fn recent(&self, table: &(impl Hash + Equivalent<K>)) -> Option<V> {
         self.0.get(table).filter(|known| known.renewed.elapsed() < TTL).map(|known| known.value)
     }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 pub struct Trigger {
     pub name: String,
     pub event: Verb,
-    /// The error says why they are not known.
+    /// What its body may do, such as the tables that it writes. The error says why that is not known.
     pub effects: Result<CodeEffects, &'static str>,
     /// `None` if the definition cannot be read.
     pub source: Option<TriggerSource>,
@@ -41,6 +41,7 @@ impl TriggerSettings {
 }
 
 impl Trigger {
+    /// The analysed statements of its body. `None` if the body has a form that the proxy does not understand.
     pub(super) fn form(&self) -> Option<&TriggerForm> {
         self.source.as_ref()?.form.as_ref()
     }
@@ -65,6 +66,7 @@ impl Trigger {
         }
     }
 
+    /// Whether its body tests for the proxy's undo, and then does nothing.
     pub(crate) fn skips_undo(&self) -> bool {
         self.form().is_some_and(|form| form.skips_undo)
     }

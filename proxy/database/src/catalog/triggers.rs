@@ -8,6 +8,9 @@
 //! * A trigger that *skips the undo* tests for the undo and then does nothing. Fewer rules apply to it.
 //!
 //! These rules keep rollbacks from being blocked. What keeps them exact is that the undo compares its result with the before images.
+//!
+//! An *obstacle* is the reason why a trigger forbids a write. It is a text for the error message, and usually ends with a *way
+//! out*, which tells the user what to change.
 
 mod copies;
 mod histories;
@@ -30,6 +33,7 @@ pub const CONVERT: &str = "Run the statements of atone check --sql, which make t
 /// How `atone check --sql` changes a trigger.
 #[derive(Debug, Clone, Copy)]
 pub enum Conversion {
+    /// The trigger gets a test for the undo, and does nothing during it.
     SkipUndo,
     /// A BEFORE trigger becomes an AFTER trigger.
     FireAfter,
@@ -50,14 +54,14 @@ pub struct TriggerContext<'a> {
     pub functions: &'a UsedFunctions,
 }
 
-/// By the schema and name of the trigger. One that may write takes precedence.
+/// One stored function that each trigger uses, by the schema and name of the trigger. A function that may write takes precedence.
 pub type UsedFunctions = BTreeMap<(String, String), UsedFunction>;
 
 /// The events that a write and its undo fire.
 #[derive(Debug, Clone, Default)]
 pub struct Firing {
     pub by_write: Vec<Verb>,
-    /// Empty for a local write.
+    /// The events that the write's undo fires. It is empty for a local write, which has no undo.
     pub by_undo: Vec<Verb>,
     /// The write's unique values are taken from its text, so a trigger must not change them.
     pub relies_on_unique_values: bool,

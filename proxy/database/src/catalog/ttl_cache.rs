@@ -17,7 +17,9 @@ use tokio::sync::Mutex;
 const MAX_UNKNOWN_NAMES: usize = 50_000;
 
 struct Known<T> {
+    /// When the load began.
     asked: Instant,
+    /// The time to live, counted from `asked`.
     fresh: Duration,
     all: Arc<T>,
 }
@@ -60,6 +62,7 @@ impl<T> TtlCache<T> {
         }
     }
 
+    /// Drops the value, and any load that is in progress.
     pub(crate) fn forget(&self) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         self.generation.fetch_add(1, Ordering::Relaxed);
@@ -81,6 +84,8 @@ impl<T> TtlCache<T> {
         {
             return Ok(all);
         }
+
+        // Load the value, unless another caller has begun a load since this call.
         let _reading = self.reading.lock().await;
         let all = match self.known() {
             Some((asked, _, all)) if asked >= begun => all,

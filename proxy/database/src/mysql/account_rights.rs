@@ -45,6 +45,7 @@ impl MySql {
     }
 }
 
+/// Reads the rights of an account and its roles on each table. It combines the global, schema and table grants.
 async fn read(conn: &mut Conn, account: &Grantee, is_mariadb: bool) -> Result<AccountRights, Error> {
     let of_grantee = "WHERE User = :user AND Host = :host";
     let query = format!(

@@ -1,4 +1,7 @@
 //! The two round trips of a batched undo on MySQL and MariaDB.
+//!
+//! The first locks and reads the rows. The second runs the reverse statements, marks the undo record as undone, and reads the
+//! rows again, so that the caller can verify them before it commits.
 
 use super::{reads::bytes, tx::Tx, version};
 use crate::{
@@ -10,6 +13,7 @@ use atone_undo_log::{images::mysql as mysql_images, reverse::Statement};
 use mysql_async::Row;
 
 impl Tx {
+    /// Locks and reads the rows, and checks that their tables still match their entries. `None` if the undo cannot be batched.
     pub(crate) async fn lock_rows(&mut self, wanted: &[KeyedRows<'_>]) -> Result<Found, BackendError> {
         let Some(mut statements) = queries(wanted) else { return Ok(None) };
         statements.push(version::query(self.mysql.mariadb).into());
@@ -24,6 +28,7 @@ impl Tx {
         Ok(decode(wanted, results))
     }
 
+    /// Runs the reverse statements, marks the record as undone, and returns the rows as they are afterwards.
     pub(crate) async fn take_all(
         &mut self,
         steps: &[Statement<'_>],
@@ -38,7 +43,7 @@ impl Tx {
     }
 }
 
-/// One query for each table.
+/// One image query for each table. `None` if a table's rows need more than one.
 fn queries(wanted: &[KeyedRows<'_>]) -> Option<Vec<String>> {
     wanted
         .iter()

@@ -1,4 +1,7 @@
 //! Table descriptions from `information_schema`, cached for a second.
+//!
+//! `read` builds a table's `Entry` from its columns, unique keys, triggers and foreign keys. After a second, an unchanged schema
+//! version (`super::version`) renews the cached entry without reading all that again.
 
 use super::catalog_rows::{ColumnRow, KeyRow, locked_as};
 use super::text_query::with_values;
@@ -45,6 +48,7 @@ pub struct Catalog {
     tables: TableCache<(String, String), Arc<Entry>>,
     pub(super) turns: LoadTurns,
     pub(super) version: SharedVersion,
+    /// The entries that undos have read while they held the table's lock.
     pub(super) for_undo: UndoEntries<(String, String)>,
     /// Names through which a read may write.
     pub(super) writers: TtlCache<Writers>,
@@ -105,7 +109,8 @@ impl Catalog {
         self.tables.recent(&NameRef(schema, table))
     }
 
-    /// The entry of a refused table is read again, because a grant may be the fix.
+    /// Whether an unchanged schema version may renew the cached entry. The entry of a refused table is read again, because a
+    /// grant may be the fix.
     pub(super) fn is_renewable(&self, schema: &str, table: &str) -> bool {
         let known = self.tables.renewable(&(schema.to_owned(), table.to_owned()));
         known.is_some_and(|(entry, _)| entry.protectable().is_ok())
@@ -139,6 +144,7 @@ impl Catalog {
         self.writers.last().is_none_or(|known| known.has_views())
     }
 
+    /// Reads a table's entry, and caches it. `None` if the table does not exist.
     pub async fn load(
         &self,
         conn: &mut Conn,
@@ -160,6 +166,7 @@ impl Catalog {
     }
 }
 
+/// Reads a table's entry without the cache. `None` if the table does not exist, or the service account cannot see it.
 pub(super) async fn read(
     conn: &mut Conn,
     mariadb: bool,
@@ -181,6 +188,8 @@ pub(super) async fn read(
         Some("InnoDB") => created(conn, named).await?,
         Some(_) | None => String::new(),
     };
+
+    // Read the columns, the unique keys, the triggers and the foreign keys.
     let described: Vec<(_, _, _, _, _, _, _, _, Option<String>)> = conn
         .query(with_values(
             "SELECT COLUMN_NAME, DATA_TYPE, CHARACTER_SET_NAME, EXTRA, IS_NULLABLE, COLUMN_DEFAULT, COLUMN_TYPE, \
@@ -212,6 +221,8 @@ pub(super) async fn read(
     }
     let keys_across = of_table(conn, mariadb, named).await?;
     let cascades = cascades(&keys_across);
+
+    // Describe the table, or find the reason why it cannot be captured.
     let name = format!("{schema}.{table}");
     let non_transactional = kind == "BASE TABLE" && engine.as_deref() != Some("InnoDB");
     let mut table = match (kind.as_str(), engine.as_deref()) {
@@ -232,6 +243,8 @@ pub(super) async fn read(
             table = Err(why);
         }
     }
+
+    // Analyse its generated columns, index expressions and CHECKs.
     let mut related_by_check = Vec::new();
     let mut zoned = Vec::new();
     let table = table.and_then(|table| {
@@ -312,6 +325,7 @@ async fn created(conn: &mut Conn, (schema, table): (&str, &str)) -> Result<Strin
     Ok(without_next(String::from_utf8_lossy(&text).into_owned()))
 }
 
+/// Removes `AUTO_INCREMENT=n` from a definition, because it changes with each insert.
 fn without_next(mut text: String) -> String {
     const NEXT: &str = " AUTO_INCREMENT=";
     // Columns are on their own lines, and the table comment follows the counter.
@@ -323,6 +337,7 @@ fn without_next(mut text: String) -> String {
     text
 }
 
+/// Builds a table's description from the catalog's rows, without its foreign keys. The error says why it cannot be captured.
 fn describe(
     schema: &str,
     name: &str,
@@ -333,6 +348,8 @@ fn describe(
     let mut columns = Vec::new();
     let mut auto_increment = None;
     let (mut nullable, mut defaults, mut storage) = (Vec::new(), Vec::new(), Vec::new());
+
+    // Describe the stored columns. Images do not contain generated ones.
     for (column, data_type, charset, extra, is_nullable, default, full_type, _) in
         rows.iter().filter(|r| !generated(&r.3))
     {
@@ -351,6 +368,8 @@ fn describe(
         );
         columns.push(Column { name: column.clone(), kind });
     }
+
+    // Group the parts of the unique keys. A key on a generated column or an expression becomes a derived index.
     let mut uniques: Vec<Key> = Vec::new();
     let mut unusable = Vec::new();
     for (index, column, prefix, _) in keys {
@@ -368,6 +387,8 @@ fn describe(
     uniques.retain(|k| !unusable.contains(&&k.name));
     unusable.dedup();
     let derived = unusable.into_iter().map(|index| derived::index(index, keys, rows)).collect();
+
+    // Choose the key that identifies a row: the first whose columns are NOT NULL and comparable. The primary key is listed first.
     let names_rows = |key: &Key, zoned: bool| {
         key.parts.iter().all(|p| {
             let kind = &columns[p.column].kind;
@@ -430,6 +451,7 @@ fn generated(extra: &str) -> bool {
     ["VIRTUAL GENERATED", "STORED GENERATED", "PERSISTENT"].iter().any(|g| extra.contains(g))
 }
 
+/// How the server adjusts a value when it stores it in a column of this type, such as by padding or rounding.
 fn stored(data_type: &str, full_type: &str) -> Storage {
     let full_type = full_type.to_lowercase();
     // The type's arguments: a width, precision and scale, or fractional seconds.

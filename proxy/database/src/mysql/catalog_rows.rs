@@ -1,5 +1,6 @@
 //! The rows that the catalog's queries return for a table.
 
+/// The parent table of a foreign key, as lock keys name it.
 pub(super) fn locked_as(parent: &crate::Parent) -> String {
     format!("{}.{}", parent.table.0, parent.table.1)
 }

@@ -1,4 +1,7 @@
 //! Reads and updates `atone.coordinators` on MySQL and MariaDB.
+//!
+//! That table has one row. It names the coordinator cluster that *owns* the database, the position that its Raft log has reached,
+//! and when a proxy last confirmed that. A proxy uses it to refuse a foreign cluster, or one whose log has gone back.
 
 use super::MySql;
 use super::text_query::with_values;
@@ -10,6 +13,7 @@ use atone_protocol::log_position::LogPosition;
 use mysql_async::prelude::Queryable;
 
 impl MySql {
+    /// Reads the row. `asker` is the cluster that wants to use the database.
     pub(crate) async fn coordinators(&self, asker: &str) -> Result<Option<Known>, BackendError> {
         let query = format!(
             "SELECT cluster, run, entry, UNIX_TIMESTAMP() - UNIX_TIMESTAMP(seen) < {}, \
@@ -44,6 +48,7 @@ impl MySql {
         Ok(conn.affected_rows() > 0)
     }
 
+    /// Refreshes the row with the owner's log position. Returns false if this cluster is not the owner.
     pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
         let LogPosition { cluster, entry, run, since, .. } = now;
         // The row must change in either case, or the server would report no match.

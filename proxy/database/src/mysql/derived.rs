@@ -1,4 +1,7 @@
 //! Unique indexes and foreign keys on generated columns or expressions.
+//!
+//! Their values need global locks like those of any key, but row images have only the stored columns. A *derived* key therefore
+//! describes the SQL by which the server computes its value, and the columns that it is computed from.
 
 use super::catalog_rows::{ColumnRow, KeyRow, locked_as};
 use crate::ForeignKeys;
@@ -18,6 +21,8 @@ pub(super) fn index(name: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Derived 
     if let Some(parts) = keys().map(part).collect() {
         return of_parts(name.to_owned(), Locked::WithRow, parts, rows);
     }
+
+    // A query cannot compute this index. Hashes of the columns that it mentions show whether a row's values have changed.
     let texts = keys().filter_map(|key| key.3.clone().or(key.1.as_deref().map(identifier)));
     let hash = |row: &ColumnRow| DerivedPart {
         value: format!("IFNULL(SHA2(CAST({} AS BINARY), 256), '-')", identifier(&row.0)),
@@ -46,6 +51,7 @@ pub(super) fn has_links(table: &Table, keys: &ForeignKeys) -> bool {
 /// A foreign key's lock name, its lock mode, and the table's columns in key order.
 type End<'k> = (String, Locked, Vec<&'k String>);
 
+/// This table's ends of the foreign keys that have a generated column here. It may be their parent or their child.
 fn ends<'k>(table: &Table, keys: &'k ForeignKeys) -> impl Iterator<Item = End<'k>> {
     let here = keys.children.iter().map(|key| (Locked::WhenChanged, &key.columns));
     let own = keys.parents.iter().map(|key| (Locked::InParent(locked_as(key).into()), &key.columns));
@@ -76,6 +82,7 @@ fn mentioned<'r>(text: &str, rows: &'r [ColumnRow]) -> impl Iterator<Item = &'r 
     })
 }
 
+/// A derived key with these parts, and with all columns that they read.
 fn of_parts(name: String, locked: Locked, parts: Vec<DerivedPart>, rows: &[ColumnRow]) -> Derived {
     // Follow generated columns to their inputs, transitively.
     let mut open: Vec<_> = parts.iter().flat_map(|part| mentioned(&part.value, rows)).collect();

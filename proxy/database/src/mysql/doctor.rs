@@ -45,6 +45,7 @@ impl MySql {
         grants
     }
 
+    /// Runs the checks of `atone doctor` on one server, on a connection of its own.
     pub async fn diagnose_server(name: &str, account: &Account) -> Result<Vec<Finding>, BackendError> {
         let wrap = |source| BackendError::database(name, source);
         let mut conn = Connector::new(name, account).connect().await?;
@@ -92,6 +93,8 @@ impl MySql {
                 "it offers no TLS: session traffic to it is not encrypted",
             ),
         ];
+
+        // Check how it replicates, the optional privileges, XA, and the account's connection limit.
         let replicas =
             "SELECT COUNT(*) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%'";
         let replicas: Option<u64> = conn.query_first(replicas).await.unwrap_or_default();

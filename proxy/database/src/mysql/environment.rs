@@ -3,6 +3,9 @@
 //! That is the writer's zone, with one exception. When clocks go back, an hour occurs twice, and a session in that zone can name only
 //! one of its two instants. To restore the other, the undo needs a fixed offset. That offset must be the one that the writer's zone
 //! has at every time which the expressions read.
+//!
+//! The *environment* is stored in the undo record. It has that zone, and digests of the expressions' results for the old rows,
+//! with which the undo compares its own. The *writer* is the client's session.
 
 use super::index_values::{cast_type, digest};
 use super::{MySql, time_zone, tx::Tx};
@@ -81,6 +84,7 @@ impl MySql {
     }
 }
 
+/// Does the work of `MySql::environment_for` on a connection whose settings it may change.
 async fn find_environment(
     conn: &mut Conn,
     tables: &[WrittenTable<'_>],
@@ -94,6 +98,8 @@ async fn find_environment(
             return Ok(Err((table.entry.name.clone(), PURGED_IN_OTHER_ZONE.to_owned())));
         }
     }
+
+    // Act as the undo's session would. The indexes must get the writer's values, and the old rows must fit their expressions.
     let zone = switch_to_zone_of_undo(conn, tables, writer_zone).await?;
     let mut environment = Environment::default();
     for WrittenTable { entry, old, index_values, .. } in
@@ -175,6 +181,8 @@ async fn switch_to_zone_of_undo(
         converted
             .extend(table.instants(|name| has_trigger || zoned.iter().any(|one| one.inputs.contains(name))));
     }
+
+    // All of those times must have the same offset in the writer's zone, in whole minutes.
     let offset_at =
         |instant| format!("TIMESTAMPDIFF(SECOND, '1970-01-01', FROM_UNIXTIME({instant})) - {instant}");
     let minutes = match Vec::from_iter(results_for(conn, converted, offset_at).await?)[..] {

@@ -2,6 +2,9 @@
 //!
 //! It reads SHOW CREATE TABLE, where the server puts each definition on its own line, each expression in parentheses, and each
 //! column in back quotes.
+//!
+//! An undo makes the server evaluate these expressions again, in another session. So the proxy must know which of them depend on
+//! the session, above all on its time zone. Those are called *zoned*, and the others *pure*.
 
 use crate::catalog::expressions::{Converts, Role, ZonedExpression};
 use atone_sql::{
@@ -41,6 +44,7 @@ struct Expression {
     column_type: Vec<Token>,
 }
 
+/// Where an expression stands in the table's definition.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Place {
     StoredColumn,
@@ -74,6 +78,7 @@ impl<'a> Expressions<'a> {
         Ok(found)
     }
 
+    /// Adds the expressions in one line of the definition. `all` are that line's tokens.
     fn add_line(&mut self, line: &str, all: &[Token]) {
         let sql = self.created.as_bytes();
         let name =
@@ -82,6 +87,9 @@ impl<'a> Expressions<'a> {
         if is_index {
             self.indexed.extend(self.names(all));
         }
+
+        // Look at each group in parentheses. The token before it tells what it is. An index's expressions are inside its column
+        // list.
         let mut at = all.iter().position(|token| is_index && token.is_punct(sql, b'(')).unwrap_or(0) + 1;
         while at < all.len() {
             if !all[at].is_punct(sql, b'(') {
@@ -127,10 +135,12 @@ impl<'a> Expressions<'a> {
         closing.map_or(tokens.len(), |at| at + 1)
     }
 
+    /// Whether one of the tokens is among these words, which are separated by spaces.
     fn has_word(&self, tokens: &[Token], words: &str) -> bool {
         tokens.iter().any(|token| words.split(' ').any(|word| token.is_word(self.created.as_bytes(), word)))
     }
 
+    /// The quoted names among the tokens, in lower case and with their quotes.
     fn names(&self, tokens: &[Token]) -> BTreeSet<String> {
         let quoted = tokens.iter().filter(|token| token.kind == Kind::Quoted);
         quoted.map(|name| self.created[name.span()].to_lowercase()).collect()
@@ -216,6 +226,8 @@ impl<'a> Expressions<'a> {
                 Place::Check if !mariadb => Role::Check,
                 Place::Check | Place::UnenforcedCheck => return None,
             };
+
+            // Find out which times it converts. A pure expression converts none, and needs no entry.
             let all = self.expanded(expression);
             let inputs = self.inputs(&all);
             let reads_text = inputs.iter().any(|column| {

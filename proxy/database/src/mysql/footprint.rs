@@ -1,5 +1,9 @@
 //! The tables that an uncaptured statement may write: those that it names, and those reached through views,
 //! routines, triggers and foreign keys. The result over-approximates.
+//!
+//! The *footprint* is a graph of all tables, views, routines and triggers of the server. The search is by name only: each word of
+//! a statement or body that names an object counts as a use of it. A statement's *reach* is the set of tables that it may write.
+//! Its *searches* are the conditions by which it, or code that it runs, chooses rows.
 
 use super::stored_code::{self, Declarations};
 use super::writers::is_number;
@@ -25,7 +29,7 @@ type Body = Option<Names>;
 /// The dependency graph of all user tables.
 #[derive(Debug, Default)]
 pub(crate) struct Footprint {
-    /// As lock keys name them.
+    /// The tables with each lower-case name, as lock keys name them.
     tables: BTreeMap<Named, BTreeSet<String>>,
     /// Views and routines by name, triggers by table.
     bodies: BTreeMap<Named, Vec<Body>>,
@@ -48,6 +52,7 @@ impl Footprint {
     /// The tables that a statement with these names may write. `schema` is the session's default, in lower
     /// case. If it only `deletes`, new references can come only from triggers and routines.
     pub(crate) fn reach(&self, names: &Names, schema: Option<&str>, deletes: bool) -> Reach {
+        // Walk the graph. The flag of each object says whether its rows may gain foreign-key references.
         let mut found = Tables::default();
         let mut seen: BTreeSet<(Named, bool)> = BTreeSet::new();
         let mut open: Vec<(Named, bool)> = Vec::new();
@@ -106,6 +111,8 @@ impl Footprint {
         self.stored_code.reads(statement, &may_mean, None).searches
     }
 
+    /// The views, routines and tables with triggers that these names may reach. `None` if a body is unreadable or has dynamic
+    /// SQL.
     fn bodies_reached(&self, names: &Names, schema: Option<&str>) -> Option<BTreeSet<Named>> {
         let (mut seen, mut open) = (BTreeSet::new(), Vec::new());
         self.name(names, schema, true, &mut open).then_some(())?;
@@ -172,14 +179,18 @@ fn drops_schema(words: &[String]) -> bool {
     matches!((words[0].as_str(), words[1].as_str()), ("drop" | "replace", "database" | "schema"))
 }
 
+/// The condition for a schema of applications.
 const OURS: &str = "NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
 
+/// Reads the whole graph from the catalog.
 pub(super) async fn read(
     conn: &mut Conn,
     definitions: &Definitions,
     mariadb: bool,
 ) -> Result<Footprint, mysql_async::Error> {
     let mut all = Footprint::default();
+
+    // List the routines and tables.
     let objects: Vec<(bool, String, String)> = conn
         .query(format!(
             "SELECT FALSE, ROUTINE_SCHEMA, ROUTINE_NAME FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA {OURS} \
@@ -204,6 +215,8 @@ pub(super) async fn read(
              FROM information_schema.TRIGGERS WHERE TRIGGER_SCHEMA {OURS}"
         ))
         .await?;
+
+    // Analyse each body. Note the procedures that may commit by themselves, and keep the others for the steps below.
     let declared = Declarations::read(conn).await?;
     let (mut procedures, mut readers) = (Vec::new(), Vec::new());
     for (kind, schema, owner, name, created, shown, fired) in bodies {
@@ -234,6 +247,8 @@ pub(super) async fn read(
             all.bodies.entry(named).or_default().push(body);
         }
     }
+
+    // A procedure also commits if it calls one that does. Likewise a locking read passes to all that use its routine or view.
     while let Some(at) = procedures.iter().position(|(_, names)| all.commits(names)) {
         all.committing.insert(procedures.swap_remove(at).0);
     }
@@ -244,6 +259,8 @@ pub(super) async fn read(
         }
         all.locking.extend(found.into_iter().map(|(name, _)| name));
     }
+
+    // Add the foreign keys.
     for Link { child, parent, writes } in foreign_keys::links(conn, mariadb).await? {
         let (child, parent) = (lower(&child.0, &child.1), lower(&parent.0, &parent.1));
         all.parents.entry(child.clone()).or_default().push(parent.clone());

@@ -54,11 +54,13 @@ pub(super) async fn links(conn: &mut Conn, mariadb: bool) -> Result<Vec<Link>, m
     Ok(rows.into_iter().map(link).collect())
 }
 
-/// Names are stored as `schema/table` in the filename encoding, which the server can decode.
+/// SQL for the schema (`at` is 1) or the table (`at` is -1) in one of InnoDB's names. Those are stored as `schema/table` in the
+/// filename encoding, which the server can decode.
 fn part(name: &str, at: i8) -> String {
     format!("CONVERT(CONVERT(SUBSTRING_INDEX({name}, '/', {at}) USING binary) USING filename)")
 }
 
+/// MySQL: reads a table's foreign keys from the data dictionary's views.
 async fn of_dictionary(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, mysql_async::Error> {
     // One query per direction: the dictionary has no index for both.
     let query = |schema: &str, table: &str| {
@@ -96,6 +98,7 @@ async fn of_dictionary(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKe
     Ok(sorted(found.into_values(), named))
 }
 
+/// MariaDB: reads a table's foreign keys from InnoDB's own dictionary.
 async fn of_innodb(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, mysql_async::Error> {
     let keys: Vec<(String, String, String, String, String, u32, usize)> = conn
         .query(format!(

@@ -8,7 +8,7 @@ use mysql_async::{Conn, prelude::Queryable};
 /// A privilege, and its table.
 pub(super) type Right = (&'static str, &'static str);
 
-/// Neither column shows an xid or an image.
+/// The right to see which branches have an undo record. Neither column shows an xid or an image.
 pub(super) const LIST_BRANCHES: Right = ("SELECT (branch_id, status)", crate::UNDO_LOG);
 
 /// Accounts known to have a right.
@@ -25,7 +25,7 @@ impl Grants {
         self.0.clear();
     }
 
-    /// `account` is the result of CURRENT_USER(): `user@host`.
+    /// Grants a right, and remembers that. `account` is the result of CURRENT_USER(): `user@host`.
     #[dyn_future]
     pub(super) async fn give(
         &self,

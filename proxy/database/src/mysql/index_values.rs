@@ -61,6 +61,8 @@ pub fn index_value_queries(entry: &Entry, rows: &[&Row]) -> Option<Vec<String>> 
     let selects = Vec::from_iter(
         selected.iter().enumerate().map(|(at, list)| format!("SELECT {at} AS `atone row`{list}")),
     );
+
+    // Each generated column wraps the derived table once more, so that later ones can read it. The digests are combined by XOR.
     let query = |selects: &[String]| {
         let mut source = format!("({}) v", selects.join(" UNION ALL "));
         for column in generated.iter().rev() {

@@ -25,6 +25,7 @@ impl Tx {
         Ok(status.map(|status| (status, rows.into_iter().map(|row| (row.1, row.2)).collect())))
     }
 
+    /// Formats image values as text for an operator. The server converts those that the proxy cannot format itself.
     pub(crate) async fn display_values(
         &mut self,
         values: &[(&ColumnKind, &[u8])],

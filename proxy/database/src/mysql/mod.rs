@@ -1,4 +1,10 @@
 //! The service account on MySQL and MariaDB.
+//!
+//! `MySql` holds the connection pools to the current primary, and the caches of the catalog. This file has its connections and
+//! its catalog look-ups. The submodules add the methods for the undo, the schema `atone` and the checks.
+//!
+//! Several look-ups take `Names`, the words of a statement, and find what those may lead to. `writers` knows the functions and
+//! views through which a read may write. `footprint` knows the tables that views, routines, triggers and cascades reach.
 
 mod account_rights;
 mod accounts;
@@ -133,6 +139,7 @@ impl MySql {
         })
     }
 
+    /// Takes over the address, account and limits of `other`, as after a reload, and replaces the pools.
     pub(crate) fn reconnect_like(&self, other: &Self) {
         self.connector.copy_from(&other.connector);
         self.limits.copy_from(&other.limits);

@@ -1,5 +1,8 @@
 //! Rows whose parent is missing, because they were written with foreign key checks off, and the new rows that
 //! become their parents.
+//!
+//! A row without its parent is an *orphan*, and a new row that such rows already reference is an *adopter*. The server's foreign
+//! key checks would refuse the undo of a write to either. So phase one finds them, and the undo record lists them.
 
 use super::{MySql, Visibility};
 use crate::{BackendError, Entry, Parent, Reference};

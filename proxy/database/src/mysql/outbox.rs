@@ -52,7 +52,7 @@ pub(crate) const SYNTAX: Syntax = Syntax {
     ) ENGINE = InnoDB",
 };
 
-/// From version 1 to 2. Publishers queue behind it, so it does not wait long.
+/// Migrates the outbox from version 1 to 2. Publishers queue behind it, so it does not wait long.
 const MIGRATION: [&str; 2] = [
     "SET SESSION lock_wait_timeout = 1, innodb_lock_wait_timeout = 1",
     "ALTER TABLE atone.outbox ADD traceparent VARBINARY(55) NOT NULL DEFAULT ''",
@@ -79,6 +79,7 @@ impl MySql {
         migrated
     }
 
+    /// Runs a query, and returns its rows as text with the identity of the server. NULL becomes an empty string.
     pub(crate) async fn select_text(&self, sql: &str) -> Result<(Vec<Vec<String>>, Arc<str>), BackendError> {
         self.in_time(async {
             let (mut conn, primary) = self.query_connection().await?;
@@ -95,6 +96,7 @@ impl MySql {
         .await
     }
 
+    /// Runs a write, and returns the number of changed rows. If `server` is given, the primary must have that identity.
     pub(crate) async fn change(&self, server: Option<&str>, sql: &str) -> Result<u64, BackendError> {
         self.in_time(async {
             let (mut conn, primary) = self.write_connection().await?;

@@ -76,8 +76,8 @@ async fn grants(conn: &mut Conn, name: &str) -> Result<Vec<String>, BackendError
     conn.query("SHOW GRANTS").await.map_err(|source| BackendError::database(name, source))
 }
 
-/// Needed to grant each application account INSERT on the undo table. On MariaDB, the account's resource
-/// limits follow the option.
+/// Whether the account has the grant option for the schema `atone`. It needs that to grant each application account INSERT on the
+/// undo table. On MariaDB, the account's resource limits follow the option.
 fn may_grant(grants: &[String]) -> bool {
     let there = |grant: &&String| {
         [" ON *.* TO ", " ON `atone`.* TO ", " ON atone.* TO "].iter().any(|on| grant.contains(on))

@@ -4,7 +4,7 @@ use crate::{BackendError, Finding};
 use mysql_async::{Conn, prelude::Queryable};
 use std::collections::BTreeMap;
 
-/// Each release lacks some of these, so they cannot be selected by name.
+/// Reads the variables of interest. Each release lacks some of them, so they cannot be selected by name.
 const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('version', 'log_bin', 'binlog_format', \
     'transaction_read_only', 'tx_read_only', 'performance_schema', 'innodb_flush_log_at_trx_commit', 'have_ssl')";
 
@@ -33,7 +33,7 @@ impl ServerSettings {
         self.get("version").contains("MariaDB")
     }
 
-    /// Fails if the service account's writes would.
+    /// Fails if a setting would make the service account's writes fail.
     pub(crate) fn check(&self, name: &str) -> Result<(), BackendError> {
         if is_on(self.get("log_bin")) && self.get("binlog_format") == "STATEMENT" {
             let what = "binlog_format is STATEMENT, which cannot log the proxy's writes at READ COMMITTED. Set \
@@ -61,7 +61,7 @@ impl ServerSettings {
         Err(BackendError::misconfigured(name, what))
     }
 
-    /// MariaDB shows its lock waits without the performance schema.
+    /// Whether the proxy can see row lock waits. MySQL needs the performance schema for that, and MariaDB does not.
     pub(crate) fn examine_lock_waits(&self, name: &str) -> Finding {
         Finding::unless(
             name,

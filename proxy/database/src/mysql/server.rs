@@ -1,4 +1,7 @@
 //! The identity of a MySQL or MariaDB server, and connection pools tied to it.
+//!
+//! The *identity* changes with each restart and failover. The proxy *probes* it regularly. A new server is accepted only if it is
+//! writable and has the same *lineage*, the random id that replicas and backups inherit.
 
 use super::connect::ServerChanged;
 use super::{
@@ -44,6 +47,7 @@ pub(crate) struct Pools {
 }
 
 impl MySql {
+    /// Identifies the server behind this connection, and checks whether it can be the primary. `before` is the previous result.
     async fn see(&self, conn: &mut Conn, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
         let primary = match identify(conn, self.mariadb).await {
             Ok(primary) => primary,
@@ -65,6 +69,8 @@ impl MySql {
                 other => other.map(|()| before.clone()),
             };
         }
+
+        // The server is new, or was refused before, so it gets the full check.
         let refused = match check(conn, &self.name, self.lineage, &self.catalog.schemas.0).await {
             Ok(()) => None,
             Err(BackendError::Misconfigured { what, .. }) => Some(what),

@@ -1,4 +1,6 @@
 //! Reads views, routines and triggers as [`Definition`]s, with the types of their parameters and rows.
+//!
+//! The analysis of stored code uses them to find the rows that a statement may choose through a view, routine or trigger.
 
 use atone_sql::{
     condition::ValueType,

@@ -1,4 +1,7 @@
 //! A transaction of the service account on MySQL or MariaDB.
+//!
+//! It serves the undo of a branch, its inspection by an operator, and *holds* (`crate::hold`). The methods implement those of
+//! `crate::Tx`, which documents them for both dialects.
 
 use super::reads::bytes;
 use super::text_query::with_values;
@@ -31,7 +34,9 @@ pub struct Tx {
     pub(super) mysql: Arc<MySql>,
     /// The record that was read with its status, if it has only one part.
     pub(crate) record: Option<Vec<u8>>,
+    /// The undo record has a single part, so no further rows must be deleted after the undo.
     has_one_part: bool,
+    /// False while `foreign_key_checks` is off, or may be. The connection must then be reset.
     checks_foreign_keys: bool,
     /// The session has the time zone for the undo, and perhaps the variable for triggers.
     has_time_zone: bool,
@@ -41,7 +46,8 @@ pub struct Tx {
 }
 
 impl MySql {
-    /// Begins a transaction, and returns the primary's identity.
+    /// Begins a transaction, and returns the primary's identity. With `reading` it is a read-only snapshot. Otherwise the
+    /// server's transaction starts only with `place_guard`.
     pub async fn begin(self: &Arc<Self>, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
         if !reading {
             // It is not pinged, because its callers have timeouts.
@@ -99,6 +105,8 @@ impl Tx {
         self.conn.query_drop(sql).await.map_err(|e| self.wrap(e))
     }
 
+    /// Starts the transaction, and inserts a guard row unless the branch has an undo record. A guard row keeps the branch from
+    /// ever committing. Locks the row that is there afterwards, and returns its status.
     pub(crate) async fn place_guard(
         &mut self,
         xid: Xid,
@@ -137,6 +145,7 @@ impl Tx {
         self.batch(&self.marking_undone(xid, branch)).await.map(drop)
     }
 
+    /// The statements that mark a record as undone. Only a record with one part keeps its bytes.
     pub(super) fn marking_undone(&self, xid: Xid, branch: BranchId) -> Vec<String> {
         let parts = format!("xid = '{xid}' AND branch_id = {} AND part", branch.as_u64());
         let mark = format!(
@@ -206,7 +215,8 @@ impl Tx {
         Ok(Some(found))
     }
 
-    /// Shared locks let the holds of several sessions overlap. An exclusive hold would skip a row that another is about to release.
+    /// Locks rows for a hold, and returns each query that took shared locks, with its number of rows. Shared locks let the holds
+    /// of several sessions overlap. An exclusive hold would skip a row that another is about to release.
     pub async fn hold(
         &mut self,
         (entry, table): (&Entry, &Table),
@@ -230,6 +240,8 @@ impl Tx {
         self.conn.query_drop(super::time_zone::setting(zone)).await.map_err(|e| self.wrap(e))
     }
 
+    /// Sets the variable by which triggers recognize an undo. It also sets the writer's time zone, unless the session has one
+    /// already.
     pub(crate) async fn announce_undo(&mut self, writer_zone: Option<&str>) -> Result<(), BackendError> {
         self.conn.reset_connection(true);
         self.conn.query_drop(format!("SET {UNDO_VARIABLE} = 1")).await.map_err(|e| self.wrap(e))?;
@@ -316,6 +328,7 @@ impl Tx {
         Ok(found.is_some())
     }
 
+    /// Deletes a row without foreign key checks, if no row but itself references it. Returns whether it has done so.
     pub(crate) async fn delete_self_referencing(
         &mut self,
         entry: &Entry,

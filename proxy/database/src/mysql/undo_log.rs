@@ -23,7 +23,8 @@ fn any_of(branches: &[(Xid, BranchId)]) -> String {
 }
 
 impl MySql {
-    /// It ends the whole session, because a KILL QUERY can end a batch of statements without any reply.
+    /// Kills a session of the service account, if `primary` is still the primary. It ends the whole session, because a KILL QUERY
+    /// can end a batch of statements without any reply.
     pub(crate) async fn abandon(&self, session: u64, primary: &str) -> Result<(), BackendError> {
         let (mut conn, here) = self.query_connection().await?;
         if *here != *primary {
@@ -32,6 +33,7 @@ impl MySql {
         conn.query_drop(format!("KILL {session}")).await.map_err(|e| self.wrap(e))
     }
 
+    /// Kills the sessions whose row locks the connection `waiter` waits for, and returns their ids.
     pub(crate) async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
         // Spare the service account's sessions, which are about to finish this branch, unless their proxy
         // hangs or is gone.
@@ -64,7 +66,7 @@ impl MySql {
         Ok(holders)
     }
 
-    /// False if that is unknown.
+    /// Whether a session waits for a metadata lock. It is false if that is unknown.
     #[dyn_future]
     pub async fn waits_for_metadata_lock(&self, session: u64) -> bool {
         let list =
@@ -74,6 +76,7 @@ impl MySql {
         matches!(conn.query_first::<u8, _>(query).await, Ok(Some(_)))
     }
 
+    /// The current row lock waits, as pairs of the waiting and the blocking connection.
     pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
         const MYSQL: &str = "SELECT DISTINCT r.PROCESSLIST_ID, b.PROCESSLIST_ID FROM performance_schema.data_lock_waits w \
             JOIN performance_schema.threads r ON r.THREAD_ID = w.REQUESTING_THREAD_ID \
@@ -170,6 +173,7 @@ impl MySql {
         Ok(primary)
     }
 
+    /// The xids after `cursor` that have guard rows or undone records, in order.
     pub(crate) async fn with_leftovers(
         &self,
         cursor: &str,
@@ -195,6 +199,8 @@ impl MySql {
         Ok(UndoTableStats { rows, age: Duration::from_secs(age) })
     }
 
+    /// Deletes the undone records and guard rows of these finished transactions. A guard row stays while a local transaction that
+    /// began before it is still open, because that may be the branch which it must stop.
     pub(crate) async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
         let wrap = |e| self.wrap(e);
         let (mut conn, _) = self.connection().await?;

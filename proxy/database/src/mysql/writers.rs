@@ -1,5 +1,8 @@
 //! Names through which a read may write or lock rows: stored functions, packages, views that call them, and
 //! views with a locking clause.
+//!
+//! A statement such as `SELECT next_id()` looks like a plain read, but may write. The proxy compares the statement's words
+//! (`Names`) with this list to find out.
 
 use super::definitions::{Body, Definitions, Listed};
 use atone_sql::mysql::analyze::CodeEffects;
@@ -14,10 +17,11 @@ use std::collections::BTreeSet;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Writers {
     functions: BTreeSet<String>,
-    /// The same after their schemas, which keep their case.
+    /// The functions with their schemas, which keep their case.
     qualified: BTreeSet<(String, String)>,
-    /// With their schemas.
+    /// The views that may call a stored function, with their schemas.
     views: Views,
+    /// The views that have a locking clause or use a view with one.
     locking: Views,
     /// The names of those functions and views that only compute or read.
     harmless: BTreeSet<String>,
@@ -159,6 +163,8 @@ pub(super) async fn read(
         qualified: functions.iter().map(|(schema, name, ..)| (schema.clone(), name.clone())).collect(),
         ..Writers::default()
     };
+
+    // Collect each function and view with the names that it uses, or with `None` if it has effects of its own.
     let without_effects = |body: Body| {
         let effects = CodeEffects::under(&body.text, body.mode).ok()?;
         (effects.written.is_empty() && !effects.has_state).then_some(effects.names)

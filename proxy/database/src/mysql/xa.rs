@@ -80,6 +80,8 @@ impl MySql {
         Ok((names(&mut conn).await.map_err(|e| self.wrap(e))?, primary))
     }
 
+    /// Runs `XA COMMIT` or `XA ROLLBACK`, as `verb` says, and returns the server's identity. A transaction that is gone counts as
+    /// finished.
     pub(crate) async fn finish_prepared(&self, name: &str, verb: &str) -> Result<Arc<str>, BackendError> {
         // The transactions that wait for this one may hold all connections of their own pool.
         let (mut conn, primary) = self.write_connection().await?;

@@ -7,7 +7,8 @@ use atone_sql::postgres::{quote, tables_written_by};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::{Client, Error, types::Type};
 
-/// For the role `$1` and the statement `$2`, on each of the tables `t`. The policies `p` are those that apply to the role.
+/// The query for the rights of the role `$1` to run the statement `$2`, on each of the tables `t`. The policies `p` are those
+/// that apply to the role.
 const RIGHTS: &str = "p AS (SELECT polrelid, polcmd::text, polpermissive, pg_get_expr(polqual, polrelid) AS old, \
         pg_get_expr(coalesce(polwithcheck, polqual), polrelid) AS new FROM pg_policy \
         WHERE EXISTS (SELECT FROM unnest(polroles) o WHERE CASE WHEN o = 0 THEN true ELSE pg_has_role($1, o, 'USAGE') END)) \

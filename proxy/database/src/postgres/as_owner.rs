@@ -11,6 +11,10 @@
 //! The [function](super::owner_function) is temporary, and stays with its connection. A large undo must reuse it. The server keeps a lock on
 //! each function that is dropped, which would fill its lock table. And it passes all earlier versions of a replaced function on
 //! each look-up, which would make the undo's time quadratic.
+//!
+//! The reason for all this: a table's owner chooses the code that a statement on the table runs, in CHECKs, indexes and generated
+//! columns. That code must not get the rights of the service account. A `Runner` says as whom, and with which settings, a
+//! statement runs.
 
 use super::{
     BackendError,
@@ -240,6 +244,8 @@ impl Session {
         }
     }
 
+    /// Makes a call in a savepoint, so that an error leaves the transaction usable. If the recovery fails, it ends the
+    /// connection.
     async fn call_in_savepoint(
         &mut self,
         call: &Call<'_>,
@@ -351,6 +357,7 @@ impl Session {
         Ok(())
     }
 
+    /// A summary of the transaction's writes so far, which changes with each further one.
     async fn written(&mut self) -> Result<Option<String>, BackendError> {
         let rows = self.recurring_query(WRITTEN, &[]).await?;
         self.finish(rows.first().map_or(Ok(None), |row| row.try_get(0)))

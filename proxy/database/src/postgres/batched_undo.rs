@@ -2,6 +2,10 @@
 //!
 //! Each takes one round trip. A table's owner does both in one [call of a function](super::as_owner) where it can, because the session
 //! must be cleaned and checked after every call. The first round trip then only locks and examines the tables.
+//!
+//! The *steps* are the reverse statements. A table's *version* is a cheap digest of its definition, which shows whether the
+//! cached entry is still right. A *simple* table has no place for code, apart from defaults and triggers. A table's *neighbors*
+//! are the tables across its foreign keys.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -93,6 +97,8 @@ fn may_reach_neighbors(entry: &Entry) -> bool {
 }
 
 impl Tx {
+    /// Locks the tables, checks that they match their entries, and locks and reads the rows. All tables must run as the same
+    /// role.
     pub(crate) async fn lock_rows(
         &mut self,
         wanted: &[KeyedRows<'_>],
@@ -165,6 +171,7 @@ impl Tx {
         Ok(self.decode_all(&mut read, wanted, 0).await?.map_or(Locked::Mismatch, Locked::Rows))
     }
 
+    /// Runs the steps, checks the deferred constraints, marks the record as undone, and reads the rows again.
     pub(crate) async fn take_all(
         &mut self,
         steps: &[Statement<'_>],

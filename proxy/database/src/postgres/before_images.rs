@@ -16,7 +16,7 @@ use atone_sql::table::{Captured, Datum, Table};
 use atone_undo_log::images::postgres::before_images;
 use tokio_postgres::Row;
 
-/// Each number of keys has its own prepared statement.
+/// The most keys that are read in one round trip. Each number of keys has its own prepared statement.
 const BATCHED_KEYS: usize = 32;
 /// The types of the columns that the query for the images returns.
 const COLUMNS: &[&str] = &["oid", "bytea"];
@@ -61,6 +61,7 @@ impl Postgres {
         self.read_committed_rows(reader.session, entry, rows).await
     }
 
+    /// Reads the committed versions of these rows, with the role that may read their table.
     async fn read_committed_rows(
         &self,
         mut session: Session,
@@ -70,6 +71,8 @@ impl Postgres {
         let (Ok(table), false) = (&entry.table, rows.is_empty()) else { return Ok(Vec::new()) };
         let key = |row: &&Captured| table.key_of(&row.row);
         let wanted: Vec<Vec<Datum>> = rows.iter().map(key).collect();
+
+        // Try a single round trip, if the keys are few and the table has no code.
         if entry.as_postgres().dependence < Dependence::Code
             && wanted.len() <= BATCHED_KEYS
             && !session.in_transaction()
@@ -93,6 +96,8 @@ impl Postgres {
                 session = self.query_connection().await?.0;
             }
         }
+
+        // Otherwise lock the table, find out who may read it, and read the keys in chunks.
         let runner = session.begin_reading(entry, (&table.schema, &table.name), &self.trusted_owners).await?;
         let mut found = Vec::with_capacity(wanted.len());
         for keys in wanted.chunks(tx::keys_per_query(table, runner.owner.is_some())) {

@@ -1,4 +1,7 @@
 //! Table descriptions, cached for a second.
+//!
+//! After that second, one query reads the *versions* of several tables in use. Those are cheap digests of their definitions
+//! (`super::version`). An entry whose versions are unchanged is *renewed* without being read again.
 
 use super::{footprint::CatalogObject, knock_on::KnockOn, neighborhoods::Neighborhoods};
 use crate::{
@@ -26,17 +29,21 @@ const IN_USE: usize = 16;
 type Versions = [Option<Version>; 2];
 
 pub(super) struct Catalog {
+    /// The entries by OID. An entry is `None` if the table does not exist or is temporary.
     tables: TableCache<u32, (Option<Arc<Entry>>, Versions)>,
     /// The OID that each schema and name had last.
     oids: Cache<(String, String), u32>,
     /// The tables that were last found expired.
     in_use: Mutex<VecDeque<u32>>,
     pub turns: LoadTurns,
+    /// The last known expressions of each table's unique indexes.
     expressions: Cache<u32, IndexValues>,
-    /// Whether any trigger is deferrable.
+    /// Whether any trigger is deferrable, and when that was asked.
     deferrable: Mutex<Option<(Instant, bool)>>,
     pub neighborhoods: Neighborhoods,
+    /// For each table: the tables that its triggers and cascades may write.
     pub knock_on: TableCache<u32, KnockOn>,
+    /// The entries that undos have read while they held the table's lock.
     pub for_undo: Arc<UndoEntries<u32>>,
     pub procedures: TtlCache<Vec<CatalogObject>>,
 }
@@ -78,7 +85,8 @@ impl Catalog {
         oids
     }
 
-    /// Only the entry of a table without code or index expressions follows from its versions. Returns the time since its renewal.
+    /// The time since the entry's last renewal, if its versions may renew it. Only the entry of a table without code or index
+    /// expressions follows from its versions.
     fn renewable(&self, oid: u32) -> Option<Duration> {
         let is_plain = |entry: &Arc<Entry>| {
             entry.as_postgres().self_contained

@@ -1,4 +1,8 @@
 //! Parts of catalog queries that find out whether a table, type or expression can run a user's code.
+//!
+//! They are macros, so that `concat!` can build constant queries from them. The letter in a macro's name, as in `y_has_code`, is
+//! the alias that the surrounding query must define. OIDs below 16384 belong to built-in objects, and the languages 12 and 13 are
+//! `internal` and `c`.
 
 /// A condition on `pg_proc p`: the function may run arbitrary SQL or have side effects. Only compiled immutable
 /// functions and the built-in date and time functions certainly do not. `query_to_xml` is built in too.

@@ -1,4 +1,7 @@
 //! Reads and updates `atone.coordinators` on PostgreSQL.
+//!
+//! That table has one row. It names the coordinator cluster that *owns* the database, the position that its Raft log has reached,
+//! and when a proxy last confirmed that. A proxy uses it to refuse a foreign cluster, or one whose log has gone back.
 
 use super::Postgres;
 use crate::{
@@ -9,6 +12,7 @@ use atone_protocol::log_position::LogPosition;
 use tokio_postgres::{Error, Row, types::Type};
 
 impl Postgres {
+    /// Reads the row. `asker` is the cluster that wants to use the database.
     pub(crate) async fn coordinators(&self, asker: &str) -> Result<Option<Known>, BackendError> {
         let query = format!(
             "SELECT cluster, run, entry, seen > now() - interval '{} s' AS is_alive, CASE WHEN cluster <> $1 \
@@ -50,6 +54,7 @@ impl Postgres {
         Ok(session.execute(&insert, &params).await? > 0)
     }
 
+    /// Refreshes the row with the owner's log position. Returns false if this cluster is not the owner.
     pub(crate) async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
         let seen = match self.primary.has_leader() {
             true => "now()".to_owned(),

@@ -1,4 +1,7 @@
 //! What the catalog says about the tables of a DDL statement.
+//!
+//! DDL must not break the undo of an undecided change. So it waits for the global transactions on its tables, unless it only
+//! *extends* a table, as a new column or index may. This file decides that, and finds the tables that other DDL affects.
 
 use super::plain::is_plain_type;
 use super::{BackendError, Postgres};
@@ -88,6 +91,8 @@ impl Postgres {
         let (mut session, _) = self.query_connection().await?;
         let Extension { changes_columns, redefined, added_types, indexed, index_method, adds_partition } =
             extension;
+
+        // A new partition or index must not reject a row that an undo brings back.
         if *adds_partition {
             return Ok(session.query(HAS_DEFAULT_PARTITION, &[(&table, Type::TEXT)]).await?.is_empty());
         } else if !changes_columns {
@@ -101,6 +106,8 @@ impl Postgres {
                 Some(_) => false,
             });
         }
+
+        // A new column must have a type that is listed as safe.
         for word in added_types {
             let name = TYPE_KEYWORDS
                 .iter()
@@ -113,6 +120,9 @@ impl Postgres {
                 return Ok(false);
             }
         }
+
+        // The table must have a primary key, and each redefined column must only become wider. The last round checks the key
+        // alone.
         for new in redefined.iter().map(Some).chain([None]) {
             let column = new.map_or("", |new| &new.column);
             for row in session.query(COLUMN, &[(&table, Type::TEXT), (&column, Type::TEXT)]).await? {

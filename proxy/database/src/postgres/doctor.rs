@@ -7,6 +7,7 @@ use super::{
 use crate::{Entry, Grant, finding::Finding};
 use atone_proxy_config::Account;
 
+/// The server's version, whether its commits are durable, and whether it offers TLS.
 const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
     pg_catalog.current_setting('fsync')::bool AND (SELECT reset_val <> 'off' FROM pg_catalog.pg_settings \
         WHERE name = 'synchronous_commit'), \
@@ -80,6 +81,7 @@ impl Postgres {
         owners_dump(&Connector::new(name, account).connect().await?, name).await
     }
 
+    /// Runs the checks of `atone doctor` on one database, on a connection of its own.
     pub async fn diagnose_server(name: &str, account: &Account) -> Result<Vec<Finding>, BackendError> {
         let database = |error| BackendError::database(name, error);
         let connector = Connector::new(name, account);
@@ -117,6 +119,8 @@ impl Postgres {
                 "it offers no TLS: session traffic to it is not encrypted",
             ),
         ];
+
+        // Check replication, backups, the connection limit, the tables' owners, the optional rights and XA.
         if let Ok(row) = client.query_typed_one(STANDBYS, &[]).await {
             let (standbys, is_synchronous): (i64, bool) =
                 (row.try_get(0).map_err(database)?, row.try_get(1).map_err(database)?);
@@ -140,7 +144,8 @@ impl Postgres {
     }
 }
 
-/// The owner gets no right to read the schema `atone`, because it has the xids of undecided transactions.
+/// Checks whether the database's owner can still run `pg_dump`. The owner gets no right to read the schema `atone`, because it
+/// has the xids of undecided transactions.
 async fn owners_dump(client: &tokio_postgres::Client, name: &str) -> Result<Finding, BackendError> {
     let may_read = client.query_typed_one(OWNER_READS, &[]).await.and_then(|row| row.try_get(0));
     Ok(Finding::unless(

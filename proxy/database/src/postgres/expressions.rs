@@ -1,4 +1,7 @@
 //! Has the server evaluate a table's own expressions for old rows, with the role and the settings that their undo would have.
+//!
+//! A CHECK, index or generated column may depend on the time, a setting or a function. It may then reject the before image when
+//! the undo writes it back. Phase one runs this check, so that such a write fails before its local commit.
 
 use super::{
     BackendError, Entry, Postgres,

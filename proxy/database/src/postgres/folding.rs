@@ -1,5 +1,8 @@
 //! Case folding of citext keys. Only the server knows its own rules, so it is queried. Results are cached for
 //! the life of the connection pools.
+//!
+//! Two `citext` values that differ only in case are equal, so they must get the same global lock. Their lock key has the *folded*
+//! form.
 
 use super::{BackendError, Entry, Postgres, pool::Session};
 use atone_undo_log::images::postgres::{FOLD, Folds};

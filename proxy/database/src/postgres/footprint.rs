@@ -2,6 +2,9 @@
 //!
 //! It follows the statement's words through every object that they may name. Routine bodies can be in any
 //! language, so nothing is parsed, and strings and comments count too. The result over-approximates.
+//!
+//! The result is the statement's *reach*. A *lock name* is a table's name in lock keys, which for a partition is that of its
+//! root.
 
 use super::Postgres;
 use super::owner_function::others_functions;
@@ -69,13 +72,17 @@ pub enum Follow {
 
 type WordSet = BTreeSet<String>;
 
+/// A table, routine or other object that a statement's words may name. Its names are split into words, as the statement is.
 pub(super) struct CatalogObject {
     schema: WordSet,
     /// Its schema is named after a role, so it may be the `$user` of a search path.
     personal: bool,
     name: WordSet,
+    /// The lock name of the table that is written if the object is reached.
     written: Option<String>,
+    /// The lock name of a table that its foreign key references.
     referred: Option<String>,
+    /// The words that are reached through it, such as those of its body.
     leads_to: WordSet,
 }
 
@@ -106,6 +113,8 @@ impl Postgres {
             Follow::Schemas => SCHEMAS,
         };
         let (seen_words, tables) = follow(&self.objects(query).await?, text, path);
+
+        // Dynamic SQL may name any table.
         let builds = seen_words.contains("format") || text.contains("||");
         let dynamic = (how == Follow::Writes || builds) && seen_words.contains("execute");
         Ok(if dynamic { Reach::Everything } else { Reach::Tables(tables) })
@@ -176,7 +185,7 @@ fn each_word(text: &str) -> impl Iterator<Item = String> {
     words.filter(|word| !word.is_empty()).map(str::to_ascii_lowercase)
 }
 
-/// Drops the COMMIT of ON COMMIT DROP, which commits nothing.
+/// The words of a text in lower case. It drops the COMMIT of ON COMMIT DROP, which commits nothing.
 fn words(text: &str) -> WordSet {
     each_word(&text.to_ascii_lowercase().replace(" on commit ", " ")).collect()
 }

@@ -1,4 +1,8 @@
 //! The foreign keys from and to a table. Both sides derive the same lock from the same catalog row.
+//!
+//! A row that starts to reference a parent takes a shared global lock on the referenced value, and the parent's deletion takes it
+//! exclusively. So both tables must compute the same bytes for that value. A *plain* key takes them from the row's image. A
+//! *derived* key needs a cast or the server's help. A *lock name* is a table's name in lock keys.
 
 use super::partition_tree::TREE;
 use crate::{ForeignKeys, Parent, Reference};
@@ -45,9 +49,10 @@ pub(super) fn children() -> String {
     query("confrelid", "conrelid", first)
 }
 
+/// The foreign keys from and to one table.
 #[derive(Default)]
 pub(super) struct AllForeignKeys {
-    /// Those that apply to all its rows.
+    /// The foreign keys that apply to all of the table's rows.
     pub keys: ForeignKeys,
     /// At least one cascades to another table.
     pub cascades: bool,
@@ -62,6 +67,7 @@ struct Link {
     pairs: Vec<Pair>,
 }
 
+/// One referencing column, and the column that it references.
 struct Pair {
     child: End,
     parent: End,
@@ -69,8 +75,10 @@ struct Pair {
     deterministic: bool,
 }
 
+/// One column of a `Pair`.
 struct End {
     name: String,
+    /// The OID of its type.
     kind: u32,
     /// The base type of a domain, or else the type itself.
     base: u32,
@@ -80,7 +88,9 @@ struct End {
 /// The scalar types of most foreign keys: bool, bytea, the integers, text, oid, character, varchar, date,
 /// timestamp, timestamptz, numeric and uuid.
 const SIMPLE: [u32; 14] = [16, 17, 20, 21, 23, 25, 26, PADDED, 1043, 1082, 1114, 1184, 1700, 2950];
+/// The OID of `character(n)`, whose trailing spaces do not count.
 const PADDED: u32 = 1042;
+/// The OIDs of `int8`, `int2` and `int4`.
 const INTEGERS: [u32; 3] = [20, 21, 23];
 
 /// Whether equal values of the two types have the same canonical bytes.
@@ -131,6 +141,7 @@ impl Link {
         if self.parent.is_some() { &pair.child } else { &pair.parent }
     }
 
+    /// The key for its lock, if the row's image has the right bytes for all its columns.
     fn plain(&self, columns: &[Column], forms: &[Option<Form>]) -> Option<table::Key> {
         let pair = |pair: &Pair| {
             let at =

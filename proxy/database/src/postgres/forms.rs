@@ -4,6 +4,9 @@
 //! Keys have a canonical form, computed the way the server compares each type. Types are recognized by their comparison
 //! function, never by name. The server folds `citext`. Keys under non-deterministic collations are refused, because
 //! their hashes can collide.
+//!
+//! A column's *form* is the rule that gives its equal values the same bytes in a lock key. For example, the `numeric` values 1.0
+//! and 1.00 are equal, but their binary forms differ.
 
 use atone_undo_log::images::postgres::{Field, Form};
 use std::collections::BTreeMap;
@@ -48,6 +51,7 @@ pub(super) const QUERY: &str = "WITH RECURSIVE types(oid) AS (SELECT a.atttypid 
 const DEPTH_LIMIT: usize = 16;
 
 struct Type {
+    /// Its `typtype`: `b`ase, `e`num, `d`omain, `r`ange, `m`ultirange or `c`omposite. An array has `a`.
     kind: String,
     parts: Vec<u32>,
     sure: bool,

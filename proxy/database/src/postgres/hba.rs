@@ -1,4 +1,7 @@
 //! The server's `pg_hba.conf`, and what it would do with a client that connected directly.
+//!
+//! The server sees only the proxy's address and connection. So the proxy evaluates the rules itself, to refuse a client that the
+//! server would have refused.
 
 use super::{BackendError, Connector, Postgres};
 use atone_protocol::dyn_future;
@@ -79,6 +82,7 @@ impl Hba {
         HbaVerdict::Refused
     }
 
+    /// Whether a rule's type and address match. `None` if that depends on a host name.
     fn transport(&self, rule: &Rule, attempt: &Attempt<'_>) -> Option<bool> {
         let Some(address) = attempt.address.or(self.proxy) else { return Some(rule.kind == "local") };
         let fits = match rule.kind.as_str() {

@@ -28,6 +28,7 @@ const ROWS_PER_QUERY: usize = 200;
 /// A row of [`EXPRESSIONS`].
 type Expression = (String, Option<i32>, Option<String>, bool, Option<String>);
 
+/// The OID of a column's type, and its value in binary form.
 type Value<'r> = (u32, Option<&'r [u8]>);
 
 impl Postgres {
@@ -73,6 +74,7 @@ fn names(table: &Table, layout: &Layout) -> Vec<String> {
 }
 
 impl Session {
+    /// Reads the SQL of those index expressions and predicates that the table's lock keys use.
     async fn expressions(&mut self, table: &Table, layout: &Layout) -> Result<IndexValues, BackendError> {
         let wanted = wanted(table);
         let rows = self.query(&format!("{TREE}{EXPRESSIONS}"), &[(&layout.oid, Type::OID)]).await?;
@@ -80,6 +82,9 @@ impl Session {
             Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?, row.try_get(3)?, row.try_get(4)?))
         };
         let fetched: Vec<Expression> = self.finish(rows.iter().map(read).collect())?;
+
+        // A row has an index's name, a position and a text. No position stands for the predicate, and -1 for the collation of a
+        // column.
         let found = |name: &String, at: Option<i32>| {
             fetched
                 .iter()
@@ -91,6 +96,8 @@ impl Session {
             (name, collation)
         });
         let columns: Vec<_> = columns.collect();
+
+        // Guard each expression with its index's predicate and its partition's constraint.
         let asked = fetched.iter().filter(|fetched| fetched.1 != Some(-1)).filter_map(
             |(index, at, text, _, partition)| {
                 let name = index_value(index, at.and_then(|at| usize::try_from(at).ok()));
@@ -132,6 +139,8 @@ impl Session {
         if asked.is_empty() {
             return Ok(());
         }
+
+        // Group the rows by the values that the expressions read, and take the known results from the cache.
         let answers = self.answers();
         answers.start(layout.oid, asked);
         let mut open: BTreeMap<_, Vec<&[u8]>> = BTreeMap::new();
@@ -151,6 +160,8 @@ impl Session {
             }
             None => true,
         });
+
+        // Have the server compute the others. User-defined functions or types may need the role of the table's owner.
         let open: Vec<_> = open.into_iter().collect();
         let Some((first, _)) = open.first() else { return Ok(()) };
         let built_in = asked.is_built_in() && first.iter().all(|(kind, _)| *kind < FIRST_USER_OID);

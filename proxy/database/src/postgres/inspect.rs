@@ -30,6 +30,7 @@ impl Tx {
         Ok(Some((status, parts)))
     }
 
+    /// Formats image values as text for an operator. The server prints those that the proxy cannot format itself.
     pub(crate) async fn display_values(
         &mut self,
         values: &[(&ColumnKind, &[u8])],
@@ -46,6 +47,8 @@ impl Tx {
                 Formatted::Computed(_) => display::bytes(value),
             });
         }
+
+        // Send the pending values in their types. One whose type is gone, or would run code, stays shown as bytes.
         let names: Vec<&str> = pending.iter().map(|(_, _, name, _)| name.as_str()).collect();
         let types = self.types_to_print(&names).await?;
         let pending = pending.into_iter().zip(types);

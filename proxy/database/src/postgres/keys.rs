@@ -3,6 +3,9 @@
 //! Where equality is not bytewise, the lock is coarser than necessary. Text (with a nondeterministic
 //! collation, or citext in arrays and domains) is locked by the server's hash. Any other such column is left
 //! out of the lock key, as are columns that an exclusion constraint does not compare with `=`.
+//!
+//! A column's *form* is the rule that gives its equal values the same bytes (`super::forms`). A *derived* key is an index whose
+//! lock key is not simply made of stored columns, such as one on an expression.
 
 use super::columns::{Described, type_in_full};
 use atone_sql::table::{ColumnKind, Derived, DerivedPart, Key, KeyPart, Locked, Table};
@@ -86,6 +89,7 @@ pub(super) struct Index {
     parts: Vec<Part>,
 }
 
+/// One column or expression of an index.
 struct Part {
     /// None for an expression.
     column: Option<String>,
@@ -148,6 +152,7 @@ pub(super) fn deferrable(indexes: &[Index]) -> Vec<String> {
 /// The indexes that are partial, contain more than stored columns, or are not locked by their plain values.
 pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> Vec<Derived> {
     let derived = |index: &Index| {
+        // `stored` stays true if the index is an ordinary key, which needs no derived one.
         let mut stored = !index.partial && !index.excludes;
         let part = |(at, part): (usize, &Part)| {
             let found = match &part.column {
@@ -158,6 +163,9 @@ pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[De
             stored &= column.is_some();
             let other = || Form::of_base(part.kind.0, part.image && part.kind.0 != 0);
             let form = column.map_or_else(other, |column| forms[column].clone());
+
+            // Equal values of this part may differ in their bytes. Text is then locked by its hash, and anything else is left
+            // out.
             if !compares(part, form.as_ref()) || column.is_none() && (form.is_none() || index.excludes) {
                 stored = false;
                 let kind = Some(ColumnKind::Postgres("pg_catalog.int8".into()));

@@ -50,7 +50,7 @@ pub enum KnockOn {
     Anything,
 }
 
-/// A row of [`TRIGGERS`].
+/// A row of `TRIGGERS`: the table or one of its partitions, with one of its triggers if it has any.
 struct Part {
     oid: u32,
     language: Option<String>,

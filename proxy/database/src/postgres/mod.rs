@@ -157,6 +157,8 @@ impl Postgres {
         if let Some(finding) = PoolLimits::diagnose_connection_limit(name, account, allowed) {
             finding.log(name);
         }
+
+        // Prepare the schema `atone`, and identify the server. A replica is not written, and gets a lineage that is never stored.
         let lineage = if account.read_only {
             atone_proxy_io::ids::lineage()
         } else {
@@ -190,6 +192,7 @@ impl Postgres {
         Ok(opened)
     }
 
+    /// Takes over the address, account and limits of `other`, as after a reload, and replaces the pools.
     pub(crate) fn reconnect_like(&self, other: &Self) {
         self.connector.copy_from(&other.connector);
         self.limits.copy_from(&other.limits);
@@ -266,6 +269,8 @@ impl Postgres {
     #[dyn_future]
     async fn load_entry(&self, oid: u32) -> Result<Option<Arc<Entry>>, BackendError> {
         let (mut session, _) = self.query_connection().await?;
+
+        // Read the versions of all these tables in one query, and renew the entries whose versions are unchanged.
         let (asked, oids) = (std::time::Instant::now(), self.catalog.in_use_with(oid));
         let [mut version, mut surroundings] = [None; 2];
         let mut is_simple = false;
@@ -287,6 +292,8 @@ impl Postgres {
         if let Some(renewed) = self.catalog.recent(oid) {
             return Ok(renewed);
         }
+
+        // The table is new or has changed, so read its whole definition.
         let mut entry = session.describe(oid).await?;
         if let Some(entry) = &mut entry {
             entry.confirmed.set(version);

@@ -1,5 +1,10 @@
-//! What a write to a table of some name can reach, whichever schema a session finds it in. It is loaded in the
-//! background, because the relay cannot wait.
+//! Cache of what a write to a table of some name can reach, whichever schema a session finds it in.
+//!
+//! A table's *neighborhood* is the table itself and those that foreign keys connect it with. The proxy does not know a session's
+//! `search_path`, so it combines all tables of the name. A local write needs no lock check if global transactions use none of
+//! them.
+//!
+//! The cache is loaded in the background, because a statement that is only relayed cannot wait.
 
 use super::Postgres;
 use crate::Entry;
@@ -23,7 +28,7 @@ const CAPACITY: usize = 10_000;
 const RELATIONS: &str = "SELECT c.oid FROM pg_class c WHERE c.relname = $1::name AND c.relkind NOT IN ('i', 'I', 'c') \
     ORDER BY c.oid LIMIT 17";
 
-/// By name.
+/// The cache, by table name.
 #[derive(Default)]
 pub(super) struct Neighborhoods(Mutex<HashMap<String, Slot>>);
 
@@ -37,6 +42,7 @@ struct Slot {
 #[derive(Clone)]
 struct Loaded {
     asked: Instant,
+    /// When the load began that last examined the tables' entries.
     described: Instant,
     /// The relations of that name, if all have a version and were described at it.
     versions: Option<Vec<(u32, Option<Version>)>>,
@@ -118,6 +124,7 @@ impl Postgres {
         }
     }
 
+    /// Loads the neighborhood of a name. It keeps the result `before` if the tables' versions are unchanged.
     #[dyn_future]
     async fn load_neighborhood(
         &self,
@@ -139,6 +146,8 @@ impl Postgres {
         if let Some(before) = before.filter(same) {
             return Ok(Loaded { asked, ..before });
         }
+
+        // `plain`: no table of this name has side effects. `exact`: each entry is known to match the version that was just read.
         let (mut names, mut plain, mut exact) =
             (BTreeSet::new(), (1..=MAX_RELATIONS).contains(&versions.len()), true);
         let mut entries = Vec::new();

@@ -5,7 +5,7 @@ use crate::{BackendError, own_tables::Syntax};
 use std::{sync::Arc, time::Duration};
 use tokio_postgres::SimpleQueryMessage;
 
-/// A dead host never replies.
+/// The timeout of a statement, because a dead host never replies.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const SYNTAX: Syntax = Syntax {
@@ -52,7 +52,7 @@ pub(crate) const SYNTAX: Syntax = Syntax {
         GRANT INSERT (token, created_at) ON atone.barrier TO PUBLIC",
 };
 
-/// From version 1 to 2. Publishers queue behind it, so it does not wait long.
+/// Migrates the outbox from version 1 to 2. Publishers queue behind it, so it does not wait long.
 const MIGRATION: &str = "SET LOCAL lock_timeout = '200ms'; \
     ALTER TABLE atone.outbox ADD traceparent varchar(55) NOT NULL DEFAULT ''; \
     GRANT INSERT (next_at, traceparent) ON atone.outbox TO PUBLIC";
@@ -68,6 +68,8 @@ impl Postgres {
         self.change_schema(MIGRATION, allow_publication).await
     }
 
+    /// Runs SQL in the simple protocol, and also returns the server's identity. If `server` is given, the primary must have that
+    /// identity.
     async fn simple(
         &self,
         server: Option<&str>,

@@ -186,9 +186,9 @@ pub(super) fn may_be_outdated(error: &BackendError) -> bool {
 /// The functions of one connection.
 #[derive(Default)]
 pub(super) struct OwnerFunctions {
-    /// Those with [`Texts::InArguments`].
+    /// The functions that get their statements' texts as arguments.
     families: Vec<Family>,
-    /// Those with [`Texts::InBody`], and their names.
+    /// The functions that have their statements in their bodies, with their names.
     specific: HashMap<Function, String>,
     /// The statements by which the open transaction has changed them.
     changes: Vec<String>,

@@ -4,6 +4,9 @@
 //! partition keys, domains and casts, and the triggers that a cascade fires. Even a SELECT does, because the planner
 //! evaluates constant calls in index expressions. A write also runs the code of [its neighbors](neighbors) across foreign keys.
 //! Such code must not get the service account's privileges.
+//!
+//! A role is *privileged* if it could get those privileges anyway, and *trusted* if it is privileged or listed in
+//! `trusted_owners`. The *authors* of a table are the roles whose code a statement on it may run.
 
 use super::code_sql::{
     expressions_and_types, family_has_code, functions_in_x, is_code, is_privileged, parts_of_y, y_has_code,
@@ -228,6 +231,8 @@ impl Session {
         if let RunAs::Owner(owner) = &run_as {
             postgres.runs_as_owner = Some(owner.clone());
         }
+
+        // An undo that runs as the owner must see every row, and must be able to pass its values without running a domain's code.
         let mut refusal = match run_as {
             RunAs::Trusted | RunAs::TableGone => None,
             RunAs::Owner(owner)

@@ -51,6 +51,7 @@ struct Manager {
     identity_query: IdentityQuery,
     idle_timeout: Duration,
     fold_cache: FoldCache,
+    /// The cached values of expression indexes.
     answers: IndexValueCache,
 }
 
@@ -117,7 +118,8 @@ pub(super) struct Connection {
     pub statements: PreparedStatements,
     /// The server's process id.
     pub pid: OnceCell<i32>,
-    /// The result of trying it, if the catalog shows no such privilege.
+    /// Whether the service account can set `session_replication_role`. It is found by trying, if the catalog shows no such
+    /// privilege.
     pub can_suppress_triggers: OnceCell<bool>,
     /// The service account's role.
     pub role: OnceCell<String>,
@@ -323,8 +325,8 @@ impl Session {
         self.run(&format!("BEGIN {how}")).await
     }
 
-    /// COMMIT of an aborted transaction would roll back silently, so callers never continue after an error without rolling back
-    /// to a savepoint.
+    /// Commits. COMMIT of an aborted transaction would roll back silently, so callers never continue after an error without
+    /// rolling back to a savepoint.
     pub(crate) async fn commit(&mut self) -> Result<(), BackendError> {
         self.run("COMMIT").await?;
         self.owner_functions().committed();
@@ -333,7 +335,8 @@ impl Session {
         Ok(())
     }
 
-    /// The connection keeps the functions that the transaction has made for tables' owners.
+    /// Rolls back. The functions that the transaction has made for tables' owners are created again, so that the connection keeps
+    /// them.
     pub(crate) async fn roll_back(&mut self) -> Result<(), BackendError> {
         let mut afterwards = self.owner_functions().rolled_back();
         // A call that has failed has skipped its own check.

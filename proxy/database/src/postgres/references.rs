@@ -1,4 +1,7 @@
 //! Reads the rows on the other side of a foreign key, during an undo.
+//!
+//! An undo that suppresses triggers also turns off the server's checks of foreign keys, and must check them itself. It also must
+//! not delete a row that has gained children. The methods implement those of `crate::Tx`.
 
 use super::{
     BackendError, Entry,
@@ -15,6 +18,7 @@ use atone_sql::{
 use atone_undo_log::images::postgres::{Matching, equals};
 
 impl Tx {
+    /// The name of a table in which the row's parent is missing, if any. The parents that exist are locked.
     pub(crate) async fn missing_parent(
         &mut self,
         entry: &Entry,
@@ -64,6 +68,7 @@ impl Tx {
         Ok(!self.pointing(("1", "int4"), "LIMIT 1", entry, reference, row).await?.is_empty())
     }
 
+    /// Whether a row of the child table references one of these rows. It is true if that cannot be determined.
     pub(crate) async fn any_is_referenced(
         &mut self,
         entry: &Entry,

@@ -1,6 +1,9 @@
 //! Proves before a local commit that the undo of a table which is not plain will work. `super::plain` says what each table needs.
 //!
 //! All of it runs with the role and the settings that the undo would have, in a transaction that is rolled back.
+//!
+//! A table is *plain* if all its types and properties are on a list of safe ones. For any other, the proxy *rehearses* parts of
+//! the undo: it plans the statements, inserts the old rows into a temporary copy, or has the server send the old values back.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -60,6 +63,8 @@ impl Postgres {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.as_postgres().layout) else { return Ok(None) };
         let unlisted = &entry.as_postgres().unlisted;
         let (mut session, runner) = self.reader(entry, (&table.schema, &table.name)).await?;
+
+        // The undo of an INSERT deletes, which makes the server follow each foreign key with the rights of the child's owner.
         if unlisted.statements.is_some() && statements.contains(&UndoStatement::Delete) {
             let query = format!("{TREE}{}", super::plain::POWERLESS_CHILDREN);
             let found = session.recurring_query(&query, &[(&layout.oid, Type::OID)]).await?;
@@ -72,6 +77,8 @@ impl Postgres {
                 return session.end_reading().await.map(|()| Some(why));
             }
         }
+
+        // Run the proofs that this table needs.
         if !session.in_transaction() {
             session.begin("").await?;
         }

@@ -88,6 +88,8 @@ pub(super) async fn prepare(client: &Client, name: &str) -> Result<Lineage, Back
     let insert = "INSERT INTO atone.resource (one, name) VALUES (1, $1::text) ON CONFLICT DO NOTHING";
     client.execute_typed(insert, &[(&name, Type::TEXT)]).await.map_err(database)?;
     check(client, name).await?;
+
+    // Add the lineage and `atone.coordinators` if they are missing.
     let mut stored = read_lineage(client).await.map_err(database)?;
     let whole = "SELECT to_regclass('atone.coordinators') IS NOT NULL";
     let whole: bool =
@@ -128,8 +130,8 @@ pub(super) async fn verify(client: &Client, name: &str) -> Result<(), BackendErr
     }
 }
 
-/// Creates the tables that older installations lack. If two proxies start at once, the first sets the
-/// lineage.
+/// Creates the tables that older installations lack. `nameless` means that there is no lineage yet. If two proxies start at once,
+/// the first sets the lineage.
 async fn complete(client: &Client, nameless: bool) -> Result<(), Error> {
     client.batch_execute(CREATE_LOCK).await?;
     client.batch_execute(COORDINATORS).await?;

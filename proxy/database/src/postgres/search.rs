@@ -1,4 +1,8 @@
 //! The service account's part of the search for uncaptured changes. It still sees the old row versions.
+//!
+//! A trigger or function may change rows that no statement returns. Before the local commit, the proxy searches their tables. The
+//! old version of such a row has a non-zero `xmax`, and other connections still see it. This file lists the positions (`ctid`) of
+//! those versions, and reads the ones that turn out to be the branch's as before images.
 
 use super::{
     BackendError, Entry, Postgres,

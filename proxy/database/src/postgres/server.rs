@@ -1,4 +1,7 @@
 //! The probe of a PostgreSQL server, which decides whether it is the primary.
+//!
+//! The proxy probes its database's address regularly. A server with a new identity is accepted only if it meets the requirements
+//! and has the same *lineage*, the random id that replicas and backups inherit.
 
 use super::{BackendError, Cause, Pools, Postgres, Primary, Server, requirements, schema};
 use crate::PrimaryInfo;

@@ -1,4 +1,7 @@
 //! Loads the database's [`SideEffects`] and the names of its partitions in the background, so that no application read waits for them.
+//!
+//! The *side effects* are the functions, views, operators, casts and domains through which a `SELECT` may write or lock rows. A
+//! cheap fingerprint of the catalog shows whether they must be read again.
 
 use super::stored_code::{self, stored_code_versions};
 use super::{Postgres, owner_function::others_functions, partition_names::PartitionNames};
@@ -101,7 +104,7 @@ impl Postgres {
         &self.partition_names
     }
 
-    /// Reloads them if anything has changed.
+    /// Reloads the side effects, the stored code and the partitions' names, if the catalog's fingerprint has changed.
     #[dyn_future]
     pub async fn refresh_side_effects(&self) -> Result<(), BackendError> {
         let begun = Instant::now();
@@ -116,6 +119,8 @@ impl Postgres {
         if self.side_effects.read().unwrap_or_else(PoisonError::into_inner).version == version {
             return Ok(());
         }
+
+        // The catalog has changed, so read everything again.
         let asked = Some(Instant::now());
         let rows = session.query(&format!("{CHECKED} {OBJECTS}"), &[]).await?;
         let objects: Vec<Object> = session.finish(rows.iter().map(object).collect())?;
@@ -130,6 +135,8 @@ impl Postgres {
         let rows = session.query(PARTITIONS, &[]).await?;
         let partitions = session
             .finish(rows.iter().map(|row| row.try_get::<_, &str>(0).map(str::to_lowercase)).collect())?;
+
+        // Store the result, unless a load that began later has finished first.
         let mut snapshot = self.side_effects.write().unwrap_or_else(PoisonError::into_inner);
         if snapshot.asked < asked {
             *snapshot = Snapshot { asked, version, all, names: snapshot.names };

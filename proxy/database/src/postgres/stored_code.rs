@@ -1,4 +1,7 @@
 //! Reads the views, routines, triggers and policies of a database as [`StoredCode`].
+//!
+//! The analysis of stored code uses them to find the rows that a statement may choose or read through such an object. Where the
+//! server does not give an object's text, the dependencies in `pg_depend` take its place.
 
 use super::{owner_function::others_functions, pool::Session};
 use crate::BackendError;
@@ -230,6 +233,7 @@ fn trigger(row: &Row, routines: &HashMap<u32, Routine>) -> Result<Trigger, Error
     })
 }
 
+/// Turns a row of `LINKS` into a trigger that stands for the code which a write also runs.
 fn link(row: &Row) -> Result<Definition, Error> {
     let target: String = row.try_get("target")?;
     Ok(match row.try_get("kind")? {
@@ -241,6 +245,7 @@ fn link(row: &Row) -> Result<Definition, Error> {
     })
 }
 
+/// An AFTER trigger that runs this code on these events.
 fn after_write(code: Code, events: &[Event]) -> Definition {
     Definition::Trigger(Trigger {
         routine: plain_routine(code),

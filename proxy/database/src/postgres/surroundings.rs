@@ -31,6 +31,7 @@ pub(super) async fn check_pooler(
 
 /// The publications that include the schema `atone`, or would once it is created.
 pub(super) struct Publications {
+    /// Their names, separated by commas. `None` if there are none.
     names: Option<String>,
     /// The proxy's tables exist already.
     created: bool,
@@ -46,7 +47,7 @@ impl Publications {
         read.map_err(|error| BackendError::database(name, error))
     }
 
-    /// The same check then applies to one more table.
+    /// Makes `check` treat the proxy's tables as not yet created, because one more is about to be added.
     pub(crate) fn before_new_table(self) -> Self {
         Self { created: false, ..self }
     }

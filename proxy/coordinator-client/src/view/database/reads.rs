@@ -1,4 +1,12 @@
 //! Which branches a statement may have seen, and whom a session should wait for before a read.
+//!
+//! The answers come from the lock view, the proxy's copy of the global locks. A `Moment` is a time on the view's logical clock,
+//! and a `Window` is two moments around a statement's snapshot. A statement may have seen a branch that was undecided at any time
+//! in that window, even if it has been undone since.
+//!
+//! A *split commit* is a committed transaction with several branches in this database. They committed locally at different times,
+//! so a snapshot may include only some of them. A *gap* is a time without a stream from the leader, in which the view may have
+//! missed a branch.
 
 use super::{BranchKey, Database};
 use crate::view::branch::Branch;
@@ -39,7 +47,7 @@ pub struct RowSet<'a> {
 pub enum RowKeys<'a> {
     /// Any key.
     All,
-    /// These. Those of other tables do not count.
+    /// The listed keys. Keys of other tables do not count.
     Listed(&'a [LockKey]),
     /// Those that pass this test.
     Matching(&'a dyn KeyTest),
@@ -89,7 +97,7 @@ impl Seen {
     }
 }
 
-/// One of those branches.
+/// A branch that a statement may have seen.
 #[derive(Debug, Clone)]
 pub struct SeenBranch {
     /// The branch, with one of its keys among the statement's rows.
@@ -261,6 +269,8 @@ impl Database {
             }
         }
 
+        // Keep the undecided and undone branches of other transactions that were registered in time, and have a key among the
+        // rows.
         let key_of = |branch: &Branch| {
             if Some(branch.xid) == xid || branch.registered_at > window.until {
                 return None;

@@ -8,6 +8,9 @@
 //! | Computes a column by a query | Computes it by the same query |
 //! | Inserts the copy of a row, or deletes it by the row's key | Deletes it, or inserts it |
 //! | Gives the copy the values of `NEW` | Is the same trigger, for which `NEW` has the old values |
+//!
+//! A *term* is an expression in a trigger's statement. The *versions* of a row are `OLD` and `NEW`, and a *guard* is the
+//! condition of an `IF` around the statement. An *obstacle* is the reason for refusing a write, as a text that can follow "it".
 
 use super::Firing;
 use super::{Fired, other_tables};
@@ -117,7 +120,7 @@ struct KeptTable<'a> {
     name: &'a str,
 }
 
-/// An expression of the undo's trigger, in terms of the write's row.
+/// An expression of the undo's trigger, in terms of the write's row. The undo's `OLD` is the write's `NEW`, and the reverse.
 fn exchanged(term: &Term) -> Term {
     term.with_versions(|version| if version == RowVersion::Old { RowVersion::New } else { RowVersion::Old })
 }
@@ -132,6 +135,7 @@ fn names(term: &Term) -> impl Iterator<Item = String> {
 }
 
 impl KeptTable<'_> {
+    /// The statements on this table in the triggers for one event.
     fn changes(&self, event: Verb) -> Vec<&RowChange> {
         let all = self
             .entry
@@ -183,6 +187,9 @@ impl KeptTable<'_> {
                     .to_owned(),
             );
         }
+
+        // Collect the values that it copies from the row. Sums and queries need no more checks here, because `cancel` compares
+        // them.
         let mut copied = Vec::from_iter(change.values.iter().map(|(_, value)| value));
         for (column, assigned) in &change.assignments {
             match assigned {
@@ -270,9 +277,13 @@ impl KeptTable<'_> {
                 .map(|(_, value)| value)
                 .chain(assigned)
                 .chain([&change.condition, &change.guard]);
+
+            // The copy would get the trigger's default, and not the row's old value.
             if let Some(column) = terms.flat_map(names).find(|column| defaults.contains(column)) {
                 return Some(format!("it would get the {column} that another trigger sets during the undo"));
             }
+
+            // A column that the INSERT leaves out would get a new AUTO_INCREMENT value, or a newly computed default.
             let Some(Ok(copy)) = fired.context.tables.get(self.name).map(|entry| &entry.table) else {
                 continue;
             };
@@ -298,6 +309,8 @@ impl KeptTable<'_> {
 
 /// Whether the undo's changes cancel those of the write. `locate` is applied to the expressions that say which rows they reach.
 fn cancel(done: &[&RowChange], undone: &[&RowChange], event: Verb, locate: fn(&Term) -> Term) -> bool {
+    // For each guard, set of rows, column and term: how often the term is added in all. The changes cancel if all counts are
+    // zero.
     let mut balance = BTreeMap::new();
     for (changes, of_write, direction) in
         [(done, Term::clone as fn(&Term) -> Term, 1), (undone, exchanged, -1)]

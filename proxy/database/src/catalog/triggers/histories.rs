@@ -2,6 +2,9 @@
 //!
 //! The write shows only that the history accepts the row for the write. The undo fires the trigger with other values, and is blocked if
 //! the history rejects those. So each value must have a listed form, and its column must hold every result of that form.
+//!
+//! A *history* is an excluded table to which a MySQL trigger only appends, such as an audit log. An *obstacle* is the reason for
+//! refusing a write, as a text that can follow "it".
 
 use super::{Fired, other_tables};
 use crate::Entry;
@@ -49,6 +52,8 @@ fn accepts(history: &Entry, column: &str, value: &Term, source: &Entry) -> bool 
     let limits_of =
         |names: &[&String]| names.iter().map(|name| source.column_limits(name)).collect::<Option<Vec<_>>>();
     let Some(target) = history.column_limits(column) else { return false };
+
+    // Find the columns that the value is computed from. A value that reads no column is the same as in the write.
     let computation = value.computation();
     let names = match &computation {
         Computation::Unlisted => return false,
@@ -58,6 +63,8 @@ fn accepts(history: &Entry, column: &str, value: &Term, source: &Entry) -> bool 
     if value.columns().next().is_none() {
         return true;
     }
+
+    // The history's column must hold every result, including NULL, and have no constraint.
     let Some(sources) = limits_of(names) else { return false };
     let rejects_null =
         !target.is_nullable() && !value.calls(&NEVER_NULL) && sources.iter().any(|one| one.is_nullable());

@@ -1,4 +1,8 @@
 //! The rules for the columns of `NEW` that a trigger sets.
+//!
+//! MySQL cannot switch triggers off, so an undo fires them too. A trigger such as `SET NEW.total = NEW.price * NEW.qty` could
+//! then overwrite the value that the undo restores. `InUndo` lists the cases in which that is harmless. An *obstacle* is the
+//! reason for refusing a write, as a text that can follow "it".
 
 use super::{Fired, Firing};
 use crate::catalog::entry::Entry;
@@ -45,6 +49,7 @@ fn is_unique(table: &Table, column: &String) -> bool {
         || table.derived.iter().any(|index| index.from.contains(column))
 }
 
+/// Whether the assignment applies only if the column is NULL or empty.
 fn fills(assignment: &NewAssignment) -> bool {
     matches!(assignment.effect, AssignmentEffect::FillsNull | AssignmentEffect::FillsEmpty)
 }
@@ -116,6 +121,7 @@ impl Entry {
             && !is_unique(table, column)
     }
 
+    /// Classifies what this assignment does when an undo fires its trigger.
     fn in_undo(&self, table: &Table, trigger: &Trigger, assignment: &NewAssignment) -> InUndo {
         let NewAssignment { column, inputs, reads, .. } = assignment;
         // A BEFORE trigger does not see the final value of a generated column.
@@ -196,6 +202,7 @@ impl Entry {
         trigger.set_columns().into_iter().any(|column| trigger.only_fills_key(table, column))
     }
 
+    /// For each of the trigger's assignments that needs confirmation: the condition under which it would change a stored row.
     fn confirmations<'e>(&'e self, trigger: &'e Trigger) -> impl Iterator<Item = RowCheck<'e>> {
         trigger.assignments().iter().filter_map(move |assignment| {
             let table = self.table.as_ref().ok()?;
