@@ -125,6 +125,8 @@ pub(crate) trait Server: Sync {
             if unless(&before) {
                 return Ok(before);
             }
+
+            // Probe, and note the leader's round first, so that the leader can tell whether the result is newer than its request.
             let round = primary.coordinator.get().map_or(0, |(coordinator, _)| coordinator.probe_round(name));
             let primary_info = match self.probe_server(&before).await {
                 Err(error) if error.is_too_many_connections() && self.is_still_primary(&before).await => {
@@ -160,6 +162,8 @@ pub(crate) trait Server: Sync {
             if primary_info.refused.is_none() {
                 tracing::warn!(resource = name, old = %before.primary, new = %primary_info.primary, "the primary has changed");
             }
+
+            // The server has changed, so replace the pools and drop the caches.
             let pools = self.pools(&primary_info.primary);
             let (_, old) = std::mem::replace(&mut *primary.now(), (primary_info.clone(), pools));
             self.forget();

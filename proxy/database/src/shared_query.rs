@@ -13,7 +13,9 @@ pub(crate) struct SharedQuery<T>(Mutex<Option<Run<T>>>);
 
 struct Run<T> {
     begun: Instant,
+    /// The earliest start of the next query.
     next: Instant,
+    /// `None` if the query has failed.
     result: Option<T>,
 }
 

@@ -71,7 +71,7 @@ struct State {
     running: Option<Arc<dyn RunningStatement>>,
     /// When its local transaction first wrote or locked in a global one.
     started: Option<Instant>,
-    /// When it last left [`Phase::Idle`].
+    /// When it last left `Phase::Idle`. It is `None` while the session is idle.
     busy_since: Option<Instant>,
     /// Its last statement has announced an owner.
     has_announced: bool,

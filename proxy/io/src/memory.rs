@@ -81,6 +81,7 @@ pub struct Exhausted;
 pub enum Overflow {
     /// They have exceeded the buffer's own limit.
     Limit,
+    /// The memory budget has had no room for them.
     Budget,
 }
 

@@ -39,6 +39,8 @@ impl Postgres {
         self.read_committed_rows(self.query_connection().await?.0, entry, rows).await
     }
 
+    /// Opens a reader, and takes its advisory lock. The client's session waits for that lock during the read. If the read then
+    /// waits behind DDL that waits for the client, the server's deadlock check can see the cycle.
     #[dyn_future]
     pub async fn awaited_reader(&self) -> Result<AwaitedReader, BackendError> {
         let (mut session, key) = (self.query_connection().await?.0, rand::random::<i64>().saturating_abs());

@@ -122,6 +122,7 @@ pub struct Postgres {
     read_only: bool,
     identity_query: IdentityQuery,
     catalog: Catalog,
+    /// The functions, views and other objects through which a read may write or lock rows.
     side_effects: RwLock<side_effects::Snapshot>,
     partition_names: partition_names::PartitionNames,
     primary: Primary<Pools>,

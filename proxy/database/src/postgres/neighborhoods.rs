@@ -41,6 +41,7 @@ struct Slot {
 
 #[derive(Clone)]
 struct Loaded {
+    /// When the last load began, which may only have confirmed the versions.
     asked: Instant,
     /// When the load began that last examined the tables' entries.
     described: Instant,

@@ -2,6 +2,10 @@
 //!
 //! The undo fires no triggers. It runs with `session_replication_role = replica`. That disables foreign keys, so it
 //! checks them itself, under row locks. Deferrable unique constraints depend on triggers too, so it also checks those.
+//!
+//! The methods of `Tx` implement those of `crate::Tx`, which documents them for both dialects. A *step* is one reverse statement.
+//! A `Runner` says as whom a table's statements run, which may be its owner. A *hold* is a short row lock for SKIP LOCKED reads
+//! (`crate::hold`).
 
 use super::{
     BackendError, Entry, Postgres, Server,
@@ -42,7 +46,7 @@ const ROWS_PER_ARRAY: usize = 2_500;
 /// Maximum prepared statements per transaction.
 const PREPARED_LIMIT: usize = 256;
 
-/// Either setting makes the server plan all statements of the connection again.
+/// Turns ordinary triggers off. Both this and `FIRE_TRIGGERS` make the server plan all statements of the connection again.
 pub(super) const SUPPRESS_TRIGGERS: &str = "SET LOCAL session_replication_role = replica";
 const FIRE_TRIGGERS: &str = "SET LOCAL session_replication_role = origin";
 
@@ -150,7 +154,8 @@ pub struct Tx {
 }
 
 impl Postgres {
-    /// Begins a transaction, and returns the primary's identity.
+    /// Begins a transaction, and returns the primary's identity. Unless it is only `reading`, the server's transaction starts
+    /// with `place_guard`.
     pub async fn begin(&self, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut session, primary) = self.connection().await?;
         if reading {
@@ -202,6 +207,8 @@ impl Tx {
         self.session.run(sql).await
     }
 
+    /// Starts the transaction, and inserts a guard row unless the branch has an undo record. A guard row keeps the branch from
+    /// ever committing. Locks the row that is there afterwards, and returns its status.
     pub(crate) async fn place_guard(
         &mut self,
         xid: Xid,
@@ -301,7 +308,8 @@ impl Tx {
         rows.map_err(|error| error.denied_to(owner))
     }
 
-    /// One owner's deferred triggers must not fire with the privileges of the next.
+    /// Prepares for a call as `owner`. The previous owner's deferred triggers fire first, because they must not get the
+    /// privileges of the next.
     pub(super) async fn switch_to(&mut self, owner: &str) -> Result<(), BackendError> {
         if self.last_owner.as_ref().is_some_and(|last| last != owner) {
             self.fire_deferred().await?;
@@ -311,6 +319,7 @@ impl Tx {
         Ok(())
     }
 
+    /// Fires the deferred triggers that the last owner's code may have queued, as that owner.
     async fn fire_deferred(&mut self) -> Result<(), BackendError> {
         let Some(owner) = self.last_owner.take() else { return Ok(()) };
         if !self.session.owner_calls.as_ref().is_some_and(|calls| calls.may_have_deferred) {
@@ -320,7 +329,7 @@ impl Tx {
         self.session.fire_deferred_as(&owner).await.map_err(|error| error.denied_to(&owner))
     }
 
-    /// None if the rows no longer match the entry's layout.
+    /// Reads rows by key, and locks them unless the transaction only reads. None if the rows no longer match the entry's layout.
     pub async fn rows(
         &mut self,
         entry: &Entry,
@@ -387,7 +396,7 @@ impl Tx {
         self.lock_free_rows(entry, keys, if weak { "UPDATE" } else { "NO KEY UPDATE" }).await.map(drop)
     }
 
-    /// Returns how many rows it has locked.
+    /// Locks those of these rows that nobody else has locked, with `FOR strength SKIP LOCKED`. Returns how many it has locked.
     pub(crate) async fn lock_free_rows(
         &mut self,
         entry: &Entry,
@@ -470,6 +479,8 @@ impl Tx {
         Ok(statement)
     }
 
+    /// The name of a deferrable unique key in which one of these rows has a duplicate. Without triggers the server does not check
+    /// that.
     pub(crate) async fn violated_deferrable_key(
         &mut self,
         entry: &Entry,

@@ -24,12 +24,14 @@ fn columns(branches: &[(Xid, BranchId)]) -> (Vec<String>, Vec<i64>) {
 }
 
 impl Postgres {
+    /// Cancels the statement of one of the service account's backends, if `primary` is still the primary.
     pub(crate) async fn abandon(&self, pid: u64, primary: &str) -> Result<(), BackendError> {
         let (mut session, here) = self.query_connection().await?;
         let Some(pid) = i32::try_from(pid).ok().filter(|_| *here == *primary) else { return Ok(()) };
         session.query("SELECT pg_cancel_backend($1)", &[(&pid, Type::INT4)]).await.map(drop)
     }
 
+    /// Terminates the backends that block the backend `waiter`, and returns their pids.
     pub(crate) async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
         let (mut session, here) = self.query_connection().await?;
         let Ok(waiter) = i32::try_from(waiter) else { return Ok(Vec::new()) };
@@ -46,6 +48,7 @@ impl Postgres {
         Ok(ended.into_iter().filter_map(|pid| u64::try_from(pid).ok()).collect())
     }
 
+    /// The current lock waits, as pairs of the waiting and the blocking pid. Waits for the proxy's own wait locks are left out.
     pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
         // `pg_locks` is visible even to roles that cannot see other sessions' activity.
         const WAITS: &str = "SELECT w.pid, b.pid FROM (SELECT DISTINCT pid FROM pg_locks WHERE NOT granted \
@@ -113,6 +116,7 @@ impl Postgres {
         Ok(primary)
     }
 
+    /// The xids after `cursor` that have guard rows or undone records, in order.
     pub(crate) async fn with_leftovers(
         &self,
         cursor: &str,
@@ -142,6 +146,8 @@ impl Postgres {
         Ok(UndoTableStats { rows, age: Duration::from_secs(age) })
     }
 
+    /// Deletes the undone records and guard rows of these finished transactions. A guard row stays while a local transaction that
+    /// began before it is still open, because that may be the branch which it must stop.
     pub(crate) async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
         let xids: Vec<String> = finished.iter().map(ToString::to_string).collect();
         let (mut session, _) = self.query_connection().await?;

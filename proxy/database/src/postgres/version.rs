@@ -1,4 +1,8 @@
 //! The schema version of a PostgreSQL table: the row versions of its catalog rows.
+//!
+//! DDL rewrites those rows, which changes their `xmin`. So an equal version shows cheaply that a cached table entry is still
+//! right. A table's *surroundings* are the other objects on which its entry depends. A *simple* table has no place for code,
+//! apart from defaults and triggers.
 
 use super::{Postgres, batch::Request, code_sql::t_is_simple, pool::Session};
 use crate::{BackendError, Entry, Version};

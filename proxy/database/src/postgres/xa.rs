@@ -92,6 +92,8 @@ impl Postgres {
         Ok((session.finish(rows.iter().map(|row| row.try_get(0)).collect())?, primary))
     }
 
+    /// Runs `COMMIT PREPARED` or `ROLLBACK PREPARED`, as `verb` says, and returns the server's identity. A transaction that is
+    /// gone counts as finished.
     pub(crate) async fn finish_prepared(&self, name: &str, verb: &str) -> Result<Arc<str>, BackendError> {
         const OWNER: &str =
             "SELECT owner::text FROM pg_catalog.pg_prepared_xacts WHERE gid OPERATOR(pg_catalog.=) $1";

@@ -104,7 +104,8 @@ const CONFLICT: &str = "another proxy serves it with its own embedded coordinato
      Set the same coordinators = [\"host:8091\"] in the configuration of both. If the other proxy has \
      stopped, retry: its lock expires after 15 s";
 
-/// Holds the lock forever, following the primary across failovers.
+/// Holds the lock forever, following the primary across failovers. It checks the lock's connection every few seconds, and takes
+/// the lock again if that is lost.
 #[dyn_future]
 pub async fn keep(backend: Arc<Backend>) {
     let mut on = backend.primary_info().primary;

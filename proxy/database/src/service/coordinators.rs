@@ -5,6 +5,8 @@
 //! differs from the one that the database's other proxies use.
 //!
 //! The row also shows a proxy that has lost the leader whether the database's other proxies still reach one.
+//!
+//! A *peer* is another proxy of the same database. An *outage* is a time in which this proxy has no leader.
 
 use super::{Backend, Side};
 use crate::{
@@ -92,7 +94,8 @@ impl Backend {
         self.known(now, TIMEOUT).await.map(drop)
     }
 
-    /// Reads the row, and fails on a conflict. None if the database did not reply.
+    /// Reads the row, and fails if it forbids this cluster. The outer `None`: the database did not reply. The inner: there is no
+    /// row.
     async fn known(&self, now: &LogPosition, wait: Duration) -> Result<Option<Option<Known>>, String> {
         let known = async {
             match &self.side {
@@ -121,6 +124,7 @@ impl Backend {
         if self.unverified.load(Ordering::Relaxed) { Ok(()) } else { self.take(now, TIMEOUT).await }
     }
 
+    /// Records this cluster as the owner, and tries again after a race with another proxy. Only a conflict is an error.
     async fn take(&self, now: &LogPosition, wait: Duration) -> Result<(), String> {
         for _ in 0..MAX_ATTEMPTS {
             let Some(known) = self.known(now, wait).await? else { return Ok(()) };
@@ -167,6 +171,7 @@ impl Backend {
     }
 }
 
+/// Why the cluster at the position `now` must not serve a database that has this row, if so.
 fn conflict(name: &str, now: &LogPosition, known: &Known) -> Option<String> {
     let Known { cluster, run, entry, alive, open } = known;
     if now.cluster == *cluster {

@@ -32,7 +32,7 @@ impl Default for Enlisted {
 }
 
 impl Backend {
-    /// The proxy works without the table, so an upgrade needs no new privilege.
+    /// Creates the table if it can. The proxy works without it, so an upgrade needs no new privilege.
     pub(super) async fn create_enlisted_table(&self) {
         if let Err(error) = self.create_table(TABLE, self.syntax().create_enlisted).await {
             tracing::warn!(resource = self.name, %error, "cannot create {TABLE}: without it, all writes need the coordinator");

@@ -1,4 +1,8 @@
 //! [`Backend`]: one database as the service account uses it, whatever its dialect.
+//!
+//! A `Backend` checks the schema `atone`, tracks the primary, and passes each operation on to its dialect. A *probe* identifies
+//! the server at the configured address, on a new connection. The submodules add the methods for undos, the outbox, XA and the
+//! background work.
 
 pub(crate) mod claim;
 pub(crate) mod coordinators;
@@ -42,6 +46,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Backend {
     name: String,
     account: Reloadable<Account>,
+    /// How a local transaction becomes a branch.
     mode: Mode,
     database: String,
     read_only: bool,
@@ -76,6 +81,7 @@ pub struct Backend {
     wait_locks: wait_locks::WaitLocks,
 }
 
+/// The dialect's implementation.
 #[derive(Clone)]
 enum Side {
     MySql(Arc<MySql>),

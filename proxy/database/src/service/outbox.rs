@@ -2,6 +2,10 @@
 //!
 //! Applications insert into both in their own local transactions, so whatever is read back is treated as their input.
 //! Rows are changed by primary key only, which never waits for an application's uncommitted insert.
+//!
+//! The *outbox* holds messages until they are delivered to their *target*. A message is `waiting` for the decision of its global
+//! transaction, `ready` for delivery, or `gave_up` until an operator retries it. A *lane* is a sequence of messages that must be
+//! delivered in order. The *barrier* table has the tokens of calls that a service has handled already.
 
 mod claims;
 

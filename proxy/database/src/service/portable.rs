@@ -13,6 +13,7 @@ impl Backend {
         }
     }
 
+    /// A text as an SQL expression in hexadecimal, which is safe under any session's settings.
     pub(super) fn text(&self, text: &str) -> String {
         let (before, after) = self.syntax().hex;
         let hex = text.bytes().fold(before.to_owned(), |mut sql, byte| {

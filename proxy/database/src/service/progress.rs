@@ -28,7 +28,7 @@ const TABLE: &str = "atone.progress";
 
 #[derive(Default)]
 pub(super) struct Progress {
-    /// It is not set if the table could not be created.
+    /// Set once the table is known to exist. It is not set if the table could not be created.
     exists: OnceLock<()>,
     pub coordinator: OnceLock<Client>,
     /// The number of writes that have begun.
@@ -38,7 +38,7 @@ pub(super) struct Progress {
 }
 
 impl Backend {
-    /// The proxy works without the table, so an upgrade needs no new privilege.
+    /// Creates the table if it can. The proxy works without it, so an upgrade needs no new privilege.
     pub(super) async fn create_progress_table(&self) {
         match self.create_table(TABLE, self.syntax().create_progress).await {
             Ok(()) => drop(self.progress.exists.set(())),
@@ -130,6 +130,8 @@ impl Backend {
         if self.is_used() && self.write_progress(coordinator, &server, now).await? || known == 0 {
             return Ok(());
         }
+
+        // Compare the stored time with the newest that the database is known to have had.
         let stored = self.stored_progress().await?;
         if stored < known {
             tokio::time::sleep(SETTLE_TIME).await;

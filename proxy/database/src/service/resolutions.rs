@@ -14,7 +14,7 @@ const TABLE: &str = "atone.resolutions";
 const RETENTION_MICROSECONDS: u64 = RETENTION_DAYS * 86_400 * 1_000_000;
 
 impl Backend {
-    /// The proxy works without the table, so an upgrade needs no new privilege.
+    /// Creates the table if it can. The proxy works without it, so an upgrade needs no new privilege.
     pub(super) async fn create_resolutions_table(&self) {
         match self.create_table(TABLE, self.syntax().create_resolutions).await {
             Ok(()) => drop(self.has_resolutions.set(())),

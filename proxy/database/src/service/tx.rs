@@ -1,5 +1,8 @@
 //! A transaction of the service account, with the operations that phase two needs. The logic is in
 //! `atone-proxy-phase-two`.
+//!
+//! A *step* is one reverse statement of an undo. A *guard row* takes the place of a missing undo record, so that its branch can
+//! no longer commit. A *hold* is a short row lock that makes a SKIP LOCKED read skip a globally locked row (`crate::hold`).
 
 use super::{Backend, Side};
 use crate::{
@@ -226,8 +229,8 @@ impl Tx {
         }
     }
 
-    /// Runs one step of an undo. After an error for which [`BackendError::is_order_dependent`] holds, the
-    /// transaction is as it was before the step.
+    /// Runs one step of an undo. A `quiet` step runs without foreign key checks, and on PostgreSQL without triggers. After an
+    /// error for which [`BackendError::is_order_dependent`] holds, the transaction is as it was before the step.
     pub async fn take(
         &mut self,
         entry: &Entry,
@@ -445,7 +448,7 @@ impl Backend {
         }
     }
 
-    /// Deletes the undo records of committed branches. Returns the row count and the primary's identity.
+    /// Deletes the undo records of committed branches. Returns the primary's identity.
     pub async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],

@@ -2,6 +2,9 @@
 //!
 //! A probe is a new login, which costs a server far more than a query. One proxy probes each second while global transactions use
 //! the database. The others, and all proxies of a database that none uses, only check that a pooled connection gets an answer.
+//!
+//! The *maintainer* is the one proxy that the leader has chosen for a database's background work. A *heartbeat* is an UPDATE of
+//! `atone.coordinators` that changes its row only if no such work is due.
 
 use super::{Backend, Side};
 use crate::BackendError;
@@ -96,6 +99,7 @@ impl Backend {
         unused
     }
 
+    /// Whether the database answers, and has no undo records or other work for this proxy.
     async fn is_unused(&self, coordinator: &Client) -> Result<bool, BackendError> {
         if self.read_only {
             return self.select::<1>("SELECT 1").await.map(|_| true);

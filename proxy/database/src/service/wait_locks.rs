@@ -3,6 +3,8 @@
 //!
 //! One connection holds all wait locks of a database. It is opened for the first, and closed after a while without any. If the
 //! proxy cannot reach it any more, the server ends it for being idle, which wakes all sessions.
+//!
+//! The wait is on the server so that a cancel request and the session's statement timeout end it, as they end any lock wait.
 
 use super::{Backend, Side, claim::Dedicated};
 use crate::{BackendError, postgres::WAIT_LOCK_CLASS};

@@ -72,6 +72,7 @@ const RETRY_REASONS: [(RetryReason, &str); 4] = [
 /// Label values for the task kinds.
 const KINDS: [&str; 8] = ["resolve", "roll back", "restore", "keep", "forget", "look", "messages", "xa"];
 
+/// The index of a task's label in `KINDS`.
 fn kind(task: TaskKind) -> usize {
     match task {
         TaskKind::Resolve => 0,
@@ -114,20 +115,22 @@ pub struct DatabaseMetrics {
     pub refused_statements: Counter,
     /// Reads at `read_committed` that no undecided change has concerned.
     pub relayed_reads: Counter,
-    /// Those whose result has stood after a wait for a commit.
+    /// Reads at `read_committed` whose result has stood after a wait for a commit.
     pub waited_reads: Counter,
-    /// Those that have run again with the undecided rows replaced by their before images.
+    /// Reads at `read_committed` that have run again with the undecided rows replaced by their before images.
     pub reads_from_images: Counter,
     /// Waits for a decision by reads that before images cannot answer.
     pub reads_without_images: Counter,
     /// Errors that clients have got because a wait for a global lock was part of a cycle.
     pub deadlocks: Counter,
-    /// The same for a wait that lasted too long.
+    /// Errors that clients have got because a wait for a global lock lasted too long.
     pub lock_timeouts: Counter,
     /// The plan cache updates these.
     pub plans: Arc<PlanMetrics>,
+    /// The local commits, by `BranchOutcome`.
     ended: [Counter; OUTCOMES.len()],
     tasks: [Latency; KINDS.len()],
+    /// The phase-two tasks that must be retried, by `RetryReason`.
     again: [Counter; RETRY_REASONS.len()],
     undo: Mutex<Option<UndoTableStats>>,
     backlog: Mutex<Vec<Backlog>>,

@@ -188,6 +188,9 @@ impl Ticket {
     fn advance(&mut self, next: Stage) {
         let mut state = self.admission.state();
         state.sessions += usize::from(matches!(next, Stage::Session));
+
+        // `None` for a session. Otherwise the connection was unauthenticated, and the flag says whether it counted as a
+        // handshake.
         let handshake = match std::mem::replace(&mut self.stage, next) {
             Stage::Session => None,
             Stage::Arrived => Some(false),

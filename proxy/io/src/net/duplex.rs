@@ -51,6 +51,7 @@ pub async fn duplex(first: &mut Packets, second: &mut Packets, free: (usize, usi
     .await
 }
 
+/// Forwards up to `free` buffered bytes, and returns how many the other side has taken.
 fn pass(cx: &mut Context<'_>, from: &mut Packets, to: &mut Packets, free: usize) -> Poll<io::Result<usize>> {
     // Flush what the TLS layer has buffered before anything else.
     if to.unflushed {
@@ -70,6 +71,7 @@ fn pass(cx: &mut Context<'_>, from: &mut Packets, to: &mut Packets, free: usize)
     Poll::Ready(Ok(written))
 }
 
+/// Reads more unless the buffer is full. Returns false at the end of the stream.
 fn read(cx: &mut Context<'_>, from: &mut Packets) -> Poll<io::Result<bool>> {
     if from.buffer.len() >= HELD.max(from.wanted) {
         return Poll::Pending;

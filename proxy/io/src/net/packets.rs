@@ -1,4 +1,12 @@
 //! A buffered stream, read by frames. Consuming buffered bytes never copies them.
+//!
+//! Its writes can be delayed in three ways:
+//!
+//! * A *hold* collects them in memory. The proxy can then check or change a reply before the client gets it, or drop it.
+//! * A *gate* makes the next write wait for another task, such as one that awaits the coordinator's answer.
+//! * A *hook* runs pending work before each write.
+//!
+//! A `Charge` is a share of the proxy's memory budget (`crate::memory`).
 
 use super::{Stream, transport::Transport};
 use crate::memory::{Charge, Overflow, for_text, reserve};

@@ -72,7 +72,7 @@ impl Masking {
 }
 
 impl Route {
-    /// After a reload, the connections of the `previous` route still count.
+    /// Builds the route from the configuration. After a reload, the connections of the `previous` route still count.
     pub fn new(
         config: &Database,
         account: &Account,

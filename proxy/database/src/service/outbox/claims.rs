@@ -1,4 +1,7 @@
 //! The statements that find, claim and postpone messages. Each reads a bounded range of an index.
+//!
+//! Several proxies may deliver from one outbox. A proxy *claims* a message by moving its `next_at` into the future, so that the
+//! others do not find it due. If the proxy dies, the claim expires by itself.
 
 use super::Syntax;
 use crate::{BackendError, service::Backend};
@@ -36,6 +39,7 @@ pub struct Listed {
 /// A message that is due.
 pub struct Due {
     pub message: Message,
+    /// False if the payload was too large to be read in advance.
     pub has_payload: bool,
     /// Its failed attempts.
     pub attempts: u32,
@@ -49,7 +53,7 @@ pub struct Setback {
     pub failure: Failure,
     /// The failed attempts so far.
     pub attempts: u32,
-    /// `None`: the message is given up.
+    /// The time until the next attempt. `None`: the message is given up.
     pub pause: Option<Duration>,
     /// The end of the claim under which the call was made.
     pub claimed_until: i64,

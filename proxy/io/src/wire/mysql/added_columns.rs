@@ -1,4 +1,6 @@
 //! Takes the last columns out of a result set, so that the rest is what the server would have sent without them.
+//!
+//! The proxy adds columns to a client's locking read, to get the row's image in the same query. The client must not see them.
 
 use super::packet::{HEADER, MAX_PAYLOAD, PayloadReader, header, put_lenenc};
 use atone_sql::table::Datum;
@@ -19,8 +21,8 @@ pub struct Split {
     pub next_sequence: u8,
 }
 
-/// `frames` are a result set without its final packet. Its last `count` columns must be strings. `is_binary`: it answers an
-/// execution. `None` if it is anything else.
+/// Splits a result set into the client's frames and the values of its last `count` columns, which must be strings. `frames` are
+/// the result set without its final packet. `is_binary`: it answers an execution. `None` if it is anything else.
 pub fn split_off_columns(frames: &[u8], count: usize, is_binary: bool, deprecate_eof: bool) -> Option<Split> {
     let (_, next_sequence) = header(frames)?;
     let mut split = Split { frames: Vec::with_capacity(frames.len()), added: Vec::new(), next_sequence };

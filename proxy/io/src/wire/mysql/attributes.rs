@@ -102,6 +102,8 @@ fn values<'a>(reader: &mut PayloadReader<'a>, count: usize, long: &[bool]) -> Op
             continue;
         }
         let rest = reader.0;
+
+        // NULL has no bytes, integers and floats have a fixed size, and every other type has a length prefix.
         value.bytes = match value.kind[0] {
             0x06 => &[],
             0x01 => reader.take(1)?,

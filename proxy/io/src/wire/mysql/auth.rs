@@ -5,6 +5,8 @@
 //! responses, including fast authentication, are the same on both legs and are relayed.
 //!
 //! Source: MySQL's source documentation, "Caching_sha2_password information".
+//!
+//! A *leg* is one of the session's two connections: from the client to the proxy, or from the proxy to the database.
 
 use super::packet::{PayloadReader, put_lenenc};
 use sha2::{Digest, Sha256};
@@ -61,10 +63,13 @@ pub enum FromDatabase {
 }
 
 const SHA256: &[u8] = b"sha256_password";
+/// The byte that requests the server's public key in `sha256_password`.
 const ASK_KEY_SHA256: u8 = 1;
+/// The byte that requests it in `caching_sha2_password`.
 const ASK_KEY_CACHING: u8 = 2;
 /// The server knows the password, and sends OK next.
 pub const FAST_SUCCESS: [u8; 2] = [1, 3];
+/// The server requests full authentication, with the password itself.
 const WHOLE_PASSWORD: [u8; 2] = [1, 4];
 
 impl Method {
@@ -114,6 +119,8 @@ impl Method {
         if let (Some(1), Some(password)) = (packet.first(), self.held.take()) {
             return FromDatabase::Encrypt(password);
         }
+
+        // An AuthSwitchRequest names another plugin, with a new nonce.
         if let Some(rest) = packet.strip_prefix(&[0xfe]) {
             let mut parts = rest.splitn(2, |b| *b == 0);
             let name = parts.next().unwrap_or_default();

@@ -4,6 +4,8 @@
 //! Compression ends at the proxy, so the database numbers its frames as on a plain connection. A compressing
 //! peer numbers them differently: whenever the direction changes, it continues with the number of the
 //! compressed packet. The codec translates between the two.
+//!
+//! A frame's *plain* number is its sequence number on the uncompressed connection to the database.
 
 use super::{
     capability::MORE_RESULTS,
@@ -204,6 +206,8 @@ impl Outgoing {
             if bytes.len() < end + here {
                 break;
             }
+
+            // The numbering restarts with each reply, where it follows the client's last packet.
             let starts_reply = incoming.reply_frame == Some(plain) || self.next_plain != Some(plain);
             if starts_reply {
                 // It starts a packet too.
@@ -216,6 +220,8 @@ impl Outgoing {
                 // The server flushes here, and some clients expect the numbering that follows from that.
                 self.next_frame = self.next_packet;
             }
+
+            // Give the frame its new number, and note what it means for the next one.
             bytes[end + HEADER - 1] = self.next_frame;
             let payload = &bytes[end + HEADER..end + here];
             self.between_results =

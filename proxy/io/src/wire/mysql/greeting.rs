@@ -20,6 +20,7 @@ const AUTH_LENENC: u32 = 1 << 21;
 #[derive(Debug, Clone)]
 pub struct Greeting {
     payload: Vec<u8>,
+    /// The offset of the low two bytes of the capability flags. The high two follow five bytes later.
     low_at: usize,
     nonce: Vec<u8>,
     plugin: Vec<u8>,
@@ -39,6 +40,8 @@ impl Greeting {
         let mut nonce = reader.take(8)?.to_vec();
         reader.byte()?;
         let low_at = payload.len() - reader.0.len();
+
+        // Skip the low flags, the character set, the status, the high flags, the nonce's length and the reserved bytes.
         reader.take(2 + 1 + 2 + 2 + 1 + 10)?;
         nonce.extend(reader.take(12.min(reader.0.len()))?);
         reader.byte();
@@ -111,6 +114,8 @@ impl Answer {
         if capabilities & PROTOCOL_41 == 0 {
             return None;
         }
+
+        // The maximum packet size is skipped. The character set, 19 reserved bytes and MariaDB's own flags follow it.
         reader.take(4)?;
         let mut account = vec![reader.byte()?];
         reader.take(19)?;
